@@ -79,7 +79,7 @@ glommio=(--features queen/glommio)
 step "clippy with glommio" cargo clippy --workspace --locked "${glommio[@]}" --lib --test broker -- -D warnings
 if [ "$(ulimit -l)" = unlimited ] || [ "$(ulimit -l)" -ge 512 ]; then
   step "tests on glommio" env QUEEN_TEST_IO=glommio "${cargo_test[@]}" "${glommio[@]}" --test broker -- \
-    network:: ephemeral:: server:: --skip cluster::
+    network:: ephemeral:: server:: sessions:: --skip cluster:: --skip postgres::
   step "HTTP conformance with glommio" "${cargo_test[@]}" "${glommio[@]}" --test http_conformance
   smoke_run compare --runtimes "${briefly[@]}" "${delivery[@]}" --connections 1,4 --parked 4
 else

@@ -19,6 +19,7 @@ mod postgres;
 mod random_api;
 mod regressions;
 mod server;
+mod sessions;
 mod startup;
 mod state_limits;
 mod streams;

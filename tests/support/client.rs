@@ -214,6 +214,11 @@ impl Client {
         socket.set_linger(Some(Duration::ZERO)).expect("configure socket");
     }
 
+    /// Returns the connection and the bytes that follow the last response.
+    pub(super) fn into_parts(self) -> (BlockingStream, Vec<u8>) {
+        (self.stream, self.received)
+    }
+
     fn fill(&mut self) -> io::Result<bool> {
         let mut chunk = [0; 65_536];
         let count = uninterrupted(|| self.stream.read(&mut chunk))?;
@@ -239,7 +244,7 @@ impl Client {
                 response.header(name).is_some_and(|value| value.eq_ignore_ascii_case(expected))
             };
             self.closing = header_is("connection", "close");
-            if method == "HEAD" || response.status == 204 || response.status == 304 {
+            if method == "HEAD" || matches!(response.status, 101 | 204 | 304) {
                 return Ok(response);
             }
             response.body = if header_is("transfer-encoding", "chunked") {

@@ -1,5 +1,5 @@
-//! Fixtures shared by the integration suites: broker and PostgreSQL processes, an HTTP client and
-//! polling with a deadline.
+//! Fixtures shared by the integration suites: broker and PostgreSQL processes, HTTP and session clients
+//! and polling with a deadline.
 
 pub mod broker;
 pub mod client;
@@ -13,6 +13,7 @@ pub mod queue;
 pub mod requests;
 pub mod restart;
 pub mod server;
+pub mod session;
 pub mod setup;
 pub mod tls;
 pub mod token;
@@ -24,6 +25,7 @@ pub use pg_proxy::PgProxy;
 pub use poll::{eventually, eventually_within};
 pub use queue::{Message, Queue, unique};
 pub use server::{Database, Server};
+pub use session::Session;
 pub use setup::{Driver, Setup, each_builder, each_setup};
 
 /// The directory of the running test's Cargo profile, such as `target/debug`.

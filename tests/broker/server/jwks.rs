@@ -15,7 +15,7 @@ use crate::support::data_dir::DataDir;
 use crate::support::{Broker, BrokerBuilder, eventually};
 
 /// Returns a new public key and a token that it verifies.
-fn new_key(id: &str) -> (Value, String) {
+pub(crate) fn new_key(id: &str) -> (Value, String) {
     let pair = rcgen::KeyPair::generate().unwrap();
     let [x, y] =
         [1..33, 33..65].map(|range| BASE64_URL_SAFE_NO_PAD.encode(&pair.public_key_raw()[range]));
@@ -29,7 +29,7 @@ fn new_key(id: &str) -> (Value, String) {
     (json!({"kty": "EC", "crv": "P-256", "kid": id, "x": x, "y": y}), token)
 }
 
-fn with_key_set(location: impl ToString) -> BrokerBuilder {
+pub(crate) fn with_key_set(location: impl ToString) -> BrokerBuilder {
     BrokerBuilder::any()
         .set("QUEEN_SHARDS", 1)
         .set("JWT_ENABLED", "on")

@@ -5,7 +5,7 @@ mod browsers;
 mod buffers;
 mod busy_poll;
 mod cores;
-mod jwks;
+pub(crate) mod jwks;
 mod large_requests;
 mod methods;
 mod metrics;

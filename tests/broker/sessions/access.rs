@@ -1,0 +1,214 @@
+//! Tokens, roles, tenants, grants, quotas, the pause switch and origin checks.
+
+use std::fs;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use queen_auth::{Algorithm, sign_token};
+
+use super::*;
+use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
+use crate::server::jwks::{new_key, with_key_set};
+use crate::support::data_dir::DataDir;
+use crate::support::token::{SECRET, bearer};
+use crate::support::{Client, shared};
+
+const OWN: &str = "00000000-0000-0000-0000-00000000000a";
+const OTHER: &str = "00000000-0000-0000-0000-00000000000b";
+
+fn with_auth() -> BrokerBuilder {
+    BrokerBuilder::any().set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET).set("JWT_CLOCK_SKEW", 0)
+}
+
+fn token(claims: Value) -> String {
+    let claims = with(json!({"role": "read-write", "exp": u32::MAX}), claims);
+    sign_token(Algorithm::HS256, SECRET.as_bytes(), &claims).unwrap()
+}
+
+fn connect(broker: &Broker, claims: Value) -> Session {
+    Session::connect(broker.plain_client(), json!({"token": token(claims)}))
+}
+
+fn renew(token: &str) -> Value {
+    json!({"op": "renew", "token": token})
+}
+
+/// Asserts that `connect` fails with `status`, and that the frame after it is not executed.
+#[track_caller]
+fn assert_rejected(client: Client, fields: Value, status: u16) {
+    let mut session = Session::open(client);
+    session.send(json!([with(json!({"op": "connect", "id": 1}), fields), {"op": "ping", "id": 2}]));
+    assert_eq!(session.next("result")["status"], status);
+    assert_eq!(session.try_take(|_| true), Err(End::Closed(1008)));
+}
+
+#[test]
+fn each_operation_needs_its_role() {
+    let broker = shared(with_auth());
+    for (fields, status) in [
+        (json!({}), 401),
+        (json!({"token": "a.b.c"}), 401),
+        (json!({"token": token(json!({"exp": 1}))}), 401),
+        (json!({"token": token(json!({"role": "read-only"}))}), 403),
+    ] {
+        assert_rejected(broker.plain_client(), fields, status);
+    }
+    let client = broker.plain_client().with_header("authorization", &bearer("write-only", "ada"));
+    let mut session = Session::connect(client, json!({}));
+    session.expect(201, push("roles", 1));
+    let subscribe = json!({"op": "subscribe", "id": 1, "queue": "roles", "credit": 1});
+    let ack = json!({"op": "ack", "queue": "roles", "acks": []});
+    session.expect_error(403, "forbidden", subscribe.clone());
+    session.expect_error(403, "forbidden", ack.clone());
+
+    session.expect(200, renew(&token(json!({}))));
+    session.expect_error(401, "unauthorized", renew("a.b.c"));
+    session.expect_error(403, "forbidden", renew(&token(json!({"role": "read-only"}))));
+    session.expect(200, ack);
+    session.expect(200, with(subscribe, json!({"credit": 2})));
+    assert_eq!(session.payloads(1, 1), [1]);
+
+    // A subscription must not outlast the role that allowed it.
+    session.expect(200, renew(&token(json!({"role": "write-only"}))));
+    let ended = session.next("ended");
+    assert_eq!(json!([ended["subscription"], ended["status"]]), json!([1, 403]));
+}
+
+#[test]
+fn session_ends_when_its_token_expires_unless_it_is_renewed() {
+    let broker = shared(with_auth());
+    let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 5;
+    let mut renewed = connect(&broker, json!({"exp": expiry}));
+    renewed.expect(200, renew(&token(json!({}))));
+    let mut expiring = connect(&broker, json!({"exp": expiry + 1}));
+    expiring.expect(401, renew("a.b.c"));
+    assert_eq!(expiring.end(), End::Closed(1008));
+    assert!(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() >= expiry);
+    renewed.expect(201, push("renewed", 1));
+}
+
+#[test]
+fn session_ends_when_its_key_is_removed() {
+    let [(removed_key, removed), (kept_key, kept)] = ["removed", "kept"].map(new_key);
+    let dir = DataDir::empty();
+    let path = dir.root().join("keys.json");
+    let publish = |keys: Value| fs::write(&path, json!({"keys": keys}).to_string()).unwrap();
+    publish(json!([removed_key, kept_key]));
+    let broker = with_key_set(path.display()).set("JWT_JWKS_REFRESH_S", 1).start();
+    let [mut revoked, mut valid] =
+        [removed, kept].map(|token| Session::connect(broker.client(), json!({"token": token})));
+    publish(json!([kept_key]));
+    assert_eq!(revoked.end(), End::Closed(1008));
+    valid.expect(201, push("q", 1));
+}
+
+#[test]
+fn tenants_share_no_queues_or_reply_addresses() {
+    let broker = with_auth().set("QUEEN_TENANCY_HEADER", "on").start();
+    let own_token = token(json!({"tenant": OWN}));
+    let admin_token = token(json!({"role": "admin"}));
+    for (fields, status) in [
+        (json!({"token": own_token, "tenant": OTHER}), 403),
+        (json!({"token": token(json!({})), "tenant": OWN}), 403),
+        (json!({"token": admin_token, "tenant": "acme"}), 400),
+        (json!({"token": admin_token}), 400),
+    ] {
+        assert_rejected(broker.plain_client(), fields, status);
+    }
+    let mut own = connect(&broker, json!({"tenant": OWN}));
+    own.expect_error(403, "forbidden", renew(&token(json!({"tenant": OTHER}))));
+    let subscription = own.subscribe("q", auto_ack(9));
+    for (tenant, discarded) in [(OTHER, 1), (OWN, 0)] {
+        let header = broker.plain_client().with_header("x-queen-tenant", tenant);
+        for mut session in [
+            Session::connect(header, json!({"token": admin_token})),
+            Session::connect(
+                broker.plain_client(),
+                json!({"token": admin_token, "tenant": tenant}),
+            ),
+        ] {
+            session.expect(201, push("q", tenant));
+            let result = session.expect(201, push(&own.reply_to, tenant));
+            assert_eq!(result["discarded"].as_u64().unwrap_or(0), discarded);
+        }
+    }
+    assert_eq!(own.payloads(subscription, 2), [OWN; 2]);
+    assert_eq!([own.reply(), own.reply()], [OWN; 2]);
+}
+
+#[test]
+fn grants_and_quotas_apply_to_each_operation() {
+    let database = database();
+    let broker = broker_on(&database).set("QUEEN_TENANCY_HEADER", "on").start();
+    wait_until_connected(&broker);
+    let path = format!("/api/v1/system/grants/{OWN}");
+    let grant = |body: Value| {
+        broker.plain_client().request("PUT", &path, Some(body.to_string().as_bytes())).expect(200)
+    };
+    grant(json!({"maxBytes": 100, "maxQueues": 1}));
+    let mut session = Session::connect(broker.plain_client(), json!({"tenant": OWN}));
+    let subscription = session.subscribe("q", auto_ack(1));
+    let subscribe = json!({"op": "subscribe", "queue": "second"});
+    for frame in [push("q", "x".repeat(101)), push("second", 1), subscribe.clone()] {
+        session.expect_error(403, "ephemeral_quota_exceeded", frame);
+    }
+
+    grant(json!({"maxMessagesPerSecond": 1}));
+    for queue in ["second".to_owned(), session.reply_to.clone()] {
+        let mut results = (0..20).map(|_| session.call(push(&queue, 1)));
+        let limited = results.find(|result| result["code"] == "rate_limited").expect(&queue);
+        assert!(limited["retryAfter"].is_number(), "{limited}");
+    }
+
+    broker.plain_client().delete(&path).expect(200);
+    let ended = session.next("ended");
+    assert_eq!(
+        json!([ended["subscription"], ended["status"], ended["code"]]),
+        json!([subscription, 403, "feature_gated"])
+    );
+    for frame in [push("q", 1), push(&session.reply_to, 1), subscribe] {
+        session.expect_error(403, "feature_gated", frame);
+    }
+    assert!(session.unsubscribe(subscription).is_empty());
+}
+
+#[test]
+fn subscription_outlasts_a_pause() {
+    each_driver(|builder| {
+        let broker = builder.start();
+        let enable = |enabled| {
+            broker
+                .plain_client()
+                .post("/api/v1/system/ephemeral", &json!({"enabled": enabled}))
+                .expect(200)
+        };
+        let mut session = broker.session();
+        let waiting = session.subscribe("empty", auto_ack(1));
+        let without_credit = session.subscribe("q", auto_ack(0));
+        session.expect(201, push("q", 1));
+        enable(false);
+        session.add_credit(without_credit, 1);
+        let ack = json!({"op": "ack", "queue": "q", "acks": [{"id": "e:1:p:1"}]});
+        for frame in [push("q", 2), push(&session.reply_to, 2), ack] {
+            assert_eq!(session.expect_error(503, "ephemeral_disabled", frame)["retryAfter"], 1);
+        }
+        session.assert_idle();
+        enable(true);
+        session.expect(201, push("empty", 3));
+        assert_eq!([session.payloads(without_credit, 1), session.payloads(waiting, 1)], [[1], [3]]);
+        session.assert_idle();
+    });
+}
+
+#[test]
+fn other_sites_cannot_open_a_session() {
+    let broker = BrokerBuilder::any().set("QUEEN_CORS_ORIGINS", "https://app.example").start();
+    let open = |origin: &str| {
+        Session::try_open(broker.plain_client().with_header("origin", origin)).unwrap()
+    };
+    for origin in ["https://evil.example", "null", "http://127.0.0.1:1"] {
+        open(origin).unwrap_err().assert_error(403, "origin_not_allowed");
+    }
+    for origin in ["https://app.example", &broker.url()] {
+        open(origin).unwrap().expect(200, json!({"op": "connect"}));
+    }
+}

@@ -1,0 +1,151 @@
+//! Limits on connections, subscriptions and memory.
+
+use std::time::Duration;
+
+use super::*;
+
+#[test]
+fn session_counts_as_one_connection() {
+    each_driver(|builder| {
+        let broker = builder.set("QUEEN_SHARDS", 1).set("QUEEN_MAX_CONNECTIONS", 4).start();
+        let open = || Session::try_open(broker.plain_client());
+        let mut sessions = Vec::new();
+        eventually("four sessions are open", || {
+            sessions.extend(open().into_iter().flatten());
+            sessions.len() == 4
+        });
+        assert_eq!(open().unwrap().unwrap_err().status, 503);
+        sessions.pop();
+        eventually("a session is accepted", || matches!(open(), Ok(Ok(_))));
+    });
+}
+
+#[test]
+fn subscriptions_are_limited_and_end_with_their_session() {
+    const MAX: usize = 16_384;
+    let broker = BrokerBuilder::any().start();
+    let mut session = broker.session();
+    let subscribe =
+        |id| json!({"op": "subscribe", "id": id, "queue": format!("q{}", id % 64), "credit": 1});
+    for first in (0..MAX).step_by(512) {
+        session.send((first..first + 512).map(subscribe).collect());
+        for _ in 0..512 {
+            let result = session.next("result");
+            assert_eq!(result["status"], 200, "{result}");
+        }
+    }
+    assert!(matches!(session.call(subscribe(MAX))["status"].as_u64(), Some(400..500)));
+    session.unsubscribe(0);
+    session.expect(200, subscribe(MAX));
+    session.reset();
+    eventually("no pop waits", || {
+        broker.sample(r#"queen_parked_long_polls{queue="eph:*"}"#) == 0.0
+    });
+}
+
+#[test]
+fn credit_saturates() {
+    each_setup(|broker| {
+        let queue = broker.queue("saturated");
+        let mut session = broker.session();
+        let subscription = session.subscribe(&queue.name, auto_ack(1_000_000));
+        let credit = json!({"op": "credit", "subscription": subscription, "credit": 1_000_000});
+        // The sum does not fit in 32 bits.
+        (0..5).for_each(|_| session.send(json!(vec![&credit; 1_000])));
+        session.send(push(&queue.name, 1));
+        assert_eq!(session.payloads(subscription, 1), [1]);
+        session.assert_idle();
+    });
+}
+
+#[test]
+fn subscriber_that_stops_reading_leaves_messages_in_the_queue() {
+    const COUNT: usize = 300;
+    each_driver(|builder| {
+        let broker = builder.set("QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", 64 * MIB).start();
+        let queue = broker.queue_named("q");
+        let mut stalled = broker.session();
+        let subscription = stalled.subscribe("q", with(auto_ack(0), json!({"group": "g"})));
+        let mut bystander = broker.session();
+        for id in 0..COUNT {
+            stalled.send_raw(&raw_frame(0x8a, ""));
+            bystander.send_raw(&large_push(id, "q", 100_000));
+            assert_eq!(bystander.next("result")["status"], 201);
+        }
+        stalled.add_credit(subscription, 1_000_000);
+        let pending = || queue.group("g")["pending"].as_u64().unwrap() as usize;
+        eventually("delivery starts", || pending() < COUNT);
+        for number in 0..20 {
+            bystander.send(push(&bystander.reply_to, number));
+            assert_eq!(bystander.reply(), number);
+        }
+        // The socket buffers take a few megabytes.
+        assert!(pending() > COUNT / 2, "{} are pending", pending());
+        assert_eq!(stalled.messages(subscription, COUNT).len(), COUNT);
+        wait_until_released(&broker);
+    });
+}
+
+#[test]
+fn client_that_reads_no_results_is_not_read_either() {
+    let pings = json!(vec![json!({"op": "ping", "id": "x".repeat(128)}); 100]);
+    let inputs = [raw_frame(TEXT, pings.to_string()), raw_frame(0x89, [0; 125]).repeat(100)];
+    each_driver(|builder| {
+        let broker = builder.start();
+        let before = broker.peak_resident_bytes();
+        for input in &inputs {
+            let mut session = broker.session();
+            session.stream().set_write_timeout(Some(Duration::from_millis(500))).unwrap();
+            (0..128 * MIB / input.len())
+                .take_while(|_| session.try_send_raw(input).is_ok())
+                .count();
+            broker.session().ping();
+        }
+        let growth = broker.peak_resident_bytes() - before;
+        assert!(growth < 100 * MIB as u64, "{growth}");
+        wait_until_released(&broker);
+    });
+}
+
+#[test]
+fn large_messages_wait_for_the_request_budget() {
+    each_driver(|builder| {
+        let builder = builder.set("QUEEN_REQUEST_BUFFER_BYTES", 16 * MIB);
+        let broker = builder.set("QUEEN_HEAD_TIMEOUT_MS", 600_000).start();
+        let used = || broker.sample(r#"queen_buffer_bytes{budget="requests"}"#) as usize;
+        let mut holder = broker.session();
+        holder.send_raw(&frame_header(TEXT, 16 * MIB));
+        eventually("the budget is used up", || used() >= 16 * MIB);
+        let mut waiting = broker.session();
+        let message = large_push(1, "q", 2 * MIB);
+        waiting.send_raw(&message[..1_000]);
+        broker.session().expect(201, push("q", 1));
+        assert!(used() < 18 * MIB);
+        drop(holder);
+        waiting.send_raw(&message[1_000..]);
+        assert_eq!(waiting.next("result")["status"], 201);
+        wait_until_released(&broker);
+    });
+}
+
+#[test]
+fn response_budget_rejects_replies_and_delays_subscriptions() {
+    each_driver(|builder| {
+        let broker = builder.set("QUEEN_RESPONSE_BUFFER_BYTES", 4 * MIB).start();
+        let stalled = broker.session();
+        let mut session = broker.session();
+        let reply = large_push(1, &stalled.reply_to, 2 * MIB);
+        let is_rejected = |_| {
+            session.send_raw(&reply);
+            session.next("result")["code"] == "overloaded"
+        };
+        assert!((0..16).any(is_rejected));
+        let subscription = session.subscribe("q", auto_ack(1));
+        session.send_raw(&large_push(2, "q", 3 * MIB));
+        assert_eq!(session.next("result")["status"], 201);
+        stalled.reset();
+        session.messages(subscription, 1);
+        session.assert_idle();
+        wait_until_released(&broker);
+    });
+}

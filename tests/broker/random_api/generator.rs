@@ -96,7 +96,7 @@ impl<'a> Generator<'a> {
         value
     }
 
-    fn value(&mut self, name: &str, schema: &Value) -> Value {
+    pub(super) fn value(&mut self, name: &str, schema: &Value) -> Value {
         if let Some(path) = schema["$ref"].as_str() {
             return self.value(name, self.document.pointer(&path[1..]).expect(path));
         }

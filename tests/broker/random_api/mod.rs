@@ -1,4 +1,5 @@
-//! Sends seeded random requests to every route, for two tenants, and abandons many of them.
+//! Sends seeded random requests to every route and frames to sessions, for two tenants, and
+//! abandons many of them.
 //!
 //! A run fails if a broker exits or panics, responds with 500, hangs, shows one tenant the data of
 //! the other, or still holds memory, connections or long polls after the cleanup.
@@ -8,6 +9,7 @@
 
 mod generator;
 mod routes;
+mod sessions;
 mod state;
 mod traffic;
 

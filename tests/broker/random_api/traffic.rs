@@ -14,6 +14,7 @@ use serde_json::Value;
 use self::Ending::{Close, Complete, HalfClose, Reset};
 use super::generator::{Generator, Record, corrupt, field_key};
 use super::routes::{Route, Routes};
+use super::sessions::Sessions;
 use super::state::{self, TENANTS, Tenant};
 use super::{HANG_TIMEOUT, chance, pick};
 use crate::support::poll::{sleep, step};
@@ -42,6 +43,7 @@ struct Request<'a> {
 pub(super) struct Traffic {
     addresses: Vec<SocketAddr>,
     routes: Routes,
+    sessions: Sessions,
     /// The latest response that contained an id, by tenant and route.
     records: Mutex<BTreeMap<(&'static str, &'static str), Record>>,
     /// The number of successful responses, by method and pattern.
@@ -63,6 +65,7 @@ impl Traffic {
         Traffic {
             addresses: brokers.iter().map(Broker::address).collect(),
             routes: Routes::fetch(&brokers[0]),
+            sessions: Sessions::default(),
             records: Mutex::default(),
             successes: Mutex::default(),
             stopped: AtomicBool::new(false),
@@ -101,6 +104,7 @@ impl Traffic {
             match rng.u16(..400) {
                 0 => _ = state::widen_durable(address, tenant),
                 1..20 => _ = state::widen_ephemeral(address, tenant),
+                20..120 => self.sessions.run(rng, address, tenant, &self.routes.document),
                 _ => self.run_pipeline(rng, address, tenant),
             }
         }

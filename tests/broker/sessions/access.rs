@@ -68,9 +68,10 @@ fn each_operation_needs_its_role() {
     assert_eq!(session.payloads(1, 1), [1]);
 
     // A subscription must not outlast the role that allowed it.
-    session.expect(200, renew(&token(json!({"role": "write-only"}))));
-    let ended = session.next("ended");
-    assert_eq!(json!([ended["subscription"], ended["status"]]), json!([1, 403]));
+    let downgrade = renew(&token(json!({"role": "write-only"})));
+    session.expect_error(403, "forbidden", downgrade.clone());
+    session.unsubscribe(1);
+    session.expect(200, downgrade);
 }
 
 #[test]

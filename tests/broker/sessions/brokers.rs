@@ -182,16 +182,17 @@ fn frozen_owner_delays_only_its_own_operations() {
 }
 
 #[test]
-fn stopping_broker_accepts_replies_from_other_brokers() {
+fn stopping_broker_gives_up_its_queues_before_its_sessions_end() {
     let Cluster { first, second, remote, .. } = &Cluster::start();
-    let mut caller = second.session();
-    let mut worker = first.session();
-    let subscription = worker.subscribe(&remote.name, auto_ack(9));
+    let mut leaving = second.session();
+    leaving.subscribe(&remote.name, auto_ack(9));
+    let mut staying = first.session();
+    let subscription = staying.subscribe(&remote.name, auto_ack(9));
     second.send_sigterm();
-    caller.next("reconnect");
-    assert_resumes(&mut worker, subscription, remote);
-    worker.expect(201, push(&caller.reply_to, 1));
-    assert_eq!(caller.reply(), 1);
-    caller.close();
+    leaving.next("reconnect");
+    leaving.expect(201, push(&staying.reply_to, 1));
+    assert_eq!(staying.reply(), 1);
+    assert_resumes(&mut staying, subscription, remote);
+    drop(leaving);
     assert_eq!(second.wait_for_exit().code(), Some(0), "{}", second.output());
 }

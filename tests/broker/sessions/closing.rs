@@ -160,28 +160,25 @@ fn message_that_races_with_a_reset_is_requeued() {
 }
 
 #[test]
-fn partly_written_message_is_requeued_only_if_it_is_leased() {
+fn only_messages_of_which_nothing_was_written_are_requeued() {
     each_driver(|builder| {
         let broker = builder.start();
-        for (name, is_automatic) in [("automatic", true), ("leased", false)] {
-            let queue = broker.queue_named(name);
-            let mut session = broker.session();
-            let subscription =
-                session.subscribe(name, json!({"autoAck": is_automatic, "group": "g"}));
-            session.send_raw(&large_push(1, name, 15 * MIB));
-            session.result(&json!(1));
-            session.add_credit(subscription, 1);
-            eventually("the message is being written", || {
-                session.stream().peek(&mut [0; 1_000]).is_ok_and(|bytes| bytes == 1_000)
-            });
-            let address = broker.queue_named(&session.reply_to);
-            session.reset();
-            wait_until_ended(&address);
-            wait_until_released(&broker);
-            eventually("the message is settled", || {
-                queue.group("g")["pending"] == u8::from(!is_automatic)
-            });
+        let [started, unwritten] = ["started", "unwritten"].map(|name| broker.queue_named(name));
+        let mut session = broker.session();
+        for queue in [&started, &unwritten] {
+            session.subscribe(&queue.name, auto_ack(1));
+            eventually("the subscription waits", || queue.waiting() == 1);
         }
+        broker.session().send_raw(&large_push(1, &started.name, 15 * MIB));
+        eventually("the message is being written", || {
+            session.stream().peek(&mut [0; 1_000]).is_ok_and(|bytes| bytes == 1_000)
+        });
+        unwritten.push(&numbers(0..1));
+        eventually("the message is taken", || unwritten.waiting() == 0);
+        session.reset();
+        assert_eq!(unwritten.pop_one("wait=true&timeout=20000").attempts, 1);
+        wait_until_released(&broker);
+        assert_eq!(started.pop(""), []);
     });
 }
 

@@ -56,7 +56,7 @@ fn results_repeat_the_id_unless_a_quiet_frame_succeeds() {
         for id in
             [json!(0), json!((1_u64 << 53) - 1), json!(""), json!("\"é\n"), json!("x".repeat(128))]
         {
-            session.expect(200, json!({"op": "ping", "id": id, "unknown": [{}]}));
+            session.expect(200, json!({"op": "ping", "id": id}));
         }
         let quiet = |id| with(push(&queue.name, 1), json!({"id": id, "quiet": true}));
         session.send(json!([

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::*;
+use crate::support::session::SESSION_PATH;
 
 #[test]
 fn session_counts_as_one_connection() {
@@ -17,6 +18,22 @@ fn session_counts_as_one_connection() {
         assert_eq!(open().unwrap().unwrap_err().status, 503);
         sessions.pop();
         eventually("a session is accepted", || matches!(open(), Ok(Ok(_))));
+    });
+}
+
+#[test]
+fn pipelined_handshakes_open_one_session() {
+    each_setup(|broker| {
+        let handshake = format!(
+            "GET {SESSION_PATH} HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\n\
+             upgrade: websocket\r\nsec-websocket-version: 13\r\n\
+             sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+        );
+        let mut client = broker.client();
+        client.send_raw(handshake.repeat(8).as_bytes());
+        assert_eq!(client.read().status, 101);
+        client.shutdown_write();
+        assert!(client.try_read().is_err());
     });
 }
 
@@ -126,6 +143,37 @@ fn large_messages_wait_for_the_request_budget() {
         assert_eq!(waiting.next("result")["status"], 201);
         wait_until_released(&broker);
     });
+}
+
+#[test]
+fn message_that_finds_no_room_in_the_budget_closes_the_session() {
+    let builder = BrokerBuilder::any().set("QUEEN_REQUEST_BUFFER_BYTES", 2 * MIB);
+    let builder = builder.set("QUEEN_MIN_TRANSFER_BYTES_PER_S", 1);
+    let broker = builder.set("QUEEN_HEAD_TIMEOUT_MS", 3_000).start();
+    let [mut holder, mut waiting] = [broker.session(), broker.session()];
+    holder.send_raw(&frame_header(TEXT, 2 * MIB));
+    eventually("the budget is used up", || {
+        broker.sample(r#"queen_buffer_bytes{budget="requests"}"#) > 0.0
+    });
+    waiting.send_raw(&frame_header(TEXT, 2 * MIB));
+    waiting.stream().set_read_timeout(Some(Duration::from_millis(50))).unwrap();
+    let mut end = End::TimedOut;
+    eventually("the session ends", || {
+        holder.send_raw(b" ");
+        end = waiting.end();
+        end != End::TimedOut
+    });
+    assert_eq!(end, End::Closed(1013));
+}
+
+#[test]
+fn fragmented_message_does_not_wait_for_its_own_share_of_the_budget() {
+    let broker = BrokerBuilder::any().set("QUEEN_REQUEST_BUFFER_BYTES", 2 * MIB).start();
+    let mut session = broker.session();
+    session.send_raw(&raw_frame(1, r#"{"op":"ping","id":1}"#));
+    (0..24).for_each(|_| session.send_raw(&raw_frame(0, " ".repeat(MIB / 8))));
+    session.send_raw(&raw_frame(0x80, ""));
+    assert_eq!(session.next("result")["status"], 200);
 }
 
 #[test]

@@ -61,7 +61,7 @@ fn pushes_to_ended_or_guessed_addresses_are_discarded() {
 
         let mut session = broker.session();
         let valid = session.reply_to.clone();
-        let altered = ("_reply.".len()..valid.len()).map(|at| {
+        let altered = (valid.len() - 32..valid.len()).map(|at| {
             let digit = if valid[at..].starts_with('f') { '0' } else { 'f' };
             format!("{}{digit}{}", &valid[..at], &valid[at + 1..])
         });

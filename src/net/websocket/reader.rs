@@ -10,7 +10,7 @@ use super::decoder::{Decoder, Event};
 use super::{CloseReason, WebSocket};
 use crate::pace::Pace;
 use queen_runtime as runtime;
-use queen_types::Charge;
+use queen_types::{BufferBudget, Charge};
 
 /// The buffer of an idle session. It must hold a control frame.
 const READ_BYTES_MIN: usize = 1024;
@@ -61,10 +61,9 @@ impl Reader {
             match self.decoder.next(&mut self.input, bytes_max).map_err(ReadEnd::Failed)? {
                 Event::NeedsInput => self.receive(socket).await?,
                 Event::NeedsCapacity(bytes) => {
-                    self.charge = match socket.budgets.requests.try_charge(bytes) {
-                        Some(charge) => charge,
-                        None => Box::pin(wait_for_budget(socket, bytes)).await?,
-                    };
+                    if !try_grow(&mut self.charge, &socket.budgets.requests, bytes) {
+                        Box::pin(wait_for_budget(socket, &mut self.charge, bytes)).await?;
+                    }
                     self.decoder.reserve(bytes);
                 }
                 Event::Message(bytes) => {
@@ -139,14 +138,27 @@ impl Reader {
     }
 }
 
+/// Raises `charge` to `bytes` if the budget allows that. The old charge does not count, or a
+/// fragmented message could wait for itself.
+fn try_grow(charge: &mut Charge, budget: &BufferBudget, bytes: usize) -> bool {
+    let old_bytes = std::mem::take(charge).bytes();
+    let is_allowed = budget.allows(bytes);
+    *charge = budget.charge(if is_allowed { bytes } else { old_bytes });
+    is_allowed
+}
+
 /// The socket is not read meanwhile, so TCP slows the client down.
-async fn wait_for_budget<D>(socket: &WebSocket<D>, bytes: usize) -> Result<Charge, ReadEnd> {
+async fn wait_for_budget<D>(
+    socket: &WebSocket<D>,
+    charge: &mut Charge,
+    bytes: usize,
+) -> Result<(), ReadEnd> {
     let deadline = runtime::now().after_ms(socket.settings.head_timeout_ms);
     while runtime::now() < deadline && !socket.is_closing() {
         socket.excuse_silence();
         runtime::sleep(BUDGET_POLL_INTERVAL).await;
-        if let Some(charge) = socket.budgets.requests.try_charge(bytes) {
-            return Ok(charge);
+        if try_grow(charge, &socket.budgets.requests, bytes) {
+            return Ok(());
         }
     }
     Err(ReadEnd::Failed(CloseReason::BUDGET_FULL))

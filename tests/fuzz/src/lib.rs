@@ -12,6 +12,7 @@ mod peer;
 #[path = "../../support/requests.rs"]
 #[expect(dead_code, reason = "seeds need no access levels")]
 mod requests;
+mod session;
 
 /// The invariants of one parser, with inputs to start from.
 struct Check {
@@ -35,9 +36,10 @@ impl Target {
         Target(match name {
             "http" => http::checks(),
             "api" => api::checks(),
+            "session" => session::checks(),
             "peer" => peer::checks(),
             "formats" => formats::checks(),
-            _ => panic!("unknown target {name}; use http, api, peer or formats"),
+            _ => panic!("unknown target {name}; use http, api, session, peer or formats"),
         })
     }
 
@@ -66,6 +68,11 @@ mod tests {
     #[test]
     fn api() {
         inputs::run("api", 50_000);
+    }
+
+    #[test]
+    fn session() {
+        inputs::run("session", 50_000);
     }
 
     #[test]

@@ -233,6 +233,20 @@ impl Session {
             self.close(reason);
         }
         self.check_token();
+        self.check_grant();
+    }
+
+    /// Interrupts the waiting pops if the tenant has lost its access. Their renewal then fails, which
+    /// ends the subscriptions.
+    fn check_grant(&self) {
+        let handler = self.handler();
+        let tenant = self.identity.borrow().as_ref().map(|identity| identity.tenant);
+        if tenant.is_some_and(|tenant| handler.registry.admits(tenant).is_err()) {
+            let running = Vec::from_iter(self.subscriptions.borrow().running());
+            for subscription in running {
+                handler.on_half_close(self.pop_id(subscription));
+            }
+        }
     }
 
     /// Closes the session if its token has expired, or its key has been removed.

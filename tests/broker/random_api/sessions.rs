@@ -37,21 +37,24 @@ struct Script {
 }
 
 impl Sessions {
+    /// Runs one session, and returns whether it received the result of `connect`.
     pub(super) fn run(
         &self,
         rng: &mut Rng,
         address: SocketAddr,
         tenant: &Tenant,
         document: &Value,
-    ) {
+    ) -> bool {
         let Ok(client) = Client::try_connect(address) else {
-            return step();
+            step();
+            return false;
         };
         client.set_read_timeout(HANG_TIMEOUT);
         let Ok(Ok(mut session)) =
             Session::try_open(client.with_header("authorization", &tenant.token))
         else {
-            return step();
+            step();
+            return false;
         };
         let mut script = self.script(&mut Generator {
             extreme_percent: pick(rng, &[0, 0, 10, 30]),
@@ -88,6 +91,7 @@ impl Sessions {
             1 => _ = session.stream().shutdown(Shutdown::Write),
             _ => session.reset(),
         }
+        !script.pending.contains(&0)
     }
 
     fn script(&self, generator: &mut Generator) -> Script {

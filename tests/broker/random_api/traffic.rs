@@ -18,6 +18,7 @@ use super::sessions::Sessions;
 use super::state::{self, TENANTS, Tenant};
 use super::{HANG_TIMEOUT, chance, pick};
 use crate::support::poll::{sleep, step};
+use crate::support::session::SESSION_PATH;
 use crate::support::{Broker, Client, Response};
 
 /// Routes below this path affect all tenants, and need a token that is bound to none.
@@ -104,9 +105,15 @@ impl Traffic {
             match rng.u16(..400) {
                 0 => _ = state::widen_durable(address, tenant),
                 1..20 => _ = state::widen_ephemeral(address, tenant),
-                20..120 => self.sessions.run(rng, address, tenant, &self.routes.document),
+                20..120 => self.run_session(rng, address, tenant),
                 _ => self.run_pipeline(rng, address, tenant),
             }
+        }
+    }
+
+    fn run_session(&self, rng: &mut Rng, address: SocketAddr, tenant: &Tenant) {
+        if self.sessions.run(rng, address, tenant, &self.routes.document) {
+            *self.successes.lock().unwrap().entry(("GET", SESSION_PATH)).or_default() += 1;
         }
     }
 

@@ -172,6 +172,8 @@ impl<D> WebSocket<D> {
 
     /// Removes the messages of which nothing has been written, and returns their deliveries.
     pub fn discard_output(&self) -> Vec<D> {
+        self.response_bytes.set(0);
+        self.progress.notify();
         self.outbox.borrow_mut().discard()
     }
 

@@ -141,6 +141,24 @@ fn closing_ends_subscriptions_and_executes_received_pushes() {
 }
 
 #[test]
+fn received_pushes_are_executed_although_their_results_cannot_be_written() {
+    each_driver(|builder| {
+        let broker = builder.start();
+        for queue in ["a", "b", "c", "d"].map(|name| broker.queue_named(name)) {
+            let mut session = broker.session();
+            let message = json!(vec![with(push(&queue.name, 1), json!({"id": 1})); 10]);
+            broker.while_stopped(|| {
+                session.send_raw(&raw_frame(TEXT, message.to_string()).repeat(60));
+                session.reset();
+            });
+            eventually("the pushes are stored", || {
+                queue.row().is_some_and(|row| row["depth"] == 600)
+            });
+        }
+    });
+}
+
+#[test]
 fn message_that_races_with_a_reset_is_requeued() {
     each_driver(|builder| {
         let broker = builder.start();

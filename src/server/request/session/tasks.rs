@@ -124,8 +124,13 @@ async fn write(session: Rc<Session>) {
             socket.output.notified().await;
         }
     }
-    session.close(CloseReason::NORMAL);
-    session.requeue(socket.discard_output());
     socket.finish_writing();
+    // After a failed write, the reading task still executes the pushes that have arrived, and then
+    // closes the session.
+    while !socket.is_closing() {
+        session.requeue(socket.discard_output());
+        socket.output.notified().await;
+    }
+    session.requeue(socket.discard_output());
     finish_task(&session);
 }

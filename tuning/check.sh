@@ -217,7 +217,8 @@ pins_of_settings() {
       mask=$(sed -n 's/^Cpus_allowed_list:[[:space:]]*//p' "$root/proc/self/status")
       expand "$mask" || usage "the usable CPUs are not known; name them with --pin"
       read -r -a usable <<<"$expanded"
-      [ "$shards" -lt ${#usable[@]} ] || usage "auto pins nothing: $shards shards, ${#usable[@]} CPUs"
+      [ "$shards" -lt ${#usable[@]} ] || [ "$shards" -eq 1 ] ||
+        usage "auto pins nothing: $shards shards, ${#usable[@]} CPUs"
       pins=${usable[*]:0:shards} engine=${usable[*]:shards}
       ;;
     *)

@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn cpu_defaults_follow_the_quota() {
         for (cpus, flags, expected) in [
-            (16, &[][..], (15, Some(0), 50)),
+            (16, &[][..], (15, Some(0), 2_000)),
             (4, &[], (3, None, 0)),
             (0, &[], (1, None, 0)),
             (2, &["--pin=5"], (1, Some(5), 0)),

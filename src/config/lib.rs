@@ -63,7 +63,7 @@ pub struct ServerConfig {
     pub engine_cpus: Vec<usize>,
     /// Explanation of the CPU assignment, for the startup log.
     pub pinning: String,
-    /// Busy-poll time after the last event; 0 disables busy polling.
+    /// The longest busy-poll time after an event; 0 disables busy polling.
     pub spin_us: u64,
     /// Maximum size of a request body, excluding chunked-encoding framing.
     pub max_body_bytes: usize,

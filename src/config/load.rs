@@ -13,8 +13,9 @@ use super::{
 };
 use queen_types::tls::CertificateFiles;
 
-/// Default of `QUEEN_SPIN_US` when shards are pinned.
-const SPIN_US_PINNED: u64 = 50;
+/// Default of `QUEEN_SPIN_US` when shards are pinned. It covers 1,000 requests/s from a client
+/// whose timer has a resolution of 1 ms.
+const SPIN_US_PINNED: u64 = 2_000;
 
 /// Why [`Config::load`] returned no configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,7 +154,7 @@ impl Loader {
         }
     }
 
-    /// Returns the busy-poll time in microseconds, or 0 if busy polling would starve another
+    /// Returns the busy-poll limit in microseconds, or 0 if busy polling would starve another
     /// thread.
     fn spin_us(&mut self, args: &CpuArgs, pins: &[Option<usize>], host: &Host<'_>) -> u64 {
         let pinned = pins.iter().all(Option::is_some);
@@ -425,6 +426,17 @@ pub(super) mod tests {
         let oversubscribed = load(&["--spin-us", "70", "--shards", "4"], &[]).unwrap();
         assert_eq!(oversubscribed.server.spin_us, 0);
         assert!(oversubscribed.warnings[0].ends_with("QUEEN_SPIN_US is ignored"));
+    }
+
+    #[test]
+    fn single_cpu_polls_unless_it_has_a_quota() {
+        for (quota, pin, spin_us) in [(None, Some(3), SPIN_US_PINNED), (Some(0), None, 0)] {
+            let cgroup = CgroupLimits { cpus: quota, memory_bytes: None };
+            let host = Host { usable_cpus: &[3], cgroup, ..Host::default() };
+            let server = Config::load(["queen"], |_| None, &host).unwrap().server;
+            assert_eq!(server.pins, [pin]);
+            assert_eq!(server.spin_us, spin_us);
+        }
     }
 
     #[test]

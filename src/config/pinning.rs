@@ -6,7 +6,7 @@ use queen_types::limits::SHARDS_MAX;
 /// The value of `QUEEN_PIN`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Pin {
-    /// Pin the shards if that leaves a CPU for the engine.
+    /// Pin the shards if that leaves a CPU for the engine, or if one shard has the only CPU.
     Auto,
     Off,
     /// Pin each shard to the CPU at its index.
@@ -96,7 +96,7 @@ pub(super) fn plan(pin: &Pin, shards: u16, usable_cpus: &[usize]) -> PinPlan {
     assert!(shards > 0);
     match pin {
         Pin::Off => PinPlan::unpinned(shards, "QUEEN_PIN is off"),
-        Pin::Auto if shards < usable => {
+        Pin::Auto if shards < usable || shards == 1 => {
             let (cpus, remaining) = usable_cpus.split_at(shards);
             PinPlan::pinned(cpus, remaining.to_vec(), "automatic")
         }
@@ -232,7 +232,7 @@ mod tests {
             fits.summary,
             "3 shards pinned to CPU 1,4-5 (automatic); the engine gets CPU 7-8"
         );
-        for (shards, usable) in [(4, &[1, 4, 5, 7][..]), (1, &[3]), (63, &[0, 1])] {
+        for (shards, usable) in [(4, &[1, 4, 5, 7][..]), (2, &[3]), (63, &[0, 1])] {
             let full = plan(&Pin::Auto, shards, usable);
             assert_eq!(full.pins, vec![None; usize::from(shards)]);
             assert!(full.engine_cpus.is_empty());

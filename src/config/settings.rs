@@ -135,11 +135,13 @@ pub(super) struct CpuArgs {
     #[arg(value_parser = integer(1, limits::SHARDS_MAX.into()))]
     pub shards: Option<u64>,
     /// CPUs to pin the shards to, in order; the engine gets the rest. `auto` uses the first usable
-    /// CPUs, provided that one is left for the engine and that no cgroup quota limits them.
+    /// CPUs, provided that one is left for the engine or there is only one, and that no cgroup quota
+    /// limits them.
     #[arg(long, env = "QUEEN_PIN", default_value = "auto", value_parser = pin)]
     pub pin: Pin,
-    /// How long a shard busy-polls after its last event before it sleeps. Defaults to 50 for pinned
-    /// shards without a cgroup CPU quota, otherwise 0.
+    /// The longest time that a shard busy-polls after an event before it sleeps. The actual time
+    /// adapts to the traffic. Defaults to 2000 for pinned shards without a cgroup CPU quota,
+    /// otherwise 0.
     #[arg(long, env = "QUEEN_SPIN_US", value_parser = integer(0, 100_000))]
     pub spin_us: Option<u64>,
 }

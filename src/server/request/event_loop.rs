@@ -6,6 +6,7 @@ use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::task::{Context, Poll};
 
+use super::busy_poll::BusyPoll;
 use super::handler::RequestHandler;
 use crate::core::ShardCore;
 use crate::notifiers::CoreNotifiers;
@@ -24,9 +25,10 @@ pub(crate) struct EventLoop {
     /// Set while completions are being sent, which can cause further input to the core.
     is_flushing: Cell<bool>,
     notifiers: CoreNotifiers,
-    /// How long the core busy-polls after its last event before it sleeps. 0 disables this.
+    /// The longest time that the core busy-polls after an event. 0 disables this.
     spin_us: u64,
-    last_event: Cell<MonoTime>,
+    /// Set by an event, and cleared when [`run_mesh`] has recorded its time.
+    has_new_event: Cell<bool>,
     /// Wakes [`run_mesh`], so that it resumes busy-polling after local activity.
     activity: Notify,
     /// The deadline that [`run_timer`] is sleeping until.
@@ -44,7 +46,7 @@ impl EventLoop {
             is_flushing: Cell::new(false),
             notifiers,
             spin_us,
-            last_event: Cell::new(MonoTime::ZERO),
+            has_new_event: Cell::new(false),
             activity: Notify::new(),
             timer_deadline: Cell::new(MonoTime::NEVER),
             rearm_timer: Notify::new(),
@@ -57,10 +59,10 @@ impl EventLoop {
         self.core.borrow()
     }
 
-    /// Restarts the busy-poll window.
+    /// Restarts the busy-poll window. Deadlines and pings must not call this, or they would keep an
+    /// idle core polling.
     pub(super) fn record_activity(&self) {
-        if self.spin_us > 0 {
-            self.last_event.set(runtime::now());
+        if self.spin_us > 0 && !self.has_new_event.replace(true) {
             self.activity.notify();
         }
     }
@@ -69,12 +71,16 @@ impl EventLoop {
         self.notifiers.wake_all();
     }
 
-    /// Whether the busy-poll window after the last event is still open.
-    fn should_spin(&self) -> bool {
-        self.spin_us > 0 && {
-            let idle = runtime::now().since(self.last_event.get());
-            idle.as_micros() < u128::from(self.spin_us)
+    /// Whether the core, which has no frames to process, should poll instead of sleeping.
+    fn should_spin(&self, busy_poll: &mut BusyPoll) -> bool {
+        if self.spin_us == 0 {
+            return false;
         }
+        let now = runtime::now();
+        if self.has_new_event.take() {
+            busy_poll.record_event(now);
+        }
+        busy_poll.should_poll(now)
     }
 
     /// Ready after local activity. Never ready if busy-polling is disabled.
@@ -92,6 +98,7 @@ impl RequestHandler {
     pub(super) fn with_core<T>(&self, input: impl FnOnce(&mut ShardCore, MonoTime) -> T) -> T {
         let output = input(&mut self.event_loop.core.borrow_mut(), runtime::now());
         flush(self);
+        self.event_loop.record_activity();
         output
     }
 }
@@ -109,7 +116,6 @@ fn flush(handler: &RequestHandler) {
         handler.responder().complete(completion, &mut written_bytes);
     }
     event_loop.is_flushing.set(false);
-    event_loop.record_activity();
 
     let mut core = event_loop.core.borrow_mut();
     event_loop.notifiers.wake(core.flush());
@@ -146,17 +152,18 @@ fn publish_counters(core: &mut ShardCore, counters: &CoreCounters) {
     }
 }
 
-/// Processes frames from other threads. When idle it busy-polls briefly before sleeping, because
-/// waking a core costs more than serving a request.
+/// Processes frames from other threads. When idle it sleeps, unless [`BusyPoll`] expects another
+/// event soon.
 pub(crate) async fn run_mesh(handler: &RequestHandler, receiver: WakeReceiver) {
     let event_loop = &handler.event_loop;
     let try_sleep = || event_loop.core.borrow_mut().try_sleep();
     // Reused across iterations, so the pending kernel read is not cancelled and resubmitted.
     let mut wakeup = pin!(receiver.wait());
+    let mut busy_poll = BusyPoll::new(event_loop.spin_us);
     loop {
         if receive_frames(handler) {
             runtime::yield_now().await;
-        } else if event_loop.should_spin() {
+        } else if event_loop.should_spin(&mut busy_poll) {
             runtime::poll_io().await;
         } else if try_sleep() {
             let woken = poll_fn(|context| match wakeup.as_mut().poll(context) {
@@ -187,6 +194,7 @@ fn receive_frames(handler: &RequestHandler) -> bool {
     // A wake-up without frames can mean that a full channel now has space for our overflow.
     if remaining < FRAMES_STEP_MAX || core.borrow().mesh().overflow_len() > 0 {
         flush(handler);
+        handler.event_loop.record_activity();
     }
     remaining == 0 || now > end
 }
@@ -197,7 +205,8 @@ pub(crate) async fn run_timer(handler: &RequestHandler) {
     loop {
         // This task is awake, so suppress notifications to it.
         event_loop.timer_deadline.set(MonoTime::ZERO);
-        handler.with_core(ShardCore::tick);
+        event_loop.core.borrow_mut().tick(runtime::now());
+        flush(handler);
         let next = event_loop.core().next_deadline().unwrap_or(MonoTime::NEVER);
         event_loop.timer_deadline.set(next);
         if next <= runtime::now() {

@@ -56,7 +56,7 @@ pub(crate) struct HandlerParts {
     /// The timeout of long polls that do not specify one.
     pub(crate) pop_default_timeout_ms: u64,
     pub(crate) timer_limits: TimerLimits,
-    /// How long the core busy-polls after its last event before it sleeps. 0 disables this.
+    /// The longest time that the core busy-polls after an event. 0 disables this.
     pub(crate) spin_us: u64,
 }
 

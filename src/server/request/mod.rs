@@ -10,6 +10,7 @@
 //! by `event_loop`, leaves through `respond`. `session` does the work of `handler` for the frames of a
 //! WebSocket.
 
+mod busy_poll;
 pub(super) mod event_loop;
 mod execute;
 pub(super) mod forwarding;

@@ -1,8 +1,9 @@
-//! Busy polling after the last event (`QUEEN_SPIN_US`).
+//! Busy polling between events (`QUEEN_SPIN_US`).
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
 use serde_json::json;
 
 use crate::ephemeral::UNTIL_WOKEN;
@@ -36,7 +37,7 @@ fn busy_s(broker: &Broker, shards: u16) -> f64 {
 #[test]
 fn spinning_core_serves_timers_and_other_cores() {
     in_parallel(&setups(), |&setup| {
-        // Long enough that the core never sleeps between events.
+        // Long enough that the core polls between the events of a round.
         let broker = polling(setup, 100_000).start();
         let queue = broker.queue("polled");
         // No lease timer may wake a core that has stopped polling.
@@ -62,20 +63,58 @@ fn spinning_core_serves_timers_and_other_cores() {
     });
 }
 
+/// Repeats `step` until the shards use less than a quarter of a CPU over one period.
+fn assert_mostly_asleep(broker: &Broker, shards: u16, mut step: impl FnMut()) {
+    eventually("the cores sleep most of the time", || {
+        let before = busy_s(broker, shards);
+        let start = Instant::now();
+        while start.elapsed() < Duration::from_millis(400) {
+            step();
+        }
+        busy_s(broker, shards) - before < start.elapsed().as_secs_f64() / 4.0
+    });
+}
+
 #[test]
 fn idle_core_stops_spinning() {
     in_parallel(&setups(), |&setup| {
         let broker = polling(setup, 2_000).start();
         let queue = broker.queue("idle");
         queue.push(&[json!(1)]);
-        // Each scrape starts another spin period, so measure over a much longer window.
-        let window = Duration::from_millis(400);
-        eventually("the cores sleep most of the time", || {
-            let before = busy_s(&broker, setup.shards);
-            sleep(window);
-            let busy = busy_s(&broker, setup.shards) - before;
-            busy < window.as_secs_f64() / 4.0
-        });
+        assert_mostly_asleep(&broker, setup.shards, || sleep(Duration::from_millis(100)));
         assert_eq!(queue.pop_payloads("autoAck=true"), [json!(1)]);
+    });
+}
+
+#[test]
+fn sparse_requests_cause_no_polling() {
+    let broker = polling(Setup::with_shards(1), 20_000).start();
+    let queue = broker.queue("sparse");
+    assert_mostly_asleep(&broker, 1, || {
+        queue.push(&[json!(1)]);
+        sleep(Duration::from_millis(25));
+    });
+}
+
+#[test]
+fn broker_on_one_cpu_is_pinned_and_leaves_it_to_a_busy_client() {
+    // Runs on a new thread, whose affinity the broker inherits.
+    in_parallel(&[Setup::with_shards(1)], |&setup| {
+        let cpu = sched_getcpu();
+        let mut mask = CpuSet::new();
+        mask.set(cpu);
+        sched_setaffinity(None, &mask).expect("set the affinity");
+        let builder = BrokerBuilder::new(setup).set("QUEEN_PIN", "auto");
+        let broker = builder.set("QUEEN_SPIN_US", 100_000).start();
+        let expected = format!("1 shard pinned to CPU {cpu} (automatic)");
+        eventually("the CPU placement is logged", || broker.output().contains(&expected));
+        let queue = broker.queue("shared");
+        assert_mostly_asleep(&broker, 1, || {
+            queue.push(&[json!(1)]);
+            let start = Instant::now();
+            while start.elapsed() < Duration::from_millis(10) {
+                std::hint::spin_loop();
+            }
+        });
     });
 }

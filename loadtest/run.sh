@@ -49,7 +49,7 @@ list() {
     name=${script##*/}
     IFS= read -r line <"$script"
     line=${line#-- }
-    printf 'bash loadtest/run.sh %-3s %-20s # %s\n' \
+    printf 'bash loadtest/run.sh %-3s %-22s # %s\n' \
       "$([[ $script == *.lua ]] && printf wrk || printf k6)" "${name%.*}" "${line#// }"
   done
 }

@@ -124,7 +124,9 @@ fn scenarios_are_listed_and_documented() {
 /// A one-byte memory budget makes the broker reject every push.
 #[test]
 fn rejected_request_fails_run() {
-    for (tool, name) in [("wrk", "pipelined"), ("k6", "presence_fan_out")] {
+    for (tool, name) in
+        [("wrk", "pipelined"), ("k6", "presence_fan_out"), ("k6", "request_reply_session")]
+    {
         let mut command = scenario(tool, name, &["--tiny"]);
         command.env("QUEEN_EPHEMERAL_MAX_BYTES", "1");
         let (stdout, stderr) = run(&mut command, 1);

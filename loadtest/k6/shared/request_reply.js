@@ -1,7 +1,8 @@
-// Request/reply: requesters push a request and long-poll their inbox; responders pop requests in
+// Request/reply: requesters push a request and wait for its reply; responders receive requests in
 // batches and push the replies.
 import exec from 'k6/execution';
 import { Counter, Trend } from 'k6/metrics';
+import { runSession } from './session.js';
 import { POLL_TIMEOUT_MS, ack, ackBody, exchange, expect, finished, pop, push, pushBody, role, sized } from './wire.js';
 
 const SIZE = sized({ requesters: 2, responders: 1, seconds: 1 }, { requesters: 16, responders: 4, seconds: 10 });
@@ -12,6 +13,8 @@ const DONE_QUEUE = 'k6-requests-done';
 const BATCH = 16;
 // Idle time after which a responder checks whether the requesters have finished.
 const IDLE_MS = 200;
+// Only reached if something has failed.
+const RUN_TIMEOUT_MS = SIZE.seconds * 1000 + 2 * POLL_TIMEOUT_MS;
 const TEXT = 'x'.repeat(200);
 
 const ROUND_TRIP = new Trend('round_trip', true);
@@ -76,8 +79,7 @@ function replyTo({ payload }) {
 // Responds until all requesters finish. `step` replies to one batch and returns the next.
 function respondWith(step) {
   const responder = exec.scenario.iterationInTest;
-  // Only reached if a requester has failed.
-  const deadline = Date.now() + SIZE.seconds * 1000 + 2 * POLL_TIMEOUT_MS;
+  const deadline = Date.now() + RUN_TIMEOUT_MS;
   let batch = [];
   let done = 0;
   while (batch.length > 0 || done < SIZE.requesters) {
@@ -116,4 +118,58 @@ export function respondByPushAndPop() {
     }
     return pop(REQUESTS, POP_OPTIONS);
   });
+}
+
+// Pushes each request without waiting for a result, and receives the reply at the session's address.
+export function requestBySession() {
+  const end = Date.now() + SIZE.seconds * 1000;
+  let address;
+  let n = 0;
+  let sent;
+  const request = (session) => {
+    sent = Date.now();
+    session.send({ op: 'push', queue: REQUESTS, payload: { replyTo: address, n, text: TEXT } });
+  };
+  runSession(RUN_TIMEOUT_MS, (frame, session) => {
+    if (frame.id === 'connect') {
+      address = frame.replyTo;
+      request(session);
+    } else if (frame.id === 'done') {
+      session.close();
+    } else if (frame.op === 'reply') {
+      ROUND_TRIP.add(Date.now() - sent);
+      expect('reply matches request', frame.payload.square === n * n);
+      REPLIES.add(1);
+      n += 1;
+      if (Date.now() < end) {
+        request(session);
+      } else {
+        session.send({ op: 'push', id: 'done', queue: DONE_QUEUE, payload: address });
+      }
+    }
+  });
+  finished();
+}
+
+// Subscribes to the requests, and returns their credit together with the replies.
+export function respondBySession() {
+  const requests = { id: 1, queue: REQUESTS, group: GROUP, credit: BATCH };
+  const group = `responder-${exec.scenario.iterationInTest}`;
+  const completions = { id: 2, queue: DONE_QUEUE, group, credit: SIZE.requesters };
+  let done = 0;
+  runSession(RUN_TIMEOUT_MS, (frame, session) => {
+    if (frame.id === 'connect') {
+      session.send({ op: 'subscribe', autoAck: true, ...requests });
+      session.send({ op: 'subscribe', autoAck: true, ...completions });
+    } else if (frame.op === 'messages' && frame.subscription === requests.id) {
+      frame.messages.forEach((message) => session.send({ op: 'push', ...replyTo(message) }));
+      session.send({ op: 'credit', subscription: requests.id, credit: frame.messages.length });
+    } else if (frame.op === 'messages') {
+      done += frame.messages.length;
+      if (done === SIZE.requesters) {
+        session.close();
+      }
+    }
+  });
+  finished();
 }

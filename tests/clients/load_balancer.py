@@ -3,12 +3,14 @@
     bash tuning/cluster.sh --proxy nginx -- python3 tests/clients/load_balancer.py
 """
 
+import base64
 import json
 import os
 import signal
+import socket
 import time
-from contextlib import closing
-from http.client import HTTPConnection
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection, parse_headers
 from urllib.parse import quote, urlsplit
 
 URL = os.environ["QUEEN_URL"]
@@ -56,6 +58,81 @@ def eventually(condition):
         time.sleep(0.02)
 
 
+class Session:
+    """A WebSocket client that is just sufficient for docs/sessions.md."""
+
+    TEXT, PING, PONG = 1, 9, 10
+
+    def __init__(self, origin=URL):
+        self.socket = socket.create_connection(("127.0.0.1", PORT), TIMEOUT_S)
+        self.input = self.socket.makefile("rb")
+        self.frames = []
+        self.socket.sendall(
+            f"GET {API}/session HTTP/1.1\r\nHost: 127.0.0.1:{PORT}\r\nOrigin: {origin}\r\n"
+            "Connection: keep-alive, Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
+            f"Sec-WebSocket-Key: {base64.b64encode(os.urandom(16)).decode()}\r\n\r\n".encode()
+        )
+        self.status = int(self.input.readline().split()[1])
+        parse_headers(self.input)
+
+    def close(self):
+        self.input.close()
+        self.socket.close()
+
+    def write(self, opcode, data):
+        if len(data) < 126:
+            length = bytes([0x80 | len(data)])
+        elif len(data) < 1 << 16:
+            length = b"\xfe" + len(data).to_bytes(2, "big")
+        else:
+            length = b"\xff" + len(data).to_bytes(8, "big")
+        # A mask of zeros leaves the data unchanged.
+        self.socket.sendall(bytes([0x80 | opcode]) + length + bytes(4) + data)
+
+    def read(self):
+        first, length = self.input.read(2)
+        if length >= 126:
+            length = int.from_bytes(self.input.read(2 if length == 126 else 8), "big")
+        return first & 0x0F, self.input.read(length)
+
+    def send(self, op, **fields):
+        self.write(self.TEXT, json.dumps({"op": op, **fields}).encode())
+
+    def receive(self, op):
+        while not self.frames:
+            opcode, data = self.read()
+            if opcode == self.PING:
+                self.write(self.PONG, data)
+            else:
+                assert opcode == self.TEXT, (opcode, data)
+                self.frames = json.loads(data)
+        frame = self.frames.pop(0)
+        assert frame["op"] == op and "error" not in frame, frame
+        return frame
+
+    def call(self, op, **fields):
+        self.send(op, id=1, **fields)
+        return self.receive("result")
+
+
+@contextmanager
+def connect():
+    with closing(Session()) as session:
+        assert session.status == 101, session.status
+        session.address = session.call("connect")["replyTo"]
+        yield session
+
+
+def round_trip(queue, payload):
+    """Consecutive connections reach different brokers."""
+    with connect() as responder, connect() as requester:
+        responder.call("subscribe", queue=queue, autoAck=True, credit=1)
+        requester.send("push", queue=queue, payload=payload)
+        [message] = responder.receive("messages")["messages"]
+        responder.send("push", queue=requester.address, payload=message["payload"])
+        return requester.receive("reply")["payload"]
+
+
 def all_brokers_serve_one_queue():
     for number in range(30):
         assert push("shared", number) == 201
@@ -71,6 +148,25 @@ def disconnect_cancels_a_waiting_pop():
         eventually(lambda: sum(metric("queen_core_parked_long_polls")) == 0)
         assert push(queue, number) == 201
         assert pop(queue) == [number]
+
+
+def sessions_carry_requests_and_replies():
+    for number in range(6):
+        assert round_trip(f"calls-{number}", number) == number
+
+
+def idle_session_is_pinged():
+    with connect() as session:
+        assert session.read()[0] == Session.PING
+
+
+def disconnect_ends_a_subscription():
+    with connect() as session:
+        session.call("subscribe", queue="unsubscribed", autoAck=True, credit=1)
+        eventually(lambda: sum(metric("queen_core_parked_long_polls")) == 1)
+    eventually(lambda: sum(metric("queen_core_parked_long_polls")) == 0)
+    assert push("unsubscribed", 1) == 201
+    assert pop("unsubscribed") == [1]
 
 
 def close_during_an_ack_crashes_no_broker():
@@ -109,6 +205,7 @@ def large_messages_pass():
     payload = "x" * (8 << 20)
     assert push("large", payload) == 201
     assert pop("large") == [payload]
+    assert round_trip("large-call", payload) == payload
 
 
 def escaped_names_pass():
@@ -119,6 +216,8 @@ def escaped_names_pass():
 def only_the_dashboard_origin_is_allowed():
     assert push("browser", 1, Origin=URL) == 201
     assert push("browser", 1, Origin="http://other.example") == 403
+    with closing(Session(origin="http://other.example")) as session:
+        assert session.status == 403
 
 
 def peer_route_is_blocked_by_the_proxy():
@@ -132,11 +231,15 @@ def service_continues_after_a_kill():
     for number in range(30):
         assert push(f"after-{number}", number) == 201
         assert pop(f"after-{number}") == [number]
+        assert round_trip(f"call-after-{number}", number) == number
 
 
 for test in [
     all_brokers_serve_one_queue,
     disconnect_cancels_a_waiting_pop,
+    sessions_carry_requests_and_replies,
+    idle_session_is_pinged,
+    disconnect_ends_a_subscription,
     close_during_an_ack_crashes_no_broker,
     large_messages_pass,
     escaped_names_pass,

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::RequestStats;
 use super::process::thread_cpu_time;
+use super::{RequestStats, SessionCounters};
 use queen_types::limits;
 
 const CORES_MAX: usize = limits::CORES_MAX as usize;
@@ -19,6 +19,11 @@ impl LocalCounter {
     /// Must only be called by the owning core.
     pub fn add(&self, count: u64) {
         self.set(self.get().wrapping_add(count));
+    }
+
+    /// Must only be called by the owning core.
+    pub fn subtract(&self, count: u64) {
+        self.set(self.get().wrapping_sub(count));
     }
 
     /// Must only be called by the owning core.
@@ -52,6 +57,7 @@ pub struct CoreCounters {
     /// Responses with a 4xx or 5xx status.
     pub rejected: LocalCounter,
     pub responses: RequestStats,
+    pub sessions: SessionCounters,
     /// Connections accepted.
     pub accepted: LocalCounter,
     /// Currently open connections.

@@ -11,6 +11,7 @@ mod history;
 mod logs;
 mod process;
 mod requests;
+mod sessions;
 
 pub use counters::{CoreCounters, LocalCounter, MetricsRegistry, Totals};
 pub use exposition::{Exposition, Family, Labels, Value};
@@ -19,6 +20,7 @@ pub use history::{History, Interval, MessageRates, Window, per_second, unix_now_
 pub use logs::init_logging;
 pub use process::ProcessStats;
 pub use requests::{Latencies, RequestRecorder, RequestStats};
+pub use sessions::{CodeCounters, SessionCounters};
 
 /// Locks a mutex that protects statistics, which stay usable after a panic.
 pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {

@@ -155,7 +155,11 @@ impl ShardCore {
     }
 
     pub fn statistics(&self) -> Statistics {
-        self.shard.statistics()
+        let mut statistics = self.shard.statistics();
+        // A reply is pushed and delivered in one step, without reaching the shard.
+        statistics.pushed += self.reply_addresses.delivered;
+        statistics.popped += self.reply_addresses.delivered;
+        statistics
     }
 
     /// Number of long polls parked on this shard.

@@ -16,9 +16,13 @@ use queen_types::{
 const TOO_MANY_REPLIES: RequestError =
     RequestError::Overloaded { text: "the caller has not read its earlier replies; retry shortly" };
 
-/// The open addresses, by their secret.
+/// The open addresses.
 #[derive(Debug, Default)]
-pub(crate) struct ReplyAddresses(HashMap<u128, Recipient>);
+pub(crate) struct ReplyAddresses {
+    by_secret: HashMap<u128, Recipient>,
+    /// The total number of messages passed to recipients.
+    pub(super) delivered: u64,
+}
 
 /// The owner of a reply address.
 #[derive(Debug)]
@@ -33,23 +37,24 @@ pub(crate) struct Recipient {
 
 impl ReplyAddresses {
     pub(crate) fn open(&mut self, address: ReplyAddress, recipient: Recipient) {
-        self.0.insert(address.secret, recipient);
+        self.by_secret.insert(address.secret, recipient);
     }
 
     pub(crate) fn close(&mut self, address: ReplyAddress) {
-        self.0.remove(&address.secret);
+        self.by_secret.remove(&address.secret);
     }
 
     /// Moves the payloads of `push` into a completion, unless the address has ended.
     pub(super) fn deliver(
-        &self,
+        &mut self,
         tenant: TenantId,
         address: ReplyAddress,
         push: &mut Push<'_>,
         completions: &mut VecDeque<Completion>,
     ) -> Reply {
         let count = push.payloads.len() as u32;
-        let recipient = self.0.get(&address.secret).filter(|recipient| recipient.tenant == tenant);
+        let recipient =
+            self.by_secret.get(&address.secret).filter(|recipient| recipient.tenant == tenant);
         let Some(recipient) = recipient else {
             return Reply::Pushed(Pushed { discarded: count, ..Pushed::without_ttl(count) });
         };
@@ -64,6 +69,7 @@ impl ReplyAddresses {
         recipient.unsent_bytes.store(unsent_bytes + bytes, Ordering::Relaxed);
         let response = Response::Replies(std::mem::take(&mut push.payloads));
         completions.push_back(Completion { request_id: recipient.request_id, response });
+        self.delivered += u64::from(count);
         Reply::Pushed(Pushed::without_ttl(count))
     }
 }

@@ -34,6 +34,7 @@ use identity::{Credentials, Identity};
 use queen_api::write_json::put;
 use queen_api::{ApiError, Request};
 use queen_ephemeral::api::session::encode;
+use queen_metrics::SessionCounters;
 use queen_net::websocket::{CloseReason, WebSocket, handshake};
 use queen_net::{Connections, Service};
 use queen_runtime::{self as runtime, Notify};
@@ -82,6 +83,8 @@ struct Session {
     identity: RefCell<Option<Identity>>,
     pending: PendingOperations,
     subscriptions: RefCell<Subscriptions>,
+    /// This session's share of the gauge of subscriptions.
+    counted_subscriptions: Cell<u64>,
     running_tasks: Cell<u8>,
 }
 
@@ -123,9 +126,11 @@ impl Sessions {
             identity: RefCell::new(None),
             pending: PendingOperations::default(),
             subscriptions: RefCell::default(),
+            counted_subscriptions: Cell::new(0),
             running_tasks: Cell::new(0),
         });
         self.all.borrow_mut().insert(Rc::clone(&session));
+        session.counters().open.add(1);
         tasks::start(&session);
         if !self.is_ticking.replace(true) {
             let connections = connections.clone();
@@ -198,6 +203,7 @@ impl Sessions {
 
     fn remove(&self, session: &Session) {
         self.all.borrow_mut().remove(session.id.session_slot());
+        session.counters().open.subtract(1);
         self.removed.notify();
     }
 
@@ -223,7 +229,18 @@ impl Session {
         self.connections.service()
     }
 
+    fn counters(&self) -> &SessionCounters {
+        &self.handler().counters.sessions
+    }
+
+    fn publish_subscription_count(&self) {
+        let count = self.subscriptions.borrow().len() as u64;
+        let gauge = &self.counters().subscriptions;
+        gauge.set(gauge.get() + count - self.counted_subscriptions.replace(count));
+    }
+
     fn tick(&self) {
+        self.publish_subscription_count();
         if let Err(reason) = self.socket.tick() {
             return self.abandon(reason);
         }
@@ -264,9 +281,11 @@ impl Session {
             return;
         }
         self.socket.close(reason);
+        self.counters().closed.increment(reason.code);
         self.pending.clear();
         let handler = self.handler();
         let subscriptions = self.subscriptions.take();
+        self.publish_subscription_count();
         for subscription in subscriptions.running() {
             handler.cancel(self.pop_id(subscription));
         }

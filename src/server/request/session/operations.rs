@@ -37,11 +37,12 @@ impl Session {
     #[inline]
     pub(super) fn execute(self: &Rc<Self>, frame: Frame<'_>) {
         let Frame { echo, operation } = frame;
+        self.counters().operations.add(1);
         let result = operation.map_err(ApiError::from).and_then(|op| self.run(&echo, op));
         let Err(err) = result else {
             return;
         };
-        self.socket.respond(|out| encode::failure(&echo, &err, out));
+        self.send_failure(&echo, &err);
         if self.identity.borrow().is_none() {
             self.close(NOT_CONNECTED);
         }

@@ -172,19 +172,24 @@ impl Session {
         }
     }
 
+    pub(super) fn send_failure(&self, echo: &Echo<'_>, err: &ApiError) {
+        self.counters().errors.increment(err.status());
+        self.socket.respond(|out| encode::failure(echo, err, out));
+    }
+
     #[inline]
     pub(super) fn send_result(&self, echo: &Echo<'_>, finished: &Finished<'_>) {
         let socket = &self.socket;
         match finished {
-            Finished::Local(Response::Error(err)) => {
-                socket.respond(|out| encode::failure(echo, err, out));
+            Finished::Local(Response::Error(err)) => self.send_failure(echo, err),
+            Finished::Local(Response::Ephemeral(EphemeralResponse::Rejected(err))) => {
+                self.send_failure(echo, &err.clone().into());
             }
-            Finished::Local(Response::Ephemeral(response))
-                if echo.wants_success || matches!(response, EphemeralResponse::Rejected(_)) =>
-            {
+            Finished::Local(Response::Ephemeral(response)) if echo.wants_success => {
                 socket.respond(|out| encode::response(echo, response, out));
             }
             Finished::Encoded { status, body, .. } if echo.wants_success || *status >= 400 => {
+                self.counters().errors.increment(*status);
                 socket.respond(|out| encode::result(echo, *status, out, |out| out.put_slice(body)));
             }
             _ => {}
@@ -231,6 +236,7 @@ impl Session {
                 self.send_result(&echo, &Finished::Encoded { status, body, delivery: None });
             }
             (None, Some((status, body))) if follow_up.has_ended => {
+                self.counters().errors.increment(status);
                 self.socket.respond(|out| encode::ended(id, status, &body, out));
             }
             (None, _) => {}

@@ -48,6 +48,7 @@ fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
     let mut out = Exposition::default();
     let totals = broker.metrics.totals();
     requests(&mut out, broker, &totals);
+    sessions(&mut out, broker.metrics);
     long_polls(&mut out, broker, &totals, naming);
     ephemeral(&mut out, broker, &totals);
     expiry(&mut out, &totals, broker.status);
@@ -93,6 +94,31 @@ fn requests(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals) {
         if durations.count() > 0 {
             family.series(&[("method", &method), ("route", &route)], durations);
         }
+    }
+}
+
+fn sessions(out: &mut Exposition, metrics: &MetricsRegistry) {
+    let cores = || metrics.cores().iter().map(|core| &core.sessions);
+    out.gauge("queen_sessions", "Open WebSocket sessions")
+        .value(cores().map(|core| core.open.get()).sum::<u64>());
+    out.gauge("queen_session_subscriptions", "Subscriptions of sessions")
+        .value(cores().map(|core| core.subscriptions.get()).sum::<u64>());
+    out.counter("queen_session_operations", "Frames received from sessions")
+        .value(cores().map(|core| core.operations.get()).sum::<u64>());
+    let family = out.counter("queen_session_errors", "Failed operations and ended subscriptions");
+    add_codes(family, "status", cores().flat_map(|core| core.errors.counts()));
+    let family = out.counter("queen_sessions_closed", "Sessions closed, by close code");
+    add_codes(family, "code", cores().flat_map(|core| core.closed.counts()));
+}
+
+/// Adds one series per code, with the sum of its counts.
+fn add_codes(family: &mut Family, label: &'static str, counts: impl Iterator<Item = (u16, u64)>) {
+    let mut sums = BTreeMap::<u16, u64>::new();
+    for (code, count) in counts {
+        *sums.entry(code).or_default() += count;
+    }
+    for (code, sum) in sums {
+        family.series(&[(label, &code)], sum);
     }
 }
 

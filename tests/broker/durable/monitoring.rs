@@ -10,7 +10,7 @@ use crate::durable::clock::set_database_clock;
 use crate::durable::fixture::{Fixture, durable_broker, wait_until_connected};
 use crate::support::token::{SECRET, bearer, bearer_with};
 use crate::support::{
-    Broker, BrokerBuilder, Client, Database, Server, eventually, eventually_within,
+    Broker, BrokerBuilder, Client, Database, Server, Session, eventually, eventually_within,
 };
 
 /// On a busy machine, the backlog sampler pauses for up to two minutes.
@@ -58,6 +58,15 @@ fn use_ephemeral_queues(client: &mut Client) {
             &json!({"queue": queue.to_string(), "messages": messages}),
         );
     }
+}
+
+/// Closes one session, and returns another that has a subscription and a failed operation.
+fn use_sessions(broker: &Broker) -> Session {
+    Session::connect(broker.plain_client(), json!({})).close();
+    let mut session = Session::connect(broker.plain_client(), json!({}));
+    session.subscribe("subscribed", json!({}));
+    session.expect(400, json!({"op": "unknown"}));
+    session
 }
 
 /// Lets a queue and a group expire, and a timer become late.
@@ -145,7 +154,9 @@ fn every_metric_moves() {
     let _uploads = [(); 8].map(|()| start_upload(&broker));
     waiter.send("GET", "/api/v1/ephemeral/pop?queue=w&wait=true&timeout=300000", None);
     session.batch_execute("BEGIN; SELECT txid_current()").unwrap();
-    unmoved.wait(&[&on_outage[..], &on_restart, &on_join].concat(), || ());
+    let mut subscriber = use_sessions(&broker);
+    unmoved.wait(&[&on_outage[..], &on_restart, &on_join].concat(), || subscriber.ping());
+    subscriber.close();
     for (gauge, count) in [("lag", 2), ("dead_letters", 1)] {
         let sample = format!("queen_queue_{gauge}{{class=\"durable\",queue=\"q\"}} {count}\n");
         eventually_within(SAMPLE_TIMEOUT, &sample, || broker.metrics().contains(&sample));

@@ -15,7 +15,7 @@ use crate::support::{Broker, Client, Response, encode, eventually_within};
 const WIDE_PARTITIONS: usize = 3_000;
 
 /// The highest value that each sample of a gauge may have after the cleanup.
-const IDLE_GAUGES: [(&str, f64); 10] = [
+const IDLE_GAUGES: [(&str, f64); 12] = [
     ("queen_buffer_bytes", 0.0),
     // The scrape itself.
     ("queen_connections", 1.0),
@@ -28,6 +28,8 @@ const IDLE_GAUGES: [(&str, f64); 10] = [
     ("queen_ephemeral_overhead_bytes", 4.0 * 16_384.0),
     ("queen_ephemeral_queues", 0.0),
     ("queen_parked_long_polls", 0.0),
+    ("queen_session_subscriptions", 0.0),
+    ("queen_sessions", 0.0),
 ];
 
 pub(super) struct Tenant {

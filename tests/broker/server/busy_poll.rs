@@ -87,6 +87,17 @@ fn idle_core_stops_spinning() {
 }
 
 #[test]
+fn pings_cause_no_polling() {
+    let broker = polling(Setup::with_shards(1), 100_000).start();
+    let mut session = broker.session();
+    session.subscribe("idle", json!({"credit": 1}));
+    assert_mostly_asleep(&broker, 1, || {
+        session.ping();
+        sleep(Duration::from_millis(10));
+    });
+}
+
+#[test]
 fn sparse_requests_cause_no_polling() {
     let broker = polling(Setup::with_shards(1), 20_000).start();
     let queue = broker.queue("sparse");

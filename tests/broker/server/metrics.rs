@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::support::queue::numbers;
-use crate::support::{BrokerBuilder, each_builder, each_setup, eventually};
+use crate::support::{BrokerBuilder, Session, each_builder, each_setup, eventually};
 
 #[test]
 fn all_families_are_exported_at_startup() {
@@ -235,4 +235,37 @@ fn history_works_without_a_database() {
     let time = first["timestamp"].as_str().unwrap();
     assert_eq!(series(&format!("interval=second&to={time}")), json!([first]));
     assert_ne!(series(&format!("interval=second&from={time}"))[0], first);
+}
+
+#[test]
+fn session_traffic_is_counted() {
+    let broker = BrokerBuilder::any().set("QUEEN_SHARDS", 2).start();
+    let expect = |samples: &[(&str, u64)]| {
+        for (name, value) in samples {
+            eventually(name, || broker.metrics().contains(&format!("\n{name} {value}\n")));
+        }
+    };
+    let mut session = Session::connect(broker.plain_client(), json!({}));
+    let subscription = session.subscribe("counted", json!({"autoAck": true, "credit": 1}));
+    for queue in ["counted".to_owned(), session.reply_to.clone()] {
+        session.expect(201, json!({"op": "push", "queue": queue, "payload": 1}));
+    }
+    session.messages(subscription, 1);
+    session.expect(400, json!({"op": "push"}));
+    expect(&[
+        ("queen_sessions", 1),
+        ("queen_session_subscriptions", 1),
+        ("queen_session_operations_total", 5),
+        (r#"queen_session_errors_total{status="400"}"#, 1),
+        (r#"queen_ephemeral_messages_total{verb="pushed"}"#, 2),
+        (r#"queen_ephemeral_messages_total{verb="popped"}"#, 2),
+    ]);
+    session.send(json!("not a frame"));
+    session.end();
+    drop(session);
+    expect(&[
+        ("queen_sessions", 0),
+        ("queen_session_subscriptions", 0),
+        (r#"queen_sessions_closed_total{code="1007"}"#, 1),
+    ]);
 }

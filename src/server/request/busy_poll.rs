@@ -15,8 +15,8 @@ const SCORE_DECAY: i64 = 16;
 /// Period over which contention is measured. One time slice of a background task is too small a
 /// part of it to count.
 const SAMPLE_MS: u64 = 100;
-/// A CPU is contended if the shard waits for it for more than this part of a sample.
-const RUN_DELAY_PERCENT_MAX: u64 = 5;
+/// The part of a sample for which the shard may wait for its CPU, or poll in vain.
+const TOLERATED_PERCENT: u64 = 5;
 /// The pause doubles up to this length, which leaves 3% of the time for sampling a contended CPU.
 const PAUSE_MS_MAX: u64 = 32 * SAMPLE_MS;
 
@@ -24,21 +24,36 @@ const PAUSE_MS_MAX: u64 = 32 * SAMPLE_MS;
 pub(super) struct BusyPoll {
     window: Window,
     contention: Contention,
+    /// The time of the previous decision, if that was to poll.
+    last_poll: Option<MonoTime>,
+    /// The previous poll found nothing.
+    is_waiting: bool,
 }
 
 impl BusyPoll {
     /// A `limit_us` of 0 disables polling.
     pub(super) fn new(limit_us: u64) -> BusyPoll {
-        BusyPoll { window: Window::new(limit_us), contention: Contention::default() }
+        BusyPoll {
+            window: Window::new(limit_us),
+            contention: Contention { limit_us, ..Contention::default() },
+            last_poll: None,
+            is_waiting: false,
+        }
     }
 
-    pub(super) fn record_event(&mut self, now: MonoTime) {
-        self.window.record_event(now);
-    }
-
-    /// Must be called on the shard's thread.
-    pub(super) fn should_poll(&mut self, now: MonoTime) -> bool {
-        self.window.is_open(now) && self.contention.allows_polling(now, run_delay_us)
+    /// Must be called on the shard's thread, whenever that has run out of work.
+    pub(super) fn should_poll(&mut self, now: MonoTime, has_new_event: bool) -> bool {
+        if has_new_event {
+            self.window.record_event(now);
+            self.contention.hits += u64::from(self.is_waiting);
+        } else if let Some(last_poll) = self.last_poll {
+            self.contention.polled_us += elapsed_us(last_poll, now);
+        }
+        let should_poll =
+            self.window.is_open(now) && self.contention.allows_polling(now, ThreadStats::read);
+        self.last_poll = should_poll.then_some(now);
+        self.is_waiting = should_poll && !has_new_event;
+        should_poll
     }
 }
 
@@ -87,14 +102,23 @@ impl Window {
     }
 }
 
-/// Detects that the shard shares its CPU, for example with a client or the engine.
+/// Detects that the shard shares its CPU, from either of two signs.
+///
+/// A busy thread, such as the engine, keeps the shard waiting for the CPU. A client that needs little
+/// CPU time does not, but it can only send while the shard sleeps or is preempted, so polling delays
+/// it and avoids no context switch.
 ///
 /// Polling is suspended rather than interleaved with `sched_yield`: a thread that yields waits for
 /// the other's whole time slice, whereas one that wakes from sleep can preempt it.
 #[derive(Default)]
 struct Contention {
+    limit_us: u64,
     /// Absent during a pause, when the run delay consists mostly of the shard's own wake-ups.
     sample: Option<Sample>,
+    /// The events that polling has waited for in this sample.
+    hits: u64,
+    /// The time of the polls in this sample that found nothing.
+    polled_us: u64,
     /// The end of the current sample or pause.
     deadline: MonoTime,
     /// The length of the last pause, or 0 if the last sample found no contention.
@@ -103,34 +127,43 @@ struct Contention {
 
 struct Sample {
     start: MonoTime,
-    run_delay_us: u64,
+    stats: ThreadStats,
 }
 
 impl Contention {
-    /// Calls `run_delay_us` at most once per [`SAMPLE_MS`]. An unknown delay counts as contention.
+    /// Calls `read_stats` at most once per [`SAMPLE_MS`]. Its failure counts as contention.
     fn allows_polling(
         &mut self,
         now: MonoTime,
-        run_delay_us: impl FnOnce() -> Option<u64>,
+        read_stats: impl FnOnce() -> Option<ThreadStats>,
     ) -> bool {
         if now < self.deadline {
             return self.sample.is_some();
         }
-        let Some(run_delay_us) = run_delay_us() else {
+        let Some(stats) = read_stats().filter(|stats| !self.is_contended(now, stats)) else {
             self.pause(now);
             return false;
         };
-        if let Some(sample) = &self.sample {
-            let waited_us = run_delay_us.saturating_sub(sample.run_delay_us);
-            if waited_us * 100 > elapsed_us(sample.start, now) * RUN_DELAY_PERCENT_MAX {
-                self.pause(now);
-                return false;
-            }
+        if self.sample.is_some() {
             self.pause_ms = 0;
         }
-        self.sample = Some(Sample { start: now, run_delay_us });
+        self.sample = Some(Sample { start: now, stats });
+        self.hits = 0;
+        self.polled_us = 0;
         self.deadline = now.after_ms(SAMPLE_MS);
         true
+    }
+
+    fn is_contended(&self, now: MonoTime, stats: &ThreadStats) -> bool {
+        let Some(sample) = &self.sample else {
+            return false;
+        };
+        let tolerated_us = elapsed_us(sample.start, now) * TOLERATED_PERCENT / 100;
+        let run_delay_us = stats.run_delay_us.saturating_sub(sample.stats.run_delay_us);
+        let preemptions = stats.preemptions.saturating_sub(sample.stats.preemptions);
+        // Twice what `Window` pays for a hit, as a margin for preemptions by background tasks.
+        let justified_us = self.hits.saturating_sub(preemptions) * 2 * self.limit_us;
+        run_delay_us > tolerated_us || self.polled_us > justified_us + tolerated_us
     }
 
     fn pause(&mut self, now: MonoTime) {
@@ -140,11 +173,23 @@ impl Contention {
     }
 }
 
-/// Returns the total time for which the calling thread was runnable but had no CPU.
-fn run_delay_us() -> Option<u64> {
-    let schedstat = fs::read_to_string("/proc/thread-self/schedstat").ok()?;
-    let run_delay_ns: u64 = schedstat.split_whitespace().nth(1)?.parse().ok()?;
-    Some(run_delay_ns / 1_000)
+/// The scheduler's totals for one thread.
+struct ThreadStats {
+    /// The time for which it was runnable but had no CPU.
+    run_delay_us: u64,
+    preemptions: u64,
+}
+
+impl ThreadStats {
+    /// Reads those of the calling thread.
+    fn read() -> Option<ThreadStats> {
+        let schedstat = fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+        let run_delay_ns: u64 = schedstat.split_whitespace().nth(1)?.parse().ok()?;
+        let status = fs::read_to_string("/proc/thread-self/status").ok()?;
+        let (_, rest) = status.split_once("nonvoluntary_ctxt_switches:")?;
+        let preemptions = rest.split_whitespace().next()?.parse().ok()?;
+        Some(ThreadStats { run_delay_us: run_delay_ns / 1_000, preemptions })
+    }
 }
 
 fn elapsed_us(start: MonoTime, end: MonoTime) -> u64 {
@@ -215,34 +260,49 @@ mod tests {
         assert_eq!(cost, Cost { wakeups: 20, polled_us: 0 });
     }
 
-    /// Returns for how many milliseconds of `period_ms` polling is allowed.
+    /// Returns for how many milliseconds polling is allowed, with one hit in each.
     fn polled_ms(
         contention: &mut Contention,
         period_ms: std::ops::Range<u64>,
-        run_delay_us: impl Fn(u64) -> Option<u64>,
+        stats: impl Fn(u64) -> Option<ThreadStats>,
     ) -> usize {
-        let allows =
-            |&ms: &u64| contention.allows_polling(MonoTime::ZERO.after_ms(ms), || run_delay_us(ms));
+        let allows = |&ms: &u64| {
+            contention.hits += 1;
+            contention.polled_us += 900;
+            contention.allows_polling(MonoTime::ZERO.after_ms(ms), || stats(ms))
+        };
         period_ms.filter(allows).count()
     }
 
-    #[test]
-    fn background_task_does_not_suspend_polling() {
-        let slice_per_second = |ms| Some(ms / 1_000 * 4_000);
-        assert_eq!(polled_ms(&mut Contention::default(), 0..10_000, slice_per_second), 10_000);
+    fn contention() -> Contention {
+        BusyPoll::new(LIMIT_US).contention
     }
 
     #[test]
-    fn contention_suspends_polling_while_it_lasts() {
-        let mut contention = Contention::default();
-        let run_delay_us = |ms: u64| Some(ms.min(60_000) * 100);
-        assert!(polled_ms(&mut contention, 0..60_000, run_delay_us) < 3_000);
-        assert!(polled_ms(&mut contention, 60_000..70_000, run_delay_us) > 6_000);
+    fn background_tasks_do_not_suspend_polling() {
+        let stats =
+            |ms| Some(ThreadStats { run_delay_us: ms / 1_000 * 4_000, preemptions: ms / 4 });
+        assert_eq!(polled_ms(&mut contention(), 0..10_000, stats), 10_000);
+    }
+
+    #[test]
+    fn busy_thread_suspends_polling_while_it_runs() {
+        let mut contention = contention();
+        let stats =
+            |ms: u64| Some(ThreadStats { run_delay_us: ms.min(60_000) * 100, preemptions: 0 });
+        assert!(polled_ms(&mut contention, 0..60_000, stats) < 3_000);
+        assert!(polled_ms(&mut contention, 60_000..70_000, stats) > 6_000);
         assert_eq!(contention.pause_ms, 0);
     }
 
     #[test]
-    fn unknown_run_delay_suspends_polling() {
-        assert_eq!(polled_ms(&mut Contention::default(), 0..10_000, |_| None), 0);
+    fn client_on_the_same_cpu_suspends_polling() {
+        let stats = |ms| Some(ThreadStats { run_delay_us: ms * 10, preemptions: ms });
+        assert!(polled_ms(&mut contention(), 0..60_000, stats) < 3_000);
+    }
+
+    #[test]
+    fn missing_statistics_suspend_polling() {
+        assert_eq!(polled_ms(&mut contention(), 0..10_000, |_| None), 0);
     }
 }

@@ -73,14 +73,7 @@ impl EventLoop {
 
     /// Whether the core, which has no frames to process, should poll instead of sleeping.
     fn should_spin(&self, busy_poll: &mut BusyPoll) -> bool {
-        if self.spin_us == 0 {
-            return false;
-        }
-        let now = runtime::now();
-        if self.has_new_event.take() {
-            busy_poll.record_event(now);
-        }
-        busy_poll.should_poll(now)
+        self.spin_us > 0 && busy_poll.should_poll(runtime::now(), self.has_new_event.take())
     }
 
     /// Ready after local activity. Never ready if busy-polling is disabled.

@@ -115,3 +115,68 @@ fn transaction_cannot_settle_a_message_behind_a_failure() {
     assert_eq!(tenant.read("sum")["value"], 1);
     assert_eq!(tenant.consume(), ["b"]);
 }
+
+/// Registers a query on `q`, and returns a function that builds a cycle. The cycle acks a message,
+/// keeps the lease, and pushes the message's payload to `sink`.
+fn cycle_builder(tenant: &Tenant) -> impl Fn(&Value, &str) -> Value + use<> {
+    let query = json!({"name": "s", "source_queue": "q", "config_hash": "1"});
+    let query = tenant.post("/streams/v1/queries", query).expect(200);
+    move |message, status| {
+        json!({
+            "query_id": query["query_id"], "partition_id": message["partitionId"],
+            "push_items": [{"queue": "sink", "payload": message["data"]}],
+            "ack": {
+                "transactionId": message["transactionId"], "leaseId": message["leaseId"],
+                "status": status, "count": 1,
+            },
+            "release_lease": false,
+        })
+    }
+}
+
+/// Returns whether a cycle has committed. Otherwise its ack must have been rejected.
+#[track_caller]
+fn commits(tenant: &Tenant, cycle: Value) -> bool {
+    let response = tenant.post("/streams/v1/cycle", cycle).expect(200);
+    assert!(response["success"] == true || response["code"] == "rejected_ack", "{response}");
+    response["success"] == true
+}
+
+const STREAM_POP: &str = "consumerGroup=streams.s&subscriptionMode=all&batch=10";
+
+#[test]
+fn cycles_apply_each_repeated_id_once() {
+    let tenant = Tenant::new();
+    let cycle = cycle_builder(&tenant);
+    push_all(&tenant, "p", &[("a", 1), ("b", 10), ("a", 100), ("c", 1_000)]);
+    let first = tenant.pop("q", STREAM_POP);
+    assert_eq!(column(&first, "data"), [1, 10]);
+    assert!(commits(&tenant, cycle(&first[0], "completed")));
+    assert!(!commits(&tenant, cycle(&first[0], "completed")));
+    assert!(commits(&tenant, cycle(&first[1], "completed")));
+
+    let second = tenant.pop("q", STREAM_POP);
+    assert!(!commits(&tenant, cycle(&first[0], "completed")));
+    assert!(commits(&tenant, cycle(&second[0], "completed")));
+    assert!(!commits(&tenant, cycle(&second[0], "completed")));
+    assert!(commits(&tenant, cycle(&second[1], "dlq")));
+    assert_eq!(column(&tenant.pop("sink", "batch=10"), "data"), [1, 10, 100]);
+    assert_eq!(column(&tenant.get("dlq?queue=q")["messages"], "data"), [1_000]);
+}
+
+/// A cycle has one ack, so the failure comes from an earlier one.
+#[test]
+fn cycle_cannot_complete_a_message_behind_a_failure() {
+    let tenant = Tenant::new();
+    let cycle = cycle_builder(&tenant);
+    push_all(&tenant, "p", &[("a", 1), ("b", 10)]);
+    for status in ["failed", "retry"] {
+        let leased = tenant.pop("q", STREAM_POP);
+        assert!(commits(&tenant, cycle(&leased[0], status)));
+        assert!(!commits(&tenant, cycle(&leased[1], "completed")));
+    }
+    let leased = tenant.pop("q", STREAM_POP);
+    assert_eq!(column(&leased, "data"), [1, 10]);
+    assert!(commits(&tenant, cycle(&leased[1], "completed")));
+    assert_eq!(column(&tenant.pop("sink", "batch=10"), "data"), [10]);
+}

@@ -120,10 +120,15 @@ pub(super) fn order_keys(tenant: TenantId, command: &Command) -> Vec<u64> {
         Command::ReplaySpool(replay) => {
             let partitions =
                 replay.entries.iter().map(|one| key((one.tenant, &one.queue, &one.partition)));
-            partitions.chain([key(replay.spool_id)]).collect()
+            let tenants = replay.entries.iter().map(|one| spool_key(one.tenant));
+            partitions.chain(tenants).chain([key(replay.spool_id)]).collect()
         }
         Command::Replay(_) => dead_letters(),
-        Command::Admin(op) if op.scope() == Scope::DeadLetters => dead_letters(),
+        Command::Admin(op) => match op.scope() {
+            Scope::None => Vec::new(),
+            Scope::DeadLetters => dead_letters(),
+            _ => vec![spool_key(tenant)],
+        },
         _ => Vec::new(),
     };
     let (kv, locks, timers) = command.state_ops();
@@ -134,6 +139,22 @@ pub(super) fn order_keys(tenant: TenantId, command: &Command) -> Vec<u64> {
     keys.extend(timers.iter().map(|op| key((tenant, "timer", &op.queue, &op.key))));
     keys.dedup();
     keys
+}
+
+/// Whether later commands that share an order key wait while this one is blocked. A pop waits for
+/// earlier pushes, and an admin write for an earlier spool replay, but not the other way round.
+pub(super) fn delays_successors(command: &Command) -> bool {
+    match command {
+        Command::Pop(_) => false,
+        Command::Admin(op) => op.scope() == Scope::DeadLetters,
+        _ => true,
+    }
+}
+
+/// Makes a tenant's admin writes wait for an earlier step of a spool replay. The step needs all of
+/// its queues cached and unlocked at once, which continuous admin writes would prevent forever.
+fn spool_key(tenant: TenantId) -> u64 {
+    key((tenant, "spool"))
 }
 
 /// The order key of a KV entry. All permits of a lock (named `lock#...`) share the lock's key, so

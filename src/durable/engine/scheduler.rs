@@ -16,7 +16,7 @@ use hashbrown::HashMap;
 use hashlink::LinkedHashSet;
 
 use super::EngineRequest;
-use super::dispatch::{self, Planned, order_keys};
+use super::dispatch::{self, Planned, delays_successors, order_keys};
 use super::pacer::ExpiryPacer;
 use super::waiters::Waiters;
 use super::workers::{FinishedJob, Job, TaskJob};
@@ -394,8 +394,7 @@ impl Scheduler {
         }
         entry.pins = self.cache.usage.pin_touched(|_| true);
         let request = &entry.request;
-        // A pop waits for earlier pushes to its partition, but does not delay later ones.
-        if entry.order_keys.is_empty() && !matches!(*request.command, Command::Pop(_)) {
+        if entry.order_keys.is_empty() && delays_successors(&request.command) {
             entry.order_keys = order_keys(request.tenant, &request.command);
             self.order.extend(entry.order_keys.iter().map(|&key| (key, ticket)));
         }

@@ -9,8 +9,7 @@ use crate::queue::planner::{Plan, Planner};
 use crate::queue::pop::PopOutcome;
 use crate::queue::task::{StepOutcome, Task, TaskKind};
 use crate::types::{
-    Ack, Command, DueKind, DueStep, LOCKS_NAMESPACE, Pop, PopTarget, PushItem, Reply,
-    SpoolReplayResult, TransactionOp,
+    Ack, Command, DueKind, DueStep, LOCKS_NAMESPACE, Pop, PopTarget, PushItem, Reply, TransactionOp,
 };
 use queen_types::{RequestError, TenantId};
 
@@ -54,9 +53,7 @@ pub(super) fn plan(
         Command::Replay(replay) => {
             planner.replay_dead_letters(replay)?.map(|outcome| Reply::Replayed(Box::new(outcome)))
         }
-        Command::ReplaySpool(replay) => {
-            Ok(Reply::SpoolReplayed(SpoolReplayResult::Position(planner.replay_spool(replay)?)))
-        }
+        Command::ReplaySpool(replay) => Ok(Reply::SpoolReplayed(planner.replay_spool(replay)?)),
         Command::Admin(op) => {
             if let Some(rewind) = op.rewind() {
                 planner.prepare_admin_rewind(rewind)?;

@@ -21,6 +21,8 @@ use queen_types::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
+const NO_KEY: &str = "the spool is encrypted, but the leader has no key; restart the leader with QUEEN_ENCRYPTION_KEY";
+
 type Response = Result<Bytes, String>;
 
 /// A step that awaits its result.
@@ -40,7 +42,7 @@ pub(super) struct ReplayProgress {
     /// Why the next entry was rejected. It is dead-lettered instead of appended.
     rejection: Option<String>,
     consecutive_rejections: u32,
-    /// PostgreSQL rejects every entry, which degrades health until the operator intervenes.
+    /// No entry can be stored, which degrades health until the operator intervenes.
     pub(super) is_stuck: bool,
     /// Responses from a remote leader.
     pub(super) responses: (Sender<Response>, Receiver<Response>),
@@ -122,6 +124,11 @@ impl Engine {
                     replay.consecutive_rejections = 0;
                 }
                 spooler.set_position(position).map_err(|error| error.to_string())
+            }
+            SpoolReplayResult::NoKey => {
+                replay.is_stuck = true;
+                self.config.status.connection.write_failed(NO_KEY);
+                Err(NO_KEY.to_owned())
             }
             SpoolReplayResult::Rejected(_) if entries > 1 => {
                 replay.step_entries = entries / 2;

@@ -12,15 +12,18 @@ use crate::queue::planner::{Plan, Planner, collect_all};
 use crate::queue::push::PushKey;
 use crate::queue::settle::FailedMessage;
 use crate::queue::task::StepOutcome;
-use crate::types::{DeadLetterReason, Record, SpoolEntry, SpoolReplay};
+use crate::types::{DeadLetterReason, Record, SpoolEntry, SpoolReplay, SpoolReplayResult};
 
 /// The consumer group recorded for spooled messages that PostgreSQL rejects.
 const SPOOL_GROUP: &str = "__SPOOL__";
 
 impl Planner<'_> {
     /// Stores the entries if they start at the stored position. Returns the position afterwards.
-    pub(crate) fn replay_spool(&mut self, replay: &SpoolReplay) -> Plan<u64> {
+    pub(crate) fn replay_spool(&mut self, replay: &SpoolReplay) -> Plan<SpoolReplayResult> {
         let SpoolReplay { spool_id, entries, .. } = replay;
+        if replay.needs_key && !self.settings.cipher.has_key() {
+            return Ok(SpoolReplayResult::NoKey);
+        }
         let Some(position) = self.scratch.spool_position else {
             let spool_id = *spool_id;
             return self.spawn_bounded_read(move |store| {
@@ -29,7 +32,7 @@ impl Planner<'_> {
             });
         };
         if position != replay.from || position == replay.to {
-            return Ok(position);
+            return Ok(SpoolReplayResult::Position(position));
         }
         let committed = collect_all(entries.iter().map(|entry| self.was_committed(entry)))?;
         let entries = Vec::from_iter(
@@ -74,7 +77,7 @@ impl Planner<'_> {
             self.append_all(&pushes, records.collect());
         }
         self.batch.writes.spool_positions.insert(*spool_id, replay.to);
-        Ok(replay.to)
+        Ok(SpoolReplayResult::Position(replay.to))
     }
 
     /// Whether an entry that was spooled after a commit with an unknown outcome is already stored.

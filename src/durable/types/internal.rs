@@ -25,6 +25,8 @@ pub struct SpoolReplay {
     pub from: u64,
     pub to: u64,
     pub entries: Vec<SpoolEntry>,
+    /// Whether an entry was encrypted in the spool, so that only a leader with a key may store it.
+    pub needs_key: bool,
     /// If set, the entries are dead-lettered with this error.
     pub rejection: Option<String>,
 }
@@ -35,6 +37,8 @@ pub enum SpoolReplayResult {
     Position(u64),
     /// PostgreSQL rejected the step with an error that a retry would repeat.
     Rejected(String),
+    /// The step needs an encryption key, and the leader has none.
+    NoKey,
 }
 
 impl SpoolReplayResult {

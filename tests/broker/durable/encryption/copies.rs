@@ -107,6 +107,28 @@ fn spooled_messages_stay_encrypted() {
 }
 
 #[test]
+fn spool_waits_for_a_leader_with_a_key() {
+    let mut env = Deployment::start("");
+    let keyless = std::mem::replace(
+        &mut env.broker,
+        durable_broker(&env.database).set("QUEEN_ENCRYPTION_KEY", KEY).start(),
+    );
+    wait_until_drained(&env.broker);
+    env.post("system/maintenance", &json!({"enabled": true})).expect(200);
+    assert_eq!(env.push("a"), "buffered");
+    env.post("system/maintenance", &json!({"enabled": false})).expect(200);
+    eventually_within(WAIT_TIMEOUT, "health names the missing key", || {
+        assert!(!env.database_has_plaintext());
+        let health = env.broker.plain_client().get("/health").json();
+        health["reason"].to_string().contains("QUEEN_ENCRYPTION_KEY")
+    });
+
+    keyless.terminate();
+    wait_until_drained(&env.broker);
+    env.assert_encrypted_copy(&env.queue, "a");
+}
+
+#[test]
 fn stream_output_is_encrypted_like_its_source() {
     let env = Deployment::with_encrypted_queue();
     env.push("a");

@@ -98,7 +98,7 @@ impl Engine {
             return;
         };
         let keep_waiting = &mut || self.queue.keep_waiting(&mut self.responder, &self.shutdown);
-        match storage.begin_term(&self.config.incarnation, keep_waiting) {
+        match storage.begin_term(&self.config.incarnation, &mut self.term_timeout, keep_waiting) {
             Ok(Some(start)) => {
                 let log_group = self.config.log_group;
                 tracing::info!(log_group, term = start.number, "leading the durable class");

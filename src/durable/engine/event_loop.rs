@@ -40,6 +40,9 @@ pub struct Engine {
     /// Paces attempts to connect and to start a term.
     pub(super) backoff: Backoff,
     pub(super) commit_timeout: CommitTimeout,
+    /// For starting a term. It is separate, so that a long wait for a stopped standby does not
+    /// extend the timeouts of the commits that follow.
+    pub(super) term_timeout: CommitTimeout,
     pub(super) role: Role,
     /// `Some` during a term.
     pub(super) leader: Option<Leader>,
@@ -71,6 +74,7 @@ impl Engine {
             server: None,
             backoff: Backoff::new(now),
             commit_timeout: CommitTimeout::default(),
+            term_timeout: CommitTimeout::default(),
             role: Role::Unknown,
             leader: None,
             replay: ReplayProgress::default(),

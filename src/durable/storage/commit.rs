@@ -10,7 +10,7 @@
 
 use std::borrow::Cow;
 use std::fmt::Write;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio_postgres::types::ToSql;
 
@@ -321,16 +321,8 @@ impl Storage {
             .chain(writes.kv.values().flatten().map(|row| row.value.len()))
             .chain(writes.timers.values().flatten().map(|row| row.record.packed_bytes()))
             .sum();
-        let started = Instant::now();
         let normal = CommitTimeout::normal(bytes, writes.rows());
-        let factor = timeout.factor(started);
-        let result = statement.execute(self, normal * factor, keep_waiting);
-        let elapsed = started.elapsed();
-        if elapsed >= normal {
-            let has_timed_out = result.is_err() && elapsed >= normal * factor;
-            timeout.record_slow_commit(factor, has_timed_out, started + elapsed);
-        }
-        result
+        timeout.run(normal, |limit| statement.execute(self, limit, keep_waiting))
     }
 
     /// Commits a group together with its start position in every partition of its queue.

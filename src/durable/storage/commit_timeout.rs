@@ -1,5 +1,5 @@
 //! Decides how long a commit may go without any network activity before its outcome counts as
-//! unknown. Does no I/O and does not read the clock.
+//! unknown.
 //!
 //! A timeout ends the term, and the spool or the client then sends the same write again. If the
 //! database is slow rather than frozen, an equal timeout would end every following term as well.
@@ -8,6 +8,7 @@
 use std::time::{Duration, Instant};
 
 use super::connection::COMMIT_TIMEOUT_MS;
+use queen_postgres::DbError;
 
 /// The rates at which the server is assumed to store a batch.
 const STORED_BYTES_PER_MS: usize = 16 * 1024;
@@ -24,7 +25,7 @@ const RECOVERY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The extension of an engine's commit timeouts. It outlives connections and terms.
 #[derive(Debug, Default)]
-pub(crate) struct CommitTimeout {
+pub struct CommitTimeout {
     /// The factor for all timeouts, and when a commit last exceeded its normal timeout.
     extension: Option<(u32, Instant)>,
 }
@@ -37,14 +38,31 @@ impl CommitTimeout {
         Duration::from_millis(COMMIT_TIMEOUT_MS + (send_ms + store_ms) as u64)
     }
 
+    /// Calls `commit` with the extension of its `normal` timeout, and records how long it took.
+    pub(super) fn run<T>(
+        &mut self,
+        normal: Duration,
+        commit: impl FnOnce(Duration) -> Result<T, DbError>,
+    ) -> Result<T, DbError> {
+        let started = Instant::now();
+        let factor = self.factor(started);
+        let result = commit(normal * factor);
+        let elapsed = started.elapsed();
+        if elapsed >= normal {
+            let has_timed_out = result.is_err() && elapsed >= normal * factor;
+            self.record_slow_commit(factor, has_timed_out, started + elapsed);
+        }
+        result
+    }
+
     /// The factor for the timeout of a commit that starts at `now`.
-    pub(super) fn factor(&self, now: Instant) -> u32 {
+    fn factor(&self, now: Instant) -> u32 {
         let recent = self.extension.filter(|&(_, needed_at)| now < needed_at + RECOVERY_INTERVAL);
         recent.map_or(1, |(factor, _)| factor)
     }
 
     /// Records a commit that ran with `factor` and took longer than its normal timeout.
-    pub(super) fn record_slow_commit(&mut self, factor: u32, has_timed_out: bool, now: Instant) {
+    fn record_slow_commit(&mut self, factor: u32, has_timed_out: bool, now: Instant) {
         let factor = if has_timed_out { FACTOR_MAX.min(2 * factor) } else { factor };
         self.extension = Some((factor, now));
     }

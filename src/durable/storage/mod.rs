@@ -21,7 +21,7 @@ mod store;
 mod term;
 
 pub(crate) use self::commit::replace_nul;
-pub(crate) use self::commit_timeout::CommitTimeout;
+pub use self::commit_timeout::CommitTimeout;
 pub use self::connection::Storage;
 pub(crate) use self::connection::TASK_TIMEOUT_MS;
 pub(crate) use self::dead_letters::filter_params;

@@ -9,8 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::WriteSet;
 use super::connection::{COMMIT_TIMEOUT_MS, Storage};
+use super::{CommitTimeout, WriteSet};
 use crate::clock::{Checkpoint, EngineClock, broker_now_us};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{ConnectOptions, DbError, ServerRules, Session};
@@ -44,18 +44,17 @@ impl Storage {
     pub fn begin_term(
         &mut self,
         incarnation: &str,
+        timeout: &mut CommitTimeout,
         keep_waiting: &mut dyn FnMut() -> bool,
     ) -> Result<Option<TermStart>, DbError> {
         let standbys: String =
             self.query("SHOW synchronous_standby_names", &[], COMMIT_TIMEOUT_MS)?[0].try_get(0)?;
-        let row = self.session.run(
-            &Timeout::from_ms(COMMIT_TIMEOUT_MS),
-            keep_waiting,
-            async |connection, ()| {
+        let row = timeout.run(CommitTimeout::normal(0, 0), |limit| {
+            self.session.run(&Timeout::new(limit), keep_waiting, async |connection, ()| {
                 let sql = "SELECT * FROM queen.begin_term($1)";
                 connection.client.query_opt(sql, &[&incarnation]).await
-            },
-        );
+            })
+        });
         // The server has just responded to a read, so the likely cause is the wait for a standby.
         let row = row.map_err(|error| match error {
             DbError::Connection { reason } if !standbys.is_empty() => DbError::connection(format!(
@@ -77,7 +76,8 @@ impl Storage {
         let clock = EngineClock::starting_at(start_us);
         self.clock = Some(clock);
         // A worker may store a time before the first batch commits.
-        self.commit(&WriteSet { clock_us: Some(start_us), ..WriteSet::default() })?;
+        let checkpoint = WriteSet { clock_us: Some(start_us), ..WriteSet::default() };
+        self.commit_while(&checkpoint, timeout, keep_waiting)?;
         Ok(Some(TermStart { number: self.term, next_id: state.try_get("next_id")?, clock }))
     }
 }

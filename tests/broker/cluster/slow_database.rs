@@ -92,16 +92,30 @@ fn large_commit_times_out_if_the_database_stops_responding() {
     assert_eq!(stored_messages(&pair), 2);
 }
 
+/// Makes each `event` take longer than the normal timeout of a commit.
+fn delay(database: &Database, event: &str) {
+    database.execute(&format!(
+        "CREATE FUNCTION public.delay() RETURNS trigger LANGUAGE plpgsql
+         AS 'BEGIN PERFORM pg_sleep(2.5); RETURN NEW; END';
+         CREATE TRIGGER delay BEFORE {event} FOR EACH ROW EXECUTE FUNCTION public.delay()"
+    ));
+}
+
 #[test]
 fn timeout_grows_until_a_slow_commit_succeeds() {
     let pair = Pair::start();
-    pair.database.execute(
-        "CREATE FUNCTION public.delay() RETURNS trigger LANGUAGE plpgsql
-         AS 'BEGIN PERFORM pg_sleep(2.5); RETURN NEW; END';
-         CREATE TRIGGER delay BEFORE INSERT ON queen.durable_segment FOR EACH ROW
-         EXECUTE FUNCTION public.delay()",
-    );
+    delay(&pair.database, "INSERT ON queen.durable_segment");
     assert_eq!(push(&pair.leader, 1), "buffered");
     wait_until_drained(&pair.leader);
     assert_eq!(consume(&pair.leader), [1]);
+}
+
+#[test]
+fn timeout_grows_until_a_slow_term_starts() {
+    let pair = Pair::start();
+    delay(&pair.database, "UPDATE ON queen.term");
+    pair.leader.kill();
+    eventually_within(WAIT_TIMEOUT, "the follower serves pops", || {
+        pair.follower.plain_client().get(POP).status == 204
+    });
 }

@@ -8,7 +8,7 @@ use super::*;
 fn only_the_elected_broker_starts_a_term() {
     let (mut fixture, ids) = Fixture::with_partitions(1);
     let mut other = connect(&fixture.database);
-    assert!(other.begin_term("b", &mut || true).unwrap().is_none());
+    assert!(other.begin_term("b", &mut CommitTimeout::default(), &mut || true).unwrap().is_none());
     assert_eq!(other.commit(&append(ids[0], 0, 1)), Err(DbError::Fenced));
     fixture.append(ids[0], 1);
 }
@@ -87,5 +87,5 @@ fn nothing_succeeds_without_the_standby() {
     fixture.storage = fixture.worker().unwrap();
     assert_eq!(fixture.partition(ids[1]).next_offset, 1, "the unreplicated row is visible");
     assert!(reader.commit(&WriteSet::default()).is_err(), "no reply may depend on it");
-    assert!(fixture.storage.begin_term("a", &mut || true).is_err());
+    assert!(fixture.storage.begin_term("a", &mut CommitTimeout::default(), &mut || true).is_err());
 }

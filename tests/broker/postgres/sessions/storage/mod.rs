@@ -43,7 +43,10 @@ fn connect(database: &Database) -> Storage {
 fn lead(database: &Database, broker: &str) -> (Storage, TermStart) {
     let mut storage = connect(database);
     database.run(&format!("UPDATE queen.leader SET broker = '{broker}'"));
-    let start = storage.begin_term(broker, &mut || true).unwrap().expect("it is elected");
+    let start = storage
+        .begin_term(broker, &mut CommitTimeout::default(), &mut || true)
+        .unwrap()
+        .expect("it is elected");
     (storage, start)
 }
 

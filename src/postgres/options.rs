@@ -17,6 +17,10 @@ use queen_types::ConnectSettings;
 const HOSTS_MAX: usize = 8;
 const KEEPALIVE_S: u64 = 5;
 
+/// How long sent data may remain unacknowledged. Linux also counts the time in which a working
+/// server does not read, so this must leave slow statements to their own timeouts.
+const USER_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Timeout per resolved address, short enough to try two within [`CONNECT_TIMEOUT_MS`].
 const ADDRESS_TIMEOUT_MS: u64 = 900;
 const _: () = assert!(2 * ADDRESS_TIMEOUT_MS < CONNECT_TIMEOUT_MS);
@@ -195,7 +199,7 @@ fn base_config() -> Config {
     config
         .application_name("queen")
         .connect_timeout(Duration::from_millis(ADDRESS_TIMEOUT_MS))
-        .tcp_user_timeout(Duration::from_millis(CONNECT_TIMEOUT_MS))
+        .tcp_user_timeout(USER_TIMEOUT)
         .keepalives(true)
         .keepalives_idle(Duration::from_secs(KEEPALIVE_S))
         .keepalives_interval(Duration::from_secs(KEEPALIVE_S))

@@ -75,6 +75,23 @@ fn large_push_commits_on_a_slow_link() {
     assert_eq!(terms_started(&pair), terms);
 }
 
+/// The commit exceeds the socket buffers, so TCP cannot deliver it while the link is blocked.
+#[test]
+fn large_commit_survives_a_pause_in_reading() {
+    let (pair, link) = start();
+    pair.follower.terminate();
+    assert_eq!(push(&pair.leader, 1), "queued");
+    link.set_rates(Some(BYTES_PER_S), None);
+    let mut client = pair.leader.plain_client();
+    client.send("POST", PUSH, Some(push_body("x".repeat(12 << 20)).to_string().as_bytes()));
+    eventually("the commit is being sent", || link.is_saturated());
+    link.set_blocked(true);
+    crate::support::poll::sleep(std::time::Duration::from_secs(4));
+    link.set_rates(None, None);
+    link.set_blocked(false);
+    assert_eq!(client.read().expect(201)[0]["status"], "queued");
+}
+
 #[test]
 fn large_commit_times_out_if_the_database_stops_responding() {
     let (pair, link) = start();

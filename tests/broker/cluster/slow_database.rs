@@ -1,6 +1,7 @@
 //! Spool replays and large commits on a database that is slow but working.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::*;
 use crate::support::eventually;
@@ -86,7 +87,7 @@ fn large_commit_survives_a_pause_in_reading() {
     client.send("POST", PUSH, Some(push_body("x".repeat(12 << 20)).to_string().as_bytes()));
     eventually("the commit is being sent", || link.is_saturated());
     link.set_blocked(true);
-    crate::support::poll::sleep(std::time::Duration::from_secs(4));
+    crate::support::poll::sleep(Duration::from_secs(4));
     link.set_rates(None, None);
     link.set_blocked(false);
     assert_eq!(client.read().expect(201)[0]["status"], "queued");
@@ -135,4 +136,32 @@ fn timeout_grows_until_a_slow_term_starts() {
     eventually_within(WAIT_TIMEOUT, "the follower serves pops", || {
         pair.follower.plain_client().get(POP).status == 204
     });
+}
+
+/// A step of the replay needs all of these queues at once, and each deletion invalidates one.
+#[test]
+fn continuous_admin_writes_do_not_starve_a_replay() {
+    let pair = Pair::start();
+    let queues = ["a", "b", "c", "d", "e", "f"];
+    pair.pause_pushes(true);
+    let items = queues.map(|queue| json!({"queue": queue, "payload": 1}));
+    pair.leader.plain_client().post(PUSH, &json!({"items": items})).expect(201);
+    let mut clients = queues.map(|_| pair.leader.plain_client());
+    let delete = |client: &mut Client, queue: &str| {
+        client.send("DELETE", &format!("/api/v1/resources/queues/{queue}"), None);
+    };
+    // Keeps many deletions of each queue in progress, so that there is no gap between them.
+    for (client, queue) in clients.iter_mut().zip(queues) {
+        (0..16).for_each(|_| delete(client, queue));
+    }
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let mut admin = pair.leader.plain_client();
+    admin.send("POST", "/api/v1/system/maintenance", Some(br#"{"enabled":false}"#));
+    while health(&pair.leader).get("buffered").is_some() {
+        assert!(Instant::now() < deadline, "the spool did not drain");
+        for (client, queue) in clients.iter_mut().zip(queues) {
+            client.read().expect(200);
+            delete(client, queue);
+        }
+    }
 }

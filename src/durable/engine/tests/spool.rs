@@ -1,6 +1,5 @@
 //! Deduplication during a spool replay, and the order of pushes that are about to be spooled.
 
-use super::failures::lock_queue;
 use super::*;
 use crate::engine::batch_policy::BatchPolicy;
 use crate::status::SpooledPartitions;
@@ -55,23 +54,6 @@ fn replay_loads_an_earlier_window_once() {
         engine.advance(100);
     }
     assert!(engine.store.bytes_read < 2 * 20_000 * size_of::<u64>());
-}
-
-#[test]
-fn continuous_admin_writes_do_not_starve_a_replay() {
-    warm_and_cold(|engine| {
-        engine.push("a/p/1 b/p/1");
-        let replay = engine.submit(spool_replay(&[item("a/p/2"), item("b/p/2")]));
-        let mut writes = Vec::new();
-        for queue in ["a", "b"].repeat(25) {
-            writes.push(engine.submit(lock_queue(queue)));
-            engine.run_once();
-        }
-        assert!(engine.is_done(replay));
-        engine.run();
-        assert!(writes.into_iter().all(|write| engine.reply(write).is_ok()));
-        assert_eq!(engine.push("a/p/3 b/p/3"), [queued(2), queued(2)]);
-    });
 }
 
 fn hash(partition: &str) -> u64 {

@@ -54,6 +54,11 @@ pub enum RequestError {
     Unavailable { text: &'static str },
     #[error("the queue is moving to another broker and nothing has changed; retry the request")]
     OwnerMoved,
+    #[error(
+        "no responder is consuming queue {queue:?}, so the request was not executed; check the \
+         name, or set waitForResponder"
+    )]
+    NoResponders { queue: Arc<str> },
     /// Forwarding to the broker that owns the ephemeral queue failed. `reason` says whether the
     /// owner may have executed the request.
     #[error("{reason}")]

@@ -292,7 +292,7 @@ pub(super) mod tests {
         assert_eq!(config.server.bind_addr.to_string(), "127.0.0.1");
         assert_eq!(config.server.io, IoChoice::Auto);
         assert_eq!(config.server.shards, 1);
-        assert_eq!(config.server.pins, [None]);
+        assert_eq!(config.server.pins, [Some(0)]);
         assert_eq!(config.server.max_body_bytes, 64 * 1024 * 1024);
         assert_eq!(config.server.head_timeout_ms, 10_000);
         assert_eq!(config.server.idle_timeout_ms, 75_000);

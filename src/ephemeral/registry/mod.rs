@@ -33,7 +33,7 @@ use arc_swap::ArcSwap;
 pub use budget::Budget;
 pub use config::RegistryConfig;
 pub use groups::SharedGroup;
-pub use overhead::Overhead;
+pub use overhead::{Overhead, OverheadCharge};
 pub use queen_types::RateLimit;
 pub use reservation::QueueReservation;
 pub use rules::OptionRules;

@@ -3,16 +3,18 @@
 //! `QUEEN_EPHEMERAL_MAX_BYTES` limits the payloads, and separately this overhead. The overhead is
 //! an estimate that shards publish in batches, so its limit is approximate.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use super::QueueRegistry;
 use queen_types::RequestError;
 
 /// Keeps a broker with a very small payload limit usable.
 const LIMIT_BYTES_MIN: u64 = 8 << 20;
 
 const FULL: RequestError = RequestError::Unavailable {
-    text: "the broker has too many messages, partitions, groups or queues for its memory limit; \
-           consume messages, delete unused queues, or raise QUEEN_EPHEMERAL_MAX_BYTES",
+    text: "the broker has too many messages, partitions, groups, queues or subscriptions for its \
+           memory limit; consume messages, delete unused queues, or raise QUEEN_EPHEMERAL_MAX_BYTES",
 };
 
 const TOO_MANY_LEASES: RequestError = RequestError::Overloaded {
@@ -30,6 +32,30 @@ pub struct Overhead {
     /// Leases and redeliveries. They have their own limit, so that a full broker can be drained.
     leases: AtomicI64,
     limit: i64,
+}
+
+/// Memory outside the shards, such as a subscription. It counts as overhead until this is dropped.
+#[derive(Debug)]
+pub struct OverheadCharge {
+    overhead: Arc<Overhead>,
+    bytes: i64,
+}
+
+impl QueueRegistry {
+    /// # Errors
+    /// [`RequestError::Unavailable`] if `bytes` more do not fit.
+    pub fn charge_overhead(&self, bytes: usize) -> Result<OverheadCharge, RequestError> {
+        let bytes = bytes as i64;
+        self.overhead.check_storage(bytes)?;
+        self.overhead.add_storage(bytes);
+        Ok(OverheadCharge { overhead: Arc::clone(&self.overhead), bytes })
+    }
+}
+
+impl Drop for OverheadCharge {
+    fn drop(&mut self) {
+        self.overhead.add_storage(-self.bytes);
+    }
 }
 
 impl Overhead {

@@ -38,6 +38,19 @@ fn pipelined_handshakes_open_one_session() {
 }
 
 #[test]
+fn subscriptions_count_towards_the_memory_limit() {
+    let broker = BrokerBuilder::any().set("QUEEN_EPHEMERAL_MAX_BYTES", 8 << 20).start();
+    let subscribe = |id: usize| json!({"op": "subscribe", "id": id, "queue": "q".repeat(500)});
+    let mut greedy = broker.session();
+    let mut results = (0..5_000).map(|id| greedy.call(subscribe(id)));
+    let rejected = results.find(|result| result["status"] != 200).expect("a rejection");
+    assert_eq!(rejected["status"], 503, "{rejected}");
+    greedy.close();
+    let mut other = broker.session();
+    eventually("the memory is free again", || other.call(subscribe(0))["status"] == 200);
+}
+
+#[test]
 fn subscriptions_are_limited_and_end_with_their_session() {
     const MAX: usize = 16_384;
     let broker = BrokerBuilder::any().start();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::results::Finished;
-use super::subscriptions::Removal;
+use super::subscriptions::{Removal, memory_bytes};
 use super::{NOT_CONNECTED, Session};
 use crate::core::{Outcome, Recipient, Response};
 use crate::request::execute::Execution;
@@ -153,7 +153,8 @@ impl Session {
     ) -> Result<(), RequestError> {
         let mut subscriptions = self.subscriptions.borrow_mut();
         subscriptions.check_new(id)?;
-        subscriptions.insert(id, pop.into_owned(), credit, echo.clone().into_owned());
+        let charge = self.handler().registry.charge_overhead(memory_bytes(&pop))?;
+        subscriptions.insert(id, pop.into_owned(), credit, echo.clone().into_owned(), charge);
         drop(subscriptions);
         self.renew(id);
         Ok(())

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use hashbrown::HashMap;
 
 use queen_ephemeral::api::session::Echo;
+use queen_ephemeral::registry::OverheadCharge;
 use queen_ephemeral::types::Pop;
 use queen_types::{MonoTime, RequestError, limits};
 
@@ -41,6 +42,7 @@ struct Subscription {
     opening: Option<Box<Echo<'static>>>,
     /// The `unsubscribe` frame that waits for the running pop.
     closing: Option<Box<Echo<'static>>>,
+    _charge: OverheadCharge,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -90,6 +92,13 @@ pub(super) enum Removal {
     AlreadyRequested,
 }
 
+/// Estimates the memory of a subscription and its waiting pop, which has copies of the names.
+pub(super) fn memory_bytes(pop: &Pop<'_>) -> usize {
+    const FIXED_BYTES: usize = 1024;
+    let partition_bytes = pop.partition.as_ref().map_or(0, |name| name.as_str().len());
+    FIXED_BYTES + 3 * (pop.queue.as_str().len() + pop.group.as_str().len() + partition_bytes)
+}
+
 impl Subscriptions {
     pub(super) fn len(&self) -> usize {
         self.by_id.len()
@@ -122,13 +131,21 @@ impl Subscriptions {
     }
 
     /// Adds a subscription, whose first pop the caller must start with [`Self::start_pop`].
-    pub(super) fn insert(&mut self, id: u64, pop: Pop<'static>, credit: u32, echo: Echo<'static>) {
+    pub(super) fn insert(
+        &mut self,
+        id: u64,
+        pop: Pop<'static>,
+        credit: u32,
+        echo: Echo<'static>,
+        charge: OverheadCharge,
+    ) {
         let subscription = Subscription {
             pop: Rc::new(pop),
             credit,
             state: State::Due,
             opening: Some(Box::new(echo)),
             closing: None,
+            _charge: charge,
         };
         self.by_id.insert(id, subscription);
     }

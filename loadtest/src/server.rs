@@ -72,8 +72,8 @@ impl Server {
             .env("QUEEN_PIN", cpus.server.to_string())
             .env_remove("QUEEN_SPIN_US")
             .envs(settings.iter().cloned());
-        // The broker only busy-polls if it has a spare CPU. Its other threads are idle during the
-        // measurement, so they can share the generator's.
+        // The broker's other threads are idle during the measurement, so they can share the
+        // generator's CPU.
         let cores = [cpus.server, cpus.load];
         start_on(&cores, cpus.load, || Server::spawn(&mut command))
     }

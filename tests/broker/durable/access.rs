@@ -179,6 +179,8 @@ fn access_levels_suit_the_routes() {
         let needed = match route.method {
             _ if route.target.starts_with("/api/v1/system/") => Access::Admin,
             _ if is_listed => continue,
+            // A browser presents its token after the handshake; see `sessions::access`.
+            _ if route.target == crate::support::session::SESSION_PATH => continue,
             "GET"
                 if route.target.contains("/v1/")
                     && !route.target.starts_with("/internal/")

@@ -84,7 +84,7 @@ fn operation(route: &Route, doc: &Doc, generator: &mut SchemaGenerator) -> Value
     });
     for (status, meaning) in [(doc.status, "Success")].into_iter().chain(doc.other_status) {
         operation["responses"][status.to_string()] = match status {
-            204 => json!({"description": meaning}),
+            101 | 204 => json!({"description": meaning}),
             _ => json!({"description": meaning, "content": content}),
         };
     }

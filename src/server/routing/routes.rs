@@ -79,7 +79,7 @@ pub(crate) static ROUTES: &[Route] = &[
     route(GET, "/api/v1/ephemeral/queues", Read, Listing).doc(&ephemeral::listing::DOC),
     route(GET, "/api/v1/ephemeral/queues/{queue}/depth", Read, Ephemeral(ephemeral::depth::decode)).doc(&ephemeral::depth::DOC),
     route(DELETE, "/api/v1/ephemeral/queues/{queue}/groups/{group}", ReadWrite, Ephemeral(ephemeral::delete_group::decode)).doc(&ephemeral::delete_group::DOC),
-    public(GET_NO_HEAD, "/api/v1/ephemeral/session", Session),
+    public(GET_NO_HEAD, "/api/v1/ephemeral/session", Session).doc(&ephemeral::session::DOC),
 
     // Policies
     route(GET, "/api/v1/policies", Admin, Policies(policies::get)).doc(&policies::LIST),

@@ -9,7 +9,14 @@ pub use decode::{MalformedMessage, decode, decode_forwarded};
 use std::borrow::Cow;
 
 use crate::types::{Command, Pop};
+use queen_api::openapi::{Doc, Tag};
 use queen_types::RequestError;
+
+pub const DOC: Doc = Doc {
+    status: 101,
+    note: "A WebSocket handshake. The session needs a write-only token, which may follow the handshake.",
+    ..Doc::new(Tag::Ephemeral, "Open a session")
+};
 
 /// A frame from the client.
 #[derive(Debug)]

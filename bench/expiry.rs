@@ -23,6 +23,7 @@ fn push(queue: &str, ttls_ms: Vec<Option<u64>>) -> Command<'_> {
         partition: PartitionName::DEFAULT,
         payloads: vec![Bytes::copy_from_slice(&[b'1'; 100])],
         ttls_ms,
+        call: None,
     })
 }
 

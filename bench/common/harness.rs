@@ -83,6 +83,7 @@ impl Harness {
             partition,
             payloads: vec![Bytes::from_static(PAYLOAD)],
             ttls_ms: Vec::new(),
+            call: None,
         }))
     }
 

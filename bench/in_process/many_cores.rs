@@ -81,6 +81,7 @@ impl ManyCores {
             partition: PartitionName::DEFAULT,
             payloads: vec![Bytes::from_static(PAYLOAD)],
             ttls_ms: Vec::new(),
+            call: None,
         };
         let pop = Pop {
             queue: name(pop_from),

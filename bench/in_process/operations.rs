@@ -143,6 +143,7 @@ pub(crate) fn send_request(endpoint: &mut MeshEndpoint<Frame>, request: u64) {
             partition: PartitionName::DEFAULT,
             payloads: Vec::new(),
             ttls_ms: Vec::new(),
+            call: None,
         }),
     };
     let sent = endpoint.try_send(1, Frame::Request(Box::new(forwarded)));

@@ -110,6 +110,7 @@ mod tests {
             partition: PartitionName::DEFAULT,
             payloads: Vec::new(),
             ttls_ms: Vec::new(),
+            call: None,
         });
         let pop = Command::Pop(Pop {
             queue: queue(),

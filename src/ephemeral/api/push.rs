@@ -146,7 +146,7 @@ pub(super) fn validate<'a>(
         }
         payloads.push(body.share_or_copy(raw.get()));
     }
-    Ok(Push { queue, partition, payloads, ttls_ms })
+    Ok(Push { queue, partition, payloads, ttls_ms, call: None })
 }
 
 pub(super) fn write_body(pushed: &Pushed, out: &mut BytesMut) {

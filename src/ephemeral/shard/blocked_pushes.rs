@@ -229,6 +229,7 @@ fn blocked_push(
         partition: push.partition.clone(),
         payloads: std::mem::take(&mut push.payloads),
         ttls_ms: std::mem::take(&mut push.ttls_ms),
+        call: push.call.take(),
     };
     BlockedPush {
         request_id,

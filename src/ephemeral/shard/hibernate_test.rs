@@ -166,6 +166,7 @@ impl Shards {
             partition: PartitionName::new(partition).expect("a valid name"),
             payloads: vec![Bytes::from_static(text.as_bytes())],
             ttls_ms: Vec::new(),
+            call: None,
         });
         let request_id = self.command(self.owner(partition), push);
         let reply = self.reply(request_id);

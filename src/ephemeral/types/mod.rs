@@ -1,5 +1,6 @@
 //! Commands, replies and options of ephemeral (in-memory) queues, and messages between shards.
 
+mod call;
 mod declaration;
 mod group_id;
 mod message_id;
@@ -9,6 +10,7 @@ mod reply;
 mod request;
 mod shard_message;
 
+pub use call::{Call, CallFailure};
 pub use declaration::{Declaration, Grant};
 pub use group_id::GroupId;
 pub use message_id::{GENERATIONS_PER_OWNERSHIP, Incarnation, MessageId};

@@ -4,10 +4,11 @@
 //! them. `into_owned` detaches a command that has to be queued or sent to another core.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::QueueOptions;
+use super::{Call, QueueOptions};
 use queen_types::{GroupName, MonoTime, PartitionName, QueueName, limits};
 
 /// A decoded and validated request.
@@ -83,6 +84,8 @@ pub struct Push<'a> {
     /// The TTL of each message, parallel to `payloads`. It may be shorter, and is usually empty;
     /// the remaining messages have no TTL of their own.
     pub ttls_ms: Vec<Option<u64>>,
+    /// Marks a request, which has exactly one message, with a TTL, and is not for a reply address.
+    pub call: Option<Arc<Call>>,
 }
 
 impl Push<'_> {

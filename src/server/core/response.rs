@@ -8,7 +8,7 @@ use queen_api::{ApiError, JsonResponse};
 use queen_durable::api::{DurableContext, put_error, put_reply};
 use queen_durable::types::Reply as DurableReply;
 use queen_ephemeral::api::Response as EphemeralResponse;
-use queen_ephemeral::types::{Popped, Reply};
+use queen_ephemeral::types::{CallFailure, Popped, Reply};
 use queen_http::{self as http, ResponseHead, ResponseStyle};
 use queen_types::RequestId;
 use queen_types::limits::NAME_BYTES_MAX;
@@ -77,6 +77,8 @@ pub enum Response<'a> {
     NoContent,
     /// The payloads of a push to a reply address, for its owner.
     Replies(Vec<Bytes>),
+    /// A stored request has failed. For the owner of its reply address.
+    CallFailed(Box<CallFailure>),
 }
 
 /// The messages in a response, to be requeued if it does not reach the client.
@@ -102,7 +104,7 @@ impl Response<'_> {
                 response.write(style, out);
             }
             Response::Error(err) => err.write(style, out),
-            Response::NoContent | Response::Replies(_) => {
+            Response::NoContent | Response::Replies(_) | Response::CallFailed(_) => {
                 http::write_response(out, &ResponseHead::new(204, "", style), |_| ());
             }
         }
@@ -138,6 +140,7 @@ impl Response<'_> {
             Response::Error(err) => Response::Error(err),
             Response::NoContent => Response::NoContent,
             Response::Replies(payloads) => Response::Replies(payloads),
+            Response::CallFailed(failure) => Response::CallFailed(failure),
         }
     }
 

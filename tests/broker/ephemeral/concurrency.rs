@@ -404,6 +404,7 @@ fn drive_shard(number: u16, registry: &Arc<QueueRegistry>, policy: Policy) {
             partition: PartitionName::DEFAULT,
             payloads: vec![Bytes::from(vec![b'1'; bytes])],
             ttls_ms: Vec::new(),
+            call: None,
         }));
         let allowed = match &pushed {
             Reply::Pushed(Pushed { count: 1, .. })

@@ -94,6 +94,7 @@ fn push(queue: &str, partition: &str, payload: &'static str) -> Command<'static>
         partition: PartitionName::new(partition.to_owned()).expect("valid name"),
         payloads: vec![Bytes::from_static(payload.as_bytes())],
         ttls_ms: Vec::new(),
+        call: None,
     })
 }
 

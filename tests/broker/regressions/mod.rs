@@ -108,6 +108,7 @@ impl TestShard {
                 partition: PartitionName::new(partition).expect("valid name"),
                 payloads,
                 ttls_ms: Vec::new(),
+                call: None,
             }),
         )
     }

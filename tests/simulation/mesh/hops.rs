@@ -78,6 +78,7 @@ impl World {
             partition: PartitionName::new(partition).expect("a name"),
             payloads,
             ttls_ms: Vec::new(),
+            call: None,
         });
         self.submit(core, (TENANT, queue), Kind::Push(push), command).expect("a push");
     }

@@ -41,6 +41,7 @@ fn push(number: usize) -> Push<'static> {
         partition: partition(number),
         payloads: vec![Bytes::from_static(b"1")],
         ttls_ms: Vec::new(),
+        call: None,
     }
 }
 

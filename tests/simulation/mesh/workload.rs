@@ -501,6 +501,7 @@ impl Workload {
             partition: PartitionName::new(partition).expect("a name"),
             payloads,
             ttls_ms: Vec::new(),
+            call: None,
         });
         (Kind::Push(push), command)
     }

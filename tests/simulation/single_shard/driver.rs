@@ -331,6 +331,7 @@ impl Simulation {
             partition: PartitionName::new(partition).expect("a name"),
             payloads: payloads.to_vec(),
             ttls_ms: Vec::new(),
+            call: None,
         });
         let (_, reply) = self.command(tenant, command)?;
         let bytes = payloads.iter().map(|payload| payload.len() as u64).sum();

@@ -78,6 +78,7 @@ impl Core {
             partition: PartitionName::new(partition).expect("a name"),
             payloads: payloads.iter().map(|&payload| Bytes::from(payload)).collect(),
             ttls_ms: Vec::new(),
+            call: None,
         });
         let reply = self.command(command);
         assert!(matches!(reply, Some(Reply::Pushed { .. })), "{reply:?}");

@@ -155,7 +155,8 @@ impl Script {
         let (payloads, ttls_ms) = messages.unzip();
         let (queue, partition) =
             (QueueName::new(QUEUE).unwrap(), PartitionName::new(self.partition).unwrap());
-        let reply = self.call(Command::Push(Push { queue, partition, payloads, ttls_ms }));
+        let push = Push { queue, partition, payloads, ttls_ms, call: None };
+        let reply = self.call(Command::Push(push));
         self.describe(reply)
     }
 

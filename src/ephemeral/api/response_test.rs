@@ -88,6 +88,7 @@ fn popped() {
         payload: Bytes::from_static(payload.as_bytes()),
         expires_at: MonoTime::NEVER,
         ttl: MessageTtl::NONE,
+        call: None,
     };
     let mut popped = Popped {
         is_subscription: false,

@@ -31,8 +31,8 @@ pub struct SharedGroup {
     available: OnceLock<Box<[AtomicU32]>>,
     serial: u32,
     is_deleted: AtomicBool,
-    /// Number of partitions on which the group has leases or parked pops. Like `used_us`, it is
-    /// maintained only if the queue or its groups can expire.
+    /// Number of partitions on which the group has leases or parked pops, plus its subscriptions.
+    /// Like `used_us`, the former is maintained only if the queue or its groups can expire.
     rings_in_use: AtomicU32,
     /// Time of the last use; `u64::MAX` until the pop that registered the group has set it.
     used_us: AtomicU64,
@@ -76,7 +76,8 @@ impl SharedGroup {
         self.used_us.store(now.as_us(), Ordering::Release);
     }
 
-    /// Records that the group now has leases or parked pops on one more partition.
+    /// Records that the group now has leases or parked pops on one more partition, or one more
+    /// subscription.
     pub(crate) fn begin_use(&self) {
         self.rings_in_use.fetch_add(1, Ordering::SeqCst);
     }

@@ -13,13 +13,14 @@ use arc_swap::{ArcSwap, Guard};
 use super::key::{Key, QueueByName};
 use super::{QueueRegistry, SharedQueue, lock};
 use crate::types::{GENERATIONS_PER_OWNERSHIP, QueueRef};
-use queen_types::{Placement, PlacementKey, TenantId, cores_of};
+use queen_types::{MonoTime, Placement, PlacementKey, TenantId, cores_of};
 
 #[derive(Debug)]
 pub(super) struct Ownership {
     placement: ArcSwap<Placement>,
     has_peers: AtomicBool,
     wiped_partitions: AtomicU64,
+    consumers_expected_until_us: AtomicU64,
     /// For each shard, the wiped queues whose local state it has yet to discard.
     wiped: Vec<Mutex<Vec<QueueRef>>>,
 }
@@ -30,6 +31,7 @@ impl Ownership {
             placement: ArcSwap::default(),
             has_peers: AtomicBool::new(false),
             wiped_partitions: AtomicU64::new(0),
+            consumers_expected_until_us: AtomicU64::new(0),
             wiped: (0..shards).map(|_| Mutex::default()).collect(),
         }
     }
@@ -53,6 +55,16 @@ impl QueueRegistry {
     /// Partitions emptied by moves since startup.
     pub fn wiped_partitions(&self) -> u64 {
         self.ownership.wiped_partitions.load(Ordering::Relaxed)
+    }
+
+    /// Assumes that every queue has a live consumer until `end`. Consumers need that time to arrive
+    /// after a start, and after the change of placement that this call must precede.
+    pub fn expect_consumers_until(&self, end: MonoTime) {
+        self.ownership.consumers_expected_until_us.fetch_max(end.as_us(), Ordering::SeqCst);
+    }
+
+    pub(crate) fn consumers_expected_until(&self) -> MonoTime {
+        MonoTime::from_us(self.ownership.consumers_expected_until_us.load(Ordering::SeqCst))
     }
 
     /// Applies a new placement. This visits every queue, so it must not run on a shard. Afterwards
@@ -96,7 +108,7 @@ impl QueueRegistry {
         let key = (queue.tenant().id(), queue.name().as_ref());
         let mut stripe = lock(self.stripe(key));
         let partitions = queue.partitions();
-        if !queue.mark_dead() {
+        if !queue.mark_moved() {
             return;
         }
         stripe.queues.remove(&key as &dyn Key);

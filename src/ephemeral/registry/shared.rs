@@ -142,11 +142,14 @@ pub struct SharedQueue {
     tenant: Arc<SharedTenant>,
     name: Arc<str>,
     generation: u64,
-    /// Bit 0: dead flag. Bits 1 to 31: parked pops. Bits 32 to 63: live messages.
+    /// Bits 0 to 2: the dead, moved and subscribed flags. Bits 3 to 31: parked pops. Bits 32 to 63:
+    /// live messages.
     state: AtomicU64,
     bytes: AtomicU64,
     partitions: AtomicU32,
     touched_us: AtomicU64,
+    /// Until this time, the consumer of the last HTTP pop may be busy with its messages.
+    busy_until_us: AtomicU64,
     groups: GroupList,
     configuration: ArcSwap<Configuration>,
     config_version: AtomicU32,
@@ -172,6 +175,8 @@ struct ColdFields {
     next_expiry: OnceLock<Box<[AtomicU64]>>,
     /// Time of the last [`SharedQueue::renew`].
     renewed_us: AtomicU64,
+    /// See [`SharedQueue::expect_subscriber_until`].
+    subscriber_expected_until_us: AtomicU64,
 }
 
 fn times_per_shard(shards: u16) -> Box<[AtomicU64]> {
@@ -191,8 +196,10 @@ fn earliest_elsewhere(times: &[AtomicU64], shard: u16) -> Option<(u16, MonoTime)
 const NONE_US: u64 = u64::MAX;
 
 const DEAD: u64 = 1;
-const WAITER: u64 = 1 << 1;
-const WAITERS: u64 = ((1 << 31) - 1) << 1;
+const MOVED: u64 = 1 << 1;
+const SUBSCRIBED: u64 = 1 << 2;
+const WAITER: u64 = 1 << 3;
+const WAITERS: u64 = MESSAGE - WAITER;
 const MESSAGE: u64 = 1 << 32;
 
 /// Estimated memory of a queue's shared state, configuration, index entries and hibernated form.
@@ -221,6 +228,7 @@ impl SharedQueue {
             bytes: AtomicU64::new(0),
             partitions: AtomicU32::new(0),
             touched_us: AtomicU64::new(0),
+            busy_until_us: AtomicU64::new(0),
             groups: GroupList::default(),
             configuration: ArcSwap::new(configuration),
             config_version: AtomicU32::new(0),
@@ -388,7 +396,40 @@ impl SharedQueue {
         assert!(state & WAITERS != 0, "no waiter to remove");
     }
 
-    /// Marks the queue dead if it has no messages and no waiters. Returns whether it did.
+    /// Records that the queue has subscriptions. Only its home shard calls this.
+    pub(crate) fn set_subscribed(&self) -> Result<(), QueueRemoved> {
+        let before = self.state.fetch_or(SUBSCRIBED, Ordering::AcqRel);
+        if before & DEAD == 0 { Ok(()) } else { Err(QueueRemoved) }
+    }
+
+    pub(crate) fn clear_subscribed(&self) {
+        self.state.fetch_and(!SUBSCRIBED, Ordering::AcqRel);
+    }
+
+    /// Counts a subscription that is opening, or has just closed, as a live consumer.
+    pub(crate) fn expect_subscriber_until(&self, end: MonoTime) {
+        self.cold().subscriber_expected_until_us.fetch_max(end.as_us(), Ordering::Relaxed);
+    }
+
+    /// Counts the consumer of an HTTP pop as live. Must precede [`Self::remove_waiter`].
+    #[inline]
+    pub(crate) fn set_busy_until(&self, end: MonoTime) {
+        self.busy_until_us.store(end.as_us(), Ordering::Relaxed);
+    }
+
+    /// The time from which the queue has no live consumer, or `NEVER` while one is subscribed or
+    /// waiting.
+    pub(crate) fn consumers_live_until(&self) -> MonoTime {
+        if self.state.load(Ordering::Acquire) & (SUBSCRIBED | WAITERS) != 0 {
+            return MonoTime::NEVER;
+        }
+        let cold = self.cold.get();
+        let expected_us =
+            cold.map_or(0, |cold| cold.subscriber_expected_until_us.load(Ordering::Relaxed));
+        MonoTime::from_us(expected_us.max(self.busy_until_us.load(Ordering::Relaxed)))
+    }
+
+    /// Marks the queue dead if it has no messages, waiters or subscriptions. Returns whether it did.
     pub(super) fn mark_dead_if_unused(&self) -> bool {
         self.state.compare_exchange(0, DEAD, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
@@ -397,6 +438,16 @@ impl SharedQueue {
     /// Returns `false` if it was already dead.
     pub(super) fn mark_dead(&self) -> bool {
         self.state.fetch_or(DEAD, Ordering::AcqRel) & DEAD == 0
+    }
+
+    /// Like [`Self::mark_dead`], for a queue that moves between brokers.
+    pub(super) fn mark_moved(&self) -> bool {
+        let mark = |state: u64| (state & DEAD == 0).then_some(state | DEAD | MOVED);
+        self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, mark).is_ok()
+    }
+
+    pub(crate) fn has_moved(&self) -> bool {
+        self.state.load(Ordering::Acquire) & MOVED != 0
     }
 
     /// Whether the queue has been deleted or collected.

@@ -95,11 +95,9 @@ impl Shard {
         consumed: &[(Arc<str>, u64)],
         unused: Popped,
     ) {
-        let Some(queue) = self.find_group_of(event, &unused) else {
-            return;
-        };
+        let queue = self.find_group_of(event, &unused);
         for (partition, sequence) in consumed {
-            if let Some(ring) = self.find_ring(queue, partition) {
+            if let Some(ring) = queue.and_then(|queue| self.find_ring(queue, partition)) {
                 self.settle_lease(event, ring, unused.group, *sequence, AckStatus::Completed);
             }
         }

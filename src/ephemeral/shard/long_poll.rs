@@ -79,7 +79,7 @@ impl Shard {
         let waiter = self.waiters.remove(waiter_id)?;
         self.touch_group(now, waiter.selector.queue, waiter.selector.group);
         let queue = &mut self.queues[waiter.selector.queue];
-        queue.shared.touch(now);
+        queue.record_pop(now, waiter.is_subscription);
         queue.shared.remove_waiter();
         let was_listed = match waiter.selector.ring {
             Some(ring) => {
@@ -296,10 +296,10 @@ impl Shard {
         }
     }
 
-    /// Removes a parked pop without replying, because its client disconnected.
+    /// Removes a parked pop or a registration without replying, because its client disconnected.
     pub fn cancel(&mut self, now: MonoTime, request_id: RequestId, effects: &mut Vec<Effect>) {
         let Some(waiter_id) = self.waiters.find_by_request(request_id) else {
-            return;
+            return self.cancel_subscriber(now, request_id);
         };
         let event = &mut Event::new(now, effects);
         let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
@@ -320,12 +320,13 @@ impl Shard {
         }
     }
 
-    /// Completes all parked pops with empty replies. Used at shutdown.
+    /// Completes all parked pops with empty replies, and ends all registrations. Used at shutdown.
     pub fn drain_waiters(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
         let event = &mut Event::new(now, effects);
         for waiter_id in self.waiters.waiter_ids() {
             self.reply_empty(event, waiter_id);
         }
+        self.end_all_subscribers(event);
         self.finish_event(event);
     }
 

@@ -29,6 +29,7 @@
 //! - A ring with messages for a group is on that group's ready list, or a sweep will add it.
 //! - Parked pops are served in arrival order, and survive reset and deletion of their queue.
 //! - A reply that cannot be delivered is requeued without consuming a delivery attempt.
+//! - A request fails at most once, and only if no consumer has received it or ever will.
 //!
 //! # Modules
 //!
@@ -41,6 +42,7 @@
 //! | Push | `push`, `capacity`, `overhead`, `blocked_pushes`, `immediate` |
 //! | Pop and ack | `pop`, `cross_shard_pop`, `settle`, `response_size` |
 //! | Long polls | `long_poll`, `waiters`, `window` |
+//! | Requests and live consumers | `requests`, `subscribers` |
 //! | Whole-queue commands | `admin`, `group_deletion`, `scatter_gather`, `depth`, `sweep` |
 //! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger` |
 //! | Test support | `invariants` |
@@ -70,10 +72,12 @@ mod per_group;
 mod pop;
 mod push;
 mod queue;
+mod requests;
 mod response_size;
 mod ring_index;
 mod scatter_gather;
 mod settle;
+mod subscribers;
 mod sweep;
 mod tenants;
 mod unused;
@@ -96,7 +100,10 @@ use self::overhead::UnpublishedOverhead;
 use self::partition::{Changes, Garbage, Ring};
 use self::push::PushSteps;
 use self::queue::LocalQueue;
+pub use self::requests::CONSUMER_GRACE_MS;
+use self::requests::FailedCalls;
 use self::scatter_gather::ScatterGathers;
+use self::subscribers::Subscribers;
 use self::sweep::Sweeps;
 use self::tenants::TenantCache;
 use self::unused::Unused;
@@ -159,6 +166,8 @@ pub struct Shard {
     /// Interned, because most rings have this name.
     default_partition: Arc<str>,
     waiters: Waiters,
+    subscribers: Subscribers,
+    failed_calls: FailedCalls,
     deadlines: Deadlines,
     linger: Linger,
     blocked: BlockedPushes,
@@ -210,6 +219,8 @@ impl Shard {
             ring_serial: 0,
             default_partition: Arc::from(DEFAULT_PARTITION),
             waiters: Waiters::default(),
+            subscribers: Subscribers::default(),
+            failed_calls: FailedCalls::default(),
             deadlines: Deadlines::default(),
             linger: Linger::new(cap_bytes),
             blocked: BlockedPushes::default(),
@@ -324,9 +335,9 @@ impl Shard {
         }
     }
 
-    /// The time at which [`Shard::run_due`] should next be called.
+    /// The time at which [`Shard::run_due`] and [`Shard::next_failed_call`] should next be called.
     pub fn next_deadline(&self) -> Option<MonoTime> {
-        if !self.unused.rematches.is_empty() || !self.sweeps.is_empty() || !self.garbage.is_empty()
+        if !self.unused.rematches.is_empty() || !self.sweeps.is_empty() || !self.garbage.is_empty() || !self.failed_calls.is_empty()
         {
             return Some(MonoTime::ZERO);
         }

@@ -11,6 +11,7 @@ use super::keys::{QueueId, RingId, WaiterId};
 use super::overhead::CURSOR_BYTES;
 use super::partition::{Progress, TakeLimits, TakeParams};
 use super::queue::LocalQueue;
+use super::requests::CONSUMER_GRACE_MS;
 use super::sweep::RING_STEPS;
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
@@ -41,8 +42,15 @@ impl Shard {
         let partition = pop.partition.as_ref().map(|partition| partition.as_str());
         let queue = pop.queue.as_str();
         let group = pop.group.as_str();
+        if pop.is_registration() {
+            return self.add_subscriber(event, request_id, tenant, queue, group).map(|()| None);
+        }
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let selector = self.resolve(event, tenant, queue, group, partition)?;
+            // A pop that was in transit during a move would wait here until its timeout.
+            if pop.is_subscription && pop.batch > 0 && self.has_moved(tenant, queue) {
+                return Err(RequestError::OwnerMoved);
+            }
             match self.pop_from(event, request_id, selector, pop) {
                 PopAttempt::Done(reply) => return Ok(Some(reply)),
                 PopAttempt::Deferred => return Ok(None),
@@ -60,7 +68,7 @@ impl Shard {
         selector: RingSelector,
         pop: &Pop<'_>,
     ) -> PopAttempt {
-        self.queues[selector.queue].shared.touch(event.now);
+        self.queues[selector.queue].record_pop(event.now, pop.is_subscription);
         self.touch_group(event.now, selector.queue, selector.group);
         if let Some(ring) = selector.ring {
             self.refresh_ring(event, ring);
@@ -73,6 +81,11 @@ impl Shard {
             peer: request_id.peer(),
         };
         if pop.batch == 0 {
+            if pop.is_subscription {
+                // The client learns of its subscription before the registration arrives.
+                let end = event.now.after_ms(CONSUMER_GRACE_MS);
+                self.queues[selector.queue].shared.expect_subscriber_until(end);
+            }
             return PopAttempt::Done(Reply::Popped(self.popped(selector, take, Vec::new())));
         }
         let wait_ms = pop.wait_ms.unwrap_or(0);

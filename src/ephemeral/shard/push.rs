@@ -5,11 +5,13 @@
 //! The work of one event is limited, and counted in *steps*. A push that exceeds the limit, or has
 //! to wait for capacity, is retried later (see `blocked_pushes`).
 
+use std::sync::Arc;
+
 use super::capacity::{CapacityRequest, ReserveOutcome};
 use super::event::Event;
 use super::keys::{QueueId, RingId};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::types::{MessageTtl, Push, Pushed, Reply};
+use crate::types::{MessageTtl, Push, Pushed, Reply, StoredCall};
 use queen_types::{
     DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit,
 };
@@ -109,6 +111,9 @@ impl Shard {
     ) -> Result<PushOutcome, RequestError> {
         let name = push.queue.as_str();
         let known = self.find_queue(event, tenant, name);
+        if let Some(call) = &push.call {
+            self.admit_request(event.now, tenant, name, known, call)?;
+        }
         self.check_fits_empty(known, name, needed.messages, needed.bytes)?;
         if !needed.budgets_reserved {
             self.registry.overhead().check_push()?;
@@ -126,9 +131,7 @@ impl Shard {
         let fits = match ring {
             Some(_) => Ok(()),
             // The queue has moved since the push was routed. A move frees every ring.
-            None if self.registry.has_peers() && !self.registry.owns(tenant, name) => {
-                Err(RequestError::OwnerMoved)
-            }
+            None if self.has_moved(tenant, name) => Err(RequestError::OwnerMoved),
             // The tenant's defaults may have given a new queue lower limits.
             None => self
                 .check_fits_empty(Some(queue), name, needed.messages, needed.bytes)
@@ -188,6 +191,9 @@ impl Shard {
         {
             let ttl_ms = self.registry.config().clamp_ttl(ttl_ms);
             ring.slots.set_ttl(sequence, MessageTtl::new(pushed, ttl_ms));
+            if let Some(call) = push.call.take() {
+                ring.slots.set_call(sequence, Arc::new(StoredCall::new(call)));
+            }
             lowest_ttl_ms = lower_limit(lowest_ttl_ms, ttl_ms);
         }
         if let Some(ttl_ms) = lowest_ttl_ms {

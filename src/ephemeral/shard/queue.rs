@@ -150,6 +150,15 @@ impl LocalQueue {
         queue_ref(&self.shared)
     }
 
+    /// Records the start or the end of a pop.
+    #[inline]
+    pub(super) fn record_pop(&self, now: MonoTime, is_subscription: bool) {
+        self.shared.touch(now);
+        if !is_subscription {
+            self.shared.set_busy_until(now.after_ms(self.options.lease_ms));
+        }
+    }
+
     /// Whether the group is so new that some rings may not be on its ready list yet.
     pub(super) fn is_joining(&self, group: GroupId) -> bool {
         self.groups[group].version > self.swept_version

@@ -102,6 +102,18 @@ impl Shard {
     }
 
     pub(super) fn requeue_messages(&mut self, event: &mut Event<'_>, popped: Popped) {
+        let calls =
+            Vec::from_iter(popped.messages.iter().filter_map(|message| message.call.clone()));
+        calls.iter().for_each(|call| call.undo_delivery());
+        let queue = popped.queue_ref();
+        self.restore_messages(event, popped);
+        // Checked last, because the queue can move at any time.
+        if !calls.is_empty() && self.find_generation(event, &queue).is_none() {
+            self.failed_calls.add_moved(&queue, calls);
+        }
+    }
+
+    fn restore_messages(&mut self, event: &mut Event<'_>, popped: Popped) {
         let Some(queue) = self.find_group_of(event, &popped) else {
             return;
         };
@@ -110,6 +122,7 @@ impl Shard {
                 // The ring has been collected, so it had no live messages or waiters.
                 continue;
             };
+            self.rings[ring].slots.check_calls_again_from(message.sequence);
             let redelivered = if popped.auto_ack {
                 self.requeue_auto_acked(event.now, ring, popped.group, message)
             } else {

@@ -131,6 +131,12 @@ impl Shard {
         let seen = std::mem::replace(&mut ring.version, local.version);
         ring.keep_expired(local.expired_before);
         if seen < local.reset_version {
+            if local.is_dropped
+                && local.shared.has_moved()
+                && let Some(calls) = ring.slots.calls.take()
+            {
+                self.failed_calls.add_moved(&local.queue_ref(), calls.into_values());
+            }
             local.reset_dropped += ring.slots.live();
             self.linger.account(ring.lingering(), Default::default());
             ring.reset(&mut changes, &mut self.garbage);

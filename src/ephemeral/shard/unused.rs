@@ -2,7 +2,8 @@
 //!
 //! `expiry` calls [`Shard::on_unused_deadline`], which deletes the unused groups or queue.
 //!
-//! A group is in use while it has a waiting pop or a lease, and a queue while any of its groups is.
+//! A group is in use while it has a waiting pop, a lease or a subscription, and a queue while any
+//! of its groups is.
 //! Shards publish this in `SharedGroup`, but only for queues with one of the two options. The home
 //! shard (see `routing`) keeps one timer per such queue. The timer reads only shared state, so it
 //! does not prevent hibernation (see `hibernate`).

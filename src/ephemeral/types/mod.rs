@@ -10,7 +10,7 @@ mod reply;
 mod request;
 mod shard_message;
 
-pub use call::{Call, CallFailure};
+pub use call::{Call, CallFailure, FailedCall, StoredCall};
 pub use declaration::{Declaration, Grant};
 pub use group_id::GroupId;
 pub use message_id::{GENERATIONS_PER_OWNERSHIP, Incarnation, MessageId};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{EffectiveOptions, GroupId, Incarnation, MessageTtl, QueueOptions, QueueRef};
+use super::{EffectiveOptions, GroupId, Incarnation, MessageTtl, QueueOptions, QueueRef, StoredCall};
 use queen_types::{Charge, MonoTime, RequestError, TenantId};
 
 /// The result of a [`Command`](super::Command).
@@ -107,6 +107,8 @@ pub struct Delivered {
     /// The deadline under the current options, or [`MonoTime::NEVER`].
     pub expires_at: MonoTime,
     pub payload: Bytes,
+    /// Set for a request.
+    pub call: Option<Arc<StoredCall>>,
 }
 
 impl Delivered {

@@ -124,6 +124,25 @@ impl<'a> Pop<'a> {
         }
     }
 
+    /// Returns the pop that a subscription keeps at the queue's home shard for as long as it exists.
+    /// It takes no messages, and tells the shard that the queue has a live consumer.
+    pub fn registration(self) -> Pop<'a> {
+        // The shard does not time it out. Forwarding does, so this is as long as it can express.
+        let wait_ms = Some(u32::MAX.into());
+        Pop { partition: None, batch: 0, wait_ms, is_subscription: true, auto_ack: true, ..self }
+    }
+
+    #[inline]
+    pub fn is_registration(&self) -> bool {
+        self.batch == 0 && self.is_subscription && self.wait_ms.is_some()
+    }
+
+    /// Returns a pop that takes no messages, but counts as one over HTTP: its consumer may be busy,
+    /// and stays live for the length of a lease.
+    pub fn busy_notice(self) -> Pop<'a> {
+        Pop { wait_ms: None, is_subscription: false, ..self.registration() }
+    }
+
     pub fn borrowed(&self) -> Pop<'_> {
         Pop {
             queue: self.queue.borrowed(),

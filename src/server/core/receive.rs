@@ -39,6 +39,7 @@ impl ShardCore {
             Frame::Shard(message) => {
                 self.run(|shard, effects| shard.on_message(now, from, *message, effects));
             }
+            Frame::CallFailed(failed) => self.fail_call(failed),
             Frame::Pause => self.run(|shard, effects| shard.reject_all_waiters(now, effects)),
         }
         self.run_deferred(now);

@@ -7,10 +7,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use hashbrown::HashMap;
 
-use super::{Completion, Response};
-use queen_ephemeral::types::{Push, Pushed, Reply};
+use super::frame::Frame;
+use super::{Completion, Response, ShardCore};
+use queen_ephemeral::types::{FailedCall, Push, Pushed, Reply};
 use queen_types::{
-    BufferBudget, RESPONSE_BUDGET_FULL, ReplyAddress, RequestError, RequestId, TenantId, limits,
+    BufferBudget, MonoTime, RESPONSE_BUDGET_FULL, ReplyAddress, RequestError, RequestId, TenantId,
+    limits,
 };
 
 const TOO_MANY_REPLIES: RequestError =
@@ -44,6 +46,10 @@ impl ReplyAddresses {
         self.by_secret.remove(&address.secret);
     }
 
+    fn find(&self, tenant: TenantId, address: ReplyAddress) -> Option<&Recipient> {
+        self.by_secret.get(&address.secret).filter(|recipient| recipient.tenant == tenant)
+    }
+
     /// Moves the payloads of `push` into a completion, unless the address has ended.
     pub(super) fn deliver(
         &mut self,
@@ -53,9 +59,7 @@ impl ReplyAddresses {
         completions: &mut VecDeque<Completion>,
     ) -> Reply {
         let count = push.payloads.len() as u32;
-        let recipient =
-            self.by_secret.get(&address.secret).filter(|recipient| recipient.tenant == tenant);
-        let Some(recipient) = recipient else {
+        let Some(recipient) = self.find(tenant, address) else {
             return Reply::Pushed(Pushed { discarded: count, ..Pushed::without_ttl(count) });
         };
         let bytes: usize = push.payloads.iter().map(|payload| payload.len()).sum();
@@ -71,5 +75,29 @@ impl ReplyAddresses {
         completions.push_back(Completion { request_id: recipient.request_id, response });
         self.delivered += u64::from(count);
         Reply::Pushed(Pushed::without_ttl(count))
+    }
+}
+
+impl ShardCore {
+    /// See [`Shard::return_requests`](queen_ephemeral::shard::Shard::return_requests).
+    pub(crate) fn return_requests(&mut self, now: MonoTime) {
+        self.run(|shard, effects| shard.return_requests(now, effects));
+    }
+
+    /// Takes a failure from the shard. Its reply address may be on any broker.
+    pub(crate) fn next_failed_call(&mut self) -> Option<FailedCall> {
+        self.shard.next_failed_call()
+    }
+
+    /// Passes a failure to the owner of a reply address on this broker, unless that has ended.
+    pub(crate) fn fail_call(&mut self, failed: Box<FailedCall>) {
+        let shard = failed.address.shard;
+        if shard != self.core && shard < self.shards {
+            // Not subject to backpressure, because nothing would retry it.
+            self.mesh.send(shard, Frame::CallFailed(failed));
+        } else if let Some(recipient) = self.reply_addresses.find(failed.tenant, failed.address) {
+            let response = Response::CallFailed(Box::new(failed.failure));
+            self.completions.push_back(Completion { request_id: recipient.request_id, response });
+        }
     }
 }

@@ -10,6 +10,7 @@ use std::sync::mpsc::Sender;
 
 use crate::pinning;
 use crate::request::event_loop::{run_mesh, run_timer};
+use crate::request::failed_calls::return_requests;
 use crate::request::handler::{HandlerParts, RequestHandler};
 use crate::request::offload::OffloadThreads;
 use crate::status::Database;
@@ -118,6 +119,7 @@ async fn serve(
     connections.service().sessions.stop();
     connections.service().inbound.stop();
     connections.service().end_long_polls();
+    return_requests(connections.service()).await;
     connections.service().inbound.drained().await;
     connections.drained().await;
     connections.service().sessions.drained().await;

@@ -7,9 +7,11 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 
 use super::busy_poll::BusyPoll;
+use super::failed_calls;
 use super::handler::RequestHandler;
 use crate::core::ShardCore;
 use crate::notifiers::CoreNotifiers;
+use queen_ephemeral::types::FailedCall;
 use queen_metrics::CoreCounters;
 use queen_runtime::{self as runtime, Notify, WakeReceiver};
 use queen_types::{MonoTime, cores_of};
@@ -57,6 +59,10 @@ impl EventLoop {
     /// Borrows the core for reading. Changes go through [`RequestHandler::with_core`].
     pub(super) fn core(&self) -> Ref<'_, ShardCore> {
         self.core.borrow()
+    }
+
+    pub(super) fn next_failed_call(&self) -> Option<FailedCall> {
+        self.core.borrow_mut().next_failed_call()
     }
 
     /// Restarts the busy-poll window. Deadlines and pings must not call this, or they would keep an
@@ -200,6 +206,7 @@ pub(crate) async fn run_timer(handler: &RequestHandler) {
         event_loop.timer_deadline.set(MonoTime::ZERO);
         event_loop.core.borrow_mut().tick(runtime::now());
         flush(handler);
+        failed_calls::send_some(handler);
         let next = event_loop.core().next_deadline().unwrap_or(MonoTime::NEVER);
         event_loop.timer_deadline.set(next);
         if next <= runtime::now() {

@@ -32,6 +32,10 @@ impl Execution<'_> {
                 .with_core(|core, now| core.submit(now, request_id, tenant, command))
                 .map(Response::Ephemeral),
             Call::Exchange(exchange) => self.exchange(exchange),
+            Call::Failed(failed) => {
+                handler.with_core(|core, _| core.fail_call(failed));
+                Outcome::Ready(Response::NoContent)
+            }
             Call::Listing(listing) => self.list_owned(&listing),
             Call::Durable(command) if !handler.event_loop.core().has_engine() => {
                 let rejection = WorkerReply::Rejected(no_database(&handler.status));

@@ -27,6 +27,7 @@ use queen_cluster::{Cluster, Inbound, LeaderClient, OwnerClient};
 use queen_durable::query::QueryHandle;
 use queen_ephemeral::api::listing::Listing;
 use queen_ephemeral::registry::QueueRegistry;
+use queen_ephemeral::shard::CONSUMER_GRACE_MS;
 use queen_http::{Head, ParseError, ResponseHead, ResponseStyle, write_response};
 use queen_metrics::{CoreCounters, MetricsRegistry, RequestRecorder};
 use queen_net::{Body, CallOutcome, Connections, Decoded, Deferral, Request, Service};
@@ -97,6 +98,7 @@ impl RequestHandler {
         offload: OffloadThreads,
         connections: &Connections<RequestHandler>,
     ) -> RequestHandler {
+        parts.registry.expect_consumers_until(runtime::now().after_ms(CONSUMER_GRACE_MS));
         let host = || Rc::new(ClusterHost(connections.clone()));
         RequestHandler {
             event_loop: EventLoop::new(parts.core, parts.notifiers, parts.spin_us),

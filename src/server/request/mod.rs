@@ -13,6 +13,7 @@
 mod busy_poll;
 pub(super) mod event_loop;
 mod execute;
+pub(crate) mod failed_calls;
 pub(super) mod forwarding;
 pub(super) mod handler;
 pub(super) mod offload;

@@ -19,8 +19,9 @@ use queen_catalog::api::PolicyRequest;
 use queen_durable::query::Query;
 use queen_durable::types::Command as DurableCommand;
 use queen_ephemeral::api::listing::{self, ListRequest};
+use queen_ephemeral::api::session::failed_call;
 use queen_ephemeral::api::{exchange, push};
-use queen_ephemeral::types::{Ack, Command, Exchange, Pop, Push};
+use queen_ephemeral::types::{Ack, Command, Exchange, FailedCall, Pop, Push};
 use queen_http::{Head, Method, ParseError};
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{PauseTarget, RequestError, RequestTag, TenantId, TimerLimits};
@@ -61,6 +62,8 @@ pub(crate) enum Handler {
     EphemeralPush,
     /// Several ephemeral commands with one response. Each is admitted separately when it runs.
     Exchange,
+    /// Passes the failure of a stored request to a reply address of this broker.
+    CallFailure,
     /// The streamed listing of ephemeral queues.
     Listing,
     /// Runs on the leader's durable engine, which orders all writes.
@@ -95,6 +98,7 @@ type LocalHandler = fn(&BrokerView<'_>, &Request<'_>) -> Result<LocalResponse, A
 pub(crate) enum Call<'a> {
     Ephemeral(Command<'a>),
     Exchange(Exchange<'a>),
+    Failed(Box<FailedCall>),
     Listing(ListRequest),
     Durable(DurableCommand),
     Query(Box<dyn Query>, ErrorEnvelope),
@@ -131,6 +135,7 @@ impl Call<'_> {
                 pushes: pushes.into_iter().map(Push::into_owned).collect(),
                 pop: pop.map(Pop::into_owned),
             }),
+            Call::Failed(failed) => Call::Failed(failed),
             Call::Listing(listing) => Call::Listing(listing),
             Call::Durable(command) => Call::Durable(command),
             Call::Query(query, envelope) => Call::Query(query, envelope),
@@ -284,6 +289,7 @@ impl Route {
                 request.principal.require(exchange::access(&exchange))?;
                 Call::Exchange(exchange)
             }
+            Handler::CallFailure => Call::Failed(Box::new(failed_call::decode(request)?)),
             Handler::Listing => {
                 admit(request.tenant)?;
                 Call::Listing(listing::decode(request)?)

@@ -6,8 +6,8 @@
 
 use super::openapi;
 use super::router::Handler::{
-    Dashboard, Durable, Ephemeral, EphemeralPush, Exchange, Grants, Listing, Local, Pause,
-    PauseKvTimers, PeerLink, Policies, Query, Session, System,
+    CallFailure, Dashboard, Durable, Ephemeral, EphemeralPush, Exchange, Grants, Listing, Local,
+    Pause, PauseKvTimers, PeerLink, Policies, Query, Session, System,
 };
 use super::router::{DELETE, GET, GET_NO_HEAD, POST, PUT, Route, public, route};
 use crate::system::monitoring::{history, prometheus, summary};
@@ -172,10 +172,12 @@ pub(crate) static ROUTES: &[Route] = &[
 
 pub(crate) const SPOOL_REPLAY_PATH: &str = "/internal/v1/spool";
 pub(crate) const SESSION_COMMAND_PATH: &str = "/internal/v1/session";
+pub(crate) const CALL_FAILURE_PATH: &str = "/internal/v1/call-failure";
 
 /// Routes that can be reached only over a peer link.
 pub(crate) static PEER_ROUTES: &[Route] = &[
     route(POST, SPOOL_REPLAY_PATH, Admin, Durable(spool::replay)).large_body(),
     route(POST, SESSION_COMMAND_PATH, Admin, Ephemeral(ephemeral::session::decode_forwarded))
         .large_body(),
+    route(POST, CALL_FAILURE_PATH, Admin, CallFailure),
 ];

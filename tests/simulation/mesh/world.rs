@@ -710,6 +710,7 @@ fn coverage_label(frame: &Frame) -> &'static str {
             ShardMessage::Refresh(_) | ShardMessage::Reload(_) => "queue refresh",
         },
         Frame::WorkerReply(_) => unreachable!("this simulation has no workers"),
+        Frame::CallFailed(_) => unreachable!("this simulation has no requests"),
         Frame::Pause => "remote pause",
         Frame::Requests(_) | Frame::Replies(_) => "batch",
     }

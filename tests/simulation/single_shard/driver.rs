@@ -694,6 +694,7 @@ fn clone_of(msg: &queen_ephemeral::types::Delivered) -> queen_ephemeral::types::
     queen_ephemeral::types::Delivered {
         partition: Arc::clone(&msg.partition),
         payload: msg.payload.clone(),
+        call: None,
         ..*msg
     }
 }

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
+use std::sync::Arc;
 
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
@@ -12,12 +13,12 @@ use super::{Echo, Frame, Operation};
 use crate::api::ack::{self, AckBody};
 use crate::api::push::{self, PushBody, RawTtl};
 use crate::api::{group_name, partition_name, queue_name};
-use crate::types::{Command, Pop};
+use crate::types::{Call, Command, Pop, Push};
 use queen_api::json::{
     Fields, Items, NoString, NullableText, Object, Text, describe, excerpt, parse_object, required,
 };
 use queen_api::{BodyBytes, Request, strict_json};
-use queen_types::{GroupName, RequestError, limits};
+use queen_types::{GroupName, ReplyAddress, RequestError, limits};
 
 const ID_BYTES_MAX: usize = 128;
 /// The largest integer that every JSON parser reads exactly.
@@ -41,6 +42,11 @@ struct FrameBody<'a> {
     auto_ack: bool,
     token: Option<Cow<'a, str>>,
     tenant: Option<Cow<'a, str>>,
+    is_request: bool,
+    waits_for_responder: bool,
+    /// Only brokers may send this and `purpose`.
+    reply_to: Option<Cow<'a, str>>,
+    purpose: Option<Cow<'a, str>>,
     /// Also has the queue and partition of other operations.
     push: PushBody<'a>,
     /// Also has the group of a subscription.
@@ -57,6 +63,7 @@ const KEYS: &[&str] = &[
     "queue",
     "payload",
     "ttlMs",
+    "request",
     "subscription",
     "credit",
     "messages",
@@ -67,6 +74,9 @@ const KEYS: &[&str] = &[
     "acks",
     "token",
     "tenant",
+    "waitForResponder",
+    "replyTo",
+    "purpose",
 ];
 
 /// Returns the keys in `names` and those that every frame may have.
@@ -111,6 +121,10 @@ impl<'a> Fields<'a> for FrameBody<'a> {
             "autoAck" => self.auto_ack = flag(map)?,
             "token" => self.token = map.next_value_seed(NullableText(name))?,
             "tenant" => self.tenant = map.next_value_seed(NullableText(name))?,
+            "request" => self.is_request = flag(map)?,
+            "waitForResponder" => self.waits_for_responder = flag(map)?,
+            "replyTo" => self.reply_to = map.next_value_seed(NullableText(name))?,
+            "purpose" => self.purpose = map.next_value_seed(NullableText(name))?,
             "group" | "acks" => read_into(&mut self.ack, name, map)?,
             _ => read_into(&mut self.push, name, map)?,
         }
@@ -151,9 +165,16 @@ pub fn decode(message: BodyBytes<'_>) -> Result<Vec<Frame<'_>>, MalformedMessage
 
 /// Decodes a command that [`super::encode::forwarded`] has encoded on another broker.
 pub fn decode_forwarded<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
-    match validate(parse_object(request.body)?, request.body).operation? {
+    let mut body: FrameBody<'a> = parse_object(request.body)?;
+    body.keys &= !const { key_set(&["replyTo", "purpose"]) };
+    let purpose = body.purpose.take();
+    match validate(body, request.body).operation? {
         Operation::Command(command) => Ok(command),
-        Operation::Subscribe { pop, credit, .. } => Ok(Command::Pop(pop.with_credit(credit))),
+        Operation::Subscribe { pop, credit, .. } => Ok(Command::Pop(match purpose.as_deref() {
+            Some("registration") => pop.registration(),
+            Some("busy") => pop.busy_notice(),
+            _ => pop.with_credit(credit),
+        })),
         _ => Err(RequestError::bad_request("this operation cannot be forwarded")),
     }
 }
@@ -257,7 +278,11 @@ fn operation<'a>(
             {
                 return Err(RequestError::bad_request("send either payload or messages"));
             }
-            Operation::Command(Command::Push(push::validate(body.push, message)?))
+            let mut push = push::validate(std::mem::take(&mut body.push), message)?;
+            if body.is_request || body.waits_for_responder {
+                push.call = Some(Arc::new(call_of(&body, &push)?));
+            }
+            Operation::Command(Command::Push(push))
         }
         "credit" => Operation::Credit {
             subscription: required(body.subscription, "subscription")?,
@@ -293,10 +318,29 @@ fn operation<'a>(
     })
 }
 
+/// Validates a request. If it comes from a client, the session must fill in the address.
+fn call_of(body: &FrameBody<'_>, push: &Push<'_>) -> Result<Call, RequestError> {
+    let require = |holds: bool, problem: &str| {
+        if holds { Ok(()) } else { Err(RequestError::bad_request(problem)) }
+    };
+    let id = body.id.map_or("", RawValue::get);
+    require(body.is_request, "waitForResponder applies only to requests; set request to true")?;
+    require(id.starts_with('"'), "a request needs a string as its id, which is the call id")?;
+    require(push.payloads.len() == 1, "a request has exactly one message")?;
+    require(matches!(push.ttls_ms[..], [Some(_)]), "a request needs a TTL; set ttlMs")?;
+    let is_reply = push.queue.as_str().starts_with(ReplyAddress::PREFIX);
+    require(!is_reply, "a push to a reply address cannot be a request; remove request")?;
+    Ok(Call {
+        address: body.reply_to.as_deref().and_then(ReplyAddress::of).unwrap_or_default(),
+        id: id.into(),
+        waits_for_responder: body.waits_for_responder,
+    })
+}
+
 fn accepted_keys(op: &str) -> Result<KeySet, RequestError> {
     Ok(match op {
         "push" => {
-            const { key_set(&["queue", "partition", "payload", "messages", "ttlMs", "ttlSeconds"]) }
+            const { key_set(&["queue", "partition", "payload", "messages", "ttlMs", "ttlSeconds"]) | key_set(&["request", "waitForResponder"]) }
         }
         "credit" => const { key_set(&["subscription", "credit"]) },
         "ack" => const { key_set(&["queue", "group", "acks"]) },

@@ -172,6 +172,14 @@ pub fn forwarded(command: &Command<'_>) -> BytesMut {
 fn forwarded_push(push: &Push<'_>, out: &mut BytesMut) {
     put(out, ",\"op\":\"push\",\"partition\":");
     put_text(out, push.partition.as_str());
+    if let Some(call) = &push.call {
+        put(out, ",\"request\":true,\"id\":");
+        put(out, &call.id);
+        put(out, ",\"replyTo\":");
+        put_text(out, &call.address.to_string());
+        put(out, ",\"waitForResponder\":");
+        put_flag(out, call.waits_for_responder);
+    }
     put(out, ",\"messages\":[");
     for (index, payload) in push.payloads.iter().enumerate() {
         put(out, if index > 0 { ",{\"payload\":" } else { "{\"payload\":" });
@@ -208,6 +216,11 @@ fn forwarded_pop(pop: &Pop<'_>, out: &mut BytesMut) {
     if let Some(partition) = &pop.partition {
         put(out, ",\"partition\":");
         put_text(out, partition.as_str());
+    }
+    if pop.is_registration() {
+        put(out, ",\"purpose\":\"registration\"");
+    } else if !pop.is_subscription {
+        put(out, ",\"purpose\":\"busy\"");
     }
     put_member(out, "credit", pop.batch.into());
     put(out, ",\"autoAck\":");

@@ -3,12 +3,13 @@
 
 mod decode;
 pub mod encode;
+pub mod failed_call;
 
 pub use decode::{MalformedMessage, decode, decode_forwarded};
 
 use std::borrow::Cow;
 
-use crate::types::{Command, Pop};
+use crate::types::{CallFailure, Command, Pop};
 use queen_api::openapi::{Doc, Tag};
 use queen_types::RequestError;
 
@@ -66,6 +67,13 @@ impl Frame<'_> {
     /// Copies what is borrowed from the message.
     pub fn into_owned(self) -> Frame<'static> {
         Frame { echo: self.echo.into_owned(), operation: self.operation.map(Operation::into_owned) }
+    }
+}
+
+impl<'a> From<&'a CallFailure> for Echo<'a> {
+    fn from(failure: &'a CallFailure) -> Echo<'a> {
+        let id = Some(Cow::Borrowed(&*failure.id));
+        Echo { id, queue: Some(Cow::Borrowed(&*failure.queue)), wants_success: false }
     }
 }
 

@@ -7,10 +7,11 @@
 //! | Concern | Modules |
 //! |---|---|
 //! | Delivery, expiry and eviction | `ring`, `operation` |
-//! | Message storage | `slots`, `segmented`, `ttl_index` |
+//! | Message storage | `slots`, `segmented`, `ttl_index`, `calls` |
 //! | One consumer group | `group`, `leases` |
 //! | Removed messages | `dropped`, `garbage` |
 
+mod calls;
 mod dropped;
 mod garbage;
 mod group;

@@ -26,7 +26,7 @@ use super::operation::{Changes, Progress, RingOptions, TakeLimits, TakeParams};
 use super::slots::{LingerTotal, Slot, SlotState, Slots};
 use crate::shard::keys::QueueId;
 use crate::shard::per_group::PerGroup;
-use crate::types::{AckOutcome, AckStatus, Delivered, GroupId};
+use crate::types::{AckOutcome, AckStatus, Delivered, GroupId, StoredCall};
 use queen_types::MonoTime;
 
 /// Removing a message updates every group. It costs one extra step per this many groups.
@@ -431,6 +431,10 @@ impl Ring {
             let Slot { pushed, ttl, .. } = *slot;
             let payload = slot.payload.clone();
             let live = slot.state != SlotState::Lingering;
+            let call = self.slots.calls.as_ref().and_then(|calls| calls.get(sequence));
+            if let Some(call) = &call {
+                call.add_delivery();
+            }
             self.deliveries += 1;
             let delivery = self.deliveries;
             let attempts = pending.map_or(0, |(_, attempts)| attempts) + 1;
@@ -448,6 +452,7 @@ impl Ring {
                 ttl,
                 expires_at: self.deadline(ring_options, pushed, ttl),
                 payload,
+                call,
             });
             if take.auto_ack {
                 self.mark_consumed(sequence, ring_options, changes);
@@ -558,6 +563,9 @@ impl Ring {
         }
         self.slots.revive(sequence, message.payload, message.pushed, consumed_by);
         self.slots.set_ttl(sequence, message.ttl);
+        if let Some(call) = message.call {
+            self.slots.set_call(sequence, call);
+        }
         self.schedule_redelivery(group, sequence, message.attempts - 1, changes);
     }
 
@@ -589,6 +597,30 @@ impl Ring {
         changes.released_bytes += bytes;
         changes.dropped.bounds += 1;
         Some(bytes)
+    }
+
+    /// Removes the unchecked requests that no consumer has received, and returns their calls, which
+    /// have now failed. They do not count as dropped, because their callers are told.
+    pub(crate) fn remove_requests(
+        &mut self,
+        includes_waiting: bool,
+        steps: &mut usize,
+        changes: &mut Changes,
+    ) -> Vec<Arc<StoredCall>> {
+        let mut failed = Vec::new();
+        let dropped = changes.dropped;
+        while *steps > 0
+            && let Some((sequence, stored)) =
+                self.slots.calls.as_mut().and_then(|calls| calls.check_next())
+        {
+            *steps = steps.saturating_sub(self.removal_steps());
+            if (includes_waiting || !stored.call.waits_for_responder) && stored.try_fail() {
+                self.expire(sequence, changes);
+                failed.push(stored);
+            }
+        }
+        changes.dropped = dropped;
+        failed
     }
 
     pub(crate) fn oldest_live_pushed(&mut self) -> Option<MonoTime> {

@@ -12,6 +12,7 @@ use crate::pinning;
 use queen_cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread, Role};
 use queen_config::Config;
 use queen_durable::engine;
+use queen_ephemeral::shard::CONSUMER_GRACE_MS;
 use queen_types::Placement;
 
 /// After this long the broker starts serving without a role.
@@ -52,6 +53,9 @@ pub(super) fn join(
         // The previous owner of a queue may have declared it since the last poll.
         if registry.has_peers() || placement.peers().next().is_some() {
             status.catalog.sync(CATALOG_SYNC_TIMEOUT);
+        }
+        if **registry.placement() != placement {
+            registry.expect_consumers_until(queen_runtime::now().after_ms(CONSUMER_GRACE_MS));
         }
         registry.set_placement(placement);
     });

@@ -261,6 +261,7 @@ pub(crate) fn decode<'a>(
     match route.decode(&request, |tenant| registry.admits(tenant))? {
         call @ (Call::Ephemeral(_)
         | Call::Exchange(_)
+        | Call::Failed(_)
         | Call::Listing(_)
         | Call::Durable(_)
         | Call::Query(..)) => Ok((request.tenant, call)),

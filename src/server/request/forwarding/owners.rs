@@ -17,7 +17,7 @@ use crate::request::handler::RequestHandler;
 use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use crate::request::respond::{CANONICAL_STYLE, Responder, UnsentDelivery};
 use crate::routing::router::{Call, POST, Route};
-use crate::routing::routes::SESSION_COMMAND_PATH;
+use crate::routing::routes::{CALL_FAILURE_PATH, SESSION_COMMAND_PATH};
 use queen_api::Request;
 use queen_cluster::{
     Decoded, Host, OwnerError, OwnerHost, OwnerRequest, PeerRequest, RemoteDelivery, Target,
@@ -26,7 +26,7 @@ use queen_ephemeral::api::listing::ListRequest;
 use queen_ephemeral::api::parts::{self, ExchangeLayout};
 use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse, session};
 use queen_ephemeral::registry::QueueRegistry;
-use queen_ephemeral::types::{Command, Exchange, Pop};
+use queen_ephemeral::types::{Command, Exchange, FailedCall, Pop};
 use queen_runtime as runtime;
 use queen_types::{
     MemberNumber, MonoTime, Origin, Placement, PlacementKey, RequestError, RequestId, TenantId,
@@ -147,6 +147,14 @@ impl<'a> Split<'a> {
         let part = (target, payload::encode(POST, &request), keep_if_expensive(&request, call));
         Split { merge: Merge::Single, parts: vec![part], long_poll, has_writes_with_pop: false }
     }
+
+    /// Like [`Split::new`], for the failure of a request. `key` is that of its reply address.
+    pub(crate) fn for_failed_call(key: PlacementKey, failed: &FailedCall) -> Split<'a> {
+        let body = session::failed_call::encode(failed);
+        let request = internal_request(failed.tenant, CALL_FAILURE_PATH, &body);
+        let parts = vec![(Target::Owner(key), payload::encode(POST, &request), None)];
+        Split { merge: Merge::Single, parts, long_poll: None, has_writes_with_pop: false }
+    }
 }
 
 /// Whether the call names an ephemeral queue of another broker.
@@ -164,6 +172,11 @@ pub(crate) fn has_remote_queue(
 }
 
 impl Relays {
+    /// Returns a request id for the next relay, if its response is to be discarded.
+    pub(crate) fn next_internal_id(&self) -> RequestId {
+        RequestId { request: self.next_id, ..RequestId::NONE }
+    }
+
     /// Returns the relay of a part, and the part's index.
     fn find(&mut self, id: u64) -> Option<(&mut Relay, usize)> {
         let (first_id, relay) = self.pending.range_mut(..=id).next_back()?;

@@ -14,6 +14,7 @@
 
 mod identity;
 mod operations;
+mod registrations;
 mod results;
 mod subscriptions;
 mod tasks;
@@ -39,6 +40,7 @@ use queen_net::websocket::{CloseReason, WebSocket, handshake};
 use queen_net::{Connections, Service};
 use queen_runtime::{self as runtime, Notify};
 use queen_types::{MonoTime, RequestError, RequestId, limits};
+use registrations::Registrations;
 use results::{Finished, PendingOperations};
 use subscriptions::Subscriptions;
 
@@ -83,6 +85,7 @@ struct Session {
     identity: RefCell<Option<Identity>>,
     pending: PendingOperations,
     subscriptions: RefCell<Subscriptions>,
+    registrations: RefCell<Registrations>,
     /// This session's share of the gauge of subscriptions.
     counted_subscriptions: Cell<u64>,
     running_tasks: Cell<u8>,
@@ -126,6 +129,7 @@ impl Sessions {
             identity: RefCell::new(None),
             pending: PendingOperations::default(),
             subscriptions: RefCell::default(),
+            registrations: RefCell::default(),
             counted_subscriptions: Cell::new(0),
             running_tasks: Cell::new(0),
         });
@@ -171,6 +175,7 @@ impl Sessions {
             }
             session.deadline.set(Some((deadline, GOING_AWAY)));
             let running = session.subscriptions.borrow_mut().stop();
+            session.cancel_registrations();
             for subscription in running {
                 session.handler().on_half_close(session.pop_id(subscription));
             }
@@ -239,9 +244,10 @@ impl Session {
         gauge.set(gauge.get() + count - self.counted_subscriptions.replace(count));
     }
 
-    fn tick(&self) {
+    fn tick(self: &Rc<Self>) {
         self.publish_subscription_count();
         if let Err(reason) = self.socket.tick() {
+            self.report_busy();
             return self.abandon(reason);
         }
         if let Some((deadline, reason)) = self.deadline.get()
@@ -251,6 +257,7 @@ impl Session {
         }
         self.check_token();
         self.check_grant();
+        self.repeat_lapsed_registrations();
     }
 
     /// Interrupts the waiting pops if the tenant has lost its access. Their renewal then fails, which
@@ -289,6 +296,7 @@ impl Session {
         for subscription in subscriptions.running() {
             handler.cancel(self.pop_id(subscription));
         }
+        self.cancel_registrations();
         if let Some(identity) = self.identity.take() {
             handler.with_core(|core, _| core.reply_addresses.close(identity.address));
         }

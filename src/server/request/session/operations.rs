@@ -15,7 +15,7 @@ use crate::routing::router::Call;
 use queen_api::ApiError;
 use queen_auth::Access;
 use queen_ephemeral::api::session::{Echo, Frame, Operation, encode};
-use queen_ephemeral::types::{Command, Pop};
+use queen_ephemeral::types::{Command, Pop, Push};
 use queen_net::Service;
 use queen_runtime as runtime;
 use queen_types::{ReplyAddress, RequestError, RequestId, TenantId};
@@ -24,7 +24,7 @@ use queen_types::{ReplyAddress, RequestError, RequestId, TenantId};
 pub(super) const POP_BIT: u64 = 1 << 63;
 
 /// The result of [`Session::start`].
-enum Started<'a> {
+pub(super) enum Started<'a> {
     Ready(Response<'a>),
     /// It waits for messages or for another core.
     Local,
@@ -163,7 +163,10 @@ impl Session {
     fn unsubscribe(&self, echo: &Echo<'_>, id: u64) -> Result<(), RequestError> {
         let removal = self.subscriptions.borrow_mut().remove(id, echo);
         match removal {
-            Removal::Done => self.send_success(echo),
+            Removal::Done => {
+                self.update_registration(id);
+                self.send_success(echo);
+            }
             // Unlike a cancellation, this still delivers messages that are on their way.
             Removal::AfterPop => self.handler().on_half_close(self.pop_id(id)),
             Removal::AlreadyRequested => {
@@ -175,7 +178,12 @@ impl Session {
     }
 
     #[inline]
-    fn run_command(&self, echo: &Echo<'_>, tenant: TenantId, command: Command<'_>) {
+    fn run_command(&self, echo: &Echo<'_>, tenant: TenantId, mut command: Command<'_>) {
+        if let Command::Push(Push { call: Some(call), .. }) = &mut command
+            && let Some(identity) = self.identity.borrow().as_ref()
+        {
+            Arc::make_mut(call).address = identity.address;
+        }
         let number = self.pending.begin();
         let started = self.start(RequestId { request: number, ..self.id }, tenant, command);
         let early = self.pending.take_early();
@@ -189,7 +197,7 @@ impl Session {
 
     /// Starts a command on the broker that owns its queue. Its result may arrive before this returns.
     #[inline]
-    fn start<'a>(
+    pub(super) fn start<'a>(
         &self,
         request_id: RequestId,
         tenant: TenantId,

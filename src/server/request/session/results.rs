@@ -10,6 +10,7 @@ use hashbrown::HashMap;
 
 use super::Session;
 use super::operations::POP_BIT;
+use super::registrations::REGISTRATION_BIT;
 use super::subscriptions::PopOutcome;
 use crate::core::{Delivery, Response};
 use crate::request::respond::UnsentDelivery;
@@ -156,8 +157,12 @@ impl Session {
         if number & POP_BIT != 0 {
             return self.complete_pop(number & !POP_BIT, finished);
         }
-        if let Finished::Local(Response::Replies(payloads)) = &finished {
+        if number & REGISTRATION_BIT != 0 {
+            self.registrations.borrow_mut().lapse(number);
+        } else if let Finished::Local(Response::Replies(payloads)) = &finished {
             self.send_replies(payloads);
+        } else if let Finished::Local(Response::CallFailed(failure)) = &finished {
+            self.send_failure(&Echo::from(&**failure), &failure.error.clone().into());
         } else if let Some(echo) = self.pending.remove(number) {
             self.send_result(&echo, &finished);
         } else {
@@ -230,6 +235,9 @@ impl Session {
             finished => PopOutcome::Delivered(self.send_messages(id, finished)),
         };
         let follow_up = self.subscriptions.borrow_mut().finish_pop(id, outcome, runtime::now());
+        if follow_up.opening.is_some() || follow_up.closing.is_some() || follow_up.has_ended {
+            self.update_registration(id);
+        }
         match (follow_up.opening, error) {
             (Some(echo), None) => self.send_success(&echo),
             (Some(echo), Some((status, body))) => {

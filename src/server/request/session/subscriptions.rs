@@ -108,6 +108,16 @@ impl Subscriptions {
         self.by_id.is_empty()
     }
 
+    /// Returns the pop of a subscription that has opened and not ended.
+    pub(super) fn open_pop(&self, id: u64) -> Option<Rc<Pop<'static>>> {
+        let subscription = self.by_id.get(&id).filter(|known| known.opening.is_none())?;
+        (!self.is_stopped).then(|| Rc::clone(&subscription.pop))
+    }
+
+    pub(super) fn pops(&self) -> Vec<Rc<Pop<'static>>> {
+        self.by_id.values().map(|known| Rc::clone(&known.pop)).collect()
+    }
+
     pub(super) fn has_due(&self) -> bool {
         !self.due.is_empty()
     }

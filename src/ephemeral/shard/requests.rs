@@ -150,3 +150,7 @@ impl Shard {
         self.registry.consumers_expected_until().max(own.unwrap_or(MonoTime::ZERO))
     }
 }
+
+#[cfg(test)]
+#[path = "requests_test.rs"]
+mod tests;

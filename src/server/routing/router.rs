@@ -476,6 +476,7 @@ impl Router {
             | Handler::Pause(_)
             | Handler::PauseKvTimers
             | Handler::Dashboard
+            | Handler::CallFailure
             | Handler::PeerLink
             | Handler::Session => Ok(TenantId::DEFAULT),
             Handler::Ephemeral(_)

@@ -275,6 +275,7 @@ fn frozen_owner_blocks_nothing_and_forgets_its_messages() {
     let response = local.post("/api/v1/ephemeral/exchange", &body).expect(200);
     assert_eq!(pair.leader.members().len(), 2, "the long poll ended before the eviction");
     assert_eq!(response["pushes"][0]["code"], "ephemeral_forward_failed");
+    assert_eq!(response["pushes"][0].get("reason"), None);
     assert_eq!(
         (&response["pushes"][1]["status"], &response["pop"]["messages"]),
         (&json!(201), &json!([]))
@@ -316,10 +317,10 @@ fn unreachable_member_shows_in_health() {
     eventually_within(WAIT_TIMEOUT, "health has advice", || {
         health(&pair.leader).to_string().contains("QUEEN_ADVERTISE_ADDR")
     });
-    pair.leader
-        .queue_named(&name_with_owners(3, 1, 3))
-        .try_push(None, &numbers(0..1))
-        .assert_error(503, "ephemeral_forward_failed");
+    let queue = pair.leader.queue_named(&name_with_owners(3, 1, 3));
+    let response = queue.try_push(None, &numbers(0..1));
+    response.assert_error(503, "ephemeral_forward_failed");
+    assert_eq!(response.json()["reason"], "not_executed");
 }
 
 #[test]

@@ -9,15 +9,15 @@ use crate::support::data_dir::{signal, suspend};
 use crate::support::queue::{name_with_owners, numbers};
 
 /// Two brokers. `remote` is a queue of the second, and moves to the first if the second leaves.
-struct Cluster {
-    first: Broker,
-    second: Broker,
-    remote: Queue,
-    database: Database,
+pub(super) struct Cluster {
+    pub(super) first: Broker,
+    pub(super) second: Broker,
+    pub(super) remote: Queue,
+    pub(super) database: Database,
 }
 
 impl Cluster {
-    fn start() -> Cluster {
+    pub(super) fn start() -> Cluster {
         let database = database();
         let [first, second] = [(); 2].map(|()| {
             let broker = broker_on(&database).start();

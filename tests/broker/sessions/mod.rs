@@ -6,6 +6,7 @@ mod closing;
 mod frames;
 mod limits;
 mod replies;
+mod requests;
 mod subscriptions;
 
 use serde_json::{Value, json};

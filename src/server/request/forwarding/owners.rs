@@ -18,7 +18,7 @@ use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use crate::request::respond::{CANONICAL_STYLE, Responder, UnsentDelivery};
 use crate::routing::router::{Call, POST, Route};
 use crate::routing::routes::{CALL_FAILURE_PATH, SESSION_COMMAND_PATH};
-use queen_api::Request;
+use queen_api::{JsonResponse, Request};
 use queen_cluster::{
     Decoded, Host, OwnerError, OwnerHost, OwnerRequest, PeerRequest, RemoteDelivery, Target,
 };
@@ -169,6 +169,17 @@ pub(crate) fn has_remote_queue(
         Call::Exchange(exchange) => exchange.queues().any(is_remote),
         _ => false,
     }
+}
+
+/// The error for a request that was never sent. Its `reason` tells clients that a retry is safe.
+fn unreachable_owner() -> Response<'static> {
+    let body = serde_json::json!({
+        "error": "the queue's broker is unreachable and nothing has changed; retry, or see \
+                  GET /api/v1/cluster",
+        "code": "ephemeral_forward_failed",
+        "reason": "not_executed",
+    });
+    Response::Json(JsonResponse::new(503, &body))
 }
 
 impl Relays {
@@ -367,21 +378,17 @@ impl RequestHandler {
             relay.is_pop_interrupted =
                 matches!(error, OwnerError::Rejected | OwnerError::OutcomeUnknown(_));
         }
+        let part = RequestId::part(self.core_id, id);
         let error = match error {
             OwnerError::Overloaded => super::PEER_OVERLOADED,
             OwnerError::Rejected => RequestError::OwnerMoved,
-            OwnerError::Unreachable => RequestError::ForwardFailed {
-                reason: "the queue's broker is unreachable and nothing has changed; retry, or see \
-                         GET /api/v1/cluster"
-                    .into(),
-            },
+            OwnerError::Unreachable => return self.responder().send(part, unreachable_owner()),
             OwnerError::OutcomeUnknown(reason) => RequestError::ForwardFailed {
                 reason: format!(
                     "the queue's broker did not respond ({reason}); the request may have been executed"
                 ),
             },
         };
-        let part = RequestId::part(self.core_id, id);
         self.responder().send(part, Response::Error(error.into()));
     }
 

@@ -337,7 +337,10 @@ impl Shard {
 
     /// The time at which [`Shard::run_due`] and [`Shard::next_failed_call`] should next be called.
     pub fn next_deadline(&self) -> Option<MonoTime> {
-        if !self.unused.rematches.is_empty() || !self.sweeps.is_empty() || !self.garbage.is_empty() || !self.failed_calls.is_empty()
+        if !self.unused.rematches.is_empty()
+            || !self.sweeps.is_empty()
+            || !self.garbage.is_empty()
+            || !self.failed_calls.is_empty()
         {
             return Some(MonoTime::ZERO);
         }

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{EffectiveOptions, GroupId, Incarnation, MessageTtl, QueueOptions, QueueRef, StoredCall};
+use super::{
+    EffectiveOptions, GroupId, Incarnation, MessageTtl, QueueOptions, QueueRef, StoredCall,
+};
 use queen_types::{Charge, MonoTime, RequestError, TenantId};
 
 /// The result of a [`Command`](super::Command).

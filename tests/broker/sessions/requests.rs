@@ -22,7 +22,8 @@ fn waiting_request(queue: &str, id: &str) -> Value {
 fn store_backlog(caller: &mut Session, queue: &str, count: usize) -> BTreeSet<String> {
     let ids = BTreeSet::from_iter((0..count).map(|_| unique("call")));
     for (number, id) in ids.iter().enumerate() {
-        caller.expect(201, with(request(queue, id), json!({"partition": (number % 8).to_string()})));
+        caller
+            .expect(201, with(request(queue, id), json!({"partition": (number % 8).to_string()})));
     }
     ids
 }

@@ -340,7 +340,10 @@ fn call_of(body: &FrameBody<'_>, push: &Push<'_>) -> Result<Call, RequestError> 
 fn accepted_keys(op: &str) -> Result<KeySet, RequestError> {
     Ok(match op {
         "push" => {
-            const { key_set(&["queue", "partition", "payload", "messages", "ttlMs", "ttlSeconds"]) | key_set(&["request", "waitForResponder"]) }
+            const {
+                key_set(&["queue", "partition", "payload", "messages", "ttlMs", "ttlSeconds"])
+                    | key_set(&["request", "waitForResponder"])
+            }
         }
         "credit" => const { key_set(&["subscription", "credit"]) },
         "ack" => const { key_set(&["queue", "group", "acks"]) },

@@ -28,6 +28,10 @@ use queen_types::{BufferBudgets, Charge, MonoTime, RequestId, RequestTag};
 /// How long shutdown waits for the first request of a new connection.
 const DRAIN_FIRST_REQUEST_MS: u64 = 250;
 
+/// Added to the time for writing during shutdown. A call that waits until the end of the drain
+/// still needs its error response.
+const DRAIN_LAST_RESPONSE_MS: u64 = 500;
+
 /// How long the body of a cancelled request stays charged to the budget if no response arrives.
 const CANCELLED_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -397,7 +401,9 @@ impl<S: Service> Shared<S> {
         let stalled = now.after_ms(limits::WRITE_STALL_MS);
         match self.stopped_at.get() {
             None => stalled,
-            Some(stopped_at) => stalled.min(stopped_at.after_ms(limits::DRAIN_WRITE_MS)),
+            Some(stopped_at) => {
+                stalled.min(stopped_at.after_ms(limits::DRAIN_WRITE_MS + DRAIN_LAST_RESPONSE_MS))
+            }
         }
     }
 

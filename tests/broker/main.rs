@@ -18,6 +18,7 @@ mod openapi;
 mod postgres;
 mod random_api;
 mod regressions;
+mod request_route;
 mod server;
 mod sessions;
 mod startup;

@@ -14,6 +14,7 @@ mod options;
 pub mod parts;
 pub mod pop;
 pub mod push;
+pub mod request;
 pub mod reset;
 mod response;
 pub mod schema;

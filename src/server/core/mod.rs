@@ -34,7 +34,7 @@ use queen_channel::MeshEndpoint;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::shard::{Effect, Shard, Statistics};
 use queen_ephemeral::types::ShardMessage;
-use queen_types::{LogGroups, MonoTime, RequestError, RequestId};
+use queen_types::{LogGroups, MonoTime, ReplyAddress, RequestError, RequestId};
 pub(crate) use reply_addresses::Recipient;
 use reply_addresses::ReplyAddresses;
 pub use response::{Completion, Delivery, Outcome, Response};
@@ -174,6 +174,16 @@ impl ShardCore {
 
     fn is_in_flight(&self, request_id: RequestId) -> bool {
         self.in_flight.contains_key(&request_id)
+    }
+
+    /// Returns the address with this secret on this core, without opening it.
+    pub(crate) fn reply_address(&self, secret: u128) -> ReplyAddress {
+        ReplyAddress {
+            incarnation: self.shard.incarnation().0,
+            member: self.registry.placement().local.unwrap_or(0),
+            shard: self.core,
+            secret,
+        }
     }
 
     pub fn shard(&self) -> &Shard {

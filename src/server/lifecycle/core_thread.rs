@@ -116,6 +116,7 @@ async fn serve(
     drop(started);
     stop.wait().await?;
     connections.stop();
+    connections.service().calls.stop();
     connections.service().sessions.stop();
     connections.service().inbound.stop();
     connections.service().end_long_polls();

@@ -55,9 +55,11 @@ impl Execution<'_> {
             Call::SetEnabled(switches) => self.set_enabled(&switches),
             Call::System(report) => Outcome::Ready(Response::Json(report(&handler.view()))),
             // `handler` serves these itself, and `forwarding` does not accept them.
-            Call::Local(_) | Call::Asset(_) | Call::PeerLink | Call::Session => {
-                Outcome::error(unsupported())
-            }
+            Call::Local(_)
+            | Call::Asset(_)
+            | Call::PeerLink
+            | Call::Session
+            | Call::RequestReply(_) => Outcome::error(unsupported()),
         }
     }
 

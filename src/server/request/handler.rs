@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
+use super::calls::Calls;
 use super::event_loop::EventLoop;
 use super::execute::Execution;
 use super::forwarding::{ClusterHost, LeaderRequest, Relays, Split};
@@ -87,6 +88,7 @@ pub(crate) struct RequestHandler {
     pub(crate) router: Router,
     pub(super) verifications: VerificationQueue,
     pub(crate) sessions: Sessions,
+    pub(crate) calls: Calls,
     pub(crate) offload: OffloadThreads,
     /// Spreads large responses and requeues over iterations of the event loop.
     pub(crate) deliveries: TurnQueue,
@@ -126,6 +128,7 @@ impl RequestHandler {
             metrics: parts.metrics,
             verifications: VerificationQueue::default(),
             sessions: Sessions::default(),
+            calls: Calls::default(),
             offload,
             deliveries: TurnQueue::default(),
             router: Router {
@@ -253,6 +256,10 @@ impl RequestHandler {
                 Ok(()) => Outcome::Pending,
                 Err(err) => Outcome::error(err),
             },
+            Ok(Call::RequestReply(call)) => {
+                self.calls.start(self, request_id, tenant, *call);
+                Outcome::Parked
+            }
             Ok(Call::Listing(listing)) => {
                 let mut listing = Streamed::Listing(Listing::begin(tenant, listing, style, out));
                 let has_more = !style.head_only && self.write_next_chunk(&mut listing, out);
@@ -339,6 +346,7 @@ impl Service for RequestHandler {
         if self.leader_clients.iter().any(|leader_client| leader_client.cancel(request_id)) {
             return;
         }
+        self.calls.cancel(request_id);
         self.cancel_relay(request_id);
         self.with_core(|core, now| core.cancel(now, request_id));
     }

@@ -8,9 +8,10 @@
 //! `handler` routes and decodes a client's request, and passes it to `forwarding` if another broker
 //! must run it. `execute` starts it on this broker. Its result, whether immediate or picked up later
 //! by `event_loop`, leaves through `respond`. `session` does the work of `handler` for the frames of a
-//! WebSocket.
+//! WebSocket, and `calls` for requests that wait for a reply.
 
 mod busy_poll;
+mod calls;
 pub(super) mod event_loop;
 mod execute;
 pub(crate) mod failed_calls;

@@ -14,6 +14,7 @@
 use bytes::{Bytes, BytesMut};
 use uuid::Uuid;
 
+use super::calls::Calls;
 use super::handler::{Handled, RequestHandler};
 use super::offload::INLINE_BODY_BYTES_MAX;
 use crate::core::frame::WorkerReply;
@@ -125,6 +126,9 @@ impl Responder<'_> {
     fn send_small(self, request_id: RequestId, response: Response<'_>) {
         let connections = &self.handler.connections;
         match (request_id.origin(), response) {
+            (Origin::Connection, response) if Calls::is_recipient(request_id) => {
+                self.handler.calls.send(self.handler, request_id, response);
+            }
             (Origin::Connection, Response::Ephemeral(EphemeralResponse::Gone)) => {
                 connections.drop_request(request_id);
             }
@@ -195,6 +199,10 @@ impl Responder<'_> {
     ) {
         self.handler.event_loop.record_activity();
         let undelivered = match request_id.origin() {
+            Origin::Connection if Calls::is_recipient(request_id) => {
+                self.handler.calls.send_encoded(request_id, http);
+                delivery
+            }
             Origin::Connection => self.write_to_client(request_id, http, delivery),
             Origin::Session(slot) => {
                 self.handler.sessions.send_encoded(slot, request_id, http, delivery)

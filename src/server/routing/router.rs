@@ -19,6 +19,7 @@ use queen_catalog::api::PolicyRequest;
 use queen_durable::query::Query;
 use queen_durable::types::Command as DurableCommand;
 use queen_ephemeral::api::listing::{self, ListRequest};
+use queen_ephemeral::api::request::{self, NewCall};
 use queen_ephemeral::api::session::failed_call;
 use queen_ephemeral::api::{exchange, push};
 use queen_ephemeral::types::{Ack, Command, Exchange, FailedCall, Pop, Push};
@@ -64,6 +65,8 @@ pub(crate) enum Handler {
     Exchange,
     /// Passes the failure of a stored request to a reply address of this broker.
     CallFailure,
+    /// Pushes a request, and waits for its reply on the connection's core.
+    RequestReply,
     /// The streamed listing of ephemeral queues.
     Listing,
     /// Runs on the leader's durable engine, which orders all writes.
@@ -99,6 +102,7 @@ pub(crate) enum Call<'a> {
     Ephemeral(Command<'a>),
     Exchange(Exchange<'a>),
     Failed(Box<FailedCall>),
+    RequestReply(Box<NewCall>),
     Listing(ListRequest),
     Durable(DurableCommand),
     Query(Box<dyn Query>, ErrorEnvelope),
@@ -114,7 +118,7 @@ pub(crate) enum Call<'a> {
 }
 
 impl Call<'_> {
-    /// Whether the client has asked to wait for messages.
+    /// Whether the client has asked to wait for messages or a reply.
     #[inline]
     pub(crate) fn is_long_poll(&self) -> bool {
         match self {
@@ -122,6 +126,7 @@ impl Call<'_> {
             Call::Exchange(Exchange { pop: Some(pop), .. }) => pop.wait_ms.is_some(),
             Call::Durable(DurableCommand::Pop(pop)) => pop.wait_ms.is_some(),
             Call::Query(query, _) => query.is_long_poll(),
+            Call::RequestReply(_) => true,
             _ => false,
         }
     }
@@ -136,6 +141,7 @@ impl Call<'_> {
                 pop: pop.map(Pop::into_owned),
             }),
             Call::Failed(failed) => Call::Failed(failed),
+            Call::RequestReply(call) => Call::RequestReply(call),
             Call::Listing(listing) => Call::Listing(listing),
             Call::Durable(command) => Call::Durable(command),
             Call::Query(query, envelope) => Call::Query(query, envelope),
@@ -290,6 +296,10 @@ impl Route {
                 Call::Exchange(exchange)
             }
             Handler::CallFailure => Call::Failed(Box::new(failed_call::decode(request)?)),
+            Handler::RequestReply => {
+                admit(request.tenant)?;
+                Call::RequestReply(Box::new(request::decode(request.body)?))
+            }
             Handler::Listing => {
                 admit(request.tenant)?;
                 Call::Listing(listing::decode(request)?)
@@ -482,6 +492,7 @@ impl Router {
             Handler::Ephemeral(_)
             | Handler::EphemeralPush
             | Handler::Exchange
+            | Handler::RequestReply
             | Handler::Listing => Err(RequestError::bad_request(err.to_string()).into()),
             Handler::Durable(_) | Handler::Query(_) | Handler::Policies(_) => {
                 Err(ApiError::new(ErrorKind::BadTenant, err.to_string())

@@ -7,7 +7,7 @@
 use super::openapi;
 use super::router::Handler::{
     CallFailure, Dashboard, Durable, Ephemeral, EphemeralPush, Exchange, Grants, Listing, Local,
-    Pause, PauseKvTimers, PeerLink, Policies, Query, Session, System,
+    Pause, PauseKvTimers, PeerLink, Policies, Query, RequestReply, Session, System,
 };
 use super::router::{DELETE, GET, GET_NO_HEAD, POST, PUT, Route, public, route};
 use crate::system::monitoring::{history, prometheus, summary};
@@ -50,6 +50,9 @@ pub(crate) static ROUTES: &[Route] = &[
     route(POST, "/api/v1/ack/batch", ReadWrite, Durable(queue::ack::ack_batch)).large_body().doc(&queue::ack::BATCH),
     route(POST, "/api/v1/transaction", Write, Durable(transactions::transaction)).envelope(ErrorEnvelope::Transaction).large_body().doc(&transactions::DOC),
     route(POST, "/api/v1/lease/{leaseId}/extend", ReadWrite, Durable(queue::extend::extend)).doc(&queue::extend::DOC),
+
+    // Request/reply
+    route(POST, "/api/v1/ephemeral/request", Write, RequestReply).large_body().doc(&ephemeral::request::DOC),
 
     // KV, locks and timers. A batch may need more access, depending on its operations.
     route(POST, "/api/v1/kv", Read, Durable(kv::request::batch)).envelope(ErrorEnvelope::Kv).large_body().doc(&kv::request::BATCH),

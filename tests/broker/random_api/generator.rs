@@ -105,7 +105,7 @@ impl<'a> Generator<'a> {
             return self.value(name, alternative);
         }
         let kind = schema["type"].as_str().or(schema["type"][0].as_str());
-        let is_timeout = name == "timeout" || name == "maxWaitMs";
+        let is_timeout = ["timeout", "timeoutMs", "maxWaitMs"].contains(&name);
         if !name.is_empty() && chance(self.rng, self.extreme_percent) {
             self.is_long_poll |= is_timeout;
             return self.extreme(name, kind, schema);
@@ -137,7 +137,8 @@ impl<'a> Generator<'a> {
         let mut object = Map::new();
         for (name, field) in schema["properties"].as_object().into_iter().flatten() {
             let is_required = items(&schema["required"]).any(|required| required == name);
-            if self.includes(is_required) {
+            // Nobody replies to a call, and its default timeout is longer than the test.
+            if name == "timeoutMs" || self.includes(is_required) {
                 object.insert(name.clone(), self.value(name, field));
             }
         }
@@ -158,7 +159,7 @@ impl<'a> Generator<'a> {
         let is_time = ["from", "to", "since"].contains(&name) || key.ends_with("timestamp");
         let text = match name {
             "tenant" => TENANTS[self.rng.usize(..TENANTS.len())].id,
-            "payload" => "MQ==",
+            "payload" | "bytes" => "MQ==",
             _ if is_time => pick(self.rng, &["2020-01-01T00:00:00Z", "2099-01-01T00:00:00Z"]),
             _ if key.ends_with("id") => return uuid::Uuid::from_u128(self.rng.u128(..)).into(),
             _ if !keywords.is_empty() && chance(self.rng, 80) => pick(self.rng, &keywords),

@@ -18,7 +18,7 @@ use queen_ephemeral::api::session::{Echo, Frame, Operation, encode};
 use queen_ephemeral::types::{Command, Pop, Push};
 use queen_net::Service;
 use queen_runtime as runtime;
-use queen_types::{ReplyAddress, RequestError, RequestId, TenantId};
+use queen_types::{RequestError, RequestId, TenantId};
 
 /// Set in the request number of a subscription's pop. The other bits are the subscription's id.
 pub(super) const POP_BIT: u64 = 1 << 63;
@@ -123,12 +123,7 @@ impl Session {
         let repeated = || RequestError::bad_request("the session is already connected");
         let mut credentials = self.credentials.take().ok_or_else(repeated)?;
         credentials.replace(&handler.router, token, tenant);
-        let address = ReplyAddress {
-            incarnation: handler.event_loop.core().shard().incarnation().0,
-            member: handler.registry.placement().local.unwrap_or(0),
-            shard: handler.core_id,
-            secret: Uuid::new_v4().as_u128(),
-        };
+        let address = handler.event_loop.core().reply_address(Uuid::new_v4().as_u128());
         let identity = credentials.verify(&handler.router, address)?;
         let recipient = Recipient {
             tenant: identity.tenant,

@@ -1,0 +1,102 @@
+//! Calls to a queue that another broker owns.
+
+use super::*;
+use crate::catalog::fixtures::{broker_on, database, dedicated_database, wait_until_connected};
+use crate::support::Database;
+use crate::support::data_dir::suspend;
+use crate::support::queue::name_with_owners;
+
+/// Returns two brokers, and a queue of the second as seen from the first.
+fn start(database: &Database) -> (Broker, Broker, Queue) {
+    let [first, owner] = [(); 2].map(|()| {
+        let broker = broker_on(database).start();
+        wait_until_connected(&broker);
+        broker
+    });
+    first.wait_for_members(2);
+    owner.wait_for_members(2);
+    let queue = first.queue_named(&name_with_owners(2, 1, 2));
+    (first, owner, queue)
+}
+
+fn forwarded(broker: &Broker) -> f64 {
+    broker.sample("queen_ephemeral_forwarded_total")
+}
+
+#[test]
+fn request_and_reply_cross_brokers() {
+    let database = database();
+    let (first, owner, queue) = start(&database);
+    let mut client = first.client();
+    for bytes in [1, 400_000] {
+        let payload = "x".repeat(bytes);
+        send(&mut client, &queue, json!({"payload": payload}));
+        echo(&owner, &owner.queue_named(&queue.name));
+        assert!(client.read().expect(200)["payload"] == payload);
+    }
+
+    let mut session = owner.session();
+    let subscription = session.subscribe(&queue.name, json!({"autoAck": true, "credit": 1}));
+    send(&mut client, &queue, json!({"payload": 1, "waitForResponder": false}));
+    let request = session.payloads(subscription, 1).remove(0);
+    let reply = reply_envelope(&request, json!({"data": 2}));
+    session.expect(201, json!({"op": "push", "queue": request["replyTo"], "payload": reply}));
+    assert_eq!(client.read().expect(200)["payload"], 2);
+
+    queue.configure(json!({"maxBytes": 1}));
+    send(&mut client, &queue, json!({"payload": 1}));
+    client.read().assert_error(429, "queue_full");
+}
+
+#[test]
+fn queued_request_follows_its_queue_when_the_owner_stops() {
+    let database = database();
+    let (first, owner, queue) = start(&database);
+    let is_queued = || queue.try_depth("").json()["pending"] == 1;
+    let mut client = first.client();
+    send(&mut client, &queue, json!({"payload": 1}));
+    eventually("the request is at its owner", is_queued);
+    owner.terminate();
+    eventually("the request is at the new owner", is_queued);
+    echo(&first, &queue);
+    assert_eq!(client.read().expect(200)["payload"], 1);
+    assert_eq!(queue.pop(""), []);
+}
+
+#[test]
+fn request_is_submitted_again_while_its_owner_is_unreachable() {
+    let database = dedicated_database();
+    let (first, owner, queue) = start(&database);
+    // Without the database, the queue stays with its dead owner.
+    database.server().hang();
+    owner.kill();
+    eventually("the owner is unreachable", || {
+        queue.try_depth("").json()["reason"] == "not_executed"
+    });
+    let before = forwarded(&first);
+    let mut client = first.client();
+    send(&mut client, &queue, json!({"payload": 1}));
+    eventually("the request has been submitted twice", || forwarded(&first) >= before + 2.0);
+    database.server().resume();
+    eventually("the request is at the new owner", || queue.try_depth("").json()["pending"] == 1);
+    echo(&first, &queue);
+    assert_eq!(client.read().expect(200)["payload"], 1);
+    assert_eq!(queue.pop(""), []);
+}
+
+#[test]
+fn request_with_an_unknown_outcome_is_not_submitted_again() {
+    let database = database();
+    let (first, owner, queue) = start(&database);
+    // This client's core is known to have a link.
+    let mut client = first.client();
+    client.get(&queue.pop_target("")).expect(200);
+    let before = forwarded(&first);
+    suspend(owner.pid());
+    send(&mut client, &queue, json!({"payload": 1}));
+    eventually("the request has been forwarded", || forwarded(&first) > before);
+    owner.kill();
+    let response = client.read();
+    response.assert_error(503, "ephemeral_forward_failed");
+    assert!(response.text().contains("may have been executed"), "{}", response.text());
+}

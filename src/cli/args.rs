@@ -257,6 +257,9 @@ pub(super) struct RequestArgs {
     pub payload: Box<RawValue>,
     #[arg(long, default_value = "5s", value_parser = duration)]
     pub timeout: Duration,
+    /// Wait until the timeout if the queue has no responder
+    #[arg(long)]
+    pub wait: bool,
 }
 
 #[derive(Args)]

@@ -6,9 +6,10 @@ use std::time::Duration;
 use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use super::args::Options;
-use super::json::Json;
+use super::json::{self, Json};
 use super::{CliError, CliResult};
 
 /// The request timeout, which exceeds the longest long poll.
@@ -90,6 +91,12 @@ impl Client {
             429 | 502..=504 => CliError::Unavailable,
             _ => CliError::Failed,
         };
+        // The `data` of this error may be JSON that `Value` rejects.
+        let raw = serde_json::from_str(&text).unwrap_or(RawValue::NULL);
+        if json::decode(raw, "/code") == Some("handler_error") {
+            let message = json::at(raw, "/error");
+            return Err(CliError::Failed(format!("the responder failed: {message}")));
+        }
         let body: Value = serde_json::from_str(&text).unwrap_or_default();
         let message = body["detail"].as_str().or(body["error"].as_str()).unwrap_or(&text);
         Err(error(format!("{message} ({})", response.status())))

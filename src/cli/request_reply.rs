@@ -1,41 +1,36 @@
-//! The `request` and `reply` commands: request/reply over ephemeral queues. A request names a
-//! temporary queue, its inbox, to which the responder pushes the reply. `docs/request-reply.md`
-//! describes the JSON envelope around both payloads.
+//! The `request` and `reply` commands: request/reply over ephemeral queues.
+//! `docs/request-reply.md` describes the JSON envelope that `reply` reads and writes.
 
 use serde_json::{Value, json};
-use uuid::Uuid;
 
 use super::args::{ReplyArgs, RequestArgs};
 use super::client::{Client, escape};
 use super::messages::{Message, Popped, field};
-use super::{CliError, CliResult, output};
+use super::{CliResult, output};
 
 const POLL_MS: u128 = 30_000;
-/// Added to each message's TTL. The broker rounds expiry times down to 100 ms, and delivers a
+/// Added to each reply's TTL. The broker rounds expiry times down to 100 ms, and delivers a
 /// message with a TTL of zero only to a consumer that is already waiting.
 const TTL_MARGIN_MS: u128 = 100;
 
+/// Prints the payload of the reply, or a binary one as a base64 string.
 pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
-    let inbox = format!("_inbox.{}", Uuid::new_v4());
-    let timeout_ms = args.timeout.as_millis();
-    let request = format!(
-        r#"{{"id":1,"replyTo":"{inbox}","timeoutMs":{timeout_ms},"data":{}}}"#,
-        args.payload
+    let body = format!(
+        r#"{{"queue":{},"payload":{},"timeoutMs":{},"waitForResponder":{}}}"#,
+        json!(args.queue),
+        args.payload,
+        args.timeout.as_millis(),
+        args.wait
     );
-    send(client, &args.queue, &request, timeout_ms)?;
-    match receive(client, &inbox, timeout_ms)? {
-        None => Err(CliError::Unavailable(format!("no reply within {timeout_ms} ms"))),
-        Some(reply) if reply.contains_key("error") => {
-            Err(CliError::Failed(format!("the responder failed: {}", reply["error"])))
-        }
-        Some(reply) => output::json_line(field(&reply, "data")),
-    }
+    let reply: Message = client.post("ephemeral/request", body)?;
+    let name = if reply.contains_key("bytes") { "bytes" } else { "payload" };
+    output::json_line(field(&reply, name))
 }
 
 pub(super) fn reply(client: &Client, args: &ReplyArgs) -> CliResult {
     let mut left = args.count.unwrap_or(usize::MAX);
     while left > 0 {
-        let request = receive(client, &args.queue, POLL_MS)?.unwrap_or_default();
+        let request = receive(client, &args.queue)?.unwrap_or_default();
         let Ok(inbox) = serde_json::from_str::<String>(field(&request, "replyTo").get()) else {
             continue;
         };
@@ -70,9 +65,9 @@ fn send(client: &Client, queue: &str, envelope: &str, timeout_ms: u128) -> CliRe
         .map(drop::<Value>)
 }
 
-fn receive(client: &Client, queue: &str, timeout_ms: u128) -> CliResult<Option<Message>> {
+fn receive(client: &Client, queue: &str) -> CliResult<Option<Message>> {
     let popped: Popped = client.get(&format!(
-        "ephemeral/pop?queue={}&autoAck=true&wait=true&timeout={timeout_ms}",
+        "ephemeral/pop?queue={}&autoAck=true&wait=true&timeout={POLL_MS}",
         escape(queue)
     ))?;
     Ok(popped

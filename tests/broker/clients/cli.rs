@@ -223,10 +223,22 @@ fn request_and_reply_with_a_signed_token() {
     let responder = shell.spawn("reply echo -n 1");
     shell.run(&[
         (r#"push echo -e {"replyTo":"","data":0}"#, 0, ""),
-        ("request echo [7] --timeout 60s", 0, "[7]"),
-        ("request nobody 1 --timeout 50ms", 5, "no reply"),
+        ("request echo [7] --wait --timeout 60s", 0, "[7]"),
+        ("request nobody 1 --wait --timeout 50ms", 5, "no reply"),
     ]);
     assert_eq!(responder.wait_with_output().unwrap().stdout, b"0\n[7]\n");
+}
+
+#[test]
+fn request_reports_a_failed_handler() {
+    let broker = BrokerBuilder::any().start();
+    let caller = Shell::at(&broker).spawn("request q 1 --wait --timeout 60s");
+    let request = broker.queue_named("q").pop_one("wait=true&timeout=25000").payload;
+    let address = broker.queue_named(request["replyTo"].as_str().unwrap());
+    address.push(&[json!({"id": request["id"], "error": "out of stock"})]);
+    let output = caller.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8(output.stderr).unwrap().contains("out of stock"));
 }
 
 /// From a running embedded database to a stopped one, and from there to an external one.

@@ -13,6 +13,7 @@
 #
 # The broker runs on the first half of the available CPUs and the load tool on the rest. The broker
 # inherits the environment (QUEEN_SPIN_US, QUEEN_SHARDS, QUEEN_PIN, QUEEN_IO, ...).
+# For request_route, responders run beside the load tool. They are the broker executable too.
 # Exit status: 0 success, 1 failure, 2 invalid arguments, 128 + n terminated by signal n.
 set -euo pipefail
 caller_dir=$PWD
@@ -25,6 +26,7 @@ tools=$target/load-tools
 
 tool="" scenario="" size=full broker="" install=no
 log_dir="" broker_pid="" load_pid="" broker_cpus="" load_cpus="" load_threads=1 address=""
+responder_pids=()
 
 fail() {
   printf 'run.sh: %s\n' "$1" >&2
@@ -228,6 +230,24 @@ stop_broker() {
   if grep -q ' WARN ' "$log_dir/broker.log"; then grep ' WARN ' "$log_dir/broker.log" >&2; fi
 }
 
+# Each responder echoes one request at a time.
+start_responders() {
+  local count=8
+  if [ "$size" = tiny ]; then count=2; fi
+  build_broker
+  while [ "${#responder_pids[@]}" -lt "$count" ]; do
+    on_cpus "$load_cpus" "$broker" reply echo --url "http://$address" </dev/null >/dev/null &
+    responder_pids+=("$!")
+  done
+}
+
+# The exit status of a responder only reports the signal.
+stop_responders() {
+  local pid
+  for pid in "${responder_pids[@]}"; do terminate "$pid" || continue; done
+  responder_pids=()
+}
+
 run_wrk() {
   local connections=64 duration=10s
   if [ "$load_threads" -gt 8 ]; then load_threads=8; fi
@@ -248,10 +268,12 @@ run_k6() {
 # Runs the tool in the background, because bash defers traps while a foreground command runs.
 run_load() {
   local status=0
+  if [ "$scenario" = request_route ]; then start_responders; fi
   ("run_$tool") </dev/null >"$log_dir/load.log" 2>&1 &
   load_pid=$!
   wait "$load_pid" || status=$?
   load_pid=""
+  stop_responders
   cat "$log_dir/load.log"
   [ "$status" -eq 0 ] || fail "$tool exited with status $status"
   # A wrk script cannot set the exit status, so check its output.
@@ -267,6 +289,7 @@ clean_up() {
   trap '' INT TERM HUP
   # Keep the original exit status regardless of how the children exit.
   if [ -n "$load_pid" ]; then terminate "$load_pid" || load_pid=""; fi
+  stop_responders
   if [ -n "$broker_pid" ]; then terminate "$broker_pid" || broker_pid=""; fi
   if [ "$status" -ne 0 ] && [ -f "$log_dir/broker.log" ]; then
     echo "--- the broker's log" >&2

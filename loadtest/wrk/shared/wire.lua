@@ -21,6 +21,12 @@ function wire.push(queue)
   return post("push", string.format(body, queue, wire.payload))
 end
 
+-- Waits for a responder, because one may still be starting.
+function wire.request(queue)
+  local body = '{"queue":"%s","timeoutMs":20000,"waitForResponder":true,"payload":%s}'
+  return post("request", string.format(body, queue, wire.payload))
+end
+
 -- `more` is appended to the query string, for example "&autoAck=true".
 function wire.pop(queue, more)
   return wrk.format("GET", base .. "/pop?queue=" .. queue .. more)

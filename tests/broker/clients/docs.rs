@@ -80,7 +80,9 @@ fn run(example: &Example<'_>, broker: &Broker, variables: &mut String) -> String
             interpret(&node(), &["--input-type=module", "--eval", &script, package])
         }
         _ => {
-            let script = format!("set -aeuo pipefail\n{variables}{code}printf '\\0'; export -p");
+            let queen = concat!("queen() { '", env!("CARGO_BIN_EXE_queen"), "' \"$@\"; }");
+            let script =
+                format!("{queen}\nset -aeuo pipefail\n{variables}{code}printf '\\0'; export -p");
             let stdout = interpret(Path::new("bash"), &["-c", &script]);
             let (output, exports) = stdout.split_once('\0').expect("the script ran to its end");
             *variables = exports.to_owned();

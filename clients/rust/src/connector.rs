@@ -1,40 +1,40 @@
-//! Opens sessions on demand, and fails over between brokers.
+//! Opens sessions on demand, fails over between brokers, and resubmits pushes.
 
 use std::io;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::broadcast;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use crate::session::Session;
+use crate::session::{Outcome, Session};
 use crate::transport::{Broker, Credentials};
-use crate::{Error, Options};
+use crate::wire::{OutgoingReply, Push};
+use crate::{Callback, Error, Options};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const DELETE_GROUP_TIMEOUT: Duration = Duration::from_secs(6);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-type Waiter = oneshot::Sender<Result<Arc<Session>, Error>>;
+type Connected = Result<Arc<Session>, Error>;
 
-/// Provides the session for new work. Its task ends when the last clone is dropped.
-#[derive(Clone)]
+/// Provides the session for new work.
 pub(crate) struct Connector {
-    shared: Arc<Shared>,
-    waiters: mpsc::UnboundedSender<Waiter>,
-}
-
-struct Shared {
+    pub(crate) options: Options,
     brokers: Vec<Broker>,
-    failovers: AtomicUsize,
     state: Mutex<State>,
 }
 
+#[derive(Default)]
 struct State {
-    credentials: Credentials,
+    token: Option<String>,
     session: Option<Arc<Session>>,
+    /// The result of the attempt to connect that is in progress, if any.
+    attempt: Option<broadcast::WeakSender<Connected>>,
+    backoff: Backoff,
+    failovers: usize,
 }
 
 fn check_credential(value: &str) -> Result<(), Error> {
@@ -44,152 +44,195 @@ fn check_credential(value: &str) -> Result<(), Error> {
     Ok(())
 }
 
+fn notify(callback: Option<&Callback>) {
+    if callback.is_some_and(|callback| catch_unwind(AssertUnwindSafe(&**callback)).is_err()) {
+        tracing::error!("a connection callback panicked");
+    }
+}
+
 impl Connector {
-    pub(crate) fn start(urls: &[impl AsRef<str>], options: Options) -> Result<Connector, Error> {
-        let Options { token, tenant, ca_pem, .. } = options;
-        token.iter().chain(&tenant).try_for_each(|value| check_credential(value))?;
-        let brokers = urls.iter().map(|url| Broker::new(url.as_ref(), ca_pem.as_deref()));
-        let shared = Arc::new(Shared {
-            brokers: Result::from_iter(brokers)?,
-            failovers: AtomicUsize::new(0),
-            state: Mutex::new(State { credentials: Credentials { token, tenant }, session: None }),
-        });
-        let (waiters, receiver) = mpsc::unbounded_channel();
-        tokio::spawn(Arc::clone(&shared).run(receiver));
-        Ok(Connector { shared, waiters })
+    pub(crate) fn new(urls: &[impl AsRef<str>], mut options: Options) -> Result<Connector, Error> {
+        let token = options.token.take();
+        token.iter().chain(&options.tenant).try_for_each(|value| check_credential(value))?;
+        let brokers = urls.iter().map(|url| Broker::new(url.as_ref(), options.ca_pem.as_deref()));
+        let brokers = Result::from_iter(brokers)?;
+        Ok(Connector { options, brokers, state: Mutex::new(State { token, ..State::default() }) })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("not poisoned")
+    }
+
+    fn broker(&self) -> &Broker {
+        &self.brokers[self.state().failovers % self.brokers.len()]
+    }
+
+    fn credentials(&self) -> Credentials {
+        Credentials { token: self.state().token.clone(), tenant: self.options.tenant.clone() }
     }
 
     pub(crate) fn set_token(&self, token: &str) -> Result<(), Error> {
         check_credential(token)?;
-        let mut state = self.shared.state();
-        state.credentials.token = Some(token.to_owned());
+        let mut state = self.state();
+        state.token = Some(token.to_owned());
         if let Some(session) = &state.session {
             session.renew(token);
         }
         Ok(())
     }
 
-    fn current_session(&self) -> Option<Arc<Session>> {
-        self.shared.state().session.clone().filter(|session| !session.is_retired())
-    }
-
-    /// Returns the current session, or the result of the next attempt to open one.
-    pub(crate) async fn session(&self) -> Result<Arc<Session>, Error> {
-        if let Some(session) = self.current_session() {
-            return Ok(session);
-        }
-        let (waiter, result) = oneshot::channel();
-        let _ = self.waiters.send(waiter);
-        result.await.unwrap_or_else(|_| Err(Error::invalid("the client's runtime has shut down")))
-    }
-
-    /// Like [`Connector::session`], but keeps trying while no broker is available.
-    pub(crate) async fn session_before(&self, deadline: Instant) -> Result<Arc<Session>, Error> {
-        if let Some(session) = self.current_session() {
-            return Ok(session);
-        }
-        let mut reason = "timed out".to_owned();
+    /// Submits a push until it is executed, fails for good or reaches its deadline.
+    ///
+    /// The first attempt uses `retired` if there is no current session.
+    pub(crate) async fn push(
+        self: &Arc<Self>,
+        push: &Push<'_>,
+        deadline: Instant,
+        mut retired: Option<Arc<Session>>,
+    ) -> Outcome {
+        let mut backoff = Backoff::default();
+        let mut reason = None;
         loop {
-            match timeout_at(deadline, self.session()).await {
-                Ok(Err(Error::Unavailable(latest))) => reason = latest,
-                Ok(result) => return result,
-                Err(_) => return Err(Error::Unavailable(reason)),
+            let current = self.state().session.clone().or(retired.take());
+            let session = match current {
+                Some(session) => session,
+                None => match timeout_at(deadline, self.session()).await {
+                    Ok(Err(Error::Unavailable(latest))) => {
+                        reason = Some(latest);
+                        continue;
+                    }
+                    Ok(connected) => connected?,
+                    Err(_) => break,
+                },
+            };
+            match session.push(push, deadline).await {
+                Err(Error::Unavailable(latest)) => reason = Some(latest),
+                outcome => return outcome,
             }
+            drop(session);
+            sleep_until(backoff.next_attempt().min(deadline)).await;
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+        Err(Error::Unavailable(reason.unwrap_or_else(|| "cannot connect in time".to_owned())))
+    }
+
+    /// Sends a reply and waits for the result.
+    pub(crate) async fn reply(self: Arc<Self>, reply: OutgoingReply, origin: Arc<Session>) {
+        let outcome = self.push(&reply.as_push(), reply.deadline, Some(origin)).await;
+        if let Err(error) = outcome {
+            self.recover(reply, error).await;
+        }
+    }
+
+    /// Resubmits a reply that has failed, or replaces it with an error.
+    pub(crate) async fn recover(self: Arc<Self>, mut reply: OutgoingReply, mut error: Error) {
+        if matches!(error, Error::Unavailable(_)) && Instant::now() < reply.deadline {
+            match self.push(&reply.as_push(), reply.deadline, None).await {
+                Ok(_) => return,
+                Err(latest) => error = latest,
+            }
+        }
+        tracing::warn!(%error, queue = reply.queue, "cannot reply");
+        // A short error may be accepted where the reply was not, and spares the caller its timeout.
+        if matches!(error, Error::Rejected { .. }) {
+            reply.set_error(format!("reply rejected: {error}").into());
+            let _ = self.push(&reply.as_push(), reply.deadline, None).await;
         }
     }
 
     pub(crate) async fn delete_group(&self, queue: &str, group: &str) -> io::Result<()> {
-        let credentials = self.shared.state().credentials.clone();
-        let deleted = self.shared.broker().delete_group(queue, group, credentials);
+        let deleted = self.broker().delete_group(queue, group, self.credentials());
         timeout(DELETE_GROUP_TIMEOUT, deleted).await?
     }
-}
 
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("not poisoned")
-    }
-
-    fn broker(&self) -> &Broker {
-        &self.brokers[self.failovers.load(Relaxed) % self.brokers.len()]
-    }
-
-    async fn run(self: Arc<Self>, mut receiver: mpsc::UnboundedReceiver<Waiter>) {
-        let mut backoff = Backoff::new();
-        while let Some(first) = receiver.recv().await {
-            backoff.wait().await;
-            // Later waiters may have set another token, so a rejection does not apply to them.
-            let mut waiters = vec![first];
-            waiters.extend(std::iter::from_fn(|| receiver.try_recv().ok()));
-            let result = self.connect().await;
-            for waiter in waiters {
-                let _ = waiter.send(result.clone());
+    /// Returns the current session, or the result of the next attempt to open one.
+    pub(crate) async fn session(self: &Arc<Self>) -> Connected {
+        let mut result = {
+            let mut state = self.state();
+            if let Some(session) = &state.session {
+                return Ok(Arc::clone(session));
             }
-            let Ok(session) = result else { continue };
-            let share = async {
-                while let Some(waiter) = receiver.recv().await {
-                    let _ = waiter.send(Ok(Arc::clone(&session)));
-                }
-            };
-            tokio::select! {
-                biased;
-                () = session.retired() => {}
-                () = share => {}
+            if let Some(attempt) = state.attempt.as_ref().and_then(|attempt| attempt.upgrade()) {
+                attempt.subscribe()
+            } else {
+                let (attempt, result) = broadcast::channel(1);
+                state.attempt = Some(attempt.downgrade());
+                let connect = Arc::clone(self).connect(state.backoff.next_attempt());
+                // In a task, so that it outlasts callers with short timeouts.
+                tokio::spawn(async move { _ = attempt.send(connect.await) });
+                result
             }
-            self.state().session = None;
-            self.failovers.fetch_add(1, Relaxed);
-        }
+        };
+        result.recv().await.unwrap_or_else(|_| Err(Error::Unavailable("not connected".to_owned())))
     }
 
     /// Tries each broker once.
-    async fn connect(&self) -> Result<Arc<Session>, Error> {
-        let credentials = self.state().credentials.clone();
+    async fn connect(self: Arc<Self>, start: Instant) -> Connected {
+        sleep_until(start).await;
         let mut reason = String::new();
         for _ in &self.brokers {
             let broker = self.broker();
-            let error = match timeout(CONNECT_TIMEOUT, Session::open(broker, &credentials)).await {
-                Ok(Ok(session)) => return Ok(self.install(session, &credentials)),
-                Ok(Err(error @ Error::Rejected { status: 400..=403, .. })) => return Err(error),
+            let credentials = self.credentials();
+            let opened = Session::open(broker, &credentials, Arc::downgrade(&self));
+            let error = match timeout(CONNECT_TIMEOUT, opened).await {
+                Ok(Ok((session, task))) => {
+                    let session = self.install(session, &credentials);
+                    tokio::spawn(task);
+                    return Ok(session);
+                }
+                // A rejection does not apply to a token that was set in the meantime.
+                Ok(Err(error @ Error::Rejected { status: 400..=403, .. }))
+                    if self.state().token == credentials.token =>
+                {
+                    return Err(error);
+                }
                 Ok(Err(Error::Unavailable(error))) => error,
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "timed out".to_owned(),
             };
             reason = format!("cannot connect to {}: {error}", broker.url);
-            self.failovers.fetch_add(1, Relaxed);
+            self.state().failovers += 1;
         }
         Err(Error::Unavailable(reason))
     }
 
     fn install(&self, session: Session, used: &Credentials) -> Arc<Session> {
+        notify(self.options.on_connected.as_ref());
         let mut state = self.state();
-        if state.credentials.token != used.token
-            && let Some(token) = &state.credentials.token
+        if state.token != used.token
+            && let Some(token) = &state.token
         {
             session.renew(token);
         }
         Arc::clone(state.session.insert(Arc::new(session)))
     }
+
+    /// Called once by the current session, when it takes no new work.
+    pub(crate) fn retire_session(&self) {
+        notify(self.options.on_disconnected.as_ref());
+        let mut state = self.state();
+        state.session = None;
+        state.failovers += 1;
+    }
 }
 
 /// Spaces out attempts that follow each other closely.
+#[derive(Default)]
 pub(crate) struct Backoff {
-    next_attempt: Instant,
+    earliest: Option<Instant>,
     delay: Duration,
 }
 
 impl Backoff {
-    pub(crate) fn new() -> Backoff {
-        Backoff { next_attempt: Instant::now(), delay: BACKOFF_MIN }
-    }
-
-    /// Call before each attempt.
-    pub(crate) async fn wait(&mut self) {
-        match Instant::now().checked_duration_since(self.next_attempt) {
-            None => sleep_until(self.next_attempt).await,
-            Some(idle) if idle > BACKOFF_MAX => self.delay = BACKOFF_MIN,
-            Some(_) => {}
-        }
-        self.next_attempt = Instant::now() + self.delay.mul_f32(0.5 + fastrand::f32() / 2.0);
-        self.delay = BACKOFF_MAX.min(2 * self.delay);
+    /// Returns when to make the next attempt.
+    pub(crate) fn next_attempt(&mut self) -> Instant {
+        let now = Instant::now();
+        let recent = self.earliest.filter(|earliest| now < *earliest + BACKOFF_MAX);
+        let start = recent.map_or(now, |earliest| earliest.max(now));
+        self.delay = recent.map_or(BACKOFF_MIN, |_| BACKOFF_MAX.min(2 * self.delay));
+        self.earliest = Some(start + self.delay.mul_f32(0.5 + fastrand::f32() / 2.0));
+        start
     }
 }

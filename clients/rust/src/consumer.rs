@@ -1,17 +1,24 @@
 //! Keeps a subscription open across sessions, and gives it credit for each free slot.
 
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
-use serde_json::{json, value::RawValue};
-use tokio::sync::{Notify, oneshot};
+use serde_json::json;
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::Error;
 use crate::connector::{Backoff, Connector};
 use crate::session::{Session, Subscriber};
+use crate::wire::{DURATION_MAX, Message};
 
-/// Receives a message's payload, its slot, and the session that it arrived on.
-pub(crate) type Deliver = Box<dyn Fn(&RawValue, Slot, &Arc<Session>) + Send + Sync>;
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long closing may exceed its time limit to send the last replies.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Receives a message, its slot, and the session that it arrived on.
+pub(crate) type Deliver = Box<dyn Fn(&Message<'_>, Slot, &Arc<Session>) + Send + Sync>;
 
 pub(crate) struct Settings {
     pub(crate) queue: String,
@@ -30,10 +37,12 @@ pub(crate) struct Consumer {
 }
 
 struct Shared {
-    connector: Connector,
+    connector: Arc<Connector>,
     settings: Settings,
     state: Mutex<State>,
     changed: Notify,
+    /// Set when closing has reached its time limit.
+    is_cancelled: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -42,7 +51,7 @@ struct State {
     used_slots: usize,
     /// The credit that `subscription` has left.
     credit: usize,
-    is_closing: bool,
+    close_deadline: Option<Instant>,
 }
 
 impl State {
@@ -59,8 +68,17 @@ impl State {
 pub(crate) struct Slot(Arc<Shared>);
 
 impl Slot {
-    pub(crate) fn connector(&self) -> &Connector {
+    pub(crate) fn connector(&self) -> &Arc<Connector> {
         &self.0.connector
+    }
+
+    pub(crate) fn queue(&self) -> &str {
+        &self.0.settings.queue
+    }
+
+    /// Waits until closing has reached its time limit.
+    pub(crate) async fn cancelled(&self) {
+        let _ = self.0.is_cancelled.subscribe().wait_for(|is_cancelled| *is_cancelled).await;
     }
 }
 
@@ -69,7 +87,7 @@ impl Drop for Slot {
         let state = &mut *self.0.state();
         state.used_slots -= 1;
         let free = self.0.settings.slots.saturating_sub(state.used_slots + state.credit);
-        if state.is_closing {
+        if state.close_deadline.is_some() {
             self.0.changed.notify_one();
         } else if free >= self.0.settings.credit_step
             && let Some((session, id)) = &state.subscription
@@ -81,31 +99,38 @@ impl Drop for Slot {
 }
 
 impl Consumer {
-    /// Fails if the first attempt to subscribe does.
-    pub(crate) async fn start(connector: Connector, settings: Settings) -> Result<Consumer, Error> {
-        let state = Mutex::default();
-        let shared = Arc::new(Shared { connector, settings, state, changed: Notify::new() });
+    /// Waits until the consumer has subscribed, or the broker has rejected it with a 4xx error.
+    pub(crate) async fn start(
+        connector: Arc<Connector>,
+        settings: Settings,
+    ) -> Result<Consumer, Error> {
+        let shared = Arc::new(Shared {
+            connector,
+            settings,
+            state: Mutex::default(),
+            changed: Notify::new(),
+            is_cancelled: watch::Sender::new(false),
+        });
         let (started, result) = oneshot::channel();
         let consumer = Consumer { task: tokio::spawn(Arc::clone(&shared).run(started)), shared };
         result.await.map_err(Error::invalid)??;
         Ok(consumer)
     }
 
-    pub(crate) fn stop(&self) {
-        self.shared.state().is_closing = true;
+    /// Starts closing. Only the first call sets the time limit.
+    pub(crate) fn stop(&self, limit: Duration) {
+        self.shared.state().close_deadline.get_or_insert(Instant::now() + limit.min(DURATION_MAX));
         self.shared.changed.notify_one();
     }
 
-    /// Stops the consumer, and waits until all slots are free.
-    pub(crate) async fn close(mut self) {
-        self.stop();
+    pub(crate) async fn closed(mut self) {
         let _ = (&mut self.task).await;
     }
 }
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        self.stop();
+        self.stop(CLOSE_TIMEOUT);
     }
 }
 
@@ -123,30 +148,47 @@ impl Shared {
     async fn run(self: Arc<Self>, started: oneshot::Sender<Result<(), Error>>) {
         tokio::select! {
             biased;
-            () = self.wait_until(|state| state.is_closing) => {}
+            () = self.wait_until(|state| state.close_deadline.is_some()) => {}
             () = self.stay_subscribed(started) => {}
         }
-        let subscription = self.state().subscription.take();
-        if let Some((session, id)) = &subscription {
-            session.unsubscribe(*id).await;
-        }
-        self.wait_until(|state| state.used_slots == 0).await;
-        if let Some(group) = &self.settings.group {
-            if let Err(error) = self.connector.delete_group(&self.settings.queue, group).await {
-                tracing::warn!(%error, group, "cannot remove the group");
+        let deadline = self.state().close_deadline.unwrap_or_else(Instant::now);
+        let session = self.state().subscription.as_ref().map(|(session, _)| Arc::clone(session));
+        let drained = async {
+            let _ = self.unsubscribe().await;
+            self.wait_until(|state| state.used_slots == 0).await;
+        };
+        let _ = timeout_at(deadline, drained).await;
+        self.is_cancelled.send_replace(true);
+        let finished = async {
+            self.wait_until(|state| state.used_slots == 0).await;
+            if let Some(group) = &self.settings.group {
+                if let Err(error) = self.connector.delete_group(&self.settings.queue, group).await {
+                    tracing::warn!(%error, group, "cannot remove the group");
+                }
+            } else if let Some(session) = session {
+                // The process may exit next, so the last replies must have been sent.
+                session.flush().await;
             }
-        } else if let Some((session, _)) = subscription {
-            // The process may exit next, so the last replies must have been sent.
-            session.flush().await;
-        }
+        };
+        let _ = timeout_at(deadline.max(Instant::now() + FLUSH_TIMEOUT), finished).await;
+    }
+
+    /// The task ends after the subscription's last message has been delivered.
+    fn unsubscribe(&self) -> JoinHandle<()> {
+        let subscription = self.state().subscription.take();
+        tokio::spawn(async move {
+            if let Some((session, id)) = subscription {
+                session.unsubscribe(id).await;
+            }
+        })
     }
 
     async fn stay_subscribed(self: &Arc<Self>, started: oneshot::Sender<Result<(), Error>>) {
         let mut started = Some(started);
         let mut last_error = None;
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::default();
         loop {
-            backoff.wait().await;
+            sleep_until(backoff.next_attempt()).await;
             let attempt = async {
                 let ended = self.subscribe().await?;
                 started.take().map(|started| started.send(Ok(())));
@@ -154,7 +196,9 @@ impl Shared {
                 ended.await.unwrap_or(Ok(()))
             };
             if let Err(error) = attempt.await {
-                if let Some(started) = started {
+                if matches!(error, Error::Rejected { status: ..500, .. })
+                    && let Some(started) = started.take()
+                {
                     let _ = started.send(Err(error));
                     return;
                 }
@@ -163,9 +207,7 @@ impl Shared {
                 }
                 last_error = Some(error);
             }
-            if let Some((session, id)) = self.state().subscription.take() {
-                tokio::spawn(async move { session.unsubscribe(id).await });
-            }
+            self.unsubscribe();
         }
     }
 
@@ -175,9 +217,9 @@ impl Shared {
         let id = session.next_id();
         let shared = Arc::clone(self);
         let origin = Arc::clone(&session);
-        let deliver = Arc::new(move |payload: &RawValue| {
+        let deliver = Arc::new(move |message: &Message<'_>| {
             shared.state().take_slot(&origin, id);
-            (shared.settings.deliver)(payload, Slot(Arc::clone(&shared)), &origin);
+            (shared.settings.deliver)(message, Slot(Arc::clone(&shared)), &origin);
         });
         let (ended, end) = oneshot::channel();
         let Settings { queue, group, slots, .. } = &self.settings;

@@ -1,30 +1,34 @@
+use std::fmt::Display;
+
+use serde_json::Value;
+
 /// A failed call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The handler returned this error, panicked or could not decode the request.
-    #[error("the handler failed: {0}")]
-    Handler(String),
+    #[error("the handler failed: {}", .0.message)]
+    Handler(HandlerError),
     /// The message was sent and may have been processed.
     #[error("no response before the timeout")]
     Timeout,
     /// The connection failed after the message was sent, so it may have been processed.
     #[error("outcome unknown: {0}")]
     OutcomeUnknown(String),
-    /// The message was not sent, so it is safe to retry.
-    #[error("not sent: {0}")]
+    /// No broker accepted the message before the timeout, so it is safe to retry.
+    #[error("not executed: {0}")]
     Unavailable(String),
-    /// The broker rejected the message.
+    /// The broker rejected the message, and no handler has run.
     #[error("{code}: {message}")]
     Rejected {
         /// The HTTP status.
         status: u16,
-        /// The broker's error code, such as `queue_full`.
+        /// The broker's error code, such as `no_responders` or `queue_full`.
         code: String,
         /// The broker's description.
         message: String,
     },
-    /// An option is invalid, or a payload cannot be converted to or from JSON.
+    /// An option is invalid, or a payload cannot be encoded or decoded intact.
     #[error("{0}")]
     Invalid(String),
 }
@@ -32,5 +36,29 @@ pub enum Error {
 impl Error {
     pub(crate) fn invalid(reason: impl ToString) -> Error {
         Error::Invalid(reason.to_string())
+    }
+}
+
+/// An error that a handler returns to its caller. Any type with `Display` converts into one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HandlerError {
+    /// Chosen by the application. The responder logs errors that have none.
+    pub code: Option<String>,
+    /// A description for people.
+    pub message: String,
+    /// Details for the caller, or `null`.
+    pub data: Value,
+}
+
+impl HandlerError {
+    /// Creates an application error.
+    pub fn new(code: impl Into<String>, message: impl Into<String>, data: Value) -> HandlerError {
+        HandlerError { code: Some(code.into()), message: message.into(), data }
+    }
+}
+
+impl<E: Display> From<E> for HandlerError {
+    fn from(error: E) -> HandlerError {
+        HandlerError { code: None, message: error.to_string(), data: Value::Null }
     }
 }

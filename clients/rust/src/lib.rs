@@ -5,7 +5,9 @@
 mod connector;
 mod consumer;
 mod error;
+mod json;
 mod outbox;
+mod payload;
 mod service;
 mod session;
 mod subscription;
@@ -15,16 +17,20 @@ mod wire;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use connector::Connector;
-pub use error::Error;
+pub use error::{Error, HandlerError};
+pub use payload::{Decode, Encode, Headers, Payload, Reply, Request};
 pub use service::Service;
 use session::Outcome;
 pub use subscription::Subscription;
-use wire::{Call, CallKind, DURATION_MAX};
+use wire::{DURATION_MAX, Push, PushKind};
+
+/// Reports a change of the connection. It must not block.
+pub type Callback = Arc<dyn Fn() + Send + Sync>;
 
 /// The settings of a [`Client`].
 #[derive(Clone)]
@@ -41,6 +47,10 @@ pub struct Options {
     pub partitions: u32,
     /// Time limit for the broker to accept a published message. Default: 5 s.
     pub publish_timeout: Duration,
+    /// Called when a session has opened.
+    pub on_connected: Option<Callback>,
+    /// Called when the session has ended or its broker is stopping.
+    pub on_disconnected: Option<Callback>,
 }
 
 impl Default for Options {
@@ -52,40 +62,58 @@ impl Default for Options {
             max_pending: 1024,
             partitions: 1,
             publish_timeout: Duration::from_secs(5),
+            on_connected: None,
+            on_disconnected: None,
         }
+    }
+}
+
+/// The settings of one request. A `Duration` converts into one with that timeout.
+#[derive(Clone, Debug)]
+pub struct RequestOptions {
+    /// Includes waiting to connect and send. Default: 5 s.
+    pub timeout: Duration,
+    /// Passed to the handler in [`Request::headers`].
+    pub headers: Headers,
+    /// Waits for a responder to start, instead of failing with `no_responders`.
+    pub wait_for_responder: bool,
+}
+
+impl From<Duration> for RequestOptions {
+    fn from(timeout: Duration) -> RequestOptions {
+        RequestOptions { timeout, headers: Headers::new(), wait_for_responder: false }
+    }
+}
+
+impl Default for RequestOptions {
+    fn default() -> RequestOptions {
+        Duration::from_secs(5).into()
     }
 }
 
 /// A client of one broker or cluster. Clones share one session.
 #[derive(Clone)]
 pub struct Client {
-    connector: Connector,
+    connector: Arc<Connector>,
     request_slots: Arc<Semaphore>,
     publish_slots: Arc<Semaphore>,
-    partitions: u32,
-    publish_timeout: Duration,
 }
 
 impl Client {
-    /// Creates a client that connects on demand. Must be called in a Tokio runtime.
+    /// Creates a client that connects on demand.
     ///
     /// # Errors
     /// [`Error::Invalid`] for an invalid URL or option.
     pub fn new(urls: &[impl AsRef<str>], options: Options) -> Result<Client, Error> {
-        let Options { max_pending, partitions, publish_timeout, .. } = options;
+        let Options { max_pending, partitions, .. } = options;
         if urls.is_empty() || max_pending == 0 || partitions == 0 {
             return Err(Error::invalid(
                 "expected at least one URL, and positive max_pending and partitions",
             ));
         }
         let slots = || Arc::new(Semaphore::new(max_pending.min(Semaphore::MAX_PERMITS)));
-        Ok(Client {
-            connector: Connector::start(urls, options)?,
-            request_slots: slots(),
-            publish_slots: slots(),
-            partitions,
-            publish_timeout: publish_timeout.min(DURATION_MAX),
-        })
+        let connector = Arc::new(Connector::new(urls, options)?);
+        Ok(Client { connector, request_slots: slots(), publish_slots: slots() })
     }
 
     /// Replaces the bearer token, including that of running services and subscriptions.
@@ -93,23 +121,31 @@ impl Client {
         self.connector.set_token(token)
     }
 
-    /// Sends a request at most once and returns the reply. Drop the future to abandon it.
+    /// Calls one responder at most once and returns its reply. Drop the future to abandon it.
+    ///
+    /// `options` is a timeout or [`RequestOptions`]. To get the reply's headers, let `R` be a
+    /// [`Reply`].
     ///
     /// # Errors
     /// The [`Error`] variant tells whether the handler may have run.
-    pub async fn request<R: DeserializeOwned>(
+    pub async fn request<R: Decode>(
         &self,
         queue: &str,
-        payload: impl Serialize,
-        timeout: Duration,
+        payload: impl Encode,
+        options: impl Into<RequestOptions>,
     ) -> Result<R, Error> {
+        let RequestOptions { timeout, headers, wait_for_responder } = options.into();
         let timeout = timeout.min(DURATION_MAX);
         let deadline = Instant::now() + timeout;
-        let partition = (self.partitions > 1).then(|| fastrand::u32(..self.partitions));
-        let kind = CallKind::Request { timeout, partition };
-        let call = Call { queue, data: wire::encode(payload)?, expires_at: deadline, kind };
-        let reply = self.call(&call, &self.request_slots, deadline).await?;
-        wire::decode(reply.as_deref())
+        let partitions = self.connector.options.partitions;
+        let partition = (partitions > 1).then(|| fastrand::u32(..partitions));
+        let kind = PushKind::Request { timeout, partition, wait_for_responder };
+        let body = payload.encode(&headers)?;
+        let push = Push { queue, body: &body, expires_at: deadline, kind };
+        let reply = self.call(&push, &self.request_slots, deadline).await?;
+        let Reply { payload, headers } =
+            reply.ok_or_else(|| Error::OutcomeUnknown("no reply".into()))?;
+        R::decode(Request { payload, headers, deadline })
     }
 
     /// Sends a message to all subscribers, and returns when the broker has accepted it.
@@ -123,24 +159,18 @@ impl Client {
         ttl: Duration,
     ) -> Result<(), Error> {
         let now = Instant::now();
+        let body = json::encode("", payload)?;
         let expires_at = now + ttl.min(DURATION_MAX);
-        let call =
-            Call { queue, data: wire::encode(payload)?, expires_at, kind: CallKind::Publish };
-        self.call(&call, &self.publish_slots, now + self.publish_timeout).await?;
+        let push = Push { queue, body: &body, expires_at, kind: PushKind::Publish };
+        let deadline = now + self.connector.options.publish_timeout.min(DURATION_MAX);
+        self.call(&push, &self.publish_slots, deadline).await?;
         Ok(())
     }
 
-    async fn call(&self, call: &Call<'_>, slots: &Semaphore, deadline: Instant) -> Outcome {
+    async fn call(&self, push: &Push<'_>, slots: &Semaphore, deadline: Instant) -> Outcome {
         let Ok(_slot) = timeout_at(deadline, slots.acquire()).await else {
             return Err(Error::Unavailable("too many pending calls".to_owned()));
         };
-        loop {
-            let session = self.connector.session_before(deadline).await?;
-            match session.call(call, deadline).await {
-                // The session ended before the frame was written.
-                Err(Error::Unavailable(_)) if Instant::now() < deadline => {}
-                outcome => return outcome,
-            }
-        }
+        self.connector.push(push, deadline, None).await
     }
 }

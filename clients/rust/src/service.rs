@@ -1,49 +1,72 @@
 //! Responders, which run a handler for each request.
 
-use std::fmt::Display;
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::pin;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use serde::{Serialize, de::DeserializeOwned};
-use serde_json::value::RawValue;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
+use uuid::Uuid;
 
-use crate::consumer::{Consumer, Settings, Slot};
+use crate::consumer::{CLOSE_TIMEOUT, Consumer, Settings, Slot};
 use crate::session::Session;
-use crate::wire::{self, IncomingRequest, Reply};
-use crate::{Client, Error};
+use crate::wire::{self, Envelope, Message, OutgoingReply};
+use crate::{Client, Decode, Encode, Error, HandlerError, Headers, Reply, Request};
 
 /// A handler that computes for longer than this starts as a task, so that it can use other threads.
 const INLINE_POLL_MAX: Duration = Duration::from_micros(200);
-/// How long a reply waits for a new session, which also delays closing.
-const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The broker's limit for one subscription.
 const CREDIT_MAX: usize = 1_000_000;
 
+thread_local! {
+    /// The service whose handler this thread is polling.
+    static POLLED_SERVICE: Cell<Option<Uuid>> = const { Cell::new(None) };
+}
+
+/// The body of a reply, or the reason why there is none.
+type Handled = Result<Vec<u8>, HandlerError>;
+
 /// A running responder. Dropping it closes it in the background.
 #[must_use = "the service stops when it is dropped"]
-pub struct Service(Consumer);
+pub struct Service {
+    id: Uuid,
+    consumer: Consumer,
+}
 
 impl Service {
-    /// Stops taking requests and finishes those in progress.
+    /// Like [`Service::close_within`], with a limit of 30 s.
     pub async fn close(self) {
-        self.0.close().await;
+        self.close_within(CLOSE_TIMEOUT).await;
+    }
+
+    /// Stops taking requests and finishes those in progress. Cancels the handlers that are still
+    /// running after `limit`, and then takes up to a second to tell their callers.
+    ///
+    /// In one of the service's own handlers it returns at once, and closes in the background.
+    pub async fn close_within(self, limit: Duration) {
+        self.consumer.stop(limit);
+        if POLLED_SERVICE.get() != Some(self.id) {
+            self.consumer.closed().await;
+        }
     }
 }
 
 impl Client {
     /// Replies to the requests on `queue`, running up to `concurrency` handlers at once.
-    /// The text of a handler's error is returned to the caller.
     ///
-    /// A handler may run on the connection's task until it first waits, so it must not block.
+    /// A handler takes the payload or a [`Request`], and returns a payload or a [`Reply`]. Its
+    /// future is dropped at the caller's deadline. It may run on the connection's task until it
+    /// first waits, so it must not block.
+    ///
+    /// Waits while no broker is reachable; drop the future to give up.
     ///
     /// # Errors
-    /// Fails if the first attempt to subscribe does. Later failures are logged and retried.
+    /// [`Error::Rejected`] if the broker rejects the queue's name or the credentials. Once the
+    /// service has started, failures are logged and retried.
     pub async fn serve<T, R, E, F>(
         &self,
         queue: &str,
@@ -51,37 +74,35 @@ impl Client {
         concurrency: usize,
     ) -> Result<Service, Error>
     where
-        T: DeserializeOwned + Send,
-        R: Serialize,
-        E: Display,
+        T: Decode + Send,
+        R: Encode,
+        E: Into<HandlerError>,
         F: Future<Output = Result<R, E>> + Send,
     {
         if concurrency == 0 {
             return Err(Error::invalid("concurrency must be at least 1"));
         }
-        let worker = Arc::new(Worker { handler, is_slow: AtomicBool::new(false) });
-        let deliver = move |payload: &RawValue, slot: Slot, session: &Arc<Session>| {
-            let Ok(request) = wire::decode::<IncomingRequest>(Some(payload)) else {
+        let id = Uuid::new_v4();
+        let handler = Arc::new(handler);
+        // Whether the first poll of the latest call exceeded `INLINE_POLL_MAX`.
+        let is_slow = Arc::new(AtomicBool::new(false));
+        let deliver = move |message: &Message<'_>, slot: Slot, session: &Arc<Session>| {
+            let now = Instant::now();
+            let request = wire::parse::<Envelope<'_>>(Some(message.payload)).ok();
+            let Some((reply, content)) = request.and_then(|mut request| {
+                Some((request.start_reply(message, now)?, request.content()))
+            }) else {
                 return tracing::warn!("skipped a message that is not a request");
             };
-            let is_slow = worker.is_slow.load(Relaxed);
-            let worker = Arc::clone(&worker);
-            let session = Arc::clone(session);
-            let mut task = Box::pin(async move {
-                let started_at = Instant::now();
-                let result = worker.run(started_at, async {
-                    let result = (worker.handler)(wire::decode(request.data.as_deref())?).await;
-                    wire::encode(result.map_err(Error::invalid)?)
-                });
-                let result = result.await;
-                let expires_at = started_at + request.reply_ttl();
-                let reply = Reply { id: &request.id, queue: &request.reply_to, expires_at, result };
-                send_reply(&reply, session, slot).await;
+            let handler = Arc::clone(&handler);
+            let deadline = reply.deadline;
+            let call = Box::pin(async move {
+                let Reply { payload, headers } = content?;
+                let argument = T::decode(Request { payload, headers, deadline })?;
+                let result = handler(argument).await.map_err(Into::<HandlerError>::into)?;
+                Ok::<_, HandlerError>(result.encode(&Headers::new())?)
             });
-            // Many handlers finish without waiting, and need no task.
-            if is_slow || task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-                tokio::spawn(task);
-            }
+            Job { service: id, call, reply, slot }.start(now, session, &is_slow);
         };
         let settings = Settings {
             queue: queue.to_owned(),
@@ -90,46 +111,88 @@ impl Client {
             credit_step: 1,
             deliver: Box::new(deliver),
         };
-        Consumer::start(self.connector.clone(), settings).await.map(Service)
+        Ok(Service { id, consumer: Consumer::start(Arc::clone(&self.connector), settings).await? })
     }
 }
 
-struct Worker<H> {
-    handler: H,
-    /// Whether the first poll of the latest call exceeded [`INLINE_POLL_MAX`].
-    is_slow: AtomicBool,
+type Call = Pin<Box<dyn Future<Output = Handled> + Send>>;
+
+/// One request, from its delivery until its reply is queued.
+struct Job {
+    service: Uuid,
+    call: Call,
+    reply: OutgoingReply,
+    slot: Slot,
 }
 
-impl<H> Worker<H> {
-    /// Runs one call of the handler, and turns its failure or panic into the text of a reply.
-    async fn run(
-        &self,
-        started_at: Instant,
-        call: impl Future<Output = Result<Vec<u8>, Error>>,
-    ) -> Result<Vec<u8>, String> {
-        let mut call = pin!(call);
-        let mut started_at = Some(started_at);
-        poll_fn(|context| {
-            let poll = catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(context)));
-            if let Some(started_at) = started_at.take() {
-                self.is_slow.store(started_at.elapsed() > INLINE_POLL_MAX, Relaxed);
+impl Job {
+    fn start(mut self, now: Instant, session: &Arc<Session>, is_slow: &Arc<AtomicBool>) {
+        // Many handlers finish without waiting, and need no task or timer.
+        let is_inline = !is_slow.load(Relaxed);
+        if is_inline && let Poll::Ready(handled) = self.poll_first(now, is_slow) {
+            return self.finish(handled, session);
+        }
+        let session = Arc::clone(session);
+        let is_slow = (!is_inline).then(|| Arc::clone(is_slow));
+        tokio::spawn(async move {
+            if let Some(is_slow) = is_slow
+                && let Poll::Ready(handled) = self.poll_first(Instant::now(), &is_slow)
+            {
+                return self.finish(handled, &session);
             }
-            match poll {
-                Ok(poll) => poll.map_err(|error| error.to_string()),
-                Err(_) => Poll::Ready(Err("the handler panicked".to_owned())),
-            }
-        })
-        .await
+            let Job { service, call, reply, slot } = &mut self;
+            let handled = tokio::select! {
+                biased;
+                handled = poll_fn(|context| poll_call(*service, call, context)) => handled,
+                () = slot.cancelled() => Err("the service was closed".into()),
+                () = sleep_until(reply.deadline) => {
+                    let queue = slot.queue();
+                    return tracing::warn!(queue, "cancelled a handler at the caller's deadline");
+                }
+            };
+            self.finish(handled, &session);
+        });
     }
-}
 
-/// Uses the session of the request or, if its connection has ended, the next one.
-async fn send_reply(reply: &Reply<'_>, mut session: Arc<Session>, slot: Slot) {
-    while !session.reply(reply) {
-        let deadline = reply.expires_at.min(Instant::now() + RECONNECT_WAIT_MAX);
-        match Box::pin(slot.connector().session_before(deadline)).await {
-            Ok(next) => session = next,
-            Err(error) => return tracing::warn!(%error, queue = reply.queue, "cannot reply"),
+    fn poll_first(&mut self, now: Instant, is_slow: &AtomicBool) -> Poll<Handled> {
+        let poll = poll_call(self.service, &mut self.call, &mut Context::from_waker(Waker::noop()));
+        is_slow.store(now.elapsed() > INLINE_POLL_MAX, Relaxed);
+        poll
+    }
+
+    fn finish(self, handled: Handled, session: &Arc<Session>) {
+        let Job { mut reply, slot, .. } = self;
+        match handled {
+            Ok(body) => reply.body = body,
+            Err(error) => {
+                if error.code.is_none() {
+                    tracing::error!(
+                        queue = slot.queue(),
+                        error = error.message,
+                        "a handler failed"
+                    );
+                }
+                reply.set_error(error);
+            }
+        }
+        if let Err(reply) = session.try_reply(reply) {
+            let sent = Arc::clone(slot.connector()).reply(reply, Arc::clone(session));
+            tokio::spawn(async move {
+                sent.await;
+                drop(slot);
+            });
         }
     }
+}
+
+/// Turns a panic into an error. The panic hook has already printed its location.
+fn poll_call(service: Uuid, call: &mut Call, context: &mut Context<'_>) -> Poll<Handled> {
+    POLLED_SERVICE.set(Some(service));
+    let poll = catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(context)));
+    POLLED_SERVICE.set(None);
+    poll.unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+        Poll::Ready(Err(format!("the handler panicked: {text}").into()))
+    })
 }

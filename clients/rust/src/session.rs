@@ -3,31 +3,36 @@
 //! A session is *retired* when it takes no new work, because its broker is stopping or its
 //! connection has ended. Calls and handlers hold a reference to it, and dropping the last closes it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::future::pending;
 use std::mem;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt, Stream, StreamExt};
-use serde_json::{Value, json, value::RawValue};
+use serde_json::{Value, json};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_tungstenite::tungstenite::{self, Message, Utf8Bytes};
 use uuid::Uuid;
 
-use crate::Error;
+use crate::connector::Connector;
 use crate::outbox::{BATCH_FRAMES, Outbox, Position};
 use crate::transport::{Broker, Credentials, SILENCE_LIMIT_S, Socket};
-use crate::wire::{self, Call, Frame, Id, IncomingReply, Json, Reply};
+use crate::wire::{self, Envelope, Frame, Id, Json, OutgoingReply, Push};
+use crate::{Error, Payload, Reply};
 
 /// For frames other than pushes. A broker needs up to 5 s to report a frozen peer.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limits of [`RecentReplies`].
+const RECENT_REPLIES_MAX: usize = 16_384;
+const RECENT_REPLY_BYTES_MAX: usize = 32 << 20;
 
-pub(crate) type Outcome = Result<Option<Box<RawValue>>, Error>;
-type Deliver = Arc<dyn Fn(&RawValue) + Send + Sync>;
+/// Only a request has a reply.
+pub(crate) type Outcome = Result<Option<Reply<Payload>>, Error>;
+type Deliver = Arc<dyn Fn(&wire::Message<'_>) + Send + Sync>;
 
 /// Receives the messages of a subscription. `ended` is dropped when the session is retired.
 pub(crate) struct Subscriber {
@@ -46,7 +51,6 @@ struct Shared {
     state: Mutex<State>,
     is_retired: AtomicBool,
     is_dropped: AtomicBool,
-    retired: Notify,
     has_output: Notify,
     has_earlier_deadline: Notify,
 }
@@ -55,9 +59,41 @@ struct State {
     outbox: Outbox,
     pending: HashMap<Id, Pending>,
     subscribers: HashMap<u64, Subscriber>,
+    replies: RecentReplies,
     /// No deadline in `pending` is earlier, so one timer serves all calls.
     next_expiry: Instant,
     is_closed: bool,
+}
+
+/// The latest quiet replies, kept for resubmission in case the broker rejects them.
+#[derive(Default)]
+struct RecentReplies {
+    replies: VecDeque<Option<OutgoingReply>>,
+    first_number: u64,
+    bytes: usize,
+}
+
+impl RecentReplies {
+    fn next_number(&self) -> u64 {
+        self.first_number + self.replies.len() as u64
+    }
+
+    fn push(&mut self, reply: OutgoingReply) {
+        while self.replies.len() >= RECENT_REPLIES_MAX || self.bytes > RECENT_REPLY_BYTES_MAX {
+            self.take(self.first_number);
+            self.replies.pop_front();
+            self.first_number += 1;
+        }
+        self.bytes += reply.body.capacity();
+        self.replies.push_back(Some(reply));
+    }
+
+    fn take(&mut self, number: u64) -> Option<OutgoingReply> {
+        let reply =
+            self.replies.get_mut(number.checked_sub(self.first_number)? as usize)?.take()?;
+        self.bytes -= reply.body.capacity();
+        Some(reply)
+    }
 }
 
 /// A frame that awaits its result or reply.
@@ -92,7 +128,12 @@ impl Drop for CancelGuard<'_> {
 }
 
 impl Session {
-    pub(crate) async fn open(broker: &Broker, credentials: &Credentials) -> Result<Session, Error> {
+    /// Returns the session and its task, which the caller must spawn.
+    pub(crate) async fn open(
+        broker: &Broker,
+        credentials: &Credentials,
+        connector: Weak<Connector>,
+    ) -> Result<(Session, impl Future<Output = ()> + Send + use<>), Error> {
         fn failed(error: impl ToString) -> Error {
             Error::Unavailable(error.to_string())
         }
@@ -116,49 +157,45 @@ impl Session {
                 outbox: Outbox::new(*limit),
                 pending: HashMap::new(),
                 subscribers: HashMap::new(),
+                replies: RecentReplies::default(),
                 next_expiry: Instant::now(),
                 is_closed: false,
             }),
             is_retired: AtomicBool::new(false),
             is_dropped: AtomicBool::new(false),
-            retired: Notify::new(),
             has_output: Notify::new(),
             has_earlier_deadline: Notify::new(),
         });
         let reason = "the client's runtime has shut down".to_owned();
-        tokio::spawn(SessionTask { shared: Arc::clone(&shared), reason }.run(socket));
-        // The result of a reply repeats an id that another client chose, which must not match ours.
-        let last_id = AtomicU64::new(fastrand::u64(1 << 32..1 << 40));
-        Ok(Session { shared, reply_to: json!(reply_to).to_string(), last_id })
+        let task = SessionTask { shared: Arc::clone(&shared), connector, reason };
+        let reply_to = json!(reply_to).to_string();
+        Ok((Session { shared, reply_to, last_id: AtomicU64::new(0) }, task.run(socket)))
     }
 
-    pub(crate) fn is_retired(&self) -> bool {
-        self.shared.is_retired.load(Relaxed)
-    }
-
-    /// Waits until the session is retired. Supports one waiter.
-    pub(crate) async fn retired(&self) {
-        self.shared.retired.notified().await;
-    }
-
-    /// Returns the reply to a request, or `None` for a publish.
-    pub(crate) async fn call(&self, call: &Call<'_>, deadline: Instant) -> Outcome {
-        let id = Uuid::new_v4();
-        let write = |out: &mut Json<'_>| call.write(out, id, &self.reply_to);
-        let outcome = self.shared.submit(Id::Call(id), deadline, write)?;
-        let guard = CancelGuard(&self.shared, Id::Call(id));
+    /// Returns the reply to a request, or waits until the broker has accepted another push.
+    pub(crate) async fn push(&self, push: &Push<'_>, deadline: Instant) -> Outcome {
+        let id = Id::Push(Uuid::new_v4());
+        let outcome =
+            self.shared.submit(id, deadline, |out| push.write(out, id, &self.reply_to))?;
+        let guard = CancelGuard(&self.shared, id);
         let outcome = outcome.await.expect("every pending frame gets an outcome");
         mem::forget(guard);
         outcome
     }
 
-    /// Returns false if the connection has ended.
-    pub(crate) fn reply(&self, reply: &Reply<'_>) -> bool {
-        let sent = self.shared.send(|out| reply.write(out, true));
-        if let Err(error @ Error::Rejected { .. }) = &sent {
-            self.shared.replace_reply(reply.id, reply.queue, error);
+    /// Queues a quiet reply. Returns it if it is too large or the session is retired.
+    pub(crate) fn try_reply(&self, reply: OutgoingReply) -> Result<(), OutgoingReply> {
+        let mut state = self.shared.state();
+        let id = Id::QuietReply(state.replies.next_number());
+        if self.shared.is_retired.load(Relaxed)
+            || state.outbox.push(|out| reply.as_push().write(out, id, "")).is_err()
+        {
+            return Err(reply);
         }
-        !matches!(sent, Err(Error::Unavailable(_)))
+        state.replies.push(reply);
+        drop(state);
+        self.shared.has_output.notify_one();
+        Ok(())
     }
 
     pub(crate) fn add_credit(&self, subscription: u64, credit: usize) {
@@ -167,7 +204,7 @@ impl Session {
     }
 
     pub(crate) fn renew(&self, token: &str) {
-        let _ = self.shared.send(|out| _ = out.value(json!({"op": "renew", "token": token})));
+        self.shared.send(json!({"op": "renew", "token": token}));
     }
 
     pub(crate) fn next_id(&self) -> u64 {
@@ -190,11 +227,13 @@ impl Session {
         subscriber: Subscriber,
     ) -> impl Future<Output = Outcome> + use<> {
         let mut state = self.shared.state();
-        if !state.is_closed {
+        let is_retired = self.shared.is_retired.load(Relaxed);
+        if !is_retired {
             state.subscribers.insert(id, subscriber);
         }
         drop(state);
-        self.execute(id, frame)
+        let result = (!is_retired).then(|| self.execute(id, frame));
+        async { result.ok_or_else(not_sent)?.await }
     }
 
     /// Returns after the subscription's last message has been delivered.
@@ -225,15 +264,9 @@ impl Shared {
     }
 
     /// Queues a frame without waiting for its result.
-    fn send(&self, write: impl FnOnce(&mut Json<'_>)) -> Result<(), Error> {
-        let mut state = self.state();
-        if state.is_closed {
-            return Err(not_sent());
-        }
-        state.outbox.push(write)?;
-        drop(state);
+    fn send(&self, frame: Value) {
+        let _ = self.state().outbox.push(|out| _ = out.value(frame));
         self.has_output.notify_one();
-        Ok(())
     }
 
     /// Queues a frame that awaits an outcome.
@@ -245,7 +278,7 @@ impl Shared {
     ) -> Result<oneshot::Receiver<Outcome>, Error> {
         let (outcome, receiver) = oneshot::channel();
         let mut state = self.state();
-        if state.is_closed || (matches!(id, Id::Call(_)) && self.is_retired.load(Relaxed)) {
+        if state.is_closed {
             return Err(not_sent());
         }
         let position = state.outbox.push(write)?;
@@ -266,24 +299,10 @@ impl Shared {
         }
     }
 
-    fn replace_reply(&self, id: &RawValue, queue: &str, error: &Error) {
-        tracing::warn!(%error, queue, "cannot reply");
-        let _ = self.send(|out| Reply::rejected(id, queue, error).write(out, false));
-    }
-
     fn end_subscription(&self, id: u64, result: Result<(), Error>) {
         let subscriber = self.state().subscribers.remove(&id);
         if let Some(Subscriber { ended: Some(ended), .. }) = subscriber {
             let _ = ended.send(result);
-        }
-    }
-
-    /// Subscribers remain until they unsubscribe, because their last messages may still arrive.
-    fn retire(&self) {
-        self.is_retired.store(true, Relaxed);
-        self.retired.notify_one();
-        for subscriber in self.state().subscribers.values_mut() {
-            subscriber.ended = None;
         }
     }
 }
@@ -291,6 +310,7 @@ impl Shared {
 /// Drives the connection. Dropping it fails the frames that are still pending.
 struct SessionTask {
     shared: Arc<Shared>,
+    connector: Weak<Connector>,
     /// Why the session has ended.
     reason: String,
 }
@@ -351,7 +371,7 @@ impl SessionTask {
                 }
                 let deliver = self.deliver_for(frame.subscription);
                 for message in frame.messages {
-                    deliver.iter().for_each(|deliver| deliver(message.payload));
+                    deliver.iter().for_each(|deliver| deliver(&message));
                     pace(&mut handled).await;
                 }
             }
@@ -365,29 +385,43 @@ impl SessionTask {
     fn handle(&self, frame: &Frame<'_>) {
         match frame.op {
             "reply" => {
-                if let Ok(reply) = wire::decode::<IncomingReply<'_>>(frame.payload)
-                    && let Ok(id) = reply.id.parse()
+                if let Ok(reply) = wire::parse::<Envelope<'_>>(frame.payload)
+                    && let Some(id) = reply.call_id()
                 {
-                    self.shared.settle(Id::Call(id), reply.into_result());
+                    self.shared.settle(id, reply.outcome().map(Some));
                 }
             }
             "result" => self.handle_result(frame),
             "ended" => self.shared.end_subscription(frame.subscription, frame.check()),
-            "reconnect" => self.shared.retire(),
+            "reconnect" => self.retire(),
             _ => {}
         }
     }
 
     fn handle_result(&self, frame: &Frame<'_>) {
-        if let Some(id) = frame.own_id() {
-            return self.shared.settle(id, frame.check().map(|()| None));
-        }
-        match (frame.check(), frame.id, &frame.queue) {
-            (Err(error @ Error::Rejected { .. }), Some(id), Some(queue)) => {
-                self.shared.replace_reply(id, queue, &error);
+        match (frame.id(), frame.check()) {
+            (Some(Id::QuietReply(number)), Err(error)) => {
+                let reply = self.shared.state().replies.take(number);
+                match reply.zip(self.connector.upgrade()) {
+                    Some((reply, connector)) => _ = tokio::spawn(connector.recover(reply, error)),
+                    None => tracing::warn!(%error, "cannot reply"),
+                }
             }
-            (Err(error), _, queue) => tracing::warn!(%error, queue, "an operation has failed"),
-            (Ok(()), ..) => {}
+            (Some(id), result) => self.shared.settle(id, result.map(|()| None)),
+            (None, Err(error)) => tracing::warn!(%error, "an operation has failed"),
+            (None, Ok(())) => {}
+        }
+    }
+
+    /// Subscribers remain until they unsubscribe, because their last messages may still arrive.
+    fn retire(&self) {
+        if !self.shared.is_retired.swap(true, Relaxed)
+            && let Some(connector) = self.connector.upgrade()
+        {
+            connector.retire_session();
+        }
+        for subscriber in self.shared.state().subscribers.values_mut() {
+            subscriber.ended = None;
         }
     }
 
@@ -398,7 +432,7 @@ impl SessionTask {
             match seconds_left.fetch_sub(1, Relaxed) {
                 0 => return "the broker does not respond".to_owned(),
                 left if left == SILENCE_LIMIT_S - 1 => {
-                    let _ = self.shared.send(|out| _ = out.raw(r#"{"op":"ping","id":0}"#));
+                    self.shared.send(json!({"op": "ping", "id": 0}))
                 }
                 _ => {}
             }
@@ -429,7 +463,7 @@ impl State {
 
 impl Drop for SessionTask {
     fn drop(&mut self) {
-        self.shared.retire();
+        self.retire();
         let mut state = self.shared.state();
         state.is_closed = true;
         state.subscribers.clear();

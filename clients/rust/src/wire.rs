@@ -2,26 +2,27 @@
 
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
+use serde_json::{json, value::RawValue};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::Error;
+use crate::{Error, HandlerError, Payload, Reply, json};
 
 /// The broker rounds expiry times down to 100 ms.
 const TTL_MARGIN_MS: u64 = 100;
-const DEFAULT_REPLY_TTL_MS: u64 = 30_000;
+const DEFAULT_TIMEOUT_MS: u64 = 30_000;
 /// Longer timeouts and TTLs are clamped.
 pub(crate) const DURATION_MAX: Duration = Duration::from_secs(86_400);
-/// Distinguishes the frame id of a call from that of a reply, even after the call has ended.
-const CALL_PREFIX: &str = "c.";
 
 /// Matches a result or reply to the frame that caused it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Id {
-    /// A request or publish. Random, so that a reply cannot be forged.
-    Call(Uuid),
+    /// Random, so that a reply cannot be forged.
+    Push(Uuid),
+    /// The number of a reply that gets a result only if it fails.
+    QuietReply(u64),
     /// Any other frame.
     Operation(u64),
 }
@@ -31,22 +32,24 @@ pub(crate) enum Id {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Frame<'a> {
     pub(crate) op: &'a str,
-    pub(crate) id: Option<&'a RawValue>,
+    id: Option<&'a RawValue>,
     pub(crate) subscription: u64,
     pub(crate) messages: Vec<Message<'a>>,
     pub(crate) payload: Option<&'a RawValue>,
-    pub(crate) queue: Option<String>,
     pub(crate) reply_to: Option<String>,
     pub(crate) max_message_bytes: Option<usize>,
     status: u16,
     code: String,
+    reason: Option<String>,
     error: String,
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct Message<'a> {
     #[serde(borrow)]
     pub(crate) payload: &'a RawValue,
+    ttl_ms: Option<u64>,
 }
 
 impl Frame<'_> {
@@ -54,60 +57,116 @@ impl Frame<'_> {
         serde_json::from_str(text).or_else(|_| {
             // An unknown frame may use a known field name for another type.
             let frames: Vec<&RawValue> = serde_json::from_str(text)?;
-            Ok(frames.into_iter().filter_map(|frame| decode(Some(frame)).ok()).collect())
+            Ok(frames.into_iter().filter_map(|frame| parse(Some(frame)).ok()).collect())
         })
     }
 
-    /// Returns `None` for the result of a reply, whose id another client chose.
-    pub(crate) fn own_id(&self) -> Option<Id> {
-        match decode::<&str>(self.id) {
-            Ok(text) => text.strip_prefix(CALL_PREFIX)?.parse().ok().map(Id::Call),
-            Err(_) if self.queue.is_none() => decode(self.id).ok().map(Id::Operation),
-            Err(_) => None,
+    pub(crate) fn id(&self) -> Option<Id> {
+        let Some(text) = unquote(self.id?) else {
+            return parse(self.id).ok().map(Id::Operation);
+        };
+        match text.strip_prefix('r') {
+            Some(number) => number.parse().ok().map(Id::QuietReply),
+            None => text.parse().ok().map(Id::Push),
         }
     }
 
+    /// Returns [`Error::Unavailable`] if nothing was executed and a later attempt can succeed.
     pub(crate) fn check(&self) -> Result<(), Error> {
-        match (self.status, self.code.as_str()) {
-            (200..300, _) => Ok(()),
-            (_, "" | "outcome_unknown" | "ephemeral_forward_failed") => {
-                Err(Error::OutcomeUnknown(self.error.clone()))
+        let Frame { status, code, error, .. } = self;
+        match (status, code.as_str(), self.reason.as_deref()) {
+            (200..300, ..) => Ok(()),
+            (_, "owner_moved" | "overloaded" | "rate_limited" | "ephemeral_unavailable", _)
+            | (_, "ephemeral_forward_failed", Some("not_executed")) => {
+                Err(Error::Unavailable(format!("{code}: {error}")))
             }
-            (status, code) => {
-                Err(Error::Rejected { status, code: code.to_owned(), message: self.error.clone() })
+            (_, "" | "outcome_unknown" | "ephemeral_forward_failed", _) => {
+                Err(Error::OutcomeUnknown(error.clone()))
+            }
+            _ => {
+                Err(Error::Rejected { status: *status, code: code.clone(), message: error.clone() })
             }
         }
     }
 }
 
+/// A received request or reply.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct IncomingRequest {
-    pub(crate) id: Box<RawValue>,
-    pub(crate) reply_to: String,
-    pub(crate) data: Option<Box<RawValue>>,
+pub(crate) struct Envelope<'a> {
+    #[serde(borrow)]
+    id: &'a RawValue,
+    reply_to: Option<String>,
     timeout_ms: Option<u64>,
+    data: Option<&'a RawValue>,
+    bytes: Option<&'a RawValue>,
+    headers: Option<&'a RawValue>,
+    error: Option<&'a RawValue>,
+    code: Option<&'a RawValue>,
 }
 
-impl IncomingRequest {
-    pub(crate) fn reply_ttl(&self) -> Duration {
-        Duration::from_millis(self.timeout_ms.unwrap_or(DEFAULT_REPLY_TTL_MS)).min(DURATION_MAX)
+impl Envelope<'_> {
+    pub(crate) fn call_id(&self) -> Option<Id> {
+        unquote(self.id)?.parse().ok().map(Id::Push)
+    }
+
+    pub(crate) fn content(&self) -> Result<Reply<Payload>, Error> {
+        let payload = if self.bytes.is_some() {
+            let bytes = BASE64_STANDARD.decode(parse::<String>(self.bytes)?);
+            Payload::Bytes(bytes.map_err(Error::invalid)?)
+        } else {
+            Payload::Json(self.data.unwrap_or(RawValue::NULL).to_owned())
+        };
+        let headers = self.headers.map(|headers| parse(Some(headers))).transpose()?;
+        Ok(Reply { payload, headers: headers.unwrap_or_default() })
+    }
+
+    pub(crate) fn outcome(&self) -> Result<Reply<Payload>, Error> {
+        let Some(error) = self.error else {
+            return self.content();
+        };
+        Err(Error::Handler(HandlerError {
+            code: parse(self.code).ok(),
+            message: parse(self.error).unwrap_or_else(|_| error.to_string()),
+            data: json::decode(self.data.unwrap_or(RawValue::NULL))?,
+        }))
+    }
+
+    /// Returns the reply to this request, still without a body, or `None` if it is not a request.
+    pub(crate) fn start_reply(
+        &mut self,
+        message: &Message<'_>,
+        now: Instant,
+    ) -> Option<OutgoingReply> {
+        let ttl_ms = message.ttl_ms.map(|ttl_ms| ttl_ms.saturating_add(TTL_MARGIN_MS));
+        let left_ms = self.timeout_ms.into_iter().chain(ttl_ms).min().unwrap_or(DEFAULT_TIMEOUT_MS);
+        Some(OutgoingReply {
+            queue: self.reply_to.take()?,
+            id: self.id.to_owned(),
+            deadline: now + Duration::from_millis(left_ms).min(DURATION_MAX),
+            body: Vec::new(),
+        })
     }
 }
 
-#[derive(Deserialize)]
-pub(crate) struct IncomingReply<'a> {
-    pub(crate) id: &'a str,
-    data: Option<Box<RawValue>>,
-    error: Option<&'a RawValue>,
+pub(crate) struct OutgoingReply {
+    pub(crate) queue: String,
+    id: Box<RawValue>,
+    pub(crate) deadline: Instant,
+    pub(crate) body: Vec<u8>,
 }
 
-impl IncomingReply<'_> {
-    pub(crate) fn into_result(self) -> Result<Option<Box<RawValue>>, Error> {
-        match self.error {
-            None => Ok(self.data),
-            Some(error) => Err(Error::Handler(decode(self.error).unwrap_or(error.to_string()))),
-        }
+impl OutgoingReply {
+    pub(crate) fn set_error(&mut self, HandlerError { code, message, data }: HandlerError) {
+        let mut body = format!(r#""error":{}"#, json!(message));
+        body.extend(code.map(|code| format!(r#","code":{}"#, json!(code))));
+        body.extend((!data.is_null()).then(|| format!(r#","data":{data}"#)));
+        self.body = body.into_bytes();
+    }
+
+    pub(crate) fn as_push(&self) -> Push<'_> {
+        let kind = PushKind::Reply { id: &self.id };
+        Push { queue: &self.queue, body: &self.body, expires_at: self.deadline, kind }
     }
 }
 
@@ -125,94 +184,67 @@ impl Json<'_> {
         self
     }
 
-    fn uuid(&mut self, id: Uuid) -> &mut Self {
-        self.raw(id.simple().encode_lower(&mut Uuid::encode_buffer()))
-    }
-
-    /// Opens a push frame.
-    fn push(&mut self, queue: &str, expires_at: Instant) -> &mut Self {
-        let ttl_ms = (expires_at - Instant::now()).as_millis() as u64 + TTL_MARGIN_MS;
-        self.raw(r#"{"op":"push","queue":"#).value(queue).raw(r#","ttlMs":"#).value(ttl_ms)
+    fn id(&mut self, id: Id) -> &mut Self {
+        match id {
+            Id::Push(id) => {
+                self.raw("\"").raw(id.simple().encode_lower(&mut Uuid::encode_buffer())).raw("\"")
+            }
+            Id::QuietReply(number) => self.raw("\"r").value(number).raw("\""),
+            Id::Operation(number) => self.value(number),
+        }
     }
 }
 
-/// The push of a request or of a published message.
-pub(crate) struct Call<'a> {
+pub(crate) struct Push<'a> {
     pub(crate) queue: &'a str,
-    pub(crate) data: Vec<u8>,
+    /// The payload of a published message, or the remaining fields of an envelope.
+    pub(crate) body: &'a [u8],
     pub(crate) expires_at: Instant,
-    pub(crate) kind: CallKind,
+    pub(crate) kind: PushKind<'a>,
 }
 
-pub(crate) enum CallKind {
+pub(crate) enum PushKind<'a> {
     Publish,
-    Request { timeout: Duration, partition: Option<u32> },
+    Request { timeout: Duration, partition: Option<u32>, wait_for_responder: bool },
+    Reply { id: &'a RawValue },
 }
 
-impl Call<'_> {
+impl Push<'_> {
     /// `reply_to` is a JSON string.
-    pub(crate) fn write(&self, out: &mut Json<'_>, id: Uuid, reply_to: &str) {
-        out.push(self.queue, self.expires_at);
-        out.raw(r#","id":""#).raw(CALL_PREFIX).uuid(id).raw("\"");
-        let CallKind::Request { timeout, partition } = self.kind else {
-            out.raw(r#","payload":"#).raw(&self.data).raw("}");
-            return;
-        };
-        if let Some(partition) = partition {
-            out.raw(r#","partition":""#).value(partition).raw("\"");
-        }
-        out.raw(r#","quiet":true,"payload":{"id":""#).uuid(id);
-        out.raw(r#"","replyTo":"#).raw(reply_to);
-        out.raw(r#","timeoutMs":"#).value(timeout.as_millis() as u64);
-        out.raw(r#","data":"#).raw(&self.data).raw("}}");
-    }
-}
-
-/// The push of a reply.
-pub(crate) struct Reply<'a> {
-    pub(crate) id: &'a RawValue,
-    pub(crate) queue: &'a str,
-    pub(crate) expires_at: Instant,
-    pub(crate) result: Result<Vec<u8>, String>,
-}
-
-impl<'a> Reply<'a> {
-    /// A short error may be accepted where the reply was not, and spares the caller its timeout.
-    pub(crate) fn rejected(id: &'a RawValue, queue: &'a str, error: &Error) -> Reply<'a> {
-        let expires_at = Instant::now() + Duration::from_millis(DEFAULT_REPLY_TTL_MS);
-        Reply { id, queue, expires_at, result: Err(format!("reply rejected: {error}")) }
-    }
-
-    /// Without a frame id, the reply is not replaced if the broker rejects it.
-    pub(crate) fn write(&self, out: &mut Json<'_>, with_frame_id: bool) {
-        let id = self.id.get();
-        out.push(self.queue, self.expires_at);
-        if with_frame_id && is_valid_frame_id(id) {
-            out.raw(r#","quiet":true,"id":"#).raw(id);
-        }
-        out.raw(r#","payload":{"id":"#).raw(id);
-        match &self.result {
-            Ok(data) => out.raw(r#","data":"#).raw(data).raw("}}"),
-            Err(text) => out.raw(r#","error":"#).value(text).raw("}}"),
+    pub(crate) fn write(&self, out: &mut Json<'_>, frame_id: Id, reply_to: &str) {
+        let ttl_ms = (self.expires_at - Instant::now()).as_millis() as u64 + TTL_MARGIN_MS;
+        out.raw(r#"{"op":"push","queue":"#).value(self.queue).raw(r#","ttlMs":"#).value(ttl_ms);
+        out.raw(r#","id":"#).id(frame_id);
+        match self.kind {
+            PushKind::Publish => out.raw(r#","payload":"#).raw(self.body).raw("}"),
+            PushKind::Request { timeout, partition, wait_for_responder } => {
+                if let Some(partition) = partition {
+                    out.raw(r#","partition":""#).value(partition).raw("\"");
+                }
+                if wait_for_responder {
+                    out.raw(r#","waitForResponder":true"#);
+                }
+                out.raw(r#","request":true,"quiet":true,"payload":{"id":"#).id(frame_id);
+                out.raw(r#","replyTo":"#).raw(reply_to);
+                out.raw(r#","timeoutMs":"#).value(timeout.as_millis() as u64);
+                out.raw(",").raw(self.body).raw("}}")
+            }
+            PushKind::Reply { id } => {
+                if matches!(frame_id, Id::QuietReply(_)) {
+                    out.raw(r#","quiet":true"#);
+                }
+                out.raw(r#","payload":{"id":"#).raw(id.get()).raw(",").raw(self.body).raw("}}")
+            }
         };
     }
-}
-
-fn is_valid_frame_id(json: &str) -> bool {
-    if json.starts_with('"') {
-        return json.len() <= 128 && !json.contains('\\');
-    }
-    json.parse().is_ok_and(|number: u64| number < 1 << 53)
-}
-
-/// Runs before the send buffer is locked, because `Serialize` can be slow, fail or panic.
-pub(crate) fn encode(value: impl Serialize) -> Result<Vec<u8>, Error> {
-    let mut json = Vec::with_capacity(512);
-    serde_json::to_writer(&mut json, &value).map_err(Error::invalid)?;
-    Ok(json)
 }
 
 /// Treats an absent value as `null`.
-pub(crate) fn decode<'a, T: Deserialize<'a>>(json: Option<&'a RawValue>) -> Result<T, Error> {
+pub(crate) fn parse<'a, T: Deserialize<'a>>(json: Option<&'a RawValue>) -> Result<T, Error> {
     serde_json::from_str(json.map_or("null", RawValue::get)).map_err(Error::invalid)
+}
+
+/// For ids that this library chose, which need no escapes.
+fn unquote(json: &RawValue) -> Option<&str> {
+    json.get().strip_prefix('"')?.strip_suffix('"')
 }

@@ -1,24 +1,32 @@
 //! Controls a client in any language, so that each test covers all libraries.
 //!
 //! A driver reads lines of `[[tag, command], ...]`, starts the commands of a line together, and
-//! writes `[tag, outcome]` for each. Its handler echoes the payload, except that it fails on "fail",
-//! fails without a usable message on "panic", and waits for a `release` command on "block". Where
-//! the language allows it, a driver empties an array payload as soon as it has made the request.
-//! The `busy` command blocks the client's event loop for a number of milliseconds.
+//! writes `[tag, outcome]` for each. `RustDriver::execute` defines the commands, and `handle` the
+//! handler. Where the language allows it, a driver empties an array payload as soon as it has made
+//! the request.
+//!
+//! `{"$bytes": [1, 2]}` stands for bytes, and "$nan" and "$infinity" for those numbers. A value
+//! that a library cannot send or receive intact has the error code "invalid". The connection
+//! callbacks fail after they have recorded their event.
 
 use std::collections::HashMap;
-use std::io::{BufRead, BufReader, Write};
+use std::future::pending;
+use std::io::{self, BufRead, BufReader, Write};
 use std::process::{self, Child, Stdio};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use queen_rpc::{Client, Error, Options, Service, Subscription};
+use queen_rpc::{
+    Callback, Client, Error, HandlerError, Headers, Options, Payload, Reply, Request,
+    RequestOptions, Service, Subscription,
+};
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::{Value, json, value::to_raw_value};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use crate::clients::scripts::{node, python, script_dir};
 use crate::support::poll::sleep;
@@ -44,16 +52,34 @@ pub(super) struct Command {
     queue: String,
     data: Value,
     timeout_ms: u64,
+    headers: Option<Headers>,
+    wait_for_responder: bool,
 }
 
 pub(super) fn command(op: &'static str, queue: &str, data: impl Serialize) -> Command {
-    // Longer than DEADLINE, so a call that can only end by timing out fails the test.
-    Command { op, queue: queue.to_owned(), data: json!(data), timeout_ms: 120_000 }
+    Command {
+        op,
+        queue: queue.to_owned(),
+        data: json!(data),
+        // Longer than DEADLINE, so a call that can only end by timing out fails the test.
+        timeout_ms: 120_000,
+        headers: None,
+        wait_for_responder: false,
+    }
 }
 
 impl Command {
     pub(super) fn timeout_ms(self, timeout_ms: u64) -> Command {
         Command { timeout_ms, ..self }
+    }
+
+    /// The outcome then has the reply's `data` and `headers`.
+    pub(super) fn headers(self, headers: Value) -> Command {
+        Command { headers: serde_json::from_value(headers).unwrap(), ..self }
+    }
+
+    pub(super) fn wait_for_responder(self) -> Command {
+        Command { wait_for_responder: true, ..self }
     }
 }
 
@@ -160,10 +186,48 @@ impl Drop for Driver {
     }
 }
 
+/// Connection changes, the progress of the "hang" handler, and log entries.
+#[derive(Clone, Default)]
+struct Events(Arc<std::sync::Mutex<Vec<String>>>);
+
+impl Events {
+    fn record(&self, event: &str) {
+        self.0.lock().unwrap().push(event.to_owned());
+    }
+
+    fn callback(&self, event: &'static str) -> Option<Callback> {
+        let events = self.clone();
+        Some(Arc::new(move || {
+            events.record(event);
+            std::panic::resume_unwind(Box::new(event));
+        }))
+    }
+}
+
+impl Write for Events {
+    fn write(&mut self, entry: &[u8]) -> io::Result<usize> {
+        self.record(&format!("log: {}", String::from_utf8_lossy(entry)));
+        Ok(entry.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct RecordCancellation<'a>(&'a Events);
+
+impl Drop for RecordCancellation<'_> {
+    fn drop(&mut self) {
+        self.0.record("cancelled");
+    }
+}
+
 struct RustDriver {
     client: Client,
+    events: Events,
     /// Closed by `release`.
-    blocked: Arc<Semaphore>,
+    blocked: Semaphore,
     service: Mutex<Option<Service>>,
     subscription: Mutex<Option<Subscription>>,
 }
@@ -175,6 +239,10 @@ async fn run_rust(
     outcomes: &mpsc::Sender<(u64, Outcome)>,
 ) {
     let urls: Vec<String> = serde_json::from_value(settings["urls"].clone()).unwrap();
+    let events = Events::default();
+    let log = events.clone();
+    let logger = tracing_subscriber::fmt().with_writer(move || log.clone()).finish();
+    let _logger = tracing::subscriber::set_default(logger);
     let options = Options {
         token: settings["token"].as_str().map(Into::into),
         tenant: settings["tenant"].as_str().map(Into::into),
@@ -182,10 +250,13 @@ async fn run_rust(
         max_pending: settings["maxPending"].as_u64().unwrap_or(1024) as usize,
         partitions: settings["partitions"].as_u64().unwrap_or(1) as u32,
         publish_timeout: DEADLINE,
+        on_connected: events.callback("connected"),
+        on_disconnected: events.callback("disconnected"),
     };
     let driver = Arc::new(RustDriver {
         client: Client::new(&urls, options).unwrap(),
-        blocked: Arc::new(Semaphore::new(0)),
+        events,
+        blocked: Semaphore::new(0),
         service: Mutex::default(),
         subscription: Mutex::default(),
     });
@@ -204,17 +275,22 @@ async fn run_rust(
 }
 
 impl RustDriver {
-    async fn execute(&self, command: Command) -> Result<Value, Error> {
+    async fn execute(self: &Arc<Self>, command: Command) -> Result<Value, Error> {
         let (client, queue, data) = (&self.client, &command.queue, &command.data);
         let timeout = Duration::from_millis(command.timeout_ms);
         match command.op {
-            "request" => return client.request(queue, data, timeout).await,
+            "request" => return self.request(&command).await,
+            "requestInteger" => {
+                let reply: Value = client.request(queue, data, options_of(&command)).await?;
+                return Ok(reply.to_string().into());
+            }
+            "publish" if data == "$nan" => client.publish(queue, nested_nan(), DEADLINE).await?,
             "publish" => client.publish(queue, data, DEADLINE).await?,
             "serve" => {
-                let blocked = Arc::clone(&self.blocked);
-                let handler = move |data| handle(data, Arc::clone(&blocked));
-                let service = client.serve(queue, handler, data.as_u64().unwrap() as usize);
-                *self.service.lock().await = Some(service.await?);
+                let driver = Arc::clone(self);
+                let handler = move |request| Arc::clone(&driver).handle(request);
+                let service = client.serve(queue, handler, data.as_u64().unwrap() as usize).await?;
+                *self.service.lock().await = Some(service);
             }
             "subscribe" => *self.subscription.lock().await = Some(client.subscribe(queue).await?),
             "next" => {
@@ -223,29 +299,98 @@ impl RustDriver {
             }
             "close" => match self.subscription.lock().await.take() {
                 Some(subscription) => subscription.close().await,
-                None => self.service.lock().await.take().unwrap().close().await,
+                None => self.service.lock().await.take().unwrap().close_within(timeout).await,
             },
+            "events" => return Ok(json!(*self.events.0.lock().unwrap())),
             "release" => self.blocked.close(),
+            // Blocks the event loop.
             "busy" => sleep(Duration::from_millis(data.as_u64().unwrap())),
             "token" => client.set_token(data.as_str().unwrap())?,
             op => assert_eq!(op, "cancel"),
         }
         Ok(Value::Null)
     }
+
+    async fn request(&self, command: &Command) -> Result<Value, Error> {
+        let Command { queue, data, .. } = command;
+        let options = options_of(command);
+        let reply: Result<Reply<Payload>, Error> = match data.as_str() {
+            Some("$nan") => self.client.request(queue, nested_nan(), options).await,
+            Some("$infinity") => self.client.request(queue, f32::INFINITY, options).await,
+            _ => self.client.request(queue, to_payload(data), options).await,
+        };
+        match reply {
+            Ok(Reply { payload, headers }) if command.headers.is_some() => {
+                Ok(json!({"data": to_value(&payload), "headers": headers}))
+            }
+            Err(Error::Handler(HandlerError { code: Some(code), message, data })) => {
+                Ok(json!({"handlerCode": code, "message": message, "data": data}))
+            }
+            reply => Ok(to_value(&reply?.payload)),
+        }
+    }
+
+    /// Echoes the payload and the headers, unless the payload names another behaviour.
+    async fn handle(
+        self: Arc<Self>,
+        request: Request<Payload>,
+    ) -> Result<Reply<Payload>, HandlerError> {
+        let Request { mut payload, headers, deadline, .. } = request;
+        match to_value(&payload).as_str() {
+            Some("fail") => return Err("out of stock".into()),
+            Some("reject") => {
+                return Err(HandlerError::new("sold_out", "no tea", json!({"left": 0})));
+            }
+            // In the other languages, an error without a usable message.
+            Some("panic") => panic!("as requested"),
+            // An encoded payload cannot hold NaN, so `values` tests a typed handler.
+            Some("nan") => return Err("not a number".into()),
+            Some("block") => drop(self.blocked.acquire().await),
+            Some("hang") => {
+                self.events.record("started");
+                let _cancellation = RecordCancellation(&self.events);
+                pending::<()>().await;
+            }
+            Some("deadline") => {
+                payload = to_payload(&json!((deadline - Instant::now()).as_millis() as u64));
+            }
+            Some("close") => self.service.lock().await.take().unwrap().close().await,
+            _ => {}
+        }
+        let headers = headers.into_iter().map(|(name, value)| (format!("echo-{name}"), value));
+        Ok(Reply { payload, headers: headers.collect() })
+    }
 }
 
-async fn handle(data: Value, blocked: Arc<Semaphore>) -> Result<Value, &'static str> {
-    match data.as_str() {
-        Some("fail") => return Err("out of stock"),
-        Some("block") => drop(blocked.acquire().await),
-        text => assert_ne!(text, Some("panic")),
+fn options_of(command: &Command) -> RequestOptions {
+    RequestOptions {
+        timeout: Duration::from_millis(command.timeout_ms),
+        headers: command.headers.clone().unwrap_or_default(),
+        wait_for_responder: command.wait_for_responder,
     }
-    Ok(data)
+}
+
+fn nested_nan() -> HashMap<&'static str, [f64; 1]> {
+    HashMap::from([("a", [f64::NAN])])
+}
+
+fn to_payload(data: &Value) -> Payload {
+    match data.get("$bytes") {
+        Some(bytes) => Payload::Bytes(serde_json::from_value(bytes.clone()).unwrap()),
+        None => Payload::Json(to_raw_value(data).unwrap()),
+    }
+}
+
+fn to_value(payload: &Payload) -> Value {
+    match payload {
+        Payload::Json(json) => serde_json::from_str(json.get()).unwrap_or_default(),
+        Payload::Bytes(bytes) => json!({"$bytes": bytes}),
+    }
 }
 
 fn describe(error: Error) -> (String, String) {
     let code = match &error {
-        Error::Handler(text) => return ("handler_error".to_owned(), text.clone()),
+        Error::Handler(error) => return ("handler_error".to_owned(), error.message.clone()),
         Error::Timeout => "timeout",
         Error::OutcomeUnknown(_) => "outcome_unknown",
         Error::Unavailable(_) => "unavailable",

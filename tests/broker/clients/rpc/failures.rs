@@ -1,10 +1,52 @@
 //! Rejections, malformed messages, credentials and broker failures.
 
 use super::*;
+use crate::support::broker::free_port;
 use crate::support::queue::name_with_owners;
 use crate::support::tls::Certificate;
 use crate::support::token::{SECRET, bearer};
 use crate::support::{Server, eventually};
+
+#[test]
+fn request_without_a_responder_fails_unless_it_waits() {
+    each_client(json!({}), |client, queue| {
+        let waiting = client.start(request(queue, 1));
+        assert_eq!(client.call(command("request", &queue.name, 2)), "no_responders");
+        client.run("serve", &queue.name, 1);
+        assert_eq!(client.wait(waiting), 1);
+    });
+}
+
+#[test]
+fn service_waits_for_its_broker_and_reports_the_connection_state() {
+    let port = free_port();
+    let mut clients = LANGUAGES.map(|language| {
+        let options = json!({"urls": [format!("http://127.0.0.1:{port}")]});
+        let (mut client, queue) = (Driver::new(language, options), format!("{language:?}"));
+        let serving = client.start(command("serve", &queue, 1));
+        eventually("the failure is logged", || !events(&mut client, "log: ").is_empty());
+        assert!(!client.has_finished(serving), "{language:?}");
+        (client, queue, serving)
+    });
+    let broker = BrokerBuilder::any().set("QUEEN_IO", "epoll").start_on(port).ok().unwrap();
+    for (client, queue, serving) in &mut clients {
+        client.outcome(*serving).unwrap();
+        assert_eq!(client.run("request", queue, 1), 1);
+    }
+    broker.kill();
+    for (client, ..) in &mut clients {
+        eventually("the loss is reported", || {
+            events(client, "").contains(&"disconnected".to_owned())
+        });
+    }
+    let restarted = broker.restart();
+    for (client, queue, _) in &mut clients {
+        assert_eq!(client.call(request(&restarted.queue_named(queue), 2)), 2);
+        let mut changes = events(client, "connected");
+        changes.retain(|event| !event.starts_with("log: "));
+        assert_eq!(changes, ["connected", "disconnected", "connected"], "{queue}");
+    }
+}
 
 #[test]
 fn rejection_affects_only_its_own_call() {
@@ -81,7 +123,7 @@ fn killed_broker_fails_sent_calls_without_resending_them() {
         take(&first);
         brokers[0].kill();
         assert_eq!(client.wait(tag), "outcome_unknown");
-        assert_eq!(client.run("request", "echo", 1), 1);
+        assert_eq!(client.call(command("request", "echo", 1).wait_for_responder()), 1);
         client.run("publish", "events", 2);
         assert_eq!(client.run("next", "events", ()), 2);
         assert!(second.pop("").is_empty());
@@ -91,7 +133,7 @@ fn killed_broker_fails_sent_calls_without_resending_them() {
             client.call(request(&first, "expired").timeout_ms(100)) == "unavailable"
         });
         let cancelled = client.start(request(&first, "cancelled"));
-        let buffered = client.start(command("request", "echo", 3));
+        let buffered = client.start(command("request", "echo", 3).wait_for_responder());
         client.run("cancel", "", cancelled);
         let restarted = brokers[0].restart();
         assert_eq!(client.wait(buffered), 3);
@@ -175,12 +217,9 @@ fn tls_requires_a_trusted_certificate() {
             let ca = std::fs::read_to_string(&certificate.files.chain).unwrap();
             Driver::new(language, json!({"urls": [url], "ca": ca}))
         });
-        assert_eq!(distrustful.call(command("serve", "echo", 1)), "unavailable");
+        assert_eq!(distrustful.call(command("request", "q", 1).timeout_ms(1000)), "unavailable");
         let queue = broker.queue("echo");
-        // On a busy machine, the handshake can exceed the connect timeout.
-        eventually_within(DEADLINE, "the service starts", || {
-            client.call(command("serve", &queue.name, 1)).is_null()
-        });
+        client.run("serve", &queue.name, 1);
         for data in [1, 300_000, 1].map(|length| "x".repeat(length)) {
             assert!(client.run("request", &queue.name, &data) == data);
         }

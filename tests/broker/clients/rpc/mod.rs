@@ -3,7 +3,9 @@
 mod driver;
 mod examples;
 mod failures;
+mod handlers;
 mod protocol;
+mod values;
 
 use std::sync::Arc;
 
@@ -37,8 +39,15 @@ fn each_client(mut options: Value, test: impl Fn(&mut Driver, &Queue) + Sync) {
     });
 }
 
+/// Most tests send their requests before they consume them.
 fn request(queue: &Queue, data: impl serde::Serialize) -> Command {
-    command("request", &queue.name, data)
+    command("request", &queue.name, data).wait_for_responder()
+}
+
+/// Returns the driver's events that contain `text`.
+fn events(client: &mut Driver, text: &str) -> Vec<String> {
+    let events: Vec<String> = serde_json::from_value(client.run("events", "", ())).unwrap();
+    events.into_iter().filter(|event| event.contains(text)).collect()
 }
 
 #[track_caller]
@@ -84,6 +93,7 @@ fn every_requester_works_with_every_responder() {
     let names = responders.each_ref().map(|(_, queue)| &queue.name);
     let mut payloads = Vec::from_iter((0..100).map(Value::from));
     payloads.extend([json!(null), json!({"error": ["é\n\"😀", 1.5, false]})]);
+    payloads.extend([json!({"$bytes": []}), json!({"$bytes": Vec::from_iter(0..=255)})]);
     payloads.push("x".repeat(1_100_000).into());
     each_client(json!({}), |client, _| {
         let queues = names.map(|name| broker.queue_named(name));
@@ -96,6 +106,17 @@ fn every_requester_works_with_every_responder() {
             let (code, message) = client.outcome(failing).unwrap_err();
             assert_eq!([code, message], ["handler_error", "out of stock"]);
             assert_eq!(client.call(request(queue, "panic")), "handler_error");
+            assert_eq!(client.call(request(queue, "nan")), "handler_error");
+            assert_eq!(
+                client.call(request(queue, "reject")),
+                json!({"handlerCode": "sold_out", "message": "no tea", "data": {"left": 0}})
+            );
+            for data in [json!(1), json!({"$bytes": [251, 255]})] {
+                let reply = client.call(request(queue, &data).headers(json!({"Trace": "é\"\n"})));
+                assert_eq!(reply, json!({"data": data, "headers": {"echo-Trace": "é\"\n"}}));
+            }
+            let reply = client.call(request(queue, 1).headers(json!({})));
+            assert_eq!(reply, json!({"data": 1, "headers": {}}));
         }
     });
 }

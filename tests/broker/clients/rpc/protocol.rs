@@ -98,6 +98,39 @@ impl FakeSession {
         subscribe
     }
 
+    fn reject(&mut self, push: &Value, mut error: Value) {
+        error["op"] = "result".into();
+        error["id"] = push["id"].clone();
+        error["queue"] = push["queue"].clone();
+        error["error"] = "not now".into();
+        self.send(error);
+    }
+
+    /// Rejects a push with each error that means "not executed", and returns its last attempt.
+    fn expect_resubmissions(&mut self) -> Value {
+        let mut push = self.expect("push");
+        for error in [
+            json!({"status": 503, "code": "owner_moved"}),
+            json!({"status": 429, "code": "overloaded"}),
+            json!({"status": 429, "code": "rate_limited"}),
+            json!({"status": 503, "code": "ephemeral_unavailable"}),
+            json!({"status": 503, "code": "ephemeral_forward_failed", "reason": "not_executed"}),
+        ] {
+            self.reject(&push, error);
+            push = self.expect("push");
+        }
+        push
+    }
+
+    /// Starts a service with one slot, and returns the id of its subscription.
+    fn start_service(fake: &FakeBroker, client: &mut Driver) -> (FakeSession, Value) {
+        let serving = client.start(command("serve", "q", 1));
+        let (mut session, _) = fake.accept();
+        let id = session.accept_subscription()["id"].take();
+        client.outcome(serving).unwrap();
+        (session, id)
+    }
+
     fn echo(&mut self, push: &Value) {
         let request = payload_of(push);
         self.send(
@@ -125,7 +158,7 @@ fn calls_share_messages_within_the_limits() {
         assert_eq!(connect["tenant"], "acme");
         for _ in &tags {
             let push = session.expect("push");
-            assert_eq!(push["quiet"], true);
+            assert_eq!([&push["quiet"], &push["request"]], [true; 2]);
             assert_eq!(payload_of(&push)["replyTo"], "_reply.fake");
             session.echo(&push);
         }
@@ -142,10 +175,7 @@ fn worker_sends_credit_with_its_reply_and_resubscribes_when_ended() {
     each_language(|language| {
         let fake = FakeBroker::start();
         let mut client = Driver::new(language, json!({"urls": [fake.url]}));
-        let serving = client.start(command("serve", "q", 1));
-        let (mut session, _) = fake.accept();
-        let id = session.accept_subscription()["id"].take();
-        client.outcome(serving).unwrap();
+        let (mut session, id) = FakeSession::start_service(&fake, &mut client);
         let request = json!({"payload": {"id": 7, "replyTo": "inbox", "data": 1}});
         session.send(json!({"op": "messages", "subscription": id, "messages": [request]}));
         assert_eq!(*payload_of(&session.expect("push")), json!({"id": 7, "data": 1}));
@@ -157,6 +187,71 @@ fn worker_sends_credit_with_its_reply_and_resubscribes_when_ended() {
         session.send(json!({"op": "ended", "subscription": id, "status": 403,
             "code": "feature_gated", "error": "no grant"}));
         assert_eq!(session.accept_subscription()["queue"], "q");
+    });
+}
+
+#[test]
+fn pushes_that_were_not_executed_are_resubmitted() {
+    each_language(|language| {
+        let fake = FakeBroker::start();
+        let mut client = Driver::new(language, json!({"urls": [fake.url]}));
+        let (mut session, id) = FakeSession::start_service(&fake, &mut client);
+        let tag = client.start(command("request", "q", 1));
+        let push = session.expect_resubmissions();
+        session.echo(&push);
+        assert_eq!(client.wait(tag), 1);
+
+        let tag = client.start(command("publish", "q", 2));
+        let push = session.expect_resubmissions();
+        assert_eq!(*payload_of(&push), 2);
+        session.confirm(&push);
+        client.outcome(tag).unwrap();
+
+        let request = json!({"payload": {"id": "a", "replyTo": "_reply.other", "data": 3}});
+        session.send(json!({"op": "messages", "subscription": id, "messages": [request]}));
+        assert_eq!(*payload_of(&session.expect_resubmissions()), json!({"id": "a", "data": 3}));
+    });
+}
+
+#[test]
+fn request_returned_by_a_stopping_broker_is_resubmitted_to_the_next() {
+    let broker = broker();
+    each_language(|language| {
+        let (fake, queue) = (FakeBroker::start(), broker.queue("echo"));
+        let mut client = Driver::new(language, json!({"urls": [fake.url, broker.url()]}));
+        let tag = client.start(request(&queue, 1));
+        let (mut session, _) = fake.accept();
+        let push = session.expect("push");
+        session.send(json!({"op": "reconnect"}));
+        session.reject(&push, json!({"status": 503, "code": "owner_moved"}));
+        reply(&take(&queue));
+        assert_eq!(client.wait(tag), 1);
+    });
+}
+
+#[test]
+fn time_spent_in_the_queue_shortens_the_deadline_of_a_handler() {
+    each_language(|language| {
+        let fake = FakeBroker::start();
+        let mut client = Driver::new(language, json!({"urls": [fake.url]}));
+        let (mut session, id) = FakeSession::start_service(&fake, &mut client);
+        let payload =
+            json!({"id": 1, "replyTo": "inbox", "timeoutMs": 900_000, "data": "deadline"});
+        let request = json!({"payload": payload, "ttlMs": 100_000});
+        session.send(json!({"op": "messages", "subscription": id, "messages": [request]}));
+        let left_ms = payload_of(&session.expect("push"))["data"].as_f64().unwrap();
+        assert!((40_000.0..=100_101.0).contains(&left_ms), "{language:?}: {left_ms}");
+    });
+}
+
+#[test]
+fn closing_does_not_wait_for_a_broker_that_ignores_it() {
+    each_language(|language| {
+        let fake = FakeBroker::start();
+        let mut client = Driver::new(language, json!({"urls": [fake.url]}));
+        let _session = FakeSession::start_service(&fake, &mut client);
+        let closing = client.start(command("close", "q", ()).timeout_ms(100));
+        client.outcome(closing).unwrap();
     });
 }
 

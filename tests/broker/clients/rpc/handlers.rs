@@ -1,0 +1,61 @@
+//! Handlers that fail, never return or close their own service.
+
+use super::*;
+
+#[track_caller]
+fn wait_for_event(client: &mut Driver, event: &str) {
+    eventually_within(DEADLINE, event, || events(client, event).iter().any(|text| text == event));
+}
+
+#[test]
+fn handler_is_cancelled_at_the_deadline_and_frees_its_slot() {
+    each_client(json!({}), |client, queue| {
+        client.run("serve", &queue.name, 1);
+        let left_ms = client.call(request(queue, "deadline")).as_f64().unwrap();
+        assert!((60_000.0..=120_001.0).contains(&left_ms), "{left_ms}");
+        // Without a TTL, so that it cannot expire before its delivery.
+        queue.push(&[json!({"id": 1, "replyTo": "unused", "timeoutMs": 500, "data": "hang"})]);
+        assert_eq!(client.call(request(queue, 1)), 1);
+        wait_for_event(client, "cancelled");
+    });
+}
+
+#[test]
+fn closing_cancels_handlers_at_its_time_limit() {
+    each_client(json!({}), |client, queue| {
+        client.run("serve", &queue.name, 1);
+        client.start(request(queue, "hang"));
+        wait_for_event(client, "started");
+        let closing = client.start(command("close", &queue.name, ()).timeout_ms(100));
+        client.outcome(closing).unwrap();
+        wait_for_event(client, "cancelled");
+    });
+}
+
+#[test]
+fn handler_can_close_its_own_service() {
+    each_client(json!({}), |client, queue| {
+        client.run("serve", &queue.name, 1);
+        assert_eq!(client.call(request(queue, "close")), "close");
+        client.start(request(queue, "unanswered"));
+        wait_for_pending(queue, 1);
+        assert_eq!(take(queue)["data"], "unanswered");
+    });
+}
+
+#[test]
+fn unexpected_errors_are_logged_and_application_errors_are_not() {
+    each_client(json!({}), |client, queue| {
+        client.run("serve", &queue.name, 1);
+        let before = events(client, "log: ").len();
+        assert_eq!(client.call(request(queue, "reject"))["handlerCode"], "sold_out");
+        for data in ["fail", "panic"] {
+            assert_eq!(client.call(request(queue, data)), "handler_error");
+        }
+        eventually_within(DEADLINE, "both are logged", || {
+            events(client, "log: ").len() >= before + 2
+        });
+        assert!(!events(client, "out of stock").is_empty());
+        assert!(events(client, "no tea").is_empty());
+    });
+}

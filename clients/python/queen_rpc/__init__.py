@@ -1,27 +1,41 @@
 """Request/reply and publish/subscribe on queen's ephemeral queues.
 
-Payloads are JSON values, durations are in seconds, and failed calls raise QueenError.
-See docs/request-reply.md.
+Payloads are JSON values; requests and replies may also be bytes. Other values raise TypeError or
+ValueError. Durations are in seconds, and failed calls raise QueenError. See docs/request-reply.md.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
-from ssl import SSLContext
-from typing import Any
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from ssl import SSLContext, create_default_context
+from time import monotonic
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
 
-from ._calls import Caller, Publish, Request
+from ._calls import Publish, Request
 from ._connection import Connection
-from ._consumers import Service, Subscription
-from ._protocol import QueenError
+from ._consumers import CLOSE_TIMEOUT_S, RequestContext, Service, Subscription, is_in_handler_of
+from ._protocol import ApplicationError, QueenError, clamp, encode, encode_body, headers_of
 
-__all__ = ["Client", "QueenError", "Service", "Subscription"]
+__all__ = [
+    "ApplicationError", "Client", "QueenError", "Reply", "RequestContext", "Service",
+    "Subscription",
+]
+
+
+class Reply(NamedTuple):
+    payload: Any
+    headers: dict[str, str]
 
 
 class Client:
-    """A client of one broker or cluster. Create it in a running event loop; it connects on demand.
+    """A client of one broker or cluster.
 
-    At most `max_pending` requests, and as many publishes, are in progress; further ones wait.
-    Requests are spread over `partitions` partitions of their queue. `tls` applies to https URLs.
+    It connects on demand, separately in each event loop and each forked process, so it can be
+    created at import time. At most `max_pending` requests, and as many publishes, are in progress;
+    further ones wait. Requests are spread over `partitions` partitions of their queue. `tls`
+    applies to https URLs. `on_connected(url)` and `on_disconnected(reason)` may be async.
     """
 
     def __init__(
@@ -33,55 +47,129 @@ class Client:
         tls: SSLContext | None = None,
         max_pending: int = 1024,
         partitions: int = 1,
+        on_connected: Callable[[str], Any] | None = None,
+        on_disconnected: Callable[[str], Any] | None = None,
     ):
         if max_pending < 1 or partitions < 1:
             raise ValueError("max_pending and partitions must be at least 1")
-        self._connection = Connection(urls, tenant, tls, partitions)
-        self._connection.set_token(token)
-        self._requests = Caller(self._connection, max_pending)
-        self._publishes = Caller(self._connection, max_pending)
-        self._consumers = set()
+        parsed = [urlsplit(url) for url in ([urls] if isinstance(urls, str) else urls)]
+        if not parsed or any(
+            url.scheme not in ("http", "https") or not url.hostname or url.port == 0
+            for url in parsed
+        ):
+            raise ValueError(f"expected URLs such as http://127.0.0.1:6632, got {urls!r}")
+        if tls is None and any(url.scheme == "https" for url in parsed):
+            tls = create_default_context()
+        self._settings = SimpleNamespace(
+            urls=parsed, tenant=tenant, tls=tls, max_pending=max_pending, partitions=partitions,
+            on_connected=on_connected, on_disconnected=on_disconnected,
+        )
+        self._connections = {}  # By event loop.
+        self.set_token(token)
 
     def set_token(self, token: str) -> None:
         """Replaces the bearer token, including that of running services and subscriptions."""
-        self._connection.set_token(token)
+        if not f"{token}{self._settings.tenant}".isprintable():
+            raise ValueError("the token and tenant must not contain control characters")
+        self._settings.token = token
+        for loop, connection in self._connections.copy().items():
+            if loop is asyncio._get_running_loop():
+                connection.renew_token()
+            elif not connection.closed_error:
+                with suppress(RuntimeError):  # The loop is closed.
+                    loop.call_soon_threadsafe(connection.renew_token)
 
-    def request(self, queue: str, payload: Any, timeout: float = 5) -> Coroutine[Any, Any, Any]:
-        """Sends a request at most once and returns the reply. Cancel the task to abandon it."""
-        return self._requests.execute(Request(queue, payload, timeout, ttl=timeout))
+    def request(
+        self,
+        queue: str,
+        payload: Any,
+        timeout: float = 5,
+        *,
+        headers: Mapping[str, str] | None = None,
+        wait_for_responder: bool = False,
+    ) -> Coroutine[Any, Any, Any]:
+        """Returns the reply of one handler, which runs at most once. Cancel the task to abandon it.
+
+        Fails with "no_responders" if the queue has no consumer, unless `wait_for_responder` is set.
+        """
+        body = encode_body(payload, headers)
+        return self._execute(Request(queue, body, timeout, timeout, wait_for_responder))
+
+    def request_with_headers(
+        self,
+        queue: str,
+        payload: Any,
+        timeout: float = 5,
+        *,
+        headers: Mapping[str, str] | None = None,
+        wait_for_responder: bool = False,
+    ) -> Coroutine[Any, Any, Reply]:
+        """Like `request`, but also returns the headers of the reply."""
+        call = Request(queue, encode_body(payload, headers), timeout, timeout, wait_for_responder)
+
+        async def execute():
+            return Reply(await self._execute(call), headers_of(call.envelope))
+
+        return execute()
 
     def publish(
         self, queue: str, payload: Any, ttl: float = 60, timeout: float = 5
     ) -> Coroutine[Any, Any, None]:
         """Sends a message to all subscribers, and returns when the broker has accepted it."""
-        return self._publishes.execute(Publish(queue, payload, timeout, ttl))
+        return self._execute(Publish(queue, encode(payload), timeout, ttl))
 
     async def serve(
-        self, queue: str, handler: Callable[[Any], Any], concurrency: int = 64
+        self, queue: str, handler: Callable[..., Any], concurrency: int = 64
     ) -> Service:
-        """Replies to each request with `handler(payload)`, which may be async and must not block.
+        """Replies to each request with `handler(payload)` or `handler(payload, context)`.
 
-        The text of an exception is returned to the caller.
+        The handler may be async and must not block. It is cancelled at the caller's deadline.
+        An exception is logged, and its text is returned to the caller.
+        Waits while no broker is reachable; use `asyncio.wait_for` to limit that.
         """
         if concurrency < 1:
             raise ValueError("concurrency must be at least 1")
-        service = Service(self._connection, queue, handler, concurrency)
-        return await service._start(self._consumers)
+        return await Service(self._connection(), queue, handler, concurrency)._start()
 
     async def subscribe(self, queue: str) -> Subscription:
         """Returns once the subscriber is registered, so it receives every later message."""
-        return await Subscription(self._connection, queue)._start(self._consumers)
+        return await Subscription(self._connection(), queue)._start()
 
-    async def close(self) -> None:
-        """Closes the services and subscriptions, then fails the remaining calls with "closed"."""
-        while self._consumers:
-            await asyncio.gather(*(consumer.close() for consumer in self._consumers))
-        self._requests.fail_all()
-        self._publishes.fail_all()
-        await self._connection.close()
+    async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
+        """Closes the services and subscriptions, then fails the remaining calls with "closed".
+
+        Affects only the running event loop. Inside a handler, this returns without waiting.
+        """
+        deadline = monotonic() + clamp(timeout)
+        connection = self._connections.get(asyncio.get_running_loop()) or self._connection()
+        for consumer in list(connection.consumers):
+            consumer._stop(deadline)
+        if not connection.closing:
+            connection.closing = asyncio.create_task(connection.close(deadline))
+        if not is_in_handler_of(connection.consumers):
+            await asyncio.shield(connection.closing)
 
     async def __aenter__(self) -> "Client":
         return self
 
     async def __aexit__(self, *_exception) -> None:
         await self.close()
+
+    def _connection(self):
+        loop = asyncio.get_running_loop()
+        if not (connection := self._connections.get(loop)):
+            for other in self._connections.copy():
+                if other.is_closed():
+                    self._connections.pop(other, None)
+            connection = self._connections[loop] = Connection(self._settings)
+        if connection.closed_error:
+            raise QueenError(*connection.closed_error.args)
+        return connection
+
+    async def _execute(self, call):
+        caller = self._connection().callers[type(call)]
+        caller.start(call)
+        try:
+            return await call.result
+        finally:
+            caller.remove(call)

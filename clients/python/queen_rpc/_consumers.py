@@ -3,188 +3,278 @@
 import asyncio
 from collections import deque
 from contextlib import closing, suppress
+from contextvars import ContextVar, copy_context
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
-from inspect import isawaitable
+from inspect import isawaitable, signature
 from time import monotonic
+from types import CoroutineType
 from typing import Any
 from urllib.parse import quote
 from uuid import uuid4
 
 from orjson import dumps
 
-from ._connection import Backoff
-from ._protocol import QueenError, ReplyTarget, closed_error, fail, log
+from ._connection import CLOSED
+from ._protocol import (
+    TRANSIENT_CODES, TTL_MARGIN_MS, ApplicationError, QueenError,
+    clamp, encode, encode_body, encode_error, fail, headers_of, log, payload_of,
+)
+from ._timers import Backoff, DeadlineTimer, wait_while
 
+CLOSE_TIMEOUT_S = 30
+DEFAULT_TIMEOUT_MS = 30_000
 BUFFER_MESSAGES = 512
 # A subscriber gives credit for this many messages at a time.
 CREDIT_STEP = 128
 HTTP_TIMEOUT_S = 6
+
+current_request = ContextVar("current_request", default=None)
+
+
+def is_in_handler_of(services):
+    request = current_request.get()
+    return any(request in service._running for service in services if isinstance(service, Service))
 
 
 class Consumer:
     """A subclass provides `_capacity`, `_on_messages` and `_finish`."""
 
     def __init__(self, connection, fields):
+        dumps(fields)  # Raises TypeError to the caller, instead of in the task.
         self._connection = connection
         self._fields = fields
-        self._loop = asyncio.get_running_loop()
-        self._started = self._loop.create_future()
+        self._started = connection.loop.create_future()
         self._subscription = self._closing = None
+        self._unsubscribes = set()
 
-    async def _start(self, registry):
-        """Returns once the first subscription is confirmed. `registry` has the open consumers."""
-        dumps(self._fields)  # Raises TypeError to the caller, instead of in the task.
-        self._registry = registry
-        registry.add(self)
-        self._task = self._loop.create_task(self._stay_subscribed())
+    async def _start(self):
+        """Returns once the first subscription is confirmed."""
+        self._connection.consumers.add(self)
+        self._task = self._connection.loop.create_task(self._stay_subscribed())
         try:
             await self._started
         except BaseException:
-            await self.close()
+            self._stop(monotonic() + HTTP_TIMEOUT_S)
             raise
         return self
 
     async def _stay_subscribed(self):
         backoff = Backoff()
-        while True:
+        while not self._connection.closed_error:
+            await backoff.wait()
             try:
                 session = await self._connection.connect()
+                self._subscription, result = session.subscribe(self)
+                await result
+                if not self._started.done():
+                    self._started.set_result(None)
+                if error := await self._subscription.ended:
+                    raise error
             except QueenError as error:
-                if self._started.done():
-                    continue  # The connection has its own backoff and log.
-                return fail(self._started, error)
-            error = await self._subscribe(session)
-            if not self._started.done():
-                self._subscription = None
-                return fail(self._started, error)
-            if error:
-                log.warning("subscription to %r: %s; retrying", self._fields["queue"], error)
-            await backoff.wait()
+                will_pass = error.code in TRANSIENT_CODES or (error.status or 500) >= 500
+                if not (will_pass or self._started.done()):
+                    return fail(self._started, error)
+                if self._subscription:  # The connection logs its own errors.
+                    log.warning("subscription to %r: %s; retrying", self._fields["queue"], error)
+            self._unsubscribe()
+        fail(self._started, self._connection.closed_error)
 
-    async def _subscribe(self, session):
-        """Returns when the subscription has ended, with the broker's error if there is one."""
-        subscription, result = session.subscribe(self._fields, self._capacity, self._on_messages)
-        self._subscription = subscription
-        try:
-            await result
-        except QueenError as error:
-            session.subscriptions.pop(subscription.id, None)
-            return error
-        if not self._started.done():
-            self._started.set_result(None)
-        return await subscription.ended
+    def _unsubscribe(self):
+        subscription, self._subscription = self._subscription, None
+        if subscription and subscription.session.is_open:
+            self._unsubscribes.add(result := subscription.session.unsubscribe(subscription))
+            result.add_done_callback(self._unsubscribes.discard)
 
     def _give_credit(self):
         if subscription := self._subscription:
             subscription.session.credit_due.add(subscription)
             subscription.session.flush()
 
-    async def close(self) -> None:
-        """Stops receiving. A service finishes its requests; a subscription removes its group."""
-        if not self._closing:
-            self._task.cancel()
-            fail(self._started, closed_error())
-            self._closing = self._loop.create_task(self._stop())
-        await asyncio.shield(self._closing)
+    def _stop(self, deadline):
+        """Returns the task that closes this consumer. The earliest deadline applies."""
+        if self._closing:
+            self._close_deadline = min(self._close_deadline, deadline)
+            return self._closing
+        self._close_deadline = deadline
+        self._task.cancel()
+        self._unsubscribe()
+        fail(self._started, CLOSED)
+        self._closing = self._connection.loop.create_task(self._finish())
+        self._closing.add_done_callback(lambda _: self._connection.consumers.discard(self))
+        return self._closing
 
-    async def _stop(self):
+    async def _wait_while(self, condition):
+        # Another call of `close` can advance the deadline.
+        deadline = self._close_deadline
+        await wait_while(lambda: condition() and monotonic() < self._close_deadline, deadline)
+
+    async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
+        """Stops receiving. A subscription removes its group.
+
+        A service finishes its requests, and cancels those that remain after `timeout` seconds.
+        Inside one of its handlers, this returns without waiting for them.
+        """
+        task = self._stop(monotonic() + clamp(timeout))
+        if is_in_handler_of([self]):
+            await self._wait_while(lambda: self._unsubscribes)
+        else:
+            await asyncio.shield(task)
+
+
+class RequestContext:
+    """The second argument of a handler that has two required parameters."""
+
+    __slots__ = ("deadline", "reply_headers", "_envelope", "_session", "_target", "_task")
+
+    deadline: float
+    """The `time.monotonic()` at which the caller stops waiting and the handler is cancelled."""
+    reply_headers: dict[str, str]
+    """Sent with the handler's result."""
+
+    def __init__(self, session, message):
+        self._envelope = envelope = message["payload"]
+        self._session = session
+        fields = b'"queue":%b,"payload":{"id":%b'
+        self._target = fields % (dumps(envelope["replyTo"]), dumps(envelope["id"]))
+        ttl_ms = message["ttlMs"] + TTL_MARGIN_MS if "ttlMs" in message else None
+        timeout_ms = envelope.get("timeoutMs", ttl_ms or DEFAULT_TIMEOUT_MS)
+        if ttl_ms and ttl_ms < timeout_ms:
+            timeout_ms = ttl_ms
+        self.deadline = monotonic() + clamp(timeout_ms / 1000)
+        self.reply_headers = {}
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The headers of the request."""
+        return headers_of(self._envelope)
+
+
+def takes_context(handler):
+    def accepts(count, **options):
         try:
-            if subscription := self._subscription:
-                session = subscription.session
-                # This fails only if the session has ended, and with it the subscription.
-                with suppress(QueenError):
-                    await session.execute({"op": "unsubscribe", "subscription": subscription.id})
-                session.subscriptions.pop(subscription.id, None)
-            await self._finish()
-        finally:
-            self._registry.discard(self)
+            return bool(signature(handler, **options).bind(*range(count)))
+        except (TypeError, ValueError):  # Some built-in functions have no signature.
+            return False
+
+    # A decorator may supply the second argument itself.
+    return accepts(2) and accepts(2, follow_wrapped=False) and not accepts(1)
+
+
+def describe(error):
+    with suppress(Exception):
+        # The text of a KeyError is only the key.
+        if text := repr(error) if isinstance(error, KeyError) else str(error):
+            return text
+    return type(error).__name__
 
 
 class Service(Consumer):
     """A running responder."""
 
     def __init__(self, connection, queue, handler, concurrency):
+        self._takes_context = takes_context(handler)
         super().__init__(connection, {"queue": queue})
         self._handler = handler
         self._concurrency = concurrency
-        self._used_slots = 0
-        self._tasks = set()
+        self._variables = copy_context()  # Each handler starts with those of `serve`.
+        self._running = set()
+        # While the service moves, two sessions have credit, so requests can outnumber the slots.
+        self._waiting = deque()
+        self._timer = DeadlineTimer(self._running, self._expire)
 
     def _capacity(self):
-        return 0 if self._closing else self._concurrency - self._used_slots
+        return self._concurrency - len(self._running) - len(self._waiting)
 
     def _on_messages(self, session, messages):
-        self._used_slots += len(messages)
+        skipped = 0
         for message in messages:
             try:
-                request = message["payload"]
-                target = ReplyTarget(request)
-            except (KeyError, TypeError):
-                log.warning("skipped a message that is not a request")
-                self._used_slots -= 1
-                self._give_credit()
-                continue
-            session.running_handlers += 1
-            self._spawn(self._respond(session, target, request))
+                self._waiting.append(RequestContext(session, message))
+                session.users += 1
+            except (KeyError, TypeError, ArithmeticError):
+                skipped += 1
+        if skipped:
+            log.warning("skipped %d messages that are not requests", skipped)
+            self._give_credit()
+        self._variables.copy().run(self._start_handlers)
 
-    def _spawn(self, coroutine):
-        # With an eager task factory, the task may already have ended.
-        if not (task := self._loop.create_task(coroutine)).done():
-            self._tasks.add(task)
+    def _start_handlers(self):
+        create_task = self._connection.loop.create_task
+        while self._waiting and len(self._running) < self._concurrency:
+            request = self._waiting.popleft()
+            self._running.add(request)
+            if request.deadline < self._timer.earliest:
+                self._timer.set(request.deadline)
+            request._task = create_task(self._respond(request))
 
-    async def _respond(self, session, target, request):
-        # Remains if the handler raises a BaseException, or an exception that str() fails on.
-        field, value = b"error", b'"the handler failed"'
+    async def _respond(self, request):
+        current_request.set(request)
         try:
-            result = self._handler(request.get("data"))
-            if isawaitable(result):
-                result = await result
-            field, value = b"data", dumps(result)
-        except (Exception, asyncio.CancelledError) as error:
-            value = dumps((str(error) or type(error).__name__).encode(errors="replace").decode())
-        finally:
-            self._tasks.discard(asyncio.current_task(self._loop))
-            session.running_handlers -= 1
-            if session.is_open:
-                self._reply(session, target, field, value)
+            payload = payload_of(request._envelope)
+            try:
+                if self._takes_context:
+                    result = self._handler(payload, request)
+                else:
+                    result = self._handler(payload)
+                if type(result) is CoroutineType or isawaitable(result):
+                    result = await result
+            except ApplicationError as error:
+                result = error
+            if isinstance(result, ApplicationError):
+                fields = {"error": str(result.message), "code": str(result.code)}
+                body = encode({**fields, "data": result.data})[1:-1]
             else:
-                self._spawn(self._reply_later(target, field, value))
+                body = encode_body(result, request.reply_headers)
+        except (GeneratorExit, KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as error:
+            if request in self._running or not isinstance(error, asyncio.CancelledError):
+                log.exception("the handler of %r failed", self._fields["queue"])
+            body = encode_error(describe(error))
+        self._complete(request, body)
 
-    def _reply(self, session, target, field, value):
-        """Sends the reply and the credit for its slot, in one message if they share a session."""
-        self._used_slots -= 1
+    def _expire(self, request):
+        log.warning("cancelled a handler of %r at its deadline", self._fields["queue"])
+        request._task.cancel()
+        self._complete(request, None)
+
+    def _complete(self, request, body):
+        """Frees the slot, even if the handler continues. The reply and the credit share a write."""
+        if request not in self._running:
+            return
+        self._running.remove(request)
+        request._task = None  # The task refers to the request.
+        session = request._session
+        session.users -= 1
         if self._subscription and self._subscription.session is session:
             session.credit_due.add(self._subscription)
         else:
             self._give_credit()
-        try:
-            session.send(target.encode(field, value))
-        except QueenError as error:
-            session.on_reply_rejected(target, error)
-        if self._used_slots:
+        if body:
+            reply = request._target, request.deadline, body
+            if session.is_retired or self._closing:
+                self._connection.deliver_reply(session, reply)
+            else:
+                session.send_reply(reply)
+        if self._running or self._waiting:
             session.flush_soon()
         else:
             session.flush()
         if session.is_retired:
             session.close_if_drained()
-
-    async def _reply_later(self, target, field, value):
-        """Sends a reply through a new session, because that of the request has ended."""
-        while True:
-            try:
-                self._reply(await self._connection.connect(), target, field, value)
-                break
-            except QueenError as error:
-                if self._closing or monotonic() > target.expires_at:
-                    log.warning("cannot reply to %s: %s", target.queue.decode(), error)
-                    self._used_slots -= 1
-                    break
-        self._tasks.discard(asyncio.current_task())
+        if self._waiting and not self._connection.closed_error:
+            self._connection.loop.call_soon(self._start_handlers, context=self._variables.copy())
 
     async def _finish(self):
-        while self._tasks:
-            done, _ = await asyncio.wait(self._tasks)
-            self._tasks -= done
+        replies = self._connection.reply_tasks
+        await self._wait_while(lambda: self._unsubscribes or self._running or replies)
+        self._concurrency = 0
+        for request in self._running:
+            request._task.cancel()
+        self._running.update(self._waiting)
+        self._waiting.clear()
+        for request in list(self._running):
+            self._complete(request, encode_error("the service was closed"))
 
 
 class Subscription(Consumer):
@@ -200,7 +290,7 @@ class Subscription(Consumer):
 
     async def __anext__(self) -> Any:
         while not self._closing:
-            if self._capacity() - self._subscription.credit >= CREDIT_STEP:
+            if self._subscription and self._capacity() - self._subscription.credit >= CREDIT_STEP:
                 self._give_credit()
             if self._received:
                 return self._received.popleft()
@@ -217,23 +307,27 @@ class Subscription(Consumer):
 
     async def _finish(self):
         self._readable.set()
-        if not self._subscription:
+        await self._wait_while(lambda: self._unsubscribes)
+        if not self._started.cancelled() and self._started.exception():
             return
         try:
-            session = await self._connection.connect()
-            await asyncio.to_thread(delete_group, self._connection, session.url, **self._fields)
-        except (QueenError, OSError, HTTPException) as error:
-            log.warning("cannot remove the subscriber's group: %s", error)
+            await asyncio.wait_for(self._delete_group(), self._close_deadline - monotonic())
+        except (QueenError, OSError, HTTPException, asyncio.TimeoutError) as error:
+            log.warning("cannot remove the subscriber's group: %r", error)
+
+    async def _delete_group(self):
+        url = (await self._connection.connect()).url
+        await asyncio.to_thread(delete_group, self._connection.settings, url, **self._fields)
 
 
-def delete_group(connection, url, queue, group):
+def delete_group(settings, url, queue, group):
     """Uses HTTP, because a session has no frame for this. Blocks."""
     if url.scheme == "https":
-        http = HTTPSConnection(url.netloc, timeout=HTTP_TIMEOUT_S, context=connection.tls)
+        http = HTTPSConnection(url.netloc, timeout=HTTP_TIMEOUT_S, context=settings.tls)
     else:
         http = HTTPConnection(url.netloc, timeout=HTTP_TIMEOUT_S)
-    headers = {"authorization": f"Bearer {connection.token}"} if connection.token else {}
-    headers |= {"x-queen-tenant": connection.tenant} if connection.tenant else {}
+    headers = {"authorization": f"Bearer {settings.token}"} if settings.token else {}
+    headers |= {"x-queen-tenant": settings.tenant} if settings.tenant else {}
     path = f"{url.path.rstrip('/')}/api/v1/ephemeral/queues/{quote(queue, safe='')}/groups/{group}"
     with closing(http):
         http.request("DELETE", path, headers=headers)

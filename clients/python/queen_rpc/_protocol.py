@@ -2,15 +2,26 @@
 
 import json
 import logging
+from base64 import b64decode, b64encode
+from decimal import Context, Decimal
+from math import isinf
 from time import monotonic
+from typing import Any
 
 import orjson
 from orjson import dumps
 
 DURATION_MAX_S = 86_400
-DEFAULT_TIMEOUT_MS = 30_000
 # The broker rounds expiry times down to 100 ms.
 TTL_MARGIN_MS = 100
+# The operation was not executed, and the cause is expected to pass.
+TRANSIENT_CODES = {
+    "unavailable", "owner_moved", "overloaded", "rate_limited", "ephemeral_unavailable",
+}
+NO_CONVERSIONS = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
+DIGITS_TO_ZERO = bytes.maketrans(b"-123456789", b"0" * 10)
+# An integer of fewer characters fits in 64 bits.
+LONG_INTEGER = b"0" * 20
 
 log = logging.getLogger("queen_rpc")
 
@@ -19,30 +30,47 @@ class QueenError(Exception):
     """A failed call.
 
     `code` is "handler_error", "timeout", "outcome_unknown", "unavailable", "closed" or an error
-    code of the broker. `status` is the HTTP status of a broker error, and otherwise None.
+    code of the broker, such as "no_responders", in which case `status` is its HTTP status.
+    `handler_code` and `data` are those of the handler's ApplicationError.
     """
 
-    def __init__(self, code: str, message: str, status: int | None = None):
-        super().__init__(code, message)
-        self.code, self.message, self.status = code, message, status
+    def __init__(
+        self,
+        code: str,
+        message: str,
+        status: int | None = None,
+        handler_code: str | None = None,
+        data: Any = None,
+    ):
+        super().__init__(code, message, status, handler_code, data)
+        self.code, self.message, self.status, self.handler_code, self.data = self.args
 
     def __str__(self):
         return f"{self.code}: {self.message}"
 
 
-def closed_error():
-    return QueenError("closed", "the client is closed")
+class ApplicationError(Exception):
+    """An expected failure that a handler raises or returns. It is not logged. `data` is JSON."""
+
+    def __init__(self, code: str, message: str, data: Any = None):
+        super().__init__(code, message, data)
+        self.code, self.message, self.data = self.args
+
+    def __str__(self):
+        return f"{self.code}: {self.message}"
 
 
 def error_of(frame):
-    code = "outcome_unknown" if frame["code"] == "ephemeral_forward_failed" else frame["code"]
+    code = frame["code"]
+    if code == "ephemeral_forward_failed":
+        code = "unavailable" if frame.get("reason") == "not_executed" else "outcome_unknown"
     return QueenError(code, frame["error"], frame["status"])
 
 
 def fail(future, error):
     """Sets a copy of the error, so that each future has its own traceback."""
     if not future.done():
-        future.set_exception(QueenError(error.code, error.message, error.status))
+        future.set_exception(QueenError(*error.args))
 
 
 def clamp(seconds):
@@ -54,42 +82,58 @@ def ttl_ms(expires_at):
     return remaining_s * 1000 + TTL_MARGIN_MS if remaining_s > 0 else TTL_MARGIN_MS
 
 
-class ReplyTarget:
-    """The destination of a reply. Raises KeyError or TypeError if the envelope is malformed."""
-
-    __slots__ = ("call_id", "queue", "expires_at", "id_field")
-
-    def __init__(self, envelope):
-        call_id = envelope["id"]
-        self.call_id = dumps(call_id)
-        self.queue = dumps(envelope["replyTo"])
-        self.expires_at = monotonic() + clamp(envelope.get("timeoutMs", DEFAULT_TIMEOUT_MS) / 1000)
-        # The envelope allows more ids than a frame does.
-        if type(call_id) is str:
-            is_frame_id = len(self.call_id) <= 130
-        else:
-            is_frame_id = type(call_id) is int and 0 <= call_id < 2**53
-        self.id_field = b'"id":%b,' % self.call_id if is_frame_id else b""
-
-    def encode(self, field, value):
-        """Returns the frame of a reply whose `field` is the JSON `value`."""
-        return (
-            b'{"op":"push",%b"quiet":true,"queue":%b,"ttlMs":%d,"payload":{"id":%b,"%b":%b}}'
-            % (self.id_field, self.queue, ttl_ms(self.expires_at), self.call_id, field, value)
-        )
-
-    def encode_rejection(self, error):
-        """Returns a short error to replace a rejected reply, which spares the caller its timeout.
-
-        The frame has no id, so it is not replaced in turn.
-        """
-        self.id_field = b""
-        return self.encode(b"error", dumps(f"reply rejected: {error}"))
+def encode(value):
+    """Raises TypeError or ValueError for a value that JSON cannot represent."""
+    text = dumps(value, None, NO_CONVERSIONS)
+    # orjson writes infinity and NaN as null. The comparison is faster than the standard encoder.
+    if text.find(b"null") >= 0 and orjson.loads(text) != value:
+        json.dumps(value, allow_nan=False, default=str)
+    return text
 
 
 def decode(message):
+    # orjson rounds long integers, and rejects lone surrogates and numbers beyond a float's range.
     try:
-        return orjson.loads(message)
-    except ValueError:
-        # orjson rejects lone surrogates and huge numbers, which must not cost the other frames.
-        return json.loads(message, parse_int=lambda n: int(n) if len(n) < 21 else float(n))
+        frames = orjson.loads(message)
+        # The first test is faster, and usually suffices.
+        if dumps(frames) == message or LONG_INTEGER not in message.translate(DIGITS_TO_ZERO):
+            return frames
+    except (TypeError, ValueError):
+        pass
+    return json.loads(message, parse_int=parse_number, parse_float=parse_number)
+
+
+def parse_number(text):
+    if isinf(number := float(text)):
+        return Decimal(text, Context(traps=[]))
+    return int(text) if text.lstrip("-").isdigit() else number
+
+
+def encode_body(payload, headers):
+    """Returns the fields of an envelope that hold the payload and the headers."""
+    try:
+        body = b'"data":' + encode(payload)
+    except TypeError:
+        if not isinstance(payload, (bytes, bytearray, memoryview)):
+            raise
+        body = b'"bytes":"%b"' % b64encode(payload)
+    if not headers:
+        return body
+    if not all(isinstance(value, str) for value in headers.values()):
+        raise TypeError("header values must be strings")
+    return b'%b,"headers":%b' % (body, dumps(dict(headers)))
+
+
+def encode_error(message):
+    return b'"error":' + dumps(message.encode(errors="replace").decode())
+
+
+def payload_of(envelope):
+    """Raises TypeError or ValueError if `bytes` is not base64."""
+    encoded = envelope.get("bytes")
+    return envelope.get("data") if encoded is None else b64decode(encoded, validate=True)
+
+
+def headers_of(envelope):
+    headers = envelope.get("headers")
+    return headers if isinstance(headers, dict) else {}

@@ -1,24 +1,22 @@
 """One WebSocket to one broker: batched writes, incoming frames and the heartbeat.
 
 A session is *retired* once it takes no new work, because its broker is stopping or its connection
-has failed. It closes when the calls and handlers that use it have ended.
+has failed. It closes when the calls, subscriptions and handlers that use it have ended.
 """
 
 import asyncio
 import itertools
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass
+import os
 
 from orjson import dumps
 from picows import WSCloseCode, WSListener, WSMsgType, ws_connect
 
-from ._calls import is_own_call_id
-from ._protocol import QueenError, ReplyTarget, decode, error_of, fail, log
+from ._protocol import QueenError, decode, error_of, fail, log, ttl_ms
 
 HANDSHAKE_TIMEOUT_S = 2
 # Also covers name resolution, TCP and TLS.
 CONNECT_TIMEOUT_S = 3
+AUTHENTICATION_TIMEOUT_S = 8
 PING_INTERVAL_S = 2
 # Counting pings instead of seconds keeps a blocked event loop from being taken for a frozen broker.
 UNANSWERED_PINGS_MAX = 3
@@ -27,24 +25,33 @@ BATCH_FRAMES = 32
 LARGE_FRAME_BYTES = 32 * 1024
 MESSAGE_FRAMES_MAX = 1000
 CREDIT_MAX = 1_000_000
+# A reply gets no result unless it fails, so recent ones are kept in case they must be sent again.
+# They form two generations. Each ends at this size, or with a ping.
+REPLY_GENERATION_BYTES = 4 * 1024 * 1024
+REPLY_OVERHEAD_BYTES = 256
 CREDIT_FRAME = b'{"op":"credit","subscription":%d,"credit":%d}'
 DATA_TYPES = WSMsgType.TEXT, WSMsgType.BINARY, WSMsgType.CONTINUATION
 
 
-@dataclass(slots=True, eq=False)
+def encode_reply(frame_id, reply, quiet):
+    """A reply consists of the fields that address it, its deadline and its body."""
+    target, deadline, body = reply
+    frame = b'{"op":"push","id":%d,"quiet":%b,"ttlMs":%d,%b,%b}}'
+    return frame % (frame_id, quiet, ttl_ms(deadline), target, body)
+
+
 class SessionSubscription:
-    session: "Session"
-    id: int
-    # Returns the number of messages that the consumer can take now.
-    capacity: Callable
-    on_messages: Callable
-    # Resolves to the broker's error, or to None if the session was retired.
-    ended: asyncio.Future
-    credit: int = 0
+    def __init__(self, session, consumer):
+        self.session = session
+        self.consumer = consumer
+        self.id = next(session.ids)
+        self.credit = 0
+        # Resolves to the broker's error, or to None if the session was retired.
+        self.ended = session.loop.create_future()
 
     def take_credit(self):
         """Raises the credit to the consumer's capacity, and returns the increase."""
-        added = max(0, min(self.capacity(), CREDIT_MAX) - self.credit)
+        added = max(0, min(self.consumer._capacity(), CREDIT_MAX) - self.credit)
         self.credit += added
         return added
 
@@ -54,21 +61,23 @@ class SessionSubscription:
 
 
 class Session(WSListener):
-    def __init__(self, url, on_writable, on_retired):
+    def __init__(self, connection, url):
+        self.connection = connection
+        self.loop = connection.loop
         self.url = url
-        self.on_writable = on_writable
-        self.on_retired = on_retired
-        self.loop = asyncio.get_running_loop()
-        self.transport = self.heartbeat = self.reply_to = None
+        self.token = connection.settings.token
+        self.transport = self.reply_to = None
         self.max_message_bytes = 16 * 1024
-        self.is_open = self.is_paused = self.is_retired = False
-        self.closed = asyncio.Event()
+        self.is_open = self.is_paused = self.is_retired = self.is_closed = False
 
         self.ids = itertools.count(1)
-        self.operations = {}  # Futures of the results of frames other than pushes, by id.
+        self.operations = {}  # Futures of results, by id.
         self.calls = {}  # Requests and publishes that have been written, by id.
         self.subscriptions = {}
-        self.running_handlers = 0
+        self.users = 0  # Handlers and replies in progress.
+        self.replies = {}
+        self.older_replies = {}
+        self.reply_bytes = 0
 
         self.frames = []
         self.credit_due = set()  # Subscriptions whose credit the next flush raises.
@@ -77,13 +86,13 @@ class Session(WSListener):
         self.fragments = []
         self.unanswered_pings = self.unread_space = self.unsent_bytes = 0
 
-    async def open(self, tls, credentials):
+    async def open(self, settings):
         is_secure = self.url.scheme == "https"
         path = self.url.path.rstrip("/") + "/api/v1/ephemeral/session"
         connecting = ws_connect(
             lambda: self,
             f"{'wss' if is_secure else 'ws'}://{self.url.netloc}{path}",
-            ssl_context=tls if is_secure else None,
+            ssl_context=settings.tls if is_secure else None,
             websocket_handshake_timeout=HANDSHAKE_TIMEOUT_S,
             max_frame_size=2**31 - 1,
             # The token must not be sent to another host.
@@ -92,7 +101,9 @@ class Session(WSListener):
             use_aiofastnet=False,
         )
         await asyncio.wait_for(connecting, CONNECT_TIMEOUT_S)
-        result = await self.execute({"op": "connect", **credentials})
+        frame = {"op": "connect", "token": self.token, "tenant": settings.tenant}
+        frame = {key: text for key, text in frame.items() if text}
+        result = await asyncio.wait_for(self.execute(frame), AUTHENTICATION_TIMEOUT_S)
         self.reply_to = dumps(result["replyTo"])
         self.max_message_bytes = result["maxMessageBytes"]
 
@@ -100,12 +111,15 @@ class Session(WSListener):
 
     def execute(self, frame):
         """Sends a frame, and returns a future of its result."""
-        result = self.loop.create_future()
         frame_id = frame.setdefault("id", next(self.ids))
+        return self.execute_encoded(frame_id, dumps(frame))
+
+    def execute_encoded(self, frame_id, frame):
+        result = self.loop.create_future()
         try:
             if not self.is_open:
                 raise QueenError("unavailable", f"{self.url.netloc} closed the connection")
-            self.send(dumps(frame))
+            self.send(frame)
         except QueenError as error:
             result.set_exception(error)
         else:
@@ -113,13 +127,46 @@ class Session(WSListener):
             self.flush_soon()
         return result
 
-    def subscribe(self, fields, capacity, on_messages):
+    def subscribe(self, consumer):
         """Returns the subscription, and a future of the broker's confirmation."""
-        ended = self.loop.create_future()
-        subscription = SessionSubscription(self, next(self.ids), capacity, on_messages, ended)
+        subscription = SessionSubscription(self, consumer)
         self.subscriptions[subscription.id] = subscription
         frame = {"op": "subscribe", "id": subscription.id, "credit": subscription.take_credit()}
-        return subscription, self.execute({**frame, **fields, "autoAck": True})
+        return subscription, self.execute({**frame, **consumer._fields, "autoAck": True})
+
+    def unsubscribe(self, subscription):
+        """Returns a future of the result. Until then, messages can still arrive."""
+
+        def remove(result):
+            result.exception()  # It fails only if the session has ended.
+            self.subscriptions.pop(subscription.id, None)
+            self.close_if_drained()
+
+        self.credit_due.discard(subscription)
+        result = self.execute({"op": "unsubscribe", "subscription": subscription.id})
+        result.add_done_callback(remove)
+        return result
+
+    def confirm_reply(self, reply):
+        frame_id = next(self.ids)
+        return self.execute_encoded(frame_id, encode_reply(frame_id, reply, b"false"))
+
+    def send_reply(self, reply):
+        """Buffers a reply, which the caller must flush."""
+        frame_id = next(self.ids)
+        try:
+            self.send(frame := encode_reply(frame_id, reply, b"true"))
+        except QueenError as error:
+            return self.connection.deliver_reply(self, reply, error)
+        self.replies[frame_id] = reply
+        self.reply_bytes += len(frame) + REPLY_OVERHEAD_BYTES
+        if self.reply_bytes > REPLY_GENERATION_BYTES:
+            self.age_replies()
+
+    def age_replies(self):
+        self.older_replies = self.replies
+        self.replies = {}
+        self.reply_bytes = 0
 
     def send(self, frame):
         """Buffers a frame, which the caller must flush. Raises QueenError if it is too large."""
@@ -162,7 +209,7 @@ class Session(WSListener):
 
     def resume_writing(self):
         self.is_paused = False
-        self.on_writable()
+        self.connection.flush()
 
     # Receiving
 
@@ -172,7 +219,7 @@ class Session(WSListener):
             transport.disconnect(graceful=False)
         else:
             self.is_open = True
-            self.heartbeat = self.loop.call_later(PING_INTERVAL_S, self.ping)
+            self.loop.call_later(PING_INTERVAL_S, self.ping)
 
     def on_ws_frame(self, transport, fragment):
         self.unanswered_pings = 0
@@ -201,50 +248,43 @@ class Session(WSListener):
                 case "messages":
                     if subscription := self.subscriptions.get(frame["subscription"]):
                         subscription.credit -= len(frame["messages"])
-                        subscription.on_messages(self, frame["messages"])
+                        subscription.consumer._on_messages(self, frame["messages"])
                 case "result":
                     self.on_result(frame)
                 case "ended":
-                    if subscription := self.subscriptions.pop(frame["subscription"], None):
+                    if subscription := self.subscriptions.get(frame["subscription"]):
                         subscription.end(error_of(frame))
                 case "reconnect":
-                    self.retire()
+                    self.retire("the broker is stopping")
         self.close_if_drained()
 
     def on_result(self, frame):
         frame_id = frame.get("id")
-        call = self.calls.get(frame_id)
         error = error_of(frame) if frame["status"] >= 400 else None
-        # A reply has the id of its request, or any id that another client chose.
-        if error and "queue" in frame and not (call and call.queue == frame["queue"]):
-            self.on_push_failed(frame_id, frame["queue"], error)
-        elif call:
-            call.on_result(error)
+        if call := self.calls.get(frame_id):
+            if error:
+                call.caller.on_rejected(call, error)
+            else:
+                call.on_accepted()
         elif result := self.operations.pop(frame_id, None):
             if error:
                 fail(result, error)
             elif not result.done():
                 result.set_result(frame)
-
-    def on_push_failed(self, call_id, queue, error):
-        """Handles the failure of a reply, or of a call that has already ended."""
-        is_address = str(queue).startswith("_reply.")
-        if not is_address and is_own_call_id(call_id) and call_id not in self.calls:
-            return
-        if call_id is None or error.code == "outcome_unknown":
-            log.warning("cannot reply to %r: %s", queue, error)
-        else:
-            self.on_reply_rejected(ReplyTarget({"id": call_id, "replyTo": queue}), error)
-
-    def on_reply_rejected(self, target, error):
-        log.warning("cannot reply to %s: %s", target.queue.decode(), error)
-        with suppress(QueenError):
-            self.send(target.encode_rejection(error))
-            self.flush_soon()
+        # A string is the id of a call that has ended.
+        elif error and not isinstance(frame_id, str):
+            if reply := self.replies.pop(frame_id, None) or self.older_replies.pop(frame_id, None):
+                self.connection.deliver_reply(self, reply, error)
+            else:
+                log.warning("cannot send a reply: %s", error)
 
     # Failure detection and closing
 
     def ping(self):
+        if self.is_closed:
+            return
+        if not self.unanswered_pings:
+            self.age_replies()
         # A large message delays the answers, so its progress in either direction counts as one.
         stream = self.transport.underlying_transport
         unread_space = len(stream.get_protocol().get_buffer(-1))
@@ -257,22 +297,23 @@ class Session(WSListener):
         self.flush()
         self.unread_space = unread_space
         self.unsent_bytes = stream.get_write_buffer_size()
-        self.heartbeat = self.loop.call_later(PING_INTERVAL_S, self.ping)
+        self.loop.call_later(PING_INTERVAL_S, self.ping)
 
-    def retire(self):
+    def retire(self, reason):
         if not self.is_retired:
             self.is_retired = True
-            self.on_retired(self)
+            self.connection.on_retired(self, reason)
             for subscription in self.subscriptions.values():
                 subscription.end()
 
     def close_if_drained(self):
-        if self.is_retired and not (self.calls or self.running_handlers):
+        is_in_use = self.calls or self.operations or self.subscriptions or self.users
+        if self.is_retired and not is_in_use:
             self.close()
 
     def close(self):
         """Starts the closing handshake, which ends once the broker has read all earlier frames."""
-        self.retire()
+        self.retire("the client is closed")
         if self.is_open:
             self.flush()
             self.is_open = False
@@ -281,16 +322,24 @@ class Session(WSListener):
     def on_ws_disconnected(self, _transport):
         self.abort("connection closed")
 
-    def abort(self, reason):
-        if self.closed.is_set():
-            return
-        if self.reply_to and not self.is_retired:
-            log.warning("lost the session with %s: %s", self.url.netloc, reason)
-        self.closed.set()
+    def release_socket(self):
+        """Replaces the socket in a forked process, whose event loop shares the parent's state."""
+        if self.transport and not (self.is_closed or self.is_failing()):
+            socket = self.transport.underlying_transport.get_extra_info("socket")
+            with open(os.devnull) as null:
+                os.dup2(null.fileno(), socket.fileno(), inheritable=False)
         self.is_open = False
-        self.retire()
+        self.is_closed = True
+
+    def abort(self, reason):
+        if self.is_closed:
+            return
+        if self.reply_to and not (self.is_retired or self.connection.closed_error):
+            log.warning("lost the session with %s: %s", self.url.netloc, reason)
+        self.is_closed = True
+        self.is_open = False
+        self.retire(reason)
         if self.transport:
-            self.heartbeat.cancel()
             self.transport.disconnect(graceful=False)
         error = QueenError("outcome_unknown", f"no response from {self.url.netloc}: {reason}")
         for result in [*self.operations.values(), *(call.result for call in self.calls.values())]:

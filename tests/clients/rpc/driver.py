@@ -2,67 +2,140 @@
 
 import asyncio
 import json
+import logging
+import math
 import ssl
 import sys
 import time
 
-from queen_rpc import Client, QueenError
+from queen_rpc import ApplicationError, Client, QueenError
+
+events = []
 
 
 class UnprintableError(Exception):
     __str__ = None
 
 
-async def main(urls, ca=None, maxPending=1024, **options):
-    tls = ca and ssl.create_default_context(cadata=ca)
-    client = Client(urls, tls=tls, max_pending=maxPending, **options)
-    released, tasks, consumers = asyncio.Event(), {}, {}
+class LogRecorder(logging.Handler):
+    def emit(self, record):
+        events.append(f"log: {self.format(record)}")
 
-    async def handle(data):
-        if data == "fail":
-            raise ValueError("out of stock")
-        if data == "panic":
-            raise UnprintableError
-        if data == "block":
-            await released.wait()
+
+def failing_callback(event):
+    def callback(_argument):
+        events.append(event)
+        raise RuntimeError("the callback failed")
+
+    return callback
+
+
+def from_command(data):
+    match data:
+        case {"$bytes": values}:
+            return bytes(values)
+        case "$nan":
+            return {"a": [math.nan]}
+        case "$infinity":
+            return math.inf
+    return data
+
+
+class Driver:
+    def __init__(self, urls, ca=None, maxPending=1024, **options):
+        self.client = Client(
+            urls,
+            tls=ca and ssl.create_default_context(cadata=ca),
+            max_pending=maxPending,
+            on_connected=failing_callback("connected"),
+            on_disconnected=failing_callback("disconnected"),
+            **options,
+        )
+        self.released = asyncio.Event()
+        self.service = None
+        self.tasks = {}
+        self.consumers = {}
+
+    async def handle(self, data, context):
+        context.reply_headers |= {f"echo-{key}": text for key, text in context.headers.items()}
+        match data:
+            case "fail":
+                raise ValueError("out of stock")
+            case "panic":
+                raise UnprintableError
+            case "reject":
+                raise ApplicationError("sold_out", "no tea", {"left": 0})
+            case "block":
+                await self.released.wait()
+            case "hang":
+                events.append("started")
+                try:
+                    await asyncio.Future()
+                finally:
+                    events.append("cancelled")
+            case "deadline":
+                return int((context.deadline - time.monotonic()) * 1000)
+            case "close":
+                await self.service.close()
+            case "nan":
+                return math.nan
         return data
 
-    async def execute(op, queue, data, timeoutMs):
+    async def request(self, queue, data, timeout, **options):
+        has_headers = options["headers"] is not None
+        send = self.client.request_with_headers if has_headers else self.client.request
+        pending = send(queue, from_command(data), timeout, **options)
+        if isinstance(data, list):
+            data.clear()
+        reply = await pending
+        return {"data": reply.payload, "headers": reply.headers} if has_headers else reply
+
+    async def execute(self, op, queue, data, timeoutMs, headers=None, waitForResponder=False):
+        timeout = timeoutMs / 1000
         match op:
-            case "request":
-                reply = client.request(queue, data, timeoutMs / 1000)
-                if isinstance(data, list):
-                    data.clear()
-                return await reply
+            case "request" | "requestInteger":
+                options = {"headers": headers, "wait_for_responder": waitForResponder}
+                reply = await self.request(queue, data, timeout, **options)
+                return reply if op == "request" else str(reply)
             case "publish":
-                await client.publish(queue, data, timeout=timeoutMs / 1000)
+                await self.client.publish(queue, from_command(data), timeout=timeout)
             case "serve":
-                consumers[queue] = await client.serve(queue, handle, data)
+                self.service = await self.client.serve(queue, self.handle, data)
+                self.consumers[queue] = self.service
             case "subscribe":
-                consumers[queue] = await client.subscribe(queue)
+                self.consumers[queue] = await self.client.subscribe(queue)
             case "next":
-                return await anext(consumers[queue])
+                return await anext(self.consumers[queue])
             case "close":
-                await consumers[queue].close()
+                await self.consumers[queue].close(timeout)
             case "cancel":
-                tasks[data].cancel()
+                self.tasks[data].cancel()
             case "busy":
                 time.sleep(data / 1000)
             case "release":
-                released.set()
+                self.released.set()
             case "token":
-                client.set_token(data)
+                self.client.set_token(data)
+            case "events":
+                return events
 
-    async def report(tag, command):
+    async def report(self, tag, command):
         try:
-            outcome = {"Ok": await execute(**command)}
+            outcome = {"Ok": await self.execute(**command)}
+        except (TypeError, ValueError) as error:
+            outcome = {"Err": ["invalid", str(error)]}
         except QueenError as error:
             outcome = {"Err": [error.code, error.message]}
-        print(json.dumps([tag, outcome]), flush=True)
+            if code := error.handler_code:
+                fields = {"handlerCode": code, "message": error.message, "data": error.data}
+                outcome = {"Ok": fields}
+        print(json.dumps([tag, outcome], default=lambda data: {"$bytes": list(data)}), flush=True)
 
-    while line := await asyncio.to_thread(sys.stdin.buffer.readline):
-        for tag, command in json.loads(line):
-            tasks[tag] = asyncio.create_task(report(tag, command))
+    async def run(self):
+        while line := await asyncio.to_thread(sys.stdin.buffer.readline):
+            for tag, command in json.loads(line):
+                self.tasks[tag] = asyncio.create_task(self.report(tag, command))
 
 
-asyncio.run(main(**json.loads(sys.argv[1])))
+logging.getLogger("queen_rpc").addHandler(LogRecorder())
+asyncio.run(Driver(**json.loads(sys.argv[1])).run())

@@ -1,0 +1,63 @@
+"""Backoff, deadlines and bounded waits. All times are those of `time.monotonic`."""
+
+import asyncio
+import random
+from math import inf
+from time import monotonic
+
+BACKOFF_MIN_S = 0.02
+BACKOFF_MAX_S = 1
+POLL_INTERVAL_S = 0.002
+# Spaces out the scans of many deadlines, so that they take a small share of the time.
+SCAN_INTERVAL_PER_ITEM_S = 5e-6
+
+
+def backoff_s(failures):
+    if not failures:
+        return 0
+    return min(BACKOFF_MIN_S * 2 ** min(failures - 1, 10), BACKOFF_MAX_S) * random.uniform(0.5, 1)
+
+
+class Backoff:
+    """A delay before each attempt, which grows while attempts follow each other closely."""
+
+    def __init__(self):
+        self.attempts = self.last_attempt = 0
+
+    async def wait(self):
+        if monotonic() - self.last_attempt > BACKOFF_MAX_S:
+            self.attempts = 0
+        await asyncio.sleep(backoff_s(self.attempts))
+        self.attempts += 1
+        self.last_attempt = monotonic()
+
+
+class DeadlineTimer:
+    """One timer for the `deadline` of all `items`, because a timer for each is slow."""
+
+    def __init__(self, items, on_expired):
+        self.items = items
+        self.on_expired = on_expired
+        self.earliest = inf
+        self.timer = None
+
+    def set(self, deadline):
+        """Must be called for each new deadline that is before `earliest`."""
+        if self.timer:
+            self.timer.cancel()
+        self.earliest = deadline
+        self.timer = asyncio.get_running_loop().call_later(deadline - monotonic(), self.scan)
+
+    def scan(self):
+        now = monotonic()
+        self.earliest = inf
+        for item in [item for item in self.items if item.deadline <= now]:
+            self.on_expired(item)
+        earliest = min((item.deadline for item in self.items if item.deadline > now), default=inf)
+        if earliest < self.earliest:
+            self.set(max(earliest, now + len(self.items) * SCAN_INTERVAL_PER_ITEM_S))
+
+
+async def wait_while(condition, deadline):
+    while condition() and monotonic() < deadline:
+        await asyncio.sleep(POLL_INTERVAL_S)

@@ -1,102 +1,154 @@
 // The requests or publishes in progress: their slots, deadlines and cancellation.
 
-import { QueenError, closedError } from "./errors.js";
-import { clampMs, randomId, toJson } from "./messages.js";
+import { QueenError, brokerError, closedError, isTransient } from "./errors.js";
+import { checkReceived, decodeHeaders, decodePayload, encodeBody, toJson } from "./payloads.js";
+import { randomId } from "./platform.js";
+import { pushFrame } from "./session.js";
+import { Deadlines, clampMs } from "./timers.js";
 
-// Limits how often all calls are scanned while many of them time out.
-const EXPIRY_INTERVAL_MS = 10;
-
+/** Subclasses define `frame(batch)`. */
 class Call {
-  /** Set when the call is written. Until then it has certainly not run. */
+  id = randomId();
+  index = -1;
+  /** Set while a broker may have the call. Otherwise it has certainly not run. */
   session = null;
-  isSettled = false;
+  /** The last rejection, after which the call was submitted again. */
+  rejection = null;
+  backoff = null;
+  resolve = null;
+  reject = null;
   onAbort = null;
 
-  constructor(calls, queue, payload, { timeoutMs = 5000, signal }, ttlMs = timeoutMs) {
-    const now = performance.now();
-    this.calls = calls;
-    this.id = calls.idPrefix + randomId();
+  constructor(queue, { timeoutMs = 5000, signal }) {
     this.queue = queue;
-    this.json = toJson(payload);
-    this.ttlMs = clampMs(ttlMs);
-    this.expiresAt = now + this.ttlMs;
-    this.deadline = now + clampMs(timeoutMs);
+    this.timeoutMs = clampMs(timeoutMs);
+    this.deadline = performance.now() + this.timeoutMs;
     this.signal = signal;
-    this.resolve = this.reject = null;
   }
 
-  isWanted() {
-    return !this.isSettled;
+  isWanted(now) {
+    return this.index >= 0 && now < this.deadline;
   }
 
   encode(batch) {
-    if (this.isSettled) return null;
+    if (!this.isWanted(batch.now)) return null;
     this.session = batch.session;
     this.session.retain();
-    return this.calls.encode(this, batch);
+    return this.frame(batch);
+  }
+}
+
+export class Publish extends Call {
+  constructor(queue, payload, options) {
+    super(queue, options);
+    this.json = toJson(payload);
+    this.expiresAt = performance.now() + clampMs(options.ttlMs ?? 60_000);
   }
 
-  succeed(value) {
-    if (this.#settle()) this.resolve(value);
+  frame({ now }) {
+    return pushFrame(`"id":"${this.id}"`, this.queue, this.expiresAt - now, this.json);
+  }
+}
+
+export class Request extends Call {
+  constructor(queue, payload, options, partitions, returnsHeaders) {
+    super(queue, options);
+    this.body = encodeBody(payload, options.headers);
+    this.waitsForResponder = options.waitForResponder;
+    this.partitions = partitions;
+    this.returnsHeaders = returnsHeaders;
   }
 
-  fail(error) {
-    if (this.#settle()) this.reject(error);
-  }
-
-  #settle() {
-    if (this.isSettled) return false;
-    this.isSettled = true;
-    this.signal?.removeEventListener("abort", this.onAbort);
-    this.session?.release();
-    this.calls.remove(this);
-    return true;
+  frame({ now, replyTo, random }) {
+    const { id, timeoutMs, body, partitions } = this;
+    let fields = `"id":"${id}","quiet":true,"request":true`;
+    if (this.waitsForResponder) fields += ',"waitForResponder":true';
+    if (partitions > 1) fields += `,"partition":"${Math.floor(random * partitions)}"`;
+    const envelope = `{"id":"${id}","replyTo":${replyTo},"timeoutMs":${timeoutMs},${body}}`;
+    return pushFrame(fields, this.queue, this.deadline - now, envelope);
   }
 }
 
 export class Calls {
-  /** Identifies this client's ids, also after their calls have ended. */
-  idPrefix = randomId().slice(0, 6);
+  #all = new Deadlines((call) => this.#fail(call, this.#timeoutError(call)));
+  /** The calls that have a slot, by id. */
   #active = new Map();
-  /** Calls beyond `maxPending`. */
   #waiting = new Set();
-  /** One timer for the earliest deadline is cheaper than one for each call. */
-  #timer;
-  #timerAt = Infinity;
   #isClosed = false;
   #connection;
   #maxPending;
 
-  constructor(connection, maxPending, encode) {
+  constructor(connection, maxPending) {
     this.#connection = connection;
     this.#maxPending = maxPending;
-    this.encode = encode;
   }
 
-  start(queue, payload, options, ttlMs) {
-    return new Promise((resolve, reject) => {
-      if (this.#isClosed) throw closedError();
-      const { signal } = options;
-      signal?.throwIfAborted();
-      const call = new Call(this, queue, payload, options, ttlMs);
-      call.resolve = resolve;
-      call.reject = reject;
-      signal?.addEventListener("abort", (call.onAbort = () => call.fail(signal.reason)));
-      if (call.deadline < this.#timerAt) this.#setTimer(call.deadline);
-      if (this.#active.size < this.#maxPending) this.#admit(call);
-      else this.#waiting.add(call);
-    });
+  start(call, resolve, reject) {
+    if (this.#isClosed) throw closedError();
+    const { signal } = call;
+    signal?.throwIfAborted();
+    signal?.addEventListener("abort", (call.onAbort = () => this.#fail(call, signal.reason)));
+    call.resolve = resolve;
+    call.reject = reject;
+    this.#all.add(call);
+    if (this.#active.size < this.#maxPending) this.#admit(call);
+    else this.#waiting.add(call);
   }
 
-  get(id) {
-    return this.#active.get(id);
+  onReply(reply) {
+    const call = this.#active.get(reply?.id);
+    if (!call) return; // Late or malformed.
+    this.#remove(call);
+    try {
+      if ((reply.error ?? null) !== null) return call.reject(handlerError(reply));
+      const payload = decodePayload(reply);
+      call.resolve(call.returnsHeaders ? { payload, headers: decodeHeaders(reply) } : payload);
+    } catch (error) {
+      call.reject(new QueenError("invalid_reply", error.message));
+    }
   }
 
-  hasIssued(id) {
-    return typeof id === "string" && id.startsWith(this.idPrefix);
+  onResult(session, result) {
+    const call = this.#active.get(result.id);
+    if (call?.session !== session) return;
+    if (isTransient(result)) {
+      call.session = null;
+      call.rejection = result.error;
+      session.release();
+      this.#connection.resubmit(call);
+    } else if (result.status >= 400) {
+      this.#fail(call, brokerError(result));
+    } else if (call instanceof Publish) {
+      this.#remove(call);
+      call.resolve();
+    }
   }
 
-  remove(call) {
+  /** Fails the calls that were written to `session`, or the unsent ones if it is null. */
+  failAll(session, error) {
+    for (const call of [...this.#all.items]) if (call.session === session) this.#fail(call, error);
+  }
+
+  close() {
+    this.#isClosed = true;
+    this.#waiting.clear();
+    for (const call of [...this.#all.items]) this.#fail(call, closedError());
+  }
+
+  #admit(call) {
+    this.#active.set(call.id, call);
+    this.#connection.send(call);
+  }
+
+  #fail(call, error) {
+    this.#remove(call);
+    call.reject(error);
+  }
+
+  #remove(call) {
+    if (!this.#all.delete(call)) return;
+    call.signal?.removeEventListener("abort", call.onAbort);
+    call.session?.release();
     if (!this.#active.delete(call.id)) return void this.#waiting.delete(call);
     // V8 links the discarded tables of a long-lived Map, so their entries survive minor GCs.
     if (!this.#active.size) this.#active = new Map();
@@ -106,50 +158,16 @@ export class Calls {
     this.#admit(next);
   }
 
-  /** Fails the calls that were written to `session`. */
-  failSent(session, error) {
-    for (const call of this.#all()) if (call.session === session) call.fail(error);
-  }
-
-  close() {
-    this.#isClosed = true;
-    clearTimeout(this.#timer);
-    for (const call of this.#all()) call.fail(closedError());
-  }
-
-  /** The waiting calls come first, so that one that is about to fail is not given a slot. */
-  #all() {
-    return [...this.#waiting, ...this.#active.values()];
-  }
-
-  #admit(call) {
-    this.#active.set(call.id, call);
-    this.#connection.send(call);
-  }
-
-  #setTimer(at) {
-    clearTimeout(this.#timer);
-    this.#timerAt = at;
-    this.#timer = setTimeout(() => this.#expire(), clampMs(at - performance.now()));
-    // The timer outlasts its call. The connection keeps Node.js running while there are calls.
-    this.#timer.unref?.();
-  }
-
-  #expire() {
-    const now = performance.now();
-    let earliest = Infinity;
-    for (const call of this.#all()) {
-      if (call.deadline <= now) call.fail(this.#timeoutError(call));
-      else earliest = Math.min(earliest, call.deadline);
-    }
-    this.#timerAt = Infinity;
-    if (earliest < Infinity) this.#setTimer(Math.max(earliest, now + EXPIRY_INTERVAL_MS));
-  }
-
   #timeoutError(call) {
     if (call.session) return new QueenError("timeout", `no response from "${call.queue}"`);
-    const { lastError } = this.#connection;
-    const reason = this.#waiting.has(call) ? "too many pending calls" : lastError?.message;
-    return new QueenError("unavailable", `not sent: ${reason ?? "timed out"}`);
+    const delay = call.rejection ?? this.#connection.lastError?.message ?? "timed out";
+    const reason = this.#waiting.has(call) ? "too many pending calls" : delay;
+    return new QueenError("unavailable", `not executed: ${reason}`);
   }
+}
+
+function handlerError({ error, code, data }) {
+  const message = typeof error === "string" ? error : JSON.stringify(error);
+  const details = typeof code === "string" ? { handlerCode: code, data: checkReceived(data) } : {};
+  return new QueenError("handler_error", message, details);
 }

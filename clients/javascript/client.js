@@ -1,41 +1,83 @@
 // Request/reply and publish/subscribe on queen's ephemeral queues. index.d.ts documents the API.
 // This is the entry point for browsers, so it and its imports use no module of Node.js or npm.
 
-import { Calls } from "./calls.js";
+import { Calls, Publish, Request } from "./calls.js";
 import { Connection } from "./connection.js";
-import { Service, Subscriber } from "./consumers.js";
-import { QueenError, brokerError, closedError } from "./errors.js";
-import { Reply, encodePublish, encodeRequest, toJson } from "./messages.js";
+import { Subscriber } from "./consumers.js";
+import { closedError } from "./errors.js";
+import { Service, isInHandler } from "./service.js";
 
-export { QueenError };
+export { ApplicationError, QueenError } from "./errors.js";
 
-function positive(name, value) {
-  if (Number.isSafeInteger(value) && value > 0) return value;
-  throw new RangeError(`${name} must be a positive integer`);
+const CLOSE_TIMEOUT_MS = 30_000;
+
+const ofType = (type) => ({ expected: `a ${type}`, accepts: (value) => typeof value === type });
+const STRING = ofType("string");
+const FUNCTION = ofType("function");
+const OBJECT = { ...ofType("object"), expected: "an object" };
+const DURATION = { expected: "a number", accepts: (ms) => typeof ms === "number" && !isNaN(ms) };
+const COUNT = { expected: "a positive integer", accepts: (n) => Number.isSafeInteger(n) && n > 0 };
+
+const CLIENT_OPTIONS = {
+  token: STRING,
+  tenant: STRING,
+  tls: OBJECT,
+  maxPending: COUNT,
+  partitions: COUNT,
+  onError: FUNCTION,
+  onConnected: FUNCTION,
+  onDisconnected: FUNCTION,
+};
+const CALL_OPTIONS = { timeoutMs: DURATION, signal: OBJECT };
+const REQUEST_OPTIONS = { ...CALL_OPTIONS, headers: OBJECT, waitForResponder: ofType("boolean") };
+const PUBLISH_OPTIONS = { ...CALL_OPTIONS, ttlMs: DURATION };
+
+function check(name, value, { expected, accepts }) {
+  if (!accepts(value)) throw new TypeError(`${name} must be ${expected}`);
+}
+
+function checkOptions(options, known) {
+  check("the options", options, OBJECT);
+  for (const name in options) {
+    if (!Object.hasOwn(known, name)) {
+      throw new TypeError(`unknown option "${name}"; expected ${Object.keys(known).join(", ")}`);
+    }
+    if ((options[name] ?? null) !== null) check(name, options[name], known[name]);
+  }
+}
+
+/** Turns `close(timeoutMs)` into a public method. A handler cannot wait for its own end. */
+async function closeWith(close, options = {}) {
+  checkOptions(options, { timeoutMs: DURATION });
+  const closed = close(options.timeoutMs ?? CLOSE_TIMEOUT_MS);
+  if (!isInHandler()) await closed;
 }
 
 export class Client {
   #connection;
   #requests;
   #publishes;
+  #partitions;
   /** Includes those that are closing. */
   #consumers = new Set();
   #isClosing = false;
 
   constructor(urls = "http://127.0.0.1:6632", options = {}) {
-    const maxPending = positive("maxPending", options.maxPending ?? 1024);
-    const partitions = positive("partitions", options.partitions ?? 1);
+    checkOptions(options, CLIENT_OPTIONS);
     this.#connection = new Connection(urls, options, {
-      onReply: (reply) => this.#onReply(reply),
-      onPushResult: (session, result) => this.#onPushResult(session, result),
-      onLost: (session, error) => {
-        this.#requests.failSent(session, error);
-        this.#publishes.failSent(session, error);
+      onReply: (reply) => this.#requests.onReply(reply),
+      onCallResult: (session, result) => {
+        this.#requests.onResult(session, result);
+        this.#publishes.onResult(session, result);
+      },
+      failCalls: (session, error) => {
+        this.#requests.failAll(session, error);
+        this.#publishes.failAll(session, error);
       },
     });
-    const encode = (call, batch) => encodeRequest(call, batch, partitions);
-    this.#requests = new Calls(this.#connection, maxPending, encode);
-    this.#publishes = new Calls(this.#connection, maxPending, encodePublish);
+    this.#requests = new Calls(this.#connection, options.maxPending ?? 1024);
+    this.#publishes = new Calls(this.#connection, options.maxPending ?? 1024);
+    this.#partitions = options.partitions ?? 1;
   }
 
   setToken(token) {
@@ -43,80 +85,80 @@ export class Client {
   }
 
   request(queue, payload, options = {}) {
-    return this.#requests.start(queue, payload, options);
+    return this.#request(queue, payload, options, false);
+  }
+
+  requestWithHeaders(queue, payload, options = {}) {
+    return this.#request(queue, payload, options, true);
   }
 
   publish(queue, payload, options = {}) {
-    return this.#publishes.start(queue, payload, options, options.ttlMs ?? 60_000);
+    return new Promise((resolve, reject) => {
+      check("the queue", queue, STRING);
+      checkOptions(options, PUBLISH_OPTIONS);
+      this.#publishes.start(new Publish(queue, payload, options), resolve, reject);
+    });
   }
 
-  async serve(queue, handler, { concurrency = 64 } = {}) {
-    positive("concurrency", concurrency);
-    return { close: await this.#start(new Service(this.#connection, queue, handler, concurrency)) };
+  async serve(queue, handler, options = {}) {
+    check("the handler", handler, FUNCTION);
+    checkOptions(options, { concurrency: COUNT, signal: OBJECT });
+    const service = new Service(this.#connection, queue, handler, options.concurrency ?? 64);
+    const close = await this.#start(service, options.signal);
+    return { close: (options) => closeWith(close, options) };
   }
 
-  async subscribe(queue) {
+  async subscribe(queue, options = {}) {
+    checkOptions(options, { signal: OBJECT });
     const subscriber = new Subscriber(this.#connection, queue);
-    const close = await this.#start(subscriber);
+    const close = await this.#start(subscriber, options.signal);
     const subscription = {
-      close,
+      close: () => close(CLOSE_TIMEOUT_MS),
       next: () => subscriber.next(),
-      return: () => close().then(() => ({ done: true })),
+      return: () => subscription.close().then(() => ({ done: true })),
       [Symbol.asyncIterator]: () => subscription,
     };
     return subscription;
   }
 
-  async close() {
-    this.#isClosing = true;
-    await Promise.all([...this.#consumers].map((consumer) => consumer.close()));
-    this.#requests.close();
-    this.#publishes.close();
-    await this.#connection.close();
+  close(options) {
+    return closeWith((timeoutMs) => this.#close(timeoutMs), options);
+  }
+
+  #request(queue, payload, options, returnsHeaders) {
+    return new Promise((resolve, reject) => {
+      check("the queue", queue, STRING);
+      checkOptions(options, REQUEST_OPTIONS);
+      const request = new Request(queue, payload, options, this.#partitions, returnsHeaders);
+      this.#requests.start(request, resolve, reject);
+    });
   }
 
   /** Waits for the consumer's first subscription, and returns a function that closes it. */
-  async #start(consumer) {
+  async #start(consumer, signal) {
+    check("the queue", consumer.source.queue, STRING);
     if (this.#isClosing) throw closedError();
-    const close = () => consumer.close().finally(() => this.#consumers.delete(consumer));
+    signal?.throwIfAborted();
+    const close = (ms) => consumer.close(ms).finally(() => this.#consumers.delete(consumer));
+    const onAbort = () => consumer.starting?.reject(signal.reason);
+    signal?.addEventListener("abort", onAbort);
     this.#consumers.add(consumer);
     try {
       await consumer.start();
+      return close;
     } catch (error) {
-      await close();
+      close(CLOSE_TIMEOUT_MS);
       throw error;
+    } finally {
+      signal?.removeEventListener("abort", onAbort);
     }
-    return close;
   }
 
-  #onReply(reply) {
-    const call = this.#requests.get(reply?.id);
-    if (!call) return; // Late or malformed.
-    const { data = null, error = null } = reply;
-    if (error === null) return call.succeed(data);
-    call.fail(new QueenError("handler_error", typeof error === "string" ? error : toJson(error)));
-  }
-
-  #onPushResult(session, result) {
-    const { id, queue = "", status } = result;
-    if (status < 400) return this.#publishes.get(id)?.succeed();
-    const error = brokerError(result);
-    const call = this.#requests.get(id) ?? this.#publishes.get(id);
-    // If the client serves its own request, the reply has the same id and another queue.
-    // The broker omits or shortens an invalid name.
-    if (call && (queue === call.queue || !queue || queue.endsWith("..."))) return call.fail(error);
-    const hasEnded = !call && (this.#requests.hasIssued(id) || this.#publishes.hasIssued(id));
-    if (!hasEnded) this.#onReplyRejected(session, result, error);
-  }
-
-  /** A short error may be accepted where the reply was not, and spares the caller its timeout. */
-  #onReplyRejected(session, { id = null, queue }, error) {
-    this.#connection.report(error);
-    if (id === null || !queue || error.code === "outcome_unknown") return;
-    const reply = new Reply({ id, replyTo: queue });
-    reply.error = `reply rejected: ${error.code}: ${error.message}`;
-    // Without a frame id, a second rejection is only reported.
-    reply.id = null;
-    this.#connection.send(reply, session);
+  async #close(timeoutMs) {
+    this.#isClosing = true;
+    await Promise.all([...this.#consumers].map((consumer) => consumer.close(timeoutMs)));
+    this.#requests.close();
+    this.#publishes.close();
+    await this.#connection.close();
   }
 }

@@ -1,27 +1,13 @@
 // Keeps a session open while the client has work for it, on whichever broker is available.
 
-import { QueenError } from "./errors.js";
+import { QueenError, isRefusal } from "./errors.js";
 import { platform } from "./platform.js";
 import { Session } from "./session.js";
+import { Backoff, within } from "./timers.js";
 
-const BACKOFF_MIN_MS = 20;
-const BACKOFF_MAX_MS = 1000;
-const BACKOFF_RESET_MS = 3000;
+const RESUBMIT_DELAY_MAX_MS = 250;
 const DELETE_TIMEOUT_MS = 6000;
-
-/** Delays that start at zero, and grow for as long as attempts follow each other closely. */
-export class Backoff {
-  #delayMs = 0;
-  #lastAt = -Infinity;
-
-  nextMs() {
-    const now = performance.now();
-    const doubledMs = Math.min(Math.max(2 * this.#delayMs, BACKOFF_MIN_MS), BACKOFF_MAX_MS);
-    this.#delayMs = now - this.#lastAt > BACKOFF_RESET_MS ? 0 : doubledMs;
-    this.#lastAt = now;
-    return (this.#delayMs * (1 + Math.random())) / 2;
-  }
-}
+const CLOSE_STEP_TIMEOUT_MS = 3000;
 
 function apiUrl(text) {
   const { protocol, origin, pathname } = new URL(text);
@@ -29,8 +15,10 @@ function apiUrl(text) {
   throw new TypeError(`expected a URL such as http://127.0.0.1:6632, got "${text}"`);
 }
 
-/** Whether the broker has refused the client itself, so that waiting would not help. */
-const isRefusal = ({ status }) => status < 500 && status !== 408 && status !== 429;
+/** Runs a user's callback later, so that it cannot interrupt the library, and logs its failure. */
+function notify(callback, argument) {
+  if (callback) Promise.resolve(argument).then(callback).catch(console.error);
+}
 
 export class Connection {
   /** The session for new work, if there is one. */
@@ -49,26 +37,26 @@ export class Connection {
   #index = 0;
   #urls;
   #settings;
-  #onError;
+  #callbacks;
   #listener;
 
-  /** `listener` has `onReply`, `onPushResult` and `onLost`. */
-  constructor(urls, { token, tenant, tls, onError }, listener) {
+  /** `listener` has `onReply`, `onCallResult` and `failCalls`. */
+  constructor(urls, { token, tenant, tls, ...callbacks }, listener) {
     this.#urls = [urls].flat().map(apiUrl);
     if (!this.#urls.length) throw new TypeError("expected at least one URL");
     this.#settings = { tenant: tenant || undefined, tls };
-    this.#onError = onError ?? platform.warn;
+    this.#callbacks = callbacks;
     this.#listener = {
       ...listener,
+      onError: (error) => this.report(error),
       onRetired: (session) => this.#onRetired(session),
       onClosed: (session, error, unsentPushes) => this.#onClosed(session, error, unsentPushes),
     };
     this.setToken(token);
   }
 
-  /** Calls `onError` later, so that it cannot interrupt the library. */
   report(error) {
-    queueMicrotask(() => this.#onError(error));
+    notify(this.#callbacks.onError ?? console.error, error);
   }
 
   setToken(token) {
@@ -87,6 +75,12 @@ export class Connection {
     this.#connectIfNeeded();
   }
 
+  /** Sends a push again that was not executed. */
+  resubmit(push) {
+    push.backoff ??= new Backoff();
+    setTimeout(() => this.send(push), push.backoff.nextMs(RESUBMIT_DELAY_MAX_MS));
+  }
+
   add(consumer) {
     this.consumers.add(consumer);
     if (this.session) consumer.attach(this.session);
@@ -95,9 +89,10 @@ export class Connection {
 
   /** Waits until the brokers have received the pushes so far, or have failed. */
   async flush() {
-    if (this.#backlog.length) await this.#attempt;
+    if (this.#backlog.length) await within(CLOSE_STEP_TIMEOUT_MS, this.#attempt);
     const sessions = [...this.#sessions].filter((session) => session.isOpen);
-    await Promise.allSettled(sessions.map((session) => session.execute({ op: "ping" })));
+    const pings = sessions.map((session) => session.execute({ op: "ping" }));
+    await within(CLOSE_STEP_TIMEOUT_MS, Promise.allSettled(pings));
   }
 
   /** Sessions have no operation for this. */
@@ -110,19 +105,20 @@ export class Connection {
     const options = { headers, tls, signal: AbortSignal.timeout(DELETE_TIMEOUT_MS) };
     const status = await platform.httpDelete(`${this.#urls[this.#index]}/${path}`, options);
     if (status < 300 || status === 404) return;
-    throw new QueenError("unavailable", `cannot remove the group ${group}`, status);
+    throw new QueenError("unavailable", `cannot remove the group ${group}`, { status });
   }
 
   async close() {
     this.#isClosed = true;
     const sessions = [...this.#sessions];
     for (const session of sessions) session.retire();
-    await Promise.all(sessions.map((session) => session.closed));
+    await within(CLOSE_STEP_TIMEOUT_MS, Promise.all(sessions.map((session) => session.closed)));
+    for (const session of sessions) session.abort("the client is closed");
   }
 
   #connectIfNeeded() {
     if (this.session || this.#attempt || this.#isClosed) return;
-    this.#backlog = this.#backlog.filter((push) => push.isWanted());
+    this.#backlog = this.#backlog.filter((push) => push.isWanted(performance.now()));
     if (!this.#backlog.length && !this.consumers.size) return;
     this.#attempt = this.#connect().then(() => {
       this.#attempt = null;
@@ -158,26 +154,30 @@ export class Connection {
   #use(session, { token }) {
     this.session = session;
     this.lastError = null;
+    notify(this.#callbacks.onConnected, session.host);
     if (token !== this.#settings.token) this.setToken(this.#settings.token);
     for (const consumer of this.consumers) consumer.attach(session);
     for (const push of this.#backlog.splice(0)) session.send(push);
   }
 
   #onAttemptFailed(error) {
+    const consumers = [...this.consumers];
+    const failing = isRefusal(error) ? consumers.filter((consumer) => consumer.starting) : [];
+    for (const consumer of failing) consumer.starting.reject(error);
+    if (isRefusal(error)) this.#listener.failCalls(null, error);
     const isNew = error.code !== this.lastError?.code;
+    if (isNew && consumers.length > failing.length) this.report(error);
     this.lastError = error;
-    if (isNew && [...this.consumers].some((consumer) => !consumer.starting)) this.report(error);
-    for (const consumer of this.consumers) consumer.starting?.reject(error);
-    if (isRefusal(error)) for (const push of [...this.#backlog]) push.fail?.(error);
   }
 
   #skipBroker() {
     this.#index = (this.#index + 1) % this.#urls.length;
   }
 
-  #onRetired(session) {
+  #onRetired(session, error) {
     if (session !== this.session) return;
     this.session = null;
+    if (!this.#isClosed) notify(this.#callbacks.onDisconnected, error);
     if (session.hasFailed) this.#skipBroker();
     for (const consumer of this.consumers) consumer.detach();
     this.#connectIfNeeded();
@@ -188,10 +188,9 @@ export class Connection {
     if (session === this.session) {
       this.lastError = error;
       if (this.consumers.size) this.report(error);
-      for (const consumer of this.consumers) consumer.starting?.reject(error);
-      this.#onRetired(session);
+      this.#onRetired(session, error);
     }
     for (const push of unsentPushes) this.send(push);
-    this.#listener.onLost(session, error);
+    this.#listener.failCalls(session, error);
   }
 }

@@ -1,28 +1,27 @@
-// Services and subscribers. Each keeps one subscription on the connection's current session.
+// A consumer keeps one subscription on the connection's current session.
 
-import { Backoff } from "./connection.js";
-import { closedError } from "./errors.js";
-import { Reply, randomId, toJson } from "./messages.js";
+import { closedError, isRefusal } from "./errors.js";
+import { checkReceived } from "./payloads.js";
+import { randomId } from "./platform.js";
 import { nextId } from "./session.js";
+import { Backoff, within } from "./timers.js";
 
-const CREDIT_MAX = 1_000_000;
 const SUBSCRIBER_BUFFER_MESSAGES = 512;
 
-/** Subclasses define `freeSlots()`, `onMessage(payload, session)` and `finish()`. */
-class Consumer {
+/** Subclasses define `freeSlots()`, `onMessage(message, session)` and `close(timeoutMs)`. */
+export class Consumer {
   /** Settles `start`. Null once the first subscription exists. */
   starting = null;
-  isClosing = false;
   #session = null;
   #id = null;
   /** Given to the broker and not yet used. */
   #credit = 0;
+  #isCreditQueued = false;
   #backoff = new Backoff();
   #retryTimer;
   #lastError = null;
   /** Resolves after the last message of the previous subscriptions. */
   #drained = Promise.resolve();
-  #closed;
 
   constructor(connection, source) {
     this.connection = connection;
@@ -36,11 +35,20 @@ class Consumer {
     });
   }
 
+  /** Resolves after the last message. */
+  stop() {
+    this.starting?.reject(closedError());
+    this.connection.consumers.delete(this);
+    this.detach();
+    return this.#drained;
+  }
+
   attach(session) {
     const id = nextId();
     this.#id = id;
     this.#session = session;
     this.#credit = this.freeSlots();
+    this.#isCreditQueued = false;
     session.consumers.set(id, this);
     const frame = { op: "subscribe", ...this.source, autoAck: true, credit: this.#credit };
     session.execute(frame, id).then(
@@ -65,100 +73,41 @@ class Consumer {
     session.consumers.delete(id);
     if (id !== this.#id) return;
     this.#session = this.#id = null;
-    if (this.starting) return this.starting.reject(error);
+    if (this.starting && isRefusal(error)) return this.starting.reject(error);
     if (error.code !== this.#lastError?.code) this.connection.report(error);
     this.#lastError = error;
     this.#retryTimer = setTimeout(() => this.attach(session), this.#backoff.nextMs());
   }
 
   onMessages(session, id, messages) {
-    for (const { payload } of messages) {
+    for (const message of messages) {
       if (id === this.#id) this.#credit--;
-      this.onMessage(payload, session);
+      this.onMessage(message, session);
     }
   }
 
   /** Gives credit for the free slots, if at least `minimum` of them have none. */
   replenish(minimum = 1) {
+    if (this.#isCreditQueued || !this.#session || this.freeSlots() - this.#credit < minimum) return;
+    const id = this.#id;
+    this.#isCreditQueued = true;
+    this.#session.send({ encode: () => (id === this.#id ? this.#creditFrame() : null) });
+  }
+
+  /** Covers all slots that have become free by the time the batch is written. */
+  #creditFrame() {
     const credit = this.freeSlots() - this.#credit;
-    if (credit < minimum || !this.#session) return;
+    this.#isCreditQueued = false;
+    if (credit <= 0) return null;
     this.#credit += credit;
-    this.#session.grant(this.#id, credit);
-  }
-
-  close() {
-    this.isClosing = true;
-    this.starting?.reject(closedError());
-    this.connection.consumers.delete(this);
-    this.detach();
-    return (this.#closed ??= this.#drained.then(() => this.finish()));
-  }
-}
-
-/** A handler can throw any value, including one that `String` rejects. */
-function describe(error) {
-  try {
-    return String(error?.message || error);
-  } catch {
-    return "the handler failed";
-  }
-}
-
-function isRequest(message) {
-  const { id, replyTo, timeoutMs = 0 } = message ?? {};
-  return id !== undefined && typeof replyTo === "string" && typeof timeoutMs === "number";
-}
-
-export class Service extends Consumer {
-  #handler;
-  #concurrency;
-  #running = 0;
-  #onIdle = null;
-
-  constructor(connection, queue, handler, concurrency) {
-    super(connection, { queue });
-    this.#handler = handler;
-    this.#concurrency = Math.min(concurrency, CREDIT_MAX);
-  }
-
-  freeSlots() {
-    return Math.max(this.#concurrency - this.#running, 0);
-  }
-
-  onMessage(message, session) {
-    if (isRequest(message)) return this.#handle(message, session);
-    this.connection.report(new TypeError("skipped a message that is not a request"));
-    this.replenish();
-  }
-
-  async #handle(request, session) {
-    const reply = new Reply(request);
-    const handler = this.#handler;
-    this.#running++;
-    session.retain();
-    try {
-      const result = handler(request.data ?? null);
-      reply.json = toJson(typeof result?.then === "function" ? await result : result);
-    } catch (error) {
-      reply.error = describe(error);
-    }
-    this.#running--;
-    // Sending the reply may flush the batch, which must include the credit.
-    this.replenish();
-    this.connection.send(reply, session);
-    session.release();
-    if (!this.#running) this.#onIdle?.();
-  }
-
-  async finish() {
-    if (this.#running) await new Promise((resolve) => (this.#onIdle = resolve));
-    if (!this.starting) await this.connection.flush();
+    return `{"op":"credit","subscription":${this.#id},"credit":${credit}}`;
   }
 }
 
 export class Subscriber extends Consumer {
   #received = [];
   #readers = [];
+  #closed = null;
 
   constructor(connection, queue) {
     super(connection, { queue, group: `subscriber.${randomId()}` });
@@ -168,33 +117,34 @@ export class Subscriber extends Consumer {
     return Math.max(SUBSCRIBER_BUFFER_MESSAGES - this.#received.length, 0);
   }
 
-  onMessage(value) {
-    if (this.#readers.length) this.#readers.shift()(this.#yield(value));
-    else this.#received.push(value);
+  onMessage({ payload }) {
+    try {
+      this.#received.push(checkReceived(payload));
+    } catch (error) {
+      this.connection.report(error);
+      return this.replenish();
+    }
+    if (this.#readers.length) this.#readers.shift()(this.#take());
   }
 
   async next() {
-    if (this.isClosing) return { done: true };
-    if (this.#received.length) return this.#yield(this.#received.shift());
+    if (this.#closed) return { done: true };
+    if (this.#received.length) return this.#take();
     return new Promise((resolve) => this.#readers.push(resolve));
   }
 
-  #yield(value) {
+  #take() {
+    const value = this.#received.shift();
     // Credit for each message would cost a write for each message.
     this.replenish(SUBSCRIBER_BUFFER_MESSAGES / 2);
     return { value, done: false };
   }
 
-  close() {
+  close(timeoutMs) {
     for (const resolve of this.#readers.splice(0)) resolve({ done: true });
-    return super.close();
-  }
-
-  async finish() {
-    try {
-      await this.connection.deleteGroup(this.source.queue, this.source.group);
-    } catch (error) {
-      if (!this.starting) this.connection.report(error);
-    }
+    this.#closed ??= this.stop()
+      .then(() => this.connection.deleteGroup(this.source.queue, this.source.group))
+      .catch((error) => void (this.starting || this.connection.report(error)));
+    return within(timeoutMs, this.#closed);
   }
 }

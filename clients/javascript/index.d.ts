@@ -9,8 +9,15 @@ export interface ClientOptions {
   maxPending?: number;
   /** Spreads requests over this many partitions of their queue. Default: 1. */
   partitions?: number;
-  /** Receives background errors, such as a lost connection. By default they are logged. */
-  onError?: (error: Error) => void;
+  /**
+   * Receives background errors, such as a lost connection, or a failed handler with its error as
+   * `cause`. Default: `console.error`, which also receives what these callbacks throw.
+   */
+  onError?: (error: Error) => unknown;
+  /** Called for each new session, with the broker's host and port. */
+  onConnected?: (host: string) => unknown;
+  /** Called when that session is lost, or without an error when it is idle or its broker stops. */
+  onDisconnected?: (error?: QueenError) => unknown;
 }
 
 export interface CallOptions {
@@ -20,9 +27,40 @@ export interface CallOptions {
   signal?: AbortSignal;
 }
 
+export interface RequestOptions extends CallOptions {
+  /** Metadata for the handler, such as a trace context. */
+  headers?: Record<string, string>;
+  /** Waits until the timeout for a responder to appear, instead of failing with `no_responders`. */
+  waitForResponder?: boolean;
+}
+
+export interface StartOptions {
+  /** Ends the wait for a broker, which rejects with the signal's reason. No effect afterwards. */
+  signal?: AbortSignal;
+}
+
+export interface CloseOptions {
+  /** How long to wait for handlers before their signals are aborted. Default: 30000. */
+  timeoutMs?: number;
+}
+
+export interface RequestContext {
+  /** When the caller stops waiting, as a value of `Date.now()`. */
+  readonly deadline: number;
+  /** Aborted at the deadline, or at the limit of `close`. The handler's slot is then freed. */
+  readonly signal: AbortSignal;
+  readonly headers: Record<string, string>;
+  /** Sent with a successful reply. */
+  readonly replyHeaders: Record<string, string>;
+}
+
 export interface Service {
-  /** Stops taking requests and finishes those in progress. */
-  close(): Promise<void>;
+  /**
+   * Stops taking requests and finishes those in progress. Inside a handler it returns at once,
+   * because it would wait for itself. After the handler's first `await`, that requires V8 (Node.js
+   * or Chromium); other engines may wait for the time limit.
+   */
+  close(options?: CloseOptions): Promise<void>;
 }
 
 export interface Subscription<T> extends AsyncIterableIterator<T> {
@@ -31,29 +69,56 @@ export interface Subscription<T> extends AsyncIterableIterator<T> {
 }
 
 export class QueenError extends Error {
-  /** `handler_error`, `timeout`, `outcome_unknown`, `unavailable`, `closed` or a broker's code. */
+  /**
+   * `handler_error`, `invalid_reply`, `timeout`, `outcome_unknown`, `unavailable`, `closed`, or a
+   * broker's code such as `no_responders`.
+   */
   readonly code: string;
   /** The HTTP status of a broker error. */
   readonly status?: number;
+  /** The `code` of the handler's `ApplicationError`. */
+  readonly handlerCode?: string;
+  /** The `data` of the handler's `ApplicationError`. */
+  readonly data?: unknown;
 }
 
-/** A client of one broker or cluster, which connects on demand. Payloads are JSON values. */
+/** An expected failure, which a handler throws or returns. It is not logged. `data` is JSON. */
+export class ApplicationError extends Error {
+  constructor(code: string, message: string, data?: unknown);
+  readonly code: string;
+  readonly data: unknown;
+}
+
+/**
+ * A client of one broker or cluster, which connects on demand.
+ *
+ * Payloads are JSON values. A whole request or reply can also be bytes: an `ArrayBuffer` or a view
+ * of one, which arrives as a `Uint8Array` (in Node.js, a `Buffer`). Unknown options are a
+ * `TypeError`, and so are values that JSON would change, such as `NaN`, a `Date`, a `Map`, nested
+ * bytes or an unsafe integer.
+ */
 export class Client {
   constructor(urls?: string | string[], options?: ClientOptions);
   /** Replaces the bearer token, including that of running services and subscriptions. */
   setToken(token: string): void;
-  /** Sends a request at most once and returns the reply. */
-  request<T = unknown>(queue: string, payload: unknown, options?: CallOptions): Promise<T>;
+  /** Returns the reply of one responder, whose handler runs at most once. */
+  request<T = unknown>(queue: string, payload: unknown, options?: RequestOptions): Promise<T>;
+  /** Like `request`, and also returns the headers of the reply. */
+  requestWithHeaders<T = unknown>(
+    queue: string,
+    payload: unknown,
+    options?: RequestOptions,
+  ): Promise<{ payload: T; headers: Record<string, string> }>;
   /** Resolves when the broker has accepted the message. `ttlMs` defaults to 60000. */
   publish(queue: string, payload: unknown, options?: CallOptions & { ttlMs?: number }): Promise<void>;
-  /** Replies with the handler's result or error message. `concurrency` defaults to 64. */
+  /** Waits for a broker, then replies with the handler's results. `concurrency` defaults to 64. */
   serve<T = unknown>(
     queue: string,
-    handler: (payload: T) => unknown,
-    options?: { concurrency?: number },
+    handler: (payload: T, context: RequestContext) => unknown,
+    options?: StartOptions & { concurrency?: number },
   ): Promise<Service>;
   /** Resolves once the subscriber is registered, so it receives every later message. */
-  subscribe<T = unknown>(queue: string): Promise<Subscription<T>>;
+  subscribe<T = unknown>(queue: string, options?: StartOptions): Promise<Subscription<T>>;
   /** Closes the services and subscriptions, then fails the remaining calls with `closed`. */
-  close(): Promise<void>;
+  close(options?: CloseOptions): Promise<void>;
 }

@@ -39,7 +39,9 @@ Object.assign(platform, {
     const [response] = await once(request(url, options).end(), "response");
     return response.resume().statusCode;
   },
-  randomBase64: (length) => randomBytes(length).toString("base64"),
+  randomBytes,
+  toBase64: ({ buffer, byteOffset, length }) =>
+    Buffer.from(buffer, byteOffset, length).toString("base64"),
+  fromBase64: (text) => Buffer.from(text, "base64"),
   defer: process.nextTick,
-  warn: (error) => process.emitWarning(error),
 });

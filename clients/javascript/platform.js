@@ -6,9 +6,22 @@ export const platform = {
   httpDelete: async (url, { headers, signal }) =>
     (await fetch(url, { method: "DELETE", headers, signal })).status,
   /** Unlike `randomUUID`, `getRandomValues` is available on insecure origins. */
-  randomBase64: (length) =>
-    btoa(String.fromCharCode(...crypto.getRandomValues(new Uint8Array(length)))),
+  randomBytes: (length) => crypto.getRandomValues(new Uint8Array(length)),
+  toBase64: (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join("")),
+  fromBase64: (text) => Uint8Array.from(atob(text), (character) => character.charCodeAt(0)),
   /** Runs `callback` after the promise callbacks that are ready, and before any I/O. */
   defer: (callback) => queueMicrotask(callback),
-  warn: (error) => console.warn(error),
 };
+
+let randomText = "";
+let randomOffset = 0;
+
+/** Returns 96 random bits as 16 characters. */
+export function randomId() {
+  if (randomOffset === randomText.length) {
+    randomText = platform.toBase64(platform.randomBytes(256 * 12));
+    randomOffset = 0;
+  }
+  randomOffset += 16;
+  return randomText.slice(randomOffset - 16, randomOffset);
+}

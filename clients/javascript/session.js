@@ -1,15 +1,21 @@
 // One WebSocket to one broker. docs/sessions.md specifies the protocol.
 
 import { QueenError, brokerError } from "./errors.js";
-import { fits } from "./messages.js";
+import { parseJson } from "./payloads.js";
 import { platform } from "./platform.js";
+import { clampMs } from "./timers.js";
 
+// The broker rounds expiry times down to 100 ms.
+export const TTL_MARGIN_MS = 100;
 // A short batch lets the broker work on it while the client prepares the next.
-const FLUSH_FRAMES = 32;
-const MESSAGE_MAX_FRAMES = 1000;
+const BATCH_MAX_FRAMES = 33;
 // In UTF-16 units. A longer frame is a message of its own.
 const MESSAGE_MAX_LENGTH = 1024 * 1024;
 const LARGE_MESSAGE_LENGTH = 64 * 1024;
+
+// A quiet reply is kept in case it is rejected, until this many others have followed it.
+const RECENT_REPLIES = 1024;
+const RECENT_REPLIES_LENGTH = 32 * 1024 * 1024;
 
 // Timeouts count ticks, because a blocked event loop then uses up only one, however long it takes.
 const TICK_MS = 1000;
@@ -20,11 +26,23 @@ const SILENCE_TICKS = 7;
 const TRANSIT_TICKS = 15;
 // An unused session would keep Node.js from exiting.
 const IDLE_TICKS = 15;
+const RECENT_REPLIES_TICKS = 10;
 
 let lastId = 0;
 
-/** Returns an id for an operation or a subscription, unique among all sessions. */
+/** Returns the id of a frame, unique among all sessions. Calls have string ids instead. */
 export const nextId = () => ++lastId;
+
+/** Frames are concatenated strings, so that a payload is serialized only once. */
+export function pushFrame(fields, queue, timeLeftMs, json) {
+  const ttlMs = clampMs(timeLeftMs) + TTL_MARGIN_MS;
+  const name = JSON.stringify(queue);
+  return `{"op":"push",${fields},"queue":${name},"ttlMs":${ttlMs},"payload":${json}}`;
+}
+
+/** Exact, but measures only a text that may be too long: a UTF-16 unit takes up to 3 bytes. */
+const fits = (text, maxBytes) =>
+  3 * text.length <= maxBytes || new TextEncoder().encode(text).length <= maxBytes;
 
 /**
  * A session is open once `connected` resolves, then perhaps retired, and finally closed.
@@ -39,9 +57,12 @@ export class Session {
   hasFailed = false;
   /** Calls and handlers in progress, for which a retired session stays open. */
   #users = 0;
+  /** The frames whose result is awaited, by id. A retired session stays open for them too. */
   #operations = new Map();
   #outbox = [];
-  #credits = new Map();
+  #recentReplies = [];
+  #olderReplies = [];
+  #recentRepliesLength = 0;
   #listener;
   #socket;
   #timer;
@@ -52,19 +73,20 @@ export class Session {
   #isClosed = false;
   #onClosed;
   #bytesRead;
+  #ticks = 0;
   #silentTicks = 0;
   #transitTicks = 0;
   #idleTicks = 0;
 
-  /** `listener` has `onReply`, `onPushResult`, `onRetired` and `onClosed`. */
+  /** `listener` has `onReply`, `onCallResult`, `onError`, `onRetired` and `onClosed`. */
   constructor(url, { token, tenant, tls }, listener) {
     this.host = new URL(url).host;
     this.#listener = listener;
     this.#socket = platform.openSocket(url, tls);
     this.#socket.onopen = () => this.#flush();
     this.#socket.onmessage = ({ data }) => this.#receive(data);
-    this.#socket.onerror = ({ message }) => this.#abort(message || "connection failed");
-    this.#socket.onclose = ({ code, reason }) => this.#abort(reason || `closed with code ${code}`);
+    this.#socket.onerror = ({ message }) => this.abort(message || "connection failed");
+    this.#socket.onclose = ({ code, reason }) => this.abort(reason || `closed with code ${code}`);
     this.#timer = setInterval(() => this.#tick(), TICK_MS);
     this.closed = new Promise((resolve) => (this.#onClosed = resolve));
     this.connected = this.execute({ op: "connect", token, tenant }).then((result) => {
@@ -86,29 +108,41 @@ export class Session {
   execute(frame, id = nextId()) {
     return new Promise((resolve, reject) => {
       if (this.#isClosed) throw new QueenError("unavailable", `not connected to ${this.host}`);
-      this.#operations.set(id, { resolve, reject });
+      const onResult = (result) =>
+        result.status < 400 ? resolve(result) : reject(brokerError(result));
+      this.#operations.set(id, { onResult, reject });
       this.send({ id, encode: () => JSON.stringify({ ...frame, id }) });
     });
   }
 
   /** Resolves after the last message, which may even follow `reconnect`. */
   async unsubscribe(subscription) {
-    this.retain();
     // If this fails, the subscription has ended with the session.
     await this.execute({ op: "unsubscribe", subscription }).catch(() => {});
     this.consumers.delete(subscription);
-    this.release();
   }
 
   send(frame) {
-    if (this.#outbox.push(frame) >= FLUSH_FRAMES) this.#flush();
+    if (this.#outbox.push(frame) >= BATCH_MAX_FRAMES) this.#flush();
     else this.#scheduleFlush();
   }
 
-  /** Adds credit, after the other frames of the next batch. */
-  grant(subscription, credit) {
-    this.#credits.set(subscription, credit + (this.#credits.get(subscription) ?? 0));
-    this.#scheduleFlush();
+  /** Passes a later result to `reply.onResult`. Returns whether the reply may be quiet. */
+  trackReply(reply) {
+    this.#recentRepliesLength += reply.body.length;
+    const count = this.#recentReplies.push(reply);
+    if (count === RECENT_REPLIES || this.#recentRepliesLength > RECENT_REPLIES_LENGTH) {
+      this.#dropOlderReplies();
+    }
+    // The session would otherwise close before a rejection arrives.
+    if (this.#isRetired) this.#operations.set(reply.id, reply);
+    return !this.#isRetired;
+  }
+
+  #dropOlderReplies() {
+    this.#olderReplies = this.#recentReplies;
+    this.#recentReplies = [];
+    this.#recentRepliesLength = 0;
   }
 
   retain() {
@@ -127,7 +161,7 @@ export class Session {
     this.#isRetired = true;
     this.#listener.onRetired(this);
     if (this.#replyTo) this.#scheduleFlush();
-    else this.#abort("cancelled");
+    else this.abort("cancelled");
   }
 
   #scheduleFlush() {
@@ -139,58 +173,51 @@ export class Session {
   #scheduledFlush = () => {
     this.#isFlushScheduled = false;
     this.#flush();
-    if (this.#isRetired && !this.#users && this.isOpen) this.#socket.close(1000);
+    const isUnused = !this.#users && !this.#operations.size;
+    if (this.#isRetired && isUnused && this.isOpen) this.#socket.close(1000);
   };
 
   #flush() {
     if (!this.isOpen) return;
     const now = performance.now();
     const batch = { session: this, replyTo: this.#replyTo, now, random: Math.random() };
-    const frames = [];
+    const maxLength = Math.min(MESSAGE_MAX_LENGTH, this.#maxMessageBytes / 3);
+    let message = "";
     for (const frame of this.#outbox) {
       const text = frame.encode(batch);
       if (text === null) continue;
-      if (fits(text, this.#maxMessageBytes - "[]".length)) frames.push(text);
-      else this.#rejectOversized(frame);
+      if (!fits(text, this.#maxMessageBytes - "[]".length)) {
+        this.#rejectOversized(frame);
+      } else if (message && message.length + text.length + "[,]".length <= maxLength) {
+        message += `,${text}`;
+      } else {
+        this.#write(message);
+        message = text;
+      }
     }
     this.#outbox = [];
-    if (this.#credits.size) {
-      for (const [subscription, credit] of this.#credits) {
-        frames.push(`{"op":"credit","subscription":${subscription},"credit":${credit}}`);
-      }
-      this.#credits = new Map();
-    }
-    this.#write(frames);
+    this.#write(message);
   }
 
   #write(frames) {
-    const maxLength = Math.min(MESSAGE_MAX_LENGTH, this.#maxMessageBytes / 3);
-    for (let index = 0; index < frames.length; ) {
-      const end = Math.min(frames.length, index + MESSAGE_MAX_FRAMES);
-      let text = `[${frames[index++]}`;
-      while (index < end && text.length + frames[index].length + 2 <= maxLength) {
-        text += `,${frames[index++]}`;
-      }
-      if (text.length > LARGE_MESSAGE_LENGTH) this.#transitTicks = TRANSIT_TICKS;
-      this.#socket.send(`${text}]`);
-    }
+    if (frames.length > LARGE_MESSAGE_LENGTH) this.#transitTicks = TRANSIT_TICKS;
+    if (frames) this.#socket.send(`[${frames}]`);
   }
 
   /** The broker would close the session, which would fail the other calls too. */
-  #rejectOversized({ id, queue: name }) {
+  #rejectOversized(frame) {
     const error = `the message exceeds the broker's limit of ${this.#maxMessageBytes} bytes`;
-    const queue = typeof name === "string" ? name : undefined;
-    const result = { id, queue, status: 413, code: "body_too_large", error };
-    queueMicrotask(() => this.#onResult(result));
+    const result = { id: frame.id, status: 413, code: "body_too_large", error };
+    queueMicrotask(() => this.#onResult(result, frame));
   }
 
   #receive(text) {
     if (this.#isClosed) return;
     this.#silentTicks = 0;
     try {
-      for (const frame of JSON.parse(text)) this.#dispatch(frame);
+      for (const frame of parseJson(text)) this.#dispatch(frame);
     } catch (error) {
-      this.#abort(`malformed message: ${error.message}`);
+      this.abort(`malformed message: ${error.message}`);
     }
   }
 
@@ -211,13 +238,16 @@ export class Session {
     }
   }
 
-  #onResult(result) {
-    // The id of a reply is chosen by its caller, and may equal that of an operation.
-    const operation = result.queue === undefined && this.#operations.get(result.id);
-    if (!operation) return this.#listener.onPushResult(this, result);
-    this.#operations.delete(result.id);
-    if (result.status < 400) operation.resolve(result);
-    else operation.reject(brokerError(result));
+  #onResult(result, frame) {
+    const { id } = result;
+    if (typeof id === "string") return this.#listener.onCallResult(this, result);
+    const hasId = (reply) => reply.id === id;
+    frame ??=
+      this.#operations.get(id) ?? this.#recentReplies.find(hasId) ?? this.#olderReplies.find(hasId);
+    this.#operations.delete(id);
+    if (frame) frame.onResult(result, this);
+    else if (result.status >= 400) this.#listener.onError(brokerError(result));
+    if (this.#isRetired) this.#scheduleFlush();
   }
 
   #tick() {
@@ -228,13 +258,14 @@ export class Session {
     this.#transitTicks--;
     let limit = this.#transitTicks >= 0 ? TRANSIT_TICKS : SILENCE_TICKS;
     if (readyState === CONNECTING) limit = HANDSHAKE_TICKS;
-    if (this.#silentTicks >= limit) return this.#abort("timed out");
+    if (this.#silentTicks >= limit) return this.abort("timed out");
     if (this.#silentTicks === PING_TICKS) this.execute({ op: "ping" }).catch(() => {});
+    if (++this.#ticks % RECENT_REPLIES_TICKS === 0) this.#dropOlderReplies();
     if (this.#users || this.consumers.size) this.#idleTicks = 0;
     else if (++this.#idleTicks === IDLE_TICKS) this.retire();
   }
 
-  #abort(reason) {
+  abort(reason) {
     if (this.#isClosed) return;
     this.#isClosed = this.hasFailed = true;
     clearInterval(this.#timer);
@@ -243,7 +274,7 @@ export class Session {
     const error = this.#closeError(reason);
     const unsentPushes = this.#outbox.filter((frame) => "queue" in frame);
     this.#listener.onClosed(this, error, unsentPushes);
-    for (const { reject } of this.#operations.values()) reject(error);
+    for (const { reject } of this.#operations.values()) reject?.(error);
     this.#onClosed();
   }
 

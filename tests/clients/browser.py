@@ -26,6 +26,21 @@ REQUEST_REPLY = """async () => {
   return (await Promise.all(calls)).every((reply, index) => reply === payloads[index]);
 }"""
 
+BYTES = """async () => {
+  const bytes = Uint8Array.from({ length: 200_000 }, (_, index) => index).subarray(1);
+  const reply = await client.request("echo", bytes, { timeoutMs: 60_000 });
+  return reply instanceof Uint8Array && reply.join() === bytes.join();
+}"""
+
+CLOSE_IN_HANDLER = """async () => {
+  const service = await client.serve("once", async () => {
+    await new Promise((resolve) => setTimeout(resolve));
+    await service.close();
+    return "closed";
+  });
+  return client.request("once", null, { timeoutMs: 60_000 });
+}"""
+
 SUBSCRIBE = """async () => {
   window.subscription = await client.subscribe("news");
   await client.publish("news", { title: "hello" }, { timeoutMs: 60_000 });
@@ -33,6 +48,7 @@ SUBSCRIBE = """async () => {
 }"""
 
 SERVE_ERROR = "client.serve('refused', () => {}).then(() => 'accepted', (error) => error.code)"
+REQUEST_ERROR = "client.request('refused', null, { timeoutMs: 1000 }).catch((error) => error.code)"
 
 
 class Files(SimpleHTTPRequestHandler):
@@ -65,6 +81,8 @@ def groups(queue):
 def check_allowed_origin():
     page = open_page("app.example", TOKEN)
     assert page.evaluate(REQUEST_REPLY)
+    assert page.evaluate(BYTES)
+    assert page.evaluate(CLOSE_IN_HANDLER) == "closed"
     assert page.evaluate(SUBSCRIBE) == {"title": "hello"}
     assert len(groups("news")) == 1
     page.evaluate("subscription.close()")
@@ -75,7 +93,7 @@ def check_allowed_origin():
 def check_refusals():
     assert open_page("app.example", "invalid").evaluate(SERVE_ERROR) == "unauthorized"
     # A browser does not tell a page why a handshake failed.
-    assert open_page("other.example", TOKEN).evaluate(SERVE_ERROR) == "unavailable"
+    assert open_page("other.example", TOKEN).evaluate(REQUEST_ERROR) == "unavailable"
 
 
 files = ThreadingHTTPServer(("127.0.0.1", 0), partial(Files, directory="clients/javascript"))

@@ -1,33 +1,82 @@
 // Runs test commands on the JavaScript library. driver.rs describes the protocol.
 
 import { createInterface } from "node:readline";
-import { Client } from "../../../clients/javascript/index.js";
+import { inspect } from "node:util";
+import { ApplicationError, Client } from "../../../clients/javascript/index.js";
 
-const { urls, ca, ...options } = JSON.parse(process.argv[2]);
-const client = new Client(urls, { tls: { ca }, ...options });
-const [controllers, consumers] = [{}, {}];
+const events = [];
+const controllers = {};
+const consumers = {};
 let release;
 const released = new Promise((resolve) => (release = resolve));
 
-async function handle(data) {
+// The library logs what its callbacks throw, which here is every event.
+console.error = () => {};
+
+function recordAndThrow(event) {
+  events.push(event);
+  throw new Error("a callback failed");
+}
+
+const { urls, ca, ...options } = JSON.parse(process.argv[2]);
+const client = new Client(urls, {
+  tls: { ca },
+  onConnected: () => recordAndThrow("connected"),
+  onDisconnected: async () => recordAndThrow("disconnected"),
+  onError: (error) => recordAndThrow(`log: ${inspect(error)}`),
+  ...options,
+});
+
+async function handle(queue, data, context) {
+  for (const [name, value] of Object.entries(context.headers)) {
+    context.replyHeaders[`echo-${name}`] = value;
+  }
   if (data === "fail") throw new Error("out of stock");
   if (data === "panic") throw Object.create(null);
+  if (data === "reject") throw new ApplicationError("sold_out", "no tea", { left: 0 });
+  if (data === "deadline") return context.deadline - Date.now();
+  if (data === "nan") return NaN;
   if (data === "block") await released;
+  if (data === "close") await consumers[queue].close();
+  if (data === "hang") {
+    events.push("started");
+    context.signal.onabort = () => events.push("cancelled");
+    await new Promise(() => {});
+  }
   return data;
 }
 
-async function execute({ op, queue, data, timeoutMs }, signal) {
+function toPayload(data) {
+  if (data === "$nan") return { a: [NaN] };
+  if (data === "$infinity") return Infinity;
+  return data?.$bytes ? Buffer.from(data.$bytes) : data;
+}
+
+const fromPayload = (value) => (value instanceof Uint8Array ? { $bytes: [...value] } : value);
+
+async function request({ queue, data, timeoutMs, headers, waitForResponder }, signal) {
+  const options = { timeoutMs, headers, waitForResponder, signal };
+  if (!headers) return fromPayload(await client.request(queue, toPayload(data), options));
+  const reply = await client.requestWithHeaders(queue, toPayload(data), options);
+  return { data: fromPayload(reply.payload), headers: reply.headers };
+}
+
+async function execute(command, signal) {
+  const { op, queue, data, timeoutMs } = command;
   const keep = (consumer) => void (consumers[queue] = consumer);
+  const handler = (data, context) => handle(queue, data, context);
   const operations = {
-    request: () => client.request(queue, data, { timeoutMs, signal }),
-    publish: () => client.publish(queue, data, { timeoutMs }),
-    serve: () => client.serve(queue, handle, { concurrency: data }).then(keep),
-    subscribe: () => client.subscribe(queue).then(keep),
+    request: () => request(command, signal),
+    requestInteger: () => request(command, signal).then(String),
+    publish: () => client.publish(queue, toPayload(data), { timeoutMs }),
+    serve: () => client.serve(queue, handler, { concurrency: data, signal }).then(keep),
+    subscribe: () => client.subscribe(queue, { signal }).then(keep),
     next: async () => (await consumers[queue].next()).value,
-    close: () => consumers[queue].close(),
+    close: () => consumers[queue].close({ timeoutMs }),
     cancel: () => controllers[data].abort(),
     busy: () => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, data),
     token: () => client.setToken(data),
+    events: () => events,
     release,
   };
   const result = operations[op]();
@@ -35,11 +84,18 @@ async function execute({ op, queue, data, timeoutMs }, signal) {
   return { Ok: (await result) ?? null };
 }
 
+function describe(error) {
+  const { code, handlerCode, message, data } = error;
+  if (handlerCode) return { Ok: { handlerCode, message, data } };
+  const isInvalid = error instanceof TypeError || code === "invalid_reply";
+  return { Err: [isInvalid ? "invalid" : String(code), message] };
+}
+
 for await (const line of createInterface({ input: process.stdin })) {
   for (const [tag, command] of JSON.parse(line)) {
     controllers[tag] = new AbortController();
     execute(command, controllers[tag].signal)
-      .catch((error) => ({ Err: [String(error.code), error.message] }))
+      .catch(describe)
       .then((outcome) => console.log(JSON.stringify([tag, outcome])));
   }
 }

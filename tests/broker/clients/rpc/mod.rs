@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::clients::scripts::{python, script_dir};
+use crate::clients::scripts::{node, python, script_dir};
 use crate::support::setup::in_parallel;
 use crate::support::{Broker, BrokerBuilder, Queue, Setup, eventually_within, shared};
 use driver::{Command, DEADLINE, Driver, LANGUAGES, Language, command};
@@ -256,6 +256,16 @@ fn concurrent_requests_keep_their_own_ttl() {
         let [long, short] = [0, 1].map(|index| popped["messages"][index]["expiresAt"].as_str());
         assert!(long.unwrap() > short.unwrap(), "{popped}");
     });
+}
+
+#[test]
+fn javascript_library_passes_its_own_checks() {
+    let broker = broker();
+    let checks = std::process::Command::new(node())
+        .arg(script_dir().join("rpc/javascript_checks.mjs"))
+        .args([&broker.url(), &broker.queue("echo").name])
+        .status();
+    assert!(checks.unwrap().success());
 }
 
 #[test]

@@ -1,0 +1,193 @@
+// Runs a handler for each request, within the caller's deadline, and sends its reply.
+
+import { Consumer } from "./consumers.js";
+import { ApplicationError, QueenError, brokerError, closedError, isTransient } from "./errors.js";
+import { decodeHeaders, decodePayload, encodeBody, toJson } from "./payloads.js";
+import { TTL_MARGIN_MS, nextId, pushFrame } from "./session.js";
+import { Deadlines, clampMs, within } from "./timers.js";
+
+const CREDIT_MAX = 1_000_000;
+
+/**
+ * Whether a handler is calling, or awaiting the caller. V8 includes awaiting functions in stack
+ * traces at no cost per request, whereas `AsyncLocalStorage` slows down every promise.
+ */
+export function isInHandler() {
+  const limit = Error.stackTraceLimit;
+  Reflect.set(Error, "stackTraceLimit", Infinity);
+  const { stack } = new Error();
+  Reflect.set(Error, "stackTraceLimit", limit);
+  return String(stack).includes(Service.prototype.runQueenHandler.name);
+}
+
+/** A handler can throw any value, including one that `String` rejects. */
+function describe(error) {
+  try {
+    return String(error?.message || error);
+  } catch {
+    return "the handler failed";
+  }
+}
+
+function isRequest(payload) {
+  const { id, replyTo, timeoutMs = 0 } = payload ?? {};
+  const hasId = typeof id === "string" || Number.isSafeInteger(id);
+  return hasId && typeof replyTo === "string" && typeof timeoutMs === "number";
+}
+
+const errorBody = (message) => `"error":${toJson(String(message))}`;
+
+/** Exists from the arrival of its request. */
+class Reply {
+  /** Of the last frame. */
+  id = 0;
+  index = -1;
+  body = "";
+  controller = null;
+  backoff = null;
+  #isReplaced = false;
+
+  constructor(connection, session, { payload, ttlMs = Infinity }) {
+    const { id, replyTo, timeoutMs = 30_000 } = payload;
+    this.connection = connection;
+    this.session = session;
+    this.callId = id;
+    this.queue = replyTo;
+    this.deadline = performance.now() + clampMs(Math.min(timeoutMs, ttlMs + TTL_MARGIN_MS));
+  }
+
+  isWanted(now) {
+    return now < this.deadline;
+  }
+
+  encode({ session, now }) {
+    this.id = nextId();
+    const fields = `"id":${this.id},"quiet":${session.trackReply(this)}`;
+    const envelope = `{"id":${JSON.stringify(this.callId)},${this.body}}`;
+    return pushFrame(fields, this.queue, this.deadline - now, envelope);
+  }
+
+  onResult(result, session) {
+    if (result.status < 400) return;
+    const isWanted = this.isWanted(performance.now());
+    if (isTransient(result) && isWanted) return this.connection.resubmit(this);
+    const error = brokerError(result);
+    this.connection.report(error);
+    if (!isWanted || this.#isReplaced || error.code === "outcome_unknown") return;
+    // A short error may be accepted where the reply was not, and spares the caller its timeout.
+    this.#isReplaced = true;
+    this.body = errorBody(`reply rejected: ${error.code}: ${error.message}`);
+    this.connection.send(this, session);
+  }
+}
+
+class RequestContext {
+  replyHeaders = {};
+  #reply;
+
+  constructor(request, reply) {
+    this.headers = decodeHeaders(request);
+    this.#reply = reply;
+  }
+
+  get deadline() {
+    return Date.now() + Math.round(this.#reply.deadline - performance.now());
+  }
+
+  /** Created on demand, because that takes longer than the rest of a call. */
+  get signal() {
+    return (this.#reply.controller ??= new AbortController()).signal;
+  }
+}
+
+export class Service extends Consumer {
+  /** The replies of the handlers that have a slot. */
+  #running = new Deadlines((reply) => this.#expire(reply));
+  #idleWaiters = [];
+  #handler;
+  #concurrency;
+
+  constructor(connection, queue, handler, concurrency) {
+    super(connection, { queue });
+    this.#handler = handler;
+    this.#concurrency = Math.min(concurrency, CREDIT_MAX);
+  }
+
+  freeSlots() {
+    return Math.max(this.#concurrency - this.#running.items.length, 0);
+  }
+
+  onMessage(message, session) {
+    if (!isRequest(message.payload)) {
+      this.connection.report(new TypeError("skipped a message that is not a request"));
+      return this.replenish();
+    }
+    const reply = new Reply(this.connection, session, message);
+    this.#running.add(reply);
+    session.retain();
+    this.runQueenHandler(message.payload, reply);
+  }
+
+  /** `isInHandler` looks for this name, which minifiers keep because it is public. */
+  async runQueenHandler(request, reply) {
+    const context = new RequestContext(request, reply);
+    const handler = this.#handler;
+    try {
+      let result = handler(decodePayload(request), context);
+      if (typeof result?.then === "function") result = await result;
+      if (result instanceof ApplicationError) throw result;
+      this.#finish(reply, encodeBody(result, context.replyHeaders));
+    } catch (error) {
+      // A handler that was cancelled has been reported, and usually throws its signal's reason.
+      if (reply.index >= 0) this.#finish(reply, this.#onFailure(error));
+    }
+  }
+
+  async close(timeoutMs) {
+    const idle = this.stop().then(() => {
+      if (this.#running.items.length) return new Promise((done) => this.#idleWaiters.push(done));
+    });
+    await within(timeoutMs, idle);
+    for (const reply of [...this.#running.items]) {
+      this.#cancel(reply, closedError(), errorBody("the service closed before the handler ended"));
+    }
+    await this.connection.flush();
+  }
+
+  /** Returns the body of the reply. */
+  #onFailure(cause) {
+    try {
+      if (cause instanceof ApplicationError) {
+        const { message, code, data } = cause;
+        return `${errorBody(message)},"code":${toJson(code)},"data":${toJson(data)}`;
+      }
+    } catch (error) {
+      cause = error;
+    }
+    const message = describe(cause);
+    const text = `the handler of "${this.source.queue}" failed: ${message}`;
+    this.connection.report(new QueenError("handler_error", text, { cause }));
+    return errorBody(message);
+  }
+
+  /** The caller has timed out too, so it needs no reply. */
+  #expire(reply) {
+    const text = `the handler of "${this.source.queue}" did not end before the caller's deadline`;
+    this.#cancel(reply, new QueenError("timeout", text), null);
+  }
+
+  #cancel(reply, reason, body) {
+    this.#finish(reply, body);
+    this.connection.report(reason);
+    (reply.controller ??= new AbortController()).abort(reason);
+  }
+
+  #finish(reply, body) {
+    if (!this.#running.delete(reply)) return;
+    reply.body = body;
+    if (body !== null) this.connection.send(reply, reply.session);
+    this.replenish();
+    reply.session.release();
+    if (!this.#running.items.length) while (this.#idleWaiters.length) this.#idleWaiters.pop()();
+  }
+}

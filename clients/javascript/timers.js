@@ -1,0 +1,78 @@
+// Backoff, deadlines and time limits. Times are those of `performance.now()`.
+
+const DURATION_MAX_MS = 86_400_000;
+const BACKOFF_MIN_MS = 20;
+const BACKOFF_RESET_MS = 3000;
+// Limits how often all deadlines are scanned while many of them pass.
+const EXPIRY_INTERVAL_MS = 10;
+
+export const clampMs = (ms) => (ms > 0 ? Math.ceil(Math.min(ms, DURATION_MAX_MS)) : 0);
+
+/** Waits for `promise`, but no longer than `timeoutMs`. */
+export function within(timeoutMs, promise) {
+  let timer;
+  const limit = new Promise((resolve) => (timer = setTimeout(resolve, clampMs(timeoutMs))));
+  return Promise.race([promise, limit]).finally(() => clearTimeout(timer));
+}
+
+/** Delays that start at zero, and grow for as long as attempts follow each other closely. */
+export class Backoff {
+  #delayMs = 0;
+  #lastAt = -Infinity;
+
+  nextMs(maxMs = 1000) {
+    const now = performance.now();
+    const doubledMs = Math.min(Math.max(2 * this.#delayMs, BACKOFF_MIN_MS), maxMs);
+    this.#delayMs = now - this.#lastAt > BACKOFF_RESET_MS ? 0 : doubledMs;
+    this.#lastAt = now;
+    return (this.#delayMs * (1 + Math.random())) / 2;
+  }
+}
+
+/**
+ * A set of objects with a `deadline`, and an `index` that is -1 outside the set.
+ * One timer for the earliest deadline is cheaper than one for each object.
+ */
+export class Deadlines {
+  items = [];
+  #timer;
+  #timerAt = Infinity;
+  #onExpired;
+
+  /** `onExpired` must delete its argument. */
+  constructor(onExpired) {
+    this.#onExpired = onExpired;
+  }
+
+  add(item) {
+    item.index = this.items.push(item) - 1;
+    this.#expireAt(item.deadline);
+  }
+
+  /** Returns whether `item` was in the set. */
+  delete(item) {
+    if (item.index < 0) return false;
+    const last = this.items.pop();
+    last.index = item.index;
+    if (last !== item) this.items[last.index] = last;
+    item.index = -1;
+    return true;
+  }
+
+  #expireAt(time) {
+    if (time >= this.#timerAt) return;
+    clearTimeout(this.#timer);
+    this.#timerAt = time;
+    this.#timer = setTimeout(() => this.#expire(), clampMs(time - performance.now()));
+    // The timer outlasts its item. The connection keeps Node.js running while there is work.
+    this.#timer.unref?.();
+  }
+
+  #expire() {
+    const now = performance.now();
+    this.#timerAt = Infinity;
+    this.items.filter((item) => item.deadline <= now).forEach(this.#onExpired);
+    const earliest = this.items.reduce((time, item) => Math.min(time, item.deadline), Infinity);
+    this.#expireAt(Math.max(earliest, now + EXPIRY_INTERVAL_MS));
+  }
+}

@@ -1,0 +1,124 @@
+// Checks behavior that is specific to the JavaScript library. Arguments: URL QUEUE.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { setImmediate } from "node:timers/promises";
+import { ApplicationError, Client } from "../../../clients/javascript/index.js";
+
+const [url, prefix] = process.argv.slice(2);
+const LONG = { timeoutMs: 60_000 };
+const echo = (payload) => payload;
+
+function push(queue, json) {
+  const body = `{"queue":${JSON.stringify(queue)},"messages":[{"payload":${json}}]}`;
+  return fetch(`${url}/api/v1/ephemeral/push`, { method: "POST", body });
+}
+
+const checks = {
+  async buffersAndTheirViewsAreBytes(client, queue) {
+    await client.serve(queue, echo);
+    const { buffer } = Uint8Array.of(0, 1, 254, 255);
+    for (const [payload, bytes] of [
+      [buffer, [0, 1, 254, 255]],
+      [Buffer.from(buffer, 1, 2), [1, 254]],
+      [new Uint16Array(buffer, 2), [254, 255]],
+      [new DataView(buffer, 3), [255]],
+      [new Uint8Array(), []],
+    ]) {
+      assert.deepEqual(await client.request(queue, payload, LONG), Buffer.from(bytes));
+    }
+  },
+
+  async valuesArriveIntactOrAreRefused(client, queue) {
+    await client.serve(queue, echo);
+    const cycle = [];
+    cycle.push(cycle);
+    const objects = [new Map(), new Set(), new Date(), new Error(), cycle, [Buffer.of(1)]];
+    for (const value of [...objects, NaN, -Infinity, 2 ** 53, 1n, [undefined], echo, Symbol()]) {
+      await assert.rejects(client.request(queue, value), TypeError);
+      await assert.rejects(client.publish(queue, { value }), TypeError);
+    }
+    const intact = [1 - 2 ** 53, 6.02e23, 0.1 + 0.2, '\\":18446744073709551617', { a: null }];
+    assert.deepEqual(await client.request(queue, intact, LONG), intact);
+    const converted = { absent: undefined, custom: { toJSON: () => 1 } };
+    assert.deepEqual(await client.request(queue, converted, LONG), { custom: 1 });
+  },
+
+  async subscriberReportsAndSkipsNumbersThatWouldChange(client, queue, errors) {
+    const subscription = await client.subscribe(queue);
+    for (const json of ['{"n":[-9007199254740993]}', "1e999", "1e16"]) await push(queue, json);
+    assert.equal((await subscription.next()).value, 1e16);
+    assert.equal(errors.length, 2);
+  },
+
+  async invalidOptionsAreRejected(client, queue) {
+    assert.throws(() => new Client(url, { maxpending: 1 }), /unknown option "maxpending"/);
+    for (const call of [
+      () => client.request(queue, 1, { timeout: 1 }),
+      () => client.request(queue, 1, 1000),
+      () => client.request(queue, 1, { timeoutMs: "1" }),
+      () => client.request(queue, 1, { headers: { attempt: 1 } }),
+      () => client.publish(queue, 1, { ttl: 1 }),
+      () => client.serve(queue, echo, { concurency: 1 }),
+      () => client.serve(queue, echo, { concurrency: 0 }),
+      () => client.subscribe(queue, { group: "a" }),
+      () => client.close({ timeout: 1 }),
+    ]) {
+      await assert.rejects(call, TypeError);
+    }
+  },
+
+  async applicationErrorCanBeReturned(client, queue, errors) {
+    await client.serve(queue, (data) => new ApplicationError("sold_out", "no tea", data ?? NaN));
+    const expected = { code: "handler_error", handlerCode: "sold_out", message: "no tea", data: 0 };
+    await assert.rejects(client.request(queue, 0, LONG), expected);
+    assert.deepEqual(errors, []);
+    await assert.rejects(client.request(queue, null, LONG), { code: "handler_error" });
+    assert.match(errors[0].cause.stack, /TypeError: .*NaN.*\n +at /);
+  },
+
+  async handlerCanCloseItsServiceAndClientAfterAnAwait(client, queue) {
+    const worker = new Client(url);
+    async function closeAtDepth(depth) {
+      await setImmediate();
+      if (depth) return await closeAtDepth(depth - 1);
+      await service.close();
+      await worker.close();
+      return "closed";
+    }
+    const service = await worker.serve(queue, closeAtDepth);
+    assert.equal(await client.request(queue, 20, LONG), "closed");
+  },
+
+  async closeWaitsForHandlersUntilItsLimit(client, queue) {
+    let onStart;
+    const started = new Promise((resolve) => (onStart = resolve));
+    const service = await client.serve(queue, (_, { signal }) => {
+      onStart(signal);
+      return once(signal, "abort");
+    });
+    const failed = assert.rejects(client.request(queue, 1, LONG), /the service closed/);
+    const signal = await started;
+    await service.close({ timeoutMs: 50 });
+    assert.equal(signal.reason.code, "closed");
+    await failed;
+  },
+
+  async waitForABrokerEndsWithItsSignalOrTheClient() {
+    const client = new Client("http://127.0.0.1:1", { onError() {} });
+    const signal = AbortSignal.timeout(50);
+    const closed = assert.rejects(client.subscribe("news"), { code: "closed" });
+    await assert.rejects(client.serve("echo", echo, { signal }), { name: "TimeoutError" });
+    await client.close();
+    await closed;
+  },
+};
+
+// The process must end by itself once its clients are closed.
+setTimeout(() => assert.fail("timed out"), 120_000).unref();
+for (const [name, check] of Object.entries(checks)) {
+  const errors = [];
+  const client = new Client(url, { onError: (error) => errors.push(error) });
+  await check(client, `${prefix}.${name}`, errors);
+  await client.close();
+}

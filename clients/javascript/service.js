@@ -7,6 +7,7 @@ import { TTL_MARGIN_MS, nextId, pushFrame } from "./session.js";
 import { Deadlines, clampMs, within } from "./timers.js";
 
 const CREDIT_MAX = 1_000_000;
+const DEFAULT_TIMEOUT_MS = 30_000;
 
 /**
  * Whether a handler is calling, or awaiting the caller. V8 includes awaiting functions in stack
@@ -47,13 +48,14 @@ class Reply {
   backoff = null;
   #isReplaced = false;
 
-  constructor(connection, session, { payload, ttlMs = Infinity }) {
-    const { id, replyTo, timeoutMs = 30_000 } = payload;
+  constructor(connection, session, { payload, ttlMs }) {
+    const { id, replyTo, timeoutMs = ttlMs ?? DEFAULT_TIMEOUT_MS } = payload;
+    const timeLeftMs = Math.min(timeoutMs, (ttlMs ?? Infinity) + TTL_MARGIN_MS);
     this.connection = connection;
     this.session = session;
     this.callId = id;
     this.queue = replyTo;
-    this.deadline = performance.now() + clampMs(Math.min(timeoutMs, ttlMs + TTL_MARGIN_MS));
+    this.deadline = performance.now() + clampMs(timeLeftMs);
   }
 
   isWanted(now) {

@@ -5,7 +5,7 @@ import { Calls, Publish, Request } from "./calls.js";
 import { Connection } from "./connection.js";
 import { Subscriber } from "./consumers.js";
 import { closedError } from "./errors.js";
-import { Service, isInHandler } from "./service.js";
+import { Service, isInHandler, onReplyRejected } from "./service.js";
 
 export { ApplicationError, QueenError } from "./errors.js";
 
@@ -70,6 +70,7 @@ export class Client {
         this.#requests.onResult(session, result);
         this.#publishes.onResult(session, result);
       },
+      onReplyRejected: (...event) => onReplyRejected(this.#connection, ...event),
       failCalls: (session, error) => {
         this.#requests.failAll(session, error);
         this.#publishes.failAll(session, error);

@@ -40,7 +40,7 @@ export class Connection {
   #callbacks;
   #listener;
 
-  /** `listener` has `onReply`, `onCallResult` and `failCalls`. */
+  /** `listener` has `onReply`, `onCallResult`, `onReplyRejected` and `failCalls`. */
   constructor(urls, { token, tenant, tls, ...callbacks }, listener) {
     this.#urls = [urls].flat().map(apiUrl);
     if (!this.#urls.length) throw new TypeError("expected at least one URL");
@@ -48,7 +48,6 @@ export class Connection {
     this.#callbacks = callbacks;
     this.#listener = {
       ...listener,
-      onError: (error) => this.report(error),
       onRetired: (session) => this.#onRetired(session),
       onClosed: (session, error, unsentPushes) => this.#onClosed(session, error, unsentPushes),
     };

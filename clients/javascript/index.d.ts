@@ -111,7 +111,7 @@ export class Client {
   ): Promise<{ payload: T; headers: Record<string, string> }>;
   /** Resolves when the broker has accepted the message. `ttlMs` defaults to 60000. */
   publish(queue: string, payload: unknown, options?: CallOptions & { ttlMs?: number }): Promise<void>;
-  /** Waits for a broker, then replies with the handler's results. `concurrency` defaults to 64. */
+  /** Waits for a broker, then serves `queue` in the background. `concurrency` defaults to 64. */
   serve<T = unknown>(
     queue: string,
     handler: (payload: T, context: RequestContext) => unknown,

@@ -7,6 +7,7 @@ import { TTL_MARGIN_MS, nextId, pushFrame } from "./session.js";
 import { Deadlines, clampMs, within } from "./timers.js";
 
 const CREDIT_MAX = 1_000_000;
+const QUIET_REPLY_MAX_LENGTH = 4096;
 const DEFAULT_TIMEOUT_MS = 30_000;
 
 /**
@@ -62,11 +63,18 @@ class Reply {
     return now < this.deadline;
   }
 
-  encode({ session, now }) {
+  encode(batch) {
+    const { session, now } = batch;
     this.id = nextId();
-    const fields = `"id":${this.id},"quiet":${session.trackReply(this)}`;
     const envelope = `{"id":${JSON.stringify(this.callId)},${this.body}}`;
-    return pushFrame(fields, this.queue, this.deadline - now, envelope);
+    const isShort = envelope.length + this.queue.length <= QUIET_REPLY_MAX_LENGTH;
+    // A retired session must stay open for a rejection, and a second attempt needs this object.
+    const isQuiet = isShort && session.acceptsWork && !this.backoff && !this.#isReplaced;
+    const fields = `"id":${this.id},"quiet":${isQuiet}`;
+    const frame = pushFrame(fields, this.queue, this.deadline - now, envelope);
+    if (isQuiet) batch.quietReplies += `${frame}\n`;
+    else session.expectResult(this);
+    return frame;
   }
 
   onResult(result, session) {
@@ -81,6 +89,16 @@ class Reply {
     this.body = errorBody(`reply rejected: ${error.code}: ${error.message}`);
     this.connection.send(this, session);
   }
+}
+
+/** Restores a quiet reply from its `frame`, if the session still has that. */
+export function onReplyRejected(connection, session, result, frame) {
+  if (!frame) return connection.report(brokerError(result));
+  const { id, ...fields } = frame.payload;
+  const payload = { id, replyTo: frame.queue, timeoutMs: frame.ttlMs - TTL_MARGIN_MS };
+  const reply = new Reply(connection, session, { payload });
+  reply.body = JSON.stringify(fields).slice(1, -1);
+  reply.onResult(result, session);
 }
 
 class RequestContext {

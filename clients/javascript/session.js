@@ -13,9 +13,8 @@ const BATCH_MAX_FRAMES = 33;
 const MESSAGE_MAX_LENGTH = 1024 * 1024;
 const LARGE_MESSAGE_LENGTH = 64 * 1024;
 
-// A quiet reply is kept in case it is rejected, until this many others have followed it.
-const RECENT_REPLIES = 1024;
-const RECENT_REPLIES_LENGTH = 32 * 1024 * 1024;
+// Holds at least a batch of quiet replies, and typically a few thousand.
+const REPLY_LOG_BYTES = 1024 * 1024;
 
 // Timeouts count ticks, because a blocked event loop then uses up only one, however long it takes.
 const TICK_MS = 1000;
@@ -26,7 +25,6 @@ const SILENCE_TICKS = 7;
 const TRANSIT_TICKS = 15;
 // An unused session would keep Node.js from exiting.
 const IDLE_TICKS = 15;
-const RECENT_REPLIES_TICKS = 10;
 
 let lastId = 0;
 
@@ -45,6 +43,37 @@ const fits = (text, maxBytes) =>
   3 * text.length <= maxBytes || new TextEncoder().encode(text).length <= maxBytes;
 
 /**
+ * The latest quiet replies, in case the broker rejects one. They are kept in two alternating
+ * buffers, because objects or strings that live this long make the GC several times slower.
+ */
+class ReplyLog {
+  #pages = [0, 1].map(() => ({ bytes: new Uint8Array(REPLY_LOG_BYTES), batches: [] }));
+  #encoder = new TextEncoder();
+
+  /** `lines` has a frame on each line, and `lastId` is not less than their ids. */
+  add(lines, lastId, sentAt) {
+    const [{ bytes, batches }] = this.#pages;
+    const start = batches.at(-1)?.end ?? 0;
+    const { read, written } = this.#encoder.encodeInto(lines, bytes.subarray(start));
+    if (read === lines.length) return batches.push({ start, end: start + written, lastId, sentAt });
+    this.#pages.reverse()[0].batches = [];
+    this.add(lines, lastId, sentAt);
+  }
+
+  /** Returns the frame, with the `ttlMs` that it has left. */
+  find(id) {
+    for (const { bytes, batches } of [...this.#pages].reverse()) {
+      const batch = batches.find(({ lastId }) => id <= lastId);
+      if (!batch) continue;
+      const lines = new TextDecoder().decode(bytes.subarray(batch.start, batch.end)).split("\n");
+      const line = lines.find((line) => line.startsWith(`{"op":"push","id":${id},`));
+      const frame = line && JSON.parse(line);
+      return frame && { ...frame, ttlMs: frame.ttlMs - (performance.now() - batch.sentAt) };
+    }
+  }
+}
+
+/**
  * A session is open once `connected` resolves, then perhaps retired, and finally closed.
  *
  * It sends objects with an `encode(batch)` method, which returns a frame, or null to send nothing.
@@ -60,9 +89,7 @@ export class Session {
   /** The frames whose result is awaited, by id. A retired session stays open for them too. */
   #operations = new Map();
   #outbox = [];
-  #recentReplies = [];
-  #olderReplies = [];
-  #recentRepliesLength = 0;
+  #replyLog = null;
   #listener;
   #socket;
   #timer;
@@ -73,12 +100,11 @@ export class Session {
   #isClosed = false;
   #onClosed;
   #bytesRead;
-  #ticks = 0;
   #silentTicks = 0;
   #transitTicks = 0;
   #idleTicks = 0;
 
-  /** `listener` has `onReply`, `onCallResult`, `onError`, `onRetired` and `onClosed`. */
+  /** `listener` has `onReply`, `onCallResult`, `onReplyRejected`, `onRetired` and `onClosed`. */
   constructor(url, { token, tenant, tls }, listener) {
     this.host = new URL(url).host;
     this.#listener = listener;
@@ -110,7 +136,7 @@ export class Session {
       if (this.#isClosed) throw new QueenError("unavailable", `not connected to ${this.host}`);
       const onResult = (result) =>
         result.status < 400 ? resolve(result) : reject(brokerError(result));
-      this.#operations.set(id, { onResult, reject });
+      this.expectResult({ id, onResult, reject });
       this.send({ id, encode: () => JSON.stringify({ ...frame, id }) });
     });
   }
@@ -127,22 +153,9 @@ export class Session {
     else this.#scheduleFlush();
   }
 
-  /** Passes a later result to `reply.onResult`. Returns whether the reply may be quiet. */
-  trackReply(reply) {
-    this.#recentRepliesLength += reply.body.length;
-    const count = this.#recentReplies.push(reply);
-    if (count === RECENT_REPLIES || this.#recentRepliesLength > RECENT_REPLIES_LENGTH) {
-      this.#dropOlderReplies();
-    }
-    // The session would otherwise close before a rejection arrives.
-    if (this.#isRetired) this.#operations.set(reply.id, reply);
-    return !this.#isRetired;
-  }
-
-  #dropOlderReplies() {
-    this.#olderReplies = this.#recentReplies;
-    this.#recentReplies = [];
-    this.#recentRepliesLength = 0;
+  /** Passes the result of `frame` to its `onResult`. */
+  expectResult(frame) {
+    this.#operations.set(frame.id, frame);
   }
 
   retain() {
@@ -180,7 +193,8 @@ export class Session {
   #flush() {
     if (!this.isOpen) return;
     const now = performance.now();
-    const batch = { session: this, replyTo: this.#replyTo, now, random: Math.random() };
+    const random = Math.random();
+    const batch = { session: this, replyTo: this.#replyTo, now, random, quietReplies: "" };
     const maxLength = Math.min(MESSAGE_MAX_LENGTH, this.#maxMessageBytes / 3);
     let message = "";
     for (const frame of this.#outbox) {
@@ -197,6 +211,9 @@ export class Session {
     }
     this.#outbox = [];
     this.#write(message);
+    if (!batch.quietReplies) return;
+    this.#replyLog ??= new ReplyLog();
+    this.#replyLog.add(batch.quietReplies, lastId, now);
   }
 
   #write(frames) {
@@ -205,10 +222,9 @@ export class Session {
   }
 
   /** The broker would close the session, which would fail the other calls too. */
-  #rejectOversized(frame) {
+  #rejectOversized({ id }) {
     const error = `the message exceeds the broker's limit of ${this.#maxMessageBytes} bytes`;
-    const result = { id: frame.id, status: 413, code: "body_too_large", error };
-    queueMicrotask(() => this.#onResult(result, frame));
+    queueMicrotask(() => this.#onResult({ id, status: 413, code: "body_too_large", error }));
   }
 
   #receive(text) {
@@ -238,15 +254,16 @@ export class Session {
     }
   }
 
-  #onResult(result, frame) {
-    const { id } = result;
+  #onResult(result) {
+    const { id, status } = result;
     if (typeof id === "string") return this.#listener.onCallResult(this, result);
-    const hasId = (reply) => reply.id === id;
-    frame ??=
-      this.#operations.get(id) ?? this.#recentReplies.find(hasId) ?? this.#olderReplies.find(hasId);
+    const frame = this.#operations.get(id);
     this.#operations.delete(id);
-    if (frame) frame.onResult(result, this);
-    else if (result.status >= 400) this.#listener.onError(brokerError(result));
+    if (frame) {
+      frame.onResult(result, this);
+    } else if (status >= 400) {
+      this.#listener.onReplyRejected(this, result, this.#replyLog?.find(id));
+    }
     if (this.#isRetired) this.#scheduleFlush();
   }
 
@@ -260,7 +277,6 @@ export class Session {
     if (readyState === CONNECTING) limit = HANDSHAKE_TICKS;
     if (this.#silentTicks >= limit) return this.abort("timed out");
     if (this.#silentTicks === PING_TICKS) this.execute({ op: "ping" }).catch(() => {});
-    if (++this.#ticks % RECENT_REPLIES_TICKS === 0) this.#dropOlderReplies();
     if (this.#users || this.consumers.size) this.#idleTicks = 0;
     else if (++this.#idleTicks === IDLE_TICKS) this.retire();
   }

@@ -39,10 +39,11 @@ function check(name, value, { expected, accepts }) {
 function checkOptions(options, known) {
   check("the options", options, OBJECT);
   for (const name in options) {
-    if (!Object.hasOwn(known, name)) {
+    const type = known[name];
+    if (!type?.accepts) {
       throw new TypeError(`unknown option "${name}"; expected ${Object.keys(known).join(", ")}`);
     }
-    if ((options[name] ?? null) !== null) check(name, options[name], known[name]);
+    if ((options[name] ?? null) !== null) check(name, options[name], type);
   }
 }
 

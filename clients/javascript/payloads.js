@@ -9,7 +9,8 @@ const EXPONENT_MIN = 1e21;
 const LONG_INTEGER = new RegExp(`[:,[\\s-]${"\\d".repeat(16)}`);
 const BASE64 = /^[A-Za-z0-9+/]*={0,2}$/;
 
-const typeName = (value) => Object.prototype.toString.call(value).slice("[object ".length, -1);
+const { hasOwnProperty, toString } = Object.prototype;
+const typeName = (value) => toString.call(value).slice("[object ".length, -1);
 const isRecord = (value) => value?.constructor === Object || typeName(value) === "Object";
 const isHeaders = (value) =>
   isRecord(value) && Object.values(value).every((text) => typeof text === "string");
@@ -27,7 +28,9 @@ function checkSent(value) {
   } else if (typeof value.toJSON === "function") {
     checkSent(value.toJSON());
   } else {
-    for (const item of Object.values(value)) if (item !== undefined) checkSent(item);
+    for (const key in value) {
+      if (value[key] !== undefined && hasOwnProperty.call(value, key)) checkSent(value[key]);
+    }
   }
 }
 
@@ -71,7 +74,6 @@ function encodePayload(payload) {
 export function encodeBody(payload, headers = null) {
   if (headers === null) return encodePayload(payload);
   if (!isHeaders(headers)) throw new TypeError("headers must be an object of strings");
-  if (!Object.keys(headers).length) return encodePayload(payload);
   return `${encodePayload(payload)},"headers":${JSON.stringify(headers)}`;
 }
 

@@ -45,6 +45,7 @@ class Reply {
   id = 0;
   index = -1;
   body = "";
+  headers = null;
   controller = null;
   backoff = null;
   #isReplaced = false;
@@ -102,12 +103,15 @@ export function onReplyRejected(connection, session, result, frame) {
 }
 
 class RequestContext {
-  replyHeaders = {};
   #reply;
 
   constructor(request, reply) {
     this.headers = decodeHeaders(request);
     this.#reply = reply;
+  }
+
+  get replyHeaders() {
+    return (this.#reply.headers ??= {});
   }
 
   get deadline() {
@@ -156,7 +160,7 @@ export class Service extends Consumer {
       let result = handler(decodePayload(request), context);
       if (typeof result?.then === "function") result = await result;
       if (result instanceof ApplicationError) throw result;
-      this.#finish(reply, encodeBody(result, context.replyHeaders));
+      this.#finish(reply, encodeBody(result, reply.headers));
     } catch (error) {
       // A handler that was cancelled has been reported, and usually throws its signal's reason.
       if (reply.index >= 0) this.#finish(reply, this.#onFailure(error));

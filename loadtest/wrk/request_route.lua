@@ -2,12 +2,16 @@
 local checks = require("checks")
 local wire = require("wire")
 
--- run.sh starts responders that echo the requests on this queue.
-local call = wire.request("echo")
+local call
 local reply = '{"payload":' .. wire.payload .. "}"
 
 function setup(thread)
   checks.register(thread)
+end
+
+function init()
+  -- run.sh starts responders that echo the requests on this queue.
+  call = wire.request("echo")
 end
 
 function request()

@@ -1,10 +1,12 @@
 // Checks behavior that is specific to the JavaScript library. Arguments: URL QUEUE.
 
 import assert from "node:assert/strict";
-import { once } from "node:events";
+import { on, once } from "node:events";
+import { createRequire } from "node:module";
 import { setImmediate } from "node:timers/promises";
 import { ApplicationError, Client } from "../../../clients/javascript/index.js";
 
+const load = createRequire(new URL("../../../clients/javascript/", import.meta.url));
 const [url, prefix] = process.argv.slice(2);
 const LONG = { timeoutMs: 60_000 };
 const echo = (payload) => payload;
@@ -102,6 +104,41 @@ const checks = {
     await service.close({ timeoutMs: 50 });
     assert.equal(signal.reason.code, "closed");
     await failed;
+  },
+
+  /** The replies overflow the session's log, and the rejected ones are on both of its pages. */
+  async quietRepliesAreResubmittedAfterALateRejection() {
+    const server = new (load("ws").WebSocketServer)({ host: "127.0.0.1", port: 0 });
+    await once(server, "listening");
+    const worker = new Client(`http://127.0.0.1:${server.address().port}`);
+    worker.serve("echo", echo, { concurrency: 500 });
+    const [socket] = await once(server, "connection");
+    const send = (frame) => socket.send(JSON.stringify([frame]));
+    const payloads = Array.from({ length: 2700 }, (_, id) => ({ id, data: "é\n".repeat(250) }));
+    const resubmitted = [];
+    const quiet = [];
+    for await (const [text] of on(socket, "message")) {
+      for (const { op, id, payload, queue, ...frame } of JSON.parse(text)) {
+        if (op === "connect") send({ op: "result", id, status: 200, replyTo: "_reply.fake" });
+        if (op === "subscribe") {
+          const messages = payloads.map((fields) => ({ payload: { ...fields, replyTo: "inbox" } }));
+          send({ op: "result", id, status: 200 });
+          send({ op: "messages", subscription: id, messages });
+        }
+        if (op === "push" && !frame.quiet) resubmitted.push(payload);
+        if (op === "push" && frame.quiet && quiet.push(id) === payloads.length) {
+          for (const id of quiet.slice(-1000)) {
+            send({ op: "result", id, queue, status: 429, code: "overloaded", error: "" });
+          }
+        }
+      }
+      if (resubmitted.length === 1000) break;
+    }
+    assert.deepEqual(resubmitted, payloads.slice(-1000));
+    const closed = worker.close();
+    socket.terminate();
+    server.close();
+    await closed;
   },
 
   async waitForABrokerEndsWithItsSignalOrTheClient() {

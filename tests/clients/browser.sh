@@ -5,7 +5,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 source tuning/prerequisites.sh
 source tests/support/playwright.sh
 
-export QUEEN_CORS_ORIGINS=http://app.example QUEEN_TENANCY_HEADER=on
+export QUEEN_CORS_ORIGINS=http://app.example QUEEN_TENANCY_HEADER=on QUEEN_EPHEMERAL_REQUIRE_GRANT=off
 export JWT_ENABLED=true JWT_SECRET=a-secret-for-the-browser-test-only
 source tests/support/broker.sh
 "$venv/bin/python" tests/clients/browser.py "$url" "$(target/debug/queen token admin)"

@@ -11,8 +11,8 @@ const QUIET_REPLY_MAX_LENGTH = 4096;
 const DEFAULT_TIMEOUT_MS = 30_000;
 
 /**
- * Whether a handler is calling, or awaiting the caller. V8 includes awaiting functions in stack
- * traces at no cost per request, whereas `AsyncLocalStorage` slows down every promise.
+ * Whether this runs in a handler or in a function that one awaits. V8 includes awaiting functions
+ * in stack traces at no cost per request, whereas `AsyncLocalStorage` slows down every promise.
  */
 export function isInHandler() {
   const limit = Error.stackTraceLimit;
@@ -39,9 +39,9 @@ function isRequest(payload) {
 
 const errorBody = (message) => `"error":${toJson(String(message))}`;
 
-/** Exists from the arrival of its request. */
+/** The reply to one request. It is created when the request arrives. */
 class Reply {
-  /** Of the last frame. */
+  /** The id of the last frame that carried it. */
   id = 0;
   index = -1;
   body = "";

@@ -41,7 +41,7 @@ class Call:
 
 
 class Request(Call):
-    __slots__ = ("envelope",)  # That of the reply.
+    __slots__ = ("envelope",)  # The envelope of the reply.
 
     def encode(self, reply_to, partition_field):
         call_id = self.id.encode()

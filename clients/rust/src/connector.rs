@@ -81,7 +81,7 @@ impl Connector {
         Ok(())
     }
 
-    /// Submits a push until it is executed, fails for good or reaches its deadline.
+    /// Submits a push until it is executed, fails permanently or reaches its deadline.
     ///
     /// The first attempt uses `retired` if there is no current session.
     pub(crate) async fn push(

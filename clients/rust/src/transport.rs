@@ -128,7 +128,7 @@ fn tls_connector(ca_pem: Option<&[u8]>) -> Result<TlsConnector, Error> {
 /// Records progress in bytes, so that a slow transfer is not mistaken for a frozen broker.
 pub(crate) struct MonitoredStream {
     stream: Box<dyn Stream>,
-    /// Raised by progress, and counted down by the session.
+    /// Raised when bytes are transferred, and counted down by the session.
     pub(crate) seconds_left: Arc<AtomicU32>,
 }
 

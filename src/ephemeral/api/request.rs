@@ -84,7 +84,7 @@ impl<'a> Fields<'a> for RequestBody<'a> {
 pub struct NewCall {
     queue: QueueName<'static>,
     partition: PartitionName<'static>,
-    /// The envelope without its end, for which it has room. Completing it copies no payload.
+    /// The start of the envelope, with capacity for the rest, so completing it copies no payload.
     envelope: BytesMut,
     waits_for_responder: bool,
     pub timeout_ms: u64,

@@ -17,7 +17,7 @@ use crate::registry::{QueueRemoved, SharedGroup, SharedQueue};
 use crate::types::Reply;
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
-/// The entries of a subscriber in both tables.
+/// The memory of a subscriber's entries in both tables.
 const SUBSCRIBER_BYTES: i64 = 160;
 
 /// One subscription. It keeps its queue and group in use, but lets the queue hibernate.

@@ -106,7 +106,7 @@ impl<D> WebSocket<D> {
         }
     }
 
-    /// Queues the JSON value that `write` appends. It returns the messages in that value, if any.
+    /// Queues the JSON value that `write` appends. `write` returns the messages in it, if any.
     /// The socket must not be closing.
     #[inline]
     pub fn send(&self, write: impl FnOnce(&mut BytesMut, &mut SharedPayloads) -> Option<D>) {

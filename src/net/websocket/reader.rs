@@ -35,7 +35,7 @@ pub struct Message {
 pub enum ReadEnd {
     /// The client has closed the WebSocket or the connection, and processes no more output.
     Left,
-    /// The client must be told this reason.
+    /// The broker must close the WebSocket with this reason.
     Failed(CloseReason),
 }
 

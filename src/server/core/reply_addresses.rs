@@ -32,7 +32,7 @@ pub(crate) struct Recipient {
     pub(crate) tenant: TenantId,
     /// Receives the completions.
     pub(crate) request_id: RequestId,
-    /// The output that waits to be written to the client. Only this core uses it.
+    /// The bytes that wait to be written to the client. Only this core uses the count.
     pub(crate) unsent_bytes: Arc<AtomicUsize>,
     pub(crate) budget: BufferBudget,
 }

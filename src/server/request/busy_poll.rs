@@ -181,7 +181,7 @@ struct ThreadStats {
 }
 
 impl ThreadStats {
-    /// Reads those of the calling thread.
+    /// Reads the totals of the calling thread.
     fn read() -> Option<ThreadStats> {
         let schedstat = fs::read_to_string("/proc/thread-self/schedstat").ok()?;
         let run_delay_ns: u64 = schedstat.split_whitespace().nth(1)?.parse().ok()?;

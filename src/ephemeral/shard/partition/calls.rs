@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::types::StoredCall;
 
-/// A `StoredCall`, its `Call` with a typical id, and its entry in the table.
+/// The memory of a `StoredCall`, its `Call` with a typical id, and its entry in the table.
 const CALL_BYTES: usize = 208;
 
 #[derive(Debug, Default)]

@@ -72,10 +72,10 @@ pub(crate) struct Sessions {
 /// One client's session.
 struct Session {
     connections: Connections<RequestHandler>,
-    /// The id of its requests, apart from their number.
+    /// The request id that its operations share. Each sets its own request number in it.
     id: RequestId,
     socket: WebSocket<UnsentDelivery>,
-    /// A copy of the socket's count, for the reply address.
+    /// A copy of the socket's count of unsent bytes, which limits pushes to the reply address.
     unsent_bytes: Arc<AtomicUsize>,
     /// When the broker closes the session, unless it has connected or has ended by then.
     deadline: Cell<Option<(MonoTime, CloseReason)>>,

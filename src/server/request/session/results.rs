@@ -85,7 +85,7 @@ pub(super) struct PendingOperations {
     last_number: Cell<u64>,
     /// The response to the last operation, if it arrived while that was being started.
     early: Cell<Option<Box<Finished<'static>>>>,
-    /// The number that wait for a core of this broker.
+    /// The number of operations that wait for a core of this broker.
     local: Cell<usize>,
     local_finished: Notify,
 }

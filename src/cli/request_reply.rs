@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::args::{ReplyArgs, RequestArgs};
 use super::client::{Client, escape};
 use super::messages::{Message, Popped, field};
-use super::{CliResult, output};
+use super::{CliError, CliResult, output};
 
 const POLL_MS: u128 = 30_000;
 /// Added to each reply's TTL. The broker rounds expiry times down to 100 ms, and delivers a
@@ -22,7 +22,12 @@ pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
         args.timeout.as_millis(),
         args.wait
     );
-    let reply: Message = client.post("ephemeral/request", body)?;
+    let reply: Message = client.post("ephemeral/request", body).map_err(|err| match err {
+        CliError::Unavailable(text) => {
+            CliError::Unavailable(text.replace("set waitForResponder", "use --wait"))
+        }
+        err => err,
+    })?;
     let name = if reply.contains_key("bytes") { "bytes" } else { "payload" };
     output::json_line(field(&reply, name))
 }

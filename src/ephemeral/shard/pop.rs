@@ -47,8 +47,12 @@ impl Shard {
         }
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let selector = self.resolve(event, tenant, queue, group, partition)?;
-            // A pop that was in transit during a move would wait here until its timeout.
-            if pop.is_subscription && pop.batch > 0 && self.has_moved(tenant, queue) {
+            if pop.is_subscription && pop.batch == 0 {
+                // The client learns of its subscription before the registration arrives.
+                let end = event.now.after_ms(CONSUMER_GRACE_MS);
+                self.queues[selector.queue].shared.expect_subscriber_until(end);
+            } else if pop.is_subscription && self.has_moved(tenant, queue) {
+                // It was in transit during the move, and would wait here until its timeout.
                 return Err(RequestError::OwnerMoved);
             }
             match self.pop_from(event, request_id, selector, pop) {
@@ -81,11 +85,6 @@ impl Shard {
             peer: request_id.peer(),
         };
         if pop.batch == 0 {
-            if pop.is_subscription {
-                // The client learns of its subscription before the registration arrives.
-                let end = event.now.after_ms(CONSUMER_GRACE_MS);
-                self.queues[selector.queue].shared.expect_subscriber_until(end);
-            }
             return PopAttempt::Done(Reply::Popped(self.popped(selector, take, Vec::new())));
         }
         let wait_ms = pop.wait_ms.unwrap_or(0);

@@ -19,9 +19,9 @@ class Call {
   reject = null;
   onAbort = null;
 
-  constructor(queue, { timeoutMs = 5000, signal }) {
+  constructor(queue, { timeoutMs, signal }) {
     this.queue = queue;
-    this.timeoutMs = clampMs(timeoutMs);
+    this.timeoutMs = clampMs(timeoutMs ?? 5000);
     this.deadline = performance.now() + this.timeoutMs;
     this.signal = signal;
   }

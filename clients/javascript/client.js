@@ -5,7 +5,7 @@ import { Calls, Publish, Request } from "./calls.js";
 import { Connection } from "./connection.js";
 import { Subscriber } from "./consumers.js";
 import { closedError } from "./errors.js";
-import { Service, isInHandler, onReplyRejected } from "./service.js";
+import { Service, isInHandlerOf, onReplyRejected } from "./service.js";
 
 export { ApplicationError, QueenError } from "./errors.js";
 
@@ -48,10 +48,10 @@ function checkOptions(options, known) {
 }
 
 /** Turns `close(timeoutMs)` into a public method. A handler cannot wait for its own end. */
-async function closeWith(close, options = {}) {
+async function closeWith(close, consumers, options = {}) {
   checkOptions(options, { timeoutMs: DURATION });
   const closed = close(options.timeoutMs ?? CLOSE_TIMEOUT_MS);
-  if (!isInHandler()) await closed;
+  if (!isInHandlerOf(consumers)) await closed;
 }
 
 export class Client {
@@ -107,7 +107,7 @@ export class Client {
     checkOptions(options, { concurrency: COUNT, signal: OBJECT });
     const service = new Service(this.#connection, queue, handler, options.concurrency ?? 64);
     const close = await this.#start(service, options.signal);
-    return { close: (options) => closeWith(close, options) };
+    return { close: (options) => closeWith(close, [service], options) };
   }
 
   async subscribe(queue, options = {}) {
@@ -124,7 +124,7 @@ export class Client {
   }
 
   close(options) {
-    return closeWith((timeoutMs) => this.#close(timeoutMs), options);
+    return closeWith((timeoutMs) => this.#close(timeoutMs), this.#consumers, options);
   }
 
   #request(queue, payload, options, returnsHeaders) {

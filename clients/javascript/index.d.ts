@@ -56,9 +56,10 @@ export interface RequestContext {
 
 export interface Service {
   /**
-   * Stops taking requests and finishes those in progress. Inside a handler it returns at once,
-   * because it would wait for itself. After the handler's first `await`, that requires V8 (Node.js
-   * or Chromium); other engines may wait for the time limit.
+   * Stops taking requests and finishes those in progress. Inside one of its handlers it returns at
+   * once, because it would wait for itself. After the handler's first `await`, that requires V8
+   * (Node.js or Chromium) and an unbroken chain of `await`s. In a timer or event callback, do not
+   * make the handler wait for `close`: it would wait until its deadline.
    */
   close(options?: CloseOptions): Promise<void>;
 }

@@ -11,15 +11,19 @@ const QUIET_REPLY_MAX_LENGTH = 4096;
 const DEFAULT_TIMEOUT_MS = 30_000;
 
 /**
- * Whether this runs in a handler or in a function that one awaits. V8 includes awaiting functions
- * in stack traces at no cost per request, whereas `AsyncLocalStorage` slows down every promise.
+ * Whether this runs in a handler of one of `consumers`, or in a function that such a handler awaits.
+ * V8 includes awaiting functions in stack traces at no cost per request, whereas
+ * `AsyncLocalStorage` slows down every promise.
  */
-export function isInHandler() {
+export function isInHandlerOf(consumers) {
   const limit = Error.stackTraceLimit;
   Reflect.set(Error, "stackTraceLimit", Infinity);
   const { stack } = new Error();
   Reflect.set(Error, "stackTraceLimit", limit);
-  return String(stack).includes(Service.prototype.runQueenHandler.name);
+  const [name, id] = /runQueenHandler(_\d+)?/.exec(stack) ?? [];
+  // Other engines ignore the assigned name, so the handler may be that of any service.
+  if (!id) return Boolean(name);
+  return [...consumers].some((consumer) => consumer.runQueenHandler?.name === name);
 }
 
 /** A handler can throw any value, including one that `String` rejects. */
@@ -135,6 +139,7 @@ export class Service extends Consumer {
     super(connection, { queue });
     this.#handler = handler;
     this.#concurrency = Math.min(concurrency, CREDIT_MAX);
+    Object.defineProperty(this.runQueenHandler, "name", { value: `runQueenHandler_${nextId()}` });
   }
 
   freeSlots() {
@@ -152,8 +157,8 @@ export class Service extends Consumer {
     this.runQueenHandler(message.payload, reply);
   }
 
-  /** `isInHandler` looks for this name, which minifiers keep because it is public. */
-  async runQueenHandler(request, reply) {
+  /** `isInHandlerOf` looks for this name, which minifiers keep because it is public. */
+  runQueenHandler = async (request, reply) => {
     const context = new RequestContext(request, reply);
     const handler = this.#handler;
     try {
@@ -165,7 +170,7 @@ export class Service extends Consumer {
       // A handler that was cancelled has been reported, and usually throws its signal's reason.
       if (reply.index >= 0) this.#finish(reply, this.#onFailure(error));
     }
-  }
+  };
 
   async close(timeoutMs) {
     const idle = this.stop().then(() => {

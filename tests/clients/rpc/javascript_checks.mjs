@@ -92,6 +92,34 @@ const checks = {
     assert.equal(await client.request(queue, 20, LONG), "closed");
   },
 
+  async handlerWaitsForAnotherServiceToClose(client, queue) {
+    const worker = new Client(url);
+    for (const closeOther of [(service) => service.close(), () => worker.close()]) {
+      let onStart;
+      let hasEnded = false;
+      const started = new Promise((resolve) => (onStart = resolve));
+      const other = await worker.serve(`${queue}.other`, async () => {
+        await new Promise(onStart);
+        hasEnded = true;
+      });
+      const call = client.request(`${queue}.other`, 1, LONG);
+      const release = await started;
+      const closer = await client.serve(queue, async () => {
+        setTimeout(release, 50);
+        await closeOther(other);
+        return hasEnded;
+      });
+      assert.equal(await client.request(queue, 1, LONG), true);
+      await call;
+      await closer.close();
+    }
+  },
+
+  async nullTimeoutIsTheDefault(client, queue) {
+    await client.serve(queue, echo);
+    assert.equal(await client.request(queue, 1, { timeoutMs: null }), 1);
+  },
+
   async closeWaitsForHandlersUntilItsLimit(client, queue) {
     let onStart;
     const started = new Promise((resolve) => (onStart = resolve));

@@ -198,6 +198,13 @@ impl<D, S> Outbox<D, S> {
         self.first..self.request_count()
     }
 
+    /// Whether the responses to all requests before `request` have been written.
+    pub(super) fn is_written_before(&self, request: u64) -> bool {
+        self.first == request
+            && self.stream_state.is_none()
+            && self.written_bytes == self.queued_bytes
+    }
+
     /// Whether the oldest remaining request was dropped, so that no further response can be sent.
     pub(super) fn is_aborted(&self) -> bool {
         matches!(self.slots.front(), Some(Slot::Dropped))

@@ -195,6 +195,12 @@ impl<S: Service> Connections<S> {
         }
     }
 
+    /// Whether the connection has yet to write a response that precedes that of `request_id`.
+    pub fn has_earlier_response(&self, request_id: RequestId) -> bool {
+        self.handle_for(request_id)
+            .is_some_and(|handle| !handle.outbox.borrow().is_written_before(request_id.request))
+    }
+
     /// Takes over the socket of a pending request for another protocol. The HTTP connection ends
     /// without a response, and any further input it has read is discarded.
     ///

@@ -21,16 +21,35 @@ fn session_counts_as_one_connection() {
     });
 }
 
+fn handshake_request() -> String {
+    format!(
+        "GET {SESSION_PATH} HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\n\
+         upgrade: websocket\r\nsec-websocket-version: 13\r\n\
+         sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+    )
+}
+
+#[test]
+fn handshake_behind_a_pending_request_is_rejected() {
+    each_setup(|broker| {
+        let queue = broker.queue("pipelined");
+        let pop = format!("/api/v1/ephemeral/pop?queue={}&wait=true&timeout=300", queue.name);
+        let mut client = broker.client();
+        let mut requests = client.request_bytes("GET", &pop, None);
+        requests.extend_from_slice(handshake_request().as_bytes());
+        client.send_raw(&requests);
+        assert_eq!(client.read().status, 200);
+        assert_eq!(client.read().status, 400);
+        client.send_raw(handshake_request().as_bytes());
+        assert_eq!(client.read().status, 101);
+    });
+}
+
 #[test]
 fn pipelined_handshakes_open_one_session() {
     each_setup(|broker| {
-        let handshake = format!(
-            "GET {SESSION_PATH} HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\n\
-             upgrade: websocket\r\nsec-websocket-version: 13\r\n\
-             sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
-        );
         let mut client = broker.client();
-        client.send_raw(handshake.repeat(8).as_bytes());
+        client.send_raw(handshake_request().repeat(8).as_bytes());
         assert_eq!(client.read().status, 101);
         client.shutdown_write();
         assert!(client.try_read().is_err());

@@ -95,7 +95,7 @@ impl Sessions {
     /// Turns the connection of a handshake into a session.
     ///
     /// # Errors
-    /// The request is not a handshake or has an invalid token, or the broker is stopping.
+    /// The request is not a handshake, is pipelined or has an invalid token, or the broker is stopping.
     #[cold]
     pub(super) fn accept(
         &self,
@@ -109,6 +109,11 @@ impl Sessions {
         let connections = &handler.connections;
         if connections.is_stopping() {
             return Err(STOPPING.into());
+        }
+        // That response would follow the 101, in the middle of the session's frames.
+        if connections.has_earlier_response(request_id) {
+            let text = "a handshake cannot be pipelined; wait for the earlier responses";
+            return Err(RequestError::bad_request(text).into());
         }
         let socket = match connections.upgrade_to_websocket(request_id, response) {
             Ok(socket) => socket,

@@ -183,6 +183,7 @@ fn move_returns_each_request_that_no_group_has_received_once() {
     // With this many partitions, a sweep frees the queue in slices.
     for (auto_ack, backlog) in [(true, 1), (false, 1), (true, 2_000), (false, 2_000)] {
         let mut test = Test::new();
+        test.take(pop("h").with_credit(0));
         let deliver_to_both = |test: &mut Test, id| {
             test.request(id, true).unwrap();
             ["g", "h"].map(|group| test.take(Pop { auto_ack, ..pop(group) }))

@@ -50,6 +50,18 @@ fn wait_for_no_responders(caller: &mut Session, queue: &str, others: &mut [&mut 
 }
 
 #[test]
+fn consumed_request_does_not_linger_for_a_late_group() {
+    let broker = BrokerBuilder::any().start();
+    let mut session = broker.session();
+    let worker = session.subscribe("q", json!({"autoAck": true, "credit": 2}));
+    session.expect(201, request("q", "consumed"));
+    session.expect(201, push("q", "plain"));
+    assert_eq!(session.payloads(worker, 2), ["consumed", "plain"]);
+    let late = session.subscribe("q", json!({"group": "late", "autoAck": true, "credit": 1}));
+    assert_eq!(session.payloads(late, 1), ["plain"]);
+}
+
+#[test]
 fn invalid_and_forged_requests_are_rejected() {
     let broker = BrokerBuilder::any().start();
     let mut session = broker.session();

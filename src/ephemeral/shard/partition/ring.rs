@@ -386,7 +386,9 @@ impl Ring {
     }
 
     fn retire(&mut self, sequence: u64, ring_options: RingOptions, changes: &mut Changes) {
-        let (bytes, lingers) = self.slots.retire(sequence, ring_options.linger);
+        // A late group would run a request again.
+        let may_linger = ring_options.linger && !self.slots.is_request(sequence);
+        let (bytes, lingers) = self.slots.retire(sequence, may_linger);
         changes.released += 1;
         changes.released_bytes += bytes;
         if lingers {

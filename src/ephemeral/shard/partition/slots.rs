@@ -213,6 +213,11 @@ impl Slots {
         self.calls.get_or_insert_default().insert(sequence, call);
     }
 
+    #[inline]
+    pub(crate) fn is_request(&self, sequence: u64) -> bool {
+        self.calls.as_ref().is_some_and(|calls| calls.get(sequence).is_some())
+    }
+
     /// See [`Calls::check_again_from`].
     pub(crate) fn check_calls_again_from(&mut self, sequence: u64) {
         if let Some(calls) = &mut self.calls {

@@ -59,7 +59,7 @@ fn call(
             Some(Frame::Response { response, .. }) => return Ok(response.http),
             Some(Frame::Rejected { .. }) => return Err(io::Error::other(NO_LEADER)),
             Some(Frame::Ping) => send(stream, &Frame::Ping)?,
-            Some(Frame::GoAway) => {}
+            Some(Frame::Stopping | Frame::GoAway) => {}
             Some(_) => return Err(frame::protocol_error()),
             None => match stream.read(&mut chunk)? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),

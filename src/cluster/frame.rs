@@ -28,6 +28,7 @@ const DELIVERED: u8 = 9;
 const GET_VIEW: u8 = 10;
 const HALF_CLOSE: u8 = 11;
 const ANNOUNCE: u8 = 12;
+const STOPPING: u8 = 13;
 
 /// The broker that opened the connection sends the requests and chooses their ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +72,9 @@ pub(super) enum Frame {
     Delivered {
         lease_id: Uuid,
     },
-    /// The sender is stopping: send no more requests, and close after the last response.
+    /// The sender has begun to stop: send only requests for its reply addresses.
+    Stopping,
+    /// The sender is about to exit: send no more requests, and close after the last response.
     GoAway,
     /// Asks for the receiver's view of the members and leaders, which is sent as JSON in a response
     /// with id 0.
@@ -139,6 +142,7 @@ impl Frame {
                 out.put_u8(DELIVERED);
                 out.put_u128(lease_id.as_u128());
             }
+            Frame::Stopping => out.put_u8(STOPPING),
             Frame::GoAway => out.put_u8(GO_AWAY),
             Frame::GetView => out.put_u8(GET_VIEW),
             Frame::Ping => out.put_u8(PING),
@@ -170,6 +174,7 @@ impl Frame {
             ANNOUNCE => Frame::Announce { id: bytes.try_get_u64()? },
             RELEASE => Frame::Release { lease_id: Uuid::from_u128(bytes.try_get_u128()?) },
             DELIVERED => Frame::Delivered { lease_id: Uuid::from_u128(bytes.try_get_u128()?) },
+            STOPPING => Frame::Stopping,
             GO_AWAY => Frame::GoAway,
             GET_VIEW => Frame::GetView,
             PING => Frame::Ping,
@@ -271,6 +276,7 @@ mod tests {
             Frame::HalfClose { id: 7 },
             Frame::Announce { id: 8 },
             Frame::Release { lease_id },
+            Frame::Stopping,
             Frame::GoAway,
             Frame::Ping,
         ];
@@ -294,7 +300,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_frames_never_panic(frames in vec(vec(0..=ANNOUNCE, 0..40), 0..8)) {
+        fn arbitrary_frames_never_panic(frames in vec(vec(0..=STOPPING, 0..40), 0..8)) {
             let mut decoder = Decoder::default();
             for frame in frames {
                 let mut input = BytesMut::new();

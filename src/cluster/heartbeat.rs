@@ -205,7 +205,7 @@ impl Heartbeat {
 
     fn check_reachability(&mut self) {
         let cluster = &self.config.cluster;
-        // The peers close their links to a broker that is stopping.
+        // The peers close their links to a broker that is about to exit.
         let has_peers = !self.resigning.load(Ordering::Relaxed)
             && self.state.view.as_ref().is_some_and(|view| view.placement.peers().next().is_some());
         let links = cluster.inbound_links.load(Ordering::Relaxed);

@@ -33,7 +33,10 @@ pub struct Inbound {
     /// Keyed by a number that identifies the link, and is the `generation` of its [`RequestId`]s.
     peers: RefCell<HashMap<u64, Rc<Peer>>>,
     next_link: Cell<u64>,
-    stopping: Cell<bool>,
+    /// The number of links, including those whose handshake is in progress.
+    accepted: Cell<usize>,
+    /// The latest announcement of shutdown, which new links receive too.
+    shutdown_frame: RefCell<Option<Frame>>,
 }
 
 /// One inbound link and its unfinished requests.
@@ -140,24 +143,27 @@ impl Inbound {
             host,
             peers: RefCell::default(),
             next_link: Cell::new(0),
-            stopping: Cell::new(false),
+            accepted: Cell::new(0),
+            shutdown_frame: RefCell::new(None),
         })
     }
 
     /// Completes the handshake on `socket` and serves the peer in a new task.
     pub fn accept(self: &Rc<Self>, socket: Stream, handshake: Handshake) {
         let inbound = Rc::clone(self);
+        self.accepted.update(|count| count + 1);
         runtime::spawn(async move {
             if let Err(error) = inbound.serve(socket, handshake).await {
                 tracing::debug!(%error, "peer handshake failed");
             }
+            inbound.accepted.update(|count| count - 1);
         });
     }
 
-    /// Whether any broker has a link to this core.
+    /// Whether any broker has a link to any core of this one.
     #[inline]
     pub fn has_links(&self) -> bool {
-        !self.peers.borrow().is_empty()
+        self.cluster.inbound_links.load(Ordering::Relaxed) > 0
     }
 
     /// Sends the response to a forwarded request. Returns `false` if it is no longer awaited.
@@ -183,21 +189,26 @@ impl Inbound {
         self.complete(request_id, |id| Frame::Rejected { id });
     }
 
-    /// Rejects further requests and asks the peers to disconnect. If this side closed the links, a
-    /// peer could not tell whether the requests it had just sent were executed.
+    /// Asks the peers to send only requests for reply addresses. The host must reject the others.
     pub fn stop(&self) {
-        self.stopping.set(true);
-        for peer in self.peers.borrow().values() {
-            peer.link.send(&Frame::GoAway);
+        self.announce(Frame::Stopping);
+    }
+
+    /// Asks the peers to disconnect, and waits for that. If this side closed the links, a peer could
+    /// not tell whether the requests it had just sent were executed.
+    pub async fn close(&self) {
+        self.announce(Frame::GoAway);
+        let deadline = runtime::now().after_ms(DRAIN_TIMEOUT_MS);
+        while self.accepted.get() > 0 && runtime::now() < deadline {
+            runtime::sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
-    /// Waits for the peers to disconnect after [`Self::stop`].
-    pub async fn drained(&self) {
-        let deadline = runtime::now().after_ms(DRAIN_TIMEOUT_MS);
-        while !self.peers.borrow().is_empty() && runtime::now() < deadline {
-            runtime::sleep(DRAIN_POLL_INTERVAL).await;
+    fn announce(&self, frame: Frame) {
+        for peer in self.peers.borrow().values() {
+            peer.link.send(&frame);
         }
+        self.shutdown_frame.replace(Some(frame));
     }
 
     fn complete(&self, request_id: RequestId, frame_for: impl FnOnce(u64) -> Frame) -> bool {
@@ -225,8 +236,8 @@ impl Inbound {
         let peer = Peer::new(link);
         let generation = dialer.link_generation(self.next_link.replace(self.next_link.get() + 1));
         self.peers.borrow_mut().insert(generation, Rc::clone(&peer));
-        if self.stopping.get() {
-            peer.link.send(&Frame::GoAway);
+        if let Some(frame) = &*self.shutdown_frame.borrow() {
+            peer.link.send(frame);
         }
 
         self.cluster.inbound_links.fetch_add(1, Ordering::Relaxed);
@@ -271,9 +282,7 @@ impl Inbound {
                 let Some(number) = peer.in_flight.borrow_mut().insert(id) else {
                     return Err(frame::protocol_error());
                 };
-                if self.stopping.get() {
-                    self.reject(request_id(number));
-                } else if peer.link.is_congested(0) {
+                if peer.link.is_congested(0) {
                     // Large responses are limited by the response budget instead.
                     self.host.fail(request_id(number), &request.payload, LeaderError::Overloaded);
                 } else {

@@ -70,6 +70,8 @@ pub(super) struct Outbound {
     announced: RefCell<HashSet<u64>>,
     /// See [`OVERRUN_PERIOD_MS`].
     may_overrun_until: Cell<MonoTime>,
+    /// The peer rejects everything except requests for its reply addresses.
+    is_peer_stopping: Cell<bool>,
     /// The link takes no new requests, and closes when those in flight are complete.
     retired: Cell<bool>,
 }
@@ -102,6 +104,7 @@ impl Outbound {
             cancelled: RefCell::default(),
             announced: RefCell::default(),
             may_overrun_until: Cell::default(),
+            is_peer_stopping: Cell::new(false),
             retired: Cell::new(false),
         }))
     }
@@ -111,7 +114,17 @@ impl Outbound {
     }
 
     pub(super) fn accepts_requests(&self) -> bool {
+        self.accepts_replies() && !self.is_peer_stopping.get()
+    }
+
+    /// Whether the link takes requests for the peer's reply addresses.
+    pub(super) fn accepts_replies(&self) -> bool {
         self.link.is_open() && !self.retired.get()
+    }
+
+    /// Whether the peer has missed a ping.
+    pub(super) fn is_stalled(&self, now: MonoTime) -> bool {
+        self.link.is_stalled(now)
     }
 
     pub(super) fn is_congested(&self, bytes: usize) -> bool {
@@ -203,6 +216,7 @@ impl Outbound {
             Frame::Announce { id } => {
                 self.announced.borrow_mut().insert(id);
             }
+            Frame::Stopping => self.is_peer_stopping.set(true),
             Frame::GoAway => self.retire(),
             _ => return Err(frame::protocol_error()),
         }

@@ -4,6 +4,8 @@
 //! A request is sent at most once. It waits briefly if there is no link to the owner, and goes to
 //! the new owner if the queue moves meanwhile. Later requests of the same connection for the same
 //! owner wait behind it.
+//!
+//! A member that is stopping owns no queues. Its link stays open for its reply addresses.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -22,11 +24,13 @@ use super::view::{Member, View};
 use super::{Cluster, Decoded, Host, PeerRequest};
 use queen_runtime::{self as runtime, Notify};
 use queen_types::{
-    Charge, LogGroup, MemberNumber, MonoTime, PeerSlot, Placement, PlacementKey, RequestId,
+    Charge, LogGroup, MemberNumber, MonoTime, Origin, PeerSlot, Placement, PlacementKey, RequestId,
 };
 
 /// How long a request waits for a link. Covers the view change after a shutdown or a crash.
 const WAIT_TIMEOUT_MS: u64 = 1_500;
+/// The same for the broker's own requests, which no client would retry.
+const INTERNAL_WAIT_TIMEOUT_MS: u64 = 5_000;
 const WAITING_BYTES_MAX: usize = 64 << 20;
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -86,6 +90,9 @@ pub struct OwnerRequest {
     pub deadline: Option<MonoTime>,
     /// The request only leases messages, so cancelling it can lose neither them nor a result.
     pub is_safe_to_cancel: bool,
+    /// The request is not sent to a broker that has missed a ping. Its client retries it as long as
+    /// it is known not to have been executed.
+    pub avoids_stalled_link: bool,
 }
 
 /// A member as seen from this core.
@@ -214,7 +221,7 @@ impl OwnerClient {
         let waited_ms = now.since(request.received_at).as_millis() as u32;
         let for_peer =
             |payload| PeerRequest { payload, waited_ms, connection: request_id.connection };
-        match member.map(|member| self.link(member)) {
+        match member.map(|member| self.link_for(&request, member, now)) {
             None => self.host.execute_part(id, &for_peer(request.payload), request.decoded),
             Some(None) => self.wait(request, member, now),
             Some(Some(link)) if link.is_congested(request.payload.len()) => {
@@ -249,8 +256,12 @@ impl OwnerClient {
         }
     }
 
-    /// Closes the links for shutdown, after returning undelivered messages to their owners.
-    pub async fn close(&self) {
+    /// Closes the links for shutdown, after sending the waiting requests and returning undelivered
+    /// messages to their owners. Gives up at `deadline`.
+    pub async fn close(&self, deadline: MonoTime) {
+        while self.has_waiting() && runtime::now() < deadline {
+            runtime::sleep(CLOSE_POLL_INTERVAL).await;
+        }
         let links =
             Vec::from_iter(self.connections.take().into_values().filter_map(|connection| {
                 match connection {
@@ -259,7 +270,7 @@ impl OwnerClient {
                 }
             }));
         links.iter().for_each(|link| link.retire());
-        while links.iter().any(|link| link.is_open()) {
+        while links.iter().any(|link| link.is_open()) && runtime::now() < deadline {
             runtime::sleep(CLOSE_POLL_INTERVAL).await;
         }
     }
@@ -271,15 +282,16 @@ impl OwnerClient {
         };
         let status = |member: &Member| {
             let is_local = member.incarnation == self.cluster.incarnation;
+            let is_stopping = !view.placement.owners.contains(&member.number);
             MemberStatus {
                 id: member.incarnation.clone(),
                 address: member.address.clone(),
                 version: member.version.clone(),
                 is_local,
-                is_stopping: !view.placement.owners.contains(&member.number),
+                is_stopping,
                 is_reachable: is_local || self.link(member.number).is_some(),
                 error: match self.connections.borrow().get(&member.number) {
-                    Some(Connection::Failed(error)) => Some(format!(
+                    Some(Connection::Failed(error)) if !is_stopping => Some(format!(
                         "the broker at {} is unreachable: {error}; check the network and its \
                          QUEEN_ADVERTISE_ADDR",
                         member.address
@@ -299,18 +311,33 @@ impl OwnerClient {
 
     fn link(&self, member: MemberNumber) -> Option<Rc<Outbound>> {
         match self.connections.borrow().get(&member)? {
-            Connection::Open(link) if link.accepts_requests() => Some(Rc::clone(link)),
+            Connection::Open(link) if link.accepts_replies() => Some(Rc::clone(link)),
             _ => None,
         }
     }
 
+    /// Returns the link to `member`, if the request may use it now.
+    fn link_for(
+        &self,
+        request: &OwnerRequest,
+        member: MemberNumber,
+        now: MonoTime,
+    ) -> Option<Rc<Outbound>> {
+        let link = self.link(member)?;
+        let is_reply = matches!(request.target, Target::Owner(key) if key.is_reply_address());
+        if !is_reply && !link.accepts_requests() {
+            // The member is stopping, and the view does not show that yet.
+            self.cluster.refresh();
+            return None;
+        }
+        (!request.avoids_stalled_link || !link.is_stalled(now)).then_some(link)
+    }
+
     fn wait(&self, request: OwnerRequest, owner: Option<MemberNumber>, now: MonoTime) {
-        if now
-            >= request
-                .received_at
-                .after_ms(WAIT_TIMEOUT_MS)
-                .min(request.deadline.unwrap_or(MonoTime::NEVER))
-        {
+        let is_internal = request.request_id.origin() == Origin::Internal;
+        let timeout_ms = if is_internal { INTERNAL_WAIT_TIMEOUT_MS } else { WAIT_TIMEOUT_MS };
+        let end = request.received_at.after_ms(timeout_ms);
+        if now >= end.min(request.deadline.unwrap_or(MonoTime::NEVER)) {
             return self.host.on_error(request.id, OwnerError::Unreachable);
         }
         let charge = owner.map_or(Some(Charge::NONE), |owner| {
@@ -351,12 +378,14 @@ impl OwnerClient {
         Some(link)
     }
 
-    /// Retires the links to former owners and connects to new ones.
+    /// Retires the links to former members and connects to new ones.
     fn follow_view(self: &Rc<Self>) {
         let Some(view) = self.cluster.state().view.clone() else {
             return;
         };
-        let peers: HashSet<_> = view.placement.peers().collect();
+        let others =
+            view.members.iter().filter(|member| Some(member.number) != view.placement.local);
+        let peers: HashSet<_> = others.clone().map(|member| member.number).collect();
         for (_, connection) in
             self.connections.borrow_mut().extract_if(|member, _| !peers.contains(member))
         {
@@ -364,7 +393,7 @@ impl OwnerClient {
                 link.retire();
             }
         }
-        for member in view.members.iter().filter(|member| peers.contains(&member.number)) {
+        for member in others {
             if self.connections.borrow_mut().try_insert(member.number, Connection::Dialing).is_ok()
             {
                 runtime::spawn(Rc::clone(self).stay_connected(member.clone(), Arc::clone(&view)));
@@ -374,7 +403,7 @@ impl OwnerClient {
         self.retry_waiting();
     }
 
-    /// Runs until the member is no longer an owner.
+    /// Runs until the member has left.
     async fn stay_connected(self: Rc<Self>, member: Member, view: Arc<View>) {
         while self.connections.borrow().contains_key(&member.number) {
             let result =

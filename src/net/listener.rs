@@ -181,7 +181,7 @@ struct Acceptor<S: Service> {
 impl<S: Service> Acceptor<S> {
     async fn accept_until_stop(&self, listener: &Listener) {
         let mut failing = false;
-        while !self.connections.is_stopping() {
+        while self.connections.core.is_listening.get() {
             let readable = {
                 let mut readable = pin!(listener.readable());
                 std::future::poll_fn(|context| {

@@ -62,7 +62,8 @@ pub(super) struct Shared<S: Service> {
     /// Limits TLS handshakes to one step per event-loop iteration.
     pub(super) handshakes: TurnQueue,
     stopped_at: Cell<Option<MonoTime>>,
-    /// Wakes the acceptor when shutdown begins.
+    pub(super) is_listening: Cell<bool>,
+    /// Wakes the acceptor when it must close the listener.
     pub(super) stop_signal: Notify,
     /// Running tasks that have no registered connection: the acceptor and 503 rejections.
     pub(super) aux_tasks: Cell<usize>,
@@ -101,6 +102,7 @@ impl<S: Service> Connections<S> {
             pool: BufferPool::default(),
             handshakes: TurnQueue::default(),
             stopped_at: Cell::new(None),
+            is_listening: Cell::new(true),
             stop_signal: Notify::new(),
             aux_tasks: Cell::new(0),
             drained: Notify::new(),
@@ -232,16 +234,22 @@ impl<S: Service> Connections<S> {
         })
     }
 
-    /// Starts graceful shutdown. The listener empties its accept queue and closes. Idle connections
-    /// close at once; the others first serve the requests they have received, with `Connection:
-    /// close` on the last response where possible.
+    /// Like [`Self::begin_stop`], but the listener also empties its accept queue and closes.
     pub fn stop(&self) {
+        self.core.is_listening.set(false);
+        self.core.stop_signal.notify();
+        self.begin_stop();
+    }
+
+    /// Starts graceful shutdown. Idle connections close at once. The others, and those that are
+    /// accepted later, first serve the requests they have received, with `Connection: close` on the
+    /// last response where possible.
+    pub fn begin_stop(&self) {
         if self.core.stopped_at.get().is_some() {
             return;
         }
         let now = runtime::now();
         self.core.stopped_at.set(Some(now));
-        self.core.stop_signal.notify();
         let handles: Vec<_> =
             self.core.handles.borrow().iter().map(|(_, handle)| handle.clone()).collect();
         for handle in handles {
@@ -250,7 +258,7 @@ impl<S: Service> Connections<S> {
         self.core.notify_if_drained();
     }
 
-    /// Whether [`Connections::stop`] was called.
+    /// Whether shutdown has begun.
     pub fn is_stopping(&self) -> bool {
         self.core.stopped_at.get().is_some()
     }

@@ -20,10 +20,4 @@ impl CoreNotifiers {
             self.0[usize::from(core)].wake();
         }
     }
-
-    pub(crate) fn wake_all(&self) {
-        for notifier in &*self.0 {
-            notifier.wake();
-        }
-    }
 }

@@ -124,8 +124,9 @@ pub const WRITE_STALL_MS: u64 = 30_000;
 /// How long input is drained after the last response, so that a TCP reset does not discard it.
 pub const STAGED_CLOSE_MS: u64 = 1_000;
 
-/// How long clients have to read their responses during shutdown.
-pub const DRAIN_WRITE_MS: u64 = 5_000;
+/// How long clients have to read their responses during shutdown, including those of calls that
+/// end at the last moment.
+pub const DRAIN_WRITE_MS: u64 = DRAIN_SESSION_MS + 1_000;
 
 /// How long shutdown waits for the rest of a partially received request.
 pub const DRAIN_PARTIAL_MS: u64 = 2_000;

@@ -27,6 +27,10 @@ impl PlacementKey {
         PlacementKey { hash: queue.bytes().fold(mix(seed), fnv), address: ReplyAddress::of(queue) }
     }
 
+    pub fn is_reply_address(self) -> bool {
+        self.address.is_some()
+    }
+
     fn score(self, member: MemberNumber) -> u64 {
         mix(self.hash ^ mix(member as u64))
     }
@@ -60,6 +64,12 @@ impl Placement {
         self.owners.iter().copied().filter(|&member| Some(member) != self.local)
     }
 
+    /// Whether there is another member. One that is stopping still has its reply addresses.
+    pub fn has_other_members(&self) -> bool {
+        let mut members = self.incarnations.iter();
+        self.peers().next().is_some() || members.any(|(member, _)| Some(*member) != self.local)
+    }
+
     /// Returns the member that owns the queue, or `None` if that is this broker.
     pub fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber> {
         let owner = match key.address {
@@ -73,8 +83,12 @@ impl Placement {
     fn member_with(&self, address: ReplyAddress) -> Option<MemberNumber> {
         let mut members = self.incarnations.iter();
         let known = members.find(|(_, incarnation)| *incarnation == address.incarnation);
-        let is_newer_than_view = self.local.is_some() && address.member > self.last_joined;
-        known.map(|(member, _)| *member).or(is_newer_than_view.then_some(address.member))
+        // A broker that had no number yet may have taken the next one since.
+        let is_unnumbered = address.member == 0 && address != ReplyAddress::default();
+        let number =
+            if is_unnumbered { self.last_joined.saturating_add(1) } else { address.member };
+        let is_newer_than_view = self.local.is_some() && number > self.last_joined;
+        known.map(|(member, _)| *member).or(is_newer_than_view.then_some(number))
     }
 
     pub fn owns(&self, key: PlacementKey) -> bool {
@@ -130,6 +144,25 @@ mod tests {
         for key in keys() {
             assert_eq!(before.keeps(&after, key), missed.owns(key));
             assert!(!before.keeps(&rejoined, key));
+        }
+    }
+
+    #[test]
+    fn reply_address_ends_only_when_its_broker_has_left() {
+        // Member 2 is stopping, and member 3 has left.
+        let placement = Placement { incarnations: vec![(1, 0xa), (2, 0xb)], ..view(&[1], 1, 3) };
+        assert!(placement.has_other_members());
+        for (fields, owner) in [
+            ("a.0.0.1", None),
+            ("b.2.0.1", Some(2)),
+            ("b.0.0.1", Some(2)),
+            ("c.3.0.1", None),
+            ("d.4.0.1", Some(4)),
+            ("d.0.0.1", Some(4)),
+            ("malformed", None),
+        ] {
+            let key = PlacementKey::new(TenantId::DEFAULT, &format!("_reply.{fields}"));
+            assert_eq!(placement.remote_owner(key), owner, "{fields}");
         }
     }
 

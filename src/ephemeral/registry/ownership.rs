@@ -42,7 +42,7 @@ impl QueueRegistry {
         self.ownership.placement.load()
     }
 
-    /// Whether any queue belongs to another broker.
+    /// Whether any queue or reply address belongs to another broker.
     #[inline]
     pub fn has_peers(&self) -> bool {
         self.ownership.has_peers.load(Ordering::Acquire)
@@ -74,7 +74,7 @@ impl QueueRegistry {
         if *previous == next {
             return;
         }
-        let has_peers = next.peers().next().is_some();
+        let has_peers = next.has_other_members();
         if has_peers || previous.local.is_some() {
             self.generation.fetch_add(GENERATIONS_PER_OWNERSHIP, Ordering::Relaxed);
         }

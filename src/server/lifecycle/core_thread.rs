@@ -5,12 +5,11 @@ use std::io;
 use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::Sender;
 
+use super::drain::Drain;
 use crate::pinning;
 use crate::request::event_loop::{run_mesh, run_timer};
-use crate::request::failed_calls::return_requests;
 use crate::request::handler::{HandlerParts, RequestHandler};
 use crate::request::offload::OffloadThreads;
 use crate::status::Database;
@@ -37,8 +36,7 @@ pub(crate) struct CoreParts {
     pub(crate) handler: HandlerParts,
     /// Other threads write to this socket to wake the core.
     pub(crate) wake_socket: UnixStream,
-    /// Number of cores that have not finished draining.
-    pub(crate) draining: Arc<AtomicUsize>,
+    pub(crate) drain: Arc<Drain>,
 }
 
 /// Why a core failed to start.
@@ -91,7 +89,7 @@ async fn serve(
         count,
         handler,
         wake_socket,
-        draining,
+        drain,
     } = parts;
     let stop = WakeReceiver::new(stop)?;
     let wake_socket = WakeReceiver::new(wake_socket)?;
@@ -115,21 +113,6 @@ async fn serve(
     let _ = started.send(());
     drop(started);
     stop.wait().await?;
-    connections.stop();
-    connections.service().calls.stop();
-    connections.service().sessions.stop();
-    connections.service().inbound.stop();
-    connections.service().end_long_polls();
-    return_requests(connections.service()).await;
-    connections.service().inbound.drained().await;
-    connections.drained().await;
-    connections.service().sessions.drained().await;
-    connections.service().owner_client.close().await;
-    // Keep running, because requests on other cores may still need this shard.
-    draining.fetch_sub(1, Ordering::SeqCst);
-    connections.service().event_loop.wake_all_cores();
-    while draining.load(Ordering::SeqCst) > 0 {
-        connections.service().event_loop.woken.notified().await;
-    }
+    drain.run(connections.service()).await;
     Ok(())
 }

@@ -12,13 +12,14 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 
 use self::database::DatabaseThreads;
 use super::core_thread::{self, CoreError, CoreParts};
+use super::drain::Drain;
 use super::fatal::Fatal;
 use super::shutdown::{DrainGuard, StopSignals, WaitCanceller};
 use crate::core::frame::Frame;
@@ -334,7 +335,7 @@ fn core_parts(
     let shards = config.server.shards;
     let (metrics, monitor) = start_monitor(config, &shared)?;
     let count = ConnectionCount::new();
-    let draining = Arc::new(AtomicUsize::new(usize::from(shards)));
+    let drain = Arc::new(Drain::new(usize::from(shards)));
     shared.serving.store(true, Ordering::SeqCst);
     let cores = shared.mesh_endpoints.into_iter().zip(sockets).zip(shared.wake_sockets);
     let parts = cores.map(|((mesh, socket), wake_socket)| {
@@ -386,7 +387,7 @@ fn core_parts(
                 spin_us: config.server.spin_us,
             },
             wake_socket,
-            draining: Arc::clone(&draining),
+            drain: Arc::clone(&drain),
         })
     });
     parts.collect()

@@ -37,8 +37,6 @@ pub(crate) struct EventLoop {
     timer_deadline: Cell<MonoTime>,
     /// Wakes [`run_timer`] when an earlier deadline appears.
     rearm_timer: Notify,
-    /// Notified when the core leaves its sleep.
-    pub(crate) woken: Notify,
 }
 
 impl EventLoop {
@@ -52,7 +50,6 @@ impl EventLoop {
             activity: Notify::new(),
             timer_deadline: Cell::new(MonoTime::NEVER),
             rearm_timer: Notify::new(),
-            woken: Notify::new(),
         }
     }
 
@@ -71,10 +68,6 @@ impl EventLoop {
         if self.spin_us > 0 && !self.has_new_event.replace(true) {
             self.activity.notify();
         }
-    }
-
-    pub(crate) fn wake_all_cores(&self) {
-        self.notifiers.wake_all();
     }
 
     /// Whether the core, which has no frames to process, should poll instead of sleeping.
@@ -175,7 +168,6 @@ pub(crate) async fn run_mesh(handler: &RequestHandler, receiver: WakeReceiver) {
                 wakeup.set(receiver.wait());
             }
             event_loop.core.borrow_mut().wake();
-            event_loop.woken.notify();
         }
     }
 }

@@ -31,7 +31,9 @@ use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::{Command as EphemeralCommand, Exchange};
 use queen_http as http;
 use queen_net::{Connections, Service};
-use queen_types::{BufferBudgets, LogGroup, RequestError, RequestId, TenantId, TimerLimits};
+use queen_types::{
+    BufferBudgets, LogGroup, ReplyAddress, RequestError, RequestId, TenantId, TimerLimits,
+};
 
 const PEER_OVERLOADED: RequestError =
     RequestError::Overloaded { text: "too much data is in transit between brokers; retry shortly" };
@@ -128,6 +130,9 @@ impl RequestHandler {
 
     /// Whether a request that was routed to this broker belongs on another one by now.
     fn is_misrouted(&self, tenant: TenantId, call: &Call<'_>, request_id: RequestId) -> bool {
+        if request_id.is_forwarded() && self.connections.is_stopping() && !is_reply(call) {
+            return true;
+        }
         if let Call::Durable(_) | Call::Query(..) = call {
             let role = self.cluster.role(self.cluster.log_groups.of(tenant));
             return request_id.is_forwarded() && role != Role::Leader;
@@ -137,6 +142,17 @@ impl RequestHandler {
             self.cluster.refresh();
         }
         has_moved
+    }
+}
+
+/// Whether a call only delivers to reply addresses.
+fn is_reply(call: &Call<'_>) -> bool {
+    let is_address = |queue: &str| queue.starts_with(ReplyAddress::PREFIX);
+    match call {
+        Call::Ephemeral(command) => command.queue().is_some_and(is_address),
+        Call::Exchange(exchange) => exchange.queues().all(is_address),
+        Call::Failed(_) => true,
+        _ => false,
     }
 }
 

@@ -73,6 +73,8 @@ pub(crate) struct Split<'a> {
     pub(crate) long_poll: Option<Pop<'a>>,
     /// The last part also has acks or pushes.
     has_writes_with_pop: bool,
+    /// It pushes the request of a call.
+    is_call: bool,
 }
 
 impl<'a> Split<'a> {
@@ -128,7 +130,7 @@ impl<'a> Split<'a> {
             }
             _ => unreachable!("only ephemeral calls have owners"),
         };
-        Ok(Split { merge, parts, long_poll, has_writes_with_pop })
+        Ok(Split { merge, parts, long_poll, has_writes_with_pop, is_call: false })
     }
 
     /// Like [`Split::new`], for the push, ack or pop of a session, which has no HTTP request.
@@ -142,10 +144,17 @@ impl<'a> Split<'a> {
             _ => None,
         };
         let target = Target::Owner(PlacementKey::new(tenant, command.queue().unwrap_or_default()));
+        let is_call = matches!(command, Command::Push(push) if push.call.is_some());
         let body = session::encode::forwarded(command);
         let request = internal_request(tenant, SESSION_COMMAND_PATH, &body);
         let part = (target, payload::encode(POST, &request), keep_if_expensive(&request, call));
-        Split { merge: Merge::Single, parts: vec![part], long_poll, has_writes_with_pop: false }
+        Split {
+            merge: Merge::Single,
+            parts: vec![part],
+            long_poll,
+            has_writes_with_pop: false,
+            is_call,
+        }
     }
 
     /// Like [`Split::new`], for the failure of a request. `key` is that of its reply address.
@@ -153,7 +162,13 @@ impl<'a> Split<'a> {
         let body = session::failed_call::encode(failed);
         let request = internal_request(failed.tenant, CALL_FAILURE_PATH, &body);
         let parts = vec![(Target::Owner(key), payload::encode(POST, &request), None)];
-        Split { merge: Merge::Single, parts, long_poll: None, has_writes_with_pop: false }
+        Split {
+            merge: Merge::Single,
+            parts,
+            long_poll: None,
+            has_writes_with_pop: false,
+            is_call: false,
+        }
     }
 }
 
@@ -291,7 +306,7 @@ impl RequestHandler {
     /// Submits each part to its broker. [`Self::complete_part`] sends the response.
     #[inline(never)]
     pub(crate) fn relay(&self, tenant: TenantId, split: Split<'_>, request_id: RequestId) {
-        let Split { merge, parts, long_poll, has_writes_with_pop } = split;
+        let Split { merge, parts, long_poll, has_writes_with_pop, is_call } = split;
         let now = runtime::now();
         let empty_pop = long_poll.as_ref().map(|pop| {
             EphemeralResponse::Popped(self.event_loop.core().shard().empty_pop(tenant, pop))
@@ -330,6 +345,7 @@ impl RequestHandler {
                     received_at: now,
                     deadline: deadline.filter(|_| id == last_id),
                     is_safe_to_cancel,
+                    avoids_stalled_link: is_call,
                 },
                 now,
             );

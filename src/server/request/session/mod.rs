@@ -50,7 +50,7 @@ const SLICE_INTERVAL: Duration = Duration::from_millis(100);
 
 const CONNECT_TIMEOUT_MS: u64 = 5_000;
 
-const STOPPING: RequestError =
+pub(super) const STOPPING: RequestError =
     RequestError::Unavailable { text: "this broker is stopping; connect to another one" };
 const GOING_AWAY: CloseReason = CloseReason { code: 1001, text: "the broker is stopping" };
 const NOT_CONNECTED: CloseReason =
@@ -188,9 +188,13 @@ impl Sessions {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.all.borrow().is_empty()
+    }
+
     /// Waits until all sessions have ended after [`Self::stop`].
     pub(crate) async fn drained(&self) {
-        while !self.all.borrow().is_empty() {
+        while !self.is_empty() {
             self.removed.notified().await;
         }
     }

@@ -45,6 +45,10 @@ const CALL_BIT: u64 = 1 << 63;
 const BACKOFF_MS_MIN: u64 = 4;
 const BACKOFF_MS_MAX: u64 = 128;
 
+/// A stopping broker accepts a call only if it has this much time left for it. Load balancers keep
+/// sending requests until its health check has failed.
+const TIME_LEFT_MS_MIN: u64 = limits::DRAIN_SESSION_MS / 2;
+
 /// The waiting calls of one core.
 #[derive(Default)]
 pub(crate) struct Calls {
@@ -59,6 +63,7 @@ pub(crate) struct Calls {
 struct Inbox {
     events: RefCell<VecDeque<Event>>,
     is_cancelled: Cell<bool>,
+    is_from_before_stop: Cell<bool>,
     changed: Notify,
 }
 
@@ -162,8 +167,19 @@ impl Calls {
     pub(crate) fn stop(&self) {
         self.stop_deadline.set(Some(runtime::now().after_ms(limits::DRAIN_SESSION_MS)));
         for inbox in self.waiting.borrow().values() {
+            inbox.is_from_before_stop.set(true);
             inbox.changed.notify();
         }
+    }
+
+    /// Whether a call that was waiting at [`Self::stop`] still is.
+    pub(crate) fn has_calls_from_before_stop(&self) -> bool {
+        self.waiting.borrow().values().any(|inbox| inbox.is_from_before_stop.get())
+    }
+
+    /// Whether shutdown leaves too little time for another call.
+    pub(super) fn is_closed(&self) -> bool {
+        self.stop_deadline.get().is_some_and(|end| end < runtime::now().after_ms(TIME_LEFT_MS_MIN))
     }
 
     fn add_event(&self, push_id: RequestId, event: Event) {
@@ -231,8 +247,10 @@ impl CallTask {
                 return;
             };
             let retry_at = runtime::now().after_ms(backoff_ms);
+            let has_no_owner = handler.connections.is_stopping()
+                && handler.registry.placement().peers().next().is_none();
             // Unlike a timeout, the last error tells the client that no handler has run.
-            if !is_transient(&http) || retry_at >= self.deadline() {
+            if !is_transient(&http) || has_no_owner || retry_at >= self.deadline() {
                 return handler.responder().send_encoded(self.request_id, http, None);
             }
             runtime::sleep_until(retry_at).await;

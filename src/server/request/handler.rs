@@ -13,7 +13,7 @@ use super::execute::Execution;
 use super::forwarding::{ClusterHost, LeaderRequest, Relays, Split};
 use super::offload::{self, OffloadThreads, Prepared};
 use super::respond::{Responder, UnsentDelivery};
-use super::session::Sessions;
+use super::session::{STOPPING, Sessions};
 use super::streamed::{self, Streamed};
 use super::verification::VerificationQueue;
 use crate::Status;
@@ -256,6 +256,7 @@ impl RequestHandler {
                 Ok(()) => Outcome::Pending,
                 Err(err) => Outcome::error(err),
             },
+            Ok(Call::RequestReply(_)) if self.calls.is_closed() => Outcome::error(STOPPING),
             Ok(Call::RequestReply(call)) => {
                 self.calls.start(self, request_id, tenant, *call);
                 Outcome::Parked

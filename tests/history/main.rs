@@ -12,6 +12,7 @@
 //! | `QUEEN_HISTORY_UNFENCED=1` | Disables the term check, which must make the test fail. |
 
 mod admin_workload;
+mod call_workload;
 mod checker;
 mod cluster;
 mod ephemeral_workload;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use crate::checker::calls::{CallHistory, CallOutcome};
 use crate::checker::ephemeral::EphemeralHistory;
 use crate::checker::state::StateHistory;
 use crate::checker::transfers::TransferHistory;
@@ -22,6 +23,7 @@ pub(crate) struct History {
     pub(crate) ephemeral: BTreeMap<String, EphemeralHistory>,
     pub(crate) state: StateHistory,
     pub(crate) transfers: TransferHistory,
+    pub(crate) calls: CallHistory,
 }
 
 /// The operations on one partition, which has one consumer group.
@@ -120,9 +122,14 @@ impl fmt::Display for History {
         }
         let ephemeral: usize =
             self.ephemeral.values().map(|partition| partition.deliveries.len()).sum();
+        let calls = |outcome| self.calls.outcomes.values().filter(|&&it| it == outcome).count();
         write!(
             formatter,
-            "{stored} pushes stored, {spooled} spooled, {failed} failed; {acks} acks; {ephemeral} ephemeral deliveries"
+            "{stored} pushes stored, {spooled} spooled, {failed} failed; {acks} acks; {ephemeral} ephemeral deliveries; \
+             {} calls, {} not run, {} unknown",
+            self.calls.outcomes.len(),
+            calls(CallOutcome::DidNotRun),
+            calls(CallOutcome::Unknown),
         )
     }
 }

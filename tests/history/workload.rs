@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use serde_json::{Value, json};
 
+use crate::call_workload::{self, Services};
 use crate::cluster::{BROKERS, Cluster, RECOVERY_TIMEOUT};
 use crate::operations::{Ack, Call, Delivery, History, LEASE, Message, Push, PushOutcome};
 use crate::support::poll::sleep;
@@ -51,6 +52,7 @@ pub(crate) struct Workload {
     history: Mutex<History>,
     /// Clients hold this for reading during each operation.
     running: RwLock<()>,
+    pub(crate) services: Services,
 }
 
 impl Workload {
@@ -65,8 +67,10 @@ impl Workload {
             brokers[0].plain_client().post("/api/v1/configure", &body).expect(200);
         }
         ephemeral_workload::declare_queues(brokers[0]);
+        let addresses = brokers.map(|broker| broker.address());
         Workload {
-            addresses: brokers.map(|broker| broker.address()),
+            addresses,
+            services: Services::start(addresses),
             started: Instant::now(),
             next_message: AtomicU64::new(0),
             history: Mutex::default(),
@@ -92,6 +96,7 @@ impl Workload {
                     .chain(state_workload::OPERATIONS)
                     .chain(transfer_workload::OPERATIONS)
                     .chain(ephemeral_workload::OPERATIONS)
+                    .chain(call_workload::OPERATIONS)
                     .chain(admin_workload::OPERATIONS)
                 {
                     let mut session = Session::new(self, broker, rng.fork());
@@ -148,6 +153,7 @@ impl Workload {
             }
         }
         ephemeral_workload::finish(&mut session);
+        call_workload::finish(&mut session);
         state_workload::finish(&mut session);
         transfer_workload::finish(&mut session);
         for (partition, history) in &mut self.history().partitions {
@@ -380,8 +386,10 @@ impl<'a> Session<'a> {
         match response.status {
             200 | 201 => Outcome::Success(response.json()),
             204 => Outcome::Success(Value::Null),
+            503 if response.json()["reason"] == "not_executed" => Outcome::Rejected,
             503 if response.json()["code"] == "outcome_unknown" => Outcome::Unknown,
             503 if response.json()["code"] == "ephemeral_forward_failed" => Outcome::Unknown,
+            504 => Outcome::Unknown,
             500.. if state_workload::ROUTES.contains(&path) => Outcome::Unknown,
             429 | 503 => Outcome::Rejected,
             status => panic!("{path} returned {status}: {}", response.text()),

@@ -1,5 +1,6 @@
 //! Checks a history against the broker's guarantees, without I/O. Each feature has its own module.
 
+pub(crate) mod calls;
 pub(crate) mod ephemeral;
 pub(crate) mod kv;
 mod queue;
@@ -53,6 +54,12 @@ pub(crate) enum Rule {
     TransfersSettleOnce,
     /// Each balance is the sum of the applied transfers, so no money appears or disappears.
     Balances,
+    /// A call receives only the reply to its own request.
+    OwnReplies,
+    /// No handler runs twice for one call.
+    HandlersRunOnce,
+    /// No handler runs for a call whose error says that none has.
+    RejectedCallsDoNotRun,
 }
 
 #[derive(Debug)]
@@ -77,6 +84,7 @@ pub(crate) fn check(history: &History) -> Vec<Violation> {
     let mut report = |rule, detail| violations.push(Violation { rule, detail });
     state::check(&history.state, &mut report);
     transfers::check(&history.transfers, &mut report);
+    calls::check(&history.calls, &mut report);
     violations.sort_by_key(|violation| violation.rule);
     violations
 }

@@ -6,6 +6,7 @@ use super::*;
 use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
 use crate::support::Database;
 use crate::support::data_dir::{signal, suspend};
+use crate::support::link::Link;
 use crate::support::queue::{name_with_owners, numbers};
 
 /// Two brokers. `remote` is a queue of the second, and moves to the first if the second leaves.
@@ -195,4 +196,31 @@ fn stopping_broker_gives_up_its_queues_before_its_sessions_end() {
     assert_resumes(&mut staying, subscription, remote);
     drop(leaving);
     assert_eq!(second.wait_for_exit().code(), Some(0), "{}", second.output());
+}
+
+#[test]
+fn stopping_broker_accepts_peer_links_and_replies() {
+    let database = database();
+    let staying = broker_on(&database).start();
+    wait_until_connected(&staying);
+    let link = Link::start();
+    let advertised = format!("127.0.0.1:{}", link.port);
+    let stopping = broker_on(&database).set("QUEEN_ADVERTISE_ADDR", advertised).start();
+    link.set_target(stopping.address().port());
+    [&staying, &stopping].iter().for_each(|broker| broker.wait_for_members(2));
+    let mut caller = stopping.session();
+    let mut worker = staying.session();
+
+    stopping.send_sigterm();
+    caller.next("reconnect");
+    eventually("the queues have moved", || staying.members()[1]["stopping"] == true);
+    worker.expect(201, push(&caller.reply_to, 1));
+    assert_eq!(caller.reply(), 1);
+    link.cut();
+    eventually("a new link carries a reply", || {
+        worker.call(push(&caller.reply_to, 2))["status"] == 201
+    });
+    assert_eq!(caller.reply(), 2);
+    drop(caller);
+    assert_eq!(stopping.wait_for_exit().code(), Some(0), "{}", stopping.output());
 }

@@ -38,6 +38,10 @@ async function handle(queue, data, context) {
   if (data === "nan") return NaN;
   if (data === "block") await released;
   if (data === "close") await consumers[queue].close();
+  if (data?.job !== undefined) {
+    events.push(`job ${data.job}`);
+    await new Promise((resolve) => setTimeout(resolve, 50));
+  }
   if (data === "hang") {
     events.push("started");
     context.signal.onabort = () => events.push("cancelled");

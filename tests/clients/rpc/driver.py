@@ -79,6 +79,9 @@ class Driver:
                 await self.service.close()
             case "nan":
                 return math.nan
+            case {"job": job}:
+                events.append(f"job {job}")
+                await asyncio.sleep(0.05)
         return data
 
     async def request(self, queue, data, timeout, **options):

@@ -186,7 +186,7 @@ impl Drop for Driver {
     }
 }
 
-/// Connection changes, the progress of the "hang" handler, and log entries.
+/// Connection changes, the progress of the "hang" handler, started jobs, and log entries.
 #[derive(Clone, Default)]
 struct Events(Arc<std::sync::Mutex<Vec<String>>>);
 
@@ -336,7 +336,12 @@ impl RustDriver {
         request: Request<Payload>,
     ) -> Result<Reply<Payload>, HandlerError> {
         let Request { mut payload, headers, deadline, .. } = request;
-        match to_value(&payload).as_str() {
+        let data = to_value(&payload);
+        if let Some(job) = data.get("job") {
+            self.events.record(&format!("job {job}"));
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        match data.as_str() {
             Some("fail") => return Err("out of stock".into()),
             Some("reject") => {
                 return Err(HandlerError::new("sold_out", "no tea", json!({"left": 0})));

@@ -1,5 +1,6 @@
 //! The request/reply libraries in `clients/`. Every test runs on all three.
 
+mod deploys;
 mod driver;
 mod examples;
 mod failures;

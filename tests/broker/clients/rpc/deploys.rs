@@ -1,0 +1,262 @@
+//! Calls while brokers join, stop and fail. With `QUEEN_TEST_HAPROXY` set to that program, the
+//! clients of the deploy connect through `tuning/haproxy.cfg`.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::Write;
+use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::process::{self, Child, Stdio};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::thread;
+use std::time::Duration;
+
+use super::*;
+use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
+use crate::support::broker::free_port;
+use crate::support::data_dir::suspend;
+use crate::support::poll::sleep;
+use crate::support::queue::name_with_owners;
+use crate::support::{Client, Database, eventually};
+
+const CALL_TIMEOUT_MS: u64 = 20_000;
+/// Calls in progress per library client. There are several for each handler, so requests queue up.
+const CALLS_PER_CLIENT: usize = 8;
+const HANDLERS_PER_QUEUE: usize = 2;
+
+fn start_cluster(database: &Database) -> [Broker; 3] {
+    let brokers = [(); 3].map(|()| {
+        let broker = broker_on(database).start();
+        wait_until_connected(&broker);
+        broker
+    });
+    brokers.iter().for_each(|broker| broker.wait_for_members(3));
+    brokers
+}
+
+/// HAProxy, with the shipped configuration.
+struct Proxy {
+    child: Child,
+    address: SocketAddr,
+}
+
+impl Proxy {
+    fn start_if_requested(brokers: &[SocketAddr]) -> Option<Proxy> {
+        let program = std::env::var_os("QUEEN_TEST_HAPROXY")?;
+        let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
+        let mut config = include_str!("../../../../tuning/haproxy.cfg").to_owned();
+        for (port, actual) in (6632..).zip([&address].into_iter().chain(brokers)) {
+            config = config.replace(&format!("127.0.0.1:{port}"), &actual.to_string());
+        }
+        // Only root can change the user.
+        let config = config.replace("user haproxy", "").replace("group haproxy", "");
+        let mut command = process::Command::new(program);
+        let child = command.args(["-db", "-f", "/dev/stdin"]).stdin(Stdio::piped()).spawn();
+        let mut proxy = Proxy { child: child.expect("HAProxy is installed"), address };
+        proxy.child.stdin.take().unwrap().write_all(config.as_bytes()).unwrap();
+        eventually("HAProxy listens", || Client::try_connect(address).is_ok());
+        Some(proxy)
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+/// The calls of all clients. Each has a job number of its own.
+#[derive(Default)]
+struct Load {
+    queues: Vec<String>,
+    started: AtomicU64,
+    finished: AtomicU64,
+    failures: Mutex<Vec<String>>,
+    is_stopped: AtomicBool,
+}
+
+impl Load {
+    /// Returns the queue and the payload of the next call, unless the load has been stopped.
+    fn next_call(&self) -> Option<(&str, Value)> {
+        if self.is_stopped.load(Relaxed) {
+            return None;
+        }
+        let job = self.started.fetch_add(1, Relaxed);
+        Some((&self.queues[job as usize % self.queues.len()], json!({"job": job})))
+    }
+
+    fn finish(&self, caller: &str, payload: &Value, outcome: Result<Value, String>) {
+        if outcome.as_ref() != Ok(payload) {
+            self.failures.lock().unwrap().push(format!("{caller}: {payload}: {outcome:?}"));
+        }
+        self.finished.fetch_add(1, Relaxed);
+    }
+
+    fn call_from_library(&self, language: Language, client: &mut Driver) {
+        let mut pending = VecDeque::new();
+        loop {
+            while pending.len() < CALLS_PER_CLIENT
+                && let Some((queue, payload)) = self.next_call()
+            {
+                let call = command("request", queue, &payload).timeout_ms(CALL_TIMEOUT_MS);
+                pending.push_back((client.start(call), payload));
+            }
+            let Some((tag, payload)) = pending.pop_front() else {
+                return;
+            };
+            let outcome = client.outcome(tag).map_err(|(code, text)| format!("{code}: {text}"));
+            self.finish(&format!("{language:?}"), &payload, outcome);
+        }
+    }
+
+    /// Repeats a call that no broker has accepted. If one had, the handler would run twice.
+    fn call_over_http(&self, addresses: &[SocketAddr]) {
+        let mut addresses = addresses.iter().cycle();
+        while let Some((queue, payload)) = self.next_call() {
+            let body = json!({"queue": queue, "payload": payload, "timeoutMs": CALL_TIMEOUT_MS});
+            let mut outcome = None;
+            eventually_within(DEADLINE, "a broker accepts the call", || {
+                outcome = try_call(*addresses.next().unwrap(), &body);
+                outcome.is_some()
+            });
+            self.finish("HTTP", &payload, outcome.unwrap());
+        }
+    }
+
+    /// Waits until about twice as many calls have finished as are in progress.
+    fn wait_for_progress(&self) {
+        let target = self.finished.load(Relaxed) + 100;
+        eventually_within(DEADLINE, "calls finish", || self.finished.load(Relaxed) >= target);
+    }
+}
+
+/// Returns `None` if the connection or the request was refused.
+fn try_call(address: SocketAddr, body: &Value) -> Option<Result<Value, String>> {
+    let mut client = Client::try_connect(address).ok()?;
+    let body = body.to_string();
+    let request = client.request_bytes("POST", "/api/v1/ephemeral/request", Some(body.as_bytes()));
+    client.try_send_raw(&request).ok()?;
+    let response = client.try_read().ok()?;
+    match response.status {
+        200 => Some(Ok(response.json()["payload"].take())),
+        503 if response.text().contains("this broker is stopping") => None,
+        _ => Some(Err(response.text())),
+    }
+}
+
+#[test]
+fn deploys_lose_no_calls() {
+    let database = database();
+    let mut brokers = start_cluster(&database);
+    let direct = brokers.each_ref().map(Broker::address);
+    let proxy = Proxy::start_if_requested(&direct);
+    let addresses = proxy.as_ref().map_or(direct.to_vec(), |proxy| vec![proxy.address]);
+    // The restarted brokers are members 4 to 6, and the new one is 7. Each step moves a queue.
+    let owners = [(1, 5), (2, 6), (3, 4), (4, 7), (7, 4), (6, 2)];
+    let queues = owners.map(|(owner, fallback)| name_with_owners(owner, fallback, 7));
+    let languages = LANGUAGES.into_iter().cycle();
+    let mut clients = Vec::from_iter(languages.zip(&queues).enumerate().map(|(index, client)| {
+        let (language, queue) = client;
+        let mut urls = Vec::from_iter(addresses.iter().map(|address| format!("http://{address}")));
+        urls.rotate_left(index % addresses.len());
+        if index >= LANGUAGES.len() {
+            urls.reverse();
+        }
+        let mut client = Driver::new(language, json!({"urls": urls}));
+        client.run("serve", queue, HANDLERS_PER_QUEUE);
+        (language, client)
+    }));
+
+    let load = &Load { queues: queues.into(), ..Load::default() };
+    let mut joined = None;
+    thread::scope(|scope| {
+        for (language, client) in &mut clients {
+            scope.spawn(|| load.call_from_library(*language, client));
+            scope.spawn(|| load.call_over_http(&addresses));
+        }
+        let deployed = catch_unwind(AssertUnwindSafe(|| {
+            load.wait_for_progress();
+            for broker in &mut brokers {
+                broker.terminate();
+                *broker = broker.restart();
+                load.wait_for_progress();
+            }
+            joined = Some(broker_on(&database).start());
+            load.wait_for_progress();
+            brokers[0].terminate();
+            load.wait_for_progress();
+        }));
+        load.is_stopped.store(true, Relaxed);
+        deployed.unwrap_or_else(|panic| resume_unwind(panic));
+    });
+
+    assert_eq!(*load.failures.lock().unwrap(), [""; 0]);
+    let mut runs = BTreeMap::<u64, u32>::new();
+    for job in clients.iter_mut().flat_map(|(_, client)| jobs(client)) {
+        *runs.entry(job).or_default() += 1;
+    }
+    assert_eq!(runs.len() as u64, load.started.load(Relaxed));
+    runs.retain(|_, count| *count > 1);
+    assert_eq!(runs, BTreeMap::new(), "these jobs ran more than once");
+}
+
+/// The numbers of the jobs that the client's handler has run.
+fn jobs(client: &mut Driver) -> Vec<u64> {
+    let events: Vec<String> = serde_json::from_value(client.run("events", "", ())).unwrap();
+    events.iter().filter_map(|event| event.strip_prefix("job ")?.parse().ok()).collect()
+}
+
+/// Returns a client in each language that serves, through `broker`, a queue of member `owner`.
+fn serve_queues_of(owner: i64, broker: &Broker) -> [(Driver, Queue); 3] {
+    LANGUAGES.map(|language| {
+        let mut client = connect(language, broker);
+        let queue = broker.queue_named(&name_with_owners(owner, 1, 3));
+        client.run("serve", &queue.name, 1);
+        assert_eq!(client.call(request(&queue, "ready")), "ready");
+        (client, queue)
+    })
+}
+
+#[test]
+fn calls_to_a_failed_owner_say_whether_they_may_have_run() {
+    let database = database();
+    let [first, killed, frozen] = start_cluster(&database);
+    let job = |queue: &Queue, number: u64| request(queue, json!({"job": number}));
+
+    let mut clients = serve_queues_of(2, &first);
+    let before = clients.each_mut().map(|(client, queue)| {
+        let tags = client.start_all([request(queue, "block"), job(queue, 1).timeout_ms(5_000)]);
+        eventually("one request runs and one waits", || {
+            // The second request can only expire if the machine is very busy.
+            let depth = queue.depth();
+            client.has_finished(tags[1]) || (depth["pending"] == 1 && depth["waiting"] == 0)
+        });
+        tags
+    });
+    killed.kill();
+    eventually("the owner is evicted", || first.members().len() == 2);
+    for ((client, queue), tags) in clients.iter_mut().zip(&before) {
+        client.run("release", "", ());
+        assert_eq!(client.wait(tags[0]), "block");
+        assert_eq!(client.call(job(queue, 2)), json!({"job": 2}));
+    }
+    // No broker knows whether the owner had delivered a stored request.
+    for ((client, _), tags) in clients.iter_mut().zip(&before) {
+        assert_eq!(client.wait(tags[1]), "timeout");
+        assert_eq!(jobs(client), [2]);
+    }
+
+    let mut clients = serve_queues_of(3, &first);
+    suspend(frozen.pid());
+    let sent = clients.each_mut().map(|(client, queue)| client.start(job(queue, 1)));
+    // After a missed ping, requests are held back until the queue has moved.
+    sleep(Duration::from_millis(2_500));
+    let held = clients.each_mut().map(|(client, queue)| client.start(job(queue, 2)));
+    for (index, (client, _)) in clients.iter_mut().enumerate() {
+        assert_eq!(client.wait(held[index]), json!({"job": 2}));
+        // On a busy machine, the first request is held back too.
+        let outcome = client.wait(sent[index]);
+        assert!(outcome == "outcome_unknown" || outcome == json!({"job": 1}), "{outcome}");
+        assert_eq!(jobs(client).len(), if outcome.is_string() { 1 } else { 2 });
+    }
+}

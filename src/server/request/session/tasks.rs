@@ -97,15 +97,43 @@ async fn execute_message(session: &Rc<Session>, message: Message) -> Result<(), 
     Ok(())
 }
 
+/// Decides whether to renew subscriptions before or after a write.
+///
+/// In a burst, renewing first adds the waiting messages to the same write. Otherwise it only delays
+/// the write, and those of all other sessions that the same push has woken.
+#[derive(Default)]
+struct RenewalOrder {
+    is_burst: bool,
+    /// Whether the renewals since the task last slept have found messages, if there were any.
+    found_messages: Option<bool>,
+}
+
+impl RenewalOrder {
+    fn record(&mut self, found_messages: bool) {
+        *self.found_messages.get_or_insert(false) |= found_messages;
+    }
+
+    /// Called when the task wakes. Returns whether to write first.
+    fn on_wake(&mut self) -> bool {
+        self.is_burst = self.found_messages.take().unwrap_or(self.is_burst);
+        !self.is_burst
+    }
+}
+
 async fn write(session: Rc<Session>) {
     let socket = &session.socket;
     let mut work_bytes = 0;
+    let mut order = RenewalOrder::default();
+    let mut writes_first = false;
     loop {
-        while work_bytes < TURN_BYTES && socket.unsent_bytes() < RENEW_BELOW_BYTES {
+        while !writes_first && work_bytes < TURN_BYTES && socket.unsent_bytes() < RENEW_BELOW_BYTES
+        {
             let Some(subscription) = session.subscriptions.borrow_mut().next_due() else {
                 break;
             };
+            let unsent_bytes = socket.unsent_bytes();
             session.renew(subscription);
+            order.record(socket.unsent_bytes() > unsent_bytes);
             work_bytes += STEP_BYTES;
         }
         let Ok(written_bytes) = socket.write_next().await else {
@@ -113,7 +141,7 @@ async fn write(session: Rc<Session>) {
         };
         session.publish_unsent_bytes();
         work_bytes += STEP_BYTES + written_bytes;
-        if work_bytes >= TURN_BYTES {
+        if std::mem::take(&mut writes_first) || work_bytes >= TURN_BYTES {
             work_bytes = 0;
             runtime::yield_now().await;
         } else if written_bytes == 0 {
@@ -122,6 +150,9 @@ async fn write(session: Rc<Session>) {
             }
             work_bytes = 0;
             socket.output.notified().await;
+            writes_first = order.on_wake()
+                && socket.unsent_bytes() > 0
+                && session.subscriptions.borrow().has_due();
         }
     }
     socket.finish_writing();

@@ -180,6 +180,8 @@ class Service(Consumer):
         self._running = set()
         # While the service moves, two sessions have credit, so requests can outnumber the slots.
         self._waiting = deque()
+        self._is_start_scheduled = False
+        self._starts = 0  # Calls of `_start_handlers`.
         self._timer = DeadlineTimer(self._running, self._expire)
 
     def _capacity(self):
@@ -196,16 +198,44 @@ class Service(Consumer):
         if skipped:
             log.warning("skipped %d messages that are not requests", skipped)
             self._give_credit()
-        self._variables.copy().run(self._start_handlers)
+        if len(self._waiting) > 1:
+            self._variables.copy().run(self._connection.loop.create_task, self._share_task())
+            self._start_handlers_soon()
+        else:
+            self._variables.copy().run(self._start_handlers)
+
+    async def _share_task(self):
+        """Runs handlers until one waits or sets a context variable. A task costs more than a short
+        handler. `_start_handlers` runs next, and gives each remaining request a task of its own."""
+        task = asyncio.current_task()
+        starts = self._starts
+        while self._starts == starts and self._waiting and len(self._running) < self._concurrency:
+            request = self._take_request()
+            request._task = task
+            current_request.set(request)
+            variables = copy_context()
+            await self._respond(request)
+            if copy_context() != variables:
+                break
+
+    def _start_handlers_soon(self):
+        if not self._is_start_scheduled:
+            self._is_start_scheduled = True
+            self._connection.loop.call_soon(self._start_handlers, context=self._variables.copy())
 
     def _start_handlers(self):
-        create_task = self._connection.loop.create_task
+        self._is_start_scheduled = False
+        self._starts += 1
         while self._waiting and len(self._running) < self._concurrency:
-            request = self._waiting.popleft()
-            self._running.add(request)
-            if request.deadline < self._timer.earliest:
-                self._timer.set(request.deadline)
-            request._task = create_task(self._respond(request))
+            request = self._take_request()
+            request._task = self._connection.loop.create_task(self._respond(request))
+
+    def _take_request(self):
+        request = self._waiting.popleft()
+        self._running.add(request)
+        if request.deadline < self._timer.earliest:
+            self._timer.set(request.deadline)
+        return request
 
     async def _respond(self, request):
         current_request.set(request)
@@ -263,7 +293,7 @@ class Service(Consumer):
         if session.is_retired:
             session.close_if_drained()
         if self._waiting and not self._connection.closed_error:
-            self._connection.loop.call_soon(self._start_handlers, context=self._variables.copy())
+            self._start_handlers_soon()
 
     async def _finish(self):
         replies = self._connection.reply_tasks

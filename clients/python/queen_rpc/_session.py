@@ -20,14 +20,15 @@ AUTHENTICATION_TIMEOUT_S = 8
 PING_INTERVAL_S = 2
 # Counting pings instead of seconds keeps a blocked event loop from being taken for a frozen broker.
 UNANSWERED_PINGS_MAX = 3
-# Short batches let the broker work on one while the client prepares the next.
-BATCH_FRAMES = 32
+# The broker handles a batch in a tenth of the time that Python needs, so shorter ones gain little
+# overlap, and each costs a system call and an iteration of the event loop on both sides.
+BATCH_FRAMES = 128
 LARGE_FRAME_BYTES = 32 * 1024
 MESSAGE_FRAMES_MAX = 1000
 CREDIT_MAX = 1_000_000
 # A reply gets no result unless it fails, so recent ones are kept in case they must be sent again.
 # They form two generations. Each ends at this size, or with a ping.
-REPLY_GENERATION_BYTES = 4 * 1024 * 1024
+REPLY_GENERATION_BYTES = 1024 * 1024
 REPLY_OVERHEAD_BYTES = 256
 CREDIT_FRAME = b'{"op":"credit","subscription":%d,"credit":%d}'
 DATA_TYPES = WSMsgType.TEXT, WSMsgType.BINARY, WSMsgType.CONTINUATION

@@ -157,6 +157,10 @@ async def handlers_see_only_the_context_variables_of_serve(url, queue):
         await client.serve(name := f"{queue}.variables", handler, concurrency=1)
         for _ in range(2):
             check.assertEqual(await client.request(name, None, timeout=60), "serve")
+        # Requests that arrive together can share a task.
+        await client.serve(name := f"{queue}.shared", handler)
+        calls = (client.request(name, None, timeout=60) for _ in range(50))
+        check.assertEqual(await asyncio.gather(*calls), ["serve"] * 50)
 
 
 async def requests_that_follow_reconnect_are_served_within_the_concurrency(url, queue):

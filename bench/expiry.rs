@@ -41,6 +41,7 @@ fn run_traffic(
         wait_ms: None,
         since: None,
         is_subscription: false,
+        subscriber: None,
         auto_ack: true,
     };
     let started = Instant::now();

@@ -102,6 +102,7 @@ impl Harness {
             wait_ms,
             since: None,
             is_subscription: false,
+            subscriber: None,
             auto_ack,
         }))
     }

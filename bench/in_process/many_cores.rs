@@ -91,6 +91,7 @@ impl ManyCores {
             wait_ms: Some(30_000),
             since: None,
             is_subscription: false,
+            subscriber: None,
             auto_ack: true,
         };
         let exchange = Exchange {

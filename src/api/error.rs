@@ -269,6 +269,7 @@ impl ErrorKind {
                 RequestError::UnreadablePayload { cause, .. } => (500, cause.code()),
                 RequestError::Overloaded { .. } => (429, "overloaded"),
                 RequestError::OwnerMoved => (503, "owner_moved"),
+                RequestError::GroupConflict { .. } => (409, "group_conflict"),
                 RequestError::NoResponders { .. } => (503, "no_responders"),
                 RequestError::ForwardFailed { .. } => (503, "ephemeral_forward_failed"),
                 RequestError::Paused => (503, "ephemeral_disabled"),

@@ -120,6 +120,7 @@ mod tests {
             wait_ms: None,
             since: None,
             is_subscription: false,
+            subscriber: None,
             auto_ack: false,
         });
         let route = |command| route(TenantId::DEFAULT, command, 64);

@@ -54,6 +54,9 @@ pub enum RequestError {
     Unavailable { text: &'static str },
     #[error("the queue is moving to another broker and nothing has changed; retry the request")]
     OwnerMoved,
+    /// The name of an ephemeral consumer group is in use by a subscriber, or is needed by one.
+    #[error("{text}")]
+    GroupConflict { text: &'static str },
     #[error(
         "no responder is consuming queue {queue:?}, so the request was not executed; check the \
          name, or set waitForResponder"

@@ -77,20 +77,40 @@ pub(super) struct PopBody<'a> {
     auto_ack: Option<Option<bool>>,
     /// An alias of `autoAck`.
     commit_on_delivery: Option<Option<bool>>,
+    /// Pops as the subscriber of this name, which has a group of its own and is told of gaps.
+    /// Excludes `group` and `partition`.
+    subscriber: Option<Option<Cow<'a, str>>>,
+    /// The `position` of the subscriber's last response. Without it, the subscriber starts anew.
+    position: Option<Option<Cow<'a, str>>>,
 }
 
 impl<'a> Fields<'a> for PopBody<'a> {
     const NAME: &'static str = "pop";
-    const KEYS: &'static [&'static str] =
-        &["queue", "partition", "group", "batch", "timeout", "wait", "autoAck", "commitOnDelivery"];
+    const KEYS: &'static [&'static str] = &[
+        "queue",
+        "partition",
+        "group",
+        "batch",
+        "timeout",
+        "wait",
+        "autoAck",
+        "commitOnDelivery",
+        "subscriber",
+        "position",
+    ];
 
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
         let name = Self::KEYS[key];
         match key {
             0 => store(&mut self.queue, name, map.next_value_seed(Text(name))?),
-            1 | 2 => {
+            1 | 2 | 8 | 9 => {
                 let text = map.next_value_seed(NullableText(name))?;
-                let slot = if key == 1 { &mut self.partition } else { &mut self.group };
+                let slot = match key {
+                    1 => &mut self.partition,
+                    2 => &mut self.group,
+                    8 => &mut self.subscriber,
+                    _ => &mut self.position,
+                };
                 store(slot, name, text)
             }
             3 | 4 => {
@@ -188,7 +208,7 @@ fn validate_pop(fields: PopBody<'_>, default_timeout_ms: u64) -> Result<Pop<'_>,
     let timeout = integer(fields.timeout, "timeout", 0, limits::POP_WAIT_MS_MAX)?;
     let timeout_ms = timeout.unwrap_or(default_timeout_ms);
     let is_true = |flag: Option<Option<bool>>| flag.flatten() == Some(true);
-    Ok(Pop {
+    let mut pop = Pop {
         queue: queue_name(queue)?,
         partition: partition_name(fields.partition.flatten())?,
         group: group_name(fields.group.flatten())?.unwrap_or(GroupName::QUEUE_MODE),
@@ -197,7 +217,14 @@ fn validate_pop(fields: PopBody<'_>, default_timeout_ms: u64) -> Result<Pop<'_>,
         since: None,
         is_subscription: false,
         auto_ack: is_true(fields.auto_ack) || is_true(fields.commit_on_delivery),
-    })
+        subscriber: None,
+    };
+    let subscriber = fields.subscriber.flatten();
+    let position = fields.position.flatten();
+    if subscriber.is_some() || position.is_some() {
+        pop::make_subscriber(&mut pop, subscriber, position.as_deref(), false)?;
+    }
+    Ok(pop)
 }
 
 /// Clamps an integer of any size. Returns `None` for a fraction.

@@ -1,5 +1,6 @@
 //! `GET /api/v1/ephemeral/pop`: leases messages, optionally waiting for them (long poll).
 
+use std::borrow::Cow;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -7,13 +8,26 @@ use bytes::{BufMut, BytesMut};
 
 use super::exchange::PopBody;
 use super::{group_name, partition_name, put_expires_at, queue_name, schema};
-use crate::types::{Command, Delivered, Pop, Popped};
+use crate::types::{Command, Delivered, Pop, Popped, Position, Subscriber};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::put_timestamp;
-use queen_api::write_json::{escape, put, put_hex, put_number};
+use queen_api::write_json::{escape, put, put_flag, put_hex, put_number, put_text};
 use queen_api::{Request, query_flag, query_values};
 use queen_types::limits;
 use queen_types::{GroupName, RequestError};
+
+const KEYS: [&str; 10] = [
+    "queue",
+    "partition",
+    "batch",
+    "wait",
+    "timeout",
+    "group",
+    "autoAck",
+    "commitOnDelivery",
+    "subscriber",
+    "position",
+];
 
 /// Decodes the query string. Numbers are clamped.
 pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
@@ -21,26 +35,23 @@ pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
 }
 
 fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, RequestError> {
-    let [queue, partition, batch, wait, timeout, group, auto_ack, commit_on_delivery] =
-        query_values(
-            query,
-            [
-                "queue",
-                "partition",
-                "batch",
-                "wait",
-                "timeout",
-                "group",
-                "autoAck",
-                "commitOnDelivery",
-            ],
-        )
-        .map_err(RequestError::bad_request)?;
+    let [
+        queue,
+        partition,
+        batch,
+        wait,
+        timeout,
+        group,
+        auto_ack,
+        commit_on_delivery,
+        subscriber,
+        position,
+    ] = query_values(query, KEYS).map_err(RequestError::bad_request)?;
     let queue = queue.ok_or_else(|| RequestError::bad_request("queue is required"))?;
     let batch = clamped_param("batch", batch.as_deref(), 1..=limits::BATCH_ITEMS_MAX as u64)?;
     let timeout = clamped_param("timeout", timeout.as_deref(), 0..=limits::POP_WAIT_MS_MAX)?;
     let timeout_ms = timeout.unwrap_or(default_timeout_ms);
-    Ok(Pop {
+    let mut pop = Pop {
         queue: queue_name(queue)?,
         partition: partition_name(partition)?,
         group: group_name(group)?.unwrap_or(GroupName::QUEUE_MODE),
@@ -50,7 +61,45 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
         is_subscription: false,
         auto_ack: flag("autoAck", auto_ack.as_deref())?
             | flag("commitOnDelivery", commit_on_delivery.as_deref())?,
-    })
+        subscriber: None,
+    };
+    if subscriber.is_some() || position.is_some() {
+        make_subscriber(&mut pop, subscriber, position.as_deref(), false)?;
+    }
+    Ok(pop)
+}
+
+/// Turns a pop into that of a subscriber. Without a position, the subscriber is a new one.
+#[inline(never)]
+pub(super) fn make_subscriber<'a>(
+    pop: &mut Pop<'a>,
+    name: Option<Cow<'a, str>>,
+    position: Option<&str>,
+    is_responder: bool,
+) -> Result<(), RequestError> {
+    let name = group_name(name)?.filter(|name| *name != GroupName::QUEUE_MODE);
+    let name = name.ok_or_else(|| {
+        RequestError::bad_request(
+            "subscriber is required; set it to a name that no other consumer of the queue uses",
+        )
+    })?;
+    if pop.partition.is_some() || pop.group != GroupName::QUEUE_MODE {
+        return Err(RequestError::bad_request(
+            "a subscriber reads all partitions through a group of its own; remove partition and group",
+        ));
+    }
+    let position = match position {
+        None | Some("") => Position::opening(),
+        Some(text) => Position::parse(text).ok_or_else(|| {
+            RequestError::bad_request(
+                "position is not valid; send that of the last response, or none to subscribe again",
+            )
+        })?,
+    };
+    pop.group = name;
+    pop.auto_ack = true;
+    pop.subscriber = Some(Subscriber { position, is_responder });
+    Ok(())
 }
 
 /// Parses a boolean parameter. An empty value counts as absent.
@@ -73,9 +122,12 @@ pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
     );
     put(out, "{\"queue\":\"");
     put(out, &escape(&popped.queue));
-    put(out, "\",\"messages\":[");
+    put(out, "\"");
+    put_subscriber_fields(popped, out);
+    put(out, ",\"messages\":[");
+    let messages = Delivered::without_gap(&popped.messages);
     let mut shared = BytesMut::new();
-    for (index, run) in popped.messages.chunk_by(has_same_metadata).enumerate() {
+    for (index, run) in messages.chunk_by(has_same_metadata).enumerate() {
         if index > 0 {
             put(out, ",");
         }
@@ -110,6 +162,16 @@ pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
         put(out, "}");
     }
     put(out, "]}");
+}
+
+#[inline]
+pub(super) fn put_subscriber_fields(popped: &Popped, out: &mut BytesMut) {
+    if let Some(position) = popped.position {
+        put(out, ",\"position\":");
+        put_text(out, &position.to_string());
+        put(out, ",\"gap\":");
+        put_flag(out, popped.has_gap());
+    }
 }
 
 /// Whether two messages have the same JSON, apart from their sequence numbers and payloads.

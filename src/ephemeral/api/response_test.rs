@@ -92,6 +92,7 @@ fn popped() {
     };
     let mut popped = Popped {
         is_subscription: false,
+        position: None,
         charge: Default::default(),
         queue: Arc::from("presence"),
         tenant: TenantId::DEFAULT,

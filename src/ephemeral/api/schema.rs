@@ -26,6 +26,10 @@ pub(crate) struct EphemeralPushed {
 #[derive(JsonSchema)]
 pub(crate) struct EphemeralPopped {
     queue: String,
+    /// For a subscriber, the `position` of its next pop.
+    position: Option<String>,
+    /// For a subscriber, whether messages may be missing before those of this response.
+    gap: Option<bool>,
     messages: Vec<EphemeralMessage>,
 }
 

@@ -3,13 +3,14 @@
 //! A *wildcard pop* names no partition, so its messages may be on any shard. It waits on the
 //! queue's *home shard* (see [`crate::routing`]).
 
+use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 
 use smallvec::SmallVec;
 
 use super::{Overhead, lock};
-use crate::types::GroupId;
+use crate::types::{GroupId, Position, Subscriber};
 use queen_types::limits;
 use queen_types::{MonoTime, QUEUE_MODE_GROUP, RequestError};
 
@@ -36,10 +37,26 @@ pub struct SharedGroup {
     rings_in_use: AtomicU32,
     /// Time of the last use; `u64::MAX` until the pop that registered the group has set it.
     used_us: AtomicU64,
+    subscriber: Option<Box<SubscriberState>>,
+}
+
+/// The part of a group that only a subscriber's has. One pop at a time changes the counter.
+#[derive(Debug)]
+struct SubscriberState {
+    holder: NonZeroU64,
+    counter: AtomicU64,
+    has_gap: AtomicBool,
+    is_responder: bool,
 }
 
 impl SharedGroup {
-    fn new(name: Arc<str>, serial: u32) -> SharedGroup {
+    fn new(name: Arc<str>, serial: u32, subscriber: Option<Subscriber>) -> SharedGroup {
+        let subscriber = subscriber.map(|subscriber| SubscriberState {
+            holder: subscriber.position.holder,
+            counter: AtomicU64::new(Position::random_number().get()),
+            has_gap: AtomicBool::new(false),
+            is_responder: subscriber.is_responder,
+        });
         SharedGroup {
             name,
             ready: AtomicU64::new(0),
@@ -50,6 +67,7 @@ impl SharedGroup {
             is_deleted: AtomicBool::new(false),
             rings_in_use: AtomicU32::new(0),
             used_us: AtomicU64::new(u64::MAX),
+            subscriber: subscriber.map(Box::new),
         }
     }
 
@@ -72,6 +90,45 @@ impl SharedGroup {
         self.is_deleted.load(Ordering::SeqCst)
     }
 
+    #[inline]
+    pub(crate) fn is_subscriber(&self) -> bool {
+        self.subscriber.is_some()
+    }
+
+    pub(crate) fn is_responder(&self) -> bool {
+        self.subscriber.as_ref().is_some_and(|state| state.is_responder)
+    }
+
+    /// Returns the subscriber that holds the group, with the position of its last reply.
+    #[inline]
+    pub(crate) fn subscriber(&self) -> Option<Subscriber> {
+        Some(Subscriber { position: self.advance(0)?, is_responder: self.is_responder() })
+    }
+
+    /// Records that entries were added to a subscriber's reply, and returns the position after them.
+    #[inline]
+    pub(crate) fn advance(&self, entries: usize) -> Option<Position> {
+        let state = self.subscriber.as_ref()?;
+        let before = state.counter.fetch_add(entries as u64, Ordering::SeqCst);
+        Some(Position { holder: state.holder, counter: before + entries as u64 })
+    }
+
+    /// Makes the next pop of a subscriber return a gap.
+    pub(crate) fn report_gap(&self) {
+        if let Some(state) = &self.subscriber {
+            state.has_gap.store(true, Ordering::SeqCst);
+        }
+    }
+
+    pub(crate) fn take_gap(&self) -> bool {
+        self.subscriber.as_ref().is_some_and(|state| state.has_gap.swap(false, Ordering::SeqCst))
+    }
+
+    /// Whether the group has a subscription, or leases or parked pops on a partition.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.rings_in_use.load(Ordering::SeqCst) > 0
+    }
+
     pub fn touch(&self, now: MonoTime) {
         self.used_us.store(now.as_us(), Ordering::Release);
     }
@@ -89,7 +146,7 @@ impl SharedGroup {
 
     /// When the group last popped or held a lease, or `now` if it still does.
     pub fn last_use(&self, now: MonoTime) -> MonoTime {
-        if self.has_waiters() || self.rings_in_use.load(Ordering::SeqCst) > 0 {
+        if self.has_waiters() || self.is_in_use() {
             return now;
         }
         MonoTime::from_us(self.used_us.load(Ordering::Acquire)).min(now)
@@ -215,6 +272,13 @@ impl GroupList {
         deleted
     }
 
+    pub(super) fn delete_one(&self, group: &SharedGroup) {
+        let _groups = lock(&self.groups);
+        if !group.is_deleted.swap(true, Ordering::SeqCst) {
+            self.replacements.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
     pub(super) fn since(&self, from: u32) -> Vec<Arc<SharedGroup>> {
         lock(&self.groups)[from as usize..].to_vec()
     }
@@ -225,6 +289,7 @@ impl GroupList {
     pub(super) fn register(
         &self,
         name: &str,
+        subscriber: Option<Subscriber>,
         shards: &AtomicU64,
         overhead: &Overhead,
     ) -> Result<GroupId, RequestError> {
@@ -242,7 +307,7 @@ impl GroupList {
                        groups, or set groupExpiresMs",
             });
         }
-        let group = Arc::new(SharedGroup::new(intern_name(name), self.replacements()));
+        let group = Arc::new(SharedGroup::new(intern_name(name), self.replacements(), subscriber));
         overhead.add_storage(group.overhead_bytes());
         if vacant.is_some() {
             overhead.add_storage(-groups[index].overhead_bytes());

@@ -8,7 +8,9 @@ use arc_swap::{ArcSwap, Guard};
 use super::budget::Budget;
 use super::groups::{GroupList, SharedGroup};
 use super::overhead::Overhead;
-use crate::types::{DropCounts, EffectiveOptions, Grant, GroupId, Policy, QueueOptions, Tier};
+use crate::types::{
+    DropCounts, EffectiveOptions, Grant, GroupId, Policy, QueueOptions, Subscriber, Tier,
+};
 use queen_types::{Bucket, RateLimit};
 use queen_types::{MonoTime, RequestError, TenantId};
 
@@ -532,6 +534,11 @@ impl SharedQueue {
         self.groups.delete(should_delete)
     }
 
+    /// Like [`Self::delete_groups`], for one of the queue's groups.
+    pub(crate) fn delete_group(&self, group: &SharedGroup) {
+        self.groups.delete_one(group);
+    }
+
     /// The length of the group list, including deleted groups. It never decreases.
     pub fn group_version(&self) -> u32 {
         self.groups.version()
@@ -546,8 +553,12 @@ impl SharedQueue {
     ///
     /// # Errors
     /// [`RequestError::QuotaExceeded`] if the queue has reached its group limit.
-    pub fn register_group(&self, name: &str) -> Result<GroupId, RequestError> {
-        self.groups.register(name, &self.shards, &self.tenant.overhead)
+    pub fn register_group(
+        &self,
+        name: &str,
+        subscriber: Option<Subscriber>,
+    ) -> Result<GroupId, RequestError> {
+        self.groups.register(name, subscriber, &self.shards, &self.tenant.overhead)
     }
 }
 

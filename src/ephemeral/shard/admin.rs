@@ -13,10 +13,11 @@ use super::depth::DepthScan;
 use super::event::Event;
 use super::keys::{QueueId, WaiterId};
 use super::partition::Progress;
+use super::pop::GroupRequest;
 use super::queue::options_of;
 use super::waiters::{RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::registry::SharedQueue;
+use crate::registry::{SharedGroup, SharedQueue};
 use crate::types::{Configure, Depth, ListQueues, QueuePage, QueueRow, Reply, ShardOp, Tier};
 use queen_types::limits;
 use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId};
@@ -188,7 +189,7 @@ impl Shard {
         let mut parked = Vec::with_capacity(waiter_ids.len());
         for waiter_id in waiter_ids {
             let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
-            let group = Arc::clone(self.queues[queue].groups[waiter.selector.group].name());
+            let group = Arc::clone(&self.queues[queue].groups[waiter.selector.group].shared);
             let partition =
                 waiter.selector.ring.map(|ring| Arc::clone(&self.rings[ring].partition));
             parked.push(DetachedWaiter { waiter_id, waiter, group, partition });
@@ -197,7 +198,8 @@ impl Shard {
     }
 
     /// Parks a pop of a deleted queue on a new queue with the same name, keeping its position and
-    /// deadline. If the queue has moved to another broker, the pop returns empty.
+    /// deadline. If the queue has moved to another broker, the pop returns empty. So does that of a
+    /// subscriber, whose next pop gets a gap.
     pub(super) fn repark(
         &mut self,
         event: &mut Event<'_>,
@@ -206,14 +208,15 @@ impl Shard {
         parked: DetachedWaiter,
     ) {
         let DetachedWaiter { waiter_id, waiter, group, partition } = parked;
-        if !self.registry.owns(tenant, name) {
-            let reply = Reply::Popped(self.no_messages(tenant, name));
+        if !self.registry.owns(tenant, name) || group.is_subscriber() {
+            let reply = Reply::Popped(self.no_messages(tenant, name, group.subscriber()));
             event.reply(waiter.request_id, reply);
             return;
         }
+        let group = GroupRequest { name: group.name(), subscriber: None };
         let mut failure = Shard::REMOVED_REPEATEDLY;
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
-            let selector = match self.resolve(event, tenant, name, &group, partition.as_deref()) {
+            let selector = match self.resolve(event, tenant, name, group, partition.as_deref()) {
                 Ok(selector) => selector,
                 Err(err) => {
                     failure = err;
@@ -314,6 +317,6 @@ impl Shard {
 pub(super) struct DetachedWaiter {
     waiter_id: WaiterId,
     waiter: Waiter,
-    group: Arc<str>,
+    group: Arc<SharedGroup>,
     partition: Option<Arc<str>>,
 }

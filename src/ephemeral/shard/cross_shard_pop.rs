@@ -88,7 +88,7 @@ impl Shard {
         if first == this_shard {
             messages = self.take(event, selector, take, None);
             shards &= !(1 << this_shard);
-            if messages.len() >= take.batch {
+            if take.is_filled_by(messages.len()) {
                 return Some(Reply::Popped(self.popped(selector, take, messages)));
             }
         }
@@ -179,7 +179,10 @@ impl Shard {
             pop.popped.charge = self.charge_response(pop.request_id.peer(), &pop.popped.messages);
             windowed = self.queues[queue].has_window();
             let selector = RingSelector { queue, ring: None, group: pop.popped.group };
-            if self.is_interrupted(event, selector) && pop.popped.messages.is_empty() {
+            if self.is_interrupted(event, selector)
+                && pop.popped.messages.is_empty()
+                && pop.batch > 0
+            {
                 // The pop ran out of steps. Sending it back here through another shard lets this
                 // one handle other events first.
                 pop.owners |= 1 << self.settings.shard;
@@ -191,7 +194,7 @@ impl Shard {
             // The queue or group was removed, so the remaining ready bits are obsolete.
             pop.owners = 0;
         }
-        let full = is_over_budget || pop.popped.messages.len() >= pop.batch as usize;
+        let full = is_over_budget || pop.popped.messages.len() >= pop.batch.max(1) as usize;
         if !full && let Some(shard) = next_shard_in(pop.owners, self.settings.shard) {
             let message = ShardMessage::Pop(pop);
             event.send(shard, message);
@@ -213,7 +216,7 @@ impl Shard {
     }
 
     fn take_local(&mut self, event: &mut Event<'_>, queue: QueueId, pop: &mut CrossShardPop) {
-        let Popped { group, auto_ack, is_subscription, messages, .. } = &mut pop.popped;
+        let Popped { group, auto_ack, is_subscription, messages, position, .. } = &mut pop.popped;
         let take = TakeParams {
             group: *group,
             auto_ack: *auto_ack,
@@ -222,11 +225,13 @@ impl Shard {
             peer: pop.request_id.peer(),
         };
         self.begin_take(event, take, messages);
-        let before = messages.len();
+        let entries_before = messages.len();
+        let before = Delivered::without_gap(messages).len();
         let youngest = Some(WaiterId::YOUNGEST);
         self.take_round_robin(event, queue, take, youngest, messages);
-        self.statistics.popped += (messages.len() - before) as u64;
+        self.statistics.popped += (Delivered::without_gap(messages).len() - before) as u64;
         let local = &self.queues[queue];
+        *position = local.groups[*group].shared.advance(messages.len() - entries_before);
         let more = !local.groups[*group].ready.is_empty();
         if more && !local.has_window() {
             self.schedule_ready_notification(queue, *group);

@@ -77,6 +77,7 @@ mod response_size;
 mod ring_index;
 mod scatter_gather;
 mod settle;
+mod subscriber_groups;
 mod subscribers;
 mod sweep;
 mod tenants;

@@ -12,12 +12,20 @@ use super::overhead::CURSOR_BYTES;
 use super::partition::{Progress, TakeLimits, TakeParams};
 use super::queue::LocalQueue;
 use super::requests::CONSUMER_GRACE_MS;
+use super::subscriber_groups::check_holder;
 use super::sweep::RING_STEPS;
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::types::{Delivered, GroupId, Pop, Popped, Reply};
+use crate::types::{Delivered, GroupId, Pop, Popped, Reply, Subscriber};
 use queen_types::limits;
 use queen_types::{Charge, RESPONSE_BUDGET_FULL, RequestError, RequestId, TenantId};
+
+/// The consumer group that a pop asks for.
+#[derive(Clone, Copy)]
+pub(super) struct GroupRequest<'a> {
+    pub(super) name: &'a str,
+    pub(super) subscriber: Option<Subscriber>,
+}
 
 enum PopAttempt {
     Done(Reply),
@@ -41,17 +49,19 @@ impl Shard {
         }
         let partition = pop.partition.as_ref().map(|partition| partition.as_str());
         let queue = pop.queue.as_str();
-        let group = pop.group.as_str();
+        let group = GroupRequest { name: pop.group.as_str(), subscriber: pop.subscriber };
         if pop.is_registration() {
             return self.add_subscriber(event, request_id, tenant, queue, group).map(|()| None);
         }
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let selector = self.resolve(event, tenant, queue, group, partition)?;
-            if pop.is_subscription && pop.batch == 0 {
-                // The client learns of its subscription before the registration arrives.
+            if pop.is_subscription && pop.batch == 0 && pop.subscriber.is_none() {
+                // The registration may have failed, and be repeated only a second later.
                 let end = event.now.after_ms(CONSUMER_GRACE_MS);
                 self.queues[selector.queue].shared.expect_subscriber_until(end);
-            } else if pop.is_subscription && self.has_moved(tenant, queue) {
+            } else if (pop.is_subscription || pop.subscriber.is_some())
+                && self.has_moved(tenant, queue)
+            {
                 // It was in transit during the move, and would wait here until its timeout.
                 return Err(RequestError::OwnerMoved);
             }
@@ -84,8 +94,12 @@ impl Shard {
             batch: pop.batch as usize,
             peer: request_id.peer(),
         };
-        if pop.batch == 0 {
-            return PopAttempt::Done(Reply::Popped(self.popped(selector, take, Vec::new())));
+        let at_once = match pop.subscriber {
+            Some(subscriber) => self.check_position(event, selector, subscriber),
+            None => (pop.batch == 0).then(Vec::new),
+        };
+        if let Some(entries) = at_once {
+            return PopAttempt::Done(Reply::Popped(self.popped(selector, take, entries)));
         }
         let wait_ms = pop.wait_ms.unwrap_or(0);
         let windowed = pop.wait_ms.is_some() && self.queues[selector.queue].has_window();
@@ -101,10 +115,23 @@ impl Shard {
             if messages.is_empty() && event.response_size.is_full {
                 return PopAttempt::Done(Reply::Rejected(RESPONSE_BUDGET_FULL));
             }
-            if (wait_ms == 0 && !self.is_interrupted(event, selector)) || !messages.is_empty() {
+            let is_over = wait_ms == 0 && (pop.batch == 0 || !self.is_interrupted(event, selector));
+            if is_over || !messages.is_empty() {
                 return PopAttempt::Done(Reply::Popped(self.popped(selector, take, messages)));
             }
         }
+        self.park_pop(event, request_id, selector, pop, windowed)
+    }
+
+    fn park_pop(
+        &mut self,
+        event: &mut Event<'_>,
+        request_id: RequestId,
+        selector: RingSelector,
+        pop: &Pop<'_>,
+        windowed: bool,
+    ) -> PopAttempt {
+        let wait_ms = pop.wait_ms.unwrap_or(0);
         let waiter = Waiter {
             request_id,
             selector,
@@ -146,7 +173,7 @@ impl Shard {
         event: &mut Event<'_>,
         tenant: TenantId,
         queue: &str,
-        group: &str,
+        group: GroupRequest<'_>,
         partition: Option<&str>,
     ) -> Result<RingSelector, RequestError> {
         let existing = self.find_queue(event, tenant, queue);
@@ -166,7 +193,7 @@ impl Shard {
         &mut self,
         event: &mut Event<'_>,
         queue: QueueId,
-        group: &str,
+        group: GroupRequest<'_>,
         partition: Option<&str>,
     ) -> Result<RingSelector, RequestError> {
         let known = partition.and_then(|partition| self.find_ring(queue, partition));
@@ -183,16 +210,19 @@ impl Shard {
         Ok(RingSelector { queue, ring, group })
     }
 
-    /// Returns the group's id. A new group starts at the oldest stored message of every ring.
+    /// Returns the group's id, and creates the group if it is new.
     fn register_group(
         &mut self,
         event: &mut Event<'_>,
         queue: QueueId,
-        name: &str,
+        GroupRequest { name, subscriber }: GroupRequest<'_>,
     ) -> Result<GroupId, RequestError> {
+        if let Some(subscriber) = subscriber {
+            self.replace_subscriber(event, queue, name, subscriber);
+        }
         let local = &self.queues[queue];
         if let Some(group) = local.group(name) {
-            return Ok(group);
+            return check_holder(&local.groups[group].shared, subscriber).map(|()| group);
         }
         if !local.groups.iter().any(|group| group.is_deleted) {
             self.check_cursors_fit(local, local.shared.partitions() as usize)?;
@@ -203,7 +233,7 @@ impl Shard {
                 .overhead()
                 .check_storage(local.shared.partitions() as i64 * CURSOR_BYTES)?;
         }
-        local.shared.register_group(name)?;
+        local.shared.register_group(name, subscriber)?;
         if local.has_window() {
             // The new group's window needs message counts from the other shards.
             self.send_refresh(event, &local.queue_ref(), local.shared.shards());
@@ -215,6 +245,10 @@ impl Shard {
             text: "the group was deleted during the request; retry shortly",
         })?;
         local.groups[group].shared.touch(event.now);
+        check_holder(&local.groups[group].shared, subscriber)?;
+        if subscriber.is_some() {
+            self.update_unused_timer(event.now, queue);
+        }
         Ok(group)
     }
 
@@ -238,7 +272,7 @@ impl Shard {
             }
             None => self.take_round_robin(event, selector.queue, take, waiter, &mut delivered),
         }
-        self.statistics.popped += delivered.len() as u64;
+        self.statistics.popped += Delivered::without_gap(&delivered).len() as u64;
         delivered
     }
 
@@ -274,7 +308,9 @@ impl Shard {
         let group = take.group;
         let visits = self.queues[queue].groups[group].ready.len();
         for _ in 0..visits {
-            if delivered.len() >= take.batch || event.pop_steps == 0 || event.response_size.is_full
+            if take.is_filled_by(delivered.len())
+                || event.pop_steps == 0
+                || event.response_size.is_full
             {
                 break;
             }
@@ -303,10 +339,15 @@ impl Shard {
 
     /// Builds an empty pop reply. The queue does not need to exist.
     pub fn empty_pop(&self, tenant: TenantId, pop: &Pop<'_>) -> Popped {
-        self.no_messages(tenant, pop.queue.as_str())
+        self.no_messages(tenant, pop.queue.as_str(), pop.subscriber)
     }
 
-    pub(super) fn no_messages(&self, tenant: TenantId, queue: &str) -> Popped {
+    pub(super) fn no_messages(
+        &self,
+        tenant: TenantId,
+        queue: &str,
+        subscriber: Option<Subscriber>,
+    ) -> Popped {
         Popped {
             queue: Arc::from(queue),
             tenant,
@@ -316,11 +357,13 @@ impl Shard {
             incarnation: self.settings.incarnation,
             auto_ack: false,
             is_subscription: false,
+            position: subscriber.map(|subscriber| subscriber.position),
             messages: Vec::new(),
             charge: Charge::NONE,
         }
     }
 
+    /// Builds the reply for entries that have just been taken.
     pub(super) fn popped(
         &self,
         selector: RingSelector,
@@ -337,6 +380,7 @@ impl Shard {
             incarnation: self.settings.incarnation.for_generation(shared.generation()),
             auto_ack: take.auto_ack,
             is_subscription: take.is_subscription,
+            position: groups[selector.group].shared.advance(messages.len()),
             charge: self.charge_response(take.peer, &messages),
             messages,
         }

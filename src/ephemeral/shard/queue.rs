@@ -17,7 +17,7 @@ use queen_types::MonoTime;
 /// A consumer group's state across the local partitions, used by wildcard pops (those that name no
 /// partition).
 #[derive(Debug)]
-pub(super) struct QueueGroup {
+pub(crate) struct QueueGroup {
     pub(super) shared: Arc<SharedGroup>,
     /// Whether this shard has applied the group's deletion.
     pub(super) is_deleted: bool,
@@ -207,11 +207,6 @@ impl LocalQueue {
         let mut rings: Vec<RingId> = self.partitions.rings().collect();
         rings.sort_unstable();
         rings
-    }
-
-    /// Whether each group has been deleted, for [`Ring::sync_groups`].
-    pub(super) fn deleted_flags(&self) -> impl ExactSizeIterator<Item = bool> {
-        self.groups.iter().map(|group| group.is_deleted)
     }
 
     /// Returns the id of a group, if this shard has seen it.

@@ -29,6 +29,7 @@ fn pop(group: &'static str) -> Pop<'static> {
         wait_ms: None,
         since: None,
         is_subscription: true,
+        subscriber: None,
         auto_ack: true,
     }
 }

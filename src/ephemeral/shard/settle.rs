@@ -114,7 +114,9 @@ impl Shard {
     }
 
     fn restore_messages(&mut self, event: &mut Event<'_>, popped: Popped) {
-        let Some(queue) = self.find_group_of(event, &popped) else {
+        // A subscriber gets a gap instead, because its next pop lacks the position of this reply.
+        let Some(queue) = self.find_group_of(event, &popped).filter(|_| popped.position.is_none())
+        else {
             return;
         };
         for message in popped.messages {

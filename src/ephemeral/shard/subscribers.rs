@@ -11,6 +11,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use super::event::Event;
+use super::pop::GroupRequest;
 use super::requests::CONSUMER_GRACE_MS;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::{QueueRemoved, SharedGroup, SharedQueue};
@@ -81,7 +82,7 @@ impl Shard {
         request_id: RequestId,
         tenant: TenantId,
         queue: &str,
-        group: &str,
+        group: GroupRequest<'_>,
     ) -> Result<(), RequestError> {
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             if self.has_moved(tenant, queue) {
@@ -116,7 +117,8 @@ impl Shard {
         for request_id in Vec::from_iter(subscribers.map(|(request_id, _)| request_id)) {
             let subscriber = self.remove_subscriber(event.now, request_id).expect("listed above");
             let tenant = removed.tenant().id();
-            let group = subscriber.group.name();
+            let group = &subscriber.group;
+            let group = GroupRequest { name: group.name(), subscriber: group.subscriber() };
             if let Err(err) = self.add_subscriber(event, request_id, tenant, removed.name(), group)
             {
                 event.reply(request_id, Reply::Rejected(err));
@@ -151,6 +153,10 @@ impl Shard {
     fn remove_subscriber(&mut self, now: MonoTime, request_id: RequestId) -> Option<Subscriber> {
         let subscriber = self.subscribers.remove(now, request_id)?;
         self.overhead.storage -= SUBSCRIBER_BYTES;
+        if subscriber.group.is_subscriber() && !subscriber.group.is_in_use() {
+            subscriber.queue.delete_group(&subscriber.group);
+            self.check_unused_by(now, subscriber.queue.generation());
+        }
         Some(subscriber)
     }
 }

@@ -149,11 +149,9 @@ impl Shard {
                 self.overhead.leases -= i64::from(ring.groups[id].charged_bytes);
                 ring.remove_group(id, &mut self.garbage);
             }
-            if !group.is_deleted {
-                ring.add_group(id);
-            }
+            ring.add_group(id, group);
         }
-        ring.sync_groups(local.deleted_flags());
+        ring.sync_groups(&local.groups);
         self.overhead.update_ring(ring);
         self.registry.add_cursors(ring.groups.len() - known);
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);

@@ -1,12 +1,13 @@
-//! Expiry of unused queues (`queueExpiresMs`) and consumer groups (`groupExpiresMs`).
+//! Expiry of unused queues (`queueExpiresMs`) and consumer groups (`groupExpiresMs`, or
+//! `leaseSeconds` for that of a subscriber).
 //!
 //! `expiry` calls [`Shard::on_unused_deadline`], which deletes the unused groups or queue.
 //!
 //! A group is in use while it has a waiting pop, a lease or a subscription, and a queue while any
 //! of its groups is.
-//! Shards publish this in `SharedGroup`, but only for queues with one of the two options. The home
-//! shard (see `routing`) keeps one timer per such queue. The timer reads only shared state, so it
-//! does not prevent hibernation (see `hibernate`).
+//! Shards publish this in `SharedGroup`, but only for queues with one of the two options, and for
+//! subscribers. The home shard (see `routing`) keeps one timer per such queue. The timer reads only
+//! shared state, so it does not prevent hibernation (see `hibernate`).
 //!
 //! This module also applies changed policies, which can set `queueExpiresMs`, to existing queues.
 
@@ -47,6 +48,9 @@ pub(super) struct UnusedTimer {
     shared: Arc<SharedQueue>,
     queue: Period,
     groups: Period,
+    subscribers: Period,
+    /// `SharedQueue::group_replacements` when the shards were last told of deleted groups.
+    group_replacements: u32,
     /// The time of its current entry in the deadline queue.
     pub(super) armed: MonoTime,
     /// `QueueRegistry::pause_changes` at the last deadline. A pause restarts the idle periods.
@@ -73,8 +77,9 @@ impl Shard {
     #[inline]
     pub(super) fn touch_group(&self, now: MonoTime, queue: QueueId, group: GroupId) {
         let local = &self.queues[queue];
-        if local.options.expires_unused() {
-            local.groups[group].shared.touch(now);
+        let shared = &local.groups[group].shared;
+        if local.options.expires_unused() || shared.is_subscriber() {
+            shared.touch(now);
         }
     }
 
@@ -117,7 +122,9 @@ impl Shard {
     pub(super) fn update_unused_timer(&mut self, now: MonoTime, queue: QueueId) {
         let local = &self.queues[queue];
         let generation = local.shared.generation();
-        if local.home != self.settings.shard || !local.options.expires_unused() {
+        let has_subscribers = local.groups.iter().any(|group| group.shared.is_subscriber());
+        if local.home != self.settings.shard || !(local.options.expires_unused() || has_subscribers)
+        {
             self.unused.timers.remove(&generation);
             return;
         }
@@ -125,13 +132,24 @@ impl Shard {
             shared: Arc::clone(&local.shared),
             queue: Period::default(),
             groups: Period::default(),
+            subscribers: Period::default(),
+            group_replacements: local.shared.group_replacements(),
             armed: MonoTime::NEVER,
             pause_changes: self.registry.pause_changes(),
         });
         timer.queue.update(now, local.options.queue_expires_ms);
         timer.groups.update(now, local.options.group_expires_ms);
-        let at = timer.queue.end(now).min(timer.groups.end(now));
-        if at < timer.armed {
+        timer.subscribers.update(now, has_subscribers.then_some(local.options.lease_ms));
+        let at = timer.queue.end(now).min(timer.groups.end(now)).min(timer.subscribers.end(now));
+        self.check_unused_by(at, generation);
+    }
+
+    /// Makes a queue's timer fire no later than `at`. It then has the shards apply the deletions of
+    /// groups, which is much cheaper for many at once.
+    pub(super) fn check_unused_by(&mut self, at: MonoTime, generation: u64) {
+        if let Some(timer) = self.unused.timers.get_mut(&generation)
+            && at < timer.armed
+        {
             timer.armed = at;
             self.deadlines.insert(at, DeadlineKind::Unused(generation));
         }
@@ -155,13 +173,17 @@ impl Shard {
             // Consumers could not reach the queue, so it may not be unused.
             timer.queue.since = event.now;
             timer.groups.since = event.now;
+            timer.subscribers.since = event.now;
         }
         let mut last_use = shared.renewed();
         let mut next = timer.groups.end(event.now);
         let expired_groups = shared.delete_groups(|group| {
             let used = group.last_use(event.now);
             last_use = last_use.max(used);
-            let end = timer.groups.end(used);
+            let mut end = timer.groups.end(used);
+            if group.is_subscriber() {
+                end = end.min(timer.subscribers.end(used));
+            }
             if end > event.now {
                 next = next.min(end);
             }
@@ -170,10 +192,17 @@ impl Shard {
         timer.queue.since = timer.queue.since.max(last_use);
         let end = timer.queue.end(if shared.waiters() > 0 { event.now } else { last_use });
         timer.armed = next.min(end).max(event.now.after_ms(self.settings.ttl_tick_ms));
-        self.deadlines.insert(timer.armed, DeadlineKind::Unused(generation));
+        let replacements = shared.group_replacements();
+        let has_changed =
+            std::mem::replace(&mut timer.group_replacements, replacements) != replacements;
+        if timer.armed == MonoTime::NEVER {
+            self.stop_unused_timer(generation);
+        } else {
+            self.deadlines.insert(timer.armed, DeadlineKind::Unused(generation));
+        }
         let queue = queue_ref(&shared);
-        if expired_groups > 0 {
-            self.statistics.groups_expired += expired_groups;
+        self.statistics.groups_expired += expired_groups;
+        if has_changed {
             self.send_refresh(event, &queue, shared.shards());
             self.find_generation(event, &queue);
         }

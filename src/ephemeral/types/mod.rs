@@ -9,6 +9,7 @@ mod options;
 mod reply;
 mod request;
 mod shard_message;
+mod subscriber;
 
 pub use call::{Call, CallFailure, FailedCall, StoredCall};
 pub use declaration::{Declaration, Grant};
@@ -24,3 +25,4 @@ pub use request::{Ack, AckItem, AckStatus, Command, Configure, Exchange, ListQue
 pub use shard_message::{
     CrossShardPop, EvictRequest, QueueRef, ShardMessage, ShardOp, ShardOpResult,
 };
+pub use subscriber::{Position, Subscriber};

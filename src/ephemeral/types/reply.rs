@@ -7,7 +7,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{
-    EffectiveOptions, GroupId, Incarnation, MessageTtl, QueueOptions, QueueRef, StoredCall,
+    EffectiveOptions, GroupId, Incarnation, MessageTtl, Position, QueueOptions, QueueRef,
+    StoredCall,
 };
 use queen_types::{Charge, MonoTime, RequestError, TenantId};
 
@@ -82,13 +83,20 @@ pub struct Popped {
     pub auto_ack: bool,
     /// See [`Pop::is_subscription`](super::Pop::is_subscription).
     pub is_subscription: bool,
-    /// In delivery order.
+    /// For a subscriber, the position that its next pop must carry.
+    pub position: Option<Position>,
+    /// In delivery order. For a subscriber, the first entry may be a [gap](Delivered::gap).
     pub messages: Vec<Delivered>,
     /// Counts the messages against the response budget until they are encoded.
     pub charge: Charge,
 }
 
 impl Popped {
+    /// Whether messages may be missing before those of this reply.
+    pub fn has_gap(&self) -> bool {
+        Delivered::without_gap(&self.messages).len() < self.messages.len()
+    }
+
     pub fn queue_ref(&self) -> QueueRef {
         QueueRef { tenant: self.tenant, name: Arc::clone(&self.queue), generation: self.generation }
     }
@@ -114,6 +122,30 @@ pub struct Delivered {
 }
 
 impl Delivered {
+    /// Returns an entry that stands for messages which a subscriber may have missed.
+    pub(crate) fn gap(partition: Arc<str>) -> Delivered {
+        Delivered {
+            partition,
+            sequence: 0,
+            attempts: 0,
+            delivery: 0,
+            pushed: MonoTime::ZERO,
+            ttl: MessageTtl::NONE,
+            expires_at: MonoTime::NEVER,
+            payload: Bytes::new(),
+            call: None,
+        }
+    }
+
+    /// Returns the messages among the entries of a reply.
+    #[inline]
+    pub fn without_gap(entries: &[Delivered]) -> &[Delivered] {
+        match entries {
+            [Delivered { attempts: 0, .. }, messages @ ..] => messages,
+            messages => messages,
+        }
+    }
+
     /// Estimates a message's share of a pop response, which names its partition twice.
     pub fn response_bytes(partition: &str, payload: &[u8]) -> usize {
         const FIXED_BYTES: usize = 160;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Call, QueueOptions};
+use super::{Call, QueueOptions, Subscriber};
 use queen_types::{GroupName, MonoTime, PartitionName, QueueName, limits};
 
 /// A decoded and validated request.
@@ -101,7 +101,8 @@ pub struct Pop<'a> {
     /// `None` is a wildcard pop, which reads from any partition.
     pub partition: Option<PartitionName<'a>>,
     pub group: GroupName<'a>,
-    /// Maximum number of messages, up to 10,000. With 0, the pop only creates the group.
+    /// Maximum number of messages, up to 10,000. With 0, the pop only creates the group, or
+    /// looks for a subscriber's gap.
     pub batch: u32,
     /// Long-poll timeout; `None` returns immediately.
     pub wait_ms: Option<u64>,
@@ -112,6 +113,8 @@ pub struct Pop<'a> {
     pub is_subscription: bool,
     /// Acknowledge on delivery instead of leasing.
     pub auto_ack: bool,
+    /// Set if `group` is a subscriber's own. The pop then has `auto_ack`, and no partition.
+    pub subscriber: Option<Subscriber>,
 }
 
 impl<'a> Pop<'a> {

@@ -172,6 +172,7 @@ fn pop_of(group: &str) -> Pop<'_> {
         wait_ms: None,
         since: None,
         is_subscription: false,
+        subscriber: None,
         auto_ack: false,
     }
 }

@@ -58,6 +58,7 @@ fn pop(group: &'static str) -> Pop<'static> {
         wait_ms: None,
         since: None,
         is_subscription: false,
+        subscriber: None,
         auto_ack: true,
     }
 }

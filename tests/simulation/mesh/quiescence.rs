@@ -27,6 +27,7 @@ impl PopParams {
             wait_ms: self.wait_ms,
             since: None,
             is_subscription: false,
+            subscriber: None,
             auto_ack: self.auto_ack,
         })
     }

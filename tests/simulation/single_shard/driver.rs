@@ -374,6 +374,7 @@ impl Simulation {
             wait_ms: params.wait_ms,
             since: None,
             is_subscription: false,
+            subscriber: None,
             auto_ack: params.auto_ack,
         });
         let (request_id, reply) = self.command(params.tenant, command)?;

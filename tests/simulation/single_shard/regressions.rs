@@ -150,6 +150,7 @@ fn pop(partition: Option<&str>, group: &str, batch: u32, wait_ms: Option<u64>) -
         wait_ms,
         since: None,
         is_subscription: false,
+        subscriber: None,
         auto_ack: false,
     })
 }

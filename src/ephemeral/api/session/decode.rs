@@ -11,6 +11,7 @@ use serde_json::value::RawValue;
 
 use super::{Echo, Frame, Operation};
 use crate::api::ack::{self, AckBody};
+use crate::api::pop::make_subscriber;
 use crate::api::push::{self, PushBody, RawTtl};
 use crate::api::{group_name, partition_name, queue_name};
 use crate::types::{Call, Command, Pop, Push};
@@ -44,9 +45,12 @@ struct FrameBody<'a> {
     tenant: Option<Cow<'a, str>>,
     is_request: bool,
     waits_for_responder: bool,
-    /// Only brokers may send this and `purpose`.
+    subscriber: Option<Cow<'a, str>>,
+    is_responder: bool,
+    /// Only brokers may send this, `purpose` and `position`.
     reply_to: Option<Cow<'a, str>>,
     purpose: Option<Cow<'a, str>>,
+    position: Option<Cow<'a, str>>,
     /// Also has the queue and partition of other operations.
     push: PushBody<'a>,
     /// Also has the group of a subscription.
@@ -77,6 +81,9 @@ const KEYS: &[&str] = &[
     "waitForResponder",
     "replyTo",
     "purpose",
+    "subscriber",
+    "responder",
+    "position",
 ];
 
 /// Returns the keys in `names` and those that every frame may have.
@@ -125,6 +132,9 @@ impl<'a> Fields<'a> for FrameBody<'a> {
             "waitForResponder" => self.waits_for_responder = flag(map)?,
             "replyTo" => self.reply_to = map.next_value_seed(NullableText(name))?,
             "purpose" => self.purpose = map.next_value_seed(NullableText(name))?,
+            "subscriber" => self.subscriber = map.next_value_seed(NullableText(name))?,
+            "responder" => self.is_responder = flag(map)?,
+            "position" => self.position = map.next_value_seed(NullableText(name))?,
             "group" | "acks" => read_into(&mut self.ack, name, map)?,
             _ => read_into(&mut self.push, name, map)?,
         }
@@ -166,7 +176,7 @@ pub fn decode(message: BodyBytes<'_>) -> Result<Vec<Frame<'_>>, MalformedMessage
 /// Decodes a command that [`super::encode::forwarded`] has encoded on another broker.
 pub fn decode_forwarded<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
     let mut body: FrameBody<'a> = parse_object(request.body)?;
-    body.keys &= !const { key_set(&["replyTo", "purpose"]) };
+    body.keys &= !const { key_set(&["replyTo", "purpose", "position"]) };
     let purpose = body.purpose.take();
     match validate(body, request.body).operation? {
         Operation::Command(command) => Ok(command),
@@ -295,16 +305,7 @@ fn operation<'a>(
         "subscribe" => Operation::Subscribe {
             subscription: required(body.id.and_then(|id| integer_id(id.get())), "an integer id")?,
             credit: credit.unwrap_or(0),
-            pop: Pop {
-                queue: queue_name(required(body.push.queue, "queue")?)?,
-                partition: partition_name(body.push.partition.flatten())?,
-                group: group_name(body.ack.group.flatten())?.unwrap_or(GroupName::QUEUE_MODE),
-                batch: 0,
-                wait_ms: None,
-                since: None,
-                is_subscription: true,
-                auto_ack: body.auto_ack,
-            },
+            pop: pop_of(body)?,
         },
         "unsubscribe" => {
             Operation::Unsubscribe { subscription: required(body.subscription, "subscription")? }
@@ -316,6 +317,24 @@ fn operation<'a>(
         "renew" => Operation::Renew { token: required(body.token, "token")?.into_owned() },
         _ => Operation::Ping,
     })
+}
+
+fn pop_of(body: FrameBody<'_>) -> Result<Pop<'_>, RequestError> {
+    let mut pop = Pop {
+        queue: queue_name(required(body.push.queue, "queue")?)?,
+        partition: partition_name(body.push.partition.flatten())?,
+        group: group_name(body.ack.group.flatten())?.unwrap_or(GroupName::QUEUE_MODE),
+        batch: 0,
+        wait_ms: None,
+        since: None,
+        is_subscription: true,
+        auto_ack: body.auto_ack,
+        subscriber: None,
+    };
+    if body.subscriber.is_some() || body.is_responder {
+        make_subscriber(&mut pop, body.subscriber, body.position.as_deref(), body.is_responder)?;
+    }
+    Ok(pop)
 }
 
 /// Validates a request. If it comes from a client, the session must fill in the address.
@@ -347,7 +366,12 @@ fn accepted_keys(op: &str) -> Result<KeySet, RequestError> {
         }
         "credit" => const { key_set(&["subscription", "credit"]) },
         "ack" => const { key_set(&["queue", "group", "acks"]) },
-        "subscribe" => const { key_set(&["queue", "partition", "group", "autoAck", "credit"]) },
+        "subscribe" => {
+            const {
+                key_set(&["queue", "partition", "group", "autoAck", "credit"])
+                    | key_set(&["subscriber", "responder"])
+            }
+        }
         "unsubscribe" => const { key_set(&["subscription"]) },
         "connect" => const { key_set(&["token", "tenant"]) },
         "renew" => const { key_set(&["token"]) },

@@ -4,8 +4,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::Echo;
-use crate::api::{Response, ack, push};
-use crate::types::{Ack, AckStatus, Command, Pop, Popped, Push};
+use crate::api::{Response, ack, pop, push};
+use crate::types::{Ack, AckStatus, Command, Delivered, Pop, Popped, Position, Push};
 use queen_api::write_json::{escape, put, put_flag, put_hex, put_member, put_number, put_text};
 use queen_api::{ApiError, write_json_response};
 use queen_http::ResponseStyle;
@@ -13,8 +13,31 @@ use queen_types::{DEFAULT_PARTITION, MonoTime, ReplyAddress};
 
 pub const RECONNECT: &str = r#"{"op":"reconnect"}"#;
 
-/// Precedes the number of messages in the response to a forwarded subscription.
-const COUNT_PREFIX: &str = "{\"count\":";
+/// What a session needs to know about the reply to a subscription's pop.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Batch {
+    pub count: u32,
+    /// See [`Popped::position`].
+    pub position: Option<Position>,
+    pub has_gap: bool,
+}
+
+impl Batch {
+    #[inline]
+    pub fn of(popped: &Popped) -> Batch {
+        let count = Delivered::without_gap(&popped.messages).len() as u32;
+        Batch { count, position: popped.position, has_gap: popped.has_gap() }
+    }
+
+    /// Reads the start of a body from [`forwarded_messages`].
+    pub fn of_forwarded(body: &[u8]) -> Option<Batch> {
+        let mut members = str::from_utf8(&body[..messages_start(body)?]).ok()?.split(',');
+        let count = members.next()?.strip_prefix("{\"count\":")?.parse().ok()?;
+        let position = members.next().and_then(|member| member.strip_prefix("\"position\":"));
+        let position = position.and_then(|text| Position::parse(text.trim_matches('"')));
+        Some(Batch { count, position, has_gap: members.next() == Some("\"gap\":true") })
+    }
+}
 
 /// Appends a successful result that has no other fields.
 pub fn success(echo: &Echo<'_>, out: &mut BytesMut) {
@@ -92,7 +115,13 @@ pub fn reply(payload: &Bytes, out: &mut BytesMut, put_payload: impl FnOnce(&mut 
     put(out, "}");
 }
 
-/// Appends the start of a `messages` frame. Its end comes from [`end_messages`] or [`split_count`].
+pub fn gap(subscription: u64, out: &mut BytesMut) {
+    put(out, "{\"op\":\"gap\"");
+    put_member(out, "subscription", subscription);
+    put(out, "}");
+}
+
+/// Appends the start of a `messages` frame. Its end comes from [`end_messages`] or [`forwarded_end`].
 pub fn begin_messages(subscription: u64, out: &mut BytesMut) {
     put(out, "{\"op\":\"messages\",\"subscription\":");
     put_number(out, subscription);
@@ -105,7 +134,7 @@ pub fn end_messages(
     mut put_payload: impl FnMut(&mut BytesMut, &Bytes),
 ) {
     put(out, ",\"messages\":[");
-    for (index, message) in popped.messages.iter().enumerate() {
+    for (index, message) in Delivered::without_gap(&popped.messages).iter().enumerate() {
         put(out, if index > 0 { ",{\"payload\":" } else { "{\"payload\":" });
         put_payload(out, &message.payload);
         if &*message.partition != DEFAULT_PARTITION {
@@ -140,17 +169,20 @@ pub fn forwarded_messages(
     out: &mut BytesMut,
 ) {
     write_json_response(200, style, out, |out| {
-        put(out, COUNT_PREFIX);
-        put_number(out, popped.messages.len() as u64);
+        put(out, "{\"count\":");
+        put_number(out, Batch::of(popped).count.into());
+        pop::put_subscriber_fields(popped, out);
         end_messages(popped, now, out, |out, payload| out.put_slice(payload));
     });
 }
 
-/// Splits a body from [`forwarded_messages`] into the number of messages and the end of their frame.
-pub fn split_count(body: &Bytes) -> Option<(u32, Bytes)> {
-    let rest = body.strip_prefix(COUNT_PREFIX.as_bytes())?;
-    let (digits, end) = rest.split_at(memchr::memchr(b',', rest)?);
-    Some((str::from_utf8(digits).ok()?.parse().ok()?, body.slice_ref(end)))
+/// Returns the end of the `messages` frame for a body from [`forwarded_messages`].
+pub fn forwarded_end(body: &Bytes) -> Bytes {
+    body.slice(messages_start(body).unwrap_or(body.len())..)
+}
+
+fn messages_start(body: &[u8]) -> Option<usize> {
+    memchr::memchr_iter(b',', body).find(|&comma| body[comma..].starts_with(b",\"messages\":"))
 }
 
 /// Encodes a push, an ack or the pop of a subscription for [`super::decode_forwarded`].
@@ -211,7 +243,16 @@ fn forwarded_ack(ack: &Ack<'_>, out: &mut BytesMut) {
 }
 
 fn forwarded_pop(pop: &Pop<'_>, out: &mut BytesMut) {
-    put(out, ",\"op\":\"subscribe\",\"id\":0,\"group\":");
+    put(out, ",\"op\":\"subscribe\",\"id\":0");
+    if let Some(subscriber) = pop.subscriber {
+        put(out, ",\"position\":");
+        put_text(out, &subscriber.position.to_string());
+        put(out, ",\"responder\":");
+        put_flag(out, subscriber.is_responder);
+        put(out, ",\"subscriber\":");
+    } else {
+        put(out, ",\"group\":");
+    }
     put_text(out, pop.group.as_str());
     if let Some(partition) = &pop.partition {
         put(out, ",\"partition\":");

@@ -30,6 +30,8 @@ pub(crate) struct Group {
     pub(crate) ready: bool,
     /// Whether the ring is counted by `SharedGroup::begin_use`.
     pub(crate) in_use: bool,
+    /// See `ring::gaps`.
+    pub(crate) is_subscriber: bool,
     /// The value of [`Group::lease_bytes`] that is currently counted in the shard's overhead.
     pub(crate) charged_bytes: u32,
 }
@@ -45,6 +47,7 @@ impl Group {
             waiters: BTreeSet::new(),
             ready: false,
             in_use: false,
+            is_subscriber: false,
             charged_bytes: 0,
         }
     }
@@ -96,9 +99,11 @@ impl Group {
     }
 
     /// Discards leases and redeliveries and moves the cursor to `tail`. Keeps `skipped` and
-    /// waiters.
+    /// waiters, and the cursor of a subscriber, which must notice what it has missed.
     pub(crate) fn reset(&mut self, tail: u64, garbage: &mut Garbage) {
-        self.cursor = self.cursor.max(tail);
+        if !self.is_subscriber {
+            self.cursor = self.cursor.max(tail);
+        }
         self.unread = 0;
         if let Some(leases) = self.leases.take() {
             leases.discard(garbage);

@@ -33,10 +33,18 @@ pub(crate) struct TakeParams {
     pub(crate) group: GroupId,
     pub(crate) auto_ack: bool,
     pub(crate) is_subscription: bool,
-    /// Maximum number of messages in the reply, across all rings.
+    /// Maximum number of messages in the reply, across all rings. With 0, it can only get a gap.
     pub(crate) batch: usize,
     /// The broker that forwarded the pop, if any. Selects the share of the response budget.
     pub(crate) peer: Option<PeerSlot>,
+}
+
+impl TakeParams {
+    /// Whether a reply with this many entries needs no further ring.
+    #[inline]
+    pub(crate) fn is_filled_by(self, entries: usize) -> bool {
+        entries >= self.batch.max(1)
+    }
 }
 
 /// Limits that can end `Ring::take` before the batch is full.

@@ -9,6 +9,7 @@
 //! which `Shard::with_ring` applies. A `steps` argument is the work that an operation may still do,
 //! in units of about one freed message.
 
+mod gaps;
 mod membership;
 mod ttl;
 
@@ -57,8 +58,11 @@ pub(crate) struct Ring {
     pub(crate) groups: PerGroup<Group>,
     /// Number of groups, excluding the placeholders of deleted ones.
     members: u16,
-    /// Messages whose `consumed_by` or [`Expiring::leases`] may include deleted groups.
+    /// Messages whose `consumed_by` or [`Expiring::leases`] may include deleted groups, or lack new
+    /// subscribers.
     recount: Range<u64>,
+    /// Earlier messages predate all groups, which are subscribers. They wait for an ordinary one.
+    unclaimed_below: u64,
     /// From this sequence number on, every message that awaits redelivery is live.
     live_redeliveries_from: u64,
     /// Messages pushed before this time have expired under an earlier queue TTL.
@@ -101,6 +105,7 @@ impl Ring {
             groups: PerGroup::new(),
             members: 0,
             recount: 0..0,
+            unclaimed_below: 0,
             live_redeliveries_from: 0,
             expired_before: MonoTime::ZERO,
             indexed_expiry: MonoTime::NEVER,
@@ -172,6 +177,7 @@ impl Ring {
         group.unread > 0
             || !group.redeliveries.is_empty()
             || self.slots.next_stored(group.cursor).is_some()
+            || self.has_hole(group)
     }
 
     /// Counts the messages available to `group`, up to `limit`.
@@ -180,7 +186,7 @@ impl Ring {
         // A lingering message may have been freed while awaiting redelivery.
         let pending = group.redeliveries.keys();
         let stored = pending.filter(|&&sequence| self.slots.get(sequence).is_some());
-        let mut count = stored.take(limit).count();
+        let mut count = stored.take(limit).count() + usize::from(self.has_hole(group));
         // `unread` omits only lingering messages, so most calls need no scan.
         if self.slots.lingering().messages == 0 || group.cursor + group.unread == self.slots.tail()
         {
@@ -327,7 +333,7 @@ impl Ring {
         let slot = self.slots.get(sequence).expect("message is stored");
         let lingered = slot.state == SlotState::Lingering;
         let mut leases = 0;
-        let mut missed = self.members == 0 && !lingered;
+        let mut missed = self.is_unclaimed(sequence) && !lingered;
         for group in self.groups.iter_mut() {
             if group.lease(sequence).is_some() {
                 leases += 1;
@@ -407,7 +413,7 @@ impl Ring {
         delivered: &mut Vec<Delivered>,
         changes: &mut Changes,
     ) {
-        while delivered.len() < take.batch && *steps > 0 {
+        while *steps > 0 && self.may_take(take, delivered) {
             let group = self.group(take.group);
             let cursor = group.cursor;
             // The attempt count is 0 if the message's only delivery was requeued.
@@ -652,11 +658,13 @@ impl Ring {
         self.slots.lingering()
     }
 
-    /// Whether the ring has no live messages, leases or waiters, and can be collected.
+    /// Whether the ring has no live messages, leases, waiters or holes, and can be collected.
     pub(crate) fn is_idle(&self) -> bool {
         self.slots.live() == 0
             && self.expiring.is_empty()
-            && self.groups.iter().all(|group| group.lease_count() == 0 && group.waiters.is_empty())
+            && self.groups.iter().all(|group| {
+                group.lease_count() == 0 && group.waiters.is_empty() && !self.has_hole(group)
+            })
     }
 
     pub(crate) fn can_shrink(&self) -> bool {
@@ -703,10 +711,9 @@ impl Ring {
             if let SlotState::Live { consumed_by } = self.slots.get(sequence).expect("stored").state
             {
                 let done = self.count_consumed(sequence);
-                assert!(consumed_by >= done, "consumers of {sequence}");
                 if !self.recount.contains(&sequence) {
                     assert_eq!(consumed_by, done, "consumers of {sequence}");
-                    assert!(done < self.members || self.members == 0);
+                    assert!(done < self.members || self.is_unclaimed(sequence));
                 }
             }
             from = sequence + 1;

@@ -267,6 +267,10 @@ impl Session {
         self.check_token();
         self.check_grant();
         self.repeat_lapsed_registrations();
+        self.subscriptions.borrow_mut().look_for_gaps();
+        if self.subscriptions.borrow().has_due() {
+            self.socket.output.notify();
+        }
     }
 
     /// Interrupts the waiting pops if the tenant has lost its access. Their renewal then fails, which

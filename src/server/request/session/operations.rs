@@ -151,6 +151,8 @@ impl Session {
         let charge = self.handler().registry.charge_overhead(memory_bytes(&pop))?;
         subscriptions.insert(id, pop.into_owned(), credit, echo.clone().into_owned(), charge);
         drop(subscriptions);
+        // Both take the same path, so the owner has the registration when the pop returns.
+        self.update_registration(id);
         self.renew(id);
         Ok(())
     }

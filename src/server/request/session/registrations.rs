@@ -95,7 +95,8 @@ impl Session {
     /// Tells the owners that the client has missed its pings, so it may be busy rather than gone.
     pub(super) fn report_busy(&self) {
         let pops = self.subscriptions.borrow().pops();
-        for pop in pops {
+        // A subscriber's group ends with its session.
+        for pop in pops.iter().filter(|pop| pop.subscriber.is_none()) {
             let number = self.registrations.borrow_mut().next_number();
             self.start_notice(number, pop.borrowed().busy_notice());
         }

@@ -15,7 +15,8 @@ use super::subscriptions::PopOutcome;
 use crate::core::{Delivery, Response};
 use crate::request::respond::UnsentDelivery;
 use queen_api::ApiError;
-use queen_ephemeral::api::session::{Echo, encode};
+use queen_ephemeral::api::session::Echo;
+use queen_ephemeral::api::session::encode::{self, Batch};
 use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse, parts};
 use queen_http::response_head_len;
 use queen_runtime::{self as runtime, Notify};
@@ -53,6 +54,17 @@ impl Finished<'_> {
         match self {
             Finished::Local(response) => response.into_delivery().map(UnsentDelivery::from),
             Finished::Encoded { delivery, .. } => delivery,
+        }
+    }
+
+    /// Summarizes the response to a successful pop.
+    fn batch(&self) -> Batch {
+        match self {
+            Finished::Local(Response::Ephemeral(EphemeralResponse::Popped(popped))) => {
+                Batch::of(popped)
+            }
+            Finished::Local(_) => Batch::default(),
+            Finished::Encoded { body, .. } => Batch::of_forwarded(body).unwrap_or_default(),
         }
     }
 
@@ -228,11 +240,14 @@ impl Session {
                     _ => PopOutcome::Failed,
                 }
             }
-            finished if self.socket.unsent_bytes() > REQUEUE_ABOVE_BYTES => {
+            finished
+                if self.socket.unsent_bytes() > REQUEUE_ABOVE_BYTES
+                    && finished.batch().count > 0 =>
+            {
                 undelivered = finished.into_delivery();
-                if undelivered.is_some() { PopOutcome::Requeued } else { PopOutcome::Delivered(0) }
+                PopOutcome::Requeued
             }
-            finished => PopOutcome::Delivered(self.send_messages(id, finished)),
+            finished => PopOutcome::Delivered(self.send_batch(id, finished)),
         };
         let follow_up = self.subscriptions.borrow_mut().finish_pop(id, outcome, runtime::now());
         if follow_up.opening.is_some() || follow_up.closing.is_some() || follow_up.has_ended {
@@ -259,39 +274,40 @@ impl Session {
         undelivered
     }
 
-    /// Sends the messages of a successful pop, if any, and returns their number.
-    fn send_messages(&self, id: u64, finished: Finished<'_>) -> u32 {
-        match finished {
-            Finished::Local(Response::Ephemeral(EphemeralResponse::Popped(popped)))
-                if !popped.messages.is_empty() =>
-            {
-                let count = popped.messages.len() as u32;
-                self.socket.send(|out, shared| {
-                    encode::begin_messages(id, out);
+    /// Sends the gap and the messages of a successful pop, if it has any.
+    fn send_batch(&self, id: u64, finished: Finished<'_>) -> Batch {
+        let batch = finished.batch();
+        if batch.has_gap {
+            self.socket.send(|out, _| {
+                encode::gap(id, out);
+                None
+            });
+        }
+        if batch.count == 0 {
+            return batch;
+        }
+        self.socket.send(|out, shared| {
+            encode::begin_messages(id, out);
+            match finished {
+                Finished::Local(Response::Ephemeral(EphemeralResponse::Popped(popped))) => {
                     let put_payload =
                         |out: &mut BytesMut, payload: &Bytes| shared.put(out, payload);
                     encode::end_messages(&popped, runtime::now(), out, put_payload);
                     Some(Delivery::Ephemeral(popped).into())
-                });
-                count
-            }
-            Finished::Encoded { body, delivery, .. } => {
-                let Some((count @ 1.., end)) = encode::split_count(&body) else {
-                    return 0;
-                };
-                self.socket.send(|out, shared| {
-                    encode::begin_messages(id, out);
-                    shared.put(out, &end);
+                }
+                Finished::Encoded { body, delivery, .. } => {
+                    shared.put(out, &encode::forwarded_end(&body));
                     delivery
-                });
-                count
+                }
+                Finished::Local(_) => unreachable!("only a pop has messages"),
             }
-            Finished::Local(_) => 0,
-        }
+        });
+        batch
     }
 
     async fn retry_after(self: Rc<Self>, delay: Duration) {
         runtime::sleep(delay).await;
+        self.repeat_lapsed_registrations();
         self.subscriptions.borrow_mut().retry_delayed();
         self.socket.output.notify();
     }

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use hashbrown::HashMap;
 
 use queen_ephemeral::api::session::Echo;
+use queen_ephemeral::api::session::encode::Batch;
 use queen_ephemeral::registry::OverheadCharge;
 use queen_ephemeral::types::Pop;
 use queen_types::{MonoTime, RequestError, limits};
@@ -52,16 +53,28 @@ enum State {
     Due,
     Running {
         since: MonoTime,
+        has_credit: bool,
     },
     /// Its last pop has failed for a reason that will pass.
     Delayed,
 }
 
+impl Subscription {
+    fn advance(&mut self, batch: Batch) {
+        self.credit = self.credit.saturating_sub(batch.count);
+        if let Some(position) = batch.position
+            && let Some(subscriber) = &mut Rc::make_mut(&mut self.pop).subscriber
+        {
+            subscriber.position = position;
+        }
+    }
+}
+
 /// The outcome of a subscription's pop.
 #[derive(Clone, Copy)]
 pub(super) enum PopOutcome {
-    /// This many messages were sent to the client.
-    Delivered(u32),
+    /// The reply, which may be empty, was sent to the client.
+    Delivered(Batch),
     /// The client is too far behind, so the messages were requeued.
     Requeued,
     /// The shard or the link to the owner is busy.
@@ -108,9 +121,9 @@ impl Subscriptions {
         self.by_id.is_empty()
     }
 
-    /// Returns the pop of a subscription that has opened and not ended.
+    /// Returns the pop of a subscription that has not ended.
     pub(super) fn open_pop(&self, id: u64) -> Option<Rc<Pop<'static>>> {
-        let subscription = self.by_id.get(&id).filter(|known| known.opening.is_none())?;
+        let subscription = self.by_id.get(&id)?;
         (!self.is_stopped).then(|| Rc::clone(&subscription.pop))
     }
 
@@ -191,6 +204,16 @@ impl Subscriptions {
         }
     }
 
+    /// Makes the subscribers without credit due. Their pops take no messages, but can return a gap.
+    pub(super) fn look_for_gaps(&mut self) {
+        for (&id, subscription) in &mut self.by_id {
+            if subscription.state == State::Idle && subscription.pop.subscriber.is_some() {
+                subscription.state = State::Due;
+                self.due.push_back(id);
+            }
+        }
+    }
+
     pub(super) fn next_due(&mut self) -> Option<u64> {
         self.due.pop_front()
     }
@@ -203,8 +226,9 @@ impl Subscriptions {
         if self.is_stopped && !is_opening {
             return None;
         }
-        subscription.state = State::Running { since: now };
-        Some((Rc::clone(&subscription.pop), if is_opening { 0 } else { subscription.credit }))
+        let credit = if is_opening { 0 } else { subscription.credit };
+        subscription.state = State::Running { since: now, has_credit: credit > 0 };
+        Some((Rc::clone(&subscription.pop), credit))
     }
 
     pub(super) fn finish_pop(&mut self, id: u64, outcome: PopOutcome, now: MonoTime) -> FollowUp {
@@ -213,15 +237,19 @@ impl Subscriptions {
             return follow_up;
         };
         let is_opening = subscription.opening.is_some();
-        let State::Running { since } = subscription.state else {
+        let State::Running { since, has_credit } = subscription.state else {
             return follow_up;
         };
         let was_brief = now < since.after_ms(INTERRUPTED_MS);
         let is_closing = subscription.closing.is_some();
         let next = match outcome {
-            PopOutcome::Delivered(0) if was_brief && !is_opening => Some(State::Delayed),
-            PopOutcome::Delivered(count) => {
-                subscription.credit = subscription.credit.saturating_sub(count);
+            PopOutcome::Delivered(Batch { count: 0, has_gap: false, .. })
+                if was_brief && has_credit =>
+            {
+                Some(State::Delayed)
+            }
+            PopOutcome::Delivered(batch) => {
+                subscription.advance(batch);
                 Some(if subscription.credit > 0 { State::Due } else { State::Idle })
             }
             PopOutcome::Requeued => Some(State::Due),

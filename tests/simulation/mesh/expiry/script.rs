@@ -89,6 +89,7 @@ impl Script {
                 wait_ms: number(2),
                 since: None,
                 is_subscription: false,
+                subscriber: None,
                 auto_ack: words[0] == "pop",
             }),
             "ack" | "nack" => {

@@ -4,11 +4,14 @@
 //! [`Ring::refresh`] does the recounting.
 //!
 //! Removing a group does not scan the messages, so their `consumed_by` counts may still include it.
+//! Likewise they lack a new subscriber, which counts as having consumed the earlier messages.
 //! They are recounted incrementally, or earlier if a count suggests that every group has consumed
 //! the message.
 
 use super::{Changes, Garbage, Progress, Ring, RingOptions};
 use crate::shard::partition::group::Group;
+use crate::shard::per_group::PerGroup;
+use crate::shard::queue::QueueGroup;
 use crate::types::GroupId;
 use queen_types::lower_limit;
 
@@ -16,23 +19,40 @@ use queen_types::lower_limit;
 const GROUPS_PER_STEP: usize = 16;
 
 impl Ring {
-    /// Appends the queue's groups that the ring does not have yet. `deleted` says for each group of
-    /// the queue whether it has been deleted.
-    pub(crate) fn sync_groups(&mut self, deleted: impl ExactSizeIterator<Item = bool>) {
-        self.groups.reserve(deleted.len() - self.groups.len());
-        for is_deleted in deleted.skip(self.groups.len()) {
-            let group = self.groups.push(Group::vacant());
-            if !is_deleted {
-                self.add_group(group);
-            }
+    /// Appends the queue's groups that the ring does not have yet.
+    pub(crate) fn sync_groups(&mut self, all: &PerGroup<QueueGroup>) {
+        self.groups.reserve(all.len() - self.groups.len());
+        for group in all.iter().skip(self.groups.len()) {
+            let id = self.groups.push(Group::vacant());
+            self.add_group(id, group);
         }
     }
 
-    /// Starts a group in a vacant entry, from the oldest stored message.
-    pub(crate) fn add_group(&mut self, group: GroupId) {
-        let cursor = self.slots.oldest_stored().unwrap_or(self.slots.tail());
-        *self.group(group) = Group::new(cursor, self.slots.live());
+    /// Starts a group in a vacant entry, unless it has been deleted. A subscriber starts after the
+    /// newest message, and any other group at the oldest stored one.
+    pub(crate) fn add_group(&mut self, id: GroupId, group: &QueueGroup) {
+        if group.is_deleted {
+            return;
+        }
+        let tail = self.slots.tail();
+        if group.shared.is_subscriber() {
+            *self.group(id) = Group::new(tail, 0);
+            self.group(id).is_subscriber = true;
+            if self.members == 0 {
+                self.unclaimed_below = tail;
+            }
+            self.start_recount();
+        } else {
+            let cursor = self.slots.oldest_stored().unwrap_or(tail);
+            *self.group(id) = Group::new(cursor, self.slots.live());
+            self.unclaimed_below = 0;
+        }
         self.members += 1;
+    }
+
+    /// Whether a message has no group that would read it.
+    pub(super) fn is_unclaimed(&self, sequence: u64) -> bool {
+        self.members == 0 || sequence < self.unclaimed_below
     }
 
     /// Discards a group's cursor and leases. It must have no waiters.
@@ -41,6 +61,10 @@ impl Ring {
         assert!(!removed.is_vacant() && removed.waiters.is_empty());
         self.members -= 1;
         removed.reset(0, garbage);
+        self.start_recount();
+    }
+
+    fn start_recount(&mut self) {
         let expiring = self.expiring.keys().next().copied();
         if let Some(oldest) = lower_limit(self.slots.oldest_live(), expiring) {
             self.recount = oldest..self.slots.tail();
@@ -90,7 +114,7 @@ impl Ring {
     ) {
         let consumed_by = self.count_consumed(sequence);
         let is_live = self.slots.set_consumed(sequence, consumed_by);
-        if is_live && consumed_by == self.members && self.members > 0 {
+        if is_live && consumed_by == self.members && !self.is_unclaimed(sequence) {
             self.retire(sequence, options, changes);
         }
     }

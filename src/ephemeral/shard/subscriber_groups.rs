@@ -1,0 +1,100 @@
+//! The consumer groups of a topic's subscribers: who may use one, and when it is removed.
+//!
+//! A subscriber's pops name no partition, so they all start on the queue's home shard. Each carries
+//! the [`Position`](crate::types::Position) of the previous reply, which reveals losses outside the
+//! rings. Those inside are found by `partition::ring::gaps`.
+//!
+//! A session's group is deleted with its registration (see `subscribers`). Any other expires once
+//! it has been unused for the length of a lease (see `unused`).
+
+use std::sync::Arc;
+
+use super::Shard;
+use super::event::Event;
+use super::keys::QueueId;
+use super::waiters::RingSelector;
+use crate::registry::SharedGroup;
+use crate::types::{Delivered, GroupId, Subscriber};
+use queen_types::RequestError;
+
+const IS_ORDINARY: RequestError = RequestError::GroupConflict {
+    text: "the queue has an ordinary consumer group of this name; choose another name for the \
+           subscriber",
+};
+const IS_SUBSCRIBER: RequestError = RequestError::GroupConflict {
+    text: "this consumer group belongs to a subscriber; choose another group",
+};
+const REPLACED: RequestError = RequestError::GroupConflict {
+    text: "a newer subscriber has taken this name; give each subscriber a name of its own",
+};
+
+/// Checks that a pop may use an existing group.
+#[inline]
+pub(super) fn check_holder(
+    group: &SharedGroup,
+    subscriber: Option<Subscriber>,
+) -> Result<(), RequestError> {
+    match (group.subscriber(), subscriber) {
+        (None, None) => Ok(()),
+        (None, Some(_)) => Err(IS_ORDINARY),
+        (Some(_), None) => Err(IS_SUBSCRIBER),
+        (Some(own), Some(other)) if own.position.holder == other.position.holder => Ok(()),
+        (Some(_), Some(_)) => Err(REPLACED),
+    }
+}
+
+impl Shard {
+    /// Deletes a group if a new subscriber has come to replace its holder.
+    #[inline(never)]
+    pub(super) fn replace_subscriber(
+        &mut self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        name: &str,
+        subscriber: Subscriber,
+    ) {
+        let local = &self.queues[queue];
+        if subscriber.position.is_opening()
+            && let Some(group) = local.group(name).map(|id| &local.groups[id].shared)
+            && group.is_subscriber()
+            && check_holder(group, Some(subscriber)).is_err()
+        {
+            local.shared.delete_group(group);
+            let generation = local.shared.generation();
+            self.check_unused_by(event.now, generation);
+            self.end_subscribers_of_deleted_groups(event, generation);
+            self.sync_replaced_groups(event, queue);
+        }
+    }
+
+    /// Starts the pop of a subscriber. Returns what it must reply at once, if anything.
+    #[inline(never)]
+    pub(super) fn check_position(
+        &mut self,
+        event: &mut Event<'_>,
+        selector: RingSelector,
+        subscriber: Subscriber,
+    ) -> Option<Vec<Delivered>> {
+        // The client has given up an earlier pop, which must not take messages beside this one.
+        self.end_waiters_of_group(event, selector.queue, selector.group);
+        if subscriber.position.is_opening() {
+            return Some(Vec::new());
+        }
+        let group = &self.queues[selector.queue].groups[selector.group].shared;
+        let is_continuous = group.subscriber().map(|own| own.position) == Some(subscriber.position);
+        let has_gap = group.take_gap() || !is_continuous;
+        has_gap.then(|| vec![Delivered::gap(Arc::clone(&self.default_partition))])
+    }
+
+    /// Completes the parked wildcard pops of a group with empty replies.
+    pub(super) fn end_waiters_of_group(
+        &mut self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        group: GroupId,
+    ) {
+        while let Some(&waiter_id) = self.queues[queue].groups[group].waiters.first() {
+            self.reply_empty(event, waiter_id);
+        }
+    }
+}

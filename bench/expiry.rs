@@ -24,6 +24,7 @@ fn push(queue: &str, ttls_ms: Vec<Option<u64>>) -> Command<'_> {
         payloads: vec![Bytes::copy_from_slice(&[b'1'; 100])],
         ttls_ms,
         call: None,
+        is_publish: false,
     })
 }
 

@@ -84,6 +84,7 @@ impl Harness {
             payloads: vec![Bytes::from_static(PAYLOAD)],
             ttls_ms: Vec::new(),
             call: None,
+            is_publish: false,
         }))
     }
 

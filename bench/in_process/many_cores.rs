@@ -82,6 +82,7 @@ impl ManyCores {
             payloads: vec![Bytes::from_static(PAYLOAD)],
             ttls_ms: Vec::new(),
             call: None,
+            is_publish: false,
         };
         let pop = Pop {
             queue: name(pop_from),

@@ -144,6 +144,7 @@ pub(crate) fn send_request(endpoint: &mut MeshEndpoint<Frame>, request: u64) {
             payloads: Vec::new(),
             ttls_ms: Vec::new(),
             call: None,
+            is_publish: false,
         }),
     };
     let sent = endpoint.try_send(1, Frame::Request(Box::new(forwarded)));

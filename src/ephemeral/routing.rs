@@ -111,6 +111,7 @@ mod tests {
             payloads: Vec::new(),
             ttls_ms: Vec::new(),
             call: None,
+            is_publish: false,
         });
         let pop = Command::Pop(Pop {
             queue: queue(),

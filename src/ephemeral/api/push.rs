@@ -4,17 +4,17 @@ use std::borrow::Cow;
 
 use bytes::BytesMut;
 use schemars::JsonSchema;
-use serde::de::MapAccess;
+use serde::de::{Error, MapAccess};
 use serde_json::value::RawValue;
 
 use super::{put_expires_at, queue_or_address, read_ttl, schema};
 use crate::types::{Push, Pushed};
-use queen_api::BodyBytes;
 use queen_api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
 use queen_api::nesting::is_deeper_than;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::ttl::FieldError;
 use queen_api::write_json::{put, put_member, put_number};
+use queen_api::{BodyBytes, strict_json};
 use queen_types::limits;
 use queen_types::{PartitionName, RequestError};
 
@@ -30,12 +30,15 @@ pub(crate) struct PushBody<'a> {
     pub(super) messages: Option<Vec<(&'a RawValue, RawTtl<'a>)>>,
     #[schemars(flatten)]
     ttl: RawTtl<'a>,
+    /// Stores the messages only if the queue has consumer groups or subscribers. If the queue is
+    /// full, its oldest published messages are evicted, under either policy.
+    publish: Option<Option<bool>>,
 }
 
 impl<'a> Fields<'a> for PushBody<'a> {
     const NAME: &'static str = "the body of a push";
     const KEYS: &'static [&'static str] =
-        &["queue", "partition", "messages", "ttlMs", "ttlSeconds"];
+        &["queue", "partition", "messages", "ttlMs", "ttlSeconds", "publish"];
 
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
         let name = Self::KEYS[key];
@@ -47,6 +50,11 @@ impl<'a> Fields<'a> for PushBody<'a> {
             }
             3 => store(&mut self.ttl.ms, name, map.next_value()?),
             4 => store(&mut self.ttl.seconds, name, map.next_value()?),
+            5 => {
+                let flag = strict_json::next_value(map)
+                    .map_err(|_| A::Error::custom("publish must be true or false"))?;
+                store(&mut self.publish, name, flag)
+            }
             _ => {
                 let items = map.next_value_seed(Items {
                     key: name,
@@ -146,7 +154,8 @@ pub(super) fn validate<'a>(
         }
         payloads.push(body.share_or_copy(raw.get()));
     }
-    Ok(Push { queue, partition, payloads, ttls_ms, call: None })
+    let is_publish = fields.publish.flatten() == Some(true);
+    Ok(Push { queue, partition, payloads, ttls_ms, call: None, is_publish })
 }
 
 pub(super) fn write_body(pushed: &Pushed, out: &mut BytesMut) {
@@ -157,6 +166,9 @@ pub(super) fn write_body(pushed: &Pushed, out: &mut BytesMut) {
     }
     if pushed.discarded > 0 {
         put_member(out, "discarded", u64::from(pushed.discarded));
+    }
+    if pushed.responders > 0 {
+        put_member(out, "responders", u64::from(pushed.responders));
     }
     put_expires_at(out, pushed.expires_at);
     put(out, "}");

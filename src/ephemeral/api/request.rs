@@ -102,6 +102,7 @@ impl NewCall {
             payloads: vec![envelope.freeze()],
             ttls_ms: Vec::new(),
             call: Some(Arc::new(call)),
+            is_publish: false,
         }
     }
 }

@@ -89,6 +89,7 @@ fn popped() {
         expires_at: MonoTime::NEVER,
         ttl: MessageTtl::NONE,
         call: None,
+        is_published: false,
     };
     let mut popped = Popped {
         is_subscription: false,

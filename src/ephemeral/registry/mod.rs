@@ -19,6 +19,7 @@ mod key;
 mod overhead;
 mod ownership;
 mod page;
+mod published;
 mod reservation;
 mod rules;
 mod shared;

@@ -8,8 +8,9 @@ use arc_swap::{ArcSwap, Guard};
 use super::budget::Budget;
 use super::groups::{GroupList, SharedGroup};
 use super::overhead::Overhead;
+use super::published::PublishedTotal;
 use crate::types::{
-    DropCounts, EffectiveOptions, Grant, GroupId, Policy, QueueOptions, Subscriber, Tier,
+    DropCounts, EffectiveOptions, Evictable, Grant, GroupId, Policy, QueueOptions, Subscriber, Tier,
 };
 use queen_types::{Bucket, RateLimit};
 use queen_types::{MonoTime, RequestError, TenantId};
@@ -173,6 +174,10 @@ struct ColdFields {
     /// Push time of each shard's oldest message, in microseconds. Tracked only with several shards
     /// and `dropOldest`. A value may be earlier than the true one, but never later.
     oldest: OnceLock<Box<[AtomicU64]>>,
+    /// Like `oldest`, for published messages and under either policy.
+    oldest_published: OnceLock<Box<[AtomicU64]>>,
+    published_length: PublishedTotal,
+    published_bytes: PublishedTotal,
     /// Like `oldest`, for the time at which each shard can next expire a message.
     next_expiry: OnceLock<Box<[AtomicU64]>>,
     /// Time of the last [`SharedQueue::renew`].
@@ -311,9 +316,24 @@ impl SharedQueue {
         }
     }
 
-    /// Returns the shard and push time of the oldest message outside `shard`.
-    pub(crate) fn oldest_elsewhere(&self, shard: u16) -> Option<(u16, MonoTime)> {
-        earliest_elsewhere(self.oldest_per_shard()?, shard)
+    /// Like [`Self::set_oldest`], for the oldest published message.
+    pub(crate) fn set_oldest_published(&self, shard: u16, shards: u16, pushed: Option<MonoTime>) {
+        let times = self.cold().oldest_published.get_or_init(|| times_per_shard(shards));
+        times[usize::from(shard)].store(pushed.map_or(NONE_US, MonoTime::as_us), Ordering::Release);
+    }
+
+    /// Returns the shard and push time of the oldest evictable message outside `shard`.
+    pub(crate) fn oldest_elsewhere(
+        &self,
+        shard: u16,
+        evictable: Evictable,
+    ) -> Option<(u16, MonoTime)> {
+        let cold = self.cold.get()?;
+        let times = match evictable {
+            Evictable::All => &cold.oldest,
+            Evictable::Published => &cold.oldest_published,
+        };
+        earliest_elsewhere(times.get()?, shard)
     }
 
     /// Publishes a lower bound on the time at which `shard` can next expire a message.
@@ -385,6 +405,39 @@ impl SharedQueue {
         assert!(state / MESSAGE >= messages, "released {messages} messages in state {state:#x}");
         let used = self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         assert!(used >= bytes, "released {bytes} of {used} bytes");
+    }
+
+    /// Like [`Self::reserve`], for published messages. [`Self::remove_published`] must follow the
+    /// release of their capacity.
+    #[inline(never)]
+    pub(crate) fn reserve_published(
+        &self,
+        messages: u64,
+        bytes: u64,
+        options: &EffectiveOptions,
+    ) -> Result<bool, QueueRemoved> {
+        self.cold().published_length.add(messages);
+        self.cold().published_bytes.add(bytes);
+        let reserved = self.reserve(messages, bytes, options);
+        if reserved != Ok(true) {
+            self.remove_published(messages, bytes);
+        }
+        reserved
+    }
+
+    pub(crate) fn remove_published(&self, messages: u64, bytes: u64) {
+        self.cold().published_length.remove(messages);
+        self.cold().published_bytes.remove(bytes);
+    }
+
+    /// A lower bound on the live messages that were not published.
+    pub(crate) fn plain_length(&self) -> u64 {
+        self.cold().published_length.subtract_from(|| self.length())
+    }
+
+    /// A lower bound on the payload bytes of the live messages that were not published.
+    pub(crate) fn plain_bytes(&self) -> u64 {
+        self.cold().published_bytes.subtract_from(|| self.bytes())
     }
 
     /// Counts a parked pop. Returns `false` if the queue is dead.

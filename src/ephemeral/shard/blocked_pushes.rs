@@ -230,6 +230,7 @@ fn blocked_push(
         payloads: std::mem::take(&mut push.payloads),
         ttls_ms: std::mem::take(&mut push.ttls_ms),
         call: push.call.take(),
+        is_publish: push.is_publish,
     };
     BlockedPush {
         request_id,

@@ -8,6 +8,9 @@
 //! `dropOldest` evicts in push order across all partitions. Each shard publishes the push time of
 //! its oldest message. If the oldest is on another shard, the push sends that shard an eviction
 //! request and blocks (see `blocked_pushes`).
+//!
+//! A publish evicts in the same way under either policy, but only messages that were published. It
+//! is rejected, and evicts nothing, if the plain messages alone leave no room for it.
 
 use super::Shard;
 use super::event::Event;
@@ -15,7 +18,7 @@ use super::keys::{QueueId, RingId};
 use super::lifecycle::RingOutcome;
 use super::partition::Progress;
 use crate::registry::QueueRemoved;
-use crate::types::{EffectiveOptions, EvictRequest, Policy, Push, ShardMessage};
+use crate::types::{EffectiveOptions, EvictRequest, Evictable, Policy, Push, ShardMessage};
 use queen_types::limits::EXPIRE_STEP_MAX;
 use queen_types::{MonoTime, RequestError, TenantId};
 
@@ -35,6 +38,7 @@ const BROKER_FULL: RequestError = RequestError::Unavailable {
 pub(super) struct CapacityRequest {
     pub(super) messages: u64,
     pub(super) bytes: u64,
+    is_publish: bool,
     /// Correlates eviction replies with the push if it blocks.
     pub(super) token: u64,
     /// Whether the tenant and broker budgets have been charged. This precedes any eviction, and the
@@ -54,12 +58,18 @@ impl CapacityRequest {
         CapacityRequest {
             messages: push.payloads.len() as u64,
             bytes: push.payloads.iter().map(|payload| payload.len() as u64).sum(),
+            is_publish: push.is_publish,
             token,
             budgets_reserved: false,
             steps: 0,
             is_postponed: false,
             queue_length: u64::MAX,
         }
+    }
+
+    /// The messages that the push may evict, unless [`Shard::check_may_evict`] fails.
+    fn evictable(&self) -> Evictable {
+        if self.is_publish { Evictable::Published } else { Evictable::All }
     }
 }
 
@@ -138,12 +148,11 @@ impl Shard {
         queue: QueueId,
         needed: &mut CapacityRequest,
     ) -> Result<ReserveOutcome, RequestError> {
-        let options = *self.options(queue);
         if !needed.budgets_reserved && self.check_budgets(queue, needed.bytes).is_err() {
             if self.reclaim_expired(event, queue, needed) {
                 return Ok(ReserveOutcome::Blocked);
             }
-            self.reject_early(queue, needed, &options)?;
+            self.reject_early(queue, needed)?;
         }
         let Ok(mut queue_reserved) = self.reserve_in_queue(queue, needed) else {
             return Ok(ReserveOutcome::QueueRemoved);
@@ -157,15 +166,18 @@ impl Shard {
             };
             queue_reserved = reserved;
         }
-        if !queue_reserved && options.policy == Policy::Reject {
-            return Err(self.queue_full(queue, needed.bytes));
+        if !queue_reserved {
+            self.check_may_evict(queue, needed)?;
         }
         if !needed.budgets_reserved
             && let Err(err) = self.reserve_budgets(queue, needed.bytes)
         {
             if queue_reserved {
-                let shared = &self.queues[queue].shared;
-                shared.release(needed.messages, needed.bytes);
+                self.queues[queue].cancel_reservation(
+                    needed.messages,
+                    needed.bytes,
+                    needed.is_publish,
+                );
             }
             return Err(err);
         }
@@ -199,20 +211,34 @@ impl Shard {
 
     /// Rejects a push that exceeds a budget before it reserves queue capacity. Even a brief
     /// reservation could cause a concurrent push to be rejected.
-    fn reject_early(
-        &self,
-        queue: QueueId,
-        needed: &CapacityRequest,
-        options: &EffectiveOptions,
-    ) -> Result<(), RequestError> {
+    fn reject_early(&self, queue: QueueId, needed: &CapacityRequest) -> Result<(), RequestError> {
         let Err(err) = self.check_budgets(queue, needed.bytes) else {
             return Ok(());
         };
-        let fits_queue = self.fits_queue(queue, needed.messages, needed.bytes);
-        if !fits_queue && options.policy == Policy::Reject {
-            return Err(self.queue_full(queue, needed.bytes));
+        if !self.fits_queue(queue, needed.messages, needed.bytes) {
+            self.check_may_evict(queue, needed)?;
         }
         Err(err)
+    }
+
+    /// Rejects a push to a full queue unless eviction can make room for it.
+    fn check_may_evict(
+        &self,
+        queue: QueueId,
+        needed: &CapacityRequest,
+    ) -> Result<(), RequestError> {
+        let shared = &self.queues[queue].shared;
+        let options = self.options(queue);
+        if needed.is_publish {
+            let bytes = shared.plain_bytes() + needed.bytes;
+            let length = shared.plain_length() + needed.messages;
+            if bytes > options.max_bytes || length > options.max_length {
+                return Err(self.queue_full(queue, bytes));
+            }
+        } else if options.policy == Policy::Reject {
+            return Err(self.queue_full(queue, shared.bytes() + needed.bytes));
+        }
+        Ok(())
     }
 
     /// Releases any tenant and broker bytes reserved for a rejected push.
@@ -236,9 +262,10 @@ impl Shard {
             // The sweep may yet find older messages, or free those that a reset has dropped.
             return ReserveOutcome::Blocked;
         }
+        let evictable = needed.evictable();
         while needed.steps > 0 {
-            let local = self.queues[queue].oldest();
-            let remote = self.oldest_elsewhere(queue);
+            let local = self.queues[queue].oldest(evictable);
+            let remote = self.oldest_elsewhere(queue, evictable);
             match (local, remote) {
                 (local, Some((shard, pushed_at)))
                     if local.is_none_or(|(oldest, _)| pushed_at < oldest) =>
@@ -247,7 +274,9 @@ impl Shard {
                     self.request_eviction(event, queue, shard, needed);
                     return ReserveOutcome::Blocked;
                 }
-                (Some((_, ring)), _) => self.evict_oldest(event.now, ring, &mut needed.steps),
+                (Some((_, ring)), _) => {
+                    self.evict_oldest(event.now, ring, evictable, &mut needed.steps)
+                }
                 (None, _) => {
                     // Concurrent pushes have reserved the capacity but not stored their messages
                     // yet.
@@ -266,10 +295,16 @@ impl Shard {
     }
 
     /// Evicts one message, and schedules shrinking if that empties the ring.
-    fn evict_oldest(&mut self, now: MonoTime, ring: RingId, steps: &mut usize) {
+    fn evict_oldest(
+        &mut self,
+        now: MonoTime,
+        ring: RingId,
+        evictable: Evictable,
+        steps: &mut usize,
+    ) {
         let RingOutcome { value: live, .. } = self.with_ring(ring, |ring, changes| {
             *steps = steps.saturating_sub(ring.removal_steps());
-            ring.evict_oldest(changes);
+            ring.evict_oldest(evictable, changes);
             ring.slots.live()
         });
         if live == 0 {
@@ -277,9 +312,9 @@ impl Shard {
         }
     }
 
-    fn oldest_elsewhere(&self, queue: QueueId) -> Option<(u16, MonoTime)> {
+    fn oldest_elsewhere(&self, queue: QueueId, evictable: Evictable) -> Option<(u16, MonoTime)> {
         let shared = &self.queues[queue].shared;
-        shared.oldest_elsewhere(self.settings.shard)
+        shared.oldest_elsewhere(self.settings.shard, evictable)
     }
 
     fn request_eviction(
@@ -294,7 +329,7 @@ impl Shard {
             token: needed.token,
             messages: needed.messages,
             bytes: needed.bytes,
-            may_evict: needed.budgets_reserved,
+            evictable: needed.budgets_reserved.then(|| needed.evictable()),
         });
         event.send(shard, message);
     }
@@ -312,13 +347,15 @@ impl Shard {
             let mut steps = request.messages as usize + EXTRA_REMOVAL_STEPS;
             self.expire_until_fits(event, queue, request.messages, request.bytes, &mut steps);
             while steps > 0
-                && request.may_evict
-                && options.policy == Policy::DropOldest
+                && let Some(evictable) = request.evictable
+                && (evictable == Evictable::Published || options.policy == Policy::DropOldest)
                 && !self.fits_queue(queue, request.messages, request.bytes)
-                && let Some((oldest, ring)) = self.queues[queue].oldest()
-                && self.oldest_elsewhere(queue).is_none_or(|(_, pushed_at)| oldest <= pushed_at)
+                && let Some((oldest, ring)) = self.queues[queue].oldest(evictable)
+                && self
+                    .oldest_elsewhere(queue, evictable)
+                    .is_none_or(|(_, pushed_at)| oldest <= pushed_at)
             {
-                self.evict_oldest(event.now, ring, &mut steps);
+                self.evict_oldest(event.now, ring, evictable, &mut steps);
             }
             self.publish_oldest(queue);
         }
@@ -339,14 +376,14 @@ impl Shard {
         queue: QueueId,
         needed: &CapacityRequest,
     ) -> Result<bool, QueueRemoved> {
-        let queue = &self.queues[queue];
-        queue.shared.reserve(needed.messages, needed.bytes, &queue.options)
+        self.queues[queue].reserve(needed.messages, needed.bytes, needed.is_publish)
     }
 
-    fn queue_full(&self, queue: QueueId, bytes: u64) -> RequestError {
+    /// `total_bytes` is the size that the queue would have with the push.
+    fn queue_full(&self, queue: QueueId, total_bytes: u64) -> RequestError {
         let shared = &self.queues[queue].shared;
         let options = self.options(queue);
-        let (bound, limit) = if shared.bytes() + bytes > options.max_bytes {
+        let (bound, limit) = if total_bytes > options.max_bytes {
             ("maxBytes", options.max_bytes)
         } else {
             ("maxLength", options.max_length)
@@ -405,12 +442,16 @@ impl Shard {
         true
     }
 
-    /// Publishes the push time of the oldest local message, if the queue tracks it.
+    /// Publishes the push times of the oldest evictable local messages, if the queue tracks them.
     pub(super) fn publish_oldest(&mut self, queue: QueueId) {
         let local = &self.queues[queue];
         if local.shared.tracks_oldest() {
-            let oldest = local.oldest().map(|(pushed_at, _)| pushed_at);
+            let oldest = local.oldest(Evictable::All).map(|(pushed_at, _)| pushed_at);
             local.shared.set_oldest(self.settings.shard, oldest);
+        }
+        if local.published_by_age.is_some() && self.settings.shards > 1 {
+            let oldest = local.oldest(Evictable::Published).map(|(pushed_at, _)| pushed_at);
+            local.shared.set_oldest_published(self.settings.shard, self.settings.shards, oldest);
         }
     }
 }

@@ -124,7 +124,7 @@ impl Shard {
 
     /// Clears this shard's ready bits, window counts and oldest-message time in the shared state.
     fn clear_published_state(&mut self, key: QueueId) {
-        self.queues[key].shared.set_oldest(self.settings.shard, None);
+        self.publish_oldest(key);
         if let Some(ring) = self.queues[key].partitions.only() {
             self.index_by_expiry(ring, MonoTime::NEVER);
         }

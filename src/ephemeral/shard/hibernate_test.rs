@@ -167,6 +167,7 @@ impl Shards {
             payloads: vec![Bytes::from_static(text.as_bytes())],
             ttls_ms: Vec::new(),
             call: None,
+            is_publish: false,
         });
         let request_id = self.command(self.owner(partition), push);
         let reply = self.reply(request_id);

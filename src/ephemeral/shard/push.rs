@@ -112,9 +112,12 @@ impl Shard {
         let name = push.queue.as_str();
         let known = self.find_queue(event, tenant, name);
         if let Some(call) = &push.call {
-            self.admit_request(event.now, tenant, name, known, call)?;
+            self.admit_request(event.now, tenant, name, known, call, push.is_publish)?;
         }
         self.check_fits_empty(known, name, needed.messages, needed.bytes)?;
+        if push.is_publish && !known.is_some_and(|queue| self.queues[queue].has_groups()) {
+            return self.discard_publish(tenant, name, needed);
+        }
         if !needed.budgets_reserved {
             self.registry.overhead().check_push()?;
         }
@@ -159,6 +162,23 @@ impl Shard {
         Ok(PushOutcome::Stored(self.store(event, ring, push)))
     }
 
+    /// Accepts a publish to a queue without groups, and stores nothing.
+    #[inline(never)]
+    fn discard_publish(
+        &mut self,
+        tenant: TenantId,
+        name: &str,
+        needed: &CapacityRequest,
+    ) -> Result<PushOutcome, RequestError> {
+        // The subscribers may have followed the queue to another broker.
+        if self.has_moved(tenant, name) {
+            return Err(RequestError::OwnerMoved);
+        }
+        // The last group may have been removed while the publish was blocked.
+        self.release_budgets(tenant, *needed);
+        Ok(PushOutcome::Stored(Pushed::without_ttl(needed.messages as u32)))
+    }
+
     /// Returns `false` if earlier pushes of this event have used up the steps.
     fn take_cursor_steps(&mut self, now: MonoTime, queue: QueueId, is_new_ring: bool) -> bool {
         let groups = self.queues[queue].groups.len();
@@ -182,9 +202,18 @@ impl Shard {
         self.with_ring(key, |ring, _| {
             ring.touched = event.now;
             ring.push(payloads, pushed);
+            if push.is_publish {
+                let tail = ring.slots.tail();
+                for sequence in tail - u64::from(result.count)..tail {
+                    ring.slots.set_published(sequence);
+                }
+            }
         });
         let ring = &mut self.rings[key];
         let queue = ring.queue;
+        if push.is_publish && push.call.take().is_some() {
+            result.responders = self.queues[queue].responders();
+        }
         let mut lowest_ttl_ms = self.queues[queue].options.ttl_ms;
         for (&ttl_ms, sequence) in
             push.ttls_ms.iter().zip(ring.slots.tail() - u64::from(result.count)..)

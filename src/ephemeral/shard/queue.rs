@@ -10,8 +10,8 @@ use super::partition::Ring;
 use super::partition_map::PartitionMap;
 use super::per_group::PerGroup;
 use super::ring_index::RingIndex;
-use crate::registry::{SharedGroup, SharedQueue};
-use crate::types::{EffectiveOptions, GroupId, Policy, QueueRef};
+use crate::registry::{QueueRemoved, SharedGroup, SharedQueue};
+use crate::types::{EffectiveOptions, Evictable, GroupId, Policy, QueueRef};
 use queen_types::MonoTime;
 
 /// A consumer group's state across the local partitions, used by wildcard pops (those that name no
@@ -77,6 +77,8 @@ pub(super) struct LocalQueue {
     pub(super) by_expiry: RingIndex,
     /// With `dropOldest`, the rings that have live messages, by the push time of the oldest one.
     pub(super) by_age: RingIndex,
+    /// Like `by_age`, for published messages and under either policy. Allocated for the first one.
+    pub(super) published_by_age: Option<Box<RingIndex>>,
     /// The `version` of the last reset or overflow policy change. `by_age` is complete once all
     /// rings have reached it.
     pub(super) by_age_version: u64,
@@ -132,6 +134,7 @@ impl LocalQueue {
             groups: PerGroup::new(),
             group_index: None,
             by_age: RingIndex::default(),
+            published_by_age: None,
             by_age_version: 0,
             armed: None,
             collects: false,
@@ -169,22 +172,76 @@ impl LocalQueue {
         self.by_age_version <= self.swept_version
     }
 
-    /// Updates a ring's entry in `by_age`.
+    /// Updates a ring's entries in `by_age` and `published_by_age`. The capacity of its freed
+    /// messages must have been released.
     #[inline]
     pub(super) fn index_by_age(&mut self, key: RingId, ring: &mut Ring) {
         let oldest = match self.options.policy {
-            Policy::DropOldest => ring.oldest_live_pushed().unwrap_or(MonoTime::NEVER),
+            Policy::DropOldest => ring.oldest_pushed(Evictable::All).unwrap_or(MonoTime::NEVER),
             Policy::Reject => MonoTime::NEVER,
         };
         let before = std::mem::replace(&mut ring.indexed_age, oldest);
         if before != oldest {
             self.by_age.update(key, before, oldest);
         }
+        if ring.slots.published.is_some() {
+            self.index_published(key, ring);
+        }
     }
 
-    /// Returns the push time and ring of the oldest local message, if it is known.
-    pub(super) fn oldest(&self) -> Option<(MonoTime, RingId)> {
-        self.by_age.first().filter(|_| self.is_indexed_by_age())
+    #[inline(never)]
+    fn index_published(&mut self, key: RingId, ring: &mut Ring) {
+        let oldest = ring.oldest_pushed(Evictable::Published).unwrap_or(MonoTime::NEVER);
+        let published = ring.slots.published.as_mut().expect("checked by the caller");
+        let before = std::mem::replace(&mut published.indexed_age, oldest);
+        if before != oldest {
+            self.published_by_age.get_or_insert_default().update(key, before, oldest);
+        }
+        let freed = std::mem::take(&mut published.freed);
+        if freed.messages > 0 {
+            self.shared.remove_published(freed.messages, freed.bytes);
+        }
+    }
+
+    /// Returns the push time and ring of the oldest evictable local message, if it is known.
+    pub(super) fn oldest(&self, evictable: Evictable) -> Option<(MonoTime, RingId)> {
+        let index = match evictable {
+            Evictable::All => &self.by_age,
+            Evictable::Published => self.published_by_age.as_deref()?,
+        };
+        index.first().filter(|_| self.is_indexed_by_age())
+    }
+
+    pub(super) fn has_groups(&self) -> bool {
+        self.groups.iter().any(|group| !group.is_deleted)
+    }
+
+    /// The number of broadcast workers.
+    pub(super) fn responders(&self) -> u32 {
+        self.groups.iter().filter(|group| !group.is_deleted && group.shared.is_responder()).count()
+            as u32
+    }
+
+    /// Reserves queue capacity; see [`SharedQueue::reserve`].
+    #[inline]
+    pub(super) fn reserve(
+        &self,
+        messages: u64,
+        bytes: u64,
+        is_publish: bool,
+    ) -> Result<bool, QueueRemoved> {
+        if is_publish {
+            return self.shared.reserve_published(messages, bytes, &self.options);
+        }
+        self.shared.reserve(messages, bytes, &self.options)
+    }
+
+    /// Undoes a successful [`LocalQueue::reserve`].
+    pub(super) fn cancel_reservation(&self, messages: u64, bytes: u64, is_publish: bool) {
+        self.shared.release(messages, bytes);
+        if is_publish {
+            self.shared.remove_published(messages, bytes);
+        }
     }
 
     /// Whether this shard has applied all changes that other cores have made to the queue.

@@ -8,6 +8,9 @@
 //!
 //! A stored request fails only through [`StoredCall::try_fail`], and only when it can no longer be
 //! delivered. The event loop takes the failures from [`Shard::next_failed_call`].
+//!
+//! A published request needs a broadcast worker. It is stored without its call, and so can fail
+//! only at the push.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -86,11 +89,17 @@ impl Shard {
         name: &str,
         queue: Option<QueueId>,
         call: &Call,
+        is_publish: bool,
     ) -> Result<(), RequestError> {
         if self.failed_calls.is_returning_all || self.has_moved(tenant, name) {
             return Err(RequestError::OwnerMoved);
         }
-        if !call.waits_for_responder && self.consumers_live_until(queue) <= now {
+        let is_admitted = if is_publish {
+            queue.is_some_and(|queue| self.queues[queue].responders() > 0)
+        } else {
+            call.waits_for_responder || self.consumers_live_until(queue) > now
+        };
+        if !is_admitted {
             return Err(RequestError::NoResponders { queue: name.into() });
         }
         Ok(())

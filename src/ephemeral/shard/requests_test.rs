@@ -81,6 +81,7 @@ impl Test {
             payloads: vec![Bytes::from_static(b"1")],
             ttls_ms: vec![Some(3_600_000)],
             call: Some(Arc::new(call)),
+            is_publish: false,
         };
         match self.apply(Command::Push(push)) {
             Some(Reply::Rejected(err)) => Err(err),

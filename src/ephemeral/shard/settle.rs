@@ -166,8 +166,7 @@ impl Shard {
         }
         let options = self.ring_options(queue);
         let expired = self.rings[key].deadline(options, message.pushed, message.ttl) <= now;
-        let bytes = message.payload.len() as u64;
-        if expired || !self.reserve_for_requeue(queue, bytes) {
+        if expired || !self.reserve_for_requeue(queue, &message) {
             self.with_ring(key, |ring, changes| {
                 ring.record_lost(group, message.sequence);
                 changes.dropped.ttl += u64::from(expired);
@@ -178,16 +177,17 @@ impl Shard {
         self.with_ring(key, |ring, changes| ring.revive(group, message, changes)).redelivered
     }
 
-    fn reserve_for_requeue(&self, queue: QueueId, bytes: u64) -> bool {
+    fn reserve_for_requeue(&self, queue: QueueId, message: &Delivered) -> bool {
+        let bytes = message.payload.len() as u64;
         let local = &self.queues[queue];
         // A removed queue is treated as full.
-        let in_queue = local.shared.reserve(1, bytes, &local.options);
+        let in_queue = local.reserve(1, bytes, message.is_published);
         if in_queue != Ok(true) {
             return false;
         }
         let reserved = self.reserve_budgets(queue, bytes).is_ok();
         if !reserved {
-            local.shared.release(1, bytes);
+            local.cancel_reservation(1, bytes, message.is_published);
         }
         reserved
     }

@@ -23,6 +23,6 @@ pub use reply::{
 };
 pub use request::{Ack, AckItem, AckStatus, Command, Configure, Exchange, ListQueues, Pop, Push};
 pub use shard_message::{
-    CrossShardPop, EvictRequest, QueueRef, ShardMessage, ShardOp, ShardOpResult,
+    CrossShardPop, EvictRequest, Evictable, QueueRef, ShardMessage, ShardOp, ShardOpResult,
 };
 pub use subscriber::{Position, Subscriber};

@@ -55,6 +55,8 @@ pub struct Pushed {
     pub expired: u32,
     /// How many were not delivered, because their reply address has ended.
     pub discarded: u32,
+    /// For a published request, the number of broadcast workers that it was stored for.
+    pub responders: u32,
     /// The earliest deadline of the messages, or [`MonoTime::NEVER`].
     pub expires_at: MonoTime,
 }
@@ -62,7 +64,7 @@ pub struct Pushed {
 impl Pushed {
     /// A push of `count` messages that never expire.
     pub const fn without_ttl(count: u32) -> Pushed {
-        Pushed { count, expired: 0, discarded: 0, expires_at: MonoTime::NEVER }
+        Pushed { count, expired: 0, discarded: 0, responders: 0, expires_at: MonoTime::NEVER }
     }
 }
 
@@ -119,6 +121,8 @@ pub struct Delivered {
     pub payload: Bytes,
     /// Set for a request.
     pub call: Option<Arc<StoredCall>>,
+    /// See [`Push::is_publish`](super::Push::is_publish).
+    pub is_published: bool,
 }
 
 impl Delivered {
@@ -134,6 +138,7 @@ impl Delivered {
             expires_at: MonoTime::NEVER,
             payload: Bytes::new(),
             call: None,
+            is_published: false,
         }
     }
 

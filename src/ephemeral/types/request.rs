@@ -86,6 +86,8 @@ pub struct Push<'a> {
     pub ttls_ms: Vec<Option<u64>>,
     /// Marks a request, which has exactly one message, with a TTL, and is not for a reply address.
     pub call: Option<Arc<Call>>,
+    /// The messages are only for the groups that exist now, and a later publish may evict them.
+    pub is_publish: bool,
 }
 
 impl Push<'_> {

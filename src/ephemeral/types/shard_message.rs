@@ -83,8 +83,17 @@ pub struct EvictRequest {
     pub messages: u64,
     /// Payload bytes in the blocked push.
     pub bytes: u64,
-    /// Whether the overflow policy applies. Otherwise only expired messages are removed.
-    pub may_evict: bool,
+    /// The messages that may be evicted. With `None`, only expired ones are removed.
+    pub evictable: Option<Evictable>,
+}
+
+/// The messages that a push may evict from a full queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Evictable {
+    /// For a plain push under `dropOldest`.
+    All,
+    /// For a publish, under either policy.
+    Published,
 }
 
 /// One shard's share of a whole-queue command.

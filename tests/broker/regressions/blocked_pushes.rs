@@ -95,6 +95,7 @@ fn push(queue: &str, partition: &str, payload: &'static str) -> Command<'static>
         payloads: vec![Bytes::from_static(payload.as_bytes())],
         ttls_ms: Vec::new(),
         call: None,
+        is_publish: false,
     })
 }
 

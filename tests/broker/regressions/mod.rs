@@ -109,6 +109,7 @@ impl TestShard {
                 payloads,
                 ttls_ms: Vec::new(),
                 call: None,
+                is_publish: false,
             }),
         )
     }

@@ -79,6 +79,7 @@ impl World {
             payloads,
             ttls_ms: Vec::new(),
             call: None,
+            is_publish: false,
         });
         self.submit(core, (TENANT, queue), Kind::Push(push), command).expect("a push");
     }

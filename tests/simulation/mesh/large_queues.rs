@@ -42,6 +42,7 @@ fn push(number: usize) -> Push<'static> {
         payloads: vec![Bytes::from_static(b"1")],
         ttls_ms: Vec::new(),
         call: None,
+        is_publish: false,
     }
 }
 

@@ -502,6 +502,7 @@ impl Workload {
             payloads,
             ttls_ms: Vec::new(),
             call: None,
+            is_publish: false,
         });
         (Kind::Push(push), command)
     }

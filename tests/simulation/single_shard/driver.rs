@@ -332,6 +332,7 @@ impl Simulation {
             payloads: payloads.to_vec(),
             ttls_ms: Vec::new(),
             call: None,
+            is_publish: false,
         });
         let (_, reply) = self.command(tenant, command)?;
         let bytes = payloads.iter().map(|payload| payload.len() as u64).sum();
@@ -696,6 +697,7 @@ fn clone_of(msg: &queen_ephemeral::types::Delivered) -> queen_ephemeral::types::
         partition: Arc::clone(&msg.partition),
         payload: msg.payload.clone(),
         call: None,
+        is_published: msg.is_published,
         ..*msg
     }
 }

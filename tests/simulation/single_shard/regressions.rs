@@ -79,6 +79,7 @@ impl Core {
             payloads: payloads.iter().map(|&payload| Bytes::from(payload)).collect(),
             ttls_ms: Vec::new(),
             call: None,
+            is_publish: false,
         });
         let reply = self.command(command);
         assert!(matches!(reply, Some(Reply::Pushed { .. })), "{reply:?}");

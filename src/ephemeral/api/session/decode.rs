@@ -79,6 +79,7 @@ const KEYS: &[&str] = &[
     "token",
     "tenant",
     "waitForResponder",
+    "publish",
     "replyTo",
     "purpose",
     "subscriber",
@@ -344,6 +345,10 @@ fn call_of(body: &FrameBody<'_>, push: &Push<'_>) -> Result<Call, RequestError> 
     };
     let id = body.id.map_or("", RawValue::get);
     require(body.is_request, "waitForResponder applies only to requests; set request to true")?;
+    require(
+        !(push.is_publish && body.waits_for_responder),
+        "a published request cannot wait for a responder; remove waitForResponder",
+    )?;
     require(id.starts_with('"'), "a request needs a string as its id, which is the call id")?;
     require(push.payloads.len() == 1, "a request has exactly one message")?;
     require(matches!(push.ttls_ms[..], [Some(_)]), "a request needs a TTL; set ttlMs")?;
@@ -361,7 +366,7 @@ fn accepted_keys(op: &str) -> Result<KeySet, RequestError> {
         "push" => {
             const {
                 key_set(&["queue", "partition", "payload", "messages", "ttlMs", "ttlSeconds"])
-                    | key_set(&["request", "waitForResponder"])
+                    | key_set(&["request", "waitForResponder", "publish"])
             }
         }
         "credit" => const { key_set(&["subscription", "credit"]) },

@@ -204,6 +204,9 @@ pub fn forwarded(command: &Command<'_>) -> BytesMut {
 fn forwarded_push(push: &Push<'_>, out: &mut BytesMut) {
     put(out, ",\"op\":\"push\",\"partition\":");
     put_text(out, push.partition.as_str());
+    if push.is_publish {
+        put(out, ",\"publish\":true");
+    }
     if let Some(call) = &push.call {
         put(out, ",\"request\":true,\"id\":");
         put(out, &call.id);

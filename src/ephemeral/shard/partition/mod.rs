@@ -17,6 +17,7 @@ mod garbage;
 mod group;
 mod leases;
 mod operation;
+mod published;
 mod ring;
 mod segmented;
 mod slots;

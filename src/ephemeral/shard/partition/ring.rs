@@ -27,7 +27,7 @@ use super::operation::{Changes, Progress, RingOptions, TakeLimits, TakeParams};
 use super::slots::{LingerTotal, Slot, SlotState, Slots};
 use crate::shard::keys::QueueId;
 use crate::shard::per_group::PerGroup;
-use crate::types::{AckOutcome, AckStatus, Delivered, GroupId, StoredCall};
+use crate::types::{AckOutcome, AckStatus, Delivered, Evictable, GroupId, StoredCall};
 use queen_types::MonoTime;
 
 /// Removing a message updates every group. It costs one extra step per this many groups.
@@ -439,6 +439,7 @@ impl Ring {
             let Slot { pushed, ttl, .. } = *slot;
             let payload = slot.payload.clone();
             let live = slot.state != SlotState::Lingering;
+            let is_published = slot.is_published();
             let call = self.slots.calls.as_ref().and_then(|calls| calls.get(sequence));
             if let Some(call) = &call {
                 call.add_delivery();
@@ -461,6 +462,7 @@ impl Ring {
                 expires_at: self.deadline(ring_options, pushed, ttl),
                 payload,
                 call,
+                is_published,
             });
             if take.auto_ack {
                 self.mark_consumed(sequence, ring_options, changes);
@@ -571,6 +573,9 @@ impl Ring {
         }
         self.slots.revive(sequence, message.payload, message.pushed, consumed_by);
         self.slots.set_ttl(sequence, message.ttl);
+        if message.is_published {
+            self.slots.set_published(sequence);
+        }
         if let Some(call) = message.call {
             self.slots.set_call(sequence, call);
         }
@@ -584,10 +589,14 @@ impl Ring {
         self.dropped.record(sequence);
     }
 
-    /// Evicts the oldest live message and returns its size. Its leases and redeliveries are
+    /// Evicts the oldest evictable message and returns its size. Its leases and redeliveries are
     /// cancelled, and groups that had not read it count it as skipped.
-    pub(crate) fn evict_oldest(&mut self, changes: &mut Changes) -> Option<u64> {
-        let sequence = self.slots.oldest_live()?;
+    pub(crate) fn evict_oldest(
+        &mut self,
+        evictable: Evictable,
+        changes: &mut Changes,
+    ) -> Option<u64> {
+        let sequence = self.oldest(evictable)?;
         for group in self.groups.iter_mut() {
             if group.remove_lease(sequence).is_some()
                 || group.redeliveries.remove(&sequence).is_some()
@@ -631,8 +640,18 @@ impl Ring {
         failed
     }
 
-    pub(crate) fn oldest_live_pushed(&mut self) -> Option<MonoTime> {
-        let sequence = self.slots.oldest_live()?;
+    #[inline]
+    fn oldest(&mut self, evictable: Evictable) -> Option<u64> {
+        match evictable {
+            Evictable::All => self.slots.oldest_live(),
+            Evictable::Published => self.slots.oldest_published(),
+        }
+    }
+
+    /// Returns the push time of the oldest evictable message.
+    #[inline]
+    pub(crate) fn oldest_pushed(&mut self, evictable: Evictable) -> Option<MonoTime> {
+        let sequence = self.oldest(evictable)?;
         self.slots.get(sequence).map(|slot| slot.pushed)
     }
 
@@ -708,7 +727,8 @@ impl Ring {
         }
         let mut from = 0;
         while let Some(sequence) = self.slots.next_stored(from) {
-            if let SlotState::Live { consumed_by } = self.slots.get(sequence).expect("stored").state
+            if let SlotState::Live { consumed_by, .. } =
+                self.slots.get(sequence).expect("stored").state
             {
                 let done = self.count_consumed(sequence);
                 if !self.recount.contains(&sequence) {

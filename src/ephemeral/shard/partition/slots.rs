@@ -18,6 +18,7 @@ use bytes::Bytes;
 use super::calls::Calls;
 use super::garbage::Garbage;
 use super::operation::Progress;
+use super::published::{MessageTotal, Published};
 use super::segmented::SegmentedDeque;
 use super::ttl_index::{BLOCK_SLOTS, TtlIndex, block_start};
 use crate::types::{MessageTtl, StoredCall};
@@ -61,6 +62,8 @@ pub(crate) enum SlotState {
     Live {
         /// Number of groups that have consumed the message.
         consumed_by: u16,
+        /// It never lingers, and a publish may evict it.
+        is_published: bool,
     },
     /// Consumed by all groups and kept for late ones. Counts towards no quota.
     Lingering,
@@ -77,6 +80,10 @@ impl Slot {
 
     fn live(&self) -> bool {
         matches!(self.state, SlotState::Live { .. })
+    }
+
+    pub(crate) fn is_published(&self) -> bool {
+        matches!(self.state, SlotState::Live { is_published: true, .. })
     }
 }
 
@@ -110,6 +117,8 @@ pub(crate) struct Slots {
     ttl_index: Option<Box<TtlIndex>>,
     /// Allocated for the first request.
     pub(crate) calls: Option<Box<Calls>>,
+    /// Allocated for the first published message.
+    pub(crate) published: Option<Box<Published>>,
 }
 
 impl Slots {
@@ -127,6 +136,7 @@ impl Slots {
             live_from: base,
             ttl_index: None,
             calls: None,
+            published: None,
         }
     }
 
@@ -193,7 +203,7 @@ impl Slots {
             payload,
             pushed,
             ttl: MessageTtl::NONE,
-            state: SlotState::Live { consumed_by: 0 },
+            state: SlotState::Live { consumed_by: 0, is_published: false },
         });
         sequence
     }
@@ -216,6 +226,21 @@ impl Slots {
     #[inline]
     pub(crate) fn is_request(&self, sequence: u64) -> bool {
         self.calls.as_ref().is_some_and(|calls| calls.get(sequence).is_some())
+    }
+
+    /// Marks a live message as published.
+    pub(crate) fn set_published(&mut self, sequence: u64) {
+        let slot = self.get_mut(sequence).expect("a stored message");
+        let SlotState::Live { is_published, .. } = &mut slot.state else {
+            unreachable!("{sequence} is not live");
+        };
+        *is_published = true;
+        let bytes = slot.payload.len() as u64;
+        self.published.get_or_insert_default().add(sequence, bytes);
+    }
+
+    pub(crate) fn is_published(&self, sequence: u64) -> bool {
+        self.get(sequence).is_some_and(Slot::is_published)
     }
 
     /// See [`Calls::check_again_from`].
@@ -317,7 +342,7 @@ impl Slots {
     /// Increments and returns a message's `consumed_by` count, or returns `None` if it is not live.
     pub(crate) fn add_consumed(&mut self, sequence: u64) -> Option<u16> {
         match &mut self.get_mut(sequence)?.state {
-            SlotState::Live { consumed_by } => {
+            SlotState::Live { consumed_by, .. } => {
                 *consumed_by += 1;
                 Some(*consumed_by)
             }
@@ -326,16 +351,19 @@ impl Slots {
     }
 
     /// Sets a message's `consumed_by` count. Returns `false` if the message is not live.
-    pub(crate) fn set_consumed(&mut self, sequence: u64, consumed_by: u16) -> bool {
-        let Some(slot) = self.get_mut(sequence).filter(|slot| slot.live()) else {
+    pub(crate) fn set_consumed(&mut self, sequence: u64, count: u16) -> bool {
+        let Some(Slot { state: SlotState::Live { consumed_by, .. }, .. }) = self.get_mut(sequence)
+        else {
             return false;
         };
-        slot.state = SlotState::Live { consumed_by };
+        *consumed_by = count;
         true
     }
 
     pub(crate) fn undo_consumed(&mut self, sequence: u64) {
-        if let Some(Slot { state: SlotState::Live { consumed_by }, .. }) = self.get_mut(sequence) {
+        if let Some(Slot { state: SlotState::Live { consumed_by, .. }, .. }) =
+            self.get_mut(sequence)
+        {
             assert!(*consumed_by > 0, "no group has consumed {sequence}");
             *consumed_by -= 1;
         }
@@ -350,6 +378,9 @@ impl Slots {
         }
         let slot = self.get_mut(sequence).expect("a live message");
         assert!(slot.live());
+        if slot.is_published() {
+            return (self.free_live(sequence), false);
+        }
         slot.state = SlotState::Lingering;
         let bytes = slot.payload.len() as u64;
         let cost = slot.linger_cost();
@@ -364,10 +395,14 @@ impl Slots {
     pub(crate) fn free_live(&mut self, sequence: u64) -> u64 {
         let slot = self.get_mut(sequence).expect("a live message");
         assert!(slot.live());
+        let is_published = slot.is_published();
         slot.state = SlotState::Empty;
         let bytes = std::mem::take(&mut slot.payload).len() as u64;
         let ttl = slot.ttl;
         self.unindex(sequence, ttl);
+        if is_published && let Some(published) = &mut self.published {
+            published.remove(MessageTotal { messages: 1, bytes });
+        }
         self.live -= 1;
         self.live_bytes -= bytes;
         if sequence < self.head {
@@ -407,7 +442,8 @@ impl Slots {
         }
     }
 
-    /// Makes a lingering or freed message live again. The caller must then restore its TTL.
+    /// Makes a lingering or freed message live again. The caller must then restore its TTL and
+    /// other marks.
     pub(crate) fn revive(
         &mut self,
         sequence: u64,
@@ -419,8 +455,8 @@ impl Slots {
             index.split_gap(sequence);
         }
         let bytes = payload.len() as u64;
-        let slot =
-            Slot { payload, pushed, ttl: MessageTtl::NONE, state: SlotState::Live { consumed_by } };
+        let state = SlotState::Live { consumed_by, is_published: false };
+        let slot = Slot { payload, pushed, ttl: MessageTtl::NONE, state };
         match sequence.checked_sub(self.head) {
             Some(index) => {
                 let before = std::mem::replace(
@@ -511,7 +547,12 @@ impl Slots {
     pub(crate) fn clear(&mut self, garbage: &mut Garbage) -> (u64, u64) {
         let cleared = (self.live, self.live_bytes);
         let tail = self.tail();
-        let Slots { mut array, overflow, calls, .. } = std::mem::replace(self, Slots::new(tail));
+        let Slots { mut array, overflow, calls, published, .. } =
+            std::mem::replace(self, Slots::new(tail));
+        if let Some(mut published) = published {
+            published.remove(published.live);
+            self.published = Some(published);
+        }
         if let Some(calls) = calls {
             garbage.add(calls.len(), calls.into_values());
         }
@@ -570,6 +611,13 @@ impl Slots {
         assert!(
             self.overflow.values().all(Slot::live),
             "overflow contains a message that is not live"
+        );
+        let published = self.published.as_ref().map(|published| published.live).unwrap_or_default();
+        let sizes =
+            || slots().filter(|slot| slot.is_published()).map(|slot| slot.payload.len() as u64);
+        assert_eq!(
+            published,
+            MessageTotal { messages: sizes().count() as u64, bytes: sizes().sum() }
         );
         let with_ttl = slots().filter(|slot| slot.stored() && slot.ttl != MessageTtl::NONE);
         assert_eq!(with_ttl.count(), self.ttl_index.as_deref().map_or(0, TtlIndex::count));

@@ -105,7 +105,7 @@ impl Ring {
     }
 
     /// Recomputes a message's `consumed_by`, and retires it if every group has consumed it. A ring
-    /// without groups keeps its messages for the next group.
+    /// without groups keeps its plain messages for the next group.
     pub(super) fn recount_message(
         &mut self,
         sequence: u64,
@@ -114,7 +114,8 @@ impl Ring {
     ) {
         let consumed_by = self.count_consumed(sequence);
         let is_live = self.slots.set_consumed(sequence, consumed_by);
-        if is_live && consumed_by == self.members && !self.is_unclaimed(sequence) {
+        let is_kept = self.is_unclaimed(sequence) && !self.slots.is_published(sequence);
+        if is_live && consumed_by == self.members && !is_kept {
             self.retire(sequence, options, changes);
         }
     }

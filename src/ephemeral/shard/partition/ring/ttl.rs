@@ -126,7 +126,8 @@ impl Ring {
         let mut undelivered = 0;
         for (sequence, leases) in due.into_iter().zip(leases) {
             let state = self.slots.get(sequence).expect("message is stored").state;
-            undelivered += u32::from(state == SlotState::Live { consumed_by: 0 } && leases == 0);
+            let is_unconsumed = matches!(state, SlotState::Live { consumed_by: 0, .. });
+            undelivered += u32::from(is_unconsumed && leases == 0);
             let missed = state != SlotState::Lingering && sequence >= slowest_cursor.unwrap_or(0);
             self.free_expired(sequence, leases, missed, changes);
         }

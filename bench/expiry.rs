@@ -43,6 +43,7 @@ fn run_traffic(
         since: None,
         is_subscription: false,
         subscriber: None,
+        member: None,
         auto_ack: true,
     };
     let started = Instant::now();

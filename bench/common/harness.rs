@@ -104,6 +104,7 @@ impl Harness {
             since: None,
             is_subscription: false,
             subscriber: None,
+            member: None,
             auto_ack,
         }))
     }

@@ -93,6 +93,7 @@ impl ManyCores {
             since: None,
             is_subscription: false,
             subscriber: None,
+            member: None,
             auto_ack: true,
         };
         let exchange = Exchange {

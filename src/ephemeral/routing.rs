@@ -27,6 +27,7 @@ pub fn route(tenant: TenantId, command: &Command<'_>, shards: u16) -> ShardTarge
         }
         Command::Ack(ack) => return route_acks(tenant, ack, shards),
         Command::Configure(configure) => (configure.queue.as_str(), DEFAULT_PARTITION),
+        Command::Members(list) => (list.queue.as_str(), DEFAULT_PARTITION),
         Command::Reset(queue)
         | Command::Delete(queue)
         | Command::DeleteGroup { queue, .. }
@@ -39,7 +40,7 @@ pub fn route(tenant: TenantId, command: &Command<'_>, shards: u16) -> ShardTarge
 /// Returns the queue name if `command` fans out to every shard that uses the queue.
 pub fn whole_queue<'a>(command: &'a Command<'_>) -> Option<&'a str> {
     match command {
-        Command::Push(_) | Command::Pop(_) | Command::Ack(_) => None,
+        Command::Push(_) | Command::Pop(_) | Command::Ack(_) | Command::Members(_) => None,
         _ => command.queue(),
     }
 }
@@ -122,6 +123,7 @@ mod tests {
             since: None,
             is_subscription: false,
             subscriber: None,
+            member: None,
             auto_ack: false,
         });
         let route = |command| route(TenantId::DEFAULT, command, 64);

@@ -218,6 +218,7 @@ fn validate_pop(fields: PopBody<'_>, default_timeout_ms: u64) -> Result<Pop<'_>,
         is_subscription: false,
         auto_ack: is_true(fields.auto_ack) || is_true(fields.commit_on_delivery),
         subscriber: None,
+        member: None,
     };
     let subscriber = fields.subscriber.flatten();
     let position = fields.position.flatten();

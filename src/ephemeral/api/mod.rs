@@ -10,6 +10,7 @@ pub mod delete_group;
 pub mod depth;
 pub mod exchange;
 pub mod listing;
+pub mod members;
 mod options;
 pub mod parts;
 pub mod pop;

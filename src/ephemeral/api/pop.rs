@@ -62,6 +62,7 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
         auto_ack: flag("autoAck", auto_ack.as_deref())?
             | flag("commitOnDelivery", commit_on_delivery.as_deref())?,
         subscriber: None,
+        member: None,
     };
     if subscriber.is_some() || position.is_some() {
         make_subscriber(&mut pop, subscriber, position.as_deref(), false)?;

@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 
-use super::{ack, configure, delete, delete_group, depth, exchange, pop, push, reset};
+use super::{ack, configure, delete, delete_group, depth, exchange, members, pop, push, reset};
 use crate::types::{AckItem, AckOutcome, Command, Popped, Pushed, Reply};
 use queen_api::{ApiError, JsonResponse, write_json_response};
 use queen_http::ResponseStyle;
@@ -124,6 +124,7 @@ impl<'a> Response<'a> {
             Response::Exchanged(exchanged) => exchanged.cost_bytes(),
             Response::Admin(admin) => match &admin.1 {
                 Reply::Depth(depth) => depth.partitions.len() * DEPTH_ROW_COST_BYTES,
+                Reply::Members(page) => page.charge.bytes(),
                 _ => 0,
             },
             Response::Pushed(_) | Response::Rejected(_) | Response::Gone => 0,
@@ -174,6 +175,7 @@ fn admin_response(command: &Command<'_>, reply: &Reply) -> JsonResponse {
         (Command::Depth { queue, group }, Reply::Depth(depth)) => {
             depth::response(queue.as_str(), group.as_ref().map(GroupName::as_str), depth)
         }
+        (Command::Members(list), Reply::Members(page)) => members::response(list, page),
         _ => unreachable!("the shard's reply does not match its command"),
     }
 }

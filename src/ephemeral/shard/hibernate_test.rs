@@ -185,6 +185,7 @@ impl Shards {
             since: None,
             is_subscription: false,
             subscriber: None,
+            member: None,
             auto_ack: params.auto_ack,
         });
         self.command(self.owner(params.partition.unwrap_or(HOME_PARTITION)), pop)

@@ -64,6 +64,7 @@ mod keys;
 mod lifecycle;
 mod linger;
 mod long_poll;
+mod members;
 mod name_index;
 mod overhead;
 mod partition;
@@ -96,6 +97,7 @@ use self::event::Event;
 use self::hibernate::HibernatedQueue;
 use self::keys::{HibernatedId, QueueId, RingId};
 use self::linger::Linger;
+use self::members::MemberListing;
 use self::name_index::NameIndex;
 use self::overhead::UnpublishedOverhead;
 use self::partition::{Changes, Garbage, Ring};
@@ -275,6 +277,11 @@ impl Shard {
                 Ok(self.delete_group(event, request_id, tenant, queue.as_str(), group.as_str()))
             }
             Command::Queues(list) => Ok(Some(Reply::Queues(self.page(tenant, list)))),
+            Command::Members(list) => {
+                let Shard { registry, subscribers, responses, .. } = &*self;
+                let listing = MemberListing { registry, subscribers, responses };
+                Ok(Some(Reply::Members(Box::new(listing.page(tenant, list, request_id.peer())))))
+            }
             Command::Depth { queue, group } => {
                 let group = group.as_ref().map(|group| group.as_str());
                 self.depth(event, request_id, tenant, queue.as_str(), group)

@@ -16,7 +16,7 @@ use super::subscriber_groups::check_holder;
 use super::sweep::RING_STEPS;
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::types::{Delivered, GroupId, Pop, Popped, Reply, Subscriber};
+use crate::types::{Delivered, GroupId, Member, Pop, Popped, Reply, Subscriber};
 use queen_types::limits;
 use queen_types::{Charge, RESPONSE_BUDGET_FULL, RequestError, RequestId, TenantId};
 
@@ -50,8 +50,14 @@ impl Shard {
         let partition = pop.partition.as_ref().map(|partition| partition.as_str());
         let queue = pop.queue.as_str();
         let group = GroupRequest { name: pop.group.as_str(), subscriber: pop.subscriber };
+        if let Some(member) = &pop.member {
+            self.subscribers.check_label(&self.registry, tenant, queue, member)?;
+        }
         if pop.is_registration() {
-            return self.add_subscriber(event, request_id, tenant, queue, group).map(|()| None);
+            let member = pop.member.clone().unwrap_or_else(|| Arc::new(Member::new(None)));
+            return self
+                .add_subscriber(event, request_id, tenant, queue, group, &member)
+                .map(|()| None);
         }
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let selector = self.resolve(event, tenant, queue, group, partition)?;

@@ -30,6 +30,7 @@ fn pop(group: &'static str) -> Pop<'static> {
         since: None,
         is_subscription: true,
         subscriber: None,
+        member: None,
         auto_ack: true,
     }
 }

@@ -3,6 +3,7 @@
 mod call;
 mod declaration;
 mod group_id;
+mod member;
 mod message_id;
 mod message_ttl;
 mod options;
@@ -14,6 +15,7 @@ mod subscriber;
 pub use call::{Call, CallFailure, FailedCall, StoredCall};
 pub use declaration::{Declaration, Grant};
 pub use group_id::GroupId;
+pub use member::{ListMembers, Member, MemberId, MemberKind, MemberPage, MemberRow};
 pub use message_id::{GENERATIONS_PER_OWNERSHIP, Incarnation, MessageId};
 pub use message_ttl::MessageTtl;
 pub use options::{EffectiveOptions, Policy, QueueOptions, WindowBuffer};

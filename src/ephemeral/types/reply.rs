@@ -7,8 +7,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{
-    EffectiveOptions, GroupId, Incarnation, MessageTtl, Position, QueueOptions, QueueRef,
-    StoredCall,
+    EffectiveOptions, GroupId, Incarnation, MemberPage, MessageTtl, Position, QueueOptions,
+    QueueRef, StoredCall,
 };
 use queen_types::{Charge, MonoTime, RequestError, TenantId};
 
@@ -40,6 +40,7 @@ pub enum Reply {
     },
     Queues(QueuePage),
     Depth(Box<Depth>),
+    Members(Box<MemberPage>),
     Rejected(RequestError),
     /// Internal: a long poll found the other shards empty and must be parked again.
     Missed,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Call, QueueOptions, Subscriber};
+use super::{Call, ListMembers, Member, QueueOptions, Subscriber};
 use queen_types::{GroupName, MonoTime, PartitionName, QueueName, limits};
 
 /// A decoded and validated request.
@@ -32,6 +32,7 @@ pub enum Command<'a> {
         queue: QueueName<'a>,
         group: Option<GroupName<'a>>,
     },
+    Members(ListMembers<'a>),
 }
 
 impl Command<'_> {
@@ -42,6 +43,7 @@ impl Command<'_> {
             | Command::Pop(Pop { queue, .. })
             | Command::Ack(Ack { queue, .. })
             | Command::Configure(Configure { queue, .. })
+            | Command::Members(ListMembers { queue, .. })
             | Command::Reset(queue)
             | Command::Delete(queue)
             | Command::DeleteGroup { queue, .. }
@@ -70,6 +72,9 @@ impl Command<'_> {
                 queue: queue.into_owned(),
                 group: group.map(GroupName::into_owned),
             },
+            Command::Members(ListMembers { queue, after, limit }) => {
+                Command::Members(ListMembers { queue: queue.into_owned(), after, limit })
+            }
         }
     }
 }
@@ -117,12 +122,18 @@ pub struct Pop<'a> {
     pub auto_ack: bool,
     /// Set if `group` is a subscriber's own. The pop then has `auto_ack`, and no partition.
     pub subscriber: Option<Subscriber>,
+    /// Set for a subscription's registration, and for its first pop, which fails if there was no
+    /// memory for the registration.
+    pub member: Option<Arc<Member>>,
 }
 
 impl<'a> Pop<'a> {
     /// Returns the pop that a subscription with this much credit runs next.
     pub fn with_credit(self, credit: u32) -> Pop<'a> {
+        let is_first = credit == 0
+            && self.subscriber.is_none_or(|subscriber| subscriber.position.is_opening());
         Pop {
+            member: self.member.filter(|_| is_first),
             batch: credit.min(limits::BATCH_ITEMS_MAX as u32),
             wait_ms: (credit > 0).then_some(limits::SUBSCRIPTION_WAIT_MS),
             ..self
@@ -145,7 +156,7 @@ impl<'a> Pop<'a> {
     /// Returns a pop that takes no messages, but counts as one over HTTP: its consumer may be busy,
     /// and stays live for the length of a lease.
     pub fn busy_notice(self) -> Pop<'a> {
-        Pop { wait_ms: None, is_subscription: false, ..self.registration() }
+        Pop { wait_ms: None, is_subscription: false, member: None, ..self.registration() }
     }
 
     pub fn borrowed(&self) -> Pop<'_> {
@@ -153,6 +164,7 @@ impl<'a> Pop<'a> {
             queue: self.queue.borrowed(),
             partition: self.partition.as_ref().map(PartitionName::borrowed),
             group: self.group.borrowed(),
+            member: self.member.clone(),
             ..*self
         }
     }

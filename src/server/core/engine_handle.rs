@@ -59,6 +59,7 @@ impl EngineHandle {
             | Command::Reset(_)
             | Command::DeleteGroup { .. }
             | Command::Queues(_)
+            | Command::Members(_)
             | Command::Depth { .. } => false,
         }
     }

@@ -174,6 +174,7 @@ fn pop_of(group: &str) -> Pop<'_> {
         since: None,
         is_subscription: false,
         subscriber: None,
+        member: None,
         auto_ack: false,
     }
 }

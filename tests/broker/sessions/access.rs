@@ -59,6 +59,7 @@ fn each_operation_needs_its_role() {
     let ack = json!({"op": "ack", "queue": "roles", "acks": []});
     session.expect_error(403, "forbidden", subscribe.clone());
     session.expect_error(403, "forbidden", ack.clone());
+    session.expect_error(403, "forbidden", json!({"op": "members", "queue": "roles"}));
 
     session.expect(200, renew(&token(json!({}))));
     session.expect_error(401, "unauthorized", renew("a.b.c"));

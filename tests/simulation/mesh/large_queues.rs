@@ -60,6 +60,7 @@ fn pop(group: &'static str) -> Pop<'static> {
         since: None,
         is_subscription: false,
         subscriber: None,
+        member: None,
         auto_ack: true,
     }
 }

@@ -28,6 +28,7 @@ impl PopParams {
             since: None,
             is_subscription: false,
             subscriber: None,
+            member: None,
             auto_ack: self.auto_ack,
         })
     }

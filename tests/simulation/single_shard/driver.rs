@@ -376,6 +376,7 @@ impl Simulation {
             since: None,
             is_subscription: false,
             subscriber: None,
+            member: None,
             auto_ack: params.auto_ack,
         });
         let (request_id, reply) = self.command(params.tenant, command)?;

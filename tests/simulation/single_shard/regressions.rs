@@ -152,6 +152,7 @@ fn pop(partition: Option<&str>, group: &str, batch: u32, wait_ms: Option<u64>) -
         since: None,
         is_subscription: false,
         subscriber: None,
+        member: None,
         auto_ack: false,
     })
 }

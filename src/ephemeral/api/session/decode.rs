@@ -13,8 +13,8 @@ use super::{Echo, Frame, Operation};
 use crate::api::ack::{self, AckBody};
 use crate::api::pop::make_subscriber;
 use crate::api::push::{self, PushBody, RawTtl};
-use crate::api::{group_name, partition_name, queue_name};
-use crate::types::{Call, Command, Pop, Push};
+use crate::api::{group_name, members, partition_name, queue_name};
+use crate::types::{Call, Command, Member, MemberId, Pop, Push};
 use queen_api::json::{
     Fields, Items, NoString, NullableText, Object, Text, describe, excerpt, parse_object, required,
 };
@@ -47,10 +47,15 @@ struct FrameBody<'a> {
     waits_for_responder: bool,
     subscriber: Option<Cow<'a, str>>,
     is_responder: bool,
-    /// Only brokers may send this, `purpose` and `position`.
+    label: Option<&'a RawValue>,
+    after: Option<Cow<'a, str>>,
+    limit: Option<u64>,
+    is_forwarded: bool,
+    /// Only brokers may send this, `purpose`, `position` and `member`.
     reply_to: Option<Cow<'a, str>>,
     purpose: Option<Cow<'a, str>>,
     position: Option<Cow<'a, str>>,
+    member: Option<Cow<'a, str>>,
     /// Also has the queue and partition of other operations.
     push: PushBody<'a>,
     /// Also has the group of a subscription.
@@ -85,6 +90,10 @@ const KEYS: &[&str] = &[
     "subscriber",
     "responder",
     "position",
+    "label",
+    "member",
+    "after",
+    "limit",
 ];
 
 /// Returns the keys in `names` and those that every frame may have.
@@ -136,6 +145,10 @@ impl<'a> Fields<'a> for FrameBody<'a> {
             "subscriber" => self.subscriber = map.next_value_seed(NullableText(name))?,
             "responder" => self.is_responder = flag(map)?,
             "position" => self.position = map.next_value_seed(NullableText(name))?,
+            "label" => self.label = map.next_value()?,
+            "member" => self.member = map.next_value_seed(NullableText(name))?,
+            "after" => self.after = map.next_value_seed(NullableText(name))?,
+            "limit" => self.limit = count(map)?,
             "group" | "acks" => read_into(&mut self.ack, name, map)?,
             _ => read_into(&mut self.push, name, map)?,
         }
@@ -177,7 +190,8 @@ pub fn decode(message: BodyBytes<'_>) -> Result<Vec<Frame<'_>>, MalformedMessage
 /// Decodes a command that [`super::encode::forwarded`] has encoded on another broker.
 pub fn decode_forwarded<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
     let mut body: FrameBody<'a> = parse_object(request.body)?;
-    body.keys &= !const { key_set(&["replyTo", "purpose", "position"]) };
+    body.keys &= !const { key_set(&["replyTo", "purpose", "position", "member"]) };
+    body.is_forwarded = true;
     let purpose = body.purpose.take();
     match validate(body, request.body).operation? {
         Operation::Command(command) => Ok(command),
@@ -308,6 +322,10 @@ fn operation<'a>(
             credit: credit.unwrap_or(0),
             pop: pop_of(body)?,
         },
+        "members" => {
+            let queue = queue_name(required(body.push.queue, "queue")?)?;
+            Operation::Command(members::validate(queue, body.after.as_deref(), body.limit)?)
+        }
         "unsubscribe" => {
             Operation::Unsubscribe { subscription: required(body.subscription, "subscription")? }
         }
@@ -321,6 +339,7 @@ fn operation<'a>(
 }
 
 fn pop_of(body: FrameBody<'_>) -> Result<Pop<'_>, RequestError> {
+    let member = member_of(&body)?.map(Arc::new);
     let mut pop = Pop {
         queue: queue_name(required(body.push.queue, "queue")?)?,
         partition: partition_name(body.push.partition.flatten())?,
@@ -331,11 +350,21 @@ fn pop_of(body: FrameBody<'_>) -> Result<Pop<'_>, RequestError> {
         is_subscription: true,
         auto_ack: body.auto_ack,
         subscriber: None,
+        member,
     };
     if body.subscriber.is_some() || body.is_responder {
         make_subscriber(&mut pop, body.subscriber, body.position.as_deref(), body.is_responder)?;
     }
     Ok(pop)
+}
+
+/// Returns a new member for a client's `subscribe`, or the one that a forwarded pop names, if any.
+fn member_of(body: &FrameBody<'_>) -> Result<Option<Member>, RequestError> {
+    let label = body.label.map(members::validate_label).transpose()?;
+    if !body.is_forwarded {
+        return Ok(Some(Member::new(label)));
+    }
+    Ok(body.member.as_deref().and_then(MemberId::parse).map(|id| Member { id, label }))
 }
 
 /// Validates a request. If it comes from a client, the session must fill in the address.
@@ -374,17 +403,18 @@ fn accepted_keys(op: &str) -> Result<KeySet, RequestError> {
         "subscribe" => {
             const {
                 key_set(&["queue", "partition", "group", "autoAck", "credit"])
-                    | key_set(&["subscriber", "responder"])
+                    | key_set(&["subscriber", "responder", "label"])
             }
         }
+        "members" => const { key_set(&["queue", "after", "limit"]) },
         "unsubscribe" => const { key_set(&["subscription"]) },
         "connect" => const { key_set(&["token", "tenant"]) },
         "renew" => const { key_set(&["token"]) },
         "ping" => const { key_set(&[]) },
         _ => {
             return Err(RequestError::bad_request(format!(
-                "unknown op {:?}; use connect, renew, push, subscribe, credit, ack, unsubscribe or \
-                 ping",
+                "unknown op {:?}; use connect, renew, push, subscribe, credit, ack, unsubscribe, \
+                 members or ping",
                 excerpt(op)
             )));
         }

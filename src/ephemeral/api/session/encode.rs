@@ -4,8 +4,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::Echo;
-use crate::api::{Response, ack, pop, push};
-use crate::types::{Ack, AckStatus, Command, Delivered, Pop, Popped, Position, Push};
+use crate::api::{Response, ack, members, pop, push};
+use crate::types::{Ack, AckStatus, Command, Delivered, Pop, Popped, Position, Push, Reply};
 use queen_api::write_json::{escape, put, put_flag, put_hex, put_member, put_number, put_text};
 use queen_api::{ApiError, write_json_response};
 use queen_http::ResponseStyle;
@@ -53,13 +53,19 @@ pub fn connected(echo: &Echo<'_>, address: ReplyAddress, bytes_max: u64, out: &m
     put(out, "}");
 }
 
-/// Appends the result of a push or an ack.
+/// Appends the result of a push, an ack or a listing of members.
 pub fn response(echo: &Echo<'_>, response: &Response<'_>, out: &mut BytesMut) {
     match response {
         Response::Pushed(pushed) => result(echo, 201, out, |out| push::write_body(pushed, out)),
         Response::Acked(acks, outcomes) => {
             result(echo, 200, out, |out| ack::write_body(acks, outcomes, out));
         }
+        Response::Admin(admin) => match &**admin {
+            (Command::Members(list), Reply::Members(page)) => {
+                result(echo, 200, out, |out| members::write_body(list, page, out));
+            }
+            _ => success(echo, out),
+        },
         Response::Rejected(err) => failure(echo, &err.clone().into(), out),
         _ => success(echo, out),
     }
@@ -185,7 +191,7 @@ fn messages_start(body: &[u8]) -> Option<usize> {
     memchr::memchr_iter(b',', body).find(|&comma| body[comma..].starts_with(b",\"messages\":"))
 }
 
-/// Encodes a push, an ack or the pop of a subscription for [`super::decode_forwarded`].
+/// Encodes the command of a session for [`super::decode_forwarded`].
 pub fn forwarded(command: &Command<'_>) -> BytesMut {
     let mut frame = BytesMut::with_capacity(512);
     let out = &mut frame;
@@ -195,6 +201,14 @@ pub fn forwarded(command: &Command<'_>) -> BytesMut {
         Command::Push(push) => forwarded_push(push, out),
         Command::Ack(ack) => forwarded_ack(ack, out),
         Command::Pop(pop) => forwarded_pop(pop, out),
+        Command::Members(list) => {
+            put(out, ",\"op\":\"members\"");
+            put_member(out, "limit", list.limit.into());
+            if let Some(after) = list.after {
+                put(out, ",\"after\":");
+                put_text(out, &after.to_string());
+            }
+        }
         _ => unreachable!("not the command of a session"),
     }
     put(out, "}");
@@ -260,6 +274,12 @@ fn forwarded_pop(pop: &Pop<'_>, out: &mut BytesMut) {
     if let Some(partition) = &pop.partition {
         put(out, ",\"partition\":");
         put_text(out, partition.as_str());
+    }
+    if let Some(member) = &pop.member {
+        put(out, ",\"member\":");
+        put_text(out, &member.id.to_string());
+        put(out, ",\"label\":");
+        put(out, member.label.as_deref().map_or("null", |label| label.get()));
     }
     if pop.is_registration() {
         put(out, ",\"purpose\":\"registration\"");

@@ -46,7 +46,7 @@ pub enum Operation<'a> {
     Renew {
         token: String,
     },
-    /// A push or an ack.
+    /// A push, an ack, or a listing of members.
     Command(Command<'a>),
     Subscribe {
         subscription: u64,

@@ -106,7 +106,9 @@ impl Session {
         let Some(identity) = identity.as_ref() else {
             return Err(RequestError::bad_request("the first frame must be connect").into());
         };
-        if let Operation::Subscribe { .. } | Operation::Command(Command::Ack(_)) = operation {
+        if let Operation::Subscribe { .. }
+        | Operation::Command(Command::Ack(_) | Command::Members(_)) = operation
+        {
             identity.principal().require(Access::ReadWrite)?;
         }
         Ok(identity.tenant)

@@ -109,7 +109,10 @@ pub(super) enum Removal {
 pub(super) fn memory_bytes(pop: &Pop<'_>) -> usize {
     const FIXED_BYTES: usize = 1024;
     let partition_bytes = pop.partition.as_ref().map_or(0, |name| name.as_str().len());
-    FIXED_BYTES + 3 * (pop.queue.as_str().len() + pop.group.as_str().len() + partition_bytes)
+    let name_bytes = pop.queue.as_str().len() + pop.group.as_str().len() + partition_bytes;
+    // A forwarded registration keeps a copy of the label.
+    let label_bytes = pop.member.as_ref().map_or(0, |member| member.label_bytes());
+    FIXED_BYTES + 3 * name_bytes + 2 * label_bytes
 }
 
 impl Subscriptions {

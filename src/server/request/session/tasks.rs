@@ -7,6 +7,7 @@ use super::Session;
 use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use queen_api::BodyBytes;
 use queen_ephemeral::api::session::{Frame, MalformedMessage, Operation, decode};
+use queen_ephemeral::types::Command;
 use queen_net::websocket::{CloseReason, Message, ReadEnd, Reader};
 use queen_runtime as runtime;
 use queen_types::limits;
@@ -88,7 +89,12 @@ async fn execute_message(session: &Rc<Session>, message: Message) -> Result<(), 
         if session.socket.is_closing() {
             break;
         }
+        let is_listing = matches!(frame.operation, Ok(Operation::Command(Command::Members(_))));
         session.execute(frame);
+        if is_listing {
+            // A page can be a megabyte, and a message can ask for a thousand.
+            runtime::yield_now().await;
+        }
     }
     if message.charge.bytes() > 0 {
         // The payloads count against the request budget until they are stored.

@@ -90,6 +90,7 @@ impl Script {
                 since: None,
                 is_subscription: false,
                 subscriber: None,
+                member: None,
                 auto_ack: words[0] == "pop",
             }),
             "ack" | "nack" => {

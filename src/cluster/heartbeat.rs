@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use super::detector::{FAILURE_TIMEOUT, FailureDetector};
 use super::reachability::Reachability;
+use super::settlement::{PlacementId, Settlement};
 use super::spool_reports::{SpoolReport, SpoolReporter};
 use super::store::{Commit, MembershipStore, Report, Snapshot};
 use super::view::{Member, State, View};
@@ -50,6 +51,9 @@ pub struct HeartbeatConfig {
     /// Receives the assignment of ephemeral queues to brokers, before the shard cores see the new
     /// view.
     pub on_placement: Box<dyn Fn(Placement) + Send>,
+    /// Called when every member has adopted the current placement, with the previous one for which
+    /// that was so. The shard cores are woken afterwards.
+    pub on_settled: Box<dyn Fn(Placement) + Send>,
 }
 
 /// The condition of this broker's durable engines, reported with each heartbeat.
@@ -79,6 +83,7 @@ impl HeartbeatThread {
             connection: None,
             detector: FailureDetector::default(),
             reachability: Reachability::default(),
+            settlement: Settlement::default(),
             spool_reporter: SpoolReporter::default(),
             state: State::default(),
             asked_peer_at: Instant::now(),
@@ -128,6 +133,7 @@ struct Heartbeat {
     connection: Option<Connection>,
     detector: FailureDetector,
     reachability: Reachability,
+    settlement: Settlement,
     spool_reporter: SpoolReporter,
     state: State,
     asked_peer_at: Instant,
@@ -240,7 +246,8 @@ impl Heartbeat {
         let mut commit = Commit::Local;
         loop {
             let report = self.report();
-            let Some(snapshot) = store.heartbeat(&report, commit)? else {
+            let adopted = self.state.view.as_ref().map(|view| PlacementId::of(&view.placement));
+            let Some(snapshot) = store.heartbeat(&report, adopted, commit)? else {
                 store.join(&self.advertised_address(options))?;
                 continue;
             };
@@ -256,6 +263,7 @@ impl Heartbeat {
             } else if let Some(log_group) = self.group_to_lead(&report, &snapshot) {
                 store.elect_self(&snapshot.view, log_group)?;
             } else if self.state.view.as_deref() == Some(&snapshot.view) {
+                self.check_settlement(&snapshot);
                 self.state.leader_errors = snapshot
                     .leaders
                     .into_iter()
@@ -276,6 +284,15 @@ impl Heartbeat {
             } else {
                 commit = Commit::Replicated;
             }
+        }
+    }
+
+    /// This broker must have adopted the view of `snapshot`.
+    fn check_settlement(&mut self, Snapshot { view, adopted, .. }: &Snapshot) {
+        if let Some(previous) = self.settlement.observe(&view.placement, adopted) {
+            (self.config.on_settled)(previous);
+            self.config.cluster.wake_subscribers();
+            tracing::info!(members = view.members.len(), "all members have adopted the placement");
         }
     }
 
@@ -359,6 +376,7 @@ impl Heartbeat {
             "cluster view changed"
         );
         (self.config.on_placement)(view.placement.clone());
+        self.settlement.on_adopted(&view.placement);
         for (log_group, &role) in roles.iter().enumerate() {
             if role != self.state.role(log_group) {
                 (self.config.on_role_change)(log_group, role);

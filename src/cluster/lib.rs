@@ -31,6 +31,7 @@ mod link;
 mod outbound;
 mod owner_client;
 mod reachability;
+mod settlement;
 mod spool_reports;
 mod store;
 #[doc(hidden)]

@@ -51,8 +51,8 @@ pub trait OwnerHost: Host {
     fn execute_part(&self, id: u64, request: &PeerRequest, decoded: Decoded);
     fn on_response(&self, id: u64, http: Bytes, delivery: Option<RemoteDelivery>);
     fn on_error(&self, id: u64, error: OwnerError);
-    /// Frees some of the queues that have moved between brokers. Returns `false` if none is left.
-    fn discard_moved_queues(&self) -> bool;
+    /// Does some of the work that follows moves between brokers. Returns `false` if none is left.
+    fn process_moves(&self) -> bool;
 }
 
 /// The broker that must execute a request.
@@ -174,7 +174,7 @@ impl OwnerClient {
         runtime::spawn(async move {
             loop {
                 owner_client.follow_view();
-                while owner_client.host.discard_moved_queues() {
+                while owner_client.host.process_moves() {
                     runtime::yield_now().await;
                 }
                 let Ok(1..) = changes.wait().await else {

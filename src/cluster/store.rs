@@ -15,6 +15,7 @@ use tokio_postgres::{Row, Statement};
 use uuid::Uuid;
 
 use super::handshake::Secret;
+use super::settlement::PlacementId;
 use super::spool_reports::{DepartedBroker, SpoolReport};
 use super::view::{Member, View};
 use queen_postgres::timeout::Timeout;
@@ -48,6 +49,8 @@ pub(super) struct Snapshot {
     pub(super) view: View,
     /// The heartbeat counter of each other member.
     pub(super) counters: Vec<(String, i64)>,
+    /// The placement that each other member has adopted.
+    pub(super) adopted: Vec<Option<PlacementId>>,
     /// The latest report of each log group's leader.
     pub(super) leaders: BTreeMap<LogGroup, Report>,
     /// The members whose last heartbeat came from a connection that no longer exists.
@@ -96,17 +99,30 @@ impl MembershipStore {
     pub(super) fn heartbeat(
         &mut self,
         report: &Report,
+        adopted: Option<PlacementId>,
         commit: Commit,
     ) -> Result<Option<Snapshot>, DbError> {
         let me = self.incarnation.clone();
         let replicated = commit == Commit::Replicated;
         let rows = self.query(
             |all| &all.heartbeat,
-            &[&me, &report.can_lead, &report.error, &replicated, &report.is_stopping],
+            &[
+                &me,
+                &report.can_lead,
+                &report.error,
+                &replicated,
+                &report.is_stopping,
+                &adopted.map(|id| id.joins),
+                &adopted.map(|id| id.owners),
+            ],
         )?;
         let Some(first) = rows.first() else {
             return Ok(None);
         };
+        self.read_snapshot(first, &rows).map(Some)
+    }
+
+    fn read_snapshot(&self, first: &Row, rows: &[Row]) -> Result<Snapshot, DbError> {
         let mut snapshot = Snapshot {
             view: View {
                 version: first.try_get("view_version")?,
@@ -119,11 +135,12 @@ impl MembershipStore {
                 secret: Secret(first.try_get("secret")?),
             },
             counters: Vec::new(),
+            adopted: Vec::new(),
             disconnected: Vec::new(),
             has_departed: first.try_get("has_departed")?,
             leaders: BTreeMap::new(),
         };
-        for row in &rows {
+        for row in rows {
             let member = Member {
                 incarnation: row.try_get("incarnation")?,
                 address: row.try_get("address")?,
@@ -140,10 +157,13 @@ impl MembershipStore {
             if row.try_get("is_disconnected")? {
                 snapshot.disconnected.push(member.clone());
             }
-            if member.incarnation == me {
+            if member.incarnation == self.incarnation {
                 snapshot.view.placement.local = Some(member.number);
             } else {
                 snapshot.counters.push((member.incarnation.clone(), row.try_get("heartbeats")?));
+                let adopted =
+                    Option::zip(row.try_get("adopted_joins")?, row.try_get("adopted_owners")?);
+                snapshot.adopted.push(adopted.map(|(joins, owners)| PlacementId { joins, owners }));
             }
             for log_group in row.try_get::<_, Vec<i32>>("log_groups")? {
                 let status = Report {
@@ -157,7 +177,7 @@ impl MembershipStore {
             }
             snapshot.view.members.push(member);
         }
-        Ok(Some(snapshot))
+        Ok(snapshot)
     }
 
     pub(super) fn join(&mut self, address: &str) -> Result<(), DbError> {

@@ -181,7 +181,11 @@ impl Cluster {
     pub(super) fn publish(&self, state: &State) {
         if **self.state() != *state {
             self.state.store(Arc::new(state.clone()));
-            self.subscribers.lock().expect("not poisoned").iter().for_each(Notifier::wake);
+            self.wake_subscribers();
         }
+    }
+
+    pub(super) fn wake_subscribers(&self) {
+        self.subscribers.lock().expect("not poisoned").iter().for_each(Notifier::wake);
     }
 }

@@ -12,7 +12,7 @@ use arc_swap::{ArcSwap, Guard};
 
 use super::key::{Key, QueueByName};
 use super::{QueueRegistry, SharedQueue, lock};
-use crate::types::{GENERATIONS_PER_OWNERSHIP, QueueRef};
+use crate::types::{GENERATIONS_PER_OWNERSHIP, GroupId, QueueRef};
 use queen_types::{MonoTime, Placement, PlacementKey, TenantId, cores_of};
 
 #[derive(Debug)]
@@ -23,6 +23,8 @@ pub(super) struct Ownership {
     consumers_expected_until_us: AtomicU64,
     /// For each shard, the wiped queues whose local state it has yet to discard.
     wiped: Vec<Mutex<Vec<QueueRef>>>,
+    /// For each shard, the subscribers that have a gap and may have a parked pop there.
+    gaps: Vec<Mutex<Vec<(QueueRef, GroupId)>>>,
 }
 
 impl Ownership {
@@ -33,6 +35,7 @@ impl Ownership {
             wiped_partitions: AtomicU64::new(0),
             consumers_expected_until_us: AtomicU64::new(0),
             wiped: (0..shards).map(|_| Mutex::default()).collect(),
+            gaps: (0..shards).map(|_| Mutex::default()).collect(),
         }
     }
 }
@@ -80,10 +83,12 @@ impl QueueRegistry {
         }
         // Queues that move to this broker are wiped too: a request that raced with an earlier move
         // may have left messages.
-        self.wipe_matching(|key| next.owns(key) && !previous.keeps(&next, key));
+        let is_gained = |key| next.owns(key) && !previous.keeps(&next, key);
+        self.for_each_matching(is_gained, |queue| self.wipe(queue));
         self.ownership.placement.store(Arc::new(next.clone()));
         self.ownership.has_peers.store(has_peers, Ordering::Release);
-        self.wipe_matching(|key| previous.owns(key) && !next.owns(key));
+        let is_lost = |key| previous.owns(key) && !next.owns(key);
+        self.for_each_matching(is_lost, |queue| self.wipe(queue));
     }
 
     /// Takes a queue that `shard` must reload because it was removed or replaced.
@@ -91,7 +96,42 @@ impl QueueRegistry {
         lock(&self.ownership.wiped[usize::from(shard)]).pop()
     }
 
-    fn wipe_matching(&self, has_moved: impl Fn(PlacementKey) -> bool) {
+    /// Reports a gap to the subscribers of this broker's queues that have had another owner in or
+    /// since `previous`, which may have accepted messages after the move. This visits every queue,
+    /// so it must not run on a shard. Afterwards each shard must drain [`Self::next_gap`].
+    pub fn report_gaps_since(&self, previous: &Placement) {
+        let current = self.ownership.placement.load_full();
+        let is_gained = |key| current.owns(key) && !previous.keeps(&current, key);
+        self.for_each_matching(is_gained, |queue| self.report_gaps(queue));
+    }
+
+    /// Takes a subscriber whose parked pop `shard` must end because it has a gap.
+    pub fn next_gap(&self, shard: u16) -> Option<(QueueRef, GroupId)> {
+        lock(&self.ownership.gaps[usize::from(shard)]).pop()
+    }
+
+    fn report_gaps(&self, queue: &SharedQueue) {
+        let queue_ref = QueueRef {
+            tenant: queue.tenant().id(),
+            name: Arc::clone(queue.name()),
+            generation: queue.generation(),
+        };
+        for (index, group) in queue.groups_since(0).iter().enumerate() {
+            if group.is_subscriber() && !group.is_deleted() {
+                group.report_gap();
+                for shard in cores_of(queue.shards()) {
+                    let entry = (queue_ref.clone(), GroupId::from_index(index));
+                    lock(&self.ownership.gaps[usize::from(shard)]).push(entry);
+                }
+            }
+        }
+    }
+
+    fn for_each_matching(
+        &self,
+        has_moved: impl Fn(PlacementKey) -> bool,
+        visit: impl Fn(&Arc<SharedQueue>),
+    ) {
         for stripe in &self.stripes {
             let queues = Vec::from_iter(
                 lock(stripe).queues.iter().map(|QueueByName(queue)| Arc::clone(queue)),
@@ -99,7 +139,7 @@ impl QueueRegistry {
             queues
                 .iter()
                 .filter(|queue| has_moved(PlacementKey::new(queue.tenant().id(), queue.name())))
-                .for_each(|queue| self.wipe(queue));
+                .for_each(&visit);
         }
     }
 

@@ -320,6 +320,7 @@ impl Shard {
             }
             ShardMessage::OpDone { token, result } => self.on_op_done(event, token, result),
             ShardMessage::Reload(queue) => self.on_reload(event, &queue),
+            ShardMessage::Gap { queue, group } => self.on_gap(event, &queue, group),
             ShardMessage::Offer(offer) => self.on_offer(event, from, offer),
             ShardMessage::OfferDone { consumed, unused } => {
                 self.on_offer_done(event, &consumed, unused)

@@ -47,6 +47,8 @@ pub enum ShardMessage {
     /// `Refresh`, it creates local state for the queue if there is none, because the home shard
     /// must run the timer that expires an unused queue or group.
     Reload(QueueRef),
+    /// Makes the receiver end the parked pop, if it has one, of a subscriber that has a gap.
+    Gap { queue: QueueRef, group: GroupId },
     /// Hands leased messages to the wildcard pops parked on the home shard. Used if their TTL is so
     /// short that they would expire before a pop from another shard could fetch them.
     Offer(Popped),

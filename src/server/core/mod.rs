@@ -96,13 +96,18 @@ impl ShardCore {
         ShardCore { engine: Some(engine), ..self }
     }
 
-    /// Frees some of the queues that have moved between brokers. Returns `false` if none is left.
-    pub(crate) fn discard_moved_queues(&mut self, now: MonoTime) -> bool {
+    /// Does some of the work that follows moves between brokers: frees the queues, and ends the pops
+    /// of subscribers that have a gap. Returns `false` if none is left.
+    pub(crate) fn process_moves(&mut self, now: MonoTime) -> bool {
         for _ in 0..queen_types::limits::DUE_STEP_MAX {
-            let Some(queue) = self.registry.next_wiped(self.core) else {
+            let message = if let Some(queue) = self.registry.next_wiped(self.core) {
+                ShardMessage::Reload(queue)
+            } else if let Some((queue, group)) = self.registry.next_gap(self.core) {
+                ShardMessage::Gap { queue, group }
+            } else {
                 return false;
             };
-            self.receive(now, self.core, Frame::Shard(Box::new(ShardMessage::Reload(queue))));
+            self.receive(now, self.core, Frame::Shard(Box::new(message)));
         }
         true
     }

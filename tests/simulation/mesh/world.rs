@@ -707,7 +707,9 @@ fn coverage_label(frame: &Frame) -> &'static str {
             ShardMessage::Op { .. } => "shard op",
             ShardMessage::OpDone { .. } => "shard op result",
             ShardMessage::Offer(_) | ShardMessage::OfferDone { .. } => "offer",
-            ShardMessage::Refresh(_) | ShardMessage::Reload(_) => "queue refresh",
+            ShardMessage::Refresh(_) | ShardMessage::Reload(_) | ShardMessage::Gap { .. } => {
+                "queue refresh"
+            }
         },
         Frame::WorkerReply(_) => unreachable!("this simulation has no workers"),
         Frame::CallFailed(_) => unreachable!("this simulation has no requests"),

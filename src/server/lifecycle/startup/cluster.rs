@@ -59,6 +59,8 @@ pub(super) fn join(
         }
         registry.set_placement(placement);
     });
+    let registry = Arc::clone(&shared.registry);
+    let on_settled = Box::new(move |previous| registry.report_gaps_since(&previous));
     let heartbeat = HeartbeatConfig {
         cluster: Arc::clone(&shared.cluster),
         endpoint: Arc::clone(&shared.endpoint),
@@ -69,6 +71,7 @@ pub(super) fn join(
         engine_health,
         on_role_change,
         on_placement,
+        on_settled,
     };
     let cpus = config.server.engine_cpus.clone();
     let heartbeat =

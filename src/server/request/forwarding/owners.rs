@@ -480,7 +480,7 @@ impl OwnerHost for ClusterHost {
         self.handler().fail_part(id, error);
     }
 
-    fn discard_moved_queues(&self) -> bool {
-        self.handler().with_core(ShardCore::discard_moved_queues)
+    fn process_moves(&self) -> bool {
+        self.handler().with_core(ShardCore::process_moves)
     }
 }

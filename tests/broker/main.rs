@@ -26,6 +26,7 @@ mod state_limits;
 mod streams;
 mod tenant;
 mod timers;
+mod topics;
 mod transactions;
 mod tuning;
 

@@ -1,0 +1,3 @@
+//! Topics: publishes, subscribers and gaps.
+
+mod moves;

@@ -1,0 +1,87 @@
+//! Subscribers receive a gap for the publishes that they miss while a queue moves between brokers.
+
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::durable::fixture::WAIT_TIMEOUT;
+use crate::support::data_dir::{signal, suspend};
+use crate::support::link::Link;
+use crate::support::queue::name_with_owners;
+use crate::support::session::Session;
+use crate::support::{Broker, BrokerBuilder, Server, eventually_within};
+
+fn start(database_url: String) -> Broker {
+    let plan = BrokerBuilder::any().set("QUEEN_SHARDS", 2).set("QUEEN_DURABLE", "on");
+    plan.set("DATABASE_URL", database_url).start()
+}
+
+/// Returns a new session and its subscription.
+fn subscribe(broker: &Broker, queue: &str) -> (Session, u64) {
+    let mut session = broker.session();
+    let subscription = session.subscribe(queue, json!({"subscriber": "s", "credit": 10}));
+    (session, subscription)
+}
+
+#[track_caller]
+fn publish(broker: &Broker, queue: &str, payload: &str) {
+    let body = json!({"queue": queue, "publish": true, "messages": [{"payload": payload}]});
+    broker.plain_client().post("/api/v1/ephemeral/push", &body).expect(201);
+}
+
+#[track_caller]
+fn wait_until_settled(broker: &Broker) {
+    eventually_within(WAIT_TIMEOUT, "the placement settles", || {
+        broker.output().contains("all members have adopted the placement")
+    });
+}
+
+#[test]
+fn gap_follows_a_publish_to_the_old_owner() {
+    let database = Server::start().database();
+    let link = Link::start();
+    link.set_target(database.server().port());
+    let old_owner = start(database.proxy_url(link.port));
+    old_owner.wait_for_members(1);
+    let moved = name_with_owners(2, 1, 2);
+    let kept = name_with_owners(1, 2, 2);
+    let (mut on_kept, kept_subscription) = subscribe(&old_owner, &kept);
+
+    link.set_blocked(true);
+    let new_owner = start(database.url());
+    eventually_within(WAIT_TIMEOUT, "the broker joins", || new_owner.members().len() == 2);
+    let (mut on_moved, moved_subscription) = subscribe(&new_owner, &moved);
+    publish(&old_owner, &moved, "missed");
+    publish(&new_owner, &moved, "received");
+    assert_eq!(on_moved.payloads(moved_subscription, 1), ["received"]);
+    on_moved.assert_idle();
+
+    link.set_blocked(false);
+    assert_eq!(on_moved.next("gap")["subscription"], moved_subscription);
+
+    wait_until_settled(&old_owner);
+    publish(&old_owner, &kept, "received");
+    assert_eq!(on_kept.payloads(kept_subscription, 1), ["received"]);
+    on_kept.assert_idle();
+}
+
+#[test]
+fn subscribers_of_an_evicted_broker_receive_a_gap_when_it_rejoins() {
+    let database = Server::start().database();
+    let other = start(database.url());
+    let frozen = start(database.url());
+    wait_until_settled(&other);
+    wait_until_settled(&frozen);
+    // The frozen broker is member 2, and rejoins as member 3. It owns only the first queue again.
+    let queues = [name_with_owners(3, 2, 3), name_with_owners(2, 1, 3)];
+    let subscribers = queues.each_ref().map(|queue| subscribe(&frozen, queue));
+
+    suspend(frozen.pid());
+    other.wait_for_members(1);
+    for queue in &queues {
+        publish(&other, queue, "missed");
+    }
+    signal(frozen.pid(), Signal::CONT);
+    for (mut session, subscription) in subscribers {
+        assert_eq!(session.next("gap")["subscription"], subscription);
+    }
+}

@@ -13,6 +13,7 @@ mod hops;
 mod large_queues;
 mod quiescence;
 mod regressions;
+mod topics;
 mod totals;
 mod workload;
 mod world;

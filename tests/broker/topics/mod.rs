@@ -1,3 +1,4 @@
 //! Topics: publishes, subscribers and gaps.
 
+mod members;
 mod moves;

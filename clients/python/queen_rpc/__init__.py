@@ -5,7 +5,7 @@ ValueError. Durations are in seconds, and failed calls raise QueenError. See doc
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from ssl import SSLContext, create_default_context
 from time import monotonic
@@ -13,20 +13,30 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from ._calls import Publish, Request
+from ._calls import BroadcastRequest, MembersPage, Publish, Request
 from ._connection import Connection
 from ._consumers import CLOSE_TIMEOUT_S, RequestContext, Service, Subscription, is_in_handler_of
-from ._protocol import ApplicationError, QueenError, clamp, encode, encode_body, headers_of
+from ._protocol import (
+    ApplicationError, GapError, QueenError, clamp, encode, encode_body, headers_of, outcome_of,
+)
 
 __all__ = [
-    "ApplicationError", "Client", "QueenError", "Reply", "RequestContext", "Service",
-    "Subscription",
+    "ApplicationError", "Client", "GapError", "Member", "QueenError", "Reply", "RequestContext",
+    "Service", "Subscription",
 ]
 
 
 class Reply(NamedTuple):
     payload: Any
     headers: dict[str, str]
+
+
+class Member(NamedTuple):
+    """`kind` is "subscriber", "worker" or "broadcastWorker"."""
+
+    id: str
+    kind: str
+    label: Any
 
 
 class Client:
@@ -112,6 +122,34 @@ class Client:
 
         return execute()
 
+    def request_many(
+        self,
+        queue: str,
+        payload: Any,
+        timeout: float = 5,
+        *,
+        headers: Mapping[str, str] | None = None,
+    ) -> AsyncGenerator[Any, None]:
+        """Yields the reply of each broadcast worker as it arrives, and ends after the last one.
+
+        The request is sent when iteration starts. A failed handler is yielded as a QueenError.
+        Raises "no_responders" if there is no such worker, and "timeout" if replies are `missing`.
+        """
+        call = BroadcastRequest(queue, encode_body(payload, headers), timeout)
+
+        async def replies():
+            self._connection().callers[BroadcastRequest].start(call)
+            # The call ends even if the application keeps the iterator and stops reading it.
+            call.result.add_done_callback(call.on_done)
+            try:
+                while reply := await call.replies.get():
+                    yield outcome_of(reply)
+                await call.result
+            finally:
+                call.result.cancel()
+
+        return replies()
+
     def publish(
         self, queue: str, payload: Any, ttl: float = 60, timeout: float = 5
     ) -> Coroutine[Any, Any, None]:
@@ -119,21 +157,47 @@ class Client:
         return self._execute(Publish(queue, encode(payload), timeout, ttl))
 
     async def serve(
-        self, queue: str, handler: Callable[..., Any], concurrency: int = 64
+        self,
+        queue: str,
+        handler: Callable[..., Any],
+        concurrency: int = 64,
+        *,
+        broadcast: bool = False,
+        label: Any = None,
     ) -> Service:
         """Replies to each request with `handler(payload)` or `handler(payload, context)`.
 
         The handler may be async and must not block. It is cancelled at the caller's deadline.
         An exception is logged, and its text is returned to the caller.
+        With `broadcast`, this worker receives every request, and `request_many` waits for it.
+        `label` is a JSON value of up to 1,024 bytes, which `members` lists.
         Waits while no broker is reachable; use `asyncio.wait_for` to limit that.
         """
         if concurrency < 1:
             raise ValueError("concurrency must be at least 1")
-        return await Service(self._connection(), queue, handler, concurrency)._start()
+        service = Service(self._connection(), queue, handler, concurrency, broadcast, label)
+        return await service._start()
 
-    async def subscribe(self, queue: str) -> Subscription:
-        """Returns once the subscriber is registered, so it receives every later message."""
-        return await Subscription(self._connection(), queue)._start()
+    async def subscribe(
+        self, queue: str, *, label: Any = None, on_gap: Callable[[], Any] | None = None
+    ) -> Subscription:
+        """Returns once the subscriber is registered. It receives every later message, or a gap.
+
+        At a gap, iteration calls `on_gap()`, which may be async, and passes on its exceptions.
+        Without `on_gap`, it raises GapError. `label` is as for `serve`.
+        """
+        return await Subscription(self._connection(), queue, label, on_gap)._start()
+
+    async def members(self, queue: str, timeout: float = 5) -> list[Member]:
+        """Returns the subscribers and workers that all clients have on the queue."""
+        deadline = monotonic() + clamp(timeout)
+        members = []
+        after = None
+        while True:
+            page = await self._execute(MembersPage(queue, after, deadline - monotonic()))
+            members += [Member(row["id"], row["kind"], row["label"]) for row in page["members"]]
+            if not (after := page["next"]):
+                return members
 
     async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
         """Closes the services and subscriptions, then fails the remaining calls with "closed".

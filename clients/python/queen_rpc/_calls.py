@@ -1,21 +1,22 @@
-"""Requests and publishes, from the wait for a slot to the result or the timeout.
+"""Requests, publishes and listings, from the wait for a slot to the result or the timeout.
 
 A call is in `Caller.waiting` until it has a slot, in `Connection.outbox` until it is written, and
 then in `Session.calls`. A transient rejection returns it to the outbox after a delay.
 It can have had an effect only if its `session` is set.
 """
 
-from asyncio import Future
+from asyncio import Future, Queue
 from collections import OrderedDict
 from os import urandom
 from time import monotonic
 
 from orjson import dumps
 
-from ._protocol import TRANSIENT_CODES, QueenError, clamp, fail, payload_of, ttl_ms
+from ._protocol import TRANSIENT_CODES, QueenError, clamp, fail, outcome_of, ttl_ms
 from ._timers import DeadlineTimer, backoff_s
 
 ID_BYTES = 16
+MEMBERS_PER_PAGE = 1000
 
 
 def call_ids():
@@ -39,6 +40,13 @@ class Call:
         self.session = self.rejection = None
         self.rejections = 0
 
+    def on_accepted(self, frame):
+        if not self.result.done():
+            self.result.set_result(frame)
+
+    def timeout_error(self):
+        return QueenError("timeout", f"no response from {self.queue.decode()}")
+
 
 class Request(Call):
     __slots__ = ("envelope",)  # The envelope of the reply.
@@ -53,31 +61,82 @@ class Request(Call):
             call_id, reply_to, self.timeout * 1000, self.body,
         )
 
-    def on_accepted(self):
+    def on_accepted(self, _frame):
         pass
 
     def on_reply(self, reply):
         self.envelope = reply
-        if (message := reply.get("error")) is not None:
-            details = {"handler_code": reply.get("code"), "data": reply.get("data")}
-            fail(self.result, QueenError("handler_error", str(message), **details))
+        if type(outcome := outcome_of(reply)) is QueenError:
+            fail(self.result, outcome)
         elif not self.result.done():
-            try:
-                self.result.set_result(payload_of(reply))
-            except (TypeError, ValueError):
-                fail(self.result, QueenError("handler_error", "the reply's bytes are not base64"))
+            self.result.set_result(outcome)
+
+
+class BroadcastRequest(Call):
+    """Its `result` is set at the last reply, whether or not the application has read them."""
+
+    __slots__ = ("replies", "received", "responders")
+
+    def __init__(self, queue, body, timeout):
+        super().__init__(queue, body, timeout, timeout)
+        self.replies = Queue()  # Envelopes, and then None.
+        self.received = 0
+        self.responders = None  # Replies can precede the broker's count.
+
+    def encode(self, reply_to, _partition_field):
+        call_id = self.id.encode()
+        return (
+            b'{"op":"push","id":"%b","publish":true,"request":true,"queue":%b,"ttlMs":%d,'
+            b'"payload":{"id":"%b","replyTo":%b,"timeoutMs":%d,"broadcast":true,%b}}'
+        ) % (
+            call_id, self.queue, ttl_ms(self.expires_at),
+            call_id, reply_to, self.timeout * 1000, self.body,
+        )
+
+    def on_accepted(self, frame):
+        self.responders = frame["responders"]
+        if self.received >= self.responders:
+            super().on_accepted(frame)
+
+    def on_reply(self, reply):
+        if not self.result.done():
+            self.replies.put_nowait(reply)
+            self.received += 1
+            if self.received == self.responders:
+                self.result.set_result(None)
+
+    def on_done(self, _result):
+        self.caller.remove(self)
+        self.replies.put_nowait(None)
+
+    def timeout_error(self):
+        if self.responders is None:
+            return super().timeout_error()
+        missing = self.responders - self.received
+        message = f"{missing} of {self.responders} replies from {self.queue.decode()} are missing"
+        return QueenError("timeout", message, missing=missing)
 
 
 class Publish(Call):
     __slots__ = ()
 
     def encode(self, _reply_to, _partition_field):
-        frame = b'{"op":"push","id":"%b","queue":%b,"ttlMs":%d,"payload":%b}'
+        frame = b'{"op":"push","id":"%b","publish":true,"queue":%b,"ttlMs":%d,"payload":%b}'
         return frame % (self.id.encode(), self.queue, ttl_ms(self.expires_at), self.body)
 
-    def on_accepted(self):
-        if not self.result.done():
-            self.result.set_result(None)
+    def on_accepted(self, _frame):
+        super().on_accepted(None)
+
+
+class MembersPage(Call):
+    __slots__ = ()
+
+    def __init__(self, queue, after, timeout):
+        super().__init__(queue, b',"after":' + dumps(after) if after else b"", timeout, timeout)
+
+    def encode(self, _reply_to, _partition_field):
+        frame = b'{"op":"members","id":"%b","queue":%b,"limit":%d%b}'
+        return frame % (self.id.encode(), self.queue, MEMBERS_PER_PAGE, self.body)
 
 
 class Caller:
@@ -135,7 +194,7 @@ class Caller:
 
     def expire(self, call):
         if call.session:
-            error = QueenError("timeout", f"no response from {call.queue.decode()}")
+            error = call.timeout_error()
         elif call in self.waiting:
             error = QueenError("unavailable", "not sent: too many pending calls")
         else:

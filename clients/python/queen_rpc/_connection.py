@@ -1,6 +1,7 @@
 """The state of a client in one event loop. Provides a session whenever one is needed."""
 
 import asyncio
+import itertools
 import os
 import random
 from collections import OrderedDict
@@ -10,7 +11,7 @@ from inspect import isawaitable
 from time import monotonic
 from weakref import WeakSet
 
-from ._calls import Caller, Publish, Request
+from ._calls import BroadcastRequest, Caller, MembersPage, Publish, Request
 from ._protocol import TRANSIENT_CODES, QueenError, encode_error, fail, log
 from ._session import BATCH_FRAMES, Session
 from ._timers import Backoff, backoff_s, wait_while
@@ -43,11 +44,15 @@ class Connection:
         self.last_error = self.closed_error = self.closing = None
         self.is_session_needed = asyncio.Event()
         self.attempt_ended = asyncio.Event()
+        # The sessions share these frame ids, so a later subscription has a higher one.
+        self.ids = itertools.count(1)
 
-        self.callers = {Request: Caller(self), Publish: Caller(self)}
+        self.callers = dict.fromkeys([Request, BroadcastRequest], Caller(self))
+        self.callers |= dict.fromkeys([Publish, MembersPage], Caller(self))
         self.outbox = OrderedDict()  # An ordered set of the calls that have not been written.
         self.is_flush_scheduled = False
-        self.consumers = set()
+        # An ordered set. An Event removes its waiters in linear time only if they leave in order.
+        self.consumers = {}
         self.reply_tasks = set()
         self.callback_tasks = set()
         # The sessions must not retain the context variables of the first call.

@@ -2,21 +2,19 @@
 
 import asyncio
 from collections import deque
-from contextlib import closing, suppress
+from contextlib import suppress
 from contextvars import ContextVar, copy_context
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from inspect import isawaitable, signature
 from time import monotonic
 from types import CoroutineType
 from typing import Any
-from urllib.parse import quote
 from uuid import uuid4
 
-from orjson import dumps
+from orjson import Fragment, dumps
 
 from ._connection import CLOSED
 from ._protocol import (
-    TRANSIENT_CODES, TTL_MARGIN_MS, ApplicationError, QueenError,
+    TRANSIENT_CODES, TTL_MARGIN_MS, ApplicationError, GapError, QueenError,
     clamp, encode, encode_body, encode_error, fail, headers_of, log, payload_of,
 )
 from ._timers import Backoff, DeadlineTimer, wait_while
@@ -26,7 +24,9 @@ DEFAULT_TIMEOUT_MS = 30_000
 BUFFER_MESSAGES = 512
 # A subscriber gives credit for this many messages at a time.
 CREDIT_STEP = 128
-HTTP_TIMEOUT_S = 6
+# How often a closing subscription checks whether another `close` has advanced its deadline.
+CLOSE_POLL_INTERVAL_S = 1
+GAP = object()
 
 current_request = ContextVar("current_request", default=None)
 
@@ -39,22 +39,22 @@ def is_in_handler_of(services):
 class Consumer:
     """A subclass provides `_capacity`, `_on_messages` and `_finish`."""
 
-    def __init__(self, connection, fields):
+    def __init__(self, connection, fields, label):
         dumps(fields)  # Raises TypeError to the caller, instead of in the task.
         self._connection = connection
-        self._fields = fields
+        self._fields = fields if label is None else {**fields, "label": Fragment(encode(label))}
         self._started = connection.loop.create_future()
         self._subscription = self._closing = None
         self._unsubscribes = set()
 
     async def _start(self):
         """Returns once the first subscription is confirmed."""
-        self._connection.consumers.add(self)
+        self._connection.consumers[self] = None
         self._task = self._connection.loop.create_task(self._stay_subscribed())
         try:
             await self._started
         except BaseException:
-            self._stop(monotonic() + HTTP_TIMEOUT_S)
+            self._stop(monotonic() + CLOSE_TIMEOUT_S)
             raise
         return self
 
@@ -66,6 +66,7 @@ class Consumer:
                 session = await self._connection.connect()
                 self._subscription, result = session.subscribe(self)
                 await result
+                self._on_subscribed(self._subscription)
                 if not self._started.done():
                     self._started.set_result(None)
                 if error := await self._subscription.ended:
@@ -74,10 +75,16 @@ class Consumer:
                 will_pass = error.code in TRANSIENT_CODES or (error.status or 500) >= 500
                 if not (will_pass or self._started.done()):
                     return fail(self._started, error)
-                if self._subscription:  # The connection logs its own errors.
+                if self._subscription and error.status:  # The connection logs its own errors.
                     log.warning("subscription to %r: %s; retrying", self._fields["queue"], error)
             self._unsubscribe()
         fail(self._started, self._connection.closed_error)
+
+    def _on_subscribed(self, subscription):
+        pass
+
+    def _on_gap(self, subscription):
+        pass
 
     def _unsubscribe(self):
         subscription, self._subscription = self._subscription, None
@@ -100,7 +107,7 @@ class Consumer:
         self._unsubscribe()
         fail(self._started, CLOSED)
         self._closing = self._connection.loop.create_task(self._finish())
-        self._closing.add_done_callback(lambda _: self._connection.consumers.discard(self))
+        self._closing.add_done_callback(lambda _: self._connection.consumers.pop(self))
         return self._closing
 
     async def _wait_while(self, condition):
@@ -109,7 +116,7 @@ class Consumer:
         await wait_while(lambda: condition() and monotonic() < self._close_deadline, deadline)
 
     async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
-        """Stops receiving. A subscription removes its group.
+        """Stops receiving. A subscription still yields the messages that it has received.
 
         A service finishes its requests, and cancels those that remain after `timeout` seconds.
         Inside one of its handlers, this returns without waiting for them.
@@ -149,6 +156,10 @@ class RequestContext:
         return headers_of(self._envelope)
 
 
+def subscriber_name():
+    return f"subscriber.{uuid4().hex}"
+
+
 def takes_context(handler):
     def accepts(count, **options):
         try:
@@ -171,9 +182,11 @@ def describe(error):
 class Service(Consumer):
     """A running responder."""
 
-    def __init__(self, connection, queue, handler, concurrency):
+    def __init__(self, connection, queue, handler, concurrency, broadcast, label):
         self._takes_context = takes_context(handler)
-        super().__init__(connection, {"queue": queue})
+        fields = {"subscriber": subscriber_name(), "responder": True} if broadcast else {}
+        super().__init__(connection, {"queue": queue, **fields}, label)
+        self._is_broadcast = broadcast
         self._handler = handler
         self._concurrency = concurrency
         self._variables = copy_context()  # Each handler starts with those of `serve`.
@@ -187,16 +200,24 @@ class Service(Consumer):
     def _capacity(self):
         return self._concurrency - len(self._running) - len(self._waiting)
 
-    def _on_messages(self, session, messages):
-        skipped = 0
+    def _on_messages(self, subscription, messages):
+        session = subscription.session
+        unused_credit = len(messages)
+        malformed = 0
         for message in messages:
             try:
-                self._waiting.append(RequestContext(session, message))
-                session.users += 1
+                request = RequestContext(session, message)
             except (KeyError, TypeError, ArithmeticError):
-                skipped += 1
-        if skipped:
-            log.warning("skipped %d messages that are not requests", skipped)
+                malformed += 1
+                continue
+            # The caller counts only broadcast workers, so another reply would displace theirs.
+            if self._is_broadcast or request._envelope.get("broadcast") is not True:
+                self._waiting.append(request)
+                session.users += 1
+                unused_credit -= 1
+        if malformed:
+            log.warning("skipped %d messages that are not requests", malformed)
+        if unused_credit:
             self._give_credit()
         if len(self._waiting) > 1:
             self._variables.copy().run(self._connection.loop.create_task, self._share_task())
@@ -308,58 +329,78 @@ class Service(Consumer):
 
 
 class Subscription(Consumer):
-    """An asynchronous iterator over published payloads, which ends when it is closed."""
+    """An asynchronous iterator over published payloads, which ends once it is closed and drained.
 
-    def __init__(self, connection, queue):
-        super().__init__(connection, {"queue": queue, "group": f"subscriber.{uuid4().hex}"})
-        self._received = deque()
+    Where messages may be missing, iteration calls `on_gap`, or raises GapError if there is none.
+    """
+
+    def __init__(self, connection, queue, label, on_gap):
+        super().__init__(connection, {"queue": queue, "subscriber": subscriber_name()}, label)
+        self._gap_callback = on_gap
+        self._received = deque()  # Payloads and gaps.
         self._readable = asyncio.Event()
+        self._source_id = 0  # The latest subscription that the broker has confirmed or served.
+        self._is_closed = False
 
     def __aiter__(self) -> "Subscription":
         return self
 
     async def __anext__(self) -> Any:
-        while not self._closing:
+        while self._received or not self._is_closed:
             if self._subscription and self._capacity() - self._subscription.credit >= CREDIT_STEP:
                 self._give_credit()
-            if self._received:
-                return self._received.popleft()
-            self._readable.clear()
-            await self._readable.wait()
+            if not self._received:
+                self._readable.clear()
+                await self._readable.wait()
+            elif (item := self._received.popleft()) is GAP:
+                await self._report_gap()
+            else:
+                return item
         raise StopAsyncIteration
+
+    async def _report_gap(self):
+        if self._gap_callback is None:
+            raise GapError("gap", f"messages of {self._fields['queue']!r} may be missing")
+        try:
+            if isawaitable(result := self._gap_callback()):
+                await result
+        except asyncio.CancelledError:
+            # A timeout around `anext` must not hide the gap.
+            if not (self._received and self._received[0] is GAP):
+                self._received.appendleft(GAP)
+            raise
 
     def _capacity(self):
         return BUFFER_MESSAGES - len(self._received)
 
-    def _on_messages(self, _session, messages):
-        self._received += [message["payload"] for message in messages]
-        self._readable.set()
+    def _on_subscribed(self, subscription):
+        if subscription.id > self._source_id:
+            if self._source_id:
+                self._add_gap()
+            self._source_id = subscription.id
+
+    def _accepts(self, subscription):
+        # Messages can arrive before the task has seen the result of `subscribe`.
+        self._on_subscribed(subscription)
+        return subscription.id == self._source_id and not self._is_closed
+
+    def _on_messages(self, subscription, messages):
+        if self._accepts(subscription):
+            self._received += [message["payload"] for message in messages]
+            self._readable.set()
+
+    def _on_gap(self, subscription):
+        if self._accepts(subscription):
+            self._add_gap()
+
+    def _add_gap(self):
+        if not (self._received and self._received[-1] is GAP):
+            self._received.append(GAP)
+            self._readable.set()
 
     async def _finish(self):
+        # Thousands of subscriptions can close together, which is too many for `_wait_while`.
+        while self._unsubscribes and (left_s := self._close_deadline - monotonic()) > 0:
+            await asyncio.wait(self._unsubscribes, timeout=min(left_s, CLOSE_POLL_INTERVAL_S))
+        self._is_closed = True
         self._readable.set()
-        await self._wait_while(lambda: self._unsubscribes)
-        if not self._started.cancelled() and self._started.exception():
-            return
-        try:
-            await asyncio.wait_for(self._delete_group(), self._close_deadline - monotonic())
-        except (QueenError, OSError, HTTPException, asyncio.TimeoutError) as error:
-            log.warning("cannot remove the subscriber's group: %r", error)
-
-    async def _delete_group(self):
-        url = (await self._connection.connect()).url
-        await asyncio.to_thread(delete_group, self._connection.settings, url, **self._fields)
-
-
-def delete_group(settings, url, queue, group):
-    """Uses HTTP, because a session has no frame for this. Blocks."""
-    if url.scheme == "https":
-        http = HTTPSConnection(url.netloc, timeout=HTTP_TIMEOUT_S, context=settings.tls)
-    else:
-        http = HTTPConnection(url.netloc, timeout=HTTP_TIMEOUT_S)
-    headers = {"authorization": f"Bearer {settings.token}"} if settings.token else {}
-    headers |= {"x-queen-tenant": settings.tenant} if settings.tenant else {}
-    path = f"{url.path.rstrip('/')}/api/v1/ephemeral/queues/{quote(queue, safe='')}/groups/{group}"
-    with closing(http):
-        http.request("DELETE", path, headers=headers)
-        if (status := http.getresponse().status) not in (200, 404):
-            raise HTTPException(f"status {status}")

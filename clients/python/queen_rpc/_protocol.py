@@ -32,6 +32,7 @@ class QueenError(Exception):
     `code` is "handler_error", "timeout", "outcome_unknown", "unavailable", "closed" or an error
     code of the broker, such as "no_responders", in which case `status` is its HTTP status.
     `handler_code` and `data` are those of the handler's ApplicationError.
+    `missing` is the number of replies that `request_many` lacked at its timeout, if that is known.
     """
 
     def __init__(
@@ -41,12 +42,17 @@ class QueenError(Exception):
         status: int | None = None,
         handler_code: str | None = None,
         data: Any = None,
+        missing: int | None = None,
     ):
-        super().__init__(code, message, status, handler_code, data)
-        self.code, self.message, self.status, self.handler_code, self.data = self.args
+        super().__init__(code, message, status, handler_code, data, missing)
+        self.code, self.message, self.status, self.handler_code, self.data, self.missing = self.args
 
     def __str__(self):
         return f"{self.code}: {self.message}"
+
+
+class GapError(QueenError):
+    """A subscription may have missed messages here, and can be iterated further. Code: "gap"."""
 
 
 class ApplicationError(Exception):
@@ -132,6 +138,16 @@ def payload_of(envelope):
     """Raises TypeError or ValueError if `bytes` is not base64."""
     encoded = envelope.get("bytes")
     return envelope.get("data") if encoded is None else b64decode(encoded, validate=True)
+
+
+def outcome_of(reply):
+    """Returns the payload of a reply, or a QueenError."""
+    if (message := reply.get("error")) is not None:
+        return QueenError("handler_error", str(message), None, reply.get("code"), reply.get("data"))
+    try:
+        return payload_of(reply)
+    except (TypeError, ValueError):
+        return QueenError("handler_error", "the reply's bytes are not base64")
 
 
 def headers_of(envelope):

@@ -5,7 +5,6 @@ has failed. It closes when the calls, subscriptions and handlers that use it hav
 """
 
 import asyncio
-import itertools
 import os
 
 from orjson import dumps
@@ -71,9 +70,9 @@ class Session(WSListener):
         self.max_message_bytes = 16 * 1024
         self.is_open = self.is_paused = self.is_retired = self.is_closed = False
 
-        self.ids = itertools.count(1)
+        self.ids = connection.ids
         self.operations = {}  # Futures of results, by id.
-        self.calls = {}  # Requests and publishes that have been written, by id.
+        self.calls = {}  # Calls that have been written, by id.
         self.subscriptions = {}
         self.users = 0  # Handlers and replies in progress.
         self.replies = {}
@@ -249,9 +248,12 @@ class Session(WSListener):
                 case "messages":
                     if subscription := self.subscriptions.get(frame["subscription"]):
                         subscription.credit -= len(frame["messages"])
-                        subscription.consumer._on_messages(self, frame["messages"])
+                        subscription.consumer._on_messages(subscription, frame["messages"])
                 case "result":
                     self.on_result(frame)
+                case "gap":
+                    if subscription := self.subscriptions.get(frame["subscription"]):
+                        subscription.consumer._on_gap(subscription)
                 case "ended":
                     if subscription := self.subscriptions.get(frame["subscription"]):
                         subscription.end(error_of(frame))
@@ -266,7 +268,7 @@ class Session(WSListener):
             if error:
                 call.caller.on_rejected(call, error)
             else:
-                call.on_accepted()
+                call.on_accepted(frame)
         elif result := self.operations.pop(frame_id, None):
             if error:
                 fail(result, error)

@@ -93,7 +93,28 @@ class Driver:
         reply = await pending
         return {"data": reply.payload, "headers": reply.headers} if has_headers else reply
 
-    async def execute(self, op, queue, data, timeoutMs, headers=None, waitForResponder=False):
+    async def request_many(self, queue, data, timeout, headers):
+        replies = []
+        try:
+            async for reply in self.client.request_many(queue, data, timeout, headers=headers):
+                is_error = isinstance(reply, QueenError)
+                replies.append({"$error": reply.message} if is_error else reply)
+        except QueenError as error:
+            return {"replies": replies, "error": error.code, "missing": error.missing}
+        return {"replies": replies, "error": None, "missing": None}
+
+    async def serve(self, queue, concurrency, broadcast, label):
+        def handle_label(_data, context):
+            return self.handle(label, context)
+
+        handler = handle_label if broadcast and label is not None else self.handle
+        options = {"broadcast": broadcast, "label": label}
+        self.service = await self.client.serve(queue, handler, concurrency, **options)
+        self.consumers[queue] = self.service
+
+    async def execute(
+        self, op, queue, data, timeoutMs, headers=None, waitForResponder=False, label=None
+    ):
         timeout = timeoutMs / 1000
         match op:
             case "request" | "requestInteger":
@@ -102,13 +123,19 @@ class Driver:
                 return reply if op == "request" else str(reply)
             case "publish":
                 await self.client.publish(queue, from_command(data), timeout=timeout)
-            case "serve":
-                self.service = await self.client.serve(queue, self.handle, data)
-                self.consumers[queue] = self.service
+            case "requestMany":
+                return await self.request_many(queue, from_command(data), timeout, headers)
+            case "requestFirst":
+                async for reply in self.client.request_many(queue, from_command(data), timeout):
+                    return reply
+            case "serve" | "serveBroadcast":
+                await self.serve(queue, data, op == "serveBroadcast", label)
             case "subscribe":
-                self.consumers[queue] = await self.client.subscribe(queue)
+                self.consumers[queue] = await self.client.subscribe(queue, label=label)
             case "next":
-                return await anext(self.consumers[queue])
+                return await anext(self.consumers[queue], "$end")
+            case "members":
+                return [member._asdict() for member in await self.client.members(queue, timeout)]
             case "close":
                 await self.consumers[queue].close(timeout)
             case "cancel":

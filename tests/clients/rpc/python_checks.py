@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from unittest import TestCase, mock
 
-from queen_rpc import ApplicationError, Client, QueenError
+from queen_rpc import ApplicationError, Client, GapError, QueenError
 from queen_rpc._calls import Request
 
 check = TestCase()
@@ -192,6 +192,101 @@ async def requests_that_follow_reconnect_are_served_within_the_concurrency(url, 
             await asyncio.sleep(0.01)
 
 
+def deliver(subscription, *items):
+    """Injects a message for each number, and a gap for each "gap"."""
+    current = subscription._subscription
+    for item in items:
+        frame = {"op": "gap"} if item == "gap" else {"op": "messages"}
+        current.session.dispatch([
+            {**frame, "subscription": current.id, "messages": [{"payload": item}]}
+        ])
+
+
+async def iteration_continues_after_a_gap_error(url, queue):
+    async with Client(url) as client:
+        subscription = await client.subscribe(f"{queue}.gaps")
+        deliver(subscription, None, "gap", "gap", 2)
+        await subscription.close()
+        check.assertIsNone(await anext(subscription))
+        with check.assertRaises(GapError) as raised:
+            await anext(subscription)
+        check.assertEqual(raised.exception.code, "gap")
+        check.assertEqual([payload async for payload in subscription], [2])
+
+
+async def on_gap_runs_in_order_and_its_errors_reach_the_reader(url, queue):
+    on_gap = mock.Mock(side_effect=[None, LookupError])
+    async with Client(url) as client:
+        subscription = await client.subscribe(f"{queue}.on_gap", on_gap=on_gap)
+        deliver(subscription, 1, "gap", 2, "gap", 3)
+        check.assertEqual((await anext(subscription), on_gap.call_count), (1, 0))
+        check.assertEqual((await anext(subscription), on_gap.call_count), (2, 1))
+        with check.assertRaises(LookupError):
+            await anext(subscription)
+        check.assertEqual(await anext(subscription), 3)
+
+
+async def interrupted_on_gap_runs_again(url, queue):
+    calls = asyncio.Queue()
+
+    async def on_gap():
+        calls.put_nowait(finished := asyncio.Event())
+        await finished.wait()
+
+    async with Client(url) as client:
+        subscription = await client.subscribe(f"{queue}.interrupted", on_gap=on_gap)
+        deliver(subscription, "gap")
+        reading = asyncio.create_task(anext(subscription))
+        await calls.get()
+        reading.cancel()
+        await asyncio.wait([reading])
+        reading = asyncio.create_task(anext(subscription))
+        finished = await calls.get()
+        # A gap that arrives during the callback needs another call.
+        deliver(subscription, "gap", 1)
+        finished.set()
+        (await calls.get()).set()
+        check.assertEqual(await reading, 1)
+
+
+async def cancelled_subscribe_leaves_no_member(url, queue):
+    async with Client(url) as client:
+        await client.subscribe(name := f"{queue}.cancelled", label="stays")
+        for steps in range(1, 6):
+            subscribing = asyncio.create_task(client.subscribe(name, label="leaves"))
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            if not subscribing.cancel():
+                await subscribing.result().close()
+        while [member.label for member in await client.members(name)] != ["stays"]:
+            await asyncio.sleep(0.01)
+
+
+async def abandoned_request_many_frees_its_slot(url, queue):
+    released = asyncio.Event()
+
+    async def slow_handler(_payload):
+        await released.wait()
+
+    async with Client(url, max_pending=1) as client:
+        await client.serve(name := f"{queue}.many", lambda _: "fast", broadcast=True)
+        await client.serve(name, slow_handler, broadcast=True)
+        async for _ in client.request_many(name, None, timeout=600):
+            break
+        replies = client.request_many(name, None, timeout=600)
+        check.assertEqual(await anext(replies), "fast")
+        reading = asyncio.ensure_future(anext(replies))
+        await asyncio.sleep(0)
+        reading.cancel()
+
+        # An iterator that is kept but not read holds its slot only until the last reply.
+        replies = client.request_many(name, None, timeout=600)
+        check.assertEqual(await anext(replies), "fast")
+        released.set()
+        check.assertEqual(await client.request(queue, 1, timeout=60), 1)
+        check.assertEqual([reply async for reply in replies], [None])
+
+
 def client_works_in_several_event_loops(url, queue):
     client = Client(url)
 
@@ -279,8 +374,15 @@ async def main(url, queue):
         await handler_that_ignores_cancellation_loses_its_slot(url, queue)
         await handlers_can_close_the_client(url, queue)
         await handlers_see_only_the_context_variables_of_serve(url, queue)
-        moving = requests_that_follow_reconnect_are_served_within_the_concurrency(url, queue)
-        await asyncio.wait_for(moving, 120)
+        for function in (
+            requests_that_follow_reconnect_are_served_within_the_concurrency,
+            iteration_continues_after_a_gap_error,
+            on_gap_runs_in_order_and_its_errors_reach_the_reader,
+            interrupted_on_gap_runs_again,
+            cancelled_subscribe_leaves_no_member,
+            abandoned_request_many_frees_its_slot,
+        ):
+            await asyncio.wait_for(function(url, queue), 120)
         for process in children:
             await asyncio.to_thread(expect_success, process)
         await work_per_call_does_not_grow_with_the_backlog(url, queue)

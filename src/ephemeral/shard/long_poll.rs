@@ -16,7 +16,7 @@ use super::queue::SHORT_READY_LIST;
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{Effect, Shard};
 use crate::registry::QueueRemoved;
-use crate::types::{GroupId, QueueRef, Reply};
+use crate::types::{GroupId, Reply};
 use queen_types::{MonoTime, RequestError, RequestId};
 
 /// The cost of responding to a waiter, in `Event::pop_steps`.
@@ -334,19 +334,6 @@ impl Shard {
         let waiter = self.unpark(event.now, waiter_id).expect("waiter is parked");
         let reply = Reply::Popped(self.popped(waiter.selector, waiter.take_params(), Vec::new()));
         event.reply(waiter.request_id, reply);
-    }
-
-    /// Handles [`ShardMessage::Gap`](crate::types::ShardMessage::Gap).
-    pub(super) fn on_gap(&mut self, event: &mut Event<'_>, queue: &QueueRef, group: GroupId) {
-        let Some(queue) = self.find_generation(event, queue) else {
-            return;
-        };
-        // The id may belong to a new group by now.
-        while self.queues[queue].groups[group].shared.is_subscriber()
-            && let Some(&waiter_id) = self.queues[queue].groups[group].waiters.first()
-        {
-            self.reply_empty(event, waiter_id);
-        }
     }
 
     /// Fails all parked pops with [`RequestError::Paused`].

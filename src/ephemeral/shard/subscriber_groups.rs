@@ -14,7 +14,7 @@ use super::event::Event;
 use super::keys::QueueId;
 use super::waiters::RingSelector;
 use crate::registry::SharedGroup;
-use crate::types::{Delivered, GroupId, Subscriber};
+use crate::types::{Delivered, GroupId, QueueRef, Subscriber};
 use queen_types::RequestError;
 
 const IS_ORDINARY: RequestError = RequestError::GroupConflict {
@@ -84,6 +84,16 @@ impl Shard {
         let is_continuous = group.subscriber().map(|own| own.position) == Some(subscriber.position);
         let has_gap = group.take_gap() || !is_continuous;
         has_gap.then(|| vec![Delivered::gap(Arc::clone(&self.default_partition))])
+    }
+
+    /// Handles [`ShardMessage::Gap`](crate::types::ShardMessage::Gap).
+    pub(super) fn on_gap(&mut self, event: &mut Event<'_>, queue: &QueueRef, group: GroupId) {
+        // The id may belong to a new group by now.
+        if let Some(queue) = self.find_generation(event, queue)
+            && self.queues[queue].groups[group].shared.is_subscriber()
+        {
+            self.end_waiters_of_group(event, queue, group);
+        }
     }
 
     /// Completes the parked wildcard pops of a group with empty replies.

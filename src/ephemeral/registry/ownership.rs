@@ -60,8 +60,8 @@ impl QueueRegistry {
         self.ownership.wiped_partitions.load(Ordering::Relaxed)
     }
 
-    /// Assumes that every queue has a live consumer until `end`. Consumers need that time to arrive
-    /// after a start, and after the change of placement that this call must precede.
+    /// Assumes that every queue has a live consumer until `end`. Consumers need time to arrive after
+    /// a start or a move, so call this before [`Self::set_placement`].
     pub fn expect_consumers_until(&self, end: MonoTime) {
         self.ownership.consumers_expected_until_us.fetch_max(end.as_us(), Ordering::SeqCst);
     }

@@ -169,7 +169,7 @@ impl Shard {
             let queue = &mut self.queues[key];
             queue.partitions.insert(partition, ring);
             let groups = queue.groups.len();
-            self.rings[ring].sync_groups(&queue.groups);
+            self.rings[ring].sync_groups(queue.group_kinds());
             self.overhead.update_ring(&mut self.rings[ring]);
             self.registry.add_cursors(groups - hibernated.cursors as usize);
             self.arm_ring(now, ring);

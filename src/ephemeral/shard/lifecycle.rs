@@ -299,7 +299,7 @@ impl Shard {
         };
         let base = self.highest_sequence + 1;
         let mut ring = Ring::new(Arc::clone(&partition), queue, serial, base);
-        ring.sync_groups(&local.groups);
+        ring.sync_groups(local.group_kinds());
         self.registry.add_cursors(ring.groups.len());
         ring.touched = now;
         ring.version = local.version;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use super::keys::{RingId, RingRef, WaiterId};
-use super::partition::Ring;
+use super::partition::{GroupKind, Ring};
 use super::partition_map::PartitionMap;
 use super::per_group::PerGroup;
 use super::ring_index::RingIndex;
@@ -17,7 +17,7 @@ use queen_types::MonoTime;
 /// A consumer group's state across the local partitions, used by wildcard pops (those that name no
 /// partition).
 #[derive(Debug)]
-pub(crate) struct QueueGroup {
+pub(super) struct QueueGroup {
     pub(super) shared: Arc<SharedGroup>,
     /// Whether this shard has applied the group's deletion.
     pub(super) is_deleted: bool,
@@ -44,6 +44,16 @@ impl QueueGroup {
             stale: 0,
             waiters: BTreeSet::new(),
             next_shard: 0,
+        }
+    }
+
+    pub(super) fn kind(&self) -> GroupKind {
+        if self.is_deleted {
+            GroupKind::Deleted
+        } else if self.shared.is_subscriber() {
+            GroupKind::Subscriber
+        } else {
+            GroupKind::Ordinary
         }
     }
 
@@ -264,6 +274,10 @@ impl LocalQueue {
         let mut rings: Vec<RingId> = self.partitions.rings().collect();
         rings.sort_unstable();
         rings
+    }
+
+    pub(super) fn group_kinds(&self) -> impl ExactSizeIterator<Item = GroupKind> {
+        self.groups.iter().map(QueueGroup::kind)
     }
 
     /// Returns the id of a group, if this shard has seen it.

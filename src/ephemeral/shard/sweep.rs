@@ -149,9 +149,9 @@ impl Shard {
                 self.overhead.leases -= i64::from(ring.groups[id].charged_bytes);
                 ring.remove_group(id, &mut self.garbage);
             }
-            ring.add_group(id, group);
+            ring.add_group(id, group.kind());
         }
-        ring.sync_groups(&local.groups);
+        ring.sync_groups(local.group_kinds());
         self.overhead.update_ring(ring);
         self.registry.add_cursors(ring.groups.len() - known);
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);

@@ -12,6 +12,14 @@ const LEASE_BYTES: usize = 96;
 const REDELIVERY_BYTES: usize = 24;
 const TABLE_BYTES: usize = 240;
 
+/// What a ring must know about a group of its queue in order to add it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GroupKind {
+    Ordinary,
+    Subscriber,
+    Deleted,
+}
+
 #[derive(Debug)]
 pub(crate) struct Group {
     /// Every message below this sequence number has been delivered at least once, or removed.

@@ -24,7 +24,7 @@ mod slots;
 mod ttl_index;
 
 pub(super) use self::garbage::Garbage;
-pub(super) use self::group::Group;
+pub(super) use self::group::{Group, GroupKind};
 pub(super) use self::operation::{
     Changes, Progress, ResponseSize, RingOptions, TakeLimits, TakeParams,
 };

@@ -9,9 +9,7 @@
 //! the message.
 
 use super::{Changes, Garbage, Progress, Ring, RingOptions};
-use crate::shard::partition::group::Group;
-use crate::shard::per_group::PerGroup;
-use crate::shard::queue::QueueGroup;
+use crate::shard::partition::group::{Group, GroupKind};
 use crate::types::GroupId;
 use queen_types::lower_limit;
 
@@ -20,22 +18,22 @@ const GROUPS_PER_STEP: usize = 16;
 
 impl Ring {
     /// Appends the queue's groups that the ring does not have yet.
-    pub(crate) fn sync_groups(&mut self, all: &PerGroup<QueueGroup>) {
+    pub(crate) fn sync_groups(&mut self, all: impl ExactSizeIterator<Item = GroupKind>) {
         self.groups.reserve(all.len() - self.groups.len());
-        for group in all.iter().skip(self.groups.len()) {
+        for kind in all.skip(self.groups.len()) {
             let id = self.groups.push(Group::vacant());
-            self.add_group(id, group);
+            self.add_group(id, kind);
         }
     }
 
     /// Starts a group in a vacant entry, unless it has been deleted. A subscriber starts after the
     /// newest message, and any other group at the oldest stored one.
-    pub(crate) fn add_group(&mut self, id: GroupId, group: &QueueGroup) {
-        if group.is_deleted {
+    pub(crate) fn add_group(&mut self, id: GroupId, kind: GroupKind) {
+        if kind == GroupKind::Deleted {
             return;
         }
         let tail = self.slots.tail();
-        if group.shared.is_subscriber() {
+        if kind == GroupKind::Subscriber {
             *self.group(id) = Group::new(tail, 0);
             self.group(id).is_subscriber = true;
             if self.members == 0 {

@@ -152,7 +152,7 @@ impl Shard {
         for parked in parked {
             self.repark(event, shared.tenant().id(), shared.name(), parked);
         }
-        self.move_subscribers(event, &shared);
+        self.move_registrations(event, &shared);
     }
 
     /// Schedules the queue's next deadline: removal one idle period after `from`, or hibernation

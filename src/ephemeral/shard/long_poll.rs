@@ -299,7 +299,7 @@ impl Shard {
     /// Removes a parked pop or a registration without replying, because its client disconnected.
     pub fn cancel(&mut self, now: MonoTime, request_id: RequestId, effects: &mut Vec<Effect>) {
         let Some(waiter_id) = self.waiters.find_by_request(request_id) else {
-            return self.cancel_subscriber(now, request_id);
+            return self.cancel_registration(now, request_id);
         };
         let event = &mut Event::new(now, effects);
         let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
@@ -326,7 +326,7 @@ impl Shard {
         for waiter_id in self.waiters.waiter_ids() {
             self.reply_empty(event, waiter_id);
         }
-        self.end_all_subscribers(event);
+        self.end_all_registrations(event);
         self.finish_event(event);
     }
 

@@ -1,8 +1,8 @@
-//! Lists the members of a queue, which are the registrations in `subscribers`.
+//! Lists the members of a queue, which are its `registrations`.
 
 use std::sync::Arc;
 
-use super::subscribers::{Subscriber, Subscribers};
+use super::registrations::{Registration, Registrations};
 use crate::registry::QueueRegistry;
 use crate::types::{ListMembers, MemberId, MemberKind, MemberPage, MemberRow};
 use queen_types::{BufferBudget, PeerSlot, QUEUE_MODE_GROUP, TenantId};
@@ -13,7 +13,7 @@ const ROW_BYTES: usize = 80;
 /// Reads the members of the queues whose home is one shard.
 pub(super) struct MemberListing<'a> {
     pub(super) registry: &'a QueueRegistry,
-    pub(super) subscribers: &'a Subscribers,
+    pub(super) registrations: &'a Registrations,
     pub(super) responses: &'a BufferBudget,
 }
 
@@ -28,34 +28,35 @@ impl MemberListing<'_> {
     ) -> MemberPage {
         let first = list.after.map_or(MemberId::MIN, MemberId::successor);
         let queue = self.registry.peek(tenant, list.queue.as_str());
-        let members =
-            queue.iter().flat_map(|queue| self.subscribers.starting_at(queue.generation(), first));
+        let members = queue
+            .iter()
+            .flat_map(|queue| self.registrations.starting_at(queue.generation(), first));
         let bytes_max = self.responses.allowed_bytes_for(peer);
         let mut rows: Vec<MemberRow> = Vec::new();
         let mut bytes = 0;
         let mut next = None;
-        for (_, subscriber) in members {
+        for (_, registration) in members {
             let last = rows.last().map(|row| row.member.id);
             // A registration over a new peer link can arrive before the old link has closed.
-            if last == Some(subscriber.member.id) {
+            if last == Some(registration.member.id) {
                 continue;
             }
             let row_bytes =
-                ROW_BYTES + subscriber.group.name().len() + subscriber.member.label_bytes();
+                ROW_BYTES + registration.group.name().len() + registration.member.label_bytes();
             let is_full = rows.len() >= list.limit as usize || bytes + row_bytes > bytes_max;
             if is_full && last.is_some() {
                 next = last;
                 break;
             }
             bytes += row_bytes;
-            rows.push(row_of(subscriber));
+            rows.push(row_of(registration));
         }
         MemberPage { rows, next, charge: self.responses.charge_for(peer, bytes) }
     }
 }
 
-fn row_of(subscriber: &Subscriber) -> MemberRow {
-    let group = &subscriber.group;
+fn row_of(registration: &Registration) -> MemberRow {
+    let group = &registration.group;
     let kind = if group.is_responder() {
         MemberKind::BroadcastWorker
     } else if group.is_subscriber() {
@@ -64,7 +65,7 @@ fn row_of(subscriber: &Subscriber) -> MemberRow {
         MemberKind::Worker
     };
     MemberRow {
-        member: Arc::clone(&subscriber.member),
+        member: Arc::clone(&registration.member),
         kind,
         group: (&**group.name() != QUEUE_MODE_GROUP).then(|| Arc::clone(group.name())),
     }

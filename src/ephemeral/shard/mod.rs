@@ -42,7 +42,8 @@
 //! | Push | `push`, `capacity`, `overhead`, `blocked_pushes`, `immediate` |
 //! | Pop and ack | `pop`, `cross_shard_pop`, `settle`, `response_size` |
 //! | Long polls | `long_poll`, `waiters`, `window` |
-//! | Requests and live consumers | `requests`, `subscribers` |
+//! | Requests and live consumers | `requests`, `registrations` |
+//! | Topics | `subscriber_groups`, `members` |
 //! | Whole-queue commands | `admin`, `group_deletion`, `scatter_gather`, `depth`, `sweep` |
 //! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger` |
 //! | Test support | `invariants` |
@@ -73,13 +74,13 @@ mod per_group;
 mod pop;
 mod push;
 mod queue;
+mod registrations;
 mod requests;
 mod response_size;
 mod ring_index;
 mod scatter_gather;
 mod settle;
 mod subscriber_groups;
-mod subscribers;
 mod sweep;
 mod tenants;
 mod unused;
@@ -103,10 +104,10 @@ use self::overhead::UnpublishedOverhead;
 use self::partition::{Changes, Garbage, Ring};
 use self::push::PushSteps;
 use self::queue::LocalQueue;
+use self::registrations::Registrations;
 pub use self::requests::CONSUMER_GRACE_MS;
 use self::requests::FailedCalls;
 use self::scatter_gather::ScatterGathers;
-use self::subscribers::Subscribers;
 use self::sweep::Sweeps;
 use self::tenants::TenantCache;
 use self::unused::Unused;
@@ -169,7 +170,7 @@ pub struct Shard {
     /// Interned, because most rings have this name.
     default_partition: Arc<str>,
     waiters: Waiters,
-    subscribers: Subscribers,
+    registrations: Registrations,
     failed_calls: FailedCalls,
     deadlines: Deadlines,
     linger: Linger,
@@ -222,7 +223,7 @@ impl Shard {
             ring_serial: 0,
             default_partition: Arc::from(DEFAULT_PARTITION),
             waiters: Waiters::default(),
-            subscribers: Subscribers::default(),
+            registrations: Registrations::default(),
             failed_calls: FailedCalls::default(),
             deadlines: Deadlines::default(),
             linger: Linger::new(cap_bytes),
@@ -278,8 +279,8 @@ impl Shard {
             }
             Command::Queues(list) => Ok(Some(Reply::Queues(self.page(tenant, list)))),
             Command::Members(list) => {
-                let Shard { registry, subscribers, responses, .. } = &*self;
-                let listing = MemberListing { registry, subscribers, responses };
+                let Shard { registry, registrations, responses, .. } = &*self;
+                let listing = MemberListing { registry, registrations, responses };
                 Ok(Some(Reply::Members(Box::new(listing.page(tenant, list, request_id.peer())))))
             }
             Command::Depth { queue, group } => {

@@ -51,12 +51,12 @@ impl Shard {
         let queue = pop.queue.as_str();
         let group = GroupRequest { name: pop.group.as_str(), subscriber: pop.subscriber };
         if let Some(member) = &pop.member {
-            self.subscribers.check_label(&self.registry, tenant, queue, member)?;
+            self.registrations.check_label(&self.registry, tenant, queue, member)?;
         }
         if pop.is_registration() {
             let member = pop.member.clone().unwrap_or_else(|| Arc::new(Member::new(None)));
             return self
-                .add_subscriber(event, request_id, tenant, queue, group, &member)
+                .add_registration(event, request_id, tenant, queue, group, &member)
                 .map(|()| None);
         }
         for _ in 0..LOOKUP_ATTEMPTS_MAX {

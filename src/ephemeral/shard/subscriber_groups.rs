@@ -4,7 +4,7 @@
 //! the [`Position`](crate::types::Position) of the previous reply, which reveals losses outside the
 //! rings. Those inside are found by `partition::ring::gaps`.
 //!
-//! A session's group is deleted with its registration (see `subscribers`). Any other expires once
+//! A session's group is deleted with its registration (see `registrations`). Any other expires once
 //! it has been unused for the length of a lease (see `unused`).
 
 use std::sync::Arc;
@@ -62,7 +62,7 @@ impl Shard {
             local.shared.delete_group(group);
             let generation = local.shared.generation();
             self.check_unused_by(event.now, generation);
-            self.end_subscribers_of_deleted_groups(event, generation);
+            self.end_registrations_of_deleted_groups(event, generation);
             self.sync_replaced_groups(event, queue);
         }
     }

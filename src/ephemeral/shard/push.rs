@@ -251,3 +251,7 @@ impl Shard {
         result
     }
 }
+
+#[cfg(test)]
+#[path = "publish_test.rs"]
+mod tests;

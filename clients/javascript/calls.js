@@ -1,10 +1,12 @@
-// The requests or publishes in progress: their slots, deadlines and cancellation.
+// The requests or other calls in progress: their slots, deadlines and cancellation.
 
 import { QueenError, brokerError, closedError, isTransient } from "./errors.js";
 import { checkReceived, decodeHeaders, decodePayload, encodeBody, toJson } from "./payloads.js";
 import { randomId } from "./platform.js";
 import { pushFrame } from "./session.js";
 import { Deadlines, clampMs } from "./timers.js";
+
+const MEMBERS_PAGE_LIMIT = 1000;
 
 /** Subclasses define `frame(batch)`. */
 class Call {
@@ -36,6 +38,11 @@ class Call {
     this.session.retain();
     return this.frame(batch);
   }
+
+  /** Receives the broker's successful result, and returns whether the call is complete. */
+  onAccepted() {
+    return true;
+  }
 }
 
 export class Publish extends Call {
@@ -46,7 +53,20 @@ export class Publish extends Call {
   }
 
   frame({ now }) {
-    return pushFrame(`"id":"${this.id}"`, this.queue, this.expiresAt - now, this.json);
+    const fields = `"id":"${this.id}","publish":true`;
+    return pushFrame(fields, this.queue, this.expiresAt - now, this.json);
+  }
+}
+
+export class MembersPage extends Call {
+  constructor(queue, after, options) {
+    super(queue, options);
+    this.after = after;
+  }
+
+  frame() {
+    const { id, queue, after } = this;
+    return JSON.stringify({ op: "members", id, queue, after, limit: MEMBERS_PAGE_LIMIT });
   }
 }
 
@@ -66,6 +86,44 @@ export class Request extends Call {
     if (partitions > 1) fields += `,"partition":"${Math.floor(random * partitions)}"`;
     const envelope = `{"id":"${id}","replyTo":${replyTo},"timeoutMs":${timeoutMs},${body}}`;
     return pushFrame(fields, this.queue, this.deadline - now, envelope);
+  }
+
+  onAccepted() {
+    return false;
+  }
+}
+
+/** A request to all broadcast workers. Its replies can precede the result that counts them. */
+export class Broadcast extends Call {
+  /** Payloads and errors that have not been yielded. */
+  replies = [];
+  received = 0;
+  responders = Infinity;
+  wakeReader = null;
+
+  constructor(queue, payload, options) {
+    super(queue, options);
+    this.body = `"broadcast":true,${encodeBody(payload, options.headers)}`;
+  }
+
+  frame({ now, replyTo }) {
+    const { id, timeoutMs, body } = this;
+    const fields = `"id":"${id}","publish":true,"request":true`;
+    const envelope = `{"id":"${id}","replyTo":${replyTo},"timeoutMs":${timeoutMs},${body}}`;
+    return pushFrame(fields, this.queue, this.deadline - now, envelope);
+  }
+
+  onAccepted({ responders }) {
+    this.responders = responders;
+    return this.received >= responders;
+  }
+
+  /** Returns whether the call is complete. */
+  addReply(outcome) {
+    this.replies.push(outcome);
+    this.received++;
+    this.wakeReader?.();
+    return this.received >= this.responders;
   }
 }
 
@@ -95,16 +153,35 @@ export class Calls {
     else this.#waiting.add(call);
   }
 
+  /** Starts a `Broadcast`, and yields its replies. */
+  async *gather(call) {
+    let failure = null;
+    const onEnd = () => call.wakeReader?.();
+    this.start(call, onEnd, (error) => {
+      failure = { error };
+      onEnd();
+    });
+    try {
+      while (call.replies.length || call.index >= 0) {
+        if (call.replies.length) yield call.replies.shift();
+        else await new Promise((resolve) => (call.wakeReader = resolve));
+      }
+      if (failure) throw failure.error;
+    } finally {
+      this.#remove(call);
+    }
+  }
+
   onReply(reply) {
     const call = this.#active.get(reply?.id);
     if (!call) return; // Late or malformed.
-    this.#remove(call);
-    try {
-      if ((reply.error ?? null) !== null) return call.reject(handlerError(reply));
-      const payload = decodePayload(reply);
-      call.resolve(call.returnsHeaders ? { payload, headers: decodeHeaders(reply) } : payload);
-    } catch (error) {
-      call.reject(new QueenError("invalid_reply", error.message));
+    const outcome = decodeReply(reply, call.returnsHeaders);
+    if (call instanceof Broadcast) {
+      if (call.addReply(outcome)) this.#complete(call);
+    } else if (outcome instanceof QueenError) {
+      this.#fail(call, outcome);
+    } else {
+      this.#complete(call, outcome);
     }
   }
 
@@ -118,9 +195,8 @@ export class Calls {
       this.#connection.resubmit(call);
     } else if (result.status >= 400) {
       this.#fail(call, brokerError(result));
-    } else if (call instanceof Publish) {
-      this.#remove(call);
-      call.resolve();
+    } else if (call.onAccepted(result)) {
+      this.#complete(call, call instanceof MembersPage ? result : undefined);
     }
   }
 
@@ -138,6 +214,11 @@ export class Calls {
   #admit(call) {
     this.#active.set(call.id, call);
     this.#connection.send(call);
+  }
+
+  #complete(call, value) {
+    this.#remove(call);
+    call.resolve(value);
   }
 
   #fail(call, error) {
@@ -159,10 +240,26 @@ export class Calls {
   }
 
   #timeoutError(call) {
+    if (call instanceof Broadcast && call.responders < Infinity) {
+      const missing = call.responders - call.received;
+      const message = `no reply from ${missing} of ${call.responders} workers of "${call.queue}"`;
+      return new QueenError("timeout", message, { missing });
+    }
     if (call.session) return new QueenError("timeout", `no response from "${call.queue}"`);
     const delay = call.rejection ?? this.#connection.lastError?.message ?? "timed out";
     const reason = this.#waiting.has(call) ? "too many pending calls" : delay;
     return new QueenError("unavailable", `not executed: ${reason}`);
+  }
+}
+
+/** Returns the value of a reply, or a `QueenError`. */
+function decodeReply(reply, withHeaders) {
+  try {
+    if ((reply.error ?? null) !== null) return handlerError(reply);
+    const payload = decodePayload(reply);
+    return withHeaders ? { payload, headers: decodeHeaders(reply) } : payload;
+  } catch (error) {
+    return new QueenError("invalid_reply", error.message);
   }
 }
 

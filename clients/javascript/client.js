@@ -1,22 +1,26 @@
 // Request/reply and publish/subscribe on queen's ephemeral queues. index.d.ts documents the API.
 // This is the entry point for browsers, so it and its imports use no module of Node.js or npm.
 
-import { Calls, Publish, Request } from "./calls.js";
+import { Broadcast, Calls, MembersPage, Publish, Request } from "./calls.js";
 import { Connection } from "./connection.js";
 import { Subscriber } from "./consumers.js";
 import { closedError } from "./errors.js";
+import { checkReceived } from "./payloads.js";
 import { Service, isInHandlerOf, onReplyRejected } from "./service.js";
 
-export { ApplicationError, QueenError } from "./errors.js";
+export { ApplicationError, GapError, QueenError } from "./errors.js";
 
 const CLOSE_TIMEOUT_MS = 30_000;
 
 const ofType = (type) => ({ expected: `a ${type}`, accepts: (value) => typeof value === type });
 const STRING = ofType("string");
+const BOOLEAN = ofType("boolean");
 const FUNCTION = ofType("function");
 const OBJECT = { ...ofType("object"), expected: "an object" };
 const DURATION = { expected: "a number", accepts: (ms) => typeof ms === "number" && !isNaN(ms) };
 const COUNT = { expected: "a positive integer", accepts: (n) => Number.isSafeInteger(n) && n > 0 };
+// `toJson` checks it.
+const JSON_VALUE = { accepts: () => true };
 
 const CLIENT_OPTIONS = {
   token: STRING,
@@ -29,8 +33,12 @@ const CLIENT_OPTIONS = {
   onDisconnected: FUNCTION,
 };
 const CALL_OPTIONS = { timeoutMs: DURATION, signal: OBJECT };
-const REQUEST_OPTIONS = { ...CALL_OPTIONS, headers: OBJECT, waitForResponder: ofType("boolean") };
+const BROADCAST_OPTIONS = { ...CALL_OPTIONS, headers: OBJECT };
+const REQUEST_OPTIONS = { ...BROADCAST_OPTIONS, waitForResponder: BOOLEAN };
 const PUBLISH_OPTIONS = { ...CALL_OPTIONS, ttlMs: DURATION };
+const START_OPTIONS = { signal: OBJECT, label: JSON_VALUE };
+const SERVE_OPTIONS = { ...START_OPTIONS, concurrency: COUNT, broadcast: BOOLEAN };
+const SUBSCRIBE_OPTIONS = { ...START_OPTIONS, onGap: FUNCTION };
 
 function check(name, value, { expected, accepts }) {
   if (!accepts(value)) throw new TypeError(`${name} must be ${expected}`);
@@ -57,6 +65,7 @@ async function closeWith(close, consumers, options = {}) {
 export class Client {
   #connection;
   #requests;
+  /** Also has the pages of `members`, which should not wait for slow requests either. */
   #publishes;
   #partitions;
   /** Includes those that are closing. */
@@ -94,6 +103,28 @@ export class Client {
     return this.#request(queue, payload, options, true);
   }
 
+  async *requestMany(queue, payload, options = {}) {
+    check("the queue", queue, STRING);
+    checkOptions(options, BROADCAST_OPTIONS);
+    yield* this.#requests.gather(new Broadcast(queue, payload, options));
+  }
+
+  async members(queue, options = {}) {
+    check("the queue", queue, STRING);
+    checkOptions(options, CALL_OPTIONS);
+    const members = [];
+    let after;
+    do {
+      const call = new MembersPage(queue, after, options);
+      const page = await new Promise((...settle) => this.#publishes.start(call, ...settle));
+      for (const { id, kind, label } of page.members) {
+        members.push({ id, kind, label: this.#checkLabel(label) });
+      }
+      after = page.next;
+    } while (after);
+    return members;
+  }
+
   publish(queue, payload, options = {}) {
     return new Promise((resolve, reject) => {
       check("the queue", queue, STRING);
@@ -104,15 +135,15 @@ export class Client {
 
   async serve(queue, handler, options = {}) {
     check("the handler", handler, FUNCTION);
-    checkOptions(options, { concurrency: COUNT, signal: OBJECT });
-    const service = new Service(this.#connection, queue, handler, options.concurrency ?? 64);
+    checkOptions(options, SERVE_OPTIONS);
+    const service = new Service(this.#connection, queue, handler, options);
     const close = await this.#start(service, options.signal);
     return { close: (options) => closeWith(close, [service], options) };
   }
 
   async subscribe(queue, options = {}) {
-    checkOptions(options, { signal: OBJECT });
-    const subscriber = new Subscriber(this.#connection, queue);
+    checkOptions(options, SUBSCRIBE_OPTIONS);
+    const subscriber = new Subscriber(this.#connection, queue, options);
     const close = await this.#start(subscriber, options.signal);
     const subscription = {
       close: () => close(CLOSE_TIMEOUT_MS),
@@ -134,6 +165,16 @@ export class Client {
       const request = new Request(queue, payload, options, this.#partitions, returnsHeaders);
       this.#requests.start(request, resolve, reject);
     });
+  }
+
+  /** One member's label must not make the whole list unreadable. */
+  #checkLabel(label) {
+    try {
+      return checkReceived(label);
+    } catch (error) {
+      this.#connection.report(error);
+      return null;
+    }
   }
 
   /** Waits for the consumer's first subscription, and returns a function that closes it. */

@@ -6,7 +6,6 @@ import { Session } from "./session.js";
 import { Backoff, within } from "./timers.js";
 
 const RESUBMIT_DELAY_MAX_MS = 250;
-const DELETE_TIMEOUT_MS = 6000;
 const CLOSE_STEP_TIMEOUT_MS = 3000;
 
 function apiUrl(text) {
@@ -92,19 +91,6 @@ export class Connection {
     const sessions = [...this.#sessions].filter((session) => session.isOpen);
     const pings = sessions.map((session) => session.execute({ op: "ping" }));
     await within(CLOSE_STEP_TIMEOUT_MS, Promise.allSettled(pings));
-  }
-
-  /** Sessions have no operation for this. */
-  async deleteGroup(queue, group) {
-    const { token, tenant, tls } = this.#settings;
-    const path = `queues/${encodeURIComponent(queue)}/groups/${encodeURIComponent(group)}`;
-    const headers = {};
-    if (token) headers.authorization = `Bearer ${token}`;
-    if (tenant) headers["x-queen-tenant"] = tenant;
-    const options = { headers, tls, signal: AbortSignal.timeout(DELETE_TIMEOUT_MS) };
-    const status = await platform.httpDelete(`${this.#urls[this.#index]}/${path}`, options);
-    if (status < 300 || status === 404) return;
-    throw new QueenError("unavailable", `cannot remove the group ${group}`, { status });
   }
 
   async close() {

@@ -1,12 +1,16 @@
 // A consumer keeps one subscription on the connection's current session.
 
-import { closedError, isRefusal } from "./errors.js";
-import { checkReceived } from "./payloads.js";
+import { GapError, closedError, isRefusal } from "./errors.js";
+import { checkReceived, toJson } from "./payloads.js";
 import { randomId } from "./platform.js";
 import { nextId } from "./session.js";
 import { Backoff, within } from "./timers.js";
 
 const SUBSCRIBER_BUFFER_MESSAGES = 512;
+const GAP = Symbol("gap");
+
+/** The name is kept across sessions, so that a new subscription replaces the previous group. */
+export const subscriberOf = (queue) => ({ queue, subscriber: `subscriber.${randomId()}` });
 
 /** Subclasses define `freeSlots()`, `onMessage(message, session)` and `close(timeoutMs)`. */
 export class Consumer {
@@ -23,9 +27,11 @@ export class Consumer {
   /** Resolves after the last message of the previous subscriptions. */
   #drained = Promise.resolve();
 
-  constructor(connection, source) {
+  constructor(connection, source, label = null) {
     this.connection = connection;
     this.source = source;
+    // A copy, because it is sent again with each subscription.
+    if (label !== null) source.label = JSON.parse(toJson(label));
   }
 
   start() {
@@ -52,7 +58,7 @@ export class Consumer {
     session.consumers.set(id, this);
     const frame = { op: "subscribe", ...this.source, autoAck: true, credit: this.#credit };
     session.execute(frame, id).then(
-      () => this.#onSubscribed(),
+      () => this.onSubscribed(id),
       (error) => this.onEnded(session, id, error),
     );
   }
@@ -64,7 +70,7 @@ export class Consumer {
     this.#session = this.#id = null;
   }
 
-  #onSubscribed() {
+  onSubscribed() {
     this.starting?.resolve();
     this.starting = this.#lastError = null;
   }
@@ -78,6 +84,8 @@ export class Consumer {
     this.#lastError = error;
     this.#retryTimer = setTimeout(() => this.attach(session), this.#backoff.nextMs());
   }
+
+  onGap() {}
 
   onMessages(session, id, messages) {
     for (const message of messages) {
@@ -105,46 +113,93 @@ export class Consumer {
 }
 
 export class Subscriber extends Consumer {
+  /** Payloads and gaps. */
   #received = [];
-  #readers = [];
-  #closed = null;
+  /** The latest subscription that is known to have started. Later ones have greater ids. */
+  #currentId = 0;
+  #lastRead = Promise.resolve();
+  #wakeReader = null;
+  #hasEnded = false;
+  #gapHandler;
 
-  constructor(connection, queue) {
-    super(connection, { queue, group: `subscriber.${randomId()}` });
+  constructor(connection, queue, { label, onGap }) {
+    super(connection, subscriberOf(queue), label);
+    this.#gapHandler = onGap ?? (() => Promise.reject(new GapError(queue)));
   }
 
   freeSlots() {
     return Math.max(SUBSCRIBER_BUFFER_MESSAGES - this.#received.length, 0);
   }
 
+  onSubscribed(id) {
+    super.onSubscribed();
+    this.#switchTo(id);
+  }
+
+  onGap(id) {
+    if (this.#switchTo(id)) this.#add(GAP);
+  }
+
+  onMessages(session, id, messages) {
+    if (this.#switchTo(id)) super.onMessages(session, id, messages);
+  }
+
+  /**
+   * Adds a gap between two subscriptions, and returns false if `id` has been replaced. Deliveries
+   * call this too, because `onSubscribed` runs after the other frames of its WebSocket message.
+   */
+  #switchTo(id) {
+    if (id < this.#currentId) return false;
+    if (this.#currentId && id > this.#currentId) this.#add(GAP);
+    this.#currentId = id;
+    return true;
+  }
+
   onMessage({ payload }) {
     try {
-      this.#received.push(checkReceived(payload));
+      this.#add(checkReceived(payload));
     } catch (error) {
       this.connection.report(error);
-      return this.replenish();
+      this.#add(GAP);
+      this.replenish();
     }
-    if (this.#readers.length) this.#readers.shift()(this.#take());
   }
 
-  async next() {
-    if (this.#closed) return { done: true };
-    if (this.#received.length) return this.#take();
-    return new Promise((resolve) => this.#readers.push(resolve));
+  #add(item) {
+    if (this.#hasEnded || (item === GAP && this.#received.at(-1) === GAP)) return;
+    this.#received.push(item);
+    this.#wake();
   }
 
-  #take() {
-    const value = this.#received.shift();
-    // Credit for each message would cost a write for each message.
-    this.replenish(SUBSCRIBER_BUFFER_MESSAGES / 2);
-    return { value, done: false };
+  #wake() {
+    this.#wakeReader?.();
+    this.#wakeReader = null;
   }
 
-  close(timeoutMs) {
-    for (const resolve of this.#readers.splice(0)) resolve({ done: true });
-    this.#closed ??= this.stop()
-      .then(() => this.connection.deleteGroup(this.source.queue, this.source.group))
-      .catch((error) => void (this.starting || this.connection.report(error)));
-    return within(timeoutMs, this.#closed);
+  /** Reads take turns, so that none overtakes the handler of a gap. */
+  next() {
+    this.#lastRead = this.#lastRead.then(this.#read, this.#read);
+    return this.#lastRead;
+  }
+
+  #read = async () => {
+    while (this.#received.length || !this.#hasEnded) {
+      if (!this.#received.length) {
+        await new Promise((resolve) => (this.#wakeReader = resolve));
+        continue;
+      }
+      const value = this.#received.shift();
+      // Credit for each message would cost a write for each message.
+      this.replenish(SUBSCRIBER_BUFFER_MESSAGES / 2);
+      if (value !== GAP) return { value, done: false };
+      await this.#gapHandler.call(undefined);
+    }
+    return { done: true };
+  };
+
+  async close(timeoutMs) {
+    await within(timeoutMs, this.stop());
+    this.#hasEnded = true;
+    this.#wake();
   }
 }

@@ -9,6 +9,13 @@ export class QueenError extends Error {
   }
 }
 
+export class GapError extends QueenError {
+  constructor(queue) {
+    const message = `messages of "${queue}" may be missing; pass onGap to subscribe, or catch this`;
+    super("gap", message, { name: "GapError" });
+  }
+}
+
 export class ApplicationError extends Error {
   constructor(code, message, data) {
     super(message);

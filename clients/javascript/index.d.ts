@@ -37,6 +37,30 @@ export interface RequestOptions extends CallOptions {
 export interface StartOptions {
   /** Ends the wait for a broker, which rejects with the signal's reason. No effect afterwards. */
   signal?: AbortSignal;
+  /** Shown by `members`. A JSON value of up to 1,024 bytes. */
+  label?: unknown;
+}
+
+export interface ServeOptions extends StartOptions {
+  /** Default: 64. */
+  concurrency?: number;
+  /** Receives every request, instead of sharing them with other workers. See `requestMany`. */
+  broadcast?: boolean;
+}
+
+export interface SubscribeOptions extends StartOptions {
+  /**
+   * Called and awaited by the iteration wherever messages may be missing, for example
+   * `() => cache.clear()`. The iteration throws what it throws. Default: throws a `GapError`.
+   */
+  onGap?: () => unknown;
+}
+
+export interface Member<Label = unknown> {
+  id: string;
+  kind: "subscriber" | "worker" | "broadcastWorker";
+  /** Chosen by the member, so validate it. Null if it is absent or cannot be decoded intact. */
+  label: Label | null;
 }
 
 export interface CloseOptions {
@@ -64,15 +88,19 @@ export interface Service {
   close(options?: CloseOptions): Promise<void>;
 }
 
+/**
+ * `break`, `return` or an exception in the body of a `for await` loop closes the subscription.
+ * A `GapError`, or an exception from `onGap`, leaves it open: iterate again, or call `close`.
+ */
 export interface Subscription<T> extends AsyncIterableIterator<T> {
-  /** Ends the iteration and removes the consumer group. So does leaving a `for await` loop. */
+  /** Stops new deliveries. The iteration yields those already received, and then ends. */
   close(): Promise<void>;
 }
 
 export class QueenError extends Error {
   /**
-   * `handler_error`, `invalid_reply`, `timeout`, `outcome_unknown`, `unavailable`, `closed`, or a
-   * broker's code such as `no_responders`.
+   * `handler_error`, `invalid_reply`, `timeout`, `outcome_unknown`, `unavailable`, `closed`, `gap`,
+   * or a broker's code such as `no_responders`.
    */
   readonly code: string;
   /** The HTTP status of a broker error. */
@@ -81,6 +109,13 @@ export class QueenError extends Error {
   readonly handlerCode?: string;
   /** The `data` of the handler's `ApplicationError`. */
   readonly data?: unknown;
+  /** How many replies `requestMany` lacked at its `timeout`, if the broker had counted them. */
+  readonly missing?: number;
+}
+
+/** Messages may be missing at this point of a subscription, for example after a reconnect. */
+export class GapError extends QueenError {
+  readonly code: "gap";
 }
 
 /** An expected failure, which a handler throws or returns. It is not logged. `data` is JSON. */
@@ -110,16 +145,28 @@ export class Client {
     payload: unknown,
     options?: RequestOptions,
   ): Promise<{ payload: T; headers: Record<string, string> }>;
-  /** Resolves when the broker has accepted the message. `ttlMs` defaults to 60000. */
+  /**
+   * Sends a request to all broadcast workers when the iteration starts, yields their replies as
+   * they arrive, and ends after the last. A failed handler or an invalid reply is yielded as a
+   * `QueenError`. Other errors, such as `no_responders` and `timeout`, are thrown.
+   */
+  requestMany<T = unknown>(
+    queue: string,
+    payload: unknown,
+    options?: Omit<RequestOptions, "waitForResponder">,
+  ): AsyncIterableIterator<T | QueenError>;
+  /** Lists the subscribers and workers of `queue`. `timeoutMs` applies to each page of 1,000. */
+  members<Label = unknown>(queue: string, options?: CallOptions): Promise<Member<Label>[]>;
+  /** Resolves when the broker has the message for its subscribers. `ttlMs` defaults to 60000. */
   publish(queue: string, payload: unknown, options?: CallOptions & { ttlMs?: number }): Promise<void>;
-  /** Waits for a broker, then serves `queue` in the background. `concurrency` defaults to 64. */
+  /** Waits for a broker, then serves `queue` in the background. */
   serve<T = unknown>(
     queue: string,
     handler: (payload: T, context: RequestContext) => unknown,
-    options?: StartOptions & { concurrency?: number },
+    options?: ServeOptions,
   ): Promise<Service>;
-  /** Resolves once the subscriber is registered, so it receives every later message. */
-  subscribe<T = unknown>(queue: string, options?: StartOptions): Promise<Subscription<T>>;
+  /** Resolves once the subscriber is registered, so it receives every later message or a gap. */
+  subscribe<T = unknown>(queue: string, options?: SubscribeOptions): Promise<Subscription<T>>;
   /** Closes the services and subscriptions, then fails the remaining calls with `closed`. */
   close(options?: CloseOptions): Promise<void>;
 }

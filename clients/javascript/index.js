@@ -1,9 +1,6 @@
 // The entry point for Node.js. Browsers import client.js.
 
 import { randomBytes } from "node:crypto";
-import { once } from "node:events";
-import http from "node:http";
-import https from "node:https";
 import { json } from "node:stream/consumers";
 import WebSocket from "ws";
 import { platform } from "./platform.js";
@@ -32,13 +29,6 @@ class Socket extends WebSocket {
 
 Object.assign(platform, {
   openSocket: (url, tls) => new Socket(url, tls),
-  // `fetch` accepts no TLS options.
-  async httpDelete(url, { headers, signal, tls }) {
-    const { request } = url.startsWith("https:") ? https : http;
-    const options = { ...tls, method: "DELETE", headers, signal, agent: false };
-    const [response] = await once(request(url, options).end(), "response");
-    return response.resume().statusCode;
-  },
   randomBytes,
   toBase64: ({ buffer, byteOffset, length }) =>
     Buffer.from(buffer, byteOffset, length).toString("base64"),

@@ -2,9 +2,6 @@
 
 export const platform = {
   openSocket: (url) => new WebSocket(url),
-  /** Resolves to the status of the response. */
-  httpDelete: async (url, { headers, signal }) =>
-    (await fetch(url, { method: "DELETE", headers, signal })).status,
   /** Unlike `randomUUID`, `getRandomValues` is available on insecure origins. */
   randomBytes: (length) => crypto.getRandomValues(new Uint8Array(length)),
   toBase64: (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join("")),

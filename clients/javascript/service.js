@@ -1,6 +1,6 @@
 // Runs a handler for each request, within the caller's deadline, and sends its reply.
 
-import { Consumer } from "./consumers.js";
+import { Consumer, subscriberOf } from "./consumers.js";
 import { ApplicationError, QueenError, brokerError, closedError, isTransient } from "./errors.js";
 import { decodeHeaders, decodePayload, encodeBody, toJson } from "./payloads.js";
 import { TTL_MARGIN_MS, nextId, pushFrame } from "./session.js";
@@ -134,11 +134,13 @@ export class Service extends Consumer {
   #idleWaiters = [];
   #handler;
   #concurrency;
+  #isBroadcast;
 
-  constructor(connection, queue, handler, concurrency) {
-    super(connection, { queue });
+  constructor(connection, queue, handler, { concurrency, broadcast, label }) {
+    super(connection, broadcast ? { ...subscriberOf(queue), responder: true } : { queue }, label);
+    this.#isBroadcast = broadcast;
     this.#handler = handler;
-    this.#concurrency = Math.min(concurrency, CREDIT_MAX);
+    this.#concurrency = Math.min(concurrency ?? 64, CREDIT_MAX);
     Object.defineProperty(this.runQueenHandler, "name", { value: `runQueenHandler_${nextId()}` });
   }
 
@@ -151,6 +153,8 @@ export class Service extends Consumer {
       this.connection.report(new TypeError("skipped a message that is not a request"));
       return this.replenish();
     }
+    // The caller counts only the replies of broadcast workers.
+    if (message.payload.broadcast === true && !this.#isBroadcast) return this.replenish();
     const reply = new Reply(this.connection, session, message);
     this.#running.add(reply);
     session.retain();

@@ -244,6 +244,8 @@ export class Session {
         return this.#listener.onReply(frame.payload);
       case "messages":
         return this.consumers.get(subscription)?.onMessages(this, subscription, frame.messages);
+      case "gap":
+        return this.consumers.get(subscription)?.onGap(subscription);
       case "result":
         return this.#onResult(frame);
       case "ended":

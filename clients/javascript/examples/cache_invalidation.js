@@ -1,18 +1,42 @@
 // Evicts a changed key from every cache. Usage: node cache_invalidation.js [URL]
 
+import { setTimeout } from "node:timers/promises";
 import { Client } from "queen-rpc";
 
+const database = { tea: 3, coffee: 4 };
+const loadPrice = async (key) => database[key];
+
+// Holds the promise of each value. Evicting a key thereby also discards a load in progress, which
+// may have read the old value.
+const cache = new Map();
+
+function price(key) {
+  if (!cache.has(key)) {
+    const load = loadPrice(key);
+    cache.set(key, load);
+    load.catch(() => {
+      if (cache.get(key) === load) cache.delete(key);
+    });
+  }
+  return cache.get(key);
+}
+
+async function evict(changes) {
+  for await (const key of changes) cache.delete(key);
+}
+
 const client = new Client(process.argv[2]);
-// Each application server subscribes before it fills its cache, so it misses no change.
-const changes = await client.subscribe("prices.changed");
-const cache = new Map(Object.entries({ tea: 3, coffee: 4 }));
+// Subscribe before filling the cache. At a gap, any key may have changed.
+const changes = await client.subscribe("prices.changed", { onGap: () => cache.clear() });
+const evicting = evict(changes);
+await price("tea");
+await price("coffee");
 
 // The writer publishes the key after it has updated the database.
+database.tea = 5;
 await client.publish("prices.changed", "tea");
 
-for await (const key of changes) {
-  cache.delete(key);
-  break; // A real server keeps reading.
-}
+while (cache.has("tea")) await setTimeout(10);
 console.log("cached:", ...cache.keys());
 await client.close();
+await evicting;

@@ -2,7 +2,7 @@
 
 import { createInterface } from "node:readline";
 import { inspect } from "node:util";
-import { ApplicationError, Client } from "../../../clients/javascript/index.js";
+import { ApplicationError, Client, QueenError } from "../../../clients/javascript/index.js";
 
 const events = [];
 const controllers = {};
@@ -65,17 +65,44 @@ async function request({ queue, data, timeoutMs, headers, waitForResponder }, si
   return { data: fromPayload(reply.payload), headers: reply.headers };
 }
 
+function requestMany({ queue, data, timeoutMs, headers }, signal) {
+  return client.requestMany(queue, toPayload(data), { timeoutMs, headers, signal });
+}
+
+async function gather(call) {
+  const replies = [];
+  try {
+    for await (const reply of call) {
+      replies.push(reply instanceof QueenError ? { $error: reply.message } : fromPayload(reply));
+    }
+    return { replies, error: null, missing: null };
+  } catch (error) {
+    return { replies, error: describe(error).Err[0], missing: error.missing ?? null };
+  }
+}
+
+async function first(call) {
+  for await (const reply of call) return fromPayload(reply);
+}
+
 async function execute(command, signal) {
-  const { op, queue, data, timeoutMs } = command;
+  const { op, queue, data, timeoutMs, label } = command;
   const keep = (consumer) => void (consumers[queue] = consumer);
-  const handler = (data, context) => handle(queue, data, context);
+  const serve = (broadcast) => {
+    const handler = (data, context) => handle(queue, broadcast ? (label ?? data) : data, context);
+    return client.serve(queue, handler, { concurrency: data, broadcast, label, signal }).then(keep);
+  };
   const operations = {
     request: () => request(command, signal),
     requestInteger: () => request(command, signal).then(String),
+    requestMany: () => gather(requestMany(command, signal)),
+    requestFirst: () => first(requestMany(command, signal)),
     publish: () => client.publish(queue, toPayload(data), { timeoutMs }),
-    serve: () => client.serve(queue, handler, { concurrency: data, signal }).then(keep),
-    subscribe: () => client.subscribe(queue, { signal }).then(keep),
-    next: async () => (await consumers[queue].next()).value,
+    serve: () => serve(false),
+    serveBroadcast: () => serve(true),
+    subscribe: () => client.subscribe(queue, { label, signal }).then(keep),
+    members: () => client.members(queue, { timeoutMs }),
+    next: () => consumers[queue].next().then(({ done, value }) => (done ? "$end" : value)),
     close: () => consumers[queue].close({ timeoutMs }),
     cancel: () => controllers[data].abort(),
     busy: () => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, data),

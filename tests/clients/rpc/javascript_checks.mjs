@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { on, once } from "node:events";
 import { createRequire } from "node:module";
 import { setImmediate } from "node:timers/promises";
-import { ApplicationError, Client } from "../../../clients/javascript/index.js";
+import { ApplicationError, Client, GapError } from "../../../clients/javascript/index.js";
 
 const load = createRequire(new URL("../../../clients/javascript/", import.meta.url));
 const [url, prefix] = process.argv.slice(2);
@@ -15,6 +15,25 @@ function push(queue, json) {
   const body = `{"queue":${JSON.stringify(queue)},"messages":[{"payload":${json}}]}`;
   return fetch(`${url}/api/v1/ephemeral/push`, { method: "POST", body });
 }
+
+/** Calls `start` with a new client, and returns its result and the broker's end of the session. */
+async function withFakeBroker(start) {
+  const server = new (load("ws").WebSocketServer)({ host: "127.0.0.1", port: 0 });
+  await once(server, "listening");
+  const client = new Client(`http://127.0.0.1:${server.address().port}`, { onError() {} });
+  const started = start(client);
+  const [socket] = await once(server, "connection");
+  async function close() {
+    const closed = client.close();
+    socket.terminate();
+    server.close();
+    await closed;
+  }
+  return { started, socket, close, send: (...frames) => socket.send(JSON.stringify(frames)) };
+}
+
+/** The library cannot decode this message, so its subscribers get a gap. */
+const causeGap = (queue) => push(queue, "1e999");
 
 const checks = {
   async buffersAndTheirViewsAreBytes(client, queue) {
@@ -46,11 +65,92 @@ const checks = {
     assert.deepEqual(await client.request(queue, converted, LONG), { custom: 1 });
   },
 
-  async subscriberReportsAndSkipsNumbersThatWouldChange(client, queue, errors) {
+  async numbersThatWouldChangeAreReportedAsAGap(client, queue, errors) {
     const subscription = await client.subscribe(queue);
-    for (const json of ['{"n":[-9007199254740993]}', "1e999", "1e16"]) await push(queue, json);
+    await push(queue, '{"n":[-9007199254740993]}');
+    await push(queue, "1e16");
+    await assert.rejects(subscription.next(), GapError);
     assert.equal((await subscription.next()).value, 1e16);
-    assert.equal(errors.length, 2);
+    assert.equal(errors.length, 1);
+  },
+
+  async gapLeavesTheSubscriptionOpenButLeavingTheLoopClosesIt(client, queue) {
+    const subscription = await client.subscribe(queue);
+    await causeGap(queue);
+    async function throwFirst() {
+      for await (const message of subscription) throw new Error(message);
+    }
+    await assert.rejects(throwFirst, { name: "GapError", code: "gap" });
+    await client.publish(queue, "later", LONG);
+    await assert.rejects(throwFirst, { message: "later" });
+    assert.deepEqual(await subscription.next(), { done: true });
+  },
+
+  async gapHandlerIsAwaitedInOrderEvenByConcurrentReads(client, queue) {
+    const events = [];
+    async function onGap() {
+      await setImmediate();
+      events.push("gap");
+      if (events.length > 2) throw new Error("cannot clear");
+    }
+    const subscription = await client.subscribe(queue, { onGap });
+    for (const number of [1, 2, 3]) {
+      await push(queue, number);
+      await causeGap(queue);
+    }
+    const record = ({ value, message }) => events.push(value ?? message);
+    await Promise.all([1, 2, 3, 4].map(() => subscription.next().then(record, record)));
+    assert.deepEqual(events, [1, "gap", 2, "gap", "cannot clear", 3]);
+  },
+
+  async gapPrecedesADeliveryThatArrivesWithTheNewSubscriptionsResult() {
+    const subscribe = (client) => client.subscribe("news");
+    const { started, socket, send, close } = await withFakeBroker(subscribe);
+    let payload = 0;
+    socket.on("message", (text) => {
+      for (const { op, id } of JSON.parse(text)) {
+        const result = { op: "result", id, status: 200, replyTo: "_reply.fake" };
+        if (op !== "subscribe") {
+          send(result);
+          continue;
+        }
+        send(result, { op: "messages", subscription: id, messages: [{ payload: ++payload }] });
+        if (payload === 1) send({ op: "ended", subscription: id, status: 503, code: "overloaded" });
+      }
+    });
+    const subscription = await started;
+    assert.equal((await subscription.next()).value, 1);
+    await assert.rejects(subscription.next(), GapError);
+    assert.equal((await subscription.next()).value, 2);
+    await close();
+  },
+
+  async labelThatWouldChangeIsRefusedOrHidden(client, queue, errors) {
+    await assert.rejects(client.subscribe(queue, { label: { since: new Date() } }), TypeError);
+    const socket = new (load("ws"))(`${url.replace("http", "ws")}/api/v1/ephemeral/session`);
+    await once(socket, "open");
+    socket.send('{"op":"connect"}');
+    socket.send(`{"op":"subscribe","id":1,"queue":"${queue}","label":9007199254740993}`);
+    for await (const [text] of on(socket, "message")) {
+      if (JSON.parse(text).some(({ id }) => id === 1)) break;
+    }
+    const [{ label }] = await client.members(queue, LONG);
+    assert.equal(label, null);
+    assert.equal(errors.length, 1);
+    socket.terminate();
+  },
+
+  async broadcastYieldsErrorsAsValuesAndEndsWithItsSignal(client, queue) {
+    const options = { broadcast: true };
+    await client.serve(queue, () => new ApplicationError("sold_out", "no tea"), options);
+    const slow = await client.serve(queue, (_, { signal }) => once(signal, "abort"), options);
+    const controller = new AbortController();
+    const replies = client.requestMany(queue, 1, { ...LONG, signal: controller.signal });
+    assert.equal((await replies.next()).value.handlerCode, "sold_out");
+    const second = replies.next();
+    controller.abort();
+    await assert.rejects(second, { name: "AbortError" });
+    await slow.close({ timeoutMs: 0 });
   },
 
   async invalidOptionsAreRejected(client, queue) {
@@ -64,6 +164,9 @@ const checks = {
       () => client.serve(queue, echo, { concurency: 1 }),
       () => client.serve(queue, echo, { concurrency: 0 }),
       () => client.subscribe(queue, { group: "a" }),
+      () => client.subscribe(queue, { onGap: true }),
+      () => client.requestMany(queue, 1, { waitForResponder: true }).next(),
+      () => client.members(queue, { limit: 1 }),
       () => client.close({ timeout: 1 }),
     ]) {
       await assert.rejects(call, TypeError);
@@ -136,12 +239,8 @@ const checks = {
 
   /** The replies overflow the session's log, and the rejected ones are on both of its pages. */
   async quietRepliesAreResubmittedAfterALateRejection() {
-    const server = new (load("ws").WebSocketServer)({ host: "127.0.0.1", port: 0 });
-    await once(server, "listening");
-    const worker = new Client(`http://127.0.0.1:${server.address().port}`);
-    worker.serve("echo", echo, { concurrency: 500 });
-    const [socket] = await once(server, "connection");
-    const send = (frame) => socket.send(JSON.stringify([frame]));
+    const serve = (worker) => worker.serve("echo", echo, { concurrency: 500 });
+    const { socket, send, close } = await withFakeBroker(serve);
     const payloads = Array.from({ length: 2700 }, (_, id) => ({ id, data: "é\n".repeat(250) }));
     const resubmitted = [];
     const quiet = [];
@@ -163,10 +262,7 @@ const checks = {
       if (resubmitted.length === 1000) break;
     }
     assert.deepEqual(resubmitted, payloads.slice(-1000));
-    const closed = worker.close();
-    socket.terminate();
-    server.close();
-    await closed;
+    await close();
   },
 
   async waitForABrokerEndsWithItsSignalOrTheClient() {

@@ -11,10 +11,10 @@ import shutil
 import sys
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from threading import Thread
-from urllib.request import Request, urlopen
 
-from playwright.sync_api import sync_playwright
+from playwright.sync_api import expect, sync_playwright
 
 URL, TOKEN = sys.argv[1:]
 TENANT = "6f0c1c1e-8d2b-4a57-9c3e-2f4b7a1d5e90"
@@ -42,11 +42,12 @@ CLOSE_IN_HANDLER = """async () => {
 }"""
 
 SUBSCRIBE = """async () => {
-  window.subscription = await client.subscribe("news");
+  window.subscription = await client.subscribe("news", { label: "ada" });
   await client.publish("news", { title: "hello" }, { timeoutMs: 60_000 });
   return (await subscription.next()).value;
 }"""
 
+LABELS = "client.members('news', { timeoutMs: 60_000 }).then((all) => all.map(({ label }) => label))"
 SERVE_ERROR = "client.serve('refused', () => {}).then(() => 'accepted', (error) => error.code)"
 REQUEST_ERROR = "client.request('refused', null, { timeoutMs: 1000 }).catch((error) => error.code)"
 
@@ -72,10 +73,18 @@ def open_page(host, token):
     return page
 
 
-def groups(queue):
-    headers = {"authorization": f"Bearer {TOKEN}", "x-queen-tenant": TENANT}
-    with urlopen(Request(f"{URL}/api/v1/ephemeral/queues/{queue}/depth", headers=headers)) as response:
-        return json.load(response)["groups"]
+def join_room(name):
+    """Opens the example with this broker's address and credentials in place of the defaults."""
+    source = Path("clients/javascript/examples/room.html").read_text()
+    arguments = json.dumps([URL, {"token": TOKEN, "tenant": TENANT}])
+    source = source.replace('Client("http://127.0.0.1:6632")', f"Client(...{arguments})")
+    page = browser.new_page()
+    page.on("pageerror", lambda error: errors.append(error))
+    page.goto("http://app.example/examples/")
+    page.set_content(source)
+    page.get_by_label("Your name").fill(name)
+    page.get_by_role("button", name="Join").click()
+    return page
 
 
 def check_allowed_origin():
@@ -84,10 +93,23 @@ def check_allowed_origin():
     assert page.evaluate(BYTES)
     assert page.evaluate(CLOSE_IN_HANDLER) == "closed"
     assert page.evaluate(SUBSCRIBE) == {"title": "hello"}
-    assert len(groups("news")) == 1
+    assert page.evaluate(LABELS) == ["ada"]
     page.evaluate("subscription.close()")
-    assert groups("news") == []
+    assert page.evaluate("subscription.next()") == {"done": True}
     page.evaluate("client.close()")
+
+
+def check_room():
+    markup = "<img src=x onerror=alert(1)>"
+    ada = join_room("ada")
+    other = join_room(markup)
+    # Any client can join with any label.
+    stranger = open_page("app.example", TOKEN)
+    stranger.evaluate("Promise.all([null, { name: {} }].map((label) => client.subscribe('room.7', { label })))")
+    for page in [ada, other]:
+        expect(page.get_by_role("listitem")).to_have_text([markup, "ada"], timeout=60_000)
+    other.close()
+    expect(ada.get_by_role("listitem")).to_have_text(["ada"], timeout=60_000)
 
 
 def check_refusals():
@@ -103,6 +125,7 @@ with sync_playwright() as playwright:
     arguments = ["--no-proxy-server", f"--host-resolver-rules=MAP *.example 127.0.0.1:{files.server_port}"]
     browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=arguments)
     check_allowed_origin()
+    check_room()
     check_refusals()
     assert not errors, errors
 print("ok")

@@ -1,6 +1,6 @@
 //! Client commands that show the broker's health, and inspect and change queues, consumer groups,
-//! dead letters, keys, timers, policies and grants (per-tenant quotas). `run` in the crate root
-//! calls one per invocation, and `output` prints its result.
+//! members, dead letters, keys, timers, policies and grants (per-tenant quotas). `run` in the crate
+//! root calls one per invocation, and `output` prints its result.
 
 use std::collections::HashMap;
 
@@ -36,8 +36,8 @@ impl Client {
         }
     }
 
-    /// Prints the rows in the field `key` of every page of a listing. Each page's `nextAfter` is
-    /// the `after` parameter of the next request. `path` must already contain a `?`.
+    /// Prints the rows in the field `key` of every page of a listing. Each page's `nextAfter` or
+    /// `next` is the `after` parameter of the next request. `path` must already contain a `?`.
     fn list(&self, path: &str, key: &str, columns: &[Column]) -> CliResult {
         let page = |after: Option<&str>| {
             self.get(
@@ -58,7 +58,7 @@ impl Client {
         loop {
             let page = fetch(after.as_deref())?;
             rows.add(json::at(&page, &format!("/{key}")))?;
-            after = json::decode(&page, "/nextAfter");
+            after = json::decode(&page, "/nextAfter").or_else(|| json::decode(&page, "/next"));
             if after.is_none() {
                 return rows.finish();
             }
@@ -111,6 +111,14 @@ pub(super) fn status(client: &Client) -> CliResult {
         return Err(CliError::Failed("the broker is degraded".to_owned()));
     }
     Ok(())
+}
+
+pub(super) fn members(client: &Client, queue: &str) -> CliResult {
+    client.list(
+        &format!("ephemeral/queues/{}/members?limit={PAGE_ROWS}", escape(queue)),
+        "members",
+        &[("ID", "/id"), ("KIND", "/kind"), ("GROUP", "/group"), ("LABEL", "/label")],
+    )
 }
 
 pub(super) fn queue(client: &Client, command: QueueCommand) -> CliResult {

@@ -52,8 +52,10 @@ pub(super) enum Command {
     Push(PushArgs),
     /// Print messages, then acknowledge them
     Pop(PopArgs),
-    /// Print new messages without taking them from other groups; consumes an ephemeral queue that has no group
+    /// Print new messages without taking them from consumer groups
     Tail(TailArgs),
+    /// List the subscribers and workers of an ephemeral queue
+    Members { queue: String },
     /// Send a request to an ephemeral queue and print the reply
     Request(RequestArgs),
     /// Reply to the requests on an ephemeral queue
@@ -223,6 +225,9 @@ pub(super) struct PushArgs {
     pub payload: Option<Box<RawValue>>,
     #[arg(long, short, default_value = "Default")]
     pub partition: String,
+    /// Store the messages only for an ephemeral queue's current groups, evicting old ones if it is full
+    #[arg(long)]
+    pub publish: bool,
 }
 
 #[derive(Args)]

@@ -71,7 +71,7 @@ fn cycle(
             std::mem::replace(&mut started, Instant::now()).elapsed().as_micros() as u64
     };
     while progress.position() < args.messages && !signals.interrupted() {
-        client.push(queue, "Default", &batch)?;
+        client.push(queue, "Default", &batch, false)?;
         record(0);
         let messages = client.pop(queue, "bench", batch.len(), Duration::ZERO)?;
         record(1);

@@ -113,6 +113,7 @@ fn run(Cli { options, command }: Cli) -> CliResult {
         Command::Push(args) => messages::push(client, &args),
         Command::Pop(args) => messages::pop(client, &args),
         Command::Tail(args) => messages::tail(client, &args),
+        Command::Members { queue } => admin::members(client, &queue),
         Command::Request(args) => request_reply::request(client, &args),
         Command::Reply(args) => request_reply::reply(client, &args),
         Command::Bench(args) => bench::run(client, &args),

@@ -42,6 +42,7 @@ impl Client {
         queue: &str,
         partition: &str,
         payloads: &[Box<RawValue>],
+        publish: bool,
     ) -> CliResult {
         let target = format!(r#""queue":{},"partition":{},"#, json!(queue), json!(partition));
         let items = |prefix: &str| {
@@ -51,7 +52,8 @@ impl Client {
             .join(",")
         };
         let response: CliResult<Value> = if self.options.ephemeral {
-            self.post("ephemeral/push", format!(r#"{{{target}"messages":[{}]}}"#, items("")))
+            let mode = if publish { r#""publish":true,"# } else { "" };
+            self.post("ephemeral/push", format!(r#"{{{target}{mode}"messages":[{}]}}"#, items("")))
         } else {
             self.post("push", format!(r#"{{"items":[{}]}}"#, items(&target)))
         };
@@ -134,9 +136,13 @@ impl Client {
 }
 
 pub(super) fn push(client: &Client, args: &PushArgs) -> CliResult {
+    if args.publish && !client.options.ephemeral {
+        return Err(CliError::Usage("--publish needs an ephemeral queue; add -e".to_owned()));
+    }
     let progress = output::progress("{spinner} {human_pos} messages, {per_sec}", 0);
     let send = |batch: &[Box<RawValue>]| {
-        client.push(&args.queue, &args.partition, batch).map(|()| progress.inc(batch.len() as u64))
+        let pushed = client.push(&args.queue, &args.partition, batch, args.publish);
+        pushed.map(|()| progress.inc(batch.len() as u64))
     };
     let result = match args.payload.as_slice() {
         [] => read_batches(send),
@@ -186,19 +192,70 @@ pub(super) fn pop(client: &Client, args: &PopArgs) -> CliResult {
 }
 
 pub(super) fn tail(client: &Client, args: &TailArgs) -> CliResult {
-    let mut left = args.count.unwrap_or(usize::MAX);
+    let left = args.count.unwrap_or(usize::MAX);
     if !client.options.ephemeral {
         return tail_durable(client, args, left);
     }
-    let group = format!("tail-{}", Uuid::new_v4());
-    let signals = Signals::catch()?;
-    let mut result = Ok(());
-    while left > 0 && result.is_ok() && !signals.interrupted() {
-        result =
-            client.consume(&args.queue, &group, left, TAIL_INTERVAL).map(|count| left -= count);
+    if args.from_start {
+        return Err(CliError::Usage(
+            "--from-start needs a durable queue; read an ephemeral one with `pop --group`"
+                .to_owned(),
+        ));
     }
-    client.delete(&client.group_path(&args.queue, &group))?;
+    let name = format!("tail-{}", Uuid::new_v4());
+    let signals = Signals::catch()?;
+    let result = tail_ephemeral(client, &args.queue, &name, left, &signals);
+    // If this fails, the group expires after a lease.
+    let _ = client.delete(&client.group_path(&args.queue, &name));
     if signals.interrupted() { Ok(()) } else { result }
+}
+
+/// Prints up to `left` new messages of an ephemeral queue, as the subscriber `name`. Once it has
+/// subscribed, it waits for an unavailable broker, which reports any loss in that time as a gap.
+fn tail_ephemeral(
+    client: &Client,
+    queue: &str,
+    name: &str,
+    mut left: usize,
+    signals: &Signals,
+) -> CliResult {
+    #[derive(Deserialize)]
+    struct Received {
+        position: String,
+        gap: bool,
+        messages: Vec<Message>,
+    }
+
+    let subscribe = format!("ephemeral/pop?queue={}&subscriber={name}", escape(queue));
+    let mut position = client.get::<Received>(&subscribe)?.position;
+    let mut is_retrying = false;
+    while left > 0 && !signals.interrupted() {
+        let pop = format!(
+            "{subscribe}&position={}&batch={}&wait=true&timeout={}",
+            escape(&position),
+            left.min(BATCH_MESSAGES),
+            TAIL_INTERVAL.as_millis()
+        );
+        let received: Received = match client.get(&pop) {
+            Err(CliError::Unavailable(error)) => {
+                if !is_retrying {
+                    output::warn(format!("retrying: {error}"));
+                }
+                is_retrying = true;
+                std::thread::sleep(TAIL_INTERVAL);
+                continue;
+            }
+            result => result?,
+        };
+        is_retrying = false;
+        if received.gap {
+            output::warn("gap: messages may be missing here");
+        }
+        received.messages.iter().try_for_each(|message| client.print(message))?;
+        left = left.saturating_sub(received.messages.len());
+        position = received.position;
+    }
+    Ok(())
 }
 
 /// Prints up to `left` messages of a durable queue. It polls for changed partitions and reads them

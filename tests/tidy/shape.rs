@@ -11,7 +11,7 @@ const UNSAFE_FILES: [&str; 2] = ["src/http/simd.rs", "src/runtime/stream.rs"];
 
 /// Files that may sleep, because they poll with a deadline or simulate a slow peer.
 const SLEEPING_FILES: &[&str] = &[
-    // `queen tail` polls for changed partitions.
+    // `queen tail` polls for changed partitions, and for an unavailable broker.
     "src/cli/messages.rs",
     // Polls a child process, a signal flag and the progress of a backup.
     "src/cli/backup.rs",

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::Write;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::ops::ControlFlow;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -90,7 +90,9 @@ fn messages_round_trip_in_both_classes() {
     let broker = on_database(&database).start();
     let exact = r#"{"b":12345678901234567890123,"a":1.0}"#;
     let lines = String::from_iter((0..2_500).map(|number| format!("{number}\n")));
-    for queue in ["a/b", "a/b -e"] {
+    for (queue, tail_code, tail_output) in
+        [("a/b", 0, r#""payload":0"#), ("a/b -e", 2, "needs a durable queue")]
+    {
         Shell::at(&broker).run(&[
             (&format!("queue configure {queue} retryLimit=77"), 0, "77"),
             (&format!("push {queue} {exact}"), 0, "pushed"),
@@ -100,7 +102,7 @@ fn messages_round_trip_in_both_classes() {
             (&format!("queue show {queue}"), 0, "2501"),
             (&format!("queue show {queue} --json"), 0, r#""retryLimit":77"#),
             (&format!("pop {queue} -g workers"), 0, exact),
-            (&format!("tail {queue} --from-start -n 2 --json"), 0, r#""payload":0"#),
+            (&format!("tail {queue} --from-start -n 2 --json"), tail_code, tail_output),
             (&format!("pop {queue} -g workers -n 9999"), 0, &lines),
             (&format!("pop {queue} -g workers"), 3, "no messages"),
             (&format!("group list {queue}"), 0, "workers"),
@@ -111,6 +113,84 @@ fn messages_round_trip_in_both_classes() {
             (&format!("queue delete {queue} -y"), 3, "no such queue"),
         ]);
     }
+}
+
+/// A running `tail` of the ephemeral queue `q`. It never ends by itself, so dropping it kills it.
+struct Tail(Child);
+
+impl Tail {
+    fn start(broker: &Broker) -> Tail {
+        let tail = Tail(Shell::at(broker).spawn("tail q -e"));
+        eventually("tail has subscribed", || broker.queue_named("q").waiting() == 1);
+        tail
+    }
+}
+
+impl Drop for Tail {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn count_groups(broker: &Broker) -> Value {
+    broker.queue_named("q").row().unwrap()["groups"].take()
+}
+
+/// Reads a line, and nothing beyond it.
+fn read_line(pipe: &mut Option<impl Read>) -> String {
+    BufReader::with_capacity(1, pipe.as_mut().unwrap()).lines().next().unwrap().unwrap()
+}
+
+#[test]
+fn ephemeral_tail_leaves_the_backlog_and_no_group() {
+    let broker = BrokerBuilder::any().start();
+    let shell = Shell::at(&broker);
+    shell.run(&[
+        ("push q --publish 0", 2, "add -e"),
+        ("push q -e --publish 0", 0, "pushed"),
+        ("push q -e < 1\n2", 0, ""),
+    ]);
+    let mut tail = Tail::start(&broker);
+    shell.run(&[("push q -e --publish 3", 0, "")]);
+    assert_eq!(read_line(&mut tail.0.stdout), "3");
+    signal(tail.0.id(), Signal::TERM);
+    assert!(tail.0.wait().unwrap().success());
+    assert_eq!(count_groups(&broker), 0);
+
+    let killed = Tail::start(&broker);
+    shell.run(&[("queue configure q -e leaseSeconds=1", 0, "")]);
+    drop(killed);
+    eventually("the group expires", || count_groups(&broker) == 0);
+    assert_eq!(broker.queue_named("q").held().0, 2);
+    assert_eq!(shell.run(&[("pop q -e -n 9", 0, "")]), "1\n2\n");
+}
+
+#[test]
+fn ephemeral_tail_reports_gaps_and_outlasts_a_restart() {
+    let broker = BrokerBuilder::any().start();
+    let shell = Shell::at(&broker);
+    let mut tail = Tail::start(&broker);
+    broker.kill();
+    assert!(read_line(&mut tail.0.stderr).contains("retrying"));
+    let _restarted = broker.restart();
+    assert_eq!(read_line(&mut tail.0.stderr), "queen: gap: messages may be missing here");
+    shell.run(&[("push q -e --publish 1", 0, "")]);
+    assert_eq!(read_line(&mut tail.0.stdout), "1");
+}
+
+#[test]
+fn members_lists_every_page() {
+    let broker = BrokerBuilder::any().start();
+    let mut session = broker.session();
+    session.subscribe("a/b", json!({"subscriber": "ada", "label": {"name": "Ada"}}));
+    for _ in 0..1_000 {
+        session.subscribe("a/b", json!({}));
+    }
+    let shell = Shell::at(&broker);
+    let table = shell.run(&[("members a/b", 0, r#"{"name":"Ada"}"#)]);
+    assert_eq!(table.lines().count(), 1 + 1_001);
+    assert_eq!(shell.run(&[("members nobody --json", 0, "")]), "");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The system under test. Brokers reach PostgreSQL and each other through proxies.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,6 +46,18 @@ impl Cluster {
             leader.is_some()
         });
         leader.unwrap()
+    }
+
+    /// Waits until each broker lists the same members, and reaches all of them.
+    pub(crate) fn wait_for_members(&self) {
+        eventually_within(RECOVERY_TIMEOUT, "the brokers agree on the members", || {
+            let lists = self.nodes.each_ref().map(|node| {
+                let members = node.broker.members();
+                let reachable = members.iter().filter(|member| member["reachable"] == true);
+                BTreeSet::from_iter(reachable.map(|member| member["id"].to_string()))
+            });
+            lists.iter().all(|ids| ids.len() == BROKERS && *ids == lists[0])
+        });
     }
 
     /// Waits until each broker is healthy and has an empty spool.

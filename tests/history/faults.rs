@@ -223,6 +223,6 @@ impl Injector<'_> {
     }
 }
 
-fn sleep_up_to(rng: &mut Rng, max_ms: u64) {
+pub(crate) fn sleep_up_to(rng: &mut Rng, max_ms: u64) {
     sleep(Duration::from_millis(rng.u64(max_ms / 4..=max_ms)));
 }

@@ -2,16 +2,19 @@
 //!
 //! Clients also abandon some requests, by close, half-close or reset.
 //!
-//! The cluster has three brokers, a PostgreSQL primary and a synchronous standby. Run it with
+//! `caches` is a second test, of topics and their gaps. Each has a cluster of three brokers, a
+//! PostgreSQL primary and a synchronous standby. Run them with
 //! `cargo test --test history -- --nocapture`.
 //!
 //! | Variable | Effect |
 //! |---|---|
-//! | `QUEEN_HISTORY_SECONDS` | How long faults are injected; 60 by default. |
+//! | `QUEEN_HISTORY_SECONDS` | How long faults are injected; by default 60, and one round for `caches`. |
 //! | `QUEEN_HISTORY_SEED` | Repeats a run's sequence of faults, though not its thread timing. |
 //! | `QUEEN_HISTORY_UNFENCED=1` | Disables the term check, which must make the test fail. |
 
 mod admin_workload;
+mod cache_workload;
+mod caches;
 mod call_workload;
 mod checker;
 mod cluster;
@@ -24,6 +27,7 @@ mod workload;
 
 use queen_test_support as support;
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -32,17 +36,26 @@ use crate::cluster::Cluster;
 use crate::faults::Injector;
 use crate::workload::Workload;
 
+/// The tests take turns, because an overloaded machine can get a broker evicted.
+static ONE_CLUSTER: Mutex<()> = Mutex::new(());
+
 fn setting(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok()?;
     Some(value.parse().unwrap_or_else(|_| panic!("{name} must be an integer")))
 }
 
+fn seeded_rng() -> Rng {
+    let seed = setting("QUEEN_HISTORY_SEED").unwrap_or_else(|| fastrand::u64(..));
+    eprintln!("QUEEN_HISTORY_SEED={seed}");
+    Rng::with_seed(seed)
+}
+
 #[test]
 fn guarantees_hold_under_random_faults() {
-    let seed = setting("QUEEN_HISTORY_SEED").unwrap_or_else(|| fastrand::u64(..));
+    let _exclusive = ONE_CLUSTER.lock();
     let duration = Duration::from_secs(setting("QUEEN_HISTORY_SECONDS").unwrap_or(60));
-    eprintln!("QUEEN_HISTORY_SEED={seed}");
-    let mut rng = Rng::with_seed(seed);
+    let mut rng = seeded_rng();
+    let seed = rng.get_seed();
 
     let mut cluster = Cluster::start();
     if setting("QUEEN_HISTORY_UNFENCED") == Some(1) {
@@ -52,7 +65,7 @@ fn guarantees_hold_under_random_faults() {
         );
     }
     let workload = Workload::new(&cluster);
-    workload.run_during(rng.fork(), || {
+    workload.run_during(&workload::all_operations(), rng.fork(), || {
         for (index, fault) in faults::schedule(rng.fork()).enumerate() {
             if index >= faults::REQUIRED.len() && workload.now() >= duration {
                 break;
@@ -66,13 +79,6 @@ fn guarantees_hold_under_random_faults() {
     eprintln!("finished: {history}");
 
     let violations = checker::check(&history);
-    for same_rule in violations.chunk_by(|a, b| a.rule == b.rule) {
-        eprintln!(
-            "{} violations of {:?}; the first: {}",
-            same_rule.len(),
-            same_rule[0].rule,
-            same_rule[0].detail
-        );
-    }
+    checker::print(&violations);
     assert!(violations.is_empty(), "the history is invalid; QUEEN_HISTORY_SEED={seed}");
 }

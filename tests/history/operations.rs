@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use crate::checker::caches::{CacheHistory, TopicHistory};
 use crate::checker::calls::{CallHistory, CallOutcome};
 use crate::checker::ephemeral::EphemeralHistory;
 use crate::checker::state::StateHistory;
@@ -24,6 +25,7 @@ pub(crate) struct History {
     pub(crate) state: StateHistory,
     pub(crate) transfers: TransferHistory,
     pub(crate) calls: CallHistory,
+    pub(crate) caches: CacheHistory,
 }
 
 /// The operations on one partition, which has one consumer group.
@@ -100,6 +102,10 @@ impl Delivery {
 impl History {
     pub(crate) fn ephemeral(&mut self, queue: &str, partition: &str) -> &mut EphemeralHistory {
         self.ephemeral.entry(format!("{queue}/{partition}")).or_default()
+    }
+
+    pub(crate) fn topic(&mut self, name: &str) -> &mut TopicHistory {
+        self.caches.topics.entry(name.to_owned()).or_default()
     }
 
     pub(crate) fn partition(&mut self, name: &str) -> &mut PartitionHistory {

@@ -24,7 +24,10 @@ const DEDUP_QUEUE: &str = "dedup";
 const PLAIN_QUEUE: &str = "plain";
 const QUEUES: [&str; 2] = [DEDUP_QUEUE, PLAIN_QUEUE];
 
-const OPERATIONS: [fn(&mut Session<'_>); 4] = [
+/// One step of a client.
+pub(crate) type Operation = fn(&mut Session<'_>);
+
+const OPERATIONS: [Operation; 4] = [
     |session| session.produce(DEDUP_QUEUE),
     |session| session.consume(DEDUP_QUEUE),
     |session| session.produce(PLAIN_QUEUE),
@@ -40,13 +43,25 @@ const MESSAGES_PER_NEW_PARTITION: u64 = 5_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Low, because an abandoned pop can block its partition until the lease expires.
-const ABANDON_PERCENT: u8 = 2;
+pub(crate) const ABANDON_PERCENT: u8 = 2;
 
 /// Disconnects are spread over this time, so that they hit each stage of a request.
 const ABANDON_DELAY_US_MAX: u64 = 20_000;
 
+/// The operations of every feature except topics.
+pub(crate) fn all_operations() -> Vec<Operation> {
+    OPERATIONS
+        .into_iter()
+        .chain(state_workload::OPERATIONS)
+        .chain(transfer_workload::OPERATIONS)
+        .chain(ephemeral_workload::OPERATIONS)
+        .chain(call_workload::OPERATIONS)
+        .chain(admin_workload::OPERATIONS)
+        .collect()
+}
+
 pub(crate) struct Workload {
-    addresses: [SocketAddr; BROKERS],
+    pub(crate) addresses: [SocketAddr; BROKERS],
     started: Instant,
     next_message: AtomicU64,
     history: Mutex<History>,
@@ -86,19 +101,12 @@ impl Workload {
         self.history.lock().unwrap()
     }
 
-    /// Runs one client of each kind per broker until `body` returns or panics.
-    pub(crate) fn run_during(&self, mut rng: Rng, body: impl FnOnce()) {
+    /// Runs one client per operation and broker until `body` returns or panics.
+    pub(crate) fn run_during(&self, operations: &[Operation], mut rng: Rng, body: impl FnOnce()) {
         let stopped = &AtomicBool::new(false);
         thread::scope(|scope| {
             for broker in 0..BROKERS {
-                for operation in OPERATIONS
-                    .into_iter()
-                    .chain(state_workload::OPERATIONS)
-                    .chain(transfer_workload::OPERATIONS)
-                    .chain(ephemeral_workload::OPERATIONS)
-                    .chain(call_workload::OPERATIONS)
-                    .chain(admin_workload::OPERATIONS)
-                {
+                for operation in operations {
                     let mut session = Session::new(self, broker, rng.fork());
                     session.abandon_percent = ABANDON_PERCENT;
                     scope.spawn(move || {
@@ -170,7 +178,7 @@ pub(crate) struct Session<'a> {
     connections: [Option<Client>; BROKERS],
     pub(crate) connected_at: [Duration; BROKERS],
     pub(crate) rng: Rng,
-    abandon_percent: u8,
+    pub(crate) abandon_percent: u8,
 }
 
 pub(crate) struct Lease {

@@ -1,5 +1,6 @@
 //! Checks a history against the broker's guarantees, without I/O. Each feature has its own module.
 
+pub(crate) mod caches;
 pub(crate) mod calls;
 pub(crate) mod ephemeral;
 pub(crate) mod kv;
@@ -60,6 +61,12 @@ pub(crate) enum Rule {
     HandlersRunOnce,
     /// No handler runs for a call whose error says that none has.
     RejectedCallsDoNotRun,
+    /// If a subscriber misses a message, a gap lies between the messages before and after it.
+    GapsMarkLosses,
+    /// If it misses the last messages, or one that was published around a move, a gap follows.
+    GapsFollowLosses,
+    /// Once the faults have stopped, a cache has the latest version of every key.
+    FreshCaches,
 }
 
 #[derive(Debug)]
@@ -87,6 +94,14 @@ pub(crate) fn check(history: &History) -> Vec<Violation> {
     calls::check(&history.calls, &mut report);
     violations.sort_by_key(|violation| violation.rule);
     violations
+}
+
+/// Prints the first violation of each rule.
+pub(crate) fn print(violations: &[Violation]) {
+    for same_rule in violations.chunk_by(|a, b| a.rule == b.rule) {
+        let Violation { rule, detail } = &same_rule[0];
+        eprintln!("{} violations of {rule:?}; the first: {detail}", same_rule.len());
+    }
 }
 
 /// The running maximum of timestamped values.

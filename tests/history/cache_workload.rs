@@ -1,0 +1,206 @@
+//! Writers that publish invalidations, and caches that subscribe to them through a session or HTTP.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use fastrand::Rng;
+use serde_json::{Value, json};
+
+use crate::checker::caches::{EventKind, Publish};
+use crate::cluster::{BROKERS, RECOVERY_TIMEOUT};
+use crate::support::poll::sleep;
+use crate::support::session::{self, End, raw_frame};
+use crate::support::{Broker, Client, eventually_within};
+use crate::workload::{ABANDON_PERCENT, Operation, Outcome, Session, Workload, text};
+
+/// The name of a topic says how it loses messages. A `steady` one does so only in a fault, so that
+/// no other gap conceals a missing one.
+pub(crate) const TOPIC_KINDS: [&str; 4] = ["steady", "overflow", "expiry", "reset"];
+pub(crate) const TOPICS: [&str; 9] = [
+    "steady-0",
+    "steady-1",
+    "steady-2",
+    "overflow-0",
+    "overflow-1",
+    "expiry-0",
+    "expiry-1",
+    "reset-0",
+    "reset-1",
+];
+pub(crate) const TRANSPORTS: [&str; 2] = ["session", "http"];
+
+pub(crate) const OPERATIONS: [Operation; 2] = [write, reset];
+
+const BATCH: usize = 4;
+/// Some stalls outlast a lease of 1 s, after which the group of an HTTP subscriber expires.
+const STALL_MS_MAX: u64 = 1_300;
+
+pub(crate) fn declare_topics(broker: &Broker) {
+    for topic in TOPICS {
+        let options = match topic.split_once('-').unwrap().0 {
+            "overflow" => json!({"maxLength": 8, "leaseSeconds": 1}),
+            "expiry" => json!({"ttlMs": 200}),
+            _ => continue,
+        };
+        let body = json!({"queue": topic, "options": options});
+        eventually_within(RECOVERY_TIMEOUT, "the topic is declared", || {
+            broker.plain_client().post("/api/v1/ephemeral/configure", &body).status == 201
+        });
+    }
+}
+
+/// The client of each broker writes to a partition of its own, one publish at a time.
+fn write(session: &mut Session<'_>) {
+    let partition = session.broker;
+    for _ in 0..3 {
+        let topic = session.rng.choice(TOPICS).unwrap();
+        let number = {
+            let mut history = session.workload.history();
+            let publishes = &mut history.topic(topic).publishes[partition];
+            publishes.push(Publish::Unknown);
+            publishes.len() - 1
+        };
+        let body = json!({
+            "queue": topic, "partition": partition.to_string(), "publish": true,
+            "messages": [{"payload": number}],
+        });
+        let publish = match session.request(session.broker, "ephemeral/push", Some(body)) {
+            (call, Outcome::Success(_)) => Publish::Acknowledged(call),
+            (_, Outcome::Rejected) => Publish::Rejected,
+            (_, Outcome::Unknown) => Publish::Unknown,
+        };
+        session.workload.history().topic(topic).publishes[partition][number] = publish;
+    }
+}
+
+fn reset(session: &mut Session<'_>) {
+    let topic = format!("reset-{}", session.rng.u8(..2));
+    match session.rng.u8(..200) {
+        0 => session.send_and_abandon("DELETE", &format!("ephemeral/queue/{topic}"), None),
+        1..4 => session.send_and_abandon("POST", "ephemeral/reset", Some(json!({"queue": topic}))),
+        _ => {}
+    }
+}
+
+/// A subscriber that records the events of its topic until `stopped` is set.
+pub(crate) struct Cache<'a> {
+    pub(crate) workload: &'a Workload,
+    pub(crate) topic: &'static str,
+    pub(crate) transport: &'static str,
+    pub(crate) rng: Rng,
+    pub(crate) stopped: &'a AtomicBool,
+}
+
+impl Cache<'_> {
+    pub(crate) fn run(mut self) {
+        if self.transport == "http" {
+            return self.poll();
+        }
+        while self.is_running() {
+            self.follow_session();
+            sleep(Duration::from_millis(20));
+        }
+    }
+
+    fn is_running(&self) -> bool {
+        !self.stopped.load(Ordering::Relaxed)
+    }
+
+    fn is_steady(&self) -> bool {
+        self.topic.starts_with("steady")
+    }
+
+    fn record(&self, kind: EventKind) {
+        self.workload.history().topic(self.topic).record(self.transport, kind);
+    }
+
+    /// Records a batch, and sometimes stalls so that the cache falls behind.
+    fn receive(&mut self, messages: &[Value]) {
+        for message in messages {
+            let partition = text(&message["partition"]).parse().unwrap();
+            let number = message["payload"].as_u64().unwrap() as usize;
+            self.record(EventKind::Message { partition, number });
+        }
+        if !self.is_steady() && !messages.is_empty() && self.rng.u8(..25) == 0 {
+            sleep(Duration::from_millis(self.rng.u64(..STALL_MS_MAX)));
+        }
+    }
+
+    fn poll(&mut self) {
+        let mut client = Session::new(self.workload, self.rng.usize(..BROKERS), self.rng.fork());
+        if !self.is_steady() {
+            client.abandon_percent = ABANDON_PERCENT;
+        }
+        // The others change their broker for each pop, as behind a load balancer.
+        let is_sticky = self.topic.ends_with('0');
+        let mut name = 0;
+        let mut position = String::new();
+        while self.is_running() {
+            let mut path = format!("ephemeral/pop?queue={}&batch={BATCH}", self.topic);
+            if position.is_empty() {
+                // An earlier attempt may still be executed, and would replace a group of this name.
+                name += 1;
+            } else {
+                path += &format!("&position={position}&wait=true&timeout=200");
+            }
+            path += &format!("&subscriber=http-{name}");
+            let (_, outcome) = client.request(client.broker, &path, None);
+            if !is_sticky || !matches!(outcome, Outcome::Success(_)) {
+                client.broker = self.rng.usize(..BROKERS);
+            }
+            let Outcome::Success(body) = outcome else {
+                client.think();
+                continue;
+            };
+            if position.is_empty() {
+                self.record(EventKind::Subscribed);
+            }
+            if body["gap"].as_bool().unwrap() {
+                self.record(EventKind::Gap);
+            }
+            text(&body["position"]).clone_into(&mut position);
+            self.receive(body["messages"].as_array().unwrap());
+        }
+    }
+
+    /// Subscribes through any broker, and returns when the session or the subscription has ended.
+    fn follow_session(&mut self) -> Option<()> {
+        let client =
+            Client::try_connect(self.workload.addresses[self.rng.usize(..BROKERS)]).ok()?;
+        client.set_read_timeout(Duration::from_secs(1));
+        let mut session = session::Session::try_open(client).ok()?.ok()?;
+        let subscribe = json!({
+            "op": "subscribe", "id": 1, "queue": self.topic, "subscriber": "session",
+            "credit": BATCH,
+        });
+        send(&mut session, &json!([{"op": "connect", "id": 0}, subscribe]))?;
+        while self.is_running() {
+            let frame = match session.try_take(|_| true) {
+                Ok(frame) => frame,
+                Err(End::TimedOut) => continue,
+                Err(_) => break,
+            };
+            match text(&frame["op"]) {
+                "result" if frame["status"] != 200 => break,
+                "result" if frame["id"] == 1 => self.record(EventKind::Subscribed),
+                "gap" => self.record(EventKind::Gap),
+                "messages" => {
+                    let messages = frame["messages"].as_array().unwrap();
+                    self.receive(messages);
+                    let credit = messages.len();
+                    send(
+                        &mut session,
+                        &json!({"op": "credit", "subscription": 1, "credit": credit}),
+                    )?;
+                }
+                "ended" | "reconnect" => break,
+                _ => {}
+            }
+        }
+        None
+    }
+}
+
+fn send(session: &mut session::Session, frames: &Value) -> Option<()> {
+    session.try_send_raw(&raw_frame(0x81, frames.to_string())).ok()
+}

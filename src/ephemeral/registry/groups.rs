@@ -44,6 +44,9 @@ pub struct SharedGroup {
 #[derive(Debug)]
 struct SubscriberState {
     holder: NonZeroU64,
+    /// The counter of the pop that created the group.
+    origin: u64,
+    first_counter: u64,
     counter: AtomicU64,
     has_gap: AtomicBool,
     is_responder: bool,
@@ -51,11 +54,16 @@ struct SubscriberState {
 
 impl SharedGroup {
     fn new(name: Arc<str>, serial: u32, subscriber: Option<Subscriber>) -> SharedGroup {
-        let subscriber = subscriber.map(|subscriber| SubscriberState {
-            holder: subscriber.position.holder,
-            counter: AtomicU64::new(Position::random_number().get()),
-            has_gap: AtomicBool::new(false),
-            is_responder: subscriber.is_responder,
+        let subscriber = subscriber.map(|subscriber| {
+            let first_counter = Position::random_number().get();
+            SubscriberState {
+                holder: subscriber.position.holder,
+                origin: subscriber.position.counter,
+                first_counter,
+                counter: AtomicU64::new(first_counter),
+                has_gap: AtomicBool::new(false),
+                is_responder: subscriber.is_responder,
+            }
         });
         SharedGroup {
             name,
@@ -111,6 +119,14 @@ impl SharedGroup {
         let state = self.subscriber.as_ref()?;
         let before = state.counter.fetch_add(entries as u64, Ordering::SeqCst);
         Some(Position { holder: state.holder, counter: before + entries as u64 })
+    }
+
+    /// Whether the group has issued this position, or was created by a pop that had it.
+    pub(crate) fn knows(&self, position: Position) -> bool {
+        self.subscriber.as_ref().is_some_and(|state| {
+            let issued = state.first_counter..=state.counter.load(Ordering::SeqCst);
+            position.counter == state.origin || issued.contains(&position.counter)
+        })
     }
 
     /// Makes the next pop of a subscriber return a gap.

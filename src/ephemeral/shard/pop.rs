@@ -70,6 +70,11 @@ impl Shard {
             {
                 // It was in transit during the move, and would wait here until its timeout.
                 return Err(RequestError::OwnerMoved);
+            } else if let Some(subscriber) = pop.subscriber
+                && !pop.is_subscription
+                && self.delete_overtaken_group(event, selector, subscriber)
+            {
+                continue;
             }
             match self.pop_from(event, request_id, selector, pop) {
                 PopAttempt::Done(reply) => return Ok(Some(reply)),

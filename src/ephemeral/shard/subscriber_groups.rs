@@ -59,12 +59,40 @@ impl Shard {
             && group.is_subscriber()
             && check_holder(group, Some(subscriber)).is_err()
         {
-            local.shared.delete_group(group);
-            let generation = local.shared.generation();
-            self.check_unused_by(event.now, generation);
-            self.end_registrations_of_deleted_groups(event, generation);
-            self.sync_replaced_groups(event, queue);
+            self.delete_subscriber_group(event, queue, &Arc::clone(group));
         }
+    }
+
+    /// Deletes the group of an HTTP subscriber that has read from another owner of the queue since
+    /// its last pop here, and returns whether it did. The group's messages may be older than those.
+    /// A session never returns to an owner, because all its pops follow the view of one broker.
+    #[inline(never)]
+    pub(super) fn delete_overtaken_group(
+        &mut self,
+        event: &mut Event<'_>,
+        selector: RingSelector,
+        Subscriber { position, .. }: Subscriber,
+    ) -> bool {
+        let group = &self.queues[selector.queue].groups[selector.group].shared;
+        if position.is_opening() || group.knows(position) {
+            return false;
+        }
+        self.delete_subscriber_group(event, selector.queue, &Arc::clone(group));
+        true
+    }
+
+    fn delete_subscriber_group(
+        &mut self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        group: &SharedGroup,
+    ) {
+        let shared = &self.queues[queue].shared;
+        shared.delete_group(group);
+        let generation = shared.generation();
+        self.check_unused_by(event.now, generation);
+        self.end_registrations_of_deleted_groups(event, generation);
+        self.sync_replaced_groups(event, queue);
     }
 
     /// Starts the pop of a subscriber. Returns what it must reply at once, if anything.

@@ -65,6 +65,42 @@ fn gap_follows_a_publish_to_the_old_owner() {
 }
 
 #[test]
+fn http_subscriber_that_returns_to_the_old_owner_gets_no_older_message() {
+    let database = Server::start().database();
+    let link = Link::start();
+    link.set_target(database.server().port());
+    let old_owner = start(database.proxy_url(link.port));
+    old_owner.wait_for_members(1);
+    let queue = name_with_owners(2, 1, 2);
+    let mut position = String::new();
+    // Reads until a response has neither a gap nor a message.
+    let mut read = |broker: &Broker| {
+        let mut payloads = Vec::new();
+        loop {
+            let path =
+                format!("/api/v1/ephemeral/pop?queue={queue}&subscriber=s&position={position}");
+            let body = broker.plain_client().get(&path).expect(200);
+            position = body["position"].as_str().unwrap().to_owned();
+            match body["messages"].get(0) {
+                Some(message) => payloads.push(message["payload"].clone()),
+                None if body["gap"] == false => return payloads,
+                None => {}
+            }
+        }
+    };
+    read(&old_owner);
+    publish(&old_owner, &queue, "older");
+
+    link.set_blocked(true);
+    let new_owner = start(database.url());
+    eventually_within(WAIT_TIMEOUT, "the broker joins", || new_owner.members().len() == 2);
+    read(&new_owner);
+    publish(&new_owner, &queue, "newer");
+    assert_eq!(read(&new_owner), ["newer"]);
+    assert_eq!(read(&old_owner), [""; 0]);
+}
+
+#[test]
 fn subscribers_of_an_evicted_broker_receive_a_gap_when_it_rejoins() {
     let database = Server::start().database();
     let other = start(database.url());

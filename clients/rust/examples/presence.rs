@@ -1,23 +1,31 @@
-//! Tells every member of a room who is online.
+//! Lists the users who are in a room.
 //!
 //! Usage: `cargo run -p queen-rpc --example presence [URL]`
 
-use std::time::Duration;
-
 use queen_rpc::{Client, Error, Options};
+use serde_json::json;
+
+async fn online(client: &Client, room: &str) -> Result<String, Error> {
+    let members = client.members(room).await?;
+    let mut names =
+        Vec::from_iter(members.iter().filter_map(|member| member.label["name"].as_str()));
+    names.sort_unstable();
+    // A user can be connected more than once.
+    names.dedup();
+    Ok(format!("online: {}", names.join(", ")))
+}
 
 pub(crate) async fn run(url: &str) -> Result<String, Error> {
     let client = Client::new(&[url], Options::default())?;
-    let mut bob = client.subscribe("room.7").await?;
-    let mut eve = client.subscribe("room.7").await?;
+    // A user is listed until the subscription closes, or its process ends or freezes.
+    let mut ada = client.subscribe_with_label("room.7", json!({"name": "ada"})).await?;
+    let mut bob = client.subscribe_with_label("room.7", json!({"name": "bob"})).await?;
+    let before = online(&client, "room.7").await?;
 
-    // Repeat this as a heartbeat. The TTL keeps outdated ones from being delivered.
-    let ttl = Duration::from_secs(30);
-    client.publish("room.7", "ada", ttl).await?;
-
-    let seen: [String; 2] = [bob.next().await?, eve.next().await?];
-    tokio::join!(bob.close(), eve.close());
-    Ok(format!("bob sees {}\neve sees {}", seen[0], seen[1]))
+    bob.close().await;
+    let after = online(&client, "room.7").await?;
+    ada.close().await;
+    Ok(format!("{before}\n{after}"))
 }
 
 #[tokio::main(flavor = "current_thread")]

@@ -1,6 +1,5 @@
-//! Opens sessions on demand, fails over between brokers, and resubmits pushes.
+//! Opens sessions on demand, fails over between brokers, and resubmits operations.
 
-use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -14,7 +13,6 @@ use crate::wire::{OutgoingReply, Push};
 use crate::{Callback, Error, Options};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-const DELETE_GROUP_TIMEOUT: Duration = Duration::from_secs(6);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
@@ -81,15 +79,28 @@ impl Connector {
         Ok(())
     }
 
-    /// Submits a push until it is executed, fails permanently or reaches its deadline.
-    ///
-    /// The first attempt uses `retired` if there is no current session.
-    pub(crate) async fn push(
+    pub(crate) fn push(
         self: &Arc<Self>,
         push: &Push<'_>,
         deadline: Instant,
+        retired: Option<Arc<Session>>,
+    ) -> impl Future<Output = Outcome> {
+        self.retry(
+            deadline,
+            retired,
+            move |session| async move { session.push(push, deadline).await },
+        )
+    }
+
+    /// Repeats an operation until it is executed, fails permanently or reaches its deadline.
+    ///
+    /// The first attempt uses `retired` if there is no current session.
+    pub(crate) async fn retry<T, F: Future<Output = Result<T, Error>>>(
+        self: &Arc<Self>,
+        deadline: Instant,
         mut retired: Option<Arc<Session>>,
-    ) -> Outcome {
+        attempt: impl Fn(Arc<Session>) -> F,
+    ) -> Result<T, Error> {
         let mut backoff = Backoff::default();
         let mut reason = None;
         loop {
@@ -105,11 +116,10 @@ impl Connector {
                     Err(_) => break,
                 },
             };
-            match session.push(push, deadline).await {
+            match attempt(session).await {
                 Err(Error::Unavailable(latest)) => reason = Some(latest),
                 outcome => return outcome,
             }
-            drop(session);
             sleep_until(backoff.next_attempt().min(deadline)).await;
             if Instant::now() >= deadline {
                 break;
@@ -140,11 +150,6 @@ impl Connector {
             reply.set_error(format!("reply rejected: {error}").into());
             let _ = self.push(&reply.as_push(), reply.deadline, None).await;
         }
-    }
-
-    pub(crate) async fn delete_group(&self, queue: &str, group: &str) -> io::Result<()> {
-        let deleted = self.broker().delete_group(queue, group, self.credentials());
-        timeout(DELETE_GROUP_TIMEOUT, deleted).await?
     }
 
     /// Returns the current session, or the result of the next attempt to open one.

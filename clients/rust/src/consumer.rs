@@ -3,14 +3,16 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
+use uuid::Uuid;
 
 use crate::Error;
 use crate::connector::{Backoff, Connector};
 use crate::session::{Session, Subscriber};
+use crate::subscription::Feed;
 use crate::wire::{DURATION_MAX, Message};
 
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -20,14 +22,24 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Receives a message, its slot, and the session that it arrived on.
 pub(crate) type Deliver = Box<dyn Fn(&Message<'_>, Slot, &Arc<Session>) + Send + Sync>;
 
+pub(crate) enum Sink {
+    Service(Deliver),
+    Subscription(Mutex<Feed>),
+}
+
 pub(crate) struct Settings {
     pub(crate) queue: String,
-    /// A group of the consumer's own, which is removed when it closes.
-    pub(crate) group: Option<String>,
+    /// Further fields of the `subscribe` frame. Those that are null are left out.
+    pub(crate) fields: Vec<(&'static str, Value)>,
     pub(crate) slots: usize,
     /// Credit is sent once this many slots have been freed.
     pub(crate) credit_step: usize,
-    pub(crate) deliver: Deliver,
+    pub(crate) sink: Sink,
+}
+
+/// Returns a name for a consumer's own group. Subscribing with it again replaces that group.
+pub(crate) fn subscriber_name() -> Value {
+    format!("subscriber.{}", Uuid::new_v4().simple()).into()
 }
 
 /// A running consumer. Dropping it closes it in the background.
@@ -139,6 +151,13 @@ impl Shared {
         self.state.lock().expect("not poisoned")
     }
 
+    fn feed(&self) -> Option<MutexGuard<'_, Feed>> {
+        match &self.settings.sink {
+            Sink::Service(_) => None,
+            Sink::Subscription(feed) => Some(feed.lock().expect("not poisoned")),
+        }
+    }
+
     async fn wait_until(&self, condition: impl Fn(&State) -> bool) {
         while !condition(&self.state()) {
             self.changed.notified().await;
@@ -151,6 +170,11 @@ impl Shared {
             () = self.wait_until(|state| state.close_deadline.is_some()) => {}
             () = self.stay_subscribed(started) => {}
         }
+        if matches!(self.settings.sink, Sink::Subscription(_)) {
+            // Its messages can be read after it has closed.
+            let _ = self.unsubscribe().await;
+            return;
+        }
         let deadline = self.state().close_deadline.unwrap_or_else(Instant::now);
         let session = self.state().subscription.as_ref().map(|(session, _)| Arc::clone(session));
         let drained = async {
@@ -161,11 +185,7 @@ impl Shared {
         self.is_cancelled.send_replace(true);
         let finished = async {
             self.wait_until(|state| state.used_slots == 0).await;
-            if let Some(group) = &self.settings.group {
-                if let Err(error) = self.connector.delete_group(&self.settings.queue, group).await {
-                    tracing::warn!(%error, group, "cannot remove the group");
-                }
-            } else if let Some(session) = session {
+            if let Some(session) = session {
                 // The process may exit next, so the last replies must have been sent.
                 session.flush().await;
             }
@@ -187,24 +207,33 @@ impl Shared {
         let mut started = Some(started);
         let mut last_error = None;
         let mut backoff = Backoff::default();
-        loop {
+        for attempt in 1.. {
             sleep_until(backoff.next_attempt()).await;
-            let attempt = async {
-                let ended = self.subscribe().await?;
-                started.take().map(|started| started.send(Ok(())));
-                last_error = None;
-                ended.await.unwrap_or(Ok(()))
+            let result = match self.subscribe(attempt).await {
+                Ok(ended) => {
+                    if let Some(mut feed) = self.feed() {
+                        feed.advance(attempt);
+                    }
+                    started.take().map(|started| started.send(Ok(())));
+                    last_error = None;
+                    ended.await.unwrap_or(Ok(()))
+                }
+                Err(error @ Error::Rejected { status: ..500, .. }) => {
+                    if let Some(started) = started.take() {
+                        let _ = started.send(Err(error));
+                        return;
+                    }
+                    if let Some(mut feed) = self.feed() {
+                        feed.push_error(&error);
+                    }
+                    Err(error)
+                }
+                Err(error) => Err(error),
             };
-            if let Err(error) = attempt.await {
-                if matches!(error, Error::Rejected { status: ..500, .. })
-                    && let Some(started) = started.take()
-                {
-                    let _ = started.send(Err(error));
-                    return;
-                }
-                if last_error.as_ref() != Some(&error) {
-                    tracing::warn!(%error, queue = self.settings.queue, "not subscribed; retrying");
-                }
+            if let Err(error) = result
+                && last_error.as_ref() != Some(&error)
+            {
+                tracing::warn!(%error, queue = self.settings.queue, "not subscribed; retrying");
                 last_error = Some(error);
             }
             self.unsubscribe();
@@ -212,23 +241,40 @@ impl Shared {
     }
 
     /// Returns a future that completes when the subscription ends.
-    async fn subscribe(self: &Arc<Self>) -> Result<oneshot::Receiver<Result<(), Error>>, Error> {
+    async fn subscribe(
+        self: &Arc<Self>,
+        attempt: u64,
+    ) -> Result<oneshot::Receiver<Result<(), Error>>, Error> {
         let session = self.connector.session().await?;
         let id = session.next_id();
         let shared = Arc::clone(self);
         let origin = Arc::clone(&session);
-        let deliver = Arc::new(move |message: &Message<'_>| {
+        let deliver = Arc::new(move |message: Option<&Message<'_>>| {
+            let Some(message) = message else {
+                if let Some(mut feed) = shared.feed() {
+                    feed.push_gap();
+                }
+                return;
+            };
             shared.state().take_slot(&origin, id);
-            (shared.settings.deliver)(message, Slot(Arc::clone(&shared)), &origin);
+            let slot = Slot(Arc::clone(&shared));
+            if let Sink::Service(deliver) = &shared.settings.sink {
+                deliver(message, slot, &origin);
+            } else if let Some(mut feed) = shared.feed() {
+                feed.push_message(attempt, message, slot);
+            }
         });
         let (ended, end) = oneshot::channel();
-        let Settings { queue, group, slots, .. } = &self.settings;
+        let Settings { queue, fields, slots, .. } = &self.settings;
+        let mut frame = json!({"op": "subscribe", "queue": queue, "autoAck": true});
+        for (name, value) in fields.iter().filter(|(_, value)| !value.is_null()) {
+            frame[name] = value.clone();
+        }
         // The lock keeps the credit of a slot that is freed now from preceding the frame.
         let result = {
             let mut state = self.state();
             let credit = slots.saturating_sub(state.used_slots);
-            let frame = json!({"op": "subscribe", "queue": queue, "group": group,
-                "autoAck": true, "credit": credit});
+            frame["credit"] = credit.into();
             let result = session.subscribe(id, frame, Subscriber { deliver, ended: Some(ended) });
             state.subscription = Some((session, id));
             state.credit = credit;

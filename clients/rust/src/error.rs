@@ -12,6 +12,12 @@ pub enum Error {
     /// The message was sent and may have been processed.
     #[error("no response before the timeout")]
     Timeout,
+    /// The timeout of [`Client::request_many`](crate::Client::request_many) has passed.
+    #[error("{missing} of the workers did not reply before the timeout")]
+    MissingReplies {
+        /// The number of workers that have not replied. They may have processed the request.
+        missing: usize,
+    },
     /// The connection failed after the message was sent, so it may have been processed.
     #[error("outcome unknown: {0}")]
     OutcomeUnknown(String),

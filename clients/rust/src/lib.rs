@@ -2,10 +2,12 @@
 //!
 //! Start with [`Client`]. docs/request-reply.md describes the guarantees and the message format.
 
+mod broadcast;
 mod connector;
 mod consumer;
 mod error;
 mod json;
+mod members;
 mod outbox;
 mod payload;
 mod service;
@@ -19,15 +21,17 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, error::Elapsed, timeout_at};
 
+pub use broadcast::Replies;
 use connector::Connector;
 pub use error::{Error, HandlerError};
+pub use members::{Member, MemberKind};
 pub use payload::{Decode, Encode, Headers, Payload, Reply, Request};
-pub use service::Service;
+pub use service::{ServeOptions, Service};
 use session::Outcome;
-pub use subscription::Subscription;
-use wire::{DURATION_MAX, Push, PushKind};
+pub use subscription::{Event, Subscription};
+use wire::{DURATION_MAX, Push, PushKind, Response};
 
 /// Reports a change of the connection. It must not block.
 pub type Callback = Arc<dyn Fn() + Send + Sync>;
@@ -143,12 +147,15 @@ impl Client {
         let body = payload.encode(&headers)?;
         let push = Push { queue, body: &body, expires_at: deadline, kind };
         let reply = self.call(&push, &self.request_slots, deadline).await?;
-        let Reply { payload, headers } =
-            reply.ok_or_else(|| Error::OutcomeUnknown("no reply".into()))?;
+        let Response::Reply(Reply { payload, headers }) = reply else {
+            return Err(Error::OutcomeUnknown("no reply".into()));
+        };
         R::decode(Request { payload, headers, deadline })
     }
 
     /// Sends a message to all subscribers, and returns when the broker has accepted it.
+    ///
+    /// Slow or absent subscribers do not make it fail. One that misses it gets an [`Event::Gap`].
     ///
     /// # Errors
     /// The [`Error`] variant tells whether the message may have been stored.
@@ -168,9 +175,11 @@ impl Client {
     }
 
     async fn call(&self, push: &Push<'_>, slots: &Semaphore, deadline: Instant) -> Outcome {
-        let Ok(_slot) = timeout_at(deadline, slots.acquire()).await else {
-            return Err(Error::Unavailable("too many pending calls".to_owned()));
-        };
+        let _slot = timeout_at(deadline, slots.acquire()).await.map_err(too_many_calls)?;
         self.connector.push(push, deadline, None).await
     }
+}
+
+fn too_many_calls(_: Elapsed) -> Error {
+    Error::Unavailable("too many pending calls".to_owned())
 }

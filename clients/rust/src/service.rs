@@ -9,10 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use serde_json::Value;
 use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
 
-use crate::consumer::{CLOSE_TIMEOUT, Consumer, Settings, Slot};
+use crate::consumer::{CLOSE_TIMEOUT, Consumer, Settings, Sink, Slot, subscriber_name};
 use crate::session::Session;
 use crate::wire::{self, Envelope, Message, OutgoingReply};
 use crate::{Client, Decode, Encode, Error, HandlerError, Headers, Reply, Request};
@@ -29,6 +30,23 @@ thread_local! {
 
 /// The body of a reply, or the reason why there is none.
 type Handled = Result<Vec<u8>, HandlerError>;
+
+/// The settings of a service. A `usize` converts into one with that concurrency.
+#[derive(Clone, Debug)]
+pub struct ServeOptions {
+    /// The number of handlers that may run at once.
+    pub concurrency: usize,
+    /// Receives every request on the queue instead of a share, as [`Client::request_many`] needs.
+    pub broadcast: bool,
+    /// Shown by [`Client::members`]. At most 1,024 bytes.
+    pub label: Value,
+}
+
+impl From<usize> for ServeOptions {
+    fn from(concurrency: usize) -> ServeOptions {
+        ServeOptions { concurrency, broadcast: false, label: Value::Null }
+    }
+}
 
 /// A running responder. Dropping it closes it in the background.
 #[must_use = "the service stops when it is dropped"]
@@ -56,7 +74,7 @@ impl Service {
 }
 
 impl Client {
-    /// Replies to the requests on `queue`, running up to `concurrency` handlers at once.
+    /// Replies to the requests on `queue`. `options` is the concurrency or [`ServeOptions`].
     ///
     /// A handler takes the payload or a [`Request`], and returns a payload or a [`Reply`]. Its
     /// future is dropped at the caller's deadline. It may run on the connection's task until it
@@ -71,7 +89,7 @@ impl Client {
         &self,
         queue: &str,
         handler: impl Fn(T) -> F + Send + Sync + 'static,
-        concurrency: usize,
+        options: impl Into<ServeOptions>,
     ) -> Result<Service, Error>
     where
         T: Decode + Send,
@@ -79,6 +97,7 @@ impl Client {
         E: Into<HandlerError>,
         F: Future<Output = Result<R, E>> + Send,
     {
+        let ServeOptions { concurrency, broadcast, label } = options.into();
         if concurrency == 0 {
             return Err(Error::invalid("concurrency must be at least 1"));
         }
@@ -89,6 +108,10 @@ impl Client {
         let deliver = move |message: &Message<'_>, slot: Slot, session: &Arc<Session>| {
             let now = Instant::now();
             let request = wire::parse::<Envelope<'_>>(Some(message.payload)).ok();
+            // The caller counts only the replies of broadcast workers.
+            if !broadcast && request.as_ref().is_some_and(|request| request.broadcast) {
+                return;
+            }
             let Some((reply, content)) = request.and_then(|mut request| {
                 Some((request.start_reply(message, now)?, request.content()))
             }) else {
@@ -104,12 +127,16 @@ impl Client {
             });
             Job { service: id, call, reply, slot }.start(now, session, &is_slow);
         };
+        let mut fields = vec![("label", label)];
+        if broadcast {
+            fields.extend([("subscriber", subscriber_name()), ("responder", true.into())]);
+        }
         let settings = Settings {
             queue: queue.to_owned(),
-            group: None,
+            fields,
             slots: concurrency.min(CREDIT_MAX),
             credit_step: 1,
-            deliver: Box::new(deliver),
+            sink: Sink::Service(Box::new(deliver)),
         };
         Ok(Service { id, consumer: Consumer::start(Arc::clone(&self.connector), settings).await? })
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt, Stream, StreamExt};
 use serde_json::{Value, json};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_tungstenite::tungstenite::{self, Message, Utf8Bytes};
 use uuid::Uuid;
@@ -21,7 +21,7 @@ use uuid::Uuid;
 use crate::connector::Connector;
 use crate::outbox::{BATCH_FRAMES, Outbox, Position};
 use crate::transport::{Broker, Credentials, SILENCE_LIMIT_S, Socket};
-use crate::wire::{self, Envelope, Frame, Id, Json, OutgoingReply, Push};
+use crate::wire::{self, Envelope, Frame, Id, Json, OutgoingReply, Push, Response};
 use crate::{Error, Payload, Reply};
 
 /// For frames other than pushes. A broker needs up to 5 s to report a frozen peer.
@@ -30,9 +30,9 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 const RECENT_REPLIES_MAX: usize = 16_384;
 const RECENT_REPLY_BYTES_MAX: usize = 32 << 20;
 
-/// Only a request has a reply.
-pub(crate) type Outcome = Result<Option<Reply<Payload>>, Error>;
-type Deliver = Arc<dyn Fn(&wire::Message<'_>) + Send + Sync>;
+pub(crate) type Outcome = Result<Response, Error>;
+/// Receives a message, or `None` for a gap.
+type Deliver = Arc<dyn Fn(Option<&wire::Message<'_>>) + Send + Sync>;
 
 /// Receives the messages of a subscription. `ended` is dropped when the session is retired.
 pub(crate) struct Subscriber {
@@ -59,6 +59,7 @@ struct State {
     outbox: Outbox,
     pending: HashMap<Id, Pending>,
     subscribers: HashMap<u64, Subscriber>,
+    inboxes: HashMap<Id, mpsc::UnboundedSender<Result<Reply<Payload>, Error>>>,
     replies: RecentReplies,
     /// No deadline in `pending` is earlier, so one timer serves all calls.
     next_expiry: Instant,
@@ -127,6 +128,28 @@ impl Drop for CancelGuard<'_> {
     }
 }
 
+/// Receives the replies to a broadcast request, until it is dropped or the session ends.
+pub(crate) struct Inbox {
+    session: Arc<Session>,
+    pub(crate) call_id: Id,
+    pub(crate) replies: mpsc::UnboundedReceiver<Result<Reply<Payload>, Error>>,
+}
+
+impl Inbox {
+    pub(crate) fn open(session: &Arc<Session>) -> Inbox {
+        let call_id = Id::Push(Uuid::new_v4());
+        let (sender, replies) = mpsc::unbounded_channel();
+        session.shared.state().inboxes.insert(call_id, sender);
+        Inbox { session: Arc::clone(session), call_id, replies }
+    }
+}
+
+impl Drop for Inbox {
+    fn drop(&mut self) {
+        self.session.shared.state().inboxes.remove(&self.call_id);
+    }
+}
+
 impl Session {
     /// Returns the session and its task, which the caller must spawn.
     pub(crate) async fn open(
@@ -157,6 +180,7 @@ impl Session {
                 outbox: Outbox::new(*limit),
                 pending: HashMap::new(),
                 subscribers: HashMap::new(),
+                inboxes: HashMap::new(),
                 replies: RecentReplies::default(),
                 next_expiry: Instant::now(),
                 is_closed: false,
@@ -212,7 +236,11 @@ impl Session {
     }
 
     /// Sends a frame at once, and returns a future of its result.
-    fn execute(&self, id: u64, mut frame: Value) -> impl Future<Output = Outcome> + use<> {
+    pub(crate) fn execute(
+        &self,
+        id: u64,
+        mut frame: Value,
+    ) -> impl Future<Output = Outcome> + use<> {
         frame["id"] = id.into();
         let deadline = Instant::now() + OPERATION_TIMEOUT;
         let outcome = self.shared.submit(Id::Operation(id), deadline, |out| _ = out.value(frame));
@@ -299,6 +327,16 @@ impl Shared {
         }
     }
 
+    fn deliver_reply(&self, id: Id, reply: Result<Reply<Payload>, Error>) {
+        let mut state = self.state();
+        if let Some(pending) = state.pending.remove(&id) {
+            drop(state);
+            let _ = pending.outcome.send(reply.map(Response::Reply));
+        } else if let Some(inbox) = state.inboxes.get(&id) {
+            let _ = inbox.send(reply);
+        }
+    }
+
     fn end_subscription(&self, id: u64, result: Result<(), Error>) {
         let subscriber = self.state().subscribers.remove(&id);
         if let Some(Subscriber { ended: Some(ended), .. }) = subscriber {
@@ -371,7 +409,7 @@ impl SessionTask {
                 }
                 let deliver = self.deliver_for(frame.subscription);
                 for message in frame.messages {
-                    deliver.iter().for_each(|deliver| deliver(&message));
+                    deliver.iter().for_each(|deliver| deliver(Some(&message)));
                     pace(&mut handled).await;
                 }
             }
@@ -388,10 +426,11 @@ impl SessionTask {
                 if let Ok(reply) = wire::parse::<Envelope<'_>>(frame.payload)
                     && let Some(id) = reply.call_id()
                 {
-                    self.shared.settle(id, reply.outcome().map(Some));
+                    self.shared.deliver_reply(id, reply.outcome());
                 }
             }
             "result" => self.handle_result(frame),
+            "gap" => self.deliver_for(frame.subscription).iter().for_each(|deliver| deliver(None)),
             "ended" => self.shared.end_subscription(frame.subscription, frame.check()),
             "reconnect" => self.retire(),
             _ => {}
@@ -399,7 +438,7 @@ impl SessionTask {
     }
 
     fn handle_result(&self, frame: &Frame<'_>) {
-        match (frame.id(), frame.check()) {
+        match (frame.id(), frame.response()) {
             (Some(Id::QuietReply(number)), Err(error)) => {
                 let reply = self.shared.state().replies.take(number);
                 match reply.zip(self.connector.upgrade()) {
@@ -407,9 +446,9 @@ impl SessionTask {
                     None => tracing::warn!(%error, "cannot reply"),
                 }
             }
-            (Some(id), result) => self.shared.settle(id, result.map(|()| None)),
+            (Some(id), result) => self.shared.settle(id, result),
             (None, Err(error)) => tracing::warn!(%error, "an operation has failed"),
-            (None, Ok(())) => {}
+            (None, Ok(_)) => {}
         }
     }
 
@@ -467,6 +506,7 @@ impl Drop for SessionTask {
         let mut state = self.shared.state();
         state.is_closed = true;
         state.subscribers.clear();
+        state.inboxes.clear();
         for pending in mem::take(&mut state.pending).into_values() {
             pending.fail(&mut state.outbox, Error::OutcomeUnknown(self.reason.clone()));
         }

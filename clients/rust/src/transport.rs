@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
@@ -31,7 +30,6 @@ pub(crate) type Socket = WebSocketStream<MonitoredStream>;
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-#[derive(Clone)]
 pub(crate) struct Credentials {
     pub(crate) token: Option<String>,
     pub(crate) tenant: Option<String>,
@@ -53,14 +51,6 @@ impl Broker {
         Ok(Broker { url, tls })
     }
 
-    fn authority(&self) -> &str {
-        self.url.authority().map_or("", |authority| authority.as_str())
-    }
-
-    fn api_path(&self) -> String {
-        format!("{}/api/v1/ephemeral", self.url.path().trim_end_matches('/'))
-    }
-
     async fn connect(&self) -> io::Result<Box<dyn Stream>> {
         let host = self.url.host().unwrap_or_default().trim_matches(['[', ']']);
         let port = self.url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
@@ -80,32 +70,10 @@ impl Broker {
             .read_buffer_size(READ_BYTES)
             .max_frame_size(Some(MAX_INCOMING_BYTES))
             .max_message_size(Some(MAX_INCOMING_BYTES));
-        let url = format!("ws://{}{}/session", self.authority(), self.api_path());
+        let authority = self.url.authority().map_or("", |authority| authority.as_str());
+        let prefix = self.url.path().trim_end_matches('/');
+        let url = format!("ws://{authority}{prefix}/api/v1/ephemeral/session");
         Ok(client_async_with_config(url, stream, Some(config)).await?.0)
-    }
-
-    /// Uses HTTP, because sessions have no frame for this.
-    pub(crate) async fn delete_group(
-        &self,
-        queue: &str,
-        group: &str,
-        credentials: Credentials,
-    ) -> io::Result<()> {
-        let queue = utf8_percent_encode(queue, NON_ALPHANUMERIC).to_string();
-        let path = format!("{}/queues/{queue}/groups/{group}", self.api_path());
-        let mut head = format!("DELETE {path} HTTP/1.1\r\nhost: {}\r\n", self.authority());
-        head.extend(credentials.token.map(|token| format!("authorization: Bearer {token}\r\n")));
-        head.extend(credentials.tenant.map(|tenant| format!("x-queen-tenant: {tenant}\r\n")));
-        head.push_str("\r\n");
-        let mut stream = self.connect().await?;
-        stream.write_all(head.as_bytes()).await?;
-        stream.flush().await?;
-        let mut status_line = *b"HTTP/1.1 000";
-        stream.read_exact(&mut status_line).await?;
-        match &status_line[9..] {
-            b"200" | b"404" => Ok(()),
-            _ => Err(io::Error::other(String::from_utf8_lossy(&status_line))),
-        }
     }
 }
 

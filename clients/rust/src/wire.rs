@@ -27,6 +27,18 @@ pub(crate) enum Id {
     Operation(u64),
 }
 
+/// The reply to a request, or the result of another frame.
+pub(crate) enum Response {
+    Done,
+    Reply(Reply<Payload>),
+    /// The number of broadcast workers that a request was stored for.
+    Responders(usize),
+    Members {
+        page: Box<RawValue>,
+        next: Option<String>,
+    },
+}
+
 /// A frame from the broker. Its `op` determines which fields are present.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -38,6 +50,9 @@ pub(crate) struct Frame<'a> {
     pub(crate) payload: Option<&'a RawValue>,
     pub(crate) reply_to: Option<String>,
     pub(crate) max_message_bytes: Option<usize>,
+    responders: Option<usize>,
+    members: Option<&'a RawValue>,
+    next: Option<&'a RawValue>,
     status: u16,
     code: String,
     reason: Option<String>,
@@ -71,6 +86,15 @@ impl Frame<'_> {
         }
     }
 
+    pub(crate) fn response(&self) -> Result<Response, Error> {
+        self.check()?;
+        Ok(match (self.responders, self.members) {
+            (Some(count), _) => Response::Responders(count),
+            (_, Some(page)) => Response::Members { page: page.to_owned(), next: parse(self.next)? },
+            _ => Response::Done,
+        })
+    }
+
     /// Returns [`Error::Unavailable`] if nothing was executed and a later attempt can succeed.
     pub(crate) fn check(&self) -> Result<(), Error> {
         let Frame { status, code, error, .. } = self;
@@ -98,6 +122,8 @@ pub(crate) struct Envelope<'a> {
     id: &'a RawValue,
     reply_to: Option<String>,
     timeout_ms: Option<u64>,
+    #[serde(default)]
+    pub(crate) broadcast: bool,
     data: Option<&'a RawValue>,
     bytes: Option<&'a RawValue>,
     headers: Option<&'a RawValue>,
@@ -205,8 +231,19 @@ pub(crate) struct Push<'a> {
 
 pub(crate) enum PushKind<'a> {
     Publish,
-    Request { timeout: Duration, partition: Option<u32>, wait_for_responder: bool },
-    Reply { id: &'a RawValue },
+    Request {
+        timeout: Duration,
+        partition: Option<u32>,
+        wait_for_responder: bool,
+    },
+    /// Replies have their own id, because they can precede the result of the frame.
+    Broadcast {
+        timeout: Duration,
+        call_id: Id,
+    },
+    Reply {
+        id: &'a RawValue,
+    },
 }
 
 impl Push<'_> {
@@ -216,7 +253,9 @@ impl Push<'_> {
         out.raw(r#"{"op":"push","queue":"#).value(self.queue).raw(r#","ttlMs":"#).value(ttl_ms);
         out.raw(r#","id":"#).id(frame_id);
         match self.kind {
-            PushKind::Publish => out.raw(r#","payload":"#).raw(self.body).raw("}"),
+            PushKind::Publish => {
+                out.raw(r#","publish":true,"payload":"#).raw(self.body).raw("}");
+            }
             PushKind::Request { timeout, partition, wait_for_responder } => {
                 if let Some(partition) = partition {
                     out.raw(r#","partition":""#).value(partition).raw("\"");
@@ -225,17 +264,26 @@ impl Push<'_> {
                     out.raw(r#","waitForResponder":true"#);
                 }
                 out.raw(r#","request":true,"quiet":true,"payload":{"id":"#).id(frame_id);
-                out.raw(r#","replyTo":"#).raw(reply_to);
-                out.raw(r#","timeoutMs":"#).value(timeout.as_millis() as u64);
-                out.raw(",").raw(self.body).raw("}}")
+                self.finish_request(out, reply_to, timeout);
+            }
+            PushKind::Broadcast { timeout, call_id } => {
+                out.raw(r#","request":true,"publish":true,"payload":{"id":"#).id(call_id);
+                out.raw(r#","broadcast":true"#);
+                self.finish_request(out, reply_to, timeout);
             }
             PushKind::Reply { id } => {
                 if matches!(frame_id, Id::QuietReply(_)) {
                     out.raw(r#","quiet":true"#);
                 }
-                out.raw(r#","payload":{"id":"#).raw(id.get()).raw(",").raw(self.body).raw("}}")
+                out.raw(r#","payload":{"id":"#).raw(id.get()).raw(",").raw(self.body).raw("}}");
             }
-        };
+        }
+    }
+
+    fn finish_request(&self, out: &mut Json<'_>, reply_to: &str, timeout: Duration) {
+        out.raw(r#","replyTo":"#).raw(reply_to);
+        out.raw(r#","timeoutMs":"#).value(timeout.as_millis() as u64);
+        out.raw(",").raw(self.body).raw("}}");
     }
 }
 

@@ -7,7 +7,8 @@
 //!
 //! `{"$bytes": [1, 2]}` stands for bytes, and "$nan" and "$infinity" for those numbers. A value
 //! that a library cannot send or receive intact has the error code "invalid". The connection
-//! callbacks fail after they have recorded their event.
+//! callbacks fail after they have recorded their event. A gap is the error "gap", and "$end" is the
+//! end of a subscription.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -18,8 +19,8 @@ use std::thread;
 use std::time::Duration;
 
 use queen_rpc::{
-    Callback, Client, Error, HandlerError, Headers, Options, Payload, Reply, Request,
-    RequestOptions, Service, Subscription,
+    Callback, Client, Error, Event, HandlerError, Headers, Options, Payload, Reply, Request,
+    RequestOptions, ServeOptions, Service, Subscription,
 };
 use serde::Serialize;
 use serde_json::{Value, json, value::to_raw_value};
@@ -54,6 +55,7 @@ pub(super) struct Command {
     timeout_ms: u64,
     headers: Option<Headers>,
     wait_for_responder: bool,
+    label: Value,
 }
 
 pub(super) fn command(op: &'static str, queue: &str, data: impl Serialize) -> Command {
@@ -65,6 +67,7 @@ pub(super) fn command(op: &'static str, queue: &str, data: impl Serialize) -> Co
         timeout_ms: 120_000,
         headers: None,
         wait_for_responder: false,
+        label: Value::Null,
     }
 }
 
@@ -76,6 +79,10 @@ impl Command {
     /// The outcome then has the reply's `data` and `headers`.
     pub(super) fn headers(self, headers: Value) -> Command {
         Command { headers: serde_json::from_value(headers).unwrap(), ..self }
+    }
+
+    pub(super) fn label(self, label: impl Serialize) -> Command {
+        Command { label: json!(label), ..self }
     }
 
     pub(super) fn wait_for_responder(self) -> Command {
@@ -228,8 +235,9 @@ struct RustDriver {
     events: Events,
     /// Closed by `release`.
     blocked: Semaphore,
-    service: Mutex<Option<Service>>,
-    subscription: Mutex<Option<Subscription>>,
+    /// The last one is the target of `close`.
+    services: Mutex<Vec<Service>>,
+    subscriptions: Mutex<HashMap<String, Arc<Mutex<Subscription>>>>,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -257,8 +265,8 @@ async fn run_rust(
         client: Client::new(&urls, options).unwrap(),
         events,
         blocked: Semaphore::new(0),
-        service: Mutex::default(),
-        subscription: Mutex::default(),
+        services: Mutex::default(),
+        subscriptions: Mutex::default(),
     });
     let mut tasks = Vec::<JoinHandle<()>>::new();
     while let Some(line) = lines.recv().await {
@@ -286,21 +294,32 @@ impl RustDriver {
             }
             "publish" if data == "$nan" => client.publish(queue, nested_nan(), DEADLINE).await?,
             "publish" => client.publish(queue, data, DEADLINE).await?,
-            "serve" => {
-                let driver = Arc::clone(self);
-                let handler = move |request| Arc::clone(&driver).handle(request);
-                let service = client.serve(queue, handler, data.as_u64().unwrap() as usize).await?;
-                *self.service.lock().await = Some(service);
+            "requestMany" => return Ok(self.request_many(&command).await),
+            "requestFirst" => {
+                let mut replies = client.request_many(queue, data, options_of(&command)).await?;
+                return replies.next().await.unwrap();
             }
-            "subscribe" => *self.subscription.lock().await = Some(client.subscribe(queue).await?),
+            "serve" | "serveBroadcast" => self.serve(&command).await?,
+            "subscribe" => {
+                let subscription = client.subscribe_with_label(queue, &command.label).await?;
+                let subscription = Arc::new(Mutex::new(subscription));
+                self.subscriptions.lock().await.insert(queue.clone(), subscription);
+            }
             "next" => {
-                let mut subscription = self.subscription.lock().await;
-                return subscription.as_mut().unwrap().next().await;
+                let subscription = self.subscription(queue).await.unwrap();
+                return match subscription.lock().await.next().await.transpose()? {
+                    Some(Event::Message(payload)) => Ok(payload),
+                    Some(Event::Gap) => {
+                        Err(Error::Rejected { status: 0, code: "gap".into(), message: "".into() })
+                    }
+                    None => Ok("$end".into()),
+                };
             }
-            "close" => match self.subscription.lock().await.take() {
-                Some(subscription) => subscription.close().await,
-                None => self.service.lock().await.take().unwrap().close_within(timeout).await,
+            "close" => match self.subscription(queue).await {
+                Some(subscription) => subscription.lock().await.close().await,
+                None => self.services.lock().await.pop().unwrap().close_within(timeout).await,
             },
+            "members" => return Ok(json!(client.members(queue).await?)),
             "events" => return Ok(json!(*self.events.0.lock().unwrap())),
             "release" => self.blocked.close(),
             // Blocks the event loop.
@@ -309,6 +328,50 @@ impl RustDriver {
             op => assert_eq!(op, "cancel"),
         }
         Ok(Value::Null)
+    }
+
+    async fn subscription(&self, queue: &str) -> Option<Arc<Mutex<Subscription>>> {
+        self.subscriptions.lock().await.get(queue).cloned()
+    }
+
+    /// A broadcast worker with a label handles that label instead of the payload.
+    async fn serve(self: &Arc<Self>, command: &Command) -> Result<(), Error> {
+        let Command { op, queue, data, label, .. } = command.clone();
+        let broadcast = op == "serveBroadcast";
+        let replacement = (broadcast && !label.is_null()).then(|| to_payload(&label));
+        let driver = Arc::clone(self);
+        let handler = move |mut request: Request<Payload>| {
+            request.payload = replacement.clone().unwrap_or(request.payload);
+            Arc::clone(&driver).handle(request)
+        };
+        let options =
+            ServeOptions { concurrency: data.as_u64().unwrap() as usize, broadcast, label };
+        let service = self.client.serve(&queue, handler, options).await?;
+        self.services.lock().await.push(service);
+        Ok(())
+    }
+
+    /// Returns the replies in order of arrival, and the error that ended the call.
+    async fn request_many(&self, command: &Command) -> Value {
+        let mut replies = Vec::new();
+        let gathered = async {
+            let payload = to_payload(&command.data);
+            let mut call =
+                self.client.request_many(&command.queue, payload, options_of(command)).await?;
+            while let Some(reply) = call.next().await {
+                replies.push(match reply {
+                    Err(Error::Handler(error)) => json!({"$error": error.message}),
+                    reply => to_value(&reply?),
+                });
+            }
+            Ok(())
+        };
+        let (error, missing) = match gathered.await {
+            Ok(()) => (None, None),
+            Err(Error::MissingReplies { missing }) => (Some("timeout".to_owned()), Some(missing)),
+            Err(error) => (Some(describe(error).0), None),
+        };
+        json!({"replies": replies, "error": error, "missing": missing})
     }
 
     async fn request(&self, command: &Command) -> Result<Value, Error> {
@@ -359,7 +422,7 @@ impl RustDriver {
             Some("deadline") => {
                 payload = to_payload(&json!((deadline - Instant::now()).as_millis() as u64));
             }
-            Some("close") => self.service.lock().await.take().unwrap().close().await,
+            Some("close") => self.services.lock().await.pop().unwrap().close().await,
             _ => {}
         }
         let headers = headers.into_iter().map(|(name, value)| (format!("echo-{name}"), value));

@@ -16,7 +16,7 @@ use crate::support::BrokerBuilder;
 
 const EXAMPLES: [(&str, &str); 3] = [
     ("request_reply", "2 + 3 = 5"),
-    ("presence", "bob sees ada\neve sees ada"),
+    ("presence", "online: ada, bob\nonline: ada"),
     ("cache_invalidation", "cached: coffee"),
 ];
 

@@ -124,6 +124,7 @@ fn killed_broker_fails_sent_calls_without_resending_them() {
         brokers[0].kill();
         assert_eq!(client.wait(tag), "outcome_unknown");
         assert_eq!(client.call(command("request", "echo", 1).wait_for_responder()), 1);
+        assert_eq!(client.call(command("next", "events", ())), "gap");
         client.run("publish", "events", 2);
         assert_eq!(client.run("next", "events", ()), 2);
         assert!(second.pop("").is_empty());

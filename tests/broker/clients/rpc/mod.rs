@@ -6,6 +6,8 @@ mod examples;
 mod failures;
 mod handlers;
 mod protocol;
+mod scatter_gather;
+mod topics;
 mod values;
 
 use std::sync::Arc;
@@ -49,6 +51,19 @@ fn request(queue: &Queue, data: impl serde::Serialize) -> Command {
 fn events(client: &mut Driver, text: &str) -> Vec<String> {
     let events: Vec<String> = serde_json::from_value(client.run("events", "", ())).unwrap();
     events.into_iter().filter(|event| event.contains(text)).collect()
+}
+
+/// Returns the next `count` items of a subscription, with the code in place of each error.
+fn read(client: &mut Driver, queue: &str, count: usize) -> Value {
+    (0..count).map(|_| client.call(command("next", queue, ()))).collect()
+}
+
+/// Starts the commands together. All must succeed.
+#[track_caller]
+fn run_all(client: &mut Driver, commands: impl IntoIterator<Item = Command>) {
+    for tag in client.start_all(commands) {
+        client.outcome(tag).unwrap();
+    }
 }
 
 #[track_caller]
@@ -292,27 +307,5 @@ fn unread_requests_and_replies_expire() {
         queue.push(&[json!({"id": "a", "replyTo": inbox.name, "timeoutMs": 200})]);
         client.run("serve", &queue.name, 1);
         eventually_within(DEADLINE, "the reply expires", || inbox.drops("ttl") == 1);
-    });
-}
-
-#[test]
-fn subscribers_receive_in_order_and_remove_their_group() {
-    each_client(json!({}), |client, queue| {
-        let mut other = connect(Language::Rust, &broker());
-        other.run("subscribe", &queue.name, ());
-        client.run("subscribe", &queue.name, ());
-        for tag in client.start_all((0..600).map(|n| command("publish", &queue.name, n))) {
-            client.outcome(tag).unwrap();
-        }
-        let groups = || queue.depth()["groups"].as_array().unwrap().clone();
-        // The messages that a subscriber cannot buffer stay on the broker.
-        assert!(groups().iter().all(|group| group["pending"] != 0));
-        for (subscriber, remaining) in [(client, 1), (&mut other, 0)] {
-            for number in 0..600 {
-                assert_eq!(subscriber.run("next", &queue.name, ()), number);
-            }
-            subscriber.run("close", &queue.name, ());
-            assert_eq!(groups().len(), remaining);
-        }
     });
 }

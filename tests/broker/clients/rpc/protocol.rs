@@ -131,6 +131,28 @@ impl FakeSession {
         (session, id)
     }
 
+    /// Subscribes to "q", and returns the `subscribe` frame.
+    fn start_subscriber(fake: &FakeBroker, client: &mut Driver) -> (FakeSession, Value) {
+        let subscribing = client.start(command("subscribe", "q", ()).label("ada"));
+        let (mut session, _) = fake.accept();
+        let subscribe = session.accept_subscription();
+        client.outcome(subscribing).unwrap();
+        (session, subscribe)
+    }
+
+    fn deliver(&mut self, subscribe: &Value, payload: u64) {
+        let messages = [json!({"payload": payload})];
+        self.send(json!({"op": "messages", "subscription": subscribe["id"], "messages": messages}));
+    }
+
+    /// Returns once the client has handled all earlier frames.
+    fn synchronize(&mut self, client: &mut Driver) {
+        let tag = client.start(command("publish", "other", ()));
+        let push = self.expect("push");
+        self.confirm(&push);
+        client.outcome(tag).unwrap();
+    }
+
     fn echo(&mut self, push: &Value) {
         let request = payload_of(push);
         self.send(
@@ -191,6 +213,92 @@ fn worker_sends_credit_with_its_reply_and_resubscribes_when_ended() {
 }
 
 #[test]
+fn adjacent_gaps_merge_and_closing_keeps_the_last_deliveries() {
+    each_language(|language| {
+        let fake = FakeBroker::start();
+        let mut client = Driver::new(language, json!({"urls": [fake.url]}));
+        let (mut session, subscribe) = FakeSession::start_subscriber(&fake, &mut client);
+        let gap = json!({"op": "gap", "subscription": subscribe["id"]});
+        for payload in [1, 2] {
+            session.send(gap.clone());
+            session.send(gap.clone());
+            session.deliver(&subscribe, payload);
+        }
+        session.send(gap.clone());
+        session.synchronize(&mut client);
+        assert_eq!(read(&mut client, "q", 5), json!(["gap", 1, "gap", 2, "gap"]));
+
+        // A gap that has been read does not cover a later one.
+        session.send(gap);
+        let closing = client.start(command("close", "q", ()));
+        let unsubscribe = session.expect("unsubscribe");
+        session.deliver(&subscribe, 3);
+        session.confirm(&unsubscribe);
+        client.outcome(closing).unwrap();
+        assert_eq!(read(&mut client, "q", 3), json!(["gap", 3, "$end"]));
+    });
+}
+
+#[test]
+fn gap_separates_the_messages_of_two_sessions() {
+    each_language(|language| {
+        let fake = FakeBroker::start();
+        let mut client = Driver::new(language, json!({"urls": [fake.url]}));
+        let (mut old, first) = FakeSession::start_subscriber(&fake, &mut client);
+        // This call keeps the old session open.
+        let call = client.start(command("request", "other", "old"));
+        let push = old.expect("push");
+        old.deliver(&first, 1);
+        old.send(json!({"op": "reconnect"}));
+        let (mut new, _) = fake.accept();
+        let second = new.expect("subscribe");
+        assert_eq!(second["subscriber"].as_str().unwrap(), first["subscriber"]);
+        assert_eq!(second["label"], "ada");
+
+        // A cache that was cleared and refilled now could still miss a change.
+        assert_eq!(client.run("next", "q", ()), 1);
+        let gap = client.start(command("next", "q", ()));
+        new.synchronize(&mut client);
+        assert!(!client.has_finished(gap), "{language:?}");
+        new.confirm(&second);
+        assert_eq!(client.wait(gap), "gap");
+
+        old.deliver(&first, 2);
+        old.echo(&push);
+        assert_eq!(client.wait(call), "old");
+        new.deliver(&second, 3);
+        assert_eq!(client.run("next", "q", ()), 3);
+    });
+}
+
+#[test]
+fn broadcast_request_is_resubmitted_and_counts_replies_that_precede_its_result() {
+    each_language(|language| {
+        let fake = FakeBroker::start();
+        let mut client = Driver::new(language, json!({"urls": [fake.url]}));
+        let tag = client.start(command("requestMany", "q", 1).headers(json!({"a": "b"})));
+        let (mut session, _) = fake.accept();
+        let push = session.expect_resubmissions();
+        let envelope = payload_of(&push);
+        assert_eq!([&push["publish"], &push["request"], &envelope["broadcast"]], [true; 3]);
+        assert_eq!(envelope["headers"], json!({"a": "b"}));
+        session.echo(&push);
+        session.send(json!({"op": "result", "id": push["id"], "status": 201, "responders": 2}));
+        session.echo(&push);
+        assert_eq!(client.wait(tag), json!({"replies": [1, 1], "error": null, "missing": null}));
+
+        let tag = client.start(command("requestMany", "q", 2));
+        let push = session.expect("push");
+        session.send(json!({"op": "result", "id": push["id"], "status": 201, "responders": 2}));
+        session.echo(&push);
+        session.socket.close(None).unwrap();
+        let outcome = client.wait(tag);
+        assert_eq!(outcome["replies"], json!([2]));
+        assert_eq!(outcome["error"], "outcome_unknown");
+    });
+}
+
+#[test]
 fn pushes_that_were_not_executed_are_resubmitted() {
     each_language(|language| {
         let fake = FakeBroker::start();
@@ -204,6 +312,7 @@ fn pushes_that_were_not_executed_are_resubmitted() {
         let tag = client.start(command("publish", "q", 2));
         let push = session.expect_resubmissions();
         assert_eq!(*payload_of(&push), 2);
+        assert_eq!(push["publish"], true);
         session.confirm(&push);
         client.outcome(tag).unwrap();
 
@@ -310,8 +419,8 @@ fn assert_fails_over(fault: impl Fn(&mut FakeSession) + Sync) {
         session.expect("push");
         fault(&mut session);
         assert_eq!(client.wait(tag), "outcome_unknown");
-        client.run("publish", &queue.name, 2);
-        assert_eq!(take(&queue), 2);
+        client.start(request(&queue, 2));
+        assert_eq!(take(&queue)["data"], 2);
     });
 }
 

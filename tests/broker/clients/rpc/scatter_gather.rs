@@ -1,0 +1,87 @@
+//! Requests to all broadcast workers of a queue.
+
+use super::*;
+
+/// Starts a broadcast worker that replies with `label`, or behaves as it says.
+fn serve(client: &mut Driver, queue: &Queue, label: &str) {
+    run_all(client, [command("serveBroadcast", &queue.name, 4).label(label)]);
+}
+
+/// Returns the outcome of the call, with its replies sorted.
+fn gather(client: &mut Driver, call: Command) -> Value {
+    let mut outcome = client.call(call);
+    outcome["replies"].as_array_mut().unwrap().sort_by_key(Value::to_string);
+    outcome
+}
+
+fn request_many(queue: &Queue) -> Command {
+    command("requestMany", &queue.name, ())
+}
+
+fn complete(replies: Value) -> Value {
+    json!({"replies": replies, "error": null, "missing": null})
+}
+
+#[test]
+fn call_ends_at_the_last_reply_even_if_a_handler_fails() {
+    let broker = broker();
+    let queue = broker.queue("workers");
+    let mut clients = LANGUAGES.map(|language| connect(language, &broker));
+    for (client, label) in clients.iter_mut().zip(["a", "b", "c"]) {
+        serve(client, &queue, label);
+    }
+    for client in &mut clients {
+        assert_eq!(gather(client, request_many(&queue)), complete(json!(["a", "b", "c"])));
+    }
+    serve(&mut clients[0], &queue, "fail");
+    for client in &mut clients {
+        let replies = json!(["a", "b", "c", {"$error": "out of stock"}]);
+        assert_eq!(gather(client, request_many(&queue)), complete(replies));
+    }
+}
+
+#[test]
+fn timeout_counts_the_missing_replies() {
+    each_client(json!({}), |client, queue| {
+        for label in ["a", "hang", "b"] {
+            serve(client, queue, label);
+        }
+        let expected = json!({"replies": ["a", "b"], "error": "timeout", "missing": 1});
+        // On a busy machine, the other workers can be late too.
+        eventually_within(DEADLINE, "only one reply is missing", || {
+            gather(client, request_many(queue).timeout_ms(500)) == expected
+        });
+    });
+}
+
+#[test]
+fn replies_arrive_before_the_call_ends_and_abandoning_it_frees_its_slot() {
+    each_client(json!({"maxPending": 1}), |client, queue| {
+        serve(client, queue, "hang");
+        serve(client, queue, "a");
+        for _ in 0..2 {
+            assert_eq!(client.run("requestFirst", &queue.name, ()), "a");
+        }
+    });
+}
+
+#[test]
+fn only_broadcast_workers_count_and_reply() {
+    each_client(json!({}), |client, queue| {
+        let mut other = connect(Language::Rust, &broker());
+        assert_eq!(client.call(request_many(queue))["error"], "no_responders");
+        other.run("subscribe", &queue.name, ());
+        client.run("serve", &queue.name, 1);
+        assert_eq!(client.call(request_many(queue))["error"], "no_responders");
+
+        serve(&mut other, queue, "a");
+        for job in 0..3 {
+            let call = command("requestMany", &queue.name, json!({"job": job}));
+            assert_eq!(client.call(call), complete(json!(["a"])));
+        }
+        // The ordinary worker has skipped those requests, and still has its slot.
+        client.start(request(queue, json!({"job": 3})));
+        eventually_within(DEADLINE, "a job runs", || !events(client, "job ").is_empty());
+        assert_eq!(events(client, "job "), ["job 3"]);
+    });
+}

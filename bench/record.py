@@ -18,7 +18,7 @@ from subprocess import DEVNULL, check_call, check_output
 import report
 from report import ROOT
 from systems import CPUS, Nats, Queen, Redis, RunError, build, idle_loop, prepare_clients
-from workloads import WORKLOADS, Round
+from workloads import TOPIC_WORKLOADS, WORKLOADS, Round
 
 
 def find_redis():
@@ -32,8 +32,7 @@ def find_redis():
     return link
 
 
-def prepare_systems(options, workloads):
-    languages = {workload.language for workload in workloads}
+def prepare_systems(options, languages):
     clients = prepare_clients(ROOT, languages, options.rust_bench)
     systems = {
         "queen": Queen(options.broker, clients),
@@ -120,6 +119,30 @@ def compare_clients(options, workloads, systems):
     return succeeded
 
 
+def compare_topics(options, systems):
+    # A publish takes tens of milliseconds, so percentiles need one long round.
+    duration_s = 2 * options.duration_s
+    peers = {"nats": "NATS", "redis": systems["redis"].label("Rust")}
+    rows = []
+    with ExitStack() as loops:
+        for cpu in CPUS:
+            loops.enter_context(idle_loop(cpu))
+        for workload, measure in TOPIC_WORKLOADS.items():
+            print(f"measuring {workload}", file=sys.stderr)
+            results = {
+                name: measure(Round(systems[name], "Rust", duration_s)) for name in ("queen", *peers)
+            }
+            for metric, value in results["queen"].items():
+                for name, label in peers.items():
+                    other = results[name][metric]
+                    row = {"workload": workload, "metric": metric, "spin": "Default", "goal": None}
+                    row |= {"peer": label, "queen": value, "other": other, "ratio": value / other}
+                    rows.append(row)
+    versions = f"{systems['nats'].version()}; {systems['redis'].version()}"
+    save(options, "topics", {"duration_s": duration_s, "versions": versions, "rows": rows})
+    print(report.table(rows))
+
+
 def compare_servers(options):
     print("measuring the servers", file=sys.stderr)
     with tempfile.NamedTemporaryFile() as saved:
@@ -146,7 +169,7 @@ def parse_options():
     def path(text):
         return Path(text).resolve()
 
-    parts = ["clients", "servers"]
+    parts = ["clients", "topics", "servers"]
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
     add("--parts", nargs="+", choices=parts, default=parts)
@@ -177,11 +200,16 @@ def main():
     options.redis_server = options.redis_server or find_redis()
     if "servers" in options.parts:
         options.loadtest = options.loadtest or build(ROOT, "queen-loadtest", "--locked")
+    languages = {"Rust"} if "topics" in options.parts else set()
     if "clients" in options.parts:
-        systems = prepare_systems(options, workloads)
+        languages |= {workload.language for workload in workloads}
+    if languages:
+        systems = prepare_systems(options, languages)
     if options.prepare:
         return
     succeeded = "clients" not in options.parts or compare_clients(options, workloads, systems)
+    if "topics" in options.parts:
+        compare_topics(options, systems)
     if "servers" in options.parts:
         compare_servers(options)
     report.generate(options.out)

@@ -204,13 +204,21 @@ def is_in_readme(row):
     return any(re.search(pattern, row["workload"]) for pattern in patterns)
 
 
+def short_versions(results):
+    return re.sub(r"( server|:)? v=?(?=\d)", " ", results["versions"])
+
+
 def generate(out):
     sections = {}
+    if (path := out / "bench/results/topics.json").exists():
+        results = json.loads(path.read_text())
+        caption = f"{short_versions(results)}. One round of {results['duration_s']:g} s."
+        sections["topics"] = f"{caption}\n\n{table(results['rows'])}"
     summary = []
     paths = (out / f"bench/results/{name}.json" for name in ("clients", "servers"))
     for path in filter(Path.exists, paths):
         results = json.loads(path.read_text())
-        versions = re.sub(r"( server|:)? v=?(?=\d)", " ", results["versions"])
+        versions = short_versions(results)
         rows = [row for row in results["rows"] if row["spin"] == "Default"]
         rounds = f"{results['rounds']} rounds of {results['duration_s']:g} s"
         blocks = [f"{versions}. Medians of at least {rounds}."]

@@ -104,6 +104,10 @@ class Server:
             return f"ws://{HOST}:{self.port}"
         return self.url()
 
+    def topic_url(self):
+        """Like `pub_sub_url`, but queen's clients use publishes and subscribers."""
+        return self.url().replace("http:", "topic:")
+
     def get(self, path):
         connection = HTTPConnection(HOST, self.port, timeout=60)
         connection.request("GET", path)

@@ -1,4 +1,4 @@
-"""The workloads of the client comparison.
+"""The workloads of the client and topic comparisons.
 
 Each program in bench/clients takes ROLE, URL, COUNT, WARMUP_S and DURATION_S, and runs until it is
 killed. A role that only waits for messages prints "ready". The others print "start" after the
@@ -22,6 +22,7 @@ DELIVERIES = "deliveries/s"
 DELIVERY_CPU = "server CPU per delivery, us"
 FRAMES = "frames between cores per round trip"
 MEMORY = "RSS, KiB"
+TOTAL_MEMORY = "RSS, MiB"
 # Limits the wait for a client, beyond the duration of its round.
 TIMEOUT_S = 120
 
@@ -65,9 +66,14 @@ class Round:
             before = counter()
             line = self.read_line(client)
             growth = counter() - before
-        if not line.startswith("[") or not (latencies := sorted(json.loads(line))):
-            raise RunError(f"the round was too short to measure: {' '.join(client.args)}")
+        latencies = parse_latencies(client, line)
         return latencies, growth / len(latencies)
+
+
+def parse_latencies(client, line):
+    if not line.startswith("[") or not (latencies := sorted(json.loads(line))):
+        raise RunError(f"the round was too short to measure: {' '.join(client.args)}")
+    return latencies
 
 
 def percentiles(latencies):
@@ -104,6 +110,27 @@ def idle_memory(run):
         before = server.resident_kib()
         with run.waiting("idle", server.pub_sub_url(), sessions):
             return {MEMORY: (server.resident_kib() - before) / sessions}
+
+
+def many_topics(run):
+    topics = 10_000
+    with run.system.start() as server, run.waiting("many-topics", server.topic_url(), 200):
+        before = server.resident_kib()
+        with run.waiting("many-topics", server.topic_url(), topics):
+            return {TOTAL_MEMORY: (server.resident_kib() - before) / 1024}
+
+
+def large_topic(role):
+    def measure(run):
+        with run.system.start() as server, run.waiting("many-topics", server.topic_url(), 200):
+            before = server.resident_kib()
+            with run.client(role, server.topic_url(), 4000) as client:
+                run.read_line(client)
+                latencies = parse_latencies(client, run.read_line(client))
+                growth = server.resident_kib() - before
+        return percentiles(latencies) | {TOTAL_MEMORY: growth / 1024}
+
+    return measure
 
 
 @dataclass
@@ -152,3 +179,10 @@ WORKLOADS = [
     Workload("Rust, 8 shards", frames, {FRAMES: 4}, peer=None),
     Workload("Idle session with one subscription", idle_memory, {MEMORY: 6}, peer=None),
 ]
+
+# Each is compared with both NATS and Redis.
+TOPIC_WORKLOADS = {
+    "10,000 subscriptions on one connection": many_topics,
+    "4,000 subscribers of one topic": large_topic("last-delivery"),
+    "4,000 subscribers, and one that does not read": large_topic("one-stalled"),
+}

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use fan_out::Deliveries;
 use request_reply::Handler;
 use schedule::Window;
 
@@ -71,7 +72,10 @@ async fn main() -> Result<()> {
         "open-loop" => request_reply::open_loop(url, count, window, Handler::Echo).await,
         "short-calls" => request_reply::open_loop(url, count, window, Handler::Uneven).await,
         "take-turns" => request_reply::take_turns(url, count, window).await,
-        "fan-out" => fan_out::publish(url, count, window).await,
+        "fan-out" => fan_out::publish(url, count, window, Deliveries::All).await,
+        "last-delivery" => fan_out::publish(url, count, window, Deliveries::Last).await,
+        "one-stalled" => fan_out::publish_with_stalled(url, count, window).await,
+        "many-topics" => fan_out::subscribe_to_many(url, count).await,
         "idle" => fan_out::idle(url, count).await,
         _ => Err(format!("unknown role {role}").into()),
     }

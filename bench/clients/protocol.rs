@@ -1,4 +1,4 @@
-//! Minimal publish/subscribe clients for sessions, long polling and Redis.
+//! Minimal publish/subscribe clients for sessions, long polling, NATS and Redis.
 //!
 //! They share the socket and buffer code, parse in place, and decode each payload once.
 
@@ -20,8 +20,12 @@ const WEBSOCKET_PONG: u8 = 0x8a;
 
 #[derive(Clone, Copy)]
 enum Protocol {
+    /// A session with plain pushes and consumer groups.
     Session,
+    /// A session with publishes and subscribers.
+    Topic,
     LongPolling,
+    Nats,
     Redis,
 }
 
@@ -59,6 +63,8 @@ impl Connection {
     pub(crate) async fn open(url: &str) -> Result<Connection> {
         let (protocol, address) = match url.split_once("://") {
             Some(("ws", address)) => (Protocol::Session, address),
+            Some(("topic", address)) => (Protocol::Topic, address),
+            Some(("nats", address)) => (Protocol::Nats, address),
             Some(("http", address)) => (Protocol::LongPolling, address),
             Some(("redis", address)) => (Protocol::Redis, address),
             _ => return Err(format!("unsupported URL {url}").into()),
@@ -74,8 +80,10 @@ impl Connection {
             used_credit: 0,
             long_poll: String::new(),
         };
-        if let Protocol::Session = protocol {
-            connection.start_session().await?;
+        match protocol {
+            Protocol::Session | Protocol::Topic => connection.start_session().await?,
+            Protocol::Nats => connection.output.extend(b"CONNECT {\"verbose\":false}\r\n"),
+            Protocol::LongPolling | Protocol::Redis => {}
         }
         Ok(connection)
     }
@@ -101,26 +109,43 @@ impl Connection {
         self.next().await.map(drop)
     }
 
-    /// Returns once the server has registered the subscriber.
+    /// Opens a connection with one subscription.
     pub(crate) async fn subscribe(url: &str, topic: &str, group: &str) -> Result<Connection> {
         let mut connection = Connection::open(url).await?;
-        match connection.protocol {
+        connection.add_subscription(1, topic, group).await?;
+        Ok(connection)
+    }
+
+    /// Returns once the server has registered the subscriber. Only subscription 1 gets new credit.
+    pub(crate) async fn add_subscription(
+        &mut self,
+        id: u32,
+        topic: &str,
+        group: &str,
+    ) -> Result<()> {
+        match self.protocol {
             Protocol::Session => {
-                let source = format!(r#""queue":"{topic}","group":"{group}","autoAck":true"#);
-                let credit = 2 * CREDIT_STEP;
-                let frame = format!(r#"{{"op":"subscribe","id":1,{source},"credit":{credit}}}"#);
-                connection.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
+                self.queue_subscribe(id, topic, &format!(r#""group":"{group}","autoAck":true"#));
+            }
+            Protocol::Topic => {
+                self.queue_subscribe(id, topic, &format!(r#""subscriber":"{group}""#))
             }
             Protocol::LongPolling => {
                 let pop = format!("GET {API}/pop?queue={topic}&group={group}&autoAck=true");
                 let rest = "HTTP/1.1\r\nhost: localhost\r\n\r\n";
-                write!(&mut connection.output, "{pop} {rest}")?;
-                connection.long_poll = format!("{pop}&wait=true {rest}");
+                write!(&mut self.output, "{pop} {rest}")?;
+                self.long_poll = format!("{pop}&wait=true {rest}");
             }
-            Protocol::Redis => connection.queue_redis(&[b"SUBSCRIBE", topic.as_bytes()])?,
+            Protocol::Nats => write!(&mut self.output, "SUB {topic} {id}\r\nPING\r\n")?,
+            Protocol::Redis => self.queue_redis(&[b"SUBSCRIBE", topic.as_bytes()])?,
         }
-        connection.next().await?;
-        Ok(connection)
+        self.next().await.map(drop)
+    }
+
+    fn queue_subscribe(&mut self, id: u32, topic: &str, consumer: &str) {
+        let fields = format!(r#""queue":"{topic}",{consumer},"credit":{}"#, 2 * CREDIT_STEP);
+        let frame = format!(r#"{{"op":"subscribe","id":{id},{fields}}}"#);
+        self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
     }
 
     /// Returns once the server has accepted the message.
@@ -130,6 +155,14 @@ impl Connection {
             Protocol::Session => {
                 let frame = format!(r#"{{"op":"push","id":1,"queue":"{topic}","payload":{json}}}"#);
                 self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
+            }
+            Protocol::Topic => {
+                let fields = format!(r#""queue":"{topic}","publish":true,"payload":{json}"#);
+                let frame = format!(r#"{{"op":"push","id":1,{fields}}}"#);
+                self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
+            }
+            Protocol::Nats => {
+                write!(&mut self.output, "PUB {topic} {}\r\n{json}\r\nPING\r\n", json.len())?;
             }
             Protocol::LongPolling => {
                 let body = format!(r#"{{"queue":"{topic}","messages":[{{"payload":{json}}}]}}"#);
@@ -149,7 +182,8 @@ impl Connection {
                 return Ok(event);
             }
             let parsed_bytes = match self.protocol {
-                Protocol::Session => self.parse_websocket()?,
+                Protocol::Session | Protocol::Topic => self.parse_websocket()?,
+                Protocol::Nats => self.parse_nats()?,
                 Protocol::LongPolling => self.parse_http()?,
                 Protocol::Redis => self.parse_redis()?,
             };
@@ -158,6 +192,15 @@ impl Connection {
                 None => self.transfer().await?,
             }
         }
+    }
+
+    /// Keeps a session that does not read from being closed as frozen, for about ten seconds.
+    pub(crate) async fn keep_alive(&mut self) -> Result<()> {
+        if let Protocol::Topic = self.protocol {
+            self.queue_websocket(WEBSOCKET_PONG, b"");
+            self.socket.write_all(&std::mem::take(&mut self.output)).await?;
+        }
+        Ok(())
     }
 
     /// Writes the queued output, and reads once.
@@ -252,6 +295,24 @@ impl Connection {
         let payloads = frame.messages.into_iter().map(|message| message.payload);
         self.events.extend(payloads.map(Event::Message));
         Ok(())
+    }
+
+    /// NATS confirms no command, so each is followed by a `PING`.
+    fn parse_nats(&mut self) -> Result<Option<usize>> {
+        let mut rest = &self.input[..];
+        match take_line(&mut rest) {
+            None => return Ok(None),
+            Some([b'M', b'S', b'G', ..]) => {
+                // The payloads contain no line break.
+                let Some(json) = take_line(&mut rest) else { return Ok(None) };
+                self.events.push_back(Event::Message(serde_json::from_slice(json)?));
+            }
+            Some(b"PONG") => self.events.push_back(Event::Completed),
+            Some(b"PING") => self.output.extend(b"PONG\r\n"),
+            Some([b'I', b'N', b'F', b'O', ..]) => {}
+            Some(line) => return Err(String::from_utf8_lossy(line).into()),
+        }
+        Ok(Some(self.input.len() - rest.len()))
     }
 
     fn parse_redis(&mut self) -> Result<Option<usize>> {

@@ -117,7 +117,7 @@ impl Queue {
     /// Rotates through the cores, starting with one that does not own the default partition, so
     /// that most requests cross cores.
     #[track_caller]
-    fn request(&self, method: &str, target: &str, body: Option<&[u8]>) -> Response {
+    pub fn request(&self, method: &str, target: &str, body: Option<&[u8]>) -> Response {
         let count = self.cores.count();
         let number = self.requests.replace(self.requests.get() + 1);
         let core = (self.home + 1 + number % (count + 1)) % count;

@@ -1,0 +1,116 @@
+//! Runs the tests of subscribers with each setup, and through a second broker.
+
+use serde_json::{Value, json};
+
+use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
+use crate::support::queue::name_with_owners;
+use crate::support::setup::in_parallel;
+use crate::support::{Broker, Database, Queue, eventually};
+
+/// Stands for a gap in a list of payloads.
+pub(super) const GAP: &str = "<gap>";
+
+/// Takes the broker that the clients use, and a queue that does not exist yet.
+pub(super) type Scenario = fn(&Broker, &Queue);
+
+/// Defines a test for each [`Scenario`], and one in which all of them share a cluster.
+macro_rules! scenarios {
+    ($($name:ident,)*) => {
+        mod one_broker {
+            $(#[test]
+            fn $name() {
+                crate::support::each_setup(|broker| super::$name(broker, &broker.queue("topic")));
+            })*
+        }
+
+        #[test]
+        fn through_a_second_broker() {
+            super::scenarios::run_in_cluster(&[$((stringify!($name), $name)),*]);
+        }
+    };
+}
+pub(super) use scenarios;
+
+pub(super) fn join(database: &Database) -> Broker {
+    let broker = broker_on(database).start();
+    wait_until_connected(&broker);
+    broker
+}
+
+pub(super) fn run_in_cluster(scenarios: &[(&str, Scenario)]) {
+    let database = database();
+    let brokers = [join(&database), join(&database)];
+    brokers.iter().for_each(|broker| broker.wait_for_members(2));
+    // Until then, the subscribers of the new owner can receive a gap.
+    eventually("the placement has settled", || {
+        brokers[1].output().contains("all members have adopted the placement")
+    });
+    in_parallel(scenarios, |(_, scenario)| {
+        scenario(&brokers[0], &brokers[0].queue_named(&name_with_owners(2, 1, 2)));
+    });
+}
+
+/// Publishes over HTTP. `body` has the other fields of the push.
+#[track_caller]
+pub(super) fn publish_with(queue: &Queue, mut body: Value, payloads: &[impl Clone + Into<Value>]) {
+    let ttl_ms = body.as_object_mut().unwrap().remove("ttlMs");
+    let message = |payload: Value| match &ttl_ms {
+        Some(ttl_ms) => json!({"payload": payload, "ttlMs": ttl_ms}),
+        None => json!({"payload": payload}),
+    };
+    body["messages"] = payloads.iter().cloned().map(Into::into).map(message).collect();
+    body["queue"] = json!(queue.name);
+    body["publish"] = json!(true);
+    assert_eq!(queue.post("/api/v1/ephemeral/push", &body).expect(201)["pushed"], payloads.len());
+}
+
+#[track_caller]
+pub(super) fn publish(queue: &Queue, payloads: &[impl Clone + Into<Value>]) {
+    publish_with(queue, json!({}), payloads);
+}
+
+/// Publishes `a`, `b` and `c`, and returns when `b` has expired.
+#[track_caller]
+pub(super) fn publish_and_expire_b(queue: &Queue) {
+    publish(queue, &["a"]);
+    publish_with(queue, json!({"ttlMs": 20}), &["b"]);
+    publish(queue, &["c"]);
+    crate::support::poll::sleep(std::time::Duration::from_millis(40));
+}
+
+/// Ways to lose a message that a subscriber has not asked for yet. Each takes the queue and the
+/// name of the subscriber, and leaves no message to deliver.
+pub(super) const LOSSES: [(&str, fn(&Queue, &str)); 5] = [
+    ("expiry", |queue, _| {
+        publish_with(queue, json!({"ttlMs": 1, "partition": "other"}), &["lost"]);
+        eventually("the message has expired", || queue.drops("ttl") > 0);
+    }),
+    ("zero TTL", |queue, _| publish_with(queue, json!({"ttlMs": 0}), &["lost"])),
+    ("reset", |queue, _| {
+        publish(queue, &["lost"]);
+        queue.reset();
+    }),
+    ("group deletion", |queue, name| {
+        publish(queue, &["lost"]);
+        delete_group(queue, name);
+    }),
+    ("queue deletion", |queue, _| {
+        publish(queue, &["lost"]);
+        queue.delete();
+    }),
+];
+
+#[track_caller]
+pub(super) fn delete_group(queue: &Queue, name: &str) {
+    let target = format!("/api/v1/ephemeral/queues/{}/groups/{name}", queue.name);
+    assert_eq!(queue.request("DELETE", &target, None).expect(200)["deleted"], true);
+}
+
+#[track_caller]
+pub(super) fn wait_for_groups(queue: &Queue, names: &[&str]) {
+    eventually(&format!("the groups are {names:?}"), || {
+        let depth = queue.try_depth("").json();
+        let groups = depth["groups"].as_array().into_iter().flatten();
+        groups.map(|row| &row["group"]).eq(names)
+    });
+}

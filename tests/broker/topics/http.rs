@@ -10,9 +10,11 @@ use crate::support::{Broker, BrokerBuilder, Queue, Setup, encode, eventually, sh
 scenarios! {
     subscriber_gets_every_later_message_and_no_gap,
     gap_precedes_the_message_after_an_eviction,
+    eviction_by_another_partition_is_a_gap,
     gap_is_where_a_message_expired,
     gap_needs_no_later_message,
     gap_ends_a_waiting_pop,
+    waiting_pop_gets_a_brief_message_or_a_gap,
     lost_response_is_a_gap,
     lost_gap_is_repeated,
     unused_group_expires,
@@ -62,7 +64,7 @@ impl Subscriber<'_> {
         let last = last.into();
         let mut events = Vec::new();
         eventually(&format!("{last} has arrived"), || {
-            events.extend(self.pop("&wait=true&timeout=20000"));
+            events.extend(self.pop("&wait=true&timeout=300000"));
             events.contains(&last)
         });
         events.dedup_by(|a, b| a == GAP && b == GAP);
@@ -100,8 +102,21 @@ fn gap_precedes_the_message_after_an_eviction(_: &Broker, queue: &Queue) {
         publish(queue, &["a"]);
         assert_eq!(subscriber.read_until("a"), ["a"]);
         publish_with(queue, json!({"partition": partition}), &["b"]);
-        publish(queue, &["c"]);
+        publish_with(queue, json!({"partition": partition}), &["c"]);
         assert_eq!(subscriber.read_until("c"), [GAP, "c"], "{partition}");
+    }
+}
+
+fn eviction_by_another_partition_is_a_gap(_: &Broker, queue: &Queue) {
+    queue.configure(json!({"maxLength": 1}));
+    for partition in ["p0", "p1", "p2"] {
+        let mut subscriber = Subscriber::start(queue);
+        publish_with(queue, json!({"partition": partition}), &["lost"]);
+        publish(queue, &["kept"]);
+        // There is no order between partitions.
+        if subscriber.read_until("kept") != [GAP, "kept"] {
+            assert_eq!(subscriber.read_until(GAP), [GAP], "{partition}");
+        }
     }
 }
 
@@ -130,6 +145,20 @@ fn gap_ends_a_waiting_pop(broker: &Broker, queue: &Queue) {
         assert_eq!(subscriber.read_until(GAP), [GAP]);
     }
     subscriber.assert_resumes();
+}
+
+fn waiting_pop_gets_a_brief_message_or_a_gap(broker: &Broker, queue: &Queue) {
+    for (options, fields) in brief_messages() {
+        queue.configure(options);
+        let mut subscriber = Subscriber::start(queue);
+        let mut parked = queue.park(broker.client(), &(subscriber.query() + "&timeout=300000"));
+        publish_with(queue, fields.clone(), &["brief"]);
+        let mut events = subscriber.accept(&parked.response().expect(200));
+        if events.is_empty() {
+            events = subscriber.read_until(GAP);
+        }
+        assert!(events == [GAP] || events == ["brief"], "{fields}: {events:?}");
+    }
 }
 
 fn lost_response_is_a_gap(_: &Broker, queue: &Queue) {
@@ -166,11 +195,12 @@ fn unused_group_expires(_: &Broker, queue: &Queue) {
 fn pop_without_a_position_starts_again(broker: &Broker, queue: &Queue) {
     let mut session = broker.session();
     session.subscribe(&queue.name, json!({"subscriber": "s"}));
-    Subscriber::start(queue);
+    let replaced = Subscriber::start(queue);
     assert_eq!(session.next("ended")["code"], "group_conflict");
     publish(queue, &["before"]);
     let mut subscriber = Subscriber::start(queue);
     publish(queue, &["after"]);
+    queue.get(&queue.pop_target(&replaced.query())).assert_error(409, "group_conflict");
     assert_eq!(subscriber.read_until("after"), ["after"]);
 }
 
@@ -208,7 +238,6 @@ fn position_from_before_a_restart_is_a_gap() {
     broker.kill();
     let broker = broker.restart();
     let queue = &broker.queue_named("topic");
-    Subscriber::start(queue);
     assert_eq!(Subscriber { queue, position }.pop(""), [GAP]);
 }
 

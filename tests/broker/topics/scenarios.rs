@@ -78,9 +78,23 @@ pub(super) fn publish_and_expire_b(queue: &Queue) {
     crate::support::poll::sleep(std::time::Duration::from_millis(40));
 }
 
-/// Ways to lose a message that a subscriber has not asked for yet. Each takes the queue and the
-/// name of the subscriber, and leaves no message to deliver.
-pub(super) const LOSSES: [(&str, fn(&Queue, &str)); 5] = [
+/// Queue options and fields of a publish with which a message may expire while a subscriber waits.
+pub(super) fn brief_messages() -> Vec<(Value, Value)> {
+    let window = json!({"windowBuffer": {"ms": 50, "count": 5}});
+    let mut cases = Vec::new();
+    for (options, ttl_ms) in [(json!({}), 0), (window.clone(), 0), (window, 10)] {
+        for partition in ["Default", "p0", "p1"] {
+            cases.push((options.clone(), json!({"ttlMs": ttl_ms, "partition": partition})));
+        }
+    }
+    cases
+}
+
+/// Takes the queue and the name of a subscriber, and leaves no message to deliver.
+type Loss = fn(&Queue, &str);
+
+/// Ways to lose a message that a subscriber has not asked for yet.
+pub(super) const LOSSES: [(&str, Loss); 5] = [
     ("expiry", |queue, _| {
         publish_with(queue, json!({"ttlMs": 1, "partition": "other"}), &["lost"]);
         eventually("the message has expired", || queue.drops("ttl") > 0);

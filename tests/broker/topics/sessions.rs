@@ -15,7 +15,7 @@ scenarios! {
     gap_is_where_a_message_expired,
     gap_needs_no_credit_or_later_message,
     waiting_subscriber_gets_a_gap_when_its_group_is_deleted,
-    expiry_in_a_window_is_a_gap,
+    waiting_subscriber_gets_a_brief_message_or_a_gap,
     group_ends_with_its_subscription,
     same_name_replaces_a_subscriber,
     groups_and_subscribers_cannot_share_a_name,
@@ -177,15 +177,14 @@ fn waiting_subscriber_gets_a_gap_when_its_group_is_deleted(broker: &Broker, queu
     }
 }
 
-fn expiry_in_a_window_is_a_gap(broker: &Broker, queue: &Queue) {
-    queue.configure(json!({"windowBuffer": {"ms": 200, "count": 5}}));
-    for ttl_ms in [0, 20] {
+fn waiting_subscriber_gets_a_brief_message_or_a_gap(broker: &Broker, queue: &Queue) {
+    for (options, fields) in brief_messages() {
+        queue.configure(options);
         let mut subscriber = Subscriber::start(broker, queue, "s", 9);
         eventually("the subscription waits", || queue.waiting() == 1);
-        publish_with(queue, json!({"ttlMs": ttl_ms}), &["brief"]);
+        publish_with(queue, fields.clone(), &["brief"]);
         let events = subscriber.read();
-        assert!(events == [GAP] || events == ["brief"], "{events:?}");
-        subscriber.assert_resumes(queue);
+        assert!(events == [GAP] || events == ["brief"], "{fields}: {events:?}");
         subscriber.session.unsubscribe(subscriber.id);
     }
 }

@@ -78,11 +78,6 @@ pub(crate) async fn publish_with_stalled(
     window: Window,
 ) -> Result<()> {
     let mut stalled = Connection::subscribe(url, TOPIC, "stalled").await?;
-    let mut publisher = Connection::open(url).await?;
-    for number in 0..STALLED_BACKLOG {
-        publisher.publish(TOPIC, &Payload::new(number)).await?;
-    }
-    drop(publisher);
     tokio::spawn(async move {
         while stalled.keep_alive().await.is_ok() {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -90,6 +85,11 @@ pub(crate) async fn publish_with_stalled(
         eprintln!("the stalled subscriber was disconnected");
         std::process::exit(1);
     });
+    let mut publisher = Connection::open(url).await?;
+    for number in 0..STALLED_BACKLOG {
+        publisher.publish(TOPIC, &Payload::new(number)).await?;
+    }
+    drop(publisher);
     publish(url, subscribers, window, Deliveries::Last).await
 }
 

@@ -157,7 +157,7 @@ impl Shard {
         let Ok(mut queue_reserved) = self.reserve_in_queue(queue, needed) else {
             return Ok(ReserveOutcome::QueueRemoved);
         };
-        if !queue_reserved {
+        if !queue_reserved && !self.evicts_during_recount(queue, needed) {
             if self.reclaim_expired(event, queue, needed) {
                 return Ok(ReserveOutcome::Blocked);
             }
@@ -186,6 +186,21 @@ impl Shard {
             return Ok(ReserveOutcome::Reserved);
         }
         Ok(self.evict_until_fits(event, queue, needed))
+    }
+
+    /// Whether a publish evicts without reclaiming first. Each subscriber that comes or goes starts
+    /// a recount, which in a full queue with many groups outlasts the timeout of a blocked push.
+    fn evicts_during_recount(&self, queue: QueueId, needed: &CapacityRequest) -> bool {
+        let shared = &self.queues[queue].shared;
+        needed.is_publish
+            && (self.is_recounting(queue)
+                || shared.expired_elsewhere(self.settings.shard, MonoTime::ZERO).is_some())
+            && self.check_may_evict(queue, needed).is_ok()
+    }
+
+    /// A ring's next expiry is zero while it has messages to recount.
+    fn is_recounting(&self, queue: QueueId) -> bool {
+        self.queues[queue].by_expiry.first().is_some_and(|(at, _)| at == MonoTime::ZERO)
     }
 
     /// Removes expired messages, which must not cause a rejection or an eviction. Returns `true` if
@@ -345,7 +360,9 @@ impl Shard {
         if let Some(queue) = self.find_generation(event, &request.queue) {
             let options = *self.options(queue);
             let mut steps = request.messages as usize + EXTRA_REMOVAL_STEPS;
-            self.expire_until_fits(event, queue, request.messages, request.bytes, &mut steps);
+            if request.evictable != Some(Evictable::Published) || !self.is_recounting(queue) {
+                self.expire_until_fits(event, queue, request.messages, request.bytes, &mut steps);
+            }
             while steps > 0
                 && let Some(evictable) = request.evictable
                 && (evictable == Evictable::Published || options.policy == Policy::DropOldest)

@@ -275,6 +275,25 @@ fn frozen_subscriber_does_not_delay_another() {
 }
 
 #[test]
+fn new_subscriber_does_not_block_publishes_to_a_large_full_topic() {
+    let broker = BrokerBuilder::new(Setup::with_shards(2)).start();
+    let queue = broker.queue_named("topic");
+    let mut session = broker.session();
+    let subscribe =
+        |id| json!({"op": "subscribe", "id": id, "queue": "topic", "subscriber": format!("s{id}")});
+    for first in [0, 1_000] {
+        session.send((first..first + 1_000).map(subscribe).collect());
+        (first..first + 1_000).for_each(|id| assert_eq!(session.result(&json!(id))["status"], 200));
+    }
+    publish(&queue, &numbers(0..10_000));
+    // Some of these are on another shard than the messages.
+    for partition in ["Default", "p0", "p1", "p2", "p3"] {
+        session.subscribe("topic", json!({"subscriber": partition}));
+        publish_with(&queue, json!({"partition": partition}), &["accepted"]);
+    }
+}
+
+#[test]
 fn move_is_a_gap() {
     let database = database();
     let first = join(&database);

@@ -1,5 +1,6 @@
 //! Topics: publishes, subscribers and gaps.
 
+mod backlog;
 mod http;
 mod members;
 mod moves;

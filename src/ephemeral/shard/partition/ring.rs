@@ -384,7 +384,7 @@ impl Ring {
             return;
         }
         if self.recount.contains(&sequence) {
-            self.recount_message(sequence, ring_options, changes);
+            self.set_consumed(sequence, self.count_consumed(sequence), ring_options, changes);
             return;
         }
         assert_eq!(consumed_by, self.members);

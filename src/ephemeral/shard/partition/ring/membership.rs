@@ -10,11 +10,43 @@
 
 use super::{Changes, Garbage, Progress, Ring, RingOptions};
 use crate::shard::partition::group::{Group, GroupKind};
+use crate::shard::per_group::PerGroup;
 use crate::types::GroupId;
 use queen_types::lower_limit;
 
 /// Checking this many groups costs one step, the unit of work that equals freeing one message.
 const GROUPS_PER_STEP: usize = 16;
+
+/// A ring's groups, arranged so that a recount need not visit each of them for every message.
+/// Pops and pushes wait for a recount, and each subscriber that joins or leaves starts one.
+#[derive(Default)]
+struct GroupIndex {
+    /// The sorted cursors of the groups that need no message below their cursor.
+    cursors: Vec<u64>,
+    /// The groups that have leases or redeliveries.
+    unsettled: Vec<GroupId>,
+}
+
+impl GroupIndex {
+    fn new(groups: &PerGroup<Group>) -> GroupIndex {
+        let mut index = GroupIndex::default();
+        for (id, group) in groups.entries().filter(|(_, group)| !group.is_vacant()) {
+            if group.lease_count() == 0 && group.redeliveries.is_empty() {
+                index.cursors.push(group.cursor);
+            } else {
+                index.unsettled.push(id);
+            }
+        }
+        index.cursors.sort_unstable();
+        index
+    }
+
+    fn count_needing(&self, groups: &PerGroup<Group>, sequence: u64) -> u16 {
+        let unread = self.cursors.partition_point(|&cursor| cursor <= sequence);
+        let unsettled = self.unsettled.iter().filter(|&&id| groups[id].needs(sequence));
+        (unread + unsettled.count()) as u16
+    }
+}
 
 impl Ring {
     /// Appends the queue's groups that the ring does not have yet.
@@ -76,41 +108,52 @@ impl Ring {
         steps: &mut usize,
         changes: &mut Changes,
     ) -> Progress {
+        if self.recount.is_empty() {
+            return Progress::Finished;
+        }
+        if *steps == 0 {
+            return Progress::OutOfSteps;
+        }
+        let index = GroupIndex::new(&self.groups);
+        let message_steps = index.unsettled.len().div_ceil(GROUPS_PER_STEP).max(1);
+        // At least one message is recounted, however few steps remain.
+        *steps = steps.saturating_sub(self.groups.len() / GROUPS_PER_STEP).max(1);
         while !self.recount.is_empty() {
             if *steps == 0 {
                 return Progress::OutOfSteps;
             }
-            *steps = steps.saturating_sub(self.groups.len().div_ceil(GROUPS_PER_STEP));
+            *steps = steps.saturating_sub(message_steps);
             let from = self.recount.start;
             let expiring = self.expiring.range(from..).next().map(|(&sequence, _)| sequence);
             let end = expiring.unwrap_or(self.recount.end);
             let sequence = self.slots.first_stored_in(from..end).unwrap_or(end);
             self.recount.start = sequence + 1;
-            self.recount_leases(sequence, changes);
-            self.recount_message(sequence, options, changes);
+            self.recount_leases(&index, sequence, changes);
+            let consumed_by = self.members - index.count_needing(&self.groups, sequence);
+            self.set_consumed(sequence, consumed_by, options, changes);
         }
         Progress::Finished
     }
 
-    fn recount_leases(&mut self, sequence: u64, changes: &mut Changes) {
+    fn recount_leases(&mut self, index: &GroupIndex, sequence: u64, changes: &mut Changes) {
         if let Some(expiring) = self.expiring.get_mut(&sequence) {
-            expiring.leases =
-                self.groups.iter().filter_map(|group| group.lease(sequence)).count() as u32;
+            let leases = index.unsettled.iter().filter_map(|&id| self.groups[id].lease(sequence));
+            expiring.leases = leases.count() as u32;
             if expiring.leases == 0 {
                 self.finish_expiring(sequence, changes);
             }
         }
     }
 
-    /// Recomputes a message's `consumed_by`, and retires it if every group has consumed it. A ring
+    /// Corrects a message's `consumed_by`, and retires it if every group has consumed it. A ring
     /// without groups keeps its plain messages for the next group.
-    pub(super) fn recount_message(
+    pub(super) fn set_consumed(
         &mut self,
         sequence: u64,
+        consumed_by: u16,
         options: RingOptions,
         changes: &mut Changes,
     ) {
-        let consumed_by = self.count_consumed(sequence);
         let is_live = self.slots.set_consumed(sequence, consumed_by);
         let is_kept = self.is_unclaimed(sequence) && !self.slots.is_published(sequence);
         if is_live && consumed_by == self.members && !is_kept {

@@ -198,7 +198,7 @@ pub const REPLY_CHANNEL_SLOTS: usize = 1_024;
 /// quota covers waiting pushes.
 pub const BLOCKED_PUSHES_MAX: usize = 1_024;
 
-/// Replaces `BLOCKED_PUSHES_MAX` while the pushes wait only because the shard has reached its limit
+/// Replaces `BLOCKED_PUSHES_MAX` for publishes, and while the pushes wait only because the shard has reached its limit
 /// of work per event. It is higher because one exchange can add 1,000 pushes.
 pub const POSTPONED_PUSHES_MAX: usize = 16 * 1_024;
 

@@ -130,7 +130,7 @@ impl Shard {
         push: &mut Push<'_>,
     ) -> Result<(), RequestError> {
         let blocked = self.blocked.queues.get_mut(&token).expect("a request is waiting");
-        let pushes_max = if blocked.is_postponed {
+        let pushes_max = if blocked.is_postponed || push.is_publish {
             limits::POSTPONED_PUSHES_MAX
         } else {
             limits::BLOCKED_PUSHES_MAX
@@ -175,6 +175,7 @@ impl Shard {
                 Err(EVICTION_TIMEOUT)
             } else {
                 let needed = &mut first.needed;
+                needed.followers = blocked.pushes.len();
                 self.try_push(event, blocked.tenant, &mut first.push, needed)
             };
             let reply = match result {

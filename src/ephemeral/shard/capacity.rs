@@ -11,6 +11,9 @@
 //!
 //! A publish evicts in the same way under either policy, but only messages that were published. It
 //! is rejected, and evicts nothing, if the plain messages alone leave no room for it.
+//!
+//! The exact order costs a round trip per push. Publishes that pile up behind it therefore evict *in
+//! bulk*: one request makes room for many, and any message at least half as old as the oldest may go.
 
 use super::Shard;
 use super::event::Event;
@@ -51,6 +54,8 @@ pub(super) struct CapacityRequest {
     /// The lowest length of the queue while the push was blocked. A decrease counts as progress,
     /// and extends the timeout.
     pub(super) queue_length: u64,
+    /// The number of pushes that were blocked behind this one at its last attempt.
+    pub(super) followers: usize,
 }
 
 impl CapacityRequest {
@@ -64,13 +69,27 @@ impl CapacityRequest {
             steps: 0,
             is_postponed: false,
             queue_length: u64::MAX,
+            followers: 0,
         }
+    }
+
+    fn evicts_in_bulk(&self) -> bool {
+        self.is_publish && self.followers >= BULK_FOLLOWERS_MIN
     }
 
     /// The messages that the push may evict, unless [`Shard::check_may_evict`] fails.
     fn evictable(&self) -> Evictable {
         if self.is_publish { Evictable::Published } else { Evictable::All }
     }
+}
+
+const BULK_FOLLOWERS_MIN: usize = 16;
+/// Eviction in bulk frees at most this fraction of a queue's limits ahead of need.
+const BULK_DIVISOR: u64 = 16;
+
+/// Whether the oldest local message may be evicted, given the oldest one of the other shards.
+fn is_old_enough(now: MonoTime, local: MonoTime, remote: MonoTime, is_bulk: bool) -> bool {
+    local <= remote || (is_bulk && local.since(remote) <= now.since(local))
 }
 
 /// A push may expire or evict as many messages as it contains. The pushes of one event share this
@@ -278,12 +297,15 @@ impl Shard {
             return ReserveOutcome::Blocked;
         }
         let evictable = needed.evictable();
+        let is_bulk = needed.evicts_in_bulk();
         while needed.steps > 0 {
             let local = self.queues[queue].oldest(evictable);
             let remote = self.oldest_elsewhere(queue, evictable);
             match (local, remote) {
                 (local, Some((shard, pushed_at)))
-                    if local.is_none_or(|(oldest, _)| pushed_at < oldest) =>
+                    if local.is_none_or(|(oldest, _)| {
+                        !is_old_enough(event.now, oldest, pushed_at, is_bulk)
+                    }) =>
                 {
                     self.publish_oldest(queue);
                     self.request_eviction(event, queue, shard, needed);
@@ -339,11 +361,17 @@ impl Shard {
         shard: u16,
         needed: &CapacityRequest,
     ) {
+        let is_bulk = needed.evicts_in_bulk();
+        let followers = if is_bulk { needed.followers as u64 } else { 0 };
+        let with_followers =
+            |own: u64, limit: u64| own + (own * followers).min(limit / BULK_DIVISOR);
+        let options = self.options(queue);
         let message = ShardMessage::Evict(EvictRequest {
             queue: self.queues[queue].queue_ref(),
             token: needed.token,
-            messages: needed.messages,
-            bytes: needed.bytes,
+            messages: with_followers(needed.messages, options.max_length),
+            bytes: with_followers(needed.bytes, options.max_bytes),
+            is_bulk,
             evictable: needed.budgets_reserved.then(|| needed.evictable()),
         });
         event.send(shard, message);
@@ -368,9 +396,9 @@ impl Shard {
                 && (evictable == Evictable::Published || options.policy == Policy::DropOldest)
                 && !self.fits_queue(queue, request.messages, request.bytes)
                 && let Some((oldest, ring)) = self.queues[queue].oldest(evictable)
-                && self
-                    .oldest_elsewhere(queue, evictable)
-                    .is_none_or(|(_, pushed_at)| oldest <= pushed_at)
+                && self.oldest_elsewhere(queue, evictable).is_none_or(|(_, pushed_at)| {
+                    is_old_enough(event.now, oldest, pushed_at, request.is_bulk)
+                })
             {
                 self.evict_oldest(event.now, ring, evictable, &mut steps);
             }

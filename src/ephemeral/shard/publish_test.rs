@@ -24,7 +24,10 @@ struct Test {
     shards: Vec<Shard>,
     registry: Arc<QueueRegistry>,
     now: MonoTime,
+    /// How far each event advances the time.
+    event_us: u64,
     requests: u64,
+    shard_messages: usize,
     /// Effects that have not been applied yet, with the shard that caused each.
     pending: VecDeque<(u16, Effect)>,
 }
@@ -68,7 +71,15 @@ impl Test {
         };
         let shards =
             (0..shards).map(|shard| Shard::new(settings(shard), Arc::clone(&registry))).collect();
-        Test { shards, registry, now: MonoTime::ZERO, requests: 0, pending: VecDeque::new() }
+        Test {
+            shards,
+            registry,
+            now: MonoTime::ZERO,
+            event_us: 1_000,
+            requests: 0,
+            shard_messages: 0,
+            pending: VecDeque::new(),
+        }
     }
 
     fn owner(&self, partition: &str) -> u16 {
@@ -77,7 +88,7 @@ impl Test {
 
     fn on_shard(&mut self, shard: u16, event: impl FnOnce(&mut Shard, MonoTime, &mut Vec<Effect>)) {
         let mut effects = Vec::new();
-        self.now = self.now.after_ms(1);
+        self.now = MonoTime::from_us(self.now.as_us() + self.event_us);
         event(&mut self.shards[usize::from(shard)], self.now, &mut effects);
         self.pending.extend(effects.into_iter().map(|effect| (shard, effect)));
     }
@@ -99,6 +110,7 @@ impl Test {
                     return reply;
                 }
                 Some((from, Effect::Send { shard, message })) => {
+                    self.shard_messages += 1;
                     self.on_shard(shard, |shard, now, effects| {
                         shard.on_message(now, from, message, effects)
                     });
@@ -194,6 +206,28 @@ fn large_publish_evicts_over_several_events() {
     assert!(test.pending.is_empty());
     assert!(matches!(test.finish(), Reply::Pushed(_)));
     assert!(test.pop("a", "g", 1).messages.is_empty());
+}
+
+#[test]
+fn burst_of_publishes_to_a_full_queue_needs_few_messages_between_shards() {
+    const BURST: usize = 4_000;
+    let mut test = Test::new(3, 1_000, 1 << 20);
+    test.pop("a", "stalled", 1);
+    let partitions = || PARTITIONS.into_iter().cycle();
+    for partition in partitions().take(1_000) {
+        test.push(partition, vec!["1".into()], true).unwrap();
+    }
+    // Ten microseconds per event, so that no push times out while the others arrive.
+    test.event_us = 10;
+    for partition in partitions().take(BURST) {
+        test.start(partition, push(partition, vec!["2".into()], true));
+    }
+    test.shard_messages = 0;
+    for _ in 0..BURST {
+        let reply = test.finish();
+        assert!(matches!(reply, Reply::Pushed(_)), "{reply:?}");
+    }
+    assert!(test.shard_messages < BURST / 4, "{} messages", test.shard_messages);
 }
 
 #[test]

@@ -81,10 +81,12 @@ pub struct EvictRequest {
     pub queue: QueueRef,
     /// Identifies the blocked pushes on the sending shard.
     pub token: u64,
-    /// Number of messages in the blocked push.
+    /// The number of messages to make room for.
     pub messages: u64,
-    /// Payload bytes in the blocked push.
+    /// Their payload bytes.
     pub bytes: u64,
+    /// The room is for many publishes, so the order of eviction need not be exact.
+    pub is_bulk: bool,
     /// The messages that may be evicted. With `None`, only expired ones are removed.
     pub evictable: Option<Evictable>,
 }

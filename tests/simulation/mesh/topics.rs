@@ -301,7 +301,7 @@ fn subscribers_miss_no_message_without_a_gap() {
     let mut missed = 0;
     let mut received = 0;
     for seed in 0..SEEDS {
-        println!("seed {seed}");
+        eprintln!("seed {seed}");
         let mut run = Run::new(seed);
         (0..ACTIONS).for_each(|_| run.act());
         run.finish();

@@ -25,6 +25,9 @@ use queen_runtime::{self as runtime, Notify};
 /// longer renewed long before that, but each of a session's subscriptions may have one running.
 const REQUEUE_ABOVE_BYTES: usize = 16 << 20;
 
+/// The same for a subscriber. It is higher, because its messages are lost instead of requeued.
+const DROP_ABOVE_BYTES: usize = 64 << 20;
+
 /// The response to a request of a session.
 pub(super) enum Finished<'a> {
     Local(Response<'a>),
@@ -240,10 +243,7 @@ impl Session {
                     _ => PopOutcome::Failed,
                 }
             }
-            finished
-                if self.socket.unsent_bytes() > REQUEUE_ABOVE_BYTES
-                    && finished.batch().count > 0 =>
-            {
+            finished if self.is_too_far_behind_for(&finished) => {
                 undelivered = finished.into_delivery();
                 PopOutcome::Requeued
             }
@@ -272,6 +272,15 @@ impl Session {
         }
         self.socket.output.notify();
         undelivered
+    }
+
+    #[inline]
+    fn is_too_far_behind_for(&self, finished: &Finished<'_>) -> bool {
+        let unsent_bytes = self.socket.unsent_bytes();
+        unsent_bytes > REQUEUE_ABOVE_BYTES && {
+            let batch = finished.batch();
+            batch.count > 0 && (batch.position.is_none() || unsent_bytes > DROP_ABOVE_BYTES)
+        }
     }
 
     /// Sends the gap and the messages of a successful pop, if it has any.

@@ -7,6 +7,7 @@ mod buffer_budget;
 mod connect_settings;
 mod cores;
 mod error;
+mod fair_share;
 pub mod limits;
 mod log_group;
 mod name;
@@ -31,6 +32,7 @@ pub use buffer_budget::{BufferBudget, BufferBudgets, Charge, RESPONSE_BUDGET_FUL
 pub use connect_settings::ConnectSettings;
 pub use cores::cores_of;
 pub use error::RequestError;
+pub use fair_share::fits_fair_share;
 pub use log_group::{LogGroup, LogGroups, log_group_of_id};
 pub use name::{
     DEFAULT_PARTITION, GroupName, NameError, PartitionName, QUEUE_MODE_GROUP, QueueName,

@@ -35,6 +35,8 @@ pub struct Doc {
     /// A unique imperative phrase, from which the operation id is derived.
     pub summary: &'static str,
     pub note: &'static str,
+    /// The limits on the memory and the work of one request, in whole sentences.
+    pub bounds: &'static str,
     /// The structs whose fields are the query parameters.
     pub queries: [Option<SchemaFn>; 2],
     /// The schema, and whether the body is required.
@@ -53,6 +55,7 @@ impl Doc {
             tag,
             summary,
             note: "",
+            bounds: "",
             queries: [None; 2],
             body: None,
             status: 200,
@@ -64,6 +67,10 @@ impl Doc {
 
     pub const fn note(self, note: &'static str) -> Doc {
         Doc { note, ..self }
+    }
+
+    pub const fn bounds(self, bounds: &'static str) -> Doc {
+        Doc { bounds, ..self }
     }
 
     /// Adds the fields of `T` as query parameters. May be called twice.

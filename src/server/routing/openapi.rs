@@ -77,7 +77,7 @@ fn operation(route: &Route, doc: &Doc, generator: &mut SchemaGenerator) -> Value
     let mut operation = json!({
         "operationId": operation_id(doc.summary),
         "summary": doc.summary,
-        "description": doc.note,
+        "description": format!("{}\n\n**Bounds.** {}", doc.note, doc.bounds).trim_start(),
         "tags": [doc.tag],
         "parameters": parameters(route, doc, generator),
         "responses": {"4XX": error, "5XX": error},

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::JSON;
 use super::ttl::FieldError;
 use super::write_json::put_json;
-use queen_auth::{AuthError, OriginError};
+use queen_auth::{AuthError, OriginError, ScopeDenied};
 use queen_http::{ParseError, ResponseHead, ResponseStyle, write_response};
 use queen_types::RequestError;
 
@@ -28,6 +28,7 @@ pub struct ApiError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
     BadRequest,
+    ScopeDenied,
     NameTooLong,
     /// The tenant header is missing or malformed.
     BadTenant,
@@ -215,6 +216,13 @@ impl From<AuthError> for ApiError {
     }
 }
 
+impl From<ScopeDenied> for ApiError {
+    #[cold]
+    fn from(err: ScopeDenied) -> ApiError {
+        ApiError::new(ErrorKind::ScopeDenied, err.to_string())
+    }
+}
+
 impl From<&ParseError> for ApiError {
     fn from(err: &ParseError) -> ApiError {
         ApiError::new(ErrorKind::Http { status: err.status, code: err.code }, err.text)
@@ -237,6 +245,7 @@ impl ErrorKind {
             ErrorKind::Origin(OriginError::CrossSite) => (403, "origin_not_allowed"),
             ErrorKind::Origin(OriginError::UnknownHost) => (403, "host_not_allowed"),
             ErrorKind::Auth(err) if err.is_forbidden() => (403, "forbidden"),
+            ErrorKind::ScopeDenied => (403, "scope_denied"),
             ErrorKind::Auth(_) => (401, "unauthorized"),
             ErrorKind::Rejected(err) => match **err {
                 RequestError::BadRequest { .. } => (400, "ephemeral_bad_request"),

@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 use super::access::Access;
 use super::crypto;
 use super::keys::KeyStore;
+use super::scope::{Action, Class, SCOPE_CLAIM, Scope, ScopeDenied};
 use super::settings::TokenSettings;
 use queen_http::Head;
 use queen_types::TenantId;
@@ -55,13 +56,16 @@ impl TokenVerifier {
         let header = jsonwebtoken::decode_header(token)?;
         let key = keys.find(header.kid.as_deref()).ok_or(AuthError::UnknownKey)?;
         let claims: Map<String, Value> = jsonwebtoken::decode(token, key, &self.validation)?.claims;
-        let subject = match claims.get("sub") {
+        let subject: Option<Arc<str>> = match claims.get("sub") {
             None | Some(Value::Null) => None,
             Some(Value::String(text)) if text.len() <= limits::SUBJECT_BYTES_MAX => {
                 Some(text.as_str().into())
             }
             Some(_) => return Err(AuthError::Claim("sub")),
         };
+        let scope = claims.get(SCOPE_CLAIM).map(|claim| {
+            Scope::parse(claim, subject.as_deref()).map(Arc::new).ok_or(AuthError::InvalidScope)
+        });
         let tenant = claims
             .get(&self.settings.tenant_claim)
             .map(|claim| claim.as_str().and_then(TenantId::parse).ok_or(AuthError::InvalidTenant));
@@ -74,6 +78,7 @@ impl TokenVerifier {
                 level: roles.fold(Access::Authenticated, add_roles),
                 subject,
                 tenant: tenant.transpose()?,
+                scope: scope.transpose()?,
             },
         })
     }
@@ -127,16 +132,33 @@ pub struct Principal {
     level: Access,
     subject: Option<Arc<str>>,
     tenant: Option<TenantId>,
+    scope: Option<Arc<Scope>>,
 }
 
 impl Principal {
     /// The principal of requests that are exempt from authentication.
     pub const UNCHECKED: Principal =
-        Principal { level: Access::Admin, subject: None, tenant: None };
+        Principal { level: Access::Admin, subject: None, tenant: None, scope: None };
 
     /// Restores a principal that another broker has authenticated.
     pub fn new(level: Access, subject: Option<Arc<str>>) -> Principal {
-        Principal { level, subject, tenant: None }
+        Principal { level, subject, tenant: None, scope: None }
+    }
+
+    pub fn with_scope(self, scope: Option<Arc<Scope>>) -> Principal {
+        Principal { scope, ..self }
+    }
+
+    /// `None` if the token is not limited to certain names.
+    #[inline]
+    pub fn scope(&self) -> Option<&Arc<Scope>> {
+        self.scope.as_ref()
+    }
+
+    /// Checks the token's scope, if it has one. The role must be checked separately.
+    #[inline]
+    pub fn permit(&self, class: Class, action: Action, name: &str) -> Result<(), ScopeDenied> {
+        self.scope.as_ref().map_or(Ok(()), |scope| scope.permit(class, action, name))
     }
 
     /// The tenant to which the token is bound. Only the broker that received the request knows it.
@@ -198,6 +220,12 @@ pub enum AuthError {
     UnknownKey,
     #[error("the token's tenant claim (JWT_TENANT_CLAIM) must be a UUID")]
     InvalidTenant,
+    #[error(
+        "token claim {SCOPE_CLAIM} is malformed; it must map ephemeral, durable or kv to produce, \
+         consume or manage, and those to arrays of names, which may end in * and may have {{sub}} \
+         if the token has a subject"
+    )]
+    InvalidScope,
     #[error(
         "token has no tenant claim (JWT_TENANT_CLAIM); add one, or set JWT_TRUST_TENANT_HEADER"
     )]

@@ -1,8 +1,10 @@
 //! Encodes a routed and authorized request for another broker.
 //!
-//! The payload is the route's methods, the tenant, the access level, the default pop timeout, three
-//! length-prefixed fields (subject, path, query) and the body. Headers are not included: the first
-//! broker has checked them.
+//! The payload is the route's methods, the tenant, the access level, the default pop timeout, four
+//! length-prefixed fields (subject, scope, path, query) and the body. Headers are not included: the
+//! first broker has checked them.
+
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -12,7 +14,7 @@ use queen_auth::{Access, Principal};
 use queen_types::{TenantId, TimerLimits};
 
 /// Room for the fixed-size fields and the length prefixes.
-const FIXED_BYTES: usize = 40;
+const FIXED_BYTES: usize = 44;
 
 pub(crate) fn encode(methods: MethodSet, request: &Request<'_>) -> Bytes {
     encode_with_body(methods, request, request.body.text)
@@ -20,8 +22,12 @@ pub(crate) fn encode(methods: MethodSet, request: &Request<'_>) -> Bytes {
 
 pub(super) fn encode_with_body(methods: MethodSet, request: &Request<'_>, body: &[u8]) -> Bytes {
     let subject = request.principal.subject();
+    let scope = request.principal.scope().map_or_else(Vec::new, |scope| {
+        serde_json::to_vec(&**scope).expect("a scope is valid JSON")
+    });
     let fields = [
         subject.map_or(&[][..], |subject| subject.as_bytes()),
+        &scope,
         request.raw_path,
         request.raw_query,
     ];
@@ -52,12 +58,16 @@ pub(crate) fn decode(mut payload: &[u8]) -> Option<(&'static Route, Request<'_>)
         payload.split_off(..length as usize)
     };
     let subject = str::from_utf8(field()?).ok()?;
+    let scope = match field()? {
+        [] => None,
+        json => Some(Arc::new(serde_json::from_slice(json).ok()?)),
+    };
     let raw_path = field()?;
     let raw_query = field()?;
     let route = router::find_forwarded(methods, raw_path)?;
     let request = Request {
         tenant,
-        principal: Principal::new(level, has_subject.then(|| subject.into())),
+        principal: Principal::new(level, has_subject.then(|| subject.into())).with_scope(scope),
         pattern: route.pattern,
         raw_path,
         raw_query,
@@ -77,7 +87,9 @@ mod tests {
     fn only_complete_payloads_decode() {
         let mut request =
             Request::for_test("/api/v1/pop/queue/{queue}", "/api/v1/pop/queue/q?batch=2", "");
-        request.principal = Principal::new(Access::Write, Some("alice".into()));
+        let claim = serde_json::json!({"durable": {"consume": ["{sub}.*"]}});
+        let scope = queen_auth::Scope::parse(&claim, Some("alice")).map(Arc::new);
+        request.principal = Principal::new(Access::Write, Some("alice".into())).with_scope(scope);
         let payload = encode(router::GET, &request);
         assert_eq!(format!("{:?}", decode(&payload).unwrap().1), format!("{request:?}"));
         assert!((0..payload.len()).all(|length| decode(&payload[..length]).is_none()));

@@ -1,0 +1,203 @@
+//! Permissions by name, from a token's optional `queen_scope` claim (docs/security.md#scopes).
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+pub const SCOPE_CLAIM: &str = "queen_scope";
+
+/// Stands for the token's subject in a pattern.
+const SUBJECT: &str = "{sub}";
+
+/// The kind of thing that a name refers to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Class {
+    Ephemeral,
+    Durable,
+    Kv,
+}
+
+/// What a token may do with a name. No action implies another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    Produce,
+    Consume,
+    Manage,
+}
+
+/// An exact name, or a prefix.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pattern {
+    /// With the subject filled in, and without the final `*`. Every character is literal.
+    pub text: String,
+    pub is_prefix: bool,
+}
+
+/// The names on which a token may act. It narrows the token's role, and never extends it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scope {
+    /// By class and action.
+    patterns: [[Vec<Pattern>; 3]; 3],
+}
+
+/// A token's scope does not permit a request.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the token's {SCOPE_CLAIM} claim does not permit {} on {} {name:?}; use a token that does",
+    .action.name(),
+    .class.noun()
+)]
+pub struct ScopeDenied {
+    pub class: Class,
+    pub action: Action,
+    pub name: Box<str>,
+}
+
+impl Class {
+    pub const ALL: [Class; 3] = [Class::Ephemeral, Class::Durable, Class::Kv];
+
+    /// The key in the claim.
+    pub fn name(self) -> &'static str {
+        match self {
+            Class::Ephemeral => "ephemeral",
+            Class::Durable => "durable",
+            Class::Kv => "kv",
+        }
+    }
+
+    fn noun(self) -> &'static str {
+        match self {
+            Class::Ephemeral => "ephemeral queue",
+            Class::Durable => "durable queue",
+            Class::Kv => "KV namespace",
+        }
+    }
+}
+
+impl Action {
+    pub const ALL: [Action; 3] = [Action::Produce, Action::Consume, Action::Manage];
+
+    /// The key in the claim.
+    pub fn name(self) -> &'static str {
+        match self {
+            Action::Produce => "produce",
+            Action::Consume => "consume",
+            Action::Manage => "manage",
+        }
+    }
+}
+
+impl Pattern {
+    /// The subject is filled in last, so that it cannot add a wildcard.
+    fn parse(pattern: &str, subject: Option<&str>) -> Option<Pattern> {
+        let prefix = pattern.strip_suffix('*');
+        let text = prefix.unwrap_or(pattern);
+        if pattern.is_empty() || text.contains('*') {
+            return None;
+        }
+        let text = if text.contains(SUBJECT) {
+            text.replace(SUBJECT, subject.filter(|subject| !subject.is_empty())?)
+        } else {
+            text.to_owned()
+        };
+        Some(Pattern { text, is_prefix: prefix.is_some() })
+    }
+
+    pub fn matches(&self, name: &str) -> bool {
+        if self.is_prefix { name.starts_with(&self.text) } else { name == self.text }
+    }
+}
+
+impl Scope {
+    /// Parses a claim of the form `{class: {action: [pattern]}}`. Returns `None` if it has anything
+    /// else, uses `{sub}` without a subject, or has more than 16 KiB of patterns once that is filled in.
+    pub fn parse(claim: &Value, subject: Option<&str>) -> Option<Scope> {
+        let mut scope = Scope::default();
+        let mut bytes_left: usize = 16 * 1024;
+        for (class, actions) in claim.as_object()? {
+            let class = Class::ALL.into_iter().find(|known| known.name() == class)?;
+            for (action, patterns) in actions.as_object()? {
+                let action = Action::ALL.into_iter().find(|known| known.name() == action)?;
+                for pattern in patterns.as_array()? {
+                    let pattern = Pattern::parse(pattern.as_str()?, subject)?;
+                    bytes_left = bytes_left.checked_sub(pattern.text.len())?;
+                    scope.patterns[class as usize][action as usize].push(pattern);
+                }
+            }
+        }
+        Some(scope)
+    }
+
+    pub fn patterns(&self, class: Class, action: Action) -> &[Pattern] {
+        &self.patterns[class as usize][action as usize]
+    }
+
+    pub fn allows(&self, class: Class, action: Action, name: &str) -> bool {
+        self.patterns(class, action).iter().any(|pattern| pattern.matches(name))
+    }
+
+    /// Whether listings and statistics may show a name, which any action on it permits.
+    pub fn reveals(&self, class: Class, name: &str) -> bool {
+        Action::ALL.into_iter().any(|action| self.allows(class, action, name))
+    }
+
+    /// Like [`Self::allows`], with an error that names what was denied.
+    pub fn permit(&self, class: Class, action: Action, name: &str) -> Result<(), ScopeDenied> {
+        if self.allows(class, action, name) {
+            return Ok(());
+        }
+        Err(ScopeDenied { class, action, name: name.into() })
+    }
+
+    /// Checks that the action is permitted on every name of the class, by the pattern `*`.
+    pub fn permit_all(&self, class: Class, action: Action) -> Result<(), ScopeDenied> {
+        // No other pattern matches the empty name.
+        if self.allows(class, action, "") {
+            return Ok(());
+        }
+        Err(ScopeDenied { class, action, name: "*".into() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn names_match_exactly_or_by_prefix() {
+        let claim = json!({"durable": {"produce": ["orders", "user.{sub}.*"], "manage": ["*"]}});
+        let scope = Scope::parse(&claim, Some("ada")).unwrap();
+        let may_produce = |name| scope.allows(Class::Durable, Action::Produce, name);
+        assert!(may_produce("orders") && may_produce("user.ada.inbox"));
+        assert!(!may_produce("orders2") && !may_produce("user.bob.inbox"));
+        assert!(!scope.allows(Class::Durable, Action::Consume, "orders"));
+        assert!(!scope.reveals(Class::Ephemeral, "orders"));
+        assert!(scope.permit_all(Class::Durable, Action::Manage).is_ok());
+        assert!(scope.permit_all(Class::Durable, Action::Produce).is_err());
+    }
+
+    #[test]
+    fn subject_cannot_add_a_wildcard() {
+        let scope = Scope::parse(&json!({"kv": {"consume": ["{sub}"]}}), Some("*")).unwrap();
+        assert!(scope.reveals(Class::Kv, "*") && !scope.reveals(Class::Kv, "config"));
+    }
+
+    #[test]
+    fn malformed_claims_are_rejected() {
+        let with_patterns = |patterns| json!({"kv": {"consume": patterns}});
+        for claim in [
+            json!(null),
+            json!("*"),
+            json!({"queues": {}}),
+            json!({"kv": {"read": []}}),
+            with_patterns(json!("*")),
+            with_patterns(json!([""])),
+            with_patterns(json!([1])),
+            with_patterns(json!(["a*b"])),
+            with_patterns(json!(["{sub}*"])),
+        ] {
+            assert_eq!(Scope::parse(&claim, None), None, "{claim}");
+        }
+    }
+}

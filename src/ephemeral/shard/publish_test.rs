@@ -219,7 +219,7 @@ fn burst_of_publishes_to_a_full_queue_needs_few_messages_between_shards() {
     }
     // Ten microseconds per event, so that no push times out while the others arrive.
     test.event_us = 10;
-    for partition in partitions().take(BURST) {
+    for partition in partitions().flat_map(|partition| [partition; 3]).take(BURST) {
         test.start(partition, push(partition, vec!["2".into()], true));
     }
     test.shard_messages = 0;

@@ -119,7 +119,7 @@ fn follower_does_not_forward_a_second_time() {
     const REJECTED: u8 = 3;
     let pair = Pair::start();
     // GET, zeros up to the last byte of the path length, the path and an empty query.
-    let payload = [&[0, 1][..], &[0; 33], &[11], b"/api/v1/dlq", &[0; 4]].concat();
+    let payload = [&[0, 1][..], &[0; 37], &[11], b"/api/v1/dlq", &[0; 4]].concat();
     let link = Dialer::new(&pair.follower, &pair.database).send(&request(&payload));
     assert_eq!(next_tag(&link), Some(REJECTED));
 }

@@ -7,12 +7,14 @@
 //!
 //! The receiver's own responses to peers do not count against that room. Otherwise two brokers
 //! could each wait for the other's credit.
+//!
+//! Both sides apply the share of the response's tenant, so its slow clients delay only its credits.
 
 use hashbrown::HashMap;
 
 use super::frame::Frame;
 use queen_types::limits::UNBUDGETED_BYTES;
-use queen_types::{BufferBudget, Charge, PeerSlot};
+use queen_types::{BufferBudget, Charge, PeerSlot, TenantId};
 
 /// The outstanding credits of one link, in both directions.
 pub(super) struct Credits {
@@ -20,8 +22,8 @@ pub(super) struct Credits {
     peer: PeerSlot,
     /// Budget charges for sent responses whose credit has not arrived, by request id.
     awaited: HashMap<u64, Charge>,
-    /// Request ids and sizes of received responses whose credit has not been returned.
-    owed: Vec<(u64, usize)>,
+    /// Request ids, tenants and sizes of received responses whose credit has not been returned.
+    owed: Vec<(u64, Option<TenantId>, usize)>,
 }
 
 impl Credits {
@@ -29,23 +31,27 @@ impl Credits {
         Credits { budget, peer, awaited: HashMap::new(), owed: Vec::new() }
     }
 
-    pub(super) fn on_send(&mut self, frame: &Frame) {
+    pub(super) fn on_send(&mut self, frame: &Frame, tenant: Option<TenantId>) {
         if let Some((id, bytes)) = large_response(frame) {
-            self.awaited.insert(id, self.budget.charge_for(Some(self.peer), bytes));
+            let charge = self.budget.for_tenant(tenant).charge_for(Some(self.peer), bytes);
+            self.awaited.insert(id, charge);
         }
     }
 
-    pub(super) fn on_receive(&mut self, frame: &Frame) {
-        if let Frame::Credit { id } = frame {
-            self.awaited.remove(id);
-        }
-        self.owed.extend(large_response(frame));
+    pub(super) fn on_credit(&mut self, id: u64) {
+        self.awaited.remove(&id);
+    }
+
+    pub(super) fn on_receive(&mut self, frame: &Frame, tenant: Option<TenantId>) {
+        self.owed.extend(large_response(frame).map(|(id, bytes)| (id, tenant, bytes)));
     }
 
     /// Takes the credits that can be returned now.
     pub(super) fn take_due(&mut self) -> Vec<Frame> {
-        let due = self.owed.extract_if(.., |(_, bytes)| self.budget.allows_ignoring_peers(*bytes));
-        due.map(|(id, _)| Frame::Credit { id }).collect()
+        let due = self.owed.extract_if(.., |(_, tenant, bytes)| {
+            self.budget.for_tenant(*tenant).allows_ignoring_peers(*bytes)
+        });
+        due.map(|(id, ..)| Frame::Credit { id }).collect()
     }
 }
 
@@ -71,14 +77,36 @@ mod tests {
             let budget = BufferBudget::new(1 << 20);
             let [mut inbound, mut outbound] =
                 [1, 2].map(|member| Credits::new(budget.clone(), PeerSlot::of(member)));
-            (0..20).for_each(|id| inbound.on_send(&frame(id)));
+            (0..20).for_each(|id| inbound.on_send(&frame(id), None));
             assert!(!budget.allows(bytes));
 
             let for_client = budget.charge(2 << 20);
-            outbound.on_receive(&frame(7));
+            outbound.on_receive(&frame(7), None);
             assert_eq!(outbound.take_due(), []);
             drop(for_client);
             assert_eq!(outbound.take_due(), [Frame::Credit { id: 7 }]);
         }
+    }
+
+    #[test]
+    fn slow_tenant_uses_up_only_its_own_credits() {
+        const BYTES: usize = 2 << 20;
+        let response = PeerResponse { http: vec![0; BYTES].into(), lease_id: None };
+        let frame = |id| Frame::Response { id, response: response.clone() };
+        let [slow, other] = [1, 2].map(|number| Some(TenantId::from_u128(number)));
+        let peer = PeerSlot::of(1);
+        let budget = BufferBudget::with_tenancy(32 * BYTES, true);
+        let mut credits = Credits::new(budget.clone(), peer);
+
+        let unread = budget.for_tenant(slow).charge(12 * BYTES);
+        credits.on_receive(&frame(1), slow);
+        credits.on_receive(&frame(2), other);
+        assert_eq!(credits.take_due(), [Frame::Credit { id: 2 }]);
+        drop(unread);
+        assert_eq!(credits.take_due(), [Frame::Credit { id: 1 }]);
+
+        let may_send = |tenant| budget.for_tenant(tenant).allowed_bytes_for(Some(peer)) >= BYTES;
+        (0..6).for_each(|id| credits.on_send(&frame(id), slow));
+        assert_eq!([slow, other].map(may_send), [false, true]);
     }
 }

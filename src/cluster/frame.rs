@@ -11,8 +11,11 @@ use uuid::Uuid;
 /// Largest frame accepted.
 const FRAME_BYTES_MAX: usize = 1 << 31;
 
-/// Memory for a whole frame is reserved once this much of it has arrived.
+/// Memory for the rest of a frame is reserved once this much of it has arrived.
 const RESERVE_AFTER_BYTES: usize = 1 << 20;
+/// The most that is reserved because of a frame's declared length. It covers a body of the default
+/// maximum size. Beyond it, the buffer doubles as the frame arrives.
+const RESERVE_BYTES_MAX: usize = 64 << 20;
 const LENGTH_BYTES: usize = size_of::<u32>();
 
 const CREDIT: u8 = 0;
@@ -223,10 +226,11 @@ impl Decoder {
             let [FRAGMENT, part @ ..] = &bytes[..] else {
                 return Frame::decode(bytes).map(Some);
             };
-            if self.fragments.len() > RESERVE_AFTER_BYTES {
+            let received = self.fragments.len();
+            if received > RESERVE_AFTER_BYTES && received + part.len() > self.fragments.capacity() {
                 // Growing in steps would copy the frame. `split_frame` has checked the length.
                 let length = LENGTH_BYTES + (&self.fragments[..]).get_u32() as usize;
-                self.fragments.reserve(length - self.fragments.len());
+                self.fragments.reserve((length - received).min(RESERVE_BYTES_MAX));
             }
             self.fragments.put_slice(part);
             if let Some(bytes) = split_frame(&mut self.fragments)? {
@@ -296,6 +300,16 @@ mod tests {
         for bytes in [&[0, 0, 0, 0][..], &[0, 0, 0, 1, 99], &[0, 0, 0, 2, CANCEL, 1], &[255; 4]] {
             assert!(Decoder::default().next(&mut bytes.into()).is_err(), "{bytes:?}");
         }
+    }
+
+    #[test]
+    fn declared_length_reserves_limited_memory() {
+        let mut input = BytesMut::new();
+        encode_fragment(&(FRAME_BYTES_MAX as u32).to_be_bytes()[..], &mut input);
+        (0..4).for_each(|_| encode_fragment(&vec![0; RESERVE_AFTER_BYTES][..], &mut input));
+        let mut decoder = Decoder::default();
+        assert_eq!(decoder.next(&mut input).unwrap(), None);
+        assert!(decoder.fragments.capacity() < 2 * RESERVE_BYTES_MAX);
     }
 
     proptest! {

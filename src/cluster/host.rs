@@ -4,7 +4,7 @@
 use uuid::Uuid;
 
 use super::{PeerRequest, PeerResponse};
-use queen_types::{BufferBudgets, LogGroup, RequestId};
+use queen_types::{BufferBudgets, LogGroup, RequestId, TenantId};
 
 /// The callbacks through which forwarding uses the server on one core.
 pub trait Host {
@@ -31,6 +31,11 @@ pub trait Host {
     fn fail(&self, request_id: RequestId, payload: &[u8], error: LeaderError);
 
     fn budgets(&self) -> BufferBudgets;
+
+    /// The tenant of a request, or `None` if the broker has no tenants.
+    fn tenant(&self, _payload: &[u8]) -> Option<TenantId> {
+        None
+    }
 
     /// Returns the state of the spool for a push to the partitions with these hashes.
     fn spool_state(&self, log_group: LogGroup, partitions: &[u64]) -> SpoolState;

@@ -19,7 +19,7 @@ use super::link::{CHUNK_BYTES, Link};
 use super::view::PeerStatus;
 use super::{Cluster, Handshake, Host, LeaderError};
 use queen_runtime::{self as runtime, Stream};
-use queen_types::RequestId;
+use queen_types::{RequestId, TenantId};
 
 /// How long shutdown waits for peers to collect their responses and disconnect.
 const DRAIN_TIMEOUT_MS: u64 = 3_000;
@@ -62,24 +62,24 @@ struct InFlight {
 
 struct InboundRequest {
     id: u64,
+    tenant: Option<TenantId>,
     is_half_closed: bool,
 }
 
 impl InFlight {
     /// Returns the request's number, or `None` if `id` is already in flight.
-    fn insert(&mut self, id: u64) -> Option<u64> {
+    fn insert(&mut self, id: u64, tenant: Option<TenantId>) -> Option<u64> {
         self.last_number += 1;
         self.numbers_by_id.try_insert(id, self.last_number).ok()?;
-        let request = InboundRequest { id, is_half_closed: false };
+        let request = InboundRequest { id, tenant, is_half_closed: false };
         self.by_number.insert(self.last_number, request);
         Some(self.last_number)
     }
 
-    /// Removes a request and returns its id.
-    fn complete(&mut self, number: u64) -> Option<u64> {
-        let id = self.by_number.remove(&number)?.id;
-        self.numbers_by_id.remove(&id);
-        Some(id)
+    fn complete(&mut self, number: u64) -> Option<InboundRequest> {
+        let request = self.by_number.remove(&number)?;
+        self.numbers_by_id.remove(&request.id);
+        Some(request)
     }
 
     /// Removes a request and returns its number.
@@ -166,6 +166,12 @@ impl Inbound {
         self.cluster.inbound_links.load(Ordering::Relaxed) > 0
     }
 
+    /// The [`Host::tenant`] of an unfinished request.
+    pub fn tenant(&self, request_id: RequestId) -> Option<TenantId> {
+        let peer = Rc::clone(self.peers.borrow().get(&request_id.generation)?);
+        peer.in_flight.borrow().by_number.get(&request_id.request)?.tenant
+    }
+
     /// Sends the response to a forwarded request. Returns `false` if it is no longer awaited.
     pub fn respond(&self, request_id: RequestId, response: PeerResponse) -> bool {
         self.complete(request_id, |id| Frame::Response { id, response })
@@ -213,7 +219,8 @@ impl Inbound {
 
     fn complete(&self, request_id: RequestId, frame_for: impl FnOnce(u64) -> Frame) -> bool {
         if let Some(peer) = self.peers.borrow().get(&request_id.generation)
-            && let Some(id) = peer.in_flight.borrow_mut().complete(request_id.request)
+            && let Some(InboundRequest { id, tenant, .. }) =
+                peer.in_flight.borrow_mut().complete(request_id.request)
             && peer.link.is_open()
         {
             let frame = frame_for(id);
@@ -223,7 +230,7 @@ impl Inbound {
             {
                 peer.link.send(&Frame::Announce { id });
             }
-            peer.link.send(&frame);
+            peer.link.respond(tenant, &frame);
             return true;
         }
         false
@@ -279,10 +286,11 @@ impl Inbound {
         let request_id = |number| RequestId::forwarded(self.core, generation, number);
         match frame {
             Frame::Request { id, request } => {
-                let Some(number) = peer.in_flight.borrow_mut().insert(id) else {
+                let tenant = self.host.tenant(&request.payload);
+                let Some(number) = peer.in_flight.borrow_mut().insert(id, tenant) else {
                     return Err(frame::protocol_error());
                 };
-                if peer.link.is_congested(0) {
+                if peer.link.is_congested(tenant, 0) {
                     // Large responses are limited by the response budget instead.
                     self.host.fail(request_id(number), &request.payload, LeaderError::Overloaded);
                 } else {

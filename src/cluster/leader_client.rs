@@ -28,10 +28,11 @@ use uuid::Uuid;
 
 use super::link::CHUNK_BYTES;
 use super::outbound::{ForwardOutcome, Outbound};
+use super::tenant_bytes::TenantBytes;
 use super::view::State;
 use super::{Cluster, Decoded, Host, LeaderError, NO_LEADER, PeerRequest, Role, SpoolState};
 use queen_runtime::{self as runtime, Notify};
-use queen_types::{LogGroup, MonoTime, RequestId};
+use queen_types::{LogGroup, MonoTime, RequestId, TenantId};
 
 /// How long a request waits for a usable leader. Covers the election after a shutdown or a crash.
 const REROUTE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -90,12 +91,13 @@ struct Requests {
     queue: BTreeMap<u64, RequestId>,
     next_sequence: u64,
     /// Memory used by `pending`.
-    bytes: usize,
+    bytes: TenantBytes,
 }
 
 struct Pending {
     /// Arrival order, and the request's id on a link.
     sequence: u64,
+    tenant: Option<TenantId>,
     kind: RequestKind,
     payload: Bytes,
     decoded: Decoded,
@@ -159,12 +161,13 @@ impl LeaderClient {
         decoded: Decoded,
     ) {
         let share = if payload.len() > CHUNK_BYTES { 1 } else { 2 };
-        if self.requests.borrow().bytes > share * PENDING_BYTES_MAX
-            || self.link().is_some_and(|link| link.is_congested(payload.len()))
+        let tenant = self.host.tenant(&payload);
+        if self.requests.borrow().bytes.is_full(tenant, share * PENDING_BYTES_MAX)
+            || self.link().is_some_and(|link| link.is_congested(tenant, payload.len()))
         {
             return self.host.fail(request_id, &payload, LeaderError::Overloaded);
         }
-        self.requests.borrow_mut().insert(request_id, kind, payload, decoded);
+        self.requests.borrow_mut().insert(request_id, tenant, kind, payload, decoded);
         self.wake.notify();
     }
 
@@ -297,6 +300,7 @@ impl LeaderClient {
             let Some(pending) = requests.pending.get(&request_id) else {
                 continue;
             };
+            let tenant = pending.tenant;
             let request = PeerRequest {
                 payload: pending.payload.clone(),
                 connection: request_id.connection,
@@ -309,7 +313,7 @@ impl LeaderClient {
             match self.choose_action(pending, &state, now) {
                 Action::Send(link) if requests.keeps_order(request_id, Some(&link)) => {
                     let sequence = requests.mark_sent(request_id, &link);
-                    link.send(sequence, request_id, request);
+                    link.send(sequence, request_id, tenant, request);
                 }
                 Action::ExecuteLocally if requests.keeps_order(request_id, None) => {
                     let decoded = requests.remove(request_id).and_then(|pending| pending.decoded);
@@ -365,16 +369,18 @@ impl Requests {
     fn insert(
         &mut self,
         request_id: RequestId,
+        tenant: Option<TenantId>,
         kind: RequestKind,
         payload: Bytes,
         decoded: Decoded,
     ) {
         let sequence = self.next_sequence;
         self.next_sequence += 1;
-        self.bytes += size_of::<Pending>() + payload.len();
+        self.bytes.add(tenant, size_of::<Pending>() + payload.len());
         self.queue.insert(sequence, request_id);
         let pending = Pending {
             sequence,
+            tenant,
             kind,
             payload,
             decoded,
@@ -407,7 +413,7 @@ impl Requests {
     fn remove(&mut self, request_id: RequestId) -> Option<Pending> {
         let pending = self.pending.remove(&request_id)?;
         self.queue.remove(&pending.sequence);
-        self.bytes -= size_of::<Pending>() + pending.payload.len();
+        self.bytes.subtract(pending.tenant, size_of::<Pending>() + pending.payload.len());
         Some(pending)
     }
 

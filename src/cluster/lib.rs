@@ -34,6 +34,7 @@ mod reachability;
 mod settlement;
 mod spool_reports;
 mod store;
+mod tenant_bytes;
 #[doc(hidden)]
 pub mod testing;
 mod view;

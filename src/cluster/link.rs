@@ -15,8 +15,9 @@ use uuid::Uuid;
 
 use super::credits::Credits;
 use super::frame::{self, Decoder, Frame};
+use super::tenant_bytes::TenantBytes;
 use queen_runtime::{self as runtime, Notify, Stream};
-use queen_types::{BufferBudget, BufferBudgets, Charge, MonoTime, PeerSlot};
+use queen_types::{BufferBudget, BufferBudgets, Charge, MonoTime, PeerSlot, TenantId};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -44,8 +45,9 @@ pub(super) struct Link {
     writer: Stream,
     queue: RefCell<SendQueue>,
     credits: RefCell<Credits>,
-    /// Counts the unsent requests on the links of all cores to this peer.
-    request_share: BufferBudget,
+    /// The peer's share of this counts the unsent requests on the links of all cores to it.
+    requests: BufferBudget,
+    peer: PeerSlot,
     wake_writer: Notify,
     /// Time since the last input. It is advanced per ping rather than by the clock, so a pause of
     /// this process does not count.
@@ -69,7 +71,8 @@ impl Link {
             writer: stream,
             queue: RefCell::default(),
             credits: RefCell::new(Credits::new(budgets.responses, peer)),
-            request_share: budgets.requests.share(peer).clone(),
+            requests: budgets.requests,
+            peer,
             wake_writer: Notify::new(),
             silence: Cell::default(),
             last_input: Cell::new(runtime::now()),
@@ -94,36 +97,49 @@ impl Link {
 
     /// Queues a frame that may overtake larger ones.
     pub(super) fn send(&self, frame: &Frame) {
-        self.enqueue(None, frame);
+        self.enqueue(None, None, frame);
+    }
+
+    /// Like [`Self::send`], for the outcome of a tenant's request.
+    pub(super) fn respond(&self, tenant: Option<TenantId>, frame: &Frame) {
+        self.enqueue(None, tenant, frame);
+    }
+
+    /// Arranges the credit for a received frame, if it needs one.
+    pub(super) fn owe_credit(&self, tenant: Option<TenantId>, frame: &Frame) {
+        self.credits.borrow_mut().on_receive(frame, tenant);
     }
 
     /// Queues a frame without waking the writer. It is written with the next frame or ping.
     pub(super) fn send_later(&self, frame: &Frame) {
-        self.queue.borrow_mut().push(None, frame, Charge::NONE);
+        self.queue.borrow_mut().push(None, None, frame, Charge::NONE);
     }
 
     /// Queues a frame behind all earlier frames for the same client connection.
-    pub(super) fn send_ordered(&self, connection: u32, frame: &Frame) {
-        self.enqueue(Some(connection), frame);
+    pub(super) fn send_ordered(&self, connection: u32, tenant: Option<TenantId>, frame: &Frame) {
+        self.enqueue(Some(connection), tenant, frame);
     }
 
-    fn enqueue(&self, connection: Option<u32>, frame: &Frame) {
+    fn enqueue(&self, connection: Option<u32>, tenant: Option<TenantId>, frame: &Frame) {
         let mut queue = self.queue.borrow_mut();
         if queue.bytes() > UNSENT_BYTES_MAX {
             self.close("the peer reads too slowly");
         }
         let charge = match frame {
-            Frame::Request { request, .. } => self.request_share.charge(request.payload.len()),
+            Frame::Request { request, .. } => {
+                self.requests.for_tenant(tenant).share(self.peer).charge(request.payload.len())
+            }
             _ => Charge::NONE,
         };
-        queue.push(connection, frame, charge);
-        self.credits.borrow_mut().on_send(frame);
+        queue.push(connection, tenant, frame, charge);
+        self.credits.borrow_mut().on_send(frame, tenant);
         self.wake_writer.notify();
     }
 
     /// Whether to reject a request that would add a frame of `bytes`.
-    pub(super) fn is_congested(&self, bytes: usize) -> bool {
-        self.queue.borrow().is_congested(bytes) || !self.request_share.allows(bytes)
+    pub(super) fn is_congested(&self, tenant: Option<TenantId>, bytes: usize) -> bool {
+        self.queue.borrow().is_congested(tenant, bytes)
+            || !self.requests.for_tenant(tenant).share(self.peer).allows(bytes)
     }
 
     /// Whether a large frame for this client connection has not been written completely.
@@ -193,9 +209,10 @@ impl Link {
             self.silence.take();
             self.last_input.set(runtime::now());
             while let Some(frame) = decoder.next(&mut input)? {
-                self.credits.borrow_mut().on_receive(&frame);
-                if !matches!(frame, Frame::Ping | Frame::Credit { .. }) {
-                    on_frame(frame)?;
+                match frame {
+                    Frame::Ping => {}
+                    Frame::Credit { id } => self.credits.borrow_mut().on_credit(id),
+                    frame => on_frame(frame)?,
                 }
             }
             let credits = self.credits.borrow_mut().take_due();
@@ -247,37 +264,45 @@ impl Link {
 #[derive(Default)]
 struct SendQueue {
     small: BytesMut,
+    small_bytes: TenantBytes,
     /// The leases of the responses in `small`, to release if the link closes first.
     small_leases: Vec<Uuid>,
     /// The budget charges of the requests in `small`.
     small_charges: Vec<Charge>,
     /// Large frames, and small ones that must not overtake them.
     bulk: VecDeque<BulkFrame>,
-    bulk_bytes: usize,
+    bulk_bytes: TenantBytes,
 }
 
 struct BulkFrame {
     unsent: Chain<BytesMut, Bytes>,
     connection: Option<u32>,
+    tenant: Option<TenantId>,
     lease_id: Option<Uuid>,
     _charge: Charge,
 }
 
 impl SendQueue {
     fn bytes(&self) -> usize {
-        self.small.len() + self.bulk_bytes
+        self.small_bytes.total() + self.bulk_bytes.total()
     }
 
-    fn is_congested(&self, bytes: usize) -> bool {
-        let lane_bytes = if bytes > CHUNK_BYTES { self.bulk_bytes } else { self.small.len() };
-        lane_bytes > CONGESTED_BYTES || self.bytes() > SATURATED_BYTES
+    fn is_congested(&self, tenant: Option<TenantId>, bytes: usize) -> bool {
+        let lane = if bytes > CHUNK_BYTES { &self.bulk_bytes } else { &self.small_bytes };
+        lane.is_full(tenant, CONGESTED_BYTES) || self.bytes() > SATURATED_BYTES
     }
 
     fn has_bulk(&self, connection: u32) -> bool {
         self.bulk.iter().any(|frame| frame.connection == Some(connection))
     }
 
-    fn push(&mut self, connection: Option<u32>, frame: &Frame, charge: Charge) {
+    fn push(
+        &mut self,
+        connection: Option<u32>,
+        tenant: Option<TenantId>,
+        frame: &Frame,
+        charge: Charge,
+    ) {
         let lease_id = match frame {
             Frame::Response { response, .. } => response.lease_id,
             _ => None,
@@ -287,10 +312,18 @@ impl SendQueue {
             let mut head = BytesMut::new();
             frame.encode_head(&mut head);
             let unsent = head.chain(frame.body().clone());
-            self.bulk_bytes += unsent.remaining();
-            self.bulk.push_back(BulkFrame { unsent, connection, lease_id, _charge: charge });
+            self.bulk_bytes.add(tenant, unsent.remaining());
+            self.bulk.push_back(BulkFrame {
+                unsent,
+                connection,
+                tenant,
+                lease_id,
+                _charge: charge,
+            });
         } else {
+            let start = self.small.len();
             frame.encode(&mut self.small);
+            self.small_bytes.add(tenant, self.small.len() - start);
             self.small_leases.extend(lease_id);
             self.small_charges.extend((charge.bytes() > 0).then_some(charge));
         }
@@ -300,16 +333,17 @@ impl SendQueue {
     fn next_write(&mut self, output: &mut BytesMut) {
         output.clear();
         mem::swap(output, &mut self.small);
+        self.small_bytes.clear();
         self.small_leases.clear();
         self.small_charges.clear();
         let mut budget = CHUNK_BYTES;
         while budget > 0
-            && let Some(BulkFrame { unsent, .. }) = self.bulk.front_mut()
+            && let Some(BulkFrame { unsent, tenant, .. }) = self.bulk.front_mut()
         {
             let count = unsent.remaining().min(budget);
             frame::encode_fragment(unsent.take(count), output);
             budget -= count;
-            self.bulk_bytes -= count;
+            self.bulk_bytes.subtract(*tenant, count);
             if !unsent.has_remaining() {
                 self.bulk.pop_front();
             }
@@ -329,9 +363,28 @@ mod tests {
         let frame = Frame::Request { id: 1, request };
         let mut queue = SendQueue::default();
         for rejects_small in [false, false, false, false, true] {
-            queue.push(Some(1), &frame, Charge::NONE);
-            assert!(queue.is_congested(CHUNK_BYTES + 1));
-            assert_eq!(queue.is_congested(CHUNK_BYTES), rejects_small);
+            queue.push(Some(1), None, &frame, Charge::NONE);
+            assert!(queue.is_congested(None, CHUNK_BYTES + 1));
+            assert_eq!(queue.is_congested(None, CHUNK_BYTES), rejects_small);
+        }
+    }
+
+    #[test]
+    fn one_tenant_leaves_room_in_each_lane() {
+        let [greedy, other] = [1, 2].map(|number| Some(TenantId::from_u128(number)));
+        for bytes in [CHUNK_BYTES, 2 * CHUNK_BYTES] {
+            let payload = vec![0; bytes].into();
+            let request = PeerRequest { payload, waited_ms: 0, connection: 1 };
+            let frame = Frame::Request { id: 1, request };
+            let mut queue = SendQueue::default();
+            while !queue.is_congested(greedy, bytes) {
+                queue.push(None, greedy, &frame, Charge::NONE);
+            }
+            assert!(!queue.is_congested(other, bytes));
+            while queue.bytes() > 0 {
+                queue.next_write(&mut BytesMut::new());
+            }
+            assert!(!queue.is_congested(greedy, bytes));
         }
     }
 
@@ -345,10 +398,10 @@ mod tests {
         let mut queue = SendQueue::default();
         let mut input = BytesMut::new();
         let mut output = BytesMut::new();
-        queue.push(Some(1), &large, Charge::NONE);
+        queue.push(Some(1), None, &large, Charge::NONE);
         queue.next_write(&mut input);
-        queue.push(Some(1), &same, Charge::NONE);
-        queue.push(Some(2), &other, Charge::NONE);
+        queue.push(Some(1), None, &same, Charge::NONE);
+        queue.push(Some(2), None, &other, Charge::NONE);
         while queue.bytes() > 0 {
             queue.next_write(&mut output);
             input.extend_from_slice(&output);

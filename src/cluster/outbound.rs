@@ -16,7 +16,7 @@ use super::link::Link;
 use super::view::{Member, View};
 use queen_http::response_head_len;
 use queen_runtime::{self as runtime, Notifier, Stream, WakeReceiver};
-use queen_types::{BufferBudgets, MonoTime, PeerSlot, RequestId};
+use queen_types::{BufferBudgets, MonoTime, PeerSlot, RequestId, TenantId};
 
 /// How long a retired link waits for outstanding responses.
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,8 +62,8 @@ impl Drop for RemoteDelivery {
 pub(super) struct Outbound {
     pub(super) peer: Member,
     link: Rc<Link>,
-    /// Maps a request's id on the link to its local id.
-    in_flight: RefCell<HashMap<u64, RequestId>>,
+    /// Maps a request's id on the link to its local id and its tenant.
+    in_flight: RefCell<HashMap<u64, (RequestId, Option<TenantId>)>>,
     /// Unconfirmed cancellations. Each may still get a response with messages to release.
     cancelled: RefCell<HashSet<u64>>,
     /// Requests whose large responses are on their way.
@@ -127,27 +127,33 @@ impl Outbound {
         self.link.is_stalled(now)
     }
 
-    pub(super) fn is_congested(&self, bytes: usize) -> bool {
-        self.link.is_congested(bytes)
+    pub(super) fn is_congested(&self, tenant: Option<TenantId>, bytes: usize) -> bool {
+        self.link.is_congested(tenant, bytes)
     }
 
     /// Sends a request under an `id` that is not in flight on this link.
-    pub(super) fn send(&self, id: u64, request_id: RequestId, request: PeerRequest) {
-        self.in_flight.borrow_mut().insert(id, request_id);
-        self.link.send_ordered(request_id.connection, &Frame::Request { id, request });
+    pub(super) fn send(
+        &self,
+        id: u64,
+        request_id: RequestId,
+        tenant: Option<TenantId>,
+        request: PeerRequest,
+    ) {
+        self.in_flight.borrow_mut().insert(id, (request_id, tenant));
+        self.link.send_ordered(request_id.connection, tenant, &Frame::Request { id, request });
     }
 
     /// Cancels a request. No outcome is reported for it.
     pub(super) fn cancel(&self, id: u64) {
-        if let Some(request_id) = self.in_flight.borrow_mut().remove(&id) {
-            self.link.send_ordered(request_id.connection, &Frame::Cancel { id });
+        if let Some((request_id, tenant)) = self.in_flight.borrow_mut().remove(&id) {
+            self.link.send_ordered(request_id.connection, tenant, &Frame::Cancel { id });
             self.cancelled.borrow_mut().insert(id);
         }
     }
 
     pub(super) fn half_close(&self, id: u64) {
-        if let Some(request_id) = self.in_flight.borrow().get(&id) {
-            self.link.send_ordered(request_id.connection, &Frame::HalfClose { id });
+        if let Some((request_id, tenant)) = self.in_flight.borrow().get(&id) {
+            self.link.send_ordered(request_id.connection, *tenant, &Frame::HalfClose { id });
         }
     }
 
@@ -156,7 +162,8 @@ impl Outbound {
     pub(super) fn should_cancel(&self, id: u64, is_safe_to_cancel: bool, now: MonoTime) -> bool {
         let expects_messages =
             self.announced.borrow().contains(&id) || now < self.may_overrun_until.get();
-        let is_sent = |request_id: &RequestId| !self.link.is_sending(request_id.connection);
+        let is_sent =
+            |(request_id, _): &(RequestId, _)| !self.link.is_sending(request_id.connection);
         (self.link.is_stalled(now) || (is_safe_to_cancel && !expects_messages))
             && self.in_flight.borrow().get(&id).is_some_and(is_sent)
     }
@@ -196,6 +203,10 @@ impl Outbound {
     }
 
     fn on_frame(&self, frame: Frame, report: impl Fn(RequestId, ForwardOutcome)) -> io::Result<()> {
+        if let Frame::Response { id, .. } = &frame {
+            let tenant = self.in_flight.borrow().get(id).and_then(|(_, tenant)| *tenant);
+            self.link.owe_credit(tenant, &frame);
+        }
         match frame {
             Frame::Response { response, .. } if !has_http_head(&response.http) => {
                 return Err(frame::protocol_error());
@@ -227,7 +238,7 @@ impl Outbound {
     fn take(&self, id: u64) -> Option<RequestId> {
         self.cancelled.borrow_mut().remove(&id);
         self.announced.borrow_mut().remove(&id);
-        self.in_flight.borrow_mut().remove(&id)
+        self.in_flight.borrow_mut().remove(&id).map(|(request_id, _)| request_id)
     }
 
     fn close_if_drained(&self) {
@@ -274,7 +285,7 @@ mod tests {
             let outbound = Outbound::new(peer, stream, BufferBudgets::default()).unwrap();
             for id in 0..2 {
                 let request = PeerRequest { payload: "".into(), waited_ms: 0, connection: 0 };
-                outbound.send(id, RequestId::part(0, id), request);
+                outbound.send(id, RequestId::part(0, id), None, request);
             }
             outbound.run(|request_id, outcome| report(&outbound, request_id, outcome)).await;
         };

@@ -20,6 +20,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::outbound::{ForwardOutcome, Outbound, RemoteDelivery};
+use super::tenant_bytes::TenantBytes;
 use super::view::{Member, View};
 use super::{Cluster, Decoded, Host, PeerRequest};
 use queen_runtime::{self as runtime, Notify};
@@ -149,7 +150,7 @@ struct Waiting {
     /// The placement at the last retry. If it has changed since, `owners` may be out of date.
     placement: Arc<Placement>,
     charges: Vec<Charge>,
-    bytes: usize,
+    bytes: TenantBytes,
 }
 
 impl OwnerClient {
@@ -218,17 +219,23 @@ impl OwnerClient {
         if self.must_wait(request_id, member, now) {
             return self.wait(request, member, now);
         }
+        let tenant = self.host.tenant(&request.payload);
         let waited_ms = now.since(request.received_at).as_millis() as u32;
         let for_peer =
             |payload| PeerRequest { payload, waited_ms, connection: request_id.connection };
         match member.map(|member| self.link_for(&request, member, now)) {
             None => self.host.execute_part(id, &for_peer(request.payload), request.decoded),
             Some(None) => self.wait(request, member, now),
-            Some(Some(link)) if link.is_congested(request.payload.len()) => {
+            Some(Some(link)) if link.is_congested(tenant, request.payload.len()) => {
                 self.host.on_error(id, OwnerError::Overloaded)
             }
             Some(Some(link)) => {
-                link.send(id, RequestId { request: id, ..request_id }, for_peer(request.payload));
+                link.send(
+                    id,
+                    RequestId { request: id, ..request_id },
+                    tenant,
+                    for_peer(request.payload),
+                );
                 self.in_flight
                     .borrow_mut()
                     .insert(id, InFlight { link, deadline, is_safe_to_cancel });
@@ -340,15 +347,16 @@ impl OwnerClient {
         if now >= end.min(request.deadline.unwrap_or(MonoTime::NEVER)) {
             return self.host.on_error(request.id, OwnerError::Unreachable);
         }
+        let tenant = self.host.tenant(&request.payload);
         let charge = owner.map_or(Some(Charge::NONE), |owner| {
             let requests = self.host.budgets().requests;
-            requests.share(PeerSlot::of(owner)).try_charge(request.payload.len())
+            requests.for_tenant(tenant).share(PeerSlot::of(owner)).try_charge(request.payload.len())
         });
-        if charge.is_none() || self.waiting.borrow().bytes > WAITING_BYTES_MAX {
+        if charge.is_none() || self.waiting.borrow().bytes.is_full(tenant, WAITING_BYTES_MAX) {
             return self.host.on_error(request.id, OwnerError::Overloaded);
         }
         let mut waiting = self.waiting.borrow_mut();
-        waiting.bytes += size_of::<OwnerRequest>() + request.payload.len();
+        waiting.bytes.add(tenant, size_of::<OwnerRequest>() + request.payload.len());
         waiting.charges.extend(charge);
         waiting.owners.entry(request.request_id.connection).or_default().insert(owner);
         waiting.requests.push(request);

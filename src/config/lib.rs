@@ -14,6 +14,8 @@ mod pinning;
 mod secret;
 mod settings;
 mod variables;
+#[cfg(test)]
+mod worst_case_test;
 
 pub use cgroup::CgroupLimits;
 pub use database::{DatabaseChoice, DurableConfig};
@@ -69,6 +71,8 @@ pub struct ServerConfig {
     pub max_body_bytes: usize,
     pub request_buffer_bytes: usize,
     pub response_buffer_bytes: usize,
+    /// Total for all shards.
+    pub connection_buffer_bytes: usize,
     pub min_transfer_bytes_per_s: u64,
     /// Limits the time to receive the headers, and each pause within a body.
     pub head_timeout_ms: u64,

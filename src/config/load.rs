@@ -129,6 +129,7 @@ impl Loader {
             max_body_bytes: server.max_body_bytes as usize,
             request_buffer_bytes: server.request_buffer_bytes as usize,
             response_buffer_bytes: server.response_buffer_bytes as usize,
+            connection_buffer_bytes: server.connection_buffer_bytes as usize,
             min_transfer_bytes_per_s: server.min_transfer_bytes_per_s,
             head_timeout_ms: server.head_timeout_ms,
             idle_timeout_ms: server.idle_timeout_ms,

@@ -98,6 +98,11 @@ pub(super) struct ServerArgs {
     #[arg(long, env = "QUEEN_RESPONSE_BUFFER_BYTES", default_value = "268435456")]
     #[arg(value_parser = integer(1 << 20, 1 << 42))]
     pub response_buffer_bytes: u64,
+    /// Memory for pipelined requests and large read buffers, divided among the shards. When it is
+    /// used up, each connection and session runs one request at a time.
+    #[arg(long, env = "QUEEN_CONNECTION_BUFFER_BYTES", default_value = "536870912")]
+    #[arg(value_parser = integer(1 << 20, 1 << 42))]
+    pub connection_buffer_bytes: u64,
     /// Lowest sustained rate at which a client may send a body or read a response.
     #[arg(long, env = "QUEEN_MIN_TRANSFER_BYTES_PER_S", default_value = "65536")]
     #[arg(value_parser = integer(1, 1 << 30))]

@@ -111,6 +111,11 @@ impl PendingBody {
         &self.bytes
     }
 
+    /// The memory that the request budget does not count.
+    pub(super) fn unbudgeted_bytes(&self) -> usize {
+        self.head.len() + self.bytes.len().saturating_sub(self.charge.bytes())
+    }
+
     pub(super) fn has_started(&self) -> bool {
         self.started
     }

@@ -2,6 +2,7 @@
 //! request, and sends all ready responses in a single write.
 
 mod large_body;
+mod memory;
 
 use std::future::poll_fn;
 use std::io;
@@ -18,7 +19,8 @@ use super::input::Input;
 use super::pace::Pace;
 use super::registry::{HandleOf, Shared};
 use super::staged_close::close_in_stages;
-use super::{Body, CallOutcome, Decoded, Deferral, Request, Service};
+use super::{Body, CallOutcome, ConnectionCharge, Decoded, Deferral, Request, Service};
+use memory::NO_ROOM_FOR_HEAD;
 use queen_http::{
     self as http, FieldSlots, Framing, Head, HeadScan, ParseError, ParsedHead, ResponseStyle,
 };
@@ -40,6 +42,8 @@ const TLS_REQUIRED: ParseError = ParseError {
 
 pub(super) async fn run<S: Service>(core: Rc<Shared<S>>, handle: Rc<HandleOf<S>>) {
     let mut task = ConnectionTask {
+        charge: core.connection_budget.charge(0),
+        largest_request_bytes: 0,
         core,
         handle,
         input: Input::default(),
@@ -95,6 +99,10 @@ struct ConnectionTask<S: Service> {
     discarded_bytes: usize,
     /// Consecutive reads that completed without waiting.
     immediate_reads: u32,
+    /// See [`memory`].
+    charge: ConnectionCharge,
+    /// The size of the largest request that may be pending, without what the request budget counts.
+    largest_request_bytes: usize,
 }
 
 /// The connection was lost or is unusable, and is closed at once, not in stages.
@@ -171,7 +179,7 @@ impl<S: Service> ConnectionTask<S> {
                 }
                 (outbox.accepts_requests(), outbox.has_pending())
             };
-            if blocked_on == BlockedOn::Output && accepts_requests {
+            if blocked_on == BlockedOn::Output && accepts_requests && self.may_start_request() {
                 continue;
             }
             if has_pending {
@@ -208,7 +216,7 @@ impl<S: Service> ConnectionTask<S> {
                     BlockedOn::Input
                 };
             }
-            if !outbox.accepts_requests() {
+            if !outbox.accepts_requests() || !self.may_start_request() {
                 self.body_pace = None;
                 break BlockedOn::Output;
             }
@@ -231,6 +239,11 @@ impl<S: Service> ConnectionTask<S> {
             self.head_started_at = Some(runtime::now());
         }
         self.send_continue();
+        // The reservation for responses that have just arrived lasts until they are written.
+        let excess_bytes = self.excess_bytes(self.input.capacity());
+        if excess_bytes > self.charge.bytes() {
+            self.charge.set(excess_bytes);
+        }
         blocked_on
     }
 
@@ -244,7 +257,8 @@ impl<S: Service> ConnectionTask<S> {
             return Dispatch::Incomplete;
         }
         let (head, length) = match http::parse_head(unread, &mut self.scan, slots) {
-            ParsedHead::Partial => return Dispatch::Incomplete,
+            ParsedHead::Partial if self.may_extend_head() => return Dispatch::Incomplete,
+            ParsedHead::Partial => return self.reject(&NO_ROOM_FOR_HEAD, ResponseStyle::CLOSING),
             ParsedHead::Bad(err) => return self.reject(&err, ResponseStyle::CLOSING),
             ParsedHead::Complete { head, length } => (head, length),
         };
@@ -279,6 +293,7 @@ impl<S: Service> ConnectionTask<S> {
             self.call(&head, Body::Borrowed(body), None, total == unread.len());
             self.request_len = 0;
             self.continue_due = false;
+            self.largest_request_bytes = self.largest_request_bytes.max(total);
             self.input.consume(total);
             return Dispatch::Progress;
         }
@@ -426,6 +441,11 @@ impl<S: Service> ConnectionTask<S> {
         }
         self.handle.waiting.set(WaitReason::Reading);
         self.handle.deadline.clear();
+        if !self.core.connection_budget.allows_large_buffers()
+            && bytes.capacity() > limits::UNBUDGETED_BYTES
+        {
+            bytes = BytesMut::new();
+        }
         self.handle.outbox.borrow_mut().recycle(bytes);
         self.body_pace = None;
         Ok(())
@@ -434,6 +454,7 @@ impl<S: Service> ConnectionTask<S> {
     /// Reads while no request is pending. EOF ends the connection, after an error response if a
     /// partial request timed out or is malformed.
     async fn wait_for_request(&mut self) -> Result<(), Disconnected> {
+        self.largest_request_bytes = 0;
         self.handle.waiting.set(WaitReason::Reading);
         let (kind, at) = self.read_deadline();
         self.core.set_deadline(&self.handle, kind, at);
@@ -511,6 +532,7 @@ impl<S: Service> ConnectionTask<S> {
     async fn wait_for_response(&mut self, blocked_on: BlockedOn) -> Result<(), Disconnected> {
         self.input.release(&self.core.pool);
         self.handle.outbox.borrow_mut().release();
+        self.charge.set(self.excess_bytes(self.input.capacity()));
         self.handle.waiting.set(WaitReason::Response);
         self.handle.deadline.clear();
         if self.handle.partial.get() && blocked_on == BlockedOn::Input {
@@ -629,13 +651,18 @@ impl<S: Service> ConnectionTask<S> {
         };
         if let Some((bytes, bytes_max)) = direct {
             self.input.release(&self.core.pool);
+            self.charge.set(self.excess_bytes(0));
             let (result, bytes) = self.handle.stream.read(bytes, bytes_max).await;
             if let Some(body) = &mut self.body {
                 body.restore(bytes);
             }
             result
         } else {
+            if !self.core.connection_budget.allows_large_buffers() {
+                self.input.avoid_large_buffer();
+            }
             let bytes = self.input.lend(&self.core.pool, self.request_len);
+            self.charge.set(self.excess_bytes(bytes.capacity()));
             let (result, bytes) = self.handle.stream.read(bytes, usize::MAX).await;
             self.input.restore(bytes, *result.as_ref().unwrap_or(&0));
             result

@@ -6,7 +6,7 @@ use super::deadline::{ConnectionKey, Deadline, TimeoutKind};
 use super::listener::Permit;
 use super::outbox::Outbox;
 use queen_runtime::{Notify, Stream};
-use queen_types::{BufferBudget, MonoTime, RequestId};
+use queen_types::{BufferBudget, MonoTime, RequestId, TenantId};
 
 /// The event a connection task is suspended on, which determines how to interrupt it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +42,8 @@ pub(super) struct ConnectionHandle<D, S> {
     pub(super) deadline: Deadline,
     /// The timeout that fired, for the task to handle.
     pub(super) expired: Cell<Option<TimeoutKind>>,
+    /// The tenant of the latest request that had one.
+    pub(super) tenant: Cell<Option<TenantId>>,
 }
 
 impl<D, S> ConnectionHandle<D, S> {
@@ -65,6 +67,7 @@ impl<D, S> ConnectionHandle<D, S> {
             partial: Cell::new(false),
             deadline: Deadline::new(),
             expired: Cell::new(None),
+            tenant: Cell::new(None),
         }
     }
 

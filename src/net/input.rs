@@ -52,6 +52,15 @@ impl Input {
         self.start == self.bytes.len()
     }
 
+    pub(super) fn capacity(&self) -> usize {
+        self.bytes.capacity()
+    }
+
+    /// Keeps the next read from using a large buffer, unless the unread input is in one.
+    pub(super) fn avoid_large_buffer(&mut self) {
+        self.use_large = false;
+    }
+
     pub(super) fn consume(&mut self, count: usize) {
         self.start += count;
         assert!(self.start <= self.bytes.len());

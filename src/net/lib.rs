@@ -6,6 +6,7 @@
 //! [`websocket`] serves a connection that has been upgraded.
 
 mod body;
+mod budget;
 mod connection;
 mod deadline;
 mod handle;
@@ -19,6 +20,7 @@ mod service;
 mod staged_close;
 pub mod websocket;
 
+pub use budget::{ConnectionBudget, ConnectionCharge};
 pub use connection::parse_again;
 pub use port_holder::PortHolder;
 pub use registry::Connections;
@@ -38,4 +40,6 @@ pub struct Settings {
     pub idle_timeout_ms: u64,
     /// Process-wide connection limit. Further connections receive 503.
     pub max_connections: usize,
+    /// The limit of each core's [`ConnectionBudget`].
+    pub connection_buffer_bytes: usize,
 }

@@ -14,7 +14,7 @@ use bytes::{Bytes, BytesMut};
 use super::CallOutcome;
 use queen_http::ResponseStyle;
 use queen_types::limits;
-use queen_types::{BufferBudget, Charge, RequestTag};
+use queen_types::{BufferBudget, Charge, RequestTag, TenantId};
 
 /// Shared bodies (large bodies queued by reference) are copied and written in pieces of this size.
 const PIECE_BYTES: usize = 256 * 1024;
@@ -145,6 +145,23 @@ impl<D, S> Outbox<D, S> {
             && self.out.len() + self.slot_bytes <= limits::PIPELINE_RESPONSE_BYTES_MAX
             && (self.slots.len() < OVERDRAWN_REQUESTS_MAX || !self.budget.is_overdrawn())
             && self.budget.allows(self.out.len() + self.slot_bytes)
+    }
+
+    /// Whether no request is pending and no response waits to be taken.
+    pub(super) fn is_empty(&self) -> bool {
+        self.slots.is_empty() && self.out.is_empty()
+    }
+
+    /// The memory to reserve outside the response budget, if no pending request is larger than
+    /// `request_bytes`. Each of them may get a response that this budget cannot refuse.
+    #[inline]
+    pub(super) fn unbudgeted_bytes(&self, request_bytes: usize) -> usize {
+        self.slots.len() * (request_bytes + limits::UNBUDGETED_BYTES)
+            + self.out.capacity().min(RETAINED_BYTES_MAX)
+    }
+
+    pub(super) fn set_tenant(&mut self, tenant: TenantId) {
+        self.budget.set_tenant(tenant);
     }
 
     fn update_charge(&mut self) {

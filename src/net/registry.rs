@@ -19,11 +19,11 @@ use super::handle::{ConnectionHandle, WaitReason};
 use super::input::BufferPool;
 use super::listener::Permit;
 use super::websocket::WebSocket;
-use super::{Service, Settings};
+use super::{ConnectionBudget, Service, Settings};
 use queen_http::{FieldSlots, ResponseStyle};
 use queen_runtime::{self as runtime, Notify, Stream, TurnQueue};
 use queen_types::limits;
-use queen_types::{BufferBudgets, Charge, MonoTime, RequestId, RequestTag};
+use queen_types::{BufferBudgets, Charge, MonoTime, RequestId, RequestTag, TenantId};
 
 /// How long shutdown waits for the first request of a new connection.
 const DRAIN_FIRST_REQUEST_MS: u64 = 250;
@@ -49,6 +49,7 @@ pub(super) struct Shared<S: Service> {
     service: OnceCell<S>,
     pub(super) settings: Settings,
     pub(super) budgets: BufferBudgets,
+    pub(super) connection_budget: ConnectionBudget,
     /// The budget reserved for the large bodies of requests that another thread is serving. Those
     /// bodies stay in memory until the requests have been executed.
     pub(super) body_charges: RefCell<HashMap<RequestId, Charge>>,
@@ -93,6 +94,7 @@ impl<S: Service> Connections<S> {
             service: OnceCell::new(),
             settings,
             budgets,
+            connection_budget: ConnectionBudget::new(settings.connection_buffer_bytes),
             body_charges: RefCell::default(),
             handles: RefCell::new(Slab::new()),
             next_generation: Cell::new(0),
@@ -123,6 +125,24 @@ impl<S: Service> Connections<S> {
 
     pub fn budgets(&self) -> &BufferBudgets {
         &self.core.budgets
+    }
+
+    pub fn connection_budget(&self) -> &ConnectionBudget {
+        &self.core.connection_budget
+    }
+
+    /// Charges the unsent responses of a request's connection to `tenant` from now on.
+    pub fn set_tenant(&self, request_id: RequestId, tenant: TenantId) {
+        if let Some(handle) = self.handle_for(request_id)
+            && handle.tenant.replace(Some(tenant)) != Some(tenant)
+        {
+            handle.outbox.borrow_mut().set_tenant(tenant);
+        }
+    }
+
+    /// The tenant from the connection's latest [`Self::set_tenant`].
+    pub fn tenant(&self, request_id: RequestId) -> Option<TenantId> {
+        self.handle_for(request_id)?.tenant.get()
     }
 
     /// Frees the budget reserved for a request's body. Otherwise that happens with its response.
@@ -223,7 +243,9 @@ impl<S: Service> Connections<S> {
     ) -> io::Result<WebSocket<S::Delivery>> {
         let stream = self.upgrade(request_id)?;
         let permit = self.handle_for(request_id).and_then(|handle| handle.permit.take());
-        Ok(WebSocket::new(stream, permit, response, self.core.settings, self.core.budgets.clone()))
+        let budgets = self.core.budgets.clone();
+        let connection_budget = self.core.connection_budget.clone();
+        Ok(WebSocket::new(stream, permit, response, self.core.settings, budgets, connection_budget))
     }
 
     fn handle_for(&self, request_id: RequestId) -> Option<Rc<HandleOf<S>>> {

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use bytes::{Bytes, BytesMut};
 
 use queen_http as http;
-use queen_types::{RequestId, RequestTag};
+use queen_types::{RequestId, RequestTag, TenantId};
 
 /// Handles the requests of one core. Implemented by the broker and by the benchmarks' null
 /// responder.
@@ -76,6 +76,11 @@ pub trait Service: 'static {
         _out: &mut BytesMut,
     ) -> bool {
         false
+    }
+
+    /// The tenant whose share of the request budget a large body uses, if there are tenants.
+    fn tenant(&self, _head: &http::Head<'_>) -> Option<TenantId> {
+        None
     }
 
     /// Appends the response for a protocol or connection-level error to `out`.

@@ -1,5 +1,6 @@
 //! A thread that takes CPU-heavy work off an event loop.
 
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc;
@@ -7,14 +8,17 @@ use std::thread;
 use std::time::Duration;
 
 use super::{WakeReceiver, sleep};
+use queen_types::TenantId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Runs jobs in order. The queue is unbounded, so callers must limit the number of jobs. The thread
-/// ends when this is dropped.
+type Job = Box<dyn FnOnce() + Send>;
+
+/// Runs the jobs of each tenant in order, and serves tenants round-robin. The queue is unbounded, so
+/// callers must limit the number of jobs. The thread ends when this is dropped.
 #[derive(Debug)]
 pub struct OffloadThread {
-    jobs: mpsc::Sender<Box<dyn FnOnce() + Send>>,
+    jobs: mpsc::Sender<(Option<TenantId>, Job)>,
 }
 
 impl OffloadThread {
@@ -23,13 +27,17 @@ impl OffloadThread {
     /// # Errors
     /// The thread cannot be created.
     pub fn start(name: String) -> io::Result<OffloadThread> {
-        let (jobs, queue) = mpsc::channel::<Box<dyn FnOnce() + Send>>();
-        thread::Builder::new().name(name).spawn(move || queue.into_iter().for_each(|job| job()))?;
+        let (jobs, queue) = mpsc::channel();
+        thread::Builder::new().name(name).spawn(move || run_jobs(&queue))?;
         Ok(OffloadThread { jobs })
     }
 
     /// Runs `job` and returns its result.
-    pub async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
+    pub async fn run<T: Send + 'static>(
+        &self,
+        tenant: Option<TenantId>,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
         // Wakers cannot cross threads, so the job closes a socket instead.
         let sockets =
             UnixStream::pair().and_then(|(ours, theirs)| Ok((WakeReceiver::new(ours)?, theirs)));
@@ -40,7 +48,7 @@ impl OffloadThread {
             let _ = sender.send(job());
             drop(signal);
         };
-        self.jobs.send(Box::new(job)).expect("the thread is running");
+        self.jobs.send((tenant, Box::new(job))).expect("the thread is running");
         if let Some(finished) = finished {
             let _ = finished.wait().await;
         }
@@ -51,5 +59,55 @@ impl OffloadThread {
                 Err(_) => sleep(POLL_INTERVAL).await,
             }
         }
+    }
+}
+
+fn run_jobs(queue: &mpsc::Receiver<(Option<TenantId>, Job)>) {
+    let mut waiting = HashMap::<_, VecDeque<Job>>::new();
+    // The keys of `waiting`. The tenant whose job is running stays at the front.
+    let mut turns = VecDeque::new();
+    let mut has_run_job = false;
+    loop {
+        let first = if turns.is_empty() { queue.recv().ok() } else { None };
+        for (tenant, job) in first.into_iter().chain(queue.try_iter()) {
+            let add_tenant = || {
+                turns.push_back(tenant);
+                VecDeque::new()
+            };
+            waiting.entry(tenant).or_insert_with(add_tenant).push_back(job);
+        }
+        if has_run_job {
+            turns.rotate_left(1);
+        }
+        let Some(tenant) = turns.front() else {
+            return;
+        };
+        let job = waiting.get_mut(tenant).and_then(VecDeque::pop_front);
+        has_run_job = job.is_some();
+        if let Some(job) = job {
+            job();
+        } else {
+            waiting.remove(tenant);
+            turns.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tenants_take_turns() {
+        let (jobs, queue) = mpsc::channel();
+        let (finished, order) = mpsc::channel();
+        for (number, tenant) in [1, 1, 1, 1, 2, 2, 3].into_iter().enumerate() {
+            let finished = finished.clone();
+            let job: Job = Box::new(move || finished.send(number).unwrap());
+            jobs.send((Some(TenantId::from_u128(tenant)), job)).unwrap();
+        }
+        drop(jobs);
+        run_jobs(&queue);
+        assert_eq!(Vec::from_iter(order.try_iter()), [0, 4, 6, 1, 5, 2, 3]);
     }
 }

@@ -7,16 +7,20 @@
 //! - Above that, it may use three quarters.
 //!
 //! A buffer is allowed as long as the part that it may use is not full, even if the buffer is
-//! larger than the rest of that part. Large buffers therefore cannot starve, and each thread
-//! exceeds the limit by at most one allowed buffer.
+//! larger than the rest of that part. Large buffers therefore cannot starve. The limit is exceeded
+//! by at most one buffer through [`BufferBudget::try_charge`], and by one per thread otherwise.
+//!
+//! With tenancy, a part also counts as full for a tenant that has its fair share of it.
 
 mod peer_shares;
+mod pool;
 
+use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
 
-use super::RequestError;
+use pool::{Pool, TenantSlot};
+
+use super::{RequestError, TenantId};
 use crate::limits::{MEDIUM_BUFFER_BYTES, UNBUDGETED_BYTES};
 
 /// The request was not executed, because its response would not fit in the budget.
@@ -32,25 +36,36 @@ pub struct BufferBudgets {
 }
 
 /// A limit on the total size of buffers. Clones share the same budget. The default is unlimited.
-#[derive(Clone, Debug)]
-pub struct BufferBudget {
+#[derive(Clone, Copy, Debug)]
+pub struct BufferBudget<P = Arc<Pools>> {
+    pools: P,
+    /// The tenant whose share limits and counts the buffers, in addition to the whole budget.
+    tenant: Option<TenantSlot>,
+}
+
+/// The part of a [`BufferBudget`] that one tenant may use.
+pub type TenantBudget<'a> = BufferBudget<&'a Pools>;
+
+/// The counters of a [`BufferBudget`].
+#[derive(Debug)]
+pub struct Pools {
     /// The quarter reserved for buffers of up to [`MEDIUM_BUFFER_BYTES`].
     medium: Arc<Pool>,
     /// The other three quarters, for buffers of any size.
     general: Arc<Pool>,
     /// A smaller budget for the traffic of each other broker, indexed by `PeerSlot`.
-    peer_shares: Arc<[BufferBudget]>,
+    peer_shares: Vec<Pools>,
+    has_tenancy: bool,
 }
 
-#[derive(Debug)]
-struct Pool {
-    limit: usize,
-    used: AtomicUsize,
-}
-
-impl Pool {
-    fn has_room(&self) -> bool {
-        self.used.load(Relaxed) < self.limit
+impl Pools {
+    fn new(limit_bytes: usize, has_tenancy: bool) -> Pools {
+        Pools {
+            medium: Pool::new(limit_bytes / 4),
+            general: Pool::new(limit_bytes / 4 * 3),
+            peer_shares: Vec::new(),
+            has_tenancy,
+        }
     }
 }
 
@@ -62,33 +77,53 @@ impl Default for BufferBudget {
 
 impl BufferBudget {
     pub fn new(limit_bytes: usize) -> BufferBudget {
-        BufferBudget::with_shares(limit_bytes, peer_shares::of(limit_bytes))
+        BufferBudget::with_tenancy(limit_bytes, false)
     }
 
-    fn with_shares(limit_bytes: usize, peer_shares: Arc<[BufferBudget]>) -> BufferBudget {
-        let pool = |limit| Arc::new(Pool { limit, used: 0.into() });
-        BufferBudget {
-            medium: pool(limit_bytes / 4),
-            general: pool(limit_bytes / 4 * 3),
-            peer_shares,
-        }
+    /// Without tenancy, [`Self::for_tenant`] and [`Self::set_tenant`] have no effect.
+    pub fn with_tenancy(limit_bytes: usize, has_tenancy: bool) -> BufferBudget {
+        let peer_shares = peer_shares::of(limit_bytes, has_tenancy);
+        let pools = Pools { peer_shares, ..Pools::new(limit_bytes, has_tenancy) };
+        BufferBudget { pools: Arc::new(pools), tenant: None }
     }
 
+    /// Makes this clone behave like [`Self::for_tenant`].
+    pub fn set_tenant(&mut self, tenant: TenantId) {
+        self.tenant = self.for_tenant(tenant).tenant;
+    }
+}
+
+impl<P: Deref<Target = Pools>> BufferBudget<P> {
+    /// The budget for the buffers of `tenant`, or the whole budget for `None`.
+    #[inline]
+    pub fn for_tenant(&self, tenant: impl Into<Option<TenantId>>) -> TenantBudget<'_> {
+        let tenant = tenant.into().filter(|_| self.pools.has_tenancy);
+        BufferBudget { pools: &*self.pools, tenant: tenant.map(TenantSlot::of) }
+    }
+
+    /// The total for all tenants.
     pub fn used_bytes(&self) -> usize {
-        self.medium.used.load(Relaxed) + self.general.used.load(Relaxed)
+        self.pools.medium.used_bytes() + self.pools.general.used_bytes()
     }
 
-    /// Whether more than twice the limit has been charged, by buffers that could not be refused.
+    /// The total for the tenant, or 0 if there is none.
+    fn held_bytes(&self) -> usize {
+        self.pools.medium.held_bytes(self.tenant) + self.pools.general.held_bytes(self.tenant)
+    }
+
+    /// Whether buffers that could not be refused have taken more than twice the limit, or those of
+    /// the tenant more than half of it.
     pub fn is_overdrawn(&self) -> bool {
-        self.used_bytes() / 2 > self.medium.limit + self.general.limit
+        let limit = self.pools.medium.limit + self.pools.general.limit;
+        self.used_bytes() / 2 > limit || self.held_bytes() > limit / 2
     }
 
     /// The largest buffer that is currently allowed.
     #[inline]
     pub fn allowed_bytes(&self) -> usize {
-        if self.general.has_room() {
+        if self.pools.general.has_room(self.tenant) {
             usize::MAX
-        } else if self.medium.has_room() && !self.is_overdrawn() {
+        } else if self.pools.medium.has_room(self.tenant) && !self.is_overdrawn() {
             MEDIUM_BUFFER_BYTES
         } else {
             UNBUDGETED_BYTES
@@ -102,26 +137,30 @@ impl BufferBudget {
 
     /// Counts a buffer if it is allowed.
     pub fn try_charge(&self, bytes: usize) -> Option<Charge> {
-        self.allows(bytes).then(|| self.charge(bytes))
+        if bytes <= UNBUDGETED_BYTES {
+            return Some(Charge::NONE);
+        }
+        // Another thread may fill the pool after the first check.
+        let (charge, had_room) = self.allows(bytes).then(|| self.add(bytes))?;
+        had_room.then_some(charge)
     }
 
     /// Counts a buffer, even beyond the limit.
     #[inline]
     pub fn charge(&self, bytes: usize) -> Charge {
-        if bytes <= UNBUDGETED_BYTES {
-            return Charge::NONE;
-        }
+        if bytes <= UNBUDGETED_BYTES { Charge::NONE } else { self.add(bytes).0 }
+    }
+
+    /// Counts a buffer. Also returns whether its pool was below the limit.
+    fn add(&self, bytes: usize) -> (Charge, bool) {
+        let Pools { medium, general, .. } = &*self.pools;
+        let tenant = self.tenant;
         let is_medium =
-            bytes <= MEDIUM_BUFFER_BYTES && (self.medium.has_room() || !self.general.has_room());
-        let pool = if is_medium { &self.medium } else { &self.general };
-        pool.used.fetch_add(bytes, Relaxed);
-        Charge {
-            entry: Some(Box::new(Entry {
-                pool: Arc::clone(pool),
-                bytes,
-                peer_share: Charge::NONE,
-            })),
-        }
+            bytes <= MEDIUM_BUFFER_BYTES && (medium.has_room(tenant) || !general.has_room(tenant));
+        let pool = if is_medium { medium } else { general };
+        let had_room = pool.add(tenant, bytes) < pool.limit;
+        let entry = Entry { pool: Arc::clone(pool), tenant, bytes, peer_share: Charge::NONE };
+        (Charge { entry: Some(Box::new(entry)) }, had_room)
     }
 }
 
@@ -144,6 +183,7 @@ impl Charge {
 #[derive(Debug)]
 struct Entry {
     pool: Arc<Pool>,
+    tenant: Option<TenantSlot>,
     bytes: usize,
     /// The same bytes, charged to another broker's share if the buffer is for that broker.
     peer_share: Charge,
@@ -151,13 +191,14 @@ struct Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.pool.used.fetch_sub(self.bytes, Relaxed);
+        self.pool.subtract(self.tenant, self.bytes);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::PeerSlot;
 
     #[test]
     fn larger_buffers_leave_room_for_smaller_ones() {
@@ -169,5 +210,26 @@ mod tests {
         drop(charges);
         assert_eq!(budget.used_bytes(), 0);
         assert_eq!(fill(MEDIUM_BUFFER_BYTES).len(), 8);
+    }
+
+    #[test]
+    fn tenants_get_fair_shares_only_with_tenancy() {
+        let peer = Some(PeerSlot::of(1));
+        for (has_tenancy, peer, expected) in [
+            (false, None, [48, 0, 0]),
+            (true, None, [24, 12, 6]),
+            (false, peer, [24, 0, 0]),
+            (true, peer, [12, 6, 3]),
+        ] {
+            let budget = BufferBudget::with_tenancy(128 << 20, has_tenancy);
+            let fill = |number| {
+                let share = budget.for_tenant(TenantId::from_u128(number));
+                Vec::from_iter(std::iter::from_fn(|| share.try_charge_for(peer, 2 << 20)))
+            };
+            // The second round shows that the shares are released.
+            for _ in 0..2 {
+                assert_eq!([1, 2, 3].map(fill).each_ref().map(Vec::len), expected);
+            }
+        }
     }
 }

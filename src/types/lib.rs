@@ -28,7 +28,7 @@ mod time;
 pub mod tls;
 mod ttl;
 
-pub use buffer_budget::{BufferBudget, BufferBudgets, Charge, RESPONSE_BUDGET_FULL};
+pub use buffer_budget::{BufferBudget, BufferBudgets, Charge, RESPONSE_BUDGET_FULL, TenantBudget};
 pub use connect_settings::ConnectSettings;
 pub use cores::cores_of;
 pub use error::RequestError;

@@ -115,6 +115,10 @@ pub const PIPELINE_RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 /// [`crate::BufferBudget`]) is used up. Routes without payloads or lists accept no larger body.
 pub const UNBUDGETED_BYTES: usize = 16 * 1024;
 
+/// The memory that a connection or session can have when the budgets are used up: its state, and a
+/// request, a response and further input of [`UNBUDGETED_BYTES`], which are not all full at once.
+pub const CONNECTION_BYTES: usize = 3 * UNBUDGETED_BYTES;
+
 /// A quarter of each budget is reserved for request bodies and responses up to this size.
 pub const MEDIUM_BUFFER_BYTES: usize = 1024 * 1024;
 

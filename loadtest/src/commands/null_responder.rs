@@ -32,6 +32,7 @@ const SETTINGS: Settings = Settings {
     head_timeout_ms: 10_000,
     idle_timeout_ms: 75_000,
     max_connections: usize::MAX,
+    connection_buffer_bytes: usize::MAX,
 };
 
 /// Serves until the process is killed.

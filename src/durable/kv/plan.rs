@@ -133,6 +133,7 @@ impl Planner<'_> {
         let charge = self
             .settings
             .responses
+            .for_tenant(self.tenant)
             .try_charge_for(self.peer, results.iter().map(KvResult::read_bytes).sum());
         let fits_response_budget = charge.is_some();
         if let Some(first) = results.first_mut() {

@@ -92,7 +92,8 @@ impl Planner<'_> {
     /// a pop that does not wait.
     pub(crate) fn pop(&mut self, pop: &Pop, wait_us: Range<i64>) -> Plan<PopOutcome> {
         // Half of the allowed size is for the stored messages, and half for their overhead.
-        let allowed_bytes = self.settings.responses.allowed_bytes_for(self.peer);
+        let allowed_bytes =
+            self.settings.responses.for_tenant(self.tenant).allowed_bytes_for(self.peer);
         let mut selection = Selection {
             picks: Vec::new(),
             unreadable: Vec::new(),
@@ -352,7 +353,11 @@ impl Planner<'_> {
         queue: Option<Arc<str>>,
         selection: Selection,
     ) -> Result<Popped, RequestError> {
-        let charge = self.settings.responses.charge_for(self.peer, selection.response_bytes());
+        let charge = self
+            .settings
+            .responses
+            .for_tenant(self.tenant)
+            .charge_for(self.peer, selection.response_bytes());
         let Selection { picks, unreadable, conflation, .. } = selection;
         let cursors = picks.iter().map(|(cursor, _)| cursor);
         for &cursor in cursors.chain(unreadable.iter().map(|(cursor, _)| cursor)) {

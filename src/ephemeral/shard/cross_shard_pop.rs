@@ -176,7 +176,8 @@ impl Shard {
             self.mark_window_dirty(queue);
             self.take_local(event, queue, &mut pop);
             is_over_budget = event.response_size.is_full;
-            pop.popped.charge = self.charge_response(pop.request_id.peer(), &pop.popped.messages);
+            pop.popped.charge =
+                self.charge_response(queue, pop.request_id.peer(), &pop.popped.messages);
             windowed = self.queues[queue].has_window();
             let selector = RingSelector { queue, ring: None, group: pop.popped.group };
             if self.is_interrupted(event, selector)
@@ -224,7 +225,7 @@ impl Shard {
             batch: pop.batch as usize,
             peer: pop.request_id.peer(),
         };
-        self.begin_take(event, take, messages);
+        self.begin_take(event, queue, take, messages);
         let entries_before = messages.len();
         let before = Delivered::without_gap(messages).len();
         let youngest = Some(WaiterId::YOUNGEST);

@@ -44,7 +44,7 @@ impl Shard {
                 peer: None,
             };
             let mut messages = Vec::new();
-            self.begin_take(event, take, &messages);
+            self.begin_take(event, queue, take, &messages);
             self.take_from_ring(event, ring, take, &mut messages);
             if !messages.is_empty() {
                 let selector = RingSelector { queue, ring: None, group };

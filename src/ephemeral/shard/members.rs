@@ -31,7 +31,8 @@ impl MemberListing<'_> {
         let members = queue
             .iter()
             .flat_map(|queue| self.registrations.starting_at(queue.generation(), first));
-        let bytes_max = self.responses.allowed_bytes_for(peer);
+        let budget = self.responses.for_tenant(tenant);
+        let bytes_max = budget.allowed_bytes_for(peer);
         let mut rows: Vec<MemberRow> = Vec::new();
         let mut bytes = 0;
         let mut next = None;
@@ -51,7 +52,7 @@ impl MemberListing<'_> {
             bytes += row_bytes;
             rows.push(row_of(registration));
         }
-        MemberPage { rows, next, charge: self.responses.charge_for(peer, bytes) }
+        MemberPage { rows, next, charge: budget.charge_for(peer, bytes) }
     }
 }
 

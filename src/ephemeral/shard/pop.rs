@@ -272,7 +272,7 @@ impl Shard {
         waiter: Option<WaiterId>,
     ) -> Vec<Delivered> {
         let mut delivered = Vec::new();
-        self.begin_take(event, take, &delivered);
+        self.begin_take(event, selector.queue, take, &delivered);
         match selector.ring {
             Some(ring) => {
                 self.take_from_ring(event, ring, take, &mut delivered);
@@ -392,7 +392,7 @@ impl Shard {
             auto_ack: take.auto_ack,
             is_subscription: take.is_subscription,
             position: groups[selector.group].shared.advance(messages.len()),
-            charge: self.charge_response(take.peer, &messages),
+            charge: self.charge_response(selector.queue, take.peer, &messages),
             messages,
         }
     }

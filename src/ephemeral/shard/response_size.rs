@@ -12,7 +12,10 @@ use super::event::Event;
 use super::keys::QueueId;
 use super::partition::{ResponseSize, TakeParams};
 use crate::types::{Delivered, Reply};
-use queen_types::{BufferBudget, Charge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError, limits};
+use queen_types::{
+    BufferBudget, Charge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError, TenantBudget, TenantId,
+    limits,
+};
 
 /// Estimated size of a partition or group in a depth report, excluding its name.
 const DEPTH_ROW_BYTES: usize = 64;
@@ -23,18 +26,29 @@ impl Shard {
     }
 
     /// Sets [`Event::response_size`] for a pop that already has the messages in `taken`.
-    pub(super) fn begin_take(&self, event: &mut Event<'_>, take: TakeParams, taken: &[Delivered]) {
+    pub(super) fn begin_take(
+        &self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        take: TakeParams,
+        taken: &[Delivered],
+    ) {
         let taken_bytes = response_bytes(taken);
         let batch_bytes =
             if take.is_subscription { limits::SUBSCRIPTION_BATCH_BYTES } else { usize::MAX };
         event.response_size = ResponseSize::new(
-            self.responses.allowed_bytes_for(take.peer).saturating_sub(taken_bytes),
+            self.response_budget(queue).allowed_bytes_for(take.peer).saturating_sub(taken_bytes),
             batch_bytes.saturating_sub(taken_bytes),
         );
     }
 
-    pub(super) fn charge_response(&self, peer: Option<PeerSlot>, messages: &[Delivered]) -> Charge {
-        self.responses.charge_for(peer, response_bytes(messages))
+    pub(super) fn charge_response(
+        &self,
+        queue: QueueId,
+        peer: Option<PeerSlot>,
+        messages: &[Delivered],
+    ) -> Charge {
+        self.response_budget(queue).charge_for(peer, response_bytes(messages))
     }
 
     /// Charges the rows of a depth report before the shards collect them.
@@ -45,11 +59,18 @@ impl Shard {
     ) -> Result<Charge, RequestError> {
         let local = &self.queues[queue];
         let rows = local.shared.partitions() as usize + local.groups.len();
-        self.responses.try_charge_for(peer, rows * DEPTH_ROW_BYTES).ok_or(RESPONSE_BUDGET_FULL)
+        self.response_budget(queue)
+            .try_charge_for(peer, rows * DEPTH_ROW_BYTES)
+            .ok_or(RESPONSE_BUDGET_FULL)
     }
 
     /// Charges a complete depth report with its names, or rejects it. Other replies are unchanged.
-    pub(super) fn fit_response_budget(&self, peer: Option<PeerSlot>, reply: Reply) -> Reply {
+    pub(super) fn fit_response_budget(
+        &self,
+        tenant: TenantId,
+        peer: Option<PeerSlot>,
+        reply: Reply,
+    ) -> Reply {
         let Reply::Depth(mut depth) = reply else {
             return reply;
         };
@@ -57,11 +78,16 @@ impl Shard {
         let names = partitions.chain(depth.groups.iter().map(|row| &row.group));
         let bytes = names.map(|name| DEPTH_ROW_BYTES + name.len()).sum();
         depth.charge = Charge::NONE;
-        let Some(charge) = self.responses.try_charge_for(peer, bytes) else {
+        let Some(charge) = self.responses.for_tenant(tenant).try_charge_for(peer, bytes) else {
             return Reply::Rejected(RESPONSE_BUDGET_FULL);
         };
         depth.charge = charge;
         Reply::Depth(depth)
+    }
+
+    #[inline]
+    fn response_budget(&self, queue: QueueId) -> TenantBudget<'_> {
+        self.responses.for_tenant(self.queues[queue].shared.tenant().id())
     }
 }
 

@@ -61,7 +61,7 @@ impl Shard {
         let token = self.gathers.last_token;
         let is_deferred = self.sweeps.defer(shared.generation(), op, self.settings.shard, token);
         if others == 0 && !is_deferred {
-            return Some(self.fit_response_budget(request_id.peer(), reply));
+            return Some(self.fit_response_budget(shared.tenant().id(), request_id.peer(), reply));
         }
         let queue = queue_ref(shared);
         let gather = ScatterGather {
@@ -154,7 +154,11 @@ impl Shard {
             }
             event.reply(
                 gather.request_id,
-                self.fit_response_budget(gather.request_id.peer(), gather.reply),
+                self.fit_response_budget(
+                    gather.shared.tenant().id(),
+                    gather.request_id.peer(),
+                    gather.reply,
+                ),
             );
         }
     }

@@ -34,15 +34,16 @@ impl<S: Service> ConnectionTask<S> {
     pub(super) async fn admit_body(&mut self, bytes: usize) -> Result<(), Disconnected> {
         let core = Rc::clone(&self.core);
         let mut body = self.body.take().expect("a body is pending");
-        let style = {
+        let (style, tenant) = {
             let mut slots = core.slots.borrow_mut();
             let head = parse_again(&body.head, &mut slots);
             if self.handle.outbox.borrow().is_sealed() || self.rejected_before_body(&head, true) {
                 return Ok(());
             }
-            ResponseStyle::of(&head)
+            (ResponseStyle::of(&head), core.service().tenant(&head))
         };
-        let budgets = &core.budgets;
+        let requests = core.budgets.requests.for_tenant(tenant);
+        let responses = core.budgets.responses.for_tenant(tenant);
         let grace_ms = core.settings.head_timeout_ms;
         let deadline = runtime::now().after_ms(grace_ms);
         let mut interval_ms = 1;
@@ -50,8 +51,8 @@ impl<S: Service> ConnectionTask<S> {
             let now = runtime::now();
             // Check the response budget too: the response to a write, such as a push, grows with
             // its body and cannot be refused once the write has been executed.
-            if !budgets.responses.is_overdrawn()
-                && let Some(charge) = budgets.requests.try_charge(bytes)
+            if !responses.is_overdrawn()
+                && let Some(charge) = requests.try_charge(bytes)
             {
                 body.admit(bytes, charge);
                 self.body_pace = None;
@@ -82,6 +83,7 @@ impl<S: Service> ConnectionTask<S> {
             }
             Ok(true) => self.continue_due = false,
         }
+        self.largest_request_bytes = self.largest_request_bytes.max(pending.unbudgeted_bytes());
         if self.core.service().is_expensive(&parse_again(&pending.head, slots), pending.bytes()) {
             self.undecoded = Some(pending);
             return Dispatch::Incomplete;

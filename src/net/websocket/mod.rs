@@ -13,16 +13,17 @@ pub use reader::{Message, ReadEnd, Reader};
 
 use std::cell::{Cell, RefCell};
 use std::io;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use tungstenite::protocol::frame::coding::Control;
 
-use super::Settings;
 use super::listener::Permit;
 use super::pace::Pace;
+use super::{ConnectionBudget, Settings};
 use outbox::Outbox;
 use queen_runtime::{self as runtime, Notify, Stream};
-use queen_types::{BufferBudgets, limits};
+use queen_types::{BufferBudget, BufferBudgets, TenantId, limits};
 
 /// Ticks without input after which a ping is sent. Counting ticks instead of time keeps a pause of
 /// the broker from closing every session.
@@ -32,6 +33,10 @@ const PING_TICKS: u8 = 2;
 const FROZEN_TICKS: u8 = PING_TICKS + 9;
 /// Ticks that the closing handshake may take.
 const CLOSE_TICKS: u8 = 2;
+
+/// While the connection budget is full, a client has 25 of these intervals to read its responses.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
+const CATCH_UP_INTERVALS: u32 = 25;
 
 /// A single write is limited to this, so that it does not delay other clients.
 const WRITE_BYTES_MAX: usize = 256 * 1024;
@@ -62,7 +67,8 @@ impl CloseReason {
 pub struct WebSocket<D> {
     stream: Stream,
     settings: Settings,
-    budgets: BufferBudgets,
+    requests: RefCell<BufferBudget>,
+    connection_budget: ConnectionBudget,
     outbox: RefCell<Outbox<D>>,
     /// Wakes the writing task.
     pub output: Notify,
@@ -87,13 +93,15 @@ impl<D> WebSocket<D> {
         response: Bytes,
         settings: Settings,
         budgets: BufferBudgets,
+        connection_budget: ConnectionBudget,
     ) -> WebSocket<D> {
-        let mut outbox = Outbox::new(budgets.responses.clone());
+        let mut outbox = Outbox::new(budgets.responses);
         outbox.push_raw(response);
         WebSocket {
             stream,
             settings,
-            budgets,
+            requests: RefCell::new(budgets.requests),
+            connection_budget,
             outbox: RefCell::new(outbox),
             output: Notify::new(),
             progress: Notify::new(),
@@ -104,6 +112,12 @@ impl<D> WebSocket<D> {
             write_pace: Cell::new(None),
             _permit: permit,
         }
+    }
+
+    /// Charges further messages, in both directions, to `tenant`.
+    pub fn set_tenant(&self, tenant: TenantId) {
+        self.requests.borrow_mut().set_tenant(tenant);
+        self.outbox.borrow_mut().set_tenant(tenant);
     }
 
     /// Queues the JSON value that `write` appends. `write` returns the messages in it, if any.
@@ -130,6 +144,52 @@ impl<D> WebSocket<D> {
 
     pub fn unsent_bytes(&self) -> usize {
         self.outbox.borrow().unsent_bytes()
+    }
+
+    /// Whether more than `bytes_max` is unsent, or more than the response budget allows.
+    #[inline]
+    pub fn is_backlogged(&self, bytes_max: usize) -> bool {
+        let outbox = self.outbox.borrow();
+        let unsent_bytes = outbox.unsent_bytes();
+        unsent_bytes > limits::UNBUDGETED_BYTES
+            && (unsent_bytes > bytes_max || !outbox.budget().allows(unsent_bytes))
+    }
+
+    /// Whether the response budget is far exceeded.
+    pub fn is_overdrawn(&self) -> bool {
+        self.outbox.borrow().budget().is_overdrawn()
+    }
+
+    /// Whether the client must read responses before more of its input is processed.
+    #[inline]
+    pub fn has_unread_responses(&self) -> bool {
+        let response_bytes = self.response_bytes.get();
+        response_bytes > limits::UNBUDGETED_BYTES
+            && !self.is_closing()
+            && (response_bytes > limits::PIPELINE_RESPONSE_BYTES_MAX
+                || !self.outbox.borrow().budget().allows(response_bytes))
+    }
+
+    /// Waits until [`Self::has_unread_responses`] is false, for a caller that holds `input_bytes`
+    /// meanwhile. Only the reading task may call this.
+    ///
+    /// # Errors
+    /// The connection budget has no room for the input, and the client does not catch up promptly.
+    pub async fn wait_until_caught_up(&self, input_bytes: usize) -> Result<(), CloseReason> {
+        let has_room = !self.connection_budget.is_full();
+        let _charge = self.connection_budget.charge(input_bytes);
+        let mut intervals = 0;
+        while self.has_unread_responses() {
+            if has_room {
+                self.progress.notified().await;
+            } else if intervals < CATCH_UP_INTERVALS {
+                intervals += 1;
+                runtime::sleep(CATCH_UP_INTERVAL).await;
+            } else {
+                return Err(CloseReason::UNRESPONSIVE);
+            }
+        }
+        Ok(())
     }
 
     /// Writes some of the output, and returns the number of bytes: 0 if there is no output. Not
@@ -163,7 +223,7 @@ impl<D> WebSocket<D> {
         if !piece.bytes.is_empty() {
             self.outbox.borrow_mut().put_back(piece);
         }
-        if self.unsent_bytes() < limits::PIPELINE_RESPONSE_BYTES_MAX {
+        if !self.is_backlogged(limits::PIPELINE_RESPONSE_BYTES_MAX) {
             self.response_bytes.set(0);
             self.progress.notify();
         }
@@ -233,17 +293,10 @@ impl<D> WebSocket<D> {
     }
 
     fn send_control(&self, kind: Control, payload: &[u8]) {
-        /// The memory of a queued control frame, apart from its payload.
-        const OVERHEAD_BYTES: usize = 128;
         if self.is_closing() {
             return;
         }
         self.outbox.borrow_mut().push_control(kind, payload);
-        self.response_bytes.update(|bytes| bytes + OVERHEAD_BYTES + payload.len());
         self.output.notify();
-    }
-
-    fn has_unread_responses(&self) -> bool {
-        self.response_bytes.get() > limits::PIPELINE_RESPONSE_BYTES_MAX && !self.is_closing()
     }
 }

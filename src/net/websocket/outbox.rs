@@ -7,13 +7,15 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
-use queen_types::{BufferBudget, Charge, limits};
+use queen_types::{BufferBudget, Charge, TenantId, limits};
 
 /// A message is completed at this size, so that its client can start on it.
 const MESSAGE_BYTES: usize = 64 * 1024;
 const INITIAL_BYTES: usize = 1024;
 /// The longest header of an unmasked frame.
 const HEADER_BYTES_MAX: usize = 10;
+/// With this many pieces waiting, a pong replaces the one before it (RFC 6455 section 5.5.3).
+const REPLACE_PONG_PIECES: usize = 16;
 
 /// `D` identifies delivered messages, which are requeued if none of their bytes gets written.
 #[derive(Debug)]
@@ -25,6 +27,8 @@ pub(super) struct Outbox<D> {
     open: BytesMut,
     open_items: usize,
     open_deliveries: Vec<D>,
+    /// Reserves [`MESSAGE_BYTES`] once the open message is too large to be exempt.
+    open_charge: Charge,
     shared: SharedPayloads,
     budget: BufferBudget,
 }
@@ -64,6 +68,7 @@ impl<D> Outbox<D> {
             open: BytesMut::new(),
             open_items: 0,
             open_deliveries: Vec::new(),
+            open_charge: Charge::NONE,
             shared: SharedPayloads::default(),
             budget,
         }
@@ -71,6 +76,14 @@ impl<D> Outbox<D> {
 
     pub(super) fn unsent_bytes(&self) -> usize {
         self.piece_bytes + self.open.len()
+    }
+
+    pub(super) fn set_tenant(&mut self, tenant: TenantId) {
+        self.budget.set_tenant(tenant);
+    }
+
+    pub(super) fn budget(&self) -> &BufferBudget {
+        &self.budget
     }
 
     /// Adds the JSON value that `write` appends.
@@ -91,14 +104,26 @@ impl<D> Outbox<D> {
             || !self.shared.0.is_empty()
         {
             self.complete_message();
+        } else if self.open.len() > limits::UNBUDGETED_BYTES && self.open_charge.bytes() == 0 {
+            self.open_charge = self.budget.charge(MESSAGE_BYTES);
         }
     }
 
+    /// A ping or pong overtakes the open message. Completing that instead would let a client split
+    /// its output into pieces that the budget does not count.
     pub(super) fn push_control(&mut self, kind: Control, payload: &[u8]) {
         let mut frame = Vec::new();
         write_header(OpCode::Control(kind), payload.len(), &mut frame);
         frame.extend_from_slice(payload);
-        self.push_raw(frame.into());
+        let is_same_kind = |last: &Piece<D>| last.is_start && last.bytes[0] == frame[0];
+        if kind == Control::Close {
+            self.complete_message();
+        } else if self.pieces.len() >= REPLACE_PONG_PIECES
+            && self.pieces.back().is_some_and(is_same_kind)
+        {
+            self.piece_bytes -= self.pieces.pop_back().map_or(0, |last| last.bytes.len());
+        }
+        self.push_piece(frame.into(), true);
     }
 
     pub(super) fn push_raw(&mut self, bytes: Bytes) {
@@ -140,6 +165,7 @@ impl<D> Outbox<D> {
         if std::mem::take(&mut self.open_items) == 0 {
             return;
         }
+        self.open_charge = Charge::NONE;
         self.open.put_u8(b']');
         let mut message = std::mem::take(&mut self.open);
         let shared = std::mem::take(&mut self.shared.0);
@@ -171,4 +197,24 @@ impl<D> Outbox<D> {
 fn write_header(opcode: OpCode, length: usize, out: &mut impl std::io::Write) {
     let header = FrameHeader { opcode, ..FrameHeader::default() };
     header.format(length as u64, out).expect("the buffer has room for the header");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pings_do_not_hide_output_from_the_budget() {
+        let budget = BufferBudget::default();
+        let mut outbox = Outbox::<()>::new(budget.clone());
+        for _ in 0..1_000 {
+            outbox.push_item(|out, _| {
+                out.put_bytes(b'1', 1_000);
+                None
+            });
+            (0..10).for_each(|_| outbox.push_control(Control::Pong, b""));
+            assert!(outbox.unsent_bytes() < budget.used_bytes() + 2 * limits::UNBUDGETED_BYTES);
+        }
+        assert!(outbox.pieces.len() < 100, "{} pieces", outbox.pieces.len());
+    }
 }

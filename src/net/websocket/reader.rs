@@ -8,6 +8,7 @@ use tungstenite::protocol::frame::coding::Control;
 
 use super::decoder::{Decoder, Event};
 use super::{CloseReason, WebSocket};
+use crate::ConnectionCharge;
 use crate::pace::Pace;
 use queen_runtime as runtime;
 use queen_types::{BufferBudget, Charge};
@@ -45,7 +46,8 @@ pub struct Reader {
     input: BytesMut,
     decoder: Decoder,
     charge: Charge,
-    read_bytes: usize,
+    /// Set while reads use a buffer of [`READ_BYTES_MAX`].
+    large_buffer: Option<ConnectionCharge>,
     /// Small reads since the last yield. A large one counts as several.
     reads: u32,
 }
@@ -61,7 +63,7 @@ impl Reader {
             match self.decoder.next(&mut self.input, bytes_max).map_err(ReadEnd::Failed)? {
                 Event::NeedsInput => self.receive(socket).await?,
                 Event::NeedsCapacity(bytes) => {
-                    if !try_grow(&mut self.charge, &socket.budgets.requests, bytes) {
+                    if !try_grow(&mut self.charge, &socket.requests.borrow(), bytes) {
                         Box::pin(wait_for_budget(socket, &mut self.charge, bytes)).await?;
                     }
                     self.decoder.reserve(bytes);
@@ -112,10 +114,13 @@ impl Reader {
         };
         self.reads += 1 + (count / READ_BYTES_MIN) as u32;
         if is_full {
-            self.read_bytes = READ_BYTES_MAX;
+            let budget = &socket.connection_budget;
+            if self.large_buffer.is_none() && budget.allows_large_buffers() {
+                self.large_buffer = Some(budget.charge(READ_BYTES_MAX));
+            }
         } else if count < READ_BYTES_MIN / 16 {
             // A pong is that small, so an idle session returns to the small buffer.
-            self.read_bytes = READ_BYTES_MIN;
+            self.large_buffer = None;
         }
         socket.silent_ticks.set(0);
         if let Some(mut pace) = socket.read_pace.get() {
@@ -127,7 +132,7 @@ impl Reader {
 
     /// Returns a buffer of the current read size that starts with the unconsumed input.
     fn take_buffer(&mut self) -> BytesMut {
-        let size = self.read_bytes.max(READ_BYTES_MIN);
+        let size = if self.large_buffer.is_some() { READ_BYTES_MAX } else { READ_BYTES_MIN };
         let mut input = std::mem::take(&mut self.input);
         if input.try_reclaim(size - input.len()) && input.capacity() == size {
             return input;
@@ -142,8 +147,9 @@ impl Reader {
 /// fragmented message could wait for itself.
 fn try_grow(charge: &mut Charge, budget: &BufferBudget, bytes: usize) -> bool {
     let old_bytes = std::mem::take(charge).bytes();
-    let is_allowed = budget.allows(bytes);
-    *charge = budget.charge(if is_allowed { bytes } else { old_bytes });
+    let grown = budget.try_charge(bytes);
+    let is_allowed = grown.is_some();
+    *charge = grown.unwrap_or_else(|| budget.charge(old_bytes));
     is_allowed
 }
 
@@ -157,7 +163,7 @@ async fn wait_for_budget<D>(
     while runtime::now() < deadline && !socket.is_closing() {
         socket.excuse_silence();
         runtime::sleep(BUDGET_POLL_INTERVAL).await;
-        if try_grow(charge, &socket.budgets.requests, bytes) {
+        if try_grow(charge, &socket.requests.borrow(), bytes) {
             return Ok(());
         }
     }

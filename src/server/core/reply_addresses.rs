@@ -67,7 +67,7 @@ impl ReplyAddresses {
         if unsent_bytes > 0 && unsent_bytes + bytes > limits::UNSENT_REPLY_BYTES_MAX {
             return Reply::Rejected(TOO_MANY_REPLIES);
         }
-        if !recipient.budget.allows(unsent_bytes + bytes) {
+        if !recipient.budget.for_tenant(tenant).allows(unsent_bytes + bytes) {
             return Reply::Rejected(RESPONSE_BUDGET_FULL);
         }
         recipient.unsent_bytes.store(unsent_bytes + bytes, Ordering::Relaxed);

@@ -258,6 +258,7 @@ impl Shared {
         let pairs: io::Result<Vec<_>> = (0..shards).map(|_| Notifier::pair()).collect();
         let (notifiers, wake_sockets): (Vec<_>, Vec<_>) = pairs?.into_iter().unzip();
         let incarnation = Incarnation::random();
+        let budget = |limit_bytes| BufferBudget::with_tenancy(limit_bytes, config.tenancy.header);
         Ok(Shared {
             registry: Arc::new(QueueRegistry::new(registry_config(config))),
             incarnation,
@@ -275,8 +276,8 @@ impl Shared {
             engine_handle: None,
             queries: None,
             budgets: BufferBudgets {
-                requests: BufferBudget::new(config.server.request_buffer_bytes),
-                responses: BufferBudget::new(config.server.response_buffer_bytes),
+                requests: budget(config.server.request_buffer_bytes),
+                responses: budget(config.server.response_buffer_bytes),
             },
             tls: None,
             tokens: None,
@@ -322,6 +323,7 @@ fn connection_settings(Config { server, .. }: &Config) -> Settings {
         head_timeout_ms: server.head_timeout_ms,
         idle_timeout_ms: server.idle_timeout_ms,
         max_connections: server.max_connections,
+        connection_buffer_bytes: server.connection_buffer_bytes / usize::from(server.shards),
     }
 }
 

@@ -96,7 +96,7 @@ impl Calls {
         let timeout_ms = call.timeout_ms;
         let push = call.into_push(&id, address);
         let budgets = handler.connections.budgets();
-        let charge = budgets.requests.charge(total_bytes(&push.payloads));
+        let charge = budgets.requests.for_tenant(tenant).charge(total_bytes(&push.payloads));
         let task = CallTask {
             connections: handler.connections.clone(),
             request_id,
@@ -134,7 +134,8 @@ impl Calls {
     ) {
         let event = match response {
             Response::Replies(messages) => {
-                let charge = handler.connections.budgets().responses.charge(total_bytes(&messages));
+                let budget = handler.responder().budget(push_id);
+                let charge = budget.charge(total_bytes(&messages));
                 Event::Messages(messages, charge)
             }
             Response::CallFailed(failure) => Event::Failed(encode(&failure.error.into())),
@@ -328,7 +329,7 @@ impl CallTask {
         if bytes <= INLINE_BODY_BYTES_MAX {
             return job();
         }
-        Box::pin(self.handler().offload.for_bytes(bytes).run(job)).await
+        Box::pin(self.handler().offload.for_bytes(bytes).run(Some(self.tenant), job)).await
     }
 
     fn deadline_error(&self) -> ApiError {

@@ -33,7 +33,7 @@ use queen_http::{Head, ParseError, ResponseHead, ResponseStyle, write_response};
 use queen_metrics::{CoreCounters, MetricsRegistry, RequestRecorder};
 use queen_net::{Body, CallOutcome, Connections, Decoded, Deferral, Request, Service};
 use queen_runtime::{self as runtime, TurnQueue};
-use queen_types::{RequestId, RequestTag, TimerLimits};
+use queen_types::{RequestId, RequestTag, TenantId, TimerLimits};
 
 pub(super) type Handled = CallOutcome<UnsentDelivery, Streamed>;
 
@@ -198,6 +198,10 @@ impl RequestHandler {
                 return CallOutcome::Responded(None);
             }
         };
+        // On a public route, anyone can name any tenant.
+        if self.router.tenancy && route.access.is_some() {
+            self.connections.set_tenant(request_id, request.tenant);
+        }
         *tag = self.recorder.begin(route.index());
         self.deferred_tag.set(*tag);
         let call = match decoded {
@@ -271,7 +275,8 @@ impl RequestHandler {
                 Ok(response) => {
                     // Without authentication, any other route could exhaust the response budget.
                     let is_public = route.access.is_none() && self.router.authenticator.is_some();
-                    return streamed::begin_local(response, is_public, style, out);
+                    let budget = self.connections.connection_budget();
+                    return streamed::begin_local(response, is_public, budget, style, out);
                 }
                 Err(err) => Outcome::error(err),
             },
@@ -333,12 +338,23 @@ impl Service for RequestHandler {
         true
     }
 
+    fn tenant(&self, head: &Head<'_>) -> Option<TenantId> {
+        if !self.router.tenancy {
+            return None;
+        }
+        match self.router.route(head, BodyBytes::borrowed(b"")) {
+            Ok(Routed::Matched(_, request)) => Some(request.tenant),
+            _ => None,
+        }
+    }
+
     fn write_next_chunk(&self, streamed: &mut Streamed, out: &mut BytesMut) -> bool {
         let listing = match streamed {
             Streamed::Listing(listing) => listing,
-            Streamed::Body(body) => return streamed::write_piece(body, out),
+            Streamed::Body { body, .. } => return streamed::write_piece(body, out),
         };
-        let next = listing.next_page(self.connections.budgets().responses.allowed_bytes());
+        let budget = self.connections.budgets().responses.for_tenant(listing.tenant);
+        let next = listing.next_page(budget.allowed_bytes());
         let page = self.event_loop.core().shard().page(listing.tenant, &next);
         listing.write_page(&page, out)
     }

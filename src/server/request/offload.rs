@@ -111,7 +111,7 @@ impl RequestHandler {
                 call => Prepared::Local(call.map_err(shorten)),
             }
         };
-        Some(Box::new(thread.run(decode).await))
+        Some(Box::new(thread.run(Some(tenant), decode).await))
     }
 
     /// Decodes a request from another broker on an offload thread.
@@ -120,7 +120,7 @@ impl RequestHandler {
         let timer_limits = self.router.timer_limits;
         self.offload
             .for_bytes(payload.len())
-            .run(move || {
+            .run(forwarding::payload::tenant(&payload), move || {
                 forwarding::decode(&registry, timer_limits, &payload)
                     .map(|(tenant, call)| (tenant, call.into_owned()))
             })

@@ -26,7 +26,9 @@ use queen_http::{self as http, ResponseStyle};
 use queen_net::CallOutcome;
 use queen_runtime as runtime;
 use queen_types::limits::UNBUDGETED_BYTES;
-use queen_types::{Charge, Origin, RESPONSE_BUDGET_FULL, RequestError, RequestId};
+use queen_types::{
+    Charge, Origin, RESPONSE_BUDGET_FULL, RequestError, RequestId, TenantBudget, TenantId,
+};
 
 /// The HTTP version and header options for responses that are encoded away from their connection.
 /// [`http::convert_response`] can convert this style to any other.
@@ -66,7 +68,7 @@ pub(super) struct Responder<'a> {
     pub(super) handler: &'a RequestHandler,
 }
 
-impl Responder<'_> {
+impl<'a> Responder<'a> {
     /// Writes the immediate result of a client's request to its connection's buffer.
     #[inline(always)]
     pub(super) fn write(
@@ -110,7 +112,7 @@ impl Responder<'_> {
         // Only queries have large replies of this kind, and they change nothing.
         if let Response::Worker(reply, _) = &mut response
             && let WorkerReply::Json(json) = reply
-            && json.body.len() > self.allowed_bytes(request_id)
+            && json.body.len() > self.budget(request_id).allowed_bytes_for(request_id.peer())
         {
             *reply = WorkerReply::Rejected(RESPONSE_BUDGET_FULL);
         }
@@ -180,10 +182,11 @@ impl Responder<'_> {
         encode: impl FnOnce() -> (Bytes, Option<Delivery>) + Send + 'static,
     ) {
         let connections = self.handler.connections.clone();
-        let charge = connections.budgets().responses.charge(charged_bytes);
+        let tenant = self.tenant(request_id);
+        let charge = self.budget(request_id).charge(charged_bytes);
         runtime::spawn(async move {
             let handler = connections.service();
-            let (http, encoded) = handler.offload.for_bytes(cost_bytes).run(encode).await;
+            let (http, encoded) = handler.offload.for_bytes(cost_bytes).run(tenant, encode).await;
             let delivery = delivery.or(encoded.map(UnsentDelivery::from));
             handler.responder().send_encoded(request_id, http, delivery);
             drop(charge);
@@ -299,9 +302,24 @@ impl Responder<'_> {
         }
     }
 
-    fn allowed_bytes(self, request_id: RequestId) -> usize {
-        let budget = &self.handler.connections.budgets().responses;
-        budget.allowed_bytes_for(request_id.peer())
+    /// The part of the response budget that the response to a request may use.
+    pub(super) fn budget(self, request_id: RequestId) -> TenantBudget<'a> {
+        self.handler.connections.budgets().responses.for_tenant(self.tenant(request_id))
+    }
+
+    /// Returns `None` without tenancy, and for sessions, which charge their own output.
+    fn tenant(self, request_id: RequestId) -> Option<TenantId> {
+        let handler = self.handler;
+        match request_id.origin() {
+            _ if !handler.router.tenancy => None,
+            Origin::Connection => handler.connections.tenant(request_id),
+            Origin::Peer => handler.inbound.tenant(request_id),
+            Origin::Part(part) => {
+                let whole = handler.relays.borrow_mut().request_of(part)?;
+                self.tenant(whole)
+            }
+            Origin::Session(_) | Origin::SubRequest(_) | Origin::Internal => None,
+        }
     }
 
     /// Runs `work` later. Each iteration of the event loop runs one such call.

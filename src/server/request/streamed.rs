@@ -5,26 +5,36 @@ use bytes::{Bytes, BytesMut};
 use super::handler::Handled;
 use crate::system::LocalResponse;
 use crate::system::dashboard::{self, Asset};
+use queen_api::ApiError;
 use queen_ephemeral::api::listing::Listing;
 use queen_http::{ResponseHead, ResponseStyle, insert_header, write_head, write_response};
-use queen_net::CallOutcome;
+use queen_net::{CallOutcome, ConnectionBudget, ConnectionCharge};
+use queen_types::RequestError;
 use queen_types::limits::UNBUDGETED_BYTES;
 
 /// Size of a piece. Together with the HTTP head, it is small enough to be exempt from the response
 /// budget, the limit on the memory of unsent responses.
 const PIECE_BYTES: usize = UNBUDGETED_BYTES - 1_024;
 
+const NO_ROOM_FOR_REPORT: RequestError = RequestError::Overloaded {
+    text: "too many responses are waiting to be read (QUEEN_CONNECTION_BUFFER_BYTES); retry shortly",
+};
+
 /// The unwritten part of a response.
 #[derive(Debug)]
 pub(crate) enum Streamed {
     Listing(Listing),
-    Body(Bytes),
+    Body {
+        body: Bytes,
+        /// `None` if all clients share the body.
+        _charge: Option<ConnectionCharge>,
+    },
 }
 
 /// Starts the response with a file of the dashboard.
 pub(super) fn begin_asset(asset: &Asset, style: ResponseStyle, out: &mut BytesMut) -> Handled {
     let start = out.len();
-    let outcome = begin_public(asset.content_type, asset.content.into(), style, out);
+    let outcome = begin_public(asset.content_type, asset.content.into(), None, style, out);
     insert_header(out, start, dashboard::HEADERS);
     outcome
 }
@@ -33,11 +43,19 @@ pub(super) fn begin_asset(asset: &Asset, style: ResponseStyle, out: &mut BytesMu
 pub(super) fn begin_local(
     response: LocalResponse,
     is_public: bool,
+    budget: &ConnectionBudget,
     style: ResponseStyle,
     out: &mut BytesMut,
 ) -> Handled {
+    let needs_memory =
+        response.body.len() > PIECE_BYTES && (response.body.is_unique() || !is_public);
+    if needs_memory && budget.is_full() {
+        ApiError::from(NO_ROOM_FOR_REPORT).write(style, out);
+        return CallOutcome::Responded(None);
+    }
     if is_public {
-        return begin_public(response.content_type, response.body, style, out);
+        let charge = needs_memory.then(|| budget.charge(response.body.len()));
+        return begin_public(response.content_type, response.body, charge, style, out);
     }
     let head = ResponseHead::new(200, response.content_type, style);
     write_response(out, &head, |out| out.extend_from_slice(&response.body));
@@ -49,6 +67,7 @@ pub(super) fn begin_local(
 fn begin_public(
     content_type: &'static str,
     mut body: Bytes,
+    charge: Option<ConnectionCharge>,
     mut style: ResponseStyle,
     out: &mut BytesMut,
 ) -> Handled {
@@ -59,7 +78,7 @@ fn begin_public(
     if style.head_only || !write_piece(&mut body, out) {
         return CallOutcome::Responded(None);
     }
-    CallOutcome::Streaming(Some(Streamed::Body(body)))
+    CallOutcome::Streaming(Some(Streamed::Body { body, _charge: charge }))
 }
 
 /// Returns `false` after the last piece.

@@ -15,7 +15,9 @@ use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, ErrorBody, JSON, Request};
 use queen_auth::TENANT_HEADER;
 
-pub(crate) const DOC: Doc = Doc::new(Tag::System, "Get the OpenAPI document").returns::<Value>();
+pub(crate) const DOC: Doc = Doc::new(Tag::System, "Get the OpenAPI document")
+    .returns::<Value>()
+    .bounds("The document is generated once, and all responses share it.");
 
 pub(crate) fn get(_: &BrokerView<'_>, _: &Request<'_>) -> Result<LocalResponse, ApiError> {
     static BODY: LazyLock<Bytes> = LazyLock::new(|| document().to_string().into());

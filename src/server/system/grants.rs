@@ -90,8 +90,13 @@ fn check_limit(field: &str, limit: Option<u64>, min: u64) -> Result<Option<u64>,
     Ok(limit)
 }
 
-pub(crate) const LIST: Doc =
-    Doc::new(Tag::Policies, "List grants").query::<GrantQuery>().returns::<GrantPage>();
-pub(crate) const PUT: Doc =
-    Doc::new(Tag::Policies, "Set a grant").body::<GrantBody>().returns::<StoredGrant>();
-pub(crate) const DELETE: Doc = Doc::new(Tag::Policies, "Delete a grant").returns::<DeletedGrant>();
+pub(crate) const LIST: Doc = Doc::new(Tag::Policies, "List grants")
+    .query::<GrantQuery>()
+    .returns::<GrantPage>()
+    .bounds("Returns at most 1,000 grants, within `QUEEN_RESPONSE_BUFFER_BYTES`.");
+pub(crate) const PUT: Doc = Doc::new(Tag::Policies, "Set a grant")
+    .body::<GrantBody>()
+    .returns::<StoredGrant>()
+    .bounds("Writes one row, from a body of at most 16 KiB.");
+pub(crate) const DELETE: Doc =
+    Doc::new(Tag::Policies, "Delete a grant").returns::<DeletedGrant>().bounds("Changes one row.");

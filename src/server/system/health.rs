@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::BrokerView;
+use super::{BrokerView, FIXED_REPORT};
 use crate::status::{Database, Status};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::unknown::{first_unknown_key, unknown_name};
@@ -225,34 +225,49 @@ pub(crate) fn decode_kv_timers(
     Ok(changes)
 }
 
+const HEALTH_BOUNDS: &str = "Reads one entry per broker and log group from memory.";
+const SWITCH_BOUNDS: &str =
+    "Writes one row per switch. At most 1,024 changes wait for the catalog.";
+
 pub(crate) const HEALTH: Doc = Doc::new(Tag::System, "Get health")
     .returns::<Health<'_>>()
-    .or_status(503, "The broker is stopping");
+    .or_status(503, "The broker is stopping")
+    .bounds(HEALTH_BOUNDS);
 pub(crate) const STATUS: Doc = Doc::new(Tag::System, "Get broker status")
     .note("An alias of `/health`.")
     .returns::<Health<'_>>()
-    .or_status(503, "The broker is stopping");
+    .or_status(503, "The broker is stopping")
+    .bounds(HEALTH_BOUNDS);
 pub(crate) const SPOOL: Doc =
-    Doc::new(Tag::System, "Get the spool status").returns::<SpoolStatus>();
-pub(crate) const EPHEMERAL: Doc =
-    Doc::new(Tag::System, "Get the ephemeral switch").returns::<EphemeralStatus>();
-pub(crate) const SET_EPHEMERAL: Doc =
-    Doc::new(Tag::System, "Set the ephemeral switch").body::<Switch>().returns::<EphemeralStatus>();
-pub(crate) const MAINTENANCE: Doc =
-    Doc::new(Tag::System, "Get push maintenance mode").returns::<MaintenanceStatus>();
+    Doc::new(Tag::System, "Get the spool status").returns::<SpoolStatus>().bounds(FIXED_REPORT);
+pub(crate) const EPHEMERAL: Doc = Doc::new(Tag::System, "Get the ephemeral switch")
+    .returns::<EphemeralStatus>()
+    .bounds(FIXED_REPORT);
+pub(crate) const SET_EPHEMERAL: Doc = Doc::new(Tag::System, "Set the ephemeral switch")
+    .body::<Switch>()
+    .returns::<EphemeralStatus>()
+    .bounds(SWITCH_BOUNDS);
+pub(crate) const MAINTENANCE: Doc = Doc::new(Tag::System, "Get push maintenance mode")
+    .returns::<MaintenanceStatus>()
+    .bounds(FIXED_REPORT);
 pub(crate) const SET_MAINTENANCE: Doc = Doc::new(Tag::System, "Set push maintenance mode")
     .body::<Switch>()
-    .returns::<MaintenanceStatus>();
-pub(crate) const POP_MAINTENANCE: Doc =
-    Doc::new(Tag::System, "Get pop maintenance mode").returns::<MaintenanceStatus>();
+    .returns::<MaintenanceStatus>()
+    .bounds(SWITCH_BOUNDS);
+pub(crate) const POP_MAINTENANCE: Doc = Doc::new(Tag::System, "Get pop maintenance mode")
+    .returns::<MaintenanceStatus>()
+    .bounds(FIXED_REPORT);
 pub(crate) const SET_POP_MAINTENANCE: Doc = Doc::new(Tag::System, "Set pop maintenance mode")
     .body::<Switch>()
-    .returns::<MaintenanceStatus>();
-pub(crate) const KV_TIMERS: Doc =
-    Doc::new(Tag::System, "Get the KV and timer switches").returns::<KvTimersSwitches>();
+    .returns::<MaintenanceStatus>()
+    .bounds(SWITCH_BOUNDS);
+pub(crate) const KV_TIMERS: Doc = Doc::new(Tag::System, "Get the KV and timer switches")
+    .returns::<KvTimersSwitches>()
+    .bounds(FIXED_REPORT);
 pub(crate) const SET_KV_TIMERS: Doc = Doc::new(Tag::System, "Set the KV and timer switches")
     .body::<KvTimersSwitches>()
-    .returns::<KvTimersSwitches>();
+    .returns::<KvTimersSwitches>()
+    .bounds(SWITCH_BOUNDS);
 
 #[cfg(test)]
 mod tests {

@@ -23,5 +23,6 @@ pub(crate) fn list(broker: &BrokerView<'_>) -> JsonResponse {
     })
 }
 
-pub(crate) const DOC: Doc =
-    Doc::new(Tag::System, "List the brokers of the cluster").returns::<ClusterMembers>();
+pub(crate) const DOC: Doc = Doc::new(Tag::System, "List the brokers of the cluster")
+    .returns::<ClusterMembers>()
+    .bounds("Reads one entry per current or departed broker from memory.");

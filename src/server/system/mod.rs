@@ -20,6 +20,9 @@ use queen_ephemeral::registry::QueueRegistry;
 use queen_metrics::MetricsRegistry;
 use queen_types::BufferBudgets;
 
+/// The `Doc::bounds` of a route that reports a few values.
+const FIXED_REPORT: &str = "Reads a fixed number of values from memory.";
+
 /// What these routes may read of the broker, as seen from the core that serves the request.
 pub(crate) struct BrokerView<'a> {
     pub(crate) status: &'a Status,

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::BrokerView;
+use super::{BrokerView, FIXED_REPORT};
 use crate::status::Database;
 use queen_api::JsonResponse;
 use queen_api::openapi::{Doc, Tag};
@@ -33,7 +33,9 @@ pub(crate) fn ready(broker: &BrokerView<'_>) -> JsonResponse {
     JsonResponse::new(http_status, &Probe { status })
 }
 
-pub(crate) const LIVE: Doc = Doc::new(Tag::System, "Check liveness").returns::<Probe>();
+pub(crate) const LIVE: Doc =
+    Doc::new(Tag::System, "Check liveness").returns::<Probe>().bounds(FIXED_REPORT);
 pub(crate) const READY: Doc = Doc::new(Tag::System, "Check readiness")
     .returns::<Probe>()
-    .or_status(503, "The broker is starting or stopping");
+    .or_status(503, "The broker is starting or stopping")
+    .bounds(FIXED_REPORT);

@@ -2,22 +2,22 @@
 //! that a slow peer cannot block other traffic. Shards, the engine and peer links call this before
 //! they hold a buffer for a peer, and keep the charge until they free it.
 
-use std::sync::Arc;
+use std::ops::Deref;
 
-use super::{BufferBudget, Charge};
+use super::pool::is_below_share;
+use super::{BufferBudget, Charge, Pools, TenantBudget};
 use crate::PeerSlot;
 use crate::limits::MEDIUM_BUFFER_BYTES;
 
 /// Creates the shares of a budget of `limit_bytes`, one per peer slot.
-pub(super) fn of(limit_bytes: usize) -> Arc<[BufferBudget]> {
-    let share = |_| BufferBudget::with_shares(limit_bytes / 2, Arc::default());
-    (0..PeerSlot::COUNT).map(share).collect()
+pub(super) fn of(limit_bytes: usize, has_tenancy: bool) -> Vec<Pools> {
+    (0..PeerSlot::COUNT).map(|_| Pools::new(limit_bytes / 2, has_tenancy)).collect()
 }
 
-impl BufferBudget {
-    /// A peer's share. Charging it directly leaves the whole budget unchanged.
-    pub fn share(&self, peer: PeerSlot) -> &BufferBudget {
-        &self.peer_shares[peer.index()]
+impl<P: Deref<Target = Pools>> BufferBudget<P> {
+    /// A peer's share, for the same tenant. Charging it directly leaves the whole budget unchanged.
+    pub fn share(&self, peer: PeerSlot) -> TenantBudget<'_> {
+        BufferBudget { pools: &self.pools.peer_shares[peer.index()], tenant: self.tenant }
     }
 
     /// Like [`Self::allowed_bytes`], within the share of `peer` if there is one.
@@ -44,13 +44,17 @@ impl BufferBudget {
 
     /// Whether a buffer would be allowed without the charges of [`Self::charge_for`] for peers.
     pub fn allows_ignoring_peers(&self, bytes: usize) -> bool {
-        self.allows(bytes) || {
-            let for_peers = self.peer_shares.iter().map(Self::used_bytes).sum();
-            let reserved = match bytes {
-                ..=MEDIUM_BUFFER_BYTES => self.medium.limit,
-                _ => 0,
-            };
-            self.used_bytes().saturating_sub(for_peers) < self.general.limit + reserved
+        if self.allows(bytes) {
+            return true;
         }
+        let mut used_bytes = self.used_bytes();
+        let mut held_bytes = self.held_bytes();
+        for pools in &self.pools.peer_shares {
+            let share = BufferBudget { pools, tenant: self.tenant };
+            used_bytes = used_bytes.saturating_sub(share.used_bytes());
+            held_bytes = held_bytes.saturating_sub(share.held_bytes());
+        }
+        let reserved = if bytes <= MEDIUM_BUFFER_BYTES { self.pools.medium.limit } else { 0 };
+        is_below_share(held_bytes, used_bytes, self.pools.general.limit + reserved)
     }
 }

@@ -249,6 +249,10 @@ impl Host for ClusterHost {
         self.0.budgets().clone()
     }
 
+    fn tenant(&self, payload: &[u8]) -> Option<TenantId> {
+        self.handler().router.tenancy.then(|| payload::tenant(payload))?
+    }
+
     fn spool_state(&self, log_group: LogGroup, partitions: &[u64]) -> SpoolState {
         let handler = self.handler();
         let engine = &handler.status.engines[log_group];

@@ -203,6 +203,11 @@ impl Relays {
         RequestId { request: self.next_id, ..RequestId::NONE }
     }
 
+    /// The request that a part belongs to.
+    pub(crate) fn request_of(&mut self, part: u64) -> Option<RequestId> {
+        self.find(part).map(|(relay, _)| relay.request_id)
+    }
+
     /// Returns the relay of a part, and the part's index.
     fn find(&mut self, id: u64) -> Option<(&mut Relay, usize)> {
         let (first_id, relay) = self.pending.range_mut(..=id).next_back()?;

@@ -46,6 +46,12 @@ pub(super) fn encode_with_body(methods: MethodSet, request: &Request<'_>, body: 
     out.into()
 }
 
+/// Reads only the tenant.
+pub(crate) fn tenant(payload: &[u8]) -> Option<TenantId> {
+    let mut rest = payload.get(size_of::<MethodSet>()..)?;
+    rest.try_get_u128().ok().map(TenantId::from_u128)
+}
+
 /// Returns `None` if the payload is malformed or this broker has no such route.
 pub(crate) fn decode(mut payload: &[u8]) -> Option<(&'static Route, Request<'_>)> {
     let methods = payload.try_get_u16().ok()?;
@@ -92,6 +98,7 @@ mod tests {
         request.principal = Principal::new(Access::Write, Some("alice".into())).with_scope(scope);
         let payload = encode(router::GET, &request);
         assert_eq!(format!("{:?}", decode(&payload).unwrap().1), format!("{request:?}"));
+        assert_eq!(tenant(&payload), Some(request.tenant));
         assert!((0..payload.len()).all(|length| decode(&payload[..length]).is_none()));
     }
 }

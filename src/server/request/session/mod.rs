@@ -132,7 +132,7 @@ impl Sessions {
             deadline: Cell::new(Some((runtime::now().after_ms(CONNECT_TIMEOUT_MS), NOT_CONNECTED))),
             credentials: Cell::new(Some(credentials)),
             identity: RefCell::new(None),
-            pending: PendingOperations::default(),
+            pending: PendingOperations::new(connections.connection_budget()),
             subscriptions: RefCell::default(),
             registrations: RefCell::default(),
             counted_subscriptions: Cell::new(0),

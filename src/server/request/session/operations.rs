@@ -18,10 +18,13 @@ use queen_ephemeral::api::session::{Echo, Frame, Operation, encode};
 use queen_ephemeral::types::{Command, Pop, Push};
 use queen_net::Service;
 use queen_runtime as runtime;
-use queen_types::{RequestError, RequestId, TenantId};
+use queen_types::{RequestError, RequestId, TenantId, limits};
 
 /// Set in the request number of a subscription's pop. The other bits are the subscription's id.
 pub(super) const POP_BIT: u64 = 1 << 63;
+
+/// The estimated memory of a pending operation, apart from its frame.
+const OPERATION_BYTES: usize = 512;
 
 /// The result of [`Session::start`].
 pub(super) enum Started<'a> {
@@ -33,12 +36,14 @@ pub(super) enum Started<'a> {
 }
 
 impl Session {
-    /// Executes a frame. A token in it must already have had its turn to be verified.
+    /// Executes a frame, which keeps `frame_bytes` of its message in memory until it completes. A
+    /// token in it must already have had its turn to be verified.
     #[inline]
-    pub(super) fn execute(self: &Rc<Self>, frame: Frame<'_>) {
+    pub(super) fn execute(self: &Rc<Self>, frame: Frame<'_>, frame_bytes: usize) {
         let Frame { echo, operation } = frame;
         self.counters().operations.add(1);
-        let result = operation.map_err(ApiError::from).and_then(|op| self.run(&echo, op));
+        let result =
+            operation.map_err(ApiError::from).and_then(|op| self.run(&echo, op, frame_bytes));
         let Err(err) = result else {
             return;
         };
@@ -70,13 +75,18 @@ impl Session {
     }
 
     #[inline]
-    fn run(self: &Rc<Self>, echo: &Echo<'_>, operation: Operation<'_>) -> Result<(), ApiError> {
+    fn run(
+        self: &Rc<Self>,
+        echo: &Echo<'_>,
+        operation: Operation<'_>,
+        frame_bytes: usize,
+    ) -> Result<(), ApiError> {
         if let Operation::Connect { token, tenant } = operation {
             return self.connect(echo, token, tenant.as_deref());
         }
         let tenant = self.authorize(&operation)?;
         match operation {
-            Operation::Command(command) => self.run_command(echo, tenant, command),
+            Operation::Command(command) => self.run_command(echo, tenant, command, frame_bytes),
             Operation::Credit { subscription, credit } => {
                 self.subscriptions.borrow_mut().add_credit(subscription, credit);
                 if self.subscriptions.borrow().has_due() {
@@ -134,6 +144,7 @@ impl Session {
             budget: self.connections.budgets().responses.clone(),
         };
         handler.with_core(|core, _| core.reply_addresses.open(address, recipient));
+        self.socket.set_tenant(identity.tenant);
         self.identity.replace(Some(identity));
         self.deadline.set(None);
         let bytes_max = self.connections.settings().max_body_bytes;
@@ -177,20 +188,33 @@ impl Session {
     }
 
     #[inline]
-    fn run_command(&self, echo: &Echo<'_>, tenant: TenantId, mut command: Command<'_>) {
+    fn run_command(
+        &self,
+        echo: &Echo<'_>,
+        tenant: TenantId,
+        mut command: Command<'_>,
+        frame_bytes: usize,
+    ) {
         if let Command::Push(Push { call: Some(call), .. }) = &mut command
             && let Some(identity) = self.identity.borrow().as_ref()
         {
             Arc::make_mut(call).address = identity.address;
         }
+        let is_listing = matches!(command, Command::Members(_));
         let number = self.pending.begin();
         let started = self.start(RequestId { request: number, ..self.id }, tenant, command);
         let early = self.pending.take_early();
         match (started, early) {
             (Started::Ready(response), _) => self.send_result(echo, &Finished::Local(response)),
             (_, Some(finished)) => self.send_result(echo, &finished),
-            (Started::Local, None) => self.pending.insert_local(number, echo),
-            (Started::Forwarded, None) => self.pending.insert_forwarded(number, echo),
+            // A page cannot be refused, so even those of other brokers limit the session.
+            (_, None) if is_listing => {
+                self.pending.insert(number, echo, true, limits::UNBUDGETED_BYTES);
+            }
+            (started, None) => {
+                let is_local = matches!(started, Started::Local);
+                self.pending.insert(number, echo, is_local, OPERATION_BYTES + frame_bytes);
+            }
         }
     }
 

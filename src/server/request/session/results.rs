@@ -19,10 +19,12 @@ use queen_ephemeral::api::session::Echo;
 use queen_ephemeral::api::session::encode::{self, Batch};
 use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse, parts};
 use queen_http::response_head_len;
+use queen_net::{ConnectionBudget, ConnectionCharge};
 use queen_runtime::{self as runtime, Notify};
 
-/// With this much unsent output, messages that arrive for a subscription are requeued. Pops are no
-/// longer renewed long before that, but each of a session's subscriptions may have one running.
+/// With this much unsent output, or more than the response budget allows, messages that arrive for a
+/// subscription are requeued. Pops are no longer renewed before that, but each of a session's
+/// subscriptions may have one running.
 const REQUEUE_ABOVE_BYTES: usize = 16 << 20;
 
 /// The same for a subscriber. It is higher, because its messages are lost instead of requeued.
@@ -93,7 +95,6 @@ impl Finished<'_> {
 }
 
 /// The pushes and acks of a session that wait for another core or broker.
-#[derive(Default)]
 pub(super) struct PendingOperations {
     /// By request number.
     waiting: RefCell<HashMap<u64, PendingOperation>>,
@@ -103,14 +104,29 @@ pub(super) struct PendingOperations {
     /// The number of operations that wait for a core of this broker.
     local: Cell<usize>,
     local_finished: Notify,
+    /// The sum of the operations' `bytes`.
+    charge: ConnectionCharge,
 }
 
 struct PendingOperation {
     echo: Echo<'static>,
     is_local: bool,
+    /// Its estimated memory, including the result.
+    bytes: usize,
 }
 
 impl PendingOperations {
+    pub(super) fn new(budget: &ConnectionBudget) -> PendingOperations {
+        PendingOperations {
+            waiting: RefCell::default(),
+            last_number: Cell::new(0),
+            early: Cell::new(None),
+            local: Cell::new(0),
+            local_finished: Notify::new(),
+            charge: budget.charge(0),
+        }
+    }
+
     /// Returns the request number of a new operation. It is registered only if it has to wait, since
     /// that allocates.
     pub(super) fn begin(&self) -> u64 {
@@ -122,14 +138,11 @@ impl PendingOperations {
         self.early.take()
     }
 
-    pub(super) fn insert_local(&self, number: u64, echo: &Echo<'_>) {
-        self.local.update(|count| count + 1);
-        let operation = PendingOperation { echo: echo.clone().into_owned(), is_local: true };
-        self.waiting.borrow_mut().insert(number, operation);
-    }
-
-    pub(super) fn insert_forwarded(&self, number: u64, echo: &Echo<'_>) {
-        let operation = PendingOperation { echo: echo.clone().into_owned(), is_local: false };
+    /// Registers an operation. [`Self::wait_for_local`] counts it if `is_local`.
+    pub(super) fn insert(&self, number: u64, echo: &Echo<'_>, is_local: bool, bytes: usize) {
+        self.local.update(|count| count + usize::from(is_local));
+        self.charge.set(self.charge.bytes() + bytes);
+        let operation = PendingOperation { echo: echo.clone().into_owned(), is_local, bytes };
         self.waiting.borrow_mut().insert(number, operation);
     }
 
@@ -144,12 +157,14 @@ impl PendingOperations {
     /// Forgets all operations. They still run.
     pub(super) fn clear(&self) {
         self.waiting.take();
+        self.charge.set(0);
         self.local.set(0);
         self.local_finished.notify();
     }
 
     fn remove(&self, number: u64) -> Option<Echo<'static>> {
         let operation = self.waiting.borrow_mut().remove(&number)?;
+        self.charge.set(self.charge.bytes() - operation.bytes);
         if operation.is_local {
             self.local.update(|count| count - 1);
             self.local_finished.notify();
@@ -276,10 +291,11 @@ impl Session {
 
     #[inline]
     fn is_too_far_behind_for(&self, finished: &Finished<'_>) -> bool {
-        let unsent_bytes = self.socket.unsent_bytes();
-        unsent_bytes > REQUEUE_ABOVE_BYTES && {
+        self.socket.is_backlogged(REQUEUE_ABOVE_BYTES) && {
+            let must_drop =
+                self.socket.unsent_bytes() > DROP_ABOVE_BYTES || self.socket.is_overdrawn();
             let batch = finished.batch();
-            batch.count > 0 && (batch.position.is_none() || unsent_bytes > DROP_ABOVE_BYTES)
+            batch.count > 0 && (batch.position.is_none() || must_drop)
         }
     }
 

@@ -51,8 +51,8 @@ async fn read(session: Rc<Session>) {
             Err(end) => break end,
         };
         // Boxed, to keep the task of an idle session small.
-        if Box::pin(execute_message(&session, message)).await.is_err() {
-            break ReadEnd::Failed(MALFORMED);
+        if let Err(reason) = Box::pin(execute_message(&session, message)).await {
+            break ReadEnd::Failed(reason);
         }
     };
     match end {
@@ -63,23 +63,33 @@ async fn read(session: Rc<Session>) {
     finish_task(&session);
 }
 
-async fn execute_message(session: &Rc<Session>, message: Message) -> Result<(), MalformedMessage> {
+async fn execute_message(session: &Rc<Session>, message: Message) -> Result<(), CloseReason> {
     let handler = session.handler();
     let frames = if message.bytes.len() <= INLINE_BODY_BYTES_MAX {
-        decode(BodyBytes::owned(&message.bytes))?
+        decode(BodyBytes::owned(&message.bytes))
     } else {
         let bytes = message.bytes.clone();
         let job = move || {
             let frames = decode(BodyBytes::owned(&bytes))?;
             Ok(Vec::from_iter(frames.into_iter().map(Frame::into_owned)))
         };
-        let frames = handler.offload.for_bytes(message.bytes.len()).run(job).await?;
+        let tenant = session.identity.borrow().as_ref().map(|identity| identity.tenant);
+        let frames = handler.offload.for_bytes(message.bytes.len()).run(tenant, job).await;
         session.socket.excuse_silence();
         frames
     };
+    let frames = frames.map_err(|_: MalformedMessage| MALFORMED)?;
     session.check_token();
+    let decoded_bytes = frames.len() * size_of::<Frame<'_>>();
+    // The request budget counts a large message.
+    let frame_bytes = message.bytes.len().min(limits::UNBUDGETED_BYTES) / frames.len().max(1);
+    let budget = session.connections.connection_budget();
     for frame in frames {
-        session.pending.wait_for_local(LOCAL_OPERATIONS_MAX).await;
+        let operations_max = if budget.allows_pipelining() { LOCAL_OPERATIONS_MAX } else { 0 };
+        session.pending.wait_for_local(operations_max).await;
+        if session.socket.has_unread_responses() {
+            Box::pin(session.socket.wait_until_caught_up(decoded_bytes)).await?;
+        }
         if let Ok(Operation::Connect { token: Some(token), .. } | Operation::Renew { token }) =
             &frame.operation
             && let Some(turn) = handler.verifications.defer_token(&handler.router, token.as_bytes())
@@ -90,7 +100,7 @@ async fn execute_message(session: &Rc<Session>, message: Message) -> Result<(), 
             break;
         }
         let is_listing = matches!(frame.operation, Ok(Operation::Command(Command::Members(_))));
-        session.execute(frame);
+        session.execute(frame, frame_bytes);
         if is_listing {
             // A page can be a megabyte, and a message can ask for a thousand.
             runtime::yield_now().await;
@@ -132,8 +142,7 @@ async fn write(session: Rc<Session>) {
     let mut order = RenewalOrder::default();
     let mut writes_first = false;
     loop {
-        while !writes_first && work_bytes < TURN_BYTES && socket.unsent_bytes() < RENEW_BELOW_BYTES
-        {
+        while !writes_first && work_bytes < TURN_BYTES && !socket.is_backlogged(RENEW_BELOW_BYTES) {
             let Some(subscription) = session.subscriptions.borrow_mut().next_due() else {
                 break;
             };

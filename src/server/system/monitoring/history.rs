@@ -176,4 +176,5 @@ pub(crate) fn system_metrics(
 
 pub(crate) const DOC: Doc = Doc::new(Tag::System, "Get the load history")
     .query::<SeriesParams>()
-    .returns::<SystemMetrics<'_>>();
+    .returns::<SystemMetrics<'_>>()
+    .bounds("Reads at most 300 points from memory, within `QUEEN_CONNECTION_BUFFER_BYTES`.");

@@ -338,7 +338,12 @@ fn process(out: &mut Exposition, metrics: &MetricsRegistry, totals: &Totals) {
         .value(Duration::from_secs_f64(process.cpu_user_s + process.cpu_system_s));
 }
 
-pub(crate) const PUBLIC: Doc =
-    Doc::new(Tag::System, "Get Prometheus metrics").returns_text("application/openmetrics-text");
+pub(super) const BOUNDS: &str = "Reads counters from memory, and names at most 200 queues per class. \
+    An unread response counts against `QUEEN_CONNECTION_BUFFER_BYTES`.";
+
+pub(crate) const PUBLIC: Doc = Doc::new(Tag::System, "Get Prometheus metrics")
+    .returns_text("application/openmetrics-text")
+    .bounds(BOUNDS);
 pub(crate) const DETAILED: Doc = Doc::new(Tag::System, "Get Prometheus metrics with names")
-    .returns_text("application/openmetrics-text");
+    .returns_text("application/openmetrics-text")
+    .bounds(BOUNDS);

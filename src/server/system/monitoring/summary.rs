@@ -101,4 +101,5 @@ fn summary(broker: &BrokerView<'_>) -> JsonResponse {
 pub(crate) const DOC: Doc = Doc::new(Tag::System, "Get metrics")
     .note("`Accept` selects the format.")
     .returns::<Metrics>()
-    .returns_text("application/openmetrics-text");
+    .returns_text("application/openmetrics-text")
+    .bounds(prometheus::BOUNDS);

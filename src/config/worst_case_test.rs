@@ -1,0 +1,55 @@
+//! Evaluates the table of the worst-case memory in `docs/security.md` with the default settings.
+
+use std::fs;
+
+use clap::CommandFactory;
+
+use super::parse::env_names;
+use super::settings::Settings;
+use queen_types::limits::CONNECTION_BYTES;
+
+const SHARDS: u64 = 8;
+
+fn default_of(name: &str) -> u64 {
+    let command = Settings::command();
+    let setting = command.get_arguments().find(|arg| env_names(arg).contains(&name));
+    let default = setting.and_then(|setting| setting.get_default_values().first());
+    let number = default.and_then(|default| default.to_str()?.parse().ok());
+    number.unwrap_or_else(|| panic!("{name} has no numeric default"))
+}
+
+/// Evaluates a sum of products, up to a closing parenthesis. Other words are ignored.
+fn evaluate(words: &mut std::str::SplitWhitespace<'_>) -> u64 {
+    let mut sum = 0;
+    let mut product = 1;
+    while let Some(word) = words.next() {
+        match word.trim_matches('`') {
+            ")" => break,
+            "(" => product *= evaluate(words),
+            "+" => sum += std::mem::replace(&mut product, 1),
+            "KiB" => product <<= 10,
+            "MiB" => product <<= 20,
+            "GiB" => product <<= 30,
+            "shards" => product *= SHARDS,
+            name if name.starts_with("QUEEN_") => product *= default_of(name),
+            other => product *= other.replace(',', "").parse().unwrap_or(1),
+        }
+    }
+    sum + product
+}
+
+#[test]
+fn documented_worst_case_follows_from_the_defaults() {
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/security.md"));
+    let page = page.unwrap();
+    let (_, section) = page.split_once("### Worst case").unwrap();
+    let rows = section.lines().skip_while(|line| !line.starts_with("|--")).skip(1);
+    let terms = rows.map_while(|row| row.split('|').nth(2));
+    let spaced = terms.map(|term| term.replace('(', " ( ").replace(')', " ) "));
+    let bytes: u64 = spaced.map(|term| evaluate(&mut term.split_whitespace())).sum();
+
+    let figure = format!("**{:.1} GiB**", (bytes * 10).div_ceil(1 << 30) as f64 / 10.0);
+    assert!(section.contains(&figure), "the terms add up to {figure}");
+    assert!(bytes <= 8 << 30, "{figure} does not fit an ordinary server");
+    assert!(section.contains(&format!("{} KiB × `QUEEN_MAX_CONNECTIONS`", CONNECTION_BYTES >> 10)));
+}

@@ -1,0 +1,159 @@
+//! The budgets that all routes share: tenants get fair shares of them, and connections and sessions
+//! cannot buffer much outside them.
+
+use std::io::Read;
+
+use serde_json::json;
+
+use crate::support::session::frame_header;
+use crate::support::{Broker, BrokerBuilder, Client, Server, Session, eventually};
+
+const PUSH: &str = "/api/v1/ephemeral/push";
+const MIB: usize = 1 << 20;
+const GREEDY: &str = "00000000-0000-0000-0000-00000000000a";
+const OTHER: &str = "00000000-0000-0000-0000-00000000000b";
+
+fn one_shard() -> BrokerBuilder {
+    BrokerBuilder::any().set("QUEEN_SHARDS", 1).set("QUEEN_HEAD_TIMEOUT_MS", 600_000)
+}
+
+fn with_tenants() -> BrokerBuilder {
+    one_shard().set("QUEEN_TENANCY_HEADER", "on").set("QUEEN_EPHEMERAL_REQUIRE_GRANT", "off")
+}
+
+fn client(broker: &Broker, tenant: &str) -> Client {
+    broker.plain_client().with_header("x-queen-tenant", tenant)
+}
+
+fn used_bytes(broker: &Broker, budget: &str) -> usize {
+    broker.sample(&format!(r#"queen_buffer_bytes{{budget="{budget}"}}"#)) as usize
+}
+
+#[test]
+fn unfinished_bodies_of_one_tenant_leave_room_for_others() {
+    for is_session in [false, true] {
+        let broker = with_tenants().set("QUEEN_REQUEST_BUFFER_BYTES", 16 * MIB).start();
+        let head = format!(
+            "POST {PUSH} HTTP/1.1\r\nhost: a\r\nx-queen-tenant: {GREEDY}\r\n\
+             content-length: {}\r\n\r\n",
+            2 * MIB
+        );
+        let mut clients = Vec::new();
+        let mut sessions = Vec::new();
+        for _ in 0..8 {
+            if is_session {
+                let mut session = Session::connect(client(&broker, GREEDY), json!({}));
+                session.send_raw(&frame_header(0x81, 2 * MIB));
+                sessions.push(session);
+            } else {
+                let mut client = broker.plain_client();
+                client.send_raw(head.as_bytes());
+                clients.push(client);
+            }
+        }
+        eventually("the share is used up", || used_bytes(&broker, "requests") >= 6 * MIB);
+        assert_eq!(used_bytes(&broker, "requests"), 6 * MIB);
+        let body = json!({"queue": "q", "messages": [{"payload": "x".repeat(2 * MIB)}]});
+        client(&broker, OTHER).post(PUSH, &body).expect(201);
+    }
+}
+
+/// Lets one tenant leave large pops unread until it is refused, and then pops for another.
+fn assert_unread_pops_leave_room(broker: &Broker, push: impl Fn(&mut Client), pop: &str) {
+    for tenant in [GREEDY, OTHER] {
+        push(&mut client(broker, tenant));
+    }
+    let mut unread = Vec::new();
+    let is_refused = |group| {
+        let mut client = client(broker, GREEDY);
+        client.send("GET", &format!("{pop}g{group}"), None);
+        let mut status_line = [0; 12];
+        client.stream().read_exact(&mut status_line).unwrap();
+        unread.push(client);
+        status_line.ends_with(b"429")
+    };
+    assert!((0..12).any(is_refused));
+    let response = client(broker, OTHER).get(&format!("{pop}g0"));
+    assert_eq!(response.status, 200);
+    assert!(response.body.len() > POP_BYTES);
+}
+
+/// More than the socket buffers take.
+const POP_BYTES: usize = 7_000_000;
+
+#[test]
+fn unread_responses_of_one_tenant_leave_room_for_others() {
+    let broker = with_tenants().set("QUEEN_RESPONSE_BUFFER_BYTES", 32 * MIB).start();
+    let body = json!({"queue": "q", "messages": [{"payload": "x".repeat(POP_BYTES)}]});
+    let push = |client: &mut Client| _ = client.post(PUSH, &body).expect(201);
+    assert_unread_pops_leave_room(&broker, push, "/api/v1/ephemeral/pop?queue=q&group=");
+}
+
+#[test]
+fn unread_forwarded_responses_of_one_tenant_leave_credits_for_others() {
+    let database = Server::start().database();
+    let plan = with_tenants()
+        .set("QUEEN_RESPONSE_BUFFER_BYTES", 64 * MIB)
+        .set("QUEEN_DURABLE", "on")
+        .set("DATABASE_URL", database.url());
+    let leader = plan.clone().start();
+    let follower = plan.start();
+    for broker in [&leader, &follower] {
+        broker.wait_for_members(2);
+    }
+    let body = json!({"items": [{"queue": "q", "payload": "x".repeat(POP_BYTES)}]});
+    let push = |client: &mut Client| {
+        assert_eq!(client.post("/api/v1/push", &body).expect(201)[0]["status"], "queued");
+    };
+    let pop = "/api/v1/pop/queue/q?subscriptionMode=all&consumerGroup=";
+    assert_unread_pops_leave_room(&follower, push, pop);
+}
+
+#[test]
+fn pipelining_stops_when_the_connection_budget_is_used_up() {
+    const CONNECTIONS: u64 = 10;
+    const DEPTH: usize = 64;
+    let broker = one_shard().set("QUEEN_CONNECTION_BUFFER_BYTES", MIB).start();
+    let queue = broker.queue_named("q");
+    queue.configure(json!({}));
+    let target = queue.pop_target("wait=true&timeout=100000&autoAck=true&batch=1");
+    let mut clients = Vec::from_iter((0..CONNECTIONS).map(|_| {
+        let mut client = broker.plain_client();
+        client.send_raw(&client.request_bytes("GET", &target, None).repeat(DEPTH));
+        client
+    }));
+    eventually("pops are waiting", || queue.waiting() >= 48);
+    assert!(queue.waiting() < 2 * DEPTH as u64, "{} pops are waiting", queue.waiting());
+
+    let mut session = broker.session();
+    session.send(json!(vec![json!({"op": "push", "queue": "q", "payload": 1}); 640]));
+    for client in &mut clients {
+        for _ in 0..DEPTH {
+            assert_eq!(client.read().expect(200)["messages"][0]["payload"], 1);
+        }
+    }
+
+    // The budget is free again.
+    clients.truncate(1);
+    let requests = clients[0].request_bytes("GET", &target, None).repeat(8);
+    clients[0].send_raw(&requests);
+    eventually("pipelining has resumed", || queue.waiting() == 8);
+}
+
+#[test]
+fn large_heads_are_limited_by_the_connection_budget() {
+    let broker = one_shard().set("QUEEN_CONNECTION_BUFFER_BYTES", MIB).start();
+    let head = format!("GET /health HTTP/1.1\r\nhost: a\r\nx: {}", "x".repeat(60_000));
+    let mut clients = Vec::from_iter((0..100).map(|_| {
+        let mut client = broker.plain_client();
+        client.send_raw(head.as_bytes());
+        client
+    }));
+    let mut rejected = None;
+    eventually("a head is rejected", || {
+        rejected = clients.iter().position(|client| !client.is_reusable());
+        rejected.is_some()
+    });
+    clients[rejected.unwrap()].read().assert_error(429, "overloaded");
+    broker.plain_client().get("/health").expect(200);
+}

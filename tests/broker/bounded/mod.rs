@@ -1,0 +1,3 @@
+//! No request can exhaust the broker, and no tenant can take all of a shared resource.
+
+mod connections;

@@ -14,8 +14,8 @@ use jsonwebtoken::{Algorithm, DecodingKey};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::verification_key::is_valid_key;
-use queen_types::tls;
+use super::verification_key::check_key;
+use queen_types::HttpClient;
 
 const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,25 +32,43 @@ impl Keys {
     /// # Errors
     /// The document is not a JSON object with a `keys` array.
     pub fn parse(document: &[u8], algorithm: Algorithm) -> serde_json::Result<Keys> {
+        Keys::parse_with_reasons(document, algorithm).map(|(keys, _)| keys)
+    }
+
+    /// Also returns the reason for each key that is skipped.
+    fn parse_with_reasons(
+        document: &[u8],
+        algorithm: Algorithm,
+    ) -> serde_json::Result<(Keys, Vec<String>)> {
         #[derive(Deserialize)]
         struct KeySet {
             keys: Vec<Value>,
         }
 
-        let decode = |key: &Value| {
-            let allows = |field: &str, value: Value| key[field].is_null() || key[field] == value;
-            if !allows("use", json!("sig")) || !allows("alg", json!(algorithm)) {
-                return None;
-            }
-            let jwk = Jwk::deserialize(key).ok()?;
-            let key = DecodingKey::from_jwk(&jwk).ok().filter(|key| is_valid_key(algorithm, key));
-            if key.is_none() {
-                tracing::warn!(kid = ?jwk.common.key_id, "skipping a JWKS key that is not valid for {algorithm:?}");
-            }
-            Some((jwk.common.key_id, key?))
-        };
         let KeySet { keys } = serde_json::from_slice(document)?;
-        Ok(Keys(keys.iter().filter_map(decode).collect()))
+        let mut usable = Vec::new();
+        let mut reasons = Vec::new();
+        for key in keys {
+            let id = key["kid"].as_str().map(str::to_owned);
+            let describe = |reason: &str| format!("kid {}: {reason}", key["kid"]);
+            // Sets often have keys for other purposes, so those cause no warning.
+            if let Some(field) = excluding_field(&key, algorithm) {
+                reasons.push(describe(&format!("its {field} is {}", key[field])));
+                continue;
+            }
+            match decode(key.clone(), algorithm) {
+                Ok(decoded) => usable.push((id, decoded)),
+                Err(reason) => {
+                    let reason = describe(&reason);
+                    tracing::warn!(
+                        reason,
+                        "skipping a JWKS key that is not valid for {algorithm:?}"
+                    );
+                    reasons.push(reason);
+                }
+            }
+        }
+        Ok((Keys(usable), reasons))
     }
 
     /// Selects the key for a token's `kid`. Only one is tried, so that a forged token costs one
@@ -61,6 +79,31 @@ impl Keys {
             keys => keys.iter().find_map(|(other, key)| (other.as_deref() == id).then_some(key)),
         }
     }
+}
+
+/// Returns the field that forbids verifying `algorithm` with this key (RFC 7517 section 4), if any.
+fn excluding_field(key: &Value, algorithm: Algorithm) -> Option<&'static str> {
+    let operations = key["key_ops"].as_array();
+    let fields = [
+        ("use", key["use"] == "sig"),
+        ("key_ops", operations.is_some_and(|operations| operations.contains(&json!("verify")))),
+        ("alg", key["alg"] == json!(algorithm)),
+    ];
+    fields.into_iter().find(|&(field, allows)| !allows && !key[field].is_null()).map(|row| row.0)
+}
+
+fn decode(mut key: Value, algorithm: Algorithm) -> Result<DecodingKey, String> {
+    // RFC 7518 requires base64url without padding, but some providers publish ordinary base64.
+    for field in ["n", "e", "x", "y"] {
+        if let Some(Value::String(text)) = key.get_mut(field) {
+            *text = text.trim_end_matches('=').replace('+', "-").replace('/', "_");
+        }
+    }
+    let jwk = Jwk::deserialize(&key)
+        .map_err(|_| "a field is missing or malformed, or its kty or crv is not supported")?;
+    let key = DecodingKey::from_jwk(&jwk).map_err(|err| format!("it cannot be decoded: {err}"))?;
+    check_key(algorithm, &key)?;
+    Ok(key)
 }
 
 /// The current keys, shared by all cores.
@@ -100,11 +143,10 @@ impl KeyStore {
         interval: Duration,
     ) -> io::Result<Arc<KeyStore>> {
         let mut document = fetch(&location)?;
-        let keys = Keys::parse(&document, algorithm)?;
+        let (keys, mut reasons) = Keys::parse_with_reasons(&document, algorithm)?;
         if keys.0.is_empty() {
-            return Err(io::Error::other(format!(
-                "no signing key for JWT_ALGORITHM={algorithm:?} (RSA keys need 2048 to 8192 bits)"
-            )));
+            reasons.insert(0, format!("no signing key for JWT_ALGORITHM={algorithm:?}"));
+            return Err(io::Error::other(reasons.join("; ")));
         }
         let store = KeyStore::new(keys);
         let shared = Arc::clone(&store);
@@ -180,10 +222,8 @@ fn fetch(location: &str) -> io::Result<Vec<u8>> {
         None => Box::new(File::open(location)?),
         Some(("file", path)) => Box::new(File::open(path)?),
         Some(_) => {
-            let response = tls::http_client(location, FETCH_TIMEOUT)
-                .get(location)
-                .call()
-                .map_err(io::Error::other)?;
+            let response =
+                HttpClient::new(location, FETCH_TIMEOUT).get(location).map_err(io::Error::other)?;
             if response.status() != 200 {
                 return Err(io::Error::other(format!("status {}", response.status())));
             }
@@ -200,32 +240,51 @@ fn fetch(location: &str) -> io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use base64::Engine;
-    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+    use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 
     use super::*;
 
+    fn rsa(prefix: &[u8], field: &str, value: Value) -> Value {
+        let modulus = URL_SAFE_NO_PAD.encode([prefix, &[0xff; 255]].concat());
+        let mut key = json!({"kty": "RSA", "n": modulus, "e": "AQAB"});
+        key[field] = value;
+        key
+    }
+
+    fn parse(algorithm: Algorithm, key: &Value) -> (Keys, Vec<String>) {
+        let document = json!({"keys": [key]}).to_string();
+        Keys::parse_with_reasons(document.as_bytes(), algorithm).unwrap()
+    }
+
     #[test]
-    fn unsuitable_keys_are_skipped() {
-        let rsa = |prefix: &[u8], field: &str, value: &str| {
-            let modulus = URL_SAFE_NO_PAD.encode([prefix, &[0xff; 255]].concat());
-            json!({"kty": "RSA", "n": modulus, "e": "AQAB", field: value})
-        };
-        for (algorithm, key, count) in [
-            (Algorithm::RS256, rsa(&[0x80], "alg", "RS256"), 1),
-            (Algorithm::RS256, rsa(&[0x80], "alg", "PS256"), 0),
-            (Algorithm::RS256, rsa(&[0x80], "use", "enc"), 0),
-            (Algorithm::RS256, rsa(&[0x7f], "kid", "2047 bits"), 0),
-            (Algorithm::RS256, rsa(&[0, 0, 0], "kid", "padded"), 0),
-            (Algorithm::RS256, json!({"kty": "oct", "k": "AQAB"}), 0),
-            (Algorithm::EdDSA, json!({"kty": "OKP", "crv": "Ed25519", "x": "AQAB"}), 0),
-            (Algorithm::EdDSA, json!(7), 0),
+    fn suitable_keys_are_loaded() {
+        for key in [
+            rsa(&[0x80], "alg", json!("RS256")),
+            rsa(&[0x80], "key_ops", json!(["sign", "verify"])),
+            rsa(&[0, 0x80], "kid", json!("leading zero")),
+            rsa(&[], "n", json!(STANDARD.encode([0xff; 256]))),
         ] {
-            let document = json!({"keys": [key]}).to_string();
-            assert_eq!(
-                Keys::parse(document.as_bytes(), algorithm).unwrap().0.len(),
-                count,
-                "{key}"
-            );
+            assert_eq!(parse(Algorithm::RS256, &key).0.0.len(), 1, "{key}");
+        }
+    }
+
+    #[test]
+    fn unsuitable_keys_are_skipped_with_the_reason() {
+        for (algorithm, key, reason) in [
+            (Algorithm::RS256, rsa(&[0x80], "alg", json!("PS256")), "its alg"),
+            (Algorithm::RS256, rsa(&[0x80], "use", json!("enc")), "its use"),
+            (Algorithm::RS256, rsa(&[0x80], "key_ops", json!(["encrypt"])), "its key_ops"),
+            (Algorithm::RS256, rsa(&[0x80], "key_ops", json!([])), "its key_ops"),
+            (Algorithm::RS256, rsa(&[0x80], "n", json!("not base64!")), "cannot be decoded"),
+            (Algorithm::RS256, rsa(&[0x80], "e", json!("BA")), "exponent"),
+            (Algorithm::RS256, rsa(&[0x7f], "kid", json!("2047 bits")), "2048 to 8192 bits"),
+            (Algorithm::RS256, rsa(&[0, 0, 0], "kid", json!("padded")), "2048 to 8192 bits"),
+            (Algorithm::RS256, json!({"kty": "oct", "k": "AQAB"}), "type"),
+            (Algorithm::EdDSA, json!({"kty": "OKP", "crv": "Ed25519", "x": "AQAB"}), "kid null"),
+            (Algorithm::EdDSA, json!(7), "malformed"),
+        ] {
+            let (keys, reasons) = parse(algorithm, &key);
+            assert!(keys.0.is_empty() && reasons[0].contains(reason), "{key}: {reasons:?}");
         }
     }
 }

@@ -17,7 +17,7 @@ pub struct TokenSettings {
     pub clock_skew: Duration,
     /// Exact paths exempt from authentication, in addition to the public routes.
     pub skip_paths: Vec<String>,
-    /// Names of the claims that contain roles.
+    /// Names or dotted paths of the claims that contain roles.
     pub role_claims: [String; 2],
     /// Name of the claim that binds a token to a tenant.
     pub tenant_claim: String,

@@ -70,7 +70,7 @@ impl TokenVerifier {
             .get(&self.settings.tenant_claim)
             .map(|claim| claim.as_str().and_then(TenantId::parse).ok_or(AuthError::InvalidTenant));
         let role_claims = self.settings.role_claims.iter();
-        let roles = role_claims.filter_map(|name| claims.get(name));
+        let roles = role_claims.filter_map(|path| find_claim(&claims, path));
         Ok(VerifiedToken {
             expires_at: time_claim(&claims, "exp")?.ok_or(AuthError::Claim("exp"))?,
             not_before: time_claim(&claims, "nbf")?.unwrap_or_default(),
@@ -97,12 +97,19 @@ fn time_claim(
     since_epoch.map(Some).map_err(|_| AuthError::Claim(name))
 }
 
-/// Extends `current` by the roles in `claim`, a string or an array of strings.
+/// Finds a claim by its name, or by a path such as `realm_access.roles`. Names can contain dots
+/// too, as in `https://example.com/roles`, so each dot is tried as the separator.
+fn find_claim<'a>(claims: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
+    let nested = |dot: usize| find_claim(claims.get(&path[..dot])?.as_object()?, &path[dot + 1..]);
+    claims.get(path).or_else(|| path.match_indices('.').find_map(|(dot, _)| nested(dot)))
+}
+
+/// Extends `current` by the roles in `claim`: a string of space-separated roles (RFC 6749 section
+/// 3.3), or an array. Its items are not split, so that a group `billing admin` grants nothing.
 fn add_roles(current: Access, claim: &Value) -> Access {
-    let one = std::slice::from_ref(claim);
-    let roles = claim.as_array().map_or(one, Vec::as_slice);
-    let roles = roles.iter().filter_map(Value::as_str);
-    roles.map(Access::from_role).fold(current, Access::join)
+    let words = claim.as_str().into_iter().flat_map(|text| text.split(' '));
+    let items = claim.as_array().into_iter().flatten().filter_map(Value::as_str);
+    words.chain(items).map(Access::from_role).fold(current, Access::join)
 }
 
 /// A token with a valid signature. Times are relative to the Unix epoch.

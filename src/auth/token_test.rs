@@ -104,6 +104,24 @@ fn roles_are_combined() {
 }
 
 #[test]
+fn roles_are_found_by_path_and_split_at_spaces() {
+    for (path, mut claims, level) in [
+        ("realm_access.roles", json!({"realm_access": {"roles": ["x", "admin"]}}), Access::Admin),
+        ("realm_access.roles", json!({"realm_access": "admin"}), Access::Authenticated),
+        ("clients.a.b.roles", json!({"clients": {"a.b": {"roles": ["read-only"]}}}), Access::Read),
+        ("https://a.example/roles", json!({"https://a.example/roles": ["admin"]}), Access::Admin),
+        ("scope", json!({"scope": "openid read-write"}), Access::ReadWrite),
+        ("groups", json!({"groups": ["billing admin"]}), Access::Authenticated),
+    ] {
+        claims["exp"] = json!(NOW_S + 60);
+        let role_claims = [path.to_owned(), "roles".to_owned()];
+        let auth = auth_with(TokenSettings { role_claims, ..settings() }, secret_key());
+        let caller = check(&auth, &signed(&claims), Access::Authenticated, 0).expect("authorized");
+        assert_eq!(caller.level, level, "{claims}");
+    }
+}
+
+#[test]
 fn public_routes_and_skip_paths_need_no_token() {
     let auth = auth();
     assert_eq!(authorize(&auth, "/", "", None, 0), Ok(Principal::UNCHECKED));

@@ -30,7 +30,7 @@ pub fn parse_key(algorithm: Algorithm, text: &str) -> Option<DecodingKey> {
         // Some environments cannot contain line breaks, so accept them escaped.
         parse_public_key(&text.trim().replace("\\n", "\n"))?
     };
-    is_valid_key(algorithm, &key).then_some(key)
+    check_key(algorithm, &key).is_ok().then_some(key)
 }
 
 /// Accepts SubjectPublicKeyInfo (RFC 7468 section 13) and PKCS #1 (RFC 8017 appendix A.1.1).
@@ -63,22 +63,27 @@ fn parse_rsa_key(der: &[u8]) -> Option<DecodingKey> {
     Some(DecodingKey::from_rsa_raw_components(modulus.as_bytes(), exponent.as_bytes()))
 }
 
-/// Whether `key` has the type and size that `algorithm` requires.
-pub(super) fn is_valid_key(algorithm: Algorithm, key: &DecodingKey) -> bool {
-    if key.family() != algorithm.family() {
-        return false;
-    }
+/// Checks that `key` has the type and size that `algorithm` requires.
+pub(super) fn check_key(algorithm: Algorithm, key: &DecodingKey) -> Result<(), &'static str> {
+    let require = |condition: bool, reason| condition.then_some(()).ok_or(reason);
+    require(key.family() == algorithm.family(), "its type does not suit the algorithm")?;
     match key.kind() {
         DecodingKeyKind::RsaModulusExponent { n, e } => {
-            is_odd_with_size(n, RSA_MODULUS_BITS) && is_odd_with_size(e, RSA_EXPONENT_BITS)
+            let is_valid = is_odd_with_size(n, RSA_MODULUS_BITS);
+            require(is_valid, "its modulus must be odd and have 2048 to 8192 bits")?;
+            let is_valid = is_odd_with_size(e, RSA_EXPONENT_BITS);
+            require(is_valid, "its exponent must be odd and have 2 to 33 bits")
         }
-        DecodingKeyKind::SecretOrDer(bytes) => match algorithm {
-            Algorithm::ES256 => is_on_curve(&agreement::ECDH_P256, bytes),
-            Algorithm::ES384 => is_on_curve(&agreement::ECDH_P384, bytes),
-            // RFC 8032 section 5.1.5.
-            Algorithm::EdDSA => bytes.len() == 32,
-            _ => algorithm.family() == AlgorithmFamily::Hmac,
-        },
+        DecodingKeyKind::SecretOrDer(bytes) => {
+            let is_valid = match algorithm {
+                Algorithm::ES256 => is_on_curve(&agreement::ECDH_P256, bytes),
+                Algorithm::ES384 => is_on_curve(&agreement::ECDH_P384, bytes),
+                // RFC 8032 section 5.1.5.
+                Algorithm::EdDSA => bytes.len() == 32,
+                _ => algorithm.family() == AlgorithmFamily::Hmac,
+            };
+            require(is_valid, "it is not a point on the algorithm's curve")
+        }
     }
 }
 
@@ -143,7 +148,8 @@ mod tests {
     #[test]
     fn unusable_rsa_keys_are_rejected() {
         let is_valid = |modulus: &[u8], exponent: &[u8]| {
-            is_valid_key(Algorithm::RS256, &DecodingKey::from_rsa_raw_components(modulus, exponent))
+            let key = DecodingKey::from_rsa_raw_components(modulus, exponent);
+            check_key(Algorithm::RS256, &key).is_ok()
         };
         assert!(is_valid(&[0xff; 1_024], &[3]));
         assert!(!is_valid(&[0xff; 1_025], &[3]));

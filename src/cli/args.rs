@@ -23,6 +23,7 @@ pub(super) struct Cli {
 pub(super) struct Options {
     /// The broker to connect to
     #[arg(long, global = true, env = "QUEEN_URL", default_value = "http://127.0.0.1:6632")]
+    #[arg(hide_env_values = true)]
     pub url: String,
     /// Bearer token. Prefer the variable, because other users can see flags
     #[arg(long, global = true, env = "QUEEN_TOKEN", hide_env_values = true)]

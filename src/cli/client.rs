@@ -11,6 +11,7 @@ use serde_json::value::RawValue;
 use super::args::Options;
 use super::json::{self, Json};
 use super::{CliError, CliResult};
+use queen_types::HttpClient;
 
 /// The request timeout, which exceeds the longest long poll.
 const TIMEOUT: Duration = Duration::from_secs(330);
@@ -20,7 +21,7 @@ const IMMEDIATE_BODY_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Client {
     pub options: Options,
-    agent: ureq::Agent,
+    http: HttpClient,
 }
 
 /// Escapes a path segment or query value.
@@ -30,7 +31,7 @@ pub(super) fn escape(text: &str) -> PercentEncode<'_> {
 
 impl Client {
     pub(super) fn new(options: Options) -> Client {
-        Client { agent: queen_types::tls::http_client(&options.url, TIMEOUT), options }
+        Client { http: HttpClient::new(&options.url, TIMEOUT), options }
     }
 
     pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> CliResult<T> {
@@ -77,11 +78,14 @@ impl Client {
         let request = request
             .body(body)
             .map_err(|error| CliError::Usage(format!("invalid URL, token or tenant: {error}")))?;
-        let unreachable = |error| {
-            CliError::Unavailable(format!("no response from {url}: {error}; check QUEEN_URL"))
+        let unreachable = |error: String| {
+            // A password may precede the host.
+            let server = url.rsplit_once('@').map_or(url, |(_, server)| server);
+            CliError::Unavailable(format!("no response from {server}: {error}; check QUEEN_URL"))
         };
-        let mut response = self.agent.run(request).map_err(unreachable)?;
-        let text = response.body_mut().with_config().read_to_string().map_err(unreachable)?;
+        let mut response = self.http.send(request).map_err(unreachable)?;
+        let text = response.body_mut().with_config().read_to_string();
+        let text = text.map_err(|error| unreachable(error.to_string()))?;
         let error = match response.status().as_u16() {
             204 => return Ok("{}".to_owned()),
             200..300 => return Ok(text),

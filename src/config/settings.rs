@@ -401,7 +401,8 @@ pub(super) struct JwtArgs {
     /// Comma-separated exact paths that need no token. Health and metrics never need one.
     #[arg(long, env = "JWT_SKIP_PATHS")]
     pub jwt_skip_paths: Option<String>,
-    /// Claim that contains a role or a list of roles.
+    /// Claim that contains a list of roles, or roles separated by spaces. It can be a path such as
+    /// `realm_access.roles`.
     #[arg(long, env = "JWT_ROLES_CLAIM", default_value = "role")]
     pub jwt_roles_claim: String,
     /// Second claim to read roles from.

@@ -18,6 +18,7 @@ pub(super) struct ControlHeaders<'a> {
     pub(super) expect_continue: bool,
     has_unknown_expectation: bool,
     pub(super) has_browser_headers: bool,
+    pub(super) has_content_encoding: bool,
 }
 
 /// Whether a header is invalid regardless of earlier headers. Always `false` for
@@ -41,6 +42,7 @@ impl<'a> ControlHeaders<'a> {
             expect_continue: false,
             has_unknown_expectation: false,
             has_browser_headers: false,
+            has_content_encoding: false,
         }
     }
 
@@ -64,6 +66,10 @@ impl<'a> ControlHeaders<'a> {
                 Ok(())
             }
             (14, b'c') if eq_ignore_case(name, b"content-length") => self.length(value),
+            (16, b'c') => {
+                self.has_content_encoding |= eq_ignore_case(name, b"content-encoding");
+                Ok(())
+            }
             (17, b't') if eq_ignore_case(name, b"transfer-encoding") => self.coding(value),
             (6, b'o') => self.note_browser(eq_ignore_case(name, b"origin")),
             (7, b'r') => self.note_browser(eq_ignore_case(name, b"referer")),

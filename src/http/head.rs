@@ -97,6 +97,8 @@ pub struct Head<'a> {
     /// Whether there is an `Origin`, `Referer`, `Sec-Fetch-Site` or `Accept-Language` header.
     /// Browsers always send one, so other requests can skip the cross-site checks.
     pub has_browser_headers: bool,
+    /// Whether there is a `Content-Encoding` header.
+    pub has_content_encoding: bool,
     pub framing: Framing,
     pub(super) buffer: &'a [u8],
     pub(super) slots: &'a [Slot],
@@ -113,6 +115,18 @@ impl<'a> Head<'a> {
         self.all_fields()
             .filter(move |(candidate, _)| candidate.eq_ignore_ascii_case(name.as_bytes()))
             .map(|(_, value)| value)
+    }
+
+    /// Returns the first coding other than `identity` that was applied to the body, if there is a
+    /// body (RFC 9110 section 8.4).
+    pub fn content_coding(&self) -> Option<&'a [u8]> {
+        if matches!(self.framing, Framing::None | Framing::Length(0)) {
+            return None;
+        }
+        let codings = self.fields("content-encoding").flat_map(|list| list.split(|&b| b == b','));
+        codings
+            .map(<[u8]>::trim_ascii)
+            .find(|coding| !coding.is_empty() && !coding.eq_ignore_ascii_case(b"identity"))
     }
 
     /// Returns the name and trimmed value of every header, in order.

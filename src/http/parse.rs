@@ -117,6 +117,7 @@ fn parse<'a>(bytes: &'a [u8], slots: &'a mut FieldSlots) -> Result<(Head<'a>, us
         keep_alive: control.keep_alive(),
         expect_continue: control.expect_continue,
         has_browser_headers: control.has_browser_headers,
+        has_content_encoding: control.has_content_encoding,
         framing: control.framing(),
         buffer: bytes,
         slots: &slots.0[..count],

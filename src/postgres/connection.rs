@@ -24,6 +24,9 @@ pub(super) const CONNECT_TIMEOUT_MS: u64 = 2_000;
 /// Time limit for sending a cancel request, or for reading a closed connection's final error.
 pub const CANCEL_TIMEOUT_MS: u64 = 300;
 
+const PLAIN_TEXT_FALLBACK: &str = "TLS to PostgreSQL failed, so this connection is not encrypted; \
+    correct the cause, or set sslmode to require or disable";
+
 /// An authenticated connection.
 pub struct Connection {
     pub client: Client,
@@ -142,30 +145,40 @@ struct AttemptError {
     is_rejection: bool,
 }
 
-/// Connects to the first endpoint that works. The error lists the failure at each endpoint.
+/// Connects to the first endpoint that works. The error lists the failure at each endpoint. Clients
+/// and `/health` show it, so it contains no address.
 pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, String> {
     let mut errors = Vec::new();
     for endpoint in &options.endpoints {
-        let mut endpoint_errors = Vec::new();
-        for transport in transports(options.tls.mode, endpoint) {
-            match try_connect(options, endpoint, *transport).await {
-                Ok(connection) => return Ok(connection),
-                Err(failure) => {
-                    if !endpoint_errors.contains(&failure.message) {
-                        endpoint_errors.push(failure.message);
-                    }
-                    if !failure.is_rejection {
-                        break;
-                    }
+        match connect_to(options, endpoint).await {
+            Ok(connection) => return Ok(connection),
+            Err(error) if options.endpoints.len() == 1 => errors.push(error),
+            Err(error) => errors.push(format!("host {}: {error}", endpoint.number)),
+        }
+    }
+    Err(format!("cannot connect to PostgreSQL: {}", errors.join("; ")))
+}
+
+async fn connect_to(options: &ConnectOptions, endpoint: &Endpoint) -> Result<Connection, String> {
+    let mut errors: Vec<String> = Vec::new();
+    for &transport in transports(options.tls.mode, endpoint) {
+        match try_connect(options, endpoint, transport).await {
+            Ok(connection) => {
+                if let (Transport::Plain, Some(reason)) = (transport, errors.first()) {
+                    tracing::warn!(reason, "{PLAIN_TEXT_FALLBACK}");
+                }
+                return Ok(connection);
+            }
+            Err(failure) => {
+                errors.push(failure.message);
+                if !failure.is_rejection {
+                    break;
                 }
             }
         }
-        errors.push(format!(
-            "{endpoint}: {}",
-            endpoint_errors.join("; with the fallback TLS mode: ")
-        ));
     }
-    Err(format!("cannot connect to PostgreSQL at {}", errors.join("; at ")))
+    errors.dedup();
+    Err(errors.join("; with the fallback TLS mode: "))
 }
 
 async fn try_connect(
@@ -207,7 +220,7 @@ async fn try_connect(
             Ok(Connection { client, endpoint: endpoint.clone(), io_task, events, connector })
         }
         Ok(Err(err)) => {
-            Err(AttemptError { is_rejection: is_rejection(&err), message: error_text(&err) })
+            Err(AttemptError { is_rejection: is_rejection(&err), message: login_error_text(&err) })
         }
         Err(_) => Err(AttemptError {
             message: format!("no response within {CONNECT_TIMEOUT_MS} ms"),
@@ -218,4 +231,19 @@ async fn try_connect(
 
 fn is_rejection(err: &Error) -> bool {
     err.as_db_error().is_some() || err.to_string().contains("TLS")
+}
+
+/// Like [`error_text`], without the addresses, users and databases that the server quotes when it
+/// rejects a login. Its own log has them.
+fn login_error_text(err: &Error) -> String {
+    let text = error_text(err);
+    // Authorization, an unknown database, a connection limit, and no CONNECT privilege.
+    let has_names =
+        |code: &str| ["28", "3D", "53300", "42501"].iter().any(|start| code.starts_with(start));
+    if !err.code().is_some_and(|state| has_names(state.code())) {
+        return text;
+    }
+    // Translated messages use other quotation marks.
+    let unquoted = text.split(['"', '«', '»', '„', '“', '”']).step_by(2);
+    Vec::from_iter(unquoted).join("\"...\"")
 }

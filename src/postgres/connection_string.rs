@@ -23,7 +23,7 @@ pub(crate) fn parse(text: &str) -> Result<Parameters, &'static str> {
     let schemes = ["postgresql://", "postgres://"];
     let parameters = match schemes.iter().find_map(|scheme| text.strip_prefix(scheme)) {
         Some(rest) => parse_url(rest)?,
-        None if text.contains("://") => {
+        None if text.split_once("://").is_some_and(|(start, _)| !start.contains('=')) => {
             return Err(
                 "must begin with postgres:// or postgresql://, or be pairs of keyword=value",
             );

@@ -5,7 +5,7 @@ use std::error::Error as _;
 use tokio_postgres::Error;
 use tokio_postgres::error::DbError as ServerError;
 
-/// A failed database operation. Messages never contain passwords.
+/// A failed database operation. Messages never contain passwords or the server's address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DbError {
     /// This broker's term (its period as leader) has ended, so the database rejected the

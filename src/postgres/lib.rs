@@ -17,6 +17,7 @@ mod session;
 mod snapshot;
 pub mod timeout;
 mod tls;
+mod unsupported;
 
 pub use availability::{ActiveEndpoint, ConnectionHealth, ConnectionStatus};
 pub use availability::{Backoff, EndpointState};

@@ -12,6 +12,7 @@ use super::connection::CONNECT_TIMEOUT_MS;
 use super::connection_string;
 use super::embedded::Address;
 use super::tls::{Roots, SslMode, TlsOptions};
+use super::unsupported;
 use queen_types::ConnectSettings;
 
 const HOSTS_MAX: usize = 8;
@@ -33,31 +34,11 @@ const ROOT_CERTIFICATE: &str = ".postgresql/root.crt";
 const CLIENT_CERTIFICATE: &str = ".postgresql/postgresql.crt";
 const CLIENT_KEY: &str = ".postgresql/postgresql.key";
 
-/// Accepted but ignored, because the broker sets its own timeouts and application name.
-const IGNORED_PARAMETERS: [&str; 10] = [
-    "application_name",
-    "client_encoding",
-    "connect_timeout",
-    "fallback_application_name",
-    "keepalives",
-    "keepalives_count",
-    "keepalives_idle",
-    "keepalives_interval",
-    "sslcompression",
-    "tcp_user_timeout",
-];
-
-/// Unsupported features, accepted only with values that match the broker's behavior.
-const FIXED_PARAMETERS: [(&str, &[&str]); 4] = [
-    ("gssencmode", &["disable", "prefer"]),
-    ("load_balance_hosts", &["disable"]),
-    ("sslnegotiation", &["postgres"]),
-    ("sslsni", &["1"]),
-];
-
 /// One entry of the host list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
+    /// The position in the configured list, from 1. Errors show it instead of the address.
+    pub(crate) number: usize,
     /// A host name, IP address or Unix socket directory.
     pub host: String,
     /// libpq's `hostaddr`, which bypasses name resolution.
@@ -71,16 +52,7 @@ impl Endpoint {
     }
 }
 
-impl fmt::Display for Endpoint {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let brackets = self.host.contains(':');
-        let (open, close) = if brackets { ("[", "]") } else { ("", "") };
-        write!(formatter, "{open}{}{close}:{}", self.host, self.port)
-    }
-}
-
-/// Endpoints in failover order, credentials and TLS options. `Display` and `Debug` show only the
-/// endpoints.
+/// Endpoints in failover order, credentials and TLS options. `Debug` shows none of them.
 #[derive(Clone)]
 pub struct ConnectOptions {
     pub endpoints: Vec<Endpoint>,
@@ -116,6 +88,7 @@ impl ConnectOptions {
         config.user(address.user).dbname(address.database);
         ConnectOptions {
             endpoints: vec![Endpoint {
+                number: 1,
                 host: address.socket_dir.display().to_string(),
                 address: None,
                 port: address.port,
@@ -178,19 +151,9 @@ impl ConnectOptions {
     }
 }
 
-impl fmt::Display for ConnectOptions {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, endpoint) in self.endpoints.iter().enumerate() {
-            let comma = if index == 0 { "" } else { ", " };
-            write!(formatter, "{comma}{endpoint}")?;
-        }
-        Ok(())
-    }
-}
-
 impl fmt::Debug for ConnectOptions {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "ConnectOptions({self})")
+        formatter.debug_struct("ConnectOptions").finish_non_exhaustive()
     }
 }
 
@@ -303,7 +266,12 @@ impl<'a> OptionsParser<'a> {
                 },
             };
             let host = if host.is_empty() { self.default_host() } else { host };
-            endpoints.push(Endpoint { host, address, port: port_of(index) });
+            if host.starts_with('@') {
+                let text = "a PostgreSQL host that starts with @ is an abstract socket, which is \
+                            not supported; use a socket directory or TCP";
+                self.errors.push(text.to_owned());
+            }
+            endpoints.push(Endpoint { number: index + 1, host, address, port: port_of(index) });
         }
         endpoints
     }
@@ -399,6 +367,8 @@ impl<'a> OptionsParser<'a> {
             &[
                 ("any", TargetSessionAttrs::Any),
                 ("read-write", TargetSessionAttrs::ReadWrite),
+                // The broker cannot use a primary that is read-only.
+                ("primary", TargetSessionAttrs::ReadWrite),
                 ("read-only", TargetSessionAttrs::ReadOnly),
             ],
         ) {
@@ -432,20 +402,8 @@ impl<'a> OptionsParser<'a> {
 
     /// Rejects unknown parameters, because ignoring one could weaken security.
     fn reject_unsupported(&mut self) {
-        for keyword in IGNORED_PARAMETERS {
-            self.take(keyword);
-        }
-        for (keyword, values) in FIXED_PARAMETERS {
-            let values: Vec<(&str, ())> = values.iter().map(|value| (*value, ())).collect();
-            self.choice(keyword, &values);
-        }
-        if !self.parameters.is_empty() {
-            // Do not print the keyword, which might be part of a badly quoted password.
-            let text = "DATABASE_URL has an unsupported parameter; the supported ones are host, \
-                        hostaddr, port, dbname, user, password, options, sslmode, sslrootcert, sslcert, \
-                        sslkey, channel_binding and target_session_attrs";
-            self.errors.push(text.to_owned());
-        }
+        self.errors.extend(self.parameters.iter().filter_map(unsupported::rejection));
+        self.errors.dedup();
     }
 }
 
@@ -467,10 +425,15 @@ mod tests {
         ConnectOptions::parse(settings).unwrap_or_else(|errors| panic!("{errors:?}"))
     }
 
+    fn hosts(options: &ConnectOptions) -> String {
+        let text = |endpoint: &Endpoint| format!("{}:{}", endpoint.host, endpoint.port);
+        Vec::from_iter(options.endpoints.iter().map(text)).join(", ")
+    }
+
     #[test]
     fn defaults_without_url() {
         let options = parse(&ConnectSettings::default());
-        assert_eq!(options.to_string(), "localhost:5432");
+        assert_eq!(hosts(&options), "localhost:5432");
         assert_eq!(options.config.get_user(), Some("postgres"));
         assert_eq!(options.config.get_dbname(), Some("postgres"));
         assert_eq!(options.tls.mode, SslMode::Prefer);
@@ -495,7 +458,7 @@ mod tests {
             ..from_url("postgres://ada@db.example")
         };
         let options = parse(&settings);
-        assert_eq!(options.to_string(), "db.example:7");
+        assert_eq!(hosts(&options), "db.example:7");
         assert_eq!(options.config.get_user(), Some("ada"));
         assert_eq!(options.config.get_password(), Some(&b"secret"[..]));
         assert_eq!(options.config.get_dbname(), Some("d"));
@@ -504,9 +467,9 @@ mod tests {
     #[test]
     fn pairs_hosts_with_ports() {
         let options = parse(&from_url("postgres://a,b:2,[::1]:3/d?sslmode=disable"));
-        assert_eq!(options.to_string(), "a:5432, b:2, [::1]:3");
+        assert_eq!(hosts(&options), "a:5432, b:2, ::1:3");
         let options = parse(&from_url("host=a,/tmp port=9 hostaddr=127.0.0.1, sslmode=disable"));
-        assert_eq!(options.to_string(), "a:9, /tmp:9");
+        assert_eq!(hosts(&options), "a:9, /tmp:9");
         assert!(!options.endpoints[0].is_socket() && options.endpoints[1].is_socket());
         assert_eq!(options.endpoints[0].address, "127.0.0.1".parse().ok());
     }
@@ -522,16 +485,38 @@ mod tests {
             ("sslmode=require sslrootcert=system", "requires sslmode=verify-full"),
             ("host=h sslrootcert=/nowhere/root.crt", "/nowhere/root.crt"),
             ("host=h sslcert=/nowhere/a.crt sslkey=/nowhere/a.key", "/nowhere/a."),
-            ("target_session_attrs=primary", "read-write"),
+            ("target_session_attrs=standby", "read-write"),
             ("gssencmode=require", "gssencmode"),
-            ("sslcrl=/etc/crl", "unsupported parameter"),
-            ("passfile=/etc/pass", "unsupported parameter"),
+            ("passfile=/etc/pass", "passfile is not supported; set PG_PASSWORD"),
+            ("oauth_issuer=https://id.example", "oauth_issuer is not supported"),
+            ("host=@socket", "abstract socket"),
+            ("colour=red", "libpq does not define"),
         ] {
             let errors = ConnectOptions::parse(&from_url(text)).expect_err(text).join("\n");
             assert!(errors.contains(part), "{text}: {errors}");
         }
         let settings = ConnectSettings { ssl_mode: Some("maybe".to_owned()), ..from_url("port=0") };
         assert_eq!(ConnectOptions::parse(&settings).unwrap_err().len(), 2);
+    }
+
+    #[test]
+    fn every_libpq_parameter_is_accepted_or_rejected_by_name() {
+        let keywords = "host hostaddr port dbname user password passfile require_auth \
+            channel_binding connect_timeout client_encoding options application_name \
+            fallback_application_name keepalives keepalives_idle keepalives_interval \
+            keepalives_count tcp_user_timeout replication gssencmode sslmode requiressl \
+            sslnegotiation sslcompression sslcert sslkey sslkeylogfile sslpassword sslcertmode \
+            sslrootcert sslcrl sslcrldir sslsni requirepeer ssl_min_protocol_version \
+            ssl_max_protocol_version min_protocol_version max_protocol_version krbsrvname gsslib \
+            gssdelegation scram_client_key scram_server_key service target_session_attrs \
+            load_balance_hosts oauth_issuer oauth_client_id oauth_client_secret oauth_scope";
+        for keyword in keywords.split(' ') {
+            let settings = from_url(&format!("host=/tmp {keyword}=s3cret"));
+            for error in ConnectOptions::parse(&settings).err().unwrap_or_default() {
+                assert!(error.contains(keyword) && !error.contains("not define"), "{error}");
+                assert!(!error.contains("s3cret"), "{error}");
+            }
+        }
     }
 
     #[test]

@@ -244,7 +244,7 @@ async fn open(
         DbError::connection(match err {
             WaitError::Cancelled => CANCELLED.to_owned(),
             WaitError::TimedOut => {
-                format!("PostgreSQL at {options} did not respond during {phase}")
+                format!("PostgreSQL did not respond during {phase}")
             }
         })
     };

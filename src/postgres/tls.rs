@@ -4,16 +4,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::CryptoProvider;
+use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, Error, RootCertStore};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use queen_types::tls::{AnyCertificate, CertificatePolicy, verifier};
+use queen_types::tls::{AnyCertificate, TrustedCertificates, is_version_1, provider, verifier};
 
 /// libpq's `sslmode`, ordered from weakest to strictest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,16 +62,15 @@ impl TlsOptions {
     /// Builds a connector. The files are read on every call, so certificates can be rotated without
     /// a restart.
     pub(crate) fn connector(&self) -> Result<MakeRustlsConnect, String> {
-        let provider = queen_types::tls::provider();
         let verifier = match self.trusted()? {
             None => verifier(AnyCertificate),
-            Some(trusted) => verifier(TrustedRoots {
-                chain: chain_verifier(&trusted, &provider)?,
-                trusted,
-                verify_hostname: self.mode == SslMode::VerifyFull,
-            }),
+            Some(certificates) => {
+                let trusted = TrustedCertificates::new(certificates)
+                    .ok_or("sslrootcert has no valid certificate")?;
+                verifier(trusted.checking_name(self.mode == SslMode::VerifyFull))
+            }
         };
-        let builder = ClientConfig::builder_with_provider(provider)
+        let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|err| err.to_string())?
             .dangerous()
@@ -82,11 +78,8 @@ impl TlsOptions {
         let config = match &self.client_cert {
             None => builder.with_no_client_auth(),
             Some((certificate, key)) => {
-                let read = PrivateKeyDer::from_pem_file(key);
-                let private = read.map_err(|err| load_error(key, &err))?;
-                builder
-                    .with_client_auth_cert(certificates(certificate)?, private)
-                    .map_err(|err| load_error(certificate, &err))?
+                let identity = SingleCertAndKey::from(client_identity(certificate, key)?);
+                builder.with_client_cert_resolver(Arc::new(identity))
             }
         };
         Ok(MakeRustlsConnect::new(config))
@@ -122,73 +115,15 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     }
 }
 
-fn chain_verifier(
-    trusted: &[CertificateDer<'static>],
-    provider: &Arc<CryptoProvider>,
-) -> Result<Arc<WebPkiServerVerifier>, String> {
-    let mut roots = RootCertStore::empty();
-    // Skip malformed certificates rather than rejecting the whole store.
-    roots.add_parsable_certificates(trusted.iter().cloned());
-    WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
-        .build()
-        .map_err(|err| format!("invalid root certificates: {err}"))
-}
-
-/// Verifies the server certificate as strictly as `sslmode` requires.
-#[derive(Debug)]
-struct TrustedRoots {
-    chain: Arc<WebPkiServerVerifier>,
-    trusted: Vec<CertificateDer<'static>>,
-    verify_hostname: bool,
-}
-
-impl TrustedRoots {
-    /// Whether the server certificate is itself a trusted root and within its validity period.
-    /// libpq accepts such self-signed certificates, but webpki rejects a CA certificate as a leaf.
-    fn is_trusted_root(&self, certificate: &CertificateDer<'_>, err: &Error) -> bool {
-        let is_outside_validity = matches!(
-            err,
-            Error::InvalidCertificate(
-                CertificateError::Expired
-                    | CertificateError::ExpiredContext { .. }
-                    | CertificateError::NotValidYet
-                    | CertificateError::NotValidYetContext { .. }
-            )
-        );
-        !is_outside_validity && self.trusted.iter().any(|root| root == certificate)
-    }
-}
-
-impl CertificatePolicy for TrustedRoots {
-    fn check(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        now: UnixTime,
-    ) -> Result<(), Error> {
-        // webpki checks the chain before the name, so a name error implies a valid chain.
-        let Err(err) =
-            self.chain.verify_server_cert(end_entity, intermediates, server_name, &[], now)
-        else {
-            return Ok(());
-        };
-        let is_name_mismatch = matches!(
-            err,
-            Error::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
-            )
-        );
-        match err {
-            _ if is_name_mismatch && !self.verify_hostname => Ok(()),
-            err if !is_name_mismatch && self.is_trusted_root(end_entity, &err) => {
-                if self.verify_hostname {
-                    let parsed = ParsedCertificate::try_from(end_entity)?;
-                    rustls::client::verify_server_name(&parsed, server_name)?;
-                }
-                Ok(())
-            }
-            err => Err(err),
-        }
-    }
+fn client_identity(certificate: &Path, key: &Path) -> Result<CertifiedKey, String> {
+    let chain = certificates(certificate)?;
+    let private = PrivateKeyDer::from_pem_file(key).map_err(|err| load_error(key, &err))?;
+    let identity = if is_version_1(&chain[0]) {
+        // rustls cannot compare such a certificate with its key, but the server does.
+        let signer = provider().key_provider.load_private_key(private);
+        signer.map(|signer| CertifiedKey::new(chain, signer))
+    } else {
+        CertifiedKey::from_der(chain, private, &provider())
+    };
+    identity.map_err(|err| load_error(certificate, &err))
 }

@@ -1,13 +1,14 @@
 //! Small types shared by all crates: names, ids, time, request errors and memory budgets.
 //!
-//! [`limits`] has the broker's fixed limits. [`tls`] loads certificates, and is the only module
-//! here that does I/O.
+//! [`limits`] has the broker's fixed limits. Only [`tls`], which loads certificates, and
+//! [`HttpClient`] do I/O.
 
 mod buffer_budget;
 mod connect_settings;
 mod cores;
 mod error;
 mod fair_share;
+mod http_client;
 pub mod limits;
 mod log_group;
 mod name;
@@ -33,6 +34,7 @@ pub use connect_settings::ConnectSettings;
 pub use cores::cores_of;
 pub use error::RequestError;
 pub use fair_share::fits_fair_share;
+pub use http_client::HttpClient;
 pub use log_group::{LogGroup, LogGroups, log_group_of_id};
 pub use name::{
     DEFAULT_PARTITION, GroupName, NameError, PartitionName, QUEUE_MODE_GROUP, QueueName,

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use queen_types::tls::{CertificateFiles, unverified_session};
-use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
 use rustls::ClientConnection;
 
 use super::BrokerBuilder;
@@ -37,10 +37,21 @@ impl Certificate {
     }
 
     pub fn valid_between(first_year: i32, last_year: i32) -> Certificate {
+        let params = CertificateParams::new(["localhost".into(), "127.0.0.1".into()]).unwrap();
+        Certificate::write(params, first_year, last_year)
+    }
+
+    /// A certificate for `name`, as `openssl req -x509` creates it.
+    pub fn marked_as_ca(name: &str, first_year: i32, last_year: i32) -> Certificate {
+        let mut params = CertificateParams::new([name.into()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        Certificate::write(params, first_year, last_year)
+    }
+
+    fn write(mut params: CertificateParams, first_year: i32, last_year: i32) -> Certificate {
         let dir = std::env::temp_dir().join(format!("queen-test-{}", uuid::Uuid::new_v4()));
         let files = CertificateFiles { chain: dir.join("cert.pem"), key: dir.join("key.pem") };
         let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::new(["localhost".into(), "127.0.0.1".into()]).unwrap();
         params.not_before = date_time_ymd(first_year, 1, 1);
         params.not_after = date_time_ymd(last_year, 1, 1);
         fs::create_dir(&dir).unwrap();

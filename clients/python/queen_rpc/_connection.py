@@ -187,7 +187,8 @@ class Connection:
             session.abort("cannot connect")
             if isinstance(error, QueenError) and error.status in (400, 401, 403):
                 return error if session.token == self.settings.token else await self.open_session()
-            return QueenError("unavailable", f"cannot connect to {session.url.netloc}: {error!r}")
+            server = session.url.netloc.rpartition("@")[2]  # Without any password.
+            return QueenError("unavailable", f"cannot connect to {server}: {error!r}")
         self.session = session
         self.renew_token()
         self.notify(self.settings.on_connected, session.url.geturl())

@@ -8,7 +8,7 @@ use tokio::sync::broadcast;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::session::{Outcome, Session};
-use crate::transport::{Broker, Credentials};
+use crate::transport::{Broker, Credentials, without_credentials};
 use crate::wire::{OutgoingReply, Push};
 use crate::{Callback, Error, Options};
 
@@ -197,7 +197,8 @@ impl Connector {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "timed out".to_owned(),
             };
-            reason = format!("cannot connect to {}: {error}", broker.url);
+            let url = broker.url.to_string();
+            reason = format!("cannot connect to {}: {error}", without_credentials(&url));
             self.state().failovers += 1;
         }
         Err(Error::Unavailable(reason))

@@ -14,6 +14,7 @@ mod service;
 mod session;
 mod subscription;
 mod transport;
+mod trust;
 mod wire;
 
 use std::sync::Arc;

@@ -10,11 +10,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+use tokio_rustls::rustls::{ClientConfig, crypto};
 use tokio_tungstenite::tungstenite::{self, http::Uri, protocol::WebSocketConfig};
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
 use crate::Error;
+use crate::trust::TrustedCertificates;
 
 pub(crate) const SILENCE_LIMIT_S: u32 = 6;
 /// A ping may be waiting behind a large message in the network's buffers.
@@ -46,7 +47,10 @@ impl Broker {
         let tls = match url.scheme_str() {
             Some("http") => None,
             Some("https") => Some(tls_connector(ca_pem)?),
-            _ => return Err(Error::Invalid(format!("not an http(s) URL: {text}"))),
+            _ => {
+                let text = without_credentials(text);
+                return Err(Error::Invalid(format!("not an http(s) URL: {text}")));
+            }
         };
         Ok(Broker { url, tls })
     }
@@ -82,15 +86,19 @@ fn tls_connector(ca_pem: Option<&[u8]>) -> Result<TlsConnector, Error> {
         Some(pem) => CertificateDer::pem_slice_iter(pem).flatten().collect(),
         None => rustls_native_certs::load_native_certs().certs,
     };
-    let mut roots = RootCertStore::empty();
-    if roots.add_parsable_certificates(certificates).0 == 0 {
-        return Err(Error::invalid("no trusted certificates; check `ca_pem`"));
-    }
     #[allow(deprecated, reason = "the other provider needs more build tools")]
-    let builder = ClientConfig::builder_with_provider(crypto::ring::default_provider().into());
-    let builder = builder.with_safe_default_protocol_versions();
-    let builder = builder.map_err(Error::invalid)?;
-    Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()).into())
+    let provider = crypto::ring::default_provider();
+    let trusted = TrustedCertificates::new(certificates, &provider)
+        .ok_or_else(|| Error::invalid("no trusted certificates; check `ca_pem`"))?;
+    let builder = ClientConfig::builder_with_provider(provider.into());
+    let builder = builder.with_safe_default_protocol_versions().map_err(Error::invalid)?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(trusted));
+    Ok(Arc::new(builder.with_no_client_auth()).into())
+}
+
+/// Removes any user name and password from a URL, for error messages.
+pub(crate) fn without_credentials(url: &str) -> &str {
+    url.rsplit_once('@').map_or(url, |(_, rest)| rest)
 }
 
 /// Records progress in bytes, so that a slow transfer is not mistaken for a frozen broker.

@@ -387,6 +387,17 @@ fn allow_header(path: &[u8]) -> Option<&'static str> {
     Some(&HEADERS[usize::from(methods)])
 }
 
+/// Rejects a compressed body with 415 instead of a confusing syntax error.
+#[cold]
+fn reject_content_coding(head: &Head<'_>) -> Result<(), ApiError> {
+    let Some(coding) = head.content_coding() else {
+        return Ok(());
+    };
+    let coding = coding[..coding.len().min(64)].escape_ascii();
+    let text = format!("Content-Encoding: {coding} is not supported; send the body uncompressed");
+    Err(ApiError::new(ErrorKind::UnsupportedMediaType, text))
+}
+
 /// The result of [`Router::route`].
 pub(crate) enum Routed<'a> {
     Matched(&'static Route, Request<'a>),
@@ -423,6 +434,9 @@ impl Router {
             return self.unmatched(head).map(|allow| Routed::Options { allow });
         };
         let principal = self.authorize(head, route.access)?;
+        if head.has_content_encoding {
+            reject_content_coding(head).map_err(|err| err.with_envelope(route.envelope))?;
+        }
         let request = Request {
             tenant: self.tenant(head, route, &principal)?,
             principal,

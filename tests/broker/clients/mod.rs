@@ -3,6 +3,7 @@
 
 mod buffered_push;
 mod cli;
+mod connections;
 mod docs;
 mod lifecycle;
 mod request_reply;

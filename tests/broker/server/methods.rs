@@ -120,3 +120,19 @@ fn absolute_target_and_get_body_are_accepted() {
         assert_eq!(client.get("/health").status, 200);
     });
 }
+
+#[test]
+fn compressed_body_is_rejected_with_its_encoding() {
+    each_setup(|broker| {
+        let queue = broker.queue("encoded");
+        let body = serde_json::json!({"queue": queue.name, "messages": [{"payload": 1}]});
+        let client = |coding| broker.plain_client().with_header("Content-Encoding", coding);
+        for (coding, name) in [("gzip", "gzip"), ("identity, br", "br")] {
+            let response = client(coding).post_raw("/api/v1/ephemeral/push", b"\x1f\x8b\x08");
+            response.assert_error(415, "unsupported_media_type");
+            assert!(response.text().contains(&format!("Content-Encoding: {name} ")));
+        }
+        client("identity").post("/api/v1/ephemeral/push", &body).expect(201);
+        client("gzip").get("/health").expect(200);
+    });
+}

@@ -12,7 +12,7 @@ use crate::catalog::fixtures::{
 };
 use crate::support::broker::free_port;
 use crate::support::queue::numbers;
-use crate::support::{Broker, BrokerBuilder, Client, Database, eventually_within};
+use crate::support::{Broker, BrokerBuilder, Client, Database, eventually, eventually_within};
 
 /// The 5 s wait for the database plus a margin for startup itself.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(8);
@@ -222,11 +222,15 @@ fn connects_by_url_or_variables_over_tcp_or_socket() {
 }
 
 #[test]
-fn connection_error_includes_address() {
-    let port = free_port();
-    let url = format!("postgres://queen@127.0.0.1:{port}/nowhere");
-    let broker = durable().set(DATABASE_URL, url).start();
-    let reason = wait_until_disconnected(&broker);
-    assert!(reason.contains(&port.to_string()), "{reason}");
+fn connection_error_reveals_no_address() {
+    let url = format!("postgres://queen@127.0.0.77:{}/nowhere", free_port());
+    let broker = durable().set(DATABASE_URL, url).set("QUEEN_LOG", "trace").start();
+    eventually("the error is reported", || wait_until_disconnected(&broker).contains("refused"));
+    let mut client = broker.plain_client();
+    let targets = ["/health", "/metrics", "/metrics/prometheus", "/api/v1/pop/queue/q"];
+    let responses = targets.map(|target| client.get(target).text());
     broker.terminate();
+    for text in responses.into_iter().chain([broker.output()]) {
+        assert!(!text.contains("127.0.0.77"), "{text}");
+    }
 }

@@ -102,7 +102,7 @@ fn reports_missing_database_and_recovers() {
     let other = format!("{}_later", database.name());
     let url = database.url().replace(database.name(), &other);
     let broker = broker_on(&database).set("DATABASE_URL", url).start();
-    assert_degraded(&broker, &other);
+    assert_degraded(&broker, "does not exist");
     database.execute(&format!("CREATE DATABASE {other}"));
     wait_until_connected(&broker);
     declare(&broker.queue("later"), json!({}));

@@ -62,7 +62,7 @@ pub(super) fn start(
         }
         DatabaseChoice::Server(settings) => {
             let options = connect_options(settings)?;
-            tracing::info!("using PostgreSQL at {options}");
+            tracing::info!(hosts = options.endpoints.len(), "using an external PostgreSQL server");
             DatabaseMode::External(Box::new(options))
         }
         DatabaseChoice::Embedded => DatabaseMode::Embedded(embedded_config(config)?),

@@ -9,6 +9,7 @@ use super::server::{
     PASSWORD, RULES, Server, TIMEOUT, catalog, connection_error, incompatible_error,
 };
 use super::store::{declare, remove};
+use crate::support::broker::free_port;
 use crate::support::poll::step;
 
 #[test]
@@ -151,17 +152,17 @@ fn unresponsive_host_times_out() {
 }
 
 #[test]
-fn connection_error_includes_address() {
-    let closed = TcpListener::bind("127.0.0.1:0").expect("bind port");
-    let port = closed.local_addr().expect("local address").port();
-    drop(closed);
+fn connection_error_numbers_the_hosts_instead_of_naming_them() {
+    let database = Server::shared().database();
     let settings = ConnectSettings {
-        host: Some("127.0.0.1".to_owned()),
-        port: Some(port.to_string()),
-        ..ConnectSettings::default()
+        host: Some("127.0.0.1,127.0.0.1".to_owned()),
+        port: Some(format!("{},{}", free_port(), database.server.port)),
+        ..database.network_settings("stranger")
     };
     let target = ConnectOptions::parse(&settings).expect("valid settings");
     let reason = connection_error(Session::open(&target, &RULES, &mut || true));
-    assert!(reason.contains(&format!("127.0.0.1:{port}")), "{reason}");
-    assert!(reason.contains("refused"), "{reason}");
+    assert!(reason.contains("refused") && reason.contains("host 2: no pg_hba.conf"), "{reason}");
+    for name in ["127.0.0.1", "stranger", &database.name] {
+        assert!(!reason.contains(name), "{reason}");
+    }
 }

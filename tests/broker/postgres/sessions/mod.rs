@@ -1,6 +1,7 @@
 //! Client sessions against a real server: connecting, TLS, timeouts, schema, catalog and durable
 //! storage.
 
+mod certificates;
 mod changes;
 mod connect;
 mod passwords;

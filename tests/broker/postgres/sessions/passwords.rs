@@ -69,7 +69,7 @@ fn login_does_not_leak_password() {
             let session = Session::open(&target, &RULES, &mut || true).expect("open session");
             let mut session = catalog(session);
             session.store(&[declare("a", "{}")], TIMEOUT).expect("stored");
-            outputs.push(format!("{settings:?} {target:?} {target} {session:?}"));
+            outputs.push(format!("{settings:?} {target:?} {session:?}"));
             outputs.push(command_lines());
         }
         for settings in settings_variants(&database, "wrong-s3cret-pass") {
@@ -77,7 +77,7 @@ fn login_does_not_leak_password() {
             let opened = Session::open(&target, &RULES, &mut || true);
             let reason = connection_error(opened);
             assert!(reason.contains("password authentication failed"), "{reason}");
-            outputs.push(format!("{settings:?} {target:?} {target} {reason}"));
+            outputs.push(format!("{settings:?} {target:?} {reason}"));
         }
     });
     outputs.push(String::from_utf8_lossy(&log.0.lock().expect("lock log")).into_owned());

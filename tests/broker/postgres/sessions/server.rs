@@ -61,7 +61,7 @@ impl Server {
         Arc::new(Server::start(false))
     }
 
-    fn start(with_tls: bool) -> Server {
+    pub(super) fn start(with_tls: bool) -> Server {
         let data_dir = DataDir::with_cluster();
         let cluster = data_dir.cluster();
         fs::write(cluster.join("pg_hba.conf"), PG_HBA).expect("write pg_hba.conf");

@@ -9,6 +9,8 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use super::server::{
     Database, PASSWORD, RULES, Server, chown_to_cluster_owner, connection_error, restrict_to_owner,
 };
+use crate::catalog::fixtures::durable;
+use crate::support::eventually;
 
 /// A CA with server and client certificates, plus an unrelated CA.
 #[derive(Debug)]
@@ -131,8 +133,25 @@ fn ssl_modes_match_libpq() {
         drop(session);
         let gone = "SELECT count(*) FROM pg_stat_activity \
                     WHERE application_name = 'queen' AND datname = current_database()";
-        crate::support::poll::eventually("the session ends", || database.value(gone) == "0");
+        eventually("the session ends", || database.value(gone) == "0");
     }
+}
+
+#[test]
+fn fallback_to_plain_text_is_logged_with_its_cause() {
+    let database = Server::shared().database();
+    let certificates = database.server.certificates.as_ref().expect("TLS server");
+    let broker = durable()
+        .set("PG_HOST", "127.0.0.1")
+        .set("PG_PORT", database.server.port)
+        .set("PG_USER", "either")
+        .set("PG_PASSWORD", PASSWORD)
+        .set("PG_DATABASE", &database.name)
+        .set("PG_SSLROOTCERT", certificates.text("other-root.crt"))
+        .set("QUEEN_ALLOW_FSYNC_OFF", "on")
+        .start();
+    let is_warning = |line: &str| line.contains("not encrypted") && line.contains("UnknownIssuer");
+    eventually("the fallback is logged", || broker.output().lines().any(is_warning));
 }
 
 #[test]
@@ -143,7 +162,7 @@ fn invalid_combinations_are_rejected() {
         ("either", right_host, "require", UNRELATED_CA, "UnknownIssuer"),
         ("either", right_host, "verify-ca", UNRELATED_CA, "UnknownIssuer"),
         ("either", right_host, "verify-full", UNRELATED_CA, "UnknownIssuer"),
-        ("either", wrong_host, "verify-full", TRUSTED_CA, "not valid for name"),
+        ("either", wrong_host, "verify-full", TRUSTED_CA, "not valid for its host name"),
         ("tls_only", right_host, "disable", None, "no pg_hba.conf entry"),
         ("plain_only", right_host, "require", None, "no pg_hba.conf entry"),
         ("by_certificate", right_host, "verify-ca", TRUSTED_CA, "certificate"),
@@ -186,7 +205,7 @@ fn hostaddr_verifies_against_host_name() {
     };
     open("db.example").expect("the certificate has the name");
     let reason = connection_error(open("other.example"));
-    assert!(reason.contains("not valid for name"), "{reason}");
+    assert!(reason.contains("not valid for its host name"), "{reason}");
 }
 
 #[test]
@@ -215,7 +234,7 @@ fn server_certificate_can_be_pinned() {
     assert!(certificates.path("server.crt").exists());
     open(&database, &case("127.0.0.1")).expect("pinned certificate");
     let reason = connection_error(open(&database, &case("localhost")));
-    assert!(reason.contains("not valid for name"), "{reason}");
+    assert!(reason.contains("not valid for its host name"), "{reason}");
 }
 
 #[test]

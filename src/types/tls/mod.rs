@@ -1,25 +1,32 @@
 //! TLS settings that the broker's listeners and its outgoing connections share.
 
+mod trust;
+
 use std::fmt::{Debug, Display};
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key,
+};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{
+    CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
+};
 use rustls::server::ParsedCertificate;
 use rustls::{
     CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, Error, RootCertStore,
     ServerConfig, ServerConnection, SignatureScheme,
 };
-use ureq::Agent;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use x509_cert::Certificate;
+use x509_cert::der::Encode;
+
+pub use trust::TrustedCertificates;
 
 #[expect(
     deprecated,
@@ -29,21 +36,10 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// A blocking HTTP client for `url` that trusts the system's certificates, or those in
-/// `SSL_CERT_FILE`. It follows no redirects, and returns responses of any status.
-pub fn http_client(url: &str, timeout: Duration) -> Agent {
-    let roots = url.starts_with("https:").then(|| rustls_native_certs::load_native_certs().certs);
-    let roots = roots.iter().flatten().map(|der| Certificate::from_der(der).to_owned());
-    let tls = TlsConfig::builder()
-        .root_certs(RootCerts::from(roots))
-        .unversioned_rustls_crypto_provider(provider());
-    Agent::config_builder()
-        .tls_config(tls.build())
-        .http_status_as_error(false)
-        .max_redirects(0)
-        .timeout_global(Some(timeout))
-        .build()
-        .into()
+/// Whether the certificate has X.509 version 1, which `openssl x509 -req` wrote by default before
+/// OpenSSL 3.2.
+pub fn is_version_1(certificate: &CertificateDer<'_>) -> bool {
+    trust::parse_version_1(certificate).is_some()
 }
 
 /// Paths of a PEM certificate chain, leaf first, and its private key.
@@ -71,6 +67,9 @@ impl CertificateFiles {
             .and_then(Iterator::collect)
             .map_err(|err| bad_chain(&err))?;
         let leaf = chain.first().ok_or_else(|| bad_chain(&"no certificate found"))?;
+        if is_version_1(leaf) {
+            return Err(bad_chain(&"it has X.509 version 1; reissue it with a subjectAltName"));
+        }
         check_validity_period(leaf).map_err(|err| bad_chain(&err))?;
         let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|err| bad_key(&err))?;
         let mut config = ServerConfig::builder_with_provider(provider())
@@ -176,6 +175,24 @@ struct Verifier<P> {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
+impl<P> Verifier<P> {
+    fn verify_version_1_signature(
+        &self,
+        message: &[u8],
+        certificate: &Certificate,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let is_valid = self.algorithms.mapping.iter().any(|(scheme, algorithms)| {
+            *scheme == signature.scheme
+                && trust::is_signed_by(certificate, algorithms, message, signature.signature())
+        });
+        if !is_valid {
+            return Err(CertificateError::BadSignature.into());
+        }
+        Ok(HandshakeSignatureValid::assertion())
+    }
+}
+
 impl<P: CertificatePolicy> ServerCertVerifier for Verifier<P> {
     fn verify_server_cert(
         &self,
@@ -195,6 +212,9 @@ impl<P: CertificatePolicy> ServerCertVerifier for Verifier<P> {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if let Some(certificate) = trust::parse_version_1(certificate) {
+            return self.verify_version_1_signature(message, &certificate, signature);
+        }
         rustls::crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
@@ -204,6 +224,12 @@ impl<P: CertificatePolicy> ServerCertVerifier for Verifier<P> {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if let Some(certificate) = trust::parse_version_1(certificate) {
+            let key = certificate.tbs_certificate.subject_public_key_info.to_der();
+            let key =
+                SubjectPublicKeyInfoDer::from(key.map_err(|_| CertificateError::BadEncoding)?);
+            return verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms);
+        }
         rustls::crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 

@@ -1,0 +1,147 @@
+//! Selects a proxy from the environment by curl's rules. ureq's own rules would use the HTTPS proxy
+//! for an `http` URL, and so send it a token in plain text.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use ureq::http::Uri;
+use ureq::{Proxy, ProxyProtocol};
+
+/// curl's port for an `http` proxy whose URL has none.
+const DEFAULT_PORT: u16 = 1080;
+
+#[derive(Debug)]
+pub(super) struct SelectedProxy {
+    pub(super) proxy: Proxy,
+    variable: &'static str,
+}
+
+/// Omits the proxy's credentials.
+impl fmt::Display for SelectedProxy {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let SelectedProxy { proxy, variable } = self;
+        write!(formatter, "the proxy {}:{} ({variable})", proxy.host(), proxy.port())
+    }
+}
+
+/// Returns the proxy for `url`, or `None` for a direct connection.
+pub(super) fn select(
+    url: &Uri,
+    environment: impl Fn(&str) -> Option<String>,
+) -> Result<Option<SelectedProxy>, String> {
+    let first_set = |names: &[&'static str]| {
+        names.iter().find_map(|&name| Some((name, environment(name).filter(|v| !v.is_empty())?)))
+    };
+    let names: &[&'static str] = match url.scheme_str() {
+        Some("https") => &["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"],
+        // Not `HTTP_PROXY`, which a request header can set in a CGI program.
+        _ => &["http_proxy", "all_proxy", "ALL_PROXY"],
+    };
+    let Some((variable, value)) = first_set(names) else {
+        return Ok(None);
+    };
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+    if first_set(&["no_proxy", "NO_PROXY"]).is_some_and(|(_, list)| is_exempt(host, &list)) {
+        return Ok(None);
+    }
+    let proxy = parse(&value).ok_or_else(|| {
+        format!("{variable} must be an http:// or https:// proxy; change it, or set no_proxy")
+    })?;
+    Ok(Some(SelectedProxy { proxy, variable }))
+}
+
+fn parse(url: &str) -> Option<Proxy> {
+    let proxy = Proxy::new(url).ok()?;
+    match proxy.protocol() {
+        ProxyProtocol::Http if proxy.uri().port().is_none() => {
+            Proxy::new(&format!("http://{}:{DEFAULT_PORT}", proxy.uri().authority()?)).ok()
+        }
+        ProxyProtocol::Http | ProxyProtocol::Https => Some(proxy),
+        _ => None,
+    }
+}
+
+/// `list` is `*`, or has domains, addresses and CIDR blocks.
+fn is_exempt(host: &str, list: &str) -> bool {
+    let mut entries = list.split([',', ' ', '\t']).filter(|entry| !entry.is_empty());
+    match host.parse() {
+        _ if list == "*" => true,
+        Ok(address) => entries.any(|entry| is_in_block(address, entry) == Some(true)),
+        Err(_) => entries.any(|entry| is_in_domain(host, entry)),
+    }
+}
+
+fn is_in_domain(host: &str, domain: &str) -> bool {
+    let with_leading_dot = |name: &str| format!(".{}", name.trim_matches('.').to_lowercase());
+    with_leading_dot(host).ends_with(&with_leading_dot(domain))
+}
+
+/// Returns `None` if `block` is not an address or CIDR block of the same family.
+fn is_in_block(address: IpAddr, block: &str) -> Option<bool> {
+    let (network, prefix) = block.split_once('/').unzip();
+    let (difference, width): (u128, u32) = match (address, network.unwrap_or(block).parse().ok()?) {
+        (IpAddr::V4(ours), IpAddr::V4(theirs)) => ((ours.to_bits() ^ theirs.to_bits()).into(), 32),
+        (IpAddr::V6(ours), IpAddr::V6(theirs)) => (ours.to_bits() ^ theirs.to_bits(), 128),
+        _ => return None,
+    };
+    let prefix_bits = prefix.map_or(Ok(width), str::parse).ok()?;
+    Some(difference.checked_shr(width.checked_sub(prefix_bits)?).unwrap_or(0) == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `variables` has the form `name=value;name=value`.
+    fn selected(url: &str, variables: &str) -> Result<Option<String>, String> {
+        let environment = |name: &str| {
+            let mut pairs = variables.split(';').filter_map(|pair| pair.split_once('='));
+            pairs.find(|pair| pair.0 == name).map(|pair| pair.1.to_owned())
+        };
+        let proxy = select(&url.parse().unwrap(), environment)?;
+        Ok(proxy.map(|proxy| proxy.to_string()))
+    }
+
+    #[test]
+    fn scheme_selects_the_variable() {
+        for (url, variables, expected) in [
+            ("http://h", "HTTPS_PROXY=a:1;https_proxy=a:1;HTTP_PROXY=a:1", None),
+            ("https://h", "http_proxy=a:1", None),
+            ("http://h", "ALL_PROXY=a:1;http_proxy=b:2", Some("b:2 (http_proxy)")),
+            ("https://h", "HTTPS_PROXY=a:1;https_proxy=b:2", Some("b:2 (https_proxy)")),
+            ("https://h", "all_proxy=a:1;HTTPS_PROXY=https://b", Some("b:443 (HTTPS_PROXY)")),
+            ("http://h", "http_proxy=;ALL_PROXY=http://u:secret@a/", Some("a:1080 (ALL_PROXY)")),
+        ] {
+            let expected = expected.map(|proxy| format!("the proxy {proxy}"));
+            assert_eq!(selected(url, variables), Ok(expected), "{url} {variables}");
+        }
+    }
+
+    #[test]
+    fn no_proxy_exempts_domains_and_blocks() {
+        for (host, list, is_direct) in [
+            ("example.com", "*", true),
+            ("example.com:81", "other, .Example.com", true),
+            ("a.example.com.", "example.com", true),
+            ("notexample.com", "example.com,,.", false),
+            ("127.0.0.1", "localhost,0.0.1", false),
+            ("127.0.0.1", "localhost,127.0.0.1", true),
+            ("10.1.2.3", "10.0.0.0/8", true),
+            ("11.1.2.3", "10.0.0.0/8,11.1.2.3/33,::/0", false),
+            ("[::1]:81", "::1", true),
+            ("[fd00::1]", "fc00::/7", true),
+        ] {
+            let proxy =
+                selected(&format!("http://{host}"), &format!("all_proxy=a;NO_PROXY={list}"));
+            assert_eq!(proxy.unwrap().is_none(), is_direct, "{host} {list}");
+        }
+    }
+
+    #[test]
+    fn unusable_proxy_is_an_error_without_its_password() {
+        for value in ["socks5://u:secret@a:1", "http://u:secret word@a"] {
+            let error = selected("http://h", &format!("all_proxy={value}")).unwrap_err();
+            assert!(error.contains("all_proxy") && !error.contains("secret"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! TLS for ureq, whose own connector cannot use another certificate verifier.
+
+use std::io::{Read, Write};
+use std::sync::{Arc, OnceLock};
+
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use ureq::Error;
+use ureq::unversioned::transport::{
+    Buffers, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout, Transport,
+    TransportAdapter,
+};
+
+use crate::tls::{TrustedCertificates, provider, verifier};
+
+#[derive(Debug, Default)]
+pub(super) struct TlsConnector {
+    /// Loaded by the first TLS connection; `None` if no certificate is trusted.
+    config: OnceLock<Option<Arc<ClientConfig>>>,
+}
+
+fn load_config() -> Option<Arc<ClientConfig>> {
+    let trusted = TrustedCertificates::new(rustls_native_certs::load_native_certs().certs)?;
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default versions")
+        .dangerous()
+        .with_custom_certificate_verifier(verifier(trusted))
+        .with_no_client_auth();
+    Some(Arc::new(config))
+}
+
+impl<In: Transport> Connector<In> for TlsConnector {
+    type Out = Either<In, TlsTransport>;
+
+    fn connect(
+        &self,
+        details: &ConnectionDetails<'_>,
+        chained: Option<In>,
+    ) -> Result<Option<Self::Out>, Error> {
+        let Some(plain) = chained else {
+            return Ok(None);
+        };
+        if !details.needs_tls() {
+            return Ok(Some(Either::A(plain)));
+        }
+        let config = self.config.get_or_init(load_config).clone();
+        let config = config.ok_or(Error::Tls("no trusted certificates; check SSL_CERT_FILE"))?;
+        let host = details.uri.host().unwrap_or_default().trim_matches(['[', ']']);
+        let name = ServerName::try_from(host.to_owned());
+        let name = name.map_err(|_| Error::Tls("the host name is not valid"))?;
+        let mut session = ClientConnection::new(config, name)?;
+        let plain: Box<dyn Transport> = Box::new(plain);
+        let mut socket = TransportAdapter::new(plain, Arc::clone(&details.current_time));
+        socket.set_timeout(details.timeout);
+        session.complete_io(&mut socket)?;
+        let limits = details.config;
+        Ok(Some(Either::B(TlsTransport {
+            buffers: LazyBuffers::new(limits.input_buffer_size(), limits.output_buffer_size()),
+            stream: Box::new(StreamOwned::new(session, socket)),
+        })))
+    }
+}
+
+pub(super) struct TlsTransport {
+    buffers: LazyBuffers,
+    stream: Box<StreamOwned<ClientConnection, TransportAdapter>>,
+}
+
+impl std::fmt::Debug for TlsTransport {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("TlsTransport").finish_non_exhaustive()
+    }
+}
+
+impl Transport for TlsTransport {
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        &mut self.buffers
+    }
+
+    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
+        self.stream.sock.set_timeout(timeout);
+        self.stream.write_all(&self.buffers.output()[..amount])?;
+        Ok(self.stream.flush()?)
+    }
+
+    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
+        self.stream.sock.set_timeout(timeout);
+        let received = self.stream.read(self.buffers.input_append_buf())?;
+        self.buffers.input_appended(received);
+        Ok(received > 0)
+    }
+
+    fn is_open(&mut self) -> bool {
+        self.stream.sock.get_mut().is_open()
+    }
+
+    fn is_tls(&self) -> bool {
+        true
+    }
+}

@@ -1,0 +1,211 @@
+//! The certificates that the PostgreSQL manual's `openssl` commands create: self-signed ones that are
+//! marked as a CA, X.509 version 1, and a host name only in the common name.
+
+use std::fs;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::thread;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use queen_postgres::{ConnectOptions, ConnectSettings, DbError, Session};
+use queen_types::tls::{AnyCertificate, provider, verifier};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, GeneralSubtree, IsCa, Issuer, KeyPair,
+    NameConstraints, SigningKey, date_time_ymd,
+};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::version::{TLS12, TLS13};
+use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
+use x509_cert::der::asn1::BitString;
+use x509_cert::der::{Decode, Encode};
+use x509_cert::{Certificate, Version};
+
+use super::server::{
+    Database, PASSWORD, RULES, Server, chown_to_cluster_owner, connection_error, restrict_to_owner,
+};
+use crate::support::eventually;
+
+const HOST: &str = "db.example";
+
+struct Identity {
+    params: CertificateParams,
+    key: KeyPair,
+    der: Vec<u8>,
+}
+
+fn named(common_name: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    params
+}
+
+fn expired(mut params: CertificateParams) -> CertificateParams {
+    params.not_after = date_time_ymd(2001, 1, 1);
+    params
+}
+
+impl Identity {
+    /// As from `openssl req -x509`.
+    fn self_signed(mut params: CertificateParams) -> Identity {
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = KeyPair::generate().unwrap();
+        let der = params.self_signed(&key).unwrap().der().to_vec();
+        Identity { params, key, der }
+    }
+
+    /// As from `openssl x509 -req` before OpenSSL 3.2.
+    fn issue_version_1(&self, params: CertificateParams) -> Identity {
+        let key = KeyPair::generate().unwrap();
+        let signed = params.signed_by(&key, &Issuer::from_params(&self.params, &self.key)).unwrap();
+        let mut certificate = Certificate::from_der(signed.der()).unwrap();
+        certificate.tbs_certificate.version = Version::V1;
+        certificate.tbs_certificate.extensions = None;
+        let signature = self.key.sign(&certificate.tbs_certificate.to_der().unwrap()).unwrap();
+        certificate.signature = BitString::from_bytes(&signature).unwrap();
+        Identity { params, key, der: certificate.to_der().unwrap() }
+    }
+
+    /// Writes the certificate and its key to a new file, and returns the path.
+    fn write(&self, server: &Server) -> String {
+        let lines = Vec::from_iter(self.der.chunks(48).map(|line| BASE64_STANDARD.encode(line)));
+        let pem = format!(
+            "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n{}",
+            lines.join("\n"),
+            self.key.serialize_pem()
+        );
+        let cluster = server.data_dir.cluster();
+        let path = cluster.join(format!("{}.pem", uuid::Uuid::new_v4()));
+        fs::write(&path, pem).unwrap();
+        restrict_to_owner(&path);
+        chown_to_cluster_owner(&cluster, &path);
+        path.display().to_string()
+    }
+}
+
+fn configure(database: &Database, settings: &[(&str, &str)]) {
+    for (name, value) in settings {
+        database.run(&format!("ALTER SYSTEM SET {name} = '{value}'"));
+    }
+    database.run("SELECT pg_reload_conf()");
+    for (name, value) in settings {
+        let current = format!("current_setting('{name}')");
+        eventually("the server has reloaded", || database.value(&current) == *value);
+    }
+}
+
+fn serve(database: &Database, identity: &Identity) {
+    let path = identity.write(&database.server);
+    configure(database, &[("ssl_cert_file", &path), ("ssl_key_file", &path)]);
+}
+
+/// Logs in as a user whom the server rejects without TLS.
+fn open(database: &Database, parameters: &str) -> Result<Session, DbError> {
+    let port = database.server.port;
+    let url = format!("host={HOST} hostaddr=127.0.0.1 port={port} user=tls_only {parameters}");
+    let settings = ConnectSettings {
+        database_url: Some(url),
+        database: Some(database.name.clone()),
+        password: Some(PASSWORD.to_owned()),
+        ..ConnectSettings::default()
+    };
+    Session::open(&ConnectOptions::parse(&settings).unwrap(), &RULES, &mut || true)
+}
+
+fn verify(database: &Database, trusted: &Identity, parameters: &str) -> Result<Session, DbError> {
+    let path = trusted.write(&database.server);
+    open(database, &format!("sslmode=verify-full sslrootcert='{path}' {parameters}"))
+}
+
+#[track_caller]
+fn assert_rejected(result: Result<Session, DbError>, cause: &str) {
+    let reason = connection_error(result);
+    assert!(reason.contains(cause) && !reason.contains(".example"), "{reason}");
+}
+
+#[test]
+fn version_1_certificates_are_used_and_verified() {
+    let database = &Arc::new(Server::start(true)).database();
+    let root = Identity::self_signed(named("root"));
+    let server = root.issue_version_1(named(HOST));
+    serve(database, &server);
+    for version in ["TLSv1.2", "TLSv1.3"] {
+        configure(database, &[("ssl_max_protocol_version", version)]);
+        open(database, "").expect("the default mode uses TLS");
+        open(database, "sslmode=require channel_binding=require").expect(version);
+    }
+    verify(database, &root, "").expect("the issuer is trusted");
+    verify(database, &server, "").expect("the certificate is trusted");
+    verify(database, &root, "host=other.example sslmode=verify-ca").expect("any name");
+    assert_rejected(verify(database, &root, "host=other.example"), "host name");
+    let same_name = Identity::self_signed(named("root"));
+    assert_rejected(verify(database, &same_name, ""), "version 1");
+
+    configure(database, &[("ssl_ca_file", &root.write(&database.server))]);
+    let client = root.issue_version_1(named("by_certificate")).write(&database.server);
+    let login = format!("user=by_certificate sslcert='{client}' sslkey='{client}'");
+    open(database, &login).expect("the client's certificate is accepted");
+
+    serve(database, &root.issue_version_1(expired(named(HOST))));
+    assert_rejected(verify(database, &root, ""), "Expired");
+
+    let mut params = named("constrained");
+    params.name_constraints = Some(NameConstraints {
+        permitted_subtrees: vec![GeneralSubtree::DnsName("other.example".to_owned())],
+        excluded_subtrees: Vec::new(),
+    });
+    let constrained = Identity::self_signed(params);
+    serve(database, &constrained.issue_version_1(named(HOST)));
+    assert_rejected(verify(database, &constrained, ""), "version 1");
+}
+
+#[test]
+fn server_must_have_the_key_of_its_version_1_certificate() {
+    let root = Identity::self_signed(named("root"));
+    let identity = root.issue_version_1(named(HOST));
+    let other_key = PrivateKeyDer::try_from(root.key.serialize_der()).unwrap();
+    let signer = provider().key_provider.load_private_key(other_key).unwrap();
+    let stolen = SingleCertAndKey::from(CertifiedKey::new(vec![identity.der.into()], signer));
+    let builder = ServerConfig::builder_with_provider(provider());
+    let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let server = Arc::new(builder.with_cert_resolver(Arc::new(stolen)));
+    for version in [&TLS12, &TLS13] {
+        let client = ClientConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[version])
+            .unwrap()
+            .dangerous()
+            .with_custom_certificate_verifier(verifier(AnyCertificate))
+            .with_no_client_auth();
+        let mut client = ClientConnection::new(Arc::new(client), HOST.try_into().unwrap()).unwrap();
+        let mut server = ServerConnection::new(Arc::clone(&server)).unwrap();
+        let (mut client_socket, mut server_socket) = UnixStream::pair().unwrap();
+        thread::spawn(move || server.complete_io(&mut server_socket));
+        let error = client.complete_io(&mut client_socket).unwrap_err().to_string();
+        assert!(error.contains("BadSignature"), "{version:?}: {error}");
+    }
+}
+
+#[test]
+fn trusted_self_signed_certificate_is_checked_for_name_and_validity() {
+    let database = &Arc::new(Server::start(true)).database();
+    let with_alternative_name = |name: &str| {
+        let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+        params.distinguished_name.push(DnType::CommonName, HOST);
+        params
+    };
+    for (params, error) in [
+        (with_alternative_name(HOST), None),
+        (named(HOST), None),
+        (with_alternative_name("other.example"), Some("host name")),
+        (named("other.example"), Some("host name")),
+        (expired(with_alternative_name(HOST)), Some("Expired")),
+    ] {
+        let identity = Identity::self_signed(params);
+        serve(database, &identity);
+        let result = verify(database, &identity, "");
+        match error {
+            None => drop(result.expect("the certificate is trusted")),
+            Some(cause) => assert_rejected(result, cause),
+        }
+    }
+}

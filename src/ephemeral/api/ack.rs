@@ -139,6 +139,10 @@ pub(super) fn write_body(acks: &[AckItem<'_>], outcomes: &[AckOutcome], out: &mu
 }
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Acknowledge ephemeral messages")
+    .bounds(
+        "At most 10,000 acks, with ids of up to 1,024 bytes. Each is one lookup in memory, and \
+         a repeated one finds no lease.",
+    )
     .body::<AckBody<'_>>()
     .returns::<schema::EphemeralAcked>();
 

@@ -231,6 +231,10 @@ fn unknown_option(object: &str, key: &str) -> RequestError {
 }
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Configure an ephemeral queue")
+    .bounds(
+        "At most 64 KiB of options. The queue counts towards the tenant's grant, and its \
+         partitions are updated a few hundred at a time, between other requests.",
+    )
     .body::<ConfigureBody<'_>>()
     .creates::<ConfigureResponse<'_>>();
 

@@ -25,5 +25,6 @@ pub(super) fn response(queue: &str, deleted: bool, declared: bool) -> JsonRespon
     JsonResponse::ok(&DeleteResponse { queue, deleted, declared })
 }
 
-pub const DOC: Doc =
-    Doc::new(Tag::Ephemeral, "Delete an ephemeral queue").returns::<DeleteResponse<'_>>();
+pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Delete an ephemeral queue")
+    .bounds("Frees the partitions a few hundred at a time, between other requests.")
+    .returns::<DeleteResponse<'_>>();

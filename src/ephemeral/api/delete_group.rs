@@ -29,5 +29,9 @@ pub(super) fn response(queue: &str, group: &str, deleted: bool) -> JsonResponse 
     JsonResponse::ok(&DeleteGroupResponse { queue, group, deleted })
 }
 
-pub const DOC: Doc =
-    Doc::new(Tag::Ephemeral, "Delete an ephemeral group").returns::<DeleteGroupResponse<'_>>();
+pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Delete an ephemeral group")
+    .bounds(
+        "Searches at most 4,096 groups, and updates the partitions a few hundred at a time, \
+         between other requests.",
+    )
+    .returns::<DeleteGroupResponse<'_>>();

@@ -289,6 +289,10 @@ fn with_status(status: u16, out: &mut BytesMut, write_body: impl FnOnce(&mut Byt
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Exchange ephemeral messages")
     .note("Acks, pushes and pops in one request. Acks and pops need read-write access.")
+    .bounds(
+        "At most 1,000 sub-requests, with 10,000 acks and messages in total. Each has the \
+         limits of its own route.",
+    )
     .body::<ExchangeBody<'_>>()
     .returns::<schema::ExchangeResponse<'_>>();
 

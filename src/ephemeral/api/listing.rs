@@ -198,6 +198,10 @@ impl ListWriter {
 }
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "List ephemeral queues")
+    .bounds(
+        "Reads only the tenant's queues, and streams them 256 at a time as the client reads. In \
+         a cluster, each broker examines at most 2,000 queues per request.",
+    )
     .query::<Params>()
     .returns::<EphemeralQueueList<'_>>();
 

@@ -102,5 +102,9 @@ pub(super) fn write_body(list: &ListMembers<'_>, page: &MemberPage, out: &mut By
 }
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "List the members of an ephemeral queue")
+    .bounds(
+        "At most 1,000 members with labels of up to 1 KiB, and fewer if \
+         `QUEEN_RESPONSE_BUFFER_BYTES` has no room.",
+    )
     .query::<MembersParams>()
     .returns::<MembersResponse<'_>>();

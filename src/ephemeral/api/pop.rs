@@ -213,6 +213,10 @@ pub(super) fn clamped_param(
 }
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Pop ephemeral messages")
+    .bounds(
+        "At most 10,000 messages, within `QUEEN_RESPONSE_BUFFER_BYTES`, and a wait of 300 s. \
+         Its partition, group and leases count as overhead, and so does its wait with tenancy.",
+    )
     .query::<PopBody<'_>>()
     .returns::<schema::EphemeralPopped>();
 

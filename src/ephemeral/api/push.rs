@@ -175,6 +175,11 @@ pub(super) fn write_body(pushed: &Pushed, out: &mut BytesMut) {
 }
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Push ephemeral messages")
+    .bounds(
+        "At most 10,000 messages, which must fit the queue, the tenant's grant and \
+         `QUEEN_EPHEMERAL_MAX_BYTES`. A push that must evict waits at most 1.25 s without \
+         progress.",
+    )
     .body::<PushBody<'_>>()
     .creates::<schema::EphemeralPushed>();
 

@@ -264,5 +264,9 @@ pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Send a request and wait for the r
         "Fails with 503 `no_responders`, 504 `timeout`, or 502 `handler_error`, which adds the \
          handler's `handlerCode` and `data` if it has set them.",
     )
+    .bounds(
+        "One message, with the limits of a push, and a wait of at most 300 s. The request \
+         counts towards `QUEEN_REQUEST_BUFFER_BYTES` until the call ends or the client leaves.",
+    )
     .body::<RequestBody<'_>>()
     .returns::<schema::EphemeralReply>();

@@ -32,6 +32,7 @@ pub(super) fn response(queue: &str, dropped: u64) -> JsonResponse {
 }
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Empty an ephemeral queue")
+    .bounds("Visits each partition once, a few hundred at a time, between other requests.")
     .body::<ResetBody>()
     .returns::<ResetResponse<'_>>();
 

@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use queen_types::fits_fair_share;
+
 /// Tracks usage against an inclusive cap. All shards write it, so it shares no cache line with the
 /// settings that they read.
 #[derive(Debug)]
@@ -38,6 +40,18 @@ impl Budget {
     /// Whether `amount` currently fits. Advisory: another core may reserve it first.
     pub fn fits(&self, amount: u64) -> bool {
         self.next(self.used(), amount).is_some()
+    }
+
+    /// Whether `amount` more fit a tenant's share of `broker`. A cap of its own replaces that share.
+    #[inline(never)]
+    pub(crate) fn fits_share_of(&self, broker: &Budget, amount: u64) -> bool {
+        self.cap.load(Ordering::Relaxed) != UNLIMITED
+            || fits_fair_share(
+                self.used(),
+                amount,
+                broker.used(),
+                broker.cap.load(Ordering::Relaxed),
+            )
     }
 
     fn next(&self, used: u64, amount: u64) -> Option<u64> {

@@ -5,11 +5,11 @@
 
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, OnceLock};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock};
 
 use smallvec::SmallVec;
 
-use super::{Overhead, lock};
+use super::{TenantOverhead, lock};
 use crate::types::{GroupId, Position, Subscriber};
 use queen_types::limits;
 use queen_types::{MonoTime, QUEUE_MODE_GROUP, RequestError};
@@ -245,6 +245,8 @@ fn intern_name(name: &str) -> Arc<str> {
     Arc::from(name)
 }
 
+pub(super) type Groups = SmallVec<[Arc<SharedGroup>; 1]>;
+
 /// The consumer groups of a queue. Shards refer to a group by its index, so a deleted group stays
 /// listed until a new one replaces it.
 #[derive(Debug, Default)]
@@ -253,10 +255,14 @@ pub(super) struct GroupList {
     version: AtomicU32,
     /// Incremented whenever a group is deleted or its index is reused.
     replacements: AtomicU32,
-    groups: Mutex<SmallVec<[Arc<SharedGroup>; 1]>>,
+    groups: Mutex<Groups>,
 }
 
 impl GroupList {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Groups> {
+        lock(&self.groups)
+    }
+
     pub(super) fn version(&self) -> u32 {
         self.version.load(Ordering::SeqCst)
     }
@@ -307,7 +313,8 @@ impl GroupList {
         name: &str,
         subscriber: Option<Subscriber>,
         shards: &AtomicU64,
-        overhead: &Overhead,
+        partitions: &AtomicU32,
+        overhead: &TenantOverhead,
     ) -> Result<GroupId, RequestError> {
         let mut groups = lock(&self.groups);
         if let Some(position) =
@@ -330,6 +337,7 @@ impl GroupList {
             groups[index] = Arc::clone(&group);
             self.replacements.fetch_add(1, Ordering::SeqCst);
         } else {
+            overhead.add_cursors(i64::from(partitions.load(Ordering::Relaxed)));
             groups.push(Arc::clone(&group));
             self.version.store(groups.len() as u32, Ordering::SeqCst);
         }

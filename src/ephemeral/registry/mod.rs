@@ -23,9 +23,11 @@ mod published;
 mod reservation;
 mod rules;
 mod shared;
+mod tenant_overhead;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
+use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -34,11 +36,13 @@ use arc_swap::ArcSwap;
 pub use budget::Budget;
 pub use config::RegistryConfig;
 pub use groups::SharedGroup;
-pub use overhead::{Overhead, OverheadCharge};
+pub(crate) use overhead::CURSOR_BYTES;
+pub use overhead::Overhead;
 pub use queen_types::RateLimit;
 pub use reservation::QueueReservation;
 pub use rules::OptionRules;
 pub use shared::{Configuration, DropCause, PushRate, QueueRemoved, SharedQueue, SharedTenant};
+pub use tenant_overhead::{OverheadCharge, TenantOverhead};
 
 use self::admission::AdmissionControl;
 use self::key::{Key, QueueByName, QueueKey};
@@ -50,6 +54,7 @@ use queen_types::{RequestError, TenantId};
 #[derive(Debug)]
 pub struct QueueRegistry {
     config: RegistryConfig,
+    has_tenancy: bool,
     /// Shared by the implicit queues to which no policy or tenant default applies, to save an
     /// allocation per queue.
     implicit: Arc<Configuration>,
@@ -113,6 +118,7 @@ impl QueueRegistry {
         let effective = config.effective(&requested);
         QueueRegistry {
             config,
+            has_tenancy: false,
             implicit: Arc::new(Configuration { tier: Tier::Implicit, declared: None, effective }),
             rules: ArcSwap::default(),
             broker: Budget::new(Some(config.broker_bytes)),
@@ -129,6 +135,17 @@ impl QueueRegistry {
             expired: Mutex::default(),
             ownership: ownership::Ownership::new(config.shards),
         }
+    }
+
+    /// Sets whether the broker serves several tenants. Each then has a limit on its overhead, and
+    /// gets only a fair share of the broker's limits.
+    #[must_use]
+    pub fn with_tenancy(self, has_tenancy: bool) -> QueueRegistry {
+        QueueRegistry { has_tenancy, ..self }
+    }
+
+    pub(crate) fn has_tenancy(&self) -> bool {
+        self.has_tenancy
     }
 
     pub fn config(&self) -> &RegistryConfig {
@@ -223,8 +240,8 @@ impl QueueRegistry {
                 text: "tenant limit reached; raise QUEEN_KV_MAX_TENANTS",
             });
         }
-        let shared =
-            Arc::new(SharedTenant::new(tenant, self.config.rate, Arc::clone(&self.overhead)));
+        let overhead = TenantOverhead::new(Arc::clone(&self.overhead), self.has_tenancy);
+        let shared = Arc::new(SharedTenant::new(tenant, self.config.rate, overhead));
         shared.set_grant(self.admission.grant_of(tenant).as_ref());
         tenants.insert(tenant, Arc::clone(&shared));
         Ok(shared)
@@ -336,7 +353,13 @@ impl QueueRegistry {
         quota_check: QuotaCheck,
     ) -> Result<(), RequestError> {
         if quota_check == QuotaCheck::Enforce {
-            self.overhead.check_storage(0)?;
+            tenant.overhead().check_storage(0)?;
+            if self.has_tenancy && !tenant.queues().fits_share_of(&self.queues, 1) {
+                return Err(RequestError::Unavailable {
+                    text: "the tenant has used up its share of the broker's queues; delete unused \
+                           queues, or ask the operator for a grant with maxQueues",
+                });
+            }
         }
         match quota_check {
             QuotaCheck::Bypass => tenant.queues().force_reserve(1),
@@ -444,7 +467,10 @@ impl QueueRegistry {
     /// Returns up to `limit` of a tenant's declared queues.
     pub fn declared(&self, tenant: TenantId, limit: usize) -> Vec<Arc<SharedQueue>> {
         let declared = lock(&self.declared);
-        let matching = declared.values().filter(|queue| queue.tenant().id() == tenant);
+        let first = (tenant, "");
+        let bounds = (Bound::Included(&first as &dyn Key), Bound::Unbounded);
+        let queues = declared.range::<dyn Key, _>(bounds).map(|(_, queue)| queue);
+        let matching = queues.take_while(|queue| queue.tenant().id() == tenant);
         matching.take(limit).map(Arc::clone).collect()
     }
 }

@@ -3,11 +3,12 @@
 //! `QUEEN_EPHEMERAL_MAX_BYTES` limits the payloads, and separately this overhead. The overhead is
 //! an estimate that shards publish in batches, so its limit is approximate.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use super::QueueRegistry;
-use queen_types::RequestError;
+use queen_types::{RequestError, fits_fair_share};
+
+/// A group's state in one partition, and the partition's entry in the group's ready list.
+pub(crate) const CURSOR_BYTES: i64 = 104;
 
 /// Keeps a broker with a very small payload limit usable.
 const LIMIT_BYTES_MIN: u64 = 8 << 20;
@@ -32,30 +33,17 @@ pub struct Overhead {
     /// Leases and redeliveries. They have their own limit, so that a full broker can be drained.
     leases: AtomicI64,
     limit: i64,
+    /// Parked pops, blocked pushes and calls. Counted only with tenancy.
+    waiting: WaitingBytes,
 }
 
-/// Memory outside the shards, such as a subscription. It counts as overhead until this is dropped.
-#[derive(Debug)]
-pub struct OverheadCharge {
-    overhead: Arc<Overhead>,
-    bytes: i64,
-}
+/// Written far more often than the other counters, so it does not share their cache lines.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct WaitingBytes(AtomicI64);
 
-impl QueueRegistry {
-    /// # Errors
-    /// [`RequestError::Unavailable`] if `bytes` more do not fit.
-    pub fn charge_overhead(&self, bytes: usize) -> Result<OverheadCharge, RequestError> {
-        let bytes = bytes as i64;
-        self.overhead.check_storage(bytes)?;
-        self.overhead.add_storage(bytes);
-        Ok(OverheadCharge { overhead: Arc::clone(&self.overhead), bytes })
-    }
-}
-
-impl Drop for OverheadCharge {
-    fn drop(&mut self) {
-        self.overhead.add_storage(-self.bytes);
-    }
+pub(super) fn load(counter: &AtomicI64) -> u64 {
+    counter.load(Ordering::Relaxed).max(0) as u64
 }
 
 impl Overhead {
@@ -64,11 +52,13 @@ impl Overhead {
             storage: AtomicI64::new(0),
             leases: AtomicI64::new(0),
             limit: i64::try_from(broker_bytes.max(LIMIT_BYTES_MIN)).unwrap_or(i64::MAX),
+            waiting: WaitingBytes::default(),
         }
     }
 
     pub fn used_bytes(&self) -> u64 {
-        (self.storage.load(Ordering::Relaxed) + self.leases.load(Ordering::Relaxed)).max(0) as u64
+        let published = self.storage.load(Ordering::Relaxed) + self.leases.load(Ordering::Relaxed);
+        published.max(0) as u64 + load(&self.waiting.0)
     }
 
     pub(crate) fn add_storage(&self, bytes: i64) {
@@ -79,8 +69,25 @@ impl Overhead {
         self.leases.fetch_add(bytes, Ordering::Relaxed);
     }
 
+    pub(super) fn add_waiting(&self, bytes: i64) {
+        self.waiting.0.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Tenants share only the part that pushes may use, so that a new tenant can still push.
+    pub(super) fn storage_fits_share(&self, held: u64, wanted: u64) -> bool {
+        fits_fair_share(held, wanted, load(&self.storage), (self.limit - self.limit / 8) as u64)
+    }
+
+    pub(super) fn leases_fit_share(&self, held: u64) -> bool {
+        fits_fair_share(held, 0, load(&self.leases), self.limit as u64 / 2)
+    }
+
+    pub(super) fn waiting_fits_share(&self, held: u64, wanted: u64) -> bool {
+        fits_fair_share(held, wanted, load(&self.waiting.0), self.limit as u64 / 2)
+    }
+
     /// Fails unless `bytes` more fit.
-    pub(crate) fn check_storage(&self, bytes: i64) -> Result<(), RequestError> {
+    pub(super) fn check_storage(&self, bytes: i64) -> Result<(), RequestError> {
         if self.storage.load(Ordering::Relaxed) + bytes <= self.limit { Ok(()) } else { Err(FULL) }
     }
 

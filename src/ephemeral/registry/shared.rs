@@ -1,14 +1,14 @@
 //! Per-queue and per-tenant state shared by all cores. The data path accesses it through atomics.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, MutexGuard, OnceLock};
 
 use arc_swap::{ArcSwap, Guard};
 
 use super::budget::Budget;
-use super::groups::{GroupList, SharedGroup};
-use super::overhead::Overhead;
+use super::groups::{GroupList, Groups, SharedGroup};
 use super::published::PublishedTotal;
+use super::tenant_overhead::TenantOverhead;
 use crate::types::{
     DropCounts, EffectiveOptions, Evictable, Grant, GroupId, Policy, QueueOptions, Subscriber, Tier,
 };
@@ -35,7 +35,7 @@ pub struct Configuration {
     pub effective: EffectiveOptions,
 }
 
-/// A tenant's quotas: payload bytes, queue count and push rate.
+/// A tenant's quotas: payload bytes, queue count, push rate and overhead.
 ///
 /// Each queue and reservation holds a reference, which keeps the tenant in the registry.
 #[derive(Debug)]
@@ -44,9 +44,7 @@ pub struct SharedTenant {
     budget: Budget,
     queues: Budget,
     rate: Arc<PushRate>,
-    /// The broker-wide counter. Queues reach it through their tenant, which saves a pointer in
-    /// each.
-    overhead: Arc<Overhead>,
+    overhead: TenantOverhead,
 }
 
 /// A tenant's rate limit. Shards can hold it without keeping the tenant in the registry.
@@ -65,7 +63,7 @@ impl SharedTenant {
     pub(super) fn new(
         id: TenantId,
         default_rate: Option<RateLimit>,
-        overhead: Arc<Overhead>,
+        overhead: TenantOverhead,
     ) -> SharedTenant {
         let granted_rate = AtomicU64::new(NOT_GRANTED);
         SharedTenant {
@@ -82,6 +80,7 @@ impl SharedTenant {
     pub(super) fn set_grant(&self, grant: Option<&Grant>) {
         self.budget.set_cap(grant.and_then(|grant| grant.max_bytes));
         self.queues.set_cap(grant.and_then(|grant| grant.max_queues));
+        self.overhead.set_grant(grant);
         let rate = grant.and_then(|grant| grant.messages_per_second);
         let rate = rate.unwrap_or(NOT_GRANTED);
         if self.rate.granted_rate.swap(rate, Ordering::Relaxed) != rate {
@@ -101,6 +100,10 @@ impl SharedTenant {
     /// The quota of queues. Counts declared queues, implicit queues and reservations.
     pub fn queues(&self) -> &Budget {
         &self.queues
+    }
+
+    pub fn overhead(&self) -> &TenantOverhead {
+        &self.overhead
     }
 
     pub fn rate(&self) -> &Arc<PushRate> {
@@ -531,12 +534,22 @@ impl SharedQueue {
     }
 
     pub(crate) fn add_partition(&self) {
+        let _groups = self.charge_cursors(1);
         self.partitions.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn remove_partition(&self) {
+        let _groups = self.charge_cursors(-1);
         let before = self.partitions.fetch_sub(1, Ordering::Relaxed);
         assert!(before > 0, "no partition to remove");
+    }
+
+    /// Charges the tenant for the cursors of `partitions` more partitions. The guard keeps a new
+    /// group from reading the partition count until the caller has updated it.
+    fn charge_cursors(&self, partitions: i64) -> Option<MutexGuard<'_, Groups>> {
+        let groups = self.tenant.overhead.has_tenancy().then(|| self.groups.lock())?;
+        self.tenant.overhead.add_cursors(partitions * groups.len() as i64);
+        Some(groups)
     }
 
     pub(crate) fn count_drops(&self, cause: DropCause, messages: u64) {
@@ -611,7 +624,13 @@ impl SharedQueue {
         name: &str,
         subscriber: Option<Subscriber>,
     ) -> Result<GroupId, RequestError> {
-        self.groups.register(name, subscriber, &self.shards, &self.tenant.overhead)
+        self.groups.register(
+            name,
+            subscriber,
+            &self.shards,
+            &self.partitions,
+            &self.tenant.overhead,
+        )
     }
 }
 

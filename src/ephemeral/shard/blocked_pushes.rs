@@ -21,6 +21,7 @@ use super::event::Event;
 use super::expiry::SLICE_INTERVAL_MS;
 use super::name_index::{NameRef, QueueName};
 use super::partition::Progress;
+use crate::registry::OverheadCharge;
 use crate::types::{Push, Reply};
 use queen_types::limits;
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
@@ -32,6 +33,11 @@ const RETRY_INTERVAL_MS: u64 = 20;
 /// have been evicted for the push.
 const TIMEOUT_MS: u64 = 1_250;
 
+/// The memory of a blocked push besides its payloads, with names of the greatest length.
+const PUSH_BYTES: usize = size_of::<BlockedPush>() + 2 * limits::NAME_BYTES_MAX;
+/// Likewise for each of its messages.
+const MESSAGE_BYTES: usize = 64;
+
 const _: () = assert!(RETRY_INTERVAL_MS < TIMEOUT_MS);
 
 #[derive(Debug)]
@@ -42,6 +48,8 @@ struct BlockedPush {
     /// The push is rejected after this time, unless [`BlockedQueue::extended_until`] is later.
     deadline: MonoTime,
     attempts: u32,
+    /// Held by the pushes that have waited behind another, and so have reserved no quota.
+    _charge: Option<OverheadCharge>,
 }
 
 /// The blocked pushes of one queue, in arrival order. Only the first has requested eviction.
@@ -113,7 +121,7 @@ impl Shard {
         let blocked = BlockedQueue {
             tenant,
             name: push.queue.as_str().into(),
-            pushes: VecDeque::from([blocked_push(now, request_id, push, needed)]),
+            pushes: VecDeque::from([blocked_push(now, request_id, push, needed, None)]),
             retry_at: MonoTime::NEVER,
             is_postponed: needed.is_postponed,
             extended_until: now,
@@ -125,10 +133,14 @@ impl Shard {
     pub(super) fn block_behind(
         &mut self,
         now: MonoTime,
+        tenant: TenantId,
         token: u64,
         request_id: RequestId,
         push: &mut Push<'_>,
     ) -> Result<(), RequestError> {
+        let needed = CapacityRequest::new(push, token);
+        let bytes = PUSH_BYTES + push.payloads.len() * MESSAGE_BYTES + needed.bytes as usize;
+        let charge = self.charge_waiting(tenant, bytes)?;
         let blocked = self.blocked.queues.get_mut(&token).expect("a request is waiting");
         let pushes_max = if blocked.is_postponed || push.is_publish {
             limits::POSTPONED_PUSHES_MAX
@@ -138,8 +150,7 @@ impl Shard {
         if blocked.pushes.len() >= pushes_max {
             return Err(TOO_MANY_PUSHES);
         }
-        let needed = CapacityRequest::new(push, token);
-        blocked.pushes.push_back(blocked_push(now, request_id, push, needed));
+        blocked.pushes.push_back(blocked_push(now, request_id, push, needed, charge));
         Ok(())
     }
 
@@ -224,6 +235,7 @@ fn blocked_push(
     request_id: RequestId,
     push: &mut Push<'_>,
     needed: CapacityRequest,
+    charge: Option<OverheadCharge>,
 ) -> BlockedPush {
     let detached = Push {
         queue: push.queue.clone(),
@@ -239,5 +251,6 @@ fn blocked_push(
         needed,
         deadline: now.after_ms(TIMEOUT_MS),
         attempts: 0,
+        _charge: charge,
     }
 }

@@ -36,6 +36,11 @@ const BROKER_FULL: RequestError = RequestError::Unavailable {
            (/api/v1/policies) or a message TTL (ttlMs)",
 };
 
+const SHARE_FULL: RequestError = RequestError::Unavailable {
+    text: "the tenant has used up its share of the broker's payload bytes; consume messages, or \
+           ask the operator for a grant with maxBytes or a higher QUEEN_EPHEMERAL_MAX_BYTES",
+};
+
 /// The capacity that a push needs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CapacityRequest {
@@ -437,7 +442,7 @@ impl Shard {
     }
 
     pub(super) fn reserve_budgets(&self, queue: QueueId, bytes: u64) -> Result<(), RequestError> {
-        self.check_budgets(queue, bytes)?;
+        self.check_caps(queue, bytes)?;
         let tenant = self.queues[queue].shared.tenant();
         if !tenant.budget().reserve(bytes) {
             return Err(TENANT_FULL);
@@ -449,7 +454,19 @@ impl Shard {
         Ok(())
     }
 
+    /// Unlike the caps, the fair share does not apply to a message that is requeued.
     fn check_budgets(&self, queue: QueueId, bytes: u64) -> Result<(), RequestError> {
+        self.check_caps(queue, bytes)?;
+        if self.overhead.has_tenancy {
+            let budget = self.queues[queue].shared.tenant().budget();
+            if !budget.fits_share_of(self.registry.broker(), bytes) {
+                return Err(SHARE_FULL);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_caps(&self, queue: QueueId, bytes: u64) -> Result<(), RequestError> {
         if !self.queues[queue].shared.tenant().budget().fits(bytes) {
             return Err(TENANT_FULL);
         }

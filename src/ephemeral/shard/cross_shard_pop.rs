@@ -17,8 +17,8 @@ use super::partition::TakeParams;
 use super::waiters::{Requester, RingSelector};
 use super::{Effect, Shard};
 use crate::types::{CrossShardPop, Delivered, GroupId, Popped, QueueRef, Reply, ShardMessage};
+use queen_types::cores_of;
 use queen_types::limits;
-use queen_types::{RESPONSE_BUDGET_FULL, cores_of};
 
 /// Returns the first shard in the bitmask at or after `from`, wrapping around.
 fn next_shard_in(shards: u64, from: u16) -> Option<u16> {
@@ -150,7 +150,8 @@ impl Shard {
         requester: Requester,
     ) {
         if messages.is_empty() && event.response_size.is_full {
-            event.reply(requester.request_id, Reply::Rejected(RESPONSE_BUDGET_FULL));
+            let err = self.no_room_error(selector.queue, take.auto_ack);
+            event.reply(requester.request_id, Reply::Rejected(err));
             return;
         }
         if messages.len() < take.batch
@@ -170,12 +171,13 @@ impl Shard {
         pop.owners &= !(1 << self.settings.shard);
         let queue_ref = pop.popped.queue_ref();
         let mut windowed = false;
-        let mut is_over_budget = false;
+        // The queue, if it had messages for which the pop had no room.
+        let mut without_room = None;
         if let Some(queue) = self.find_group_of(event, &pop.popped) {
             self.queues[queue].shared.touch(event.now);
             self.mark_window_dirty(queue);
             self.take_local(event, queue, &mut pop);
-            is_over_budget = event.response_size.is_full;
+            without_room = event.response_size.is_full.then_some(queue);
             pop.popped.charge =
                 self.charge_response(queue, pop.request_id.peer(), &pop.popped.messages);
             windowed = self.queues[queue].has_window();
@@ -195,7 +197,7 @@ impl Shard {
             // The queue or group was removed, so the remaining ready bits are obsolete.
             pop.owners = 0;
         }
-        let full = is_over_budget || pop.popped.messages.len() >= pop.batch.max(1) as usize;
+        let full = without_room.is_some() || pop.popped.messages.len() >= pop.batch.max(1) as usize;
         if !full && let Some(shard) = next_shard_in(pop.owners, self.settings.shard) {
             let message = ShardMessage::Pop(pop);
             event.send(shard, message);
@@ -206,8 +208,8 @@ impl Shard {
             self.send_refresh(event, &queue_ref, pop.owners);
         }
         let is_empty = pop.popped.messages.is_empty();
-        let reply = if is_empty && is_over_budget {
-            Reply::Rejected(RESPONSE_BUDGET_FULL)
+        let reply = if is_empty && let Some(queue) = without_room {
+            Reply::Rejected(self.no_room_error(queue, pop.popped.auto_ack))
         } else if is_empty && pop.waits {
             Reply::Missed
         } else {
@@ -226,6 +228,7 @@ impl Shard {
             peer: pop.request_id.peer(),
         };
         self.begin_take(event, queue, take, messages);
+        self.limit_leases(event, queue, take);
         let entries_before = messages.len();
         let before = Delivered::without_gap(messages).len();
         let youngest = Some(WaiterId::YOUNGEST);

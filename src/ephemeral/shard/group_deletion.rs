@@ -64,17 +64,19 @@ impl Shard {
         }
         let version = local.version;
         let current = local.shared.groups_since(0);
-        let waiter_ids = self.waiters_of(queue);
+        // Sorted by group, because thousands of groups can be deleted at once.
+        let with_group = |waiter_id| Some((self.waiters.get(waiter_id)?.selector.group, waiter_id));
+        let mut waiters = Vec::from_iter(self.waiters_of(queue).into_iter().filter_map(with_group));
+        waiters.sort_unstable();
         for (id, shared) in self.queues[queue].groups.ids().zip(current) {
             let old = &self.queues[queue].groups[id];
             let new = QueueGroup::new(shared);
             if Arc::ptr_eq(&old.shared, &new.shared) && old.is_deleted == new.is_deleted {
                 continue;
             }
-            for &waiter_id in &waiter_ids {
-                if self.waiters.get(waiter_id).is_some_and(|waiter| waiter.selector.group == id) {
-                    self.reply_empty(event, waiter_id);
-                }
+            let first = waiters.partition_point(|&(group, _)| group < id);
+            for &(_, waiter_id) in waiters[first..].iter().take_while(|&&(group, _)| group == id) {
+                self.reply_empty(event, waiter_id);
             }
             self.queues[queue].replace_group(id, new);
         }

@@ -92,10 +92,10 @@ impl Shard {
             }
         }
         let ring = queue.partitions.only().map(|ring| self.rings.remove(ring));
-        self.overhead.storage -= queue.overhead_bytes();
+        self.overhead.add_storage(&queue.shared, -queue.overhead_bytes());
         if let Some(ring) = &ring {
-            self.overhead.remove_ring(ring);
-            self.overhead.storage += ring.partition.len() as i64;
+            self.overhead.remove_ring(&queue.shared, ring);
+            self.overhead.add_storage(&queue.shared, ring.partition.len() as i64);
         }
         let hibernated = self.hibernated.insert(HibernatedQueue {
             touched: match &ring {
@@ -155,7 +155,7 @@ impl Shard {
             let position = self.hibernated_next_shard.remove(&(generation, id));
             group.next_shard = position.unwrap_or(0);
         }
-        self.overhead.storage += queue.overhead_bytes();
+        self.overhead.add_storage(&queue.shared, queue.overhead_bytes());
         let key = self.queues.insert(queue);
         let before = QueueKey::Hibernated(hibernated_key);
         let after = QueueKey::Active(key);
@@ -163,14 +163,14 @@ impl Shard {
         if let Some(HibernatedRing { partition, checkpoint }) = hibernated.ring {
             let mut ring =
                 Ring::from_checkpoint(Arc::clone(&partition), key, self.next_serial(), checkpoint);
-            self.overhead.storage -= partition.len() as i64;
+            self.overhead.add_storage(&self.queues[key].shared, -(partition.len() as i64));
             ring.touched = hibernated.touched;
             let ring = self.rings.insert(ring);
             let queue = &mut self.queues[key];
             queue.partitions.insert(partition, ring);
             let groups = queue.groups.len();
             self.rings[ring].sync_groups(queue.group_kinds());
-            self.overhead.update_ring(&mut self.rings[ring]);
+            self.overhead.update_ring(&queue.shared, &mut self.rings[ring]);
             self.registry.add_cursors(groups - hibernated.cursors as usize);
             self.arm_ring(now, ring);
         }

@@ -11,12 +11,10 @@ use super::Shard;
 use super::deadlines::DeadlineKind;
 use super::event::Event;
 use super::keys::{QueueId, RingId, RingRef};
-use super::linger::LingerEntry;
 use super::name_index::QueueKey;
-use super::overhead::CURSOR_BYTES;
 use super::partition::{Changes, Ring, RingOptions, SlotState};
 use super::queue::LocalQueue;
-use crate::registry::{DropCause, QueueRegistry, SharedQueue};
+use crate::registry::{CURSOR_BYTES, DropCause, QueueRegistry, SharedQueue};
 use crate::routing;
 use crate::types::{DropCounts, GroupId, QueueRef};
 use queen_types::limits;
@@ -129,7 +127,7 @@ impl Shard {
         let mut queue = LocalQueue::new(shared, home);
         queue.collects = collects;
         queue.sync_groups();
-        self.overhead.storage += queue.overhead_bytes();
+        self.overhead.add_storage(&queue.shared, queue.overhead_bytes());
         let key = self.queues.insert(queue);
         self.arm_queue(touched, key);
         self.names.insert(&self.queues[key].shared, QueueKey::Active(key));
@@ -192,7 +190,7 @@ impl Shard {
     pub(super) fn free_queue(&mut self, key: QueueId) {
         let queue = self.queues.remove(key);
         assert_eq!(queue.partitions.len(), 0, "freed a queue that has rings");
-        self.overhead.storage -= queue.overhead_bytes();
+        self.overhead.add_storage(&queue.shared, -queue.overhead_bytes());
     }
 
     /// Frees a ring of a dropped queue, with its messages.
@@ -208,10 +206,10 @@ impl Shard {
         let queue = &mut self.queues[ring.queue];
         queue.partitions.remove(&ring.partition);
         queue.shared.remove_partition();
-        self.overhead.remove_ring(&ring);
+        self.overhead.remove_ring(&queue.shared, &ring);
         assert_eq!(ring.slots.live(), 0, "dropped a ring with live messages");
         self.registry.release_cursors(ring.groups.len());
-        self.linger.account(ring.lingering(), Default::default());
+        self.linger.account(&queue.shared, ring.lingering(), Default::default());
     }
 
     /// Removes one empty, idle ring of a live queue.
@@ -257,11 +255,11 @@ impl Shard {
                 text: "the queue has reached its partition limit; use fewer partitions",
             });
         }
-        self.registry.overhead().check_storage(local.groups.len() as i64 * CURSOR_BYTES)?;
+        local.shared.tenant().overhead().check_storage(local.groups.len() as i64 * CURSOR_BYTES)?;
         self.check_cursors_fit(local, local.groups.len())
     }
 
-    /// Fails if `added` more cursors would exceed the queue's or the broker's limit.
+    /// Fails if `added` more cursors would exceed the limit of the queue, tenant or broker.
     pub(super) fn check_cursors_fit(
         &self,
         queue: &LocalQueue,
@@ -280,7 +278,7 @@ impl Shard {
                        groups); delete unused queues",
             });
         }
-        Ok(())
+        queue.shared.tenant().overhead().check_cursors(added, self.registry.cursors())
     }
 
     pub(super) fn next_serial(&mut self) -> u32 {
@@ -303,7 +301,7 @@ impl Shard {
         self.registry.add_cursors(ring.groups.len());
         ring.touched = now;
         ring.version = local.version;
-        self.overhead.update_ring(&mut ring);
+        self.overhead.update_ring(&local.shared, &mut ring);
         let key = self.rings.insert(ring);
         local.partitions.insert(partition, key);
         local.shared.add_partition();
@@ -358,8 +356,8 @@ impl Shard {
         let changes = &mut self.changes;
         let lingering = ring.lingering();
         let value = operation(ring, changes);
-        self.linger.account(lingering, ring.lingering());
-        self.overhead.update_ring(ring);
+        self.linger.account(&local.shared, lingering, ring.lingering());
+        self.overhead.update_ring(&local.shared, ring);
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
         local.index_by_age(key, ring);
         let has_window = local.has_window();
@@ -368,7 +366,7 @@ impl Shard {
             self.mark_ready(key, group);
         }
         if !self.changes.lingered.is_empty() {
-            self.add_lingering(RingRef { key, serial });
+            self.add_lingering(queue, RingRef { key, serial });
         }
         if has_window {
             self.mark_window_dirty(queue);
@@ -392,7 +390,7 @@ impl Shard {
         let bytes = queue.overhead_bytes();
         queue.version += 1;
         queue.sync_groups();
-        self.overhead.storage += queue.overhead_bytes() - bytes;
+        self.overhead.add_storage(&queue.shared, queue.overhead_bytes() - bytes);
         for ring in self.rings_to_update_now(key) {
             self.sync_ring(ring);
         }
@@ -406,22 +404,22 @@ impl Shard {
 
     /// Records the messages that have started to linger, then evicts lingering messages, oldest
     /// first, until they fit the shard's limit.
-    fn add_lingering(&mut self, ring: RingRef) {
-        for &sequence in &self.changes.lingered {
-            self.linger.push(LingerEntry { ring, sequence });
-        }
+    fn add_lingering(&mut self, queue: QueueId, ring: RingRef) {
+        // With tenancy, the evicted messages all belong to this queue's tenant.
+        let queue = &self.queues[queue].shared;
+        self.linger.push(queue, ring, &self.changes.lingered);
         self.changes.lingered.clear();
-        while let Some(entry) = self.linger.pop_excess() {
+        while let Some(entry) = self.linger.pop_excess(queue) {
             let ring = self.rings.get_mut(entry.ring.key);
             if let Some(ring) = ring.filter(|ring| ring.serial == entry.ring.serial) {
                 let before = ring.lingering();
                 ring.slots.free_lingering_through(entry.sequence);
-                self.linger.account(before, ring.lingering());
-                self.overhead.update_ring(ring);
+                self.linger.account(queue, before, ring.lingering());
+                self.overhead.update_ring(queue, ring);
             }
         }
         let rings = &self.rings;
-        self.linger.compact(|entry| {
+        self.linger.compact(queue, |entry| {
             let ring = rings.get(entry.ring.key);
             let ring = ring.filter(|ring| ring.serial == entry.ring.serial);
             let slot = ring.and_then(|ring| ring.slots.get(entry.sequence));

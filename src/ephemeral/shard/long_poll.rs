@@ -12,6 +12,7 @@
 use super::deadlines::DeadlineKind;
 use super::event::Event;
 use super::keys::{QueueId, RingId, WaiterId};
+use super::overhead::WAITER_BYTES;
 use super::queue::SHORT_READY_LIST;
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{Effect, Shard};
@@ -54,6 +55,7 @@ impl Shard {
         if !queue.shared.add_waiter() {
             return Err(QueueRemoved);
         }
+        self.overhead.add_waiter(&queue.shared, &waiter, WAITER_BYTES);
         let first = match waiter.selector.ring {
             Some(ring) => self.rings[ring].groups[waiter.selector.group].waiters.insert(waiter_id),
             None => {
@@ -81,6 +83,7 @@ impl Shard {
         let queue = &mut self.queues[waiter.selector.queue];
         queue.record_pop(now, waiter.is_subscription);
         queue.shared.remove_waiter();
+        self.overhead.add_waiter(&queue.shared, &waiter, -WAITER_BYTES);
         let was_listed = match waiter.selector.ring {
             Some(ring) => {
                 let ring = &mut self.rings[ring];

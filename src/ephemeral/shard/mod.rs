@@ -211,6 +211,7 @@ impl Shard {
         assert_eq!(settings.shards, registry.config().shards);
         let cap_bytes =
             registry.config().broker_bytes / LINGER_DIVISOR / u64::from(settings.shards);
+        let has_tenancy = registry.has_tenancy();
         Shard {
             settings,
             registry,
@@ -226,12 +227,12 @@ impl Shard {
             registrations: Registrations::default(),
             failed_calls: FailedCalls::default(),
             deadlines: Deadlines::default(),
-            linger: Linger::new(cap_bytes),
+            linger: Linger::new(cap_bytes, settings.shards, has_tenancy),
             blocked: BlockedPushes::default(),
             gathers: ScatterGathers::default(),
             sweeps: Sweeps::default(),
             garbage: Garbage::default(),
-            overhead: UnpublishedOverhead::default(),
+            overhead: UnpublishedOverhead::new(has_tenancy),
             ring_visits: 0,
             unused: Unused::default(),
             arriving: None,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::event::Event;
 use super::keys::{QueueId, RingId, WaiterId};
-use super::overhead::CURSOR_BYTES;
+use super::overhead::WAITER_BYTES;
 use super::partition::{Progress, TakeLimits, TakeParams};
 use super::queue::LocalQueue;
 use super::requests::CONSUMER_GRACE_MS;
@@ -16,9 +16,10 @@ use super::subscriber_groups::check_holder;
 use super::sweep::RING_STEPS;
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
+use crate::registry::CURSOR_BYTES;
 use crate::types::{Delivered, GroupId, Member, Pop, Popped, Reply, Subscriber};
 use queen_types::limits;
-use queen_types::{Charge, RESPONSE_BUDGET_FULL, RequestError, RequestId, TenantId};
+use queen_types::{Charge, RequestError, RequestId, TenantId};
 
 /// The consumer group that a pop asks for.
 #[derive(Clone, Copy)]
@@ -124,7 +125,8 @@ impl Shard {
             }
             let messages = self.take(event, selector, take, None);
             if messages.is_empty() && event.response_size.is_full {
-                return PopAttempt::Done(Reply::Rejected(RESPONSE_BUDGET_FULL));
+                let err = self.no_room_error(selector.queue, take.auto_ack);
+                return PopAttempt::Done(Reply::Rejected(err));
             }
             let is_over = wait_ms == 0 && (pop.batch == 0 || !self.is_interrupted(event, selector));
             if is_over || !messages.is_empty() {
@@ -143,6 +145,12 @@ impl Shard {
         windowed: bool,
     ) -> PopAttempt {
         let wait_ms = pop.wait_ms.unwrap_or(0);
+        if self.overhead.has_tenancy && !pop.is_subscription && wait_ms > 0 {
+            let overhead = self.queues[selector.queue].shared.tenant().overhead();
+            if let Err(err) = overhead.check_waiting(WAITER_BYTES) {
+                return PopAttempt::Done(Reply::Rejected(err));
+            }
+        }
         let waiter = Waiter {
             request_id,
             selector,
@@ -240,9 +248,8 @@ impl Shard {
         }
         // The first group is always admitted, so that a full broker can be drained.
         if local.groups.iter().any(|group| !group.is_deleted) {
-            self.registry
-                .overhead()
-                .check_storage(local.shared.partitions() as i64 * CURSOR_BYTES)?;
+            let bytes = local.shared.partitions() as i64 * CURSOR_BYTES;
+            local.shared.tenant().overhead().check_storage(bytes)?;
         }
         local.shared.register_group(name, subscriber)?;
         if local.has_window() {
@@ -273,6 +280,7 @@ impl Shard {
     ) -> Vec<Delivered> {
         let mut delivered = Vec::new();
         self.begin_take(event, selector.queue, take, &delivered);
+        self.limit_leases(event, selector.queue, take);
         match selector.ring {
             Some(ring) => {
                 self.take_from_ring(event, ring, take, &mut delivered);

@@ -23,6 +23,8 @@ const CURSOR_STEPS_MAX: usize = 128 * 1024;
 const NEW_CURSOR_STEPS: usize = 8;
 /// Queues with up to this many groups are exempt from `CURSOR_STEPS_MAX`.
 const FEW_GROUPS: usize = 32;
+/// The overhead that a message is expected to add.
+const MESSAGE_BYTES: u64 = 88;
 
 /// The steps used by the pushes of one event. An event is recognized by its timestamp.
 #[derive(Debug, Default)]
@@ -66,7 +68,7 @@ impl Shard {
         }
         // Do not overtake earlier pushes that are blocked.
         if let Some(token) = self.blocked.token(tenant, push.queue.as_str()) {
-            self.block_behind(event.now, token, request_id, push)?;
+            self.block_behind(event.now, tenant, token, request_id, push)?;
             return Ok(None);
         }
         let mut needed = CapacityRequest::new(push, self.blocked.next_token());
@@ -120,6 +122,12 @@ impl Shard {
         }
         if !needed.budgets_reserved {
             self.registry.overhead().check_push()?;
+            if self.overhead.has_tenancy
+                && let Some(queue) = known
+            {
+                let overhead = self.queues[queue].shared.tenant().overhead();
+                overhead.check_push(needed.messages * MESSAGE_BYTES)?;
+            }
         }
         let queue = match known {
             Some(queue) => queue,
@@ -228,7 +236,7 @@ impl Shard {
         if let Some(ttl_ms) = lowest_ttl_ms {
             result.expires_at = pushed.ttl_deadline(ttl_ms);
             self.arriving = (ttl_ms < DEADLINE_RESOLUTION_MS).then_some(key);
-            self.overhead.update_ring(ring);
+            self.overhead.update_ring(&self.queues[queue].shared, ring);
         }
         self.highest_sequence = self.highest_sequence.max(ring.slots.tail());
         let groups = ring.groups.ids();

@@ -104,7 +104,7 @@ impl Registrations {
         if member.label.is_none() || registry.peek(tenant, queue).is_some_and(is_stored) {
             return Ok(());
         }
-        registry.overhead().check_storage(memory_bytes(member))
+        registry.tenant(tenant)?.overhead().check_storage(memory_bytes(member))
     }
 }
 
@@ -135,7 +135,7 @@ impl Shard {
             if !self.has_moved(tenant, queue)
                 && self.registrations.insert(request_id, registration).is_ok()
             {
-                self.overhead.storage += memory_bytes(member);
+                self.overhead.add_storage(&local.shared, memory_bytes(member));
                 return Ok(());
             }
         }
@@ -196,7 +196,7 @@ impl Shard {
         request_id: RequestId,
     ) -> Option<Registration> {
         let registration = self.registrations.remove(now, request_id)?;
-        self.overhead.storage -= memory_bytes(&registration.member);
+        self.overhead.add_storage(&registration.queue, -memory_bytes(&registration.member));
         if registration.group.is_subscriber() && !registration.group.is_in_use() {
             registration.queue.delete_group(&registration.group);
             self.check_unused_by(now, registration.queue.generation());

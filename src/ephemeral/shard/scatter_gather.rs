@@ -19,7 +19,7 @@ use crate::routing;
 use crate::types::{
     Command, Configure, Depth, GroupDepth, QueueRef, Reply, ShardMessage, ShardOp, ShardOpResult,
 };
-use queen_types::{RequestError, RequestId, TenantId, cores_of};
+use queen_types::{RequestError, RequestId, TenantId, cores_of, fits_fair_share};
 
 const PENDING_COMMANDS_MAX: usize = 4_096;
 
@@ -117,22 +117,38 @@ impl Shard {
         event.send(shard, message);
     }
 
-    /// Whether to reject `command` because `PENDING_COMMANDS_MAX` is reached. Applies only to a
-    /// queue with several partitions that already has a pending command. A stored declaration and a
-    /// deletion are exempt, because they may already be committed in PostgreSQL.
+    /// Whether to reject `command` because of `PENDING_COMMANDS_MAX`.
     #[inline]
     pub(super) fn has_too_many_commands(&self, tenant: TenantId, command: &Command<'_>) -> bool {
-        self.gathers.waiting.len() >= PENDING_COMMANDS_MAX
-            && !matches!(
-                command,
-                Command::Delete(_) | Command::Configure(Configure { stored: true, .. })
-            )
-            && routing::whole_queue(command).is_some_and(|name| {
-                self.registry.peek(tenant, name).is_some_and(|queue| queue.partitions() > 1)
-                    && self.gathers.waiting.values().any(|gather| {
-                        gather.shared.tenant().id() == tenant && &**gather.shared.name() == name
-                    })
-            })
+        // Every tenant is within its fair share until half of the limit is used.
+        self.gathers.waiting.len() >= PENDING_COMMANDS_MAX / 2
+            && self.exceeds_command_limit(tenant, command)
+    }
+
+    /// With tenancy, a tenant may have its fair share of the pending commands, and at least one.
+    /// Otherwise the limit applies only to a queue with several partitions that already has one.
+    /// A stored declaration and a deletion are exempt, because they may already be committed in
+    /// PostgreSQL.
+    #[cold]
+    fn exceeds_command_limit(&self, tenant: TenantId, command: &Command<'_>) -> bool {
+        let is_exempt = matches!(
+            command,
+            Command::Delete(_) | Command::Configure(Configure { stored: true, .. })
+        );
+        let Some(name) = routing::whole_queue(command).filter(|_| !is_exempt) else {
+            return false;
+        };
+        let total = self.gathers.waiting.len();
+        let queues = self.gathers.waiting.values().map(|gather| &gather.shared);
+        let mut own = queues.filter(|queue| queue.tenant().id() == tenant);
+        if self.registry.has_tenancy() {
+            let held = own.count() as u64;
+            return held > 0
+                && !fits_fair_share(held, 1, total as u64, PENDING_COMMANDS_MAX as u64);
+        }
+        total >= PENDING_COMMANDS_MAX
+            && self.registry.peek(tenant, name).is_some_and(|queue| queue.partitions() > 1)
+            && own.any(|queue| &**queue.name() == name)
     }
 
     /// Merges one shard's result, and replies if it was the last.

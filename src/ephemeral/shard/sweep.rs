@@ -138,7 +138,7 @@ impl Shard {
                 self.failed_calls.add_moved(&local.queue_ref(), calls.into_values());
             }
             local.reset_dropped += ring.slots.live();
-            self.linger.account(ring.lingering(), Default::default());
+            self.linger.account(&local.shared, ring.lingering(), Default::default());
             ring.reset(&mut changes, &mut self.garbage);
         }
         let known = ring.groups.len();
@@ -146,13 +146,13 @@ impl Shard {
             local.groups.entries().take(known).filter(|(_, group)| seen < group.version)
         {
             if !ring.groups[id].is_vacant() {
-                self.overhead.leases -= i64::from(ring.groups[id].charged_bytes);
+                self.overhead.add_leases(&local.shared, -i64::from(ring.groups[id].charged_bytes));
                 ring.remove_group(id, &mut self.garbage);
             }
             ring.add_group(id, group.kind());
         }
         ring.sync_groups(local.group_kinds());
-        self.overhead.update_ring(ring);
+        self.overhead.update_ring(&local.shared, ring);
         self.registry.add_cursors(ring.groups.len() - known);
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
         local.index_by_age(key, ring);

@@ -89,7 +89,7 @@ impl Shard {
         let ring = &mut self.rings[ring];
         let local = &self.queues[ring.queue];
         let state = &mut ring.groups[group];
-        self.overhead.update_leases(state);
+        self.overhead.update_leases(&local.shared, state);
         let in_use = local.options.expires_unused()
             && (state.lease_count() > 0 || !state.waiters.is_empty());
         if std::mem::replace(&mut state.in_use, in_use) != in_use {

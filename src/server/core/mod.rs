@@ -31,10 +31,10 @@ use exchange::Exchanges;
 use frame::Frame;
 use in_flight::InFlightRequests;
 use queen_channel::MeshEndpoint;
-use queen_ephemeral::registry::QueueRegistry;
+use queen_ephemeral::registry::{OverheadCharge, QueueRegistry};
 use queen_ephemeral::shard::{Effect, Shard, Statistics};
 use queen_ephemeral::types::ShardMessage;
-use queen_types::{LogGroups, MonoTime, ReplyAddress, RequestError, RequestId};
+use queen_types::{LogGroups, MonoTime, ReplyAddress, RequestError, RequestId, TenantId};
 pub(crate) use reply_addresses::Recipient;
 use reply_addresses::ReplyAddresses;
 pub use response::{Completion, Delivery, Outcome, Response};
@@ -189,6 +189,15 @@ impl ShardCore {
             shard: self.core,
             secret,
         }
+    }
+
+    /// See [`Shard::charge_waiting`].
+    pub(crate) fn charge_waiting(
+        &mut self,
+        tenant: TenantId,
+        bytes: usize,
+    ) -> Result<Option<OverheadCharge>, RequestError> {
+        self.shard.charge_waiting(tenant, bytes)
     }
 
     pub fn shard(&self) -> &Shard {

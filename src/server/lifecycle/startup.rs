@@ -260,7 +260,9 @@ impl Shared {
         let incarnation = Incarnation::random();
         let budget = |limit_bytes| BufferBudget::with_tenancy(limit_bytes, config.tenancy.header);
         Ok(Shared {
-            registry: Arc::new(QueueRegistry::new(registry_config(config))),
+            registry: Arc::new(
+                QueueRegistry::new(registry_config(config)).with_tenancy(config.tenancy.header),
+            ),
             incarnation,
             cluster: Arc::new(Cluster::new(format!("{:x}", incarnation.0), status.log_groups())),
             leaderships: status.log_groups().all().map(|_| Arc::default()).collect(),

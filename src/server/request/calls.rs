@@ -36,11 +36,16 @@ use queen_ephemeral::types::{Command, Push};
 use queen_http::response_head_len;
 use queen_net::Connections;
 use queen_runtime::{self as runtime, Notify};
-use queen_types::{Charge, DEADLINE_RESOLUTION_MS, MonoTime, RequestId, TenantId, limits};
+use queen_types::{
+    Charge, DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, limits,
+};
 
 /// Set in the request number of a call's push and of its replies. The id is otherwise that of the
 /// client's request, so peer links order the push like any other from that connection.
 const CALL_BIT: u64 = 1 << 63;
+
+/// Estimated memory of a call's task, inbox and reply address.
+const CALL_BYTES: usize = 2_048;
 
 const BACKOFF_MS_MIN: u64 = 4;
 const BACKOFF_MS_MAX: u64 = 128;
@@ -88,7 +93,8 @@ impl Calls {
         request_id: RequestId,
         tenant: TenantId,
         call: NewCall,
-    ) {
+    ) -> Result<(), RequestError> {
+        let overhead = handler.with_core(|core, _| core.charge_waiting(tenant, CALL_BYTES))?;
         let inbox = Rc::new(Inbox::default());
         self.waiting.borrow_mut().insert(request_id, Rc::clone(&inbox));
         let address = handler.event_loop.core().reply_address(Uuid::new_v4().as_u128());
@@ -121,7 +127,9 @@ impl Calls {
             handler.calls.waiting.borrow_mut().remove(&request_id);
             handler.with_core(|core, _| core.reply_addresses.close(address));
             drop(charge);
+            drop(overhead);
         });
+        Ok(())
     }
 
     /// Passes the result of a push, a reply or a late failure to its call, unless that has ended.

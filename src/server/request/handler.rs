@@ -262,8 +262,8 @@ impl RequestHandler {
             },
             Ok(Call::RequestReply(_)) if self.calls.is_closed() => Outcome::error(STOPPING),
             Ok(Call::RequestReply(call)) => {
-                self.calls.start(self, request_id, tenant, *call);
-                Outcome::Parked
+                let started = self.calls.start(self, request_id, tenant, *call);
+                started.map_or_else(Outcome::error, |()| Outcome::Parked)
             }
             Ok(Call::Listing(listing)) => {
                 let mut listing = Streamed::Listing(Listing::begin(tenant, listing, style, out));

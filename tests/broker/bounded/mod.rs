@@ -1,3 +1,4 @@
 //! No request can exhaust the broker, and no tenant can take all of a shared resource.
 
 mod connections;
+mod ephemeral;

@@ -16,6 +16,9 @@ use queen_types::RequestError;
 pub const DOC: Doc = Doc {
     status: 101,
     note: "A WebSocket handshake. The session needs a write-only token, which may follow the handshake.",
+    bounds: "A message has at most `QUEEN_MAX_BODY_BYTES`, 1,000 frames, and 10,000 messages and \
+             acks. A session has at most 16,384 subscriptions, which count as overhead, and 64 MiB \
+             of unsent replies.",
     ..Doc::new(Tag::Ephemeral, "Open a session")
 };
 

@@ -94,7 +94,7 @@ impl Session {
                 }
             }
             Operation::Subscribe { subscription, pop, credit } => {
-                self.subscribe(echo, subscription, pop, credit)?;
+                self.subscribe(echo, tenant, subscription, pop, credit)?;
             }
             Operation::Unsubscribe { subscription } => self.unsubscribe(echo, subscription)?,
             Operation::Renew { token } => {
@@ -155,13 +155,14 @@ impl Session {
     fn subscribe(
         self: &Rc<Self>,
         echo: &Echo<'_>,
+        tenant: TenantId,
         id: u64,
         pop: Pop<'_>,
         credit: u32,
     ) -> Result<(), RequestError> {
         let mut subscriptions = self.subscriptions.borrow_mut();
         subscriptions.check_new(id)?;
-        let charge = self.handler().registry.charge_overhead(memory_bytes(&pop))?;
+        let charge = self.handler().registry.charge_overhead(tenant, memory_bytes(&pop))?;
         subscriptions.insert(id, pop.into_owned(), credit, echo.clone().into_owned(), charge);
         drop(subscriptions);
         // Both take the same path, so the owner has the registration when the pop returns.

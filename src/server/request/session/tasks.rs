@@ -16,6 +16,10 @@ use queen_types::limits;
 /// fill the channels to them.
 const LOCAL_OPERATIONS_MAX: usize = 256;
 
+/// Reading yields after this many `subscribe` frames of one message. Each may add a group to
+/// hundreds of partitions.
+const SUBSCRIBES_STEP_MAX: usize = 8;
+
 /// Subscriptions are not renewed while this much output is unsent.
 const RENEW_BELOW_BYTES: usize = 1 << 20;
 
@@ -84,6 +88,7 @@ async fn execute_message(session: &Rc<Session>, message: Message) -> Result<(), 
     // The request budget counts a large message.
     let frame_bytes = message.bytes.len().min(limits::UNBUDGETED_BYTES) / frames.len().max(1);
     let budget = session.connections.connection_budget();
+    let mut subscribes = 0;
     for frame in frames {
         let operations_max = if budget.allows_pipelining() { LOCAL_OPERATIONS_MAX } else { 0 };
         session.pending.wait_for_local(operations_max).await;
@@ -100,9 +105,11 @@ async fn execute_message(session: &Rc<Session>, message: Message) -> Result<(), 
             break;
         }
         let is_listing = matches!(frame.operation, Ok(Operation::Command(Command::Members(_))));
+        subscribes += usize::from(matches!(frame.operation, Ok(Operation::Subscribe { .. })));
         session.execute(frame, frame_bytes);
-        if is_listing {
-            // A page can be a megabyte, and a message can ask for a thousand.
+        // A page can be a megabyte, and a message can ask for a thousand.
+        if is_listing || subscribes == SUBSCRIBES_STEP_MAX {
+            subscribes = 0;
             runtime::yield_now().await;
         }
     }

@@ -1,0 +1,88 @@
+//! One tenant cannot use up the memory of ephemeral queues.
+
+use serde_json::json;
+
+use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
+use crate::support::session::Session;
+use crate::support::{Broker, BrokerBuilder, Client, Response};
+
+const GREEDY: &str = "11111111-2222-4333-8444-555555555555";
+const OTHER: &str = "aaaaaaaa-bbbb-4ccc-8ddd-eeeeeeeeeeee";
+
+const MIB: f64 = 1024.0 * 1024.0;
+
+fn with_tenants(builder: BrokerBuilder) -> Broker {
+    builder.set("QUEEN_TENANCY_HEADER", true).set("QUEEN_EPHEMERAL_MAX_BYTES", 8 << 20).start()
+}
+
+fn client_of(broker: &Broker, tenant: &str) -> Client {
+    broker.plain_client().with_header("x-queen-tenant", tenant)
+}
+
+fn overhead_mib(broker: &Broker) -> f64 {
+    broker.sample("queen_ephemeral_overhead_bytes") / MIB
+}
+
+/// Adds partitions and groups until a pop is rejected, and returns that response.
+fn fill_overhead(broker: &Broker) -> Response {
+    let mut client = client_of(broker, GREEDY);
+    let mut pop = |number| {
+        client.get(&format!("/api/v1/ephemeral/pop?queue=q&partition=p{number}&group=g{number}"))
+    };
+    (0..1_000).map(&mut pop).find(|response| response.status != 200).expect("a rejection")
+}
+
+fn assert_other_is_served(broker: &Broker) {
+    let mut session = Session::connect(client_of(broker, OTHER), json!({}));
+    let subscription = session.subscribe("q", json!({"credit": 1}));
+    let push = json!({"queue": "q", "messages": [{"payload": 1}]});
+    client_of(broker, OTHER).post("/api/v1/ephemeral/push", &push).expect(201);
+    assert_eq!(session.payloads(subscription, 1), [json!(1)]);
+}
+
+#[test]
+fn small_grant_limits_partitions_and_groups() {
+    let database = database();
+    let broker = with_tenants(broker_on(&database));
+    wait_until_connected(&broker);
+    for tenant in [GREEDY, OTHER] {
+        let target = format!("/api/v1/system/grants/{tenant}");
+        let grant: &[u8] = br#"{"maxBytes":4096,"maxQueues":8}"#;
+        broker.plain_client().request("PUT", &target, Some(grant)).expect(200);
+    }
+    fill_overhead(&broker).assert_error(403, "ephemeral_quota_exceeded");
+    assert!(overhead_mib(&broker) < 2.5);
+    assert_other_is_served(&broker);
+}
+
+#[test]
+fn partitions_and_groups_leave_room_for_other_tenants() {
+    let broker = with_tenants(BrokerBuilder::any());
+    fill_overhead(&broker).assert_error(503, "ephemeral_unavailable");
+    assert!(overhead_mib(&broker) < 4.0);
+    assert_other_is_served(&broker);
+}
+
+#[test]
+fn subscriptions_leave_room_for_other_tenants() {
+    let broker = with_tenants(BrokerBuilder::any());
+    let mut session = Session::connect(client_of(&broker, GREEDY), json!({}));
+    let label = "l".repeat(1_000);
+    let subscribe = json!({"op": "subscribe", "queue": "q", "credit": 0, "label": label});
+    let mut statuses = (0..5_000).map(|_| session.call(subscribe.clone())["status"].clone());
+    assert_eq!(statuses.find(|status| *status != 200), Some(json!(503)));
+    assert!(overhead_mib(&broker) < 4.0);
+    assert_other_is_served(&broker);
+}
+
+#[test]
+fn payloads_leave_room_for_other_tenants() {
+    let broker = with_tenants(BrokerBuilder::any());
+    let push = json!({"queue": "q", "messages": [{"payload": "p".repeat((1 << 20) - 2)}]});
+    let mut client = client_of(&broker, GREEDY);
+    for _ in 0..4 {
+        client.post("/api/v1/ephemeral/push", &push).expect(201);
+    }
+    client.post("/api/v1/ephemeral/push", &push).assert_error(503, "ephemeral_unavailable");
+    assert_other_is_served(&broker);
+}

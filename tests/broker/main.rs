@@ -20,6 +20,7 @@ mod postgres;
 mod random_api;
 mod regressions;
 mod request_route;
+mod scopes;
 mod server;
 mod sessions;
 mod startup;

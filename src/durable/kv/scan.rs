@@ -31,14 +31,14 @@ impl PrefixScan {
     ///
     /// Returns `false` if it stopped after [`STEP_ROWS`]. The page is then truncated at the last
     /// examined key, and another step continues it.
-    pub(super) fn step(
+    pub(super) fn step<E: From<DbError> + From<tokio_postgres::Error>>(
         &self,
         page: &mut KvPage,
         tenant: Uuid,
         now_us: i64,
         bytes_left: &mut usize,
-        query: impl FnOnce(&'static str, Params<'_>) -> Result<Vec<Row>, DbError>,
-    ) -> Result<bool, DbError> {
+        query: impl FnOnce(&'static str, Params<'_>) -> Result<Vec<Row>, E>,
+    ) -> Result<bool, E> {
         let after = page.next_after.take().unwrap_or(self.page.after.clone());
         let params: Params<'_> = &[
             &tenant,

@@ -96,7 +96,11 @@ pub(super) fn find_message(
                 keys.push(SegmentKey { partition_id, base_offset });
             }
         }
-        for segment in read_segments(context, &keys)?.iter().flatten() {
+        // One at a time, because each can be as large as a request body.
+        for key in keys {
+            let Some(segment) = read_segments(context, &[key])?.pop().flatten() else {
+                continue;
+            };
             let matches = segment
                 .messages()
                 .filter(|message| message.record.transaction_id == transaction_id);

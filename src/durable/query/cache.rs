@@ -13,6 +13,7 @@ const TTL: Duration = Duration::from_secs(5);
 const TOTAL_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Keeps one tenant from filling the cache.
 const TENANT_BYTES_MAX: usize = TOTAL_BYTES_MAX / 4;
+const GENERATIONS: usize = 32;
 
 #[derive(PartialEq)]
 pub(super) struct CacheKey {
@@ -36,7 +37,12 @@ pub(super) struct ResultCache<T>(Mutex<State<T>>);
 struct State<T> {
     /// A list suffices: the workers complete only a few dozen slow queries per TTL.
     entries: Vec<Entry<T>>,
-    generation: u64,
+    /// Indexed by [`generation_index`], so that an invalidation affects few other tenants.
+    generations: [u64; GENERATIONS],
+}
+
+fn generation_index(tenant: TenantId) -> usize {
+    tenant.as_uuid().as_u128() as usize % GENERATIONS
 }
 
 impl<T: Clone> ResultCache<T> {
@@ -49,8 +55,8 @@ impl<T: Clone> ResultCache<T> {
     }
 
     /// Counts invalidations. Read it before computing a value and pass it to [`Self::insert`].
-    pub(super) fn generation(&self) -> u64 {
-        lock(&self.0).generation
+    pub(super) fn generation(&self, tenant: TenantId) -> u64 {
+        lock(&self.0).generations[generation_index(tenant)]
     }
 
     /// Caches `value`, unless it exceeds a byte budget or an invalidation overlapped its computation.
@@ -73,14 +79,14 @@ impl<T: Clone> ResultCache<T> {
             }
         }
         let fits = total_bytes <= TOTAL_BYTES_MAX && tenant_bytes <= TENANT_BYTES_MAX;
-        if fits && generation == state.generation {
+        if fits && generation == state.generations[generation_index(key.tenant)] {
             state.entries.push(Entry { key, value, bytes, created: now });
         }
     }
 
     pub(super) fn invalidate(&self, tenant: TenantId) {
         let mut state = lock(&self.0);
-        state.generation += 1;
+        state.generations[generation_index(tenant)] += 1;
         state.entries.retain(|entry| entry.key.tenant != tenant);
     }
 }
@@ -123,10 +129,12 @@ mod tests {
     fn invalidation_covers_queries_in_flight() {
         let cache = ResultCache::default();
         let now = Instant::now();
-        let generation = cache.generation();
+        let generation = cache.generation(TenantId::from_u128(1));
         cache.insert(key(1, "a"), (), 1, generation, now);
         cache.insert(key(2, "a"), (), 1, generation, now);
         cache.invalidate(TenantId::from_u128(1));
+        cache.insert(key(2, "b"), (), 1, generation, now);
+        assert!(cache.get(&key(2, "b"), now).is_some());
         cache.insert(key(1, "b"), (), 1, generation, now);
         assert_eq!(cache.get(&key(1, "a"), now), None);
         assert_eq!(cache.get(&key(1, "b"), now), None);

@@ -7,14 +7,16 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 use super::cache::{CacheKey, ResultCache};
+use super::memory::{QueryMemory, row_bytes};
 use super::session::ReadSession;
-use super::{QueryConfig, QueryResult};
+use super::{Cancellation, QueryConfig, QueryError, QueryResult};
 use crate::status::{EngineStatus, PopSource};
 use crate::storage::Params;
 use crate::storage::cipher::{AssociatedData, PayloadCipher};
 use crate::types::{PayloadError, QueueOptions, Record};
 use queen_metrics::{MessageRates, Window, lock, unix_now_us};
 use queen_postgres::DbError;
+use queen_types::limits::QUERY_STATEMENT_TIMEOUT_MS;
 use queen_types::{LogGroup, TenantId};
 
 /// Results that take less time than this to compute are not cached.
@@ -30,6 +32,9 @@ pub struct QueryContext<'a> {
     pub(super) session: &'a mut ReadSession,
     pub(super) config: &'a QueryConfig,
     pub(super) cache: &'a ResultCache<Arc<[Row]>>,
+    pub(super) cancellation: &'a Cancellation,
+    pub(super) memory: QueryMemory<'a>,
+    pub(super) started: Instant,
     pub(super) cache_age: Duration,
     /// Statistics may be stale, so they are sent without confirming that this broker still leads.
     pub(super) is_statistics: bool,
@@ -41,9 +46,54 @@ impl QueryContext<'_> {
         self.tenant.as_uuid()
     }
 
-    /// Runs a statement, preparing it on first use. Each statement sees its own snapshot.
+    /// Runs a statement, preparing it on first use. Each statement sees its own snapshot. The rows
+    /// count towards the query's memory limit until it ends or [releases](Self::release) them.
     pub(crate) fn query(&mut self, sql: &'static str, params: Params<'_>) -> QueryResult<Vec<Row>> {
-        self.session.query(sql, params)
+        self.check_active()?;
+        let mut rows = Vec::new();
+        self.session.for_each_row(sql, params, self.cancellation, |row| {
+            self.memory.reserve_row(&row)?;
+            rows.push(row);
+            Ok(())
+        })?;
+        Ok(rows)
+    }
+
+    /// Lets `encode` append each row to `out` as it arrives, so that no row is held. `out` counts
+    /// against the response budget, but `encode` must limit its size.
+    pub(crate) fn encode_rows(
+        &mut self,
+        sql: &'static str,
+        params: Params<'_>,
+        out: &mut Vec<u8>,
+        mut encode: impl FnMut(&Row, &mut Vec<u8>) -> QueryResult<()>,
+    ) -> QueryResult<()> {
+        self.check_active()?;
+        self.session.for_each_row(sql, params, self.cancellation, |row| {
+            self.memory.cover(out.len() + row_bytes(&row))?;
+            encode(&row, out)
+        })
+    }
+
+    /// Counts memory other than rows towards the query's limit.
+    pub(crate) fn reserve(&mut self, bytes: usize) -> QueryResult<()> {
+        self.memory.reserve(bytes)
+    }
+
+    /// Stops counting rows that the query is about to drop.
+    pub(crate) fn release(&mut self, rows: &[Row]) {
+        self.memory.release(rows);
+    }
+
+    /// No statement starts once the client has left or the query has used up its time.
+    fn check_active(&self) -> QueryResult<()> {
+        if self.cancellation.is_cancelled() {
+            return Err(QueryError::Cancelled);
+        }
+        if self.started.elapsed() >= Duration::from_millis(QUERY_STATEMENT_TIMEOUT_MS) {
+            return Err(QueryError::TimedOut);
+        }
+        Ok(())
     }
 
     /// Like [`query`](Self::query), for statistics that visit every partition. If the statement is
@@ -58,9 +108,10 @@ impl QueryContext<'_> {
         let started = Instant::now();
         if let Some((rows, age)) = self.cache.get(&key, started) {
             self.cache_age = self.cache_age.max(age);
+            rows.iter().try_for_each(|row| self.memory.reserve_row(row))?;
             return Ok(rows);
         }
-        let generation = self.cache.generation();
+        let generation = self.cache.generation(self.tenant);
         let rows: Arc<[Row]> = self.query(sql, params)?.into();
         let finished = Instant::now();
         if finished - started >= SLOW_QUERY && self.has_many_partitions()? {
@@ -127,21 +178,15 @@ impl QueryContext<'_> {
     }
 }
 
-/// The memory that a row occupies: its wire data and the driver's byte range for each column.
-fn row_bytes(row: &Row) -> usize {
-    size_of::<Row>()
-        + row.raw_size_bytes()
-        + row.len() * size_of::<Option<std::ops::Range<usize>>>()
-}
-
 /// Parses the `options` column of a queue's row.
 ///
 /// # Errors
 /// The stored JSON is invalid. Reporting defaults instead would hide the corruption.
 pub(crate) fn queue_options(row: &Row) -> QueryResult<QueueOptions> {
     let name: &str = row.try_get("name")?;
-    serde_json::from_str(row.try_get("options")?).map_err(|err| DbError::Statement {
+    let options = serde_json::from_str(row.try_get("options")?);
+    Ok(options.map_err(|err| DbError::Statement {
         reason: format!("the stored options of queue {name} are invalid: {err}"),
         retryable: false,
-    })
+    })?)
 }

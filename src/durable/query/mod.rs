@@ -3,10 +3,16 @@
 //! A route handler validates its request on the shard core and returns a [`Query`]. A worker runs
 //! the query on its own PostgreSQL connection and encodes the response, so a slow listing delays
 //! neither the engine nor a shard. Queries take no leases and move no cursors.
+//!
+//! Every query is limited in memory and time, and is cancelled when its client leaves. A route
+//! needs no code for that, because [`QueryContext`] checks each statement and row.
 
 pub(crate) mod api;
 mod cache;
+mod cancellation;
 mod context;
+mod fair_queue;
+mod memory;
 mod pool;
 mod session;
 mod worker;
@@ -14,15 +20,44 @@ mod worker;
 use std::fmt;
 use std::time::Duration;
 
+pub use self::cancellation::Cancellation;
 pub use self::context::QueryContext;
 pub(crate) use self::context::queue_options;
 pub use self::pool::{PoolUsage, QueryConfig, QueryHandle, QueryPool};
 pub(crate) use self::worker::Worker;
 use queen_api::JsonResponse;
 use queen_postgres::DbError;
+use queen_types::limits::QUERY_STATEMENT_TIMEOUT_MS;
 
-/// A transient database error becomes a 503 response, any other a 500.
-pub type QueryResult<T = JsonResponse> = Result<T, DbError>;
+pub type QueryResult<T = JsonResponse> = Result<T, QueryError>;
+
+/// Why a query has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum QueryError {
+    /// A transient error becomes a 503 response, any other a 500.
+    #[error(transparent)]
+    Database(#[from] DbError),
+    #[error(
+        "the result exceeds {} MiB or is too costly to build; lower the limit or add a filter",
+        memory::RESULT_BYTES_MAX >> 20
+    )]
+    TooLarge,
+    #[error("the response budget is full")]
+    BudgetFull,
+    #[error(
+        "the query took more than {} s; lower the limit or add a filter",
+        QUERY_STATEMENT_TIMEOUT_MS / 1_000
+    )]
+    TimedOut,
+    #[error("the query was cancelled; keep the connection open until the response arrives")]
+    Cancelled,
+}
+
+impl From<tokio_postgres::Error> for QueryError {
+    fn from(err: tokio_postgres::Error) -> QueryError {
+        QueryError::Database(err.into())
+    }
+}
 
 /// A validated read request. Most routes build one from a closure with [`boxed`].
 pub trait Query: Send {

@@ -6,32 +6,38 @@
 //! ```
 //!
 //! The responder thread never touches the database. It sends responses, and parks long polls between
-//! runs so that they do not occupy a worker.
+//! runs so that they do not occupy a worker. Requests and reruns wait in a [`FairQueue`].
 
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, Sender, TrySendError, at, bounded, never, select};
+use crossbeam_channel::{Receiver, Sender, at, bounded, never, select};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::api::error_response;
+use super::fair_queue::{FairQueue, has_slot};
 use super::worker::Worker;
-use super::{Query, QueryOutcome};
+use super::{Cancellation, Query, QueryError, QueryOutcome};
 use crate::status::EngineStatus;
 use crate::storage::cipher::PayloadCipher;
 use queen_api::JsonResponse;
+use queen_metrics::lock;
 use queen_postgres::{ActiveEndpoint, DbError, ServerRules};
 use queen_types::limits::{FETCHES_WAITING_MAX, PENDING_QUERIES_MAX, QUERY_QUEUE_TIMEOUT_MS};
 use queen_types::{
-    LogGroup, LogGroups, ReplySink, RequestError, RequestId, ShutdownToken, TenantId,
+    BufferBudget, LogGroup, LogGroups, RESPONSE_BUDGET_FULL, ReplySink, RequestError, RequestId,
+    ShutdownToken, TenantId,
 };
 
 /// Each worker uses one PostgreSQL connection.
 const WORKERS: usize = 3;
 const LONG_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// After a slow run, a long poll pauses this many times as long, up to [`LONG_POLL_INTERVAL_MAX`].
+const LONG_POLL_PAUSE_FACTOR: u32 = 4;
+const LONG_POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const FLUSH_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 const SHUTTING_DOWN: &str = "the broker is shutting down";
 
@@ -47,6 +53,10 @@ pub struct QueryConfig {
     pub cipher: PayloadCipher,
     /// Once triggered, new queries are rejected, running ones are cancelled and long polls end.
     pub shutdown: Arc<ShutdownToken>,
+    /// Large results count against this while they are read.
+    pub response_budget: BufferBudget,
+    /// Whether a tenant is limited to its share of the workers and slots.
+    pub has_tenancy: bool,
 }
 
 impl QueryConfig {
@@ -60,6 +70,7 @@ struct QueryRequest {
     id: RequestId,
     tenant: TenantId,
     query: Box<dyn Query>,
+    cancellation: Arc<Cancellation>,
     received: Instant,
     /// Whether the request is counted in `Responder::long_polls`.
     is_long_poll: bool,
@@ -68,13 +79,64 @@ struct QueryRequest {
 struct Completion {
     request: QueryRequest,
     result: Result<QueryOutcome, RequestError>,
+    run_time: Duration,
+}
+
+/// The requests that wait for a worker.
+#[derive(Debug)]
+struct Inbox {
+    /// `None` once the pool has stopped.
+    queue: Mutex<Option<FairQueue<QueryRequest>>>,
+    changed: Condvar,
+}
+
+impl Inbox {
+    /// A long poll already has a slot, so only a new request can find the queue full.
+    fn push(&self, request: QueryRequest) -> Result<(), RequestError> {
+        let mut guard = lock(&self.queue);
+        let queue = guard.as_mut().ok_or_else(|| unavailable(SHUTTING_DOWN))?;
+        if !request.is_long_poll && !queue.has_room(request.tenant, PENDING_QUERIES_MAX) {
+            return Err(RequestError::Overloaded {
+                text: "too many pending queries; retry shortly",
+            });
+        }
+        queue.push(request.tenant, request);
+        drop(guard);
+        self.changed.notify_one();
+        Ok(())
+    }
+
+    /// Blocks until a request may start. Returns `None` once the pool has stopped.
+    fn start(&self) -> Option<QueryRequest> {
+        let mut queue = lock(&self.queue);
+        loop {
+            if let Some(request) = queue.as_mut()?.start() {
+                return Some(request);
+            }
+            queue = self.changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
+        }
+    }
+
+    fn finish(&self, tenant: TenantId) {
+        if let Some(queue) = lock(&self.queue).as_mut() {
+            queue.finish(tenant);
+            if queue.waiting() > 0 {
+                // The worker that was kept for other tenants may be free to start one of them.
+                self.changed.notify_one();
+            }
+        }
+    }
+
+    fn close(&self) {
+        *lock(&self.queue) = None;
+        self.changed.notify_all();
+    }
 }
 
 /// Submits queries to the pool. Each shard core has a clone.
 #[derive(Clone, Debug)]
 pub struct QueryHandle {
-    requests: Sender<QueryRequest>,
-    busy: Arc<AtomicUsize>,
+    inbox: Arc<Inbox>,
     config: Arc<QueryConfig>,
 }
 
@@ -93,31 +155,35 @@ impl QueryHandle {
     }
 
     pub fn usage(&self) -> PoolUsage {
+        let queue = lock(&self.inbox.queue);
         PoolUsage {
             pool_size: WORKERS,
-            idle_connections: WORKERS - self.busy.load(Ordering::Relaxed),
-            waiting_requests: self.requests.len(),
+            idle_connections: queue.as_ref().map_or(0, FairQueue::idle_workers),
+            waiting_requests: queue.as_ref().map_or(0, FairQueue::waiting),
         }
     }
 
-    /// Enqueues `query` without blocking. The response for `id` arrives through the [`ReplySink`].
+    /// Enqueues `query`. The response for `id` arrives through the [`ReplySink`], even if the query
+    /// is cancelled.
     ///
     /// # Errors
-    /// [`PENDING_QUERIES_MAX`] queries are already queued, or the pool has stopped.
+    /// The tenant's share of [`PENDING_QUERIES_MAX`] is already queued, or the pool has stopped.
     pub fn submit(
         &self,
         id: RequestId,
         tenant: TenantId,
         query: Box<dyn Query>,
-    ) -> Result<(), RequestError> {
-        let request =
-            QueryRequest { id, tenant, query, received: Instant::now(), is_long_poll: false };
-        self.requests.try_send(request).map_err(|err| match err {
-            TrySendError::Full(_) => {
-                RequestError::Overloaded { text: "too many pending queries; retry shortly" }
-            }
-            TrySendError::Disconnected(_) => unavailable(SHUTTING_DOWN),
-        })
+    ) -> Result<Arc<Cancellation>, RequestError> {
+        let cancellation = Arc::<Cancellation>::default();
+        self.inbox.push(QueryRequest {
+            id,
+            tenant,
+            query,
+            cancellation: Arc::clone(&cancellation),
+            received: Instant::now(),
+            is_long_poll: false,
+        })?;
+        Ok(cancellation)
     }
 }
 
@@ -126,8 +192,6 @@ impl QueryHandle {
 pub struct QueryPool {
     handle: QueryHandle,
     threads: Vec<JoinHandle<()>>,
-    /// Dropped to stop the workers, because handles may outlive the pool.
-    exit: Sender<()>,
 }
 
 impl QueryPool {
@@ -140,38 +204,24 @@ impl QueryPool {
         sink: impl ReplySink<JsonResponse>,
         spawn: impl Fn(String, Box<dyn FnOnce() + Send>) -> io::Result<JoinHandle<()>>,
     ) -> io::Result<QueryPool> {
-        let (request_sender, requests) = bounded(PENDING_QUERIES_MAX);
-        let (rerun_sender, reruns) = bounded(FETCHES_WAITING_MAX);
+        let queue = FairQueue::new(WORKERS, config.has_tenancy);
+        let inbox = Arc::new(Inbox { queue: Mutex::new(Some(queue)), changed: Condvar::new() });
+        let handle = QueryHandle { inbox: Arc::clone(&inbox), config: Arc::new(config.clone()) };
+        let mut pool = QueryPool { handle, threads: Vec::new() };
         let (completions, completion_receiver) = bounded(WORKERS);
-        let (exit_sender, exit) = bounded(0);
-        let channels = WorkerChannels { requests, reruns, completions, exit, busy: Arc::default() };
         let cache = Arc::default();
-        let mut threads = Vec::new();
         for index in 0..WORKERS {
             let worker = Worker::new(config.clone(), Arc::clone(&cache));
-            let channels = channels.clone();
-            let shutdown = Arc::clone(&config.shutdown);
-            let run = move || run_worker(worker, &channels, &shutdown);
-            threads.push(spawn(format!("query-{index}"), Box::new(run))?);
+            let handle = pool.handle();
+            let completions = completions.clone();
+            let run = move || run_worker(worker, &handle, &completions);
+            pool.threads.push(spawn(format!("query-{index}"), Box::new(run))?);
         }
-        let responder = Responder {
-            sink,
-            shutdown: Arc::clone(&config.shutdown),
-            reruns: rerun_sender,
-            parked: Vec::new(),
-            long_polls: 0,
-        };
+        let responder =
+            Responder { sink, pool: pool.handle(), parked: Vec::new(), long_polls: Vec::new() };
         let run = move || responder.run(&completion_receiver);
-        threads.push(spawn("query-responder".to_owned(), Box::new(run))?);
-        Ok(QueryPool {
-            handle: QueryHandle {
-                requests: request_sender,
-                busy: channels.busy,
-                config: Arc::new(config.clone()),
-            },
-            threads,
-            exit: exit_sender,
-        })
+        pool.threads.push(spawn("query-responder".to_owned(), Box::new(run))?);
+        Ok(pool)
     }
 
     pub fn handle(&self) -> QueryHandle {
@@ -179,49 +229,41 @@ impl QueryPool {
     }
 
     /// Stops the threads and closes their connections. Queued and parked requests are dropped.
-    pub fn join(self) {
-        drop(self.exit);
-        for thread in self.threads {
+    pub fn join(mut self) {
+        self.handle.inbox.close();
+        for thread in self.threads.drain(..) {
             thread.join().expect("a panic aborts the process");
         }
     }
 }
 
-#[derive(Clone)]
-struct WorkerChannels {
-    requests: Receiver<QueryRequest>,
-    reruns: Receiver<QueryRequest>,
-    completions: Sender<Completion>,
-    exit: Receiver<()>,
-    /// The number of workers that are running a query.
-    busy: Arc<AtomicUsize>,
+impl Drop for QueryPool {
+    /// Stops the workers, because handles may outlive the pool.
+    fn drop(&mut self) {
+        self.handle.inbox.close();
+    }
 }
 
-fn run_worker(mut worker: Worker, channels: &WorkerChannels, shutdown: &ShutdownToken) {
-    loop {
-        let received = select! {
-            recv(channels.requests) -> request => request,
-            recv(channels.reruns) -> request => request,
-            recv(channels.exit) -> _ => return,
-        };
-        let Ok(request) = received else { return };
-        channels.busy.fetch_add(1, Ordering::Relaxed);
-        let result = admit(&request, shutdown).and_then(|()| {
-            worker
-                .execute(request.tenant, |context| request.query.run(context))
-                .map_err(to_request_error)
+fn run_worker(mut worker: Worker, pool: &QueryHandle, completions: &Sender<Completion>) {
+    while let Some(request) = pool.inbox.start() {
+        let started = Instant::now();
+        let result = admit(&request, &pool.config.shutdown).and_then(|()| {
+            let QueryRequest { tenant, query, cancellation, .. } = &request;
+            worker.execute_for(*tenant, cancellation, |context| query.run(context)).or_else(reject)
         });
-        channels.busy.fetch_sub(1, Ordering::Relaxed);
-        if channels.completions.send(Completion { request, result }).is_err() {
+        pool.inbox.finish(request.tenant);
+        if completions.send(Completion { request, result, run_time: started.elapsed() }).is_err() {
             return;
         }
     }
 }
 
-/// Rejects a new request during shutdown, or if it was queued for too long.
+/// Rejects a request whose client has left, and a new one during shutdown or after a long wait.
 fn admit(request: &QueryRequest, shutdown: &ShutdownToken) -> Result<(), RequestError> {
     let timeout = Duration::from_millis(QUERY_QUEUE_TIMEOUT_MS);
-    if request.is_long_poll {
+    if request.cancellation.is_cancelled() {
+        Err(unavailable(QueryError::Cancelled.to_string()))
+    } else if request.is_long_poll {
         Ok(())
     } else if shutdown.is_cancelled() {
         Err(unavailable(SHUTTING_DOWN))
@@ -237,12 +279,11 @@ fn admit(request: &QueryRequest, shutdown: &ShutdownToken) -> Result<(), Request
 
 struct Responder<S> {
     sink: S,
-    shutdown: Arc<ShutdownToken>,
-    reruns: Sender<QueryRequest>,
+    pool: QueryHandle,
     /// Long polls, each with the time of its next run.
     parked: Vec<(Instant, QueryRequest)>,
-    /// Long polls that are parked, queued for a rerun or running.
-    long_polls: usize,
+    /// The tenant of each long poll that is parked, queued for a rerun or running.
+    long_polls: Vec<TenantId>,
 }
 
 impl<S: ReplySink<JsonResponse>> Responder<S> {
@@ -251,8 +292,7 @@ impl<S: ReplySink<JsonResponse>> Responder<S> {
         loop {
             let now = Instant::now();
             for (_, request) in self.parked.extract_if(.., |(due, _)| *due <= now) {
-                // Never blocks: the channel has capacity for every long poll.
-                if self.reruns.send(request).is_err() {
+                if self.pool.inbox.push(request).is_err() {
                     return;
                 }
             }
@@ -268,27 +308,47 @@ impl<S: ReplySink<JsonResponse>> Responder<S> {
         }
     }
 
-    fn respond_or_park(&mut self, Completion { mut request, result }: Completion) {
-        self.long_polls -= usize::from(request.is_long_poll);
+    fn respond_or_park(&mut self, Completion { mut request, result, run_time }: Completion) {
+        if request.is_long_poll {
+            let index = self.long_polls.iter().position(|&tenant| tenant == request.tenant);
+            self.long_polls.swap_remove(index.expect("added when the request was parked"));
+        }
         let now = Instant::now();
         let max_wait = result.as_ref().ok().and_then(|outcome| outcome.max_wait);
         let deadline = request.received + max_wait.unwrap_or_default();
-        if now < deadline && self.long_polls < FETCHES_WAITING_MAX && !self.shutdown.is_cancelled()
-        {
-            self.long_polls += 1;
+        if now < deadline && self.may_park(&request) {
+            self.long_polls.push(request.tenant);
             request.is_long_poll = true;
-            self.parked.push((deadline.min(now + LONG_POLL_INTERVAL), request));
+            let pause = run_time * LONG_POLL_PAUSE_FACTOR;
+            let pause = pause.clamp(LONG_POLL_INTERVAL, LONG_POLL_INTERVAL_MAX);
+            self.parked.push((deadline.min(now + pause), request));
         } else {
             self.sink.send(request.id, result.map(|outcome| outcome.response));
         }
     }
+
+    fn may_park(&self, request: &QueryRequest) -> bool {
+        let config = &self.pool.config;
+        let held = self.long_polls.iter().filter(|&&tenant| tenant == request.tenant).count();
+        has_slot(config.has_tenancy, held, self.long_polls.len(), FETCHES_WAITING_MAX)
+            && request.cancellation.may_wait()
+            && !config.shutdown.is_cancelled()
+    }
 }
 
-fn to_request_error(err: DbError) -> RequestError {
+/// Converts an error to its response.
+fn reject(err: QueryError) -> Result<QueryOutcome, RequestError> {
     match err {
-        DbError::Statement { reason, retryable: false } => RequestError::DurableFailed { reason },
-        DbError::Fenced => RequestError::NotLeader,
-        err => unavailable(err.to_string()),
+        QueryError::TooLarge => {
+            let response = error_response(413, "result_too_large", &err.to_string());
+            Ok(QueryOutcome { response, max_wait: None })
+        }
+        QueryError::BudgetFull => Err(RESPONSE_BUDGET_FULL),
+        QueryError::Database(DbError::Statement { reason, retryable: false }) => {
+            Err(RequestError::DurableFailed { reason })
+        }
+        QueryError::Database(DbError::Fenced) => Err(RequestError::NotLeader),
+        err => Err(unavailable(err.to_string())),
     }
 }
 

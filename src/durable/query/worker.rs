@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Row;
 
 use super::cache::ResultCache;
+use super::memory::QueryMemory;
 use super::session::ReadSession;
-use super::{QueryConfig, QueryContext, QueryResult};
+use super::{Cancellation, QueryConfig, QueryContext, QueryError, QueryResult};
 use queen_postgres::{ConnectOptions, DbError};
 use queen_types::{LogGroup, TenantId};
 
@@ -33,11 +34,21 @@ impl Worker {
         Worker::new(config.clone(), Arc::default())
     }
 
-    /// Runs `query` in a read-only transaction. Unless it read statistics, which may be stale, then
-    /// confirms that this broker is still the leader, so that a replaced one returns no old data.
+    /// Like [`Self::execute_for`], for a query that has no client.
     pub(crate) fn execute<T>(
         &mut self,
         tenant: TenantId,
+        query: impl FnOnce(&mut QueryContext<'_>) -> QueryResult<T>,
+    ) -> QueryResult<T> {
+        self.execute_for(tenant, &Cancellation::default(), query)
+    }
+
+    /// Runs `query` in a read-only transaction. Unless it read statistics, which may be stale, then
+    /// confirms that this broker is still the leader, so that a replaced one returns no old data.
+    pub(super) fn execute_for<T>(
+        &mut self,
+        tenant: TenantId,
+        cancellation: &Cancellation,
         query: impl FnOnce(&mut QueryContext<'_>) -> QueryResult<T>,
     ) -> QueryResult<T> {
         let log_group = self.config.log_group(tenant);
@@ -48,12 +59,19 @@ impl Worker {
             session: &mut session,
             config: &self.config,
             cache: &self.cache,
+            cancellation,
+            memory: QueryMemory::new(&self.config.response_budget),
+            started: Instant::now(),
             cache_age: Duration::ZERO,
             is_statistics: false,
         };
         let result = query(&mut context);
         let needs_term = result.is_ok() && !context.is_statistics;
-        if matches!(result, Ok(_) | Err(DbError::Statement { .. })) {
+        let is_broken = matches!(
+            &result,
+            Err(QueryError::Database(err)) if !matches!(err, DbError::Statement { .. })
+        );
+        if session.is_reusable() && !is_broken {
             session.end()?;
             if needs_term {
                 session.confirm_term(term)?;
@@ -86,7 +104,7 @@ impl Worker {
         Ok(session)
     }
 
-    fn connect(&mut self) -> QueryResult<ReadSession> {
+    fn connect(&mut self) -> Result<ReadSession, DbError> {
         let Some(target) = self.config.endpoint.get() else {
             let status = self.config.engines[0].connection.get();
             return Err(DbError::connection(

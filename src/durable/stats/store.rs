@@ -100,7 +100,7 @@ pub(super) struct QueueStats {
 }
 
 /// Selects queues of the requesting tenant. The default selects all of them.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct QueueSelector<'a> {
     pub(super) name: Option<&'a str>,
     pub(super) namespace: Option<&'a str>,
@@ -108,6 +108,8 @@ pub(super) struct QueueSelector<'a> {
     /// Counts messages for this group instead of each partition's slowest group.
     pub(super) group: Option<&'a str>,
     pub(super) prefix: Option<&'a str>,
+    /// `LIKE` patterns for the queues that the request may see.
+    pub(super) patterns: Option<&'a [String]>,
     pub(super) after: Option<&'a str>,
     pub(super) limit: Option<i64>,
     pub(super) offset: i64,
@@ -116,7 +118,8 @@ pub(super) struct QueueSelector<'a> {
 }
 
 impl QueueSelector<'_> {
-    /// Returns the selected queues, sorted by name.
+    /// Returns the selected queues, sorted by name. They no longer count towards the memory limit of
+    /// the query, so a caller that loads several pages must reserve what it keeps.
     pub(super) fn load(&self, context: &mut QueryContext<'_>) -> QueryResult<Vec<QueueStats>> {
         let rows = context.query_cached(
             include_str!("sql/queue_stats.sql"),
@@ -131,8 +134,10 @@ impl QueueSelector<'_> {
                 &self.offset,
                 &self.with_time_lag,
                 &self.prefix,
+                &self.patterns,
             ],
         )?;
+        context.release(&rows);
         rows.iter().map(|row| QueueStats::from_row(row, context)).collect()
     }
 }

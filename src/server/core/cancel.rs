@@ -24,15 +24,19 @@ impl ShardCore {
             Some(PendingRequest::Durable(pending)) => {
                 self.cancel_durable(now, request_id, &pending)
             }
+            Some(PendingRequest::Query(_, cancellation)) => cancellation.on_disconnect(),
             _ => self.run(|shard, effects| shard.cancel(now, request_id, effects)),
         }
         self.run_deferred(now);
     }
 
-    /// Ends a long poll early because its client has sent FIN. Other requests continue.
+    /// Ends a long poll or a slow query early because its client has sent FIN. Other requests continue.
     pub fn on_half_close(&mut self, now: MonoTime, request_id: RequestId) {
         if self.half_close_exchange(now, request_id) {
             return;
+        }
+        if let Some(PendingRequest::Query(_, cancellation)) = self.in_flight.get(&request_id) {
+            return cancellation.on_half_close();
         }
         let mut core = self.core;
         if let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get_mut(&request_id) {

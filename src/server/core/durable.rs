@@ -3,6 +3,7 @@
 //! client has disconnected. `request::execute` calls this, and each reply becomes a [`Completion`].
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use uuid::Uuid;
 
@@ -13,6 +14,7 @@ use crate::Status;
 use queen_api::ErrorEnvelope;
 use queen_durable::api::DurableContext;
 use queen_durable::engine::EngineRequest;
+use queen_durable::query::Cancellation;
 use queen_durable::storage::lease_id::lease_log_group;
 use queen_durable::types::{Command, Popped, Reply as DurableReply};
 use queen_types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
@@ -81,9 +83,14 @@ impl ShardCore {
         if is_long_poll { Outcome::Parked } else { Outcome::Pending }
     }
 
-    /// Records the JSON format for a query's errors, which is needed when its reply arrives.
-    pub(crate) fn track_query(&mut self, request_id: RequestId, envelope: ErrorEnvelope) {
-        self.in_flight.insert(request_id, PendingRequest::Query(envelope));
+    /// Records the JSON format for a query's errors, and the means to cancel it.
+    pub(crate) fn track_query(
+        &mut self,
+        request_id: RequestId,
+        envelope: ErrorEnvelope,
+        cancellation: Arc<Cancellation>,
+    ) {
+        self.in_flight.insert(request_id, PendingRequest::Query(envelope, cancellation));
     }
 
     pub(super) fn on_worker_reply(&mut self, request_id: RequestId, reply: WorkerReply) {
@@ -92,7 +99,7 @@ impl ShardCore {
                 self.durable_pushes[pending.log_group] -= usize::from(pending.is_push);
                 pending.context
             }
-            Some(PendingRequest::Query(envelope)) => DurableContext::Errors(envelope),
+            Some(PendingRequest::Query(envelope, _)) => DurableContext::Errors(envelope),
             _ => DurableContext::Plain,
         };
         self.completions
@@ -189,8 +196,6 @@ pub(crate) fn no_database(status: &Status) -> RequestError {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use crossbeam_channel::Receiver;
 
     use super::*;

@@ -1,9 +1,12 @@
 //! State that the connection's core keeps for a request while it waits for the reply.
 
+use std::sync::Arc;
+
 use hashbrown::HashMap;
 
 use queen_api::ErrorEnvelope;
 use queen_durable::api::DurableContext;
+use queen_durable::query::Cancellation;
 use queen_ephemeral::api::Response;
 use queen_ephemeral::types::{Ack, AckItem, AckOutcome, Command, Pop, Reply};
 use queen_types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
@@ -17,7 +20,7 @@ pub(crate) enum PendingRequest {
     Acks(SplitAcks),
     Durable(PendingDurable),
     /// A database read, with the JSON format for its errors.
-    Query(ErrorEnvelope),
+    Query(ErrorEnvelope, Arc<Cancellation>),
 }
 
 #[derive(Debug)]

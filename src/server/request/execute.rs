@@ -95,10 +95,11 @@ impl Execution<'_> {
             Some(queries) => queries.submit(self.request_id, self.tenant, query),
             None => Err(no_database(&handler.status)),
         };
-        if let Err(err) = submitted {
-            return Outcome::error(ApiError::from(err).with_envelope(envelope));
-        }
-        handler.with_core(|core, _| core.track_query(self.request_id, envelope));
+        let cancellation = match submitted {
+            Ok(cancellation) => cancellation,
+            Err(err) => return Outcome::error(ApiError::from(err).with_envelope(envelope)),
+        };
+        handler.with_core(|core, _| core.track_query(self.request_id, envelope, cancellation));
         Outcome::Pending
     }
 

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 
-use crate::query::api::{AsString, Pagination, Param, RawJson};
+use crate::query::api::{AsString, NameFilter, Pagination, Param, RawJson};
 use crate::query::{self, Query, QueryContext, QueryResult};
 use crate::types::{Record, records};
 use queen_api::openapi::{Doc, Tag};
@@ -90,6 +90,7 @@ pub fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let to_us = params.to.time_us("to")?;
     let limit = params.limit.limit(LIMIT_DEFAULT)?;
     let offset = params.offset.offset()?;
+    let patterns = NameFilter::contents(request).for_listing(queue.as_deref())?;
     Ok(query::boxed(move |context| {
         let rows = context.query(
             include_str!("../sql/list.sql"),
@@ -103,6 +104,7 @@ pub fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
                 &limit,
                 &offset,
                 &READ_BYTES_MAX,
+                &patterns,
             ],
         )?;
         let mut messages = Vec::new();
@@ -163,4 +165,8 @@ fn decode_row<'a>(
 
 pub const DOC: Doc = Doc::new(Tag::DeadLetters, "List dead letters")
     .query::<Params>()
-    .returns::<DeadLetterList<'_>>();
+    .returns::<DeadLetterList<'_>>()
+    .bounds(
+        "A page has at most 1,000 dead letters, and ends with the one that reaches 8 MiB. The \
+         total visits every dead letter of the selected queues, for at most 15 s.",
+    );

@@ -1,14 +1,18 @@
 -- Lists dead letters, newest first. The page ends with the row that reaches the byte limit. Every row
 -- carries the total number of matches; an empty page is one row that has only the total.
 -- $1 tenant, $2 queue, $3 group, $4 partition, $5 from (us), $6 to (us), $7 limit, $8 offset,
--- $9 byte limit
+-- $9 byte limit, $10 permitted queues (NULL: all)
 WITH queues AS MATERIALIZED (
   SELECT queue.id, queue.name FROM queen.dead_letter_owner AS queue
   WHERE queue.tenant = $1::uuid AND ($2::text IS NULL OR queue.name = $2::text)
+    AND ($10::text[] IS NULL OR queue.name LIKE ANY ($10::text[]))
 ), matching AS MATERIALIZED (
   SELECT dead.id, dead.partition_id, queues.name AS queue, part.name AS partition
   FROM queues
-  JOIN queen.dead_letter AS dead ON dead.queue_id = queues.id
+  CROSS JOIN LATERAL (
+    SELECT stored.id, stored.partition_id, stored.group_name, stored.failed_us
+    FROM queen.dead_letter AS stored WHERE stored.queue_id = queues.id OFFSET 0
+  ) AS dead
   LEFT JOIN LATERAL (
     SELECT stored.name FROM queen.durable_partition AS stored
     WHERE stored.id = dead.partition_id OFFSET 0

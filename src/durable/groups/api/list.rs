@@ -10,12 +10,13 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use crate::query::api::{AsString, OffsetQuery, Pagination, Param, parse_name};
+use crate::query::api::{AsString, NameFilter, OffsetQuery, Pagination, Param, parse_name};
 use crate::query::{self, Query, QueryResult};
 use crate::types::QUEUE_MODE_GROUP;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
+use queen_auth::Class;
 use queen_types::limits::READ_GROUPS_MAX;
 
 /// A group with more time lag than this has the state `Lagging`.
@@ -56,10 +57,11 @@ struct GroupParams {
 pub fn groups(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let (page, params) = Pagination::with_filter::<GroupParams>(request, READ_GROUPS_MAX)?;
     let queue = params.queue.name("queue")?;
+    let patterns = NameFilter::statistics(request, Class::Durable).for_listing(queue.as_deref())?;
     Ok(query::boxed(move |context| {
         let rows = context.query_cached(
             include_str!("../sql/list.sql"),
-            &[&context.tenant_uuid(), &page.limit, &page.offset, &queue],
+            &[&context.tenant_uuid(), &page.limit, &page.offset, &queue, &patterns],
         )?;
         let mut groups = Vec::new();
         for row in rows.iter() {
@@ -121,10 +123,11 @@ pub fn lagging(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let (page, params) = Pagination::with_filter::<LagParams>(request, READ_GROUPS_MAX)?;
     let min_lag_s = params.min_lag_seconds.integer("minLagSeconds", 0..=MIN_LAG_MAX_S)?;
     let min_lag_us = min_lag_s.unwrap_or(MIN_LAG_DEFAULT_S) * 1_000_000;
+    let patterns = NameFilter::statistics(request, Class::Durable).patterns();
     Ok(query::boxed(move |context| {
         let rows = context.query_cached(
             include_str!("../sql/list_lagging.sql"),
-            &[&context.tenant_uuid(), &min_lag_us, &page.limit, &page.offset],
+            &[&context.tenant_uuid(), &min_lag_us, &page.limit, &page.offset, &patterns],
         )?;
         let mut partitions = Vec::new();
         for row in rows.iter() {
@@ -169,10 +172,11 @@ struct CursorView<'a> {
 pub fn cursors(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let group = parse_name("consumerGroup", &request.param("group")?)?;
     let page = request.query::<OffsetQuery>()?.resolve(READ_GROUPS_MAX)?;
+    let patterns = NameFilter::statistics(request, Class::Durable).patterns();
     Ok(query::boxed(move |context| {
         let rows = context.query(
             include_str!("../sql/list_cursors.sql"),
-            &[&context.tenant_uuid(), &group, &page.limit, &page.offset],
+            &[&context.tenant_uuid(), &group, &page.limit, &page.offset, &patterns],
         )?;
         let mut queues: BTreeMap<&str, QueueCursors<'_>> = BTreeMap::new();
         for row in &rows {
@@ -210,11 +214,20 @@ fn last_consumed_at(row: &Row) -> QueryResult<Option<Timestamp>> {
 pub const GROUPS: Doc = Doc::new(Tag::Groups, "List consumer groups")
     .query::<GroupParams>()
     .query::<OffsetQuery>()
-    .returns::<Vec<GroupSummary<'_>>>();
+    .returns::<Vec<GroupSummary<'_>>>()
+    .bounds(
+        "Returns at most 10,000 groups. Visits each partition of their queues once per group, \
+         for at most 15 s.",
+    );
 pub const LAGGING: Doc = Doc::new(Tag::Groups, "List lagging cursors")
     .query::<LagParams>()
     .query::<OffsetQuery>()
-    .returns::<Vec<PartitionLag<'_>>>();
+    .returns::<Vec<PartitionLag<'_>>>()
+    .bounds(
+        "Returns at most 10,000 cursors. Visits each of the tenant's partitions once per group, \
+         for at most 15 s.",
+    );
 pub const CURSORS: Doc = Doc::new(Tag::Groups, "List the cursors of a group")
     .query::<OffsetQuery>()
-    .returns::<BTreeMap<&str, QueueCursors<'_>>>();
+    .returns::<BTreeMap<&str, QueueCursors<'_>>>()
+    .bounds("Returns at most 10,000 cursors. Visits all of the group's cursors, for at most 15 s.");

@@ -4,12 +4,13 @@
 -- offset range (`extents`), which is read once for all groups. `pending_from` is the first offset
 -- that the group has yet to consume, and `count_live` counts the unexpired messages from there. See
 -- stats/sql/queue_stats.sql for the access pattern.
--- $1 tenant, $2 limit, $3 offset, $4 queue (NULL: all)
+-- $1 tenant, $2 limit, $3 offset, $4 queue (NULL: all), $5 permitted queues (NULL: all)
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), page AS MATERIALIZED (
   SELECT grp.* FROM queen.durable_group AS grp
   WHERE grp.tenant = $1::uuid AND ($4::text IS NULL OR grp.queue = $4::text)
+    AND ($5::text[] IS NULL OR grp.queue LIKE ANY ($5::text[]))
   ORDER BY grp.queue, grp.name LIMIT $2::bigint OFFSET $3::bigint
 ), queues AS MATERIALIZED (
   SELECT queue.id, names.queue AS name

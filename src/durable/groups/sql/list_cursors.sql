@@ -4,7 +4,7 @@
 -- A segment is a row of consecutive messages; a partition's oldest and newest segments give its
 -- offset range. `pending_from` is the first offset that the group has yet to consume, and
 -- `count_live` counts the unexpired messages from there.
--- $1 tenant, $2 group, $3 limit, $4 offset
+-- $1 tenant, $2 group, $3 limit, $4 offset, $5 permitted queues (NULL: all)
 SELECT page.queue, page.conflation, page.partition, page.lease_id, page.settled_us, page.settled_count,
        queen.count_live(page.positions, page.holes, backlog.pending_from, newest.next_offset) AS lag,
        greatest(page.now_us - first_pending.created_us, 0) AS lag_us
@@ -25,6 +25,7 @@ FROM (
     WHERE stored.id = cursor.partition_id OFFSET 0
   ) AS part ON true
   WHERE grp.tenant = $1::uuid AND grp.name = $2::text
+    AND ($5::text[] IS NULL OR grp.queue LIKE ANY ($5::text[]))
   ORDER BY grp.queue, part.name LIMIT $3::bigint OFFSET $4::bigint
 ) AS page
 LEFT JOIN LATERAL (

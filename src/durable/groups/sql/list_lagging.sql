@@ -4,12 +4,12 @@
 -- offset range (`extents`). `pending_from` is the first offset that the group has yet to consume,
 -- and `count_live` counts the unexpired messages from there. See stats/sql/queue_stats.sql for the
 -- access pattern.
--- $1 tenant, $2 minimum lag (us), $3 limit, $4 offset
+-- $1 tenant, $2 minimum lag (us), $3 limit, $4 offset, $5 permitted queues (NULL: all)
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), grp AS MATERIALIZED (
   SELECT stored.id, stored.name, stored.queue FROM queen.durable_group AS stored
-  WHERE stored.tenant = $1::uuid
+  WHERE stored.tenant = $1::uuid AND ($5::text[] IS NULL OR stored.queue LIKE ANY ($5::text[]))
 ), queues AS MATERIALIZED (
   SELECT queue.id, names.queue AS name
   FROM (SELECT DISTINCT grp.queue FROM grp) AS names

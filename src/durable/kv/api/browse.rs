@@ -7,12 +7,13 @@ use super::request::{namespace, optional_key, page_request};
 use super::response::KvEntry;
 use super::schema;
 use crate::kv::scan::PrefixScan;
-use crate::query::api::Param;
+use crate::query::api::{NameFilter, Param};
 use crate::query::{self, Query};
 use crate::state::api::KV;
 use crate::types::KvPage;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, JsonResponse, Request};
+use queen_auth::{Action, Class};
 use queen_types::limits::KV_READ_BYTES_MAX;
 
 const NAMESPACES_PER_PAGE: usize = 1_000;
@@ -42,6 +43,7 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         page: page_request(&body)?,
     };
     let include_expired = body.flag("includeExpired")?;
+    request.principal.permit(Class::Kv, Action::Consume, &scan.namespace)?;
     Ok(query::boxed(move |context| {
         let now_us = context.now_us()?;
         let mut bytes_left = KV_READ_BYTES_MAX;
@@ -85,11 +87,12 @@ struct KvNamespace<'a> {
 /// `GET /api/v1/resources/kv/namespaces`: namespaces with their row counts, paged by `after`.
 pub fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let after = request.query::<Params>()?.after.name("after")?.unwrap_or_default();
+    let patterns = NameFilter::statistics(request, Class::Kv).patterns();
     Ok(query::boxed(move |context| {
         let limit = NAMESPACES_PER_PAGE as i64 + 1;
         let rows = context.query(
             include_str!("../sql/namespaces.sql"),
-            &[&context.tenant_uuid(), &after, &limit],
+            &[&context.tenant_uuid(), &after, &limit, &patterns],
         )?;
         let mut page = Vec::new();
         for row in rows.iter().take(NAMESPACES_PER_PAGE) {
@@ -104,6 +107,9 @@ pub fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 pub const LIST: Doc = Doc::new(Tag::State, "List keys")
     .note("A truncated page can be short or empty while many expired keys await deletion.")
     .body::<schema::KvListBody>()
-    .returns::<KvList<'_>>();
-pub const NAMESPACES: Doc =
-    Doc::new(Tag::State, "List KV namespaces").query::<Params>().returns::<KvNamespaceList<'_>>();
+    .returns::<KvList<'_>>()
+    .bounds("Examines at most 2,048 keys, and returns at most 1,000 of them and 4 MiB of values.");
+pub const NAMESPACES: Doc = Doc::new(Tag::State, "List KV namespaces")
+    .query::<Params>()
+    .returns::<KvNamespaceList<'_>>()
+    .bounds("Returns at most 1,000 namespaces and counts their keys, for at most 15 s.");

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::messages::store::{LocatedMessage, Segment, SegmentKey, find_message, read_segments};
-use crate::query::api::{AsString, Param, RawJson, error_response};
-use crate::query::{self, Query, QueryContext, QueryResult, queue_options};
+use crate::query::api::{AsString, ID_DENIED, NameFilter, Param, RawJson, error_response};
+use crate::query::{self, Query, QueryContext, QueryError, QueryResult, queue_options};
 use crate::queue::api::OptionsView;
 use crate::storage::{ExpiredOffsets, hash_of};
 use crate::types::{PayloadError, QUEUE_MODE_GROUP, QueueOptions};
@@ -27,6 +27,8 @@ use queen_types::limits::{MESSAGES_SCAN_MAX, READ_BYTES_MAX};
 const LIMIT_DEFAULT: i64 = 200;
 /// Without `from`, a listing covers the last hour.
 const RANGE_DEFAULT_US: i64 = 3_600_000_000;
+/// Pairs of a scanned message and a consumer group whose status a listing may compute.
+const STATUSES_MAX: usize = 4_000_000;
 
 struct MessageFilter {
     queue: Option<String>,
@@ -38,6 +40,8 @@ struct MessageFilter {
     to_us: Option<i64>,
     limit: i64,
     offset: i64,
+    /// `LIKE` patterns for the queues that the request may read.
+    patterns: Option<Vec<String>>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -75,14 +79,13 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         let ids = Vec::from_iter(ids);
         let partitions = load_partitions(context, &ids)?;
 
-        let mut dead_letters = BTreeSet::<(i64, i64)>::new();
-        if let Some(min_offset) = scanned.iter().map(|message| message.offset).min() {
-            let sql = include_str!("../sql/dead_letter_offsets.sql");
-            for row in context.query(sql, &[&ids, &min_offset, &MESSAGES_SCAN_MAX])? {
-                dead_letters.insert((row.try_get("partition_id")?, row.try_get("message_offset")?));
-            }
+        let partition_of = |message: &Position| partitions.get(&message.segment.partition_id);
+        let groups = scanned.iter().filter_map(partition_of).map(|found| found.cursors.len());
+        if groups.sum::<usize>() > STATUSES_MAX {
+            return Err(QueryError::TooLarge);
         }
 
+        let dead_letters = load_dead_letter_offsets(context, &scanned)?;
         let is_dead_letter =
             |segment: SegmentKey, offset| dead_letters.contains(&(segment.partition_id, offset));
         let has_status = |position: &&Position| {
@@ -105,7 +108,9 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             .map(|message| {
                 let partition = &partitions[&message.segment.partition_id];
                 let is_dead_letter = is_dead_letter(message.segment, message.offset);
-                MessageView::new(context, message, partition, is_dead_letter)
+                let view = MessageView::new(context, message, partition, is_dead_letter);
+                // Only the detail route shows the groups.
+                MessageView { groups: Vec::new(), ..view }
             })
             .collect();
         let cursors = partitions.values().flat_map(|partition| &partition.cursors);
@@ -116,6 +121,27 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             mode: ConsumptionMode::from_cursors(cursors),
         }))
     }))
+}
+
+/// Returns the partition id and offset of each scanned message that has a dead letter.
+fn load_dead_letter_offsets(
+    context: &mut QueryContext<'_>,
+    scanned: &[Position],
+) -> QueryResult<BTreeSet<(i64, i64)>> {
+    let mut ranges = BTreeMap::new();
+    for &Position { segment, offset, .. } in scanned {
+        let (first, last) = ranges.entry(segment.partition_id).or_insert((offset, offset));
+        *first = offset.min(*first);
+        *last = offset.max(*last);
+    }
+    let ids: Vec<i64> = ranges.keys().copied().collect();
+    let (first_offsets, last_offsets): (Vec<i64>, Vec<i64>) = ranges.into_values().unzip();
+    let sql = include_str!("../sql/dead_letter_offsets.sql");
+    let mut offsets = BTreeSet::new();
+    for row in context.query(sql, &[&ids, &first_offsets, &last_offsets])? {
+        offsets.insert((row.try_get("partition_id")?, row.try_get("message_offset")?));
+    }
+    Ok(offsets)
 }
 
 /// Counts the leading messages, up to the end of the segment that reaches [`READ_BYTES_MAX`].
@@ -173,8 +199,10 @@ struct Params {
 impl MessageFilter {
     fn parse(request: &Request<'_>) -> Result<MessageFilter, ApiError> {
         let params: Params = request.query()?;
+        let queue = params.queue.name("queue")?;
         let filter = MessageFilter {
-            queue: params.queue.name("queue")?,
+            patterns: NameFilter::contents(request).for_listing(queue.as_deref())?,
+            queue,
             partition: params.partition.name("partition")?,
             namespace: match params.namespace.name("namespace")? {
                 None => params.ns.name("ns")?,
@@ -214,6 +242,7 @@ impl MessageFilter {
                 &from_us,
                 &self.to_us,
                 &count,
+                &self.patterns,
             ],
         )?;
         let mut positions = Vec::new();
@@ -257,7 +286,7 @@ struct DeadLetter {
     group: String,
     error: String,
     retries: i32,
-    /// A copy of the message, which outlives the original segment.
+    /// A copy of the message, which outlives the original segment. Empty unless it was requested.
     segment: Segment,
 }
 
@@ -267,11 +296,12 @@ struct DeadLetter {
 pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let partition_id: Option<i64> = request.param("partitionId")?.parse().ok();
     let transaction_id = request.param("transactionId")?.to_string();
+    let readable = NameFilter::contents(request);
     Ok(query::boxed(move |context| {
         let response = match partition_id {
             // PostgreSQL rejects text parameters that contain NUL.
             Some(id) if !transaction_id.contains('\0') => {
-                load_detail(context, id, &transaction_id)?
+                load_detail(context, &readable, id, &transaction_id)?
             }
             _ => None,
         };
@@ -281,6 +311,7 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 
 fn load_detail(
     context: &mut QueryContext<'_>,
+    readable: &NameFilter,
     partition_id: i64,
     transaction_id: &str,
 ) -> QueryResult<Option<JsonResponse>> {
@@ -288,8 +319,11 @@ fn load_detail(
     let Some(partition) = load_partitions(context, &[partition_id])?.remove(&partition_id) else {
         return Ok(None);
     };
-    let dead_letter = find_dead_letter(context, partition_id, transaction_id)?;
+    if !readable.allows(&partition.queue) {
+        return Ok(Some(error_response(403, "scope_denied", ID_DENIED)));
+    }
     let stored = find_message(context, partition_id, transaction_id)?;
+    let dead_letter = find_dead_letter(context, partition_id, transaction_id, stored.is_none())?;
     let Some(message) = stored.or_else(|| dead_letter.as_ref()?.segment.messages().next()) else {
         return Ok(None);
     };
@@ -327,9 +361,11 @@ fn find_dead_letter(
     context: &mut QueryContext<'_>,
     partition_id: i64,
     transaction_id: &str,
+    with_record: bool,
 ) -> QueryResult<Option<DeadLetter>> {
     let sql = include_str!("../sql/find_dead_letter.sql");
-    let Some(row) = context.query(sql, &[&partition_id, &transaction_id])?.pop() else {
+    let Some(row) = context.query(sql, &[&partition_id, &transaction_id, &with_record])?.pop()
+    else {
         return Ok(None);
     };
     Ok(Some(DeadLetter {
@@ -626,8 +662,17 @@ impl<'a> MessageView<'a> {
 pub const LIST: Doc = Doc::new(Tag::Messages, "List messages")
     .note("Searches the newest 2,000 messages in the range, newest first.")
     .query::<Params>()
-    .returns::<MessageList<'_>>();
-pub const GET: Doc = Doc::new(Tag::Messages, "Get a message").returns::<MessageDetail<'_>>();
+    .returns::<MessageList<'_>>()
+    .bounds(
+        "Finds the newest 2,000 messages among all partitions of the selected queues, for at \
+         most 30 s. A page has at most 1,000 and ends with the segment that reaches 8 MiB. \
+         Their cursors must fit in the 32 MiB of a read.",
+    );
+pub const GET: Doc =
+    Doc::new(Tag::Messages, "Get a message").returns::<MessageDetail<'_>>().bounds(
+        "Searches the id hashes of one partition, for at most 30 s, and reads one segment and \
+         the partition's cursors.",
+    );
 
 #[cfg(test)]
 mod tests {

@@ -1,11 +1,13 @@
 //! `POST /api/v1/partitions/changed`: lists recently written partitions, so that a client that reads
 //! by offset knows which ones to fetch.
 
+use std::collections::HashMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{EntryError, check_entry_count};
-use crate::query::api::{AsString, MicroTimestamp, parse_name, parse_time_us};
+use crate::query::api::{AsString, MicroTimestamp, NameFilter, parse_name, parse_time_us};
 use crate::query::{self, Query, QueryContext, QueryResult};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, JsonResponse, Request};
@@ -13,6 +15,12 @@ use queen_types::limits::{READ_ROWS_MAX, SAFE_TIME_MS};
 
 /// A page cursor is this prefix and a partition name. The prefix makes invalid cursors detectable.
 const CURSOR_PREFIX: &str = "name:";
+
+/// Partitions per response. Each later entry still gets one, so that its cursor advances.
+const PARTITIONS_MAX: i64 = 10_000;
+
+/// Entries per queue. With `since`, each of them can visit all partitions of the queue.
+const QUEUE_ENTRIES_MAX: usize = 4;
 
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "ChangesBody")]
@@ -74,14 +82,22 @@ struct ChangedPartition {
 /// Returns one page of partitions, sorted by name, for each entry of the request.
 pub fn partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let entries = validate(request.json()?)?;
+    let readable = NameFilter::contents(request);
+    entries.iter().try_for_each(|entry| readable.permit(&entry.queue))?;
     Ok(query::boxed(move |context| {
         // The clock is read first: `safe_time` must not be later than any page's snapshot.
         let safe_us = context.now_us()? - SAFE_TIME_MS.cast_signed() * 1_000;
-        let pages = entries.iter().map(|entry| load_page(context, entry));
+        let mut pages = Vec::new();
+        let mut partitions_left = PARTITIONS_MAX;
+        for entry in &entries {
+            let page = load_page(context, entry, entry.limit.min(partitions_left).max(1))?;
+            partitions_left -= page.partitions.len() as i64;
+            pages.push(page);
+        }
         Ok(JsonResponse::ok(&Response {
             safe_time: MicroTimestamp(safe_us),
             safe_time_degraded: false,
-            entries: pages.collect::<QueryResult<_>>()?,
+            entries: pages,
         }))
     }))
 }
@@ -102,7 +118,24 @@ fn validate(body: Body) -> Result<Vec<Entry>, ApiError> {
             limit: entry.limit.unwrap_or(READ_ROWS_MAX).clamp(1, READ_ROWS_MAX),
         });
     }
+    check_repetitions(&entries)?;
     Ok(entries)
+}
+
+fn check_repetitions(entries: &[Entry]) -> Result<(), ApiError> {
+    let mut counts = HashMap::<&str, usize>::new();
+    for entry in entries {
+        let count = counts.entry(&entry.queue).or_default();
+        *count += 1;
+        if *count > QUEUE_ENTRIES_MAX {
+            return Err(ApiError::bad_request(format!(
+                "entries names queue {:?} more than {QUEUE_ENTRIES_MAX} times; send one entry per \
+                 queue, and page with `after`",
+                entry.queue
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn parse_cursor(cursor: &str) -> Result<String, EntryError> {
@@ -112,7 +145,11 @@ fn parse_cursor(cursor: &str) -> Result<String, EntryError> {
         .ok_or(EntryError::BadCursor)
 }
 
-fn load_page<'a>(context: &mut QueryContext<'_>, entry: &'a Entry) -> QueryResult<ChangedPage<'a>> {
+fn load_page<'a>(
+    context: &mut QueryContext<'_>,
+    entry: &'a Entry,
+    limit: i64,
+) -> QueryResult<ChangedPage<'a>> {
     let mut page = ChangedPage {
         queue: &entry.queue,
         partitions: Vec::new(),
@@ -124,9 +161,9 @@ fn load_page<'a>(context: &mut QueryContext<'_>, entry: &'a Entry) -> QueryResul
     };
     let rows = context.query(
         include_str!("../sql/changed_partitions.sql"),
-        &[&context.tenant_uuid(), &entry.queue, after, &entry.since_us, &(entry.limit + 1)],
+        &[&context.tenant_uuid(), &entry.queue, after, &entry.since_us, &(limit + 1)],
     )?;
-    for row in rows.iter().take(entry.limit as usize) {
+    for row in rows.iter().take(limit as usize) {
         if !row.try_get("queue_exists")? {
             page.error = Some(EntryError::UnknownTopicOrPartition);
         } else if let Some(id) = row.try_get("id")? {
@@ -140,14 +177,20 @@ fn load_page<'a>(context: &mut QueryContext<'_>, entry: &'a Entry) -> QueryResul
             });
         }
     }
-    if rows.len() > entry.limit as usize {
+    if rows.len() > limit as usize {
         page.next = page.partitions.last().map(|last| format!("{CURSOR_PREFIX}{}", last.name));
     }
     Ok(page)
 }
 
-pub const DOC: Doc =
-    Doc::new(Tag::Messages, "List changed partitions").body::<Body>().returns::<Response<'_>>();
+pub const DOC: Doc = Doc::new(Tag::Messages, "List changed partitions")
+    .body::<Body>()
+    .returns::<Response<'_>>()
+    .bounds(
+        "At most 1,024 entries, and 4 per queue. After 10,000 partitions, each further entry \
+         returns one and a cursor. With `since`, an entry can visit every partition of its \
+         queue; the request ends after at most 30 s.",
+    );
 
 #[cfg(test)]
 mod tests {

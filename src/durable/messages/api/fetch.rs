@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 
 use super::{EntryError, check_entry_count};
 use crate::messages::store::{Segment, SegmentKey, array_index, read_segments};
-use crate::query::api::{MicroTimestamp, RawJson, parse_name};
+use crate::query::api::{MicroTimestamp, NameFilter, RawJson, parse_name};
 use crate::query::{Query, QueryContext, QueryOutcome, QueryResult};
 use crate::types::{DEFAULT_PARTITION, PayloadError, is_intact};
 use queen_api::openapi::{Doc, Tag};
@@ -118,7 +118,10 @@ struct ReadableEntry {
 
 /// Returns the records of each entry in request order, waiting up to `maxWaitMs` for `minBytes`.
 pub fn records(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
-    Ok(Box::new(validate(request.json()?)?))
+    let fetch = validate(request.json()?)?;
+    let readable = NameFilter::contents(request);
+    fetch.entries.iter().try_for_each(|entry| readable.permit(&entry.queue))?;
+    Ok(Box::new(fetch))
 }
 
 fn validate(body: Body) -> Result<Fetch, ApiError> {
@@ -242,6 +245,8 @@ impl Fetch {
                 base_offset: row.try_get("base_offset")?,
             });
         }
+        context.release(&rows);
+        drop(rows);
         for (segment, index) in read_segments(context, &keys)?.iter().zip(entry_indexes) {
             let response = &mut responses[index];
             if let Some(segment) = segment
@@ -315,8 +320,13 @@ impl<'a> EntryResponse<'a> {
     }
 }
 
-pub const DOC: Doc =
-    Doc::new(Tag::Messages, "Fetch messages by offset").body::<Body>().returns::<Response<'_>>();
+pub const DOC: Doc = Doc::new(Tag::Messages, "Fetch messages by offset")
+    .body::<Body>()
+    .returns::<Response<'_>>()
+    .bounds(
+        "At most 1,024 entries, 65,536 segments and 8 MiB, but at least one segment. At most 64 \
+         fetches wait at a time, and with tenancy at most half of them for one tenant.",
+    );
 
 #[cfg(test)]
 mod tests {

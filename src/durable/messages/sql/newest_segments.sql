@@ -1,7 +1,8 @@
 -- Lists the newest segments (rows of consecutive messages) in a time range until they contain N
 -- messages. The newest N messages can only be in the N most recently written partitions. `count`
 -- excludes messages created at or after the end time.
--- $1 tenant, $2 queue, $3 partition, $4 namespace, $5 task, $6 from (us), $7 to (us), $8 N
+-- $1 tenant, $2 queue, $3 partition, $4 namespace, $5 task, $6 from (us), $7 to (us), $8 N,
+-- $9 permitted queues (NULL: all)
 WITH candidates AS MATERIALIZED (
   SELECT part.id, newest.created_us
   FROM queen.durable_queue AS queue
@@ -17,6 +18,7 @@ WITH candidates AS MATERIALIZED (
     AND ($2::text IS NULL OR queue.name = $2::text)
     AND ($4::text IS NULL OR queue.namespace = $4::text)
     AND ($5::text IS NULL OR queue.task = $5::text)
+    AND ($9::text[] IS NULL OR queue.name LIKE ANY ($9::text[]))
     AND newest.created_us >= $6::bigint
 ), chosen AS MATERIALIZED (
   -- With an end time, the newest partitions may have no message in range, so all are scanned.

@@ -1,10 +1,10 @@
 -- Returns each partition with its queue, one row per consumer group (NULL if there is none). Other
--- tenants' partitions are omitted. `expired` can be large, so only a partition's first row has it.
+-- tenants' partitions are omitted. Only a partition's first row has the large columns.
 -- $1 tenant, $2 partition ids
-SELECT part.id AS partition_id, part.name AS partition, queue.id, queue.name, queue.namespace, queue.task,
-       queue.options::text AS options, queue.created_us,
+SELECT part.id AS partition_id, part.name AS partition, queue.name, queue.namespace, queue.task,
+       CASE WHEN row_number() OVER by_group = 1 THEN queue.options::text END AS options,
        queen.now_us() AS now_us, part.expired_before,
-       CASE WHEN row_number() OVER (PARTITION BY part.id ORDER BY grp.name) = 1 THEN part.expired END AS expired,
+       CASE WHEN row_number() OVER by_group = 1 THEN part.expired END AS expired,
        grp.id AS group_id, grp.name AS group_name, coalesce(cursor.committed, 0) AS committed,
        coalesce(cursor.batch_end, 0) AS batch_end, coalesce(cursor.retries, 0) AS retries,
        coalesce(cursor.settled_us, 0) AS settled_us,
@@ -25,4 +25,5 @@ LEFT JOIN LATERAL (
   WHERE cur.group_id = grp.id AND cur.partition_id = part.id OFFSET 0
 ) AS cursor ON true
 WHERE queue.tenant = $1::uuid
+WINDOW by_group AS (PARTITION BY part.id ORDER BY grp.name)
 ORDER BY part.id, grp.name

@@ -8,14 +8,76 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::seconds;
-use crate::query::api::{Page, PageQuery};
+use crate::query::api::{NameFilter, Page, PageQuery};
 use crate::query::{self, Query, QueryContext, QueryResult};
 use crate::stats::store::{Lag, MessageCounts, QueueSelector, QueueStats};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::series::{Point, SeriesHeader, SeriesParams, parse_window};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
+use queen_auth::{Action, Class};
 use queen_metrics::{Interval, MessageRates, Window, unix_now_us};
+
+/// Queues per statement. Their rows are several times as large as their [`QueueFigures`].
+const PAGE_QUEUES: usize = 5_000;
+
+/// The part of [`QueueStats`] that is kept for every queue of the tenant.
+struct QueueFigures {
+    name: String,
+    namespace: String,
+    task: String,
+    computed_us: i64,
+    partitions: i64,
+    partitions_pending: i64,
+    leases: i64,
+    messages: MessageCounts,
+    time_lag_us: Lag,
+    offset_lag: Lag,
+}
+
+impl From<QueueStats> for QueueFigures {
+    fn from(stats: QueueStats) -> QueueFigures {
+        QueueFigures {
+            name: stats.name,
+            namespace: stats.namespace,
+            task: stats.task,
+            computed_us: stats.computed_us,
+            partitions: stats.partitions,
+            partitions_pending: stats.partitions_pending,
+            leases: stats.leases,
+            messages: stats.messages,
+            time_lag_us: stats.time_lag_us,
+            offset_lag: stats.offset_lag,
+        }
+    }
+}
+
+/// Loads every queue that `selector` selects, a page at a time.
+fn load_all(
+    context: &mut QueryContext<'_>,
+    selector: QueueSelector<'_>,
+) -> QueryResult<Vec<QueueFigures>> {
+    let mut queues: Vec<QueueFigures> = Vec::new();
+    loop {
+        let after = queues.last().map(|queue| queue.name.as_str());
+        let page = QueueSelector { after, limit: Some(PAGE_QUEUES as i64), ..selector };
+        let page = page.load(context)?;
+        let is_last = page.len() < PAGE_QUEUES;
+        for queue in page {
+            let name_bytes = queue.name.len() + queue.namespace.len() + queue.task.len();
+            context.reserve(size_of::<QueueFigures>() + name_bytes)?;
+            queues.push(queue.into());
+        }
+        if is_last {
+            return Ok(queues);
+        }
+    }
+}
+
+/// Message rates are counted per tenant, so a scope cannot filter them.
+fn permit_rates(request: &Request<'_>) -> Result<(), ApiError> {
+    NameFilter::statistics(request, Class::Durable).permit_all()
+}
 
 /// Totals over a set of queues.
 #[derive(Default, Serialize, JsonSchema)]
@@ -28,7 +90,7 @@ struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, queue: &QueueStats) {
+    fn add(&mut self, queue: &QueueFigures) {
         self.queues += 1;
         self.partitions += queue.partitions;
         self.messages += queue.messages;
@@ -37,7 +99,7 @@ impl Totals {
 }
 
 struct TenantStats {
-    queues: Vec<QueueStats>,
+    queues: Vec<QueueFigures>,
     totals: Totals,
     computed_us: i64,
 }
@@ -45,7 +107,7 @@ struct TenantStats {
 impl TenantStats {
     fn load(context: &mut QueryContext<'_>) -> QueryResult<TenantStats> {
         let selector = QueueSelector { with_time_lag: true, ..QueueSelector::default() };
-        let queues = selector.load(context)?;
+        let queues = load_all(context, selector)?;
         let mut totals = Totals::default();
         queues.iter().for_each(|queue| totals.add(queue));
         let computed_us = match queues.first() {
@@ -56,7 +118,7 @@ impl TenantStats {
     }
 
     /// Counts the distinct non-empty values of a queue attribute.
-    fn count_distinct(&self, attribute: fn(&QueueStats) -> &str) -> usize {
+    fn count_distinct(&self, attribute: fn(&QueueFigures) -> &str) -> usize {
         let values = self.queues.iter().map(attribute);
         BTreeSet::from_iter(values.filter(|value| !value.is_empty())).len()
     }
@@ -64,7 +126,7 @@ impl TenantStats {
     /// Combines the lag of all queues. `convert` maps a stored value to the response's unit.
     fn lag_distribution(
         &self,
-        lag: fn(&QueueStats) -> Lag,
+        lag: fn(&QueueFigures) -> Lag,
         convert: fn(i64) -> f64,
     ) -> Distribution {
         let lagging = || self.queues.iter().filter(|queue| queue.partitions_pending > 0);
@@ -123,7 +185,8 @@ struct Throughput {
 }
 
 /// `GET /api/v1/resources/overview`: totals, lag and current throughput.
-pub fn get(_: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    permit_rates(request)?;
     Ok(query::boxed(|context| {
         let stats = TenantStats::load(context)?;
         let seconds_window = Window::new(Interval::Second, None, None, unix_now_us());
@@ -210,6 +273,7 @@ struct ErrorCounts {
 
 /// `GET /api/v1/status`: queue, message, lease and failure counts.
 pub fn status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    permit_rates(request)?;
     let window = parse_window(request)?;
     Ok(query::boxed(move |context| {
         let stats = TenantStats::load(context)?;
@@ -245,6 +309,7 @@ struct Analytics {
 
 /// `GET /api/v1/status/analytics`: the tenant's message rates.
 pub fn analytics(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    permit_rates(request)?;
     let window = parse_window(request)?;
     Ok(query::boxed(move |context| {
         Ok(JsonResponse::ok(&Analytics {
@@ -287,6 +352,7 @@ struct QueueActivity<'a> {
 
 /// `GET /api/v1/analytics/worker-metrics`: leases and lag per queue.
 pub fn worker_metrics(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    permit_rates(request)?;
     let window = parse_window(request)?;
     Ok(query::boxed(move |context| {
         let stats = TenantStats::load(context)?;
@@ -327,8 +393,9 @@ struct NamespaceTotals {
 /// `GET /api/v1/resources/namespaces`: totals per namespace.
 pub fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let page = Page::parse(request, i64::MAX)?;
+    let patterns = NameFilter::statistics(request, Class::Durable).patterns();
     Ok(query::boxed(move |context| {
-        let namespaces = totals_by(context, &page, |queue| &queue.namespace)?
+        let namespaces = totals_by(context, &page, patterns.as_deref(), |queue| &queue.namespace)?
             .map(|(namespace, totals)| NamespaceTotals { namespace, totals })
             .collect();
         Ok(JsonResponse::ok(&NamespaceList { namespaces }))
@@ -350,8 +417,9 @@ struct TaskTotals {
 /// `GET /api/v1/resources/tasks`: totals per task.
 pub fn tasks(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let page = Page::parse(request, i64::MAX)?;
+    let patterns = NameFilter::statistics(request, Class::Durable).patterns();
     Ok(query::boxed(move |context| {
-        let tasks = totals_by(context, &page, |queue| &queue.task)?
+        let tasks = totals_by(context, &page, patterns.as_deref(), |queue| &queue.task)?
             .map(|(task, totals)| TaskTotals { task, totals })
             .collect();
         Ok(JsonResponse::ok(&TaskList { tasks }))
@@ -362,10 +430,11 @@ pub fn tasks(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 fn totals_by(
     context: &mut QueryContext<'_>,
     page: &Page,
-    attribute: fn(&QueueStats) -> &str,
+    patterns: Option<&[String]>,
+    attribute: fn(&QueueFigures) -> &str,
 ) -> QueryResult<impl Iterator<Item = (String, Totals)>> {
     let mut totals: BTreeMap<String, Totals> = BTreeMap::new();
-    for queue in QueueSelector::default().load(context)? {
+    for queue in load_all(context, QueueSelector { patterns, ..QueueSelector::default() })? {
         let value = attribute(&queue);
         if value > page.after.as_deref().unwrap_or("") {
             totals.entry(value.to_owned()).or_default().add(&queue);
@@ -381,25 +450,41 @@ struct Refreshed {
 }
 
 /// `POST /api/v1/stats/refresh`: discards the tenant's cached statistics on this broker.
-pub fn refresh(_: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn refresh(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    if let Some(scope) = request.principal.scope() {
+        scope.permit_all(Class::Durable, Action::Manage)?;
+    }
     Ok(query::boxed(|context| {
         context.invalidate_cache();
         Ok(JsonResponse::ok(&Refreshed { success: true, refreshed: true }))
     }))
 }
 
-pub const GET: Doc = Doc::new(Tag::Statistics, "Get totals and lag").returns::<Overview>();
-pub const NAMESPACES: Doc =
-    Doc::new(Tag::Statistics, "List namespaces").query::<PageQuery>().returns::<NamespaceList>();
-pub const TASKS: Doc =
-    Doc::new(Tag::Statistics, "List tasks").query::<PageQuery>().returns::<TaskList>();
+const TOTALS_BOUNDS: &str = "Visits all queues, partitions and cursors of the tenant, for at most \
+    30 s. Holds at most 32 MiB, which is enough for 100,000 queues with short names.";
+
+pub const GET: Doc =
+    Doc::new(Tag::Statistics, "Get totals and lag").returns::<Overview>().bounds(TOTALS_BOUNDS);
+pub const NAMESPACES: Doc = Doc::new(Tag::Statistics, "List namespaces")
+    .query::<PageQuery>()
+    .returns::<NamespaceList>()
+    .bounds(TOTALS_BOUNDS);
+pub const TASKS: Doc = Doc::new(Tag::Statistics, "List tasks")
+    .query::<PageQuery>()
+    .returns::<TaskList>()
+    .bounds(TOTALS_BOUNDS);
 pub const STATUS: Doc = Doc::new(Tag::Statistics, "Get totals and throughput")
     .query::<SeriesParams>()
-    .returns::<Status>();
-pub const ANALYTICS: Doc =
-    Doc::new(Tag::Statistics, "Get message rates").query::<SeriesParams>().returns::<Analytics>();
+    .returns::<Status>()
+    .bounds(TOTALS_BOUNDS);
+pub const ANALYTICS: Doc = Doc::new(Tag::Statistics, "Get message rates")
+    .query::<SeriesParams>()
+    .returns::<Analytics>()
+    .bounds("Reads a series of fixed length from the leader's memory.");
 pub const WORKER_METRICS: Doc = Doc::new(Tag::Statistics, "Get queue activity")
     .query::<SeriesParams>()
-    .returns::<WorkerMetrics<'_>>();
-pub const REFRESH: Doc =
-    Doc::new(Tag::Statistics, "Clear cached statistics").returns::<Refreshed>();
+    .returns::<WorkerMetrics<'_>>()
+    .bounds(TOTALS_BOUNDS);
+pub const REFRESH: Doc = Doc::new(Tag::Statistics, "Clear cached statistics")
+    .returns::<Refreshed>()
+    .bounds("Does no database work that depends on the stored data.");

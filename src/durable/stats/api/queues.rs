@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::seconds;
 use crate::query::api::{
-    AsString, NextPage, Page, PageQuery, Pagination, Param, error_response, parse_name,
+    AsString, NameFilter, NextPage, Page, PageQuery, Pagination, Param, error_response, parse_name,
 };
 use crate::query::{self, Query, QueryContext, QueryResult};
 use crate::queue::api::OptionsView;
@@ -15,6 +15,7 @@ use crate::types::ExpiredCounts;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
+use queen_auth::Class;
 use queen_types::limits::{READ_ROWS_MAX, TOP_PARTITIONS_OFFSET_MAX};
 
 const TOP_PARTITIONS_LIMIT_DEFAULT: i64 = 610;
@@ -94,11 +95,16 @@ fn list_queues(request: &Request<'_>, with_usage: bool) -> Result<Box<dyn Query>
     let namespace = params.namespace.name("namespace")?;
     let prefix = params.prefix.name("prefix")?;
     let task = params.task.name("task")?;
+    let patterns = NameFilter::statistics(request, Class::Durable).patterns();
+    // The usage covers all namespaces and timers of the tenant.
+    let with_usage =
+        with_usage && patterns.is_none() && NameFilter::statistics(request, Class::Kv).allows_all();
     Ok(query::boxed(move |context| {
         let selector = QueueSelector {
             namespace: namespace.as_deref(),
             task: task.as_deref(),
             prefix: prefix.as_deref(),
+            patterns: patterns.as_deref(),
             after: page.after.as_deref(),
             limit: Some(page.limit + 1),
             offset: page.offset,
@@ -150,6 +156,7 @@ fn query_queue(
     respond: impl Fn(&QueueStats, PartitionPage) -> JsonResponse + Send + 'static,
 ) -> Result<Box<dyn Query>, ApiError> {
     let name = parse_name("queue", &request.param("queue")?)?;
+    NameFilter::statistics(request, Class::Durable).permit(&name)?;
     Ok(query::boxed(move |context| {
         let selector = QueueSelector {
             name: Some(&name),
@@ -375,10 +382,11 @@ pub fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
     let queue = params.queue.name("queue")?;
     let limit = params.limit.limit(TOP_PARTITIONS_LIMIT_DEFAULT)?;
     let offset = params.offset.integer("offset", 0..=TOP_PARTITIONS_OFFSET_MAX)?.unwrap_or(0);
+    let patterns = NameFilter::statistics(request, Class::Durable).for_listing(queue.as_deref())?;
     Ok(query::boxed(move |context| {
         let rows = context.query_cached(
             include_str!("../sql/top_partitions.sql"),
-            &[&context.tenant_uuid(), &queue, &(limit + offset)],
+            &[&context.tenant_uuid(), &queue, &(limit + offset), &patterns],
         )?;
         let mut partitions = Vec::new();
         for row in rows.iter().skip(offset as usize) {
@@ -395,23 +403,38 @@ pub fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
     }))
 }
 
+const LIST_BOUNDS: &str =
+    "Returns at most 1,000 queues, and visits their partitions and cursors for at most 15 s.";
+const QUEUE_BOUNDS: &str = "Returns at most 1,000 partitions. The totals visit all partitions and \
+    cursors of the queue, for at most 15 s.";
+
 pub const LIST: Doc = Doc::new(Tag::Statistics, "List queues")
     .query::<ListParams>()
     .query::<PageQuery>()
-    .returns::<QueueList<'_>>();
+    .returns::<QueueList<'_>>()
+    .bounds(LIST_BOUNDS);
 pub const LIST_STATUS: Doc = Doc::new(Tag::Statistics, "List queues without usage")
     .query::<ListParams>()
     .query::<PageQuery>()
-    .returns::<QueueList<'_>>();
-pub const GET: Doc =
-    Doc::new(Tag::Statistics, "Get a queue").query::<PageQuery>().returns::<QueueDetail<'_>>();
+    .returns::<QueueList<'_>>()
+    .bounds(LIST_BOUNDS);
+pub const GET: Doc = Doc::new(Tag::Statistics, "Get a queue")
+    .query::<PageQuery>()
+    .returns::<QueueDetail<'_>>()
+    .bounds(QUEUE_BOUNDS);
 pub const GET_STATUS: Doc = Doc::new(Tag::Statistics, "Get the status of a queue")
     .query::<PageQuery>()
-    .returns::<QueueStatus<'_>>();
+    .returns::<QueueStatus<'_>>()
+    .bounds(QUEUE_BOUNDS);
 pub const DEPTH: Doc = Doc::new(Tag::Statistics, "Get a backlog")
     .query::<DepthParams>()
     .query::<PageQuery>()
-    .returns::<QueueDepth<'_>>();
+    .returns::<QueueDepth<'_>>()
+    .bounds(QUEUE_BOUNDS);
 pub const TOP_PARTITIONS: Doc = Doc::new(Tag::Statistics, "List partitions by backlog")
     .query::<TopParams>()
-    .returns::<TopPartitions<'_>>();
+    .returns::<TopPartitions<'_>>()
+    .bounds(
+        "Returns at most 1,000 partitions, at an offset of at most 10,000. Visits all \
+         partitions and cursors of the selected queues, for at most 15 s.",
+    );

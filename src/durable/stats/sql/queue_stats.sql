@@ -7,7 +7,7 @@
 -- the planner from turning an index lookup into a join.
 --
 -- $1 tenant, $2 queue, $3 namespace, $4 task, $5 group (NULL: the slowest), $6 after name, $7 limit,
--- $8 offset, $9 compute time lag, $10 name prefix
+-- $8 offset, $9 compute time lag, $10 name prefix, $11 permitted queues (NULL: all)
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), page AS MATERIALIZED (
@@ -17,6 +17,7 @@ WITH clock AS MATERIALIZED (
     AND ($3::text IS NULL OR queue.namespace = $3::text)
     AND ($4::text IS NULL OR queue.task = $4::text)
     AND ($6::text IS NULL OR queue.name > $6::text)
+    AND ($11::text[] IS NULL OR queue.name LIKE ANY ($11::text[]))
     -- Unlike starts_with, LIKE uses the index in all supported versions.
     AND ($10::text IS NULL OR queue.name LIKE regexp_replace($10::text, '[!%_]', E'!\\&', 'g') || '%' ESCAPE '!')
   ORDER BY queue.name LIMIT $7::bigint OFFSET $8::bigint

@@ -1,11 +1,12 @@
 -- Lists the partitions with the most messages pending for their slowest group. See queue_stats.sql for
 -- the access pattern.
--- $1 tenant, $2 queue (NULL: all), $3 limit
+-- $1 tenant, $2 queue (NULL: all), $3 limit, $4 permitted queues (NULL: all)
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), page AS MATERIALIZED (
   SELECT queue.id, queue.name FROM queen.durable_queue AS queue
   WHERE queue.tenant = $1::uuid AND ($2::text IS NULL OR queue.name = $2::text)
+    AND ($4::text[] IS NULL OR queue.name LIKE ANY ($4::text[]))
 ), groups AS MATERIALIZED (
   SELECT page.id AS queue_id, grp.id
   FROM page

@@ -5,9 +5,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
+use tokio_postgres::Row;
 
 use super::id;
-use crate::query::{self, Query, QueryContext, QueryResult};
+use crate::query::api::{ID_DENIED, NameFilter};
+use crate::query::{self, Query, QueryContext, QueryError, QueryResult};
 use crate::queue::api::validate::parse_id;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
@@ -29,7 +31,9 @@ pub(crate) struct StreamStateFilter {
     ripe_at_or_before: Option<f64>,
 }
 
+/// [`get`] encodes this row by row.
 #[derive(Serialize, JsonSchema)]
+#[schemars(description = "")]
 struct StreamState<'a> {
     success: bool,
     rows: Vec<StreamStateRow<'a>>,
@@ -51,36 +55,57 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let keys = Vec::from_iter(filter.keys.into_iter().flatten().map(String::into_bytes));
     let prefix = filter.key_prefix.unwrap_or_default().into_bytes();
     let ripe_ms = filter.ripe_at_or_before;
+    let readable = NameFilter::contents(request);
     Ok(query::boxed(move |context| {
-        let query_id = source_queue(context, query_id)?.and(query_id);
-        let stored = context.query(
+        let queue = source_queue(context, query_id)?;
+        if queue.as_ref().is_some_and(|queue| !readable.allows(queue)) {
+            return Ok(error_response(403, "scope_denied", ID_DENIED));
+        }
+        let query_id = queue.and(query_id);
+        let mut body = br#"{"success":true,"rows":["#.to_vec();
+        let encoded = context.encode_rows(
             include_str!("../sql/state.sql"),
             &[&query_id, &partition_id, &keys, &prefix, &ripe_ms, &STREAM_STATE_READ_BYTES_MAX],
-        )?;
-        let mut rows = Vec::new();
-        for row in &stored {
-            if row.try_get("is_over_limit")? {
-                let error = format!(
-                    "the state exceeds {STREAM_STATE_READ_BYTES_MAX} bytes; filter by key, or spread the source over more partitions"
-                );
-                return Ok(JsonResponse::new(
-                    413,
-                    &json!({"success": false, "error": error, "code": "state_too_large", "rows": []}),
-                ));
-            }
-            rows.push(StreamStateRow {
-                key: String::from_utf8_lossy(row.try_get("key")?).into(),
-                value: serde_json::from_slice(row.try_get("value")?).map_err(|error| {
-                    DbError::Statement {
-                        reason: format!("invalid stored stream state: {error}"),
-                        retryable: false,
-                    }
-                })?,
-                updated_at: Timestamp(row.try_get("updated_us")?),
-            });
+            &mut body,
+            encode_state_row,
+        );
+        if let Err(QueryError::TooLarge) = encoded {
+            let error = format!(
+                "the state exceeds {STREAM_STATE_READ_BYTES_MAX} bytes; filter by key, or spread the source over more partitions"
+            );
+            return Ok(error_response(413, "state_too_large", &error));
         }
-        Ok(JsonResponse::ok(&StreamState { success: true, rows }))
+        encoded?;
+        body.extend_from_slice(b"]}");
+        Ok(JsonResponse { status: 200, body: body.into() })
     }))
+}
+
+/// Appends an element to the open array in `out`.
+fn encode_state_row(row: &Row, out: &mut Vec<u8>) -> QueryResult<()> {
+    // The statement counts stored bytes, but escaping can make a key six times as long.
+    if row.try_get("is_over_limit")? || out.len() as i64 > STREAM_STATE_READ_BYTES_MAX {
+        return Err(QueryError::TooLarge);
+    }
+    let element = StreamStateRow {
+        key: String::from_utf8_lossy(row.try_get("key")?).into(),
+        value: serde_json::from_slice(row.try_get("value")?).map_err(|error| {
+            DbError::Statement {
+                reason: format!("invalid stored stream state: {error}"),
+                retryable: false,
+            }
+        })?,
+        updated_at: Timestamp(row.try_get("updated_us")?),
+    };
+    if !out.ends_with(b"[") {
+        out.push(b',');
+    }
+    serde_json::to_writer(out, &element).expect("a row serializes to JSON");
+    Ok(())
+}
+
+fn error_response(status: u16, code: &str, error: &str) -> JsonResponse {
+    JsonResponse::new(status, &json!({"success": false, "error": error, "code": code, "rows": []}))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -119,8 +144,12 @@ pub fn partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         filter.after.filter(|text| !text.is_empty()).map_or(Some(0), |text| parse_id(&text));
     let after = after.ok_or_else(|| ApiError::bad_request("after must be a partition id"))?;
     let limit = filter.limit.map_or(i64::MAX, |limit| limit.get().into()).min(PARTITIONS_PER_PAGE);
+    let readable = NameFilter::contents(request);
     Ok(query::boxed(move |context| {
         let queue = source_queue(context, query_id)?;
+        if queue.as_ref().is_some_and(|queue| !readable.allows(queue)) {
+            return Ok(error_response(403, "scope_denied", ID_DENIED));
+        }
         let updated_us_max = match filter.untouched_for_ms {
             None | Some(0) => i64::MAX,
             Some(age_ms) => context.now_us()?.saturating_sub_unsigned(age_ms.saturating_mul(1_000)),
@@ -158,7 +187,12 @@ fn source_queue(
 
 pub const GET: Doc = Doc::new(Tag::Streams, "Get stream state")
     .body::<StreamStateFilter>()
-    .returns::<StreamState<'_>>();
+    .returns::<StreamState<'_>>()
+    .bounds(
+        "Reads the state of one partition, for at most 15 s, and returns at most 64 MiB. \
+         Repeated keys are merged.",
+    );
 pub const PARTITIONS: Doc = Doc::new(Tag::Streams, "List partitions with state")
     .body::<StreamPartitionFilter>()
-    .returns::<StreamPartitions<'_>>();
+    .returns::<StreamPartitions<'_>>()
+    .bounds("Returns at most 1,000 partitions, and visits their keys for at most 15 s.");

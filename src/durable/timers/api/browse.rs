@@ -9,7 +9,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use super::{key_param, queue_param, schema, timer_key};
-use crate::query::api::{AsString, MicroTimestamp, error_response};
+use crate::query::api::{AsString, MicroTimestamp, NameFilter, error_response};
 use crate::query::{self, Query};
 use crate::state::api::{TIMERS, page_limit};
 use crate::storage::Timer;
@@ -21,6 +21,7 @@ const COUNT_PREFIX_BYTES_MAX: usize = 128;
 /// `GET /api/v1/timers/{queue}/{timerKey}`: one timer, with its payload as it was scheduled.
 pub fn peek(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let queue = queue_param(request)?;
+    NameFilter::contents(request).permit(&queue)?;
     let key = key_param(request)?;
     Ok(query::boxed(move |context| {
         let sql = "SELECT * FROM queen.timer WHERE tenant = $1 AND queue = $2 AND key = $3";
@@ -44,6 +45,7 @@ pub fn peek(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 /// `GET /api/v1/timers/{queue}`: a page of timers by key, or with `mode=count` their number.
 pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let queue = queue_param(request)?;
+    NameFilter::contents(request).permit(&queue)?;
     let [mode, prefix, after, limit] =
         query_values(request.raw_query, ["mode", "prefix", "after", "limit"])
             .map_err(|message| TIMERS.invalid("bad_request", message))?;
@@ -172,6 +174,11 @@ impl<'a> PendingTimer<'a> {
 
 pub const LIST: Doc = Doc::new(Tag::State, "List or count timers")
     .query::<schema::ListParams>()
-    .returns::<Or<TimerList<'_>, TimerCount>>();
-pub const PEEK: Doc =
-    Doc::new(Tag::State, "Get a timer").returns::<Or<FoundTimer<'_>, AbsentTimer<'_>>>();
+    .returns::<Or<TimerList<'_>, TimerCount>>()
+    .bounds(
+        "Returns at most 1,000 timers, without payloads. A count visits every matching key, for \
+         at most 15 s.",
+    );
+pub const PEEK: Doc = Doc::new(Tag::State, "Get a timer")
+    .returns::<Or<FoundTimer<'_>, AbsentTimer<'_>>>()
+    .bounds("Reads one timer.");

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 
-use crate::query::api::{AsString, RawJson};
+use crate::query::api::{AsString, ID_DENIED, NameFilter, RawJson, error_response};
 use crate::query::{self, Query, QueryContext, QueryResult};
 use crate::queue::api::validate;
 use crate::storage::replace_nul;
@@ -14,16 +14,21 @@ use crate::types::records_from;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
-use queen_types::limits::{TRACE_ROWS_DEFAULT, TRACE_ROWS_MAX, TRACE_SEGMENT_BYTES};
+use queen_types::limits::{
+    READ_BYTES_MAX, TRACE_ROWS_DEFAULT, TRACE_ROWS_MAX, TRACE_SEGMENT_BYTES,
+};
 
 /// `GET /api/v1/traces/names`: one page of trace names, most recently used first.
 pub fn trace_names(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let page = Page::decode(request)?;
+    let patterns = NameFilter::contents(request).patterns();
     Ok(query::boxed(move |context| {
         let tenant = context.tenant_uuid();
-        let count = context.query(include_str!("../sql/count_names.sql"), &[&tenant])?;
-        let rows = context
-            .query(include_str!("../sql/names.sql"), &[&tenant, &page.limit, &page.offset])?;
+        let count = context.query(include_str!("../sql/count_names.sql"), &[&tenant, &patterns])?;
+        let rows = context.query(
+            include_str!("../sql/names.sql"),
+            &[&tenant, &page.limit, &page.offset, &patterns],
+        )?;
         Ok(JsonResponse::ok(&NamesResponse {
             trace_names: rows.iter().map(TraceName::from_row).collect::<Result<_, _>>()?,
             total: count[0].try_get("total")?,
@@ -36,12 +41,14 @@ pub fn trace_names(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 pub fn traces_by_name(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let name = validate::path_name(request, "name")?;
     let page = Page::decode(request)?;
+    let patterns = NameFilter::contents(request).patterns();
     Ok(query::boxed(move |context| {
         let tenant = context.tenant_uuid();
-        let count = context.query(include_str!("../sql/count_by_name.sql"), &[&tenant, &name])?;
+        let count = context
+            .query(include_str!("../sql/count_by_name.sql"), &[&tenant, &name, &patterns])?;
         let rows = context.query(
             include_str!("../sql/by_name.sql"),
-            &[&tenant, &name, &page.limit, &page.offset, &TRACE_SEGMENT_BYTES],
+            &[&tenant, &name, &page.limit, &page.offset, &TRACE_SEGMENT_BYTES, &patterns],
         )?;
         let mut traces = Vec::with_capacity(rows.len());
         for row in &rows {
@@ -60,7 +67,16 @@ pub fn traces_by_name(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
 /// `GET /api/v1/traces/{partitionId}/{transactionId}`: the traces of one message, oldest first.
 pub fn traces_by_message(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let address = validate::message_address(request)?;
+    let readable = NameFilter::contents(request);
     Ok(query::boxed(move |context| {
+        let sql = include_str!("../sql/partition_queue.sql");
+        if !readable.allows_all()
+            && let Some(owner) =
+                context.query(sql, &[&context.tenant_uuid(), &address.partition_id])?.pop()
+            && !readable.allows(owner.try_get("name")?)
+        {
+            return Ok(error_response(403, "scope_denied", ID_DENIED));
+        }
         let rows = context.query(
             include_str!("../sql/by_message.sql"),
             &[
@@ -68,6 +84,8 @@ pub fn traces_by_message(request: &Request<'_>) -> Result<Box<dyn Query>, ApiErr
                 &address.partition_id,
                 &replace_nul(&address.transaction_id),
                 &i64::from(TRACE_ROWS_MAX),
+                &READ_BYTES_MAX,
+                &readable.patterns(),
             ],
         )?;
         let traces = rows.iter().map(Trace::from_row).collect::<Result<_, _>>()?;
@@ -203,13 +221,22 @@ fn message_payload(
         .map(|record| RawJson(record.payload)))
 }
 
-pub const NAMES: Doc =
-    Doc::new(Tag::Traces, "List trace names").query::<PageParams>().returns::<NamesResponse<'_>>();
+pub const NAMES: Doc = Doc::new(Tag::Traces, "List trace names")
+    .query::<PageParams>()
+    .returns::<NamesResponse<'_>>()
+    .bounds(
+        "Returns at most 1,000 names. Visits all named traces of the tenant, for at most 30 s.",
+    );
 pub const BY_NAME: Doc = Doc::new(Tag::Traces, "List traces by name")
     .query::<PageParams>()
-    .returns::<ByNameResponse<'_>>();
-pub const BY_MESSAGE: Doc =
-    Doc::new(Tag::Traces, "List the traces of a message").returns::<ByMessageResponse<'_>>();
+    .returns::<ByNameResponse<'_>>()
+    .bounds(
+        "A page has at most 1,000 traces and 32 MiB, of which 16 MiB are segments with their \
+         messages. The total visits every trace with the name, for at most 15 s.",
+    );
+pub const BY_MESSAGE: Doc = Doc::new(Tag::Traces, "List the traces of a message")
+    .returns::<ByMessageResponse<'_>>()
+    .bounds("Returns the newest 1,000 traces, or fewer once their data reaches 8 MiB.");
 
 #[cfg(test)]
 mod tests {

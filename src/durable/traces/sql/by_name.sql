@@ -1,12 +1,13 @@
 -- One page of the traces of tenant $1 named $2, newest first. Each row includes the segment that
--- contains its message, until the segments total more than $5 bytes.
+-- contains its message, until the segments total more than $5 bytes. $6 has the permitted queues
+-- (NULL: all).
 SELECT page.*, CASE WHEN sum(page.segment_bytes) OVER (
          ORDER BY page.id DESC ROWS UNBOUNDED PRECEDING
        ) <= $5 THEN containing.payload END AS payload, containing.base_offset
 FROM (
   SELECT stored.id, stored.partition_id, stored.transaction_id, stored.message_offset,
          stored.group_name, stored.worker, stored.event, stored.data, stored.created_us,
-         owner.name AS queue, (
+         named.queue, (
            SELECT part.name FROM queen.durable_partition AS part WHERE part.id = stored.partition_id
          ) AS partition, ARRAY(
            SELECT label.name FROM queen.trace_name AS label
@@ -17,11 +18,18 @@ FROM (
              AND segment.base_offset <= stored.message_offset
            ORDER BY segment.base_offset DESC LIMIT 1
          ) AS segment_bytes
-  FROM queen.trace_name AS named
-  JOIN queen.trace AS stored ON stored.id = named.trace_id
-  JOIN queen.durable_queue AS owner ON owner.id = stored.queue_id
-  WHERE named.tenant = $1 AND named.name = $2
-  ORDER BY named.trace_id DESC LIMIT $3 OFFSET $4
+  FROM (
+    SELECT label.trace_id, owner.name AS queue FROM queen.trace_name AS label
+    CROSS JOIN LATERAL (
+      SELECT queue.name FROM queen.durable_queue AS queue WHERE queue.id = label.queue_id OFFSET 0
+    ) AS owner
+    WHERE label.tenant = $1 AND label.name = $2
+      AND ($6::text[] IS NULL OR owner.name LIKE ANY ($6::text[]))
+    ORDER BY label.trace_id DESC LIMIT $3 OFFSET $4
+  ) AS named
+  CROSS JOIN LATERAL (
+    SELECT trace.* FROM queen.trace WHERE trace.id = named.trace_id OFFSET 0
+  ) AS stored
 ) AS page
 LEFT JOIN LATERAL (
   SELECT segment.base_offset, segment.payload FROM queen.durable_segment AS segment

@@ -136,6 +136,8 @@ fn start_query_pool(
         engines: shared.status.engines.clone(),
         shutdown: Arc::clone(shutdown),
         cipher: cipher(config),
+        response_budget: shared.budgets.responses.clone(),
+        has_tenancy: config.tenancy.header,
     };
     let mesh = shared.mesh_endpoints.pop().expect("reserved in Shared::new");
     let sink = WorkerSink::new(mesh, shared.notifiers.clone());

@@ -1,5 +1,7 @@
 //! Parameter validation, pagination and JSON value types shared by the read routes.
 
+mod scope;
+
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
@@ -8,6 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
 
+pub(crate) use self::scope::{ID_DENIED, NameFilter};
 pub(crate) use queen_api::series::parse_time_us;
 use queen_api::unknown::field_names;
 use queen_api::{ApiError, ErrorKind, JsonResponse, Request};

@@ -1,0 +1,3 @@
+//! Tokens that are limited to some queues and namespaces.
+
+mod queries;

@@ -79,7 +79,8 @@ pub fn put(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
     }
     let policy = QueuePolicy {
         name,
-        pattern: NamePattern::new(&body.pattern).map_err(ApiError::bad_request)?,
+        pattern: NamePattern::new(&body.pattern)
+            .map_err(|err| ApiError::bad_request(err.to_string()))?,
         class: body.class.unwrap_or_default(),
         priority: body.priority.unwrap_or(0),
         definition: read_definition(&body.definition).map_err(|err| err.within("definition"))?,
@@ -144,8 +145,20 @@ pub fn change_response(
     }
 }
 
-pub const LIST: Doc = Doc::new(Tag::Policies, "List policies").returns::<PolicyList<'_>>();
-pub const GET: Doc = Doc::new(Tag::Policies, "Get a policy").returns::<PolicyView<'_>>();
-pub const PUT: Doc =
-    Doc::new(Tag::Policies, "Set a policy").body::<PolicyBody<'_>>().returns::<PolicyView<'_>>();
-pub const DELETE: Doc = Doc::new(Tag::Policies, "Delete a policy").returns::<DeletedPolicy<'_>>();
+pub const LIST: Doc = Doc::new(Tag::Policies, "List policies")
+    .bounds("Up to 32 policies, from memory.")
+    .returns::<PolicyList<'_>>();
+pub const GET: Doc = Doc::new(Tag::Policies, "Get a policy")
+    .bounds("One policy, from memory.")
+    .returns::<PolicyView<'_>>();
+pub const PUT: Doc = Doc::new(Tag::Policies, "Set a policy")
+    .bounds(
+        "32 policies per tenant. A pattern has up to 512 bytes and compiles to at most 64 KiB; \
+         matching takes one step per byte of a name. A change rereads the rules and rematches \
+         the queues.",
+    )
+    .body::<PolicyBody<'_>>()
+    .returns::<PolicyView<'_>>();
+pub const DELETE: Doc = Doc::new(Tag::Policies, "Delete a policy")
+    .bounds("Deletes one row, then rereads the rules and rematches the queues.")
+    .returns::<DeletedPolicy<'_>>();

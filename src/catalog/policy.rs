@@ -6,7 +6,9 @@ use tokio_postgres::{Client, Error, Row};
 use super::changes::{limit_of, tenant_of};
 use super::store::LOCK;
 use queen_types::limits::POLICIES_MAX;
-use queen_types::{NamePattern, Policies, PolicyClass, PolicyDefinition, QueuePolicy, TenantId};
+use queen_types::{
+    NamePattern, PatternError, Policies, PolicyClass, PolicyDefinition, QueuePolicy, TenantId,
+};
 
 #[derive(Clone, Debug)]
 pub enum PolicyChange {
@@ -96,16 +98,32 @@ impl PolicyRow {
         })
     }
 
-    /// Compiles the pattern unless `current` already has it. Logs and skips an invalid one.
-    pub(super) fn compile(self, current: &Policies) -> Option<(TenantId, QueuePolicy)> {
+    /// Compiles the pattern unless it is `committed` or in `current`. Logs and skips an invalid one.
+    pub(super) fn compile(
+        self,
+        current: &Policies,
+        committed: Option<&NamePattern>,
+    ) -> Option<(TenantId, QueuePolicy)> {
         let tenant = self.tenant;
         let name = self.name;
-        let mut known = current.of(tenant).iter().map(|policy| &policy.pattern);
+        let mut known = current.of(tenant).iter().map(|policy| &policy.pattern).chain(committed);
         let known = known.find(|known| known.as_str() == self.pattern).cloned();
-        let pattern = known.map_or_else(|| NamePattern::new(&self.pattern), Ok);
-        let warn = |err: &String| tracing::warn!(%tenant, name, err, "ignoring an invalid policy");
+        let pattern = match known.map_or_else(|| NamePattern::new(&self.pattern), Ok) {
+            Ok(pattern) => pattern,
+            Err(err @ (PatternError::Unicode | PatternError::TooComplex)) => {
+                tracing::warn!(
+                    %tenant, name, %err,
+                    "this policy and those of lower priority have no effect until it is replaced"
+                );
+                NamePattern::uncompiled(&self.pattern)
+            }
+            Err(err) => {
+                tracing::warn!(%tenant, name, %err, "ignoring an invalid policy");
+                return None;
+            }
+        };
         let policy = QueuePolicy {
-            pattern: pattern.inspect_err(warn).ok()?,
+            pattern,
             name,
             class: self.class,
             priority: self.priority,

@@ -5,14 +5,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, select};
+use hashbrown::{HashMap, HashSet};
 
 use super::status::SyncRequest;
 use super::{CatalogStatus, GrantOp, PolicyChange, Shards};
 use queen_ephemeral::types::Configure;
 use queen_types::limits::{ENGINE_FLUSH_MS, ENGINE_QUEUE_TIMEOUT_MS, ENGINE_REQUESTS_MAX};
-use queen_types::{PauseTarget, QueueName, RequestError, RequestId, ShutdownToken, TenantId};
+use queen_types::{
+    PauseTarget, QueueName, RequestError, RequestId, ShutdownToken, TenantId, fits_fair_share,
+};
 
 pub(super) const OUTCOME_UNKNOWN_SUFFIX: &str = "; the write may or may not have been committed";
+
+const SHARE_FULL: RequestError = RequestError::Overloaded {
+    text: "the tenant has too many pending configuration changes; retry shortly",
+};
 
 /// A request older than this fails instead of starting a transaction, so that every reply is sent
 /// within 5 s.
@@ -66,6 +73,7 @@ pub(super) struct CatalogQueue<S> {
     inbox: Receiver<CatalogRequest>,
     requests: VecDeque<CatalogRequest>,
     status: Arc<CatalogStatus>,
+    has_tenancy: bool,
     /// Whether a full channel left messages to the shards unsent, so that the flush must be
     /// retried.
     has_unsent: bool,
@@ -83,11 +91,13 @@ impl<S: Shards> CatalogQueue<S> {
         inbox: Receiver<CatalogRequest>,
         shards: S,
         status: Arc<CatalogStatus>,
+        has_tenancy: bool,
     ) -> Self {
         CatalogQueue {
             inbox,
             requests: VecDeque::new(),
             status,
+            has_tenancy,
             has_unsent: false,
             shards,
             sync_request: None,
@@ -110,23 +120,41 @@ impl<S: Shards> CatalogQueue<S> {
         } else {
             &crossbeam_channel::never()
         };
+        let mut first = None;
         select! {
-            recv(inbox) -> request => self.requests.extend(request),
+            recv(inbox) -> request => first = request.ok(),
             recv(self.status.sync_requests.1) -> request => self.sync_request = request.ok(),
             recv(exit) -> _ => return false,
             default(timeout) => {}
         }
-        self.receive();
+        self.receive(first);
         true
     }
 
-    fn receive(&mut self) {
+    /// Queues `first` and the requests in the inbox, and rejects those beyond their tenant's share.
+    fn receive(&mut self, first: Option<CatalogRequest>) {
         let capacity = ENGINE_REQUESTS_MAX.saturating_sub(self.requests.len());
-        self.requests.extend(self.inbox.try_iter().take(capacity));
+        let received = first.into_iter().chain(self.inbox.try_iter()).take(capacity);
+        if !self.has_tenancy {
+            return self.requests.extend(received);
+        }
+        let mut counts = HashMap::<TenantId, u64>::new();
+        for request in &self.requests {
+            *counts.entry(request.tenant).or_default() += 1;
+        }
+        for request in received {
+            let held = counts.entry(request.tenant).or_default();
+            if fits_fair_share(*held, 1, self.requests.len() as u64, ENGINE_REQUESTS_MAX as u64) {
+                *held += 1;
+                self.requests.push_back(request);
+            } else {
+                self.shards.reject(request.request_id, SHARE_FULL);
+            }
+        }
     }
 
-    pub(super) fn take_all(&mut self) -> VecDeque<CatalogRequest> {
-        std::mem::take(&mut self.requests)
+    pub(super) fn take_round(&mut self) -> VecDeque<CatalogRequest> {
+        take_round(&mut self.requests)
     }
 
     /// Queues `batch` ahead of new requests, but behind earlier retries.
@@ -140,7 +168,7 @@ impl<S: Shards> CatalogQueue<S> {
 
     /// Fails the requests that exceeded the queue timeout, or all if the database is unavailable.
     pub(super) fn expire_queued(&mut self) {
-        self.receive();
+        self.receive(None);
         let timeout = match self.unavailable {
             Some(_) => Duration::ZERO,
             None => Duration::from_millis(ENGINE_QUEUE_TIMEOUT_MS),
@@ -213,5 +241,40 @@ impl<S: Shards> CatalogQueue<S> {
 
     pub(super) fn flush(&mut self) {
         self.has_unsent = self.shards.flush();
+    }
+}
+
+/// Takes each tenant's requests up to its first for a policy or grant. Such a request has its own
+/// transaction and reloads the rules, so tenants take turns.
+fn take_round(requests: &mut VecDeque<CatalogRequest>) -> VecDeque<CatalogRequest> {
+    let mut served = HashSet::new();
+    let mut round = VecDeque::new();
+    for request in std::mem::take(requests) {
+        if served.contains(&request.tenant) {
+            requests.push_back(request);
+            continue;
+        }
+        if let CatalogOp::Policy(_) | CatalogOp::Grants(_) = request.op {
+            served.insert(request.tenant);
+        }
+        round.push_back(request);
+    }
+    round
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tenants_take_turns_to_change_policies() {
+        let mut requests = VecDeque::from([1, 1, 1, 2, 2].map(|tenant| {
+            let op = CatalogOp::Policy(Box::new(PolicyChange::Delete { name: "p".into() }));
+            CatalogRequest::new(RequestId::NONE, TenantId::from_u128(tenant), op)
+        }));
+        for tenants in [&[1, 2][..], &[1, 2], &[1], &[]] {
+            let round = take_round(&mut requests);
+            assert_eq!(Vec::from_iter(round.iter().map(|one| one.tenant.as_u128())), tenants);
+        }
     }
 }

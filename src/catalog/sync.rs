@@ -71,7 +71,9 @@ impl<S: Shards> Catalog<S> {
     fn apply(&mut self, changes: Changes) {
         self.collect_expired();
         let rows = changes.policies.into_iter();
-        let policies: Policies = rows.filter_map(|row| row.compile(&self.policies)).collect();
+        let committed = self.committed_pattern.take();
+        let policies: Policies =
+            rows.filter_map(|row| row.compile(&self.policies, committed.as_ref())).collect();
         if policies != *self.policies {
             self.policies = Arc::new(policies);
         }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::event_loop::WRITE_TIMEOUT;
 use super::queue::OUTCOME_UNKNOWN_SUFFIX;
-use super::{Catalog, CatalogOp, CatalogRequest, Shards, StoreItem};
+use super::{Catalog, CatalogOp, CatalogRequest, PolicyChange, Shards, StoreItem};
 use queen_ephemeral::registry::QueueReservation;
 use queen_ephemeral::types::{Configure, Declaration};
 use queen_postgres::DbError;
@@ -29,7 +29,7 @@ struct Accepted {
 impl<S: Shards> Catalog<S> {
     pub(super) fn serve_queued(&mut self) {
         let mut batch = Vec::new();
-        for request in self.queue.take_all() {
+        for request in self.queue.take_round() {
             if let CatalogOp::SetEnabled { .. } = request.op {
                 // Commit the earlier requests first, to preserve order.
                 self.commit(std::mem::take(&mut batch));
@@ -180,6 +180,9 @@ impl<S: Shards> Catalog<S> {
         let result = match &request.op {
             CatalogOp::Policy(change) => {
                 store.change_policy(request.tenant, change, WRITE_TIMEOUT).map(|had_effect| {
+                    if let PolicyChange::Put(policy) = &**change {
+                        self.committed_pattern = Some(policy.pattern.clone());
+                    }
                     self.apply_commit();
                     self.queue.shards.reply_policy(request.request_id, change, had_effect);
                 })

@@ -12,6 +12,7 @@ mod http_client;
 pub mod limits;
 mod log_group;
 mod name;
+mod name_pattern;
 mod pause;
 mod payload_error;
 mod placement;
@@ -39,10 +40,11 @@ pub use log_group::{LogGroup, LogGroups, log_group_of_id};
 pub use name::{
     DEFAULT_PARTITION, GroupName, NameError, PartitionName, QUEUE_MODE_GROUP, QueueName,
 };
+pub use name_pattern::{NamePattern, PatternError};
 pub use pause::PauseTarget;
 pub use payload_error::PayloadError;
 pub use placement::{MemberNumber, Placement, PlacementKey};
-pub use policy::{NamePattern, Policies, PolicyClass, PolicyDefinition, QueueClass, QueuePolicy};
+pub use policy::{Policies, PolicyClass, PolicyDefinition, QueueClass, QueuePolicy};
 pub use rate::{Bucket, RateLimit};
 pub use reply_address::ReplyAddress;
 pub use reply_sink::ReplySink;

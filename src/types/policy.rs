@@ -3,16 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use regex::bytes::{Regex, RegexBuilder};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::TenantId;
-use crate::limits;
-
-/// Fits `^[\w.-]{1,64}$`. It is no higher because matching happens on shards,
-/// and in the worst case takes time proportional to the compiled size.
-const COMPILED_BYTES_MAX: usize = 16 * 1024;
+use super::{NamePattern, TenantId};
 
 /// A storage class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,45 +53,6 @@ pub struct PolicyDefinition {
     pub expires_ms: Option<u64>,
 }
 
-/// An unanchored regular expression of bounded size. Classes such as `\w` are ASCII.
-#[derive(Clone, Debug)]
-pub struct NamePattern(Regex);
-
-impl NamePattern {
-    /// # Errors
-    /// A message for the client if `text` is invalid or too large.
-    pub fn new(text: &str) -> Result<NamePattern, String> {
-        if text.len() > limits::NAME_BYTES_MAX || text.contains('\0') {
-            return Err(format!(
-                "pattern must be at most {} bytes, without NUL",
-                limits::NAME_BYTES_MAX
-            ));
-        }
-        let mut builder = RegexBuilder::new(text);
-        let builder = builder.unicode(false).nest_limit(32);
-        match builder.size_limit(COMPILED_BYTES_MAX).build() {
-            Ok(regex) => Ok(NamePattern(regex)),
-            Err(regex::Error::CompiledTooBig(_)) => {
-                Err("pattern is too complex; shorten it, or use + instead of counted repetitions"
-                    .to_owned())
-            }
-            Err(err) => Err(format!("pattern is not valid: {err}")),
-        }
-    }
-
-    pub fn as_str(&self) -> &str {
-        self.0.as_str()
-    }
-}
-
-impl PartialEq for NamePattern {
-    fn eq(&self, other: &NamePattern) -> bool {
-        self.as_str() == other.as_str()
-    }
-}
-
-impl Eq for NamePattern {}
-
 /// Applies `definition` to the queues of `class` whose names match `pattern`. If several policies
 /// match a queue, only the one with the highest `priority` applies.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -125,10 +80,16 @@ impl Policies {
     }
 
     /// Finds the one policy that applies to a queue. Too slow to call per message.
+    ///
+    /// An uncompiled pattern ends the search, because its policy may exempt the queue from those
+    /// of lower priority, which delete data.
     pub fn find(&self, tenant: TenantId, class: QueueClass, queue: &str) -> Option<&QueuePolicy> {
-        self.of(tenant).iter().find(|policy| {
-            policy.class.includes(class) && policy.pattern.0.is_match(queue.as_bytes())
-        })
+        for policy in self.of(tenant).iter().filter(|policy| policy.class.includes(class)) {
+            if policy.pattern.is_match(queue)? {
+                return Some(policy);
+            }
+        }
+        None
     }
 
     /// The definition of the policy that applies to a queue, which is empty if there is none.
@@ -148,27 +109,5 @@ impl FromIterator<(TenantId, QueuePolicy)> for Policies {
             policies.sort_by_cached_key(|policy| (Reverse(policy.priority), policy.name.clone()));
         }
         Policies(tenants)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ordinary_counted_repetitions_fit_the_size_limit() {
-        let word = "a".repeat(32);
-        for (pattern, name) in [
-            (r"^reply-\w{32}$", format!("reply-{word}")),
-            (r"^[a-z0-9-]{1,64}$", word.repeat(2)),
-            (r"^[\w.-]{1,64}$", word.repeat(2)),
-        ] {
-            let pattern = NamePattern::new(pattern).expect(pattern);
-            assert!(pattern.0.is_match(name.as_bytes()), "{pattern:?}");
-        }
-        for pattern in [r"\w{1,255}", "(a{100}){100}", "((a{1000}){1000}){1000}"] {
-            let err = NamePattern::new(pattern).unwrap_err();
-            assert!(err.contains("too complex"), "{err}");
-        }
     }
 }

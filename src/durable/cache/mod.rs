@@ -69,8 +69,10 @@ pub(crate) struct Cache {
     scan_starts: [ScanStart; 5],
     pub(crate) activity: Activity,
     pub(crate) policies: Arc<Policies>,
-    /// `policies` has been applied to the queues up to this id.
+    /// The current pass has applied `policies` to the queues up to this id.
     pub(crate) policies_applied_to_id: i64,
+    /// `policies` has changed since the current pass began, so another must follow.
+    pub(crate) needs_policy_pass: bool,
     state: StateRows,
     /// Wake-ups for long polls, which the scheduler drains.
     pub(crate) signals: Vec<Signal>,
@@ -116,6 +118,7 @@ impl Cache {
         *self = Cache {
             activity: std::mem::take(&mut self.activity),
             policies: self.policies.clone(),
+            needs_policy_pass: self.needs_policy_pass,
             last_key: self.last_key,
             next_due_us: self.next_due_us,
             ..Cache::new(limits, self.next_id)
@@ -237,7 +240,7 @@ impl Cache {
     pub(crate) fn set_policies(&mut self, policies: Arc<Policies>) {
         if !Arc::ptr_eq(&self.policies, &policies) {
             self.policies = policies;
-            self.policies_applied_to_id = 0;
+            self.needs_policy_pass = true;
             self.note_due(DueKind::Policies, 0);
         }
     }

@@ -6,10 +6,11 @@
 //! differ are loaded. The scan also finds groups whose queue does not exist, so that `expires`
 //! applies to them.
 //!
+//! A change does not restart a pass over the queues, or a tenant that keeps changing its policies
+//! would keep it from reaching the queues of others. Another pass follows instead.
+//!
 //! `engine::dispatch` calls [`Planner::apply_policies`] for each step that `engine::ticker`
 //! submits. The changed queues commit with the batch.
-
-use std::sync::Arc;
 
 use crate::queue::planner::{Plan, Planner, collect_all};
 use crate::queue::task::StepOutcome;
@@ -24,8 +25,11 @@ impl Planner<'_> {
         let Some(queues) = self.scratch.queues_to_update.clone() else {
             let policies = self.cache.policies.clone();
             let after_id = self.cache.policies_applied_to_id;
+            if after_id == 0 {
+                self.cache.needs_policy_pass = false;
+            }
             return self.spawn_bounded_read(move |store| {
-                find_outdated(store, policies.clone(), after_id, rows_max)
+                find_outdated(store, &policies, after_id, rows_max)
             });
         };
         let keys = collect_all(queues.iter().map(|queue| {
@@ -47,7 +51,7 @@ impl Planner<'_> {
 /// policy. The scan advances only past a page that needs no change, so a failed update is repeated.
 fn find_outdated(
     store: &mut dyn Store,
-    policies: Arc<Policies>,
+    policies: &Policies,
     after_id: i64,
     rows_max: usize,
 ) -> Result<StepOutcome, DbError> {
@@ -84,10 +88,10 @@ fn find_outdated(
     }
     let has_more = rows.len() == rows_max;
     Ok(StepOutcome::resume(move |cache, scratch| {
-        if outdated.is_empty() && Arc::ptr_eq(&cache.policies, &policies) {
-            cache.policies_applied_to_id = last_id;
+        if outdated.is_empty() {
+            cache.policies_applied_to_id = if has_more { last_id } else { 0 };
         }
-        if has_more {
+        if has_more || cache.needs_policy_pass {
             cache.note_due(DueKind::Policies, 0);
         }
         scratch.queues_to_update = Some(outdated);

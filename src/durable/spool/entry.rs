@@ -23,6 +23,11 @@ impl SpoolEntry {
         bytes.put_slice(&writer.finish());
     }
 
+    /// Reads only the tenant of an encoded entry.
+    pub(super) fn read_tenant(body: &[u8]) -> Option<TenantId> {
+        body.get(size_of::<i64>()..)?.try_get_u128_le().ok().map(TenantId::from_u128)
+    }
+
     /// Decodes an entry. Returns `None` if it is truncated or malformed.
     pub fn read(body: &[u8]) -> Option<SpoolEntry> {
         let mut bytes = Bytes::copy_from_slice(body);

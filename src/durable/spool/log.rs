@@ -23,9 +23,10 @@ use uuid::Uuid;
 
 use super::file::{FileName, SpoolFile, inspect, list};
 use super::format::{HEADER_BYTES, IntactEntry, header, intact_entries};
+use super::shares::{TenantShares, entry_sizes};
 use crate::types::{SpoolEntry, SpoolReplayResult};
-use queen_types::SpoolBacklog;
 use queen_types::limits::SPOOL_PAYLOAD_BYTES_MAX;
+use queen_types::{SpoolBacklog, TenantId};
 
 /// Kept small because every replay batch reads the whole file in which it starts.
 const FILE_ROTATION_BYTES: u64 = 2 * 1024 * 1024;
@@ -41,6 +42,8 @@ const EXPIRED_EXTENSION: &str = "expired";
 pub(crate) enum SpoolError {
     #[error("the spool is full (limit {bytes_max} bytes)")]
     Full { bytes_max: u64 },
+    #[error("the tenant's share of the spool is full; retry later")]
+    ShareFull { tenant: TenantId },
     #[error("a payload over {SPOOL_PAYLOAD_BYTES_MAX} bytes cannot be spooled; send a smaller one")]
     TooLarge,
     #[error("replay is blocked: spool entry {number} {text}")]
@@ -71,6 +74,8 @@ pub(crate) struct Spool {
     appended: u64,
     /// Files that have been renamed and kept for the operator.
     set_aside: Vec<PathBuf>,
+    /// `None` without tenancy.
+    shares: Option<TenantShares>,
 }
 
 impl SpoolFile {
@@ -96,6 +101,7 @@ impl Spool {
             position: None,
             appended: 0,
             set_aside: [list(dir, DAMAGED_EXTENSION)?, list(dir, EXPIRED_EXTENSION)?].concat(),
+            shares: None,
         };
         for mut file in inspect(dir)? {
             if file.entries() == 0 {
@@ -112,6 +118,25 @@ impl Spool {
             spool.files.push_back(file);
         }
         Ok(spool)
+    }
+
+    /// Limits each tenant to a share of the space. Call this before [`Self::scan`], which counts
+    /// the existing entries.
+    pub(crate) fn enable_shares(&mut self) {
+        self.shares = Some(TenantShares::default());
+    }
+
+    /// Returns the space of a file that has left `files` to its tenants.
+    fn release_shares(&mut self, file: &SpoolFile) {
+        let Some(shares) = &mut self.shares else {
+            return;
+        };
+        if self.files.is_empty() {
+            // This also releases the entries that were damaged or could not be read.
+            *shares = TenantShares::default();
+        } else if let Ok(text) = fs::read(&file.path) {
+            shares.subtract(entry_sizes(&text, file.name.first));
+        }
     }
 
     /// Deletes a file, unless it is damaged.
@@ -199,7 +224,7 @@ impl Spool {
     /// identity and number of each. Returns the ordinal of the first.
     ///
     /// # Errors
-    /// If the spool is full or the write fails. A partial write is truncated.
+    /// If the spool or a share is full, or the write fails. A partial write is truncated.
     pub(crate) fn append(
         &mut self,
         entries: &[SpoolEntry],
@@ -207,6 +232,7 @@ impl Spool {
     ) -> Result<u64, SpoolError> {
         let next = self.next_name();
         let mut bytes = Vec::new();
+        let mut sizes = Vec::new();
         for (number, entry) in (next.first..).zip(entries) {
             let start = bytes.len();
             bytes.extend_from_slice(&[0; 8]);
@@ -217,10 +243,16 @@ impl Spool {
             let checksum = crc32fast::hash(body);
             bytes[start..start + 4].copy_from_slice(&length.to_le_bytes());
             bytes[start + 4..start + 8].copy_from_slice(&checksum.to_le_bytes());
+            sizes.push((entry.tenant, (bytes.len() - start) as u64));
         }
         let total_bytes = self.bytes() + bytes.len() as u64 + HEADER_BYTES;
         if total_bytes > self.bytes_max {
             return Err(SpoolError::Full { bytes_max: self.bytes_max });
+        }
+        if let Some(shares) = &self.shares
+            && let Some(tenant) = shares.find_exceeded(&sizes, self.bytes(), self.bytes_max)
+        {
+            return Err(SpoolError::ShareFull { tenant });
         }
         // A failed write ends the series. A copy of the directory may have its entries, so their
         // numbers must not be used again.
@@ -231,6 +263,9 @@ impl Spool {
             _ => self.create_file(next, &bytes)?,
         };
         self.writer = Some(writer);
+        if let Some(shares) = &mut self.shares {
+            shares.add(sizes);
+        }
         let file = self.files.back_mut().expect("writer has a file");
         file.bytes += bytes.len() as u64;
         file.end += entries.len() as u64;
@@ -287,11 +322,14 @@ impl Spool {
     }
 
     /// Passes each intact entry of a spool that has just been opened to `visit`, with its ordinal.
-    pub(crate) fn scan(&self, mut visit: impl FnMut(u64, SpoolEntry)) -> io::Result<()> {
+    pub(crate) fn scan(&mut self, mut visit: impl FnMut(u64, SpoolEntry)) -> io::Result<()> {
         let mut ordinal = 0;
         for file in &self.files {
             let first = file.name.first;
             let text = fs::read(&file.path)?;
+            if let Some(shares) = &mut self.shares {
+                shares.add(entry_sizes(&text, first));
+            }
             for intact in intact_entries(&text, first).take_while(|entry| entry.number < file.end) {
                 if let Some(entry) = SpoolEntry::read(intact.message) {
                     visit(ordinal + intact.number - first, entry);
@@ -363,6 +401,7 @@ impl Spool {
             if self.files.is_empty() {
                 self.writer = None;
             }
+            self.release_shares(&file);
             if position == SpoolReplayResult::EXPIRED_POSITION {
                 self.set_aside(&file.path, EXPIRED_EXTENSION)?;
             } else {

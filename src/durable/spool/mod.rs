@@ -6,7 +6,7 @@
 //!
 //! `spooler` decides what to write and replay, and `dedup` recognizes repeated pushes. `log` manages
 //! the files, `file` finds them, and `format` and `entry` define their contents. `api` carries a
-//! replay to the leader, where `plan` stores it.
+//! replay to the leader, where `plan` stores it. `shares` divides the space among tenants.
 
 pub mod api;
 mod dedup;
@@ -15,6 +15,7 @@ mod file;
 mod format;
 mod log;
 mod plan;
+mod shares;
 pub mod spooler;
 
 #[cfg(test)]

@@ -27,6 +27,8 @@ pub struct SpoolConfig {
     /// How many of the most recent messages are remembered, for deduplication and for the order of
     /// their partitions. Memory use is proportional to it.
     pub index_entries: usize,
+    /// Limits each tenant to a share of `bytes_max`.
+    pub has_tenancy: bool,
 }
 
 impl SpoolConfig {
@@ -42,6 +44,7 @@ impl SpoolConfig {
             },
             bytes_max: self.bytes_max / count as u64,
             index_entries: self.index_entries / count,
+            has_tenancy: self.has_tenancy,
         }));
         let list = |dir: &PathBuf| {
             std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
@@ -150,7 +153,10 @@ impl Spooler {
     }
 
     fn load(&mut self, lock_timeout: Duration) -> Result<Spool, SpoolError> {
-        let spool = Spool::open(&self.config.dir, self.config.bytes_max, lock_timeout)?;
+        let mut spool = Spool::open(&self.config.dir, self.config.bytes_max, lock_timeout)?;
+        if self.config.has_tenancy {
+            spool.enable_shares();
+        }
         self.partitions.set_loading(true);
         self.clear_index();
         spool.scan(|ordinal, entry| self.index(&entry, ordinal))?;
@@ -210,6 +216,10 @@ impl Spooler {
         if let Err(err) = self.open() {
             return pushes.iter().map(|_| Err(err.to_string())).collect();
         }
+        self.write(&Vec::from_iter(pushes))
+    }
+
+    fn write(&mut self, pushes: &[&PushToSpool]) -> Vec<Result<Reply, String>> {
         let now_us = wall_us();
         let mut unwritten = HashMap::new();
         let prepared: Vec<(Vec<SpoolEntry>, Reply)> =
@@ -218,13 +228,34 @@ impl Spooler {
             prepared.iter().flat_map(|(entries, _)| entries.clone()).collect();
         match self.append(&all) {
             Ok(()) => prepared.into_iter().map(|(_, reply)| Ok(reply)).collect(),
+            Err(SpoolError::ShareFull { tenant })
+                if pushes.iter().any(|push| push.tenant != tenant) =>
+            {
+                self.write_apart(pushes, tenant)
+            }
             // Retry one by one: some may fit, and a duplicate of a rejected push is no longer a
             // duplicate.
             Err(_) if pushes.len() > 1 => {
-                pushes.chunks(1).flat_map(|push| self.accept(push)).collect()
+                pushes.chunks(1).flat_map(|push| self.write(push)).collect()
             }
             Err(err) => pushes.iter().map(|_| Err(err.to_string())).collect(),
         }
+    }
+
+    /// Writes the pushes of `tenant` last, so that the others still share one fsync.
+    fn write_apart(
+        &mut self,
+        pushes: &[&PushToSpool],
+        tenant: TenantId,
+    ) -> Vec<Result<Reply, String>> {
+        let (own, others): (Vec<_>, Vec<_>) =
+            pushes.iter().copied().partition(|push| push.tenant == tenant);
+        let mut other_results = self.write(&others).into_iter();
+        let mut own_results = self.write(&own).into_iter();
+        let results = pushes.iter().filter_map(|push| {
+            if push.tenant == tenant { own_results.next() } else { other_results.next() }
+        });
+        results.collect()
     }
 
     fn append(&mut self, entries: &[SpoolEntry]) -> Result<(), SpoolError> {
@@ -366,6 +397,7 @@ mod tests {
             dir: dir.to_path_buf(),
             bytes_max: 1 << 20,
             index_entries: INDEX_ENTRIES,
+            has_tenancy: false,
         };
         let mut spooler = Spooler::new(config, PayloadCipher::default(), Arc::default());
         spooler.recover();
@@ -408,6 +440,26 @@ mod tests {
         assert_eq!(outcomes[0].status, PushStatus::Buffered);
         assert_eq!(outcomes[0].message_id, Uuid::from_u128(10));
         assert_eq!(spooler.size().0, 1);
+    }
+
+    #[test]
+    fn shares_survive_restarts_and_are_released_by_replay() {
+        let dir = TempDir::new();
+        let config = SpoolConfig { has_tenancy: true, ..spooler(&dir).config };
+        let start = || Spooler::new(config.clone(), PayloadCipher::default(), Arc::default());
+        let accept = |spooler: &mut Spooler, tenants: &[u128]| {
+            let pushes = Vec::from_iter(tenants.iter().map(|&tenant| {
+                let mut push = PushToSpool { tenant: TenantId::from_u128(tenant), ..push(200_000) };
+                push.items[0].transaction_id = Uuid::new_v4().to_string().into();
+                push
+            }));
+            Vec::from_iter(spooler.accept(&pushes).iter().map(Result::is_ok))
+        };
+        assert_eq!(accept(&mut start(), &[1, 1, 1]), [true, true, false]);
+        let mut broker = start();
+        assert_eq!(accept(&mut broker, &[1, 2, 1, 3]), [false, true, false, true]);
+        broker.set_position(2).unwrap();
+        assert_eq!(accept(&mut broker, &[1]), [true]);
     }
 
     #[test]

@@ -40,6 +40,7 @@ pub(crate) struct EngineParts {
     /// The settings and inbox of each log group's engine.
     pub(crate) engines: Vec<(EngineConfig, Receiver<EngineRequest>)>,
     pub(crate) catalog_inbox: Receiver<CatalogRequest>,
+    pub(crate) has_tenancy: bool,
     pub(crate) status: Arc<Status>,
     /// CPU affinity of the threads and the embedded server. Empty means unrestricted.
     pub(crate) cpus: Vec<usize>,
@@ -91,6 +92,7 @@ impl EngineThread {
             endpoint: Arc::clone(&config.endpoint),
             rules: config.rules,
             status: Arc::clone(&parts.status.catalog),
+            has_tenancy: parts.has_tenancy,
         };
         let catalog =
             Catalog::new(catalog_config, parts.catalog_inbox, Arc::clone(&shutdown), shards);

@@ -65,7 +65,9 @@ pub(crate) fn is_expensive(path: &[u8], body: &[u8]) -> bool {
     let may_be_compressed =
         || [b"Zstd", b"\\u00"].iter().any(|text| memmem::find(body, *text).is_some());
     let has_timers = path.starts_with(b"/api/v1/timers") || path == b"/api/v1/transaction";
-    body.len() > INLINE_BODY_BYTES_MAX || (has_timers && may_be_compressed())
+    // A policy's pattern is compiled for validation.
+    let has_pattern = !body.is_empty() && path.starts_with(b"/api/v1/policies/");
+    body.len() > INLINE_BODY_BYTES_MAX || has_pattern || (has_timers && may_be_compressed())
 }
 
 impl RequestHandler {

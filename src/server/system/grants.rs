@@ -91,12 +91,13 @@ fn check_limit(field: &str, limit: Option<u64>, min: u64) -> Result<Option<u64>,
 }
 
 pub(crate) const LIST: Doc = Doc::new(Tag::Policies, "List grants")
+    .bounds("1,000 grants per page.")
     .query::<GrantQuery>()
-    .returns::<GrantPage>()
-    .bounds("Returns at most 1,000 grants, within `QUEEN_RESPONSE_BUFFER_BYTES`.");
+    .returns::<GrantPage>();
 pub(crate) const PUT: Doc = Doc::new(Tag::Policies, "Set a grant")
+    .bounds("Writes one row, then rereads the rules and rematches the tenant's ephemeral queues.")
     .body::<GrantBody>()
-    .returns::<StoredGrant>()
-    .bounds("Writes one row, from a body of at most 16 KiB.");
-pub(crate) const DELETE: Doc =
-    Doc::new(Tag::Policies, "Delete a grant").returns::<DeletedGrant>().bounds("Changes one row.");
+    .returns::<StoredGrant>();
+pub(crate) const DELETE: Doc = Doc::new(Tag::Policies, "Delete a grant")
+    .bounds("Deletes one row, then rereads the rules and rematches the tenant's ephemeral queues.")
+    .returns::<DeletedGrant>();

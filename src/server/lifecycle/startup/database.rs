@@ -77,6 +77,7 @@ pub(super) fn start(
     let parts = EngineParts {
         engines: engines.into_iter().zip(inboxes).collect(),
         catalog_inbox,
+        has_tenancy: config.tenancy.header,
         status: Arc::clone(&shared.status),
         cpus: config.server.engine_cpus.clone(),
         mesh: shared.mesh_endpoints.pop().expect("reserved in Shared::new"),
@@ -217,6 +218,7 @@ fn spool_config(config: &Config) -> SpoolConfig {
         dir: durable.spool_dir.clone().unwrap_or_else(default_dir),
         bytes_max: durable.spool_bytes_max,
         index_entries: limits::SPOOL_INDEX_ENTRIES,
+        has_tenancy: config.tenancy.header,
     }
 }
 

@@ -4,7 +4,10 @@
 use std::sync::Arc;
 
 use super::PayloadError;
-use crate::limits::{ACK_DEAD_LETTER_BYTES_MAX, KV_READ_BYTES_MAX, LOCK_SLOTS_MAX, POLICIES_MAX};
+use crate::limits::{
+    ACK_DEAD_LETTER_BYTES_MAX, KV_READ_BYTES_MAX, LOCK_READ_PERMITS_MAX, LOCK_SLOTS_MAX,
+    POLICIES_MAX,
+};
 
 /// Why a request failed. `Display` is the message sent to the client.
 ///
@@ -111,8 +114,8 @@ pub enum RequestError {
     #[error("encrypted must not be set, because the broker encrypts queue {queue:?} itself")]
     TimerEncryptedTwice { queue: Arc<str> },
     #[error(
-        "the holders to read exceed {KV_READ_BYTES_MAX} bytes, or {LOCK_SLOTS_MAX} keys for one \
-         lock; nothing has changed; get fewer locks per request"
+        "the holders to read exceed {KV_READ_BYTES_MAX} bytes, {LOCK_READ_PERMITS_MAX} keys, or \
+         {LOCK_SLOTS_MAX} keys for one lock; nothing has changed; get fewer locks per request"
     )]
     TooManyLockHolders,
     #[error(

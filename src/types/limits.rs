@@ -343,6 +343,8 @@ pub const STREAM_KEY_BYTES_MAX: usize = 2_048;
 pub const STREAM_STATE_READ_BYTES_MAX: i64 = 64 << 20;
 /// Permits of a semaphore.
 pub const LOCK_SLOTS_MAX: usize = 1_024;
+/// Permits that the `get` operations of one request may read.
+pub const LOCK_READ_PERMITS_MAX: usize = 4_096;
 /// The highest configurable size of a timer's payload, which the engine thread decompresses.
 pub const TIMER_PAYLOAD_BYTES_MAX: u32 = 16 << 20;
 /// The longest configurable delay of a timer: 100 years.

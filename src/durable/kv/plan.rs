@@ -94,7 +94,7 @@ impl Planner<'_> {
         let keys = (ops.iter().filter(|op| !op.reads_many()))
             .map(|op| StateKind::Kv.key(tenant, &op.namespace, &op.key));
         collect_all(keys.map(|key| self.state(&key).map(drop)))?;
-        let mut pages = self.scan_prefixes(prefix_scans(ops))?.into_iter();
+        let mut pages = self.scan_prefixes(prefix_scans(ops), usize::MAX)?.into_iter();
 
         let mut order = Vec::from_iter(ops.iter().enumerate());
         order.sort_by_key(|(_, op)| {

@@ -73,23 +73,28 @@ impl PrefixScan {
 impl Planner<'_> {
     /// Returns one page per scan, read after the request arrived. The first call starts the reads
     /// on a worker and returns `Blocked`; the pages are returned when the request is planned again.
-    pub(crate) fn scan_prefixes(&mut self, scans: Vec<PrefixScan>) -> Plan<Vec<KvPage>> {
+    /// They are truncated after `rows_max` rows in total.
+    pub(crate) fn scan_prefixes(
+        &mut self,
+        mut scans: Vec<PrefixScan>,
+        rows_max: usize,
+    ) -> Plan<Vec<KvPage>> {
         if self.scratch.kv_pages.len() == scans.len() {
             return Ok(self.scratch.kv_pages.clone());
         }
         let tenant = self.tenant.as_uuid();
         let now_us = self.now_us;
-        let mut pages = Vec::new();
+        let mut pages = Vec::<KvPage>::new();
         let mut bytes_left = KV_READ_BYTES_MAX;
         let mut page = KvPage::default();
         self.spawn_bounded_read(move |store| {
-            let is_complete = scans[pages.len()].step(
-                &mut page,
-                tenant,
-                now_us,
-                &mut bytes_left,
-                |sql, params| store.read(sql, params),
-            )?;
+            let rows_read: usize = pages.iter().map(|page| page.rows.len()).sum();
+            let scan = &mut scans[pages.len()];
+            scan.page.limit = scan.page.limit.min(rows_max - rows_read);
+            let is_complete =
+                scan.step(&mut page, tenant, now_us, &mut bytes_left, |sql, params| {
+                    store.read(sql, params)
+                })?;
             pages.extend(is_complete.then(|| std::mem::take(&mut page)));
             if pages.len() < scans.len() {
                 return Ok(StepOutcome::Continue);

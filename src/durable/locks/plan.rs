@@ -16,7 +16,7 @@ use crate::types::{
     KvRow, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, Reply,
 };
 use queen_types::RequestError;
-use queen_types::limits::LOCK_SLOTS_MAX;
+use queen_types::limits::{LOCK_READ_PERMITS_MAX, LOCK_SLOTS_MAX};
 
 /// The KV value of a permit.
 #[derive(Default, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ impl Planner<'_> {
             prefix: format!("{}#", op.name).into(),
             page: PageRequest { after: "".into(), limit: LOCK_SLOTS_MAX, keys_only: false },
         });
-        let mut pages = self.scan_prefixes(scans.collect())?.into_iter();
+        let mut pages = self.scan_prefixes(scans.collect(), LOCK_READ_PERMITS_MAX)?.into_iter();
         self.finish_validation()?;
         // The protocol cannot mark a result as partial, and an omitted holder looks like a free slot.
         if pages.as_slice().iter().any(|page| page.next_after.is_some()) {

@@ -25,6 +25,12 @@ const READ_BYTES_MAX: i64 = 16 << 20;
 /// Bytes of each range that are read with priority, and the limit for read-ahead.
 const READ_SMALL_BYTES: i64 = 128 << 10;
 const DUE_TIMER_BYTES_MAX: i64 = 4 << 20;
+/// Rows and bytes that the tenants share equally, in addition to a page that lags. One tenant's
+/// backlog of due rows thus does not delay the others.
+const SHARED_DUE_ROWS: i64 = 256;
+const SHARED_TIMER_BYTES: i64 = 1 << 20;
+/// A page lags if it leaves rows that are overdue by this much.
+const LAG_US: i64 = 100_000;
 /// How far a scan looks for the next due row. Cancelled timers and rewritten keys leave dead index
 /// entries in the future, which each scan would otherwise read until they are vacuumed.
 const LOOKAHEAD_US: i64 = 10_000_000;
@@ -34,6 +40,13 @@ const FEW_GROUPS_MAX: i64 = 4;
 
 fn column<'a, K, V>(keys: &'a [K], value: impl Fn(&'a K) -> V) -> Vec<V> {
     keys.iter().map(value).collect()
+}
+
+/// The last row of a page that lags. A scan with a reduced size isolates a row that PostgreSQL
+/// rejects, and must not get further rows.
+fn last_if_lagging<T>(page: &DuePage<T>, scan: DueScan) -> Option<&T> {
+    let lags = page.next_due_us <= scan.now_us - LAG_US;
+    page.rows.last().filter(|_| lags && scan.rows_max as i64 >= SHARED_DUE_ROWS)
 }
 
 impl Storage {
@@ -110,17 +123,35 @@ impl Store for Storage {
     ) -> Result<DuePage<Timer>, DbError> {
         // The future timers of a skipped queue could be many, and the caller scans again soon.
         let end_us = scan.now_us + if skipped.is_empty() { LOOKAHEAD_US } else { 1 };
+        let tenants = column(skipped, |queue| queue.tenant.as_uuid());
+        let names = column(skipped, |queue| &*queue.name);
         let params: Params<'_> = &[
             &scan.now_us,
             &(scan.rows_max as i64),
             &DUE_TIMER_BYTES_MAX,
-            &column(skipped, |queue| queue.tenant.as_uuid()),
-            &column(skipped, |queue| &*queue.name),
+            &tenants,
+            &names,
             &scan.from_us,
             &end_us,
         ];
         let rows = self.read(include_str!("sql/load/due_timers.sql"), params)?;
-        Ok(DuePage::from_rows(&rows, Timer::from_row)?.ending_at(end_us))
+        let mut page = DuePage::from_rows(&rows, Timer::from_row)?.ending_at(end_us);
+        if let Some(last) = last_if_lagging(&page, scan) {
+            let params: Params<'_> = &[
+                &scan.now_us,
+                &SHARED_DUE_ROWS,
+                &SHARED_TIMER_BYTES,
+                &tenants,
+                &names,
+                &last.due_us,
+                &last.record.message_id,
+            ];
+            let rows = self.read(include_str!("sql/load/due_timers_by_tenant.sql"), params)?;
+            for row in &rows {
+                page.rows.push(Timer::from_row(row)?);
+            }
+        }
+        Ok(page)
     }
 
     fn find_expired_keys(&mut self, scan: DueScan) -> Result<DuePage<(i64, StateKey)>, DbError> {
@@ -132,7 +163,14 @@ impl Store for Storage {
         )?;
         let convert =
             |row: &Row| Ok((row.try_get("due_us")?, StateKind::Kv.key_of(row, "namespace")?));
-        Ok(DuePage::from_rows(&rows, convert)?.ending_at(end_us))
+        let mut page = DuePage::from_rows(&rows, convert)?.ending_at(end_us);
+        if let Some(&(last_us, _)) = last_if_lagging(&page, scan) {
+            let sql = include_str!("sql/load/expired_keys_by_tenant.sql");
+            for row in &self.read(sql, &[&scan.now_us, &SHARED_DUE_ROWS, &last_us])? {
+                page.rows.push(convert(row)?);
+            }
+        }
+        Ok(page)
     }
 
     fn find_due_checks(

@@ -204,7 +204,7 @@ pub struct DueScan {
     pub rows_max: usize,
 }
 
-/// The earliest rows that are due.
+/// The earliest rows that are due. Under a backlog, the next rows of each tenant may follow them.
 #[derive(Clone, Debug)]
 pub struct DuePage<T> {
     pub rows: Vec<T>,

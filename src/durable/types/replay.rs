@@ -16,7 +16,7 @@ pub enum Replay {
         queue: Option<Box<str>>,
         partition: Option<Box<str>>,
     },
-    /// The oldest matching dead letters that fit in one commit, to their original partitions. A
+    /// The first matching dead letters that fit in one commit, to their original partitions. A
     /// message with several matching dead letters is appended once.
     Matching(DeadLetterFilter),
 }

@@ -2,9 +2,14 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use uuid::Uuid;
+
+/// A zstd frame may have this many blocks, and one more per [`BYTES_PER_BLOCK`] of content.
+/// Encoders put up to 128 KiB in a block.
+const FREE_BLOCKS: usize = 4;
+const BYTES_PER_BLOCK: usize = 4_096;
 
 #[derive(Clone, Debug)]
 pub struct TimerOp {
@@ -51,6 +56,27 @@ pub enum DecompressError {
 }
 
 impl PayloadFormat {
+    /// Whether a compressed payload has more blocks than `bytes` of content justify. Each block can
+    /// make the decoder build its tables anew, even if it has no content. Decodes no block.
+    pub(crate) fn has_excess_blocks(self, mut payload: &[u8], bytes: usize) -> bool {
+        const RUN_LENGTH_TYPE: u64 = 1;
+        if !self.zstd || FrameDecoder::new().init(&mut payload).is_err() {
+            return false;
+        }
+        // A block header has a flag for the last block, two bits for the type, and the size.
+        for _ in 0..FREE_BLOCKS + bytes / BYTES_PER_BLOCK {
+            let Ok(header) = payload.try_get_uint_le(3) else {
+                return false;
+            };
+            if header & 1 == 1 {
+                return false;
+            }
+            let size = if (header >> 1) & 3 == RUN_LENGTH_TYPE { 1 } else { header >> 3 };
+            payload = payload.get(size as usize..).unwrap_or_default();
+        }
+        true
+    }
+
     /// Returns the payload of the timer's message. Decompression stops with the block that exceeds
     /// `bytes_max`; a streaming decoder would first fill a window whose size the client chooses.
     pub fn decode(self, payload: &Bytes, bytes_max: usize) -> Result<Bytes, DecompressError> {

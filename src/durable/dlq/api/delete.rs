@@ -12,7 +12,7 @@ use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, JsonResponse, Request};
 use queen_postgres::DbError;
 
-/// `DELETE /api/v1/dlq`: deletes the oldest matching dead letters, up to a per-request limit.
+/// `DELETE /api/v1/dlq`: deletes matching dead letters, up to a per-request limit.
 pub fn purge(request: &Request<'_>) -> Result<Command, ApiError> {
     Ok(Command::admin(Purge(filter::decode(request)?)))
 }
@@ -88,8 +88,13 @@ impl AdminOp for DeleteMessage {
 }
 
 pub const PURGE: Doc = Doc::new(Tag::DeadLetters, "Delete dead letters")
-    .note("Handles the oldest 1,000 matches. Repeat the request while `more` is true.")
+    .bounds(
+        "Deletes up to 1,000 rows. The filter examines only the tenant's queues and dead \
+         letters, for up to 300 s.",
+    )
+    .note("Handles 1,000 matches, oldest first in each queue. Repeat while `more` is true.")
     .query::<filter::FilterParams<bool>>()
     .returns::<PurgeResponse>();
 pub const MESSAGE: Doc = Doc::new(Tag::DeadLetters, "Delete the dead letters of a message")
+    .bounds("One index lookup, which reads no payload.")
     .returns::<DeleteMessageResponse<'_>>();

@@ -13,7 +13,7 @@ use crate::types::{Command, Replay, ReplayOutcome, Replayed, replay_transaction_
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, JsonResponse, Request};
 
-/// `POST /api/v1/dlq/replay`: replays the oldest matching dead letters, up to a per-request limit.
+/// `POST /api/v1/dlq/replay`: replays matching dead letters, up to a per-request limit.
 pub fn replay_matching(request: &Request<'_>) -> Result<Command, ApiError> {
     let filter = filter::decode(request)?;
     Ok(Command::Replay(Box::new(Replay::Matching(filter))))
@@ -132,13 +132,19 @@ fn single_response(replayed: &Replayed) -> JsonResponse {
 }
 
 pub const MATCHING: Doc = Doc::new(Tag::DeadLetters, "Replay dead letters")
-    .note("Handles the oldest 1,000 matches. Repeat the request while `more` is true.")
+    .bounds(
+        "Replays up to 1,000 dead letters and 16 MiB, or one that is larger. The filter \
+         examines only the tenant's queues and dead letters, for up to 15 s.",
+    )
+    .note("Handles 1,000 matches, oldest first in each queue. Repeat while `more` is true.")
     .body::<filter::FilterParams<bool>>()
     .returns::<BulkReplayResponse>();
 pub const BY_ID: Doc = Doc::new(Tag::DeadLetters, "Replay a dead letter")
+    .bounds("Reads and appends one message.")
     .optional_body::<Destination>()
     .returns::<ReplayResponse<'_>>();
 pub const MESSAGE: Doc = Doc::new(Tag::DeadLetters, "Retry a message")
+    .bounds("Reads and appends one message.")
     .note("Replays its newest dead letter.")
     .returns::<ReplayResponse<'_>>();
 

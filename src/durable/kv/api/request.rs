@@ -293,15 +293,22 @@ fn value(op: &Operation<'_>, namespace: &str) -> Result<Arc<str>, ApiError> {
 }
 
 pub const BATCH: Doc = Doc::new(Tag::State, "Run KV operations")
+    .bounds(
+        "256 operations on 1,024 keys, with values of up to 64 KiB. Multi-key reads stop after \
+         4 MiB, and prefix reads examine 2,048 rows per statement.",
+    )
     .note("Writes need read-write access.")
     .body::<Batch<schema::KvOperation>>()
     .returns::<KvResults<'_>>();
 pub const GET: Doc = Doc::new(Tag::State, "Get a key")
+    .bounds("One key of up to 512 bytes, with a value of up to 64 KiB.")
     .note("The version is also returned as `ETag`.")
     .returns::<KvResultView<'_>>();
 pub const PUT: Doc = Doc::new(Tag::State, "Set a key")
+    .bounds("One key of up to 512 bytes, with a value of up to 64 KiB.")
     .body::<schema::KvPut>()
     .returns::<Or<KvResultView<'_>, KvResults<'_>>>();
 pub const DELETE: Doc = Doc::new(Tag::State, "Delete a key")
+    .bounds("One key of up to 512 bytes, with a value of up to 64 KiB.")
     .optional_body::<schema::KvCondition>()
     .returns::<Or<KvResultView<'_>, KvResults<'_>>>();

@@ -1,6 +1,7 @@
 //! `POST /streams/v1/claim`: leases partitions of a stream query's source queue that have no unread
 //! messages, so that only one client closes their time windows.
 
+use hashbrown::HashSet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +17,7 @@ const LEASE_MAX_S: u32 = 600;
 #[derive(Deserialize, JsonSchema)]
 pub(crate) struct ClaimRequest {
     query_id: String,
+    /// A repeated id is reported once.
     partition_ids: Vec<String>,
     /// Defaults to `streams.` followed by the query's name.
     consumer_group: Option<String>,
@@ -52,9 +54,12 @@ pub fn claim(request: &Request<'_>) -> Result<Command, ApiError> {
         .partition_ids
         .into_iter()
         .map(|text| id("partition_ids", &text).map(|id| (text.into(), id)));
+    let mut partitions: Vec<(_, Option<i64>)> = partitions.collect::<Result<_, _>>()?;
+    let mut seen = HashSet::new();
+    partitions.retain(|(_, id)| id.is_none_or(|id| seen.insert(id)));
     Ok(Command::Claim(StreamClaim {
         query_id: id("query_id", &body.query_id)?,
-        partitions: partitions.collect::<Result<_, _>>()?,
+        partitions,
         group: nonempty_name("consumer_group", body.consumer_group)?,
         lease_s: body
             .lease_seconds
@@ -87,5 +92,6 @@ pub(crate) fn response(outcome: &ClaimOutcome) -> JsonResponse {
 }
 
 pub const DOC: Doc = Doc::new(Tag::Streams, "Lease idle partitions")
+    .bounds("10,000 partitions; repeated ids are merged. No message is read.")
     .body::<ClaimRequest>()
     .returns::<ClaimResponse<'_>>();

@@ -287,5 +287,9 @@ fn describe(error: &CycleError) -> (&'static str, String) {
 }
 
 pub const DOC: Doc = Doc::new(Tag::Streams, "Commit a stream cycle")
+    .bounds(
+        "10,000 state operations and 10,000 pushes within `QUEEN_MAX_BODY_BYTES`, and one ack. \
+         Stored state is not read.",
+    )
     .body::<CycleRequest<'_>>()
     .returns::<CycleResponse<'_>>();

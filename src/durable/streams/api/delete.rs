@@ -53,5 +53,9 @@ impl AdminOp for DeleteQuery {
 }
 
 pub const DOC: Doc = Doc::new(Tag::Streams, "Delete a stream query")
+    .bounds(
+        "Reads the tenant's consumer groups once. State and cursors are deleted in the \
+         background, in steps of up to 1,000 rows.",
+    )
     .note("Also deletes its state and the consumer group `streams.<name>`.")
     .returns::<DeletedQuery<'_>>();

@@ -4,6 +4,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::nonempty_name;
 use crate::admin::{AdminContext, AdminOp, Scope};
@@ -12,6 +13,9 @@ use crate::types::Command;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, JsonResponse, Request};
 use queen_postgres::DbError;
+
+/// Queries per source queue. The engine loads all of them with the queue.
+const SOURCE_QUERIES_MAX: i64 = 1_024;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(crate) struct RegisterQuery {
@@ -73,8 +77,16 @@ impl AdminOp for RegisterQuery {
                 &self.sink_queue,
                 &self.config_hash,
                 &reset,
+                &SOURCE_QUERIES_MAX,
             ],
         )?;
+        if rows.is_empty() {
+            let error = format!(
+                "the source queue has reached its limit of {SOURCE_QUERIES_MAX} stream queries; delete some"
+            );
+            let body = json!({"success": false, "error": error, "code": "query_quota_exceeded"});
+            return Ok(JsonResponse::new(403, &body));
+        }
         let id: i64 = rows[0].try_get("id")?;
         let success: bool = rows[0].try_get("matches")?;
         let fresh = Some(id) == new_id;
@@ -95,5 +107,9 @@ impl AdminOp for RegisterQuery {
 }
 
 pub const DOC: Doc = Doc::new(Tag::Streams, "Register a stream query")
+    .bounds(
+        "A source queue can have 1,024 queries. A reset deletes the query's state in one \
+         statement, which may take up to 300 s.",
+    )
     .body::<RegisterQuery>()
     .returns::<RegisteredQuery<'_>>();

@@ -22,9 +22,8 @@ use queen_api::{ApiError, JsonResponse, Request, query_values};
 use queen_auth::Access;
 
 const OPS_MAX: usize = 256;
-/// The payloads of a request may expand to this size, or to the size of the request or the limit
-/// for one payload if larger. Due timers are decompressed on the engine thread and written in one
-/// commit.
+/// The compressed payloads of a request may expand to this size, or to the limit for one payload if
+/// larger. Due timers are decompressed on the engine thread and written in one commit.
 const EXPANDED_BYTES_MAX: usize = 4 << 20;
 const FIELDS: &[&str] = &[
     "op",
@@ -60,7 +59,7 @@ const RESERVED_FIELDS: [&str; 15] = [
 /// `POST /api/v1/timers`. Cancellations need read-write access.
 pub fn batch(request: &Request<'_>) -> Result<Command, ApiError> {
     let operations = TIMERS.batch(request, OPS_MAX)?;
-    let ops = decode_all(&operations, request.body.text.len(), request)?;
+    let ops = decode_all(&operations, request)?;
     Ok(Command::Timers { ops, is_single: false })
 }
 
@@ -82,16 +81,14 @@ pub(crate) fn in_transaction(
     request: &Request<'_>,
 ) -> Result<Vec<TimerOp>, ApiError> {
     let operations = TIMERS.operations(array, "timers", OPS_MAX)?;
-    decode_all(&operations, array.get().len(), request)
+    decode_all(&operations, request)
 }
 
 fn decode_all(
     operations: &[Operation<'_>],
-    sent_bytes: usize,
     request: &Request<'_>,
 ) -> Result<Vec<TimerOp>, ApiError> {
-    let bytes_max =
-        sent_bytes.max(EXPANDED_BYTES_MAX).max(request.timer_limits.payload_bytes as usize);
+    let bytes_max = EXPANDED_BYTES_MAX.max(request.timer_limits.payload_bytes as usize);
     let mut keys = HashSet::new();
     let mut bytes = 0;
     let ops = operations.iter().map(|operation| {
@@ -103,7 +100,8 @@ fn decode_all(
                 "is used twice; send one operation per timer",
             ));
         }
-        bytes += op.schedule().map_or(0, |schedule| schedule.format.bytes as usize);
+        let compressed = op.schedule().filter(|schedule| schedule.format.zstd);
+        bytes += compressed.map_or(0, |schedule| schedule.format.bytes as usize);
         if bytes > bytes_max {
             return Err(TIMERS.too_large(
                 "payload_too_large",
@@ -184,6 +182,17 @@ fn decode_payload(
         client_encrypted: op.flag("encrypted")?,
         bytes: 0,
     };
+    let too_many_blocks = || {
+        let field = op.path("payload");
+        let message = format!(
+            "{field} has too many zstd blocks; compress at most {bytes_max} bytes, without flushing"
+        );
+        TIMERS.error(413, "payload_too_large", "payload_too_large", message)
+    };
+    // The size of the content is not known yet, so the blocks are counted again below.
+    if format.has_excess_blocks(&payload, bytes_max) {
+        return Err(too_many_blocks());
+    }
     let message = format.decode(&payload, bytes_max).map_err(|err| match err {
         DecompressError::Invalid => {
             invalid("payload_not_zstd", "must be one zstd frame if payloadZstd is set")
@@ -193,6 +202,9 @@ fn decode_payload(
     let bytes = payload.len().max(message.len());
     if bytes > bytes_max {
         return Err(too_large());
+    }
+    if format.has_excess_blocks(&payload, message.len()) {
+        return Err(too_many_blocks());
     }
     let json = serde_json::from_slice(&message)
         .map_err(|_| invalid("payload_not_json", "must decode to JSON text"))?;
@@ -260,9 +272,15 @@ impl<'a> TimerResultView<'a> {
 }
 
 pub const BATCH: Doc = Doc::new(Tag::State, "Run timer operations")
+    .bounds(
+        "256 different timers of up to `QUEEN_TIMERS_MAX_PAYLOAD_BYTES` each. Compressed \
+         payloads may expand to that size or 4 MiB in total, and each may have 4 blocks plus \
+         one per 4 KiB.",
+    )
     .note("Cancellations need read-write access.")
     .body::<Batch<schema::TimerOperation>>()
     .returns::<TimerResults<'_>>();
 pub const CANCEL: Doc = Doc::new(Tag::State, "Cancel a timer")
+    .bounds("One row, whose payload is not read.")
     .query::<schema::CancelParams>()
     .returns::<TimerResultView<'_>>();

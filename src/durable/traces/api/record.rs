@@ -148,6 +148,11 @@ impl AdminOp for RecordTrace {
 }
 
 pub const DOC: Doc = Doc::new(Tag::Traces, "Record a trace")
+    .bounds(
+        "64 names, and data within `QUEEN_MAX_BODY_BYTES`. To show its payload later, the \
+         message is looked for in the group's batch and among about the newest 32,768 of its \
+         partition.",
+    )
     .note("A trace is an event that a client attaches to a message.")
     .body::<TraceBody<'_>>()
     .creates::<RecordTraceResponse>();

@@ -1,6 +1,7 @@
 -- The offset of the message with transaction id hash $3 in partition $2 of tenant $1, if it can be
 -- found without scanning the whole partition. Searches the range delivered to group $4 first, then
--- the queue's deduplication window as of time $5. Each message has 8 bytes in `hashes`.
+-- the queue's deduplication window as of time $5, but only about 32,768 messages of each. Each
+-- message has 8 bytes in `hashes`.
 WITH owner AS (
   SELECT queue.name, coalesce((queue.options::jsonb ->> 'dedup_window_s')::bigint, 0) AS window_s
   FROM queen.durable_queue AS queue
@@ -8,13 +9,17 @@ WITH owner AS (
 )
 SELECT found.message_offset
 FROM (
-  SELECT committed AS first_offset, batch_end AS end_offset FROM queen.durable_cursor
+  SELECT greatest(committed, batch_end - 32768) AS first_offset, batch_end AS end_offset
+  FROM queen.durable_cursor
   WHERE partition_id = $2 AND committed < batch_end AND group_id = (
     SELECT id FROM queen.durable_group
     WHERE tenant = $1 AND queue = (SELECT name FROM owner) AND name = $4
   )
   UNION ALL
-  SELECT queen.durable_offset_at($2, $5::bigint - window_s * 1000000), 9223372036854775807
+  SELECT greatest(queen.durable_offset_at($2, $5::bigint - window_s * 1000000), (
+    SELECT base_offset - 32768 FROM queen.durable_segment WHERE partition_id = $2
+    ORDER BY base_offset DESC LIMIT 1
+  )), 9223372036854775807
   FROM owner WHERE window_s > 0
 ) AS candidate
 CROSS JOIN LATERAL (

@@ -1,4 +1,4 @@
--- The oldest dead letters that match the filter $1 to $6 (tenant, queue, group, partition, from,
+-- The first dead letters that match the filter $1 to $6 (tenant, queue, group, partition, from,
 -- to): at most $7 rows and $8 bytes, but always at least one row. `matching` counts up to $7 + 1,
 -- which shows whether any remain. octet_length does not read TOASTed values, and OFFSET 0 forces
 -- primary key lookups.

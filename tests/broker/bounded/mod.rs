@@ -3,3 +3,4 @@
 mod connections;
 mod ephemeral;
 mod queries;
+mod state;

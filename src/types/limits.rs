@@ -246,6 +246,16 @@ pub const TRACE_SEGMENT_BYTES: i64 = 16 * 1024 * 1024;
 /// `overloaded`.
 pub const ENGINE_REQUESTS_MAX: usize = 1_024;
 
+/// Replaces [`ENGINE_REQUESTS_MAX`] for an engine with tenancy, where one tenant may use half.
+pub const ENGINE_SHARED_REQUESTS_MAX: usize = 4 * ENGINE_REQUESTS_MAX;
+
+/// Memory per broker for the decoded items of unfinished durable requests, apart from payloads.
+/// Requests that need no more than [`UNBUDGETED_BYTES`] are not counted.
+pub const ENGINE_ITEM_BYTES_MAX: usize = 256 << 20;
+
+/// Durable long polls per log group. Further ones get 429 `overloaded`.
+pub const DURABLE_LONG_POLLS_MAX: usize = 131_072;
+
 /// How long a request stays queued while PostgreSQL is unresponsive before it is rejected or
 /// spooled (buffered on local disk for later replay).
 pub const ENGINE_QUEUE_TIMEOUT_MS: u64 = 1_500;

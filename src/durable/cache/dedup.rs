@@ -7,6 +7,10 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::LazyLock;
+
+use uuid::Uuid;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::storage::HashRow;
 
@@ -16,6 +20,11 @@ use crate::storage::HashRow;
 const ZONE_BITS: u32 = 12;
 /// Ids in the smallest and the largest block (4 MiB).
 const BLOCK_IDS: Range<i64> = 6..786_432;
+
+/// The stored hashes are public, so a client could choose ids that fill consecutive slots, and make
+/// each lookup visit all of them. A secret seed prevents that.
+static SEED: LazyLock<u64> =
+    LazyLock::new(|| if cfg!(test) { 1 } else { Uuid::new_v4().as_u64_pair().1 });
 
 /// Indexes the ids of the newest messages of a partition.
 #[derive(Debug)]
@@ -127,6 +136,7 @@ impl Block {
 
     /// The fingerprint of a hash, and the slots to probe for it.
     fn probe(&self, hash: u64) -> (u32, impl Iterator<Item = usize> + use<>) {
+        let hash = xxh3_64_with_seed(&hash.to_le_bytes(), *SEED);
         let first = (((hash >> 32) * self.slots.len() as u64) >> 32) as usize;
         ((hash as u32 >> ZONE_BITS).max(1), (first..self.slots.len()).chain(0..first))
     }
@@ -183,6 +193,15 @@ mod tests {
         let false_positives = (100_000..200_000).flat_map(|id| index.candidates(hash(id)));
         assert!(false_positives.count() < 50);
         assert!(index.memory_bytes() < 11 * 100_000);
+    }
+
+    #[test]
+    fn similar_hashes_do_not_fill_consecutive_slots() {
+        let mut block = Block::new(0..3_000);
+        let hashes = (0..3_000).map(|offset| (offset, (offset as u64) << ZONE_BITS));
+        hashes.for_each(|(offset, hash)| block.insert(hash, offset, 0));
+        let longest_run = block.slots.split(|slot| *slot == 0).map(<[u32]>::len).max();
+        assert!(longest_run < Some(500), "{longest_run:?}");
     }
 
     #[test]

@@ -126,9 +126,9 @@ impl Cache {
     }
 
     pub(super) fn remove_discoveries_of(&mut self, tenant: TenantId, group: &str) {
-        let keys = self.discoveries.keys.iter();
-        let keys =
-            keys.filter(|(selector, _)| selector.tenant == tenant && *selector.group == *group);
+        let keys = self.discoveries.keys.range(Selector::new(tenant, "", "", "")..);
+        let keys = keys.take_while(|(selector, _)| selector.tenant == tenant);
+        let keys = keys.filter(|(selector, _)| *selector.group == *group);
         for key in keys.map(|(_, key)| *key).collect::<Vec<_>>() {
             self.remove_discovery(key);
         }

@@ -78,14 +78,16 @@ impl Cache {
         }
     }
 
-    /// Invalidates the matching queues, and discards all queue loads, whose results might match.
+    /// Invalidates the matching queues, and discards the tenant's queue loads, whose results might
+    /// match.
     pub(crate) fn invalidate_queues(
         &mut self,
         tenant: TenantId,
         change: QueueChange<'_>,
         matches: impl Fn(&CachedQueue) -> bool,
     ) {
-        self.loads_in_flight.retain(|load, _| !matches!(load, Load::Queue(_)));
+        self.loads_in_flight
+            .retain(|load, _| !matches!(load, Load::Queue(queue) if queue.tenant == tenant));
         let queues = self.queue_keys.get(&tenant).into_iter().flatten();
         let affected = queues.filter(|(_, key)| matches(&self.queues[*key]));
         for name in affected.map(|(name, _)| name.clone()).collect::<Vec<_>>() {

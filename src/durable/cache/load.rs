@@ -19,13 +19,15 @@ use uuid::Uuid;
 use super::{Cache, CacheEntry, CachedLease, CachedQueue, DiscoveryKey, PartitionRef, QueueKey};
 use crate::storage::{
     BacklogPage, BacklogScan, CheckScan, CheckSubject, CursorRead, CursorState, DiscoveryLoad,
-    DuePage, HashRow, LeasedCursor, OffsetRange, PartitionLookup, PartitionRow, QueueLoad,
-    QueueName, READ_OFFSETS_MAX, SegmentLoad, SegmentRead, Selector, StateKey, StateRow, Store,
+    DuePage, HashRow, LeaseLookup, LeasedCursor, OffsetRange, PartitionLookup, PartitionRow,
+    QueueLoad, QueueName, READ_OFFSETS_MAX, SegmentLoad, SegmentRead, Selector, StateKey, StateRow,
+    Store,
 };
 use queen_postgres::DbError;
+use queen_types::TenantId;
 
 /// Maximum number of loads per job.
-const JOB_LOADS_MAX: i64 = 1_024;
+pub(crate) const JOB_LOADS_MAX: i64 = 1_024;
 /// Maximum number of cursors per job. One partition's cursors are never split across jobs.
 pub(crate) const JOB_CURSORS_MAX: usize = 8_192;
 
@@ -35,8 +37,9 @@ pub(crate) enum Load {
     Queue(QueueName),
     Partition(QueueKey, PartitionLookup),
     Cursors(QueueKey, CursorRead),
-    /// The queue that the partition with this id belongs to.
-    PartitionOwner(i64),
+    /// The queue that the partition with this id belongs to. Tenants do not share this load, so that
+    /// none waits behind the jobs of another.
+    PartitionOwner(TenantId, i64),
     Segments(SegmentRead),
     /// Hashes of transaction ids, to extend a partition's deduplication index.
     Hashes(OffsetRange),
@@ -46,7 +49,7 @@ pub(crate) enum Load {
     Checks(QueueKey, CheckScan),
     /// The queues that match a namespace or task.
     Discovery(DiscoveryKey, Selector),
-    Lease(Uuid),
+    Lease(LeaseLookup),
     /// A KV entry, a timer or a tenant's usage totals.
     State(StateKey),
 }
@@ -78,6 +81,11 @@ impl Load {
         }
     }
 
+    /// Whether the load's duration depends on the amount of stored data.
+    pub(crate) fn is_unbounded(&self) -> bool {
+        matches!(self, Load::Discovery(..) | Load::Lease(_))
+    }
+
     /// The share of a job's capacity, [`READ_OFFSETS_MAX`], that this load takes.
     fn weight(&self, cache: &Cache) -> i64 {
         let offsets = match self {
@@ -90,8 +98,8 @@ impl Load {
             Load::Hashes(range) => range.end - range.start,
             Load::Backlog(..) => READ_OFFSETS_MAX / 16,
             Load::State(_) => READ_OFFSETS_MAX / 256,
-            Load::Checks(..) | Load::Discovery(..) | Load::Lease(_) => READ_OFFSETS_MAX,
-            Load::Queue(_) | Load::Partition(..) | Load::PartitionOwner(_) => 0,
+            Load::Checks(..) | Load::Discovery(..) => READ_OFFSETS_MAX,
+            Load::Queue(_) | Load::Partition(..) | Load::PartitionOwner(..) | Load::Lease(_) => 0,
         };
         offsets.max(READ_OFFSETS_MAX / JOB_LOADS_MAX)
     }
@@ -101,15 +109,12 @@ impl Load {
 #[derive(Debug)]
 pub(crate) struct LoadJob {
     id: u64,
+    /// `None` if the job combines the loads of several tenants.
+    pub(crate) tenant: Option<TenantId>,
     pub(crate) loads: Vec<Load>,
 }
 
 impl LoadJob {
-    /// Whether the job's duration depends on the amount of stored data.
-    pub(crate) fn is_unbounded(&self) -> bool {
-        matches!(self.loads[0], Load::Discovery(..) | Load::Lease(_))
-    }
-
     /// Returns one result per load, in order.
     pub(crate) fn fetch(&self, store: &mut dyn Store) -> Result<Vec<Loaded>, DbError> {
         macro_rules! bulk {
@@ -126,7 +131,7 @@ impl LoadJob {
             Load::Queue(_) => bulk!(Queue, load_queues),
             Load::Partition(..) => bulk!(Partition, load_partitions),
             Load::Cursors(..) => bulk!(Cursors, load_cursors),
-            Load::PartitionOwner(_) => bulk!(PartitionOwner, find_partition_owners),
+            Load::PartitionOwner(..) => bulk!(PartitionOwner, find_partition_owners),
             Load::Segments(_) => bulk!(Segments, read_segments),
             Load::State(_) => bulk!(State, load_state),
             Load::Hashes(_) => bulk!(Hashes, read_hashes),
@@ -135,14 +140,18 @@ impl LoadJob {
             Load::Discovery(_, selector) => {
                 vec![Loaded::Discovery(store.load_discovery(selector)?)]
             }
-            Load::Lease(lease_id) => vec![Loaded::Lease(store.find_lease(*lease_id)?)],
+            Load::Lease(_) => bulk!(Lease, find_leases),
         })
     }
 }
 
 impl Cache {
     /// Groups the loads that are not already in flight into jobs of bounded size.
-    pub(crate) fn start_loads(&mut self, loads: Vec<Load>) -> Vec<LoadJob> {
+    pub(crate) fn start_loads(
+        &mut self,
+        tenant: Option<TenantId>,
+        loads: Vec<Load>,
+    ) -> Vec<LoadJob> {
         let mut jobs: Vec<LoadJob> = Vec::new();
         let mut open_jobs = HashMap::new();
         for load in loads {
@@ -155,7 +164,7 @@ impl Cache {
             if *capacity < weight {
                 *index = jobs.len();
                 *capacity = READ_OFFSETS_MAX;
-                jobs.push(LoadJob { id: self.next_key(), loads: Vec::new() });
+                jobs.push(LoadJob { id: self.next_key(), tenant, loads: Vec::new() });
             }
             *capacity -= weight;
             self.loads_in_flight.insert(key, jobs[*index].id);
@@ -189,7 +198,9 @@ impl Cache {
             (Load::Cursors(queue, read), Loaded::Cursors(cursors)) => {
                 self.install_cursors(queue, read, cursors);
             }
-            (Load::PartitionOwner(id), Loaded::PartitionOwner(owner)) => self.set_owner(id, owner),
+            (Load::PartitionOwner(_, id), Loaded::PartitionOwner(owner)) => {
+                self.set_owner(id, owner)
+            }
             (Load::Segments(read), Loaded::Segments(load)) => {
                 self.trim_partition(read.partition_id, load.first_offset);
                 for segment in load.segments {
@@ -229,7 +240,7 @@ impl Cache {
                 }
             }
             (Load::State(key), Loaded::State(row)) => self.install_state(key, row),
-            (Load::Lease(id), Loaded::Lease(cursors)) => self.insert_lease(id, cursors),
+            (Load::Lease(lookup), Loaded::Lease(cursors)) => self.install_lease(lookup, cursors),
             _ => unreachable!("a result has the kind of its load"),
         }
     }
@@ -290,8 +301,20 @@ impl Cache {
         self.partition_owners.insert(partition_id, owner);
     }
 
-    pub(crate) fn insert_lease(&mut self, lease_id: Uuid, cursors: Vec<LeasedCursor>) {
+    fn install_lease(&mut self, lookup: LeaseLookup, cursors: Vec<LeasedCursor>) {
+        if self.leases.get(&lookup.lease_id).is_none_or(|lease| lease.unknown_to.is_some()) {
+            let unknown_to = lookup.tenant.filter(|_| cursors.is_empty());
+            self.insert_lease(lookup.lease_id, cursors).unknown_to = unknown_to;
+        }
+    }
+
+    pub(crate) fn insert_lease(
+        &mut self,
+        lease_id: Uuid,
+        cursors: Vec<LeasedCursor>,
+    ) -> &mut CachedLease {
         self.usage.charge(CacheEntry::Lease(lease_id), size_of_val(&*cursors));
-        self.leases.insert(lease_id, CachedLease { unreleased: cursors.len(), cursors });
+        let lease = CachedLease { unreleased: cursors.len(), cursors, unknown_to: None };
+        self.leases.entry(lease_id).insert(lease).into_mut()
     }
 }

@@ -38,7 +38,7 @@ use self::discovery::Discoveries;
 pub(crate) use self::discovery::DiscoveryKey;
 pub(crate) use self::invalidate::QueueChange;
 pub(crate) use self::keys::{CursorRef, PartitionRef, QueueKey};
-pub(crate) use self::load::{JOB_CURSORS_MAX, Load, LoadJob, Loaded};
+pub(crate) use self::load::{JOB_CURSORS_MAX, JOB_LOADS_MAX, Load, LoadJob, Loaded};
 pub(crate) use self::queue::{CachedPartition, CachedQueue};
 use self::state::{ScanStart, StateRows};
 pub(crate) use self::usage::CacheEntry;
@@ -56,6 +56,8 @@ pub(crate) struct CachedLease {
     /// Every cursor that the lease covers, and possibly some that it has released.
     pub(crate) cursors: Vec<LeasedCursor>,
     unreleased: usize,
+    /// The tenant among whose groups the lease was not found. For others the entry is a cache miss.
+    pub(crate) unknown_to: Option<TenantId>,
 }
 
 #[derive(Debug, Default)]

@@ -1,6 +1,6 @@
 //! Memory accounting and least-recently-used order for every kind of cache entry.
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use hashlink::LinkedHashMap;
 use uuid::Uuid;
 
@@ -52,7 +52,7 @@ struct Pool {
 /// Decides which entries to evict.
 ///
 /// A blocked request pins the entries it has used so far. It therefore makes progress with each
-/// load, even if it alone needs more than the budget.
+/// load, even if it alone needs more than the budget. `engine::shares` limits the pins.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     /// For metadata, segments and dedup indexes, in that order.
@@ -121,6 +121,14 @@ impl Usage {
                 }
             }
         }
+    }
+
+    /// The memory that pinning the touched entries would keep from being evicted.
+    pub(crate) fn touched_bytes(&mut self) -> usize {
+        let mut distinct = HashSet::new();
+        self.touched.retain(|entry| distinct.insert(*entry));
+        let evictable = distinct.into_iter().filter(|one| !matches!(one, CacheEntry::Dedup { .. }));
+        evictable.map(|entry| self.pool(entry).entries.get(&entry).copied().unwrap_or(0)).sum()
     }
 
     /// Pins the entries touched since [`Usage::unpin`] that pass `filter`, and returns them.

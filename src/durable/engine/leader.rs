@@ -43,7 +43,7 @@ impl Leader {
         Leader {
             scheduler: Scheduler::new(config.settings.clone(), start.next_id),
             retention: RetentionWorker::spawn(config.retention, term.clone()),
-            workers: Workers::new(term),
+            workers: Workers::new(term, config.settings.has_tenancy),
             tickers: Ticker::all(&config.settings),
             admission: Admission::new(config.settings.state),
             clock: start.clock,
@@ -60,7 +60,7 @@ impl Leader {
     /// Adds the channels whose messages need [`Leader::poll_workers`], and returns the time at
     /// which [`Leader::run_batch`] is due without them.
     pub(super) fn register_wakeups<'a>(&'a self, select: &mut Select<'a>) -> Instant {
-        select.recv(self.workers.readiness());
+        self.workers.register_wakeups(select);
         select.recv(&self.retention.results);
         let ticks_us = self.tickers.iter().map(|ticker| ticker.deadline_us(&self.scheduler));
         let due_us =

@@ -17,14 +17,17 @@ mod connect;
 mod disk;
 mod dispatch;
 mod event_loop;
+mod job_queue;
 mod leader;
 mod leadership;
 mod pacer;
 mod request;
 mod request_queue;
 mod responder;
+mod run_queue;
 mod scheduler;
 mod serve;
+mod shares;
 mod spool_replay;
 mod step_size;
 #[cfg(test)]
@@ -37,5 +40,6 @@ pub use self::config::{DatabaseMode, EngineChannels, EngineConfig, SendToLeader,
 pub use self::event_loop::Engine;
 pub use self::leadership::{Leadership, Role};
 pub use self::request::EngineRequest;
+pub use self::shares::{InboxLimits, Permit};
 pub use crate::cache::CacheLimits;
 pub use crate::queue::planner::DurableSettings;

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use super::Permit;
 use crate::types::Command;
 use queen_types::{RequestId, TenantId};
 
@@ -13,11 +14,22 @@ pub struct EngineRequest {
     pub command: Box<Command>,
     /// Start of the queue timeout, which includes time spent in the channel.
     pub sent_at: Instant,
+    /// With tenancy, the request's place in the inbox. Held until its first attempt.
+    pub slot: Option<Box<Permit>>,
+    /// The memory of a large request's items.
+    pub memory: Option<Box<Permit>>,
 }
 
 impl EngineRequest {
     pub fn new(request_id: RequestId, tenant: TenantId, command: Command) -> EngineRequest {
-        EngineRequest { request_id, tenant, command: Box::new(command), sent_at: Instant::now() }
+        EngineRequest {
+            request_id,
+            tenant,
+            command: Box::new(command),
+            sent_at: Instant::now(),
+            slot: None,
+            memory: None,
+        }
     }
 
     /// Returns hashes of the partitions that the request pushes to, so that it can be ordered after

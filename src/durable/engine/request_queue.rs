@@ -35,13 +35,17 @@ impl RequestQueue {
         }
     }
 
+    fn capacity(&self) -> usize {
+        self.inbox.capacity().unwrap_or(ENGINE_REQUESTS_MAX)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.requests.is_empty()
     }
 
     /// Adds the inbox to `select`, unless the queue is full, which applies backpressure.
     pub(super) fn register_wakeup<'a>(&'a self, select: &mut Select<'a>) {
-        if self.requests.len() < ENGINE_REQUESTS_MAX {
+        if self.requests.len() < self.capacity() {
             select.recv(&self.inbox);
         }
     }
@@ -51,7 +55,7 @@ impl RequestQueue {
     }
 
     pub(super) fn receive(&mut self) {
-        let capacity = ENGINE_REQUESTS_MAX.saturating_sub(self.requests.len());
+        let capacity = self.capacity().saturating_sub(self.requests.len());
         self.requests.extend(self.inbox.try_iter().take(capacity));
     }
 
@@ -70,6 +74,10 @@ impl RequestQueue {
 
     pub(super) fn take_batch(&mut self) -> Vec<EngineRequest> {
         self.policy.take(&mut self.requests)
+    }
+
+    pub(super) fn take_all(&mut self) -> Vec<EngineRequest> {
+        self.requests.drain(..).collect()
     }
 
     pub(super) fn take_during_replay(&mut self, spooled: &SpooledPartitions) -> Vec<EngineRequest> {

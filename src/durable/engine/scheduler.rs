@@ -7,17 +7,20 @@
 //! The scheduler performs no I/O and reads no clock. Its driver repeats four phases: deliver
 //! finished jobs and new requests, [`Scheduler::plan`] a batch, commit it, and report the outcome
 //! with [`Scheduler::finish`]. A blocked request delays only later requests that share one of its
-//! [`order_keys`], such as pushes to the same partition.
+//! [`order_keys`], such as pushes to the same partition. Tenants take turns, and share the limits
+//! on requests fairly.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use hashbrown::HashMap;
-use hashlink::LinkedHashSet;
+use hashlink::{LinkedHashMap, LinkedHashSet};
 
 use super::EngineRequest;
 use super::dispatch::{self, Planned, delays_successors, order_keys};
 use super::pacer::ExpiryPacer;
+use super::run_queue::RunQueue;
+use super::shares::{PinBudget, Shares};
 use super::waiters::Waiters;
 use super::workers::{FinishedJob, Job, TaskJob};
 use crate::admin::Scope;
@@ -28,13 +31,20 @@ use crate::queue::task::{Locks, Scratch, StepOutcome, TaskKind, Ticket};
 use crate::storage::{QueueName, Timer};
 use crate::types::{Command, DueKind, PopTarget, Reply};
 use queen_postgres::DbError;
-use queen_types::limits::DURABLE_WAIT_MS_MAX;
+use queen_types::limits::{DURABLE_LONG_POLLS_MAX, DURABLE_WAIT_MS_MAX};
 use queen_types::{RequestError, RequestId, TenantId};
 
 /// With more requests than this in progress, excluding long polls, one that blocks is rejected.
 const BLOCKED_REQUESTS_MAX: usize = 16_384;
 /// How long a request may be blocked, not counting a task of its own.
 const BLOCKED_TIMEOUT_US: i64 = 60_000_000;
+/// A tenant with at most this many requests in progress and loads in a batch shares its jobs with
+/// other tenants, which saves round trips. The jobs of a busier one wait for its turns.
+const SHARED_JOB_LOADS_MAX: usize = 32;
+
+const TOO_MANY_LONG_POLLS: RequestError = RequestError::Overloaded {
+    text: "too many long polls are waiting; retry shortly, or use fewer consumers",
+};
 
 /// How a request ended.
 #[derive(Debug)]
@@ -55,9 +65,9 @@ pub(super) struct Batch {
     done: Vec<(Box<Entry>, RequestOutcome)>,
     /// Unfinished requests that depend on the commit, because they added writes or start a task.
     contributors: LinkedHashSet<Ticket>,
-    loads: Vec<Load>,
+    loads: Vec<(TenantId, Load)>,
     /// Loads that no request waits for.
-    prefetch: Vec<Load>,
+    prefetch: Vec<(TenantId, Load)>,
     tasks: Vec<TaskJob>,
     /// Requests that paused their work and continue in the next batch.
     yielded: Vec<Ticket>,
@@ -95,6 +105,12 @@ struct Entry {
     batch_requests_max: usize,
 }
 
+impl Entry {
+    fn is_long_poll(&self) -> bool {
+        matches!(&*self.request.command, Command::Pop(pop) if pop.wait_ms.is_some())
+    }
+}
+
 /// An event that blocked requests wait for.
 #[derive(PartialEq, Eq, Hash)]
 enum Event {
@@ -114,8 +130,12 @@ pub(super) struct Scheduler {
     stored_next_id: i64,
     last_ticket: Ticket,
     entries: HashMap<Ticket, Box<Entry>>,
-    /// Requests to plan, first in first out. Spurious entries are harmless.
-    runnable: LinkedHashSet<Ticket>,
+    /// Counts the entries other than long polls.
+    request_shares: Shares,
+    pub(super) long_poll_shares: Shares,
+    pub(super) pin_budget: PinBudget,
+    /// Spurious entries are harmless.
+    runnable: RunQueue,
     blocked: HashMap<Event, BTreeSet<Ticket>>,
     /// The order keys of blocked requests.
     order: BTreeSet<(u64, Ticket)>,
@@ -132,7 +152,11 @@ pub(super) struct Scheduler {
 
 impl Scheduler {
     pub(super) fn new(settings: DurableSettings, next_id: i64) -> Scheduler {
+        let has_tenancy = settings.has_tenancy;
         Scheduler {
+            request_shares: Shares::new(BLOCKED_REQUESTS_MAX, has_tenancy),
+            long_poll_shares: Shares::new(DURABLE_LONG_POLLS_MAX, has_tenancy),
+            pin_budget: PinBudget::new(PinBudget::limit_bytes(settings.cache), has_tenancy),
             cache: Cache::new(settings.cache, next_id),
             waiters: Waiters::new(settings.waiting.clone()),
             pacer: ExpiryPacer::default(),
@@ -143,7 +167,7 @@ impl Scheduler {
             stored_next_id: next_id,
             last_ticket: 0,
             entries: HashMap::new(),
-            runnable: LinkedHashSet::new(),
+            runnable: RunQueue::default(),
             blocked: HashMap::new(),
             order: BTreeSet::new(),
             timers: BTreeSet::new(),
@@ -163,7 +187,7 @@ impl Scheduler {
 
     /// The next time at which [`Scheduler::plan`] has work, unless a request or job arrives first.
     pub(super) fn next_deadline_us(&self) -> Option<i64> {
-        if !self.runnable.is_empty() || !self.cache.signals.is_empty() {
+        if self.runnable() > 0 || !self.cache.signals.is_empty() {
             return Some(0);
         }
         let timer_us = self.timers.first().map(|(time_us, _)| *time_us);
@@ -178,6 +202,12 @@ impl Scheduler {
                     self.remove(ticket);
                 }
                 return;
+            }
+            Command::Pop(pop)
+                if pop.wait_ms.is_some() && !self.long_poll_shares.fits(request.tenant, 1) =>
+            {
+                let outcome = RequestOutcome::Done(Some(Err(TOO_MANY_LONG_POLLS)));
+                return self.completed.push((request, outcome));
             }
             Command::Pop(pop) => pop.wait_ms.unwrap_or(0).min(DURABLE_WAIT_MS_MAX),
             _ => 0,
@@ -205,10 +235,14 @@ impl Scheduler {
     }
 
     fn insert(&mut self, entry: Box<Entry>) {
-        if matches!(&*entry.request.command, Command::Pop(pop) if pop.wait_ms.is_some()) {
+        let tenant = entry.request.tenant;
+        if entry.is_long_poll() {
             self.long_polls.insert(entry.request.request_id, entry.ticket);
+            self.long_poll_shares.add(tenant, 1);
+        } else {
+            self.request_shares.add(tenant, 1);
         }
-        self.runnable.replace(entry.ticket);
+        self.runnable.push(tenant, entry.ticket);
         self.entries.insert(entry.ticket, entry);
     }
 
@@ -217,10 +251,16 @@ impl Scheduler {
         self.set_timer(ticket, None);
         let mut entry = self.entries.remove(&ticket)?;
         self.cache.usage.unpin(std::mem::take(&mut entry.pins));
+        self.pin_budget.release(ticket);
         for key in entry.order_keys.drain(..) {
             self.order.remove(&(key, ticket));
         }
-        self.long_polls.remove(&entry.request.request_id);
+        if entry.is_long_poll() {
+            self.long_polls.remove(&entry.request.request_id);
+            self.long_poll_shares.remove(entry.request.tenant, 1);
+        } else {
+            self.request_shares.remove(entry.request.tenant, 1);
+        }
         if let Command::Pop(pop) = &*entry.request.command {
             self.cache.record_pop(entry.request.tenant, &pop.target);
         }
@@ -237,7 +277,9 @@ impl Scheduler {
 
     fn wake(&mut self, tickets: impl IntoIterator<Item = Ticket>) {
         for ticket in tickets {
-            self.runnable.replace(ticket);
+            if let Some(entry) = self.entries.get(&ticket) {
+                self.runnable.push(entry.request.tenant, ticket);
+            }
         }
     }
 
@@ -272,7 +314,10 @@ impl Scheduler {
                 break;
             }
             self.runnable.pop_front();
-            match &*self.entries[&ticket].request.command {
+            let request = &self.entries[&ticket].request;
+            let tenant = request.tenant;
+            let cost_before = batch.pending.cost();
+            match &*request.command {
                 Command::Due(step)
                     if step.kind == DueKind::ExpiredMessages && now_us < self.pacer.resume_us() =>
                 {
@@ -280,6 +325,7 @@ impl Scheduler {
                 }
                 _ => self.attempt(ticket, &mut batch, now_us),
             }
+            self.runnable.charge(tenant, batch.pending.cost() - cost_before);
         }
         self.wake(std::mem::take(&mut batch.yielded));
         let runnable = self.runnable.iter().filter_map(|one| self.entries.get(one));
@@ -297,11 +343,12 @@ impl Scheduler {
     }
 
     fn next_runnable(&mut self) -> Option<Ticket> {
-        while let Some(signal) = self.cache.signals.pop() {
-            self.wake(self.waiters.matching(signal));
+        if !self.cache.signals.is_empty() {
+            let woken = self.waiters.matching(self.cache.signals.drain(..).rev());
+            self.wake(woken);
         }
         loop {
-            let ticket = *self.runnable.front()?;
+            let ticket = self.runnable.front()?;
             if self.entries.get(&ticket).is_some_and(|entry| entry.running_task.is_none()) {
                 return Some(ticket);
             }
@@ -324,6 +371,9 @@ impl Scheduler {
         let needs = Needs { predecessor: self.predecessor(ticket), ..Needs::default() };
         let entry = self.entries.get_mut(&ticket).expect("it is runnable");
         self.cache.usage.unpin(std::mem::take(&mut entry.pins));
+        self.pin_budget.release(ticket);
+        entry.request.slot = None;
+        let tenant = entry.request.tenant;
         let rows_before = batch.pending.writes.rows();
         batch.pending.work += 1;
         let mut planner = Planner {
@@ -335,7 +385,7 @@ impl Scheduler {
             scratch: &mut entry.scratch,
             needs,
             fires_timers: self.fires_timers,
-            tenant: entry.request.tenant,
+            tenant,
             peer: entry.request.request_id.peer(),
             now_us,
         };
@@ -343,8 +393,8 @@ impl Scheduler {
             dispatch::plan(&mut planner, &mut entry.request.command, entry.wait_us.clone());
         planner.trim_overflowed();
         let mut needs = planner.needs;
-        batch.loads.extend_from_slice(&needs.loads);
-        batch.prefetch.append(&mut needs.prefetch);
+        batch.loads.extend(needs.loads.iter().map(|load| (tenant, load.clone())));
+        batch.prefetch.extend(needs.prefetch.drain(..).map(|load| (tenant, load)));
         match planned {
             Ok(Planned::Done(reply)) => {
                 batch.contributors.remove(&ticket);
@@ -365,7 +415,7 @@ impl Scheduler {
                         }
                         _ => matches!(one, CacheEntry::Queue(_) | CacheEntry::Discovery(_)),
                     });
-                    self.waiters.insert(ticket, entry.request.tenant, pop);
+                    self.waiters.insert(ticket, tenant, pop);
                 }
                 self.set_timer(ticket, Some(until_us));
                 self.wake(self.waiters.successor(ticket).filter(|_| left_messages));
@@ -380,10 +430,13 @@ impl Scheduler {
     /// Records the task, earlier request or loads that a request waits for. Rejects the request
     /// instead if it has timed out or too many are in progress.
     fn block(&mut self, ticket: Ticket, mut needs: Needs, batch: &mut Batch, now_us: i64) {
-        // Requests that queue behind a slow one must leave capacity for other queues.
-        let limit = BLOCKED_REQUESTS_MAX / if needs.predecessor.is_some() { 2 } else { 1 };
-        let is_overloaded = self.entries.len() - self.long_polls.len() > limit;
         let entry = self.entries.get_mut(&ticket).expect("it was just planned");
+        let tenant = entry.request.tenant;
+        let has_predecessor = needs.predecessor.is_some();
+        let shares = &self.request_shares;
+        // Requests that queue behind a slow one must leave capacity for other queues.
+        let is_overloaded = !shares.fits(tenant, 0)
+            || (has_predecessor && shares.held(tenant) > shares.share_max() / 2);
         let deadline_us = entry.wait_us.end + BLOCKED_TIMEOUT_US;
         let is_tick = matches!(*entry.request.command, Command::Due(_));
         if (is_overloaded && !is_tick) || now_us >= deadline_us {
@@ -392,7 +445,11 @@ impl Scheduler {
             };
             return self.complete(ticket, RequestOutcome::Done(Some(Err(error))));
         }
-        entry.pins = self.cache.usage.pin_touched(|_| true);
+        let bytes = self.cache.usage.touched_bytes();
+        let may_pin = self.pin_budget.admit(ticket, tenant, bytes, has_predecessor);
+        // A pin does not protect a dedup index, but keeps one that is too large from being rebuilt.
+        entry.pins =
+            self.cache.usage.pin_touched(|one| may_pin || matches!(one, CacheEntry::Dedup { .. }));
         let request = &entry.request;
         if entry.order_keys.is_empty() && delays_successors(&request.command) {
             entry.order_keys = order_keys(request.tenant, &request.command);
@@ -440,8 +497,27 @@ impl Scheduler {
             .extend(batch.done.into_iter().map(|(entry, outcome)| (entry.request, outcome)));
         self.cache.enforce_limits(now_us);
         batch.loads.append(&mut batch.prefetch);
-        self.jobs.extend(self.cache.start_loads(batch.loads).into_iter().map(Job::Load));
+        self.start_loads(batch.loads);
         self.jobs.extend(batch.tasks.into_iter().map(Job::Task));
+    }
+
+    /// Makes jobs of the loads: one series for each busy tenant, and one for all others.
+    fn start_loads(&mut self, loads: Vec<(TenantId, Load)>) {
+        if loads.is_empty() {
+            return;
+        }
+        let mut counts: HashMap<TenantId, usize> = HashMap::new();
+        loads.iter().for_each(|(tenant, _)| *counts.entry(*tenant).or_default() += 1);
+        let mut by_owner: LinkedHashMap<Option<TenantId>, Vec<Load>> = LinkedHashMap::new();
+        for (tenant, load) in loads {
+            let requests = self.request_shares.held(tenant) + self.long_poll_shares.held(tenant);
+            let is_busy = counts[&tenant].max(requests) > SHARED_JOB_LOADS_MAX;
+            let owner = (is_busy || load.is_unbounded()).then_some(tenant);
+            by_owner.entry(owner).or_insert_with(Vec::new).push(load);
+        }
+        for (owner, loads) in by_owner {
+            self.jobs.extend(self.cache.start_loads(owner, loads).into_iter().map(Job::Load));
+        }
     }
 
     /// Discards the cache, which contains the failed writes, and plans every request again.
@@ -488,8 +564,12 @@ impl Scheduler {
         }
         self.cache.clear(self.settings.cache);
         self.blocked.clear();
-        self.entries.values_mut().for_each(|entry| entry.pins.clear());
-        self.runnable = self.tickets().into_iter().collect();
+        for entry in self.entries.values_mut() {
+            entry.pins.clear();
+            self.pin_budget.release(entry.ticket);
+        }
+        self.runnable = RunQueue::default();
+        self.wake(self.tickets());
     }
 
     fn tickets(&self) -> BTreeSet<Ticket> {

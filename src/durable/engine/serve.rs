@@ -85,11 +85,16 @@ impl Engine {
             }
         }
         let has_spool = self.responder.spooler.has_pending();
-        if pauses_loaded && leader.scheduler.runnable() < RUNNABLE_MAX {
+        // Tenants take turns only in the scheduler, so none may wait here behind another's backlog.
+        // `InboxLimits` then provides the backpressure.
+        let skips_queue = self.config.settings.has_tenancy && leader.scheduler.runnable() > 0;
+        if pauses_loaded && (skips_queue || leader.scheduler.runnable() < RUNNABLE_MAX) {
             let spooled = &self.config.status.spooled_partitions;
             let is_replaying = has_spool && !pauses.pushes && self.replay.retry_at.is_none();
             let requests = if is_replaying {
                 self.queue.take_during_replay(spooled)
+            } else if skips_queue {
+                self.queue.take_all()
             } else {
                 self.queue.take_batch()
             };

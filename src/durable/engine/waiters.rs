@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 
 use crate::cache::Signal;
 use crate::queue::subscribe::selector_of;
@@ -15,7 +15,7 @@ use crate::types::{Pop, PopTarget};
 use queen_types::TenantId;
 
 /// Pops with the same key compete for the same messages.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 enum Key {
     Queue {
         queue: QueueName,
@@ -91,11 +91,18 @@ impl Waiters {
         }
     }
 
-    /// The oldest pop of each key that the signal concerns.
-    pub(super) fn matching(&self, signal: Signal) -> Vec<Ticket> {
+    /// The oldest pop of each key that the signals concern.
+    pub(super) fn matching(&self, signals: impl Iterator<Item = Signal>) -> Vec<Ticket> {
         if self.keys.is_empty() {
             return Vec::new();
         }
+        // A push signals each of its partitions, which would visit the queue's groups every time.
+        let mut visited = HashSet::new();
+        signals.flat_map(|signal| self.matching_one(signal, &mut visited)).collect()
+    }
+
+    /// Skips the ranges of keys that are in `visited`, and adds the others to it.
+    fn matching_one(&self, signal: Signal, visited: &mut HashSet<(Key, bool)>) -> Vec<Ticket> {
         let (queue, partition, group) = match signal {
             Signal::Queue { queue, partition, group } => (queue, partition, group),
             Signal::Discovery(selector) => {
@@ -113,13 +120,19 @@ impl Waiters {
                 partition: partition.clone(),
                 group: group.clone().unwrap_or_default(),
             };
-            let keys = self.by_key.range(first..).take_while(|(key, _)| {
+            let range = (first, is_queue_wide);
+            if visited.contains(&range) {
+                continue;
+            }
+            let found_before = oldest.len();
+            let keys = self.by_key.range(&range.0..).take_while(|(key, _)| {
                 matches!(key, Key::Queue { queue: q, partition: p, group: g }
                     if *q == queue
                         && (is_queue_wide || *p == partition)
                         && group.as_ref().is_none_or(|group| g == group))
             });
             oldest.extend(keys.filter_map(|(_, tickets)| tickets.first()));
+            visited.extend((oldest.len() > found_before + 1).then_some(range));
         }
         oldest
     }

@@ -6,8 +6,9 @@
 
 use std::sync::Arc;
 
-use crossbeam_channel::{Receiver, Sender, select_biased, unbounded};
+use crossbeam_channel::{Receiver, Select, Sender, bounded, unbounded};
 
+use super::job_queue::JobQueue;
 use crate::cache::{LoadJob, Loaded};
 use crate::queue::task::{StepOutcome, Task, TaskKind, Ticket};
 use crate::storage::{Storage, Store, Term};
@@ -15,6 +16,10 @@ use queen_postgres::DbError;
 use queen_types::TenantId;
 
 const THREADS_PER_POOL: usize = 3;
+
+/// Only one result of this size waits for the engine. Further ones block their workers, so that
+/// loaded messages cannot accumulate during a slow commit.
+const LARGE_RESULT_BYTES: usize = 1 << 20;
 
 pub(super) enum Job {
     Load(LoadJob),
@@ -48,10 +53,22 @@ impl Job {
     }
 }
 
-/// Threads that share a job queue. The queue is unbounded because the scheduler limits the requests
-/// that wait for jobs.
+impl FinishedJob {
+    fn is_large(&self) -> bool {
+        let FinishedJob::Load(_, Ok(results)) = self else {
+            return false;
+        };
+        let segments = results.iter().flat_map(|result| match result {
+            Loaded::Segments(load) => &load.segments[..],
+            _ => &[],
+        });
+        segments.map(|segment| segment.payload.len()).sum::<usize>() >= LARGE_RESULT_BYTES
+    }
+}
+
+/// Threads that share a job queue.
 struct Pool {
-    jobs: (Sender<Job>, Receiver<Job>),
+    jobs: Arc<JobQueue<Job>>,
     threads: usize,
     in_flight: usize,
 }
@@ -63,7 +80,7 @@ pub(super) struct Workers {
     /// For bounded jobs, slow tasks and slow loads, in that order.
     pools: [Pool; 3],
     finished: (Sender<FinishedJob>, Receiver<FinishedJob>),
-    stop: (Sender<()>, Receiver<()>),
+    finished_large: (Sender<FinishedJob>, Receiver<FinishedJob>),
 }
 
 fn pool_of_task(job: &TaskJob) -> usize {
@@ -71,28 +88,32 @@ fn pool_of_task(job: &TaskJob) -> usize {
 }
 
 fn pool_of_load(job: &LoadJob) -> usize {
-    if job.is_unbounded() { 2 } else { 0 }
+    if job.loads[0].is_unbounded() { 2 } else { 0 }
 }
 
 impl Workers {
-    pub(super) fn new(term: Arc<Term>) -> Workers {
-        let pools = [(); 3].map(|()| Pool { jobs: unbounded(), threads: 0, in_flight: 0 });
-        Workers { term, pools, finished: unbounded(), stop: unbounded() }
+    pub(super) fn new(term: Arc<Term>, has_tenancy: bool) -> Workers {
+        // A task can take minutes, so taking turns is not enough: no tenant gets all threads.
+        let running_max = THREADS_PER_POOL - usize::from(has_tenancy);
+        let jobs = || Arc::new(JobQueue::new(running_max));
+        let pools = [(); 3].map(|()| Pool { jobs: jobs(), threads: 0, in_flight: 0 });
+        Workers { term, pools, finished: unbounded(), finished_large: bounded(1) }
     }
 
     pub(super) fn submit(&mut self, job: Job) {
-        let pool = &mut self.pools[match &job {
-            Job::Load(job) => pool_of_load(job),
-            Job::Task(job) => pool_of_task(job),
-        }];
-        pool.jobs.0.send(job).expect("the pool has a receiver");
+        let (index, owner) = match &job {
+            Job::Load(job) => (pool_of_load(job), job.tenant),
+            Job::Task(job) => (pool_of_task(job), Some(job.tenant)),
+        };
+        let pool = &mut self.pools[index];
+        pool.jobs.push(owner, job);
         pool.in_flight += 1;
         if pool.threads < pool.in_flight.min(THREADS_PER_POOL) {
             let worker = Worker {
                 term: self.term.clone(),
                 jobs: pool.jobs.clone(),
                 finished: self.finished.0.clone(),
-                stop: self.stop.1.clone(),
+                finished_large: self.finished_large.0.clone(),
             };
             match std::thread::Builder::new().name("db-worker".into()).spawn(|| worker.run()) {
                 Ok(_) => pool.threads += 1,
@@ -101,13 +122,15 @@ impl Workers {
         }
     }
 
-    /// Ready when [`Workers::next_finished`] has a job.
-    pub(super) fn readiness(&self) -> &Receiver<FinishedJob> {
-        &self.finished.1
+    /// Adds the channels that are ready when [`Workers::next_finished`] has a job.
+    pub(super) fn register_wakeups<'a>(&'a self, select: &mut Select<'a>) {
+        select.recv(&self.finished.1);
+        select.recv(&self.finished_large.1);
     }
 
     pub(super) fn next_finished(&mut self) -> Option<FinishedJob> {
-        let finished = self.finished.1.try_recv().ok()?;
+        let finished =
+            self.finished.1.try_recv().or_else(|_| self.finished_large.1.try_recv()).ok()?;
         let pool = match &finished {
             FinishedJob::Load(job, _) => pool_of_load(job),
             FinishedJob::Task(job, _) => pool_of_task(job),
@@ -117,21 +140,23 @@ impl Workers {
     }
 }
 
+impl Drop for Workers {
+    fn drop(&mut self) {
+        self.pools.iter().for_each(|pool| pool.jobs.close());
+    }
+}
+
 struct Worker {
     term: Arc<Term>,
-    jobs: (Sender<Job>, Receiver<Job>),
+    jobs: Arc<JobQueue<Job>>,
     finished: Sender<FinishedJob>,
-    stop: Receiver<()>,
+    finished_large: Sender<FinishedJob>,
 }
 
 impl Worker {
     fn run(self) {
         let mut storage: Option<Storage> = None;
-        loop {
-            let job = select_biased! {
-                recv(self.stop) -> _ => return,
-                recv(self.jobs.1) -> job => job.expect("the worker has a sender"),
-            };
+        while let Some((owner, job)) = self.jobs.take() {
             // Nothing has been sent, so a failure to connect is not an unknown outcome.
             let store = self.term.connect(&mut storage).map_err(|error| match error {
                 DbError::Fenced => error,
@@ -140,12 +165,16 @@ impl Worker {
             // Sending fails only after the term has ended.
             match job.run(store.map(|store| store as &mut dyn Store)) {
                 FinishedJob::Task(job, Ok(StepOutcome::Continue)) => {
-                    let _ = self.jobs.0.send(Job::Task(job));
+                    self.jobs.push(owner, Job::Task(job));
+                }
+                finished if finished.is_large() => {
+                    let _ = self.finished_large.send(finished);
                 }
                 finished => {
                     let _ = self.finished.send(finished);
                 }
             }
+            self.jobs.finish(owner);
         }
     }
 }

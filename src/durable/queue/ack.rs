@@ -10,19 +10,26 @@
 //! reply is sent after the batch has committed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use hashbrown::HashMap;
 use uuid::Uuid;
 
-use super::planner::{Plan, Planner, collect_all};
+use super::batch::IDS_PER_WORK;
+use super::planner::{Blocked, Plan, Planner, collect_all};
 use super::search::SearchExtent;
 use super::settle::{AckItem, FailedMessage, LeaseCheck, Settled, settle};
-use crate::cache::{CursorRef, PartitionRef};
+use crate::cache::{CursorRef, Load, PartitionRef};
 use crate::storage::cipher::AssociatedData;
-use crate::storage::{CursorState, NewDeadLetter};
-use crate::types::{Ack, AckError, AckOutcome, AckStatus, Record, SegmentWriter};
+use crate::storage::{CursorState, NewDeadLetter, SegmentRead};
+use crate::types::{Ack, AckError, AckOutcome, AckStatus, Record, SegmentWriter, transaction_ids};
 use queen_types::RequestError;
 use queen_types::limits::ACK_DEAD_LETTER_BYTES_MAX;
+
+/// Cached messages that one request examines on the engine thread. A worker searches the rest.
+const EXAMINED_IDS_MAX: usize = 262_144;
+/// Messages to prefetch after a cache miss, if they are small, for a client that acks one by one.
+const PREFETCH_OFFSETS: i64 = 512;
 
 /// The effects of a request's acks, not yet applied.
 pub(crate) struct ValidatedAcks {
@@ -31,6 +38,8 @@ pub(crate) struct ValidatedAcks {
     /// Indexes of the acks that complete or dead-letter a message that will be delivered again.
     redelivered: BTreeSet<usize>,
     pub(crate) updates: Vec<CursorUpdate>,
+    /// The dead letters exceed their limit, and are missing from `updates`.
+    is_too_large: bool,
 }
 
 pub(crate) struct CursorUpdate {
@@ -53,9 +62,7 @@ impl ValidatedAcks {
     /// Rejects a request whose dead letters are too large for one commit, since a request is never
     /// split. A request for a single cursor is exempt, because the size of a pop already bounds it.
     pub(crate) fn check_size(&self) -> Result<(), RequestError> {
-        let dead_letters = self.updates.iter().flat_map(|update| &update.dead_letters);
-        let bytes: usize = dead_letters.map(|(_, record)| record.packed_bytes()).sum();
-        if self.updates.len() > 1 && bytes > ACK_DEAD_LETTER_BYTES_MAX {
+        if self.is_too_large {
             return Err(RequestError::DeadLettersTooLarge);
         }
         Ok(())
@@ -114,18 +121,43 @@ impl Planner<'_> {
                     outcome.noop = result.noop;
                     redelivered.extend(result.is_redelivered.then_some(index));
                 }
-                let mut dead_letters = Vec::new();
-                for failure in settled.failed {
-                    let record = self.read_one(cursor.partition, failure.offset)?;
-                    dead_letters.extend(record.map(|record| (failure, record)));
-                }
-                Ok(Some(CursorUpdate { cursor, state: settled.state, dead_letters }))
+                let update =
+                    CursorUpdate { cursor, state: settled.state, dead_letters: Vec::new() };
+                Ok(Some((update, settled.failed)))
             }))?;
-        Ok(ValidatedAcks {
-            outcomes,
-            redelivered,
-            updates: updates.into_iter().flatten().collect(),
-        })
+        let (mut updates, failed): (Vec<_>, Vec<_>) = updates.into_iter().flatten().unzip();
+        let is_too_large = !self.read_dead_letters(&mut updates, failed)?;
+        Ok(ValidatedAcks { outcomes, redelivered, updates, is_too_large })
+    }
+
+    /// Adds the `failed` messages of each update to it. Returns `false`, without loading the rest,
+    /// as soon as they are too large.
+    fn read_dead_letters(
+        &mut self,
+        updates: &mut [CursorUpdate],
+        failed: Vec<Vec<FailedMessage>>,
+    ) -> Plan<bool> {
+        let bytes_max = if updates.len() > 1 { ACK_DEAD_LETTER_BYTES_MAX } else { usize::MAX };
+        let loads_before = self.needs.loads.len();
+        let mut bytes = 0;
+        let mut result = Ok(true);
+        for (update, failures) in updates.iter_mut().zip(failed) {
+            for failure in failures {
+                match self.read_one(update.cursor.partition, failure.offset) {
+                    Ok(Some(record)) => {
+                        bytes += record.packed_bytes();
+                        update.dead_letters.push((failure, record));
+                    }
+                    Ok(None) => {}
+                    Err(Blocked) => result = Err(Blocked),
+                }
+                if bytes > bytes_max {
+                    self.needs.loads.truncate(loads_before);
+                    return Ok(false);
+                }
+            }
+        }
+        result
     }
 
     fn cursor_of_group(&mut self, partition_id: i64, group: &str) -> Plan<Option<CursorRef>> {
@@ -178,18 +210,55 @@ impl Planner<'_> {
         ids: impl Iterator<Item = &'i str>,
     ) -> Plan<HashMap<&'i [u8], Option<i64>>> {
         let mut offsets: HashMap<_, _> = ids.map(|id| (id.as_bytes(), None)).collect();
-        let mut unresolved = offsets.len();
-        let messages = self.read(cursor.partition, self.delivered_range(cursor), usize::MAX)?;
-        for (offset, id) in messages.transaction_ids() {
-            if let Some(slot @ None) = offsets.get_mut(id) {
-                *slot = Some(offset);
-                unresolved -= 1;
-            }
-            if unresolved == 0 {
-                break;
-            }
+        let partition_id = cursor.partition.id;
+        let delivered = self.delivered_range(cursor);
+        let cached = self.cache.partition(cursor.partition);
+        let retained =
+            delivered.start.max(cached.first_offset)..delivered.end.min(cached.next_offset);
+        let Some(start) = self.find_cached(partition_id, retained.clone(), &mut offsets) else {
+            return Ok(offsets);
+        };
+        let searched = self.scratch.searches.find_delivered(partition_id, delivered, &mut offsets);
+        if searched.is_err() && self.needs.prefetch.is_empty() {
+            let end = retained.end.min(start + PREFETCH_OFFSETS);
+            let read = SegmentRead { partition_id, start, required_end: start, end };
+            self.needs.prefetch.push(Load::Segments(read));
         }
-        Ok(offsets)
+        searched.map(|()| offsets)
+    }
+
+    /// Fills in `offsets` from the cached start of `range`. Returns the offset at which the search
+    /// stopped, unless it is complete.
+    fn find_cached(
+        &mut self,
+        partition_id: i64,
+        mut range: Range<i64>,
+        offsets: &mut HashMap<&[u8], Option<i64>>,
+    ) -> Option<i64> {
+        let mut unresolved = offsets.len();
+        while unresolved > 0 && !range.is_empty() {
+            let segment = self.cache.segment(partition_id, range.start);
+            let Some(segment) = segment.filter(|_| self.needs.examined_ids < EXAMINED_IDS_MAX)
+            else {
+                return Some(range.start);
+            };
+            let end = segment.range.end.min(range.end);
+            let stored = (segment.range.start..end).zip(transaction_ids(&segment.payload));
+            for (offset, id) in stored.skip((range.start - segment.range.start) as usize) {
+                if let Some(slot @ None) = offsets.get_mut(id) {
+                    *slot = Some(offset);
+                    unresolved -= 1;
+                }
+                if unresolved == 0 {
+                    break;
+                }
+            }
+            let examined = (end - range.start) as usize;
+            self.needs.examined_ids += examined;
+            self.batch.work += examined / IDS_PER_WORK;
+            range.start = end;
+        }
+        None
     }
 
     /// Finds a message that [`Self::find_delivered`] did not. Under a lease, a settled message takes

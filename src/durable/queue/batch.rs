@@ -25,6 +25,8 @@ const SEGMENT_BYTES: usize = 8_080;
 const BATCH_BYTES: usize = 4 << 20;
 /// ...or has examined this many messages and partitions. A single request is never split.
 const BATCH_WORK: usize = 8_192;
+/// Comparing this many ids counts as one unit of that work.
+pub(super) const IDS_PER_WORK: usize = 16;
 /// Maximum units of expiry work per batch, so that a mass expiry delays other requests only
 /// briefly. Each expired message or dead letter is one unit, and a large one is several.
 pub(super) const BATCH_EXPIRY_WORK: usize = 512;
@@ -59,6 +61,11 @@ pub(crate) struct PendingBatch {
 impl PendingBatch {
     pub(crate) fn is_full(&self) -> bool {
         self.bytes >= BATCH_BYTES || self.work >= BATCH_WORK
+    }
+
+    /// The batch's work, with its bytes converted to the same unit.
+    pub(crate) fn cost(&self) -> usize {
+        self.work + self.bytes / (BATCH_BYTES / BATCH_WORK)
     }
 
     /// Whether the batch has no capacity left to expire messages.

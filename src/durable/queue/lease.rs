@@ -4,13 +4,16 @@
 //! `engine::dispatch` calls [`Planner::extend`] for a client's request, and [`Planner::release`] if
 //! a pop's response could not be delivered. The changed cursors commit with the batch.
 
+use hashbrown::HashSet;
 use uuid::Uuid;
 
-use super::planner::{Plan, Planner, collect_all};
-use crate::cache::{CacheEntry, CursorRef, Load};
+use super::batch::IDS_PER_WORK;
+use super::planner::{Blocked, Plan, Planner, collect_all};
+use crate::cache::{CacheEntry, CursorRef, JOB_LOADS_MAX, Load};
 use crate::storage::lease_id::lease_scope;
-use crate::storage::{CursorState, LeasedCursor};
+use crate::storage::{CursorState, LeaseLookup, LeasedCursor};
 use crate::types::{Extend, Extended};
+use queen_types::TenantId;
 
 impl Planner<'_> {
     /// Extends a lease that has not expired. A lease is never shortened.
@@ -32,7 +35,7 @@ impl Planner<'_> {
 
     /// Undoes a pop whose response was not delivered. Only the broker requests this, for any tenant.
     pub(crate) fn release(&mut self, lease_id: Uuid) -> Plan<()> {
-        let candidates = self.lease_candidates(lease_id)?;
+        let candidates = self.lease_candidates(lease_id, None)?.to_vec();
         let owners =
             collect_all(candidates.iter().map(|one| self.partition_owner(one.partition_id)))?;
         self.tenant = owners.iter().flatten().next().map_or(self.tenant, |queue| queue.tenant);
@@ -54,18 +57,68 @@ impl Planner<'_> {
         Ok(cursors)
     }
 
-    /// The cursors on which the lease was taken. Some may no longer hold it.
-    fn lease_candidates(&mut self, lease_id: Uuid) -> Plan<Vec<LeasedCursor>> {
-        self.cache.usage.touch(CacheEntry::Lease(lease_id));
-        match self.cache.leases.get(&lease_id) {
-            Some(lease) => Ok(lease.cursors.clone()),
-            None if lease_scope(lease_id).is_none() => Ok(Vec::new()),
-            None => self.load(Load::Lease(lease_id)),
+    /// The index of the first lease that the tenant does not hold. Each lease is examined once, and
+    /// none after that one.
+    pub(crate) fn first_lost_lease(&mut self, lease_ids: &[Box<str>]) -> Plan<Option<usize>> {
+        self.batch.work += lease_ids.len() / IDS_PER_WORK;
+        let mut examined = HashSet::new();
+        let mut misses = 0;
+        for (index, text) in lease_ids.iter().enumerate() {
+            let lease_id = Uuid::try_parse(text).unwrap_or_default();
+            if !examined.insert(lease_id) {
+                continue;
+            }
+            match self.holds_lease(lease_id) {
+                Ok(true) => {}
+                Ok(false) if misses == 0 => return Ok(Some(index)),
+                Ok(false) => break,
+                Err(Blocked) => misses += 1,
+            }
+            if misses == JOB_LOADS_MAX {
+                break;
+            }
         }
+        if misses == 0 { Ok(None) } else { Err(Blocked) }
+    }
+
+    /// Whether the lease is live on any of the tenant's cursors.
+    fn holds_lease(&mut self, lease_id: Uuid) -> Plan<bool> {
+        let Some(&first) = self.lease_candidates(lease_id, Some(self.tenant))?.first() else {
+            return Ok(false);
+        };
+        let is_live = |planner: &Self, cursor: CursorRef| {
+            let state = planner.cache.cursor(cursor);
+            state.lease_id == Some(lease_id) && state.is_leased(planner.now_us)
+        };
+        // The first cursor usually decides, which saves looking up as many as 255 others.
+        let cursor = self.cursor_by_id(first.partition_id, first.group_id)?;
+        if cursor.is_some_and(|cursor| is_live(self, cursor)) {
+            return Ok(true);
+        }
+        let cursors = self.leased_cursors(lease_id)?;
+        Ok(cursors.into_iter().any(|cursor| is_live(self, cursor)))
+    }
+
+    /// The cursors on which the lease was taken. Some may no longer hold it, or belong to another
+    /// tenant.
+    fn lease_candidates(
+        &mut self,
+        lease_id: Uuid,
+        tenant: Option<TenantId>,
+    ) -> Plan<&[LeasedCursor]> {
+        if lease_scope(lease_id).is_none() {
+            return Ok(&[]);
+        }
+        self.cache.usage.touch(CacheEntry::Lease(lease_id));
+        let cached = self.cache.leases.get(&lease_id);
+        if cached.is_none_or(|lease| lease.unknown_to.is_some() && lease.unknown_to != tenant) {
+            return self.load(Load::Lease(LeaseLookup { lease_id, tenant }));
+        }
+        Ok(&self.cache.leases[&lease_id].cursors)
     }
 
     fn leased_cursors(&mut self, lease_id: Uuid) -> Plan<Vec<CursorRef>> {
-        let candidates = self.lease_candidates(lease_id)?;
+        let candidates = self.lease_candidates(lease_id, Some(self.tenant))?.to_vec();
         let cursors = collect_all(
             candidates.iter().map(|one| self.cursor_by_id(one.partition_id, one.group_id)),
         )?;

@@ -38,6 +38,8 @@ pub struct DurableSettings {
     /// commit cannot be undone.
     pub responses: BufferBudget,
     pub cache: CacheLimits,
+    /// Whether clients identify their tenant, so that shared limits must be divided fairly.
+    pub has_tenancy: bool,
     /// Limits on KV and timers.
     pub state: StateLimits,
     /// Minimum interval between scans for due timers.
@@ -61,6 +63,8 @@ pub(crate) struct Needs {
     pub(crate) loads: Vec<Load>,
     /// The number of cursors requested by those `loads` that cover all groups of a partition.
     pub(crate) cursors: usize,
+    /// The number of delivered messages that acks have examined in the cache.
+    pub(crate) examined_ids: usize,
     /// Loads that later requests will probably need. The request does not wait for them.
     pub(crate) prefetch: Vec<Load>,
     /// A task, and the tenant that its scope belongs to.
@@ -143,8 +147,10 @@ impl Planner<'_> {
 
     /// Looks up a queue by name. One that does not exist has a cache entry without a row.
     pub(crate) fn queue(&mut self, name: &str) -> Plan<QueueKey> {
-        self.wait_for(self.locks.queue_holder(self.tenant, name))?;
+        let unlocked = self.wait_for(self.locks.queue_holder(self.tenant, name));
+        unlocked.inspect_err(|Blocked| self.batch.work += 1)?;
         let Some(key) = self.cache.find_queue(self.tenant, name) else {
+            self.batch.work += 1;
             return self.load(Load::Queue(QueueName { tenant: self.tenant, name: name.into() }));
         };
         self.cache.usage.touch(CacheEntry::Queue(key));
@@ -242,7 +248,7 @@ impl Planner<'_> {
         self.cache.usage.touch(CacheEntry::PartitionOwner { partition_id: id });
         match self.cache.partition_owners.get(&id) {
             Some(owner) => Ok(owner.clone()),
-            None => self.load(Load::PartitionOwner(id)),
+            None => self.load(Load::PartitionOwner(self.tenant, id)),
         }
     }
 

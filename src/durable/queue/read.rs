@@ -37,7 +37,7 @@ impl Messages {
     }
 
     /// The transaction ids with their offsets. Much faster than [`Self::records`].
-    pub(super) fn transaction_ids(&self) -> impl Iterator<Item = (i64, &[u8])> {
+    fn transaction_ids(&self) -> impl Iterator<Item = (i64, &[u8])> {
         self.slices.iter().flat_map(|slice| {
             let stored = (slice.base_offset..slice.to).zip(transaction_ids(&slice.segment));
             stored.skip((slice.from - slice.base_offset) as usize)

@@ -1,4 +1,4 @@
-//! Finds a message by transaction id, for deduplication and for late acks.
+//! Finds a message by transaction id, for deduplication and for acks.
 //!
 //! The partition's dedup index, an in-memory index of id hashes, narrows the search to a few short
 //! offset ranges, usually none. Cached ranges are checked at once. A worker searches the others,
@@ -8,6 +8,7 @@
 //! `push` and `ack` call [`Planner::find_message`] during validation. If a worker is needed, the
 //! scheduler runs all of the request's searches as one task, then plans the request again.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -33,6 +34,12 @@ pub(crate) enum SearchExtent {
     Before(i64),
     /// All messages at or after this offset.
     From(i64),
+    /// The messages that await an ack. Unlike the others, this search finds the oldest match: a
+    /// lease from version 0.1 can repeat an id, and an ack settles all earlier messages.
+    Delivered {
+        start: i64,
+        end: i64,
+    },
 }
 
 impl SearchExtent {
@@ -41,7 +48,12 @@ impl SearchExtent {
             SearchExtent::DedupWindow => 0..i64::MAX,
             SearchExtent::Before(end) => 0..end,
             SearchExtent::From(start) => start..i64::MAX,
+            SearchExtent::Delivered { start, end } => start..end,
         }
+    }
+
+    fn finds_oldest(self) -> bool {
+        matches!(self, SearchExtent::Delivered { .. })
     }
 }
 
@@ -63,7 +75,7 @@ impl FoundMessage {
         }
     }
 
-    /// Finds the newest message with this id in the part of a segment that is within `extent`.
+    /// Finds a message with this id in the part of a segment that is within `extent`.
     fn in_segment(
         segment: &Segment,
         transaction_id: &[u8],
@@ -71,8 +83,9 @@ impl FoundMessage {
     ) -> Option<FoundMessage> {
         let offsets = extent.offsets();
         let ids = segment.range.clone().zip(transaction_ids(&segment.payload));
-        let (offset, _) =
-            ids.filter(|(offset, id)| *id == transaction_id && offsets.contains(offset)).last()?;
+        let mut found =
+            ids.filter(|(offset, id)| *id == transaction_id && offsets.contains(offset));
+        let (offset, _) = if extent.finds_oldest() { found.next() } else { found.last() }?;
         let index = (offset - segment.range.start) as usize;
         let record = records_from(&segment.payload, index).next()?;
         Some(FoundMessage::new(offset, &record))
@@ -133,7 +146,7 @@ impl Planner<'_> {
         let since_us = match extent {
             SearchExtent::DedupWindow if window_us == 0 => return Ok(None),
             SearchExtent::DedupWindow => accepted_us - window_us,
-            SearchExtent::Before(_) | SearchExtent::From(_) => i64::MIN,
+            _ => i64::MIN,
         };
         let cached = self.cache.partition(partition);
         let mut start = cached.first_offset.max(extent.offsets().start);
@@ -224,6 +237,31 @@ impl Planner<'_> {
 }
 
 impl Searches {
+    /// Fills in the missing `offsets` from a worker's search of the `delivered` messages, or
+    /// requests that search. The worker caches nothing, so the size of the messages is irrelevant.
+    pub(super) fn find_delivered(
+        &mut self,
+        partition_id: i64,
+        delivered: Range<i64>,
+        offsets: &mut HashMap<&[u8], Option<i64>>,
+    ) -> Plan<()> {
+        let extent = SearchExtent::Delivered { start: delivered.start, end: delivered.end };
+        let mut result = Ok(());
+        for (&id, offset) in offsets.iter_mut().filter(|(_, offset)| offset.is_none()) {
+            if let Some(searched) = self.results.get(&(partition_id, extent, id.into())) {
+                *offset = searched.found.map(|found| found.offset);
+                continue;
+            }
+            let search = self.requested.entry((partition_id, extent)).or_insert_with(|| {
+                let ranges = vec![delivered.clone()];
+                PartitionSearch { since_us: i64::MIN, ranges, ..PartitionSearch::default() }
+            });
+            search.add_id(hash_of(id), id);
+            result = Err(Blocked);
+        }
+        result
+    }
+
     /// Records that an id is not a duplicate of any message before `offset`.
     pub(crate) fn assume_absent(&mut self, partition_id: i64, transaction_id: &[u8], offset: i64) {
         let key = (partition_id, SearchExtent::DedupWindow, transaction_id.into());
@@ -254,10 +292,14 @@ impl Searches {
     }
 
     fn store_results(&mut self, searches: Vec<KeyedSearch>) {
-        for ((partition_id, extent), search) in searches {
+        for ((partition_id, extent), mut search) in searches {
+            // The last result for an id replaces the others.
+            if extent.finds_oldest() {
+                search.found.sort_by_key(|(_, message)| Reverse(message.offset));
+            }
             let found = search.found.into_iter().map(|(id, found)| (id, Some(found)));
             let missing = search.ids.into_values().flatten().map(|id| (id, None));
-            for (id, found) in found.chain(missing) {
+            for (id, found) in missing.chain(found) {
                 let result = SearchResult { searched_to: search.searched_to, found };
                 self.results.insert((partition_id, extent, id), result);
             }
@@ -314,7 +356,7 @@ fn compare_matches(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Resul
     if reads.is_empty() {
         return Ok(false);
     }
-    for (load, index) in store.read_segments(&reads)?.into_iter().zip(owners) {
+    for (load, index) in store.read_headers(&reads)?.into_iter().zip(owners) {
         let ((_, extent), PartitionSearch { ids, matches, found, .. }) = &mut searches[index];
         matches.retain(|&(offset, hash)| {
             let position = load.segments.partition_point(|one| one.range.end <= offset);
@@ -330,7 +372,10 @@ fn compare_matches(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Resul
         });
     }
     // Segments may arrive in any order, so an id is settled only once its page is compared.
-    for (_, search) in searches.iter_mut().filter(|(_, search)| search.matches.is_empty()) {
+    for ((_, extent), search) in searches {
+        if !search.matches.is_empty() || extent.finds_oldest() {
+            continue;
+        }
         search.found.sort_by_key(|(_, message)| message.offset);
         for (id, _) in &search.found {
             let hash = hash_of(id);

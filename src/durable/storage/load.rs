@@ -8,6 +8,7 @@
 //! results. The retention thread uses them too.
 
 use bytes::Bytes;
+use hashbrown::HashMap;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
@@ -15,7 +16,7 @@ use super::connection::LOAD_TIMEOUT_MS;
 use super::expiry::{ExpiredOffsets, ExpiryCheck, expired_counts_of};
 use super::lease_id::lease_scope;
 use super::*;
-use crate::types::{DueKind, Replay, SpoolReplayResult};
+use crate::types::{DueKind, HEADER_BYTES, Replay, SpoolReplayResult, segment_of_header};
 use queen_postgres::DbError;
 use queen_types::TenantId;
 use queen_types::limits::SPOOL_POSITIONS_MAX;
@@ -63,6 +64,38 @@ impl Storage {
             by_key[row.try_get::<_, i64>(0)? as usize - 1].push(row);
         }
         keys.iter().zip(by_key).map(|(key, rows)| convert(key, rows)).collect()
+    }
+
+    fn load_segments(
+        &mut self,
+        reads: &[SegmentRead],
+        message_bytes_max: Option<i32>,
+    ) -> Result<Vec<SegmentLoad>, DbError> {
+        let params: Params<'_> = &[
+            &column(reads, |read| read.partition_id),
+            &column(reads, |read| read.start),
+            &column(reads, |read| read.required_end),
+            &column(reads, |read| read.end),
+            &READ_BYTES_MAX,
+            &READ_SMALL_BYTES,
+            &message_bytes_max,
+        ];
+        self.bulk(include_str!("sql/load/segments.sql"), reads, params, |read, rows| {
+            let first_offset: Option<i64> = rows[0].try_get("first_offset")?;
+            let mut segments = Vec::with_capacity(rows.len());
+            for row in rows {
+                if let Some(start) = row.try_get::<_, Option<i64>>("base_offset")? {
+                    let end = start.saturating_add(row.try_get::<_, i32>("count")?.into());
+                    let payload: Option<&[u8]> = row.try_get("payload")?;
+                    let is_truncated: bool = row.try_get("is_truncated")?;
+                    let convert =
+                        if is_truncated { segment_of_header } else { Bytes::copy_from_slice };
+                    segments.push((start..end, payload.map(convert)));
+                }
+            }
+            segments.sort_by_key(|(range, _)| range.start);
+            Ok(SegmentLoad::new(read, first_offset.unwrap_or(0), segments))
+        })
     }
 }
 
@@ -204,27 +237,11 @@ impl Store for Storage {
     }
 
     fn read_segments(&mut self, reads: &[SegmentRead]) -> Result<Vec<SegmentLoad>, DbError> {
-        let params: Params<'_> = &[
-            &column(reads, |read| read.partition_id),
-            &column(reads, |read| read.start),
-            &column(reads, |read| read.required_end),
-            &column(reads, |read| read.end),
-            &READ_BYTES_MAX,
-            &READ_SMALL_BYTES,
-        ];
-        self.bulk(include_str!("sql/load/segments.sql"), reads, params, |read, rows| {
-            let first_offset: Option<i64> = rows[0].try_get("first_offset")?;
-            let mut segments = Vec::with_capacity(rows.len());
-            for row in rows {
-                if let Some(start) = row.try_get::<_, Option<i64>>("base_offset")? {
-                    let end = start.saturating_add(row.try_get::<_, i32>("count")?.into());
-                    let payload: Option<&[u8]> = row.try_get("payload")?;
-                    segments.push((start..end, payload.map(Bytes::copy_from_slice)));
-                }
-            }
-            segments.sort_by_key(|(range, _)| range.start);
-            Ok(SegmentLoad::new(read, first_offset.unwrap_or(0), segments))
-        })
+        self.load_segments(reads, None)
+    }
+
+    fn read_headers(&mut self, reads: &[SegmentRead]) -> Result<Vec<SegmentLoad>, DbError> {
+        self.load_segments(reads, Some(HEADER_BYTES as i32))
     }
 
     fn read_hashes(&mut self, ranges: &[OffsetRange]) -> Result<Vec<Vec<HashRow>>, DbError> {
@@ -282,17 +299,20 @@ impl Store for Storage {
         })
     }
 
-    fn find_lease(&mut self, lease_id: Uuid) -> Result<Vec<LeasedCursor>, DbError> {
-        let Some(origin) = lease_scope(lease_id) else {
-            return Ok(Vec::new());
-        };
-        let params: Params<'_> = &[&lease_id, &origin.group_id, &origin.is_multi_queue];
-        let rows = self.read(include_str!("sql/load/lease.sql"), params)?;
-        rows.iter()
-            .map(|row| {
-                Ok(LeasedCursor { partition_id: row.try_get(0)?, group_id: row.try_get(1)? })
-            })
-            .collect()
+    fn find_leases(&mut self, keys: &[LeaseLookup]) -> Result<Vec<Vec<LeasedCursor>>, DbError> {
+        let scopes = column(keys, |key| lease_scope(key.lease_id));
+        let params: Params<'_> = &[
+            &column(keys, |key| key.lease_id),
+            &column(&scopes, |scope| scope.map(|scope| scope.group_id)),
+            &column(&scopes, |scope| scope.map(|scope| scope.is_multi_queue)),
+            &column(keys, |key| key.tenant.map(|tenant| tenant.as_uuid())),
+        ];
+        let mut leases: HashMap<Uuid, Vec<LeasedCursor>> = HashMap::new();
+        for row in self.read(include_str!("sql/load/lease.sql"), params)? {
+            let cursor = LeasedCursor { partition_id: row.try_get(1)?, group_id: row.try_get(2)? };
+            leases.entry(row.try_get::<_, Uuid>(0)?).or_default().push(cursor);
+        }
+        Ok(column(keys, |key| leases.get(&key.lease_id).cloned().unwrap_or_default()))
     }
 
     fn find_dead_letters(

@@ -30,9 +30,9 @@ pub(crate) use self::expiry::expired_counts_of;
 pub use self::expiry::{CheckScan, CheckSubject, ExpiredOffsets, ExpiryCheck, PartitionExpiry};
 pub use self::rows::{
     BacklogPage, BacklogScan, CursorRead, CursorState, DiscoveryLoad, DiscoveryRow, HashRow,
-    LeasedCursor, NewDeadLetter, NewGroup, NewPartition, NewSegment, OffsetRange, PartitionLookup,
-    PartitionRow, QueueLoad, QueueName, QueueRow, Segment, SegmentContent, SegmentLoad,
-    SegmentRead, Selector, StreamKey, WriteSet,
+    LeaseLookup, LeasedCursor, NewDeadLetter, NewGroup, NewPartition, NewSegment, OffsetRange,
+    PartitionLookup, PartitionRow, QueueLoad, QueueName, QueueRow, Segment, SegmentContent,
+    SegmentLoad, SegmentRead, Selector, StreamKey, WriteSet,
 };
 pub(crate) use self::rows::{NO_GROUP_ID, hash_of};
 pub(crate) use self::state::kv_row_of;

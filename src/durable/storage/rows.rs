@@ -214,6 +214,14 @@ impl CursorState {
     }
 }
 
+/// A search for the cursors that hold a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct LeaseLookup {
+    pub lease_id: Uuid,
+    /// Other tenants' groups are not read. `None` for an id that does not come from a client.
+    pub tenant: Option<TenantId>,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeasedCursor {
     pub partition_id: i64,

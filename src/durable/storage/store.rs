@@ -6,9 +6,9 @@ use uuid::Uuid;
 
 use super::{
     BacklogPage, BacklogScan, CheckScan, CursorRead, CursorState, DeadLetterPage, DiscoveryLoad,
-    DuePage, DueScan, ExpiryCheck, HashRow, LeasedCursor, NewGroup, OffsetRange, PartitionLookup,
-    PartitionRow, QueueLoad, QueueName, SegmentLoad, SegmentRead, Selector, StateKey, StateRow,
-    Timer,
+    DuePage, DueScan, ExpiryCheck, HashRow, LeaseLookup, LeasedCursor, NewGroup, OffsetRange,
+    PartitionLookup, PartitionRow, QueueLoad, QueueName, SegmentLoad, SegmentRead, Selector,
+    StateKey, StateRow, Timer,
 };
 use crate::types::{DueKind, Replay};
 use queen_postgres::DbError;
@@ -46,6 +46,9 @@ pub trait Store {
     /// Returns a bounded number of bytes, but at least one required segment.
     fn read_segments(&mut self, reads: &[SegmentRead]) -> Result<Vec<SegmentLoad>, DbError>;
 
+    /// Like [`Store::read_segments`], but truncates large payloads. The result must not be cached.
+    fn read_headers(&mut self, reads: &[SegmentRead]) -> Result<Vec<SegmentLoad>, DbError>;
+
     /// Returns the transaction id hashes of the segments that overlap each range, in offset order.
     fn read_hashes(&mut self, ranges: &[OffsetRange]) -> Result<Vec<Vec<HashRow>>, DbError>;
 
@@ -56,7 +59,8 @@ pub trait Store {
 
     fn load_discovery(&mut self, selector: &Selector) -> Result<DiscoveryLoad, DbError>;
 
-    fn find_lease(&mut self, lease_id: Uuid) -> Result<Vec<LeasedCursor>, DbError>;
+    /// Reads the cursors of each group at most once, however many of the leases name it.
+    fn find_leases(&mut self, keys: &[LeaseLookup]) -> Result<Vec<Vec<LeasedCursor>>, DbError>;
 
     fn find_dead_letters(
         &mut self,

@@ -234,6 +234,9 @@ impl<'a> Operation<'a> {
 }
 
 pub const DOC: Doc = Doc::new(Tag::Durable, "Run a transaction")
+    .bounds("At most 10,000 messages and acks, with the limits of pushes, acks, KV and timers. Each of up to \
+        10,000 required leases is checked once; uncached ones are found 1,024 per pass over \
+        the tenant's own groups.")
     .note("Needs read-write access, unless it only schedules timers, with or without pushes.")
     .body::<TransactionBody<'_>>()
     .returns::<TransactionResponse<'_>>();

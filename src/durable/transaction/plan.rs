@@ -7,7 +7,7 @@
 
 use crate::kv::plan::ValidatedKv;
 use crate::queue::ack::{CursorUpdate, ValidatedAcks};
-use crate::queue::planner::{Plan, Planner, collect_all};
+use crate::queue::planner::{Plan, Planner};
 use crate::queue::push::{Duplicate, PushKey, ValidatedPush};
 use crate::timers::plan::ValidatedTimers;
 use crate::types::{
@@ -65,7 +65,7 @@ impl Planner<'_> {
             }
         }
         let tenant = self.tenant;
-        let leases = collect_all(required_leases.iter().map(|id| self.live_lease(id)));
+        let lost_lease = self.first_lost_lease(required_leases);
         let kv = self.validate_kv(kv);
         let timers = self.validate_timers(timers);
         let keys = items.iter().map(|item| PushKey::of(tenant, item));
@@ -77,14 +77,14 @@ impl Planner<'_> {
             Ok(pushes)
         });
         let acks = self.validate_acks(&acks, required_leases);
-        let leases = leases?;
+        let lost_lease = lost_lease?;
         let acks = acks?;
         let kv = kv?;
         let timers = timers?;
         let pushes = pushes?;
         self.finish_validation()?;
 
-        if let Some(index) = leases.iter().position(Vec::is_empty) {
+        if let Some(index) = lost_lease {
             let lease_id = required_leases[index].clone();
             return Ok(Err(RollbackReason::Lease { lease_id }));
         }

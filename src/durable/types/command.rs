@@ -78,6 +78,36 @@ impl Command {
         }
     }
 
+    /// Approximate memory of the decoded pushes and acks, apart from payloads. It can be many times
+    /// the size of the request, which may omit ids and name a consumer group only once.
+    pub(crate) fn item_bytes(&self) -> usize {
+        let of_push = |item: &PushItem| {
+            size_of::<PushItem>()
+                + item.queue.len()
+                + item.partition.len()
+                + item.transaction_id.len()
+        };
+        let of_ack = |ack: &Ack| {
+            let optional = [&ack.lease_id, &ack.error].into_iter().flatten().map(|text| text.len());
+            size_of::<Ack>() + ack.group.len() + ack.transaction_id.len() + optional.sum::<usize>()
+        };
+        let of_transaction = |transaction: &Transaction| {
+            let operations = transaction.operations.iter().map(|operation| match operation {
+                TransactionOp::Push(item) => of_push(item),
+                TransactionOp::Ack(ack) => of_ack(ack),
+            });
+            let leases = transaction.required_leases.iter().map(|id| size_of_val(id) + id.len());
+            operations.chain(leases).sum::<usize>()
+        };
+        match self {
+            Command::Push(items) => items.iter().map(of_push).sum(),
+            Command::Ack(acks) => acks.iter().map(of_ack).sum(),
+            Command::Transaction(transaction) => of_transaction(transaction),
+            Command::Cycle(cycle) => of_transaction(&cycle.transaction),
+            _ => 0,
+        }
+    }
+
     /// Whether the command appends messages.
     pub fn pushes(&self) -> bool {
         let is_push = |operation: &TransactionOp| matches!(operation, TransactionOp::Push(_));

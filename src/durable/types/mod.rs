@@ -34,8 +34,10 @@ pub use reply::{
     AckError, AckOutcome, Configured, Extended, PartitionClaim, Popped, PushOutcome, PushStatus,
     Reply, RollbackReason, SegmentSlice, TransactionOpResult, TransactionOutcome,
 };
+pub(crate) use segment::{
+    HEADER_BYTES, is_intact, is_intact_plaintext, records_from, segment_of_header,
+};
 pub use segment::{Record, SegmentWriter, records, transaction_ids};
-pub(crate) use segment::{is_intact, is_intact_plaintext, records_from};
 pub use stream::{
     ClaimOutcome, ClaimResult, ClaimStatus, CommittedCycle, Cycle, CycleError, CycleLease,
     CycleOutcome, StreamClaim, StreamValue,

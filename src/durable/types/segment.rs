@@ -19,6 +19,10 @@ const HAS_PRODUCER: u8 = 2;
 const IS_ENCRYPTED: u8 = 4;
 const HAS_LIFETIME: u8 = 8;
 
+/// A prefix of this length has all of a message except the end of its payload. The fields before
+/// the payload take less than 10 KiB, most of it for the longest path.
+pub(crate) const HEADER_BYTES: usize = 16 << 10;
+
 /// One stored message. Its `Bytes` fields share the segment's buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
@@ -153,6 +157,12 @@ pub fn transaction_ids(mut segment: &[u8]) -> impl Iterator<Item = &[u8]> {
         let id_length = rest.try_get_u16_le().ok()?;
         rest.get(..usize::from(id_length))
     })
+}
+
+/// Turns the first [`HEADER_BYTES`] of a longer segment of one message into a well-formed segment.
+pub(crate) fn segment_of_header(header: &[u8]) -> Bytes {
+    let rest = &header[4..HEADER_BYTES];
+    [&(rest.len() as u32).to_le_bytes()[..], rest].concat().into()
 }
 
 /// Whether `segment` consists of exactly `count` well-formed records.

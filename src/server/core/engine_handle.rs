@@ -8,7 +8,7 @@ use crossbeam_channel::{Sender, TrySendError};
 
 use crate::Status;
 use queen_catalog::{CatalogOp, CatalogRequest};
-use queen_durable::engine::EngineRequest;
+use queen_durable::engine::{EngineRequest, InboxLimits};
 use queen_durable::types::Command as DurableCommand;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::{Command, Tier};
@@ -23,6 +23,7 @@ const INBOX_FULL: RequestError = RequestError::Overloaded {
 pub struct EngineHandle {
     /// Indexed by log group.
     inboxes: Vec<Sender<EngineRequest>>,
+    limits: InboxLimits,
     catalog: Sender<CatalogRequest>,
     status: Arc<Status>,
 }
@@ -33,7 +34,12 @@ impl EngineHandle {
         catalog: Sender<CatalogRequest>,
         status: Arc<Status>,
     ) -> EngineHandle {
-        EngineHandle { inboxes, catalog, status }
+        EngineHandle { limits: InboxLimits::new(inboxes.len(), false), inboxes, catalog, status }
+    }
+
+    /// Replaces the default limits, which are those without tenancy.
+    pub(crate) fn with_limits(self, limits: InboxLimits) -> EngineHandle {
+        EngineHandle { limits, ..self }
     }
 
     /// Whether the catalog must commit `command` before a shard applies it.
@@ -72,15 +78,17 @@ impl EngineHandle {
         self.status.log_groups().of(tenant)
     }
 
-    /// Queues a durable command. Fails if the engine's inbox is full.
+    /// Queues a durable command. Fails if the engine's inbox, or the tenant's share of it, is full.
     pub(crate) fn send(
         &self,
         request_id: RequestId,
         tenant: TenantId,
         command: DurableCommand,
     ) -> Result<(), RequestError> {
-        match self.try_send(self.log_group(tenant), EngineRequest::new(request_id, tenant, command))
-        {
+        let request = EngineRequest::new(request_id, tenant, command);
+        let log_group = self.log_group(tenant);
+        let request = self.limits.admit(log_group, request).ok_or(INBOX_FULL)?;
+        match self.try_send(log_group, request) {
             None => Ok(()),
             Some(_) => Err(INBOX_FULL),
         }

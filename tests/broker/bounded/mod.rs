@@ -1,6 +1,7 @@
 //! No request can exhaust the broker, and no tenant can take all of a shared resource.
 
 mod connections;
+mod engine;
 mod ephemeral;
 mod queries;
 mod state;

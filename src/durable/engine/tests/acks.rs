@@ -84,6 +84,19 @@ fn ack_does_not_name_an_expired_message_with_the_same_id() {
 }
 
 #[test]
+fn ack_names_the_oldest_message_if_an_old_lease_repeats_an_id() {
+    warm_and_cold(|engine| {
+        push_repeats(engine, "a b a");
+        engine.push("a");
+        let first = engine.pop(pop("q")).remove(0);
+        engine.store.cursors.values_mut().for_each(|cursor| cursor.batch_end = 4);
+        engine.restart();
+        assert_eq!(engine.ack(first.ack()).error, None);
+        assert!(engine.store.cursors.values().all(|cursor| cursor.committed == 1));
+    });
+}
+
+#[test]
 fn conflating_lease_covers_only_the_delivered_message() {
     warm_and_cold(|engine| {
         push_repeats(engine, "b a a b");

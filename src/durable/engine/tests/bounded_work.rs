@@ -3,7 +3,9 @@
 use super::failures::Lock;
 use super::*;
 use crate::admin::Scope;
-use crate::cache::JOB_CURSORS_MAX;
+use crate::cache::{JOB_CURSORS_MAX, Signal};
+use crate::engine::waiters::Waiters;
+use crate::storage::{QueueName, Segment, SegmentContent};
 
 const LARGE: usize = 100_000;
 
@@ -128,6 +130,99 @@ fn pops_are_capped_in_bytes() {
             assert!(engine.store.bytes_read < 24 << 20, "{}", engine.store.bytes_read);
         }
     }
+}
+
+/// Leases one message of 4 MiB in each partition, and empties the cache.
+fn lease_large_messages(partitions: usize) -> (Harness, Vec<Message>) {
+    let mut engine = Harness::new(0);
+    engine.fill(partitions, |n| format!("{n}/x"));
+    let leased = engine.pop(pop("q"));
+    let large = Record { payload: vec![b'1'; 4 << 20].into(), ..leased[0].record.clone() };
+    let segment = SegmentWriter::pack(&[large]);
+    engine.store.segments.values_mut().for_each(|row| row.payload = segment.clone());
+    engine.restart();
+    (engine, leased)
+}
+
+fn reject(message: &Message) -> Ack {
+    Ack { status: AckStatus::DeadLetter, ..message.ack() }
+}
+
+#[test]
+fn acks_and_duplicates_do_not_read_large_payloads() {
+    let (mut engine, leased) = lease_large_messages(100);
+    let Ok(Reply::Acked(outcomes)) =
+        engine.call(Command::Ack(leased.iter().map(Message::ack).collect()))
+    else {
+        panic!("expected ack outcomes")
+    };
+    assert!(outcomes.iter().all(|outcome| outcome.lease_released));
+    assert_eq!(engine.push("7/x"), [duplicate(0)]);
+    assert!(engine.store.bytes_read < 2 << 20, "{}", engine.store.bytes_read);
+}
+
+#[test]
+fn excess_dead_letters_are_not_loaded() {
+    let (mut engine, leased) = lease_large_messages(100);
+    let result = engine.call(Command::Ack(leased.iter().map(reject).collect()));
+    assert!(matches!(result, Err(RequestError::DeadLettersTooLarge)));
+    assert!(engine.store.bytes_read < 160 << 20, "{}", engine.store.bytes_read);
+    assert!(engine.store.dead_letters.is_empty());
+}
+
+#[test]
+fn blocked_requests_pin_a_bounded_amount() {
+    let (mut engine, leased) = lease_large_messages(30);
+    engine.settings.cache.metadata_bytes = AMPLE_BYTES;
+    engine.restart();
+    let unknown = |message: &Message| Ack { transaction_id: "unknown".into(), ..message.ack() };
+    engine.start(Command::Ack(leased.iter().map(unknown).collect()));
+    engine.submit(Command::admin(Lock(Scope::Queue("locked".into()))));
+    engine.run_batch();
+    let admin = std::mem::take(&mut engine.jobs);
+    for message in &leased {
+        // This caches the message, which the transaction reads before it waits for the lock.
+        let segment = &engine.store.segments[&(message.partition_id, 0)];
+        let payload = segment.payload.clone();
+        let segment = Segment { range: 0..1, payload, content: SegmentContent::Plaintext };
+        engine.scheduler.cache.insert_segment(message.partition_id, segment);
+        let operations =
+            vec![TransactionOp::Ack(reject(message)), TransactionOp::Push(item("locked/p/1"))];
+        engine.start(Command::Transaction(Transaction { operations, ..Transaction::default() }));
+    }
+    let bytes = engine.scheduler.cache.usage.bytes();
+    assert!((16 << 20..40 << 20).contains(&bytes), "{bytes}");
+    engine.jobs = admin;
+    engine.run();
+    assert_eq!(engine.scheduler.abort(&DbError::Fenced).len(), 0, "a request is stuck");
+}
+
+#[test]
+fn repeated_required_lease_is_checked_once() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.fill(100, |n| format!("{n}/x"));
+    let lease_id = engine.pop(pop("q"))[0].lease_id.unwrap();
+    let required_leases = vec![lease_id.to_string().into(); 10_000];
+    let work_before = engine.work;
+    let reply = engine
+        .call(Command::Transaction(Transaction { required_leases, ..Transaction::default() }));
+    assert!(matches!(reply, Ok(Reply::Transaction(outcome)) if outcome.result.is_ok()));
+    assert!(engine.work - work_before < 1_000, "{}", engine.work - work_before);
+}
+
+#[test]
+fn push_to_many_partitions_visits_each_waiting_group_once() {
+    let mut waiters = Waiters::default();
+    for group in 0..100 {
+        waiters.insert(group, TenantId::DEFAULT, &of_group(group));
+    }
+    let queue = QueueName { tenant: TenantId::DEFAULT, name: "q".into() };
+    let signals = (0..100).map(|n: u32| Signal::Queue {
+        queue: queue.clone(),
+        partition: Some(n.to_string().into()),
+        group: None,
+    });
+    assert_eq!(waiters.matching(signals), Vec::from_iter(0..100));
 }
 
 #[test]

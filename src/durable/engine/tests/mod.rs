@@ -9,6 +9,7 @@ mod simulation;
 mod spool;
 mod state;
 mod store;
+mod tenants;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -67,6 +68,7 @@ impl Harness {
             default_start: StartPosition::All,
             pop_max_bytes: 16 << 20,
             responses: Default::default(),
+            has_tenancy: false,
             state: Default::default(),
             timer_tick_us: 50_000,
             ttl_tick_us: 100_000,

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use super::failures::{Lock, lock_queue, statement_error};
 use super::*;
 use crate::admin::Scope;
+use crate::engine::shares::PinBudget;
 
 #[derive(Default)]
 struct Model {
@@ -64,8 +65,9 @@ impl Model {
     }
 }
 
-fn simulate(cache_bytes: usize, actions: &[(u8, usize)]) {
+fn simulate(cache_bytes: usize, pinned_bytes: usize, actions: &[(u8, usize)]) {
     let mut engine = Harness::new(cache_bytes);
+    engine.scheduler.pin_budget = PinBudget::new(pinned_bytes, false);
     let mut model = Model::default();
     let mut delayed = Vec::new();
     let path = |n: usize| format!("ns.{}/{}/{}", n % 2, n / 2 % 3, n / 6 % 12);
@@ -123,8 +125,9 @@ proptest! {
     #[test]
     fn every_interleaving_is_lossless_and_ordered(
         cache_bytes in prop::sample::select(&[0, 2_500, 5_000, AMPLE_BYTES][..]),
+        pinned_bytes in prop::sample::select(&[0, 5_000, AMPLE_BYTES][..]),
         actions in prop::collection::vec((0..22_u8, 0..5_184_usize), 0..500),
     ) {
-        simulate(cache_bytes, &actions);
+        simulate(cache_bytes, pinned_bytes, &actions);
     }
 }

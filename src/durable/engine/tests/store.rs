@@ -7,7 +7,7 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 use crate::storage::*;
-use crate::types::{DueKind, KvRow, Replay, StartPosition};
+use crate::types::{DueKind, HEADER_BYTES, KvRow, Replay, StartPosition, segment_of_header};
 use queen_postgres::DbError;
 use queen_types::TenantId;
 
@@ -295,6 +295,23 @@ impl Store for MemoryStore {
         loads
     }
 
+    fn read_headers(&mut self, reads: &[SegmentRead]) -> DbResult<Vec<SegmentLoad>> {
+        let mut bytes = 0;
+        let loads = self.each(reads, |store, read| {
+            let rows = store.overlapping(read.partition_id, read.start, read.end).map(|row| {
+                let is_large = row.payload.len() > HEADER_BYTES;
+                let payload =
+                    if is_large { segment_of_header(&row.payload) } else { row.payload.clone() };
+                bytes += payload.len();
+                (row.base_offset..end_of(row), Some(payload))
+            });
+            let first_offset = store.partition(read.partition_id).unwrap().first_offset;
+            SegmentLoad::new(read, first_offset, rows.collect())
+        });
+        self.bytes_read += bytes;
+        loads
+    }
+
     fn read_hashes(&mut self, ranges: &[OffsetRange]) -> DbResult<Vec<Vec<HashRow>>> {
         assert!(
             ranges.iter().map(|range| range.end - range.start).sum::<i64>() <= READ_OFFSETS_MAX
@@ -356,11 +373,18 @@ impl Store for MemoryStore {
         })
     }
 
-    fn find_lease(&mut self, lease_id: Uuid) -> DbResult<Vec<LeasedCursor>> {
-        let leased = self.cursors.iter().filter(|(_, state)| state.lease_id == Some(lease_id));
-        Ok(leased
-            .map(|(&(partition_id, group_id), _)| LeasedCursor { partition_id, group_id })
-            .collect())
+    fn find_leases(&mut self, keys: &[LeaseLookup]) -> DbResult<Vec<Vec<LeasedCursor>>> {
+        self.each(keys, |store, key| {
+            let is_visible = |group_id| {
+                let owner = store.groups.get(&group_id).map(|group| group.queue.tenant);
+                key.tenant.is_none() || key.tenant == owner
+            };
+            let leased = store.cursors.iter().filter(|(_, one)| one.lease_id == Some(key.lease_id));
+            leased
+                .map(|(&(partition_id, group_id), _)| LeasedCursor { partition_id, group_id })
+                .filter(|cursor| is_visible(cursor.group_id))
+                .collect()
+        })
     }
 
     fn find_dead_letters(&mut self, _: TenantId, replay: &Replay) -> DbResult<DeadLetterPage> {

@@ -96,9 +96,17 @@ impl AdminOp for DeleteGroup {
 }
 
 pub const EVERYWHERE: Doc = Doc::new(Tag::Groups, "Delete a group")
+    .bounds(
+        "One statement of at most 300 s over the tenant's groups and this group's cursors. \
+        Only requests of that tenant wait.",
+    )
     .query::<DeleteGroupParams>()
     .returns::<DeleteGroupResponse<'_>>();
 pub const FROM_QUEUE: Doc = Doc::new(Tag::Groups, "Delete a group from a queue")
+    .bounds(
+        "One statement of at most 300 s over the group's cursors in the queue. \
+        Only requests to that queue wait.",
+    )
     .query::<DeleteGroupParams>()
     .returns::<DeleteGroupResponse<'_>>();
 

@@ -159,10 +159,15 @@ impl AdminOp for Seek {
 }
 
 pub const QUEUE: Doc = Doc::new(Tag::Groups, "Seek in a queue")
+    .bounds(
+        "One statement of at most 300 s that writes a cursor per partition. \
+        Only requests to that queue wait.",
+    )
     .note("Moves the cursors, ends leases and clears failure counts. Send exactly one field.")
     .body::<SeekBody>()
     .returns::<SeekResponse<'_>>();
 pub const PARTITION: Doc = Doc::new(Tag::Groups, "Seek in a partition")
+    .bounds("Writes one cursor. A timestamp is found by binary search.")
     .note("Without a body, seeks to the end.")
     .optional_body::<SeekBody>()
     .returns::<SeekResponse<'_>>();

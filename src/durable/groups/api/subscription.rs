@@ -67,6 +67,7 @@ impl AdminOp for SetSubscription {
 }
 
 pub const DOC: Doc = Doc::new(Tag::Groups, "Set a start position")
+    .bounds("One statement of at most 300 s over the tenant's groups. It reads no partition or message.")
     .note("Applies when the group is next reset.")
     .body::<SubscriptionBody>()
     .returns::<SubscriptionResponse<'_>>();

@@ -204,10 +204,15 @@ pub(crate) fn ack_error_message(err: AckError) -> &'static str {
     }
 }
 
+const BOUNDS: &str = "At most 10,000 acks. Only dead letters are loaded whole: up to 128 MiB, or one pop. \
+    Ids that are not under a lease share one search of their partition, in steps of 32,768 ids.";
+
 pub const ONE: Doc = Doc::new(Tag::Durable, "Acknowledge a message")
+    .bounds(BOUNDS)
     .body::<AckFields<'_>>()
     .returns::<Vec<schema::AckResult>>();
 pub const BATCH: Doc = Doc::new(Tag::Durable, "Acknowledge messages")
+    .bounds(BOUNDS)
     .body::<BatchBody<'_>>()
     .returns::<Vec<schema::AckResult>>();
 

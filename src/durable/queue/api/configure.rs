@@ -375,6 +375,8 @@ pub(crate) fn response(configured: &Configured) -> JsonResponse {
 }
 
 pub const DOC: Doc = Doc::new(Tag::Durable, "Configure a queue")
+    .bounds("Writes one queue. A changed TTL or size limit is applied to stored messages in the background, \
+        at most 512 per commit.")
     .body::<ConfigureBody>()
     .returns::<ConfigureResponse<'_>>();
 

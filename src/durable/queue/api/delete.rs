@@ -53,4 +53,9 @@ impl AdminOp for DeleteQueue {
     }
 }
 
-pub const DOC: Doc = Doc::new(Tag::Durable, "Delete a queue").returns::<DeleteQueueResponse<'_>>();
+pub const DOC: Doc = Doc::new(Tag::Durable, "Delete a queue")
+    .bounds(
+        "One statement of at most 300 s over the queue's partitions and groups, during which only \
+        requests to that queue wait. Messages are deleted in the background.",
+    )
+    .returns::<DeleteQueueResponse<'_>>();

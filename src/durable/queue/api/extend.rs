@@ -57,6 +57,8 @@ pub(crate) fn response(extended: &Extended) -> JsonResponse {
 }
 
 pub const DOC: Doc = Doc::new(Tag::Durable, "Extend a lease")
+    .bounds("Writes at most 256 cursors. A lease that is not cached takes one pass over the cursors of its \
+        group, and none if that belongs to another tenant.")
     .optional_body::<ExtendBody>()
     .returns::<ExtendResponse<'_>>();
 

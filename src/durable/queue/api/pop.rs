@@ -314,16 +314,23 @@ fn put_utf8_lossy(out: &mut BytesMut, text: &[u8]) {
     put_text(out, &String::from_utf8_lossy(text));
 }
 
+const BOUNDS: &str = "At most 10,000 messages, 256 partitions and `QUEEN_POP_MAX_BYTES`, charged to \
+    `QUEEN_RESPONSE_BUFFER_BYTES`; up to 131,072 long polls per log group wait for up to 60 s. A group's \
+    first pop after a restart may make one pass over the partitions of each queue that it reads.";
+
 pub const MATCHING: Doc = Doc::new(Tag::Durable, "Pop by namespace or task")
+    .bounds(BOUNDS)
     .query::<schema::DiscoveryParams>()
     .query::<schema::PopParams>()
     .returns::<schema::PopResponse>()
     .or_status(204, "No message is available");
 pub const QUEUE: Doc = Doc::new(Tag::Durable, "Pop from a queue")
+    .bounds(BOUNDS)
     .query::<schema::PopParams>()
     .returns::<schema::PopResponse>()
     .or_status(204, "No message is available");
 pub const PARTITION: Doc = Doc::new(Tag::Durable, "Pop from a partition")
+    .bounds(BOUNDS)
     .query::<schema::PopParams>()
     .returns::<schema::PopResponse>()
     .or_status(204, "No message is available");

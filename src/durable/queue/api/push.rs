@@ -228,6 +228,8 @@ pub(crate) fn put_pushed(out: &mut BytesMut, index: usize, outcome: &PushOutcome
 }
 
 pub const DOC: Doc = Doc::new(Tag::Durable, "Push messages")
+    .bounds("At most 10,000 messages and `QUEEN_MAX_BODY_BYTES`. Deduplication uses an index limited by \
+        `QUEEN_DEDUP_CACHE_BYTES`, and beyond it reads the ids of the window in steps of 32,768.")
     .body::<PushBody<'_>>()
     .creates::<Vec<schema::PushedMessage>>();
 

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use queen_config::{Config, DatabaseChoice};
 
-use queen_durable::engine::{CacheLimits, DatabaseMode, DurableSettings, EngineConfig};
+use queen_durable::engine::{
+    CacheLimits, DatabaseMode, DurableSettings, EngineConfig, InboxLimits,
+};
 use queen_durable::query::{QueryConfig, QueryPool};
 use queen_durable::retention::config::RetentionConfig;
 use queen_durable::spool::spooler::SpoolConfig;
@@ -68,10 +70,12 @@ pub(super) fn start(
         DatabaseChoice::Embedded => DatabaseMode::Embedded(embedded_config(config)?),
     };
     let engines = engine_configs(config, shared, &database)?;
+    let inbox_limits = InboxLimits::new(engines.len(), config.tenancy.header);
     let (senders, inboxes): (_, Vec<_>) =
-        engines.iter().map(|_| crossbeam_channel::bounded(limits::ENGINE_REQUESTS_MAX)).unzip();
+        engines.iter().map(|_| crossbeam_channel::bounded(inbox_limits.capacity())).unzip();
     let (catalog, catalog_inbox) = crossbeam_channel::bounded(limits::ENGINE_REQUESTS_MAX);
-    shared.engine_handle = Some(EngineHandle::new(senders, catalog, Arc::clone(&shared.status)));
+    let handle = EngineHandle::new(senders, catalog, Arc::clone(&shared.status));
+    shared.engine_handle = Some(handle.with_limits(inbox_limits));
     let query_shutdown = Arc::default();
     let query_pool = start_query_pool(config, shared, &query_shutdown)?;
     let parts = EngineParts {
@@ -189,6 +193,7 @@ fn durable_settings(config: &Config, shared: &Shared, log_group: usize) -> Durab
         cipher: cipher(config),
         responses: shared.budgets.responses.clone(),
         pop_max_bytes: config.durable.pop_max_bytes,
+        has_tenancy: config.tenancy.header,
         state: config.durable.state_limits,
         timer_tick_us: config.durable.timer_tick.as_micros() as i64,
         ttl_tick_us: config.ephemeral.ttl_tick_ms as i64 * 1_000,

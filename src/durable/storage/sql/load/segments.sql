@@ -2,9 +2,12 @@
 --
 -- The first $6 bytes of every range come before the rest, so large messages do not delay small
 -- ones. Read-ahead comes last and is limited to those bytes. octet_length does not read the value.
-SELECT n, first_offset, base_offset, count,
+--
+-- Unless $7 is NULL, it limits the bytes that are read of a segment with a single message.
+SELECT n, first_offset, base_offset, count, is_truncated,
   CASE WHEN (is_required OR is_small) AND sum(bytes) OVER priority - bytes < $5::bigint THEN (
-    SELECT payload FROM queen.durable_segment WHERE ctid = sized.row_id
+    SELECT CASE WHEN sized.is_truncated THEN substring(payload FOR $7::integer) ELSE payload END
+    FROM queen.durable_segment WHERE ctid = sized.row_id
   ) END AS payload
 FROM (
   SELECT key.n, s.*, s.base_offset < key.required_end AND key.start < key.required_end AS is_required,
@@ -22,7 +25,9 @@ FROM (
   LEFT JOIN LATERAL (
     SELECT *, sum(bytes) OVER (ORDER BY base_offset ROWS UNBOUNDED PRECEDING) <= $6::bigint AS is_small
     FROM (
-      SELECT ctid AS row_id, base_offset, count, octet_length(payload) AS bytes
+      SELECT ctid AS row_id, base_offset, count,
+        least(octet_length(payload), CASE WHEN count = 1 THEN $7::integer END) AS bytes,
+        (count = 1 AND octet_length(payload) > $7::integer) IS TRUE AS is_truncated
       FROM queen.durable_segment
       WHERE partition_id = key.id AND base_offset >= coalesce(containing.base_offset, 0)
         AND base_offset < key.stop AND base_offset + count > key.start

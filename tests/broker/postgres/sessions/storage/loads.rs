@@ -101,6 +101,11 @@ fn reads_are_bounded_in_bytes_and_serve_small_ranges_first() {
     let loads = fixture.storage.read_segments(&reads).unwrap();
     assert_eq!((loads[0].segments.len(), loads[1].segments.len()), (1, 1));
     assert!(loads[0].segments[0].payload == payload);
+    let headers = fixture.storage.read_headers(&reads).unwrap();
+    assert_eq!((headers[0].segments.len(), headers[1].segments.len()), (2, 1));
+    let header = queen_durable::types::records(&headers[0].segments[0].payload).next().unwrap();
+    assert_eq!(header.transaction_id, record(0).transaction_id);
+    assert!(header.payload.len() < 16 << 10);
     let ahead = fixture
         .storage
         .read_segments(&reads.map(|read| SegmentRead { required_end: 0, ..read }))
@@ -186,6 +191,11 @@ fn discovery_lease_is_found_in_all_queues() {
             fixture.set_cursor(group, 70, CursorState { lease_id: Some(id), ..LEASED });
             fixture.set_cursor(group, 71, LEASED);
         }
-        assert_eq!(fixture.storage.find_lease(id).unwrap().len(), expected);
+        for (tenant, expected) in
+            [(None, expected), (Some(TENANT), expected), (Some(OTHER_TENANT), 0)]
+        {
+            let found = fixture.storage.find_leases(&[LeaseLookup { lease_id: id, tenant }]);
+            assert_eq!(found.unwrap()[0].len(), expected);
+        }
     }
 }

@@ -1,0 +1,174 @@
+//! Limits that the tenants of an engine share: slots in its inbox, memory for decoded requests, and
+//! cache entries that blocked requests keep from being evicted.
+
+use std::sync::{Arc, Mutex};
+
+use hashbrown::HashMap;
+
+use super::{CacheLimits, EngineRequest};
+use crate::queue::task::Ticket;
+use queen_metrics::lock;
+use queen_types::limits::{
+    ENGINE_ITEM_BYTES_MAX, ENGINE_REQUESTS_MAX, ENGINE_SHARED_REQUESTS_MAX, UNBUDGETED_BYTES,
+};
+use queen_types::{LogGroup, TenantId, fits_fair_share};
+
+/// Even with a small cache, blocked requests may pin enough for two pops of the default size.
+const PINNED_BYTES_MIN: usize = 32 << 20;
+
+/// Counts the use of a limited resource: per tenant with tenancy, and otherwise only in total.
+#[derive(Debug)]
+pub(super) struct Shares {
+    limit: usize,
+    used: usize,
+    held: Option<HashMap<TenantId, usize>>,
+}
+
+impl Shares {
+    pub(super) fn new(limit: usize, has_tenancy: bool) -> Shares {
+        Shares { limit, used: 0, held: has_tenancy.then(HashMap::new) }
+    }
+
+    pub(super) fn held(&self, tenant: TenantId) -> usize {
+        self.held.as_ref().map_or(self.used, |held| held.get(&tenant).copied().unwrap_or(0))
+    }
+
+    /// The most that a tenant can hold after repeated requests.
+    pub(super) fn share_max(&self) -> usize {
+        if self.held.is_some() { self.limit / 2 } else { self.limit }
+    }
+
+    pub(super) fn fits(&self, tenant: TenantId, wanted: usize) -> bool {
+        let held = if self.held.is_some() { self.held(tenant) } else { 0 };
+        fits_fair_share(held as u64, wanted as u64, self.used as u64, self.limit as u64)
+    }
+
+    pub(super) fn add(&mut self, tenant: TenantId, amount: usize) {
+        self.used += amount;
+        if let Some(held) = &mut self.held {
+            *held.entry(tenant).or_default() += amount;
+        }
+    }
+
+    pub(super) fn remove(&mut self, tenant: TenantId, amount: usize) {
+        self.used -= amount;
+        if let Some(held) = &mut self.held {
+            let own = held.entry(tenant).or_default();
+            *own -= amount;
+            if *own == 0 {
+                held.remove(&tenant);
+            }
+        }
+    }
+}
+
+/// Limits the cache entries that blocked requests pin.
+///
+/// One request at a time is exempt, so that a request of any size finishes. Others that do not fit
+/// pin nothing, and load again what is evicted while they wait.
+pub(super) struct PinBudget {
+    bytes: Shares,
+    charges: HashMap<Ticket, (TenantId, usize)>,
+    exempt: Option<Ticket>,
+}
+
+impl PinBudget {
+    pub(super) fn new(limit_bytes: usize, has_tenancy: bool) -> PinBudget {
+        let bytes = Shares::new(limit_bytes, has_tenancy);
+        PinBudget { bytes, charges: HashMap::new(), exempt: None }
+    }
+
+    pub(super) fn limit_bytes(cache: CacheLimits) -> usize {
+        cache.segment_bytes.max(PINNED_BYTES_MIN)
+    }
+
+    /// Whether a request may pin `bytes` until [`PinBudget::release`]. One that waits for another
+    /// request is never exempt, because that request may need the exemption to finish.
+    pub(super) fn admit(
+        &mut self,
+        ticket: Ticket,
+        tenant: TenantId,
+        bytes: usize,
+        has_predecessor: bool,
+    ) -> bool {
+        // `fits` alone would let a tenant's first request take everything.
+        if bytes <= self.bytes.share_max() && self.bytes.fits(tenant, bytes) {
+            self.bytes.add(tenant, bytes);
+            self.charges.insert(ticket, (tenant, bytes));
+            return true;
+        }
+        !has_predecessor && *self.exempt.get_or_insert(ticket) == ticket
+    }
+
+    pub(super) fn release(&mut self, ticket: Ticket) {
+        self.exempt.take_if(|exempt| *exempt == ticket);
+        if let Some((tenant, bytes)) = self.charges.remove(&ticket) {
+            self.bytes.remove(tenant, bytes);
+        }
+    }
+}
+
+/// Part of a limit that threads share. Dropping it returns that part.
+#[derive(Debug)]
+pub struct Permit {
+    shares: Arc<Mutex<Shares>>,
+    tenant: TenantId,
+    amount: usize,
+}
+
+impl Permit {
+    fn acquire(
+        shares: &Arc<Mutex<Shares>>,
+        tenant: TenantId,
+        amount: usize,
+    ) -> Option<Box<Permit>> {
+        let mut locked = lock(shares);
+        locked.fits(tenant, amount).then(|| {
+            locked.add(tenant, amount);
+            Box::new(Permit { shares: Arc::clone(shares), tenant, amount })
+        })
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        lock(&self.shares).remove(self.tenant, self.amount);
+    }
+}
+
+/// Decides whether a client's request may enter an engine's inbox. Clones share the limits.
+#[derive(Clone, Debug)]
+pub struct InboxLimits {
+    /// By log group, the requests that have not been planned yet. Empty without tenancy, where the
+    /// capacity of the inbox suffices.
+    slots: Vec<Arc<Mutex<Shares>>>,
+    item_bytes: Arc<Mutex<Shares>>,
+}
+
+impl InboxLimits {
+    pub fn new(log_groups: usize, has_tenancy: bool) -> InboxLimits {
+        let shares = |limit| Arc::new(Mutex::new(Shares::new(limit, has_tenancy)));
+        let slots = (0..log_groups).filter(|_| has_tenancy);
+        InboxLimits {
+            slots: slots.map(|_| shares(ENGINE_SHARED_REQUESTS_MAX)).collect(),
+            item_bytes: shares(ENGINE_ITEM_BYTES_MAX),
+        }
+    }
+
+    /// The capacity that each inbox must have.
+    pub fn capacity(&self) -> usize {
+        if self.slots.is_empty() { ENGINE_REQUESTS_MAX } else { ENGINE_SHARED_REQUESTS_MAX }
+    }
+
+    /// Charges a request, or returns `None` if it exceeds a limit.
+    pub fn admit(&self, log_group: LogGroup, mut request: EngineRequest) -> Option<EngineRequest> {
+        if let Some(slots) = self.slots.get(log_group) {
+            request.slot = Some(Permit::acquire(slots, request.tenant, 1)?);
+        }
+        let bytes = request.command.item_bytes();
+        if bytes > UNBUDGETED_BYTES {
+            request.memory = Some(Permit::acquire(&self.item_bytes, request.tenant, bytes)?);
+        }
+        Some(request)
+    }
+}

@@ -25,7 +25,7 @@ pub enum Action {
 }
 
 /// An exact name, or a prefix.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Pattern {
     /// With the subject filled in, and without the final `*`. Every character is literal.
     pub text: String,

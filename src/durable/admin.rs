@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use super::storage::{Params, Store};
 use queen_api::JsonResponse;
+use queen_auth::Action;
 use queen_postgres::DbError;
 use queen_types::TenantId;
 
@@ -22,6 +23,9 @@ pub trait AdminOp: Debug + Send + Sync {
     /// The state that [`run`](AdminOp::run) may change. Requests that use it wait meanwhile, and
     /// the engine invalidates it afterwards.
     fn scope(&self) -> Scope;
+
+    /// The permissions that a token needs if it is limited to certain queues.
+    fn permissions(&self) -> Vec<(Action, Target<'_>)>;
 
     /// The group and queue in which the operation can make consumed messages pending again, if any.
     fn rewind(&self) -> Option<Rewind<'_>> {
@@ -33,6 +37,25 @@ pub trait AdminOp: Debug + Send + Sync {
     /// # Errors
     /// Nothing has changed unless [`DbError::outcome_unknown`].
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError>;
+}
+
+/// The queues on which an operation needs a permission.
+#[derive(Clone, Copy, Debug)]
+pub enum Target<'a> {
+    Queue(&'a str),
+    AllQueues,
+    /// The queue of the partition with this id.
+    Partition(Option<i64>),
+    /// The source queue of the stream query with this name.
+    StreamSource(&'a str),
+    /// The queues on which the consumer group with this name is registered.
+    QueuesOfGroup(&'a str),
+}
+
+impl<'a> Target<'a> {
+    pub(crate) fn queue_or_all(queue: Option<&'a str>) -> Target<'a> {
+        queue.map_or(Target::AllQueues, Target::Queue)
+    }
 }
 
 /// A change to a group's cursors or registration that can make consumed messages pending again. The

@@ -10,6 +10,7 @@ pub mod api;
 pub mod clock;
 pub mod engine;
 pub mod meter;
+pub mod permissions;
 pub mod query;
 pub mod status;
 pub mod types;

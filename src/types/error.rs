@@ -123,6 +123,9 @@ pub enum RequestError {
          changed; send fewer acks per request"
     )]
     DeadLettersTooLarge,
+    /// The token's scope does not permit a durable command.
+    #[error("{text}")]
+    ScopeDenied { text: String },
     /// This broker is not the leader for the tenant's durable data. The request was not executed.
     #[error("the leader of the durable class is changing; retry shortly")]
     NotLeader,

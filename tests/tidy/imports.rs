@@ -10,7 +10,7 @@ const DURABLE_LAYERS: &[&str] = &[
     "streams",
     "transaction locks",
     "groups dlq traces messages stats retention expiry spool kv timers",
-    "state",
+    "state permissions",
     "queue",
     "cache query admin",
     "storage status",

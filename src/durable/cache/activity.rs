@@ -82,7 +82,7 @@ impl Cache {
                     self.record_use(key);
                 }
             }
-            PopTarget::Discovery { namespace, task } => {
+            PopTarget::Discovery { namespace, task, .. } => {
                 let [namespace, task] =
                     [namespace, task].map(|label| label.as_deref().unwrap_or("").into());
                 self.activity.record_discovery(PopSource::Labels(tenant, namespace, task));

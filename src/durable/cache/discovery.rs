@@ -79,7 +79,9 @@ impl Cache {
 
     /// Notifies a discovery, if it is still cached, that a queue may have messages.
     pub(super) fn notify_discovery(&mut self, key: DiscoveryKey, queue: &Arc<str>) {
-        if let Some(discovery) = self.discoveries.entries.get_mut(&key) {
+        if let Some(discovery) = self.discoveries.entries.get_mut(&key)
+            && discovery.selector.permits(queue)
+        {
             discovery.ready.replace(queue.clone());
             self.signals.push(Signal::Discovery(discovery.selector.clone()));
             self.charge_discovery(key);

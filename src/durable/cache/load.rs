@@ -236,7 +236,8 @@ impl Cache {
                 if let Some(discovery) = self.discoveries.entries.get_mut(&key) {
                     discovery.is_loaded = true;
                     discovery.row = load.row;
-                    discovery.unvisited = load.queues.into();
+                    let names = load.queues.iter().filter(|name| discovery.selector.permits(name));
+                    discovery.unvisited = names.cloned().collect();
                 }
             }
             (Load::State(key), Loaded::State(row)) => self.install_state(key, row),

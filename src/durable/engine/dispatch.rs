@@ -3,8 +3,11 @@
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::ops::Range;
+use std::sync::Arc;
 
-use crate::admin::{AdminContext, Scope};
+use super::EngineRequest;
+use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::permissions::ids;
 use crate::queue::planner::{Plan, Planner};
 use crate::queue::pop::PopOutcome;
 use crate::queue::task::{StepOutcome, Task, TaskKind};
@@ -25,10 +28,15 @@ pub(super) enum Planned {
 /// is the period for which a long poll may wait.
 pub(super) fn plan(
     planner: &mut Planner<'_>,
-    command: &mut Command,
+    request: &mut EngineRequest,
     wait_us: Range<i64>,
 ) -> Plan<Planned> {
-    let reply = match command {
+    if let Some(scope) = &request.scope
+        && let Err(denial) = ids::check(planner, &request.command, scope)?
+    {
+        return planner.finish_validation().map(|()| Planned::Done(Some(Err(denial))));
+    }
+    let reply = match &mut *request.command {
         Command::Push(items) => planner.push(items)?,
         Command::Pop(pop) => match planner.pop(pop, wait_us.clone())? {
             PopOutcome::Done(popped) => popped.map(|popped| Reply::Popped(Box::new(popped))),
@@ -54,19 +62,7 @@ pub(super) fn plan(
             planner.replay_dead_letters(replay)?.map(|outcome| Reply::Replayed(Box::new(outcome)))
         }
         Command::ReplaySpool(replay) => Ok(Reply::SpoolReplayed(planner.replay_spool(replay)?)),
-        Command::Admin(op) => {
-            if let Some(rewind) = op.rewind() {
-                planner.prepare_admin_rewind(rewind)?;
-            }
-            let op = op.clone();
-            let tenant = planner.tenant;
-            let now_us = planner.now_us;
-            let new_id = planner.prepare_scope(&op.scope())?;
-            return planner.spawn(Task::new(TaskKind::Write, op.scope(), move |store| {
-                let response = op.run(&mut AdminContext { store, tenant, now_us, new_id })?;
-                Ok(StepOutcome::Reply(Reply::Admin(response)))
-            }));
-        }
+        Command::Admin(op) => return spawn_admin(planner, op.clone(), request.scope.clone()),
         Command::Release { lease_id } => {
             return planner.release(*lease_id).map(|()| Planned::Done(None));
         }
@@ -80,6 +76,28 @@ pub(super) fn plan(
         Command::Cancel { .. } => unreachable!("a cancellation takes effect on arrival"),
     };
     Ok(Planned::Done(Some(reply)))
+}
+
+fn spawn_admin(
+    planner: &mut Planner<'_>,
+    op: Arc<dyn AdminOp>,
+    token_scope: Option<Arc<queen_auth::Scope>>,
+) -> Plan<Planned> {
+    if let Some(rewind) = op.rewind() {
+        planner.prepare_admin_rewind(rewind)?;
+    }
+    let tenant = planner.tenant;
+    let now_us = planner.now_us;
+    let new_id = planner.prepare_scope(&op.scope())?;
+    planner.spawn(Task::new(TaskKind::Write, op.scope(), move |store| {
+        let mut context = AdminContext { store, tenant, now_us, new_id };
+        if let Some(scope) = &token_scope
+            && let Err(denial) = ids::check_admin(&mut context, &*op, scope)?
+        {
+            return Ok(StepOutcome::Rejected(denial));
+        }
+        Ok(StepOutcome::Reply(Reply::Admin(op.run(&mut context)?)))
+    }))
 }
 
 fn plan_due(planner: &mut Planner<'_>, step: &DueStep) -> Plan<()> {

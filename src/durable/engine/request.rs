@@ -1,9 +1,11 @@
 //! The messages that the shard cores send to the engine.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use super::Permit;
 use crate::types::Command;
+use queen_auth::Scope;
 use queen_types::{RequestId, TenantId};
 
 #[derive(Debug)]
@@ -12,6 +14,8 @@ pub struct EngineRequest {
     pub request_id: RequestId,
     pub tenant: TenantId,
     pub command: Box<Command>,
+    /// The scope of the client's token, against which the engine checks the ids in the command.
+    pub scope: Option<Arc<Scope>>,
     /// Start of the queue timeout, which includes time spent in the channel.
     pub sent_at: Instant,
     /// With tenancy, the request's place in the inbox. Held until its first attempt.
@@ -26,6 +30,7 @@ impl EngineRequest {
             request_id,
             tenant,
             command: Box::new(command),
+            scope: None,
             sent_at: Instant::now(),
             slot: None,
             memory: None,

@@ -389,8 +389,7 @@ impl Scheduler {
             peer: entry.request.request_id.peer(),
             now_us,
         };
-        let planned =
-            dispatch::plan(&mut planner, &mut entry.request.command, entry.wait_us.clone());
+        let planned = dispatch::plan(&mut planner, &mut entry.request, entry.wait_us.clone());
         planner.trim_overflowed();
         let mut needs = planner.needs;
         batch.loads.extend(needs.loads.iter().map(|load| (tenant, load.clone())));
@@ -603,6 +602,9 @@ impl Scheduler {
             Ok(StepOutcome::Continue) => unreachable!("workers run a task to its end"),
             Ok(StepOutcome::Reply(reply)) => {
                 self.complete(ticket, RequestOutcome::Done(Some(Ok(reply))))
+            }
+            Ok(StepOutcome::Rejected(error)) => {
+                self.complete(ticket, RequestOutcome::Done(Some(Err(error))))
             }
             Ok(StepOutcome::Resume(resume)) => {
                 if let Some(entry) = self.entries.get_mut(&ticket) {

@@ -22,13 +22,16 @@ const INLINE_CURSORS_MAX: usize = 256;
 /// Maximum number of queues that a discovery pop examines per planning attempt.
 const DISCOVERY_STEP_QUEUES: usize = 256;
 
-/// The tenant, namespace, task and group that identify a discovery; `None` for other pops.
+/// The parameters that identify a discovery; `None` for other pops.
 pub(crate) fn selector_of(tenant: TenantId, pop: &Pop) -> Option<Selector> {
-    let PopTarget::Discovery { namespace, task } = &pop.target else {
+    let PopTarget::Discovery { namespace, task, permitted } = &pop.target else {
         return None;
     };
     let [namespace, task] = [namespace, task].map(|name| name.as_deref().unwrap_or(""));
-    Some(Selector::new(tenant, namespace, task, &pop.group))
+    Some(Selector {
+        permitted: permitted.clone(),
+        ..Selector::new(tenant, namespace, task, &pop.group)
+    })
 }
 
 /// Stores a group with its start position in every partition.

@@ -14,7 +14,7 @@ use crate::storage::{
 };
 use crate::types::{KvPage, Reply};
 use queen_postgres::DbError;
-use queen_types::TenantId;
+use queen_types::{RequestError, TenantId};
 
 /// Numbers requests in arrival order.
 pub(crate) type Ticket = u64;
@@ -63,6 +63,8 @@ pub(crate) enum StepOutcome {
     Resume(Box<Continuation>),
     /// The request is complete.
     Reply(Reply),
+    /// The request has had no effect.
+    Rejected(RequestError),
 }
 
 type Continuation = dyn FnOnce(&mut Cache, &mut Scratch) + Send;

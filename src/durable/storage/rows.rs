@@ -17,6 +17,7 @@ use crate::types::{
     DeadLetterReason, ExpiredCounts, KvRow, QueueOptions, StartPosition, StreamValue, is_intact,
     is_intact_plaintext,
 };
+use queen_auth::Pattern;
 use queen_postgres::DbError;
 use queen_types::TenantId;
 
@@ -255,15 +256,29 @@ pub struct Selector {
     pub namespace: Arc<str>,
     pub task: Arc<str>,
     pub group: Arc<str>,
+    /// The names that the pop's token may consume; `None` for all. Not stored. It is part of the key
+    /// in memory, because a pop that finds nothing must not hide messages from pops with other tokens.
+    pub permitted: Option<Arc<[Pattern]>>,
 }
 
 impl Selector {
     pub fn new(tenant: TenantId, namespace: &str, task: &str, group: &str) -> Selector {
-        Selector { tenant, namespace: namespace.into(), task: task.into(), group: group.into() }
+        Selector {
+            tenant,
+            namespace: namespace.into(),
+            task: task.into(),
+            group: group.into(),
+            permitted: None,
+        }
+    }
+
+    pub(crate) fn permits(&self, queue: &str) -> bool {
+        self.permitted.as_ref().is_none_or(|patterns| patterns.iter().any(|one| one.matches(queue)))
     }
 
     pub fn matches(&self, queue: &QueueRow) -> bool {
         self.tenant == queue.tenant
+            && self.permits(&queue.name)
             && (self.namespace.is_empty() || *self.namespace == *queue.namespace)
             && (self.task.is_empty() || *self.task == *queue.task)
     }

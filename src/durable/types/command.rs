@@ -12,6 +12,7 @@ use super::{
     SpoolReplay, StreamClaim, TimerOp,
 };
 use crate::admin::AdminOp;
+use queen_auth::Pattern;
 use queen_types::{RequestId, TenantId};
 
 /// A request to the durable engine.
@@ -224,7 +225,12 @@ pub enum PopTarget {
     /// One partition.
     Partition { queue: Box<str>, partition: Box<str> },
     /// All queues that match a namespace, a task, or both.
-    Discovery { namespace: Option<Box<str>>, task: Option<Box<str>> },
+    Discovery {
+        namespace: Option<Box<str>>,
+        task: Option<Box<str>>,
+        /// If set, the token's scope permits only the queues that match one of these.
+        permitted: Option<Arc<[Pattern]>>,
+    },
 }
 
 /// Where a new consumer group starts reading.

@@ -12,6 +12,7 @@ use super::in_flight::{PendingDurable, PendingRequest};
 use super::{Completion, Outcome, Response, ShardCore};
 use crate::Status;
 use queen_api::ErrorEnvelope;
+use queen_auth::Scope;
 use queen_durable::api::DurableContext;
 use queen_durable::engine::EngineRequest;
 use queen_durable::query::Cancellation;
@@ -55,6 +56,7 @@ impl ShardCore {
         request_id: RequestId,
         tenant: TenantId,
         mut command: Command,
+        scope: Option<Arc<Scope>>,
     ) -> Outcome<Response<'static>> {
         match &mut command {
             Command::Push(items) if items.is_empty() => {
@@ -74,7 +76,7 @@ impl ShardCore {
             is_push: matches!(command, Command::Push(_)),
         };
 
-        if let Err(err) = engine.send(request_id, tenant, command) {
+        if let Err(err) = engine.send(request_id, tenant, command, scope) {
             return Outcome::Ready(Response::Worker(WorkerReply::Rejected(err), pending.context));
         }
         self.durable_pushes[pending.log_group] += usize::from(pending.is_push);
@@ -278,7 +280,7 @@ mod tests {
 
     impl Fixture {
         fn submit(&mut self, request: u64, command: Command) -> Outcome<Response<'static>> {
-            self.core.durable(request_id(request), TENANT, command)
+            self.core.durable(request_id(request), TENANT, command, None)
         }
 
         /// Takes the next command from the engine's inbox.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use crossbeam_channel::{Sender, TrySendError};
 
 use crate::Status;
+use queen_auth::Scope;
 use queen_catalog::{CatalogOp, CatalogRequest};
 use queen_durable::engine::{EngineRequest, InboxLimits};
 use queen_durable::types::Command as DurableCommand;
@@ -84,8 +85,9 @@ impl EngineHandle {
         request_id: RequestId,
         tenant: TenantId,
         command: DurableCommand,
+        scope: Option<Arc<Scope>>,
     ) -> Result<(), RequestError> {
-        let request = EngineRequest::new(request_id, tenant, command);
+        let request = EngineRequest { scope, ..EngineRequest::new(request_id, tenant, command) };
         let log_group = self.log_group(tenant);
         let request = self.limits.admit(log_group, request).ok_or(INBOX_FULL)?;
         match self.try_send(log_group, request) {

@@ -37,12 +37,12 @@ impl Execution<'_> {
                 Outcome::Ready(Response::NoContent)
             }
             Call::Listing(listing) => self.list_owned(&listing),
-            Call::Durable(command) if !handler.event_loop.core().has_engine() => {
+            Call::Durable(command, _) if !handler.event_loop.core().has_engine() => {
                 let rejection = WorkerReply::Rejected(no_database(&handler.status));
                 Outcome::Ready(Response::Worker(rejection, DurableContext::of(&command)))
             }
-            Call::Durable(command) => {
-                handler.with_core(|core, _| core.durable(request_id, tenant, command))
+            Call::Durable(command, scope) => {
+                handler.with_core(|core, _| core.durable(request_id, tenant, command, scope))
             }
             Call::Query(query, envelope) => self.query(query, envelope),
             Call::Policies(request) => handler

@@ -250,7 +250,7 @@ impl RequestHandler {
                     Err(err) => Outcome::error(err),
                 }
             }
-            Ok(call @ (Call::Durable(_) | Call::Query(..)))
+            Ok(call @ (Call::Durable(..) | Call::Query(..)))
                 if self.leader_client(tenant).is_active() =>
             {
                 self.forward(tenant, LeaderRequest::new(route, request, call), request_id)

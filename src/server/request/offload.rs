@@ -107,7 +107,7 @@ impl RequestHandler {
                     Split::new(&registry, route, &request, call)
                         .map_or_else(|err| Prepared::Local(Err(err.into())), Prepared::Owners)
                 }
-                Ok(call @ (Call::Durable(_) | Call::Query(..))) if is_follower => {
+                Ok(call @ (Call::Durable(..) | Call::Query(..))) if is_follower => {
                     Prepared::Leader(LeaderRequest::new(route, &request, call))
                 }
                 call => Prepared::Local(call.map_err(shorten)),

@@ -3,7 +3,7 @@
 //! 1. [`Router::route`] finds the row in the route table, checks the token and resolves the tenant.
 //! 2. [`Route::decode`] runs the row's handler, which validates the parameters and body.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use super::routes::{PEER_ROUTES, ROUTES};
 use crate::system::dashboard::{self, Asset};
@@ -12,10 +12,12 @@ use crate::system::{BrokerView, LocalResponse};
 use queen_api::openapi::Doc;
 use queen_api::{ApiError, BodyBytes, ErrorEnvelope, ErrorKind, JsonResponse, Request};
 use queen_auth::{
-    self as auth, Access, AuthError, Authenticator, LinkRisk, OriginPolicy, Principal, TenantError,
+    self as auth, Access, AuthError, Authenticator, LinkRisk, OriginPolicy, Principal, Scope,
+    TenantError,
 };
 use queen_catalog::GrantOp;
 use queen_catalog::api::PolicyRequest;
+use queen_durable::permissions;
 use queen_durable::query::Query;
 use queen_durable::types::Command as DurableCommand;
 use queen_ephemeral::api::listing::{self, ListRequest};
@@ -104,7 +106,8 @@ pub(crate) enum Call<'a> {
     Failed(Box<FailedCall>),
     RequestReply(Box<NewCall>),
     Listing(ListRequest),
-    Durable(DurableCommand),
+    /// With the token's scope, against which the engine checks ids.
+    Durable(DurableCommand, Option<Arc<Scope>>),
     Query(Box<dyn Query>, ErrorEnvelope),
     Policies(PolicyRequest),
     Grants(Box<GrantOp>),
@@ -124,7 +127,7 @@ impl Call<'_> {
         match self {
             Call::Ephemeral(Command::Pop(pop)) => pop.wait_ms.is_some(),
             Call::Exchange(Exchange { pop: Some(pop), .. }) => pop.wait_ms.is_some(),
-            Call::Durable(DurableCommand::Pop(pop)) => pop.wait_ms.is_some(),
+            Call::Durable(DurableCommand::Pop(pop), _) => pop.wait_ms.is_some(),
             Call::Query(query, _) => query.is_long_poll(),
             Call::RequestReply(_) => true,
             _ => false,
@@ -143,7 +146,7 @@ impl Call<'_> {
             Call::Failed(failed) => Call::Failed(failed),
             Call::RequestReply(call) => Call::RequestReply(call),
             Call::Listing(listing) => Call::Listing(listing),
-            Call::Durable(command) => Call::Durable(command),
+            Call::Durable(command, scope) => Call::Durable(command, scope),
             Call::Query(query, envelope) => Call::Query(query, envelope),
             Call::Policies(request) => Call::Policies(request),
             Call::Grants(op) => Call::Grants(op),
@@ -305,8 +308,12 @@ impl Route {
                 Call::Listing(listing::decode(request)?)
             }
             Handler::Durable(decode) => {
-                let command = decode(request).map_err(wrap)?;
-                Call::Durable(command)
+                let mut command = decode(request).map_err(wrap)?;
+                let scope = request.principal.scope();
+                if let Some(scope) = scope {
+                    permissions::authorize(&mut command, scope).map_err(|err| wrap(err.into()))?;
+                }
+                Call::Durable(command, scope.cloned())
             }
             Handler::Query(decode) => Call::Query(decode(request).map_err(wrap)?, self.envelope),
             Handler::Policies(decode) => Call::Policies(decode(request)?),

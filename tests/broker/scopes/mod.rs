@@ -1,3 +1,4 @@
 //! Tokens that are limited to some queues and namespaces.
 
+mod durable;
 mod queries;

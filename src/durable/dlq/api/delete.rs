@@ -4,12 +4,13 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::filter;
-use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::admin::{AdminContext, AdminOp, Scope, Target};
 use crate::queue::api::{message_not_found, validate};
 use crate::storage::{filter_params, replace_nul};
 use crate::types::{Command, DeadLetterFilter, MessageAddress};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, JsonResponse, Request};
+use queen_auth::Action;
 use queen_postgres::DbError;
 
 /// `DELETE /api/v1/dlq`: deletes matching dead letters, up to a per-request limit.
@@ -31,6 +32,10 @@ struct PurgeResponse {
 impl AdminOp for Purge {
     fn scope(&self) -> Scope {
         Scope::DeadLetters
+    }
+
+    fn permissions(&self) -> Vec<(Action, Target<'_>)> {
+        vec![(Action::Manage, Target::queue_or_all(self.0.queue.as_deref()))]
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {
@@ -67,6 +72,10 @@ struct DeleteMessageResponse<'a> {
 impl AdminOp for DeleteMessage {
     fn scope(&self) -> Scope {
         Scope::DeadLetters
+    }
+
+    fn permissions(&self) -> Vec<(Action, Target<'_>)> {
+        vec![(Action::Manage, Target::Partition(self.0.partition_id))]
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {

@@ -1,9 +1,10 @@
 //! Failed commits, unreadable data, and admin writes that overlap other requests.
 
 use super::*;
-use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::admin::{AdminContext, AdminOp, Scope, Target};
 use crate::cache::Load;
 use queen_api::JsonResponse;
+use queen_auth::Action;
 
 pub(super) fn statement_error(retryable: bool) -> Result<(), DbError> {
     Err(DbError::Statement { reason: "injected".into(), retryable })
@@ -131,6 +132,10 @@ pub(super) struct Lock(pub(super) Scope);
 impl AdminOp for Lock {
     fn scope(&self) -> Scope {
         self.0.clone()
+    }
+
+    fn permissions(&self) -> Vec<(Action, Target<'_>)> {
+        Vec::new()
     }
 
     fn run(&self, _: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {

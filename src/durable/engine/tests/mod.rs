@@ -288,7 +288,7 @@ fn pop(target: &str) -> Pop {
             PopTarget::Partition { queue: queue.into(), partition: partition.into() }
         }
         (_, Some(namespace)) => {
-            PopTarget::Discovery { namespace: Some(namespace.into()), task: None }
+            PopTarget::Discovery { namespace: Some(namespace.into()), task: None, permitted: None }
         }
         _ => PopTarget::Queue(target.into()),
     };

@@ -3,11 +3,12 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::{AdminContext, AdminOp, Rewind, Scope};
+use crate::admin::{AdminContext, AdminOp, Rewind, Scope, Target};
 use crate::queue::api::validate;
 use crate::types::Command;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, JsonResponse, Request};
+use queen_auth::Action;
 use queen_postgres::DbError;
 
 /// Deletes the group from all queues.
@@ -74,6 +75,10 @@ impl AdminOp for DeleteGroup {
 
     fn scope(&self) -> Scope {
         Scope::Group { name: (*self.group).into(), queue: self.queue.as_deref().map(Into::into) }
+    }
+
+    fn permissions(&self) -> Vec<(Action, Target<'_>)> {
+        vec![(Action::Manage, Target::queue_or_all(self.queue.as_deref()))]
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {

@@ -8,12 +8,13 @@ use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::{AdminContext, AdminOp, Rewind, Scope};
+use crate::admin::{AdminContext, AdminOp, Rewind, Scope, Target};
 use crate::queue::api::validate;
 use crate::types::{Command, DueKind};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::series::parse_time_us;
 use queen_api::{ApiError, JsonResponse, Request};
+use queen_auth::Action;
 use queen_postgres::DbError;
 
 /// Seeks in all partitions of the queue.
@@ -115,6 +116,10 @@ impl AdminOp for Seek {
             group: (*self.group).into(),
             partition: self.partition.as_deref().map(Into::into),
         }
+    }
+
+    fn permissions(&self) -> Vec<(Action, Target<'_>)> {
+        vec![(Action::Manage, Target::Queue(&self.queue))]
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {

@@ -5,12 +5,13 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::admin::{AdminContext, AdminOp, Scope, Target};
 use crate::queue::api::validate;
 use crate::types::Command;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::series::parse_time_us;
 use queen_api::{ApiError, JsonResponse, Request};
+use queen_auth::Action;
 use queen_postgres::DbError;
 
 #[derive(Deserialize, JsonSchema)]
@@ -50,6 +51,10 @@ struct SubscriptionResponse<'a> {
 impl AdminOp for SetSubscription {
     fn scope(&self) -> Scope {
         Scope::None
+    }
+
+    fn permissions(&self) -> Vec<(Action, Target<'_>)> {
+        vec![(Action::Manage, Target::AllQueues)]
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {

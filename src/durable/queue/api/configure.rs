@@ -18,6 +18,7 @@ use queen_api::openapi::{Doc, Tag};
 use queen_api::ttl::{DurationField, FieldError, QUEUE_EXPIRES, TTL};
 use queen_api::unknown::{field_names, first_unknown_key, unknown_name};
 use queen_api::{ApiError, ErrorKind, JsonResponse, Request, strict_json};
+use queen_auth::Access;
 use queen_types::limits::{self, DURABLE_SECONDS_MAX};
 
 const SINK_HOLD_SECONDS_MIN: u32 = 60;
@@ -106,9 +107,18 @@ struct RawOptions {
     task: RawOption,
 }
 
-/// Responds with the queue's effective options.
+/// Responds with the queue's effective options. Making a queue expire needs the same role as
+/// deleting it.
 pub fn configure(request: &Request<'_>) -> Result<Command, ApiError> {
-    decode(request).map(Command::Configure)
+    let configure = decode(request)?;
+    if matches!(configure.changes.queue_expires_ms, OptionChange::Set(_)) {
+        request.principal.require(Access::Admin).map_err(|err| {
+            let text =
+                format!("{err}, because queueExpiresMs and queueExpiresSeconds delete the queue");
+            ApiError::new(ErrorKind::Auth(err), text)
+        })?;
+    }
+    Ok(Command::Configure(configure))
 }
 
 fn decode(request: &Request<'_>) -> Result<Configure, ApiError> {
@@ -377,6 +387,7 @@ pub(crate) fn response(configured: &Configured) -> JsonResponse {
 pub const DOC: Doc = Doc::new(Tag::Durable, "Configure a queue")
     .bounds("Writes one queue. A changed TTL or size limit is applied to stored messages in the background, \
         at most 512 per commit.")
+    .note("Setting `queueExpiresMs` or `queueExpiresSeconds` needs admin access.")
     .body::<ConfigureBody>()
     .returns::<ConfigureResponse<'_>>();
 

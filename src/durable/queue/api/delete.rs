@@ -6,10 +6,11 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::validate;
-use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::admin::{AdminContext, AdminOp, Scope, Target};
 use crate::types::Command;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, JsonResponse, Request};
+use queen_auth::Action;
 use queen_postgres::DbError;
 
 /// Responds with 200 even if the queue does not exist.
@@ -36,6 +37,10 @@ struct DeleteQueueResponse<'a> {
 impl AdminOp for DeleteQueue {
     fn scope(&self) -> Scope {
         Scope::Queue((*self.queue).into())
+    }
+
+    fn permissions(&self) -> Vec<(Action, Target<'_>)> {
+        vec![(Action::Manage, Target::Queue(&self.queue))]
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {

@@ -145,6 +145,7 @@ fn discovery(
     Ok(PopTarget::Discovery {
         namespace: checked(namespace, "namespace")?,
         task: checked(task, "task")?,
+        permitted: None,
     })
 }
 
@@ -417,10 +418,17 @@ mod tests {
         let both = discover("namespace=a&task=b%2Fc").unwrap();
         assert_eq!(
             both,
-            PopTarget::Discovery { namespace: Some("a".into()), task: Some("b/c".into()) }
+            PopTarget::Discovery {
+                namespace: Some("a".into()),
+                task: Some("b/c".into()),
+                permitted: None
+            }
         );
         let task = discover("namespace=&task=b").unwrap();
-        assert_eq!(task, PopTarget::Discovery { namespace: None, task: Some("b".into()) });
+        assert_eq!(
+            task,
+            PopTarget::Discovery { namespace: None, task: Some("b".into()), permitted: None }
+        );
         for query in ["", "namespace=&task="] {
             let err = discover(query).unwrap_err();
             assert_eq!(err.message, "namespace or task is required");

@@ -3,11 +3,12 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::admin::{AdminContext, AdminOp, Rewind, Scope};
+use crate::admin::{AdminContext, AdminOp, Rewind, Scope, Target};
 use crate::queue::api::validate;
 use crate::types::{Command, STREAM_GROUP_PREFIX};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, JsonResponse, Request};
+use queen_auth::Action;
 use queen_postgres::DbError;
 
 /// Responds with 200 even if the query does not exist.
@@ -40,6 +41,13 @@ impl AdminOp for DeleteQuery {
 
     fn rewind(&self) -> Option<Rewind<'_>> {
         Some(Rewind { group: &self.group, queue: None, is_seek: false })
+    }
+
+    fn permissions(&self) -> Vec<(Action, Target<'_>)> {
+        vec![
+            (Action::Manage, Target::StreamSource(&self.name)),
+            (Action::Manage, Target::QueuesOfGroup(&self.group)),
+        ]
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {

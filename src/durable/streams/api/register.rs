@@ -7,11 +7,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::nonempty_name;
-use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::admin::{AdminContext, AdminOp, Scope, Target};
 use crate::queue::api::validate::name;
 use crate::types::Command;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, JsonResponse, Request};
+use queen_auth::Action;
 use queen_postgres::DbError;
 
 /// Queries per source queue. The engine loads all of them with the queue.
@@ -62,6 +63,17 @@ impl AdminOp for RegisterQuery {
             name: self.name.as_str().into(),
             source: self.source_queue.as_str().into(),
         }
+    }
+
+    /// The name may belong to a query with another source, which this could read or reset.
+    fn permissions(&self) -> Vec<(Action, Target<'_>)> {
+        let mut permissions = vec![
+            (Action::Manage, Target::Queue(&self.source_queue)),
+            (Action::Manage, Target::StreamSource(&self.name)),
+        ];
+        permissions
+            .extend(self.sink_queue.as_deref().map(|sink| (Action::Produce, Target::Queue(sink))));
+        permissions
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {

@@ -5,13 +5,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::admin::{AdminContext, AdminOp, Scope, Target};
 use crate::queue::api::{message_not_found, validate};
 use crate::storage::hash_of;
 use crate::storage::replace_nul;
 use crate::types::{Command, MessageAddress};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, ErrorKind, JsonResponse, Request};
+use queen_auth::Action;
 use queen_postgres::DbError;
 use queen_types::limits::{NAME_BYTES_MAX, TRACE_NAMES_MAX};
 
@@ -118,6 +119,10 @@ impl RecordTrace {
 impl AdminOp for RecordTrace {
     fn scope(&self) -> Scope {
         Scope::None
+    }
+
+    fn permissions(&self) -> Vec<(Action, Target<'_>)> {
+        vec![(Action::Consume, Target::Partition(self.message.partition_id))]
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {

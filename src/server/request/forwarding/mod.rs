@@ -52,8 +52,8 @@ impl LeaderRequest {
     #[inline(never)]
     pub(crate) fn new(route: &Route, request: &Request<'_>, call: Call<'_>) -> LeaderRequest {
         let kind = match &call {
-            Call::Durable(Command::Pop(pop)) if pop.wait_ms.is_some() => RequestKind::LongPoll,
-            Call::Durable(command) if command.pushes() => {
+            Call::Durable(Command::Pop(pop), _) if pop.wait_ms.is_some() => RequestKind::LongPoll,
+            Call::Durable(command, _) if command.pushes() => {
                 RequestKind::Push(command.pushed_partitions(request.tenant))
             }
             _ => RequestKind::Other,
@@ -133,7 +133,7 @@ impl RequestHandler {
         if request_id.is_forwarded() && self.connections.is_stopping() && !is_reply(call) {
             return true;
         }
-        if let Call::Durable(_) | Call::Query(..) = call {
+        if let Call::Durable(..) | Call::Query(..) = call {
             let role = self.cluster.role(self.cluster.log_groups.of(tenant));
             return request_id.is_forwarded() && role != Role::Leader;
         }
@@ -161,7 +161,7 @@ fn deduct_wait(call: &mut Call<'_>, waited_ms: u32) {
     let wait_ms = match call {
         Call::Ephemeral(EphemeralCommand::Pop(pop))
         | Call::Exchange(Exchange { pop: Some(pop), .. }) => &mut pop.wait_ms,
-        Call::Durable(Command::Pop(pop)) => &mut pop.wait_ms,
+        Call::Durable(Command::Pop(pop), _) => &mut pop.wait_ms,
         _ => return,
     };
     *wait_ms = wait_ms.and_then(|ms| ms.checked_sub(waited_ms.into()));
@@ -283,7 +283,7 @@ pub(crate) fn decode<'a>(
         | Call::Exchange(_)
         | Call::Failed(_)
         | Call::Listing(_)
-        | Call::Durable(_)
+        | Call::Durable(..)
         | Call::Query(..)) => Ok((request.tenant, call)),
         _ => Err(unsupported()),
     }

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use queen_auth::Action::{Consume, Manage, Produce};
 use queen_auth::Class::Durable;
 use queen_auth::{Action, SCOPE_CLAIM, Scope};
+use uuid::Uuid;
 
 use crate::admin::{AdminContext, AdminOp, Target};
 use crate::queue::planner::{Plan, Planner, collect_all};
@@ -20,19 +21,21 @@ type Checked = Result<(), RequestError>;
 
 /// The ids whose queues a command consumes from.
 #[derive(Default)]
-struct Ids<'a> {
+struct Ids {
     partitions: BTreeSet<i64>,
-    leases: BTreeSet<&'a str>,
+    /// Parsed, because one lease has many spellings.
+    leases: BTreeSet<Uuid>,
 }
 
-impl<'a> Ids<'a> {
-    fn add_transaction(&mut self, transaction: &'a Transaction) {
+impl Ids {
+    fn add_transaction(&mut self, transaction: &Transaction) {
         for operation in &transaction.operations {
             if let TransactionOp::Ack(ack) = operation {
                 self.partitions.extend(ack.partition_id);
             }
         }
-        self.leases.extend(transaction.required_leases.iter().map(|id| &**id));
+        self.leases
+            .extend(transaction.required_leases.iter().filter_map(|id| Uuid::try_parse(id).ok()));
     }
 }
 
@@ -40,7 +43,7 @@ pub(crate) fn check(planner: &mut Planner<'_>, command: &Command, scope: &Scope)
     let mut ids = Ids::default();
     match command {
         Command::Ack(acks) => ids.partitions.extend(acks.iter().filter_map(|ack| ack.partition_id)),
-        Command::Extend(extend) => ids.leases.extend([&*extend.lease_id]),
+        Command::Extend(extend) => ids.leases.extend(Uuid::try_parse(&extend.lease_id).ok()),
         Command::Transaction(transaction) => ids.add_transaction(transaction),
         Command::Cycle(cycle) => {
             ids.partitions.extend(cycle.partition_id);
@@ -66,7 +69,7 @@ pub(crate) fn check(planner: &mut Planner<'_>, command: &Command, scope: &Scope)
         | Command::DeferredTimers => {}
     }
     let partitions = collect_all(ids.partitions.into_iter().map(|id| planner.partition_by_id(id)));
-    let leases = collect_all(ids.leases.into_iter().map(|id| planner.live_lease(id)))?;
+    let leases = collect_all(ids.leases.into_iter().map(|id| planner.live_lease(&id.to_string())))?;
     let leased = leases.into_iter().flatten().map(|cursor| cursor.partition);
     let mut partitions = partitions?.into_iter().flatten().chain(leased);
     Ok(partitions.try_for_each(|one| permit(scope, Consume, &planner.cache.queue(one.queue).name)))

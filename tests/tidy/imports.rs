@@ -148,7 +148,8 @@ fn modules_follow_the_import_rules() {
     assert_none("forbidden imports", &violations);
 }
 
-/// Logic and SQL stay independent of the protocol. Admin operations build their own responses.
+/// Logic and SQL stay independent of the protocol. Admin operations build their own responses, and
+/// the durable engine checks ids against scopes, which are plain data.
 #[test]
 fn only_api_modules_use_the_protocol_crates() {
     let mut violations = Vec::new();
@@ -156,12 +157,16 @@ fn only_api_modules_use_the_protocol_crates() {
         let is_feature = ["src/durable/", "src/ephemeral/", "src/catalog/"]
             .iter()
             .any(|folder| file.path.starts_with(folder));
-        let is_exempt =
-            ["/api/", "/api.rs", "/tests", "_test.rs"].iter().any(|part| file.path.contains(part));
+        let is_exempt = ["/api/", "/api.rs", "/permissions/", "/tests", "_test.rs"]
+            .iter()
+            .any(|part| file.path.contains(part));
         if !is_feature || is_exempt {
             continue;
         }
-        let code = file.code().replace("queen_api::JsonResponse", "");
+        let mut code = file.code().replace("queen_api::JsonResponse", "");
+        for name in ["queen_auth::Action", "queen_auth::Pattern", "queen_auth::Scope"] {
+            code = code.replace(name, "");
+        }
         let code = code.split("mod tests {").next().unwrap_or_default();
         let used = ["queen_api", "queen_auth", "queen_http"]
             .into_iter()

@@ -4,6 +4,7 @@
 //! to fit in memory.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use schemars::JsonSchema;
@@ -17,6 +18,7 @@ use crate::types::{DropCounts, ListQueues, QueuePage, QueueRow, Tier};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::write_json::{put, put_member, put_text};
 use queen_api::{JSON, Request};
+use queen_auth::Scope;
 use queen_http::{
     ResponseHead, ResponseStyle, end_streamed_response, start_streamed_response, write_chunk,
 };
@@ -34,6 +36,7 @@ pub struct ListRequest {
     pub prefix: String,
     /// `None` lists all matching queues.
     pub limit: Option<u64>,
+    pub scope: Option<Arc<Scope>>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -53,6 +56,7 @@ pub fn decode(request: &Request<'_>) -> Result<ListRequest, RequestError> {
         after: params.after.filter(|text| !text.is_empty()),
         prefix: params.prefix.unwrap_or_default(),
         limit: clamped_param("limit", params.limit.as_deref(), 1..=u64::MAX)?,
+        scope: request.principal.scope().cloned(),
     })
 }
 
@@ -73,6 +77,10 @@ impl Listing {
         out: &mut BytesMut,
     ) -> Listing {
         Listing { tenant, remaining: request, writer: ListWriter::begin(style, out) }
+    }
+
+    pub fn scope(&self) -> Option<&Scope> {
+        self.remaining.scope.as_deref()
     }
 
     /// Selects the next page, sized to fit in `bytes_max` of response.
@@ -110,7 +118,7 @@ pub(super) struct EphemeralQueueList<'a> {
     #[schemars(with = "Vec<QueueView<'a>>")]
     pub(super) queues: Vec<&'a RawValue>,
     pub(super) count: usize,
-    /// Payload bytes in all queues.
+    /// Payload bytes in all queues, or 0 if the token's scope hides any names.
     pub(super) cell_bytes: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) truncated: Option<bool>,

@@ -19,6 +19,7 @@ pub mod request;
 pub mod reset;
 mod response;
 pub mod schema;
+pub mod scope;
 pub mod session;
 
 pub use configure::{read_declaration, read_options};

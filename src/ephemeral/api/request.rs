@@ -91,6 +91,10 @@ pub struct NewCall {
 }
 
 impl NewCall {
+    pub fn queue(&self) -> &str {
+        self.queue.as_str()
+    }
+
     /// Returns the push of the request, without a TTL. `id` is a JSON string with its quotes.
     pub fn into_push(self, id: &str, address: ReplyAddress) -> Push<'static> {
         let NewCall { queue, partition, mut envelope, waits_for_responder, .. } = self;

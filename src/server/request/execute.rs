@@ -12,7 +12,7 @@ use queen_api::{ApiError, ErrorEnvelope};
 use queen_durable::api::DurableContext;
 use queen_durable::query::Query;
 use queen_ephemeral::api::listing::ListRequest;
-use queen_ephemeral::api::parts;
+use queen_ephemeral::api::{parts, scope};
 use queen_ephemeral::types::Exchange;
 use queen_types::{PauseTarget, RequestId, TenantId};
 
@@ -83,7 +83,9 @@ impl Execution<'_> {
     /// Returns this broker's part of a listing that spans the cluster.
     fn list_owned(self, request: &ListRequest) -> Outcome<Response<'static>> {
         let core = self.handler.event_loop.core();
-        let page = core.shard().page(self.tenant, &parts::scan(request));
+        let page = scope::read_page(request.scope.as_deref(), &parts::scan(request), |list| {
+            core.shard().page(self.tenant, list)
+        });
         let is_owned = |queue: &str| self.handler.registry.owns(self.tenant, queue);
         let part = parts::listing_part(page, request.limit, is_owned);
         Outcome::Ready(Response::Json(part))

@@ -27,6 +27,7 @@ use queen_auth::{Authenticator, OriginPolicy, TokenVerifier};
 use queen_cluster::{Cluster, Inbound, LeaderClient, OwnerClient};
 use queen_durable::query::QueryHandle;
 use queen_ephemeral::api::listing::Listing;
+use queen_ephemeral::api::scope;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::shard::CONSUMER_GRACE_MS;
 use queen_http::{Head, ParseError, ResponseHead, ResponseStyle, write_response};
@@ -355,7 +356,9 @@ impl Service for RequestHandler {
         };
         let budget = self.connections.budgets().responses.for_tenant(listing.tenant);
         let next = listing.next_page(budget.allowed_bytes());
-        let page = self.event_loop.core().shard().page(listing.tenant, &next);
+        let page = scope::read_page(listing.scope(), &next, |list| {
+            self.event_loop.core().shard().page(listing.tenant, list)
+        });
         listing.write_page(&page, out)
     }
 

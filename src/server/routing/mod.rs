@@ -5,3 +5,4 @@ mod durable_routes_test;
 mod openapi;
 pub(super) mod router;
 pub(super) mod routes;
+mod scope;

@@ -6,14 +6,15 @@
 use std::sync::{Arc, LazyLock};
 
 use super::routes::{PEER_ROUTES, ROUTES};
+use super::scope;
 use crate::system::dashboard::{self, Asset};
 use crate::system::health;
 use crate::system::{BrokerView, LocalResponse};
 use queen_api::openapi::Doc;
 use queen_api::{ApiError, BodyBytes, ErrorEnvelope, ErrorKind, JsonResponse, Request};
 use queen_auth::{
-    self as auth, Access, AuthError, Authenticator, LinkRisk, OriginPolicy, Principal, Scope,
-    TenantError,
+    self as auth, Access, AuthError, Authenticator, Class, LinkRisk, OriginPolicy, Principal,
+    Scope, TenantError,
 };
 use queen_catalog::GrantOp;
 use queen_catalog::api::PolicyRequest;
@@ -47,6 +48,8 @@ pub(crate) struct Route {
     prefix: &'static str,
     /// `None` if the route needs no token.
     pub(crate) access: Option<Access>,
+    /// For a route that names no queue, the classes in which a scope must include all names.
+    pub(super) classes: &'static [Class],
     handler: Handler,
     body_bytes_max: usize,
     /// The JSON format of this route's tenant and validation errors.
@@ -195,6 +198,7 @@ pub(crate) const fn public(methods: MethodSet, pattern: &'static str, handler: H
         pattern,
         prefix: pattern.split_at(prefix_len).0,
         access: None,
+        classes: &Class::ALL,
         handler,
         body_bytes_max: UNBUDGETED_BYTES,
         envelope: ErrorEnvelope::Plain,
@@ -211,6 +215,10 @@ impl Route {
     /// them, and must not use `serde_json::Value`, which can take 90 times the size of its text.
     pub(crate) const fn large_body(self) -> Route {
         Route { body_bytes_max: usize::MAX, ..self }
+    }
+
+    pub(crate) const fn covers(self, classes: &'static [Class]) -> Route {
+        Route { classes, ..self }
     }
 
     pub(crate) const fn doc(self, doc: &'static Doc) -> Route {
@@ -267,9 +275,35 @@ impl Route {
         }
     }
 
-    /// Runs the handler. `admit` checks that the tenant may currently use ephemeral queues.
+    /// Runs the handler, and checks the token's scope. `admit` checks that the tenant may currently
+    /// use ephemeral queues.
     #[inline]
     pub(crate) fn decode<'a>(
+        &self,
+        request: &Request<'a>,
+        admit: impl FnOnce(TenantId) -> Result<(), RequestError>,
+    ) -> Result<Call<'a>, ApiError> {
+        match request.principal.scope() {
+            None => self.run_handler(request, admit),
+            Some(scope) => self.decode_within(scope, request, admit),
+        }
+    }
+
+    /// Not inlined, so that other requests do not pay for moving the call.
+    #[inline(never)]
+    fn decode_within<'a>(
+        &self,
+        scope: &Scope,
+        request: &Request<'a>,
+        admit: impl FnOnce(TenantId) -> Result<(), RequestError>,
+    ) -> Result<Call<'a>, ApiError> {
+        let call = self.run_handler(request, admit)?;
+        scope::check(scope, self, &call)?;
+        Ok(call)
+    }
+
+    #[inline(always)]
+    fn run_handler<'a>(
         &self,
         request: &Request<'a>,
         admit: impl FnOnce(TenantId) -> Result<(), RequestError>,

@@ -1,6 +1,7 @@
 //! The route table. It drives routing, the `Allow` header, authorization and the OpenAPI document.
 //! A row has the methods, path, required access level and handler. `envelope` selects the JSON
-//! format of errors, and `large_body` lifts the 16 KiB limit on the body.
+//! format of errors, and `large_body` lifts the 16 KiB limit on the body. A scoped token can use a
+//! route that names no queue only if it has the pattern `*` in each class that the route `covers`.
 //!
 //! To add a route, write a handler and a `Doc` in the feature's `api` module and add a row here.
 
@@ -14,6 +15,7 @@ use crate::system::monitoring::{history, prometheus, summary};
 use crate::system::{grants, health, members, probes};
 use queen_api::ErrorEnvelope;
 use queen_auth::Access::{Admin, Read, ReadWrite, Write};
+use queen_auth::Class;
 use queen_catalog::api as policies;
 use queen_cluster::PEER_PATH;
 use queen_durable::dlq::api as dlq;
@@ -30,6 +32,8 @@ use queen_durable::traces::api as traces;
 use queen_durable::transaction::api as transactions;
 use queen_ephemeral::api as ephemeral;
 use queen_types::PauseTarget;
+
+const QUEUES: &[Class] = &[Class::Ephemeral, Class::Durable];
 
 /// The first row that matches the method and path wins. Hot routes therefore come first, and a
 /// literal segment comes before a `{parameter}` in the same position.
@@ -86,15 +90,15 @@ pub(crate) static ROUTES: &[Route] = &[
     public(GET_NO_HEAD, "/api/v1/ephemeral/session", Session).doc(&ephemeral::session::DOC),
 
     // Policies
-    route(GET, "/api/v1/policies", Admin, Policies(policies::get)).doc(&policies::LIST),
-    route(GET, "/api/v1/policies/{name}", Admin, Policies(policies::get)).doc(&policies::GET),
-    route(PUT, "/api/v1/policies/{name}", Admin, Policies(policies::put)).doc(&policies::PUT),
-    route(DELETE, "/api/v1/policies/{name}", Admin, Policies(policies::delete)).doc(&policies::DELETE),
+    route(GET, "/api/v1/policies", Admin, Policies(policies::get)).covers(QUEUES).doc(&policies::LIST),
+    route(GET, "/api/v1/policies/{name}", Admin, Policies(policies::get)).covers(QUEUES).doc(&policies::GET),
+    route(PUT, "/api/v1/policies/{name}", Admin, Policies(policies::put)).covers(QUEUES).doc(&policies::PUT),
+    route(DELETE, "/api/v1/policies/{name}", Admin, Policies(policies::delete)).covers(QUEUES).doc(&policies::DELETE),
 
     // Grants
-    route(GET, "/api/v1/system/grants", Admin, Grants(grants::list)).doc(&grants::LIST),
-    route(PUT, "/api/v1/system/grants/{tenant}", Admin, Grants(grants::put)).doc(&grants::PUT),
-    route(DELETE, "/api/v1/system/grants/{tenant}", Admin, Grants(grants::delete)).doc(&grants::DELETE),
+    route(GET, "/api/v1/system/grants", Admin, Grants(grants::list)).covers(&[Class::Ephemeral]).doc(&grants::LIST),
+    route(PUT, "/api/v1/system/grants/{tenant}", Admin, Grants(grants::put)).covers(&[Class::Ephemeral]).doc(&grants::PUT),
+    route(DELETE, "/api/v1/system/grants/{tenant}", Admin, Grants(grants::delete)).covers(&[Class::Ephemeral]).doc(&grants::DELETE),
 
     // Durable queues
     route(POST, "/api/v1/configure", ReadWrite, Durable(queue::configure::configure)).doc(&queue::configure::DOC),
@@ -112,7 +116,7 @@ pub(crate) static ROUTES: &[Route] = &[
     route(GET, "/api/v1/status/queues", Read, Query(stats::queues::list_status)).doc(&stats::queues::LIST_STATUS),
     route(GET, "/api/v1/status/queues/{queue}", Read, Query(stats::queues::get_status)).doc(&stats::queues::GET_STATUS),
     route(GET, "/api/v1/status/analytics", Read, Query(stats::overview::analytics)).doc(&stats::overview::ANALYTICS),
-    route(GET, "/api/v1/analytics/system-metrics", Read, Local(history::system_metrics)).doc(&history::DOC),
+    route(GET, "/api/v1/analytics/system-metrics", Read, Local(history::system_metrics)).covers(QUEUES).doc(&history::DOC),
     route(GET, "/api/v1/analytics/worker-metrics", Read, Query(stats::overview::worker_metrics)).doc(&stats::overview::WORKER_METRICS),
     route(POST, "/api/v1/stats/refresh", Admin, Query(stats::overview::refresh)).doc(&stats::overview::REFRESH),
 
@@ -154,23 +158,23 @@ pub(crate) static ROUTES: &[Route] = &[
     public(GET, "/openapi.json", Local(openapi::get)).doc(&openapi::DOC),
     public(GET, "/metrics", Local(summary::metrics)).doc(&summary::DOC),
     public(GET, "/metrics/prometheus", Local(prometheus::public)).doc(&prometheus::PUBLIC),
-    route(GET, "/api/v1/system/metrics", Admin, Local(prometheus::detailed)).doc(&prometheus::DETAILED),
-    route(GET, "/api/v1/status/buffers", Read, System(health::spool_status)).doc(&health::SPOOL),
-    route(GET, "/api/v1/system/ephemeral", Admin, System(health::ephemeral_status)).doc(&health::EPHEMERAL),
-    route(POST, "/api/v1/system/ephemeral", Admin, Pause(PauseTarget::Ephemeral)).doc(&health::SET_EPHEMERAL),
-    route(GET, "/api/v1/system/maintenance", Admin, System(health::maintenance_status)).doc(&health::MAINTENANCE),
-    route(POST, "/api/v1/system/maintenance", Admin, Pause(PauseTarget::Push)).doc(&health::SET_MAINTENANCE),
-    route(GET, "/api/v1/system/maintenance/pop", Admin, System(health::maintenance_status)).doc(&health::POP_MAINTENANCE),
-    route(POST, "/api/v1/system/maintenance/pop", Admin, Pause(PauseTarget::Pop)).doc(&health::SET_POP_MAINTENANCE),
-    route(GET, "/api/v1/system/kv-timers", Admin, System(health::kv_timers_status)).doc(&health::KV_TIMERS),
-    route(POST, "/api/v1/system/kv-timers", Admin, PauseKvTimers).doc(&health::SET_KV_TIMERS),
+    route(GET, "/api/v1/system/metrics", Admin, Local(prometheus::detailed)).covers(QUEUES).doc(&prometheus::DETAILED),
+    route(GET, "/api/v1/status/buffers", Read, System(health::spool_status)).covers(&[Class::Durable]).doc(&health::SPOOL),
+    route(GET, "/api/v1/system/ephemeral", Admin, System(health::ephemeral_status)).covers(&[Class::Ephemeral]).doc(&health::EPHEMERAL),
+    route(POST, "/api/v1/system/ephemeral", Admin, Pause(PauseTarget::Ephemeral)).covers(&[Class::Ephemeral]).doc(&health::SET_EPHEMERAL),
+    route(GET, "/api/v1/system/maintenance", Admin, System(health::maintenance_status)).covers(&[Class::Durable]).doc(&health::MAINTENANCE),
+    route(POST, "/api/v1/system/maintenance", Admin, Pause(PauseTarget::Push)).covers(&[Class::Durable]).doc(&health::SET_MAINTENANCE),
+    route(GET, "/api/v1/system/maintenance/pop", Admin, System(health::maintenance_status)).covers(&[Class::Durable]).doc(&health::POP_MAINTENANCE),
+    route(POST, "/api/v1/system/maintenance/pop", Admin, Pause(PauseTarget::Pop)).covers(&[Class::Durable]).doc(&health::SET_POP_MAINTENANCE),
+    route(GET, "/api/v1/system/kv-timers", Admin, System(health::kv_timers_status)).covers(&[Class::Durable, Class::Kv]).doc(&health::KV_TIMERS),
+    route(POST, "/api/v1/system/kv-timers", Admin, PauseKvTimers).covers(&[Class::Durable, Class::Kv]).doc(&health::SET_KV_TIMERS),
 
     // Dashboard
     public(GET,         "/", Dashboard),
     public(GET,         "/dashboard/{*file}", Dashboard),
 
     // Cluster. The handshake is authenticated with the cluster secret.
-    route(GET,         "/api/v1/cluster", Read, System(members::list)).doc(&members::DOC),
+    route(GET,         "/api/v1/cluster", Read, System(members::list)).covers(QUEUES).doc(&members::DOC),
     public(GET_NO_HEAD, PEER_PATH, PeerLink),
 ];
 

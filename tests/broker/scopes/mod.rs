@@ -1,4 +1,5 @@
 //! Tokens that are limited to some queues and namespaces.
 
 mod durable;
+mod ephemeral;
 mod queries;

@@ -1,8 +1,13 @@
 //! Authenticates a session and keeps its token up to date.
 
+use std::rc::Rc;
+
 use crate::routing::router::Router;
 use queen_api::ApiError;
-use queen_auth::{self as auth, Access, AuthError, Principal, SessionToken, TenantError};
+use queen_auth::{
+    self as auth, Access, Action, AuthError, Class, Principal, SessionToken, TenantError,
+};
+use queen_ephemeral::types::Pop;
 use queen_http::Head;
 use queen_types::{ReplyAddress, RequestError, TenantId};
 
@@ -89,20 +94,23 @@ impl Identity {
         }
     }
 
-    /// Replaces the token. Subscriptions outlive it, so the new one must permit them if there are any.
+    /// Replaces the token. Subscriptions outlive it, so the new one must permit them.
     pub(super) fn renew(
         &mut self,
         router: &Router,
         text: String,
-        has_subscriptions: bool,
-    ) -> Result<(), AuthError> {
+        subscriptions: &[Rc<Pop<'static>>],
+    ) -> Result<(), ApiError> {
         let (Some(authenticator), Some(token)) = (&router.authenticator, &mut self.token) else {
             return Ok(());
         };
-        let needed = if has_subscriptions { Access::ReadWrite } else { SESSION_ACCESS };
+        let needed = if subscriptions.is_empty() { SESSION_ACCESS } else { Access::ReadWrite };
         let renewed = authenticator.authorize_session(text.into_bytes().into(), needed)?;
         if renewed.principal.tenant().is_some_and(|bound| bound != self.tenant) {
-            return Err(AuthError::OtherTenant);
+            return Err(AuthError::OtherTenant.into());
+        }
+        for pop in subscriptions {
+            renewed.principal.permit(Class::Ephemeral, Action::Consume, pop.queue.as_str())?;
         }
         *token = renewed;
         Ok(())

@@ -13,7 +13,8 @@ use crate::request::execute::Execution;
 use crate::request::forwarding::Split;
 use crate::routing::router::Call;
 use queen_api::ApiError;
-use queen_auth::Access;
+use queen_auth::{Access, Action, Class, Scope, ScopeDenied};
+use queen_ephemeral::api::scope::check_command;
 use queen_ephemeral::api::session::{Echo, Frame, Operation, encode};
 use queen_ephemeral::types::{Command, Pop, Push};
 use queen_net::Service;
@@ -98,9 +99,9 @@ impl Session {
             }
             Operation::Unsubscribe { subscription } => self.unsubscribe(echo, subscription)?,
             Operation::Renew { token } => {
-                let has_subscriptions = !self.subscriptions.borrow().is_empty();
+                let pops = self.subscriptions.borrow().pops();
                 if let Some(identity) = self.identity.borrow_mut().as_mut() {
-                    identity.renew(&self.handler().router, token, has_subscriptions)?;
+                    identity.renew(&self.handler().router, token, &pops)?;
                 }
                 self.send_success(echo);
             }
@@ -120,6 +121,9 @@ impl Session {
         | Operation::Command(Command::Ack(_) | Command::Members(_)) = operation
         {
             identity.principal().require(Access::ReadWrite)?;
+        }
+        if let Some(scope) = identity.principal().scope() {
+            check_scope(scope, operation)?;
         }
         Ok(identity.tenant)
     }
@@ -240,5 +244,18 @@ impl Session {
             Outcome::Ready(response) => Started::Ready(response),
             Outcome::Parked | Outcome::Pending => Started::Local,
         }
+    }
+}
+
+#[inline(never)]
+fn check_scope(scope: &Scope, operation: &Operation<'_>) -> Result<(), ScopeDenied> {
+    match operation {
+        Operation::Command(command) => check_command(scope, command),
+        Operation::Subscribe { pop, .. } => {
+            scope.permit(Class::Ephemeral, Action::Consume, pop.queue.as_str())
+        }
+        // The current token permits every subscription that exists; see `Identity::renew`.
+        Operation::Credit { .. } | Operation::Unsubscribe { .. } => Ok(()),
+        Operation::Connect { .. } | Operation::Renew { .. } | Operation::Ping => Ok(()),
     }
 }

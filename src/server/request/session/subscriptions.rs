@@ -120,10 +120,6 @@ impl Subscriptions {
         self.by_id.len()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.by_id.is_empty()
-    }
-
     /// Returns the pop of a subscription that has not ended.
     pub(super) fn open_pop(&self, id: u64) -> Option<Rc<Pop<'static>>> {
         let subscription = self.by_id.get(&id)?;

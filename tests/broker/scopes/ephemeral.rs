@@ -1,0 +1,358 @@
+//! Scopes on ephemeral queues, sessions and system routes, on one broker and through a second one.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use crate::catalog::fixtures::{WAIT_TIMEOUT, broker_on, database};
+use crate::support::queue::name_with_owners;
+use crate::support::token::{SECRET, bearer, bearer_with};
+use crate::support::{
+    Broker, BrokerBuilder, Client, Queue, Response, Session, eventually_within, shared, unique,
+};
+
+const ACTIONS: [&str; 3] = ["produce", "consume", "manage"];
+const PUSH: &str = "/api/v1/ephemeral/push";
+const EXCHANGE: &str = "/api/v1/ephemeral/exchange";
+
+fn with_auth(builder: BrokerBuilder) -> BrokerBuilder {
+    builder.set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET)
+}
+
+fn broker() -> Arc<Broker> {
+    shared(with_auth(BrokerBuilder::any()))
+}
+
+/// The role is `admin`, so only the scope can deny a request.
+fn authorization(scope: Value) -> String {
+    bearer_with(json!({"role": "admin", "sub": "ada", "queen_scope": scope}))
+}
+
+fn client(broker: &Broker, actions: Value) -> Client {
+    let token = authorization(json!({"ephemeral": actions}));
+    broker.plain_client().with_header("authorization", &token)
+}
+
+fn session(broker: &Broker, actions: Value) -> Session {
+    Session::connect(client(broker, actions), json!({}))
+}
+
+fn unscoped(broker: &Broker) -> Client {
+    broker.plain_client().with_header("authorization", &bearer("admin", "root"))
+}
+
+/// Accesses the queue with a token that has no scope.
+fn queue(broker: &Broker, name: &str) -> Queue {
+    broker.queue_named(name).with_header("authorization", &bearer("admin", "root"))
+}
+
+fn wait_for_members(broker: &Broker, count: usize) {
+    eventually_within(WAIT_TIMEOUT, "all members are reachable", || {
+        let cluster = unscoped(broker).get("/api/v1/cluster").expect(200);
+        let members = cluster["members"].as_array().unwrap();
+        members.iter().filter(|member| member["reachable"] == true).count() == count
+    });
+}
+
+fn push_body(queue: &str) -> Value {
+    json!({"queue": queue, "messages": [{"payload": 1}]})
+}
+
+fn push_frame(queue: &str) -> Value {
+    json!({"op": "push", "queue": queue, "payload": 1})
+}
+
+#[track_caller]
+fn assert_denied(response: &Response, name: &str) {
+    response.assert_error(403, "scope_denied");
+    assert!(response.text().contains(name), "{}", response.text());
+}
+
+/// Permits `action` only on `name`, and the other actions on all names.
+fn all_but(action: &str, name: &str) -> Value {
+    let mut actions = json!({"produce": ["*"], "consume": ["*"], "manage": ["*"]});
+    actions[action] = json!([name]);
+    actions
+}
+
+fn each_route_needs_its_action(broker: &Broker, name: &str) {
+    let ack = json!({"queue": name, "acks": [{"id": "e:1:p:1"}]});
+    let call = json!({"queue": name, "payload": 1, "timeoutMs": 1, "waitForResponder": true});
+    let expiry = json!({"queue": name, "options": {"queueExpiresMs": 600_000}});
+    // This one is decoded on another thread.
+    let large = json!({"queue": name, "messages": [{"payload": "x".repeat(300_000)}]});
+    let observer = queue(broker, name);
+    observer.push(&[json!(0)]);
+    for (action, method, target, body) in [
+        ("produce", "POST", "push".to_owned(), push_body(name)),
+        ("produce", "POST", "push".to_owned(), large),
+        ("produce", "POST", "exchange".to_owned(), json!({"pushes": [push_body(name)]})),
+        ("consume", "GET", format!("pop?queue={name}&group=g"), Value::Null),
+        ("consume", "GET", format!("pop?queue={name}&subscriber=s"), Value::Null),
+        ("consume", "POST", "exchange".to_owned(), json!({"pop": {"queue": name}})),
+        ("consume", "POST", "exchange".to_owned(), json!({"acks": [ack]})),
+        ("consume", "POST", "ack".to_owned(), ack.clone()),
+        ("consume", "GET", format!("queues/{name}/members"), Value::Null),
+        ("manage", "POST", "configure".to_owned(), expiry),
+        ("manage", "DELETE", format!("queues/{name}/groups/g"), Value::Null),
+        ("manage", "POST", "reset".to_owned(), json!({"queue": name})),
+        ("manage", "DELETE", format!("queue/{name}"), Value::Null),
+        ("produce", "POST", "request".to_owned(), call),
+    ] {
+        let target = format!("/api/v1/ephemeral/{target}");
+        let body = (!body.is_null()).then(|| body.to_string().into_bytes());
+        let send = |actions| client(broker, actions).request(method, &target, body.as_deref());
+        let before = observer.row();
+        assert_denied(&send(all_but(action, &format!("{name}x*"))), name);
+        assert_eq!(observer.row(), before, "{target}");
+        let response = send(json!({action: [name]}));
+        assert!(matches!(response.status, 200 | 201 | 504), "{target}: {}", response.text());
+    }
+    observer.push(&[json!(0)]);
+    let depth = format!("/api/v1/ephemeral/queues/{name}/depth");
+    for action in ACTIONS {
+        client(broker, json!({action: [name]})).get(&depth).expect(200);
+        assert_denied(&client(broker, json!({action: ["other"]})).get(&depth), name);
+    }
+}
+
+fn denied_exchange_runs_no_part(broker: &Broker, own: &str, other: &str) {
+    let observer = queue(broker, own);
+    observer.push(&[json!(0)]);
+    let leased = observer.pop_one("");
+    let ack = json!({"queue": own, "acks": [{"id": leased.id}]});
+    let mut client = client(broker, json!({"produce": [own], "consume": [own]}));
+    for body in [
+        json!({"acks": [ack], "pushes": [push_body(own), push_body(other)]}),
+        json!({"acks": [ack], "pushes": [push_body(own)], "pop": {"queue": other}}),
+        json!({"acks": [ack, {"queue": other, "acks": []}], "pushes": [push_body(own)]}),
+    ] {
+        assert_denied(&client.post(EXCHANGE, &body), other);
+    }
+    assert_eq!(queue(broker, other).row(), None);
+    assert!(observer.pop("").is_empty());
+    assert_eq!(observer.settle_one(None, &leased.id, "completed"), "acked");
+}
+
+fn each_frame_needs_its_action(broker: &Broker, name: &str) {
+    let request = json!({"op": "push", "id": "c", "queue": name, "payload": 1, "ttlMs": 600_000,
+        "request": true, "waitForResponder": true});
+    let observer = queue(broker, name);
+    for (action, frame) in [
+        ("produce", push_frame(name)),
+        ("produce", json!({"op": "push", "queue": name, "payload": 1, "publish": true})),
+        ("produce", request),
+        ("consume", json!({"op": "subscribe", "queue": name})),
+        ("consume", json!({"op": "ack", "queue": name, "acks": [{"id": "e:1:p:1"}]})),
+        ("consume", json!({"op": "members", "queue": name})),
+        ("consume", json!({"op": "subscribe", "queue": name, "subscriber": "s"})),
+    ] {
+        let before = observer.row();
+        let mut denied = session(broker, all_but(action, "other"));
+        let result = denied.expect_error(403, "scope_denied", frame.clone());
+        assert!(result["error"].as_str().unwrap().contains(name), "{result}");
+        denied.assert_idle();
+        assert_eq!(observer.row(), before, "{frame}");
+        let result = session(broker, json!({action: [name]})).call(frame);
+        assert!(result["status"] == 200 || result["status"] == 201, "{result}");
+    }
+}
+
+fn only_consumers_can_reply(caller: &Broker, worker: &Broker, name: &str) {
+    let mut responder = session(worker, json!({"consume": [name]}));
+    let subscription = responder.subscribe(name, json!({"autoAck": true, "credit": 1}));
+    let mut calling = client(caller, json!({"produce": [name]}));
+    let call = json!({"queue": name, "payload": 1, "timeoutMs": 60_000});
+    calling.send("POST", "/api/v1/ephemeral/request", Some(call.to_string().as_bytes()));
+    let request = responder.payloads(subscription, 1).remove(0);
+    let address = request["replyTo"].as_str().unwrap();
+
+    let durable = json!({"ephemeral": {"consume": []}, "durable": {"consume": ["*"]}});
+    for scope in [json!({"ephemeral": {"produce": [name], "manage": ["*"]}}), durable] {
+        let mut other = worker.plain_client().with_header("authorization", &authorization(scope));
+        assert_denied(&other.post(PUSH, &push_body(address)), address);
+        assert_denied(&other.post(EXCHANGE, &json!({"pushes": [push_body(address)]})), address);
+        Session::connect(other, json!({})).expect_error(403, "scope_denied", push_frame(address));
+    }
+    for queue in ["_inbox.ada", "_reply", name] {
+        responder.expect_error(403, "scope_denied", push_frame(queue));
+    }
+    let mut over_http = client(worker, json!({"consume": ["any"]}));
+    over_http.post(PUSH, &push_body(address)).expect(201);
+    over_http.post(EXCHANGE, &json!({"pushes": [push_body(address)]})).expect(200);
+    let reply = json!({"id": request["id"], "data": 2});
+    responder.expect(201, json!({"op": "push", "queue": address, "payload": reply}));
+    assert_eq!(calling.read().expect(200)["payload"], 2);
+}
+
+/// Follows `nextAfter` to the end, and returns the names without `prefix`.
+fn list_all(client: &mut Client, prefix: &str, query: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    let mut after = String::new();
+    loop {
+        let page = client.get(&format!("/api/v1/ephemeral/queues?after={after}&{query}"));
+        let page = page.expect(200);
+        assert_eq!(page["cellBytes"], 0);
+        let rows = page["queues"].as_array().unwrap();
+        let name = |row: &Value| row["queue"].as_str().unwrap().replace(prefix, "");
+        names.extend(rows.iter().map(name));
+        let Some(next) = page["nextAfter"].as_str() else {
+            return names;
+        };
+        assert_eq!(rows.last().unwrap()["queue"], next);
+        after = next.to_owned();
+    }
+}
+
+fn listing_has_only_permitted_names(broker: &Broker) {
+    let prefix = format!("{}.", unique("listing"));
+    let full = |name: &str| format!("{prefix}{name}");
+    let many = Vec::from_iter((0..300).map(|number| format!("m{number:03}")));
+    let few = ["a", "a1", "b", "b1", "b2", "c1", "d", "user.ada.1", "user.bob.1", "z"];
+    let all = few.into_iter().chain(many.iter().map(String::as_str));
+    let pushes = Vec::from_iter(all.map(|name| push_body(&full(name))));
+    for pushes in pushes.chunks(50) {
+        unscoped(broker).post(EXCHANGE, &json!({"pushes": pushes})).expect(200);
+    }
+    let actions = json!({
+        "produce": (["d", "b1", "a", "c"].map(full)),
+        "consume": (["user.{sub}.*", "b", "a"].map(full)),
+        "manage": (["b*", "b2*"].map(full)),
+    });
+    let mut narrow = client(broker, actions);
+    let visible = ["a", "b", "b1", "b2", "d", "user.ada.1"];
+    for limit in [1, 2, 3, 6, 100] {
+        assert_eq!(list_all(&mut narrow, &prefix, &format!("limit={limit}")), visible);
+    }
+    for (start, expected) in [("a", &["a"][..]), ("a1", &[]), ("b1", &["b1"]), ("user.b", &[])] {
+        assert_eq!(list_all(&mut narrow, &prefix, &format!("prefix={}", full(start))), expected);
+    }
+    let mut wide = client(broker, json!({"consume": [full("m*")]}));
+    assert_eq!(list_all(&mut wide, &prefix, "prefix="), many);
+    assert!(list_all(&mut client(broker, json!({})), &prefix, "prefix=").is_empty());
+
+    let target = format!("/api/v1/ephemeral/queues?prefix={}", full("a"));
+    let page = client(broker, json!({"produce": ["*"]})).get(&target).expect(200);
+    assert!(page["count"] == 2 && page["cellBytes"].as_u64() > Some(0), "{page}");
+}
+
+#[test]
+fn routes_are_limited_to_the_scope() {
+    let broker = broker();
+    each_route_needs_its_action(&broker, &unique("routes"));
+    denied_exchange_runs_no_part(&broker, &unique("own"), &unique("other"));
+}
+
+#[test]
+fn frames_are_limited_to_the_scope() {
+    each_frame_needs_its_action(&broker(), &unique("frames"));
+}
+
+#[test]
+fn call_needs_only_produce_and_reply_only_consume() {
+    let broker = broker();
+    only_consumers_can_reply(&broker, &broker, &unique("service"));
+}
+
+#[test]
+fn listing_is_limited_to_the_scope() {
+    listing_has_only_permitted_names(&broker());
+}
+
+#[test]
+fn scope_applies_through_another_broker() {
+    let database = database();
+    let [first, second] = [1, 2].map(|members| {
+        let broker = with_auth(broker_on(&database)).start();
+        wait_for_members(&broker, members);
+        broker
+    });
+    wait_for_members(&first, 2);
+    let remote = || name_with_owners(2, 1, 2);
+    let local = || name_with_owners(1, 2, 2);
+    each_route_needs_its_action(&first, &remote());
+    denied_exchange_runs_no_part(&first, &local(), &remote());
+    denied_exchange_runs_no_part(&first, &remote(), &local());
+    each_frame_needs_its_action(&first, &remote());
+    only_consumers_can_reply(&first, &second, &remote());
+    listing_has_only_permitted_names(&first);
+}
+
+#[test]
+fn renewed_token_must_permit_the_subscriptions() {
+    let broker = broker();
+    let [kept, dropped] = ["kept", "dropped"].map(unique);
+    let renew = |actions: Value| {
+        let token = authorization(json!({"ephemeral": actions})).replace("Bearer ", "");
+        json!({"op": "renew", "token": token})
+    };
+    let mut session = Session::connect(unscoped(&broker), json!({}));
+    let [first, second] =
+        [&kept, &dropped].map(|name| session.subscribe(name, json!({"credit": 1})));
+    let narrower = renew(json!({"consume": [kept], "manage": ["*"]}));
+    let result = session.expect_error(403, "scope_denied", narrower.clone());
+    assert!(result["error"].as_str().unwrap().contains(&dropped), "{result}");
+    session.expect(201, push_frame(&dropped));
+    assert_eq!(session.payloads(second, 1), [1]);
+
+    session.unsubscribe(second);
+    session.expect(200, narrower);
+    session.expect_error(403, "scope_denied", push_frame(&kept));
+    session.expect_error(403, "scope_denied", json!({"op": "subscribe", "queue": dropped}));
+    session.expect(200, renew(json!({"consume": [kept], "produce": [kept]})));
+    session.expect(201, push_frame(&kept));
+    assert_eq!(session.payloads(first, 1), [1]);
+}
+
+#[test]
+fn request_frame_cannot_name_another_reply_address() {
+    let broker = broker();
+    let victim = session(&broker, json!({}));
+    let frame = json!({"op": "push", "id": "c", "queue": "q", "payload": 1, "ttlMs": 1,
+        "request": true, "replyTo": victim.reply_to});
+    session(&broker, json!({"produce": ["q"]})).expect_error(400, "ephemeral_bad_request", frame);
+}
+
+#[test]
+fn routes_without_a_name_need_all_names() {
+    let broker = broker();
+    let get = |target: &str, scope: &Value| {
+        let token = authorization(scope.clone());
+        broker.plain_client().with_header("authorization", &token).get(target)
+    };
+    for (target, action, classes) in [
+        ("/api/v1/policies", "manage", &["ephemeral", "durable"][..]),
+        ("/api/v1/system/metrics", "manage", &["ephemeral", "durable"]),
+        ("/api/v1/system/ephemeral", "manage", &["ephemeral"]),
+        ("/api/v1/system/maintenance", "manage", &["durable"]),
+        ("/api/v1/system/kv-timers", "manage", &["durable", "kv"]),
+        ("/api/v1/status/buffers", "produce", &["durable"]),
+        ("/api/v1/analytics/system-metrics", "consume", &["ephemeral", "durable"]),
+        ("/api/v1/cluster", "manage", &["ephemeral", "durable"]),
+        ("/health", "manage", &[]),
+    ] {
+        let scope: Value = classes.iter().map(|class| (*class, json!({action: ["*"]}))).collect();
+        assert_eq!(get(target, &scope).status, 200, "{target}");
+        for class in classes {
+            let mut narrower = scope.clone();
+            narrower[class] = json!({action: ["a*"]});
+            assert_denied(&get(target, &narrower), "*");
+        }
+    }
+    let everything_else = json!({"ephemeral": all_but("manage", "a*")});
+    assert_denied(&get("/api/v1/system/ephemeral", &everything_else), "*");
+}
+
+#[test]
+fn scope_only_narrows_the_role_and_must_be_well_formed() {
+    let broker = broker();
+    let push = |role: &str, scope: Value| {
+        let token = bearer_with(json!({"role": role, "queen_scope": scope}));
+        broker.plain_client().with_header("authorization", &token).post(PUSH, &push_body("q"))
+    };
+    push("read-only", json!({"ephemeral": {"produce": ["*"]}})).assert_error(403, "forbidden");
+    assert_denied(&push("admin", json!({"durable": {"produce": ["*"]}})), "q");
+    for malformed in [json!(null), json!({"ephemeral": {"produce": "*"}})] {
+        push("admin", malformed).assert_error(401, "unauthorized");
+    }
+}

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use serde_json::{Map, json};
+use queen_auth::{Action, Class, SCOPE_CLAIM, Scope};
+use serde_json::{Map, Value, json};
 
 use super::{CliError, CliResult, args, output};
 
@@ -10,12 +11,59 @@ use super::{CliError, CliResult, args, output};
 pub(super) struct TokenArgs {
     #[arg(value_parser = ["admin", "read-write", "read-only", "write-only"])]
     role: String,
-    /// Recorded as the producer of pushed messages
+    /// Recorded as the producer of pushed messages, and replaces {sub} in names
     #[arg(long)]
     subject: Option<String>,
     /// Lifetime of the token
     #[arg(long, default_value = "24h", value_parser = args::duration)]
     ttl: Duration,
+    /// Allow pushes to this name. With any of --produce, --consume and --manage, the token can do
+    /// only what they list. CLASS is ephemeral, durable or kv. NAME may end in * and contain {sub}
+    #[arg(long, value_name = "CLASS:NAME", value_parser = scope_entry)]
+    produce: Vec<ScopeEntry>,
+    /// Allow pops, acks and reads of this name
+    #[arg(long, value_name = "CLASS:NAME", value_parser = scope_entry)]
+    consume: Vec<ScopeEntry>,
+    /// Allow configuring and deleting this name
+    #[arg(long, value_name = "CLASS:NAME", value_parser = scope_entry)]
+    manage: Vec<ScopeEntry>,
+}
+
+#[derive(Clone)]
+struct ScopeEntry {
+    class: Class,
+    pattern: String,
+}
+
+fn scope_entry(text: &str) -> Result<ScopeEntry, &'static str> {
+    let entry = text.split_once(':').and_then(|(name, pattern)| {
+        let class = Class::ALL.into_iter().find(|class| class.name() == name)?;
+        Some(ScopeEntry { class, pattern: pattern.to_owned() })
+    });
+    entry.ok_or("expected ephemeral:NAME, durable:NAME or kv:NAME")
+}
+
+/// Returns null if no option limits the token.
+fn scope_claim(args: &TokenArgs) -> Result<Value, CliError> {
+    let mut claim = Value::Null;
+    for (action, entries) in [
+        (Action::Produce, &args.produce),
+        (Action::Consume, &args.consume),
+        (Action::Manage, &args.manage),
+    ] {
+        for ScopeEntry { class, pattern } in entries {
+            match &mut claim[class.name()][action.name()] {
+                Value::Array(patterns) => patterns.push(json!(pattern)),
+                absent => *absent = json!([pattern]),
+            }
+        }
+    }
+    if !claim.is_null() && Scope::parse(&claim, args.subject.as_deref()).is_none() {
+        let text = "a name must not be empty, may have * only at its end, and needs --subject if \
+                    it has {sub}";
+        return Err(CliError::Usage(text.to_owned()));
+    }
+    Ok(claim)
 }
 
 pub(super) fn issue(args: &TokenArgs, tenant: Option<&str>) -> CliResult {
@@ -29,6 +77,7 @@ pub(super) fn issue(args: &TokenArgs, tenant: Option<&str>) -> CliResult {
         ("sub".to_owned(), json!(args.subject)),
         ("iss".to_owned(), json!(variable("JWT_ISSUER"))),
         ("aud".to_owned(), json!(variable("JWT_AUDIENCE"))),
+        (SCOPE_CLAIM.to_owned(), scope_claim(args)?),
         ("exp".to_owned(), json!(expiry_s)),
     ]);
     claims.retain(|_, value| !value.is_null());

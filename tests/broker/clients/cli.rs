@@ -310,6 +310,33 @@ fn request_and_reply_with_a_signed_token() {
 }
 
 #[test]
+fn token_can_be_limited_to_queues() {
+    let broker = BrokerBuilder::any().set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET).start();
+    let issuer = Shell(vec![("JWT_SECRET", SECRET.to_owned())]);
+    issuer.run(&[
+        ("token admin --produce echo", 2, "ephemeral:NAME"),
+        ("token admin --manage kv:a*b", 2, "only at its end"),
+        ("token admin --consume durable:{sub}", 2, "--subject"),
+    ]);
+    let [caller, worker] = [
+        "token write-only --produce ephemeral:other --produce ephemeral:echo:*",
+        "token read-write --subject ada --consume ephemeral:echo:{sub}",
+    ]
+    .map(|line| {
+        let token = issuer.run(&[(line, 0, ".")]);
+        Shell(vec![("QUEEN_URL", broker.url()), ("QUEEN_TOKEN", token.trim().to_owned())])
+    });
+    let responder = worker.spawn("reply echo:ada -n 1");
+    caller.run(&[
+        ("request echo:ada [7] --wait --timeout 60s", 0, "[7]"),
+        ("push other -e 1", 0, "pushed"),
+        ("push echo -e 1", 4, "queen_scope"),
+    ]);
+    assert_eq!(responder.wait_with_output().unwrap().stdout, b"[7]\n");
+    worker.run(&[("reply echo:bob", 4, "queen_scope"), ("tail other -e", 4, "queen_scope")]);
+}
+
+#[test]
 fn request_reports_a_failed_handler() {
     let broker = BrokerBuilder::any().start();
     let caller = Shell::at(&broker).spawn("request q 1 --wait --timeout 60s");

@@ -7,6 +7,7 @@ mod failures;
 mod handlers;
 mod protocol;
 mod scatter_gather;
+mod scopes;
 mod topics;
 mod values;
 

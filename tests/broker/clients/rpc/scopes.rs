@@ -1,0 +1,81 @@
+//! Tokens that are limited to certain queues.
+
+use super::*;
+use crate::support::token::{SECRET, bearer_with};
+use crate::support::{eventually, unique};
+
+fn with_authentication() -> BrokerBuilder {
+    BrokerBuilder::any().set("JWT_ENABLED", "true").set("JWT_SECRET", SECRET)
+}
+
+fn token(action: &str, names: &[&str]) -> String {
+    let role = if action == "produce" { "write-only" } else { "read-write" };
+    let claims = json!({"role": role, "queen_scope": {"ephemeral": {action: names}}});
+    bearer_with(claims).replace("Bearer ", "")
+}
+
+fn connect_with(language: Language, broker: &Broker, token: &str) -> Driver {
+    Driver::new(language, json!({"urls": [broker.url()], "token": token}))
+}
+
+#[track_caller]
+fn wait_for_reports(client: &mut Driver, text: &str) {
+    eventually_within(DEADLINE, "the denial is reported", || {
+        events(client, "queen_scope").iter().any(|event| event.contains(text))
+    });
+}
+
+#[test]
+fn caller_needs_only_produce_and_worker_only_consume() {
+    let broker = shared(with_authentication());
+    each_language(|language| {
+        let [service, broadcast, topic] = ["service", "broadcast", "topic"].map(unique);
+        let names = [service.as_str(), &broadcast, &topic];
+        let mut caller = connect_with(language, &broker, &token("produce", &names));
+        let mut worker = connect_with(language, &broker, &token("consume", &names));
+        worker.run("serve", &service, 1);
+        worker.run("serveBroadcast", &broadcast, 1);
+        worker.run("subscribe", &topic, ());
+        assert_eq!(caller.run("request", &service, 1), 1);
+        assert_eq!(caller.run("requestMany", &broadcast, 2)["replies"], json!([2]));
+        caller.run("publish", &topic, 3);
+        assert_eq!(worker.run("next", &topic, ()), 3);
+        assert_eq!(worker.run("members", &topic, ()).as_array().unwrap().len(), 1);
+
+        for op in ["request", "publish"] {
+            assert_eq!(caller.call(command(op, "other", 1)), "scope_denied", "{op}");
+        }
+        assert_eq!(caller.run("requestMany", "other", 1)["error"], "scope_denied");
+        for op in ["serve", "serveBroadcast", "subscribe", "members"] {
+            assert_eq!(worker.call(command(op, "other", 1)), "scope_denied", "{op}");
+        }
+
+        // A reply to a queue needs produce on it. The only slot must be freed nevertheless.
+        caller.run("publish", &service, json!({"id": "a", "replyTo": "inbox", "data": 4}));
+        wait_for_reports(&mut worker, "inbox");
+        assert_eq!(caller.run("request", &service, 5), 5);
+    });
+}
+
+#[test]
+fn service_reports_a_narrower_token_and_resumes_with_a_wider_one() {
+    // With io_uring, sockets can briefly outlive a killed process.
+    let broker = with_authentication().set("QUEEN_IO", "epoll").start();
+    let mut workers = LANGUAGES.map(|language| {
+        let name = format!("{language:?}");
+        let mut worker = connect_with(language, &broker, &token("consume", &[&name]));
+        worker.run("serve", &name, 1);
+        worker.run("token", "", token("consume", &["other"]));
+        wait_for_reports(&mut worker, &name);
+        let reports = events(&mut worker, "queen_scope").len();
+        (worker, name, reports)
+    });
+    broker.kill();
+    let restarted = broker.restart();
+    let mut caller = connect_with(Language::Rust, &restarted, &token("produce", &["*"]));
+    for (worker, name, reports) in &mut workers {
+        eventually("the next session is denied", || events(worker, "queen_scope").len() > *reports);
+        worker.run("token", "", token("consume", &["*"]));
+        assert_eq!(caller.call(command("request", name, 1).wait_for_responder()), 1);
+    }
+}

@@ -1,8 +1,9 @@
-//! Walks the route table with every role, and with the names and ids of another tenant.
+//! Walks the route table with every role, with the names and ids of another tenant, and with a
+//! token whose scope has only other names.
 //! Every successful request and response is also compared with the OpenAPI document.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use queen_auth::Access;
 use serde_json::{Value, json};
@@ -136,10 +137,114 @@ impl Walk<'_> {
         }
         send(self.client(json!({"role": "read-only", "tenant": OWNER})));
     }
+
+    /// Sends the request as an admin who may do everything, but only with `names`.
+    fn send_scoped(&self, sample: &Sample, tenant: &str, names: &[&str]) -> Response {
+        let actions = json!({"produce": names, "consume": names, "manage": names});
+        let scope = json!({"ephemeral": actions, "durable": actions, "kv": actions});
+        let client = self.client(json!({"role": "admin", "queen_scope": scope}));
+        let client = client.with_header("x-queen-tenant", tenant);
+        self.send(client, sample.method, &sample.target, sample.body)
+    }
+
+    /// Returns the owner's names and ids that are in the response, but not in the request.
+    fn leaks(&self, sample: &Sample, response: &Response) -> Vec<&str> {
+        let request = format!("{} {}", sample.target, sample.body);
+        // A lock's token is a small number, which any response may contain.
+        let ids = self.ids.iter().filter(|(name, _)| *name != "$LOCK");
+        let secrets = ids.map(|(name, id)| (*name, id.as_str()));
+        let secrets = secrets.chain([(MARKER, MARKER), ("victim", "victim")]);
+        let is_leaked = |(name, value): &(&str, &str)| {
+            !request.contains(name) && response.text().contains(value)
+        };
+        secrets.filter(is_leaked).map(|(name, _)| name).collect()
+    }
+
+    /// Returns the ways in which a route differs from its row in `scopes.txt`.
+    fn scope_violations(&self, treatment: Option<&str>, samples: &[Sample]) -> Vec<String> {
+        let Some(treatment) = treatment else {
+            return vec!["needs a row in scopes.txt".to_owned()];
+        };
+        let mut violations = Vec::new();
+        let mut has_valid_sample = false;
+        for sample in samples {
+            // Two of these are close to the owner's name.
+            let response = self.send_scoped(sample, OWNER, &["other", "victi", "victim.*"]);
+            let is_denied = response.status == 403 && response.text().contains("scope_denied");
+            let is_expected = match treatment {
+                _ if response.status == 400 => true,
+                "denied" => is_denied,
+                "filtered" => is_denied || matches!(response.status, 200..300 | 404),
+                _ => false,
+            };
+            has_valid_sample |= response.status != 400;
+            let leaks = self.leaks(sample, &response);
+            if !is_expected || !leaks.is_empty() {
+                let outcome = format!("{} {:.300}", response.status, response.text());
+                violations.push(format!("{}: {outcome}; leaks {leaks:?}", sample.body));
+            }
+            // Other writes to these routes would affect the owner too.
+            if sample.method == "GET" || !sample.target.starts_with("/api/v1/system/") {
+                let response = self.send_scoped(sample, INTRUDER, &["*"]);
+                if response.text().contains("scope_denied") {
+                    violations.push(format!("{}: denied to a scope of all names", sample.body));
+                }
+            }
+        }
+        if !has_valid_sample {
+            violations.push("needs a valid request in tests/support/requests.txt".to_owned());
+        }
+        violations
+    }
+}
+
+/// Returns the method and pattern of the first route that matches.
+fn route_of(sample: &Sample) -> String {
+    let path = sample.target.split('?').next().unwrap_or_default();
+    let mut routes = queen_server::testing::routes();
+    let route = routes.find(|(method, pattern, _)| {
+        let mut segments = pattern.split('/').zip(path.split('/'));
+        *method == sample.method
+            && pattern.split('/').count() == path.split('/').count()
+            && segments.all(|(expected, actual)| expected.starts_with('{') || expected == actual)
+    });
+    let (method, pattern, _) = route.expect(path);
+    format!("{method} {pattern}")
 }
 
 #[test]
 fn every_route_enforces_roles_and_tenants() {
+    assert_owner_is_unaffected_by(|walk| {
+        requests::generated().for_each(|sample| walk.visit(&sample, false));
+        requests::listed().for_each(|sample| walk.visit(&sample, true));
+    });
+}
+
+#[test]
+fn every_route_enforces_scopes() {
+    let rows = include_str!("scopes.txt").lines().filter(|line| !line.starts_with('#'));
+    let mut treatments = BTreeMap::from_iter(rows.map(|row| {
+        let (treatment, route) = row.split_once(' ').expect(row);
+        (route, treatment)
+    }));
+    let mut samples = BTreeMap::<String, Vec<Sample>>::new();
+    for sample in requests::generated().chain(requests::listed()) {
+        if sample.access.is_some() {
+            samples.entry(route_of(&sample)).or_default().push(sample);
+        }
+    }
+    assert_owner_is_unaffected_by(|walk| {
+        let mut violations = Vec::new();
+        for (route, samples) in &samples {
+            let found = walk.scope_violations(treatments.remove(route.as_str()), samples);
+            violations.extend(found.iter().map(|violation| format!("{route} {violation}")));
+        }
+        assert!(violations.is_empty(), "{}", violations.join("\n"));
+    });
+    assert!(treatments.is_empty(), "no such routes: {treatments:?}");
+}
+
+fn assert_owner_is_unaffected_by(visit_all: impl FnOnce(&Walk<'_>)) {
     let database = Server::start().database();
     let broker = durable_broker(&database)
         .set("JWT_ENABLED", "on")
@@ -159,8 +264,7 @@ fn every_route_enforces_roles_and_tenants() {
     for value in &before {
         assert!(value.to_string().contains(MARKER), "{value}");
     }
-    requests::generated().for_each(|sample| walk.visit(&sample, false));
-    requests::listed().for_each(|sample| walk.visit(&sample, true));
+    visit_all(&walk);
     for (before, after) in before.iter().zip(walk.run_as_owner(SNAPSHOT)) {
         assert_eq!(*before, after);
     }

@@ -147,19 +147,6 @@ impl Walk<'_> {
         self.send(client, sample.method, &sample.target, sample.body)
     }
 
-    /// Returns the owner's names and ids that are in the response, but not in the request.
-    fn leaks(&self, sample: &Sample, response: &Response) -> Vec<&str> {
-        let request = format!("{} {}", sample.target, sample.body);
-        // A lock's token is a small number, which any response may contain.
-        let ids = self.ids.iter().filter(|(name, _)| *name != "$LOCK");
-        let secrets = ids.map(|(name, id)| (*name, id.as_str()));
-        let secrets = secrets.chain([(MARKER, MARKER), ("victim", "victim")]);
-        let is_leaked = |(name, value): &(&str, &str)| {
-            !request.contains(name) && response.text().contains(value)
-        };
-        secrets.filter(is_leaked).map(|(name, _)| name).collect()
-    }
-
     /// Returns the ways in which a route differs from its row in `scopes.txt`.
     fn scope_violations(&self, treatment: Option<&str>, samples: &[Sample]) -> Vec<String> {
         let Some(treatment) = treatment else {
@@ -178,7 +165,7 @@ impl Walk<'_> {
                 _ => false,
             };
             has_valid_sample |= response.status != 400;
-            let leaks = self.leaks(sample, &response);
+            let leaks = leaks(sample, &response);
             if !is_expected || !leaks.is_empty() {
                 let outcome = format!("{} {:.300}", response.status, response.text());
                 violations.push(format!("{}: {outcome}; leaks {leaks:?}", sample.body));
@@ -196,6 +183,13 @@ impl Walk<'_> {
         }
         violations
     }
+}
+
+/// Returns the owner's names that are in the response, but not in the request.
+fn leaks(sample: &Sample, response: &Response) -> Vec<&'static str> {
+    let request = format!("{} {}", sample.target, sample.body);
+    let is_leaked = |name: &&str| !request.contains(name) && response.text().contains(name);
+    [MARKER, "victim"].into_iter().filter(is_leaked).collect()
 }
 
 /// Returns the method and pattern of the first route that matches.

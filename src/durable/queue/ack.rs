@@ -30,6 +30,8 @@ use queen_types::limits::ACK_DEAD_LETTER_BYTES_MAX;
 const EXAMINED_IDS_MAX: usize = 262_144;
 /// Messages to prefetch after a cache miss, if they are small, for a client that acks one by one.
 const PREFETCH_OFFSETS: i64 = 512;
+/// How far from the last delivery a message that awaits no ack is certain to be found.
+const NEARBY_OFFSETS: i64 = 65_536;
 
 /// The effects of a request's acks, not yet applied.
 pub(crate) struct ValidatedAcks {
@@ -271,19 +273,22 @@ impl Planner<'_> {
     ) -> Plan<Option<i64>> {
         let CursorState { committed, batch_end, .. } = self.cache.cursor(cursor);
         let is_conflated = self.is_conflated(cursor);
-        let mut find = |extent| -> Plan<Option<i64>> {
+        let mut find = |start: i64, end: i64| -> Plan<Option<i64>> {
+            let extent = SearchExtent::Between { start, end };
             let found = self.find_message(cursor.partition, id, extent, self.now_us)?;
             Ok(found.map(|found| found.offset))
         };
-        // Only a lease keeps `batch_end` constant while a worker searches.
+        // Only a lease keeps `batch_end` constant while a worker searches. Without one, rounding
+        // keeps the search from being repeated after every pop.
         if lease == LeaseCheck::Unchecked {
-            return find(SearchExtent::From(0));
+            let rounded = batch_end - batch_end % NEARBY_OFFSETS;
+            return find(rounded - NEARBY_OFFSETS, rounded + 2 * NEARBY_OFFSETS);
         }
-        match find(SearchExtent::Before(batch_end))? {
+        match find(batch_end - NEARBY_OFFSETS, batch_end)? {
             // The lease skipped this message, so it is rejected like one that is not yet delivered.
             Some(offset) if is_conflated && offset >= committed => Ok(Some(batch_end)),
             Some(offset) => Ok(Some(offset)),
-            None => find(SearchExtent::From(batch_end)),
+            None => find(batch_end, batch_end + NEARBY_OFFSETS),
         }
     }
 

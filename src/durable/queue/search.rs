@@ -30,10 +30,11 @@ const INLINE_SEARCH_OFFSETS_MAX: i64 = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum SearchExtent {
     DedupWindow,
-    /// All messages before this offset.
-    Before(i64),
-    /// All messages at or after this offset.
-    From(i64),
+    /// The messages at these offsets.
+    Between {
+        start: i64,
+        end: i64,
+    },
     /// The messages that await an ack. Unlike the others, this search finds the oldest match: a
     /// lease from version 0.1 can repeat an id, and an ack settles all earlier messages.
     Delivered {
@@ -46,9 +47,9 @@ impl SearchExtent {
     fn offsets(self) -> Range<i64> {
         match self {
             SearchExtent::DedupWindow => 0..i64::MAX,
-            SearchExtent::Before(end) => 0..end,
-            SearchExtent::From(start) => start..i64::MAX,
-            SearchExtent::Delivered { start, end } => start..end,
+            SearchExtent::Between { start, end } | SearchExtent::Delivered { start, end } => {
+                start..end
+            }
         }
     }
 

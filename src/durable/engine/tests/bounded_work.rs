@@ -26,7 +26,7 @@ fn beside_bystander(engine: &mut Harness, command: Command) -> Reply {
 }
 
 #[test]
-fn unknown_acks_scan_the_partition_once() {
+fn unknown_acks_share_one_search_near_the_cursor() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.fill(LARGE, |n| n.to_string());
     let delivered = engine.pop(pop("q")).remove(0);
@@ -38,7 +38,8 @@ fn unknown_acks_scan_the_partition_once() {
         panic!("expected ack outcomes")
     };
     assert!(outcomes.iter().all(|outcome| outcome.error == Some(AckError::Unresolved)));
-    assert!(engine.store.bytes_read < 10 * LARGE, "{}", engine.store.bytes_read);
+    // The hashes of the whole partition have 8 bytes per message.
+    assert!(engine.store.bytes_read < 7 * LARGE, "{}", engine.store.bytes_read);
 }
 
 #[test]
@@ -222,7 +223,9 @@ fn push_to_many_partitions_visits_each_waiting_group_once() {
         partition: Some(n.to_string().into()),
         group: None,
     });
-    assert_eq!(waiters.matching(signals), Vec::from_iter(0..100));
+    let mut woken = waiters.matching(signals);
+    woken.sort_unstable();
+    assert_eq!(woken, Vec::from_iter(0..100));
 }
 
 #[test]

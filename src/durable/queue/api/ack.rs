@@ -192,7 +192,9 @@ pub(crate) fn ack_error_message(err: AckError) -> &'static str {
     match err {
         AckError::Lease => "invalid or expired lease",
         AckError::Committed => "the message is already committed",
-        AckError::Unresolved => "unresolvable transactionId: no such message in the partition",
+        AckError::Unresolved => {
+            "unresolvable transactionId: no such message near this consumer group's position in the partition"
+        }
         AckError::NotDelivered => "the message has not been delivered to this consumer group",
         AckError::NoConsumer => {
             "consumer not found: the partition does not exist or the group has never popped from it"
@@ -205,7 +207,7 @@ pub(crate) fn ack_error_message(err: AckError) -> &'static str {
 }
 
 const BOUNDS: &str = "At most 10,000 acks. Only dead letters are loaded whole: up to 128 MiB, or one pop. \
-    Ids that are not under a lease share one search of their partition, in steps of 32,768 ids.";
+    Ids that are not under a lease share one search of at most 196,608 ids around their cursor.";
 
 pub const ONE: Doc = Doc::new(Tag::Durable, "Acknowledge a message")
     .bounds(BOUNDS)

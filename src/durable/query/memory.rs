@@ -1,4 +1,5 @@
-//! Limits the memory that one query holds, and counts it against the response budget.
+//! Limits the memory that one query holds, and counts it against its tenant's share of the response
+//! budget.
 
 use std::ops::Range;
 
@@ -6,7 +7,7 @@ use tokio_postgres::Row;
 
 use super::{QueryError, QueryResult};
 use queen_types::limits::MEDIUM_BUFFER_BYTES;
-use queen_types::{BufferBudget, Charge};
+use queen_types::{Charge, TenantBudget};
 
 /// The rows that a query may hold besides its largest one, which can be a message of any size.
 pub(super) const RESULT_BYTES_MAX: usize = 32 << 20;
@@ -15,7 +16,7 @@ pub(super) const RESULT_BYTES_MAX: usize = 32 << 20;
 const CHARGE_STEP_BYTES: usize = 2 * MEDIUM_BUFFER_BYTES;
 
 pub(super) struct QueryMemory<'a> {
-    budget: &'a BufferBudget,
+    budget: TenantBudget<'a>,
     held_bytes: usize,
     largest_row_bytes: usize,
     /// The first MiB is free, so that ordinary reads succeed while the budget is full.
@@ -24,7 +25,7 @@ pub(super) struct QueryMemory<'a> {
 }
 
 impl QueryMemory<'_> {
-    pub(super) fn new(budget: &BufferBudget) -> QueryMemory<'_> {
+    pub(super) fn new(budget: TenantBudget<'_>) -> QueryMemory<'_> {
         QueryMemory {
             budget,
             held_bytes: 0,
@@ -76,21 +77,32 @@ pub(super) fn row_bytes(row: &Row) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use queen_types::{BufferBudget, TenantId};
 
     #[test]
     fn a_large_result_is_charged_until_its_query_ends() {
         let budget = BufferBudget::new(MEDIUM_BUFFER_BYTES);
-        let mut large = QueryMemory::new(&budget);
+        let mut large = QueryMemory::new(budget.for_tenant(None));
         for _ in 0..4 {
             large.reserve(RESULT_BYTES_MAX / 4).unwrap();
         }
         assert_eq!(budget.used_bytes(), RESULT_BYTES_MAX - MEDIUM_BUFFER_BYTES);
         assert!(matches!(large.reserve(1), Err(QueryError::TooLarge)));
 
-        let mut other = QueryMemory::new(&budget);
+        let mut other = QueryMemory::new(budget.for_tenant(None));
         other.reserve(MEDIUM_BUFFER_BYTES).unwrap();
         assert!(matches!(other.reserve(1), Err(QueryError::BudgetFull)));
         drop(large);
         assert_eq!(budget.used_bytes(), 0);
+    }
+
+    #[test]
+    fn the_queries_of_one_tenant_leave_room_for_others() {
+        let budget = BufferBudget::with_tenancy(RESULT_BYTES_MAX, true);
+        let query = |tenant| QueryMemory::new(budget.for_tenant(TenantId::from_u128(tenant)));
+        let mut large = query(1);
+        large.reserve(RESULT_BYTES_MAX / 2).unwrap();
+        assert!(matches!(query(1).reserve(CHARGE_STEP_BYTES), Err(QueryError::BudgetFull)));
+        query(2).reserve(CHARGE_STEP_BYTES).unwrap();
     }
 }

@@ -60,7 +60,7 @@ impl Worker {
             config: &self.config,
             cache: &self.cache,
             cancellation,
-            memory: QueryMemory::new(&self.config.response_budget),
+            memory: QueryMemory::new(self.config.response_budget.for_tenant(tenant)),
             started: Instant::now(),
             cache_age: Duration::ZERO,
             is_statistics: false,

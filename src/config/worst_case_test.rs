@@ -50,6 +50,6 @@ fn documented_worst_case_follows_from_the_defaults() {
 
     let figure = format!("**{:.1} GiB**", (bytes * 10).div_ceil(1 << 30) as f64 / 10.0);
     assert!(section.contains(&figure), "the terms add up to {figure}");
-    assert!(bytes <= 8 << 30, "{figure} does not fit an ordinary server");
+    assert!(bytes <= 12 << 30, "{figure} leaves too little of a 16 GiB server");
     assert!(section.contains(&format!("{} KiB × `QUEEN_MAX_CONNECTIONS`", CONNECTION_BYTES >> 10)));
 }

@@ -79,7 +79,7 @@ fn operation(route: &Route, doc: &Doc, generator: &mut SchemaGenerator) -> Value
     let mut operation = json!({
         "operationId": operation_id(doc.summary),
         "summary": doc.summary,
-        "description": format!("{}\n\n**Bounds.** {}", doc.note, doc.bounds).trim_start(),
+        "description": format!("{} **Bounds:** {}", doc.note, doc.bounds).trim_start(),
         "tags": [doc.tag],
         "parameters": parameters(route, doc, generator),
         "responses": {"4XX": error, "5XX": error},
@@ -154,5 +154,17 @@ fn clean_descriptions(value: &mut Value) {
             !text.is_empty()
         }),
         _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_documented_route_states_its_bounds() {
+        let lacks_bounds = |route: &&Route| route.doc.is_some_and(|doc| doc.bounds.is_empty());
+        let missing = Vec::from_iter(ROUTES.iter().filter(lacks_bounds).map(|route| route.pattern));
+        assert!(missing.is_empty(), "add `Doc::bounds` to {missing:?}");
     }
 }

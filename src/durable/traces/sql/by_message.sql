@@ -11,13 +11,16 @@ SELECT page.* FROM (
          ) AS names, sum(octet_length(stored.data)) OVER (
            ORDER BY stored.id DESC ROWS UNBOUNDED PRECEDING
          ) - octet_length(stored.data) AS preceding_total
-  FROM queen.trace AS stored
+  FROM (
+    -- OFFSET 0 keeps the planner from reading the traces of all tenants in the order of their ids.
+    SELECT trace.* FROM queen.trace
+    WHERE trace.partition_id = $2 AND trace.transaction_id = $3
+      AND hashtextextended(trace.transaction_id, 0) = hashtextextended($3, 0) OFFSET 0
+  ) AS stored
   CROSS JOIN LATERAL (
     SELECT queue.tenant, queue.name FROM queen.durable_queue AS queue WHERE queue.id = stored.queue_id OFFSET 0
   ) AS owner
   WHERE owner.tenant = $1 AND ($6::text[] IS NULL OR owner.name LIKE ANY ($6::text[]))
-    AND stored.partition_id = $2 AND stored.transaction_id = $3
-    AND hashtextextended(stored.transaction_id, 0) = hashtextextended($3, 0)
   ORDER BY stored.id DESC LIMIT $4
 ) AS page
 WHERE page.preceding_total < $5::bigint

@@ -6,12 +6,14 @@
 
 use std::collections::BTreeSet;
 
+use hashbrown::HashSet;
 use queen_auth::Action::{Consume, Manage, Produce};
 use queen_auth::Class::Durable;
 use queen_auth::{Action, SCOPE_CLAIM, Scope};
 use uuid::Uuid;
 
 use crate::admin::{AdminContext, AdminOp, Target};
+use crate::cache::QueueKey;
 use crate::queue::planner::{Plan, Planner, collect_all};
 use crate::types::{Command, Replay, Transaction, TransactionOp};
 use queen_postgres::DbError;
@@ -21,21 +23,19 @@ type Checked = Result<(), RequestError>;
 
 /// The ids whose queues a command consumes from.
 #[derive(Default)]
-struct Ids {
+struct Ids<'a> {
     partitions: BTreeSet<i64>,
-    /// Parsed, because one lease has many spellings.
-    leases: BTreeSet<Uuid>,
+    leases: &'a [Box<str>],
 }
 
-impl Ids {
-    fn add_transaction(&mut self, transaction: &Transaction) {
+impl<'a> Ids<'a> {
+    fn add_transaction(&mut self, transaction: &'a Transaction) {
         for operation in &transaction.operations {
             if let TransactionOp::Ack(ack) = operation {
                 self.partitions.extend(ack.partition_id);
             }
         }
-        self.leases
-            .extend(transaction.required_leases.iter().filter_map(|id| Uuid::try_parse(id).ok()));
+        self.leases = &transaction.required_leases;
     }
 }
 
@@ -43,7 +43,7 @@ pub(crate) fn check(planner: &mut Planner<'_>, command: &Command, scope: &Scope)
     let mut ids = Ids::default();
     match command {
         Command::Ack(acks) => ids.partitions.extend(acks.iter().filter_map(|ack| ack.partition_id)),
-        Command::Extend(extend) => ids.leases.extend(Uuid::try_parse(&extend.lease_id).ok()),
+        Command::Extend(extend) => ids.leases = std::slice::from_ref(&extend.lease_id),
         Command::Transaction(transaction) => ids.add_transaction(transaction),
         Command::Cycle(cycle) => {
             ids.partitions.extend(cycle.partition_id);
@@ -69,10 +69,20 @@ pub(crate) fn check(planner: &mut Planner<'_>, command: &Command, scope: &Scope)
         | Command::DeferredTimers => {}
     }
     let partitions = collect_all(ids.partitions.into_iter().map(|id| planner.partition_by_id(id)));
-    let leases = collect_all(ids.leases.into_iter().map(|id| planner.live_lease(&id.to_string())))?;
-    let leased = leases.into_iter().flatten().map(|cursor| cursor.partition);
-    let mut partitions = partitions?.into_iter().flatten().chain(leased);
-    Ok(partitions.try_for_each(|one| permit(scope, Consume, &planner.cache.queue(one.queue).name)))
+    let mut queues = queues_of_leases(planner, ids.leases)?;
+    queues.extend(partitions?.into_iter().flatten().map(|partition| partition.queue));
+    Ok(queues
+        .into_iter()
+        .try_for_each(|key| permit(scope, Consume, &planner.cache.queue(key).name)))
+}
+
+/// Ignores the leases after a lost one, because the command fails there without examining them.
+fn queues_of_leases(planner: &mut Planner<'_>, leases: &[Box<str>]) -> Plan<HashSet<QueueKey>> {
+    let held = &leases[..planner.first_lost_lease(leases)?.unwrap_or(leases.len())];
+    // One lease has many spellings.
+    let distinct = BTreeSet::from_iter(held.iter().filter_map(|id| Uuid::try_parse(id).ok()));
+    let queues = collect_all(distinct.into_iter().map(|id| planner.leased_queues(id)))?;
+    Ok(queues.into_iter().flatten().collect())
 }
 
 /// The first attempt to plan a replay only reads its dead letters, which later attempts find here.

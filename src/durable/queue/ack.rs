@@ -87,7 +87,7 @@ impl Planner<'_> {
         acks: &[&Ack],
         required_leases: &[Box<str>],
     ) -> Plan<ValidatedAcks> {
-        self.batch.work += acks.len();
+        self.batch.work += acks.len() + required_leases.len() / IDS_PER_WORK;
         let required = required_leases.iter().filter_map(|id| Uuid::try_parse(id).ok()).collect();
         let mut by_cursor: BTreeMap<(i64, &str), Vec<usize>> = BTreeMap::new();
         let mut outcomes = Vec::with_capacity(acks.len());

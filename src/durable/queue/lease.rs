@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::batch::IDS_PER_WORK;
 use super::planner::{Blocked, Plan, Planner, collect_all};
-use crate::cache::{CacheEntry, CursorRef, JOB_LOADS_MAX, Load};
+use crate::cache::{CacheEntry, CursorRef, JOB_LOADS_MAX, Load, QueueKey};
 use crate::storage::lease_id::lease_scope;
 use crate::storage::{CursorState, LeaseLookup, LeasedCursor};
 use crate::types::{Extend, Extended};
@@ -18,7 +18,7 @@ use queen_types::TenantId;
 impl Planner<'_> {
     /// Extends a lease that has not expired. A lease is never shortened.
     pub(crate) fn extend(&mut self, extend: &Extend) -> Plan<Extended> {
-        let cursors = self.live_lease(&extend.lease_id)?;
+        let cursors = self.live_lease(Uuid::try_parse(&extend.lease_id).unwrap_or_default())?;
         let until_us = self.now_us + i64::from(extend.seconds) * 1_000_000;
         let deadlines = cursors.iter().map(|&cursor| {
             let state = self.cache.cursor(cursor);
@@ -50,9 +50,9 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// The tenant's cursors on which a lease has not expired. A malformed id has none.
-    pub(crate) fn live_lease(&mut self, lease_id: &str) -> Plan<Vec<CursorRef>> {
-        let mut cursors = self.leased_cursors(Uuid::try_parse(lease_id).unwrap_or_default())?;
+    /// The tenant's cursors on which a lease has not expired.
+    fn live_lease(&mut self, lease_id: Uuid) -> Plan<Vec<CursorRef>> {
+        let mut cursors = self.leased_cursors(lease_id)?;
         cursors.retain(|&cursor| self.cache.cursor(cursor).lease_until_us > self.now_us);
         Ok(cursors)
     }
@@ -60,7 +60,6 @@ impl Planner<'_> {
     /// The index of the first lease that the tenant does not hold. Each lease is examined once, and
     /// none after that one.
     pub(crate) fn first_lost_lease(&mut self, lease_ids: &[Box<str>]) -> Plan<Option<usize>> {
-        self.batch.work += lease_ids.len() / IDS_PER_WORK;
         let mut examined = HashSet::new();
         let mut misses = 0;
         for (index, text) in lease_ids.iter().enumerate() {
@@ -68,10 +67,11 @@ impl Planner<'_> {
             if !examined.insert(lease_id) {
                 continue;
             }
-            match self.holds_lease(lease_id) {
-                Ok(true) => {}
-                Ok(false) if misses == 0 => return Ok(Some(index)),
-                Ok(false) => break,
+            self.batch.work += usize::from(examined.len() % IDS_PER_WORK == 0);
+            match self.any_live_cursor(lease_id) {
+                Ok(Some(_)) => {}
+                Ok(None) if misses == 0 => return Ok(Some(index)),
+                Ok(None) => break,
                 Err(Blocked) => misses += 1,
             }
             if misses == JOB_LOADS_MAX {
@@ -81,10 +81,20 @@ impl Planner<'_> {
         if misses == 0 { Ok(None) } else { Err(Blocked) }
     }
 
-    /// Whether the lease is live on any of the tenant's cursors.
-    fn holds_lease(&mut self, lease_id: Uuid) -> Plan<bool> {
+    /// The tenant's queues in which a lease has not expired, possibly repeated.
+    pub(crate) fn leased_queues(&mut self, lease_id: Uuid) -> Plan<Vec<QueueKey>> {
+        let cursors = if lease_scope(lease_id).is_some_and(|scope| scope.is_multi_queue) {
+            self.live_lease(lease_id)?
+        } else {
+            Vec::from_iter(self.any_live_cursor(lease_id)?)
+        };
+        Ok(cursors.into_iter().map(|cursor| cursor.partition.queue).collect())
+    }
+
+    /// One of the tenant's cursors on which the lease has not expired.
+    fn any_live_cursor(&mut self, lease_id: Uuid) -> Plan<Option<CursorRef>> {
         let Some(&first) = self.lease_candidates(lease_id, Some(self.tenant))?.first() else {
-            return Ok(false);
+            return Ok(None);
         };
         let is_live = |planner: &Self, cursor: CursorRef| {
             let state = planner.cache.cursor(cursor);
@@ -93,10 +103,10 @@ impl Planner<'_> {
         // The first cursor usually decides, which saves looking up as many as 255 others.
         let cursor = self.cursor_by_id(first.partition_id, first.group_id)?;
         if cursor.is_some_and(|cursor| is_live(self, cursor)) {
-            return Ok(true);
+            return Ok(cursor);
         }
         let cursors = self.leased_cursors(lease_id)?;
-        Ok(cursors.into_iter().any(|cursor| is_live(self, cursor)))
+        Ok(cursors.into_iter().find(|&cursor| is_live(self, cursor)))
     }
 
     /// The cursors on which the lease was taken. Some may no longer hold it, or belong to another

@@ -5,6 +5,7 @@ use super::*;
 use crate::admin::Scope;
 use crate::cache::{JOB_CURSORS_MAX, Signal};
 use crate::engine::waiters::Waiters;
+use crate::storage::lease_id::{lease_scope, new_lease_id};
 use crate::storage::{QueueName, Segment, SegmentContent};
 
 const LARGE: usize = 100_000;
@@ -209,6 +210,28 @@ fn repeated_required_lease_is_checked_once() {
         .call(Command::Transaction(Transaction { required_leases, ..Transaction::default() }));
     assert!(matches!(reply, Ok(Reply::Transaction(outcome)) if outcome.result.is_ok()));
     assert!(engine.work - work_before < 1_000, "{}", engine.work - work_before);
+}
+
+#[test]
+fn scope_adds_no_work_for_invented_leases() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.push("a");
+    let origin = lease_scope(engine.pop(pop("q"))[0].lease_id.unwrap()).unwrap();
+    let required_leases = (0..10_000).map(|_| new_lease_id(origin).to_string().into()).collect();
+    let transaction = Transaction { required_leases, ..Transaction::default() };
+    let claim = serde_json::json!({"durable": {"consume": ["q"]}});
+    let [unscoped, scoped] = [None, queen_auth::Scope::parse(&claim, None)].map(|scope| {
+        engine.restart();
+        engine.work = 0;
+        let command = Command::Transaction(transaction.clone());
+        let request = EngineRequest::new(request_id(1_000), engine.tenant, command);
+        let scope = scope.map(std::sync::Arc::new);
+        engine.scheduler.submit(EngineRequest { scope, ..request }, engine.now_us);
+        engine.run();
+        assert!(matches!(engine.reply(1_000), Ok(Reply::Transaction(one)) if one.result.is_err()));
+        (engine.store.reads, engine.work)
+    });
+    assert!(scoped.0 == unscoped.0 && scoped.1 <= unscoped.1, "{scoped:?} {unscoped:?}");
 }
 
 #[test]

@@ -87,12 +87,16 @@ fn queues_of_leases(planner: &mut Planner<'_>, leases: &[Box<str>]) -> Plan<Hash
 
 /// The first attempt to plan a replay only reads its dead letters, which later attempts find here.
 fn check_replay(planner: &Planner<'_>, replay: &Replay, scope: &Scope) -> Checked {
-    let has_destination = matches!(replay, Replay::ById { queue: Some(_), .. });
+    let destination = match replay {
+        Replay::ById { queue, .. } => queue.as_deref(),
+        Replay::Newest(_) | Replay::Matching(_) => None,
+    };
     for dead_letter in planner.scratch.dead_letters.iter().flat_map(|page| &page.rows) {
         permit(scope, Manage, &dead_letter.queue)?;
-        if !has_destination {
-            permit(scope, Produce, &dead_letter.queue)?;
-        }
+        // A replay to another queue makes the message readable there.
+        let is_redirected = destination.is_some_and(|queue| *queue != *dead_letter.queue);
+        let action = if is_redirected { Consume } else { Produce };
+        permit(scope, action, &dead_letter.queue)?;
     }
     Ok(())
 }

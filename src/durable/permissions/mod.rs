@@ -32,6 +32,8 @@ fn check_names(command: &mut Command, scope: &Scope) -> Result<(), ScopeDenied> 
             scope.permit(Durable, Manage, &configure.queue)?;
             match &configure.changes.on_expired {
                 OptionChange::Set(OnExpired::Forward(queue)) => {
+                    // The messages become readable in the other queue.
+                    scope.permit(Durable, Consume, &configure.queue)?;
                     scope.permit(Durable, Produce, queue)
                 }
                 _ => Ok(()),

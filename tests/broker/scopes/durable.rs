@@ -33,7 +33,7 @@ durable.consume.hidden durable.produce.a durable.produce.b kv.produce.n kv.consu
 durable.produce.a durable.produce.b | POST /api/v1/push {"items":[{"queue":"a"},{"queue":"b"}]}
 durable.consume.a | GET /api/v1/pop/queue/a
 durable.consume.b | GET /api/v1/pop/queue/b/partition/Default
-durable.manage.a durable.produce.b | POST /api/v1/configure {"queue":"a","options":{"onExpired":"forward","expiredQueue":"b"}}
+durable.manage.a durable.consume.a durable.produce.b | POST /api/v1/configure {"queue":"a","options":{"onExpired":"forward","expiredQueue":"b"}}
 durable.manage.b | POST /api/v1/configure {"queue":"b","options":{"queueExpiresSeconds":3600}}
 kv.consume.n | GET /api/v1/kv/n/k
 kv.consume.n kv.consume.m | POST /api/v1/kv [{"op":"getPrefix","ns":"n","prefix":"k"},{"op":"getMany","ns":"m","keys":["k"]}]
@@ -49,10 +49,10 @@ durable.produce.hidden | DELETE /api/v1/timers/hidden/k
 durable.consume.hidden | POST /api/v1/traces {"transactionId":"m4","partitionId":"$PARTITION","data":1}
 durable.consume.hidden durable.produce.a | POST /streams/v1/cycle {"query_id":"$QUERY","partition_id":"$PARTITION","state_ops":[{"type":"upsert","key":"k","value":1}],"push_items":[{"queue":"a"}]}
 durable.consume.hidden | POST /streams/v1/claim {"query_id":"$QUERY","partition_ids":["$PARTITION"]}
-durable.manage.a durable.produce.b | POST /streams/v1/queries {"name":"new","source_queue":"a","sink_queue":"b","config_hash":"h"}
+durable.manage.a durable.consume.a durable.produce.b | POST /streams/v1/queries {"name":"new","source_queue":"a","sink_queue":"b","config_hash":"h"}
 durable.manage.hidden durable.manage.second | DELETE /streams/v1/queries/query
 durable.manage.hidden durable.produce.hidden | POST /api/v1/dlq/$NEWEST/replay
-durable.manage.hidden durable.produce.a | POST /api/v1/dlq/$OLDER/replay {"queue":"a"}
+durable.manage.hidden durable.consume.hidden durable.produce.a | POST /api/v1/dlq/$OLDER/replay {"queue":"a"}
 durable.manage.hidden durable.produce.hidden | POST /api/v1/messages/$PARTITION/d3/retry
 durable.manage.hidden | DELETE /api/v1/messages/$PARTITION/d2
 durable.manage.hidden durable.produce.hidden | POST /api/v1/dlq/replay {"queue":"hidden"}

@@ -71,8 +71,10 @@ impl AdminOp for RegisterQuery {
             (Action::Manage, Target::Queue(&self.source_queue)),
             (Action::Manage, Target::StreamSource(&self.name)),
         ];
-        permissions
-            .extend(self.sink_queue.as_deref().map(|sink| (Action::Produce, Target::Queue(sink))));
+        if let Some(sink) = &self.sink_queue {
+            permissions.push((Action::Consume, Target::Queue(&self.source_queue)));
+            permissions.push((Action::Produce, Target::Queue(sink)));
+        }
         permissions
     }
 

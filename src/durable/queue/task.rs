@@ -12,7 +12,7 @@ use crate::cache::Cache;
 use crate::storage::{
     BacklogPage, DeadLetterPage, DuePage, ExpiryCheck, QueueName, StateKey, Store, Timer,
 };
-use crate::types::{KvPage, Reply};
+use crate::types::{KvPage, Reply, STREAM_GROUP_PREFIX};
 use queen_postgres::DbError;
 use queen_types::{RequestError, TenantId};
 
@@ -106,6 +106,9 @@ pub(crate) struct Locks {
 #[derive(Debug, Default)]
 struct TenantLocks {
     queues: HashMap<Arc<str>, Ticket>,
+    /// By name. The lock on the source queue is not enough, because a registration can change the
+    /// source. Each is held together with a lock in `queues`.
+    stream_queries: HashMap<Arc<str>, Ticket>,
     /// A lock on a group in all queues. It excludes every other task that takes a lock.
     group: Option<(Arc<str>, Ticket)>,
 }
@@ -122,9 +125,14 @@ impl Locks {
         names.collect()
     }
 
+    /// The lock on a stream query covers its group, so that no cycle of a former source writes state
+    /// during a reset.
     pub(crate) fn group_holder(&self, tenant: TenantId, name: &str) -> Option<Ticket> {
-        let (locked, ticket) = self.tenants.get(&tenant)?.group.as_ref()?;
-        (**locked == *name).then_some(*ticket)
+        let locks = self.tenants.get(&tenant)?;
+        match &locks.group {
+            Some((locked, ticket)) => (**locked == *name).then_some(*ticket),
+            None => locks.stream_queries.get(name.strip_prefix(STREAM_GROUP_PREFIX)?).copied(),
+        }
     }
 
     pub(super) fn any_group_holder(&self, tenant: TenantId) -> Option<Ticket> {
@@ -138,8 +146,10 @@ impl Locks {
             Scope::None | Scope::DeadLetters => return None,
             Scope::Queue(queue)
             | Scope::Cursors { queue, .. }
-            | Scope::StreamQuery { source: queue, .. }
             | Scope::Group { queue: Some(queue), .. } => locks.queues.get(queue),
+            Scope::StreamQuery { name, source } => {
+                locks.queues.get(source).or(locks.stream_queries.get(name))
+            }
             Scope::Group { queue: None, .. } => locks.queues.values().next(),
         };
         queue_holder.copied().or(locks.group.as_ref().map(|(_, ticket)| *ticket))
@@ -160,6 +170,10 @@ impl Locks {
             Scope::Group { name, queue: None } => {
                 locks.group = holder.map(|ticket| (name.clone(), ticket))
             }
+        }
+        if let Scope::StreamQuery { name, .. } = scope {
+            locks.stream_queries.remove(name);
+            locks.stream_queries.extend(holder.map(|ticket| (name.clone(), ticket)));
         }
         if locks.queues.is_empty() && locks.group.is_none() {
             self.tenants.remove(&tenant);

@@ -206,6 +206,39 @@ fn stream_query_of_another_queue_cannot_be_replaced() {
 }
 
 #[test]
+fn concurrent_registration_cannot_replace_a_new_stream_query() {
+    const BLOCKED_WRITES: &str = "SELECT count(*) FROM pg_locks \
+        WHERE NOT granted AND relation = 'queen.stream_query'::regclass";
+    let database = Server::start().database();
+    let broker = start(&database);
+    let register = |name: &str, source: &str| {
+        let query =
+            json!({"name": name, "source_queue": source, "config_hash": "h", "reset": true});
+        let mut client = scoped(&broker, json!({"durable": {"manage": [source]}}));
+        client.send("POST", "/streams/v1/queries", Some(query.to_string().as_bytes()));
+        client
+    };
+    // The lock blocks the writes, but not the reads of the scope check.
+    let mut lock_holder = database.client();
+    lock_holder.batch_execute("BEGIN; LOCK TABLE queen.stream_query IN SHARE MODE").unwrap();
+    let mut wait_for_writes = |count: i64| {
+        eventually_within(WAIT_TIMEOUT, "the registrations are blocked", || {
+            lock_holder.query_one(BLOCKED_WRITES, &[]).unwrap().get::<_, i64>(0) >= count
+        });
+    };
+    let mut owner = register("q", "a");
+    wait_for_writes(1);
+    let mut attacker = register("q", "b");
+    // The attacker's write should not start, so wait for that of a later request.
+    let mut unrelated = register("other", "c");
+    wait_for_writes(2);
+    lock_holder.batch_execute("COMMIT").unwrap();
+    attacker.read().assert_error(403, "scope_denied");
+    owner.read().expect(200);
+    unrelated.read().expect(200);
+}
+
+#[test]
 fn pop_by_namespace_reads_only_permitted_queues() {
     const POP: &str = "/api/v1/pop?namespace=user&batch=10&partitions=10&autoAck=true";
     let database = Server::start().database();

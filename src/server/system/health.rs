@@ -3,6 +3,9 @@
 //!
 //! They report in-memory state, so they also respond while PostgreSQL is unavailable.
 
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -13,7 +16,7 @@ use queen_api::openapi::{Doc, Tag};
 use queen_api::unknown::{first_unknown_key, unknown_name};
 use queen_api::{ApiError, JsonResponse, Request};
 use queen_cluster::Role;
-use queen_types::PauseTarget;
+use queen_types::{PauseTarget, lock};
 
 #[derive(Serialize, JsonSchema)]
 struct Health<'a> {
@@ -22,7 +25,7 @@ struct Health<'a> {
     /// Absent without a database.
     #[serde(skip_serializing_if = "Option::is_none")]
     role: Option<&'static str>,
-    /// Why durable requests cannot be committed.
+    /// Why durable requests cannot be committed. With authentication, the details are only logged.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'a str>,
     engine: &'static str,
@@ -30,6 +33,25 @@ struct Health<'a> {
     /// Messages in the spool, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     buffered: Option<u64>,
+}
+
+/// Logs the reasons that `/health` hides. Anyone can call that route, so the rate is limited.
+#[derive(Debug, Default)]
+pub(super) struct HealthLog {
+    logged_at: Mutex<Option<Instant>>,
+}
+
+impl HealthLog {
+    const INTERVAL: Duration = Duration::from_secs(10);
+
+    fn record(&self, reason: &str) {
+        let mut logged_at = lock(&self.logged_at);
+        if logged_at.is_none_or(|time| time.elapsed() >= Self::INTERVAL) {
+            *logged_at = Some(Instant::now());
+            drop(logged_at);
+            tracing::warn!(reason, "a health check found the broker degraded");
+        }
+    }
 }
 
 /// `GET /health`.
@@ -48,6 +70,12 @@ pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
         .reason
         .or_else(|| broker.status.engines.iter().find_map(|engine| engine.clock.disagreement()));
     let (http_status, status) = health_status(broker.is_stopping, state.is_degraded());
+    let mut reason = state.reason.as_deref();
+    // The route needs no token, and error texts contain addresses and paths.
+    if broker.has_authentication && state.is_degraded() {
+        broker.monitor.health_log.record(reason.unwrap_or_default());
+        reason = Some("see the broker's log; details are hidden because authentication is on");
+    }
     let health = Health {
         status,
         database: match state.database {
@@ -60,7 +88,7 @@ pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
             Role::Follower => "follower",
             Role::Unknown => "unknown",
         }),
-        reason: state.reason.as_deref(),
+        reason,
         engine: "queen",
         version: env!("CARGO_PKG_VERSION"),
         buffered: Some(broker.status.spooled().0).filter(|&count| count > 0),

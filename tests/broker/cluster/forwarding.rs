@@ -146,6 +146,25 @@ fn unreachable_leader_degrades_the_follower() {
 }
 
 #[test]
+fn public_routes_hide_addresses_with_authentication() {
+    let database = Server::start().database();
+    let plan = on_database(BrokerBuilder::any(), &database);
+    let plan = plan.set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET);
+    let nowhere = format!("localhost:{}", free_port());
+    let _leader = start_as(&plan.clone().set("QUEEN_ADVERTISE_ADDR", &nowhere), "leader");
+    let follower = plan.start();
+    eventually_within(WAIT_TIMEOUT, "the log names the address", || {
+        for path in ["/health", "/status", "/readyz", "/metrics", "/metrics/prometheus"] {
+            let response = follower.plain_client().get(path);
+            assert!(!response.text().contains(&nowhere), "{path}: {}", response.text());
+        }
+        let log = follower.output();
+        log.lines().any(|line| line.contains("a health check") && line.contains(&nowhere))
+    });
+    assert_eq!(health(&follower)["status"], "degraded");
+}
+
+#[test]
 fn leader_is_degraded_while_no_peer_can_reach_it() {
     let database = Server::start().database();
     let plan = on_database(BrokerBuilder::any(), &database);

@@ -36,6 +36,7 @@ pub(crate) struct Monitor {
     history: Mutex<History<history::BrokerLoad>>,
     backlog: ArcSwap<backlog::Sample>,
     last_scrape: Mutex<Option<Instant>>,
+    pub(super) health_log: super::health::HealthLog,
 }
 
 impl Monitor {

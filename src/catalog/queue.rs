@@ -138,18 +138,8 @@ impl<S: Shards> CatalogQueue<S> {
         if !self.has_tenancy {
             return self.requests.extend(received);
         }
-        let mut counts = HashMap::<TenantId, u64>::new();
-        for request in &self.requests {
-            *counts.entry(request.tenant).or_default() += 1;
-        }
-        for request in received {
-            let held = counts.entry(request.tenant).or_default();
-            if fits_fair_share(*held, 1, self.requests.len() as u64, ENGINE_REQUESTS_MAX as u64) {
-                *held += 1;
-                self.requests.push_back(request);
-            } else {
-                self.shards.reject(request.request_id, SHARE_FULL);
-            }
+        for request_id in admit_fairly(&mut self.requests, received) {
+            self.shards.reject(request_id, SHARE_FULL);
         }
     }
 
@@ -244,6 +234,28 @@ impl<S: Shards> CatalogQueue<S> {
     }
 }
 
+/// Appends the received requests that fit their tenant's share, and returns the ids of the others.
+fn admit_fairly(
+    requests: &mut VecDeque<CatalogRequest>,
+    received: impl Iterator<Item = CatalogRequest>,
+) -> Vec<RequestId> {
+    let mut counts = HashMap::<TenantId, u64>::new();
+    for request in requests.iter() {
+        *counts.entry(request.tenant).or_default() += 1;
+    }
+    let mut rejected = Vec::new();
+    for request in received {
+        let held = counts.entry(request.tenant).or_default();
+        if fits_fair_share(*held, 1, requests.len() as u64, ENGINE_REQUESTS_MAX as u64) {
+            *held += 1;
+            requests.push_back(request);
+        } else {
+            rejected.push(request.request_id);
+        }
+    }
+    rejected
+}
+
 /// Takes each tenant's requests up to its first for a policy or grant. Such a request has its own
 /// transaction and reloads the rules, so tenants take turns.
 fn take_round(requests: &mut VecDeque<CatalogRequest>) -> VecDeque<CatalogRequest> {
@@ -266,12 +278,26 @@ fn take_round(requests: &mut VecDeque<CatalogRequest>) -> VecDeque<CatalogReques
 mod tests {
     use super::*;
 
+    fn request(tenant: u128) -> CatalogRequest {
+        let op = CatalogOp::Policy(Box::new(PolicyChange::Delete { name: "p".into() }));
+        CatalogRequest::new(RequestId::NONE, TenantId::from_u128(tenant), op)
+    }
+
+    #[test]
+    fn pending_requests_leave_room_for_other_tenants() {
+        let mut requests = VecDeque::new();
+        let mut count_admitted = |tenant| {
+            let received = std::iter::repeat_n(request(tenant), ENGINE_REQUESTS_MAX);
+            ENGINE_REQUESTS_MAX - admit_fairly(&mut requests, received).len()
+        };
+        assert_eq!(count_admitted(1), ENGINE_REQUESTS_MAX / 2);
+        assert_eq!(count_admitted(1), 0);
+        assert_eq!(count_admitted(2), ENGINE_REQUESTS_MAX / 4);
+    }
+
     #[test]
     fn tenants_take_turns_to_change_policies() {
-        let mut requests = VecDeque::from([1, 1, 1, 2, 2].map(|tenant| {
-            let op = CatalogOp::Policy(Box::new(PolicyChange::Delete { name: "p".into() }));
-            CatalogRequest::new(RequestId::NONE, TenantId::from_u128(tenant), op)
-        }));
+        let mut requests = VecDeque::from([1, 1, 1, 2, 2].map(request));
         for tenants in [&[1, 2][..], &[1, 2], &[1], &[]] {
             let round = take_round(&mut requests);
             assert_eq!(Vec::from_iter(round.iter().map(|one| one.tenant.as_u128())), tenants);

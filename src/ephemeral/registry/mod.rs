@@ -509,6 +509,42 @@ mod tests {
         }
     }
 
+    fn two_tenants(has_tenancy: bool) -> (QueueRegistry, [Arc<SharedTenant>; 2]) {
+        let config = RegistryConfig { broker_bytes: 1 << 30, tenants: 3, ..config() };
+        let registry = QueueRegistry::new(config).with_tenancy(has_tenancy);
+        let tenants = [2, 3].map(|id| registry.tenant(TenantId::from_u128(id)).expect("a tenant"));
+        (registry, tenants)
+    }
+
+    #[test]
+    fn queues_leave_room_for_other_tenants() {
+        for (has_tenancy, expected) in [(true, 4), (false, 8)] {
+            let (registry, [greedy, other]) = two_tenants(has_tenancy);
+            registry.queues.set_cap(Some(8));
+            let create = |tenant: &Arc<SharedTenant>, number: u32| {
+                registry.find_or_create(0, tenant, &format!("q{number}")).is_ok()
+            };
+            assert_eq!((0..10).filter(|&number| create(&greedy, number)).count(), expected);
+            assert_eq!(create(&other, 0), has_tenancy);
+        }
+    }
+
+    #[test]
+    fn cursors_leave_room_for_other_tenants() {
+        const HALF: usize = limits::CURSORS_MAX / 2;
+        for has_tenancy in [true, false] {
+            let (_registry, [greedy, other]) = two_tenants(has_tenancy);
+            greedy.overhead().add_cursors(HALF as i64 - 1);
+            assert_eq!(greedy.overhead().check_cursors(1, HALF - 1), Ok(()));
+            greedy.overhead().add_cursors(1);
+            // The share includes the cursors that shards have yet to create.
+            for created in [0, HALF] {
+                assert_eq!(greedy.overhead().check_cursors(1, created).is_err(), has_tenancy);
+            }
+            assert_eq!(other.overhead().check_cursors(1, HALF), Ok(()));
+        }
+    }
+
     #[test]
     fn grant_limits_one_tenant_and_never_evicts() {
         let registry = registry();

@@ -78,7 +78,7 @@ pub(super) struct PopBody<'a> {
     /// An alias of `autoAck`.
     commit_on_delivery: Option<Option<bool>>,
     /// Pops as the subscriber of this name, which has a group of its own and is told of gaps.
-    /// Excludes `group` and `partition`.
+    /// Excludes `group`, `partition` and `"autoAck":false`.
     subscriber: Option<Option<Cow<'a, str>>>,
     /// The `position` of the subscriber's last response. Without it, the subscriber starts anew.
     position: Option<Option<Cow<'a, str>>>,
@@ -223,6 +223,7 @@ fn validate_pop(fields: PopBody<'_>, default_timeout_ms: u64) -> Result<Pop<'_>,
     let subscriber = fields.subscriber.flatten();
     let position = fields.position.flatten();
     if subscriber.is_some() || position.is_some() {
+        pop.auto_ack |= fields.auto_ack.flatten().or(fields.commit_on_delivery.flatten()).is_none();
         pop::make_subscriber(&mut pop, subscriber, position.as_deref(), false)?;
     }
     Ok(pop)

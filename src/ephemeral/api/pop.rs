@@ -65,12 +65,16 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
         member: None,
     };
     if subscriber.is_some() || position.is_some() {
+        let has_flag = [auto_ack, commit_on_delivery].iter().flatten().any(|text| !text.is_empty());
+        pop.auto_ack |= !has_flag;
         make_subscriber(&mut pop, subscriber, position.as_deref(), false)?;
     }
     Ok(pop)
 }
 
 /// Turns a pop into that of a subscriber. Without a position, the subscriber is a new one.
+///
+/// `pop.auto_ack` must be false only if the request set it to false.
 #[inline(never)]
 pub(super) fn make_subscriber<'a>(
     pop: &mut Pop<'a>,
@@ -89,6 +93,12 @@ pub(super) fn make_subscriber<'a>(
             "a subscriber reads all partitions through a group of its own; remove partition and group",
         ));
     }
+    if !pop.auto_ack {
+        return Err(RequestError::bad_request(
+            "a subscriber's messages are acknowledged on delivery; remove autoAck (or \
+             commitOnDelivery), or use a group instead of a subscriber",
+        ));
+    }
     let position = match position {
         None | Some("") => Position::opening(),
         Some(text) => Position::parse(text).ok_or_else(|| {
@@ -98,7 +108,6 @@ pub(super) fn make_subscriber<'a>(
         })?,
     };
     pop.group = name;
-    pop.auto_ack = true;
     pop.subscriber = Some(Subscriber { position, is_responder });
     Ok(())
 }

@@ -249,6 +249,8 @@ fn invalid_subscribers_are_rejected() {
     for query in [
         "subscriber=s&group=g",
         "subscriber=s&partition=p",
+        "subscriber=s&autoAck=false",
+        "subscriber=s&commitOnDelivery=false",
         "subscriber=s&position=nonsense",
         &format!("subscriber={}", "s".repeat(513)),
         &format!("position={position}"),
@@ -256,5 +258,10 @@ fn invalid_subscribers_are_rejected() {
         let response = queue.get(&queue.pop_target(query));
         assert_eq!(response.status, 400, "{query}: {}", response.text());
     }
+    let mut pop = json!({"queue": queue.name, "subscriber": "s", "autoAck": false});
+    let response = broker.client().post("/api/v1/ephemeral/exchange", &json!({"pop": pop}));
+    response.assert_error(400, "ephemeral_bad_request");
+    pop["op"] = json!("subscribe");
+    broker.session().expect_error(400, "ephemeral_bad_request", pop);
     queue.try_depth("").assert_error(404, "ephemeral_queue_not_found");
 }

@@ -40,7 +40,7 @@ struct FrameBody<'a> {
     payload: Option<&'a RawValue>,
     subscription: Option<u64>,
     credit: Option<u64>,
-    auto_ack: bool,
+    auto_ack: Option<bool>,
     token: Option<Cow<'a, str>>,
     tenant: Option<Cow<'a, str>>,
     is_request: bool,
@@ -121,10 +121,11 @@ impl<'a> Fields<'a> for FrameBody<'a> {
         }
         self.keys |= 1 << key;
         let must_be = |expected| A::Error::custom(format_args!("{name} must be {expected}"));
-        let flag = |map: &mut A| {
+        let optional_flag = |map: &mut A| {
             let value: Result<Option<bool>, _> = strict_json::next_value(map);
-            value.map(Option::unwrap_or_default).map_err(|_| must_be("true or false"))
+            value.map_err(|_| must_be("true or false"))
         };
+        let flag = |map: &mut A| optional_flag(map).map(Option::unwrap_or_default);
         let count = |map: &mut A| {
             strict_json::next_value(map).map_err(|_| must_be("a whole number, not below 0"))
         };
@@ -135,7 +136,7 @@ impl<'a> Fields<'a> for FrameBody<'a> {
             "payload" => self.payload = Some(map.next_value()?),
             "subscription" => self.subscription = count(map)?,
             "credit" => self.credit = count(map)?,
-            "autoAck" => self.auto_ack = flag(map)?,
+            "autoAck" => self.auto_ack = optional_flag(map)?,
             "token" => self.token = map.next_value_seed(NullableText(name))?,
             "tenant" => self.tenant = map.next_value_seed(NullableText(name))?,
             "request" => self.is_request = flag(map)?,
@@ -348,7 +349,7 @@ fn pop_of(body: FrameBody<'_>) -> Result<Pop<'_>, RequestError> {
         wait_ms: None,
         since: None,
         is_subscription: true,
-        auto_ack: body.auto_ack,
+        auto_ack: body.auto_ack.unwrap_or(body.subscriber.is_some()),
         subscriber: None,
         member,
     };

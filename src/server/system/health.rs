@@ -16,7 +16,8 @@ use queen_api::openapi::{Doc, Tag};
 use queen_api::unknown::{first_unknown_key, unknown_name};
 use queen_api::{ApiError, JsonResponse, Request};
 use queen_cluster::Role;
-use queen_types::{PauseTarget, lock};
+use queen_metrics::lock;
+use queen_types::PauseTarget;
 
 #[derive(Serialize, JsonSchema)]
 struct Health<'a> {

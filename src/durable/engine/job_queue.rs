@@ -1,4 +1,5 @@
-//! The jobs that wait for a thread of one worker pool. Tenants take turns.
+//! The jobs that wait for a thread of one worker pool. The tenant with the fewest running jobs goes
+//! first, and tenants with equally many take turns.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -62,7 +63,8 @@ impl<T> JobQueue<T> {
         let mut state = lock(&self.state);
         let index = state.running.iter().position(|running| *running == owner);
         state.running.swap_remove(index.expect("the job was taken"));
-        if state.waiting.contains_key(&owner) {
+        // The tenant goes behind those that arrived while its job ran.
+        if state.waiting.to_back(&owner).is_some() {
             self.changed.notify_one();
         }
     }
@@ -77,7 +79,9 @@ impl<T> State<T> {
     fn next(&mut self, running_max: usize) -> Option<(Owner, T)> {
         let running = |owner: &Owner| self.running.iter().filter(|one| *one == owner).count();
         let may_run = |owner: &Owner| owner.is_none() || running(owner) < running_max;
-        let owner = self.waiting.keys().copied().find(may_run)?;
+        // Only the owners of running jobs can precede the first owner that has none.
+        let first_owners = self.waiting.keys().copied().take(self.running.len() + 1);
+        let owner = first_owners.filter(may_run).min_by_key(running)?;
         let mut jobs = self.waiting.remove(&owner)?;
         let job = jobs.pop_front()?;
         if !jobs.is_empty() {
@@ -102,5 +106,21 @@ mod tests {
         assert_eq!([next(), next(), next(), next()], [Some(0), Some(100), Some(1), None]);
         queue.finish(busy);
         assert_eq!([next(), next()], [Some(2), None]);
+    }
+
+    #[test]
+    fn a_new_tenant_gets_the_next_free_thread() {
+        let owner = |id| Some(TenantId::from_u128(id));
+        for busy in [[1, 2, 3], [1, 2, 1]] {
+            for finished in busy {
+                let queue = JobQueue::new(2);
+                let next = || lock(&queue.state).next(2).map(|(_, job)| job);
+                busy.repeat(3).into_iter().for_each(|id| queue.push(owner(id), id));
+                assert_eq!([next(), next(), next()], busy.map(Some));
+                queue.push(owner(9), 9);
+                queue.finish(owner(finished));
+                assert_eq!(next(), Some(9));
+            }
+        }
     }
 }

@@ -131,6 +131,24 @@ mod tests {
     }
 
     #[test]
+    fn a_new_tenant_goes_before_all_that_occupy_the_workers() {
+        let newcomer = TenantId::from_u128(4);
+        for busy in [[A, B, C], [A, A, B]] {
+            for finished in busy {
+                let mut queue = FairQueue::new(3, true);
+                for tenant in busy {
+                    queue.push(tenant, tenant);
+                    assert_eq!(queue.start(), Some(tenant));
+                }
+                busy.into_iter().for_each(|tenant| queue.push(tenant, tenant));
+                queue.push(newcomer, newcomer);
+                queue.finish(finished);
+                assert_eq!(queue.start(), Some(newcomer));
+            }
+        }
+    }
+
+    #[test]
     fn without_tenancy_nothing_is_reserved() {
         let mut queue = FairQueue::new(3, false);
         assert_eq!(fill(&mut queue, A), 16);

@@ -54,6 +54,7 @@ impl Cache {
             key
         });
         self.charge_discovery(key);
+        self.usage.assign(CacheEntry::Discovery(key), selector.tenant);
         self.usage.touch(CacheEntry::Discovery(key));
         key
     }

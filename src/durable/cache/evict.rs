@@ -69,6 +69,7 @@ impl Cache {
                 self.evict(entry, now_us);
             }
         }
+        self.usage.begin_eviction();
         while let Some(entry) = self.usage.next_victim() {
             self.evict(entry, now_us);
         }

@@ -257,6 +257,7 @@ impl Cache {
                 self.inherit_readiness(key, stale_key, stale);
             }
             self.charge_queue(key);
+            self.usage.assign(CacheEntry::Queue(key), tenant);
             self.announce_queue(key);
         }
     }
@@ -315,6 +316,9 @@ impl Cache {
         cursors: Vec<LeasedCursor>,
     ) -> &mut CachedLease {
         self.usage.charge(CacheEntry::Lease(lease_id), size_of_val(&*cursors));
+        if let Some(first) = cursors.first() {
+            self.assign_by_partition(CacheEntry::Lease(lease_id), first.partition_id);
+        }
         let lease = CachedLease { unreleased: cursors.len(), cursors, unknown_to: None };
         self.leases.entry(lease_id).insert(lease).into_mut()
     }

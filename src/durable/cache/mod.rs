@@ -20,6 +20,7 @@ mod load;
 mod queue;
 mod ready;
 mod segments;
+mod shares;
 mod state;
 mod usage;
 
@@ -103,9 +104,9 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    pub(crate) fn new(limits: CacheLimits, next_id: i64) -> Cache {
+    pub(crate) fn new(limits: CacheLimits, next_id: i64, has_tenancy: bool) -> Cache {
         Cache {
-            usage: Usage::new(limits),
+            usage: Usage::new(limits, has_tenancy),
             next_id,
             next_due_us: [0, 0, 0, 0, i64::MAX],
             ..Cache::default()
@@ -123,7 +124,7 @@ impl Cache {
             needs_policy_pass: self.needs_policy_pass,
             last_key: self.last_key,
             next_due_us: self.next_due_us,
-            ..Cache::new(limits, self.next_id)
+            ..Cache::new(limits, self.next_id, self.usage.has_tenancy)
         };
     }
 
@@ -177,6 +178,16 @@ impl Cache {
         self.usage.charge(CacheEntry::Queue(key), self.queues[&key].memory_bytes());
     }
 
+    /// Counts an entry against the share of a partition's tenant, if the partition is cached.
+    fn assign_by_partition(&mut self, entry: CacheEntry, partition_id: i64) {
+        if self.usage.has_tenancy
+            && let Some(partition) = self.find_partition(partition_id)
+        {
+            let tenant = self.queue(partition.queue).tenant;
+            self.usage.assign(entry, tenant);
+        }
+    }
+
     pub(crate) fn insert_group(&mut self, key: QueueKey, group: &NewGroup) {
         let queue = self.queue_mut(key);
         queue.group_ids.insert(group.name.clone(), group.id);
@@ -192,6 +203,7 @@ impl Cache {
         let cached = CachedPartition::new(row, exists);
         self.usage.charge(CacheEntry::Partition(partition), cached.memory_bytes());
         self.partition_queues.insert(partition.id, key);
+        self.assign_by_partition(CacheEntry::Partition(partition), partition.id);
         let queue = self.queue_mut(key);
         queue.partition_ids.insert(cached.name.clone(), partition.id);
         queue.partitions.insert(partition.id, cached);

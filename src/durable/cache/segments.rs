@@ -30,6 +30,7 @@ impl Cache {
             self.transient.push(entry);
         }
         self.usage.charge(entry, segment.payload.len() + size_of::<Segment>());
+        self.assign_by_partition(entry, partition_id);
         self.segments.insert((partition_id, base_offset), segment);
     }
 
@@ -84,6 +85,7 @@ impl Cache {
         let entry = CacheEntry::Dedup { partition_id: partition.id };
         if resized {
             self.usage.charge(entry, index.memory_bytes());
+            self.usage.assign(entry, self.queues[&partition.queue].tenant);
         }
         self.usage.touch(entry);
         index

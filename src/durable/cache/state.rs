@@ -50,6 +50,7 @@ impl Cache {
         if !self.state.rows.contains_key(&key) {
             let id = self.next_key();
             self.usage.charge(CacheEntry::State(id), memory_bytes(&key, &row));
+            self.usage.assign(CacheEntry::State(id), key.tenant);
             self.state.keys.insert(id, key.clone());
             self.state.rows.insert(key, (id, row));
         }

@@ -4,10 +4,14 @@ use hashbrown::{HashMap, HashSet};
 use hashlink::LinkedHashMap;
 use uuid::Uuid;
 
+use super::shares::{OWNER_OVERHEAD_BYTES, TenantShares};
 use super::{DiscoveryKey, PartitionRef, QueueKey};
+use queen_types::TenantId;
 
 /// Approximate bytes that an entry occupies in this module's list and in its lookup tables.
 const ENTRY_OVERHEAD_BYTES: usize = 192;
+/// Maximum number of reserved entries of one budget that eviction passes over after a batch.
+const RESERVED_SKIPS_MAX: usize = 32_768;
 
 /// Memory budgets of the engine's cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +51,22 @@ struct Pool {
     entries: LinkedHashMap<CacheEntry, usize>,
     bytes: usize,
     limit_bytes: usize,
+    shares: TenantShares,
+    /// Once this is zero, reserved entries are evicted too, so that the budget is always met.
+    skips_left: usize,
+}
+
+impl Pool {
+    /// Moves the reserved entries at the front to the back.
+    fn skip_reserved(&mut self) {
+        while self.skips_left > 0
+            && let Some((&entry, _)) = self.entries.front()
+            && self.shares.is_reserved(entry, self.limit_bytes)
+        {
+            self.skips_left -= 1;
+            self.entries.to_back(&entry);
+        }
+    }
 }
 
 /// Decides which entries to evict.
@@ -61,15 +81,17 @@ pub(crate) struct Usage {
     pins: HashMap<CacheEntry, u32>,
     /// Entries used by the request being planned.
     touched: Vec<CacheEntry>,
+    pub(super) has_tenancy: bool,
 }
 
 impl Usage {
-    pub(super) fn new(limits: CacheLimits) -> Usage {
+    pub(super) fn new(limits: CacheLimits, has_tenancy: bool) -> Usage {
         let limits = [limits.metadata_bytes, limits.segment_bytes, limits.dedup_bytes];
         Usage {
             pools: limits.map(|limit_bytes| Pool { limit_bytes, ..Pool::default() }),
             pins: HashMap::new(),
             touched: Vec::new(),
+            has_tenancy,
         }
     }
 
@@ -98,15 +120,30 @@ impl Usage {
 
     /// Adds an entry, or updates its size without changing its position.
     pub(super) fn charge(&mut self, entry: CacheEntry, bytes: usize) {
+        let owner_bytes = if self.has_tenancy { OWNER_OVERHEAD_BYTES } else { 0 };
+        let bytes = bytes + ENTRY_OVERHEAD_BYTES + owner_bytes;
         let pool = self.pool(entry);
-        let bytes = bytes + ENTRY_OVERHEAD_BYTES;
-        pool.bytes += bytes;
-        pool.bytes -= pool.entries.replace(entry, bytes).unwrap_or(0);
+        let old_bytes = pool.entries.replace(entry, bytes).unwrap_or(0);
+        if old_bytes != bytes {
+            pool.bytes = pool.bytes + bytes - old_bytes;
+            pool.shares.resize(entry, old_bytes, bytes);
+        }
+    }
+
+    /// Counts an entry that has been charged against a tenant's share. An entry without a tenant is
+    /// never reserved.
+    pub(super) fn assign(&mut self, entry: CacheEntry, tenant: TenantId) {
+        if self.has_tenancy {
+            let pool = self.pool(entry);
+            pool.shares.assign(entry, tenant, pool.entries[&entry]);
+        }
     }
 
     pub(super) fn remove(&mut self, entry: CacheEntry) {
         let pool = self.pool(entry);
-        pool.bytes -= pool.entries.remove(&entry).unwrap_or(0);
+        let bytes = pool.entries.remove(&entry).unwrap_or(0);
+        pool.bytes -= bytes;
+        pool.shares.remove(entry, bytes);
     }
 
     /// Releases a request's pins and clears the list of touched entries. Called before each attempt
@@ -144,6 +181,13 @@ impl Usage {
         self.pins.contains_key(&entry)
     }
 
+    /// Starts a series of calls to [`Usage::next_victim`].
+    pub(super) fn begin_eviction(&mut self) {
+        for pool in &mut self.pools {
+            pool.skips_left = pool.entries.len().min(RESERVED_SKIPS_MAX);
+        }
+    }
+
     /// Returns the next entry to evict, if a pool is over its budget.
     ///
     /// Pins do not protect dedup indexes, because a request can search the database instead.
@@ -152,6 +196,7 @@ impl Usage {
         for pool in pools.filter(|pool| pool.bytes > pool.limit_bytes) {
             // Skipping a bounded number of pinned entries keeps each call cheap.
             for _ in 0..pool.entries.len().min(1_024) {
+                pool.skip_reserved();
                 let entry = *pool.entries.front()?.0;
                 if matches!(entry, CacheEntry::Dedup { .. }) || !self.pins.contains_key(&entry) {
                     return Some(entry);

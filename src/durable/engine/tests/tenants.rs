@@ -131,3 +131,23 @@ fn deleting_a_group_keeps_the_loads_of_other_tenants() {
     engine.run_batch();
     assert!(engine.is_done(request));
 }
+
+#[test]
+fn streaming_through_partitions_keeps_the_entries_of_other_tenants() {
+    const BUDGET_BYTES: usize = 64 << 10;
+    let mut engine = Harness::new(BUDGET_BYTES);
+    engine.settings.has_tenancy = true;
+    engine.restart();
+    engine.tenant = OTHER;
+    engine.pop(pop("q"));
+    engine.push("a/1 b/2");
+    engine.tenant = BUSY;
+    engine.fill(3_000, |n| format!("{n}/x"));
+    assert!(engine.scheduler.cache.usage.bytes() <= 3 * BUDGET_BYTES);
+
+    engine.tenant = OTHER;
+    engine.store.reads = 0;
+    assert_eq!(engine.push("a/1"), [duplicate(0)]);
+    assert_eq!(engine.pop(pop("q/b")), ["2"]);
+    assert_eq!(engine.store.reads, 0);
+}

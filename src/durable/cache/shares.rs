@@ -1,0 +1,58 @@
+//! The bytes that each tenant holds of one cache budget.
+//!
+//! Half of the budget is reserved for the tenants in equal parts, and eviction passes over the
+//! entries of a tenant that is within its part. Reserving all of it would let idle tenants keep
+//! memory that active ones need.
+
+use hashbrown::HashMap;
+use hashbrown::hash_map::Entry;
+
+use super::CacheEntry;
+use queen_types::TenantId;
+
+/// Approximate bytes that an entry occupies in [`TenantShares`].
+pub(super) const OWNER_OVERHEAD_BYTES: usize = 96;
+
+/// Empty without tenancy.
+#[derive(Debug, Default)]
+pub(super) struct TenantShares {
+    owners: HashMap<CacheEntry, TenantId>,
+    /// No value is zero.
+    bytes: HashMap<TenantId, usize>,
+}
+
+impl TenantShares {
+    /// Counts an entry of `bytes` for a tenant, unless it already has an owner.
+    pub(super) fn assign(&mut self, entry: CacheEntry, tenant: TenantId, bytes: usize) {
+        if let Entry::Vacant(owner) = self.owners.entry(entry) {
+            owner.insert(tenant);
+            *self.bytes.entry(tenant).or_default() += bytes;
+        }
+    }
+
+    pub(super) fn resize(&mut self, entry: CacheEntry, old_bytes: usize, new_bytes: usize) {
+        if let Some(tenant) = self.owners.get(&entry) {
+            let held = self.bytes.get_mut(tenant).expect("the tenant has an entry");
+            *held = *held + new_bytes - old_bytes;
+        }
+    }
+
+    pub(super) fn remove(&mut self, entry: CacheEntry, bytes: usize) {
+        if self.owners.is_empty() {
+            return;
+        }
+        if let Some(tenant) = self.owners.remove(&entry) {
+            let held = self.bytes.get_mut(&tenant).expect("the tenant has an entry");
+            *held -= bytes;
+            if *held == 0 {
+                self.bytes.remove(&tenant);
+            }
+        }
+    }
+
+    /// Whether the entry belongs to a tenant that is within its part of `limit_bytes`.
+    pub(super) fn is_reserved(&self, entry: CacheEntry, limit_bytes: usize) -> bool {
+        let owner = self.owners.get(&entry);
+        owner.is_some_and(|tenant| self.bytes[tenant] <= limit_bytes / 2 / self.bytes.len())
+    }
+}

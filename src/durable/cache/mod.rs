@@ -70,6 +70,8 @@ pub(crate) struct Cache {
     pub(crate) next_due_us: [i64; 5],
     /// By `DueKind`.
     scan_starts: [ScanStart; 5],
+    /// The next search for each tenant's due expiry checks starts after the queue with this id.
+    pub(crate) checks_after_queue_id: i64,
     pub(crate) activity: Activity,
     pub(crate) policies: Arc<Policies>,
     /// The current pass has applied `policies` to the queues up to this id.

@@ -7,11 +7,18 @@
 //! `engine::dispatch` calls [`Planner::run_checks`] for each step that `engine::ticker` submits. A
 //! worker reads the due checks, and the next call passes them to `queue::expire`, `queue::overflow`
 //! or `unused`.
+//!
+//! With tenancy, tenants take turns within a step, and a step also takes the earliest checks of each
+//! tenant if the scan lags. One tenant's backlog thus does not delay the others.
+
+use std::collections::BTreeSet;
+
+use hashbrown::HashMap;
 
 use crate::cache::QueueKey;
 use crate::queue::planner::{Blocked, Plan, Planner};
 use crate::queue::task::StepOutcome;
-use crate::storage::{BacklogPage, CheckSubject, DueScan, ExpiryCheck, Store};
+use crate::storage::{BacklogPage, CheckSubject, DueScan, ExpiryCheck, Store, last_if_lagging};
 use crate::types::{DueKind, DueStep};
 use queen_postgres::DbError;
 use queen_types::lower_limit;
@@ -20,6 +27,8 @@ use queen_types::lower_limit;
 const REJECTED_RETRY_US: i64 = 60_000_000;
 /// One call stops reading checks once they cover this many partitions. The last page may exceed it.
 const STEP_PARTITIONS: usize = 2_048;
+/// With tenancy, a step ends after this time, so that the checks that have become due get a turn.
+const STEP_DURATION_US: i64 = 500_000;
 
 impl Planner<'_> {
     /// Reads a page of due checks on a worker, and runs them when the request is planned again.
@@ -29,8 +38,13 @@ impl Planner<'_> {
         let Some(mut checks) = self.scratch.checks.take() else {
             let kind = step.kind;
             let scan = self.cache.begin_scan(step, self.now_us);
-            return self.spawn_bounded_read(move |store| read_checks(store, kind, scan));
+            let takes_turns = self.settings.has_tenancy && kind == DueKind::ExpiredMessages;
+            let after_queue_id = takes_turns.then_some(self.cache.checks_after_queue_id);
+            self.scratch.checks_until_us = takes_turns.then_some(self.now_us + STEP_DURATION_US);
+            return self
+                .spawn_bounded_read(move |store| read_checks(store, kind, scan, after_queue_id));
         };
+        let count_before = checks.len();
         self.traffic().queues_expired += std::mem::take(&mut self.scratch.queues_expired);
         checks.retain(|(check, partitions)| {
             self.tenant = check.queue.tenant;
@@ -65,6 +79,14 @@ impl Planner<'_> {
             }
             false
         });
+        if (1..count_before).contains(&checks.len())
+            && self.needs.task.is_none()
+            && self.scratch.checks_until_us.is_some_and(|until_us| until_us <= self.now_us)
+        {
+            // The remaining checks are still stored, so the next step reads them again.
+            self.cache.note_backlog(step.kind);
+            checks.clear();
+        }
         self.scratch.checks.insert(checks).is_empty().then_some(()).ok_or(Blocked)
     }
 
@@ -138,19 +160,32 @@ impl Planner<'_> {
 }
 
 /// Reads a page of checks, and the partitions that each [`CheckSubject::Partitions`] covers.
+/// `after_queue_id` is where the search for each tenant's checks continues, if tenants take turns.
 fn read_checks(
     store: &mut dyn Store,
     kind: DueKind,
     scan: DueScan,
+    mut after_queue_id: Option<i64>,
 ) -> Result<StepOutcome, DbError> {
-    let page = store.find_due_checks(kind, scan)?;
+    let mut page = store.find_due_checks(kind, scan)?;
     let first_due_us = page.first_due_us(|check| check.due_us);
+    if let Some(after_queue_id) = &mut after_queue_id {
+        if let Some(last) = last_if_lagging(&page, scan) {
+            let rest = DueScan { from_us: last.due_us, ..scan };
+            let mut found = store.find_checks_by_tenant(rest, *after_queue_id)?;
+            *after_queue_id = found.after_queue_id;
+            let known = BTreeSet::from_iter(&page.rows);
+            found.checks.retain(|check| !known.contains(check));
+            page.rows.append(&mut found.checks);
+        }
+        page.rows = interleave_tenants(page.rows);
+    }
     let mut checks = Vec::new();
     let mut partitions = 0;
     let mut next_due_us = page.next_due_us;
     for check in page.rows {
         if partitions >= STEP_PARTITIONS {
-            next_due_us = check.due_us;
+            next_due_us = next_due_us.min(check.due_us);
             break;
         }
         let found = check.scan_partitions(store)?;
@@ -160,6 +195,19 @@ fn read_checks(
     Ok(StepOutcome::resume(move |cache, scratch| {
         cache.end_scan(kind, first_due_us);
         cache.note_due(kind, next_due_us);
+        cache.checks_after_queue_id = after_queue_id.unwrap_or(cache.checks_after_queue_id);
         scratch.checks = Some(checks);
     }))
+}
+
+/// Orders checks round-robin by tenant, and keeps the order of each tenant's checks.
+fn interleave_tenants(checks: Vec<ExpiryCheck>) -> Vec<ExpiryCheck> {
+    let mut counts = HashMap::new();
+    let mut ranked = Vec::from_iter(checks.into_iter().map(|check| {
+        let count = counts.entry(check.queue.tenant).or_insert(0_usize);
+        *count += 1;
+        (*count, check)
+    }));
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, check)| check).collect()
 }

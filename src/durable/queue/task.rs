@@ -32,6 +32,8 @@ pub(crate) struct Scratch {
     pub(crate) expired_keys: Option<DuePage<(i64, StateKey)>>,
     /// The expiry checks that are due.
     pub(crate) checks: Option<Vec<(ExpiryCheck, BacklogPage)>>,
+    /// When the remaining `checks` are left to the next step. `None` unless tenants take turns.
+    pub(crate) checks_until_us: Option<i64>,
     pub(crate) queues_expired: u64,
     /// When the request first found a queue full. It waits only for the expiry of messages that
     /// were due by then.

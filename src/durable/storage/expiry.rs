@@ -148,6 +148,14 @@ pub enum CheckSubject {
     Unused,
 }
 
+/// The earliest due checks of each tenant, among a bounded number of queues.
+#[derive(Debug)]
+pub struct TenantChecks {
+    pub checks: Vec<ExpiryCheck>,
+    /// The next search continues after this queue. Zero if this one reached the last queue.
+    pub after_queue_id: i64,
+}
+
 /// The checks of one queue that are due by a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CheckScan {

@@ -30,6 +30,8 @@ const DUE_TIMER_BYTES_MAX: i64 = 4 << 20;
 /// backlog of due rows thus does not delay the others.
 const SHARED_DUE_ROWS: i64 = 256;
 const SHARED_TIMER_BYTES: i64 = 1 << 20;
+/// Queues that one search for the checks of each tenant examines.
+const SHARED_CHECK_QUEUES: i64 = 2_048;
 /// A page lags if it leaves rows that are overdue by this much.
 const LAG_US: i64 = 100_000;
 /// How far a scan looks for the next due row. Cancelled timers and rewritten keys leave dead index
@@ -45,7 +47,7 @@ fn column<'a, K, V>(keys: &'a [K], value: impl Fn(&'a K) -> V) -> Vec<V> {
 
 /// The last row of a page that lags. A scan with a reduced size isolates a row that PostgreSQL
 /// rejects, and must not get further rows.
-fn last_if_lagging<T>(page: &DuePage<T>, scan: DueScan) -> Option<&T> {
+pub(crate) fn last_if_lagging<T>(page: &DuePage<T>, scan: DueScan) -> Option<&T> {
     let lags = page.next_due_us <= scan.now_us - LAG_US;
     page.rows.last().filter(|_| lags && scan.rows_max as i64 >= SHARED_DUE_ROWS)
 }
@@ -216,6 +218,27 @@ impl Store for Storage {
             &[&(kind as i32), &scan.now_us, &(scan.rows_max as i64), &scan.from_us],
         )?;
         DuePage::from_rows(&rows, ExpiryCheck::from_row)
+    }
+
+    fn find_checks_by_tenant(
+        &mut self,
+        scan: DueScan,
+        after_queue_id: i64,
+    ) -> Result<TenantChecks, DbError> {
+        let sql = include_str!("sql/load/queue_range_end.sql");
+        let ends = self.read(sql, &[&after_queue_id, &SHARED_CHECK_QUEUES])?;
+        let last_queue_id: Option<i64> = ends.first().map(|row| row.try_get("id")).transpose()?;
+        let params: Params<'_> = &[
+            &(DueKind::ExpiredMessages as i32),
+            &scan.from_us,
+            &scan.now_us,
+            &after_queue_id,
+            &last_queue_id.unwrap_or(i64::MAX),
+            &SHARED_DUE_ROWS,
+        ];
+        let rows = self.read(include_str!("sql/load/due_checks_by_tenant.sql"), params)?;
+        let checks = rows.iter().map(ExpiryCheck::from_row).collect::<Result<_, _>>()?;
+        Ok(TenantChecks { checks, after_queue_id: last_queue_id.unwrap_or(0) })
     }
 
     fn find_queue_checks(

@@ -27,7 +27,10 @@ pub(crate) use self::connection::TASK_TIMEOUT_MS;
 pub(crate) use self::dead_letters::filter_params;
 pub use self::dead_letters::{DeadLetterPage, StoredDeadLetter};
 pub(crate) use self::expiry::expired_counts_of;
-pub use self::expiry::{CheckScan, CheckSubject, ExpiredOffsets, ExpiryCheck, PartitionExpiry};
+pub use self::expiry::{
+    CheckScan, CheckSubject, ExpiredOffsets, ExpiryCheck, PartitionExpiry, TenantChecks,
+};
+pub(crate) use self::load::last_if_lagging;
 pub use self::rows::{
     BacklogPage, BacklogScan, CursorRead, CursorState, DiscoveryLoad, DiscoveryRow, HashRow,
     LeaseLookup, LeasedCursor, NewDeadLetter, NewGroup, NewPartition, NewSegment, OffsetRange,

@@ -8,7 +8,7 @@ use super::{
     BacklogPage, BacklogScan, CheckScan, CursorRead, CursorState, DeadLetterPage, DiscoveryLoad,
     DuePage, DueScan, ExpiryCheck, HashRow, LeaseLookup, LeasedCursor, NewGroup, OffsetRange,
     PartitionLookup, PartitionRow, QueueLoad, QueueName, SegmentLoad, SegmentRead, Selector,
-    StateKey, StateRow, Timer,
+    StateKey, StateRow, TenantChecks, Timer,
 };
 use crate::types::{DueKind, Replay};
 use queen_postgres::DbError;
@@ -88,6 +88,13 @@ pub trait Store {
         kind: DueKind,
         scan: DueScan,
     ) -> Result<DuePage<ExpiryCheck>, DbError>;
+
+    /// Finds due checks for expired messages, in the queues that follow `after_queue_id`.
+    fn find_checks_by_tenant(
+        &mut self,
+        scan: DueScan,
+        after_queue_id: i64,
+    ) -> Result<TenantChecks, DbError>;
 
     fn find_queue_checks(
         &mut self,

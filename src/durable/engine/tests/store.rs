@@ -222,6 +222,18 @@ impl Store for MemoryStore {
         ))
     }
 
+    fn find_checks_by_tenant(&mut self, scan: DueScan, _: i64) -> DbResult<TenantChecks> {
+        let mut first = BTreeMap::new();
+        for check in &self.checks {
+            if check.kind() == DueKind::ExpiredMessages
+                && (scan.from_us..=scan.now_us).contains(&check.due_us)
+            {
+                first.entry(check.queue.tenant).or_insert_with(|| check.clone());
+            }
+        }
+        Ok(TenantChecks { checks: first.into_values().collect(), after_queue_id: 0 })
+    }
+
     fn find_queue_checks(
         &mut self,
         scan: CheckScan,

@@ -151,3 +151,24 @@ fn streaming_through_partitions_keeps_the_entries_of_other_tenants() {
     assert_eq!(engine.pop(pop("q/b")), ["2"]);
     assert_eq!(engine.store.reads, 0);
 }
+
+#[test]
+fn expiry_does_not_wait_for_another_backlog() {
+    let mut engine = with_tenancy();
+    engine.configure(|options| options.message_ttl_ms = Set(1_000));
+    engine.fill(5_000, |n| format!("{n}/busy"));
+    engine.tenant = OTHER;
+    engine.configure(|options| options.message_ttl_ms = Set(2_000));
+    engine.now_us += 10_000_000;
+    engine.tickers = Ticker::all(&engine.settings).into();
+    let has_expired = |engine: &Harness| {
+        let expired = engine.store.dead_letters.values();
+        expired.filter(|row| &*row.transaction_id == "first").count() == 2
+    };
+    while !has_expired(&engine) {
+        assert!(engine.run_once());
+    }
+    assert!(engine.store.dead_letters.len() < 2_500);
+    engine.run();
+    assert_eq!(engine.store.dead_letters.len(), 5_002);
+}

@@ -86,3 +86,28 @@ fn page_of_timers_is_limited_in_decompressed_bytes() {
     let page = fixture.storage.find_due_timers(SCAN, &[]).unwrap();
     assert_eq!((page.rows.len(), page.next_due_us), (4, START_US + 4));
 }
+
+#[test]
+fn tenants_share_a_page_of_checks() {
+    let (mut fixture, _) = Fixture::with_partitions(0);
+    // The first tenant has two queues, whose checks are all earlier than those of the second.
+    fixture.database.run(&format!(
+        "CREATE TEMPORARY TABLE copies AS SELECT owner.*, n
+         FROM queen.durable_queue AS owner, generate_series(1, 2) AS n;
+         UPDATE copies SET id = id + 100 * n, name = name || n,
+           tenant = CASE n WHEN 1 THEN tenant ELSE md5('other')::uuid END;
+         ALTER TABLE copies DROP n;
+         INSERT INTO queen.durable_queue SELECT * FROM copies;
+         INSERT INTO queen.expiry_check (kind, due_us, queue_id, subject, tenant, name)
+         SELECT {}, {START_US} + (id - {QUEUE_ID}) / 100, id, '{{\"head\":' || n || '}}', tenant, name
+         FROM queen.durable_queue, generate_series(1, 5000) AS n",
+        DueKind::ExpiredMessages as i32
+    ));
+    let (found, blocks) = count_blocks(&mut fixture.storage, "expiry_check", |storage| {
+        storage.find_checks_by_tenant(SCAN, 0).unwrap()
+    });
+    let count = |id| found.checks.iter().filter(|check| check.queue_id == QUEUE_ID + id).count();
+    assert_eq!([0, 100, 200].map(count), [64, 64, 128]);
+    assert_eq!(found.after_queue_id, 0);
+    assert!(blocks < 50, "{blocks} blocks");
+}

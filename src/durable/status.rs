@@ -10,6 +10,7 @@ use hashbrown::HashMap;
 
 use super::clock::ClockStatus;
 use super::meter::{Meter, Traffic};
+use crate::types::tenant_hash;
 use queen_metrics::{LocalCounter, LocalHistogram, lock};
 use queen_postgres::ConnectionStatus;
 use queen_types::{LogGroups, Policies, SpoolBacklog, TenantId};
@@ -61,7 +62,7 @@ impl<K: Eq + Hash> SharedCounts<K> {
 }
 
 /// The partitions, by hash, in which a push must not overtake the spool. It may include others: all
-/// of them while the spool is loaded, or has more partitions than are tracked.
+/// of them while the spool is loaded, and all of a tenant that has more partitions than are tracked.
 ///
 /// Messages are identified by their ordinal, which counts from 0 in the order of replay.
 #[derive(Debug, Default)]
@@ -71,19 +72,41 @@ pub struct SpooledPartitions(Mutex<PartitionIndex>);
 struct PartitionIndex {
     /// The last message of each partition.
     last: HashMap<u64, u64>,
-    /// The partitions of the messages before this one are not tracked.
-    tracked_from: u64,
+    /// By [`tenant_hash`]: the tenant's last message whose partition is not tracked.
+    last_untracked: HashMap<u16, u64>,
     /// The first pending message.
     replayed: u64,
     is_loading: bool,
 }
 
+impl PartitionIndex {
+    /// Stops tracking the partitions of the tenants that have the most, so that at most `count`
+    /// remain.
+    fn shrink_to(&mut self, count: usize) {
+        let mut counts: HashMap<u16, usize> = HashMap::new();
+        for &partition in self.last.keys() {
+            *counts.entry(tenant_hash(partition)).or_default() += 1;
+        }
+        self.last.retain(|&partition, last| {
+            let tenant = tenant_hash(partition);
+            let is_kept = counts[&tenant] <= count / counts.len();
+            if !is_kept {
+                let untracked = self.last_untracked.entry(tenant).or_default();
+                *untracked = (*untracked).max(*last);
+            }
+            is_kept
+        });
+    }
+}
+
 impl SpooledPartitions {
     pub fn contains_any(&self, partitions: &[u64]) -> bool {
         let index = lock(&self.0);
-        let contains_all = index.is_loading || index.replayed < index.tracked_from;
+        let is_pending = |last: Option<&u64>| last.is_some_and(|&last| last >= index.replayed);
         partitions.iter().any(|partition| {
-            contains_all || index.last.get(partition).is_some_and(|&last| last >= index.replayed)
+            index.is_loading
+                || is_pending(index.last.get(partition))
+                || is_pending(index.last_untracked.get(&tenant_hash(*partition)))
         })
     }
 
@@ -94,8 +117,7 @@ impl SpooledPartitions {
             index.last.retain(|_, last| *last >= index.replayed);
             // Freeing less than half would make this pass too frequent.
             if index.last.len() > capacity / 2 {
-                index.last.clear();
-                index.tracked_from = ordinal;
+                index.shrink_to(capacity / 2);
             }
         }
         index.last.insert(partition, ordinal);
@@ -112,7 +134,7 @@ impl SpooledPartitions {
     pub(crate) fn clear(&self) {
         let mut index = lock(&self.0);
         index.last = HashMap::new();
-        index.tracked_from = 0;
+        index.last_untracked = HashMap::new();
     }
 }
 

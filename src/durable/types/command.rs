@@ -144,7 +144,17 @@ impl Command {
 /// Identifies a partition in the spool's bookkeeping, so that a push does not overtake spooled
 /// messages of the same partition. A collision only makes a push wait needlessly.
 pub(crate) fn partition_hash(tenant: TenantId, queue: &str, partition: &str) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one((tenant, queue, partition))
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    (hasher.hash_one(tenant) << PARTITION_BITS)
+        | (hasher.hash_one((tenant, queue, partition)) >> (u64::BITS - PARTITION_BITS))
+}
+
+/// The bits of a [`partition_hash`] that depend on the names. The others depend only on the tenant.
+const PARTITION_BITS: u32 = 48;
+
+/// The part of a [`partition_hash`] that all partitions of a tenant have in common.
+pub(crate) fn tenant_hash(partition_hash: u64) -> u16 {
+    (partition_hash >> PARTITION_BITS) as u16
 }
 
 /// Creates a queue or updates its options.

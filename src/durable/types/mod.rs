@@ -13,11 +13,11 @@ mod stream;
 mod timer;
 mod ttl;
 
-pub(crate) use command::partition_hash;
 pub use command::{
     Ack, AckStatus, Command, Configure, Extend, Pop, PopTarget, PushItem, StartPosition,
     Transaction, TransactionOp,
 };
+pub(crate) use command::{partition_hash, tenant_hash};
 pub use internal::{
     DueKind, DueStep, RetentionStep, RetentionTarget, SpoolEntry, SpoolReplay, SpoolReplayResult,
 };

@@ -102,3 +102,14 @@ fn pushes_that_share_a_partition_leave_the_scheduler_together() {
         assert_eq!(Vec::from_iter(engine.outcomes.into_keys()), [3, 4, 5]);
     }
 }
+
+#[test]
+fn many_spooled_partitions_delay_only_their_tenant() {
+    let of_other = |partition| partition_hash(TenantId::from_u128(10), "q", partition);
+    let spooled = SpooledPartitions::default();
+    spooled.add(of_other("a"), 0, 8);
+    (1..100).for_each(|n| spooled.add(hash(&n.to_string()), n, 8));
+    assert!(spooled.contains_any(&[hash("1")]));
+    assert!(spooled.contains_any(&[of_other("a")]));
+    assert!(!spooled.contains_any(&[of_other("b")]));
+}

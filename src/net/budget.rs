@@ -4,9 +4,23 @@
 //!
 //! A connection needs none of it to run one ordinary request at a time. A client that uses the
 //! budget up therefore slows others down, but does not make their requests fail.
+//!
+//! With tenancy, each limit also applies once a tenant has its fair share of it. Clients whose
+//! tenant is not known, `None`, have one small share between them.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+use hashbrown::HashMap;
+
+use queen_types::{TenantId, fits_fair_share};
+
+/// The anonymous share is a limit divided by this. It is small because any tenant can fill it in
+/// addition to its own.
+const ANONYMOUS_DIVISOR: usize = 8;
 
 /// The budget of one core. Clones share it.
 #[derive(Clone, Debug)]
@@ -15,38 +29,92 @@ pub struct ConnectionBudget(Rc<Usage>);
 #[derive(Debug)]
 struct Usage {
     quarter_bytes: usize,
-    used_bytes: Cell<usize>,
+    /// Only this core writes it.
+    used_bytes: Arc<AtomicUsize>,
+    /// `None` without tenancy.
+    shares: Option<RefCell<Shares>>,
 }
 
 impl ConnectionBudget {
-    pub(super) fn new(limit_bytes: usize) -> ConnectionBudget {
-        let usage = Usage { quarter_bytes: limit_bytes / 4, used_bytes: Cell::new(0) };
-        ConnectionBudget(Rc::new(usage))
+    pub(super) fn new(limit_bytes: usize, has_tenancy: bool) -> ConnectionBudget {
+        let shares = Shares { limit_bytes, held_bytes: HashMap::new(), counted_bytes: 0 };
+        ConnectionBudget(Rc::new(Usage {
+            quarter_bytes: limit_bytes / 4,
+            used_bytes: Arc::default(),
+            shares: has_tenancy.then(|| RefCell::new(shares)),
+        }))
+    }
+
+    /// The bytes in use, for other threads to read.
+    pub fn gauge(&self) -> Arc<AtomicUsize> {
+        Arc::clone(&self.0.used_bytes)
     }
 
     /// Whether buffers may be larger than necessary. Idle connections keep those, so they get only
     /// the first quarter.
     #[inline]
-    pub(super) fn allows_large_buffers(&self) -> bool {
-        self.0.used_bytes.get() < self.0.quarter_bytes
+    pub(super) fn allows_large_buffers(&self, tenant: Option<TenantId>) -> bool {
+        self.has_room(tenant, self.0.quarter_bytes)
     }
 
     /// Whether a client may start a request before its earlier ones are complete.
     #[inline]
-    pub fn allows_pipelining(&self) -> bool {
-        self.0.used_bytes.get() < 3 * self.0.quarter_bytes
+    pub(super) fn allows_pipelining(&self, tenant: Option<TenantId>) -> bool {
+        self.has_room(tenant, 3 * self.0.quarter_bytes)
     }
 
     /// Whether even the last quarter is used, which is for requests that would otherwise fail.
-    pub fn is_full(&self) -> bool {
-        self.0.used_bytes.get() >= 4 * self.0.quarter_bytes
+    pub fn is_full(&self, tenant: Option<TenantId>) -> bool {
+        !self.has_room(tenant, 4 * self.0.quarter_bytes)
+    }
+
+    #[inline]
+    fn has_room(&self, tenant: Option<TenantId>, limit_bytes: usize) -> bool {
+        let used_bytes = self.0.used_bytes.load(Relaxed);
+        match &self.0.shares {
+            // Below the smallest share, the tenant need not be looked up.
+            Some(shares) if used_bytes >= limit_bytes / ANONYMOUS_DIVISOR => {
+                shares.borrow().has_room(tenant, limit_bytes)
+            }
+            _ => used_bytes < limit_bytes,
+        }
     }
 
     /// Counts `bytes`, even beyond the limit.
-    pub fn charge(&self, bytes: usize) -> ConnectionCharge {
-        let charge = ConnectionCharge { budget: self.clone(), bytes: Cell::new(0) };
+    pub fn charge(&self, tenant: Option<TenantId>, bytes: usize) -> ConnectionCharge {
+        let charge =
+            ConnectionCharge { budget: self.clone(), tenant: tenant.into(), bytes: Cell::new(0) };
         charge.set(bytes);
         charge
+    }
+}
+
+/// The usage of each tenant that has any.
+#[derive(Debug)]
+struct Shares {
+    limit_bytes: usize,
+    held_bytes: HashMap<Option<TenantId>, usize>,
+    /// The sum of `held_bytes`, each up to the largest possible share. The first request of a
+    /// connection cannot be refused, so many connections could otherwise fill the whole budget.
+    counted_bytes: usize,
+}
+
+impl Shares {
+    fn has_room(&self, tenant: Option<TenantId>, limit_bytes: usize) -> bool {
+        let held_bytes = self.held_bytes.get(&tenant).copied().unwrap_or(0);
+        (tenant.is_some() || held_bytes < limit_bytes / ANONYMOUS_DIVISOR)
+            && fits_fair_share(held_bytes as u64, 1, self.counted_bytes as u64, limit_bytes as u64)
+    }
+
+    fn replace(&mut self, tenant: Option<TenantId>, previous_bytes: usize, bytes: usize) {
+        let share_bytes = self.limit_bytes / if tenant.is_some() { 2 } else { ANONYMOUS_DIVISOR };
+        let held_bytes = self.held_bytes.entry(tenant).or_default();
+        self.counted_bytes -= share_bytes.min(*held_bytes);
+        *held_bytes = *held_bytes - previous_bytes + bytes;
+        self.counted_bytes += share_bytes.min(*held_bytes);
+        if *held_bytes == 0 {
+            self.held_bytes.remove(&tenant);
+        }
     }
 }
 
@@ -54,6 +122,7 @@ impl ConnectionBudget {
 #[derive(Debug)]
 pub struct ConnectionCharge {
     budget: ConnectionBudget,
+    tenant: Cell<Option<TenantId>>,
     bytes: Cell<usize>,
 }
 
@@ -66,12 +135,51 @@ impl ConnectionCharge {
     #[inline]
     pub fn set(&self, bytes: usize) {
         let previous_bytes = self.bytes.replace(bytes);
-        self.budget.0.used_bytes.update(|used| used - previous_bytes + bytes);
+        if previous_bytes == bytes {
+            return;
+        }
+        let Usage { used_bytes, shares, .. } = &*self.budget.0;
+        used_bytes.store(used_bytes.load(Relaxed) - previous_bytes + bytes, Relaxed);
+        if let Some(shares) = shares {
+            shares.borrow_mut().replace(self.tenant.get(), previous_bytes, bytes);
+        }
+    }
+
+    #[inline]
+    pub(super) fn tenant(&self) -> Option<TenantId> {
+        self.tenant.get()
+    }
+
+    /// Moves the bytes to the share of `tenant`.
+    pub fn set_tenant(&self, tenant: TenantId) {
+        let bytes = self.bytes();
+        self.set(0);
+        self.tenant.set(Some(tenant));
+        self.set(bytes);
     }
 }
 
 impl Drop for ConnectionCharge {
     fn drop(&mut self) {
         self.set(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_tenant_and_anonymous_clients_leave_room_for_others() {
+        let [greedy, other] = [1, 2].map(|number| Some(TenantId::from_u128(number)));
+        let budget = ConnectionBudget::new(1 << 20, true);
+        let charges = [greedy, None].map(|tenant| budget.charge(tenant, 2 << 20));
+        assert!(budget.is_full(greedy) && budget.is_full(None));
+        assert!(budget.allows_pipelining(other) && !budget.is_full(other));
+
+        charges[1].set_tenant(greedy.unwrap());
+        assert!(!budget.is_full(None));
+        drop(charges);
+        assert!(budget.0.shares.as_ref().unwrap().borrow().held_bytes.is_empty());
     }
 }

@@ -19,7 +19,7 @@ use super::input::Input;
 use super::pace::Pace;
 use super::registry::{HandleOf, Shared};
 use super::staged_close::close_in_stages;
-use super::{Body, CallOutcome, ConnectionCharge, Decoded, Deferral, Request, Service};
+use super::{Body, CallOutcome, Decoded, Deferral, Request, Service};
 use memory::NO_ROOM_FOR_HEAD;
 use queen_http::{
     self as http, FieldSlots, Framing, Head, HeadScan, ParseError, ParsedHead, ResponseStyle,
@@ -42,7 +42,6 @@ const TLS_REQUIRED: ParseError = ParseError {
 
 pub(super) async fn run<S: Service>(core: Rc<Shared<S>>, handle: Rc<HandleOf<S>>) {
     let mut task = ConnectionTask {
-        charge: core.connection_budget.charge(0),
         largest_request_bytes: 0,
         core,
         handle,
@@ -99,8 +98,6 @@ struct ConnectionTask<S: Service> {
     discarded_bytes: usize,
     /// Consecutive reads that completed without waiting.
     immediate_reads: u32,
-    /// See [`memory`].
-    charge: ConnectionCharge,
     /// The size of the largest request that may be pending, without what the request budget counts.
     largest_request_bytes: usize,
 }
@@ -241,8 +238,8 @@ impl<S: Service> ConnectionTask<S> {
         self.send_continue();
         // The reservation for responses that have just arrived lasts until they are written.
         let excess_bytes = self.excess_bytes(self.input.capacity());
-        if excess_bytes > self.charge.bytes() {
-            self.charge.set(excess_bytes);
+        if excess_bytes > self.handle.charge.bytes() {
+            self.handle.charge.set(excess_bytes);
         }
         blocked_on
     }
@@ -441,9 +438,7 @@ impl<S: Service> ConnectionTask<S> {
         }
         self.handle.waiting.set(WaitReason::Reading);
         self.handle.deadline.clear();
-        if !self.core.connection_budget.allows_large_buffers()
-            && bytes.capacity() > limits::UNBUDGETED_BYTES
-        {
+        if bytes.capacity() > limits::UNBUDGETED_BYTES && !self.allows_large_buffers() {
             bytes = BytesMut::new();
         }
         self.handle.outbox.borrow_mut().recycle(bytes);
@@ -532,7 +527,7 @@ impl<S: Service> ConnectionTask<S> {
     async fn wait_for_response(&mut self, blocked_on: BlockedOn) -> Result<(), Disconnected> {
         self.input.release(&self.core.pool);
         self.handle.outbox.borrow_mut().release();
-        self.charge.set(self.excess_bytes(self.input.capacity()));
+        self.handle.charge.set(self.excess_bytes(self.input.capacity()));
         self.handle.waiting.set(WaitReason::Response);
         self.handle.deadline.clear();
         if self.handle.partial.get() && blocked_on == BlockedOn::Input {
@@ -651,18 +646,18 @@ impl<S: Service> ConnectionTask<S> {
         };
         if let Some((bytes, bytes_max)) = direct {
             self.input.release(&self.core.pool);
-            self.charge.set(self.excess_bytes(0));
+            self.handle.charge.set(self.excess_bytes(0));
             let (result, bytes) = self.handle.stream.read(bytes, bytes_max).await;
             if let Some(body) = &mut self.body {
                 body.restore(bytes);
             }
             result
         } else {
-            if !self.core.connection_budget.allows_large_buffers() {
+            if self.input.wants_large_buffer() && !self.allows_large_buffers() {
                 self.input.avoid_large_buffer();
             }
             let bytes = self.input.lend(&self.core.pool, self.request_len);
-            self.charge.set(self.excess_bytes(bytes.capacity()));
+            self.handle.charge.set(self.excess_bytes(bytes.capacity()));
             let (result, bytes) = self.handle.stream.read(bytes, usize::MAX).await;
             self.input.restore(bytes, *result.as_ref().unwrap_or(&0));
             result

@@ -2,11 +2,12 @@
 
 use std::cell::{Cell, RefCell};
 
+use super::ConnectionCharge;
 use super::deadline::{ConnectionKey, Deadline, TimeoutKind};
 use super::listener::Permit;
 use super::outbox::Outbox;
 use queen_runtime::{Notify, Stream};
-use queen_types::{BufferBudget, MonoTime, RequestId, TenantId};
+use queen_types::{BufferBudget, MonoTime, RequestId};
 
 /// The event a connection task is suspended on, which determines how to interrupt it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +43,8 @@ pub(super) struct ConnectionHandle<D, S> {
     pub(super) deadline: Deadline,
     /// The timeout that fired, for the task to handle.
     pub(super) expired: Cell<Option<TimeoutKind>>,
-    /// The tenant of the latest request that had one.
-    pub(super) tenant: Cell<Option<TenantId>>,
+    /// The connection's excess memory, charged to the tenant of the latest request that had one.
+    pub(super) charge: ConnectionCharge,
 }
 
 impl<D, S> ConnectionHandle<D, S> {
@@ -54,6 +55,7 @@ impl<D, S> ConnectionHandle<D, S> {
         stream: Stream,
         permit: Permit,
         responses: BufferBudget,
+        charge: ConnectionCharge,
     ) -> ConnectionHandle<D, S> {
         ConnectionHandle {
             key,
@@ -67,7 +69,7 @@ impl<D, S> ConnectionHandle<D, S> {
             partial: Cell::new(false),
             deadline: Deadline::new(),
             expired: Cell::new(None),
-            tenant: Cell::new(None),
+            charge,
         }
     }
 

@@ -56,6 +56,10 @@ impl Input {
         self.bytes.capacity()
     }
 
+    pub(super) fn wants_large_buffer(&self) -> bool {
+        self.use_large
+    }
+
     /// Keeps the next read from using a large buffer, unless the unread input is in one.
     pub(super) fn avoid_large_buffer(&mut self) {
         self.use_large = false;

@@ -89,12 +89,13 @@ impl<S: Service> Connections<S> {
         budgets: BufferBudgets,
         build: impl FnOnce(&Connections<S>) -> S,
     ) -> Connections<S> {
+        let has_tenancy = budgets.requests.has_tenancy();
         let core = Shared {
             core_id,
             service: OnceCell::new(),
             settings,
             budgets,
-            connection_budget: ConnectionBudget::new(settings.connection_buffer_bytes),
+            connection_budget: ConnectionBudget::new(settings.connection_buffer_bytes, has_tenancy),
             body_charges: RefCell::default(),
             handles: RefCell::new(Slab::new()),
             next_generation: Cell::new(0),
@@ -131,18 +132,19 @@ impl<S: Service> Connections<S> {
         &self.core.connection_budget
     }
 
-    /// Charges the unsent responses of a request's connection to `tenant` from now on.
+    /// Charges the buffers and unsent responses of a request's connection to `tenant` from now on.
     pub fn set_tenant(&self, request_id: RequestId, tenant: TenantId) {
         if let Some(handle) = self.handle_for(request_id)
-            && handle.tenant.replace(Some(tenant)) != Some(tenant)
+            && handle.charge.tenant() != Some(tenant)
         {
+            handle.charge.set_tenant(tenant);
             handle.outbox.borrow_mut().set_tenant(tenant);
         }
     }
 
     /// The tenant from the connection's latest [`Self::set_tenant`].
     pub fn tenant(&self, request_id: RequestId) -> Option<TenantId> {
-        self.handle_for(request_id)?.tenant.get()
+        self.handle_for(request_id)?.charge.tenant()
     }
 
     /// Frees the budget reserved for a request's body. Otherwise that happens with its response.
@@ -351,6 +353,7 @@ impl<S: Service> Shared<S> {
             stream,
             permit,
             self.budgets.responses.clone(),
+            self.connection_budget.charge(None, 0),
         ));
         entry.insert(Rc::clone(&handle));
         let open = handles.len();

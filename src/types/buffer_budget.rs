@@ -87,6 +87,10 @@ impl BufferBudget {
         BufferBudget { pools: Arc::new(pools), tenant: None }
     }
 
+    pub fn has_tenancy(&self) -> bool {
+        self.pools.has_tenancy
+    }
+
     /// Makes this clone behave like [`Self::for_tenant`].
     pub fn set_tenant(&mut self, tenant: TenantId) {
         self.tenant = self.for_tenant(tenant).tenant;

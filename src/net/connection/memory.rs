@@ -19,15 +19,20 @@ impl<S: Service> ConnectionTask<S> {
     /// Whether the next request in the input may start now.
     #[inline]
     pub(super) fn may_start_request(&self) -> bool {
-        self.core.connection_budget.allows_pipelining()
-            || self.input.is_empty()
+        self.input.is_empty()
             || self.body.is_some()
             || self.handle.outbox.borrow().is_empty()
+            || self.core.connection_budget.allows_pipelining(self.handle.charge.tenant())
+    }
+
+    pub(super) fn allows_large_buffers(&self) -> bool {
+        self.core.connection_budget.allows_large_buffers(self.handle.charge.tenant())
     }
 
     /// Whether the incomplete head in the input may become larger.
     pub(super) fn may_extend_head(&self) -> bool {
-        self.input.unread().len() < UNBUDGETED_BYTES || !self.core.connection_budget.is_full()
+        self.input.unread().len() < UNBUDGETED_BYTES
+            || !self.core.connection_budget.is_full(self.handle.charge.tenant())
     }
 
     /// The bytes to charge, with a read buffer of `input_bytes`.

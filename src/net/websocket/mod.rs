@@ -69,6 +69,7 @@ pub struct WebSocket<D> {
     settings: Settings,
     requests: RefCell<BufferBudget>,
     connection_budget: ConnectionBudget,
+    tenant: Cell<Option<TenantId>>,
     outbox: RefCell<Outbox<D>>,
     /// Wakes the writing task.
     pub output: Notify,
@@ -102,6 +103,7 @@ impl<D> WebSocket<D> {
             settings,
             requests: RefCell::new(budgets.requests),
             connection_budget,
+            tenant: Cell::new(None),
             outbox: RefCell::new(outbox),
             output: Notify::new(),
             progress: Notify::new(),
@@ -118,6 +120,13 @@ impl<D> WebSocket<D> {
     pub fn set_tenant(&self, tenant: TenantId) {
         self.requests.borrow_mut().set_tenant(tenant);
         self.outbox.borrow_mut().set_tenant(tenant);
+        self.tenant.set(Some(tenant));
+    }
+
+    /// Whether the client may start an operation before its earlier ones are complete.
+    #[inline]
+    pub fn allows_pipelining(&self) -> bool {
+        self.connection_budget.allows_pipelining(self.tenant.get())
     }
 
     /// Queues the JSON value that `write` appends. `write` returns the messages in it, if any.
@@ -176,8 +185,8 @@ impl<D> WebSocket<D> {
     /// # Errors
     /// The connection budget has no room for the input, and the client does not catch up promptly.
     pub async fn wait_until_caught_up(&self, input_bytes: usize) -> Result<(), CloseReason> {
-        let has_room = !self.connection_budget.is_full();
-        let _charge = self.connection_budget.charge(input_bytes);
+        let has_room = !self.connection_budget.is_full(self.tenant.get());
+        let _charge = self.connection_budget.charge(self.tenant.get(), input_bytes);
         let mut intervals = 0;
         while self.has_unread_responses() {
             if has_room {

@@ -115,8 +115,8 @@ impl Reader {
         self.reads += 1 + (count / READ_BYTES_MIN) as u32;
         if is_full {
             let budget = &socket.connection_budget;
-            if self.large_buffer.is_none() && budget.allows_large_buffers() {
-                self.large_buffer = Some(budget.charge(READ_BYTES_MAX));
+            if self.large_buffer.is_none() && budget.allows_large_buffers(socket.tenant.get()) {
+                self.large_buffer = Some(budget.charge(socket.tenant.get(), READ_BYTES_MAX));
             }
         } else if count < READ_BYTES_MIN / 16 {
             // A pong is that small, so an idle session returns to the small buffer.

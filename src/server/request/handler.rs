@@ -277,7 +277,8 @@ impl RequestHandler {
                     // Without authentication, any other route could exhaust the response budget.
                     let is_public = route.access.is_none() && self.router.authenticator.is_some();
                     let budget = self.connections.connection_budget();
-                    return streamed::begin_local(response, is_public, budget, style, out);
+                    let tenant = route.access.is_some().then_some(tenant);
+                    return streamed::begin_local(response, is_public, budget, tenant, style, out);
                 }
                 Err(err) => Outcome::error(err),
             },

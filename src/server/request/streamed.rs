@@ -9,8 +9,8 @@ use queen_api::ApiError;
 use queen_ephemeral::api::listing::Listing;
 use queen_http::{ResponseHead, ResponseStyle, insert_header, write_head, write_response};
 use queen_net::{CallOutcome, ConnectionBudget, ConnectionCharge};
-use queen_types::RequestError;
 use queen_types::limits::UNBUDGETED_BYTES;
+use queen_types::{RequestError, TenantId};
 
 /// Size of a piece. Together with the HTTP head, it is small enough to be exempt from the response
 /// budget, the limit on the memory of unsent responses.
@@ -44,17 +44,18 @@ pub(super) fn begin_local(
     response: LocalResponse,
     is_public: bool,
     budget: &ConnectionBudget,
+    tenant: Option<TenantId>,
     style: ResponseStyle,
     out: &mut BytesMut,
 ) -> Handled {
     let needs_memory =
         response.body.len() > PIECE_BYTES && (response.body.is_unique() || !is_public);
-    if needs_memory && budget.is_full() {
+    if needs_memory && budget.is_full(tenant) {
         ApiError::from(NO_ROOM_FOR_REPORT).write(style, out);
         return CallOutcome::Responded(None);
     }
     if is_public {
-        let charge = needs_memory.then(|| budget.charge(response.body.len()));
+        let charge = needs_memory.then(|| budget.charge(tenant, response.body.len()));
         return begin_public(response.content_type, response.body, charge, style, out);
     }
     let head = ResponseHead::new(200, response.content_type, style);

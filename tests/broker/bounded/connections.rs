@@ -157,3 +157,28 @@ fn large_heads_are_limited_by_the_connection_budget() {
     clients[rejected.unwrap()].read().assert_error(429, "overloaded");
     broker.plain_client().get("/health").expect(200);
 }
+
+/// Pipelines `count` long polls on the queue `q`.
+fn pipeline_pops(mut client: Client, count: usize) -> Client {
+    let target = "/api/v1/ephemeral/pop?queue=q&wait=true&timeout=100000&autoAck=true&batch=1";
+    client.send_raw(&client.request_bytes("GET", target, None).repeat(count));
+    client
+}
+
+#[test]
+fn pipelining_of_one_tenant_leaves_room_for_others() {
+    let broker = with_tenants().set("QUEEN_CONNECTION_BUFFER_BYTES", MIB).start();
+    let [greedy, other] = [GREEDY, OTHER].map(|tenant| {
+        let queue = broker.queue_named("q").with_header("x-queen-tenant", tenant);
+        queue.configure(json!({}));
+        queue
+    });
+    let _greedy = [(); 40].map(|()| pipeline_pops(client(&broker, GREEDY), 64));
+    eventually("the share is used up", || greedy.waiting() >= 56);
+
+    let _other = pipeline_pops(client(&broker, OTHER), 8);
+    eventually("the other tenant can pipeline", || other.waiting() == 8);
+    let mut client = client(&broker, OTHER);
+    client.get("/api/v1/ephemeral/pop?queue=empty");
+    client.with_header("x", &"x".repeat(60_000)).get("/health").expect(200);
+}

@@ -149,6 +149,7 @@ impl Session {
         };
         handler.with_core(|core, _| core.reply_addresses.open(address, recipient));
         self.socket.set_tenant(identity.tenant);
+        self.pending.set_tenant(identity.tenant);
         self.identity.replace(Some(identity));
         self.deadline.set(None);
         let bytes_max = self.connections.settings().max_body_bytes;

@@ -21,6 +21,7 @@ use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse, parts};
 use queen_http::response_head_len;
 use queen_net::{ConnectionBudget, ConnectionCharge};
 use queen_runtime::{self as runtime, Notify};
+use queen_types::TenantId;
 
 /// With this much unsent output, or more than the response budget allows, messages that arrive for a
 /// subscription are requeued. Pops are no longer renewed before that, but each of a session's
@@ -123,8 +124,12 @@ impl PendingOperations {
             early: Cell::new(None),
             local: Cell::new(0),
             local_finished: Notify::new(),
-            charge: budget.charge(0),
+            charge: budget.charge(None, 0),
         }
+    }
+
+    pub(super) fn set_tenant(&self, tenant: TenantId) {
+        self.charge.set_tenant(tenant);
     }
 
     /// Returns the request number of a new operation. It is registered only if it has to wait, since

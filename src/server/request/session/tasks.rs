@@ -87,10 +87,10 @@ async fn execute_message(session: &Rc<Session>, message: Message) -> Result<(), 
     let decoded_bytes = frames.len() * size_of::<Frame<'_>>();
     // The request budget counts a large message.
     let frame_bytes = message.bytes.len().min(limits::UNBUDGETED_BYTES) / frames.len().max(1);
-    let budget = session.connections.connection_budget();
     let mut subscribes = 0;
     for frame in frames {
-        let operations_max = if budget.allows_pipelining() { LOCAL_OPERATIONS_MAX } else { 0 };
+        let operations_max =
+            if session.socket.allows_pipelining() { LOCAL_OPERATIONS_MAX } else { 0 };
         session.pending.wait_for_local(operations_max).await;
         if session.socket.has_unread_responses() {
             Box::pin(session.socket.wait_until_caught_up(decoded_bytes)).await?;

@@ -1,7 +1,7 @@
 //! Per-core counters and their process-wide totals.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use super::process::thread_cpu_time;
@@ -62,6 +62,8 @@ pub struct CoreCounters {
     pub accepted: LocalCounter,
     /// Currently open connections.
     pub connections: LocalCounter,
+    /// The usage of the core's connection budget, which owns the number.
+    pub connection_buffer_bytes: OnceLock<Arc<AtomicUsize>>,
     /// Currently waiting long polls.
     pub parked: LocalCounter,
     /// Messages stored.
@@ -97,6 +99,10 @@ pub struct CoreCounters {
 }
 
 impl CoreCounters {
+    pub fn connection_buffer_bytes(&self) -> u64 {
+        self.connection_buffer_bytes.get().map_or(0, |bytes| bytes.load(Ordering::Relaxed) as u64)
+    }
+
     fn new(core: usize, cores: usize) -> CoreCounters {
         assert!(core < cores);
         CoreCounters { core, cores, ..CoreCounters::default() }

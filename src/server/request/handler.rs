@@ -102,6 +102,8 @@ impl RequestHandler {
         connections: &Connections<RequestHandler>,
     ) -> RequestHandler {
         parts.registry.expect_consumers_until(runtime::now().after_ms(CONSUMER_GRACE_MS));
+        let counters = Arc::clone(parts.metrics.core(usize::from(parts.core_id)));
+        counters.connection_buffer_bytes.get_or_init(|| connections.connection_budget().gauge());
         let host = || Rc::new(ClusterHost(connections.clone()));
         RequestHandler {
             event_loop: EventLoop::new(parts.core, parts.notifiers, parts.spin_us),
@@ -119,7 +121,7 @@ impl RequestHandler {
             cluster: parts.cluster,
             queries: parts.queries,
             connections: connections.clone(),
-            counters: Arc::clone(parts.metrics.core(usize::from(parts.core_id))),
+            counters,
             recorder: RequestRecorder::new(
                 Arc::clone(parts.metrics.core(usize::from(parts.core_id))),
                 runtime::now,

@@ -152,7 +152,10 @@ fn every_metric_moves() {
     set_database_clock(&database, "1 second");
     client.get("/api/v1/missing");
     let _uploads = [(); 8].map(|()| start_upload(&broker));
-    waiter.send("GET", "/api/v1/ephemeral/pop?queue=w&wait=true&timeout=300000", None);
+    // Pipelined requests use the connection budget.
+    for _ in 0..4 {
+        waiter.send("GET", "/api/v1/ephemeral/pop?queue=w&wait=true&timeout=300000", None);
+    }
     session.batch_execute("BEGIN; SELECT txid_current()").unwrap();
     let mut subscriber = use_sessions(&broker);
     unmoved.wait(&[&on_outage[..], &on_restart, &on_join].concat(), || subscriber.ping());

@@ -301,6 +301,8 @@ fn cores(out: &mut Exposition, metrics: &MetricsRegistry) {
     fill(family, |core| core.frames_sent.get());
     let family = out.gauge("queen_core_connections", "Open connections");
     fill(family, |core| core.connections.get());
+    let family = out.gauge("queen_core_connection_buffer_bytes", "Usage of the connection budget");
+    fill(family, CoreCounters::connection_buffer_bytes);
     let family = out.gauge("queen_core_parked_long_polls", "Waiting long polls");
     fill(family, |core| core.parked.get());
     let family = out.gauge(

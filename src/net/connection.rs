@@ -1,6 +1,7 @@
 //! The task that serves one connection. Each iteration reads once, dispatches every complete
 //! request, and sends all ready responses in a single write.
 
+mod hangup;
 mod large_body;
 mod memory;
 
@@ -56,6 +57,7 @@ pub(super) async fn run<S: Service>(core: Rc<Shared<S>>, handle: Rc<HandleOf<S>>
         was_deferred: false,
         continue_due: false,
         half_closed: false,
+        half_closed_requests: 0,
         discarded_bytes: 0,
         immediate_reads: 0,
     };
@@ -94,6 +96,8 @@ struct ConnectionTask<S: Service> {
     continue_due: bool,
     /// The client has sent FIN.
     half_closed: bool,
+    /// Requests with lower numbers have had their [`Service::on_half_close`].
+    half_closed_requests: u64,
     /// Bytes received after the connection stopped accepting requests.
     discarded_bytes: usize,
     /// Consecutive reads that completed without waiting.
@@ -525,6 +529,9 @@ impl<S: Service> ConnectionTask<S> {
     /// EOF counts as a disconnect if a request is parked (a long poll). Otherwise it is a
     /// half-close, and the pending requests still receive their responses.
     async fn wait_for_response(&mut self, blocked_on: BlockedOn) -> Result<(), Disconnected> {
+        if blocked_on == BlockedOn::Output && !self.half_closed && self.check_hangup()? {
+            return Ok(());
+        }
         self.input.release(&self.core.pool);
         self.handle.outbox.borrow_mut().release();
         self.handle.charge.set(self.excess_bytes(self.input.capacity()));
@@ -575,18 +582,8 @@ impl<S: Service> ConnectionTask<S> {
     fn handle_half_close(&mut self) {
         self.half_closed = true;
         self.reject_if_malformed();
-        let requests = {
-            let mut outbox = self.handle.outbox.borrow_mut();
-            outbox.seal();
-            outbox.outstanding()
-        };
-        for request in requests {
-            // The previous callback may have completed this request too.
-            let is_pending = self.handle.outbox.borrow().is_pending(request);
-            if is_pending {
-                self.core.service().on_half_close(self.handle.request_id(request));
-            }
-        }
+        self.handle.outbox.borrow_mut().seal();
+        self.end_long_polls();
     }
 
     /// Handles the timeout of a partial request pipelined after a pending one.

@@ -24,6 +24,14 @@ pub(super) enum WaitReason {
     Closing,
 }
 
+/// Whether the client is known to have closed its side, although unread input precedes the EOF.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Hangup {
+    Unwatched,
+    Watched,
+    Received,
+}
+
 /// A registry entry. `D` and `S` are the service's delivery and stream state types.
 #[derive(Debug)]
 pub(super) struct ConnectionHandle<D, S> {
@@ -38,6 +46,7 @@ pub(super) struct ConnectionHandle<D, S> {
     /// Wakes the task from [`WaitReason::Response`].
     pub(super) wake: Notify,
     pub(super) waiting: Cell<WaitReason>,
+    pub(super) hangup: Cell<Hangup>,
     /// An incomplete request is buffered.
     pub(super) partial: Cell<bool>,
     pub(super) deadline: Deadline,
@@ -66,6 +75,7 @@ impl<D, S> ConnectionHandle<D, S> {
             outbox: RefCell::new(Outbox::new(responses)),
             wake: Notify::new(),
             waiting: Cell::new(WaitReason::Reading),
+            hangup: Cell::new(Hangup::Unwatched),
             partial: Cell::new(false),
             deadline: Deadline::new(),
             expired: Cell::new(None),

@@ -21,7 +21,7 @@ use super::listener::Permit;
 use super::websocket::WebSocket;
 use super::{ConnectionBudget, Service, Settings};
 use queen_http::{FieldSlots, ResponseStyle};
-use queen_runtime::{self as runtime, Notify, Stream, TurnQueue};
+use queen_runtime::{self as runtime, HangupWatcher, Notify, Stream, TurnQueue};
 use queen_types::limits;
 use queen_types::{BufferBudgets, Charge, MonoTime, RequestId, RequestTag, TenantId};
 
@@ -53,10 +53,12 @@ pub(super) struct Shared<S: Service> {
     /// The budget reserved for the large bodies of requests that another thread is serving. Those
     /// bodies stay in memory until the requests have been executed.
     pub(super) body_charges: RefCell<HashMap<RequestId, Charge>>,
-    handles: RefCell<Slab<Rc<HandleOf<S>>>>,
+    pub(super) handles: RefCell<Slab<Rc<HandleOf<S>>>>,
     next_generation: Cell<u64>,
     pub(super) deadlines: Deadlines,
     timer_running: Cell<bool>,
+    /// Created when a connection first stops reading.
+    pub(super) hangups: OnceCell<Rc<HangupWatcher>>,
     /// Header scratch space. One per core is enough because dispatch never awaits.
     pub(super) slots: RefCell<FieldSlots>,
     pub(super) pool: BufferPool,
@@ -101,6 +103,7 @@ impl<S: Service> Connections<S> {
             next_generation: Cell::new(0),
             deadlines: Deadlines::default(),
             timer_running: Cell::new(false),
+            hangups: OnceCell::new(),
             slots: RefCell::new(FieldSlots::new()),
             pool: BufferPool::default(),
             handshakes: TurnQueue::default(),

@@ -7,6 +7,7 @@ mod clock;
 mod driver;
 #[cfg(feature = "glommio")]
 mod glommio;
+mod hangup;
 mod listener;
 mod notify;
 mod offload;
@@ -21,6 +22,7 @@ mod yield_now;
 
 pub use clock::now;
 pub use driver::{Driver, DriverSelection, IoChoice, RuntimeError, run, spawn};
+pub use hangup::HangupWatcher;
 pub use listener::Listener;
 pub use notify::Notify;
 pub use offload::OffloadThread;

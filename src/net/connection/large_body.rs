@@ -63,6 +63,7 @@ impl<S: Service> ConnectionTask<S> {
                 self.reject(&REQUEST_BUDGET_FULL, style);
                 break;
             }
+            self.check_hangup()?;
             self.wait_for(runtime::sleep_until(now.after_ms(interval_ms))).await;
             interval_ms = BUDGET_POLL_MS_MAX.min(interval_ms * 2);
             self.flush().await?;

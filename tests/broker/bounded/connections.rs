@@ -6,7 +6,8 @@ use std::io::Read;
 use serde_json::json;
 
 use crate::support::session::frame_header;
-use crate::support::{Broker, BrokerBuilder, Client, Server, Session, eventually};
+use crate::support::setup::in_parallel;
+use crate::support::{Broker, BrokerBuilder, Client, Server, Session, Setup, eventually};
 
 const PUSH: &str = "/api/v1/ephemeral/push";
 const MIB: usize = 1 << 20;
@@ -181,4 +182,34 @@ fn pipelining_of_one_tenant_leaves_room_for_others() {
     let mut client = client(&broker, OTHER);
     client.get("/api/v1/ephemeral/pop?queue=empty");
     client.with_header("x", &"x".repeat(60_000)).get("/health").expect(200);
+}
+
+#[test]
+fn paused_connections_notice_a_disconnect() {
+    in_parallel(&Setup::each_driver_with(2), |&setup| {
+        let broker = BrokerBuilder::new(setup).set("QUEEN_CONNECTION_BUFFER_BYTES", MIB).start();
+        let queue = broker.queue_named("q");
+        queue.configure(json!({}));
+        // The budget admits only some of each connection's pops. The rest is unread input.
+        let clients = [(); 8].map(|()| pipeline_pops(broker.plain_client(), 100));
+        eventually("pops are waiting", || queue.waiting() >= 24);
+        drop(clients);
+        eventually("the pops are cancelled", || queue.waiting() == 0);
+    });
+}
+
+#[test]
+fn paused_connection_is_served_after_a_half_close() {
+    const PUSHES: usize = 500;
+    let broker = BrokerBuilder::any().set("QUEEN_SHARDS", 2);
+    let broker = broker.set("QUEEN_CONNECTION_BUFFER_BYTES", MIB).start();
+    let mut client = broker.plain_client();
+    for number in 0..PUSHES {
+        let body = json!({"queue": format!("q{}", number % 16), "messages": [{"payload": 1}]});
+        client.send("POST", PUSH, Some(body.to_string().as_bytes()));
+    }
+    client.shutdown_write();
+    for _ in 0..PUSHES {
+        client.read().expect(201);
+    }
 }

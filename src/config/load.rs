@@ -113,6 +113,8 @@ impl Loader {
             self.errors.push("QUEEN_TLS_CERT and QUEEN_TLS_KEY must be set together".into());
         }
         let tls = server.tls_cert.clone().zip(server.tls_key.clone());
+        // TLS more than doubles the memory that a connection can have.
+        let is_halved = tls.is_some() && !self.is_set("QUEEN_MAX_CONNECTIONS");
         ServerConfig {
             port: server.port as u16,
             bind_addr: server.bind_addr,
@@ -133,7 +135,7 @@ impl Loader {
             min_transfer_bytes_per_s: server.min_transfer_bytes_per_s,
             head_timeout_ms: server.head_timeout_ms,
             idle_timeout_ms: server.idle_timeout_ms,
-            max_connections: server.max_connections as usize,
+            max_connections: server.max_connections as usize / if is_halved { 2 } else { 1 },
         }
     }
 

@@ -117,7 +117,7 @@ pub(super) struct ServerArgs {
     #[arg(value_parser = integer(1, 86_400_000))]
     pub idle_timeout_ms: u64,
     /// Maximum number of connections, lowered to fit the open-file limit; further connections
-    /// receive 503.
+    /// receive 503. With TLS, the default is halved.
     #[arg(long, env = "QUEEN_MAX_CONNECTIONS", default_value = "65536")]
     #[arg(value_parser = integer(1, 4_194_304))]
     pub max_connections: u64,

@@ -1,6 +1,6 @@
 //! TLS on top of a plain [`Stream`]. rustls does no I/O itself, so this works on every driver.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io::{self, BufRead, ErrorKind, Read, Write};
 use std::mem;
 use std::net::TcpStream;
@@ -11,12 +11,22 @@ use rustls::{ClientConnection, Connection};
 use socket2::SockRef;
 
 use super::{Stream, TurnQueue};
+use queen_types::limits::TLS_LARGE_BUFFERS_BYTES;
 
-/// Size of a read, and therefore the input buffer of an idle connection.
+/// Size of a read or write without a [`BulkPermit`], and therefore the input buffer of an idle
+/// connection.
 const READ_BYTES: usize = 4 * 1024;
 
 /// Size of a write, and of reads during a large transfer.
 const BULK_BYTES: usize = 64 * 1024;
+
+/// Limits on the [`BulkPermit`]s of a thread. Idle connections can keep those for reads.
+const WRITE_PERMITS_MAX: usize = TLS_LARGE_BUFFERS_BYTES / BULK_BYTES;
+const READ_PERMITS_MAX: usize = WRITE_PERMITS_MAX / 3 * 2;
+
+/// The most ciphertext that may complete neither the handshake nor any plaintext. It exceeds the
+/// largest record. rustls alone would buffer handshake messages of 64 KiB, at any time.
+const UNDECRYPTED_BYTES_MAX: usize = 20 * 1024;
 
 /// The first byte of a TLS connection (RFC 8446 section 5.1).
 const HANDSHAKE_RECORD: u8 = 22;
@@ -25,6 +35,35 @@ const HANDSHAKE_RECORD: u8 = 22;
 pub type ChannelBinding = [u8; 32];
 
 const BINDING_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
+
+thread_local! {
+    static BULK_PERMITS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Allows one buffer of [`BULK_BYTES`]. Without it, a transfer continues in smaller steps.
+#[derive(Debug)]
+struct BulkPermit;
+
+impl BulkPermit {
+    /// Returns a permit if `bytes` need one and fewer than `permits_max` are in use.
+    fn acquire(bytes: usize, permits_max: usize) -> Option<BulkPermit> {
+        if bytes < READ_BYTES || BULK_PERMITS.get() >= permits_max {
+            return None;
+        }
+        BULK_PERMITS.set(BULK_PERMITS.get() + 1);
+        Some(BulkPermit)
+    }
+
+    fn buffer_bytes(permit: Option<&BulkPermit>) -> usize {
+        if permit.is_some() { BULK_BYTES } else { READ_BYTES }
+    }
+}
+
+impl Drop for BulkPermit {
+    fn drop(&mut self) {
+        BULK_PERMITS.set(BULK_PERMITS.get() - 1);
+    }
+}
 
 /// Why [`TlsStream::accept`] failed.
 #[derive(Debug, thiserror::Error)]
@@ -49,11 +88,20 @@ struct Session {
     /// Ciphertext, of which rustls has taken the first `consumed` bytes.
     input: BytesMut,
     consumed: usize,
+    input_permit: Option<BulkPermit>,
+    /// The ciphertext that rustls has taken since the handshake ended or it last had plaintext.
+    undecrypted_bytes: usize,
 }
 
 impl TlsStream {
     pub(super) fn new(plain: Stream, connection: Connection) -> TlsStream {
-        let session = Session { connection, input: BytesMut::new(), consumed: 0 };
+        let session = Session {
+            connection,
+            input: BytesMut::new(),
+            consumed: 0,
+            input_permit: None,
+            undecrypted_bytes: 0,
+        };
         TlsStream { plain, session: Rc::new(RefCell::new(session)) }
     }
 
@@ -83,6 +131,7 @@ impl TlsStream {
             self.flush(0).await?;
             result?;
         }
+        self.session.borrow_mut().undecrypted_bytes = 0;
         Ok(())
     }
 
@@ -115,7 +164,8 @@ impl TlsStream {
 
     /// Encrypts a prefix of `bytes`, and returns its length once the kernel has accepted all of it.
     pub(super) async fn write(&self, bytes: &[u8]) -> io::Result<usize> {
-        let bytes = &bytes[..bytes.len().min(BULK_BYTES)];
+        let permit = BulkPermit::acquire(bytes.len(), WRITE_PERMITS_MAX);
+        let bytes = &bytes[..bytes.len().min(BulkPermit::buffer_bytes(permit.as_ref()))];
         let count = self.session.borrow_mut().connection.writer().write(bytes)?;
         self.flush(count).await?;
         Ok(count)
@@ -123,7 +173,8 @@ impl TlsStream {
 
     /// Like [`Self::write`], but a read may be in flight.
     pub(super) async fn send(&self, bytes: &[u8]) -> io::Result<usize> {
-        let bytes = &bytes[..bytes.len().min(BULK_BYTES)];
+        let permit = BulkPermit::acquire(bytes.len(), WRITE_PERMITS_MAX);
+        let bytes = &bytes[..bytes.len().min(BulkPermit::buffer_bytes(permit.as_ref()))];
         let count = self.session.borrow_mut().connection.writer().write(bytes)?;
         let mut output = self.session.borrow_mut().take_output(count)?;
         while !output.is_empty() {
@@ -145,7 +196,8 @@ impl TlsStream {
     /// Replaces the consumed ciphertext with one read from the socket.
     async fn receive(&self) -> io::Result<usize> {
         let mut input = self.session.borrow_mut().take_input();
-        let capacity = if input.len() < READ_BYTES { READ_BYTES } else { BULK_BYTES };
+        let permit = BulkPermit::acquire(input.len(), READ_PERMITS_MAX);
+        let capacity = BulkPermit::buffer_bytes(permit.as_ref());
         input.clear();
         if input.capacity() != capacity {
             input = BytesMut::with_capacity(capacity);
@@ -153,6 +205,7 @@ impl TlsStream {
         let (result, input) = self.plain.read(input, capacity).await;
         let mut session = self.session.borrow_mut();
         session.input = input;
+        session.input_permit = permit;
         // A clone of this stream may have received and consumed input meanwhile.
         session.consumed = 0;
         result
@@ -171,12 +224,18 @@ impl Session {
         loop {
             let state = self.connection.process_new_packets().map_err(io::Error::other)?;
             if state.plaintext_bytes_to_read() > 0 || state.peer_has_closed() {
+                self.undecrypted_bytes = 0;
                 return Ok(true);
+            }
+            if self.undecrypted_bytes > UNDECRYPTED_BYTES_MAX {
+                return Err(io::Error::other("a TLS handshake message is too large"));
             }
             if self.consumed == self.input.len() {
                 return Ok(false);
             }
-            self.consumed += self.connection.read_tls(&mut &self.input[self.consumed..])?;
+            let count = self.connection.read_tls(&mut &self.input[self.consumed..])?;
+            self.consumed += count;
+            self.undecrypted_bytes += count;
         }
     }
 
@@ -200,6 +259,7 @@ impl Session {
 
     fn take_input(&mut self) -> BytesMut {
         self.consumed = 0;
+        self.input_permit = None;
         mem::take(&mut self.input)
     }
 
@@ -270,6 +330,18 @@ mod tests {
 
     use super::*;
     use crate::{self as runtime, IoChoice, Notify};
+
+    #[test]
+    fn large_buffers_are_limited_per_thread() {
+        let acquire_all =
+            |limit| Vec::from_iter(std::iter::from_fn(|| BulkPermit::acquire(BULK_BYTES, limit)));
+        let reads = acquire_all(READ_PERMITS_MAX);
+        let writes = acquire_all(WRITE_PERMITS_MAX);
+        assert!(!writes.is_empty());
+        assert_eq!((reads.len() + writes.len()) * BULK_BYTES, TLS_LARGE_BUFFERS_BYTES);
+        drop((reads, writes));
+        assert_eq!(BULK_PERMITS.get(), 0);
+    }
 
     /// A peer link that is requested behind an unfinished request shares its session with the HTTP
     /// connection, and both read.

@@ -100,6 +100,22 @@ fn failed_handshakes_end_their_connection() {
 }
 
 #[test]
+fn large_handshake_message_is_not_buffered() {
+    let certificate = Certificate::new();
+    let builder = BrokerBuilder::any().with_tls(&certificate);
+    let broker = builder.set("QUEEN_HEAD_TIMEOUT_MS", 600_000).start();
+    // Two records with the start of a ClientHello of 60 KiB.
+    let mut record = vec![22, 3, 1, 0x30, 0, 1, 0, 0xf0, 0];
+    record.resize(5 + 0x3000, 0);
+    let mut stream = TcpStream::connect(broker.address()).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.write_all(&record.repeat(2)).unwrap();
+    if let Err(error) = stream.read_to_end(&mut Vec::new()) {
+        assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
+    }
+}
+
+#[test]
 fn connection_limit_is_reported_over_tls() {
     each_driver(|builder| {
         let broker = builder.set("QUEEN_MAX_CONNECTIONS", 2).start();

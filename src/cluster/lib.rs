@@ -18,6 +18,7 @@
 //! A `link` starts with a `handshake` on the peer's HTTP port and then carries `frame`s. Requests
 //! and responses are opaque here; the [`Host`] encodes and executes them.
 
+mod backlog;
 mod blocking;
 mod credits;
 mod detector;

@@ -13,10 +13,12 @@ use bytes::buf::Chain;
 use bytes::{Buf, Bytes, BytesMut};
 use uuid::Uuid;
 
+use super::backlog::Backlog;
 use super::credits::Credits;
 use super::frame::{self, Decoder, Frame};
 use super::tenant_bytes::TenantBytes;
 use queen_runtime::{self as runtime, Notify, Stream};
+use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{BufferBudget, BufferBudgets, Charge, MonoTime, PeerSlot, TenantId};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,6 +46,7 @@ pub(super) struct Link {
     reader: Stream,
     writer: Stream,
     queue: RefCell<SendQueue>,
+    backlog: Backlog,
     credits: RefCell<Credits>,
     /// The peer's share of this counts the unsent requests on the links of all cores to it.
     requests: BufferBudget,
@@ -70,6 +73,7 @@ impl Link {
             reader: stream.try_clone()?,
             writer: stream,
             queue: RefCell::default(),
+            backlog: Backlog::new(budgets.link_bytes),
             credits: RefCell::new(Credits::new(budgets.responses, peer)),
             requests: budgets.requests,
             peer,
@@ -122,7 +126,7 @@ impl Link {
 
     fn enqueue(&self, connection: Option<u32>, tenant: Option<TenantId>, frame: &Frame) {
         let mut queue = self.queue.borrow_mut();
-        if queue.bytes() > UNSENT_BYTES_MAX {
+        if queue.bytes() > UNSENT_BYTES_MAX || self.backlog.is_overdrawn() {
             self.close("the peer reads too slowly");
         }
         let charge = match frame {
@@ -132,13 +136,16 @@ impl Link {
             _ => Charge::NONE,
         };
         queue.push(connection, tenant, frame, charge);
+        self.backlog.set(queue.unbudgeted_bytes());
         self.credits.borrow_mut().on_send(frame, tenant);
         self.wake_writer.notify();
     }
 
     /// Whether to reject a request that would add a frame of `bytes`.
     pub(super) fn is_congested(&self, tenant: Option<TenantId>, bytes: usize) -> bool {
-        self.queue.borrow().is_congested(tenant, bytes)
+        let queue = self.queue.borrow();
+        queue.is_congested(tenant, bytes)
+            || self.backlog.free_bytes().is_some_and(|free| queue.exceeds_share(tenant, free))
             || !self.requests.for_tenant(tenant).share(self.peer).allows(bytes)
     }
 
@@ -173,6 +180,7 @@ impl Link {
     /// Empties the send queue of a closed link. Returns the leases the peer cannot have received.
     pub(super) fn take_unsent_leases(&self) -> impl Iterator<Item = Uuid> + use<> {
         let queue = self.queue.take();
+        self.backlog.set(0);
         let bulk = queue.bulk.into_iter().filter_map(|frame| frame.lease_id);
         bulk.chain(queue.small_leases)
     }
@@ -230,6 +238,7 @@ impl Link {
         let mut output = BytesMut::new();
         while self.is_open() {
             self.queue.borrow_mut().next_write(&mut output);
+            self.backlog.set(self.queue.borrow().unbudgeted_bytes());
             if output.is_empty() {
                 if self.closes_after_flush.get() {
                     return self.close("the link was retired");
@@ -272,6 +281,10 @@ struct SendQueue {
     /// Large frames, and small ones that must not overtake them.
     bulk: VecDeque<BulkFrame>,
     bulk_bytes: TenantBytes,
+    /// The sum of the `unbudgeted_bytes` in `bulk`.
+    bulk_unbudgeted_bytes: usize,
+    /// The size of the small frames in the latest write.
+    writing_bytes: usize,
 }
 
 struct BulkFrame {
@@ -279,6 +292,8 @@ struct BulkFrame {
     connection: Option<u32>,
     tenant: Option<TenantId>,
     lease_id: Option<Uuid>,
+    /// The size of the frame if no budget counts it, otherwise 0.
+    unbudgeted_bytes: usize,
     _charge: Charge,
 }
 
@@ -290,6 +305,17 @@ impl SendQueue {
     fn is_congested(&self, tenant: Option<TenantId>, bytes: usize) -> bool {
         let lane = if bytes > CHUNK_BYTES { &self.bulk_bytes } else { &self.small_bytes };
         lane.is_full(tenant, CONGESTED_BYTES) || self.bytes() > SATURATED_BYTES
+    }
+
+    /// The bytes that count towards the [`Backlog`].
+    fn unbudgeted_bytes(&self) -> usize {
+        self.small.len() + self.writing_bytes + self.bulk_unbudgeted_bytes
+    }
+
+    /// Whether the tenant has its fair share of a lane that can grow by only `free_bytes`.
+    fn exceeds_share(&self, tenant: Option<TenantId>, free_bytes: usize) -> bool {
+        let lanes = [&self.small_bytes, &self.bulk_bytes];
+        lanes.iter().any(|lane| lane.is_full(tenant, lane.total() + free_bytes))
     }
 
     fn has_bulk(&self, connection: u32) -> bool {
@@ -313,11 +339,15 @@ impl SendQueue {
             frame.encode_head(&mut head);
             let unsent = head.chain(frame.body().clone());
             self.bulk_bytes.add(tenant, unsent.remaining());
+            let is_budgeted = frame.body().len() > UNBUDGETED_BYTES;
+            let unbudgeted_bytes = if is_budgeted { 0 } else { unsent.remaining() };
+            self.bulk_unbudgeted_bytes += unbudgeted_bytes;
             self.bulk.push_back(BulkFrame {
                 unsent,
                 connection,
                 tenant,
                 lease_id,
+                unbudgeted_bytes,
                 _charge: charge,
             });
         } else {
@@ -333,18 +363,20 @@ impl SendQueue {
     fn next_write(&mut self, output: &mut BytesMut) {
         output.clear();
         mem::swap(output, &mut self.small);
+        self.writing_bytes = output.len();
         self.small_bytes.clear();
         self.small_leases.clear();
         self.small_charges.clear();
         let mut budget = CHUNK_BYTES;
         while budget > 0
-            && let Some(BulkFrame { unsent, tenant, .. }) = self.bulk.front_mut()
+            && let Some(BulkFrame { unsent, tenant, unbudgeted_bytes, .. }) = self.bulk.front_mut()
         {
             let count = unsent.remaining().min(budget);
             frame::encode_fragment(unsent.take(count), output);
             budget -= count;
             self.bulk_bytes.subtract(*tenant, count);
             if !unsent.has_remaining() {
+                self.bulk_unbudgeted_bytes -= *unbudgeted_bytes;
                 self.bulk.pop_front();
             }
         }
@@ -402,10 +434,12 @@ mod tests {
         queue.next_write(&mut input);
         queue.push(Some(1), None, &same, Charge::NONE);
         queue.push(Some(2), None, &other, Charge::NONE);
+        assert!(queue.unbudgeted_bytes() > queue.small.len());
         while queue.bytes() > 0 {
             queue.next_write(&mut output);
             input.extend_from_slice(&output);
         }
+        assert_eq!(queue.unbudgeted_bytes(), 0);
         let mut decoder = Decoder::default();
         let received = std::iter::from_fn(|| decoder.next(&mut input).unwrap());
         assert!(received.eq([other, large, same]));

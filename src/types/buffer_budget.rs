@@ -17,6 +17,7 @@ mod pool;
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use pool::{Pool, TenantSlot};
 
@@ -33,6 +34,8 @@ pub const RESPONSE_BUDGET_FULL: RequestError = RequestError::Overloaded {
 pub struct BufferBudgets {
     pub requests: BufferBudget,
     pub responses: BufferBudget,
+    /// The usage of [`LINKS_BYTES_MAX`](crate::limits::LINKS_BYTES_MAX).
+    pub link_bytes: Arc<AtomicUsize>,
 }
 
 /// A limit on the total size of buffers. Clones share the same budget. The default is unlimited.

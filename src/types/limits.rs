@@ -126,6 +126,12 @@ pub const TLS_CONNECTION_BYTES: usize = 64 * 1024;
 /// The memory of all large TLS buffers of one thread.
 pub const TLS_LARGE_BUFFERS_BYTES: usize = 48 << 20;
 
+/// The unsent small frames that a link to another broker may always have.
+pub const LINK_BYTES: usize = 2 << 20;
+
+/// The unsent small frames of all links, beyond [`LINK_BYTES`] each.
+pub const LINKS_BYTES_MAX: usize = 512 << 20;
+
 /// A quarter of each budget is reserved for request bodies and responses up to this size.
 pub const MEDIUM_BUFFER_BYTES: usize = 1024 * 1024;
 

@@ -280,6 +280,7 @@ impl Shared {
             budgets: BufferBudgets {
                 requests: budget(config.server.request_buffer_bytes),
                 responses: budget(config.server.response_buffer_bytes),
+                link_bytes: Arc::default(),
             },
             tls: None,
             tokens: None,

@@ -135,40 +135,57 @@ fn deleting_a_group_keeps_the_loads_of_other_tenants() {
 #[test]
 fn streaming_through_partitions_keeps_the_entries_of_other_tenants() {
     const BUDGET_BYTES: usize = 64 << 10;
-    let mut engine = Harness::new(BUDGET_BYTES);
-    engine.settings.has_tenancy = true;
-    engine.restart();
-    engine.tenant = OTHER;
-    engine.pop(pop("q"));
-    engine.push("a/1 b/2");
-    engine.tenant = BUSY;
-    engine.fill(3_000, |n| format!("{n}/x"));
-    assert!(engine.scheduler.cache.usage.bytes() <= 3 * BUDGET_BYTES);
+    for has_tenancy in [true, false] {
+        let mut engine = Harness::new(BUDGET_BYTES);
+        engine.settings.has_tenancy = has_tenancy;
+        engine.restart();
+        engine.tenant = OTHER;
+        engine.pop(pop("q"));
+        engine.push("a/1 b/2");
+        engine.tenant = BUSY;
+        engine.fill(2_000, |n| format!("{n}/x"));
+        assert!(engine.scheduler.cache.usage.bytes() <= 3 * BUDGET_BYTES);
 
+        engine.tenant = OTHER;
+        engine.store.reads = 0;
+        assert_eq!(engine.push("a/1"), [duplicate(0)]);
+        assert_eq!(engine.pop(pop("q/b")), ["2"]);
+        assert_eq!(engine.store.reads == 0, has_tenancy);
+    }
+}
+
+/// Expires a backlog of one tenant and a later message of another. Returns the number of messages
+/// that had expired when that message did.
+fn expired_before_other_tenant(has_tenancy: bool, partitions: usize) -> usize {
+    const BACKLOG: usize = 4_000;
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.settings.has_tenancy = has_tenancy;
+    engine.restart();
+    engine.tenant = BUSY;
+    engine.configure(|options| options.message_ttl_ms = Set(1_000));
+    engine.fill(BACKLOG, |n| format!("{}/{n}", n % partitions));
     engine.tenant = OTHER;
-    engine.store.reads = 0;
-    assert_eq!(engine.push("a/1"), [duplicate(0)]);
-    assert_eq!(engine.pop(pop("q/b")), ["2"]);
-    assert_eq!(engine.store.reads, 0);
+    // In this order, the message gets its check when the first step is already running.
+    engine.push("other");
+    engine.configure(|options| options.message_ttl_ms = Set(2_000));
+    engine.now_us += 10_000_000;
+    engine.commit_us = |_| 200_000;
+    engine.tickers = Ticker::all(&engine.settings).into();
+    while !engine.store.dead_letters.values().any(|row| &*row.transaction_id == "other") {
+        let has_work = engine.run_once();
+        assert!(has_work || engine.store.dead_letters.len() > BACKLOG);
+    }
+    let count = engine.store.dead_letters.len();
+    engine.run();
+    assert_eq!(engine.store.dead_letters.len(), BACKLOG + 1);
+    count
 }
 
 #[test]
 fn expiry_does_not_wait_for_another_backlog() {
-    let mut engine = with_tenancy();
-    engine.configure(|options| options.message_ttl_ms = Set(1_000));
-    engine.fill(5_000, |n| format!("{n}/busy"));
-    engine.tenant = OTHER;
-    engine.configure(|options| options.message_ttl_ms = Set(2_000));
-    engine.now_us += 10_000_000;
-    engine.tickers = Ticker::all(&engine.settings).into();
-    let has_expired = |engine: &Harness| {
-        let expired = engine.store.dead_letters.values();
-        expired.filter(|row| &*row.transaction_id == "first").count() == 2
-    };
-    while !has_expired(&engine) {
-        assert!(engine.run_once());
+    // Many short checks, and a few long ones.
+    for partitions in [4_000, 12] {
+        let counts = [true, false].map(|tenancy| expired_before_other_tenant(tenancy, partitions));
+        assert!(counts[0] < 2_500 && counts[1] > 2_500, "{partitions} partitions: {counts:?}");
     }
-    assert!(engine.store.dead_letters.len() < 2_500);
-    engine.run();
-    assert_eq!(engine.store.dead_letters.len(), 5_002);
 }

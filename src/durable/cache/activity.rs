@@ -6,6 +6,8 @@
 //! The scheduler records each pop that ends, and the planner each queue that it saves and each
 //! lease that it ends. `expiry::unused` reads the times when the queue's expiry check is due.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
 use hashbrown::HashMap;
 
 use super::{Cache, QueueKey};
@@ -14,8 +16,35 @@ use crate::storage::QueueRow;
 use crate::types::PopTarget;
 use queen_types::TenantId;
 
-/// Maximum number of namespace and task pairs to track. Clients choose them, so a bound is needed.
-const LABELS_MAX: usize = 4_096;
+/// Maximum number of namespace and task pairs to track per tenant. Clients choose them, so a bound
+/// is needed.
+const TENANT_LABELS_MAX: usize = 4_096;
+/// Maximum number of pairs in total. At this limit, the tenant that has the most loses its pairs.
+const LABELS_MAX: usize = 64 * TENANT_LABELS_MAX;
+/// Maximum number of tenants to track. A further one restarts tracking for all.
+const TENANTS_MAX: usize = 16_384;
+
+/// One tenant's pops by namespace or task.
+#[derive(Debug, Default)]
+struct LabelUse {
+    /// When `popped_us` was last discarded. Every queue of the tenant counts as used at this time.
+    since_us: i64,
+    /// Time of the last pop, by the hash of its namespace and task. A collision only delays the
+    /// deletion of a queue.
+    popped_us: HashMap<u64, i64>,
+}
+
+impl LabelUse {
+    /// Discards the times, and returns their number.
+    fn restart(&mut self, now_us: i64) -> usize {
+        self.since_us = now_us;
+        std::mem::take(&mut self.popped_us).len()
+    }
+}
+
+fn hash_of(source: &PopSource) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(source)
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
@@ -26,8 +55,9 @@ pub(crate) struct Activity {
     /// Time of last use, by queue id. The entry is removed once the queue is gone or can no longer
     /// expire.
     pub(crate) queues: HashMap<i64, i64>,
-    /// Time of the last pop that selected queues by each namespace and task.
-    labels: HashMap<PopSource, i64>,
+    labels: HashMap<TenantId, LabelUse>,
+    /// The number of times in all of `labels`.
+    label_count: usize,
 }
 
 impl Activity {
@@ -43,21 +73,33 @@ impl Activity {
         }
     }
 
-    fn record_discovery(&mut self, labels: PopSource) {
-        if self.labels.len() == LABELS_MAX {
+    fn record_discovery(&mut self, tenant: TenantId, labels: &PopSource) {
+        if self.labels.len() == TENANTS_MAX && !self.labels.contains_key(&tenant) {
             self.labels.clear();
+            self.label_count = 0;
             self.since_us = Some(self.now_us);
         }
-        self.labels.insert(labels, self.now_us);
+        let own = self.labels.entry(tenant).or_default();
+        if own.popped_us.insert(hash_of(labels), self.now_us).is_none() {
+            self.label_count += 1;
+        }
+        if own.popped_us.len() > TENANT_LABELS_MAX {
+            self.label_count -= own.restart(self.now_us);
+        } else if self.label_count > LABELS_MAX
+            && let Some(largest) = self.labels.values_mut().max_by_key(|one| one.popped_us.len())
+        {
+            self.label_count -= largest.restart(self.now_us);
+        }
     }
 
     pub(crate) fn last_used_us(&self, queue: &QueueRow) -> i64 {
-        let discoveries =
-            sources_of(queue).into_iter().filter_map(|source| self.labels.get(&source));
-        discoveries
-            .chain(self.queues.get(&queue.id))
-            .copied()
-            .fold(self.since_us.unwrap_or(0), i64::max)
+        let discovered_us = self.labels.get(&queue.tenant).map(|own| {
+            let hashes = sources_of(queue).map(|source| hash_of(&source));
+            let times = hashes.iter().filter_map(|hash| own.popped_us.get(hash));
+            times.copied().fold(own.since_us, i64::max)
+        });
+        let times = [self.since_us, discovered_us, self.queues.get(&queue.id).copied()];
+        times.into_iter().flatten().max().unwrap_or(0)
     }
 }
 
@@ -85,7 +127,7 @@ impl Cache {
             PopTarget::Discovery { namespace, task, .. } => {
                 let [namespace, task] =
                     [namespace, task].map(|label| label.as_deref().unwrap_or("").into());
-                self.activity.record_discovery(PopSource::Labels(tenant, namespace, task));
+                self.activity.record_discovery(tenant, &PopSource::Labels(tenant, namespace, task));
             }
         }
     }

@@ -29,6 +29,19 @@ fn is_overloaded(engine: &Harness, request: u64) -> bool {
 }
 
 #[test]
+fn many_labels_restart_only_the_idle_periods_of_their_tenant() {
+    let mut engine = with_tenancy();
+    engine.advance(1_000);
+    let flooded_us = engine.now_us;
+    (0..4_100).for_each(|n| _ = engine.submit(Command::Pop(pop(&format!("{n}.*")))));
+    engine.run();
+    for queue in engine.store.queues.values() {
+        let used_us = engine.scheduler.cache.activity.last_used_us(queue);
+        assert_eq!(used_us >= flooded_us, queue.tenant == BUSY);
+    }
+}
+
+#[test]
 fn small_requests_do_not_wait_for_another_backlog() {
     let mut engine = with_tenancy();
     for request in 0..10 {

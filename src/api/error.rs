@@ -263,6 +263,7 @@ impl ErrorKind {
                 RequestError::TimerEncryptedTwice { .. } => (400, "timers_bad_request"),
                 RequestError::TooManyLockHolders => (400, "locks_bad_request"),
                 RequestError::DeadLettersTooLarge => (400, "bad_request"),
+                RequestError::TooManyGroups { .. } => (403, "group_quota_exceeded"),
                 RequestError::ScopeDenied { .. } => (403, "scope_denied"),
                 RequestError::Unavailable { .. } | RequestError::CatalogUnavailable { .. } => {
                     (503, "ephemeral_unavailable")

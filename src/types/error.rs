@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::PayloadError;
 use crate::limits::{
-    ACK_DEAD_LETTER_BYTES_MAX, KV_READ_BYTES_MAX, LOCK_READ_PERMITS_MAX, LOCK_SLOTS_MAX,
-    POLICIES_MAX,
+    ACK_DEAD_LETTER_BYTES_MAX, GROUPS_MAX, KV_READ_BYTES_MAX, LOCK_READ_PERMITS_MAX,
+    LOCK_SLOTS_MAX, POLICIES_MAX,
 };
 
 /// Why a request failed. `Display` is the message sent to the client.
@@ -123,6 +123,12 @@ pub enum RequestError {
          changed; send fewer acks per request"
     )]
     DeadLettersTooLarge,
+    /// A durable queue cannot register another consumer group.
+    #[error(
+        "queue {queue:?} has reached its limit of {GROUPS_MAX} consumer groups; use an existing \
+         group, or delete unused ones with DELETE /api/v1/consumer-groups/{{group}}"
+    )]
+    TooManyGroups { queue: Arc<str> },
     /// The token's scope does not permit a durable command.
     #[error("{text}")]
     ScopeDenied { text: String },

@@ -28,7 +28,7 @@ pub const EXCHANGE_SUB_REQUESTS_MAX: usize = 1_000;
 /// Nesting depth of a JSON payload. The SDKs cannot parse deeper ones.
 pub const NESTING_MAX: usize = 120;
 
-/// Consumer groups per ephemeral queue. Each adds a cursor (a read position) to every partition.
+/// Consumer groups per queue. Each adds a cursor (a read position) to every partition.
 pub const GROUPS_MAX: usize = 4_096;
 
 /// Partitions of an ephemeral queue per shard.

@@ -194,6 +194,7 @@ impl Cache {
         let queue = self.queue_mut(key);
         queue.group_ids.insert(group.name.clone(), group.id);
         queue.group_names.insert(group.id, group.name.clone());
+        queue.group_name_bytes += group.name.len();
         queue.conflated_groups.extend(group.conflation.then_some(group.id));
         queue.backlog = None;
         queue.ready_sets.remove(&NO_GROUP_ID);

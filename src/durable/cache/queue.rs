@@ -14,7 +14,8 @@ use crate::storage::{
     CheckSubject, CursorState, ExpiredOffsets, PartitionRow, QueueLoad, QueueName, QueueRow,
 };
 use crate::types::QueueOptions;
-use queen_types::TenantId;
+use queen_types::limits::GROUPS_MAX;
+use queen_types::{RequestError, TenantId};
 
 /// Length at which the append log is merged into the ready sets of idle groups.
 const APPEND_LOG_MAX: usize = 4_096;
@@ -29,6 +30,8 @@ pub(crate) struct CachedQueue {
     pub(crate) row: Option<QueueRow>,
     pub(crate) group_ids: HashMap<Arc<str>, i64>,
     pub(crate) group_names: HashMap<i64, Arc<str>>,
+    /// Total length of the names in `group_names`.
+    pub(super) group_name_bytes: usize,
     /// Ids of the groups that receive only the newest pending message of each partition.
     pub(crate) conflated_groups: HashSet<i64>,
     /// Ids and names of the stream queries that read this queue.
@@ -96,6 +99,7 @@ impl CachedQueue {
             name,
             row: load.queue,
             group_ids: load.groups.iter().map(|(id, name)| (name.clone(), *id)).collect(),
+            group_name_bytes: load.groups.iter().map(|(_, name)| name.len()).sum(),
             group_names: load.groups.into_iter().collect(),
             conflated_groups: load.conflated_groups.into_iter().collect(),
             stream_queries: load.stream_queries,
@@ -129,6 +133,14 @@ impl CachedQueue {
     pub(crate) fn options(&self) -> &QueueOptions {
         static IMPLICIT: LazyLock<QueueOptions> = LazyLock::new(QueueOptions::implicit);
         self.row.as_ref().map_or(&IMPLICIT, |row| &row.options)
+    }
+
+    /// Checks that a group is registered or can be.
+    pub(crate) fn admit_group(&self, name: &str) -> Result<(), RequestError> {
+        if self.group_ids.len() >= GROUPS_MAX && !self.group_ids.contains_key(name) {
+            return Err(RequestError::TooManyGroups { queue: self.name.clone() });
+        }
+        Ok(())
     }
 
     /// Records that a message may expire at this time.
@@ -225,6 +237,7 @@ impl CachedQueue {
     pub(super) fn memory_bytes(&self) -> usize {
         2 * (size_of::<CachedQueue>() + self.name.len())
             + 256 * self.group_ids.len()
+            + self.group_name_bytes
             + 96 * self.ready_at_us.len()
             + size_of::<i64>() * self.append_log.capacity()
             + 32 * (self.heads.len() + self.due_checks.as_ref().map_or(0, Vec::capacity))

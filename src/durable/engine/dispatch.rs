@@ -83,6 +83,12 @@ fn spawn_admin(
     op: Arc<dyn AdminOp>,
     token_scope: Option<Arc<queen_auth::Scope>>,
 ) -> Plan<Planned> {
+    if let Scope::Cursors { queue, group, .. } = op.scope() {
+        let queue = planner.queue(&queue)?;
+        if let Err(error) = planner.cache.queue(queue).admit_group(&group) {
+            return planner.finish_validation().map(|()| Planned::Done(Some(Err(error))));
+        }
+    }
     if let Some(rewind) = op.rewind() {
         planner.prepare_admin_rewind(rewind)?;
     }

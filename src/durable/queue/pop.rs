@@ -48,6 +48,8 @@ pub(super) struct Selection {
     pub(super) picks: Vec<(CursorRef, Messages)>,
     /// Cursors whose next message is corrupt or cannot be decrypted.
     unreadable: Vec<(CursorRef, RequestError)>,
+    /// Why the group cannot register on a queue. It is reported instead of an empty result.
+    pub(super) rejection: Option<RequestError>,
     messages_left: i64,
     bytes_left: usize,
     partitions_left: usize,
@@ -97,6 +99,7 @@ impl Planner<'_> {
         let mut selection = Selection {
             picks: Vec::new(),
             unreadable: Vec::new(),
+            rejection: None,
             messages_left: i64::from(pop.batch)
                 .min((allowed_bytes / 2 / MESSAGE_OVERHEAD_BYTES) as i64),
             bytes_left: self.settings.pop_max_bytes.min(allowed_bytes / 2),
@@ -112,8 +115,12 @@ impl Planner<'_> {
         let queue = self.select(pop, &mut selection)?;
         self.finish_validation()?;
         let is_empty = selection.is_empty();
-        if selection.is_blocked || (is_empty && selection.is_partial) {
+        let rejection = selection.rejection.take().filter(|_| is_empty);
+        if selection.is_blocked || (is_empty && selection.is_partial && rejection.is_none()) {
             return Err(Blocked);
+        }
+        if let Some(error) = rejection {
+            return Ok(PopOutcome::Done(Err(error)));
         }
         // A pop that waits gets a new expiry budget when it is woken.
         self.scratch.pop_expiry_work = None;
@@ -143,7 +150,13 @@ impl Planner<'_> {
             }
         };
         let queue = self.queue(name)?;
-        let group_id = self.register_group(queue, pop, self.start_position(pop))?;
+        let group_id = match self.register_group(queue, pop, self.start_position(pop))? {
+            Ok(group_id) => group_id,
+            Err(error) => {
+                selection.rejection = Some(error);
+                return Ok(Some(queue));
+            }
+        };
         selection.conflation = Some(self.cache.queue(queue).conflated_groups.contains(&group_id));
         if let Some(name) = partition {
             let partition = self.partition(queue, name)?;

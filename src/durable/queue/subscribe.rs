@@ -14,13 +14,22 @@ use crate::admin::Scope;
 use crate::cache::{DiscoveryKey, Load, PartitionRef, QueueKey};
 use crate::storage::{CursorState, DiscoveryRow, NewGroup, QueueName, Selector};
 use crate::types::{Pop, PopTarget, QUEUE_MODE_GROUP, StartPosition};
-use queen_types::{QueueClass, TenantId};
+use queen_types::{QueueClass, RequestError, TenantId};
 
 /// Maximum number of cursors (one per partition) that a registration writes as part of a batch. A
 /// worker handles larger queues.
 const INLINE_CURSORS_MAX: usize = 256;
 /// Maximum number of queues that a discovery pop examines per planning attempt.
 const DISCOVERY_STEP_QUEUES: usize = 256;
+
+/// The result of registering a discovery's group on a queue.
+enum Joined {
+    /// The queue, and the group's id in it.
+    Group(QueueKey, i64),
+    /// The queue no longer matches.
+    Unmatched,
+    Rejected(RequestError),
+}
 
 /// The parameters that identify a discovery; `None` for other pops.
 pub(crate) fn selector_of(tenant: TenantId, pop: &Pop) -> Option<Selector> {
@@ -60,16 +69,20 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns a group's id, registering the group at `start` if it is new to the queue.
+    /// Returns a group's id, registering the group at `start` if it is new to the queue. Fails
+    /// if the queue has too many groups.
     pub(super) fn register_group(
         &mut self,
         key: QueueKey,
         pop: &Pop,
         start: StartPosition,
-    ) -> Plan<i64> {
+    ) -> Plan<Result<i64, RequestError>> {
         let name = &*pop.group;
         if let Some(id) = self.group(key, name)? {
-            return Ok(id);
+            return Ok(Ok(id));
+        }
+        if let Err(error) = self.cache.queue(key).admit_group(name) {
+            return Ok(Err(error));
         }
         self.create_queue_if_expiring(key);
         // A group that starts in the past makes consumed messages pending again, which affects
@@ -105,7 +118,7 @@ impl Planner<'_> {
             let partition = PartitionRef { queue: key, id: partition_id };
             self.move_cursor(partition.cursor(id), CursorState::at(end));
         }
-        Ok(id)
+        Ok(Ok(id))
     }
 
     /// Creates a missing queue if a policy sets `expires` for its name. A pop normally creates no
@@ -127,6 +140,8 @@ impl Planner<'_> {
         let mut kept = 0;
         let mut examined = 0;
         let mut lock_holder = None;
+        let mut has_removed = false;
+        let mut rejecting = Vec::new();
         while !selection.is_complete()
             && let Some(name) = self.cache.discovery(key).ready.iter().nth(kept).cloned()
         {
@@ -141,11 +156,17 @@ impl Planner<'_> {
                 continue;
             }
             let is_ready = match self.join_queue(key, &name, pop) {
-                Ok(Some((queue, group_id))) => {
+                Ok(Joined::Group(queue, group_id)) => {
                     self.cache.queue_mut(queue).subscribers.insert(key);
                     self.select_from_queue(queue, group_id, selection)
                 }
-                Ok(None) => false,
+                Ok(Joined::Unmatched) => false,
+                // It stays ready, so that the error is reported instead of an empty queue.
+                Ok(Joined::Rejected(error)) => {
+                    selection.rejection = Some(error);
+                    rejecting.push(name.clone());
+                    true
+                }
                 Err(Blocked) => {
                     selection.is_blocked = true;
                     true
@@ -155,7 +176,16 @@ impl Planner<'_> {
                 kept += 1;
             } else {
                 self.cache.discovery(key).ready.remove(&name);
+                has_removed = true;
             }
+        }
+        let discovery = self.cache.discovery(key);
+        if !selection.is_blocked {
+            rejecting.iter().for_each(|name| _ = discovery.ready.to_back(name));
+        }
+        // While the search eliminates queues, it may still find messages.
+        if selection.is_partial && has_removed {
+            selection.rejection = None;
         }
         self.wait_for(lock_holder.filter(|_| selection.is_empty() && !selection.is_blocked))
     }
@@ -184,24 +214,19 @@ impl Planner<'_> {
         discovery.unvisited.is_empty().then_some(key).ok_or(Blocked)
     }
 
-    /// Registers the group on a matching queue. Returns the queue and the group's id in it, or
-    /// `None` if the queue no longer matches.
-    fn join_queue(
-        &mut self,
-        key: DiscoveryKey,
-        name: &str,
-        pop: &Pop,
-    ) -> Plan<Option<(QueueKey, i64)>> {
+    /// Registers the group on a queue if it still matches.
+    fn join_queue(&mut self, key: DiscoveryKey, name: &str, pop: &Pop) -> Plan<Joined> {
         let queue = self.queue(name)?;
         let Some(is_newer) = self.cache.match_discovery(key, queue) else {
-            return Ok(None);
+            return Ok(Joined::Unmatched);
         };
         let start = match self.start_position(pop) {
             // Every message of a queue created after the group's first pop is new to the group.
             StartPosition::New if is_newer => StartPosition::All,
             start => start,
         };
-        Ok(Some((queue, self.register_group(queue, pop, start)?)))
+        let registered = self.register_group(queue, pop, start)?;
+        Ok(registered.map_or_else(Joined::Rejected, |group_id| Joined::Group(queue, group_id)))
     }
 
     /// Moves a queue that a discovery pop has served to the end of the rotation.

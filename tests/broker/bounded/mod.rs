@@ -3,5 +3,6 @@
 mod connections;
 mod engine;
 mod ephemeral;
+mod groups;
 mod queries;
 mod state;

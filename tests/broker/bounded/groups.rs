@@ -1,0 +1,41 @@
+//! The limit on the consumer groups of a durable queue, and pops that match many queues.
+
+use crate::tenant::*;
+
+#[test]
+fn full_queue_rejects_only_new_groups() {
+    let mut fixture = start(&[]);
+    let mut tenant = Tenant::on(&fixture.broker);
+    let items = ["n.full", "n.other"].map(|queue| json!({"queue": queue, "payload": 1}));
+    tenant.post("push", json!({"items": items})).expect(201);
+    tenant.pop("n.other", "wait=true&timeout=20000");
+    // An earlier version may have stored more groups than the limit.
+    let sql = "INSERT INTO queen.durable_group (id, tenant, queue, name, mode, created_us)
+        SELECT 1000000 + n, tenant, name, 'g' || n, 'all', 0
+        FROM queen.durable_queue, generate_series(1, 4097) AS n WHERE name = 'n.full'";
+    fixture.database.client().batch_execute(sql).unwrap();
+    tenant.restart(&mut fixture, &[]);
+
+    let pop = |path: &str| tenant.request("GET", &format!("{path}&subscriptionMode=all"), "");
+    let seek = |group: &str| {
+        tenant.post(&format!("consumer-groups/{group}/queues/n.full/seek"), json!({"offset": 0}))
+    };
+    let by_namespace = "pop?namespace=n&consumerGroup=new";
+    assert_eq!(column(&pop(by_namespace).expect(200)["messages"], "data"), [json!(1)]);
+    for rejected in [
+        pop(by_namespace),
+        pop("pop/queue/n.full?consumerGroup=new"),
+        pop("pop/queue/n.full/partition/Default?consumerGroup=new"),
+        seek("new"),
+    ] {
+        assert_eq!(rejected.expect(403)["code"], "group_quota_exceeded");
+    }
+    pop("pop/queue/n.full?consumerGroup=g4097").expect(200);
+    seek("g4097").expect(200);
+
+    tenant.delete("consumer-groups/g1");
+    seek("new").expect(403);
+    tenant.delete("consumer-groups/g2");
+    pop(by_namespace).expect(200);
+    seek("another").expect(403);
+}

@@ -2,6 +2,11 @@
 //!
 //! `queue::subscribe` reads this state to choose a pop's queues. The rest of the cache reports new
 //! queues and messages here, which signals the scheduler to plan the waiting pops again.
+//!
+//! A discovery holds a limited number of names, however many queues match. A *scan* reads them from
+//! the database in pages. The first scan registers the group on every queue. If a queue that may
+//! have messages does not fit in memory, a further scan follows, so every queue gets its turn. A pop
+//! reports that nothing is available only when no scan is pending.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,9 +14,14 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use hashlink::LinkedHashSet;
 
-use super::{Cache, CacheEntry, QueueKey, Signal};
-use crate::storage::{DiscoveryRow, QueueName, Selector};
+use super::{Cache, CacheEntry, Load, QueueKey, Signal};
+use crate::storage::{
+    DISCOVERY_PAGE_QUEUES, DiscoveryLoad, DiscoveryRow, QueueName, QueuePosition, Selector,
+};
 use queen_types::TenantId;
+
+/// Maximum length of a discovery's rotation. A scan may exceed it by one page.
+const READY_QUEUES_MAX: usize = 8 * DISCOVERY_PAGE_QUEUES;
 
 /// Identifies a cached [`Discovery`]. Keys are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -20,14 +30,113 @@ pub(crate) struct DiscoveryKey(u64);
 /// One group's view of the queues that match one selector.
 #[derive(Debug)]
 pub(crate) struct Discovery {
-    pub(crate) selector: Selector,
-    pub(crate) is_loaded: bool,
+    selector: Selector,
     /// `None` until the group first pops with this selector in subscription mode `new`.
     pub(crate) row: Option<DiscoveryRow>,
     /// Matching queues on which the group may still have to register.
     pub(crate) unvisited: VecDeque<Arc<str>>,
     /// Matching queues that may have messages, in the order in which they are served.
     pub(crate) ready: LinkedHashSet<Arc<str>>,
+    /// Where the scan in progress continues.
+    scan_after: Option<QueuePosition>,
+    is_first_scan: bool,
+    /// A queue was left out of `ready` since the last scan began.
+    needs_scan: bool,
+    /// The number of times that a queue was served since the last page was loaded.
+    turns: usize,
+    /// Length of the longest name so far, for the memory accounting.
+    name_bytes_max: usize,
+}
+
+impl Discovery {
+    fn new(selector: Selector) -> Discovery {
+        Discovery {
+            scan_after: Some(QueuePosition::start_of(&selector)),
+            selector,
+            row: None,
+            unvisited: VecDeque::new(),
+            ready: LinkedHashSet::new(),
+            is_first_scan: true,
+            needs_scan: false,
+            turns: 0,
+            name_bytes_max: 0,
+        }
+    }
+
+    /// Whether queues that are not in `ready` may have messages.
+    pub(crate) fn has_pending_scan(&self) -> bool {
+        self.needs_scan || self.scan_after.is_some()
+    }
+
+    /// Whether the group may still have to register on queues that matched at its first pop.
+    pub(crate) fn is_registering(&self) -> bool {
+        self.is_first_scan || !self.unvisited.is_empty()
+    }
+
+    /// Returns the page to load before the next pop, if any. Starts a scan if one is needed.
+    pub(crate) fn next_page(&mut self, key: DiscoveryKey) -> Option<Load> {
+        // Counting turns keeps queues that always have messages from stopping the scan.
+        let is_due = self.is_first_scan
+            || self.ready.len() < DISCOVERY_PAGE_QUEUES
+            || (self.turns >= DISCOVERY_PAGE_QUEUES && self.ready.len() <= READY_QUEUES_MAX);
+        if !is_due || !self.unvisited.is_empty() {
+            return None;
+        }
+        if self.scan_after.is_none() && std::mem::take(&mut self.needs_scan) {
+            self.scan_after = Some(QueuePosition::start_of(&self.selector));
+        }
+        Some(Load::Discovery(key, self.selector.clone(), self.scan_after.clone()?))
+    }
+
+    fn add_page(&mut self, page: DiscoveryLoad) {
+        if !self.is_loaded() {
+            self.row = page.row;
+        }
+        self.scan_after = page.queues.get(DISCOVERY_PAGE_QUEUES - 1).cloned();
+        for QueuePosition { name, .. } in page.queues {
+            if !self.selector.permits(&name) {
+                continue;
+            }
+            self.name_bytes_max = self.name_bytes_max.max(name.len());
+            if self.is_first_scan {
+                self.unvisited.push_back(name);
+            } else {
+                self.ready.replace(name);
+            }
+        }
+        self.is_first_scan &= self.scan_after.is_some();
+        self.turns = 0;
+    }
+
+    /// Whether `row` has been read from the database.
+    pub(crate) fn is_loaded(&self) -> bool {
+        !self.is_first_scan || self.scan_after.as_ref().is_some_and(|at| !at.name.is_empty())
+    }
+
+    /// Adds a queue that may have messages to the rotation, or leaves it to the next scan.
+    pub(crate) fn mark_ready(&mut self, queue: &Arc<str>) {
+        if self.ready.len() < READY_QUEUES_MAX {
+            self.name_bytes_max = self.name_bytes_max.max(queue.len());
+            self.ready.replace(queue.clone());
+        } else if !self.ready.contains(queue) {
+            self.needs_scan = true;
+        }
+    }
+
+    /// Moves a queue to the end of the rotation or, if that is too long, to the next scan.
+    pub(crate) fn rotate(&mut self, queue: &Arc<str>) {
+        self.turns += 1;
+        if self.ready.len() > READY_QUEUES_MAX {
+            self.needs_scan |= self.ready.remove(queue);
+        } else {
+            self.ready.to_back(queue);
+        }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        let names = self.unvisited.len() + self.ready.len();
+        2 * size_of::<Discovery>() + (96 + self.name_bytes_max) * names
+    }
 }
 
 #[derive(Debug, Default)]
@@ -42,15 +151,8 @@ impl Cache {
     pub(crate) fn discovery_key(&mut self, selector: &Selector) -> DiscoveryKey {
         let key = self.discoveries.keys.get(selector).copied().unwrap_or_else(|| {
             let key = DiscoveryKey(self.next_key());
-            let discovery = Discovery {
-                selector: selector.clone(),
-                is_loaded: false,
-                row: None,
-                unvisited: VecDeque::new(),
-                ready: LinkedHashSet::new(),
-            };
             self.discoveries.keys.insert(selector.clone(), key);
-            self.discoveries.entries.insert(key, discovery);
+            self.discoveries.entries.insert(key, Discovery::new(selector.clone()));
             key
         });
         self.charge_discovery(key);
@@ -72,9 +174,22 @@ impl Cache {
         }))
     }
 
+    pub(super) fn install_discovery_page(
+        &mut self,
+        key: DiscoveryKey,
+        after: &QueuePosition,
+        page: DiscoveryLoad,
+    ) {
+        if let Some(discovery) = self.discoveries.entries.get_mut(&key)
+            && discovery.scan_after.as_ref() == Some(after)
+        {
+            discovery.add_page(page);
+            self.charge_discovery(key);
+        }
+    }
+
     fn charge_discovery(&mut self, key: DiscoveryKey) {
-        let Discovery { unvisited, ready, .. } = self.discovery(key);
-        let bytes = 2 * size_of::<Discovery>() + 96 * (unvisited.len() + ready.len());
+        let bytes = self.discovery(key).memory_bytes();
         self.usage.charge(CacheEntry::Discovery(key), bytes);
     }
 
@@ -83,7 +198,7 @@ impl Cache {
         if let Some(discovery) = self.discoveries.entries.get_mut(&key)
             && discovery.selector.permits(queue)
         {
-            discovery.ready.replace(queue.clone());
+            discovery.mark_ready(queue);
             self.signals.push(Signal::Discovery(discovery.selector.clone()));
             self.charge_discovery(key);
         }

@@ -20,8 +20,8 @@ use super::{Cache, CacheEntry, CachedLease, CachedQueue, DiscoveryKey, Partition
 use crate::storage::{
     BacklogPage, BacklogScan, CheckScan, CheckSubject, CursorRead, CursorState, DiscoveryLoad,
     DuePage, HashRow, LeaseLookup, LeasedCursor, OffsetRange, PartitionLookup, PartitionRow,
-    QueueLoad, QueueName, READ_OFFSETS_MAX, SegmentLoad, SegmentRead, Selector, StateKey, StateRow,
-    Store,
+    QueueLoad, QueueName, QueuePosition, READ_OFFSETS_MAX, SegmentLoad, SegmentRead, Selector,
+    StateKey, StateRow, Store,
 };
 use queen_postgres::DbError;
 use queen_types::TenantId;
@@ -47,8 +47,8 @@ pub(crate) enum Load {
     Backlog(QueueKey, BacklogScan),
     /// A queue's due expiry checks.
     Checks(QueueKey, CheckScan),
-    /// The queues that match a namespace or task.
-    Discovery(DiscoveryKey, Selector),
+    /// The page of the queues that match a namespace or task that follows a position.
+    Discovery(DiscoveryKey, Selector, QueuePosition),
     Lease(LeaseLookup),
     /// A KV entry, a timer or a tenant's usage totals.
     State(StateKey),
@@ -83,7 +83,7 @@ impl Load {
 
     /// Whether the load's duration depends on the amount of stored data.
     pub(crate) fn is_unbounded(&self) -> bool {
-        matches!(self, Load::Discovery(..) | Load::Lease(_))
+        matches!(self, Load::Lease(_))
     }
 
     /// The share of a job's capacity, [`READ_OFFSETS_MAX`], that this load takes.
@@ -137,8 +137,8 @@ impl LoadJob {
             Load::Hashes(_) => bulk!(Hashes, read_hashes),
             Load::Backlog(..) => bulk!(Backlog, scan_backlog),
             Load::Checks(_, scan) => vec![Loaded::Checks(scan.fetch(store)?)],
-            Load::Discovery(_, selector) => {
-                vec![Loaded::Discovery(store.load_discovery(selector)?)]
+            Load::Discovery(_, selector, after) => {
+                vec![Loaded::Discovery(store.load_discovery(selector, after)?)]
             }
             Load::Lease(_) => bulk!(Lease, find_leases),
         })
@@ -232,13 +232,8 @@ impl Cache {
                     queue.note_due(page.next_due_us);
                 }
             }
-            (Load::Discovery(key, _), Loaded::Discovery(load)) => {
-                if let Some(discovery) = self.discoveries.entries.get_mut(&key) {
-                    discovery.is_loaded = true;
-                    discovery.row = load.row;
-                    let names = load.queues.iter().filter(|name| discovery.selector.permits(name));
-                    discovery.unvisited = names.cloned().collect();
-                }
+            (Load::Discovery(key, _, after), Loaded::Discovery(page)) => {
+                self.install_discovery_page(key, &after, page);
             }
             (Load::State(key), Loaded::State(row)) => self.install_state(key, row),
             (Load::Lease(lookup), Loaded::Lease(cursors)) => self.install_lease(lookup, cursors),

@@ -11,7 +11,7 @@ use super::planner::{Blocked, Plan, Planner, collect_all};
 use super::pop::Selection;
 use super::task::{StepOutcome, Task, TaskKind};
 use crate::admin::Scope;
-use crate::cache::{DiscoveryKey, Load, PartitionRef, QueueKey};
+use crate::cache::{DiscoveryKey, PartitionRef, QueueKey};
 use crate::storage::{CursorState, DiscoveryRow, NewGroup, QueueName, Selector};
 use crate::types::{Pop, PopTarget, QUEUE_MODE_GROUP, StartPosition};
 use queen_types::{QueueClass, RequestError, TenantId};
@@ -181,8 +181,9 @@ impl Planner<'_> {
         }
         let discovery = self.cache.discovery(key);
         if !selection.is_blocked {
-            rejecting.iter().for_each(|name| _ = discovery.ready.to_back(name));
+            rejecting.iter().for_each(|name| discovery.rotate(name));
         }
+        selection.is_partial |= discovery.has_pending_scan();
         // While the search eliminates queues, it may still find messages.
         if selection.is_partial && has_removed {
             selection.rejection = None;
@@ -190,19 +191,19 @@ impl Planner<'_> {
         self.wait_for(lock_holder.filter(|_| selection.is_empty() && !selection.is_blocked))
     }
 
-    /// Loads a discovery and registers its group on every matching queue.
+    /// Continues a discovery's scan. The first registers its group on every matching queue.
     fn open_discovery(&mut self, pop: &Pop) -> Plan<DiscoveryKey> {
         let selector = selector_of(self.tenant, pop).expect("the pop is a discovery");
         self.wait_for(self.locks.group_holder(self.tenant, &pop.group))?;
         let starts_at_new = self.start_position(pop) == StartPosition::New;
         let key = self.cache.discovery_key(&selector);
         let discovery = self.cache.discovery(key);
-        if !discovery.is_loaded {
-            return self.load(Load::Discovery(key, selector));
-        }
-        if starts_at_new && discovery.row.is_none() {
+        if starts_at_new && discovery.is_loaded() && discovery.row.is_none() {
             discovery.row = Some(DiscoveryRow { since_us: self.now_us, excepted: Vec::new() });
             self.batch.writes.discoveries.push((selector, self.now_us));
+        }
+        if let Some(page) = discovery.next_page(key) {
+            return self.load(page);
         }
         let names: Vec<Arc<str>> =
             discovery.unvisited.iter().take(DISCOVERY_STEP_QUEUES).cloned().collect();
@@ -210,8 +211,9 @@ impl Planner<'_> {
             if self.batch.is_full() { Err(Blocked) } else { self.join_queue(key, name, pop) }
         }))?;
         let discovery = self.cache.discovery(key);
-        discovery.ready.extend(discovery.unvisited.drain(..names.len()));
-        discovery.unvisited.is_empty().then_some(key).ok_or(Blocked)
+        discovery.unvisited.drain(..names.len());
+        names.iter().for_each(|name| discovery.mark_ready(name));
+        if discovery.is_registering() { Err(Blocked) } else { Ok(key) }
     }
 
     /// Registers the group on a queue if it still matches.
@@ -234,7 +236,7 @@ impl Planner<'_> {
         if let Some(selector) = selector_of(self.tenant, pop) {
             let key = self.cache.discovery_key(&selector);
             let name = self.cache.queue(queue).name.clone();
-            self.cache.discovery(key).ready.to_back(&name);
+            self.cache.discovery(key).rotate(&name);
         }
     }
 }

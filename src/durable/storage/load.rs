@@ -307,18 +307,31 @@ impl Store for Storage {
         Ok(rows[0].try_get(0)?)
     }
 
-    fn load_discovery(&mut self, selector: &Selector) -> Result<DiscoveryLoad, DbError> {
+    fn load_discovery(
+        &mut self,
+        selector: &Selector,
+        after: &QueuePosition,
+    ) -> Result<DiscoveryLoad, DbError> {
         let params: Params<'_> = &[
             &selector.tenant.as_uuid(),
             &&*selector.namespace,
             &&*selector.task,
             &&*selector.group,
+            &&*after.task,
+            &&*after.name,
+            &(DISCOVERY_PAGE_QUEUES as i64),
         ];
         let row = &self.read(include_str!("sql/load/discovery.sql"), params)?[0];
         let first_pop = Option::zip(row.try_get("since_us")?, row.try_get("excepted")?);
+        let tasks: Vec<&str> = row.try_get("tasks")?;
+        let names: Vec<&str> = row.try_get("names")?;
+        let queues = tasks
+            .into_iter()
+            .zip(names)
+            .map(|(task, name)| QueuePosition { task: task.into(), name: name.into() });
         Ok(DiscoveryLoad {
             row: first_pop.map(|(since_us, excepted)| DiscoveryRow { since_us, excepted }),
-            queues: row.try_get::<_, Vec<&str>>("queues")?.into_iter().map(Into::into).collect(),
+            queues: queues.collect(),
         })
     }
 

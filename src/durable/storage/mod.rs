@@ -34,10 +34,10 @@ pub(crate) use self::load::last_if_lagging;
 pub use self::rows::{
     BacklogPage, BacklogScan, CursorRead, CursorState, DiscoveryLoad, DiscoveryRow, HashRow,
     LeaseLookup, LeasedCursor, NewDeadLetter, NewGroup, NewPartition, NewSegment, OffsetRange,
-    PartitionLookup, PartitionRow, QueueLoad, QueueName, QueueRow, Segment, SegmentContent,
-    SegmentLoad, SegmentRead, Selector, StreamKey, WriteSet,
+    PartitionLookup, PartitionRow, QueueLoad, QueueName, QueuePosition, QueueRow, Segment,
+    SegmentContent, SegmentLoad, SegmentRead, Selector, StreamKey, WriteSet,
 };
-pub(crate) use self::rows::{NO_GROUP_ID, hash_of};
+pub(crate) use self::rows::{DISCOVERY_PAGE_QUEUES, NO_GROUP_ID, hash_of};
 pub(crate) use self::state::kv_row_of;
 pub use self::state::{
     DuePage, DueScan, StateKey, StateKind, StateRow, TenantUsage, Timer, TimerSummary,

@@ -293,11 +293,30 @@ pub struct DiscoveryRow {
     pub excepted: Vec<i64>,
 }
 
+/// Maximum number of queues in a [`DiscoveryLoad`].
+pub(crate) const DISCOVERY_PAGE_QUEUES: usize = 1_024;
+
+/// A position among the queues that match a selector, which are sorted by task and then by name.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct QueuePosition {
+    pub task: Arc<str>,
+    pub name: Arc<str>,
+}
+
+impl QueuePosition {
+    /// The position before the first matching queue.
+    pub(crate) fn start_of(selector: &Selector) -> QueuePosition {
+        QueuePosition { task: selector.task.clone(), name: "".into() }
+    }
+}
+
+/// A page of the queues that match a selector.
 #[derive(Debug)]
 pub struct DiscoveryLoad {
+    /// Valid only on the first page.
     pub row: Option<DiscoveryRow>,
-    /// The matching queues, sorted by name.
-    pub queues: Vec<Arc<str>>,
+    /// Fewer than `DISCOVERY_PAGE_QUEUES` only on the last page.
+    pub queues: Vec<QueuePosition>,
 }
 
 #[derive(Clone, Debug)]

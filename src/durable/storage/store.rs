@@ -7,8 +7,8 @@ use uuid::Uuid;
 use super::{
     BacklogPage, BacklogScan, CheckScan, CursorRead, CursorState, DeadLetterPage, DiscoveryLoad,
     DuePage, DueScan, ExpiryCheck, HashRow, LeaseLookup, LeasedCursor, NewGroup, OffsetRange,
-    PartitionLookup, PartitionRow, QueueLoad, QueueName, SegmentLoad, SegmentRead, Selector,
-    StateKey, StateRow, TenantChecks, Timer,
+    PartitionLookup, PartitionRow, QueueLoad, QueueName, QueuePosition, SegmentLoad, SegmentRead,
+    Selector, StateKey, StateRow, TenantChecks, Timer,
 };
 use crate::types::{DueKind, Replay};
 use queen_postgres::DbError;
@@ -57,7 +57,11 @@ pub trait Store {
     /// Counts the messages that some group has not consumed.
     fn count_backlog(&mut self, queue_id: i64) -> Result<i64, DbError>;
 
-    fn load_discovery(&mut self, selector: &Selector) -> Result<DiscoveryLoad, DbError>;
+    fn load_discovery(
+        &mut self,
+        selector: &Selector,
+        after: &QueuePosition,
+    ) -> Result<DiscoveryLoad, DbError>;
 
     /// Reads the cursors of each group at most once, however many of the leases name it.
     fn find_leases(&mut self, keys: &[LeaseLookup]) -> Result<Vec<Vec<LeasedCursor>>, DbError>;

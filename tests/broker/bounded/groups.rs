@@ -39,3 +39,34 @@ fn full_queue_rejects_only_new_groups() {
     pop(by_namespace).expect(200);
     seek("another").expect(403);
 }
+
+#[test]
+fn pop_by_label_reads_every_page_of_queues() {
+    let mut fixture = start(&[]);
+    let mut tenant = Tenant::on(&fixture.broker);
+    let items = ["n.a.last", "n.t.last", "n.z.last", "other.t.last"]
+        .map(|queue| json!({"queue": queue, "payload": queue}));
+    tenant.post("push", json!({"items": items})).expect(201);
+    tenant.pop("other.t.last", "wait=true&timeout=20000");
+    let sql =
+        "INSERT INTO queen.durable_queue (id, tenant, name, namespace, task, options, created_us)
+        SELECT 1000000 + n, tenant, 'n.t.' || n, namespace, task, options, created_us
+        FROM queen.durable_queue, generate_series(1, 1100) AS n WHERE name = 'n.t.last'";
+    fixture.database.client().batch_execute(sql).unwrap();
+    tenant.restart(&mut fixture, &[]);
+
+    for (labels, expected) in [
+        ("namespace=n&consumerGroup=a", &["n.a.last", "n.t.last", "n.z.last"][..]),
+        ("namespace=n&task=t&consumerGroup=b", &["n.t.last"]),
+        ("task=t&consumerGroup=c", &["n.t.last", "other.t.last"]),
+    ] {
+        let path = format!("pop?{labels}&subscriptionMode=all&batch=10&partitions=10");
+        let mut received = Vec::new();
+        while received.len() < expected.len() {
+            received.extend(column(&tenant.get(&path)["messages"], "data"));
+        }
+        received.sort_by_key(Value::to_string);
+        assert_eq!(received, expected);
+        assert_eq!(tenant.request("GET", &path, "").status, 204);
+    }
+}

@@ -3,6 +3,7 @@
 mod acks;
 mod bounded_work;
 mod delivery;
+mod discovery;
 mod expiry;
 mod failures;
 mod simulation;

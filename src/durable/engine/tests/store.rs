@@ -370,18 +370,23 @@ impl Store for MemoryStore {
             .sum())
     }
 
-    fn load_discovery(&mut self, selector: &Selector) -> DbResult<DiscoveryLoad> {
+    fn load_discovery(
+        &mut self,
+        selector: &Selector,
+        after: &QueuePosition,
+    ) -> DbResult<DiscoveryLoad> {
+        let matching = self.queues.values().filter(|row| selector.matches(row));
+        let positions = matching
+            .map(|row| QueuePosition { task: (*row.task).into(), name: (*row.name).into() });
+        let mut queues = Vec::from_iter(positions.filter(|position| position > after));
+        queues.sort();
+        queues.truncate(DISCOVERY_PAGE_QUEUES);
         Ok(DiscoveryLoad {
             row: self
                 .discoveries
                 .get(selector)
                 .map(|&since_us| DiscoveryRow { since_us, excepted: Vec::new() }),
-            queues: self
-                .queues
-                .values()
-                .filter(|row| selector.matches(row))
-                .map(|row| (*row.name).into())
-                .collect(),
+            queues,
         })
     }
 

@@ -81,7 +81,7 @@ pub fn put_reply(
             let is_single = *context == DurableContext::Timers { is_single: true };
             timers::api::schedule::response(results, is_single).write(style, out);
         }
-        Reply::Locks(results) => locks::api::response(results).write(style, out),
+        Reply::Locks(results, _) => locks::api::response(results).write(style, out),
         Reply::Cycle(outcome) => streams::api::cycle::response(outcome).write(style, out),
         Reply::Claimed(outcome) => streams::api::claim::response(outcome).write(style, out),
         Reply::Configured(configured) => configure::response(configured).write(style, out),

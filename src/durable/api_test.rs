@@ -482,13 +482,14 @@ fn encodes_lock_results() {
     let op = |action| LockOp { name: "l".into(), owner: None, action };
     let permit = || Permit { slot: 1, owner: None, since_us: 0, row: kv_row("{}") };
     let acquire = LockAction::Acquire { ttl_us: 1, limit: 2 };
-    let (_, body) = response(Reply::Locks(vec![
+    let results = vec![
         (op(acquire), LockOutcome::Granted { permit: permit(), already: false }),
         (op(acquire), LockOutcome::Holders(vec![permit()])),
         (op(LockAction::Renew { slot: 1, token: 7, ttl_us: 1 }), LockOutcome::Holders(Vec::new())),
         (op(LockAction::Release { slot: 1, token: 7 }), LockOutcome::Released),
         (op(LockAction::Get), LockOutcome::Holders(vec![permit()])),
-    ]));
+    ];
+    let (_, body) = response(Reply::Locks(results, queen_types::Charge::NONE));
     let expected = json!([
         {
             "index": 0, "op": "acquire", "name": "l", "acquired": true, "slot": 1, "token": 7,

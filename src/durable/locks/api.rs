@@ -92,7 +92,7 @@ fn label(op: &Operation<'_>, field: &str, reason: &str) -> Result<Option<Box<str
 pub const DOC: Doc = Doc::new(Tag::State, "Run lock operations")
     .bounds(
         "64 different locks and 4,096 slots. The `get` operations read up to 4,096 holders and \
-         4 MiB of their data.",
+         4 MiB of their data. The holders are charged to `QUEEN_RESPONSE_BUFFER_BYTES`.",
     )
     .note("All operations except `get` need read-write access.")
     .body::<Batch<schema::LockOperation>>()

@@ -15,8 +15,11 @@ use crate::storage::{StateKey, StateKind};
 use crate::types::{
     KvRow, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, Reply,
 };
-use queen_types::RequestError;
 use queen_types::limits::{LOCK_READ_PERMITS_MAX, LOCK_SLOTS_MAX};
+use queen_types::{RESPONSE_BUDGET_FULL, RequestError};
+
+/// The size of a holder in a response, without its owner.
+const HOLDER_BYTES: usize = 176;
 
 /// The KV value of a permit.
 #[derive(Default, Serialize, Deserialize)]
@@ -36,6 +39,17 @@ fn permit_of(slot: u32, row: KvRow) -> Permit {
         owner,
         since_us: since.map_or(row.updated_us, jiff::Timestamp::as_microsecond),
         row,
+    }
+}
+
+/// The memory of the permits in a result. The rest of a result is proportional to its operation.
+fn result_bytes(outcome: &LockOutcome) -> usize {
+    match outcome {
+        LockOutcome::Granted { permit, .. } => permit.row.value.len(),
+        LockOutcome::Released => 0,
+        LockOutcome::Holders(permits) => {
+            permits.iter().map(|permit| HOLDER_BYTES + permit.row.value.len()).sum()
+        }
     }
 }
 
@@ -67,9 +81,14 @@ impl Planner<'_> {
             let outcome = self.change_lock(op, &held, &mut changes);
             results.push((op.clone(), outcome.unwrap_or(LockOutcome::Holders(held))));
         }
+        let bytes = results.iter().map(|(_, outcome)| result_bytes(outcome)).sum();
+        let budget = self.settings.responses.for_tenant(self.tenant);
+        let Some(charge) = budget.try_charge_for(self.peer, bytes) else {
+            return Ok(Err(RESPONSE_BUDGET_FULL));
+        };
         Ok(self.check_kv_quotas(&changes).map(|()| {
             self.apply_kv(changes);
-            Reply::Locks(results)
+            Reply::Locks(results, charge)
         }))
     }
 

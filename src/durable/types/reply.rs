@@ -26,7 +26,8 @@ pub enum Reply {
     Transaction(Box<TransactionOutcome>),
     Kv(Result<Vec<KvResult>, Box<FailedPrecondition>>),
     Timers(Vec<TimerResult>),
-    Locks(Vec<(LockOp, LockOutcome)>),
+    /// The charge reserves memory for the results in the response budget until they are encoded.
+    Locks(Vec<(LockOp, LockOutcome)>, Charge),
     Cycle(Box<CycleOutcome>),
     Claimed(ClaimOutcome),
     Replayed(Box<ReplayOutcome>),

@@ -237,6 +237,10 @@ pub const SESSION_MARGIN_MS: u64 = 200;
 /// Rows per fetch of a bulk load.
 pub const LOAD_STEP_ROWS: i32 = 500;
 
+/// A client that has sent FIN has usually left, but may still be reading. Work that can be
+/// cancelled continues for this long.
+pub const HALF_CLOSE_GRACE_MS: u64 = 2_000;
+
 /// Maximum dead letters per bulk replay or purge, which keeps its commit short.
 pub const DLQ_BULK_ROWS_MAX: i32 = 1_000;
 

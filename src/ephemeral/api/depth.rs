@@ -84,8 +84,9 @@ pub fn response(queue: &str, group: Option<&str>, depth: &Depth) -> JsonResponse
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Get an ephemeral backlog")
     .bounds(
-        "Visits each partition and group once, in slices between other requests. The rows are \
-         charged to `QUEEN_RESPONSE_BUFFER_BYTES` before they are collected.",
+        "Visits each partition and group once, in slices between other requests, until the \
+         client leaves. The rows are charged to `QUEEN_RESPONSE_BUFFER_BYTES` before they are \
+         collected.",
     )
     .query::<DepthParams>()
     .returns::<DepthResponse<'_>>();

@@ -286,7 +286,7 @@ impl Shard {
         let charge = self.reserve_depth(request_id.peer(), queue)?;
         let depth = Depth { charge, ..self.local_depth(event, queue, group_filter) };
         let shared = Arc::clone(&self.queues[queue].shared);
-        let op = ShardOp::Depth { group: group_filter.map(Arc::from) };
+        let op = ShardOp::Depth { group: group_filter.map(Arc::from), cancel_at: Arc::default() };
         let reply = Reply::Depth(Box::new(depth));
         Ok(self.scatter(event, request_id, &shared, &op, reply))
     }

@@ -302,6 +302,7 @@ impl Shard {
     /// Removes a parked pop or a registration without replying, because its client disconnected.
     pub fn cancel(&mut self, now: MonoTime, request_id: RequestId, effects: &mut Vec<Effect>) {
         let Some(waiter_id) = self.waiters.find_by_request(request_id) else {
+            self.gathers.cancel(request_id, now);
             return self.cancel_registration(now, request_id);
         };
         let event = &mut Event::new(now, effects);
@@ -310,7 +311,8 @@ impl Shard {
         self.finish_event(event);
     }
 
-    /// Ends a parked pop with [`Reply::Gone`] after its client half-closed the connection.
+    /// Ends a parked pop with [`Reply::Gone`] after its client half-closed the connection. A
+    /// depth report is cancelled after a grace period.
     pub fn on_half_close(
         &mut self,
         now: MonoTime,
@@ -320,6 +322,8 @@ impl Shard {
         if self.is_parked(request_id) {
             self.cancel(now, request_id, effects);
             effects.push(Effect::Reply { request_id, reply: Reply::Gone });
+        } else {
+            self.gathers.cancel(request_id, now.after_ms(queen_types::limits::HALF_CLOSE_GRACE_MS));
         }
     }
 

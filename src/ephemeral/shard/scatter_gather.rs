@@ -19,7 +19,7 @@ use crate::routing;
 use crate::types::{
     Command, Configure, Depth, GroupDepth, QueueRef, Reply, ShardMessage, ShardOp, ShardOpResult,
 };
-use queen_types::{RequestError, RequestId, TenantId, cores_of, fits_fair_share};
+use queen_types::{MonoTime, RequestError, RequestId, TenantId, cores_of, fits_fair_share};
 
 const PENDING_COMMANDS_MAX: usize = 4_096;
 
@@ -27,11 +27,16 @@ pub(super) const TOO_MANY_COMMANDS: RequestError = RequestError::Overloaded {
     text: "too many commands are waiting for all partitions of this queue; retry shortly",
 };
 
+const DEPTH_CANCELLED: RequestError = RequestError::Overloaded {
+    text: "the depth report was cancelled; keep the connection open until the response arrives",
+};
+
 /// A command awaiting results from other shards.
 #[derive(Debug)]
 struct ScatterGather {
     request_id: RequestId,
     shared: Arc<SharedQueue>,
+    op: ShardOp,
     /// Number of shards that have not replied yet.
     remaining: u32,
     /// The results merged so far.
@@ -43,6 +48,17 @@ struct ScatterGather {
 pub(super) struct ScatterGathers {
     waiting: HashMap<u64, ScatterGather>,
     last_token: u64,
+}
+
+impl ScatterGathers {
+    /// Makes all shards stop measuring at `at`, if the request is a depth report. Other commands
+    /// change the queue, so they always finish.
+    pub(super) fn cancel(&self, request_id: RequestId, at: MonoTime) {
+        let gather = self.waiting.values().find(|gather| gather.request_id == request_id);
+        if let Some(ShardOp::Depth { cancel_at, .. }) = gather.map(|gather| &gather.op) {
+            cancel_at.get_or_init(|| at);
+        }
+    }
 }
 
 impl Shard {
@@ -67,6 +83,7 @@ impl Shard {
         let gather = ScatterGather {
             request_id,
             shared: Arc::clone(shared),
+            op: op.clone(),
             remaining: others.count_ones() + u32::from(is_deferred),
             reply,
         };
@@ -95,7 +112,7 @@ impl Shard {
         match op {
             ShardOp::Configure | ShardOp::Delete => ShardOpResult::Done,
             ShardOp::Reset => ShardOpResult::Dropped(self.reset_rings(event.now, key)),
-            ShardOp::Depth { group } => {
+            ShardOp::Depth { group, .. } => {
                 ShardOpResult::Depth(Box::new(self.local_depth(event, key, group.as_deref())))
             }
         }
@@ -158,7 +175,8 @@ impl Shard {
         match (&mut gather.reply, result) {
             (Reply::Reset { dropped }, ShardOpResult::Dropped(more)) => *dropped += more,
             (Reply::Depth(depth), ShardOpResult::Depth(other)) => depth.merge(*other),
-            (_, ShardOpResult::Done) => {}
+            (reply, ShardOpResult::Cancelled) => *reply = Reply::Rejected(DEPTH_CANCELLED),
+            (_, ShardOpResult::Done) | (Reply::Rejected(_), ShardOpResult::Depth(_)) => {}
             _ => panic!("a shard's result does not match the command"),
         }
         gather.remaining -= 1;

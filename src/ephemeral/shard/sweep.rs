@@ -9,7 +9,7 @@
 //! whole-queue command replies after its sweep. Small queues are updated at once, without a sweep.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::Shard;
 use super::depth::DepthScan;
@@ -17,7 +17,7 @@ use super::event::Event;
 use super::keys::{QueueId, RingId};
 use super::partition::Changes;
 use crate::types::{ShardOp, ShardOpResult};
-use queen_types::limits;
+use queen_types::{MonoTime, limits};
 
 /// The cost of visiting a ring, in the unit of [`limits::EXPIRE_STEP_MAX`].
 pub(super) const RING_STEPS: usize = 8;
@@ -30,7 +30,7 @@ enum Task {
     /// Brings every ring to at least this version, or frees it if the queue has been dropped.
     Update(u64),
     /// Measures the queue depth and reports it to the coordinating shard.
-    Measure { scan: DepthScan, shard: u16, token: u64 },
+    Measure { scan: DepthScan, shard: u16, token: u64, cancel_at: Arc<OnceLock<MonoTime>> },
     /// Reports the result of the preceding tasks to the shard that coordinates a command.
     Report { shard: u16, token: u64, is_reset: bool },
 }
@@ -63,9 +63,12 @@ impl Sweeps {
             return false;
         };
         sweep.tasks.push_back(match op {
-            ShardOp::Depth { group } => {
-                Task::Measure { scan: DepthScan::new(group.as_deref()), shard, token }
-            }
+            ShardOp::Depth { group, cancel_at } => Task::Measure {
+                scan: DepthScan::new(group.as_deref()),
+                shard,
+                token,
+                cancel_at: Arc::clone(cancel_at),
+            },
             _ => Task::Report { shard, token, is_reset: matches!(op, ShardOp::Reset) },
         });
         true
@@ -182,6 +185,11 @@ impl Shard {
             return;
         };
         self.sweeps.turns.push_back(generation);
+        if let Task::Measure { shard, token, cancel_at, .. } = &task
+            && cancel_at.get().is_some_and(|&at| at <= event.now)
+        {
+            return self.report_op(event, *shard, *token, ShardOpResult::Cancelled);
+        }
         match self.run_slice(event, queue, &mut task, after) {
             Some(last) => {
                 let sweep = self.sweeps.get(generation);
@@ -241,7 +249,7 @@ impl Shard {
                 self.republish_ready_bits(queue);
                 self.publish_oldest(queue);
             }
-            Task::Measure { scan, shard, token } => {
+            Task::Measure { scan, shard, token, .. } => {
                 let result = ShardOpResult::Depth(Box::new(scan.finish(local)));
                 self.report_op(event, shard, token, result);
             }

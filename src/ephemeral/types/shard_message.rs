@@ -3,10 +3,10 @@
 //! A queue's *home shard* coordinates whole-queue commands, and parks the *wildcard pops* (those
 //! that name no partition) that wait for messages.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::{Depth, GroupId, Popped};
-use queen_types::{RequestId, TenantId};
+use queen_types::{MonoTime, RequestId, TenantId};
 
 /// Identifies a queue across shards, and distinguishes it from earlier queues with the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,12 +110,18 @@ pub enum ShardOp {
     /// Discard the local state of the deleted queue.
     Delete,
     /// Report the local backlog, optionally for one consumer group.
-    Depth { group: Option<Arc<str>> },
+    Depth {
+        group: Option<Arc<str>>,
+        /// When to stop measuring. The home shard sets it if the client leaves.
+        cancel_at: Arc<OnceLock<MonoTime>>,
+    },
 }
 
 #[derive(Debug)]
 pub enum ShardOpResult {
     Done,
+    /// The measurement was stopped, because its client has left.
+    Cancelled,
     /// Number of messages dropped by a reset.
     Dropped(u64),
     /// Local partition and group backlogs. The home shard fills in the queue-wide counters.

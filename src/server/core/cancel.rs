@@ -21,6 +21,9 @@ impl ShardCore {
             Some(PendingRequest::LongPoll(wait)) if wait.core != self.core => {
                 self.mesh.send(wait.core, Frame::Cancel(request_id));
             }
+            Some(PendingRequest::Depth(_, core)) if core != self.core => {
+                self.mesh.send(core, Frame::Cancel(request_id));
+            }
             Some(PendingRequest::Durable(pending)) => {
                 self.cancel_durable(now, request_id, &pending)
             }
@@ -30,19 +33,20 @@ impl ShardCore {
         self.run_deferred(now);
     }
 
-    /// Ends a long poll or a slow query early because its client has sent FIN. Other requests continue.
+    /// Ends a long poll or a slow read early because its client has sent FIN. Other requests continue.
     pub fn on_half_close(&mut self, now: MonoTime, request_id: RequestId) {
         if self.half_close_exchange(now, request_id) {
             return;
         }
-        if let Some(PendingRequest::Query(_, cancellation)) = self.in_flight.get(&request_id) {
-            return cancellation.on_half_close();
-        }
-        let mut core = self.core;
-        if let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get_mut(&request_id) {
-            wait.half_closed = true;
-            core = wait.core;
-        }
+        let core = match self.in_flight.get_mut(&request_id) {
+            Some(PendingRequest::Query(_, cancellation)) => return cancellation.on_half_close(),
+            Some(PendingRequest::Depth(_, core)) => *core,
+            Some(PendingRequest::LongPoll(wait)) => {
+                wait.half_closed = true;
+                wait.core
+            }
+            _ => self.core,
+        };
         if core == self.core {
             self.run(|shard, effects| shard.on_half_close(now, request_id, effects));
         } else {

@@ -11,9 +11,9 @@ pub enum Frame {
     Request(Box<ShardRequest>),
     /// Sub-requests of one exchange, in order.
     Requests(Vec<ShardRequest>),
-    /// The client of a long poll that was sent to this shard has disconnected.
+    /// The client of a long poll or depth command that was sent to this shard has disconnected.
     Cancel(RequestId),
-    /// The client of such a long poll has sent FIN, so the poll must stop waiting.
+    /// The client of such a request has sent FIN, so a poll must stop waiting.
     HalfClose(RequestId),
     /// Popped messages whose response could not be delivered.
     Requeue(Box<Popped>),

@@ -15,6 +15,8 @@ use queen_types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
 pub(crate) enum PendingRequest {
     /// A command that is kept because the response echoes parts of it.
     Command(Command<'static>),
+    /// A depth command, with the shard that coordinates it.
+    Depth(Command<'static>, u16),
     LongPoll(LongPoll),
     /// Acks for partitions on several shards.
     Acks(SplitAcks),

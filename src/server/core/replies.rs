@@ -69,7 +69,9 @@ impl ShardCore {
                 }
                 parts.finish()
             }
-            Some(PendingRequest::Command(command)) => EphemeralResponse::new(command, reply),
+            Some(PendingRequest::Command(command) | PendingRequest::Depth(command, _)) => {
+                EphemeralResponse::new(command, reply)
+            }
             // If the reply needs a command that is no longer kept, the request has been cancelled.
             _ => EphemeralResponse::standalone(reply).unwrap_or(EphemeralResponse::Gone),
         };

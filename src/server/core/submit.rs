@@ -211,6 +211,7 @@ impl ShardCore {
                     half_closed: false,
                 })
             }
+            depth @ Command::Depth { .. } => PendingRequest::Depth(depth.into_owned(), core),
             other => PendingRequest::Command(other.into_owned()),
         };
         let before = self.in_flight.insert(request_id, pending);

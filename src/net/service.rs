@@ -3,6 +3,8 @@
 use std::any::Any;
 use std::cell::RefCell;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use bytes::{Bytes, BytesMut};
 
@@ -29,7 +31,13 @@ pub trait Service: 'static {
     }
 
     /// Decodes a request without blocking the core. Later requests on its connection wait.
-    fn decode(&self, _head: Vec<u8>, _body: Bytes) -> impl Future<Output = Decoded> {
+    /// `_has_left` is set if the client leaves meanwhile. The request is dispatched even then.
+    fn decode(
+        &self,
+        _head: Vec<u8>,
+        _body: Bytes,
+        _has_left: Arc<AtomicBool>,
+    ) -> impl Future<Output = Decoded> {
         async { None }
     }
 

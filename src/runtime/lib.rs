@@ -27,7 +27,7 @@ pub use listener::Listener;
 pub use notify::Notify;
 pub use offload::OffloadThread;
 pub use poll_io::poll_io;
-pub use stream::Stream;
+pub use stream::{PeerState, Stream};
 pub use timer::{sleep, sleep_until};
 pub use tls::{AcceptError, BlockingStream, ChannelBinding, TlsStream};
 pub use turns::TurnQueue;

@@ -9,6 +9,7 @@ use bytes::BytesMut;
 use monoio::buf::{Slice, SliceMut};
 use monoio::io::{AsyncReadRent, AsyncWriteRent};
 use monoio::net::TcpStream;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::SockRef;
 
 use super::driver::{self, Driver};
@@ -199,6 +200,21 @@ impl Stream {
         readable
     }
 
+    /// Whether the peer has closed the connection, even if input is unread. Does not block.
+    pub fn peer_state(&self) -> PeerState {
+        let mut sockets = [PollFd::new(self, PollFlags::RDHUP)];
+        // After an error no event is set, and the connection counts as open.
+        let _ = poll(&mut sockets, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
+        let events = sockets[0].revents();
+        if events.intersects(PollFlags::ERR | PollFlags::HUP) {
+            PeerState::Disconnected
+        } else if events.contains(PollFlags::RDHUP) {
+            PeerState::HalfClosed
+        } else {
+            PeerState::Open
+        }
+    }
+
     /// Makes reads, including one in flight, return any buffered data and then EOF.
     pub fn shutdown_read(&self) {
         self.shutdown(Shutdown::Read);
@@ -229,6 +245,15 @@ impl Stream {
         // Fails only if the connection is already dead, which the next operation reports.
         let _ = SockRef::from(self).shutdown(how);
     }
+}
+
+/// The result of [`Stream::peer_state`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerState {
+    Open,
+    /// The peer has sent FIN, and may still be reading.
+    HalfClosed,
+    Disconnected,
 }
 
 impl Drop for Stream {

@@ -3,7 +3,11 @@
 //! connection's loop calls this until the body is complete, and then continues with the next
 //! request.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
@@ -11,12 +15,17 @@ use super::{ConnectionTask, Disconnected, Dispatch, parse_again};
 use crate::body::PendingBody;
 use crate::{Body, Decoded, Service};
 use queen_http::{FieldSlots, Head, ParseError, ResponseStyle};
-use queen_runtime as runtime;
+use queen_runtime::{self as runtime, PeerState};
 use queen_types::Charge;
+use queen_types::limits::HALF_CLOSE_GRACE_MS;
 
 /// Longest interval between checks of a full request budget. It is polled because other cores can
 /// free space in it.
 const BUDGET_POLL_MS_MAX: u64 = 64;
+
+/// Interval between checks for a client that has left while its request waits to be decoded. The
+/// socket is not read meanwhile.
+const PEER_POLL_MS: u64 = 100;
 
 const REQUEST_BUDGET_FULL: ParseError = ParseError {
     status: 429,
@@ -97,7 +106,7 @@ impl<S: Service> ConnectionTask<S> {
     /// Has the service decode an expensive request without blocking the core, then dispatches it.
     pub(super) async fn decode_and_call(&mut self, pending: Box<PendingBody>) {
         let (head, body, charge) = pending.into_parts();
-        let decoded = self.wait_for(self.core.service().decode(head.clone(), body.clone())).await;
+        let decoded = self.wait_for(self.decode(head.clone(), body.clone())).await;
         self.head_started_at = None;
         self.body_pace = None;
         if !self.handle.outbox.borrow().is_sealed() {
@@ -107,6 +116,40 @@ impl<S: Service> ConnectionTask<S> {
                 charge,
                 decoded,
             );
+        }
+    }
+
+    async fn decode(&self, head: Vec<u8>, body: Bytes) -> Decoded {
+        let has_left = Arc::new(AtomicBool::new(false));
+        let service = self.core.service();
+        let mut decoded = pin!(service.decode(head, body, Arc::clone(&has_left)));
+        let mut watch = pin!(async {
+            self.wait_until_client_leaves().await;
+            has_left.store(true, Ordering::Relaxed);
+            std::future::pending::<()>().await;
+        });
+        poll_fn(|context| {
+            let _ = watch.as_mut().poll(context);
+            decoded.as_mut().poll(context)
+        })
+        .await
+    }
+
+    async fn wait_until_client_leaves(&self) {
+        let mut deadline = None;
+        loop {
+            let now = runtime::now();
+            match self.handle.stream.peer_state() {
+                PeerState::Open => {}
+                PeerState::HalfClosed => {
+                    deadline.get_or_insert(now.after_ms(HALF_CLOSE_GRACE_MS));
+                }
+                PeerState::Disconnected => return,
+            }
+            if deadline.is_some_and(|deadline| deadline <= now) {
+                return;
+            }
+            runtime::sleep_until(now.after_ms(PEER_POLL_MS)).await;
         }
     }
 

@@ -4,6 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use bytes::{Bytes, BytesMut};
 
@@ -303,8 +304,13 @@ impl Service for RequestHandler {
         offload::is_expensive(head.path, body)
     }
 
-    fn decode(&self, head: Vec<u8>, body: Bytes) -> impl Future<Output = Decoded> {
-        self.decode_off_core(head, body)
+    fn decode(
+        &self,
+        head: Vec<u8>,
+        body: Bytes,
+        has_left: Arc<AtomicBool>,
+    ) -> impl Future<Output = Decoded> {
+        self.decode_off_core(head, body, has_left)
     }
 
     fn call(&self, request: &Request<'_>, request_id: RequestId, out: &mut BytesMut) -> Handled {

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use memchr::memmem;
@@ -14,6 +15,7 @@ use queen_api::{ApiError, BodyBytes, Request};
 use queen_http::{FieldSlots, Framing};
 use queen_net::{Decoded, parse_again};
 use queen_runtime::OffloadThread;
+use queen_types::RequestError;
 
 /// Larger bodies are decoded on an offload thread.
 pub(crate) const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
@@ -23,6 +25,10 @@ const ERROR_BYTES_MAX: usize = 4_096;
 
 /// Largest job for the short-job thread. Decoding this many bytes takes up to 30 ms.
 const SHORT_JOB_BYTES_MAX: usize = 4 << 20;
+
+const CANCELLED: RequestError = RequestError::Overloaded {
+    text: "the request was not executed; keep the connection open until the response arrives",
+};
 
 /// Two threads, so that a short job never waits for a long one.
 #[derive(Debug)]
@@ -70,10 +76,22 @@ pub(crate) fn is_expensive(path: &[u8], body: &[u8]) -> bool {
     body.len() > INLINE_BODY_BYTES_MAX || has_pattern || (has_timers && may_be_compressed())
 }
 
+/// Such a request is executed even if its client has left, so that finished work is not repeated.
+fn may_contain_acks(route_pattern: &str) -> bool {
+    route_pattern
+        .split('/')
+        .any(|part| matches!(part, "ack" | "transaction" | "exchange" | "cycle"))
+}
+
 impl RequestHandler {
     /// Decodes a client's request on an offload thread. Returns a [`Prepared`], or `None` if the
-    /// request does not reach a handler.
-    pub(crate) async fn decode_off_core(&self, head: Vec<u8>, body: Bytes) -> Decoded {
+    /// request does not reach a handler. Decoding does not start once the client `has_left`.
+    pub(crate) async fn decode_off_core(
+        &self,
+        head: Vec<u8>,
+        body: Bytes,
+        has_left: Arc<AtomicBool>,
+    ) -> Decoded {
         let mut slots = Box::<FieldSlots>::default();
         let (route, tenant, principal) =
             match self.router.route(&parse_again(&head, &mut slots), BodyBytes::borrowed(b"")) {
@@ -86,6 +104,9 @@ impl RequestHandler {
         let is_follower = self.leader_client(tenant).is_active();
         let thread = self.offload.for_bytes(body.len());
         let decode = move || {
+            if has_left.load(Ordering::Relaxed) && !may_contain_acks(route.pattern) {
+                return Prepared::Local(Err(CANCELLED.into()));
+            }
             let head = parse_again(&head, &mut slots);
             let request = Request {
                 tenant,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::Permit;
-use crate::types::Command;
+use crate::types::{Cancellation, Command};
 use queen_auth::Scope;
 use queen_types::{RequestId, TenantId};
 
@@ -16,6 +16,8 @@ pub struct EngineRequest {
     pub command: Box<Command>,
     /// The scope of the client's token, against which the engine checks the ids in the command.
     pub scope: Option<Arc<Scope>>,
+    /// Stops the searches of an ack or a dead-letter filter when the client leaves.
+    pub cancellation: Option<Arc<Cancellation>>,
     /// Start of the queue timeout, which includes time spent in the channel.
     pub sent_at: Instant,
     /// With tenancy, the request's place in the inbox. Held until its first attempt.
@@ -31,6 +33,7 @@ impl EngineRequest {
             tenant,
             command: Box::new(command),
             scope: None,
+            cancellation: None,
             sent_at: Instant::now(),
             slot: None,
             memory: None,

@@ -457,7 +457,7 @@ impl Scheduler {
         let search = entry
             .scratch
             .searches
-            .take_task()
+            .take_task(request.cancellation.as_ref())
             .filter(|_| needs.loads.is_empty() && needs.predecessor.is_none());
         if let Some((tenant, task)) =
             needs.task.take().or(search.map(|task| (request.tenant, task)))

@@ -9,7 +9,6 @@
 
 pub(crate) mod api;
 mod cache;
-mod cancellation;
 mod context;
 mod fair_queue;
 mod memory;
@@ -20,11 +19,11 @@ mod worker;
 use std::fmt;
 use std::time::Duration;
 
-pub use self::cancellation::Cancellation;
 pub use self::context::QueryContext;
 pub(crate) use self::context::queue_options;
 pub use self::pool::{PoolUsage, QueryConfig, QueryHandle, QueryPool};
 pub(crate) use self::worker::Worker;
+pub use crate::types::Cancellation;
 use queen_api::JsonResponse;
 use queen_postgres::DbError;
 use queen_types::limits::QUERY_STATEMENT_TIMEOUT_MS;

@@ -75,9 +75,17 @@ impl Planner<'_> {
     pub(crate) fn ack(&mut self, acks: &[Ack]) -> Plan<Result<Vec<AckOutcome>, RequestError>> {
         let validated = self.validate_acks(&Vec::from_iter(acks), &[])?;
         self.finish_validation()?;
-        Ok(validated.check_size().map(|()| {
+        Ok(validated.check_size().and_then(|()| {
             self.apply_acks(validated.updates);
-            validated.outcomes
+            if self.scratch.searches.is_incomplete {
+                let reason = "the valid acks were applied, but the search for the others was \
+                    cancelled; keep the connection open until the response arrives";
+                return Err(RequestError::DurableUnavailable {
+                    reason: reason.into(),
+                    outcome_unknown: true,
+                });
+            }
+            Ok(validated.outcomes)
         }))
     }
 

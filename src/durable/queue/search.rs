@@ -11,6 +11,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use hashbrown::HashMap;
 use uuid::Uuid;
@@ -20,7 +21,7 @@ use super::task::{StepOutcome, Task, TaskKind};
 use crate::admin::Scope;
 use crate::cache::{Load, PartitionRef};
 use crate::storage::{OffsetRange, READ_OFFSETS_MAX, Segment, SegmentRead, Store, hash_of};
-use crate::types::{Record, records_from, transaction_ids};
+use crate::types::{Cancellation, Record, records_from, transaction_ids};
 use queen_postgres::DbError;
 
 /// Longer ranges are left to a worker even if they are cached.
@@ -100,6 +101,8 @@ pub(crate) struct Searches {
     requested: BTreeMap<(i64, SearchExtent), PartitionSearch>,
     /// By partition id, extent and transaction id.
     results: HashMap<(i64, SearchExtent, Box<[u8]>), SearchResult>,
+    /// A search was cancelled, so a message that exists may be recorded as not found.
+    pub(super) is_incomplete: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -122,6 +125,7 @@ struct PartitionSearch {
     matches: Vec<(i64, u64)>,
     searched_to: i64,
     found: Vec<(Box<[u8]>, FoundMessage)>,
+    is_cancelled: bool,
 }
 
 impl PartitionSearch {
@@ -270,7 +274,7 @@ impl Searches {
     }
 
     /// Turns the searches requested by the last attempt into one task.
-    pub(crate) fn take_task(&mut self) -> Option<Task> {
+    pub(crate) fn take_task(&mut self, cancellation: Option<&Arc<Cancellation>>) -> Option<Task> {
         if self.requested.is_empty() {
             return None;
         }
@@ -283,7 +287,11 @@ impl Searches {
                 overlaps
             });
         }
+        let cancellation = cancellation.cloned();
         Some(Task::new(TaskKind::BoundedRead, Scope::None, move |store| {
+            if cancellation.as_deref().is_some_and(Cancellation::is_cancelled) {
+                cancel_optional(&mut searches);
+            }
             if compare_matches(store, &mut searches)? || scan_hashes(store, &mut searches)? {
                 return Ok(StepOutcome::Continue);
             }
@@ -294,6 +302,7 @@ impl Searches {
 
     fn store_results(&mut self, searches: Vec<KeyedSearch>) {
         for ((partition_id, extent), mut search) in searches {
+            self.is_incomplete |= search.is_cancelled;
             // The last result for an id replaces the others.
             if extent.finds_oldest() {
                 search.found.sort_by_key(|(_, message)| Reverse(message.offset));
@@ -309,6 +318,18 @@ impl Searches {
 }
 
 type KeyedSearch = ((i64, SearchExtent), PartitionSearch);
+
+/// Ends the searches for messages that await no ack. They affect only the response, whereas the
+/// others decide what is written.
+fn cancel_optional(searches: &mut [KeyedSearch]) {
+    for ((_, extent), search) in searches {
+        if matches!(extent, SearchExtent::Between { .. }) {
+            search.ranges.clear();
+            search.matches.clear();
+            search.is_cancelled = true;
+        }
+    }
+}
 
 /// Reads the next page of hashes. Returns `false` if none were left.
 fn scan_hashes(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Result<bool, DbError> {

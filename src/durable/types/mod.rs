@@ -2,6 +2,7 @@
 //!
 //! These types own their data, because every request is sent to the engine thread.
 
+mod cancellation;
 mod command;
 mod internal;
 mod kv;
@@ -13,6 +14,7 @@ mod stream;
 mod timer;
 mod ttl;
 
+pub use cancellation::Cancellation;
 pub use command::{
     Ack, AckStatus, Command, Configure, Extend, Pop, PopTarget, PushItem, StartPosition,
     Transaction, TransactionOp,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::ShardCore;
 use super::frame::Frame;
-use super::in_flight::PendingRequest;
+use super::in_flight::{PendingDurable, PendingRequest};
 use queen_ephemeral::routing;
 use queen_ephemeral::types::Popped;
 use queen_types::{MonoTime, RequestId};
@@ -39,7 +39,12 @@ impl ShardCore {
             return;
         }
         let core = match self.in_flight.get_mut(&request_id) {
-            Some(PendingRequest::Query(_, cancellation)) => return cancellation.on_half_close(),
+            Some(
+                PendingRequest::Query(_, cancellation)
+                | PendingRequest::Durable(PendingDurable {
+                    cancellation: Some(cancellation), ..
+                }),
+            ) => return cancellation.on_half_close(),
             Some(PendingRequest::Depth(_, core)) => *core,
             Some(PendingRequest::LongPoll(wait)) => {
                 wait.half_closed = true;

@@ -69,14 +69,18 @@ impl ShardCore {
         }
         let is_long_poll = matches!(&command, Command::Pop(pop) if pop.wait_ms.is_some());
         let engine = self.engine.as_ref().expect("the engine is running");
+        let may_search =
+            matches!(command, Command::Ack(_) | Command::Replay(_) | Command::Admin(_));
+        let cancellation = may_search.then(Arc::<Cancellation>::default);
         let pending = PendingDurable {
+            cancellation: cancellation.clone(),
             log_group: engine.log_group(tenant),
             context: DurableContext::of(&command),
             is_long_poll,
             is_push: matches!(command, Command::Push(_)),
         };
 
-        if let Err(err) = engine.send(request_id, tenant, command, scope) {
+        if let Err(err) = engine.send(request_id, tenant, command, scope, cancellation) {
             return Outcome::Ready(Response::Worker(WorkerReply::Rejected(err), pending.context));
         }
         self.durable_pushes[pending.log_group] += usize::from(pending.is_push);
@@ -108,7 +112,7 @@ impl ShardCore {
             .push_back(Completion { request_id, response: Response::Worker(reply, context) });
     }
 
-    /// Cancels a long poll. If the engine has already leased messages for it, they are released
+    /// Cancels a search or a long poll. If the engine has already leased messages, they are released
     /// when the reply finds no connection.
     pub(crate) fn cancel_durable(
         &mut self,
@@ -117,6 +121,9 @@ impl ShardCore {
         pending: &PendingDurable,
     ) {
         self.durable_pushes[pending.log_group] -= usize::from(pending.is_push);
+        if let Some(cancellation) = &pending.cancellation {
+            cancellation.on_disconnect();
+        }
         if pending.is_long_poll {
             self.notify_engine(now, pending.log_group, Command::Cancel { request_id });
         }

@@ -10,7 +10,7 @@ use crate::Status;
 use queen_auth::Scope;
 use queen_catalog::{CatalogOp, CatalogRequest};
 use queen_durable::engine::{EngineRequest, InboxLimits};
-use queen_durable::types::Command as DurableCommand;
+use queen_durable::types::{Cancellation, Command as DurableCommand};
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::{Command, Tier};
 use queen_types::{LogGroup, RequestError, RequestId, TenantId};
@@ -86,8 +86,13 @@ impl EngineHandle {
         tenant: TenantId,
         command: DurableCommand,
         scope: Option<Arc<Scope>>,
+        cancellation: Option<Arc<Cancellation>>,
     ) -> Result<(), RequestError> {
-        let request = EngineRequest { scope, ..EngineRequest::new(request_id, tenant, command) };
+        let request = EngineRequest {
+            scope,
+            cancellation,
+            ..EngineRequest::new(request_id, tenant, command)
+        };
         let log_group = self.log_group(tenant);
         let request = self.limits.admit(log_group, request).ok_or(INBOX_FULL)?;
         match self.try_send(log_group, request) {

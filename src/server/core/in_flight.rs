@@ -30,7 +30,9 @@ pub(crate) struct PendingDurable {
     pub(crate) log_group: LogGroup,
     /// The parts of the request that are needed to encode its response.
     pub(crate) context: DurableContext,
-    /// Only long polls are cancelled on disconnect and at shutdown.
+    /// Shared with the engine, if the command may search the database at length.
+    pub(crate) cancellation: Option<Arc<Cancellation>>,
+    /// Only long polls are removed from the engine on disconnect and at shutdown.
     pub(crate) is_long_poll: bool,
     pub(crate) is_push: bool,
 }

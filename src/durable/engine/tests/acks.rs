@@ -176,3 +176,24 @@ fn transaction_rolls_back_exactly_if_a_settled_message_would_return() {
         }
     }
 }
+
+#[test]
+fn valid_acks_are_applied_after_the_client_has_left() {
+    let engine = &mut Harness::new(1 << 20);
+    push_repeats(engine, "a b");
+    let messages = engine.pop(pop("q"));
+    engine.fill(600, |number| number.to_string());
+    engine.restart();
+    let cancellation = std::sync::Arc::new(crate::types::Cancellation::default());
+    cancellation.on_disconnect();
+    let unknown = Ack { transaction_id: "unknown".into(), ..messages[0].ack() };
+    let command = Command::Ack(vec![unknown, messages[1].ack()]);
+    engine.requests += 1;
+    let request = EngineRequest::new(request_id(engine.requests), engine.tenant, command);
+    let request = EngineRequest { cancellation: Some(cancellation), ..request };
+    engine.scheduler.submit(request, engine.now_us);
+    engine.run();
+    let error = engine.reply(engine.requests).unwrap_err().to_string();
+    assert!(error.contains("cancelled"), "{error}");
+    assert_eq!(engine.pop(pop("q"))[0], "0");
+}

@@ -1,13 +1,14 @@
-//! Tells a query worker that the client of its query has left.
+//! Tells a worker that the client of its request has left.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// A client that has sent FIN has usually left, but may still be reading. Its query gets this long.
-const HALF_CLOSE_GRACE: Duration = Duration::from_secs(2);
+use queen_types::limits::HALF_CLOSE_GRACE_MS;
 
-/// Shared by the shard core of a query's connection and the pool.
+const HALF_CLOSE_GRACE: Duration = Duration::from_millis(HALF_CLOSE_GRACE_MS);
+
+/// Shared by the shard core of a request's connection and its workers.
 #[derive(Debug, Default)]
 pub struct Cancellation {
     is_disconnected: AtomicBool,
@@ -24,11 +25,11 @@ impl Cancellation {
     }
 
     /// Whether a long poll may go on waiting for data.
-    pub(super) fn may_wait(&self) -> bool {
+    pub(crate) fn may_wait(&self) -> bool {
         self.half_closed_at.get().is_none() && !self.is_cancelled()
     }
 
-    pub(super) fn is_cancelled(&self) -> bool {
+    pub(crate) fn is_cancelled(&self) -> bool {
         self.is_disconnected.load(Ordering::Relaxed)
             || self.half_closed_at.get().is_some_and(|at| at.elapsed() >= HALF_CLOSE_GRACE)
     }

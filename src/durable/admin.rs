@@ -13,6 +13,7 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 use super::storage::{Params, Store};
+use super::types::Cancellation;
 use queen_api::JsonResponse;
 use queen_auth::Action;
 use queen_postgres::DbError;
@@ -102,6 +103,8 @@ pub struct AdminContext<'a> {
     pub now_us: i64,
     /// An unused id for a new group or query. Set for [`Scope::Cursors`] and [`Scope::StreamQuery`].
     pub new_id: Option<i64>,
+    /// Lets an operation that reads in steps stop before its write.
+    pub cancellation: &'a Cancellation,
 }
 
 impl AdminContext<'_> {

@@ -4,6 +4,8 @@
 //! `engine::dispatch` calls [`Planner::replay_dead_letters`], and again once the worker has read
 //! them. The reply is sent after the batch has committed.
 
+use std::sync::Arc;
+
 use crate::admin::Scope;
 use crate::queue::planner::{Plan, Planner};
 use crate::queue::push::PushKey;
@@ -11,8 +13,8 @@ use crate::queue::task::{StepOutcome, Task, TaskKind};
 use crate::storage::StoredDeadLetter;
 use crate::storage::cipher::AssociatedData;
 use crate::types::{
-    BulkReplay, PayloadError, Record, Replay, ReplayOutcome, Replayed, is_intact, records,
-    replay_transaction_id,
+    BulkReplay, Cancellation, PayloadError, Record, Replay, ReplayOutcome, Replayed, is_intact,
+    records, replay_transaction_id,
 };
 use queen_types::RequestError;
 
@@ -22,12 +24,13 @@ impl Planner<'_> {
     pub(crate) fn replay_dead_letters(
         &mut self,
         replay: &Replay,
+        cancellation: Arc<Cancellation>,
     ) -> Plan<Result<ReplayOutcome, RequestError>> {
         let Some(page) = self.scratch.dead_letters.clone() else {
             let tenant = self.tenant;
             let replay = replay.clone();
             return self.spawn(Task::new(TaskKind::Read, Scope::DeadLetters, move |store| {
-                let page = store.find_dead_letters(tenant, &replay)?;
+                let page = store.find_dead_letters(tenant, &replay, &cancellation)?;
                 Ok(StepOutcome::resume(|_, scratch| scratch.dead_letters = Some(page)))
             }));
         };

@@ -12,7 +12,8 @@ use crate::queue::planner::{Plan, Planner};
 use crate::queue::pop::PopOutcome;
 use crate::queue::task::{StepOutcome, Task, TaskKind};
 use crate::types::{
-    Ack, Command, DueKind, DueStep, LOCKS_NAMESPACE, Pop, PopTarget, PushItem, Reply, TransactionOp,
+    Ack, Cancellation, Command, DueKind, DueStep, LOCKS_NAMESPACE, Pop, PopTarget, PushItem, Reply,
+    TransactionOp,
 };
 use queen_types::{RequestError, TenantId};
 
@@ -59,10 +60,16 @@ pub(super) fn plan(
             Ok(Reply::Configured(Box::new(planner.configure(configure)?)))
         }
         Command::Replay(replay) => {
-            planner.replay_dead_letters(replay)?.map(|outcome| Reply::Replayed(Box::new(outcome)))
+            let cancellation = request.cancellation.clone().unwrap_or_default();
+            planner
+                .replay_dead_letters(replay, cancellation)?
+                .map(|outcome| Reply::Replayed(Box::new(outcome)))
         }
         Command::ReplaySpool(replay) => Ok(Reply::SpoolReplayed(planner.replay_spool(replay)?)),
-        Command::Admin(op) => return spawn_admin(planner, op.clone(), request.scope.clone()),
+        Command::Admin(op) => {
+            let cancellation = request.cancellation.clone().unwrap_or_default();
+            return spawn_admin(planner, op.clone(), request.scope.clone(), cancellation);
+        }
         Command::Release { lease_id } => {
             return planner.release(*lease_id).map(|()| Planned::Done(None));
         }
@@ -82,6 +89,7 @@ fn spawn_admin(
     planner: &mut Planner<'_>,
     op: Arc<dyn AdminOp>,
     token_scope: Option<Arc<queen_auth::Scope>>,
+    cancellation: Arc<Cancellation>,
 ) -> Plan<Planned> {
     if let Scope::Cursors { queue, group, .. } = op.scope() {
         let queue = planner.queue(&queue)?;
@@ -96,7 +104,8 @@ fn spawn_admin(
     let now_us = planner.now_us;
     let new_id = planner.prepare_scope(&op.scope())?;
     planner.spawn(Task::new(TaskKind::Write, op.scope(), move |store| {
-        let mut context = AdminContext { store, tenant, now_us, new_id };
+        let mut context =
+            AdminContext { store, tenant, now_us, new_id, cancellation: &cancellation };
         if let Some(scope) = &token_scope
             && let Err(denial) = ids::check_admin(&mut context, &*op, scope)?
         {

@@ -2,18 +2,20 @@
 
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
-use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, Row};
 use uuid::Uuid;
 
-use super::Store;
+use super::{Params, Store};
 use crate::storage::replace_nul;
-use crate::types::{DEFAULT_PARTITION, DeadLetterFilter, Replay, records};
+use crate::types::{Cancellation, DEFAULT_PARTITION, DeadLetterFilter, Replay, records};
 use queen_postgres::DbError;
 use queen_types::limits::{DLQ_BULK_BYTES_MAX, DLQ_BULK_ROWS_MAX};
 
 /// A bulk replay takes no further message once it deletes this many dead letters.
 const REMOVED_ROWS_MAX: usize = 16 * DLQ_BULK_ROWS_MAX as usize;
+
+/// Dead letters that a filter examines per statement.
+const STEP_ROWS: i64 = 4_096;
 
 /// Loaded dead letters, oldest first.
 #[derive(Clone, Debug, Default)]
@@ -60,20 +62,55 @@ impl StoredDeadLetter {
     }
 }
 
-/// Parameters `$1` to `$7` of the statements that take a filter.
-pub(crate) fn filter_params<'a>(
-    tenant: &'a Uuid,
-    filter: &'a DeadLetterFilter,
-) -> Vec<&'a (dyn ToSql + Sync)> {
-    vec![
-        tenant,
-        &filter.queue,
-        &filter.group,
-        &filter.partition,
-        &filter.from_us,
-        &filter.last_us,
-        &DLQ_BULK_ROWS_MAX,
-    ]
+/// Returns the ids of up to [`DLQ_BULK_ROWS_MAX`] + 1 matches, which shows whether any remain. Reads
+/// queue by queue, each oldest first.
+///
+/// # Errors
+/// A statement fails, or the client leaves.
+pub(crate) fn matching_dead_letters(
+    store: &mut dyn Store,
+    tenant: Uuid,
+    filter: &DeadLetterFilter,
+    cancellation: &Cancellation,
+) -> Result<Vec<i64>, DbError> {
+    let mut read = |sql: &str, params: Params<'_>| {
+        if cancellation.is_cancelled() {
+            let reason =
+                "the search was cancelled; keep the connection open until the response arrives";
+            return Err(DbError::Statement { reason: reason.into(), retryable: true });
+        }
+        store.read(sql, params)
+    };
+    let ids_max = DLQ_BULK_ROWS_MAX as usize + 1;
+    let mut ids = Vec::new();
+    let queues = read(include_str!("sql/load/dead_letter_queues.sql"), &[&tenant, &filter.queue])?;
+    for queue_id in queues[0].try_get::<_, Vec<i64>>(0)? {
+        let mut after_id = 0_i64;
+        loop {
+            let rows = read(
+                include_str!("sql/load/dead_letters_step.sql"),
+                &[
+                    &queue_id,
+                    &after_id,
+                    &STEP_ROWS,
+                    &filter.group,
+                    &filter.partition,
+                    &filter.from_us,
+                    &filter.last_us,
+                ],
+            )?;
+            ids.extend(rows[0].try_get::<_, Vec<i64>>("ids")?);
+            if ids.len() >= ids_max {
+                ids.truncate(ids_max);
+                return Ok(ids);
+            }
+            if rows[0].try_get::<_, i64>("examined")? < STEP_ROWS {
+                break;
+            }
+            after_id = rows[0].try_get("last_id")?;
+        }
+    }
+    Ok(ids)
 }
 
 /// Loads the dead letters that `replay` selects. A filter selects the oldest matches, up to
@@ -82,6 +119,7 @@ pub(super) fn find(
     store: &mut dyn Store,
     tenant: Uuid,
     replay: &Replay,
+    cancellation: &Cancellation,
 ) -> Result<DeadLetterPage, DbError> {
     let mut more = false;
     let rows = match replay {
@@ -93,12 +131,10 @@ pub(super) fn find(
             &[&tenant, &address.partition_id, &replace_nul(&address.transaction_id)],
         )?,
         Replay::Matching(filter) => {
-            let mut params = filter_params(&tenant, filter);
-            params.push(&DLQ_BULK_BYTES_MAX);
-            let rows = store.read(include_str!("sql/load/dead_letters_matching.sql"), &params)?;
-            if let Some(row) = rows.first() {
-                more = row.try_get::<_, i64>("matching")? > rows.len() as i64;
-            }
+            let ids = matching_dead_letters(store, tenant, filter, cancellation)?;
+            let params: Params<'_> = &[&ids, &DLQ_BULK_ROWS_MAX, &DLQ_BULK_BYTES_MAX];
+            let rows = store.read(include_str!("sql/load/dead_letters_matching.sql"), params)?;
+            more = ids.len() > rows.len();
             rows
         }
     };

@@ -16,7 +16,9 @@ use super::connection::LOAD_TIMEOUT_MS;
 use super::expiry::{ExpiredOffsets, ExpiryCheck, expired_counts_of};
 use super::lease_id::lease_scope;
 use super::*;
-use crate::types::{DueKind, HEADER_BYTES, Replay, SpoolReplayResult, segment_of_header};
+use crate::types::{
+    Cancellation, DueKind, HEADER_BYTES, Replay, SpoolReplayResult, segment_of_header,
+};
 use queen_postgres::DbError;
 use queen_types::TenantId;
 use queen_types::limits::SPOOL_POSITIONS_MAX;
@@ -355,8 +357,9 @@ impl Store for Storage {
         &mut self,
         tenant: TenantId,
         replay: &Replay,
+        cancellation: &Cancellation,
     ) -> Result<DeadLetterPage, DbError> {
-        dead_letters::find(self, tenant.as_uuid(), replay)
+        dead_letters::find(self, tenant.as_uuid(), replay, cancellation)
     }
 
     fn spool_position(&mut self, spool_id: Uuid) -> Result<u64, DbError> {

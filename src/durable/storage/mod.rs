@@ -24,7 +24,7 @@ pub(crate) use self::commit::replace_nul;
 pub use self::commit_timeout::CommitTimeout;
 pub use self::connection::Storage;
 pub(crate) use self::connection::TASK_TIMEOUT_MS;
-pub(crate) use self::dead_letters::filter_params;
+pub(crate) use self::dead_letters::matching_dead_letters;
 pub use self::dead_letters::{DeadLetterPage, StoredDeadLetter};
 pub(crate) use self::expiry::expired_counts_of;
 pub use self::expiry::{

@@ -10,7 +10,7 @@ use super::{
     PartitionLookup, PartitionRow, QueueLoad, QueueName, QueuePosition, SegmentLoad, SegmentRead,
     Selector, StateKey, StateRow, TenantChecks, Timer,
 };
-use crate::types::{DueKind, Replay};
+use crate::types::{Cancellation, DueKind, Replay};
 use queen_postgres::DbError;
 use queen_types::TenantId;
 
@@ -70,6 +70,7 @@ pub trait Store {
         &mut self,
         tenant: TenantId,
         replay: &Replay,
+        cancellation: &Cancellation,
     ) -> Result<DeadLetterPage, DbError>;
 
     /// Returns a spool's replay position: the number of its first entry that is not yet stored.

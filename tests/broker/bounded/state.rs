@@ -118,16 +118,26 @@ fn dead_letter_filter_reads_only_the_rows_of_its_tenant() {
     let session = "BEGIN; SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off;
         SET LOCAL plan_cache_mode = force_generic_plan";
     client.batch_execute(session).unwrap();
-    let sql = format!(
-        "SELECT queen.matching_dead_letters('{}', NULL, 'g', NULL, NULL, NULL, 1001)",
-        own.id
+    let sql = include_str!("../../../src/durable/storage/sql/load/dead_letter_queues.sql");
+    let sql = sql.replace("$1", &format!("'{}'", own.id)).replace("$2", "NULL");
+    let queue_ids: Vec<i64> = client.query_one(&sql, &[]).unwrap().get(0);
+    let sql = include_str!("../../../src/durable/storage/sql/load/dead_letters_step.sql");
+    let step = client.query_one(
+        sql,
+        &[&queue_ids[0], &0_i64, &4_096_i64, &"g", &None::<&str>, &None::<i64>, &None::<i64>],
     );
-    assert_eq!(client.execute(&sql, &[]).unwrap(), 1);
+    assert_eq!(step.unwrap().get::<_, i64>("examined"), 1);
     let sql = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'dead_letter'";
     let fetched: i64 = client.query_one(sql, &[]).unwrap().get(0);
     assert!(fetched < 100, "{fetched} rows");
     client.batch_execute("COMMIT").unwrap();
     assert_eq!(own.delete("dlq?all=true")["deleted"], 1);
+
+    // The first statement of this filter finds nothing.
+    fixture
+        .database
+        .execute("UPDATE queen.dead_letter SET group_name = 'h' WHERE message_offset > 4096");
+    assert_fields(&other.delete("dlq?consumerGroup=h"), json!({"deleted": 904, "more": false}));
 }
 
 #[test]

@@ -6,12 +6,13 @@ use serde::Serialize;
 use super::filter;
 use crate::admin::{AdminContext, AdminOp, Scope, Target};
 use crate::queue::api::{message_not_found, validate};
-use crate::storage::{filter_params, replace_nul};
+use crate::storage::{matching_dead_letters, replace_nul};
 use crate::types::{Command, DeadLetterFilter, MessageAddress};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, JsonResponse, Request};
 use queen_auth::Action;
 use queen_postgres::DbError;
+use queen_types::limits::DLQ_BULK_ROWS_MAX;
 
 /// `DELETE /api/v1/dlq`: deletes matching dead letters, up to a per-request limit.
 pub fn purge(request: &Request<'_>) -> Result<Command, ApiError> {
@@ -39,12 +40,11 @@ impl AdminOp for Purge {
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {
-        let rows = context.write(
-            include_str!("../sql/purge.sql"),
-            &filter_params(&context.tenant_uuid(), &self.0),
-        )?;
-        let deleted = rows[0].try_get("deleted")?;
-        let matching: i64 = rows[0].try_get("matching")?;
+        let tenant = context.tenant_uuid();
+        let ids = matching_dead_letters(context.store, tenant, &self.0, context.cancellation)?;
+        let rows = context.write(include_str!("../sql/purge.sql"), &[&ids, &DLQ_BULK_ROWS_MAX])?;
+        let deleted: i64 = rows[0].try_get(0)?;
+        let matching = ids.len() as i64;
         Ok(JsonResponse::ok(&PurgeResponse { success: true, deleted, more: matching > deleted }))
     }
 }
@@ -99,7 +99,7 @@ impl AdminOp for DeleteMessage {
 pub const PURGE: Doc = Doc::new(Tag::DeadLetters, "Delete dead letters")
     .bounds(
         "Deletes up to 1,000 rows. The filter examines only the tenant's queues and dead \
-         letters, for up to 300 s.",
+         letters, 4,096 dead letters per statement, and stops when the client leaves.",
     )
     .note("Handles 1,000 matches, oldest first in each queue. Repeat while `more` is true.")
     .query::<filter::FilterParams<bool>>()

@@ -134,7 +134,8 @@ fn single_response(replayed: &Replayed) -> JsonResponse {
 pub const MATCHING: Doc = Doc::new(Tag::DeadLetters, "Replay dead letters")
     .bounds(
         "Replays up to 1,000 dead letters and 16 MiB, or one that is larger. The filter \
-         examines only the tenant's queues and dead letters, for up to 15 s.",
+         examines only the tenant's queues and dead letters, 4,096 dead letters per statement, and \
+         stops when the client leaves.",
     )
     .note("Handles 1,000 matches, oldest first in each queue. Repeat while `more` is true.")
     .body::<filter::FilterParams<bool>>()

@@ -1,10 +1,7 @@
--- Deletes up to $7 dead letters that match the filter $1 to $6 (tenant, queue, group,
--- partition, from, to). `matching` counts up to $7 + 1, which shows whether any remain.
-WITH matching AS (
-  SELECT id FROM queen.matching_dead_letters($1, $2, $3, $4, $5, $6, $7 + 1) AS matching (id)
-), deleted AS (
+-- Deletes the oldest $2 of the dead letters with ids $1.
+WITH deleted AS (
   DELETE FROM queen.dead_letter AS letter
-  WHERE letter.id = ANY (ARRAY(SELECT id FROM matching ORDER BY id LIMIT $7))
+  WHERE letter.id = ANY (ARRAY(SELECT id FROM unnest($1::bigint[]) AS id ORDER BY id LIMIT $2::integer))
   RETURNING letter.id
 )
-SELECT (SELECT count(*) FROM deleted) AS deleted, (SELECT count(*) FROM matching) AS matching
+SELECT count(*) FROM deleted

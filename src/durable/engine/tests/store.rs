@@ -7,7 +7,9 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 use crate::storage::*;
-use crate::types::{DueKind, HEADER_BYTES, KvRow, Replay, StartPosition, segment_of_header};
+use crate::types::{
+    Cancellation, DueKind, HEADER_BYTES, KvRow, Replay, StartPosition, segment_of_header,
+};
 use queen_postgres::DbError;
 use queen_types::TenantId;
 
@@ -404,7 +406,12 @@ impl Store for MemoryStore {
         })
     }
 
-    fn find_dead_letters(&mut self, _: TenantId, replay: &Replay) -> DbResult<DeadLetterPage> {
+    fn find_dead_letters(
+        &mut self,
+        _: TenantId,
+        replay: &Replay,
+        _: &Cancellation,
+    ) -> DbResult<DeadLetterPage> {
         let selected = self
             .dead_letters
             .iter()

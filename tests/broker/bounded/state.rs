@@ -168,3 +168,27 @@ fn lock_holders_and_stream_queries_are_limited() {
     let claimed = tenant.post("/streams/v1/claim", claim).expect(200);
     assert_eq!(column(&claimed["partitions"], "partition_id"), ["7", "8"]);
 }
+
+#[test]
+fn large_stream_state_is_reset_in_several_requests() {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    let register = |hash: &str, reset: bool| {
+        let query = json!({"name": "s", "source_queue": "q", "config_hash": hash, "reset": reset});
+        tenant.post("/streams/v1/queries", query)
+    };
+    register("old", false).expect(200);
+    fixture.database.execute(
+        "INSERT INTO queen.stream_state
+         SELECT id, 1, 0, NULL, int4send(n), '1' FROM queen.stream_query, generate_series(0, 100000) AS n",
+    );
+    let mut client = fixture.database.client();
+    let mut rows = || client.execute("SELECT FROM queen.stream_state", &[]).unwrap();
+    register("new", true).assert_error(503, "reset_incomplete");
+    assert_eq!(rows(), 1);
+    for hash in ["old", "new"] {
+        register(hash, false).expect(409);
+    }
+    assert_eq!(register("new", true).expect(200)["reset"], true);
+    assert_eq!(rows(), 0);
+}

@@ -18,6 +18,9 @@ use queen_postgres::DbError;
 /// Queries per source queue. The engine loads all of them with the queue.
 const SOURCE_QUERIES_MAX: i64 = 1_024;
 
+/// Rows of state that one request deletes.
+const RESET_ROWS_MAX: i64 = 100_000;
+
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(crate) struct RegisterQuery {
     name: String,
@@ -92,6 +95,7 @@ impl AdminOp for RegisterQuery {
                 &self.config_hash,
                 &reset,
                 &SOURCE_QUERIES_MAX,
+                &RESET_ROWS_MAX,
             ],
         )?;
         if rows.is_empty() {
@@ -100,6 +104,14 @@ impl AdminOp for RegisterQuery {
             );
             let body = json!({"success": false, "error": error, "code": "query_quota_exceeded"});
             return Ok(JsonResponse::new(403, &body));
+        }
+        let config_hash: &str = rows[0].try_get("config_hash")?;
+        if reset && config_hash.is_empty() {
+            let error = format!(
+                "the reset has deleted {RESET_ROWS_MAX} rows of state; repeat the request to delete the rest"
+            );
+            let body = json!({"success": false, "error": error, "code": "reset_incomplete"});
+            return Ok(JsonResponse::new(503, &body));
         }
         let id: i64 = rows[0].try_get("id")?;
         let success: bool = rows[0].try_get("matches")?;
@@ -110,7 +122,7 @@ impl AdminOp for RegisterQuery {
             success,
             query_id: id.to_string(),
             name: &self.name,
-            config_hash: rows[0].try_get("config_hash")?,
+            config_hash,
             fresh,
             reset: rows[0].try_get("was_reset")?,
             error: (!success).then_some(conflict),
@@ -122,8 +134,8 @@ impl AdminOp for RegisterQuery {
 
 pub const DOC: Doc = Doc::new(Tag::Streams, "Register a stream query")
     .bounds(
-        "A source queue can have 1,024 queries. A reset deletes the query's state in one \
-         statement, which may take up to 300 s.",
+        "A source queue can have 1,024 queries. A reset deletes up to 100,000 rows of state, and \
+         responds with 503 `reset_incomplete` if it must be repeated.",
     )
     .body::<RegisterQuery>()
     .returns::<RegisteredQuery<'_>>();

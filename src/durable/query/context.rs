@@ -178,6 +178,14 @@ impl QueryContext<'_> {
     }
 }
 
+/// Fails if a statement has stopped at its limit on examined rows, which makes its result wrong.
+pub(crate) fn check_row_limit(rows: &[Row]) -> QueryResult<()> {
+    match rows.first() {
+        Some(row) if row.try_get::<_, bool>("is_over_limit")? => Err(QueryError::TooLarge),
+        _ => Ok(()),
+    }
+}
+
 /// Parses the `options` column of a queue's row.
 ///
 /// # Errors

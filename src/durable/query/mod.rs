@@ -20,7 +20,7 @@ use std::fmt;
 use std::time::Duration;
 
 pub use self::context::QueryContext;
-pub(crate) use self::context::queue_options;
+pub(crate) use self::context::{check_row_limit, queue_options};
 pub use self::pool::{PoolUsage, QueryConfig, QueryHandle, QueryPool};
 pub(crate) use self::worker::Worker;
 pub use crate::types::Cancellation;

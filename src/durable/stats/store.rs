@@ -6,9 +6,14 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tokio_postgres::Row;
 
-use crate::query::{QueryContext, QueryResult, queue_options};
+use crate::query::{QueryContext, QueryResult, check_row_limit, queue_options};
 use crate::storage::expired_counts_of;
 use crate::types::{ExpiredCounts, QueueOptions};
+
+/// Partitions that one statement examines.
+pub(super) const PARTITIONS_MAX: i64 = 2_000_000;
+/// Cursors that one statement examines, and dead letters that it counts.
+pub(super) const ROWS_MAX: i64 = 20_000_000;
 
 /// Message counts by state.
 #[derive(Clone, Copy, Default, Serialize, JsonSchema)]
@@ -135,8 +140,11 @@ impl QueueSelector<'_> {
                 &self.with_time_lag,
                 &self.prefix,
                 &self.patterns,
+                &PARTITIONS_MAX,
+                &ROWS_MAX,
             ],
         )?;
+        check_row_limit(&rows)?;
         context.release(&rows);
         rows.iter().map(|row| QueueStats::from_row(row, context)).collect()
     }

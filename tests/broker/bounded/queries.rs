@@ -168,3 +168,29 @@ fn one_tenant_cannot_occupy_every_worker() {
     Tenant::on(&fixture.broker).get("resources/queues");
     assert_eq!(slow_backends(&fixture).len(), 2);
 }
+
+/// The broker's limits are too large for a test, so this runs its statements with smaller ones.
+#[test]
+fn statements_report_their_row_limit() {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    trace_and_dead_letter(&tenant);
+    push_to_partitions(&tenant, "other", 2);
+    let mut client = fixture.database.client();
+    let queues = include_str!("../../../src/durable/stats/sql/queue_stats.sql");
+    let top = include_str!("../../../src/durable/stats/sql/top_partitions.sql");
+    let letters = include_str!("../../../src/durable/dlq/sql/list.sql");
+    for (name, sql) in [("queues", queues), ("top", top), ("letters", letters)] {
+        client.batch_execute(&format!("PREPARE {name} AS {sql}")).unwrap();
+    }
+    let mut is_over_limit = |name: &str, unset: usize, limits: &str| {
+        let sql = format!("EXECUTE {name}('{}', {}{limits})", tenant.id, "NULL, ".repeat(unset));
+        client.query(&sql, &[]).unwrap()[0].get::<_, bool>("is_over_limit")
+    };
+    for (limits, expected) in [("3, 1", false), ("2, 1", true), ("3, 0", true)] {
+        assert_eq!(is_over_limit("queues", 10, limits), expected, "{limits}");
+        assert_eq!(is_over_limit("top", 3, limits), expected, "{limits}");
+    }
+    assert!(!is_over_limit("letters", 9, "1"));
+    assert!(is_over_limit("letters", 9, "0"));
+}

@@ -15,6 +15,8 @@ use queen_api::{ApiError, JsonResponse, Request};
 use queen_types::limits::READ_BYTES_MAX;
 
 const LIMIT_DEFAULT: i64 = 100;
+/// Dead letters that one request examines.
+const EXAMINED_ROWS_MAX: i64 = 10_000_000;
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -105,8 +107,10 @@ pub fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
                 &offset,
                 &READ_BYTES_MAX,
                 &patterns,
+                &EXAMINED_ROWS_MAX,
             ],
         )?;
+        query::check_row_limit(&rows)?;
         let mut messages = Vec::new();
         for row in &rows {
             messages.extend(decode_row(context, row)?);
@@ -168,5 +172,5 @@ pub const DOC: Doc = Doc::new(Tag::DeadLetters, "List dead letters")
     .returns::<DeadLetterList<'_>>()
     .bounds(
         "A page has at most 1,000 dead letters, and ends with the one that reaches 8 MiB. The \
-         total visits every dead letter of the selected queues, for at most 15 s.",
+         total visits every dead letter of the selected queues. Above 10 million, the response is 413.",
     );

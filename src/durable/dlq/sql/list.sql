@@ -1,28 +1,31 @@
 -- Lists dead letters, newest first. The page ends with the row that reaches the byte limit. Every row
 -- carries the total number of matches; an empty page is one row that has only the total.
 -- $1 tenant, $2 queue, $3 group, $4 partition, $5 from (us), $6 to (us), $7 limit, $8 offset,
--- $9 byte limit, $10 permitted queues (NULL: all)
+-- $9 byte limit, $10 permitted queues (NULL: all), $11 dead letters to examine. If is_over_limit is
+-- set, the result is wrong.
 WITH queues AS MATERIALIZED (
   SELECT queue.id, queue.name FROM queen.dead_letter_owner AS queue
   WHERE queue.tenant = $1::uuid AND ($2::text IS NULL OR queue.name = $2::text)
     AND ($10::text[] IS NULL OR queue.name LIKE ANY ($10::text[]))
-), matching AS MATERIALIZED (
-  SELECT dead.id, dead.partition_id, queues.name AS queue, part.name AS partition
+), examined AS MATERIALIZED (
+  SELECT dead.id, dead.partition_id, queues.id AS queue_id,
+         ($3::text IS NULL OR dead.group_name = $3::text)
+           AND ($5::bigint IS NULL OR dead.failed_us >= $5::bigint)
+           AND ($6::bigint IS NULL OR dead.failed_us < $6::bigint)
+           AND ($4::text IS NULL OR $4::text = (
+             SELECT part.name FROM queen.durable_partition AS part WHERE part.id = dead.partition_id
+           )) AS is_match
   FROM queues
   CROSS JOIN LATERAL (
     SELECT stored.id, stored.partition_id, stored.group_name, stored.failed_us
     FROM queen.dead_letter AS stored WHERE stored.queue_id = queues.id OFFSET 0
   ) AS dead
-  LEFT JOIN LATERAL (
-    SELECT stored.name FROM queen.durable_partition AS stored
-    WHERE stored.id = dead.partition_id OFFSET 0
-  ) AS part ON true
-  WHERE ($3::text IS NULL OR dead.group_name = $3::text)
-    AND ($4::text IS NULL OR part.name = $4::text)
-    AND ($5::bigint IS NULL OR dead.failed_us >= $5::bigint)
-    AND ($6::bigint IS NULL OR dead.failed_us < $6::bigint)
+  LIMIT $11::bigint + 1
 ), page AS MATERIALIZED (
-  SELECT matching.* FROM matching ORDER BY matching.id DESC LIMIT $7::bigint OFFSET $8::bigint
+  SELECT chosen.id, chosen.partition_id, queues.name AS queue,
+         (SELECT part.name FROM queen.durable_partition AS part WHERE part.id = chosen.partition_id) AS partition
+  FROM (SELECT * FROM examined WHERE is_match ORDER BY id DESC LIMIT $7::bigint OFFSET $8::bigint) AS chosen
+  JOIN queues ON queues.id = chosen.queue_id
 ), sized AS (
   SELECT page.*, sum(dead.bytes) OVER (ORDER BY page.id DESC) - dead.bytes AS preceding_total
   FROM page
@@ -31,8 +34,10 @@ WITH queues AS MATERIALIZED (
     FROM queen.dead_letter AS stored WHERE stored.id = page.id OFFSET 0
   ) AS dead
 )
-SELECT total.total, dead.*
-FROM (SELECT count(*) AS total FROM matching) AS total
+SELECT total.total, total.is_over_limit, dead.*
+FROM (
+  SELECT count(*) FILTER (WHERE is_match) AS total, count(*) > $11::bigint AS is_over_limit FROM examined
+) AS total
 LEFT JOIN LATERAL (
   SELECT sized.id, sized.partition_id, sized.queue, coalesce(sized.partition, '') AS partition,
          stored.group_name, stored.error, stored.retries, stored.failed_us, stored.transaction_id,

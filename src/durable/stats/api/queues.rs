@@ -9,7 +9,7 @@ use crate::query::api::{
 };
 use crate::query::{self, Query, QueryContext, QueryResult};
 use crate::queue::api::OptionsView;
-use crate::stats::store::{MessageCounts, QueueSelector, QueueStats};
+use crate::stats::store::{MessageCounts, PARTITIONS_MAX, QueueSelector, QueueStats, ROWS_MAX};
 use crate::storage::TenantUsage;
 use crate::types::ExpiredCounts;
 use queen_api::openapi::{Doc, Tag};
@@ -386,8 +386,16 @@ pub fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
     Ok(query::boxed(move |context| {
         let rows = context.query_cached(
             include_str!("../sql/top_partitions.sql"),
-            &[&context.tenant_uuid(), &queue, &(limit + offset), &patterns],
+            &[
+                &context.tenant_uuid(),
+                &queue,
+                &(limit + offset),
+                &patterns,
+                &PARTITIONS_MAX,
+                &ROWS_MAX,
+            ],
         )?;
+        query::check_row_limit(&rows)?;
         let mut partitions = Vec::new();
         for row in rows.iter().skip(offset as usize) {
             partitions.push(PartitionBacklog {
@@ -403,10 +411,10 @@ pub fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
     }))
 }
 
-const LIST_BOUNDS: &str =
-    "Returns at most 1,000 queues, and visits their partitions and cursors for at most 15 s.";
-const QUEUE_BOUNDS: &str = "Returns at most 1,000 partitions. The totals visit all partitions and \
-    cursors of the queue, for at most 15 s.";
+const LIST_BOUNDS: &str = "Returns at most 1,000 queues. Responds with 413 if they have more than \
+    2 million partitions, 20 million cursors or 20 million dead letters.";
+const QUEUE_BOUNDS: &str = "Returns at most 1,000 partitions. Responds with 413 if the queue has \
+    more than 2 million partitions, 20 million cursors or 20 million dead letters.";
 
 pub const LIST: Doc = Doc::new(Tag::Statistics, "List queues")
     .query::<ListParams>()
@@ -435,6 +443,6 @@ pub const TOP_PARTITIONS: Doc = Doc::new(Tag::Statistics, "List partitions by ba
     .query::<TopParams>()
     .returns::<TopPartitions<'_>>()
     .bounds(
-        "Returns at most 1,000 partitions, at an offset of at most 10,000. Visits all \
-         partitions and cursors of the selected queues, for at most 15 s.",
+        "Returns at most 1,000 partitions, at an offset of at most 10,000. Responds with 413 if \
+         the selected queues have more than 2 million partitions or 20 million cursors.",
     );

@@ -7,7 +7,8 @@
 -- the planner from turning an index lookup into a join.
 --
 -- $1 tenant, $2 queue, $3 namespace, $4 task, $5 group (NULL: the slowest), $6 after name, $7 limit,
--- $8 offset, $9 compute time lag, $10 name prefix, $11 permitted queues (NULL: all)
+-- $8 offset, $9 compute time lag, $10 name prefix, $11 permitted queues (NULL: all), $12 partitions to
+-- examine, $13 cursors and dead letters to examine. If is_over_limit is set, the figures are wrong.
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), page AS MATERIALIZED (
@@ -36,13 +37,24 @@ WITH clock AS MATERIALIZED (
          max(CASE WHEN cur.is_leased THEN cur.batch_end - cur.committed ELSE 0 END) AS processing,
          count(*) FILTER (WHERE cur.is_leased) AS leases,
          count(*) FILTER (WHERE cur.retries > 0) AS failed
-  FROM groups CROSS JOIN clock
-  CROSS JOIN LATERAL (
-    SELECT stored.partition_id, stored.committed, stored.batch_end, stored.retries,
-           stored.lease_id IS NOT NULL AND stored.lease_until_us > clock.now_us AS is_leased
-    FROM queen.durable_cursor AS stored WHERE stored.group_id = groups.id OFFSET 0
+  FROM (
+    SELECT one.* FROM groups CROSS JOIN clock
+    CROSS JOIN LATERAL (
+      SELECT stored.partition_id, stored.committed, stored.batch_end, stored.retries,
+             stored.lease_id IS NOT NULL AND stored.lease_until_us > clock.now_us AS is_leased
+      FROM queen.durable_cursor AS stored WHERE stored.group_id = groups.id OFFSET 0
+    ) AS one
+    LIMIT $13::bigint + 1
   ) AS cur
   GROUP BY cur.partition_id
+), dead AS MATERIALIZED (
+  SELECT letter.queue_id, count(*) AS letters
+  FROM (
+    SELECT page.id AS queue_id FROM page
+    CROSS JOIN LATERAL (SELECT FROM queen.dead_letter AS stored WHERE stored.queue_id = page.id OFFSET 0) AS one
+    LIMIT $13::bigint + 1
+  ) AS letter
+  GROUP BY letter.queue_id
 ), extents AS MATERIALIZED (
   SELECT page.id AS queue_id, part.id, newest.next_offset, newest.base_offset AS newest_base,
          newest.created_us AS newest_us, newest.count AS newest_count, newest.bytes AS newest_bytes,
@@ -63,6 +75,7 @@ WITH clock AS MATERIALIZED (
     SELECT segment.base_offset FROM queen.durable_segment AS segment
     WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
   ) AS oldest ON true
+  LIMIT $12::bigint + 1
 ), parts AS (
   SELECT extents.*, coalesce(positions.processing, 0) AS processing, coalesce(positions.leases, 0) AS leases,
          coalesce(positions.failed, 0) AS failed,
@@ -115,6 +128,10 @@ SELECT page.id, page.name, page.namespace, page.task, page.options::text AS opti
        coalesce(totals.pending_min, 0) AS pending_min, coalesce(totals.pending_max, 0) AS pending_max,
        coalesce(totals.lag_sum_us, 0) AS lag_sum_us, coalesce(totals.lag_min_us, 0) AS lag_min_us,
        coalesce(totals.lag_max_us, 0) AS lag_max_us,
-       (SELECT count(*) FROM queen.dead_letter AS dead WHERE dead.queue_id = page.id) AS dead_letters
+       coalesce(dead.letters, 0) AS dead_letters,
+       (SELECT coalesce(sum(partitions), 0) > $12::bigint FROM totals)
+         OR (SELECT coalesce(sum(positions.groups), 0) > $13::bigint FROM positions)
+         OR (SELECT coalesce(sum(letters), 0) > $13::bigint FROM dead) AS is_over_limit
 FROM page CROSS JOIN clock LEFT JOIN totals ON totals.queue_id = page.id
+LEFT JOIN dead ON dead.queue_id = page.id
 ORDER BY page.name

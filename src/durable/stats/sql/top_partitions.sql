@@ -1,6 +1,7 @@
 -- Lists the partitions with the most messages pending for their slowest group. See queue_stats.sql for
 -- the access pattern.
--- $1 tenant, $2 queue (NULL: all), $3 limit, $4 permitted queues (NULL: all)
+-- $1 tenant, $2 queue (NULL: all), $3 limit, $4 permitted queues (NULL: all), $5 partitions to examine,
+-- $6 cursors to examine. If is_over_limit is set, the figures are wrong.
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), page AS MATERIALIZED (
@@ -19,12 +20,15 @@ WITH clock AS MATERIALIZED (
 ), positions AS MATERIALIZED (
   SELECT cur.partition_id, count(*) AS groups, min(cur.committed) AS committed,
          max(cur.processing) AS processing
-  FROM groups CROSS JOIN clock
-  CROSS JOIN LATERAL (
-    SELECT stored.partition_id, stored.committed,
-           CASE WHEN stored.lease_id IS NOT NULL AND stored.lease_until_us > clock.now_us
-           THEN stored.batch_end - stored.committed ELSE 0 END AS processing
-    FROM queen.durable_cursor AS stored WHERE stored.group_id = groups.id OFFSET 0
+  FROM (
+    SELECT one.* FROM groups CROSS JOIN clock
+    CROSS JOIN LATERAL (
+      SELECT stored.partition_id, stored.committed,
+             CASE WHEN stored.lease_id IS NOT NULL AND stored.lease_until_us > clock.now_us
+             THEN stored.batch_end - stored.committed ELSE 0 END AS processing
+      FROM queen.durable_cursor AS stored WHERE stored.group_id = groups.id OFFSET 0
+    ) AS one
+    LIMIT $6::bigint + 1
   ) AS cur
   GROUP BY cur.partition_id
 ), extents AS MATERIALIZED (
@@ -45,6 +49,7 @@ WITH clock AS MATERIALIZED (
     SELECT segment.base_offset FROM queen.durable_segment AS segment
     WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
   ) AS oldest ON true
+  LIMIT $5::bigint + 1
 ), parts AS (
   SELECT extents.*, coalesce(positions.processing, 0) AS processing,
          least(extents.next_offset, greatest(extents.first_offset, extents.expired_before, CASE
@@ -59,7 +64,9 @@ WITH clock AS MATERIALIZED (
   FROM parts ORDER BY pending DESC, parts.queue, parts.id LIMIT $3::bigint
 )
 SELECT ranked.queue, ranked.id, ranked.name, ranked.pending, ranked.processing,
-       CASE WHEN first_pending.created_us IS NOT NULL THEN greatest(clock.now_us - first_pending.created_us, 0) END AS lag_us
+       CASE WHEN first_pending.created_us IS NOT NULL THEN greatest(clock.now_us - first_pending.created_us, 0) END AS lag_us,
+       (SELECT count(*) > $5::bigint FROM extents)
+         OR (SELECT coalesce(sum(positions.groups), 0) > $6::bigint FROM positions) AS is_over_limit
 FROM ranked CROSS JOIN clock
 LEFT JOIN LATERAL (
   SELECT segment.created_us FROM queen.durable_segment AS segment

@@ -111,6 +111,38 @@ fn unread_forwarded_responses_of_one_tenant_leave_credits_for_others() {
 }
 
 #[test]
+fn lock_holders_count_against_the_response_budget() {
+    let database = Server::start().database();
+    let plan = one_shard().set("QUEEN_RESPONSE_BUFFER_BYTES", 16 * MIB).set("QUEEN_DURABLE", "on");
+    let broker = plan.set("DATABASE_URL", database.url()).start();
+    let locks = |op| broker.plain_client().post("/api/v1/locks", &json!([op]));
+    let get = json!({"op": "get", "name": "l"});
+    eventually("the engine is ready", || locks(get.clone()).status == 200);
+    database.execute(
+        "INSERT INTO queen.kv
+         SELECT '00000000-0000-0000-0000-000000000001', 1, NULL, 0, 0, 'queen-locks', 'l#' || n,
+                jsonb_build_object('owner', repeat('o', 2000))::text
+         FROM generate_series(0, 1023) AS n",
+    );
+    let body = json!({"queue": "q", "messages": [{"payload": "x".repeat(POP_BYTES)}]});
+    broker.plain_client().post(PUSH, &body).expect(201);
+    let mut unread = Vec::new();
+    let is_refused = |group| {
+        let mut client = broker.plain_client();
+        client.send("GET", &format!("/api/v1/ephemeral/pop?queue=q&group=g{group}"), None);
+        let mut status_line = [0; 12];
+        client.stream().read_exact(&mut status_line).unwrap();
+        unread.push(client);
+        status_line.ends_with(b"429")
+    };
+    assert!((0..12).any(is_refused));
+    assert_eq!(locks(get.clone()).status, 429);
+    locks(json!({"op": "acquire", "name": "other", "ttlSeconds": 60})).expect(200);
+    drop(unread);
+    eventually("the budget is free", || locks(get.clone()).status == 200);
+}
+
+#[test]
 fn pipelining_stops_when_the_connection_budget_is_used_up() {
     const CONNECTIONS: u64 = 10;
     const DEPTH: usize = 64;

@@ -199,6 +199,6 @@ fn expiry_does_not_wait_for_another_backlog() {
     // Many short checks, and a few long ones.
     for partitions in [4_000, 12] {
         let counts = [true, false].map(|tenancy| expired_before_other_tenant(tenancy, partitions));
-        assert!(counts[0] < 2_500 && counts[1] > 2_500, "{partitions} partitions: {counts:?}");
+        assert!(counts[0] < 3_000 && counts[1] > 3_000, "{partitions} partitions: {counts:?}");
     }
 }

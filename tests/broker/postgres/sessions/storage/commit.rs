@@ -36,16 +36,9 @@ fn rows_are_loaded_as_written() {
     let row = fixture.partition(11);
     assert_eq!((row.first_offset, row.next_offset, row.written_us), (0, 10, record(9).created_us));
     assert_eq!(row.cursors, [(12, LEASED)]);
-    assert_eq!(
-        fixture
-            .storage
-            .load_discovery(&Selector::new(TENANT, "n", "", "g"))
-            .unwrap()
-            .row
-            .unwrap()
-            .since_us,
-        77
-    );
+    let selector = Selector::new(TENANT, "n", "", "g");
+    let discovery = fixture.storage.load_discovery(&selector, &QueuePosition::start_of(&selector));
+    assert_eq!(discovery.unwrap().row.unwrap().since_us, 77);
     assert_eq!(
         [Uuid::max(), Uuid::nil()].map(|id| fixture.storage.spool_position(id)),
         [Ok(9), Ok(0)]

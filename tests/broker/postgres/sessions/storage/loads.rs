@@ -174,9 +174,10 @@ fn queues_are_discovered_by_namespace_and_task() {
         (TENANT, "a", "y", "ay"),
         (OTHER_TENANT, "a", "", ""),
     ] {
-        let load =
-            fixture.storage.load_discovery(&Selector::new(tenant, namespace, task, "g")).unwrap();
-        assert_eq!(load.queues.join(" "), expected);
+        let selector = Selector::new(tenant, namespace, task, "g");
+        let load = fixture.storage.load_discovery(&selector, &QueuePosition::start_of(&selector));
+        let names = Vec::from_iter(load.unwrap().queues.into_iter().map(|queue| queue.name));
+        assert_eq!(names.join(" "), expected);
     }
 }
 

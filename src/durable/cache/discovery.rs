@@ -42,7 +42,7 @@ pub(crate) struct Discovery {
     is_first_scan: bool,
     /// A queue was left out of `ready` since the last scan began.
     needs_scan: bool,
-    /// The number of times that a queue was served since the last page was loaded.
+    /// Serving a queue adds one, up to a page, and a scan subtracts one for each queue that it adds.
     turns: usize,
     /// Length of the longest name so far, for the memory accounting.
     name_bytes_max: usize,
@@ -78,7 +78,7 @@ impl Discovery {
         // Counting turns keeps queues that always have messages from stopping the scan.
         let is_due = self.is_first_scan
             || self.ready.len() < DISCOVERY_PAGE_QUEUES
-            || (self.turns >= DISCOVERY_PAGE_QUEUES && self.ready.len() <= READY_QUEUES_MAX);
+            || (self.turns == DISCOVERY_PAGE_QUEUES && self.ready.len() <= READY_QUEUES_MAX);
         if !is_due || !self.unvisited.is_empty() {
             return None;
         }
@@ -100,12 +100,11 @@ impl Discovery {
             self.name_bytes_max = self.name_bytes_max.max(name.len());
             if self.is_first_scan {
                 self.unvisited.push_back(name);
-            } else {
-                self.ready.replace(name);
+            } else if self.ready.replace(name).is_none() {
+                self.turns = self.turns.saturating_sub(1);
             }
         }
         self.is_first_scan &= self.scan_after.is_some();
-        self.turns = 0;
     }
 
     /// Whether `row` has been read from the database.
@@ -125,7 +124,7 @@ impl Discovery {
 
     /// Moves a queue to the end of the rotation or, if that is too long, to the next scan.
     pub(crate) fn rotate(&mut self, queue: &Arc<str>) {
-        self.turns += 1;
+        self.turns = DISCOVERY_PAGE_QUEUES.min(self.turns + 1);
         if self.ready.len() > READY_QUEUES_MAX {
             self.needs_scan |= self.ready.remove(queue);
         } else {

@@ -305,7 +305,7 @@ pub struct QueuePosition {
 
 impl QueuePosition {
     /// The position before the first matching queue.
-    pub(crate) fn start_of(selector: &Selector) -> QueuePosition {
+    pub fn start_of(selector: &Selector) -> QueuePosition {
         QueuePosition { task: selector.task.clone(), name: "".into() }
     }
 }

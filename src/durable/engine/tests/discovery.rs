@@ -7,6 +7,10 @@ use crate::storage::Selector;
 
 const QUEUES: usize = 9_400;
 
+fn wide() -> Pop {
+    Pop { batch: 256, partitions: 256, ..auto_ack(pop("n.*")) }
+}
+
 fn rotation_length(engine: &mut Harness) -> usize {
     let cache = &mut engine.scheduler.cache;
     let key = cache.discovery_key(&Selector::new(TenantId::DEFAULT, "n", "", "g"));
@@ -18,8 +22,8 @@ fn busy_queues_do_not_starve_those_outside_the_rotation() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.fill(QUEUES, |n| format!("n.{n}/p/first"));
     let mut served = BTreeSet::new();
-    for round in 0..2 * QUEUES / 100 {
-        let Ok(Reply::Popped(popped)) = engine.call(Command::Pop(auto_ack(pop("n.*")))) else {
+    for round in 0..2 * QUEUES / 256 {
+        let Ok(Reply::Popped(popped)) = engine.call(Command::Pop(wide())) else {
             panic!("the pop was rejected")
         };
         assert!(rotation_length(&mut engine) <= 9_216);
@@ -36,7 +40,6 @@ fn busy_queues_do_not_starve_those_outside_the_rotation() {
 #[test]
 fn pop_is_empty_only_after_every_queue_is_consumed() {
     let mut engine = Harness::new(AMPLE_BYTES);
-    let wide = || Pop { batch: 256, partitions: 256, ..auto_ack(pop("n.*")) };
     for round in 0..2 {
         engine.fill(QUEUES, |n| format!("n.{n}/p/{round}"));
         let counts = std::iter::repeat_with(|| engine.pop(wide()).len());

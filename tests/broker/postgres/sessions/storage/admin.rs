@@ -3,7 +3,9 @@
 use queen_api::{ApiError, Request};
 use queen_durable::admin::AdminContext;
 
-use queen_durable::types::{Command, DeadLetterFilter, MessageAddress, Replay, records};
+use queen_durable::types::{
+    Cancellation, Command, DeadLetterFilter, MessageAddress, Replay, records,
+};
 use queen_durable::{dlq, groups, traces};
 
 use serde_json::{Value, json};
@@ -18,8 +20,13 @@ fn run(storage: &mut Storage, tenant: TenantId, command: Result<Command, ApiErro
     let Ok(Command::Admin(op)) = command else {
         panic!("not an admin operation: {command:?}");
     };
-    let mut context =
-        AdminContext { store: storage, tenant, now_us: START_US, new_id: Some(1_000_000) };
+    let mut context = AdminContext {
+        store: storage,
+        tenant,
+        now_us: START_US,
+        new_id: Some(1_000_000),
+        cancellation: &Cancellation::default(),
+    };
     let response = op.run(&mut context).unwrap();
     (response.status, serde_json::from_slice(&response.body).unwrap())
 }
@@ -267,9 +274,17 @@ fn with_repeated_dead_letter() -> (Fixture, i64) {
 
 /// Loads the selected dead letters and checks that another tenant cannot see them.
 fn find_all(fixture: &mut Fixture, selector: &Replay) -> Vec<StoredDeadLetter> {
-    let found = fixture.storage.find_dead_letters(TENANT, selector).unwrap();
-    let others = fixture.storage.find_dead_letters(OTHER_TENANT, selector).unwrap();
+    let found =
+        fixture.storage.find_dead_letters(TENANT, selector, &Cancellation::default()).unwrap();
+    let others = fixture
+        .storage
+        .find_dead_letters(OTHER_TENANT, selector, &Cancellation::default())
+        .unwrap();
     assert!(others.rows.is_empty());
+    let left = Cancellation::default();
+    left.on_disconnect();
+    let cancelled = fixture.storage.find_dead_letters(TENANT, selector, &left);
+    assert_eq!(cancelled.is_err(), matches!(selector, Replay::Matching(_)));
     assert!(!found.more);
     found.rows
 }
@@ -339,8 +354,10 @@ fn deletes_dead_letters_of_message() {
 fn bulk_operations_are_limited() {
     let (mut fixture, queue_id, partition_id) = with_dead_letters(1_002);
     let filter = DeadLetterFilter { queue: Some(QUEUE.into()), ..DeadLetterFilter::default() };
-    let found =
-        fixture.storage.find_dead_letters(TENANT, &Replay::Matching(filter.clone())).unwrap();
+    let found = fixture
+        .storage
+        .find_dead_letters(TENANT, &Replay::Matching(filter.clone()), &Cancellation::default())
+        .unwrap();
     assert_eq!((found.rows.len(), found.more), (1_000, true));
     let body = json!({"queue": QUEUE}).to_string();
     for (tenant, deleted, more) in
@@ -358,7 +375,11 @@ fn bulk_operations_are_limited() {
         ..WriteSet::default()
     });
     fixture.overwrite("dead_letter", "record", &vec![0; 9 << 20]);
-    let found = fixture.storage.find_dead_letters(TENANT, &Replay::Matching(filter.clone()));
+    let found = fixture.storage.find_dead_letters(
+        TENANT,
+        &Replay::Matching(filter.clone()),
+        &Cancellation::default(),
+    );
     let found = found.unwrap();
     assert_eq!((found.rows.len(), found.more), (1, true));
 }
@@ -389,7 +410,11 @@ fn queue_deletion_removes_traces_and_dead_letters() {
     }
     assert!(delete_queue(&mut fixture.storage));
     let all = DeadLetterFilter::default();
-    let found = fixture.storage.find_dead_letters(TENANT, &Replay::Matching(all.clone()));
+    let found = fixture.storage.find_dead_letters(
+        TENANT,
+        &Replay::Matching(all.clone()),
+        &Cancellation::default(),
+    );
     assert!(found.unwrap().rows.is_empty());
     // Re-creating the queue must not stop the sweep of the old rows.
     let id = fixture.id();

@@ -264,3 +264,79 @@ impl Shard {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::{QueueRegistry, RegistryConfig};
+    use crate::shard::{Effect, ShardSettings};
+    use crate::types::{Command, Incarnation, Push, Reply};
+    use queen_types::{PartitionName, QueueName, RequestId, TenantId};
+
+    const CLIENT: RequestId = RequestId { core: 0, connection: 1, request: 0, generation: 0 };
+
+    /// Returns a shard that has run one slice of a depth report.
+    fn measuring_shard() -> Shard {
+        let registry = QueueRegistry::new(RegistryConfig {
+            broker_bytes: 1 << 30,
+            queue_bytes: 1 << 30,
+            queue_length: 10_000,
+            lease_ms: 30_000,
+            retry_limit: 5,
+            rate: None,
+            require_grant: false,
+            tenants: 1,
+            shards: 1,
+            group_expires_ms: None,
+            max_ttl_ms: None,
+        });
+        let settings = ShardSettings {
+            incarnation: Incarnation(1),
+            shard: 0,
+            shards: 1,
+            ttl_tick_ms: 100,
+            linger_ms: 0,
+            implicit_idle_ms: 0,
+        };
+        let mut shard = Shard::new(settings, Arc::new(registry));
+        let queue = || QueueName::new("q").unwrap();
+        let names = Vec::from_iter((0..3_000).map(|number| number.to_string()));
+        let pushes = names.iter().map(|name| {
+            Command::Push(Push {
+                queue: queue(),
+                partition: PartitionName::new(name.as_str()).unwrap(),
+                payloads: vec![bytes::Bytes::from_static(b"1")],
+                ttls_ms: Vec::new(),
+                call: None,
+                is_publish: false,
+            })
+        });
+        for mut command in pushes.chain([Command::Depth { queue: queue(), group: None }]) {
+            shard.apply(MonoTime::ZERO, CLIENT, TenantId::DEFAULT, &mut command, &mut Vec::new());
+        }
+        assert!(run_one_slice(&mut shard, 0).is_none());
+        shard
+    }
+
+    fn run_one_slice(shard: &mut Shard, at_ms: u64) -> Option<Reply> {
+        let mut effects = Vec::new();
+        shard.run_due(MonoTime::ZERO.after_ms(at_ms), &mut effects);
+        match effects.pop()? {
+            Effect::Reply { reply, .. } => Some(reply),
+            Effect::Send { .. } => None,
+        }
+    }
+
+    #[test]
+    fn depth_report_stops_when_its_client_leaves() {
+        let mut shard = measuring_shard();
+        shard.cancel(MonoTime::ZERO, CLIENT, &mut Vec::new());
+        assert!(matches!(run_one_slice(&mut shard, 0), Some(Reply::Rejected(_))));
+
+        let mut shard = measuring_shard();
+        shard.on_half_close(MonoTime::ZERO, CLIENT, &mut Vec::new());
+        assert!(run_one_slice(&mut shard, limits::HALF_CLOSE_GRACE_MS - 1).is_none());
+        let reply = run_one_slice(&mut shard, limits::HALF_CLOSE_GRACE_MS);
+        assert!(matches!(reply, Some(Reply::Rejected(_))));
+    }
+}

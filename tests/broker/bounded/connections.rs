@@ -218,11 +218,14 @@ fn pipelining_of_one_tenant_leaves_room_for_others() {
 
 #[test]
 fn paused_connections_notice_a_disconnect() {
-    in_parallel(&Setup::each_driver_with(2), |&setup| {
-        let broker = BrokerBuilder::new(setup).set("QUEEN_CONNECTION_BUFFER_BYTES", MIB).start();
+    // The budget pauses the connections of one shard, and the limit on pipelining those of two.
+    in_parallel(&[1, 2].map(Setup::each_driver_with).concat(), |&setup| {
+        let budget_bytes = if setup.shards == 1 { MIB } else { 512 * MIB };
+        let builder = BrokerBuilder::new(setup).set("QUEEN_CONNECTION_BUFFER_BYTES", budget_bytes);
+        let broker = builder.start();
         let queue = broker.queue_named("q");
         queue.configure(json!({}));
-        // The budget admits only some of each connection's pops. The rest is unread input.
+        // Only some of each connection's pops start. The rest is unread input.
         let clients = [(); 8].map(|()| pipeline_pops(broker.plain_client(), 100));
         eventually("pops are waiting", || queue.waiting() >= 24);
         drop(clients);

@@ -294,7 +294,7 @@ pub struct DiscoveryRow {
 }
 
 /// Maximum number of queues in a [`DiscoveryLoad`].
-pub(crate) const DISCOVERY_PAGE_QUEUES: usize = 1_024;
+pub(crate) const DISCOVERY_PAGE_QUEUES: usize = if cfg!(test) { 64 } else { 1_024 };
 
 /// A position among the queues that match a selector, which are sorted by task and then by name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::storage::Selector;
+use crate::storage::{DISCOVERY_PAGE_QUEUES, Selector};
 
-const QUEUES: usize = 9_400;
+const QUEUES: usize = 12 * DISCOVERY_PAGE_QUEUES;
 
-fn wide() -> Pop {
-    Pop { batch: 256, partitions: 256, ..auto_ack(pop("n.*")) }
+fn next_batch() -> Pop {
+    Pop { batch: 16, ..auto_ack(pop("n.*")) }
 }
 
 fn rotation_length(engine: &mut Harness) -> usize {
@@ -22,11 +22,11 @@ fn busy_queues_do_not_starve_those_outside_the_rotation() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.fill(QUEUES, |n| format!("n.{n}/p/first"));
     let mut served = BTreeSet::new();
-    for round in 0..2 * QUEUES / 256 {
-        let Ok(Reply::Popped(popped)) = engine.call(Command::Pop(wide())) else {
+    for round in 0..2 * QUEUES / 16 {
+        let Ok(Reply::Popped(popped)) = engine.call(Command::Pop(next_batch())) else {
             panic!("the pop was rejected")
         };
-        assert!(rotation_length(&mut engine) <= 9_216);
+        assert!(rotation_length(&mut engine) <= 9 * DISCOVERY_PAGE_QUEUES);
         let queues = Vec::from_iter(popped.claims.iter().map(|claim| claim.queue.clone()));
         engine.fill(queues.len(), |n| format!("{}/p/{round}", queues[n]));
         served.extend(queues);
@@ -42,10 +42,10 @@ fn pop_is_empty_only_after_every_queue_is_consumed() {
     let mut engine = Harness::new(AMPLE_BYTES);
     for round in 0..2 {
         engine.fill(QUEUES, |n| format!("n.{n}/p/{round}"));
-        let counts = std::iter::repeat_with(|| engine.pop(wide()).len());
+        let counts = std::iter::repeat_with(|| engine.pop(next_batch()).len());
         assert_eq!(counts.take_while(|&count| count > 0).sum::<usize>(), QUEUES);
     }
-    let waiting = engine.park(wide());
-    engine.push("n.999/p/last");
+    let waiting = engine.park(next_batch());
+    engine.push("n.99/p/last");
     assert_eq!(engine.received(waiting), ["last"]);
 }

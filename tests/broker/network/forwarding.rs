@@ -254,8 +254,8 @@ fn pipeline_limits_apply_to_forwarded_requests() {
         server.wait_until("64 requests are queued", |events| events.calls == 64);
         client.assert_silent();
         assert_eq!(server.log.get().calls, 64);
-        // The server has stopped reading, so it has not seen the FIN.
-        assert!(server.log.get().half_closed.is_empty());
+        // The server sees the FIN although it has stopped reading.
+        server.wait_until("the half-close is reported", |events| events.half_closed == ["a"]);
         wake(server, "a");
         assert_eq!(client.response().body, b"woken");
         for _ in 0..200 {

@@ -19,8 +19,9 @@ use queen_types::{QueueClass, RequestError, TenantId};
 /// Maximum number of cursors (one per partition) that a registration writes as part of a batch. A
 /// worker handles larger queues.
 const INLINE_CURSORS_MAX: usize = 256;
-/// Maximum number of queues that a discovery pop examines per planning attempt.
-const DISCOVERY_STEP_QUEUES: usize = 256;
+/// Maximum number of queues that a discovery pop examines per planning attempt. Each is loaded
+/// with all its groups, which can take 3 MiB.
+const DISCOVERY_STEP_QUEUES: usize = 64;
 
 /// The result of registering a discovery's group on a queue.
 enum Joined {

@@ -10,6 +10,7 @@ mod histogram;
 mod history;
 mod logs;
 mod process;
+mod queue;
 mod requests;
 mod sessions;
 
@@ -19,6 +20,7 @@ pub use histogram::{Distribution, LocalHistogram};
 pub use history::{History, Interval, MessageRates, Window, per_second, unix_now_us};
 pub use logs::init_logging;
 pub use process::ProcessStats;
+pub use queue::QueueTraffic;
 pub use requests::{Latencies, RequestRecorder, RequestStats};
 pub use sessions::{CodeCounters, SessionCounters};
 

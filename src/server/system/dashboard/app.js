@@ -3,8 +3,9 @@
 import { html, render, useEffect, useState } from "./vendor/preact.js";
 import { useEvent } from "./api.js";
 import { Dialog, Header, Links, SignIn } from "./components.js";
-import { DeadLetters, Groups, Keys, Namespaces, TimersPage } from "./data.js";
-import { Overview } from "./overview.js";
+import { DeadLetters, Keys, Namespaces, TimersPage } from "./data.js";
+import { Group, Groups } from "./groups.js";
+import { Brokers, Overview } from "./overview.js";
 import { Queue, Queues } from "./queues.js";
 
 const titled =
@@ -13,10 +14,10 @@ const titled =
     html`<${Header} title=${title} /><${View} />`;
 
 const SECTIONS = [
-  { section: "", title: "Overview", List: Overview },
+  { section: "", title: "Overview", List: Overview, Item: Brokers },
   { section: "ephemeral", title: "Ephemeral queues", List: Queues, Item: Queue },
   { section: "durable", title: "Durable queues", List: Queues, Item: Queue },
-  { section: "groups", title: "Consumer groups", List: titled(Groups) },
+  { section: "groups", title: "Consumer groups", List: titled(Groups), Item: Group },
   { section: "dlq", title: "Dead letters", List: titled(DeadLetters) },
   { section: "kv", title: "Key-value store", List: Namespaces, Item: Keys },
   { section: "timers", title: "Timers", List: TimersPage },

@@ -1,4 +1,4 @@
-// Consumer groups, stored messages, dead letters, timers and keys. Viewing them consumes nothing.
+// Stored messages, dead letters, timers and keys. Viewing them consumes nothing.
 
 import { html } from "./vendor/preact.js";
 import { call, get, url, withQuery } from "./api.js";
@@ -12,27 +12,6 @@ const payload = (row) => (row.payloadAvailable ? html`<${Payload} value=${row.da
 /** A column that links to each row's queue, unless the table is about one queue. */
 const queueColumn = (queue, field, tab) =>
   !queue && { Queue: (row) => html`<a href=${url`#/durable/${row[field]}/${tab}`}>${row[field]}</a>` };
-
-function Seek({ queueName, name }) {
-  const run = ({ position, at }) => {
-    if (position === "time" && !at) throw new Error("Choose a time.");
-    const target = { start: { offset: 0 }, end: { toEnd: true }, time: { timestamp: new Date(at) } };
-    return call("POST", url`consumer-groups/${name}/queues/${queueName}/seek`, target[position]);
-  };
-  return html`<${Action} label="Seek" destructive run=${run}>
-    <p>The group <b>${name}</b> will skip or repeat messages, and lose its leases.</p>
-    <label>Position<select name="position">
-      <option value="start">Oldest message</option><option value="end">After the newest message</option><option value="time">The time below</option>
-    </select></label>
-    <label>Local time<input name="at" type="datetime-local" step="1" /></label>
-  <//>`;
-}
-
-export const Groups = ({ queue }) => html`<${Listing} byOffset
-  load=${(page) => get(withQuery("consumer-groups", { queue, ...page }))}
-  columns=${{ Group: "name", ...queueColumn(queue, "queueName", "Groups"), State: "state", Lag: "totalLag", "Lag (s)": "maxTimeLag", Leases: "members" }}
-  actions=${Seek}
-  empty="No consumer groups. A group is created by its first pop." />`;
 
 export function Messages({ queue }) {
   const [partition, search] = useSearch("Partition");

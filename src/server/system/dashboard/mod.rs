@@ -25,7 +25,8 @@ macro_rules! assets {
 static ASSETS: &[Asset] = assets! {
     "text/html; charset=utf-8": "index.html";
     "text/css": "style.css" "vendor/uplot.css";
-    "text/javascript": "app.js" "api.js" "components.js" "overview.js" "queues.js" "data.js"
+    "text/javascript": "activity.js" "chart.js" "groups.js"
+        "app.js" "api.js" "components.js" "overview.js" "queues.js" "data.js"
         "vendor/preact.js" "vendor/uplot.js";
     "text/plain; charset=utf-8": "vendor/LICENSES.txt";
     "image/svg+xml": "icon.svg";

@@ -1,15 +1,34 @@
-// The overview: health, live charts of this broker, and the cluster.
+// The overview: problems that need attention, the busiest queues, charts of this broker, and the cluster.
 
-import { html, useLayoutEffect, useRef } from "./vendor/preact.js";
-import { get, usePolling } from "./api.js";
+import { html } from "./vendor/preact.js";
+import { BusiestQueues } from "./activity.js";
+import { get, url, usePolling } from "./api.js";
+import { Chart } from "./chart.js";
 import { Header, Pending, Stats, Table } from "./components.js";
 
-const COLORS = ["#3b82f6", "#10b981", "#f59e0b", "#ef4444", "#8b5cf6", "#06b6d4"];
-const CHART_HEIGHT = 170;
 /** The route does not wait for the database, so a slow response means that the broker hangs. */
 const HEALTH_TIMEOUT_MS = 5000;
-const AXIS = { stroke: "#7b8494", grid: { stroke: "#7b849422", width: 1 }, ticks: { show: false } };
-const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+const STATUS_TONES = { healthy: "good", paused: "warning" };
+
+const brokersPage = () => "#//Brokers";
+const groupPage = (item) => url`#/groups/${item.group}/${item.queue}`;
+const queuePage = (item) => url`#/${item.class}/${item.queue}`;
+const queueList = (item) => `#/${item.class}`;
+
+/** For each kind of problem: its label, the page with the remedy, and the page that lists further cases. */
+const PROBLEMS = {
+  degraded: { label: "Degraded", page: brokersPage },
+  unreachable_broker: { label: "Unreachable", page: brokersPage },
+  paused: { label: "Paused", page: () => "#/switches" },
+  stuck_group: { label: "Stuck group", page: groupPage, list: () => "#/groups" },
+  full_queue: { label: "Full queue", page: queuePage, list: queueList },
+  rejected_pushes: { label: "Rejected pushes", page: queuePage, list: queueList },
+  spooled: { label: "Spooled", page: brokersPage },
+  late_timers: { label: "Late timers", page: (item) => url`#/timers/${item.queue}`, list: () => "#/timers" },
+  lagging_group: { label: "Lagging group", page: groupPage, list: () => "#/groups" },
+  dead_letters: { label: "Dead letters", page: (item) => `${queuePage(item)}/Dead%20letters`, list: () => "#/dlq" },
+  no_consumers: { label: "No consumers", page: queuePage, list: queueList },
+};
 
 /** The series of a point's message rates, or of those of one queue class. */
 const rates = (queueClass) =>
@@ -17,45 +36,23 @@ const rates = (queueClass) =>
     ["pushed", "popped", "acked"].map((verb) => [verb, (point) => (point[queueClass] ?? point)[`${verb}PerSecond`]]),
   );
 
-/** `series` maps labels to functions of a point. */
-function Chart({ title, points, series }) {
-  const container = useRef();
-  const plot = useRef();
-  useLayoutEffect(() => {
-    const size = () => ({ width: container.current.clientWidth, height: CHART_HEIGHT });
-    const value = (chart, hovered, index, position) => {
-      const shown = position == null ? chart.data[index]?.at(-1) : hovered;
-      return shown == null ? "–" : compact.format(shown);
-    };
-    const lines = Object.keys(series).map((label, index) => ({
-      label,
-      value,
-      stroke: COLORS[index % COLORS.length],
-      width: 1.5,
-      points: { show: false },
-    }));
-    const options = {
-      ...size(),
-      series: [{ class: "hidden" }, ...lines],
-      scales: { y: { range: (_chart, _min, max) => [0, max * 1.1 || 1] } },
-      axes: [
-        { ...AXIS, size: 24, space: 80, values: "{HH}:{mm}:{ss}" },
-        { ...AXIS, values: (_, ticks) => ticks.map(compact.format) },
-      ],
-    };
-    plot.current = new uPlot(options, [], container.current);
-    const observer = new ResizeObserver(() => plot.current.setSize(size()));
-    observer.observe(container.current);
-    return () => {
-      observer.disconnect();
-      plot.current.destroy();
-    };
-  }, []);
-  useLayoutEffect(() => {
-    const seconds = points.map((point) => Date.parse(point.timestamp) / 1000);
-    plot.current.setData([seconds, ...Object.values(series).map((read) => points.map(read))]);
-  }, [points]);
-  return html`<section class="card"><h3>${title}</h3><div ref=${container} /></section>`;
+function Problem({ item }) {
+  // A newer broker in the cluster may report other kinds.
+  const { label, page, list = page } = PROBLEMS[item.kind] ?? { label: item.kind, page: brokersPage };
+  return html`<li>
+    <span class="badge ${item.severity}" title=${item.severity}>${label}</span>
+    <div>
+      ${item.queue && html`<b>${item.queue}</b>`} ${item.cause}
+      <a class="remedy" href=${page(item)}>${item.remedy}</a>
+    </div>
+    ${item.more > 0 && html`<a href=${list(item)}>${item.more.toLocaleString()} more</a>`}
+  </li>`;
+}
+
+function Attention({ data, error }) {
+  if (!data?.items.length && !data?.sampledAt) return html`<${Pending} error=${error} />`;
+  if (!data.items.length) return html`<p class="card good">Nothing needs attention.</p>`;
+  return html`<ul class="card attention" aria-label="Needs attention">${data.items.map((item) => html`<${Problem} item=${item} />`)}</ul>`;
 }
 
 /** A token that is bound to a tenant may read only that tenant's series. */
@@ -104,16 +101,32 @@ function Members() {
   );
 }
 
-export function Overview() {
-  const { data: health, error } = usePolling(() => get("/health", HEALTH_TIMEOUT_MS));
-  if (error) return html`<${Header} title="Overview" /><${Pending} error=${error} />`;
-  const stats = health && {
-    Status: html`<span class=${health.status === "healthy" ? "good" : "bad"}>${health.status}</span>`,
+const useHealth = () => usePolling(() => get("/health", HEALTH_TIMEOUT_MS));
+
+function Health({ health }) {
+  const stats = {
+    Status: html`<span class=${STATUS_TONES[health.status] ?? "bad"}>${health.status}</span>`,
     Database: health.database,
     Role: health.role ?? "standalone",
     "Spooled messages": health.buffered ?? 0,
     Version: health.version,
   };
-  return html`<${Header} title="Overview" />${stats && html`<${Stats} values=${stats} />`}
-    ${health?.reason && html`<p class="card" role="status">${health.reason}</p>`}<${Charts} /><${Members} />`;
+  return html`<${Stats} values=${stats} />${health.reason && html`<p class="card" role="status">${health.reason}</p>`}`;
+}
+
+export function Brokers() {
+  const { data, error } = useHealth();
+  return html`<${Header} title="Brokers" />${data ? html`<${Health} health=${data} />` : html`<${Pending} error=${error} />`}<${Members} />`;
+}
+
+export function Overview() {
+  const { data: health, error } = useHealth();
+  const attention = usePolling(() => get("activity/attention"));
+  if (error) return html`<${Header} title="Overview" /><${Pending} error=${error} />`;
+  const status =
+    health && html`<a class="badge ${STATUS_TONES[health.status] ?? "critical"}" href=${brokersPage()}>Broker ${health.status}</a>`;
+  return html`<${Header} title="Overview">${status}<//>
+    <h2>Needs attention</h2><${Attention} ...${attention} />
+    ${attention.data && html`<h2>Busiest queues</h2><${BusiestQueues} />`}
+    <h2>This broker</h2><${Charts} />${health && html`<${Health} health=${health} />`}<${Members} />`;
 }

@@ -1,9 +1,11 @@
 // The listings and pages of durable and ephemeral queues.
 
 import { html } from "./vendor/preact.js";
+import { History, QueueList, activityStats, loadActivity } from "./activity.js";
 import { call, get, parseJson, url, usePolling, withQuery } from "./api.js";
 import { Action, Header, Links, Listing, Payload, Pending, Stats, time, useSearch } from "./components.js";
-import { DeadLetters, Groups, Messages, Timers } from "./data.js";
+import { DeadLetters, Messages, Timers } from "./data.js";
+import { Groups } from "./groups.js";
 
 const countColumns = (field) => ({
   Pending: (row) => row[field].pending,
@@ -28,8 +30,6 @@ const undeclared = ({ policy, ttlSeconds, ...rest }) => ({
 const CLASSES = {
   durable: {
     title: "Durable queues",
-    listPath: "resources/queues",
-    columns: { Partitions: "partitions", ...countColumns("messages") },
     async load(queue) {
       const { options, totals, retainedBytes } = await get(url`resources/queues/${queue}?limit=1`);
       return {
@@ -51,6 +51,7 @@ const CLASSES = {
       }),
     remove: (queue) => call("DELETE", url`resources/queues/${queue}`),
     tabs: {
+      History,
       Partitions: ({ queue }) => html`<${Listing} field="partitions"
         load=${(page) => get(withQuery(url`resources/queues/${queue}`, page))}
         columns=${{ Partition: "name", "Last push": (row) => time(row.newestMessage), ...countColumns("stats") }}
@@ -63,14 +64,6 @@ const CLASSES = {
   },
   ephemeral: {
     title: "Ephemeral queues",
-    listPath: "ephemeral/queues",
-    columns: {
-      Tier: "tier",
-      Depth: "depth",
-      Bytes: "bytes",
-      Groups: "groups",
-      Dropped: ({ drops }) => drops.bounds + drops.ttl + drops.retry,
-    },
     async load(queue) {
       const [row] = (await get(url`ephemeral/queues?limit=1&prefix=${queue}`)).queues;
       if (row?.queue !== queue) throw new Error("The queue does not exist, or was removed while idle.");
@@ -92,6 +85,7 @@ const CLASSES = {
     configure: (queue, options) => call("POST", "ephemeral/configure", { queue, options }),
     remove: (queue) => call("DELETE", url`ephemeral/queue/${queue}`),
     tabs: {
+      History,
       Partitions: ({ queue }) =>
         arrayListing(queue, "partitions", {
           columns: { Partition: "partition", Pending: "pending", Bytes: "bytes" },
@@ -120,19 +114,15 @@ const Push = ({
 <//>`;
 
 export function Queues({ section }) {
-  const { title, listPath, columns } = CLASSES[section];
-  const [prefix, search] = useSearch("Name starts with");
-  const link = (name) => html`<a href=${url`#/${section}/${name}`}>${name}</a>`;
-  return html`<${Header} title=${title}>${search}<${Push} section=${section} /><//>
-    <${Listing} key=${prefix} field="queues"
-      load=${(page) => get(withQuery(listPath, { prefix, ...page }))}
-      columns=${{ Queue: (row) => link(row.name ?? row.queue), ...columns }}
-      empty=${prefix ? "No matching queues." : "No queues yet. Push a message to create one."} />`;
+  const [text, search] = useSearch("Search by name");
+  return html`<${Header} title=${CLASSES[section].title}>${search}<${Push} section=${section} /><//>
+    <${QueueList} key=${text} section=${section} search=${text} />`;
 }
 
-export function Queue({ section, name, tab = "Partitions" }) {
+export function Queue({ section, name, tab = "History" }) {
   const { load, configure, remove, tabs } = CLASSES[section];
   const { data, error } = usePolling(() => load(name));
+  const activity = usePolling(() => loadActivity(section, name));
   if (!data) return html`<${Header} title=${name} /><${Pending} error=${error} />`;
   // `ttlMs` has the same value, and a request may name only one of the two.
   const options = pick(data.options, (option) => option !== "ttlSeconds");
@@ -148,7 +138,7 @@ export function Queue({ section, name, tab = "Partitions" }) {
         <p>The queue <b>${name}</b> will be deleted with all its messages and groups.</p>
       <//>
     <//>
-    <${Stats} values=${data.stats} />
+    <${Stats} values=${{ ...data.stats, ...activityStats(activity.data) }} />
     <${Links} label="Queue" links=${Object.fromEntries(links)} current=${tab} />
-    <${Object.hasOwn(tabs, tab) ? tabs[tab] : tabs.Partitions} queue=${name} />`;
+    <${Object.hasOwn(tabs, tab) ? tabs[tab] : History} queue=${name} activity=${activity} />`;
 }

@@ -4,18 +4,21 @@ Usage: dashboard.py URL QUEEN_BINARY SCREENSHOT_DIR
 """
 
 import json
+import re
 import shutil
 import subprocess
 import sys
+from functools import partial
 from urllib.parse import quote
 from urllib.request import Request, urlopen
 
+from dashboard_scenario import CLIENTS, WORKER_ERROR, scenario
 from playwright.sync_api import expect, sync_playwright
 
 URL, QUEEN, SCREENSHOT_DIR = sys.argv[1:]
 MARKUP = "<img src=x onerror=alert(1)>"
 TIMEOUT_MS = 60_000
-TENANT, OTHER_TENANT = (f"6f0c1c1e-8d2b-4a57-9c3e-2f4b7a1d5e9{n}" for n in range(2))
+TENANT, OTHER_TENANT, SCENARIO_TENANT = (f"6f0c1c1e-8d2b-4a57-9c3e-2f4b7a1d5e9{n}" for n in range(3))
 
 
 def queen(*arguments):
@@ -30,7 +33,7 @@ def api(path, body=None, method=None, tenant=TENANT):
     headers = {"authorization": f"Bearer {TOKEN}", "x-queen-tenant": tenant}
     request = Request(f"{URL}/api/v1/{path}", data, headers, method=method)
     with urlopen(request) as response:
-        return json.load(response)
+        return json.loads(response.read() or "null")
 
 
 def see(text):
@@ -50,6 +53,19 @@ def act(label, **fields):
         page.locator(f"dialog [name={name}]").fill(value)
     page.locator("dialog [type=submit]").click()
     expect(page.locator("dialog")).to_have_count(0)
+
+
+def sort_by(heading, first_queue):
+    page.get_by_role("button", name=heading, exact=True).click()
+    expect(page.locator("tbody a").first).to_have_text(first_queue)
+
+
+def see_value(name, pattern):
+    expect(page.locator(f"dt:text-is('{name}') + dd")).to_have_text(re.compile(pattern))
+
+
+def problem(label):
+    return page.get_by_label("Needs attention").get_by_role("listitem").filter(has=page.get_by_text(label, exact=True)).first
 
 
 def dead_letter(queue, count):
@@ -83,6 +99,7 @@ def check_queue_lifecycle():
         visit(section, "No queues yet")
         act("Push message", queue=MARKUP)
         page.get_by_role("link", name=MARKUP).click()
+        page.get_by_role("link", name="Partitions").click()
         see("Default")
         act("Configure")
         act("Configure", options=json.dumps({option: 1}))
@@ -168,16 +185,70 @@ def check_keys_and_timers():
     see("No pending timers")
 
 
+def check_problems_are_on_the_first_screen():
+    visit("", "Needs attention")
+    queues = {"Stuck group": "orders", "Full queue": "telemetry", "Dead letters": "payments", "No consumers": "exports."}
+    for label, queue in queues.items():
+        expect(problem(label)).to_contain_text(queue)
+    for label in queues:
+        expect(problem(label)).to_be_in_viewport(ratio=1)
+    expect(page.get_by_role("listitem").first).to_contain_text("billing")
+    expect(problem("Dead letters")).to_contain_text("140")
+    expect(page.locator("tbody").first).to_contain_text("pricing")
+    page.screenshot(path=f"{SCREENSHOT_DIR}/overview-problems.png")
+
+
+def check_queue_activity():
+    problem("Full queue").get_by_role("link").click()
+    see_value("Fill", "100%")
+    see_value("Rejected", "^[1-9]")
+    visit("ephemeral", f"Inboxes ({CLIENTS})")
+    expect(page.locator("tbody tr")).to_have_count(3)
+    sort_by("Fill", "telemetry")
+    sort_by("Consumers", "pricing")
+    visit("ephemeral/pricing", "Messages/s")
+    see_value("In/s", "^[1-9]")
+    visit("durable", "of 63")
+    sort_by("Dead letters", "payments")
+    sort_by("Lag", "orders")
+
+
+def check_stuck_group():
+    visit("", "Needs attention")
+    problem("Stuck group").get_by_role("link").click()
+    see("Blocking message")
+    see_value("Last error", WORKER_ERROR)
+    see_value("Attempts", "^[1-9]")
+    see_value("Payload", '{"id":0}')
+    page.screenshot(path=f"{SCREENSHOT_DIR}/group.png")
+    act("Skip message")
+    see_value("Payload", '{"id":1}')
+
+
+def check_scenario():
+    api(f"system/grants/{SCENARIO_TENANT}", {"enabled": True}, "PUT")
+    with scenario(partial(api, tenant=SCENARIO_TENANT)):
+        act("Set token or tenant", tenant=SCENARIO_TENANT)
+        check_problems_are_on_the_first_screen()
+        check_queue_activity()
+        check_stuck_group()
+    act("Delete")
+    see("mailer")
+    expect(page.locator("main")).not_to_contain_text("billing")
+    act("Set token or tenant", tenant=TENANT)
+
+
 def check_many_queues():
     for first in range(0, 100_000, 50):
-        pushes = [{"queue": f"inbox.{n:05}", "messages": [{"payload": n}]} for n in range(first, first + 50)]
+        pushes = [{"queue": f"device.{n:05}", "messages": [{"payload": n}]} for n in range(first, first + 50)]
         api("ephemeral/exchange", {"pushes": pushes})
-    visit("ephemeral", "inbox.00000")
+    visit("ephemeral", "of 100,0")
+    sort_by("Queue", "device.00000")
     page.get_by_role("button", name="Next").click()
-    expect(page.locator("main")).not_to_contain_text("inbox.00000")
-    page.keyboard.type("/inbox.99999")
+    expect(page.locator("main")).not_to_contain_text("device.00000")
+    page.keyboard.type("/CE.99999")
     expect(page.locator("tbody tr")).to_have_count(1)
-    visit("ephemeral/inbox.99999", "Default")
+    visit("ephemeral/device.99999/Partitions", "Default")
 
 
 def check_overview():
@@ -185,6 +256,11 @@ def check_overview():
     visit("", "core 0")
     see("this broker")
     expect(page.locator("canvas")).to_have_count(6)
+    api("system/maintenance/pop", {"enabled": True})
+    see("Broker paused")
+    expect(problem("Paused")).to_be_in_viewport()
+    expect(page.locator("main")).not_to_contain_text("healthy")
+    api("system/maintenance/pop", {"enabled": False})
     held = []
     page.route("**/health", lambda route: held.append(route))
     see("not responding")
@@ -207,6 +283,7 @@ with sync_playwright() as playwright:
         check_durable_data()
         check_paging()
         check_keys_and_timers()
+        check_scenario()
         check_many_queues()
         check_overview()
     except Exception:

@@ -8,5 +8,6 @@ source tests/support/playwright.sh
 export QUEEN_TENANCY_HEADER=on JWT_ENABLED=true JWT_SECRET=a-secret-for-the-dashboard-test-only
 # One tenant may use half of this, and the test creates 100,000 queues.
 export QUEEN_EPHEMERAL_MAX_BYTES=$((512 << 20))
+export QUEEN_STALL_MS=2000
 source tests/support/broker.sh
-"$venv/bin/python" tests/clients/dashboard.py "$url" target/debug/queen target/dashboard
+"$venv/bin/python" -B tests/clients/dashboard.py "$url" target/debug/queen target/dashboard

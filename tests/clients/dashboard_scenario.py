@@ -1,0 +1,102 @@
+"""A broker with several problems at once, for the dashboard's test and its screenshot.
+
+- 63 durable queues have a backlog, and most of them have no consumer.
+- The worker of the group `billing` on `orders` never acknowledges a message.
+- `payments` has 140 dead letters.
+- The ephemeral queue `telemetry` is full and rejects pushes.
+- 60 clients call the service `pricing`, each with its own inbox.
+
+The broker needs a short QUEEN_STALL_MS, or the problems take minutes to appear.
+"""
+
+import random
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from threading import Event
+from urllib.error import HTTPError
+
+CLIENTS = 60
+SERVICE_WORKERS = 3
+DEAD_LETTERS = 140
+STUCK_MESSAGES = 8130
+TELEMETRY_LIMIT = 1000
+WORKER_ERROR = "tax service timed out"
+POLL_MS = 1000
+
+
+def push(api, queue, count):
+    api("push", {"items": [{"queue": queue, "payload": {"id": n}} for n in range(count)]})
+
+
+def pop(api, queue, group, batch, options=""):
+    response = api(f"pop/queue/{queue}?consumerGroup={group}&subscriptionMode=all&batch={batch}{options}")
+    return response["messages"] if response else []
+
+
+def ack(api, group, messages, **result):
+    acks = [{key: message[key] for key in ["transactionId", "partitionId", "leaseId"]} | result for message in messages]
+    api("ack/batch", {"consumerGroup": group, "acknowledgments": acks})
+
+
+def create_queues(api):
+    push(api, "orders", STUCK_MESSAGES)
+    ack(api, "billing", pop(api, "orders", "billing", 1), status="failed", error=WORKER_ERROR)
+    push(api, "payments", DEAD_LETTERS)
+    ack(api, "ledger", pop(api, "payments", "ledger", DEAD_LETTERS), status="dlq", error="card declined")
+    for n in range(1, 61):
+        push(api, f"exports.{n:02}", 5 * n)
+    api("ephemeral/configure", {"queue": "telemetry", "options": {"maxLength": TELEMETRY_LIMIT}})
+    api("ephemeral/push", {"queue": "telemetry", "messages": [{"payload": n} for n in range(TELEMETRY_LIMIT)]})
+
+
+def pop_without_ack(api):
+    pop(api, "orders", "billing", 1, f"&leaseSeconds=2&wait=true&timeout={POLL_MS}")
+
+
+def send_emails(api):
+    push(api, "emails", random.randint(20, 40))
+    ack(api, "mailer", pop(api, "emails", "mailer", 100), status="completed")
+
+
+def push_to_full_queue(api):
+    try:
+        api("ephemeral/push", {"queue": "telemetry", "messages": [{"payload": 0}] * random.randint(5, 10)})
+    except HTTPError as error:
+        if error.code != 429:
+            raise
+
+
+def serve(api):
+    requests = api(f"ephemeral/pop?queue=pricing&batch=20&autoAck=true&wait=true&timeout={POLL_MS}")["messages"]
+    replies = [{"queue": request["payload"]["replyTo"], "messages": [{"payload": 42}]} for request in requests]
+    if replies:
+        api("ephemeral/exchange", {"pushes": replies})
+
+
+def call(api, inbox):
+    request = {"queue": "pricing", "messages": [{"payload": {"replyTo": inbox}}]}
+    reply = {"queue": inbox, "wait": True, "autoAck": True, "timeout": POLL_MS}
+    api("ephemeral/exchange", {"pushes": [request], "pop": reply})
+
+
+@contextmanager
+def scenario(api):
+    """Runs the clients until the block ends. `api(path, body)` returns the JSON of a response, or None."""
+    stopped = Event()
+
+    def repeat(pause_s, step, *arguments):
+        while not stopped.wait(random.uniform(0, 2 * pause_s)):
+            step(api, *arguments)
+
+    create_queues(api)
+    clients = [(0, pop_without_ack), (0.25, send_emails), (0.25, push_to_full_queue)]
+    clients += [(0, serve)] * SERVICE_WORKERS
+    clients += [(1, call, f"_inbox.{n}") for n in range(CLIENTS)]
+    with ThreadPoolExecutor(len(clients)) as pool:
+        futures = [pool.submit(repeat, *client) for client in clients]
+        try:
+            yield
+        finally:
+            stopped.set()
+    for future in futures:
+        future.result()

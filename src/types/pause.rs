@@ -27,6 +27,18 @@ impl PauseTarget {
         PauseTarget::TimerFiring,
     ];
 
+    /// The switch's name in `/health` and in metrics.
+    pub fn switch_name(self) -> &'static str {
+        match self {
+            PauseTarget::Ephemeral => "ephemeral",
+            PauseTarget::Push => "pushes",
+            PauseTarget::Pop => "pops",
+            PauseTarget::Kv => "kv",
+            PauseTarget::TimerScheduling => "timer-scheduling",
+            PauseTarget::TimerFiring => "timer-firing",
+        }
+    }
+
     /// The switch's key in the database.
     pub fn name(self) -> &'static str {
         match self {

@@ -21,12 +21,13 @@ use queen_types::PauseTarget;
 
 #[derive(Serialize, JsonSchema)]
 struct Health<'a> {
+    /// `healthy`, `paused`, `degraded` or `stopping`.
     status: &'static str,
     database: &'static str,
     /// Absent without a database.
     #[serde(skip_serializing_if = "Option::is_none")]
     role: Option<&'static str>,
-    /// Why durable requests cannot be committed. With authentication, the details are only logged.
+    /// Why the broker is not healthy. With authentication, the details of a fault are only logged.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'a str>,
     engine: &'static str,
@@ -34,6 +35,9 @@ struct Health<'a> {
     /// Messages in the spool, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     buffered: Option<u64>,
+    /// The pause switches that are set, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    paused: Option<Vec<&'static str>>,
 }
 
 /// Logs the reasons that `/health` hides. Anyone can call that route, so the rate is limited.
@@ -70,8 +74,12 @@ pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
     state.reason = state
         .reason
         .or_else(|| broker.status.engines.iter().find_map(|engine| engine.clock.disagreement()));
-    let (http_status, status) = health_status(broker.is_stopping, state.is_degraded());
-    let mut reason = state.reason.as_deref();
+    let paused = Vec::from_iter(broker.paused().into_iter().map(PauseTarget::switch_name));
+    let is_paused = !paused.is_empty();
+    let (http_status, status) = health_status(broker.is_stopping, state.is_degraded(), is_paused);
+    let pause_reason = (is_paused && !state.is_degraded())
+        .then(|| format!("paused by an operator: {}; see `queen resume`", paused.join(", ")));
+    let mut reason = pause_reason.as_deref().or(state.reason.as_deref());
     // The route needs no token, and error texts contain addresses and paths.
     if broker.has_authentication && state.is_degraded() {
         broker.monitor.health_log.record(reason.unwrap_or_default());
@@ -93,17 +101,19 @@ pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
         engine: "queen",
         version: env!("CARGO_PKG_VERSION"),
         buffered: Some(broker.status.spooled().0).filter(|&count| count > 0),
+        paused: is_paused.then_some(paused),
     };
     JsonResponse::new(http_status, &health)
 }
 
 /// A degraded broker still serves ephemeral queues and spools pushes, so it returns 200 to stay in
-/// the load balancer's rotation.
-fn health_status(stopping: bool, degraded: bool) -> (u16, &'static str) {
-    match (stopping, degraded) {
-        (true, _) => (503, "stopping"),
-        (false, true) => (200, "degraded"),
-        (false, false) => (200, "healthy"),
+/// the load balancer's rotation. So does a paused one, because a pause applies to all brokers.
+fn health_status(stopping: bool, degraded: bool, paused: bool) -> (u16, &'static str) {
+    match (stopping, degraded, paused) {
+        (true, _, _) => (503, "stopping"),
+        (false, true, _) => (200, "degraded"),
+        (false, false, true) => (200, "paused"),
+        (false, false, false) => (200, "healthy"),
     }
 }
 
@@ -304,9 +314,10 @@ mod tests {
 
     #[test]
     fn health_is_503_only_while_stopping() {
-        assert_eq!(health_status(false, false), (200, "healthy"));
-        assert_eq!(health_status(false, true), (200, "degraded"));
-        assert_eq!(health_status(true, false), (503, "stopping"));
+        assert_eq!(health_status(false, false, false), (200, "healthy"));
+        assert_eq!(health_status(false, false, true), (200, "paused"));
+        assert_eq!(health_status(false, true, true), (200, "degraded"));
+        assert_eq!(health_status(true, false, true), (503, "stopping"));
     }
 
     #[test]

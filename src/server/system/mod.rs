@@ -18,7 +18,7 @@ use queen_cluster::{Cluster, LeaderClient, OwnerClient};
 use queen_durable::query::QueryHandle;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_metrics::MetricsRegistry;
-use queen_types::BufferBudgets;
+use queen_types::{BufferBudgets, PauseTarget};
 
 /// The `Doc::bounds` of a route that reports a few values.
 const FIXED_REPORT: &str = "Reads a fixed number of values from memory.";
@@ -42,6 +42,22 @@ pub(crate) struct BrokerView<'a> {
     pub(crate) is_stopping: bool,
     pub(crate) has_tenancy: bool,
     pub(crate) has_authentication: bool,
+}
+
+impl BrokerView<'_> {
+    /// The pause switches that are set.
+    pub(crate) fn paused(&self) -> Vec<PauseTarget> {
+        let durable = self.status.durable.pauses();
+        let is_paused = |target: &PauseTarget| match target {
+            PauseTarget::Ephemeral => self.registry.paused(),
+            PauseTarget::Push => durable.pushes,
+            PauseTarget::Pop => durable.pops,
+            PauseTarget::Kv => durable.kv,
+            PauseTarget::TimerScheduling => durable.timer_scheduling,
+            PauseTarget::TimerFiring => durable.timer_firing,
+        };
+        PauseTarget::ALL.into_iter().filter(is_paused).collect()
+    }
 }
 
 /// A 200 response.

@@ -61,7 +61,7 @@ pub(crate) fn wait_until_connected(broker: &Broker) {
     let mut last = Value::Null;
     let condition = || {
         last = health(broker);
-        last["status"] == "healthy" && last["database"] == "connected"
+        crate::durable::fixture::has_no_fault(&last) && last["database"] == "connected"
     };
     if !poll_until(WAIT_TIMEOUT, condition) {
         panic!("not connected: {last}");

@@ -15,12 +15,17 @@ pub(crate) fn durable_broker(database: &Database) -> BrokerBuilder {
     BrokerBuilder::any().set("QUEEN_DURABLE", "on").set("DATABASE_URL", database.url())
 }
 
+/// Whether a `/health` response is `healthy` or `paused`.
+pub(crate) fn has_no_fault(health: &Value) -> bool {
+    health["status"] == "healthy" || health["status"] == "paused"
+}
+
 /// Waits until the broker is healthy and connected to PostgreSQL.
 #[track_caller]
 pub(crate) fn wait_until_connected(broker: &Broker) {
     eventually_within(WAIT_TIMEOUT, "the broker connects", || {
         let health = broker.plain_client().get("/health").json();
-        health["status"] == "healthy" && health["database"] == "connected"
+        has_no_fault(&health) && health["database"] == "connected"
     });
 }
 
@@ -37,7 +42,7 @@ pub(crate) fn wait_until_disconnected(broker: &Broker) {
 pub(crate) fn wait_until_drained(broker: &Broker) {
     eventually_within(WAIT_TIMEOUT, "the spool drains", || {
         let health = broker.plain_client().get("/health").json();
-        health["status"] == "healthy" && health.get("buffered").is_none()
+        has_no_fault(&health) && health.get("buffered").is_none()
     });
 }
 

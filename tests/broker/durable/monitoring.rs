@@ -269,3 +269,30 @@ fn series_and_queue_names_are_private_to_the_tenant() {
     assert!(public.contains("queen_queue_lag{class=\"durable\",queue=\"*\"} 2\n"));
     assert!(!public.contains("\"q\"") && !public.contains(&tenants[0]));
 }
+
+#[test]
+fn health_and_metrics_name_each_pause_switch() {
+    let fixture = Fixture::start();
+    let client = &mut fixture.broker.plain_client();
+    for (switch, path, field, pausing) in [
+        ("ephemeral", "system/ephemeral", "enabled", false),
+        ("pushes", "system/maintenance", "enabled", true),
+        ("pops", "system/maintenance/pop", "enabled", true),
+        ("kv", "system/kv-timers", "kvEnabled", false),
+        ("timer-scheduling", "system/kv-timers", "timersScheduleEnabled", false),
+        ("timer-firing", "system/kv-timers", "timersFireEnabled", false),
+    ] {
+        post(client, path, json!({field: pausing}));
+        let health = client.get("/health").expect(200);
+        assert_eq!(health["status"], "paused");
+        assert_eq!(health["paused"], json!([switch]));
+        assert!(health["reason"].as_str().unwrap().contains(switch));
+        client.get("/readyz").expect(200);
+        let sample = format!("queen_paused{{switch=\"{switch}\"}} 1\n");
+        assert!(fixture.broker.metrics().contains(&sample));
+        post(client, path, json!({field: !pausing}));
+    }
+    let health = client.get("/status").expect(200);
+    assert_eq!(health["status"], "healthy");
+    assert_eq!(health.get("paused"), None);
+}

@@ -16,7 +16,7 @@ use queen_metrics::{
     Value, lock,
 };
 use queen_types::limits::QUEUE_SERIES_MAX;
-use queen_types::{BufferBudgets, RequestTag, TenantId};
+use queen_types::{BufferBudgets, PauseTarget, RequestTag, TenantId};
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
@@ -55,6 +55,7 @@ fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
     durable(&mut out, broker.status);
     out.gauge("queen_departed_spooled", "Messages in the spools of former members")
         .value(broker.cluster.departed().iter().map(|former| former.buffered).sum::<u64>());
+    pauses(&mut out, &broker.paused());
     engines(&mut out, broker.status);
     clocks(&mut out, broker.status);
     backlog(&mut out, &broker.monitor.backlog.load(), naming);
@@ -94,6 +95,13 @@ fn requests(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals) {
         if durations.count() > 0 {
             family.series(&[("method", &method), ("route", &route)], durations);
         }
+    }
+}
+
+fn pauses(out: &mut Exposition, paused: &[PauseTarget]) {
+    let family = out.gauge("queen_paused", "Whether a pause switch is set");
+    for target in PauseTarget::ALL {
+        family.series(&[("switch", &target.switch_name())], u64::from(paused.contains(&target)));
     }
 }
 

@@ -70,6 +70,7 @@ pub(crate) static ROUTES: &[Route] = &[
     route(GET, "/api/v1/timers/{queue}", Read, Query(timers::browse::list)).envelope(ErrorEnvelope::Timers).doc(&timers::browse::LIST),
     route(GET, "/api/v1/timers/{queue}/{*timerKey}", Read, Query(timers::browse::peek)).envelope(ErrorEnvelope::Timers).doc(&timers::browse::PEEK),
     route(DELETE, "/api/v1/timers/{queue}/{*timerKey}", ReadWrite, Durable(timers::schedule::cancel)).envelope(ErrorEnvelope::Timers).doc(&timers::schedule::CANCEL),
+    route(GET, "/api/v1/resources/timers", Read, Query(timers::queues::list)).doc(&timers::queues::DOC),
 
     // Streams
     route(POST, "/streams/v1/cycle", ReadWrite, Durable(streams::cycle::cycle)).envelope(ErrorEnvelope::Stream).large_body().doc(&streams::cycle::DOC),

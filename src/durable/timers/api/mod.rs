@@ -2,6 +2,7 @@
 //! shared validation.
 
 pub mod browse;
+pub mod queues;
 pub mod schedule;
 pub(crate) mod schema;
 

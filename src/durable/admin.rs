@@ -77,6 +77,8 @@ pub enum Scope {
     DeadLetters,
     /// A queue, with its partitions, groups and cursors.
     Queue(Arc<str>),
+    /// The partitions and cursors of a queue. The queue itself remains.
+    Messages(Arc<str>),
     /// A group's registration and cursors, in one queue or in all of them.
     Group {
         name: Arc<str>,

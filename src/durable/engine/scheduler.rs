@@ -626,7 +626,9 @@ impl Scheduler {
         let named = |name| QueueName { tenant, name };
         match scope {
             Scope::None | Scope::DeadLetters => {}
-            Scope::Queue(name) => cache.invalidate_queue(named(name), QueueChange::All),
+            Scope::Queue(name) | Scope::Messages(name) => {
+                cache.invalidate_queue(named(name), QueueChange::All)
+            }
             Scope::Cursors { queue, group, partition } => {
                 // A seek stores expiry checks.
                 cache.note_due(DueKind::ExpiredMessages, 0);

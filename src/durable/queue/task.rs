@@ -147,6 +147,7 @@ impl Locks {
         let queue_holder = match scope {
             Scope::None | Scope::DeadLetters => return None,
             Scope::Queue(queue)
+            | Scope::Messages(queue)
             | Scope::Cursors { queue, .. }
             | Scope::Group { queue: Some(queue), .. } => locks.queues.get(queue),
             Scope::StreamQuery { name, source } => {
@@ -163,6 +164,7 @@ impl Locks {
         match scope {
             Scope::None | Scope::DeadLetters => {}
             Scope::Queue(queue)
+            | Scope::Messages(queue)
             | Scope::Cursors { queue, .. }
             | Scope::StreamQuery { source: queue, .. }
             | Scope::Group { queue: Some(queue), .. } => {

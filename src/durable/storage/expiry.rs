@@ -80,7 +80,7 @@ impl ExpiredOffsets {
         let decode = |mut bytes: &[u8]| {
             Box::new(ExpiredOffsets {
                 before,
-                // Corrupt bytes can only make a message expire a second time.
+                // A purge stores no bytes. Corrupt ones can only make a message expire twice.
                 consumed_before: bytes.try_get_i64_le().unwrap_or(0),
                 holes: RoaringTreemap::deserialize_from(&mut bytes).unwrap_or_default(),
                 deferred: std::iter::from_fn(|| {

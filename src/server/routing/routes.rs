@@ -104,6 +104,7 @@ pub(crate) static ROUTES: &[Route] = &[
     // Durable queues
     route(POST, "/api/v1/configure", ReadWrite, Durable(queue::configure::configure)).doc(&queue::configure::DOC),
     route(DELETE, "/api/v1/resources/queues/{queue}", Admin, Durable(queue::delete::delete_queue)).doc(&queue::delete::DOC),
+    route(POST, "/api/v1/resources/queues/{queue}/purge", Admin, Durable(queue::purge::purge_queue)).doc(&queue::purge::DOC),
 
     // Statistics
     route(GET, "/api/v1/resources/queues", Read, Query(stats::queues::list)).doc(&stats::queues::LIST),

@@ -16,6 +16,7 @@ mod monitoring;
 mod outage;
 mod paused;
 mod pops;
+mod purge;
 mod python_sdk;
 mod reads;
 mod replication;

@@ -8,6 +8,7 @@ pub mod delete;
 pub mod extend;
 mod options;
 pub mod pop;
+pub mod purge;
 pub mod push;
 mod schema;
 #[cfg(test)]

@@ -1,0 +1,35 @@
+-- Marks every message of queue $2 of tenant $1 as expired, without applying `onExpired`, and moves all
+-- groups to the end as a seek does. The mark also covers groups that are created or rewound later.
+-- Returns the number of messages that some group had not consumed, or no row if there is no queue.
+WITH owner AS (
+  SELECT id FROM queen.durable_queue WHERE tenant = $1 AND name = $2
+), groups AS MATERIALIZED (
+  SELECT id FROM queen.durable_group WHERE tenant = $1 AND queue = $2
+), target AS MATERIALIZED (
+  SELECT part.id, newest.next_offset, queen.count_live(part.positions, part.holes, greatest(part.expired_before, (
+    SELECT base_offset FROM queen.durable_segment WHERE partition_id = part.id ORDER BY base_offset LIMIT 1
+  ), (
+    SELECT min(coalesce((
+      SELECT committed FROM queen.durable_cursor WHERE group_id = groups.id AND partition_id = part.id
+    ), 0)) FROM groups
+  )), newest.next_offset) AS backlog
+  FROM queen.durable_partition AS part
+  CROSS JOIN LATERAL (
+    SELECT base_offset + count AS next_offset FROM queen.durable_segment
+    WHERE partition_id = part.id ORDER BY base_offset DESC LIMIT 1
+  ) AS newest
+  WHERE part.queue_id = (TABLE owner)
+), marked AS (
+  -- An empty `expired` decodes as ExpiredOffsets without holes or deferred messages.
+  UPDATE queen.durable_partition AS part
+  SET expired_before = target.next_offset, expired = '', positions = NULL, holes = NULL
+  FROM target WHERE part.id = target.id AND part.queue_id = (TABLE owner)
+), moved AS (
+  INSERT INTO queen.durable_cursor AS stored (group_id, partition_id, committed, batch_end)
+  SELECT groups.id, target.id, target.next_offset, target.next_offset FROM groups CROSS JOIN target
+  ON CONFLICT (group_id, partition_id) DO UPDATE
+  SET committed = excluded.committed, batch_end = excluded.batch_end,
+      lease_id = NULL, lease_until_us = 0, held_until_us = 0, retries = 0, attempts = 0, isolated_end = 0
+  WHERE stored.committed < excluded.committed
+)
+SELECT (SELECT coalesce(sum(backlog), 0) FROM target)::bigint AS purged FROM owner

@@ -14,9 +14,9 @@ pub struct QueueTraffic {
     pub rejected: u64,
     /// Messages lost to a size limit, a TTL or the retry limit.
     pub dropped: u64,
-    /// Requests whose wait for a worker was measured.
+    /// Deliveries whose wait for a consumer was measured.
     pub waits: u64,
-    /// The sum of those waits.
+    /// The sum of those waits. It wraps around.
     pub wait_us: u64,
     /// Consumers that are subscribed, waiting or working on messages now. Not a running total.
     pub consumers: u64,
@@ -29,7 +29,7 @@ impl AddAssign for QueueTraffic {
         self.rejected += other.rejected;
         self.dropped += other.dropped;
         self.waits += other.waits;
-        self.wait_us += other.wait_us;
+        self.wait_us = self.wait_us.wrapping_add(other.wait_us);
         self.consumers += other.consumers;
     }
 }

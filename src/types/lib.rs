@@ -48,7 +48,7 @@ pub use policy::{Policies, PolicyClass, PolicyDefinition, QueueClass, QueuePolic
 pub use rate::{Bucket, RateLimit};
 pub use reply_address::ReplyAddress;
 pub use reply_sink::ReplySink;
-pub use request_id::{Origin, PeerSlot, RequestId, RequestTag};
+pub use request_id::{ConnectionKey, Origin, PeerSlot, RequestId, RequestTag};
 pub use shutdown::ShutdownToken;
 pub use spelling::closest_name;
 pub use spool_backlog::SpoolBacklog;

@@ -66,6 +66,8 @@ impl RequestId {
     const PART: u32 = u32::MAX - 1;
     const SUB_REQUEST: u32 = u32::MAX - 2;
     const FIRST_SESSION: u32 = 1 << 31;
+    /// Set in the `generation` of a sub-request if its other bits are the exchange's `connection`.
+    const LOCAL_CLIENT: u64 = 1 << 63;
 
     #[inline]
     pub const fn origin(self) -> Origin {
@@ -110,22 +112,39 @@ impl RequestId {
         matches!(self.origin(), Origin::Peer)
     }
 
-    /// Makes [`Self::peer`] of a sub-request return the broker that forwarded its `exchange`, if
-    /// any.
-    pub const fn with_peer_of(mut self, exchange: RequestId) -> RequestId {
-        if exchange.is_forwarded() {
-            self.generation = exchange.generation;
-        }
+    /// Makes [`Self::peer`] and [`Self::connection_key`] of a sub-request return those of its
+    /// `exchange`.
+    pub const fn with_client_of(mut self, exchange: RequestId) -> RequestId {
+        self.generation = if exchange.is_forwarded() {
+            exchange.generation
+        } else {
+            Self::LOCAL_CLIENT | exchange.connection as u64
+        };
         self
+    }
+
+    /// Identifies the connection, session or peer link on which the request arrived.
+    #[inline]
+    pub const fn connection_key(self) -> ConnectionKey {
+        let slot = match self.connection {
+            Self::SUB_REQUEST if self.generation >= Self::LOCAL_CLIENT => self.generation as u32,
+            Self::SUB_REQUEST | Self::PEER_LINK => !(self.generation as u32),
+            slot => slot,
+        };
+        ConnectionKey(((self.core as u64) << 32) | slot as u64)
     }
 
     /// The broker that the response goes to, if it is another one.
     #[inline]
     pub fn peer(self) -> Option<PeerSlot> {
-        (self.connection >= Self::SUB_REQUEST && self.generation != 0)
+        (self.connection >= Self::SUB_REQUEST && (1..Self::LOCAL_CLIENT).contains(&self.generation))
             .then_some(PeerSlot((self.generation % PeerSlot::COUNT) as u8))
     }
 }
+
+/// Distinguishes the connections that are open at the same time. A later one may have the same key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ConnectionKey(u64);
 
 /// The data that the metrics need when a request's response is ready.
 #[derive(Clone, Copy, Debug)]

@@ -24,6 +24,7 @@ mod reservation;
 mod rules;
 mod shared;
 mod tenant_overhead;
+mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -43,6 +44,7 @@ pub use reservation::QueueReservation;
 pub use rules::OptionRules;
 pub use shared::{Configuration, DropCause, PushRate, QueueRemoved, SharedQueue, SharedTenant};
 pub use tenant_overhead::{OverheadCharge, TenantOverhead};
+pub(crate) use traffic::PollerCount;
 
 use self::admission::AdmissionControl;
 use self::key::{Key, QueueByName, QueueKey};

@@ -9,9 +9,11 @@ use super::budget::Budget;
 use super::groups::{GroupList, Groups, SharedGroup};
 use super::published::PublishedTotal;
 use super::tenant_overhead::TenantOverhead;
+use super::traffic::SharedTraffic;
 use crate::types::{
     DropCounts, EffectiveOptions, Evictable, Grant, GroupId, Policy, QueueOptions, Subscriber, Tier,
 };
+use queen_metrics::QueueTraffic;
 use queen_types::{Bucket, RateLimit};
 use queen_types::{MonoTime, RequestError, TenantId};
 
@@ -161,12 +163,13 @@ pub struct SharedQueue {
     config_version: AtomicU32,
     /// Bitmask of the shards with local state for the queue. They are notified of its removal.
     shards: AtomicU64,
+    traffic: SharedTraffic,
     /// Allocated on first use; a typical reply queue never needs these fields.
     cold: OnceLock<Box<ColdFields>>,
 }
 
 /// Memory budget per queue, including the two `Arc` counters.
-const _: () = assert!(size_of::<SharedQueue>() + 16 <= 160);
+const _: () = assert!(size_of::<SharedQueue>() + 16 <= 192);
 
 /// The rarely used fields of a [`SharedQueue`].
 #[derive(Debug, Default)]
@@ -174,6 +177,8 @@ struct ColdFields {
     dropped_bounds: AtomicU64,
     dropped_ttl: AtomicU64,
     dropped_retry: AtomicU64,
+    rejected: AtomicU64,
+    subscriptions: AtomicU64,
     /// Push time of each shard's oldest message, in microseconds. Tracked only with several shards
     /// and `dropOldest`. A value may be earlier than the true one, but never later.
     oldest: OnceLock<Box<[AtomicU64]>>,
@@ -243,6 +248,7 @@ impl SharedQueue {
             configuration: ArcSwap::new(configuration),
             config_version: AtomicU32::new(0),
             shards: AtomicU64::new(0),
+            traffic: SharedTraffic::default(),
             cold: OnceLock::new(),
         };
         queue.track_oldest(policy, shards);
@@ -464,6 +470,14 @@ impl SharedQueue {
         self.state.fetch_and(!SUBSCRIBED, Ordering::AcqRel);
     }
 
+    pub(crate) fn add_subscription(&self) {
+        self.cold().subscriptions.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn remove_subscription(&self) {
+        self.cold().subscriptions.fetch_sub(1, Ordering::Relaxed);
+    }
+
     /// Counts a subscription that is opening, or has just closed, as a live consumer.
     pub(crate) fn expect_subscriber_until(&self, end: MonoTime) {
         self.cold().subscriber_expected_until_us.fetch_max(end.as_us(), Ordering::Relaxed);
@@ -571,6 +585,39 @@ impl SharedQueue {
             bounds: cold.dropped_bounds.load(Ordering::Relaxed),
             ttl: cold.dropped_ttl.load(Ordering::Relaxed),
             retry: cold.dropped_retry.load(Ordering::Relaxed),
+        }
+    }
+
+    pub(crate) fn add_rejected(&self, messages: u64) {
+        self.cold().rejected.fetch_add(messages, Ordering::Relaxed);
+    }
+
+    pub(crate) fn shared_traffic(&self) -> &SharedTraffic {
+        &self.traffic
+    }
+
+    /// The totals since the queue was created, which lag by about 100 ms, and its live consumers.
+    ///
+    /// Every delivery counts as a wait, because a request may be an ordinary message.
+    pub fn traffic(&self) -> QueueTraffic {
+        self.traffic_at(MonoTime::from_us(MonoTime::origin().elapsed().as_micros() as u64))
+    }
+
+    pub(crate) fn traffic_at(&self, now: MonoTime) -> QueueTraffic {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let cold = self.cold.get();
+        let subscriptions = cold.map_or(0, |cold| load(&cold.subscriptions));
+        let drops = self.drops();
+        let popped = load(&self.traffic.popped);
+        QueueTraffic {
+            pushed: load(&self.traffic.pushed),
+            popped,
+            rejected: cold.map_or(0, |cold| load(&cold.rejected)),
+            dropped: drops.bounds + drops.ttl + drops.retry,
+            waits: popped,
+            wait_us: load(&self.traffic.wait_us),
+            // A parked pop belongs to a subscription or to a poller.
+            consumers: self.waiters().max(subscriptions + self.traffic.pollers(now)),
         }
     }
 

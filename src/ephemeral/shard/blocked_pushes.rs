@@ -193,6 +193,8 @@ impl Shard {
                 Ok(Some(pushed)) => Reply::Pushed(pushed),
                 Err(err) => {
                     self.release_budgets(blocked.tenant, first.needed);
+                    let messages = first.needed.messages;
+                    self.count_rejected(event.now, blocked.tenant, &blocked.name, messages, &err);
                     Reply::Rejected(err)
                 }
                 Ok(None) => {

@@ -75,6 +75,8 @@ impl Shard {
         ready_mask: u64,
         requester: Requester,
     ) -> Option<Reply> {
+        // This shard does not learn the result, but a ready shard almost always has messages.
+        self.record_poller(event.now, selector.queue, requester.request_id, take, true);
         let this_shard = self.settings.shard;
         let mut shards = ready_mask;
         let group = &mut self.queues[selector.queue].groups[selector.group];
@@ -233,7 +235,7 @@ impl Shard {
         let before = Delivered::without_gap(messages).len();
         let youngest = Some(WaiterId::YOUNGEST);
         self.take_round_robin(event, queue, take, youngest, messages);
-        self.statistics.popped += (Delivered::without_gap(messages).len() - before) as u64;
+        self.count_popped(event.now, queue, &Delivered::without_gap(messages)[before..]);
         let local = &self.queues[queue];
         *position = local.groups[*group].shared.advance(messages.len() - entries_before);
         let more = !local.groups[*group].ready.is_empty();

@@ -83,6 +83,7 @@ impl Shard {
             return false;
         }
         self.clear_published_state(key);
+        self.publish_traffic(now, key);
         let queue = self.queues.remove(key);
         let generation = queue.shared.generation();
         for (id, group) in queue.groups.entries() {

@@ -74,7 +74,8 @@ impl Shard {
                     batch.iter().map(|message| (Arc::clone(&message.partition), message.sequence)),
                 );
             }
-            self.statistics.popped += batch.len() as u64;
+            self.count_popped(event.now, queue, &batch);
+            self.record_poller(event.now, queue, waiter.request_id, waiter.take_params(), true);
             let reply = Reply::Popped(self.popped(waiter.selector, waiter.take_params(), batch));
             event.reply(waiter.request_id, reply);
         }

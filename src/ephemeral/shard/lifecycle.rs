@@ -81,12 +81,16 @@ impl Shard {
         Some(key)
     }
 
-    fn find_and_restore(&mut self, now: MonoTime, tenant: TenantId, name: &str) -> Option<QueueId> {
-        let known = self.names.find(tenant, name, |known| match known {
+    #[inline(always)]
+    pub(super) fn find_name(&self, tenant: TenantId, name: &str) -> Option<QueueKey> {
+        self.names.find(tenant, name, |known| match known {
             QueueKey::Active(key) => &self.queues[key].shared,
             QueueKey::Hibernated(key) => &self.hibernated[key].shared,
-        })?;
-        Some(match known {
+        })
+    }
+
+    fn find_and_restore(&mut self, now: MonoTime, tenant: TenantId, name: &str) -> Option<QueueId> {
+        Some(match self.find_name(tenant, name)? {
             QueueKey::Active(key) => key,
             QueueKey::Hibernated(key) => self.restore(now, key),
         })
@@ -190,6 +194,7 @@ impl Shard {
     pub(super) fn free_queue(&mut self, key: QueueId) {
         let queue = self.queues.remove(key);
         assert_eq!(queue.partitions.len(), 0, "freed a queue that has rings");
+        self.discard_traffic(&queue);
         self.overhead.add_storage(&queue.shared, -queue.overhead_bytes());
     }
 

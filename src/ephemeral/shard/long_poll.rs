@@ -71,6 +71,10 @@ impl Shard {
         }
         self.mark_window_dirty(waiter.selector.queue);
         self.deadlines.insert(waiter.deadline, DeadlineKind::Timeout(waiter_id.serial()));
+        if !waiter.is_subscription {
+            let traffic = self.traffic_mut(now, waiter.selector.queue);
+            traffic.pollers.begin_wait(waiter.request_id.connection_key());
+        }
         self.waiters.insert(waiter_id, waiter);
         Ok(())
     }
@@ -101,6 +105,10 @@ impl Shard {
             self.publish_use(now, ring, waiter.selector.group);
         }
         self.mark_window_dirty(waiter.selector.queue);
+        if !waiter.is_subscription {
+            let traffic = self.traffic_mut(now, waiter.selector.queue);
+            traffic.pollers.end_wait(now, waiter.request_id.connection_key());
+        }
         self.arm_hibernation(now, waiter.selector.queue);
         Some(waiter)
     }
@@ -222,6 +230,7 @@ impl Shard {
             event.spend_pop_steps(RESPONSE_STEPS + messages.len() / DELIVERIES_PER_STEP);
         }
         let waiter = self.unpark(event.now, waiter_id).expect("waiter is parked");
+        self.record_poller(event.now, selector.queue, waiter.request_id, take, true);
         let requester = Requester {
             request_id: waiter.request_id,
             waits: waiter.waits && waiter.deadline > event.now,

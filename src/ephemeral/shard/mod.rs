@@ -46,6 +46,7 @@
 //! | Topics | `subscriber_groups`, `members` |
 //! | Whole-queue commands | `admin`, `group_deletion`, `scatter_gather`, `depth`, `sweep` |
 //! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger` |
+//! | Statistics of each queue | `traffic`, `pollers` |
 //! | Test support | `invariants` |
 
 mod admin;
@@ -71,6 +72,7 @@ mod overhead;
 mod partition;
 mod partition_map;
 mod per_group;
+mod pollers;
 mod pop;
 mod push;
 mod queue;
@@ -83,6 +85,7 @@ mod settle;
 mod subscriber_groups;
 mod sweep;
 mod tenants;
+mod traffic;
 mod unused;
 mod waiters;
 mod window;
@@ -110,6 +113,7 @@ use self::requests::FailedCalls;
 use self::scatter_gather::ScatterGathers;
 use self::sweep::Sweeps;
 use self::tenants::TenantCache;
+use self::traffic::ChangedQueues;
 use self::unused::Unused;
 pub use self::unused::reloads;
 use self::waiters::Waiters;
@@ -201,6 +205,7 @@ pub struct Shard {
     /// Push timestamps increase strictly, which gives eviction a total order across partitions.
     last_push: MonoTime,
     statistics: Statistics,
+    changed_queues: ChangedQueues,
     /// Scratch buffer reused by `with_ring`.
     changes: Changes,
 }
@@ -246,6 +251,7 @@ impl Shard {
             highest_sequence: 0,
             last_push: MonoTime::ZERO,
             statistics: Statistics::default(),
+            changed_queues: ChangedQueues::default(),
             changes: Changes::default(),
         }
     }
@@ -271,7 +277,7 @@ impl Shard {
             }
             Command::Push(push) => self.push(event, request_id, tenant, push),
             Command::Pop(pop) => self.pop(event, request_id, tenant, pop),
-            Command::Ack(ack) => self.ack(event, tenant, ack).map(Some),
+            Command::Ack(ack) => self.ack(event, request_id, tenant, ack).map(Some),
             Command::Configure(configure) => self.configure(event, request_id, tenant, configure),
             Command::Reset(queue) => Ok(self.reset(event, request_id, tenant, queue.as_str())),
             Command::Delete(queue) => Ok(self.delete(event, request_id, tenant, queue.as_str())),
@@ -355,7 +361,8 @@ impl Shard {
         {
             return Some(MonoTime::ZERO);
         }
-        self.deadlines.next().map(|at| at.max(self.paused_until))
+        let deadline = self.deadlines.next().map(|at| at.max(self.paused_until));
+        deadline.into_iter().chain(self.changed_queues.publish_at).min()
     }
 
     /// Identifies this process.

@@ -37,6 +37,7 @@ pub(super) struct UnpublishedOverhead {
 impl LocalQueue {
     pub(super) fn overhead_bytes(&self) -> i64 {
         (size_of::<LocalQueue>() + self.groups.len() * size_of::<QueueGroup>()) as i64
+            + self.traffic.charged_bytes
     }
 }
 

@@ -130,6 +130,8 @@ impl Shard {
             }
             let is_over = wait_ms == 0 && (pop.batch == 0 || !self.is_interrupted(event, selector));
             if is_over || !messages.is_empty() {
+                let has_messages = !messages.is_empty();
+                self.record_poller(event.now, selector.queue, request_id, take, has_messages);
                 return PopAttempt::Done(Reply::Popped(self.popped(selector, take, messages)));
             }
         }
@@ -291,7 +293,7 @@ impl Shard {
             }
             None => self.take_round_robin(event, selector.queue, take, waiter, &mut delivered),
         }
-        self.statistics.popped += Delivered::without_gap(&delivered).len() as u64;
+        self.count_popped(event.now, selector.queue, Delivered::without_gap(&delivered));
         delivered
     }
 

@@ -68,7 +68,11 @@ impl Shard {
         }
         // Do not overtake earlier pushes that are blocked.
         if let Some(token) = self.blocked.token(tenant, push.queue.as_str()) {
-            self.block_behind(event.now, tenant, token, request_id, push)?;
+            if let Err(err) = self.block_behind(event.now, tenant, token, request_id, push) {
+                let messages = push.payloads.len() as u64;
+                self.count_rejected(event.now, tenant, push.queue.as_str(), messages, &err);
+                return Err(err);
+            }
             return Ok(None);
         }
         let mut needed = CapacityRequest::new(push, self.blocked.next_token());
@@ -80,6 +84,7 @@ impl Shard {
             }
             Err(err) => {
                 self.release_budgets(tenant, needed);
+                self.count_rejected(event.now, tenant, push.queue.as_str(), needed.messages, &err);
                 Err(err)
             }
         }
@@ -118,7 +123,7 @@ impl Shard {
         }
         self.check_fits_empty(known, name, needed.messages, needed.bytes)?;
         if push.is_publish && !known.is_some_and(|queue| self.queues[queue].has_groups()) {
-            return self.discard_publish(tenant, name, needed);
+            return self.discard_publish(event.now, tenant, name, known, needed);
         }
         if !needed.budgets_reserved {
             self.registry.overhead().check_push()?;
@@ -167,6 +172,7 @@ impl Shard {
         let ring =
             ring.unwrap_or_else(|| self.create_ring(event.now, queue, push.partition.as_str()));
         self.queues[queue].shared.touch(event.now);
+        self.traffic_mut(event.now, queue).pushed += needed.messages;
         Ok(PushOutcome::Stored(self.store(event, ring, push)))
     }
 
@@ -174,8 +180,10 @@ impl Shard {
     #[inline(never)]
     fn discard_publish(
         &mut self,
+        now: MonoTime,
         tenant: TenantId,
         name: &str,
+        queue: Option<QueueId>,
         needed: &CapacityRequest,
     ) -> Result<PushOutcome, RequestError> {
         // The subscribers may have followed the queue to another broker.
@@ -184,6 +192,9 @@ impl Shard {
         }
         // The last group may have been removed while the publish was blocked.
         self.release_budgets(tenant, *needed);
+        if let Some(queue) = queue {
+            self.traffic_mut(now, queue).pushed += needed.messages;
+        }
         Ok(PushOutcome::Stored(Pushed::without_ttl(needed.messages as u32)))
     }
 

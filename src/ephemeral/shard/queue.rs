@@ -10,6 +10,7 @@ use super::partition::{GroupKind, Ring};
 use super::partition_map::PartitionMap;
 use super::per_group::PerGroup;
 use super::ring_index::RingIndex;
+use super::traffic::LocalTraffic;
 use crate::registry::{QueueRemoved, SharedGroup, SharedQueue};
 use crate::types::{EffectiveOptions, Evictable, GroupId, Policy, QueueRef};
 use queen_types::MonoTime;
@@ -112,6 +113,7 @@ pub(super) struct LocalQueue {
     pub(super) is_sweeping: bool,
     /// The queue has been removed, and remains only until a sweep has freed its rings.
     pub(super) is_dropped: bool,
+    pub(super) traffic: LocalTraffic,
 }
 
 /// Returns a configuration version and options that are at least that recent.
@@ -156,6 +158,7 @@ impl LocalQueue {
             expired_before: MonoTime::ZERO,
             is_sweeping: false,
             is_dropped: false,
+            traffic: LocalTraffic::default(),
         }
     }
 

@@ -48,6 +48,7 @@ impl Registrations {
         registration: Registration,
     ) -> Result<(), QueueRemoved> {
         registration.queue.set_subscribed()?;
+        registration.queue.add_subscription();
         registration.group.begin_use();
         let generation = registration.queue.generation();
         let id = registration.member.id;
@@ -61,6 +62,7 @@ impl Registrations {
         let (generation, id) = self.keys_by_request.remove(&request_id)?;
         let registration = self.by_queue.remove(&(generation, id, request_id))?;
         registration.group.end_use(now);
+        registration.queue.remove_subscription();
         registration.queue.touch(now);
         registration.queue.expect_subscriber_until(now.after_ms(CONSUMER_GRACE_MS));
         if self.of_queue(generation).next().is_none() {

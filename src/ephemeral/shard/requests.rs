@@ -142,6 +142,9 @@ impl Shard {
         let removed = self.with_ring(ring, |ring, changes| {
             ring.remove_requests(is_returning_all, steps, changes)
         });
+        if !is_returning_all {
+            self.traffic_mut(now, queue).rejected += removed.value.len() as u64;
+        }
         let queue = self.queues[queue].queue_ref();
         let error = if is_returning_all {
             RequestError::OwnerMoved

@@ -12,19 +12,23 @@ use super::{Effect, Shard};
 use crate::types::{
     Ack, AckItem, AckOutcome, AckStatus, Delivered, GroupId, MessageId, Popped, Reply,
 };
-use queen_types::{MonoTime, RequestError, TenantId};
+use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 impl Shard {
     /// Returns one outcome per ack, in order. Never creates a queue, group or partition.
     pub(super) fn ack(
         &mut self,
         event: &mut Event<'_>,
+        request_id: RequestId,
         tenant: TenantId,
         ack: &Ack<'_>,
     ) -> Result<Reply, RequestError> {
         let queue = self.find_queue(event, tenant, ack.queue.as_str());
         if let Some(queue) = queue {
             self.queues[queue].shared.touch(event.now);
+            self.traffic_mut(event.now, queue)
+                .pollers
+                .end_work(event.now, request_id.connection_key());
         }
         let group = queue.and_then(|queue| self.queues[queue].group(ack.group.as_str()));
         let generation = queue.map_or_else(

@@ -246,7 +246,7 @@ impl ShardCore {
         rejection: Option<&RequestError>,
         starting: &mut StartingExchange<'_>,
     ) {
-        let id = self.exchanges.next_id(self.core).with_peer_of(request_id);
+        let id = self.exchanges.next_id(self.core).with_client_of(request_id);
         match self.run_sub_request(now, id, tenant, Command::Pop(pop), rejection) {
             Outcome::Ready(response) => starting.pop = Some(response.into_owned()),
             outcome => {
@@ -325,7 +325,7 @@ impl ShardCore {
             let request_id = exchange.request_id;
             let tenant = exchange.tenant;
             let half_closed = exchange.half_closed;
-            let id = self.exchanges.next_id(self.core).with_peer_of(request_id);
+            let id = self.exchanges.next_id(self.core).with_client_of(request_id);
             self.exchanges.pending[key].pop_state = PopState::Running(id);
             self.exchanges.sub_requests.insert(id.request, (key, SubRequestIndex::Pop));
             // Ephemeral queues may have been paused since the exchange started.

@@ -32,7 +32,9 @@ impl ShardCore {
                 return Outcome::Ready(EphemeralResponse::Pushed(Pushed::without_ttl(0)));
             }
             Command::Push(push) => {
-                if let Err(err) = self.shard.charge(now, tenant, push.payloads.len() as u64) {
+                let messages = push.payloads.len() as u64;
+                if let Err(err) = self.shard.charge(now, tenant, messages) {
+                    self.shard.count_rejected(now, tenant, push.queue.as_str(), messages, &err);
                     return rejected(err);
                 }
                 if let Some(address) = ReplyAddress::of(push.queue.as_str()) {

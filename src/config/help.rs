@@ -13,9 +13,11 @@ pub(super) fn command() -> Command {
     let mut command = Command::new("queen")
         .version(env!("CARGO_PKG_VERSION"))
         .about("HTTP/JSON message broker with ephemeral queues in RAM and durable queues in PostgreSQL")
-        .override_usage("queen [OPTIONS]    run the broker\n       queen <COMMAND>    see `queen help`")
+        .override_usage("queen [OPTIONS]    run the broker\n       queen <COMMAND>    use a broker; `queen -h` lists the commands")
         .next_line_help(true);
-    let mut secrets = "Secrets (environment only, because other users can see flags):".to_owned();
+    let mut secrets = "Sizes and durations may have a unit, such as 1GiB or 30s.\n\n\
+        Secrets (environment only, because other users can see flags):"
+        .to_owned();
     for arg in Settings::command().get_arguments() {
         let names = env_names(arg).join(", ");
         let help = description(arg);

@@ -13,6 +13,7 @@ mod parse;
 mod pinning;
 mod secret;
 mod settings;
+mod unit;
 mod variables;
 #[cfg(test)]
 mod worst_case_test;
@@ -23,6 +24,7 @@ pub use jwt::{JwtConfig, JwtKeys};
 pub use load::{ConfigError, Host};
 pub use open_files::raise_open_files_limit;
 pub use secret::{EncryptionKey, Secret};
+pub use unit::{Unit, parse_duration};
 
 use std::net::IpAddr;
 

@@ -363,6 +363,18 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn sizes_and_durations_accept_units() {
+        let environment =
+            [("QUEEN_EPHEMERAL_MAX_BYTES", "1GiB"), ("QUEEN_EPHEMERAL_LEASE_S", "2m")];
+        let config = load(&["--idle-timeout-ms", "30s"], &environment).unwrap();
+        assert_eq!(config.ephemeral.max_bytes, 1 << 30);
+        assert_eq!(config.ephemeral.lease_ms, 120_000);
+        assert_eq!(config.server.idle_timeout_ms, 30_000);
+        let invalid = ["--max-body-bytes=2GiB", "--ephemeral-lease-s=1500ms", "--port=1s"];
+        assert_eq!(errors(&invalid, &[]).len(), invalid.len());
+    }
+
+    #[test]
     fn switches() {
         for (texts, on) in
             [(["1", "on", "TRUE", "yes"], true), (["0", "off", "false", "no"], false)]
@@ -485,8 +497,8 @@ pub(super) mod tests {
             assert!(errors.iter().any(|error| error.starts_with(name)), "{name}");
         }
         for part in [
-            "--ttl-tick-ms must be an integer from 1 to 60000",
-            "QUEEN_HEAD_TIMEOUT_MS must be an integer from 1 to 3600000",
+            "--ttl-tick-ms must be 1ms to 1m (in whole milliseconds)",
+            "QUEEN_HEAD_TIMEOUT_MS must be 1ms to 1h",
         ] {
             assert!(errors.iter().any(|error| error.starts_with(part)), "{part}");
         }

@@ -13,6 +13,7 @@ use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 use super::jwt::ALGORITHMS;
 use super::pinning::Pin;
 use super::secret::{EncryptionKey, Secret};
+use super::unit::Unit;
 use queen_types::limits;
 
 /// Pairs of an environment variable and the alias that is read if it is unset.
@@ -86,35 +87,35 @@ pub(super) struct ServerArgs {
     pub allowed_hosts: Option<List>,
     /// Maximum request body size; larger requests receive 413.
     #[arg(long, env = "QUEEN_MAX_BODY_BYTES", default_value = "67108864")]
-    #[arg(value_parser = integer(1, 1 << 30))]
+    #[arg(value_parser = quantity(Unit::Bytes, 1, 1 << 30))]
     pub max_body_bytes: u64,
     /// Memory for all request bodies over 16 KiB. Further ones wait, and receive 429 after
     /// `QUEEN_HEAD_TIMEOUT_MS`.
     #[arg(long, env = "QUEEN_REQUEST_BUFFER_BYTES", default_value = "268435456")]
-    #[arg(value_parser = integer(1 << 20, 1 << 42))]
+    #[arg(value_parser = quantity(Unit::Bytes, 1 << 20, 1 << 42))]
     pub request_buffer_bytes: u64,
     /// Memory for all unsent responses over 16 KiB. When it is used up, pops return fewer messages and
     /// large reads receive 429.
     #[arg(long, env = "QUEEN_RESPONSE_BUFFER_BYTES", default_value = "268435456")]
-    #[arg(value_parser = integer(1 << 20, 1 << 42))]
+    #[arg(value_parser = quantity(Unit::Bytes, 1 << 20, 1 << 42))]
     pub response_buffer_bytes: u64,
     /// Memory for pipelined requests and large read buffers, divided among the shards. When it is
     /// used up, each connection and session runs one request at a time.
     #[arg(long, env = "QUEEN_CONNECTION_BUFFER_BYTES", default_value = "536870912")]
-    #[arg(value_parser = integer(1 << 20, 1 << 42))]
+    #[arg(value_parser = quantity(Unit::Bytes, 1 << 20, 1 << 42))]
     pub connection_buffer_bytes: u64,
     /// Lowest sustained rate at which a client may send a body or read a response.
     #[arg(long, env = "QUEEN_MIN_TRANSFER_BYTES_PER_S", default_value = "65536")]
-    #[arg(value_parser = integer(1, 1 << 30))]
+    #[arg(value_parser = quantity(Unit::Bytes, 1, 1 << 30))]
     pub min_transfer_bytes_per_s: u64,
     /// Time limit for receiving the request headers, counted from their first byte, and for any
     /// pause within a body; slower requests receive 408.
     #[arg(long, env = "QUEEN_HEAD_TIMEOUT_MS", default_value = "10000")]
-    #[arg(value_parser = integer(1, 3_600_000))]
+    #[arg(value_parser = quantity(Unit::Milliseconds, 1, 3_600_000))]
     pub head_timeout_ms: u64,
     /// Time after which an idle keep-alive connection is closed.
     #[arg(long, env = "QUEEN_IDLE_TIMEOUT_MS", default_value = "75000")]
-    #[arg(value_parser = integer(1, 86_400_000))]
+    #[arg(value_parser = quantity(Unit::Milliseconds, 1, 86_400_000))]
     pub idle_timeout_ms: u64,
     /// Maximum number of connections, lowered to fit the open-file limit; further connections
     /// receive 503. With TLS, the default is halved.
@@ -123,7 +124,7 @@ pub(super) struct ServerArgs {
     pub max_connections: u64,
     /// Long-poll timeout for pops that do not specify one.
     #[arg(long, env = "POP_DEFAULT_TIMEOUT_MS", default_value = "30000")]
-    #[arg(value_parser = integer(0, limits::POP_WAIT_MS_MAX))]
+    #[arg(value_parser = quantity(Unit::Milliseconds, 0, limits::POP_WAIT_MS_MAX))]
     pub pop_default_timeout_ms: u64,
 }
 
@@ -147,7 +148,7 @@ pub(super) struct CpuArgs {
     /// The longest time that a shard busy-polls after an event before it sleeps. The actual time
     /// adapts to the traffic. Defaults to 2000 for pinned shards without a cgroup CPU quota,
     /// otherwise 0.
-    #[arg(long, env = "QUEEN_SPIN_US", value_parser = integer(0, 100_000))]
+    #[arg(long, env = "QUEEN_SPIN_US", value_parser = quantity(Unit::Microseconds, 0, 100_000))]
     pub spin_us: Option<u64>,
 }
 
@@ -155,11 +156,11 @@ pub(super) struct CpuArgs {
 pub(super) struct EphemeralArgs {
     /// Limit on the payloads of all queues, and separately on their overhead; 0 means 1 byte.
     #[arg(long, env = "QUEEN_EPHEMERAL_MAX_BYTES", default_value = "268435456")]
-    #[arg(value_parser = integer(0, QUOTA_MAX))]
+    #[arg(value_parser = quantity(Unit::Bytes, 0, QUOTA_MAX))]
     pub ephemeral_max_bytes: u64,
     /// Default and maximum for the total payload size of one queue.
     #[arg(long, env = "QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", default_value = "16777216")]
-    #[arg(value_parser = integer(1, QUOTA_MAX))]
+    #[arg(value_parser = quantity(Unit::Bytes, 1, QUOTA_MAX))]
     pub ephemeral_queue_max_bytes: u64,
     /// Default and maximum for the number of messages in one queue.
     #[arg(long, env = "QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH", default_value = "10000")]
@@ -167,7 +168,7 @@ pub(super) struct EphemeralArgs {
     pub ephemeral_queue_max_length: u64,
     /// Default lease duration.
     #[arg(long, env = "QUEEN_EPHEMERAL_LEASE_S", default_value = "30")]
-    #[arg(value_parser = integer(1, limits::LEASE_MS_MAX / 1_000))]
+    #[arg(value_parser = quantity(Unit::Seconds, 1, limits::LEASE_MS_MAX / 1_000))]
     pub ephemeral_lease_s: u64,
     /// Default limit on deliveries of a message to one consumer group.
     #[arg(long, env = "QUEEN_EPHEMERAL_RETRY_LIMIT", default_value = "5")]
@@ -176,23 +177,23 @@ pub(super) struct EphemeralArgs {
     /// How long an idle partition keeps fully consumed messages for late consumer groups; 0 keeps
     /// none.
     #[arg(long, env = "QUEEN_EPHEMERAL_LINGER_S", default_value = "60")]
-    #[arg(value_parser = integer(0, SECONDS_MAX))]
+    #[arg(value_parser = quantity(Unit::Seconds, 0, SECONDS_MAX))]
     pub ephemeral_linger_s: u64,
     /// Idle time after which an empty, undeclared queue is deleted; 0 means never.
     #[arg(long, env = "QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", default_value = "300")]
-    #[arg(value_parser = integer(0, SECONDS_MAX))]
+    #[arg(value_parser = quantity(Unit::Seconds, 0, SECONDS_MAX))]
     pub ephemeral_implicit_idle_s: u64,
     /// Upper bound on queue and message TTLs. Messages without a TTL still never expire.
     #[arg(long, env = "QUEEN_EPHEMERAL_MAX_TTL_S")]
-    #[arg(value_parser = integer(1, SECONDS_MAX))]
+    #[arg(value_parser = quantity(Unit::Seconds, 1, SECONDS_MAX))]
     pub ephemeral_max_ttl_s: Option<u64>,
     /// Default time after which an unused consumer group is deleted; 0 means never.
     #[arg(long, env = "QUEEN_EPHEMERAL_GROUP_EXPIRES_MS", default_value = "0")]
-    #[arg(value_parser = integer(0, limits::TTL_MS_MAX))]
+    #[arg(value_parser = quantity(Unit::Milliseconds, 0, limits::TTL_MS_MAX))]
     pub ephemeral_group_expires_ms: u64,
     /// Interval between checks for expired messages.
     #[arg(long, env = "QUEEN_TTL_TICK_MS", default_value = "100")]
-    #[arg(value_parser = integer(1, 60_000))]
+    #[arg(value_parser = quantity(Unit::Milliseconds, 1, 60_000))]
     pub ttl_tick_ms: u64,
     /// Push rate limit per tenant, in messages per second. Unlimited by default.
     #[arg(long, env = "QUEEN_EPHEMERAL_RATE")]
@@ -220,7 +221,7 @@ pub(super) struct StateArgs {
     pub kv_max_rows: u64,
     /// Bytes of KV values that each tenant may store; 0 means unlimited.
     #[arg(long, env = "QUEEN_KV_MAX_BYTES", default_value = "0")]
-    #[arg(value_parser = integer(0, 1 << 50))]
+    #[arg(value_parser = quantity(Unit::Bytes, 0, 1 << 50))]
     pub kv_max_bytes: u64,
     /// Pending timers that each tenant may have; 0 means unlimited.
     #[arg(long, env = "QUEEN_TIMERS_MAX_ROWS", default_value = "0")]
@@ -228,15 +229,15 @@ pub(super) struct StateArgs {
     pub timers_max_rows: u64,
     /// Longest delay of a timer, in seconds. The default is 90 days.
     #[arg(long, env = "QUEEN_TIMERS_MAX_HORIZON_S", default_value = "7776000")]
-    #[arg(value_parser = integer(1, u64::from(limits::TIMER_HORIZON_S_MAX)))]
+    #[arg(value_parser = quantity(Unit::Seconds, 1, u64::from(limits::TIMER_HORIZON_S_MAX)))]
     pub timers_max_horizon_s: u64,
     /// Largest payload of a timer, both before and after decompression.
     #[arg(long, env = "QUEEN_TIMERS_MAX_PAYLOAD_BYTES", default_value = "1048576")]
-    #[arg(value_parser = integer(1, u64::from(limits::TIMER_PAYLOAD_BYTES_MAX)))]
+    #[arg(value_parser = quantity(Unit::Bytes, 1, u64::from(limits::TIMER_PAYLOAD_BYTES_MAX)))]
     pub timers_max_payload_bytes: u64,
     /// Shortest interval between two scans for due timers, unless there is a backlog.
     #[arg(long, env = "QUEEN_TIMER_TICK_MS", default_value = "50")]
-    #[arg(value_parser = integer(1, 60_000))]
+    #[arg(value_parser = quantity(Unit::Milliseconds, 1, 60_000))]
     pub timer_tick_ms: u64,
 }
 
@@ -266,20 +267,20 @@ pub(super) struct DurableArgs {
     pub spool_dir: Option<PathBuf>,
     /// Maximum spool size; pushes receive 503 when it is full.
     #[arg(long, env = "QUEEN_SPOOL_MAX_BYTES", default_value = "1073741824")]
-    #[arg(value_parser = integer(1 << 20, 1 << 42))]
+    #[arg(value_parser = quantity(Unit::Bytes, 1 << 20, 1 << 42))]
     pub spool_max_bytes: u64,
     /// Memory for cached durable state: half for metadata and KV entries, half for messages.
     #[arg(long, env = "QUEEN_DURABLE_CACHE_BYTES", default_value = "268435456")]
-    #[arg(value_parser = integer(1 << 20, 1 << 42))]
+    #[arg(value_parser = quantity(Unit::Bytes, 1 << 20, 1 << 42))]
     pub durable_cache_bytes: u64,
     /// Memory for the index of transaction ids, at 6 to 11 bytes per id. Beyond it, deduplication
     /// stays exact but searches PostgreSQL, which is much slower.
     #[arg(long, env = "QUEEN_DEDUP_CACHE_BYTES", default_value = "268435456")]
-    #[arg(value_parser = integer(1 << 20, 1 << 42))]
+    #[arg(value_parser = quantity(Unit::Bytes, 1 << 20, 1 << 42))]
     pub dedup_cache_bytes: u64,
     /// Maximum size of the messages in one durable pop. At least one message is always delivered.
     #[arg(long, env = "QUEEN_POP_MAX_BYTES", default_value = "16777216")]
-    #[arg(value_parser = integer(1 << 16, 1 << 30))]
+    #[arg(value_parser = quantity(Unit::Bytes, 1 << 16, 1 << 30))]
     pub pop_max_bytes: u64,
     /// Key for the payloads of queues with `encryptionEnabled`. Without a key they are stored
     /// unencrypted.
@@ -293,7 +294,7 @@ pub(super) struct DurableArgs {
     pub default_subscription_mode: String,
     /// Milliseconds between retention runs, which delete and expire old messages.
     #[arg(long, env = "RETENTION_INTERVAL", default_value = "5000")]
-    #[arg(value_parser = integer(10, 86_400_000))]
+    #[arg(value_parser = quantity(Unit::Milliseconds, 10, 86_400_000))]
     pub retention_interval: u64,
     /// Rows deleted or expired per retention batch; other requests are served between batches.
     #[arg(long, env = "RETENTION_BATCH_SIZE", default_value = "1000")]
@@ -302,7 +303,7 @@ pub(super) struct DurableArgs {
     /// Idle time after which a partition is deleted, once retention has left only its last segment;
     /// 0 means never.
     #[arg(long, env = "PARTITION_CLEANUP_DAYS", default_value = "30")]
-    #[arg(value_parser = integer(0, 3_650))]
+    #[arg(value_parser = quantity(Unit::Days, 0, 3_650))]
     pub partition_cleanup_days: u64,
     /// Accept a server with `fsync = off`, which can lose committed data in a crash.
     #[arg(long, env = "QUEEN_ALLOW_FSYNC_OFF", default_value = "off")]
@@ -386,7 +387,7 @@ pub(super) struct JwtArgs {
     pub jwt_jwks_url: Option<String>,
     /// Interval between reloads of the key set. A token with an unknown key id causes an earlier one.
     #[arg(long, env = "JWT_JWKS_REFRESH_S", default_value = "60")]
-    #[arg(value_parser = integer(1, 86_400))]
+    #[arg(value_parser = quantity(Unit::Seconds, 1, 86_400))]
     pub jwt_jwks_refresh_s: u64,
     /// Required `iss` claim; not checked by default.
     #[arg(long, env = "JWT_ISSUER")]
@@ -396,7 +397,7 @@ pub(super) struct JwtArgs {
     pub jwt_audience: Option<String>,
     /// Tolerance for the `exp` and `nbf` claims, in seconds.
     #[arg(long, env = "JWT_CLOCK_SKEW", default_value = "30")]
-    #[arg(value_parser = integer(0, 86_400))]
+    #[arg(value_parser = quantity(Unit::Seconds, 0, 86_400))]
     pub jwt_clock_skew: u64,
     /// Comma-separated exact paths that need no token. Health and metrics never need one.
     #[arg(long, env = "JWT_SKIP_PATHS")]
@@ -434,6 +435,14 @@ fn integer(min: u64, max: u64) -> ValueParser {
     ValueParser::new(move |text: &str| match text.parse::<u64>() {
         Ok(value) if (min..=max).contains(&value) => Ok(value),
         _ => Err(format!("an integer from {min} to {max}")),
+    })
+}
+
+/// Accepts a number of `unit`, or a size or duration that has its own unit.
+fn quantity(unit: Unit, min: u64, max: u64) -> ValueParser {
+    ValueParser::new(move |text: &str| match unit.parse(text) {
+        Some(value) if (min..=max).contains(&value) => Ok(value),
+        _ => Err(format!("{} to {} (in whole {unit})", unit.format(min), unit.format(max))),
     })
 }
 

@@ -15,7 +15,7 @@ use super::args::{
 use super::client::{Client, escape};
 use super::json::{self, Json};
 use super::output::{self, Column, Rows, confirm};
-use super::{CliError, CliResult};
+use super::{CliError, CliResult, lookup};
 
 const PAGE_ROWS: usize = 1_000;
 
@@ -191,7 +191,12 @@ pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
                 ("LEASES", "/members"),
             ],
         ),
-        GroupCommand::Seek { queue, group, position } => {
+        GroupCommand::Seek { queue, group, position, create } => {
+            // The broker would create a misspelt group, which would then block retention.
+            lookup::require_durable_queue(client, &queue)?;
+            if !create {
+                lookup::require_group(client, &queue, &group)?;
+            }
             confirm(&client.options, &format!("move {group} to {position}"))?;
             let target = match position.as_str() {
                 "start" => json!({"offset": 0}),

@@ -4,12 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
+use queen_config::{Unit, parse_duration};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::token::TokenArgs;
 
-/// Client commands. Without one, `queen` runs the broker; see `queen --help`.
+/// Client commands. Without one, `queen` runs the broker; `queen --help` lists its settings.
 #[derive(Parser)]
 #[command(name = "queen", version)]
 pub(super) struct Cli {
@@ -56,7 +57,10 @@ pub(super) enum Command {
     /// Print new messages without taking them from consumer groups
     Tail(TailArgs),
     /// List the subscribers and workers of an ephemeral queue
-    Members { queue: String },
+    Members {
+        /// Name of the ephemeral queue
+        queue: String,
+    },
     /// Send a request to an ephemeral queue and print the reply
     Request(RequestArgs),
     /// Reply to the requests on an ephemeral queue
@@ -84,100 +88,161 @@ pub(super) enum Command {
     /// Measure pushes and pops on a temporary queue
     Bench(BenchArgs),
     /// Dump the database of DATABASE_URL or QUEEN_DATA_DIR to a new file
-    Backup { file: PathBuf },
+    Backup {
+        /// The file to create
+        file: PathBuf,
+    },
     /// Load a backup into a database that has no broker data
-    Restore { file: PathBuf },
+    Restore {
+        /// A file that `queen backup` wrote
+        file: PathBuf,
+    },
     /// Print a completion script
-    Completions { shell: clap_complete::Shell },
-}
-
-impl Command {
-    /// Whether the command would act on durable data in spite of `--ephemeral`.
-    pub(super) fn rejects_ephemeral(&self) -> bool {
-        matches!(
-            self,
-            Command::Dlq(_)
-                | Command::Kv(_)
-                | Command::Timer(_)
-                | Command::Policy(_)
-                | Command::Group(GroupCommand::Seek { .. })
-                | Command::Backup { .. }
-                | Command::Restore { .. }
-        )
-    }
+    Completions {
+        /// The shell that will read the script
+        shell: clap_complete::Shell,
+    },
 }
 
 #[derive(Subcommand)]
 pub(super) enum QueueCommand {
     /// List queues, or those whose name starts with a prefix
-    List { prefix: Option<String> },
+    List {
+        /// List only names that start with this
+        prefix: Option<String>,
+    },
     /// Show a queue's options and counts
-    Show { queue: String },
+    Show {
+        /// Name of the queue
+        queue: String,
+    },
     /// Create a queue or set its options, such as leaseTime=60
     Configure {
+        /// Name of the queue
         queue: String,
+        /// Options to set. Sizes and durations may have a unit, as in maxBytes=1MiB or ttlMs=30s
         #[arg(value_parser = assignment, value_name = "NAME=VALUE")]
         settings: Vec<(String, Value)>,
     },
     /// Delete a queue with its messages
-    Delete { queue: String },
+    Delete {
+        /// Name of the queue
+        queue: String,
+    },
 }
 
 #[derive(Subcommand)]
 pub(super) enum GroupCommand {
     /// List groups with their lag
-    List { queue: Option<String> },
+    List {
+        /// List only those of this queue
+        queue: Option<String>,
+    },
     /// Move a durable group to `start`, `end` or an ISO 8601 time
-    Seek { queue: String, group: String, position: String },
+    Seek {
+        /// Name of the queue
+        queue: String,
+        /// Name of the consumer group
+        group: String,
+        /// `start`, `end` or a time such as 2026-01-31T12:00:00Z
+        position: String,
+        /// Create the group if it does not exist
+        #[arg(long)]
+        create: bool,
+    },
     /// Delete a group from a queue
-    Delete { queue: String, group: String },
+    Delete {
+        /// Name of the queue
+        queue: String,
+        /// Name of the consumer group
+        group: String,
+    },
 }
 
 #[derive(Subcommand)]
 pub(super) enum DlqCommand {
     /// List dead letters, newest first
-    List { queue: Option<String> },
+    List {
+        /// List only those of this queue
+        queue: Option<String>,
+    },
     /// Push a queue's dead letters again
-    Replay { queue: String },
+    Replay {
+        /// Name of the queue
+        queue: String,
+    },
     /// Delete a queue's dead letters
-    Purge { queue: String },
+    Purge {
+        /// Name of the queue
+        queue: String,
+    },
 }
 
 #[derive(Subcommand)]
 pub(super) enum KvCommand {
     /// List the namespaces, or the keys of one
-    List { namespace: Option<String>, prefix: Option<String> },
+    List {
+        /// List the keys of this namespace
+        namespace: Option<String>,
+        /// List only names that start with this
+        prefix: Option<String>,
+    },
     /// Print a value
-    Get { namespace: String, key: String },
+    Get {
+        /// Namespace of the key
+        namespace: String,
+        /// The key
+        key: String,
+    },
     /// Write a value
     Put {
+        /// Namespace of the key
         namespace: String,
+        /// The key
         key: String,
+        /// The value, as JSON
         #[arg(value_parser = json)]
         value: Box<RawValue>,
-        /// Lifetime, such as 10m; unlimited if omitted
+        /// Lifetime, such as 10m, rounded up to seconds; unlimited if omitted
         #[arg(long, value_parser = duration)]
         ttl: Option<Duration>,
     },
     /// Delete a key
-    Delete { namespace: String, key: String },
+    Delete {
+        /// Namespace of the key
+        namespace: String,
+        /// The key
+        key: String,
+    },
 }
 
 #[derive(Subcommand)]
 pub(super) enum TimerCommand {
     /// List a queue's pending timers
-    List { queue: String },
+    List {
+        /// Name of the queue
+        queue: String,
+    },
     /// Push a payload after a delay such as 90s
     Schedule {
+        /// The durable queue to push to
         queue: String,
+        /// Name of the timer; it replaces a pending timer of that name
         key: String,
+        /// Time until the push, such as 90s
         #[arg(value_parser = duration)]
         delay: Duration,
+        /// The message, as JSON
         #[arg(value_parser = json)]
         payload: Box<RawValue>,
     },
     /// Cancel a timer
-    Cancel { queue: String, key: String },
+    Cancel {
+        /// Name of the queue
+        queue: String,
+        /// Name of the timer
+        key: String,
+    },
 }
 
 #[derive(Subcommand)]
@@ -186,7 +251,9 @@ pub(super) enum PolicyCommand {
     List,
     /// Create or replace a policy for the queues that match a regular expression
     Set {
+        /// Name of the policy
         name: String,
+        /// Regular expression for the names of the queues
         pattern: String,
         /// Lifetime of a message, such as 30s
         #[arg(long, value_parser = duration)]
@@ -202,7 +269,10 @@ pub(super) enum PolicyCommand {
         priority: i32,
     },
     /// Delete a policy
-    Delete { name: String },
+    Delete {
+        /// Name of the policy
+        name: String,
+    },
 }
 
 #[derive(Subcommand)]
@@ -211,19 +281,27 @@ pub(super) enum GrantCommand {
     List,
     /// Create or replace a grant, with limits such as maxQueues=100
     Set {
+        /// UUID of the tenant
         tenant_id: String,
+        /// Limits to set. Sizes may have a unit, as in maxBytes=1GiB
         #[arg(value_parser = assignment, value_name = "NAME=VALUE")]
         limits: Vec<(String, Value)>,
     },
     /// Delete a grant
-    Delete { tenant_id: String },
+    Delete {
+        /// UUID of the tenant
+        tenant_id: String,
+    },
 }
 
 #[derive(Args)]
 pub(super) struct PushArgs {
+    /// Name of the queue
     pub queue: String,
+    /// The message, as JSON; if omitted, each line of standard input is one
     #[arg(value_parser = json)]
     pub payload: Option<Box<RawValue>>,
+    /// The partition, within which messages keep their order
     #[arg(long, short, default_value = "Default")]
     pub partition: String,
     /// Store the messages only for an ephemeral queue's current groups, evicting old ones if it is full
@@ -233,6 +311,7 @@ pub(super) struct PushArgs {
 
 #[derive(Args)]
 pub(super) struct PopArgs {
+    /// Name of the queue
     pub queue: String,
     /// Consumer group; a new one starts at the oldest message
     #[arg(long, short, default_value = "__QUEUE_MODE__")]
@@ -247,6 +326,7 @@ pub(super) struct PopArgs {
 
 #[derive(Args)]
 pub(super) struct TailArgs {
+    /// Name of the queue
     pub queue: String,
     /// Also print the stored messages of a durable queue
     #[arg(long)]
@@ -258,9 +338,12 @@ pub(super) struct TailArgs {
 
 #[derive(Args)]
 pub(super) struct RequestArgs {
+    /// Name of the queue
     pub queue: String,
+    /// The request, as JSON
     #[arg(value_parser = json)]
     pub payload: Box<RawValue>,
+    /// How long to wait for the reply
     #[arg(long, default_value = "5s", value_parser = duration)]
     pub timeout: Duration,
     /// Wait until the timeout if the queue has no responder
@@ -270,6 +353,7 @@ pub(super) struct RequestArgs {
 
 #[derive(Args)]
 pub(super) struct ReplyArgs {
+    /// Name of the queue
     pub queue: String,
     /// The reply; each request is echoed if omitted
     #[arg(value_parser = json)]
@@ -281,14 +365,17 @@ pub(super) struct ReplyArgs {
 
 #[derive(Args)]
 pub(super) struct BenchArgs {
+    /// Total number of messages
     #[arg(long, short = 'n', default_value = "100000")]
     pub messages: u64,
+    /// Number of connections, each with its own queue
     #[arg(long, default_value = "4", value_parser = clap::value_parser!(u64).range(1..=1024))]
     pub connections: u64,
     /// Messages per request
     #[arg(long, default_value = "100", value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub batch: u64,
-    #[arg(long, default_value = "256")]
+    /// Size of a payload, such as 1KiB; at least 2
+    #[arg(long, default_value = "256", value_parser = payload_bytes)]
     pub payload_bytes: u16,
 }
 
@@ -298,16 +385,37 @@ pub(super) fn json(text: &str) -> Result<Box<RawValue>, String> {
 }
 
 pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
-    let days = jiff::SpanRelativeTo::days_are_24_hours();
-    text.parse::<jiff::Span>()
-        .and_then(|span| span.to_duration(days))
-        .ok()
-        .and_then(|signed| signed.try_into().ok())
-        .ok_or("expected a duration such as 500ms, 30s, 2h or 7d")
+    parse_duration(text).ok_or("expected a duration such as 500ms, 30s, 2h or 7d")
 }
 
-/// Parses `NAME=VALUE`. A value that is not valid JSON is taken as a string.
-fn assignment(text: &str) -> Result<(String, Value), &'static str> {
-    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
-    Ok((name.to_owned(), serde_json::from_str(value).unwrap_or_else(|_| value.into())))
+fn payload_bytes(text: &str) -> Result<u16, &'static str> {
+    let bytes = Unit::Bytes.parse(text).and_then(|bytes| bytes.try_into().ok());
+    bytes.ok_or("expected a size below 64KiB")
+}
+
+/// Parses `NAME=VALUE`. A value that is not valid JSON is a number with a unit if the option has
+/// one, and otherwise a string.
+fn assignment(text: &str) -> Result<(String, Value), String> {
+    let (name, text) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    let value = match (serde_json::from_str::<Value>(text), unit_of(name)) {
+        (Ok(value), _) => value,
+        (Err(_), None) => text.into(),
+        (Err(_), Some(unit)) => {
+            let number = unit.parse(text);
+            number.ok_or_else(|| format!("{name} must be a whole number of {unit}"))?.into()
+        }
+    };
+    Ok((name.to_owned(), value))
+}
+
+/// The unit of a queue option or a grant's limit.
+fn unit_of(name: &str) -> Option<Unit> {
+    match name {
+        "leaseTime" | "delayedProcessing" | "windowBuffer" | "ttl" => Some(Unit::Seconds),
+        "retryDelay" | "minPopWaitTime" => Some(Unit::Milliseconds),
+        _ if name.ends_with("Seconds") => Some(Unit::Seconds),
+        _ if name.ends_with("Ms") => Some(Unit::Milliseconds),
+        _ if name.ends_with("Bytes") => Some(Unit::Bytes),
+        _ => None,
+    }
 }

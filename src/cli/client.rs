@@ -31,7 +31,11 @@ pub(super) fn escape(text: &str) -> PercentEncode<'_> {
 
 impl Client {
     pub(super) fn new(options: Options) -> Client {
-        Client { http: HttpClient::new(&options.url, TIMEOUT), options }
+        Client::with_timeout(options, TIMEOUT)
+    }
+
+    pub(super) fn with_timeout(options: Options, timeout: Duration) -> Client {
+        Client { http: HttpClient::new(&options.url, timeout), options }
     }
 
     pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> CliResult<T> {

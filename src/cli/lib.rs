@@ -7,7 +7,9 @@ mod args;
 mod backup;
 mod bench;
 mod client;
+mod invocation;
 mod json;
+mod lookup;
 mod messages;
 mod output;
 mod request_reply;
@@ -57,7 +59,9 @@ type CliResult<T = ()> = Result<T, CliError>;
 /// Runs the broker or a client command. On failure, exits with the error's exit code.
 pub fn main() {
     fatal::abort_on_panic();
-    let Err(error) = (if is_client_invocation() { run(Cli::parse()) } else { serve() }) else {
+    let Err(error) =
+        (if is_client_invocation() { invocation::parse().and_then(run) } else { serve() })
+    else {
         return;
     };
     let code = match &error {
@@ -89,15 +93,15 @@ fn is_client_invocation() -> bool {
 }
 
 fn serve() -> CliResult {
+    if env::args_os().any(|argument| argument == "-h") {
+        return output::line(invocation::overview().trim_end());
+    }
     let mut config = load_config(env::args_os())?;
     config.fit_open_files(config::raise_open_files_limit());
     Ok(startup::serve(&config)?)
 }
 
 fn run(Cli { options, command }: Cli) -> CliResult {
-    if options.ephemeral && command.rejects_ephemeral() {
-        return Err(CliError::Usage("--ephemeral does not apply to this command".to_owned()));
-    }
     let client = &Client::new(options);
     // These commands read the broker's own environment variables.
     let config = || load_config(env::args_os().take(1));

@@ -9,12 +9,13 @@ use super::{CliError, CliResult, args, output};
 
 #[derive(clap::Args)]
 pub(super) struct TokenArgs {
+    /// The operations that the token permits
     #[arg(value_parser = ["admin", "read-write", "read-only", "write-only"])]
     role: String,
     /// Recorded as the producer of pushed messages, and replaces {sub} in names
     #[arg(long)]
     subject: Option<String>,
-    /// Lifetime of the token
+    /// Lifetime of the token, such as 90m or 7d
     #[arg(long, default_value = "24h", value_parser = args::duration)]
     ttl: Duration,
     /// Allow pushes to this name. With any of --produce, --consume and --manage, the token can do

@@ -1,0 +1,162 @@
+//! Parses a client command, and reports the common options that would have no effect on it. Those
+//! options are also left out of the command's help.
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Command, CommandFactory, FromArgMatches};
+
+use super::args::{Cli, Options};
+use super::{CliError, CliResult, lookup, output};
+
+/// Common options that select the data. Ignoring one could change the wrong data, so it is an error.
+const SELECTING_OPTIONS: [&str; 4] = ["url", "token", "tenant", "ephemeral"];
+/// Common options that cause only a warning if they have no effect.
+const INTERACTION_OPTIONS: [&str; 2] = ["json", "yes"];
+/// Commands that use ephemeral queues with or without `--ephemeral`.
+const EPHEMERAL_COMMANDS: [&str; 3] = ["members", "request", "reply"];
+
+const OVERVIEW_TEMPLATE: &str = "\
+Usage: queen [SETTINGS]  Run the broker; `queen --help` lists the settings
+       queen COMMAND     Use a broker; `queen COMMAND -h` lists the arguments
+
+{subcommands}";
+
+/// The text of `queen -h`.
+pub(super) fn overview() -> String {
+    let command = Cli::command().disable_help_subcommand(true);
+    command.help_template(OVERVIEW_TEMPLATE).render_help().to_string()
+}
+
+/// Whether a common option has an effect on a command such as `queue delete`.
+fn applies(option: &str, command: &str) -> bool {
+    let first_word = command.split(' ').next().unwrap_or_default();
+    let is_local = matches!(command, "token" | "backup" | "restore" | "completions");
+    match option {
+        "url" | "token" | "json" => !is_local,
+        "tenant" => !matches!(
+            first_word,
+            "backup" | "restore" | "completions" | "grant" | "pause" | "resume"
+        ),
+        "ephemeral" => {
+            EPHEMERAL_COMMANDS.contains(&command)
+                || matches!(
+                    first_word,
+                    "queue" | "group" | "push" | "pop" | "tail" | "bench" | "top"
+                ) && !matches!(command, "group seek" | "queue purge")
+        }
+        "yes" => matches!(
+            command,
+            "queue delete" | "queue purge" | "group seek" | "group delete" | "dlq purge" | "pause"
+        ),
+        _ => true,
+    }
+}
+
+fn hide_inapplicable_options(command: Command, path: &str) -> Command {
+    if command.has_subcommands() {
+        return command.mut_subcommands(|subcommand| {
+            let path = format!("{path} {}", subcommand.get_name());
+            hide_inapplicable_options(subcommand, path.trim_start())
+        });
+    }
+    command.mut_args(|arg| {
+        let is_inapplicable = arg.is_global_set() && !applies(arg.get_id().as_str(), path);
+        if is_inapplicable { arg.hide(true) } else { arg }
+    })
+}
+
+/// Parses and checks the command line. For `--help` or a syntax error, prints the text and exits.
+pub(super) fn parse() -> CliResult<Cli> {
+    let mut definition = Cli::command();
+    // Copies the common options to each command.
+    definition.build();
+    let matches = hide_inapplicable_options(definition, "").get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let mut words = Vec::new();
+    let mut arguments = &matches;
+    while let Some((word, inner)) = arguments.subcommand() {
+        words.push(word);
+        arguments = inner;
+    }
+    let command = words.join(" ");
+    check_options(&command, arguments)?;
+    if applies("url", &command) && applies("tenant", &command) {
+        lookup::require_tenancy(&cli.options)?;
+    }
+    if let Ok(Some(queue)) = arguments.try_get_one::<String>("queue") {
+        warn_about_class(&command, &cli.options, queue);
+    }
+    Ok(cli)
+}
+
+fn check_options(command: &str, arguments: &ArgMatches) -> CliResult {
+    let reason = match command {
+        "backup" | "restore" => ", which uses the whole database of DATABASE_URL or QUEEN_DATA_DIR",
+        "pause" | "resume" => ", which affects all tenants",
+        _ => "",
+    };
+    let options = SELECTING_OPTIONS.into_iter().chain(INTERACTION_OPTIONS);
+    for option in options.filter(|option| !applies(option, command)) {
+        let problem = format!("has no effect on `queen {command}`{reason}");
+        match arguments.value_source(option) {
+            Some(ValueSource::CommandLine) if SELECTING_OPTIONS.contains(&option) => {
+                return Err(CliError::Usage(format!("--{option} {problem}")));
+            }
+            Some(ValueSource::CommandLine) => output::warn(format!("--{option} {problem}")),
+            // A variable is set for many commands, so it is reported only where it could mislead.
+            Some(ValueSource::EnvVariable) if !reason.is_empty() && option != "token" => {
+                output::warn(format!("QUEEN_{} {problem}", option.to_uppercase()));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Warns if `queue` exists only in the other class. Both classes may use a name, so the command
+/// still runs.
+fn warn_about_class(command: &str, options: &Options, queue: &str) {
+    let is_always_ephemeral = EPHEMERAL_COMMANDS.contains(&command);
+    let is_ephemeral = options.ephemeral || is_always_ephemeral;
+    if !lookup::is_only_in_other_class(options, queue, is_ephemeral) {
+        return;
+    }
+    let hint = if is_always_ephemeral {
+        "a durable queue, but this command uses ephemeral ones"
+    } else if is_ephemeral {
+        "a durable queue; to use it, remove -e"
+    } else if applies("ephemeral", command) {
+        "an ephemeral queue; to use it, add -e"
+    } else {
+        "an ephemeral queue, but this command uses durable ones"
+    };
+    output::warn(format!("{queue} is {hint}"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_documented(command: &Command) {
+        let name = command.get_name();
+        assert!(command.get_about().is_some(), "{name} has no help text");
+        for arg in command.get_arguments() {
+            assert!(arg.get_help().is_some(), "{} of {name} has no help text", arg.get_id());
+        }
+        command.get_subcommands().for_each(assert_documented);
+    }
+
+    #[test]
+    fn every_command_and_argument_has_help_text() {
+        assert_documented(&Cli::command());
+    }
+
+    #[test]
+    fn overview_lists_every_command_on_one_screen() {
+        let text = overview();
+        assert!(text.lines().count() <= 30, "{text}");
+        assert!(text.lines().all(|line| line.len() <= 80), "{text}");
+        for command in Cli::command().get_subcommands() {
+            assert!(text.contains(&format!("\n  {} ", command.get_name())), "{text}");
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Checks the names that a command was given, because the broker creates a misspelt queue or group
+//! on first use, and ignores the tenant if tenancy is off.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::admin::elements;
+use super::args::Options;
+use super::client::{Client, escape};
+use super::{CliError, CliResult};
+use queen_types::{TenantId, closest_name};
+
+/// A hint is optional, so a slow database must not delay the command for long.
+const HINT_TIMEOUT: Duration = Duration::from_secs(3);
+
+fn has_ephemeral_queue(client: &Client, queue: &str) -> CliResult<bool> {
+    let page: Value = client.get(&format!("ephemeral/queues?limit=1&prefix={}", escape(queue)))?;
+    Ok(page["queues"][0]["queue"] == queue)
+}
+
+fn has_durable_queue(client: &Client, queue: &str) -> CliResult<bool> {
+    let page: Value = client.get(&format!("resources/queues?limit=1&prefix={}", escape(queue)))?;
+    Ok(page["queues"][0]["name"] == queue)
+}
+
+/// Whether `queue` is known to exist only in the class that the command does not use.
+pub(super) fn is_only_in_other_class(options: &Options, queue: &str, is_ephemeral: bool) -> bool {
+    let client = Client::with_timeout(options.clone(), HINT_TIMEOUT);
+    // This order avoids a database query if the command uses the right class.
+    has_ephemeral_queue(&client, queue).is_ok_and(|exists| exists != is_ephemeral)
+        && has_durable_queue(&client, queue).unwrap_or(false) == is_ephemeral
+}
+
+pub(super) fn require_durable_queue(client: &Client, queue: &str) -> CliResult {
+    if has_durable_queue(client, queue)? {
+        return Ok(());
+    }
+    Err(CliError::NotFound(format!("no durable queue {queue}; see `queen queue list`")))
+}
+
+pub(super) fn require_group(client: &Client, queue: &str, group: &str) -> CliResult {
+    let path = format!("consumer-groups?queue={}&limit=1000", escape(queue));
+    let mut names = Vec::new();
+    loop {
+        let page: Value = client.get(&format!("{path}&offset={}", names.len()))?;
+        let rows = elements(&page);
+        if rows.iter().any(|row| row["name"] == group) {
+            return Ok(());
+        }
+        if rows.is_empty() {
+            break;
+        }
+        names.extend(rows.iter().map(|row| row["name"].as_str().unwrap_or_default().to_owned()));
+    }
+    let remedy = match closest_name(group, names.iter().map(String::as_str)) {
+        Some(name) => format!("did you mean {name}? To create it, add --create"),
+        None => "to create it, add --create".to_owned(),
+    };
+    Err(CliError::NotFound(format!("{queue} has no group {group}; {remedy}")))
+}
+
+/// Fails if the broker would ignore the tenant, so that the command would act on the default
+/// tenant's data. Only such a broker accepts a malformed tenant header.
+pub(super) fn require_tenancy(options: &Options) -> CliResult {
+    let Some(tenant) = &options.tenant else {
+        return Ok(());
+    };
+    if TenantId::parse(tenant) == Some(TenantId::DEFAULT) {
+        return Ok(());
+    }
+    let probe = Client::new(Options { tenant: Some("probe".to_owned()), ..options.clone() });
+    if probe.get::<Value>("ephemeral/queues?limit=1").is_err() {
+        return Ok(());
+    }
+    let text = "the broker ignores tenants, because QUEEN_TENANCY_HEADER is off; remove --tenant \
+                and QUEEN_TENANT";
+    Err(CliError::Usage(text.to_owned()))
+}

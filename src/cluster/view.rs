@@ -139,6 +139,14 @@ impl Cluster {
         ))
     }
 
+    /// The id of a member, or its number if it has left.
+    pub fn member_id(&self, number: MemberNumber) -> String {
+        let state = self.state();
+        let mut members = state.view.iter().flat_map(|view| &view.members);
+        let member = members.find(|member| member.number == number);
+        member.map_or_else(|| number.to_string(), |member| member.incarnation.clone())
+    }
+
     /// The former members whose spools have not been replayed, as of the latest heartbeat.
     pub fn departed(&self) -> Vec<DepartedBroker> {
         self.state().departed.clone()

@@ -17,8 +17,7 @@ const SLEEPING_FILES: &[&str] = &[
     "src/cli/backup.rs",
     // Waits for the first election during startup.
     "src/server/lifecycle/startup/cluster.rs",
-    // Threads that sample metrics periodically.
-    "src/server/system/monitoring/backlog.rs",
+    // A thread that samples metrics periodically.
     "src/server/system/monitoring/history.rs",
     // Waits for the port during startup.
     "src/net/listener.rs",

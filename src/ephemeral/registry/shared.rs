@@ -449,6 +449,15 @@ impl SharedQueue {
         self.cold().published_bytes.subtract_from(|| self.bytes())
     }
 
+    /// The live messages that were not published, and their bytes. Only these can fill the queue,
+    /// because published messages are evicted to make room.
+    pub fn plain_usage(&self) -> (u64, u64) {
+        if self.cold.get().is_none() {
+            return (self.length(), self.bytes());
+        }
+        (self.plain_length(), self.plain_bytes())
+    }
+
     /// Counts a parked pop. Returns `false` if the queue is dead.
     pub(crate) fn add_waiter(&self) -> bool {
         let add = |state: u64| (state & DEAD == 0).then_some(state + WAITER);

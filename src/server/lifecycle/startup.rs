@@ -314,6 +314,7 @@ fn start_monitor(config: &Config, shared: &Shared) -> io::Result<(MetricsRegistr
         status: Arc::clone(&shared.status),
         queries: shared.queries.clone(),
         directories: database::directories(config),
+        stall: config.durable.stall,
     };
     let monitor = Monitor::start(&sources, &config.server.engine_cpus)?;
     Ok((sources.metrics, monitor))

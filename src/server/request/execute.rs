@@ -1,6 +1,7 @@
 //! Starts a decoded request on this broker. `handler` calls this for clients, and `forwarding` for
 //! other brokers. Both pass the outcome to `respond`.
 
+use super::activity;
 use super::forwarding::unsupported;
 use super::handler::RequestHandler;
 use crate::core::durable::no_database;
@@ -37,6 +38,7 @@ impl Execution<'_> {
                 Outcome::Ready(Response::NoContent)
             }
             Call::Listing(listing) => self.list_owned(&listing),
+            Call::Activity(request) => activity::start(handler, request_id, tenant, *request),
             Call::Durable(command, _) if !handler.event_loop.core().has_engine() => {
                 let rejection = WorkerReply::Rejected(no_database(&handler.status));
                 Outcome::Ready(Response::Worker(rejection, DurableContext::of(&command)))

@@ -82,7 +82,7 @@ pub(crate) struct RequestHandler {
     pub(crate) queries: Option<QueryHandle>,
     pub(crate) connections: Connections<RequestHandler>,
     metrics: MetricsRegistry,
-    monitor: Arc<Monitor>,
+    pub(super) monitor: Arc<Monitor>,
     pub(crate) counters: Arc<CoreCounters>,
     recorder: RequestRecorder,
     /// The metrics tag of the request being dispatched, used if its response is deferred.
@@ -258,6 +258,10 @@ impl RequestHandler {
                 if self.leader_client(tenant).is_active() =>
             {
                 self.forward(tenant, LeaderRequest::new(route, request, call), request_id)
+            }
+            Ok(Call::Activity(activity)) => {
+                self.relay(tenant, Split::for_activity(self, route, request, activity), request_id);
+                Outcome::Pending
             }
             Ok(Call::PeerLink) => self.accept_peer(request, request_id),
             Ok(Call::Session) => match self.sessions.accept(self, request, request_id) {

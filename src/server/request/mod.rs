@@ -10,6 +10,7 @@
 //! by `event_loop`, leaves through `respond`. `session` does the work of `handler` for the frames of a
 //! WebSocket, and `calls` for requests that wait for a reply.
 
+mod activity;
 mod busy_poll;
 mod calls;
 pub(super) mod event_loop;

@@ -9,6 +9,7 @@ use super::routes::{PEER_ROUTES, ROUTES};
 use super::scope;
 use crate::system::dashboard::{self, Asset};
 use crate::system::health;
+use crate::system::monitoring::activity::ActivityRequest;
 use crate::system::{BrokerView, LocalResponse};
 use queen_api::openapi::Doc;
 use queen_api::{ApiError, BodyBytes, ErrorEnvelope, ErrorKind, JsonResponse, Request};
@@ -74,6 +75,8 @@ pub(crate) enum Handler {
     RequestReply,
     /// The streamed listing of ephemeral queues.
     Listing,
+    /// Reads the sampled activity of every broker.
+    Activity(fn(&Request<'_>) -> Result<ActivityRequest, ApiError>),
     /// Runs on the leader's durable engine, which orders all writes.
     Durable(fn(&Request<'_>) -> Result<DurableCommand, ApiError>),
     /// A database read that runs on a query worker of the leader.
@@ -109,6 +112,7 @@ pub(crate) enum Call<'a> {
     Failed(Box<FailedCall>),
     RequestReply(Box<NewCall>),
     Listing(ListRequest),
+    Activity(Box<ActivityRequest>),
     /// With the token's scope, against which the engine checks ids.
     Durable(DurableCommand, Option<Arc<Scope>>),
     Query(Box<dyn Query>, ErrorEnvelope),
@@ -149,6 +153,7 @@ impl Call<'_> {
             Call::Failed(failed) => Call::Failed(failed),
             Call::RequestReply(call) => Call::RequestReply(call),
             Call::Listing(listing) => Call::Listing(listing),
+            Call::Activity(request) => Call::Activity(request),
             Call::Durable(command, scope) => Call::Durable(command, scope),
             Call::Query(query, envelope) => Call::Query(query, envelope),
             Call::Policies(request) => Call::Policies(request),
@@ -341,6 +346,7 @@ impl Route {
                 admit(request.tenant)?;
                 Call::Listing(listing::decode(request)?)
             }
+            Handler::Activity(decode) => Call::Activity(Box::new(decode(request)?)),
             Handler::Durable(decode) => {
                 let mut command = decode(request).map_err(wrap)?;
                 let scope = request.principal.scope();
@@ -549,7 +555,10 @@ impl Router {
             | Handler::Exchange
             | Handler::RequestReply
             | Handler::Listing => Err(RequestError::bad_request(err.to_string()).into()),
-            Handler::Durable(_) | Handler::Query(_) | Handler::Policies(_) => {
+            Handler::Activity(_)
+            | Handler::Durable(_)
+            | Handler::Query(_)
+            | Handler::Policies(_) => {
                 Err(ApiError::new(ErrorKind::BadTenant, err.to_string())
                     .with_envelope(route.envelope))
             }

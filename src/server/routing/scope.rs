@@ -10,7 +10,7 @@ pub(super) fn check(scope: &Scope, route: &Route, call: &Call<'_>) -> Result<(),
         Call::Exchange(exchange) => check_exchange(scope, exchange),
         Call::RequestReply(call) => scope.permit(Class::Ephemeral, Action::Produce, call.queue()),
         // These carry the scope, because they filter by it or must first resolve ids to names.
-        Call::Listing(_) | Call::Durable(..) | Call::Query(..) => Ok(()),
+        Call::Listing(_) | Call::Activity(_) | Call::Durable(..) | Call::Query(..) => Ok(()),
         // A session checks each frame.
         Call::Session => Ok(()),
         Call::Failed(_)

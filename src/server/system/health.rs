@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::{BrokerView, FIXED_REPORT};
-use crate::status::{Database, Status};
+use crate::status::{Database, State, Status};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::unknown::{first_unknown_key, unknown_name};
 use queen_api::{ApiError, JsonResponse, Request};
@@ -59,8 +59,10 @@ impl HealthLog {
     }
 }
 
-/// `GET /health`.
-pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
+const HIDDEN_REASON: &str = "see the broker's log; details are hidden because authentication is on";
+
+/// The broker's state, with problems other than the database's as further reasons.
+fn full_state(broker: &BrokerView<'_>) -> State {
     let mut state = broker.status.get();
     state.reason = state.reason.or_else(|| {
         broker
@@ -74,6 +76,22 @@ pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
     state.reason = state
         .reason
         .or_else(|| broker.status.engines.iter().find_map(|engine| engine.clock.disagreement()));
+    state
+}
+
+/// The reason that `/health` gives for the status `degraded`.
+pub(super) fn degraded_reason(broker: &BrokerView<'_>) -> Option<String> {
+    let reason = Some(full_state(broker)).filter(State::is_degraded)?.reason?;
+    if broker.has_authentication {
+        broker.monitor.health_log.record(&reason);
+        return Some(HIDDEN_REASON.to_owned());
+    }
+    Some(reason)
+}
+
+/// `GET /health`.
+pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
+    let state = full_state(broker);
     let paused = Vec::from_iter(broker.paused().into_iter().map(PauseTarget::switch_name));
     let is_paused = !paused.is_empty();
     let (http_status, status) = health_status(broker.is_stopping, state.is_degraded(), is_paused);
@@ -83,7 +101,7 @@ pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
     // The route needs no token, and error texts contain addresses and paths.
     if broker.has_authentication && state.is_degraded() {
         broker.monitor.health_log.record(reason.unwrap_or_default());
-        reason = Some("see the broker's log; details are hidden because authentication is on");
+        reason = Some(HIDDEN_REASON);
     }
     let health = Health {
         status,

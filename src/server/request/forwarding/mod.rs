@@ -283,6 +283,7 @@ pub(crate) fn decode<'a>(
         | Call::Exchange(_)
         | Call::Failed(_)
         | Call::Listing(_)
+        | Call::Activity(_)
         | Call::Durable(..)
         | Call::Query(..)) => Ok((request.tenant, call)),
         _ => Err(unsupported()),

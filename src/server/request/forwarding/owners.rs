@@ -2,8 +2,8 @@
 //! `respond` reports each finished part, and the last part sends the merged response.
 //!
 //! A *relay* is such a request in progress, and has one part per broker: an exchange (acks, pushes
-//! and a pop in one request) is split by owner, and a queue listing goes to all brokers. Each part
-//! is an ordinary request with an HTTP response, even if it runs on this broker.
+//! and a pop in one request) is split by owner, and a listing or an activity request goes to all
+//! brokers. Each part is an ordinary request with an HTTP response, even if it runs on this broker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use crate::request::respond::{CANONICAL_STYLE, Responder, UnsentDelivery};
 use crate::routing::router::{Call, POST, Route};
 use crate::routing::routes::{CALL_FAILURE_PATH, SESSION_COMMAND_PATH};
+use crate::system::monitoring::activity::ActivityRequest;
 use queen_api::{JsonResponse, Request};
 use queen_cluster::{
     Decoded, Host, OwnerError, OwnerHost, OwnerRequest, PeerRequest, RemoteDelivery, Target,
@@ -35,6 +36,9 @@ use queen_types::{
 /// A FIN that arrives more than this long after the start of a long poll counts as a disconnect. It
 /// looks the same as a half-close, but messages written to a client that has left would be lost.
 const HALF_CLOSE_WINDOW_MS: u64 = 500;
+
+/// A broker that takes longer to report its activity is listed as unreachable.
+const ACTIVITY_TIMEOUT_MS: u64 = 2_500;
 
 /// The unfinished relays of one core.
 #[derive(Default)]
@@ -62,7 +66,11 @@ struct Relay {
 enum Merge {
     Single,
     Exchange(ExchangeLayout),
-    Listing { limit: Option<u64> },
+    Listing {
+        limit: Option<u64>,
+    },
+    /// With the id of each part's broker.
+    Activity(Box<ActivityRequest>, Vec<String>),
 }
 
 /// An ephemeral request, encoded for the brokers that it involves.
@@ -131,6 +139,27 @@ impl<'a> Split<'a> {
             _ => unreachable!("only ephemeral calls have owners"),
         };
         Ok(Split { merge, parts, long_poll, has_writes_with_pop, is_call: false })
+    }
+
+    /// Like [`Split::new`], for an activity request, which goes to all brokers.
+    pub(crate) fn for_activity(
+        handler: &RequestHandler,
+        route: &Route,
+        request: &Request<'_>,
+        activity: Box<ActivityRequest>,
+    ) -> Split<'a> {
+        let placement = handler.registry.placement();
+        let peer_ids = placement.peers().map(|member| handler.cluster.member_id(member));
+        let brokers = peer_ids.chain([handler.cluster.incarnation.clone()]).collect();
+        let members = placement.peers().map(Target::Member).chain([Target::Local]);
+        let payload = payload::encode_with_body(route.methods, request, b"");
+        Split {
+            merge: Merge::Activity(activity, brokers),
+            parts: members.map(|target| (target, payload.clone(), None)).collect(),
+            long_poll: None,
+            has_writes_with_pop: false,
+            is_call: false,
+        }
     }
 
     /// Like [`Split::new`], for the push, ack or pop of a session, which has no HTTP request.
@@ -268,6 +297,14 @@ impl Merge {
             (Merge::Listing { limit }, _) => {
                 parts::merge_listings(&responses, *limit, CANONICAL_STYLE, &mut out)
             }
+            (Merge::Activity(request, brokers), _) => {
+                if let Some(overloaded) =
+                    responses.iter().find(|http| parts::status(http) == b"429")
+                {
+                    return overloaded.clone();
+                }
+                request.merge(brokers, &responses).write(CANONICAL_STYLE, &mut out)
+            }
         }
         out.freeze()
     }
@@ -316,6 +353,7 @@ impl RequestHandler {
         let empty_pop = long_poll.as_ref().map(|pop| {
             EphemeralResponse::Popped(self.event_loop.core().shard().empty_pop(tenant, pop))
         });
+        let is_activity = matches!(merge, Merge::Activity(..));
         let mut relays = self.relays.borrow_mut();
         let first_id = relays.next_id;
         relays.next_id += parts.len() as u64;
@@ -336,8 +374,9 @@ impl RequestHandler {
         drop(relays);
 
         // An `autoAck` message is dropped if its queue has filled up by the time it is returned.
-        let is_safe_to_cancel =
-            !has_writes_with_pop && long_poll.as_ref().is_some_and(|pop| !pop.auto_ack);
+        let is_safe_to_cancel = is_activity
+            || (!has_writes_with_pop && long_poll.as_ref().is_some_and(|pop| !pop.auto_ack));
+        let timeout = is_activity.then(|| now.after_ms(ACTIVITY_TIMEOUT_MS));
         let deadline = long_poll.and_then(|pop| pop.wait_ms).map(|wait_ms| now.after_ms(wait_ms));
         for (id, (target, payload, decoded)) in (first_id..).zip(parts) {
             self.owner_client.submit(
@@ -348,14 +387,14 @@ impl RequestHandler {
                     payload,
                     decoded,
                     received_at: now,
-                    deadline: deadline.filter(|_| id == last_id),
+                    deadline: deadline.filter(|_| id == last_id).or(timeout),
                     is_safe_to_cancel,
                     avoids_stalled_link: is_call,
                 },
                 now,
             );
         }
-        self.counters.forwarded.add(1);
+        self.counters.forwarded.add(u64::from(!is_activity));
         self.event_loop.record_activity();
         if deadline.is_some() {
             // The pop may wait long after the pushes have been stored.

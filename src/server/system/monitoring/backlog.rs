@@ -1,8 +1,8 @@
-//! A thread that samples the Prometheus gauges that need a scan of all queues or a database query,
-//! such as queue depth and lag. It samples only while the broker is being scraped.
+//! The per-queue and disk gauges for Prometheus, and the thread that samples those that need a
+//! database query. It queries only while the broker is scraped or its activity is viewed.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,28 +10,22 @@ use std::time::{Duration, Instant};
 use super::{Monitor, Sources};
 use crate::Status;
 use queen_durable::query::QueryResult;
-use queen_durable::stats::sampler::{Backlog, DatabaseSampler};
-use queen_ephemeral::registry::QueueRegistry;
-use queen_ephemeral::types::Tier;
-use queen_metrics::lock;
+use queen_durable::stats::sampler::{Backlog, DatabaseSampler, GroupState, TroubledGroup};
+use queen_metrics::{QueueTraffic, unix_now_us};
 use queen_types::TenantId;
 use queen_types::limits::QUEUE_SERIES_MAX;
 
-const INTERVAL_MIN: Duration = Duration::from_secs(1);
+pub(super) const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// A pass is followed by a pause this many times as long, which bounds the load at any scale.
-const PAUSE_FACTOR: u32 = 20;
-const PAUSE_MAX: Duration = Duration::from_secs(120);
-/// Sampling stops this long after the last scrape.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Implicit (undeclared) queues with fewer messages get no series of their own. Otherwise every
-/// temporary reply queue would create one.
-const IMPLICIT_DEPTH_MIN: u64 = 100;
-const PAGE_QUEUES: usize = 1_024;
+pub(super) const PAUSE_FACTOR: u32 = 20;
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(120);
+/// A queue counts as full from this fraction of its limit.
+pub(super) const FULL: f64 = 0.9;
 
 /// The `queue` label of the series that combines all queues without their own.
 pub(super) const OTHER_QUEUES: &str = "*";
 
-/// The result of one pass. Values that could not be read are `None`.
+/// The sampled values for Prometheus. Values that could not be read are `None`.
 #[derive(Debug, Default)]
 pub(super) struct Sample {
     pub(super) ephemeral: Option<TopQueues>,
@@ -43,8 +37,38 @@ pub(super) struct Sample {
     pub(super) disks: Vec<DiskSpace>,
 }
 
+/// The result of one pass of this thread. Values that could not be read are `None`.
+#[derive(Debug, Default)]
+pub(super) struct StorageSample {
+    pub(super) time_us: i64,
+    pub(super) tenants: Option<HashMap<TenantId, DurableTenant>>,
+    pub(super) timer_lag: Option<Duration>,
+    pub(super) oldest_transaction: Option<Duration>,
+    pub(super) database_bytes: Option<u64>,
+    pub(super) disks: Vec<DiskSpace>,
+}
+
+/// What the database shows of one tenant, by queue.
+#[derive(Debug, Default)]
+pub(super) struct DurableTenant {
+    pub(super) queues: BTreeMap<Arc<str>, Backlog>,
+    pub(super) groups: BTreeMap<String, Vec<TroubledGroup>>,
+    /// The delay of the earliest due timer.
+    pub(super) late_timers: Vec<(String, Duration)>,
+}
+
+impl DurableTenant {
+    pub(super) fn groups_of(&self, queue: &str) -> &[TroubledGroup] {
+        self.groups.get(queue).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn stuck_groups(&self, queue: &str) -> u64 {
+        self.groups_of(queue).iter().filter(|group| group.state == GroupState::Stuck).count() as u64
+    }
+}
+
 /// The file system that holds one of [`Sources::directories`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct DiskSpace {
     pub(super) directory: &'static str,
     /// Excludes the space that is reserved for root.
@@ -65,39 +89,86 @@ impl DiskSpace {
     }
 }
 
-/// The [`QUEUE_SERIES_MAX`] queues with the most unconsumed messages and dead letters.
-#[derive(Debug, Default)]
-pub(super) struct TopQueues {
-    named: BTreeMap<(Reverse<u64>, TenantId, String), Backlog>,
-    /// The combined backlog of the queues that are not in `named`.
-    pub(super) others: Backlog,
-    pub(super) total: Backlog,
+/// The values of one queue, or of several combined.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct QueueSeries {
+    pub(super) backlog: Backlog,
+    pub(super) traffic: QueueTraffic,
+    /// The fraction of the limit at which pushes are rejected. `None` if they never are.
+    pub(super) fill: Option<f64>,
+    pub(super) stuck_groups: u64,
 }
 
-fn combine(total: &mut Backlog, queue: Backlog) {
-    total.depth += queue.depth;
-    total.lag += queue.lag;
-    total.dead_letters += queue.dead_letters;
-    total.oldest_age = total.oldest_age.max(queue.oldest_age);
+impl QueueSeries {
+    fn combine(&mut self, queue: &QueueSeries, increase: QueueTraffic) {
+        self.backlog.depth += queue.backlog.depth;
+        self.backlog.lag += queue.backlog.lag;
+        self.backlog.dead_letters += queue.backlog.dead_letters;
+        self.backlog.oldest_age = self.backlog.oldest_age.max(queue.backlog.oldest_age);
+        self.traffic += increase;
+        self.fill = self.fill.into_iter().chain(queue.fill).reduce(f64::max);
+        self.stuck_groups += queue.stuck_groups;
+    }
+
+    /// Keeps only the running totals.
+    fn carried_over(&self) -> QueueSeries {
+        let traffic = QueueTraffic { consumers: 0, ..self.traffic };
+        QueueSeries { traffic, ..QueueSeries::default() }
+    }
+}
+
+/// Whether a queue is full or stuck, its lag and dead letters, and its pushed messages.
+type Rank = Reverse<(bool, u64, u64)>;
+
+/// The [`QUEUE_SERIES_MAX`] queues with the highest [`Rank`].
+///
+/// The combined series add up each queue's increase instead of its totals, so that their counters
+/// do not decrease when a queue is removed or gets its own series.
+#[derive(Clone, Debug, Default)]
+pub(super) struct TopQueues {
+    /// With each queue's increase since the previous sample.
+    named: BTreeMap<(Rank, TenantId, String), (QueueSeries, QueueTraffic)>,
+    /// The queues that are not in `named`.
+    pub(super) others: QueueSeries,
+    pub(super) total: QueueSeries,
 }
 
 impl TopQueues {
-    fn add(&mut self, tenant: TenantId, name: &str, backlog: Backlog) {
-        combine(&mut self.total, backlog);
-        if name == OTHER_QUEUES {
-            return combine(&mut self.others, backlog);
-        }
-        let rank = Reverse(backlog.lag + backlog.dead_letters);
-        self.named.insert((rank, tenant, name.to_owned()), backlog);
-        if self.named.len() > QUEUE_SERIES_MAX
-            && let Some((_, smallest)) = self.named.pop_last()
-        {
-            combine(&mut self.others, smallest);
+    /// Starts the sample that follows this one.
+    pub(super) fn next(&self) -> TopQueues {
+        TopQueues {
+            named: BTreeMap::new(),
+            others: self.others.carried_over(),
+            total: self.total.carried_over(),
         }
     }
 
-    pub(super) fn named(&self) -> impl Iterator<Item = (&TenantId, &String, &Backlog)> {
-        self.named.iter().map(|((_, tenant, name), backlog)| (tenant, name, backlog))
+    pub(super) fn add(
+        &mut self,
+        tenant: TenantId,
+        name: &str,
+        queue: QueueSeries,
+        increase: QueueTraffic,
+    ) {
+        self.total.combine(&queue, increase);
+        let is_troubled = queue.stuck_groups > 0 || queue.fill.is_some_and(|fill| fill >= FULL);
+        let waiting = queue.backlog.lag + queue.backlog.dead_letters;
+        let rank = Reverse((is_troubled, waiting, queue.traffic.pushed));
+        let is_outranked = self.named.len() == QUEUE_SERIES_MAX
+            && self.named.last_key_value().is_some_and(|((last, ..), _)| *last <= rank);
+        if name == OTHER_QUEUES || is_outranked {
+            return self.others.combine(&queue, increase);
+        }
+        self.named.insert((rank, tenant, name.to_owned()), (queue, increase));
+        if self.named.len() > QUEUE_SERIES_MAX
+            && let Some((_, (last, increase))) = self.named.pop_last()
+        {
+            self.others.combine(&last, increase);
+        }
+    }
+
+    pub(super) fn named(&self) -> impl Iterator<Item = (&TenantId, &String, &QueueSeries)> {
+        self.named.iter().map(|((_, tenant, name), (queue, _))| (tenant, name, queue))
     }
 }
 
@@ -105,68 +176,56 @@ pub(super) fn run(monitor: &Monitor, sources: &Sources) {
     let mut database = None;
     let mut pause = Duration::ZERO;
     loop {
-        std::thread::sleep(pause.clamp(INTERVAL_MIN, PAUSE_MAX));
-        let mut sample = Sample::default();
-        let is_scraped = lock(&monitor.last_scrape).is_some_and(|at| at.elapsed() < IDLE_TIMEOUT);
-        database = match (is_scraped, &sources.queries) {
-            (true, Some(queries)) => {
-                database.or_else(|| Some(DatabaseSampler::new(queries.config())))
-            }
-            _ => None,
-        };
-        // This also connects, which must not lengthen the pause.
-        sample.oldest_transaction =
-            database.as_mut().and_then(|database| database.oldest_transaction().ok());
-        if is_scraped {
-            let directories = sources.directories.iter();
-            sample.disks.extend(directories.filter_map(|(name, path)| DiskSpace::read(name, path)));
+        monitor.demand.storage_wakeup.wait(pause.clamp(INTERVAL_MIN, PAUSE_MAX));
+        if !monitor.demand.is_scraped_or_viewed() {
+            database = None;
+            pause = PAUSE_MAX;
+            monitor.storage.store(None);
+            continue;
         }
+        let mut sample = StorageSample { time_us: unix_now_us(), ..StorageSample::default() };
+        if let Some(queries) = &sources.queries {
+            let database = database.get_or_insert_with(|| DatabaseSampler::new(queries.config()));
+            // This also connects, which must not lengthen the pause.
+            sample.oldest_transaction = database.oldest_transaction().ok();
+        }
+        let directories = sources.directories.iter();
+        sample.disks.extend(directories.filter_map(|(name, path)| DiskSpace::read(name, path)));
         let started = Instant::now();
-        sample.ephemeral = is_scraped.then(|| sample_ephemeral(&sources.registry));
         if let Some(database) = database.as_mut().filter(|_| sample.oldest_transaction.is_some())
             && let Err(error) = sample_durable(database, &sources.status, &mut sample)
         {
             tracing::warn!("cannot sample the queue metrics: {error}");
         }
-        monitor.backlog.store(Arc::new(sample));
         pause = started.elapsed() * PAUSE_FACTOR;
-    }
-}
-
-fn sample_ephemeral(registry: &QueueRegistry) -> TopQueues {
-    let mut queues = TopQueues::default();
-    for tenant in registry.tenant_ids() {
-        let mut after = Some(Arc::from(""));
-        while after.is_some() {
-            let (page, more) = registry.page(tenant, after.as_deref(), "", PAGE_QUEUES);
-            for queue in &page {
-                let depth = queue.length();
-                let is_named =
-                    depth >= IMPLICIT_DEPTH_MIN || queue.configuration().tier == Tier::Declared;
-                let name = if is_named { &**queue.name() } else { OTHER_QUEUES };
-                // A message is stored until the slowest group has consumed it.
-                queues.add(tenant, name, Backlog { depth, lag: depth, ..Backlog::default() });
-            }
-            after = page.last().filter(|_| more).map(|last| Arc::clone(last.name()));
+        if monitor.storage.swap(Some(Arc::new(sample))).is_none() {
+            monitor.demand.activity_wakeup.wake();
         }
     }
-    queues
 }
 
 fn sample_durable(
     database: &mut DatabaseSampler,
     status: &Status,
-    sample: &mut Sample,
+    sample: &mut StorageSample,
 ) -> QueryResult<()> {
     sample.database_bytes = database.size_bytes().ok();
-    let mut queues = TopQueues::default();
+    let mut tenants = HashMap::<TenantId, DurableTenant>::new();
     for log_group in
         status.log_groups().all().filter(|&group| status.engines[group].term().is_some())
     {
         sample.timer_lag = sample.timer_lag.max(Some(database.timer_lag(log_group)?));
-        database
-            .visit_queues(log_group, |tenant, name, backlog| queues.add(tenant, name, backlog))?;
+        database.visit_queues(log_group, |tenant, name, backlog| {
+            tenants.entry(tenant).or_default().queues.insert(name.into(), backlog);
+        })?;
+        database.visit_troubled_groups(log_group, |tenant, group| {
+            let groups = &mut tenants.entry(tenant).or_default().groups;
+            groups.entry(group.queue.clone()).or_default().push(group);
+        })?;
+        database.visit_late_timers(log_group, |tenant, queue, delay| {
+            tenants.entry(tenant).or_default().late_timers.push((queue.to_owned(), delay));
+        })?;
     }
-    sample.durable = Some(queues);
+    sample.tenants = Some(tenants);
     Ok(())
 }

@@ -1,8 +1,10 @@
-//! The metrics routes, and the two threads that sample values for them.
+//! The metrics and activity routes, and the threads that sample values for them.
 //!
 //! The routes read only memory, so they are fast and also respond while PostgreSQL is unavailable.
 
+pub(crate) mod activity;
 mod backlog;
+mod demand;
 pub(crate) mod history;
 pub(crate) mod prometheus;
 pub(crate) mod summary;
@@ -10,14 +12,16 @@ pub(crate) mod summary;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 
 use crate::{Status, pinning};
 use queen_durable::query::QueryHandle;
+use queen_durable::status::SharedCounts;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_metrics::{History, MetricsRegistry};
+use queen_types::TenantId;
 
 /// The parts of the broker that the threads sample.
 #[derive(Clone)]
@@ -28,6 +32,8 @@ pub(crate) struct Sources {
     pub(crate) queries: Option<QueryHandle>,
     /// The directories whose disk space is reported, each with its label.
     pub(crate) directories: Vec<(&'static str, PathBuf)>,
+    /// `QUEEN_STALL_MS`.
+    pub(crate) stall: Duration,
 }
 
 /// The sampled values, shared by all cores.
@@ -35,7 +41,12 @@ pub(crate) struct Sources {
 pub(crate) struct Monitor {
     history: Mutex<History<history::BrokerLoad>>,
     backlog: ArcSwap<backlog::Sample>,
-    last_scrape: Mutex<Option<Instant>>,
+    /// `None` while nobody needs it, and until the first pass has ended.
+    storage: ArcSwapOption<backlog::StorageSample>,
+    activity: ArcSwap<activity::Snapshot>,
+    demand: demand::Demand,
+    /// The activity requests in progress.
+    activity_requests: SharedCounts<TenantId>,
     pub(super) health_log: super::health::HealthLog,
 }
 
@@ -50,6 +61,7 @@ impl Monitor {
         };
         spawn("history", history::run)?;
         spawn("backlog", backlog::run)?;
+        spawn("activity", activity::run)?;
         Ok(monitor)
     }
 }

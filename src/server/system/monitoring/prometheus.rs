@@ -2,7 +2,7 @@
 //! in the test `every_metric_moves`.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::backlog::{OTHER_QUEUES, Sample, TopQueues};
 use crate::status::{Database, Status};
@@ -13,7 +13,7 @@ use queen_durable::clock::ClockStatus;
 use queen_durable::stats::sampler::Backlog;
 use queen_metrics::{
     CoreCounters, Distribution, Exposition, Family, Labels, MetricsRegistry, ProcessStats, Totals,
-    Value, lock,
+    Value,
 };
 use queen_types::limits::QUEUE_SERIES_MAX;
 use queen_types::{BufferBudgets, PauseTarget, RequestTag, TenantId};
@@ -44,7 +44,7 @@ pub(crate) fn detailed(
 }
 
 fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
-    *lock(&broker.monitor.last_scrape) = Some(Instant::now());
+    broker.monitor.demand.record_scrape();
     let mut out = Exposition::default();
     let totals = broker.metrics.totals();
     requests(&mut out, broker, &totals);
@@ -281,16 +281,16 @@ fn add_queues<V: Into<Value>>(
 ) {
     for (class, queues) in classes {
         let Some(queues) = queues else { continue };
-        for (tenant, name, backlog) in queues.named() {
+        for (tenant, name, queue) in queues.named() {
             let labels: &Labels<'_> = &[("class", class), ("queue", name), ("tenant", tenant)];
             match naming {
                 QueueLabels::Hidden => break,
-                QueueLabels::Queue => family.series(&labels[..2], read(backlog)),
-                QueueLabels::TenantAndQueue => family.series(labels, read(backlog)),
+                QueueLabels::Queue => family.series(&labels[..2], read(&queue.backlog)),
+                QueueLabels::TenantAndQueue => family.series(labels, read(&queue.backlog)),
             };
         }
         let rest = if naming == QueueLabels::Hidden { &queues.total } else { &queues.others };
-        family.series(&[("class", class), ("queue", &OTHER_QUEUES)], read(rest));
+        family.series(&[("class", class), ("queue", &OTHER_QUEUES)], read(&rest.backlog));
     }
 }
 

@@ -1,0 +1,43 @@
+//! Computes this broker's part of an activity request. It searches all of a tenant's queues, so it
+//! runs on an offload thread. `forwarding` merges the parts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::handler::RequestHandler;
+use crate::core::{Outcome, Response};
+use crate::system::monitoring::activity::{ActivityPart, ActivityRequest};
+use queen_runtime as runtime;
+use queen_types::{RequestId, TenantId};
+
+/// How long a request waits for the samplers that it has woken.
+const SNAPSHOT_TIMEOUT_MS: u64 = 1_500;
+const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Examining a queue takes about as long as decoding this many bytes.
+const QUEUE_COST_BYTES: usize = 64;
+
+#[inline(never)]
+pub(super) fn start(
+    handler: &RequestHandler,
+    request_id: RequestId,
+    tenant: TenantId,
+    request: ActivityRequest,
+) -> Outcome<Response<'static>> {
+    let monitor = Arc::clone(&handler.monitor);
+    let part = match ActivityPart::begin(monitor, &handler.view(), tenant, request) {
+        Ok(part) => part,
+        Err(err) => return Outcome::error(err),
+    };
+    let connections = handler.connections.clone();
+    let deadline = runtime::now().after_ms(SNAPSHOT_TIMEOUT_MS);
+    runtime::spawn(async move {
+        while part.should_wait() && runtime::now() < deadline {
+            runtime::sleep(SNAPSHOT_POLL_INTERVAL).await;
+        }
+        let handler = connections.service();
+        let thread = handler.offload.for_bytes(part.queue_count() * QUEUE_COST_BYTES);
+        let response = thread.run(Some(tenant), move || part.compute()).await;
+        handler.responder().send(request_id, Response::Json(response));
+    });
+    Outcome::Pending
+}

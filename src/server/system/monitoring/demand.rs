@@ -1,0 +1,92 @@
+//! Records who needs the sampled values, so that the samplers do little while nobody does.
+
+use std::collections::VecDeque;
+use std::sync::{Condvar, Mutex};
+use std::time::{Duration, Instant};
+
+use super::activity::QueueClass;
+use queen_metrics::lock;
+use queen_types::TenantId;
+
+/// How long a scrape counts as demand. Longer than any usual scrape interval.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long an activity request counts as demand.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(60);
+const OPENED_QUEUES_MAX: usize = 64;
+
+pub(super) type QueueId = (TenantId, QueueClass, String);
+
+#[derive(Debug, Default)]
+pub(super) struct Demand {
+    scraped_at: Mutex<Option<Instant>>,
+    viewed_at: Mutex<Option<Instant>>,
+    /// The latest queues whose history was requested, oldest first.
+    opened: Mutex<VecDeque<QueueId>>,
+    pub(super) storage_wakeup: Wakeup,
+    pub(super) activity_wakeup: Wakeup,
+}
+
+fn is_within(time: Option<Instant>, timeout: Duration) -> bool {
+    time.is_some_and(|time| time.elapsed() < timeout)
+}
+
+impl Demand {
+    pub(super) fn record_scrape(&self) {
+        self.record(&self.scraped_at, SCRAPE_TIMEOUT);
+    }
+
+    pub(super) fn record_view(&self) {
+        self.record(&self.viewed_at, VIEW_TIMEOUT);
+    }
+
+    /// Only the first request wakes the samplers, so clients cannot make them run more often.
+    fn record(&self, time: &Mutex<Option<Instant>>, timeout: Duration) {
+        let previous = lock(time).replace(Instant::now());
+        if !is_within(previous, timeout) {
+            self.storage_wakeup.wake();
+            self.activity_wakeup.wake();
+        }
+    }
+
+    pub(super) fn record_opened(&self, queue: QueueId) {
+        let mut opened = lock(&self.opened);
+        opened.retain(|other| *other != queue);
+        opened.push_back(queue);
+        if opened.len() > OPENED_QUEUES_MAX {
+            opened.pop_front();
+        }
+    }
+
+    pub(super) fn opened(&self) -> Vec<QueueId> {
+        lock(&self.opened).iter().cloned().collect()
+    }
+
+    pub(super) fn is_viewed(&self) -> bool {
+        is_within(*lock(&self.viewed_at), VIEW_TIMEOUT)
+    }
+
+    pub(super) fn is_scraped_or_viewed(&self) -> bool {
+        self.is_viewed() || is_within(*lock(&self.scraped_at), SCRAPE_TIMEOUT)
+    }
+}
+
+/// Ends the current or the next pause of one thread.
+#[derive(Debug, Default)]
+pub(super) struct Wakeup {
+    is_set: Mutex<bool>,
+    changed: Condvar,
+}
+
+impl Wakeup {
+    pub(super) fn wake(&self) {
+        *lock(&self.is_set) = true;
+        self.changed.notify_one();
+    }
+
+    pub(super) fn wait(&self, timeout: Duration) {
+        let result = self.changed.wait_timeout_while(lock(&self.is_set), timeout, |set| !*set);
+        if let Ok((mut is_set, _)) = result {
+            *is_set = false;
+        }
+    }
+}

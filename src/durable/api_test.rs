@@ -44,6 +44,7 @@ fn response(reply: Reply) -> (u16, Value) {
 #[test]
 fn encodes_push_results() {
     let outcome = |status| PushOutcome {
+        warnings: Default::default(),
         expires_us: None,
         queue: Arc::from("a\"b"),
         message_id: ID,
@@ -334,6 +335,7 @@ fn encodes_configure_response() {
 fn encodes_committed_transaction() {
     let pushed = |status| TransactionOpResult::Pushed {
         outcome: PushOutcome {
+            warnings: Default::default(),
             expires_us: None,
             queue: Arc::from("q"),
             message_id: LEASE,

@@ -205,6 +205,7 @@ impl Planner<'_> {
         {
             let ttl = self.options(push.partition.queue).ttl();
             outcomes.push(PushOutcome {
+                warnings: item.warnings,
                 queue: self.cache.queue(push.partition.queue).name.clone(),
                 message_id,
                 transaction_id: item.transaction_id.clone(),

@@ -293,6 +293,7 @@ impl Spooler {
             let spooled = self.recent_ids.get(&key, replayed);
             let pending = spooled.or_else(|| unwritten.get(&key).copied());
             outcomes.push(PushOutcome {
+                warnings: item.warnings,
                 queue: Arc::from(&*item.queue),
                 message_id: pending.unwrap_or(item.message_id),
                 transaction_id: item.transaction_id.clone(),
@@ -417,6 +418,7 @@ mod tests {
                 planned_offset: None,
                 trace_id: None,
                 producer: None,
+                warnings: Default::default(),
             }],
         }
     }

@@ -185,6 +185,28 @@ pub struct PushItem {
     pub trace_id: Option<Uuid>,
     /// The subject of the request's bearer token.
     pub producer: Option<Arc<str>>,
+    pub warnings: PushWarnings,
+}
+
+/// Likely mistakes in a pushed item. They are reported with its result and do not change it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PushWarnings {
+    pub lacks_payload: bool,
+    pub has_ignored_trace_id: bool,
+}
+
+impl PushWarnings {
+    pub(crate) fn sentences(self) -> Vec<&'static str> {
+        let mut sentences = Vec::new();
+        if self.lacks_payload {
+            sentences.push("payload is missing, so the message has no content");
+        }
+        if self.has_ignored_trace_id {
+            sentences
+                .push("traceId is ignored; only a transaction stores it, and it must be a UUID");
+        }
+        sentences
+    }
 }
 
 impl PushItem {

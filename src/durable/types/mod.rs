@@ -16,8 +16,8 @@ mod ttl;
 
 pub use cancellation::Cancellation;
 pub use command::{
-    Ack, AckStatus, Command, Configure, Extend, Pop, PopTarget, PushItem, StartPosition,
-    Transaction, TransactionOp,
+    Ack, AckStatus, Command, Configure, Extend, Pop, PopTarget, PushItem, PushWarnings,
+    StartPosition, Transaction, TransactionOp,
 };
 pub(crate) use command::{partition_hash, tenant_hash};
 pub use internal::{

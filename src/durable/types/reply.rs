@@ -7,8 +7,8 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::{
-    ClaimOutcome, CycleOutcome, FailedPrecondition, KvResult, LockOp, LockOutcome, QueueOptions,
-    QueueTtl, Record, ReplayOutcome, SpoolReplayResult, TimerResult, records_from,
+    ClaimOutcome, CycleOutcome, FailedPrecondition, KvResult, LockOp, LockOutcome, PushWarnings,
+    QueueOptions, QueueTtl, Record, ReplayOutcome, SpoolReplayResult, TimerResult, records_from,
 };
 use queen_api::JsonResponse;
 use queen_types::Charge;
@@ -60,6 +60,7 @@ pub struct PushOutcome {
     pub status: PushStatus,
     /// For a spooled message this reflects only its own TTL.
     pub expires_us: Option<i64>,
+    pub warnings: PushWarnings,
 }
 
 /// Where a pushed message was stored.

@@ -275,6 +275,7 @@ fn item(path: &str) -> PushItem {
         payload: format!("\"{id}\"").into(),
         trace_id: None,
         producer: None,
+        warnings: Default::default(),
     }
 }
 

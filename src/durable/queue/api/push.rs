@@ -11,12 +11,12 @@ use uuid::Uuid;
 
 use super::validate::{check_nesting, name, partition, required};
 use super::{new_id, put_expiry, put_index, put_uuid, schema};
-use crate::types::{Command, PushItem, PushOutcome, PushStatus};
+use crate::types::{Command, PushItem, PushOutcome, PushStatus, PushWarnings};
 use queen_api::json::{Fields, Items, NullableText, parse_body, store};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::ttl::{FieldError, TTL};
 use queen_api::unknown::unknown_name;
-use queen_api::write_json::{put, put_signed, put_text};
+use queen_api::write_json::{put, put_json, put_signed, put_text};
 use queen_api::{ApiError, BodyBytes, ErrorKind, Request};
 use queen_types::limits;
 
@@ -135,9 +135,10 @@ fn decode(body: BodyBytes<'_>) -> Result<Vec<PushItem>, ApiError> {
             let problem = unknown_name("field", "data", Item::KEYS);
             return Err(ApiError::bad_request(format!("items[{position}]: {problem}")));
         }
-        let item = Item { trace_id: None, ..item };
         let field_path = |field: &str| format!("items[{position}].{field}");
-        validated.push(item.validate(body, "null", field_path)?);
+        let mut item = item.validate(body, "null", field_path)?;
+        item.warnings.has_ignored_trace_id |= item.trace_id.take().is_some();
+        validated.push(item);
     }
     Ok(validated)
 }
@@ -169,6 +170,7 @@ impl<'a> Item<'a> {
         default_payload: &'static str,
         field_path: impl Fn(&str) -> String,
     ) -> Result<PushItem, ApiError> {
+        let lacks_payload = !self.has_payload();
         let queue = required(self.queue.flatten(), || field_path("queue"))?;
         let transaction_id = self.transaction_id.flatten();
         if self.payload.is_some() && self.data.is_some() {
@@ -181,6 +183,11 @@ impl<'a> Item<'a> {
             None => default_payload.into(),
             Some(payload) => body.share_or_copy(check_nesting(payload, || field_path("payload"))?),
         };
+        let sent_trace_id = self.trace_id.filter(|trace_id| trace_id.get() != "null");
+        let trace_id = sent_trace_id.and_then(|trace_id| {
+            let text: String = serde_json::from_str(trace_id.get()).ok()?;
+            Uuid::try_parse(&text).ok()
+        });
         Ok(PushItem {
             planned_offset: None,
             queue: name(queue, || field_path("queue"))?,
@@ -194,12 +201,12 @@ impl<'a> Item<'a> {
             ttl_ms: TTL
                 .read(self.ttl_ms, self.ttl_seconds)
                 .map_err(|err| FieldError { field: field_path(&err.field), ..err })?,
-            // An invalid trace id is ignored.
-            trace_id: self.trace_id.and_then(|trace_id| {
-                let text: String = serde_json::from_str(trace_id.get()).ok()?;
-                Uuid::try_parse(&text).ok()
-            }),
+            trace_id,
             producer: None,
+            warnings: PushWarnings {
+                lacks_payload,
+                has_ignored_trace_id: sent_trace_id.is_some() && trace_id.is_none(),
+            },
         })
     }
 }
@@ -224,6 +231,10 @@ pub(crate) fn put_pushed(out: &mut BytesMut, index: usize, outcome: &PushOutcome
     if let Some(offset) = offset {
         put(out, ",\"offset\":");
         put_signed(out, offset);
+    }
+    if outcome.warnings != PushWarnings::default() {
+        put(out, ",\"warnings\":");
+        put_json(out, &outcome.warnings.sentences());
     }
 }
 

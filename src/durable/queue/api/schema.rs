@@ -21,6 +21,8 @@ pub(crate) struct PushedMessage {
     /// Absent while the message is in the spool.
     offset: Option<i64>,
     expires_at: Option<Timestamp>,
+    /// Likely mistakes in the item, if any.
+    warnings: Option<Vec<String>>,
 }
 
 #[derive(JsonSchema)]

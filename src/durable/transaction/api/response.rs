@@ -72,6 +72,9 @@ enum OperationResult<'a> {
         expires_at: Option<Timestamp>,
         #[serde(skip_serializing_if = "Option::is_none")]
         duplicate: Option<bool>,
+        /// Likely mistakes in the item, if any.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        warnings: Vec<&'static str>,
     },
     Ack {
         index: usize,
@@ -104,6 +107,7 @@ impl<'a> OperationResult<'a> {
                 queue_name: &outcome.queue,
                 expires_at: outcome.expires_us.map(Timestamp),
                 duplicate: matches!(outcome.status, PushStatus::Duplicate { .. }).then_some(true),
+                warnings: outcome.warnings.sentences(),
             },
             TransactionOpResult::Acked { transaction_id, dead_lettered } => OperationResult::Ack {
                 index,

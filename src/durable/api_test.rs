@@ -287,6 +287,7 @@ fn encodes_configure_response() {
             task: "t".into(),
             options: QueueOptions { priority: -1, ..QueueOptions::default() },
             unencrypted,
+            warnings: Vec::new(),
         })))
     };
     let (status, body) = configured(false);

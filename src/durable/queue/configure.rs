@@ -4,6 +4,7 @@
 //! reply is sent after the batch has committed.
 
 use super::planner::{Plan, Planner, split_queue_name};
+use super::warnings::ineffective_changes;
 use crate::storage::QueueRow;
 use crate::types::{Configure, Configured, OptionChange, QueueOptions};
 
@@ -32,6 +33,8 @@ impl Planner<'_> {
                 "encryptionEnabled is set but QUEEN_ENCRYPTION_KEY is not; messages are stored as plain text"
             );
         }
+        let mut warnings = configure.warnings.clone();
+        warnings.extend(ineffective_changes(&configure.changes, self.options(queue)));
         Ok(Configured {
             queue_id: row.id,
             queue: row.name,
@@ -39,6 +42,7 @@ impl Planner<'_> {
             task: row.task,
             options: self.options(queue).clone(),
             unencrypted,
+            warnings,
         })
     }
 }

@@ -22,3 +22,4 @@ pub(super) mod search;
 pub(super) mod settle;
 pub(super) mod subscribe;
 pub(super) mod task;
+mod warnings;

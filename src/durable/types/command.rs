@@ -164,6 +164,8 @@ pub struct Configure {
     /// Reset omitted options to their defaults (`mode: "replace"`).
     pub replace: bool,
     pub changes: OptionChanges,
+    /// One sentence for each value that decoding has clamped.
+    pub warnings: Vec<String>,
 }
 
 /// One message to append. Its queue and partition are created if necessary.

@@ -48,6 +48,8 @@ pub struct Configured {
     pub options: QueueOptions,
     /// Encryption is enabled, but the broker has no key and stores plain text.
     pub unencrypted: bool,
+    /// One sentence for each requested option that does not take effect as it was sent.
+    pub warnings: Vec<String>,
 }
 
 /// The result for one pushed message.

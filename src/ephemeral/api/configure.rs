@@ -99,6 +99,9 @@ struct ConfigureResponse<'a> {
     declared: bool,
     durable: bool,
     effective: OptionsView,
+    /// The options that were lowered to a limit, if any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 /// Decodes the requested options. The registry later clamps them to the broker's limits.
@@ -144,8 +147,35 @@ pub(super) fn response(
         declared: true,
         durable,
         effective: OptionsView::exact(effective),
+        warnings: lowered_options(&configure.options, effective),
     };
     JsonResponse::new(201, &body)
+}
+
+/// Returns one sentence for each option whose effective value is below the requested one.
+fn lowered_options(sent: &QueueOptions, effective: &EffectiveOptions) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut check = |key: &str, sent: Option<u64>, applied: Option<u64>, limit: &str| {
+        if let Some((sent, applied)) = sent.zip(applied)
+            && applied < sent
+        {
+            warnings.push(format!("{key} was lowered to {applied} by {limit}"));
+        }
+    };
+    let setting = "QUEEN_EPHEMERAL_QUEUE_MAX_BYTES";
+    check("maxBytes", sent.max_bytes, Some(effective.max_bytes), setting);
+    let setting = "QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH";
+    check("maxLength", sent.max_length, Some(effective.max_length), setting);
+    check("ttlMs", sent.ttl_ms, effective.ttl_ms, "a policy or the broker's maximum TTL");
+    check("queueExpiresMs", sent.queue_expires_ms, effective.queue_expires_ms, "a policy");
+    let fixed = "the broker's maximum";
+    let lease_s = sent.lease_ms.map(|ms| ms / 1_000);
+    check("leaseSeconds", lease_s, Some(effective.lease_ms / 1_000), fixed);
+    check("retryLimit", sent.retry_limit, Some(effective.retry_limit.into()), fixed);
+    let window = effective.window_buffer;
+    check("windowBuffer.ms", Some(sent.window_buffer.ms), Some(window.ms), fixed);
+    check("windowBuffer.count", Some(sent.window_buffer.count), Some(window.count), fixed);
+    warnings
 }
 
 /// Parses a JSON object of queue options.

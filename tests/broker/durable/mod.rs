@@ -26,3 +26,4 @@ mod spool_recovery;
 mod traces;
 mod ttl;
 pub(crate) mod upgrade;
+mod warnings;

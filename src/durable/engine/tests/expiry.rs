@@ -229,6 +229,7 @@ fn republishing_stops_at_a_cycle_or_a_full_queue() {
             engine.start(Command::Configure(Configure {
                 queue: number.to_string().into(),
                 replace: false,
+                warnings: Vec::new(),
                 changes,
             }));
         }

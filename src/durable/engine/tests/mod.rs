@@ -202,8 +202,13 @@ impl Harness {
     fn configure(&mut self, change: impl FnOnce(&mut OptionChanges)) {
         let mut changes = OptionChanges::default();
         change(&mut changes);
-        self.call(Command::Configure(Configure { queue: "q".into(), replace: false, changes }))
-            .unwrap();
+        self.call(Command::Configure(Configure {
+            queue: "q".into(),
+            replace: false,
+            changes,
+            warnings: Vec::new(),
+        }))
+        .unwrap();
     }
 
     fn push(&mut self, paths: &str) -> Vec<PushStatus> {

@@ -136,8 +136,35 @@ fn decode(request: &Request<'_>) -> Result<Configure, ApiError> {
     };
     let nested =
         parse_options("options", body.options.as_deref().map_or("{}", RawValue::get), &[])?;
+    let clamped_options = [
+        (
+            "dedupWindowSeconds",
+            nested.dedup_window_seconds.clone().or(top_level.dedup_window_seconds.clone()),
+        ),
+        (
+            "minPopWaitTime",
+            nested.min_pop_wait_time.clone().or(top_level.min_pop_wait_time.clone()),
+        ),
+    ];
     let changes = validate_options(nested, top_level, &queue)?;
-    Ok(Configure { queue: validate::name(queue.into(), || "queue".into())?, replace, changes })
+    let warnings =
+        (clamped_options.iter().zip([&changes.dedup_window_s, &changes.min_pop_wait_ms]))
+            .filter_map(|((key, sent), applied)| clamp_warning(key, sent, applied))
+            .collect();
+    Ok(Configure {
+        queue: validate::name(queue.into(), || "queue".into())?,
+        replace,
+        changes,
+        warnings,
+    })
+}
+
+fn clamp_warning(key: &str, sent: &RawOption, applied: &OptionChange<u32>) -> Option<String> {
+    let (OptionChange::Set(sent), OptionChange::Set(applied)) = (sent, applied) else {
+        return None;
+    };
+    (sent.as_f64() != Some(f64::from(*applied)))
+        .then(|| format!("{key} is out of range and was set to {applied}"))
 }
 
 /// Reads the options of an object that may also have the keys in `others`.
@@ -352,8 +379,12 @@ struct ConfigureResponse<'a> {
     task: &'a str,
     storage: &'static str,
     options: EffectiveOptions<'a>,
+    /// Set if encryption has no effect. `warnings` repeats it.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<&'static str>,
+    /// The options that do not take effect as they were sent, if any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<&'a str>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -367,6 +398,7 @@ struct EffectiveOptions<'a> {
 pub(crate) fn response(configured: &Configured) -> JsonResponse {
     let namespace = &*configured.namespace;
     let task = &*configured.task;
+    let warning = configured.unencrypted.then_some(NO_KEY_WARNING);
     JsonResponse::ok(&ConfigureResponse {
         configured: true,
         queue_id: configured.queue_id.to_string(),
@@ -380,7 +412,8 @@ pub(crate) fn response(configured: &Configured) -> JsonResponse {
             namespace,
             task,
         },
-        warning: configured.unencrypted.then_some(NO_KEY_WARNING),
+        warning,
+        warnings: configured.warnings.iter().map(String::as_str).chain(warning).collect(),
     })
 }
 

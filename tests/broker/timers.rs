@@ -362,3 +362,20 @@ fn encrypted_timer_waits_for_its_key() {
     tenant.wait_until_fired();
     assert_eq!(column(&tenant.pop("q", ""), "data"), ["swordfish"; 2]);
 }
+
+#[test]
+fn lists_the_queues_that_have_timers() {
+    let tenant = Tenant::new();
+    let timer = |queue, key, delay_ms| with(schedule(key, delay_ms), json!({"queue": queue}));
+    let timers = [timer("a", "1", 2 * HOUR_MS), timer("a", "2", HOUR_MS), timer("b", "1", HOUR_MS)];
+    tenant.batch("timers", json!(timers));
+    let first = tenant.get("resources/timers?limit=1");
+    assert_fields(&first, json!({"queues": [{"queue": "a", "timers": 2}], "nextAfter": "a"}));
+    let earliest = time(&tenant.get("timers/a/2")["deliverAt"]);
+    assert_eq!(first["queues"][0]["nextDueAt"], format!("{earliest:.3}"));
+    assert_fields(
+        &tenant.get("resources/timers?after=a"),
+        json!({"queues": [{"queue": "b", "timers": 1}], "nextAfter": null}),
+    );
+    assert_eq!(Tenant::new().get("resources/timers")["queues"], json!([]));
+}

@@ -37,4 +37,5 @@ pub mod storage;
 
 mod cache;
 mod expiry;
+mod queue_meter;
 mod state;

@@ -10,8 +10,9 @@ use hashbrown::HashMap;
 
 use super::clock::ClockStatus;
 use super::meter::{Meter, Traffic};
+use crate::queue_meter::QueueMeter;
 use crate::types::tenant_hash;
-use queen_metrics::{LocalCounter, LocalHistogram, lock};
+use queen_metrics::{LocalCounter, LocalHistogram, QueueTraffic, lock};
 use queen_postgres::ConnectionStatus;
 use queen_types::{LogGroups, Policies, SpoolBacklog, TenantId};
 
@@ -145,6 +146,7 @@ pub struct EngineStatus {
     pub connection: ConnectionStatus,
     pub clock: ClockStatus,
     pub meter: Mutex<Meter>,
+    pub(crate) queue_meter: QueueMeter,
     /// Commit latency. Like `batch_requests`, it excludes the periodic commits of an idle leader.
     pub commit_us: LocalHistogram,
     pub batch_requests: LocalHistogram,
@@ -285,5 +287,26 @@ impl EngineStatus {
     /// Message counts since startup.
     pub fn traffic(&self) -> Traffic {
         lock(&self.meter).total
+    }
+
+    /// Visits the recently used queues, if this broker leads the log group.
+    ///
+    /// A queue's consumers are its waiting pops and live leases, but at least one for each group
+    /// that has just popped. A lease from before this broker led counts once it is extended.
+    /// `dropped` includes the messages that were dead-lettered or forwarded for the same reasons.
+    pub fn visit_traffic(&self, mut visit: impl FnMut(TenantId, &str, QueueTraffic)) {
+        let Some(clock) = self.clock.engine() else {
+            return;
+        };
+        self.queue_meter.visit(clock.now_us(), |reading| {
+            let tenant = reading.queue.tenant;
+            let name = reading.queue.name;
+            let mut waiting = self.waiting_pops.count(&PopSource::Queue(tenant, name.clone()));
+            for (namespace, task) in reading.labels {
+                waiting += self.waiting_pops.count(&PopSource::Labels(tenant, namespace, task));
+            }
+            let consumers = (waiting + reading.leases).max(reading.polling_groups) as u64;
+            visit(tenant, &name, QueueTraffic { consumers, ..reading.traffic });
+        });
     }
 }

@@ -14,7 +14,7 @@ const DURABLE_LAYERS: &[&str] = &[
     "queue",
     "cache query admin",
     "storage status",
-    "meter clock",
+    "meter queue_meter clock",
     "types",
 ];
 

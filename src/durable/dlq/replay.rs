@@ -106,7 +106,7 @@ impl Planner<'_> {
                 }
             }))?;
         self.free_space(&pushes)?;
-        if let Some(error) = self.check_max_size(&pushes) {
+        if let Some(error) = self.enforce_max_size(&pushes) {
             return Ok(Err(error));
         }
         for ((entry, _), record) in entries.iter().zip(&records) {

@@ -141,6 +141,9 @@ impl Leader {
         for (tenant, added) in batch.pending.traffic.drain().filter(|_| committed.is_ok()) {
             lock(&status.meter).record(tenant, added, unix_now_us());
         }
+        for (_, events) in batch.pending.queue_events.drain().filter(|_| committed.is_ok()) {
+            status.queue_meter.record(events, now_us);
+        }
         self.scheduler.finish(batch, committed.as_ref().copied(), self.now_us());
         self.finish_steps(now_us);
         self.scheduler.jobs.drain(..).for_each(|job| self.workers.submit(job));

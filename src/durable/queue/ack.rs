@@ -48,6 +48,7 @@ pub(crate) struct CursorUpdate {
     pub(crate) cursor: CursorRef,
     pub(crate) state: CursorState,
     dead_letters: Vec<(FailedMessage, Record)>,
+    is_exhausted: bool,
 }
 
 impl ValidatedAcks {
@@ -131,8 +132,12 @@ impl Planner<'_> {
                     outcome.noop = result.noop;
                     redelivered.extend(result.is_redelivered.then_some(index));
                 }
-                let update =
-                    CursorUpdate { cursor, state: settled.state, dead_letters: Vec::new() };
+                let update = CursorUpdate {
+                    cursor,
+                    state: settled.state,
+                    dead_letters: Vec::new(),
+                    is_exhausted: settled.is_exhausted,
+                };
                 Ok(Some((update, settled.failed)))
             }))?;
         let (mut updates, failed): (Vec<_>, Vec<_>) = updates.into_iter().flatten().unzip();
@@ -301,7 +306,8 @@ impl Planner<'_> {
     }
 
     pub(crate) fn apply_acks(&mut self, updates: Vec<CursorUpdate>) {
-        for CursorUpdate { cursor, state, dead_letters } in updates {
+        for CursorUpdate { cursor, state, dead_letters, is_exhausted } in updates {
+            self.events(cursor.partition.queue).traffic.dropped += u64::from(is_exhausted);
             for (failure, record) in dead_letters {
                 let group =
                     self.cache.queue(cursor.partition.queue).group_names[&cursor.group_id].clone();

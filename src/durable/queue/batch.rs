@@ -9,6 +9,7 @@ use uuid::{Builder, Uuid};
 
 use crate::cache::{Cache, PartitionRef, QueueKey};
 use crate::meter::Traffic;
+use crate::queue_meter::{MeteredQueue, QueueEvents};
 use crate::storage::cipher::{AssociatedData, PayloadCipher};
 use crate::storage::{
     CheckSubject, ExpiryCheck, NewPartition, NewSegment, PartitionExpiry, Segment, SegmentContent,
@@ -16,6 +17,7 @@ use crate::storage::{
 };
 use crate::types::{QueueTtl, Record, SegmentWriter};
 
+use queen_metrics::QueueTraffic;
 use queen_types::TenantId;
 
 /// Size limit for a segment's messages and hashes, which keeps its row within one PostgreSQL page.
@@ -45,6 +47,7 @@ pub(crate) struct PendingBatch {
     /// stored encrypted even if their queue does not have `encryptionEnabled`.
     pub(crate) keep_encrypted: HashSet<Uuid>,
     pub(crate) traffic: HashMap<TenantId, Traffic>,
+    pub(crate) queue_events: HashMap<QueueKey, QueueEvents>,
     pub(crate) bytes: usize,
     /// Roughly the number of messages and partitions examined; limited by `BATCH_WORK`.
     pub(crate) work: usize,
@@ -71,6 +74,24 @@ impl PendingBatch {
     /// Whether the batch has no capacity left to expire messages.
     pub(crate) fn has_spent_expiry(&self) -> bool {
         self.is_full() || self.expiry_work >= BATCH_EXPIRY_WORK
+    }
+
+    /// The queue's events in this batch, for its statistics.
+    pub(crate) fn events_of(&mut self, cache: &Cache, queue: QueueKey) -> &mut QueueEvents {
+        let events = self.queue_events.entry(queue).or_insert_with(|| {
+            let cached = cache.queue(queue);
+            QueueEvents {
+                queue: MeteredQueue { tenant: cached.tenant, name: cached.name.clone() },
+                queue_id: None,
+                traffic: QueueTraffic::default(),
+                consumers: Vec::new(),
+            }
+        });
+        // The queue may be created during the batch.
+        if events.queue_id.is_none() {
+            events.queue_id = cache.queue(queue).row.as_ref().map(|row| row.id);
+        }
+        events
     }
 
     /// Stores an expiry check: a row that makes the engine examine `subject` at `due_us`.

@@ -16,6 +16,7 @@ use crate::cache::{
     Cache, CacheEntry, CacheLimits, CursorRef, JOB_CURSORS_MAX, Load, PartitionRef, QueueKey,
 };
 use crate::meter::Traffic;
+use crate::queue_meter::{ConsumerEvent, QueueEvents};
 use crate::status::WaitingPops;
 use crate::storage::cipher::PayloadCipher;
 use crate::storage::{
@@ -386,6 +387,11 @@ impl Planner<'_> {
             self.traffic().settled += state.settled_count.abs_diff(before.settled_count);
             self.cache.set_cursor(cursor, state);
             self.batch.writes.cursors.insert((cursor.group_id, cursor.partition.id), state);
+            let consumers = &mut self.events(cursor.partition.queue).consumers;
+            consumers.extend(before.lease_id.map(|lease_id| ConsumerEvent::Released { lease_id }));
+            if let Some(lease_id) = state.lease_id {
+                consumers.push(ConsumerEvent::Leased { lease_id, until_us: state.lease_until_us });
+            }
             let lease_ended = before.is_leased(self.now_us) && state.lease_id.is_none();
             if lease_ended {
                 self.cache.record_use(cursor.partition.queue);
@@ -396,6 +402,10 @@ impl Planner<'_> {
 
     pub(crate) fn traffic(&mut self) -> &mut Traffic {
         self.batch.traffic.entry(self.tenant).or_default()
+    }
+
+    pub(crate) fn events(&mut self, queue: QueueKey) -> &mut QueueEvents {
+        self.batch.events_of(self.cache, queue)
     }
 }
 

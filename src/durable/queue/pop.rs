@@ -17,6 +17,7 @@ use super::batch::BATCH_EXPIRY_WORK;
 use super::planner::{Blocked, Plan, Planner};
 use super::read::Messages;
 use crate::cache::{CursorRef, Load, PartitionRef, QueueKey};
+use crate::queue_meter::ConsumerEvent;
 use crate::storage::lease_id::{LeaseScope, new_lease_id};
 use crate::storage::{BacklogScan, CursorState, LeasedCursor, PartitionLookup, SegmentRead};
 use crate::types::{PartitionClaim, Pop, PopTarget, Popped, STREAM_GROUP_PREFIX};
@@ -158,6 +159,7 @@ impl Planner<'_> {
             }
         };
         selection.conflation = Some(self.cache.queue(queue).conflated_groups.contains(&group_id));
+        self.events(queue).consumers.push(ConsumerEvent::Polled { group_id });
         if let Some(name) = partition {
             let partition = self.partition(queue, name)?;
             self.select_or_skip(partition.cursor(group_id), selection)?;
@@ -456,6 +458,7 @@ impl Planner<'_> {
         };
         self.move_cursor(cursor, state);
         self.traffic().popped += messages.count() as u64;
+        self.events(cursor.partition.queue).traffic.popped += messages.count() as u64;
         self.batch.bytes += messages.bytes;
         PartitionClaim {
             queue: self.cache.queue(cursor.partition.queue).name.clone(),

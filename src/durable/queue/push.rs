@@ -65,7 +65,7 @@ impl Planner<'_> {
         let pushes = self.validate_pushes(items.iter().map(|item| PushKey::of(tenant, item)))?;
         self.finish_validation()?;
         self.free_space(&pushes)?;
-        if let Some(error) = self.check_max_size(&pushes) {
+        if let Some(error) = self.enforce_max_size(&pushes) {
             return Ok(Err(error));
         }
         let outcomes = self.apply_pushes(&pushes, items.iter());
@@ -175,19 +175,30 @@ impl Planner<'_> {
 
     /// Returns the error for a queue that the new messages would take over its `maxSize`.
     pub(crate) fn check_max_size(&self, pushes: &[ValidatedPush]) -> Option<RequestError> {
-        let added = self.count_by_limited_queue(pushes);
-        added.into_iter().find_map(|(key, requested)| {
-            let cached = self.cache.queue(key);
-            let backlog = cached.backlog.expect("validation counted it").max(0) as u64;
-            let queue = cached.name.clone();
-            let option = "maxSize";
-            let limit = cached.options().max_size;
-            if requested > limit {
-                return Some(RequestError::PushTooLarge { queue, option, limit, requested });
-            }
-            (backlog + requested > limit && !cached.options().drop_oldest)
-                .then_some(RequestError::QueueFull { queue, option, limit })
+        let mut added = self.count_by_limited_queue(pushes).into_iter();
+        added.find_map(|(key, requested)| self.max_size_error(key, requested))
+    }
+
+    /// Like [`Self::check_max_size`], and counts the messages for that queue as rejected.
+    pub(crate) fn enforce_max_size(&mut self, pushes: &[ValidatedPush]) -> Option<RequestError> {
+        self.count_by_limited_queue(pushes).into_iter().find_map(|(key, requested)| {
+            let error = self.max_size_error(key, requested)?;
+            self.events(key).traffic.rejected += requested;
+            Some(error)
         })
+    }
+
+    fn max_size_error(&self, key: QueueKey, requested: u64) -> Option<RequestError> {
+        let cached = self.cache.queue(key);
+        let backlog = cached.backlog.expect("validation counted it").max(0) as u64;
+        let queue = cached.name.clone();
+        let option = "maxSize";
+        let limit = cached.options().max_size;
+        if requested > limit {
+            return Some(RequestError::PushTooLarge { queue, option, limit, requested });
+        }
+        (backlog + requested > limit && !cached.options().drop_oldest)
+            .then_some(RequestError::QueueFull { queue, option, limit })
     }
 
     pub(crate) fn apply_pushes<'i>(
@@ -269,6 +280,7 @@ impl Planner<'_> {
             let hash = hash_of(&record.transaction_id);
             self.cache.index_message(partition.id, appended.offset, hash, record.created_us);
         }
+        self.events(partition.queue).traffic.pushed += 1;
         self.watch_message(partition, &record);
         self.batch.bytes += record.packed_bytes();
         self.batch.unpacked.entry(partition).or_insert_with(Vec::new).push(record);

@@ -92,6 +92,8 @@ pub(crate) struct Settled {
     pub(crate) failed: Vec<FailedMessage>,
     /// Whether the lease ends.
     pub(crate) released: bool,
+    /// Whether a message failed with no retries left.
+    pub(crate) is_exhausted: bool,
 }
 
 /// Applies all of one request's acks for a cursor. The result does not depend on their order.
@@ -103,7 +105,13 @@ pub(crate) fn settle(
 ) -> Settled {
     let outcomes: Vec<ItemResult> =
         items.iter().map(|item| validate(before, now_us, item)).collect();
-    let mut settled = Settled { state: *before, outcomes, failed: Vec::new(), released: false };
+    let mut settled = Settled {
+        state: *before,
+        outcomes,
+        failed: Vec::new(),
+        released: false,
+        is_exhausted: false,
+    };
     let is_effective = |outcome: &ItemResult| outcome.error.is_none() && !outcome.noop;
     let effective: Vec<(i64, AckStatus)> = items
         .iter()
@@ -211,6 +219,7 @@ fn fail(
     }
     advance(state, offset + 1, now_us);
     let retries = state.retries;
+    settled.is_exhausted = true;
     dead_letter(
         settled,
         &BTreeSet::from([offset]),

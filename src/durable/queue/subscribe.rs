@@ -12,6 +12,7 @@ use super::pop::Selection;
 use super::task::{StepOutcome, Task, TaskKind};
 use crate::admin::Scope;
 use crate::cache::{DiscoveryKey, PartitionRef, QueueKey};
+use crate::queue_meter::ConsumerEvent;
 use crate::storage::{CursorState, DiscoveryRow, NewGroup, QueueName, Selector};
 use crate::types::{Pop, PopTarget, QUEUE_MODE_GROUP, StartPosition};
 use queen_types::{QueueClass, RequestError, TenantId};
@@ -138,6 +139,7 @@ impl Planner<'_> {
     /// until they signal a change.
     pub(super) fn select_by_discovery(&mut self, pop: &Pop, selection: &mut Selection) -> Plan<()> {
         let key = self.open_discovery(pop)?;
+        let labels = selector_of(self.tenant, pop).map(|one| (one.namespace, one.task));
         let mut kept = 0;
         let mut examined = 0;
         let mut lock_holder = None;
@@ -159,6 +161,9 @@ impl Planner<'_> {
             let is_ready = match self.join_queue(key, &name, pop) {
                 Ok(Joined::Group(queue, group_id)) => {
                     self.cache.queue_mut(queue).subscribers.insert(key);
+                    let consumers = &mut self.events(queue).consumers;
+                    consumers.push(ConsumerEvent::Polled { group_id });
+                    consumers.extend(labels.clone().map(ConsumerEvent::Discovered));
                     self.select_from_queue(queue, group_id, selection)
                 }
                 Ok(Joined::Unmatched) => false,

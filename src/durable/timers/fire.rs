@@ -160,7 +160,10 @@ impl Planner<'_> {
                 self.dead_letter(push.partition, TIMER_GROUP, failure, record);
                 self.delete_timer(timer.key);
             }
-            (Ok(_), Some(error)) => self.record_failure(timer, error.to_string()),
+            (Ok(_), Some(error)) => {
+                self.events(push.partition.queue).traffic.rejected += 1;
+                self.record_failure(timer, error.to_string());
+            }
             (Ok(record), None) => {
                 self.append_all(&[push], vec![record]);
                 self.delete_timer(timer.key);

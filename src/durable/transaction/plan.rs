@@ -109,7 +109,7 @@ impl Planner<'_> {
         // The acks may make space for the pushes, so `maxSize` is checked with their cursor changes
         // temporarily applied.
         self.swap_cursors(&mut acks.updates);
-        let over_limit = self.check_max_size(own_pushes);
+        let over_limit = self.enforce_max_size(own_pushes);
         self.swap_cursors(&mut acks.updates);
         over_limit.map_or(Ok(()), Err)?;
         acks.check_size()?;

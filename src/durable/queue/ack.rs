@@ -49,6 +49,8 @@ pub(crate) struct CursorUpdate {
     pub(crate) state: CursorState,
     dead_letters: Vec<(FailedMessage, Record)>,
     is_exhausted: bool,
+    /// The consumer's error for a message that will be delivered again.
+    error: Option<Box<str>>,
 }
 
 impl ValidatedAcks {
@@ -137,6 +139,7 @@ impl Planner<'_> {
                     state: settled.state,
                     dead_letters: Vec::new(),
                     is_exhausted: settled.is_exhausted,
+                    error: settled.error,
                 };
                 Ok(Some((update, settled.failed)))
             }))?;
@@ -306,7 +309,7 @@ impl Planner<'_> {
     }
 
     pub(crate) fn apply_acks(&mut self, updates: Vec<CursorUpdate>) {
-        for CursorUpdate { cursor, state, dead_letters, is_exhausted } in updates {
+        for CursorUpdate { cursor, state, dead_letters, is_exhausted, error } in updates {
             self.events(cursor.partition.queue).traffic.dropped += u64::from(is_exhausted);
             for (failure, record) in dead_letters {
                 let group =
@@ -314,6 +317,8 @@ impl Planner<'_> {
                 self.dead_letter(cursor.partition, &group, failure, record);
             }
             self.move_cursor(cursor, state);
+            let key = (cursor.group_id, cursor.partition.id);
+            self.batch.writes.cursor_errors.extend(error.map(|error| (key, error)));
         }
     }
 

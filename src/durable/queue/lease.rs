@@ -42,9 +42,10 @@ impl Planner<'_> {
         for cursor in self.leased_cursors(lease_id)? {
             let state = self.cache.cursor(cursor);
             let attempts = (state.attempts - 1).max(0);
+            let delivered_us = if attempts == 0 { 0 } else { state.delivered_us };
             self.move_cursor(
                 cursor,
-                CursorState { lease_id: None, lease_until_us: 0, attempts, ..state },
+                CursorState { lease_id: None, lease_until_us: 0, attempts, delivered_us, ..state },
             );
         }
         Ok(())

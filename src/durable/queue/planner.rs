@@ -386,7 +386,11 @@ impl Planner<'_> {
         if before != state {
             self.traffic().settled += state.settled_count.abs_diff(before.settled_count);
             self.cache.set_cursor(cursor, state);
-            self.batch.writes.cursors.insert((cursor.group_id, cursor.partition.id), state);
+            let key = (cursor.group_id, cursor.partition.id);
+            self.batch.writes.cursors.insert(key, state);
+            if state.committed != before.committed {
+                self.batch.writes.cursor_errors.remove(&key);
+            }
             let consumers = &mut self.events(cursor.partition.queue).consumers;
             consumers.extend(before.lease_id.map(|lease_id| ConsumerEvent::Released { lease_id }));
             if let Some(lease_id) = state.lease_id {

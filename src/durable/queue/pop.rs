@@ -438,6 +438,7 @@ impl Planner<'_> {
         // A message that `maxDeliveries` redelivers on its own was already delivered in a batch.
         let attempts = before.attempts.max(i32::from(end <= before.isolated_end)).saturating_add(1);
         let lease_s = pop.lease_s.unwrap_or(self.options(cursor.partition.queue).lease_s);
+        let is_repeated = start < before.batch_end && before.delivered_us > 0;
         let state = match lease_id {
             Some(_) => CursorState {
                 committed: start,
@@ -446,11 +447,13 @@ impl Planner<'_> {
                 lease_until_us: self.now_us + i64::from(lease_s) * 1_000_000,
                 attempts,
                 held_until_us: 0,
+                delivered_us: if is_repeated { before.delivered_us } else { self.now_us },
                 isolated_end: before.isolated_end.max(if is_alone { end } else { 0 }),
                 ..before
             },
             None => CursorState {
                 settled_us: self.now_us,
+                acked_us: self.now_us,
                 settled_count: before.settled_count + end - start,
                 isolated_end: before.isolated_end,
                 ..CursorState::at(end)

@@ -13,6 +13,9 @@ use uuid::Uuid;
 use crate::storage::CursorState;
 use crate::types::{AckError, AckStatus, DeadLetterReason, QueueOptions};
 
+/// A cursor stores this much of an error, which keeps its row small.
+const ERROR_CHARS_MAX: usize = 400;
+
 /// An ack whose transaction id has been resolved to an offset.
 #[derive(Clone, Debug)]
 pub(crate) struct AckItem<'a> {
@@ -94,6 +97,8 @@ pub(crate) struct Settled {
     pub(crate) released: bool,
     /// Whether a message failed with no retries left.
     pub(crate) is_exhausted: bool,
+    /// The start of the consumer's error for a failed message that will be delivered again.
+    pub(crate) error: Option<Box<str>>,
 }
 
 /// Applies all of one request's acks for a cursor. The result does not depend on their order.
@@ -111,6 +116,7 @@ pub(crate) fn settle(
         failed: Vec::new(),
         released: false,
         is_exhausted: false,
+        error: None,
     };
     let is_effective = |outcome: &ItemResult| outcome.error.is_none() && !outcome.noop;
     let effective: Vec<(i64, AckStatus)> = items
@@ -158,6 +164,7 @@ pub(crate) fn settle(
     }
     if let Some(failure) = failure {
         fail(&mut settled, failure, options, now_us, items);
+        settled.error = error_of(items, failure_offset).filter(|_| !settled.is_exhausted);
     }
     for (item, outcome) in items.iter().zip(&mut settled.outcomes) {
         outcome.is_redelivered =
@@ -166,6 +173,11 @@ pub(crate) fn settle(
     }
     settled.released = before.lease_id.is_some() && settled.state.lease_id.is_none();
     settled
+}
+
+fn error_of(items: &[AckItem<'_>], offset: i64) -> Option<Box<str>> {
+    let error = items.iter().filter(|item| item.offset == Some(offset)).find_map(|item| item.error);
+    Some(error?.chars().take(ERROR_CHARS_MAX).collect())
 }
 
 /// Resets the retry count and dead-letters `offsets`, if the queue keeps dead letters.
@@ -255,6 +267,7 @@ fn validate(before: &CursorState, now_us: i64, item: &AckItem<'_>) -> ItemResult
 fn advance(state: &mut CursorState, committed: i64, now_us: i64) {
     state.settled_count += committed - state.committed;
     state.settled_us = now_us;
+    state.acked_us = now_us;
     state.committed = committed;
     state.attempts = 0;
 }
@@ -269,6 +282,7 @@ pub(crate) fn release(state: &mut CursorState) {
 pub(crate) fn expire(before: &CursorState, offset: i64, now_us: i64) -> CursorState {
     let mut state = *before;
     advance(&mut state, offset, now_us);
+    state.acked_us = before.acked_us;
     release(&mut state);
     state.batch_end = state.batch_end.max(offset);
     state.held_until_us = 0;

@@ -153,6 +153,9 @@ impl<'a> Statement<'a> {
             row.attempts,
             row.lease_id,
             row.isolated_end,
+            row.delivered_us,
+            row.acked_us,
+            writes.cursor_errors.get(&(*group_id, *partition_id)).map(|error| replace_nul(error)),
         ]);
         add!(self, "dead_letters.sql", writes.dead_letters, |row| [
             row.queue_id,

@@ -431,6 +431,8 @@ fn cursors_of(rows: &[Row]) -> Result<Vec<(i64, CursorState)>, DbError> {
             attempts: row.try_get("attempts")?,
             held_until_us: row.try_get("held_until_us")?,
             settled_us: row.try_get("settled_us")?,
+            delivered_us: row.try_get("delivered_us")?,
+            acked_us: row.try_get("acked_us")?,
             isolated_end: row.try_get("isolated_end")?,
             settled_count: row.try_get("settled_count")?,
         };

@@ -38,6 +38,8 @@ pub struct WriteSet {
     pub segments: Vec<NewSegment>,
     /// By group id and partition id.
     pub cursors: BTreeMap<(i64, i64), CursorState>,
+    /// The errors that consumers reported for unsettled messages of `cursors`.
+    pub cursor_errors: BTreeMap<(i64, i64), Box<str>>,
     pub dead_letters: Vec<NewDeadLetter>,
     /// Ids of dead letters to delete because they were replayed.
     pub replayed_dead_letters: Vec<i64>,
@@ -202,6 +204,10 @@ pub struct CursorState {
     pub settled_count: i64,
     /// Messages before this offset are delivered one at a time (`maxDeliveries`).
     pub isolated_end: i64,
+    /// The time of the last delivery that did not repeat an unsettled message, or 0.
+    pub delivered_us: i64,
+    /// When a consumer last settled a message, or 0. Unlike `settled_us`, it ignores expiry.
+    pub acked_us: i64,
 }
 
 impl CursorState {

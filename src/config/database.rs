@@ -31,6 +31,8 @@ pub struct DurableConfig {
     pub timer_tick: Duration,
     /// Number of groups that the tenants are divided into, each with its own leader.
     pub log_groups: LogGroups,
+    /// Time without progress after which a consumer group is reported.
+    pub stall: Duration,
     pub retention_interval: Duration,
     /// Row limit of one retention batch.
     pub retention_rows: i32,
@@ -90,6 +92,7 @@ impl Loader {
             },
             timer_tick: Duration::from_millis(settings.state.timer_tick_ms),
             log_groups: LogGroups(args.log_groups as usize),
+            stall: Duration::from_millis(args.stall_ms),
             retention_interval: Duration::from_millis(args.retention_interval),
             retention_rows: args.retention_batch_size as i32,
             partition_idle: match args.partition_cleanup_days {

@@ -247,6 +247,11 @@ pub(super) struct DurableArgs {
     #[arg(long, env = "QUEEN_LOG_GROUPS", default_value = "1")]
     #[arg(value_parser = integer(1, queen_types::LogGroups::MAX))]
     pub log_groups: u64,
+    /// Time without progress after which a consumer group is reported as stuck or idle. It is
+    /// reported as lagging once its oldest message has waited five times as long.
+    #[arg(long, env = "QUEEN_STALL_MS", default_value = "60000")]
+    #[arg(value_parser = integer(1, 86_400_000))]
+    pub stall_ms: u64,
 
     /// Use a database: an external PostgreSQL server if one is configured, otherwise an embedded
     /// one. If off, only ephemeral queues are served, regardless of other settings.

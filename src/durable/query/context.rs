@@ -150,6 +150,10 @@ impl QueryContext<'_> {
         self.config.cipher.decrypt(AssociatedData::stored(partition_id, offset), record)
     }
 
+    pub(crate) fn stall(&self) -> Duration {
+        self.config.stall
+    }
+
     pub(crate) fn cipher(&self) -> &PayloadCipher {
         &self.config.cipher
     }

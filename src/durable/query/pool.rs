@@ -57,6 +57,8 @@ pub struct QueryConfig {
     pub response_budget: BufferBudget,
     /// Whether a tenant is limited to its share of the workers and slots.
     pub has_tenancy: bool,
+    /// Time without progress after which a consumer group is stuck or idle.
+    pub stall: Duration,
 }
 
 impl QueryConfig {

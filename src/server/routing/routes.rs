@@ -135,6 +135,7 @@ pub(crate) static ROUTES: &[Route] = &[
     route(GET, "/api/v1/consumer-groups", Read, Query(groups::list::groups)).doc(&groups::list::GROUPS),
     route(GET, "/api/v1/consumer-groups/lagging", Read, Query(groups::list::lagging)).doc(&groups::list::LAGGING),
     route(GET, "/api/v1/consumer-groups/{group}", Read, Query(groups::list::cursors)).doc(&groups::list::CURSORS),
+    route(GET, "/api/v1/consumer-groups/{group}/queues/{queue}", Read, Query(groups::detail::detail)).doc(&groups::detail::DOC),
     route(DELETE, "/api/v1/consumer-groups/{group}", Admin, Durable(groups::delete::delete_group)).doc(&groups::delete::EVERYWHERE),
     route(DELETE, "/api/v1/consumer-groups/{group}/queues/{queue}", Admin, Durable(groups::delete::delete_group_from_queue)).doc(&groups::delete::FROM_QUEUE),
     route(POST, "/api/v1/consumer-groups/{group}/subscription", ReadWrite, Durable(groups::subscription::set_subscription)).doc(&groups::subscription::DOC),

@@ -4,6 +4,7 @@
 //! of the oldest of them. The protocol's `workerId` is the id of the live lease.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -12,6 +13,7 @@ use uuid::Uuid;
 
 use crate::query::api::{AsString, NameFilter, OffsetQuery, Pagination, Param, parse_name};
 use crate::query::{self, Query, QueryResult};
+use crate::stats::progress::{GroupSelector, GroupState, Progress};
 use crate::types::QUEUE_MODE_GROUP;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
@@ -19,15 +21,13 @@ use queen_api::{ApiError, JsonResponse, Request};
 use queen_auth::Class;
 use queen_types::limits::READ_GROUPS_MAX;
 
-/// A group with more time lag than this has the state `Lagging`.
-const LAGGING_STATE_S: i64 = 300;
 const MIN_LAG_DEFAULT_S: i64 = 3_600;
 /// A thousand years, which keeps the value in microseconds from overflowing.
 const MIN_LAG_MAX_S: i64 = 31_536_000_000;
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct GroupSummary<'a> {
+pub(super) struct GroupSummary<'a> {
     name: &'a str,
     topics: [&'a str; 1],
     queue_name: &'a str,
@@ -38,14 +38,47 @@ struct GroupSummary<'a> {
     total_lag: i64,
     /// In seconds.
     max_time_lag: i64,
-    /// `Lagging` beyond 300 s of lag, otherwise `Stable`.
-    state: &'static str,
+    state: GroupState,
+    last_ack_at: Option<Timestamp>,
+    /// How long the group, or its stuck partition, has had work and has acked nothing.
+    no_progress_seconds: u64,
     storage: &'static str,
     /// `None` for the implicit queue-mode group, which always starts at the oldest message.
     subscription_mode: Option<&'a str>,
     subscription_timestamp: Option<Timestamp>,
     subscription_created_at: Timestamp,
     conflation: bool,
+}
+
+impl<'a> GroupSummary<'a> {
+    pub(super) fn from_row(row: &'a Row, stall: Duration) -> QueryResult<GroupSummary<'a>> {
+        let name = row.try_get("name")?;
+        let queue_name = row.try_get("queue")?;
+        let mode = match row.try_get("mode")? {
+            "from" => "timestamp",
+            mode => mode,
+        };
+        let progress = Progress::from_row(row, stall)?;
+        let acked_us: i64 = row.try_get("acked_us")?;
+        Ok(GroupSummary {
+            name,
+            topics: [queue_name],
+            queue_name,
+            members: row.try_get("members")?,
+            partition_cursors: row.try_get("cursors")?,
+            partitions_with_lag: row.try_get("lagging_partitions")?,
+            total_lag: row.try_get("lag")?,
+            max_time_lag: time_lag_s(row)?,
+            state: progress.state,
+            last_ack_at: (acked_us > 0).then_some(Timestamp(acked_us)),
+            no_progress_seconds: progress.no_progress.as_secs(),
+            storage: "segments",
+            subscription_mode: (name != QUEUE_MODE_GROUP).then_some(mode),
+            subscription_timestamp: row.try_get::<_, Option<_>>("from_us")?.map(Timestamp),
+            subscription_created_at: Timestamp(row.try_get("created_us")?),
+            conflation: row.try_get("conflation")?,
+        })
+    }
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -59,35 +92,17 @@ pub fn groups(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let queue = params.queue.name("queue")?;
     let patterns = NameFilter::statistics(request, Class::Durable).for_listing(queue.as_deref())?;
     Ok(query::boxed(move |context| {
-        let rows = context.query_cached(
-            include_str!("../sql/list.sql"),
-            &[&context.tenant_uuid(), &page.limit, &page.offset, &queue, &patterns],
-        )?;
+        let selector = GroupSelector {
+            queue: queue.as_deref(),
+            patterns: patterns.as_deref(),
+            limit: page.limit,
+            offset: page.offset,
+            ..GroupSelector::default()
+        };
+        let rows = selector.load(context)?;
         let mut groups = Vec::new();
         for row in rows.iter() {
-            let name = row.try_get("name")?;
-            let queue_name = row.try_get("queue")?;
-            let max_time_lag = time_lag_s(row)?;
-            let mode = match row.try_get("mode")? {
-                "from" => "timestamp",
-                mode => mode,
-            };
-            groups.push(GroupSummary {
-                name,
-                topics: [queue_name],
-                queue_name,
-                members: row.try_get("members")?,
-                partition_cursors: row.try_get("cursors")?,
-                partitions_with_lag: row.try_get("lagging_partitions")?,
-                total_lag: row.try_get("lag")?,
-                max_time_lag,
-                state: if max_time_lag > LAGGING_STATE_S { "Lagging" } else { "Stable" },
-                storage: "segments",
-                subscription_mode: (name != QUEUE_MODE_GROUP).then_some(mode),
-                subscription_timestamp: row.try_get::<_, Option<_>>("from_us")?.map(Timestamp),
-                subscription_created_at: Timestamp(row.try_get("created_us")?),
-                conflation: row.try_get("conflation")?,
-            });
+            groups.push(GroupSummary::from_row(row, context.stall())?);
         }
         Ok(JsonResponse::ok(&groups))
     }))

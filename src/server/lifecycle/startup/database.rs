@@ -143,6 +143,7 @@ fn start_query_pool(
         cipher: cipher(config),
         response_budget: shared.budgets.responses.clone(),
         has_tenancy: config.tenancy.header,
+        stall: config.durable.stall,
     };
     let mesh = shared.mesh_endpoints.pop().expect("reserved in Shared::new");
     let sink = WorkerSink::new(mesh, shared.notifiers.clone());

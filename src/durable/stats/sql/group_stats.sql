@@ -1,22 +1,29 @@
--- Lists consumer groups with their total lag, one row per group and queue.
+-- Lists consumer groups with their total lag and progress, one row per group and queue.
 --
 -- A segment is a row of consecutive messages; a partition's oldest and newest segments give its
 -- offset range (`extents`), which is read once for all groups. `pending_from` is the first offset
 -- that the group has yet to consume, and `count_live` counts the unexpired messages from there. See
--- stats/sql/queue_stats.sql for the access pattern.
--- $1 tenant, $2 limit, $3 offset, $4 queue (NULL: all), $5 permitted queues (NULL: all)
+-- queue_stats.sql for the access pattern.
+--
+-- `blocking` is the message that has awaited an ack the longest, or else the oldest pending one, as
+-- an array of 0 or 1 respectively, that time, its partition id, its offset and its
+-- deliveries. An ack of earlier messages of the same delivery resets `attempts`, hence the minimum.
+-- $1 tenant, $2 limit, $3 offset, $4 queue (NULL: all), $5 permitted queues (NULL: all),
+-- $6 group (NULL: all), $7 and $8 the queue and group after which to start
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), page AS MATERIALIZED (
   SELECT grp.* FROM queen.durable_group AS grp
   WHERE grp.tenant = $1::uuid AND ($4::text IS NULL OR grp.queue = $4::text)
     AND ($5::text[] IS NULL OR grp.queue LIKE ANY ($5::text[]))
+    AND ($6::text IS NULL OR grp.name = $6::text) AND (grp.queue, grp.name) > ($7::text, $8::text)
   ORDER BY grp.queue, grp.name LIMIT $2::bigint OFFSET $3::bigint
 ), queues AS MATERIALIZED (
-  SELECT queue.id, names.queue AS name
+  SELECT queue.id, names.queue AS name,
+         greatest((queue.options->>'delay_s')::bigint, (queue.options->>'window_s')::bigint) AS delay_s
   FROM (SELECT DISTINCT page.queue FROM page) AS names
   CROSS JOIN LATERAL (
-    SELECT stored.id FROM queen.durable_queue AS stored
+    SELECT stored.id, stored.options FROM queen.durable_queue AS stored
     WHERE stored.tenant = $1::uuid AND stored.name = names.queue OFFSET 0
   ) AS queue
 ), extents AS MATERIALIZED (
@@ -40,12 +47,13 @@ WITH clock AS MATERIALIZED (
   SELECT page.id AS group_id, cur.*
   FROM page CROSS JOIN clock
   CROSS JOIN LATERAL (
-    SELECT stored.partition_id, stored.committed,
+    SELECT stored.partition_id, stored.committed, stored.batch_end, stored.attempts,
+           stored.delivered_us, stored.acked_us,
            stored.lease_id IS NOT NULL AND stored.lease_until_us > clock.now_us AS is_leased
     FROM queen.durable_cursor AS stored WHERE stored.group_id = page.id OFFSET 0
   ) AS cur
 ), positions AS (
-  SELECT page.id AS group_id, extents.*,
+  SELECT page.id AS group_id, extents.*, cursors.batch_end, cursors.attempts, cursors.delivered_us, cursors.acked_us,
          cursors.partition_id IS NOT NULL AS is_stored, coalesce(cursors.is_leased, false) AS is_leased,
          least(extents.next_offset, greatest(extents.first_offset, extents.expired_before, coalesce(cursors.committed, 0))) AS pending_from
   FROM extents
@@ -57,7 +65,14 @@ WITH clock AS MATERIALIZED (
          count(*) FILTER (WHERE positions.next_offset > positions.pending_from) AS lagging_partitions,
          coalesce(sum(queen.count_live(positions.positions, positions.holes, positions.pending_from, positions.next_offset)), 0)::bigint AS lag,
          coalesce(max(clock.now_us - coalesce(first_pending.created_us, positions.newest_us))
-                  FILTER (WHERE positions.next_offset > positions.pending_from), 0)::bigint AS lag_us
+                  FILTER (WHERE positions.next_offset > positions.pending_from), 0)::bigint AS lag_us,
+         max(positions.delivered_us) AS delivered_us, max(positions.acked_us) AS acked_us,
+         min(CASE WHEN positions.batch_end > positions.pending_from AND positions.delivered_us > 0
+             THEN ARRAY[0, greatest(positions.delivered_us, positions.acked_us), positions.id,
+                        positions.pending_from, greatest(positions.attempts, 1)]
+             ELSE ARRAY[1, coalesce(first_pending.created_us, positions.newest_us), positions.id,
+                        positions.pending_from, 0]
+             END) FILTER (WHERE positions.next_offset > positions.pending_from) AS blocking
   FROM positions CROSS JOIN clock
   LEFT JOIN LATERAL (
     SELECT segment.created_us FROM queen.durable_segment AS segment
@@ -67,9 +82,15 @@ WITH clock AS MATERIALIZED (
   ) AS first_pending ON true
   GROUP BY positions.group_id
 )
-SELECT page.name, page.queue, page.mode, page.from_us, page.created_us, page.conflation,
+SELECT page.id, page.name, page.queue, page.mode, page.from_us, page.created_us, page.conflation,
        coalesce(totals.members, 0) AS members, coalesce(totals.cursors, 0) AS cursors,
        coalesce(totals.lagging_partitions, 0) AS lagging_partitions,
-       coalesce(totals.lag, 0) AS lag, greatest(coalesce(totals.lag_us, 0), 0) AS lag_us
-FROM page LEFT JOIN totals ON totals.group_id = page.id
+       coalesce(totals.lag, 0) AS lag, greatest(coalesce(totals.lag_us, 0), 0) AS lag_us,
+       coalesce(totals.delivered_us, 0) AS delivered_us, coalesce(totals.acked_us, 0) AS acked_us,
+       CASE WHEN totals.blocking[1] = 0 THEN totals.blocking[2] END AS unacked_us,
+       totals.blocking[3] AS blocking_partition_id, totals.blocking[4] AS blocking_offset,
+       coalesce(totals.blocking[5], 0) AS attempts,
+       coalesce(queues.delay_s, 0) * 1000000 AS delay_us, clock.now_us
+FROM page CROSS JOIN clock LEFT JOIN totals ON totals.group_id = page.id
+LEFT JOIN queues ON queues.name = page.queue
 ORDER BY page.queue, page.name

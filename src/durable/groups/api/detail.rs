@@ -1,0 +1,111 @@
+//! `GET /api/v1/consumer-groups/{group}/queues/{queue}`: a group's progress in one queue, and the
+//! message that it must settle next.
+
+use bytes::Bytes;
+use schemars::JsonSchema;
+use serde::Serialize;
+use tokio_postgres::Row;
+
+use super::list::GroupSummary;
+use crate::query::api::{AsString, NameFilter, RawJson, error_response, parse_name};
+use crate::query::{self, Query, QueryContext, QueryResult};
+use crate::stats::progress::GroupSelector;
+use crate::types::records;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
+use queen_auth::Class;
+
+#[derive(Serialize, JsonSchema)]
+struct GroupDetail<'a> {
+    #[serde(flatten)]
+    summary: GroupSummary<'a>,
+    /// The message that has awaited an ack the longest, or else the oldest pending one. `null` if
+    /// the group has no lag.
+    blocking: Option<BlockingMessage>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct BlockingMessage {
+    partition: String,
+    partition_id: AsString<i64>,
+    offset: i64,
+    /// `null` if the stored message is damaged; likewise `createdAt`.
+    transaction_id: Option<String>,
+    created_at: Option<Timestamp>,
+    /// Deliveries since the group last settled a message of this partition.
+    attempts: i64,
+    /// The first 400 characters of the last error that a consumer reported for those deliveries.
+    /// `null` without the permission to consume; likewise `data`.
+    last_error: Option<String>,
+    leased_until: Option<Timestamp>,
+    data: Option<RawJson>,
+}
+
+pub fn detail(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let group = parse_name("consumerGroup", &request.param("group")?)?;
+    let queue = parse_name("queue", &request.param("queue")?)?;
+    NameFilter::statistics(request, Class::Durable).permit(&queue)?;
+    let may_consume = NameFilter::contents(request).allows(&queue);
+    Ok(query::boxed(move |context| {
+        let selector = GroupSelector {
+            queue: Some(queue.as_str()),
+            group: Some(group.as_str()),
+            limit: 1,
+            ..GroupSelector::default()
+        };
+        let rows = selector.load(context)?;
+        let Some(row) = rows.first() else {
+            let text = "the queue has no consumer group of this name; list the groups with \
+                GET /api/v1/consumer-groups";
+            return Ok(error_response(404, "not_found", text));
+        };
+        let summary = GroupSummary::from_row(row, context.stall())?;
+        let mut blocking = load_blocking(context, row)?;
+        if let Some(message) = blocking.as_mut().filter(|_| !may_consume) {
+            message.last_error = None;
+            message.data = None;
+        }
+        Ok(JsonResponse::ok(&GroupDetail { summary, blocking }))
+    }))
+}
+
+/// Returns `None` if the group has no lag, or retention has just removed the message.
+fn load_blocking(
+    context: &mut QueryContext<'_>,
+    group: &Row,
+) -> QueryResult<Option<BlockingMessage>> {
+    if group.try_get::<_, i64>("lag")? == 0 {
+        return Ok(None);
+    }
+    let group_id: i64 = group.try_get("id")?;
+    let partition_id: i64 = group.try_get("blocking_partition_id")?;
+    let offset: i64 = group.try_get("blocking_offset")?;
+    let sql = include_str!("../sql/blocking.sql");
+    let Some(row) = context.query(sql, &[&group_id, &partition_id, &offset])?.pop() else {
+        return Ok(None);
+    };
+    let base_offset: i64 = row.try_get("base_offset")?;
+    let segment = Bytes::copy_from_slice(row.try_get("payload")?);
+    let record = records(&segment).nth((offset - base_offset) as usize);
+    let transaction_id =
+        record.as_ref().map(|one| String::from_utf8_lossy(&one.transaction_id).into_owned());
+    let created_at = record.as_ref().map(|one| Timestamp(one.created_us));
+    let plaintext = record.and_then(|one| context.decrypt(partition_id, offset, one).ok());
+    Ok(Some(BlockingMessage {
+        partition: row.try_get("partition")?,
+        partition_id: AsString(partition_id),
+        offset,
+        transaction_id,
+        created_at,
+        attempts: group.try_get("attempts")?,
+        last_error: row.try_get("last_error")?,
+        leased_until: row.try_get::<_, Option<_>>("lease_until_us")?.map(Timestamp),
+        data: plaintext.map(|one| RawJson(one.payload)),
+    }))
+}
+
+pub const DOC: Doc = Doc::new(Tag::Groups, "Show a group's progress and its blocking message")
+    .returns::<GroupDetail<'_>>()
+    .bounds("Returns one message. Visits each partition of the queue, for at most 15 s.");

@@ -3,10 +3,12 @@
 import { html, render, useEffect, useState } from "./vendor/preact.js";
 import { useEvent } from "./api.js";
 import { Dialog, Header, Links, SignIn } from "./components.js";
-import { DeadLetters, Keys, Namespaces, TimersPage } from "./data.js";
+import { DeadLetters, Keys, Namespaces, QueueTimers, TimersPage } from "./data.js";
 import { Group, Groups } from "./groups.js";
 import { Brokers, Overview } from "./overview.js";
+import { Policies } from "./policies.js";
 import { Queue, Queues } from "./queues.js";
+import { PausedBanner, Switches } from "./switches.js";
 
 const titled =
   (View) =>
@@ -20,7 +22,9 @@ const SECTIONS = [
   { section: "groups", title: "Consumer groups", List: titled(Groups), Item: Group },
   { section: "dlq", title: "Dead letters", List: titled(DeadLetters) },
   { section: "kv", title: "Key-value store", List: Namespaces, Item: Keys },
-  { section: "timers", title: "Timers", List: TimersPage },
+  { section: "timers", title: "Timers", List: TimersPage, Item: QueueTimers },
+  { section: "policies", title: "Policies", List: Policies },
+  { section: "switches", title: "Pause and resume", List: Switches },
 ];
 
 function parseLocation() {
@@ -46,6 +50,8 @@ function App() {
   const [session, setSession] = useState(0);
   const [action, setAction] = useState();
   const [toast, setToast] = useState();
+  const [menuOpen, setMenuOpen] = useState(false);
+  useEvent("hashchange", () => setMenuOpen(false));
   useEvent("hashchange", () => setLocation(parseLocation()));
   useEvent("session-change", () => setSession((count) => count + 1));
   useEvent("action-open", (event) => setAction(event.detail));
@@ -59,8 +65,9 @@ function App() {
   const { title, List, Item } = SECTIONS.find((one) => one.section === section) ?? SECTIONS[0];
   const links = Object.fromEntries(SECTIONS.map((one) => [one.title, `#/${one.section}`]));
   document.title = `${name ?? title} · queen`;
-  return html`<aside>
+  return html`<aside class=${menuOpen ? "open" : null}>
       <strong><img src="dashboard/icon.svg" alt="" width="24" />queen</strong>
+      <button class="menu" aria-expanded=${menuOpen} onClick=${() => setMenuOpen(!menuOpen)}>Menu</button>
       <${Links} label="Sections" links=${links} current=${title} />
       ${sessionStorage.tenant && html`<small class="muted">Tenant ${sessionStorage.tenant}</small>`}
       <${SignIn} label="Set token or tenant" />
@@ -68,7 +75,10 @@ function App() {
         <option value="system">System theme</option><option value="light">Light theme</option><option value="dark">Dark theme</option>
       </select>
     </aside>
-    <main key=${[session, section, name].join("/")}><${(name && Item) || List} ...${{ section, name, tab, title }} /></main>
+    <div>
+      <${PausedBanner} />
+      <main key=${[session, section, name].join("/")}><${(name && Item) || List} ...${{ section, name, tab, title }} /></main>
+    </div>
     ${action && html`<${Dialog} ...${action} onClose=${() => setAction()} />`}
     <div class="toast" role="status">${toast}</div>`;
 }

@@ -9,6 +9,15 @@ const PAYLOAD_CHARS_MAX = 100_000;
 
 const format = (value) => (typeof value === "number" ? value.toLocaleString() : (value ?? "–"));
 
+/** Keeps a name on one line. Text with spaces wraps between its words. */
+const cell = (value) =>
+  typeof value === "string" && !value.includes(" ") ? html`<span class="name" title=${value}>${value}</span>` : format(value);
+
+export const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
+
+/** The warnings of a response, or of the items of a push response. */
+export const warningsOf = (response) => [response].flat().flatMap((item) => item?.warnings ?? item?.warning ?? []);
+
 export const time = (iso) => iso && html`<time title=${iso}>${new Date(iso).toLocaleString()}</time>`;
 
 export const Header = ({ title, children }) =>
@@ -30,8 +39,22 @@ export function Pending({ error }) {
   return html`<div class="card toolbar"><span role="alert">${error.message}</span>${needsSession && html`<${SignIn} label="Sign in" />`}</div>`;
 }
 
+/** A checkbox that adds `rows` to `selection.rows`, a map by id, or removes them. */
+function Selector({ rows, selection, label }) {
+  const checked = rows.every((row) => selection.rows.has(row.id));
+  function toggle() {
+    const next = new Map(selection.rows);
+    for (const row of rows) {
+      if (checked) next.delete(row.id);
+      else next.set(row.id, row);
+    }
+    selection.set(next);
+  }
+  return html`<input type="checkbox" aria-label=${label} checked=${checked} onChange=${toggle} />`;
+}
+
 /** `columns` maps each heading to a field name, or to a function of the row. */
-export function Table({ rows, columns, actions, empty }) {
+export function Table({ rows, columns, actions, empty, selection }) {
   if (!rows.length) return html`<p class="card empty">${empty}</p>`;
   const cells = rows.map((row) =>
     Object.values(columns).map((column) => (column.call ? column(row) : row[column])),
@@ -39,13 +62,15 @@ export function Table({ rows, columns, actions, empty }) {
   const align = (index) => (typeof cells[0][index] === "number" ? "number" : null);
   return html`<div class="card"><table class="rows">
     <thead><tr>
+      ${selection && html`<th class="select"><${Selector} rows=${rows} selection=${selection} label="Select this page" /></th>`}
       ${Object.keys(columns).map((heading, index) => html`<th class=${align(index)}>${heading}</th>`)}
       ${actions && html`<th class="number">Actions</th>`}
     </tr></thead>
     <tbody>${rows.map(
       (row, number) => html`<tr key=${row.id ?? row.key ?? number}>
-      ${cells[number].map((value, index) => html`<td class=${align(index)}>${format(value)}</td>`)}
-      ${actions && html`<td><div class="toolbar end">${actions(row)}</div></td>`}
+      ${selection && html`<td class="select"><${Selector} rows=${[row]} selection=${selection} label="Select" /></td>`}
+      ${cells[number].map((value, index) => html`<td class=${align(index)} data-label=${Object.keys(columns)[index]}>${cell(value)}</td>`)}
+      ${actions && html`<td class="actions"><div class="toolbar end">${actions(row)}</div></td>`}
     </tr>`,
     )}</tbody>
   </table></div>`;
@@ -54,8 +79,9 @@ export function Table({ rows, columns, actions, empty }) {
 /**
  * A table that shows one page of the array `field` of `load`'s result. It passes `load` a `limit`,
  * and `after` or, with `byOffset`, an `offset`. Give it a new `key` to return to the first page.
+ * `above` renders a toolbar from the result.
  */
-export function Listing({ load, field, byOffset, ...table }) {
+export function Listing({ load, field, byOffset, above, ...table }) {
   const [cursors, setCursors] = useState([]);
   const cursor = cursors.at(-1);
   const { data, error } = usePolling(
@@ -65,7 +91,7 @@ export function Listing({ load, field, byOffset, ...table }) {
   const rows = field ? data?.[field] : data;
   // A bare array does not say where the next page starts.
   const next = field ? (data?.nextAfter ?? data?.nextOffset) : rows?.length === PAGE_ROWS && (cursor ?? 0) + PAGE_ROWS;
-  return html`${data ? html`<${Table} rows=${rows} ...${table} />` : html`<${Pending} error=${error} />`}
+  return html`${data && above?.(data)}${data ? html`<${Table} rows=${rows} ...${table} />` : html`<${Pending} error=${error} />`}
     ${
       (next || cursor) &&
       html`<div class="toolbar end">
@@ -77,7 +103,7 @@ export function Listing({ load, field, byOffset, ...table }) {
 }
 
 /** Returns the text of a search box once typing pauses, and the box. */
-export function useSearch(label) {
+export function useSearch(label, type = "search") {
   const [typed, setTyped] = useState("");
   const [text, setText] = useState("");
   useEffect(() => {
@@ -86,7 +112,7 @@ export function useSearch(label) {
   }, [typed]);
   return [
     text,
-    html`<input type="search" aria-label=${label} placeholder=${label} onInput=${(event) => setTyped(event.target.value)} />`,
+    html`<input type=${type} aria-label=${label} placeholder=${label} onInput=${(event) => setTyped(event.target.value)} />`,
   ];
 }
 
@@ -104,33 +130,60 @@ export function Payload({ value = null }) {
 /**
  * A button that opens a form, whose fields `run` receives. The dialog belongs to the page, so a
  * refresh of the table behind it cannot change the row that it acts on.
+ *
+ * `prepare`, if given, loads the `run` and `children` when the dialog opens. `run` also receives
+ * `onProgress(done, total)` and a `signal` to stop. If its result has a `summary` or warnings, the
+ * dialog stays open to show them. Otherwise it closes, and the page shows the result's `toast`.
  */
 export const Action = (action) =>
   html`<button class=${action.destructive ? "bad" : null} onClick=${() => emit("action-open", action)}>${action.label}</button>`;
 
-export function Dialog({ label, run, destructive, children, onClose }) {
+export function Dialog({ label, confirm = label, destructive, wide, prepare, onClose, ...given }) {
   const dialog = useRef();
-  const [{ busy, error }, setState] = useState({});
-  useLayoutEffect(() => dialog.current.showModal(), []);
+  const stop = useRef();
+  const [{ run, children }, setContent] = useState(given);
+  const [{ busy, progress, error, outcome }, setState] = useState({});
+  useLayoutEffect(() => {
+    dialog.current.showModal();
+    prepare?.().then(setContent, (error) => setState({ error }));
+    return () => stop.current?.abort();
+  }, []);
   async function submit(event) {
     event.preventDefault();
     setState({ busy: true });
+    stop.current = new AbortController();
+    const onProgress = (value, max) => setState({ busy: true, progress: { value, max } });
     try {
-      await run(Object.fromEntries(new FormData(event.target)));
-      dialog.current?.close();
-      emit("action-done", `${label}: done`);
+      const result = await run(Object.fromEntries(new FormData(event.target)), { onProgress, signal: stop.current.signal });
+      const warnings = warningsOf(result);
+      const summary = result?.summary ?? result?.toast ?? `${label}: done`;
+      if (dialog.current && (result?.summary || warnings.length)) {
+        setState({ outcome: { summary, warnings } });
+        emit("action-done");
+      } else {
+        dialog.current?.close();
+        emit("action-done", [summary, ...warnings].join(" "));
+      }
     } catch (error) {
       setState({ error });
     }
   }
-  return html`<dialog ref=${dialog} aria-label=${label} onClose=${onClose}><form onSubmit=${submit}>
+  const report = outcome && html`<div class="outcome" role="status">
+    <p>${outcome.summary}</p>${outcome.warnings.map((warning) => html`<p class="notice">${warning}</p>`)}
+  </div>`;
+  return html`<dialog ref=${dialog} class=${wide && !outcome ? "wide" : null} aria-label=${label} onClose=${onClose}><form onSubmit=${submit}>
     <h2>${label}</h2>
-    ${children}
-    ${error && html`<p role="alert">${error.message}</p>`}
-    <div class="toolbar end">
-      <button type="button" onClick=${() => dialog.current.close()}>Close</button>
-      <button type="submit" class=${destructive ? "bad" : null} disabled=${busy}>${label}</button>
-    </div>
+    ${report ?? children}
+    ${!run && !error && html`<p class="muted">Loading…</p>`}
+    <footer>
+      ${progress && html`<label>${format(progress.value)} of ${format(progress.max)}<progress ...${progress} /></label>`}
+      ${error && html`<p role="alert">${error.message}</p>`}
+      <div class="toolbar end">
+        ${progress && html`<button type="button" onClick=${() => stop.current.abort()}>Stop</button>`}
+        <button type="button" onClick=${() => dialog.current.close()}>Close</button>
+        ${run && !outcome && html`<button type="submit" class=${destructive ? "bad" : null} disabled=${busy}>${confirm}</button>`}
+      </div>
+    </footer>
   </form></dialog>`;
 }
 

@@ -1,11 +1,15 @@
 // Stored messages, dead letters, timers and keys. Viewing them consumes nothing.
 
-import { html } from "./vendor/preact.js";
-import { call, get, url, withQuery } from "./api.js";
-import { Action, Header, Listing, Payload, time, useSearch } from "./components.js";
+import { html, useEffect, useState } from "./vendor/preact.js";
+import { call, get, url, useEvent, withQuery } from "./api.js";
+import { DELETE, MatchingAction, REPLAY, SelectedAction } from "./bulk.js";
+import { Action, Header, Listing, Payload, counted, time, useSearch } from "./components.js";
 
 /** The broker lists only this many of the newest messages. */
 const MESSAGES_MAX = 2000;
+/** The broker stops counting a queue's timers here. */
+const TIMER_COUNT_MAX = 10_000;
+const LATE_MS = 60_000;
 
 const payload = (row) => (row.payloadAvailable ? html`<${Payload} value=${row.data} />` : "unavailable");
 
@@ -25,17 +29,58 @@ export function Messages({ queue }) {
       empty="No stored messages." />`;
 }
 
-export const DeadLetters = ({ queue }) => html`<${Listing} byOffset field="messages"
-  load=${(page) => get(withQuery("dlq", { queue, ...page }))}
-  columns=${{ Failed: (row) => time(row.failedAt), ...queueColumn(queue, "queue", "Dead letters"), Group: "consumerGroup", Reason: "reason", Error: "errorMessage", Payload: payload }}
-  actions=${(row) => html`
-    <${Action} label="Replay" run=${() => call("POST", url`dlq/${row.id}/replay`, {})}>
-      <p>Every group of <b>${row.queue}</b> will receive this message again.</p>
-    <//>
-    <${Action} label="Delete" destructive run=${() => call("DELETE", url`messages/${row.partitionId}/${row.transactionId}`)}>
-      <p>The dead letters of <b>${row.transactionId}</b> will be deleted for all groups.</p>
-    <//>`}
-  empty="No dead letters." />`;
+/** Returns the API's filter for dead letters, and its inputs. */
+function useDeadLetterFilter(fixedQueue) {
+  const [queue, queueInput] = useSearch("Exact queue name");
+  const [consumerGroup, groupInput] = useSearch("Exact group name");
+  const [partition, partitionInput] = useSearch("Exact partition name");
+  const [from, fromInput] = useSearch("Failed from", "datetime-local");
+  const [to, toInput] = useSearch("Failed before", "datetime-local");
+  // The inputs accept years that `Date` cannot parse. The broker rejects those.
+  const iso = (local) => new Date(local).toJSON() ?? local;
+  return [
+    { queue: fixedQueue ?? queue, consumerGroup, partition, from: iso(from), to: iso(to) },
+    html`<div class="filters">
+      ${!fixedQueue && html`<label>Queue${queueInput}</label>`}
+      <label>Group${groupInput}</label><label>Partition${partitionInput}</label>
+      <label class="time">Failed from${fromInput}</label><label class="time">Failed before${toInput}</label>
+    </div>`,
+  ];
+}
+
+const deadLetterActions = (row) => html`
+  <${Action} label="Replay" run=${() => REPLAY.one(row)}>
+    <p>Every group of <b>${row.queue}</b> will receive this message again.</p>
+  <//>
+  <${Action} label="Delete" destructive run=${() => DELETE.one(row)}>
+    <p>The dead letters of <b>${row.transactionId}</b> will be deleted for all groups.</p>
+  <//>`;
+
+const failure = (row) => html`<span class="prose">${row.errorMessage}<small class="muted">${row.reason}</small></span>`;
+
+export function DeadLetters({ queue }) {
+  const [filter, inputs] = useDeadLetterFilter(queue);
+  const [selected, setSelected] = useState(new Map());
+  const key = JSON.stringify(filter);
+  useEffect(() => setSelected(new Map()), [key]);
+  useEvent("action-done", () => setSelected(new Map()));
+  const rows = [...selected.values()];
+  const bulkAction = (operation) =>
+    rows.length ? html`<${SelectedAction} ...${{ operation, rows }} />` : html`<${MatchingAction} ...${{ operation, filter }} />`;
+  const toolbar = ({ total }) => total > 0 && html`<div class="toolbar">
+    <span class="grow">${counted(total, "dead letter")}${rows.length > 0 && `, ${rows.length} selected`}</span>
+    ${rows.length > 0 && html`<button onClick=${() => setSelected(new Map())}>Deselect</button>`}
+    ${[REPLAY, DELETE].map(bulkAction)}
+  </div>`;
+  const isFiltered = Object.values(filter).some((value) => value && value !== queue);
+  return html`${inputs}<${Listing} key=${key} byOffset field="messages"
+    load=${(page) => get(withQuery("dlq", { ...filter, ...page }))}
+    above=${toolbar}
+    selection=${{ rows: selected, set: setSelected }}
+    columns=${{ Failed: (row) => time(row.failedAt), ...queueColumn(queue, "queue", "Dead letters"), Group: "consumerGroup", Partition: "partition", Error: failure, Payload: payload }}
+    actions=${deadLetterActions}
+    empty=${isFiltered ? "No dead letters match the filters." : "No dead letters."} />`;
+}
 
 export const Timers = ({ queue }) => html`<${Listing} field="rows"
   load=${(page) => get(withQuery(url`timers/${queue}`, page))}
@@ -48,11 +93,18 @@ export const Timers = ({ queue }) => html`<${Listing} field="rows"
   empty="No pending timers." />`;
 
 /** A timer's queue need not exist yet, so it may have no page of its own. */
-export function TimersPage() {
-  const [queue, search] = useSearch("Queue name");
-  return html`<${Header} title="Timers">${search}<//>
-    ${queue ? html`<${Timers} key=${queue} queue=${queue} />` : html`<p class="card empty">Enter a queue name to see its pending timers.</p>`}`;
-}
+export const QueueTimers = ({ name }) => html`<${Header} title=${`Timers of ${name}`} /><${Timers} queue=${name} />`;
+
+const timerCount = ({ timers }) => `${timers.toLocaleString()}${timers < TIMER_COUNT_MAX ? "" : "+"}`;
+
+const nextDue = ({ nextDueAt }) =>
+  Date.now() - Date.parse(nextDueAt) > LATE_MS ? html`<span class="bad">${time(nextDueAt)} (late)</span>` : time(nextDueAt);
+
+export const TimersPage = () => html`<${Header} title="Timers" />
+  <${Listing} field="queues"
+    load=${(page) => get(withQuery("resources/timers", page))}
+    columns=${{ Queue: (row) => html`<a href=${url`#/timers/${row.queue}`}>${row.queue}</a>`, Timers: timerCount, "Next due": nextDue }}
+    empty="No pending timers." />`;
 
 export const Namespaces = () => html`<${Header} title="Key-value store" />
   <${Listing} field="namespaces"

@@ -27,6 +27,7 @@ static ASSETS: &[Asset] = assets! {
     "text/css": "style.css" "vendor/uplot.css";
     "text/javascript": "activity.js" "chart.js" "groups.js"
         "app.js" "api.js" "components.js" "overview.js" "queues.js" "data.js"
+        "bulk.js" "fields.js" "options.js" "policies.js" "switches.js"
         "vendor/preact.js" "vendor/uplot.js";
     "text/plain; charset=utf-8": "vendor/LICENSES.txt";
     "image/svg+xml": "icon.svg";

@@ -3,9 +3,10 @@
 import { html } from "./vendor/preact.js";
 import { History, QueueList, activityStats, loadActivity } from "./activity.js";
 import { call, get, parseJson, url, usePolling, withQuery } from "./api.js";
-import { Action, Header, Links, Listing, Payload, Pending, Stats, time, useSearch } from "./components.js";
+import { Action, Header, Links, Listing, Pending, Stats, time, useSearch } from "./components.js";
 import { DeadLetters, Messages, Timers } from "./data.js";
 import { Groups } from "./groups.js";
+import { Configure, Purge } from "./options.js";
 
 const countColumns = (field) => ({
   Pending: (row) => row[field].pending,
@@ -18,22 +19,12 @@ const countColumns = (field) => ({
 const arrayListing = (queue, field, table) => html`<${Listing} byOffset ...${table}
   load=${async ({ offset = 0, limit }) => (await get(url`ephemeral/queues/${queue}/depth`))[field].slice(offset, offset + limit)} />`;
 
-const pick = (object, keep) =>
-  Object.fromEntries(Object.entries(object).filter(([name, value]) => keep(name, value)));
-
-/** The options of an implicit queue, as `configure` accepts them. */
-const undeclared = ({ policy, ttlSeconds, ...rest }) => ({
-  ...Object.fromEntries(Object.keys(rest).map((name) => [name, null])),
-  policy,
-});
-
 const CLASSES = {
   durable: {
     title: "Durable queues",
     async load(queue) {
-      const { options, totals, retainedBytes } = await get(url`resources/queues/${queue}?limit=1`);
+      const { totals, retainedBytes } = await get(url`resources/queues/${queue}?limit=1`);
       return {
-        options,
         stats: {
           Pending: totals.pending,
           Leased: totals.processing,
@@ -44,11 +35,6 @@ const CLASSES = {
       };
     },
     push: (item) => call("POST", "push", { items: [item] }),
-    configure: (queue, options, before) =>
-      call("POST", "configure", {
-        queue,
-        options: pick(options, (name, value) => value !== before[name] || /expired/i.test(name)),
-      }),
     remove: (queue) => call("DELETE", url`resources/queues/${queue}`),
     tabs: {
       History,
@@ -67,11 +53,8 @@ const CLASSES = {
     async load(queue) {
       const [row] = (await get(url`ephemeral/queues?limit=1&prefix=${queue}`)).queues;
       if (row?.queue !== queue) throw new Error("The queue does not exist, or was removed while idle.");
-      const { options, declaredOptions, depth, bytes, drops } = row;
+      const { depth, bytes, drops } = row;
       return {
-        // Saving the effective options would copy defaults and policies into the queue.
-        options: declaredOptions ?? undeclared(options),
-        effective: options,
         stats: {
           Depth: depth,
           Bytes: bytes,
@@ -82,7 +65,6 @@ const CLASSES = {
       };
     },
     push: ({ payload, ...target }) => call("POST", "ephemeral/push", { ...target, messages: [{ payload }] }),
-    configure: (queue, options) => call("POST", "ephemeral/configure", { queue, options }),
     remove: (queue) => call("DELETE", url`ephemeral/queue/${queue}`),
     tabs: {
       History,
@@ -120,20 +102,15 @@ export function Queues({ section }) {
 }
 
 export function Queue({ section, name, tab = "History" }) {
-  const { load, configure, remove, tabs } = CLASSES[section];
+  const { load, remove, tabs } = CLASSES[section];
   const { data, error } = usePolling(() => load(name));
   const activity = usePolling(() => loadActivity(section, name));
   if (!data) return html`<${Header} title=${name} /><${Pending} error=${error} />`;
-  // `ttlMs` has the same value, and a request may name only one of the two.
-  const options = pick(data.options, (option) => option !== "ttlSeconds");
   const links = Object.keys(tabs).map((label) => [label, url`#/${section}/${name}/${label}`]);
   return html`<${Header} title=${name}>
       <${Push} section=${section} queue=${name} />
-      <${Action} label="Configure" run=${(form) => configure(name, parseJson(form.options), options)}>
-        <label>Options (JSON)<textarea name="options" rows="18">${JSON.stringify(options, null, 2)}</textarea></label>
-        ${data.effective && html`<div class="muted">Null selects the default. In effect, with policies: <${Payload} value=${data.effective} /></div>`}
-        <p class="muted">A shorter TTL also applies to stored messages.</p>
-      <//>
+      <${Configure} section=${section} queue=${name} />
+      <${Purge} section=${section} queue=${name} />
       <${Action} label="Delete queue" destructive run=${() => remove(name).then(() => (location.hash = `#/${section}`))}>
         <p>The queue <b>${name}</b> will be deleted with all its messages and groups.</p>
       <//>

@@ -12,6 +12,7 @@ from functools import partial
 from urllib.parse import quote
 from urllib.request import Request, urlopen
 
+from dashboard_forms import FormChecks
 from dashboard_scenario import CLIENTS, WORKER_ERROR, scenario
 from playwright.sync_api import expect, sync_playwright
 
@@ -102,7 +103,7 @@ def check_queue_lifecycle():
         page.get_by_role("link", name="Partitions").click()
         see("Default")
         act("Configure")
-        act("Configure", options=json.dumps({option: 1}))
+        act("Configure", **{option: "1"})
         page.get_by_role("button", name="Push message").click()
         page.locator("dialog [type=submit]").click()
         expect(page.locator("dialog [role=alert]")).to_contain_text(option)
@@ -110,23 +111,6 @@ def check_queue_lifecycle():
         expect(page.locator("dialog")).to_have_count(0)
         act("Delete queue")
         see("No queues yet")
-
-
-def check_configure_keeps_policies_apart():
-    api("policies/ttl", {"pattern": "^limited$", "class": "ephemeral", "definition": {"message-ttl": 500_000}}, "PUT")
-    api("ephemeral/push", {"queue": "limited", "messages": [{"payload": 1}]})
-    for option in ["retryLimit", "maxLength"]:
-        visit("ephemeral/limited", "Depth")
-        page.reload()
-        page.get_by_role("button", name="Configure").click()
-        options = json.loads(page.input_value("dialog textarea"))
-        page.screenshot(path=f"{SCREENSHOT_DIR}/configure.png")
-        page.keyboard.press("Escape")
-        act("Configure", options=json.dumps({**options, option: 7}))
-    [queue] = api("ephemeral/queues")["queues"]
-    assert queue["options"]["ttlMs"] == 500_000
-    declared = {name: value for name, value in queue["declaredOptions"].items() if isinstance(value, int)}
-    assert declared == {"retryLimit": 7, "maxLength": 7}, declared
 
 
 def check_durable_data():
@@ -279,7 +263,7 @@ with sync_playwright() as playwright:
     try:
         check_login()
         check_queue_lifecycle()
-        check_configure_keeps_policies_apart()
+        FormChecks(page, api, act, see, visit).run()
         check_durable_data()
         check_paging()
         check_keys_and_timers()

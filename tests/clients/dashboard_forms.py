@@ -1,0 +1,152 @@
+"""The dashboard's forms, bulk actions, policies and switches. Called by dashboard.py."""
+
+from playwright.sync_api import expect
+
+
+class FormChecks:
+    """Starts with a tenant that has no queues, and deletes everything that it creates."""
+
+    def __init__(self, page, api, act, see, visit):
+        self.page = page
+        self.api = api
+        self.act = act
+        self.see = see
+        self.visit = visit
+        self.dialog = page.locator("dialog")
+        self.rows = page.locator("tbody tr")
+
+    def run(self):
+        self.check_policies_and_ephemeral_options()
+        self.check_durable_options()
+        self.check_bulk_actions()
+        self.check_purge()
+        self.check_timer_list()
+        self.check_switches()
+        for path in ["resources/queues/mail", "resources/queues/other", "ephemeral/queue/limited"]:
+            self.api(path, method="DELETE")
+
+    def open(self, label):
+        self.page.get_by_role("button", name=label, exact=True).first.click()
+
+    def submit(self, expected, **fields):
+        """Submits the open dialog, which must stay open and show `expected`."""
+        for name, value in fields.items():
+            self.dialog.locator(f"[name={name}]").fill(value)
+        self.dialog.locator("[type=submit]").click()
+        expect(self.dialog).to_contain_text(expected)
+
+    def close(self):
+        self.page.keyboard.press("Escape")
+        expect(self.dialog).to_have_count(0)
+
+    def check_policies_and_ephemeral_options(self):
+        self.visit("policies", "No policies")
+        self.act("Create policy", name="short", pattern="^limited$", **{"message-ttl": "400"})
+        self.act("Edit", **{"message-ttl": "500"})
+        self.see("500 s")
+        self.open("Create policy")
+        self.submit("already exists", name="short", pattern=".")
+        self.close()
+
+        self.api("ephemeral/push", {"queue": "limited", "messages": [{"payload": 1}]})
+        self.visit("ephemeral/limited", "Depth")
+        self.act("Configure", retryLimit="7", maxBytes="1.5")
+        [queue] = self.api("ephemeral/queues")["queues"]
+        assert queue["declaredOptions"]["ttlMs"] is None, "the policy is not copied into the queue"
+        self.open("Configure")
+        expect(self.dialog).to_contain_text("In effect: 500 s")
+        self.submit("limits this to 500 s", ttlMs="600")
+        self.close()
+        [queue] = self.api("ephemeral/queues")["queues"]
+        declared = {name: value for name, value in queue["declaredOptions"].items() if isinstance(value, int)}
+        assert declared == {"retryLimit": 7, "maxBytes": 3 << 19, "ttlMs": 600_000}, declared
+
+        self.visit("policies", "short")
+        self.act("Delete")
+        self.see("No policies")
+
+    def check_durable_options(self):
+        self.api("configure", {"queue": "mail"})
+        self.visit("durable/mail", "Configure")
+        self.open("Configure")
+        self.submit("Lease must be from 1 s", leaseTime="0")
+        expect(self.dialog.locator("[name=ttl]")).to_have_count(0)
+        self.dialog.locator("[name=encryptionEnabled]").select_option("true")
+        with self.page.expect_request("**/configure") as request:
+            self.submit("QUEEN_ENCRYPTION_KEY", leaseTime="2", retentionSeconds="90")
+        sent = request.value.post_data_json["options"]
+        retention = {"retentionEnabled": True, "retentionSeconds": 90, "completedRetentionSeconds": None}
+        assert sent == {"leaseTime": 120, "encryptionEnabled": True, **retention}, sent
+        self.close()
+
+    def dead_letter(self, queue, partition, count):
+        self.api("push", {"items": [{"queue": queue, "partition": partition, "payload": n} for n in range(count)]})
+        messages = self.api(f"pop/queue/{queue}/partition/{partition}?batch={count}")["messages"]
+        keys = ["transactionId", "partitionId", "leaseId"]
+        acks = [{**{key: message[key] for key in keys}, "status": "dlq"} for message in messages]
+        self.api("ack/batch", {"acknowledgments": acks})
+
+    def check_bulk_actions(self):
+        # One request handles at most 1,000 dead letters.
+        for queue, partition, count in [("mail", "eu", 600), ("mail", "us", 500), ("other", "asia", 4)]:
+            self.dead_letter(queue, partition, count)
+        self.visit("dlq", "1,104 dead letters")
+        self.page.get_by_label("Exact queue name").fill("mail")
+        self.see("1,100 dead letters")
+        self.open("Replay all")
+        self.submit("Replayed 1,100 of 1,100")
+        self.close()
+        self.see("No dead letters match")
+
+        self.visit("durable/other/Dead letters", "4 dead letters")
+        for index in range(2):
+            self.rows.nth(index).get_by_role("checkbox").check()
+        self.open("Replay selected")
+        newest = self.api("dlq?limit=1")["messages"][0]
+        self.api(f"dlq/{newest['id']}/replay", method="POST")
+        self.submit("Replayed 1 of 2")
+        expect(self.dialog).to_contain_text("1 had already been replayed or deleted")
+        self.close()
+        expect(self.rows).to_have_count(2)
+        self.rows.first.get_by_role("checkbox").check()
+        self.open("Delete selected")
+        self.submit("Deleted 1 of 1")
+        self.close()
+
+        self.open("Delete all")
+        expect(self.dialog).to_contain_text("Delete 1 dead letter")
+        self.dead_letter("other", "later", 1)
+        self.submit("Deleted 1 of 1")
+        self.close()
+        assert [row["partition"] for row in self.api("dlq")["messages"]] == ["later"]
+
+    def check_purge(self):
+        for location, purged in [("durable/mail", "Purged"), ("ephemeral/limited", "Purged 1 message")]:
+            self.visit(location, "Purge")
+            self.act("Purge")
+            expect(self.page.locator(".toast")).to_contain_text(purged)
+        assert self.api("resources/queues/mail")["totals"]["pending"] == 0
+        assert self.api("ephemeral/queues")["queues"][0]["depth"] == 0
+
+    def check_timer_list(self):
+        timer = {"op": "schedule", "queue": "not-created", "timerKey": "renewal", "delayMs": 3_600_000}
+        self.api("timers", [{**timer, "txn": "t", "payload": ""}])
+        self.visit("timers", "not-created")
+        self.page.get_by_role("link", name="not-created").click()
+        self.see("renewal")
+        self.act("Cancel timer")
+
+    def check_switches(self):
+        banner = self.page.locator(".banner")
+        self.visit("switches", "Timer firing")
+        for row in self.rows.all():
+            for label, state in [("Pause", "paused"), ("Resume", "running")]:
+                row.get_by_role("button", name=label).click()
+                self.dialog.locator("[type=submit]").click()
+                expect(row).to_contain_text(state)
+        self.act("Pause")
+        self.visit("policies", "No policies")
+        expect(banner).to_contain_text("durable pushes")
+        banner.get_by_role("link").click()
+        self.act("Resume")
+        expect(banner).to_have_count(0)

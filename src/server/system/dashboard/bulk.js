@@ -13,7 +13,8 @@ export const REPLAY = {
   rowNote: "A message that is selected for several groups is replayed once for each.",
   one: (row) => call("POST", url`dlq/${row.id}/replay`, {}),
   async matching(filter) {
-    const { replayed, duplicates, more } = await call("POST", withQuery("dlq/replay", filter));
+    const body = Object.fromEntries(Object.entries(filter).filter(([, value]) => value));
+    const { replayed, duplicates, more } = await call("POST", "dlq/replay", body);
     return { count: replayed, duplicates, more };
   },
 };

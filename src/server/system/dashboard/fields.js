@@ -40,7 +40,7 @@ function Control({ field, value }) {
   return html`<div class="amount">
     <input ...${common} type="number" step="any" placeholder=${empty} defaultValue=${value == null ? "" : value / size} />
     ${unit && html`<select name=${`${name}Unit`} aria-label=${`${label}: unit`}>
-      ${Object.keys(units).map((one) => html`<option selected=${one === unit}>${one}</option>`)}
+      ${Object.keys(units).map((one) => html`<option value=${one} selected=${one === unit}>${one}</option>`)}
     </select>`}
   </div>`;
 }

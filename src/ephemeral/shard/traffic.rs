@@ -186,3 +186,7 @@ impl Shard {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "traffic_test.rs"]
+mod tests;

@@ -74,9 +74,12 @@ function QueueTable({ queues, inboxes, section, sort, onSort }) {
 
 const loadQueues = (query) => get(withQuery("activity/queues", query));
 
+/** Until the first snapshot is complete, a response may lack durable queues. */
+const isLoading = (data) => !data?.sampledAt && !data?.queues.length;
+
 export function BusiestQueues() {
   const { data, error } = usePolling(() => loadQueues({ limit: BUSIEST_ROWS }));
-  if (!data?.sampledAt) return html`<${Pending} error=${error} />`;
+  if (isLoading(data)) return html`<${Pending} error=${error} />`;
   if (!data.queues.length) return html`<p class="card empty">No queues yet. Push a message to create one.</p>`;
   return html`<${QueueTable} queues=${data.queues} />`;
 }
@@ -89,7 +92,7 @@ export function QueueList({ section, search }) {
     () => loadQueues({ class: section, sort, search, offset, limit: PAGE_ROWS }),
     [sort, offset],
   );
-  if (!data?.sampledAt) return html`<${Pending} error=${error} />`;
+  if (isLoading(data)) return html`<${Pending} error=${error} />`;
   function onSort(order) {
     sessionStorage[`sort-${section}`] = order;
     setSort(order);
@@ -105,7 +108,7 @@ export function QueueList({ section, search }) {
       <span class="muted">
         ${queues.length > 0 && `${offset + 1}–${(offset + queues.length).toLocaleString()} of ${total.toLocaleString()}. `}
         ${end >= ROWS_MAX && total > end && "Search or sort to see the others. "}
-        Sampled at ${new Date(data.sampledAt).toLocaleTimeString()}
+        ${data.sampledAt ? `Sampled at ${new Date(data.sampledAt).toLocaleTimeString()}` : "Loading…"}
       </span>
       ${
         (offset > 0 || total > end) &&
@@ -129,7 +132,7 @@ export function activityStats(row) {
     "Out/s": rounded(row.poppedPerSecond),
     Rejected: failures(row.rejected, row.rejectedPerSecond, "bad"),
     Dropped: failures(row.dropped, row.droppedPerSecond, "warning"),
-    ...(row.waitMs != null && { "Request wait": duration(row.waitMs) }),
+    ...(row.waitMs != null && { "Mean wait": duration(row.waitMs) }),
   };
 }
 
@@ -142,7 +145,7 @@ export function History({ activity: { data, error } }) {
     "Messages/s": Object.fromEntries(["pushed", "popped", "rejected", "dropped"].map(rate)),
     Depth: { depth: (point) => point.depth },
     Consumers: { consumers: (point) => point.consumers },
-    ...(points.some((point) => point.waitMs != null) && { "Request wait, ms": { mean: (point) => point.waitMs } }),
+    ...(points.some((point) => point.waitMs != null) && { "Wait for a consumer, ms": { mean: (point) => point.waitMs } }),
   };
   return html`<div class="charts">${Object.entries(charts).map(([title, series]) => html`<${Chart} key=${title} ...${{ title, points, series }} />`)}</div>`;
 }

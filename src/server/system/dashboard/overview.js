@@ -52,7 +52,8 @@ function Problem({ item }) {
 function Attention({ data, error }) {
   if (!data?.items.length && !data?.sampledAt) return html`<${Pending} error=${error} />`;
   if (!data.items.length) return html`<p class="card good">Nothing needs attention.</p>`;
-  return html`<ul class="card attention" aria-label="Needs attention">${data.items.map((item) => html`<${Problem} item=${item} />`)}</ul>`;
+  return html`<ul class="card attention" aria-label="Needs attention">${data.items.map((item) => html`<${Problem} item=${item} />`)}</ul>
+    ${!data.sampledAt && html`<span class="muted">Durable queues have not been checked yet.</span>`}`;
 }
 
 /** A token that is bound to a tenant may read only that tenant's series. */

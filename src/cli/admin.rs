@@ -1,11 +1,12 @@
-//! Client commands that show the broker's health, and inspect and change queues, consumer groups,
-//! members, dead letters, keys, timers, policies and grants (per-tenant quotas). `run` in the crate
-//! root calls one per invocation, and `output` prints its result.
+//! Client commands that inspect and change queues, consumer groups, members, dead letters, keys,
+//! timers, policies and grants (per-tenant quotas). `run` in the crate root calls one per
+//! invocation, and `output` prints its result.
 
 use std::collections::HashMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use jiff::{SignedDuration, Timestamp};
+use serde_json::value::to_raw_value;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -15,30 +16,26 @@ use super::args::{
 use super::client::{Client, escape};
 use super::json::{self, Json};
 use super::output::{self, Column, Rows, confirm};
-use super::{CliError, CliResult, lookup};
+use super::{CliError, CliResult, lookup, queues};
 
 const PAGE_ROWS: usize = 1_000;
 
 impl Client {
-    fn show(&self, response: CliResult<Json>) -> CliResult {
-        output::object(&self.options, &response?)
-    }
-
-    /// Sends a DELETE request and prints the response. The API reports a missing item with status
+    /// Sends a DELETE request and prints `sentence`. The API reports a missing item with status
     /// 200 and `false` in the response field named `flag`. `item` is the noun for the error
     /// message.
-    fn remove(&self, path: &str, flag: &str, item: &str) -> CliResult {
+    fn remove(&self, path: &str, flag: &str, item: &str, sentence: &str) -> CliResult {
         match self.delete(path)? {
             response if json::decode(&response, &format!("/{flag}")) == Some(false) => {
                 Err(CliError::NotFound(format!("no such {item}")))
             }
-            response => self.show(Ok(response)),
+            response => output::result(&self.options, &response, sentence),
         }
     }
 
     /// Prints the rows in the field `key` of every page of a listing. Each page's `nextAfter` or
     /// `next` is the `after` parameter of the next request. `path` must already contain a `?`.
-    fn list(&self, path: &str, key: &str, columns: &[Column]) -> CliResult {
+    pub(super) fn list(&self, path: &str, key: &str, columns: &[Column]) -> CliResult {
         let page = |after: Option<&str>| {
             self.get(
                 &after.map_or(path.to_owned(), |after| format!("{path}&after={}", escape(after))),
@@ -47,7 +44,7 @@ impl Client {
         self.list_pages(key, columns, page)
     }
 
-    fn list_pages(
+    pub(super) fn list_pages(
         &self,
         key: &str,
         columns: &[Column],
@@ -104,15 +101,6 @@ fn filter(name: &str, value: Option<String>) -> String {
     value.map(|value| format!("{name}={}", escape(&value))).unwrap_or_default()
 }
 
-pub(super) fn status(client: &Client) -> CliResult {
-    let health: Value = client.get("/health")?;
-    output::object(&client.options, &health)?;
-    if health["status"] != "healthy" {
-        return Err(CliError::Failed("the broker is degraded".to_owned()));
-    }
-    Ok(())
-}
-
 pub(super) fn members(client: &Client, queue: &str) -> CliResult {
     client.list(
         &format!("ephemeral/queues/{}/members?limit={PAGE_ROWS}", escape(queue)),
@@ -124,28 +112,7 @@ pub(super) fn members(client: &Client, queue: &str) -> CliResult {
 pub(super) fn queue(client: &Client, command: QueueCommand) -> CliResult {
     let ephemeral = client.options.ephemeral;
     match command {
-        QueueCommand::List { prefix } if ephemeral => client.list(
-            &format!("ephemeral/queues?limit={PAGE_ROWS}&{}", filter("prefix", prefix)),
-            "queues",
-            &[
-                ("QUEUE", "/queue"),
-                ("TIER", "/tier"),
-                ("DEPTH", "/depth"),
-                ("BYTES", "/bytes"),
-                ("GROUPS", "/groups"),
-            ],
-        ),
-        QueueCommand::List { prefix } => client.list(
-            &format!("resources/queues?{}", filter("prefix", prefix)),
-            "queues",
-            &[
-                ("QUEUE", "/name"),
-                ("PARTITIONS", "/partitions"),
-                ("PENDING", "/messages/pending"),
-                ("LEASED", "/messages/processing"),
-                ("DEAD", "/messages/deadLetter"),
-            ],
-        ),
+        QueueCommand::List(args) => queues::list(client, &args),
         QueueCommand::Show { queue } if ephemeral => {
             let name = escape(&queue);
             let mut depth: Value = client.get(&format!("ephemeral/queues/{name}/depth"))?;
@@ -153,18 +120,21 @@ pub(super) fn queue(client: &Client, command: QueueCommand) -> CliResult {
             if listing["queues"][0]["queue"] == queue {
                 depth["options"] = listing["queues"][0]["options"].clone();
             }
-            output::object(&client.options, &depth)
+            queues::show(client, &queue, &to_raw_value(&depth)?)
         }
-        QueueCommand::Show { queue } => client.show(client.get(&client.queue_path(&queue))),
+        QueueCommand::Show { queue } => {
+            queues::show(client, &queue, &client.get(&client.queue_path(&queue))?)
+        }
         QueueCommand::Configure { queue, settings } => {
             let path = if ephemeral { "ephemeral/configure" } else { "configure" };
-            client.show(
-                client.post(path, json!({"queue": queue, "options": Value::from_iter(settings)})),
-            )
+            let body = json!({"queue": queue, "options": Value::from_iter(settings)});
+            queues::print_configured(client, &queue, &client.post(path, body)?)
         }
+        QueueCommand::Purge { queue } => queues::purge(client, &queue),
         QueueCommand::Delete { queue } => {
             confirm(&client.options, &format!("delete {queue} with its messages"))?;
-            client.remove(&client.queue_path(&queue), "deleted", "queue")
+            let sentence = format!("Deleted the queue {queue}.");
+            client.remove(&client.queue_path(&queue), "deleted", "queue", &sentence)
         }
     }
 }
@@ -186,11 +156,14 @@ pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
             &[
                 ("QUEUE", "/queueName"),
                 ("GROUP", "/name"),
+                ("STATE", "/state"),
                 ("LAG", "/totalLag"),
                 ("LAG (S)", "/maxTimeLag"),
+                ("NO PROGRESS (S)", "/noProgressSeconds"),
                 ("LEASES", "/members"),
             ],
         ),
+        GroupCommand::Show { queue, group } => queues::show_group(client, &queue, &group),
         GroupCommand::Seek { queue, group, position, create } => {
             // The broker would create a misspelt group, which would then block retention.
             lookup::require_durable_queue(client, &queue)?;
@@ -203,11 +176,15 @@ pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
                 "end" => json!({"toEnd": true}),
                 time => json!({"timestamp": time}),
             };
-            client.show(client.post(&format!("{}/seek", client.group_path(&queue, &group)), target))
+            let response: Json =
+                client.post(&format!("{}/seek", client.group_path(&queue, &group)), target)?;
+            let sentence = format!("Moved the group {group} of {queue} to {position}.");
+            output::result(&client.options, &response, &sentence)
         }
         GroupCommand::Delete { queue, group } => {
             confirm(&client.options, &format!("delete {group} with its position"))?;
-            client.remove(&client.group_path(&queue, &group), "deleted", "group")
+            let sentence = format!("Deleted the group {group} from {queue}.");
+            client.remove(&client.group_path(&queue, &group), "deleted", "group", &sentence)
         }
     }
 }
@@ -249,7 +226,9 @@ pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
     }
     let total = progress.position();
     drop(progress);
-    output::object(&client.options, &json!({counter: total}))
+    let verb = if counter == "replayed" { "Replayed" } else { "Deleted" };
+    let sentence = format!("{verb} {} of {queue}.", output::count(total, "dead letter"));
+    output::result(&client.options, &json!({counter: total}), &sentence)
 }
 
 /// Returns the time 1 ms after the queue's newest dead letter failed, or `None` if it has none.
@@ -277,15 +256,27 @@ pub(super) fn kv(client: &Client, command: KvCommand) -> CliResult {
         }
         KvCommand::Put { namespace, key, value, ttl } => {
             let lifetime = ttl.map_or(r#""forever":true"#.to_owned(), |ttl| format!(r#""ttlSeconds":{}"#, ttl.as_millis().div_ceil(1_000)));
-            client.show(client.call("PUT", &path(&namespace, &key), format!(r#"{{"value":{value},{lifetime}}}"#)))
+            let body = format!(r#"{{"value":{value},{lifetime}}}"#);
+            let response: Json = client.call("PUT", &path(&namespace, &key), body)?;
+            let version = json::at(&response, "/version");
+            let sentence = format!("Stored the key {key} in {namespace} as version {version}.");
+            output::result(&client.options, &response, &sentence)
         }
-        KvCommand::Delete { namespace, key } => client.remove(&path(&namespace, &key), "applied", "key"),
+        KvCommand::Delete { namespace, key } => {
+            let sentence = format!("Deleted the key {key} from {namespace}.");
+            client.remove(&path(&namespace, &key), "applied", "key", &sentence)
+        }
     }
 }
 
 pub(super) fn timer(client: &Client, command: TimerCommand) -> CliResult {
     match command {
-        TimerCommand::List { queue } => client.list(
+        TimerCommand::List { queue: None } => client.list(
+            "resources/timers?",
+            "queues",
+            &[("QUEUE", "/queue"), ("TIMERS", "/timers"), ("NEXT DUE", "/nextDueAt")],
+        ),
+        TimerCommand::List { queue: Some(queue) } => client.list(
             &format!("timers/{}?limit={PAGE_ROWS}", escape(&queue)),
             "rows",
             &[
@@ -301,10 +292,18 @@ pub(super) fn timer(client: &Client, command: TimerCommand) -> CliResult {
                 "txn": Uuid::now_v7().to_string(), "payload": BASE64_STANDARD.encode(payload.get()),
             });
             let response: Value = client.post("timers", json!([timer]))?;
-            output::object(&client.options, &response["results"][0])
+            let result = &response["results"][0];
+            let [status, due] = ["status", "deliverAt"].map(|field| output::text(&result[field]));
+            let sentence = match status.as_str() {
+                "scheduled" => format!("Scheduled the timer {key} of {queue} for {due}."),
+                "rescheduled" => format!("Rescheduled the timer {key} of {queue} for {due}."),
+                _ => format!("The timer {key} of {queue} was not scheduled: {status}."),
+            };
+            output::result(&client.options, result, &sentence)
         }
         TimerCommand::Cancel { queue, key } => {
-            client.remove(&format!("timers/{}/{}", escape(&queue), escape(&key)), "ok", "timer")
+            let path = format!("timers/{}/{}", escape(&queue), escape(&key));
+            client.remove(&path, "ok", "timer", &format!("Cancelled the timer {key} of {queue}."))
         }
     }
 }
@@ -328,10 +327,15 @@ pub(super) fn policy(client: &Client, command: PolicyCommand) -> CliResult {
                 [message_ttl, expires].map(|time| time.map(|time| time.as_millis() as u64));
             let definition = json!({"message-ttl": ttl_ms, "expires": expires_ms});
             let policy = json!({"pattern": pattern, "class": class, "priority": priority, "definition": definition});
-            client.show(client.call("PUT", &format!("policies/{}", escape(&name)), policy))
+            let response: Json =
+                client.call("PUT", &format!("policies/{}", escape(&name)), policy)?;
+            let sentence =
+                format!("Set the policy {name} for {class} queues that match `{pattern}`.");
+            output::result(&client.options, &response, &sentence)
         }
         PolicyCommand::Delete { name } => {
-            client.remove(&format!("policies/{}", escape(&name)), "deleted", "policy")
+            let sentence = format!("Deleted the policy {name}.");
+            client.remove(&format!("policies/{}", escape(&name)), "deleted", "policy", &sentence)
         }
     }
 }
@@ -351,8 +355,13 @@ pub(super) fn grant(client: &Client, command: GrantCommand) -> CliResult {
             ],
         ),
         GrantCommand::Set { tenant_id, limits } => {
-            client.show(client.call("PUT", &path(&tenant_id), Value::from_iter(limits)))
+            let response: Json = client.call("PUT", &path(&tenant_id), Value::from_iter(limits))?;
+            let sentence = format!("Set the grant of tenant {tenant_id}.");
+            output::result(&client.options, &response, &sentence)
         }
-        GrantCommand::Delete { tenant_id } => client.remove(&path(&tenant_id), "deleted", "grant"),
+        GrantCommand::Delete { tenant_id } => {
+            let sentence = format!("Deleted the grant of tenant {tenant_id}.");
+            client.remove(&path(&tenant_id), "deleted", "grant", &sentence)
+        }
     }
 }

@@ -8,7 +8,10 @@ use queen_config::{Unit, parse_duration};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::queues::ListArgs;
+use super::status::Switch;
 use super::token::TokenArgs;
+use super::top::TopArgs;
 
 /// Client commands. Without one, `queen` runs the broker; `queen --help` lists its settings.
 #[derive(Parser)]
@@ -45,8 +48,22 @@ pub(super) struct Options {
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Show the broker's health; fails unless it is healthy
+    /// Show the broker's health and what needs attention
     Status,
+    /// Watch what needs attention, and the busiest queues
+    Top(TopArgs),
+    /// Pause parts of the broker for all tenants
+    Pause {
+        /// The parts to pause
+        #[arg(required = true, value_enum, value_name = "SWITCH")]
+        switches: Vec<Switch>,
+    },
+    /// Resume paused parts of the broker
+    Resume {
+        /// The parts to resume; all if omitted
+        #[arg(value_enum, value_name = "SWITCH")]
+        switches: Vec<Switch>,
+    },
     /// List, inspect, configure and delete queues
     #[command(subcommand)]
     Queue(QueueCommand),
@@ -106,11 +123,8 @@ pub(super) enum Command {
 
 #[derive(Subcommand)]
 pub(super) enum QueueCommand {
-    /// List queues, or those whose name starts with a prefix
-    List {
-        /// List only names that start with this
-        prefix: Option<String>,
-    },
+    /// List, rank and search queues
+    List(ListArgs),
     /// Show a queue's options and counts
     Show {
         /// Name of the queue
@@ -123,6 +137,11 @@ pub(super) enum QueueCommand {
         /// Options to set. Sizes and durations may have a unit, as in maxBytes=1MiB or ttlMs=30s
         #[arg(value_parser = assignment, value_name = "NAME=VALUE")]
         settings: Vec<(String, Value)>,
+    },
+    /// Discard a queue's messages, and keep its options
+    Purge {
+        /// Name of the queue
+        queue: String,
     },
     /// Delete a queue with its messages
     Delete {
@@ -137,6 +156,13 @@ pub(super) enum GroupCommand {
     List {
         /// List only those of this queue
         queue: Option<String>,
+    },
+    /// Show a durable group's progress and blocking message
+    Show {
+        /// Name of the queue
+        queue: String,
+        /// Name of the consumer group
+        group: String,
     },
     /// Move a durable group to `start`, `end` or an ISO 8601 time
     Seek {
@@ -220,8 +246,8 @@ pub(super) enum KvCommand {
 pub(super) enum TimerCommand {
     /// List a queue's pending timers
     List {
-        /// Name of the queue
-        queue: String,
+        /// If omitted, lists the queues that have timers
+        queue: Option<String>,
     },
     /// Push a payload after a delay such as 90s
     Schedule {

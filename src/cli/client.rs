@@ -1,6 +1,7 @@
 //! The HTTP client that commands use to call the broker. It maps error statuses to [`CliError`]
 //! variants, which determine the exit code.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
@@ -10,7 +11,7 @@ use serde_json::value::RawValue;
 
 use super::args::Options;
 use super::json::{self, Json};
-use super::{CliError, CliResult};
+use super::{CliError, CliResult, output};
 use queen_types::HttpClient;
 
 /// The request timeout, which exceeds the longest long poll.
@@ -27,6 +28,21 @@ pub(super) struct Client {
 /// Escapes a path segment or query value.
 pub(super) fn escape(text: &str) -> PercentEncode<'_> {
     utf8_percent_encode(text, NON_ALPHANUMERIC)
+}
+
+/// Prints each distinct warning of a response, or of the results in an array, to standard error.
+fn print_warnings(response: &str) {
+    // Most responses have none, and need not be parsed twice.
+    if !response.contains(r#""warnings""#) {
+        return;
+    }
+    let response: &RawValue = serde_json::from_str(response).unwrap_or(RawValue::NULL);
+    let results: Vec<&RawValue> = json::decode(response, "").unwrap_or_else(|| vec![response]);
+    let warnings =
+        results.iter().filter_map(|result| json::decode::<Vec<String>>(result, "/warnings"));
+    for warning in BTreeSet::from_iter(warnings.flatten()) {
+        output::warn(format!("warning: {warning}"));
+    }
 }
 
 impl Client {
@@ -62,7 +78,9 @@ impl Client {
         path: &str,
         body: impl ToString,
     ) -> CliResult<T> {
-        Ok(serde_json::from_str(&self.send(method, path, body.to_string())?)?)
+        let response = self.send(method, path, body.to_string())?;
+        print_warnings(&response);
+        Ok(serde_json::from_str(&response)?)
     }
 
     fn send(&self, method: &str, path: &str, body: String) -> CliResult<String> {

@@ -2,6 +2,7 @@
 //!
 //! `args` defines the commands, `client` sends their HTTP requests and `output` prints the results.
 
+mod activity;
 mod admin;
 mod args;
 mod backup;
@@ -12,9 +13,12 @@ mod json;
 mod lookup;
 mod messages;
 mod output;
+mod queues;
 mod request_reply;
 mod signals;
+mod status;
 mod token;
+mod top;
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -106,7 +110,10 @@ fn run(Cli { options, command }: Cli) -> CliResult {
     // These commands read the broker's own environment variables.
     let config = || load_config(env::args_os().take(1));
     match command {
-        Command::Status => admin::status(client),
+        Command::Status => status::status(client),
+        Command::Top(args) => top::run(client, &args),
+        Command::Pause { switches } => status::pause(client, &switches),
+        Command::Resume { switches } => status::resume(client, switches),
         Command::Queue(command) => admin::queue(client, command),
         Command::Group(command) => admin::group(client, command),
         Command::Dlq(command) => admin::dlq(client, command),

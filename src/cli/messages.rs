@@ -151,7 +151,8 @@ pub(super) fn push(client: &Client, args: &PushArgs) -> CliResult {
     // After an error, the count shows where to resume.
     let pushed = progress.position();
     drop(progress);
-    result.and(output::object(&client.options, &json!({"pushed": pushed})))
+    let sentence = format!("Pushed {} to {}.", output::count(pushed, "message"), args.queue);
+    result.and(output::result(&client.options, &json!({"pushed": pushed}), &sentence))
 }
 
 /// Reads one JSON payload per line from standard input, and sends a batch whenever it is full or

@@ -1,5 +1,5 @@
-//! Prints command results as tables or, with `--json`, as JSON lines. Progress bars and
-//! confirmation prompts go to standard error.
+//! Prints command results as sentences and tables or, with `--json`, as JSON lines. Warnings,
+//! progress bars and confirmation prompts go to standard error.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use comfy_table::{Table, presets};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use jiff::SignedDuration;
 use serde::Serialize;
+use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::args::Options;
@@ -15,6 +17,7 @@ use super::{CliError, CliResult, json};
 use queen_types::limits::NAME_BYTES_MAX;
 
 const CELL_CHARS_MAX: usize = 80;
+const MISSING: &str = "-";
 
 /// A heading, and the JSON pointer of the value in each row.
 pub(super) type Column = (&'static str, &'static str);
@@ -30,7 +33,7 @@ pub(super) fn json_line(json: &RawValue) -> CliResult {
 
 /// Replaces control characters with spaces, so that stored text cannot inject terminal escape
 /// sequences.
-fn printable(text: &str) -> String {
+pub(super) fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
@@ -72,35 +75,53 @@ pub(super) fn rows(options: &Options, array: &impl Serialize, columns: &[Column]
     rows.finish()
 }
 
-/// Prints an object with one field per line, showing each array as its length. With `--json`,
-/// prints the whole object on one line.
-pub(super) fn object(options: &Options, object: &impl Serialize) -> CliResult {
-    fn add_fields(table: &mut Table, path: &[&str], value: &RawValue) {
-        if let Some(members) = json::members(value) {
-            for (name, member) in members {
-                add_fields(table, &[path, &[&name]].concat(), member);
-            }
-        } else {
-            let text = json::decode::<Vec<&RawValue>>(value, "")
-                .map_or_else(|| cell(value), |items| items.len().to_string());
-            table.add_row([printable(&path.join(".")), text]);
-        }
-    }
+/// Prints the sentence that describes a command's result or, with `--json`, the result itself.
+pub(super) fn result(options: &Options, result: &impl Serialize, sentence: &str) -> CliResult {
+    if options.json { json_line(&to_raw_value(result)?) } else { line(printable(sentence)) }
+}
 
-    let object = to_raw_value(object)?;
-    if options.json {
-        return json_line(&object);
-    }
+/// Prints one label and value per line. Omits the values that are empty or missing.
+pub(super) fn fields(fields: impl IntoIterator<Item = (&'static str, String)>) -> CliResult {
+    let present = fields.into_iter().filter(|(_, value)| !value.is_empty() && value != MISSING);
+    line(table(&[], present.map(|(label, value)| vec![label.to_owned(), value])))
+}
+
+pub(super) fn table(headings: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
-    add_fields(table.load_style(presets::NOTHING), &[], &object);
-    line(table.trim_fmt())
+    table.load_style(presets::NOTHING);
+    if !headings.is_empty() {
+        table.set_header(headings.to_vec());
+    }
+    for row in rows {
+        table.add_row(row.iter().map(|cell| printable(cell)));
+    }
+    table.trim_fmt()
+}
+
+/// Formats a value in full, and a string without its quotes.
+pub(super) fn text(value: &Value) -> String {
+    match value {
+        Value::Null => MISSING.to_owned(),
+        Value::String(text) => printable(text),
+        value => printable(&value.to_string()),
+    }
+}
+
+/// Formats a number with a noun that has a regular plural.
+pub(super) fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Formats a duration such as `4m 10s`.
+pub(super) fn seconds(seconds: f64) -> String {
+    format!("{:#}", SignedDuration::from_secs(seconds as i64))
 }
 
 /// Formats a table cell. Long values are truncated, except for strings short enough to be a name.
-fn cell(value: &RawValue) -> String {
+pub(super) fn cell(value: &RawValue) -> String {
     let name = json::decode::<String>(value, "").filter(|text| text.len() <= NAME_BYTES_MAX);
     printable(&name.unwrap_or_else(|| match value.get() {
-        "null" => "-".to_owned(),
+        "null" => MISSING.to_owned(),
         text if text.len() > CELL_CHARS_MAX => format!("{text:.CELL_CHARS_MAX$}..."),
         text => text.to_owned(),
     }))

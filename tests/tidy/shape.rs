@@ -13,6 +13,10 @@ const UNSAFE_FILES: [&str; 2] = ["src/http/simd.rs", "src/runtime/stream.rs"];
 const SLEEPING_FILES: &[&str] = &[
     // `queen tail` polls for changed partitions, and for an unavailable broker.
     "src/cli/messages.rs",
+    // Polls for the broker's first activity snapshot.
+    "src/cli/activity.rs",
+    // Refreshes the screen periodically.
+    "src/cli/top.rs",
     // Polls a child process, a signal flag and the progress of a backup.
     "src/cli/backup.rs",
     // Waits for the first election during startup.

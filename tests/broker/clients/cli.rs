@@ -95,7 +95,7 @@ fn messages_round_trip_in_both_classes() {
     {
         Shell::at(&broker).run(&[
             (&format!("queue configure {queue} retryLimit=77"), 0, "77"),
-            (&format!("push {queue} {exact}"), 0, "pushed"),
+            (&format!("push {queue} {exact}"), 0, "Pushed 1 message to a/b."),
             (&format!("push {queue} --json < {lines}"), 0, r#"{"pushed":2500}"#),
             (&format!("push {queue} < \noops"), 2, "line 2 is not JSON"),
             (&format!("queue list {queue}"), 0, "2501"),
@@ -106,10 +106,10 @@ fn messages_round_trip_in_both_classes() {
             (&format!("pop {queue} -g workers -n 9999"), 0, &lines),
             (&format!("pop {queue} -g workers"), 3, "no messages"),
             (&format!("group list {queue}"), 0, "workers"),
-            (&format!("group delete {queue} workers -y"), 0, "true"),
+            (&format!("group delete {queue} workers -y"), 0, "Deleted the group workers from a/b."),
             (&format!("group delete {queue} workers -y"), 3, "no such group"),
             (&format!("queue delete {queue}"), 2, "--yes"),
-            (&format!("queue delete {queue} -y"), 0, "true"),
+            (&format!("queue delete {queue} -y"), 0, "Deleted the queue a/b."),
             (&format!("queue delete {queue} -y"), 3, "no such queue"),
         ]);
     }
@@ -148,7 +148,7 @@ fn ephemeral_tail_leaves_the_backlog_and_no_group() {
     let shell = Shell::at(&broker);
     shell.run(&[
         ("push q --publish 0", 2, "add -e"),
-        ("push q -e --publish 0", 0, "pushed"),
+        ("push q -e --publish 0", 0, "Pushed"),
         ("push q -e < 1\n2", 0, ""),
     ]);
     let mut tail = Tail::start(&broker);
@@ -212,29 +212,29 @@ fn admin_commands() {
         ("dlq purge r -y --json", 0, r#"{"deleted":1}"#),
         ("dlq purge r -y --json", 0, r#"{"deleted":0}"#),
         ("pop q -g g -n 5", 0, "41\n41\n"),
-        ("group seek q g start -y", 0, "true"),
+        ("group seek q g start -y", 0, "Moved the group g of q to start."),
         ("pop q -g g", 0, "41"),
-        ("kv put n a/b [1] --ttl 1h", 0, "version"),
+        ("kv put n a/b [1] --ttl 1h", 0, "Stored the key a/b in n as version"),
         ("kv get n a/b", 0, "[1]"),
         ("kv list --json", 0, r#""rows":1"#),
         ("kv list n", 0, "a/b"),
-        ("kv delete n a/b", 0, "true"),
+        ("kv delete n a/b", 0, "Deleted the key a/b from n."),
         ("kv get n a/b", 3, "no such key"),
-        ("timer schedule t soon 10ms 42", 0, "scheduled"),
-        ("timer schedule t later 7d 43", 0, "scheduled"),
+        ("timer schedule t soon 10ms 42", 0, "Scheduled the timer soon of t for 2"),
+        ("timer schedule t later 7d 43 --json", 0, r#""status":"scheduled""#),
         ("pop t --wait 60s", 0, "42"),
         ("timer list t", 0, "later"),
-        ("timer cancel t later", 0, "cancelled"),
+        ("timer cancel t later", 0, "Cancelled the timer later of t."),
         ("bench -n 200", 0, "P99"),
         ("bench -n 200 -e --json", 0, "messagesPerSecond"),
         ("completions bash", 0, "dlq"),
         ("policy set inboxes ^_inbox --class ephemeral --expires 1m", 0, ""),
         ("policy list", 0, "60000"),
-        ("policy delete inboxes", 0, "true"),
+        ("policy delete inboxes", 0, "Deleted the policy inboxes."),
         (&format!("grant set {tenant} maxQueues=123"), 0, ""),
         (&format!("grant set {tenant} maxQueues=-1"), 2, "maxQueues"),
         ("grant list", 0, "123"),
-        (&format!("grant delete {tenant}"), 0, "true"),
+        (&format!("grant delete {tenant}"), 0, "Deleted the grant"),
     ]);
     assert!(!shell.run(&[("queue list", 0, "QUEUE")]).contains("bench"));
     assert!(!broker.metrics().contains("resources/overview"));
@@ -254,7 +254,7 @@ fn listings_are_complete_and_keep_payloads_exact() {
             (&format!("kv put n k {payload}"), 0, "version"),
             ("kv list n", 0, start),
             ("kv list n --json", 0, payload),
-            ("kv delete n k", 0, "true"),
+            ("kv delete n k", 0, "Deleted"),
         ]);
     }
     shell.run(&[("dlq replay odd --json", 0, r#"{"replayed":4}"#)]);
@@ -329,7 +329,7 @@ fn token_can_be_limited_to_queues() {
     let responder = worker.spawn("reply echo:ada -n 1");
     caller.run(&[
         ("request echo:ada [7] --wait --timeout 60s", 0, "[7]"),
-        ("push other -e 1", 0, "pushed"),
+        ("push other -e 1", 0, "Pushed"),
         ("push echo -e 1", 4, "queen_scope"),
     ]);
     assert_eq!(responder.wait_with_output().unwrap().stdout, b"[7]\n");

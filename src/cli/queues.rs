@@ -1,0 +1,225 @@
+//! The commands that list, show and purge queues, and show a consumer group.
+
+use std::collections::HashMap;
+
+use clap::Args;
+use serde_json::value::to_raw_value;
+use serde_json::{Value, json};
+
+use super::CliResult;
+use super::activity::{self, QUEUES_MAX, Selection, Sort, decimal, percent};
+use super::admin::elements;
+use super::client::{Client, escape};
+use super::json::{self, Json};
+use super::output::{self, Column, confirm, count, text};
+
+const DEFAULT_LIMIT: u16 = 50;
+/// Durable options that are stored for the SDKs, and have no effect.
+const INERT_OPTIONS: [&str; 4] =
+    ["ttl", "priority", "retentionSinkHold", "retentionSinkHoldMaxSeconds"];
+
+const EPHEMERAL_COLUMNS: &[Column] = &[
+    ("QUEUE", "/queue"),
+    ("TIER", "/tier"),
+    ("DEPTH", "/depth"),
+    ("BYTES", "/bytes"),
+    ("GROUPS", "/groups"),
+    ("IN/S", "/traffic/in"),
+    ("OUT/S", "/traffic/out"),
+    ("CONSUMERS", "/traffic/consumers"),
+];
+const DURABLE_COLUMNS: &[Column] = &[
+    ("QUEUE", "/name"),
+    ("PARTITIONS", "/partitions"),
+    ("PENDING", "/messages/pending"),
+    ("LEASED", "/messages/processing"),
+    ("DEAD", "/messages/deadLetter"),
+    ("IN/S", "/traffic/in"),
+    ("OUT/S", "/traffic/out"),
+    ("CONSUMERS", "/traffic/consumers"),
+];
+
+#[derive(Args)]
+pub(super) struct ListArgs {
+    /// List only the queues whose name starts with this text
+    #[arg(conflicts_with_all = ["sort", "search", "limit"])]
+    prefix: Option<String>,
+    /// Rank the queues; highest first, except for names
+    #[arg(long, short, value_enum)]
+    sort: Option<Sort>,
+    /// List only the queues whose name contains this text, in any case
+    #[arg(long, value_name = "TEXT")]
+    search: Option<String>,
+    /// Maximum number of queues [default: 50 with --sort or --search, otherwise all]
+    #[arg(long, short = 'n', value_parser = clap::value_parser!(u16).range(1..=i64::from(QUEUES_MAX)))]
+    limit: Option<u16>,
+}
+
+pub(super) fn list(client: &Client, args: &ListArgs) -> CliResult {
+    if args.sort.is_none() && args.search.is_none() && args.limit.is_none() {
+        return list_all(client, args.prefix.as_deref());
+    }
+    let selection = Selection {
+        class: Some(activity::class(client)),
+        sort: args.sort.unwrap_or(Sort::Name),
+        search: args.search.as_deref(),
+        limit: args.limit.unwrap_or(DEFAULT_LIMIT),
+    };
+    let listing = activity::queues(client, &selection)?;
+    let queues = elements(&listing["queues"]);
+    if client.options.json {
+        queues.iter().try_for_each(output::line)?;
+    } else {
+        output::line(activity::queue_table(queues, selection.sort, usize::MAX))?;
+    }
+    activity::omitted(&listing, queues.len()).iter().for_each(output::warn);
+    Ok(())
+}
+
+/// Lists every queue with its current counts. The table adds the traffic of the busiest ones.
+fn list_all(client: &Client, prefix: Option<&str>) -> CliResult {
+    let (route, name, columns) = if client.options.ephemeral {
+        ("ephemeral/queues?limit=1000&", "queue", EPHEMERAL_COLUMNS)
+    } else {
+        ("resources/queues?", "name", DURABLE_COLUMNS)
+    };
+    let mut path = route.to_owned();
+    path.extend(prefix.map(|prefix| format!("prefix={}", escape(prefix))));
+    if client.options.json {
+        return client.list(&path, "queues", columns);
+    }
+    let class = Some(activity::class(client));
+    let selection = Selection { class, sort: Sort::Rate, search: prefix, limit: QUEUES_MAX };
+    // The list is useful without rates, and the next request reports any lasting error.
+    let busiest = activity::queues(client, &selection).unwrap_or_default();
+    let traffic: HashMap<&Value, &Value> =
+        elements(&busiest["queues"]).iter().map(|row| (&row["queue"], row)).collect();
+    client.list_pages("queues", columns, |after| {
+        let after = after.map(|after| format!("&after={}", escape(after))).unwrap_or_default();
+        let mut page: Value = client.get(&format!("{path}{after}"))?;
+        for queue in page.get_mut("queues").and_then(Value::as_array_mut).into_iter().flatten() {
+            if let Some(row) = traffic.get(&queue[name]).copied() {
+                queue["traffic"] = json!({
+                    "in": decimal(&row["pushedPerSecond"]),
+                    "out": decimal(&row["poppedPerSecond"]),
+                    "consumers": row["consumers"],
+                });
+            }
+        }
+        Ok(to_raw_value(&page)?)
+    })
+}
+
+/// Prints the response that describes the queue `name`, with its traffic.
+pub(super) fn show(client: &Client, name: &str, response: &Json) -> CliResult {
+    if client.options.json {
+        return output::json_line(response);
+    }
+    let queue: Value = serde_json::from_str(response.get())?;
+    let at = |pointer: &str| text(queue.pointer(pointer).unwrap_or(&Value::Null));
+    let mut fields = vec![("Queue", format!("{name} ({})", activity::class(client)))];
+    if client.options.ephemeral {
+        let dropped = ["bounds", "ttl", "retry"].map(|cause| text(&queue["drops"][cause]));
+        let [evicted, expired, failed] = dropped;
+        fields.extend([
+            ("Tier", at("/tier")),
+            ("Pending messages", at("/pending")),
+            ("Bytes", at("/bytes")),
+            ("Groups", elements(&queue["groups"]).len().to_string()),
+            ("Dropped", format!("{evicted} evicted, {expired} expired, {failed} out of retries")),
+        ]);
+    } else {
+        let expired = ["dlq", "forwarded", "dropped"].map(|fate| text(&queue["expired"][fate]));
+        let [dead, forwarded, dropped] = expired;
+        fields.extend([
+            ("Created", at("/createdAt")),
+            ("Namespace", at("/namespace")),
+            ("Task", at("/task")),
+            ("Pending messages", at("/totals/pending")),
+            ("Leased messages", at("/totals/processing")),
+            ("Stored messages", at("/totals/total")),
+            ("Dead letters", at("/totals/deadLetter")),
+            ("Bytes", at("/retainedBytes")),
+            ("Expired", format!("{dead} dead-lettered, {forwarded} forwarded, {dropped} dropped")),
+        ]);
+    }
+    let traffic = activity::queue(client, name);
+    fields.extend([
+        ("Partitions", elements(&queue["partitions"]).len().to_string()),
+        ("Waiting pops", at("/waiting")),
+        ("Consumers", text(&traffic["consumers"])),
+        ("Fill", percent(&traffic["fill"])),
+        ("Pushed per second", decimal(&traffic["pushedPerSecond"])),
+        ("Popped per second", decimal(&traffic["poppedPerSecond"])),
+        ("Rejected per second", decimal(&traffic["rejectedPerSecond"])),
+    ]);
+    output::fields(fields)?;
+    print_options(&queue["options"])
+}
+
+pub(super) fn print_configured(client: &Client, name: &str, response: &Json) -> CliResult {
+    let sentence = format!("Configured the {} queue {name}.", activity::class(client));
+    output::result(&client.options, response, &sentence)?;
+    if client.options.json {
+        return Ok(());
+    }
+    let pointer = if client.options.ephemeral { "/effective" } else { "/options" };
+    print_options(&json::decode::<Value>(response, pointer).unwrap_or_default())
+}
+
+/// Prints the options that are in effect, under the names that `queue configure` takes.
+fn print_options(options: &Value) -> CliResult {
+    let options = options.as_object().into_iter().flatten();
+    let rows = options
+        .filter(|(name, _)| !INERT_OPTIONS.contains(&name.as_str()))
+        .filter(|(_, value)| !value.is_null() && value.as_str() != Some(""))
+        .map(|(name, value)| vec![name.clone(), text(value)]);
+    output::line(format!("\n{}", output::table(&["OPTION", "VALUE"], rows)))
+}
+
+pub(super) fn purge(client: &Client, name: &str) -> CliResult {
+    confirm(&client.options, &format!("discard the messages of {name}"))?;
+    let (response, counter): (Value, _) = if client.options.ephemeral {
+        // A reset of a missing queue succeeds, which would hide a misspelled name.
+        client.get::<Json>(&format!("ephemeral/queues/{}/depth", escape(name)))?;
+        (client.post("ephemeral/reset", json!({"queue": name}))?, "dropped")
+    } else {
+        (client.post(&format!("{}/purge", client.queue_path(name)), "{}")?, "purged")
+    };
+    let messages = count(response[counter].as_u64().unwrap_or(0), "message");
+    output::result(&client.options, &response, &format!("Discarded {messages} from {name}."))
+}
+
+pub(super) fn show_group(client: &Client, queue: &str, group: &str) -> CliResult {
+    // The payload may be JSON that `Value` rejects.
+    let response: Json = client.get(&client.group_path(queue, group))?;
+    if client.options.json {
+        return output::json_line(&response);
+    }
+    let at = |pointer: &str| output::cell(json::at(&response, pointer));
+    let time = |pointer: &str| json::decode(&response, pointer).map(output::seconds);
+    output::fields([
+        ("Group", group.to_owned()),
+        ("Queue", queue.to_owned()),
+        ("State", at("/state")),
+        ("Lag", at("/totalLag")),
+        ("Oldest pending message", time("/maxTimeLag").unwrap_or_default()),
+        ("No progress for", time("/noProgressSeconds").unwrap_or_default()),
+        ("Last ack", json::decode(&response, "/lastAckAt").unwrap_or("none".to_owned())),
+        ("Leases", at("/members")),
+    ])?;
+    if json::members(json::at(&response, "/blocking")).is_none() {
+        return Ok(());
+    }
+    output::line("\nBlocking message:")?;
+    output::fields([
+        ("Partition", at("/blocking/partition")),
+        ("Offset", at("/blocking/offset")),
+        ("Transaction ID", at("/blocking/transactionId")),
+        ("Created", at("/blocking/createdAt")),
+        ("Attempts", at("/blocking/attempts")),
+        ("Last error", json::decode(&response, "/blocking/lastError").unwrap_or_default()),
+        ("Leased until", at("/blocking/leasedUntil")),
+        ("Payload", at("/blocking/data")),
+    ])
+}

@@ -15,7 +15,7 @@ use super::output::{self, text};
 
 /// The most queues that the broker ranks.
 pub(super) const QUEUES_MAX: u16 = 1_000;
-const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3);
 const FIRST_SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
@@ -94,7 +94,7 @@ pub(super) fn attention_heading(attention: &Value) -> &'static str {
     if !elements(&attention["items"]).is_empty() {
         "Needs attention:"
     } else if attention["sampledAt"].is_null() {
-        "The broker has no statistics yet."
+        "Statistics are still loading."
     } else {
         "Nothing needs attention."
     }
@@ -171,6 +171,9 @@ pub(super) fn queue_table(queues: &[Value], sort: Sort, width: usize) -> String 
 /// Describes the queues that a table of `shown` rows from `listing` omits.
 pub(super) fn omitted(listing: &Value, shown: usize) -> Vec<String> {
     let mut lines = Vec::new();
+    if listing["sampledAt"].is_null() {
+        lines.push("Statistics are still loading, so queues may be missing.".to_owned());
+    }
     let inboxes = &listing["inboxes"];
     if let Some(count @ 1..) = inboxes["count"].as_u64() {
         lines.push(format!(

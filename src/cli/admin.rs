@@ -293,12 +293,9 @@ pub(super) fn timer(client: &Client, command: TimerCommand) -> CliResult {
             });
             let response: Value = client.post("timers", json!([timer]))?;
             let result = &response["results"][0];
-            let [status, due] = ["status", "deliverAt"].map(|field| output::text(&result[field]));
-            let sentence = match status.as_str() {
-                "scheduled" => format!("Scheduled the timer {key} of {queue} for {due}."),
-                "rescheduled" => format!("Rescheduled the timer {key} of {queue} for {due}."),
-                _ => format!("The timer {key} of {queue} was not scheduled: {status}."),
-            };
+            let verb = if result["status"] == "rescheduled" { "Rescheduled" } else { "Scheduled" };
+            let due = output::text(&result["deliverAt"]);
+            let sentence = format!("{verb} the timer {key} of {queue} for {due}.");
             output::result(&client.options, result, &sentence)
         }
         TimerCommand::Cancel { queue, key } => {

@@ -41,7 +41,7 @@ fn applies(option: &str, command: &str) -> bool {
                 || matches!(
                     first_word,
                     "queue" | "group" | "push" | "pop" | "tail" | "bench" | "top"
-                ) && !matches!(command, "group seek" | "queue purge")
+                ) && !matches!(command, "group seek" | "group show")
         }
         "yes" => matches!(
             command,

@@ -31,6 +31,20 @@ pub(super) fn json_line(json: &RawValue) -> CliResult {
     line(json.get().replace(['\n', '\r'], " "))
 }
 
+/// Prints a value as JSON on one line. Unlike `serde_json`, it also escapes DEL and the C1 control
+/// characters, which a queue's name may contain.
+pub(super) fn json_value(value: &Value) -> CliResult {
+    let mut escaped = String::new();
+    for char in value.to_string().chars() {
+        if char.is_control() {
+            escaped += &format!("\\u{:04x}", u32::from(char));
+        } else {
+            escaped.push(char);
+        }
+    }
+    line(escaped)
+}
+
 /// Replaces control characters with spaces, so that stored text cannot inject terminal escape
 /// sequences.
 pub(super) fn printable(text: &str) -> String {

@@ -68,7 +68,7 @@ pub(super) fn list(client: &Client, args: &ListArgs) -> CliResult {
     let listing = activity::queues(client, &selection)?;
     let queues = elements(&listing["queues"]);
     if client.options.json {
-        queues.iter().try_for_each(output::line)?;
+        queues.iter().try_for_each(output::json_value)?;
     } else {
         output::line(activity::queue_table(queues, selection.sort, usize::MAX))?;
     }

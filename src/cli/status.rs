@@ -94,7 +94,7 @@ pub(super) fn status(client: &Client) -> CliResult {
         Err(error) => output::warn(format!("cannot read the attention list: {error}")),
     }
     if client.options.json {
-        output::line(&health)?;
+        output::json_value(&health)?;
     }
     match text(&health["status"]).as_str() {
         "healthy" => Ok(()),

@@ -158,7 +158,7 @@ pub(super) fn run(client: &Client, args: &TopArgs) -> CliResult {
     if client.options.json {
         let mut object = snapshot.listing;
         object["attention"] = snapshot.attention["items"].clone();
-        return output::line(object);
+        return output::json_value(&object);
     }
     output::line(snapshot.lines(args.sort, Size::UNLIMITED).join("\n"))
 }

@@ -16,10 +16,10 @@ use crate::support::token::SECRET;
 use crate::support::{Broker, BrokerBuilder, Database, Server, eventually};
 
 /// The environment of a command.
-struct Shell(Vec<(&'static str, String)>);
+pub(super) struct Shell(Vec<(&'static str, String)>);
 
 impl Shell {
-    fn at(broker: &Broker) -> Shell {
+    pub(super) fn at(broker: &Broker) -> Shell {
         eventually("the broker is healthy", || {
             broker.plain_client().get("/health").json()["status"] == "healthy"
         });
@@ -27,7 +27,7 @@ impl Shell {
     }
 
     /// Arguments are separated by spaces, and followed by `<` and the input if there is any.
-    fn spawn(&self, line: &str) -> Child {
+    pub(super) fn spawn(&self, line: &str) -> Child {
         let (arguments, input) = line.split_once(" < ").unwrap_or((line, ""));
         let mut child = Command::new(env!("CARGO_BIN_EXE_queen"))
             .args(arguments.split(' '))
@@ -43,7 +43,7 @@ impl Shell {
 
     /// Checks the exit code and part of the output of each command. Returns the last output.
     #[track_caller]
-    fn run(&self, steps: &[(&str, i32, &str)]) -> String {
+    pub(super) fn run(&self, steps: &[(&str, i32, &str)]) -> String {
         let mut text = String::new();
         for &(line, code, expected) in steps {
             let output = self.spawn(line).wait_with_output().unwrap();
@@ -58,7 +58,7 @@ impl Shell {
     }
 }
 
-fn on_database(database: &Database) -> BrokerBuilder {
+pub(super) fn on_database(database: &Database) -> BrokerBuilder {
     BrokerBuilder::any().set("QUEEN_DURABLE", "on").set("DATABASE_URL", database.url())
 }
 

@@ -3,6 +3,7 @@
 
 mod buffered_push;
 mod cli;
+mod cli_operations;
 mod connections;
 mod docs;
 mod lifecycle;

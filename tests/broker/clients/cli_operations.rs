@@ -1,0 +1,208 @@
+//! The commands with which an operator finds and remedies problems.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use serde_json::{Value, json};
+
+use super::cli::{Shell, on_database};
+use crate::support::token::SECRET;
+use crate::support::{Broker, BrokerBuilder, Server, eventually};
+
+/// Repeats a command until its output contains `expected`, and returns that output.
+fn wait_for(shell: &Shell, line: &str, expected: &str) -> String {
+    let mut text = String::new();
+    eventually(&format!("`{line}` prints {expected}"), || {
+        text = shell.run(&[(line, 0, "")]);
+        text.contains(expected)
+    });
+    text
+}
+
+/// The first column of a table, without its heading.
+fn names(table: &str) -> Vec<&str> {
+    let rows = table.lines().skip_while(|line| !line.starts_with(" QUEUE")).skip(1);
+    rows.filter_map(|row| row.strip_prefix(' ')?.split(' ').next()).collect()
+}
+
+#[test]
+fn stuck_group_is_found_and_purged() {
+    let database = Server::start().database();
+    let broker = on_database(&database).set("QUEEN_STALL_MS", 1_000).start();
+    let shell = Shell::at(&broker);
+    shell.run(&[
+        ("queue configure it's leaseTime=600", 0, "Configured the durable queue it's."),
+        ("push it's < 1e999\n2", 0, "Pushed 2 messages"),
+        ("timer schedule reminders later 1h 1", 0, ""),
+        ("timer list", 0, "reminders"),
+    ]);
+    let pop = "/api/v1/pop/queue/it%27s?consumerGroup=billing&subscriptionMode=all";
+    assert!(broker.plain_client().get(pop).text().contains("1e999"));
+    wait_for(&shell, "status", r"$ queen group show 'it'\''s' billing");
+    shell.run(&[
+        ("status --json", 0, r#""kind":"stuck_group""#),
+        ("top", 0, "it's (durable): Group billing"),
+        ("group list", 0, "Stuck"),
+        ("group show it's billing", 0, "1e999"),
+        ("group show it's billing --json", 0, r#""attempts":1"#),
+        ("group show it's biling", 3, ""),
+        ("queue purge it's", 2, "--yes"),
+        ("queue purge it's -y", 0, "Discarded 2 messages from it's."),
+        ("queue purge missing -y", 3, ""),
+        ("pop it's -g other", 3, "no messages"),
+    ]);
+    let shown = shell.run(&[("queue show it's", 0, "600")]);
+    assert!(!shown.contains("retentionSinkHold"), "{shown}");
+}
+
+#[test]
+fn queues_are_ranked_searched_and_purged() {
+    let broker = BrokerBuilder::any().start();
+    let shell = Shell::at(&broker);
+    // U+009B starts an escape sequence, and is valid in a name.
+    shell.run(&[
+        ("push -e a-small 1", 0, ""),
+        ("push -e b-large < 1\n2\n3", 0, ""),
+        ("queue configure -e c-full\u{9b}2J maxLength=2", 0, ""),
+        ("push -e c-full\u{9b}2J < 1\n2", 0, ""),
+    ]);
+    wait_for(&shell, "top", "c-full 2J (ephemeral)");
+    for (line, expected) in [
+        ("top --sort depth", "b-large c-full a-small"),
+        ("top --sort fill -n 1", "c-full"),
+        ("top --search LARG", "b-large"),
+        ("top --class durable", ""),
+        ("queue list -e --sort depth -n 2", "b-large c-full"),
+        ("queue list -e --search mal", "a-small"),
+        ("queue list -e", "a-small b-large c-full"),
+    ] {
+        assert_eq!(names(&shell.run(&[(line, 0, "CONSUMERS")])).join(" "), expected, "{line}");
+    }
+    for line in ["top", "top --json", "status", "status --json", "queue list -e --sort lag"] {
+        let text = shell.run(&[(line, 0, "c-full")]);
+        assert!(text.chars().all(|char| char == '\n' || !char.is_control()), "{text:?}");
+    }
+    let frame: Value = serde_json::from_str(&shell.run(&[("top --json -s depth", 0, "")])).unwrap();
+    assert_eq!(frame["queues"][0]["depth"], 3);
+    assert_eq!(frame["attention"][0]["queue"], "c-full\u{9b}2J");
+    shell.run(&[
+        ("queue purge -e b-large -y", 0, "Discarded 3 messages"),
+        ("queue purge -e missing -y", 3, ""),
+        ("pop -e b-large", 3, "no messages"),
+    ]);
+}
+
+#[test]
+fn status_fails_while_any_switch_is_paused() {
+    let database = Server::start().database();
+    let broker = on_database(&database).start();
+    let shell = Shell::at(&broker);
+    let paused = || broker.plain_client().get("/health").json()["paused"].take();
+    for switch in ["pushes", "pops", "ephemeral", "kv", "timer-scheduling", "timer-firing"] {
+        shell.run(&[(&format!("pause {switch} -y"), 0, "Paused"), ("status", 1, switch)]);
+        assert_eq!(paused(), json!([switch]));
+        shell.run(&[(&format!("resume {switch}"), 0, "Resumed")]);
+    }
+    shell.run(&[
+        ("pause kv", 2, "--yes"),
+        ("pause pops kv -y", 0, ""),
+        ("resume", 0, "Resumed the key-value store"),
+        ("resume", 0, "Nothing is paused."),
+        ("status", 0, "healthy"),
+    ]);
+}
+
+#[test]
+fn status_needs_no_token() {
+    let broker = BrokerBuilder::any().set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET).start();
+    Shell::at(&broker).run(&[("status", 0, "cannot read the attention list"), ("top", 4, "401")]);
+}
+
+#[test]
+fn warnings_go_to_standard_error() {
+    let database = Server::start().database();
+    let broker = on_database(&database).start();
+    let child = Shell::at(&broker).spawn("queue configure q retentionSeconds=60");
+    let output = child.wait_with_output().unwrap();
+    let warnings = String::from_utf8(output.stderr).unwrap();
+    assert!(warnings.starts_with("queen: warning: ") && warnings.contains("retentionEnabled"));
+    assert!(output.status.success());
+    assert!(!String::from_utf8(output.stdout).unwrap().contains("warning"));
+}
+
+/// `queen top` on a pseudo-terminal, which closes when this is dropped.
+struct Terminal {
+    script: Child,
+    output: BufReader<ChildStdout>,
+}
+
+impl Terminal {
+    const ROWS: usize = 12;
+    const COLUMNS: usize = 60;
+
+    fn start(broker: &Broker) -> Terminal {
+        let size = format!("stty rows {} cols {}", Terminal::ROWS, Terminal::COLUMNS);
+        let mut script = Command::new("script")
+            .args(["-qc", &format!("{size}; exec \"$QUEEN\" top --interval 100ms"), "/dev/null"])
+            .env("SHELL", "/bin/sh")
+            .env("QUEEN", env!("CARGO_BIN_EXE_queen"))
+            .env("QUEEN_URL", broker.url())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("util-linux provides `script`");
+        let output = BufReader::new(script.stdout.take().unwrap());
+        Terminal { script, output }
+    }
+
+    /// Reads the next frame, and checks that it fits and sets no terminal mode.
+    fn frame(&mut self) -> String {
+        let mut bytes = Vec::new();
+        while !bytes.ends_with(b"\x1b[J") {
+            let count = self.output.read_until(b'J', &mut bytes).unwrap();
+            assert!(count > 0, "top exited: {}", String::from_utf8_lossy(&bytes));
+        }
+        let text = String::from_utf8(bytes).unwrap();
+        let text = text.replace("\x1b[K", "").replace("\x1b[J", "");
+        let (before, frame) = text.split_once("\x1b[H").unwrap();
+        assert!(before.trim().is_empty() && !frame.contains('\x1b'), "{text:?}");
+        assert!(frame.lines().count() < Terminal::ROWS, "{frame}");
+        // The test's only non-ASCII characters are two columns wide.
+        let width = |line: &str| line.chars().map(|char| char.len_utf8().min(2)).sum::<usize>();
+        assert!(frame.lines().all(|line| width(line) <= Terminal::COLUMNS), "{frame}");
+        frame.to_owned()
+    }
+
+    fn wait_for(&mut self, expected: &str) {
+        eventually(&format!("top shows {expected}"), || self.frame().contains(expected));
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        let _ = self.script.kill();
+        let _ = self.script.wait();
+    }
+}
+
+#[test]
+fn top_fits_the_terminal_and_outlasts_a_restart() {
+    let broker = BrokerBuilder::any().start();
+    let push = |broker: &Broker, queue: &str| {
+        let body = json!({"queue": queue, "messages": [{"payload": 1}]});
+        broker.plain_client().post("/api/v1/ephemeral/push", &body).expect(201);
+    };
+    for number in 0..20 {
+        let queue = format!("{number}-{}", "注文".repeat(20));
+        let body = json!({"queue": queue, "options": {"maxLength": 1}});
+        broker.plain_client().post("/api/v1/ephemeral/configure", &body).expect(201);
+        push(&broker, &queue);
+    }
+    let mut terminal = Terminal::start(&broker);
+    terminal.wait_for("of 20 queues");
+    broker.kill();
+    terminal.wait_for("Retrying");
+    let restarted = broker.restart();
+    push(&restarted, "after-restart");
+    terminal.wait_for("after-restart");
+}

@@ -36,6 +36,8 @@ pub struct Backlog {
     pub new_dead_letters: u64,
     /// The limit on `lag`.
     pub max_size: Option<u64>,
+    /// Whether the queue drops its oldest messages at that limit, instead of rejecting pushes.
+    pub drops_oldest: bool,
     /// Whether a consumer holds a lease, even one from before this broker led.
     pub has_leases: bool,
 }
@@ -161,6 +163,7 @@ impl DatabaseSampler {
                         dead_letters: queue.messages.dead_letter as u64,
                         new_dead_letters: new_dead_letters.get(&queue.id).copied().unwrap_or(0),
                         max_size: Some(queue.options.max_size).filter(|&limit| limit > 0),
+                        drops_oldest: queue.options.drop_oldest && queue.options.max_size > 0,
                         has_leases: queue.leases > 0,
                     };
                     visit(tenant, &queue.name, backlog);

@@ -188,7 +188,7 @@ impl QueueActivity {
     ) -> QueueActivity {
         let queue =
             QueueActivity { name, backlog, traffic, is_declared: true, ..QueueActivity::default() };
-        let rejects = backlog.is_some();
+        let rejects = backlog.is_some_and(|backlog| !backlog.drops_oldest);
         QueueActivity { rejecting_fill: queue.fill().filter(|_| rejects), ..queue }
     }
 

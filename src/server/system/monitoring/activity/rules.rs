@@ -114,7 +114,7 @@ fn consumer_problem(
         return Problem::no_consumers(queue.unconsumed, duration, snapshot.stall);
     }
     let backlog = queue.backlog?;
-    if queue.traffic.consumers > 0 || backlog.has_leases {
+    if queue.traffic.consumers > 0 || backlog.has_leases || backlog.drops_oldest {
         return None;
     }
     let since_pop = queue.popped_at().map_or(Duration::MAX, |time| now - time);

@@ -5,6 +5,7 @@
 //! global `tracing` subscriber, or lower a resource limit.
 
 mod acks;
+mod activity;
 mod bounded;
 mod catalog;
 mod clients;

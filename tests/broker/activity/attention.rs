@@ -1,0 +1,134 @@
+//! The attention rules, and the routes while PostgreSQL or a broker is unavailable.
+
+use serde_json::{Value, json};
+
+use super::{column, ephemeral_messages, poll, push_durable, push_ephemeral};
+use crate::durable::fixture::{WAIT_TIMEOUT, wait_until_disconnected};
+use crate::support::eventually_within;
+use crate::tenant::{Tenant, schedule, start, start_broker, with};
+
+const SETTINGS: &[(&str, &str)] = &[("QUEEN_STALL_MS", "1000")];
+
+/// Each item as `kind queue`.
+fn lines(list: &Value) -> Vec<String> {
+    let pairs = column(&list["items"], "kind").into_iter().zip(column(&list["items"], "queue"));
+    pairs.map(|(kind, queue)| format!("{kind} {queue}").trim_end().to_owned()).collect()
+}
+
+fn has_kind(list: &Value, kind: &str) -> bool {
+    column(&list["items"], "kind").contains(&kind)
+}
+
+fn configure_ephemeral(tenant: &Tenant, queue: &str, options: Value) {
+    let response = tenant.post("ephemeral/configure", json!({"queue": queue, "options": options}));
+    assert!(response.status < 300, "{response:?}");
+}
+
+#[test]
+fn first_response_names_the_problems_worst_first() {
+    let fixture = start(SETTINGS);
+    let follower = start_broker(&fixture.database, SETTINGS);
+    let tenant = Tenant::on(&follower);
+    configure_ephemeral(&tenant, "full", json!({"maxLength": 20}));
+    push_ephemeral(&tenant, "full", 20);
+    tenant.post("ephemeral/push", ephemeral_messages("full", 3)).expect(429);
+    for (queue, count) in [("idle.1", 11), ("idle.2", 12), ("idle.3", 13), ("failing", 1)] {
+        push_durable(&tenant, queue, count);
+    }
+    let message = tenant.pop("failing", "batch=1")[0].take();
+    let ack = json!({
+        "partitionId": message["partitionId"], "transactionId": message["transactionId"],
+        "leaseId": message["leaseId"], "status": "dlq",
+    });
+    tenant.post("ack", ack).expect(200);
+    push_durable(&tenant, "orders", 1_200);
+    tenant.pop("orders", "consumerGroup=billing&subscriptionMode=all&batch=1");
+    // This route does not wake the samplers.
+    eventually_within(WAIT_TIMEOUT, "the group is stuck", || {
+        tenant.get("consumer-groups").to_string().contains("Stuck")
+    });
+
+    let list = poll(&tenant, "attention?perKind=2", |_| true);
+    let expected = [
+        "stuck_group orders",
+        "full_queue full",
+        "dead_letters failing",
+        "no_consumers idle.3",
+        "no_consumers idle.2",
+    ];
+    assert_eq!(lines(&list), expected, "{list}");
+    let causes = column(&list["items"], "cause");
+    assert!(causes[0].contains("billing") && causes[0].contains("1,200"), "{list}");
+    assert!(causes[1].contains("rejected 3"), "{list}");
+    assert_eq!((&list["items"][3]["more"], &list["items"][4]["more"]), (&json!(0), &json!(1)));
+    assert_eq!(Tenant::on(&follower).get("activity/attention")["items"], json!([]));
+
+    tenant.delete("resources/queues/orders");
+    poll(&tenant, "attention", |list| !has_kind(list, "stuck_group"));
+}
+
+#[test]
+fn ordinary_use_needs_no_attention() {
+    let fixture = start(SETTINGS);
+    let tenant = Tenant::on(&fixture.broker);
+    configure_ephemeral(&tenant, "latest", json!({"maxLength": 20, "policy": "dropOldest"}));
+    configure_ephemeral(&tenant, "topic", json!({"maxLength": 20}));
+    configure_ephemeral(&tenant, "cache", json!({"ttlSeconds": 600}));
+    let options = json!({"maxSize": 20, "overflow": "dropOldest"});
+    tenant.post("configure", json!({"queue": "latest", "options": options})).expect(200);
+    for _ in 0..2 {
+        push_ephemeral(&tenant, "latest", 20);
+        push_durable(&tenant, "latest", 20);
+        let publish = with(ephemeral_messages("topic", 20), json!({"publish": true}));
+        tenant.post("ephemeral/push", publish).expect(201);
+    }
+    push_ephemeral(&tenant, "cache", 20);
+    push_ephemeral(&tenant, "rpc-inbox-7", 20);
+    push_durable(&tenant, "consumed", 20);
+    tenant.pop("consumed", "batch=20&autoAck=true");
+    // Once these are reported, the queues above have been in their state for long enough too.
+    push_ephemeral(&tenant, "forgotten", 20);
+    push_durable(&tenant, "forgotten", 20);
+    let is_forgotten = |line: &&String| *line == "no_consumers forgotten";
+    let list = poll(&tenant, "attention?perKind=9", |list| {
+        lines(list).iter().filter(is_forgotten).count() == 2
+    });
+    assert_eq!(lines(&list).len(), 2, "{list}");
+}
+
+#[test]
+fn pauses_and_their_effects_are_listed_once() {
+    let fixture = start(SETTINGS);
+    let follower = start_broker(&fixture.database, SETTINGS);
+    let tenant = Tenant::on(&fixture.broker);
+    tenant.post("system/kv-timers", json!({"timersFireEnabled": false})).expect(200);
+    tenant.batch("timers", json!([with(schedule("k", 1), json!({"queue": "reminders"}))]));
+    tenant.post("system/maintenance", json!({"enabled": true})).expect(200);
+    push_durable(&tenant, "orders", 1);
+    let operator = Tenant { id: tenant.id.clone(), ..Tenant::on(&follower) };
+    poll(&operator, "attention", |list| {
+        lines(list) == ["paused", "spooled", "late_timers reminders"]
+    });
+}
+
+#[test]
+fn routes_respond_without_postgres_and_without_a_peer() {
+    let fixture = start(SETTINGS);
+    let follower = start_broker(&fixture.database, SETTINGS);
+    follower.wait_for_members(2);
+    let tenant = Tenant::on(&follower);
+    for number in 0..30 {
+        push_ephemeral(&tenant, &format!("jobs.{number}"), 1);
+    }
+    fixture.database.server().stop_immediately();
+    wait_until_disconnected(&fixture.broker);
+    poll(&tenant, "attention", |list| has_kind(list, "degraded"));
+    poll(&tenant, "queues", |list| list["total"] == 30);
+
+    // Without the database, the member cannot be removed.
+    fixture.broker.while_stopped(|| {
+        let list = poll(&tenant, "queues", |list| list["unreachable"] != json!([]));
+        assert!((1..30).contains(&list["total"].as_u64().unwrap()), "{list}");
+        assert!(has_kind(&tenant.get("activity/attention"), "unreachable_broker"));
+    });
+}

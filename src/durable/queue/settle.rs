@@ -86,7 +86,7 @@ pub(crate) struct FailedMessage {
 }
 
 /// The combined effect of a request's acks on one cursor.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Settled {
     pub(crate) state: CursorState,
     /// One per ack, in request order.
@@ -110,14 +110,7 @@ pub(crate) fn settle(
 ) -> Settled {
     let outcomes: Vec<ItemResult> =
         items.iter().map(|item| validate(before, now_us, item)).collect();
-    let mut settled = Settled {
-        state: *before,
-        outcomes,
-        failed: Vec::new(),
-        released: false,
-        is_exhausted: false,
-        error: None,
-    };
+    let mut settled = Settled { state: *before, outcomes, ..Settled::default() };
     let is_effective = |outcome: &ItemResult| outcome.error.is_none() && !outcome.noop;
     let effective: Vec<(i64, AckStatus)> = items
         .iter()

@@ -86,7 +86,13 @@ impl Queue {
     /// Creates the queue with these options.
     #[track_caller]
     pub(crate) fn configured(options: Value) -> Queue {
-        let queue = Queue { fixture: Fixture::shared(), name: unique("durable") };
+        Queue::on(Fixture::shared(), options)
+    }
+
+    /// Like [`Self::configured`], on any broker.
+    #[track_caller]
+    pub(crate) fn on(fixture: Arc<Fixture>, options: Value) -> Queue {
+        let queue = Queue { fixture, name: unique("durable") };
         let body = json!({"queue": queue.name, "options": options});
         queue.post("configure", &body).expect(200);
         queue

@@ -6,5 +6,7 @@ mod messages;
 mod metrics;
 mod outage;
 mod pool;
+mod progress;
 mod queues;
+mod traffic;
 mod validation;

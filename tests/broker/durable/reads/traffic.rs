@@ -1,0 +1,46 @@
+//! The traffic counters and the consumer count of a durable queue.
+
+use serde_json::json;
+
+use crate::durable::fixture::{Queue, WAIT_TIMEOUT};
+use crate::support::{encode, eventually_within};
+
+#[track_caller]
+fn wait_for_counts(queue: &Queue, expected: &[(&str, u64)]) {
+    let path = format!("activity/queues?class=durable&queue={}", encode(&queue.name));
+    eventually_within(WAIT_TIMEOUT, &format!("the queue reports {expected:?}"), || {
+        let page = queue.get(&path).expect(200);
+        expected.iter().all(|&(key, count)| page["queues"][0][key] == count)
+    });
+}
+
+#[test]
+fn every_path_is_counted() {
+    let full = Queue::configured(json!({"maxSize": 4, "retryLimit": 0, "leaseTime": 3_600}));
+    let push = json!({"type": "push", "items": [{"queue": full.name, "payload": 0}]});
+    let transaction = json!({"operations": [push]});
+    full.push("a", &[1]);
+    full.ack("group", &full.pop("group", "batch=1"), "failed");
+    full.push("a", &[1, 2]);
+    full.push("b", &[3, 4]);
+    assert_eq!(full.post("transaction", &transaction).json()["success"], true);
+    assert_ne!(full.post("transaction", &transaction).json()["success"], true);
+    let item = json!({"queue": full.name, "payload": 0});
+    assert_ne!(full.post("push", &json!({"items": [item, item]})).status, 201);
+    // One lease on three partitions is one consumer.
+    assert_eq!(full.pop("group", "batch=10").len(), 4);
+
+    let dropping = Queue::configured(json!({"maxSize": 2, "overflow": "dropOldest"}));
+    dropping.push("a", &[1, 2]);
+    let timer = json!({
+        "op": "schedule", "queue": dropping.name, "timerKey": "key", "delayMs": 1, "txn": "3",
+        "payload": "Mw==",
+    });
+    dropping.post("timers", &json!([timer])).expect(200);
+
+    wait_for_counts(
+        &full,
+        &[("pushed", 5), ("popped", 5), ("rejected", 3), ("dropped", 1), ("consumers", 1)],
+    );
+    wait_for_counts(&dropping, &[("pushed", 3), ("rejected", 0), ("dropped", 1), ("consumers", 0)]);
+}

@@ -13,6 +13,7 @@ mod json;
 mod lookup;
 mod messages;
 mod output;
+mod pop;
 mod queues;
 mod request_reply;
 mod signals;
@@ -29,6 +30,7 @@ use clap::{CommandFactory, Parser};
 
 use self::args::{Cli, Command};
 use self::client::Client;
+use self::signals::Signals;
 use queen_config::{self as config, Config, ConfigError, Host};
 use queen_server::fatal::{self, Fatal};
 use queen_server::{self as server, startup};
@@ -121,8 +123,8 @@ fn run(Cli { options, command }: Cli) -> CliResult {
         Command::Timer(command) => admin::timer(client, command),
         Command::Policy(command) => admin::policy(client, command),
         Command::Grant(command) => admin::grant(client, command),
-        Command::Push(args) => messages::push(client, &args),
-        Command::Pop(args) => messages::pop(client, &args),
+        Command::Push(args) => Signals::defer(|signals| messages::push(client, &args, signals)),
+        Command::Pop(args) => Signals::defer(|signals| pop::run(client, &args, signals)),
         Command::Tail(args) => messages::tail(client, &args),
         Command::Members { queue } => admin::members(client, &queue),
         Command::Request(args) => request_reply::request(client, &args),

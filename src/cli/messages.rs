@@ -1,23 +1,25 @@
-//! The `push`, `pop` and `tail` commands. Payloads pass through as text, so numbers and key order
-//! are preserved. `run` in the crate root calls them, and `bench` reuses their `Client` methods.
+//! The `push` and `tail` commands. Payloads pass through as text, so numbers and key order
+//! are preserved. `run` in the crate root calls them, and `pop` and `bench` share their `Client`
+//! methods.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Read};
 use std::iter::zip;
 use std::time::Duration;
 
+use rustix::event::PollFlags;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::admin::elements;
-use super::args::{self, PopArgs, PushArgs, TailArgs};
+use super::args::{self, PushArgs, TailArgs};
 use super::client::{Client, escape};
 use super::signals::Signals;
 use super::{CliError, CliResult, output};
 
-const BATCH_MESSAGES: usize = 1_000;
+pub(super) const BATCH_MESSAGES: usize = 1_000;
 const BATCH_BYTES: usize = 1 << 20;
 const FETCH_PARTITIONS_MAX: usize = 256;
 const TAIL_INTERVAL: Duration = Duration::from_millis(250);
@@ -114,38 +116,33 @@ impl Client {
         })
     }
 
-    fn print(&self, message: &Message) -> CliResult {
-        if self.options.json {
-            output::json_line(&serde_json::value::to_raw_value(message)?)
+    /// Formats the payload or, with `--json`, the whole message as one line.
+    pub(super) fn format(&self, message: &Message) -> CliResult<String> {
+        let text = if self.options.json {
+            serde_json::to_string(message)?
         } else {
-            output::json_line(message.get("data").map_or(field(message, "payload"), |data| data))
-        }
+            message.get("data").map_or(field(message, "payload"), |data| data).get().to_owned()
+        };
+        Ok(text.replace(['\n', '\r'], " "))
     }
 
-    /// Pops and prints one batch, and returns its size. The batch is acknowledged if printing
-    /// succeeds, and otherwise released for redelivery.
-    fn consume(&self, queue: &str, group: &str, limit: usize, wait: Duration) -> CliResult<usize> {
-        let messages = self.pop(queue, group, limit.min(BATCH_MESSAGES), wait)?;
-        if !messages.is_empty() {
-            let printed = messages.iter().try_for_each(|message| self.print(message));
-            let status = if printed.is_ok() { "completed" } else { "retry" };
-            printed.and(self.ack(queue, group, &messages, status))?;
-        }
-        Ok(messages.len())
+    fn print(&self, message: &Message) -> CliResult {
+        output::line(self.format(message)?)
     }
 }
 
-pub(super) fn push(client: &Client, args: &PushArgs) -> CliResult {
+pub(super) fn push(client: &Client, args: &PushArgs, signals: &Signals) -> CliResult {
     if args.publish && !client.options.ephemeral {
         return Err(CliError::Usage("--publish needs an ephemeral queue; add -e".to_owned()));
     }
     let progress = output::progress("{spinner} {human_pos} messages, {per_sec}", 0);
-    let send = |batch: &[Box<RawValue>]| {
+    let send = |batch: &[Box<RawValue>]| -> CliResult {
+        signals.check()?;
         let pushed = client.push(&args.queue, &args.partition, batch, args.publish);
         pushed.map(|()| progress.inc(batch.len() as u64))
     };
     let result = match args.payload.as_slice() {
-        [] => read_batches(send),
+        [] => read_batches(Input(signals), send),
         payload => send(payload),
     };
     // After an error, the count shows where to resume.
@@ -155,10 +152,20 @@ pub(super) fn push(client: &Client, args: &PushArgs) -> CliResult {
     result.and(output::result(&client.options, &json!({"pushed": pushed}), &sentence))
 }
 
+/// Standard input, whose reads fail after a signal.
+struct Input<'a>(&'a Signals);
+
+impl Read for Input<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.wait_until_ready(io::stdin(), PollFlags::IN)?;
+        Ok(rustix::io::read(io::stdin(), buffer)?)
+    }
+}
+
 /// Reads one JSON payload per line from standard input, and sends a batch whenever it is full or
 /// the input pauses.
-fn read_batches(send: impl Fn(&[Box<RawValue>]) -> CliResult) -> CliResult {
-    let mut input = BufReader::with_capacity(BATCH_BYTES, io::stdin());
+fn read_batches(input: Input<'_>, send: impl Fn(&[Box<RawValue>]) -> CliResult) -> CliResult {
+    let mut input = BufReader::with_capacity(BATCH_BYTES, input);
     let mut batch = Vec::new();
     let mut bytes = 0;
     let mut line = String::new();
@@ -175,18 +182,6 @@ fn read_batches(send: impl Fn(&[Box<RawValue>]) -> CliResult) -> CliResult {
         if batch.len() == BATCH_MESSAGES || bytes >= BATCH_BYTES || input.buffer().is_empty() {
             send(&std::mem::take(&mut batch))?;
             bytes = 0;
-        }
-    }
-    Ok(())
-}
-
-pub(super) fn pop(client: &Client, args: &PopArgs) -> CliResult {
-    let mut left = args.count;
-    while left > 0 {
-        match client.consume(&args.queue, &args.group, left, args.wait)? {
-            0 if left == args.count => return Err(CliError::NotFound("no messages".to_owned())),
-            0 => break,
-            count => left -= count,
         }
     }
     Ok(())

@@ -19,6 +19,8 @@ const SLEEPING_FILES: &[&str] = &[
     "src/cli/top.rs",
     // Polls a child process, a signal flag and the progress of a backup.
     "src/cli/backup.rs",
+    // Limits the time that a command takes to clean up after a signal.
+    "src/cli/signals.rs",
     // Waits for the first election during startup.
     "src/server/lifecycle/startup/cluster.rs",
     // A thread that samples metrics periodically.

@@ -1,12 +1,13 @@
 //! The `bench` command: measures push, pop and ack throughput and latency on temporary queues, as a
 //! quick check of a deployment. `loadtest/` has the precise load generator.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
-use serde_json::json;
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::args::BenchArgs;
@@ -15,16 +16,21 @@ use super::signals::Signals;
 use super::{CliResult, output};
 
 const OPERATIONS: [&str; 3] = ["push", "pop", "ack"];
+/// The broker deletes the queues of a killed run after this time.
+const QUEUE_EXPIRES_MS: u64 = 60_000;
 
 pub(super) fn run(client: &Client, args: &BenchArgs) -> CliResult {
     let progress =
         output::progress("{wide_bar} {human_pos}/{human_len} messages, {eta} left", args.messages);
     let signals = Signals::catch()?;
-    let connection = || {
+    let unsent = AtomicU64::new(args.messages);
+    let connection = || -> CliResult<_> {
         let client = Client::new(client.options.clone());
         let queue = format!("bench-{}", Uuid::new_v4());
-        let latencies = cycle(&client, &queue, args, &progress, &signals);
-        let elapsed = progress.elapsed();
+        create_queue(&client, &queue)?;
+        let started = Instant::now();
+        let latencies = cycle(&client, &queue, args, &unsent, &progress, &signals);
+        let elapsed = started.elapsed();
         let deleted = client.delete(&client.queue_path(&queue));
         latencies.and_then(|latencies| deleted.map(|_| (latencies, elapsed)))
     };
@@ -53,11 +59,18 @@ pub(super) fn run(client: &Client, args: &BenchArgs) -> CliResult {
     output::rows(&client.options, &Vec::from_iter(rows), &columns)
 }
 
+fn create_queue(client: &Client, queue: &str) -> CliResult {
+    let path = if client.options.ephemeral { "ephemeral/configure" } else { "configure" };
+    let body = json!({"queue": queue, "options": {"queueExpiresMs": QUEUE_EXPIRES_MS}});
+    client.post(path, body).map(drop::<Value>)
+}
+
 /// Pushes, pops and acks batches. Returns one latency histogram per operation, in microseconds.
 fn cycle(
     client: &Client,
     queue: &str,
     args: &BenchArgs,
+    unsent: &AtomicU64,
     progress: &ProgressBar,
     signals: &Signals,
 ) -> CliResult<[Histogram<u64>; 3]> {
@@ -70,8 +83,13 @@ fn cycle(
         latencies[operation] +=
             std::mem::replace(&mut started, Instant::now()).elapsed().as_micros() as u64
     };
-    while progress.position() < args.messages && !signals.interrupted() {
-        client.push(queue, "Default", &batch, false)?;
+    let take_batch = |left: u64| (left > 0).then(|| left.saturating_sub(args.batch));
+    while !signals.interrupted() {
+        let Ok(left) = unsent.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_batch) else {
+            break;
+        };
+        let batch = &batch[..left.min(args.batch) as usize];
+        client.push(queue, "Default", batch, false)?;
         record(0);
         let messages = client.pop(queue, "bench", batch.len(), Duration::ZERO)?;
         record(1);

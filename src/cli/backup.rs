@@ -1,13 +1,17 @@
 //! `backup` and `restore`: run `pg_dump` and `pg_restore` on the broker's database.
 
 use std::fs::{self, File};
-use std::io::{Read, Seek};
+use std::io::{self, Read, Seek, Write};
 use std::ops::ControlFlow;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::thread;
+use std::process::{Child, Command, Stdio};
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
+
+use rustix::event::PollFlags;
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
 
 use super::signals::Signals;
 use super::{CliError, CliResult, output};
@@ -18,9 +22,13 @@ use queen_postgres::{
 use queen_server::startup::{connect_options, embedded_config};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time to clean up after a signal, which includes stopping the server.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Skips the ids and KV versions that may have been issued after the backup was taken.
 const ADVANCE_IDS_SQL: &str = "SELECT queen.advance_ids()";
+/// The first bytes of a dump.
+const DUMP_MAGIC: &[u8] = b"PGDMP";
 
 /// Dumps the `queen` schema to `<path>.partial`, and renames that to `path` once it is complete and
 /// on disk.
@@ -33,16 +41,22 @@ pub(super) fn backup(config: &Config, path: &Path) -> CliResult {
     let database = Database::open(config, false)?;
     let mut partial = std::path::absolute(path)?;
     partial.as_mut_os_string().push(".partial");
+    let cannot_create =
+        |error: io::Error| failed(format!("cannot create {}: {error}", partial.display()));
+    remove_abandoned(&partial).map_err(cannot_create)?;
     // The dump contains every payload and the cluster secret.
     let file = File::options().write(true).create_new(true).mode(0o600).open(&partial);
-    let file =
-        file.map_err(|error| failed(format!("cannot create {}: {error}", partial.display())))?;
+    let file = file.map_err(cannot_create)?;
+    // Opened again so that `pg_dump`, which can outlive this process, does not inherit the lock.
+    let lock = open_locked(&partial).map_err(cannot_create)?;
+    if lock.metadata()?.ino() != file.metadata()?.ino() {
+        return Err(cannot_create(io::ErrorKind::AlreadyExists.into()));
+    }
     let dump = || {
         let arguments = ["--format=custom", "--schema=queen", "--exclude-table-data=queen.broker"];
         let progress = output::progress("{spinner} {bytes} written, {elapsed}", 0);
-        database.run(database.command("pg_dump", &arguments).stdout(file.try_clone()?), || {
-            progress.set_position(position(&file))
-        })?;
+        let tool = Tool::spawn(database.command("pg_dump", &arguments).stdout(file.try_clone()?))?;
+        tool.wait(&database.signals, || progress.set_position(position(&file)))?;
         file.sync_all()?;
         check_unused()?;
         fs::rename(&partial, path)?;
@@ -51,21 +65,65 @@ pub(super) fn backup(config: &Config, path: &Path) -> CliResult {
     dump().inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 
+/// Removes the partial file of a backup that was killed. Any other file stays.
+fn remove_abandoned(partial: &Path) -> io::Result<()> {
+    if !fs::symlink_metadata(partial).is_ok_and(|metadata| metadata.is_file()) {
+        return Ok(());
+    }
+    let file = open_locked(partial)?;
+    let mut start = Vec::new();
+    (&file).take(DUMP_MAGIC.len() as u64).read_to_end(&mut start)?;
+    if DUMP_MAGIC.starts_with(&start) {
+        fs::remove_file(partial)?;
+    }
+    Ok(())
+}
+
+fn open_locked(path: &Path) -> io::Result<File> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
+    if locked == Err(Errno::WOULDBLOCK) {
+        return Err(io::Error::other("another backup is writing it"));
+    }
+    locked?;
+    Ok(file)
+}
+
+/// Loads a dump and advances the ids in one transaction. `pg_restore` writes its statements to
+/// `psql`, and only this process sends the `COMMIT`, so a kill cannot leave half a restore.
 pub(super) fn restore(config: &Config, path: &Path) -> CliResult {
     let file = File::open(path)
         .map_err(|error| failed(format!("cannot open {}: {error}", path.display())))?;
     let database = Database::open(config, true)?;
-    // The transaction starts with CREATE SCHEMA, so it cannot change existing data.
-    let arguments = ["--single-transaction", "--no-owner", "--no-privileges", "--dbname="];
     let progress =
         output::progress("{wide_bar} {bytes}/{total_bytes}, {elapsed}", file.metadata()?.len());
-    let restored = database
-        .run(database.command("pg_restore", &arguments).stdin(file.try_clone()?), || {
-            progress.set_position(position(&file))
-        });
-    restored.map_err(|error| failed(format!("nothing was restored: {error} (a restore needs a complete backup, and a new data directory or a database without the queen schema)")))?;
-    let mut psql = database.command("psql", &["--no-psqlrc", "--command", ADVANCE_IDS_SQL]);
-    database.run(&mut psql, || ()).map_err(|error| failed(format!("the data was restored, but KV versions would repeat; run {ADVANCE_IDS_SQL} before you start a broker: {error}")))
+    let tick = || progress.set_position(position(&file));
+    let (reader, mut script) = io::pipe()?;
+    script.write_all(b"BEGIN;\n")?;
+    let arguments = ["--no-psqlrc", "--set=ON_ERROR_STOP=on", "--file=-"];
+    let psql = Tool::spawn(database.command("psql", &arguments).stdin(reader))?;
+    let write_script = || -> CliResult {
+        // The script starts with CREATE SCHEMA, so it cannot change existing data.
+        let arguments = ["--no-owner", "--no-privileges", "--file=-"];
+        let mut command = database.command("pg_restore", &arguments);
+        command.stdin(file.try_clone()?).stdout(script.try_clone()?);
+        Tool::spawn(&mut command)?.wait(&database.signals, tick)?;
+        database.signals.wait_until_ready(&script, PollFlags::OUT)?;
+        Ok((&script).write_all(format!("{ADVANCE_IDS_SQL};\nCOMMIT;\n").as_bytes())?)
+    };
+    let written = write_script();
+    drop(script);
+    match (written, psql.wait(&database.signals, tick)) {
+        (Ok(()), Ok(())) => Ok(()),
+        (Ok(()), Err(_)) if database.signals.interrupted() => {
+            Err(failed("interrupted; either all data was restored or none, so run it again"))
+        }
+        // An error of `psql` comes first, because it also makes `pg_restore` fail.
+        (_, Err(error)) | (Err(error), _) => Err(failed(format!(
+            "nothing was restored: {error} (a restore needs a complete backup, and a new data \
+             directory or a database without the queen schema)"
+        ))),
+    }
 }
 
 /// Returns the bytes read or written by the child process, which shares this file's offset.
@@ -94,7 +152,7 @@ impl Database {
     /// Locates the configured database, and starts embedded PostgreSQL unless a broker is using it.
     /// `may_create` allows the creation of a new embedded database.
     fn open(config: &Config, may_create: bool) -> CliResult<Database> {
-        let signals = Signals::catch()?;
+        let signals = Signals::catch_with_timeout(CLEANUP_TIMEOUT)?;
         let embedded = match &config.durable.choice {
             DatabaseChoice::Off { reason, .. } => {
                 return Err(failed(format!("there is no database: {reason}")));
@@ -154,32 +212,45 @@ impl Database {
             .stderr(Stdio::piped());
         command
     }
+}
 
-    /// Runs a tool until it exits or a signal arrives, and calls `tick` meanwhile.
-    fn run(&self, command: &mut Command, tick: impl Fn()) -> CliResult {
-        let mut tool = command.spawn().map_err(|error| {
+/// A running PostgreSQL client tool.
+struct Tool {
+    process: Child,
+    /// Collects its standard error.
+    errors: JoinHandle<String>,
+}
+
+impl Tool {
+    fn spawn(command: &mut Command) -> CliResult<Tool> {
+        let mut process = command.spawn().map_err(|error| {
             let name = command.get_program().display();
             failed(format!("cannot run {name}: {error}; install the PostgreSQL client tools"))
         })?;
-        let mut stderr = tool.stderr.take().expect("piped");
+        let mut stderr = process.stderr.take().expect("piped");
         let errors = thread::spawn(move || {
             let mut bytes = Vec::new();
             let _ = stderr.read_to_end(&mut bytes);
             String::from_utf8_lossy(&bytes).into_owned()
         });
-        while tool.try_wait()?.is_none() {
-            if self.signals.interrupted() {
-                tool.kill()?;
+        Ok(Tool { process, errors })
+    }
+
+    /// Waits until the tool exits, and calls `tick` meanwhile. Kills it if a signal arrives.
+    fn wait(mut self, signals: &Signals, tick: impl Fn()) -> CliResult {
+        while self.process.try_wait()?.is_none() {
+            if signals.interrupted() {
+                self.process.kill()?;
             }
             tick();
             thread::sleep(POLL_INTERVAL);
         }
-        if tool.wait()?.success() {
+        if self.process.wait()?.success() {
             Ok(())
-        } else if self.signals.interrupted() {
+        } else if signals.interrupted() {
             Err(failed("interrupted"))
         } else {
-            Err(failed(errors.join().expect("a panic aborts").trim()))
+            Err(failed(self.errors.join().expect("a panic aborts").trim()))
         }
     }
 }

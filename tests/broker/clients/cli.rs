@@ -16,7 +16,7 @@ use crate::support::token::SECRET;
 use crate::support::{Broker, BrokerBuilder, Database, Server, eventually};
 
 /// The environment of a command.
-pub(super) struct Shell(Vec<(&'static str, String)>);
+pub(super) struct Shell(pub Vec<(&'static str, String)>);
 
 impl Shell {
     pub(super) fn at(broker: &Broker) -> Shell {
@@ -138,7 +138,7 @@ fn count_groups(broker: &Broker) -> Value {
 }
 
 /// Reads a line, and nothing beyond it.
-fn read_line(pipe: &mut Option<impl Read>) -> String {
+pub(super) fn read_line(pipe: &mut Option<impl Read>) -> String {
     BufReader::with_capacity(1, pipe.as_mut().unwrap()).lines().next().unwrap().unwrap()
 }
 

@@ -3,7 +3,9 @@
 
 mod buffered_push;
 mod cli;
+mod cli_kills;
 mod cli_operations;
+mod cli_options;
 mod connections;
 mod docs;
 mod lifecycle;

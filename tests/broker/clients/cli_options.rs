@@ -1,0 +1,60 @@
+//! An argument of a client command either takes effect, or is reported.
+
+use super::cli::{Shell, on_database};
+use crate::support::{BrokerBuilder, Server};
+
+const TENANT: &str = "6f0c1c1e-8d2b-4a57-9c3e-2f4b7a1d5e90";
+
+#[test]
+fn short_help_lists_commands_and_applicable_options() {
+    let shell = Shell(Vec::new());
+    assert!(!shell.run(&[("-h", 0, "\n  backup ")]).contains("--port"));
+    assert!(!shell.run(&[("backup -h", 0, "The file to create")]).contains("--url"));
+    shell.run(&[("pop -h", 0, "--url"), ("--help", 0, "--port")]);
+}
+
+#[test]
+fn options_without_effect_are_reported() {
+    let shell = Shell(vec![("QUEEN_DURABLE", "off".to_owned())]);
+    shell.run(&[
+        ("backup file --url http://other", 2, "--url has no effect on `queen backup`"),
+        ("--token t restore file", 2, "--token has no effect"),
+        (&format!("grant list --tenant {TENANT}"), 2, "--tenant has no effect"),
+        ("status -e", 2, "--ephemeral has no effect"),
+        ("completions bash --json", 0, "--json has no effect"),
+        ("completions bash -y", 0, "--yes has no effect"),
+    ]);
+    let remote = Shell([shell.0, vec![("QUEEN_URL", "http://other".to_owned())]].concat());
+    remote.run(&[("backup file", 1, "QUEEN_URL has no effect")]);
+    assert!(!remote.run(&[("completions bash", 0, "")]).contains("has no effect"));
+}
+
+#[test]
+fn tenant_is_rejected_by_a_broker_without_tenancy() {
+    let push = format!("push q -e 1 --tenant {TENANT}");
+    let broker = BrokerBuilder::any().start();
+    Shell::at(&broker).run(&[(&push, 2, "QUEEN_TENANCY_HEADER"), ("pop q -e", 3, "no messages")]);
+    let broker = BrokerBuilder::any().set("QUEEN_TENANCY_HEADER", "on").start();
+    Shell::at(&broker).run(&[(&push, 0, "")]);
+}
+
+#[test]
+fn names_are_checked_and_units_are_converted() {
+    let database = Server::start().database();
+    let broker = on_database(&database).start();
+    let shell = Shell::at(&broker);
+    shell.run(&[
+        ("queue configure orders leaseTime=2m --json", 0, r#""leaseTime":120"#),
+        ("queue configure orders leaseTime=10ms", 2, "whole number of seconds"),
+        ("queue configure prices -e maxBytes=1MiB --json", 0, r#""maxBytes":1048576"#),
+        ("queue show prices", 3, "add -e"),
+        ("queue show orders -e", 3, "remove -e"),
+        ("dlq list prices", 0, "prices is an ephemeral queue"),
+        ("push orders 1", 0, ""),
+        ("pop orders -g billing", 0, "1"),
+        ("group seek orders biling start -y", 3, "did you mean billing?"),
+        ("group seek ordrs billing start -y --create", 3, "no durable queue ordrs"),
+    ]);
+    assert_eq!(shell.run(&[("group list --json", 0, "billing")]).lines().count(), 1);
+    shell.run(&[("group seek orders audit end -y --create", 0, ""), ("group list", 0, "audit")]);
+}

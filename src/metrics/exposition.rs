@@ -30,6 +30,7 @@ pub struct Family {
 pub enum Value {
     Integer(u64),
     Seconds(f64),
+    Ratio(f64),
     Histogram(Distribution),
 }
 
@@ -102,11 +103,13 @@ impl Collector for Exposition {
                 let mut series = encoder.encode_family(labels)?;
                 match value {
                     Value::Integer(value) if is_gauge => series.encode_gauge(value),
-                    Value::Seconds(value) if is_gauge => series.encode_gauge(value),
+                    Value::Seconds(value) | Value::Ratio(value) if is_gauge => {
+                        series.encode_gauge(value)
+                    }
                     Value::Integer(value) => {
                         series.encode_counter::<NoLabelSet, _, u64>(value, None)
                     }
-                    Value::Seconds(value) => {
+                    Value::Seconds(value) | Value::Ratio(value) => {
                         series.encode_counter::<NoLabelSet, _, u64>(value, None)
                     }
                     Value::Histogram(value) => series.encode_histogram::<NoLabelSet>(

@@ -109,6 +109,27 @@ groups:
         annotations:
           summary: "{{ $labels.queue }} has more than 100,000 unconsumed messages."
 
+      - alert: QueenGroupStuck
+        expr: queen_queue_stuck_groups > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "A consumer group of {{ $labels.queue }} acknowledges nothing; its page in the dashboard shows the blocking message."
+
+      - alert: QueenQueueFull
+        expr: queen_queue_fill_ratio >= 0.9
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.queue }} is at least 90% full and rejects pushes at its limit; add consumers or raise the limit."
+
+      - alert: QueenPaused
+        expr: max by (job, switch) (queen_paused) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The pause switch {{ $labels.switch }} has been set for 15 minutes; `queen resume` clears it."
+
       - alert: QueenDeadLetters
         expr: queen_queue_dead_letters > 0
         for: 5m

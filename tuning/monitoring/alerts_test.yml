@@ -23,6 +23,9 @@ tests:
       - {series: 'queen_queue_oldest_age_seconds', values: 0+60x30}
       - {series: 'queen_queue_lag', values: 200000x30}
       - {series: 'queen_queue_dead_letters', values: 1x30}
+      - {series: 'queen_queue_stuck_groups', values: 1x30}
+      - {series: 'queen_queue_fill_ratio', values: 0.95x30}
+      - {series: 'queen_paused', values: 1x30}
       - {series: 'queen_timer_lag_seconds', values: 60x30}
       - {series: 'queen_ephemeral_bytes', values: 95x30}
       - {series: 'queen_ephemeral_overhead_bytes', values: 7000000x30}
@@ -30,7 +33,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: "{}", value: 19}]
+        exp_samples: [{labels: "{}", value: 22}]
 
   - name: an idle broker raises no alert
     interval: 1m
@@ -54,6 +57,9 @@ tests:
       - {series: 'queen_queue_oldest_age_seconds', values: 0x30}
       - {series: 'queen_queue_lag', values: 0x30}
       - {series: 'queen_queue_dead_letters', values: 0x30}
+      - {series: 'queen_queue_stuck_groups', values: 0x30}
+      - {series: 'queen_queue_fill_ratio', values: 0x30}
+      - {series: 'queen_paused', values: 0x30}
       - {series: 'queen_timer_lag_seconds', values: 0x30}
       - {series: 'queen_ephemeral_bytes', values: 0x30}
       - {series: 'queen_ephemeral_overhead_bytes', values: 5000x30}
@@ -62,3 +68,16 @@ tests:
       - expr: ALERTS
         eval_time: 20m
         exp_samples: []
+
+  - name: a short pause or burst raises no alert, and a long pause raises one for the cluster
+    interval: 1m
+    input_series:
+      - {series: 'queen_paused{instance="a",switch="pops"}', values: 1x10 0x20}
+      - {series: 'queen_paused{instance="a",switch="pushes"}', values: 1x30}
+      - {series: 'queen_paused{instance="b",switch="pushes"}', values: 1x30}
+      - {series: 'queen_queue_fill_ratio', values: 0x18 1 1 0x10}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="QueenPaused",alertstate="firing",severity="warning",switch="pushes"}', value: 1}

@@ -49,6 +49,15 @@ fn use_durable_queue(client: &mut Client) {
     post(client, "ack", ack);
 }
 
+/// Fills a queue, has a push to it rejected, and leaves its message leased, so that its group is stuck.
+fn block_durable_queue(client: &mut Client) {
+    post(client, "configure", json!({"queue": "full", "options": {"maxSize": 1}}));
+    let push = json!({"items": [{"queue": "full", "payload": 1}]});
+    post(client, "push", push.clone());
+    client.post("/api/v1/push", &push).expect(429);
+    client.get("/api/v1/pop/queue/full").expect(200);
+}
+
 /// Uses enough queues to reach every core and broker.
 fn use_ephemeral_queues(client: &mut Client) {
     for queue in 0..40 {
@@ -129,7 +138,7 @@ impl Unmoved<'_> {
 #[test]
 fn every_metric_moves() {
     let database = Server::start().database();
-    let builder = durable_broker(&database).set("QUEEN_SHARDS", 2);
+    let builder = durable_broker(&database).set("QUEEN_SHARDS", 2).set("QUEEN_STALL_MS", 1_000);
     let broker = builder.clone().start();
     wait_until_connected(&broker);
     wait_until_idle(&broker, &database);
@@ -147,8 +156,10 @@ fn every_metric_moves() {
     let (client, mut waiter, mut session) =
         (&mut broker.plain_client(), broker.plain_client(), database.client());
     use_durable_queue(client);
+    block_durable_queue(client);
     use_ephemeral_queues(client);
     start_deadlines(client);
+    client.get("/api/v1/ephemeral/pop?queue=0").expect(200);
     set_database_clock(&database, "1 second");
     client.get("/api/v1/missing");
     let _uploads = [(); 8].map(|()| start_upload(&broker));
@@ -295,4 +306,27 @@ fn health_and_metrics_name_each_pause_switch() {
     let health = client.get("/status").expect(200);
     assert_eq!(health["status"], "healthy");
     assert_eq!(health.get("paused"), None);
+}
+
+#[test]
+fn combined_counters_keep_the_traffic_of_deleted_queues() {
+    let broker = BrokerBuilder::any().start();
+    let client = &mut broker.plain_client();
+    let wait_for = |queue: &str, count: u64| {
+        let sample =
+            format!("queen_queue_pushed_total{{class=\"ephemeral\",queue=\"{queue}\"}} {count}\n");
+        eventually_within(SAMPLE_TIMEOUT, &sample, || broker.metrics().contains(&sample));
+    };
+    let push = |queue: &str| json!({"queue": queue, "messages": [{"payload": 1}]});
+    wait_for("*", 0);
+    post(client, "ephemeral/push", push("first"));
+    wait_for("*", 1);
+    client.delete("/api/v1/ephemeral/queue/first").expect(200);
+    post(client, "ephemeral/configure", json!({"queue": "named", "options": {"maxLength": 2}}));
+    post(client, "ephemeral/push", push("named"));
+    post(client, "ephemeral/push", push("second"));
+    wait_for("named", 1);
+    wait_for("*", 2);
+    let fill = "queen_queue_fill_ratio{class=\"ephemeral\",queue=\"named\"} 0.5\n";
+    assert!(broker.metrics().contains(fill));
 }

@@ -4,13 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::backlog::{OTHER_QUEUES, Sample, TopQueues};
+use super::backlog::{OTHER_QUEUES, QueueSeries, Sample, TopQueues};
 use crate::status::{Database, Status};
 use crate::system::{BrokerView, LocalResponse};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, Request};
 use queen_durable::clock::ClockStatus;
-use queen_durable::stats::sampler::Backlog;
 use queen_metrics::{
     CoreCounters, Distribution, Exposition, Family, Labels, MetricsRegistry, ProcessStats, Totals,
     Value,
@@ -237,13 +236,18 @@ fn backlog(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
     let all = [("durable", &sample.durable), ("ephemeral", &sample.ephemeral)];
     let durable = &all[..1];
     let family = out.gauge("queen_queue_depth", "Stored messages");
-    add_queues(family, &all, naming, |queue| queue.depth);
+    add_queues(family, &all, naming, |queue| queue.backlog.depth);
     let family = out.gauge("queen_queue_lag", "Backlog of the slowest consumer group");
-    add_queues(family, &all, naming, |queue| queue.lag);
+    add_queues(family, &all, naming, |queue| queue.backlog.lag);
     let family = out.gauge("queen_queue_oldest_age_seconds", "Age of the backlog");
-    add_queues(family, durable, naming, |queue| queue.oldest_age);
+    add_queues(family, durable, naming, |queue| queue.backlog.oldest_age);
     let family = out.gauge("queen_queue_dead_letters", "Stored dead letters");
-    add_queues(family, durable, naming, |queue| queue.dead_letters);
+    add_queues(family, durable, naming, |queue| queue.backlog.dead_letters);
+    let family = out.gauge("queen_queue_stuck_groups", "Consumer groups that make no progress");
+    add_queues(family, durable, naming, |queue| queue.stuck_groups);
+    let family = out.gauge("queen_queue_fill_ratio", "Usage of the limit that rejects pushes");
+    add_queues(family, &all, naming, |queue| Value::Ratio(queue.fill.unwrap_or(0.0)));
+    traffic(out, sample, naming);
 
     let family = out.gauge("queen_timer_lag_seconds", "Delay of the earliest due timer");
     if let Some(lag) = sample.timer_lag {
@@ -256,6 +260,23 @@ fn backlog(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
     if let Some(age) = sample.oldest_transaction {
         family.value(age);
     }
+}
+
+fn traffic(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
+    let all = [("durable", &sample.durable), ("ephemeral", &sample.ephemeral)];
+    let ephemeral = &all[1..];
+    let family = out.counter("queen_queue_pushed", "Messages accepted");
+    add_queues(family, &all, naming, |queue| queue.traffic.pushed);
+    let family = out.counter("queen_queue_popped", "Deliveries to consumers");
+    add_queues(family, &all, naming, |queue| queue.traffic.popped);
+    let family = out.counter("queen_queue_rejected", "Messages refused");
+    add_queues(family, &all, naming, |queue| queue.traffic.rejected);
+    let family = out.counter("queen_queue_dropped", "Messages lost to a limit or a TTL");
+    add_queues(family, &all, naming, |queue| queue.traffic.dropped);
+    let family = out.gauge("queen_queue_consumers", "Live consumers");
+    add_queues(family, &all, naming, |queue| queue.traffic.consumers);
+    let family = out.counter("queen_queue_wait_seconds", "Time from push to delivery");
+    add_queues(family, ephemeral, naming, |queue| Duration::from_micros(queue.traffic.wait_us));
 }
 
 fn disks(out: &mut Exposition, sample: &Sample) {
@@ -277,7 +298,7 @@ fn add_queues<V: Into<Value>>(
     family: &mut Family,
     classes: &[(&str, &Option<TopQueues>)],
     naming: QueueLabels,
-    read: fn(&Backlog) -> V,
+    read: fn(&QueueSeries) -> V,
 ) {
     for (class, queues) in classes {
         let Some(queues) = queues else { continue };
@@ -285,12 +306,12 @@ fn add_queues<V: Into<Value>>(
             let labels: &Labels<'_> = &[("class", class), ("queue", name), ("tenant", tenant)];
             match naming {
                 QueueLabels::Hidden => break,
-                QueueLabels::Queue => family.series(&labels[..2], read(&queue.backlog)),
-                QueueLabels::TenantAndQueue => family.series(labels, read(&queue.backlog)),
+                QueueLabels::Queue => family.series(&labels[..2], read(queue)),
+                QueueLabels::TenantAndQueue => family.series(labels, read(queue)),
             };
         }
         let rest = if naming == QueueLabels::Hidden { &queues.total } else { &queues.others };
-        family.series(&[("class", class), ("queue", &OTHER_QUEUES)], read(&rest.backlog));
+        family.series(&[("class", class), ("queue", &OTHER_QUEUES)], read(rest));
     }
 }
 

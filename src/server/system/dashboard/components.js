@@ -91,7 +91,10 @@ export function Listing({ load, field, byOffset, above, ...table }) {
   const rows = field ? data?.[field] : data;
   // A bare array does not say where the next page starts.
   const next = field ? (data?.nextAfter ?? data?.nextOffset) : rows?.length === PAGE_ROWS && (cursor ?? 0) + PAGE_ROWS;
-  return html`${data && above?.(data)}${data ? html`<${Table} rows=${rows} ...${table} />` : html`<${Pending} error=${error} />`}
+  // The elements keep the order: this Preact version misplaces siblings that appear in a fragment.
+  return html`<div class="stack">
+    <div class="stack">${data && above?.(data)}</div>
+    ${data ? html`<${Table} rows=${rows} ...${table} />` : html`<${Pending} error=${error} />`}
     ${
       (next || cursor) &&
       html`<div class="toolbar end">
@@ -99,11 +102,12 @@ export function Listing({ load, field, byOffset, above, ...table }) {
       <button disabled=${!cursor} onClick=${() => setCursors(cursors.slice(0, -1))}>Previous</button>
       <button disabled=${!next} onClick=${() => next !== cursor && setCursors([...cursors, next])}>Next</button>
     </div>`
-    }`;
+    }
+  </div>`;
 }
 
 /** Returns the text of a search box once typing pauses, and the box. */
-export function useSearch(label, type = "search") {
+export function useSearch(label, attributes) {
   const [typed, setTyped] = useState("");
   const [text, setText] = useState("");
   useEffect(() => {
@@ -112,7 +116,7 @@ export function useSearch(label, type = "search") {
   }, [typed]);
   return [
     text,
-    html`<input type=${type} aria-label=${label} placeholder=${label} onInput=${(event) => setTyped(event.target.value)} />`,
+    html`<input type="search" aria-label=${label} placeholder=${label} ...${attributes} onInput=${(event) => setTyped(event.target.value)} />`,
   ];
 }
 

@@ -13,10 +13,6 @@ const LATE_MS = 60_000;
 
 const payload = (row) => (row.payloadAvailable ? html`<${Payload} value=${row.data} />` : "unavailable");
 
-/** A column that links to each row's queue, unless the table is about one queue. */
-const queueColumn = (queue, field, tab) =>
-  !queue && { Queue: (row) => html`<a href=${url`#/durable/${row[field]}/${tab}`}>${row[field]}</a>` };
-
 export function Messages({ queue }) {
   const [partition, search] = useSearch("Partition");
   const from = new Date(0).toISOString();
@@ -31,11 +27,13 @@ export function Messages({ queue }) {
 
 /** Returns the API's filter for dead letters, and its inputs. */
 function useDeadLetterFilter(fixedQueue) {
-  const [queue, queueInput] = useSearch("Exact queue name");
-  const [consumerGroup, groupInput] = useSearch("Exact group name");
-  const [partition, partitionInput] = useSearch("Exact partition name");
-  const [from, fromInput] = useSearch("Failed from", "datetime-local");
-  const [to, toInput] = useSearch("Failed before", "datetime-local");
+  const exactName = { placeholder: "Exact name" };
+  const localTime = { type: "datetime-local" };
+  const [queue, queueInput] = useSearch("Queue", exactName);
+  const [consumerGroup, groupInput] = useSearch("Group", exactName);
+  const [partition, partitionInput] = useSearch("Partition", exactName);
+  const [from, fromInput] = useSearch("Failed from", localTime);
+  const [to, toInput] = useSearch("Failed before", localTime);
   // The inputs accept years that `Date` cannot parse. The broker rejects those.
   const iso = (local) => new Date(local).toJSON() ?? local;
   return [
@@ -56,7 +54,10 @@ const deadLetterActions = (row) => html`
     <p>The dead letters of <b>${row.transactionId}</b> will be deleted for all groups.</p>
   <//>`;
 
-const failure = (row) => html`<span class="prose">${row.errorMessage}<small class="muted">${row.reason}</small></span>`;
+const source = (row) => html`<a href=${url`#/durable/${row.queue}/Dead letters`} title=${row.queue}>${row.queue}</a>
+  <div><small class="name muted" title=${`Partition ${row.partition}`}>${row.partition}</small></div>`;
+
+const failure = (row) => html`<div class="prose">${row.errorMessage} <small class="muted">(${row.reason})</small></div>${payload(row)}`;
 
 export function DeadLetters({ queue }) {
   const [filter, inputs] = useDeadLetterFilter(queue);
@@ -77,7 +78,7 @@ export function DeadLetters({ queue }) {
     load=${(page) => get(withQuery("dlq", { ...filter, ...page }))}
     above=${toolbar}
     selection=${{ rows: selected, set: setSelected }}
-    columns=${{ Failed: (row) => time(row.failedAt), ...queueColumn(queue, "queue", "Dead letters"), Group: "consumerGroup", Partition: "partition", Error: failure, Payload: payload }}
+    columns=${{ Failed: (row) => time(row.failedAt), ...(queue ? { Partition: "partition" } : { "Queue and partition": source }), Group: "consumerGroup", "Error and payload": failure }}
     actions=${deadLetterActions}
     empty=${isFiltered ? "No dead letters match the filters." : "No dead letters."} />`;
 }

@@ -12,8 +12,8 @@ const seconds = (name, label, rest) => ({ name, label, units: SECONDS, max: SECO
 const milliseconds = (name, label, rest) => ({ name, label, units: MILLISECONDS, max: TTL_MS_MAX, ...rest });
 const count = (name, label, rest) => ({ name, label, units: COUNT, ...rest });
 
-const TTL = milliseconds("ttlMs", "Message TTL", { empty: "Never expire", hint: "Also applies to stored messages." });
-const QUEUE_EXPIRY = milliseconds("queueExpiresMs", "Delete the queue if unused for", { empty: "Never", min: 1 });
+const TTL = milliseconds("ttlMs", "Message TTL", { empty: "Not set", hint: "Also applies to stored messages." });
+const QUEUE_EXPIRY = milliseconds("queueExpiresMs", "Delete the queue if unused for", { empty: "Not set", min: 1 });
 
 /** `write` returns the options that set a value, if they are not just `{[name]: value}`. */
 const DURABLE_FIELDS = {

@@ -128,6 +128,6 @@ export function Overview() {
     health && html`<a class="badge ${STATUS_TONES[health.status] ?? "critical"}" href=${brokersPage()}>Broker ${health.status}</a>`;
   return html`<${Header} title="Overview">${status}<//>
     <h2>Needs attention</h2><${Attention} ...${attention} />
-    ${attention.data && html`<h2>Busiest queues</h2><${BusiestQueues} />`}
+    <div class="stack">${attention.data && html`<h2>Busiest queues</h2><${BusiestQueues} />`}</div>
     <h2>This broker</h2><${Charts} />${health && html`<${Health} health=${health} />`}<${Members} />`;
 }

@@ -91,8 +91,10 @@ class FormChecks:
         for queue, partition, count in [("mail", "eu", 600), ("mail", "us", 500), ("other", "asia", 4)]:
             self.dead_letter(queue, partition, count)
         self.visit("dlq", "1,104 dead letters")
-        self.page.get_by_label("Exact queue name").fill("mail")
+        self.page.get_by_role("searchbox", name="Queue").fill("mail")
         self.see("1,100 dead letters")
+        self.check_stop()
+        self.dead_letter("mail", "bulk", 1000)
         self.open("Replay all")
         self.submit("Replayed 1,100 of 1,100")
         self.close()
@@ -120,6 +122,18 @@ class FormChecks:
         self.close()
         assert [row["partition"] for row in self.api("dlq")["messages"]] == ["later"]
 
+    def check_stop(self):
+        self.open("Replay all")
+        held = []
+        self.page.route("**/dlq/replay", lambda route: held.append(route), times=1)
+        with self.page.expect_request("**/dlq/replay"):
+            self.submit("0 of 1,100")
+        self.dialog.get_by_role("button", name="Stop").click()
+        held[0].continue_()
+        expect(self.dialog).to_contain_text("Replayed 1,000 of 1,100")
+        expect(self.dialog).to_contain_text("Still stored: 100")
+        self.close()
+
     def check_purge(self):
         for location, purged in [("durable/mail", "Purged"), ("ephemeral/limited", "Purged 1 message")]:
             self.visit(location, "Purge")
@@ -145,7 +159,8 @@ class FormChecks:
                 self.dialog.locator("[type=submit]").click()
                 expect(row).to_contain_text(state)
         self.act("Pause")
-        self.visit("policies", "No policies")
+        self.visit("", "Busiest queues")
+        expect(self.page.locator("main :is(h1, h2)").first).to_have_text("Overview")
         expect(banner).to_contain_text("durable pushes")
         banner.get_by_role("link").click()
         self.act("Resume")

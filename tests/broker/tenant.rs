@@ -36,7 +36,9 @@ pub(crate) fn start(settings: &[(&str, &str)]) -> Fixture {
 }
 
 pub(crate) fn start_broker(database: &Database, settings: &[(&str, &str)]) -> Broker {
-    let mut builder = durable_broker(database).set("QUEEN_TENANCY_HEADER", "on");
+    let mut builder = durable_broker(database)
+        .set("QUEEN_TENANCY_HEADER", "on")
+        .set("QUEEN_EPHEMERAL_REQUIRE_GRANT", "off");
     for (name, value) in settings {
         builder = builder.set(name, value);
     }

@@ -32,7 +32,7 @@ pub struct Backlog {
     /// Age of the oldest of those.
     pub oldest_age: Duration,
     pub dead_letters: u64,
-    /// Dead letters that were stored in the last 15 minutes.
+    /// Dead letters that were stored in the last 15 minutes, except by `dropOldest`.
     pub new_dead_letters: u64,
     /// The limit on `lag`.
     pub max_size: Option<u64>,

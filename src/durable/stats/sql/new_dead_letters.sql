@@ -9,5 +9,7 @@ SELECT queue.id, (
       AND older.failed_us <= (SELECT queen.now_us()) - $2::bigint
     ORDER BY older.queue_id DESC, older.id DESC LIMIT 1
   ), 0)
+    -- A queue with dropOldest overflows by design.
+    AND letter.ttl_source IS DISTINCT FROM 'overflow'
 ) AS letters
 FROM (SELECT unnest($1::bigint[]) AS id) AS queue

@@ -168,6 +168,20 @@ mod tests {
     }
 
     #[test]
+    fn every_size_and_duration_accepts_a_unit() {
+        for arg in Settings::command().get_arguments() {
+            let name = env_names(arg)[0];
+            let value = match name.rsplit('_').next() {
+                _ if name.contains("_BYTES") => "1MiB",
+                Some("US" | "MS") => "100ms",
+                Some("S" | "DAYS") => "1d",
+                _ => continue,
+            };
+            assert_eq!(validate(arg, value), Ok(()), "{name}");
+        }
+    }
+
+    #[test]
     fn names_are_unique() {
         let names = setting_names();
         let unique: HashSet<&str> = names.iter().map(String::as_str).collect();

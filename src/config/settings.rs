@@ -250,7 +250,7 @@ pub(super) struct DurableArgs {
     /// Time without progress after which a consumer group is reported as stuck or idle. It is
     /// reported as lagging once its oldest message has waited five times as long.
     #[arg(long, env = "QUEEN_STALL_MS", default_value = "60000")]
-    #[arg(value_parser = integer(1, 86_400_000))]
+    #[arg(value_parser = quantity(Unit::Milliseconds, 1, 86_400_000))]
     pub stall_ms: u64,
 
     /// Use a database: an external PostgreSQL server if one is configured, otherwise an embedded

@@ -148,6 +148,13 @@ const QUEUE_COLUMNS: [QueueColumn; 11] = [
     QueueColumn { heading: "WAIT (MS)", field: "waitMs", format: decimal },
 ];
 
+/// Removes the middle of a name that exceeds `width`, because related names differ at their end.
+fn shorten(name: &str, width: usize) -> String {
+    let kept = name.char_indices().rev().take(width / 3).last();
+    let end = kept.map_or("", |(index, _)| &name[index..]);
+    truncate_str(name, width, &format!("...{end}")).into_owned()
+}
+
 /// Formats queues as a table. To fit `width`, it shortens long names and omits columns other than
 /// the sort key.
 pub(super) fn queue_table(queues: &[Value], sort: Sort, width: usize) -> String {
@@ -155,7 +162,7 @@ pub(super) fn queue_table(queues: &[Value], sort: Sort, width: usize) -> String 
     loop {
         let headings = columns.iter().map(|column| column.heading);
         let rows = queues.iter().map(|queue| {
-            let name = truncate_str(&text(&queue["queue"]), width / 3, "...").into_owned();
+            let name = shorten(&text(&queue["queue"]), width / 3);
             let cells = columns.iter().map(|column| (column.format)(&queue[column.field]));
             Vec::from_iter([name].into_iter().chain(cells))
         });

@@ -193,13 +193,14 @@ fn top_fits_the_terminal_and_outlasts_a_restart() {
         broker.plain_client().post("/api/v1/ephemeral/push", &body).expect(201);
     };
     for number in 0..20 {
-        let queue = format!("{number}-{}", "注文".repeat(20));
+        let queue = format!("{}-{number}", "注文".repeat(20));
         let body = json!({"queue": queue, "options": {"maxLength": 1}});
         broker.plain_client().post("/api/v1/ephemeral/configure", &body).expect(201);
         push(&broker, &queue);
     }
     let mut terminal = Terminal::start(&broker);
     terminal.wait_for("of 20 queues");
+    terminal.wait_for("...注文注文-0 ");
     broker.kill();
     terminal.wait_for("Retrying");
     let restarted = broker.restart();

@@ -8,12 +8,11 @@ import re
 import shutil
 import subprocess
 import sys
-from functools import partial
 from urllib.parse import quote
 from urllib.request import Request, urlopen
 
 from dashboard_forms import FormChecks
-from dashboard_scenario import CLIENTS, WORKER_ERROR, scenario
+from dashboard_scenario import CLIENTS, SERVICE_WORKERS, WORKER_ERROR, scenario
 from playwright.sync_api import expect, sync_playwright
 
 URL, QUEEN, SCREENSHOT_DIR = sys.argv[1:]
@@ -29,12 +28,15 @@ def queen(*arguments):
 TOKEN = queen("token", "admin")
 
 
+def headers(tenant):
+    return {"authorization": f"Bearer {TOKEN}", "x-queen-tenant": tenant}
+
+
 def api(path, body=None, method=None, tenant=TENANT):
     data = body and json.dumps(body).encode()
-    headers = {"authorization": f"Bearer {TOKEN}", "x-queen-tenant": tenant}
-    request = Request(f"{URL}/api/v1/{path}", data, headers, method=method)
+    request = Request(f"{URL}/api/v1/{path}", data, headers(tenant), method=method)
     with urlopen(request) as response:
-        return json.loads(response.read() or "null")
+        return json.load(response)
 
 
 def see(text):
@@ -80,13 +82,13 @@ def check_login():
     visit("durable", "Sign in")
     act("Sign in", token=TOKEN)
     expect(page.locator("main [role=alert]")).to_contain_text("tenant")
-    api("push", {"items": [{"queue": "private", "payload": 1}]}, tenant=OTHER_TENANT)
+    api("push", {"items": [{"queue": MARKUP, "payload": 1}]}, tenant=OTHER_TENANT)
     act("Sign in", tenant=OTHER_TENANT)
-    see("private")
+    see(MARKUP)
     act("Set token or tenant", token=queen("token", "read-only", "--tenant", OTHER_TENANT), tenant=TENANT)
     see("Sign in")
     act("Sign in", tenant="")
-    see("private")
+    see(MARKUP)
     page.goto(f"{URL}/#/")
     see("Durable messages/s")
     page.screenshot(path=f"{SCREENSHOT_DIR}/overview-tenant.png")
@@ -99,7 +101,6 @@ def check_queue_lifecycle():
     for section, option in [("durable", "maxSize"), ("ephemeral", "maxLength")]:
         visit(section, "No queues yet")
         act("Push message", queue=MARKUP)
-        page.get_by_role("link", name=MARKUP).click()
         page.get_by_role("link", name="Partitions").click()
         see("Default")
         act("Configure")
@@ -110,13 +111,13 @@ def check_queue_lifecycle():
         page.keyboard.press("Escape")
         expect(page.locator("dialog")).to_have_count(0)
         act("Delete queue")
-        see("No queues yet")
+        expect(page.locator("h1")).to_have_text(f"{section.title()} queues")
+        visit(f"{section}/{MARKUP}", re.compile("not found|does not exist", re.IGNORECASE))
 
 
 def check_durable_data():
     api("push", {"items": [{"queue": "orders", "payload": {"order": n, "note": MARKUP}} for n in range(5)]})
     dead_letter("orders", 2)
-    visit("durable", "orders")
     visit("durable/orders/Messages", MARKUP)
     visit("dlq", "card declined")
     act("Replay")
@@ -178,6 +179,7 @@ def check_problems_are_on_the_first_screen():
         expect(problem(label)).to_be_in_viewport(ratio=1)
     expect(page.get_by_role("listitem").first).to_contain_text("billing")
     expect(problem("Dead letters")).to_contain_text("140")
+    expect(page.locator("h2").first).to_have_text("Needs attention")
     expect(page.locator("tbody").first).to_contain_text("pricing")
     page.screenshot(path=f"{SCREENSHOT_DIR}/overview-problems.png")
 
@@ -192,6 +194,7 @@ def check_queue_activity():
     sort_by("Consumers", "pricing")
     visit("ephemeral/pricing", "Messages/s")
     see_value("In/s", "^[1-9]")
+    see_value("Consumers", f"^{SERVICE_WORKERS}$")
     visit("durable", "of 63")
     sort_by("Dead letters", "payments")
     sort_by("Lag", "orders")
@@ -211,7 +214,7 @@ def check_stuck_group():
 
 def check_scenario():
     api(f"system/grants/{SCENARIO_TENANT}", {"enabled": True}, "PUT")
-    with scenario(partial(api, tenant=SCENARIO_TENANT)):
+    with scenario(URL, headers(SCENARIO_TENANT)):
         act("Set token or tenant", tenant=SCENARIO_TENANT)
         check_problems_are_on_the_first_screen()
         check_queue_activity()

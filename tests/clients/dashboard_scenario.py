@@ -9,11 +9,13 @@
 The broker needs a short QUEEN_STALL_MS, or the problems take minutes to appear.
 """
 
+import json
 import random
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from http.client import HTTPConnection
 from threading import Event
-from urllib.error import HTTPError
+from urllib.parse import urlsplit
 
 CLIENTS = 60
 SERVICE_WORKERS = 3
@@ -24,8 +26,27 @@ WORKER_ERROR = "tax service timed out"
 POLL_MS = 1000
 
 
+class Client:
+    """Calls the API on one connection, so that the broker counts it as one consumer."""
+
+    def __init__(self, url, headers):
+        self.connection = HTTPConnection(urlsplit(url).netloc)
+        self.headers = headers
+
+    def __call__(self, path, body=None, status=None):
+        self.connection.request("POST" if body else "GET", f"/api/v1/{path}", body and json.dumps(body).encode(), self.headers)
+        response = self.connection.getresponse()
+        text = response.read()
+        assert response.status < 300 or response.status == status, (path, text)
+        return json.loads(text or "null")
+
+
+def items(queue, count):
+    return [{"queue": queue, "payload": {"id": n}} for n in range(count)]
+
+
 def push(api, queue, count):
-    api("push", {"items": [{"queue": queue, "payload": {"id": n}} for n in range(count)]})
+    api("push", {"items": items(queue, count)})
 
 
 def pop(api, queue, group, batch, options=""):
@@ -43,8 +64,7 @@ def create_queues(api):
     ack(api, "billing", pop(api, "orders", "billing", 1), status="failed", error=WORKER_ERROR)
     push(api, "payments", DEAD_LETTERS)
     ack(api, "ledger", pop(api, "payments", "ledger", DEAD_LETTERS), status="dlq", error="card declined")
-    for n in range(1, 61):
-        push(api, f"exports.{n:02}", 5 * n)
+    api("push", {"items": [item for n in range(1, 61) for item in items(f"exports.{n:02}", 3 * n)]})
     api("ephemeral/configure", {"queue": "telemetry", "options": {"maxLength": TELEMETRY_LIMIT}})
     api("ephemeral/push", {"queue": "telemetry", "messages": [{"payload": n} for n in range(TELEMETRY_LIMIT)]})
 
@@ -59,11 +79,7 @@ def send_emails(api):
 
 
 def push_to_full_queue(api):
-    try:
-        api("ephemeral/push", {"queue": "telemetry", "messages": [{"payload": 0}] * random.randint(5, 10)})
-    except HTTPError as error:
-        if error.code != 429:
-            raise
+    api("ephemeral/push", {"queue": "telemetry", "messages": [{"payload": 0}] * random.randint(5, 10)}, status=429)
 
 
 def serve(api):
@@ -80,15 +96,16 @@ def call(api, inbox):
 
 
 @contextmanager
-def scenario(api):
-    """Runs the clients until the block ends. `api(path, body)` returns the JSON of a response, or None."""
+def scenario(url, headers):
+    """Runs the clients until the block ends."""
     stopped = Event()
 
     def repeat(pause_s, step, *arguments):
+        api = Client(url, headers)
         while not stopped.wait(random.uniform(0, 2 * pause_s)):
             step(api, *arguments)
 
-    create_queues(api)
+    create_queues(Client(url, headers))
     clients = [(0, pop_without_ack), (0.25, send_emails), (0.25, push_to_full_queue)]
     clients += [(0, serve)] * SERVICE_WORKERS
     clients += [(1, call, f"_inbox.{n}") for n in range(CLIENTS)]

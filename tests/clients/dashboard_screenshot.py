@@ -3,10 +3,8 @@
 Usage: dashboard_screenshot.py URL FILE
 """
 
-import json
 import shutil
 import sys
-from urllib.request import urlopen
 
 from dashboard_scenario import scenario
 from playwright.sync_api import expect, sync_playwright
@@ -14,13 +12,7 @@ from playwright.sync_api import expect, sync_playwright
 URL, FILE = sys.argv[1:]
 CHART_HISTORY_MS = 45_000
 
-
-def api(path, body=None):
-    with urlopen(f"{URL}/api/v1/{path}", body and json.dumps(body).encode()) as response:
-        return json.loads(response.read() or "null")
-
-
-with sync_playwright() as playwright, scenario(api):
+with sync_playwright() as playwright, scenario(URL, {}):
     browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
     page = browser.new_page(viewport={"width": 1440, "height": 1000})
     page.goto(URL)

@@ -102,7 +102,8 @@ export function QueueList({ section, search }) {
   const inboxes = search || section === "durable" ? null : data.inboxes;
   const end = offset + PAGE_ROWS;
   const empty = search ? "No matching queues." : "No queues yet. Push a message to create one.";
-  return html`${unreachable.length > 0 && html`<p class="card" role="alert">The queues of unreachable brokers are missing: ${unreachable.join(", ")}</p>`}
+  return html`<div class="stack">
+    ${unreachable.length > 0 && html`<p class="card" role="alert">The queues of unreachable brokers are missing: ${unreachable.join(", ")}</p>`}
     ${total || inboxes?.count ? html`<${QueueTable} ...${{ queues, inboxes, section, sort, onSort }} />` : html`<p class="card empty">${empty}</p>`}
     <div class="toolbar end">
       <span class="muted">
@@ -115,7 +116,8 @@ export function QueueList({ section, search }) {
         html`<button disabled=${!offset} onClick=${() => setOffset(offset - PAGE_ROWS)}>Previous</button>
         <button disabled=${end >= Math.min(total, ROWS_MAX)} onClick=${() => setOffset(end)}>Next</button>`
       }
-    </div>`;
+    </div>
+  </div>`;
 }
 
 /** Returns one queue with its history, or null if the queue is newer than the snapshot. */

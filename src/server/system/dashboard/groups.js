@@ -5,14 +5,17 @@ import { duration } from "./activity.js";
 import { call, get, url, usePolling, withQuery } from "./api.js";
 import { Action, Header, Listing, Payload, Pending, Stats, time } from "./components.js";
 
+/** Worst first. */
 const STATES = {
-  Stable: { tone: "good", meaning: "The group has no lag, or is making progress." },
-  Lagging: { tone: "warning", meaning: "The group is making progress, but its oldest pending message is old. Add workers." },
   Stuck: { tone: "critical", meaning: "Messages are delivered but not acknowledged. Fix the worker, or seek past the blocking message." },
   Idle: { tone: "warning", meaning: "Messages are pending, but no worker pops them. Start a worker, or delete the group if it is unused." },
+  Lagging: { tone: "warning", meaning: "The group is making progress, but its oldest pending message is old. Add workers." },
+  Stable: { tone: "good", meaning: "The group has no lag, or is making progress." },
 };
 
 const state = (row) => html`<span class="badge ${STATES[row.state]?.tone}" title=${STATES[row.state]?.meaning}>${row.state}</span>`;
+const rank = (row) => Object.keys(STATES).indexOf(row.state);
+const worstFirst = (rows) => rows.sort((a, b) => rank(a) - rank(b) || b.totalLag - a.totalLag);
 const queueLink = (row) => html`<a href=${url`#/durable/${row.queueName}/Groups`}>${row.queueName}</a>`;
 const whileLagging = (row, seconds) => (row.totalLag > 0 ? duration(seconds * 1000) : null);
 
@@ -52,7 +55,7 @@ function Skip({ queueName, name, blocking }) {
 }
 
 export const Groups = ({ queue }) => html`<${Listing} byOffset
-  load=${(page) => get(withQuery("consumer-groups", { queue, ...page }))}
+  load=${(page) => get(withQuery("consumer-groups", { queue, ...page })).then(worstFirst)}
   columns=${{
     Group: (row) => html`<a href=${url`#/groups/${row.name}/${row.queueName}`}>${row.name}</a>`,
     ...(!queue && { Queue: queueLink }),
@@ -95,5 +98,5 @@ export function Group({ name, tab: queue }) {
   return html`<${Header} title=${html`${name} <span class="muted">on</span> ${queueLink(data)}`}><${Seek} ...${data} /><${Delete} ...${data} /><//>
     <${Stats} values=${stats} />
     <p class="card">${STATES[data.state]?.meaning}</p>
-    ${data.blocking && html`<${Blocking} group=${data} />`}`;
+    <section class="stack">${data.blocking && html`<${Blocking} group=${data} />`}</section>`;
 }

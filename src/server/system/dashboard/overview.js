@@ -52,8 +52,10 @@ function Problem({ item }) {
 function Attention({ data, error }) {
   if (!data?.items.length && !data?.sampledAt) return html`<${Pending} error=${error} />`;
   if (!data.items.length) return html`<p class="card good">Nothing needs attention.</p>`;
-  return html`<ul class="card attention" aria-label="Needs attention">${data.items.map((item) => html`<${Problem} item=${item} />`)}</ul>
-    ${!data.sampledAt && html`<span class="muted">Durable queues have not been checked yet.</span>`}`;
+  return html`<div class="stack">
+    <ul class="card attention" aria-label="Needs attention">${data.items.map((item) => html`<${Problem} item=${item} />`)}</ul>
+    ${!data.sampledAt && html`<span class="muted">Durable queues have not been checked yet.</span>`}
+  </div>`;
 }
 
 /** A token that is bound to a tenant may read only that tenant's series. */
@@ -117,17 +119,23 @@ function Health({ health }) {
 
 export function Brokers() {
   const { data, error } = useHealth();
-  return html`<${Header} title="Brokers" />${data ? html`<${Health} health=${data} />` : html`<${Pending} error=${error} />`}<${Members} />`;
+  return html`<${Header} title="Brokers" />
+    <section class="stack">${data ? html`<${Health} health=${data} />` : html`<${Pending} error=${error} />`}</section>
+    <section class="stack"><${Members} /></section>`;
 }
 
 export function Overview() {
   const { data: health, error } = useHealth();
   const attention = usePolling(() => get("activity/attention"));
   if (error) return html`<${Header} title="Overview" /><${Pending} error=${error} />`;
+  // A green badge above a list of problems would mislead.
+  const showStatus = health && (health.status !== "healthy" || attention.data?.items.length === 0);
   const status =
-    health && html`<a class="badge ${STATUS_TONES[health.status] ?? "critical"}" href=${brokersPage()}>Broker ${health.status}</a>`;
+    showStatus && html`<a class="badge ${STATUS_TONES[health.status] ?? "critical"}" href=${brokersPage()}>Broker ${health.status}</a>`;
   return html`<${Header} title="Overview">${status}<//>
-    <h2>Needs attention</h2><${Attention} ...${attention} />
-    <div class="stack">${attention.data && html`<h2>Busiest queues</h2><${BusiestQueues} />`}</div>
-    <h2>This broker</h2><${Charts} />${health && html`<${Health} health=${health} />`}<${Members} />`;
+    <section class="stack"><h2>Needs attention</h2><${Attention} ...${attention} /></section>
+    <section class="stack"><h2>Busiest queues</h2><${BusiestQueues} /></section>
+    <section class="stack"><h2>This broker</h2><${Charts} /></section>
+    <section class="stack">${health && html`<${Health} health=${health} />`}</section>
+    <section class="stack"><${Members} /></section>`;
 }

@@ -58,9 +58,9 @@ const CLASSES = {
         stats: {
           Depth: depth,
           Bytes: bytes,
-          "Dropped: full": drops.bounds,
-          "Dropped: TTL": drops.ttl,
-          "Dropped: retries": drops.retry,
+          ...(drops.bounds > 0 && { "Dropped: full": drops.bounds }),
+          ...(drops.ttl > 0 && { "Dropped: TTL": drops.ttl }),
+          ...(drops.retry > 0 && { "Dropped: retries": drops.retry }),
         },
       };
     },
@@ -86,10 +86,12 @@ const CLASSES = {
   },
 };
 
-const Push = ({
-  section,
-  queue,
-}) => html`<${Action} label="Push message" run=${(form) => CLASSES[section].push({ ...form, payload: parseJson(form.payload) })}>
+/** From a list, it opens the queue's page, because the list shows a new queue only after the next snapshot. */
+const Push = ({ section, queue }) => html`<${Action} label="Push message" run=${async (form) => {
+  const response = await CLASSES[section].push({ ...form, payload: parseJson(form.payload) });
+  if (!queue) location.hash = url`#/${section}/${form.queue}`;
+  return response;
+}}>
   <label>Queue<input name="queue" required defaultValue=${queue} /></label>
   <label>Partition<input name="partition" required defaultValue="Default" /></label>
   <label>Payload (JSON)<textarea name="payload" rows="5">${'{"test": true}'}</textarea></label>

@@ -147,7 +147,8 @@ def check_paging():
         api("push", {"items": [{"queue": "many", "payload": payload} for payload in payloads]})
     visit("durable/many/Messages", "Page 1")
     for first in range(2099, 100, -50):
-        next_page.click()
+        # Unlike a click, this does not wait for the page to stop moving.
+        next_page.dispatch_event("click")
         expect(page.locator("tbody code").first).to_have_text(str(first))
     expect(page.locator("tbody code").last).to_have_text("101")
     expect(next_page).to_be_disabled()

@@ -17,7 +17,7 @@ const state = (row) => html`<span class="badge ${STATES[row.state]?.tone}" title
 const rank = (row) => Object.keys(STATES).indexOf(row.state);
 const worstFirst = (rows) => rows.sort((a, b) => rank(a) - rank(b) || b.totalLag - a.totalLag);
 const queueLink = (row) => html`<a href=${url`#/durable/${row.queueName}/Groups`}>${row.queueName}</a>`;
-const whileLagging = (row, seconds) => (row.totalLag > 0 ? duration(seconds * 1000) : null);
+const whileLagging = (row, seconds) => (row.totalLag > 0 ? (seconds ? duration(seconds * 1000) : "< 1 s") : null);
 
 function Seek({ queueName, name }) {
   const run = ({ position, at }) => {

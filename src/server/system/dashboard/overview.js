@@ -8,6 +8,8 @@ import { Header, Pending, Stats, Table } from "./components.js";
 
 /** The route does not wait for the database, so a slow response means that the broker hangs. */
 const HEALTH_TIMEOUT_MS = 5000;
+/** Few, so that one kind does not push the others off the screen. */
+const PROBLEMS_PER_KIND = 2;
 const STATUS_TONES = { healthy: "good", paused: "warning" };
 
 const brokersPage = () => "#//Brokers";
@@ -126,7 +128,7 @@ export function Brokers() {
 
 export function Overview() {
   const { data: health, error } = useHealth();
-  const attention = usePolling(() => get("activity/attention"));
+  const attention = usePolling(() => get(`activity/attention?perKind=${PROBLEMS_PER_KIND}`));
   if (error) return html`<${Header} title="Overview" /><${Pending} error=${error} />`;
   // A green badge above a list of problems would mislead.
   const showStatus = health && (health.status !== "healthy" || attention.data?.items.length === 0);

@@ -16,8 +16,6 @@ use queen_types::TenantId;
 use queen_types::limits::QUEUE_SERIES_MAX;
 
 pub(super) const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// A pass is followed by a pause this many times as long, which bounds the load at any scale.
-pub(super) const PAUSE_FACTOR: u32 = 20;
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(120);
 /// A queue counts as full from this fraction of its limit.
 pub(super) const FULL: f64 = 0.9;
@@ -197,7 +195,7 @@ pub(super) fn run(monitor: &Monitor, sources: &Sources) {
         {
             tracing::warn!("cannot sample the queue metrics: {error}");
         }
-        pause = started.elapsed() * PAUSE_FACTOR;
+        pause = started.elapsed() * monitor.demand.pause_factor();
         if monitor.storage.swap(Some(Arc::new(sample))).is_none() {
             monitor.demand.activity_wakeup.wake();
         }

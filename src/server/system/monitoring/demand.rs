@@ -61,6 +61,17 @@ impl Demand {
         lock(&self.opened).iter().cloned().collect()
     }
 
+    /// A pass is followed by a pause this many times as long, which bounds the load at any scale.
+    pub(super) fn pause_factor(&self) -> u32 {
+        if self.is_viewed() {
+            5
+        } else if self.is_scraped_or_viewed() {
+            20
+        } else {
+            200
+        }
+    }
+
     pub(super) fn is_viewed(&self) -> bool {
         is_within(*lock(&self.viewed_at), VIEW_TIMEOUT)
     }

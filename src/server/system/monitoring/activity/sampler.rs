@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use super::queue::{PassTime, QueueActivity, QueueClass};
 use crate::Status;
 use crate::system::monitoring::backlog::{
-    DurableTenant, INTERVAL_MIN, OTHER_QUEUES, PAUSE_FACTOR, PAUSE_MAX, QueueSeries, Sample,
-    StorageSample, TopQueues,
+    DurableTenant, INTERVAL_MIN, OTHER_QUEUES, PAUSE_MAX, QueueSeries, Sample, StorageSample,
+    TopQueues,
 };
 use crate::system::monitoring::demand::QueueId;
 use crate::system::monitoring::{Monitor, Sources};
@@ -23,8 +23,6 @@ use queen_types::TenantId;
 
 /// The least time between two points of a history, and the interval while nobody watches.
 const STEP: Duration = Duration::from_secs(5);
-/// Replaces [`PAUSE_FACTOR`] while nobody watches.
-const UNWATCHED_PAUSE_FACTOR: u32 = 200;
 /// While the activity is not viewed, a tenant keeps this many queues of each [`Category`].
 const UNVIEWED_QUEUES_MAX: usize = 2_000;
 const HISTORIES_MAX: usize = 2_000;
@@ -303,13 +301,13 @@ pub(crate) fn run(monitor: &Monitor, sources: &Sources) {
         pass.add_ephemeral(&sources.registry);
         monitor.activity.store(Arc::new(pass.snapshot));
         drop(previous);
-        let (sample, pause) = if monitor.demand.is_scraped_or_viewed() {
-            let sample = prometheus_sample(&storage.unwrap_or_default(), &series);
-            (sample, started.elapsed() * PAUSE_FACTOR)
+        let mut pause = started.elapsed() * monitor.demand.pause_factor();
+        let mut sample = Sample::default();
+        if monitor.demand.is_scraped_or_viewed() {
+            sample = prometheus_sample(&storage.unwrap_or_default(), &series);
         } else {
-            let pause = started.elapsed() * UNWATCHED_PAUSE_FACTOR;
-            (Sample::default(), pause.max(STEP.min(sources.stall)))
-        };
+            pause = pause.max(STEP.min(sources.stall));
+        }
         monitor.backlog.store(Arc::new(sample));
         monitor.demand.activity_wakeup.wait(pause.clamp(INTERVAL_MIN, PAUSE_MAX));
     }

@@ -106,8 +106,7 @@ impl Shard {
         }
         self.mark_window_dirty(waiter.selector.queue);
         if !waiter.is_subscription {
-            let traffic = self.traffic_mut(now, waiter.selector.queue);
-            traffic.pollers.end_wait(now, waiter.request_id.connection_key());
+            self.record_end_of_wait(now, waiter.selector.queue, waiter.request_id);
         }
         self.arm_hibernation(now, waiter.selector.queue);
         Some(waiter)

@@ -51,9 +51,14 @@ impl Pollers {
         self.set_live(connection, MonoTime::NEVER);
     }
 
+    /// Whether a wait has ended within the grace period.
+    pub(super) fn has_recent_wait(&self, now: MonoTime) -> bool {
+        now < self.peak_until
+    }
+
     pub(super) fn end_wait(&mut self, now: MonoTime, connection: ConnectionKey) {
         let end = now.after_ms(CONSUMER_GRACE_MS);
-        if self.waiting >= self.peak_waiting || self.peak_until <= now {
+        if self.waiting >= self.peak_waiting || !self.has_recent_wait(now) {
             self.peak_waiting = self.waiting;
             self.peak_until = end;
         }
@@ -91,7 +96,7 @@ impl Pollers {
                 until = until.max(end);
             }
         }
-        let peak = if now < self.peak_until { self.peak_waiting } else { 0 };
+        let peak = if self.has_recent_wait(now) { self.peak_waiting } else { 0 };
         let count = u16::try_from(peak.max(connections)).unwrap_or(u16::MAX);
         Some(PollerCount { count, shard, until })
     }

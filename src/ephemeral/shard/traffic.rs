@@ -118,6 +118,22 @@ impl Shard {
         traffic.pollers.set_live(request_id.connection_key(), end);
     }
 
+    /// Keeps a poller live when its pop is no longer parked.
+    pub(super) fn record_end_of_wait(
+        &mut self,
+        now: MonoTime,
+        key: QueueId,
+        request_id: RequestId,
+    ) {
+        let pollers = &mut self.traffic_mut(now, key).pollers;
+        let was_published = pollers.has_recent_wait(now);
+        pollers.end_wait(now, request_id.connection_key());
+        // The queue would otherwise appear to have lost a consumer until the next publication.
+        if !was_published {
+            self.publish_traffic(now, key);
+        }
+    }
+
     /// Counts the messages of a failed push as rejected, if the queue exists.
     #[cold]
     pub fn count_rejected(

@@ -266,7 +266,9 @@ fn worker_with_a_lease_is_live_until_shortly_after_its_ack() {
     for connection in 1..=2 {
         test.pop(client(connection), Pop { auto_ack: false, ..long_poll() });
     }
+    assert_eq!(test.traffic_after(AFTER_GRACE_MS).consumers, 2);
     test.push(push(DEFAULT_PARTITION, 1));
+    assert_eq!(test.traffic_after(0).consumers, 2);
     assert_eq!(test.traffic_after(LEASE_MS / 2).consumers, 2);
     let item = AckItem { id: "1".into(), status: AckStatus::Completed, attempts: None };
     let ack = Ack { queue: queue(), group: pop().group, acks: vec![item] };

@@ -4,8 +4,12 @@ use std::ops::Range;
 
 use super::*;
 
+/// Publishes in small bursts. The tests share a broker, and while one of its shards is not scheduled,
+/// larger bursts would together fill the channel to it.
 fn publish(client: &mut Driver, queue: &Queue, numbers: Range<u64>) {
-    run_all(client, numbers.map(|number| command("publish", &queue.name, number)));
+    for burst in Vec::from_iter(numbers).chunks(50) {
+        run_all(client, burst.iter().map(|&number| command("publish", &queue.name, number)));
+    }
 }
 
 #[track_caller]

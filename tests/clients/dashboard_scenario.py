@@ -1,6 +1,6 @@
 """A broker with several problems at once, for the dashboard's test and its screenshot.
 
-- 63 durable queues have a backlog, and most of them have no consumer.
+- Of 63 durable queues, 60 have a backlog and no consumer.
 - The worker of the group `billing` on `orders` never acknowledges a message.
 - `payments` has 140 dead letters.
 - The ephemeral queue `telemetry` is full and rejects pushes.

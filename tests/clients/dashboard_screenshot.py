@@ -10,13 +10,17 @@ from dashboard_scenario import scenario
 from playwright.sync_api import expect, sync_playwright
 
 URL, FILE = sys.argv[1:]
-CHART_HISTORY_MS = 45_000
+WIDTH = 1360
+# Rates are steady once the pushes that create the backlog have left the snapshot.
+SETTLE_MS = 20_000
 
 with sync_playwright() as playwright, scenario(URL, {}):
     browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
-    page = browser.new_page(viewport={"width": 1440, "height": 1000})
+    page = browser.new_page(viewport={"width": WIDTH, "height": 1000})
     page.goto(URL)
-    page.wait_for_timeout(CHART_HISTORY_MS)
+    page.wait_for_timeout(SETTLE_MS)
     for problem in ["Stuck group", "Full queue", "Dead letters", "No consumers"]:
         expect(page.get_by_label("Needs attention")).to_contain_text(problem, timeout=60_000)
+    charts = page.get_by_role("heading", name="This broker").bounding_box()
+    page.set_viewport_size({"width": WIDTH, "height": int(charts["y"])})
     page.screenshot(path=FILE)

@@ -31,6 +31,8 @@ pub struct Backlog {
     pub lag: u64,
     /// Age of the oldest of those.
     pub oldest_age: Duration,
+    /// How long the queue withholds a new message from consumers.
+    pub delay_s: u32,
     pub dead_letters: u64,
     /// Dead letters that were stored in the last 15 minutes, except by `dropOldest`.
     pub new_dead_letters: u64,
@@ -160,6 +162,7 @@ impl DatabaseSampler {
                         depth: queue.messages.total as u64,
                         lag: queue.messages.pending as u64,
                         oldest_age: duration(queue.time_lag_us.max),
+                        delay_s: queue.options.delay_s.max(queue.options.window_s),
                         dead_letters: queue.messages.dead_letter as u64,
                         new_dead_letters: new_dead_letters.get(&queue.id).copied().unwrap_or(0),
                         max_size: Some(queue.options.max_size).filter(|&limit| limit > 0),

@@ -84,6 +84,9 @@ fn ordinary_use_needs_no_attention() {
     }
     push_ephemeral(&tenant, "cache", 20);
     push_ephemeral(&tenant, "rpc-inbox-7", 20);
+    let options = json!({"delayedProcessing": 3_600});
+    tenant.post("configure", json!({"queue": "delayed", "options": options})).expect(200);
+    push_durable(&tenant, "delayed", 20);
     push_durable(&tenant, "consumed", 20);
     tenant.pop("consumed", "batch=20&autoAck=true");
     // Once these are reported, the queues above have been in their state for long enough too.

@@ -118,7 +118,8 @@ fn consumer_problem(
         return None;
     }
     let since_pop = queue.popped_at().map_or(Duration::MAX, |time| now - time);
-    Problem::no_consumers(backlog.lag, backlog.oldest_age.min(since_pop), snapshot.stall)
+    let available = backlog.oldest_age.saturating_sub(Duration::from_secs(backlog.delay_s.into()));
+    Problem::no_consumers(backlog.lag, available.min(since_pop), snapshot.stall)
 }
 
 fn dead_letter_problem(queue: &QueueActivity) -> Option<Problem> {

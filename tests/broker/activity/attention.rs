@@ -59,6 +59,7 @@ fn first_response_names_the_problems_worst_first() {
     assert_eq!(lines(&list), expected, "{list}");
     let causes = column(&list["items"], "cause");
     assert!(causes[0].contains("billing") && causes[0].contains("1,200"), "{list}");
+    assert_eq!(list["items"][0]["severity"], "critical");
     assert!(causes[1].contains("rejected 3"), "{list}");
     assert_eq!((&list["items"][3]["more"], &list["items"][4]["more"]), (&json!(0), &json!(1)));
     assert_eq!(Tenant::on(&follower).get("activity/attention")["items"], json!([]));

@@ -41,6 +41,7 @@ fn stuck_group_is_found_and_purged() {
     wait_for(&shell, "status", r"$ queen group show 'it'\''s' billing");
     shell.run(&[
         ("status --json", 0, r#""kind":"stuck_group""#),
+        ("status", 0, "warning   it's (durable)"),
         ("top", 0, "it's (durable): Group billing"),
         ("group list", 0, "Stuck"),
         ("group show it's billing", 0, "1e999"),

@@ -132,6 +132,10 @@ impl Finding<'_> {
     pub(super) fn rank(&self) -> Rank {
         use Severity::{Critical, Warning};
         let (severity, kind, size) = match self.problem {
+            // This may be a long job, and it holds up few messages.
+            Problem::Stuck { lag, attempts: ..=1, .. } if lag < SMALL_BACKLOG => {
+                (Warning, Kind::StuckGroup, lag)
+            }
             Problem::Stuck { lag, .. } => (Critical, Kind::StuckGroup, lag),
             Problem::Full { fill, messages, rejected } if rejected > 0 || fill >= 1.0 => {
                 (Critical, Kind::FullQueue, messages + rejected)
@@ -199,6 +203,10 @@ impl Finding<'_> {
 
     fn remedy(&self) -> &'static str {
         match self.problem {
+            Problem::Stuck { attempts: ..=1, .. } => {
+                "Inspect the blocking message and its worker. If jobs take this long, raise \
+                 QUEEN_STALL_MS."
+            }
             Problem::Stuck { .. } => {
                 "Inspect the blocking message, then fix the worker or seek past it."
             }

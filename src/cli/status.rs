@@ -130,17 +130,18 @@ fn print_attention(attention: &Value) -> CliResult {
 
 /// The command that shows more about an item of the attention list, or remedies it.
 fn next_command(item: &Value) -> Option<String> {
-    let argument = |field: &str| item[field].as_str().map(quote);
-    Some(match item["kind"].as_str()? {
-        "paused" => "resume".to_owned(),
-        "stuck_group" | "lagging_group" if item["class"] == "durable" => {
-            format!("group show {} {}", argument("queue")?, argument("group")?)
-        }
-        "dead_letters" => format!("dlq list {}", argument("queue")?),
-        "late_timers" => format!("timer list {}", argument("queue")?),
-        _ if item["class"] == "ephemeral" => format!("queue show -e {}", argument("queue")?),
-        _ => format!("queue show {}", argument("queue")?),
-    })
+    let command = match item["kind"].as_str()? {
+        "paused" => return Some("resume".to_owned()),
+        _ if item["class"] == "ephemeral" => "queue show -e",
+        _ if item["group"].is_string() => "group show",
+        "dead_letters" => "dlq list",
+        "late_timers" => "timer list",
+        _ => "queue show",
+    };
+    let names = [Some(item["queue"].as_str()?), item["group"].as_str()].into_iter().flatten();
+    // Without the separator, such a name would be parsed as an option.
+    let separator = if names.clone().any(|name| name.starts_with('-')) { " --" } else { "" };
+    Some(format!("{command}{separator} {}", Vec::from_iter(names.map(quote)).join(" ")))
 }
 
 /// Quotes a name, so that a command is safe to paste into a POSIX shell.

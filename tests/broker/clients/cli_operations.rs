@@ -35,6 +35,7 @@ fn stuck_group_is_found_and_purged() {
         ("push it's < 1e999\n2", 0, "Pushed 2 messages"),
         ("timer schedule reminders later 1h 1", 0, ""),
         ("timer list", 0, "reminders"),
+        (&format!("push -e -- -odd < {}", "1\n".repeat(10)), 0, ""),
     ]);
     let pop = "/api/v1/pop/queue/it%27s?consumerGroup=billing&subscriptionMode=all";
     assert!(broker.plain_client().get(pop).text().contains("1e999"));
@@ -54,6 +55,7 @@ fn stuck_group_is_found_and_purged() {
     ]);
     let shown = shell.run(&[("queue show it's", 0, "600")]);
     assert!(!shown.contains("retentionSinkHold"), "{shown}");
+    wait_for(&shell, "status", "$ queen queue show -e -- -odd");
 }
 
 #[test]

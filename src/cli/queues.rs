@@ -187,7 +187,11 @@ pub(super) fn purge(client: &Client, name: &str) -> CliResult {
         (client.post(&format!("{}/purge", client.queue_path(name)), "{}")?, "purged")
     };
     let messages = count(response[counter].as_u64().unwrap_or(0), "message");
-    output::result(&client.options, &response, &format!("Discarded {messages} from {name}."))
+    let mut sentence = format!("Discarded {messages} from {name}.");
+    if !client.options.ephemeral {
+        sentence += " They count as stored until retention deletes them.";
+    }
+    output::result(&client.options, &response, &sentence)
 }
 
 pub(super) fn show_group(client: &Client, queue: &str, group: &str) -> CliResult {

@@ -9,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use indicatif::HumanBytes;
 use rustix::event::PollFlags;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -62,7 +63,9 @@ pub(super) fn backup(config: &Config, path: &Path) -> CliResult {
         fs::rename(&partial, path)?;
         Ok(File::open(partial.parent().expect("an absolute path"))?.sync_all()?)
     };
-    dump().inspect_err(|_| drop(fs::remove_file(&partial)))
+    dump().inspect_err(|_| drop(fs::remove_file(&partial)))?;
+    let size = HumanBytes(file.metadata()?.len());
+    output::line(format!("Wrote {size} to {}.", path.display()))
 }
 
 /// Removes the partial file of a backup that was killed. Any other file stays.
@@ -114,7 +117,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> CliResult {
     let written = write_script();
     drop(script);
     match (written, psql.wait(&database.signals, tick)) {
-        (Ok(()), Ok(())) => Ok(()),
+        (Ok(()), Ok(())) => output::line(format!("Restored {}.", path.display())),
         (Ok(()), Err(_)) if database.signals.interrupted() => {
             Err(failed("interrupted; either all data was restored or none, so run it again"))
         }

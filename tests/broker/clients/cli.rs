@@ -371,7 +371,7 @@ fn backup_round_trip() {
         ("timer schedule q later 1h 4", 0, ""),
     ]);
     embedded(&source).run(&[
-        (&format!("backup {first}"), 0, ""),
+        (&format!("backup {first}"), 0, "Wrote "),
         (&format!("backup {first}"), 1, "exists"),
         (&format!("restore {first}"), 1, "nothing was restored"),
     ]);
@@ -385,7 +385,11 @@ fn backup_round_trip() {
     embedded(&copy).run(&[(&format!("backup {second}"), 1, "no database")]);
     embedded(&copy)
         .run(&[(&format!("restore {first}"), 0, ""), (&format!("backup {second}"), 0, "")]);
-    Shell(vec![("DATABASE_URL", external.url())]).run(&[(&format!("restore {second}"), 0, "")]);
+    Shell(vec![("DATABASE_URL", external.url())]).run(&[(
+        &format!("restore {second}"),
+        0,
+        "Restored ",
+    )]);
     for broker in [broker, on_database(&external).start()] {
         let shell = Shell::at(&broker);
         assert!(write(&broker) > lost_version);

@@ -44,6 +44,7 @@ pub use reservation::QueueReservation;
 pub use rules::OptionRules;
 pub use shared::{Configuration, DropCause, PushRate, QueueRemoved, SharedQueue, SharedTenant};
 pub use tenant_overhead::{OverheadCharge, TenantOverhead};
+pub use traffic::CONSUMER_GRACE_MS;
 pub(crate) use traffic::PollerCount;
 
 use self::admission::AdmissionControl;

@@ -9,7 +9,7 @@ use super::budget::Budget;
 use super::groups::{GroupList, Groups, SharedGroup};
 use super::published::PublishedTotal;
 use super::tenant_overhead::TenantOverhead;
-use super::traffic::SharedTraffic;
+use super::traffic::{CONSUMER_GRACE_MS, SharedTraffic};
 use crate::types::{
     DropCounts, EffectiveOptions, Evictable, Grant, GroupId, Policy, QueueOptions, Subscriber, Tier,
 };
@@ -626,8 +626,20 @@ impl SharedQueue {
             waits: popped,
             wait_us: load(&self.traffic.wait_us),
             // A parked pop belongs to a subscription or to a poller.
-            consumers: self.waiters().max(subscriptions + self.traffic.pollers(now)),
+            consumers: self.waiters().max(subscriptions + self.pollers(now, subscriptions)),
         }
+    }
+
+    /// A published count lasts until its longest lease ends, even if the ack has reached another
+    /// shard or connection. In an idle queue, only a poller that waits or holds a message is live.
+    fn pollers(&self, now: MonoTime, subscriptions: u64) -> u64 {
+        let pollers = self.traffic.pollers(now);
+        if pollers == 0 || now < self.touched().after_ms(CONSUMER_GRACE_MS) {
+            return pollers;
+        }
+        let waiting = self.waiters().saturating_sub(subscriptions);
+        let leases_max = self.length() * self.group_count() as u64;
+        pollers.min(waiting + leases_max)
     }
 
     /// Records a push, pop, ack or reset, which postpones idle collection.

@@ -4,6 +4,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use queen_types::MonoTime;
 
+/// How long a consumer counts as live after its last pop or subscription, and how long every queue
+/// is assumed to have one after a start or a change of membership.
+pub const CONSUMER_GRACE_MS: u64 = 5_000;
+
 /// Running totals, and the number of consumers that poll. Every queue has one, so it is small.
 #[derive(Debug, Default)]
 pub(crate) struct SharedTraffic {

@@ -108,7 +108,6 @@ use self::partition::{Changes, Garbage, Ring};
 use self::push::PushSteps;
 use self::queue::LocalQueue;
 use self::registrations::Registrations;
-pub use self::requests::CONSUMER_GRACE_MS;
 use self::requests::FailedCalls;
 use self::scatter_gather::ScatterGathers;
 use self::sweep::Sweeps;

@@ -5,8 +5,7 @@
 
 use hashbrown::HashMap;
 
-use super::requests::CONSUMER_GRACE_MS;
-use crate::registry::PollerCount;
+use crate::registry::{CONSUMER_GRACE_MS, PollerCount};
 use queen_types::{ConnectionKey, MonoTime};
 
 /// Further connections are counted only while their pops wait.

@@ -12,9 +12,8 @@ use hashbrown::HashMap;
 
 use super::event::Event;
 use super::pop::GroupRequest;
-use super::requests::CONSUMER_GRACE_MS;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::registry::{QueueRegistry, QueueRemoved, SharedGroup, SharedQueue};
+use crate::registry::{CONSUMER_GRACE_MS, QueueRegistry, QueueRemoved, SharedGroup, SharedQueue};
 use crate::types::{Member, MemberId, Reply};
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 

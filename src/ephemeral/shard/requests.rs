@@ -19,12 +19,9 @@ use super::event::Event;
 use super::keys::{QueueId, RingId};
 use super::partition::Progress;
 use super::{Effect, Shard};
+use crate::registry::CONSUMER_GRACE_MS;
 use crate::types::{Call, CallFailure, FailedCall, QueueRef, StoredCall};
 use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, RequestError, TenantId};
-
-/// How long a consumer counts as live after its subscription has closed, and how long every queue
-/// is assumed to have one after a start or a change of membership.
-pub const CONSUMER_GRACE_MS: u64 = 5_000;
 
 /// The failures that have not been sent to their callers yet.
 #[derive(Debug, Default)]

@@ -13,7 +13,7 @@ use super::name_index::QueueKey;
 use super::partition::TakeParams;
 use super::pollers::Pollers;
 use super::queue::LocalQueue;
-use super::requests::CONSUMER_GRACE_MS;
+use crate::registry::CONSUMER_GRACE_MS;
 use crate::types::Delivered;
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 

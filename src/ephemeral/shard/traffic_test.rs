@@ -277,6 +277,18 @@ fn worker_with_a_lease_is_live_until_shortly_after_its_ack() {
 }
 
 #[test]
+fn idle_queue_counts_no_more_workers_than_it_has_messages() {
+    let mut test = Test::new();
+    test.push(push(remote_partition(), 1));
+    test.pop(client(1), Pop { auto_ack: false, ..pop() });
+    test.pop(client(2), pop());
+    assert_eq!(test.traffic().consumers, 2);
+    assert_eq!(test.traffic_after(AFTER_GRACE_MS).consumers, 1);
+    test.apply(client(0), Command::Reset(queue()));
+    assert_eq!(test.traffic_after(AFTER_GRACE_MS).consumers, 0);
+}
+
+#[test]
 fn workers_behind_one_peer_link_are_counted_separately() {
     let mut test = Test::new();
     let link = RequestId::forwarded(0, 64, 0);

@@ -12,7 +12,7 @@ use crate::pinning;
 use queen_cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread, Role};
 use queen_config::Config;
 use queen_durable::engine;
-use queen_ephemeral::shard::CONSUMER_GRACE_MS;
+use queen_ephemeral::registry::CONSUMER_GRACE_MS;
 use queen_types::Placement;
 
 /// After this long the broker starts serving without a role.

@@ -1,5 +1,6 @@
 //! Records who needs the sampled values, so that the samplers do little while nobody does.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
@@ -48,12 +49,15 @@ impl Demand {
         }
     }
 
+    /// At the limit, forgets the oldest queue of the tenant that has the most.
     pub(super) fn record_opened(&self, queue: QueueId) {
         let mut opened = lock(&self.opened);
         opened.retain(|other| *other != queue);
         opened.push_back(queue);
         if opened.len() > OPENED_QUEUES_MAX {
-            opened.pop_front();
+            let count = |tenant| opened.iter().filter(|other| other.0 == tenant).count();
+            let oldest = (0..opened.len()).min_by_key(|&index| Reverse(count(opened[index].0)));
+            opened.remove(oldest.expect("the list is not empty"));
         }
     }
 
@@ -99,5 +103,25 @@ impl Wakeup {
         if let Ok((mut is_set, _)) = result {
             *is_set = false;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tenant_cannot_displace_the_opened_queue_of_another() {
+        let id = |tenant, number: usize| {
+            (TenantId::from_u128(tenant), QueueClass::Durable, number.to_string())
+        };
+        let demand = Demand::default();
+        demand.record_opened(id(1, 0));
+        for number in 0..OPENED_QUEUES_MAX {
+            demand.record_opened(id(2, number));
+        }
+        let opened = demand.opened();
+        assert_eq!(opened.len(), OPENED_QUEUES_MAX);
+        assert_eq!(opened[..2], [id(1, 0), id(2, 1)]);
     }
 }

@@ -53,7 +53,7 @@ pub(super) fn backup(config: &Config, path: &Path) -> CliResult {
     if lock.metadata()?.ino() != file.metadata()?.ino() {
         return Err(cannot_create(io::ErrorKind::AlreadyExists.into()));
     }
-    let dump = || {
+    let dump = || -> CliResult {
         let arguments = ["--format=custom", "--schema=queen", "--exclude-table-data=queen.broker"];
         let progress = output::progress("{spinner} {bytes} written, {elapsed}", 0);
         let tool = Tool::spawn(database.command("pg_dump", &arguments).stdout(file.try_clone()?))?;

@@ -321,7 +321,7 @@ const BOUNDS: &str = "At most 10,000 messages, 256 partitions and `QUEEN_POP_MAX
 
 pub const MATCHING: Doc = Doc::new(Tag::Durable, "Pop by namespace or task")
     .bounds(
-        "As a pop from a queue. Reads the matching queues in pages of 1,024, examines 256 per step and \
+        "As a pop from a queue. Reads the matching queues in pages of 1,024, examines 64 per step and \
         keeps at most 9,216 names. After 60 s beyond its timeout it gets 429, and a retry continues.",
     )
     .query::<schema::DiscoveryParams>()

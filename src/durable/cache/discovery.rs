@@ -31,6 +31,8 @@ pub(crate) struct DiscoveryKey(u64);
 #[derive(Debug)]
 pub(crate) struct Discovery {
     selector: Selector,
+    /// Whether `row` has been read from the database, which the first page does.
+    pub(crate) is_loaded: bool,
     /// `None` until the group first pops with this selector in subscription mode `new`.
     pub(crate) row: Option<DiscoveryRow>,
     /// Matching queues on which the group may still have to register.
@@ -53,6 +55,7 @@ impl Discovery {
         Discovery {
             scan_after: Some(QueuePosition::start_of(&selector)),
             selector,
+            is_loaded: false,
             row: None,
             unvisited: VecDeque::new(),
             ready: LinkedHashSet::new(),
@@ -89,7 +92,8 @@ impl Discovery {
     }
 
     fn add_page(&mut self, page: DiscoveryLoad) {
-        if !self.is_loaded() {
+        if !self.is_loaded {
+            self.is_loaded = true;
             self.row = page.row;
         }
         self.scan_after = page.queues.get(DISCOVERY_PAGE_QUEUES - 1).cloned();
@@ -105,11 +109,6 @@ impl Discovery {
             }
         }
         self.is_first_scan &= self.scan_after.is_some();
-    }
-
-    /// Whether `row` has been read from the database.
-    pub(crate) fn is_loaded(&self) -> bool {
-        !self.is_first_scan || self.scan_after.as_ref().is_some_and(|at| !at.name.is_empty())
     }
 
     /// Adds a queue that may have messages to the rotation, or leaves it to the next scan.

@@ -204,7 +204,7 @@ impl Planner<'_> {
         let starts_at_new = self.start_position(pop) == StartPosition::New;
         let key = self.cache.discovery_key(&selector);
         let discovery = self.cache.discovery(key);
-        if starts_at_new && discovery.is_loaded() && discovery.row.is_none() {
+        if starts_at_new && discovery.is_loaded && discovery.row.is_none() {
             discovery.row = Some(DiscoveryRow { since_us: self.now_us, excepted: Vec::new() });
             self.batch.writes.discoveries.push((selector, self.now_us));
         }

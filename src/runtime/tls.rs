@@ -164,24 +164,29 @@ impl TlsStream {
 
     /// Encrypts a prefix of `bytes`, and returns its length once the kernel has accepted all of it.
     pub(super) async fn write(&self, bytes: &[u8]) -> io::Result<usize> {
-        let permit = BulkPermit::acquire(bytes.len(), WRITE_PERMITS_MAX);
-        let bytes = &bytes[..bytes.len().min(BulkPermit::buffer_bytes(permit.as_ref()))];
-        let count = self.session.borrow_mut().connection.writer().write(bytes)?;
+        let (count, _permit) = self.encrypt(bytes)?;
         self.flush(count).await?;
         Ok(count)
     }
 
     /// Like [`Self::write`], but a read may be in flight.
     pub(super) async fn send(&self, bytes: &[u8]) -> io::Result<usize> {
-        let permit = BulkPermit::acquire(bytes.len(), WRITE_PERMITS_MAX);
-        let bytes = &bytes[..bytes.len().min(BulkPermit::buffer_bytes(permit.as_ref()))];
-        let count = self.session.borrow_mut().connection.writer().write(bytes)?;
+        let (count, _permit) = self.encrypt(bytes)?;
         let mut output = self.session.borrow_mut().take_output(count)?;
         while !output.is_empty() {
             let sent = self.plain.send_plain(&output).await?;
             output.advance(sent);
         }
         Ok(count)
+    }
+
+    /// Encrypts a prefix of `bytes`, and returns its length. The permit must be held until the
+    /// ciphertext is sent.
+    fn encrypt(&self, bytes: &[u8]) -> io::Result<(usize, Option<BulkPermit>)> {
+        let permit = BulkPermit::acquire(bytes.len(), WRITE_PERMITS_MAX);
+        let end = bytes.len().min(BulkPermit::buffer_bytes(permit.as_ref()));
+        let count = self.session.borrow_mut().connection.writer().write(&bytes[..end])?;
+        Ok((count, permit))
     }
 
     pub(super) async fn readable(&self) -> io::Result<()> {

@@ -15,6 +15,8 @@ use super::output::{self, text};
 
 /// The most queues that the broker ranks.
 pub(super) const QUEUES_MAX: u16 = 1_000;
+/// Aligns continuation lines with the text after an item's severity.
+pub(super) const INDENT: &str = "          ";
 const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3);
 const FIRST_SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 

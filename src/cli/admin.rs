@@ -6,7 +6,6 @@ use std::collections::HashMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use jiff::{SignedDuration, Timestamp};
-use serde_json::value::to_raw_value;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -110,25 +109,11 @@ pub(super) fn members(client: &Client, queue: &str) -> CliResult {
 }
 
 pub(super) fn queue(client: &Client, command: QueueCommand) -> CliResult {
-    let ephemeral = client.options.ephemeral;
     match command {
         QueueCommand::List(args) => queues::list(client, &args),
-        QueueCommand::Show { queue } if ephemeral => {
-            let name = escape(&queue);
-            let mut depth: Value = client.get(&format!("ephemeral/queues/{name}/depth"))?;
-            let listing: Value = client.get(&format!("ephemeral/queues?limit=1&prefix={name}"))?;
-            if listing["queues"][0]["queue"] == queue {
-                depth["options"] = listing["queues"][0]["options"].clone();
-            }
-            queues::show(client, &queue, &to_raw_value(&depth)?)
-        }
-        QueueCommand::Show { queue } => {
-            queues::show(client, &queue, &client.get(&client.queue_path(&queue))?)
-        }
+        QueueCommand::Show { queue } => queues::show(client, &queue),
         QueueCommand::Configure { queue, settings } => {
-            let path = if ephemeral { "ephemeral/configure" } else { "configure" };
-            let body = json!({"queue": queue, "options": Value::from_iter(settings)});
-            queues::print_configured(client, &queue, &client.post(path, body)?)
+            queues::configure(client, &queue, Value::from_iter(settings))
         }
         QueueCommand::Purge { queue } => queues::purge(client, &queue),
         QueueCommand::Delete { queue } => {

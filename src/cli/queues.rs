@@ -1,4 +1,4 @@
-//! The commands that list, show and purge queues, and show a consumer group.
+//! The commands that list, show, configure and purge queues, and show a consumer group.
 
 use std::collections::HashMap;
 
@@ -110,10 +110,24 @@ fn list_all(client: &Client, prefix: Option<&str>) -> CliResult {
     })
 }
 
-/// Prints the response that describes the queue `name`, with its traffic.
-pub(super) fn show(client: &Client, name: &str, response: &Json) -> CliResult {
+/// Returns the counts and the options of a queue.
+fn describe(client: &Client, name: &str) -> CliResult<Json> {
+    if !client.options.ephemeral {
+        return client.get(&client.queue_path(name));
+    }
+    let escaped = escape(name);
+    let mut depth: Value = client.get(&format!("ephemeral/queues/{escaped}/depth"))?;
+    let listing: Value = client.get(&format!("ephemeral/queues?limit=1&prefix={escaped}"))?;
+    if listing["queues"][0]["queue"] == name {
+        depth["options"] = listing["queues"][0]["options"].clone();
+    }
+    Ok(to_raw_value(&depth)?)
+}
+
+pub(super) fn show(client: &Client, name: &str) -> CliResult {
+    let response = describe(client, name)?;
     if client.options.json {
-        return output::json_line(response);
+        return output::json_line(&response);
     }
     let queue: Value = serde_json::from_str(response.get())?;
     let at = |pointer: &str| text(queue.pointer(pointer).unwrap_or(&Value::Null));
@@ -157,14 +171,16 @@ pub(super) fn show(client: &Client, name: &str, response: &Json) -> CliResult {
     print_options(&queue["options"])
 }
 
-pub(super) fn print_configured(client: &Client, name: &str, response: &Json) -> CliResult {
+pub(super) fn configure(client: &Client, name: &str, options: Value) -> CliResult {
+    let path = if client.options.ephemeral { "ephemeral/configure" } else { "configure" };
+    let response: Json = client.post(path, json!({"queue": name, "options": options}))?;
     let sentence = format!("Configured the {} queue {name}.", activity::class(client));
-    output::result(&client.options, response, &sentence)?;
+    output::result(&client.options, &response, &sentence)?;
     if client.options.json {
         return Ok(());
     }
     let pointer = if client.options.ephemeral { "/effective" } else { "/options" };
-    print_options(&json::decode::<Value>(response, pointer).unwrap_or_default())
+    print_options(&json::decode::<Value>(&response, pointer).unwrap_or_default())
 }
 
 /// Prints the options that are in effect, under the names that `queue configure` takes.

@@ -3,10 +3,11 @@
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
+use super::activity::{self, INDENT};
 use super::admin::elements;
 use super::client::Client;
 use super::output::{self, confirm, text};
-use super::{CliError, CliResult, activity};
+use super::{CliError, CliResult};
 
 /// The names are those in the `paused` field of `/health`.
 #[derive(Clone, Copy, ValueEnum)]
@@ -120,9 +121,9 @@ fn print_attention(attention: &Value) -> CliResult {
     output::line(format!("\n{}", activity::attention_heading(attention)))?;
     for item in elements(&attention["items"]) {
         output::line(activity::problem(item))?;
-        output::line(format!("          {}", text(&item["remedy"])))?;
+        output::line(format!("{INDENT}{}", text(&item["remedy"])))?;
         if let Some(command) = next_command(item) {
-            output::line(format!("          $ queen {command}"))?;
+            output::line(format!("{INDENT}$ queen {command}"))?;
         }
     }
     Ok(())

@@ -12,7 +12,7 @@ use console::{Term, measure_text_width, truncate_str};
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::activity::{self, QUEUES_MAX, Selection, Sort};
+use super::activity::{self, INDENT, QUEUES_MAX, Selection, Sort};
 use super::admin::elements;
 use super::client::Client;
 use super::{CliError, CliResult, args, output};
@@ -22,8 +22,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The number of queues if the output is not a terminal.
 const DEFAULT_LIMIT: u16 = 20;
-/// Aligns continuation lines with the text after an item's severity.
-const INDENT: &str = "          ";
 
 const CURSOR_HOME: &str = "\x1b[H";
 const ERASE_LINE: &str = "\x1b[K";

@@ -2,6 +2,7 @@
 //! are preserved. `run` in the crate root calls them, and `pop` and `bench` share their `Client`
 //! methods.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io::{self, BufRead, BufReader, Read};
 use std::iter::zip;
@@ -39,13 +40,14 @@ pub(super) fn field<'a>(message: &'a Message, name: &str) -> &'a RawValue {
 }
 
 impl Client {
+    /// Returns the number of messages that the broker has only spooled.
     pub(super) fn push(
         &self,
         queue: &str,
         partition: &str,
         payloads: &[Box<RawValue>],
         publish: bool,
-    ) -> CliResult {
+    ) -> CliResult<usize> {
         let target = format!(r#""queue":{},"partition":{},"#, json!(queue), json!(partition));
         let items = |prefix: &str| {
             Vec::from_iter(
@@ -59,7 +61,7 @@ impl Client {
         } else {
             self.post("push", format!(r#"{{"items":[{}]}}"#, items(&target)))
         };
-        response.map(drop)
+        Ok(elements(&response?).iter().filter(|result| result["status"] == "buffered").count())
     }
 
     pub(super) fn pop(
@@ -136,10 +138,13 @@ pub(super) fn push(client: &Client, args: &PushArgs, signals: &Signals) -> CliRe
         return Err(CliError::Usage("--publish needs an ephemeral queue; add -e".to_owned()));
     }
     let progress = output::progress("{spinner} {human_pos} messages, {per_sec}", 0);
+    let spooled = Cell::new(0);
     let send = |batch: &[Box<RawValue>]| -> CliResult {
         signals.check()?;
-        let pushed = client.push(&args.queue, &args.partition, batch, args.publish);
-        pushed.map(|()| progress.inc(batch.len() as u64))
+        let count = client.push(&args.queue, &args.partition, batch, args.publish)?;
+        spooled.set(spooled.get() + count as u64);
+        progress.inc(batch.len() as u64);
+        Ok(())
     };
     let result = match args.payload.as_slice() {
         [] => read_batches(Input(signals), send),
@@ -148,6 +153,12 @@ pub(super) fn push(client: &Client, args: &PushArgs, signals: &Signals) -> CliRe
     // After an error, the count shows where to resume.
     let pushed = progress.position();
     drop(progress);
+    if spooled.get() > 0 {
+        let messages = output::count(spooled.get(), "message");
+        output::warn(format!(
+            "warning: the broker spooled {messages}, which consumers cannot see yet; see `queen status`"
+        ));
+    }
     let sentence = format!("Pushed {} to {}.", output::count(pushed, "message"), args.queue);
     result.and(output::result(&client.options, &json!({"pushed": pushed}), &sentence))
 }

@@ -108,7 +108,8 @@ fn status_fails_while_any_switch_is_paused() {
     }
     shell.run(&[
         ("pause kv", 2, "--yes"),
-        ("pause pops kv -y", 0, ""),
+        ("pause pushes pops kv -y", 0, ""),
+        ("push orders 1", 0, "spooled 1 message"),
         ("resume", 0, "Resumed the key-value store"),
         ("resume", 0, "Nothing is paused."),
         ("status", 0, "healthy"),

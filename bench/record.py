@@ -40,7 +40,7 @@ def prepare_systems(options, languages):
         "redis": Redis(options.redis_server, clients),
     }
     if options.baseline:
-        broker = options.baseline_broker or build(options.baseline, "queen", "--locked")
+        broker = options.baseline_broker or build(options.baseline, "queen-broker", "--locked")
         clients = prepare_clients(options.baseline, languages, options.baseline_rust_bench)
         systems["baseline"] = Queen(broker, clients)
     return systems
@@ -196,7 +196,7 @@ def main():
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    options.broker = options.broker or build(ROOT, "queen", "--locked")
+    options.broker = options.broker or build(ROOT, "queen-broker", "--locked")
     options.redis_server = options.redis_server or find_redis()
     if "servers" in options.parts:
         options.loadtest = options.loadtest or build(ROOT, "queen-loadtest", "--locked")

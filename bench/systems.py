@@ -29,7 +29,7 @@ def build(workspace, package, *flags):
     target = workspace / "target"
     arguments = ["--release", "-p", package, "--target-dir", target, *flags]
     check_call(["cargo", "build", *arguments], cwd=workspace)
-    return target / "release" / package
+    return target / "release" / package.removesuffix("-broker")
 
 
 def install(directory, requirements, *commands, cwd=None):

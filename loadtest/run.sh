@@ -133,7 +133,7 @@ install_tools() {
 build_broker() {
   if [ -n "$broker" ]; then return; fi
   command -v cargo >/dev/null || fail "cargo is missing: install a Rust toolchain, with rustup"
-  cargo build --release --locked --package queen --bin queen
+  cargo build --release --locked --package queen-broker --bin queen
   broker=$target/release/queen
 }
 

@@ -24,7 +24,7 @@ check_shared_features() {
 step "clippy" cargo clippy --workspace --all-targets --test scripts --locked -- -D warnings
 step "same dependency features as tests/all.sh" check_shared_features
 required_step "building the load generator" "${cargo_test[@]}" --no-run
-step "tests of the load generator" cargo test --package queen --package queen-loadtest --no-fail-fast --locked \
+step "tests of the load generator" cargo test --package queen-broker --package queen-loadtest --no-fail-fast --locked \
   --lib --bin queen-loadtest --test generator
 
 step "repeated kills" env QUEEN_TEST_KILLS=50 "${cargo_test[@]}" --test broker durable::kills
@@ -77,7 +77,7 @@ step "forged tokens" python3 bench/forged_tokens.py target/debug/queen 0.3
 step "isolation" python3 bench/isolation.py target/debug/queen 3000 1
 step "scaling" python3 bench/scaling.py target/debug/queen target/debug/queen-loadtest 0.3
 
-glommio=(--features queen/glommio)
+glommio=(--features queen-broker/glommio)
 step "clippy with glommio" cargo clippy --workspace --locked "${glommio[@]}" --lib --test broker -- -D warnings
 if [ "$(ulimit -l)" = unlimited ] || [ "$(ulimit -l)" -ge 512 ]; then
   step "tests on glommio" env QUEEN_TEST_IO=glommio "${cargo_test[@]}" "${glommio[@]}" --test broker -- \

@@ -16,7 +16,7 @@ root=$dir/root
 broker=
 trap '[ -z "$broker" ] || kill "$broker"; rm -rf "$dir"' EXIT
 trap 'say "failed at line $LINENO: $BASH_COMMAND"' ERR
-"$cargo_deb" --package queen --no-build --profile dev --fast --compress-type xz --compress-system \
+"$cargo_deb" --package queen-broker --no-build --profile dev --fast --compress-type xz --compress-system \
   --output "$dir/queen.deb"
 dpkg-deb --raw-extract "$dir/queen.deb" "$root"
 

@@ -16,7 +16,7 @@ pub fn broker(explicit_path: Option<&Path>, feature: Option<&str>) -> Result<Pat
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     // Selecting both packages resolves the same dependency features as a workspace build.
     let built = Command::new(cargo)
-        .args(["build", "--release", "--package", "queen"])
+        .args(["build", "--release", "--package", "queen-broker"])
         .args(["--package", "queen-loadtest", "--bin", "queen"])
         .args(feature.map(|feature| format!("--features={feature}")))
         .arg("--manifest-path")

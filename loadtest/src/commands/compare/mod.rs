@@ -51,7 +51,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
     let cpus = options.common.cpus()?;
-    let feature = options.runtimes.then_some("queen/glommio");
+    let feature = options.runtimes.then_some("queen-broker/glommio");
     let program = build::broker(options.common.broker.as_deref(), feature)?;
     report::print(&format!(
         "Servers on CPU {}, generator on CPU {}; medians of {} rounds.\n\n",

@@ -27,3 +27,4 @@ mod traces;
 mod ttl;
 pub(crate) mod upgrade;
 mod warnings;
+mod worker_examples;

@@ -75,6 +75,8 @@ fn run(example: &Example<'_>, broker: &Broker, variables: &mut String) -> String
         "python" => interpret(&python(), &["-c", &code]),
         "js" => {
             let url = broker.url().replacen("http", "ws", 1);
+            let library = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/javascript/index.js");
+            let code = code.replace("from \"queen-rpc\"", &format!("from {library:?}"));
             let script = JS_PRELUDE.to_owned() + &code.replace(DOCUMENTED_SESSION_URL, &url);
             let package = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/javascript/package.json");
             interpret(&node(), &["--input-type=module", "--eval", &script, package])

@@ -1,4 +1,4 @@
-//! `queen-loadtest`: the load generator and benchmark suites (docs/benchmarks.md).
+//! `queen-loadtest`: the load generator and benchmark suites (docs/contributing.md).
 
 mod commands;
 
@@ -29,6 +29,8 @@ enum Command {
     Overload(overload::Options),
     /// Compare durable queues with plain PostgreSQL.
     Durable(durable::Options),
+    /// Compare durable pushes with JetStream.
+    Jetstream(durable::jetstream::Options),
     /// Serve a constant 201 response on the broker's HTTP stack.
     NullResponder(null_responder::Options),
 }
@@ -42,6 +44,7 @@ fn main() -> ExitCode {
         Command::Memory(options) => memory::run(&options),
         Command::Overload(options) => overload::run(&options),
         Command::Durable(options) => durable::run(&options),
+        Command::Jetstream(options) => durable::jetstream::run(&options),
         Command::NullResponder(options) => null_responder::run(&options),
     };
     let failures = result.unwrap_or_else(|error| vec![error.to_string()]);

@@ -7,6 +7,7 @@ mod delay_proxy;
 pub(super) mod environment;
 mod interference;
 mod isolated;
+pub(crate) mod jetstream;
 mod kv;
 mod scenario;
 mod table;

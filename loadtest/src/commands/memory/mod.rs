@@ -4,6 +4,7 @@
 mod broker;
 mod scenarios;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::args::CommonArgs;
@@ -38,6 +39,9 @@ pub(crate) struct Options {
     /// Size of the connection burst.
     #[arg(long, default_value_t = 10_000)]
     burst_connections: usize,
+    /// Also write the bytes per idle inbox to this file as JSON.
+    #[arg(long)]
+    save: Option<PathBuf>,
     /// Do not fail on missed goals (for smoke runs).
     #[arg(long)]
     no_verdict: bool,
@@ -55,7 +59,11 @@ pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
     };
     let mut rows = Vec::new();
     eprintln!("idle inboxes");
-    rows.push(scenarios::idle_inboxes(&launcher, options.idle_inboxes)?);
+    let idle = scenarios::idle_inboxes(&launcher, options.idle_inboxes)?;
+    if let Some(path) = &options.save {
+        std::fs::write(path, serde_json::json!({"idle_inbox_bytes": idle.measured}).to_string())?;
+    }
+    rows.push(idle);
     eprintln!("parked pops");
     rows.push(scenarios::parked(&launcher, options.parked)?);
     eprintln!("inbox scaling");

@@ -1,4 +1,4 @@
-//! Batch publish and pull-consumer workloads on an in-memory JetStream stream.
+//! Batch publish and pull-consumer workloads on a JetStream stream.
 
 use std::net::SocketAddr;
 
@@ -19,7 +19,13 @@ const STREAM_NOT_FOUND: &str = "\"err_code\":10059";
 
 /// One operation pipelines `batch` publishes and waits for all their acknowledgements.
 pub(crate) fn push(load: &Load, batch: usize) -> Result<Report, LoadError> {
-    create_stream(load.address)?;
+    create_stream(load.address, "memory")?;
+    fill(load, batch)
+}
+
+/// Like [`push`], but the stream is stored in files instead of memory.
+pub(crate) fn push_to_file(load: &Load, batch: usize) -> Result<Report, LoadError> {
+    create_stream(load.address, "file")?;
     fill(load, batch)
 }
 
@@ -27,7 +33,7 @@ pub(crate) fn push(load: &Load, batch: usize) -> Result<Report, LoadError> {
 /// batch.
 pub(crate) fn pop(load: &Load, batch: u32) -> Result<Report, LoadError> {
     let prefill = load.for_prefill(batch)?;
-    create_stream(load.address)?;
+    create_stream(load.address, "memory")?;
     fill(&prefill, FILL_BATCH as usize)?.ensure_success()?;
     let options = r#""ack_policy":"explicit","max_ack_pending":-1,"mem_storage":true"#;
     let config = format!(
@@ -76,13 +82,13 @@ fn inbox(connection: usize) -> String {
 }
 
 /// Creates an empty stream, replacing any existing one.
-fn create_stream(address: SocketAddr) -> Result<(), LoadError> {
+fn create_stream(address: SocketAddr, storage: &str) -> Result<(), LoadError> {
     let deleted = request(address, &format!("$JS.API.STREAM.DELETE.{STREAM}"), "");
     match deleted {
         Err(LoadError::Rejected(rejected)) if rejected.text.contains(STREAM_NOT_FOUND) => {}
         outcome => outcome?,
     }
-    let options = r#""storage":"memory","retention":"limits","num_replicas":1"#;
+    let options = format!(r#""storage":"{storage}","retention":"limits","num_replicas":1"#);
     let config = format!(r#"{{"name":"{STREAM}","subjects":["{SUBJECT}"],{options}}}"#);
     request(address, &format!("$JS.API.STREAM.CREATE.{STREAM}"), &config)
 }

@@ -7,5 +7,5 @@ mod request_reply;
 pub(crate) mod wire;
 
 pub(crate) use delivery::delivery;
-pub(crate) use jetstream::{pop, push};
+pub(crate) use jetstream::{pop, push, push_to_file};
 pub(crate) use request_reply::request_reply;

@@ -33,6 +33,7 @@ impl Worker {
         ]);
         client.post("/api/v1/push", &json!({"items": items})).expect(201);
 
+        fs::create_dir_all(broker.data_dir()).unwrap();
         let log = broker.data_dir().join(format!("{name}.log"));
         let process = Command::new(interpreter)
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples").join(name))

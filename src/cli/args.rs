@@ -8,6 +8,7 @@ use queen_config::{Unit, parse_duration};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::bench::BenchArgs;
 use super::queues::ListArgs;
 use super::status::Switch;
 use super::token::TokenArgs;
@@ -102,7 +103,7 @@ pub(super) enum Command {
     Grant(GrantCommand),
     /// Sign a token with JWT_SECRET
     Token(TokenArgs),
-    /// Measure pushes and pops on a temporary queue
+    /// Measure push/pop, request/reply or fan-out on temporary queues
     Bench(BenchArgs),
     /// Dump the database of DATABASE_URL or QUEEN_DATA_DIR to a new file
     Backup {
@@ -389,22 +390,6 @@ pub(super) struct ReplyArgs {
     pub count: Option<usize>,
 }
 
-#[derive(Args)]
-pub(super) struct BenchArgs {
-    /// Total number of messages
-    #[arg(long, short = 'n', default_value = "100000")]
-    pub messages: u64,
-    /// Number of connections, each with its own queue
-    #[arg(long, default_value = "4", value_parser = clap::value_parser!(u64).range(1..=1024))]
-    pub connections: u64,
-    /// Messages per request
-    #[arg(long, default_value = "100", value_parser = clap::value_parser!(u64).range(1..=10_000))]
-    pub batch: u64,
-    /// Size of a payload, such as 1KiB; at least 2
-    #[arg(long, default_value = "256", value_parser = payload_bytes)]
-    pub payload_bytes: u16,
-}
-
 pub(super) fn json(text: &str) -> Result<Box<RawValue>, String> {
     serde_json::from_str(text)
         .map_err(|error| format!("not JSON ({error}); quote text as '\"text\"'"))
@@ -414,7 +399,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
     parse_duration(text).ok_or("expected a duration such as 500ms, 30s, 2h or 7d")
 }
 
-fn payload_bytes(text: &str) -> Result<u16, &'static str> {
+pub(super) fn payload_bytes(text: &str) -> Result<u16, &'static str> {
     let bytes = Unit::Bytes.parse(text).and_then(|bytes| bytes.try_into().ok());
     bytes.ok_or("expected a size below 64KiB")
 }

@@ -129,7 +129,7 @@ fn run(Cli { options, command }: Cli) -> CliResult {
         Command::Members { queue } => admin::members(client, &queue),
         Command::Request(args) => request_reply::request(client, &args),
         Command::Reply(args) => request_reply::reply(client, &args),
-        Command::Bench(args) => bench::run(client, &args),
+        Command::Bench(args) => Signals::defer(|signals| bench::run(client, &args, signals)),
         Command::Token(args) => token::issue(&args, client.options.tenant.as_deref()),
         Command::Backup { file } => backup::backup(&config()?, &file),
         Command::Restore { file } => backup::restore(&config()?, &file),

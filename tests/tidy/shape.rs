@@ -15,6 +15,8 @@ const SLEEPING_FILES: &[&str] = &[
     "src/cli/messages.rs",
     // Polls for the broker's first activity snapshot.
     "src/cli/activity.rs",
+    // Sends at a fixed rate.
+    "src/cli/bench/worker.rs",
     // Refreshes the screen periodically.
     "src/cli/top.rs",
     // Polls a child process, a signal flag and the progress of a backup.

@@ -1,0 +1,231 @@
+//! The `request` and `fan-out` workloads, which use the Rust library.
+//!
+//! Each sending connection has its own queues. Their responder, or each of their subscribers, has
+//! a further connection on the same thread.
+
+use std::collections::{HashMap, VecDeque};
+use std::mem;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use queen_rpc::{Client, Error, Event, Subscription};
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinError, JoinSet, spawn_blocking};
+use tokio::time::timeout;
+
+use super::worker::{Worker, sleep_towards};
+use super::{BenchArgs, TIMEOUT, Workload};
+use crate::args::Options;
+use crate::{CliError, CliResult};
+
+/// The latency of an operation, or why it failed.
+type Outcome = Result<Duration, String>;
+
+pub(super) async fn run(
+    options: &Options,
+    worker: &mut Worker<'_>,
+    queues: &[String],
+) -> CliResult {
+    let mut consumers = Consumers { tasks: JoinSet::new(), stop: watch::Sender::new(()) };
+    let mut senders = Vec::new();
+    for queues in queues.chunks(worker.run.args.queues) {
+        worker.run.signals.check()?;
+        let sender = Sender::connect(options, worker.run.args, queues, &mut consumers);
+        let sender = timeout(TIMEOUT, sender).await.map_err(|_| {
+            let message = "cannot open a session; check the connection limits and any proxy";
+            CliError::Unavailable(message.to_owned())
+        })?;
+        senders.push(Arc::new(sender.map_err(setup_error)?));
+    }
+    // The sessions must answer the broker's pings while other workers connect.
+    let ready = Arc::clone(&worker.run.ready);
+    let _ = spawn_blocking(move || ready.wait()).await;
+    worker.start();
+    send_all(worker, &senders).await;
+    worker.stop();
+    // A subscription that outlived its queue would create it again.
+    consumers.stop.send_replace(());
+    let _ = timeout(TIMEOUT, consumers.tasks.join_all()).await;
+    Ok(())
+}
+
+fn setup_error(error: Error) -> CliError {
+    match error {
+        Error::Rejected { status: 401 | 403, .. } => CliError::Denied(error.to_string()),
+        Error::Unavailable(_) => CliError::Unavailable(error.to_string()),
+        _ => CliError::Failed(error.to_string()),
+    }
+}
+
+async fn send_all(worker: &mut Worker<'_>, senders: &[Arc<Sender>]) {
+    let args = worker.run.args;
+    let mut operations = JoinSet::new();
+    // One entry for each operation that a sender may still start.
+    let mut free =
+        VecDeque::from_iter((0..senders.len()).cycle().take(senders.len() * args.in_flight));
+    while let Some(due) = worker.next_due() {
+        while worker.is_early(due) {
+            // Tokio's timers round up to a millisecond, which would count as latency.
+            let _ = spawn_blocking(move || sleep_towards(due)).await;
+        }
+        let index = free.pop_front().expect("the previous iteration waited for a free entry");
+        let sender = Arc::clone(&senders[index]);
+        let payload = args.payload(worker.measurements.operations);
+        let due = args.rate.map(|_| due);
+        operations.spawn(async move {
+            let started = due.unwrap_or_else(Instant::now);
+            (index, sender.send(payload).await.map(|()| started.elapsed()))
+        });
+        while let Some(joined) = operations.try_join_next() {
+            free.push_back(record(worker, joined));
+        }
+        if free.is_empty()
+            && let Some(joined) = operations.join_next().await
+        {
+            free.push_back(record(worker, joined));
+        }
+    }
+    while let Some(joined) = operations.join_next().await {
+        record(worker, joined);
+    }
+}
+
+/// Records a finished operation, and returns the index of its sender.
+fn record(worker: &mut Worker<'_>, joined: Result<(usize, Outcome), JoinError>) -> usize {
+    let (index, outcome) = joined.expect("a panic aborts");
+    match outcome {
+        Ok(latency) => {
+            worker.measurements.latencies_us[0] += latency.as_micros() as u64;
+            worker.measurements.messages += 1;
+        }
+        Err(reason) => worker.measurements.record_error(reason, 1),
+    }
+    index
+}
+
+/// The tasks of responders and subscribers, which close when `stop` changes.
+struct Consumers {
+    tasks: JoinSet<()>,
+    stop: watch::Sender<()>,
+}
+
+/// The published payloads in progress. Each subscriber that receives one sends its own index.
+#[derive(Clone, Default)]
+struct Deliveries(Arc<Mutex<HashMap<String, mpsc::UnboundedSender<usize>>>>);
+
+impl Deliveries {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, mpsc::UnboundedSender<usize>>> {
+        self.0.lock().expect("a panic aborts")
+    }
+
+    async fn report(self, mut feed: Subscription, index: usize, mut stop: watch::Receiver<()>) {
+        let receive = async {
+            while let Some(event) = feed.next::<String>().await {
+                // After a gap or a damaged payload, the publisher times out.
+                if let Ok(Event::Message(payload)) = event
+                    && let Some(publisher) = self.lock().get(&payload)
+                {
+                    let _ = publisher.send(index);
+                }
+            }
+        };
+        tokio::select! {
+            () = receive => {}
+            _ = stop.changed() => {}
+        }
+        feed.close().await;
+    }
+}
+
+/// One sending connection.
+struct Sender {
+    client: Client,
+    queues: Vec<String>,
+    sent: AtomicUsize,
+    /// 0 for the `request` workload.
+    subscribers: usize,
+    deliveries: Deliveries,
+}
+
+impl Sender {
+    async fn connect(
+        options: &Options,
+        args: &BenchArgs,
+        queues: &[String],
+        consumers: &mut Consumers,
+    ) -> Result<Sender, Error> {
+        let library_options = queen_rpc::Options {
+            token: options.token.clone(),
+            tenant: options.tenant.clone(),
+            publish_timeout: TIMEOUT,
+            ..queen_rpc::Options::default()
+        };
+        let new_client = || Client::new(&[&options.url], library_options.clone());
+        let deliveries = Deliveries::default();
+        let subscribers = if args.workload == Workload::FanOut { args.subscribers } else { 0 };
+        for index in 0..subscribers {
+            let subscriber = new_client()?;
+            for queue in queues {
+                let feed = subscriber.subscribe(queue).await?;
+                let stop = consumers.stop.subscribe();
+                consumers.tasks.spawn(deliveries.clone().report(feed, index, stop));
+            }
+        }
+        if subscribers == 0 {
+            let responder = new_client()?;
+            for queue in queues {
+                let echo = |payload: String| async move { Ok::<_, Error>(payload) };
+                let service = responder.serve(queue, echo, args.in_flight).await?;
+                let mut stop = consumers.stop.subscribe();
+                consumers.tasks.spawn(async move {
+                    let _ = stop.changed().await;
+                    service.close().await;
+                });
+            }
+        }
+        let client = new_client()?;
+        // Opens the session before the measurement starts.
+        client.members(&queues[0]).await?;
+        let sent = AtomicUsize::new(0);
+        Ok(Sender { client, queues: queues.to_vec(), sent, subscribers, deliveries })
+    }
+
+    async fn send(&self, payload: String) -> Result<(), String> {
+        let queue = &self.queues[self.sent.fetch_add(1, Relaxed) % self.queues.len()];
+        if self.subscribers == 0 {
+            return self.request(queue, &payload).await;
+        }
+        let (publisher, received) = mpsc::unbounded_channel();
+        self.deliveries.lock().insert(payload.clone(), publisher);
+        let result = self.publish(queue, &payload, received).await;
+        self.deliveries.lock().remove(&payload);
+        result
+    }
+
+    async fn request(&self, queue: &str, payload: &str) -> Result<(), String> {
+        let reply = self.client.request::<String>(queue, payload, TIMEOUT).await;
+        if reply.map_err(|error| error.to_string())? != payload {
+            return Err("a reply differs from its request".to_owned());
+        }
+        Ok(())
+    }
+
+    async fn publish(
+        &self,
+        queue: &str,
+        payload: &str,
+        mut received: mpsc::UnboundedReceiver<usize>,
+    ) -> Result<(), String> {
+        self.client.publish(queue, payload, TIMEOUT).await.map_err(|error| error.to_string())?;
+        let mut has_received = vec![false; self.subscribers];
+        for _ in 0..self.subscribers {
+            let index = timeout(TIMEOUT, received.recv()).await.ok().flatten();
+            let index = index.ok_or("a subscriber did not receive a message")?;
+            if mem::replace(&mut has_received[index], true) {
+                return Err("a subscriber received a message twice".to_owned());
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,57 @@
+//! `queen bench`.
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::cli::Shell;
+use crate::support::data_dir::signal;
+use crate::support::{Broker, BrokerBuilder, eventually};
+
+const WORKLOADS: [&str; 3] = ["push-pop -e --batch 2", "request", "fan-out --subscribers 2"];
+
+fn queues(broker: &Broker) -> Value {
+    broker.plain_client().get("/api/v1/ephemeral/queues").json()["queues"].clone()
+}
+
+#[test]
+fn each_workload_reports_latencies_and_deletes_its_queues() {
+    let broker = BrokerBuilder::any().start();
+    let shell = Shell::at(&broker);
+    for workload in WORKLOADS {
+        let command = format!("bench {workload} -d 50ms -t 2 -c 3 --queues 2 --json");
+        let output = shell.run(&[(&command, 0, r#""errors":0"#)]);
+        let row: Value = serde_json::from_str(output.lines().next().unwrap()).unwrap();
+        assert!(row["messages"].as_u64() > Some(0) && row["p50Us"].as_u64() > Some(0), "{row}");
+        assert_eq!(queues(&broker), json!([]), "{workload}");
+    }
+}
+
+#[test]
+fn a_fixed_rate_limits_the_load_and_fails_if_it_is_not_reached() {
+    let broker = BrokerBuilder::any().start();
+    Shell::at(&broker).run(&[
+        ("bench request -d 500ms -t 2 -c 2 --rate 4", 0, "2 messages in"),
+        ("bench request -d 20ms -c 1 --rate 1000000000", 1, "the rate was not reached"),
+        ("bench -e -d 1h --rate 1", 2, "raise --rate"),
+    ]);
+}
+
+#[test]
+fn rejected_messages_fail_the_run() {
+    let broker = BrokerBuilder::any().set("QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", "1024").start();
+    let shell = Shell::at(&broker);
+    for workload in WORKLOADS {
+        let command = format!("bench {workload} -d 1ms -c 1 --queues 1 --payload-bytes 2KiB");
+        shell.run(&[(&command, 1, "the run had")]);
+    }
+}
+
+#[test]
+fn a_signal_ends_the_run_and_deletes_its_queues() {
+    let broker = BrokerBuilder::any().start();
+    let bench = Shell::at(&broker).spawn("bench fan-out -d 1h -c 1 --queues 1 --rate 1");
+    eventually("the queue exists", || queues(&broker) != json!([]));
+    signal(bench.id(), Signal::TERM);
+    assert!(!bench.wait_with_output().unwrap().status.success());
+    assert_eq!(queues(&broker), json!([]));
+}

@@ -1,66 +1,157 @@
 #!/usr/bin/env bash
-# Packages target/debug/queen with cargo-deb and checks the result, without installing it.
+# Installs each release artifact in a clean directory, and runs the examples of its README.
+# The Debian package is only unpacked, so that the test does not change the system.
+#
+#   bash tests/package.sh [DIRECTORY]
+#
+# DIRECTORY is the output of tuning/release.sh. By default, the test packages target/debug/queen.
 set -euo pipefail
+set -o errtrace
+dist=${1:+$(realpath -e "$1")}
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tuning/prerequisites.sh
+repository=$PWD
 
 require_rust
-require_programs dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd ps:procps curl
-cargo_deb=target/tools/bin/cargo-deb
-# Pinned, because later versions may refuse the dev profile. Unoptimized, because xz does the work.
-[ -x "$cargo_deb" ] || CARGO_PROFILE_DEV_DEBUG=false cargo install cargo-deb \
-  --version 3.8.0 --locked --debug --no-default-features --features gzip --root target/tools
+require_postgresql
+require_programs systemd-analyze:systemd ps:procps readelf:binutils curl python3 node:nodejs npm
+python3 -c 'import venv, ensurepip' 2>/dev/null || apt_install python3-venv
+no_proxy=${no_proxy:-${NO_PROXY:-}}
+export no_proxy=127.0.0.1${no_proxy:+,$no_proxy}
 
-dir=$(mktemp -d)
-root=$dir/root
+dir=$(mktemp -d -p "$(fast_temp_dir)")
+# Under root, embedded PostgreSQL runs as another user.
+chmod 755 "$dir"
+# A tmpfs may not allow executables.
+installed=$(mktemp -d)
 broker=
-trap '[ -z "$broker" ] || kill "$broker"; rm -rf "$dir"' EXIT
+trap 'stop_broker; rm -rf "$dir" "$installed"' EXIT
 trap 'say "failed at line $LINENO: $BASH_COMMAND"' ERR
-"$cargo_deb" --package queen-broker --no-build --profile dev --fast --compress-type xz --compress-system \
-  --output "$dir/queen.deb"
-dpkg-deb --raw-extract "$dir/queen.deb" "$root"
 
-dpkg-deb --contents "$dir/queen.deb" | awk '/^-/ && !/\/docs\// { print $6, $1 }' | LC_ALL=C sort >"$dir/files"
-diff - "$dir/files" <<'END'
-./etc/queen/queen.env -rw-------
-./usr/bin/queen -rwxr-xr-x
-./usr/lib/systemd/system/queen.service -rw-r--r--
-./usr/share/doc/queen/CHANGELOG.md -rw-r--r--
-./usr/share/doc/queen/README.md -rw-r--r--
-./usr/share/doc/queen/copyright -rw-r--r--
+# start_broker EXECUTABLE: starts it on new data, and sets `url`.
+start_broker() {
+  rm -rf "$dir/data"
+  : >"$dir/log"
+  env -i PATH="$PATH" PORT=0 QUEEN_PIN=off QUEEN_PG_BIN="$(postgresql_bin_dir)" QUEEN_DATA_DIR="$dir/data" \
+    "$1" 2>"$dir/log" &
+  broker=$!
+  for _ in {1..1200}; do
+    url=$(sed -n 's|.*dashboard=\(http://[0-9.:]*\).*|\1|p' "$dir/log")
+    if [ -n "$url" ] && curl -fs -o /dev/null "$url/readyz"; then return; fi
+    kill -0 "$broker" || break
+    sleep 0.1
+  done
+  cat "$dir/log"
+  return 1
+}
+
+stop_broker() {
+  if [ -n "$broker" ] && kill "$broker"; then
+    wait "$broker" || say "the broker exited with status $?"
+  fi
+  broker=
+}
+
+enter_clean_directory() {
+  mkdir "$installed/$1"
+  cd "$installed/$1"
+}
+
+run_examples() {
+  python3 "$repository/tests/clients/readme.py" "$1" "$url"
+}
+
+if [ -z "$dist" ]; then
+  dist=$dir/dist
+  bash tuning/release.sh --broker target/debug/queen --out "$dist"
+fi
+cd "$dist"
+sha256sum --check --strict SHA256SUMS
+[ "$(wc -l <SHA256SUMS)" -eq 5 ]
+# The directory may also contain earlier releases.
+artifact() {
+  echo "$dist/$(grep -o "[^ ]*\.$1\$" "$dist/SHA256SUMS")"
+}
+
+say "tarball"
+enter_clean_directory tarball
+tar -xzf "$(artifact tar.gz)" --strip-components=1
+cmp LICENSE "$repository/LICENSE"
+version=$(./queen --version | cut -d' ' -f2)
+grep -q "^## $version" CHANGELOG.md
+readelf --section-headers --wide queen | awk '/\.symtab|\.debug_info/ { found = 1 } END { exit found }'
+glibc=$(readelf --version-info queen | grep -oP 'Name: GLIBC_\K[0-9.]+' | sort -V | tail -n 1)
+grep -qF "glibc $glibc or later" INSTALL.txt
+start_broker ./queen
+
+say "wheel"
+enter_clean_directory python
+python3 -m venv .venv
+.venv/bin/pip install --quiet --disable-pip-version-check "$(artifact whl)"
+metadata=$(echo .venv/lib/*/site-packages/queen_rpc-*.dist-info)
+cmp "$metadata/licenses/LICENSE" "$repository/LICENSE"
+run_examples "$metadata/METADATA"
+run_examples ../tarball/README.md
+
+say "npm package"
+enter_clean_directory javascript
+npm install --loglevel=error --no-audit --no-fund --prefix . "$(artifact tgz)"
+cmp node_modules/queen-rpc/LICENSE "$repository/LICENSE"
+[ -f node_modules/queen-rpc/index.d.ts ]
+run_examples node_modules/queen-rpc/README.md
+
+# The workspace's builds cannot be reused, and would hide a feature that the crate's manifest omits.
+# The lock file selects versions that are already downloaded.
+say "crate"
+enter_clean_directory rust
+cargo init --quiet --vcs none --name example
+cp "$repository/Cargo.lock" .
+tar -xzf "$(artifact crate)"
+cmp queen-rpc-*/LICENSE "$repository/LICENSE"
+cargo add --quiet --path queen-rpc-*/
+cargo add --quiet tokio --features macros,rt
+CARGO_TARGET_DIR=$repository/target/package-test CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 \
+  run_examples queen-rpc-*/README.md
+stop_broker
+
+say "Debian package"
+enter_clean_directory deb
+dpkg-deb --raw-extract "$(artifact deb)" package
+dpkg-deb --contents "$(artifact deb)" | awk '/^-/ && !/\/docs\// { print $6, $1, $2 }' | LC_ALL=C sort >files
+diff - files <<'END'
+./etc/queen/queen.env -rw------- root/root
+./usr/bin/queen -rwxr-xr-x root/root
+./usr/lib/systemd/system/queen.service -rw-r--r-- root/root
+./usr/share/doc/queen/CHANGELOG.md -rw-r--r-- root/root
+./usr/share/doc/queen/README.md -rw-r--r-- root/root
+./usr/share/doc/queen/copyright -rw-r--r-- root/root
 END
-cmp docs/operations.md "$root/usr/share/doc/queen/docs/operations.md"
-
-version=$("$root/usr/bin/queen" --version | cut -d' ' -f2)
-grep -qx "Version: $version-1" "$root/DEBIAN/control"
-grep -q "^## $version" "$root/usr/share/doc/queen/CHANGELOG.md"
-grep -q '^Depends: .*libc6' "$root/DEBIAN/control"
+cmp package/usr/bin/queen ../tarball/queen
+diff -r package/usr/share/doc/queen/docs ../tarball/docs
+grep -qx "Version: $version-1" package/DEBIAN/control
+grep -qF "Depends: libc6 (>= $glibc)" package/DEBIAN/control
+# The dependencies in the control file provide only these libraries.
+readelf --dynamic package/usr/bin/queen |
+  awk '/NEEDED/ && !/\[(lib(c|m|dl|pthread|rt|gcc_s)\.so|ld-linux)/ { print; found = 1 } END { exit found }'
 # An upgrade must keep the operator's settings.
-grep -qx /etc/queen/queen.env "$root/DEBIAN/conffiles"
-grep -q 'adduser .* queen$' "$root/DEBIAN/postinst"
+grep -qx /etc/queen/queen.env package/DEBIAN/conffiles
+grep -q 'adduser .* queen$' package/DEBIAN/postinst
 for script in postinst prerm postrm; do
-  sh -n "$root/DEBIAN/$script"
-  grep -q queen.service "$root/DEBIAN/$script"
+  sh -n "package/DEBIAN/$script"
+  grep -q queen.service "package/DEBIAN/$script"
 done
 
-sed "s|^ExecStart=|&$root/usr/bin/|" "$root/usr/lib/systemd/system/queen.service" >"$dir/queen.service"
-systemd-analyze verify --recursive-errors=no "$dir/queen.service"
-
+sed "s|^ExecStart=|&$PWD/package/usr/bin/|" package/usr/lib/systemd/system/queen.service >queen.service
+systemd-analyze verify --recursive-errors=no ./queen.service
 # `queen backup` cannot reach a socket in the unit's private /tmp.
-grep -qx RuntimeDirectory=queen "$dir/queen.service"
+grep -qx RuntimeDirectory=queen queen.service
 
-"$root/usr/bin/queen" --help >"$dir/help"
-for setting in $(sed -n 's/^#\([A-Z_]*\)=.*/\1/p' "$root/etc/queen/queen.env"); do
-  grep -qw "$setting" "$dir/help"
+package/usr/bin/queen --help >help
+sed -n 's/^#\([A-Z_]*\)=.*/\1/p' package/etc/queen/queen.env | while read -r setting; do
+  grep -qw "$setting" help
 done
 
-touch "$dir/log"
-env -i PORT=0 QUEEN_DURABLE=off QUEEN_PIN=off QUEEN_DATA_DIR="$dir/data" "$root/usr/bin/queen" 2>"$dir/log" &
-broker=$!
-for _ in {1..600}; do
-  if grep -q dashboard= "$dir/log"; then break; fi
-  sleep 0.1
-done
-cat "$dir/log"
-curl --noproxy '*' -fsS -o /dev/null "$(sed -n 's/.*dashboard=//p' "$dir/log")readyz"
-say "the package is complete"
+start_broker package/usr/bin/queen
+cd ../python
+run_examples ../deb/package/usr/share/doc/queen/README.md
+say "all artifacts work"

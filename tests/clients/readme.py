@@ -1,0 +1,54 @@
+"""Runs the examples of a README in the current directory, and compares their output.
+
+Usage: readme.py README BROKER_URL
+
+Examples follow the rules of tests/broker/clients/docs.rs, but use the installed libraries.
+"""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+# The file to write, and the command that runs it.
+RUNNERS = {
+    "js": ("example.mjs", ["node", "example.mjs"]),
+    "python": ("example.py", [".venv/bin/python", "-I", "example.py"]),
+    "rust": ("src/main.rs", ["cargo", "run", "--quiet"]),
+    "sh": ("example.sh", ["bash", "-euo", "pipefail", "example.sh"]),
+}
+
+
+def examples(page):
+    """Yields language, code and output. Shell examples share variables, so they form one script."""
+    blocks = iter(re.findall(r"```(\w*)\n(.*?)```", page, re.DOTALL))
+    script = script_output = ""
+    for language, code in blocks:
+        if language == "sh" and "curl " in code:
+            script += code
+            script_output += next(blocks)[1]
+        elif language in ("js", "python", "rust"):
+            yield language, code, next(blocks)[1]
+    if script:
+        yield "sh", script, script_output
+
+
+def output_matches(expected, actual):
+    parts = "".join(expected.split()).split("...")
+    return re.fullmatch(".*".join(map(re.escape, parts)), "".join(actual.split()))
+
+
+def main(readme, url):
+    found = list(examples(Path(readme).read_text(encoding="utf-8")))
+    if not found:
+        sys.exit(f"{readme} has no example")
+    for language, code, expected in found:
+        file, command = RUNNERS[language]
+        Path(file).write_text(code.replace("http://127.0.0.1:6632", url), encoding="utf-8")
+        actual = subprocess.check_output(command, text=True, timeout=900)
+        if not output_matches(expected, actual):
+            sys.exit(f"{readme}:\n{code}expected:\n{expected}actual:\n{actual}")
+        print(f"passed: {language} in {readme}")
+
+
+main(*sys.argv[1:])

@@ -1,0 +1,116 @@
+#!/usr/bin/env bash
+# Builds the release artifacts for this machine's architecture: a tarball, the Debian package, a
+# package for each library, and SHA256SUMS. tests/package.sh checks them.
+#
+#   bash tuning/release.sh [--broker PATH] [--out DIRECTORY]
+#
+#   --broker PATH     broker executable to package (default: build it with the release profile)
+#   --out DIRECTORY   output directory (default: target/dist)
+set -euo pipefail
+umask 022
+root=$(realpath "$(dirname "${BASH_SOURCE[0]}")/..")
+source "$root/tuning/prerequisites.sh"
+
+usage() {
+  sed -n '2,/^set /s/^# \?//p' "$root/tuning/release.sh"
+}
+
+fail() {
+  say "$*"
+  exit 1
+}
+
+broker=
+out=$root/target/dist
+while [ $# -gt 0 ]; do
+  case $1 in
+    --broker) broker=$(realpath -e "${2:?--broker needs a path}") ;;
+    --out) out=$(realpath -m "${2:?--out needs a directory}") ;;
+    -h | --help) usage && exit 0 ;;
+    *) usage >&2 && exit 2 ;;
+  esac
+  shift 2
+done
+cd "$root"
+
+require_rust
+require_programs strip:binutils objdump:binutils dpkg-deb:dpkg python3 node:nodejs npm
+python3 -m pip --version >/dev/null 2>&1 || apt_install python3-pip
+if [ -z "$broker" ]; then
+  cargo build --release --locked --bin queen
+  broker=${CARGO_TARGET_DIR:-target}/release/queen
+fi
+
+version=$(sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml)
+[ "$("$broker" --version | cut -d' ' -f2)" = "$version" ] || fail "$broker is not version $version; rebuild it"
+debian_architecture=$(dpkg --print-architecture)
+tarball=queen-$version-linux-$(uname -m)
+deb=queen_$version-1_$debian_architecture.deb
+libraries=("queen_rpc-$version-py3-none-any.whl" "queen-rpc-$version.tgz" "queen-rpc-$version.crate")
+
+stage=$(mktemp -d)
+trap 'rm -rf "$stage"' EXIT
+mkdir -p "$out"
+strip -o "$stage/queen" "$broker"
+# The dynamic loader needs every symbol version that the executable refers to.
+glibc=$(objdump --private-headers "$stage/queen" | grep -oP 'GLIBC_\K[0-9.]+' | sort -V | tail -n 1)
+
+build_tarball() {
+  local dir=$stage/$tarball
+  install -D -m 755 "$stage/queen" "$dir/queen"
+  cp -r CHANGELOG.md LICENSE README.md docs tuning "$dir"
+  cat >"$dir/INSTALL.txt" <<END
+queen $version needs Linux on $(uname -m) with glibc $glibc or later.
+Run ./queen, or copy it to a directory on your PATH. See docs/deployment.md for more.
+END
+  tar --create --gzip --file "$out/$tarball.tar.gz" --directory "$stage" \
+    --sort=name --owner=0 --group=0 --numeric-owner --mode=u=rwX,go=rX "$tarball"
+}
+
+build_deb() {
+  local dir=$stage/deb
+  local docs=$dir/usr/share/doc/queen
+  install -D -m 755 "$stage/queen" "$dir/usr/bin/queen"
+  install -D -m 600 -t "$dir/etc/queen" tuning/queen.env
+  install -D -m 644 -t "$dir/usr/lib/systemd/system" tuning/queen.service
+  install -D -m 644 LICENSE "$docs/copyright"
+  cp -r --no-preserve=mode CHANGELOG.md README.md docs "$docs"
+  install -D -m 755 -t "$dir/DEBIAN" tuning/debian/{postinst,prerm,postrm}
+  echo /etc/queen/queen.env >"$dir/DEBIAN/conffiles"
+  (cd "$dir" && find usr -type f -exec md5sum {} + >DEBIAN/md5sums)
+  cat >"$dir/DEBIAN/control" <<END
+Package: queen
+Version: $version-1
+Architecture: $debian_architecture
+Maintainer: The queen maintainers
+Installed-Size: $(du -sk "$dir" | cut -f1)
+Depends: libc6 (>= $glibc), libgcc-s1, adduser, procps
+Recommends: postgresql, ca-certificates
+Section: net
+Priority: optional
+Description: message broker with ephemeral and durable queues
+ Includes the broker, its command-line client and a systemd service.
+END
+  dpkg-deb --root-owner-group -Zgzip -z6 --build "$dir" "$out/$deb" >/dev/null
+}
+
+# Packages copies of the libraries, because each tool includes only files in its own directory.
+build_libraries() {
+  local language
+  for language in python javascript rust; do
+    cp -r "clients/$language" "$stage"
+    cp LICENSE "$stage/$language"
+  done
+  python3 -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$stage" "$stage/python"
+  (cd "$stage" && npm pack --loglevel=error ./javascript >/dev/null)
+  cargo package --quiet --no-verify --exclude-lockfile \
+    --manifest-path "$stage/rust/Cargo.toml" --target-dir "$stage"
+  mv "$stage"/package/*.crate "$stage"
+  (cd "$stage" && cp "${libraries[@]}" "$out") || fail "each library in clients/ must have version $version"
+}
+
+build_tarball
+build_deb
+build_libraries
+(cd "$out" && sha256sum "$tarball.tar.gz" "$deb" "${libraries[@]}" | tee SHA256SUMS)
+say "the artifacts are in $out; the broker needs glibc $glibc or later"

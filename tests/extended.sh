@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the slow checks: clippy, cargo-deny, long fault runs, the Debian package, the dashboard, every
+# Runs the slow checks: clippy, cargo-deny, long fault runs, the release artifacts, the dashboard, every
 # benchmark at a tiny size, and the glommio build.
 # Installs the tools that they need, such as wrk, k6, Redis, NATS, HAProxy, nginx and valgrind.
 set -euo pipefail
@@ -32,7 +32,8 @@ step "random API requests" env QUEEN_RANDOM_API_SECONDS=60 "${cargo_test[@]}" --
 step "cluster history" "${cargo_test[@]}" --test history -- --nocapture
 
 step "dependencies" bash tests/dependencies.sh
-step "Debian package" bash tests/package.sh
+step "release artifacts" bash tests/package.sh
+step "workflows" bash tests/workflows.sh
 step "alert rules and Grafana queries" bash tests/support/promtool.sh
 step "Schemathesis" bash tests/support/schemathesis.sh
 step "dashboard" bash tests/clients/dashboard.sh

@@ -114,7 +114,7 @@ mod tests {
         let host = Host {
             usable_cpus: &Vec::from_iter(0..16),
             cgroup: CgroupLimits { cpus: Some(cpus), memory_bytes: Some(memory_bytes) },
-            has_postgres: &|_| Ok(false),
+            ..Host::default()
         };
         Config::load(["queen"].iter().chain(flags), |_| None, &host).unwrap()
     }
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn cpu_defaults_follow_the_quota() {
         for (cpus, flags, expected) in [
-            (16, &[][..], (15, Some(0), 2_000)),
+            (16, &[][..], (12, Some(4), 2_000)),
             (4, &[], (3, None, 0)),
             (0, &[], (1, None, 0)),
             (2, &["--pin=5"], (1, Some(5), 0)),

@@ -258,14 +258,14 @@ mod tests {
     #[test]
     fn embedded_postgres_reserves_a_cpu() {
         let config = load(&[], true);
-        assert_eq!((config.server.shards, &config.server.engine_cpus[..]), (2, &[2, 3][..]));
-        assert!(config.server.pinning.contains("the engine gets CPU 2-3"));
+        assert_eq!((config.server.shards, &config.server.engine_cpus[..]), (2, &[0, 1][..]));
+        assert!(config.server.pinning.contains("the engine gets CPU 0-1"));
         for environment in [&[("PG_HOST", "h")][..], &[("QUEEN_DURABLE", "0")]] {
             let config = load(environment, true);
-            assert_eq!((config.server.shards, &config.server.engine_cpus[..]), (3, &[3][..]));
+            assert_eq!((config.server.shards, &config.server.engine_cpus[..]), (3, &[0][..]));
         }
         let few = load_on(&[], &[4, 5, 6], &|_| Ok(true)).unwrap();
-        assert_eq!((few.server.shards, &few.server.engine_cpus[..]), (2, &[6][..]));
+        assert_eq!((few.server.shards, &few.server.engine_cpus[..]), (2, &[4][..]));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! them against each other and the host to produce a [`Config`]. All errors are reported together.
 
 mod cgroup;
+mod cpu_division;
 mod database;
 mod help;
 mod jwt;
@@ -13,17 +14,22 @@ mod parse;
 mod pinning;
 mod secret;
 mod settings;
+mod topology;
+#[cfg(test)]
+mod topology_test;
 mod unit;
 mod variables;
 #[cfg(test)]
 mod worst_case_test;
 
 pub use cgroup::CgroupLimits;
+pub use cpu_division::CpuDivision;
 pub use database::{DatabaseChoice, DurableConfig};
 pub use jwt::{JwtConfig, JwtKeys};
 pub use load::{ConfigError, Host};
 pub use open_files::raise_open_files_limit;
 pub use secret::{EncryptionKey, Secret};
+pub use topology::{ReadFile, Topology, read_system_file};
 pub use unit::{Unit, parse_duration};
 
 use std::net::IpAddr;

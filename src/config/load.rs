@@ -7,6 +7,7 @@ use std::path::Path;
 use super::parse::Loader;
 use super::pinning::{self, Pin, PinPlan};
 use super::settings::{CpuArgs, Settings};
+use super::topology::{ReadFile, Topology};
 use super::{
     CgroupLimits, Config, DatabaseChoice, EphemeralConfig, IoChoice, ServerConfig, TenancyConfig,
     help,
@@ -32,6 +33,8 @@ pub struct Host<'a> {
     /// The process's affinity mask: non-empty and ascending.
     pub usable_cpus: &'a [usize],
     pub cgroup: CgroupLimits,
+    /// The source of the CPU topology.
+    pub read_file: ReadFile<'a>,
     /// Reports whether PostgreSQL is installed, or fails if the given directory lacks its binaries.
     /// Called only if embedded PostgreSQL would be used.
     pub has_postgres: &'a dyn Fn(Option<&Path>) -> Result<bool, String>,
@@ -40,14 +43,23 @@ pub struct Host<'a> {
 impl Default for Host<'_> {
     /// A machine with one CPU and no PostgreSQL.
     fn default() -> Self {
-        Host { cgroup: CgroupLimits::default(), usable_cpus: &[0], has_postgres: &|_| Ok(false) }
+        Host {
+            cgroup: CgroupLimits::default(),
+            usable_cpus: &[0],
+            read_file: &|_| None,
+            has_postgres: &|_| Ok(false),
+        }
     }
 }
 
 impl Host<'_> {
+    pub(super) fn topology(&self) -> Topology {
+        Topology::read(self.usable_cpus, self.read_file)
+    }
+
     /// The CPU quota, if it is below the number of usable CPUs. Those CPUs are then shared with
     /// other processes, and busy polling would use up the quota.
-    fn cpu_quota(&self) -> Option<usize> {
+    pub(super) fn cpu_quota(&self) -> Option<usize> {
         self.cgroup.cpus.filter(|&cpus| cpus < self.usable_cpus.len())
     }
 }
@@ -175,14 +187,12 @@ impl Loader {
     fn pin_plan(&mut self, args: &CpuArgs, host: &Host<'_>, embedded: bool) -> PinPlan {
         let usable_cpus = host.usable_cpus;
         let quota = host.cpu_quota();
+        let topology = host.topology();
         let shards = match args.shards {
             Some(shards) => Some(shards as u16),
             // The value was invalid; avoid follow-up errors based on the default.
             None if self.is_set("QUEEN_SHARDS") => None,
-            None => Some(pinning::default_shards(
-                &usable_cpus[..quota.unwrap_or(usable_cpus.len())],
-                embedded,
-            )),
+            None => Some(pinning::default_shards(&topology, quota, embedded)),
         };
         let errors = pinning::validate(&args.pin, shards, usable_cpus);
         for error in &errors {
@@ -192,9 +202,13 @@ impl Loader {
             Some(shards) if args.pin == Pin::Auto && quota.is_some() => {
                 PinPlan::unpinned(shards.into(), "the cgroup CPU quota is below the CPU count")
             }
-            Some(shards) if errors.is_empty() => pinning::plan(&args.pin, shards, usable_cpus),
+            Some(shards) if errors.is_empty() => {
+                let plan = pinning::plan(&args.pin, shards, &topology, embedded);
+                self.warnings.extend(pinning::shared_core_warning(&plan, &topology));
+                plan
+            }
             // Placeholder: loading fails anyway.
-            _ => pinning::plan(&Pin::Off, 1, usable_cpus),
+            _ => pinning::plan(&Pin::Off, 1, &topology, embedded),
         }
     }
 
@@ -421,8 +435,8 @@ pub(super) mod tests {
         let server = |arguments: &[&str]| load(arguments, &[]).unwrap().server;
         let defaults = server(&[]);
         assert_eq!(defaults.shards, 3);
-        assert_eq!(defaults.pins, [Some(0), Some(1), Some(2)]);
-        assert!(defaults.pinning.contains("pinned to CPU 0-2"));
+        assert_eq!(defaults.pins, [Some(1), Some(2), Some(5)]);
+        assert!(defaults.pinning.contains("pinned to CPU 1-2,5"));
         let as_many_as_cpus = server(&["--shards", "4"]);
         assert_eq!(as_many_as_cpus.shards, 4);
         assert_eq!(as_many_as_cpus.pins, [None; 4]);

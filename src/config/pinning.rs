@@ -3,6 +3,8 @@
 
 use queen_types::limits::SHARDS_MAX;
 
+use super::topology::{Core, Topology, cpus_of};
+
 /// The value of `QUEEN_PIN`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Pin {
@@ -22,18 +24,23 @@ impl Pin {
         if text.eq_ignore_ascii_case("off") {
             return Some(Pin::Off);
         }
-        let mut cpus = Vec::new();
-        for part in text.split(',') {
-            let (first, last) = part.split_once('-').unwrap_or((part, part));
-            let first = cpu_number(first)?;
-            let last = cpu_number(last)?;
-            if first > last {
-                return None;
-            }
-            cpus.extend((first..=last).map(usize::from));
-        }
-        Some(Pin::List(cpus))
+        parse_cpu_list(text).map(Pin::List)
     }
+}
+
+/// Parses a list such as `0,2-5`, the format of `QUEEN_PIN` and of sysfs.
+pub(super) fn parse_cpu_list(text: &str) -> Option<Vec<usize>> {
+    let mut cpus = Vec::new();
+    for part in text.split(',') {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        let first = cpu_number(first)?;
+        let last = cpu_number(last)?;
+        if first > last {
+            return None;
+        }
+        cpus.extend((first..=last).map(usize::from));
+    }
+    Some(cpus)
 }
 
 /// `u16` covers any real machine and limits the size of an expanded range.
@@ -80,31 +87,91 @@ impl PinPlan {
     }
 }
 
-/// Returns one shard per CPU, after reserving one CPU for the engine and, given at least four,
-/// another for embedded PostgreSQL.
-pub(super) fn default_shards(usable_cpus: &[usize], embedded: bool) -> u16 {
-    let usable = usable_cpus.len();
-    let reserved = if embedded && usable >= 4 { 2 } else { 1 };
-    let shards = usable.saturating_sub(reserved);
+/// How many of `cores` to leave to interrupts and the rest of the system.
+fn system_cores(cores: usize) -> usize {
+    cores / 8
+}
+
+/// How many of `cores` to reserve for the engine and PostgreSQL.
+pub(super) fn engine_cores(cores: usize, embedded: bool) -> usize {
+    let least = if embedded && cores >= 4 { 2 } else { 1 };
+    (cores / 8).clamp(least, 4)
+}
+
+/// Returns one shard per local physical core, after the reservations that `tuning/README.md`
+/// describes. `quota` is the cgroup's limit in CPUs.
+pub(super) fn default_shards(topology: &Topology, quota: Option<usize>, embedded: bool) -> u16 {
+    let cores = topology.local_cores().count();
+    let unreserved = cores.saturating_sub(system_cores(cores) + engine_cores(cores, embedded));
+    // The slowest shard limits the others, and the engine needs a fast core too.
+    let fast = topology.local_cores().filter(|core| !core.is_slow).count().saturating_sub(1);
+    let within_quota =
+        quota.map_or(usize::MAX, |quota| quota.saturating_sub(engine_cores(quota, embedded)));
+    let shards = unreserved.min(fast).min(within_quota);
     u16::try_from(shards).map_or(SHARDS_MAX, |shards| shards.clamp(1, SHARDS_MAX))
 }
 
-/// Assigns one CPU to each shard and the remainder to the engine. `pin` must pass [`validate`].
-pub(super) fn plan(pin: &Pin, shards: u16, usable_cpus: &[usize]) -> PinPlan {
+/// Gives each shard a physical core, and uses SMT siblings only when the cores run out.
+fn automatic_plan(shards: usize, topology: &Topology, embedded: bool) -> PinPlan {
+    let cores = &topology.cores;
+    let threads = cores.iter().map(|core| core.cpus.len()).max().unwrap_or(1);
+    let nth_threads = |n: usize| cores.iter().filter_map(move |core| core.cpus.get(n).copied());
+    let mut cpus: Vec<usize> = (0..threads).flat_map(nth_threads).take(shards).collect();
+    cpus.sort_unstable();
+    if shards >= cores.len() {
+        return PinPlan::pinned(&cpus, remaining_cpus(&cpus, topology), "automatic");
+    }
+    let local = topology.local_cores().count();
+    let needed = engine_cores(local, embedded);
+    let mut engine: Vec<&Core> = cores[shards..].iter().collect();
+    if engine.iter().filter(|core| core.is_local).count() >= needed {
+        engine.retain(|core| core.is_local);
+    }
+    engine.truncate(engine.len().saturating_sub(system_cores(local)).max(needed));
+    PinPlan::pinned(&cpus, cpus_of(engine), "automatic")
+}
+
+/// Returns the CPUs of the cores that have no shard or, failing that, the shards' SMT siblings.
+fn remaining_cpus(shard_cpus: &[usize], topology: &Topology) -> Vec<usize> {
+    let is_free = |cpu: &usize| !shard_cpus.contains(cpu);
+    let free = cpus_of(topology.cores.iter().filter(|core| core.cpus.iter().all(is_free)));
+    if !free.is_empty() {
+        return free;
+    }
+    cpus_of(&topology.cores).into_iter().filter(is_free).collect()
+}
+
+/// Returns a warning if `plan` pins several shards to one physical core.
+pub(super) fn shared_core_warning(plan: &PinPlan, topology: &Topology) -> Option<String> {
+    let pinned = || plan.pins.iter().flatten().copied();
+    let is_shared =
+        |&cpu: &usize| pinned().any(|other| other != cpu && topology.share_core(cpu, other));
+    let mut shared: Vec<usize> = pinned().filter(is_shared).collect();
+    shared.sort_unstable();
+    (!shared.is_empty()).then(|| {
+        format!(
+            "the shards on CPU {} share physical cores and slow each other down; lower \
+             QUEEN_SHARDS, or list one CPU per core in QUEEN_PIN (see `queen cpus --all`)",
+            cpu_list(&shared)
+        )
+    })
+}
+
+/// Assigns CPUs to the shards and the engine. `pin` must pass [`validate`].
+pub(super) fn plan(pin: &Pin, shards: u16, topology: &Topology, embedded: bool) -> PinPlan {
     let shards = usize::from(shards);
-    let usable = usable_cpus.len();
+    let usable_cpus = cpus_of(&topology.cores);
     assert!(shards > 0);
     match pin {
         Pin::Off => PinPlan::unpinned(shards, "QUEEN_PIN is off"),
-        Pin::Auto if shards < usable || shards == 1 => {
-            let (cpus, remaining) = usable_cpus.split_at(shards);
-            PinPlan::pinned(cpus, remaining.to_vec(), "automatic")
+        Pin::Auto if shards < usable_cpus.len() || shards == 1 => {
+            automatic_plan(shards, topology, embedded)
         }
         Pin::Auto => {
             let reason = format!(
                 "{} and the engine do not fit on the usable CPUs ({})",
                 pluralize(shards, "shard"),
-                cpu_list(usable_cpus),
+                cpu_list(&usable_cpus),
             );
             PinPlan::unpinned(shards, &reason)
         }
@@ -114,8 +181,7 @@ pub(super) fn plan(pin: &Pin, shards: u16, usable_cpus: &[usize]) -> PinPlan {
             let mut engine_cpus = remaining.to_vec();
             engine_cpus.sort_unstable();
             if remaining.is_empty() {
-                let unlisted = usable_cpus.iter().filter(|cpu| !listed.contains(cpu));
-                engine_cpus.extend(unlisted);
+                engine_cpus = remaining_cpus(cpus, topology);
             }
             PinPlan::pinned(cpus, engine_cpus, "from QUEEN_PIN")
         }
@@ -163,7 +229,7 @@ fn pluralize(count: usize, noun: &str) -> String {
 }
 
 /// Formats CPUs in order, collapsing consecutive numbers into ranges: `0,2-5`.
-fn cpu_list(cpus: &[usize]) -> String {
+pub(super) fn cpu_list(cpus: &[usize]) -> String {
     let runs = cpus.chunk_by(|cpu, next| cpu + 1 == *next);
     let texts: Vec<String> = runs
         .map(|run| match run {
@@ -178,6 +244,10 @@ fn cpu_list(cpus: &[usize]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn plan(pin: &Pin, shards: u16, usable_cpus: &[usize]) -> PinPlan {
+        super::plan(pin, shards, &Topology::read(usable_cpus, &|_| None), false)
+    }
 
     fn list(cpus: &[usize]) -> Pin {
         Pin::List(cpus.to_vec())
@@ -213,24 +283,25 @@ mod tests {
             (2, 1, 1),
             (3, 2, 2),
             (4, 3, 2),
-            (8, 7, 6),
-            (63, 62, 61),
-            (64, 62, 62),
+            (8, 6, 5),
+            (32, 24, 24),
+            (64, 52, 52),
             (200, 62, 62),
         ] {
-            assert_eq!(default_shards(&cpus[..usable], false), external, "{usable}");
-            assert_eq!(default_shards(&cpus[..usable], true), embedded, "{usable}");
+            let topology = Topology::read(&cpus[..usable], &|_| None);
+            assert_eq!(default_shards(&topology, None, false), external, "{usable}");
+            assert_eq!(default_shards(&topology, None, true), embedded, "{usable}");
         }
     }
 
     #[test]
     fn auto_needs_a_spare_cpu() {
         let fits = plan(&Pin::Auto, 3, &[1, 4, 5, 7, 8]);
-        assert_eq!(fits.pins, [Some(1), Some(4), Some(5)]);
-        assert_eq!(fits.engine_cpus, [7, 8]);
+        assert_eq!(fits.pins, [Some(5), Some(7), Some(8)]);
+        assert_eq!(fits.engine_cpus, [1, 4]);
         assert_eq!(
             fits.summary,
-            "3 shards pinned to CPU 1,4-5 (automatic); the engine gets CPU 7-8"
+            "3 shards pinned to CPU 5,7-8 (automatic); the engine gets CPU 1,4"
         );
         for (shards, usable) in [(4, &[1, 4, 5, 7][..]), (2, &[3]), (63, &[0, 1])] {
             let full = plan(&Pin::Auto, shards, usable);

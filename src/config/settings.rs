@@ -135,14 +135,14 @@ pub(super) struct CpuArgs {
     #[arg(long, env = "QUEEN_IO", default_value = "auto")]
     #[arg(value_parser = one_of(&["auto", "uring", "epoll", "glommio"]))]
     pub io: String,
-    /// Number of shard threads. Defaults to the usable CPUs minus one (at least 1), or minus two
-    /// with embedded PostgreSQL on four or more CPUs. A cgroup CPU quota lowers the count.
+    /// Number of shard threads. Defaults to the usable physical cores of one socket, minus those
+    /// reserved for the engine, PostgreSQL and the system. A cgroup CPU quota lowers the count.
     #[arg(long, env = "QUEEN_SHARDS")]
     #[arg(value_parser = integer(1, limits::SHARDS_MAX.into()))]
     pub shards: Option<u64>,
-    /// CPUs to pin the shards to, in order; the engine gets the rest. `auto` uses the first usable
-    /// CPUs, provided that one is left for the engine or there is only one, and that no cgroup quota
-    /// limits them.
+    /// CPUs to pin the shards to, in order; the engine gets the rest. `auto` gives each shard a
+    /// physical core, provided that a CPU is left for the engine or there is only one, and that no
+    /// cgroup quota limits them.
     #[arg(long, env = "QUEEN_PIN", default_value = "auto", value_parser = pin)]
     pub pin: Pin,
     /// The longest time that a shard busy-polls after an event before it sleeps. The actual time

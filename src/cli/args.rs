@@ -9,6 +9,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::bench::BenchArgs;
+use super::cpus::CpusArgs;
 use super::queues::ListArgs;
 use super::status::Switch;
 use super::token::TokenArgs;
@@ -115,6 +116,8 @@ pub(super) enum Command {
         /// A file that `queen backup` wrote
         file: PathBuf,
     },
+    /// Divide this host's CPUs between a broker and a load generator
+    Cpus(CpusArgs),
     /// Print a completion script
     Completions {
         /// The shell that will read the script

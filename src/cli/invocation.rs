@@ -29,12 +29,12 @@ pub(super) fn overview() -> String {
 /// Whether a common option has an effect on a command such as `queue delete`.
 fn applies(option: &str, command: &str) -> bool {
     let first_word = command.split(' ').next().unwrap_or_default();
-    let is_local = matches!(command, "token" | "backup" | "restore" | "completions");
+    let is_local = matches!(command, "token" | "backup" | "restore" | "cpus" | "completions");
     match option {
         "url" | "token" | "json" => !is_local,
         "tenant" => !matches!(
             first_word,
-            "backup" | "restore" | "completions" | "grant" | "pause" | "resume"
+            "backup" | "restore" | "cpus" | "completions" | "grant" | "pause" | "resume"
         ),
         "ephemeral" => {
             EPHEMERAL_COMMANDS.contains(&command)

@@ -8,6 +8,7 @@ mod args;
 mod backup;
 mod bench;
 mod client;
+mod cpus;
 mod invocation;
 mod json;
 mod lookup;
@@ -130,6 +131,7 @@ fn run(Cli { options, command }: Cli) -> CliResult {
         Command::Request(args) => request_reply::request(client, &args),
         Command::Reply(args) => request_reply::reply(client, &args),
         Command::Bench(args) => Signals::defer(|signals| bench::run(client, &args, signals)),
+        Command::Cpus(args) => cpus::run(&args),
         Command::Token(args) => token::issue(&args, client.options.tenant.as_deref()),
         Command::Backup { file } => backup::backup(&config()?, &file),
         Command::Restore { file } => backup::restore(&config()?, &file),
@@ -141,16 +143,21 @@ fn run(Cli { options, command }: Cli) -> CliResult {
     }
 }
 
-/// Loads the broker's configuration. For `--help` or `--version`, prints the text and exits.
-fn load_config(arguments: impl Iterator<Item = OsString>) -> CliResult<Config> {
+/// Calls `action` with the properties of this machine.
+fn with_host<T>(action: impl FnOnce(&Host<'_>) -> T) -> CliResult<T> {
     let usable_cpus = server::usable_cpus()
         .map_err(|err| Fatal::System { operation: "reading the CPU affinity mask", err })?;
-    let host = Host {
+    Ok(action(&Host {
         cgroup: config::CgroupLimits::detect(),
         usable_cpus: &usable_cpus,
+        read_file: &config::read_system_file,
         has_postgres: &startup::has_postgres,
-    };
-    match Config::load(arguments, |name| env::var_os(name), &host) {
+    }))
+}
+
+/// Loads the broker's configuration. For `--help` or `--version`, prints the text and exits.
+fn load_config(arguments: impl Iterator<Item = OsString>) -> CliResult<Config> {
+    match with_host(|host| Config::load(arguments, |name| env::var_os(name), host))? {
         Ok(mut config) => {
             config.warn_about_unknown_variables(env::vars_os().map(|(name, _)| name));
             Ok(config)

@@ -12,11 +12,12 @@ from http.client import HTTPConnection
 from pathlib import Path
 from subprocess import DEVNULL, Popen, check_call, check_output
 
+from cpus import one_cpu_per_core
 from report import ROOT
 
 CLIENTS = ROOT / "bench/clients"
 # The first is for the server, and the last for the clients.
-CPUS = sorted(os.sched_getaffinity(0))[:2]
+CPUS = one_cpu_per_core()[:2]
 HOST = "127.0.0.1"
 NATS_PY = "2.17.0"
 

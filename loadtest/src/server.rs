@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use queen_config::{Topology, read_system_file};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::LoadError;
@@ -32,19 +33,23 @@ pub struct Server {
 }
 
 impl Cpus {
-    /// Defaults to the first available CPU for servers and the second for the generator.
+    /// Defaults to the first available CPU for servers and, for the generator, the first on another
+    /// physical core.
     pub fn choose(server: Option<usize>, load: Option<usize>) -> Result<Cpus, LoadError> {
         let usable = usable_cpus();
         let first = *usable
             .first()
             .ok_or_else(|| LoadError::other("could not determine the available CPUs"))?;
-        let cpus = Cpus {
-            server: server.unwrap_or(first),
-            load: load.unwrap_or(usable.get(1).copied().unwrap_or(first)),
+        let topology = Topology::read(&usable, &read_system_file);
+        let apart_from = |taken: usize| {
+            let others = usable.iter().copied().filter(|&cpu| cpu != taken);
+            others.min_by_key(|&cpu| topology.share_core(cpu, taken)).unwrap_or(first)
         };
-        if cpus.server == cpus.load {
+        let server = server.or(load.map(apart_from)).unwrap_or(first);
+        let cpus = Cpus { server, load: load.unwrap_or(apart_from(server)) };
+        if topology.share_core(cpus.server, cpus.load) {
             eprintln!(
-                "warning: the servers and the generator share one CPU; results are unreliable"
+                "warning: the servers and the generator share one core; results are unreliable"
             );
         }
         Ok(cpus)

@@ -1,34 +1,37 @@
 -- eight pipelined push/pop pairs per write
-local checks = require("checks")
-local wire = require("wire")
+
+-- wrk would ignore a load error and request the URL itself.
+local directory = debug.getinfo(1, "S").source:match("^@(.-)[^/]*$")
+local is_loaded, scenario = pcall(dofile, directory .. "shared/scenario.lua")
+if not is_loaded then
+  io.stderr:write("error: ", scenario, "\nthis script needs the directory loadtest/wrk/shared\n")
+  os.exit(1)
+end
+local checks = scenario.checks
+local wire = scenario.wire
 
 local pairs_per_write = 8
 
-local batch
+local next_batch
 
-function setup(thread)
-  checks.register(thread)
-end
-
--- A connection's requests to one partition execute in order. Each pop follows its own push, so it
--- finds a message regardless of other connections.
-function init()
-  local queue = "wrk-pipelined-" .. number
-  local pair = wire.push(queue) .. wire.pop(queue, "&partition=Default&group=g&autoAck=true")
-  batch = string.rep(pair, pairs_per_write)
-end
+scenario.define({
+  kinds = { "push", "pop" },
+  -- wrk's coordinated-omission correction assumes one request per write.
+  note = "ignore the latencies above: wrk does not account for pipelining",
+  -- A connection's requests to one partition execute in order. Each pop follows its own push, so
+  -- it finds a message regardless of other connections.
+  init = function()
+    next_batch = scenario.cycle(function(queue)
+      local pair = wire.push(queue) .. wire.pop(queue, "&partition=Default&autoAck=true")
+      return string.rep(pair, pairs_per_write)
+    end)
+  end,
+})
 
 function request()
-  return batch
+  return next_batch()
 end
 
 function response(status, _, body)
   checks.record(wire.classify(status, body), "push or pop", status, body)
-end
-
--- wrk's coordinated-omission correction assumes one request per write, which invalidates its
--- percentiles here.
-function done(summary)
-  io.write("ignore the latencies above: wrk does not account for pipelining\n")
-  checks.report(summary, { "push", "pop" })
 end

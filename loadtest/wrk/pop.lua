@@ -1,29 +1,37 @@
 -- single-message pushes and autoAck pops in equal numbers
-local checks = require("checks")
-local wire = require("wire")
 
-local push, pop
--- Confirmed pushes minus pops sent. A thread's connections share one queue and pop only while this
--- is positive, so no pop should be empty.
+-- wrk would ignore a load error and request the URL itself.
+local directory = debug.getinfo(1, "S").source:match("^@(.-)[^/]*$")
+local is_loaded, scenario = pcall(dofile, directory .. "shared/scenario.lua")
+if not is_loaded then
+  io.stderr:write("error: ", scenario, "\nthis script needs the directory loadtest/wrk/shared\n")
+  os.exit(1)
+end
+local checks = scenario.checks
+local wire = scenario.wire
+
+local next_push, next_pop
+-- Confirmed pushes minus pops sent. Pops visit the queues in the same order as pushes, and only
+-- while this is positive, so no pop should be empty.
 local ready = 0
 
-function setup(thread)
-  checks.register(thread)
-end
+scenario.define({
+  kinds = { "push", "pop" },
+  init = function()
+    next_push = scenario.cycle(wire.push)
+    next_pop = scenario.cycle(function(queue)
+      return wire.pop(queue, "&autoAck=true")
+    end)
+  end,
+})
 
-function init()
-  local queue = "wrk-pop-" .. number
-  push = wire.push(queue)
-  pop = wire.pop(queue, "&group=g&autoAck=true")
-end
-
-function request()
+request = scenario.requests(function()
   if ready > 0 then
     ready = ready - 1
-    return pop
+    return next_pop()
   end
-  return push
-end
+  return next_push()
+end)
 
 function response(status, _, body)
   local kind = wire.classify(status, body)
@@ -31,8 +39,4 @@ function response(status, _, body)
     ready = ready + 1
   end
   checks.record(kind, "push or pop", status, body)
-end
-
-function done(summary)
-  checks.report(summary, { "push", "pop" })
 end

@@ -1,40 +1,30 @@
 -- single pushes into full queues that drop their oldest message
-local checks = require("checks")
-local wire = require("wire")
 
--- Once the queue is full each push evicts one message, so memory stays constant.
-local options = '{"maxLength":1024,"policy":"dropOldest"}'
-
-local declare, push
-local is_declared = false
-
-function setup(thread)
-  checks.register(thread)
+-- wrk would ignore a load error and request the URL itself.
+local directory = debug.getinfo(1, "S").source:match("^@(.-)[^/]*$")
+local is_loaded, scenario = pcall(dofile, directory .. "shared/scenario.lua")
+if not is_loaded then
+  io.stderr:write("error: ", scenario, "\nthis script needs the directory loadtest/wrk/shared\n")
+  os.exit(1)
 end
+local checks = scenario.checks
+local wire = scenario.wire
 
-function init()
-  local queue = "wrk-push-" .. number
-  declare = wire.configure(queue, options)
-  push = wire.push(queue)
-end
+local next_push
 
--- wrk discards the first request it generates, so repeat configure until a response confirms it.
+scenario.define({
+  kinds = { "push" },
+  -- Once a queue is full each push evicts one message, so memory stays constant.
+  queue_options = '{"maxLength":64,"policy":"dropOldest"}',
+  init = function()
+    next_push = scenario.cycle(wire.push)
+  end,
+})
+
 function request()
-  return is_declared and push or declare
+  return next_push()
 end
 
 function response(status, _, body)
-  if status ~= 201 then
-    checks.fail("push or configure", status, body)
-  elseif body == '{"pushed":1,"expiresAt":null}' then
-    checks.count("push")
-  elseif body:find('"declared":true', 1, true) then
-    is_declared = true
-  else
-    checks.fail("push or configure", status, body)
-  end
-end
-
-function done(summary)
-  checks.report(summary, { "push" })
+  checks.record(wire.classify(status, body), "push", status, body)
 end

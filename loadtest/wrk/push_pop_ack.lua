@@ -1,40 +1,51 @@
 -- full cycles of push, leased pop and ack
-local checks = require("checks")
-local wire = require("wire")
 
-local queue, push, pop
--- Shared by a thread's connections: the number of messages available to pop, the ids still to ack,
--- and the set of ids whose ack is not yet confirmed.
-local ready, to_ack, leased = 0, {}, {}
-
-function setup(thread)
-  checks.register(thread)
+-- wrk would ignore a load error and request the URL itself.
+local directory = debug.getinfo(1, "S").source:match("^@(.-)[^/]*$")
+local is_loaded, scenario = pcall(dofile, directory .. "shared/scenario.lua")
+if not is_loaded then
+  io.stderr:write("error: ", scenario, "\nthis script needs the directory loadtest/wrk/shared\n")
+  os.exit(1)
 end
+local checks = scenario.checks
+local wire = scenario.wire
 
-function init()
-  queue = "wrk-cycle-" .. number
-  push = wire.push(queue)
-  pop = wire.pop(queue, "&group=g")
-end
+local next_push, next_pop
+-- Confirmed pushes minus pops sent.
+local ready = 0
+-- Ack requests still to send.
+local acks = {}
+-- The number of unconfirmed acks for each id. Different queues use the same ids.
+local leased = {}
 
-function request()
-  if #to_ack > 0 then
-    return wire.ack(queue, "g", table.remove(to_ack))
+scenario.define({
+  kinds = { "push", "pop", "ack" },
+  init = function()
+    next_push = scenario.cycle(wire.push)
+    next_pop = scenario.cycle(function(queue)
+      return wire.pop(queue, "")
+    end)
+  end,
+})
+
+request = scenario.requests(function()
+  if #acks > 0 then
+    return table.remove(acks)
   elseif ready > 0 then
     ready = ready - 1
-    return pop
+    return next_pop()
   end
-  return push
-end
+  return next_push()
+end)
 
-local function on_pop(status, body)
+local function on_pop(queue, status, body)
   local id = wire.popped(body)
-  if not id or leased[id] then
+  if not id then
     checks.fail("pop", status, body)
     return
   end
-  leased[id] = true
-  table.insert(to_ack, id)
+  leased[id] = (leased[id] or 0) + 1
+  table.insert(acks, wire.ack(queue, id))
   checks.count("pop")
 end
 
@@ -44,23 +55,20 @@ local function on_ack(status, body)
     checks.fail("ack", status, body)
     return
   end
-  leased[id] = nil
+  leased[id] = leased[id] > 1 and leased[id] - 1 or nil
   checks.count("ack")
 end
 
 function response(status, _, body)
+  local queue = body:match('^{"queue":"([^"]+)"')
   if status == 201 and body == '{"pushed":1,"expiresAt":null}' then
     ready = ready + 1
     checks.count("push")
-  elseif status == 200 and body:find('^{"queue"') then
-    on_pop(status, body)
+  elseif status == 200 and queue then
+    on_pop(queue, status, body)
   elseif status == 200 then
     on_ack(status, body)
   else
     checks.fail("push, pop or ack", status, body)
   end
-end
-
-function done(summary)
-  checks.report(summary, { "push", "pop", "ack" })
 end

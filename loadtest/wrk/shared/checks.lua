@@ -1,5 +1,4 @@
--- Counts valid and invalid responses per thread and prints the totals. run.sh treats a run as
--- successful only if it prints `result: ok`.
+-- Counts valid and invalid responses per thread and prints the totals.
 
 local checks = {}
 
@@ -10,10 +9,10 @@ first_error = nil
 
 local threads = {}
 
--- Call from setup(). Registers the thread and sets its global `number`, starting at 1.
+-- Call from setup(). Registers the thread and sets its global `thread_number`, starting at 1.
 function checks.register(thread)
   table.insert(threads, thread)
-  thread:set("number", #threads)
+  thread:set("thread_number", #threads)
 end
 
 -- Records a valid response.
@@ -38,7 +37,8 @@ function checks.record(kind, description, status, body)
   end
 end
 
--- Call from done(). Prints the totals, and fails unless each of `kinds` occurred.
+-- Call from done(). Prints the totals, and returns whether every response was valid and each of
+-- `kinds` occurred.
 function checks.report(summary, kinds)
   local errors, first, sums = 0, nil, {}
   for _, thread in ipairs(threads) do
@@ -69,6 +69,7 @@ function checks.report(summary, kinds)
   else
     io.write(string.format("result: %d errors, first: %s\n", errors, first))
   end
+  return errors == 0
 end
 
 return checks

@@ -2,39 +2,62 @@
 
 local wire = {}
 
-local base = "/api/v1/ephemeral"
-local json = { ["Content-Type"] = "application/json" }
+-- The path of the URL, for a broker behind a proxy.
+wire.root = wrk.path:gsub("/+$", "")
+wire.base = wire.root .. "/api/v1/ephemeral"
 
 -- A 256-byte JSON string.
 wire.payload = '"' .. string.rep("x", 254) .. '"'
 
+local function setting(name)
+  local value = os.getenv(name)
+  return value ~= "" and value or nil
+end
+
+-- Returns the headers for every request, including those from wrk's --header option.
+function wire.headers()
+  local token = setting("QUEEN_TOKEN")
+  local headers = {
+    ["Authorization"] = token and "Bearer " .. token,
+    ["x-queen-tenant"] = setting("QUEEN_TENANT"),
+  }
+  for name, value in pairs(wrk.headers) do
+    headers[name] = value
+  end
+  return headers
+end
+
+local post_headers
+
 local function post(verb, body)
-  return wrk.format("POST", base .. "/" .. verb, json, body)
+  if not post_headers then
+    post_headers = wire.headers()
+    post_headers["Content-Type"] = "application/json"
+  end
+  return wrk.format("POST", wire.base .. "/" .. verb, post_headers, body)
 end
 
-function wire.configure(queue, options)
-  return post("configure", string.format('{"queue":"%s","options":%s}', queue, options))
-end
-
-function wire.push(queue)
+function wire.push(queue, payload)
   local body = '{"queue":"%s","messages":[{"payload":%s}]}'
-  return post("push", string.format(body, queue, wire.payload))
+  return post("push", string.format(body, queue, payload or wire.payload))
 end
 
--- Waits for a responder, because one may still be starting.
+-- Waits for a responder, because the call is sent before the pop that receives it.
 function wire.request(queue)
   local body = '{"queue":"%s","timeoutMs":20000,"waitForResponder":true,"payload":%s}'
   return post("request", string.format(body, queue, wire.payload))
 end
 
--- `more` is appended to the query string, for example "&autoAck=true".
+-- `more` is appended to the query string, for example "&autoAck=true". The pop waits, because it
+-- can overtake the push that another connection has sent for it.
 function wire.pop(queue, more)
-  return wrk.format("GET", base .. "/pop?queue=" .. queue .. more)
+  local path = wire.base .. "/pop?queue=" .. queue .. "&group=g&wait=true&timeout=20000" .. more
+  return wrk.format("GET", path, wire.headers())
 end
 
-function wire.ack(queue, group, id)
-  local body = '{"queue":"%s","group":"%s","acks":[{"id":"%s"}]}'
-  return post("ack", string.format(body, queue, group, id))
+function wire.ack(queue, id)
+  local body = '{"queue":"%s","group":"g","acks":[{"id":"%s"}]}'
+  return post("ack", string.format(body, queue, id))
 end
 
 -- Returns the message id if the body is the first delivery of one wire.push() message, else nil.

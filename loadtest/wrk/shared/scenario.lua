@@ -1,0 +1,119 @@
+-- Defines wrk's setup(), init() and done() for a scenario. They choose the queues, delete them
+-- afterwards, and set the exit status.
+
+package.path = debug.getinfo(1, "S").source:match("^@(.-)[^/]*$") .. "?.lua;" .. package.path
+
+local broker = require("broker")
+local checks = require("checks")
+local wire = require("wire")
+
+local scenario = { checks = checks, wire = wire }
+
+-- A hash assigns queues to shards, so it takes many per shard to spread the load.
+local queues_per_shard = 32
+
+local function call_or_exit(action, ...)
+  local is_ok, problem = pcall(action, ...)
+  if not is_ok then
+    io.stderr:write("error: ", tostring(problem), "\n")
+    os.exit(1)
+  end
+end
+
+-- A random prefix keeps a run apart from other runs and from the broker's own queues.
+local function random_prefix()
+  local file = assert(io.open("/dev/urandom", "rb"))
+  local prefix = string.format("wrk-%02x%02x%02x%02x-", file:read(4):byte(1, 4))
+  file:close()
+  return prefix
+end
+
+local function choose_queue_count()
+  local shards = broker.count_shards()
+  local count = os.getenv("LOAD_QUEUES") or tostring(shards * queues_per_shard)
+  if not count:find("^[1-9]%d*$") then
+    error("LOAD_QUEUES must be a positive integer", 0)
+  end
+  io.write(string.format("shards: %d, queues: %s\n", shards, count))
+  return tonumber(count)
+end
+
+local function queue_names()
+  local names = {}
+  for index = 1, queue_count do
+    names[index] = queue_prefix .. index
+  end
+  return names
+end
+
+local function prepare_broker(queue_options)
+  queue_prefix = random_prefix()
+  queue_count = choose_queue_count()
+  -- Deleting a queue that does not exist checks the token and changes nothing.
+  broker.delete({ queue_prefix .. "probe" })
+  if queue_options then
+    broker.configure(queue_names(), queue_options)
+  end
+end
+
+-- Returns a function that returns `build(queue)` for each queue in turn. All threads use all
+-- queues, but start at different ones. Call it from `init`.
+function scenario.cycle(build)
+  local items = {}
+  for index, queue in ipairs(queue_names()) do
+    items[index] = build(queue)
+  end
+  local position = thread_number * queues_per_shard
+  return function()
+    position = position % #items + 1
+    return items[position]
+  end
+end
+
+-- Returns wrk's request() for a `next_request` that keeps track of what it has sent. wrk calls
+-- request() once in its first thread only to parse the result, which must not count as sent.
+function scenario.requests(next_request)
+  local is_first_call = true
+  return function()
+    if is_first_call then
+      is_first_call = false
+      if thread_number == 1 then
+        return wrk.format()
+      end
+    end
+    return next_request()
+  end
+end
+
+-- `definition` has these fields:
+--   init           called once in each thread, before its first request
+--   kinds          the kinds of valid response, each of which must occur
+--   queue_options  JSON options for the queues (optional)
+--   note           printed before the totals (optional)
+function scenario.define(definition)
+  function setup(thread)
+    if not queue_prefix then
+      call_or_exit(prepare_broker, definition.queue_options)
+    end
+    thread:set("queue_prefix", queue_prefix)
+    thread:set("queue_count", queue_count)
+    checks.register(thread)
+  end
+
+  function init()
+    call_or_exit(definition.init)
+  end
+
+  function done(summary)
+    if definition.note then
+      io.write(definition.note, "\n")
+    end
+    local is_ok = checks.report(summary, definition.kinds)
+    call_or_exit(broker.delete, queue_names())
+    if not is_ok then
+      os.exit(1)
+    end
+  end
+end
+
+return scenario

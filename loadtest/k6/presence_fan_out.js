@@ -1,15 +1,18 @@
 // heartbeat fan-out from one producer to many consumer groups
-import { load } from './shared/wire.js';
+import { endRun, load, prepareRun } from './shared/wire.js';
 import { checkPresence, preparePresence, presenceRoles } from './shared/presence.js';
 
+export { rejectFlags as default } from './shared/wire.js';
 export { pushHeartbeats, receiveHeartbeats } from './shared/presence.js';
 
 export const options = load(presenceRoles());
 
 export function setup() {
+  const run = prepareRun();
   preparePresence();
+  return run;
 }
 
-export function teardown() {
-  checkPresence();
+export function teardown(run) {
+  endRun(run, checkPresence);
 }

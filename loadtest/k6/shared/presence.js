@@ -2,24 +2,34 @@
 import exec from 'k6/execution';
 import { sleep } from 'k6';
 import { Counter, Trend } from 'k6/metrics';
-import { POLL_TIMEOUT_MS, configure, expect, finished, get, pop, push, role, sized } from './wire.js';
+import {
+  CONNECTIONS,
+  POLL_TIMEOUT_MS,
+  SECONDS,
+  configure,
+  expect,
+  finished,
+  get,
+  joinRun,
+  partitionCount,
+  pop,
+  push,
+  queueName,
+  role,
+} from './wire.js';
 
-// The queue is large enough for a whole run, so any dropped heartbeat is an error.
-const SIZE = sized(
-  { groups: 3, heartbeats: 100, perSecond: 100 },
-  { groups: 10, heartbeats: 1000, perSecond: 100 },
-);
-const SECONDS = SIZE.heartbeats / SIZE.perSecond;
-const QUEUE = 'k6-presence';
-const ROOMS = 4;
+const GROUPS = CONNECTIONS;
+const HEARTBEATS_PER_S = 100;
+const HEARTBEATS = SECONDS * HEARTBEATS_PER_S;
+const QUEUE = 'presence';
 
 const DELIVERY = new Trend('heartbeat_delivery', true);
 const RECEIVED = new Counter('heartbeats_received');
 
 export function presenceRoles() {
   return {
-    pusher: role('pushHeartbeats', 1, SECONDS),
-    subscribers: role('receiveHeartbeats', SIZE.groups, SECONDS),
+    pusher: role('pushHeartbeats', 1),
+    subscribers: role('receiveHeartbeats', GROUPS),
   };
 }
 
@@ -29,39 +39,44 @@ function groupName(number) {
 
 // Register each group with a first pop, so that it receives all later messages.
 export function preparePresence() {
-  configure(QUEUE, { policy: 'dropOldest', maxLength: 10000, ttlSeconds: 600 });
-  for (let number = 0; number < SIZE.groups; number += 1) {
-    expect('queue starts empty', pop(QUEUE, { group: groupName(number) }).length === 0);
+  // The queue holds 100 s of heartbeats, so any dropped heartbeat is an error.
+  configure(queueName(QUEUE), { policy: 'dropOldest', maxLength: 10000, ttlSeconds: 600 });
+  for (let number = 0; number < GROUPS; number += 1) {
+    expect('queue starts empty', pop(queueName(QUEUE), { group: groupName(number) }).length === 0);
   }
 }
 
 // Pushes on a fixed schedule, catching up without sleeping after a delay.
-export function pushHeartbeats() {
+export function pushHeartbeats(run) {
+  joinRun(run);
+  const rooms = partitionCount();
   const begin = Date.now();
-  for (let n = 0; n < SIZE.heartbeats; n += 1) {
-    const early = begin + (n * 1000) / SIZE.perSecond - Date.now();
+  for (let n = 0; n < HEARTBEATS; n += 1) {
+    const early = begin + (n * 1000) / HEARTBEATS_PER_S - Date.now();
     if (early > 0) {
       sleep(early / 1000);
     }
-    push(QUEUE, [{ n, at: Date.now(), user: `user-${n % 100}` }], `room-${n % ROOMS}`);
+    push(queueName(QUEUE), [{ n, at: Date.now(), user: `user-${n % 100}` }], `room-${n % rooms}`);
   }
   finished();
 }
 
 // Checks that the heartbeats of each chat room arrive exactly once and in order.
-export function receiveHeartbeats() {
+export function receiveHeartbeats(run) {
+  joinRun(run);
+  const rooms = partitionCount();
   const group = groupName(exec.scenario.iterationInTest);
-  const next = Array.from({ length: ROOMS }, (_, room) => room);
+  const next = Array.from({ length: rooms }, (_, room) => room);
   let count = 0;
-  while (count < SIZE.heartbeats) {
-    const messages = pop(QUEUE, { group, batch: 100, wait: true, timeout: POLL_TIMEOUT_MS, autoAck: true });
+  while (count < HEARTBEATS) {
+    const messages = pop(queueName(QUEUE), { group, batch: 100, wait: true, timeout: POLL_TIMEOUT_MS, autoAck: true });
     if (!expect('heartbeats arrive before the timeout', messages.length > 0)) {
-      throw new Error(`${group}: ${count} of ${SIZE.heartbeats} heartbeats`);
+      throw new Error(`${group}: ${count} of ${HEARTBEATS} heartbeats`);
     }
     for (const { payload, partition } of messages) {
-      const room = payload.n % ROOMS;
+      const room = payload.n % rooms;
       expect('heartbeats arrive in order', partition === `room-${room}` && payload.n === next[room]);
-      next[room] = payload.n + ROOMS;
+      next[room] = payload.n + rooms;
       DELIVERY.add(Date.now() - payload.at);
     }
     count += messages.length;
@@ -71,7 +86,7 @@ export function receiveHeartbeats() {
 }
 
 export function checkPresence() {
-  const depth = get(`queues/${QUEUE}/depth`);
-  expect('all groups are registered', depth.groups.length === SIZE.groups);
+  const depth = get(`queues/${queueName(QUEUE)}/depth`);
+  expect('all groups are registered', depth.groups.length === GROUPS);
   expect('no group has pending or skipped messages', depth.groups.every((group) => group.pending === 0 && group.skipped === 0));
 }

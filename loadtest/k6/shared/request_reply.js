@@ -3,18 +3,36 @@
 import exec from 'k6/execution';
 import { Counter, Trend } from 'k6/metrics';
 import { runSession } from './session.js';
-import { POLL_TIMEOUT_MS, ack, ackBody, exchange, expect, finished, pop, push, pushBody, role, sized } from './wire.js';
+import {
+  CONNECTIONS,
+  POLL_TIMEOUT_MS,
+  SECONDS,
+  ack,
+  ackBody,
+  callService,
+  exchange,
+  expect,
+  finished,
+  joinRun,
+  partitionFor,
+  pop,
+  push,
+  pushBody,
+  queueName,
+  role,
+} from './wire.js';
 
-const SIZE = sized({ requesters: 2, responders: 1, seconds: 1 }, { requesters: 16, responders: 4, seconds: 10 });
-const REQUESTS = 'k6-requests';
+const REQUESTERS = CONNECTIONS;
+const RESPONDERS = Math.ceil(REQUESTERS / 4);
+const REQUESTS = 'requests';
 const GROUP = 'responders';
 // Requesters announce completion on this queue. Each responder reads it as a separate group.
-const DONE_QUEUE = 'k6-requests-done';
+const DONE_QUEUE = 'requests-done';
 const BATCH = 16;
 // Idle time after which a responder checks whether the requesters have finished.
 const IDLE_MS = 200;
 // Only reached if something has failed.
-const RUN_TIMEOUT_MS = SIZE.seconds * 1000 + 2 * POLL_TIMEOUT_MS;
+const RUN_TIMEOUT_MS = SECONDS * 1000 + 2 * POLL_TIMEOUT_MS;
 const TEXT = 'x'.repeat(200);
 
 const ROUND_TRIP = new Trend('round_trip', true);
@@ -22,26 +40,26 @@ const REPLIES = new Counter('replies');
 
 export function requestReplyRoles(requester, responder) {
   return {
-    requesters: role(requester, SIZE.requesters, SIZE.seconds),
-    responders: role(responder, SIZE.responders, SIZE.seconds),
+    requesters: role(requester, REQUESTERS),
+    responders: role(responder, RESPONDERS),
   };
 }
 
 function countDone(responder) {
-  return pop(DONE_QUEUE, { group: `responder-${responder}`, batch: 100, autoAck: true }).length;
+  return pop(queueName(DONE_QUEUE), { group: `responder-${responder}`, batch: 100, autoAck: true }).length;
 }
 
 // Register each group with a first pop, so that it receives all later messages.
 export function prepareRequestReply() {
-  for (let responder = 0; responder < SIZE.responders; responder += 1) {
+  for (let responder = 0; responder < RESPONDERS; responder += 1) {
     countDone(responder);
   }
 }
 
 // Sends requests for the duration of the run. `send` makes one request and returns the replies.
 function requestWith(send) {
-  const inbox = `k6-inbox-${exec.vu.idInTest}`;
-  const end = Date.now() + SIZE.seconds * 1000;
+  const inbox = queueName(`inbox-${exec.vu.idInTest}`);
+  const end = Date.now() + SECONDS * 1000;
   for (let n = 0; n === 0 || Date.now() < end; n += 1) {
     const sent = Date.now();
     const replies = send(inbox, { replyTo: inbox, n, text: TEXT });
@@ -52,24 +70,37 @@ function requestWith(send) {
     }
     REPLIES.add(1);
   }
-  push(DONE_QUEUE, [inbox]);
+  push(queueName(DONE_QUEUE), [inbox]);
   finished();
 }
 
 // Pushes and polls in one round trip.
-export function requestByExchange() {
+export function requestByExchange(run) {
+  joinRun(run);
   const wait = { wait: true, timeout: POLL_TIMEOUT_MS, autoAck: true };
   requestWith((inbox, request) =>
-    exchange({ pushes: [pushBody(REQUESTS, [request])], pop: { queue: inbox, ...wait } }),
+    exchange({ pushes: [pushBody(queueName(REQUESTS), [request], partitionFor(request.n))], pop: { queue: inbox, ...wait } }),
   );
 }
 
 // Pushes and polls in separate round trips.
-export function requestByPushAndPop() {
+export function requestByPushAndPop(run) {
+  joinRun(run);
   requestWith((inbox, request) => {
-    push(REQUESTS, [request]);
+    push(queueName(REQUESTS), [request], partitionFor(request.n));
     return pop(inbox, { wait: true, timeout: POLL_TIMEOUT_MS, autoAck: true });
   });
+}
+
+// Makes one call, for which the broker supplies the reply address.
+export function requestByCall(run) {
+  joinRun(run);
+  requestWith((_, { n, text }) => [{ payload: callService(queueName(REQUESTS), { n, text }, partitionFor(n)) }]);
+}
+
+// The broker wraps the payload of a call in an envelope (docs/request-reply.md).
+function replyToCall({ payload: { id, replyTo: address, data } }) {
+  return pushBody(address, [{ id, data: { square: data.n * data.n } }]);
 }
 
 function replyTo({ payload }) {
@@ -82,7 +113,7 @@ function respondWith(step) {
   const deadline = Date.now() + RUN_TIMEOUT_MS;
   let batch = [];
   let done = 0;
-  while (batch.length > 0 || done < SIZE.requesters) {
+  while (batch.length > 0 || done < REQUESTERS) {
     batch = step(batch);
     if (batch.length === 0) {
       done += countDone(responder);
@@ -98,37 +129,50 @@ function respondWith(step) {
 const POP_OPTIONS = { group: GROUP, batch: BATCH, wait: true, timeout: IDLE_MS };
 
 // Acks, replies and pops the next batch in one round trip.
-export function respondByExchange() {
+function exchangeReplies(buildReply) {
   respondWith((batch) => {
-    const request = { pop: { queue: REQUESTS, ...POP_OPTIONS } };
+    const request = { pop: { queue: queueName(REQUESTS), ...POP_OPTIONS } };
     if (batch.length > 0) {
-      request.acks = [ackBody(REQUESTS, GROUP, batch)];
-      request.pushes = batch.map(replyTo);
+      request.acks = [ackBody(queueName(REQUESTS), GROUP, batch)];
+      request.pushes = batch.map(buildReply);
     }
     return exchange(request);
   });
 }
 
+export function respondByExchange(run) {
+  joinRun(run);
+  exchangeReplies(replyTo);
+}
+
+export function respondToCalls(run) {
+  joinRun(run);
+  exchangeReplies(replyToCall);
+}
+
 // One round trip for each reply, one for the acks and one for the next batch.
-export function respondByPushAndPop() {
+export function respondByPushAndPop(run) {
+  joinRun(run);
   respondWith((batch) => {
     batch.forEach(({ payload }) => push(payload.replyTo, [{ square: payload.n * payload.n }]));
     if (batch.length > 0) {
-      ack(REQUESTS, GROUP, batch);
+      ack(queueName(REQUESTS), GROUP, batch);
     }
-    return pop(REQUESTS, POP_OPTIONS);
+    return pop(queueName(REQUESTS), POP_OPTIONS);
   });
 }
 
 // Pushes each request without waiting for a result, and receives the reply at the session's address.
-export function requestBySession() {
-  const end = Date.now() + SIZE.seconds * 1000;
+export function requestBySession(run) {
+  joinRun(run);
+  const end = Date.now() + SECONDS * 1000;
   let address;
   let n = 0;
   let sent;
   const request = (session) => {
+    const payload = { replyTo: address, n, text: TEXT };
     sent = Date.now();
-    session.send({ op: 'push', queue: REQUESTS, payload: { replyTo: address, n, text: TEXT } });
+    session.send({ op: 'push', queue: queueName(REQUESTS), partition: partitionFor(n), payload });
   };
   runSession(RUN_TIMEOUT_MS, (frame, session) => {
     if (frame.id === 'connect') {
@@ -144,7 +188,7 @@ export function requestBySession() {
       if (Date.now() < end) {
         request(session);
       } else {
-        session.send({ op: 'push', id: 'done', queue: DONE_QUEUE, payload: address });
+        session.send({ op: 'push', id: 'done', queue: queueName(DONE_QUEUE), payload: address });
       }
     }
   });
@@ -152,10 +196,11 @@ export function requestBySession() {
 }
 
 // Subscribes to the requests, and returns their credit together with the replies.
-export function respondBySession() {
-  const requests = { id: 1, queue: REQUESTS, group: GROUP, credit: BATCH };
+export function respondBySession(run) {
+  joinRun(run);
+  const requests = { id: 1, queue: queueName(REQUESTS), group: GROUP, credit: BATCH };
   const group = `responder-${exec.scenario.iterationInTest}`;
-  const completions = { id: 2, queue: DONE_QUEUE, group, credit: SIZE.requesters };
+  const completions = { id: 2, queue: queueName(DONE_QUEUE), group, credit: REQUESTERS };
   let done = 0;
   runSession(RUN_TIMEOUT_MS, (frame, session) => {
     if (frame.id === 'connect') {
@@ -166,7 +211,7 @@ export function respondBySession() {
       session.send({ op: 'credit', subscription: requests.id, credit: frame.messages.length });
     } else if (frame.op === 'messages') {
       done += frame.messages.length;
-      if (done === SIZE.requesters) {
+      if (done === REQUESTERS) {
         session.close();
       }
     }

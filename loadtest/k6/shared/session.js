@@ -1,15 +1,15 @@
 // A client for sessions (docs/sessions.md) that validates each result.
 import ws from 'k6/ws';
-import { expect } from './wire.js';
+import { BASE, HEADERS, expect } from './wire.js';
 
-const URL = `${__ENV.BROKER.replace(/^http/, 'ws')}/api/v1/ephemeral/session`;
+const URL = `${BASE.replace(/^http/, 'ws')}/session`;
 
 // Opens a session, and returns when it has closed. `onFrame(frame, session)` receives every frame
 // except failures, starting with the result of `connect`. It calls `session.send(frame)`, and
 // `session.close()` once it has finished. Any other end, or the timeout, fails the run.
 export function runSession(timeoutMs, onFrame) {
   let isFinished = false;
-  const response = ws.connect(URL, {}, (socket) => {
+  const response = ws.connect(URL, { headers: HEADERS }, (socket) => {
     const outgoing = [];
     const session = {
       send: (frame) => outgoing.push(frame),

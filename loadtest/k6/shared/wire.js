@@ -1,24 +1,100 @@
 // Shared k6 options, and request helpers that validate each response.
+import exec from 'k6/execution';
 import http from 'k6/http';
 import { check } from 'k6';
 import { Counter } from 'k6/metrics';
 
-const BASE = `${__ENV.BROKER}/api/v1/ephemeral`;
-const JSON_BODY = { headers: { 'Content-Type': 'application/json' } };
+const BROKER_URL = (__ENV.QUEEN_URL || 'http://127.0.0.1:6632').replace(/\/+$/, '');
+export const BASE = `${BROKER_URL}/api/v1/ephemeral`;
+export const HEADERS = {
+  ...(__ENV.QUEEN_TOKEN && { Authorization: `Bearer ${__ENV.QUEEN_TOKEN}` }),
+  ...(__ENV.QUEEN_TENANT && { 'x-queen-tenant': __ENV.QUEEN_TENANT }),
+};
+const JSON_BODY = { headers: { ...HEADERS, 'Content-Type': 'application/json' } };
+// A hash assigns partitions to shards, so it takes many per shard to spread the load.
+const PARTITIONS_PER_SHARD = 32;
 const FINISHED = new Counter('roles_finished');
 
 // Long-poll timeout for an expected message. It only expires if something has failed.
 export const POLL_TIMEOUT_MS = 20000;
 
-// Selects the parameters for a --tiny or a full run.
-export function sized(tiny, full) {
-  return __ENV.SIZE === 'tiny' ? tiny : full;
+function positiveInteger(name, fallback) {
+  const text = __ENV[name];
+  if (text && !/^[1-9]\d*$/.test(text)) {
+    throw new Error(`${name} must be a positive integer`);
+  }
+  return text ? Number(text) : fallback;
 }
 
-// A k6 scenario in which each virtual user calls `exec` once. The function runs its own loop, so
-// that it can finish its work cleanly.
-export function role(exec, users, seconds) {
-  return { executor: 'per-vu-iterations', exec, vus: users, iterations: 1, maxDuration: `${seconds + 60}s` };
+export const CONNECTIONS = positiveInteger('LOAD_CONNECTIONS', 16);
+export const SECONDS = positiveInteger('LOAD_DURATION_S', 10);
+
+// The result of `prepareRun`. Each virtual user has its own copy of this module.
+let run;
+
+// Checks the broker and the token. `setup` must call this first, and return the result.
+export function prepareRun() {
+  const metrics = http.get(`${BROKER_URL}/metrics/prometheus`);
+  const shards = (metrics.body || '').split('\nqueen_core_requests_total{').length - 1;
+  if (shards === 0) {
+    exec.test.abort(`no queen broker at ${BROKER_URL} (${metrics.error || metrics.status}); set QUEEN_URL`);
+  }
+  run = {
+    // A random prefix keeps a run apart from other runs and from the broker's own queues.
+    prefix: `k6-${Math.random().toString(16).slice(2, 10)}-`,
+    partitions: positiveInteger('LOAD_QUEUES', shards * PARTITIONS_PER_SHARD),
+  };
+  // Deleting a queue that does not exist checks the token and changes nothing.
+  const probe = deleteQueue(queueName('probe'));
+  if (probe.status !== 200) {
+    exec.test.abort(`the broker returned ${probe.status} ${probe.body}; check QUEEN_TOKEN`);
+  }
+  return run;
+}
+
+// Every virtual user must call this first, with the result of `setup`.
+export function joinRun(prepared) {
+  run = prepared;
+}
+
+export function queueName(name) {
+  return run.prefix + name;
+}
+
+export function partitionCount() {
+  return run.partitions;
+}
+
+// Returns the partition for a virtual user's message number `n`. Users start at different ones.
+export function partitionFor(n) {
+  return `p${(exec.vu.idInTest * PARTITIONS_PER_SHARD + n) % run.partitions}`;
+}
+
+function deleteQueue(queue) {
+  return http.del(`${BASE}/queue/${queue}`, null, { headers: HEADERS, tags: { name: 'delete' } });
+}
+
+// Calls `finalChecks`, then deletes the queues of the run even if it has failed.
+export function endRun(prepared, finalChecks = () => {}) {
+  joinRun(prepared);
+  try {
+    finalChecks();
+  } finally {
+    for (const { queue } of get('queues').queues.filter(({ queue }) => queue.startsWith(run.prefix))) {
+      expect('the queue is deleted', deleteQueue(queue).status === 200);
+    }
+  }
+}
+
+// The default function. k6 calls it only if its flags have replaced the script's scenarios.
+export function rejectFlags() {
+  exec.test.abort('set LOAD_CONNECTIONS and LOAD_DURATION_S instead of --vus, --duration or --iterations');
+}
+
+// A k6 scenario in which each virtual user calls the function `name` once. It runs its own
+// loop, so that it can finish its work cleanly.
+export function role(name, users) {
+  return { executor: 'per-vu-iterations', exec: name, vus: users, iterations: 1, maxDuration: `${SECONDS + 60}s` };
 }
 
 // Builds the k6 options. Finished users are counted because an exception alone does not fail k6.
@@ -27,6 +103,7 @@ export function load(scenarios) {
   const users = Object.values(scenarios).reduce((sum, scenario) => sum + scenario.vus, 0);
   return {
     scenarios,
+    summaryTrendStats: ['med', 'p(95)', 'p(99)', 'max'],
     thresholds: {
       checks: [{ threshold: 'rate==1', abortOnFail: true }],
       http_req_failed: ['rate==0'],
@@ -54,13 +131,15 @@ function body(label, response, status) {
   return response.json();
 }
 
+// The metrics are tagged without the queue, which differs in every run.
 export function get(path) {
-  return body(path.split('?')[0], http.get(`${BASE}/${path}`, { tags: { name: path.split('?')[0] } }), 200);
+  const name = path.split('?')[0].replace(run.prefix, '');
+  return body(name, http.get(`${BASE}/${path}`, { headers: HEADERS, tags: { name } }), 200);
 }
 
 // Checks only the status of a route outside the ephemeral API.
 export function getPlain(path) {
-  expect(`${path} returns 200`, http.get(`${__ENV.BROKER}${path}`).status === 200);
+  expect(`${path} returns 200`, http.get(`${BROKER_URL}${path}`).status === 200);
 }
 
 function post(verb, content, status) {
@@ -83,8 +162,8 @@ export function push(queue, payloads, partition = null) {
 }
 
 // Returns the payload of the reply. Waits for a responder, because one may still be starting.
-export function callService(queue, payload) {
-  return post('request', { queue, payload, timeoutMs: POLL_TIMEOUT_MS, waitForResponder: true }, 200).payload;
+export function callService(queue, payload, partition) {
+  return post('request', { queue, partition, payload, timeoutMs: POLL_TIMEOUT_MS, waitForResponder: true }, 200).payload;
 }
 
 // Returns the popped messages. `parameters` become the query string.

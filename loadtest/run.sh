@@ -1,20 +1,5 @@
 #!/usr/bin/env bash
-# Runs a wrk or k6 scenario against a temporary broker without a database, and validates every
-# response. Lists the scenarios when run without arguments.
-#
-#   bash loadtest/run.sh [TOOL SCENARIO [--tiny] [--broker PATH | --port PORT]]
-#   bash loadtest/run.sh --install
-#
-#   TOOL SCENARIO   wrk push is loadtest/wrk/push.lua, k6 mixed is loadtest/k6/mixed.js
-#   --tiny          one-second smoke run
-#   --broker PATH   broker executable (default: build it with the release profile)
-#   --port PORT     use the broker or load balancer on this loopback port instead
-#   --install       only install missing tools: wrk from Debian, k6 from conda-forge
-#
-# The broker runs on the first half of the available CPUs and the load tool on the rest. The broker
-# inherits the environment (QUEEN_SPIN_US, QUEEN_SHARDS, QUEEN_PIN, QUEEN_IO, ...).
-# For request_route, responders run beside the load tool. They are the broker executable too.
-# Exit status: 0 success, 1 failure, 2 invalid arguments, 128 + n terminated by signal n.
+# Runs a wrk or k6 scenario and validates every response. See --help and loadtest/README.md.
 set -euo pipefail
 caller_dir=$PWD
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -24,9 +9,37 @@ readonly start_timeout_s=20 stop_timeout_s=15
 target=${CARGO_TARGET_DIR:-target}
 tools=$target/load-tools
 
-tool="" scenario="" size=full broker="" install=no
-log_dir="" broker_pid="" load_pid="" broker_cpus="" load_cpus="" load_threads=1 address=""
-responder_pids=()
+tool="" scenario="" broker="" url="" token=${QUEEN_TOKEN:-} install=no is_tiny=no
+connections="" threads="" duration_s=""
+log_dir="" broker_pid="" load_pid="" broker_cpus="" load_cpus="" load_cpu_count=$(nproc)
+
+print_help() {
+  cat <<'END'
+Runs a wrk or k6 scenario and validates every response.
+
+Usage: bash loadtest/run.sh TOOL SCENARIO [OPTIONS]   for example: wrk push, k6 mixed
+       bash loadtest/run.sh                           list the scenarios
+       bash loadtest/run.sh --install                 only install wrk and k6
+
+Broker:
+  --url URL           use this running broker instead of starting one
+  --token TOKEN       its read-write token; prefer QUEEN_TOKEN, because other users can see flags
+  --broker PATH       executable to start (default: build it with the release profile)
+
+Load:
+  --connections N     default: 16 per shard and at least 64; for k6, 4 per shard and at least 16
+  --threads N         default: one for each CPU of the load tool
+  --duration SECONDS  default: 10
+  --queues N          default: 32 per shard; k6 uses that many partitions instead
+  --tiny              smoke run: changes the defaults to 4 connections and 1 second
+
+Without --url, a temporary broker runs without a database and inherits the environment
+(QUEEN_SHARDS, QUEEN_IO, ...). `queen cpus` gives it and the load tool separate physical cores,
+unless QUEEN_PIN is set. With --url, the load tool uses all available CPUs.
+
+Exit status: 0 success, 1 failure, 2 invalid arguments, 128 + n terminated by signal n.
+END
+}
 
 fail() {
   printf 'run.sh: %s\n' "$1" >&2
@@ -34,7 +47,7 @@ fail() {
 }
 
 usage() {
-  fail "$1; see the top of loadtest/run.sh for usage" 2
+  fail "$1; see --help" 2
 }
 
 script_path() {
@@ -56,19 +69,55 @@ list() {
   done
 }
 
+# require_count OPTION [VALUE]
+require_count() {
+  [[ ${2:-} =~ ^[1-9][0-9]{0,8}$ ]] || usage "$1 needs a positive integer"
+}
+
 read_arguments() {
+  local argument_count=$#
   while [ $# -gt 0 ]; do
     case $1 in
-      --tiny) size=tiny ;;
+      -h | --help)
+        print_help
+        exit 0
+        ;;
+      --tiny) is_tiny=yes ;;
       --install) install=yes ;;
       --broker)
         [ $# -ge 2 ] || usage "--broker needs a path"
         if [[ $2 == /* ]]; then broker=$2; else broker=$caller_dir/$2; fi
         shift
         ;;
-      --port)
-        [[ ${2:-} =~ ^[0-9]+$ ]] || usage "--port needs a number"
-        address=127.0.0.1:$2
+      --url)
+        [[ ${2:-} =~ ^https?://[^/] ]] || usage "--url needs a URL such as http://10.0.0.1:6632"
+        url=${2%/}
+        shift
+        ;;
+      --token)
+        [ -n "${2:-}" ] || usage "--token needs a value"
+        token=$2
+        shift
+        ;;
+      --connections)
+        require_count "$@"
+        connections=$2
+        shift
+        ;;
+      --threads)
+        require_count "$@"
+        threads=$2
+        shift
+        ;;
+      --duration)
+        duration_s=${2:-}
+        duration_s=${duration_s%s}
+        require_count "$1" "$duration_s"
+        shift
+        ;;
+      --queues)
+        require_count "$@"
+        export LOAD_QUEUES=$2
         shift
         ;;
       -*) usage "unknown argument $1" ;;
@@ -85,12 +134,18 @@ read_arguments() {
     shift
   done
   if [ "$install" = yes ]; then
-    [ "$tool$broker$address$size" = full ] || usage "--install cannot be combined with other arguments"
+    [ "$argument_count" -eq 1 ] || usage "--install cannot be combined with other arguments"
     return
   fi
   [[ $tool == wrk || $tool == k6 ]] || usage "unknown tool '$tool' (expected wrk or k6)"
   [[ $scenario =~ ^[a-z0-9_]+$ && -f $(script_path) ]] || usage "unknown $tool scenario '$scenario'"
   [ -z "$broker" ] || [ -x "$broker" ] || usage "$broker is not executable"
+  [ -z "$broker" ] || [ -z "$url" ] || usage "--broker cannot be combined with --url"
+  if [ "$is_tiny" = yes ]; then
+    connections=${connections:-4}
+    duration_s=${duration_s:-1}
+  fi
+  duration_s=${duration_s:-10}
 }
 
 # --- programs ------------------------------------------------------------------------------------
@@ -139,31 +194,23 @@ build_broker() {
 
 # --- CPUs ----------------------------------------------------------------------------------------
 
+# cpu_setting NAME PLAN: prints one value from the output of `queen cpus`.
+cpu_setting() {
+  sed -n "s/^$1=//p" <<<"$2"
+}
+
 assign_cpus() {
-  local list part first last usable=() half
-  list=$(sed -n 's/^Cpus_allowed_list:[[:space:]]*//p' /proc/self/status)
-  for part in ${list//,/ }; do
-    first=${part%-*} last=${part#*-}
-    for (( ; first <= last; first++)); do usable+=("$first"); done
-  done
-  half=$((${#usable[@]} / 2))
-  if [ "$half" -eq 0 ]; then
-    echo "warning: the broker and the load tool share one CPU; results are unreliable" >&2
+  local plan
+  if [ -n "${QUEEN_PIN:-}" ] || ! plan=$("$broker" cpus ${QUEEN_SHARDS:+--shards "$QUEEN_SHARDS"}); then
+    echo "warning: the broker and the load tool may share CPUs; results are unreliable" >&2
     return
   fi
-  broker_cpus=$(
-    IFS=,
-    echo "${usable[*]:0:half}"
-  )
-  load_cpus=$(
-    IFS=,
-    echo "${usable[*]:half}"
-  )
-  load_threads=$((${#usable[@]} - half))
-  # Pin the shards so that they busy-poll as on a dedicated machine.
-  if [ -z "${QUEEN_PIN:-}${QUEEN_SHARDS:-}" ]; then
-    export QUEEN_PIN=$broker_cpus QUEEN_SHARDS=$half
-  fi
+  broker_cpus=$(cpu_setting broker "$plan")
+  load_cpus=$(cpu_setting load "$plan")
+  load_cpu_count=$(cpu_setting load_threads "$plan")
+  QUEEN_SHARDS=$(cpu_setting shard_count "$plan")
+  QUEEN_PIN=$(cpu_setting pin "$plan")
+  export QUEEN_SHARDS QUEEN_PIN
 }
 
 # on_cpus LIST COMMAND...: execs the command on the listed CPUs, or unpinned if LIST is empty.
@@ -180,19 +227,13 @@ is_running() {
   [[ " $(jobs -rp | tr '\n' ' ') " == *" $1 "* ]]
 }
 
-is_healthy() {
-  local line=""
-  {
-    exec 3<>"/dev/tcp/${address%:*}/${address##*:}" &&
-      printf 'GET /health HTTP/1.1\r\nHost: broker\r\nConnection: close\r\n\r\n' >&3 &&
-      IFS= read -r -t 5 line <&3
-  } 2>/dev/null || return 1
-  exec 3>&-
-  [[ $line == "HTTP/1.1 200"* ]]
+# Like wrk, this ignores proxies and accepts any certificate. It sends no token.
+fetch() {
+  curl -q --silent --show-error --fail --globoff --insecure --noproxy '*' --max-time 10 "$url$1"
 }
 
 start_broker() {
-  local deadline=$((SECONDS + start_timeout_s))
+  local address="" deadline=$((SECONDS + start_timeout_s))
   # The loop below can read the log before the background job has created it.
   touch "$log_dir/broker.log"
   (
@@ -201,20 +242,21 @@ start_broker() {
     on_cpus "$broker_cpus" "$broker"
   ) </dev/null >"$log_dir/broker.log" 2>&1 &
   broker_pid=$!
-  until [ -n "$address" ] && is_healthy; do
+  until [ -n "$address" ] && fetch /health >/dev/null 2>&1; do
     is_running "$broker_pid" || fail "the broker exited during startup"
     [ "$SECONDS" -lt "$deadline" ] || fail "the broker was not healthy within $start_timeout_s s"
     address=$(sed -n 's/.* queen is listening .*address=\([0-9.:]*\).*/\1/p' "$log_dir/broker.log")
+    url=http://$address
     sleep 0.05
   done
   echo "broker: process $broker_pid on $address${broker_cpus:+, CPU $broker_cpus}${load_cpus:+; load: CPU $load_cpus}"
 }
 
-# Sends SIGTERM to a child, then SIGKILL after a timeout, and returns its exit status. kill can fail
-# harmlessly if the child has just exited.
+# terminate SIGNAL PID: signals a child, sends SIGKILL after a timeout, and returns its exit status.
+# kill can fail harmlessly if the child has just exited.
 terminate() {
-  local pid=$1 deadline=$((SECONDS + stop_timeout_s))
-  if is_running "$pid"; then kill -TERM "$pid" 2>/dev/null; fi
+  local pid=$2 deadline=$((SECONDS + stop_timeout_s))
+  if is_running "$pid"; then kill "-$1" "$pid" 2>/dev/null; fi
   while is_running "$pid"; do
     if [ "$SECONDS" -ge "$deadline" ]; then kill -KILL "$pid" 2>/dev/null; fi
     sleep 0.05
@@ -225,61 +267,55 @@ terminate() {
 stop_broker() {
   local pid=$broker_pid status=0
   broker_pid=""
-  terminate "$pid" || status=$?
+  terminate TERM "$pid" || status=$?
   [ "$status" -eq 0 ] || fail "the broker exited with status $status"
   if grep -q ' WARN ' "$log_dir/broker.log"; then grep ' WARN ' "$log_dir/broker.log" >&2; fi
 }
 
-# Each responder echoes one request at a time.
-start_responders() {
-  local count=8
-  if [ "$size" = tiny ]; then count=2; fi
-  build_broker
-  while [ "${#responder_pids[@]}" -lt "$count" ]; do
-    on_cpus "$load_cpus" "$broker" reply echo --url "http://$address" </dev/null >/dev/null &
-    responder_pids+=("$!")
-  done
+# The kernel assigns connections to shards by a hash, so it takes many per shard to reach them all.
+# The scripts choose the number of queues in the same way.
+choose_load() {
+  local shards per_shard=16
+  shards=$(fetch /metrics/prometheus | grep -c '^queen_core_requests_total{') ||
+    fail "no queen broker at $url"
+  if [ "$tool" = k6 ]; then per_shard=4; fi
+  connections=${connections:-$((per_shard * (shards > 4 ? shards : 4)))}
+  if [ -z "$threads" ]; then
+    # request_route needs two connections in each wrk thread.
+    threads=$((load_cpu_count < connections / 2 ? load_cpu_count : connections / 2))
+    if [ "$threads" -eq 0 ]; then threads=1; fi
+  fi
+  echo "load: $url, shards: $shards, connections: $connections, threads: $threads, duration: $duration_s s"
 }
 
-# The exit status of a responder only reports the signal.
-stop_responders() {
-  local pid
-  for pid in "${responder_pids[@]}"; do terminate "$pid" || continue; done
-  responder_pids=()
+# On SIGINT both tools stop, and the script deletes its queues. A second SIGINT would prevent that,
+# so the tool runs in its own session, where Ctrl-C reaches it only through clean_up.
+exec_tool() {
+  export QUEEN_TOKEN=$token
+  on_cpus "$load_cpus" setsid env --default-signal=INT "$@"
 }
 
 run_wrk() {
-  local connections=64 duration=10s
-  if [ "$load_threads" -gt 8 ]; then load_threads=8; fi
-  if [ "$size" = tiny ]; then connections=4 duration=1s; fi
-  if [ "$load_threads" -gt "$connections" ]; then load_threads=$connections; fi
-  export LUA_PATH="loadtest/wrk/shared/?.lua"
-  on_cpus "$load_cpus" wrk --threads "$load_threads" --connections "$connections" \
-    --duration "$duration" --timeout 30s --latency --script "$(script_path)" "http://$address"
+  exec_tool wrk --threads "$threads" --connections "$connections" --duration "${duration_s}s" \
+    --timeout 30s --latency --script "$(script_path)" "$url"
 }
 
 run_k6() {
-  export K6_NO_USAGE_REPORT=true
-  on_cpus "$load_cpus" "$(k6_program)" run --quiet --no-color --address "" \
-    --summary-trend-stats "med,p(95),p(99),max" \
-    --env "BROKER=http://$address" --env "SIZE=$size" "$(script_path)"
+  export K6_NO_USAGE_REPORT=true GOMAXPROCS=$threads
+  export QUEEN_URL=$url LOAD_CONNECTIONS=$connections LOAD_DURATION_S=$duration_s
+  exec_tool "$(k6_program)" run --quiet --no-color --address "" "$(script_path)"
 }
 
 # Runs the tool in the background, because bash defers traps while a foreground command runs.
 run_load() {
   local status=0
-  if [ "$scenario" = request_route ]; then start_responders; fi
-  ("run_$tool") </dev/null >"$log_dir/load.log" 2>&1 &
+  choose_load
+  ulimit -n "$(ulimit -Hn)"
+  ("run_$tool") </dev/null 2>&1 &
   load_pid=$!
   wait "$load_pid" || status=$?
   load_pid=""
-  stop_responders
-  cat "$log_dir/load.log"
   [ "$status" -eq 0 ] || fail "$tool exited with status $status"
-  # A wrk script cannot set the exit status, so check its output.
-  if [ "$tool" = wrk ] && ! grep -qx 'result: ok' "$log_dir/load.log"; then
-    fail "response validation failed"
-  fi
 }
 
 clean_up() {
@@ -288,9 +324,8 @@ clean_up() {
   # Ignore further signals so that cleanup completes. Every step has a timeout.
   trap '' INT TERM HUP
   # Keep the original exit status regardless of how the children exit.
-  if [ -n "$load_pid" ]; then terminate "$load_pid" || load_pid=""; fi
-  stop_responders
-  if [ -n "$broker_pid" ]; then terminate "$broker_pid" || broker_pid=""; fi
+  if [ -n "$load_pid" ]; then terminate INT "$load_pid" || load_pid=""; fi
+  if [ -n "$broker_pid" ]; then terminate TERM "$broker_pid" || broker_pid=""; fi
   if [ "$status" -ne 0 ] && [ -f "$log_dir/broker.log" ]; then
     echo "--- the broker's log" >&2
     cat "$log_dir/broker.log" >&2
@@ -314,8 +349,9 @@ trap 'exit 130' INT
 trap 'exit 143' TERM
 trap 'exit 129' HUP
 log_dir=$(mktemp -d)
+command -v curl >/dev/null || fail "curl is missing: install it with your package manager"
 install_tools "$tool"
-if [ -n "$address" ]; then
+if [ -n "$url" ]; then
   run_load
 else
   build_broker

@@ -1,23 +1,26 @@
-//! Runs every wrk and k6 script at its tiny size through `loadtest/run.sh`, and tests the
-//! launcher's error handling and cleanup.
+//! Tests `loadtest/run.sh`: its options, error handling and cleanup. `direct` runs every wrk and k6
+//! script without it.
+
+mod direct;
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use queen_test_support::eventually_within;
+use queen_test_support::{Broker, BrokerBuilder, Setup, eventually_within, token};
 
 /// A tiny run takes a few seconds, but may first have to install wrk or k6.
 const TIMEOUT_S: &str = "200";
 
-/// Matches inherited environment variables that would change the broker's behaviour.
+/// Matches inherited environment variables that would change the broker or the load.
 fn is_setting(name: &str) -> bool {
-    name.starts_with("QUEEN_") || name.starts_with("POP_")
+    ["QUEEN_", "POP_", "LOAD_"].iter().any(|prefix| name.starts_with(prefix))
 }
 
 fn repo_root() -> &'static Path {
@@ -28,19 +31,41 @@ fn launcher() -> PathBuf {
     repo_root().join("loadtest/run.sh")
 }
 
-/// Runs the launcher under `timeout`, from outside the repository.
-fn launcher_command(arguments: &[&str]) -> Command {
+/// Runs a program under `timeout`, from outside the repository.
+fn timed_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("timeout");
     command
-        .args(["--kill-after=60", TIMEOUT_S, "bash"])
-        .arg(launcher())
-        .args(arguments)
+        .args(["--kill-after=60", TIMEOUT_S])
+        .arg(program)
         .current_dir(std::env::temp_dir())
         .stdin(Stdio::null());
     for (name, _) in std::env::vars().filter(|(name, _)| is_setting(name)) {
         command.env_remove(name);
     }
     command
+}
+
+fn launcher_command(arguments: &[&str]) -> Command {
+    let mut command = timed_command("bash");
+    command.arg(launcher()).args(arguments);
+    command
+}
+
+fn broker_with_authentication(shards: u16) -> Broker {
+    BrokerBuilder::new(Setup::with_shards(shards))
+        .set("JWT_ENABLED", "on")
+        .set("JWT_SECRET", token::SECRET)
+        .start()
+}
+
+fn read_write_token() -> String {
+    token::bearer("read-write", "load").replace("Bearer ", "")
+}
+
+fn queue_count(broker: &Broker) -> u64 {
+    let authorization = token::bearer("read-write", "test");
+    let mut client = broker.plain_client().with_header("Authorization", &authorization);
+    client.get("/api/v1/ephemeral/queues").expect(200)["count"].as_u64().expect("a count")
 }
 
 fn scenario(tool: &str, name: &str, extra_args: &[&str]) -> Command {
@@ -80,29 +105,44 @@ fn every_scenario() -> Vec<(&'static str, String)> {
     for_tool("wrk", ".lua").chain(for_tool("k6", ".js")).collect()
 }
 
-#[track_caller]
-fn assert_scripts_pass(tool: &'static str) {
-    for (_, name) in every_scenario().iter().filter(|(other, _)| *other == tool) {
-        let (stdout, _) = run(&mut scenario(tool, name, &["--tiny"]), 0);
-        assert!(stdout.ends_with(&format!("\nok: {tool} {name}\n")), "{stdout}");
-        assert!(stdout.starts_with("broker: process "), "{stdout}");
+#[test]
+fn temporary_broker_runs_on_its_own_cpus() {
+    let (stdout, _) = run(&mut scenario("wrk", "pop", &["--tiny"]), 0);
+    assert!(stdout.starts_with("broker: process "), "{stdout}");
+    assert!(stdout.ends_with("\nok: wrk pop\n"), "{stdout}");
+    let plan = timed_command(env!("CARGO_BIN_EXE_queen")).arg("cpus").output().expect("run queen");
+    if let Some(cpus) = text(&plan).0.lines().find_map(|line| line.strip_prefix("load=")) {
+        assert!(stdout.contains(&format!("; load: CPU {cpus}\n")), "{stdout}");
     }
 }
 
 #[test]
-fn wrk_scripts_pass() {
-    assert_scripts_pass("wrk");
+fn running_broker_is_loaded_on_every_shard() {
+    let broker = broker_with_authentication(8);
+    let mut command = launcher_command(&["wrk", "pop", "--duration", "1", "--threads", "2"]);
+    command.args(["--url", &broker.url(), "--token", &read_write_token()]);
+    let (stdout, _) = run(&mut command, 0);
+    assert!(stdout.contains("2 threads and 128 connections"), "{stdout}");
+    assert!(stdout.contains("shards: 8, queues: 256\n"), "{stdout}");
+    for core in 0..8 {
+        let requests = broker.sample(&format!("queen_core_requests_total{{core=\"{core}\"}}"));
+        assert!(requests > 0.0, "shard {core} received no request");
+    }
+    assert_eq!(queue_count(&broker), 0);
 }
 
 #[test]
-fn k6_scripts_pass() {
-    assert_scripts_pass("k6");
+fn help_lists_options() {
+    let (stdout, _) = run(&mut launcher_command(&["--help"]), 0);
+    for option in ["--url", "--token", "--connections", "--threads", "--duration", "--queues"] {
+        assert!(stdout.contains(option), "{stdout}");
+    }
 }
 
 #[test]
 fn scenarios_are_listed_and_documented() {
-    let docs = fs::read_to_string(repo_root().join("docs/benchmarks.md"))
-        .expect("read docs/benchmarks.md");
+    let docs = fs::read_to_string(repo_root().join("loadtest/README.md"))
+        .expect("read loadtest/README.md");
     let (list, _) = run(&mut launcher_command(&[]), 0);
     let all = every_scenario();
     assert_eq!(list.lines().count(), all.len(), "{list}");
@@ -117,7 +157,7 @@ fn scenarios_are_listed_and_documented() {
         let (_, description) = listed.unwrap_or_else(|| panic!("{command} in {list}"));
         assert!(!description.is_empty(), "{command} has no description");
         let is_documented = docs.lines().any(|line| parse_line(line).0 == command);
-        assert!(is_documented, "{command} is missing from docs/benchmarks.md");
+        assert!(is_documented, "{command} is missing from loadtest/README.md");
     }
 }
 
@@ -153,6 +193,10 @@ fn invalid_arguments_are_reported() {
         &["wrk", "push", "pop"],
         &["wrk", "push", "--broker"],
         &["wrk", "push", "--broker", "/nonsense"],
+        &["wrk", "push", "--connections", "0"],
+        &["wrk", "push", "--duration"],
+        &["wrk", "push", "--url", "localhost"],
+        &["wrk", "push", "--url", "http://localhost", "--broker", "/bin/false"],
         &["--install", "--tiny"],
     ] {
         let (stdout, stderr) = run(&mut launcher_command(arguments), 2);
@@ -161,47 +205,55 @@ fn invalid_arguments_are_reported() {
     }
 }
 
-fn signal(child: &Child, signal: Signal) {
-    kill_process(Pid::from_child(child), signal).expect("send signal");
-}
-
-/// Signals the launcher during a full-size run and checks that it stops the broker.
-#[track_caller]
-fn interrupt(tool: &str, name: &str, kind: Signal) {
+/// Starts the launcher so that it can receive signals.
+fn spawn_launcher(arguments: &[&str]) -> Child {
     // Avoid `timeout`, which would receive the signal instead. Reset SIGINT, because background
     // jobs inherit it as ignored and a shell cannot trap a signal that was ignored at startup.
     let mut command = Command::new("env");
-    let broker = env!("CARGO_BIN_EXE_queen");
     command
         .args(["--default-signal=INT", "bash"])
         .arg(launcher())
-        .args([tool, name, "--broker", broker])
+        .args(arguments)
+        .args(["--duration", "120", "--connections", "4"])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let mut child = command.spawn().expect("spawn launcher");
-    let mut stdout = BufReader::new(child.stdout.take().expect("stdout is piped"));
-    let mut line = String::new();
-    stdout.read_line(&mut line).expect("read first line");
-    let pid = line.split_whitespace().nth(2).expect("broker pid");
-    let process = Path::new("/proc").join(pid);
-    assert!(process.exists(), "{line}");
-    signal(&child, kind);
-    let limit = Duration::from_secs(60);
-    eventually_within(limit, "the launcher exits", || {
+    command.spawn().expect("spawn launcher")
+}
+
+#[track_caller]
+fn interrupt(mut child: Child, kind: Signal) {
+    kill_process(Pid::from_child(&child), kind).expect("send signal");
+    eventually_within(Duration::from_secs(60), "the launcher exits", || {
         child.try_wait().expect("poll launcher").is_some()
     });
-    assert!(!process.exists(), "the broker is still running");
-    let status = child.wait().expect("wait for launcher").code();
-    assert_eq!(status, Some(128 + kind.as_raw()));
-    let mut stderr = String::new();
-    let mut stream = child.stderr.take().expect("stderr is piped");
-    stream.read_to_string(&mut stderr).expect("read stderr");
-    assert!(stderr.ends_with(&format!("FAILED: {tool} {name}\n")), "{stderr}");
+    let output = child.wait_with_output().expect("wait for launcher");
+    let (stdout, stderr) = text(&output);
+    assert_eq!(output.status.code(), Some(128 + kind.as_raw()), "{stdout}{stderr}");
+    assert!(stderr.contains("FAILED: "), "{stderr}");
 }
 
 #[test]
-fn interrupt_stops_broker() {
-    interrupt("wrk", "push", Signal::TERM);
-    interrupt("k6", "mixed", Signal::INT);
+fn interrupt_stops_temporary_broker() {
+    let mut child = spawn_launcher(&["wrk", "push", "--broker", env!("CARGO_BIN_EXE_queen")]);
+    let mut line = String::new();
+    let stdout = child.stdout.as_mut().expect("stdout is piped");
+    BufReader::new(stdout).read_line(&mut line).expect("read first line");
+    let pid = line.split_whitespace().nth(2).expect("broker pid");
+    let process = Path::new("/proc").join(pid);
+    assert!(process.exists(), "{line}");
+    interrupt(child, Signal::TERM);
+    assert!(!process.exists(), "the broker is still running");
+}
+
+#[test]
+fn interrupt_deletes_queues() {
+    let broker = BrokerBuilder::any().start();
+    // k6 creates one queue during setup, so more of them show that the load has begun.
+    for (tool, name) in [("wrk", "pop"), ("k6", "request_reply")] {
+        let child = spawn_launcher(&[tool, name, "--url", &broker.url()]);
+        eventually_within(Duration::from_secs(200), "the load begins", || queue_count(&broker) > 4);
+        interrupt(child, Signal::INT);
+        assert_eq!(queue_count(&broker), 0, "{tool}");
+    }
 }

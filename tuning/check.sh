@@ -5,7 +5,7 @@
 #   bash tuning/check.sh [--pin LIST --shards N] [--pid PID] [--max-connections N]
 #
 #   --pin LIST, --shards N  the CPU layout (default: QUEEN_PIN and QUEEN_SHARDS, else the layout
-#                           of the running broker)
+#                           of the running broker; `queen cpus --all` prints that of `auto`)
 #   --pid PID               the broker to inspect (default: a process named queen)
 #   --max-connections N     as QUEEN_MAX_CONNECTIONS
 #   --root DIR              inspects DIR/proc and DIR/sys instead of this machine
@@ -207,20 +207,12 @@ if [ -z "$pid" ] && [ ${#brokers[@]} -gt 0 ]; then pid=${brokers[0]}; fi
 # `pins` has one CPU per shard, or - if it is not pinned. `engine` has the engine's CPUs.
 pins="" engine="" source=""
 pins_of_settings() {
-  local mask list=() usable=()
+  local list=()
   source="QUEEN_PIN=$pin, QUEEN_SHARDS=$shards"
   [ -n "$shards" ] || usage "--pin needs --shards"
   shards=$((10#$shards))
   case ${pin,,} in
     off) pins=$(for ((i = 0; i < shards; i++)); do printf -- '- '; done) ;;
-    auto)
-      mask=$(sed -n 's/^Cpus_allowed_list:[[:space:]]*//p' "$root/proc/self/status")
-      expand "$mask" || usage "the usable CPUs are not known; name them with --pin"
-      read -r -a usable <<<"$expanded"
-      [ "$shards" -lt ${#usable[@]} ] || [ "$shards" -eq 1 ] ||
-        usage "auto pins nothing: $shards shards, ${#usable[@]} CPUs"
-      pins=${usable[*]:0:shards} engine=${usable[*]:shards}
-      ;;
     *)
       expand "$pin" || usage "QUEEN_PIN is not a CPU list: $pin"
       read -r -a list <<<"$expanded"
@@ -247,7 +239,8 @@ pins_of_broker() {
   done
   pins=${pins# }
 }
-if [ -n "$pin" ]; then
+# Only the broker knows what `auto` chooses.
+if [ -n "$pin" ] && [ "${pin,,}" != auto ]; then
   pins_of_settings
 elif [ -n "$pid" ]; then
   pins_of_broker
@@ -264,7 +257,7 @@ watched=${pinned:-$online}
 check_pins() {
   local twice siblings shared="" beside="" cpu missing
   if [ -z "$pins" ]; then
-    finding unknown pins "no running shards found${pid:+ in broker $pid} and no --pin is given" \
+    finding unknown pins "no running shards found${pid:+ in broker $pid} and no --pin list is given" \
       "a dedicated CPU per shard" "the interrupt and isolation checks need the shards' CPUs"
     return
   fi
@@ -633,6 +626,15 @@ check_swap() {
   fi
 }
 
+# Whether all shards are known to be on one socket.
+is_one_socket() {
+  local cpu first=""
+  for cpu in $pinned; do
+    read_value "/sys/devices/system/cpu/cpu$cpu/topology/physical_package_id" || return 1
+    [ "$value" -ge 0 ] && [ "$value" = "${first:=$value}" ] || return 1
+  done
+}
+
 check_numa() {
   local dir nodes=0 used=0 balancing=0 card far=""
   for dir in "$root"/sys/devices/system/node/node[0-9]*; do
@@ -658,6 +660,9 @@ check_numa() {
   fi
   if [ -z "$pinned" ]; then
     finding unknown numa "$nodes nodes" "all shards on one" "the shards' CPUs are unknown"
+  elif [ "$used" -gt 1 ] && [ -z "$far" ] && is_one_socket; then
+    finding note numa "shards on $used of $nodes nodes, in one socket" "on one socket" \
+      "the nodes of a socket are close to each other"
   elif [ "$used" -gt 1 ]; then
     finding warn numa "shards on $used of $nodes nodes" "on one, that of the network card" \
       "cross-shard traffic crosses NUMA nodes"

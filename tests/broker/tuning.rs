@@ -328,6 +328,21 @@ fn misconfiguration_is_reported() {
 }
 
 #[test]
+fn numa_nodes_of_one_socket_are_accepted() {
+    for (socket, level) in [("0", "note"), ("1", "warn")] {
+        let host = FakeHost::new(&[
+            ("sys/devices/system/node/node0/cpulist", "0"),
+            ("sys/devices/system/node/node1/cpulist", "1"),
+            ("sys/devices/system/cpu/cpu0/topology/physical_package_id", "0"),
+            ("sys/devices/system/cpu/cpu1/topology/physical_package_id", socket),
+        ]);
+        let output = run("check.sh", &["--root", host.path(), "--pin", "0-1", "--shards", "2"]);
+        let found = findings(&stdout_of(&output, 0));
+        assert!(found.contains(&(level.to_owned(), "numa".to_owned())), "{found:?}");
+    }
+}
+
+#[test]
 fn missing_files_are_reported_as_unknown() {
     let host = FakeHost::new(&[]);
     let found = findings(&stdout_of(&run("check.sh", &["--root", host.path()]), 0));

@@ -228,6 +228,8 @@ fn admin_commands() {
         ("bench -d 1ms -c 2 --queues 1", 0, "P99"),
         ("bench -d 1ms -c 2 --queues 1 -e --json", 0, "messagesPerSecond"),
         ("completions bash", 0, "dlq"),
+        ("cpus --shards 1", 0, "load_threads="),
+        ("cpus --all --shards 1", 0, "shard_count=1"),
         ("policy set inboxes ^_inbox --class ephemeral --expires 1m", 0, ""),
         ("policy list", 0, "60000"),
         ("policy delete inboxes", 0, "Deleted the policy inboxes."),

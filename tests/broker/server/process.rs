@@ -186,7 +186,6 @@ fn allowed_cpus(broker: &Broker, thread: &str) -> Option<String> {
 #[test]
 fn pinning_sets_thread_affinity() {
     for setup in Setup::each_driver_with(1) {
-        // Use the last CPU, which would not be chosen by default.
         let cpu = *usable_cpus().last().expect("CPU");
         let builder = BrokerBuilder::new(setup);
         let broker = builder.clone().set("QUEEN_PIN", cpu).start();

@@ -36,6 +36,7 @@ Load:
 Without --url, a temporary broker runs without a database and inherits the environment
 (QUEEN_SHARDS, QUEEN_IO, ...). `queen cpus` gives it and the load tool separate physical cores,
 unless QUEEN_PIN is set. With --url, the load tool uses all available CPUs.
+For k6 to accept a self-signed certificate, set K6_INSECURE_SKIP_TLS_VERIFY=true.
 
 Exit status: 0 success, 1 failure, 2 invalid arguments, 128 + n terminated by signal n.
 END

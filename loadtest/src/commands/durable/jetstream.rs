@@ -22,7 +22,9 @@ use crate::commands::peers::nats;
 use crate::commands::peers::program::Program;
 use crate::commands::temp_dir::TempDir;
 
+// A batch that starts during a warm-up is not counted, which would understate a slow system.
 #[derive(clap::Args)]
+#[command(mut_arg("warmup", |arg| arg.default_value("0")))]
 pub(crate) struct Options {
     /// Broker executable. Default: build it with the release profile.
     #[arg(long)]

@@ -10,15 +10,23 @@ import shutil
 import signal
 import sys
 import tempfile
-from contextlib import ExitStack
+import time
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
-from subprocess import DEVNULL, check_call, check_output
+from subprocess import CalledProcessError, check_call, check_output, run
 
+import console
 import report
-from report import ROOT
+from report import PARTS, ROOT
 from systems import CPUS, Nats, Queen, Redis, RunError, build, idle_loop, prepare_clients
 from workloads import TOPIC_WORKLOADS, WORKLOADS, Round
+
+# The other rows of `queen-loadtest peers` differ from these only in the number of connections.
+SERVER_ROWS = (
+    "request-reply1,request-reply64,request-reply-one-responder,request-reply-multiplexed,"
+    "request-reply-plain,delivery,store,pop8,pop-auto-ack,parked"
+)
 
 
 def find_redis():
@@ -53,8 +61,8 @@ def compare(options, workload, systems):
     for number in range(options.rounds if workload.peer else 1):
         # Alternating the order cancels drift.
         for name in names[:: -1 if number % 2 else 1]:
-            run = Round(systems[name], workload.language, options.duration_s)
-            samples[name].append(workload.measure(run))
+            duration_s = options.duration_s * workload.duration_factor
+            samples[name].append(workload.measure(Round(systems[name], workload.language, duration_s)))
     for metric, goal in workload.goals.items():
         values = {name: [sample[metric] for sample in samples[name]] for name in names}
         theirs = values.get(workload.peer)
@@ -65,7 +73,6 @@ def compare(options, workload, systems):
         row = {
             "workload": workload.name,
             "metric": metric,
-            "spin": "Default",
             "peer": theirs and systems[workload.peer].label(workload.language),
             "queen": median(values["queen"]),
             "other": theirs and median(theirs),
@@ -77,46 +84,23 @@ def compare(options, workload, systems):
         yield row
 
 
-def save(options, part, results):
-    text = json.dumps(results).replace('{"', '\n{"').replace(" \n", "\n").strip()
-    report.write(options.out / f"bench/results/{part}.json", text + "\n")
-
-
-def save_client_rows(options, versions, rows):
-    """Replaces the saved rows of the same workloads, and keeps the others."""
-    results = {"rounds": options.rounds, "duration_s": options.duration_s}
-    rows = [{key: value for key, value in row.items() if key != "baseline"} for row in rows]
-    path = options.out / "bench/results/clients.json"
-    saved = json.loads(path.read_text()) if path.exists() else {}
-    order = [workload.name for workload in WORKLOADS]
-    others = set(order) - {row["workload"] for row in rows}
-    kept = [row for row in saved.get("rows", []) if row["workload"] in others]
-    if kept and saved["versions"] == versions:
-        results = {key: min(value, saved[key]) for key, value in results.items()}
-        rows = sorted(rows + kept, key=lambda row: order.index(row["workload"]))
-    save(options, "clients", results | {"versions": versions, "rows": rows})
-
-
-def compare_clients(options, workloads, systems):
-    """Returns whether all workloads ran. The failure of one does not discard the others."""
-    node = check_output(["node", "--version"], text=True).strip()
-    versions = [systems["nats"].version(), systems["redis"].version()]
-    versions += [f"Python {platform.python_version()}", f"Node.js {node}"]
-    rows = []
-    succeeded = True
+@contextmanager
+def idle_loops():
     with ExitStack() as loops:
         for cpu in CPUS:
             loops.enter_context(idle_loop(cpu))
-        for workload in workloads:
+        yield
+
+
+def compare_clients(options, systems):
+    rows = []
+    with idle_loops():
+        for workload in options.workloads:
             print(f"measuring {workload.name}", file=sys.stderr)
-            try:
-                rows += list(compare(options, workload, systems))
-                save_client_rows(options, "; ".join(versions), rows)
-            except RunError as error:
-                print(error, file=sys.stderr)
-                succeeded = False
-    print(report.baseline_table(rows) if options.baseline else report.table(rows))
-    return succeeded
+            rows += compare(options, workload, systems)
+    print(console.baseline_table(rows) if options.baseline else console.table(rows))
+    node = check_output(["node", "--version"], text=True).strip().removeprefix("v")
+    return {"runtimes": f"Python {platform.python_version()}, Node.js {node}", "rows": rows}
 
 
 def compare_topics(options, systems):
@@ -124,9 +108,7 @@ def compare_topics(options, systems):
     duration_s = 2 * options.duration_s
     peers = {"nats": "NATS", "redis": systems["redis"].label("Rust")}
     rows = []
-    with ExitStack() as loops:
-        for cpu in CPUS:
-            loops.enter_context(idle_loop(cpu))
+    with idle_loops():
         for workload, measure in TOPIC_WORKLOADS.items():
             print(f"measuring {workload}", file=sys.stderr)
             results = {
@@ -135,85 +117,165 @@ def compare_topics(options, systems):
             for metric, value in results["queen"].items():
                 for name, label in peers.items():
                     other = results[name][metric]
-                    row = {"workload": workload, "metric": metric, "spin": "Default", "goal": None}
+                    row = {"workload": workload, "metric": metric, "goal": None}
                     row |= {"peer": label, "queen": value, "other": other, "ratio": value / other}
                     rows.append(row)
-    versions = f"{systems['nats'].version()}; {systems['redis'].version()}"
-    save(options, "topics", {"duration_s": duration_s, "versions": versions, "rows": rows})
-    print(report.table(rows))
+    print(console.table(rows))
+    return {"rounds": 1, "duration_s": duration_s, "rows": rows}
 
 
-def compare_servers(options):
-    print("measuring the servers", file=sys.stderr)
+def run_loadtest(options, command, arguments):
+    """Returns the results that a subcommand of queen-loadtest saves."""
     with tempfile.NamedTemporaryFile() as saved:
-        arguments = {
-            "broker": options.broker,
-            "nats-server": options.nats_server,
-            "redis-server": options.redis_server,
-            "save": saved.name,
-            "rounds": options.rounds,
-            "duration-s": options.duration_s,
-            "warmup-s": options.duration_s / 5,
-            "delivery-duration-s": 2 * options.duration_s,
-            "messages": options.messages,
-            "waiting": max(50, options.messages // 100),
-        }
+        arguments = {"broker": options.broker, "save": saved.name, "rounds": options.rounds} | arguments
         flags = [f"--{name}={value}" for name, value in arguments.items()]
-        check_call([options.loadtest, "peers", "--no-verdict", *flags], stdout=DEVNULL)
-        results = {"rounds": options.rounds, "duration_s": options.duration_s} | json.load(saved)
-    save(options, "servers", results)
-    print(report.table(results["rows"]))
+        check_call([options.loadtest, *command, *flags])
+        return json.load(saved)
+
+
+def compare_servers(options, _systems):
+    duration_s = options.server_duration_s
+    arguments = {
+        "nats-server": options.nats_server,
+        "redis-server": options.redis_server,
+        "rows": SERVER_ROWS,
+        "duration-s": duration_s,
+        "warmup-s": duration_s / 5,
+        "delivery-duration-s": duration_s,
+        "messages": options.messages,
+        "waiting": max(50, options.messages // 100),
+    }
+    rows = run_loadtest(options, ["peers", "--no-verdict"], arguments)["rows"]
+    rows = [row for row in rows if row["spin"] == "Default"]
+    return {"duration_s": duration_s, "messages": options.messages, "rows": rows}
+
+
+def measure_memory(options, _systems):
+    # Only the first measurement is published, so the others are as small as possible.
+    arguments = {"idle-inboxes": options.messages, "rounds": 1, "parked": 50, "inboxes": 200}
+    arguments |= {"burst-mib": 1, "burst-connections": 50}
+    size = run_loadtest(options, ["memory", "--no-verdict"], arguments)["idle_inbox_bytes"]
+    workload = f"Idle ephemeral queue, one of {options.messages:,}"
+    return {"rows": [{"workload": workload, "metric": "bytes", "peer": None, "queen": size, "other": None}]}
+
+
+def fsync_us(directory):
+    times_ns = []
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+        for _ in range(51):
+            started_ns = time.monotonic_ns()
+            file.write(bytes(256))
+            os.fsync(file.fileno())
+            times_ns.append(time.monotonic_ns() - started_ns)
+    return median(times_ns) / 1000
+
+
+def compare_durable(options, _systems):
+    file_system = check_output(["df", "--output=fstype", options.data_dir], text=True).split()[-1]
+    disk = {"file_system": file_system, "fsync_us": fsync_us(options.data_dir)}
+    arguments = {"nats-server": options.nats_server, "dir": options.data_dir, "duration-s": options.duration_s}
+    results = run_loadtest(options, ["jetstream"], arguments)
+    return disk | {"postgres": f"PostgreSQL {results['postgres'].split()[0]}", "rows": results["rows"]}
+
+
+MEASUREMENTS = {
+    "clients": compare_clients,
+    "topics": compare_topics,
+    "servers": compare_servers,
+    "memory": measure_memory,
+    "durable": compare_durable,
+}
+
+
+def describe_setup(options, systems):
+    def git(*arguments):
+        return run(["git", *arguments], cwd=ROOT, capture_output=True, text=True).stdout.strip()
+
+    commit = git("rev-parse", "--short", "HEAD") or "unknown"
+    if git("status", "--porcelain", "src", "clients", "loadtest", "Cargo.toml", "Cargo.lock"):
+        commit += "-dirty"
+    cpuinfo = Path("/proc/cpuinfo").read_text()
+    model = re.search(r"^model name\s*: (.+)", cpuinfo, re.M)
+    kind = "a virtual machine" if " hypervisor" in cpuinfo else "a machine"
+    return {
+        "queen": check_output([options.broker, "--version"], text=True).strip(),
+        "commit": commit,
+        "machine": f"{kind} with {os.cpu_count()} CPUs ({model[1] if model else platform.machine()})",
+        "nats": systems["nats"].version(),
+        "redis": systems["redis"].version(),
+    }
+
+
+def save(options, part, results):
+    fields = ("workload", "metric", "peer", "queen", "other")
+    results["rows"] = [{field: row[field] for field in fields} for row in results["rows"]]
+    text = json.dumps(results).replace('{"', '\n{"').replace(" \n", "\n").strip()
+    report.write(options.out / f"bench/results/{part}.json", text + "\n")
 
 
 def parse_options():
     def path(text):
         return Path(text).resolve()
 
-    parts = ["clients", "topics", "servers"]
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
-    add("--parts", nargs="+", choices=parts, default=parts)
+    add("--parts", nargs="+", choices=PARTS, default=PARTS)
     add("--rows", default="", metavar="REGEX", help="only the client workloads with such a name")
     add("--rounds", type=int, default=3)
     add("--duration-s", type=float, default=2, help="of each round")
+    add("--server-duration-s", type=float, default=0.5, help="of each round of the part `servers`")
     add("--messages", type=int, default=200_000, help="per push or pop measurement")
     add("--baseline", type=path, help="another checkout to measure; overwrites its bench/clients")
     for name in ("broker", "loadtest", "rust-bench", "baseline-broker", "baseline-rust-bench"):
         add(f"--{name}", type=path, help="default: build with --release")
     add("--nats-server", default="nats-server", type=shutil.which)
     add("--redis-server", type=os.path.abspath, help="Redis or Valkey")
+    add("--data-dir", type=path, default="/var/tmp", help="for durable data; must be on a disk")
     add("--prepare", action="store_true", help="only build and install")
-    add("--out", type=Path, default=ROOT, help="default: this repository")
-    return parser.parse_args()
+    add("--out", type=path, help="default: this repository, or nowhere with --rows or --baseline")
+    options = parser.parse_args()
+    if not (options.out or options.rows or options.baseline):
+        options.out = ROOT
+    options.workloads = [each for each in WORKLOADS if re.search(options.rows, each.name, re.IGNORECASE)]
+    if not options.workloads:
+        sys.exit("\n  ".join(["--rows matches none of:", *(each.name for each in WORKLOADS)]))
+    return options
 
 
 def main():
     options = parse_options()
-    workloads = [each for each in WORKLOADS if re.search(options.rows, each.name, re.IGNORECASE)]
-    if not workloads:
-        sys.exit("\n  ".join(["--rows matches none of:", *(each.name for each in WORKLOADS)]))
     # Exit through the code that stops the servers and clients.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     options.broker = options.broker or build(ROOT, "queen-broker", "--locked")
     options.redis_server = options.redis_server or find_redis()
-    if "servers" in options.parts:
+    if {"servers", "memory", "durable"} & set(options.parts):
         options.loadtest = options.loadtest or build(ROOT, "queen-loadtest", "--locked")
     languages = {"Rust"} if "topics" in options.parts else set()
     if "clients" in options.parts:
-        languages |= {workload.language for workload in workloads}
-    if languages:
-        systems = prepare_systems(options, languages)
+        languages |= {workload.language for workload in options.workloads}
+    systems = prepare_systems(options, languages)
     if options.prepare:
         return
-    succeeded = "clients" not in options.parts or compare_clients(options, workloads, systems)
-    if "topics" in options.parts:
-        compare_topics(options, systems)
-    if "servers" in options.parts:
-        compare_servers(options)
-    report.generate(options.out)
-    sys.exit(0 if succeeded else "some workloads failed")
+    common = {"setup": describe_setup(options, systems), "rounds": options.rounds, "duration_s": options.duration_s}
+    started_s = time.monotonic()
+    failed = []
+    for part in options.parts:
+        print(f"==> {time.monotonic() - started_s:.0f} s: {part}", file=sys.stderr)
+        try:
+            results = MEASUREMENTS[part](options, systems)
+        except (RunError, CalledProcessError) as error:
+            # The other parts are saved, so only this one has to be repeated.
+            print(error, file=sys.stderr)
+            failed.append(part)
+            continue
+        if options.out:
+            save(options, part, common | results)
+    if failed:
+        sys.exit(f"some measurements failed; repeat them with --parts {' '.join(failed)}")
+    if options.out:
+        report.generate(options.out)
 
 
 if __name__ == "__main__":

@@ -172,7 +172,7 @@ class Nats:
         return listening("nats", port, CPUS[:1], command, {"GOMAXPROCS": "1"})
 
     def version(self):
-        return check_output([self.program, "--version"], text=True).strip()
+        return "NATS " + check_output([self.program, "--version"], text=True).split(" v")[1].strip()
 
     def label(self, language):
         rust = re.search(r'async-nats = .*?"=(.+?)"', (CLIENTS / "Cargo.toml").read_text())[1]
@@ -197,7 +197,7 @@ class Redis:
         return listening("redis", port, CPUS[:1], command, {})
 
     def version(self):
-        return check_output([self.program, "--version"], text=True).split(" sha=")[0]
+        return check_output([self.program, "--version"], text=True).split(" sha=")[0].replace("server v=", "")
 
     def label(self, _language):
         return self.version().split()[0]

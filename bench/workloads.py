@@ -12,10 +12,12 @@ from dataclasses import dataclass
 from subprocess import PIPE
 from typing import Callable
 
-from report import PERCENTILES, RATE
 from systems import CPUS, RunError, process
 
+PERCENTILES = (50, 90, 99)
+RATE = "round trips/s"
 P50 = "p50, us"
+P90 = "p90, us"
 P99 = "p99, us"
 CPU = "server CPU per round trip, us"
 DELIVERIES = "deliveries/s"
@@ -143,10 +145,12 @@ class Workload:
     language: str = "Rust"
     # Workloads without a peer count instead of timing, so they need only one round.
     peer: str | None = "nats"
+    # Lengthens the rounds of a workload that has few calls.
+    duration_factor: float = 1
 
 
 def closed_loops(language, latency_goal):
-    latencies = {f"p{p}, us": None for p in PERCENTILES} | {P50: latency_goal, CPU: None}
+    latencies = {P50: latency_goal, P99: None, CPU: None}
     rates = {RATE: 2.5, CPU: None}
     return [
         Workload(f"{language}, 1 caller", request_reply("closed-loop", 1), latencies, language),
@@ -166,7 +170,8 @@ WORKLOADS = [
     Workload(
         "Rust, uneven handlers, short calls",
         request_reply("short-calls", 100, responder="uneven", workers=8),
-        {P50: None, P99: 0.05},
+        {P50: None, P90: None, P99: 0.05},
+        duration_factor=2.5,
     ),
     *closed_loops("Python", 0.7),
     *closed_loops("JavaScript", 0.7),

@@ -62,12 +62,12 @@ smoke_run() {
 briefly=(--duration-s 0.3 --warmup-s 0.1)
 delivery=(--delivery-rate 200 --delivery-duration-s 0.5)
 smoke_run compare --no-verdict "${briefly[@]}" "${delivery[@]}" --connections 1,4 --parked 4
-# Includes `queen-loadtest peers`. Leaves out the Rust clients, which are a separate build.
-step "comparison with NATS and Redis" bash bench/record.sh --rows 'python|javascript' \
-  --broker target/debug/queen --loadtest target/debug/queen-loadtest \
-  --rounds 1 --duration-s 0.3 --messages 10000 --out target/bench-smoke
+# Includes `queen-loadtest peers`, `memory` and `jetstream`. Leaves out the Rust clients, which are a separate build.
+step "comparison with NATS and Redis" bash bench/record.sh --parts clients servers memory durable \
+  --rows 'python|javascript' --broker target/debug/queen --loadtest target/debug/queen-loadtest \
+  --rounds 1 --duration-s 0.3 --server-duration-s 0.3 --messages 5000 \
+  --data-dir "$(fast_temp_dir)" --out target/bench-smoke
 smoke_run cluster "${briefly[@]}"
-smoke_run memory --no-verdict --idle-inboxes 2000 --parked 50 --inboxes 200 --burst-mib 1 --burst-connections 50
 # Each scenario waits until the previous one's data has been swept.
 RETENTION_INTERVAL=100 smoke_run durable --no-verdict "${briefly[@]}" --partitions 200 --stored 2000 --retained 5000
 

@@ -24,7 +24,11 @@ export BUILDAH_ISOLATION=chroot
 runner=
 
 clean_up() {
-  if [ -n "$runner" ] && [ -d "/proc/$runner" ]; then stop; fi
+  local pid_file=$dir/volume/cluster/postmaster.pid
+  set +e
+  if [ -n "$runner" ] && [ -d "/proc/$runner" ]; then kill -TERM "$(entrypoint_pid)" && wait "$runner"; fi
+  # Without a PID namespace, PostgreSQL outlives a broker that has crashed.
+  if [ -e "$pid_file" ]; then kill -QUIT "$(head -n 1 "$pid_file")"; fi
   rm -rf --one-file-system "$dir"
 }
 
@@ -50,10 +54,12 @@ create_base_image() {
   "${buildah[@]}" commit --quiet --rm "$container" docker.io/library/debian:bookworm-slim
 }
 
-# start SYSCALL...: runs the entry point in a new container, in which these system calls fail.
+# start SYSCALL...: runs the entry point in a new container, in which these system calls fail with EPERM.
 start() {
   local container entrypoint
-  jq -n '{defaultAction: "SCMP_ACT_ALLOW", syscalls: [{action: "SCMP_ACT_ERRNO", names: $ARGS.positional}]}' \
+  # Without errnoRet, Buildah makes the calls return 0. The list of names must not be empty.
+  jq -n '{defaultAction: "SCMP_ACT_ALLOW",
+    syscalls: [{action: "SCMP_ACT_ERRNO", errnoRet: 1, names: $ARGS.positional}]}' \
     --args reboot "$@" >"$dir/seccomp.json"
   container=$("${buildah[@]}" from --pull-never --security-opt "seccomp=$dir/seccomp.json" queen)
   if [ ! -d "$dir/volume" ]; then
@@ -66,10 +72,10 @@ start() {
   "${buildah[@]}" run --volume "$dir/volume:/var/lib/queen" --env PORT=0 --env QUEEN_BIND_ADDR=127.0.0.1 \
     "$container" -- "${entrypoint[@]}" </dev/null >>"$dir/log" 2>&1 &
   runner=$!
-  for _ in {1..1200}; do
+  for _ in {1..600}; do
     [ -d "/proc/$runner" ] || fail "the container exited"
     url=$(sed -n 's/.*dashboard=//p' "$dir/log")
-    if [ -n "$url" ] && curl --noproxy '*' -fs -o /dev/null "${url}readyz"; then return; fi
+    if [ -n "$url" ] && curl --noproxy '*' -fs --max-time 1 -o /dev/null "${url}readyz"; then return; fi
     sleep 0.1
   done
   fail "the broker is not ready"
@@ -95,8 +101,8 @@ expect() {
   [ "$(jq "$1" <<<"$response")" = true ] || fail "$2: expected $1, received $response"
 }
 
-expect_driver() {
-  grep -q "driver=$1" "$dir/log" || fail "the I/O driver is not $1"
+expect_log() {
+  grep -q "$1" "$dir/log" || fail "the log lacks: $1"
 }
 
 check_ephemeral_queue() {
@@ -116,13 +122,13 @@ pop_durable() {
 trap clean_up EXIT
 say "building the image"
 create_base_image
-install -D "$executable" "$dir/context/$(dpkg --print-architecture)/queen"
-"${buildah[@]}" build --pull-never --file tuning/Dockerfile --build-arg BINARY=prebuilt --tag queen "$dir/context"
+install -D "$executable" "$dir/binary/queen"
+"${buildah[@]}" build --pull-never --file tuning/Dockerfile --build-context "binary=$dir/binary" --tag queen .
 "${buildah[@]}" inspect --type image queen | jq .OCIv1.config >"$dir/config.json"
 
 say "first start, with io_uring allowed"
 start
-expect_driver io_uring
+expect_log driver=io_uring
 [ "$(stat -c %u "/proc/$(entrypoint_pid)")" = 6632 ] || fail "the broker does not run as user 6632"
 check_ephemeral_queue
 push_durable first
@@ -132,7 +138,7 @@ stop
 
 say "new container on the same volume, with io_uring blocked"
 start io_uring_setup io_uring_enter io_uring_register
-expect_driver epoll
+expect_log 'driver=epoll .*Operation not permitted'
 check_ephemeral_queue
 pop_durable second
 push_durable third
@@ -140,7 +146,7 @@ stop
 
 say "new container on the same volume, with only submission to io_uring blocked"
 start io_uring_enter
-expect_driver epoll
+expect_log 'driver=epoll .*Operation not permitted'
 check_ephemeral_queue
 pop_durable third
 stop

@@ -1,20 +1,11 @@
-# Compile the broker, from the repository root:
-#   docker build -f tuning/Dockerfile -t queen .
-# Or use an executable that is at DIR/amd64/queen or DIR/arm64/queen:
-#   docker build -f tuning/Dockerfile -t queen --build-arg BINARY=prebuilt DIR
+# Build from the repository root: docker build -f tuning/Dockerfile -t queen .
+# To use the executable DIR/queen instead of compiling, add: --build-context binary=DIR
 # docs/deployment.md states what has been tested.
-ARG BINARY=source
 
-FROM rust:1-bookworm AS source
+FROM rust:1-bookworm AS binary
 WORKDIR /src
 COPY . .
 RUN cargo build --release --locked --bin queen && install -s target/release/queen /queen
-
-FROM scratch AS prebuilt
-ARG TARGETARCH
-COPY $TARGETARCH/queen /queen
-
-FROM $BINARY AS binary
 
 FROM debian:bookworm-slim
 # The major version is fixed, because no other can open the data directory.
@@ -32,5 +23,6 @@ ENV QUEEN_BIND_ADDR=0.0.0.0 QUEEN_DATA_DIR=/var/lib/queen QUEEN_PIN=off
 USER 6632
 VOLUME /var/lib/queen
 EXPOSE 6632
-# tini reaps the backends that a crash of embedded PostgreSQL leaves behind.
-ENTRYPOINT ["tini", "--", "queen"]
+# tini reaps the backends that a crash of embedded PostgreSQL leaves behind. With -s it
+# does so even if it is not process 1.
+ENTRYPOINT ["tini", "-s", "--", "queen"]

@@ -28,14 +28,14 @@ step "tests of the load generator" cargo test --package queen-broker --package q
   --lib --bin queen-loadtest --test generator
 
 step "repeated kills" env QUEEN_TEST_KILLS=50 "${cargo_test[@]}" --test broker durable::kills
-step "random API requests" env QUEEN_RANDOM_API_SECONDS=60 "${cargo_test[@]}" --test broker random_api
 step "cluster history" "${cargo_test[@]}" --test history -- --nocapture
 
+fork_step "random API requests" env QUEEN_RANDOM_API_SECONDS=60 "${cargo_test[@]}" --test broker random_api
 step "dependencies" bash tests/dependencies.sh
 step "release artifacts" bash tests/package.sh
 step "workflows" bash tests/workflows.sh
 step "alert rules and Grafana queries" bash tests/support/promtool.sh
-step "Schemathesis" bash tests/support/schemathesis.sh
+join_step
 step "dashboard" bash tests/clients/dashboard.sh
 step "JavaScript library in Chromium" bash tests/clients/browser.sh
 
@@ -54,13 +54,18 @@ done
 step "deploys through HAProxy" env QUEEN_TEST_HAPROXY="$(PATH=$PATH:/usr/sbin command -v haproxy)" \
   "${cargo_test[@]}" --test broker deploys_lose_no_calls
 step "k6 through HAProxy" "${cluster[@]}" -- bash loadtest/run.sh k6 request_reply --tiny --url "http://127.0.0.1:$port"
-step "Rust SDK through HAProxy" "${cluster[@]}" -- env QUEEN_LIVE_URL="http://127.0.0.1:$port" bash tests/clients/rust-live.sh
+fork_step "Rust SDK through HAProxy" "${cluster[@]}" -- env QUEEN_LIVE_URL="http://127.0.0.1:$port" bash tests/clients/rust-live.sh
+step "Schemathesis" bash tests/support/schemathesis.sh
+join_step
 
 smoke_run() {
   step "load test: $*" "${in_memory[@]}" target/debug/queen-loadtest "$@" --broker target/debug/queen --rounds 1
 }
 briefly=(--duration-s 0.3 --warmup-s 0.1)
 delivery=(--delivery-rate 200 --delivery-duration-s 0.5)
+# Each scenario waits until the previous one's data has been swept.
+fork_step "load test: durable" "${in_memory[@]}" RETENTION_INTERVAL=100 target/debug/queen-loadtest durable --no-verdict \
+  "${briefly[@]}" --partitions 200 --stored 2000 --retained 5000 --broker target/debug/queen --rounds 1
 smoke_run compare --no-verdict "${briefly[@]}" "${delivery[@]}" --connections 1,4 --parked 4
 # Includes `queen-loadtest peers`, `memory` and `jetstream`. Leaves out the Rust clients, which are a separate build.
 step "comparison with NATS and Redis" bash bench/record.sh --parts clients servers memory durable \
@@ -68,8 +73,7 @@ step "comparison with NATS and Redis" bash bench/record.sh --parts clients serve
   --rounds 1 --duration-s 0.3 --server-duration-s 0.3 --messages 5000 \
   --data-dir "$(fast_temp_dir)" --out target/bench-smoke
 smoke_run cluster "${briefly[@]}"
-# Each scenario waits until the previous one's data has been swept.
-RETENTION_INTERVAL=100 smoke_run durable --no-verdict "${briefly[@]}" --partitions 200 --stored 2000 --retained 5000
+join_step
 
 require_programs python3 openssl
 smoke_run compare --tls --duration-s 0.05

@@ -4,7 +4,7 @@ set -euo pipefail
 source tuning/prerequisites.sh
 
 log=$(mktemp)
-trap 'rm -f "$log"' EXIT
+trap 'rm -f "$log" "$log.forked"' EXIT
 failed_steps=()
 durations=()
 # Most tests spend their time waiting for a broker.
@@ -24,6 +24,24 @@ step() {
   say "[$SECONDS s] $1"
   "${@:2}" 2>&1 | tee -a "$log" || failed_steps+=("$1")
   durations+=("$(printf '%5d s  %s' $((SECONDS - start_s)) "$1")")
+}
+
+# Like `step`, but runs during the following steps, until `join_step` prints its output. For one
+# step at a time that mostly waits, or that runs for a fixed time.
+fork_step() {
+  say "[$SECONDS s] $1, in the background"
+  forked_name=$1
+  "${@:2}" >"$log.forked" 2>&1 &
+  forked_pid=$!
+}
+
+join_step() {
+  local status=0 start_s=$SECONDS
+  say "[$SECONDS s] waiting for $forked_name"
+  wait "$forked_pid" || status=$?
+  tee -a "$log" <"$log.forked"
+  [ "$status" -eq 0 ] || failed_steps+=("$forked_name")
+  durations+=("$(printf '%5d s  %s' $((SECONDS - start_s)) "waiting for $forked_name")")
 }
 
 # Like `step`, but a failure ends the script.

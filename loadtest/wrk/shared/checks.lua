@@ -6,6 +6,11 @@ local checks = {}
 counts = {}
 error_count = 0
 first_error = nil
+last_response_s = 0
+
+-- wrk notices a timeout only when the response arrives, so it reports no error for a broker that
+-- hangs until the end of the run.
+local silence_max_s = 3
 
 local threads = {}
 
@@ -18,6 +23,7 @@ end
 -- Records a valid response.
 function checks.count(kind)
   counts[kind] = (counts[kind] or 0) + 1
+  last_response_s = os.time()
 end
 
 -- Records an invalid response.
@@ -37,11 +43,14 @@ function checks.record(kind, description, status, body)
   end
 end
 
--- Call from done(). Prints the totals, and returns whether every response was valid and each of
--- `kinds` occurred.
+-- Call from done(). Prints the totals, and returns whether every response was valid, each of
+-- `kinds` occurred, and responses arrived until the end.
 function checks.report(summary, kinds)
   local errors, first, sums = 0, nil, {}
+  local now_s = os.time()
+  local silence_s = math.huge
   for _, thread in ipairs(threads) do
+    silence_s = math.min(silence_s, now_s - thread:get("last_response_s"))
     errors = errors + thread:get("error_count")
     first = first or thread:get("first_error")
     for kind, count in pairs(thread:get("counts")) do
@@ -63,6 +72,10 @@ function checks.report(summary, kinds)
       first = first or ("no valid response: " .. kind)
     end
     io.write(string.format("%s: %d, %.0f/s\n", kind, count, count / seconds))
+  end
+  if errors == 0 and silence_s > silence_max_s then
+    errors = 1
+    first = string.format("no response in the last %d s of the run", silence_s)
   end
   if errors == 0 then
     io.write("result: ok\n")

@@ -140,7 +140,7 @@ read_arguments() {
   fi
   [[ $tool == wrk || $tool == k6 ]] || usage "unknown tool '$tool' (expected wrk or k6)"
   [[ $scenario =~ ^[a-z0-9_]+$ && -f $(script_path) ]] || usage "unknown $tool scenario '$scenario'"
-  [ -z "$broker" ] || [ -x "$broker" ] || usage "$broker is not executable"
+  [ -z "$broker" ] || [[ -f $broker && -x $broker ]] || usage "$broker is not an executable file"
   [ -z "$broker" ] || [ -z "$url" ] || usage "--broker cannot be combined with --url"
   if [ "$is_tiny" = yes ]; then
     connections=${connections:-4}
@@ -281,6 +281,9 @@ choose_load() {
     fail "no queen broker at $url"
   if [ "$tool" = k6 ]; then per_shard=4; fi
   connections=${connections:-$((per_shard * (shards > 4 ? shards : 4)))}
+  if [ "$tool" = wrk ] && [ "${threads:-0}" -gt "$connections" ]; then
+    usage "--threads ($threads) cannot exceed --connections ($connections)"
+  fi
   if [ -z "$threads" ]; then
     # request_route needs two connections in each wrk thread.
     threads=$((load_cpu_count < connections / 2 ? load_cpu_count : connections / 2))

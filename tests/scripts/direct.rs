@@ -81,6 +81,7 @@ fn missing_token_wrong_url_and_stopped_broker_fail() {
     assert_fails(&mut k6(&url), "QUEEN_TOKEN");
     assert_fails(&mut wrk(&wrong_url), "/nonsense");
     assert_fails(&mut k6(&wrong_url), "no queen broker");
+    assert_fails(&mut k6("127.0.0.1:6632"), "must be a URL");
     broker.kill();
     assert_fails(&mut wrk(&url), "unable to connect");
     assert_fails(&mut k6(&url), "no queen broker");

@@ -193,6 +193,7 @@ fn invalid_arguments_are_reported() {
         &["wrk", "push", "pop"],
         &["wrk", "push", "--broker"],
         &["wrk", "push", "--broker", "/nonsense"],
+        &["wrk", "push", "--broker", "/"],
         &["wrk", "push", "--connections", "0"],
         &["wrk", "push", "--duration"],
         &["wrk", "push", "--url", "localhost"],

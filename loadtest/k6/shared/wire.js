@@ -5,6 +5,9 @@ import { check } from 'k6';
 import { Counter } from 'k6/metrics';
 
 const BROKER_URL = (__ENV.QUEEN_URL || 'http://127.0.0.1:6632').replace(/\/+$/, '');
+if (!/^https?:\/\//.test(BROKER_URL)) {
+  throw new Error('QUEEN_URL must be a URL such as http://10.0.0.1:6632');
+}
 export const BASE = `${BROKER_URL}/api/v1/ephemeral`;
 export const HEADERS = {
   ...(__ENV.QUEEN_TOKEN && { Authorization: `Bearer ${__ENV.QUEEN_TOKEN}` }),

@@ -49,8 +49,8 @@ pub(super) struct BenchArgs {
     #[arg(long, short, default_value = "10s", value_parser = run_duration)]
     duration: Duration,
     /// Messages per second in total, with latency counted from when each is due [default: no limit]
-    #[arg(long)]
-    rate: Option<NonZeroU64>,
+    #[arg(long, value_parser = count(1_000_000_000))]
+    rate: Option<usize>,
     /// Sending connections [default: 4 per thread]
     #[arg(long, short, value_parser = count(4096))]
     connections: Option<usize>,
@@ -90,7 +90,7 @@ impl BenchArgs {
 
     /// The time between two operations of the whole run, at a fixed rate.
     fn interval_s(&self) -> Option<f64> {
-        self.rate.map(|rate| self.messages_per_operation() as f64 / rate.get() as f64)
+        self.rate.map(|rate| self.messages_per_operation() as f64 / rate as f64)
     }
 
     /// A string that is `payload_bytes` long as JSON, unless `sequence` needs more digits.

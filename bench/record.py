@@ -20,7 +20,7 @@ import console
 import report
 from report import PARTS, ROOT
 from systems import CPUS, Nats, Queen, Redis, RunError, build, idle_loop, prepare_clients
-from workloads import TOPIC_WORKLOADS, WORKLOADS, Round
+from workloads import STALLED_WORKLOADS, TOPIC_WORKLOADS, WORKLOADS, Round
 
 # The other rows of `queen-loadtest peers` differ from these only in the number of connections.
 SERVER_ROWS = (
@@ -107,9 +107,10 @@ def compare_topics(options, systems):
     # A publish takes tens of milliseconds, so percentiles need one long round.
     duration_s = 2 * options.duration_s
     peers = {"nats": "NATS", "redis": systems["redis"].label("Rust")}
+    workloads = TOPIC_WORKLOADS | (STALLED_WORKLOADS if options.stalled else {})
     rows = []
     with idle_loops():
-        for workload, measure in TOPIC_WORKLOADS.items():
+        for workload, measure in workloads.items():
             print(f"measuring {workload}", file=sys.stderr)
             results = {
                 name: measure(Round(systems[name], "Rust", duration_s)) for name in ("queen", *peers)
@@ -221,6 +222,7 @@ def parse_options():
     add = parser.add_argument
     add("--parts", nargs="+", choices=PARTS, default=PARTS)
     add("--rows", default="", metavar="REGEX", help="only the client workloads with such a name")
+    add("--stalled", action="store_true", help="also measure a topic with a subscriber that does not read")
     add("--rounds", type=int, default=3)
     add("--duration-s", type=float, default=2, help="of each round")
     add("--server-duration-s", type=float, default=0.5, help="of each round of the part `servers`")

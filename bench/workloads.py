@@ -189,5 +189,6 @@ WORKLOADS = [
 TOPIC_WORKLOADS = {
     "10,000 subscriptions on one connection": many_topics,
     "4,000 subscribers of one topic": large_topic("last-delivery"),
-    "4,000 subscribers, and one that does not read": large_topic("one-stalled"),
 }
+# Fails on a slow machine: queen disconnects a client that has not read for 30 s.
+STALLED_WORKLOADS = {"4,000 subscribers, and one that does not read": large_topic("one-stalled")}

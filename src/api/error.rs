@@ -262,7 +262,9 @@ impl ErrorKind {
                 RequestError::StatePaused { code, .. } => (503, code),
                 RequestError::TimerEncryptedTwice { .. } => (400, "timers_bad_request"),
                 RequestError::TooManyLockHolders => (400, "locks_bad_request"),
-                RequestError::DeadLettersTooLarge => (400, "bad_request"),
+                RequestError::DeadLettersTooLarge | RequestError::TooManyQueues => {
+                    (400, "bad_request")
+                }
                 RequestError::TooManyGroups { .. } => (403, "group_quota_exceeded"),
                 RequestError::ScopeDenied { .. } => (403, "scope_denied"),
                 RequestError::Unavailable { .. } | RequestError::CatalogUnavailable { .. } => {

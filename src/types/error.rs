@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::PayloadError;
 use crate::limits::{
     ACK_DEAD_LETTER_BYTES_MAX, GROUPS_MAX, KV_READ_BYTES_MAX, LOCK_READ_PERMITS_MAX,
-    LOCK_SLOTS_MAX, POLICIES_MAX,
+    LOCK_SLOTS_MAX, POLICIES_MAX, REQUEST_GROUPS_MAX,
 };
 
 /// Why a request failed. `Display` is the message sent to the client.
@@ -123,6 +123,11 @@ pub enum RequestError {
          changed; send fewer acks per request"
     )]
     DeadLettersTooLarge,
+    #[error(
+        "the queues of this request have more than {REQUEST_GROUPS_MAX} consumer groups in all; \
+         nothing has changed; name fewer queues per request"
+    )]
+    TooManyQueues,
     /// A durable queue cannot register another consumer group.
     #[error(
         "queue {queue:?} has reached its limit of {GROUPS_MAX} consumer groups; use an existing \

@@ -31,6 +31,9 @@ pub const NESTING_MAX: usize = 120;
 /// Consumer groups per queue. Each adds a cursor (a read position) to every partition.
 pub const GROUPS_MAX: usize = 4_096;
 
+/// Consumer groups that a durable request may keep in the cache while it waits for further data.
+pub const REQUEST_GROUPS_MAX: usize = 64 * GROUPS_MAX;
+
 /// Partitions of an ephemeral queue per shard.
 pub const PARTITIONS_MAX: usize = 262_144;
 

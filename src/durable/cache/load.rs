@@ -190,6 +190,7 @@ impl Cache {
 
     fn install(&mut self, load: Load, result: Loaded) {
         match (load, result) {
+            (_, Loaded::Queue(Ok(QueueLoad { is_deferred: true, .. }))) => {}
             (Load::Queue(queue), Loaded::Queue(Ok(load))) => self.install_queue(queue, load),
             (_, Loaded::Queue(Err(_))) => {}
             (Load::Partition(queue, lookup), Loaded::Partition(row)) => {

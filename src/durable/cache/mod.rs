@@ -176,6 +176,16 @@ impl Cache {
     }
 
     /// Updates the queue's size in the memory accounting.
+    /// Counts the consumer groups and stream queries of the queues that the current request has
+    /// used. Call it after `Usage::touched_bytes`, which removes repeated entries.
+    pub(crate) fn touched_groups(&self) -> usize {
+        let queues = self.usage.touched().iter().filter_map(|entry| match entry {
+            CacheEntry::Queue(key) => self.queues.get(key),
+            _ => None,
+        });
+        queues.map(|queue| queue.group_ids.len() + queue.stream_queries.len()).sum()
+    }
+
     fn charge_queue(&mut self, key: QueueKey) {
         self.usage.charge(CacheEntry::Queue(key), self.queues[&key].memory_bytes());
     }

@@ -168,6 +168,10 @@ impl Usage {
         evictable.map(|entry| self.pool(entry).entries.get(&entry).copied().unwrap_or(0)).sum()
     }
 
+    pub(super) fn touched(&self) -> &[CacheEntry] {
+        &self.touched
+    }
+
     /// Pins the entries touched since [`Usage::unpin`] that pass `filter`, and returns them.
     pub(crate) fn pin_touched(&mut self, filter: impl Fn(&CacheEntry) -> bool) -> Vec<CacheEntry> {
         self.touched.retain(filter);

@@ -31,7 +31,7 @@ use crate::queue::task::{Locks, Scratch, StepOutcome, TaskKind, Ticket};
 use crate::storage::{QueueName, Timer};
 use crate::types::{Command, DueKind, PopTarget, Reply};
 use queen_postgres::DbError;
-use queen_types::limits::{DURABLE_LONG_POLLS_MAX, DURABLE_WAIT_MS_MAX};
+use queen_types::limits::{DURABLE_LONG_POLLS_MAX, DURABLE_WAIT_MS_MAX, REQUEST_GROUPS_MAX};
 use queen_types::{RequestError, RequestId, TenantId};
 
 /// With more requests than this in progress, excluding long polls, one that blocks is rejected.
@@ -108,6 +108,15 @@ struct Entry {
 impl Entry {
     fn is_long_poll(&self) -> bool {
         matches!(&*self.request.command, Command::Pop(pop) if pop.wait_ms.is_some())
+    }
+
+    /// Whether a client chose the queues, and can name fewer. Spooled messages and due timers have
+    /// been accepted already, so they are never rejected.
+    fn can_be_split(&self) -> bool {
+        matches!(
+            *self.request.command,
+            Command::Push(_) | Command::Ack(_) | Command::Transaction(_) | Command::Cycle(_)
+        )
     }
 }
 
@@ -445,6 +454,10 @@ impl Scheduler {
             return self.complete(ticket, RequestOutcome::Done(Some(Err(error))));
         }
         let bytes = self.cache.usage.touched_bytes();
+        if entry.can_be_split() && self.cache.touched_groups() > REQUEST_GROUPS_MAX {
+            let error = RequestError::TooManyQueues;
+            return self.complete(ticket, RequestOutcome::Done(Some(Err(error))));
+        }
         let may_pin = self.pin_budget.admit(ticket, tenant, bytes, has_predecessor);
         // A pin does not protect a dedup index, but keeps one that is too large from being rebuilt.
         entry.pins =

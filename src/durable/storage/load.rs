@@ -42,6 +42,8 @@ const LOOKAHEAD_US: i64 = 10_000_000;
 const BACKLOG_PAGE_PARTITIONS: i64 = 2_048;
 /// With this many groups or fewer, a partition is read with its cursors to save pops a round trip.
 const FEW_GROUPS_MAX: i64 = 4;
+/// Consumer groups and stream queries after which a read of queues defers the remaining ones.
+const LOAD_GROUPS_MAX: i64 = 16_384;
 
 fn column<'a, K, V>(keys: &'a [K], value: impl Fn(&'a K) -> V) -> Vec<V> {
     keys.iter().map(value).collect()
@@ -110,7 +112,8 @@ impl Store for Storage {
     ) -> Result<Vec<Result<QueueLoad, DbError>>, DbError> {
         let tenants = column(keys, |key| key.tenant.as_uuid());
         let names = column(keys, |key| &*key.name);
-        self.bulk(include_str!("sql/load/queues.sql"), keys, &[&tenants, &names], |key, rows| {
+        let params: Params<'_> = &[&tenants, &names, &LOAD_GROUPS_MAX];
+        self.bulk(include_str!("sql/load/queues.sql"), keys, params, |key, rows| {
             Ok(queue_of(key, &rows[0]))
         })
     }
@@ -395,6 +398,7 @@ fn queue_of(key: &QueueName, row: &Row) -> Result<QueueLoad, DbError> {
         )
         .collect(),
         has_partitions: row.try_get("has_partitions")?,
+        is_deferred: row.try_get("is_deferred")?,
     };
     if let Some(id) = row.try_get("id")? {
         let options =

@@ -133,6 +133,8 @@ pub struct QueueLoad {
     /// Ids and names of the stream queries that read the queue.
     pub stream_queries: Vec<(i64, Box<str>)>,
     pub has_partitions: bool,
+    /// The read had no room for the groups, so the queue must be loaded again.
+    pub is_deferred: bool,
 }
 
 #[derive(Clone, Debug)]

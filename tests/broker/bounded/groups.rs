@@ -70,3 +70,27 @@ fn pop_by_label_reads_every_page_of_queues() {
         assert_eq!(tenant.request("GET", &path, "").status, 204);
     }
 }
+
+#[test]
+fn request_loads_a_limited_number_of_groups() {
+    let mut fixture = start(&[]);
+    let mut tenant = Tenant::on(&fixture.broker);
+    let push = |queues: u32, payload: &str| {
+        let items = (0..queues).map(|n| json!({"queue": format!("q{n}"), "payload": payload}));
+        json!({"items": Vec::from_iter(items)})
+    };
+    tenant.post("push", push(66, "first")).expect(201);
+    tenant.pop("q65", "wait=true&timeout=20000");
+    let sql = "INSERT INTO queen.durable_group (id, tenant, queue, name, mode, created_us)
+        SELECT 1000000 + row_number() OVER (), tenant, name, 'g' || n, 'all', 0
+        FROM queen.durable_queue, generate_series(1, 4096) AS n";
+    fixture.database.client().batch_execute(sql).unwrap();
+    tenant.restart(&mut fixture, &[]);
+
+    let error = tenant.post("push", push(66, "rejected")).expect(400);
+    assert!(error["error"].as_str().unwrap().contains("name fewer queues"), "{error}");
+    tenant.post("push", push(10, "second")).expect(201);
+    // The first load had no room for this queue. Its group exists, and so starts at the beginning.
+    let popped = tenant.request("GET", "pop/queue/q9?consumerGroup=g4096&batch=9", "").expect(200);
+    assert_eq!(column(&popped["messages"], "data"), [json!("first"), json!("second")]);
+}

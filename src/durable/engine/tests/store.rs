@@ -262,6 +262,7 @@ impl Store for MemoryStore {
                 queue,
                 groups,
                 has_partitions,
+                is_deferred: false,
             })
         })
     }

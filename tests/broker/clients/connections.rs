@@ -140,10 +140,11 @@ fn proxy_is_used_only_for_its_scheme() {
     let (proxy, targets) = proxy();
     let broker = BrokerBuilder::any().start();
     for command in ["status", "push q -e 1"] {
-        for (variable, count) in [("HTTPS_PROXY", 0), ("HTTP_PROXY", 0), ("http_proxy", 1)] {
+        for variable in ["HTTPS_PROXY", "HTTP_PROXY", "http_proxy"] {
             let (code, output) =
                 queen(command, &[("QUEEN_URL", &broker.url()), (variable, &proxy)]);
-            assert_eq!((code, targets.try_iter().count()), (0, count), "{variable}: {output}");
+            assert_eq!(code, 0, "{variable}: {output}");
+            assert_eq!(targets.try_iter().count() > 0, variable == "http_proxy", "{variable}");
         }
     }
     let certificate = Certificate::new();

@@ -37,9 +37,11 @@ fn usage(fixture: &Fixture) -> Usage {
         if line.starts_with("# TYPE") {
             is_gauge =
                 line.ends_with(" gauge") && !VOLATILE_GAUGES.iter().any(|part| line.contains(part));
-        } else if is_gauge && !line.starts_with('#') && !line.ends_with(" 0") {
+        } else if is_gauge && !line.starts_with('#') {
             let (series, value) = line.rsplit_once(' ').unwrap();
-            usage.insert(series.to_owned(), value.to_owned());
+            if value.parse() != Ok(0.0) {
+                usage.insert(series.to_owned(), value.to_owned());
+            }
         }
     }
     usage

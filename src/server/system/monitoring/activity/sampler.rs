@@ -189,9 +189,11 @@ impl Pass<'_> {
                 self.histories += usize::from(has_room && queue.is_active());
                 queue.end_step(step, time.unix_us, has_room || is_opened);
             }
+            // The engine counts the leases of a deleted queue until they would have ended.
+            let consumers = queue.backlog.map_or(0, |_| queue.traffic.consumers);
             let series = QueueSeries {
                 backlog: queue.backlog.unwrap_or_default(),
-                traffic: queue.traffic,
+                traffic: QueueTraffic { consumers, ..queue.traffic },
                 fill: queue.rejecting_fill,
                 stuck_groups: durable.map_or(0, |durable| durable.stuck_groups(&queue.name)),
             };

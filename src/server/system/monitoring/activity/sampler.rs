@@ -189,11 +189,9 @@ impl Pass<'_> {
                 self.histories += usize::from(has_room && queue.is_active());
                 queue.end_step(step, time.unix_us, has_room || is_opened);
             }
-            // The engine counts the leases of a deleted queue until they would have ended.
-            let consumers = queue.backlog.map_or(0, |_| queue.traffic.consumers);
             let series = QueueSeries {
                 backlog: queue.backlog.unwrap_or_default(),
-                traffic: QueueTraffic { consumers, ..queue.traffic },
+                traffic: queue.traffic,
                 fill: queue.rejecting_fill,
                 stuck_groups: durable.map_or(0, |durable| durable.stuck_groups(&queue.name)),
             };
@@ -251,9 +249,13 @@ impl Pass<'_> {
                 let traffic = traffic.remove(name).unwrap_or_default();
                 QueueActivity::durable(Arc::clone(name), Some(*backlog), traffic)
             }));
-            let unlisted = traffic.into_iter();
-            queues
-                .extend(unlisted.map(|(name, totals)| QueueActivity::durable(name, None, totals)));
+            for (name, mut totals) in traffic {
+                if stored.is_some() {
+                    // The engine counts the leases of a deleted queue until they would have ended.
+                    totals.consumers = 0;
+                }
+                queues.push(QueueActivity::durable(name, None, totals));
+            }
             queues.sort_by(|left, right| left.name.cmp(&right.name));
             self.add(tenant, QueueClass::Durable, queues.into_iter(), durable);
         }

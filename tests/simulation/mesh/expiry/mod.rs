@@ -46,7 +46,7 @@ fn million_messages_cost_nothing_until_due_and_expire_in_bounded_steps() {
         script.step(&format!("configure {options}"));
         script.run("push a; lease g => a; ack g a => Acked").unwrap();
         fill(&mut script, 1_000_000, ttl_ms);
-        assert_eq!(script.sleep(29_999), 1, "only the lease deadline causes a tick");
+        assert_eq!(script.sleep(29_999), 2, "only the statistics and the lease cause a tick");
         assert_eq!(script.mesh.cores[0].shard().expiry_steps(), 0);
         script.run("stored => 1000000; sleep 1000; dropped => 1000000; bytes => 0").unwrap();
         assert!(script.largest_step <= EXPIRE_STEP_MAX as u64);

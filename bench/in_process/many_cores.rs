@@ -7,7 +7,7 @@ use bytes::Bytes;
 use queen_channel::{MeshEndpoint, mesh};
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::shard::Shard;
-use queen_ephemeral::types::{Exchange, Pop, Push};
+use queen_ephemeral::types::{Command, Pop, Push};
 use queen_server::ShardCore;
 use queen_server::core::Delivery;
 use queen_types::limits::{REPLY_CHANNEL_SLOTS, REQUEST_CHANNEL_SLOTS};
@@ -54,7 +54,7 @@ impl ManyCores {
             wakeups: 0,
         };
         for (pair, [service, _]) in Arc::clone(&cores.queues).iter().enumerate() {
-            cores.exchange(pair / 8, None, service);
+            cores.push_and_pop(pair / 8, None, service);
         }
         cores
     }
@@ -67,14 +67,14 @@ impl ManyCores {
         let pair = self.round_trips % PAIRS;
         let queues = Arc::clone(&self.queues);
         let [service, inbox] = &queues[pair];
-        self.exchange(pair, Some(service), inbox);
-        self.exchange(pair / 8, Some(inbox), service);
+        self.push_and_pop(pair, Some(service), inbox);
+        self.push_and_pop(pair / 8, Some(inbox), service);
         self.round_trips += 1;
         assert_eq!(self.received, 2 * self.round_trips);
     }
 
-    /// Submits an exchange, and runs the cores until all sleep.
-    fn exchange(&mut self, connection: usize, push_to: Option<&str>, pop_from: &str) {
+    /// Submits a push and a long poll, and runs the cores until all sleep.
+    fn push_and_pop(&mut self, connection: usize, push_to: Option<&str>, pop_from: &str) {
         let name = |queue| QueueName::new(queue).expect("a valid name");
         let push = |queue| Push {
             queue: name(queue),
@@ -96,18 +96,14 @@ impl ManyCores {
             member: None,
             auto_ack: true,
         };
-        let exchange = Exchange {
-            acks: Vec::new(),
-            pushes: Vec::from_iter(push_to.map(push)),
-            pop: Some(pop),
-        };
-        self.requests += 1;
         let core = connection % self.cores.len();
         let now = MonoTime::from_us(self.requests);
-        let request_id =
-            RequestId { core: core as u16, connection: 0, request: self.requests, generation: 0 };
-        let outcome = self.cores[core].exchange(now, request_id, TenantId::DEFAULT, exchange, None);
-        assert!(outcome.ready().is_none());
+        for command in push_to.map(push).map(Command::Push).into_iter().chain([Command::Pop(pop)]) {
+            self.requests += 1;
+            let request = self.requests;
+            let request_id = RequestId { core: core as u16, connection: 0, request, generation: 0 };
+            self.cores[core].submit(now, request_id, TenantId::DEFAULT, command);
+        }
         let mut awake = 1 << core;
         while let Some(index) = cores_of(awake).next() {
             let core = &mut self.cores[usize::from(index)];

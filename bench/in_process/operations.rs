@@ -42,10 +42,13 @@ pub(crate) fn all() -> Vec<Operation> {
         operation("request and reply between cores", channel_round_trip),
     ];
     for shards in SHARD_COUNTS {
-        operations.push(operation(&format!("exchange round trip, shards: {shards}"), move || {
-            let mut cores = ManyCores::new(shards);
-            Box::new(move || cores.round_trip())
-        }));
+        operations.push(operation(
+            &format!("push and pop round trip, shards: {shards}"),
+            move || {
+                let mut cores = ManyCores::new(shards);
+                Box::new(move || cores.round_trip())
+            },
+        ));
     }
     for (request_id, head) in HEADS {
         let ours = move || parse_queen(head);

@@ -52,7 +52,7 @@ pub fn owner_of_id(tenant: TenantId, queue: &str, id: &str, shards: u16) -> u16 
 }
 
 /// Like [`route`], for an ack request.
-pub fn route_acks(tenant: TenantId, ack: &Ack<'_>, shards: u16) -> ShardTarget {
+fn route_acks(tenant: TenantId, ack: &Ack<'_>, shards: u16) -> ShardTarget {
     if shards == 1 {
         return ShardTarget::Shard(0);
     }

@@ -150,11 +150,6 @@ impl<S: Service> Connections<S> {
         self.handle_for(request_id)?.charge.tenant()
     }
 
-    /// Frees the budget reserved for a request's body. Otherwise that happens with its response.
-    pub fn release_body(&self, request_id: RequestId) {
-        self.core.release_body(request_id);
-    }
-
     /// Registers a socket and spawns its task, which holds `permit` until the connection closes.
     pub fn serve(&self, stream: Stream, permit: Permit) {
         let handle = self.core.register(stream, permit);
@@ -181,7 +176,7 @@ impl<S: Service> Connections<S> {
         body: Option<Bytes>,
         write: impl FnOnce(ResponseStyle, &mut BytesMut) -> Option<S::Delivery>,
     ) -> bool {
-        self.release_body(request_id);
+        self.core.release_body(request_id);
         let Some(handle) = self.handle_for(request_id) else {
             return false;
         };
@@ -215,7 +210,7 @@ impl<S: Service> Connections<S> {
     /// and later pending requests cancelled; [`Service::cancel`] is not called for this one. Does
     /// nothing if the request is no longer pending.
     pub fn drop_request(&self, request_id: RequestId) {
-        self.release_body(request_id);
+        self.core.release_body(request_id);
         if let Some(handle) = self.handle_for(request_id) {
             handle.outbox.borrow_mut().drop_request(request_id.request);
             handle.wake.notify();

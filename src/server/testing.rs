@@ -10,8 +10,7 @@ use queen_api::{ApiError, BodyBytes, Request};
 use queen_auth::{Access, OriginPolicy, TENANT_HEADER};
 use queen_durable::spool::api::encode_replay;
 use queen_durable::types::SpoolReplay;
-use queen_ephemeral::api::exchange;
-use queen_ephemeral::api::parts::{ExchangeLayout, merge_listings};
+use queen_ephemeral::api::parts::merge_listings;
 use queen_http::Head;
 use queen_types::TimerLimits;
 
@@ -49,17 +48,8 @@ pub fn spool_replay_payload(replay: &SpoolReplay) -> Bytes {
     payload::encode(POST, &request)
 }
 
-/// Merges two copies of a peer's response, as parts of an exchange and as parts of a listing.
+/// Merges two copies of a peer's response as parts of a listing.
 pub fn merge_responses(response: &[u8]) {
-    let body = br#"{"acks":[{"queue":"a","acks":[]}],"pop":{"queue":"b"}}"#;
-    let exchange = exchange::decode(BodyBytes::borrowed(body), 0).expect("a valid exchange");
     let responses = [response; 2].map(Bytes::copy_from_slice);
-    let mut out = BytesMut::new();
-    ExchangeLayout::new(&exchange, str::to_owned).merge(
-        &responses,
-        None,
-        CANONICAL_STYLE,
-        &mut out,
-    );
-    merge_listings(&responses, Some(1), CANONICAL_STYLE, &mut out);
+    merge_listings(&responses, Some(1), CANONICAL_STYLE, &mut BytesMut::new());
 }

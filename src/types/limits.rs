@@ -22,9 +22,6 @@ pub const BATCH_ITEMS_MAX: usize = 10_000;
 /// not apply if all the acks are for one lease.
 pub const ACK_DEAD_LETTER_BYTES_MAX: usize = 128 << 20;
 
-/// Operations per exchange, a request that combines ephemeral acks, pushes and a pop.
-pub const EXCHANGE_SUB_REQUESTS_MAX: usize = 1_000;
-
 /// Nesting depth of a JSON payload. The SDKs cannot parse deeper ones.
 pub const NESTING_MAX: usize = 120;
 
@@ -218,8 +215,8 @@ pub const REPLY_CHANNEL_SLOTS: usize = 1_024;
 /// quota covers waiting pushes.
 pub const BLOCKED_PUSHES_MAX: usize = 1_024;
 
-/// Replaces `BLOCKED_PUSHES_MAX` for publishes, and while the pushes wait only because the shard has reached its limit
-/// of work per event. It is higher because one exchange can add 1,000 pushes.
+/// Replaces `BLOCKED_PUSHES_MAX` for publishes, and while the pushes wait only because the shard has
+/// reached its limit of work per event. It is higher because one session message can hold many pushes.
 pub const POSTPONED_PUSHES_MAX: usize = 16 * 1_024;
 
 /// Blocked pushes that a shard retries before it yields to requests.

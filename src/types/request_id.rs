@@ -36,8 +36,6 @@ pub enum Origin {
     Peer,
     /// One broker's part of a request that may involve several brokers, with the part's number.
     Part(u64),
-    /// An ack, push or pop in an exchange, with its sequence number on the core.
-    SubRequest(u64),
     /// The broker itself, which needs no response.
     Internal,
 }
@@ -64,17 +62,13 @@ impl RequestId {
 
     const PEER_LINK: u32 = u32::MAX;
     const PART: u32 = u32::MAX - 1;
-    const SUB_REQUEST: u32 = u32::MAX - 2;
     const FIRST_SESSION: u32 = 1 << 31;
-    /// Set in the `generation` of a sub-request if its other bits are the exchange's `connection`.
-    const LOCAL_CLIENT: u64 = 1 << 63;
 
     #[inline]
     pub const fn origin(self) -> Origin {
         match self.connection {
             Self::PEER_LINK => Origin::Peer,
             Self::PART => Origin::Part(self.request),
-            Self::SUB_REQUEST => Origin::SubRequest(self.request),
             Self::FIRST_SESSION.. => Origin::Session(self.session_slot()),
             _ if self.core == Self::NONE.core => Origin::Internal,
             _ => Origin::Connection,
@@ -96,11 +90,6 @@ impl RequestId {
         RequestId { core, connection: Self::PART, request, generation: 0 }
     }
 
-    /// See [`Origin::SubRequest`].
-    pub const fn sub_request(core: u16, sequence: u64) -> RequestId {
-        RequestId { core, connection: Self::SUB_REQUEST, request: sequence, generation: 0 }
-    }
-
     /// Identifies a request that another broker forwarded to this core. `generation` comes from
     /// [`PeerSlot::link_generation`].
     pub const fn forwarded(core: u16, generation: u64, request: u64) -> RequestId {
@@ -112,33 +101,17 @@ impl RequestId {
         matches!(self.origin(), Origin::Peer)
     }
 
-    /// Makes [`Self::peer`] and [`Self::connection_key`] of a sub-request return those of its
-    /// `exchange`.
-    pub const fn with_client_of(mut self, exchange: RequestId) -> RequestId {
-        self.generation = if exchange.is_forwarded() {
-            exchange.generation
-        } else {
-            Self::LOCAL_CLIENT | exchange.connection as u64
-        };
-        self
-    }
-
     /// Identifies the connection, session or peer link on which the request arrived.
     #[inline]
     pub const fn connection_key(self) -> ConnectionKey {
-        let slot = match self.connection {
-            Self::SUB_REQUEST if self.generation >= Self::LOCAL_CLIENT => self.generation as u32,
-            Self::SUB_REQUEST | Self::PEER_LINK => !(self.generation as u32),
-            slot => slot,
-        };
+        let slot = if self.is_forwarded() { !(self.generation as u32) } else { self.connection };
         ConnectionKey(((self.core as u64) << 32) | slot as u64)
     }
 
     /// The broker that the response goes to, if it is another one.
     #[inline]
     pub fn peer(self) -> Option<PeerSlot> {
-        (self.connection >= Self::SUB_REQUEST && (1..Self::LOCAL_CLIENT).contains(&self.generation))
-            .then_some(PeerSlot((self.generation % PeerSlot::COUNT) as u8))
+        self.is_forwarded().then_some(PeerSlot((self.generation % PeerSlot::COUNT) as u8))
     }
 }
 

@@ -12,7 +12,7 @@ from urllib.parse import quote
 from urllib.request import Request, urlopen
 
 from dashboard_forms import FormChecks
-from dashboard_scenario import CLIENTS, SERVICE_WORKERS, WORKER_ERROR, scenario
+from dashboard_scenario import CLIENTS, SERVICE_WORKERS, WORKER_ERROR, Client, scenario
 from playwright.sync_api import expect, sync_playwright
 
 URL, QUEEN, SCREENSHOT_DIR = sys.argv[1:]
@@ -227,9 +227,10 @@ def check_scenario():
 
 
 def check_many_queues():
+    client = Client(URL, headers(TENANT))
     for first in range(0, 100_000, 50):
         pushes = [{"queue": f"device.{n:05}", "messages": [{"payload": n}]} for n in range(first, first + 50)]
-        api("ephemeral/exchange", {"pushes": pushes})
+        client.push_all(pushes)
     visit("ephemeral", "of 100,0")
     sort_by("Queue", "device.00000")
     page.get_by_role("button", name="Next").click()

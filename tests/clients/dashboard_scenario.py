@@ -13,7 +13,7 @@ import json
 import random
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from http.client import HTTPConnection
+from http.client import HTTPConnection, parse_headers
 from threading import Event
 from urllib.parse import urlsplit
 
@@ -39,6 +39,17 @@ class Client:
         text = response.read()
         assert response.status < 300 or response.status == status, (path, text)
         return json.loads(text or "null")
+
+    def push_all(self, bodies):
+        """Pipelines an ephemeral push for each body. Their responses must fit in the socket buffers."""
+        head = "POST /api/v1/ephemeral/push HTTP/1.1\r\nhost: queen\r\n"
+        head += "".join(f"{name}: {value}\r\n" for name, value in self.headers.items())
+        self.connection.send("".join(f"{head}content-length: {len(body)}\r\n\r\n{body}" for body in map(json.dumps, bodies)).encode())
+        with self.connection.sock.makefile("rb") as responses:
+            for _ in bodies:
+                status = responses.readline()
+                text = responses.read(int(parse_headers(responses)["content-length"]))
+                assert b" 201 " in status, text
 
 
 def items(queue, count):
@@ -84,15 +95,13 @@ def push_to_full_queue(api):
 
 def serve(api):
     requests = api(f"ephemeral/pop?queue=pricing&batch=20&autoAck=true&wait=true&timeout={POLL_MS}")["messages"]
-    replies = [{"queue": request["payload"]["replyTo"], "messages": [{"payload": 42}]} for request in requests]
-    if replies:
-        api("ephemeral/exchange", {"pushes": replies})
+    for request in requests:
+        api("ephemeral/push", {"queue": request["payload"]["replyTo"], "messages": [{"payload": 42}]})
 
 
 def call(api, inbox):
-    request = {"queue": "pricing", "messages": [{"payload": {"replyTo": inbox}}]}
-    reply = {"queue": inbox, "wait": True, "autoAck": True, "timeout": POLL_MS}
-    api("ephemeral/exchange", {"pushes": [request], "pop": reply})
+    api("ephemeral/push", {"queue": "pricing", "messages": [{"payload": {"replyTo": inbox}}]})
+    api(f"ephemeral/pop?queue={inbox}&autoAck=true&wait=true&timeout={POLL_MS}")
 
 
 @contextmanager

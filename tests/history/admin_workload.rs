@@ -30,9 +30,7 @@ fn abandon_request(session: &mut Session<'_>) {
 fn ephemeral_requests(queue: &str, partition: &str) -> Vec<Request> {
     let push = json!({"queue": queue, "partition": partition, "messages": [{"payload": 1}]});
     let ack = json!({"queue": queue, "group": "g", "acks": [{"id": format!("e:1:{partition}:1")}, {"id": "e:1:Default:1"}]});
-    let pop = json!({"queue": queue, "group": "g", "wait": true, "timeout": 100});
     vec![
-        post("ephemeral/exchange", json!({"acks": [ack], "pushes": [push], "pop": pop})),
         post("ephemeral/push", push),
         post("ephemeral/ack", ack),
         post("ephemeral/configure", json!({"queue": queue, "options": {"maxLength": 100}})),

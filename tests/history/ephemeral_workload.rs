@@ -53,22 +53,14 @@ fn consume(session: &mut Session<'_>) {
     pop_and_ack(session, session.broker, &queue);
 }
 
-/// Pushes one message, directly or in an exchange, and returns its payload.
+/// Pushes one message, and returns its payload.
 fn push(session: &mut Session<'_>, broker: usize, queue: &str) -> u64 {
     let payload = NEXT_PAYLOAD.fetch_add(1, Ordering::Relaxed);
     let partition = session.rng.choice(PARTITIONS).unwrap();
     let body = json!({"queue": queue, "partition": partition, "messages": [{"payload": payload}]});
-    let (call, outcome) = if session.rng.bool() {
-        session.request(broker, "ephemeral/push", Some(body))
-    } else {
-        session.request(broker, "ephemeral/exchange", Some(json!({"pushes": [body]})))
-    };
+    let (call, outcome) = session.request(broker, "ephemeral/push", Some(body));
     let succeeded = match outcome {
-        Outcome::Success(response) => match response["pushes"][0]["code"].as_str() {
-            None => Some(true),
-            Some("ephemeral_forward_failed") => None,
-            Some(_) => Some(false),
-        },
+        Outcome::Success(_) => Some(true),
         Outcome::Rejected => Some(false),
         Outcome::Unknown => None,
     };

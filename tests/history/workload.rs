@@ -335,7 +335,7 @@ impl<'a> Session<'a> {
         body: Option<Value>,
     ) -> (Call, Outcome) {
         let start = self.workload.now();
-        let outcome = self.exchange(broker, path, body);
+        let outcome = self.round_trip(broker, path, body);
         (Call { broker, start, end: self.workload.now() }, outcome)
     }
 
@@ -372,7 +372,7 @@ impl<'a> Session<'a> {
         Some(client)
     }
 
-    fn exchange(&mut self, broker: usize, path: &str, body: Option<Value>) -> Outcome {
+    fn round_trip(&mut self, broker: usize, path: &str, body: Option<Value>) -> Outcome {
         let Some(mut client) = self.connect(broker) else {
             return Outcome::Rejected;
         };

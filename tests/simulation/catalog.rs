@@ -19,7 +19,7 @@ use queen_types::limits::ENGINE_REQUESTS_MAX;
 use queen_types::{DEFAULT_PARTITION, MonoTime, PartitionName, QueueName, RequestId, TenantId};
 
 use crate::random::Random;
-use crate::requests::{Call, DeferredReply, next_reply};
+use crate::requests::{DeferredReply, next_reply, submit};
 
 const SHARDS: u16 = 3;
 const QUEUES: [&str; 4] = ["a", "b", "c", "d"];
@@ -91,8 +91,7 @@ impl Harness {
         self.requests += 1;
         let request_id =
             RequestId { core: core as u16, connection: 1, request: self.requests, generation: 1 };
-        let call = Call::Command(command);
-        let submitted = call.submit(&mut self.cores[core], MonoTime::ZERO, request_id, TENANT);
+        let submitted = submit(&mut self.cores[core], MonoTime::ZERO, request_id, TENANT, command);
         if submitted.ready().is_none() {
             self.open.insert(request_id);
         }

@@ -7,6 +7,9 @@ use std::time::Duration;
 use queen_runtime::BlockingStream;
 use serde_json::Value;
 
+/// Few enough requests that their responses fit in the socket buffers.
+const PIPELINE_DEPTH: usize = 50;
+
 /// Longer than any long poll that a test waits out.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -170,6 +173,29 @@ impl Client {
     #[track_caller]
     pub fn post_raw(&mut self, target: &str, body: &[u8]) -> Response {
         self.request("POST", target, Some(body))
+    }
+
+    /// Pipelines an ephemeral push for each body, and returns the responses.
+    #[track_caller]
+    pub fn try_push_all(&mut self, bodies: &[Value]) -> Vec<Response> {
+        let mut responses = Vec::new();
+        for bodies in bodies.chunks(PIPELINE_DEPTH) {
+            let requests = bodies.iter().flat_map(|body| {
+                let body = body.to_string();
+                self.request_bytes("POST", "/api/v1/ephemeral/push", Some(body.as_bytes()))
+            });
+            self.send_raw(&Vec::from_iter(requests));
+            responses.extend(bodies.iter().map(|_| self.read()));
+        }
+        responses
+    }
+
+    /// Like [`Self::try_push_all`], but every push must succeed.
+    #[track_caller]
+    pub fn push_all(&mut self, bodies: &[Value]) {
+        for response in self.try_push_all(bodies) {
+            assert_eq!(response.status, 201, "{}", response.text());
+        }
     }
 
     #[track_caller]

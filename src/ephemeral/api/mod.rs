@@ -1,14 +1,13 @@
 //! Decodes the requests and encodes the responses under `/api/v1/ephemeral`, one file per route.
 //!
-//! Push, pop, ack and exchange are hot paths: they borrow from the request and encode directly into
-//! the output buffer. The other routes use serde derive.
+//! Push, pop and ack are hot paths: they borrow from the request and encode directly into the
+//! output buffer. The other routes use serde derive.
 
 pub mod ack;
 pub mod configure;
 pub mod delete;
 pub mod delete_group;
 pub mod depth;
-pub mod exchange;
 pub mod listing;
 pub mod members;
 mod options;
@@ -23,7 +22,7 @@ pub mod scope;
 pub mod session;
 
 pub use configure::{read_declaration, read_options};
-pub use response::{Exchanged, NO_RESPONSE, Response};
+pub use response::{NO_RESPONSE, Response};
 
 use std::borrow::Cow;
 

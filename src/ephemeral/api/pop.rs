@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 
-use super::exchange::PopBody;
 use super::{group_name, partition_name, put_expires_at, queue_name, schema};
 use crate::types::{Command, Delivered, Pop, Popped, Position, Subscriber};
 use queen_api::openapi::{Doc, Tag};
@@ -226,7 +225,7 @@ pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Pop ephemeral messages")
         "At most 10,000 messages, within `QUEEN_RESPONSE_BUFFER_BYTES`, and a wait of 300 s. \
          Its partition, group and leases count as overhead, and so does its wait with tenancy.",
     )
-    .query::<PopBody<'_>>()
+    .query::<schema::EphemeralPop>()
     .returns::<schema::EphemeralPopped>();
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 
-use super::{ack, configure, delete, delete_group, depth, exchange, members, pop, push, reset};
+use super::{ack, configure, delete, delete_group, depth, members, pop, push, reset};
 use crate::types::{AckItem, AckOutcome, Command, Popped, Pushed, Reply};
 use queen_api::{ApiError, JsonResponse, write_json_response};
 use queen_http::ResponseStyle;
@@ -21,21 +21,12 @@ pub enum Response<'a> {
     Popped(Popped),
     /// The acks of the request, and one outcome for each.
     Acked(Vec<AckItem<'a>>, Vec<AckOutcome>),
-    Exchanged(Box<Exchanged<'a>>),
     /// A command that manages or inspects a queue, and its reply.
     Admin(Box<(Command<'a>, Reply)>),
     Rejected(RequestError),
     /// No response is sent: the request was cancelled, or is a long poll that ended empty because
     /// its client half-closed.
     Gone,
-}
-
-/// The results of the sub-requests of an exchange, in request order.
-#[derive(Debug)]
-pub struct Exchanged<'a> {
-    pub acks: Vec<Response<'a>>,
-    pub pushes: Vec<Response<'a>>,
-    pub pop: Option<Response<'a>>,
 }
 
 impl<'a> Response<'a> {
@@ -64,23 +55,21 @@ impl<'a> Response<'a> {
         }
     }
 
-    /// Returns the shard's reply, or `None` for an exchange, which has several.
-    pub fn into_reply(self) -> Option<Reply> {
-        Some(match self {
+    /// Returns the shard's reply, or `None` for an which has several.
+    /// Returns the shard's reply.
+    pub fn into_reply(self) -> Reply {
+        match self {
             Response::Pushed(pushed) => Reply::Pushed(pushed),
             Response::Popped(popped) => Reply::Popped(popped),
             Response::Acked(_, outcomes) => Reply::Acked(outcomes),
-            Response::Exchanged(_) => return None,
             Response::Admin(admin) => admin.1,
             Response::Rejected(err) => Reply::Rejected(err),
             Response::Gone => Reply::Gone,
-        })
+        }
     }
 
     /// Copies what is borrowed from the request.
     pub fn into_owned(self) -> Response<'static> {
-        let all_owned =
-            |all: Vec<Response<'_>>| all.into_iter().map(Response::into_owned).collect();
         match self {
             Response::Pushed(pushed) => Response::Pushed(pushed),
             Response::Popped(popped) => Response::Popped(popped),
@@ -88,11 +77,6 @@ impl<'a> Response<'a> {
                 let acks = acks.into_iter().map(AckItem::into_owned).collect();
                 Response::Acked(acks, outcomes)
             }
-            Response::Exchanged(exchanged) => Response::Exchanged(Box::new(Exchanged {
-                acks: all_owned(exchanged.acks),
-                pushes: all_owned(exchanged.pushes),
-                pop: exchanged.pop.map(Response::into_owned),
-            })),
             Response::Admin(admin) => {
                 let (command, reply) = *admin;
                 Response::Admin(Box::new((command.into_owned(), reply)))
@@ -105,11 +89,7 @@ impl<'a> Response<'a> {
     /// Returns the messages that the response delivers, if any.
     #[inline(always)]
     pub fn into_popped(self) -> Option<Popped> {
-        let pop = match self {
-            Response::Exchanged(exchanged) => exchanged.pop?,
-            response => response,
-        };
-        match pop {
+        match self {
             Response::Popped(popped) if !popped.messages.is_empty() => Some(popped),
             _ => None,
         }
@@ -121,7 +101,6 @@ impl<'a> Response<'a> {
         match self {
             Response::Popped(popped) => popped.charge.bytes(),
             Response::Acked(acks, _) => acks.iter().map(|item| item.id.len()).sum(),
-            Response::Exchanged(exchanged) => exchanged.cost_bytes(),
             Response::Admin(admin) => match &admin.1 {
                 Reply::Depth(depth) => depth.partitions.len() * DEPTH_ROW_COST_BYTES,
                 Reply::Members(page) => page.charge.bytes(),
@@ -143,18 +122,10 @@ impl<'a> Response<'a> {
             Response::Acked(acks, outcomes) => {
                 write_json_response(200, style, out, |out| ack::write_body(acks, outcomes, out));
             }
-            Response::Exchanged(exchanged) => exchange::write_response(exchanged, style, out),
             Response::Admin(admin) => admin_response(&admin.0, &admin.1).write(style, out),
             Response::Rejected(err) => ApiError::from(err.clone()).write(style, out),
             Response::Gone => out.extend_from_slice(NO_RESPONSE),
         }
-    }
-}
-
-impl Exchanged<'_> {
-    fn cost_bytes(&self) -> usize {
-        let responses = self.acks.iter().chain(&self.pop);
-        responses.map(Response::cost_bytes).sum()
     }
 }
 

@@ -7,9 +7,33 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde_json::Value;
 
-use queen_api::ErrorBody;
-use queen_api::openapi::Or;
 use queen_api::timestamp::Timestamp;
+
+#[derive(JsonSchema)]
+#[schemars(rename_all = "camelCase")]
+pub(crate) struct EphemeralPop {
+    #[schemars(length(min = 1))]
+    queue: String,
+    /// Defaults to any partition.
+    partition: Option<String>,
+    /// The consumer group. Defaults to `__QUEUE_MODE__`.
+    group: Option<String>,
+    /// The maximum number of messages. Defaults to 1.
+    batch: Option<u32>,
+    /// The long-poll timeout in milliseconds. Defaults to 30,000.
+    timeout: Option<u32>,
+    /// Long-polls if there is no message.
+    wait: Option<bool>,
+    /// Acknowledges on delivery.
+    auto_ack: Option<bool>,
+    /// An alias of `autoAck`.
+    commit_on_delivery: Option<bool>,
+    /// Pops as the subscriber of this name, which has a group of its own and is told of gaps.
+    /// Excludes `group`, `partition` and `autoAck=false`.
+    subscriber: Option<String>,
+    /// The `position` of the subscriber's last response. Without it, the subscriber starts anew.
+    position: Option<String>,
+}
 
 #[derive(JsonSchema)]
 #[schemars(rename_all = "camelCase")]
@@ -67,20 +91,4 @@ pub(crate) struct EphemeralAckResult {
     id: String,
     #[schemars(extend("enum" = ["acked", "redelivered", "stale", "unknown"]))]
     outcome: String,
-}
-
-#[derive(JsonSchema)]
-pub(crate) struct ExchangeResponse<'a> {
-    acks: Vec<Or<WithStatus<EphemeralAcked>, WithStatus<ErrorBody<'a>>>>,
-    pushes: Vec<Or<WithStatus<EphemeralPushed>, WithStatus<ErrorBody<'a>>>>,
-    pop: Option<Or<WithStatus<EphemeralPopped>, WithStatus<ErrorBody<'a>>>>,
-}
-
-#[derive(JsonSchema)]
-#[schemars(rename = "{T}Part")]
-pub(crate) struct WithStatus<T> {
-    /// The HTTP status that a separate request would have had.
-    status: u16,
-    #[schemars(flatten)]
-    body: T,
 }

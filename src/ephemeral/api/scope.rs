@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::types::{Command, Exchange, ListQueues, QueuePage};
+use crate::types::{Command, ListQueues, QueuePage};
 use queen_auth::Class::Ephemeral;
 use queen_auth::{Action, Scope, ScopeDenied};
 use queen_types::ReplyAddress;
@@ -11,7 +11,8 @@ use queen_types::ReplyAddress;
 pub fn check_command(scope: &Scope, command: &Command<'_>) -> Result<(), ScopeDenied> {
     let queue = command.queue().unwrap_or_default();
     let action = match command {
-        Command::Push(_) => return check_push(scope, queue),
+        Command::Push(_) if may_reply(scope, queue) => return Ok(()),
+        Command::Push(_) => Action::Produce,
         Command::Depth { .. } if scope.reveals(Ephemeral, queue) => return Ok(()),
         Command::Depth { .. } | Command::Pop(_) | Command::Ack(_) | Command::Members(_) => {
             Action::Consume
@@ -27,22 +28,10 @@ pub fn check_command(scope: &Scope, command: &Command<'_>) -> Result<(), ScopeDe
     scope.permit(Ephemeral, action, queue)
 }
 
-/// Checks all sub-requests, so that none runs if one is denied.
-pub fn check_exchange(scope: &Scope, exchange: &Exchange<'_>) -> Result<(), ScopeDenied> {
-    let Exchange { acks, pushes, pop } = exchange;
-    for queue in acks.iter().map(|ack| &ack.queue).chain(pop.iter().map(|pop| &pop.queue)) {
-        scope.permit(Ephemeral, Action::Consume, queue.as_str())?;
-    }
-    pushes.iter().try_for_each(|push| check_push(scope, push.queue.as_str()))
-}
-
 /// Any consumer may push to a reply address, which cannot be known when its token is issued.
-fn check_push(scope: &Scope, queue: &str) -> Result<(), ScopeDenied> {
-    let is_consumer = !scope.patterns(Ephemeral, Action::Consume).is_empty();
-    if is_consumer && queue.starts_with(ReplyAddress::PREFIX) {
-        return Ok(());
-    }
-    scope.permit(Ephemeral, Action::Produce, queue)
+fn may_reply(scope: &Scope, queue: &str) -> bool {
+    queue.starts_with(ReplyAddress::PREFIX)
+        && !scope.patterns(Ephemeral, Action::Consume).is_empty()
 }
 
 /// Returns a page of the queues that `scope` reveals. `read` returns a page of all queues.

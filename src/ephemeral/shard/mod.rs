@@ -116,7 +116,6 @@ use self::traffic::ChangedQueues;
 use self::unused::Unused;
 pub use self::unused::reloads;
 use self::waiters::Waiters;
-use self::window::WindowCounts;
 use crate::registry::QueueRegistry;
 use crate::types::{Command, DropCounts, GroupId, Incarnation, Reply, ShardMessage};
 use queen_types::{BufferBudget, DEFAULT_PARTITION, MonoTime, RequestError, RequestId, TenantId};
@@ -186,7 +185,7 @@ pub struct Shard {
     unused: Unused,
     /// During a push of messages that must be delivered at once, their ring; see `immediate`.
     arriving: Option<RingId>,
-    /// Not part of [`Event`], because all commands of an exchange share it.
+    /// Not part of [`Event`], because all commands with the same timestamp share it.
     push_steps: PushSteps,
     /// Limits the memory of responses that have not been sent yet.
     responses: BufferBudget,
@@ -198,7 +197,8 @@ pub struct Shard {
     is_pause_pending: bool,
     /// (queue, generation, group) entries to announce to their home shards in `finish_event`.
     ready_notifications: Vec<(QueueId, u64, GroupId)>,
-    window_counts: WindowCounts,
+    /// (queue, generation) entries whose window counts `finish_event` has to republish.
+    dirty_windows: Vec<(QueueId, u64)>,
     /// New rings start above this value, so that message ids are never reused.
     highest_sequence: u64,
     /// Push timestamps increase strictly, which gives eviction a total order across partitions.
@@ -246,7 +246,7 @@ impl Shard {
             is_pause_pending: false,
             responses: BufferBudget::default(),
             ready_notifications: Vec::new(),
-            window_counts: WindowCounts::default(),
+            dirty_windows: Vec::new(),
             highest_sequence: 0,
             last_push: MonoTime::ZERO,
             statistics: Statistics::default(),
@@ -346,7 +346,7 @@ impl Shard {
         self.publish_overhead();
         self.drop_stale_deadlines();
         if self.settings.shards > 1 {
-            self.finish_windows(event);
+            self.publish_window_counts(event.effects);
             self.send_ready_notifications(event);
         }
     }

@@ -16,8 +16,8 @@ use queen_types::{
     DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit,
 };
 
-/// Maximum steps per event for updating cursors, at one step per push and consumer group. An
-/// exchange has up to 1,000 pushes; those beyond this limit wait for a later event.
+/// Maximum steps per event for updating cursors, at one step per push and consumer group. Pushes
+/// beyond this limit wait for a later event.
 const CURSOR_STEPS_MAX: usize = 128 * 1024;
 /// The cost of creating a group's cursor in a new ring.
 const NEW_CURSOR_STEPS: usize = 8;

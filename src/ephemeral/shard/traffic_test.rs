@@ -252,8 +252,7 @@ fn subscriptions_count_once_with_or_without_credit() {
 #[test]
 fn pollers_are_live_for_a_few_seconds() {
     let mut test = Test::new();
-    let exchange = |connection| RequestId::sub_request(0, 0).with_client_of(client(connection));
-    for client in [client(1), client(2), exchange(2), exchange(3), client(1)] {
+    for client in [client(1), client(2), client(2), client(3), client(1)] {
         test.pop(client, pop());
     }
     assert_eq!(test.traffic_after(CONSUMER_GRACE_MS - 1).consumers, 3);

@@ -34,15 +34,6 @@ impl Window {
     }
 }
 
-/// Tracks the window counts that this shard has to republish.
-#[derive(Debug, Default)]
-pub(super) struct WindowCounts {
-    /// The queues whose counts may have changed, with their generations.
-    dirty: Vec<(QueueId, u64)>,
-    /// Publishing waits for [`Shard::end_batch`].
-    is_in_batch: bool,
-}
-
 impl LocalQueue {
     /// Whether the window buffer is enabled.
     pub(super) fn has_window(&self) -> bool {
@@ -51,19 +42,6 @@ impl LocalQueue {
 }
 
 impl Shard {
-    /// Starts a batch, which consists of this shard's commands from one exchange request. Their
-    /// replies must not be sent before [`Shard::end_batch`], because other shards may not see their
-    /// messages until then.
-    pub fn begin_batch(&mut self) {
-        self.window_counts.is_in_batch = true;
-    }
-
-    /// Ends a batch, and publishes the window counts once for all of its commands.
-    pub fn end_batch(&mut self, effects: &mut Vec<Effect>) {
-        self.window_counts.is_in_batch = false;
-        self.publish_window_counts(effects);
-    }
-
     /// Whether the window buffer delays this pop. Opens the window on the first available message.
     pub(super) fn window_delays(&mut self, now: MonoTime, waiter_id: WaiterId) -> bool {
         let waiter = self.waiters.get(waiter_id).expect("waiter is parked");
@@ -187,15 +165,7 @@ impl Shard {
             && local.has_window();
         if must_publish {
             local.window_dirty = true;
-            self.window_counts.dirty.push((queue, local.shared.generation()));
-        }
-    }
-
-    /// Publishes the window counts at the end of an event, unless it is part of a batch.
-    #[inline]
-    pub(super) fn finish_windows(&mut self, event: &mut Event<'_>) {
-        if !self.window_counts.is_in_batch {
-            self.publish_window_counts(event.effects);
+            self.dirty_windows.push((queue, local.shared.generation()));
         }
     }
 
@@ -210,8 +180,8 @@ impl Shard {
     }
 
     /// Publishes the available message counts of dirty queues and notifies their home shards.
-    fn publish_window_counts(&mut self, effects: &mut Vec<Effect>) {
-        for (queue, generation) in std::mem::take(&mut self.window_counts.dirty) {
+    pub(super) fn publish_window_counts(&mut self, effects: &mut Vec<Effect>) {
+        for (queue, generation) in std::mem::take(&mut self.dirty_windows) {
             let known = self.queues.get_mut(queue);
             let Some(local) = known.filter(|local| local.shared.generation() == generation) else {
                 continue;

@@ -23,7 +23,7 @@ pub use reply::{
     AckOutcome, Delivered, Depth, DropCounts, GroupDepth, PartitionDepth, Popped, Pushed,
     QueuePage, QueueRow, Reply, Tier,
 };
-pub use request::{Ack, AckItem, AckStatus, Command, Configure, Exchange, ListQueues, Pop, Push};
+pub use request::{Ack, AckItem, AckStatus, Command, Configure, ListQueues, Pop, Push};
 pub use shard_message::{
     CrossShardPop, EvictRequest, Evictable, QueueRef, ShardMessage, ShardOp, ShardOpResult,
 };

@@ -242,23 +242,6 @@ impl Configure<'_> {
     }
 }
 
-/// A compound request with a single response. Runs the acks, then the pushes, then the pop.
-#[derive(Clone, Debug, Default)]
-pub struct Exchange<'a> {
-    pub acks: Vec<Ack<'a>>,
-    pub pushes: Vec<Push<'a>>,
-    pub pop: Option<Pop<'a>>,
-}
-
-impl Exchange<'_> {
-    /// The queue of each sub-request, in execution order.
-    pub fn queues(&self) -> impl Iterator<Item = &str> {
-        let acks = self.acks.iter().map(|ack| ack.queue.as_str());
-        acks.chain(self.pushes.iter().map(|push| push.queue.as_str()))
-            .chain(self.pop.iter().map(|pop| pop.queue.as_str()))
-    }
-}
-
 /// Selects one page of the queue listing, ordered by name.
 #[derive(Clone, Debug)]
 pub struct ListQueues<'a> {

@@ -14,9 +14,6 @@ impl ShardCore {
     /// Cancels an unfinished request whose client has disconnected. Work that has started continues,
     /// and may still produce a completion, whose messages the caller must requeue.
     pub fn cancel(&mut self, now: MonoTime, request_id: RequestId) {
-        if self.cancel_exchange(now, request_id) {
-            return;
-        }
         match self.in_flight.remove(&request_id) {
             Some(PendingRequest::LongPoll(wait)) if wait.core != self.core => {
                 self.mesh.send(wait.core, Frame::Cancel(request_id));
@@ -30,14 +27,11 @@ impl ShardCore {
             Some(PendingRequest::Query(_, cancellation)) => cancellation.on_disconnect(),
             _ => self.run(|shard, effects| shard.cancel(now, request_id, effects)),
         }
-        self.run_deferred(now);
+        self.retry_missed(now);
     }
 
     /// Ends a long poll or a slow read early because its client has sent FIN. Other requests continue.
     pub fn on_half_close(&mut self, now: MonoTime, request_id: RequestId) {
-        if self.half_close_exchange(now, request_id) {
-            return;
-        }
         let core = match self.in_flight.get_mut(&request_id) {
             Some(
                 PendingRequest::Query(_, cancellation)
@@ -57,7 +51,7 @@ impl ShardCore {
         } else {
             self.mesh.send(core, Frame::HalfClose(request_id));
         }
-        self.run_deferred(now);
+        self.retry_missed(now);
     }
 
     /// Returns undelivered messages to their owning shards, without charging a delivery attempt.
@@ -85,7 +79,7 @@ impl ShardCore {
             popped.messages = rest;
             popped.queue = queue;
         }
-        self.run_deferred(now);
+        self.retry_missed(now);
     }
 
     /// Rejects the ephemeral long polls of all shards after a pause.
@@ -101,6 +95,6 @@ impl ShardCore {
         self.stopping = true;
         self.run(|shard, effects| shard.drain_waiters(now, effects));
         self.end_durable_long_polls(now);
-        self.run_deferred(now);
+        self.retry_missed(now);
     }
 }

@@ -9,8 +9,6 @@ use queen_types::{RequestError, RequestId, TenantId};
 #[derive(Debug)]
 pub enum Frame {
     Request(Box<ShardRequest>),
-    /// Sub-requests of one exchange, in order.
-    Requests(Vec<ShardRequest>),
     /// The client of a long poll or depth command that was sent to this shard has disconnected.
     Cancel(RequestId),
     /// The client of such a request has sent FIN, so a poll must stop waiting.
@@ -18,7 +16,6 @@ pub enum Frame {
     /// Popped messages whose response could not be delivered.
     Requeue(Box<Popped>),
     Reply(Box<ReplyFrame<Reply>>),
-    Replies(Vec<ReplyFrame<Reply>>),
     WorkerReply(Box<ReplyFrame<WorkerReply>>),
     /// An internal message for the shard, such as its part of a whole-queue command.
     Shard(Box<ShardMessage>),

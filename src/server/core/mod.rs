@@ -7,11 +7,9 @@
 //! It uses no sockets, clock or async runtime, so the seeded simulation runs this same code. After
 //! each input, the caller drains the completions and calls [`ShardCore::flush`].
 
-mod batch;
 mod cancel;
 pub(crate) mod durable;
 pub(super) mod engine_handle;
-mod exchange;
 pub mod frame;
 mod in_flight;
 mod policies;
@@ -24,10 +22,8 @@ mod submit;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use batch::Batches;
 use durable::PendingNotifications;
 use engine_handle::EngineHandle;
-use exchange::Exchanges;
 use frame::Frame;
 use in_flight::InFlightRequests;
 use queen_channel::MeshEndpoint;
@@ -47,9 +43,7 @@ pub struct ShardCore {
     shard: Shard,
     mesh: MeshEndpoint<Frame>,
     registry: Arc<QueueRegistry>,
-    exchanges: Exchanges,
     pub(crate) reply_addresses: ReplyAddresses,
-    batches: Batches,
     /// Number of durable pushes in `in_flight`, indexed by log group.
     durable_pushes: Vec<usize>,
     /// `None` if the broker has no database.
@@ -72,12 +66,10 @@ impl ShardCore {
     pub fn new(mesh: MeshEndpoint<Frame>, shard: Shard, registry: Arc<QueueRegistry>) -> ShardCore {
         ShardCore {
             core: mesh.core(),
-            batches: Batches::new(mesh.cores()),
             shards: registry.config().shards,
             shard,
             mesh,
             registry,
-            exchanges: Exchanges::default(),
             reply_addresses: ReplyAddresses::default(),
             durable_pushes: vec![0; LogGroups::MAX as usize],
             engine: None,
@@ -115,7 +107,7 @@ impl ShardCore {
     /// Processes expired deadlines.
     pub fn tick(&mut self, now: MonoTime) {
         self.run(|shard, effects| shard.run_due(now, effects));
-        self.run_deferred(now);
+        self.retry_missed(now);
         if self.notifications.next_deadline().is_some_and(|at| at <= now) {
             self.retry_notifications(now);
         }
@@ -172,13 +164,9 @@ impl ShardCore {
         self.shard.parked()
     }
 
-    /// Number of unfinished requests and exchanges that this core is tracking.
+    /// Number of unfinished requests that this core is tracking.
     pub fn in_flight_count(&self) -> usize {
-        self.in_flight.len() + self.exchanges.len()
-    }
-
-    fn is_in_flight(&self, request_id: RequestId) -> bool {
-        self.in_flight.contains_key(&request_id)
+        self.in_flight.len()
     }
 
     /// Returns the address with this secret on this core, without opening it.

@@ -46,7 +46,7 @@ impl ShardCore {
                     OptionRules { policies, ..rules.clone() }
                 });
                 self.run(|shard, effects| shard.rematch(now, tenant, effects));
-                self.run_deferred(now);
+                self.retry_missed(now);
                 change_response(&change, had_effect).map(ready)
             }
         }

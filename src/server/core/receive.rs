@@ -1,7 +1,7 @@
 //! Processes the frames that other threads send to this core. `request::event_loop` calls this, and
 //! then sends the completions that the frames caused.
 
-use super::frame::{Frame, ReplyFrame, ShardRequest};
+use super::frame::{Frame, ShardRequest};
 use super::{SHARD_OVERLOADED, ShardCore};
 use queen_catalog::CatalogOp;
 use queen_ephemeral::shard::Effect;
@@ -13,18 +13,6 @@ impl ShardCore {
     pub fn receive(&mut self, now: MonoTime, from: u16, frame: Frame) {
         match frame {
             Frame::Request(request) => self.run_received(now, from, *request),
-            Frame::Requests(requests) => {
-                self.open_batches();
-                for request in requests {
-                    self.run_received(now, from, request);
-                }
-                self.send_batches();
-            }
-            Frame::Replies(replies) => {
-                for ReplyFrame { request_id, reply } in replies {
-                    self.on_reply(from, request_id, reply);
-                }
-            }
             Frame::Cancel(request_id) => {
                 self.run(|shard, effects| shard.cancel(now, request_id, effects))
             }
@@ -42,7 +30,7 @@ impl ShardCore {
             Frame::CallFailed(failed) => self.fail_call(failed),
             Frame::Pause => self.run(|shard, effects| shard.reject_all_waiters(now, effects)),
         }
-        self.run_deferred(now);
+        self.retry_missed(now);
     }
 
     /// Processes the next incoming frame. Returns `false` if there is none.

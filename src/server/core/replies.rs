@@ -1,7 +1,7 @@
 //! Routes the shard's effects, and matches replies to the requests of this core. The other modules
 //! of `core` call this after each input to the shard. A matched reply becomes a [`Completion`].
 
-use super::frame::Frame;
+use super::frame::{Frame, ReplyFrame};
 use super::in_flight::PendingRequest;
 use super::{Completion, Response, ShardCore};
 use queen_ephemeral::api::Response as EphemeralResponse;
@@ -36,7 +36,10 @@ impl ShardCore {
                 Effect::Reply { request_id, reply } if request_id.core == self.core => {
                     self.on_reply(self.core, request_id, reply);
                 }
-                Effect::Reply { request_id, reply } => self.send_reply(request_id, reply),
+                Effect::Reply { request_id, reply } => {
+                    let frame = Frame::Reply(Box::new(ReplyFrame { request_id, reply }));
+                    self.mesh.reply(request_id.core, frame);
+                }
                 Effect::Send { shard, message } => self.send_message(shard, message),
             }
         }
@@ -75,49 +78,34 @@ impl ShardCore {
             // If the reply needs a command that is no longer kept, the request has been cancelled.
             _ => EphemeralResponse::standalone(reply).unwrap_or(EphemeralResponse::Gone),
         };
-        self.complete(request_id, response);
+        let response = Response::Ephemeral(response);
+        self.completions.push_back(Completion { request_id, response });
     }
 
-    /// Queues a completion, or adds the response to the exchange that it belongs to.
-    pub(super) fn complete(&mut self, request_id: RequestId, response: EphemeralResponse<'static>) {
-        if let Some((request_id, response)) = self.exchanges.gather(request_id, response) {
-            self.completions
-                .push_back(Completion { request_id, response: Response::Ephemeral(response) });
-        }
-    }
-
-    /// Runs follow-up work that cannot start while effects are being dispatched.
+    /// Retries the long polls that missed, which cannot be done while effects are being dispatched.
     #[inline]
-    pub(super) fn run_deferred(&mut self, now: MonoTime) {
-        while !self.missed.is_empty() || !self.exchanges.ready_pops.is_empty() {
-            self.retry_missed(now);
-            self.run_ready_pops(now);
+    pub(super) fn retry_missed(&mut self, now: MonoTime) {
+        while let Some(request_id) = self.missed.pop_front() {
+            self.retry_long_poll(now, request_id);
         }
     }
 
-    /// Parks missed long polls again on their home shard, unless they have timed out or their
-    /// client has left.
-    fn retry_missed(&mut self, now: MonoTime) {
-        while let Some(request_id) = self.missed.pop_front() {
-            let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get(&request_id) else {
-                continue;
-            };
-            let core = wait.core;
-            let half_closed = wait.half_closed;
-            let expired = self.stopping || wait.deadline <= now;
-            let (tenant, pop) = wait.to_retry(now).expect("only pops without a partition can miss");
-            if half_closed || expired {
-                let reply = if half_closed {
-                    Reply::Gone
-                } else {
-                    Reply::Popped(self.shard.empty_pop(tenant, &pop))
-                };
-                self.on_reply(self.core, request_id, reply);
-            } else if core == self.core {
-                self.park_again(now, request_id, tenant, pop);
-            } else {
-                self.send_request(core, request_id, tenant, Command::Pop(pop));
-            }
+    /// Parks a long poll again on its home shard, unless it has timed out or its client has left.
+    fn retry_long_poll(&mut self, now: MonoTime, request_id: RequestId) {
+        let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get(&request_id) else {
+            return;
+        };
+        let core = wait.core;
+        let (tenant, pop) = wait.to_retry(now).expect("only pops without a partition can miss");
+        if wait.half_closed {
+            self.on_reply(self.core, request_id, Reply::Gone);
+        } else if self.stopping || wait.deadline <= now {
+            let empty = Reply::Popped(self.shard.empty_pop(tenant, &pop));
+            self.on_reply(self.core, request_id, empty);
+        } else if core == self.core {
+            self.park_again(now, request_id, tenant, pop);
+        } else {
+            self.send_request(core, request_id, tenant, Command::Pop(pop));
         }
     }
 

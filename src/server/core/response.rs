@@ -49,7 +49,7 @@ impl<T> Outcome<T> {
 impl Outcome<EphemeralResponse<'_>> {
     /// Returns the shard's reply to a command if it is ready.
     pub fn reply(self) -> Option<Reply> {
-        self.ready()?.into_reply()
+        self.ready().map(EphemeralResponse::into_reply)
     }
 }
 
@@ -123,10 +123,10 @@ impl Response<'_> {
         }
     }
 
-    /// Returns the shard's reply, if this is the response to one ephemeral command.
+    /// Returns the shard's reply, if this is the response to an ephemeral command.
     pub fn into_reply(self) -> Option<Reply> {
         match self {
-            Response::Ephemeral(response) => response.into_reply(),
+            Response::Ephemeral(response) => Some(response.into_reply()),
             _ => None,
         }
     }

@@ -1,7 +1,8 @@
 //! Starts ephemeral commands: on the local shard, on the core that owns the partition, or through
-//! the catalog. `request::execute` and `exchange` call this. A reply that is not ready at once
-//! arrives later through `replies`.
+//! the catalog. `request::execute` calls this. A reply that is not ready at once arrives later
+//! through `replies`.
 
+use super::frame::{Frame, ShardRequest};
 use super::in_flight::{LongPoll, PendingRequest, SplitAcks};
 use super::{Outcome, SHARD_OVERLOADED, ShardCore};
 use queen_catalog::CatalogOp;
@@ -150,7 +151,7 @@ impl ShardCore {
         }
         self.shard.apply(now, request_id, tenant, &mut command, &mut self.effects);
         let current_reply = self.dispatch_effects(Some(request_id));
-        self.run_deferred(now);
+        self.retry_missed(now);
         if let Some(reply) = current_reply {
             return Outcome::Ready(EphemeralResponse::new(command, reply));
         }
@@ -188,6 +189,17 @@ impl ShardCore {
         }
         self.send_request(owner, request_id, tenant, owned);
         Outcome::Pending
+    }
+
+    pub(super) fn send_request(
+        &mut self,
+        owner: u16,
+        request_id: RequestId,
+        tenant: TenantId,
+        command: Command<'static>,
+    ) {
+        let request = ShardRequest { request_id, tenant, command };
+        self.mesh.send(owner, Frame::Request(Box::new(request)));
     }
 
     /// Saves the state needed to encode a deferred reply, or to cancel or repeat a long poll.

@@ -23,7 +23,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::execute::Execution;
-use super::forwarding::Split;
+use super::forwarding::RelayRequest;
 use super::handler::RequestHandler;
 use super::offload::INLINE_BODY_BYTES_MAX;
 use super::respond::CANONICAL_STYLE;
@@ -285,9 +285,10 @@ impl CallTask {
         let call = Call::Ephemeral(Command::Push(push));
         if handler.may_relay() && handler.needs_relay(tenant, &call, request_id) {
             let bytes = total_bytes(&self.push.payloads);
-            let split = self.run_job(bytes, move || Split::for_session(tenant, call)).await;
+            let relayed =
+                self.run_job(bytes, move || RelayRequest::for_session(tenant, call)).await;
             if !self.inbox.is_cancelled.get() {
-                handler.relay(tenant, split, request_id);
+                handler.relay(tenant, relayed, request_id);
             }
         } else if let Outcome::Ready(result) =
             (Execution { handler, request_id, tenant }).start(call)

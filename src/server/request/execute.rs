@@ -14,7 +14,6 @@ use queen_durable::api::DurableContext;
 use queen_durable::query::Query;
 use queen_ephemeral::api::listing::ListRequest;
 use queen_ephemeral::api::{parts, scope};
-use queen_ephemeral::types::Exchange;
 use queen_types::{PauseTarget, RequestId, TenantId};
 
 /// A request that is about to run on this broker.
@@ -32,7 +31,6 @@ impl Execution<'_> {
             Call::Ephemeral(command) => handler
                 .with_core(|core, now| core.submit(now, request_id, tenant, command))
                 .map(Response::Ephemeral),
-            Call::Exchange(exchange) => self.exchange(exchange),
             Call::Failed(failed) => {
                 handler.with_core(|core, _| core.fail_call(failed));
                 Outcome::Ready(Response::NoContent)
@@ -63,23 +61,6 @@ impl Execution<'_> {
             | Call::Session
             | Call::RequestReply(_) => Outcome::error(unsupported()),
         }
-    }
-
-    #[inline]
-    fn exchange(self, exchange: Exchange<'_>) -> Outcome<Response<'_>> {
-        let handler = self.handler;
-        let pop = exchange.pop.as_ref();
-        if pop.is_some_and(|pop| pop.wait_ms.is_some()) {
-            // The pop may wait long after the pushes have been stored.
-            handler.connections.release_body(self.request_id);
-        }
-        let rejection = handler.registry.admits(self.tenant).err();
-        let rejection = rejection.as_ref();
-        handler
-            .with_core(|core, now| {
-                core.exchange(now, self.request_id, self.tenant, exchange, rejection)
-            })
-            .map(Response::Ephemeral)
     }
 
     /// Returns this broker's part of a listing that spans the cluster.

@@ -2,7 +2,7 @@
 //!
 //! A failure is sent at most once. If it is lost, the call times out.
 
-use super::forwarding::Split;
+use super::forwarding::RelayRequest;
 use super::handler::RequestHandler;
 use crate::core::ShardCore;
 use queen_ephemeral::types::FailedCall;
@@ -38,6 +38,6 @@ fn send(handler: &RequestHandler, failed: FailedCall) {
         handler.with_core(|core, _| core.fail_call(Box::new(failed)));
     } else {
         let request_id = handler.relays.borrow().next_internal_id();
-        handler.relay(failed.tenant, Split::for_failed_call(key, &failed), request_id);
+        handler.relay(failed.tenant, RelayRequest::for_failed_call(key, &failed), request_id);
     }
 }

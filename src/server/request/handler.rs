@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use super::calls::Calls;
 use super::event_loop::EventLoop;
 use super::execute::Execution;
-use super::forwarding::{ClusterHost, LeaderRequest, Relays, Split};
+use super::forwarding::{ClusterHost, LeaderRequest, RelayRequest, Relays};
 use super::offload::{self, OffloadThreads, Prepared};
 use super::respond::{Responder, UnsentDelivery};
 use super::session::{STOPPING, Sessions};
@@ -215,11 +215,11 @@ impl RequestHandler {
                     let outcome = self.forward(request.tenant, for_leader, request_id);
                     return self.responder().write(request_id, outcome, style, out);
                 }
-                Prepared::Owners(split) => {
-                    if split.long_poll.is_some() {
+                Prepared::Owner(relayed) => {
+                    if relayed.is_long_poll() {
                         self.deferred_tag.set(RequestTag::untimed(tag.route));
                     }
-                    self.relay(request.tenant, split, request_id);
+                    self.relay(request.tenant, relayed, request_id);
                     return CallOutcome::Pending;
                 }
             },
@@ -245,13 +245,14 @@ impl RequestHandler {
         let outcome = match call {
             Err(err) => Outcome::error(err),
             Ok(call) if self.may_relay() && self.needs_relay(tenant, &call, request_id) => {
-                match Split::new(&self.registry, route, request, call) {
-                    Ok(split) => {
-                        self.relay(tenant, split, request_id);
-                        Outcome::Pending
+                let relayed = match call {
+                    Call::Listing(listing) => {
+                        RelayRequest::for_listing(self, route, request, &listing)
                     }
-                    Err(err) => Outcome::error(err),
-                }
+                    call => RelayRequest::for_owner(route, request, call),
+                };
+                self.relay(tenant, relayed, request_id);
+                Outcome::Pending
             }
             Ok(call @ (Call::Durable(..) | Call::Query(..)))
                 if self.leader_client(tenant).is_active() =>
@@ -259,7 +260,8 @@ impl RequestHandler {
                 self.forward(tenant, LeaderRequest::new(route, request, call), request_id)
             }
             Ok(Call::Activity(activity)) => {
-                self.relay(tenant, Split::for_activity(self, route, request, activity), request_id);
+                let relayed = RelayRequest::for_activity(self, route, request, activity);
+                self.relay(tenant, relayed, request_id);
                 Outcome::Pending
             }
             Ok(Call::PeerLink) => self.accept_peer(request, request_id),

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use memchr::memmem;
 
-use super::forwarding::{self, DecodedPayload, LeaderRequest, Split, has_remote_queue};
+use super::forwarding::{self, DecodedPayload, LeaderRequest, RelayRequest, has_remote_queue};
 use super::handler::RequestHandler;
 use crate::routing::router::{Call, Routed};
 use queen_api::{ApiError, BodyBytes, Request};
@@ -53,8 +53,8 @@ impl OffloadThreads {
 /// A request that an offload thread has decoded.
 pub(crate) enum Prepared {
     Local(Result<Call<'static>, ApiError>),
-    /// Encoded for the brokers that own its ephemeral queues.
-    Owners(Split<'static>),
+    /// Encoded for the broker that owns its ephemeral queue.
+    Owner(RelayRequest<'static>),
     /// Encoded for the leader.
     Leader(LeaderRequest),
 }
@@ -78,9 +78,7 @@ pub(crate) fn is_expensive(path: &[u8], body: &[u8]) -> bool {
 
 /// Such a request is executed even if its client has left, so that finished work is not repeated.
 fn may_contain_acks(route_pattern: &str) -> bool {
-    route_pattern
-        .split('/')
-        .any(|part| matches!(part, "ack" | "transaction" | "exchange" | "cycle"))
+    route_pattern.split('/').any(|part| matches!(part, "ack" | "transaction" | "cycle"))
 }
 
 impl RequestHandler {
@@ -125,8 +123,7 @@ impl RequestHandler {
             };
             match route.decode(&request, |tenant| registry.admits(tenant)).map(Call::into_owned) {
                 Ok(call) if has_remote_queue(&registry, tenant, &call) => {
-                    Split::new(&registry, route, &request, call)
-                        .map_or_else(|err| Prepared::Local(Err(err.into())), Prepared::Owners)
+                    Prepared::Owner(RelayRequest::for_owner(route, &request, call))
                 }
                 Ok(call @ (Call::Durable(..) | Call::Query(..))) if is_follower => {
                     Prepared::Leader(LeaderRequest::new(route, &request, call))

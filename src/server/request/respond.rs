@@ -148,7 +148,7 @@ impl<'a> Responder<'a> {
             (Origin::Peer, Response::Worker(WorkerReply::Rejected(RequestError::NotLeader), _)) => {
                 self.reject_misrouted(request_id);
             }
-            (Origin::SubRequest(_) | Origin::Internal, response) => {
+            (Origin::Internal, response) => {
                 self.requeue(response.into_delivery().map(UnsentDelivery::from));
             }
             (Origin::Peer | Origin::Part(_), response) => {
@@ -167,18 +167,16 @@ impl<'a> Responder<'a> {
         let bytes = if is_charged { 0 } else { cost_bytes };
         let response = response.into_owned();
         let job = move || encode(response, bytes);
-        self.send_off_core(request_id, cost_bytes, bytes, None, job);
+        self.send_off_core(request_id, cost_bytes, bytes, job);
     }
 
     /// Runs `encode` on an offload thread and sends the response that it returns, which must be in
-    /// [`CANONICAL_STYLE`]. Meanwhile `charged_bytes` count against the response budget. `delivery` has
-    /// the messages of the response, unless `encode` returns them.
+    /// [`CANONICAL_STYLE`]. Meanwhile `charged_bytes` count against the response budget.
     pub(super) fn send_off_core(
         self,
         request_id: RequestId,
         cost_bytes: usize,
         charged_bytes: usize,
-        delivery: Option<UnsentDelivery>,
         encode: impl FnOnce() -> (Bytes, Option<Delivery>) + Send + 'static,
     ) {
         let connections = self.handler.connections.clone();
@@ -186,9 +184,8 @@ impl<'a> Responder<'a> {
         let charge = self.budget(request_id).charge(charged_bytes);
         runtime::spawn(async move {
             let handler = connections.service();
-            let (http, encoded) = handler.offload.for_bytes(cost_bytes).run(tenant, encode).await;
-            let delivery = delivery.or(encoded.map(UnsentDelivery::from));
-            handler.responder().send_encoded(request_id, http, delivery);
+            let (http, delivery) = handler.offload.for_bytes(cost_bytes).run(tenant, encode).await;
+            handler.responder().send_encoded(request_id, http, delivery.map(UnsentDelivery::from));
             drop(charge);
         });
     }
@@ -212,8 +209,7 @@ impl<'a> Responder<'a> {
             }
             Origin::Peer => self.send_to_peer(request_id, http, delivery),
             Origin::Part(part) => self.handler.complete_part(part, http, delivery),
-            // The core handles a sub-request itself, unless its exchange has been cancelled.
-            Origin::SubRequest(_) | Origin::Internal => delivery,
+            Origin::Internal => delivery,
         };
         self.requeue(undelivered);
     }
@@ -269,7 +265,7 @@ impl<'a> Responder<'a> {
         match request_id.origin() {
             Origin::Peer => self.handler.inbound.reject(request_id),
             Origin::Part(part) => self.handler.fail_part(part, OwnerError::Rejected),
-            Origin::Connection | Origin::Session(_) | Origin::SubRequest(_) | Origin::Internal => {
+            Origin::Connection | Origin::Session(_) | Origin::Internal => {
                 self.send(request_id, Response::Error(RequestError::OwnerMoved.into()));
             }
         }
@@ -318,7 +314,7 @@ impl<'a> Responder<'a> {
                 let whole = handler.relays.borrow_mut().request_of(part)?;
                 self.tenant(whole)
             }
-            Origin::Session(_) | Origin::SubRequest(_) | Origin::Internal => None,
+            Origin::Session(_) | Origin::Internal => None,
         }
     }
 

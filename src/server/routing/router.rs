@@ -23,10 +23,10 @@ use queen_durable::permissions;
 use queen_durable::query::Query;
 use queen_durable::types::Command as DurableCommand;
 use queen_ephemeral::api::listing::{self, ListRequest};
+use queen_ephemeral::api::push;
 use queen_ephemeral::api::request::{self, NewCall};
 use queen_ephemeral::api::session::failed_call;
-use queen_ephemeral::api::{exchange, push};
-use queen_ephemeral::types::{Ack, Command, Exchange, FailedCall, Pop, Push};
+use queen_ephemeral::types::{Command, FailedCall};
 use queen_http::{Head, Method, ParseError};
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{PauseTarget, RequestError, RequestTag, TenantId, TimerLimits};
@@ -67,8 +67,6 @@ pub(crate) enum Handler {
     Ephemeral(for<'a> fn(&Request<'a>) -> Result<Command<'a>, RequestError>),
     /// Like `Ephemeral`, but admission is checked after decoding, and not at all for an empty push.
     EphemeralPush,
-    /// Several ephemeral commands with one response. Each is admitted separately when it runs.
-    Exchange,
     /// Passes the failure of a stored request to a reply address of this broker.
     CallFailure,
     /// Pushes a request, and waits for its reply on the connection's core.
@@ -108,7 +106,6 @@ type LocalHandler = fn(&BrokerView<'_>, &Request<'_>) -> Result<LocalResponse, A
 /// A decoded request, ready to execute.
 pub(crate) enum Call<'a> {
     Ephemeral(Command<'a>),
-    Exchange(Exchange<'a>),
     Failed(Box<FailedCall>),
     RequestReply(Box<NewCall>),
     Listing(ListRequest),
@@ -133,7 +130,6 @@ impl Call<'_> {
     pub(crate) fn is_long_poll(&self) -> bool {
         match self {
             Call::Ephemeral(Command::Pop(pop)) => pop.wait_ms.is_some(),
-            Call::Exchange(Exchange { pop: Some(pop), .. }) => pop.wait_ms.is_some(),
             Call::Durable(DurableCommand::Pop(pop), _) => pop.wait_ms.is_some(),
             Call::Query(query, _) => query.is_long_poll(),
             Call::RequestReply(_) => true,
@@ -145,11 +141,6 @@ impl Call<'_> {
     pub(crate) fn into_owned(self) -> Call<'static> {
         match self {
             Call::Ephemeral(command) => Call::Ephemeral(command.into_owned()),
-            Call::Exchange(Exchange { acks, pushes, pop }) => Call::Exchange(Exchange {
-                acks: acks.into_iter().map(Ack::into_owned).collect(),
-                pushes: pushes.into_iter().map(Push::into_owned).collect(),
-                pop: pop.map(Pop::into_owned),
-            }),
             Call::Failed(failed) => Call::Failed(failed),
             Call::RequestReply(call) => Call::RequestReply(call),
             Call::Listing(listing) => Call::Listing(listing),
@@ -331,11 +322,6 @@ impl Route {
                     admit(request.tenant)?;
                 }
                 Call::Ephemeral(Command::Push(push))
-            }
-            Handler::Exchange => {
-                let exchange = exchange::decode(request.body, request.pop_default_timeout_ms)?;
-                request.principal.require(exchange::access(&exchange))?;
-                Call::Exchange(exchange)
             }
             Handler::CallFailure => Call::Failed(Box::new(failed_call::decode(request)?)),
             Handler::RequestReply => {
@@ -552,7 +538,6 @@ impl Router {
             | Handler::Session => Ok(TenantId::DEFAULT),
             Handler::Ephemeral(_)
             | Handler::EphemeralPush
-            | Handler::Exchange
             | Handler::RequestReply
             | Handler::Listing => Err(RequestError::bad_request(err.to_string()).into()),
             Handler::Activity(_)

@@ -7,8 +7,8 @@
 
 use super::openapi;
 use super::router::Handler::{
-    Activity, CallFailure, Dashboard, Durable, Ephemeral, EphemeralPush, Exchange, Grants, Listing,
-    Local, Pause, PauseKvTimers, PeerLink, Policies, Query, RequestReply, Session, System,
+    Activity, CallFailure, Dashboard, Durable, Ephemeral, EphemeralPush, Grants, Listing, Local,
+    Pause, PauseKvTimers, PeerLink, Policies, Query, RequestReply, Session, System,
 };
 use super::router::{DELETE, GET, GET_NO_HEAD, POST, PUT, Route, public, route};
 use crate::system::monitoring::activity::{attention, listing};
@@ -40,11 +40,10 @@ const QUEUES: &[Class] = &[Class::Ephemeral, Class::Durable];
 /// literal segment comes before a `{parameter}` in the same position.
 #[rustfmt::skip]
 pub(crate) static ROUTES: &[Route] = &[
-    // Ephemeral messages. An exchange that pops or acks needs more access.
+    // Ephemeral messages.
     route(POST, "/api/v1/ephemeral/push", Write, EphemeralPush).large_body().doc(&ephemeral::push::DOC),
     route(GET_NO_HEAD, "/api/v1/ephemeral/pop", ReadWrite, Ephemeral(ephemeral::pop::decode)).doc(&ephemeral::pop::DOC),
     route(POST, "/api/v1/ephemeral/ack", ReadWrite, Ephemeral(ephemeral::ack::decode)).large_body().doc(&ephemeral::ack::DOC),
-    route(POST, "/api/v1/ephemeral/exchange", Write, Exchange).large_body().doc(&ephemeral::exchange::DOC),
 
     // Durable messages. Most transactions need more access, depending on the request.
     route(POST, "/api/v1/push", Write, Durable(queue::push::push)).large_body().doc(&queue::push::DOC),

@@ -2,12 +2,11 @@
 
 use super::router::{Call, Route};
 use queen_auth::{Access, Action, Class, Scope, ScopeDenied};
-use queen_ephemeral::api::scope::{check_command, check_exchange};
+use queen_ephemeral::api::scope::check_command;
 
 pub(super) fn check(scope: &Scope, route: &Route, call: &Call<'_>) -> Result<(), ScopeDenied> {
     match call {
         Call::Ephemeral(command) => check_command(scope, command),
-        Call::Exchange(exchange) => check_exchange(scope, exchange),
         Call::RequestReply(call) => scope.permit(Class::Ephemeral, Action::Produce, call.queue()),
         // These carry the scope, because they filter by it or must first resolve ids to names.
         Call::Listing(_) | Call::Activity(_) | Call::Durable(..) | Call::Query(..) => Ok(()),

@@ -157,18 +157,14 @@ fn abandoned_pop_is_requeued_without_costing_an_attempt() {
         let selector = format!("partition={partition}");
         for auto_ack in [false, true] {
             let pop = queue.pop_target(&format!("{selector}&autoAck={auto_ack}"));
-            let exchange =
-                json!({"pop": {"queue": queue.name, "partition": partition, "autoAck": auto_ack}});
-            for (target, body) in [(&*pop, None), ("/api/v1/ephemeral/exchange", Some(&exchange))] {
-                brokers.abandon(target, body, reset_client);
-                brokers.wait_for_messages("popped", popped + 1);
+            brokers.abandon(&pop, None, reset_client);
+            brokers.wait_for_messages("popped", popped + 1);
 
-                let message = queue.pop_one(&format!("{selector}&wait=true&timeout=20000"));
-                assert_eq!(message.attempts, 1, "{target} {body:?}");
-                popped += 2;
-                queue.ack(None, &[message]);
-                queue.push_to(partition, &numbers(0..1));
-            }
+            let message = queue.pop_one(&format!("{selector}&wait=true&timeout=20000"));
+            assert_eq!(message.attempts, 1, "{pop}");
+            popped += 2;
+            queue.ack(None, &[message]);
+            queue.push_to(partition, &numbers(0..1));
         }
     }
 }

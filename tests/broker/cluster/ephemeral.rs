@@ -20,8 +20,13 @@ fn start() -> (Pair, Queue, Queue) {
     (pair, local, remote)
 }
 
-pub(super) fn push_part(queue: &Queue, payload: impl Into<Value>) -> Value {
+pub(super) fn push_body(queue: &Queue, payload: impl Into<Value>) -> Value {
     json!({"queue": queue.name, "messages": [{"payload": payload.into()}]})
+}
+
+/// Sends a push without reading the response.
+pub(super) fn send_push(client: &mut Client, body: &Value) {
+    client.send("POST", "/api/v1/ephemeral/push", Some(body.to_string().as_bytes()));
 }
 
 #[test]
@@ -43,44 +48,12 @@ fn every_verb_reaches_the_owner() {
 }
 
 #[test]
-fn exchange_spans_owners() {
-    let (pair, local, remote) = start();
-    for broker in [&pair.leader, &pair.follower] {
-        let exchange =
-            |body| broker.plain_client().post("/api/v1/ephemeral/exchange", &body).expect(200);
-        let pushes = [
-            push_part(&remote, 1),
-            json!({"queue": local.name, "messages": []}),
-            push_part(&local, 2),
-            push_part(&remote, 3),
-        ];
-        let first = exchange(
-            json!({"pushes": pushes, "pop": {"queue": remote.name, "batch": 9, "wait": true}}),
-        );
-        assert_eq!(
-            [0, 1, 2, 3].map(|index| first["pushes"][index]["pushed"].clone()),
-            [1, 0, 1, 1]
-        );
-        assert_eq!([0, 1].map(|index| first["pop"]["messages"][index]["payload"].clone()), [1, 3]);
-        let acks =
-            json!([{"queue": remote.name, "acks": [{"id": first["pop"]["messages"][0]["id"]}]}]);
-        let second = exchange(json!({"acks": acks, "pop": {"queue": local.name}}));
-        assert_eq!(second["acks"][0]["results"][0]["outcome"], "acked");
-        assert_eq!(second["pop"]["messages"][0]["payload"], 2);
-    }
-}
-
-#[test]
 fn pipelined_pushes_keep_their_order() {
     let (pair, _, remote) = start();
     let payloads = [json!("x".repeat(2 << 20)), json!(1), json!("y".repeat(1 << 17)), json!(2)];
     let mut client = pair.leader.plain_client();
     for payload in &payloads {
-        client.send(
-            "POST",
-            "/api/v1/ephemeral/push",
-            Some(push_part(&remote, payload.clone()).to_string().as_bytes()),
-        );
+        send_push(&mut client, &push_body(&remote, payload.clone()));
     }
     assert!(payloads.iter().all(|_| client.read().status == 201));
     assert!(remote.pop_payloads("batch=9") == payloads);
@@ -88,24 +61,21 @@ fn pipelined_pushes_keep_their_order() {
 
 /// Each size takes another path through the offload thread, the links and the output buffer.
 #[test]
-fn large_pipelined_exchanges_arrive_intact() {
+fn large_pipelined_messages_arrive_intact() {
     let (pair, local, remote) = start();
     let mut client = pair.leader.plain_client();
     for bytes in [100 << 10, 1 << 20, 3 << 20] {
         let payload = "x".repeat(bytes);
-        for (first, second) in [(&local, &remote), (&remote, &local)] {
-            let pop = |queue: &Queue| json!({"queue": queue.name, "autoAck": true});
-            let pushes = [first, second].map(|queue| push_part(queue, &*payload));
-            for body in [json!({"pushes": pushes, "pop": pop(first)}), json!({"pop": pop(second)})]
-            {
-                client.send(
-                    "POST",
-                    "/api/v1/ephemeral/exchange",
-                    Some(body.to_string().as_bytes()),
-                );
+        for queues in [[&local, &remote], [&remote, &local]] {
+            for queue in queues {
+                send_push(&mut client, &push_body(queue, &*payload));
             }
-            for _ in 0..2 {
-                assert!(client.read().expect(200)["pop"]["messages"][0]["payload"] == payload);
+            for queue in queues {
+                client.send("GET", &queue.pop_target("autoAck=true"), None);
+            }
+            assert_eq!(queues.map(|_| client.read().status), [201; 2]);
+            for _ in queues {
+                assert!(client.read().expect(200)["messages"][0]["payload"] == payload);
             }
         }
     }
@@ -140,37 +110,44 @@ fn disconnect_loses_no_message() {
 #[test]
 fn half_closed_client_gets_a_ready_message_but_does_not_wait() {
     let (pair, local, remote) = start();
-    let send = |target: &str, body: Option<Value>| {
-        let (mut client, body) = (pair.leader.plain_client(), body.map(|body| body.to_string()));
-        let method = if body.is_some() { "POST" } else { "GET" };
-        client.send(method, target, body.as_ref().map(String::as_bytes));
+    let send = |target: &str| {
+        let mut client = pair.leader.plain_client();
+        client.send("GET", target, None);
         client.shutdown_write();
         client
     };
-    let exchange = |push: Value, queue: &Queue| {
-        let pop =
-            json!({"queue": queue.name, "partition": "Default", "wait": true, "timeout": 60_000});
-        send("/api/v1/ephemeral/exchange", Some(json!({"pushes": [push], "pop": pop})))
+    let push_and_pop = |push: Value, queue: &Queue| {
+        let mut client = pair.leader.plain_client();
+        send_push(&mut client, &push);
+        client.send("GET", &queue.pop_target("partition=Default&wait=true&timeout=60000"), None);
+        client.shutdown_write();
+        client
     };
     // The partitions are on both shards of the owner.
     for partition in ["a", "b", "c", "d", "e", "f"] {
         for selector in [format!("&partition={partition}"), String::new()] {
             let target =
                 remote.pop_target(&format!("wait=true&timeout=60000&autoAck=true{selector}"));
-            assert!(send(&target, None).is_closed());
+            assert!(send(&target).is_closed());
             remote.push_to(partition, &numbers(0..1));
-            assert_eq!(send(&target, None).read().expect(200)["messages"][0]["payload"], 0);
+            assert_eq!(send(&target).read().expect(200)["messages"][0]["payload"], 0);
         }
     }
-    let response = exchange(push_part(&remote, 1), &remote).read().expect(200);
-    assert_eq!(response["pop"]["messages"][0]["payload"], 1);
-    assert!(exchange(push_part(&remote, 2), &local).is_closed());
-    assert_eq!(remote.pop_payloads(""), [2]);
+    let mut client = push_and_pop(push_body(&remote, 1), &remote);
+    client.read().expect(201);
+    assert_eq!(client.read().expect(200)["messages"][0]["payload"], 1);
 
-    // The owner is still decoding this one when it learns of the half-close.
-    let mut large = push_part(&remote, "x".repeat(1 << 20));
+    // With a pop that is parked on the client's core, this is a disconnect. The push is still stored.
+    let mut client = push_and_pop(push_body(&remote, 2), &local);
+    assert!(client.is_closed() || (client.read().status == 201 && client.is_closed()));
+    assert_eq!(remote.pop_payloads("wait=true&timeout=20000"), [2]);
+
+    // The owner is still decoding the push when it learns of the half-close.
+    let mut large = push_body(&remote, "x".repeat(1 << 20));
     large["partition"] = json!("other");
-    assert!(exchange(large, &remote).is_closed());
+    let mut client = push_and_pop(large, &remote);
+    client.read().expect(201);
+    assert!(client.is_closed());
 }
 
 #[test]
@@ -190,12 +167,8 @@ fn listing_is_merged_and_paged() {
     let (pair, local, remote) = start();
     let mut names = Vec::from_iter((0..4_500).map(|number| format!("a{number:04}")));
     let client = &mut pair.follower.plain_client();
-    for names in names.chunks(50) {
-        let pushes = Vec::from_iter(
-            names.iter().map(|name| json!({"queue": name, "messages": [{"payload": 1}]})),
-        );
-        client.post("/api/v1/ephemeral/exchange", &json!({"pushes": pushes})).expect(200);
-    }
+    let push = |name| json!({"queue": name, "messages": [{"payload": 1}]});
+    client.push_all(&Vec::from_iter(names.iter().map(push)));
     for queue in [local, remote] {
         queue.configure(json!({}));
         queue.push(&numbers(0..1));
@@ -271,15 +244,14 @@ fn frozen_owner_blocks_nothing_and_forgets_its_messages() {
     remote.push_to("p", &numbers(0..1));
     let mut at_owner = pair.follower.plain_client();
     suspend(pair.follower.pid());
-    let body = json!({"pushes": [push_part(&remote, 1), push_part(&local, 2)], "pop": {"queue": remote.name, "partition": "none", "wait": true, "timeout": 100}});
-    let response = local.post("/api/v1/ephemeral/exchange", &body).expect(200);
+    let mut producer = pair.leader.plain_client();
+    send_push(&mut producer, &push_body(&remote, 1));
+    local.push(&numbers(2..3));
+    assert_eq!(remote.pop("partition=none&wait=true&timeout=100"), []);
     assert_eq!(pair.leader.members().len(), 2, "the long poll ended before the eviction");
-    assert_eq!(response["pushes"][0]["code"], "ephemeral_forward_failed");
-    assert_eq!(response["pushes"][0].get("reason"), None);
-    assert_eq!(
-        (&response["pushes"][1]["status"], &response["pop"]["messages"]),
-        (&json!(201), &json!([]))
-    );
+    let response = producer.read();
+    response.assert_error(503, "ephemeral_forward_failed");
+    assert_eq!(response.json().get("reason"), None);
     pair.leader.wait_for_members(1);
     assert_eq!(remote.pop(""), [], "the push was not resent");
     at_owner.send("GET", &remote.pop_target("partition=p"), None);
@@ -333,13 +305,13 @@ fn unreachable_owner_delays_only_its_own_requests() {
     let [local, remote, unreachable] = [(1, 2), (2, 1), (3, 1)]
         .map(|(owner, fallback)| pair.leader.queue_named(&name_with_owners(owner, fallback, 3)));
     let parked = [&local, &remote].map(|queue| queue.park(pair.leader.client(), ""));
-    let body =
-        json!({"pushes": ([&unreachable, &local, &remote].map(|queue| push_part(queue, 1)))});
     let mut client = pair.leader.plain_client();
-    client.send("POST", "/api/v1/ephemeral/exchange", Some(body.to_string().as_bytes()));
+    for queue in [&unreachable, &local, &remote] {
+        send_push(&mut client, &push_body(queue, 1));
+    }
     assert_eq!(parked.map(|mut pop| pop.message().payload), [1, 1]);
     assert!(client.is_reusable(), "the first push is still waiting");
-    assert_eq!(client.read().expect(200)["pushes"][0]["status"], 503);
+    assert_eq!([(); 3].map(|()| client.read().status), [503, 201, 201]);
 }
 
 #[test]
@@ -374,7 +346,7 @@ fn stopping_broker_returns_a_delivery_that_crosses_its_cancellation() {
 
     // The owner resumes with the push and then the cancellation in its sockets.
     suspend(pair.follower.pid());
-    let body = push_part(&queue, 1).to_string();
+    let body = push_body(&queue, 1).to_string();
     producer.send("POST", "/api/v1/ephemeral/push", Some(body.as_bytes()));
     signal(pair.leader.pid(), Signal::TERM);
     let was_delivered = consumer.read().expect(200)["messages"] != json!([]);

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use super::ephemeral::push_part;
+use super::ephemeral::{push_body, send_push};
 use super::*;
 use crate::support::link::Link;
 use crate::support::queue::{Message, Queue, name_with_owners, numbers};
 
-const EXCHANGE: &str = "/api/v1/ephemeral/exchange";
 const BUDGET_BYTES: usize = 16 << 20;
 /// At this rate, a link takes several seconds to pass on the contents of its socket buffers.
 const SLOW: Option<usize> = Some(20_000);
@@ -53,7 +52,7 @@ fn large() -> [Value; 1] {
 #[test]
 fn requests_for_a_slow_peer_leave_room_for_others() {
     let (pair, link) = start(2);
-    let body = push_part(&pair.leader_queue(), "x".repeat(1 << 19));
+    let body = push_body(&pair.leader_queue(), "x".repeat(1 << 19));
     link.set_rates(SLOW, None);
     let clients =
         Vec::from_iter((0..48).map(|_| pair.send("/api/v1/ephemeral/push", Some(body.clone()))));
@@ -69,16 +68,12 @@ fn responses_for_a_slow_peer_leave_room_for_others() {
     const GROUPS: u32 = 12;
     let (pair, link) = start(2);
     let (queue, other) = (pair.leader_queue(), pair.leader_queue());
-    for kind in ["pop", "exchange", "durable"] {
+    for kind in ["pop", "durable"] {
         let start_pop = |group| match kind {
             "pop" => pair.send(
                 &queue.pop_target(&format!("group=p{group}&partition={kind}&wait=true")),
                 None,
             ),
-            "exchange" => {
-                let pop = json!({"queue": queue.name, "group": format!("e{group}"), "partition": kind, "wait": true});
-                pair.send(EXCHANGE, Some(json!({"pop": pop})))
-            }
             _ => {
                 pair.send(&format!("{LONG_POLL}&consumerGroup=g{group}&subscriptionMode=all"), None)
             }
@@ -110,17 +105,19 @@ fn responses_for_a_slow_peer_leave_room_for_others() {
 }
 
 #[test]
-fn pop_timeout_does_not_cancel_the_pushes_of_an_exchange() {
+fn pop_timeout_does_not_cancel_an_earlier_push() {
     let (pair, link) = start(1);
     let (local, remote) = (pair.follower_queue(), pair.leader_queue());
     link.set_rates(Some(1 << 20), None);
     let clients = [&local, &remote].map(|queue| {
-        let pop = json!({"queue": queue.name, "partition": "empty", "wait": true, "timeout": 100});
-        let push = push_part(&remote, "x".repeat(1 << 20));
-        pair.send(EXCHANGE, Some(json!({"pushes": [push], "pop": pop})))
+        let mut client = pair.follower.plain_client();
+        send_push(&mut client, &push_body(&remote, "x".repeat(1 << 20)));
+        client.send("GET", &queue.pop_target("partition=empty&wait=true&timeout=100"), None);
+        client
     });
     for mut client in clients {
-        assert_eq!(client.read().expect(200)["pushes"][0]["status"], 201);
+        client.read().expect(201);
+        assert_eq!(Message::all(&client.read()), []);
     }
 }
 

@@ -183,6 +183,35 @@ fn drop_oldest_evicts_across_partitions() {
 }
 
 #[test]
+fn many_blocked_pushes_all_complete() {
+    const PIPELINED: usize = queen_types::limits::PIPELINE_REQUESTS_MAX;
+    each_setup(|broker| {
+        let mut clients = [(); 8].map(|()| broker.plain_client());
+        for _ in 0..20 {
+            // The oldest message is in another partition, possibly on another core.
+            let queue = broker.queue("crowded");
+            queue.configure(json!({"maxLength": 600, "policy": "dropOldest"}));
+            queue.push_to("old", &[json!(0)]);
+            queue.push_to("new", &vec![json!(0); 599]);
+            let body =
+                json!({"queue": queue.name, "partition": "new", "messages": [{"payload": 1}]});
+            let body = body.to_string().into_bytes();
+            for client in &mut clients {
+                let push = client.request_bytes("POST", "/api/v1/ephemeral/push", Some(&body));
+                client.send_raw(&push.repeat(PIPELINED));
+            }
+            for client in &mut clients {
+                for response in (0..PIPELINED).map(|_| client.read()) {
+                    if response.status != 201 {
+                        response.assert_error(429, "overloaded");
+                    }
+                }
+            }
+        }
+    });
+}
+
+#[test]
 fn drop_oldest_by_bytes_evicts_as_few_as_needed() {
     each_setup(|broker| {
         let queue = broker.queue("oldest-bytes");

@@ -180,10 +180,7 @@ fn broker_survives_reset_during_large_depth() {
         let broker = builder.start();
         let queue = broker.queue("wide");
         let push = |number| json!({"queue": queue.name, "partition": format!("p{number}"), "messages": [{"payload": 1}]});
-        for pushes in Vec::from_iter((0..PARTITIONS).map(push)).chunks(50) {
-            let body = json!({"pushes": pushes});
-            queue.post("/api/v1/ephemeral/exchange", &body).expect(200);
-        }
+        broker.client().push_all(&Vec::from_iter((0..PARTITIONS).map(push)));
         let target = format!("/api/v1/ephemeral/queues/{}/depth", queue.name);
         for _ in 0..4 {
             let mut client = broker.client();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::{Broker, BrokerBuilder, Setup, eventually_within};
+use crate::support::{Broker, BrokerBuilder, Client, Response, Setup, eventually_within};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -126,46 +126,44 @@ fn body_limit_is_enforced_before_reading() {
     }
 }
 
-/// Repeats an exchange until the broker rejects part of it. Returns the response.
-fn exchange_until_full(broker: &Broker, body: impl Fn(u64) -> Value) -> String {
-    let mut client = broker.client();
-    let mut responses =
-        (0..1_000).map(|round| client.post("/api/v1/ephemeral/exchange", &body(round)).text());
-    responses.find(|text| text.contains("\"error\"")).expect("a rejection")
-}
-
 #[test]
 fn overhead_counts_towards_the_broker_limit() {
     const LIMIT: u64 = 8 * MIB;
-    fn pushes(count: u64, messages: usize, target: impl Fn(u64) -> (u64, u64)) -> Value {
+    fn pushes(
+        client: &mut Client,
+        count: u64,
+        messages: usize,
+        target: impl Fn(u64) -> (u64, u64),
+    ) -> Vec<Response> {
         let push = |(queue, partition)| json!({"queue": format!("q{queue}"), "partition": format!("p{partition}"), "messages": vec![json!({"payload": 1}); messages]});
-        json!({"pushes": Vec::from_iter((0..count).map(target).map(push))})
+        client.try_push_all(&Vec::from_iter((0..count).map(target).map(push)))
     }
-    fn pop(group: u64, batch: u64) -> Value {
-        json!({"pop": {"queue": "q0", "group": format!("g{group}"), "batch": batch}})
+    fn pop(client: &mut Client, group: u64, batch: u64) -> Vec<Response> {
+        vec![client.get(&format!("/api/v1/ephemeral/pop?queue=q0&group=g{group}&batch={batch}"))]
     }
-    type Case = (&'static str, fn(u64) -> Value);
-    let cases: [Case; 5] =
-        [
-            ("messages", |_| pushes(1, 2_000, |_| (0, 0))),
-            ("partitions", |round| pushes(200, 1, |index| (0, round * 200 + index))),
-            ("queues", |round| pushes(200, 1, |index| (round * 200 + index, 0))),
-            ("groups", |round| {
-                if round == 0 { pushes(1_000, 1, |index| (0, index)) } else { pop(round, 1) }
-            }),
-            (
-                "leases",
-                |round| {
-                    if round == 0 { pushes(1, 2_000, |_| (0, 0)) } else { pop(round, 2_000) }
-                },
-            ),
-        ];
-    for (name, body) in cases {
+    /// Sends one round of requests.
+    type Case = (&'static str, fn(&mut Client, u64) -> Vec<Response>);
+    let cases: [Case; 5] = [
+        ("messages", |client, _| pushes(client, 1, 2_000, |_| (0, 0))),
+        ("partitions", |client, round| pushes(client, 200, 1, |index| (0, round * 200 + index))),
+        ("queues", |client, round| pushes(client, 200, 1, |index| (round * 200 + index, 0))),
+        ("groups", |client, round| match round {
+            0 => pushes(client, 1_000, 1, |index| (0, index)),
+            _ => pop(client, round, 1),
+        }),
+        ("leases", |client, round| match round {
+            0 => pushes(client, 1, 2_000, |_| (0, 0)),
+            _ => pop(client, round, 2_000),
+        }),
+    ];
+    for (name, send) in cases {
         let broker = start_with_limit(Setup::all()[0], LIMIT);
+        let mut client = broker.client();
         // Loads the code and the buffers, which are not part of the limit.
-        broker.client().post("/api/v1/ephemeral/exchange", &pushes(1, 1, |_| (0, 0))).expect(200);
+        pushes(&mut client, 1, 1, |_| (0, 0))[0].expect(201);
         let before = broker.resident_bytes();
-        let rejection = exchange_until_full(&broker, body);
+        let mut responses = (0..1_000).flat_map(|round| send(&mut client, round));
+        let rejection = responses.find(|response| response.status >= 400).expect(name).text();
         assert!(rejection.contains("QUEEN_EPHEMERAL_MAX_BYTES"), "{name}: {rejection}");
         eventually_within(Duration::from_secs(20), name, || {
             rss_growth(&broker, before) < 3 * LIMIT
@@ -188,15 +186,13 @@ fn parsing_costs_a_small_multiple_of_the_body() {
     const BODY_BYTES: usize = 8 << 20;
     let list = |element: &str, count: usize| vec![element; count].join(",");
     let push = format!(r#"{{"type":"push","items":[{}]}}"#, list("{}", 10_000));
-    let messages = format!(r#"{{"messages":[{}]}}"#, list(r#"{"payload":1}"#, 10_000));
-    let acks = format!(r#"{{"acks":[{}]}}"#, list(r#"{"id":""}"#, 10_000));
     let broker = start_broker(Setup::all()[0]);
     let before = broker.peak_resident_bytes();
     for (path, template, element) in [
         ("/api/v1/transaction", r#"{"operations":[$]}"#, &*push),
         ("/api/v1/transaction", r#"{"requiredLeases":[$]}"#, r#""a""#),
-        ("/api/v1/ephemeral/exchange", r#"{"pushes":[$]}"#, &messages),
-        ("/api/v1/ephemeral/exchange", r#"{"acks":[$]}"#, &acks),
+        ("/api/v1/ephemeral/push", r#"{"messages":[$]}"#, r#"{"payload":1}"#),
+        ("/api/v1/ephemeral/ack", r#"{"acks":[$]}"#, r#"{"id":""}"#),
         ("/api/v1/partitions/changed", r#"{"entries":[$]}"#, r#"{"queue":"q"}"#),
         ("/api/v1/fetch", r#"{"entries":[{"partition":[$]}]}"#, "0"),
         ("/api/v1/traces", r#"{"traceNames":[$]}"#, r#""a""#),

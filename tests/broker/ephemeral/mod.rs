@@ -7,7 +7,6 @@ mod concurrency;
 mod delivery;
 mod disconnect;
 mod errors;
-mod exchange;
 mod expiry;
 mod groups;
 mod idle_collection;

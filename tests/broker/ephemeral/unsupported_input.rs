@@ -39,7 +39,7 @@ POST locks [{"op":"acquire","name":"l","ttlSeconds":1,"limt":2}] did you mean li
 POST timers [{"op":"cancel","queue":"q","timerKey":"k","tx":"t"}] unknown field tx
 POST ephemeral/push {"queue":"q","messages":[{"data":1}]} send the message as payload
 POST ephemeral/push {"queue":"q","messages":[{"payload":1,"transactionId":"t"}]} unknown field transactionId
-POST ephemeral/exchange {"pop":{"queue":"q","grop":"g"}} did you mean group?
+GET ephemeral/pop?queue=q&grop=g - did you mean group?
 POST ephemeral/ack {"queue":"q","acks":[{"id":"i","status":"done"}]} unknown status
 POST ephemeral/configure {"queue":"q","maxLength":1} unknown field maxLength
 POST ephemeral/reset {"queue":"q","partition":"p"} unknown field partition

@@ -58,18 +58,35 @@ pub(super) static OPERATOR_TOKEN: LazyLock<String> =
 /// Returns the response if it is a success. Other outcomes are normal while a broker is down or
 /// overloaded, except for a 500 or a hang.
 fn call(address: SocketAddr, token: &str, request: &str, body: &str) -> Option<Response> {
+    call_all(address, token, request, &[body])
+}
+
+/// Pipelines a request for each body. Returns the last response if all succeed.
+fn call_all(
+    address: SocketAddr,
+    token: &str,
+    request: &str,
+    bodies: &[impl AsRef<[u8]>],
+) -> Option<Response> {
     let (method, target) = request.split_once(' ').expect("method and target");
     let client = Client::try_connect(address).ok()?;
     let mut client = client.with_header("authorization", token);
     client.set_read_timeout(HANG_TIMEOUT);
-    let bytes = client.request_bytes(method, target, Some(body.as_bytes()));
-    client.try_send_raw(&bytes).ok()?;
-    let response = match client.try_read() {
-        Err(err) if err.kind() == ErrorKind::WouldBlock => panic!("hang at {request}"),
-        result => result.ok()?,
-    };
-    assert!(response.status != 500, "{request}: {}", response.text());
-    (response.status < 300).then_some(response)
+    let mut last = None;
+    for bodies in bodies.chunks(queen_types::limits::PIPELINE_REQUESTS_MAX) {
+        let requests =
+            bodies.iter().map(|body| client.request_bytes(method, target, Some(body.as_ref())));
+        client.try_send_raw(&Vec::from_iter(requests).concat()).ok()?;
+        for _ in bodies {
+            let response = match client.try_read() {
+                Err(err) if err.kind() == ErrorKind::WouldBlock => panic!("hang at {request}"),
+                result => result.ok()?,
+            };
+            assert!(response.status != 500, "{request}: {}", response.text());
+            last = Some((response.status < 300).then_some(response)?);
+        }
+    }
+    last
 }
 
 /// Waits until the brokers reach each other, and creates the wide queues.
@@ -93,17 +110,9 @@ pub(super) fn prepare(brokers: &[Broker]) {
 
 /// Recreates the ephemeral queue `wide`, with one message in each partition.
 pub(super) fn widen_ephemeral(address: SocketAddr, tenant: &Tenant) -> Option<()> {
-    let call = |request, body: &str| call(address, &tenant.token, request, body);
-    call("DELETE /api/v1/ephemeral/queue/wide", "")?;
+    call(address, &tenant.token, "DELETE /api/v1/ephemeral/queue/wide", "")?;
     let pushes = wide_pushes(&format!(r#""messages":[{{"payload":"{}"}}]"#, tenant.marker));
-    for pushes in pushes.chunks(queen_types::limits::EXCHANGE_SUB_REQUESTS_MAX) {
-        let body = format!(r#"{{"pushes":[{}]}}"#, pushes.join(","));
-        let response = call("POST /api/v1/ephemeral/exchange", &body)?;
-        if response.text().contains("error") {
-            return None;
-        }
-    }
-    Some(())
+    call_all(address, &tenant.token, "POST /api/v1/ephemeral/push", &pushes).map(drop)
 }
 
 /// Pushes one message to each partition of the durable queue `wide`.

@@ -13,7 +13,6 @@ use crate::support::{
 
 const ACTIONS: [&str; 3] = ["produce", "consume", "manage"];
 const PUSH: &str = "/api/v1/ephemeral/push";
-const EXCHANGE: &str = "/api/v1/ephemeral/exchange";
 
 fn with_auth(builder: BrokerBuilder) -> BrokerBuilder {
     builder.set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET)
@@ -86,11 +85,8 @@ fn each_route_needs_its_action(broker: &Broker, name: &str) {
     for (action, method, target, body) in [
         ("produce", "POST", "push".to_owned(), push_body(name)),
         ("produce", "POST", "push".to_owned(), large),
-        ("produce", "POST", "exchange".to_owned(), json!({"pushes": [push_body(name)]})),
         ("consume", "GET", format!("pop?queue={name}&group=g"), Value::Null),
         ("consume", "GET", format!("pop?queue={name}&subscriber=s"), Value::Null),
-        ("consume", "POST", "exchange".to_owned(), json!({"pop": {"queue": name}})),
-        ("consume", "POST", "exchange".to_owned(), json!({"acks": [ack]})),
         ("consume", "POST", "ack".to_owned(), ack.clone()),
         ("consume", "GET", format!("queues/{name}/members"), Value::Null),
         ("manage", "POST", "configure".to_owned(), expiry),
@@ -114,24 +110,6 @@ fn each_route_needs_its_action(broker: &Broker, name: &str) {
         client(broker, json!({action: [name]})).get(&depth).expect(200);
         assert_denied(&client(broker, json!({action: ["other"]})).get(&depth), name);
     }
-}
-
-fn denied_exchange_runs_no_part(broker: &Broker, own: &str, other: &str) {
-    let observer = queue(broker, own);
-    observer.push(&[json!(0)]);
-    let leased = observer.pop_one("");
-    let ack = json!({"queue": own, "acks": [{"id": leased.id}]});
-    let mut client = client(broker, json!({"produce": [own], "consume": [own]}));
-    for body in [
-        json!({"acks": [ack], "pushes": [push_body(own), push_body(other)]}),
-        json!({"acks": [ack], "pushes": [push_body(own)], "pop": {"queue": other}}),
-        json!({"acks": [ack, {"queue": other, "acks": []}], "pushes": [push_body(own)]}),
-    ] {
-        assert_denied(&client.post(EXCHANGE, &body), other);
-    }
-    assert_eq!(queue(broker, other).row(), None);
-    assert!(observer.pop("").is_empty());
-    assert_eq!(observer.settle_one(None, &leased.id, "completed"), "acked");
 }
 
 fn each_frame_needs_its_action(broker: &Broker, name: &str) {
@@ -171,7 +149,6 @@ fn only_consumers_can_reply(caller: &Broker, worker: &Broker, name: &str) {
     for scope in [json!({"ephemeral": {"produce": [name], "manage": ["*"]}}), durable] {
         let mut other = worker.plain_client().with_header("authorization", &authorization(scope));
         assert_denied(&other.post(PUSH, &push_body(address)), address);
-        assert_denied(&other.post(EXCHANGE, &json!({"pushes": [push_body(address)]})), address);
         Session::connect(other, json!({})).expect_error(403, "scope_denied", push_frame(address));
     }
     for queue in ["_inbox.ada", "_reply", name] {
@@ -179,7 +156,6 @@ fn only_consumers_can_reply(caller: &Broker, worker: &Broker, name: &str) {
     }
     let mut over_http = client(worker, json!({"consume": ["any"]}));
     over_http.post(PUSH, &push_body(address)).expect(201);
-    over_http.post(EXCHANGE, &json!({"pushes": [push_body(address)]})).expect(200);
     let reply = json!({"id": request["id"], "data": 2});
     responder.expect(201, json!({"op": "push", "queue": address, "payload": reply}));
     assert_eq!(calling.read().expect(200)["payload"], 2);
@@ -211,9 +187,7 @@ fn listing_has_only_permitted_names(broker: &Broker) {
     let few = ["a", "a1", "b", "b1", "b2", "c1", "d", "user.ada.1", "user.bob.1", "z"];
     let all = few.into_iter().chain(many.iter().map(String::as_str));
     let pushes = Vec::from_iter(all.map(|name| push_body(&full(name))));
-    for pushes in pushes.chunks(50) {
-        unscoped(broker).post(EXCHANGE, &json!({"pushes": pushes})).expect(200);
-    }
+    unscoped(broker).push_all(&pushes);
     let actions = json!({
         "produce": (["d", "b1", "a", "c"].map(full)),
         "consume": (["user.{sub}.*", "b", "a"].map(full)),
@@ -240,7 +214,6 @@ fn listing_has_only_permitted_names(broker: &Broker) {
 fn routes_are_limited_to_the_scope() {
     let broker = broker();
     each_route_needs_its_action(&broker, &unique("routes"));
-    denied_exchange_runs_no_part(&broker, &unique("own"), &unique("other"));
 }
 
 #[test]
@@ -269,10 +242,7 @@ fn scope_applies_through_another_broker() {
     });
     wait_for_members(&first, 2);
     let remote = || name_with_owners(2, 1, 2);
-    let local = || name_with_owners(1, 2, 2);
     each_route_needs_its_action(&first, &remote());
-    denied_exchange_runs_no_part(&first, &local(), &remote());
-    denied_exchange_runs_no_part(&first, &remote(), &local());
     each_frame_needs_its_action(&first, &remote());
     only_consumers_can_reply(&first, &second, &remote());
     listing_has_only_permitted_names(&first);

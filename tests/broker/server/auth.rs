@@ -51,7 +51,7 @@ fn token_is_required_except_on_public_paths() {
             assert_challenged(&client.get(path), "Bearer realm=\"queen\"");
         }
         // Authentication happens before the body is parsed.
-        for path in ["ephemeral/push", "ephemeral/exchange", "push", "transaction"] {
+        for path in ["ephemeral/push", "push", "transaction"] {
             let response = client.post_raw(&format!("/api/v1/{path}"), b"{");
             assert_challenged(&response, "Bearer realm=\"queen\"");
         }
@@ -101,40 +101,6 @@ fn roles_restrict_routes() {
         assert_eq!(reset, ["read-write", "admin"]);
         let switch = allowed(broker, "GET", "/api/v1/system/ephemeral", None);
         assert_eq!(switch, ["admin"]);
-    });
-}
-
-#[test]
-fn exchange_requires_access_for_every_sub_request() {
-    each_with_auth(|broker| {
-        let queue = unique("exchange");
-        let acks = json!([{"queue": queue, "acks": [{"id": "nonsense"}]}]);
-        let pushes = json!([{"queue": queue, "messages": [{"payload": 1}]}]);
-        let pop = json!({"queue": queue});
-        let write = ["write-only", "read-write", "admin"];
-        let both = ["read-write", "admin"];
-        for (body, roles) in [
-            (json!({"pop": pop}), both.as_slice()),
-            (json!({"pop": {"queue": queue, "autoAck": true}}), &both),
-            (json!({"pushes": pushes}), &write),
-            (json!({"acks": acks}), &both),
-            (json!({"pushes": pushes, "pop": pop}), &both),
-            (json!({"acks": acks, "pop": pop}), &both),
-            (json!({"acks": acks, "pushes": pushes}), &both),
-            (json!({"acks": acks, "pushes": pushes, "pop": pop}), &both),
-        ] {
-            let permitted = allowed(broker, "POST", "/api/v1/ephemeral/exchange", Some(&body));
-            assert_eq!(permitted, roles, "{body}");
-        }
-        // One forbidden sub-request prevents all the others.
-        let other = unique("untouched");
-        let body = json!({"pushes": [{"queue": other, "messages": [{"payload": 1}]}], "pop": {"queue": other}});
-        let mut writer = client_of(broker, "write-only");
-        let response = writer.post("/api/v1/ephemeral/exchange", &body);
-        response.assert_error(403, "forbidden");
-        let depth = format!("/api/v1/ephemeral/queues/{other}/depth");
-        let response = client_of(broker, "read-only").get(&depth);
-        response.assert_error(404, "ephemeral_queue_not_found");
     });
 }
 

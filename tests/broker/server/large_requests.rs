@@ -69,12 +69,8 @@ fn long_depth_report_is_complete_and_sorted() {
     for &setup in Setup::all() {
         let broker = BrokerBuilder::new(setup).start();
         let names = Vec::from_iter((0..3_000).map(|number| format!("{number:04}")));
-        for names in names.chunks(500).rev() {
-            let push =
-                |name| json!({"queue": "q", "partition": name, "messages": [{"payload": 1}]});
-            let body = json!({"pushes": Vec::from_iter(names.iter().map(push))});
-            broker.client().post("/api/v1/ephemeral/exchange", &body).expect(200);
-        }
+        let push = |name| json!({"queue": "q", "partition": name, "messages": [{"payload": 1}]});
+        broker.client().push_all(&Vec::from_iter(names.iter().rev().map(push)));
         let queue = broker.queue_named("q");
         let rows = names.iter().map(|name| json!({"partition": name, "pending": 1, "bytes": 1}));
         assert!(queue.depth()["partitions"] == json!(Vec::from_iter(rows)));

@@ -122,9 +122,7 @@ fn reply_addresses_work_through_any_broker_and_do_not_move() {
             broker.session().expect(201, push(&caller.reply_to, 0));
             let address = broker.queue_named(&caller.reply_to);
             address.push(&numbers(1..2));
-            let pushes = json!([{"queue": address.name, "messages": [{"payload": 2}]}, {"queue": "q", "messages": []}]);
-            address.post("/api/v1/ephemeral/exchange", &json!({"pushes": pushes})).expect(200);
-            assert_eq!([(); 3].map(|()| caller.reply()), [0, 1, 2]);
+            assert_eq!([(); 2].map(|()| caller.reply()), [0, 1]);
         }
     };
     check(&mut callers, &third);

@@ -4,7 +4,7 @@ use super::*;
 use crate::support::queue::numbers;
 
 #[test]
-fn replies_arrive_from_sessions_pushes_and_exchanges() {
+fn replies_arrive_from_sessions_and_pushes() {
     each_setup(|broker| {
         let mut caller = broker.session();
         let address = broker.queue_named(&caller.reply_to);
@@ -17,10 +17,7 @@ fn replies_arrive_from_sessions_pushes_and_exchanges() {
             );
             address.push(&numbers(1..3));
             address.push_to("ignored", &numbers(3..4));
-            let pushes = json!([{"queue": address.name, "messages": [{"payload": 4}]}]);
-            let response = address.post("/api/v1/ephemeral/exchange", &json!({"pushes": pushes}));
-            assert_eq!(response.expect(200)["pushes"][0]["status"], 201);
-            assert_eq!([(); 5].map(|()| caller.reply()), numbers(0..5)[..]);
+            assert_eq!([(); 4].map(|()| caller.reply()), numbers(0..4)[..]);
         }
         caller.assert_idle();
     });
@@ -32,10 +29,8 @@ fn address_is_not_a_queue() {
         let mut caller = broker.session();
         let address = broker.queue_named(&caller.reply_to);
         address.push(&numbers(0..1));
-        let pop = json!({"pop": {"queue": address.name}});
         for response in [
             address.get(&address.pop_target("group=late")),
-            address.post("/api/v1/ephemeral/exchange", &pop),
             address.try_configure(json!({})),
             address.try_depth(""),
         ] {

@@ -19,7 +19,6 @@ scenarios! {
     lost_gap_is_repeated,
     unused_group_expires,
     pop_without_a_position_starts_again,
-    exchange_takes_a_subscriber,
 }
 
 #[derive(Clone)]
@@ -204,20 +203,6 @@ fn pop_without_a_position_starts_again(broker: &Broker, queue: &Queue) {
     assert_eq!(subscriber.read_until("after"), ["after"]);
 }
 
-fn exchange_takes_a_subscriber(_: &Broker, queue: &Queue) {
-    let mut subscriber = Subscriber::start(queue);
-    let exchange = |position: &str, payload: &str| {
-        let body = json!({
-            "pushes": [{"queue": queue.name, "publish": true, "messages": [{"payload": payload}]}],
-            "pop": {"queue": queue.name, "subscriber": "s", "position": position, "wait": true},
-        });
-        queue.post("/api/v1/ephemeral/exchange", &body).expect(200)["pop"].take()
-    };
-    assert_eq!(subscriber.accept(&exchange(&subscriber.position, "a")), ["a"]);
-    exchange(&subscriber.position, "lost");
-    assert_eq!(subscriber.accept(&exchange(&subscriber.position, "c"))[0], GAP);
-}
-
 #[test]
 fn move_is_a_gap() {
     let database = database();
@@ -258,10 +243,7 @@ fn invalid_subscribers_are_rejected() {
         let response = queue.get(&queue.pop_target(query));
         assert_eq!(response.status, 400, "{query}: {}", response.text());
     }
-    let mut pop = json!({"queue": queue.name, "subscriber": "s", "autoAck": false});
-    let response = broker.client().post("/api/v1/ephemeral/exchange", &json!({"pop": pop}));
-    response.assert_error(400, "ephemeral_bad_request");
-    pop["op"] = json!("subscribe");
+    let pop = json!({"op": "subscribe", "queue": queue.name, "subscriber": "s", "autoAck": false});
     broker.session().expect_error(400, "ephemeral_bad_request", pop);
     queue.try_depth("").assert_error(404, "ephemeral_queue_not_found");
 }

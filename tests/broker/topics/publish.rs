@@ -109,9 +109,6 @@ fn publishes_reach_the_owner() {
     let remote = brokers[0].queue_named(&name_with_owners(2, 1, 2));
     let mut session = brokers[0].session();
     publish(&remote, "a", 1).expect(201);
-    let exchange = json!({"pushes": [body(&remote, "a", 2)]});
-    let exchanged = remote.post("/api/v1/ephemeral/exchange", &exchange).expect(200);
-    assert_eq!(exchanged["pushes"][0]["pushed"], 1);
     session.expect(201, json!({"op": "push", "queue": remote.name, "payload": 3, "publish": true}));
     assert_eq!(remote.row(), None);
     count_responders(&mut session, &remote);

@@ -61,7 +61,7 @@ pub(crate) struct QueueTracker {
 }
 
 impl Generation {
-    /// Whether the group was registered before `step`. An exchange pushes before its pop registers.
+    /// Whether the group was registered before `step`.
     pub(crate) fn had_group(&self, group: usize, step: u64) -> bool {
         self.registered[group].is_some_and(|at| at < step)
     }

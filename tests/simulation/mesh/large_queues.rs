@@ -1,20 +1,19 @@
-//! Commands on queues with many partitions do bounded work per event, and batches share frames.
+//! Commands on queues with many partitions do bounded work per event.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use queen_ephemeral::api::Response;
 use queen_ephemeral::types::{
-    Ack, AckItem, AckOutcome, AckStatus, Command, Configure, Exchange, Policy, Pop, Push,
-    QueueOptions, Reply, WindowBuffer,
+    Ack, AckItem, AckOutcome, AckStatus, Command, Configure, Policy, Pop, Push, QueueOptions,
+    Reply, WindowBuffer,
 };
 use queen_types::{GroupName, PartitionName, QueueName, RequestId, TenantId};
 
 use super::cores::{Mesh, MeshConfig};
 use super::hops::config;
 use crate::random::Random;
-use crate::requests::{Call, DeferredReply, next_reply};
+use crate::requests::{DeferredReply, into_popped, next_reply, submit};
 
 const PARTITIONS: usize = 9_000;
 const VISITS_PER_EVENT_MAX: u64 = 2_600;
@@ -24,7 +23,7 @@ struct Driver {
     requests: u64,
     /// Requests that await a reply.
     open: BTreeSet<RequestId>,
-    replies: HashMap<u64, Response<'static>>,
+    replies: HashMap<u64, Reply>,
 }
 
 fn queue() -> QueueName<'static> {
@@ -128,26 +127,22 @@ impl Driver {
         while let Some(DeferredReply { request_id, reply }) = next_reply(core) {
             if self.open.remove(&request_id) {
                 self.replies.insert(request_id.request, reply);
-            } else if let Some(popped) = reply.into_popped() {
+            } else if let Some(popped) = into_popped(reply) {
                 core.requeue(self.mesh.now, popped);
             }
         }
         core.flush();
     }
 
-    fn submit<'a>(&mut self, call: impl Into<Call<'a>>) -> u64 {
+    fn submit(&mut self, command: Command<'_>) -> u64 {
         let (id, now, mut reply) = (self.next_id(), self.mesh.now, None);
         self.open.insert(id);
-        self.event(0, |core| reply = call.into().submit(core, now, id, TenantId::DEFAULT).ready());
+        self.event(0, |core| reply = submit(core, now, id, TenantId::DEFAULT, command).ready());
         if let Some(reply) = reply {
             self.open.remove(&id);
             self.replies.insert(id.request, reply);
         }
         id.request
-    }
-
-    fn submit_exchange(&mut self, exchange: Exchange<'static>) -> u64 {
-        self.submit(Call::Exchange(exchange))
     }
 
     /// Cancels a random open request, and returns it.
@@ -160,14 +155,15 @@ impl Driver {
         Some(id.request)
     }
 
-    fn submit_pushes(&mut self, pushes: impl Iterator<Item = Push<'static>>) -> u64 {
-        self.submit_exchange(Exchange { pushes: pushes.collect(), ..Exchange::default() })
+    /// Submits the pushes at the same timestamp, so that they share the limits of one event.
+    fn submit_pushes(&mut self, pushes: impl Iterator<Item = Push<'static>>) -> Vec<u64> {
+        pushes.map(|push| self.submit(Command::Push(push))).collect()
     }
 
-    fn wait_until_stored(&mut self, exchange: u64) {
-        let Response::Exchanged(reply) = self.wait(exchange) else { panic!("the exchange failed") };
-        for push in reply.pushes {
-            assert!(matches!(push, Response::Pushed(_)), "{push:?}");
+    fn wait_until_stored(&mut self, pushes: Vec<u64>) {
+        for push in pushes {
+            let reply = self.wait(push);
+            assert!(matches!(reply, Reply::Pushed(_)), "{reply:?}");
         }
     }
 
@@ -180,7 +176,7 @@ impl Driver {
         }
     }
 
-    fn wait(&mut self, request: u64) -> Response<'static> {
+    fn wait(&mut self, request: u64) -> Reply {
         for _ in 0..10_000 {
             match self.replies.remove(&request) {
                 Some(reply) => return reply,
@@ -205,7 +201,7 @@ impl Driver {
 
     fn call(&mut self, command: Command<'_>) -> Reply {
         let request = self.submit(command);
-        self.wait(request).into_reply().expect("one command")
+        self.wait(request)
     }
 
     /// Pops until the first empty reply, and returns the number of messages.
@@ -278,7 +274,7 @@ fn reset_and_delete_keep_later_pushes() {
         // This partition sorts last, so the sweep has not reached it.
         driver.call(Command::Push(push(999)));
         assert_eq!(driver.drain("a"), 1);
-        match driver.wait(request).into_reply().unwrap() {
+        match driver.wait(request) {
             Reply::Reset { dropped } => assert_eq!(dropped as usize, PARTITIONS),
             reply => assert!(matches!(reply, Reply::Deleted { deleted: true, .. })),
         }
@@ -302,7 +298,7 @@ fn one_push_evicts_a_large_queue_in_slices() {
         let mut driver = Driver::new(cores, PARTITIONS);
         driver.call(drop_oldest(2));
         let pushes = [0, 0].map(|number| driver.submit(Command::Push(push(number))));
-        assert!(pushes.into_iter().all(|push| matches!(driver.wait(push), Response::Pushed(_))));
+        assert!(pushes.into_iter().all(|push| matches!(driver.wait(push), Reply::Pushed(_))));
         assert_eq!(driver.drain("a"), 2);
         driver.delete_frees_everything();
     }
@@ -329,24 +325,20 @@ fn one_push_serves_many_groups_in_slices() {
     assert!(driver.replies.len() < 10);
     for pop in pops {
         assert!(
-            matches!(driver.wait(pop), Response::Popped(popped) if popped.messages.len() == 2_000)
+            matches!(driver.wait(pop), Reply::Popped(popped) if popped.messages.len() == 2_000)
         );
     }
     driver.delete_frees_everything();
 }
 
 #[test]
-fn an_exchange_updates_many_groups_in_slices() {
+fn simultaneous_pushes_update_many_groups_in_slices() {
     let mut driver = Driver::new(1, 0);
     driver.pop_in_groups(1_024, pop("a"));
-    let exchange = driver.submit_exchange(Exchange {
-        pushes: (0..64).map(push).collect(),
-        pop: Some(pop("0")),
-        ..Exchange::default()
-    });
+    let pushes = driver.submit_pushes((0..64).map(push));
     assert_eq!(driver.mesh.registry.broker().used(), 16);
-    let Response::Exchanged(reply) = driver.wait(exchange) else { panic!("the exchange failed") };
-    assert!(matches!(reply.pop, Some(Response::Popped(popped)) if popped.messages.len() == 64));
+    driver.wait_until_stored(pushes);
+    assert_eq!(driver.drain("0"), 64);
     driver.delete_frees_everything();
 }
 
@@ -354,18 +346,15 @@ fn an_exchange_updates_many_groups_in_slices() {
 fn postponed_pushes_are_not_rejected() {
     let mut driver = Driver::new(1, 0);
     driver.pop_in_groups(1_024, pop("a"));
-    let exchanges =
-        [(); 3].map(|()| driver.submit_pushes((0..1_000).map(|number| push(number % 64))));
+    let pushes = driver.submit_pushes((0..3_000).map(|number| push(number % 64)));
     // Longer than a push may wait for eviction.
     driver.mesh.now = driver.mesh.now.after_ms(5_000);
-    for exchange in exchanges {
-        driver.wait_until_stored(exchange);
-    }
+    driver.wait_until_stored(pushes);
     driver.delete_frees_everything();
 }
 
 #[test]
-fn an_exchange_evicts_from_many_queues_in_slices() {
+fn simultaneous_pushes_evict_from_many_queues_in_slices() {
     let mut driver = Driver::new(1, 0);
     let queues = Vec::from_iter((0..100).map(|number| QueueName::new(number.to_string()).unwrap()));
     for queue in queues.iter().cloned() {
@@ -373,16 +362,16 @@ fn an_exchange_evicts_from_many_queues_in_slices() {
         driver.call(Command::Push(Push { queue: queue.clone(), ..push_many(2_000) }));
         driver.call(Command::Configure(Configure { queue, ..configure }));
     }
-    let exchange = driver.submit_pushes(queues.into_iter().map(|queue| Push { queue, ..push(0) }));
+    let pushes = driver.submit_pushes(queues.into_iter().map(|queue| Push { queue, ..push(0) }));
     assert!(driver.dropped() < 2_500);
-    driver.wait_until_stored(exchange);
+    driver.wait_until_stored(pushes);
     assert_eq!(driver.dropped(), 200_000);
     driver.check();
 }
 
 #[test]
-fn an_exchange_counts_a_windowed_backlog_once() {
-    // The queue's home is the exchange's own core or another one, depending on the number of cores.
+fn pushes_to_a_windowed_queue_do_bounded_work() {
+    // The queue's home is the client's core or another one, depending on the number of cores.
     for cores in [2, 3, 4] {
         let mut driver = Driver::new(cores, 90);
         assert_eq!(driver.drain("a"), 90);
@@ -390,8 +379,8 @@ fn an_exchange_counts_a_windowed_backlog_once() {
             window_buffer: WindowBuffer { ms: 5, count: 100 },
             ..QueueOptions::default()
         }));
-        let exchange = driver.submit_pushes((0..1_000).map(|number| push(number % 90)));
-        driver.wait_until_stored(exchange);
+        let pushes = driver.submit_pushes((0..1_000).map(|number| push(number % 90)));
+        driver.wait_until_stored(pushes);
         assert_eq!(driver.drain("a"), 1_000);
         driver.delete_frees_everything();
     }
@@ -536,14 +525,4 @@ fn overlapping_commands_complete_unless_cancelled() {
         driver.finish_cancelled_commands();
         driver.delete_frees_everything();
     }
-}
-
-#[test]
-fn exchange_sends_one_frame_each_way_per_core() {
-    let mut driver = Driver::new(4, 0);
-    let exchange = driver.submit_pushes((0..64).map(push));
-    driver.wait_until_stored(exchange);
-    let sent = Vec::from_iter(driver.mesh.cores.iter().map(|core| core.mesh().sent()));
-    assert_eq!(sent, [3, 1, 1, 1]);
-    assert_eq!(driver.drain("a"), 64);
 }

@@ -29,7 +29,7 @@ use crate::{FAILURES_MAX, env_number};
 const SEEDS: u64 = 5_000;
 
 /// Situations that at least one seed must exercise.
-const REQUIRED_COVERAGE: [&str; 33] = [
+const REQUIRED_COVERAGE: [&str; 31] = [
     "forwarded command",
     "stalled core",
     "delete with waiters on several cores",
@@ -49,7 +49,6 @@ const REQUIRED_COVERAGE: [&str; 33] = [
     "cancelled push",
     "cancelled pop",
     "cancelled ack",
-    "cancelled exchange",
     "cancelled configure",
     "cancelled reset",
     "cancelled delete",
@@ -57,7 +56,6 @@ const REQUIRED_COVERAGE: [&str; 33] = [
     "cancelled depth",
     "cancel after the reply",
     "cancelled pop took messages",
-    "batch",
     "remote eviction",
     "channel overflow",
     "eviction request",

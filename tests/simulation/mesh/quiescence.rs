@@ -48,7 +48,7 @@ impl World {
     /// Runs to quiescence and checks all invariants. `windows` means that all timed windows have
     /// closed.
     pub(crate) fn check_quiescent(&mut self, windows: bool) -> CheckResult {
-        self.start_deferred_pops()?;
+        self.run_until_idle()?;
         let step = self.step();
         for queue_history in self.queues.names.values_mut() {
             queue_history.abandoned_reset_step = queue_history.abandoned_reset_step.min(step);
@@ -69,20 +69,6 @@ impl World {
         self.check_statistics()
     }
 
-    /// Runs to quiescence, and until no exchange has its pop waiting behind a blocked push.
-    fn start_deferred_pops(&mut self) -> CheckResult {
-        self.run_until_idle()?;
-        for _ in 0..BLOCKED_MS {
-            let may_be_deferred = self.waiting_pops().any(|(request, _)| request.kind.has_push());
-            if !may_be_deferred || self.parked() == self.waiting_pops().count() {
-                break;
-            }
-            self.sleep_ms(1)?;
-            self.run_until_idle()?;
-        }
-        Ok(())
-    }
-
     fn parked(&self) -> usize {
         self.mesh.cores.iter().map(|core| core.parked()).sum()
     }
@@ -90,7 +76,7 @@ impl World {
     /// Waits for every open window to close, then checks that no pop is parked while it has
     /// messages. Skipped if a lease expiry or an open request could interfere.
     pub(crate) fn check_windows(&mut self) -> CheckResult {
-        self.start_deferred_pops()?;
+        self.run_until_idle()?;
         let names = || self.queues.names.values();
         let lease_us = names().map(|queue_history| queue_history.lease_ms * 1_000).min();
         let mut open = self.open.values();
@@ -116,7 +102,9 @@ impl World {
         for (request_id, request) in &mut self.open {
             let quiesced_at = *request.quiesced_at.get_or_insert(now);
             let may_wait = match request.kind.pop() {
-                None => request.kind.has_push() && quiesced_at.after_ms(BLOCKED_MS) > now,
+                None => {
+                    matches!(request.kind, Kind::Push(_)) && quiesced_at.after_ms(BLOCKED_MS) > now
+                }
                 Some(pop) => {
                     !paused
                         && !request.half_closed

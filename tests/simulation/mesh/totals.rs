@@ -62,9 +62,7 @@ impl World {
             known.dropped.ttl += drops.ttl;
             known.dropped.retry += drops.retry;
         }
-        // An exchange that is still open has already run its ack.
-        let open_acks = self.open.values().flat_map(|request| request.kind.acked());
-        let unknown_acks = self.history.unknown_acks() + open_acks.count() as u64;
+        let unknown_acks = self.history.unknown_acks();
         ensure!(
             (known.acked..=known.acked + unknown_acks).contains(&reported.acked),
             "{} acks are counted, {} and {unknown_acks} are known",

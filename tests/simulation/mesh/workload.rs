@@ -14,7 +14,6 @@ use super::generations::Name;
 use super::history::{GROUPS, PartitionKey};
 use super::world::{AckTarget, Kind, PopParams, Received, World};
 use crate::random::Random;
-use crate::requests::Call;
 
 /// Each run uses a few of these names, which hash to different cores.
 const QUEUES: [&str; 12] = [
@@ -39,7 +38,6 @@ enum Action {
     Push,
     Pop,
     Ack,
-    Exchange,
     Configure,
     Reset,
     Delete,
@@ -58,11 +56,10 @@ enum Action {
     Windows,
 }
 
-const WEIGHTS: [(Action, u64); 20] = [
-    (Action::Push, 200),
-    (Action::Pop, 260),
-    (Action::Ack, 140),
-    (Action::Exchange, 60),
+const WEIGHTS: [(Action, u64); 19] = [
+    (Action::Push, 260),
+    (Action::Pop, 305),
+    (Action::Ack, 165),
     (Action::Configure, 14),
     (Action::Reset, 8),
     (Action::Delete, 8),
@@ -391,36 +388,13 @@ impl Workload {
                 name = (first.tenant, first.queue);
                 self.ack(first)
             }
-            Action::Exchange => return self.exchange(core, name),
             Action::Configure => self.configure(name),
             _ => self.admin_command(action, name),
         };
-        self.submit(core, name, kind, command.into())
-    }
-
-    fn submit(&mut self, core: usize, name: Name, kind: Kind, call: Call<'_>) -> CheckResult {
-        let request_id = self.world.submit(core, name, kind, call)?;
+        let request_id = self.world.submit(core, name, kind, command)?;
         self.recent.insert(0, request_id);
         self.recent.truncate(RECENT_REQUESTS);
         Ok(())
-    }
-
-    fn exchange(&mut self, core: usize, name: Name) -> CheckResult {
-        let mut parts = Vec::new();
-        let mut received = self.received.iter().rev();
-        if let Some(&first) = received.find(|msg| (msg.tenant, msg.queue) == name)
-            && self.random.chance(50)
-        {
-            parts.push(self.ack(first));
-        }
-        for _ in 0..self.random.below(3) {
-            parts.push(self.push(core, name));
-        }
-        if parts.is_empty() || self.random.chance(70) {
-            parts.push(self.pop(name));
-        }
-        let (kinds, commands): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
-        self.submit(core, name, Kind::Exchange(kinds), Call::exchange(commands))
     }
 
     fn pause(&mut self) -> CheckResult {

@@ -2,19 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use queen_ephemeral::api::Response;
 use queen_ephemeral::types::{
     AckOutcome, AckStatus, Command, Depth, EffectiveOptions, Popped, Pushed, Reply, ShardMessage,
 };
 use queen_server::Outcome;
 use queen_server::core::frame::{Frame, ShardRequest};
-use queen_types::{MonoTime, Origin, RequestError, RequestId, TenantId};
+use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 use super::cores::{Mesh, MeshConfig};
 use super::generations::{QueueHistory, QueueTracker};
 use super::history::{History, PartitionKey, PopOrigin};
 use crate::ensure;
-use crate::requests::{Call, DeferredReply, next_reply, parts_of};
+use crate::requests::{DeferredReply, into_popped, next_reply, submit};
 
 type CheckResult = Result<(), String>;
 
@@ -52,34 +51,19 @@ pub(crate) enum Kind {
     DeleteGroup,
     Depth,
     Queues,
-    /// An optional ack, pushes and an optional pop, all for one queue.
-    Exchange(Vec<Kind>),
 }
 
 impl Kind {
-    /// The commands of an exchange, or else this one.
-    pub(crate) fn parts(&self) -> &[Kind] {
-        match self {
-            Kind::Exchange(parts) => parts,
-            other => std::slice::from_ref(other),
-        }
-    }
-
     pub(crate) fn pop(&self) -> Option<&PopParams> {
-        match self.parts().last()? {
+        match self {
             Kind::Pop(pop) => Some(pop),
             _ => None,
         }
     }
 
-    pub(crate) fn has_push(&self) -> bool {
-        let mut parts = self.parts().iter();
-        parts.any(|part| matches!(part, Kind::Push(_)))
-    }
-
     /// The (message, group) pairs that this request acknowledges.
     pub(crate) fn acked(&self) -> Vec<(usize, usize)> {
-        let Some(Kind::Ack { group, acks }) = self.parts().first() else {
+        let Kind::Ack { group, acks } = self else {
             return Vec::new();
         };
         let pairs = acks.iter().filter_map(|target| match target {
@@ -100,7 +84,6 @@ impl Kind {
             Kind::DeleteGroup => "cancelled group deletion",
             Kind::Depth => "cancelled depth",
             Kind::Queues => "cancelled listing",
-            Kind::Exchange(_) => "cancelled exchange",
         }
     }
 }
@@ -223,12 +206,12 @@ impl World {
     }
 
     /// Submits a request on `core` and returns its id.
-    pub(crate) fn submit<'a>(
+    pub(crate) fn submit(
         &mut self,
         core: usize,
         (tenant, queue): (TenantId, &'static str),
         kind: Kind,
-        call: impl Into<Call<'a>>,
+        command: Command<'_>,
     ) -> Result<RequestId, String> {
         let queue_history = self.queue_history(tenant, queue);
         queue_history.resets |= matches!(kind, Kind::Reset);
@@ -252,11 +235,10 @@ impl World {
             half_closed: false,
             quiesced_at: None,
         };
-        let call = call.into();
-        self.log(|| format!("{} at {core}: {call:?}", self.clients));
+        self.log(|| format!("{} at {core}: {command:?}", self.clients));
         let now = self.mesh.now_of(core);
-        match call.submit(&mut self.mesh.cores[core], now, request_id, tenant) {
-            Outcome::Ready(reply) => self.check_parts(&pending, reply, true)?,
+        match submit(&mut self.mesh.cores[core], now, request_id, tenant, command) {
+            Outcome::Ready(reply) => self.check_reply(core, &pending, reply, true)?,
             Outcome::Parked => {
                 self.open.insert(request_id, pending);
             }
@@ -289,47 +271,29 @@ impl World {
         let Some(pending) = self.open.remove(&request_id) else {
             return self.discard_reply(request_id, reply);
         };
-        if !matches!(reply, Response::Gone) {
-            return self.check_parts(&pending, reply, false);
+        if !matches!(reply, Reply::Gone) {
+            return self.check_reply(core, &pending, reply, false);
         }
         ensure!(
             pending.half_closed && pending.kind.pop().is_some(),
             "unexpected Gone for {pending:?}"
         );
         self.cover("half-close without messages");
-        self.record_unknown_ack(&pending);
         Ok(())
     }
 
     /// Requeues the messages of a reply that has no client. The history ignores such replies,
     /// because a core may discard them itself.
-    fn discard_reply(&mut self, request_id: RequestId, reply: Response<'_>) -> CheckResult {
+    fn discard_reply(&mut self, request_id: RequestId, reply: Reply) -> CheckResult {
         ensure!(
-            self.disconnected.contains_key(&request_id)
-                || matches!(request_id.origin(), Origin::SubRequest(_)),
+            self.disconnected.contains_key(&request_id),
             "{request_id:?} is completed twice: {reply:?}"
         );
         self.log(|| format!("    discarded for {request_id:?}: {reply:?}"));
-        if let Some(popped) = reply.into_popped() {
+        if let Some(popped) = into_popped(reply) {
             let core = usize::from(request_id.core);
             let now = self.mesh.now_of(core);
             self.mesh.cores[core].requeue(now, popped);
-        }
-        Ok(())
-    }
-
-    /// Validates and records the reply to each command of a request.
-    fn check_parts(
-        &mut self,
-        pending: &Request,
-        reply: Response<'_>,
-        immediate: bool,
-    ) -> CheckResult {
-        let replies = parts_of(reply);
-        ensure!(replies.len() == pending.kind.parts().len(), "{pending:?}: {replies:?}");
-        for (kind, reply) in pending.kind.parts().iter().zip(replies) {
-            let part = Request { kind: kind.clone(), ..*pending };
-            self.check_reply(pending.core, &part, reply, immediate)?;
         }
         Ok(())
     }
@@ -483,12 +447,8 @@ impl World {
         self.step += 1;
         self.log(|| format!("core {core} from {from}: {frame:?}"));
         self.cover(coverage_label(&frame));
-        match &frame {
-            Frame::Request(request) => self.on_request(request),
-            Frame::Requests(requests) => {
-                requests.iter().for_each(|request| self.on_request(request));
-            }
-            _ => {}
+        if let Frame::Request(request) = &frame {
+            self.on_request(request);
         }
         let before = self.mesh.cores[core].statistics();
         let now = self.mesh.now_of(core);
@@ -511,12 +471,8 @@ impl World {
             }
             Command::Pop(pop) if pop.since.is_some() => {
                 // The remaining timeout of a resubmitted pop starts when it arrives.
-                let is_sub_request = matches!(request.request_id.origin(), Origin::SubRequest(_));
-                for (request_id, pending) in &mut self.open {
-                    let is_exchange = matches!(pending.kind, Kind::Exchange(_));
-                    if *request_id == request.request_id || (is_sub_request && is_exchange) {
-                        pending.quiesced_at = None;
-                    }
+                if let Some(pending) = self.open.get_mut(&request.request_id) {
+                    pending.quiesced_at = None;
                 }
             }
             _ => {}
@@ -714,6 +670,5 @@ fn coverage_label(frame: &Frame) -> &'static str {
         Frame::WorkerReply(_) => unreachable!("this simulation has no workers"),
         Frame::CallFailed(_) => unreachable!("this simulation has no requests"),
         Frame::Pause => "remote pause",
-        Frame::Requests(_) | Frame::Replies(_) => "batch",
     }
 }

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use queen_channel::MeshEndpoint;
-use queen_ephemeral::api::Response;
 use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
 use queen_ephemeral::shard::{Shard, ShardSettings};
 use queen_ephemeral::types::{
@@ -20,7 +19,7 @@ use super::model::{Config, Model, Waiter};
 use super::replies::Consumer;
 use super::settlement::AckTarget;
 use crate::ensure;
-use crate::requests::{Call, DeferredReply, next_reply, parts_of};
+use crate::requests::{DeferredReply, next_reply, submit};
 
 /// A pop reply that has been neither delivered nor requeued yet.
 #[derive(Debug)]
@@ -61,13 +60,11 @@ pub(crate) struct Simulation {
     pub(crate) tenants: Vec<TenantId>,
     /// Whether to print every step.
     pub(crate) trace: bool,
-    /// Whether a push, pop or ack is sent as an exchange.
-    pub(crate) uses_exchange: bool,
     /// The latest request of the workload.
     pub(crate) last_client: Option<RequestId>,
     registry: Arc<QueueRegistry>,
     core: ShardCore,
-    replies: VecDeque<DeferredReply<Reply>>,
+    replies: VecDeque<DeferredReply>,
     clients: u32,
     /// Whether deadlines are overdue and will be processed by the next command.
     late: bool,
@@ -104,7 +101,6 @@ impl Simulation {
             in_flight: Vec::new(),
             tenants,
             trace: false,
-            uses_exchange: false,
             last_client: None,
             core: ShardCore::new(MeshEndpoint::single_core(), shard, Arc::clone(&registry)),
             registry,
@@ -174,15 +170,9 @@ impl Simulation {
     }
 
     fn collect_replies(&mut self) {
-        while let Some(deferred) = self.next_reply() {
+        while let Some(deferred) = next_reply(&mut self.core) {
             self.replies.push_back(deferred);
         }
-    }
-
-    fn next_reply(&mut self) -> Option<DeferredReply<Reply>> {
-        let DeferredReply { request_id, reply } = next_reply(&mut self.core)?;
-        let reply = only_part(reply);
-        Some(DeferredReply { request_id, reply })
     }
 
     /// Mirrors the broker's idle collection in the model.
@@ -231,18 +221,7 @@ impl Simulation {
         let request_id = self.request_id();
         self.log(|| format!("{tenant} {request_id:?} late {late}: {command:?}"));
         self.last_client = Some(request_id);
-        let fits_exchange = match &command {
-            // An exchange does not pass an empty push to the shard.
-            Command::Push(push) => !push.payloads.is_empty(),
-            other => matches!(other, Command::Pop(_) | Command::Ack(_)),
-        };
-        let call = if self.uses_exchange && fits_exchange {
-            Call::exchange([command])
-        } else {
-            Call::Command(command)
-        };
-        let submitted = call.submit(&mut self.core, self.now, request_id, tenant);
-        let reply = submitted.ready().map(only_part);
+        let reply = submit(&mut self.core, self.now, request_id, tenant, command).ready();
         self.log(|| format!("    {reply:?}"));
         self.collect_replies();
         self.model.advance(self.now);
@@ -672,7 +651,7 @@ impl Simulation {
             self.core.reject_all_waiters(self.now);
         }
         self.model.step += 1;
-        while let Some(completion) = self.next_reply() {
+        while let Some(completion) = next_reply(&mut self.core) {
             let fits = match &completion.reply {
                 Reply::Popped(popped) => stops && popped.messages.is_empty(),
                 Reply::Rejected(RequestError::Paused) => !stops,
@@ -685,12 +664,6 @@ impl Simulation {
         ensure!(self.model.waiters.is_empty(), "a pop is still parked");
         self.finish()
     }
-}
-
-/// The exchanges of this simulation have one command.
-fn only_part(reply: Response<'_>) -> Reply {
-    let [part] = parts_of(reply).try_into().expect("one reply");
-    part
 }
 
 fn clone_of(msg: &queen_ephemeral::types::Delivered) -> queen_ephemeral::types::Delivered {

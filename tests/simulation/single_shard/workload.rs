@@ -187,7 +187,6 @@ impl Workload {
             }
             drawn -= weight;
         }
-        self.simulation.uses_exchange = self.random.chance(20);
         self.act(chosen)?;
         match self.simulation.last_client {
             Some(request_id) if self.random.chance(5) => self.simulation.disconnect(request_id),

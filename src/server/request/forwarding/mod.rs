@@ -9,7 +9,7 @@
 mod owners;
 pub(crate) mod payload;
 
-pub(super) use owners::{Relays, Split, has_remote_queue};
+pub(super) use owners::{RelayRequest, Relays, has_remote_queue};
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -28,7 +28,7 @@ use queen_cluster::{
 };
 use queen_durable::types::Command;
 use queen_ephemeral::registry::QueueRegistry;
-use queen_ephemeral::types::{Command as EphemeralCommand, Exchange};
+use queen_ephemeral::types::Command as EphemeralCommand;
 use queen_http as http;
 use queen_net::{Connections, Service};
 use queen_types::{
@@ -147,10 +147,10 @@ impl RequestHandler {
 
 /// Whether a call only delivers to reply addresses.
 fn is_reply(call: &Call<'_>) -> bool {
-    let is_address = |queue: &str| queue.starts_with(ReplyAddress::PREFIX);
     match call {
-        Call::Ephemeral(command) => command.queue().is_some_and(is_address),
-        Call::Exchange(exchange) => exchange.queues().all(is_address),
+        Call::Ephemeral(command) => {
+            command.queue().is_some_and(|queue| queue.starts_with(ReplyAddress::PREFIX))
+        }
         Call::Failed(_) => true,
         _ => false,
     }
@@ -159,8 +159,7 @@ fn is_reply(call: &Call<'_>) -> bool {
 /// Shortens a long poll by the time that it has already waited on another broker.
 fn deduct_wait(call: &mut Call<'_>, waited_ms: u32) {
     let wait_ms = match call {
-        Call::Ephemeral(EphemeralCommand::Pop(pop))
-        | Call::Exchange(Exchange { pop: Some(pop), .. }) => &mut pop.wait_ms,
+        Call::Ephemeral(EphemeralCommand::Pop(pop)) => &mut pop.wait_ms,
         Call::Durable(Command::Pop(pop), _) => &mut pop.wait_ms,
         _ => return,
     };
@@ -280,7 +279,6 @@ pub(crate) fn decode<'a>(
     let request = Request { timer_limits, ..request };
     match route.decode(&request, |tenant| registry.admits(tenant))? {
         call @ (Call::Ephemeral(_)
-        | Call::Exchange(_)
         | Call::Failed(_)
         | Call::Listing(_)
         | Call::Activity(_)

@@ -1,9 +1,9 @@
-//! Forwards ephemeral requests to the brokers that own their queues. `handler` starts them,
-//! `respond` reports each finished part, and the last part sends the merged response.
+//! Forwards ephemeral requests to the brokers that own their queues. `handler` starts them, and
+//! `respond` reports each finished part.
 //!
-//! A *relay* is such a request in progress, and has one part per broker: an exchange (acks, pushes
-//! and a pop in one request) is split by owner, and a listing or an activity request goes to all
-//! brokers. Each part is an ordinary request with an HTTP response, even if it runs on this broker.
+//! A *relay* is such a request in progress. A command has one part, for the owner of its queue. A
+//! listing or an activity request has one part per broker, and their responses are merged. Each
+//! part is an ordinary request with an HTTP response, even if it runs on this broker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,18 +16,18 @@ use crate::core::{Response, ShardCore};
 use crate::request::handler::RequestHandler;
 use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use crate::request::respond::{CANONICAL_STYLE, Responder, UnsentDelivery};
-use crate::routing::router::{Call, POST, Route};
+use crate::routing::router::{Call, MethodSet, POST, Route};
 use crate::routing::routes::{CALL_FAILURE_PATH, SESSION_COMMAND_PATH};
 use crate::system::monitoring::activity::ActivityRequest;
-use queen_api::{JsonResponse, Request};
+use queen_api::{BodyBytes, JsonResponse, Request};
 use queen_cluster::{
     Decoded, Host, OwnerError, OwnerHost, OwnerRequest, PeerRequest, RemoteDelivery, Target,
 };
 use queen_ephemeral::api::listing::ListRequest;
-use queen_ephemeral::api::parts::{self, ExchangeLayout};
-use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse, session};
+use queen_ephemeral::api::parts;
+use queen_ephemeral::api::{Response as EphemeralResponse, session};
 use queen_ephemeral::registry::QueueRegistry;
-use queen_ephemeral::types::{Command, Exchange, FailedCall, Pop};
+use queen_ephemeral::types::{Command, FailedCall, Pop, Popped};
 use queen_runtime as runtime;
 use queen_types::{
     MemberNumber, MonoTime, Origin, Placement, PlacementKey, RequestError, RequestId, TenantId,
@@ -51,21 +51,24 @@ pub(crate) struct Relays {
 
 struct Relay {
     request_id: RequestId,
-    received_at: MonoTime,
-    merge: Merge,
-    /// One per part. Empty until it has arrived.
-    responses: Vec<Bytes>,
-    delivery: Option<UnsentDelivery>,
-    /// For a long poll, the empty reply to send if it is interrupted.
-    empty_pop: Option<EphemeralResponse<'static>>,
-    /// The last part was rejected or its response was lost, so `empty_pop` replaces the error.
-    is_pop_interrupted: bool,
+    parts: Parts,
 }
 
-/// How to combine the responses of the parts into the client's response.
+enum Parts {
+    /// One part, whose response is sent to the client unchanged.
+    Single(Option<LongPoll>),
+    /// One response per broker, which is empty until it has arrived.
+    Merged(Merge, Vec<Bytes>),
+}
+
+struct LongPoll {
+    received_at: MonoTime,
+    /// Replaces the error if the owner rejects the pop or its response is lost.
+    empty: Popped,
+}
+
+/// How to combine the responses of all brokers into the client's response.
 enum Merge {
-    Single,
-    Exchange(ExchangeLayout),
     Listing {
         limit: Option<u64>,
     },
@@ -73,131 +76,123 @@ enum Merge {
     Activity(Box<ActivityRequest>, Vec<String>),
 }
 
-/// An ephemeral request, encoded for the brokers that it involves.
-pub(crate) struct Split<'a> {
-    merge: Merge,
-    /// The target, payload and decoded form of each part. The pop, if any, is in the last.
-    parts: Vec<(Target, Bytes, Decoded)>,
-    pub(crate) long_poll: Option<Pop<'a>>,
-    /// The last part also has acks or pushes.
-    has_writes_with_pop: bool,
-    /// It pushes the request of a call.
-    is_call: bool,
+/// An ephemeral request, encoded for the brokers that must execute it.
+pub(crate) struct RelayRequest<'a> {
+    payload: Bytes,
+    destination: Destination<'a>,
 }
 
-impl<'a> Split<'a> {
-    #[inline(never)]
-    pub(crate) fn new(
-        registry: &QueueRegistry,
-        route: &Route,
-        request: &Request<'_>,
-        call: Call<'a>,
-    ) -> Result<Split<'a>, RequestError> {
-        let long_poll = match &call {
-            Call::Ephemeral(Command::Pop(pop))
-            | Call::Exchange(Exchange { pop: Some(pop), .. }) => pop.wait_ms.map(|_| pop.clone()),
-            _ => None,
-        };
-        let placement = registry.placement();
-        let key = |queue: &str| PlacementKey::new(request.tenant, queue);
-        let owner =
-            |queue: Option<&str>| queue.map_or(Target::Local, |queue| Target::Owner(key(queue)));
+enum Destination<'a> {
+    /// The broker that owns a queue or a reply address.
+    Owner {
+        target: Target,
+        decoded: Decoded,
+        long_poll: Option<Pop<'a>>,
+        /// It pushes the request of a call.
+        is_call: bool,
+    },
+    AllBrokers(Vec<Target>, Merge),
+}
 
-        let mut has_writes_with_pop = false;
-        let (merge, parts) = match call {
-            Call::Ephemeral(ref command) => (
-                Merge::Single,
-                vec![(
-                    owner(command.queue()),
-                    payload::encode(route.methods, request),
-                    keep_if_expensive(request, call),
-                )],
-            ),
-            Call::Exchange(exchange) => {
-                let layout =
-                    ExchangeLayout::new(&exchange, |queue| placement.remote_owner(key(queue)));
-                let parts =
-                    layout.split(exchange, request.body.text)?.into_iter().map(|(part, body)| {
-                        has_writes_with_pop = !part.acks.is_empty() || !part.pushes.is_empty();
-                        let target = owner(part.queues().next());
-                        (
-                            target,
-                            payload::encode_with_body(route.methods, request, &body),
-                            keep_if_expensive(request, Call::Exchange(part)),
-                        )
-                    });
-                (Merge::Exchange(layout), parts.collect())
-            }
-            Call::Listing(ListRequest { limit, .. }) => {
-                let members = placement.peers().map(Target::Member).chain([Target::Local]);
-                let payload = payload::encode_with_body(route.methods, request, b"");
-                (
-                    Merge::Listing { limit },
-                    members.map(|target| (target, payload.clone(), None)).collect(),
-                )
-            }
-            _ => unreachable!("only ephemeral calls have owners"),
-        };
-        Ok(Split { merge, parts, long_poll, has_writes_with_pop, is_call: false })
+impl<'a> RelayRequest<'a> {
+    /// Encodes an ephemeral command for the owner of its queue.
+    #[inline(never)]
+    pub(crate) fn for_owner(route: &Route, request: &Request<'_>, call: Call<'a>) -> Self {
+        RelayRequest::for_command(route.methods, request, call)
     }
 
-    /// Like [`Split::new`], for an activity request, which goes to all brokers.
+    /// Like [`Self::for_owner`], for the push, ack or pop of a session, which has no HTTP request.
+    #[inline(never)]
+    pub(crate) fn for_session(tenant: TenantId, call: Call<'a>) -> Self {
+        let Call::Ephemeral(command) = &call else {
+            unreachable!("a session has only ephemeral commands");
+        };
+        let body = session::encode::forwarded(command);
+        RelayRequest::for_command(
+            POST,
+            &internal_request(tenant, SESSION_COMMAND_PATH, &body),
+            call,
+        )
+    }
+
+    fn for_command(methods: MethodSet, request: &Request<'_>, call: Call<'a>) -> Self {
+        let Call::Ephemeral(command) = &call else {
+            unreachable!("only ephemeral commands have owners");
+        };
+        let owner = |queue| Target::Owner(PlacementKey::new(request.tenant, queue));
+        let destination = Destination::Owner {
+            target: command.queue().map_or(Target::Local, owner),
+            long_poll: match command {
+                Command::Pop(pop) => pop.wait_ms.map(|_| pop.clone()),
+                _ => None,
+            },
+            is_call: matches!(command, Command::Push(push) if push.call.is_some()),
+            decoded: keep_if_expensive(request, call),
+        };
+        RelayRequest { payload: payload::encode(methods, request), destination }
+    }
+
+    /// Encodes the failure of a request. `key` is that of its reply address.
+    pub(crate) fn for_failed_call(key: PlacementKey, failed: &FailedCall) -> Self {
+        let body = session::failed_call::encode(failed);
+        let request = internal_request(failed.tenant, CALL_FAILURE_PATH, &body);
+        let target = Target::Owner(key);
+        RelayRequest {
+            payload: payload::encode(POST, &request),
+            destination: Destination::Owner {
+                target,
+                decoded: None,
+                long_poll: None,
+                is_call: false,
+            },
+        }
+    }
+
+    #[inline(never)]
+    pub(crate) fn for_listing(
+        handler: &RequestHandler,
+        route: &Route,
+        request: &Request<'_>,
+        listing: &ListRequest,
+    ) -> Self {
+        let merge = Merge::Listing { limit: listing.limit };
+        RelayRequest::for_all_brokers(&handler.registry.placement(), route, request, merge)
+    }
+
     pub(crate) fn for_activity(
         handler: &RequestHandler,
         route: &Route,
         request: &Request<'_>,
         activity: Box<ActivityRequest>,
-    ) -> Split<'a> {
+    ) -> Self {
         let placement = handler.registry.placement();
         let peer_ids = placement.peers().map(|member| handler.cluster.member_id(member));
         let brokers = peer_ids.chain([handler.cluster.incarnation.clone()]).collect();
-        let members = placement.peers().map(Target::Member).chain([Target::Local]);
-        let payload = payload::encode_with_body(route.methods, request, b"");
-        Split {
-            merge: Merge::Activity(activity, brokers),
-            parts: members.map(|target| (target, payload.clone(), None)).collect(),
-            long_poll: None,
-            has_writes_with_pop: false,
-            is_call: false,
+        RelayRequest::for_all_brokers(
+            &placement,
+            route,
+            request,
+            Merge::Activity(activity, brokers),
+        )
+    }
+
+    fn for_all_brokers(
+        placement: &Placement,
+        route: &Route,
+        request: &Request<'_>,
+        merge: Merge,
+    ) -> Self {
+        let targets = placement.peers().map(Target::Member).chain([Target::Local]).collect();
+        let principal = request.principal.clone();
+        let without_body = Request { body: BodyBytes::borrowed(b""), principal, ..*request };
+        RelayRequest {
+            payload: payload::encode(route.methods, &without_body),
+            destination: Destination::AllBrokers(targets, merge),
         }
     }
 
-    /// Like [`Split::new`], for the push, ack or pop of a session, which has no HTTP request.
-    #[inline(never)]
-    pub(crate) fn for_session(tenant: TenantId, call: Call<'a>) -> Split<'a> {
-        let Call::Ephemeral(command) = &call else {
-            unreachable!("a session has only ephemeral commands");
-        };
-        let long_poll = match command {
-            Command::Pop(pop) => pop.wait_ms.map(|_| pop.clone()),
-            _ => None,
-        };
-        let target = Target::Owner(PlacementKey::new(tenant, command.queue().unwrap_or_default()));
-        let is_call = matches!(command, Command::Push(push) if push.call.is_some());
-        let body = session::encode::forwarded(command);
-        let request = internal_request(tenant, SESSION_COMMAND_PATH, &body);
-        let part = (target, payload::encode(POST, &request), keep_if_expensive(&request, call));
-        Split {
-            merge: Merge::Single,
-            parts: vec![part],
-            long_poll,
-            has_writes_with_pop: false,
-            is_call,
-        }
-    }
-
-    /// Like [`Split::new`], for the failure of a request. `key` is that of its reply address.
-    pub(crate) fn for_failed_call(key: PlacementKey, failed: &FailedCall) -> Split<'a> {
-        let body = session::failed_call::encode(failed);
-        let request = internal_request(failed.tenant, CALL_FAILURE_PATH, &body);
-        let parts = vec![(Target::Owner(key), payload::encode(POST, &request), None)];
-        Split {
-            merge: Merge::Single,
-            parts,
-            long_poll: None,
-            has_writes_with_pop: false,
-            is_call: false,
-        }
+    pub(crate) fn is_long_poll(&self) -> bool {
+        matches!(self.destination, Destination::Owner { long_poll: Some(_), .. })
     }
 }
 
@@ -208,11 +203,7 @@ pub(crate) fn has_remote_queue(
     call: &Call<'_>,
 ) -> bool {
     let is_remote = |queue| !registry.owns(tenant, queue);
-    match call {
-        Call::Ephemeral(command) => command.queue().is_some_and(is_remote),
-        Call::Exchange(exchange) => exchange.queues().any(is_remote),
-        _ => false,
-    }
+    matches!(call, Call::Ephemeral(command) if command.queue().is_some_and(is_remote))
 }
 
 /// The error for a request that was never sent. Its `reason` tells clients that a retry is safe.
@@ -241,7 +232,23 @@ impl Relays {
     fn find(&mut self, id: u64) -> Option<(&mut Relay, usize)> {
         let (first_id, relay) = self.pending.range_mut(..=id).next_back()?;
         let index = (id - first_id) as usize;
-        (index < relay.responses.len()).then_some((relay, index))
+        (index < relay.parts.len()).then_some((relay, index))
+    }
+
+    fn take_long_poll(&mut self, id: u64) -> Option<LongPoll> {
+        match &mut self.pending.get_mut(&id)?.parts {
+            Parts::Single(long_poll) => long_poll.take(),
+            Parts::Merged(..) => None,
+        }
+    }
+
+    /// Returns the id of the first part.
+    fn insert(&mut self, request_id: RequestId, parts: Parts) -> u64 {
+        let first_id = self.next_id;
+        self.next_id += parts.len() as u64;
+        self.by_request.insert(request_id, first_id);
+        self.pending.insert(first_id, Relay { request_id, parts });
+        first_id
     }
 
     fn remove(&mut self, request_id: RequestId) -> Option<(u64, Relay)> {
@@ -249,73 +256,41 @@ impl Relays {
     }
 }
 
-impl Relay {
-    /// The id of the part with a long poll, unless it has completed.
-    fn waiting_pop(&self, first_id: u64) -> Option<u64> {
-        (self.empty_pop.is_some() && self.responses.last()?.is_empty())
-            .then(|| first_id + self.responses.len() as u64 - 1)
-    }
-
-    fn unfinished_parts(&self, first_id: u64) -> impl Iterator<Item = u64> {
-        (first_id..)
-            .zip(&self.responses)
-            .filter(|(_, response)| response.is_empty())
-            .map(|(id, _)| id)
-    }
-
-    /// Merges the responses of all parts and sends the result.
-    fn respond(self, responder: Responder<'_>) {
-        let Relay { request_id, merge, mut responses, delivery, .. } = self;
-        if let Some(gone) = responses.pop_if(|last| *last == NO_RESPONSE) {
-            return responder.send_encoded(request_id, gone, delivery);
+impl Parts {
+    fn len(&self) -> usize {
+        match self {
+            Parts::Single(_) => 1,
+            Parts::Merged(_, responses) => responses.len(),
         }
-        let pop = self.empty_pop.filter(|_| self.is_pop_interrupted);
-        let bytes = responses.iter().map(Bytes::len).sum();
-        if bytes <= INLINE_BODY_BYTES_MAX || merge.is_identity(&responses, pop.as_ref()) {
-            return responder.send_encoded(
-                request_id,
-                merge.apply(responses, pop.as_ref()),
-                delivery,
-            );
-        }
-        let encode = move || (merge.apply(responses, pop.as_ref()), None);
-        responder.send_off_core(request_id, bytes, bytes, delivery, encode);
     }
 }
 
 impl Merge {
-    /// Returns the client's response. `pop` overrides the result of the pop.
-    fn apply(&self, mut responses: Vec<Bytes>, pop: Option<&EphemeralResponse<'_>>) -> Bytes {
+    /// Merges the responses of all brokers and sends the result.
+    fn respond(self, request_id: RequestId, responses: Vec<Bytes>, responder: Responder<'_>) {
+        let bytes = responses.iter().map(Bytes::len).sum();
+        if bytes <= INLINE_BODY_BYTES_MAX {
+            return responder.send_encoded(request_id, self.apply(&responses), None);
+        }
+        responder.send_off_core(request_id, bytes, bytes, move || (self.apply(&responses), None));
+    }
+
+    fn apply(&self, responses: &[Bytes]) -> Bytes {
         let mut out = BytesMut::new();
-        match (self, pop) {
-            _ if self.is_identity(&responses, pop) => return responses.swap_remove(0),
-            (Merge::Single, Some(pop)) => pop.write(CANONICAL_STYLE, &mut out),
-            (Merge::Single, None) => return responses.swap_remove(0),
-            (Merge::Exchange(layout), pop) => {
-                layout.merge(&responses, pop, CANONICAL_STYLE, &mut out)
+        match self {
+            Merge::Listing { limit } => {
+                parts::merge_listings(responses, *limit, CANONICAL_STYLE, &mut out)
             }
-            (Merge::Listing { limit }, _) => {
-                parts::merge_listings(&responses, *limit, CANONICAL_STYLE, &mut out)
-            }
-            (Merge::Activity(request, brokers), _) => {
+            Merge::Activity(request, brokers) => {
                 if let Some(overloaded) =
                     responses.iter().find(|http| parts::status(http) == b"429")
                 {
                     return overloaded.clone();
                 }
-                request.merge(brokers, &responses).write(CANONICAL_STYLE, &mut out)
+                request.merge(brokers, responses).write(CANONICAL_STYLE, &mut out)
             }
         }
         out.freeze()
-    }
-
-    /// Whether the only part's response can be sent to the client unchanged.
-    fn is_identity(&self, responses: &[Bytes], pop: Option<&EphemeralResponse<'_>>) -> bool {
-        match (self, responses) {
-            (Merge::Single, _) => pop.is_none(),
-            (Merge::Exchange(_), [only]) => parts::status(only) == b"200",
-            _ => false,
-        }
     }
 }
 
@@ -336,9 +311,7 @@ impl RequestHandler {
         request_id: RequestId,
     ) -> bool {
         let involves_peer = match call {
-            Call::Ephemeral(_) | Call::Exchange(_) => {
-                has_remote_queue(&self.registry, tenant, call)
-            }
+            Call::Ephemeral(_) => has_remote_queue(&self.registry, tenant, call),
             Call::Listing(_) => request_id.origin() == Origin::Connection,
             _ => return false,
         };
@@ -347,98 +320,98 @@ impl RequestHandler {
 
     /// Submits each part to its broker. [`Self::complete_part`] sends the response.
     #[inline(never)]
-    pub(crate) fn relay(&self, tenant: TenantId, split: Split<'_>, request_id: RequestId) {
-        let Split { merge, parts, long_poll, has_writes_with_pop, is_call } = split;
+    pub(crate) fn relay(&self, tenant: TenantId, request: RelayRequest<'_>, request_id: RequestId) {
         let now = runtime::now();
-        let empty_pop = long_poll.as_ref().map(|pop| {
-            EphemeralResponse::Popped(self.event_loop.core().shard().empty_pop(tenant, pop))
-        });
-        let is_activity = matches!(merge, Merge::Activity(..));
-        let mut relays = self.relays.borrow_mut();
-        let first_id = relays.next_id;
-        relays.next_id += parts.len() as u64;
-        let last_id = relays.next_id - 1;
-        relays.by_request.insert(request_id, first_id);
-        relays.pending.insert(
-            first_id,
-            Relay {
-                request_id,
-                received_at: now,
-                merge,
-                responses: vec![Bytes::new(); parts.len()],
-                delivery: None,
-                empty_pop,
-                is_pop_interrupted: false,
-            },
-        );
-        drop(relays);
-
-        // An `autoAck` message is dropped if its queue has filled up by the time it is returned.
-        let is_safe_to_cancel = is_activity
-            || (!has_writes_with_pop && long_poll.as_ref().is_some_and(|pop| !pop.auto_ack));
-        let timeout = is_activity.then(|| now.after_ms(ACTIVITY_TIMEOUT_MS));
-        let deadline = long_poll.and_then(|pop| pop.wait_ms).map(|wait_ms| now.after_ms(wait_ms));
-        for (id, (target, payload, decoded)) in (first_id..).zip(parts) {
-            self.owner_client.submit(
-                OwnerRequest {
-                    id,
-                    request_id,
-                    target,
-                    payload,
-                    decoded,
+        let part = |id, target| OwnerRequest {
+            id,
+            request_id,
+            target,
+            payload: request.payload.clone(),
+            decoded: None,
+            received_at: now,
+            deadline: None,
+            is_safe_to_cancel: false,
+            avoids_stalled_link: false,
+        };
+        match request.destination {
+            Destination::Owner { target, decoded, long_poll: pop, is_call } => {
+                let long_poll = pop.as_ref().map(|pop| LongPoll {
                     received_at: now,
-                    deadline: deadline.filter(|_| id == last_id).or(timeout),
-                    is_safe_to_cancel,
+                    empty: self.event_loop.core().shard().empty_pop(tenant, pop),
+                });
+                let id = self.relays.borrow_mut().insert(request_id, Parts::Single(long_poll));
+                let part = OwnerRequest {
+                    decoded,
+                    deadline: pop.as_ref().and_then(|pop| pop.wait_ms).map(|ms| now.after_ms(ms)),
+                    // An `autoAck` message is dropped if its queue has filled up by the time it is
+                    // returned.
+                    is_safe_to_cancel: pop.as_ref().is_some_and(|pop| !pop.auto_ack),
                     avoids_stalled_link: is_call,
-                },
-                now,
-            );
-        }
-        self.counters.forwarded.add(u64::from(!is_activity));
-        self.event_loop.record_activity();
-        if deadline.is_some() {
-            // The pop may wait long after the pushes have been stored.
-            self.connections.release_body(request_id);
-            if self.connections.is_stopping() {
-                self.end_relayed_long_polls();
+                    ..part(id, target)
+                };
+                self.owner_client.submit(part, now);
+                self.counters.forwarded.add(1);
+                if pop.is_some() && self.connections.is_stopping() {
+                    self.end_relayed_long_polls();
+                }
+            }
+            Destination::AllBrokers(targets, merge) => {
+                let is_activity = matches!(merge, Merge::Activity(..));
+                let parts = Parts::Merged(merge, vec![Bytes::new(); targets.len()]);
+                let first_id = self.relays.borrow_mut().insert(request_id, parts);
+                for (id, target) in (first_id..).zip(targets) {
+                    let part = OwnerRequest {
+                        deadline: is_activity.then(|| now.after_ms(ACTIVITY_TIMEOUT_MS)),
+                        is_safe_to_cancel: is_activity,
+                        ..part(id, target)
+                    };
+                    self.owner_client.submit(part, now);
+                }
+                self.counters.forwarded.add(u64::from(!is_activity));
             }
         }
+        self.event_loop.record_activity();
     }
 
     /// Records the response to a part, and responds to the client after the last. Returns
-    /// `delivery` if the part is no longer awaited.
+    /// `delivery` if it is not passed on to the client.
     pub(crate) fn complete_part(
         &self,
         id: u64,
         response: Bytes,
-        delivery: Option<UnsentDelivery>,
+        mut delivery: Option<UnsentDelivery>,
     ) -> Option<UnsentDelivery> {
         let mut relays = self.relays.borrow_mut();
-        let is_awaited = |(relay, index): &(&mut Relay, usize)| relay.responses[*index].is_empty();
-        let Some((relay, index)) = relays.find(id).filter(is_awaited) else {
+        let Some((relay, index)) = relays.find(id) else {
             return delivery;
         };
-        relay.responses[index] = response;
-        relay.delivery = relay.delivery.take().or(delivery);
-        if relay.responses.iter().any(Bytes::is_empty) {
-            return None;
+        if let Parts::Merged(_, responses) = &mut relay.parts {
+            responses[index] = response.clone();
+            if responses.iter().any(Bytes::is_empty) {
+                return delivery;
+            }
         }
         let request_id = relay.request_id;
         let (_, relay) = relays.remove(request_id).expect("found above");
         drop(relays);
-        relay.respond(self.responder());
-        None
+        let responder = self.responder();
+        match relay.parts {
+            Parts::Single(_) => responder.send_encoded(request_id, response, delivery.take()),
+            Parts::Merged(merge, responses) => merge.respond(request_id, responses, responder),
+        }
+        delivery
     }
 
-    /// Completes a part with an error.
+    /// Completes a part with an error. A long poll that was interrupted returns empty instead.
     pub(crate) fn fail_part(&self, id: u64, error: OwnerError) {
-        if let Some((relay, index)) = self.relays.borrow_mut().find(id)
-            && index + 1 == relay.responses.len()
-        {
-            relay.is_pop_interrupted =
-                matches!(error, OwnerError::Rejected | OwnerError::OutcomeUnknown(_));
-        }
         let part = RequestId::part(self.core_id, id);
+        if matches!(error, OwnerError::Rejected | OwnerError::OutcomeUnknown(_)) {
+            let long_poll = self.relays.borrow_mut().take_long_poll(id);
+            if let Some(LongPoll { empty, .. }) = long_poll {
+                let response = Response::Ephemeral(EphemeralResponse::Popped(empty));
+                return self.responder().send(part, response);
+            }
+        }
         let error = match error {
             OwnerError::Overloaded => super::PEER_OVERLOADED,
             OwnerError::Rejected => RequestError::OwnerMoved,
@@ -456,27 +429,31 @@ impl RequestHandler {
         let Some((first_id, relay)) = self.relays.borrow_mut().remove(request_id) else {
             return;
         };
-        relay.unfinished_parts(first_id).for_each(|id| self.cancel_part(id));
-        self.responder().requeue(relay.delivery);
+        match relay.parts {
+            Parts::Single(_) => self.cancel_part(first_id),
+            Parts::Merged(_, responses) => (first_id..)
+                .zip(responses)
+                .filter(|(_, response)| response.is_empty())
+                .for_each(|(id, _)| self.cancel_part(id)),
+        }
     }
 
-    /// Keeps the pop of a relay from waiting for messages.
+    /// Keeps a relayed long poll from waiting for messages.
     pub(crate) fn half_close_relay(&self, request_id: RequestId) {
-        let now = runtime::now();
         let relays = self.relays.borrow();
-        let Some(&first_id) = relays.by_request.get(&request_id) else {
+        let Some(&id) = relays.by_request.get(&request_id) else {
             return;
         };
-        let relay = &relays.pending[&first_id];
-        let waiting_pop = relay.waiting_pop(first_id);
-        let has_left =
-            relay.empty_pop.is_some() && relay.received_at.after_ms(HALF_CLOSE_WINDOW_MS) < now;
+        let Parts::Single(Some(long_poll)) = &relays.pending[&id].parts else {
+            return;
+        };
+        let has_left = long_poll.received_at.after_ms(HALF_CLOSE_WINDOW_MS) < runtime::now();
         drop(relays);
         if has_left {
             self.cancel_relay(request_id);
             let gone = Response::Ephemeral(EphemeralResponse::Gone);
             self.responder().send(request_id, gone);
-        } else if let Some(id) = waiting_pop {
+        } else {
             self.owner_client.half_close(id);
             let part = RequestId::part(self.core_id, id);
             self.with_core(|core, now| core.on_half_close(now, part));
@@ -491,8 +468,10 @@ impl RequestHandler {
 
     /// Ends the remote pops that are waiting, for shutdown.
     pub(crate) fn end_relayed_long_polls(&self) {
-        let pop_part = |(first_id, relay): (&u64, &Relay)| relay.waiting_pop(*first_id);
-        let waiting = Vec::from_iter(self.relays.borrow().pending.iter().filter_map(pop_part));
+        let long_poll_id = |(&id, relay): (&u64, &Relay)| {
+            matches!(relay.parts, Parts::Single(Some(_))).then_some(id)
+        };
+        let waiting = Vec::from_iter(self.relays.borrow().pending.iter().filter_map(long_poll_id));
         for id in waiting {
             self.cancel_part(id);
             self.fail_part(id, OwnerError::OutcomeUnknown("this broker is stopping".into()));

@@ -17,10 +17,7 @@ use queen_types::{TenantId, TimerLimits};
 const FIXED_BYTES: usize = 44;
 
 pub(crate) fn encode(methods: MethodSet, request: &Request<'_>) -> Bytes {
-    encode_with_body(methods, request, request.body.text)
-}
-
-pub(super) fn encode_with_body(methods: MethodSet, request: &Request<'_>, body: &[u8]) -> Bytes {
+    let body = request.body.text;
     let subject = request.principal.subject();
     let scope = request.principal.scope().map_or_else(Vec::new, |scope| {
         serde_json::to_vec(&**scope).expect("a scope is valid JSON")

@@ -10,7 +10,7 @@ use super::subscriptions::{Removal, memory_bytes};
 use super::{NOT_CONNECTED, Session};
 use crate::core::{Outcome, Recipient, Response};
 use crate::request::execute::Execution;
-use crate::request::forwarding::Split;
+use crate::request::forwarding::RelayRequest;
 use crate::routing::router::Call;
 use queen_api::ApiError;
 use queen_auth::{Access, Action, Class, Scope, ScopeDenied};
@@ -238,7 +238,7 @@ impl Session {
         }
         let call = Call::Ephemeral(command);
         if handler.may_relay() && handler.needs_relay(tenant, &call, request_id) {
-            handler.relay(tenant, Split::for_session(tenant, call), request_id);
+            handler.relay(tenant, RelayRequest::for_session(tenant, call), request_id);
             return Started::Forwarded;
         }
         match (Execution { handler, request_id, tenant }).start(call) {

@@ -221,10 +221,7 @@ impl Script {
         self.largest_step = self.largest_step.max(core.statistics().dropped.ttl - before);
         while let Some(deferred) = next_reply(core) {
             self.unanswered -= 1;
-            self.replies.push_back((
-                deferred.request_id,
-                deferred.reply.into_reply().expect("one command"),
-            ));
+            self.replies.push_back((deferred.request_id, deferred.reply));
         }
         result
     }

@@ -4,7 +4,7 @@
 //! the waiters of a deleted queue.
 //!
 //! All but list start on the queue's home shard, which coordinates them, and return `None` if the
-//! reply has to wait for other shards (see `scatter_gather`). If a queue has many rings
+//! reply has to wait for other shards (see `whole_queue`). If a queue has many rings
 //! (partitions), they are visited later by a `sweep`.
 
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl Shard {
             shared.renew(event.now);
             self.reload_options(event, queue);
             let reply = Reply::Configured { effective, durable: configure.stored };
-            return Ok(self.scatter(event, request_id, &shared, &ShardOp::Configure, reply));
+            return Ok(self.broadcast_op(event, request_id, &shared, &ShardOp::Configure, reply));
         }
         Err(Shard::REMOVED_REPEATEDLY)
     }
@@ -114,7 +114,7 @@ impl Shard {
         shared.touch(event.now);
         let dropped = self.reset_rings(event.now, queue);
         let reply = Reply::Reset { dropped };
-        self.scatter(event, request_id, &shared, &ShardOp::Reset, reply)
+        self.broadcast_op(event, request_id, &shared, &ShardOp::Reset, reply)
     }
 
     /// Resets the queue's local rings and returns the number of messages dropped, or 0 if a sweep
@@ -156,7 +156,7 @@ impl Shard {
             return self.delete(event, request_id, tenant, name);
         }
         let reply = Reply::Deleted { deleted: true, declared };
-        self.scatter(event, request_id, &shared, &ShardOp::Delete, reply)
+        self.broadcast_op(event, request_id, &shared, &ShardOp::Delete, reply)
     }
 
     /// Does a bounded amount of expiry on a queue's rings, and schedules the rest.
@@ -288,7 +288,7 @@ impl Shard {
         let shared = Arc::clone(&self.queues[queue].shared);
         let op = ShardOp::Depth { group: group_filter.map(Arc::from), cancel_at: Arc::default() };
         let reply = Reply::Depth(Box::new(depth));
-        Ok(self.scatter(event, request_id, &shared, &op, reply))
+        Ok(self.broadcast_op(event, request_id, &shared, &op, reply))
     }
 
     /// Returns the backlog of the local partitions together with the queue-wide counters. It is

@@ -1,7 +1,7 @@
 //! Deletion of consumer groups. The registry marks a group as deleted, and may give its id to a
 //! new group. Each shard applies both changes at its next lookup of the queue.
 //!
-//! `Shard::apply` calls [`Shard::delete_group`], which replies through `scatter_gather`.
+//! `Shard::apply` calls [`Shard::delete_group`], which replies through `whole_queue`.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ impl Shard {
         }) > 0;
         self.end_registrations_of_deleted_groups(event, shared.generation());
         self.sync_replaced_groups(event, queue);
-        self.scatter(
+        self.broadcast_op(
             event,
             request_id,
             &shared,

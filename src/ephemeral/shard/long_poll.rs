@@ -310,7 +310,7 @@ impl Shard {
     /// Removes a parked pop or a registration without replying, because its client disconnected.
     pub fn cancel(&mut self, now: MonoTime, request_id: RequestId, effects: &mut Vec<Effect>) {
         let Some(waiter_id) = self.waiters.find_by_request(request_id) else {
-            self.gathers.cancel(request_id, now);
+            self.pending_commands.cancel(request_id, now);
             return self.cancel_registration(now, request_id);
         };
         let event = &mut Event::new(now, effects);
@@ -331,7 +331,8 @@ impl Shard {
             self.cancel(now, request_id, effects);
             effects.push(Effect::Reply { request_id, reply: Reply::Gone });
         } else {
-            self.gathers.cancel(request_id, now.after_ms(queen_types::limits::HALF_CLOSE_GRACE_MS));
+            self.pending_commands
+                .cancel(request_id, now.after_ms(queen_types::limits::HALF_CLOSE_GRACE_MS));
         }
     }
 

@@ -44,7 +44,7 @@
 //! | Long polls | `long_poll`, `waiters`, `window` |
 //! | Requests and live consumers | `requests`, `registrations` |
 //! | Topics | `subscriber_groups`, `members` |
-//! | Whole-queue commands | `admin`, `group_deletion`, `scatter_gather`, `depth`, `sweep` |
+//! | Whole-queue commands | `admin`, `group_deletion`, `whole_queue`, `depth`, `sweep` |
 //! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger` |
 //! | Statistics of each queue | `traffic`, `pollers` |
 //! | Test support | `invariants` |
@@ -80,7 +80,6 @@ mod registrations;
 mod requests;
 mod response_size;
 mod ring_index;
-mod scatter_gather;
 mod settle;
 mod subscriber_groups;
 mod sweep;
@@ -88,6 +87,7 @@ mod tenants;
 mod traffic;
 mod unused;
 mod waiters;
+mod whole_queue;
 mod window;
 
 use std::collections::BTreeMap;
@@ -109,13 +109,13 @@ use self::push::PushSteps;
 use self::queue::LocalQueue;
 use self::registrations::Registrations;
 use self::requests::FailedCalls;
-use self::scatter_gather::ScatterGathers;
 use self::sweep::Sweeps;
 use self::tenants::TenantCache;
 use self::traffic::ChangedQueues;
 use self::unused::Unused;
 pub use self::unused::reloads;
 use self::waiters::Waiters;
+use self::whole_queue::PendingCommands;
 use crate::registry::QueueRegistry;
 use crate::types::{Command, DropCounts, GroupId, Incarnation, Reply, ShardMessage};
 use queen_types::{BufferBudget, DEFAULT_PARTITION, MonoTime, RequestError, RequestId, TenantId};
@@ -177,7 +177,7 @@ pub struct Shard {
     deadlines: Deadlines,
     linger: Linger,
     blocked: BlockedPushes,
-    gathers: ScatterGathers,
+    pending_commands: PendingCommands,
     sweeps: Sweeps,
     garbage: Garbage,
     overhead: UnpublishedOverhead,
@@ -233,7 +233,7 @@ impl Shard {
             deadlines: Deadlines::default(),
             linger: Linger::new(cap_bytes, settings.shards, has_tenancy),
             blocked: BlockedPushes::default(),
-            gathers: ScatterGathers::default(),
+            pending_commands: PendingCommands::default(),
             sweeps: Sweeps::default(),
             garbage: Garbage::default(),
             overhead: UnpublishedOverhead::new(has_tenancy),
@@ -271,9 +271,7 @@ impl Shard {
         let event = &mut Event::new(now, effects);
         self.run_deadlines_if_due(event);
         let result = match command {
-            _ if self.has_too_many_commands(tenant, command) => {
-                Err(scatter_gather::TOO_MANY_COMMANDS)
-            }
+            _ if self.has_too_many_commands(tenant, command) => Err(whole_queue::TOO_MANY_COMMANDS),
             Command::Push(push) => self.push(event, request_id, tenant, push),
             Command::Pop(pop) => self.pop(event, request_id, tenant, pop),
             Command::Ack(ack) => self.ack(event, request_id, tenant, ack).map(Some),

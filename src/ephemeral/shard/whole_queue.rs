@@ -1,6 +1,6 @@
-//! Scatter-gather for commands that affect all partitions of a queue, such as reset and depth.
+//! Coordinates the commands that affect all partitions of a queue, such as reset and depth.
 //!
-//! `admin` and `group_deletion` call [`Shard::scatter`]. `Shard::on_message` passes the requests
+//! `admin` and `group_deletion` call [`Shard::broadcast_op`]. `Shard::on_message` passes the requests
 //! and results of other shards here.
 //!
 //! The queue's home shard (see `routing`) runs the command locally, sends it to every other shard
@@ -33,7 +33,7 @@ const DEPTH_CANCELLED: RequestError = RequestError::Overloaded {
 
 /// A command awaiting results from other shards.
 #[derive(Debug)]
-struct ScatterGather {
+struct PendingCommand {
     request_id: RequestId,
     shared: Arc<SharedQueue>,
     op: ShardOp,
@@ -45,17 +45,17 @@ struct ScatterGather {
 
 /// In-flight commands by token.
 #[derive(Debug, Default)]
-pub(super) struct ScatterGathers {
-    waiting: HashMap<u64, ScatterGather>,
+pub(super) struct PendingCommands {
+    waiting: HashMap<u64, PendingCommand>,
     last_token: u64,
 }
 
-impl ScatterGathers {
+impl PendingCommands {
     /// Makes all shards stop measuring at `at`, if the request is a depth report. Other commands
     /// change the queue, so they always finish.
     pub(super) fn cancel(&self, request_id: RequestId, at: MonoTime) {
-        let gather = self.waiting.values().find(|gather| gather.request_id == request_id);
-        if let Some(ShardOp::Depth { cancel_at, .. }) = gather.map(|gather| &gather.op) {
+        let pending = self.waiting.values().find(|pending| pending.request_id == request_id);
+        if let Some(ShardOp::Depth { cancel_at, .. }) = pending.map(|pending| &pending.op) {
             cancel_at.get_or_init(|| at);
         }
     }
@@ -64,7 +64,7 @@ impl ScatterGathers {
 impl Shard {
     /// Sends `op` to the queue's other shards. Returns `reply` immediately if there are none, and
     /// the local share needs no sweep.
-    pub(super) fn scatter(
+    pub(super) fn broadcast_op(
         &mut self,
         event: &mut Event<'_>,
         request_id: RequestId,
@@ -73,21 +73,21 @@ impl Shard {
         reply: Reply,
     ) -> Option<Reply> {
         let others = shared.shards() & !(1 << self.settings.shard);
-        self.gathers.last_token += 1;
-        let token = self.gathers.last_token;
+        self.pending_commands.last_token += 1;
+        let token = self.pending_commands.last_token;
         let is_deferred = self.sweeps.defer(shared.generation(), op, self.settings.shard, token);
         if others == 0 && !is_deferred {
             return Some(self.fit_response_budget(shared.tenant().id(), request_id.peer(), reply));
         }
         let queue = queue_ref(shared);
-        let gather = ScatterGather {
+        let pending = PendingCommand {
             request_id,
             shared: Arc::clone(shared),
             op: op.clone(),
             remaining: others.count_ones() + u32::from(is_deferred),
             reply,
         };
-        self.gathers.waiting.insert(token, gather);
+        self.pending_commands.waiting.insert(token, pending);
         for shard in cores_of(others) {
             let message = ShardMessage::Op { queue: queue.clone(), token, op: op.clone() };
             event.send(shard, message);
@@ -138,7 +138,7 @@ impl Shard {
     #[inline]
     pub(super) fn has_too_many_commands(&self, tenant: TenantId, command: &Command<'_>) -> bool {
         // Every tenant is within its fair share until half of the limit is used.
-        self.gathers.waiting.len() >= PENDING_COMMANDS_MAX / 2
+        self.pending_commands.waiting.len() >= PENDING_COMMANDS_MAX / 2
             && self.exceeds_command_limit(tenant, command)
     }
 
@@ -155,8 +155,8 @@ impl Shard {
         let Some(name) = routing::whole_queue(command).filter(|_| !is_exempt) else {
             return false;
         };
-        let total = self.gathers.waiting.len();
-        let queues = self.gathers.waiting.values().map(|gather| &gather.shared);
+        let total = self.pending_commands.waiting.len();
+        let queues = self.pending_commands.waiting.values().map(|pending| &pending.shared);
         let mut own = queues.filter(|queue| queue.tenant().id() == tenant);
         if self.registry.has_tenancy() {
             let held = own.count() as u64;
@@ -170,28 +170,28 @@ impl Shard {
 
     /// Merges one shard's result, and replies if it was the last.
     pub(super) fn on_op_done(&mut self, event: &mut Event<'_>, token: u64, result: ShardOpResult) {
-        let gather = self.gathers.waiting.get_mut(&token);
-        let gather = gather.expect("token belongs to a pending command");
-        match (&mut gather.reply, result) {
+        let pending = self.pending_commands.waiting.get_mut(&token);
+        let pending = pending.expect("token belongs to a pending command");
+        match (&mut pending.reply, result) {
             (Reply::Reset { dropped }, ShardOpResult::Dropped(more)) => *dropped += more,
             (Reply::Depth(depth), ShardOpResult::Depth(other)) => depth.merge(*other),
             (reply, ShardOpResult::Cancelled) => *reply = Reply::Rejected(DEPTH_CANCELLED),
             (_, ShardOpResult::Done) | (Reply::Rejected(_), ShardOpResult::Depth(_)) => {}
             _ => panic!("a shard's result does not match the command"),
         }
-        gather.remaining -= 1;
-        if gather.remaining == 0 {
-            let mut gather = self.gathers.waiting.remove(&token).expect("checked above");
-            if let Reply::Depth(depth) = &mut gather.reply {
+        pending.remaining -= 1;
+        if pending.remaining == 0 {
+            let mut pending = self.pending_commands.waiting.remove(&token).expect("checked above");
+            if let Reply::Depth(depth) = &mut pending.reply {
                 // Other shards may have expired messages while measuring their depth.
-                depth.refresh_counters(&gather.shared);
+                depth.refresh_counters(&pending.shared);
             }
             event.reply(
-                gather.request_id,
+                pending.request_id,
                 self.fit_response_budget(
-                    gather.shared.tenant().id(),
-                    gather.request_id.peer(),
-                    gather.reply,
+                    pending.shared.tenant().id(),
+                    pending.request_id.peer(),
+                    pending.reply,
                 ),
             );
         }

@@ -17,7 +17,7 @@ pub mod push;
 pub mod request;
 pub mod reset;
 mod response;
-pub mod schema;
+mod schema;
 pub mod scope;
 pub mod session;
 

@@ -16,7 +16,7 @@ pub struct Budget {
 const UNLIMITED: u64 = u64::MAX;
 
 impl Budget {
-    pub fn new(cap: Option<u64>) -> Budget {
+    pub(crate) fn new(cap: Option<u64>) -> Budget {
         Budget { used: AtomicU64::new(0), cap: AtomicU64::new(cap.unwrap_or(UNLIMITED)) }
     }
 
@@ -26,7 +26,7 @@ impl Budget {
     }
 
     /// Reserves `amount`. Returns `false` and changes nothing if it would exceed the cap.
-    pub fn reserve(&self, amount: u64) -> bool {
+    pub(crate) fn reserve(&self, amount: u64) -> bool {
         let next = |used| self.next(used, amount);
         self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
     }
@@ -38,7 +38,7 @@ impl Budget {
     }
 
     /// Whether `amount` currently fits. Advisory: another core may reserve it first.
-    pub fn fits(&self, amount: u64) -> bool {
+    pub(crate) fn fits(&self, amount: u64) -> bool {
         self.next(self.used(), amount).is_some()
     }
 
@@ -59,7 +59,7 @@ impl Budget {
         (next <= self.cap.load(Ordering::Relaxed)).then_some(next)
     }
 
-    pub fn release(&self, amount: u64) {
+    pub(crate) fn release(&self, amount: u64) {
         if amount == 0 {
             return;
         }

@@ -145,7 +145,7 @@ impl SharedGroup {
         self.rings_in_use.load(Ordering::SeqCst) > 0
     }
 
-    pub fn touch(&self, now: MonoTime) {
+    pub(crate) fn touch(&self, now: MonoTime) {
         self.used_us.store(now.as_us(), Ordering::Release);
     }
 
@@ -161,7 +161,7 @@ impl SharedGroup {
     }
 
     /// When the group last popped or held a lease, or `now` if it still does.
-    pub fn last_use(&self, now: MonoTime) -> MonoTime {
+    pub(crate) fn last_use(&self, now: MonoTime) -> MonoTime {
         if self.has_waiters() || self.is_in_use() {
             return now;
         }
@@ -178,7 +178,7 @@ impl SharedGroup {
     }
 
     /// Bitmask of the shards that may have messages for the group.
-    pub fn ready(&self) -> u64 {
+    pub(crate) fn ready(&self) -> u64 {
         self.ready.load(Ordering::SeqCst)
     }
 

@@ -34,16 +34,17 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use arc_swap::ArcSwap;
 
-pub use budget::Budget;
+pub(crate) use budget::Budget;
 pub use config::RegistryConfig;
-pub use groups::SharedGroup;
+pub(crate) use groups::SharedGroup;
 pub(crate) use overhead::CURSOR_BYTES;
-pub use overhead::Overhead;
-pub use queen_types::RateLimit;
+pub(crate) use overhead::Overhead;
 pub use reservation::QueueReservation;
 pub use rules::OptionRules;
-pub use shared::{Configuration, DropCause, PushRate, QueueRemoved, SharedQueue, SharedTenant};
-pub use tenant_overhead::{OverheadCharge, TenantOverhead};
+pub use shared::SharedQueue;
+pub(crate) use shared::{Configuration, DropCause, PushRate, QueueRemoved, SharedTenant};
+pub use tenant_overhead::OverheadCharge;
+pub(crate) use tenant_overhead::TenantOverhead;
 pub use traffic::CONSUMER_GRACE_MS;
 pub(crate) use traffic::PollerCount;
 
@@ -277,7 +278,12 @@ impl QueueRegistry {
     }
 
     /// Looks up a queue and records that `shard` uses it.
-    pub fn find(&self, shard: u16, tenant: TenantId, name: &str) -> Option<Arc<SharedQueue>> {
+    pub(crate) fn find(
+        &self,
+        shard: u16,
+        tenant: TenantId,
+        name: &str,
+    ) -> Option<Arc<SharedQueue>> {
         let stripe = lock(self.stripe((tenant, name)));
         let QueueByName(queue) = stripe.queues.get(&(tenant, name) as &dyn Key)?;
         queue.add_shard(shard);
@@ -295,7 +301,7 @@ impl QueueRegistry {
     ///
     /// # Errors
     /// Fails if the tenant or the broker has reached its queue limit.
-    pub fn find_or_create(
+    pub(crate) fn find_or_create(
         &self,
         shard: u16,
         tenant: &Arc<SharedTenant>,
@@ -392,14 +398,14 @@ impl QueueRegistry {
     /// Removes a queue if it has no messages and no waiters, and returns whether it did. No shard
     /// can attach afterwards, so [`SharedQueue::shards`] is the complete set to notify.
     #[must_use = "the shards that use a removed queue must be notified"]
-    pub fn collect(&self, queue: &Arc<SharedQueue>) -> bool {
+    pub(crate) fn collect(&self, queue: &Arc<SharedQueue>) -> bool {
         self.remove(queue, SharedQueue::mark_dead_if_unused)
     }
 
     /// Removes a queue regardless of its contents. Returns `false` if it was already removed. The
     /// caller must notify [`SharedQueue::shards`] so that they free its messages.
     #[must_use = "the shards that use a removed queue must be notified"]
-    pub fn delete(&self, queue: &Arc<SharedQueue>) -> bool {
+    pub(crate) fn delete(&self, queue: &Arc<SharedQueue>) -> bool {
         self.remove(queue, SharedQueue::mark_dead)
     }
 
@@ -439,7 +445,7 @@ impl QueueRegistry {
 
     /// Declares a queue, replacing all of its options. Returns `None` if the queue has been
     /// removed.
-    pub fn declare(
+    pub(crate) fn declare(
         &self,
         queue: &Arc<SharedQueue>,
         requested: &QueueOptions,
@@ -608,7 +614,7 @@ mod tests {
     #[test]
     fn default_rate_applies_without_granted_rate() {
         let registry = QueueRegistry::new(RegistryConfig {
-            rate: Some(RateLimit { per_second: 1, burst: 2 }),
+            rate: Some(queen_types::RateLimit { per_second: 1, burst: 2 }),
             ..config()
         });
         let tenant = registry.tenant(TenantId::DEFAULT).expect("a tenant");

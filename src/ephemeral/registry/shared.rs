@@ -19,7 +19,7 @@ use queen_types::{MonoTime, RequestError, TenantId};
 
 /// Why a message was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DropCause {
+pub(crate) enum DropCause {
     /// A length or byte limit was reached.
     Bounds,
     Ttl,
@@ -51,7 +51,7 @@ pub struct SharedTenant {
 
 /// A tenant's rate limit. Shards can hold it without keeping the tenant in the registry.
 #[derive(Debug)]
-pub struct PushRate {
+pub(crate) struct PushRate {
     /// Applies if the grant sets no rate.
     default_rate: Option<RateLimit>,
     /// The grant's messages per second, also used as the burst size, or [`NOT_GRANTED`].
@@ -90,7 +90,7 @@ impl SharedTenant {
         }
     }
 
-    pub fn id(&self) -> TenantId {
+    pub(crate) fn id(&self) -> TenantId {
         self.id
     }
 
@@ -100,15 +100,15 @@ impl SharedTenant {
     }
 
     /// The quota of queues. Counts declared queues, implicit queues and reservations.
-    pub fn queues(&self) -> &Budget {
+    pub(crate) fn queues(&self) -> &Budget {
         &self.queues
     }
 
-    pub fn overhead(&self) -> &TenantOverhead {
+    pub(crate) fn overhead(&self) -> &TenantOverhead {
         &self.overhead
     }
 
-    pub fn rate(&self) -> &Arc<PushRate> {
+    pub(crate) fn rate(&self) -> &Arc<PushRate> {
         &self.rate
     }
 }
@@ -119,7 +119,7 @@ impl PushRate {
     /// # Errors
     /// [`RequestError::RateLimited`] if too few tokens remain, or [`RequestError::QuotaExceeded`]
     /// if the granted rate is 0.
-    pub fn charge(&self, messages: u64, now: MonoTime) -> Result<(), RequestError> {
+    pub(crate) fn charge(&self, messages: u64, now: MonoTime) -> Result<(), RequestError> {
         let limit = match self.granted_rate.load(Ordering::Relaxed) {
             NOT_GRANTED => self.default_rate,
             0 => {
@@ -365,7 +365,7 @@ impl SharedQueue {
     }
 
     /// Time of the last [`Self::renew`].
-    pub fn renewed(&self) -> MonoTime {
+    pub(crate) fn renewed(&self) -> MonoTime {
         MonoTime::from_us(self.cold.get().map_or(0, |cold| cold.renewed_us.load(Ordering::Relaxed)))
     }
 
@@ -377,7 +377,7 @@ impl SharedQueue {
     ///
     /// # Errors
     /// [`QueueRemoved`] if the queue is dead.
-    pub fn reserve(
+    pub(crate) fn reserve(
         &self,
         messages: u64,
         bytes: u64,
@@ -409,7 +409,7 @@ impl SharedQueue {
     }
 
     /// Releases capacity obtained from [`Self::reserve`].
-    pub fn release(&self, messages: u64, bytes: u64) {
+    pub(crate) fn release(&self, messages: u64, bytes: u64) {
         let state = self.state.fetch_sub(messages * MESSAGE, Ordering::AcqRel);
         assert!(state / MESSAGE >= messages, "released {messages} messages in state {state:#x}");
         let used = self.bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -643,12 +643,12 @@ impl SharedQueue {
     }
 
     /// Records a push, pop, ack or reset, which postpones idle collection.
-    pub fn touch(&self, now: MonoTime) {
+    pub(crate) fn touch(&self, now: MonoTime) {
         self.touched_us.store(now.as_us(), Ordering::Relaxed);
     }
 
     /// Time of the last [`Self::touch`].
-    pub fn touched(&self) -> MonoTime {
+    pub(crate) fn touched(&self) -> MonoTime {
         MonoTime::from_us(self.touched_us.load(Ordering::Relaxed))
     }
 
@@ -687,7 +687,7 @@ impl SharedQueue {
     ///
     /// # Errors
     /// [`RequestError::QuotaExceeded`] if the queue has reached its group limit.
-    pub fn register_group(
+    pub(crate) fn register_group(
         &self,
         name: &str,
         subscriber: Option<Subscriber>,
@@ -704,4 +704,4 @@ impl SharedQueue {
 
 /// The queue was removed concurrently. The caller should look up the name again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct QueueRemoved;
+pub(crate) struct QueueRemoved;

@@ -42,7 +42,7 @@ const TOO_MANY_WAITING: RequestError = RequestError::Overloaded {
 
 /// Estimated bytes that a tenant uses, by kind. The counters stay at zero without tenancy.
 #[derive(Debug)]
-pub struct TenantOverhead {
+pub(crate) struct TenantOverhead {
     broker: Arc<Overhead>,
     has_tenancy: bool,
     /// The grant's limit on each kind.
@@ -91,7 +91,8 @@ impl TenantOverhead {
         self.granted_bytes.load(Ordering::Relaxed)
     }
 
-    pub fn used_bytes(&self) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn used_bytes(&self) -> u64 {
         load(&self.storage) + load(&self.leases) + load(&self.waiting)
     }
 

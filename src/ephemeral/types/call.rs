@@ -10,17 +10,17 @@ use queen_types::{ReplyAddress, RequestError, TenantId};
 pub struct Call {
     pub address: ReplyAddress,
     /// The call id, as a JSON string with its quotes.
-    pub id: Box<str>,
+    pub(crate) id: Box<str>,
     /// The request stays queued while its queue has no live consumer.
-    pub waits_for_responder: bool,
+    pub(crate) waits_for_responder: bool,
 }
 
 /// Tells a caller that no consumer has received its stored request, and that none will.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallFailure {
     /// See [`Call::id`].
-    pub id: Box<str>,
-    pub queue: Arc<str>,
+    pub(crate) id: Box<str>,
+    pub(crate) queue: Arc<str>,
     /// `NoResponders` or `OwnerMoved`.
     pub error: RequestError,
 }

@@ -8,7 +8,7 @@ pub struct GroupId(u32);
 impl GroupId {
     /// `index` must not exceed [`queen_types::limits::GROUPS_MAX`].
     #[inline]
-    pub fn from_index(index: usize) -> GroupId {
+    pub(crate) fn from_index(index: usize) -> GroupId {
         GroupId(index as u32)
     }
 

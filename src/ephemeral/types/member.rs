@@ -13,7 +13,7 @@ use queen_types::{Charge, QueueName};
 /// Identifies a subscription to other clients, and orders the listing. It is random, so it reveals
 /// nothing about the session, and it stays the same when the queue moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct MemberId(u64);
+pub(crate) struct MemberId(u64);
 
 impl MemberId {
     pub(crate) const MIN: MemberId = MemberId(0);
@@ -53,34 +53,34 @@ impl Member {
 /// Selects one page of a queue's members, ordered by id.
 #[derive(Clone, Debug)]
 pub struct ListMembers<'a> {
-    pub queue: QueueName<'a>,
+    pub(crate) queue: QueueName<'a>,
     /// Exclusive lower bound on the id.
-    pub after: Option<MemberId>,
+    pub(crate) after: Option<MemberId>,
     /// Maximum number of rows, at least 1.
-    pub limit: u32,
+    pub(crate) limit: u32,
 }
 
 /// One page of a queue's members.
 #[derive(Debug)]
 pub struct MemberPage {
-    pub rows: Vec<MemberRow>,
+    pub(crate) rows: Vec<MemberRow>,
     /// The `after` of the next page, if there is one.
-    pub next: Option<MemberId>,
+    pub(crate) next: Option<MemberId>,
     /// Counts the rows against the response budget until they are encoded.
-    pub charge: Charge,
+    pub(crate) charge: Charge,
 }
 
 #[derive(Debug)]
-pub struct MemberRow {
-    pub member: Arc<Member>,
-    pub kind: MemberKind,
+pub(crate) struct MemberRow {
+    pub(crate) member: Arc<Member>,
+    pub(crate) kind: MemberKind,
     /// `None` is the default group.
-    pub group: Option<Arc<str>>,
+    pub(crate) group: Option<Arc<str>>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub enum MemberKind {
+pub(crate) enum MemberKind {
     /// Has a group of its own.
     Subscriber,
     /// Shares the messages of a group.

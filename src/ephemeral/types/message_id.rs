@@ -8,13 +8,13 @@ pub struct Incarnation(pub u64);
 
 /// Each newly created queue takes its *generation* from a counter. The counter jumps by this much
 /// when queues are reassigned between brokers, so its high bits count the reassignments.
-pub const GENERATIONS_PER_OWNERSHIP: u64 = 1 << 44;
+pub(crate) const GENERATIONS_PER_OWNERSHIP: u64 = 1 << 44;
 
 impl Incarnation {
     /// Returns the incarnation used in the message ids of a queue with this generation. It differs
     /// after the queue has moved to another broker and back, which makes earlier ids stale.
     #[inline]
-    pub fn for_generation(self, generation: u64) -> Incarnation {
+    pub(crate) fn for_generation(self, generation: u64) -> Incarnation {
         Incarnation(self.0 ^ (generation / GENERATIONS_PER_OWNERSHIP))
     }
 

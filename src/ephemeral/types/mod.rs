@@ -12,19 +12,21 @@ mod request;
 mod shard_message;
 mod subscriber;
 
-pub use call::{Call, CallFailure, FailedCall, StoredCall};
+pub(crate) use call::{Call, StoredCall};
+pub use call::{CallFailure, FailedCall};
 pub use declaration::{Declaration, Grant};
 pub use group_id::GroupId;
-pub use member::{ListMembers, Member, MemberId, MemberKind, MemberPage, MemberRow};
-pub use message_id::{GENERATIONS_PER_OWNERSHIP, Incarnation, MessageId};
-pub use message_ttl::MessageTtl;
+pub(crate) use member::{ListMembers, Member, MemberId, MemberKind, MemberPage, MemberRow};
+pub(crate) use message_id::GENERATIONS_PER_OWNERSHIP;
+pub use message_id::{Incarnation, MessageId};
+pub(crate) use message_ttl::MessageTtl;
 pub use options::{EffectiveOptions, Policy, QueueOptions, WindowBuffer};
+pub(crate) use reply::QueueRow;
 pub use reply::{
     AckOutcome, Delivered, Depth, DropCounts, GroupDepth, PartitionDepth, Popped, Pushed,
-    QueuePage, QueueRow, Reply, Tier,
+    QueuePage, Reply, Tier,
 };
 pub use request::{Ack, AckItem, AckStatus, Command, Configure, ListQueues, Pop, Push};
-pub use shard_message::{
-    CrossShardPop, EvictRequest, Evictable, QueueRef, ShardMessage, ShardOp, ShardOpResult,
-};
+pub(crate) use shard_message::{CrossShardPop, EvictRequest, Evictable, ShardOp, ShardOpResult};
+pub use shard_message::{QueueRef, ShardMessage};
 pub use subscriber::{Position, Subscriber};

@@ -100,7 +100,7 @@ impl Popped {
         Delivered::without_gap(&self.messages).len() < self.messages.len()
     }
 
-    pub fn queue_ref(&self) -> QueueRef {
+    pub(crate) fn queue_ref(&self) -> QueueRef {
         QueueRef { tenant: self.tenant, name: Arc::clone(&self.queue), generation: self.generation }
     }
 }
@@ -153,7 +153,7 @@ impl Delivered {
     }
 
     /// Estimates a message's share of a pop response, which names its partition twice.
-    pub fn response_bytes(partition: &str, payload: &[u8]) -> usize {
+    pub(crate) fn response_bytes(partition: &str, payload: &[u8]) -> usize {
         const FIXED_BYTES: usize = 160;
         FIXED_BYTES + 2 * partition.len() + payload.len()
     }

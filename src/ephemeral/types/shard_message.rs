@@ -14,7 +14,7 @@ pub struct QueueRef {
     pub tenant: TenantId,
     pub name: Arc<str>,
     /// Changes when the queue is removed and created again.
-    pub generation: u64,
+    pub(crate) generation: u64,
 }
 
 /// A message between shards. The transport must deliver it even under overload.
@@ -64,36 +64,36 @@ pub enum ShardMessage {
 /// A wildcard pop (one without a partition) that is collecting messages from several shards.
 #[derive(Debug)]
 pub struct CrossShardPop {
-    pub request_id: RequestId,
+    pub(crate) request_id: RequestId,
     /// The reply under construction, with the messages collected so far.
-    pub popped: Popped,
+    pub(crate) popped: Popped,
     /// Maximum number of messages in the reply.
-    pub batch: u32,
+    pub(crate) batch: u32,
     /// Bitmask of the shards still to visit.
-    pub owners: u64,
+    pub(crate) owners: u64,
     /// Whether the pop resumes long polling if it finds nothing.
-    pub waits: bool,
+    pub(crate) waits: bool,
 }
 
 /// A request to free queue capacity that is occupied by another shard's messages.
 #[derive(Debug)]
 pub struct EvictRequest {
-    pub queue: QueueRef,
+    pub(crate) queue: QueueRef,
     /// Identifies the blocked pushes on the sending shard.
-    pub token: u64,
+    pub(crate) token: u64,
     /// The number of messages to make room for.
-    pub messages: u64,
+    pub(crate) messages: u64,
     /// Their payload bytes.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// The room is for many publishes, so the order of eviction need not be exact.
-    pub is_bulk: bool,
+    pub(crate) is_bulk: bool,
     /// The messages that may be evicted. With `None`, only expired ones are removed.
-    pub evictable: Option<Evictable>,
+    pub(crate) evictable: Option<Evictable>,
 }
 
 /// The messages that a push may evict from a full queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Evictable {
+pub(crate) enum Evictable {
     /// For a plain push under `dropOldest`.
     All,
     /// For a publish, under either policy.

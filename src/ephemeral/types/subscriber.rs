@@ -28,11 +28,11 @@ impl Position {
         Position { holder: Position::random_number(), counter: 0 }
     }
 
-    pub fn is_opening(self) -> bool {
+    pub(crate) fn is_opening(self) -> bool {
         self.counter == 0
     }
 
-    pub fn parse(text: &str) -> Option<Position> {
+    pub(crate) fn parse(text: &str) -> Option<Position> {
         let number = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32)?;
         Some(Position { holder: NonZeroU64::new((number >> 64) as u64)?, counter: number as u64 })
     }

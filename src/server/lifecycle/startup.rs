@@ -33,7 +33,7 @@ use queen_cluster::Cluster;
 use queen_config::{self as config, Config, DatabaseChoice, JwtConfig, JwtKeys};
 use queen_durable::engine::Leadership;
 use queen_durable::query::QueryHandle;
-use queen_ephemeral::registry::{QueueRegistry, RateLimit, RegistryConfig};
+use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
 use queen_ephemeral::shard::{Shard, ShardSettings};
 use queen_ephemeral::types::Incarnation;
 use queen_metrics::{self as metrics, MetricsRegistry};
@@ -43,7 +43,7 @@ use queen_postgres::ActiveEndpoint;
 use queen_runtime::{IoChoice, Notifier, RuntimeError};
 use queen_types::limits;
 use queen_types::tls::ServerTls;
-use queen_types::{BufferBudget, BufferBudgets};
+use queen_types::{BufferBudget, BufferBudgets, RateLimit};
 
 /// Runs the broker until it has shut down gracefully.
 ///

@@ -1,5 +1,7 @@
 //! The attention rules, and the routes while PostgreSQL or a broker is unavailable.
 
+use std::time::{Duration, Instant};
+
 use serde_json::{Value, json};
 
 use super::{column, ephemeral_messages, poll, push_durable, push_ephemeral};
@@ -66,6 +68,55 @@ fn first_response_names_the_problems_worst_first() {
 
     tenant.delete("resources/queues/orders");
     poll(&tenant, "attention", |list| !has_kind(list, "stuck_group"));
+}
+
+#[test]
+fn group_that_consumes_too_slowly_is_lagging() {
+    let fixture = start(SETTINGS);
+    let tenant = Tenant::on(&fixture.broker);
+    let consume = |batch: u32| {
+        let query =
+            format!("consumerGroup=billing&subscriptionMode=all&autoAck=true&batch={batch}");
+        tenant.pop("orders", &query);
+    };
+    let started = Instant::now();
+    push_durable(&tenant, "orders", 5_000);
+    let list = poll(&tenant, "attention", |list| {
+        consume(1);
+        has_kind(list, "lagging_group")
+    });
+    assert!(started.elapsed() >= Duration::from_secs(5), "reported before five stall times");
+    assert_eq!(lines(&list), ["lagging_group orders"], "{list}");
+    let item = &list["items"][0];
+    assert_eq!((&item["group"], &item["severity"]), (&json!("billing"), &json!("warning")));
+    assert!(column(&list["items"], "cause")[0].contains(" s behind; "), "{list}");
+
+    poll(&tenant, "attention", |list| {
+        consume(1_000);
+        lines(list).is_empty()
+    });
+}
+
+#[test]
+fn rejections_are_reported_for_a_queue_that_is_not_full() {
+    // With the default stall time, no other rule applies to the backlog.
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    for queue in ["accepting", "rejecting"] {
+        configure_ephemeral(&tenant, queue, json!({"maxLength": 20}));
+        push_ephemeral(&tenant, queue, 5);
+    }
+    tenant.post("ephemeral/push", ephemeral_messages("rejecting", 18)).expect(429);
+    let list = poll(&tenant, "attention", |list| has_kind(list, "rejected_pushes"));
+    assert_eq!(lines(&list), ["rejected_pushes rejecting"], "{list}");
+    assert_eq!(list["items"][0]["severity"], "warning");
+    let cause = "The queue recently rejected 18 messages, and has no consumer.";
+    assert_eq!(column(&list["items"], "cause"), [cause]);
+
+    poll(&tenant, "attention", |list| {
+        tenant.get("ephemeral/pop?queue=rejecting&autoAck=true");
+        column(&list["items"], "cause") == ["The queue recently rejected 18 messages."]
+    });
 }
 
 #[test]

@@ -22,7 +22,7 @@ import { prepareRequestReply, requestReplyRoles } from './shared/request_reply.j
 import { checkPresence, preparePresence, presenceRoles } from './shared/presence.js';
 
 export { rejectFlags as default } from './shared/wire.js';
-export { requestByExchange, respondByExchange } from './shared/request_reply.js';
+export { requestByPushAndPop, respondByPushAndPop } from './shared/request_reply.js';
 export { pushHeartbeats, receiveHeartbeats } from './shared/presence.js';
 
 const WORKERS = Math.ceil(CONNECTIONS / 2);
@@ -32,7 +32,7 @@ const BATCH = 10;
 const DONE = new Counter('jobs_done');
 
 export const options = load({
-  ...requestReplyRoles('requestByExchange', 'respondByExchange'),
+  ...requestReplyRoles('requestByPushAndPop', 'respondByPushAndPop'),
   ...presenceRoles(),
   workers: role('work', WORKERS),
   watchers: role('watch', 1),

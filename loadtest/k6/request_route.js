@@ -1,4 +1,4 @@
-// request/reply with one HTTP call, answered through the exchange route
+// request/reply with one HTTP call, answered with pops and pushes
 import { endRun, load, prepareRun } from './shared/wire.js';
 import { prepareRequestReply, requestReplyRoles } from './shared/request_reply.js';
 

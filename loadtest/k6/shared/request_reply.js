@@ -8,16 +8,13 @@ import {
   POLL_TIMEOUT_MS,
   SECONDS,
   ack,
-  ackBody,
   callService,
-  exchange,
   expect,
   finished,
   joinRun,
   partitionFor,
   pop,
   push,
-  pushBody,
   queueName,
   role,
 } from './wire.js';
@@ -74,16 +71,7 @@ function requestWith(send) {
   finished();
 }
 
-// Pushes and polls in one round trip.
-export function requestByExchange(run) {
-  joinRun(run);
-  const wait = { wait: true, timeout: POLL_TIMEOUT_MS, autoAck: true };
-  requestWith((inbox, request) =>
-    exchange({ pushes: [pushBody(queueName(REQUESTS), [request], partitionFor(request.n))], pop: { queue: inbox, ...wait } }),
-  );
-}
-
-// Pushes and polls in separate round trips.
+// Pushes each request, and polls its own inbox for the reply.
 export function requestByPushAndPop(run) {
   joinRun(run);
   requestWith((inbox, request) => {
@@ -100,23 +88,25 @@ export function requestByCall(run) {
 
 // The broker wraps the payload of a call in an envelope (docs/request-reply.md).
 function replyToCall({ payload: { id, replyTo: address, data } }) {
-  return pushBody(address, [{ id, data: { square: data.n * data.n } }]);
+  return { queue: address, payload: { id, data: { square: data.n * data.n } } };
 }
 
 function replyTo({ payload }) {
-  return pushBody(payload.replyTo, [{ square: payload.n * payload.n }]);
+  return { queue: payload.replyTo, payload: { square: payload.n * payload.n } };
 }
 
-// Responds until all requesters finish. `step` replies to one batch and returns the next.
-function respondWith(step) {
+// Pops a batch, pushes each reply and acks the batch, until all requesters have finished.
+function respondWith(buildReply) {
   const responder = exec.scenario.iterationInTest;
   const deadline = Date.now() + RUN_TIMEOUT_MS;
-  let batch = [];
   let done = 0;
-  while (batch.length > 0 || done < REQUESTERS) {
-    batch = step(batch);
+  while (done < REQUESTERS) {
+    const batch = pop(queueName(REQUESTS), { group: GROUP, batch: BATCH, wait: true, timeout: IDLE_MS });
     if (batch.length === 0) {
       done += countDone(responder);
+    } else {
+      batch.map(buildReply).forEach(({ queue, payload }) => push(queue, [payload]));
+      ack(queueName(REQUESTS), GROUP, batch);
     }
     if (Date.now() > deadline) {
       expect('all requesters finish', false);
@@ -126,40 +116,14 @@ function respondWith(step) {
   finished();
 }
 
-const POP_OPTIONS = { group: GROUP, batch: BATCH, wait: true, timeout: IDLE_MS };
-
-// Acks, replies and pops the next batch in one round trip.
-function exchangeReplies(buildReply) {
-  respondWith((batch) => {
-    const request = { pop: { queue: queueName(REQUESTS), ...POP_OPTIONS } };
-    if (batch.length > 0) {
-      request.acks = [ackBody(queueName(REQUESTS), GROUP, batch)];
-      request.pushes = batch.map(buildReply);
-    }
-    return exchange(request);
-  });
-}
-
-export function respondByExchange(run) {
-  joinRun(run);
-  exchangeReplies(replyTo);
-}
-
 export function respondToCalls(run) {
   joinRun(run);
-  exchangeReplies(replyToCall);
+  respondWith(replyToCall);
 }
 
-// One round trip for each reply, one for the acks and one for the next batch.
 export function respondByPushAndPop(run) {
   joinRun(run);
-  respondWith((batch) => {
-    batch.forEach(({ payload }) => push(payload.replyTo, [{ square: payload.n * payload.n }]));
-    if (batch.length > 0) {
-      ack(queueName(REQUESTS), GROUP, batch);
-    }
-    return pop(queueName(REQUESTS), POP_OPTIONS);
-  });
+  respondWith(replyTo);
 }
 
 // Pushes each request without waiting for a result, and receives the reply at the session's address.

@@ -154,13 +154,8 @@ export function configure(queue, options) {
   expect('the queue is declared', response.declared);
 }
 
-// Builds the body of a push request or exchange sub-request.
-export function pushBody(queue, payloads, partition = null) {
-  return { queue, partition, messages: payloads.map((payload) => ({ payload })) };
-}
-
 export function push(queue, payloads, partition = null) {
-  const response = post('push', pushBody(queue, payloads, partition), 201);
+  const response = post('push', { queue, partition, messages: payloads.map((payload) => ({ payload })) }, 201);
   expect('all messages are stored', response.pushed === payloads.length);
 }
 
@@ -175,35 +170,9 @@ export function pop(queue, parameters) {
   return get(`pop?queue=${queue}${query.join('')}`).messages;
 }
 
-// Builds the body of an ack request or exchange sub-request.
-export function ackBody(queue, group, messages, status = 'completed') {
-  return { queue, group, acks: messages.map((message) => ({ id: message.id, status })) };
-}
-
 export function ack(queue, group, messages, status = 'completed') {
-  const response = post('ack', ackBody(queue, group, messages, status), 200);
-  expectOutcomes(response, messages, status === 'completed' ? 'acked' : 'redelivered');
-}
-
-function expectOutcomes(response, messages, outcome) {
+  const { results } = post('ack', { queue, group, acks: messages.map(({ id }) => ({ id, status })) }, 200);
+  const outcome = status === 'completed' ? 'acked' : 'redelivered';
   const isExpected = (result, at) => result.id === messages[at].id && result.outcome === outcome;
-  const { results } = response;
   expect('every ack takes effect', results.length === messages.length && results.every(isExpected));
-}
-
-// Sends an exchange, checks every sub-request and returns the popped messages, if any.
-export function exchange(request) {
-  const response = post('exchange', request, 200);
-  const { acks = [], pushes = [] } = request;
-  const areStored = response.pushes.every(
-    (result, at) => result.status === 201 && result.pushed === pushes[at].messages.length,
-  );
-  expect('all pushes of an exchange are stored', areStored && response.pushes.length === pushes.length);
-  expect('all acks of an exchange have results', response.acks.length === acks.length);
-  response.acks.forEach((result, at) => expectOutcomes(result, acks[at].acks, 'acked'));
-  if (!request.pop) {
-    return [];
-  }
-  expect('the pop of an exchange succeeds', response.pop.status === 200);
-  return response.pop.messages;
 }

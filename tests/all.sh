@@ -22,7 +22,7 @@ say "installing the client libraries"
 export QUEEN_TEST_PYTHON=${QUEEN_TEST_PYTHON:-$venv/bin/python}
 export QUEEN_TEST_NODE=${QUEEN_TEST_NODE:-node}
 
-cargo_test=(cargo test --workspace --exclude queen-loadtest --no-fail-fast --locked)
+cargo_test=(cargo test --workspace --no-fail-fast --locked)
 step "formatting" cargo fmt --all --check
 required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
 step "tests" "${cargo_test[@]}"

@@ -24,7 +24,7 @@ timed_test=concurrent_consumers_never_deliver_the_same_message_twice
 work=$(mktemp -d -p "$(fast_temp_dir)")
 chmod 755 "$work"
 # The same packages as in tests/all.sh, and therefore the same dependency features.
-packages=(--workspace --exclude queen-loadtest --locked)
+packages=(--workspace --locked)
 brokers=()
 declare -A urls
 

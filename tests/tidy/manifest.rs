@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::assert_none;
-use crate::source::{files, project_root};
+use crate::source::{files, project_root, read_text};
 
 /// The entries of the repository root, apart from dotfiles and generated directories.
 const ROOT_ENTRIES: &[&str] = &[
@@ -73,20 +73,17 @@ fn every_dependency_has_a_reason() {
 
 #[test]
 fn every_suite_and_bench_is_in_the_manifest() {
-    let manifests: String = ["Cargo.toml", "loadtest/Cargo.toml"]
-        .map(|path| fs::read_to_string(project_root().join(path)).expect("a manifest"))
-        .concat()
-        .replace("path = \"../", "path = \"");
+    let manifest = read_text("Cargo.toml");
     let is_target = |path: &str| {
         let depth = path.matches('/').count();
-        (path.starts_with("bench/") && depth == 1 && path.ends_with(".rs"))
+        (path.starts_with("bench/") && depth == 2 && path.ends_with("/main.rs"))
             || (path.starts_with("tests/") && depth == 1 && path.ends_with(".rs"))
             || (path.starts_with("tests/") && depth == 2 && path.ends_with("/main.rs"))
     };
     let violations: Vec<String> = files()
         .into_iter()
         .map(|file| file.path)
-        .filter(|path| is_target(path) && !manifests.contains(&format!("path = \"{path}\"")))
+        .filter(|path| is_target(path) && !manifest.contains(&format!("path = \"{path}\"")))
         .collect();
     assert_none("a suite or bench that never runs", &violations);
 }

@@ -34,9 +34,6 @@ const SLEEPING_FILES: &[&str] = &[
     "tests/support/poll.rs",
     "tests/broker/network/server.rs",
     "tests/broker/network/timeouts.rs",
-    "loadtest/src/server.rs",
-    "loadtest/src/interrupt.rs",
-    "loadtest/tests/generator/fake_broker.rs",
 ];
 
 #[test]

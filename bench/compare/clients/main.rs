@@ -1,0 +1,117 @@
+//! The Rust clients of the benchmarks. ../workloads.py describes the argument and the output.
+
+mod fan_out;
+mod pub_sub;
+mod queue_client;
+mod queues;
+mod request_reply;
+mod schedule;
+
+use std::future::pending;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use fan_out::Deliveries;
+use queue_client::Pop;
+use request_reply::Handler;
+use schedule::Window;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+#[derive(Deserialize)]
+struct Job {
+    role: String,
+    url: String,
+    count: u32,
+    warmup_s: f64,
+    duration_s: f64,
+    /// Messages per push or pop.
+    #[serde(default)]
+    batch: usize,
+    /// Messages in total, for the roles that fill a queue.
+    #[serde(default)]
+    messages: usize,
+}
+
+/// About 256 bytes of JSON.
+#[derive(Serialize, Deserialize)]
+struct Payload {
+    number: u64,
+    text: String,
+}
+
+impl Payload {
+    const TEXT_BYTES: usize = 232;
+
+    fn new(number: u64) -> Payload {
+        Payload { number, text: "x".repeat(Payload::TEXT_BYTES) }
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut json = Vec::with_capacity(2 * Payload::TEXT_BYTES);
+        serde_json::to_writer(&mut json, self).expect("a payload is valid JSON");
+        json
+    }
+
+    fn check(&self, number: u64) -> Result<()> {
+        if self.number != number || self.text.len() != Payload::TEXT_BYTES {
+            return Err(format!("expected payload {number}, received {}", self.number).into());
+        }
+        Ok(())
+    }
+}
+
+/// Prints a line, and keeps the caller's connections open until the process is killed.
+async fn finish(line: &str) -> Result<()> {
+    println!("{line}");
+    pending().await
+}
+
+async fn report(latencies: &[Duration]) -> Result<()> {
+    let latencies_ns = Vec::from_iter(latencies.iter().map(Duration::as_nanos));
+    finish(&serde_json::to_string(&latencies_ns)?).await
+}
+
+/// Runs a task in the background. Its failure ends the process.
+fn spawn_or_exit(task: impl Future<Output = Result<()>> + Send + 'static) {
+    tokio::spawn(async {
+        if let Err(error) = task.await {
+            eprintln!("Error: {error}");
+            std::process::exit(1);
+        }
+    });
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    let job: Job = serde_json::from_str(&std::env::args().nth(1).ok_or("expected a job as JSON")?)?;
+    let url = &job.url;
+    let count = job.count;
+    let window = Window {
+        warmup: Duration::from_secs_f64(job.warmup_s),
+        duration: Duration::from_secs_f64(job.duration_s),
+    };
+    match job.role.as_str() {
+        "echo" => request_reply::serve(url, count, Handler::Echo).await,
+        "uneven" => request_reply::serve(url, count, Handler::Uneven).await,
+        "closed-loop" => request_reply::closed_loop(url, count, window).await,
+        "open-loop" => request_reply::open_loop(url, count, window, Handler::Echo).await,
+        "short-calls" => request_reply::open_loop(url, count, window, Handler::Uneven).await,
+        "take-turns" => request_reply::take_turns(url, count, window).await,
+        "fan-out" => fan_out::publish(url, count, window, Deliveries::All).await,
+        "last-delivery" => fan_out::publish(url, count, window, Deliveries::Last).await,
+        "many-topics" => fan_out::subscribe_to_many(url, count).await,
+        "idle" => fan_out::idle(url, count).await,
+        "fill" => queues::fill(&job).await,
+        "drain" => queues::drain(&job, Pop::Leased(job.batch)).await,
+        "drain-auto-ack" => queues::drain(&job, Pop::AutoAck(job.batch)).await,
+        "append" => queues::append(&job, window).await,
+        "pop-and-push" => queues::respond(url, count).await,
+        "push-and-pop" => queues::request(url, count, window).await,
+        "deliver" => queues::deliver(url, count, window).await,
+        "park" => queues::park(url, count).await,
+        "use-queues" => queues::use_queues(url, count).await,
+        role => Err(format!("unknown role {role}").into()),
+    }
+}

@@ -1,0 +1,306 @@
+//! Minimal publish/subscribe clients for sessions, NATS and Redis. No other Rust code in bench/
+//! writes session frames.
+//!
+//! They share the socket and buffer code, parse in place, and decode each payload once.
+
+use std::collections::VecDeque;
+use std::io::Write;
+
+use serde::Deserialize;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::{Payload, Result};
+
+const API: &str = "/api/v1/ephemeral";
+/// A session's subscriber starts with twice this credit, and returns it in steps of this size.
+const CREDIT_STEP: u32 = 256;
+const WEBSOCKET_TEXT: u8 = 0x81;
+const WEBSOCKET_PING: u8 = 0x89;
+const WEBSOCKET_PONG: u8 = 0x8a;
+
+#[derive(Clone, Copy)]
+enum Protocol {
+    /// A session with plain pushes and consumer groups.
+    Session,
+    /// A session with publishes and subscribers.
+    Topic,
+    Nats,
+    Redis,
+}
+
+pub(crate) enum Event {
+    /// A command has succeeded.
+    Completed,
+    Message(Payload),
+}
+
+#[derive(Deserialize)]
+struct Frame {
+    error: Option<String>,
+    #[serde(default)]
+    messages: Vec<Message>,
+}
+
+#[derive(Deserialize)]
+struct Message {
+    payload: Payload,
+}
+
+pub(crate) struct Connection {
+    protocol: Protocol,
+    socket: TcpStream,
+    input: Vec<u8>,
+    output: Vec<u8>,
+    events: VecDeque<Event>,
+    used_credit: u32,
+}
+
+impl Connection {
+    pub(crate) async fn open(url: &str) -> Result<Connection> {
+        let (protocol, address) = match url.split_once("://") {
+            Some(("ws", address)) => (Protocol::Session, address),
+            Some(("topic", address)) => (Protocol::Topic, address),
+            Some(("nats", address)) => (Protocol::Nats, address),
+            Some(("redis", address)) => (Protocol::Redis, address),
+            _ => return Err(format!("unsupported URL {url}").into()),
+        };
+        let socket = TcpStream::connect(address).await?;
+        socket.set_nodelay(true)?;
+        let mut connection = Connection {
+            protocol,
+            socket,
+            input: Vec::with_capacity(4096),
+            output: Vec::new(),
+            events: VecDeque::new(),
+            used_credit: 0,
+        };
+        match protocol {
+            Protocol::Session | Protocol::Topic => connection.start_session().await?,
+            Protocol::Nats => connection.output.extend(b"CONNECT {\"verbose\":false}\r\n"),
+            Protocol::Redis => {}
+        }
+        Ok(connection)
+    }
+
+    async fn start_session(&mut self) -> Result<()> {
+        write!(
+            &mut self.output,
+            "GET {API}/session HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\n\
+             upgrade: websocket\r\nsec-websocket-version: 13\r\n\
+             sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+        )?;
+        let head_end = loop {
+            match self.input.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
+                Some(position) => break position + 4,
+                None => self.transfer().await?,
+            }
+        };
+        if !self.input.starts_with(b"HTTP/1.1 101") {
+            return Err(String::from_utf8_lossy(&self.input).into());
+        }
+        self.input.drain(..head_end);
+        self.queue_websocket(WEBSOCKET_TEXT, br#"{"op":"connect","id":0}"#);
+        self.next().await.map(drop)
+    }
+
+    /// Opens a connection with one subscription.
+    pub(crate) async fn subscribe(url: &str, topic: &str, group: &str) -> Result<Connection> {
+        let mut connection = Connection::open(url).await?;
+        connection.add_subscription(1, topic, group).await?;
+        Ok(connection)
+    }
+
+    /// Returns once the server has registered the subscriber. Only subscription 1 gets new credit.
+    pub(crate) async fn add_subscription(
+        &mut self,
+        id: u32,
+        topic: &str,
+        group: &str,
+    ) -> Result<()> {
+        match self.protocol {
+            Protocol::Session => {
+                self.queue_subscribe(id, topic, &format!(r#""group":"{group}","autoAck":true"#));
+            }
+            Protocol::Topic => {
+                self.queue_subscribe(id, topic, &format!(r#""subscriber":"{group}""#))
+            }
+            Protocol::Nats => write!(&mut self.output, "SUB {topic} {id}\r\nPING\r\n")?,
+            Protocol::Redis => self.queue_redis(&[b"SUBSCRIBE", topic.as_bytes()])?,
+        }
+        self.next().await.map(drop)
+    }
+
+    fn queue_subscribe(&mut self, id: u32, topic: &str, consumer: &str) {
+        let fields = format!(r#""queue":"{topic}",{consumer},"credit":{}"#, 2 * CREDIT_STEP);
+        let frame = format!(r#"{{"op":"subscribe","id":{id},{fields}}}"#);
+        self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
+    }
+
+    /// Returns once the server has accepted the message.
+    pub(crate) async fn publish(&mut self, topic: &str, payload: &Payload) -> Result<()> {
+        let json = String::from_utf8(payload.encode())?;
+        match self.protocol {
+            Protocol::Session => {
+                let frame = format!(r#"{{"op":"push","id":1,"queue":"{topic}","payload":{json}}}"#);
+                self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
+            }
+            Protocol::Topic => {
+                let fields = format!(r#""queue":"{topic}","publish":true,"payload":{json}"#);
+                let frame = format!(r#"{{"op":"push","id":1,{fields}}}"#);
+                self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
+            }
+            Protocol::Nats => {
+                write!(&mut self.output, "PUB {topic} {}\r\n{json}\r\nPING\r\n", json.len())?;
+            }
+            Protocol::Redis => {
+                self.queue_redis(&[b"PUBLISH", topic.as_bytes(), json.as_bytes()])?;
+            }
+        }
+        self.next().await.map(drop)
+    }
+
+    pub(crate) async fn next(&mut self) -> Result<Event> {
+        loop {
+            if let Some(event) = self.events.pop_front() {
+                return Ok(event);
+            }
+            let parsed_bytes = match self.protocol {
+                Protocol::Session | Protocol::Topic => self.parse_websocket()?,
+                Protocol::Nats => self.parse_nats()?,
+                Protocol::Redis => self.parse_redis()?,
+            };
+            match parsed_bytes {
+                Some(length) => drop(self.input.drain(..length)),
+                None => self.transfer().await?,
+            }
+        }
+    }
+
+    /// Writes the queued output, and reads once.
+    async fn transfer(&mut self) -> Result<()> {
+        self.socket.write_all(&self.output).await?;
+        self.output.clear();
+        if self.socket.read_buf(&mut self.input).await? == 0 {
+            return Err("the server closed the connection".into());
+        }
+        Ok(())
+    }
+
+    fn queue_websocket(&mut self, kind: u8, body: &[u8]) {
+        const MASK: [u8; 4] = [1, 2, 3, 4];
+        if body.len() < 126 {
+            self.output.extend([kind, 0x80 | body.len() as u8]);
+        } else {
+            self.output.extend([kind, 0x80 | 126]);
+            self.output.extend((body.len() as u16).to_be_bytes());
+        }
+        self.output.extend(MASK);
+        self.output.extend(body.iter().zip(MASK.iter().cycle()).map(|(byte, mask)| byte ^ mask));
+    }
+
+    fn queue_redis(&mut self, arguments: &[&[u8]]) -> Result<()> {
+        write!(&mut self.output, "*{}\r\n", arguments.len())?;
+        for argument in arguments {
+            write!(&mut self.output, "${}\r\n", argument.len())?;
+            self.output.extend_from_slice(argument);
+            self.output.extend_from_slice(b"\r\n");
+        }
+        Ok(())
+    }
+
+    /// Like the other parsers, returns the length of the first message, if it is complete.
+    fn parse_websocket(&mut self) -> Result<Option<usize>> {
+        let (kind, start, length) = match self.input[..] {
+            [kind, length @ 0..=125, ..] => (kind, 2, usize::from(length)),
+            [kind, 126, high, low, ..] => (kind, 4, usize::from(u16::from_be_bytes([high, low]))),
+            [_, 127..=255, ..] => return Err("unexpected WebSocket frame length".into()),
+            _ => return Ok(None),
+        };
+        let Some(body) = self.input.get(start..start + length) else { return Ok(None) };
+        match kind {
+            WEBSOCKET_TEXT => {
+                for frame in serde_json::from_slice::<Vec<Frame>>(body)? {
+                    self.used_credit += frame.messages.len() as u32;
+                    self.accept(frame)?;
+                }
+            }
+            WEBSOCKET_PING => {
+                let body = body.to_vec();
+                self.queue_websocket(WEBSOCKET_PONG, &body);
+            }
+            _ => return Err(format!("unexpected WebSocket frame {kind:#x}").into()),
+        }
+        if self.used_credit >= CREDIT_STEP {
+            let credit = std::mem::take(&mut self.used_credit);
+            let frame = format!(r#"{{"op":"credit","subscription":1,"credit":{credit}}}"#);
+            self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
+        }
+        Ok(Some(start + length))
+    }
+
+    fn accept(&mut self, frame: Frame) -> Result<()> {
+        if let Some(error) = frame.error {
+            return Err(error.into());
+        }
+        if frame.messages.is_empty() {
+            self.events.push_back(Event::Completed);
+        }
+        let payloads = frame.messages.into_iter().map(|message| message.payload);
+        self.events.extend(payloads.map(Event::Message));
+        Ok(())
+    }
+
+    /// NATS confirms no command, so each is followed by a `PING`.
+    fn parse_nats(&mut self) -> Result<Option<usize>> {
+        let mut rest = &self.input[..];
+        match take_line(&mut rest) {
+            None => return Ok(None),
+            Some([b'M', b'S', b'G', ..]) => {
+                // The payloads contain no line break.
+                let Some(json) = take_line(&mut rest) else { return Ok(None) };
+                self.events.push_back(Event::Message(serde_json::from_slice(json)?));
+            }
+            Some(b"PONG") => self.events.push_back(Event::Completed),
+            Some(b"PING") => self.output.extend(b"PONG\r\n"),
+            Some([b'I', b'N', b'F', b'O', ..]) => {}
+            Some(line) => return Err(String::from_utf8_lossy(line).into()),
+        }
+        Ok(Some(self.input.len() - rest.len()))
+    }
+
+    fn parse_redis(&mut self) -> Result<Option<usize>> {
+        let mut rest = &self.input[..];
+        let event = match take_line(&mut rest) {
+            None => return Ok(None),
+            Some([b':', ..]) => Event::Completed,
+            Some(b"*3") => match [(); 3].map(|()| take_redis_value(&mut rest)) {
+                [Some(b"message"), Some(_), Some(json)] => {
+                    Event::Message(serde_json::from_slice(json)?)
+                }
+                [Some(_), Some(_), Some(_)] => Event::Completed,
+                _ => return Ok(None),
+            },
+            Some(line) => return Err(String::from_utf8_lossy(line).into()),
+        };
+        self.events.push_back(event);
+        Ok(Some(self.input.len() - rest.len()))
+    }
+}
+
+fn take_line<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let end = input.iter().position(|&byte| byte == b'\n')?;
+    let line = &input[..end];
+    *input = &input[end + 1..];
+    line.strip_suffix(b"\r")
+}
+
+/// Takes a bulk string or an integer.
+fn take_redis_value<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let line = take_line(input)?;
+    let Some(digits) = line.strip_prefix(b"$") else { return Some(line) };
+    let length: usize = str::from_utf8(digits).ok()?.parse().ok()?;
+    let (value, rest) = input.split_at_checked(length + 2)?;
+    *input = rest;
+    Some(&value[..length])
+}

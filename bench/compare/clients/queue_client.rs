@@ -1,0 +1,404 @@
+//! A minimal queue client for queen's HTTP API, NATS and Redis. It pipelines its commands, and does
+//! not decode payloads.
+
+use std::io::Write;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use memchr::memmem;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+use crate::Result;
+
+const GROUP: &str = "workers";
+static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+
+/// Where messages are kept. The scheme of the URL selects it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Store {
+    Ephemeral,
+    Durable,
+    RedisList,
+    RedisStream,
+    /// A subject, which stores nothing.
+    Nats,
+    JetStream {
+        storage: &'static str,
+    },
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Pop {
+    /// Waits for one message, which needs no ack.
+    Wait,
+    /// Takes this many stored messages, which need no ack.
+    AutoAck(usize),
+    /// Takes this many stored messages, and sends their acks with the next command.
+    Leased(usize),
+}
+
+#[derive(Deserialize)]
+struct Popped<'a> {
+    #[serde(borrow)]
+    messages: Vec<Message<'a>>,
+}
+
+#[derive(Deserialize)]
+struct Message<'a> {
+    id: &'a str,
+    payload: &'a RawValue,
+}
+
+pub(crate) struct QueueClient {
+    store: Store,
+    socket: BufReader<TcpStream>,
+    output: Vec<u8>,
+    /// For each command in progress: a text that its response must contain, and how often.
+    unconfirmed: Vec<(&'static str, usize)>,
+    /// The line and the body that were read last.
+    line: String,
+    body: Vec<u8>,
+    /// The subject of JetStream's responses.
+    inbox: String,
+}
+
+impl QueueClient {
+    pub(crate) async fn open(url: &str) -> Result<QueueClient> {
+        let (scheme, address) = url.split_once("://").ok_or("expected a URL")?;
+        let store = match scheme {
+            "http" => Store::Ephemeral,
+            "durable" => Store::Durable,
+            "redis" => Store::RedisList,
+            "redis-stream" => Store::RedisStream,
+            "nats" => Store::Nats,
+            "jetstream-memory" => Store::JetStream { storage: "memory" },
+            "jetstream-file" => Store::JetStream { storage: "file" },
+            _ => return Err(format!("unsupported URL {url}").into()),
+        };
+        let socket = TcpStream::connect(address).await?;
+        socket.set_nodelay(true)?;
+        let mut client = QueueClient {
+            store,
+            socket: BufReader::with_capacity(64 << 10, socket),
+            output: Vec::new(),
+            unconfirmed: Vec::new(),
+            line: String::new(),
+            body: Vec::new(),
+            inbox: format!("_INBOX.{}", NEXT_ID.fetch_add(1, Ordering::Relaxed)),
+        };
+        if let Store::Nats | Store::JetStream { .. } = store {
+            client.output.extend(b"CONNECT {\"verbose\":false}\r\n");
+        }
+        if let Store::JetStream { .. } = store {
+            write!(&mut client.output, "SUB {} 1\r\n", client.inbox)?;
+        }
+        Ok(client)
+    }
+
+    /// Opens a connection that can wait for the messages of `queue`.
+    pub(crate) async fn consumer(url: &str, queue: &str) -> Result<QueueClient> {
+        let mut client = QueueClient::open(url).await?;
+        if client.store == Store::Nats {
+            write!(&mut client.output, "SUB {queue} 1\r\nPING\r\n")?;
+            client.unconfirmed.push(("PONG", 1));
+        }
+        client.confirm().await?;
+        Ok(client)
+    }
+
+    pub(crate) async fn create_queue(&mut self, queue: &str) -> Result<()> {
+        let configuration = format!(r#"{{"queue":"{queue}","options":{{}}}}"#);
+        match self.store {
+            Store::Ephemeral => self.write_http("POST", "ephemeral/configure", &configuration)?,
+            Store::Durable => self.write_http("POST", "configure", &configuration)?,
+            Store::JetStream { storage } => {
+                let stream = format!(r#"{{"name":"{queue}","storage":"{storage}"}}"#);
+                self.write_nats(&format!("$JS.API.STREAM.CREATE.{queue}"), &stream)?;
+            }
+            Store::RedisList | Store::RedisStream | Store::Nats => return Ok(()),
+        }
+        self.confirm_last().await
+    }
+
+    pub(crate) async fn delete_queue(&mut self, queue: &str) -> Result<()> {
+        match self.store {
+            Store::Ephemeral => {
+                self.write_http("DELETE", &format!("ephemeral/queue/{queue}"), "")?
+            }
+            Store::RedisList | Store::RedisStream => self.write_redis(&["DEL", queue])?,
+            Store::JetStream { .. } => {
+                self.write_nats(&format!("$JS.API.STREAM.DELETE.{queue}"), "")?;
+            }
+            store => return Err(format!("cannot delete from {store:?}").into()),
+        }
+        self.confirm_last().await
+    }
+
+    /// Prepares [`Pop::Leased`] on a queue that has messages.
+    pub(crate) async fn create_group(&mut self, queue: &str) -> Result<()> {
+        match self.store {
+            Store::RedisStream => self.write_redis(&["XGROUP", "CREATE", queue, GROUP, "0"])?,
+            Store::JetStream { .. } => {
+                let options = r#""ack_policy":"explicit","max_ack_pending":-1,"mem_storage":true"#;
+                let config = format!(r#"{{"durable_name":"{GROUP}",{options}}}"#);
+                let subject = format!("$JS.API.CONSUMER.DURABLE.CREATE.{queue}.{GROUP}");
+                let body = format!(r#"{{"stream_name":"{queue}","config":{config}}}"#);
+                self.write_nats(&subject, &body)?;
+            }
+            _ => return Ok(()),
+        }
+        self.confirm_last().await
+    }
+
+    /// Buffers a push of `count` copies of a JSON payload, until the next `send`, `confirm` or `pop`.
+    pub(crate) fn push(&mut self, queue: &str, payload: &str, count: usize) -> Result<()> {
+        match self.store {
+            Store::Ephemeral => {
+                let messages = format!(r#",{{"payload":{payload}}}"#).repeat(count);
+                let body = format!(r#"{{"queue":"{queue}","messages":[{}]}}"#, &messages[1..]);
+                self.write_http("POST", "ephemeral/push", &body)?;
+                self.unconfirmed.push((r#""pushed""#, 1));
+            }
+            Store::Durable => {
+                let items = Vec::from_iter((0..count).map(|_| {
+                    let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+                    format!(r#"{{"queue":"{queue}","transactionId":"{id}","payload":{payload}}}"#)
+                }));
+                self.write_http("POST", "push", &format!(r#"{{"items":[{}]}}"#, items.join(",")))?;
+                self.unconfirmed.push((r#""queued""#, count));
+            }
+            Store::RedisList => {
+                self.write_redis(&[vec!["RPUSH", queue], vec![payload; count]].concat())?;
+                self.unconfirmed.push((":", 1));
+            }
+            Store::RedisStream => {
+                for _ in 0..count {
+                    self.write_redis(&["XADD", queue, "*", "d", payload])?;
+                    self.unconfirmed.push(("-", 1));
+                }
+            }
+            Store::Nats => {
+                for _ in 0..count {
+                    write!(&mut self.output, "PUB {queue} {}\r\n{payload}\r\n", payload.len())?;
+                }
+            }
+            Store::JetStream { .. } => {
+                for _ in 0..count {
+                    self.write_nats(queue, payload)?;
+                    self.unconfirmed.push((r#""seq""#, 1));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the payload of the last message. Fails if there are too few messages.
+    pub(crate) async fn pop(&mut self, queue: &str, pop: Pop) -> Result<&[u8]> {
+        match (self.store, pop) {
+            (Store::Ephemeral, _) => self.pop_ephemeral(queue, pop).await?,
+            (Store::RedisList, Pop::Wait) => self.read_array(&["BLPOP", queue, "0"], 2).await?,
+            (Store::RedisList, Pop::AutoAck(count)) => {
+                self.read_array(&["LPOP", queue, &count.to_string()], count).await?;
+            }
+            (Store::RedisStream, Pop::Leased(count)) => self.pop_redis_stream(queue, count).await?,
+            (Store::Nats, Pop::Wait) => {
+                self.confirm().await?;
+                self.read_nats().await?;
+            }
+            (Store::JetStream { .. }, Pop::Leased(count)) => self.fetch(queue, count).await?,
+            (store, _) => return Err(format!("{store:?} does not support {pop:?}").into()),
+        }
+        Ok(&self.body)
+    }
+
+    async fn pop_ephemeral(&mut self, queue: &str, pop: Pop) -> Result<()> {
+        let (count, options) = match pop {
+            Pop::Wait => (1, "&autoAck=true&wait=true&timeout=120000"),
+            Pop::AutoAck(count) => (count, "&autoAck=true"),
+            Pop::Leased(count) => (count, ""),
+        };
+        self.write_http("GET", &format!("ephemeral/pop?queue={queue}&batch={count}{options}"), "")?;
+        self.confirm().await?;
+        self.read_http().await?;
+        let Popped { messages } = serde_json::from_slice(&self.body)?;
+        if messages.len() != count {
+            return Err(format!("popped {} of {count} messages", messages.len()).into());
+        }
+        let last = messages[count - 1].payload.get().to_owned();
+        if let Pop::Leased(_) = pop {
+            let ids = Vec::from_iter(messages.iter().map(|message| message.id));
+            let acks = ids.join(r#""},{"id":""#);
+            let body = format!(r#"{{"queue":"{queue}","acks":[{{"id":"{acks}"}}]}}"#);
+            self.write_http("POST", "ephemeral/ack", &body)?;
+            self.unconfirmed.push((r#""acked""#, count));
+        }
+        self.body.clear();
+        self.body.extend(last.as_bytes());
+        Ok(())
+    }
+
+    async fn pop_redis_stream(&mut self, queue: &str, count: usize) -> Result<()> {
+        let limit = count.to_string();
+        let command = ["XREADGROUP", "GROUP", GROUP, GROUP, "COUNT", &limit, "STREAMS", queue, ">"];
+        self.write_redis(&command)?;
+        self.confirm().await?;
+        // The reply is [[queue, [[id, [field, payload]], ...]]].
+        self.read_array_length(1).await?;
+        self.read_array_length(2).await?;
+        self.read_redis().await?;
+        self.read_array_length(count).await?;
+        let mut ack = ["XACK", queue, GROUP].map(str::to_owned).to_vec();
+        for _ in 0..count {
+            self.read_array_length(2).await?;
+            self.read_redis().await?;
+            ack.push(str::from_utf8(&self.body)?.to_owned());
+            self.read_array_length(2).await?;
+            self.read_redis().await?;
+            self.read_redis().await?;
+        }
+        self.write_redis(&ack)?;
+        self.unconfirmed.push((":", 1));
+        Ok(())
+    }
+
+    async fn fetch(&mut self, queue: &str, count: usize) -> Result<()> {
+        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{queue}.{GROUP}");
+        self.write_nats(&subject, &format!(r#"{{"batch":{count},"expires":30000000000}}"#))?;
+        self.confirm().await?;
+        for _ in 0..count {
+            self.read_nats().await?;
+            let reply_to = self.line.split(' ').find(|word| word.starts_with("$JS.ACK."));
+            write!(&mut self.output, "PUB {} 4\r\n+ACK\r\n", reply_to.ok_or("the fetch failed")?)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn send(&mut self) -> Result<()> {
+        self.socket.write_all(&self.output).await?;
+        self.output.clear();
+        Ok(())
+    }
+
+    /// Sends the buffered commands, and checks the responses of all commands in progress.
+    pub(crate) async fn confirm(&mut self) -> Result<()> {
+        self.send().await?;
+        for (text, count) in std::mem::take(&mut self.unconfirmed) {
+            match self.store {
+                Store::Ephemeral | Store::Durable => self.read_http().await?,
+                Store::RedisList | Store::RedisStream => self.read_redis().await?,
+                Store::Nats | Store::JetStream { .. } => self.read_nats().await?,
+            }
+            let occurrences = |text: &str| memmem::find_iter(&self.body, text).count();
+            if occurrences(text) < count || occurrences(r#""error":{"#) > 0 {
+                return Err(String::from_utf8_lossy(&self.body).into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Like `confirm`, and accepts any response to the last command that is not an error.
+    async fn confirm_last(&mut self) -> Result<()> {
+        self.unconfirmed.push(("", 0));
+        self.confirm().await
+    }
+
+    fn write_http(&mut self, method: &str, path: &str, body: &str) -> Result<()> {
+        let out = &mut self.output;
+        write!(out, "{method} /api/v1/{path} HTTP/1.1\r\nhost: localhost\r\n")?;
+        Ok(write!(out, "content-length: {}\r\n\r\n{body}", body.len())?)
+    }
+
+    fn write_redis(&mut self, arguments: &[impl AsRef<str>]) -> Result<()> {
+        write!(&mut self.output, "*{}\r\n", arguments.len())?;
+        for argument in arguments.iter().map(AsRef::as_ref) {
+            write!(&mut self.output, "${}\r\n{argument}\r\n", argument.len())?;
+        }
+        Ok(())
+    }
+
+    fn write_nats(&mut self, subject: &str, body: &str) -> Result<()> {
+        Ok(write!(&mut self.output, "PUB {subject} {} {}\r\n{body}\r\n", self.inbox, body.len())?)
+    }
+
+    async fn read_line(&mut self) -> Result<&str> {
+        self.line.clear();
+        if self.socket.read_line(&mut self.line).await? == 0 {
+            return Err("the server closed the connection".into());
+        }
+        Ok(self.line.trim_end())
+    }
+
+    /// Reads `length` bytes, and skips the following `trailer` bytes.
+    async fn read_body(&mut self, length: usize, trailer: usize) -> Result<()> {
+        self.body.resize(length + trailer, 0);
+        self.socket.read_exact(&mut self.body).await?;
+        self.body.truncate(length);
+        Ok(())
+    }
+
+    async fn read_http(&mut self) -> Result<()> {
+        let is_success = self.read_line().await?.starts_with("HTTP/1.1 2");
+        let mut length = 0;
+        while let Some((name, value)) = self.read_line().await?.split_once(": ") {
+            if name.eq_ignore_ascii_case("content-length") {
+                length = value.trim().parse()?;
+            }
+        }
+        self.read_body(length, 0).await?;
+        if is_success { Ok(()) } else { Err(String::from_utf8_lossy(&self.body).into()) }
+    }
+
+    /// Reads a bulk string, an integer or a status.
+    async fn read_redis(&mut self) -> Result<()> {
+        let line = self.read_line().await?;
+        if let Some(length) = line.strip_prefix('$') {
+            let length = length.parse()?;
+            return self.read_body(length, 2).await;
+        }
+        if !line.starts_with([':', '+']) {
+            return Err(line.into());
+        }
+        self.body = line.into();
+        Ok(())
+    }
+
+    async fn read_array_length(&mut self, expected: usize) -> Result<()> {
+        let line = self.read_line().await?;
+        if line.strip_prefix('*').map(str::parse) != Some(Ok(expected)) {
+            return Err(format!("expected an array of {expected}, received {line}").into());
+        }
+        Ok(())
+    }
+
+    /// Sends a Redis command that returns `length` strings.
+    async fn read_array(&mut self, command: &[&str], length: usize) -> Result<()> {
+        self.write_redis(command)?;
+        self.confirm().await?;
+        self.read_array_length(length).await?;
+        for _ in 0..length {
+            self.read_redis().await?;
+        }
+        Ok(())
+    }
+
+    /// Reads a message or a `PONG`.
+    async fn read_nats(&mut self) -> Result<()> {
+        loop {
+            match self.read_line().await? {
+                "PING" => self.socket.write_all(b"PONG\r\n").await?,
+                "PONG" => {
+                    self.body = b"PONG".into();
+                    return Ok(());
+                }
+                line if line.starts_with("MSG ") => {
+                    let length = line.rsplit(' ').next().unwrap_or_default().parse()?;
+                    return self.read_body(length, 2).await;
+                }
+                line if line.starts_with("INFO ") => {}
+                line => return Err(line.into()),
+            }
+        }
+    }
+}

@@ -1,0 +1,52 @@
+// The JavaScript clients of the benchmarks. ../workloads.py describes the argument and the output.
+
+import assert from "node:assert";
+import { connect } from "@nats-io/transport-node";
+import { Client } from "queen-rpc";
+
+const QUEUE = "service.0";
+const TEXT = "x".repeat(232);
+const { role, url, count, warmup_s: warmupS, duration_s: durationS } = JSON.parse(process.argv[2]);
+const isNats = url.startsWith("nats:");
+// By default, the NATS client captures a stack trace for every request.
+const client = isNats ? await connect({ servers: url, noAsyncTraces: true }) : new Client(url);
+
+async function echo() {
+  if (isNats) {
+    const callback = (_error, request) => request.respond(JSON.stringify(request.json()));
+    client.subscribe(QUEUE, { queue: "workers", callback });
+    await client.flush();
+  } else {
+    await client.serve(QUEUE, (payload) => payload);
+  }
+  return "ready";
+}
+
+async function call(payload) {
+  if (!isNats) return await client.request(QUEUE, payload, { timeoutMs: 10_000 });
+  const reply = await client.request(QUEUE, JSON.stringify(payload), { timeout: 10_000 });
+  return reply.json();
+}
+
+async function closedLoop() {
+  await call({});
+  const start = performance.now() + 1000 * warmupS;
+  const end = start + 1000 * durationS;
+  setTimeout(() => console.log("start"), 1000 * warmupS);
+  const latencies = [];
+
+  async function caller() {
+    for (let number = 0; ; number++) {
+      const sent = performance.now();
+      if (sent >= end && latencies.length > 0) return;
+      const reply = await call({ number, text: TEXT });
+      assert(reply.number === number && reply.text.length === TEXT.length);
+      if (sent >= start) latencies.push(Math.round((performance.now() - sent) * 1e6));
+    }
+  }
+
+  await Promise.all(Array.from({ length: count }, caller));
+  return JSON.stringify(latencies);
+}
+
+console.log(role === "echo" ? await echo() : await closedLoop());

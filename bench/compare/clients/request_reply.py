@@ -1,0 +1,80 @@
+"""The Python clients of the benchmarks. ../workloads.py describes the argument and the output."""
+
+import asyncio
+import sys
+from time import perf_counter_ns
+
+import nats
+import orjson
+from queen_rpc import Client
+
+QUEUE = "service.0"
+TEXT = "x" * 232
+
+
+async def echo(url):
+    if url.startswith("nats:"):
+        client = await nats.connect(url)
+
+        async def respond(request):
+            await request.respond(orjson.dumps(orjson.loads(request.data)))
+
+        await client.subscribe(QUEUE, "workers", respond)
+        await client.flush()
+    else:
+        client = Client(url)
+
+        async def handler(payload):
+            return payload
+
+        await client.serve(QUEUE, handler)
+    await finish("ready")
+
+
+async def closed_loop(url, callers, warmup_s, duration_s):
+    if url.startswith("nats:"):
+        client = await nats.connect(url)
+
+        async def call(payload):
+            reply = await client.request(QUEUE, orjson.dumps(payload), timeout=10)
+            return orjson.loads(reply.data)
+
+    else:
+        client = Client(url)
+
+        async def call(payload):
+            return await client.request(QUEUE, payload, timeout=10)
+
+    await call({})
+    start = perf_counter_ns() + int(warmup_s * 1e9)
+    end = start + int(duration_s * 1e9)
+    asyncio.get_running_loop().call_later(warmup_s, lambda: print("start", flush=True))
+    latencies = []
+
+    async def caller():
+        number = 0
+        while (sent := perf_counter_ns()) < end or not latencies:
+            number += 1
+            payload = {"number": number, "text": TEXT}
+            reply = await call(payload)
+            assert reply == payload
+            if sent >= start:
+                latencies.append(perf_counter_ns() - sent)
+
+    await asyncio.gather(*(caller() for _ in range(callers)))
+    await finish(latencies)
+
+
+async def finish(line):
+    """Prints a line, and keeps the caller's connection open until the process is killed."""
+    print(line, flush=True)
+    await asyncio.Event().wait()
+
+
+def main(role, url, count, warmup_s, duration_s):
+    if role == "echo":
+        return echo(url)
+    return closed_loop(url, count, warmup_s, duration_s)
+
+
+asyncio.run(main(**orjson.loads(sys.argv[1])))

@@ -1,0 +1,203 @@
+"""Compares queen with NATS and Redis, saves the results, and updates the charts and tables."""
+
+import argparse
+import json
+import os
+import platform
+import re
+import resource
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from contextlib import nullcontext
+from pathlib import Path
+from statistics import median
+from subprocess import check_output, run
+
+import report
+from report import PARTS, ROOT, number
+from systems import RunError, build, find_redis, idle_loops, peer_systems, prepare_clients, queen_systems
+from workloads import BULK_MESSAGES, WORKLOADS, Round
+
+BASELINE = "baseline"
+
+
+def compare(options, workload, systems):
+    """Measures the systems, by label, in turn. Prints and yields a row per metric and peer."""
+    samples = {label: [] for label in systems}
+    needs_idle_loops = workload.is_timed and not workload.shares_cpus and not options.tiny
+    with idle_loops() if needs_idle_loops else nullcontext():
+        for round_number in range(options.rounds if workload.is_timed else 1):
+            # Alternating the order cancels drift.
+            for label in list(systems)[:: -1 if round_number % 2 else 1]:
+                measured = Round(systems[label], workload, options.duration_s * workload.duration_factor, options.tiny)
+                samples[label].append(workload.measure(measured))
+    for metric in workload.metrics:
+        values = {label: [sample[metric] for sample in samples[label]] for label in systems}
+        ours = values.pop("queen")
+        print(f"  {metric}: {number(median(ours))}")
+        for label, theirs in values.items():
+            print(f"    {label}: {number(median(theirs))}{describe_ratios(ours, theirs)}", flush=True)
+        values.pop(BASELINE, None)
+        row = {"workload": workload.name, "metric": metric, "peer": None, "queen": median(ours), "other": None}
+        yield from [row | {"peer": label, "other": median(theirs)} for label, theirs in values.items()] or [row]
+
+
+def describe_ratios(ours, theirs):
+    if not all(theirs):
+        return ""
+    ratios = [our / their for our, their in zip(ours, theirs)]
+    return f", ratio {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+
+
+def measure_part(options, part, systems, baseline):
+    rows = []
+    for workload in options.workloads[part]:
+        print(workload.name, flush=True)
+        compared = {"queen": systems[workload.queen]}
+        for label, name in workload.peers.items():
+            if name in systems:
+                compared[label] = systems[name]
+            else:
+                print(f"  skipping {label}, which this version of the server lacks")
+        if baseline:
+            compared[BASELINE] = baseline[workload.queen]
+        rows += compare(options, workload, compared)
+    return rows
+
+
+def version_number(*command):
+    return re.search(r"\d\S*", check_output(command, text=True))[0]
+
+
+def fsync_us(directory):
+    times_ns = []
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+        for _ in range(51):
+            started_ns = time.monotonic_ns()
+            file.write(bytes(256))
+            os.fsync(file.fileno())
+            times_ns.append(time.monotonic_ns() - started_ns)
+    return median(times_ns) / 1000
+
+
+def describe_part(options, part):
+    """Returns the conditions that the part's caption states."""
+    conditions = {"rounds": options.rounds, "duration_s": options.duration_s}
+    if part == "clients":
+        node = version_number("node", "--version")
+        conditions["runtimes"] = f"Python {platform.python_version()}, Node.js {node}"
+    if part == "durable":
+        postgres = version_number(f"{os.environ['QUEEN_PG_BIN']}/postgres", "--version")
+        conditions["file_system"] = check_output(["df", "--output=fstype", options.data_dir], text=True).split()[-1]
+        conditions |= {"fsync_us": fsync_us(options.data_dir), "postgres": f"PostgreSQL {postgres}"}
+    if part == "queues":
+        conditions["messages"] = BULK_MESSAGES
+    return conditions
+
+
+def describe_setup(options, systems):
+    def git(*arguments):
+        return run(["git", *arguments], cwd=ROOT, capture_output=True, text=True).stdout.strip()
+
+    commit = git("rev-parse", "--short", "HEAD") or "unknown"
+    if git("status", "--porcelain", "src", "clients", "bench/compare", "Cargo.toml", "Cargo.lock"):
+        commit += "-dirty"
+    cpuinfo = Path("/proc/cpuinfo").read_text()
+    model = re.search(r"^model name\s*: (.+)", cpuinfo, re.M)
+    kind = "a virtual machine" if " hypervisor" in cpuinfo else "a machine"
+    return {
+        "queen": check_output([options.broker, "--version"], text=True).strip(),
+        "commit": commit,
+        "machine": f"{kind} with {os.cpu_count()} CPUs ({model[1] if model else platform.machine()})",
+        "nats": systems["nats"].version(),
+        "redis": systems["redis"].version(),
+    }
+
+
+def save(options, part, results):
+    text = json.dumps(results).replace('{"', '\n{"').replace(" \n", "\n").strip()
+    report.write(options.out / f"bench/results/{part}.json", text + "\n")
+
+
+def parse_options():
+    def path(text):
+        return Path(text).resolve()
+
+    parser = argparse.ArgumentParser(description=__doc__)
+    add = parser.add_argument
+    add("--parts", nargs="+", choices=PARTS, default=PARTS)
+    add("--rows", default="", metavar="REGEX", help="only the workloads with such a name")
+    add("--rounds", type=int, help="default: 3")
+    add("--duration-s", type=float, help="of each round; default: 2")
+    add("--tiny", action="store_true", help="only check that the workloads run: short, small, and with debug clients")
+    add("--baseline", type=path, help="another checkout to measure; overwrites its bench/compare/clients")
+    for name in ("broker", "rust-clients", "baseline-broker", "baseline-rust-clients"):
+        add(f"--{name}", type=path, help="default: build with --release")
+    add("--nats-server", default="nats-server", type=shutil.which)
+    add("--redis-server", type=os.path.abspath, help="Redis or Valkey")
+    add("--data-dir", type=path, default="/var/tmp", help="for durable data; must be on a disk")
+    add("--prepare", action="store_true", help="only build and install")
+    add("--out", type=path, help="default: this repository, or nowhere with --rows, --tiny or --baseline")
+    options = parser.parse_args()
+    options.rounds = options.rounds or (1 if options.tiny else 3)
+    options.duration_s = options.duration_s or (0.2 if options.tiny else 2)
+    if not (options.out or options.rows or options.tiny or options.baseline):
+        options.out = ROOT
+    options.workloads = {}
+    for part in options.parts:
+        if selected := [each for each in WORKLOADS[part] if re.search(options.rows, each.name, re.IGNORECASE)]:
+            options.workloads[part] = selected
+    if not options.workloads:
+        names = [each.name for part in options.parts for each in WORKLOADS[part]]
+        sys.exit("\n  ".join(["--rows matches none of:", *names]))
+    return options
+
+
+def prepare_systems(options):
+    """Returns this checkout's systems and the peers, and the systems of the baseline, each by name."""
+    languages = {workload.language for workloads in options.workloads.values() for workload in workloads}
+    options.broker = options.broker or build(ROOT, "queen", "--locked")
+    clients = prepare_clients(ROOT, languages, options.rust_clients, options.tiny)
+    systems = queen_systems(options.broker, clients, options.data_dir)
+    systems |= peer_systems(options.nats_server, options.redis_server or find_redis(), clients, options.data_dir)
+    if not options.baseline:
+        return systems, None
+    broker = options.baseline_broker or build(options.baseline, "queen", "--locked")
+    clients = prepare_clients(options.baseline, languages, options.baseline_rust_clients, options.tiny)
+    return systems, queen_systems(broker, clients, options.data_dir)
+
+
+def main():
+    options = parse_options()
+    # Exit through the code that stops the servers and clients.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    systems, baseline = prepare_systems(options)
+    if options.prepare:
+        return
+    setup = describe_setup(options, systems)
+    started_s = time.monotonic()
+    failed = []
+    for part in options.workloads:
+        print(f"==> {time.monotonic() - started_s:.0f} s: {part}", flush=True)
+        try:
+            rows = measure_part(options, part, systems, baseline)
+        except RunError as error:
+            # The other parts are saved, so only this one has to be repeated.
+            print(error, file=sys.stderr)
+            failed.append(part)
+            continue
+        if options.out:
+            save(options, part, {"setup": setup, **describe_part(options, part), "rows": rows})
+    if failed:
+        sys.exit(f"some measurements failed; repeat them with --parts {' '.join(failed)}")
+    if options.out:
+        report.generate(options.out)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,13 @@
+#!/usr/bin/env bash
+# Installs what the comparison needs and runs main.py. Pass --help for the options.
+set -euo pipefail
+here=$(realpath "$(dirname "${BASH_SOURCE[0]}")")
+source "$here/../../tuning/prerequisites.sh"
+
+require_rust
+require_postgresql
+require_programs python3 node:nodejs npm
+[[ "$*" == *--nats-server* ]] || require_programs nats-server
+[[ "$*" == *--redis-server* ]] || require_programs redis-check-rdb:redis-tools
+python3 -c 'import venv, ensurepip' 2>/dev/null || apt_install python3-venv
+QUEEN_PG_BIN=$(postgresql_bin_dir) PATH=$PATH:/usr/sbin exec python3 "$here/main.py" "$@"

@@ -1,0 +1,308 @@
+"""Builds, installs and starts the servers and clients that workloads.py measures."""
+
+import os
+import re
+import shutil
+import socket
+import sys
+import tempfile
+import time
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from http.client import HTTPConnection
+from pathlib import Path
+from subprocess import DEVNULL, Popen, TimeoutExpired, check_call, check_output, run
+
+from report import ROOT
+
+CLIENTS = ROOT / "bench/compare/clients"
+HOST = "127.0.0.1"
+NATS_PY = "2.17.0"
+NATS_LIBRARIES = {
+    "Rust": "async-nats " + re.search(r'async-nats = .*?"=(.+?)"', (CLIENTS / "Cargo.toml").read_text())[1],
+    "Python": f"nats-py {NATS_PY}",
+    "JavaScript": "nats.js " + re.search(r'transport-node": "(.+?)"', (CLIENTS / "package.json").read_text())[1],
+}
+ALL_CPUS = sorted(os.sched_getaffinity(0))
+
+
+def one_cpu_per_core():
+    """Returns the first usable CPU of each physical core, or all usable CPUs if there is only one core."""
+    cores = {}
+    for cpu in ALL_CPUS:
+        siblings = Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list")
+        cores.setdefault(siblings.read_text() if siblings.exists() else cpu, cpu)
+    return list(cores.values()) if len(cores) > 1 else ALL_CPUS
+
+
+# The first is for the server, and the last for the clients.
+CPUS = one_cpu_per_core()[:2]
+
+
+class RunError(Exception):
+    """A server or client failed."""
+
+
+def build(workspace, binary, *flags, profile="release"):
+    target = workspace / "target"
+    check_call(["cargo", "build", "--profile", profile, "--bin", binary, "--target-dir", target, *flags], cwd=workspace)
+    return target / ("debug" if profile == "dev" else profile) / binary
+
+
+def find_redis():
+    if path := shutil.which("valkey-server") or shutil.which("redis-server"):
+        return path
+    # Debian's redis-tools has the server under another name, and it starts no system service.
+    link = ROOT / "target/redis-server"
+    link.parent.mkdir(exist_ok=True)
+    link.unlink(missing_ok=True)
+    link.symlink_to(shutil.which("redis-check-rdb") or sys.exit("pass --redis-server"))
+    return link
+
+
+def install(directory, requirements, *commands, cwd=None):
+    """Runs the commands that fill `directory`, unless they have run for these requirements."""
+    stamp = directory / ".requirements"
+    if not stamp.exists() or stamp.read_text() != requirements:
+        for command in commands:
+            check_call(command, cwd=cwd)
+        directory.mkdir(exist_ok=True)
+        stamp.write_text(requirements)
+
+
+def prepare_clients(checkout, languages, rust_clients, is_tiny):
+    """Returns the command of each language's benchmark, with the libraries of `checkout`."""
+    directory = checkout / CLIENTS.relative_to(ROOT)
+    is_own = directory == CLIENTS
+    if not is_own:
+        directory.mkdir(parents=True, exist_ok=True)
+        for source in filter(Path.is_file, CLIENTS.iterdir()):
+            shutil.copy(source, directory)
+    commands = {}
+    if "Rust" in languages:
+        # Another version of the library can have other dependencies.
+        flags = ["--locked"] if is_own else []
+        profile = "dev" if is_tiny else "release"
+        commands["Rust"] = [rust_clients or build(directory, "queen-rpc-bench", *flags, profile=profile)]
+    if "Python" in languages:
+        venv = directory / ".venv"
+        library = checkout / "clients/python"
+        pip = [venv / "bin/pip", "install", "--quiet", "--disable-pip-version-check"]
+        pip += [f"nats-py=={NATS_PY}", "orjson", "-e", library]
+        requirements = f"{pip}\n{(library / 'pyproject.toml').read_text()}"
+        install(venv, requirements, [sys.executable, "-m", "venv", venv], pip)
+        commands["Python"] = [venv / "bin/python", directory / "request_reply.py"]
+    if "JavaScript" in languages:
+        npm = "npm install --loglevel=error --no-package-lock --no-audit --no-fund --omit=dev"
+        for package in (checkout / "clients/javascript", directory):
+            requirements = (package / "package.json").read_text()
+            install(package / "node_modules", requirements, npm.split(), cwd=package)
+        commands["JavaScript"] = ["node", directory / "request_reply.js"]
+    return commands
+
+
+@contextmanager
+def process(cpus, command, **options):
+    command = ["taskset", "-c", ",".join(map(str, cpus)), *map(str, command)]
+    with Popen(command, stdin=DEVNULL, text=True, **options) as child:
+        try:
+            yield child
+        finally:
+            # A killed broker would leave its PostgreSQL running.
+            child.terminate()
+            with suppress(TimeoutExpired):
+                child.wait(60)
+            child.kill()
+
+
+@contextmanager
+def idle_loops():
+    """Keeps virtual CPUs from halting, which would add a variable delay to every wake-up."""
+    with ExitStack() as loops:
+        for cpu in CPUS:
+            loops.enter_context(process([cpu], ["chrt", "--idle", 0, "sh", "-c", "while kill -0 $PPID; do :; done"]))
+        yield
+
+
+@dataclass
+class Server:
+    """A running server."""
+
+    scheme: str
+    port: int
+    pid: int
+
+    def url(self):
+        return f"{self.scheme}://{HOST}:{self.port}"
+
+    def pub_sub_url(self):
+        """For the hand-written clients. queen's use sessions, with pushes and consumer groups."""
+        return self.url().replace("http:", "ws:")
+
+    def topic_url(self):
+        """Like `pub_sub_url`, but queen's clients use publishes and subscribers."""
+        return self.url().replace("http:", "topic:")
+
+    def get(self, path):
+        connection = HTTPConnection(HOST, self.port, timeout=60)
+        connection.request("GET", path)
+        with connection.getresponse() as response:
+            return response.status, response.read().decode()
+
+    def cpu_ns(self):
+        threads = Path(f"/proc/{self.pid}/task").glob("*/schedstat")
+        return sum(int(path.read_text().split()[0]) for path in threads)
+
+    def resident_kib(self):
+        return int(re.search(r"Rss: +(\d+)", Path(f"/proc/{self.pid}/smaps_rollup").read_text())[1])
+
+    def stable_resident_kib(self, period_s):
+        """Waits until the resident set has stayed within 256 KiB for `period_s`."""
+        deadline_s = time.monotonic() + 60
+        previous = self.resident_kib()
+        while time.monotonic() < deadline_s:
+            time.sleep(period_s)
+            resident = self.resident_kib()
+            if abs(resident - previous) <= 256:
+                return resident
+            previous = resident
+        raise RunError("the server's resident set did not become stable")
+
+    def frames_between_cores(self):
+        _, metrics = self.get("/api/v1/system/metrics")
+        return sum(map(float, re.findall(r"^queen_core_hops_total\S* (\S+)", metrics, re.M)))
+
+
+def free_port():
+    with socket.create_server((HOST, 0)) as probe:
+        return probe.getsockname()[1]
+
+
+def is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex((HOST, port)) == 0
+
+
+@contextmanager
+def listening(scheme, port, cpus, command, env, is_ready=lambda _server: True):
+    with process(cpus, command, env=env, stdout=DEVNULL, stderr=DEVNULL) as child:
+        server = Server(scheme, port, child.pid)
+        deadline = time.monotonic() + 60
+        while not (is_listening(port) and is_ready(server)):
+            if child.poll() is not None or time.monotonic() > deadline:
+                raise RunError(f"the server did not start: {' '.join(child.args)}")
+            time.sleep(0.01)
+        yield server
+
+
+# A system has `start()`, which yields a `Server`, and `clients`, the command for each language.
+
+
+@dataclass
+class Queen:
+    program: str
+    clients: dict
+    settings: dict = field(default_factory=dict)
+
+    def start(self, shards=1, **settings):
+        port = free_port()
+        env = {"PORT": str(port), "QUEEN_BIND_ADDR": HOST, "QUEEN_DURABLE": "off"}
+        # Only the shard is pinned. The other threads are idle.
+        env |= {"QUEEN_SHARDS": str(shards), "QUEEN_PIN": str(CPUS[0]) if shards == 1 else "off"}
+        return listening("http", port, CPUS, [self.program], env | self.settings | settings)
+
+
+@dataclass
+class DurableQueen:
+    """Has its embedded PostgreSQL, and uses all CPUs."""
+
+    program: str
+    clients: dict
+    data_dir: Path
+
+    @contextmanager
+    def start(self):
+        def is_ready(server):
+            return '"database":"connected"' in server.get("/health")[1] and server.get("/readyz")[0] == 200
+
+        port = free_port()
+        with tempfile.TemporaryDirectory(dir=self.data_dir) as directory:
+            # Under root, PostgreSQL runs as another user.
+            os.chmod(directory, 0o711)
+            env = {name: os.environ[name] for name in ("PATH", "QUEEN_PG_BIN")}
+            env |= {"PORT": str(port), "QUEEN_BIND_ADDR": HOST, "QUEEN_DATA_DIR": f"{directory}/data"}
+            with listening("durable", port, ALL_CPUS, [self.program], env, is_ready) as server:
+                yield server
+
+
+@dataclass
+class Nats:
+    program: str
+    clients: dict
+    data_dir: Path
+    scheme: str = "nats"
+    configuration: str = ""
+    cpus: tuple = tuple(CPUS[:1])
+
+    @contextmanager
+    def _command(self):
+        with tempfile.TemporaryDirectory(dir=self.data_dir) as directory:
+            path = Path(directory, "nats.conf")
+            path.write_text(f'host: "{HOST}"\n' + self.configuration.replace("DIRECTORY", directory))
+            yield [self.program, "--config", path]
+
+    def is_supported(self):
+        with self._command() as command:
+            return run([*command, "-t"], capture_output=True).returncode == 0
+
+    @contextmanager
+    def start(self):
+        port = free_port()
+        env = {"GOMAXPROCS": str(len(self.cpus))}
+        with self._command() as command, listening(self.scheme, port, self.cpus, [*command, "--port", port], env) as server:
+            yield server
+
+    def version(self):
+        return "NATS " + check_output([self.program, "--version"], text=True).split(" v")[1].strip()
+
+
+@dataclass
+class Redis:
+    """Redis or Valkey."""
+
+    program: str
+    clients: dict
+    scheme: str = "redis"
+
+    def start(self):
+        port = free_port()
+        command = [self.program, "--bind", HOST, "--port", port, "--save", "", "--appendonly", "no"]
+        return listening(self.scheme, port, CPUS[:1], command, {})
+
+    def version(self):
+        return check_output([self.program, "--version"], text=True).split(" sha=")[0].replace("server v=", "")
+
+
+def queen_systems(broker, clients, data_dir):
+    limits = ("MAX_BYTES", "QUEUE_MAX_BYTES", "QUEUE_MAX_LENGTH")
+    return {
+        "queen": Queen(broker, clients),
+        "queen-large": Queen(broker, clients, {f"QUEEN_EPHEMERAL_{limit}": str(1 << 31) for limit in limits}),
+        "queen-durable": DurableQueen(broker, clients, data_dir),
+    }
+
+
+def peer_systems(nats_server, redis_server, clients, data_dir):
+    """Leaves out JetStream with fsync before NATS 2.10."""
+    nats = Nats(nats_server, clients, data_dir)
+    in_memory = replace(nats, scheme="jetstream-memory", configuration='jetstream { store_dir: "DIRECTORY" }')
+    in_files = replace(in_memory, scheme="jetstream-file", cpus=tuple(ALL_CPUS))
+    with_fsync = replace(in_files, configuration='jetstream { store_dir: "DIRECTORY", sync_interval: always }')
+    systems = {
+        "nats": nats,
+        "jetstream-memory": in_memory,
+        "jetstream-file": in_files,
+        "redis": Redis(redis_server, clients),
+        "redis-stream": Redis(redis_server, clients, "redis-stream"),
+    }
+    return systems | ({"jetstream-fsync": with_fsync} if with_fsync.is_supported() else {})

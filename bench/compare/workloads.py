@@ -1,0 +1,269 @@
+"""The workloads. To add one, write a function that measures a `Round`, and list it in `WORKLOADS`.
+
+Each program in clients/ takes one JSON object with `role`, `url`, `count`, `warmup_s`, `duration_s`
+and any further parameters of the role, and runs until it is killed. A role that only waits for
+messages prints "ready". One that measures latency prints "start" after the warm-up, and then a JSON
+array of latencies in ns. One that transfers batches prints messages per second.
+"""
+
+import json
+import signal
+from contextlib import contextmanager
+from dataclasses import dataclass
+from subprocess import PIPE
+from typing import Callable
+
+from systems import ALL_CPUS, CPUS, NATS_LIBRARIES, RunError, process
+
+PERCENTILES = (50, 90, 99)
+RATE = "round trips/s"
+P50 = "p50, us"
+P90 = "p90, us"
+P99 = "p99, us"
+CPU = "server CPU per round trip, us"
+DELIVERIES = "deliveries/s"
+DELIVERY_CPU = "server CPU per delivery, us"
+MESSAGES = "messages/s"
+FRAMES = "frames between cores per round trip"
+BYTES = "bytes"
+MEMORY = "RSS, KiB"
+TOTAL_MEMORY = "RSS, MiB"
+# Per measurement of batch pushes or pops.
+BULK_MESSAGES = 200_000
+# Limits the wait for a client, beyond the duration of its round.
+TIMEOUT_S = 120
+
+
+@dataclass
+class Workload:
+    name: str
+    # Takes a `Round`, and returns a value for each metric.
+    measure: Callable
+    metrics: list
+    # The label of each peer in the results, and its name in systems.py.
+    peers: dict
+    queen: str = "queen"
+    language: str = "Rust"
+    # A workload that counts instead of timing needs only one round.
+    is_timed: bool = True
+    # Whether the server and the clients all use every CPU.
+    shares_cpus: bool = False
+    # Lengthens the rounds of a workload that has few calls.
+    duration_factor: float = 1
+
+
+@dataclass
+class Round:
+    """One measurement of one system, with a new server and new clients."""
+
+    system: object
+    workload: Workload
+    duration_s: float
+    is_tiny: bool
+
+    def scaled(self, count):
+        return max(count // 100, 4) if self.is_tiny else count
+
+    def client(self, role, url, count, **parameters):
+        language = self.workload.language
+        # The JIT compiler needs a longer warm-up.
+        warmup_s = self.duration_s * (0.75 if language == "JavaScript" else 0.1)
+        job = {"role": role, "url": url, "count": count, "warmup_s": warmup_s, "duration_s": self.duration_s}
+        command = [*self.system.clients[language], json.dumps(job | parameters)]
+        return process(ALL_CPUS if self.workload.shares_cpus else CPUS[-1:], command, stdout=PIPE)
+
+    def read_line(self, client):
+        def expire(_signal, _frame):
+            raise RunError(f"the client timed out: {' '.join(client.args)}")
+
+        signal.signal(signal.SIGALRM, expire)
+        signal.alarm(int(self.duration_s) + TIMEOUT_S)
+        line = client.stdout.readline()
+        signal.alarm(0)
+        if not line:
+            raise RunError(f"the client failed: {' '.join(client.args)}")
+        return line
+
+    @contextmanager
+    def waiting(self, role, url, count, **parameters):
+        with self.client(role, url, count, **parameters) as client:
+            self.read_line(client)
+            yield
+            if client.poll() is not None:
+                raise RunError(f"the client failed: {' '.join(client.args)}")
+
+    def measure_latencies(self, client, counter):
+        """Returns the sorted latencies, and the growth of `counter()` per latency."""
+        first_line = self.read_line(client)
+        before = counter()
+        second_line = self.read_line(client)
+        growth = counter() - before
+        # A client that has stalled for the whole round can print its lines in either order.
+        latencies = sorted(json.loads(second_line if first_line == "start\n" else first_line))
+        if not latencies:
+            raise RunError(f"the round was too short to measure: {' '.join(client.args)}")
+        return latencies, growth / len(latencies)
+
+    def load(self, role, url, count, counter, **parameters):
+        with self.client(role, url, count, **parameters) as client:
+            return self.measure_latencies(client, counter)
+
+
+def percentiles(latencies):
+    return {f"p{p}, us": latencies[int(len(latencies) * p / 100)] / 1000 for p in PERCENTILES}
+
+
+def request_reply(role, count, responder="echo", workers=1, **parameters):
+    def measure(run):
+        with run.system.start() as server, run.waiting(responder, server.url(), workers, **parameters):
+            # Unoptimized clients cannot keep up with a high fixed rate.
+            callers = run.scaled(count) if role == "open-loop" else count
+            latencies, cpu_ns = run.load(role, server.url(), callers, server.cpu_ns, **parameters)
+        return percentiles(latencies) | {RATE: len(latencies) / run.duration_s, CPU: cpu_ns / 1000}
+
+    return measure
+
+
+def fan_out(run):
+    with run.system.start() as server:
+        latencies, cpu_ns = run.load("fan-out", server.pub_sub_url(), run.scaled(100), server.cpu_ns)
+    rate = len(latencies) / run.duration_s
+    return percentiles(latencies) | {DELIVERIES: rate, DELIVERY_CPU: cpu_ns / 1000}
+
+
+def frames(run):
+    pairs = run.scaled(128)
+    with run.system.start(shards=8) as server, run.waiting("echo", server.url(), pairs):
+        _, count = run.load("take-turns", server.url(), pairs, server.frames_between_cores)
+    return {FRAMES: count}
+
+
+def idle_sessions(run):
+    sessions = run.scaled(4000)
+    # The first sessions fill the pools and caches that all of them share.
+    with run.system.start() as server, run.waiting("idle", server.pub_sub_url(), run.scaled(200)):
+        before = server.resident_kib()
+        with run.waiting("idle", server.pub_sub_url(), sessions):
+            return {MEMORY: (server.resident_kib() - before) / sessions}
+
+
+def many_topics(run):
+    with run.system.start() as server, run.waiting("many-topics", server.topic_url(), run.scaled(200)):
+        before = server.resident_kib()
+        with run.waiting("many-topics", server.topic_url(), run.scaled(10_000)):
+            return {TOTAL_MEMORY: (server.resident_kib() - before) / 1024}
+
+
+def large_topic(run):
+    with run.system.start() as server, run.waiting("many-topics", server.topic_url(), run.scaled(200)):
+        before = server.resident_kib()
+        with run.client("last-delivery", server.topic_url(), run.scaled(4000)) as client:
+            latencies, _ = run.measure_latencies(client, server.cpu_ns)
+            return percentiles(latencies) | {TOTAL_MEMORY: (server.resident_kib() - before) / 1024}
+
+
+def delivery(run):
+    with run.system.start() as server:
+        return percentiles(run.load("deliver", server.url(), 64, server.cpu_ns)[0])
+
+
+def batches(role, connections, batch):
+    def measure(run):
+        parameters = {"batch": batch, "messages": run.scaled(BULK_MESSAGES)}
+        with run.system.start() as server, run.client(role, server.url(), connections, **parameters) as client:
+            return {MESSAGES: float(run.read_line(client))}
+
+    return measure
+
+
+def bytes_per_item(run, server, role, count):
+    # An allocator takes a few seconds to return free memory.
+    period_s = 1.5 * run.duration_s
+    before = server.stable_resident_kib(period_s)
+    with run.waiting(role, server.url(), count):
+        return {BYTES: (server.stable_resident_kib(period_s) - before) * 1024 / count}
+
+
+def parked_consumers(run):
+    with run.system.start() as server:
+        return bytes_per_item(run, server, "park", run.scaled(2000))
+
+
+def idle_queues(run):
+    with run.system.start(QUEEN_EPHEMERAL_LINGER_S="0") as server, run.waiting("use-queues", server.url(), run.scaled(1000)):
+        return bytes_per_item(run, server, "use-queues", run.scaled(200_000))
+
+
+def calls(name, measure, metrics, language="Rust", **options):
+    """Compares our library with that of NATS."""
+    return Workload(f"{language}, {name}", measure, metrics, {NATS_LIBRARIES[language]: "nats"}, language=language, **options)
+
+
+def closed_loops(language):
+    return [
+        calls("1 caller", request_reply("closed-loop", 1), [P50, P99, CPU], language),
+        calls("64 callers", request_reply("closed-loop", 64), [RATE, CPU], language),
+    ]
+
+
+def stored(name, measure, peers):
+    return Workload(name, measure, [MESSAGES], peers, queen="queen-large")
+
+
+def durable(name, clients, batch):
+    peers = {"JetStream with fsync": "jetstream-fsync", "JetStream without fsync": "jetstream-file"}
+    measure = batches("append", clients, batch)
+    return Workload(f"durable push, {name}", measure, [MESSAGES], peers, queen="queen-durable", shares_cpus=True)
+
+
+BOTH_PEERS = {"NATS": "nats", "Redis": "redis"}
+# Each part is saved as one file in bench/results.
+WORKLOADS = {
+    "clients": [
+        *closed_loops("Rust"),
+        calls("open loop at 1,000/s", request_reply("open-loop", 1000), [P50, P99, CPU]),
+        calls("open loop at 20,000/s", request_reply("open-loop", 20_000), [P50, P99, CPU]),
+        calls(
+            "uneven handlers, short calls",
+            request_reply("short-calls", 100, responder="uneven", workers=8),
+            [P50, P90, P99],
+            duration_factor=2.5,
+        ),
+        *closed_loops("Python"),
+        *closed_loops("JavaScript"),
+        Workload("Fan-out to 100 subscribers", fan_out, [DELIVERIES, P50, P99, DELIVERY_CPU], {"Redis": "redis"}),
+        Workload("Rust, 8 shards", frames, [FRAMES], {}, is_timed=False),
+        Workload("Idle session with one subscription", idle_sessions, [MEMORY], {}, is_timed=False),
+    ],
+    "topics": [
+        Workload("10,000 subscriptions on one connection", many_topics, [TOTAL_MEMORY], BOTH_PEERS, is_timed=False),
+        Workload("4,000 subscribers of one topic", large_topic, [P50, TOTAL_MEMORY], BOTH_PEERS),
+    ],
+    "queues": [
+        Workload(
+            "request/reply by plain push and pop, 16 requesters, 4 responders",
+            request_reply("push-and-pop", 16, responder="pop-and-push", workers=4),
+            [RATE],
+            {"Redis BLPOP": "redis"},
+        ),
+        Workload("delivery to a parked consumer", delivery, [P50, P99], BOTH_PEERS),
+        stored(
+            "push, batches of 100, 8 connections, all stored",
+            batches("fill", 8, 100),
+            {"JetStream": "jetstream-memory", "Redis RPUSH": "redis", "Redis XADD": "redis-stream"},
+        ),
+        stored(
+            "pop 100 + ack, 8 connections",
+            batches("drain", 8, 100),
+            {"JetStream": "jetstream-memory", "Redis XREADGROUP + XACK": "redis-stream"},
+        ),
+        stored("pop 100 with `autoAck`, 1 connection", batches("drain-auto-ack", 1, 100), {"Redis LPOP 100": "redis"}),
+        Workload("RSS of a parked consumer, connection included", parked_consumers, [BYTES], BOTH_PEERS, is_timed=False),
+    ],
+    "memory": [Workload("Idle ephemeral queue, one of 200,000", idle_queues, [BYTES], {}, is_timed=False)],
+    "durable": [
+        durable("1 client", 1, 1),
+        durable("64 clients", 64, 1),
+        durable("8 clients, batches of 100", 8, 100),
+    ],
+}

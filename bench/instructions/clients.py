@@ -1,0 +1,108 @@
+"""Blocking clients for HTTP and sessions. Each write waits until the shard is idle."""
+
+import json
+import socket
+
+from broker import TIMEOUT_S
+
+API = "/api/v1/ephemeral"
+
+
+def encode(value):
+    return json.dumps(value, separators=(",", ":")).encode()
+
+
+class Connection:
+    def __init__(self, broker):
+        self._broker = broker
+        self._socket = socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S)
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._input = self._socket.makefile("rb")
+
+    def _write(self, data):
+        self._broker.wait_until_idle()
+        self._socket.sendall(data)
+
+    def _write_request(self, method, path, headers, body=b""):
+        head = [f"{method} {API}/{path} HTTP/1.1", "host: localhost", *headers]
+        self._write("\r\n".join(head).encode() + b"\r\n\r\n" + body)
+
+    def _read_response(self, status):
+        status_line = self._input.readline()
+        length = 0
+        while line := self._input.readline().strip().lower():
+            if line.startswith(b"content-length:"):
+                length = int(line.partition(b":")[2])
+        body = self._input.read(length)
+        assert status_line.startswith(b"HTTP/1.1 %d " % status), status_line + body
+        return body
+
+
+class Http(Connection):
+    def send(self, path, body=None):
+        """Sends a POST, or a GET if there is no body."""
+        if body is None:
+            self._write_request("GET", path, [])
+        else:
+            body = encode(body)
+            self._write_request("POST", path, ["content-type: application/json", f"content-length: {len(body)}"], body)
+
+    def receive(self, status):
+        return json.loads(self._read_response(status))
+
+    def call(self, status, path, body=None):
+        self.send(path, body)
+        return self.receive(status)
+
+
+class Session(Connection):
+    """Sends the same frames as the libraries; see docs/sessions.md."""
+
+    TEXT, PING, PONG = 0x81, 0x89, 0x8A
+    MASK = b"\x01\x02\x03\x04"
+
+    def __init__(self, broker):
+        super().__init__(broker)
+        headers = ["connection: upgrade", "upgrade: websocket", "sec-websocket-version: 13"]
+        self._write_request("GET", "session", [*headers, "sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA=="])
+        self._read_response(101)
+        self._execute({"op": "connect", "id": 0})
+
+    def _write_message(self, kind, body):
+        if len(body) < 126:
+            length = bytes([0x80 | len(body)])
+        elif len(body) < 1 << 16:
+            length = b"\xfe" + len(body).to_bytes(2, "big")
+        else:
+            length = b"\xff" + len(body).to_bytes(8, "big")
+        mask = (self.MASK * (len(body) // 4 + 1))[: len(body)]
+        masked = int.from_bytes(body, "big") ^ int.from_bytes(mask, "big")
+        self._write(bytes([kind]) + length + self.MASK + masked.to_bytes(len(body), "big"))
+
+    def _read_message(self):
+        while True:
+            kind, length = self._input.read(2)
+            if length >= 126:
+                length = int.from_bytes(self._input.read(2 if length == 126 else 8), "big")
+            body = self._input.read(length)
+            if kind != self.PING:
+                assert kind == self.TEXT, (kind, body)
+                return body
+            self._write_message(self.PONG, body)
+
+    def _execute(self, frame):
+        self._write_message(self.TEXT, encode([frame]))
+        [result] = json.loads(self._read_message())
+        assert result["status"] == 200, result
+
+    def serve(self, queue, slots):
+        self._execute({"op": "subscribe", "id": 1, "queue": queue, "autoAck": True, "credit": slots})
+
+    def echo(self):
+        """Receives a call, and replies with its payload."""
+        [frame] = json.loads(self._read_message())
+        [message] = frame["messages"]
+        call = message["payload"]
+        reply = {"op": "push", "id": 2, "quiet": True, "queue": call["replyTo"], "ttlMs": message["ttlMs"]}
+        reply["payload"] = {"id": call["id"], "data": call["data"]}
+        self._write_message(self.TEXT, encode([reply, {"op": "credit", "subscription": 1, "credit": 1}]))

@@ -1,0 +1,47 @@
+"""The rows of budget.txt. Each function gets a new broker, and returns instructions per operation."""
+
+from clients import Http, Session
+
+# 256 bytes as JSON.
+PAYLOAD = {"number": 1234, "text": "x" * 231}
+
+
+def http_push(broker):
+    """Pushes one message to a full `dropOldest` queue, so it includes freeing one."""
+    client = Http(broker)
+    client.call(201, "configure", {"queue": "jobs", "options": {"maxLength": 10, "policy": "dropOldest"}})
+    return broker.count(lambda: client.call(201, "push", {"queue": "jobs", "messages": [{"payload": PAYLOAD}]}))
+
+
+def http_pop(broker):
+    """Pops one stored message with `autoAck`."""
+    client = Http(broker)
+    for _ in range(30):
+        client.call(201, "push", {"queue": "jobs", "messages": [{"payload": PAYLOAD}] * 100})
+
+    def pop():
+        [message] = client.call(200, "pop?queue=jobs&autoAck=true")["messages"]
+        assert message["payload"] == PAYLOAD
+
+    return broker.count(pop)
+
+
+def http_request(broker):
+    """Calls a session's worker over HTTP, in both directions."""
+    caller = Http(broker)
+    worker = Session(broker)
+    worker.serve("echo", slots=64)
+
+    def request():
+        caller.send("request", {"queue": "echo", "payload": PAYLOAD})
+        worker.echo()
+        assert caller.receive(200) == {"payload": PAYLOAD}
+
+    return broker.count(request)
+
+
+OPERATIONS = {
+    "http_push": http_push,
+    "http_pop": http_pop,
+    "http_request": http_request,
+}

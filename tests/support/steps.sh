@@ -4,9 +4,11 @@ set -euo pipefail
 source tuning/prerequisites.sh
 
 log=$(mktemp)
-trap 'rm -f "$log" "$log.forked"' EXIT
 failed_steps=()
 durations=()
+forked_names=()
+forked_pids=()
+trap 'rm -f "$log" "$log".*; jobs -pr | xargs -r kill' EXIT
 # Most tests spend their time waiting for a broker.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * $(nproc) > 6 ? 2 * $(nproc) : 6))}
 # Some tests open thousands of connections, none of which may go through an HTTP proxy.
@@ -26,22 +28,24 @@ step() {
   durations+=("$(printf '%5d s  %s' $((SECONDS - start_s)) "$1")")
 }
 
-# Like `step`, but runs during the following steps, until `join_step` prints its output. For one
-# step at a time that mostly waits, or that runs for a fixed time.
+# Like `step`, but runs during the following steps, until `join_step` prints its output. For a step
+# that mostly waits, that runs for a fixed time, or that has a low priority.
 fork_step() {
   say "[$SECONDS s] $1, in the background"
-  forked_name=$1
-  "${@:2}" >"$log.forked" 2>&1 &
-  forked_pid=$!
+  forked_names+=("$1")
+  "${@:2}" >"$log.${#forked_names[@]}" 2>&1 &
+  forked_pids+=($!)
 }
 
+# Waits for the running step that was forked last.
 join_step() {
-  local status=0 start_s=$SECONDS
-  say "[$SECONDS s] waiting for $forked_name"
-  wait "$forked_pid" || status=$?
-  tee -a "$log" <"$log.forked"
-  [ "$status" -eq 0 ] || failed_steps+=("$forked_name")
-  durations+=("$(printf '%5d s  %s' $((SECONDS - start_s)) "waiting for $forked_name")")
+  local status=0 start_s=$SECONDS name=${forked_names[-1]}
+  say "[$SECONDS s] waiting for $name"
+  wait "${forked_pids[-1]}" || status=$?
+  tee -a "$log" <"$log.${#forked_names[@]}"
+  unset 'forked_names[-1]' 'forked_pids[-1]'
+  [ "$status" -eq 0 ] || failed_steps+=("$name")
+  durations+=("$(printf '%5d s  %s' $((SECONDS - start_s)) "waiting for $name")")
 }
 
 # Like `step`, but a failure ends the script.

@@ -1,8 +1,7 @@
 //! The keys that verify tokens: one fixed key, or a JSON Web Key Set (RFC 7517) that a background
 //! thread reloads.
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, Thread};
@@ -15,10 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::verification_key::check_key;
-use queen_types::HttpClient;
 
-const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
-const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limits the reloads that tokens with made-up key ids can cause.
 const RELOAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
@@ -133,16 +129,16 @@ impl KeyStore {
         KeyStore::new(Keys(vec![(None, key)]))
     }
 
-    /// Loads a key set from a URL or path, and starts a thread that reloads it every `interval`.
+    /// Loads a key set with `fetch`, and starts a thread that reloads it every `interval`.
     ///
     /// # Errors
     /// The set cannot be read, or has no key for `algorithm`.
     pub fn watch(
-        location: String,
+        fetch: impl Fn() -> io::Result<Vec<u8>> + Send + 'static,
         algorithm: Algorithm,
         interval: Duration,
     ) -> io::Result<Arc<KeyStore>> {
-        let mut document = fetch(&location)?;
+        let mut document = fetch()?;
         let (keys, mut reasons) = Keys::parse_with_reasons(&document, algorithm)?;
         if keys.0.is_empty() {
             reasons.insert(0, format!("no signing key for JWT_ALGORITHM={algorithm:?}"));
@@ -153,7 +149,9 @@ impl KeyStore {
         let reloader = thread::Builder::new().name("jwks".into()).spawn(move || {
             loop {
                 let requested = shared.wait_until_due(interval);
-                if let Err(err) = shared.reload(&location, algorithm, &mut document) {
+                let reloaded =
+                    fetch().and_then(|latest| shared.install(latest, algorithm, &mut document));
+                if let Err(err) = reloaded {
                     tracing::warn!(
                         "failed to reload JWT_JWKS_URL, keeping the current keys: {err}"
                     );
@@ -197,15 +195,14 @@ impl KeyStore {
         }
     }
 
-    /// Fetches the key set and installs it if it differs from `previous`. An empty set is installed
-    /// too, which revokes all keys.
-    fn reload(
+    /// Installs a key set if it differs from `previous`. An empty set is installed too, which
+    /// revokes all keys.
+    fn install(
         &self,
-        location: &str,
+        document: Vec<u8>,
         algorithm: Algorithm,
         previous: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let document = fetch(location)?;
         if document != *previous {
             let keys = Keys::parse(&document, algorithm)?;
             tracing::info!(keys = keys.0.len(), "reloaded JWT_JWKS_URL");
@@ -215,26 +212,6 @@ impl KeyStore {
         }
         Ok(())
     }
-}
-
-fn fetch(location: &str) -> io::Result<Vec<u8>> {
-    let reader: Box<dyn Read> = match location.split_once("://") {
-        None => Box::new(File::open(location)?),
-        Some(("file", path)) => Box::new(File::open(path)?),
-        Some(_) => {
-            let response =
-                HttpClient::new(location, FETCH_TIMEOUT).get(location).map_err(io::Error::other)?;
-            if response.status() != 200 {
-                return Err(io::Error::other(format!("status {}", response.status())));
-            }
-            Box::new(response.into_body().into_reader())
-        }
-    };
-    let mut document = Vec::new();
-    if reader.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut document)? as u64 > DOCUMENT_BYTES_MAX {
-        return Err(io::Error::other("the key set is larger than 1 MiB"));
-    }
-    Ok(document)
 }
 
 #[cfg(test)]

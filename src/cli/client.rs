@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use super::args::Options;
 use super::json::{self, Json};
 use super::{CliError, CliResult, output};
-use queen_types::HttpClient;
+use queen_http_client::HttpClient;
 
 /// The request timeout, which exceeds the longest long poll.
 const TIMEOUT: Duration = Duration::from_secs(330);

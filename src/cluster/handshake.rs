@@ -26,7 +26,7 @@ use ring::rand::{self, SystemRandom};
 use super::view::{Member, View};
 use queen_http::Head;
 use queen_runtime::{BlockingStream, Stream};
-use queen_types::tls;
+use queen_tls as tls;
 use queen_types::{MemberNumber, PeerSlot};
 
 /// The route on which a broker accepts peer links.

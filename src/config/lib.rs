@@ -34,7 +34,7 @@ pub use unit::{Unit, parse_duration};
 
 use std::net::IpAddr;
 
-use queen_types::tls::CertificateFiles;
+use queen_tls::CertificateFiles;
 
 /// The validated, immutable configuration. See `docs/configuration.md` for each setting.
 #[derive(Clone, Debug, PartialEq, Eq)]

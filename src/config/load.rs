@@ -12,7 +12,7 @@ use super::{
     CgroupLimits, Config, DatabaseChoice, EphemeralConfig, IoChoice, ServerConfig, TenancyConfig,
     help,
 };
-use queen_types::tls::CertificateFiles;
+use queen_tls::CertificateFiles;
 
 /// Default of `QUEEN_SPIN_US` when shards are pinned. It covers 1,000 requests/s from a client
 /// whose timer has a resolution of 1 ms.

@@ -16,8 +16,8 @@ use super::registry::Connections;
 use super::staged_close::close_in_stages;
 use queen_http::{ParseError, ResponseStyle};
 use queen_runtime::{self as runtime, Listener, Stream};
+use queen_tls::ServerTls;
 use queen_types::limits;
-use queen_types::tls::ServerTls;
 
 /// How long startup waits for a port that is in use but has no visible owner.
 const PORT_RELEASE_MS: u64 = 2_000;

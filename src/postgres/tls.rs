@@ -4,13 +4,14 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use queen_types::tls::{AnyCertificate, TrustedCertificates, is_version_1, provider, verifier};
+use queen_tls::{
+    AnyCertificate, AnyHostName, TrustedCertificates, client_builder, is_version_1, provider,
+};
 
 /// libpq's `sslmode`, ordered from weakest to strictest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,19 +63,17 @@ impl TlsOptions {
     /// Builds a connector. The files are read on every call, so certificates can be rotated without
     /// a restart.
     pub(crate) fn connector(&self) -> Result<MakeRustlsConnect, String> {
-        let verifier = match self.trusted()? {
-            None => verifier(AnyCertificate),
+        let builder = match self.trusted()? {
+            None => client_builder(AnyCertificate),
             Some(certificates) => {
                 let trusted = TrustedCertificates::new(certificates)
                     .ok_or("sslrootcert has no valid certificate")?;
-                verifier(trusted.checking_name(self.mode == SslMode::VerifyFull))
+                match self.mode {
+                    SslMode::VerifyFull => client_builder(trusted),
+                    _ => client_builder(AnyHostName(trusted)),
+                }
             }
         };
-        let builder = ClientConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .map_err(|err| err.to_string())?
-            .dangerous()
-            .with_custom_certificate_verifier(verifier);
         let config = match &self.client_cert {
             None => builder.with_no_client_auth(),
             Some((certificate, key)) => {

@@ -356,7 +356,7 @@ mod tests {
         let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut remote, _) = listener.accept().unwrap();
         let test = async {
-            let session = queen_types::tls::unverified_session(Ipv4Addr::LOCALHOST.into()).unwrap();
+            let session = queen_tls::unverified_session(Ipv4Addr::LOCALHOST.into()).unwrap();
             let stream = Stream::from_std(socket).unwrap().with_tls(session.into());
             let has_read = Rc::new(Notify::new());
             for clone in [stream.try_clone().unwrap(), stream] {

@@ -1,14 +1,12 @@
 //! Small types shared by all crates: names, ids, time, request errors and memory budgets.
 //!
-//! [`limits`] has the broker's fixed limits. Only [`tls`], which loads certificates, and
-//! [`HttpClient`] do I/O.
+//! [`limits`] has the broker's fixed limits. Nothing here does I/O.
 
 mod buffer_budget;
 mod connect_settings;
 mod cores;
 mod error;
 mod fair_share;
-mod http_client;
 pub mod limits;
 mod log_group;
 mod name;
@@ -27,7 +25,6 @@ mod spool_backlog;
 mod state_limits;
 mod tenant;
 mod time;
-pub mod tls;
 mod ttl;
 
 pub use buffer_budget::{BufferBudget, BufferBudgets, Charge, RESPONSE_BUDGET_FULL, TenantBudget};
@@ -35,7 +32,6 @@ pub use connect_settings::ConnectSettings;
 pub use cores::cores_of;
 pub use error::RequestError;
 pub use fair_share::fits_fair_share;
-pub use http_client::HttpClient;
 pub use log_group::{LogGroup, LogGroups, log_group_of_id};
 pub use name::{
     DEFAULT_PARTITION, GroupName, NameError, PartitionName, QUEUE_MODE_GROUP, QueueName,

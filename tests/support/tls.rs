@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use queen_types::tls::{CertificateFiles, unverified_session};
-use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
+use queen_tls::{CertificateFiles, unverified_session};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, date_time_ymd};
 use rustls::ClientConnection;
 
 use super::BrokerBuilder;
@@ -46,6 +46,14 @@ impl Certificate {
         let mut params = CertificateParams::new([name.into()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Certificate::write(params, first_year, last_year)
+    }
+
+    /// Like [`Self::marked_as_ca`], but `name` is only the common name.
+    pub fn without_alternative_names(name: &str) -> Certificate {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        Certificate::write(params, 2000, 2100)
     }
 
     fn write(mut params: CertificateParams, first_year: i32, last_year: i32) -> Certificate {

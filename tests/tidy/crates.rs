@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::assert_none;
 use crate::source::{files, read_text};
 
-const RUNTIMES_AND_DRIVERS: [&str; 8] = [
+const IO_CRATES: [&str; 10] = [
     "queen-runtime",
     "monoio",
     "glommio",
@@ -14,6 +14,8 @@ const RUNTIMES_AND_DRIVERS: [&str; 8] = [
     "io-uring",
     "queen-postgres",
     "postgres-protocol",
+    "rustls",
+    "ureq",
 ];
 
 /// A row of the code map.
@@ -37,7 +39,7 @@ fn code_map(page: &str) -> BTreeMap<&str, Row<'_>> {
             && let Ok(layer) = layer.parse()
         {
             let may_use_any = may_use == "All lower layers";
-            let may_use = code_spans(may_use).chain(["types"]).collect();
+            let may_use = code_spans(may_use).chain(["tls", "types"]).collect();
             rows.insert(folder.trim_matches(['`', '/']), Row { layer, may_use, may_use_any });
         }
     }
@@ -92,12 +94,12 @@ fn manifests_follow_the_code_map() {
 }
 
 #[test]
-fn ephemeral_needs_no_runtime_and_no_database_driver() {
+fn ephemeral_needs_no_io_crate() {
     let lock = read_text("Cargo.lock");
     let of_server = all_dependencies(&lock, "queen-server");
     let of_ephemeral = all_dependencies(&lock, "queen-ephemeral");
-    for name in RUNTIMES_AND_DRIVERS {
-        assert!(of_server.contains(name), "remove {name} from RUNTIMES_AND_DRIVERS");
+    for name in IO_CRATES {
+        assert!(of_server.contains(name), "remove {name} from IO_CRATES");
         assert!(!of_ephemeral.contains(name), "queen-ephemeral depends on {name}");
     }
 }

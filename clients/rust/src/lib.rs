@@ -14,6 +14,7 @@ mod service;
 mod session;
 mod subscription;
 mod transport;
+#[expect(unreachable_pub, reason = "the broker compiles this file too, and exports its items")]
 mod trust;
 mod wire;
 

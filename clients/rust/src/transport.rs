@@ -6,16 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 
+use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
-use tokio_rustls::rustls::{ClientConfig, crypto};
 use tokio_tungstenite::tungstenite::{self, http::Uri, protocol::WebSocketConfig};
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
 use crate::Error;
-use crate::trust::TrustedCertificates;
+use crate::trust::{TrustedCertificates, client_builder};
 
 pub(crate) const SILENCE_LIMIT_S: u32 = 6;
 /// A ping may be waiting behind a large message in the network's buffers.
@@ -86,14 +85,9 @@ fn tls_connector(ca_pem: Option<&[u8]>) -> Result<TlsConnector, Error> {
         Some(pem) => CertificateDer::pem_slice_iter(pem).flatten().collect(),
         None => rustls_native_certs::load_native_certs().certs,
     };
-    #[allow(deprecated, reason = "the other provider needs more build tools")]
-    let provider = crypto::ring::default_provider();
-    let trusted = TrustedCertificates::new(certificates, &provider)
+    let trusted = TrustedCertificates::new(certificates)
         .ok_or_else(|| Error::invalid("no trusted certificates; check `ca_pem`"))?;
-    let builder = ClientConfig::builder_with_provider(provider.into());
-    let builder = builder.with_safe_default_protocol_versions().map_err(Error::invalid)?;
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(trusted));
-    Ok(Arc::new(builder.with_no_client_auth()).into())
+    Ok(Arc::new(client_builder(trusted).with_no_client_auth()).into())
 }
 
 /// Removes any user name and password from a URL, for error messages.

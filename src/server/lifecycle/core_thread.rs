@@ -16,8 +16,8 @@ use crate::status::Database;
 use queen_net::listener::{ConnectionCount, listen};
 use queen_net::{Connections, Settings};
 use queen_runtime::{self as runtime, IoChoice, RuntimeError, WakeReceiver};
+use queen_tls::ServerTls;
 use queen_types::BufferBudgets;
-use queen_types::tls::ServerTls;
 
 /// The arguments of [`run`].
 pub(crate) struct CoreParts {

@@ -4,6 +4,7 @@
 mod announce;
 mod cluster;
 mod database;
+mod key_set;
 mod tls;
 
 pub use database::{connect_options, embedded_config, has_postgres};
@@ -41,8 +42,8 @@ use queen_net::Settings;
 use queen_net::listener::{self, ConnectionCount, ListenError};
 use queen_postgres::ActiveEndpoint;
 use queen_runtime::{IoChoice, Notifier, RuntimeError};
+use queen_tls::ServerTls;
 use queen_types::limits;
-use queen_types::tls::ServerTls;
 use queen_types::{BufferBudget, BufferBudgets, RateLimit};
 
 /// Runs the broker until it has shut down gracefully.
@@ -293,7 +294,7 @@ fn token_verifier(jwt: &JwtConfig) -> Result<Arc<TokenVerifier>, Fatal> {
     let keys = match jwt.keys() {
         JwtKeys::Fixed(key) => KeyStore::fixed(key),
         JwtKeys::Set { location, refresh } => {
-            KeyStore::watch(location, jwt.tokens.algorithm, refresh)
+            KeyStore::watch(move || key_set::fetch(&location), jwt.tokens.algorithm, refresh)
                 .map_err(os_error("loading JWT_JWKS_URL"))?
         }
     };

@@ -7,7 +7,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{fs, thread};
 
-use queen_types::tls::provider;
+use queen_tls::provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
@@ -102,6 +102,17 @@ async fn trusted_self_signed_certificate_is_accepted() {
     }
     publish(&url, &certificate, Duration::from_secs(30)).await.unwrap();
     with_key_set(https_server(&certificate)).set("SSL_CERT_FILE", path(&certificate)).start();
+}
+
+#[tokio::test]
+async fn common_name_is_accepted_without_alternative_names() {
+    let certificate = Certificate::without_alternative_names("127.0.0.1");
+    let broker = BrokerBuilder::any().with_tls(&certificate).start();
+    let url = format!("https://{}", broker.address());
+    let variables = [("QUEEN_URL", &*url), ("SSL_CERT_FILE", path(&certificate))];
+    let (code, output) = queen("status", &variables);
+    assert_eq!(code, 0, "{output}");
+    publish(&url, &certificate, Duration::from_secs(30)).await.unwrap();
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::thread;
 
-use queen_types::tls::{ServerTls, unverified_session};
+use queen_tls::{ServerTls, unverified_session};
 use rustls::StreamOwned;
 
 use super::*;

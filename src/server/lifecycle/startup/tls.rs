@@ -8,7 +8,7 @@ use signal_hook::iterator::Signals;
 
 use super::os_error;
 use crate::lifecycle::fatal::Fatal;
-use queen_types::tls::{CertificateFiles, ServerTls};
+use queen_tls::{CertificateFiles, ServerTls};
 
 /// SIGHUP is handled even without TLS, so that reloading the service never terminates it.
 pub(super) fn start(files: Option<CertificateFiles>) -> Result<Option<Arc<ServerTls>>, Fatal> {

@@ -8,7 +8,7 @@ use std::thread;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use queen_postgres::{ConnectOptions, ConnectSettings, DbError, Session};
-use queen_types::tls::{AnyCertificate, provider, verifier};
+use queen_tls::{AnyCertificate, provider, verifier};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, GeneralSubtree, IsCa, Issuer, KeyPair,
     NameConstraints, SigningKey, date_time_ymd,

@@ -11,7 +11,7 @@ use ureq::unversioned::transport::{
     TransportAdapter,
 };
 
-use crate::tls::{TrustedCertificates, provider, verifier};
+use queen_tls::{TrustedCertificates, client_builder};
 
 #[derive(Debug, Default)]
 pub(super) struct TlsConnector {
@@ -21,13 +21,7 @@ pub(super) struct TlsConnector {
 
 fn load_config() -> Option<Arc<ClientConfig>> {
     let trusted = TrustedCertificates::new(rustls_native_certs::load_native_certs().certs)?;
-    let config = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .expect("the provider supports the default versions")
-        .dangerous()
-        .with_custom_certificate_verifier(verifier(trusted))
-        .with_no_client_auth();
-    Some(Arc::new(config))
+    Some(Arc::new(client_builder(trusted).with_no_client_auth()))
 }
 
 impl<In: Transport> Connector<In> for TlsConnector {

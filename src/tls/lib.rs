@@ -1,40 +1,27 @@
-//! TLS settings that the broker's listeners and its outgoing connections share.
+//! TLS settings of the broker's listeners and of its outgoing connections.
 
+// Shared as source. The library must build alone, and depending on it would make every user of this
+// crate depend on Tokio, and rebuild whenever the library changes.
+#[path = "../../clients/rust/src/trust.rs"]
 mod trust;
 
-use std::fmt::{Debug, Display};
+use std::fmt::Display;
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::{
-    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key,
-};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{
-    CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
-};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{
-    CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, Error, RootCertStore,
-    ServerConfig, ServerConnection, SignatureScheme,
+    CertificateError, ClientConfig, ClientConnection, Error, RootCertStore, ServerConfig,
+    ServerConnection,
 };
-use x509_cert::Certificate;
-use x509_cert::der::Encode;
 
-pub use trust::TrustedCertificates;
-
-#[expect(
-    deprecated,
-    reason = "the recommended provider, which adds post-quantum algorithms, needs a C library"
-)]
-pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
+pub use trust::{CertificatePolicy, TrustedCertificates, client_builder, provider, verifier};
 
 /// Whether the certificate has X.509 version 1, which `openssl x509 -req` wrote by default before
 /// OpenSSL 3.2.
@@ -137,17 +124,6 @@ pub fn unverified_session(server: IpAddr) -> io::Result<ClientConnection> {
     ClientConnection::new(Arc::new(config), server.into()).map_err(io::Error::other)
 }
 
-/// Decides whether a server's certificate is acceptable.
-pub trait CertificatePolicy: Debug + Send + Sync + 'static {
-    fn check(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        now: UnixTime,
-    ) -> Result<(), Error>;
-}
-
 /// A policy that accepts every certificate.
 #[derive(Debug)]
 pub struct AnyCertificate;
@@ -164,76 +140,18 @@ impl CertificatePolicy for AnyCertificate {
     }
 }
 
-/// Applies `policy`, and checks that the server has the key of its certificate.
-pub fn verifier(policy: impl CertificatePolicy) -> Arc<dyn ServerCertVerifier> {
-    Arc::new(Verifier { policy, algorithms: provider().signature_verification_algorithms })
-}
-
+/// A policy that checks the issuer and the validity period, but not the host name.
 #[derive(Debug)]
-struct Verifier<P> {
-    policy: P,
-    algorithms: WebPkiSupportedAlgorithms,
-}
+pub struct AnyHostName(pub TrustedCertificates);
 
-impl<P> Verifier<P> {
-    fn verify_version_1_signature(
-        &self,
-        message: &[u8],
-        certificate: &Certificate,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let is_valid = self.algorithms.mapping.iter().any(|(scheme, algorithms)| {
-            *scheme == signature.scheme
-                && trust::is_signed_by(certificate, algorithms, message, signature.signature())
-        });
-        if !is_valid {
-            return Err(CertificateError::BadSignature.into());
-        }
-        Ok(HandshakeSignatureValid::assertion())
-    }
-}
-
-impl<P: CertificatePolicy> ServerCertVerifier for Verifier<P> {
-    fn verify_server_cert(
+impl CertificatePolicy for AnyHostName {
+    fn check(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
+        _: &ServerName<'_>,
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        self.policy.check(end_entity, intermediates, server_name, now)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        if let Some(certificate) = trust::parse_version_1(certificate) {
-            return self.verify_version_1_signature(message, &certificate, signature);
-        }
-        rustls::crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        if let Some(certificate) = trust::parse_version_1(certificate) {
-            let key = certificate.tbs_certificate.subject_public_key_info.to_der();
-            let key =
-                SubjectPublicKeyInfoDer::from(key.map_err(|_| CertificateError::BadEncoding)?);
-            return verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms);
-        }
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+    ) -> Result<(), Error> {
+        self.0.check_chain(end_entity, intermediates, now)
     }
 }

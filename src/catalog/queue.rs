@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, select};
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashSet;
 
 use super::status::SyncRequest;
 use super::{CatalogStatus, GrantOp, PolicyChange, Shards};
 use queen_ephemeral::types::Configure;
 use queen_types::limits::{ENGINE_FLUSH_MS, ENGINE_QUEUE_TIMEOUT_MS, ENGINE_REQUESTS_MAX};
 use queen_types::{
-    PauseTarget, QueueName, RequestError, RequestId, ShutdownToken, TenantId, fits_fair_share,
+    PauseTarget, QueueName, RequestError, RequestId, ShutdownToken, TenantId, TenantLedger,
 };
 
 pub(super) const OUTCOME_UNKNOWN_SUFFIX: &str = "; the write may or may not have been committed";
@@ -239,15 +239,14 @@ fn admit_fairly(
     requests: &mut VecDeque<CatalogRequest>,
     received: impl Iterator<Item = CatalogRequest>,
 ) -> Vec<RequestId> {
-    let mut counts = HashMap::<TenantId, u64>::new();
+    let mut counts = TenantLedger::default();
     for request in requests.iter() {
-        *counts.entry(request.tenant).or_default() += 1;
+        counts.add(Some(request.tenant), 1);
     }
     let mut rejected = Vec::new();
     for request in received {
-        let held = counts.entry(request.tenant).or_default();
-        if fits_fair_share(*held, 1, requests.len() as u64, ENGINE_REQUESTS_MAX as u64) {
-            *held += 1;
+        if counts.fits(Some(request.tenant), 1, ENGINE_REQUESTS_MAX) {
+            counts.add(Some(request.tenant), 1);
             requests.push_back(request);
         } else {
             rejected.push(request.request_id);

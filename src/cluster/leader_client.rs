@@ -28,11 +28,10 @@ use uuid::Uuid;
 
 use super::link::CHUNK_BYTES;
 use super::outbound::{ForwardOutcome, Outbound};
-use super::tenant_bytes::TenantBytes;
 use super::view::State;
 use super::{Cluster, Decoded, Host, LeaderError, NO_LEADER, PeerRequest, Role, SpoolState};
 use queen_runtime::{self as runtime, Notify};
-use queen_types::{LogGroup, MonoTime, RequestId, TenantId};
+use queen_types::{LogGroup, MonoTime, RequestId, TenantId, TenantLedger};
 
 /// How long a request waits for a usable leader. Covers the election after a shutdown or a crash.
 const REROUTE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -91,7 +90,7 @@ struct Requests {
     queue: BTreeMap<u64, RequestId>,
     next_sequence: u64,
     /// Memory used by `pending`.
-    bytes: TenantBytes,
+    bytes: TenantLedger,
 }
 
 struct Pending {
@@ -162,7 +161,7 @@ impl LeaderClient {
     ) {
         let share = if payload.len() > CHUNK_BYTES { 1 } else { 2 };
         let tenant = self.host.tenant(&payload);
-        if self.requests.borrow().bytes.is_full(tenant, share * PENDING_BYTES_MAX)
+        if !self.requests.borrow().bytes.fits(tenant, 1, share * PENDING_BYTES_MAX)
             || self.link().is_some_and(|link| link.is_congested(tenant, payload.len()))
         {
             return self.host.fail(request_id, &payload, LeaderError::Overloaded);

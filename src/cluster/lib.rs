@@ -35,7 +35,6 @@ mod reachability;
 mod settlement;
 mod spool_reports;
 mod store;
-mod tenant_bytes;
 #[doc(hidden)]
 pub mod testing;
 mod view;

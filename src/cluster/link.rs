@@ -16,10 +16,11 @@ use uuid::Uuid;
 use super::backlog::Backlog;
 use super::credits::Credits;
 use super::frame::{self, Decoder, Frame};
-use super::tenant_bytes::TenantBytes;
 use queen_runtime::{self as runtime, Notify, Stream};
 use queen_types::limits::UNBUDGETED_BYTES;
-use queen_types::{BufferBudget, BufferBudgets, Charge, MonoTime, PeerSlot, TenantId};
+use queen_types::{
+    BufferBudget, BufferBudgets, Charge, MonoTime, PeerSlot, TenantId, TenantLedger,
+};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -273,14 +274,14 @@ impl Link {
 #[derive(Default)]
 struct SendQueue {
     small: BytesMut,
-    small_bytes: TenantBytes,
+    small_bytes: TenantLedger,
     /// The leases of the responses in `small`, to release if the link closes first.
     small_leases: Vec<Uuid>,
     /// The budget charges of the requests in `small`.
     small_charges: Vec<Charge>,
     /// Large frames, and small ones that must not overtake them.
     bulk: VecDeque<BulkFrame>,
-    bulk_bytes: TenantBytes,
+    bulk_bytes: TenantLedger,
     /// The sum of the `unbudgeted_bytes` in `bulk`.
     bulk_unbudgeted_bytes: usize,
     /// The size of the small frames in the latest write.
@@ -304,7 +305,7 @@ impl SendQueue {
 
     fn is_congested(&self, tenant: Option<TenantId>, bytes: usize) -> bool {
         let lane = if bytes > CHUNK_BYTES { &self.bulk_bytes } else { &self.small_bytes };
-        lane.is_full(tenant, CONGESTED_BYTES) || self.bytes() > SATURATED_BYTES
+        !lane.fits(tenant, 1, CONGESTED_BYTES) || self.bytes() > SATURATED_BYTES
     }
 
     /// The bytes that count towards the [`Backlog`].
@@ -315,7 +316,7 @@ impl SendQueue {
     /// Whether the tenant has its fair share of a lane that can grow by only `free_bytes`.
     fn exceeds_share(&self, tenant: Option<TenantId>, free_bytes: usize) -> bool {
         let lanes = [&self.small_bytes, &self.bulk_bytes];
-        lanes.iter().any(|lane| lane.is_full(tenant, lane.total() + free_bytes))
+        lanes.iter().any(|lane| !lane.fits(tenant, 1, lane.total() + free_bytes))
     }
 
     fn has_bulk(&self, connection: u32) -> bool {

@@ -20,12 +20,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::outbound::{ForwardOutcome, Outbound, RemoteDelivery};
-use super::tenant_bytes::TenantBytes;
 use super::view::{Member, View};
 use super::{Cluster, Decoded, Host, PeerRequest};
 use queen_runtime::{self as runtime, Notify};
 use queen_types::{
     Charge, LogGroup, MemberNumber, MonoTime, Origin, PeerSlot, Placement, PlacementKey, RequestId,
+    TenantLedger,
 };
 
 /// How long a request waits for a link. Covers the view change after a shutdown or a crash.
@@ -150,7 +150,7 @@ struct Waiting {
     /// The placement at the last retry. If it has changed since, `owners` may be out of date.
     placement: Arc<Placement>,
     charges: Vec<Charge>,
-    bytes: TenantBytes,
+    bytes: TenantLedger,
 }
 
 impl OwnerClient {
@@ -352,7 +352,7 @@ impl OwnerClient {
             let requests = self.host.budgets().requests;
             requests.for_tenant(tenant).share(PeerSlot::of(owner)).try_charge(request.payload.len())
         });
-        if charge.is_none() || self.waiting.borrow().bytes.is_full(tenant, WAITING_BYTES_MAX) {
+        if charge.is_none() || !self.waiting.borrow().bytes.fits(tenant, 1, WAITING_BYTES_MAX) {
             return self.host.on_error(request.id, OwnerError::Overloaded);
         }
         let mut waiting = self.waiting.borrow_mut();

@@ -14,9 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-use hashbrown::HashMap;
-
-use queen_types::{TenantId, fits_fair_share};
+use queen_types::{TenantId, TenantLedger, fits_fair_share};
 
 /// The anonymous share is a limit divided by this. It is small because any tenant can fill it in
 /// addition to its own.
@@ -37,7 +35,7 @@ struct Usage {
 
 impl ConnectionBudget {
     pub(super) fn new(limit_bytes: usize, has_tenancy: bool) -> ConnectionBudget {
-        let shares = Shares { limit_bytes, held_bytes: HashMap::new(), counted_bytes: 0 };
+        let shares = Shares { limit_bytes, held_bytes: TenantLedger::default(), counted_bytes: 0 };
         ConnectionBudget(Rc::new(Usage {
             quarter_bytes: limit_bytes / 4,
             used_bytes: Arc::default(),
@@ -93,7 +91,7 @@ impl ConnectionBudget {
 #[derive(Debug)]
 struct Shares {
     limit_bytes: usize,
-    held_bytes: HashMap<Option<TenantId>, usize>,
+    held_bytes: TenantLedger,
     /// The sum of `held_bytes`, each up to the largest possible share. The first request of a
     /// connection cannot be refused, so many connections could otherwise fill the whole budget.
     counted_bytes: usize,
@@ -101,20 +99,16 @@ struct Shares {
 
 impl Shares {
     fn has_room(&self, tenant: Option<TenantId>, limit_bytes: usize) -> bool {
-        let held_bytes = self.held_bytes.get(&tenant).copied().unwrap_or(0);
+        let held_bytes = self.held_bytes.held(tenant);
         (tenant.is_some() || held_bytes < limit_bytes / ANONYMOUS_DIVISOR)
             && fits_fair_share(held_bytes as u64, 1, self.counted_bytes as u64, limit_bytes as u64)
     }
 
     fn replace(&mut self, tenant: Option<TenantId>, previous_bytes: usize, bytes: usize) {
         let share_bytes = self.limit_bytes / if tenant.is_some() { 2 } else { ANONYMOUS_DIVISOR };
-        let held_bytes = self.held_bytes.entry(tenant).or_default();
-        self.counted_bytes -= share_bytes.min(*held_bytes);
-        *held_bytes = *held_bytes - previous_bytes + bytes;
-        self.counted_bytes += share_bytes.min(*held_bytes);
-        if *held_bytes == 0 {
-            self.held_bytes.remove(&tenant);
-        }
+        let held_bytes = self.held_bytes.replace(tenant, previous_bytes, bytes);
+        self.counted_bytes -= share_bytes.min(held_bytes + previous_bytes - bytes);
+        self.counted_bytes += share_bytes.min(held_bytes);
     }
 }
 
@@ -180,6 +174,7 @@ mod tests {
         charges[1].set_tenant(greedy.unwrap());
         assert!(!budget.is_full(None));
         drop(charges);
-        assert!(budget.0.shares.as_ref().unwrap().borrow().held_bytes.is_empty());
+        let shares = budget.0.shares.as_ref().unwrap().borrow();
+        assert_eq!((shares.held_bytes.total(), shares.held_bytes.tenants()), (0, 0));
     }
 }

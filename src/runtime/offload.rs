@@ -1,6 +1,5 @@
 //! A thread that takes CPU-heavy work off an event loop.
 
-use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc;
@@ -8,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::{WakeReceiver, sleep};
-use queen_types::TenantId;
+use queen_types::{FairQueue, TenantId};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -63,32 +62,14 @@ impl OffloadThread {
 }
 
 fn run_jobs(queue: &mpsc::Receiver<(Option<TenantId>, Job)>) {
-    let mut waiting = HashMap::<_, VecDeque<Job>>::new();
-    // The keys of `waiting`. The tenant whose job is running stays at the front.
-    let mut turns = VecDeque::new();
-    let mut has_run_job = false;
-    loop {
-        let first = if turns.is_empty() { queue.recv().ok() } else { None };
-        for (tenant, job) in first.into_iter().chain(queue.try_iter()) {
-            let add_tenant = || {
-                turns.push_back(tenant);
-                VecDeque::new()
-            };
-            waiting.entry(tenant).or_insert_with(add_tenant).push_back(job);
-        }
-        if has_run_job {
-            turns.rotate_left(1);
-        }
-        let Some(tenant) = turns.front() else {
-            return;
-        };
-        let job = waiting.get_mut(tenant).and_then(VecDeque::pop_front);
-        has_run_job = job.is_some();
-        if let Some(job) = job {
+    let mut waiting = FairQueue::default();
+    while let Ok((tenant, job)) = queue.recv() {
+        waiting.push(tenant, job);
+        while let Some((tenant, job)) = waiting.pop_front() {
             job();
-        } else {
-            waiting.remove(tenant);
-            turns.pop_front();
+            // The tenant goes behind those that arrived while its job ran.
+            queue.try_iter().for_each(|(tenant, job)| waiting.push(tenant, job));
+            waiting.end_turn(tenant);
         }
     }
 }

@@ -1,11 +1,13 @@
 //! Small types shared by all crates: names, ids, time, request errors and memory budgets.
 //!
-//! [`limits`] has the broker's fixed limits. Nothing here does I/O.
+//! [`limits`] has the broker's fixed limits. Tenants share a resource through a [`FairQueue`] or a
+//! [`TenantLedger`]. Nothing here does I/O.
 
 mod buffer_budget;
 mod connect_settings;
 mod cores;
 mod error;
+mod fair_queue;
 mod fair_share;
 pub mod limits;
 mod log_group;
@@ -31,7 +33,8 @@ pub use buffer_budget::{BufferBudget, BufferBudgets, Charge, RESPONSE_BUDGET_FUL
 pub use connect_settings::ConnectSettings;
 pub use cores::cores_of;
 pub use error::RequestError;
-pub use fair_share::fits_fair_share;
+pub use fair_queue::FairQueue;
+pub use fair_share::{TenantLedger, fits_fair_share};
 pub use log_group::{LogGroup, LogGroups, log_group_of_id};
 pub use name::{
     DEFAULT_PARTITION, GroupName, NameError, PartitionName, QUEUE_MODE_GROUP, QueueName,

@@ -8,7 +8,7 @@ use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
 use super::CacheEntry;
-use queen_types::TenantId;
+use queen_types::{TenantId, TenantLedger};
 
 /// Approximate bytes that an entry occupies in [`TenantShares`].
 pub(super) const OWNER_OVERHEAD_BYTES: usize = 96;
@@ -17,8 +17,7 @@ pub(super) const OWNER_OVERHEAD_BYTES: usize = 96;
 #[derive(Debug, Default)]
 pub(super) struct TenantShares {
     owners: HashMap<CacheEntry, TenantId>,
-    /// No value is zero.
-    bytes: HashMap<TenantId, usize>,
+    bytes: TenantLedger,
 }
 
 impl TenantShares {
@@ -26,14 +25,13 @@ impl TenantShares {
     pub(super) fn assign(&mut self, entry: CacheEntry, tenant: TenantId, bytes: usize) {
         if let Entry::Vacant(owner) = self.owners.entry(entry) {
             owner.insert(tenant);
-            *self.bytes.entry(tenant).or_default() += bytes;
+            self.bytes.add(Some(tenant), bytes);
         }
     }
 
     pub(super) fn resize(&mut self, entry: CacheEntry, old_bytes: usize, new_bytes: usize) {
-        if let Some(tenant) = self.owners.get(&entry) {
-            let held = self.bytes.get_mut(tenant).expect("the tenant has an entry");
-            *held = *held + new_bytes - old_bytes;
+        if let Some(&tenant) = self.owners.get(&entry) {
+            self.bytes.replace(Some(tenant), old_bytes, new_bytes);
         }
     }
 
@@ -42,17 +40,14 @@ impl TenantShares {
             return;
         }
         if let Some(tenant) = self.owners.remove(&entry) {
-            let held = self.bytes.get_mut(&tenant).expect("the tenant has an entry");
-            *held -= bytes;
-            if *held == 0 {
-                self.bytes.remove(&tenant);
-            }
+            self.bytes.subtract(Some(tenant), bytes);
         }
     }
 
     /// Whether the entry belongs to a tenant that is within its part of `limit_bytes`.
     pub(super) fn is_reserved(&self, entry: CacheEntry, limit_bytes: usize) -> bool {
-        let owner = self.owners.get(&entry);
-        owner.is_some_and(|tenant| self.bytes[tenant] <= limit_bytes / 2 / self.bytes.len())
+        self.owners.get(&entry).is_some_and(|&tenant| {
+            self.bytes.held(Some(tenant)) <= limit_bytes / 2 / self.bytes.tenants().max(1)
+        })
     }
 }

@@ -1,13 +1,10 @@
 //! The jobs that wait for a thread of one worker pool. The tenant with the fewest running jobs goes
 //! first, and tenants with equally many take turns.
 
-use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, PoisonError};
 
-use hashlink::LinkedHashMap;
-
 use queen_metrics::lock;
-use queen_types::TenantId;
+use queen_types::{FairQueue, TenantId, TenantLedger};
 
 /// The tenant of a job; `None` for a job that serves several.
 pub(super) type Owner = Option<TenantId>;
@@ -21,28 +18,23 @@ pub(super) struct JobQueue<T> {
 }
 
 struct State<T> {
-    /// In the order of their turns.
-    waiting: LinkedHashMap<Owner, VecDeque<T>>,
-    /// The owner of each running job.
-    running: Vec<Owner>,
+    waiting: FairQueue<Owner, T>,
+    running: TenantLedger,
     is_closed: bool,
 }
 
 impl<T> JobQueue<T> {
     pub(super) fn new(running_max: usize) -> JobQueue<T> {
-        let state = State { waiting: LinkedHashMap::new(), running: Vec::new(), is_closed: false };
+        let state = State {
+            waiting: FairQueue::default(),
+            running: TenantLedger::default(),
+            is_closed: false,
+        };
         JobQueue { state: Mutex::new(state), changed: Condvar::new(), running_max }
     }
 
     pub(super) fn push(&self, owner: Owner, job: T) {
-        let mut state = lock(&self.state);
-        match state.waiting.get_mut(&owner) {
-            Some(jobs) => jobs.push_back(job),
-            None => {
-                state.waiting.insert(owner, VecDeque::from([job]));
-            }
-        }
-        drop(state);
+        lock(&self.state).waiting.push(owner, job);
         self.changed.notify_one();
     }
 
@@ -61,10 +53,10 @@ impl<T> JobQueue<T> {
 
     pub(super) fn finish(&self, owner: Owner) {
         let mut state = lock(&self.state);
-        let index = state.running.iter().position(|running| *running == owner);
-        state.running.swap_remove(index.expect("the job was taken"));
+        state.running.subtract(owner, 1);
         // The tenant goes behind those that arrived while its job ran.
-        if state.waiting.to_back(&owner).is_some() {
+        state.waiting.end_turn(owner);
+        if state.waiting.len_of(owner) > 0 {
             self.changed.notify_one();
         }
     }
@@ -77,17 +69,13 @@ impl<T> JobQueue<T> {
 
 impl<T> State<T> {
     fn next(&mut self, running_max: usize) -> Option<(Owner, T)> {
-        let running = |owner: &Owner| self.running.iter().filter(|one| *one == owner).count();
+        let running = |owner: &Owner| self.running.held(*owner);
         let may_run = |owner: &Owner| owner.is_none() || running(owner) < running_max;
         // Only the owners of running jobs can precede the first owner that has none.
-        let first_owners = self.waiting.keys().copied().take(self.running.len() + 1);
+        let first_owners = self.waiting.keys().take(self.running.total() + 1);
         let owner = first_owners.filter(may_run).min_by_key(running)?;
-        let mut jobs = self.waiting.remove(&owner)?;
-        let job = jobs.pop_front()?;
-        if !jobs.is_empty() {
-            self.waiting.insert(owner, jobs);
-        }
-        self.running.push(owner);
+        let job = self.waiting.take_turn(owner)?;
+        self.running.add(owner, 1);
         Some((owner, job))
     }
 }

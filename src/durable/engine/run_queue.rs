@@ -1,10 +1,10 @@
 //! The requests that the scheduler can plan now. Tenants take turns, and each tenant's requests are
 //! planned first in first out.
 
-use hashlink::{LinkedHashMap, LinkedHashSet};
+use hashbrown::HashSet;
 
 use crate::queue::task::Ticket;
-use queen_types::TenantId;
+use queen_types::{FairQueue, TenantId};
 
 /// The work after which a tenant's turn ends: an eighth of a batch. Turns are measured in work, so
 /// that a tenant with small requests gets as much of the engine as one with large requests.
@@ -12,60 +12,53 @@ const TURN_WORK: usize = 1_024;
 
 #[derive(Default)]
 pub(super) struct RunQueue {
-    /// The tenant whose turn it is comes first. No set is empty.
-    tenants: LinkedHashMap<TenantId, LinkedHashSet<Ticket>>,
-    /// An emptied set, kept so that a single tenant causes no allocations.
-    spare: LinkedHashSet<Ticket>,
-    len: usize,
+    queue: FairQueue<TenantId, Ticket>,
+    /// The tickets in `queue`.
+    tickets: HashSet<Ticket>,
     turn_work: usize,
 }
 
 impl RunQueue {
     pub(super) fn len(&self) -> usize {
-        self.len
+        self.queue.len()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Ticket> {
-        self.tenants.values().flatten()
+        self.queue.items()
     }
 
     /// Adds a request. One that is already queued keeps its place.
     pub(super) fn push(&mut self, tenant: TenantId, ticket: Ticket) {
-        let is_new = match self.tenants.get_mut(&tenant) {
-            Some(tickets) => tickets.replace(ticket).is_none(),
-            None => {
-                self.spare.insert(ticket);
-                self.tenants.insert(tenant, std::mem::take(&mut self.spare));
-                true
-            }
-        };
-        self.len += usize::from(is_new);
+        if self.tickets.insert(ticket) {
+            self.queue.push(tenant, ticket);
+        }
     }
 
     pub(super) fn front(&self) -> Option<Ticket> {
-        self.tenants.front()?.1.front().copied()
+        self.queue.front().map(|(_, ticket)| *ticket)
     }
 
     pub(super) fn pop_front(&mut self) {
-        let Some(tickets) = self.tenants.values_mut().next() else {
-            return;
-        };
-        tickets.pop_front();
-        self.len -= 1;
-        if tickets.is_empty() {
-            self.spare = self.tenants.pop_front().expect("it was just used").1;
-            self.turn_work = 0;
+        if let Some((tenant, ticket)) = self.queue.pop_front() {
+            self.tickets.remove(&ticket);
+            if !self.has_turn(tenant) {
+                self.turn_work = 0;
+            }
         }
     }
 
     /// Records the work of the request that was last removed.
     pub(super) fn charge(&mut self, tenant: TenantId, work: usize) {
-        if self.tenants.front().is_some_and(|(first, _)| *first == tenant) {
+        if self.has_turn(tenant) {
             self.turn_work += work;
             if self.turn_work >= TURN_WORK {
                 self.turn_work = 0;
-                self.tenants.to_back(&tenant);
+                self.queue.end_turn(tenant);
             }
         }
+    }
+
+    fn has_turn(&self, tenant: TenantId) -> bool {
+        self.queue.keys().next() == Some(tenant)
     }
 }

@@ -11,54 +11,43 @@ use queen_metrics::lock;
 use queen_types::limits::{
     ENGINE_ITEM_BYTES_MAX, ENGINE_REQUESTS_MAX, ENGINE_SHARED_REQUESTS_MAX, UNBUDGETED_BYTES,
 };
-use queen_types::{LogGroup, TenantId, fits_fair_share};
+use queen_types::{LogGroup, TenantId, TenantLedger};
 
 /// Even with a small cache, blocked requests may pin enough for two pops of the default size.
 const PINNED_BYTES_MIN: usize = 32 << 20;
 
-/// Counts the use of a limited resource: per tenant with tenancy, and otherwise only in total.
+/// A limit and its use: per tenant with tenancy, and otherwise only in total.
 #[derive(Debug)]
 pub(super) struct Shares {
+    ledger: TenantLedger,
     limit: usize,
-    used: usize,
-    held: Option<HashMap<TenantId, usize>>,
+    has_tenancy: bool,
 }
 
 impl Shares {
     pub(super) fn new(limit: usize, has_tenancy: bool) -> Shares {
-        Shares { limit, used: 0, held: has_tenancy.then(HashMap::new) }
+        Shares { ledger: TenantLedger::default(), limit, has_tenancy }
     }
 
     pub(super) fn held(&self, tenant: TenantId) -> usize {
-        self.held.as_ref().map_or(self.used, |held| held.get(&tenant).copied().unwrap_or(0))
+        self.ledger.held(self.has_tenancy.then_some(tenant))
     }
 
     /// The most that a tenant can hold after repeated requests.
     pub(super) fn share_max(&self) -> usize {
-        if self.held.is_some() { self.limit / 2 } else { self.limit }
+        if self.has_tenancy { self.limit / 2 } else { self.limit }
     }
 
     pub(super) fn fits(&self, tenant: TenantId, wanted: usize) -> bool {
-        let held = if self.held.is_some() { self.held(tenant) } else { 0 };
-        fits_fair_share(held as u64, wanted as u64, self.used as u64, self.limit as u64)
+        self.ledger.fits(self.has_tenancy.then_some(tenant), wanted, self.limit)
     }
 
     pub(super) fn add(&mut self, tenant: TenantId, amount: usize) {
-        self.used += amount;
-        if let Some(held) = &mut self.held {
-            *held.entry(tenant).or_default() += amount;
-        }
+        self.ledger.add(self.has_tenancy.then_some(tenant), amount);
     }
 
     pub(super) fn remove(&mut self, tenant: TenantId, amount: usize) {
-        self.used -= amount;
-        if let Some(held) = &mut self.held {
-            let own = held.entry(tenant).or_default();
-            *own -= amount;
-            if *own == 0 {
-                held.remove(&tenant);
-            }
-        }
+        self.ledger.subtract(self.has_tenancy.then_some(tenant), amount);
     }
 }
 

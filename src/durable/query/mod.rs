@@ -10,9 +10,9 @@
 pub(crate) mod api;
 mod cache;
 mod context;
-mod fair_queue;
 mod memory;
 mod pool;
+mod query_queue;
 mod session;
 mod worker;
 

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The responder thread never touches the database. It sends responses, and parks long polls between
-//! runs so that they do not occupy a worker. Requests and reruns wait in a [`FairQueue`].
+//! runs so that they do not occupy a worker. Requests and reruns wait in a [`QueryQueue`].
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -18,7 +18,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::api::error_response;
-use super::fair_queue::{FairQueue, has_slot};
+use super::query_queue::QueryQueue;
 use super::worker::Worker;
 use super::{Cancellation, Query, QueryError, QueryOutcome};
 use crate::status::EngineStatus;
@@ -29,7 +29,7 @@ use queen_postgres::{ActiveEndpoint, DbError, ServerRules};
 use queen_types::limits::{FETCHES_WAITING_MAX, PENDING_QUERIES_MAX, QUERY_QUEUE_TIMEOUT_MS};
 use queen_types::{
     BufferBudget, LogGroup, LogGroups, RESPONSE_BUDGET_FULL, ReplySink, RequestError, RequestId,
-    ShutdownToken, TenantId,
+    ShutdownToken, TenantId, TenantLedger,
 };
 
 /// Each worker uses one PostgreSQL connection.
@@ -88,7 +88,7 @@ struct Completion {
 #[derive(Debug)]
 struct Inbox {
     /// `None` once the pool has stopped.
-    queue: Mutex<Option<FairQueue<QueryRequest>>>,
+    queue: Mutex<Option<QueryQueue<QueryRequest>>>,
     changed: Condvar,
 }
 
@@ -160,8 +160,8 @@ impl QueryHandle {
         let queue = lock(&self.inbox.queue);
         PoolUsage {
             pool_size: WORKERS,
-            idle_connections: queue.as_ref().map_or(0, FairQueue::idle_workers),
-            waiting_requests: queue.as_ref().map_or(0, FairQueue::waiting),
+            idle_connections: queue.as_ref().map_or(0, QueryQueue::idle_workers),
+            waiting_requests: queue.as_ref().map_or(0, QueryQueue::waiting),
         }
     }
 
@@ -206,7 +206,7 @@ impl QueryPool {
         sink: impl ReplySink<JsonResponse>,
         spawn: impl Fn(String, Box<dyn FnOnce() + Send>) -> io::Result<JoinHandle<()>>,
     ) -> io::Result<QueryPool> {
-        let queue = FairQueue::new(WORKERS, config.has_tenancy);
+        let queue = QueryQueue::new(WORKERS, config.has_tenancy);
         let inbox = Arc::new(Inbox { queue: Mutex::new(Some(queue)), changed: Condvar::new() });
         let handle = QueryHandle { inbox: Arc::clone(&inbox), config: Arc::new(config.clone()) };
         let mut pool = QueryPool { handle, threads: Vec::new() };
@@ -219,8 +219,12 @@ impl QueryPool {
             let run = move || run_worker(worker, &handle, &completions);
             pool.threads.push(spawn(format!("query-{index}"), Box::new(run))?);
         }
-        let responder =
-            Responder { sink, pool: pool.handle(), parked: Vec::new(), long_polls: Vec::new() };
+        let responder = Responder {
+            sink,
+            pool: pool.handle(),
+            parked: Vec::new(),
+            long_polls: TenantLedger::default(),
+        };
         let run = move || responder.run(&completion_receiver);
         pool.threads.push(spawn("query-responder".to_owned(), Box::new(run))?);
         Ok(pool)
@@ -284,8 +288,8 @@ struct Responder<S> {
     pool: QueryHandle,
     /// Long polls, each with the time of its next run.
     parked: Vec<(Instant, QueryRequest)>,
-    /// The tenant of each long poll that is parked, queued for a rerun or running.
-    long_polls: Vec<TenantId>,
+    /// Counts the long polls that are parked, queued for a rerun or running.
+    long_polls: TenantLedger,
 }
 
 impl<S: ReplySink<JsonResponse>> Responder<S> {
@@ -311,15 +315,15 @@ impl<S: ReplySink<JsonResponse>> Responder<S> {
     }
 
     fn respond_or_park(&mut self, Completion { mut request, result, run_time }: Completion) {
+        let tenant = self.pool.config.has_tenancy.then_some(request.tenant);
         if request.is_long_poll {
-            let index = self.long_polls.iter().position(|&tenant| tenant == request.tenant);
-            self.long_polls.swap_remove(index.expect("added when the request was parked"));
+            self.long_polls.subtract(tenant, 1);
         }
         let now = Instant::now();
         let max_wait = result.as_ref().ok().and_then(|outcome| outcome.max_wait);
         let deadline = request.received + max_wait.unwrap_or_default();
-        if now < deadline && self.may_park(&request) {
-            self.long_polls.push(request.tenant);
+        if now < deadline && self.may_park(tenant, &request) {
+            self.long_polls.add(tenant, 1);
             request.is_long_poll = true;
             let pause = run_time * LONG_POLL_PAUSE_FACTOR;
             let pause = pause.clamp(LONG_POLL_INTERVAL, LONG_POLL_INTERVAL_MAX);
@@ -329,12 +333,10 @@ impl<S: ReplySink<JsonResponse>> Responder<S> {
         }
     }
 
-    fn may_park(&self, request: &QueryRequest) -> bool {
-        let config = &self.pool.config;
-        let held = self.long_polls.iter().filter(|&&tenant| tenant == request.tenant).count();
-        has_slot(config.has_tenancy, held, self.long_polls.len(), FETCHES_WAITING_MAX)
+    fn may_park(&self, tenant: Option<TenantId>, request: &QueryRequest) -> bool {
+        self.long_polls.fits(tenant, 1, FETCHES_WAITING_MAX)
             && request.cancellation.may_wait()
-            && !config.shutdown.is_cancelled()
+            && !self.pool.config.shutdown.is_cancelled()
     }
 }
 

@@ -243,7 +243,7 @@ impl Spool {
             let checksum = crc32fast::hash(body);
             bytes[start..start + 4].copy_from_slice(&length.to_le_bytes());
             bytes[start + 4..start + 8].copy_from_slice(&checksum.to_le_bytes());
-            sizes.push((entry.tenant, (bytes.len() - start) as u64));
+            sizes.push((entry.tenant, bytes.len() - start));
         }
         let total_bytes = self.bytes() + bytes.len() as u64 + HEADER_BYTES;
         if total_bytes > self.bytes_max {

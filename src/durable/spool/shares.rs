@@ -3,18 +3,16 @@
 //! The counts are derived from the files: `log` adds entries when it opens or appends them, and
 //! subtracts them when it removes their file.
 
-use hashbrown::HashMap;
-
 use super::format::{ENTRY_HEADER_BYTES, intact_entries};
 use crate::types::SpoolEntry;
-use queen_types::{TenantId, fits_fair_share};
+use queen_types::{TenantId, TenantLedger, fits_fair_share};
 
 /// The tenant of an entry, and its size in the file.
-pub(super) type EntrySize = (TenantId, u64);
+pub(super) type EntrySize = (TenantId, usize);
 
 #[derive(Debug, Default)]
 pub(super) struct TenantShares {
-    bytes: HashMap<TenantId, u64>,
+    bytes: TenantLedger,
 }
 
 impl TenantShares {
@@ -22,37 +20,30 @@ impl TenantShares {
     pub(super) fn find_exceeded(
         &self,
         entries: &[EntrySize],
-        mut used: u64,
+        used: u64,
         limit: u64,
     ) -> Option<TenantId> {
-        let mut totals = HashMap::new();
+        let mut added = TenantLedger::default();
         for &(tenant, bytes) in entries {
-            let held = totals.entry(tenant).or_insert_with(|| self.held(tenant));
-            if !fits_fair_share(*held, bytes, used, limit) {
+            let held = self.bytes.held(Some(tenant)) + added.held(Some(tenant));
+            if !fits_fair_share(held as u64, bytes as u64, used + added.total() as u64, limit) {
                 return Some(tenant);
             }
-            *held += bytes;
-            used += bytes;
+            added.add(Some(tenant), bytes);
         }
         None
     }
 
-    fn held(&self, tenant: TenantId) -> u64 {
-        self.bytes.get(&tenant).copied().unwrap_or(0)
-    }
-
     pub(super) fn add(&mut self, entries: impl IntoIterator<Item = EntrySize>) {
         for (tenant, bytes) in entries {
-            *self.bytes.entry(tenant).or_default() += bytes;
+            self.bytes.add(Some(tenant), bytes);
         }
     }
 
     pub(super) fn subtract(&mut self, entries: impl IntoIterator<Item = EntrySize>) {
         for (tenant, bytes) in entries {
-            match self.held(tenant).saturating_sub(bytes) {
-                0 => self.bytes.remove(&tenant),
-                left => self.bytes.insert(tenant, left),
-            };
+            // The file is read again, and may have entries that were never counted.
+            self.bytes.subtract(Some(tenant), bytes.min(self.bytes.held(Some(tenant))));
         }
     }
 }
@@ -61,6 +52,6 @@ impl TenantShares {
 pub(super) fn entry_sizes(file: &[u8], first: u64) -> impl Iterator<Item = EntrySize> {
     intact_entries(file, first).filter_map(|entry| {
         let bytes = ENTRY_HEADER_BYTES + entry.message.len();
-        Some((SpoolEntry::read_tenant(entry.message)?, bytes as u64))
+        Some((SpoolEntry::read_tenant(entry.message)?, bytes))
     })
 }

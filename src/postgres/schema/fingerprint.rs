@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn released_schema_is_unchanged() {
         assert_eq!(
-            compute(super::super::SCHEMA_SQL),
+            compute(super::super::MIGRATIONS[0]),
             "d02eecaa6e4bf6da",
             "add a migration instead"
         );

@@ -4,12 +4,11 @@
 //! prefix of this broker's scripts, the rest is applied in one transaction. Any other database is
 //! rejected and left untouched.
 
-use std::iter;
 use std::sync::LazyLock;
 
 use tokio_postgres::Client;
 
-use super::{MIGRATIONS, SCHEMA_SQL, classify, fingerprint, incompatible_schema};
+use super::{MIGRATIONS, classify, fingerprint, incompatible_schema};
 use crate::DbError;
 use crate::error::error_text;
 
@@ -49,12 +48,12 @@ impl Schema {
     /// Returns this broker's schema followed by `migrations`. Tests use this to simulate a later
     /// release.
     pub fn extended_by(migrations: &[&'static str]) -> Schema {
-        let all = iter::once(&SCHEMA_SQL).chain(MIGRATIONS).chain(migrations);
+        let all = MIGRATIONS.iter().chain(migrations);
         let scripts = all.map(|&sql| Script { sql, fingerprint: fingerprint::compute(sql) });
         Schema { scripts: scripts.collect() }
     }
 
-    /// Returns the schema without any migration. Tests use this to create a database to upgrade.
+    /// Returns the first version. Tests use this to create a database to upgrade.
     pub fn version_1() -> Schema {
         let mut schema = Schema::extended_by(&[]);
         schema.scripts.truncate(1);

@@ -1,7 +1,7 @@
 //! Checks that a server is usable, and defines the `queen` schema.
 //!
-//! Version 1 of the schema is `tables.sql` plus one file per function in `functions/`. Each later
-//! version is an entry of [`MIGRATIONS`].
+//! `tables.sql` and `functions/` show the current schema, for reading. Databases are created and
+//! upgraded by [`MIGRATIONS`], and a test checks that the two agree.
 
 mod fingerprint;
 mod migrate;
@@ -14,42 +14,10 @@ pub use self::migrate::Schema;
 use super::error::error_text;
 use super::{DbError, ServerRules};
 
-macro_rules! functions {
-    ($($name:literal,)*) => { concat!($(include_str!(concat!("functions/", $name, ".sql"))),*) };
-}
-
-/// Functions come before tables, because triggers and indexes refer to them.
-const SCHEMA_SQL: &str = concat!(
-    include_str!("bootstrap.sql"),
-    functions![
-        "advance_ids",
-        "advance_revision",
-        "after_queue_delete",
-        "after_queue_truncate",
-        "apply_retention",
-        "before_change",
-        "before_queue_row",
-        "begin_term",
-        "check_term",
-        "confirm_term",
-        "count_live",
-        "durable_offset_at",
-        "find_idle_partitions",
-        "init_log_groups",
-        "is_partition_idle",
-        "log_group",
-        "matching_dead_letters",
-        "now_us",
-        "retention_age_us",
-        "sweep_leftovers",
-        "unix_us",
-    ],
-    include_str!("tables.sql"),
-);
-
-/// The scripts that follow [`SCHEMA_SQL`], oldest first. Append only: databases record a
-/// fingerprint of each script, and are rejected if one differs.
+/// The scripts that build the schema, oldest first. Append only: databases record a fingerprint
+/// of each script, and are rejected if one differs.
 const MIGRATIONS: &[&str] = &[
+    include_str!("migrations/001_initial.sql"),
     include_str!("migrations/002_leftovers.sql"),
     include_str!("migrations/003_spool_report.sql"),
     include_str!("migrations/004_engine_time.sql"),
@@ -125,22 +93,4 @@ fn incompatible_schema(detail: &str) -> DbError {
          broker version that created it, use another database (DATABASE_URL or QUEEN_DATA_DIR), or \
          delete all broker data with DROP SCHEMA queen CASCADE"
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use super::*;
-
-    #[test]
-    fn every_function_file_is_included() {
-        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/schema/functions");
-        for entry in fs::read_dir(dir).unwrap() {
-            let path = entry.unwrap().path();
-            let name = path.file_stem().unwrap().display();
-            let definition = format!("CREATE FUNCTION queen.{name}(");
-            assert!(SCHEMA_SQL.contains(&definition), "add {name} to SCHEMA_SQL");
-        }
-    }
 }

@@ -1,7 +1,16 @@
--- Tables, indexes and triggers of the `queen` schema. Applied after the files in functions/.
+-- The current tables, indexes and triggers of the `queen` schema. Its functions are in functions/.
+-- Brokers run only the scripts in migrations/; a test checks that both give the same result.
 --
--- Columns ending in `_us` are microseconds since the Unix epoch on the database clock. They are
--- bigint because they are only compared and added to.
+-- Columns ending in `_us` are microseconds since the Unix epoch in engine time; see queen.now_us.
+-- They are bigint because they are only compared and added to.
+
+CREATE TABLE queen.schema_version (
+  version integer PRIMARY KEY,
+  fingerprint text NOT NULL,
+  created_at timestamptz NOT NULL DEFAULT now()
+);
+
+COMMENT ON TABLE queen.schema_version IS 'One row per applied script, with its hash. Do not edit.';
 
 -- CATALOG: declared ephemeral queues, tenant grants, policies and pause switches.
 --
@@ -139,7 +148,9 @@ CREATE TABLE queen.broker (
   can_lead boolean NOT NULL DEFAULT true,
   error text,
   backend_pid integer NOT NULL DEFAULT pg_backend_pid(),
-  server_started_at timestamptz NOT NULL DEFAULT pg_postmaster_start_time()
+  server_started_at timestamptz NOT NULL DEFAULT pg_postmaster_start_time(),
+  adopted_joins bigint,
+  adopted_owners integer
 ) WITH (fillfactor = 50);
 
 COMMENT ON TABLE queen.broker IS 'The members of the cluster. Each updates its own row.';
@@ -150,6 +161,10 @@ COMMENT ON COLUMN queen.broker.heartbeats IS 'A broker is evicted when this stop
 COMMENT ON COLUMN queen.broker.can_lead IS 'False while the broker is stopping or its engine has stalled.';
 COMMENT ON COLUMN queen.broker.error IS 'Why its engine cannot commit.';
 COMMENT ON COLUMN queen.broker.backend_pid IS 'With server_started_at, identifies its heartbeat connection.';
+COMMENT ON COLUMN queen.broker.adopted_joins IS
+  'With adopted_owners, identifies its placement of ephemeral queues: queen.cluster.joins at the time.';
+COMMENT ON COLUMN queen.broker.adopted_owners IS
+  'The number of members that were not stopping. Both are NULL until it has adopted a view.';
 
 -- DURABLE QUEUES.
 --
@@ -193,7 +208,7 @@ COMMENT ON TABLE queen.engine_state IS 'The state that a new leader takes over.'
 COMMENT ON COLUMN queen.engine_state.next_id IS
   'The next id for a queue, partition or group. Ids are never reused.';
 COMMENT ON COLUMN queen.engine_state.engine_us IS
-  'Engine time when the clock of the server showed database_us; see queen.now_us.';
+  'Engine time at the last checkpoint, when the clock of the server showed database_us.';
 
 CREATE TABLE queen.durable_queue (
   id bigint PRIMARY KEY,
@@ -210,10 +225,10 @@ CREATE TABLE queen.durable_queue (
   UNIQUE (tenant, name)
 );
 
--- Discovery pops filter by namespace, task or both.
+-- Discovery pops filter by namespace, task or both, and read the queues a page at a time.
 -- The indexes are partial so that a plan made on an empty table cannot use them to find a name.
-CREATE INDEX durable_queue_namespace ON queen.durable_queue (tenant, namespace, task) WHERE namespace <> '';
-CREATE INDEX durable_queue_task ON queen.durable_queue (tenant, task) WHERE task <> '';
+CREATE INDEX durable_queue_namespace ON queen.durable_queue (tenant, namespace, task, name) WHERE namespace <> '';
+CREATE INDEX durable_queue_task ON queen.durable_queue (tenant, task, name) WHERE task <> '';
 
 COMMENT ON TABLE queen.durable_queue IS 'Durable queues.';
 COMMENT ON COLUMN queen.durable_queue.namespace IS 'Empty if unset.';
@@ -324,6 +339,9 @@ CREATE TABLE queen.durable_cursor (
   attempts integer NOT NULL DEFAULT 0,
   lease_id uuid,
   isolated_end bigint NOT NULL DEFAULT 0,
+  delivered_us bigint NOT NULL DEFAULT 0,
+  acked_us bigint NOT NULL DEFAULT 0,
+  last_error text,
   PRIMARY KEY (group_id, partition_id)
 ) WITH (
   fillfactor = 50,
@@ -341,6 +359,12 @@ COMMENT ON COLUMN queen.durable_cursor.lease_id IS
   'Lease on offsets from committed to batch_end; NULL if none.';
 COMMENT ON COLUMN queen.durable_cursor.held_until_us IS
   'Delivery is delayed until this time; 0 for no delay.';
+COMMENT ON COLUMN queen.durable_cursor.delivered_us IS
+  'The time of the last delivery that did not repeat an unsettled message, or 0.';
+COMMENT ON COLUMN queen.durable_cursor.acked_us IS
+  'When a consumer last settled a message, or 0. Unlike settled_us, it ignores expiry.';
+COMMENT ON COLUMN queen.durable_cursor.last_error IS
+  'The last error that a consumer reported since committed or delivered_us changed.';
 
 CREATE TABLE queen.dead_letter (
   id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
@@ -368,7 +392,8 @@ COMMENT ON TABLE queen.dead_letter IS 'Dead-lettered messages. Not subject to re
 COMMENT ON COLUMN queen.dead_letter.record IS 'The message, encoded as a one-record segment.';
 
 CREATE TABLE queen.durable_leftover (
-  kind text COLLATE "C" NOT NULL CHECK (kind IN ('group', 'partition', 'queue', 'trace', 'trace_name')),
+  kind text COLLATE "C" NOT NULL
+    CHECK (kind IN ('check', 'group', 'partition', 'queue', 'stream_query', 'trace', 'trace_name')),
   id bigint NOT NULL,
   log_group integer NOT NULL DEFAULT queen.log_group(),
   PRIMARY KEY (log_group, kind, id)
@@ -428,6 +453,20 @@ COMMENT ON TABLE queen.durable_spool IS 'Replay position of each spool. Do not e
 COMMENT ON COLUMN queen.durable_spool.stored IS
   'Sequence number of the first entry not yet replayed.';
 
+CREATE TABLE queen.spool_report (
+  identity uuid PRIMARY KEY,
+  broker text COLLATE "C" NOT NULL,
+  address text NOT NULL,
+  end_position bigint NOT NULL,
+  messages bigint NOT NULL
+) WITH (fillfactor = 50);
+
+COMMENT ON TABLE queen.spool_report IS
+  'The last known backlog of each spool. It outlives the broker, until the spool has been replayed.';
+COMMENT ON COLUMN queen.spool_report.broker IS 'The incarnation that last had the spool.';
+COMMENT ON COLUMN queen.spool_report.end_position IS
+  'The value of queen.durable_spool.stored once these messages have been replayed.';
+
 -- A partial index, because most queues have neither retention nor a maximum wait time.
 CREATE INDEX durable_queue_retained ON queen.durable_queue (log_group, id) WHERE queen.retention_age_us(options) IS NOT NULL;
 
@@ -465,6 +504,12 @@ CREATE TABLE queen.kv (
 
 CREATE INDEX kv_expiry ON queen.kv (log_group, expires_us) WHERE expires_us IS NOT NULL;
 
+-- Lets scans read the rows of one tenant without passing those of others.
+-- The default tenant is left out, so that a broker without tenancy does not maintain this index.
+-- Being partial, it also cannot be chosen for other statements by a plan made on an empty table.
+CREATE INDEX kv_tenant_expiry ON queen.kv (tenant, expires_us)
+WHERE tenant <> '00000000-0000-0000-0000-000000000001' AND expires_us IS NOT NULL;
+
 COMMENT ON TABLE queen.kv IS 'KV entries and lock permits. The leader caches them; do not edit.';
 
 CREATE TABLE queen.timer (
@@ -492,6 +537,10 @@ CREATE TABLE queen.timer (
 ) WITH (autovacuum_vacuum_scale_factor = 0.05, vacuum_truncate = false);
 
 CREATE INDEX timer_due ON queen.timer (log_group, due_us, message_id);
+
+-- Like kv_tenant_expiry.
+CREATE INDEX timer_tenant_due ON queen.timer (tenant, due_us, message_id)
+WHERE tenant <> '00000000-0000-0000-0000-000000000001';
 
 COMMENT ON TABLE queen.timer IS 'Pending timers. The leader caches them; do not edit.';
 COMMENT ON COLUMN queen.timer.due_us IS 'The next attempt: deliver_us, or later after a failure.';

@@ -1,14 +1,12 @@
 -- The barrier: starts a term for the elected broker. Returns no row to any other broker.
 --
 -- Once this has committed, no write of an earlier term can commit, and everything that did is on
--- the synchronous standbys. The previous leader's clock was at most margin_us past its checkpoint.
-CREATE FUNCTION queen.begin_term(candidate text, margin_us bigint)
-RETURNS TABLE (term bigint, first_id bigint)
+-- the synchronous standbys.
+CREATE FUNCTION queen.begin_term(candidate text) RETURNS TABLE (term bigint)
 LANGUAGE plpgsql VOLATILE AS $$
 DECLARE
   attempts integer := 0;
   locked boolean;
-  server_us bigint;
 BEGIN
   LOOP
     locked := pg_try_advisory_xact_lock(1903519077, queen.log_group());
@@ -27,14 +25,9 @@ BEGIN
     PERFORM pg_sleep(0.005);
   END LOOP;
 
-  server_us := queen.unix_us(clock_timestamp());
   -- Using the time keeps terms distinct between a replaced primary and its successor.
-  UPDATE queen.term SET number = greatest(number + 1, server_us) WHERE log_group = queen.log_group()
-  RETURNING number INTO term;
-  UPDATE queen.engine_state SET
-    engine_us = greatest(server_us, engine_us + greatest(server_us - database_us, margin_us)),
-    database_us = server_us
+  UPDATE queen.term SET number = greatest(number + 1, queen.unix_us(clock_timestamp()))
   WHERE log_group = queen.log_group()
-  RETURNING next_id INTO first_id;
+  RETURNING number INTO term;
   RETURN NEXT;
 END $$;

@@ -1,5 +1,7 @@
--- Returns the ids of up to rows_max dead letters of a tenant, oldest first. A NULL filter matches
--- everything. The two queries differ in the index they use.
+-- Returns the ids of up to rows_max dead letters of a tenant. A NULL filter matches everything. It
+-- reads queue by queue, each oldest first, and starts with the queue that has the oldest dead letter.
+--
+-- With an equality instead of BETWEEN, the planner could scan the primary key of all tenants.
 CREATE FUNCTION queen.matching_dead_letters(
   target_tenant uuid, target_queue text, target_group text, target_partition text,
   from_us bigint, to_us bigint, rows_max integer
@@ -9,29 +11,23 @@ DECLARE
   target_queue_id bigint;
   returned integer;
 BEGIN
-  IF target_queue IS NULL THEN
-    RETURN QUERY
-    SELECT letter.id FROM queen.dead_letter AS letter
-    WHERE EXISTS (
-      SELECT FROM queen.dead_letter_owner AS queue_row
-      WHERE queue_row.id = letter.queue_id AND queue_row.tenant = target_tenant OFFSET 0
-    ) AND (target_group IS NULL OR letter.group_name = target_group)
-    AND (from_us IS NULL OR letter.failed_us >= from_us)
-    AND (to_us IS NULL OR letter.failed_us <= to_us)
-    AND (target_partition IS NULL OR EXISTS (
-      SELECT FROM queen.durable_partition AS partition_row
-      WHERE partition_row.id = letter.partition_id AND partition_row.name = target_partition OFFSET 0
-    ))
-    ORDER BY letter.id LIMIT rows_max;
-    RETURN;
-  END IF;
-  -- Earlier queues of this name may have expired.
   FOR target_queue_id IN
-    SELECT id FROM queen.dead_letter_owner WHERE tenant = target_tenant AND name = target_queue ORDER BY id
+    SELECT owner.id FROM (
+      SELECT id FROM queen.dead_letter_owner WHERE target_queue IS NULL AND tenant = target_tenant
+      UNION ALL
+      -- Earlier queues of this name may have expired.
+      SELECT id FROM queen.dead_letter_owner WHERE tenant = target_tenant AND name = target_queue
+    ) AS owner
+    CROSS JOIN LATERAL (
+      SELECT letter.id FROM queen.dead_letter AS letter
+      WHERE letter.queue_id BETWEEN owner.id AND owner.id
+      ORDER BY letter.queue_id, letter.id LIMIT 1
+    ) AS oldest
+    ORDER BY oldest.id
   LOOP
     RETURN QUERY
     SELECT letter.id FROM queen.dead_letter AS letter
-    WHERE letter.queue_id = target_queue_id
+    WHERE letter.queue_id BETWEEN target_queue_id AND target_queue_id
       AND (target_group IS NULL OR letter.group_name = target_group)
       AND (from_us IS NULL OR letter.failed_us >= from_us)
       AND (to_us IS NULL OR letter.failed_us <= to_us)
@@ -43,5 +39,6 @@ BEGIN
     ORDER BY letter.queue_id, letter.id LIMIT rows_max;
     GET DIAGNOSTICS returned = ROW_COUNT;
     rows_max := rows_max - returned;
+    EXIT WHEN rows_max <= 0;
   END LOOP;
 END $$;

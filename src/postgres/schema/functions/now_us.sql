@@ -1,8 +1,10 @@
--- Engine time: the leader's last checkpoint plus the time that has passed since. Stored times must
--- be compared with this, because the server's clock may have been set back.
+-- Engine time, with which stored times must be compared. The leader passes it to its transactions.
+-- Elsewhere it is the last checkpoint, which a running leader stores at least once a second.
 CREATE FUNCTION queen.now_us() RETURNS bigint
 LANGUAGE plpgsql STABLE AS $$
 BEGIN
-  RETURN engine_us + greatest(queen.unix_us(statement_timestamp()) - database_us, 0)
-  FROM queen.engine_state WHERE log_group = queen.log_group();
+  RETURN coalesce(
+    nullif(current_setting('queen.engine_us', true), '')::bigint,
+    (SELECT engine_us FROM queen.engine_state WHERE log_group = queen.log_group())
+  );
 END $$;

@@ -1,5 +1,5 @@
--- Deletes up to rows_max rows that belonged to deleted queues, partitions and groups, and returns
--- the count. A count below rows_max means that no unlocked work remains.
+-- Deletes up to rows_max rows that belonged to deleted queues, partitions, groups and stream queries,
+-- and returns the count. A count below rows_max means that no unlocked work remains.
 --
 -- durable_leftover is scanned once per call. Rescanning it for each entry would revisit the rows
 -- just deleted: 50 ms per 1,000 rows instead of 12.
@@ -16,6 +16,12 @@ BEGIN
   LOOP
     EXIT WHEN total >= rows_max;
     CASE leftover.kind
+    WHEN 'check' THEN
+      -- The engine deletes checks that are due. Waiting for its commit could cause a deadlock.
+      DELETE FROM queen.expiry_check WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM queen.expiry_check WHERE queue_id = leftover.id AND queue_id <> 0
+        ORDER BY queue_id, due_us LIMIT rows_max - total FOR UPDATE SKIP LOCKED
+      ));
     WHEN 'group' THEN
       DELETE FROM queen.durable_cursor WHERE group_id = leftover.id AND partition_id <= (
         SELECT max(chunk.partition_id) FROM (
@@ -43,6 +49,11 @@ BEGIN
           ORDER BY id LIMIT rows_max - total
         ) AS chunk
       );
+    WHEN 'stream_query' THEN
+      DELETE FROM queen.stream_state WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM queen.stream_state WHERE query_id = leftover.id
+        ORDER BY query_id, partition_id, key LIMIT rows_max - total
+      ));
     WHEN 'trace' THEN
       DELETE FROM queen.trace WHERE queue_id = leftover.id AND id <= (
         SELECT max(chunk.id) FROM (

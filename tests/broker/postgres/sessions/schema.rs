@@ -1,10 +1,14 @@
 //! Schema creation and migration, and rejection of databases with a different schema.
 
-use std::thread;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::process::Command;
+use std::{fs, thread};
 
 use queen_postgres::{DbError, Schema, Session};
 
 use super::server::{Database, RULES, Server, connection_error, incompatible_error};
+use crate::support::data_dir::installations;
 use crate::support::poll::eventually;
 
 fn open_concurrently(database: &Database, count: usize) {
@@ -100,6 +104,62 @@ fn operator_columns_are_documented() {
                   WHERE attrelid IN ('queen.ephemeral_grant'::regclass, 'queen.switch'::regclass)
                   AND attnum > 0 AND NOT attisdropped AND col_description(attrelid, attnum) IS NULL";
     assert_eq!(database.value(undocumented), "");
+}
+
+/// The definitions and rows of the `queen` schema by object, without `--` comments and indentation.
+fn dump(database: &Database) -> BTreeMap<String, String> {
+    let output = Command::new(installations()[0].dir().join("pg_dump"))
+        .args(["--schema=queen", "--exclude-table-data=queen.schema_version", "--no-owner"])
+        .args(["--username=queen", "--port", &database.server.port.to_string(), "--host"])
+        .arg(database.server.sockets())
+        .arg(&database.name)
+        .output()
+        .expect("run pg_dump");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8(output.stdout).expect("UTF-8");
+    let mut objects = BTreeMap::<String, String>::new();
+    let mut name = None;
+    // A psql command, which starts with a backslash, can contain a random key.
+    for line in text.lines().map(str::trim).filter(|line| !line.starts_with('\\')) {
+        if line.starts_with("-- Name: ") || line.starts_with("-- Data for Name: ") {
+            name = line.split("; Schema: ").next();
+        } else if let Some(name) = name
+            && !(line.is_empty() || line.starts_with("--"))
+        {
+            *objects.entry(name.to_owned()).or_default() += &format!("  {line}\n");
+        }
+    }
+    objects
+}
+
+#[test]
+fn current_definitions_match_the_migrations() {
+    let server = Server::shared();
+    let migrated = server.database();
+    // With an existing schema, the first migration adds no comment to it.
+    migrated.run("CREATE SCHEMA queen");
+    migrated.try_open().expect("migrate");
+
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/postgres/schema");
+    let functions = fs::read_dir(dir.join("functions")).unwrap().map(|entry| entry.unwrap().path());
+    let mut script = "CREATE SCHEMA queen; SET check_function_bodies = off;\n".to_owned();
+    for path in functions.chain([dir.join("tables.sql")]) {
+        script += &fs::read_to_string(path).unwrap();
+    }
+    let defined = server.database();
+    defined.run(&script);
+
+    let (migrated, defined) = (dump(&migrated), dump(&defined));
+    assert!(migrated.keys().any(|name| name.contains("begin_term")), "{migrated:?}");
+    let mut differences = String::new();
+    for name in BTreeSet::from_iter(migrated.keys().chain(defined.keys())) {
+        let [expected, found] = [&migrated, &defined]
+            .map(|objects| objects.get(name).map_or("  none\n", String::as_str));
+        if expected != found {
+            differences += &format!("\n{name}\nmigrations:\n{expected}definitions:\n{found}");
+        }
+    }
+    assert!(differences.is_empty(), "update tables.sql or functions/ in {dir:?}:\n{differences}");
 }
 
 const ADD_COLUMN: &str = "ALTER TABLE queen.switch ADD runs integer DEFAULT 0 -- no final newline";

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds tuning/Dockerfile around an existing broker executable, and runs the image.
+# Builds packaging/Dockerfile around an existing broker executable, and runs the image.
 #
 # Usage: sudo tests/container.sh [EXECUTABLE]    (default: target/release/queen)
 #
@@ -123,7 +123,7 @@ trap clean_up EXIT
 say "building the image"
 create_base_image
 install -D "$executable" "$dir/binary/queen"
-"${buildah[@]}" build --pull-never --file tuning/Dockerfile --build-context "binary=$dir/binary" --tag queen .
+"${buildah[@]}" build --pull-never --file packaging/Dockerfile --build-context "binary=$dir/binary" --tag queen .
 "${buildah[@]}" inspect --type image queen | jq .OCIv1.config >"$dir/config.json"
 
 say "first start, with io_uring allowed"

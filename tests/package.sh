@@ -4,7 +4,7 @@
 #
 #   bash tests/package.sh [DIRECTORY]
 #
-# DIRECTORY is the output of tuning/release.sh. By default, the test packages target/debug/queen.
+# DIRECTORY is the output of packaging/release.sh. By default, the test packages target/debug/queen.
 set -euo pipefail
 set -o errtrace
 dist=${1:+$(realpath -e "$1")}
@@ -63,7 +63,7 @@ run_examples() {
 
 if [ -z "$dist" ]; then
   dist=$dir/dist
-  bash tuning/release.sh --broker target/debug/queen --out "$dist"
+  bash packaging/release.sh --broker target/debug/queen --out "$dist"
 fi
 cd "$dist"
 sha256sum --check --strict SHA256SUMS

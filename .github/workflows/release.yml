@@ -30,7 +30,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: bash tuning/release.sh --out dist
+      - run: bash packaging/release.sh --out dist
       - run: bash tests/package.sh dist
       - name: Check the tag and the documented glibc version
         run: |
@@ -59,7 +59,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: docker build -f tuning/Dockerfile -t queen .
+      - run: docker build -f packaging/Dockerfile -t queen .
       - run: docker run --rm queen --version
       - name: Push the image of this architecture
         env:

@@ -19,6 +19,7 @@ const ROOT_ENTRIES: &[&str] = &[
     "src",
     "bench",
     "loadtest",
+    "packaging",
     "tests",
     "tuning",
 ];

@@ -2,17 +2,17 @@
 # Builds the release artifacts for this machine's architecture: a tarball, the Debian package, a
 # package for each library, and SHA256SUMS. tests/package.sh checks them.
 #
-#   bash tuning/release.sh [--broker PATH] [--out DIRECTORY]
+#   bash packaging/release.sh [--broker PATH] [--out DIRECTORY]
 #
-#   --broker PATH     broker executable to package (default: build it with the release profile)
-#   --out DIRECTORY   output directory (default: target/dist)
+#   --broker PATH     broker executable to package (default: build it with the dist profile)
+#   --out DIRECTORY   output directory (default: target/packages)
 set -euo pipefail
 umask 022
 root=$(realpath "$(dirname "${BASH_SOURCE[0]}")/..")
 source "$root/tuning/prerequisites.sh"
 
 usage() {
-  sed -n '2,/^set /s/^# \?//p' "$root/tuning/release.sh"
+  sed -n '2,/^set /s/^# \?//p' "$root/packaging/release.sh"
 }
 
 fail() {
@@ -21,7 +21,7 @@ fail() {
 }
 
 broker=
-out=$root/target/dist
+out=$root/target/packages
 while [ $# -gt 0 ]; do
   case $1 in
     --broker) broker=$(realpath -e "${2:?--broker needs a path}") ;;
@@ -37,8 +37,8 @@ require_rust
 require_programs strip:binutils objdump:binutils dpkg-deb:dpkg python3 node:nodejs npm
 python3 -m pip --version >/dev/null 2>&1 || apt_install python3-pip
 if [ -z "$broker" ]; then
-  cargo build --release --locked --bin queen
-  broker=${CARGO_TARGET_DIR:-target}/release/queen
+  cargo build --profile dist --locked --bin queen
+  broker=${CARGO_TARGET_DIR:-target}/dist/queen
 fi
 
 version=$(sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml)
@@ -71,11 +71,11 @@ build_deb() {
   local dir=$stage/deb
   local docs=$dir/usr/share/doc/queen
   install -D -m 755 "$stage/queen" "$dir/usr/bin/queen"
-  install -D -m 600 -t "$dir/etc/queen" tuning/queen.env
+  install -D -m 600 -t "$dir/etc/queen" packaging/debian/queen.env
   install -D -m 644 -t "$dir/usr/lib/systemd/system" tuning/queen.service
   install -D -m 644 LICENSE "$docs/copyright"
   cp -r --no-preserve=mode CHANGELOG.md README.md docs "$docs"
-  install -D -m 755 -t "$dir/DEBIAN" tuning/debian/{postinst,prerm,postrm}
+  install -D -m 755 -t "$dir/DEBIAN" packaging/debian/{postinst,prerm,postrm}
   echo /etc/queen/queen.env >"$dir/DEBIAN/conffiles"
   (cd "$dir" && find usr -type f -exec md5sum {} + >DEBIAN/md5sums)
   cat >"$dir/DEBIAN/control" <<END

@@ -1,11 +1,11 @@
-# Build from the repository root: docker build -f tuning/Dockerfile -t queen .
+# Build from the repository root: docker build -f packaging/Dockerfile -t queen .
 # To use the executable DIR/queen instead of compiling, add: --build-context binary=DIR
 # docs/deployment.md states what has been tested.
 
 FROM rust:1-bookworm AS binary
 WORKDIR /src
 COPY . .
-RUN cargo build --release --locked --bin queen && install -s target/release/queen /queen
+RUN cargo build --profile dist --locked --bin queen && install -s target/dist/queen /queen
 
 FROM debian:bookworm-slim
 # The major version is fixed, because no other can open the data directory.

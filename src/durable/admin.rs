@@ -63,10 +63,10 @@ impl<'a> Target<'a> {
 /// engine must know in advance, because those messages may have passed their TTL.
 #[derive(Clone, Copy, Debug)]
 pub struct Rewind<'a> {
-    pub group: &'a str,
+    pub(crate) group: &'a str,
     /// `None` means all queues.
-    pub queue: Option<&'a str>,
-    pub is_seek: bool,
+    pub(crate) queue: Option<&'a str>,
+    pub(crate) is_seek: bool,
 }
 
 /// The part of a tenant's state that an operation locks while it runs.

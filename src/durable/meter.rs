@@ -40,7 +40,7 @@ const TENANTS_MAX: usize = 4_096;
 /// The totals since startup, and each tenant's history.
 #[derive(Debug, Default)]
 pub struct Meter {
-    pub total: Traffic,
+    pub(crate) total: Traffic,
     tenants: LinkedHashMap<TenantId, TenantHistory>,
 }
 

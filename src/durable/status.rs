@@ -41,7 +41,7 @@ pub enum PopSource {
 pub struct SharedCounts<K>(Mutex<HashMap<K, usize>>);
 
 /// The number of parked long polls of each source.
-pub type WaitingPops = SharedCounts<PopSource>;
+pub(crate) type WaitingPops = SharedCounts<PopSource>;
 
 impl<K> Default for SharedCounts<K> {
     fn default() -> Self {

@@ -13,7 +13,7 @@ use queen_postgres::{ActiveEndpoint, ConnectOptions, EmbeddedConfig, EmbeddedErr
 use queen_types::{LogGroup, LogGroups, ShutdownToken};
 
 /// Posts a spool replay to the leader and returns the response body. Blocks.
-pub type SendToLeader = Arc<dyn Fn(Bytes) -> Result<Bytes, String> + Send + Sync>;
+pub(crate) type SendToLeader = Arc<dyn Fn(Bytes) -> Result<Bytes, String> + Send + Sync>;
 
 /// How the engine finds its PostgreSQL server.
 #[derive(Clone, Debug)]

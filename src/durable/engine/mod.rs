@@ -36,10 +36,11 @@ mod ticker;
 mod waiters;
 mod workers;
 
-pub use self::config::{DatabaseMode, EngineChannels, EngineConfig, SendToLeader, StartupEvent};
+pub use self::config::{DatabaseMode, EngineChannels, EngineConfig, StartupEvent};
 pub use self::event_loop::Engine;
 pub use self::leadership::{Leadership, Role};
 pub use self::request::EngineRequest;
-pub use self::shares::{InboxLimits, Permit};
+pub use self::shares::InboxLimits;
+pub(crate) use self::shares::Permit;
 pub use crate::cache::CacheLimits;
 pub use crate::queue::planner::DurableSettings;

@@ -19,8 +19,7 @@ mod worker;
 use std::fmt;
 use std::time::Duration;
 
-pub use self::context::QueryContext;
-pub(crate) use self::context::{check_row_limit, queue_options};
+pub(crate) use self::context::{QueryContext, check_row_limit, queue_options};
 pub use self::pool::{PoolUsage, QueryConfig, QueryHandle, QueryPool};
 pub(crate) use self::worker::Worker;
 pub use crate::types::Cancellation;
@@ -78,10 +77,10 @@ impl fmt::Debug for dyn Query {
 /// The result of one run of a [`Query`].
 #[derive(Debug)]
 pub struct QueryOutcome {
-    pub response: JsonResponse,
+    pub(crate) response: JsonResponse,
     /// Set by a long poll that needs more data. The pool discards the response and reruns the query
     /// periodically until this much time has passed since the request arrived.
-    pub max_wait: Option<Duration>,
+    pub(crate) max_wait: Option<Duration>,
 }
 
 impl<F: Fn(&mut QueryContext<'_>) -> QueryResult + Send> Query for F {

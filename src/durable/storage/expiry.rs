@@ -20,19 +20,19 @@ const SCAN_CHECKS_MAX: usize = 1_024;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExpiredOffsets {
     /// Every message before this offset has expired.
-    pub before: i64,
+    pub(crate) before: i64,
     /// Later messages that have expired. Those that all groups have passed are removed.
-    pub holes: RoaringTreemap,
+    pub(crate) holes: RoaringTreemap,
     /// All groups have passed this offset at some time. An earlier message that had expired when a
     /// group was created or rewound gets no further dead letter.
-    pub consumed_before: i64,
+    pub(crate) consumed_before: i64,
     /// Pairs of an expired offset and a group id for which `onExpired` has yet to be applied: the
     /// group's lease may still complete the message, or its dead letter did not fit in the batch.
-    pub deferred: BTreeSet<(i64, i64)>,
+    pub(crate) deferred: BTreeSet<(i64, i64)>,
 }
 
 impl ExpiredOffsets {
-    pub fn contains(&self, offset: i64) -> bool {
+    pub(crate) fn contains(&self, offset: i64) -> bool {
         offset < self.before || self.holes.contains(offset as u64)
     }
 
@@ -43,7 +43,7 @@ impl ExpiredOffsets {
     }
 
     /// The first offset at or after `offset` that has not expired.
-    pub fn skip(&self, offset: i64) -> i64 {
+    pub(crate) fn skip(&self, offset: i64) -> i64 {
         let start = offset.max(self.before);
         if !self.contains(start) {
             return start;
@@ -96,10 +96,10 @@ impl ExpiredOffsets {
 /// A partition row whose expired offsets have changed.
 #[derive(Debug)]
 pub struct PartitionExpiry {
-    pub partition: NewPartition,
-    pub expired: ExpiredOffsets,
+    pub(crate) partition: NewPartition,
+    pub(crate) expired: ExpiredOffsets,
     /// Zero and the position of each cursor. Statistics need the number of holes after them.
-    pub positions: BTreeSet<i64>,
+    pub(crate) positions: BTreeSet<i64>,
 }
 
 impl PartitionExpiry {
@@ -121,16 +121,16 @@ pub(crate) fn expired_counts_of(row: &Row) -> Result<ExpiredCounts, DbError> {
 /// A scheduled expiry check. Running it consults the cache, so an early or repeated one is harmless.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExpiryCheck {
-    pub due_us: i64,
+    pub(crate) due_us: i64,
     pub queue_id: i64,
-    pub subject: CheckSubject,
-    pub queue: QueueName,
+    pub(crate) subject: CheckSubject,
+    pub(crate) queue: QueueName,
 }
 
 /// The messages or queue that a check examines. Its JSON form is stored, so names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum CheckSubject {
+pub(crate) enum CheckSubject {
     /// The oldest messages of the partition with this id, and its [`ExpiredOffsets::deferred`]
     /// ones.
     Head(i64),
@@ -159,8 +159,8 @@ pub struct TenantChecks {
 /// The checks of one queue that are due by a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CheckScan {
-    pub queue_id: i64,
-    pub until_us: i64,
+    pub(crate) queue_id: i64,
+    pub(crate) until_us: i64,
 }
 
 impl CheckScan {
@@ -200,7 +200,7 @@ impl ExpiryCheck {
         Ok(store.scan_backlog(&[scan])?.remove(0))
     }
 
-    pub fn kind(&self) -> DueKind {
+    pub(crate) fn kind(&self) -> DueKind {
         match self.subject {
             CheckSubject::Unused => DueKind::UnusedQueues,
             _ => DueKind::ExpiredMessages,

@@ -24,23 +24,25 @@ pub(crate) use self::commit::replace_nul;
 pub use self::commit_timeout::CommitTimeout;
 pub use self::connection::Storage;
 pub(crate) use self::connection::TASK_TIMEOUT_MS;
-pub(crate) use self::dead_letters::matching_dead_letters;
-pub use self::dead_letters::{DeadLetterPage, StoredDeadLetter};
-pub(crate) use self::expiry::expired_counts_of;
-pub use self::expiry::{
+pub use self::dead_letters::StoredDeadLetter;
+pub(crate) use self::dead_letters::{DeadLetterPage, matching_dead_letters};
+pub(crate) use self::expiry::{
     CheckScan, CheckSubject, ExpiredOffsets, ExpiryCheck, PartitionExpiry, TenantChecks,
+    expired_counts_of,
 };
 pub(crate) use self::load::last_if_lagging;
-pub use self::rows::{
-    BacklogPage, BacklogScan, CursorRead, CursorState, DiscoveryLoad, DiscoveryRow, HashRow,
-    LeaseLookup, LeasedCursor, NewDeadLetter, NewGroup, NewPartition, NewSegment, OffsetRange,
-    PartitionLookup, PartitionRow, QueueLoad, QueueName, QueuePosition, QueueRow, Segment,
-    SegmentContent, SegmentLoad, SegmentRead, Selector, StreamKey, WriteSet,
+pub(crate) use self::rows::{
+    BacklogPage, DISCOVERY_PAGE_QUEUES, DiscoveryLoad, DiscoveryRow, LeasedCursor, NO_GROUP_ID,
+    Segment, SegmentLoad, StreamKey, hash_of,
 };
-pub(crate) use self::rows::{DISCOVERY_PAGE_QUEUES, NO_GROUP_ID, hash_of};
-pub(crate) use self::state::kv_row_of;
-pub use self::state::{
-    DuePage, DueScan, StateKey, StateKind, StateRow, TenantUsage, Timer, TimerSummary,
+pub use self::rows::{
+    BacklogScan, CursorRead, CursorState, HashRow, LeaseLookup, NewDeadLetter, NewGroup,
+    NewPartition, NewSegment, OffsetRange, PartitionLookup, PartitionRow, QueueLoad, QueueName,
+    QueuePosition, QueueRow, SegmentContent, SegmentRead, Selector, WriteSet,
+};
+pub use self::state::DueScan;
+pub(crate) use self::state::{
+    DuePage, StateKey, StateKind, StateRow, TenantUsage, Timer, kv_row_of,
 };
 pub use self::store::Store;
 pub(crate) use self::store::{Params, READ_OFFSETS_MAX};

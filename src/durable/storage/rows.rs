@@ -104,9 +104,9 @@ impl QueueName {
 /// The key of one state value of a stream query.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamKey {
-    pub query_id: i64,
-    pub partition_id: i64,
-    pub name: Box<str>,
+    pub(crate) query_id: i64,
+    pub(crate) partition_id: i64,
+    pub(crate) name: Box<str>,
 }
 
 #[derive(Clone, Debug)]
@@ -129,12 +129,12 @@ pub struct QueueLoad {
     pub queue: Option<QueueRow>,
     /// Ids and names of the consumer groups.
     pub groups: Vec<(i64, Arc<str>)>,
-    pub conflated_groups: Vec<i64>,
+    pub(crate) conflated_groups: Vec<i64>,
     /// Ids and names of the stream queries that read the queue.
-    pub stream_queries: Vec<(i64, Box<str>)>,
+    pub(crate) stream_queries: Vec<(i64, Box<str>)>,
     pub has_partitions: bool,
     /// The read had no room for the groups, so the queue must be loaded again.
-    pub is_deferred: bool,
+    pub(crate) is_deferred: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -233,8 +233,8 @@ pub struct LeaseLookup {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeasedCursor {
-    pub partition_id: i64,
-    pub group_id: i64,
+    pub(crate) partition_id: i64,
+    pub(crate) group_id: i64,
 }
 
 /// An id that no group has. It has no cursors, so a backlog scan for it finds every partition with
@@ -266,7 +266,7 @@ pub struct Selector {
     pub group: Arc<str>,
     /// The names that the pop's token may consume; `None` for all. Not stored. It is part of the key
     /// in memory, because a pop that finds nothing must not hide messages from pops with other tokens.
-    pub permitted: Option<Arc<[Pattern]>>,
+    pub(crate) permitted: Option<Arc<[Pattern]>>,
 }
 
 impl Selector {
@@ -298,7 +298,7 @@ impl Selector {
 pub struct DiscoveryRow {
     pub since_us: i64,
     /// Ids of queues that are exempt from this rule, because the group was deleted from them.
-    pub excepted: Vec<i64>,
+    pub(crate) excepted: Vec<i64>,
 }
 
 /// Maximum number of queues in a [`DiscoveryLoad`].

@@ -16,7 +16,7 @@ use queen_types::TenantId;
 
 /// The table that a [`StateKey`] refers to. `sql/load/state.sql` depends on the numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum StateKind {
+pub(crate) enum StateKind {
     Kv = 0,
     Timer = 1,
     Usage = 2,
@@ -24,11 +24,11 @@ pub enum StateKind {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StateKey {
-    pub kind: StateKind,
-    pub tenant: TenantId,
+    pub(crate) kind: StateKind,
+    pub(crate) tenant: TenantId,
     /// A KV namespace, or a timer's queue.
-    pub scope: Arc<str>,
-    pub name: Arc<str>,
+    pub(crate) scope: Arc<str>,
+    pub(crate) name: Arc<str>,
 }
 
 impl StateKind {
@@ -89,10 +89,10 @@ pub(crate) fn kv_row_of(row: &Row) -> Result<KvRow, DbError> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct TenantUsage {
-    pub kv_rows: i64,
-    pub kv_bytes: i64,
-    pub timer_rows: i64,
-    pub timer_bytes: i64,
+    pub(crate) kv_rows: i64,
+    pub(crate) kv_bytes: i64,
+    pub(crate) timer_rows: i64,
+    pub(crate) timer_bytes: i64,
 }
 
 impl TenantUsage {
@@ -106,7 +106,7 @@ impl TenantUsage {
     }
 
     /// Accounts for the replacement of one row with another.
-    pub fn replace(&mut self, old: &StateRow, new: &StateRow) {
+    pub(crate) fn replace(&mut self, old: &StateRow, new: &StateRow) {
         for (sign, row) in [(-1, old), (1, new)] {
             match row {
                 StateRow::Kv(row) => {
@@ -127,27 +127,27 @@ impl TenantUsage {
 #[derive(Clone, Debug)]
 pub struct TimerSummary {
     /// Changes whenever the timer is rescheduled.
-    pub message_id: Uuid,
-    pub transaction_id: Arc<str>,
-    pub created_us: i64,
-    pub payload_bytes: i32,
+    pub(crate) message_id: Uuid,
+    pub(crate) transaction_id: Arc<str>,
+    pub(crate) created_us: i64,
+    pub(crate) payload_bytes: i32,
 }
 
 /// A message that is scheduled to be pushed to a queue at `deliver_us`.
 #[derive(Clone, Debug)]
 pub struct Timer {
-    pub key: StateKey,
-    pub partition: Box<str>,
+    pub(crate) key: StateKey,
+    pub(crate) partition: Box<str>,
     /// The future message, with the timer's creation time and its payload in `format`.
-    pub record: Record,
-    pub format: PayloadFormat,
-    pub deliver_us: i64,
+    pub(crate) record: Record,
+    pub(crate) format: PayloadFormat,
+    pub(crate) deliver_us: i64,
     /// The time of the next attempt.
-    pub due_us: i64,
-    pub updated_us: i64,
+    pub(crate) due_us: i64,
+    pub(crate) updated_us: i64,
     /// Failed attempts to fire.
-    pub attempts: i32,
-    pub last_error: Option<String>,
+    pub(crate) attempts: i32,
+    pub(crate) last_error: Option<String>,
 }
 
 impl Timer {

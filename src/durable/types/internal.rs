@@ -82,9 +82,9 @@ pub enum DueKind {
 /// Processes the earliest due rows of one kind.
 #[derive(Clone, Debug)]
 pub struct DueStep {
-    pub kind: DueKind,
-    pub rows_max: usize,
+    pub(crate) kind: DueKind,
+    pub(crate) rows_max: usize,
     /// The error with which the previous step was rejected. If set, the rows are postponed instead
     /// of processed, and each timer records a failed attempt.
-    pub rejection: Option<String>,
+    pub(crate) rejection: Option<String>,
 }

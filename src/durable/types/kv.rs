@@ -15,11 +15,11 @@ pub(crate) const LOCKS_NAMESPACE: &str = "queen-locks";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvRow {
     /// JSON text.
-    pub value: Arc<str>,
+    pub(crate) value: Arc<str>,
     /// Unique across keys, and higher than every earlier version of this key.
-    pub version: i64,
-    pub expires_us: Option<i64>,
-    pub updated_us: i64,
+    pub(crate) version: i64,
+    pub(crate) expires_us: Option<i64>,
+    pub(crate) updated_us: i64,
 }
 
 impl KvRow {
@@ -32,20 +32,20 @@ impl KvRow {
 #[derive(Clone, Debug)]
 pub struct KvOp {
     /// The request's `op` field, such as `put`, which is echoed in the result.
-    pub name: &'static str,
-    pub namespace: Arc<str>,
+    pub(crate) name: &'static str,
+    pub(crate) namespace: Arc<str>,
     /// The prefix for [`KvAction::GetPrefix`], and empty for [`KvAction::GetMany`].
-    pub key: Arc<str>,
-    pub action: KvAction,
+    pub(crate) key: Arc<str>,
+    pub(crate) action: KvAction,
     /// The version that the key must have; 0 requires it to be absent.
-    pub expect: Option<i64>,
+    pub(crate) expect: Option<i64>,
     /// If the operation is not applied, neither is the rest of the request.
-    pub required: bool,
+    pub(crate) required: bool,
 }
 
 /// The kind of a [`KvOp`], with its arguments. A `ttl_us` of `None` means no expiry.
 #[derive(Clone, Debug)]
-pub enum KvAction {
+pub(crate) enum KvAction {
     Get,
     GetMany(Vec<Arc<str>>),
     GetPrefix(PageRequest),
@@ -60,20 +60,20 @@ pub enum KvAction {
 }
 
 #[derive(Clone, Debug)]
-pub struct PageRequest {
+pub(crate) struct PageRequest {
     /// The page starts after this key.
-    pub after: Arc<str>,
-    pub limit: usize,
-    pub keys_only: bool,
+    pub(crate) after: Arc<str>,
+    pub(crate) limit: usize,
+    pub(crate) keys_only: bool,
 }
 
 #[derive(Clone, Debug)]
-pub struct Increment {
-    pub delta: Decimal,
+pub(crate) struct Increment {
+    pub(crate) delta: Decimal,
     /// The increment is applied only if the new value is in this range.
-    pub range: std::ops::RangeInclusive<Decimal>,
+    pub(crate) range: std::ops::RangeInclusive<Decimal>,
     /// Applies only if the increment creates the key.
-    pub ttl_us: Option<i64>,
+    pub(crate) ttl_us: Option<i64>,
 }
 
 impl KvOp {
@@ -86,7 +86,7 @@ impl KvOp {
     }
 
     /// The keys that the operation names individually.
-    pub fn keys(&self) -> &[Arc<str>] {
+    pub(crate) fn keys(&self) -> &[Arc<str>] {
         match &self.action {
             KvAction::GetMany(keys) => keys,
             KvAction::GetPrefix(_) => &[],
@@ -106,12 +106,12 @@ pub(crate) fn parse_counter(json: &str) -> Option<Decimal> {
 
 #[derive(Debug)]
 pub struct KvResult {
-    pub name: &'static str,
-    pub key: Arc<str>,
-    pub outcome: KvOutcome,
+    pub(crate) name: &'static str,
+    pub(crate) key: Arc<str>,
+    pub(crate) outcome: KvOutcome,
     /// Reserves memory in the response budget. The first result of a request holds the reservation
     /// for all of its results.
-    pub charge: Charge,
+    pub(crate) charge: Charge,
 }
 
 impl KvResult {
@@ -128,7 +128,7 @@ impl KvResult {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KvOutcome {
+pub(crate) enum KvOutcome {
     Read(Option<KvRow>),
     /// The keys of a `GetMany` that were found, and those that were not.
     Many {
@@ -141,20 +141,20 @@ pub enum KvOutcome {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KvWrite {
+pub(crate) struct KvWrite {
     /// `None` if the operation was applied.
-    pub conflict: Option<KvConflict>,
+    pub(crate) conflict: Option<KvConflict>,
     /// The written value, or else the one that was found. A successful check has none.
-    pub value: Option<Arc<str>>,
-    pub version: i64,
+    pub(crate) value: Option<Arc<str>>,
+    pub(crate) version: i64,
 }
 
 /// Rows in key order. Their values are empty if only keys were requested.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KvPage {
-    pub rows: Vec<(Arc<str>, KvRow)>,
+pub(crate) struct KvPage {
+    pub(crate) rows: Vec<(Arc<str>, KvRow)>,
     /// The key after which more rows follow, if the page is truncated.
-    pub next_after: Option<Arc<str>>,
+    pub(crate) next_after: Option<Arc<str>>,
 }
 
 impl KvPage {
@@ -168,7 +168,7 @@ impl KvPage {
 /// Why a write was not applied. SDKs fail on values that they do not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum KvConflict {
+pub(crate) enum KvConflict {
     Exists,
     Absent,
     Version,
@@ -179,22 +179,22 @@ pub enum KvConflict {
 /// A `required` operation that was not applied.
 #[derive(Debug)]
 pub struct FailedPrecondition {
-    pub index: usize,
-    pub result: KvResult,
+    pub(crate) index: usize,
+    pub(crate) result: KvResult,
 }
 
 /// An operation on a lock. A lock has numbered slots, each of which one owner can hold; a held slot
 /// is a [`Permit`].
 #[derive(Clone, Debug)]
 pub struct LockOp {
-    pub name: Arc<str>,
-    pub owner: Option<Box<str>>,
-    pub action: LockAction,
+    pub(crate) name: Arc<str>,
+    pub(crate) owner: Option<Box<str>>,
+    pub(crate) action: LockAction,
 }
 
 /// `limit` is the number of slots, and `token` is the fencing token of the caller's permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LockAction {
+pub(crate) enum LockAction {
     Acquire { ttl_us: i64, limit: u32 },
     Renew { slot: u32, token: i64, ttl_us: i64 },
     Release { slot: u32, token: i64 },
@@ -219,10 +219,10 @@ impl LockOp {
 /// A held slot of a lock. The row's version is the fencing token.
 #[derive(Clone, Debug)]
 pub struct Permit {
-    pub slot: u32,
-    pub owner: Option<Box<str>>,
-    pub since_us: i64,
-    pub row: KvRow,
+    pub(crate) slot: u32,
+    pub(crate) owner: Option<Box<str>>,
+    pub(crate) since_us: i64,
+    pub(crate) row: KvRow,
 }
 
 #[derive(Clone, Debug)]

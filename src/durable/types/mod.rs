@@ -15,37 +15,39 @@ mod timer;
 mod ttl;
 
 pub use cancellation::Cancellation;
-pub use command::{
-    Ack, AckStatus, Command, Configure, Extend, Pop, PopTarget, PushItem, PushWarnings,
-    StartPosition, Transaction, TransactionOp,
+pub(crate) use command::{
+    Ack, AckStatus, Configure, Extend, PushItem, PushWarnings, Transaction, TransactionOp,
+    partition_hash, tenant_hash,
 };
-pub(crate) use command::{partition_hash, tenant_hash};
-pub use internal::{
-    DueKind, DueStep, RetentionStep, RetentionTarget, SpoolEntry, SpoolReplay, SpoolReplayResult,
-};
-pub use kv::{
+pub use command::{Command, Pop, PopTarget, StartPosition};
+pub use internal::{DueKind, RetentionStep, SpoolEntry, SpoolReplay};
+pub(crate) use internal::{DueStep, RetentionTarget, SpoolReplayResult};
+pub(crate) use kv::{
     FailedPrecondition, Increment, KvAction, KvConflict, KvOp, KvOutcome, KvPage, KvResult, KvRow,
-    KvWrite, LockAction, LockOp, LockOutcome, PageRequest, Permit,
+    KvWrite, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, parse_counter,
 };
-pub(crate) use kv::{LOCKS_NAMESPACE, parse_counter};
-pub use options::{OptionChange, OptionChanges, QueueOptions};
-pub use queen_types::PayloadError;
-pub(crate) use replay::replay_transaction_id;
-pub use replay::{BulkReplay, DeadLetterFilter, MessageAddress, Replay, ReplayOutcome, Replayed};
-pub use reply::{
-    AckError, AckOutcome, Configured, Extended, PartitionClaim, Popped, PushOutcome, PushStatus,
-    Reply, RollbackReason, SegmentSlice, TransactionOpResult, TransactionOutcome,
+pub use options::QueueOptions;
+pub(crate) use options::{OptionChange, OptionChanges};
+pub(crate) use queen_types::PayloadError;
+pub(crate) use replay::{BulkReplay, ReplayOutcome, Replayed, replay_transaction_id};
+pub use replay::{DeadLetterFilter, MessageAddress, Replay};
+pub(crate) use reply::{
+    AckError, AckOutcome, Configured, Extended, PartitionClaim, PushOutcome, PushStatus,
+    RollbackReason, SegmentSlice, TransactionOpResult, TransactionOutcome,
 };
+pub use reply::{Popped, Reply};
 pub(crate) use segment::{
     HEADER_BYTES, is_intact, is_intact_plaintext, records_from, segment_of_header,
 };
 pub use segment::{Record, SegmentWriter, records, transaction_ids};
-pub use stream::{
+pub(crate) use stream::{
     ClaimOutcome, ClaimResult, ClaimStatus, CommittedCycle, Cycle, CycleError, CycleLease,
     CycleOutcome, StreamClaim, StreamValue,
 };
-pub use timer::{DecompressError, PayloadFormat, Schedule, TimerAction, TimerOp, TimerResult};
-pub use ttl::{DeadLetterReason, ExpiredCounts, ExpiryCutoff, Lifetime, OnExpired, QueueTtl};
+pub use timer::PayloadFormat;
+pub(crate) use timer::{DecompressError, Schedule, TimerAction, TimerOp, TimerResult};
+pub use ttl::DeadLetterReason;
+pub(crate) use ttl::{ExpiredCounts, ExpiryCutoff, Lifetime, OnExpired, QueueTtl};
 
 /// The partition used when a push does not specify one.
 pub(crate) const DEFAULT_PARTITION: &str = "Default";

@@ -153,7 +153,7 @@ impl QueueOptions {
 
 /// The requested change to one option.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum OptionChange<T> {
+pub(crate) enum OptionChange<T> {
     /// The key was absent: keep the stored value.
     #[default]
     Keep,
@@ -164,7 +164,7 @@ pub enum OptionChange<T> {
 
 impl<T> OptionChange<T> {
     /// Returns `fallback` if this option was absent.
-    pub fn or(self, fallback: OptionChange<T>) -> OptionChange<T> {
+    pub(crate) fn or(self, fallback: OptionChange<T>) -> OptionChange<T> {
         match self {
             OptionChange::Keep => fallback,
             change => change,
@@ -193,35 +193,35 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for OptionChange<T> {
 
 /// The changes in a `configure` request. See [`QueueOptions`] for the meaning of each field.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OptionChanges {
-    pub lease_s: OptionChange<u32>,
-    pub retry_limit: OptionChange<u32>,
-    pub retry_delay_ms: OptionChange<u32>,
-    pub dead_letter_queue: OptionChange<bool>,
-    pub dead_letter_after_retries: OptionChange<bool>,
-    pub delay_s: OptionChange<u32>,
-    pub window_s: OptionChange<u32>,
-    pub retention_enabled: OptionChange<bool>,
-    pub retention_s: OptionChange<u32>,
-    pub completed_retention_s: OptionChange<u32>,
-    pub max_wait_s: OptionChange<u32>,
-    pub encryption: OptionChange<bool>,
-    pub dedup_window_s: OptionChange<u32>,
-    pub min_pop_wait_ms: OptionChange<u32>,
-    pub max_size: OptionChange<u64>,
-    pub drop_oldest: OptionChange<bool>,
-    pub max_deliveries: OptionChange<u32>,
-    pub message_ttl_ms: OptionChange<u64>,
-    pub on_expired: OptionChange<OnExpired>,
-    pub queue_expires_ms: OptionChange<u64>,
-    pub ttl_s: OptionChange<u32>,
-    pub priority: OptionChange<i32>,
-    pub sink_hold: OptionChange<Box<str>>,
-    pub sink_hold_max_s: OptionChange<u32>,
+pub(crate) struct OptionChanges {
+    pub(crate) lease_s: OptionChange<u32>,
+    pub(crate) retry_limit: OptionChange<u32>,
+    pub(crate) retry_delay_ms: OptionChange<u32>,
+    pub(crate) dead_letter_queue: OptionChange<bool>,
+    pub(crate) dead_letter_after_retries: OptionChange<bool>,
+    pub(crate) delay_s: OptionChange<u32>,
+    pub(crate) window_s: OptionChange<u32>,
+    pub(crate) retention_enabled: OptionChange<bool>,
+    pub(crate) retention_s: OptionChange<u32>,
+    pub(crate) completed_retention_s: OptionChange<u32>,
+    pub(crate) max_wait_s: OptionChange<u32>,
+    pub(crate) encryption: OptionChange<bool>,
+    pub(crate) dedup_window_s: OptionChange<u32>,
+    pub(crate) min_pop_wait_ms: OptionChange<u32>,
+    pub(crate) max_size: OptionChange<u64>,
+    pub(crate) drop_oldest: OptionChange<bool>,
+    pub(crate) max_deliveries: OptionChange<u32>,
+    pub(crate) message_ttl_ms: OptionChange<u64>,
+    pub(crate) on_expired: OptionChange<OnExpired>,
+    pub(crate) queue_expires_ms: OptionChange<u64>,
+    pub(crate) ttl_s: OptionChange<u32>,
+    pub(crate) priority: OptionChange<i32>,
+    pub(crate) sink_hold: OptionChange<Box<str>>,
+    pub(crate) sink_hold_max_s: OptionChange<u32>,
     /// Defaults to the first dot-separated part of the queue name.
-    pub namespace: OptionChange<Box<str>>,
+    pub(crate) namespace: OptionChange<Box<str>>,
     /// Defaults to the second dot-separated part of the queue name.
-    pub task: OptionChange<Box<str>>,
+    pub(crate) task: OptionChange<Box<str>>,
 }
 
 impl OptionChanges {

@@ -56,30 +56,30 @@ pub enum ReplayOutcome {
 /// A dead letter that was removed from the DLQ and pushed to `queue` and `partition`.
 #[derive(Clone, Debug)]
 pub struct Replayed {
-    pub dead_letter_id: i64,
-    pub queue: Box<str>,
-    pub partition: Box<str>,
+    pub(crate) dead_letter_id: i64,
+    pub(crate) queue: Box<str>,
+    pub(crate) partition: Box<str>,
     /// The consumer group that dead-lettered the message.
-    pub group: Box<str>,
+    pub(crate) group: Box<str>,
     /// The original transaction id. The new message uses [`replay_transaction_id`].
-    pub transaction_id: Box<str>,
-    pub message_id: Uuid,
-    pub offset: i64,
+    pub(crate) transaction_id: Box<str>,
+    pub(crate) message_id: Uuid,
+    pub(crate) offset: i64,
     /// The push was deduplicated; `message_id` and `offset` refer to the existing message.
-    pub duplicate: bool,
+    pub(crate) duplicate: bool,
 }
 
 /// The totals of a [`Replay::Matching`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BulkReplay {
-    pub moved: u64,
+    pub(crate) moved: u64,
     /// Removed from the DLQ, but deduplicated in the destination, or a further dead letter of a
     /// message that was moved.
-    pub duplicates: u64,
+    pub(crate) duplicates: u64,
     /// Left in the DLQ because they are corrupt or cannot be decrypted.
-    pub unreadable: u64,
+    pub(crate) unreadable: u64,
     /// More dead letters match than fit in one request.
-    pub more: bool,
+    pub(crate) more: bool,
 }
 
 /// The transaction id of a replayed message. It is deterministic so that retries are deduplicated.

@@ -39,17 +39,17 @@ pub enum Reply {
 /// A queue's settings after `configure`.
 #[derive(Clone, Debug)]
 pub struct Configured {
-    pub queue_id: i64,
-    pub queue: Box<str>,
+    pub(crate) queue_id: i64,
+    pub(crate) queue: Box<str>,
     /// Empty if the queue has no namespace.
-    pub namespace: Box<str>,
+    pub(crate) namespace: Box<str>,
     /// Empty if the queue has no task.
-    pub task: Box<str>,
-    pub options: QueueOptions,
+    pub(crate) task: Box<str>,
+    pub(crate) options: QueueOptions,
     /// Encryption is enabled, but the broker has no key and stores plain text.
-    pub unencrypted: bool,
+    pub(crate) unencrypted: bool,
     /// One sentence for each requested option that does not take effect as it was sent.
-    pub warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The result for one pushed message.
@@ -57,17 +57,17 @@ pub struct Configured {
 pub struct PushOutcome {
     pub queue: Arc<str>,
     /// For a duplicate, the id of the original message.
-    pub message_id: Uuid,
+    pub(crate) message_id: Uuid,
     pub transaction_id: Box<str>,
-    pub status: PushStatus,
+    pub(crate) status: PushStatus,
     /// For a spooled message this reflects only its own TTL.
-    pub expires_us: Option<i64>,
-    pub warnings: PushWarnings,
+    pub(crate) expires_us: Option<i64>,
+    pub(crate) warnings: PushWarnings,
 }
 
 /// Where a pushed message was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PushStatus {
+pub(crate) enum PushStatus {
     /// Committed at `offset` in its partition.
     Queued { offset: i64 },
     /// Dropped as a duplicate of the message at `offset`.
@@ -98,25 +98,25 @@ pub struct Popped {
 /// The messages that a pop delivers from one partition.
 #[derive(Debug)]
 pub struct PartitionClaim {
-    pub queue: Arc<str>,
-    pub partition: Arc<str>,
-    pub partition_id: i64,
+    pub(crate) queue: Arc<str>,
+    pub(crate) partition: Arc<str>,
+    pub(crate) partition_id: i64,
     /// Delivery attempt for this group, starting at 1.
-    pub attempt: u32,
-    pub ttl: QueueTtl,
+    pub(crate) attempt: u32,
+    pub(crate) ttl: QueueTtl,
     /// In offset order.
-    pub slices: Vec<SegmentSlice>,
+    pub(crate) slices: Vec<SegmentSlice>,
 }
 
 /// The messages with offsets `from..to` in one segment (a row of consecutive messages).
 #[derive(Clone, Debug)]
-pub struct SegmentSlice {
+pub(crate) struct SegmentSlice {
     /// The entire encoded segment.
-    pub segment: Bytes,
+    pub(crate) segment: Bytes,
     /// Offset of the segment's first message.
-    pub base_offset: i64,
-    pub from: i64,
-    pub to: i64,
+    pub(crate) base_offset: i64,
+    pub(crate) from: i64,
+    pub(crate) to: i64,
 }
 
 impl SegmentSlice {
@@ -132,15 +132,15 @@ impl SegmentSlice {
 pub struct AckOutcome {
     pub transaction_id: Box<str>,
     /// `None` if the ack was accepted.
-    pub error: Option<AckError>,
+    pub(crate) error: Option<AckError>,
     /// This ack ended the lease on the partition.
-    pub lease_released: bool,
+    pub(crate) lease_released: bool,
     /// This ack moved the message to the DLQ.
-    pub dead_lettered: bool,
+    pub(crate) dead_lettered: bool,
     /// The message had already been acknowledged.
-    pub noop: bool,
+    pub(crate) noop: bool,
     /// Older messages that a conflating group skipped with this ack.
-    pub conflated: Option<u64>,
+    pub(crate) conflated: Option<u64>,
 }
 
 /// Why an ack was rejected.
@@ -164,17 +164,17 @@ pub enum AckError {
 #[derive(Clone, Debug)]
 pub struct Extended {
     /// Echoed from the request.
-    pub lease_id: Box<str>,
+    pub(crate) lease_id: Box<str>,
     /// Number of partitions whose lease was extended; 0 if the lease is unknown or expired.
-    pub renewed: u32,
+    pub(crate) renewed: u32,
     /// The earliest new deadline, in Unix microseconds.
-    pub expires_us: Option<i64>,
+    pub(crate) expires_us: Option<i64>,
 }
 
 /// The result of a transaction.
 #[derive(Debug)]
 pub struct TransactionOutcome {
-    pub id: Uuid,
+    pub(crate) id: Uuid,
     /// One result per operation, or the reason for the rollback.
     pub result: Result<Vec<TransactionOpResult>, RollbackReason>,
 }

@@ -14,54 +14,54 @@ use super::{RollbackReason, Transaction};
 /// atomically.
 #[derive(Clone, Debug)]
 pub struct Cycle {
-    pub query_id: Option<i64>,
-    pub partition_id: Option<i64>,
+    pub(crate) query_id: Option<i64>,
+    pub(crate) partition_id: Option<i64>,
     /// Defaults to `streams.<query name>`.
-    pub group: Option<Box<str>>,
+    pub(crate) group: Option<Box<str>>,
     /// Changes to the query's state, applied in order. `None` deletes the key.
-    pub state: Vec<(Box<str>, Option<StreamValue>)>,
+    pub(crate) state: Vec<(Box<str>, Option<StreamValue>)>,
     /// The pushes, and the ack if it settles any message.
-    pub transaction: Transaction,
+    pub(crate) transaction: Transaction,
     /// `None` for a flush: a cycle that consumes no messages, and so needs no lease.
-    pub lease: Option<CycleLease>,
+    pub(crate) lease: Option<CycleLease>,
 }
 
 /// A value in a stream query's state.
 #[derive(Clone, Debug)]
 pub struct StreamValue {
     /// JSON text, exactly as received.
-    pub json: Bytes,
+    pub(crate) json: Bytes,
     /// The value's numeric `windowEnd` member, by which reads can filter.
-    pub window_end_ms: Option<f64>,
+    pub(crate) window_end_ms: Option<f64>,
 }
 
 /// The lease under which the runner popped the cycle's input.
 #[derive(Clone, Debug)]
-pub struct CycleLease {
-    pub id: Box<str>,
+pub(crate) struct CycleLease {
+    pub(crate) id: Box<str>,
     /// The runner's message count. It is echoed but not used, because after a `filter` or
     /// `flat_map` the Python SDK counts outputs instead of messages.
-    pub count: u32,
+    pub(crate) count: u32,
     /// Whether to end the lease even if some of its messages are not settled.
-    pub release: bool,
+    pub(crate) release: bool,
 }
 
 #[derive(Debug)]
 pub struct CycleOutcome {
-    pub cycle: Cycle,
-    pub result: Result<CommittedCycle, CycleError>,
+    pub(crate) cycle: Cycle,
+    pub(crate) result: Result<CommittedCycle, CycleError>,
 }
 
 #[derive(Debug)]
-pub struct CommittedCycle {
-    pub source_queue: Arc<str>,
-    pub lease_released: bool,
-    pub dead_lettered: bool,
+pub(crate) struct CommittedCycle {
+    pub(crate) source_queue: Arc<str>,
+    pub(crate) lease_released: bool,
+    pub(crate) dead_lettered: bool,
 }
 
 /// Why a cycle was rolled back.
 #[derive(Debug)]
-pub enum CycleError {
+pub(crate) enum CycleError {
     /// The query does not exist, or the partition is not in its source queue.
     UnknownSource,
     /// The cycle's lease is not the current one on the partition.
@@ -72,33 +72,33 @@ pub enum CycleError {
 /// Leases partitions that have no unread messages, so that one runner can close their windows.
 #[derive(Clone, Debug)]
 pub struct StreamClaim {
-    pub query_id: Option<i64>,
+    pub(crate) query_id: Option<i64>,
     /// Each id as sent and as parsed.
-    pub partitions: Vec<(Box<str>, Option<i64>)>,
+    pub(crate) partitions: Vec<(Box<str>, Option<i64>)>,
     /// Defaults to `streams.<query name>`.
-    pub group: Option<Box<str>>,
-    pub lease_s: u32,
+    pub(crate) group: Option<Box<str>>,
+    pub(crate) lease_s: u32,
 }
 
 #[derive(Debug)]
 pub struct ClaimOutcome {
     /// `None` if no partition was claimed.
-    pub lease_id: Option<Uuid>,
-    pub lease_s: u32,
-    pub now_us: i64,
-    pub partitions: Vec<ClaimResult>,
+    pub(crate) lease_id: Option<Uuid>,
+    pub(crate) lease_s: u32,
+    pub(crate) now_us: i64,
+    pub(crate) partitions: Vec<ClaimResult>,
 }
 
 #[derive(Debug)]
-pub struct ClaimResult {
-    pub partition_id: Box<str>,
+pub(crate) struct ClaimResult {
+    pub(crate) partition_id: Box<str>,
     /// Empty if the partition is missing.
-    pub partition: Arc<str>,
-    pub status: ClaimStatus,
+    pub(crate) partition: Arc<str>,
+    pub(crate) status: ClaimStatus,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClaimStatus {
+pub(crate) enum ClaimStatus {
     /// The caller now holds a lease until this time.
     Claimed { until_us: i64 },
     /// Another lease is active until this time.

@@ -13,13 +13,13 @@ const BYTES_PER_BLOCK: usize = 4_096;
 
 #[derive(Clone, Debug)]
 pub struct TimerOp {
-    pub queue: Arc<str>,
-    pub key: Arc<str>,
-    pub action: TimerAction,
+    pub(crate) queue: Arc<str>,
+    pub(crate) key: Arc<str>,
+    pub(crate) action: TimerAction,
 }
 
 #[derive(Clone, Debug)]
-pub enum TimerAction {
+pub(crate) enum TimerAction {
     /// Creates the timer or replaces it.
     Schedule(Schedule),
     /// Deletes the timer. The transaction id is only echoed in the result.
@@ -27,16 +27,16 @@ pub enum TimerAction {
 }
 
 #[derive(Clone, Debug)]
-pub struct Schedule {
-    pub partition: Box<str>,
+pub(crate) struct Schedule {
+    pub(crate) partition: Box<str>,
     /// Zero or less fires the timer in the commit that schedules it.
-    pub delay_us: i64,
+    pub(crate) delay_us: i64,
     /// The TTL of the message, counted from when the timer fires.
-    pub ttl_ms: Option<u64>,
-    pub transaction_id: Arc<str>,
-    pub payload: Bytes,
-    pub format: PayloadFormat,
-    pub producer: Option<Arc<str>>,
+    pub(crate) ttl_ms: Option<u64>,
+    pub(crate) transaction_id: Arc<str>,
+    pub(crate) payload: Bytes,
+    pub(crate) format: PayloadFormat,
+    pub(crate) producer: Option<Arc<str>>,
 }
 
 /// Describes a timer's payload as the client sent it.
@@ -108,11 +108,11 @@ impl TimerOp {
 
 #[derive(Clone, Debug)]
 pub struct TimerResult {
-    pub queue: Arc<str>,
-    pub key: Arc<str>,
+    pub(crate) queue: Arc<str>,
+    pub(crate) key: Arc<str>,
     /// Whether a timer was pending under the key before the operation.
-    pub was_pending: bool,
-    pub transaction_id: Option<Arc<str>>,
+    pub(crate) was_pending: bool,
+    pub(crate) transaction_id: Option<Arc<str>>,
     /// The message id and delivery time of a scheduled timer; `None` for a cancellation.
-    pub scheduled: Option<(Uuid, i64)>,
+    pub(crate) scheduled: Option<(Uuid, i64)>,
 }

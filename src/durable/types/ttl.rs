@@ -8,11 +8,11 @@ use queen_types::{DEADLINE_RESOLUTION_MS, deadline_ms, lower_limit};
 /// The optional part of a stored message: its own TTL, and its history of failures.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lifetime {
-    pub ttl_ms: Option<u64>,
+    pub(crate) ttl_ms: Option<u64>,
     /// Times that the message was replayed from the DLQ or republished.
-    pub deaths: u32,
+    pub(crate) deaths: u32,
     /// Eight-byte hashes of the queues that have republished it, for detecting a cycle.
-    pub path: Bytes,
+    pub(crate) path: Bytes,
 }
 
 impl Lifetime {
@@ -23,11 +23,11 @@ impl Lifetime {
 
 /// The queue options that determine the deadline of a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct QueueTtl {
-    pub ttl_ms: Option<u64>,
+pub(crate) struct QueueTtl {
+    pub(crate) ttl_ms: Option<u64>,
     /// A message ages from the time at which it becomes deliverable.
-    pub delay_us: i64,
-    pub cutoff: ExpiryCutoff,
+    pub(crate) delay_us: i64,
+    pub(crate) cutoff: ExpiryCutoff,
 }
 
 /// Identifies the messages that had expired when a queue's TTL or delay last changed, or when one of

@@ -191,8 +191,8 @@ fn lease_seconds(text: Option<Cow<'_, str>>) -> Result<Option<u32>, ApiError> {
 /// The effective limits of a pop, reported to clients that set `autopilot`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Autopilot {
-    pub partitions: u32,
-    pub batch: u32,
+    pub(crate) partitions: u32,
+    pub(crate) batch: u32,
 }
 
 /// An empty pop is a 204, unless the response must report the group's conflation.

@@ -1,8 +1,10 @@
 //! Error responses: the only mapping from an error to its HTTP status, `code` and JSON body.
 
+use std::borrow::Cow;
+
 use bytes::BytesMut;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::JSON;
@@ -14,6 +16,9 @@ use queen_types::RequestError;
 
 /// SDKs look for these words in the `error` of a transaction that had no effect.
 pub const ROLLED_BACK: &str = "the transaction was rolled back";
+
+/// The `reason` that tells clients that they can safely repeat a request.
+const NOT_EXECUTED: &str = "not_executed";
 
 /// An error response, by default `{"error": message, "code": code}`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -170,6 +175,10 @@ impl ApiError {
             body.reason = *reason;
             body.field = field.as_deref();
         }
+        if matches!(&self.kind, ErrorKind::Rejected(err) if **err == RequestError::OwnerUnreachable)
+        {
+            body.reason = Some(NOT_EXECUTED);
+        }
         if let ErrorKind::Field(err) = &self.kind {
             body.field = Some(&err.field);
         }
@@ -198,6 +207,53 @@ impl ApiError {
                 ..body
             },
         }
+    }
+}
+
+/// An error in the form that clients see, which brokers can send to each other.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    pub status: u16,
+    pub code: Cow<'static, str>,
+    pub message: String,
+    reason: Option<Box<str>>,
+    retry_after_s: Option<u64>,
+}
+
+impl Failure {
+    /// Whether the request was not executed, for a reason that passes without action from the
+    /// client or the operator.
+    pub fn is_temporary(&self) -> bool {
+        matches!(&*self.code, "owner_moved" | "overloaded")
+            || self.reason.as_deref() == Some(NOT_EXECUTED)
+    }
+
+    /// See [`ApiError::write`].
+    pub fn write(&self, style: ResponseStyle, out: &mut BytesMut) {
+        let mut head = ResponseHead::new(self.status, JSON, style);
+        head.retry_after_s = self.retry_after_s;
+        write_response(out, &head, |out| put_json(out, &self.body()));
+    }
+
+    /// See [`ApiError::write_embedded`].
+    pub fn write_embedded(&self, out: &mut BytesMut) {
+        put_json(out, &ErrorBody { retry_after: self.retry_after_s, ..self.body() });
+    }
+
+    fn body(&self) -> ErrorBody<'_> {
+        let reason = self.reason.as_deref();
+        ErrorBody { error: &self.message, code: &self.code, reason, ..ErrorBody::default() }
+    }
+}
+
+impl<E: Into<ApiError>> From<E> for Failure {
+    #[cold]
+    fn from(err: E) -> Failure {
+        let err: ApiError = err.into();
+        let (status, code) = err.kind.status_and_code();
+        let reason = err.body().reason.map(Box::from);
+        let retry_after_s = err.kind.retry_after_s();
+        Failure { status, code: code.into(), message: err.message, reason, retry_after_s }
     }
 }
 
@@ -284,7 +340,14 @@ impl ErrorKind {
                 RequestError::OwnerMoved => (503, "owner_moved"),
                 RequestError::GroupConflict { .. } => (409, "group_conflict"),
                 RequestError::NoResponders { .. } => (503, "no_responders"),
-                RequestError::ForwardFailed { .. } => (503, "ephemeral_forward_failed"),
+                RequestError::CallDropped { .. } => (503, "call_dropped"),
+                RequestError::WorkerLost => (502, "worker_lost"),
+                RequestError::CallTimeout { .. } => (504, "timeout"),
+                RequestError::ReplyDropped => (502, "reply_dropped"),
+                RequestError::StoppedDuringCall => (503, "outcome_unknown"),
+                RequestError::ForwardFailed { .. } | RequestError::OwnerUnreachable => {
+                    (503, "ephemeral_forward_failed")
+                }
                 RequestError::Paused => (503, "ephemeral_disabled"),
                 RequestError::PopsPaused => (503, "pop_maintenance"),
                 RequestError::PolicyNotFound => (404, "policy_not_found"),

@@ -18,7 +18,9 @@ pub mod ttl;
 pub mod unknown;
 pub mod write_json;
 
-pub use error::{ApiError, ErrorBody, ErrorEnvelope, ErrorKind, OperationError, ROLLED_BACK};
+pub use error::{
+    ApiError, ErrorBody, ErrorEnvelope, ErrorKind, Failure, OperationError, ROLLED_BACK,
+};
 pub use request::{BodyBytes, Request};
 pub use request::{query_flag, query_values};
 pub use response::JsonResponse;

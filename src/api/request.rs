@@ -197,13 +197,15 @@ impl<'a> BodyBytes<'a> {
     ///
     /// The allocation is shared only if the payload fills at least half of it, so that a small
     /// message never keeps a large buffer alive.
-    pub fn share_or_copy(&self, payload: &str) -> Bytes {
+    #[inline]
+    pub fn share_or_copy(&self, payload: impl AsRef<[u8]>) -> Bytes {
         const SHARED_BYTES_MIN: usize = 4 * 1024;
+        let payload = payload.as_ref();
         match self.owned {
             Some(body) if payload.len() >= SHARED_BYTES_MIN && payload.len() >= body.len() / 2 => {
-                body.slice_ref(payload.as_bytes())
+                body.slice_ref(payload)
             }
-            _ => Bytes::copy_from_slice(payload.as_bytes()),
+            _ => Bytes::copy_from_slice(payload),
         }
     }
 }

@@ -139,6 +139,12 @@ impl<T> MeshEndpoint<T> {
         overflow.is_empty() && !producer.is_full()
     }
 
+    /// Bitmask of the cores whose request channels have overflowed.
+    #[inline]
+    pub fn congested(&self) -> u64 {
+        self.sleep_state.blocked(REQUESTS)
+    }
+
     /// Sends on the request channel to another core, or appends to its overflow queue if it is
     /// full. The caller must bound that queue by limiting its in-flight work.
     pub fn send(&mut self, to: u16, frame: T) {

@@ -32,6 +32,7 @@ const GET_VIEW: u8 = 10;
 const HALF_CLOSE: u8 = 11;
 const ANNOUNCE: u8 = 12;
 const STOPPING: u8 = 13;
+const MESSAGE: u8 = 14;
 
 /// The broker that opened the connection sends the requests and chooses their ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,6 +44,11 @@ pub(super) enum Frame {
     Response {
         id: u64,
         response: PeerResponse,
+    },
+    /// A message that needs no response, from either end. The [`Host`](super::Host) encodes it.
+    Message {
+        fields: Bytes,
+        body: Bytes,
     },
     /// A large response with messages follows, so the receiver should not cancel the long poll.
     /// Being small, this frame overtakes the large frames that are queued.
@@ -111,6 +117,7 @@ impl Frame {
         match self {
             Frame::Request { request, .. } => &request.payload,
             Frame::Response { response, .. } => &response.http,
+            Frame::Message { body, .. } => body,
             _ => &EMPTY,
         }
     }
@@ -131,6 +138,11 @@ impl Frame {
             Frame::Response { id, response } => {
                 put_id(out, RESPONSE, *id);
                 out.put_u128(response.lease_id.unwrap_or_default().as_u128());
+            }
+            Frame::Message { fields, .. } => {
+                out.put_u8(MESSAGE);
+                out.put_u32(fields.len() as u32);
+                out.put_slice(fields);
             }
             Frame::Rejected { id } => put_id(out, REJECTED, *id),
             Frame::Credit { id } => put_id(out, CREDIT, *id),
@@ -170,6 +182,13 @@ impl Frame {
                     http: bytes,
                 },
             },
+            MESSAGE => {
+                let length = bytes.try_get_u32()? as usize;
+                if length > bytes.len() {
+                    return Err(protocol_error());
+                }
+                Frame::Message { fields: bytes.split_to(length), body: bytes }
+            }
             REJECTED => Frame::Rejected { id: bytes.try_get_u64()? },
             CREDIT => Frame::Credit { id: bytes.try_get_u64()? },
             CANCEL => Frame::Cancel { id: bytes.try_get_u64()? },

@@ -38,9 +38,9 @@ pub(super) const TLS_PREFIX: &str = "https://";
 const HEADER: &str = "x-queen-peer";
 /// The dialer's member number, which selects its share of the response budget.
 const MEMBER_HEADER: &str = "x-queen-member";
-const PROTOCOL: &str = "queen-peer/1";
+const PROTOCOL: &str = "queen-peer/2";
 const SWITCHING_PROTOCOLS: &[u8] =
-    b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: queen-peer/1\r\n\r\n";
+    b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: queen-peer/2\r\n\r\n";
 
 const NONCE_BYTES: usize = 16;
 const MAC_BYTES: usize = 32;

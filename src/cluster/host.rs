@@ -1,9 +1,10 @@
 //! The [`Host`] trait, through which this crate executes and answers requests without knowing
 //! their contents.
 
+use bytes::Bytes;
 use uuid::Uuid;
 
-use super::{PeerRequest, PeerResponse};
+use super::{LinkEvent, PeerRequest, PeerResponse};
 use queen_types::{BufferBudgets, LogGroup, RequestId, TenantId};
 
 /// The callbacks through which forwarding uses the server on one core.
@@ -29,6 +30,18 @@ pub trait Host {
 
     /// Responds with an error.
     fn fail(&self, request_id: RequestId, payload: &[u8], error: LeaderError);
+
+    fn on_link_event(&self, _event: LinkEvent) {}
+
+    /// Handles a one-way message. Returns `false` if it is malformed, which closes its link.
+    fn on_message(&self, _link: u32, _fields: &[u8], _body: Bytes) -> bool {
+        false
+    }
+
+    /// Whether the host still expects messages on a link that this core has opened.
+    fn uses_link(&self, _link: u32) -> bool {
+        false
+    }
 
     fn budgets(&self) -> BufferBudgets;
 

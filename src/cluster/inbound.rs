@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use super::frame::{self, Frame, PeerRequest, PeerResponse};
 use super::link::{CHUNK_BYTES, Link};
+use super::messages::{self, LinkEvent, MessageLink};
 use super::view::PeerStatus;
 use super::{Cluster, Handshake, Host, LeaderError};
 use queen_runtime::{self as runtime, Stream};
@@ -248,7 +249,12 @@ impl Inbound {
         }
 
         self.cluster.inbound_links.fetch_add(1, Ordering::Relaxed);
-        let reason = peer.link.run(|frame| self.on_frame(&peer, generation, frame)).await;
+        let id = MessageLink::open(&peer.link, None, &*self.host);
+        let on_frame = |frame| match frame {
+            Frame::Message { fields, body } => messages::receive(&*self.host, id, fields, body),
+            frame => self.on_frame(&peer, generation, frame),
+        };
+        let reason = peer.link.run(on_frame).await;
         self.cluster.inbound_links.fetch_sub(1, Ordering::Relaxed);
         tracing::debug!(reason, "inbound peer link closed");
 
@@ -259,6 +265,7 @@ impl Inbound {
         for lease_id in peer.link.take_unsent_leases() {
             self.release(&peer, lease_id);
         }
+        self.host.on_link_event(LinkEvent::Closed(id));
         Ok(())
     }
 

@@ -14,6 +14,7 @@
 //! ```
 //!
 //! Ephemeral requests take the same path to the owner of their queue, through `owner_client`.
+//! The same links carry the one-way `messages` of calls.
 //!
 //! A `link` starts with a `handshake` on the peer's HTTP port and then carries `frame`s. Requests
 //! and responses are opaque here; the [`Host`] encodes and executes them.
@@ -29,6 +30,7 @@ mod host;
 mod inbound;
 mod leader_client;
 mod link;
+mod messages;
 mod outbound;
 mod owner_client;
 mod reachability;
@@ -47,6 +49,7 @@ pub use heartbeat::{EngineHealth, HeartbeatConfig, HeartbeatThread};
 pub use host::{Decoded, Host, LeaderError, Preparation, SpoolState};
 pub use inbound::Inbound;
 pub use leader_client::{LeaderClient, RequestKind};
+pub use messages::{LinkEvent, MessageLink};
 pub use outbound::RemoteDelivery;
 pub use owner_client::{MemberStatus, OwnerClient, OwnerError, OwnerHost, OwnerRequest, Target};
 pub use spool_reports::DepartedBroker;

@@ -131,8 +131,8 @@ impl Link {
             self.close("the peer reads too slowly");
         }
         let charge = match frame {
-            Frame::Request { request, .. } => {
-                self.requests.for_tenant(tenant).share(self.peer).charge(request.payload.len())
+            Frame::Request { .. } | Frame::Message { .. } => {
+                self.requests.for_tenant(tenant).share(self.peer).charge(frame.body().len())
             }
             _ => Charge::NONE,
         };

@@ -1,6 +1,6 @@
 //! A link that this core has opened to another broker, and the requests in flight on it.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::{Rc, Weak};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -9,17 +9,19 @@ use std::{io, thread};
 use hashbrown::{HashMap, HashSet};
 use uuid::Uuid;
 
-use super::CONNECT_TIMEOUT;
 use super::frame::{self, Frame, PeerRequest, PeerResponse};
 use super::handshake;
 use super::link::Link;
+use super::messages::{self, LinkEvent, MessageLink};
 use super::view::{Member, View};
+use super::{CONNECT_TIMEOUT, Host};
 use queen_http::response_head_len;
 use queen_runtime::{self as runtime, Notifier, Stream, WakeReceiver};
 use queen_types::{BufferBudgets, MonoTime, PeerSlot, RequestId, TenantId};
 
 /// How long a retired link waits for outstanding responses.
-const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
+const RETIRE_TIMEOUT_MS: u64 = 3_000;
+const RETIRE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How long overdue long polls are left running after messages have arrived for a cancelled one. If
 /// each retry were cancelled too, a slow link would deliver nothing.
@@ -74,6 +76,8 @@ pub(super) struct Outbound {
     is_peer_stopping: Cell<bool>,
     /// The link takes no new requests, and closes when those in flight are complete.
     retired: Cell<bool>,
+    /// The receiver of the link's messages, and the link's id there.
+    messages: OnceCell<(Rc<dyn Host>, u32)>,
 }
 
 impl Outbound {
@@ -106,7 +110,20 @@ impl Outbound {
             may_overrun_until: Cell::default(),
             is_peer_stopping: Cell::new(false),
             retired: Cell::new(false),
+            messages: OnceCell::new(),
         }))
+    }
+
+    /// Lets `host` exchange messages on this link.
+    pub(super) fn open_messages(&self, host: Rc<dyn Host>) {
+        let id = MessageLink::open(&self.link, Some(self.peer.number), &*host);
+        self.messages.get_or_init(|| (host, id));
+    }
+
+    fn tell_host(&self, event: fn(u32) -> LinkEvent) {
+        if let Some((host, id)) = self.messages.get() {
+            host.on_link_event(event(*id));
+        }
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -120,11 +137,6 @@ impl Outbound {
     /// Whether the link takes requests for the peer's reply addresses.
     pub(super) fn accepts_replies(&self) -> bool {
         self.link.is_open() && !self.retired.get()
-    }
-
-    /// Whether the peer has missed a ping.
-    pub(super) fn is_stalled(&self, now: MonoTime) -> bool {
-        self.link.is_stalled(now)
     }
 
     pub(super) fn is_congested(&self, tenant: Option<TenantId>, bytes: usize) -> bool {
@@ -177,24 +189,29 @@ impl Outbound {
     }
 
     /// Stops accepting requests, and closes the link when those in flight are complete.
-    pub(super) fn retire(&self) {
+    pub(super) fn retire(self: &Rc<Self>) {
         if self.retired.replace(true) {
             return;
         }
-        self.close_if_drained();
-        let link = Rc::downgrade(&self.link);
+        self.tell_host(LinkEvent::Retired);
+        let outbound = Rc::clone(self);
+        let deadline = runtime::now().after_ms(RETIRE_TIMEOUT_MS);
         runtime::spawn(async move {
-            runtime::sleep(RETIRE_TIMEOUT).await;
-            if let Some(link) = link.upgrade() {
-                link.close("the peer is no longer serving");
+            while outbound.is_open() && runtime::now() < deadline {
+                if outbound.is_drained() {
+                    outbound.link.close_after_flush();
+                }
+                runtime::sleep(RETIRE_POLL_INTERVAL).await;
             }
+            outbound.link.close("the peer is no longer serving");
         });
     }
 
     /// Runs until the link closes, reporting one outcome per request.
-    pub(super) async fn run(&self, report: impl Fn(RequestId, ForwardOutcome)) {
+    pub(super) async fn run(self: &Rc<Self>, report: impl Fn(RequestId, ForwardOutcome)) {
         let reason = self.link.run(|frame| self.on_frame(frame, &report)).await;
         tracing::debug!(peer = self.peer.address, reason, "outbound peer link closed");
+        self.tell_host(LinkEvent::Closed);
         // One at a time, because `report` may cancel the others.
         let ids = Vec::from_iter(self.in_flight.borrow().keys().copied());
         for request_id in ids.into_iter().filter_map(|id| self.take(id)) {
@@ -202,7 +219,11 @@ impl Outbound {
         }
     }
 
-    fn on_frame(&self, frame: Frame, report: impl Fn(RequestId, ForwardOutcome)) -> io::Result<()> {
+    fn on_frame(
+        self: &Rc<Self>,
+        frame: Frame,
+        report: impl Fn(RequestId, ForwardOutcome),
+    ) -> io::Result<()> {
         if let Frame::Response { id, .. } = &frame {
             let tenant = self.in_flight.borrow().get(id).and_then(|(_, tenant)| *tenant);
             self.link.owe_credit(tenant, &frame);
@@ -227,11 +248,14 @@ impl Outbound {
             Frame::Announce { id } => {
                 self.announced.borrow_mut().insert(id);
             }
+            Frame::Message { fields, body } => {
+                let (host, id) = self.messages.get().ok_or_else(frame::protocol_error)?;
+                messages::receive(&**host, *id, fields, body)?;
+            }
             Frame::Stopping => self.is_peer_stopping.set(true),
             Frame::GoAway => self.retire(),
             _ => return Err(frame::protocol_error()),
         }
-        self.close_if_drained();
         Ok(())
     }
 
@@ -241,13 +265,10 @@ impl Outbound {
         self.in_flight.borrow_mut().remove(&id).map(|(request_id, _)| request_id)
     }
 
-    fn close_if_drained(&self) {
-        if self.retired.get()
-            && self.in_flight.borrow().is_empty()
+    fn is_drained(&self) -> bool {
+        self.in_flight.borrow().is_empty()
             && self.cancelled.borrow().is_empty()
-        {
-            self.link.close_after_flush();
-        }
+            && !self.messages.get().is_some_and(|(host, id)| host.uses_link(*id))
     }
 }
 

@@ -21,17 +21,15 @@ use serde::Serialize;
 
 use super::outbound::{ForwardOutcome, Outbound, RemoteDelivery};
 use super::view::{Member, View};
-use super::{Cluster, Decoded, Host, PeerRequest};
+use super::{Cluster, Decoded, Host, LinkEvent, PeerRequest};
 use queen_runtime::{self as runtime, Notify};
 use queen_types::{
-    Charge, LogGroup, MemberNumber, MonoTime, Origin, PeerSlot, Placement, PlacementKey, RequestId,
+    Charge, LogGroup, MemberNumber, MonoTime, PeerSlot, Placement, PlacementKey, RequestId,
     TenantLedger,
 };
 
 /// How long a request waits for a link. Covers the view change after a shutdown or a crash.
 const WAIT_TIMEOUT_MS: u64 = 1_500;
-/// The same for the broker's own requests, which no client would retry.
-const INTERNAL_WAIT_TIMEOUT_MS: u64 = 5_000;
 const WAITING_BYTES_MAX: usize = 64 << 20;
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -91,9 +89,6 @@ pub struct OwnerRequest {
     pub deadline: Option<MonoTime>,
     /// The request only leases messages, so cancelling it can lose neither them nor a result.
     pub is_safe_to_cancel: bool,
-    /// The request is not sent to a broker that has missed a ping. Its client retries it as long as
-    /// it is known not to have been executed.
-    pub avoids_stalled_link: bool,
 }
 
 /// A member as seen from this core.
@@ -223,7 +218,7 @@ impl OwnerClient {
         let waited_ms = now.since(request.received_at).as_millis() as u32;
         let for_peer =
             |payload| PeerRequest { payload, waited_ms, connection: request_id.connection };
-        match member.map(|member| self.link_for(&request, member, now)) {
+        match member.map(|member| self.link_for(&request, member)) {
             None => self.host.execute_part(id, &for_peer(request.payload), request.decoded),
             Some(None) => self.wait(request, member, now),
             Some(Some(link)) if link.is_congested(tenant, request.payload.len()) => {
@@ -324,12 +319,7 @@ impl OwnerClient {
     }
 
     /// Returns the link to `member`, if the request may use it now.
-    fn link_for(
-        &self,
-        request: &OwnerRequest,
-        member: MemberNumber,
-        now: MonoTime,
-    ) -> Option<Rc<Outbound>> {
+    fn link_for(&self, request: &OwnerRequest, member: MemberNumber) -> Option<Rc<Outbound>> {
         let link = self.link(member)?;
         let is_reply = matches!(request.target, Target::Owner(key) if key.is_reply_address());
         if !is_reply && !link.accepts_requests() {
@@ -337,13 +327,11 @@ impl OwnerClient {
             self.cluster.refresh();
             return None;
         }
-        (!request.avoids_stalled_link || !link.is_stalled(now)).then_some(link)
+        Some(link)
     }
 
     fn wait(&self, request: OwnerRequest, owner: Option<MemberNumber>, now: MonoTime) {
-        let is_internal = request.request_id.origin() == Origin::Internal;
-        let timeout_ms = if is_internal { INTERNAL_WAIT_TIMEOUT_MS } else { WAIT_TIMEOUT_MS };
-        let end = request.received_at.after_ms(timeout_ms);
+        let end = request.received_at.after_ms(WAIT_TIMEOUT_MS);
         if now >= end.min(request.deadline.unwrap_or(MonoTime::NEVER)) {
             return self.host.on_error(request.id, OwnerError::Unreachable);
         }
@@ -424,6 +412,7 @@ impl OwnerClient {
                 }
             }
             if let Ok(link) = result {
+                link.open_messages(Rc::clone(&self.host) as Rc<dyn Host>);
                 self.retry_waiting();
                 link.run(|sent, outcome| self.on_outcome(&link, sent.request, outcome)).await;
                 self.cluster.refresh();
@@ -466,6 +455,7 @@ impl OwnerClient {
             self.view_valid_until.set(runtime::now().after_ms(PAUSE_MS));
             self.retry_waiting();
             self.end_overdue_long_polls(runtime::now());
+            self.host.on_link_event(LinkEvent::Tick);
             runtime::sleep(TICK_INTERVAL).await;
         }
     }

@@ -4,7 +4,7 @@
 //! computes the same result without coordination. The owner of the `Default` partition is the
 //! queue's *home shard*. It serves wildcard pops and coordinates whole-queue commands.
 
-use crate::types::{Ack, Command, MessageId};
+use crate::types::{Ack, Command, MessageId, partition_hash, shard_of};
 use queen_types::{DEFAULT_PARTITION, TenantId};
 
 /// Where a command must run.
@@ -32,7 +32,10 @@ pub fn route(tenant: TenantId, command: &Command<'_>, shards: u16) -> ShardTarge
         | Command::Delete(queue)
         | Command::DeleteGroup { queue, .. }
         | Command::Depth { queue, .. } => (queue.as_str(), DEFAULT_PARTITION),
-        Command::Queues(_) => return ShardTarget::Any,
+        Command::Reply(push) if push.address.shard < shards => {
+            return ShardTarget::Shard(push.address.shard);
+        }
+        Command::Reply(_) | Command::Queues(_) => return ShardTarget::Any,
     };
     ShardTarget::Shard(owner(tenant, queue, partition, shards))
 }
@@ -40,7 +43,8 @@ pub fn route(tenant: TenantId, command: &Command<'_>, shards: u16) -> ShardTarge
 /// Returns the queue name if `command` fans out to every shard that uses the queue.
 pub fn whole_queue<'a>(command: &'a Command<'_>) -> Option<&'a str> {
     match command {
-        Command::Push(_) | Command::Pop(_) | Command::Ack(_) | Command::Members(_) => None,
+        Command::Push(_) | Command::Pop(_) | Command::Ack(_) => None,
+        Command::Reply(_) | Command::Members(_) => None,
         _ => command.queue(),
     }
 }
@@ -70,26 +74,12 @@ fn route_acks(tenant: TenantId, ack: &Ack<'_>, shards: u16) -> ShardTarget {
 }
 
 /// Returns the shard that owns a partition, in `0..shards`.
-///
-/// The key is hashed with FNV-1a. The queue name is length-prefixed to distinguish `("ab", "c")`
-/// from `("a", "bc")`, and a multiply-shift reduces the hash without a division.
 pub fn owner(tenant: TenantId, queue: &str, partition: &str, shards: u16) -> u16 {
     assert!(shards > 0);
     if shards == 1 {
         return 0;
     }
-    let mut hash = fnv(0xcbf2_9ce4_8422_2325, &tenant.as_u128().to_le_bytes());
-    hash = fnv(hash, &(queue.len() as u64).to_le_bytes());
-    hash = fnv(hash, queue.as_bytes());
-    hash = fnv(hash, partition.as_bytes());
-    let mixed = (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    ((u128::from(mixed) * u128::from(shards)) >> 64) as u16
-}
-
-fn fnv(hash: u64, bytes: &[u8]) -> u64 {
-    bytes
-        .iter()
-        .fold(hash, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3))
+    shard_of(partition_hash(tenant, queue, partition), shards)
 }
 
 #[cfg(test)]
@@ -111,7 +101,6 @@ mod tests {
             partition: PartitionName::DEFAULT,
             payloads: Vec::new(),
             ttls_ms: Vec::new(),
-            call: None,
             is_publish: false,
         });
         let pop = Command::Pop(Pop {

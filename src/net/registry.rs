@@ -236,11 +236,11 @@ impl<S: Service> Connections<S> {
 
     /// Like [`Self::upgrade`], for a WebSocket that starts by sending `response`. It still counts
     /// towards the connection limit.
-    pub fn upgrade_to_websocket(
+    pub fn upgrade_to_websocket<D>(
         &self,
         request_id: RequestId,
         response: Bytes,
-    ) -> io::Result<WebSocket<S::Delivery>> {
+    ) -> io::Result<WebSocket<D>> {
         let stream = self.upgrade(request_id)?;
         let permit = self.handle_for(request_id).and_then(|handle| handle.permit.take());
         let budgets = self.core.budgets.clone();

@@ -1,7 +1,7 @@
 //! A TCP stream with owned-buffer reads and writes on any driver.
 
 use std::cell::{Cell, RefCell};
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::Shutdown;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 
@@ -152,6 +152,19 @@ impl Stream {
         match self.tls() {
             Some(tls) => Box::pin(tls.send(bytes)).await,
             None => self.send_plain(bytes).await,
+        }
+    }
+
+    /// Writes as much as the socket accepts at once. Returns `None` if that is nothing, or the stream
+    /// has TLS or an error. [`Self::send`] handles those cases.
+    #[inline]
+    pub fn try_send(&self, slices: &[IoSlice<'_>]) -> Option<usize> {
+        const FLAGS: libc::c_int = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
+        let socket = SockRef::from(self);
+        match slices {
+            _ if self.tls().is_some() => None,
+            [bytes] => socket.send_with_flags(bytes, FLAGS).ok(),
+            slices => socket.send_vectored_with_flags(slices, FLAGS).ok(),
         }
     }
 

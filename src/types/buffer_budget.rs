@@ -125,6 +125,12 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
         self.used_bytes() / 2 > limit || self.held_bytes() > limit / 2
     }
 
+    /// Whether even a buffer of `bytes` whose loss has a cost must be refused.
+    #[inline]
+    pub fn is_overdrawn_by(&self, bytes: usize) -> bool {
+        bytes > UNBUDGETED_BYTES && self.is_overdrawn()
+    }
+
     /// The largest buffer that is currently allowed.
     #[inline]
     pub fn allowed_bytes(&self) -> usize {

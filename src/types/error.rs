@@ -61,10 +61,33 @@ pub enum RequestError {
     #[error("{text}")]
     GroupConflict { text: &'static str },
     #[error(
-        "no responder is consuming queue {queue:?}, so the request was not executed; check the \
+        "no worker is serving queue {queue:?}, so the call was not executed; check the \
          name, or set waitForResponder"
     )]
     NoResponders { queue: Arc<str> },
+    /// A waiting call was removed from its queue.
+    #[error("the call was not executed, because {cause}")]
+    CallDropped { cause: &'static str },
+    #[error("the worker or its broker failed during the call; the handler may have run")]
+    WorkerLost,
+    #[error(
+        "no reply within {timeout_ms} ms; the handler may have run; check the workers, or raise \
+         the timeout"
+    )]
+    CallTimeout { timeout_ms: u32 },
+    #[error(
+        "the handler has run, but its reply was dropped because too much data is waiting for the \
+         caller; read replies promptly, or make fewer calls at once"
+    )]
+    ReplyDropped,
+    #[error("the broker stopped before the reply arrived; the handler may have run")]
+    StoppedDuringCall,
+    /// Nothing was sent to the broker that owns the ephemeral queue.
+    #[error(
+        "the queue's broker is unreachable and nothing has changed; retry, or see GET \
+         /api/v1/cluster"
+    )]
+    OwnerUnreachable,
     /// Forwarding to the broker that owns the ephemeral queue failed. `reason` says whether the
     /// owner may have executed the request.
     #[error("{reason}")]

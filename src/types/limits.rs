@@ -152,16 +152,28 @@ pub const DRAIN_PARTIAL_MS: u64 = 2_000;
 
 /// Frames per WebSocket message.
 pub const SESSION_FRAMES_MAX: usize = 1_000;
-/// Subscriptions per session.
-pub const SUBSCRIPTIONS_MAX: usize = 16_384;
+/// Workers and subscribers per session.
+pub const SESSION_MEMBERS_MAX: usize = 16_384;
+/// Broadcast workers per queue. A broadcast is sent to all of them in one step.
+pub const BROADCAST_WORKERS_MAX: usize = 4_096;
+
+/// The calls that one worker may run at once.
+pub const WORKER_SLOTS_MAX: u32 = 65_536;
+
+/// The calls that a session may have in progress, as a caller and a worker together.
+pub const SESSION_CALLS_MAX: usize = 65_536;
+
+/// The timeout of a session's call: one day.
+pub const CALL_TIMEOUT_MS_MAX: u32 = 86_400_000;
+
 /// The credit that a subscription can hold.
 pub const CREDIT_MAX: u32 = 1_000_000;
 /// One pop of a subscription takes no further message once it has this many bytes.
 pub const SUBSCRIPTION_BATCH_BYTES: usize = 1 << 20;
 /// The timeout of a subscription's pop, after which it is repeated.
 pub const SUBSCRIPTION_WAIT_MS: u64 = 60_000;
-/// Replies that wait to be written to the owner of a reply address.
-pub const UNSENT_REPLY_BYTES_MAX: usize = 64 << 20;
+/// Unsent output above which a session gets no further calls or replies.
+pub const SESSION_UNSENT_BYTES_MAX: usize = 64 << 20;
 /// How long clients have to close their sessions during shutdown.
 pub const DRAIN_SESSION_MS: u64 = 5_000;
 

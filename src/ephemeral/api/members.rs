@@ -1,5 +1,7 @@
 //! `GET /api/v1/ephemeral/queues/{queue}/members`, and a session's `members` frame: one page of the
-//! subscriptions of a queue.
+//! workers and subscribers of a queue.
+
+use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 use schemars::JsonSchema;
@@ -8,9 +10,9 @@ use serde_json::value::RawValue;
 
 use super::pop::clamped_param;
 use super::{bad_request, queue_in_path};
-use crate::types::{Command, ListMembers, MemberId, MemberKind, MemberPage, MemberRow};
+use crate::types::{Command, ListMembers, Member, MemberId, MemberKind, MemberPage};
+use queen_api::Request;
 use queen_api::openapi::{Doc, Tag};
-use queen_api::{JsonResponse, Request};
 use queen_types::{QueueName, RequestError};
 
 const LIMIT_DEFAULT: u64 = 100;
@@ -37,26 +39,23 @@ struct MembersResponse<'a> {
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "EphemeralMember")]
 struct MemberView<'a> {
-    /// Stays the same for as long as the subscription exists.
+    /// Stays the same for as long as the member exists.
     id: String,
     kind: MemberKind,
-    /// Null for the default group.
-    group: Option<&'a str>,
-    /// The `label` of the `subscribe` frame, or null.
+    /// The `label` of the `serve` or `subscribe` frame, or null.
     #[schemars(with = "serde_json::Value")]
     label: Option<&'a RawValue>,
 }
 
 impl<'a> MembersResponse<'a> {
-    fn new(list: &'a ListMembers<'_>, page: &'a MemberPage) -> MembersResponse<'a> {
-        let view = |row: &'a MemberRow| MemberView {
-            id: row.member.id.to_string(),
-            kind: row.kind,
-            group: row.group.as_deref(),
-            label: row.member.label.as_deref(),
+    fn new(page: &'a MemberPage) -> MembersResponse<'a> {
+        let view = |member: &'a Arc<Member>| MemberView {
+            id: member.id.to_string(),
+            kind: member.kind,
+            label: member.label.as_deref().and_then(|label| serde_json::from_str(label).ok()),
         };
         MembersResponse {
-            queue: list.queue.as_str(),
+            queue: &page.queue,
             members: page.rows.iter().map(view).collect(),
             next: page.next.map(|id| id.to_string()),
         }
@@ -82,22 +81,18 @@ pub(super) fn validate<'a>(
     Ok(Command::Members(ListMembers { queue, after, limit }))
 }
 
-pub(super) fn validate_label(label: &RawValue) -> Result<Box<RawValue>, RequestError> {
-    let bytes = label.get().len();
+pub(super) fn validate_label(label: Option<&RawValue>) -> Result<Option<Box<str>>, RequestError> {
+    let bytes = label.map_or(0, |label| label.get().len());
     if bytes > LABEL_BYTES_MAX {
         return Err(RequestError::bad_request(format!(
             "label has {bytes} bytes of JSON; shorten it to {LABEL_BYTES_MAX}"
         )));
     }
-    Ok(label.to_owned())
+    Ok(label.map(|label| label.get().into()))
 }
 
-pub(super) fn response(list: &ListMembers<'_>, page: &MemberPage) -> JsonResponse {
-    JsonResponse::ok(&MembersResponse::new(list, page))
-}
-
-pub(super) fn write_body(list: &ListMembers<'_>, page: &MemberPage, out: &mut BytesMut) {
-    serde_json::to_writer(out.writer(), &MembersResponse::new(list, page))
+pub(super) fn write_body(page: &MemberPage, out: &mut BytesMut) {
+    serde_json::to_writer(out.writer(), &MembersResponse::new(page))
         .expect("members serialize to JSON");
 }
 

@@ -8,6 +8,7 @@ pub mod configure;
 pub mod delete;
 pub mod delete_group;
 pub mod depth;
+pub mod envelope;
 pub mod listing;
 pub mod members;
 mod options;

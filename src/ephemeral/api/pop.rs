@@ -66,7 +66,7 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
     if subscriber.is_some() || position.is_some() {
         let has_flag = [auto_ack, commit_on_delivery].iter().flatten().any(|text| !text.is_empty());
         pop.auto_ack |= !has_flag;
-        make_subscriber(&mut pop, subscriber, position.as_deref(), false)?;
+        make_subscriber(&mut pop, subscriber, position.as_deref())?;
     }
     Ok(pop)
 }
@@ -79,7 +79,6 @@ pub(super) fn make_subscriber<'a>(
     pop: &mut Pop<'a>,
     name: Option<Cow<'a, str>>,
     position: Option<&str>,
-    is_responder: bool,
 ) -> Result<(), RequestError> {
     let name = group_name(name)?.filter(|name| *name != GroupName::QUEUE_MODE);
     let name = name.ok_or_else(|| {
@@ -107,7 +106,7 @@ pub(super) fn make_subscriber<'a>(
         })?,
     };
     pop.group = name;
-    pop.subscriber = Some(Subscriber { position, is_responder });
+    pop.subscriber = Some(Subscriber { position });
     Ok(())
 }
 

@@ -7,8 +7,8 @@ use schemars::JsonSchema;
 use serde::de::{Error, MapAccess};
 use serde_json::value::RawValue;
 
-use super::{put_expires_at, queue_or_address, read_ttl, schema};
-use crate::types::{Push, Pushed};
+use super::{envelope, put_expires_at, queue_or_address, read_ttl, schema};
+use crate::types::{Command, Push, Pushed};
 use queen_api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
 use queen_api::nesting::is_deeper_than;
 use queen_api::openapi::{Doc, Tag};
@@ -16,18 +16,18 @@ use queen_api::ttl::FieldError;
 use queen_api::write_json::{put, put_member, put_number};
 use queen_api::{BodyBytes, strict_json};
 use queen_types::limits;
-use queen_types::{PartitionName, RequestError};
+use queen_types::{PartitionName, ReplyAddress, RequestError};
 
 /// A parsed body, before validation.
 #[derive(Default, JsonSchema)]
 #[schemars(rename = "EphemeralPush")]
 pub(crate) struct PushBody<'a> {
     #[schemars(with = "String", length(min = 1))]
-    pub(super) queue: Option<Cow<'a, str>>,
+    queue: Option<Cow<'a, str>>,
     /// Defaults to `Default`.
-    pub(super) partition: Option<Option<Cow<'a, str>>>,
+    partition: Option<Option<Cow<'a, str>>>,
     #[schemars(with = "Vec<Message<'a>>")]
-    pub(super) messages: Option<Vec<(&'a RawValue, RawTtl<'a>)>>,
+    messages: Option<Vec<(&'a RawValue, RawTtl<'a>)>>,
     #[schemars(flatten)]
     ttl: RawTtl<'a>,
     /// Stores the messages only if the queue has consumer groups or subscribers. If the queue is
@@ -83,7 +83,7 @@ struct Message<'a> {
 }
 
 #[derive(Default, JsonSchema)]
-pub(super) struct RawTtl<'a> {
+struct RawTtl<'a> {
     /// The time to live. With 0, only a waiting pop receives the message.
     #[schemars(with = "Option<u64>", rename = "ttlMs")]
     ms: Option<&'a RawValue>,
@@ -119,15 +119,17 @@ impl<'a> Fields<'a> for Message<'a> {
 }
 
 /// Decodes a push. Payloads are kept byte for byte as the client sent them.
-pub fn decode(body: BodyBytes<'_>) -> Result<Push<'_>, RequestError> {
-    validate(parse_object(body)?, body)
+#[inline]
+pub fn decode(body: BodyBytes<'_>) -> Result<Command<'_>, RequestError> {
+    let push = validate(parse_object(body)?, body)?;
+    Ok(match ReplyAddress::of(push.queue.as_str()) {
+        Some(address) => Command::Reply(envelope::reply_push(push, address)),
+        None => Command::Push(push),
+    })
 }
 
 /// Converts a parsed body into a command. `fields` must have been parsed from `body`.
-pub(super) fn validate<'a>(
-    fields: PushBody<'a>,
-    body: BodyBytes<'a>,
-) -> Result<Push<'a>, RequestError> {
+fn validate<'a>(fields: PushBody<'a>, body: BodyBytes<'a>) -> Result<Push<'a>, RequestError> {
     let queue = queue_or_address(required(fields.queue, "queue")?)?;
     let partition = match fields.partition.flatten() {
         None => PartitionName::DEFAULT,
@@ -155,7 +157,7 @@ pub(super) fn validate<'a>(
         payloads.push(body.share_or_copy(raw.get()));
     }
     let is_publish = fields.publish.flatten() == Some(true);
-    Ok(Push { queue, partition, payloads, ttls_ms, call: None, is_publish })
+    Ok(Push { queue, partition, payloads, ttls_ms, is_publish })
 }
 
 pub(super) fn write_body(pushed: &Pushed, out: &mut BytesMut) {
@@ -166,9 +168,6 @@ pub(super) fn write_body(pushed: &Pushed, out: &mut BytesMut) {
     }
     if pushed.discarded > 0 {
         put_member(out, "discarded", u64::from(pushed.discarded));
-    }
-    if pushed.responders > 0 {
-        put_member(out, "responders", u64::from(pushed.responders));
     }
     put_expires_at(out, pushed.expires_at);
     put(out, "}");
@@ -190,10 +189,14 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+
+    fn decode_push(body: BodyBytes<'_>) -> Result<Push<'_>, RequestError> {
+        validate(parse_object(body)?, body)
+    }
     use crate::api::tests::bad_request_text;
 
     fn push(body: &str) -> Result<Push<'_>, RequestError> {
-        decode(BodyBytes::borrowed(body.as_bytes()))
+        decode_push(BodyBytes::borrowed(body.as_bytes()))
     }
 
     fn push_error(body: &str) -> String {
@@ -268,7 +271,7 @@ mod tests {
             assert!(text.contains(part), "{body}: {text}");
         }
         let body = b"{\"queue\":\"q\",\"ignored\":\"\xff\",\"messages\":[]}";
-        let err = decode(BodyBytes::borrowed(body)).unwrap_err();
+        let err = decode_push(BodyBytes::borrowed(body)).unwrap_err();
         let text = bad_request_text(err);
         assert_eq!(text, "the body is not UTF-8: bad byte at offset 24");
     }
@@ -347,7 +350,7 @@ mod tests {
             |body: &Bytes, payload: &Bytes| body.as_ptr_range().contains(&payload.as_ptr());
         let is_shared = |large: usize, small: usize| {
             let body = body_of(large, small);
-            let push = decode(BodyBytes::owned(&body)).unwrap();
+            let push = decode_push(BodyBytes::owned(&body)).unwrap();
             assert_eq!(push.payloads[0].len(), large + 2);
             assert!(!is_inside(&body, &push.payloads[1]));
             is_inside(&body, &push.payloads[0])
@@ -356,7 +359,7 @@ mod tests {
         assert!(!is_shared(100_000, 99_999));
         assert!(!is_shared(4_000, 10));
         let body = body_of(100_000, 10);
-        let push = decode(BodyBytes::borrowed(&body)).unwrap();
+        let push = decode_push(BodyBytes::borrowed(&body)).unwrap();
         assert!(!is_inside(&body, &push.payloads[0]));
     }
 
@@ -387,7 +390,7 @@ mod tests {
                 .unwrap();
             let items: Vec<String> = texts.iter().map(|text| format!("{{\"payload\":{text}}}")).collect();
             let body = Bytes::from(format!("{{\"queue\":\"q\",\"messages\":[{}]}}", items.join(",")));
-            let push = decode(BodyBytes::owned(&body)).unwrap();
+            let push = decode_push(BodyBytes::owned(&body)).unwrap();
             prop_assert_eq!(push.payloads, texts);
         }
     }

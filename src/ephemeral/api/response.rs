@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 
 use super::{ack, configure, delete, delete_group, depth, members, pop, push, reset};
-use crate::types::{AckItem, AckOutcome, Command, Popped, Pushed, Reply};
+use crate::types::{AckItem, AckOutcome, Command, MemberPage, Popped, PoppedCalls, Pushed, Reply};
 use queen_api::{ApiError, JsonResponse, write_json_response};
 use queen_http::ResponseStyle;
 use queen_types::{GroupName, RequestError};
@@ -19,6 +19,9 @@ const DEPTH_ROW_COST_BYTES: usize = 1_024;
 pub enum Response<'a> {
     Pushed(Pushed),
     Popped(Popped),
+    /// Encoded by [`super::envelope::write_calls`] instead of [`Response::write`].
+    PoppedCalls(Box<PoppedCalls>),
+    Members(Box<MemberPage>),
     /// The acks of the request, and one outcome for each.
     Acked(Vec<AckItem<'a>>, Vec<AckOutcome>),
     /// A command that manages or inspects a queue, and its reply.
@@ -49,6 +52,8 @@ impl<'a> Response<'a> {
         match reply {
             Reply::Pushed(pushed) => Ok(Response::Pushed(pushed)),
             Reply::Popped(popped) => Ok(Response::Popped(popped)),
+            Reply::PoppedCalls(calls) => Ok(Response::PoppedCalls(calls)),
+            Reply::Members(page) => Ok(Response::Members(page)),
             Reply::Rejected(err) => Ok(Response::Rejected(err)),
             Reply::Gone => Ok(Response::Gone),
             reply => Err(reply),
@@ -61,6 +66,8 @@ impl<'a> Response<'a> {
         match self {
             Response::Pushed(pushed) => Reply::Pushed(pushed),
             Response::Popped(popped) => Reply::Popped(popped),
+            Response::PoppedCalls(calls) => Reply::PoppedCalls(calls),
+            Response::Members(page) => Reply::Members(page),
             Response::Acked(_, outcomes) => Reply::Acked(outcomes),
             Response::Admin(admin) => admin.1,
             Response::Rejected(err) => Reply::Rejected(err),
@@ -73,6 +80,8 @@ impl<'a> Response<'a> {
         match self {
             Response::Pushed(pushed) => Response::Pushed(pushed),
             Response::Popped(popped) => Response::Popped(popped),
+            Response::PoppedCalls(calls) => Response::PoppedCalls(calls),
+            Response::Members(page) => Response::Members(page),
             Response::Acked(acks, outcomes) => {
                 let acks = acks.into_iter().map(AckItem::into_owned).collect();
                 Response::Acked(acks, outcomes)
@@ -100,10 +109,11 @@ impl<'a> Response<'a> {
     pub fn cost_bytes(&self) -> usize {
         match self {
             Response::Popped(popped) => popped.charge.bytes(),
+            Response::PoppedCalls(calls) => calls.charge.bytes(),
+            Response::Members(page) => page.charge.bytes(),
             Response::Acked(acks, _) => acks.iter().map(|item| item.id.len()).sum(),
             Response::Admin(admin) => match &admin.1 {
                 Reply::Depth(depth) => depth.partitions.len() * DEPTH_ROW_COST_BYTES,
-                Reply::Members(page) => page.charge.bytes(),
                 _ => 0,
             },
             Response::Pushed(_) | Response::Rejected(_) | Response::Gone => 0,
@@ -121,6 +131,10 @@ impl<'a> Response<'a> {
             }
             Response::Acked(acks, outcomes) => {
                 write_json_response(200, style, out, |out| ack::write_body(acks, outcomes, out));
+            }
+            Response::PoppedCalls(_) => unreachable!("calls are checked as they are encoded"),
+            Response::Members(page) => {
+                write_json_response(200, style, out, |out| members::write_body(page, out));
             }
             Response::Admin(admin) => admin_response(&admin.0, &admin.1).write(style, out),
             Response::Rejected(err) => ApiError::from(err.clone()).write(style, out),
@@ -146,7 +160,6 @@ fn admin_response(command: &Command<'_>, reply: &Reply) -> JsonResponse {
         (Command::Depth { queue, group }, Reply::Depth(depth)) => {
             depth::response(queue.as_str(), group.as_ref().map(GroupName::as_str), depth)
         }
-        (Command::Members(list), Reply::Members(page)) => members::response(list, page),
         _ => unreachable!("the shard's reply does not match its command"),
     }
 }

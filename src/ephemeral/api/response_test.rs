@@ -88,7 +88,6 @@ fn popped() {
         payload: Bytes::from_static(payload.as_bytes()),
         expires_at: MonoTime::NEVER,
         ttl: MessageTtl::NONE,
-        call: None,
         is_published: false,
     };
     let mut popped = Popped {

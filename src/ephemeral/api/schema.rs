@@ -60,6 +60,8 @@ pub(crate) struct EphemeralPopped {
 #[derive(JsonSchema)]
 #[schemars(rename_all = "camelCase")]
 pub(crate) struct EphemeralMessage {
+    /// For a call, the subject of the caller's token, if it has one.
+    subject: Option<String>,
     /// Stays the same across redeliveries.
     id: String,
     partition: String,

@@ -5,14 +5,16 @@ use std::borrow::Cow;
 use crate::types::{Command, ListQueues, QueuePage};
 use queen_auth::Class::Ephemeral;
 use queen_auth::{Action, Scope, ScopeDenied};
-use queen_types::ReplyAddress;
 
 /// Checks a command from an HTTP request or a session.
 pub fn check_command(scope: &Scope, command: &Command<'_>) -> Result<(), ScopeDenied> {
     let queue = command.queue().unwrap_or_default();
     let action = match command {
-        Command::Push(_) if may_reply(scope, queue) => return Ok(()),
-        Command::Push(_) => Action::Produce,
+        // Any consumer may push to a reply address, which cannot be known when its token is issued.
+        Command::Reply(_) if !scope.patterns(Ephemeral, Action::Consume).is_empty() => {
+            return Ok(());
+        }
+        Command::Push(_) | Command::Reply(_) => Action::Produce,
         Command::Depth { .. } if scope.reveals(Ephemeral, queue) => return Ok(()),
         Command::Depth { .. } | Command::Pop(_) | Command::Ack(_) | Command::Members(_) => {
             Action::Consume
@@ -26,12 +28,6 @@ pub fn check_command(scope: &Scope, command: &Command<'_>) -> Result<(), ScopeDe
         Command::Queues(_) => return scope.permit_all(Ephemeral, Action::Manage),
     };
     scope.permit(Ephemeral, action, queue)
-}
-
-/// Any consumer may push to a reply address, which cannot be known when its token is issued.
-fn may_reply(scope: &Scope, queue: &str) -> bool {
-    queue.starts_with(ReplyAddress::PREFIX)
-        && !scope.patterns(Ephemeral, Action::Consume).is_empty()
 }
 
 /// Returns a page of the queues that `scope` reveals. `read` returns a page of all queues.

@@ -85,7 +85,7 @@ impl AdmissionControl {
     }
 
     /// Neither locks nor allocates.
-    fn check_grant(&self, tenant: TenantId) -> Result<(), RequestError> {
+    pub(super) fn check_grant(&self, tenant: TenantId) -> Result<(), RequestError> {
         let grants = self.grants.load();
         let Some(grants) = grants.as_ref() else {
             return if self.required {

@@ -49,7 +49,6 @@ struct SubscriberState {
     first_counter: u64,
     counter: AtomicU64,
     has_gap: AtomicBool,
-    is_responder: bool,
 }
 
 impl SharedGroup {
@@ -62,7 +61,6 @@ impl SharedGroup {
                 first_counter,
                 counter: AtomicU64::new(first_counter),
                 has_gap: AtomicBool::new(false),
-                is_responder: subscriber.is_responder,
             }
         });
         SharedGroup {
@@ -103,14 +101,10 @@ impl SharedGroup {
         self.subscriber.is_some()
     }
 
-    pub(crate) fn is_responder(&self) -> bool {
-        self.subscriber.as_ref().is_some_and(|state| state.is_responder)
-    }
-
     /// Returns the subscriber that holds the group, with the position of its last reply.
     #[inline]
     pub(crate) fn subscriber(&self) -> Option<Subscriber> {
-        Some(Subscriber { position: self.advance(0)?, is_responder: self.is_responder() })
+        Some(Subscriber { position: self.advance(0)? })
     }
 
     /// Records that entries were added to a subscriber's reply, and returns the position after them.

@@ -19,6 +19,7 @@ mod key;
 mod overhead;
 mod ownership;
 mod page;
+mod payload_bytes;
 mod published;
 mod reservation;
 mod rules;
@@ -224,6 +225,11 @@ impl QueueRegistry {
     /// yet.
     pub fn admits(&self, tenant: TenantId) -> Result<(), RequestError> {
         self.admission.admits(tenant)
+    }
+
+    /// Like [`Self::admits`], for a worker, which may stay registered during a pause.
+    pub fn admits_member(&self, tenant: TenantId) -> Result<(), RequestError> {
+        self.admission.check_grant(tenant)
     }
 
     /// Returns the tenant's state, creating it on first use. At the limit, it replaces the tenants

@@ -55,6 +55,13 @@ impl QueueRegistry {
         self.placement().owns(PlacementKey::new(tenant, name))
     }
 
+    /// Whether a queue belongs to another broker. If not, a later move wipes the queue that was
+    /// looked up before this call.
+    #[inline]
+    pub(crate) fn has_moved(&self, tenant: TenantId, name: &str) -> bool {
+        self.has_peers() && !self.owns(tenant, name)
+    }
+
     /// Partitions emptied by moves since startup.
     pub fn wiped_partitions(&self) -> u64 {
         self.ownership.wiped_partitions.load(Ordering::Relaxed)

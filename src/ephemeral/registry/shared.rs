@@ -1,5 +1,7 @@
 //! Per-queue and per-tenant state shared by all cores. The data path accesses it through atomics.
 
+mod calls;
+
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard, OnceLock};
 
@@ -150,7 +152,7 @@ pub struct SharedQueue {
     tenant: Arc<SharedTenant>,
     name: Arc<str>,
     generation: u64,
-    /// Bits 0 to 2: the dead, moved and subscribed flags. Bits 3 to 31: parked pops. Bits 32 to 63:
+    /// Bits 0 to 4: flags, from [`DEAD`] to [`HAS_CALLS`]. Bits 5 to 31: parked pops. Bits 32 to 63:
     /// live messages.
     state: AtomicU64,
     bytes: AtomicU64,
@@ -190,8 +192,13 @@ struct ColdFields {
     next_expiry: OnceLock<Box<[AtomicU64]>>,
     /// Time of the last [`SharedQueue::renew`].
     renewed_us: AtomicU64,
-    /// See [`SharedQueue::expect_subscriber_until`].
-    subscriber_expected_until_us: AtomicU64,
+    /// See [`SharedQueue::expect_worker_until`].
+    worker_expected_until_us: AtomicU64,
+    workers: AtomicU64,
+    /// The parked pops of subscribers.
+    subscriber_waiters: AtomicU64,
+    waiting_calls: AtomicU64,
+    waiting_call_bytes: AtomicU64,
 }
 
 fn times_per_shard(shards: u16) -> Box<[AtomicU64]> {
@@ -213,7 +220,11 @@ const NONE_US: u64 = u64::MAX;
 const DEAD: u64 = 1;
 const MOVED: u64 = 1 << 1;
 const SUBSCRIBED: u64 = 1 << 2;
-const WAITER: u64 = 1 << 3;
+/// The queue has a service.
+const ATTACHED: u64 = 1 << 3;
+/// The service has waiting calls that a pop could take.
+const HAS_CALLS: u64 = 1 << 4;
+const WAITER: u64 = 1 << 5;
 const WAITERS: u64 = MESSAGE - WAITER;
 const MESSAGE: u64 = 1 << 32;
 
@@ -408,6 +419,16 @@ impl SharedQueue {
         }
     }
 
+    /// The error for a push that does not fit, and with which the queue would have `total_bytes`.
+    pub(crate) fn full_error(&self, options: &EffectiveOptions, total_bytes: u64) -> RequestError {
+        let (option, limit) = if total_bytes > options.max_bytes {
+            ("maxBytes", options.max_bytes)
+        } else {
+            ("maxLength", options.max_length)
+        };
+        RequestError::QueueFull { queue: Arc::clone(&self.name), option, limit }
+    }
+
     /// Releases capacity obtained from [`Self::reserve`].
     pub(crate) fn release(&self, messages: u64, bytes: u64) {
         let state = self.state.fetch_sub(messages * MESSAGE, Ordering::AcqRel);
@@ -487,27 +508,10 @@ impl SharedQueue {
         self.cold().subscriptions.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Counts a subscription that is opening, or has just closed, as a live consumer.
-    pub(crate) fn expect_subscriber_until(&self, end: MonoTime) {
-        self.cold().subscriber_expected_until_us.fetch_max(end.as_us(), Ordering::Relaxed);
-    }
-
     /// Counts the consumer of an HTTP pop as live. Must precede [`Self::remove_waiter`].
     #[inline]
     pub(crate) fn set_busy_until(&self, end: MonoTime) {
         self.busy_until_us.store(end.as_us(), Ordering::Relaxed);
-    }
-
-    /// The time from which the queue has no live consumer, or `NEVER` while one is subscribed or
-    /// waiting.
-    pub(crate) fn consumers_live_until(&self) -> MonoTime {
-        if self.state.load(Ordering::Acquire) & (SUBSCRIBED | WAITERS) != 0 {
-            return MonoTime::NEVER;
-        }
-        let cold = self.cold.get();
-        let expected_us =
-            cold.map_or(0, |cold| cold.subscriber_expected_until_us.load(Ordering::Relaxed));
-        MonoTime::from_us(expected_us.max(self.busy_until_us.load(Ordering::Relaxed)))
     }
 
     /// Marks the queue dead if it has no messages, waiters or subscriptions. Returns whether it did.
@@ -626,7 +630,8 @@ impl SharedQueue {
             waits: popped,
             wait_us: load(&self.traffic.wait_us),
             // A parked pop belongs to a subscription or to a poller.
-            consumers: self.waiters().max(subscriptions + self.pollers(now, subscriptions)),
+            consumers: self.waiters().max(subscriptions + self.pollers(now, subscriptions))
+                + self.workers(),
         }
     }
 

@@ -182,6 +182,17 @@ pub struct OverheadCharge {
 }
 
 impl OverheadCharge {
+    /// See [`QueueRegistry::charge_overhead`].
+    pub(crate) fn storage(
+        tenant: Arc<SharedTenant>,
+        bytes: usize,
+    ) -> Result<OverheadCharge, RequestError> {
+        let bytes = bytes as i64;
+        tenant.overhead().check_storage(bytes)?;
+        tenant.overhead().add_storage(bytes);
+        Ok(OverheadCharge { tenant, bytes, is_waiting: false })
+    }
+
     /// Charges a request that waits. Requires tenancy.
     pub(crate) fn waiting(
         tenant: Arc<SharedTenant>,
@@ -204,11 +215,7 @@ impl QueueRegistry {
         tenant: TenantId,
         bytes: usize,
     ) -> Result<OverheadCharge, RequestError> {
-        let tenant = self.tenant(tenant)?;
-        let bytes = bytes as i64;
-        tenant.overhead().check_storage(bytes)?;
-        tenant.overhead().add_storage(bytes);
-        Ok(OverheadCharge { tenant, bytes, is_waiting: false })
+        OverheadCharge::storage(self.tenant(tenant)?, bytes)
     }
 }
 

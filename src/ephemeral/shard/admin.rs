@@ -18,7 +18,9 @@ use super::queue::options_of;
 use super::waiters::{RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::{SharedGroup, SharedQueue};
-use crate::types::{Configure, Depth, ListQueues, QueuePage, QueueRow, Reply, ShardOp, Tier};
+use crate::types::{
+    Configure, Depth, ListQueues, QueueEvent, QueuePage, QueueRow, Reply, ShardOp, Tier,
+};
 use queen_types::limits;
 use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId};
 
@@ -112,7 +114,10 @@ impl Shard {
         };
         let shared = Arc::clone(&self.queues[queue].shared);
         shared.touch(event.now);
-        let dropped = self.reset_rings(event.now, queue);
+        if shared.is_attached() {
+            event.tell_service(QueueEvent::Reset(self.queues[queue].address()));
+        }
+        let dropped = self.reset_rings(event.now, queue) + shared.waiting_calls().0;
         let reply = Reply::Reset { dropped };
         self.broadcast_op(event, request_id, &shared, &ShardOp::Reset, reply)
     }
@@ -284,8 +289,9 @@ impl Shard {
             return Err(RequestError::QueueNotFound { queue: name.into() });
         };
         let charge = self.reserve_depth(request_id.peer(), queue)?;
-        let depth = Depth { charge, ..self.local_depth(event, queue, group_filter) };
+        let mut depth = Depth { charge, ..self.local_depth(event, queue, group_filter) };
         let shared = Arc::clone(&self.queues[queue].shared);
+        depth.pending += shared.waiting_calls().0;
         let op = ShardOp::Depth { group: group_filter.map(Arc::from), cancel_at: Arc::default() };
         let reply = Reply::Depth(Box::new(depth));
         Ok(self.broadcast_op(event, request_id, &shared, &op, reply))

@@ -244,7 +244,6 @@ fn blocked_push(
         partition: push.partition.clone(),
         payloads: std::mem::take(&mut push.payloads),
         ttls_ms: std::mem::take(&mut push.ttls_ms),
-        call: push.call.take(),
         is_publish: push.is_publish,
     };
     BlockedPush {

@@ -25,22 +25,6 @@ use crate::types::{EffectiveOptions, EvictRequest, Evictable, Policy, Push, Shar
 use queen_types::limits::EXPIRE_STEP_MAX;
 use queen_types::{MonoTime, RequestError, TenantId};
 
-const TENANT_FULL: RequestError = RequestError::QuotaExceeded {
-    text: "the tenant's payload byte quota is exhausted; consume messages, or reset or delete \
-           queues",
-};
-
-const BROKER_FULL: RequestError = RequestError::Unavailable {
-    text: "the broker's payload byte limit is reached; consume messages, raise \
-           QUEEN_EPHEMERAL_MAX_BYTES, or free abandoned queues with an expires policy \
-           (/api/v1/policies) or a message TTL (ttlMs)",
-};
-
-const SHARE_FULL: RequestError = RequestError::Unavailable {
-    text: "the tenant has used up its share of the broker's payload bytes; consume messages, or \
-           ask the operator for a grant with maxBytes or a higher QUEEN_EPHEMERAL_MAX_BYTES",
-};
-
 /// The capacity that a push needs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CapacityRequest {
@@ -268,14 +252,14 @@ impl Shard {
     ) -> Result<(), RequestError> {
         let shared = &self.queues[queue].shared;
         let options = self.options(queue);
-        if needed.is_publish {
-            let bytes = shared.plain_bytes() + needed.bytes;
-            let length = shared.plain_length() + needed.messages;
-            if bytes > options.max_bytes || length > options.max_length {
-                return Err(self.queue_full(queue, bytes));
-            }
-        } else if options.policy == Policy::Reject {
-            return Err(self.queue_full(queue, shared.bytes() + needed.bytes));
+        let (kept, kept_bytes) = match options.policy {
+            _ if needed.is_publish => (shared.plain_length(), shared.plain_bytes()),
+            Policy::DropOldest => shared.waiting_calls(),
+            Policy::Reject => return Err(shared.full_error(options, shared.bytes() + needed.bytes)),
+        };
+        let bytes = kept_bytes + needed.bytes;
+        if bytes > options.max_bytes || kept + needed.messages > options.max_length {
+            return Err(shared.full_error(options, bytes));
         }
         Ok(())
     }
@@ -429,51 +413,12 @@ impl Shard {
         self.queues[queue].reserve(needed.messages, needed.bytes, needed.is_publish)
     }
 
-    /// `total_bytes` is the size that the queue would have with the push.
-    fn queue_full(&self, queue: QueueId, total_bytes: u64) -> RequestError {
-        let shared = &self.queues[queue].shared;
-        let options = self.options(queue);
-        let (bound, limit) = if total_bytes > options.max_bytes {
-            ("maxBytes", options.max_bytes)
-        } else {
-            ("maxLength", options.max_length)
-        };
-        RequestError::QueueFull { queue: shared.name().clone(), option: bound, limit }
-    }
-
     pub(super) fn reserve_budgets(&self, queue: QueueId, bytes: u64) -> Result<(), RequestError> {
-        self.check_caps(queue, bytes)?;
-        let tenant = self.queues[queue].shared.tenant();
-        if !tenant.budget().reserve(bytes) {
-            return Err(TENANT_FULL);
-        }
-        if !self.registry.broker().reserve(bytes) {
-            tenant.budget().release(bytes);
-            return Err(BROKER_FULL);
-        }
-        Ok(())
+        self.registry.reserve_bytes(self.queues[queue].shared.tenant(), bytes)
     }
 
-    /// Unlike the caps, the fair share does not apply to a message that is requeued.
     fn check_budgets(&self, queue: QueueId, bytes: u64) -> Result<(), RequestError> {
-        self.check_caps(queue, bytes)?;
-        if self.overhead.has_tenancy {
-            let budget = self.queues[queue].shared.tenant().budget();
-            if !budget.fits_share_of(self.registry.broker(), bytes) {
-                return Err(SHARE_FULL);
-            }
-        }
-        Ok(())
-    }
-
-    fn check_caps(&self, queue: QueueId, bytes: u64) -> Result<(), RequestError> {
-        if !self.queues[queue].shared.tenant().budget().fits(bytes) {
-            return Err(TENANT_FULL);
-        }
-        if !self.registry.broker().fits(bytes) {
-            return Err(BROKER_FULL);
-        }
-        Ok(())
+        self.registry.check_bytes(self.queues[queue].shared.tenant(), bytes)
     }
 
     /// Expires local messages until a push fits, and returns whether it does. Visits only the rings

@@ -4,7 +4,7 @@
 //! `Shard::finish_event`. A function that takes only the time emits no effects and uses no budget.
 
 use super::partition::ResponseSize;
-use crate::types::{Reply, ShardMessage};
+use crate::types::{QueueEvent, Reply, ShardMessage};
 use queen_types::limits::EXPIRE_STEP_MAX;
 use queen_types::{MonoTime, RequestId};
 
@@ -16,6 +16,8 @@ pub enum Effect {
     Reply { request_id: RequestId, reply: Reply },
     /// Send a message to another shard.
     Send { shard: u16, message: ShardMessage },
+    /// Pass an event to [`Messaging::on_queue_event`](crate::messaging::Messaging::on_queue_event).
+    Queue(Box<QueueEvent>),
 }
 
 /// The time of an event, the effects that it has produced, and its remaining budgets.
@@ -44,6 +46,11 @@ impl<'a> Event<'a> {
     #[inline(always)]
     pub(super) fn send(&mut self, shard: u16, message: ShardMessage) {
         self.effects.push(Effect::Send { shard, message });
+    }
+
+    #[cold]
+    pub(super) fn tell_service(&mut self, event: QueueEvent) {
+        self.effects.push(Effect::Queue(Box::new(event)));
     }
 
     #[inline]

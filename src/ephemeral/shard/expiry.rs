@@ -119,11 +119,6 @@ impl Shard {
         if progress == Progress::OutOfSteps {
             return Progress::OutOfSteps;
         }
-        if self.rings[key].slots.has_unchecked_calls()
-            && self.fail_requests(event.now, key, steps) == Progress::OutOfSteps
-        {
-            return Progress::OutOfSteps;
-        }
         let ring = &self.rings[key];
         let queue = ring.queue;
         let idle_since = ring.touched;
@@ -182,9 +177,6 @@ impl Shard {
         if expiry < at {
             let rounded_us = expiry.as_us().next_multiple_of(self.settings.ttl_tick_ms * 1_000);
             at = at.min(MonoTime::from_us(rounded_us).max(now));
-        }
-        if self.rings[key].slots.has_unchecked_calls() {
-            at = at.min(self.next_request_check(now, queue));
         }
         if can_shrink {
             at = at.min(self.shrink_at(touched));

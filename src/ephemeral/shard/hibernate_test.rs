@@ -125,6 +125,7 @@ impl Shards {
                 Effect::Reply { request_id, reply } => {
                     self.replies.push((request_id.connection, reply))
                 }
+                Effect::Queue(_) => unreachable!("there are no services"),
                 Effect::Send { shard: to, message } => {
                     let now = self.now();
                     let mut effects = Vec::new();
@@ -166,7 +167,6 @@ impl Shards {
             partition: PartitionName::new(partition).expect("a valid name"),
             payloads: vec![Bytes::from_static(text.as_bytes())],
             ttls_ms: Vec::new(),
-            call: None,
             is_publish: false,
         });
         let request_id = self.command(self.owner(partition), push);

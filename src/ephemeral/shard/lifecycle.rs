@@ -16,7 +16,7 @@ use super::partition::{Changes, Ring, RingOptions, SlotState};
 use super::queue::LocalQueue;
 use crate::registry::{CURSOR_BYTES, DropCause, QueueRegistry, SharedQueue};
 use crate::routing;
-use crate::types::{DropCounts, GroupId, QueueRef};
+use crate::types::{DropCounts, GroupId, QueueEvent, QueueRef};
 use queen_types::limits;
 use queen_types::{DEFAULT_PARTITION, MonoTime, RequestError, TenantId};
 
@@ -148,6 +148,9 @@ impl Shard {
     pub(super) fn discard_dead_queue(&mut self, event: &mut Event<'_>, key: QueueId) {
         let shared = Arc::clone(&self.queues[key].shared);
         assert!(shared.is_dead());
+        if shared.is_attached() && self.queues[key].home == self.settings.shard {
+            event.tell_service(QueueEvent::Removed(self.queues[key].address()));
+        }
         let parked = self.unpark_all(event.now, key);
 
         self.drop_queue(key);

@@ -62,6 +62,9 @@ impl Shard {
                 assert_eq!(queue.home, self.settings.shard, "not the home shard");
                 let group = &mut queue.groups[waiter.selector.group];
                 group.shared.add_waiter();
+                if group.shared.is_subscriber() {
+                    queue.shared.count_subscriber_waiters(1);
+                }
                 group.waiters.insert(waiter_id)
             }
         };
@@ -85,7 +88,11 @@ impl Shard {
         let waiter = self.waiters.remove(waiter_id)?;
         self.touch_group(now, waiter.selector.queue, waiter.selector.group);
         let queue = &mut self.queues[waiter.selector.queue];
-        queue.record_pop(now, waiter.is_subscription);
+        let is_subscriber = queue.groups[waiter.selector.group].shared.is_subscriber();
+        queue.record_pop(now, is_subscriber);
+        if is_subscriber {
+            queue.shared.count_subscriber_waiters(-1);
+        }
         queue.shared.remove_waiter();
         self.overhead.add_waiter(&queue.shared, &waiter, -WAITER_BYTES);
         let was_listed = match waiter.selector.ring {
@@ -300,7 +307,7 @@ impl Shard {
     }
 
     /// Wakes the waiters that `left` may have blocked with its open window or pending retry.
-    fn wake_after(&mut self, event: &mut Event<'_>, left: &Waiter) {
+    pub(super) fn wake_after(&mut self, event: &mut Event<'_>, left: &Waiter) {
         match left.wake_at {
             Some(_) => self.wake_selected(event, left.selector),
             None => self.wake_if_windowed(event, left.selector),

@@ -1,73 +1,50 @@
-//! Lists the members of a queue, which are its `registrations`.
+//! Lists the members of a queue: its workers, and the subscribers in `registrations`.
 
 use std::sync::Arc;
 
-use super::registrations::{Registration, Registrations};
-use crate::registry::QueueRegistry;
-use crate::types::{ListMembers, MemberId, MemberKind, MemberPage, MemberRow};
-use queen_types::{BufferBudget, PeerSlot, QUEUE_MODE_GROUP, TenantId};
+use super::Shard;
+use crate::types::{Member, MemberId, MemberPage, QueueAddress};
+use queen_types::PeerSlot;
 
-/// Estimated size of a member in a response, excluding its group and label.
+/// Estimated size of a member in a response, excluding its label.
 const ROW_BYTES: usize = 80;
 
-/// Reads the members of the queues whose home is one shard.
-pub(super) struct MemberListing<'a> {
-    pub(super) registry: &'a QueueRegistry,
-    pub(super) registrations: &'a Registrations,
-    pub(super) responses: &'a BufferBudget,
-}
-
-impl MemberListing<'_> {
+impl Shard {
     /// Returns a page, which is shorter than its limit if the response budget has no room for more.
-    #[inline(never)]
-    pub(super) fn page(
-        &self,
-        tenant: TenantId,
-        list: &ListMembers<'_>,
+    pub(crate) fn list_members<'a>(
+        &'a self,
+        address: &QueueAddress,
+        first: MemberId,
+        limit: u32,
+        workers: impl Iterator<Item = &'a Arc<Member>>,
         peer: Option<PeerSlot>,
     ) -> MemberPage {
-        let first = list.after.map_or(MemberId::MIN, MemberId::successor);
-        let queue = self.registry.peek(tenant, list.queue.as_str());
-        let members = queue
+        let queue = self.registry.peek(address.tenant, &address.name);
+        let registrations = queue
             .iter()
             .flat_map(|queue| self.registrations.starting_at(queue.generation(), first));
-        let budget = self.responses.for_tenant(tenant);
+        let subscribers = registrations.map(|(_, registration)| &registration.member);
+        let count = limit as usize + 2;
+        let mut members = Vec::from_iter(subscribers.take(count).chain(workers.take(count)));
+        members.sort_unstable_by_key(|member| member.id);
+        // A registration over a new peer link can arrive before the old link has closed.
+        members.dedup_by_key(|member| member.id);
+
+        let budget = self.responses.for_tenant(address.tenant);
         let bytes_max = budget.allowed_bytes_for(peer);
-        let mut rows: Vec<MemberRow> = Vec::new();
+        let mut rows: Vec<Arc<Member>> = Vec::new();
         let mut bytes = 0;
         let mut next = None;
-        for (_, registration) in members {
-            let last = rows.last().map(|row| row.member.id);
-            // A registration over a new peer link can arrive before the old link has closed.
-            if last == Some(registration.member.id) {
-                continue;
-            }
-            let row_bytes =
-                ROW_BYTES + registration.group.name().len() + registration.member.label_bytes();
-            let is_full = rows.len() >= list.limit as usize || bytes + row_bytes > bytes_max;
-            if is_full && last.is_some() {
-                next = last;
+        for member in members {
+            let row_bytes = ROW_BYTES + member.label_bytes();
+            if !rows.is_empty() && (rows.len() >= limit as usize || bytes + row_bytes > bytes_max) {
+                next = rows.last().map(|last| last.id);
                 break;
             }
             bytes += row_bytes;
-            rows.push(row_of(registration));
+            rows.push(Arc::clone(member));
         }
-        MemberPage { rows, next, charge: budget.charge_for(peer, bytes) }
-    }
-}
-
-fn row_of(registration: &Registration) -> MemberRow {
-    let group = &registration.group;
-    let kind = if group.is_responder() {
-        MemberKind::BroadcastWorker
-    } else if group.is_subscriber() {
-        MemberKind::Subscriber
-    } else {
-        MemberKind::Worker
-    };
-    MemberRow {
-        member: Arc::clone(&registration.member),
-        kind,
-        group: (&**group.name() != QUEUE_MODE_GROUP).then(|| Arc::clone(group.name())),
+        let queue = Arc::clone(&address.name);
+        MemberPage { queue, rows, next, charge: budget.charge_for(peer, bytes) }
     }
 }

@@ -29,7 +29,6 @@
 //! - A ring with messages for a group is on that group's ready list, or a sweep will add it.
 //! - Parked pops are served in arrival order, and survive reset and deletion of their queue.
 //! - A reply that cannot be delivered is requeued without consuming a delivery attempt.
-//! - A request fails at most once, and only if no consumer has received it or ever will.
 //!
 //! # Modules
 //!
@@ -42,8 +41,8 @@
 //! | Push | `push`, `capacity`, `overhead`, `blocked_pushes`, `immediate` |
 //! | Pop and ack | `pop`, `cross_shard_pop`, `settle`, `response_size` |
 //! | Long polls | `long_poll`, `waiters`, `window` |
-//! | Requests and live consumers | `requests`, `registrations` |
-//! | Topics | `subscriber_groups`, `members` |
+//! | Queues and pops for the services of calls | `services` |
+//! | Topics | `subscriber_groups`, `registrations`, `members` |
 //! | Whole-queue commands | `admin`, `group_deletion`, `whole_queue`, `depth`, `sweep` |
 //! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger` |
 //! | Statistics of each queue | `traffic`, `pollers` |
@@ -77,9 +76,9 @@ mod pop;
 mod push;
 mod queue;
 mod registrations;
-mod requests;
 mod response_size;
 mod ring_index;
+mod services;
 mod settle;
 mod subscriber_groups;
 mod sweep;
@@ -101,14 +100,12 @@ use self::event::Event;
 use self::hibernate::HibernatedQueue;
 use self::keys::{HibernatedId, QueueId, RingId};
 use self::linger::Linger;
-use self::members::MemberListing;
 use self::name_index::NameIndex;
 use self::overhead::UnpublishedOverhead;
 use self::partition::{Changes, Garbage, Ring};
 use self::push::PushSteps;
 use self::queue::LocalQueue;
 use self::registrations::Registrations;
-use self::requests::FailedCalls;
 use self::sweep::Sweeps;
 use self::tenants::TenantCache;
 use self::traffic::ChangedQueues;
@@ -117,7 +114,10 @@ pub use self::unused::reloads;
 use self::waiters::Waiters;
 use self::whole_queue::PendingCommands;
 use crate::registry::QueueRegistry;
-use crate::types::{Command, DropCounts, GroupId, Incarnation, Reply, ShardMessage};
+use crate::types::{
+    Command, DropCounts, GroupId, Incarnation, ListMembers, QueueAddress, QueueEvent, Reply,
+    ShardMessage,
+};
 use queen_types::{BufferBudget, DEFAULT_PARTITION, MonoTime, RequestError, RequestId, TenantId};
 
 /// Lingering messages may use `QUEEN_EPHEMERAL_MAX_BYTES` divided by this, split across shards.
@@ -173,7 +173,6 @@ pub struct Shard {
     default_partition: Arc<str>,
     waiters: Waiters,
     registrations: Registrations,
-    failed_calls: FailedCalls,
     deadlines: Deadlines,
     linger: Linger,
     blocked: BlockedPushes,
@@ -229,7 +228,6 @@ impl Shard {
             default_partition: Arc::from(DEFAULT_PARTITION),
             waiters: Waiters::default(),
             registrations: Registrations::default(),
-            failed_calls: FailedCalls::default(),
             deadlines: Deadlines::default(),
             linger: Linger::new(cap_bytes, settings.shards, has_tenancy),
             blocked: BlockedPushes::default(),
@@ -282,11 +280,12 @@ impl Shard {
                 Ok(self.delete_group(event, request_id, tenant, queue.as_str(), group.as_str()))
             }
             Command::Queues(list) => Ok(Some(Reply::Queues(self.page(tenant, list)))),
-            Command::Members(list) => {
-                let Shard { registry, registrations, responses, .. } = &*self;
-                let listing = MemberListing { registry, registrations, responses };
-                Ok(Some(Reply::Members(Box::new(listing.page(tenant, list, request_id.peer())))))
+            &mut Command::Members(ListMembers { ref queue, after, limit }) => {
+                let queue = Arc::new(QueueAddress::new(tenant, queue.as_str()));
+                event.tell_service(QueueEvent::Members { request_id, queue, after, limit });
+                Ok(None)
             }
+            Command::Reply(_) => unreachable!("a reply is for `Messaging`"),
             Command::Depth { queue, group } => {
                 let group = group.as_ref().map(|group| group.as_str());
                 self.depth(event, request_id, tenant, queue.as_str(), group)
@@ -349,12 +348,9 @@ impl Shard {
         }
     }
 
-    /// The time at which [`Shard::run_due`] and [`Shard::next_failed_call`] should next be called.
+    /// The time at which [`Shard::run_due`] should next be called.
     pub fn next_deadline(&self) -> Option<MonoTime> {
-        if !self.unused.rematches.is_empty()
-            || !self.sweeps.is_empty()
-            || !self.garbage.is_empty()
-            || !self.failed_calls.is_empty()
+        if !self.unused.rematches.is_empty() || !self.sweeps.is_empty() || !self.garbage.is_empty()
         {
             return Some(MonoTime::ZERO);
         }
@@ -390,6 +386,7 @@ impl Shard {
     ///
     /// # Errors
     /// See [`QueueRegistry::tenant`] and [`PushRate::charge`](crate::registry::PushRate::charge).
+    #[inline]
     pub fn charge(
         &mut self,
         now: MonoTime,

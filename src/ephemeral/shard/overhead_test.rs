@@ -105,7 +105,7 @@ impl Test {
             match effect {
                 Effect::Reply { request_id, reply } if request_id == id => own = Some(reply),
                 Effect::Reply { reply, .. } => self.deferred.push(reply),
-                Effect::Send { .. } => unreachable!("there is one shard"),
+                Effect::Send { .. } | Effect::Queue(_) => unreachable!("there is one shard"),
             }
         }
         match own {
@@ -126,7 +126,6 @@ impl Test {
             partition: PartitionName::new(partition).unwrap(),
             payloads: vec![Bytes::from(vec![b'1'; bytes]); count],
             ttls_ms: Vec::new(),
-            call: None,
             is_publish: false,
         };
         self.call(tenant, Command::Push(push))
@@ -150,7 +149,7 @@ impl Test {
         }
         self.deferred.extend(effects.into_iter().filter_map(|effect| match effect {
             Effect::Reply { reply, .. } => Some(reply),
-            Effect::Send { .. } => None,
+            Effect::Send { .. } | Effect::Queue(_) => None,
         }));
         self.shard.check();
     }

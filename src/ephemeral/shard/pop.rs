@@ -15,8 +15,10 @@ use super::subscriber_groups::check_holder;
 use super::sweep::RING_STEPS;
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::registry::{CONSUMER_GRACE_MS, CURSOR_BYTES};
-use crate::types::{Delivered, GroupId, Member, Pop, Popped, Reply, Subscriber};
+use crate::registry::CURSOR_BYTES;
+use crate::types::{
+    CallPop, Delivered, GroupId, Member, MemberKind, Pop, Popped, QueueEvent, Reply, Subscriber,
+};
 use queen_types::limits;
 use queen_types::{Charge, RequestError, RequestId, TenantId};
 
@@ -54,20 +56,17 @@ impl Shard {
             self.registrations.check_label(&self.registry, tenant, queue, member)?;
         }
         if pop.is_registration() {
-            let member = pop.member.clone().unwrap_or_else(|| Arc::new(Member::new(None)));
+            let member = pop
+                .member
+                .clone()
+                .unwrap_or_else(|| Arc::new(Member::new(MemberKind::Subscriber, None)));
             return self
                 .add_registration(event, request_id, tenant, queue, group, &member)
                 .map(|()| None);
         }
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let selector = self.resolve(event, tenant, queue, group, partition)?;
-            if pop.is_subscription && pop.batch == 0 && pop.subscriber.is_none() {
-                // The registration may have failed, and be repeated only a second later.
-                let end = event.now.after_ms(CONSUMER_GRACE_MS);
-                self.queues[selector.queue].shared.expect_subscriber_until(end);
-            } else if (pop.is_subscription || pop.subscriber.is_some())
-                && self.has_moved(tenant, queue)
-            {
+            if pop.subscriber.is_some() && self.registry.has_moved(tenant, queue) {
                 // It was in transit during the move, and would wait here until its timeout.
                 return Err(RequestError::OwnerMoved);
             } else if let Some(subscriber) = pop.subscriber
@@ -93,7 +92,7 @@ impl Shard {
         selector: RingSelector,
         pop: &Pop<'_>,
     ) -> PopAttempt {
-        self.queues[selector.queue].record_pop(event.now, pop.is_subscription);
+        self.queues[selector.queue].record_pop(event.now, pop.subscriber.is_some());
         self.touch_group(event.now, selector.queue, selector.group);
         if let Some(ring) = selector.ring {
             self.refresh_ring(event, ring);
@@ -111,6 +110,12 @@ impl Shard {
         };
         if let Some(entries) = at_once {
             return PopAttempt::Done(Reply::Popped(self.popped(selector, take, entries)));
+        }
+        if self.queues[selector.queue].shared.has_calls() && self.prefers_calls(selector) {
+            self.record_poller(event.now, selector.queue, request_id, take, true);
+            let queue = self.queues[selector.queue].address();
+            event.tell_service(QueueEvent::Pop(CallPop { request_id, queue, batch: pop.batch }));
+            return PopAttempt::Deferred;
         }
         let wait_ms = pop.wait_ms.unwrap_or(0);
         let windowed = pop.wait_ms.is_some() && self.queues[selector.queue].has_window();
@@ -165,6 +170,12 @@ impl Shard {
         let waiter_id = self.waiters.next_id(pop.since.unwrap_or(event.now));
         if self.park(event.now, waiter_id, waiter).is_err() {
             return PopAttempt::QueueRemoved;
+        }
+        // A call that has arrived meanwhile may have missed this waiter.
+        if self.queues[selector.queue].shared.has_calls() && pop.subscriber.is_none() {
+            let pop = self.release_waiter(event, waiter_id);
+            event.tell_service(QueueEvent::Pop(pop));
+            return PopAttempt::Deferred;
         }
         self.retry_if_interrupted(event, waiter_id);
         if windowed {

@@ -39,7 +39,7 @@ fn queue() -> QueueName<'static> {
 fn push(partition: &'static str, payloads: Vec<Bytes>, is_publish: bool) -> Command<'static> {
     let partition = PartitionName::new(partition).unwrap();
     let ttls_ms = Vec::new();
-    Command::Push(Push { queue: queue(), partition, payloads, ttls_ms, call: None, is_publish })
+    Command::Push(Push { queue: queue(), partition, payloads, ttls_ms, is_publish })
 }
 
 fn payloads(popped: &Popped) -> Vec<Bytes> {
@@ -109,6 +109,7 @@ impl Test {
                     self.shards.iter().for_each(Shard::check);
                     return reply;
                 }
+                Some((_, Effect::Queue(_))) => unreachable!("there are no services"),
                 Some((from, Effect::Send { shard, message })) => {
                     self.shard_messages += 1;
                     self.on_shard(shard, |shard, now, effects| {

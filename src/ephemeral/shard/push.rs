@@ -5,13 +5,11 @@
 //! The work of one event is limited, and counted in *steps*. A push that exceeds the limit, or has
 //! to wait for capacity, is retried later (see `blocked_pushes`).
 
-use std::sync::Arc;
-
 use super::capacity::{CapacityRequest, ReserveOutcome};
 use super::event::Event;
 use super::keys::{QueueId, RingId};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::types::{MessageTtl, Push, Pushed, Reply, StoredCall};
+use crate::types::{MessageTtl, Push, Pushed, Reply};
 use queen_types::{
     DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit,
 };
@@ -118,9 +116,6 @@ impl Shard {
     ) -> Result<PushOutcome, RequestError> {
         let name = push.queue.as_str();
         let known = self.find_queue(event, tenant, name);
-        if let Some(call) = &push.call {
-            self.admit_request(event.now, tenant, name, known, call, push.is_publish)?;
-        }
         self.check_fits_empty(known, name, needed.messages, needed.bytes)?;
         if push.is_publish && !known.is_some_and(|queue| self.queues[queue].has_groups()) {
             return self.discard_publish(event.now, tenant, name, known, needed);
@@ -147,7 +142,7 @@ impl Shard {
         let fits = match ring {
             Some(_) => Ok(()),
             // The queue has moved since the push was routed. A move frees every ring.
-            None if self.has_moved(tenant, name) => Err(RequestError::OwnerMoved),
+            None if self.registry.has_moved(tenant, name) => Err(RequestError::OwnerMoved),
             // The tenant's defaults may have given a new queue lower limits.
             None => self
                 .check_fits_empty(Some(queue), name, needed.messages, needed.bytes)
@@ -187,7 +182,7 @@ impl Shard {
         needed: &CapacityRequest,
     ) -> Result<PushOutcome, RequestError> {
         // The subscribers may have followed the queue to another broker.
-        if self.has_moved(tenant, name) {
+        if self.registry.has_moved(tenant, name) {
             return Err(RequestError::OwnerMoved);
         }
         // The last group may have been removed while the publish was blocked.
@@ -230,18 +225,12 @@ impl Shard {
         });
         let ring = &mut self.rings[key];
         let queue = ring.queue;
-        if push.is_publish && push.call.take().is_some() {
-            result.responders = self.queues[queue].responders();
-        }
         let mut lowest_ttl_ms = self.queues[queue].options.ttl_ms;
         for (&ttl_ms, sequence) in
             push.ttls_ms.iter().zip(ring.slots.tail() - u64::from(result.count)..)
         {
             let ttl_ms = self.registry.config().clamp_ttl(ttl_ms);
             ring.slots.set_ttl(sequence, MessageTtl::new(pushed, ttl_ms));
-            if let Some(call) = push.call.take() {
-                ring.slots.set_call(sequence, Arc::new(StoredCall::new(call)));
-            }
             lowest_ttl_ms = lower_limit(lowest_ttl_ms, ttl_ms);
         }
         if let Some(ttl_ms) = lowest_ttl_ms {

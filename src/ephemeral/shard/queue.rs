@@ -12,7 +12,7 @@ use super::per_group::PerGroup;
 use super::ring_index::RingIndex;
 use super::traffic::LocalTraffic;
 use crate::registry::{QueueRemoved, SharedGroup, SharedQueue};
-use crate::types::{EffectiveOptions, Evictable, GroupId, Policy, QueueRef};
+use crate::types::{EffectiveOptions, Evictable, GroupId, Policy, QueueAddress, QueueRef};
 use queen_types::MonoTime;
 
 /// A consumer group's state across the local partitions, used by wildcard pops (those that name no
@@ -166,11 +166,15 @@ impl LocalQueue {
         queue_ref(&self.shared)
     }
 
+    pub(super) fn address(&self) -> Arc<QueueAddress> {
+        Arc::new(QueueAddress::new(self.shared.tenant().id(), Arc::clone(self.shared.name())))
+    }
+
     /// Records the start or the end of a pop.
     #[inline]
-    pub(super) fn record_pop(&self, now: MonoTime, is_subscription: bool) {
+    pub(super) fn record_pop(&self, now: MonoTime, is_subscriber: bool) {
         self.shared.touch(now);
-        if !is_subscription {
+        if !is_subscriber {
             self.shared.set_busy_until(now.after_ms(self.options.lease_ms));
         }
     }
@@ -227,12 +231,6 @@ impl LocalQueue {
 
     pub(super) fn has_groups(&self) -> bool {
         self.groups.iter().any(|group| !group.is_deleted)
-    }
-
-    /// The number of broadcast workers.
-    pub(super) fn responders(&self) -> u32 {
-        self.groups.iter().filter(|group| !group.is_deleted && group.shared.is_responder()).count()
-            as u32
     }
 
     /// Reserves queue capacity; see [`SharedQueue::reserve`].

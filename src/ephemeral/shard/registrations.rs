@@ -13,7 +13,7 @@ use hashbrown::HashMap;
 use super::event::Event;
 use super::pop::GroupRequest;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::registry::{CONSUMER_GRACE_MS, QueueRegistry, QueueRemoved, SharedGroup, SharedQueue};
+use crate::registry::{QueueRegistry, QueueRemoved, SharedGroup, SharedQueue};
 use crate::types::{Member, MemberId, Reply};
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
@@ -24,7 +24,7 @@ const REGISTRATION_BYTES: i64 = 240;
 #[derive(Debug)]
 pub(super) struct Registration {
     queue: Arc<SharedQueue>,
-    pub(super) group: Arc<SharedGroup>,
+    group: Arc<SharedGroup>,
     pub(super) member: Arc<Member>,
 }
 
@@ -63,7 +63,6 @@ impl Registrations {
         registration.group.end_use(now);
         registration.queue.remove_subscription();
         registration.queue.touch(now);
-        registration.queue.expect_subscriber_until(now.after_ms(CONSUMER_GRACE_MS));
         if self.of_queue(generation).next().is_none() {
             registration.queue.clear_subscribed();
         }
@@ -122,7 +121,7 @@ impl Shard {
         member: &Arc<Member>,
     ) -> Result<(), RequestError> {
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
-            if self.has_moved(tenant, queue) {
+            if self.registry.has_moved(tenant, queue) {
                 return Err(RequestError::OwnerMoved);
             }
             let selector = self.resolve(event, tenant, queue, group, None)?;
@@ -133,7 +132,7 @@ impl Shard {
                 member: Arc::clone(member),
             };
             // A move since the first check may have missed the queue that `resolve` created.
-            if !self.has_moved(tenant, queue)
+            if !self.registry.has_moved(tenant, queue)
                 && self.registrations.insert(request_id, registration).is_ok()
             {
                 self.overhead.add_storage(&local.shared, memory_bytes(member));

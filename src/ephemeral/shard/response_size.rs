@@ -25,6 +25,10 @@ impl Shard {
         Shard { responses, ..self }
     }
 
+    pub(crate) fn responses(&self) -> &BufferBudget {
+        &self.responses
+    }
+
     /// Sets [`Event::response_size`] for a pop that already has the messages in `taken`.
     pub(super) fn begin_take(
         &self,

@@ -10,7 +10,8 @@ use super::lifecycle::RingOutcome;
 use super::partition::Ring;
 use super::{Effect, Shard};
 use crate::types::{
-    Ack, AckItem, AckOutcome, AckStatus, Delivered, GroupId, MessageId, Popped, Reply,
+    Ack, AckItem, AckOutcome, AckStatus, CALL_ID_PREFIX, Delivered, GroupId, MessageId, Popped,
+    Reply,
 };
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
@@ -39,6 +40,8 @@ impl Shard {
         let mut outcomes = Vec::with_capacity(ack.acks.len());
         for item in &ack.acks {
             let outcome = match MessageId::parse(&item.id) {
+                // A popped call has left its service.
+                None if item.id.starts_with(CALL_ID_PREFIX) => AckOutcome::Acked,
                 None => AckOutcome::Unknown,
                 Some(id) if id.incarnation != incarnation => AckOutcome::Stale,
                 Some(id) => match (queue, group) {
@@ -106,18 +109,6 @@ impl Shard {
     }
 
     pub(super) fn requeue_messages(&mut self, event: &mut Event<'_>, popped: Popped) {
-        let calls =
-            Vec::from_iter(popped.messages.iter().filter_map(|message| message.call.clone()));
-        calls.iter().for_each(|call| call.undo_delivery());
-        let queue = popped.queue_ref();
-        self.restore_messages(event, popped);
-        // Checked last, because the queue can move at any time.
-        if !calls.is_empty() && self.find_generation(event, &queue).is_none() {
-            self.failed_calls.add_moved(&queue, calls);
-        }
-    }
-
-    fn restore_messages(&mut self, event: &mut Event<'_>, popped: Popped) {
         // A subscriber gets a gap instead, because its next pop lacks the position of this reply.
         let Some(queue) = self.find_group_of(event, &popped).filter(|_| popped.position.is_none())
         else {
@@ -128,7 +119,6 @@ impl Shard {
                 // The ring has been collected, so it had no live messages or waiters.
                 continue;
             };
-            self.rings[ring].slots.check_calls_again_from(message.sequence);
             let redelivered = if popped.auto_ack {
                 self.requeue_auto_acked(event.now, ring, popped.group, message)
             } else {

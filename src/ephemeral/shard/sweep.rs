@@ -134,12 +134,6 @@ impl Shard {
         let seen = std::mem::replace(&mut ring.version, local.version);
         ring.keep_expired(local.expired_before);
         if seen < local.reset_version {
-            if local.is_dropped
-                && local.shared.has_moved()
-                && let Some(calls) = ring.slots.calls.take()
-            {
-                self.failed_calls.add_moved(&local.queue_ref(), calls.into_values());
-            }
             local.reset_dropped += ring.slots.live();
             self.linger.account(&local.shared, ring.lingering(), Default::default());
             ring.reset(&mut changes, &mut self.garbage);
@@ -307,7 +301,6 @@ mod tests {
                 partition: PartitionName::new(name.as_str()).unwrap(),
                 payloads: vec![bytes::Bytes::from_static(b"1")],
                 ttls_ms: Vec::new(),
-                call: None,
                 is_publish: false,
             })
         });
@@ -323,7 +316,7 @@ mod tests {
         shard.run_due(MonoTime::ZERO.after_ms(at_ms), &mut effects);
         match effects.pop()? {
             Effect::Reply { reply, .. } => Some(reply),
-            Effect::Send { .. } => None,
+            Effect::Send { .. } | Effect::Queue(_) => None,
         }
     }
 

@@ -9,11 +9,11 @@ use crate::registry::{QueueRegistry, RegistryConfig};
 use crate::routing::{self, ShardTarget};
 use crate::shard::{Effect, ShardSettings};
 use crate::types::{
-    Ack, AckItem, AckStatus, Call, Command, Configure, Incarnation, Policy, Pop, Push,
-    QueueOptions, ShardMessage,
+    Ack, AckItem, AckStatus, Command, Configure, Incarnation, Policy, Pop, Push, QueueOptions,
+    ShardMessage,
 };
 use queen_metrics::QueueTraffic;
-use queen_types::{DEFAULT_PARTITION, GroupName, PartitionName, QueueName, ReplyAddress};
+use queen_types::{DEFAULT_PARTITION, GroupName, PartitionName, QueueName};
 
 const SHARDS: u16 = 2;
 const LEASE_MS: u64 = 30_000;
@@ -45,15 +45,8 @@ fn push(partition: &'static str, messages: usize) -> Push<'static> {
         partition: PartitionName::new(partition).unwrap(),
         payloads: vec![Bytes::from_static(b"1"); messages],
         ttls_ms: Vec::new(),
-        call: None,
         is_publish: false,
     }
-}
-
-fn request() -> Push<'static> {
-    let call =
-        Call { address: ReplyAddress::default(), id: "1".into(), waits_for_responder: false };
-    Push { call: Some(Arc::new(call)), ttls_ms: vec![Some(60_000)], ..push(DEFAULT_PARTITION, 1) }
 }
 
 fn pop() -> Pop<'static> {
@@ -164,7 +157,6 @@ impl Test {
         {
             self.now = self.now.max(at);
             self.run(shard, Shard::run_due);
-            while self.shards[usize::from(shard)].next_failed_call().is_some() {}
         }
         self.now = end;
         self.shards.iter().for_each(Shard::check);
@@ -224,17 +216,6 @@ fn publish_without_subscribers_counts_as_pushed() {
     test.limit_length(3, Policy::Reject);
     test.push(Push { is_publish: true, ..push(DEFAULT_PARTITION, 2) });
     assert_eq!(test.traffic(), QueueTraffic { pushed: 2, ..QueueTraffic::default() });
-}
-
-#[test]
-fn requests_without_a_worker_count_as_rejected() {
-    let mut test = Test::new();
-    let registration = test.pop(client(1), pop().registration());
-    test.push(request());
-    test.cancel(registration);
-    assert_eq!(test.traffic_after(60_000).rejected, 1);
-    test.push(request());
-    assert_eq!(test.traffic(), QueueTraffic { pushed: 1, rejected: 2, ..QueueTraffic::default() });
 }
 
 #[test]

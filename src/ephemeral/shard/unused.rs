@@ -190,7 +190,8 @@ impl Shard {
             end <= event.now
         });
         timer.queue.since = timer.queue.since.max(last_use);
-        let end = timer.queue.end(if shared.waiters() > 0 { event.now } else { last_use });
+        let is_in_use = shared.waiters() > 0 || shared.workers() > 0;
+        let end = timer.queue.end(if is_in_use { event.now } else { last_use });
         timer.armed = next.min(end).max(event.now.after_ms(self.settings.ttl_tick_ms));
         let replacements = shared.group_replacements();
         let has_changed =

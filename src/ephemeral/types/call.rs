@@ -1,69 +1,195 @@
-//! The mark that makes a message a request, and the report of a request that will not be delivered.
+//! A call to a service, and its outcomes.
 
+use std::borrow::Cow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
-use queen_types::{ReplyAddress, RequestError, TenantId};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
-/// Identifies the call that waits for the reply to a request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Call {
-    pub address: ReplyAddress,
-    /// The call id, as a JSON string with its quotes.
-    pub(crate) id: Box<str>,
-    /// The request stays queued while its queue has no live consumer.
-    pub(crate) waits_for_responder: bool,
-}
+use super::QueueAddress;
+use queen_api::Failure;
+use queen_types::{Charge, MemberNumber, MonoTime, ReplyAddress};
 
-/// Tells a caller that no consumer has received its stored request, and that none will.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CallFailure {
-    /// See [`Call::id`].
-    pub(crate) id: Box<str>,
-    pub(crate) queue: Arc<str>,
-    /// `NoResponders` or `OwnerMoved`.
-    pub error: RequestError,
-}
-
-/// A [`CallFailure`] on its way to the caller.
-#[derive(Clone, Debug)]
-pub struct FailedCall {
-    pub tenant: TenantId,
-    pub address: ReplyAddress,
-    pub failure: CallFailure,
-}
-
-/// The call of a stored request. Its deliveries share it, so it outlives the queue.
-///
-/// Only the shard that owns the request's partition changes it.
+/// A call as a client has sent it.
 #[derive(Debug)]
-pub struct StoredCall {
-    pub(crate) call: Arc<Call>,
-    /// The deliveries to any group that have not been requeued, or [`Self::FAILED`].
-    deliveries: AtomicU64,
+pub struct NewCall {
+    pub queue: Arc<QueueAddress>,
+    pub kind: CallKind,
+    pub waits_for_responder: bool,
+    pub timeout_ms: u32,
+    pub subject: Option<Arc<str>>,
+    pub body: Body,
 }
 
-impl StoredCall {
-    const FAILED: u64 = u64::MAX;
+/// A request for a worker. It does not change on its way, so all who hold it share one copy.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Call {
+    pub id: CallId,
+    pub origin: CallOrigin,
+    pub queue: Arc<QueueAddress>,
+    pub kind: CallKind,
+    /// The call waits while its queue has no live consumer.
+    pub waits_for_responder: bool,
+    /// On this broker's clock. Brokers send each other the time that is left.
+    #[serde(skip)]
+    pub deadline: MonoTime,
+    /// The subject of the caller's token.
+    pub subject: Option<Arc<str>>,
+    pub body: Body,
+}
 
-    pub(crate) fn new(call: Arc<Call>) -> StoredCall {
-        StoredCall { call, deliveries: AtomicU64::new(0) }
+impl Call {
+    /// The name to which an HTTP worker pushes its reply.
+    pub(crate) fn reply_address(&self) -> ReplyAddress {
+        let CallOrigin { incarnation, member, shard } = self.origin;
+        ReplyAddress { incarnation, member, shard, secret: self.id.secret() }
     }
 
-    pub(crate) fn add_delivery(&self) {
-        let before = self.deliveries.fetch_add(1, Ordering::Relaxed);
-        assert_ne!(before, Self::FAILED, "a failed request was delivered");
+    /// Estimates the call's share of the response to an HTTP pop, which has bytes as base64.
+    pub(crate) fn envelope_bytes(&self) -> usize {
+        const FIXED_BYTES: usize = 384;
+        FIXED_BYTES
+            + self.body.bytes.len() / 3 * 4
+            + self.subject.as_ref().map_or(0, |text| text.len())
     }
 
-    /// Records that a delivery has not reached its consumer.
-    pub(crate) fn undo_delivery(&self) {
-        self.deliveries.fetch_sub(1, Ordering::Relaxed);
+    /// The time until the deadline, rounded up so that a worker never gives up before the caller.
+    pub fn remaining_ms(&self, now: MonoTime) -> u32 {
+        let remaining_us = self.deadline.as_us().saturating_sub(now.as_us());
+        u32::try_from(remaining_us.div_ceil(1_000)).unwrap_or(u32::MAX)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CallKind {
+    /// For one worker.
+    Single,
+    /// For every broadcast worker.
+    Broadcast,
+}
+
+/// Identifies a call in the whole cluster. It cannot be guessed, so it also serves as the secret of
+/// the call's reply address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct CallId(u64, u64);
+
+impl CallId {
+    /// Returns a random id that contains `key`, the call's position in the table of its caller's
+    /// shard.
+    pub(crate) fn new(key: u32) -> CallId {
+        let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
+        CallId(high, (low & !u64::from(u32::MAX)) | u64::from(key))
     }
 
-    /// Returns `true` at most once, and only if no consumer can have received the request. It must
-    /// not be delivered afterwards.
-    pub(crate) fn try_fail(&self) -> bool {
-        let order = Ordering::Relaxed;
-        self.deliveries.compare_exchange(0, Self::FAILED, order, order).is_ok()
+    pub(crate) fn key(self) -> usize {
+        self.1 as u32 as usize
     }
+
+    pub(crate) fn secret(self) -> u128 {
+        (u128::from(self.0) << 64) | u128::from(self.1)
+    }
+
+    pub(crate) fn of(address: ReplyAddress) -> CallId {
+        CallId((address.secret >> 64) as u64, address.secret as u64)
+    }
+}
+
+/// The shard on which a caller waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CallOrigin {
+    /// See [`ReplyAddress`] for the fields.
+    pub(crate) incarnation: u64,
+    pub(crate) member: MemberNumber,
+    pub(crate) shard: u16,
+}
+
+/// The headers and the payload of a call or a reply, as their sender encoded them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Body {
+    /// The headers, followed by the payload. Links carry these after the other fields.
+    #[serde(skip)]
+    pub bytes: Bytes,
+    pub headers_bytes: u32,
+    /// The sender says that the payload is JSON. That has not been checked.
+    pub is_json: bool,
+}
+
+impl Body {
+    /// A body without headers.
+    pub fn json(payload: impl Into<Bytes>) -> Body {
+        Body { bytes: payload.into(), headers_bytes: 0, is_json: true }
+    }
+
+    /// Returns the headers and the payload.
+    pub fn split(&self) -> (&[u8], &[u8]) {
+        self.bytes.split_at(self.bytes.len().min(self.headers_bytes as usize))
+    }
+}
+
+/// How a call has ended, or one worker's part of a broadcast.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Outcome {
+    Reply(Body),
+    /// The handler failed. The payload is `{"error":...,"data":...}`.
+    Error {
+        /// The code that the application has chosen, or empty if the error was not deliberate.
+        code: Box<str>,
+        body: Body,
+    },
+    Failure(Box<Failure>),
+}
+
+impl Outcome {
+    pub fn failure(failure: impl Into<Failure>) -> Outcome {
+        Outcome::Failure(Box::new(failure.into()))
+    }
+
+    pub fn body(&self) -> Option<&Body> {
+        match self {
+            Outcome::Reply(body) | Outcome::Error { body, .. } => Some(body),
+            Outcome::Failure(_) => None,
+        }
+    }
+
+    pub(crate) fn body_mut(&mut self) -> Option<&mut Body> {
+        match self {
+            Outcome::Reply(body) | Outcome::Error { body, .. } => Some(body),
+            Outcome::Failure(_) => None,
+        }
+    }
+}
+
+/// What a caller learns about its call.
+#[derive(Debug)]
+pub enum CallerEvent {
+    /// The call has ended.
+    Outcome(Outcome),
+    /// The outcome of a broadcast at one worker.
+    Part(Outcome),
+    /// The number of parts that the broadcast will have.
+    Recipients(u32),
+    /// The broadcast has ended, with all its parts.
+    End,
+}
+
+/// A push to a reply address, with which an HTTP worker answers a call.
+#[derive(Clone, Debug)]
+pub struct ReplyPush<'a> {
+    /// The text of `address`.
+    pub(crate) name: Cow<'a, str>,
+    pub address: ReplyAddress,
+    /// The number of pushed messages.
+    pub count: u32,
+    /// The first of them that is a valid reply to the call: its body, and the code of an error.
+    pub(crate) reply: Option<(Body, Option<Box<str>>)>,
+}
+
+/// The calls that an HTTP pop has taken from a service.
+#[derive(Debug)]
+pub struct PoppedCalls {
+    pub queue: Arc<QueueAddress>,
+    /// Each call, with the route to its caller's shard.
+    pub calls: Vec<(Arc<Call>, super::Route)>,
+    /// Counts the calls against the response budget until they are encoded.
+    pub charge: Charge,
 }

@@ -1,19 +1,18 @@
-//! The members of a queue, which are the subscriptions of sessions, and their listing.
+//! The members of a queue, which are the workers and subscribers of sessions, and their listing.
 
 use std::fmt;
 use std::sync::Arc;
 
 use schemars::JsonSchema;
-use serde::Serialize;
-use serde_json::value::RawValue;
+use serde::{Deserialize, Serialize};
 
 use super::Position;
 use queen_types::{Charge, QueueName};
 
-/// Identifies a subscription to other clients, and orders the listing. It is random, so it reveals
+/// Identifies a member to other clients, and orders the listing. It is random, so it reveals
 /// nothing about the session, and it stays the same when the queue moves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct MemberId(u64);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct MemberId(u64);
 
 impl MemberId {
     pub(crate) const MIN: MemberId = MemberId(0);
@@ -22,8 +21,18 @@ impl MemberId {
         u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map(MemberId)
     }
 
+    pub(crate) fn low_bits(self) -> u32 {
+        self.0 as u32
+    }
+
     pub(crate) fn successor(self) -> MemberId {
         MemberId(self.0.saturating_add(1))
+    }
+}
+
+impl From<u64> for MemberId {
+    fn from(number: u64) -> MemberId {
+        MemberId(number)
     }
 }
 
@@ -33,20 +42,22 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// How a subscription appears in the listing.
-#[derive(Debug)]
+/// How a worker or a subscriber appears in the listing.
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Member {
-    pub(crate) id: MemberId,
-    pub(crate) label: Option<Box<RawValue>>,
+    pub id: MemberId,
+    pub kind: MemberKind,
+    /// Valid JSON.
+    pub label: Option<Box<str>>,
 }
 
 impl Member {
-    pub(crate) fn new(label: Option<Box<RawValue>>) -> Member {
-        Member { id: MemberId(Position::random_number().get()), label }
+    pub fn new(kind: MemberKind, label: Option<Box<str>>) -> Member {
+        Member { id: MemberId(Position::random_number().get()), kind, label }
     }
 
     pub fn label_bytes(&self) -> usize {
-        self.label.as_deref().map_or(0, |label| label.get().len())
+        self.label.as_deref().map_or(0, str::len)
     }
 }
 
@@ -63,28 +74,20 @@ pub struct ListMembers<'a> {
 /// One page of a queue's members.
 #[derive(Debug)]
 pub struct MemberPage {
-    pub(crate) rows: Vec<MemberRow>,
+    pub(crate) queue: Arc<str>,
+    pub(crate) rows: Vec<Arc<Member>>,
     /// The `after` of the next page, if there is one.
     pub(crate) next: Option<MemberId>,
     /// Counts the rows against the response budget until they are encoded.
     pub(crate) charge: Charge,
 }
 
-#[derive(Debug)]
-pub(crate) struct MemberRow {
-    pub(crate) member: Arc<Member>,
-    pub(crate) kind: MemberKind,
-    /// `None` is the default group.
-    pub(crate) group: Option<Arc<str>>,
-}
-
-#[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum MemberKind {
-    /// Has a group of its own.
+pub enum MemberKind {
     Subscriber,
-    /// Shares the messages of a group.
+    /// Shares calls with the other workers.
     Worker,
-    /// A subscriber that answers requests.
+    /// Receives every broadcast.
     BroadcastWorker,
 }

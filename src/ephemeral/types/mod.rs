@@ -1,5 +1,6 @@
 //! Commands, replies and options of ephemeral (in-memory) queues, and messages between shards.
 
+mod address;
 mod call;
 mod declaration;
 mod group_id;
@@ -7,20 +8,26 @@ mod member;
 mod message_id;
 mod message_ttl;
 mod options;
+mod queue_event;
 mod reply;
 mod request;
 mod shard_message;
 mod subscriber;
 
-pub(crate) use call::{Call, StoredCall};
-pub use call::{CallFailure, FailedCall};
+pub use address::{LinkId, QueueAddress, Route};
+pub(crate) use address::{partition_hash, shard_of};
+pub use call::{
+    Body, Call, CallId, CallKind, CallOrigin, CallerEvent, NewCall, Outcome, PoppedCalls, ReplyPush,
+};
 pub use declaration::{Declaration, Grant};
 pub use group_id::GroupId;
-pub(crate) use member::{ListMembers, Member, MemberId, MemberKind, MemberPage, MemberRow};
-pub(crate) use message_id::GENERATIONS_PER_OWNERSHIP;
+pub(crate) use member::ListMembers;
+pub use member::{Member, MemberId, MemberKind, MemberPage};
+pub(crate) use message_id::{CALL_ID_PREFIX, GENERATIONS_PER_OWNERSHIP};
 pub use message_id::{Incarnation, MessageId};
 pub(crate) use message_ttl::MessageTtl;
 pub use options::{EffectiveOptions, Policy, QueueOptions, WindowBuffer};
+pub use queue_event::{CallPop, QueueEvent};
 pub(crate) use reply::QueueRow;
 pub use reply::{
     AckOutcome, Delivered, Depth, DropCounts, GroupDepth, PartitionDepth, Popped, Pushed,

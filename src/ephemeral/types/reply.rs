@@ -7,8 +7,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{
-    EffectiveOptions, GroupId, Incarnation, MemberPage, MessageTtl, Position, QueueOptions,
-    QueueRef, StoredCall,
+    EffectiveOptions, GroupId, Incarnation, MemberPage, MessageTtl, PoppedCalls, Position,
+    QueueOptions, QueueRef,
 };
 use queen_types::{Charge, MonoTime, RequestError, TenantId};
 
@@ -18,6 +18,8 @@ pub enum Reply {
     Pushed(Pushed),
     /// May contain no messages.
     Popped(Popped),
+    /// May contain no calls.
+    PoppedCalls(Box<PoppedCalls>),
     /// One outcome per ack, in request order.
     Acked(Vec<AckOutcome>),
     Configured {
@@ -56,8 +58,6 @@ pub struct Pushed {
     pub expired: u32,
     /// How many were not delivered, because their reply address has ended.
     pub discarded: u32,
-    /// For a published request, the number of broadcast workers that it was stored for.
-    pub responders: u32,
     /// The earliest deadline of the messages, or [`MonoTime::NEVER`].
     pub expires_at: MonoTime,
 }
@@ -65,7 +65,7 @@ pub struct Pushed {
 impl Pushed {
     /// A push of `count` messages that never expire.
     pub const fn without_ttl(count: u32) -> Pushed {
-        Pushed { count, expired: 0, discarded: 0, responders: 0, expires_at: MonoTime::NEVER }
+        Pushed { count, expired: 0, discarded: 0, expires_at: MonoTime::NEVER }
     }
 }
 
@@ -120,8 +120,6 @@ pub struct Delivered {
     /// The deadline under the current options, or [`MonoTime::NEVER`].
     pub expires_at: MonoTime,
     pub payload: Bytes,
-    /// Set for a request.
-    pub call: Option<Arc<StoredCall>>,
     /// See [`Push::is_publish`](super::Push::is_publish).
     pub is_published: bool,
 }
@@ -138,7 +136,6 @@ impl Delivered {
             ttl: MessageTtl::NONE,
             expires_at: MonoTime::NEVER,
             payload: Bytes::new(),
-            call: None,
             is_published: false,
         }
     }

@@ -8,13 +8,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Call, ListMembers, Member, QueueOptions, Subscriber};
+use super::{ListMembers, Member, QueueOptions, ReplyPush, Subscriber};
 use queen_types::{GroupName, MonoTime, PartitionName, QueueName, limits};
 
 /// A decoded and validated request.
 #[derive(Clone, Debug)]
 pub enum Command<'a> {
     Push(Push<'a>),
+    Reply(ReplyPush<'a>),
     Pop(Pop<'a>),
     Ack(Ack<'a>),
     Configure(Configure<'a>),
@@ -48,6 +49,7 @@ impl Command<'_> {
             | Command::Delete(queue)
             | Command::DeleteGroup { queue, .. }
             | Command::Depth { queue, .. } => Some(queue.as_str()),
+            Command::Reply(push) => Some(&push.name),
             Command::Queues(_) => None,
         }
     }
@@ -55,6 +57,9 @@ impl Command<'_> {
     pub fn into_owned(self) -> Command<'static> {
         match self {
             Command::Push(push) => Command::Push(push.into_owned()),
+            Command::Reply(push) => {
+                Command::Reply(ReplyPush { name: Cow::Owned(push.name.into_owned()), ..push })
+            }
             Command::Pop(pop) => Command::Pop(pop.into_owned()),
             Command::Ack(ack) => Command::Ack(ack.into_owned()),
             Command::Configure(configure) => Command::Configure(configure.into_owned()),
@@ -89,8 +94,6 @@ pub struct Push<'a> {
     /// The TTL of each message, parallel to `payloads`. It may be shorter, and is usually empty;
     /// the remaining messages have no TTL of their own.
     pub ttls_ms: Vec<Option<u64>>,
-    /// Marks a request, which has exactly one message, with a TTL, and is not for a reply address.
-    pub call: Option<Arc<Call>>,
     /// The messages are only for the groups that exist now, and a later publish may evict them.
     pub is_publish: bool,
 }
@@ -151,12 +154,6 @@ impl<'a> Pop<'a> {
     #[inline]
     pub(crate) fn is_registration(&self) -> bool {
         self.batch == 0 && self.is_subscription && self.wait_ms.is_some()
-    }
-
-    /// Returns a pop that takes no messages, but counts as one over HTTP: its consumer may be busy,
-    /// and stays live for the length of a lease.
-    pub fn busy_notice(self) -> Pop<'a> {
-        Pop { wait_ms: None, is_subscription: false, member: None, ..self.registration() }
     }
 
     pub fn borrowed(&self) -> Pop<'_> {

@@ -8,8 +8,6 @@ use std::num::NonZeroU64;
 pub struct Subscriber {
     /// The position in the last reply that the subscriber has received.
     pub position: Position,
-    /// It is a broadcast worker, which answers the requests that it receives.
-    pub is_responder: bool,
 }
 
 /// Says how far a subscriber has read. Its group has a position too, and if the two differ, a reply

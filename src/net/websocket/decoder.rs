@@ -16,18 +16,29 @@ pub enum Event {
     NeedsInput,
     /// The message in progress needs a buffer of this many bytes; see [`Decoder::reserve`].
     NeedsCapacity(usize),
-    /// A complete text or binary message. Text has not been validated.
-    Message(Bytes),
+    Message(Payload),
     Ping(Bytes),
     Pong,
     Close,
+}
+
+/// A complete message.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Payload {
+    pub bytes: Bytes,
+    /// Text has not been validated.
+    pub is_text: bool,
+    /// The bytes have an allocation of their own. Otherwise they are a part of the input buffer, and
+    /// must not be kept.
+    pub is_owned: bool,
 }
 
 /// The message in progress. Its buffer grows only on request, so that the caller can charge it to a
 /// budget first.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    message: Vec<u8>,
+    message: BytesMut,
+    is_text: bool,
     /// A message has started, and its last fragment is incomplete.
     is_in_message: bool,
     fragment: Option<Fragment>,
@@ -40,6 +51,15 @@ struct Fragment {
     /// Rotated so that it starts at the next byte.
     mask: [u8; 4],
     is_final: bool,
+}
+
+impl Fragment {
+    /// Unmasks the next bytes.
+    fn consume(&mut self, bytes: &mut [u8]) {
+        unmask(bytes, self.mask);
+        self.remaining_bytes -= bytes.len();
+        self.mask.rotate_left(bytes.len() % 4);
+    }
 }
 
 impl Decoder {
@@ -61,7 +81,23 @@ impl Decoder {
     }
 
     pub fn reserve(&mut self, capacity_bytes: usize) {
-        self.message.reserve_exact(capacity_bytes.saturating_sub(self.message.len()));
+        let mut message = Vec::from(std::mem::take(&mut self.message));
+        message.reserve_exact(capacity_bytes.saturating_sub(message.len()));
+        self.message = Bytes::from(message).into();
+    }
+
+    /// Lends the message's buffer, so that the rest of a large fragment is read straight into it.
+    /// Also returns the number of missing bytes. [`Self::restore`] must follow.
+    pub fn lend(&mut self, bytes_min: usize) -> Option<(BytesMut, usize)> {
+        let missing_bytes = self.fragment.as_ref()?.remaining_bytes;
+        (missing_bytes >= bytes_min).then(|| (std::mem::take(&mut self.message), missing_bytes))
+    }
+
+    /// Takes the buffer back, after `count` bytes have been appended.
+    pub fn restore(&mut self, message: BytesMut, count: usize) {
+        self.message = message;
+        let start = self.message.len() - count;
+        self.fragment.as_mut().expect("the buffer was lent").consume(&mut self.message[start..]);
     }
 
     pub fn is_in_message(&self) -> bool {
@@ -106,6 +142,18 @@ impl Decoder {
             return Err(CloseReason::TOO_LARGE);
         }
         input.advance(header_bytes);
+        if !self.is_in_message {
+            self.is_text = kind == Data::Text;
+            if header.is_final && length <= input.len() {
+                unmask(&mut input[..length], mask);
+                let bytes = input.split_to(length).freeze();
+                return Ok(Some(Event::Message(Payload {
+                    bytes,
+                    is_text: self.is_text,
+                    is_owned: false,
+                })));
+            }
+        }
         self.is_in_message = true;
         self.fragment = Some(Fragment { remaining_bytes: length, mask, is_final: header.is_final });
         Ok(None)
@@ -128,10 +176,8 @@ impl Decoder {
         let count = fragment.remaining_bytes.min(input.len());
         self.message.extend_from_slice(&input[..count]);
         input.advance(count);
-        unmask(&mut self.message[start..], fragment.mask);
-        if count < fragment.remaining_bytes {
-            fragment.remaining_bytes -= count;
-            fragment.mask.rotate_left(count % 4);
+        fragment.consume(&mut self.message[start..]);
+        if fragment.remaining_bytes > 0 {
             self.fragment = Some(fragment);
             return Some(Event::NeedsInput);
         }
@@ -140,7 +186,8 @@ impl Decoder {
         }
         self.is_in_message = false;
         // A stored payload may share this buffer, so it must have no spare capacity.
-        Some(Event::Message(std::mem::take(&mut self.message).into_boxed_slice().into()))
+        let bytes = Vec::from(std::mem::take(&mut self.message)).into_boxed_slice().into();
+        Some(Event::Message(Payload { bytes, is_text: self.is_text, is_owned: true }))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The server's side of a WebSocket (RFC 6455) whose messages are JSON.
+//! The server's side of a WebSocket (RFC 6455) whose messages are batches of JSON or binary frames.
 //!
 //! One task reads with a [`Reader`], another calls [`WebSocket::write_next`], and any task of the
 //! core can queue output. The owner calls [`WebSocket::tick`] once per second for pings and timeouts.
@@ -8,14 +8,13 @@ pub mod handshake;
 mod outbox;
 mod reader;
 
-pub use outbox::SharedPayloads;
 pub use reader::{Message, ReadEnd, Reader};
 
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use tungstenite::protocol::frame::coding::Control;
 
 use super::listener::Permit;
@@ -62,7 +61,7 @@ impl CloseReason {
         CloseReason { code: 1008, text: "the client does not answer pings or read its messages" };
 }
 
-/// An upgraded connection. `D` identifies delivered messages, so that they can be requeued.
+/// An upgraded connection. `D` identifies a frame that must not be lost if it is never written.
 #[derive(Debug)]
 pub struct WebSocket<D> {
     stream: Stream,
@@ -129,26 +128,35 @@ impl<D> WebSocket<D> {
         self.connection_budget.allows_pipelining(self.tenant.get())
     }
 
-    /// Queues the JSON value that `write` appends. `write` returns the messages in it, if any.
-    /// The socket must not be closing.
+    /// Queues the JSON value that `write` appends. Does nothing once the socket is closing.
+    pub fn send(&self, write: impl FnOnce(&mut BytesMut)) {
+        self.send_json(write);
+    }
+
+    fn send_json(&self, write: impl FnOnce(&mut BytesMut)) -> usize {
+        if self.is_closing() {
+            return 0;
+        }
+        self.output.notify();
+        self.outbox.borrow_mut().push_json(write)
+    }
+
+    /// Queues a binary frame of three parts. The socket must not be closing.
     #[inline]
-    pub fn send(&self, write: impl FnOnce(&mut BytesMut, &mut SharedPayloads) -> Option<D>) {
-        self.outbox.borrow_mut().push_item(write);
+    pub fn send_binary(&self, header: &[u8], name: &[u8], body: &Bytes, delivery: Option<D>) {
+        self.outbox.borrow_mut().push_binary(header, name, body, delivery);
         self.output.notify();
     }
 
-    /// Like [`Self::send`], for the response to some input. Reading pauses while the client leaves
-    /// too many of these unread. Does nothing once the socket is closing.
+    /// Like [`Self::send`], for the response to some input.
     pub fn respond(&self, write: impl FnOnce(&mut BytesMut)) {
-        if self.is_closing() {
-            return;
-        }
-        self.send(|out, _| {
-            let start = out.len();
-            write(out);
-            self.response_bytes.update(|bytes| bytes + out.len() - start);
-            None
-        });
+        self.count_response(self.send_json(write));
+    }
+
+    /// Counts queued output as the response to some input. Reading pauses while the client leaves
+    /// too many of those unread.
+    pub fn count_response(&self, bytes: usize) {
+        self.response_bytes.update(|total| total + bytes);
     }
 
     pub fn unsent_bytes(&self) -> usize {
@@ -164,9 +172,20 @@ impl<D> WebSocket<D> {
             && (unsent_bytes > bytes_max || !outbox.budget().allows(unsent_bytes))
     }
 
-    /// Whether the response budget is far exceeded.
-    pub fn is_overdrawn(&self) -> bool {
-        self.outbox.borrow().budget().is_overdrawn()
+    /// Whether the response budget has room for a frame of `bytes` behind the unsent output.
+    #[inline]
+    pub fn has_room_for(&self, bytes: usize) -> bool {
+        let outbox = self.outbox.borrow();
+        outbox.budget().allows(outbox.unsent_bytes() + bytes)
+    }
+
+    /// Whether a frame of `bytes` that cannot be refused without loss may be queued. It may exceed
+    /// the response budget, but not by far.
+    #[inline]
+    pub fn can_hold(&self, bytes: usize, unsent_bytes_max: usize) -> bool {
+        let outbox = self.outbox.borrow();
+        let unsent_bytes = outbox.unsent_bytes();
+        unsent_bytes <= unsent_bytes_max && !outbox.budget().is_overdrawn_by(unsent_bytes + bytes)
     }
 
     /// Whether the client must read responses before more of its input is processed.
@@ -207,43 +226,57 @@ impl<D> WebSocket<D> {
     /// # Errors
     /// The connection has failed.
     pub async fn write_next(&self) -> io::Result<usize> {
-        let Some(mut piece) = self.outbox.borrow_mut().take() else {
+        if self.unsent_bytes() == 0 {
             self.write_pace.set(None);
             return Ok(0);
+        }
+        let write = |slices: &[io::IoSlice<'_>]| self.stream.try_send(slices);
+        let written = self.outbox.borrow_mut().write_with(WRITE_BYTES_MAX, write);
+        let count = match written {
+            Some(count) => count,
+            None => Box::pin(self.write_and_wait()).await?,
         };
+        if let Some(mut pace) = self.write_pace.get() {
+            pace.record(runtime::now(), count);
+            self.write_pace.set(Some(pace));
+        }
+        if self.response_bytes.get() > 0 && !self.is_backlogged(limits::PIPELINE_RESPONSE_BYTES_MAX)
+        {
+            self.response_bytes.set(0);
+            self.progress.notify();
+        }
+        Ok(count)
+    }
+
+    async fn write_and_wait(&self) -> io::Result<usize> {
+        let mut piece = self.outbox.borrow_mut().take().expect("there is output");
         let rate = self.settings.min_transfer_bytes_per_s;
         let start = || Pace::start(runtime::now(), limits::WRITE_STALL_MS, rate);
-        let mut pace = self.write_pace.get().unwrap_or_else(start);
-        self.write_pace.set(Some(pace));
+        self.write_pace.set(Some(self.write_pace.get().unwrap_or_else(start)));
         let ticks_before = self.silent_ticks.get();
         let result = self.stream.send(&piece.bytes[..piece.bytes.len().min(WRITE_BYTES_MAX)]).await;
         if let Ok(count) = result {
-            piece.bytes.advance(count);
-            piece.deliveries.clear();
-            piece.is_start = false;
-            pace.record(runtime::now(), count);
-            self.write_pace.set(Some(pace));
+            piece.advance(count);
             // A write that had to wait shows that the client is reading, although a ping is still
             // behind other output.
             if self.silent_ticks.get() > ticks_before {
                 self.silent_ticks.set(0);
             }
         }
-        if !piece.bytes.is_empty() {
-            self.outbox.borrow_mut().put_back(piece);
-        }
-        if !self.is_backlogged(limits::PIPELINE_RESPONSE_BYTES_MAX) {
-            self.response_bytes.set(0);
-            self.progress.notify();
-        }
+        self.outbox.borrow_mut().put_back(piece);
         result
     }
 
     /// Removes the messages of which nothing has been written, and returns their deliveries.
     pub fn discard_output(&self) -> Vec<D> {
+        self.stop_waiting_for_output();
+        self.outbox.borrow_mut().discard()
+    }
+
+    /// Lets reading continue although responses are unread, because they can no longer be written.
+    pub fn stop_waiting_for_output(&self) {
         self.response_bytes.set(0);
         self.progress.notify();
-        self.outbox.borrow_mut().discard()
     }
 
     /// Queues a close frame as the last output, and ends reading. Only the first call counts.

@@ -1,62 +1,81 @@
-//! The output of a WebSocket that has not been written yet. JSON items that become ready together are
-//! joined into an array, so that they share a message and a system call.
+//! The output of a WebSocket that has not been written yet.
+//!
+//! Frames that become ready together share a WebSocket message and a system call. JSON frames are
+//! joined into an array in a text message, and binary frames follow each other in a binary one.
+//! Small frames are copied into a buffer, which is normally written at once and returns to a pool.
+//! Large bodies, and output that the socket has not accepted, wait in *pieces*.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::io::IoSlice;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
-use queen_types::{BufferBudget, Charge, TenantId, limits};
+use queen_types::limits::{SESSION_FRAMES_MAX, UNBUDGETED_BYTES};
+use queen_types::{BufferBudget, Charge, TenantId};
 
-/// A message is completed at this size, so that its client can start on it.
-const MESSAGE_BYTES: usize = 64 * 1024;
-const INITIAL_BYTES: usize = 1024;
-/// The longest header of an unmasked frame.
-const HEADER_BYTES_MAX: usize = 10;
+/// The buffer becomes a piece at this size, which also completes its message. A larger message would
+/// keep a client on a slow link waiting for its first frame.
+const PIECE_BYTES: usize = 48 * 1024;
+
+/// A buffer holds a piece and one more frame without growing.
+const BUFFER_BYTES_MAX: usize = 128 * 1024;
+const BUFFER_BYTES_MIN: usize = 1024;
+const POOL_BUFFERS_MAX: usize = 128;
+
+/// The header of a message of 126 to 65,535 bytes. Others are moved when they are complete.
+const HEADER_BYTES: usize = 4;
+
 /// With this many pieces waiting, a pong replaces the one before it (RFC 6455 section 5.5.3).
 const REPLACE_PONG_PIECES: usize = 16;
 
-/// `D` identifies delivered messages, which are requeued if none of their bytes gets written.
+thread_local! {
+    static POOL: RefCell<Vec<BytesMut>> = const { RefCell::new(Vec::new()) };
+}
+
+/// `D` identifies a frame, and is returned if none of that gets written.
 #[derive(Debug)]
 pub(super) struct Outbox<D> {
     pieces: VecDeque<Piece<D>>,
     /// The total size of `pieces`.
     piece_bytes: usize,
-    /// The message to which items are being added. It starts with room for its header.
-    open: BytesMut,
-    open_items: usize,
-    open_deliveries: Vec<D>,
-    /// Reserves [`MESSAGE_BYTES`] once the open message is too large to be exempt.
-    open_charge: Charge,
-    shared: SharedPayloads,
+    /// The messages after the pieces. The last one may be open.
+    buffer: BytesMut,
+    open: Option<OpenMessage>,
+    buffer_deliveries: Vec<D>,
+    /// Reserved once the buffer is too large to be exempt.
+    buffer_charge: Charge,
+    /// The socket is full, so new output will wait.
+    is_blocked: bool,
     budget: BufferBudget,
 }
 
-/// A completed message, or a part of one.
+/// The message to which frames are being added.
+#[derive(Clone, Copy, Debug)]
+struct OpenMessage {
+    kind: Data,
+    /// The position of its header in the buffer.
+    start: usize,
+    frames: usize,
+}
+
+/// Complete messages, or a part of one.
 #[derive(Debug)]
 pub(super) struct Piece<D> {
     pub(super) bytes: Bytes,
-    pub(super) deliveries: Vec<D>,
+    deliveries: Vec<D>,
     /// A message starts here, and none of it has been written.
-    pub(super) is_start: bool,
+    is_start: bool,
     _charge: Charge,
 }
 
-/// The large payloads of the open message and their positions in it. They are not copied, because
-/// that would delay the core's other clients.
-#[derive(Debug, Default)]
-pub struct SharedPayloads(Vec<(usize, Bytes)>);
-
-impl SharedPayloads {
-    /// Has the effect of appending `payload` to `out`.
-    #[inline]
-    pub fn put(&mut self, out: &mut BytesMut, payload: &Bytes) {
-        if payload.len() < MESSAGE_BYTES {
-            out.put_slice(payload);
-        } else {
-            self.0.push((out.len(), payload.clone()));
-        }
+impl<D> Piece<D> {
+    pub(super) fn advance(&mut self, count: usize) {
+        self.bytes.advance(count);
+        self.deliveries.clear();
+        self.is_start = false;
     }
 }
 
@@ -65,17 +84,17 @@ impl<D> Outbox<D> {
         Outbox {
             pieces: VecDeque::new(),
             piece_bytes: 0,
-            open: BytesMut::new(),
-            open_items: 0,
-            open_deliveries: Vec::new(),
-            open_charge: Charge::NONE,
-            shared: SharedPayloads::default(),
+            buffer: BytesMut::new(),
+            open: None,
+            buffer_deliveries: Vec::new(),
+            buffer_charge: Charge::NONE,
+            is_blocked: false,
             budget,
         }
     }
 
     pub(super) fn unsent_bytes(&self) -> usize {
-        self.piece_bytes + self.open.len()
+        self.piece_bytes + self.buffer.len()
     }
 
     pub(super) fn set_tenant(&mut self, tenant: TenantId) {
@@ -86,72 +105,195 @@ impl<D> Outbox<D> {
         &self.budget
     }
 
-    /// Adds the JSON value that `write` appends.
-    #[inline]
-    pub(super) fn push_item(
-        &mut self,
-        write: impl FnOnce(&mut BytesMut, &mut SharedPayloads) -> Option<D>,
-    ) {
-        if self.open_items == 0 {
-            self.open.reserve(INITIAL_BYTES);
-            self.open.put_bytes(0, HEADER_BYTES_MAX);
-        }
-        self.open.put_u8(if self.open_items == 0 { b'[' } else { b',' });
-        self.open_items += 1;
-        self.open_deliveries.extend(write(&mut self.open, &mut self.shared));
-        if self.open.len() >= MESSAGE_BYTES
-            || self.open_items == limits::SESSION_FRAMES_MAX
-            || !self.shared.0.is_empty()
-        {
+    /// Adds the JSON value that `write` appends, and returns its size.
+    pub(super) fn push_json(&mut self, write: impl FnOnce(&mut BytesMut)) -> usize {
+        let frames = self.add_frame(Data::Text);
+        let start = self.buffer.len();
+        self.buffer.put_u8(if frames == 1 { b'[' } else { b',' });
+        write(&mut self.buffer);
+        let bytes = self.buffer.len() - start;
+        if frames == SESSION_FRAMES_MAX {
             self.complete_message();
-        } else if self.open.len() > limits::UNBUDGETED_BYTES && self.open_charge.bytes() == 0 {
-            self.open_charge = self.budget.charge(MESSAGE_BYTES);
+        }
+        self.limit_buffer();
+        bytes
+    }
+
+    /// Adds a binary frame. A large `body` is not copied.
+    #[inline]
+    pub(super) fn push_binary(
+        &mut self,
+        header: &[u8],
+        name: &[u8],
+        body: &Bytes,
+        delivery: Option<D>,
+    ) {
+        if body.len() > UNBUDGETED_BYTES {
+            return self.push_large(header, name, body, delivery);
+        }
+        self.add_frame(Data::Binary);
+        self.buffer.extend_from_slice(header);
+        self.buffer.extend_from_slice(name);
+        self.buffer.extend_from_slice(body);
+        self.buffer_deliveries.extend(delivery);
+        self.limit_buffer();
+    }
+
+    fn push_large(&mut self, header: &[u8], name: &[u8], body: &Bytes, delivery: Option<D>) {
+        self.complete_piece();
+        let mut start = Vec::with_capacity(16 + header.len() + name.len());
+        write_header(
+            OpCode::Data(Data::Binary),
+            header.len() + name.len() + body.len(),
+            &mut start,
+        );
+        start.extend_from_slice(header);
+        start.extend_from_slice(name);
+        self.push_piece(start.into(), true, Vec::from_iter(delivery));
+        self.push_piece(body.clone(), false, Vec::new());
+    }
+
+    /// Makes room for a frame in a message of this kind. Returns that message's number of frames.
+    #[inline]
+    fn add_frame(&mut self, kind: Data) -> usize {
+        if let Some(open) = self.open.as_mut().filter(|open| open.kind == kind) {
+            open.frames += 1;
+            return open.frames;
+        }
+        self.complete_message();
+        if self.buffer.capacity() == 0 {
+            // A large buffer could stay here for long, without being charged.
+            let pooled = POOL.with_borrow_mut(|pool| pool.pop_if(|_| !self.is_blocked));
+            self.buffer = pooled.unwrap_or_else(|| BytesMut::with_capacity(BUFFER_BYTES_MIN));
+        }
+        self.open = Some(OpenMessage { kind, start: self.buffer.len(), frames: 1 });
+        self.buffer.put_u32(0);
+        1
+    }
+
+    #[inline]
+    fn limit_buffer(&mut self) {
+        if self.buffer.len() <= UNBUDGETED_BYTES {
+            return;
+        }
+        if self.buffer.len() >= PIECE_BYTES {
+            self.complete_piece();
+        } else if self.buffer_charge.bytes() == 0 {
+            self.buffer_charge = self.budget.charge(PIECE_BYTES + UNBUDGETED_BYTES);
         }
     }
 
-    /// A ping or pong overtakes the open message. Completing that instead would let a client split
-    /// its output into pieces that the budget does not count.
+    /// A ping or pong overtakes the buffer. Completing that instead would let a client split its
+    /// output into pieces that the budget does not count.
     pub(super) fn push_control(&mut self, kind: Control, payload: &[u8]) {
         let mut frame = Vec::new();
         write_header(OpCode::Control(kind), payload.len(), &mut frame);
         frame.extend_from_slice(payload);
         let is_same_kind = |last: &Piece<D>| last.is_start && last.bytes[0] == frame[0];
         if kind == Control::Close {
-            self.complete_message();
+            self.complete_piece();
         } else if self.pieces.len() >= REPLACE_PONG_PIECES
             && self.pieces.back().is_some_and(is_same_kind)
         {
             self.piece_bytes -= self.pieces.pop_back().map_or(0, |last| last.bytes.len());
         }
-        self.push_piece(frame.into(), true);
+        self.push_raw(frame.into());
     }
 
     pub(super) fn push_raw(&mut self, bytes: Bytes) {
-        self.complete_message();
-        self.push_piece(bytes, true);
+        self.push_piece(bytes, true, Vec::new());
     }
 
-    /// Takes the next bytes to write. Return the rest of them with [`Self::put_back`].
-    pub(super) fn take(&mut self) -> Option<Piece<D>> {
-        if self.pieces.is_empty() {
-            self.complete_message();
+    /// Passes the start of the output, up to about `bytes_max`, to a `write` that does not block.
+    /// Returns the number of bytes that it has accepted, or `None` if there were none.
+    #[inline]
+    pub(super) fn write_with(
+        &mut self,
+        bytes_max: usize,
+        write: impl FnOnce(&[IoSlice<'_>]) -> Option<usize>,
+    ) -> Option<usize> {
+        if !self.pieces.is_empty() {
+            return self.write_pieces(bytes_max, write);
         }
-        let piece = self.pieces.pop_front()?;
-        self.piece_bytes -= piece.bytes.len();
+        self.complete_message();
+        let count = write(&[IoSlice::new(&self.buffer)])?;
+        if count == self.buffer.len() {
+            self.buffer_deliveries.clear();
+            self.release_buffer();
+        } else {
+            self.complete_piece();
+            self.advance(count);
+        }
+        Some(count)
+    }
+
+    fn write_pieces(
+        &mut self,
+        bytes_max: usize,
+        write: impl FnOnce(&[IoSlice<'_>]) -> Option<usize>,
+    ) -> Option<usize> {
+        let mut slices = [IoSlice::new(&[]); 32];
+        let mut count = 0;
+        let mut bytes_left = bytes_max;
+        for (slice, piece) in slices.iter_mut().zip(&self.pieces) {
+            if bytes_left == 0 {
+                break;
+            }
+            *slice = IoSlice::new(&piece.bytes[..piece.bytes.len().min(bytes_left)]);
+            bytes_left -= slice.len();
+            count += 1;
+        }
+        let written_bytes = write(&slices[..count])?;
+        self.advance(written_bytes);
+        Some(written_bytes)
+    }
+
+    fn advance(&mut self, mut count: usize) {
+        self.piece_bytes -= count;
+        while count > 0 {
+            let piece = self.pieces.front_mut().expect("the bytes were queued");
+            let part = count.min(piece.bytes.len());
+            piece.advance(part);
+            count -= part;
+            if piece.bytes.is_empty() {
+                self.pieces.pop_front();
+            }
+        }
+        self.shrink();
+    }
+
+    fn shrink(&mut self) {
         if self.pieces.is_empty() {
             self.pieces.shrink_to(4);
         }
+    }
+
+    /// Takes the next bytes for a write that may wait. [`Self::put_back`] must follow.
+    pub(super) fn take(&mut self) -> Option<Piece<D>> {
+        if self.pieces.is_empty() {
+            self.complete_piece();
+        } else if self.buffer.capacity() > 2 * self.buffer.len().max(BUFFER_BYTES_MIN) {
+            let copy = BytesMut::from(&self.buffer[..]);
+            return_to_pool(std::mem::replace(&mut self.buffer, copy));
+        }
+        let piece = self.pieces.pop_front()?;
+        self.piece_bytes -= piece.bytes.len();
+        self.is_blocked = true;
         Some(piece)
     }
 
     pub(super) fn put_back(&mut self, piece: Piece<D>) {
-        self.piece_bytes += piece.bytes.len();
-        self.pieces.push_front(piece);
+        self.is_blocked = false;
+        if !piece.bytes.is_empty() {
+            self.piece_bytes += piece.bytes.len();
+            self.pieces.push_front(piece);
+        }
+        self.shrink();
     }
 
     /// Removes the messages of which nothing has been written, and returns their deliveries.
     pub(super) fn discard(&mut self) -> Vec<D> {
-        self.complete_message();
+        self.complete_piece();
         let started = self.pieces.iter().take_while(|piece| !piece.is_start).count();
         let mut deliveries = Vec::new();
         for piece in self.pieces.drain(started..) {
@@ -161,60 +303,60 @@ impl<D> Outbox<D> {
         deliveries
     }
 
+    #[inline]
     fn complete_message(&mut self) {
-        if std::mem::take(&mut self.open_items) == 0 {
+        let Some(OpenMessage { kind, start, .. }) = self.open.take() else {
             return;
+        };
+        if kind == Data::Text {
+            self.buffer.put_u8(b']');
         }
-        self.open_charge = Charge::NONE;
-        self.open.put_u8(b']');
-        let mut message = std::mem::take(&mut self.open);
-        let shared = std::mem::take(&mut self.shared.0);
-        let shared_bytes: usize = shared.iter().map(|(_, payload)| payload.len()).sum();
-        let length = message.len() - HEADER_BYTES_MAX + shared_bytes;
-        let mut position = HEADER_BYTES_MAX - FrameHeader::default().len(length as u64);
-        write_header(OpCode::Data(Data::Text), length, &mut &mut message[position..]);
-        let mut rest = message.freeze();
-        rest.advance(position);
-
-        let first = self.pieces.len();
-        for (end, payload) in shared {
-            self.push_piece(rest.split_to(end - position), false);
-            self.push_piece(payload, false);
-            position = end;
+        let end = self.buffer.len();
+        let length = end - start - HEADER_BYTES;
+        let header_bytes = FrameHeader::default().len(length as u64);
+        if header_bytes != HEADER_BYTES {
+            self.buffer.resize(end.max(start + header_bytes + length), 0);
+            self.buffer.copy_within(start + HEADER_BYTES..end, start + header_bytes);
+            self.buffer.truncate(start + header_bytes + length);
         }
-        self.push_piece(rest, false);
-        self.pieces[first].is_start = true;
-        self.pieces[first].deliveries = std::mem::take(&mut self.open_deliveries);
+        write_header(OpCode::Data(kind), length, &mut &mut self.buffer[start..]);
     }
 
-    fn push_piece(&mut self, bytes: Bytes, is_start: bool) {
+    /// Moves the contents of the buffer into a piece of their exact size.
+    fn complete_piece(&mut self) {
+        self.complete_message();
+        if !self.buffer.is_empty() {
+            let deliveries = std::mem::take(&mut self.buffer_deliveries);
+            self.push_piece(Bytes::copy_from_slice(&self.buffer), true, deliveries);
+            self.release_buffer();
+        }
+    }
+
+    #[inline]
+    fn release_buffer(&mut self) {
+        self.buffer_charge = Charge::NONE;
+        return_to_pool(std::mem::take(&mut self.buffer));
+    }
+
+    fn push_piece(&mut self, bytes: Bytes, is_start: bool, deliveries: Vec<D>) {
         self.piece_bytes += bytes.len();
         let charge = self.budget.charge(bytes.len());
-        self.pieces.push_back(Piece { bytes, deliveries: Vec::new(), is_start, _charge: charge });
+        self.pieces.push_back(Piece { bytes, deliveries, is_start, _charge: charge });
     }
+}
+
+#[inline]
+fn return_to_pool(mut buffer: BytesMut) {
+    buffer.clear();
+    POOL.with_borrow_mut(|pool| {
+        let is_useful = (BUFFER_BYTES_MIN..=BUFFER_BYTES_MAX).contains(&buffer.capacity());
+        if is_useful && pool.len() < POOL_BUFFERS_MAX {
+            pool.push(buffer);
+        }
+    });
 }
 
 fn write_header(opcode: OpCode, length: usize, out: &mut impl std::io::Write) {
     let header = FrameHeader { opcode, ..FrameHeader::default() };
     header.format(length as u64, out).expect("the buffer has room for the header");
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pings_do_not_hide_output_from_the_budget() {
-        let budget = BufferBudget::default();
-        let mut outbox = Outbox::<()>::new(budget.clone());
-        for _ in 0..1_000 {
-            outbox.push_item(|out, _| {
-                out.put_bytes(b'1', 1_000);
-                None
-            });
-            (0..10).for_each(|_| outbox.push_control(Control::Pong, b""));
-            assert!(outbox.unsent_bytes() < budget.used_bytes() + 2 * limits::UNBUDGETED_BYTES);
-        }
-        assert!(outbox.pieces.len() < 100, "{} pieces", outbox.pieces.len());
-    }
 }

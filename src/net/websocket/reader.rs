@@ -3,10 +3,10 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use tungstenite::protocol::frame::coding::Control;
 
-use super::decoder::{Decoder, Event};
+use super::decoder::{Decoder, Event, Payload};
 use super::{CloseReason, WebSocket};
 use crate::ConnectionCharge;
 use crate::pace::Pace;
@@ -26,7 +26,7 @@ const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A complete message from the client.
 #[derive(Debug)]
 pub struct Message {
-    pub bytes: Bytes,
+    pub payload: Payload,
     /// Counts the message against the request budget.
     pub charge: Charge,
 }
@@ -68,9 +68,9 @@ impl Reader {
                     }
                     self.decoder.reserve(bytes);
                 }
-                Event::Message(bytes) => {
+                Event::Message(payload) => {
                     socket.read_pace.set(None);
-                    return Ok(Message { bytes, charge: std::mem::take(&mut self.charge) });
+                    return Ok(Message { payload, charge: std::mem::take(&mut self.charge) });
                 }
                 Event::Ping(payload) => socket.send_control(Control::Pong, &payload),
                 Event::Pong => {}
@@ -103,10 +103,17 @@ impl Reader {
             let rate = socket.settings.min_transfer_bytes_per_s;
             socket.read_pace.set(Some(Pace::start(runtime::now(), grace_ms, rate)));
         }
-        let buffer = self.take_buffer();
-        let (result, buffer) = socket.stream.read(buffer, usize::MAX).await;
-        let is_full = buffer.len() == buffer.capacity();
-        self.input = buffer;
+        let mut is_full = false;
+        let result = if let Some((message, missing_bytes)) = self.decoder.lend(READ_BYTES_MAX / 2) {
+            let (result, message) = socket.stream.read(message, missing_bytes).await;
+            self.decoder.restore(message, *result.as_ref().unwrap_or(&0));
+            result
+        } else {
+            let (result, buffer) = socket.stream.read(self.take_buffer(), usize::MAX).await;
+            is_full = buffer.len() == buffer.capacity();
+            self.input = buffer;
+            result
+        };
         let count = match result {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
             Ok(0) | Err(_) => return Err(ReadEnd::Left),
@@ -118,8 +125,8 @@ impl Reader {
             if self.large_buffer.is_none() && budget.allows_large_buffers(socket.tenant.get()) {
                 self.large_buffer = Some(budget.charge(socket.tenant.get(), READ_BYTES_MAX));
             }
-        } else if count < READ_BYTES_MIN / 16 {
-            // A pong is that small, so an idle session returns to the small buffer.
+        } else if count < READ_BYTES_MIN / 16 && socket.silent_ticks.get() > 0 {
+            // A ping or pong is that small, so an idle session returns to the small buffer.
             self.large_buffer = None;
         }
         socket.silent_ticks.set(0);

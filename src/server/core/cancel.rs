@@ -82,17 +82,23 @@ impl ShardCore {
         self.retry_missed(now);
     }
 
-    /// Rejects the ephemeral long polls of all shards after a pause.
+    /// Rejects the ephemeral long polls and waiting calls of all shards after a pause.
     pub fn reject_all_waiters(&mut self, now: MonoTime) {
         for core in (0..self.shards).filter(|&core| core != self.core) {
             self.mesh.send(core, Frame::Pause);
         }
+        self.reject_local_waiters(now);
+    }
+
+    pub(super) fn reject_local_waiters(&mut self, now: MonoTime) {
+        self.messaging.on_paused(now, &mut self.shard, &mut self.effects);
         self.run(|shard, effects| shard.reject_all_waiters(now, effects));
     }
 
-    /// Begins shutdown: parked long polls return empty, and new ones do not wait.
+    /// Begins shutdown: parked long polls return empty, and new ones do not wait. Waiting calls fail.
     pub fn stop(&mut self, now: MonoTime) {
         self.stopping = true;
+        self.messaging.stop(now, &mut self.shard, &mut self.effects);
         self.run(|shard, effects| shard.drain_waiters(now, effects));
         self.end_durable_long_polls(now);
         self.retry_missed(now);

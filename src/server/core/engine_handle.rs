@@ -61,6 +61,7 @@ impl EngineHandle {
                 declared == Some(true) || !self.is_catalog_loaded()
             }
             Command::Push(_)
+            | Command::Reply(_)
             | Command::Pop(_)
             | Command::Ack(_)
             | Command::Reset(_)

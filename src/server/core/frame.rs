@@ -2,7 +2,8 @@
 
 use queen_api::JsonResponse;
 use queen_durable::types::Reply as DurableReply;
-use queen_ephemeral::types::{Command, FailedCall, Popped, Reply, ShardMessage};
+use queen_ephemeral::messaging::Batch;
+use queen_ephemeral::types::{Command, Popped, Reply, ShardMessage};
 use queen_types::{RequestError, RequestId, TenantId};
 
 /// A message to a shard core.
@@ -21,8 +22,8 @@ pub enum Frame {
     Shard(Box<ShardMessage>),
     /// Ephemeral queues have been paused, so all parked long polls must be rejected.
     Pause,
-    /// For a reply address of this core.
-    CallFailed(Box<FailedCall>),
+    /// Messages about calls. They must arrive in order, so they all use the request channel.
+    Batch(Box<Batch>),
 }
 
 const _: () = assert!(size_of::<Frame>() <= 32);

@@ -5,17 +5,17 @@
 //! partition, and coordinates whole-queue commands and pops that name no partition.
 //!
 //! It uses no sockets, clock or async runtime, so the seeded simulation runs this same code. After
-//! each input, the caller drains the completions and calls [`ShardCore::flush`].
+//! each input, the caller calls [`ShardCore::run_messaging`], drains the completions and calls [`ShardCore::flush`].
 
 mod cancel;
 pub(crate) mod durable;
 pub(super) mod engine_handle;
 pub mod frame;
 mod in_flight;
+mod messaging;
 mod policies;
 mod receive;
 mod replies;
-mod reply_addresses;
 mod response;
 mod submit;
 
@@ -27,12 +27,11 @@ use engine_handle::EngineHandle;
 use frame::Frame;
 use in_flight::InFlightRequests;
 use queen_channel::MeshEndpoint;
+use queen_ephemeral::messaging::Messaging;
 use queen_ephemeral::registry::{OverheadCharge, QueueRegistry};
 use queen_ephemeral::shard::{Effect, Shard, Statistics};
 use queen_ephemeral::types::ShardMessage;
-use queen_types::{LogGroups, MonoTime, ReplyAddress, RequestError, RequestId, TenantId};
-pub(crate) use reply_addresses::Recipient;
-use reply_addresses::ReplyAddresses;
+use queen_types::{LogGroups, MonoTime, RequestError, RequestId, TenantId};
 pub use response::{Completion, Delivery, Outcome, Response};
 
 /// A shard, its channels to the other threads, and the unfinished requests of its connections.
@@ -43,7 +42,7 @@ pub struct ShardCore {
     shard: Shard,
     mesh: MeshEndpoint<Frame>,
     registry: Arc<QueueRegistry>,
-    pub(crate) reply_addresses: ReplyAddresses,
+    messaging: Messaging,
     /// Number of durable pushes in `in_flight`, indexed by log group.
     durable_pushes: Vec<usize>,
     /// `None` if the broker has no database.
@@ -67,10 +66,10 @@ impl ShardCore {
         ShardCore {
             core: mesh.core(),
             shards: registry.config().shards,
+            messaging: Messaging::new(mesh.core(), shard.incarnation(), Arc::clone(&registry)),
             shard,
             mesh,
             registry,
-            reply_addresses: ReplyAddresses::default(),
             durable_pushes: vec![0; LogGroups::MAX as usize],
             engine: None,
             notifications: PendingNotifications::default(),
@@ -90,13 +89,14 @@ impl ShardCore {
 
     /// Does some of the work that follows moves between brokers: frees the queues, and ends the pops
     /// of subscribers that have a gap. Returns `false` if none is left.
-    pub(crate) fn process_moves(&mut self, now: MonoTime) -> bool {
+    pub fn process_moves(&mut self, now: MonoTime) -> bool {
         for _ in 0..queen_types::limits::DUE_STEP_MAX {
             let message = if let Some(queue) = self.registry.next_wiped(self.core) {
                 ShardMessage::Reload(queue)
             } else if let Some((queue, group)) = self.registry.next_gap(self.core) {
                 ShardMessage::Gap { queue, group }
             } else {
+                self.messaging.follow_placement(now);
                 return false;
             };
             self.receive(now, self.core, Frame::Shard(Box::new(message)));
@@ -107,6 +107,8 @@ impl ShardCore {
     /// Processes expired deadlines.
     pub fn tick(&mut self, now: MonoTime) {
         self.run(|shard, effects| shard.run_due(now, effects));
+        self.messaging.tick(now, &mut self.shard, &mut self.effects);
+        self.dispatch_effects(None);
         self.retry_missed(now);
         if self.notifications.next_deadline().is_some_and(|at| at <= now) {
             self.retry_notifications(now);
@@ -115,8 +117,11 @@ impl ShardCore {
 
     /// When [`ShardCore::tick`] must next be called.
     pub fn next_deadline(&self) -> Option<MonoTime> {
-        let notifications = self.notifications.next_deadline();
-        notifications.into_iter().chain(self.shard.next_deadline()).min()
+        let or_never = |deadline: Option<MonoTime>| deadline.unwrap_or(MonoTime::NEVER);
+        let deadline = or_never(self.notifications.next_deadline())
+            .min(or_never(self.shard.next_deadline()))
+            .min(self.messaging.next_deadline());
+        (deadline != MonoTime::NEVER).then_some(deadline)
     }
 
     /// Takes the oldest completed request.
@@ -127,6 +132,7 @@ impl ShardCore {
     /// Retries frames whose channel was full. Returns the mask of cores that the caller must wake.
     pub fn flush(&mut self) -> u64 {
         self.mesh.flush();
+        self.messaging.set_congested_cores(self.mesh.congested());
         self.mesh.take_wakeups()
     }
 
@@ -153,9 +159,9 @@ impl ShardCore {
 
     pub fn statistics(&self) -> Statistics {
         let mut statistics = self.shard.statistics();
-        // A reply is pushed and delivered in one step, without reaching the shard.
-        statistics.pushed += self.reply_addresses.delivered;
-        statistics.popped += self.reply_addresses.delivered;
+        let calls = self.messaging.totals();
+        statistics.pushed += calls.accepted;
+        statistics.popped += calls.started;
         statistics
     }
 
@@ -167,16 +173,6 @@ impl ShardCore {
     /// Number of unfinished requests that this core is tracking.
     pub fn in_flight_count(&self) -> usize {
         self.in_flight.len()
-    }
-
-    /// Returns the address with this secret on this core, without opening it.
-    pub(crate) fn reply_address(&self, secret: u128) -> ReplyAddress {
-        ReplyAddress {
-            incarnation: self.shard.incarnation().0,
-            member: self.registry.placement().local.unwrap_or(0),
-            shard: self.core,
-            secret,
-        }
     }
 
     /// See [`Shard::charge_waiting`].

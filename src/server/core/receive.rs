@@ -6,7 +6,7 @@ use super::{SHARD_OVERLOADED, ShardCore};
 use queen_catalog::CatalogOp;
 use queen_ephemeral::shard::Effect;
 use queen_ephemeral::types::{Command, Reply};
-use queen_types::{MonoTime, ReplyAddress, RequestError};
+use queen_types::{MonoTime, RequestError};
 
 impl ShardCore {
     /// Processes a frame from another thread.
@@ -27,8 +27,8 @@ impl ShardCore {
             Frame::Shard(message) => {
                 self.run(|shard, effects| shard.on_message(now, from, *message, effects));
             }
-            Frame::CallFailed(failed) => self.fail_call(failed),
-            Frame::Pause => self.run(|shard, effects| shard.reject_all_waiters(now, effects)),
+            Frame::Batch(batch) => self.messaging.receive(*batch),
+            Frame::Pause => self.reject_local_waiters(now),
         }
         self.retry_missed(now);
     }
@@ -56,10 +56,8 @@ impl ShardCore {
         } else if self.registry.paused() {
             // The sender admitted the request before the pause began.
             Some(Reply::Rejected(RequestError::Paused))
-        } else if let Command::Push(push) = &mut command
-            && let Some(address) = ReplyAddress::of(push.queue.as_str())
-        {
-            Some(self.reply_addresses.deliver(tenant, address, push, &mut self.completions))
+        } else if let Command::Reply(push) = &mut command {
+            Some(self.messaging.push_reply(now, tenant, push))
         } else if let Command::Delete(queue) = &command
             && self.needs_catalog(tenant, &command)
         {

@@ -40,6 +40,7 @@ impl ShardCore {
                     let frame = Frame::Reply(Box::new(ReplyFrame { request_id, reply }));
                     self.mesh.reply(request_id.core, frame);
                 }
+                Effect::Queue(event) => self.messaging.on_queue_event(event),
                 Effect::Send { shard, message } => self.send_message(shard, message),
             }
         }

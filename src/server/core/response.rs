@@ -1,6 +1,8 @@
 //! The result of a request, from the moment it is known until it is encoded.
 
-use bytes::{Bytes, BytesMut};
+use std::sync::Arc;
+
+use bytes::BytesMut;
 use uuid::Uuid;
 
 use super::frame::WorkerReply;
@@ -8,7 +10,7 @@ use queen_api::{ApiError, JsonResponse};
 use queen_durable::api::{DurableContext, put_error, put_reply};
 use queen_durable::types::Reply as DurableReply;
 use queen_ephemeral::api::Response as EphemeralResponse;
-use queen_ephemeral::types::{CallFailure, Popped, Reply};
+use queen_ephemeral::types::{Call, Popped, Reply, Route};
 use queen_http::{self as http, ResponseHead, ResponseStyle};
 use queen_types::RequestId;
 use queen_types::limits::NAME_BYTES_MAX;
@@ -75,17 +77,17 @@ pub enum Response<'a> {
     Json(JsonResponse),
     Error(ApiError),
     NoContent,
-    /// The payloads of a push to a reply address, for its owner.
-    Replies(Vec<Bytes>),
-    /// A stored request has failed. For the owner of its reply address.
-    CallFailed(Box<CallFailure>),
 }
 
 /// The messages in a response, to be requeued if it does not reach the client.
 #[derive(Debug)]
 pub enum Delivery {
     Ephemeral(Popped),
-    Durable { lease_id: Uuid },
+    /// Each call, with the route to its caller.
+    Calls(Vec<(Arc<Call>, Route)>),
+    Durable {
+        lease_id: Uuid,
+    },
 }
 
 impl Response<'_> {
@@ -104,7 +106,7 @@ impl Response<'_> {
                 response.write(style, out);
             }
             Response::Error(err) => err.write(style, out),
-            Response::NoContent | Response::Replies(_) | Response::CallFailed(_) => {
+            Response::NoContent => {
                 http::write_response(out, &ResponseHead::new(204, "", style), |_| ());
             }
         }
@@ -139,8 +141,6 @@ impl Response<'_> {
             Response::Json(response) => Response::Json(response),
             Response::Error(err) => Response::Error(err),
             Response::NoContent => Response::NoContent,
-            Response::Replies(payloads) => Response::Replies(payloads),
-            Response::CallFailed(failure) => Response::CallFailed(failure),
         }
     }
 

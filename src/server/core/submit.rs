@@ -9,9 +9,7 @@ use queen_catalog::CatalogOp;
 use queen_ephemeral::api::Response as EphemeralResponse;
 use queen_ephemeral::routing::{self, ShardTarget};
 use queen_ephemeral::types::{Command, Pushed};
-use queen_types::{
-    MonoTime, PauseTarget, ReplyAddress, RequestError, RequestId, TenantId, cores_of,
-};
+use queen_types::{MonoTime, PauseTarget, RequestError, RequestId, TenantId, cores_of};
 
 fn rejected<'a>(err: RequestError) -> Outcome<EphemeralResponse<'a>> {
     Outcome::Ready(EphemeralResponse::Rejected(err))
@@ -38,14 +36,12 @@ impl ShardCore {
                     self.shard.count_rejected(now, tenant, push.queue.as_str(), messages, &err);
                     return rejected(err);
                 }
-                if let Some(address) = ReplyAddress::of(push.queue.as_str()) {
-                    if address.shard != self.core && address.shard < self.shards {
-                        return self.send_to_owner(now, address.shard, request_id, tenant, command);
-                    }
-                    let completions = &mut self.completions;
-                    let reply = self.reply_addresses.deliver(tenant, address, push, completions);
-                    return Outcome::Ready(EphemeralResponse::new(command, reply));
-                }
+            }
+            Command::Reply(push)
+                if push.address.shard == self.core || push.address.shard >= self.shards =>
+            {
+                let reply = self.messaging.push_reply(now, tenant, push);
+                return Outcome::Ready(EphemeralResponse::new(command, reply));
             }
             Command::Pop(pop) if self.stopping => pop.wait_ms = None,
             _ => {}
@@ -184,7 +180,7 @@ impl ShardCore {
             return rejected(SHARD_OVERLOADED);
         }
         let owned = command.into_owned();
-        if !matches!(owned, Command::Push(_)) {
+        if !matches!(owned, Command::Push(_) | Command::Reply(_)) {
             self.track_in_flight(now, owner, request_id, tenant, owned.clone());
         }
         self.send_request(owner, request_id, tenant, owned);
@@ -212,7 +208,7 @@ impl ShardCore {
         command: Command<'_>,
     ) {
         let pending = match command {
-            Command::Push(_) | Command::Queues(_) => return,
+            Command::Push(_) | Command::Queues(_) | Command::Members(_) => return,
             Command::Pop(pop) => {
                 let Some(wait_ms) = pop.wait_ms else {
                     return;

@@ -7,7 +7,6 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::request::failed_calls::return_requests;
 use crate::request::handler::RequestHandler;
 use queen_runtime as runtime;
 use queen_types::{MonoTime, limits};
@@ -43,17 +42,18 @@ impl Drain {
         let links_end = runtime::now().after_ms(LINKS_END_MS);
 
         connections.begin_stop();
-        calls.stop();
-        sessions.stop();
+        calls.stop(calls_end);
+        sessions.stop(handler);
         inbound.stop();
         handler.end_long_polls();
-        return_requests(handler).await;
-        wait_until(calls_end, || sessions.is_empty() && !calls.has_calls_from_before_stop()).await;
+        let has_calls = || calls.has_calls_from_before_stop() || handler.has_running_calls();
+        wait_until(calls_end, || sessions.is_empty() && !has_calls()).await;
         self.calls_ended.wait(calls_end).await;
 
         // The HTTP calls that have arrived meanwhile still receive replies over the existing links.
         connections.stop();
         wait_until(calls_end, || connections.is_empty()).await;
+        calls.abort(handler);
         self.connections_closed.wait(calls_end).await;
 
         inbound.close().await;
@@ -61,8 +61,6 @@ impl Drain {
         sessions.drained().await;
         self.input_ended.wait(MonoTime::NEVER).await;
 
-        // Until now, a request that was on its way to a worker could have been requeued.
-        return_requests(handler).await;
         owner_client.close(links_end).await;
         self.links_closed.wait(MonoTime::NEVER).await;
     }

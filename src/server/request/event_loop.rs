@@ -7,19 +7,24 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 
 use super::busy_poll::BusyPoll;
-use super::failed_calls;
 use super::handler::RequestHandler;
 use crate::core::ShardCore;
 use crate::notifiers::CoreNotifiers;
-use queen_ephemeral::types::FailedCall;
+use queen_ephemeral::messaging::{Caller, Messaging, Output};
+use queen_ephemeral::types::CallerEvent;
 use queen_metrics::CoreCounters;
 use queen_runtime::{self as runtime, Notify, WakeReceiver};
 use queen_types::{MonoTime, cores_of};
 
 /// Frames that a core processes before it yields to its own connections.
 const FRAMES_STEP_MAX: usize = 256;
+const BATCH_COST_FRAMES: usize = 8;
+
 /// Time after which a core yields even with fewer frames, because one can carry 10,000 messages.
 const FRAMES_STEP_MS: u64 = 1;
+
+/// Sending an output can cause further inputs, and so another round.
+const MESSAGING_ROUNDS_MAX: usize = 3;
 
 /// A core, and the state that decides when its thread sleeps.
 pub(crate) struct EventLoop {
@@ -58,10 +63,6 @@ impl EventLoop {
         self.core.borrow()
     }
 
-    pub(super) fn next_failed_call(&self) -> Option<FailedCall> {
-        self.core.borrow_mut().next_failed_call()
-    }
-
     /// Restarts the busy-poll window. Deadlines and pings must not call this, or they would keep an
     /// idle core polling.
     pub(super) fn record_activity(&self) {
@@ -93,6 +94,18 @@ impl RequestHandler {
         self.event_loop.record_activity();
         output
     }
+
+    /// Like [`Self::with_core`], for an input of the core's [`Messaging`].
+    #[inline]
+    pub(super) fn with_messaging<T>(&self, input: impl FnOnce(&mut Messaging, MonoTime) -> T) -> T {
+        self.with_core(|core, now| input(core.messaging(), now))
+    }
+
+    /// Like [`Self::with_messaging`], for periodic work, which must not keep the core polling.
+    pub(super) fn with_messaging_quietly(&self, input: impl FnOnce(&mut Messaging, MonoTime)) {
+        input(self.event_loop.core.borrow_mut().messaging(), runtime::now());
+        flush(self);
+    }
 }
 
 /// Sends the completed responses, wakes other cores, updates the counters and re-arms the timer.
@@ -101,6 +114,9 @@ fn flush(handler: &RequestHandler) {
     // The outer call also covers this input. Recursion could nest once per closed connection.
     if event_loop.is_flushing.replace(true) {
         return;
+    }
+    if event_loop.core().messaging_ref().has_work() {
+        run_messaging(handler);
     }
     let next_completion = || event_loop.core.borrow_mut().next_completion();
     let mut written_bytes = 0;
@@ -117,6 +133,37 @@ fn flush(handler: &RequestHandler) {
     {
         event_loop.timer_deadline.set(deadline);
         event_loop.rearm_timer.notify();
+    }
+}
+
+/// Runs the core's `Messaging` for a bounded time, and sends its outputs. [`run_timer`] does the rest.
+#[inline(never)]
+fn run_messaging(handler: &RequestHandler) {
+    let core = &handler.event_loop.core;
+    let next_output = || core.borrow_mut().messaging().next_output();
+    let now = runtime::now();
+    for _ in 0..MESSAGING_ROUNDS_MAX {
+        core.borrow_mut().run_messaging(now);
+        while let Some(output) = next_output() {
+            match output {
+                Output::Caller(Caller::Session { session, id }, event) => {
+                    handler.sessions.with(session, |session| session.tell_caller(id, event));
+                }
+                Output::Worker(member, event) => {
+                    handler
+                        .sessions
+                        .with(member.session, |session| session.tell_worker(now, member.id, event));
+                }
+                Output::Caller(Caller::Http(request_id), CallerEvent::Outcome(outcome)) => {
+                    handler.calls.respond(handler, request_id, outcome);
+                }
+                Output::Caller(Caller::Http(_), _) => unreachable!("HTTP clients cannot broadcast"),
+                Output::Link(link, message) => handler.links.send(handler, link, message),
+            }
+        }
+        if !core.borrow().messaging_ref().has_work() {
+            return;
+        }
     }
 }
 
@@ -175,11 +222,18 @@ pub(crate) async fn run_mesh(handler: &RequestHandler, receiver: WakeReceiver) {
 /// Processes frames within a count and time budget. Returns `true` if the budget ran out.
 fn receive_frames(handler: &RequestHandler) -> bool {
     let core = &handler.event_loop.core;
+    // Leaving frames in their channels slows their senders down.
+    if core.borrow().messaging_ref().has_inputs() {
+        flush(handler);
+        return true;
+    }
     let mut now = runtime::now();
     let end = now.after_ms(FRAMES_STEP_MS);
     let mut remaining = FRAMES_STEP_MAX;
     while remaining > 0 && now <= end && core.borrow_mut().receive_next(now) {
-        remaining -= 1;
+        // A batch stands for its messages, which are handled together below.
+        let cost = if core.borrow().messaging_ref().has_inputs() { BATCH_COST_FRAMES } else { 1 };
+        remaining = remaining.saturating_sub(cost);
         now = runtime::now();
     }
     // A wake-up without frames can mean that a full channel now has space for our overflow.
@@ -198,7 +252,6 @@ pub(crate) async fn run_timer(handler: &RequestHandler) {
         event_loop.timer_deadline.set(MonoTime::ZERO);
         event_loop.core.borrow_mut().tick(runtime::now());
         flush(handler);
-        failed_calls::send_some(handler);
         let next = event_loop.core().next_deadline().unwrap_or(MonoTime::NEVER);
         event_loop.timer_deadline.set(next);
         if next <= runtime::now() {

@@ -31,10 +31,6 @@ impl Execution<'_> {
             Call::Ephemeral(command) => handler
                 .with_core(|core, now| core.submit(now, request_id, tenant, command))
                 .map(Response::Ephemeral),
-            Call::Failed(failed) => {
-                handler.with_core(|core, _| core.fail_call(failed));
-                Outcome::Ready(Response::NoContent)
-            }
             Call::Listing(listing) => self.list_owned(&listing),
             Call::Activity(request) => activity::start(handler, request_id, tenant, *request),
             Call::Durable(command, _) if !handler.event_loop.core().has_engine() => {

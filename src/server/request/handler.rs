@@ -8,13 +8,14 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::{Bytes, BytesMut};
 
-use super::calls::Calls;
+use super::calls::HttpCalls;
 use super::event_loop::EventLoop;
 use super::execute::Execution;
 use super::forwarding::{ClusterHost, LeaderRequest, RelayRequest, Relays};
+use super::links::Links;
 use super::offload::{self, OffloadThreads, Prepared};
 use super::respond::{Responder, UnsentDelivery};
-use super::session::{STOPPING, Sessions};
+use super::session::Sessions;
 use super::streamed::{self, Streamed};
 use super::verification::VerificationQueue;
 use crate::Status;
@@ -89,7 +90,8 @@ pub(crate) struct RequestHandler {
     pub(crate) router: Router,
     pub(super) verifications: VerificationQueue,
     pub(crate) sessions: Sessions,
-    pub(crate) calls: Calls,
+    pub(crate) calls: HttpCalls,
+    pub(super) links: Links,
     pub(crate) offload: OffloadThreads,
     /// Spreads large responses and requeues over iterations of the event loop.
     pub(crate) deliveries: TurnQueue,
@@ -131,7 +133,8 @@ impl RequestHandler {
             metrics: parts.metrics,
             verifications: VerificationQueue::default(),
             sessions: Sessions::default(),
-            calls: Calls::default(),
+            calls: HttpCalls::default(),
+            links: Links::default(),
             offload,
             deliveries: TurnQueue::default(),
             router: Router {
@@ -171,6 +174,11 @@ impl RequestHandler {
         self.end_leader_long_polls();
         self.with_core(ShardCore::stop);
         self.end_relayed_long_polls();
+    }
+
+    /// Whether a caller waits for a call of one of this core's services.
+    pub(crate) fn has_running_calls(&self) -> bool {
+        self.event_loop.core().messaging_ref().has_running_calls()
     }
 
     /// Routes and starts a request. Sets `tag` to the metrics tag for an immediate response.
@@ -269,9 +277,8 @@ impl RequestHandler {
                 Ok(()) => Outcome::Pending,
                 Err(err) => Outcome::error(err),
             },
-            Ok(Call::RequestReply(_)) if self.calls.is_closed() => Outcome::error(STOPPING),
             Ok(Call::RequestReply(call)) => {
-                let started = self.calls.start(self, request_id, tenant, *call);
+                let started = self.calls.start(self, request_id, *call);
                 started.map_or_else(Outcome::error, |()| Outcome::Parked)
             }
             Ok(Call::Listing(listing)) => {
@@ -380,7 +387,7 @@ impl Service for RequestHandler {
         if self.leader_clients.iter().any(|leader_client| leader_client.cancel(request_id)) {
             return;
         }
-        self.calls.cancel(request_id);
+        self.calls.cancel(self, request_id);
         self.cancel_relay(request_id);
         self.with_core(|core, now| core.cancel(now, request_id));
     }

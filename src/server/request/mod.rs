@@ -8,16 +8,16 @@
 //! `handler` routes and decodes a client's request, and passes it to `forwarding` if another broker
 //! must run it. `execute` starts it on this broker. Its result, whether immediate or picked up later
 //! by `event_loop`, leaves through `respond`. `session` does the work of `handler` for the frames of a
-//! WebSocket, and `calls` for requests that wait for a reply.
+//! WebSocket, and `calls` for calls over HTTP. `links` carries the messages of calls between brokers.
 
 mod activity;
 mod busy_poll;
 mod calls;
 pub(super) mod event_loop;
 mod execute;
-pub(crate) mod failed_calls;
 pub(super) mod forwarding;
 pub(super) mod handler;
+mod links;
 pub(super) mod offload;
 pub(super) mod respond;
 mod session;

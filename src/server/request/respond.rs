@@ -14,7 +14,7 @@
 use bytes::{Bytes, BytesMut};
 use uuid::Uuid;
 
-use super::calls::Calls;
+use super::calls;
 use super::handler::{Handled, RequestHandler};
 use super::offload::INLINE_BODY_BYTES_MAX;
 use crate::core::frame::WorkerReply;
@@ -109,6 +109,9 @@ impl<'a> Responder<'a> {
 
     /// Sends a response to the origin of its request.
     pub(super) fn send(self, request_id: RequestId, mut response: Response<'_>) {
+        if let Response::Ephemeral(EphemeralResponse::PoppedCalls(popped)) = response {
+            return calls::send_popped(self.handler, request_id, popped);
+        }
         // Only queries have large replies of this kind, and they change nothing.
         if let Response::Worker(reply, _) = &mut response
             && let WorkerReply::Json(json) = reply
@@ -128,9 +131,6 @@ impl<'a> Responder<'a> {
     fn send_small(self, request_id: RequestId, response: Response<'_>) {
         let connections = &self.handler.connections;
         match (request_id.origin(), response) {
-            (Origin::Connection, response) if Calls::is_recipient(request_id) => {
-                self.handler.calls.send(self.handler, request_id, response);
-            }
             (Origin::Connection, Response::Ephemeral(EphemeralResponse::Gone)) => {
                 connections.drop_request(request_id);
             }
@@ -143,7 +143,7 @@ impl<'a> Responder<'a> {
                 self.requeue(undelivered.map(UnsentDelivery::from));
             }
             (Origin::Session(slot), response) => {
-                self.requeue(self.handler.sessions.send(slot, request_id, response));
+                self.handler.sessions.send(slot, request_id, response);
             }
             (Origin::Peer, Response::Worker(WorkerReply::Rejected(RequestError::NotLeader), _)) => {
                 self.reject_misrouted(request_id);
@@ -199,13 +199,10 @@ impl<'a> Responder<'a> {
     ) {
         self.handler.event_loop.record_activity();
         let undelivered = match request_id.origin() {
-            Origin::Connection if Calls::is_recipient(request_id) => {
-                self.handler.calls.send_encoded(request_id, http);
-                delivery
-            }
             Origin::Connection => self.write_to_client(request_id, http, delivery),
             Origin::Session(slot) => {
-                self.handler.sessions.send_encoded(slot, request_id, http, delivery)
+                self.handler.sessions.send_encoded(slot, request_id, &http);
+                None
             }
             Origin::Peer => self.send_to_peer(request_id, http, delivery),
             Origin::Part(part) => self.handler.complete_part(part, http, delivery),
@@ -283,6 +280,13 @@ impl<'a> Responder<'a> {
                     handler.with_core(|core, now| core.release(now, lease_id));
                 }
             }
+            Some(UnsentDelivery::Local(Delivery::Calls(calls))) => {
+                handler.with_messaging(|messaging, _| {
+                    calls
+                        .into_iter()
+                        .for_each(|(call, caller)| messaging.return_call(call, caller));
+                })
+            }
             Some(UnsentDelivery::Local(Delivery::Ephemeral(popped))) => {
                 let is_large = popped.messages.len() > INLINE_REQUEUE_MESSAGES_MAX;
                 let requeue = |responder: Responder<'_>| {
@@ -334,7 +338,7 @@ fn encode(response: Response<'_>, capacity_bytes: usize) -> (Bytes, Option<Deliv
     let mut out = BytesMut::with_capacity(capacity_bytes);
     let delivery = match &response {
         Response::Ephemeral(EphemeralResponse::Popped(popped)) if popped.is_subscription => {
-            session::encode::forwarded_messages(popped, runtime::now(), CANONICAL_STYLE, &mut out);
+            session::subscriptions::forwarded_messages(popped, CANONICAL_STYLE, &mut out);
             response.into_delivery()
         }
         _ => response.write(CANONICAL_STYLE, &mut out),

@@ -24,9 +24,8 @@ use queen_durable::query::Query;
 use queen_durable::types::Command as DurableCommand;
 use queen_ephemeral::api::listing::{self, ListRequest};
 use queen_ephemeral::api::push;
-use queen_ephemeral::api::request::{self, NewCall};
-use queen_ephemeral::api::session::failed_call;
-use queen_ephemeral::types::{Command, FailedCall};
+use queen_ephemeral::api::request;
+use queen_ephemeral::types::{Command, NewCall};
 use queen_http::{Head, Method, ParseError};
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{PauseTarget, RequestError, RequestTag, TenantId, TimerLimits};
@@ -67,8 +66,6 @@ pub(crate) enum Handler {
     Ephemeral(for<'a> fn(&Request<'a>) -> Result<Command<'a>, RequestError>),
     /// Like `Ephemeral`, but admission is checked after decoding, and not at all for an empty push.
     EphemeralPush,
-    /// Passes the failure of a stored request to a reply address of this broker.
-    CallFailure,
     /// Pushes a request, and waits for its reply on the connection's core.
     RequestReply,
     /// The streamed listing of ephemeral queues.
@@ -106,7 +103,6 @@ type LocalHandler = fn(&BrokerView<'_>, &Request<'_>) -> Result<LocalResponse, A
 /// A decoded request, ready to execute.
 pub(crate) enum Call<'a> {
     Ephemeral(Command<'a>),
-    Failed(Box<FailedCall>),
     RequestReply(Box<NewCall>),
     Listing(ListRequest),
     Activity(Box<ActivityRequest>),
@@ -141,7 +137,6 @@ impl Call<'_> {
     pub(crate) fn into_owned(self) -> Call<'static> {
         match self {
             Call::Ephemeral(command) => Call::Ephemeral(command.into_owned()),
-            Call::Failed(failed) => Call::Failed(failed),
             Call::RequestReply(call) => Call::RequestReply(call),
             Call::Listing(listing) => Call::Listing(listing),
             Call::Activity(request) => Call::Activity(request),
@@ -317,16 +312,15 @@ impl Route {
                 Call::Ephemeral(decode(request)?)
             }
             Handler::EphemeralPush => {
-                let push = push::decode(request.body)?;
-                if !push.payloads.is_empty() {
+                let command = push::decode(request.body)?;
+                if !matches!(&command, Command::Push(push) if push.payloads.is_empty()) {
                     admit(request.tenant)?;
                 }
-                Call::Ephemeral(Command::Push(push))
+                Call::Ephemeral(command)
             }
-            Handler::CallFailure => Call::Failed(Box::new(failed_call::decode(request)?)),
             Handler::RequestReply => {
                 admit(request.tenant)?;
-                Call::RequestReply(Box::new(request::decode(request.body)?))
+                Call::RequestReply(Box::new(request::decode(request)?))
             }
             Handler::Listing => {
                 admit(request.tenant)?;
@@ -533,7 +527,6 @@ impl Router {
             | Handler::Pause(_)
             | Handler::PauseKvTimers
             | Handler::Dashboard
-            | Handler::CallFailure
             | Handler::PeerLink
             | Handler::Session => Ok(TenantId::DEFAULT),
             Handler::Ephemeral(_)

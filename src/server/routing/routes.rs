@@ -7,8 +7,8 @@
 
 use super::openapi;
 use super::router::Handler::{
-    Activity, CallFailure, Dashboard, Durable, Ephemeral, EphemeralPush, Grants, Listing, Local,
-    Pause, PauseKvTimers, PeerLink, Policies, Query, RequestReply, Session, System,
+    Activity, Dashboard, Durable, Ephemeral, EphemeralPush, Grants, Listing, Local, Pause,
+    PauseKvTimers, PeerLink, Policies, Query, RequestReply, Session, System,
 };
 use super::router::{DELETE, GET, GET_NO_HEAD, POST, PUT, Route, public, route};
 use crate::system::monitoring::activity::{attention, listing};
@@ -185,12 +185,15 @@ pub(crate) static ROUTES: &[Route] = &[
 
 pub(crate) const SPOOL_REPLAY_PATH: &str = "/internal/v1/spool";
 pub(crate) const SESSION_COMMAND_PATH: &str = "/internal/v1/session";
-pub(crate) const CALL_FAILURE_PATH: &str = "/internal/v1/call-failure";
 
 /// Routes that can be reached only over a peer link.
 pub(crate) static PEER_ROUTES: &[Route] = &[
     route(POST, SPOOL_REPLAY_PATH, Admin, Durable(spool::replay)).large_body(),
-    route(POST, SESSION_COMMAND_PATH, Admin, Ephemeral(ephemeral::session::decode_forwarded))
-        .large_body(),
-    route(POST, CALL_FAILURE_PATH, Admin, CallFailure),
+    route(
+        POST,
+        SESSION_COMMAND_PATH,
+        Admin,
+        Ephemeral(ephemeral::session::subscriptions::decode_forwarded),
+    )
+    .large_body(),
 ];

@@ -7,13 +7,14 @@ use queen_ephemeral::api::scope::check_command;
 pub(super) fn check(scope: &Scope, route: &Route, call: &Call<'_>) -> Result<(), ScopeDenied> {
     match call {
         Call::Ephemeral(command) => check_command(scope, command),
-        Call::RequestReply(call) => scope.permit(Class::Ephemeral, Action::Produce, call.queue()),
+        Call::RequestReply(call) => {
+            scope.permit(Class::Ephemeral, Action::Produce, &call.queue.name)
+        }
         // These carry the scope, because they filter by it or must first resolve ids to names.
         Call::Listing(_) | Call::Activity(_) | Call::Durable(..) | Call::Query(..) => Ok(()),
         // A session checks each frame.
         Call::Session => Ok(()),
-        Call::Failed(_)
-        | Call::Policies(_)
+        Call::Policies(_)
         | Call::Grants(_)
         | Call::System(_)
         | Call::Local(_)

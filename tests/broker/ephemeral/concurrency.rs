@@ -404,7 +404,6 @@ fn drive_shard(number: u16, registry: &Arc<QueueRegistry>, policy: Policy) {
             partition: PartitionName::DEFAULT,
             payloads: vec![Bytes::from(vec![b'1'; bytes])],
             ttls_ms: Vec::new(),
-            call: None,
             is_publish: false,
         }));
         let allowed = match &pushed {

@@ -67,6 +67,7 @@ impl ShardPair {
             let effects = std::mem::take(&mut self.effects[from]);
             for effect in effects {
                 match effect {
+                    Effect::Queue(_) => unreachable!("there are no services"),
                     Effect::Send { shard, message } => {
                         let to = usize::from(shard);
                         let effects = &mut self.effects[to];
@@ -94,7 +95,6 @@ fn push(queue: &str, partition: &str, payload: &'static str) -> Command<'static>
         partition: PartitionName::new(partition.to_owned()).expect("valid name"),
         payloads: vec![Bytes::from_static(payload.as_bytes())],
         ttls_ms: Vec::new(),
-        call: None,
         is_publish: false,
     })
 }

@@ -134,7 +134,6 @@ fn push_and_reset(shard: &mut Shard, partition: &str, payloads: Vec<Bytes>) -> R
         partition: PartitionName::new(partition).expect("valid name"),
         payloads,
         ttls_ms: Vec::new(),
-        call: None,
         is_publish: false,
     };
     let mut effects = Vec::new();
@@ -146,7 +145,7 @@ fn push_and_reset(shard: &mut Shard, partition: &str, payloads: Vec<Bytes>) -> R
     // A rejected push that removes its new queue first notifies the other shard.
     let reply = effects.into_iter().find_map(|effect| match effect {
         Effect::Reply { reply, .. } => Some(reply),
-        Effect::Send { .. } => None,
+        Effect::Send { .. } | Effect::Queue(_) => None,
     });
     reply.expect("a reply to the push")
 }

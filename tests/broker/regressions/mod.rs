@@ -74,7 +74,7 @@ impl TestShard {
                     own_reply = Some(reply)
                 }
                 Effect::Reply { .. } => {}
-                Effect::Send { .. } => panic!("unexpected cross-shard message"),
+                Effect::Send { .. } | Effect::Queue(_) => panic!("unexpected cross-shard message"),
             }
         }
         own_reply
@@ -108,7 +108,6 @@ impl TestShard {
                 partition: PartitionName::new(partition).expect("valid name"),
                 payloads,
                 ttls_ms: Vec::new(),
-                call: None,
                 is_publish: false,
             }),
         )
@@ -341,7 +340,7 @@ fn requeue_wakes_every_eligible_group() {
     fixture.shard.check();
     let woken = fixture.effects.drain(..).map(|effect| match effect {
         Effect::Reply { reply, .. } => popped(Some(reply)),
-        Effect::Send { .. } => panic!("unexpected cross-shard message"),
+        Effect::Send { .. } | Effect::Queue(_) => panic!("unexpected cross-shard message"),
     });
     assert_eq!(woken.collect::<Vec<_>>(), [1]);
     assert_eq!(popped(fixture.pop(5, pop_of("first"))), 1);

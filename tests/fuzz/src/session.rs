@@ -1,24 +1,31 @@
 //! Sessions: the reassembly of WebSocket messages, and the frames in them.
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use queen_api::{BodyBytes, Request};
-use queen_ephemeral::api::session::{Operation, decode, decode_forwarded, encode};
-use queen_ephemeral::types::Command;
+use queen_ephemeral::api::request::write_response;
+use queen_ephemeral::api::session::control::{self, Operation};
+use queen_ephemeral::api::session::{data, subscriptions};
+use queen_ephemeral::messaging::Message;
+use queen_ephemeral::types::{CallerEvent, Command};
+use queen_http::{ResponseStyle, response_head_len};
 use queen_net::websocket::CloseReason;
-use queen_net::websocket::decoder::{Decoder, Event};
+use queen_net::websocket::decoder::{Decoder, Event, Payload};
+use queen_types::{MonoTime, TenantId};
 use serde_json::value::RawValue;
 
 use crate::Check;
 
 const MESSAGE_BYTES_MAX: usize = 300;
 
-const MESSAGES: [&str; 6] = [
-    r#"[{"op":"connect","id":1,"token":"a.b.c","tenant":"t"},{"op":"renew","token":""}]"#,
-    r#"{"op":"push","id":"a\"","quiet":true,"queue":"_reply.a.1.0.f","ttlMs":5,"payload":[1]}"#,
-    r#"[{"queue":"q","partition":"\u00e9","ttlSeconds":1,"messages":[{"payload":1,"ttlMs":0},{"payload":{}}],"op":"push"}]"#,
-    r#"[{"op":"subscribe","id":2,"queue":"q","partition":"p","group":"g","autoAck":true,"credit":3}]"#,
-    r#"[{"op":"ack","queue":"q","group":null,"acks":[{"id":"e:1:p:1","status":"failed","attempts":2}]}]"#,
-    r#"[{"op":"credit","subscription":2,"credit":1},{"op":"unsubscribe","subscription":2},{"op":"ping"},1]"#,
+const STYLE: ResponseStyle =
+    ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
+
+const MESSAGES: [&str; 5] = [
+    r#"[{"op":"connect","id":1,"version":2,"token":"a.b.c","tenant":"t"},{"op":"renew","token":""}]"#,
+    r#"{"op":"publish","id":3,"queue":"\u00e9","ttlMs":5,"payload":[1]}"#,
+    r#"[{"op":"serve","id":1,"queue":"q","slots":4,"busy":1,"broadcast":"b","label":{"a":1}},{"op":"unserve","member":1}]"#,
+    r#"[{"op":"subscribe","id":2,"queue":"q","subscriber":"s","credit":3},{"op":"members","queue":"q","limit":2}]"#,
+    r#"[{"op":"credit","member":2,"credit":1},{"op":"unsubscribe","member":2},{"op":"ping"},1]"#,
 ];
 
 pub(crate) fn checks() -> Vec<Check> {
@@ -29,7 +36,22 @@ pub(crate) fn checks() -> Vec<Check> {
         b"\x81\xff\0\0\0\0\0\0\0\x01maskx",
         &long,
     ];
-    vec![Check::new(reassembly, streams), Check::new(frames, MESSAGES)]
+    let data = [
+        [data_frame(1, 3, ["q", r#"{"a":"b"}"#, "[1]"]), data_frame(6, 0, [""; 3])].concat(),
+        [data_frame(2, 1, ["", r#"{"a":"b"}"#, "{}"]), data_frame(2, 0, ["", "", "abcd"])].concat(),
+        data_frame(3, 1, ["code", "", r#"{"error":"no","data":[1]}"#]),
+        [data_frame(4, 0, [""; 3]), data_frame(8, 0, [""; 3])].concat(),
+    ];
+    let peers: [&[u8]; 2] = [
+        b"\x00\x01\x02\x03\x02\x00\x05\x01q\x00\x01\x01\x01s\x02\x01\x01\x64",
+        b"\x03\x01\x05\x06\x00\x00\x01\x01c\x00\x01\x00",
+    ];
+    vec![
+        Check::new(reassembly, streams),
+        Check::new(control_frames, MESSAGES),
+        Check::new(data_frames, data),
+        Check::new(peer_messages, peers),
+    ]
 }
 
 /// The events do not depend on the size of reads.
@@ -50,6 +72,9 @@ fn events<'a>(reads: impl IntoIterator<Item = &'a [u8]>) -> Vec<Result<Event, Cl
                     assert!(bytes <= MESSAGE_BYTES_MAX);
                     decoder.reserve(bytes);
                 }
+                Ok(Event::Message(payload)) => {
+                    events.push(Ok(Event::Message(Payload { is_owned: true, ..payload })));
+                }
                 Ok(event) => events.push(Ok(event)),
                 Err(reason) => {
                     events.push(Err(reason));
@@ -65,16 +90,14 @@ fn events<'a>(reads: impl IntoIterator<Item = &'a [u8]>) -> Vec<Result<Event, Cl
 
 /// Exactly the JSON objects and arrays are accepted, each result is valid JSON, and forwarding does
 /// not change a command.
-fn frames(data: &[u8]) {
+fn control_frames(data: &[u8]) {
     let count = match data.trim_ascii_start() {
         [b'{', ..] => serde_json::from_slice::<&RawValue>(data).ok().map(|_| 1),
         _ => serde_json::from_slice::<Vec<&RawValue>>(data).ok().map(|frames| frames.len()),
     };
-    let frames = decode(BodyBytes::borrowed(data)).ok();
+    let frames = control::decode(BodyBytes::borrowed(data)).ok();
     assert_eq!(frames.as_ref().map(Vec::len), count.filter(|&count| count <= 1_000));
     for frame in frames.into_iter().flatten() {
-        let mut result = BytesMut::new();
-        encode::success(&frame.echo, &mut result);
         match frame.operation {
             Ok(Operation::Command(command)) => forward(&command),
             Ok(Operation::Subscribe { pop, credit, .. }) => {
@@ -82,18 +105,62 @@ fn frames(data: &[u8]) {
             }
             Ok(_) => {}
             Err(err) => {
-                result.clear();
-                encode::failure(&frame.echo, &err.into(), &mut result);
+                let mut result = BytesMut::new();
+                control::failure(frame.id, &err.into(), &mut result);
+                serde_json::from_slice::<&RawValue>(&result).unwrap();
             }
         }
-        serde_json::from_slice::<&RawValue>(&result).unwrap();
     }
 }
 
 fn forward(command: &Command<'_>) {
-    let body = encode::forwarded(command);
+    let body = subscriptions::forwarded(command);
     let mut request = Request::for_test("/", "/", "");
     request.body = BodyBytes::borrowed(&body);
-    let received = decode_forwarded(&request).unwrap();
+    let received = subscriptions::decode_forwarded(&request).unwrap();
     assert_eq!(format!("{received:?}"), format!("{command:?}"));
+}
+
+fn data_frame(kind: u8, flags: u8, [name, headers, payload]: [&str; 3]) -> Vec<u8> {
+    let start = u32::from_le_bytes([kind, flags, name.len() as u8, 0]);
+    let words = [start, 7, 1, 5_000, headers.len() as u32, payload.len() as u32];
+    let header = words.map(u32::to_le_bytes);
+    [header.as_flattened(), name.as_bytes(), headers.as_bytes(), payload.as_bytes()].concat()
+}
+
+/// A worker's answer reaches a session unchanged, and an HTTP caller as valid JSON whatever it
+/// contains.
+fn data_frames(data: &[u8]) {
+    let mut rest = data;
+    while !rest.is_empty() {
+        let start = rest;
+        match data::decode(BodyBytes::borrowed(data), &mut rest) {
+            Err(_) => return,
+            Ok(data::Frame::Call(call)) => {
+                if let Ok(queue) = data::queue_address(TenantId::DEFAULT, call.queue) {
+                    drop(call.validate(queue.into(), None));
+                }
+            }
+            Ok(data::Frame::Answer { outcome: Some(outcome), .. }) => {
+                let mut http = BytesMut::new();
+                write_response(&outcome, STYLE, &mut http);
+                serde_json::from_slice::<&RawValue>(&http[response_head_len(&http)..]).unwrap();
+                data::for_caller(7, &CallerEvent::Outcome(outcome), |frame| {
+                    assert_eq!(frame.header[16..], start[16..data::HEADER_BYTES]);
+                    assert!(start[..start.len() - rest.len()].ends_with(frame.body));
+                });
+            }
+            Ok(_) => {}
+        }
+    }
+}
+
+/// A message between brokers survives being encoded again.
+fn peer_messages(data: &[u8]) {
+    let decode =
+        |fields: &[u8]| Message::decode(MonoTime::ZERO, fields, Bytes::from_static(b"{}1"));
+    if let Some(message) = decode(data) {
+        let (fields, _) = message.encode(MonoTime::ZERO);
+        assert_eq!(decode(&fields).unwrap().encode(MonoTime::ZERO).0, fields);
+    }
 }

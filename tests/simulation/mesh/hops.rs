@@ -78,7 +78,6 @@ impl World {
             partition: PartitionName::new(partition).expect("a name"),
             payloads,
             ttls_ms: Vec::new(),
-            call: None,
             is_publish: false,
         });
         self.submit(core, (TENANT, queue), Kind::Push(push), command).expect("a push");

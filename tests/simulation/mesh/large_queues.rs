@@ -40,7 +40,6 @@ fn push(number: usize) -> Push<'static> {
         partition: partition(number),
         payloads: vec![Bytes::from_static(b"1")],
         ttls_ms: Vec::new(),
-        call: None,
         is_publish: false,
     }
 }

@@ -186,7 +186,6 @@ impl Run {
             partition: PartitionName::new(PARTITIONS[partition]).expect("a name"),
             payloads: vec![Bytes::from(self.step.to_string())],
             ttls_ms: vec![*self.random.pick(&[None, None, None, None, Some(0), Some(100)])],
-            call: None,
             is_publish: self.random.chance(90),
         };
         // One core per partition, so that its messages are stored in the order of their steps.
@@ -196,7 +195,7 @@ impl Run {
     fn poll(&mut self, reader: usize, batch: u32) {
         if self.readers[reader].pop.is_none() {
             let position = self.readers[reader].position;
-            let subscriber = Subscriber { position, is_responder: false };
+            let subscriber = Subscriber { position };
             let command = pop(NAMES[reader], batch, Some(subscriber));
             self.submit(reader % self.mesh.len(), Some(reader), command);
         }

@@ -475,7 +475,6 @@ impl Workload {
             partition: PartitionName::new(partition).expect("a name"),
             payloads,
             ttls_ms: Vec::new(),
-            call: None,
             is_publish: false,
         });
         (Kind::Push(push), command)

@@ -668,7 +668,7 @@ fn coverage_label(frame: &Frame) -> &'static str {
             }
         },
         Frame::WorkerReply(_) => unreachable!("this simulation has no workers"),
-        Frame::CallFailed(_) => unreachable!("this simulation has no requests"),
+        Frame::Batch(_) => unreachable!("this simulation has no calls"),
         Frame::Pause => "remote pause",
     }
 }

@@ -310,7 +310,6 @@ impl Simulation {
             partition: PartitionName::new(partition).expect("a name"),
             payloads: payloads.to_vec(),
             ttls_ms: Vec::new(),
-            call: None,
             is_publish: false,
         });
         let (_, reply) = self.command(tenant, command)?;
@@ -670,7 +669,6 @@ fn clone_of(msg: &queen_ephemeral::types::Delivered) -> queen_ephemeral::types::
     queen_ephemeral::types::Delivered {
         partition: Arc::clone(&msg.partition),
         payload: msg.payload.clone(),
-        call: None,
         is_published: msg.is_published,
         ..*msg
     }

@@ -78,7 +78,6 @@ impl Core {
             partition: PartitionName::new(partition).expect("a name"),
             payloads: payloads.iter().map(|&payload| Bytes::from(payload)).collect(),
             ttls_ms: Vec::new(),
-            call: None,
             is_publish: false,
         });
         let reply = self.command(command);

@@ -7,11 +7,10 @@
 //! | Concern | Modules |
 //! |---|---|
 //! | Delivery, expiry and eviction | `ring`, `operation` |
-//! | Message storage | `slots`, `segmented`, `ttl_index`, `calls` |
+//! | Message storage | `slots`, `segmented`, `ttl_index` |
 //! | One consumer group | `group`, `leases` |
 //! | Removed messages | `dropped`, `garbage` |
 
-mod calls;
 mod dropped;
 mod garbage;
 mod group;

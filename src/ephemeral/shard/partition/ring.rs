@@ -27,7 +27,7 @@ use super::operation::{Changes, Progress, RingOptions, TakeLimits, TakeParams};
 use super::slots::{LingerTotal, Slot, SlotState, Slots};
 use crate::shard::keys::QueueId;
 use crate::shard::per_group::PerGroup;
-use crate::types::{AckOutcome, AckStatus, Delivered, Evictable, GroupId, StoredCall};
+use crate::types::{AckOutcome, AckStatus, Delivered, Evictable, GroupId};
 use queen_types::MonoTime;
 
 /// Removing a message updates every group. It costs one extra step per this many groups.
@@ -392,8 +392,7 @@ impl Ring {
     }
 
     fn retire(&mut self, sequence: u64, ring_options: RingOptions, changes: &mut Changes) {
-        // A late group would run a request again.
-        let may_linger = ring_options.linger && !self.slots.is_request(sequence);
+        let may_linger = ring_options.linger;
         let (bytes, lingers) = self.slots.retire(sequence, may_linger);
         changes.released += 1;
         changes.released_bytes += bytes;
@@ -440,10 +439,6 @@ impl Ring {
             let payload = slot.payload.clone();
             let live = slot.state != SlotState::Lingering;
             let is_published = slot.is_published();
-            let call = self.slots.calls.as_ref().and_then(|calls| calls.get(sequence));
-            if let Some(call) = &call {
-                call.add_delivery();
-            }
             self.deliveries += 1;
             let delivery = self.deliveries;
             let attempts = pending.map_or(0, |(_, attempts)| attempts) + 1;
@@ -461,7 +456,6 @@ impl Ring {
                 ttl,
                 expires_at: self.deadline(ring_options, pushed, ttl),
                 payload,
-                call,
                 is_published,
             });
             if take.auto_ack {
@@ -576,9 +570,6 @@ impl Ring {
         if message.is_published {
             self.slots.set_published(sequence);
         }
-        if let Some(call) = message.call {
-            self.slots.set_call(sequence, call);
-        }
         self.schedule_redelivery(group, sequence, message.attempts - 1, changes);
     }
 
@@ -614,30 +605,6 @@ impl Ring {
         changes.released_bytes += bytes;
         changes.dropped.bounds += 1;
         Some(bytes)
-    }
-
-    /// Removes the unchecked requests that no consumer has received, and returns their calls, which
-    /// have now failed. They do not count as dropped, because their callers are told.
-    pub(crate) fn remove_requests(
-        &mut self,
-        includes_waiting: bool,
-        steps: &mut usize,
-        changes: &mut Changes,
-    ) -> Vec<Arc<StoredCall>> {
-        let mut failed = Vec::new();
-        let dropped = changes.dropped;
-        while *steps > 0
-            && let Some((sequence, stored)) =
-                self.slots.calls.as_mut().and_then(|calls| calls.check_next())
-        {
-            *steps = steps.saturating_sub(self.removal_steps());
-            if (includes_waiting || !stored.call.waits_for_responder) && stored.try_fail() {
-                self.expire(sequence, changes);
-                failed.push(stored);
-            }
-        }
-        changes.dropped = dropped;
-        failed
     }
 
     #[inline]

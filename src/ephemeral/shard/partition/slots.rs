@@ -11,17 +11,15 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::calls::Calls;
 use super::garbage::Garbage;
 use super::operation::Progress;
 use super::published::{MessageTotal, Published};
 use super::segmented::SegmentedDeque;
 use super::ttl_index::{BLOCK_SLOTS, TtlIndex, block_start};
-use crate::types::{MessageTtl, StoredCall};
+use crate::types::MessageTtl;
 use queen_types::MonoTime;
 
 /// Memory per message in addition to the payload: the slot and allocator overhead.
@@ -115,8 +113,6 @@ pub(crate) struct Slots {
     live_from: u64,
     /// Allocated for the first message that has its own TTL.
     ttl_index: Option<Box<TtlIndex>>,
-    /// Allocated for the first request.
-    pub(crate) calls: Option<Box<Calls>>,
     /// Allocated for the first published message.
     pub(crate) published: Option<Box<Published>>,
 }
@@ -135,7 +131,6 @@ impl Slots {
             stored_from: base,
             live_from: base,
             ttl_index: None,
-            calls: None,
             published: None,
         }
     }
@@ -164,9 +159,7 @@ impl Slots {
         let slots = self.array.len().max(self.array.capacity() / 2) + 2 * self.overflow.len();
         slots * size_of::<Slot>()
             + self.live as usize * ALLOCATION_BYTES
-            + self.ttl_index.as_ref().map_or(0, |_| {
-                TTL_INDEX_BYTES + self.calls.as_deref().map_or(0, Calls::overhead_bytes)
-            })
+            + self.ttl_index.as_ref().map_or(0, |_| TTL_INDEX_BYTES)
     }
 
     pub(crate) fn capacity(&self) -> usize {
@@ -218,16 +211,6 @@ impl Slots {
         }
     }
 
-    /// Marks a stored message as a request. It must have its own TTL.
-    pub(crate) fn set_call(&mut self, sequence: u64, call: Arc<StoredCall>) {
-        self.calls.get_or_insert_default().insert(sequence, call);
-    }
-
-    #[inline]
-    pub(crate) fn is_request(&self, sequence: u64) -> bool {
-        self.calls.as_ref().is_some_and(|calls| calls.get(sequence).is_some())
-    }
-
     /// Marks a live message as published.
     pub(crate) fn set_published(&mut self, sequence: u64) {
         let slot = self.get_mut(sequence).expect("a stored message");
@@ -243,19 +226,6 @@ impl Slots {
         self.get(sequence).is_some_and(Slot::is_published)
     }
 
-    /// See [`Calls::check_again_from`].
-    pub(crate) fn check_calls_again_from(&mut self, sequence: u64) {
-        if let Some(calls) = &mut self.calls {
-            calls.check_again_from(sequence);
-        }
-    }
-
-    /// Whether a request would fail if its queue had no live consumer.
-    #[inline]
-    pub(crate) fn has_unchecked_calls(&self) -> bool {
-        self.calls.as_deref().is_some_and(Calls::has_unchecked)
-    }
-
     /// See [`TtlIndex::first`].
     pub(crate) fn earliest_ttl(&self) -> Option<(MonoTime, u64)> {
         self.ttl_index.as_ref()?.first()
@@ -267,14 +237,11 @@ impl Slots {
         }
     }
 
-    /// Removes a message that has just been freed from the TTL index and the calls.
+    /// Removes a message that has just been freed from the TTL index.
     #[inline]
     fn unindex(&mut self, sequence: u64, ttl: MessageTtl) {
         if ttl == MessageTtl::NONE {
             return;
-        }
-        if let Some(calls) = &mut self.calls {
-            calls.remove(sequence);
         }
         let start = block_start(sequence);
         if let Some(index) = &mut self.ttl_index
@@ -547,14 +514,11 @@ impl Slots {
     pub(crate) fn clear(&mut self, garbage: &mut Garbage) -> (u64, u64) {
         let cleared = (self.live, self.live_bytes);
         let tail = self.tail();
-        let Slots { mut array, overflow, calls, published, .. } =
+        let Slots { mut array, overflow, published, .. } =
             std::mem::replace(self, Slots::new(tail));
         if let Some(mut published) = published {
             published.remove(published.live);
             self.published = Some(published);
-        }
-        if let Some(calls) = calls {
-            garbage.add(calls.len(), calls.into_values());
         }
         garbage.add(overflow.len(), overflow.into_iter());
         garbage.add(array.len(), std::iter::from_fn(move || array.pop_front()));
@@ -586,7 +550,6 @@ impl Slots {
             self.capacity = 0;
             self.array = SegmentedDeque::new();
             self.ttl_index.take_if(|index| index.first().is_none());
-            self.calls.take_if(|calls| calls.len() == 0);
             return;
         }
         let target = self.array.len().next_power_of_two().max(CAPACITY_MIN);

@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use super::execute::Execution;
 use super::handler::RequestHandler;
+use super::links::Links;
 use super::offload;
 use crate::core::{Delivery, Outcome, Response};
 use crate::routing::router::{Call, POST, Route};
@@ -23,17 +24,16 @@ use crate::routing::routes::SPOOL_REPLAY_PATH;
 use queen_api::{ApiError, BodyBytes, ErrorKind, Request};
 use queen_auth::Principal;
 use queen_cluster::{
-    Cluster, Decoded, Host, LeaderClient, LeaderError, PeerRequest, PeerResponse, Preparation,
-    RequestKind, Role, SpoolState,
+    Cluster, Decoded, Host, LeaderClient, LeaderError, LinkEvent, PeerRequest, PeerResponse,
+    Preparation, RequestKind, Role, SpoolState,
 };
 use queen_durable::types::Command;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::Command as EphemeralCommand;
+use queen_ephemeral::types::LinkId;
 use queen_http as http;
 use queen_net::{Connections, Service};
-use queen_types::{
-    BufferBudgets, LogGroup, ReplyAddress, RequestError, RequestId, TenantId, TimerLimits,
-};
+use queen_types::{BufferBudgets, LogGroup, RequestError, RequestId, TenantId, TimerLimits};
 
 const PEER_OVERLOADED: RequestError =
     RequestError::Overloaded { text: "too much data is in transit between brokers; retry shortly" };
@@ -130,7 +130,8 @@ impl RequestHandler {
 
     /// Whether a request that was routed to this broker belongs on another one by now.
     fn is_misrouted(&self, tenant: TenantId, call: &Call<'_>, request_id: RequestId) -> bool {
-        if request_id.is_forwarded() && self.connections.is_stopping() && !is_reply(call) {
+        let is_reply = matches!(call, Call::Ephemeral(EphemeralCommand::Reply(_)));
+        if request_id.is_forwarded() && self.connections.is_stopping() && !is_reply {
             return true;
         }
         if let Call::Durable(..) | Call::Query(..) = call {
@@ -142,17 +143,6 @@ impl RequestHandler {
             self.cluster.refresh();
         }
         has_moved
-    }
-}
-
-/// Whether a call only delivers to reply addresses.
-fn is_reply(call: &Call<'_>) -> bool {
-    match call {
-        Call::Ephemeral(command) => {
-            command.queue().is_some_and(|queue| queue.starts_with(ReplyAddress::PREFIX))
-        }
-        Call::Failed(_) => true,
-        _ => false,
     }
 }
 
@@ -244,6 +234,18 @@ impl Host for ClusterHost {
         self.handler().responder().send(request_id, Response::Error(err));
     }
 
+    fn on_link_event(&self, event: LinkEvent) {
+        self.handler().links.on_event(self.handler(), event);
+    }
+
+    fn on_message(&self, link: u32, fields: &[u8], body: Bytes) -> bool {
+        Links::receive(self.handler(), link, fields, body)
+    }
+
+    fn uses_link(&self, link: u32) -> bool {
+        self.handler().event_loop.core().messaging_ref().uses_link(LinkId(link))
+    }
+
     fn budgets(&self) -> BufferBudgets {
         self.0.budgets().clone()
     }
@@ -279,7 +281,6 @@ pub(crate) fn decode<'a>(
     let request = Request { timer_limits, ..request };
     match route.decode(&request, |tenant| registry.admits(tenant))? {
         call @ (Call::Ephemeral(_)
-        | Call::Failed(_)
         | Call::Listing(_)
         | Call::Activity(_)
         | Call::Durable(..)

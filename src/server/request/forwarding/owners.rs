@@ -17,9 +17,9 @@ use crate::request::handler::RequestHandler;
 use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use crate::request::respond::{CANONICAL_STYLE, Responder, UnsentDelivery};
 use crate::routing::router::{Call, MethodSet, POST, Route};
-use crate::routing::routes::{CALL_FAILURE_PATH, SESSION_COMMAND_PATH};
+use crate::routing::routes::SESSION_COMMAND_PATH;
 use crate::system::monitoring::activity::ActivityRequest;
-use queen_api::{BodyBytes, JsonResponse, Request};
+use queen_api::{BodyBytes, Request};
 use queen_cluster::{
     Decoded, Host, OwnerError, OwnerHost, OwnerRequest, PeerRequest, RemoteDelivery, Target,
 };
@@ -27,7 +27,7 @@ use queen_ephemeral::api::listing::ListRequest;
 use queen_ephemeral::api::parts;
 use queen_ephemeral::api::{Response as EphemeralResponse, session};
 use queen_ephemeral::registry::QueueRegistry;
-use queen_ephemeral::types::{Command, FailedCall, Pop, Popped};
+use queen_ephemeral::types::{Command, Pop, Popped};
 use queen_runtime as runtime;
 use queen_types::{
     MemberNumber, MonoTime, Origin, Placement, PlacementKey, RequestError, RequestId, TenantId,
@@ -88,8 +88,6 @@ enum Destination<'a> {
         target: Target,
         decoded: Decoded,
         long_poll: Option<Pop<'a>>,
-        /// It pushes the request of a call.
-        is_call: bool,
     },
     AllBrokers(Vec<Target>, Merge),
 }
@@ -107,7 +105,7 @@ impl<'a> RelayRequest<'a> {
         let Call::Ephemeral(command) = &call else {
             unreachable!("a session has only ephemeral commands");
         };
-        let body = session::encode::forwarded(command);
+        let body = session::subscriptions::forwarded(command);
         RelayRequest::for_command(
             POST,
             &internal_request(tenant, SESSION_COMMAND_PATH, &body),
@@ -126,26 +124,9 @@ impl<'a> RelayRequest<'a> {
                 Command::Pop(pop) => pop.wait_ms.map(|_| pop.clone()),
                 _ => None,
             },
-            is_call: matches!(command, Command::Push(push) if push.call.is_some()),
             decoded: keep_if_expensive(request, call),
         };
         RelayRequest { payload: payload::encode(methods, request), destination }
-    }
-
-    /// Encodes the failure of a request. `key` is that of its reply address.
-    pub(crate) fn for_failed_call(key: PlacementKey, failed: &FailedCall) -> Self {
-        let body = session::failed_call::encode(failed);
-        let request = internal_request(failed.tenant, CALL_FAILURE_PATH, &body);
-        let target = Target::Owner(key);
-        RelayRequest {
-            payload: payload::encode(POST, &request),
-            destination: Destination::Owner {
-                target,
-                decoded: None,
-                long_poll: None,
-                is_call: false,
-            },
-        }
     }
 
     #[inline(never)]
@@ -206,23 +187,7 @@ pub(crate) fn has_remote_queue(
     matches!(call, Call::Ephemeral(command) if command.queue().is_some_and(is_remote))
 }
 
-/// The error for a request that was never sent. Its `reason` tells clients that a retry is safe.
-fn unreachable_owner() -> Response<'static> {
-    let body = serde_json::json!({
-        "error": "the queue's broker is unreachable and nothing has changed; retry, or see \
-                  GET /api/v1/cluster",
-        "code": "ephemeral_forward_failed",
-        "reason": "not_executed",
-    });
-    Response::Json(JsonResponse::new(503, &body))
-}
-
 impl Relays {
-    /// Returns a request id for the next relay, if its response is to be discarded.
-    pub(crate) fn next_internal_id(&self) -> RequestId {
-        RequestId { request: self.next_id, ..RequestId::NONE }
-    }
-
     /// The request that a part belongs to.
     pub(crate) fn request_of(&mut self, part: u64) -> Option<RequestId> {
         self.find(part).map(|(relay, _)| relay.request_id)
@@ -331,10 +296,9 @@ impl RequestHandler {
             received_at: now,
             deadline: None,
             is_safe_to_cancel: false,
-            avoids_stalled_link: false,
         };
         match request.destination {
-            Destination::Owner { target, decoded, long_poll: pop, is_call } => {
+            Destination::Owner { target, decoded, long_poll: pop } => {
                 let long_poll = pop.as_ref().map(|pop| LongPoll {
                     received_at: now,
                     empty: self.event_loop.core().shard().empty_pop(tenant, pop),
@@ -346,7 +310,6 @@ impl RequestHandler {
                     // An `autoAck` message is dropped if its queue has filled up by the time it is
                     // returned.
                     is_safe_to_cancel: pop.as_ref().is_some_and(|pop| !pop.auto_ack),
-                    avoids_stalled_link: is_call,
                     ..part(id, target)
                 };
                 self.owner_client.submit(part, now);
@@ -415,7 +378,7 @@ impl RequestHandler {
         let error = match error {
             OwnerError::Overloaded => super::PEER_OVERLOADED,
             OwnerError::Rejected => RequestError::OwnerMoved,
-            OwnerError::Unreachable => return self.responder().send(part, unreachable_owner()),
+            OwnerError::Unreachable => RequestError::OwnerUnreachable,
             OwnerError::OutcomeUnknown(reason) => RequestError::ForwardFailed {
                 reason: format!(
                     "the queue's broker did not respond ({reason}); the request may have been executed"

@@ -1,15 +1,14 @@
 //! Authenticates a session and keeps its token up to date.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use crate::routing::router::Router;
 use queen_api::ApiError;
 use queen_auth::{
     self as auth, Access, Action, AuthError, Class, Principal, SessionToken, TenantError,
 };
-use queen_ephemeral::types::Pop;
 use queen_http::Head;
-use queen_types::{ReplyAddress, RequestError, TenantId};
+use queen_types::{RequestError, TenantId};
 
 /// The role that opens a session. Operations that consume messages need more.
 const SESSION_ACCESS: Access = Access::Write;
@@ -25,7 +24,6 @@ pub(super) struct Credentials {
 /// The client of a connected session.
 pub(super) struct Identity {
     pub(super) tenant: TenantId,
-    pub(super) address: ReplyAddress,
     /// `None` if the session needs no token.
     token: Option<SessionToken>,
 }
@@ -58,11 +56,7 @@ impl Credentials {
         }
     }
 
-    pub(super) fn verify(
-        self,
-        router: &Router,
-        address: ReplyAddress,
-    ) -> Result<Identity, ApiError> {
+    pub(super) fn verify(self, router: &Router) -> Result<Identity, ApiError> {
         let mut token = None;
         if let Some(authenticator) = router.authenticator.as_ref().filter(|_| !self.is_exempt) {
             let text = self.token.ok_or(AuthError::Missing)?;
@@ -77,7 +71,7 @@ impl Credentials {
                 "connect needs a UUID as its tenant, or in one x-queen-tenant header",
             ))?,
         };
-        Ok(Identity { tenant, address, token })
+        Ok(Identity { tenant, token })
     }
 }
 
@@ -94,23 +88,23 @@ impl Identity {
         }
     }
 
-    /// Replaces the token. Subscriptions outlive it, so the new one must permit them.
+    /// Replaces the token. Members outlive it, so the new one must permit their `queues`.
     pub(super) fn renew(
         &mut self,
         router: &Router,
         text: String,
-        subscriptions: &[Rc<Pop<'static>>],
+        queues: &[Arc<str>],
     ) -> Result<(), ApiError> {
         let (Some(authenticator), Some(token)) = (&router.authenticator, &mut self.token) else {
             return Ok(());
         };
-        let needed = if subscriptions.is_empty() { SESSION_ACCESS } else { Access::ReadWrite };
+        let needed = if queues.is_empty() { SESSION_ACCESS } else { Access::ReadWrite };
         let renewed = authenticator.authorize_session(text.into_bytes().into(), needed)?;
         if renewed.principal.tenant().is_some_and(|bound| bound != self.tenant) {
             return Err(AuthError::OtherTenant.into());
         }
-        for pop in subscriptions {
-            renewed.principal.permit(Class::Ephemeral, Action::Consume, pop.queue.as_str())?;
+        for queue in queues {
+            renewed.principal.permit(Class::Ephemeral, Action::Consume, queue)?;
         }
         *token = renewed;
         Ok(())

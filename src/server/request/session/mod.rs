@@ -1,4 +1,4 @@
-//! Sessions: ephemeral pushes, subscriptions and acks over a WebSocket (docs/sessions.md).
+//! Sessions: calls and topics over a WebSocket (docs/sessions.md).
 //!
 //! ```text
 //! tasks::read -> operations -> execute or forwarding -> respond -> results -> tasks::write
@@ -6,12 +6,14 @@
 //!                   +---------------- renews the subscriptions -------------------+
 //! ```
 //!
-//! An operation is an ordinary command whose `Origin` is the session. A subscription is a pop that
-//! the writing task repeats just before it writes, so messages that arrive together leave together.
+//! The frames of calls go to the core's `Messaging`, through `calls`. A publish is an ordinary
+//! command whose `Origin` is the session. A subscription is a pop that the writing task repeats just
+//! before it writes, so messages that arrive together leave together.
 //!
 //! The core can complete a request of any session while it runs another. No `RefCell` of a session
 //! is therefore borrowed across a call into the core.
 
+mod calls;
 mod identity;
 mod operations;
 mod registrations;
@@ -21,20 +23,19 @@ mod tasks;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use bytes::Bytes;
 use slab::Slab;
 
 use super::handler::RequestHandler;
-use super::respond::UnsentDelivery;
 use crate::core::Response;
+use calls::SessionCalls;
 use identity::{Credentials, Identity};
 use queen_api::write_json::put;
 use queen_api::{ApiError, Request};
-use queen_ephemeral::api::session::encode;
+use queen_ephemeral::api::session::control;
+use queen_ephemeral::messaging::{Departure, UnsentCall};
 use queen_metrics::SessionCounters;
 use queen_net::websocket::{CloseReason, WebSocket, handshake};
 use queen_net::{Connections, Service};
@@ -70,19 +71,18 @@ pub(crate) struct Sessions {
 }
 
 /// One client's session.
-struct Session {
+pub(super) struct Session {
     connections: Connections<RequestHandler>,
     /// The request id that its operations share. Each sets its own request number in it.
     id: RequestId,
-    socket: WebSocket<UnsentDelivery>,
-    /// A copy of the socket's count of unsent bytes, which limits pushes to the reply address.
-    unsent_bytes: Arc<AtomicUsize>,
+    socket: WebSocket<UnsentCall>,
     /// When the broker closes the session, unless it has connected or has ended by then.
     deadline: Cell<Option<(MonoTime, CloseReason)>>,
     /// The headers of the handshake, until `connect` takes them.
     credentials: Cell<Option<Credentials>>,
     /// `None` until `connect` has succeeded.
     identity: RefCell<Option<Identity>>,
+    calls: SessionCalls,
     pending: PendingOperations,
     subscriptions: RefCell<Subscriptions>,
     registrations: RefCell<Registrations>,
@@ -128,10 +128,10 @@ impl Sessions {
             connections: connections.clone(),
             id: RequestId::session(handler.core_id, slot, self.last_generation.get()),
             socket,
-            unsent_bytes: Arc::default(),
             deadline: Cell::new(Some((runtime::now().after_ms(CONNECT_TIMEOUT_MS), NOT_CONNECTED))),
             credentials: Cell::new(Some(credentials)),
             identity: RefCell::new(None),
+            calls: SessionCalls::new(connections.connection_budget()),
             pending: PendingOperations::new(connections.connection_budget()),
             subscriptions: RefCell::default(),
             registrations: RefCell::default(),
@@ -148,29 +148,25 @@ impl Sessions {
         Ok(())
     }
 
-    /// Passes a response to its session. Returns its messages if the session cannot take them.
-    pub(super) fn send(
-        &self,
-        slot: usize,
-        request_id: RequestId,
-        response: Response<'_>,
-    ) -> Option<UnsentDelivery> {
-        self.complete(slot, request_id, Finished::Local(response))
+    /// Passes a response to its session, unless that has ended.
+    pub(super) fn send(&self, slot: usize, request_id: RequestId, response: Response<'_>) {
+        self.complete(slot, request_id, Finished::Local(response));
+    }
+
+    /// Runs `action` for a session to which `Messaging` has output.
+    #[inline]
+    pub(super) fn with(&self, slot: u32, action: impl FnOnce(&Session)) {
+        action(&self.all.borrow()[slot as usize]);
     }
 
     /// Like [`Self::send`], for the HTTP response of another broker.
-    pub(super) fn send_encoded(
-        &self,
-        slot: usize,
-        request_id: RequestId,
-        http: Bytes,
-        delivery: Option<UnsentDelivery>,
-    ) -> Option<UnsentDelivery> {
-        self.complete(slot, request_id, Finished::from_http(&http, delivery))
+    pub(super) fn send_encoded(&self, slot: usize, request_id: RequestId, http: &Bytes) {
+        self.complete(slot, request_id, Finished::from_http(http));
     }
 
     /// Ends all subscriptions and asks the clients to reconnect, for shutdown.
-    pub(crate) fn stop(&self) {
+    pub(crate) fn stop(&self, handler: &RequestHandler) {
+        let is_alone = handler.registry.placement().peers().next().is_none();
         let deadline = runtime::now().after_ms(limits::DRAIN_SESSION_MS);
         let all = Vec::from_iter(self.all.borrow().iter().map(|(_, session)| Rc::clone(session)));
         for session in all {
@@ -184,7 +180,10 @@ impl Sessions {
             for subscription in running {
                 session.handler().on_half_close(session.pop_id(subscription));
             }
-            session.socket.respond(|out| put(out, encode::RECONNECT));
+            session.socket.respond(|out| put(out, control::RECONNECT));
+            if is_alone {
+                session.expel_workers(STOPPING);
+            }
         }
     }
 
@@ -199,15 +198,11 @@ impl Sessions {
         }
     }
 
-    fn complete(
-        &self,
-        slot: usize,
-        request_id: RequestId,
-        finished: Finished<'_>,
-    ) -> Option<UnsentDelivery> {
-        match self.get(slot).filter(|session| session.id.generation == request_id.generation) {
-            Some(session) => session.complete(request_id.request, finished),
-            None => finished.into_delivery(),
+    fn complete(&self, slot: usize, request_id: RequestId, finished: Finished<'_>) {
+        if let Some(session) =
+            self.get(slot).filter(|session| session.id.generation == request_id.generation)
+        {
+            session.complete(request_id.request, finished);
         }
     }
 
@@ -243,12 +238,28 @@ impl Session {
         self.connections.service()
     }
 
+    /// Identifies the session to `Messaging`.
+    fn slot(&self) -> u32 {
+        self.id.session_slot() as u32
+    }
+
+    fn expel_workers(&self, err: RequestError) {
+        self.handler()
+            .with_messaging(|messaging, _| messaging.expel_workers(self.slot(), &err.into()));
+    }
+
+    /// Updates the charge for the calls in progress, some of which may have ended.
+    fn count_calls(&self) {
+        self.calls.set_count(self.handler().event_loop.core().usage_of(self.slot()).calls);
+    }
+
     fn counters(&self) -> &SessionCounters {
         &self.handler().counters.sessions
     }
 
     fn publish_subscription_count(&self) {
-        let count = self.subscriptions.borrow().len() as u64;
+        let workers = self.handler().event_loop.core().usage_of(self.slot()).workers;
+        let count = (self.subscriptions.borrow().len() + workers) as u64;
         let gauge = &self.counters().subscriptions;
         gauge.set(gauge.get() + count - self.counted_subscriptions.replace(count));
     }
@@ -256,14 +267,14 @@ impl Session {
     fn tick(self: &Rc<Self>) {
         self.publish_subscription_count();
         if let Err(reason) = self.socket.tick() {
-            self.report_busy();
-            return self.abandon(reason);
+            return self.abandon(reason, Departure::Unresponsive);
         }
         if let Some((deadline, reason)) = self.deadline.get()
             && deadline <= runtime::now()
         {
             self.close(reason);
         }
+        self.count_calls();
         self.check_token();
         self.check_grant();
         self.repeat_lapsed_registrations();
@@ -273,11 +284,14 @@ impl Session {
         }
     }
 
-    /// Interrupts the waiting pops if the tenant has lost its access. Their renewal then fails, which
-    /// ends the subscriptions.
+    /// Ends the members if the tenant has lost its access. The renewal of an interrupted pop fails,
+    /// which ends its subscription.
     fn check_grant(&self) {
         let handler = self.handler();
         let tenant = self.identity.borrow().as_ref().map(|identity| identity.tenant);
+        if let Some(Err(err)) = tenant.map(|tenant| handler.registry.admits_member(tenant)) {
+            self.expel_workers(err);
+        }
         if tenant.is_some_and(|tenant| handler.registry.admits(tenant).is_err()) {
             let running = Vec::from_iter(self.subscriptions.borrow().running());
             for subscription in running {
@@ -297,39 +311,34 @@ impl Session {
 
     /// Ends the session after the output that is already queued.
     fn close(&self, reason: CloseReason) {
-        if self.socket.is_closing() {
-            return;
+        if !self.socket.is_closing() {
+            self.end(reason, Departure::Closed, Vec::new());
         }
+    }
+
+    fn end(&self, reason: CloseReason, departure: Departure, unsent: Vec<UnsentCall>) {
         self.socket.close(reason);
         self.counters().closed.increment(reason.code);
         self.pending.clear();
         let handler = self.handler();
+        handler
+            .with_messaging(|messaging, _| messaging.close_session(self.slot(), departure, unsent));
+        self.calls.set_count(0);
         let subscriptions = self.subscriptions.take();
         self.publish_subscription_count();
         for subscription in subscriptions.running() {
             handler.cancel(self.pop_id(subscription));
         }
         self.cancel_registrations();
-        if let Some(identity) = self.identity.take() {
-            handler.with_core(|core, _| core.reply_addresses.close(identity.address));
-        }
+        self.identity.take();
     }
 
-    /// Ends the session of a client that no longer processes output, and requeues the messages that
-    /// have not been written to it.
-    fn abandon(&self, reason: CloseReason) {
+    /// Ends the session of a client that no longer processes output. The calls that have not been
+    /// written to it go to other workers.
+    fn abandon(&self, reason: CloseReason, departure: Departure) {
         // The close frame of an earlier call must stay. `tasks::write` discards what it cannot send.
-        if self.socket.is_closing() {
-            return;
-        }
-        let undelivered = self.socket.discard_output();
-        self.close(reason);
-        self.requeue(undelivered);
-    }
-
-    fn requeue(&self, deliveries: Vec<UnsentDelivery>) {
-        for delivery in deliveries {
-            self.handler().responder().requeue(Some(delivery));
+        if !self.socket.is_closing() {
+            self.end(reason, departure, self.socket.discard_output());
         }
     }
 }

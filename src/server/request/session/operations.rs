@@ -1,22 +1,21 @@
-//! Executes the frames of a session, and starts the pops of its subscriptions.
+//! Executes the control frames of a session, and starts the pops of its subscriptions.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
-use uuid::Uuid;
-
 use super::results::Finished;
 use super::subscriptions::{Removal, memory_bytes};
-use super::{NOT_CONNECTED, Session};
-use crate::core::{Outcome, Recipient, Response};
+use super::{NOT_CONNECTED, STOPPING, Session};
+use crate::core::{Outcome, Response};
 use crate::request::execute::Execution;
 use crate::request::forwarding::RelayRequest;
 use crate::routing::router::Call;
 use queen_api::ApiError;
 use queen_auth::{Access, Action, Class, Scope, ScopeDenied};
 use queen_ephemeral::api::scope::check_command;
-use queen_ephemeral::api::session::{Echo, Frame, Operation, encode};
-use queen_ephemeral::types::{Command, Pop, Push};
+use queen_ephemeral::api::session::control::{self, Frame, Operation};
+use queen_ephemeral::messaging::SessionMember;
+use queen_ephemeral::types::{Command, Pop};
 use queen_net::Service;
 use queen_runtime as runtime;
 use queen_types::{RequestError, RequestId, TenantId, limits};
@@ -39,16 +38,12 @@ pub(super) enum Started<'a> {
 impl Session {
     /// Executes a frame, which keeps `frame_bytes` of its message in memory until it completes. A
     /// token in it must already have had its turn to be verified.
-    #[inline]
-    pub(super) fn execute(self: &Rc<Self>, frame: Frame<'_>, frame_bytes: usize) {
-        let Frame { echo, operation } = frame;
+    pub(super) fn execute(self: &Rc<Self>, Frame { id, operation }: Frame, frame_bytes: usize) {
         self.counters().operations.add(1);
-        let result =
-            operation.map_err(ApiError::from).and_then(|op| self.run(&echo, op, frame_bytes));
-        let Err(err) = result else {
+        let Err(err) = operation.and_then(|operation| self.run(id, operation, frame_bytes)) else {
             return;
         };
-        self.send_failure(&echo, &err);
+        self.send_failure(id, &err.into());
         if self.identity.borrow().is_none() {
             self.close(NOT_CONNECTED);
         }
@@ -70,16 +65,15 @@ impl Session {
         let request_id = self.pop_id(subscription);
         let command = Command::Pop(pop.borrowed().with_credit(credit));
         if let Started::Ready(response) = self.start(request_id, tenant, command) {
-            let undelivered = self.complete(request_id.request, Finished::Local(response));
-            self.handler().responder().requeue(undelivered);
+            self.complete(request_id.request, Finished::Local(response));
         }
     }
 
     #[inline]
     fn run(
         self: &Rc<Self>,
-        echo: &Echo<'_>,
-        operation: Operation<'_>,
+        echo: Option<u32>,
+        operation: Operation,
         frame_bytes: usize,
     ) -> Result<(), ApiError> {
         if let Operation::Connect { token, tenant } = operation {
@@ -88,21 +82,32 @@ impl Session {
         let tenant = self.authorize(&operation)?;
         match operation {
             Operation::Command(command) => self.run_command(echo, tenant, command, frame_bytes),
-            Operation::Credit { subscription, credit } => {
-                self.subscriptions.borrow_mut().add_credit(subscription, credit);
+            Operation::Serve(serve) => self.serve(tenant, serve)?,
+            Operation::Unserve { member } => self.unserve(echo, member)?,
+            Operation::Credit { member, credit } => {
+                self.subscriptions.borrow_mut().add_credit(member.into(), credit);
                 if self.subscriptions.borrow().has_due() {
                     self.socket.output.notify();
                 }
             }
-            Operation::Subscribe { subscription, pop, credit } => {
-                self.subscribe(echo, tenant, subscription, pop, credit)?;
+            Operation::Subscribe { member, pop, credit } => {
+                self.subscribe(tenant, member, pop, credit)?
             }
-            Operation::Unsubscribe { subscription } => self.unsubscribe(echo, subscription)?,
+            Operation::Unsubscribe { member } => self.unsubscribe(echo, member.into())?,
             Operation::Renew { token } => {
                 let pops = self.subscriptions.borrow().pops();
+                let mut queues =
+                    Vec::from_iter(pops.iter().map(|pop| Arc::from(pop.queue.as_str())));
+                let core = self.handler().event_loop.core();
+                queues.extend(
+                    core.messaging_ref()
+                        .queues_of(self.slot())
+                        .map(|queue| Arc::clone(&queue.name)),
+                );
                 if let Some(identity) = self.identity.borrow_mut().as_mut() {
-                    identity.renew(&self.handler().router, token, &pops)?;
+                    identity.renew(&self.handler().router, token, &queues)?;
                 }
+                self.calls.on_authenticated(tenant);
                 self.send_success(echo);
             }
             Operation::Ping | Operation::Connect { .. } => self.send_success(echo),
@@ -112,13 +117,14 @@ impl Session {
 
     /// Returns the tenant, if the session may run the operation.
     #[inline]
-    fn authorize(&self, operation: &Operation<'_>) -> Result<TenantId, ApiError> {
+    fn authorize(&self, operation: &Operation) -> Result<TenantId, ApiError> {
         let identity = self.identity.borrow();
         let Some(identity) = identity.as_ref() else {
             return Err(RequestError::bad_request("the first frame must be connect").into());
         };
         if let Operation::Subscribe { .. }
-        | Operation::Command(Command::Ack(_) | Command::Members(_)) = operation
+        | Operation::Serve(_)
+        | Operation::Command(Command::Members(_)) = operation
         {
             identity.principal().require(Access::ReadWrite)?;
         }
@@ -131,7 +137,7 @@ impl Session {
     #[cold]
     fn connect(
         &self,
-        echo: &Echo<'_>,
+        echo: Option<u32>,
         token: Option<String>,
         tenant: Option<&str>,
     ) -> Result<(), ApiError> {
@@ -139,44 +145,56 @@ impl Session {
         let repeated = || RequestError::bad_request("the session is already connected");
         let mut credentials = self.credentials.take().ok_or_else(repeated)?;
         credentials.replace(&handler.router, token, tenant);
-        let address = handler.event_loop.core().reply_address(Uuid::new_v4().as_u128());
-        let identity = credentials.verify(&handler.router, address)?;
-        let recipient = Recipient {
-            tenant: identity.tenant,
-            request_id: self.id,
-            unsent_bytes: Arc::clone(&self.unsent_bytes),
-            budget: self.connections.budgets().responses.clone(),
-        };
-        handler.with_core(|core, _| core.reply_addresses.open(address, recipient));
+        let identity = credentials.verify(&handler.router)?;
+        self.calls.on_authenticated(identity.tenant);
         self.socket.set_tenant(identity.tenant);
         self.pending.set_tenant(identity.tenant);
         self.identity.replace(Some(identity));
         self.deadline.set(None);
         let bytes_max = self.connections.settings().max_body_bytes;
-        self.socket.respond(|out| encode::connected(echo, address, bytes_max, out));
+        self.socket.respond(|out| control::connected(echo, bytes_max, out));
+        Ok(())
+    }
+
+    /// Checks that the session can add a worker or subscriber with this id.
+    pub(super) fn check_new_member(&self, id: u32) -> Result<(), RequestError> {
+        if self.connections.is_stopping() {
+            return Err(STOPPING);
+        }
+        let subscriptions = self.subscriptions.borrow();
+        let core = self.handler().event_loop.core();
+        let member = SessionMember { session: self.slot(), id };
+        if subscriptions.contains(id.into()) || core.messaging_ref().has_member(member) {
+            return Err(RequestError::bad_request(format!(
+                "member {id} already exists; use another id"
+            )));
+        }
+        if subscriptions.len() + core.usage_of(self.slot()).workers >= limits::SESSION_MEMBERS_MAX {
+            return Err(RequestError::bad_request(format!(
+                "a session may have at most {} workers and subscribers; open another session",
+                limits::SESSION_MEMBERS_MAX
+            )));
+        }
         Ok(())
     }
 
     fn subscribe(
         self: &Rc<Self>,
-        echo: &Echo<'_>,
         tenant: TenantId,
-        id: u64,
-        pop: Pop<'_>,
+        id: u32,
+        pop: Pop<'static>,
         credit: u32,
     ) -> Result<(), RequestError> {
-        let mut subscriptions = self.subscriptions.borrow_mut();
-        subscriptions.check_new(id)?;
+        self.check_new_member(id)?;
         let charge = self.handler().registry.charge_overhead(tenant, memory_bytes(&pop))?;
-        subscriptions.insert(id, pop.into_owned(), credit, echo.clone().into_owned(), charge);
-        drop(subscriptions);
+        self.subscriptions.borrow_mut().insert(id.into(), pop, credit, Some(id), charge);
         // Both take the same path, so the owner has the registration when the pop returns.
-        self.update_registration(id);
-        self.renew(id);
+        self.update_registration(id.into());
+        self.renew(id.into());
         Ok(())
     }
 
-    fn unsubscribe(&self, echo: &Echo<'_>, id: u64) -> Result<(), RequestError> {
+    fn unsubscribe(&self, echo: Option<u32>, id: u64) -> Result<(), RequestError> {
         let removal = self.subscriptions.borrow_mut().remove(id, echo);
         match removal {
             Removal::Done => {
@@ -196,16 +214,11 @@ impl Session {
     #[inline]
     fn run_command(
         &self,
-        echo: &Echo<'_>,
+        echo: Option<u32>,
         tenant: TenantId,
-        mut command: Command<'_>,
+        command: Command<'_>,
         frame_bytes: usize,
     ) {
-        if let Command::Push(Push { call: Some(call), .. }) = &mut command
-            && let Some(identity) = self.identity.borrow().as_ref()
-        {
-            Arc::make_mut(call).address = identity.address;
-        }
         let is_listing = matches!(command, Command::Members(_));
         let number = self.pending.begin();
         let started = self.start(RequestId { request: number, ..self.id }, tenant, command);
@@ -249,14 +262,19 @@ impl Session {
 }
 
 #[inline(never)]
-fn check_scope(scope: &Scope, operation: &Operation<'_>) -> Result<(), ScopeDenied> {
+fn check_scope(scope: &Scope, operation: &Operation) -> Result<(), ScopeDenied> {
     match operation {
         Operation::Command(command) => check_command(scope, command),
         Operation::Subscribe { pop, .. } => {
             scope.permit(Class::Ephemeral, Action::Consume, pop.queue.as_str())
         }
-        // The current token permits every subscription that exists; see `Identity::renew`.
-        Operation::Credit { .. } | Operation::Unsubscribe { .. } => Ok(()),
+        Operation::Serve(serve) => {
+            scope.permit(Class::Ephemeral, Action::Consume, serve.queue.as_str())
+        }
+        // The current token permits every member that exists; see `Identity::renew`.
+        Operation::Credit { .. } | Operation::Unserve { .. } | Operation::Unsubscribe { .. } => {
+            Ok(())
+        }
         Operation::Connect { .. } | Operation::Renew { .. } | Operation::Ping => Ok(()),
     }
 }

@@ -92,16 +92,6 @@ impl Session {
         });
     }
 
-    /// Tells the owners that the client has missed its pings, so it may be busy rather than gone.
-    pub(super) fn report_busy(&self) {
-        let pops = self.subscriptions.borrow().pops();
-        // A subscriber's group ends with its session.
-        for pop in pops.iter().filter(|pop| pop.subscriber.is_none()) {
-            let number = self.registrations.borrow_mut().next_number();
-            self.start_notice(number, pop.borrowed().busy_notice());
-        }
-    }
-
     pub(super) fn cancel_registrations(&self) {
         let registered = Vec::from_iter(self.registrations.borrow().numbers.keys().copied());
         for subscription in registered {

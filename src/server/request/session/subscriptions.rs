@@ -9,11 +9,13 @@ use std::rc::Rc;
 
 use hashbrown::HashMap;
 
-use queen_ephemeral::api::session::Echo;
-use queen_ephemeral::api::session::encode::Batch;
+use queen_ephemeral::api::session::subscriptions::Batch;
 use queen_ephemeral::registry::OverheadCharge;
 use queen_ephemeral::types::Pop;
-use queen_types::{MonoTime, RequestError, limits};
+use queen_types::{MonoTime, limits};
+
+/// The id of a frame that waits for its result.
+type Echo = Option<u32>;
 
 const RETRY_DELAY_MS_MIN: u64 = 10;
 const RETRY_DELAY_MS_MAX: u64 = 500;
@@ -40,9 +42,9 @@ struct Subscription {
     credit: u32,
     state: State,
     /// The `subscribe` frame, until its group is known to exist.
-    opening: Option<Box<Echo<'static>>>,
+    opening: Option<Echo>,
     /// The `unsubscribe` frame that waits for the running pop.
-    closing: Option<Box<Echo<'static>>>,
+    closing: Option<Echo>,
     _charge: OverheadCharge,
 }
 
@@ -88,9 +90,9 @@ pub(super) enum PopOutcome {
 #[derive(Default)]
 pub(super) struct FollowUp {
     /// The `subscribe` frame, which gets the result of the pop.
-    pub(super) opening: Option<Box<Echo<'static>>>,
+    pub(super) opening: Option<Echo>,
     /// The `unsubscribe` frame, which has now succeeded.
-    pub(super) closing: Option<Box<Echo<'static>>>,
+    pub(super) closing: Option<Echo>,
     /// The error has ended a subscription that the client still expects messages from.
     pub(super) has_ended: bool,
     /// [`Subscriptions::retry_delayed`] must be called after this many milliseconds.
@@ -134,22 +136,8 @@ impl Subscriptions {
         !self.due.is_empty()
     }
 
-    /// Checks that a subscription with this id can be added.
-    pub(super) fn check_new(&self, id: u64) -> Result<(), RequestError> {
-        if self.is_stopped {
-            return Err(super::STOPPING);
-        }
-        if self.by_id.contains_key(&id) {
-            let text = format!("subscription {id} already exists; use another id");
-            return Err(RequestError::bad_request(text));
-        }
-        if self.by_id.len() >= limits::SUBSCRIPTIONS_MAX {
-            return Err(RequestError::bad_request(format!(
-                "a session may have at most {} subscriptions; open another session",
-                limits::SUBSCRIPTIONS_MAX
-            )));
-        }
-        Ok(())
+    pub(super) fn contains(&self, id: u64) -> bool {
+        self.by_id.contains_key(&id)
     }
 
     /// Adds a subscription, whose first pop the caller must start with [`Self::start_pop`].
@@ -158,21 +146,21 @@ impl Subscriptions {
         id: u64,
         pop: Pop<'static>,
         credit: u32,
-        echo: Echo<'static>,
+        echo: Option<u32>,
         charge: OverheadCharge,
     ) {
         let subscription = Subscription {
             pop: Rc::new(pop),
             credit,
             state: State::Due,
-            opening: Some(Box::new(echo)),
+            opening: Some(echo),
             closing: None,
             _charge: charge,
         };
         self.by_id.insert(id, subscription);
     }
 
-    pub(super) fn remove(&mut self, id: u64, echo: &Echo<'_>) -> Removal {
+    pub(super) fn remove(&mut self, id: u64, echo: Option<u32>) -> Removal {
         let Some(subscription) = self.by_id.get_mut(&id) else {
             return Removal::Done;
         };
@@ -180,7 +168,7 @@ impl Subscriptions {
             return Removal::AlreadyRequested;
         }
         if matches!(subscription.state, State::Running { .. }) || subscription.opening.is_some() {
-            subscription.closing = Some(Box::new(echo.clone().into_owned()));
+            subscription.closing = Some(echo);
             return Removal::AfterPop;
         }
         match subscription.state {

@@ -6,8 +6,10 @@ use std::rc::Rc;
 use super::Session;
 use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use queen_api::BodyBytes;
-use queen_ephemeral::api::session::{Frame, MalformedMessage, Operation, decode};
+use queen_ephemeral::api::session::control::{Frame, Operation, decode};
+use queen_ephemeral::messaging::Departure;
 use queen_ephemeral::types::Command;
+use queen_net::websocket::decoder::Payload;
 use queen_net::websocket::{CloseReason, Message, ReadEnd, Reader};
 use queen_runtime as runtime;
 use queen_types::limits;
@@ -27,8 +29,10 @@ const RENEW_BELOW_BYTES: usize = 1 << 20;
 const TURN_BYTES: usize = 256 * 1024;
 const STEP_BYTES: usize = 1024;
 
-const MALFORMED: CloseReason =
-    CloseReason { code: 1007, text: "a message must be a JSON frame, or an array of up to 1000" };
+const MALFORMED: CloseReason = CloseReason {
+    code: 1007,
+    text: "a text message must be a JSON frame, or an array of up to 1000",
+};
 
 pub(super) fn start(session: &Rc<Session>) {
     session.running_tasks.set(2);
@@ -54,39 +58,75 @@ async fn read(session: Rc<Session>) {
             Ok(message) => message,
             Err(end) => break end,
         };
-        // Boxed, to keep the task of an idle session small.
-        if let Err(reason) = Box::pin(execute_message(&session, message)).await {
+        let result = if message.payload.is_text {
+            // Boxed, to keep the task of an idle session small.
+            Box::pin(execute_control(&session, message)).await
+        } else {
+            execute_data(&session, message).await
+        };
+        if let Err(reason) = result {
             break ReadEnd::Failed(reason);
         }
     };
     match end {
-        ReadEnd::Left => session.abandon(CloseReason::NORMAL),
+        ReadEnd::Left => session.abandon(CloseReason::NORMAL, Departure::Closed),
         ReadEnd::Failed(reason) => session.close(reason),
     }
     Box::pin(reader.finish(&session.socket)).await;
     finish_task(&session);
 }
 
-async fn execute_message(session: &Rc<Session>, message: Message) -> Result<(), CloseReason> {
-    let handler = session.handler();
-    let frames = if message.bytes.len() <= INLINE_BODY_BYTES_MAX {
-        decode(BodyBytes::owned(&message.bytes))
+fn body_of(payload: &Payload) -> BodyBytes<'_> {
+    if payload.is_owned {
+        BodyBytes::owned(&payload.bytes)
     } else {
-        let bytes = message.bytes.clone();
-        let job = move || {
-            let frames = decode(BodyBytes::owned(&bytes))?;
-            Ok(Vec::from_iter(frames.into_iter().map(Frame::into_owned)))
-        };
+        BodyBytes::borrowed(&payload.bytes)
+    }
+}
+
+async fn execute_data(session: &Session, message: Message) -> Result<(), CloseReason> {
+    let body = body_of(&message.payload);
+    let mut rest = body.text;
+    session.check_token();
+    loop {
+        if session.socket.has_unread_responses() {
+            Box::pin(session.socket.wait_until_caught_up(0)).await?;
+        }
+        // Earlier frames have caused more work than the core does in one turn.
+        while session.handler().event_loop.core().messaging_ref().has_inputs() {
+            runtime::yield_now().await;
+        }
+        if session.socket.is_closing() {
+            return Ok(());
+        }
+        session.execute_data(body, &mut rest)?;
+        if rest.is_empty() {
+            return Ok(());
+        }
+        runtime::yield_now().await;
+    }
+}
+
+async fn execute_control(
+    session: &Rc<Session>,
+    Message { payload, charge }: Message,
+) -> Result<(), CloseReason> {
+    let handler = session.handler();
+    let message_bytes = payload.bytes.len();
+    let frames = if message_bytes <= INLINE_BODY_BYTES_MAX {
+        decode(body_of(&payload))
+    } else {
+        let job = move || decode(body_of(&payload));
         let tenant = session.identity.borrow().as_ref().map(|identity| identity.tenant);
-        let frames = handler.offload.for_bytes(message.bytes.len()).run(tenant, job).await;
+        let frames = handler.offload.for_bytes(message_bytes).run(tenant, job).await;
         session.socket.excuse_silence();
         frames
     };
-    let frames = frames.map_err(|_: MalformedMessage| MALFORMED)?;
+    let frames = frames.map_err(|_| MALFORMED)?;
     session.check_token();
-    let decoded_bytes = frames.len() * size_of::<Frame<'_>>();
+    let decoded_bytes = frames.len() * size_of::<Frame>();
     // The request budget counts a large message.
-    let frame_bytes = message.bytes.len().min(limits::UNBUDGETED_BYTES) / frames.len().max(1);
+    let frame_bytes = message_bytes.min(limits::UNBUDGETED_BYTES) / frames.len().max(1);
     let mut subscribes = 0;
     for frame in frames {
         let operations_max =
@@ -113,7 +153,7 @@ async fn execute_message(session: &Rc<Session>, message: Message) -> Result<(), 
             runtime::yield_now().await;
         }
     }
-    if message.charge.bytes() > 0 {
+    if charge.bytes() > 0 {
         // The payloads count against the request budget until they are stored.
         session.pending.wait_for_local(0).await;
     }
@@ -161,7 +201,7 @@ async fn write(session: Rc<Session>) {
         let Ok(written_bytes) = socket.write_next().await else {
             break;
         };
-        session.publish_unsent_bytes();
+        session.count_calls();
         work_bytes += STEP_BYTES + written_bytes;
         if std::mem::take(&mut writes_first) || work_bytes >= TURN_BYTES {
             work_bytes = 0;
@@ -178,12 +218,12 @@ async fn write(session: Rc<Session>) {
         }
     }
     socket.finish_writing();
-    // After a failed write, the reading task still executes the pushes that have arrived, and then
+    // After a failed write, the reading task still executes the frames that have arrived, and then
     // closes the session.
     while !socket.is_closing() {
-        session.requeue(socket.discard_output());
+        socket.stop_waiting_for_output();
         socket.output.notified().await;
     }
-    session.requeue(socket.discard_output());
+    socket.discard_output();
     finish_task(&session);
 }

@@ -1,0 +1,71 @@
+//! One-way messages on peer links, in either direction. Their contents are the [`Host`]'s concern.
+//!
+//! Nothing is acknowledged or repeated. The host is told when a link closes, and must assume that
+//! any message on it may have been lost.
+
+use std::cell::Cell;
+use std::io;
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::Host;
+use super::frame::{self, Frame};
+use super::link::{CHUNK_BYTES, Link};
+use queen_types::{MemberNumber, MonoTime, TenantId};
+
+thread_local! {
+    static LAST_ID: Cell<u32> = const { Cell::new(0) };
+}
+
+/// The sending side of a link.
+#[derive(Clone)]
+pub struct MessageLink {
+    /// Unique on this core.
+    pub id: u32,
+    /// The broker to which this core has opened the link. `None` if it has accepted the link.
+    pub member: Option<MemberNumber>,
+    link: Rc<Link>,
+}
+
+/// What happens on the links of a core.
+pub enum LinkEvent {
+    Opened(MessageLink),
+    /// The link closes once [`Host::uses_link`] is false, so it must not be used for anything new.
+    Retired(u32),
+    Closed(u32),
+    /// Occurs a few times per second while there are other brokers.
+    Tick,
+}
+
+impl MessageLink {
+    /// Reports a new link to `host`, and returns its id.
+    pub(super) fn open(link: &Rc<Link>, member: Option<MemberNumber>, host: &dyn Host) -> u32 {
+        let id = LAST_ID.get().wrapping_add(1);
+        LAST_ID.set(id);
+        host.on_link_event(LinkEvent::Opened(MessageLink { id, member, link: Rc::clone(link) }));
+        id
+    }
+
+    /// Queues a message. It may overtake large ones, unless they have the same `order_key`.
+    pub fn send(&self, order_key: u32, tenant: Option<TenantId>, fields: Bytes, body: Bytes) {
+        self.link.send_ordered(order_key, tenant, &Frame::Message { fields, body });
+    }
+
+    /// Whether too much is unsent to add a body of `bytes`.
+    pub fn is_congested(&self, tenant: Option<TenantId>, bytes: usize) -> bool {
+        self.link.is_congested(tenant, bytes)
+    }
+
+    /// Whether the peer has missed a ping.
+    pub fn is_stalled(&self, now: MonoTime) -> bool {
+        self.link.is_stalled(now)
+    }
+}
+
+/// Passes a received message to `host`.
+pub(super) fn receive(host: &dyn Host, link: u32, fields: Bytes, body: Bytes) -> io::Result<()> {
+    // A small body would keep the whole read buffer alive.
+    let body = if body.len() <= CHUNK_BYTES { Bytes::copy_from_slice(&body) } else { body };
+    if host.on_message(link, &fields, body) { Ok(()) } else { Err(frame::protocol_error()) }
+}

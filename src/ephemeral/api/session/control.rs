@@ -1,0 +1,352 @@
+//! The JSON frames of a session: decodes those of the client, and encodes those of the broker.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use serde::Deserialize;
+use serde::de::{Deserializer, Error, IgnoredAny, SeqAccess, Visitor};
+use serde_json::value::RawValue;
+
+use super::{MalformedMessage, VERSION, subscriptions};
+use crate::api::{members, queue_name};
+use crate::types::{Command, Member, MemberKind, Pop};
+use queen_api::json::{describe, excerpt};
+use queen_api::write_json::{put, put_member, put_number};
+use queen_api::{ApiError, BodyBytes, ErrorKind, Failure};
+use queen_types::{QueueName, RequestError, limits};
+
+pub const RECONNECT: &str = r#"{"op":"reconnect"}"#;
+
+const BROADCAST_BYTES_MAX: usize = 64;
+
+/// A frame from the client.
+#[derive(Debug)]
+pub struct Frame {
+    /// Without one, only a failure gets a result.
+    pub id: Option<u32>,
+    pub operation: Result<Operation, ApiError>,
+}
+
+#[derive(Debug)]
+pub enum Operation {
+    Connect {
+        token: Option<String>,
+        tenant: Option<String>,
+    },
+    Renew {
+        token: String,
+    },
+    Ping,
+    Serve(Serve),
+    Unserve {
+        member: u32,
+    },
+    /// A publish, or a listing of members.
+    Command(Command<'static>),
+    Subscribe {
+        member: u32,
+        pop: Pop<'static>,
+        credit: u32,
+    },
+    Credit {
+        member: u32,
+        credit: u32,
+    },
+    Unsubscribe {
+        member: u32,
+    },
+}
+
+/// A valid `serve` frame.
+#[derive(Debug)]
+pub struct Serve {
+    pub id: u32,
+    pub queue: QueueName<'static>,
+    pub member: Member,
+    pub slots: u32,
+    pub busy: u32,
+    pub broadcast: Option<Arc<str>>,
+}
+
+/// Declares the fields of a frame. `op` and `id` have been read from it before.
+macro_rules! frame_fields {
+    ($name:ident $(<$life:lifetime>)? { $($(#[$attribute:meta])* $field:ident: $type:ty),* $(,)? }) => {
+        #[derive(Deserialize)]
+        #[serde(deny_unknown_fields, rename_all = "camelCase")]
+        struct $name $(<$life>)? {
+            #[serde(rename = "op")]
+            _op: IgnoredAny,
+            #[serde(rename = "id", default)]
+            _id: IgnoredAny,
+            $($(#[$attribute])* $field: $type,)*
+        }
+    };
+}
+
+frame_fields!(ConnectFields {
+    #[serde(rename = "version")]
+    _version: IgnoredAny,
+    token: Option<String>,
+    tenant: Option<String>,
+});
+frame_fields!(RenewFields { token: String });
+frame_fields!(NoFields {});
+frame_fields!(MemberFields { member: u32 });
+frame_fields!(CreditFields { member: u32, credit: u64 });
+frame_fields!(MembersFields { queue: String, after: Option<String>, limit: Option<u64> });
+frame_fields!(ServeFields<'a> {
+    queue: String,
+    slots: u32,
+    busy: Option<u32>,
+    broadcast: Option<String>,
+    #[serde(borrow)]
+    label: Option<&'a RawValue>,
+});
+frame_fields!(SubscribeFields<'a> {
+    queue: String,
+    subscriber: String,
+    credit: Option<u64>,
+    #[serde(borrow)]
+    label: Option<&'a RawValue>,
+});
+frame_fields!(PublishFields<'a> {
+    queue: String,
+    #[serde(borrow)]
+    payload: &'a RawValue,
+    ttl_ms: Option<&'a RawValue>,
+});
+
+/// The fields that decide how to read the others.
+#[derive(Deserialize)]
+struct Head<'a> {
+    #[serde(borrow)]
+    op: Option<&'a RawValue>,
+    id: Option<&'a RawValue>,
+    version: Option<&'a RawValue>,
+}
+
+/// Decodes a text message. An invalid frame does not affect the others.
+///
+/// # Errors
+/// The message is not a JSON object or array, or has too many frames.
+pub fn decode(message: BodyBytes<'_>) -> Result<Vec<Frame>, MalformedMessage> {
+    let text = str::from_utf8(message.text).map_err(|_| MalformedMessage)?;
+    let frames = if text.trim_ascii_start().starts_with('{') {
+        serde_json::from_str(text).map(|frame| vec![frame])
+    } else {
+        serde_json::from_str(text).map(|RawFrames(frames)| frames)
+    };
+    let frames = frames.map_err(|_| MalformedMessage)?;
+    Ok(frames.into_iter().map(|frame| decode_frame(frame.get(), message)).collect())
+}
+
+fn decode_frame<'a>(text: &'a str, message: BodyBytes<'a>) -> Frame {
+    let Head { op, id, version } = match parse(text) {
+        Ok(head) => head,
+        Err(err) => return Frame { id: None, operation: Err(err.into()) },
+    };
+    let op = op.and_then(|op| serde_json::from_str::<Cow<'_, str>>(op.get()).ok());
+    let valid_id = id.and_then(|id| id.get().parse().ok());
+    let operation = match op.as_deref() {
+        Some("connect") if version.and_then(|raw| raw.get().parse().ok()) != Some(VERSION) => {
+            Err(unsupported_version())
+        }
+        _ if id.is_some() && valid_id.is_none() => {
+            Err(RequestError::bad_request("id must be an integer from 0 to 4294967295").into())
+        }
+        None => Err(RequestError::bad_request("op is required, and must be a string").into()),
+        Some(op) => operation(op, valid_id, text, message).map_err(ApiError::from),
+    };
+    Frame { id: valid_id, operation }
+}
+
+fn unsupported_version() -> ApiError {
+    ApiError::new(
+        ErrorKind::Http { status: 400, code: "unsupported_version" },
+        format!(
+            "this broker speaks version {VERSION} of the session protocol; use a client library of \
+             the same release as the broker"
+        ),
+    )
+}
+
+fn parse<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, RequestError> {
+    // A derived struct would also accept an array.
+    if !text.starts_with('{') {
+        return Err(RequestError::bad_request("a frame must be a JSON object"));
+    }
+    serde_json::from_str(text).map_err(|err| {
+        RequestError::bad_request(format!("the frame is not valid: {}", shorten(&err)))
+    })
+}
+
+/// The message of a parser's error can quote any amount of the input.
+fn shorten(err: &serde_json::Error) -> String {
+    const BYTES_MAX: usize = 256;
+    let mut text = describe(err);
+    text.truncate(text.floor_char_boundary(BYTES_MAX));
+    text
+}
+
+fn operation<'a>(
+    op: &str,
+    id: Option<u32>,
+    text: &'a str,
+    message: BodyBytes<'a>,
+) -> Result<Operation, RequestError> {
+    let member_id = || {
+        let missing = || RequestError::bad_request(format!("{op} needs an id of at least 1"));
+        id.filter(|&id| id > 0).ok_or_else(missing)
+    };
+    let clamp = |credit: u64| credit.min(limits::CREDIT_MAX.into()) as u32;
+    Ok(match op {
+        "connect" => {
+            let ConnectFields { token, tenant, .. } = parse(text)?;
+            Operation::Connect { token, tenant }
+        }
+        "renew" => Operation::Renew { token: parse::<RenewFields>(text)?.token },
+        "ping" => parse(text).map(|NoFields { .. }| Operation::Ping)?,
+        "serve" => Operation::Serve(serve(member_id()?, parse(text)?)?),
+        "unserve" => Operation::Unserve { member: parse::<MemberFields>(text)?.member },
+        "publish" => {
+            let PublishFields { queue, payload, ttl_ms, .. } = parse(text)?;
+            Operation::Command(subscriptions::publish(queue, payload, ttl_ms, message)?)
+        }
+        "subscribe" => {
+            let SubscribeFields { queue, subscriber, credit, label, .. } = parse(text)?;
+            let member = Member::new(MemberKind::Subscriber, members::validate_label(label)?);
+            let pop = subscriptions::pop(queue, subscriber, None, Some(member))?;
+            Operation::Subscribe { member: member_id()?, pop, credit: clamp(credit.unwrap_or(0)) }
+        }
+        "credit" => {
+            let CreditFields { member, credit, .. } = parse(text)?;
+            Operation::Credit { member, credit: clamp(credit) }
+        }
+        "unsubscribe" => Operation::Unsubscribe { member: parse::<MemberFields>(text)?.member },
+        "members" => {
+            let MembersFields { queue, after, limit, .. } = parse(text)?;
+            Operation::Command(members::validate(queue_name(queue)?, after.as_deref(), limit)?)
+        }
+        _ => {
+            return Err(RequestError::bad_request(format!(
+                "unknown op {:?}; use connect, renew, ping, serve, unserve, publish, subscribe, \
+                 credit, unsubscribe or members",
+                excerpt(op)
+            )));
+        }
+    })
+}
+
+fn serve(id: u32, fields: ServeFields<'_>) -> Result<Serve, RequestError> {
+    let ServeFields { queue, slots, busy, broadcast, label, .. } = fields;
+    let busy = busy.unwrap_or(0);
+    if slots == 0 || slots.max(busy) > limits::WORKER_SLOTS_MAX {
+        let text =
+            format!("slots must be from 1 to {}, and busy at most that", limits::WORKER_SLOTS_MAX);
+        return Err(RequestError::bad_request(text));
+    }
+    if broadcast.as_ref().is_some_and(|secret| !(1..=BROADCAST_BYTES_MAX).contains(&secret.len())) {
+        let text = format!("broadcast must be a string of 1 to {BROADCAST_BYTES_MAX} bytes");
+        return Err(RequestError::bad_request(text));
+    }
+    let kind = if broadcast.is_some() { MemberKind::BroadcastWorker } else { MemberKind::Worker };
+    let member = Member::new(kind, members::validate_label(label)?);
+    Ok(Serve {
+        id,
+        queue: queue_name(queue)?,
+        member,
+        slots,
+        busy,
+        broadcast: broadcast.map(Arc::from),
+    })
+}
+
+/// An array of unparsed frames, which stops at the limit on their number.
+struct RawFrames<'a>(Vec<&'a RawValue>);
+
+impl<'a> Deserialize<'a> for RawFrames<'a> {
+    fn deserialize<D: Deserializer<'a>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(RawFrames(Vec::new()))
+    }
+}
+
+impl<'a> Visitor<'a> for RawFrames<'a> {
+    type Value = RawFrames<'a>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an array of frames")
+    }
+
+    fn visit_seq<A: SeqAccess<'a>>(mut self, mut array: A) -> Result<Self::Value, A::Error> {
+        while let Some(frame) = array.next_element()? {
+            if self.0.len() == limits::SESSION_FRAMES_MAX {
+                return Err(A::Error::custom("too many frames"));
+            }
+            self.0.push(frame);
+        }
+        Ok(self)
+    }
+
+    // The default error would copy the string.
+    fn visit_str<E: Error>(self, _: &str) -> Result<Self::Value, E> {
+        Err(E::custom("not an array"))
+    }
+}
+
+/// Appends a successful result that has no other fields.
+pub fn success(id: u32, out: &mut BytesMut) {
+    result(Some(id), 200, out, |_| ());
+}
+
+pub fn connected(id: Option<u32>, bytes_max: u64, out: &mut BytesMut) {
+    result(id, 200, out, |out| {
+        put(out, "{\"maxMessageBytes\":");
+        put_number(out, bytes_max);
+        put(out, "}");
+    });
+}
+
+pub fn failure(id: Option<u32>, failure: &Failure, out: &mut BytesMut) {
+    result(id, failure.status, out, |out| failure.write_embedded(out));
+}
+
+/// Appends a result with the members of the object that `write_body` appends, if any.
+pub fn result(
+    id: Option<u32>,
+    status: u16,
+    out: &mut BytesMut,
+    write_body: impl FnOnce(&mut BytesMut),
+) {
+    put(out, "{\"op\":\"result\",\"id\":");
+    match id {
+        Some(id) => put_number(out, id.into()),
+        None => put(out, "null"),
+    }
+    put_member(out, "status", status.into());
+    merge_object(out, write_body);
+}
+
+/// Appends an `ended` frame. `write_error` appends the body of an error response.
+pub fn ended(
+    member: u32,
+    status: u16,
+    out: &mut BytesMut,
+    write_error: impl FnOnce(&mut BytesMut),
+) {
+    put(out, "{\"op\":\"ended\"");
+    put_member(out, "member", member.into());
+    put_member(out, "status", status.into());
+    merge_object(out, write_error);
+}
+
+/// Ends an object with the members of the one that `write_object` appends.
+fn merge_object(out: &mut BytesMut, write_object: impl FnOnce(&mut BytesMut)) {
+    let start = out.len();
+    write_object(out);
+    match out.get_mut(start) {
+        Some(brace) => *brace = b',',
+        None => put(out, "}"),
+    }
+}

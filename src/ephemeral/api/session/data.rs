@@ -1,0 +1,219 @@
+//! The binary frames of a session. A header of fixed size gives the lengths of the name, the headers
+//! and the payload, so none of those is searched.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use super::MalformedMessage;
+use crate::api::queue_name;
+use crate::types::{Body, Call, CallKind, CallerEvent, NewCall, Outcome, QueueAddress};
+use queen_api::BodyBytes;
+use queen_types::limits::CALL_TIMEOUT_MS_MAX;
+use queen_types::{MonoTime, RequestError, TenantId};
+
+pub const HEADER_BYTES: usize = 24;
+
+const CALL: u8 = 1;
+const REPLY: u8 = 2;
+const ERROR: u8 = 3;
+const FAILURE: u8 = 4;
+const END: u8 = 5;
+const CANCEL: u8 = 6;
+const RECIPIENTS: u8 = 7;
+const CREDIT: u8 = 8;
+
+const JSON: u8 = 1;
+const WAIT: u8 = 2;
+const BROADCAST: u8 = 4;
+const PART: u8 = 8;
+
+/// A frame from a client.
+#[derive(Debug)]
+pub enum Frame<'a> {
+    Call(CallFrame<'a>),
+    Cancel {
+        id: u32,
+    },
+    /// A worker's `reply`, `error` or `failure`. The last has no outcome.
+    Answer {
+        member: u32,
+        number: u32,
+        outcome: Option<Outcome>,
+    },
+    Credit {
+        member: u32,
+        credit: u32,
+    },
+}
+
+/// A `call` frame that has not been validated.
+#[derive(Debug)]
+pub struct CallFrame<'a> {
+    pub id: u32,
+    pub queue: &'a [u8],
+    flags: u8,
+    timeout_ms: u32,
+    body: Body,
+}
+
+impl CallFrame<'_> {
+    pub fn is_broadcast(&self) -> bool {
+        self.flags & BROADCAST != 0
+    }
+
+    /// Completes the call. `queue` is the result of [`queue_address`] for its name.
+    #[inline]
+    pub fn validate(
+        self,
+        queue: Arc<QueueAddress>,
+        subject: Option<Arc<str>>,
+    ) -> Result<NewCall, RequestError> {
+        let CallFrame { flags, timeout_ms, body, .. } = self;
+        if !(1..=CALL_TIMEOUT_MS_MAX).contains(&timeout_ms) {
+            let text = format!("the timeout must be from 1 to {CALL_TIMEOUT_MS_MAX} ms");
+            return Err(RequestError::bad_request(text));
+        }
+        let kind = match flags & !JSON {
+            0 | WAIT => CallKind::Single,
+            BROADCAST => CallKind::Broadcast,
+            _ => {
+                let text = "a call may have the flag JSON, and either WAIT or BROADCAST";
+                return Err(RequestError::bad_request(text));
+            }
+        };
+        Ok(NewCall {
+            queue,
+            kind,
+            waits_for_responder: flags & WAIT != 0,
+            timeout_ms,
+            subject,
+            body,
+        })
+    }
+}
+
+/// Validates the name of a queue in a frame.
+pub fn queue_address(tenant: TenantId, name: &[u8]) -> Result<QueueAddress, RequestError> {
+    let name =
+        str::from_utf8(name).map_err(|_| RequestError::bad_request("queue must be UTF-8"))?;
+    Ok(QueueAddress::new(tenant, queue_name(name)?.as_str()))
+}
+
+/// Decodes the frame at the start of `rest`, which is a part of `message`, and advances past it.
+///
+/// # Errors
+/// The frame is cut short, or has a type that clients do not send.
+#[inline]
+pub fn decode<'a>(
+    message: BodyBytes<'a>,
+    rest: &mut &'a [u8],
+) -> Result<Frame<'a>, MalformedMessage> {
+    let (header, tail) = rest.split_first_chunk::<HEADER_BYTES>().ok_or(MalformedMessage)?;
+    let (words, _) = header.as_chunks::<4>();
+    let word = |index: usize| u32::from_le_bytes(words[index]);
+    let [kind, flags, name_low, name_high] = words[0];
+    let (id, member, value, headers_bytes) = (word(1), word(2), word(3), word(4));
+    let name_bytes = usize::from(u16::from_le_bytes([name_low, name_high]));
+    let (name, tail) = tail.split_at_checked(name_bytes).ok_or(MalformedMessage)?;
+    let body_bytes = headers_bytes as usize + word(5) as usize;
+    let (body, tail) = tail.split_at_checked(body_bytes).ok_or(MalformedMessage)?;
+    *rest = tail;
+
+    let body =
+        || Body { bytes: message.share_or_copy(body), headers_bytes, is_json: flags & JSON != 0 };
+    let answer = |outcome| Frame::Answer { member, number: id, outcome };
+    Ok(match kind {
+        CALL => Frame::Call(CallFrame { id, queue: name, flags, timeout_ms: value, body: body() }),
+        REPLY => answer(Some(Outcome::Reply(body()))),
+        ERROR => {
+            let code = str::from_utf8(name).map_err(|_| MalformedMessage)?;
+            answer(Some(Outcome::Error { code: code.into(), body: body() }))
+        }
+        FAILURE => answer(None),
+        CANCEL => Frame::Cancel { id },
+        CREDIT => Frame::Credit { member, credit: value },
+        _ => return Err(MalformedMessage),
+    })
+}
+
+/// A frame for a client. Its parts are sent in this order.
+#[derive(Debug)]
+pub struct Encoded<'a> {
+    pub header: [u8; HEADER_BYTES],
+    pub name: &'a [u8],
+    pub body: &'a Bytes,
+}
+
+/// The fields of a header that are not lengths.
+#[derive(Clone, Copy, Default)]
+struct Fields {
+    kind: u8,
+    flags: u8,
+    id: u32,
+    member: u32,
+    value: u32,
+}
+
+impl Fields {
+    #[inline]
+    fn encode<'a>(self, name: &'a str, body: &'a Body) -> Encoded<'a> {
+        let (headers, payload) = body.split();
+        let name = &name.as_bytes()[..name.len().min(u16::MAX.into())];
+        let [name_low, name_high] = (name.len() as u16).to_le_bytes();
+        let flags = self.flags | if body.is_json { JSON } else { 0 };
+        let words = [
+            [self.kind, flags, name_low, name_high],
+            self.id.to_le_bytes(),
+            self.member.to_le_bytes(),
+            self.value.to_le_bytes(),
+            (headers.len() as u32).to_le_bytes(),
+            (payload.len() as u32).to_le_bytes(),
+        ];
+        let header = words.as_flattened().try_into().expect("six words");
+        Encoded { header, name, body: &body.bytes }
+    }
+
+    fn encode_empty(self) -> Encoded<'static> {
+        static EMPTY: Body = Body { bytes: Bytes::new(), headers_bytes: 0, is_json: false };
+        self.encode("", &EMPTY)
+    }
+}
+
+/// Passes the frame for an event of the call `id` to `send`.
+#[inline]
+pub fn for_caller(id: u32, event: &CallerEvent, send: impl FnOnce(Encoded<'_>)) {
+    let fields = Fields { id, ..Fields::default() };
+    let (outcome, flags) = match event {
+        CallerEvent::Outcome(outcome) => (outcome, 0),
+        CallerEvent::Part(outcome) => (outcome, PART),
+        &CallerEvent::Recipients(value) => {
+            return send(Fields { kind: RECIPIENTS, value, ..fields }.encode_empty());
+        }
+        CallerEvent::End => return send(Fields { kind: END, ..fields }.encode_empty()),
+    };
+    match outcome {
+        Outcome::Reply(body) => send(Fields { kind: REPLY, flags, ..fields }.encode("", body)),
+        Outcome::Error { code, body } => {
+            send(Fields { kind: ERROR, flags, ..fields }.encode(code, body))
+        }
+        Outcome::Failure(failure) => {
+            let mut json = BytesMut::new();
+            failure.write_embedded(&mut json);
+            let fields = Fields { kind: FAILURE, flags, value: failure.status.into(), ..fields };
+            send(fields.encode(&failure.code, &Body::json(json)));
+        }
+    }
+}
+
+/// Encodes a call for the worker `member`.
+#[inline]
+pub fn call(member: u32, number: u32, call: &Call, now: MonoTime) -> Encoded<'_> {
+    let fields = Fields { kind: CALL, flags: 0, id: number, member, value: call.remaining_ms(now) };
+    fields.encode(call.subject.as_deref().unwrap_or_default(), &call.body)
+}
+
+/// Encodes the cancellation of a call that the worker `member` holds.
+pub fn cancel(member: u32, number: u32) -> Encoded<'static> {
+    Fields { kind: CANCEL, id: number, member, ..Fields::default() }.encode_empty()
+}

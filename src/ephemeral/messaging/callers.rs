@@ -1,0 +1,317 @@
+//! The calls that the clients of one shard wait for. The first outcome to arrive ends a call, and
+//! later ones are ignored.
+
+use std::sync::Arc;
+
+use hashbrown::{HashMap, HashSet};
+use slab::Slab;
+
+use super::message::{Message, ToCaller, ToHome};
+use super::router::{Caller, Output, Router};
+use super::scan_timer::ScanTimer;
+use crate::types::{Call, CallId, CallKind, CallerEvent, NewCall, Outcome, QueueAddress, Route};
+use queen_api::Failure;
+use queen_types::{MonoTime, RequestError, RequestId, TenantId};
+
+const BACKOFF_MS_MIN: u64 = 4;
+const BACKOFF_MS_MAX: u64 = 128;
+
+/// Tables up to this capacity are never shrunk.
+const RETAINED_ENTRIES: usize = 256;
+
+const SHARD_OVERLOADED: RequestError =
+    RequestError::Overloaded { text: "the queue's shard is overloaded; retry shortly" };
+
+#[derive(Debug, Default)]
+pub(super) struct Callers {
+    /// By [`CallId::key`].
+    calls: Slab<Pending>,
+    /// By session, and then by the id that its client has chosen.
+    by_session: Vec<HashMap<u32, CallId>>,
+    by_request: HashMap<RequestId, CallId>,
+    pub(super) timer: ScanTimer,
+    /// The broker is stopping, and its queues have nowhere to go.
+    pub(super) has_no_owner: bool,
+}
+
+#[derive(Debug)]
+struct Pending {
+    id: CallId,
+    caller: Caller,
+    queue: Arc<QueueAddress>,
+    /// The route on which the call has left. `None` while it waits to be sent again.
+    home: Option<Route>,
+    timeout_ms: u32,
+    deadline: MonoTime,
+    progress: Progress,
+}
+
+#[derive(Debug)]
+enum Progress {
+    /// A session's call, which its client repeats if necessary.
+    Single,
+    Http(Box<Retry>),
+    Broadcast(Box<Parts>),
+}
+
+/// Repeats the call of an HTTP client after a temporary rejection.
+#[derive(Debug)]
+struct Retry {
+    call: Arc<Call>,
+    at: MonoTime,
+    backoff_ms: u64,
+}
+
+/// The outcomes of a broadcast. They can overtake their total.
+#[derive(Debug, Default)]
+struct Parts {
+    total: Option<u32>,
+    ended: HashSet<u32>,
+    skipped: u32,
+}
+
+impl Callers {
+    pub(super) fn len(&self) -> usize {
+        self.calls.len()
+    }
+
+    pub(super) fn count_of(&self, session: u32) -> usize {
+        self.by_session.get(session as usize).map_or(0, HashMap::len)
+    }
+
+    pub(super) fn find(&self, caller: Caller) -> Option<CallId> {
+        match caller {
+            Caller::Session { session, id } => self.by_session.get(session as usize)?.get(&id),
+            Caller::Http(request_id) => self.by_request.get(&request_id),
+        }
+        .copied()
+    }
+
+    pub(super) fn ids_of(&self, session: u32) -> Vec<CallId> {
+        let calls = self.by_session.get(session as usize).into_iter().flat_map(HashMap::values);
+        let mut ids = Vec::from_iter(calls.copied());
+        ids.sort_unstable_by_key(|id| id.key());
+        ids
+    }
+
+    fn contains(&self, id: CallId) -> bool {
+        self.calls.get(id.key()).is_some_and(|pending| pending.id == id)
+    }
+
+    pub(super) fn belongs_to(&self, id: CallId, tenant: TenantId) -> bool {
+        self.contains(id) && self.calls[id.key()].queue.tenant == tenant
+    }
+
+    /// Whether a call has left on this route and not ended.
+    pub(super) fn uses(&self, route: Route) -> bool {
+        self.calls.iter().any(|(_, pending)| pending.home == Some(route))
+    }
+
+    /// Starts a call. `caller` must have no other.
+    #[inline]
+    pub(super) fn start(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        caller: Caller,
+        new: NewCall,
+    ) {
+        let NewCall { queue, kind, waits_for_responder, timeout_ms, subject, body } = new;
+        let id = CallId::new(self.calls.vacant_key() as u32);
+        let deadline = now.after_ms(timeout_ms.into());
+        let call = Arc::new(Call {
+            id,
+            origin: router.origin(),
+            queue: Arc::clone(&queue),
+            kind,
+            waits_for_responder,
+            deadline,
+            subject,
+            body,
+        });
+        let progress = match caller {
+            Caller::Http(request_id) => {
+                self.by_request.insert(request_id, id);
+                let call = Arc::clone(&call);
+                let retry = Retry { call, at: MonoTime::NEVER, backoff_ms: BACKOFF_MS_MIN };
+                Progress::Http(Box::new(retry))
+            }
+            Caller::Session { session, id: client_id } => {
+                let session = session as usize;
+                if self.by_session.len() <= session {
+                    self.by_session.resize_with(session + 1, HashMap::new);
+                }
+                self.by_session[session].insert(client_id, id);
+                match kind {
+                    CallKind::Single => Progress::Single,
+                    CallKind::Broadcast => Progress::Broadcast(Box::default()),
+                }
+            }
+        };
+        self.calls.insert(Pending {
+            id,
+            caller,
+            queue,
+            home: None,
+            timeout_ms,
+            deadline,
+            progress,
+        });
+        self.timer.add(deadline);
+        self.send(router, now, call);
+    }
+
+    #[inline]
+    fn send(&mut self, router: &mut Router, now: MonoTime, call: Arc<Call>) {
+        match router.to_home(&call.queue, router.remote_owner(&call.queue)) {
+            Ok(route) if router.is_congested(route) => {
+                self.reject(router, now, call.id, Box::new(SHARD_OVERLOADED.into()));
+            }
+            Ok(route) => {
+                self.calls[call.id.key()].home = Some(route);
+                router.send(route, Message::Call(call));
+            }
+            Err(err) => self.reject(router, now, call.id, Box::new(err.into())),
+        }
+    }
+
+    /// Ends a call without an outcome.
+    pub(super) fn cancel(&mut self, router: &mut Router, id: CallId) {
+        let pending = self.remove(id);
+        if let Some(route) = pending.home {
+            router.send(route, Message::Home(pending.queue, ToHome::Cancel(id)));
+        }
+    }
+
+    /// Ends a call that may still be waiting or running.
+    pub(super) fn abort(&mut self, router: &mut Router, id: CallId, err: RequestError) {
+        let caller = self.calls[id.key()].caller;
+        self.cancel(router, id);
+        router.emit(Output::Caller(caller, CallerEvent::Outcome(Outcome::failure(err))));
+    }
+
+    #[inline]
+    pub(super) fn on_event(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        id: CallId,
+        event: ToCaller,
+    ) {
+        let Some(pending) = self.calls.get_mut(id.key()).filter(|pending| pending.id == id) else {
+            return;
+        };
+        match (event, &mut pending.progress) {
+            (ToCaller::Rejected(failure), _) => self.reject(router, now, id, failure),
+            (ToCaller::Returned(call), _) => self.send(router, now, call),
+            (event, Progress::Broadcast(parts)) => {
+                if parts.update(router, pending.caller, event) {
+                    let caller = self.remove(id).caller;
+                    router.emit(Output::Caller(caller, CallerEvent::End));
+                }
+            }
+            (ToCaller::Part(_, Outcome::Failure(failure)), _) => {
+                self.reject(router, now, id, failure);
+            }
+            (ToCaller::Part(_, outcome), _) => {
+                let caller = self.remove(id).caller;
+                router.emit(Output::Caller(caller, CallerEvent::Outcome(outcome)));
+            }
+            (ToCaller::Recipients(_) | ToCaller::Skipped(_), _) => {}
+        }
+    }
+
+    /// Ends a call that its queue no longer has, or schedules its next attempt.
+    #[cold]
+    fn reject(&mut self, router: &mut Router, now: MonoTime, id: CallId, failure: Box<Failure>) {
+        let pending = &mut self.calls[id.key()];
+        // Unlike a timeout, the last error tells the client that no handler has run.
+        if let Progress::Http(retry) = &mut pending.progress
+            && failure.is_temporary()
+            && !self.has_no_owner
+            && now.after_ms(retry.backoff_ms) < pending.deadline
+        {
+            retry.at = now.after_ms(retry.backoff_ms);
+            retry.backoff_ms = BACKOFF_MS_MAX.min(2 * retry.backoff_ms);
+            pending.home = None;
+            return self.timer.add(retry.at);
+        }
+        let caller = self.remove(id).caller;
+        router.emit(Output::Caller(caller, CallerEvent::Outcome(Outcome::Failure(failure))));
+    }
+
+    #[inline]
+    fn remove(&mut self, id: CallId) -> Pending {
+        let pending = self.calls.remove(id.key());
+        match pending.caller {
+            Caller::Session { session, id } => self.by_session[session as usize].remove(&id),
+            Caller::Http(request_id) => self.by_request.remove(&request_id),
+        };
+        pending
+    }
+
+    /// Times calls out, and repeats those whose backoff has ended.
+    pub(super) fn tick(&mut self, router: &mut Router, now: MonoTime) {
+        if !self.timer.begin_scan(now, self.calls.capacity() + self.by_session.len()) {
+            return;
+        }
+        let mut overdue = Vec::new();
+        let mut repeated = Vec::new();
+        for (_, pending) in &mut self.calls {
+            if pending.deadline <= now {
+                overdue.push((pending.id, pending.timeout_ms));
+                continue;
+            }
+            self.timer.add(pending.deadline);
+            if let Progress::Http(retry) = &mut pending.progress {
+                if retry.at <= now {
+                    retry.at = MonoTime::NEVER;
+                    repeated.push(Arc::clone(&retry.call));
+                }
+                self.timer.add(retry.at);
+            }
+        }
+        for (id, timeout_ms) in overdue {
+            self.abort(router, id, RequestError::CallTimeout { timeout_ms });
+        }
+        for call in repeated {
+            self.send(router, now, call);
+        }
+        self.shrink();
+    }
+
+    /// Frees the memory that a burst has left.
+    fn shrink(&mut self) {
+        if self.calls.capacity() > RETAINED_ENTRIES.max(4 * self.calls.len()) {
+            self.calls.shrink_to_fit();
+            self.by_request.shrink_to_fit();
+        }
+        for calls in self.by_session.iter_mut().filter(|calls| calls.is_empty()) {
+            calls.shrink_to_fit();
+        }
+    }
+}
+
+impl Parts {
+    /// Returns whether the broadcast is complete.
+    fn update(&mut self, router: &mut Router, caller: Caller, event: ToCaller) -> bool {
+        let mut tell = |event| router.emit(Output::Caller(caller, event));
+        match event {
+            ToCaller::Part(part, outcome) if self.ended.insert(part) => {
+                tell(CallerEvent::Part(outcome));
+            }
+            ToCaller::Recipients(total) => {
+                self.total = Some(total);
+                tell(CallerEvent::Recipients(total.saturating_sub(self.skipped)));
+            }
+            ToCaller::Skipped(part) if self.ended.insert(part) => {
+                self.skipped += 1;
+                if let Some(total) = self.total {
+                    tell(CallerEvent::Recipients(total.saturating_sub(self.skipped)));
+                }
+            }
+            _ => {}
+        }
+        self.total == Some(self.ended.len() as u32)
+    }
+}

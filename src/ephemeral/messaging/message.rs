@@ -1,0 +1,241 @@
+//! The messages between the shards of a caller, a queue and a worker, and their encoding for peer
+//! links.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::types::{Body, Call, CallId, Member, MemberId, Outcome, QueueAddress};
+use queen_api::Failure;
+use queen_types::{MonoTime, TenantId};
+
+/// Messages from one shard to another arrive in order, unless a link fails. On a link, only those
+/// with the same [`Message::order_key`] do.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Message {
+    /// For the home shard of the call's queue.
+    Call(Arc<Call>),
+    Home(Arc<QueueAddress>, ToHome),
+    Member(MemberAddress, ToMember),
+    /// For the caller on this shard of the receiving broker.
+    Caller {
+        shard: u16,
+        call: CallId,
+        event: ToCaller,
+    },
+}
+
+/// From the shard of a caller or a member to the queue's home shard.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ToHome {
+    /// Withdraws a waiting call, or tells the workers of a running one.
+    Cancel(CallId),
+    Register(Box<Register>),
+    Unregister {
+        registration: Registration,
+        departure: Departure,
+    },
+    /// Slots that were busy at the registration are free.
+    Freed {
+        registration: Registration,
+        slots: u32,
+    },
+    /// The handler has ended, which frees its slot.
+    Finished {
+        job: JobId,
+        /// Set if the worker's shard has no link to the caller's broker.
+        undelivered: Option<Box<Outcome>>,
+    },
+    /// Nothing of the call was written to the worker.
+    Returned {
+        call: Arc<Call>,
+        part: u32,
+    },
+}
+
+/// From a queue's home shard to the shard of one of its members.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ToMember {
+    Registered,
+    /// The last message of a registration, apart from cancellations. It has no error if it confirms
+    /// [`ToHome::Unregister`].
+    Ended(Option<Box<Failure>>),
+    Assign {
+        call: Arc<Call>,
+        part: u32,
+    },
+    Cancel(JobId),
+}
+
+/// From a queue's home shard or a worker's shard to the caller's shard.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ToCaller {
+    /// The outcome at one worker. It ends the call, unless that is a broadcast.
+    Part(u32, Outcome),
+    /// No worker has received the call, and none will.
+    Rejected(Box<Failure>),
+    /// A broadcast has this many parts, numbered from 0.
+    Recipients(u32),
+    /// The worker of this part has left in an orderly way before it received the broadcast.
+    Skipped(u32),
+    /// An HTTP pop took the call, but nothing of its response was written.
+    Returned(Arc<Call>),
+}
+
+/// The work of one worker on a call. A broadcast has a part for each worker, and any other call
+/// has only part 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct JobId {
+    pub(super) call: CallId,
+    pub(super) part: u32,
+}
+
+/// A worker, as its session knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SessionMember {
+    /// The session's slot on its core.
+    pub session: u32,
+    /// The id that the client has chosen.
+    pub id: u32,
+}
+
+/// One registration of a member, as the member's shard knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberAddress {
+    pub(super) member: SessionMember,
+    /// Unique on the member's shard.
+    pub(super) serial: u64,
+}
+
+/// One registration of a member, as the home shard knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Registration {
+    pub(super) member: MemberId,
+    /// See [`MemberAddress::serial`].
+    pub(super) serial: u64,
+}
+
+/// Adds a worker to a queue. It replaces an earlier registration of the same member.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Register {
+    pub(super) address: MemberAddress,
+    pub(super) member: Arc<Member>,
+    pub(super) slots: u32,
+    /// The slots that calls from an earlier session or registration still occupy.
+    pub(super) busy: u32,
+    /// The secret that identifies a broadcast worker.
+    pub(super) broadcast: Option<Arc<str>>,
+}
+
+/// Why a member leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Departure {
+    /// Its client has asked for that, and still answers the calls that it has.
+    Requested,
+    /// Its session or link has ended.
+    Closed,
+    /// Its client has missed its pings, and may only be busy.
+    Unresponsive,
+    /// It registers with the queue's new owner.
+    Moved,
+}
+
+impl Message {
+    /// The call or reply that the message carries, if any.
+    pub(super) fn body(&self) -> Option<&Body> {
+        match self {
+            Message::Call(call)
+            | Message::Home(_, ToHome::Returned { call, .. })
+            | Message::Member(_, ToMember::Assign { call, .. })
+            | Message::Caller { event: ToCaller::Returned(call), .. } => Some(&call.body),
+            Message::Home(_, ToHome::Finished { undelivered, .. }) => undelivered.as_ref()?.body(),
+            Message::Caller { event: ToCaller::Part(_, outcome), .. } => outcome.body(),
+            _ => None,
+        }
+    }
+
+    /// The size of [`Self::body`].
+    pub fn body_bytes(&self) -> usize {
+        self.body().map_or(0, |body| body.bytes.len())
+    }
+
+    /// The tenant whose share of a link the message uses. A reply has already been paid for.
+    pub fn tenant(&self) -> Option<TenantId> {
+        match self {
+            Message::Call(call) | Message::Member(_, ToMember::Assign { call, .. }) => {
+                Some(call.queue.tenant)
+            }
+            Message::Home(queue, _) => Some(queue.tenant),
+            Message::Member(..) | Message::Caller { .. } => None,
+        }
+    }
+
+    /// Whether the sender says that it does not own a queue, so its view may be newer.
+    pub fn reports_move(&self) -> bool {
+        match self {
+            Message::Member(_, ToMember::Ended(Some(failure)))
+            | Message::Caller { event: ToCaller::Rejected(failure), .. } => {
+                failure.code == "owner_moved"
+            }
+            _ => false,
+        }
+    }
+
+    fn call_mut(&mut self) -> Option<&mut Arc<Call>> {
+        match self {
+            Message::Call(call)
+            | Message::Home(_, ToHome::Returned { call, .. })
+            | Message::Member(_, ToMember::Assign { call, .. })
+            | Message::Caller { event: ToCaller::Returned(call), .. } => Some(call),
+            _ => None,
+        }
+    }
+
+    /// A small message may overtake a large one on a link, unless they have the same key.
+    pub fn order_key(&self) -> u32 {
+        match self {
+            Message::Call(call) | Message::Home(_, ToHome::Returned { call, .. }) => {
+                call.id.key() as u32
+            }
+            Message::Home(_, ToHome::Cancel(call)) | Message::Caller { call, .. } => {
+                call.key() as u32
+            }
+            Message::Member(address, _) => !(address.serial as u32),
+            Message::Home(_, ToHome::Register(register)) => register.member.id.low_bits(),
+            Message::Home(_, ToHome::Finished { job, .. }) => job.call.key() as u32,
+            Message::Home(
+                _,
+                ToHome::Unregister { registration, .. } | ToHome::Freed { registration, .. },
+            ) => registration.member.low_bits(),
+        }
+    }
+
+    /// Encodes the message for a peer link, as its fields and its body. The body is not copied.
+    pub fn encode(mut self, now: MonoTime) -> (Bytes, Bytes) {
+        let remaining_us = self.call_mut().map(|call| call.deadline.since(now).as_micros() as u64);
+        let fields = postcard::to_extend(&(&self, remaining_us), Vec::with_capacity(128));
+        let body = self.body().map(|body| body.bytes.clone()).unwrap_or_default();
+        (fields.expect("a message can be serialized").into(), body)
+    }
+
+    /// The inverse of [`Self::encode`]. Returns `None` if `fields` is malformed.
+    pub fn decode(now: MonoTime, fields: &[u8], bytes: Bytes) -> Option<Message> {
+        let (mut message, remaining_us): (Message, Option<u64>) =
+            postcard::from_bytes(fields).ok()?;
+        if let Some(call) = message.call_mut().and_then(Arc::get_mut) {
+            call.deadline = MonoTime::from_us(now.as_us().saturating_add(remaining_us?));
+        }
+        let body = match &mut message {
+            Message::Home(_, ToHome::Finished { undelivered, .. }) => {
+                undelivered.as_mut().and_then(|outcome| outcome.body_mut())
+            }
+            Message::Caller { event: ToCaller::Part(_, outcome), .. } => outcome.body_mut(),
+            other => other.call_mut().and_then(Arc::get_mut).map(|call| &mut call.body),
+        };
+        if let Some(body) = body {
+            body.bytes = bytes;
+        }
+        Some(message)
+    }
+}

@@ -1,0 +1,708 @@
+//! The workers of one queue, and its waiting and running calls.
+//!
+//! The ordinary workers form one [`Pool`]. Each broadcast worker has a pool of its own, and a
+//! broadcast adds a *job* to each of those. Any other call is a single job.
+//!
+//! ```text
+//! submit -> waiting -> running -> finished
+//!              ^          |
+//!              +----------+  returned, because nothing was written to the worker
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+use slab::Slab;
+
+use super::capacity::{AttachedQueue, ReservedBytes};
+use super::message::{
+    Departure, JobId, MemberAddress, Message, Register, Registration, ToCaller, ToMember,
+};
+use super::pool::{Candidate, Pool, Waiting};
+use super::router::Router;
+use crate::registry::{CONSUMER_GRACE_MS, OverheadCharge, SharedQueue};
+use crate::types::{Call, CallId, CallKind, Member, MemberId, Outcome, Policy, Route};
+use queen_types::{MonoTime, RequestError, limits};
+
+/// The estimated memory of a worker in its service, apart from its label.
+const WORKER_BYTES: usize = 448;
+
+const RETAINED_JOBS: usize = 128;
+
+const EVICTED: RequestError = RequestError::CallDropped { cause: "newer calls filled its queue" };
+const EXPIRED: RequestError = RequestError::CallDropped { cause: "its queue's TTL passed" };
+
+/// The secret of a broadcast worker, or `None` for the ordinary workers.
+type PoolKey = Option<Arc<str>>;
+
+#[derive(Debug, Default)]
+pub(super) struct Service {
+    /// `None` once the queue has moved. The running calls stay until they end.
+    pub(super) queue: Option<AttachedQueue>,
+    /// A worker stays here until it has left and its jobs have ended.
+    workers: Slab<Worker>,
+    /// The keys of the registered workers.
+    members: BTreeMap<MemberId, usize>,
+    pools: Pools,
+    jobs: HashMap<JobId, Job>,
+    broadcasts: HashMap<CallId, Broadcast>,
+    /// Orders the arrivals of jobs, and the turns of workers.
+    sequence: u64,
+}
+
+#[derive(Debug, Default)]
+struct Pools {
+    ordinary: Pool,
+    broadcast: BTreeMap<Arc<str>, Pool>,
+}
+
+#[derive(Debug)]
+struct Worker {
+    member: Arc<Member>,
+    route: Route,
+    address: MemberAddress,
+    pool: PoolKey,
+    slots: u32,
+    /// The jobs that this service has given to it.
+    jobs: u32,
+    /// The slots that other calls occupy.
+    busy: u32,
+    turn: u64,
+    /// `None` once it has left.
+    charge: Option<OverheadCharge>,
+}
+
+#[derive(Debug)]
+struct Job {
+    caller: Route,
+    caller_shard: u16,
+    arrival: u64,
+    state: JobState,
+}
+
+#[derive(Debug)]
+enum JobState {
+    Waiting(PoolKey),
+    Running { worker: usize, is_cancelled: bool },
+}
+
+#[derive(Debug)]
+struct Broadcast {
+    parts: u32,
+    unfinished: u32,
+}
+
+impl Pools {
+    #[inline]
+    fn get(&mut self, key: &PoolKey) -> Option<&mut Pool> {
+        match key {
+            None => Some(&mut self.ordinary),
+            Some(secret) => self.broadcast.get_mut(secret),
+        }
+    }
+
+    fn all(&mut self) -> impl Iterator<Item = &mut Pool> {
+        self.broadcast.values_mut().chain([&mut self.ordinary])
+    }
+}
+
+impl Worker {
+    #[inline]
+    fn candidate(&self, key: usize) -> Option<Candidate> {
+        let running = self.jobs + self.busy;
+        let is_free = running < self.slots && self.charge.is_some();
+        is_free.then_some(Candidate { running, turn: self.turn, worker: key })
+    }
+
+    fn tell(&self, router: &mut Router, message: ToMember) {
+        router.send(self.route, Message::Member(self.address, message));
+    }
+}
+
+impl Service {
+    pub(super) fn is_empty(&self) -> bool {
+        self.workers.is_empty() && self.jobs.is_empty()
+    }
+
+    /// Whether a caller may still wait for one of the jobs.
+    pub(super) fn has_calls(&self) -> bool {
+        let is_cancelled =
+            |job: &Job| matches!(job.state, JobState::Running { is_cancelled: true, .. });
+        !self.jobs.values().all(is_cancelled)
+    }
+
+    /// Frees the memory that a burst has left.
+    pub(super) fn shrink(&mut self) {
+        self.jobs.shrink_to(RETAINED_JOBS.max(2 * self.jobs.len()));
+    }
+
+    /// Whether a call waits that an HTTP pop could take.
+    pub(super) fn has_calls_to_pop(&self) -> bool {
+        !self.pools.ordinary.waiting.is_empty()
+    }
+
+    /// The workers in the order of their ids, from `first` on.
+    pub(super) fn members(&self, first: MemberId) -> impl Iterator<Item = &Arc<Member>> {
+        self.members.range(first..).map(|(_, &key)| &self.workers[key].member)
+    }
+
+    /// Makes this the service of `shared`, which replaces a deleted queue if there was one.
+    pub(super) fn attach(&mut self, shared: Arc<SharedQueue>) {
+        shared.count_workers(self.members.len() as i64);
+        self.queue = Some(AttachedQueue::new(shared));
+    }
+
+    /// Accepts a call, or tells its caller why not. The service must have a queue.
+    #[inline]
+    pub(super) fn submit(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        from: Route,
+        call: Arc<Call>,
+    ) {
+        let Call { id, origin, .. } = *call;
+        let result = self.admit(router, now, &call).and_then(|()| match call.kind {
+            CallKind::Single => {
+                let job = self.new_job(from, &call);
+                self.place(router, now, job, None, (call, 0), &mut None)
+            }
+            CallKind::Broadcast => self.broadcast(router, now, from, &call),
+        });
+        let traffic = &mut self.queue.as_mut().expect("attached by the caller").traffic;
+        match result {
+            Ok(()) => traffic.accepted += 1,
+            Err(err) => {
+                traffic.rejected += 1;
+                router.tell_caller(
+                    from,
+                    origin.shard,
+                    id,
+                    ToCaller::Rejected(Box::new(err.into())),
+                );
+            }
+        }
+    }
+
+    #[inline]
+    fn admit(&mut self, router: &Router, now: MonoTime, call: &Call) -> Result<(), RequestError> {
+        let has_consumer = match call.kind {
+            CallKind::Single => call.waits_for_responder || self.live_until(router) > now,
+            CallKind::Broadcast => !self.pools.broadcast.is_empty(),
+        };
+        if !has_consumer {
+            return Err(RequestError::NoResponders { queue: Arc::clone(&call.queue.name) });
+        }
+        self.queue.as_mut().expect("attached by the caller").check_size(call)
+    }
+
+    /// The time from which the queue has no live consumer.
+    #[inline]
+    fn live_until(&self, router: &Router) -> MonoTime {
+        if self.pools.ordinary.workers > 0 {
+            return MonoTime::NEVER;
+        }
+        let own = self.queue.as_ref().map(|queue| queue.shared.consumers_live_until());
+        router.registry.consumers_expected_until().max(own.unwrap_or(MonoTime::ZERO))
+    }
+
+    #[inline]
+    fn new_job(&mut self, caller: Route, call: &Call) -> Job {
+        self.sequence += 1;
+        let state = JobState::Waiting(None);
+        Job { caller, caller_shard: call.origin.shard, arrival: self.sequence, state }
+    }
+
+    fn broadcast(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        from: Route,
+        call: &Arc<Call>,
+    ) -> Result<(), RequestError> {
+        let pools = Vec::from_iter(self.pools.broadcast.keys().cloned());
+        let parts = pools.len() as u32;
+        self.broadcasts.insert(call.id, Broadcast { parts, unfinished: parts });
+        router.tell_caller(from, call.origin.shard, call.id, ToCaller::Recipients(parts));
+        let mut payload = None;
+        for (part, pool) in (0..).zip(pools) {
+            let job = self.new_job(from, call);
+            let work = (Arc::clone(call), part);
+            if let Err(err) = self.place(router, now, job, Some(pool), work, &mut payload) {
+                let event = ToCaller::Part(part, Outcome::failure(err));
+                router.tell_caller(from, call.origin.shard, call.id, event);
+                self.end_part(call.id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a job on a worker of the pool, or lets it wait.
+    #[inline]
+    fn place(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        mut job: Job,
+        pool_key: PoolKey,
+        (call, part): (Arc<Call>, u32),
+        payload: &mut Option<Arc<ReservedBytes>>,
+    ) -> Result<(), RequestError> {
+        let id = JobId { call: call.id, part };
+        if self.jobs.contains_key(&id) {
+            return Ok(());
+        }
+        let pool = self.pools.get(&pool_key).ok_or(RequestError::WorkerLost)?;
+        if let Some(worker) = pool.take_worker() {
+            job.state = JobState::Running { worker, is_cancelled: false };
+            self.jobs.insert(id, job);
+            self.assign(router, worker, call, part);
+            return Ok(());
+        }
+        let reservation = loop {
+            let queue = self.queue.as_mut().ok_or(RequestError::OwnerMoved)?;
+            let may_evict = queue.options().policy == Policy::DropOldest;
+            match queue.reserve(&router.registry, &call, payload) {
+                Err(RequestError::QueueFull { .. })
+                    if may_evict && self.evict(router, &pool_key) => {}
+                result => break result?,
+            }
+        };
+        let waiting = Waiting { call, part, since: now, _reservation: reservation };
+        self.pools.get(&pool_key).expect("found above").waiting.insert(job.arrival, waiting);
+        job.state = JobState::Waiting(pool_key);
+        self.jobs.insert(id, job);
+        Ok(())
+    }
+
+    /// Fails the oldest waiting job of a pool. Returns `false` if it has none.
+    fn evict(&mut self, router: &mut Router, pool: &PoolKey) -> bool {
+        let oldest = self.pools.get(pool).and_then(|pool| pool.waiting.pop_first());
+        let Some((_, waiting)) = oldest else {
+            return false;
+        };
+        self.fail(router, waiting.job(), EVICTED);
+        true
+    }
+
+    /// Sends a call to a worker that has been taken from its pool.
+    #[inline]
+    fn assign(&mut self, router: &mut Router, key: usize, call: Arc<Call>, part: u32) {
+        self.sequence += 1;
+        let worker = &mut self.workers[key];
+        worker.jobs += 1;
+        worker.turn = self.sequence;
+        let pool = self.pools.get(&worker.pool).expect("a candidate has a pool");
+        pool.update(None, worker.candidate(key));
+        worker.tell(router, ToMember::Assign { call, part });
+        if let Some(queue) = &mut self.queue {
+            queue.traffic.started += 1;
+        }
+    }
+
+    /// Changes the occupancy of a worker, and starts the waiting jobs that then find a slot.
+    #[inline]
+    fn update_worker(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        key: usize,
+        change: impl FnOnce(&mut Worker),
+    ) {
+        let worker = &mut self.workers[key];
+        let before = worker.candidate(key);
+        change(worker);
+        let pool = self.pools.get(&worker.pool);
+        let has_waiting = pool.is_some_and(|pool| {
+            pool.update(before, worker.candidate(key));
+            !pool.waiting.is_empty()
+        });
+        if worker.charge.is_none() && worker.jobs == 0 {
+            self.workers.remove(key);
+        } else if has_waiting {
+            let pool = worker.pool.clone();
+            self.start_waiting(router, now, &pool);
+        }
+    }
+
+    fn start_waiting(&mut self, router: &mut Router, now: MonoTime, pool_key: &PoolKey) {
+        while self.pools.get(pool_key).is_some_and(|pool| pool.has_free_slot())
+            && let Some(waiting) = self.next_waiting(router, now, pool_key)
+        {
+            let worker =
+                self.pools.get(pool_key).and_then(Pool::take_worker).expect("checked above");
+            let job = self.jobs.get_mut(&waiting.job()).expect("a waiting call has a job");
+            job.state = JobState::Running { worker, is_cancelled: false };
+            self.assign(router, worker, waiting.call, waiting.part);
+        }
+    }
+
+    /// Takes the job of a pool that starts next, and fails those that may no longer start.
+    fn next_waiting(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        pool: &PoolKey,
+    ) -> Option<Waiting> {
+        loop {
+            let (_, waiting) = self.pools.get(pool)?.take_call()?;
+            let queue = self.queue.as_mut().expect("only a service with a queue has waiting calls");
+            if waiting.start_by(queue.options().ttl_ms) > now {
+                queue.traffic.wait_us += now.since(waiting.since).as_micros() as u64;
+                return Some(waiting);
+            }
+            self.expire(router, now, &waiting);
+        }
+    }
+
+    fn expire(&mut self, router: &mut Router, now: MonoTime, waiting: &Waiting) {
+        if waiting.call.deadline <= now {
+            // The caller's shard reports the timeout.
+            self.remove_job(waiting.job());
+        } else {
+            self.fail(router, waiting.job(), EXPIRED);
+        }
+    }
+
+    /// Takes waiting calls for an HTTP pop, up to a total size. Returns `None` if the first is
+    /// larger than that.
+    pub(super) fn pop(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        count: usize,
+        mut bytes: usize,
+    ) -> Option<Vec<(Arc<Call>, Route)>> {
+        let mut calls = Vec::new();
+        while calls.len() < count
+            && let Some(waiting) = self.next_waiting(router, now, &None)
+        {
+            let Some(rest) = bytes.checked_sub(waiting.call.envelope_bytes()) else {
+                let arrival = self.jobs[&waiting.job()].arrival;
+                self.pools.ordinary.waiting.insert(arrival, waiting);
+                return (!calls.is_empty()).then_some(calls);
+            };
+            bytes = rest;
+            let job = self.remove_job(waiting.job()).expect("a waiting call has a job");
+            calls.push((waiting.call, job.caller));
+            self.queue.as_mut().expect("it had a waiting call").traffic.started += 1;
+        }
+        Some(calls)
+    }
+
+    /// Removes a job that is in no pool.
+    #[inline]
+    fn remove_job(&mut self, id: JobId) -> Option<Job> {
+        let job = self.jobs.remove(&id)?;
+        if !self.broadcasts.is_empty() {
+            self.end_part(id.call);
+        }
+        Some(job)
+    }
+
+    fn end_part(&mut self, call: CallId) {
+        if let Some(broadcast) = self.broadcasts.get_mut(&call) {
+            broadcast.unfinished = broadcast.unfinished.saturating_sub(1);
+            if broadcast.unfinished == 0 {
+                self.broadcasts.remove(&call);
+            }
+        }
+    }
+
+    /// Removes a job that is in no pool, and tells its caller why.
+    fn fail(&mut self, router: &mut Router, id: JobId, err: RequestError) {
+        self.end_job(router, id, ToCaller::Part(id.part, Outcome::failure(err)));
+    }
+
+    fn end_job(&mut self, router: &mut Router, id: JobId, event: ToCaller) {
+        if let Some(job) = self.remove_job(id) {
+            router.tell_caller(job.caller, job.caller_shard, id.call, event);
+        }
+    }
+
+    /// Removes a running job. Returns it with the key of its worker, whose slot is still taken.
+    #[inline]
+    fn take_running(&mut self, id: JobId) -> Option<(Job, usize)> {
+        let JobState::Running { worker, .. } = self.jobs.get(&id)?.state else {
+            return None;
+        };
+        Some((self.jobs.remove(&id)?, worker))
+    }
+
+    /// Frees the slot of a job whose handler has ended.
+    #[inline]
+    pub(super) fn finish(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        id: JobId,
+        undelivered: Option<Outcome>,
+    ) {
+        let Some((job, worker)) = self.take_running(id) else {
+            return;
+        };
+        if !self.broadcasts.is_empty() {
+            self.end_part(id.call);
+        }
+        if let Some(outcome) = undelivered {
+            router.tell_caller(
+                job.caller,
+                job.caller_shard,
+                id.call,
+                ToCaller::Part(id.part, outcome),
+            );
+        }
+        self.update_worker(router, now, worker, |worker| worker.jobs -= 1);
+    }
+
+    /// Finds another worker for a call that did not reach its first one.
+    pub(super) fn take_back(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        call: Arc<Call>,
+        part: u32,
+    ) {
+        let id = JobId { call: call.id, part };
+        let Some((job, worker)) = self.take_running(id) else {
+            return;
+        };
+        let pool = self.workers[worker].pool.clone();
+        self.update_worker(router, now, worker, |worker| worker.jobs -= 1);
+        let Job { caller, caller_shard, .. } = job;
+        if matches!(job.state, JobState::Running { is_cancelled: true, .. }) {
+            return self.end_part(id.call);
+        }
+        if let Err(err) = self.place(router, now, job, pool, (call, part), &mut None) {
+            let event = ToCaller::Part(part, Outcome::failure(err));
+            router.tell_caller(caller, caller_shard, id.call, event);
+            self.end_part(id.call);
+        }
+    }
+
+    /// Withdraws the waiting jobs of a call, and tells the workers of its running ones.
+    pub(super) fn cancel(&mut self, router: &mut Router, call: CallId) {
+        for part in 0..self.broadcasts.get(&call).map_or(1, |broadcast| broadcast.parts) {
+            self.cancel_job(router, JobId { call, part });
+        }
+    }
+
+    fn cancel_job(&mut self, router: &mut Router, id: JobId) {
+        let Some(job) = self.jobs.get_mut(&id) else {
+            return;
+        };
+        match &mut job.state {
+            JobState::Running { is_cancelled: true, .. } => {}
+            JobState::Running { worker, is_cancelled } => {
+                *is_cancelled = true;
+                self.workers[*worker].tell(router, ToMember::Cancel(id));
+            }
+            JobState::Waiting(pool) => {
+                self.pools
+                    .get(pool)
+                    .expect("a waiting job has a pool")
+                    .waiting
+                    .remove(&job.arrival);
+                self.remove_job(id);
+            }
+        }
+    }
+
+    /// Adds a worker. The service must have a queue.
+    pub(super) fn register(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        route: Route,
+        register: Register,
+    ) -> Result<(), RequestError> {
+        let Register { address, member, slots, busy, broadcast } = register;
+        if let Some(secret) = &broadcast
+            && self.pools.broadcast.len() >= limits::BROADCAST_WORKERS_MAX
+            && !self.pools.broadcast.contains_key(secret)
+        {
+            return Err(RequestError::QuotaExceeded {
+                text: "the queue has reached its limit of 4096 broadcast workers; use another queue",
+            });
+        }
+        let shared = &self.queue.as_ref().expect("attached by the caller").shared;
+        let bytes = WORKER_BYTES + member.label_bytes();
+        let charge = OverheadCharge::storage(Arc::clone(shared.tenant()), bytes)?;
+        shared.count_workers(1);
+        match &broadcast {
+            Some(secret) => {
+                self.pools.broadcast.entry(Arc::clone(secret)).or_default().workers += 1
+            }
+            None => self.pools.ordinary.workers += 1,
+        }
+        // The member has lost a link whose end has not been noticed here yet.
+        if let Some(&replaced) = self.members.get(&member.id) {
+            self.remove_worker(
+                router,
+                now,
+                replaced,
+                Departure::Moved,
+                Some(RequestError::OwnerMoved),
+            );
+        }
+        let id = member.id;
+        let pool = broadcast;
+        let worker =
+            Worker { member, route, address, pool, slots, jobs: 0, busy, turn: 0, charge: None };
+        worker.tell(router, ToMember::Registered);
+        let key = self.workers.insert(worker);
+        self.members.insert(id, key);
+        self.update_worker(router, now, key, |worker| worker.charge = Some(charge));
+        Ok(())
+    }
+
+    fn find(&self, registration: Registration) -> Option<usize> {
+        let key = *self.members.get(&registration.member)?;
+        (self.workers[key].address.serial == registration.serial).then_some(key)
+    }
+
+    pub(super) fn free_slots(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        registration: Registration,
+        slots: u32,
+    ) {
+        if let Some(key) = self.find(registration) {
+            self.update_worker(router, now, key, |worker| worker.busy -= slots.min(worker.busy));
+        }
+    }
+
+    pub(super) fn unregister(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        registration: Registration,
+        departure: Departure,
+    ) {
+        if let Some(key) = self.find(registration) {
+            self.remove_worker(router, now, key, departure, None);
+        }
+    }
+
+    /// Gives a worker no more calls, and tells its shard so. Its running jobs stay.
+    fn remove_worker(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        key: usize,
+        departure: Departure,
+        error: Option<RequestError>,
+    ) {
+        let worker = &self.workers[key];
+        worker.tell(router, ToMember::Ended(error.map(|err| Box::new(err.into()))));
+        self.members.remove(&worker.member.id);
+        let pool_key = worker.pool.clone();
+        self.update_worker(router, now, key, |worker| worker.charge = None);
+        if let Some(queue) = &mut self.queue {
+            let grace_ms = match departure {
+                Departure::Unresponsive => queue.options().lease_ms.max(CONSUMER_GRACE_MS),
+                _ => CONSUMER_GRACE_MS,
+            };
+            if pool_key.is_none() {
+                queue.shared.expect_worker_until(now.after_ms(grace_ms));
+            }
+            queue.shared.count_workers(-1);
+            queue.shared.touch(now);
+            queue.shared.renew(now);
+        }
+        let pool = self.pools.get(&pool_key).expect("a registered worker has a pool");
+        pool.workers -= 1;
+        if let Some(secret) = pool_key.filter(|_| pool.workers == 0) {
+            let pool = self.pools.broadcast.remove(&secret).expect("found above");
+            for id in pool.waiting.values().map(Waiting::job) {
+                match departure {
+                    Departure::Requested => self.end_job(router, id, ToCaller::Skipped(id.part)),
+                    Departure::Moved => self.fail(router, id, RequestError::OwnerMoved),
+                    _ => self.fail(router, id, RequestError::WorkerLost),
+                }
+            }
+        }
+    }
+
+    /// Ends what depends on a link: its workers, their jobs, and the jobs of its callers.
+    pub(super) fn on_link_closed(&mut self, router: &mut Router, now: MonoTime, route: Route) {
+        let registered = self.members.values().copied();
+        for key in Vec::from_iter(registered.filter(|&key| self.workers[key].route == route)) {
+            self.remove_worker(router, now, key, Departure::Closed, None);
+        }
+        let has_lost_worker = |job: &Job| match job.state {
+            JobState::Running { worker, .. } => self.workers[worker].route == route,
+            JobState::Waiting(_) => false,
+        };
+        let affected =
+            self.jobs.iter().map(|(&id, job)| (job.arrival, id, has_lost_worker(job), job.caller));
+        let mut affected =
+            Vec::from_iter(affected.filter(|&(.., is_lost, caller)| is_lost || caller == route));
+        affected.sort_unstable_by_key(|&(arrival, ..)| arrival);
+        for (_, id, is_lost, _) in affected {
+            if is_lost {
+                self.finish(router, now, id, Some(Outcome::failure(RequestError::WorkerLost)));
+            } else {
+                self.cancel_job(router, id);
+            }
+        }
+    }
+
+    pub(super) fn fail_waiting(&mut self, router: &mut Router, err: &RequestError) {
+        let waiting = self.pools.all().flat_map(|pool| std::mem::take(&mut pool.waiting));
+        for id in Vec::from_iter(waiting.map(|(_, waiting)| waiting.job())) {
+            self.fail(router, id, err.clone());
+        }
+    }
+
+    /// Gives the queue up: fails the waiting calls and ends the registrations, all with `err`.
+    pub(super) fn detach(&mut self, router: &mut Router, now: MonoTime, err: &RequestError) {
+        self.fail_waiting(router, err);
+        while let Some((_, &key)) = self.members.first_key_value() {
+            self.remove_worker(router, now, key, Departure::Moved, Some(err.clone()));
+        }
+        self.queue = None;
+    }
+
+    /// Fails the waiting calls that have expired or have no live consumer. Returns when that can
+    /// next be the case.
+    pub(super) fn fail_overdue(&mut self, router: &mut Router, now: MonoTime) -> MonoTime {
+        let live_until = self.live_until(router);
+        let Some(queue) = &mut self.queue else {
+            return MonoTime::NEVER;
+        };
+        let ttl_ms = queue.options().ttl_ms;
+        let name = Arc::clone(queue.shared.name());
+        let has_no_workers = self.pools.ordinary.workers == 0;
+        let needs_consumer =
+            |call: &Call| call.kind == CallKind::Single && !call.waits_for_responder;
+        let mut next = MonoTime::NEVER;
+        let mut is_overdue = |waiting: &Waiting| {
+            let mut end = waiting.start_by(ttl_ms);
+            if needs_consumer(&waiting.call) && has_no_workers {
+                // An HTTP pop that is waiting now can end at any time.
+                end = end.min(live_until).min(now.after_ms(CONSUMER_GRACE_MS));
+            }
+            if end > now {
+                next = next.min(end);
+            }
+            end <= now
+        };
+        let mut overdue = Vec::new();
+        for pool in self.pools.all() {
+            overdue.extend(pool.waiting.extract_if(.., |_, waiting| is_overdue(waiting)));
+        }
+        for (_, waiting) in overdue {
+            if waiting.start_by(ttl_ms) <= now {
+                self.expire(router, now, &waiting);
+            } else {
+                self.queue.as_mut().expect("checked above").traffic.rejected += 1;
+                let err = RequestError::NoResponders { queue: Arc::clone(&name) };
+                self.fail(router, waiting.job(), err);
+            }
+        }
+        next
+    }
+}

@@ -1,0 +1,389 @@
+//! The services of the queues whose home is one shard. This connects them to their queues: it
+//! creates and removes them, follows moves, resets and deletions, and offers calls to HTTP pops.
+
+use std::collections::BTreeSet;
+use std::hash::BuildHasher;
+use std::sync::Arc;
+
+use hashbrown::{DefaultHashBuilder, HashTable};
+use slab::Slab;
+
+use super::message::{MemberAddress, Message, ToCaller, ToHome, ToMember};
+use super::router::{Input, Router};
+use super::service::Service;
+use crate::shard::{Effect, Shard};
+use crate::types::{
+    Call, CallKind, CallPop, Member, MemberId, PoppedCalls, QueueAddress, QueueEvent, Reply, Route,
+};
+use queen_types::limits::DUE_STEP_MAX;
+use queen_types::{MonoTime, RESPONSE_BUDGET_FULL, RequestError, cores_of};
+
+/// How long after a change a service publishes its counts and checks its waiting calls.
+const TICK_MS: u64 = 100;
+
+const RESET: RequestError = RequestError::CallDropped { cause: "its queue was reset" };
+const DELETED: RequestError = RequestError::CallDropped { cause: "its queue was deleted" };
+
+/// What the services use while they handle one input.
+pub(super) struct Context<'a> {
+    pub(super) now: MonoTime,
+    pub(super) router: &'a mut Router,
+    pub(super) shard: &'a mut Shard,
+    pub(super) effects: &'a mut Vec<Effect>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Services {
+    entries: Slab<Entry>,
+    /// The keys of `entries`, by tenant and queue name.
+    index: HashTable<usize>,
+    hasher: DefaultHashBuilder,
+    /// The [`Entry::tick_at`] and key of each service that has one.
+    ticks: BTreeSet<(MonoTime, usize)>,
+    /// The broker is stopping, so it gives up all queues.
+    is_stopped: bool,
+    pub(super) totals: CallTotals,
+}
+
+/// Running totals, which lag by up to [`TICK_MS`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CallTotals {
+    pub accepted: u64,
+    /// The calls that have gone to a worker or a pop.
+    pub started: u64,
+}
+
+#[derive(Debug)]
+struct Entry {
+    address: Arc<QueueAddress>,
+    service: Service,
+    tick_at: MonoTime,
+}
+
+fn hash(hasher: &DefaultHashBuilder, address: &QueueAddress) -> u64 {
+    hasher.hash_one((address.tenant.as_u128(), address.name.as_bytes()))
+}
+
+impl Services {
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn has_calls(&self) -> bool {
+        self.entries.iter().any(|(_, entry)| entry.service.has_calls())
+    }
+
+    pub(super) fn next_tick(&self) -> MonoTime {
+        self.ticks.first().map_or(MonoTime::NEVER, |&(at, _)| at)
+    }
+
+    /// The workers of a queue in the order of their ids, from `first` on.
+    pub(super) fn members(
+        &self,
+        address: &QueueAddress,
+        first: MemberId,
+    ) -> impl Iterator<Item = &Arc<Member>> {
+        self.find(address).into_iter().flat_map(move |key| self.entries[key].service.members(first))
+    }
+
+    #[inline]
+    fn find(&self, address: &QueueAddress) -> Option<usize> {
+        let is_same = |&key: &usize| {
+            let known = &self.entries[key].address;
+            known.tenant == address.tenant && known.name == address.name
+        };
+        self.index.find(hash(&self.hasher, address), is_same).copied()
+    }
+
+    /// Returns a service that has its queue, or `None` if the queue does not exist and `creates`
+    /// is false.
+    #[inline]
+    fn attached(
+        &mut self,
+        context: &mut Context<'_>,
+        address: &Arc<QueueAddress>,
+        creates: impl FnOnce(&Context<'_>) -> bool,
+    ) -> Result<Option<usize>, RequestError> {
+        let known = self.find(address);
+        if let Some(key) = known {
+            self.check_removed(context, key);
+            if self.entries[key].service.queue.is_some() {
+                return Ok(known);
+            }
+        }
+        let creates = creates(context);
+        self.attach(context, address, known, creates)
+    }
+
+    #[cold]
+    fn attach(
+        &mut self,
+        context: &mut Context<'_>,
+        address: &Arc<QueueAddress>,
+        known: Option<usize>,
+        creates: bool,
+    ) -> Result<Option<usize>, RequestError> {
+        if self.is_stopped {
+            return Err(RequestError::OwnerMoved);
+        }
+        let Some(shared) = context.shard.attach(context.now, address, creates, context.effects)?
+        else {
+            return Ok(None);
+        };
+        let key = known.unwrap_or_else(|| {
+            let address = Arc::clone(address);
+            let entry = Entry { address, service: Service::default(), tick_at: MonoTime::NEVER };
+            let key = self.entries.insert(entry);
+            let hash_of = |&key: &usize| hash(&self.hasher, &self.entries[key].address);
+            self.index.insert_unique(hash_of(&key), key, hash_of);
+            key
+        });
+        self.entries[key].service.attach(shared);
+        Ok(Some(key))
+    }
+
+    /// Follows the removal of a service's queue. Unless it has moved, the workers keep serving a
+    /// new queue of the same name.
+    #[inline]
+    fn check_removed(&mut self, context: &mut Context<'_>, key: usize) {
+        let queue = self.entries[key].service.queue.as_ref();
+        if queue.is_some_and(|queue| queue.shared.is_dead()) {
+            self.replace_queue(context, key);
+        }
+    }
+
+    #[cold]
+    fn replace_queue(&mut self, context: &mut Context<'_>, key: usize) {
+        let Entry { address, service, .. } = &mut self.entries[key];
+        let has_moved = service.queue.as_ref().is_some_and(|queue| queue.shared.has_moved());
+        service.fail_waiting(
+            context.router,
+            &if has_moved { RequestError::OwnerMoved } else { DELETED },
+        );
+        service.queue = None;
+        if service.members(MemberId::MIN).next().is_some() {
+            let address = Arc::clone(address);
+            if let Err(err) = self.attach(context, &address, Some(key), true) {
+                self.entries[key].service.detach(context.router, context.now, &err);
+            }
+        }
+        self.after_change(context, key);
+    }
+
+    #[inline]
+    pub(super) fn on_call(&mut self, context: &mut Context<'_>, from: Route, call: Arc<Call>) {
+        let may_wait = |context: &Context<'_>| {
+            let is_early = context.router.registry.consumers_expected_until() > context.now;
+            call.kind == CallKind::Single && (call.waits_for_responder || is_early)
+        };
+        let found = if context.router.registry.paused() {
+            Err(RequestError::Paused)
+        } else {
+            self.attached(context, &call.queue, may_wait)
+        };
+        let err = match found {
+            Ok(Some(key)) => {
+                self.entries[key].service.submit(context.router, context.now, from, call);
+                return self.after_change(context, key);
+            }
+            Ok(None) => RequestError::NoResponders { queue: Arc::clone(&call.queue.name) },
+            Err(err) => err,
+        };
+        let event = ToCaller::Rejected(Box::new(err.into()));
+        context.router.tell_caller(from, call.origin.shard, call.id, event);
+    }
+
+    #[inline]
+    pub(super) fn on_message(
+        &mut self,
+        context: &mut Context<'_>,
+        from: Route,
+        address: &Arc<QueueAddress>,
+        message: ToHome,
+    ) {
+        let key = match &message {
+            ToHome::Register(register) => match self.attached(context, address, |_| true) {
+                Ok(key) => key,
+                Err(err) => return refuse(context.router, from, register.address, err),
+            },
+            _ => self.find(address),
+        };
+        let Some(key) = key else {
+            return;
+        };
+        let service = &mut self.entries[key].service;
+        let Context { now, ref mut router, .. } = *context;
+        match message {
+            ToHome::Finished { job, undelivered } => {
+                service.finish(router, now, job, undelivered.map(|outcome| *outcome));
+            }
+            ToHome::Cancel(call) => service.cancel(router, call),
+            ToHome::Returned { call, part } => service.take_back(router, now, call, part),
+            ToHome::Register(register) => {
+                let member = register.address;
+                if let Err(err) = service.register(router, now, from, *register) {
+                    refuse(router, from, member, err);
+                }
+            }
+            ToHome::Unregister { registration, departure } => {
+                service.unregister(router, now, registration, departure);
+            }
+            ToHome::Freed { registration, slots } => {
+                service.free_slots(router, now, registration, slots);
+            }
+        }
+        self.after_change(context, key);
+    }
+
+    pub(super) fn on_reset(&mut self, context: &mut Context<'_>, address: &QueueAddress) {
+        if let Some(key) = self.find(address) {
+            self.entries[key].service.fail_waiting(context.router, &RESET);
+            self.after_change(context, key);
+        }
+    }
+
+    pub(super) fn on_removed(&mut self, context: &mut Context<'_>, address: &QueueAddress) {
+        if let Some(key) = self.find(address) {
+            self.check_removed(context, key);
+        }
+    }
+
+    /// Responds to an HTTP pop with waiting calls. It is empty if others have taken them meanwhile.
+    pub(super) fn on_pop(&mut self, context: &mut Context<'_>, pop: CallPop) {
+        let key = self.find(&pop.queue);
+        self.respond(context, key, pop);
+        if let Some(key) = key {
+            self.after_change(context, key);
+        }
+    }
+
+    fn respond(
+        &mut self,
+        context: &mut Context<'_>,
+        key: Option<usize>,
+        CallPop { request_id, queue, batch }: CallPop,
+    ) {
+        let budget = context.shard.responses().for_tenant(queue.tenant);
+        let bytes_max = budget.allowed_bytes_for(request_id.peer());
+        let calls = key.map_or(Some(Vec::new()), |key| {
+            self.entries[key].service.pop(context.router, context.now, batch as usize, bytes_max)
+        });
+        let reply = calls.map_or(Reply::Rejected(RESPONSE_BUDGET_FULL), |calls| {
+            let bytes = calls.iter().map(|(call, _)| call.envelope_bytes()).sum();
+            let charge = budget.charge_for(request_id.peer(), bytes);
+            Reply::PoppedCalls(Box::new(PoppedCalls { queue, calls, charge }))
+        });
+        context.effects.push(Effect::Reply { request_id, reply });
+    }
+
+    /// Applies `change` to every service.
+    fn for_each(&mut self, context: &mut Context<'_>, change: impl Fn(&mut Service, &mut Router)) {
+        for key in Vec::from_iter(self.entries.iter().map(|(key, _)| key)) {
+            change(&mut self.entries[key].service, context.router);
+            self.after_change(context, key);
+        }
+    }
+
+    pub(super) fn on_link_closed(&mut self, context: &mut Context<'_>, route: Route) {
+        let now = context.now;
+        self.for_each(context, |service, router| service.on_link_closed(router, now, route));
+    }
+
+    pub(super) fn on_paused(&mut self, context: &mut Context<'_>) {
+        self.for_each(context, |service, router| {
+            service.fail_waiting(router, &RequestError::Paused)
+        });
+    }
+
+    pub(super) fn stop(&mut self, context: &mut Context<'_>) {
+        self.is_stopped = true;
+        let now = context.now;
+        self.for_each(context, |service, router| {
+            service.detach(router, now, &RequestError::OwnerMoved)
+        });
+    }
+
+    /// Offers waiting calls to HTTP pops, and schedules the service's next tick.
+    #[inline]
+    fn after_change(&mut self, context: &mut Context<'_>, key: usize) {
+        let entry = &mut self.entries[key];
+        let has_calls = entry.service.has_calls_to_pop();
+        // The flag is set before the waiters are read, and a pop parks before it reads the flag.
+        if entry.service.queue.as_mut().is_some_and(|queue| queue.set_has_calls(has_calls)) {
+            self.offer_calls(context, key);
+        }
+        if self.entries[key].tick_at > context.now.after_ms(TICK_MS) {
+            self.schedule(key, context.now.after_ms(TICK_MS));
+        }
+    }
+
+    #[cold]
+    fn offer_calls(&mut self, context: &mut Context<'_>, key: usize) {
+        let address = Arc::clone(&self.entries[key].address);
+        while self.entries[key].service.has_calls_to_pop()
+            && let Some(pop) =
+                context.shard.release_consumer(context.now, &address, context.effects)
+        {
+            self.respond(context, Some(key), pop);
+        }
+        let service = &mut self.entries[key].service;
+        let has_calls = service.has_calls_to_pop();
+        if let Some(queue) = &mut service.queue
+            && queue.set_has_calls(has_calls)
+        {
+            // The pops that are left name partitions of other shards.
+            for core in cores_of(queue.shared.shards() & !(1 << context.router.core)) {
+                let event = QueueEvent::HasCalls(Arc::clone(&address));
+                context.router.post(core, Input::Queue(Box::new(event)));
+            }
+        }
+    }
+
+    fn schedule(&mut self, key: usize, at: MonoTime) {
+        let before = std::mem::replace(&mut self.entries[key].tick_at, at);
+        self.ticks.remove(&(before, key));
+        if at != MonoTime::NEVER {
+            self.ticks.insert((at, key));
+        }
+    }
+
+    /// Publishes counts, fails overdue calls and removes the services that are no longer needed.
+    pub(super) fn tick(&mut self, context: &mut Context<'_>) {
+        for _ in 0..DUE_STEP_MAX {
+            let Some(&(_, key)) = self.ticks.first().filter(|&&(at, _)| at <= context.now) else {
+                return;
+            };
+            let service = &mut self.entries[key].service;
+            let next = service.fail_overdue(context.router, context.now);
+            let has_calls = service.has_calls_to_pop();
+            if let Some(queue) = &mut service.queue {
+                queue.set_has_calls(has_calls);
+                self.totals.accepted += queue.traffic.accepted;
+                self.totals.started += queue.traffic.started;
+                queue.publish_traffic(context.now);
+            }
+            if service.is_empty() {
+                self.remove(key);
+            } else {
+                service.shrink();
+                self.schedule(key, next.max(context.now.after_ms(TICK_MS)));
+            }
+        }
+    }
+
+    fn remove(&mut self, key: usize) {
+        self.schedule(key, MonoTime::NEVER);
+        let entry = self.entries.remove(key);
+        let found =
+            self.index.find_entry(hash(&self.hasher, &entry.address), |&known| known == key);
+        found.expect("every service is indexed").remove();
+        if self.entries.is_empty() {
+            self.entries = Slab::new();
+            self.index = HashTable::new();
+        }
+    }
+}
+
+fn refuse(router: &mut Router, route: Route, member: MemberAddress, err: RequestError) {
+    router.send(route, Message::Member(member, ToMember::Ended(Some(Box::new(err.into())))));
+}

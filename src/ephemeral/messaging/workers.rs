@@ -1,0 +1,474 @@
+//! The workers of one shard's sessions, and the calls that they hold.
+//!
+//! A worker answers by a number that only its session knows. Its shard sends the answer straight to
+//! the caller's shard, and tells the service that assigned the call. That service may have lost the
+//! queue meanwhile, so the worker's current one is told too.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+use slab::Slab;
+
+use super::message::{
+    Departure, JobId, MemberAddress, Message, Register, SessionMember, ToCaller, ToHome, ToMember,
+};
+use super::registrar::{Membership, Registrar};
+use super::router::{Output, Router, WorkerEvent};
+use super::scan_timer::ScanTimer;
+use crate::registry::OverheadCharge;
+use crate::types::{Call, CallOrigin, Member, Outcome, QueueAddress, Route};
+use queen_api::Failure;
+use queen_types::{MonoTime, RequestError};
+
+/// The estimated memory of a worker on its shard, apart from its label and names.
+const WORKER_BYTES: usize = 512;
+
+/// A worker as a client has requested it.
+#[derive(Debug)]
+pub struct NewWorker {
+    pub queue: Arc<QueueAddress>,
+    pub member: Member,
+    pub slots: u32,
+    /// The slots that calls from an earlier session still occupy.
+    pub busy: u32,
+    /// The secret that identifies a broadcast worker.
+    pub broadcast: Option<Arc<str>>,
+}
+
+/// A call of which nothing was written to its worker.
+#[derive(Debug)]
+pub struct UnsentCall {
+    /// The worker's id in its session.
+    pub worker: u32,
+    pub number: u32,
+    pub call: Arc<Call>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Workers {
+    by_session: Vec<SessionWorkers>,
+    pub(super) registrar: Registrar,
+    pub(super) timer: ScanTimer,
+    /// The number of workers and of their calls.
+    entries: usize,
+}
+
+#[derive(Debug, Default)]
+struct SessionWorkers {
+    by_id: BTreeMap<u32, Box<Worker>>,
+    held_calls: usize,
+}
+
+#[derive(Debug)]
+struct Worker {
+    membership: Membership,
+    state: State,
+    slots: u32,
+    /// See [`NewWorker::busy`].
+    inherited: u32,
+    broadcast: Option<Arc<str>>,
+    /// By the call's number.
+    held: Slab<Held>,
+    numbers: HashMap<JobId, u32>,
+    _charge: OverheadCharge,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// No registration has succeeded yet.
+    Starting,
+    Serving,
+    /// It waits for the end of its registration, which follows the last call.
+    Leaving {
+        is_starting: bool,
+    },
+    /// It only answers the calls that it holds.
+    Ended,
+}
+
+#[derive(Debug)]
+struct Held {
+    job: JobId,
+    origin: CallOrigin,
+    /// The route to the service that assigned the call, and the registration at that time.
+    home: Route,
+    serial: u64,
+    deadline: MonoTime,
+    is_cancelled: bool,
+}
+
+impl Workers {
+    fn get(&self, member: SessionMember) -> Option<&Worker> {
+        self.by_session.get(member.session as usize)?.by_id.get(&member.id).map(Box::as_ref)
+    }
+
+    fn get_mut(by_session: &mut [SessionWorkers], member: SessionMember) -> Option<&mut Worker> {
+        by_session.get_mut(member.session as usize)?.by_id.get_mut(&member.id).map(Box::as_mut)
+    }
+
+    fn all(&self) -> impl Iterator<Item = (SessionMember, &Worker)> {
+        (0..).zip(&self.by_session).flat_map(|(session, workers)| {
+            workers
+                .by_id
+                .iter()
+                .map(move |(&id, worker)| (SessionMember { session, id }, &**worker))
+        })
+    }
+
+    pub(super) fn contains(&self, member: SessionMember) -> bool {
+        self.get(member).is_some()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries
+    }
+
+    /// The number of a session's workers, and of the calls that they hold.
+    pub(super) fn count_of(&self, session: u32) -> (usize, usize) {
+        let workers = self.by_session.get(session as usize);
+        workers.map_or((0, 0), |workers| (workers.by_id.len(), workers.held_calls))
+    }
+
+    /// The ids and queues of a session's workers that can still receive calls.
+    pub(super) fn of_session(&self, session: u32) -> impl Iterator<Item = (u32, &QueueAddress)> {
+        let workers = self.by_session.get(session as usize).into_iter().flat_map(|all| &all.by_id);
+        let serving = workers.filter(|(_, worker)| worker.state != State::Ended);
+        serving.map(|(&id, worker)| (id, &*worker.membership.queue))
+    }
+
+    /// Whether a worker holds a call from this route whose caller may still wait.
+    pub(super) fn uses(&self, route: Route) -> bool {
+        let mut held = self.all().flat_map(|(_, worker)| worker.held.iter());
+        held.any(|(_, held)| held.home == route && !held.is_cancelled)
+    }
+
+    /// Adds a worker, whose id must be free.
+    pub(super) fn add(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        member: SessionMember,
+        new: NewWorker,
+    ) -> Result<(), RequestError> {
+        let bytes = WORKER_BYTES + new.queue.name.len() + new.member.label_bytes();
+        let worker = Worker {
+            _charge: router.registry.charge_overhead(new.queue.tenant, bytes)?,
+            membership: Membership {
+                queue: new.queue,
+                member: Arc::new(new.member),
+                current: None,
+            },
+            state: State::Starting,
+            slots: new.slots,
+            inherited: new.busy,
+            broadcast: new.broadcast,
+            held: Slab::new(),
+            numbers: HashMap::new(),
+        };
+        let session = member.session as usize;
+        if self.by_session.len() <= session {
+            self.by_session.resize_with(session + 1, SessionWorkers::default);
+        }
+        self.by_session[session].by_id.insert(member.id, Box::new(worker));
+        self.entries += 1;
+        self.register(router, now, member);
+        Ok(())
+    }
+
+    /// Registers a worker, unless it is registered or has ended.
+    fn register(&mut self, router: &mut Router, now: MonoTime, member: SessionMember) {
+        let Some(worker) = Self::get_mut(&mut self.by_session, member) else {
+            return;
+        };
+        if matches!(worker.state, State::Starting | State::Serving)
+            && worker.membership.current.is_none()
+            && let Some(address) = self.registrar.begin(router, now, member, &mut worker.membership)
+        {
+            let register = Box::new(Register {
+                address,
+                member: Arc::clone(&worker.membership.member),
+                slots: worker.slots,
+                busy: worker.inherited + worker.held.len() as u32,
+                broadcast: worker.broadcast.clone(),
+            });
+            worker.membership.tell_home(router, |_| ToHome::Register(register));
+        }
+    }
+
+    /// Ends a worker after the calls that are on their way to it. Returns `false` if it has ended
+    /// already, so that no event follows.
+    pub(super) fn unserve(&mut self, router: &mut Router, member: SessionMember) -> bool {
+        let Some(worker) = Self::get_mut(&mut self.by_session, member) else {
+            return false;
+        };
+        match worker.state {
+            State::Ended => return false,
+            State::Leaving { .. } => {}
+            state => {
+                worker.state = State::Leaving { is_starting: state == State::Starting };
+                worker.membership.unregister(router, Departure::Requested);
+                if worker.membership.current.is_none() {
+                    self.end(router, member, None);
+                }
+            }
+        }
+        true
+    }
+
+    /// Ends a worker at once, for a reason that its client is told.
+    pub(super) fn expel(&mut self, router: &mut Router, member: SessionMember, failure: Failure) {
+        if let Some(worker) = self.get(member).filter(|worker| worker.state != State::Ended) {
+            worker.membership.unregister(router, Departure::Closed);
+            self.end(router, member, Some(Box::new(failure)));
+        }
+    }
+
+    fn end(&mut self, router: &mut Router, member: SessionMember, error: Option<Box<Failure>>) {
+        let worker = Self::get_mut(&mut self.by_session, member).expect("the worker exists");
+        let is_starting =
+            matches!(worker.state, State::Starting | State::Leaving { is_starting: true });
+        worker.state = State::Ended;
+        worker.membership.current = None;
+        router.emit(Output::Worker(member, WorkerEvent::Ended { is_starting, error }));
+        self.remove_if_done(member);
+    }
+
+    fn remove_if_done(&mut self, member: SessionMember) {
+        if self
+            .get(member)
+            .is_some_and(|worker| worker.state == State::Ended && worker.held.is_empty())
+        {
+            self.by_session[member.session as usize].by_id.remove(&member.id);
+            self.entries -= 1;
+        }
+    }
+
+    /// Removes the workers of a session that has ended. Their calls fail, apart from `unsent`.
+    pub(super) fn close_session(
+        &mut self,
+        router: &mut Router,
+        session: u32,
+        departure: Departure,
+        unsent: Vec<UnsentCall>,
+    ) {
+        let Some(workers) = self.by_session.get_mut(session as usize).map(std::mem::take) else {
+            return;
+        };
+        let SessionWorkers { mut by_id, held_calls } = workers;
+        self.entries -= by_id.len() + held_calls;
+        // These come first, so that the returned calls go to other workers.
+        for worker in by_id.values() {
+            worker.membership.unregister(router, departure);
+        }
+        for UnsentCall { worker, number, call } in unsent {
+            // A client can answer a call without having received it, which frees the number.
+            if let Some(worker) = by_id.get_mut(&worker)
+                && worker.held.get(number as usize).is_some_and(|held| held.job.call == call.id)
+            {
+                let Held { home, job, .. } = worker.held.remove(number as usize);
+                return_call(router, home, call, job.part);
+            }
+        }
+        for worker in by_id.values_mut() {
+            for held in std::mem::take(&mut worker.held).drain() {
+                worker.report(router, &held, Some(Outcome::failure(RequestError::WorkerLost)));
+            }
+        }
+    }
+
+    #[inline]
+    pub(super) fn on_message(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        from: Route,
+        MemberAddress { member, serial }: MemberAddress,
+        message: ToMember,
+    ) {
+        let worker = Self::get_mut(&mut self.by_session, member);
+        let is_current = worker.as_ref().is_some_and(|worker| worker.membership.is_current(serial));
+        match (message, worker) {
+            (ToMember::Assign { call, part }, Some(worker)) if is_current => {
+                let job = JobId { call: call.id, part };
+                let Call { origin, deadline, .. } = *call;
+                let held = Held { job, origin, home: from, serial, deadline, is_cancelled: false };
+                let number = worker.held.insert(held) as u32;
+                worker.numbers.insert(job, number);
+                self.by_session[member.session as usize].held_calls += 1;
+                self.entries += 1;
+                self.timer.add(deadline);
+                router.emit(Output::Worker(member, WorkerEvent::Call(number, call)));
+            }
+            (ToMember::Assign { call, part }, _) => return_call(router, from, call, part),
+            (ToMember::Cancel(job), Some(worker)) => {
+                if let Some(&number) = worker.numbers.get(&job) {
+                    worker.held[number as usize].cancel(router, member, number);
+                }
+            }
+            (ToMember::Registered, Some(worker)) if is_current => {
+                if worker.state == State::Starting {
+                    worker.state = State::Serving;
+                    router.emit(Output::Worker(member, WorkerEvent::Started));
+                }
+            }
+            (ToMember::Ended(error), _) if is_current => self.on_ended(router, now, member, error),
+            _ => {}
+        }
+    }
+
+    /// Handles the end of a worker's current registration.
+    fn on_ended(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        member: SessionMember,
+        error: Option<Box<Failure>>,
+    ) {
+        let worker = Self::get_mut(&mut self.by_session, member).expect("the worker exists");
+        if matches!(worker.state, State::Leaving { .. }) {
+            self.end(router, member, None);
+        } else if error.as_ref().is_none_or(|error| error.is_temporary()) {
+            self.registrar.delay(now, member, &mut worker.membership);
+        } else {
+            self.end(router, member, error);
+        }
+    }
+
+    /// Passes on the answer to a call, and frees its slot. `None` means that the handler has ended
+    /// without a result.
+    #[inline]
+    pub(super) fn answer(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        member: SessionMember,
+        number: u32,
+        outcome: Option<Outcome>,
+    ) {
+        let Some(worker) = Self::get_mut(&mut self.by_session, member) else {
+            return;
+        };
+        let Some(held) = worker.held.try_remove(number as usize) else {
+            return;
+        };
+        worker.numbers.remove(&held.job);
+        // After the deadline, the caller gets a timeout.
+        let lost = || (now < held.deadline).then(|| Outcome::failure(RequestError::WorkerLost));
+        worker.report(router, &held, outcome.or_else(lost));
+        if !worker.membership.is_current(held.serial) {
+            worker.free_slots(router, 1);
+        }
+        let has_ended = worker.state == State::Ended;
+        self.by_session[member.session as usize].held_calls -= 1;
+        self.entries -= 1;
+        if has_ended {
+            self.remove_if_done(member);
+        }
+    }
+
+    /// Frees slots that calls from an earlier session have occupied.
+    pub(super) fn add_credit(&mut self, router: &mut Router, member: SessionMember, slots: u32) {
+        if let Some(worker) = Self::get_mut(&mut self.by_session, member) {
+            let slots = slots.min(worker.inherited);
+            worker.inherited -= slots;
+            worker.free_slots(router, slots);
+        }
+    }
+
+    pub(super) fn on_link_closed(&mut self, router: &mut Router, now: MonoTime, route: Route) {
+        let is_lost =
+            |worker: &Worker| worker.membership.current.is_some_and(|at| at.home == route);
+        let lost = self.all().filter(|(_, worker)| is_lost(worker)).map(|(member, _)| member);
+        for member in Vec::from_iter(lost) {
+            self.on_ended(router, now, member, None);
+        }
+    }
+
+    /// Moves the registrations whose queue has a new owner, and repeats those that are delayed.
+    pub(super) fn follow_placement(&mut self, router: &mut Router, now: MonoTime) {
+        let moved = self.all().filter(|(_, worker)| worker.membership.has_moved(router));
+        for member in Vec::from_iter(moved.map(|(member, _)| member)) {
+            let worker = self.get(member).expect("listed above");
+            worker.membership.unregister(router, Departure::Moved);
+            self.on_ended(router, now, member, None);
+        }
+        self.register_delayed(router, now);
+    }
+
+    fn register_delayed(&mut self, router: &mut Router, now: MonoTime) {
+        for member in self.registrar.take_delayed(now) {
+            self.register(router, now, member);
+        }
+    }
+
+    /// Repeats registrations, and cancels the calls whose deadline has passed. The service does that
+    /// too, but its broker may have failed.
+    pub(super) fn tick(&mut self, router: &mut Router, now: MonoTime) {
+        if self.registrar.retry_at <= now {
+            self.register_delayed(router, now);
+        }
+        if !self.timer.begin_scan(now, self.entries + self.by_session.len()) {
+            return;
+        }
+        for (session, workers) in (0..).zip(&mut self.by_session) {
+            for (&id, worker) in &mut workers.by_id {
+                for (number, held) in worker.held.iter_mut().filter(|(_, held)| !held.is_cancelled)
+                {
+                    if held.deadline <= now {
+                        held.cancel(router, SessionMember { session, id }, number as u32);
+                    } else {
+                        self.timer.add(held.deadline);
+                    }
+                }
+                if worker.held.is_empty() {
+                    worker.held = Slab::new();
+                    worker.numbers = HashMap::new();
+                }
+            }
+        }
+    }
+}
+
+impl Worker {
+    /// Sends the outcome to the caller, and tells the service that the slot is free.
+    #[inline]
+    fn report(&self, router: &mut Router, held: &Held, outcome: Option<Outcome>) {
+        let Held { job, origin, home, .. } = *held;
+        let mut undelivered = None;
+        if let Some(outcome) = outcome.filter(|_| !held.is_cancelled) {
+            match router.to_caller(origin) {
+                Some(route) => {
+                    router.tell_caller(
+                        route,
+                        origin.shard,
+                        job.call,
+                        ToCaller::Part(job.part, outcome),
+                    );
+                }
+                None => undelivered = Some(Box::new(outcome)),
+            }
+        }
+        let finished = ToHome::Finished { job, undelivered };
+        router.send(home, Message::Home(Arc::clone(&self.membership.queue), finished));
+    }
+
+    /// Frees slots that the current registration has reported as busy.
+    fn free_slots(&self, router: &mut Router, slots: u32) {
+        if slots > 0 {
+            self.membership.tell_home(router, |registration| ToHome::Freed { registration, slots });
+        }
+    }
+}
+
+impl Held {
+    fn cancel(&mut self, router: &mut Router, member: SessionMember, number: u32) {
+        if !std::mem::replace(&mut self.is_cancelled, true) {
+            router.emit(Output::Worker(member, WorkerEvent::Cancel(number)));
+        }
+    }
+}
+
+fn return_call(router: &mut Router, home: Route, call: Arc<Call>, part: u32) {
+    router.send(home, Message::Home(Arc::clone(&call.queue), ToHome::Returned { call, part }));
+}

@@ -1,0 +1,89 @@
+//! The part of a queue's shared state that concerns calls. Only the queue's home shard changes it,
+//! apart from the pops' own counts.
+
+use std::sync::atomic::Ordering;
+
+use super::{ATTACHED, DEAD, HAS_CALLS, SharedQueue};
+use queen_types::MonoTime;
+
+impl SharedQueue {
+    /// Records that the queue has a service. Returns `false` if it is dead.
+    pub(crate) fn attach(&self) -> bool {
+        self.state.fetch_or(ATTACHED, Ordering::AcqRel) & DEAD == 0
+    }
+
+    pub(crate) fn detach(&self) {
+        self.state.fetch_and(!(ATTACHED | HAS_CALLS), Ordering::AcqRel);
+    }
+
+    pub(crate) fn is_attached(&self) -> bool {
+        self.state.load(Ordering::Acquire) & ATTACHED != 0
+    }
+
+    pub(crate) fn set_has_calls(&self, has_calls: bool) {
+        if has_calls {
+            self.state.fetch_or(HAS_CALLS, Ordering::AcqRel);
+        } else {
+            self.state.fetch_and(!HAS_CALLS, Ordering::AcqRel);
+        }
+    }
+
+    /// Whether calls wait that a pop could take.
+    #[inline]
+    pub(crate) fn has_calls(&self) -> bool {
+        self.state.load(Ordering::Acquire) & HAS_CALLS != 0
+    }
+
+    pub(crate) fn count_workers(&self, change: i64) {
+        if change != 0 {
+            self.cold().workers.fetch_add(change as u64, Ordering::Relaxed);
+        }
+    }
+
+    /// The registered workers, including broadcast workers.
+    pub(crate) fn workers(&self) -> u64 {
+        self.cold.get().map_or(0, |cold| cold.workers.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn count_waiting_calls(&self, calls: i64, bytes: i64) {
+        self.cold().waiting_calls.fetch_add(calls as u64, Ordering::Relaxed);
+        self.cold().waiting_call_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// The parts of [`Self::length`] and [`Self::bytes`] that are waiting calls.
+    pub(crate) fn waiting_calls(&self) -> (u64, u64) {
+        self.cold.get().map_or((0, 0), |cold| {
+            let calls = cold.waiting_calls.load(Ordering::Relaxed);
+            (calls, cold.waiting_call_bytes.load(Ordering::Relaxed))
+        })
+    }
+
+    /// Counts the parked pops of subscribers, which wait only on the home shard.
+    pub(crate) fn count_subscriber_waiters(&self, change: i64) {
+        self.cold().subscriber_waiters.fetch_add(change as u64, Ordering::Relaxed);
+    }
+
+    /// The parked pops that are not those of subscribers. Exact on the home shard.
+    pub(crate) fn waiting_consumers(&self) -> u64 {
+        let subscribers =
+            self.cold.get().map(|cold| cold.subscriber_waiters.load(Ordering::Relaxed));
+        self.waiters().saturating_sub(subscribers.unwrap_or(0))
+    }
+
+    /// Counts a worker that has left as a live consumer until `end`.
+    pub(crate) fn expect_worker_until(&self, end: MonoTime) {
+        self.cold().worker_expected_until_us.fetch_max(end.as_us(), Ordering::Relaxed);
+    }
+
+    /// The time from which a queue without workers has no live consumer, or `NEVER` while a pop
+    /// waits.
+    pub(crate) fn consumers_live_until(&self) -> MonoTime {
+        if self.waiting_consumers() > 0 {
+            return MonoTime::NEVER;
+        }
+        let cold = self.cold.get();
+        let expected_us =
+            cold.map_or(0, |cold| cold.worker_expected_until_us.load(Ordering::Relaxed));
+        MonoTime::from_us(expected_us.max(self.busy_until_us.load(Ordering::Relaxed)))
+    }
+}

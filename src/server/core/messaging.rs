@@ -1,0 +1,49 @@
+//! Runs the core's [`Messaging`], and carries its batches to the other cores. `request::event_loop`
+//! calls this after each input.
+
+use super::ShardCore;
+use super::frame::Frame;
+use queen_ephemeral::messaging::{Messaging, SessionUsage};
+use queen_ephemeral::types::QueueAddress;
+use queen_types::{MonoTime, RequestError};
+
+impl ShardCore {
+    /// Inputs take effect with [`Self::run_messaging`].
+    #[inline]
+    pub fn messaging(&mut self) -> &mut Messaging {
+        &mut self.messaging
+    }
+
+    #[inline]
+    pub fn messaging_ref(&self) -> &Messaging {
+        &self.messaging
+    }
+
+    #[inline]
+    pub(crate) fn usage_of(&self, session: u32) -> SessionUsage {
+        self.messaging.usage_of(session)
+    }
+
+    /// Charges a call to its tenant's rate limit.
+    #[inline]
+    pub(crate) fn charge_call(
+        &mut self,
+        now: MonoTime,
+        queue: &QueueAddress,
+    ) -> Result<(), RequestError> {
+        let result = self.shard.charge(now, queue.tenant, 1);
+        result.inspect_err(|err| self.shard.count_rejected(now, queue.tenant, &queue.name, 1, err))
+    }
+
+    /// Handles a bounded number of inputs. The caller must then take the outputs and completions.
+    pub fn run_messaging(&mut self, now: MonoTime) {
+        self.messaging.run(now, &mut self.shard, &mut self.effects);
+        if !self.effects.is_empty() {
+            self.dispatch_effects(None);
+            self.retry_missed(now);
+        }
+        while let Some((core, batch)) = self.messaging.next_batch(&self.shard) {
+            self.mesh.send(core, Frame::Batch(Box::new(batch)));
+        }
+    }
+}

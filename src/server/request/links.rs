@@ -1,0 +1,95 @@
+//! Connects a core's `Messaging` to its peer links.
+
+use std::cell::RefCell;
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+
+use super::handler::RequestHandler;
+use queen_cluster::{LinkEvent, MessageLink};
+use queen_ephemeral::messaging::{Message, Peer};
+use queen_ephemeral::types::LinkId;
+use queen_runtime as runtime;
+
+/// The open links of one core.
+#[derive(Default)]
+pub(crate) struct Links {
+    by_id: RefCell<HashMap<LinkId, Link>>,
+}
+
+struct Link {
+    sender: MessageLink,
+    is_retired: bool,
+}
+
+impl Links {
+    pub(super) fn on_event(&self, handler: &RequestHandler, event: LinkEvent) {
+        match event {
+            LinkEvent::Opened(sender) => {
+                self.by_id
+                    .borrow_mut()
+                    .insert(LinkId(sender.id), Link { sender, is_retired: false });
+                self.update_peers(handler);
+            }
+            LinkEvent::Retired(id) => {
+                if let Some(link) = self.by_id.borrow_mut().get_mut(&LinkId(id)) {
+                    link.is_retired = true;
+                }
+                handler.with_messaging(|messaging, _| messaging.remove_peer(LinkId(id)));
+            }
+            LinkEvent::Closed(id) => {
+                self.by_id.borrow_mut().remove(&LinkId(id));
+                handler.with_messaging(|messaging, _| messaging.on_link_closed(LinkId(id)));
+            }
+            LinkEvent::Tick => self.update_peers(handler),
+        }
+    }
+
+    /// Reports the state of the links that this core has opened.
+    fn update_peers(&self, handler: &RequestHandler) {
+        handler.with_messaging_quietly(|messaging, now| {
+            let placement = handler.registry.placement();
+            for (&link, Link { sender, is_retired }) in self.by_id.borrow().iter() {
+                let mut members = placement.incarnations.iter();
+                let known = members.find(|(member, _)| Some(*member) == sender.member);
+                if let Some(&(member, incarnation)) = known.filter(|_| !is_retired) {
+                    let is_stalled = sender.is_stalled(now);
+                    messaging.set_peer(now, member, Peer { link, incarnation, is_stalled });
+                }
+            }
+        });
+    }
+
+    /// Returns `false` if the message is malformed.
+    pub(super) fn receive(handler: &RequestHandler, link: u32, fields: &[u8], body: Bytes) -> bool {
+        let Some(message) = Message::decode(runtime::now(), fields, body) else {
+            return false;
+        };
+        if message.reports_move() {
+            handler.cluster.refresh();
+        }
+        handler.with_messaging(|messaging, _| messaging.on_link_message(LinkId(link), message));
+        true
+    }
+
+    /// Sends a message, unless its link has closed.
+    #[inline(never)]
+    pub(super) fn send(&self, handler: &RequestHandler, link: LinkId, mut message: Message) {
+        let Some(sender) = self.by_id.borrow().get(&link).map(|link| link.sender.clone()) else {
+            return;
+        };
+        let tenant = message.tenant().filter(|_| handler.router.tenancy);
+        if sender.is_congested(tenant, message.body_bytes()) {
+            match handler.with_messaging(|messaging, _| messaging.on_congested(link, message)) {
+                Some(remainder) => message = remainder,
+                None => return,
+            }
+        }
+        if matches!(message, Message::Call(_)) {
+            handler.counters.forwarded.add(1);
+        }
+        let order_key = message.order_key();
+        let (fields, body) = message.encode(runtime::now());
+        sender.send(order_key, tenant, fields, body);
+    }
+}

@@ -1,0 +1,271 @@
+//! A session's part in calls: passes its data frames to `Messaging`, and turns the events of that
+//! into frames.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use super::{NOT_CONNECTED, Session};
+use crate::core::ShardCore;
+use queen_api::{ApiError, BodyBytes, Failure};
+use queen_auth::{Action, Class};
+use queen_ephemeral::api::session::control::{self, Serve};
+use queen_ephemeral::api::session::data::{self, CallFrame, Encoded, Frame};
+use queen_ephemeral::messaging::{Caller, NewWorker, SessionMember, UnsentCall, WorkerEvent};
+use queen_ephemeral::types::{Call, CallerEvent, NewCall, Outcome, QueueAddress};
+use queen_net::websocket::CloseReason;
+use queen_net::{ConnectionBudget, ConnectionCharge};
+use queen_types::limits::{SESSION_CALLS_MAX, SESSION_UNSENT_BYTES_MAX};
+use queen_types::{MonoTime, RequestError, TenantId};
+
+/// The frames of a message that are executed before their results are sent.
+const STEP_FRAMES: usize = 256;
+
+/// The estimated memory of a call on the shards of its caller, its queue and its worker.
+const CALL_BYTES: usize = 512;
+
+/// The calls that a session may have whatever the state of the connection budget.
+const EXEMPT_CALLS: usize = 16;
+
+const MALFORMED: CloseReason =
+    CloseReason { code: 1007, text: "a data frame is cut short or has an unknown type" };
+const DUPLICATE_ID: CloseReason =
+    CloseReason { code: 1007, text: "a call has the id of another that is in progress" };
+
+const TOO_MANY_CALLS: RequestError = RequestError::Overloaded {
+    text: "the session has too many calls in progress (65536, or fewer if \
+           QUEEN_CONNECTION_BUFFER_BYTES is short); retry shortly",
+};
+const WORKER_BACKLOGGED: RequestError = RequestError::Overloaded {
+    text: "too many calls are waiting to be read by the worker; retry shortly",
+};
+
+/// The state of a session that concerns only calls.
+pub(super) struct SessionCalls {
+    /// The queue of the last call, which the session's token permits.
+    last_queue: RefCell<Option<Arc<QueueAddress>>>,
+    /// By worker, the id of the `unserve` that waits for its end.
+    leaving: RefCell<HashMap<u32, Option<u32>>>,
+    charge: ConnectionCharge,
+}
+
+impl SessionCalls {
+    pub(super) fn new(budget: &ConnectionBudget) -> SessionCalls {
+        SessionCalls {
+            last_queue: RefCell::default(),
+            leaving: RefCell::default(),
+            charge: budget.charge(None, 0),
+        }
+    }
+
+    /// Must follow every change of the session's token.
+    pub(super) fn on_authenticated(&self, tenant: TenantId) {
+        self.last_queue.take();
+        self.charge.set_tenant(tenant);
+    }
+
+    /// Records the number of calls in progress.
+    pub(super) fn set_count(&self, calls: usize) {
+        self.charge.set(calls.saturating_sub(EXEMPT_CALLS) * CALL_BYTES);
+    }
+}
+
+impl Session {
+    fn member(&self, id: u32) -> SessionMember {
+        SessionMember { session: self.slot(), id }
+    }
+
+    /// Executes some of the frames in `rest`, which is a part of `message`, and advances past them.
+    pub(super) fn execute_data<'a>(
+        &self,
+        message: BodyBytes<'a>,
+        rest: &mut &'a [u8],
+    ) -> Result<(), CloseReason> {
+        if self.identity.borrow().is_none() {
+            return Err(NOT_CONNECTED);
+        }
+        self.handler().with_core(|core, now| {
+            let mut frames = 0;
+            while frames < STEP_FRAMES && !rest.is_empty() {
+                let frame = data::decode(message, rest).map_err(|_| MALFORMED)?;
+                // It causes a job for each worker.
+                let is_last = matches!(&frame, Frame::Call(call) if call.is_broadcast());
+                self.execute_frame(core, now, frame)?;
+                frames += 1;
+                if is_last {
+                    break;
+                }
+            }
+            self.counters().operations.add(frames as u64);
+            self.calls.set_count(core.messaging().usage_of(self.slot()).calls);
+            Ok(())
+        })
+    }
+
+    #[inline]
+    fn execute_frame(
+        &self,
+        core: &mut ShardCore,
+        now: MonoTime,
+        frame: Frame<'_>,
+    ) -> Result<(), CloseReason> {
+        match frame {
+            Frame::Call(frame) => {
+                let id = frame.id;
+                let caller = Caller::Session { session: self.slot(), id };
+                match self.admit_call(core, now, frame) {
+                    Ok(call) => {
+                        return core
+                            .messaging()
+                            .call(now, caller, call)
+                            .then_some(())
+                            .ok_or(DUPLICATE_ID);
+                    }
+                    Err(_) if core.messaging().has_call(caller) => return Err(DUPLICATE_ID),
+                    Err(err) => self.tell_caller(id, CallerEvent::Outcome(Outcome::failure(err))),
+                }
+            }
+            Frame::Answer { member, number, outcome } => {
+                core.messaging().answer(now, self.member(member), number, outcome);
+            }
+            Frame::Cancel { id } => {
+                core.messaging().cancel(Caller::Session { session: self.slot(), id })
+            }
+            Frame::Credit { member, credit } => {
+                core.messaging().add_credit(self.member(member), credit)
+            }
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn admit_call(
+        &self,
+        core: &mut ShardCore,
+        now: MonoTime,
+        frame: CallFrame<'_>,
+    ) -> Result<NewCall, ApiError> {
+        let identity = self.identity.borrow();
+        let identity = identity.as_ref().expect("checked by `execute_data`");
+        let mut last_queue = self.calls.last_queue.borrow_mut();
+        let queue = match &*last_queue {
+            Some(queue) if queue.name.as_bytes() == frame.queue => Arc::clone(queue),
+            _ => {
+                let queue = data::queue_address(identity.tenant, frame.queue)?;
+                identity.principal().permit(Class::Ephemeral, Action::Produce, &queue.name)?;
+                Arc::clone(last_queue.insert(Arc::new(queue)))
+            }
+        };
+        let call = frame.validate(queue, identity.principal().subject().cloned())?;
+        self.handler().registry.admits(identity.tenant)?;
+        if !self.may_have_calls(core.messaging().usage_of(self.slot()).calls + 1) {
+            return Err(TOO_MANY_CALLS.into());
+        }
+        core.charge_call(now, &call.queue)?;
+        Ok(call)
+    }
+
+    #[inline]
+    fn may_have_calls(&self, calls: usize) -> bool {
+        calls <= EXEMPT_CALLS || (calls <= SESSION_CALLS_MAX && self.socket.allows_pipelining())
+    }
+
+    /// Sends the frame for an event of the client's call `id`.
+    #[inline]
+    pub(crate) fn tell_caller(&self, id: u32, mut event: CallerEvent) {
+        let mut is_failure = false;
+        if let CallerEvent::Outcome(outcome) | CallerEvent::Part(outcome) = &mut event {
+            if outcome.body().is_some_and(|body| {
+                !self.socket.can_hold(body.bytes.len(), SESSION_UNSENT_BYTES_MAX)
+            }) {
+                *outcome = Outcome::failure(RequestError::ReplyDropped);
+            }
+            if let Outcome::Failure(failure) = outcome {
+                self.counters().errors.increment(failure.status);
+                is_failure = true;
+            }
+        }
+        data::for_caller(id, &event, |Encoded { header, name, body }| {
+            self.socket.send_binary(&header, name, body, None);
+            // Nothing else limits how many of these a client can cause without reading them.
+            if is_failure || body.is_empty() {
+                self.socket.count_response(header.len() + name.len() + body.len());
+            }
+        });
+    }
+
+    /// Sends the frame for an event of the client's worker `id`.
+    #[inline]
+    pub(crate) fn tell_worker(&self, now: MonoTime, id: u32, event: WorkerEvent) {
+        match event {
+            WorkerEvent::Call(number, call) => self.send_call(now, id, number, call),
+            WorkerEvent::Cancel(number) => {
+                let Encoded { header, name, body } = data::cancel(id, number);
+                self.socket.send_binary(&header, name, body, None);
+            }
+            WorkerEvent::Started => self.send_success(Some(id)),
+            WorkerEvent::Ended { is_starting, error } => {
+                self.on_worker_ended(id, is_starting, error)
+            }
+        }
+    }
+
+    #[inline]
+    fn send_call(&self, now: MonoTime, worker: u32, number: u32, call: Arc<Call>) {
+        let handler = self.handler();
+        let calls = handler.event_loop.core().usage_of(self.slot()).calls;
+        self.calls.set_count(calls);
+        let has_room = self.socket.unsent_bytes() <= SESSION_UNSENT_BYTES_MAX
+            && self.socket.has_room_for(call.body.bytes.len())
+            && self.may_have_calls(calls);
+        if !has_room {
+            let outcome = Some(Outcome::failure(WORKER_BACKLOGGED));
+            return handler.with_messaging(|messaging, now| {
+                messaging.answer(now, self.member(worker), number, outcome)
+            });
+        }
+        let Encoded { header, name, body } = data::call(worker, number, &call, now);
+        let unsent = UnsentCall { worker, number, call: Arc::clone(&call) };
+        self.socket.send_binary(&header, name, body, Some(unsent));
+    }
+
+    #[cold]
+    fn on_worker_ended(&self, id: u32, is_starting: bool, error: Option<Box<Failure>>) {
+        let unserve = self.calls.leaving.borrow_mut().remove(&id);
+        match error {
+            Some(error) if is_starting => self.send_failure(Some(id), &error),
+            Some(error) if unserve.is_none() => {
+                self.counters().errors.increment(error.status);
+                self.socket.respond(|out| {
+                    control::ended(id, error.status, out, |out| error.write_embedded(out))
+                });
+            }
+            None if is_starting => self.send_success(Some(id)),
+            _ => {}
+        }
+        self.send_success(unserve.flatten());
+    }
+
+    pub(super) fn serve(&self, tenant: TenantId, serve: Serve) -> Result<(), RequestError> {
+        let Serve { id, queue, member, slots, busy, broadcast } = serve;
+        self.check_new_member(id)?;
+        self.handler().registry.admits_member(tenant)?;
+        let queue = Arc::new(QueueAddress::new(tenant, queue.as_str()));
+        let worker = NewWorker { queue, member, slots, busy, broadcast };
+        self.handler()
+            .with_messaging(|messaging, now| messaging.serve(now, self.member(id), worker))
+    }
+
+    pub(super) fn unserve(&self, id: Option<u32>, worker: u32) -> Result<(), RequestError> {
+        if self.calls.leaving.borrow_mut().try_insert(worker, id).is_err() {
+            let text = format!("worker {worker} is already ending; wait for that result");
+            return Err(RequestError::bad_request(text));
+        }
+        if !self.handler().with_messaging(|messaging, _| messaging.unserve(self.member(worker))) {
+            self.calls.leaving.borrow_mut().remove(&worker);
+            self.send_success(id);
+        }
+        Ok(())
+    }
+}

@@ -3,13 +3,16 @@
 //! - [`single_shard`] compares one core with a reference model after every step (2,000 seeds).
 //! - [`mesh`] runs several cores with random frame delivery and audits the history that clients
 //!   observed (5,000 seeds).
+//! - [`messaging`] runs calls on several brokers, with moves and failing links (400 seeds).
 //! - [`catalog`] interleaves persisted declarations with other commands.
 //!
 //! `QUEEN_SIM_SEEDS=100000` sets the number of single-shard seeds, and `QUEEN_SIM_SEED=7` replays
-//! one with tracing. `QUEEN_SIM_MESH_SEEDS` and `QUEEN_SIM_MESH_SEED` do the same for the mesh.
+//! one with tracing. `QUEEN_SIM_MESH_SEEDS` and `QUEEN_SIM_MESH_SEED` do the same for the mesh,
+//! and `QUEEN_SIM_MESSAGING_SEEDS` and `QUEEN_SIM_MESSAGING_SEED` for calls.
 
 mod catalog;
 mod mesh;
+mod messaging;
 mod random;
 mod requests;
 mod single_shard;

@@ -1,0 +1,458 @@
+//! Callers and workers on a [`Cluster`]. They check each event as it arrives, and record the rest.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use queen_api::BodyBytes;
+use queen_ephemeral::api::{Response as EphemeralResponse, envelope, push};
+use queen_ephemeral::messaging::{
+    Caller, Departure, NewWorker, Output, SessionMember, UnsentCall, WorkerEvent,
+};
+use queen_ephemeral::types::{
+    Body, Call, CallKind, CallerEvent, Command, Member, MemberKind, NewCall, Outcome, Pop,
+    PoppedCalls, QueueAddress,
+};
+use queen_http::{ResponseStyle, response_head_len};
+use queen_server::Response;
+use queen_types::{
+    GroupName, MonoTime, PartitionName, QueueName, ReplyAddress, RequestId, TenantId,
+};
+use serde_json::{Value, json};
+
+use super::cluster::{Cluster, Event, Node};
+
+pub(super) const TENANT: TenantId = TenantId::DEFAULT;
+
+/// The session of all callers on a node. Each worker has a session of its own.
+const CALLER_SESSION: u32 = 0;
+
+/// Its payload is its index.
+#[derive(Debug)]
+pub(super) struct CallRecord {
+    pub(super) node: Node,
+    pub(super) caller: Caller,
+    pub(super) deadline: MonoTime,
+    pub(super) kind: CallKind,
+    /// The workers that have received it. `None` is an HTTP pop.
+    pub(super) runs: Vec<Option<usize>>,
+    /// `reply`, `end`, `cancelled` or the code of a failure, and when it arrived.
+    pub(super) outcome: Option<(String, MonoTime)>,
+    /// Likewise for each part of a broadcast.
+    pub(super) parts: Vec<String>,
+    recipients: Option<u32>,
+}
+
+impl CallRecord {
+    pub(super) fn code(&self) -> &str {
+        self.outcome.as_ref().map_or("", |(code, _)| code)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct WorkerRecord {
+    pub(super) node: Node,
+    pub(super) queue: &'static str,
+    pub(super) slots: u32,
+    pub(super) is_broadcast: bool,
+    /// Handlers from an earlier session.
+    pub(super) busy: u32,
+    /// By number, the calls that it has read.
+    pub(super) running: BTreeMap<u32, Running>,
+    /// The calls that have not been written to it.
+    unread: Vec<(u32, Arc<Call>)>,
+    pub(super) reads_at_once: bool,
+    pub(super) has_started: bool,
+    pub(super) has_ended: bool,
+    pub(super) is_closed: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Running {
+    pub(super) call: usize,
+    pub(super) is_cancelled: bool,
+}
+
+pub(super) struct Clients {
+    pub(super) cluster: Cluster,
+    pub(super) calls: Vec<CallRecord>,
+    pub(super) workers: Vec<WorkerRecord>,
+    /// The chance that nothing of a pop's response is written.
+    pub(super) lost_pops_percent: u64,
+    last_request: u64,
+}
+
+fn address(queue: &str) -> Arc<QueueAddress> {
+    Arc::new(QueueAddress::new(TENANT, queue))
+}
+
+fn member_of(worker: usize) -> SessionMember {
+    SessionMember { session: worker as u32 + 1, id: 1 }
+}
+
+fn index_in(body: &Body) -> usize {
+    str::from_utf8(&body.bytes).unwrap().parse().unwrap()
+}
+
+impl Clients {
+    pub(super) fn new(cluster: Cluster) -> Clients {
+        Clients {
+            cluster,
+            calls: Vec::new(),
+            workers: Vec::new(),
+            lost_pops_percent: 0,
+            last_request: 0,
+        }
+    }
+
+    fn request_id(&mut self, node: Node) -> RequestId {
+        self.last_request += 1;
+        RequestId {
+            core: node.shard as u16,
+            connection: 1,
+            request: self.last_request,
+            generation: 0,
+        }
+    }
+
+    /// Records a call from a session, and returns the arguments that start it.
+    fn prepare(
+        &mut self,
+        node: Node,
+        queue: &str,
+        kind: CallKind,
+        timeout_ms: u32,
+    ) -> (Caller, NewCall) {
+        let index = self.calls.len();
+        let caller = Caller::Session { session: CALLER_SESSION, id: index as u32 };
+        self.calls.push(CallRecord {
+            node,
+            caller,
+            deadline: self.cluster.now.after_ms(timeout_ms.into()),
+            kind,
+            runs: Vec::new(),
+            outcome: None,
+            parts: Vec::new(),
+            recipients: None,
+        });
+        let (queue, body) = (address(queue), Body::json(index.to_string()));
+        (
+            caller,
+            NewCall { queue, kind, waits_for_responder: false, timeout_ms, subject: None, body },
+        )
+    }
+
+    /// Sends `count` calls in one WebSocket message.
+    pub(super) fn call(
+        &mut self,
+        node: Node,
+        queue: &str,
+        kind: CallKind,
+        timeout_ms: u32,
+        count: usize,
+    ) {
+        let calls = Vec::from_iter((0..count).map(|_| self.prepare(node, queue, kind, timeout_ms)));
+        self.cluster.with(node, |messaging, now| {
+            calls.into_iter().for_each(|(caller, call)| assert!(messaging.call(now, caller, call)));
+        });
+        self.observe();
+    }
+
+    pub(super) fn call_over_http(
+        &mut self,
+        node: Node,
+        queue: &str,
+        timeout_ms: u32,
+        waits_for_responder: bool,
+    ) {
+        let (_, call) = self.prepare(node, queue, CallKind::Single, timeout_ms);
+        let index = self.calls.len() - 1;
+        let caller = Caller::Http(RequestId {
+            connection: 0,
+            request: index as u64,
+            ..self.request_id(node)
+        });
+        self.calls[index].caller = caller;
+        self.cluster.with(node, |messaging, now| {
+            messaging.call(now, caller, NewCall { waits_for_responder, ..call })
+        });
+        self.observe();
+    }
+
+    pub(super) fn cancel(&mut self, index: usize) {
+        let CallRecord { node, caller, ref mut outcome, .. } = self.calls[index];
+        outcome.get_or_insert(("cancelled".into(), self.cluster.now));
+        self.cluster.with(node, |messaging, _| messaging.cancel(caller));
+        self.observe();
+    }
+
+    /// Starts a worker, and returns its index.
+    pub(super) fn serve(
+        &mut self,
+        node: Node,
+        queue: &'static str,
+        slots: u32,
+        busy: u32,
+        broadcast: Option<&str>,
+    ) -> usize {
+        let index = self.workers.len();
+        self.workers.push(WorkerRecord {
+            node,
+            queue,
+            slots,
+            is_broadcast: broadcast.is_some(),
+            busy,
+            running: BTreeMap::new(),
+            unread: Vec::new(),
+            reads_at_once: true,
+            has_started: false,
+            has_ended: false,
+            is_closed: false,
+        });
+        let member =
+            Member { id: (index as u64 + 1).into(), ..Member::new(MemberKind::Worker, None) };
+        let worker = NewWorker {
+            queue: address(queue),
+            member,
+            slots,
+            busy,
+            broadcast: broadcast.map(Arc::from),
+        };
+        self.cluster
+            .with(node, |messaging, now| messaging.serve(now, member_of(index), worker))
+            .unwrap();
+        self.observe();
+        index
+    }
+
+    pub(super) fn unserve(&mut self, worker: usize) {
+        if !self.workers[worker].is_closed {
+            self.cluster.with(self.workers[worker].node, |messaging, _| {
+                messaging.unserve(member_of(worker))
+            });
+            self.observe();
+        }
+    }
+
+    pub(super) fn close(&mut self, index: usize) {
+        let worker = &mut self.workers[index];
+        worker.is_closed = true;
+        worker.running.clear();
+        let unsent = worker
+            .unread
+            .drain(..)
+            .map(|(number, call)| UnsentCall { worker: 1, number, call })
+            .collect();
+        let session = member_of(index).session;
+        self.cluster.with(worker.node, |messaging, _| {
+            messaging.close_session(session, Departure::Closed, unsent)
+        });
+        self.observe();
+    }
+
+    /// Lets a worker read its calls.
+    pub(super) fn read(&mut self, index: usize) {
+        let worker = &mut self.workers[index];
+        for (number, call) in worker.unread.drain(..) {
+            let call = index_in(&call.body);
+            let running = Running { call, is_cancelled: false };
+            assert!(worker.running.insert(number, running).is_none(), "number {number} is in use");
+            let record = &mut self.calls[call];
+            assert_eq!(record.kind == CallKind::Broadcast, worker.is_broadcast);
+            let is_first = match record.kind {
+                CallKind::Broadcast => !record.runs.contains(&Some(index)),
+                _ => record.runs.is_empty(),
+            };
+            assert!(is_first, "call {call} runs again: {record:?}");
+            record.runs.push(Some(index));
+        }
+    }
+
+    /// Answers calls of a worker in one WebSocket message.
+    pub(super) fn finish(&mut self, index: usize, numbers: &[u32]) {
+        let worker = &mut self.workers[index];
+        let finished = Vec::from_iter(
+            numbers.iter().map(|number| (*number, worker.running.remove(number).unwrap())),
+        );
+        self.cluster.with(worker.node, |messaging, now| {
+            for (number, Running { call, is_cancelled, .. }) in finished {
+                let reply = (!is_cancelled).then(|| Outcome::Reply(Body::json(call.to_string())));
+                messaging.answer(now, member_of(index), number, reply);
+            }
+        });
+        self.observe();
+    }
+
+    pub(super) fn finish_all(&mut self, index: usize) {
+        self.read(index);
+        let numbers = Vec::from_iter(self.workers[index].running.keys().copied());
+        self.finish(index, &numbers);
+    }
+
+    /// Ends a handler from an earlier session.
+    pub(super) fn finish_inherited(&mut self, index: usize) {
+        let worker = &mut self.workers[index];
+        if worker.busy > 0 && !worker.is_closed {
+            worker.busy -= 1;
+            self.cluster
+                .with(worker.node, |messaging, _| messaging.add_credit(member_of(index), 1));
+            self.observe();
+        }
+    }
+
+    pub(super) fn command(&mut self, node: Node, command: Command<'_>) {
+        let request_id = self.request_id(node);
+        self.cluster
+            .with_core(node, |core, now| drop(core.submit(now, request_id, TENANT, command)));
+        self.observe();
+    }
+
+    /// Pops as an HTTP worker, which replies to the calls that it gets at once.
+    pub(super) fn pop(
+        &mut self,
+        node: Node,
+        queue: &str,
+        partition: Option<&str>,
+        wait_ms: Option<u64>,
+    ) {
+        let pop = Pop {
+            queue: QueueName::new(queue).unwrap(),
+            partition: partition.map(|name| PartitionName::new(name).unwrap()),
+            group: GroupName::QUEUE_MODE,
+            batch: 2,
+            wait_ms,
+            since: None,
+            is_subscription: false,
+            auto_ack: true,
+            subscriber: None,
+            member: None,
+        };
+        self.command(node, Command::Pop(pop));
+    }
+
+    fn on_popped(&mut self, node: Node, mut popped: Box<PoppedCalls>) {
+        if self.cluster.random.chance(self.lost_pops_percent) {
+            let calls = popped.calls.into_iter();
+            return self.cluster.with(node, |messaging, _| {
+                calls.for_each(|(call, caller)| messaging.return_call(call, caller))
+            });
+        }
+        let style =
+            ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
+        let mut http = BytesMut::new();
+        assert!(envelope::write_calls(&mut popped, self.cluster.now, style, &mut http).is_empty());
+        let response: Value = serde_json::from_slice(&http[response_head_len(&http)..]).unwrap();
+        for message in response["messages"].as_array().unwrap() {
+            let call = &message["payload"];
+            let record = &mut self.calls[call["data"].as_u64().unwrap() as usize];
+            assert!(record.runs.is_empty(), "a popped call runs again: {record:?}");
+            record.runs.push(None);
+            let reply = json!({"id": call["id"], "data": call["data"]});
+            let body =
+                json!({"queue": call["replyTo"], "messages": [{"payload": reply}]}).to_string();
+            let address = ReplyAddress::of(call["replyTo"].as_str().unwrap()).unwrap();
+            let node =
+                Node { broker: address.incarnation as usize - 1, ..self.cluster.random_node() };
+            self.command(node, push::decode(BodyBytes::borrowed(body.as_bytes())).unwrap());
+        }
+    }
+
+    /// Handles the events that the nodes have produced.
+    pub(super) fn observe(&mut self) {
+        while let Some((node, event)) = self.cluster.events.pop_front() {
+            match event {
+                Event::Output(Output::Caller(Caller::Session { id, .. }, event)) => {
+                    self.on_caller_event(id as usize, event)
+                }
+                Event::Output(Output::Caller(Caller::Http(id), event)) => {
+                    self.on_caller_event(id.request as usize, event)
+                }
+                Event::Output(Output::Worker(member, event)) => {
+                    self.on_worker_event(member.session as usize - 1, event)
+                }
+                Event::Output(Output::Link(..)) => unreachable!("the cluster sends these"),
+                Event::Completion(completion) => {
+                    if let Response::Ephemeral(EphemeralResponse::PoppedCalls(popped)) =
+                        completion.response
+                    {
+                        self.on_popped(node, popped);
+                    }
+                }
+            }
+        }
+    }
+
+    fn on_caller_event(&mut self, index: usize, event: CallerEvent) {
+        let record = &mut self.calls[index];
+        assert!(record.outcome.is_none(), "{event:?} follows the end of {record:?}");
+        let code_of = |outcome: Outcome| match outcome {
+            Outcome::Failure(failure) => failure.code.into_owned(),
+            outcome => {
+                assert_eq!(outcome.body().map(index_in), Some(index));
+                "reply".to_owned()
+            }
+        };
+        match event {
+            CallerEvent::Outcome(outcome) => {
+                record.outcome = Some((code_of(outcome), self.cluster.now))
+            }
+            CallerEvent::Part(outcome) => record.parts.push(code_of(outcome)),
+            CallerEvent::Recipients(count) => record.recipients = Some(count),
+            CallerEvent::End => {
+                assert_eq!(record.recipients, Some(record.parts.len() as u32), "{record:?}");
+                record.outcome = Some(("end".into(), self.cluster.now));
+            }
+        }
+    }
+
+    fn on_worker_event(&mut self, index: usize, event: WorkerEvent) {
+        let worker = &mut self.workers[index];
+        assert!(!worker.is_closed, "{event:?} for a closed session");
+        match event {
+            WorkerEvent::Started => assert!(!std::mem::replace(&mut worker.has_started, true)),
+            WorkerEvent::Ended { is_starting, .. } => {
+                assert_eq!(is_starting, !worker.has_started);
+                assert!(!std::mem::replace(&mut worker.has_ended, true));
+            }
+            WorkerEvent::Call(number, call) => {
+                assert!(!worker.has_ended, "a call follows the end of worker {index}");
+                worker.unread.push((number, call));
+                let occupied = worker.unread.len() + worker.running.len() + worker.busy as usize;
+                assert!(occupied <= worker.slots as usize, "too many calls for {worker:?}");
+                if worker.reads_at_once {
+                    self.read(index);
+                }
+            }
+            WorkerEvent::Cancel(number) => {
+                self.read(index);
+                self.workers[index]
+                    .running
+                    .get_mut(&number)
+                    .expect("it holds the call")
+                    .is_cancelled = true;
+            }
+        }
+    }
+
+    pub(super) fn settle(&mut self) {
+        self.observe();
+        while self.cluster.step() {
+            self.observe();
+        }
+    }
+
+    /// Lets time pass, while messages are delivered promptly.
+    pub(super) fn wait(&mut self, ms: u64) {
+        let step_ms = ms.div_ceil(50).max(1);
+        for _ in 0..ms.div_ceil(step_ms) {
+            self.settle();
+            self.cluster.advance(step_ms);
+        }
+        self.settle();
+    }
+
+    /// The number of calls that have ended with `code`.
+    pub(super) fn count(&self, code: &str) -> usize {
+        self.calls.iter().filter(|call| call.code() == code).count()
+    }
+}

@@ -1,0 +1,347 @@
+//! Brokers on one thread, with simulated links and one clock.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use queen_channel::mesh;
+use queen_ephemeral::messaging::{Message, Messaging, Output, Peer};
+use queen_ephemeral::registry::{CONSUMER_GRACE_MS, QueueRegistry, RegistryConfig};
+use queen_ephemeral::shard::{Shard, ShardSettings};
+use queen_ephemeral::types::{Incarnation, LinkId};
+use queen_server::{Completion, ShardCore};
+use queen_types::{MemberNumber, MonoTime, Placement};
+
+use crate::random::Random;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Node {
+    pub(super) broker: usize,
+    pub(super) shard: usize,
+}
+
+pub(super) struct Broker {
+    pub(super) registry: Arc<QueueRegistry>,
+    pub(super) cores: Vec<ShardCore>,
+}
+
+/// What a node has for its clients.
+pub(super) enum Event {
+    Output(Output),
+    Completion(Completion),
+}
+
+struct Link {
+    id: LinkId,
+    /// The end that has opened it, and the other.
+    ends: [Node; 2],
+    /// The messages on their way to each end, with their order keys.
+    in_transit: [VecDeque<(u32, Bytes, Bytes)>; 2],
+    is_broken: bool,
+    /// Which ends know that it is broken.
+    is_closed: [bool; 2],
+}
+
+pub(super) struct Cluster {
+    pub(super) now: MonoTime,
+    pub(super) random: Random,
+    pub(super) brokers: Vec<Broker>,
+    pub(super) events: VecDeque<(Node, Event)>,
+    /// The chance that a link is congested when a message is sent.
+    pub(super) congestion_percent: u64,
+    /// The number of messages that links have carried.
+    pub(super) link_messages: u64,
+    links: Vec<Link>,
+    last_link: u32,
+    /// The latest owners, which not all brokers may have adopted.
+    owners: Vec<MemberNumber>,
+}
+
+fn member(broker: usize) -> MemberNumber {
+    broker as MemberNumber + 1
+}
+
+impl Broker {
+    fn new(index: usize, shards: u16, queue_length: u64, channel_slots: usize) -> Broker {
+        let registry = Arc::new(QueueRegistry::new(RegistryConfig {
+            broker_bytes: 64 << 20,
+            queue_bytes: 16 << 20,
+            queue_length,
+            lease_ms: 30_000,
+            retry_limit: 3,
+            rate: None,
+            require_grant: false,
+            tenants: 10,
+            shards,
+            group_expires_ms: None,
+            max_ttl_ms: None,
+        }));
+        let core = |port: queen_channel::MeshEndpoint<_>| {
+            let settings = ShardSettings {
+                incarnation: Incarnation(member(index) as u64),
+                shard: port.core(),
+                shards,
+                ttl_tick_ms: 100,
+                linger_ms: 1_000,
+                implicit_idle_ms: 60_000,
+            };
+            ShardCore::new(port, Shard::new(settings, Arc::clone(&registry)), Arc::clone(&registry))
+        };
+        let cores = mesh(shards, channel_slots, channel_slots).into_iter().map(core).collect();
+        Broker { registry, cores }
+    }
+}
+
+/// The size of a [`Cluster`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Shape {
+    pub(super) brokers: usize,
+    pub(super) shards: u16,
+    pub(super) queue_length: u64,
+    pub(super) channel_slots: usize,
+}
+
+impl Shape {
+    pub(super) const fn new(brokers: usize, shards: u16) -> Shape {
+        Shape { brokers, shards, queue_length: 10_000, channel_slots: 1_024 }
+    }
+}
+
+impl Cluster {
+    /// Returns a cluster whose links are open, and that no longer expects consumers to arrive.
+    pub(super) fn new(seed: u64, shape: Shape) -> Cluster {
+        let Shape { brokers, shards, queue_length, channel_slots } = shape;
+        let mut cluster = Cluster {
+            now: MonoTime::ZERO,
+            random: Random::new(seed),
+            brokers: Vec::from_iter(
+                (0..brokers).map(|at| Broker::new(at, shards, queue_length, channel_slots)),
+            ),
+            events: VecDeque::new(),
+            congestion_percent: 0,
+            link_messages: 0,
+            links: Vec::new(),
+            last_link: 0,
+            owners: (0..brokers).map(member).collect(),
+        };
+        cluster.repair();
+        cluster.advance(CONSUMER_GRACE_MS + 1);
+        cluster
+    }
+
+    pub(super) fn nodes(&self) -> Vec<Node> {
+        let shards = self.brokers[0].cores.len();
+        let of_broker = |broker| (0..shards).map(move |shard| Node { broker, shard });
+        (0..self.brokers.len()).flat_map(of_broker).collect()
+    }
+
+    pub(super) fn random_node(&mut self) -> Node {
+        let nodes = self.nodes();
+        *self.random.pick(&nodes)
+    }
+
+    /// Passes an input to a node, and then acts on what it has caused, like the event loop.
+    pub(super) fn with_core<T>(
+        &mut self,
+        node: Node,
+        input: impl FnOnce(&mut ShardCore, MonoTime) -> T,
+    ) -> T {
+        let now = self.now;
+        let result = input(self.core(node), now);
+        while self.core(node).messaging().has_work() {
+            self.core(node).run_messaging(now);
+            while let Some(output) = self.core(node).messaging().next_output() {
+                match output {
+                    Output::Link(link, message) => self.send(node, link, message),
+                    output => self.events.push_back((node, Event::Output(output))),
+                }
+            }
+        }
+        while let Some(completion) = self.core(node).next_completion() {
+            self.events.push_back((node, Event::Completion(completion)));
+        }
+        self.core(node).flush();
+        result
+    }
+
+    pub(super) fn with<T>(
+        &mut self,
+        node: Node,
+        input: impl FnOnce(&mut Messaging, MonoTime) -> T,
+    ) -> T {
+        self.with_core(node, |core, now| input(core.messaging(), now))
+    }
+
+    pub(super) fn core(&mut self, node: Node) -> &mut ShardCore {
+        &mut self.brokers[node.broker].cores[node.shard]
+    }
+
+    fn send(&mut self, from: Node, id: LinkId, message: Message) {
+        let mut message = Some(message);
+        if self.random.chance(self.congestion_percent) {
+            message =
+                message.and_then(|message| self.core(from).messaging().on_congested(id, message));
+        }
+        let link = self.links.iter_mut().find(|link| link.id == id && !link.is_broken);
+        if let (Some(link), Some(message)) = (link, message) {
+            let key = message.order_key();
+            let (fields, body) = message.encode(self.now);
+            link.in_transit[usize::from(link.ends[0] == from)].push_back((key, fields, body));
+            self.link_messages += 1;
+        }
+    }
+
+    /// Delivers one random frame or message. Returns `false` if there is none.
+    pub(super) fn step(&mut self) -> bool {
+        let mut channels = Vec::new();
+        for node in self.nodes() {
+            self.core(node).flush();
+        }
+        for node in self.nodes() {
+            let mesh = self.core(node).mesh();
+            channels.extend(
+                (0..mesh.cores()).filter(|&from| mesh.queued(from) > 0).map(|from| (node, from)),
+            );
+        }
+        let ends = (0..self.links.len()).flat_map(|link| [(link, 0), (link, 1)]);
+        let ends = Vec::from_iter(
+            ends.filter(|&(link, end)| !self.links[link].in_transit[end].is_empty()),
+        );
+        if channels.is_empty() && ends.is_empty() {
+            return false;
+        }
+        let choice = self.random.below((channels.len() + ends.len()) as u64) as usize;
+        match channels.get(choice) {
+            Some(&(node, from)) => self.with_core(node, |core, now| {
+                let frame = core.mesh_mut().receive_from(from).expect("a frame is queued");
+                core.receive(now, from, frame);
+            }),
+            None => self.deliver(ends[choice - channels.len()]),
+        }
+        true
+    }
+
+    /// A message may overtake those with a body, unless they have its key.
+    fn deliver(&mut self, (link, end): (usize, usize)) {
+        let Link { id, ends, ref mut in_transit, .. } = self.links[link];
+        let queue = &mut in_transit[end];
+        let with_body = queue.iter().take_while(|(_, _, body)| !body.is_empty()).count();
+        let chosen = self.random.below(queue.len().min(with_body + 1) as u64) as usize;
+        let first =
+            queue.iter().position(|(key, ..)| *key == queue[chosen].0).expect("it has its own key");
+        let (_, fields, body) = queue.remove(first).expect("found above");
+        self.with(ends[end], |messaging, now| {
+            messaging
+                .on_link_message(id, Message::decode(now, &fields, body).expect("a valid message"));
+        });
+    }
+
+    /// Moves the clock forward, and runs the deadlines on the way. Messages stay in transit.
+    pub(super) fn advance(&mut self, ms: u64) {
+        let end = self.now.after_ms(ms);
+        loop {
+            let due = self.nodes().into_iter().filter_map(|node| {
+                Some((self.brokers[node.broker].cores[node.shard].next_deadline()?, node))
+            });
+            let Some((at, node)) = due.min().filter(|&(at, _)| at <= end) else {
+                break;
+            };
+            self.now = self.now.max(at);
+            self.with_core(node, ShardCore::tick);
+        }
+        self.now = end;
+    }
+
+    /// Chooses new owners. Each broker learns of them with [`Self::adopt`].
+    pub(super) fn change_owners(&mut self) {
+        let all = (0..self.brokers.len()).map(member);
+        self.owners = all.filter(|_| self.random.chance(60)).collect();
+        if self.owners.is_empty() {
+            self.owners.push(member(0));
+        }
+    }
+
+    pub(super) fn adopt(&mut self, broker: usize) {
+        let members = (0..self.brokers.len()).map(member);
+        let placement = Placement {
+            owners: self.owners.clone(),
+            local: Some(member(broker)),
+            last_joined: self.brokers.len() as MemberNumber,
+            incarnations: members.map(|member| (member, member as u64)).collect(),
+        };
+        let registry = &self.brokers[broker].registry;
+        if **registry.placement() != placement {
+            registry.expect_consumers_until(self.now.after_ms(CONSUMER_GRACE_MS));
+            registry.set_placement(placement);
+        }
+        for shard in 0..self.brokers[broker].cores.len() {
+            while self.with_core(Node { broker, shard }, ShardCore::process_moves) {}
+        }
+    }
+
+    /// Loses what is in transit on a random link. Its ends notice with [`Self::notice_break`].
+    pub(super) fn break_link(&mut self) {
+        if !self.links.is_empty() {
+            let index = self.random.below(self.links.len() as u64) as usize;
+            self.links[index].is_broken = true;
+            self.links[index].in_transit = Default::default();
+        }
+    }
+
+    /// Tells one end of a broken link. Returns `false` if all know.
+    pub(super) fn notice_break(&mut self) -> bool {
+        let Some(link) = self.links.iter_mut().find(|link| link.is_broken) else {
+            return false;
+        };
+        let end = if link.is_closed[0] == link.is_closed[1] {
+            self.random.below(2) as usize
+        } else {
+            usize::from(link.is_closed[0])
+        };
+        link.is_closed[end] = true;
+        let (id, node) = (link.id, link.ends[end]);
+        self.links.retain(|link| link.is_closed != [true; 2]);
+        self.with(node, |messaging, _| messaging.on_link_closed(id));
+        true
+    }
+
+    /// Opens a link from every node to every other broker for which it has none.
+    pub(super) fn connect(&mut self) {
+        for node in self.nodes() {
+            for broker in (0..self.brokers.len()).filter(|&broker| broker != node.broker) {
+                let is_open = |link: &Link| {
+                    link.ends[0] == node && link.ends[1].broker == broker && !link.is_closed[0]
+                };
+                if self.links.iter().any(is_open) {
+                    continue;
+                }
+                self.last_link += 1;
+                let id = LinkId(self.last_link);
+                let ends = [node, Node { broker, ..self.random_node() }];
+                let in_transit = Default::default();
+                self.links.push(Link {
+                    id,
+                    ends,
+                    in_transit,
+                    is_broken: false,
+                    is_closed: [false; 2],
+                });
+                let peer = Peer { link: id, incarnation: member(broker) as u64, is_stalled: false };
+                self.with(node, |messaging, now| messaging.set_peer(now, member(broker), peer));
+            }
+        }
+    }
+
+    /// Ends all faults.
+    pub(super) fn repair(&mut self) {
+        self.congestion_percent = 0;
+        while self.notice_break() {}
+        (0..self.brokers.len()).for_each(|broker| self.adopt(broker));
+        self.connect();
+    }
+
+    /// The number of frames that all channels have carried.
+    pub(super) fn channel_frames(&self) -> u64 {
+        self.brokers.iter().flat_map(|broker| &broker.cores).map(|core| core.mesh().sent()).sum()
+    }
+}

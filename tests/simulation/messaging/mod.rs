@@ -1,0 +1,23 @@
+//! Calls on several brokers with several shards each.
+//!
+//! `cluster` delivers the messages in a random order, moves queues and breaks links. `calls` runs
+//! random clients on it and checks what they observe, and `scenarios` has fixed cases.
+
+mod calls;
+mod clients;
+mod cluster;
+mod scenarios;
+
+use crate::{FAILURES_MAX, env_number};
+
+/// Runs the seeds that the environment selects, or `0..seeds`.
+fn run_seeds(seeds: u64, mut run: impl FnMut(u64)) {
+    let seeds = match env_number("QUEEN_SIM_MESSAGING_SEED") {
+        Some(seed) => seed..seed + 1,
+        None => 0..env_number("QUEEN_SIM_MESSAGING_SEEDS").unwrap_or(seeds),
+    };
+    let fails =
+        |&seed: &u64| std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(seed))).is_err();
+    let failed = Vec::from_iter(seeds.filter(fails).take(FAILURES_MAX as usize));
+    assert!(failed.is_empty(), "replay with QUEEN_SIM_MESSAGING_SEED: {failed:?}");
+}

@@ -1,0 +1,291 @@
+//! Fixed cases of calls, each on one shard, on several, and on several brokers.
+
+use queen_ephemeral::types::{CallKind, Command, Configure, Policy, QueueOptions};
+use queen_types::QueueName;
+
+use super::clients::Clients;
+use super::cluster::{Cluster, Node, Shape};
+
+const QUEUE: &str = "quotes";
+const FIRST: Node = Node { broker: 0, shard: 0 };
+
+fn on_each_shape(test: impl Fn(&mut Clients)) {
+    for shape in [Shape::new(1, 1), Shape::new(1, 4), Shape::new(3, 2)] {
+        for seed in 0..5 {
+            test(&mut Clients::new(Cluster::new(seed, shape)));
+        }
+    }
+}
+
+/// Starts a worker on a random node, and waits until it is registered.
+fn serve(clients: &mut Clients, slots: u32, broadcast: Option<&str>) -> usize {
+    let node = clients.cluster.random_node();
+    let worker = clients.serve(node, QUEUE, slots, 0, broadcast);
+    clients.settle();
+    worker
+}
+
+fn call(clients: &mut Clients, count: usize) {
+    clients.call(FIRST, QUEUE, CallKind::Single, 10_000, count);
+    clients.settle();
+}
+
+fn running(clients: &Clients) -> Vec<usize> {
+    clients.workers.iter().map(|worker| worker.running.len()).collect()
+}
+
+/// Runs a command on the queue's owner.
+fn administer(clients: &mut Clients, command: Command<'_>) {
+    let owns = |&node: &Node| {
+        clients.cluster.brokers[node.broker].registry.owns(super::clients::TENANT, QUEUE)
+    };
+    let node = clients.cluster.nodes().into_iter().find(owns).unwrap();
+    clients.command(node, command);
+    clients.settle();
+}
+
+fn configure(clients: &mut Clients, options: QueueOptions) {
+    let queue = QueueName::new(QUEUE).unwrap();
+    administer(
+        clients,
+        Command::Configure(Configure {
+            queue,
+            options,
+            options_as_sent: "{}".into(),
+            stored: false,
+        }),
+    );
+}
+
+#[test]
+fn burst_is_shared_evenly() {
+    on_each_shape(|clients| {
+        for _ in 0..4 {
+            serve(clients, 64, None);
+        }
+        call(clients, 64);
+        assert_eq!(running(clients), [16; 4]);
+    });
+}
+
+#[test]
+fn idle_workers_take_turns() {
+    on_each_shape(|clients| {
+        for _ in 0..3 {
+            serve(clients, 64, None);
+        }
+        for _ in 0..6 {
+            call(clients, 1);
+            (0..3).for_each(|worker| clients.finish_all(worker));
+            clients.settle();
+        }
+        let order = Vec::from_iter(clients.calls.iter().map(|call| call.runs[0].unwrap()));
+        assert_eq!(order, [0, 1, 2, 0, 1, 2]);
+    });
+}
+
+#[test]
+fn frozen_worker_gets_no_more_than_the_healthy_one_runs() {
+    on_each_shape(|clients| {
+        let (frozen, healthy) = (serve(clients, 64, None), serve(clients, 64, None));
+        for _ in 0..100 {
+            call(clients, 3);
+            clients.finish_all(healthy);
+            clients.wait(200);
+        }
+        assert!(running(clients)[frozen] <= 4, "{:?}", running(clients));
+    });
+}
+
+#[test]
+fn waiting_calls_start_in_order() {
+    on_each_shape(|clients| {
+        let worker = serve(clients, 1, None);
+        (0..5).for_each(|_| call(clients, 1));
+        for expected in 0..5 {
+            assert_eq!(clients.workers[worker].running[&0].call, expected);
+            clients.finish_all(worker);
+            clients.settle();
+        }
+        assert_eq!(clients.count("reply"), 5);
+    });
+}
+
+#[test]
+fn closed_worker_loses_its_running_call_and_returns_the_unsent_one() {
+    on_each_shape(|clients| {
+        let first = serve(clients, 2, None);
+        call(clients, 1);
+        clients.workers[first].reads_at_once = false;
+        call(clients, 1);
+        let second = serve(clients, 2, None);
+        clients.close(first);
+        clients.settle();
+        clients.finish_all(second);
+        clients.settle();
+        assert_eq!((clients.calls[0].code(), clients.calls[1].code()), ("worker_lost", "reply"));
+    });
+}
+
+#[test]
+fn cancelled_calls_do_not_start_and_keep_their_slot_until_they_end() {
+    on_each_shape(|clients| {
+        let worker = serve(clients, 1, None);
+        call(clients, 1);
+        call(clients, 199);
+        (0..200).for_each(|call| clients.cancel(call));
+        call(clients, 1);
+        assert!(clients.workers[worker].running[&0].is_cancelled);
+        assert!(clients.calls[200].runs.is_empty());
+        clients.finish_all(worker);
+        clients.settle();
+        assert_eq!(clients.workers[worker].running[&0].call, 200);
+        assert_eq!(clients.calls.iter().map(|call| call.runs.len()).sum::<usize>(), 2);
+    });
+}
+
+#[test]
+fn handler_is_cancelled_at_its_deadline() {
+    on_each_shape(|clients| {
+        let worker = serve(clients, 1, None);
+        call(clients, 1);
+        clients.wait(9_900);
+        assert!(!clients.workers[worker].running[&0].is_cancelled);
+        clients.wait(200);
+        assert!(clients.workers[worker].running[&0].is_cancelled);
+        assert_eq!(clients.count("timeout"), 1);
+    });
+}
+
+#[test]
+fn worker_counts_as_live_for_five_seconds_after_it_has_left() {
+    on_each_shape(|clients| {
+        call(clients, 1);
+        let worker = serve(clients, 1, None);
+        clients.close(worker);
+        clients.wait(4_000);
+        call(clients, 1);
+        clients.wait(900);
+        assert_eq!(clients.count("no_responders"), 1);
+        clients.wait(300);
+        assert_eq!(clients.count("no_responders"), 2);
+    });
+}
+
+#[test]
+fn broadcast_workers_and_ordinary_ones_get_only_their_own_calls() {
+    on_each_shape(|clients| {
+        serve(clients, 1, Some("a"));
+        call(clients, 1);
+        assert_eq!(clients.count("no_responders"), 1);
+        serve(clients, 1, None);
+        // The same worker, in the session to which it is moving.
+        serve(clients, 1, Some("a"));
+        serve(clients, 1, Some("b"));
+        clients.call(FIRST, QUEUE, CallKind::Broadcast, 10_000, 1);
+        clients.settle();
+        assert_eq!(running(clients), [1, 0, 0, 1]);
+        (0..4).for_each(|worker| clients.finish_all(worker));
+        clients.settle();
+        assert_eq!(
+            (clients.calls[1].code(), &clients.calls[1].parts[..]),
+            ("end", &["reply".to_owned(), "reply".to_owned()][..])
+        );
+    });
+}
+
+#[test]
+fn broadcast_does_not_wait_for_a_worker_that_has_left_in_order() {
+    on_each_shape(|clients| {
+        let (leaving, staying) = (serve(clients, 1, Some("a")), serve(clients, 2, Some("b")));
+        for _ in 0..2 {
+            clients.call(FIRST, QUEUE, CallKind::Broadcast, 10_000, 1);
+            clients.settle();
+        }
+        clients.unserve(leaving);
+        clients.settle();
+        clients.finish_all(leaving);
+        clients.finish_all(staying);
+        clients.settle();
+        let results =
+            Vec::from_iter(clients.calls.iter().map(|call| (call.code(), call.parts.len())));
+        assert_eq!(results, [("end", 2), ("end", 1)]);
+    });
+}
+
+#[test]
+fn queue_limits_apply_to_waiting_calls() {
+    for (policy, failed, code) in
+        [(Policy::Reject, 3, "queue_full"), (Policy::DropOldest, 1, "call_dropped")]
+    {
+        on_each_shape(|clients| {
+            configure(
+                clients,
+                QueueOptions { max_length: Some(2), policy, ..QueueOptions::default() },
+            );
+            serve(clients, 1, None);
+            (0..4).for_each(|_| call(clients, 1));
+            assert_eq!((clients.calls[failed].code(), clients.count("")), (code, 3));
+        });
+    }
+}
+
+#[test]
+fn queue_ttl_applies_to_waiting_calls() {
+    on_each_shape(|clients| {
+        configure(clients, QueueOptions { ttl_ms: Some(1_000), ..QueueOptions::default() });
+        serve(clients, 1, None);
+        call(clients, 2);
+        clients.wait(1_200);
+        assert_eq!((clients.count("call_dropped"), clients.count("")), (1, 1));
+    });
+}
+
+#[test]
+fn reset_and_deletion_drop_the_waiting_calls_and_keep_the_workers() {
+    for command in [Command::Reset, Command::Delete] {
+        on_each_shape(|clients| {
+            let worker = serve(clients, 1, None);
+            call(clients, 3);
+            administer(clients, command(QueueName::new(QUEUE).unwrap()));
+            assert_eq!(clients.count("call_dropped"), 2);
+            call(clients, 1);
+            for _ in 0..2 {
+                clients.finish_all(worker);
+                clients.settle();
+            }
+            assert_eq!(clients.count("reply"), 2);
+        });
+    }
+}
+
+#[test]
+fn pop_of_any_partition_takes_a_call_whether_it_comes_first_or_last() {
+    for partition in [None, Some("a"), Some("b"), Some("c")] {
+        let clients = &mut Clients::new(Cluster::new(0, Shape::new(1, 4)));
+        clients.pop(FIRST, QUEUE, partition, Some(10_000));
+        clients.settle();
+        call(clients, 1);
+        assert_eq!(clients.count("reply"), 1, "{partition:?}");
+        call(clients, 1);
+        clients.pop(FIRST, QUEUE, partition, None);
+        clients.settle();
+        assert_eq!(clients.count("reply"), 2, "{partition:?}");
+    }
+}
+
+#[test]
+fn calls_in_a_batch_share_their_channel_messages() {
+    let clients = &mut Clients::new(Cluster::new(0, Shape::new(1, 8)));
+    for shard in 0..8 {
+        clients.serve(Node { broker: 0, shard }, QUEUE, 64, 0, None);
+    }
+    clients.settle();
+    let before = clients.cluster.channel_frames();
+    call(clients, 32);
+    (0..8).for_each(|worker| clients.finish_all(worker));
+    clients.settle();
+    assert_eq!(clients.count("reply"), 32);
+    let frames = clients.cluster.channel_frames() - before;
+    assert!(frames <= 22, "{frames} channel messages for 32 calls");
+}

@@ -2,14 +2,23 @@
 
 import json
 import socket
+import struct
 
 from broker import TIMEOUT_S
 
 API = "/api/v1/ephemeral"
 
+HEADER = struct.Struct("<BBHIIIII")
+CALL, REPLY = 1, 2
+JSON_FLAG = 1
+
 
 def encode(value):
     return json.dumps(value, separators=(",", ":")).encode()
+
+
+def data_frame(kind, number, member, payload, name=b"", value=0):
+    return HEADER.pack(kind, JSON_FLAG, len(name), number, member, value, 0, len(payload)) + name + payload
 
 
 class Connection:
@@ -58,7 +67,7 @@ class Http(Connection):
 class Session(Connection):
     """Sends the same frames as the libraries; see docs/sessions.md."""
 
-    TEXT, PING, PONG = 0x81, 0x89, 0x8A
+    TEXT, BINARY, PING, PONG = 0x81, 0x82, 0x89, 0x8A
     MASK = b"\x01\x02\x03\x04"
 
     def __init__(self, broker):
@@ -66,7 +75,7 @@ class Session(Connection):
         headers = ["connection: upgrade", "upgrade: websocket", "sec-websocket-version: 13"]
         self._write_request("GET", "session", [*headers, "sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA=="])
         self._read_response(101)
-        self._execute({"op": "connect", "id": 0})
+        self._execute({"op": "connect", "id": 0, "version": 2})
 
     def _write_message(self, kind, body):
         if len(body) < 126:
@@ -86,7 +95,7 @@ class Session(Connection):
                 length = int.from_bytes(self._input.read(2 if length == 126 else 8), "big")
             body = self._input.read(length)
             if kind != self.PING:
-                assert kind == self.TEXT, (kind, body)
+                assert kind in (self.TEXT, self.BINARY), (kind, body)
                 return body
             self._write_message(self.PONG, body)
 
@@ -96,13 +105,30 @@ class Session(Connection):
         assert result["status"] == 200, result
 
     def serve(self, queue, slots):
-        self._execute({"op": "subscribe", "id": 1, "queue": queue, "autoAck": True, "credit": slots})
+        self._execute({"op": "serve", "id": 1, "queue": queue, "slots": slots})
 
-    def echo(self):
-        """Receives a call, and replies with its payload."""
-        [frame] = json.loads(self._read_message())
-        [message] = frame["messages"]
-        call = message["payload"]
-        reply = {"op": "push", "id": 2, "quiet": True, "queue": call["replyTo"], "ttlMs": message["ttlMs"]}
-        reply["payload"] = {"id": call["id"], "data": call["data"]}
-        self._write_message(self.TEXT, encode([reply, {"op": "credit", "subscription": 1, "credit": 1}]))
+    def _receive(self, count):
+        """Returns the type, id, member and payload of the next data frames."""
+        frames = []
+        while len(frames) < count:
+            message = self._read_message()
+            start = 0
+            while start < len(message):
+                kind, _, name_bytes, number, member, _, headers_bytes, payload_bytes = HEADER.unpack_from(message, start)
+                start += HEADER.size + name_bytes + headers_bytes + payload_bytes
+                frames.append((kind, number, member, message[start - payload_bytes : start]))
+        assert len(frames) == count, frames
+        return frames
+
+    def call(self, queue, payload, count):
+        """Sends `count` calls in one message."""
+        frames = (data_frame(CALL, number, 0, payload, queue.encode(), 30_000) for number in range(count))
+        self._write_message(self.BINARY, b"".join(frames))
+
+    def echo(self, count=1):
+        """Receives calls, and replies to all of them in one message, with their payloads."""
+        replies = (data_frame(REPLY, number, member, payload) for _, number, member, payload in self._receive(count))
+        self._write_message(self.BINARY, b"".join(replies))
+
+    def receive_replies(self, payload, count):
+        assert self._receive(count) == [(REPLY, number, 0, payload) for number in range(count)]

@@ -1,9 +1,11 @@
 """The rows of budget.txt. Each function gets a new broker, and returns instructions per operation."""
 
-from clients import Http, Session
+from clients import Http, Session, encode
 
 # 256 bytes as JSON.
 PAYLOAD = {"number": 1234, "text": "x" * 231}
+# 4 KiB as JSON.
+RECORDS = [{"id": number, "name": "item"} for number in range(1000, 1157)]
 
 
 def http_push(broker):
@@ -40,8 +42,26 @@ def http_request(broker):
     return broker.count(request)
 
 
+def session_calls(broker, payload, batch):
+    """Calls a worker from another session, in both directions, with `batch` calls per message."""
+    caller = Session(broker)
+    worker = Session(broker)
+    worker.serve("echo", slots=64)
+    payload = encode(payload)
+
+    def call():
+        caller.call("echo", payload, batch)
+        worker.echo(batch)
+        caller.receive_replies(payload, batch)
+
+    return broker.count(call, times=2000 if batch == 1 else 200) / batch
+
+
 OPERATIONS = {
     "http_push": http_push,
     "http_pop": http_pop,
     "http_request": http_request,
+    "call": lambda broker: session_calls(broker, PAYLOAD, batch=1),
+    "call_batched": lambda broker: session_calls(broker, PAYLOAD, batch=32),
+    "call_batched_4k": lambda broker: session_calls(broker, RECORDS, batch=32),
 }

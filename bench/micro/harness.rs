@@ -53,7 +53,9 @@ impl Harness {
         self.effects.clear();
         last.map(|effect| match effect {
             Effect::Reply { reply, .. } => reply,
-            Effect::Send { .. } => panic!("a single shard must not send shard messages"),
+            Effect::Send { .. } | Effect::Queue(_) => {
+                panic!("a single shard must not send shard messages")
+            }
         })
     }
 
@@ -64,7 +66,6 @@ impl Harness {
             partition: PartitionName::DEFAULT,
             payloads: vec![Bytes::from_static(PAYLOAD)],
             ttls_ms: Vec::new(),
-            call: None,
             is_publish: false,
         }))
     }

@@ -11,7 +11,7 @@ use super::JSON;
 use super::ttl::FieldError;
 use super::write_json::put_json;
 use queen_auth::{AuthError, OriginError, ScopeDenied};
-use queen_http::{ParseError, ResponseHead, ResponseStyle, write_response};
+use queen_http::{ParseError, ResponseHead, ResponseStyle, Written, write_response};
 use queen_types::RequestError;
 
 /// SDKs look for these words in the `error` of a transaction that had no effect.
@@ -139,7 +139,7 @@ impl ApiError {
     }
 
     /// Appends the complete HTTP response to `out`.
-    pub fn write(&self, style: ResponseStyle, out: &mut BytesMut) {
+    pub fn write(&self, style: ResponseStyle, out: &mut BytesMut) -> Written {
         let mut head = ResponseHead::new(self.status(), JSON, style);
         head.retry_after_s = self.kind.retry_after_s();
         match self.kind {
@@ -148,7 +148,7 @@ impl ApiError {
             ErrorKind::Origin(_) => head.style.cors = false,
             _ => {}
         }
-        write_response(out, &head, |out| put_json(out, &self.body()));
+        write_response(out, &head, |out| put_json(out, &self.body()))
     }
 
     /// Appends only the body, for embedding in another response. A `retryAfter` field replaces the
@@ -229,10 +229,10 @@ impl Failure {
     }
 
     /// See [`ApiError::write`].
-    pub fn write(&self, style: ResponseStyle, out: &mut BytesMut) {
+    pub fn write(&self, style: ResponseStyle, out: &mut BytesMut) -> Written {
         let mut head = ResponseHead::new(self.status, JSON, style);
         head.retry_after_s = self.retry_after_s;
-        write_response(out, &head, |out| put_json(out, &self.body()));
+        write_response(out, &head, |out| put_json(out, &self.body()))
     }
 
     /// See [`ApiError::write_embedded`].

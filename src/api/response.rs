@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::Serialize;
 
-use queen_http::{ResponseHead, ResponseStyle, write_response};
+use queen_http::{EncodedResponse, ResponseHead, ResponseStyle, Written, write_response};
 
 pub const JSON: &str = "application/json";
 
@@ -27,9 +27,13 @@ impl JsonResponse {
         JsonResponse::new(200, body)
     }
 
+    pub fn encode(&self) -> EncodedResponse {
+        EncodedResponse::new(0, |style, out| self.write(style, out))
+    }
+
     /// Appends the complete HTTP response to `out`.
-    pub fn write(&self, style: ResponseStyle, out: &mut BytesMut) {
-        write_json_response(self.status, style, out, |out| out.put_slice(&self.body));
+    pub fn write(&self, style: ResponseStyle, out: &mut BytesMut) -> Written {
+        write_json_response(self.status, style, out, |out| out.put_slice(&self.body))
     }
 }
 
@@ -39,6 +43,6 @@ pub fn write_json_response(
     style: ResponseStyle,
     out: &mut BytesMut,
     write_body: impl FnOnce(&mut BytesMut),
-) {
-    write_response(out, &ResponseHead::new(status, JSON, style), write_body);
+) -> Written {
+    write_response(out, &ResponseHead::new(status, JSON, style), write_body)
 }

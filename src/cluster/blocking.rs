@@ -10,6 +10,7 @@ use super::frame::{self, Decoder, Frame, PeerRequest};
 use super::link::{CHUNK_BYTES, SILENCE_TIMEOUT};
 use super::view::{Member, PeerStatus, View};
 use super::{CONNECT_TIMEOUT, Cluster, NO_LEADER, handshake};
+use queen_http::EncodedResponse;
 use queen_types::LogGroup;
 
 impl Cluster {
@@ -18,7 +19,7 @@ impl Cluster {
     ///
     /// # Errors
     /// No other broker leads, or it did not respond. The request may have been executed.
-    pub fn call_leader(&self, log_group: LogGroup, payload: Bytes) -> io::Result<Bytes> {
+    pub fn call_leader(&self, log_group: LogGroup, payload: Bytes) -> io::Result<EncodedResponse> {
         let state = self.state().clone();
         let (leader, view) =
             state.remote_leader(log_group).ok_or_else(|| io::Error::other(NO_LEADER))?;
@@ -28,7 +29,11 @@ impl Cluster {
         let request = PeerRequest { payload, waited_ms: 0, connection: 0 };
         let still_leads =
             || self.state().remote_leader(log_group).is_some_and(|(current, _)| current == leader);
-        call(&mut stream, &Frame::Request { id: 0, request }, still_leads)
+        match call(&mut stream, &Frame::Request { id: 0, request }, still_leads)? {
+            Frame::Response { response, .. } => Ok(response.http),
+            Frame::Rejected { .. } => Err(io::Error::other(NO_LEADER)),
+            _ => Err(frame::protocol_error()),
+        }
     }
 }
 
@@ -41,26 +46,26 @@ pub(super) fn fetch_status(
     let mut stream = handshake::dial(peer, current, timeout)?;
     stream.socket.set_read_timeout(Some(timeout))?;
     let deadline = Instant::now() + timeout;
-    let json = call(&mut stream, &Frame::GetView, || Instant::now() < deadline)?;
-    Ok(serde_json::from_slice(&json)?)
+    match call(&mut stream, &Frame::GetView, || Instant::now() < deadline)? {
+        Frame::View(json) => Ok(serde_json::from_slice(&json)?),
+        _ => Err(frame::protocol_error()),
+    }
 }
 
 fn call(
     stream: &mut (impl Read + Write),
     request: &Frame,
     keep_waiting: impl Fn() -> bool,
-) -> io::Result<Bytes> {
+) -> io::Result<Frame> {
     send(stream, request)?;
     let mut decoder = Decoder::default();
     let mut input = BytesMut::new();
     let mut chunk = vec![0; CHUNK_BYTES];
     while keep_waiting() {
         match decoder.next(&mut input)? {
-            Some(Frame::Response { response, .. }) => return Ok(response.http),
-            Some(Frame::Rejected { .. }) => return Err(io::Error::other(NO_LEADER)),
             Some(Frame::Ping) => send(stream, &Frame::Ping)?,
             Some(Frame::Stopping | Frame::GoAway) => {}
-            Some(_) => return Err(frame::protocol_error()),
+            Some(response) => return Ok(response),
             None => match stream.read(&mut chunk)? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 count => input.extend_from_slice(&chunk[..count]),

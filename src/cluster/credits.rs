@@ -57,8 +57,8 @@ impl Credits {
 
 fn large_response(frame: &Frame) -> Option<(u64, usize)> {
     match frame {
-        Frame::Response { id, response } if response.http.len() > UNBUDGETED_BYTES => {
-            Some((*id, response.http.len()))
+        Frame::Response { id, response } if response.http.bytes() > UNBUDGETED_BYTES => {
+            Some((*id, response.http.bytes()))
         }
         _ => None,
     }
@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn only_responses_to_clients_delay_credits() {
         for bytes in [100_000, 2 << 20] {
-            let response = PeerResponse { http: vec![0; bytes].into(), lease_id: None };
+            let response = PeerResponse::with_body(&vec![0; bytes - 2], None);
             let frame = |id| Frame::Response { id, response: response.clone() };
             let budget = BufferBudget::new(1 << 20);
             let [mut inbound, mut outbound] =
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn slow_tenant_uses_up_only_its_own_credits() {
         const BYTES: usize = 2 << 20;
-        let response = PeerResponse { http: vec![0; BYTES].into(), lease_id: None };
+        let response = PeerResponse::with_body(&vec![0; BYTES - 2], None);
         let frame = |id| Frame::Response { id, response: response.clone() };
         let [slow, other] = [1, 2].map(|number| Some(TenantId::from_u128(number)));
         let peer = PeerSlot::of(1);

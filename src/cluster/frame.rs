@@ -8,6 +8,8 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use uuid::Uuid;
 
+use queen_http::{EncodedResponse, Written};
+
 /// Largest frame accepted.
 const FRAME_BYTES_MAX: usize = 1 << 31;
 
@@ -33,6 +35,7 @@ const HALF_CLOSE: u8 = 11;
 const ANNOUNCE: u8 = 12;
 const STOPPING: u8 = 13;
 const MESSAGE: u8 = 14;
+const VIEW: u8 = 15;
 
 /// The broker that opened the connection sends the requests and chooses their ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,9 +88,10 @@ pub(super) enum Frame {
     Stopping,
     /// The sender is about to exit: send no more requests, and close after the last response.
     GoAway,
-    /// Asks for the receiver's view of the members and leaders, which is sent as JSON in a response
-    /// with id 0.
+    /// Asks for the receiver's view of the members and leaders.
     GetView,
+    /// The response to [`Frame::GetView`], as JSON.
+    View(Bytes),
     Ping,
 }
 
@@ -104,10 +108,20 @@ pub struct PeerRequest {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerResponse {
-    /// A complete HTTP/1.1 response without a `Connection` header.
-    pub http: Bytes,
+    pub http: EncodedResponse,
     /// The lease to release if the response cannot be delivered.
     pub lease_id: Option<Uuid>,
+    /// The lease is for calls, which must not be released once any of the response is written.
+    pub has_calls: bool,
+}
+
+#[cfg(test)]
+impl PeerResponse {
+    pub(super) fn with_body(body: &[u8], lease_id: Option<Uuid>) -> PeerResponse {
+        let written = Written { status: 200, body_bytes: body.len() };
+        let http = EncodedResponse::from_parts(written, [b"\r\n", body].concat().into()).unwrap();
+        PeerResponse { http, lease_id, has_calls: lease_id.is_some() }
+    }
 }
 
 impl Frame {
@@ -116,7 +130,8 @@ impl Frame {
         static EMPTY: Bytes = Bytes::new();
         match self {
             Frame::Request { request, .. } => &request.payload,
-            Frame::Response { response, .. } => &response.http,
+            Frame::Response { response, .. } => response.http.parts().1,
+            Frame::View(json) => json,
             Frame::Message { body, .. } => body,
             _ => &EMPTY,
         }
@@ -138,6 +153,10 @@ impl Frame {
             Frame::Response { id, response } => {
                 put_id(out, RESPONSE, *id);
                 out.put_u128(response.lease_id.unwrap_or_default().as_u128());
+                out.put_u8(response.has_calls.into());
+                let (Written { status, body_bytes }, _) = response.http.parts();
+                out.put_u16(status);
+                out.put_u32(body_bytes as u32);
             }
             Frame::Message { fields, .. } => {
                 out.put_u8(MESSAGE);
@@ -160,6 +179,7 @@ impl Frame {
             Frame::Stopping => out.put_u8(STOPPING),
             Frame::GoAway => out.put_u8(GO_AWAY),
             Frame::GetView => out.put_u8(GET_VIEW),
+            Frame::View(_) => out.put_u8(VIEW),
             Frame::Ping => out.put_u8(PING),
         });
     }
@@ -179,7 +199,8 @@ impl Frame {
                 response: PeerResponse {
                     lease_id: Some(Uuid::from_u128(bytes.try_get_u128()?))
                         .filter(|id| !id.is_nil()),
-                    http: bytes,
+                    has_calls: bytes.try_get_u8()? != 0,
+                    http: decode_response(bytes)?,
                 },
             },
             MESSAGE => {
@@ -199,10 +220,17 @@ impl Frame {
             STOPPING => Frame::Stopping,
             GO_AWAY => Frame::GoAway,
             GET_VIEW => Frame::GetView,
+            VIEW => Frame::View(bytes),
             PING => Frame::Ping,
             _ => return Err(protocol_error()),
         })
     }
+}
+
+fn decode_response(mut bytes: Bytes) -> io::Result<EncodedResponse> {
+    let status = bytes.try_get_u16()?;
+    let body_bytes = bytes.try_get_u32()? as usize;
+    EncodedResponse::from_parts(Written { status, body_bytes }, bytes).ok_or_else(protocol_error)
 }
 
 fn put_id(out: &mut BytesMut, tag: u8, id: u64) {
@@ -288,7 +316,7 @@ mod tests {
     fn frames_round_trip_byte_by_byte() {
         let lease_id = Uuid::from_u128(9);
         let request = PeerRequest { payload: "request".into(), waited_ms: 7, connection: 8 };
-        let response = |lease_id| PeerResponse { http: "response".into(), lease_id };
+        let response = |lease_id| PeerResponse::with_body(b"response", lease_id);
         let frames = [
             Frame::Request { id: 1, request },
             Frame::Response { id: 2, response: response(None) },

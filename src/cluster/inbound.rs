@@ -227,7 +227,7 @@ impl Inbound {
             let frame = frame_for(id);
             if let Frame::Response { response, .. } = &frame
                 && response.lease_id.is_some()
-                && response.http.len() > CHUNK_BYTES
+                && response.http.bytes() > CHUNK_BYTES
             {
                 peer.link.send(&Frame::Announce { id });
             }
@@ -323,8 +323,7 @@ impl Inbound {
                     view: state.view.as_deref().cloned(),
                     spool_reports: state.spool_reports.clone(),
                 })?;
-                let response = PeerResponse { http: json.into(), lease_id: None };
-                peer.link.send(&Frame::Response { id: 0, response });
+                peer.link.send(&Frame::View(json.into()));
             }
             Frame::Release { lease_id } => self.release(peer, lease_id),
             Frame::Delivered { lease_id } => {
@@ -419,7 +418,7 @@ mod tests {
             }
 
             let respond = |number| {
-                let response = PeerResponse { http: "".into(), lease_id: None };
+                let response = PeerResponse::with_body(b"", None);
                 inbound.respond(RequestId::forwarded(0, 0, number), response)
             };
             let executed = host.take_executed().await;

@@ -15,7 +15,6 @@ use super::link::Link;
 use super::messages::{self, LinkEvent, MessageLink};
 use super::view::{Member, View};
 use super::{CONNECT_TIMEOUT, Host};
-use queen_http::response_head_len;
 use queen_runtime::{self as runtime, Notifier, Stream, WakeReceiver};
 use queen_types::{BufferBudgets, MonoTime, PeerSlot, RequestId, TenantId};
 
@@ -42,6 +41,8 @@ pub(super) enum ForwardOutcome {
 pub struct RemoteDelivery {
     link: Weak<Link>,
     lease_id: Uuid,
+    /// See [`PeerResponse::has_calls`].
+    pub has_calls: bool,
 }
 
 impl RemoteDelivery {
@@ -180,8 +181,9 @@ impl Outbound {
             && self.in_flight.borrow().get(&id).is_some_and(is_sent)
     }
 
-    pub(super) fn delivery(&self, lease_id: Uuid) -> RemoteDelivery {
-        RemoteDelivery { link: Rc::downgrade(&self.link), lease_id }
+    pub(super) fn delivery(&self, response: &PeerResponse) -> Option<RemoteDelivery> {
+        let PeerResponse { lease_id, has_calls, .. } = *response;
+        Some(RemoteDelivery { lease_id: lease_id?, link: Rc::downgrade(&self.link), has_calls })
     }
 
     pub(super) fn release(&self, lease_id: Uuid) {
@@ -229,9 +231,6 @@ impl Outbound {
             self.link.owe_credit(tenant, &frame);
         }
         match frame {
-            Frame::Response { response, .. } if !has_http_head(&response.http) => {
-                return Err(frame::protocol_error());
-            }
             Frame::Response { id, response } => match (self.take(id), response.lease_id) {
                 (Some(request_id), _) => report(request_id, ForwardOutcome::Responded(response)),
                 (None, Some(lease_id)) => {
@@ -272,18 +271,10 @@ impl Outbound {
     }
 }
 
-/// Anything else would leave the client waiting for a response.
-fn has_http_head(response: &[u8]) -> bool {
-    response.starts_with(b"HTTP/1.1 ")
-        && response[..response_head_len(response)].ends_with(b"\r\n\r\n")
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::Write;
     use std::net::{Shutdown, TcpListener, TcpStream};
-
-    use bytes::BytesMut;
 
     use super::*;
     use queen_runtime::IoChoice;
@@ -321,20 +312,5 @@ mod tests {
             outbound.cancel(1 - request_id.request);
         });
         assert_eq!(outcomes.get(), 1);
-    }
-
-    #[test]
-    fn response_that_is_not_http_closes_the_link() {
-        for http in ["", "{}", "HTTP/1.1 200 OK\r\n"] {
-            let response = PeerResponse { http: http.into(), lease_id: None };
-            let mut input = BytesMut::new();
-            Frame::Response { id: 0, response }.encode(&mut input);
-            let unknown = Cell::new(0);
-            run_link(&input, |_, _, outcome| {
-                let is_unknown = matches!(outcome, ForwardOutcome::Unknown(_));
-                unknown.set(unknown.get() + u32::from(is_unknown));
-            });
-            assert_eq!(unknown.get(), 2, "{http:?}");
-        }
     }
 }

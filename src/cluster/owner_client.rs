@@ -22,6 +22,7 @@ use serde::Serialize;
 use super::outbound::{ForwardOutcome, Outbound, RemoteDelivery};
 use super::view::{Member, View};
 use super::{Cluster, Decoded, Host, LinkEvent, PeerRequest};
+use queen_http::EncodedResponse;
 use queen_runtime::{self as runtime, Notify};
 use queen_types::{
     Charge, LogGroup, MemberNumber, MonoTime, PeerSlot, Placement, PlacementKey, RequestId,
@@ -48,7 +49,7 @@ pub trait OwnerHost: Host {
     fn placement(&self) -> Arc<Placement>;
     /// Executes a request whose target is this broker. No other callback follows for it.
     fn execute_part(&self, id: u64, request: &PeerRequest, decoded: Decoded);
-    fn on_response(&self, id: u64, http: Bytes, delivery: Option<RemoteDelivery>);
+    fn on_response(&self, id: u64, http: EncodedResponse, delivery: Option<RemoteDelivery>);
     fn on_error(&self, id: u64, error: OwnerError);
     /// Does some of the work that follows moves between brokers. Returns `false` if none is left.
     fn process_moves(&self) -> bool;
@@ -424,11 +425,10 @@ impl OwnerClient {
     fn on_outcome(&self, link: &Outbound, id: u64, outcome: ForwardOutcome) {
         self.take_in_flight(id);
         match outcome {
-            ForwardOutcome::Responded(response) => self.host.on_response(
-                id,
-                response.http,
-                response.lease_id.map(|lease_id| link.delivery(lease_id)),
-            ),
+            ForwardOutcome::Responded(response) => {
+                let delivery = link.delivery(&response);
+                self.host.on_response(id, response.http, delivery);
+            }
             ForwardOutcome::Unknown(reason) => {
                 self.host.on_error(id, OwnerError::OutcomeUnknown(reason))
             }

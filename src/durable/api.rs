@@ -8,7 +8,7 @@ use super::types::{Command, Reply};
 use super::{dlq, kv, locks, streams, timers, transaction};
 use queen_api::write_json::put_json;
 use queen_api::{ApiError, ErrorEnvelope, write_json_response};
-use queen_http::ResponseStyle;
+use queen_http::{ResponseStyle, Written};
 use queen_types::RequestError;
 
 /// The parts of a request that the shard keeps for encoding the response, after the command itself
@@ -55,7 +55,7 @@ pub fn put_reply(
     reply: &Reply,
     style: ResponseStyle,
     out: &mut BytesMut,
-) {
+) -> Written {
     match reply {
         Reply::Pushed(outcomes) => {
             write_json_response(201, style, out, |out| put_objects(out, outcomes, push::put_pushed))
@@ -65,7 +65,7 @@ pub fn put_reply(
                 DurableContext::Pop { autopilot, conflation } => (autopilot, conflation),
                 _ => (None, None),
             };
-            pop::write_response(popped, autopilot, requested, style, out);
+            pop::write_response(popped, autopilot, requested, style, out)
         }
         Reply::Acked(outcomes) => {
             write_json_response(200, style, out, |out| put_objects(out, outcomes, ack::put_acked))
@@ -75,11 +75,11 @@ pub fn put_reply(
         }),
         Reply::Kv(results) => {
             let is_single = *context == DurableContext::Kv { is_single: true };
-            kv::api::response::put_response(results, is_single, style, out);
+            kv::api::response::put_response(results, is_single, style, out)
         }
         Reply::Timers(results) => {
             let is_single = *context == DurableContext::Timers { is_single: true };
-            timers::api::schedule::response(results, is_single).write(style, out);
+            timers::api::schedule::response(results, is_single).write(style, out)
         }
         Reply::Locks(results, _) => locks::api::response(results).write(style, out),
         Reply::Cycle(outcome) => streams::api::cycle::response(outcome).write(style, out),
@@ -98,7 +98,7 @@ pub fn put_error(
     err: &RequestError,
     style: ResponseStyle,
     out: &mut BytesMut,
-) {
+) -> Written {
     let envelope = match context {
         DurableContext::Pop { .. } => ErrorEnvelope::Pop,
         DurableContext::Kv { .. } => ErrorEnvelope::Kv,
@@ -106,7 +106,7 @@ pub fn put_error(
         DurableContext::Errors(envelope) => *envelope,
         DurableContext::Plain => ErrorEnvelope::Plain,
     };
-    ApiError::from(err.clone()).with_envelope(envelope).write(style, out);
+    ApiError::from(err.clone()).with_envelope(envelope).write(style, out)
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ fn raw(context: &DurableContext, reply: Result<Reply, RequestError>) -> (u16, St
     match &reply {
         Ok(reply) => put_reply(context, reply, STYLE, &mut out),
         Err(err) => put_error(context, err, STYLE, &mut out),
-    }
+    };
     let text = std::str::from_utf8(&out).unwrap();
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();

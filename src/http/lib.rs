@@ -3,6 +3,7 @@
 
 mod chunked;
 mod control_headers;
+mod encoded;
 mod error;
 mod head;
 mod octets;
@@ -13,11 +14,12 @@ mod simd;
 mod target;
 
 pub use chunked::{ChunkedDecoder, ChunkedProgress};
+pub use encoded::EncodedResponse;
 pub use error::ParseError;
 pub use head::{FieldSlots, Framing, Head, HeadScan, Method, ParsedHead, Version};
 pub use parse::parse_head;
 pub use percent::{FormPairs, decode_path_segment, form_pairs};
 pub use response::{
-    CONTINUE, ResponseHead, ResponseStyle, convert_response, end_streamed_response, insert_header,
+    CONTINUE, ResponseHead, ResponseStyle, Written, end_streamed_response, insert_header,
     response_head_len, start_streamed_response, write_chunk, write_head, write_response,
 };

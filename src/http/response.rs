@@ -90,6 +90,17 @@ impl ResponseHead {
     }
 }
 
+/// Describes a response that has been appended to a buffer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Written {
+    pub status: u16,
+    pub body_bytes: usize,
+}
+
+impl Written {
+    pub const NOTHING: Written = Written { status: 0, body_bytes: 0 };
+}
+
 /// Appends a complete response, filling in `Content-Length` after the body is written.
 ///
 /// `write_body` must only append to the buffer. For HEAD its output is measured and discarded; for
@@ -98,13 +109,13 @@ pub fn write_response(
     out: &mut BytesMut,
     head: &ResponseHead,
     write_body: impl FnOnce(&mut BytesMut),
-) {
+) -> Written {
     out.reserve(HEAD_RESERVE_BYTES);
     write_head_start(out, head);
     write_style_headers(out, head.style, head.style.keep_alive);
     if head.status == 204 {
         out.put_slice(b"\r\n");
-        return;
+        return Written { status: 204, body_bytes: 0 };
     }
     out.put_slice(b"content-length:          0\r\n\r\n");
     let body_start = out.len();
@@ -127,6 +138,7 @@ pub fn write_response(
         out.copy_within(digits_start.., field_start);
         out.truncate(out.len() - (digits_start - field_start));
     }
+    Written { status: head.status, body_bytes: if head.style.head_only { 0 } else { length } }
 }
 
 /// Appends the head of a response whose body of `body_bytes` the caller writes later.
@@ -136,17 +148,6 @@ pub fn write_head(out: &mut BytesMut, head: &ResponseHead, body_bytes: usize) {
     out.put_slice(b"content-length: ");
     out.put_slice(itoa::Buffer::new().format(body_bytes).as_bytes());
     out.put_slice(b"\r\n\r\n");
-}
-
-/// Appends a complete `response` that has no `Connection` header, converted to `style`.
-pub fn convert_response(out: &mut BytesMut, response: &[u8], style: ResponseStyle) {
-    let response =
-        if style.head_only { &response[..response_head_len(response)] } else { response };
-    let status_line_len = memchr::memchr(b'\n', response).map_or(0, |index| index + 1);
-    out.reserve(HEAD_RESERVE_BYTES + response.len());
-    out.put_slice(&response[..status_line_len]);
-    write_style_headers(out, style, style.keep_alive);
-    out.put_slice(&response[status_line_len..]);
 }
 
 /// Adds a header line to the response that starts at `out[start]`. This moves the body, so it is
@@ -208,10 +209,10 @@ pub fn end_streamed_response(out: &mut BytesMut, style: ResponseStyle) {
     }
 }
 
-/// Status line and the fields that do not depend on framing.
-fn write_head_start(out: &mut BytesMut, head: &ResponseHead) {
-    assert!((200..600).contains(&head.status));
-    match head.status {
+#[inline]
+pub(super) fn write_status_line(out: &mut BytesMut, status: u16) {
+    assert!((200..600).contains(&status));
+    match status {
         200 => out.put_slice(b"HTTP/1.1 200 OK\r\n"),
         201 => out.put_slice(b"HTTP/1.1 201 Created\r\n"),
         status => {
@@ -222,6 +223,11 @@ fn write_head_start(out: &mut BytesMut, head: &ResponseHead) {
             out.put_slice(b"\r\n");
         }
     }
+}
+
+/// Status line and the fields that do not depend on framing.
+fn write_head_start(out: &mut BytesMut, head: &ResponseHead) {
+    write_status_line(out, head.status);
     if head.status != 204 {
         out.put_slice(b"content-type: ");
         out.put_slice(head.content_type.as_bytes());
@@ -247,7 +253,7 @@ fn write_head_start(out: &mut BytesMut, head: &ResponseHead) {
     }
 }
 
-fn write_style_headers(out: &mut BytesMut, style: ResponseStyle, keep_alive: bool) {
+pub(super) fn write_style_headers(out: &mut BytesMut, style: ResponseStyle, keep_alive: bool) {
     if style.cors {
         out.put_slice(CORS_HEADERS);
     }

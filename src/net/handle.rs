@@ -56,7 +56,7 @@ pub(super) struct ConnectionHandle<D, S> {
     pub(super) charge: ConnectionCharge,
 }
 
-impl<D, S> ConnectionHandle<D, S> {
+impl<D: crate::Delivery, S> ConnectionHandle<D, S> {
     pub(super) fn new(
         core: u16,
         key: ConnectionKey,

@@ -24,7 +24,7 @@ pub use budget::{ConnectionBudget, ConnectionCharge};
 pub use connection::parse_again;
 pub use port_holder::PortHolder;
 pub use registry::Connections;
-pub use service::{Body, CallOutcome, Decoded, Deferral, Request, Service};
+pub use service::{Body, CallOutcome, Decoded, Deferral, Delivery, Request, Service};
 
 /// Configurable connection limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

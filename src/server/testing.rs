@@ -1,12 +1,11 @@
 //! Gives integration tests and fuzz targets access to the route table and its decoders.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use crate::request::forwarding::payload;
-use crate::request::respond::CANONICAL_STYLE;
 use crate::routing::router::{POST, Routed, Router};
 use crate::routing::routes::{ROUTES, SPOOL_REPLAY_PATH};
-use queen_api::{ApiError, BodyBytes, Request};
+use queen_api::{ApiError, BodyBytes, JsonResponse, Request};
 use queen_auth::{Access, OriginPolicy, TENANT_HEADER};
 use queen_durable::spool::api::encode_replay;
 use queen_durable::types::SpoolReplay;
@@ -48,8 +47,8 @@ pub fn spool_replay_payload(replay: &SpoolReplay) -> Bytes {
     payload::encode(POST, &request)
 }
 
-/// Merges two copies of a peer's response as parts of a listing.
-pub fn merge_responses(response: &[u8]) {
-    let responses = [response; 2].map(Bytes::copy_from_slice);
-    merge_listings(&responses, Some(1), CANONICAL_STYLE, &mut BytesMut::new());
+/// Merges two copies of the body of a peer's response as parts of a listing.
+pub fn merge_responses(body: &[u8]) {
+    let response = JsonResponse { status: 200, body: body.to_vec().into() }.encode();
+    merge_listings(&[response.clone(), response], Some(1));
 }

@@ -20,7 +20,7 @@ use queen_api::nesting::is_deeper_than;
 use queen_api::timestamp::put_timestamp;
 use queen_api::write_json::{put, put_member, put_text};
 use queen_api::write_json_response;
-use queen_http::ResponseStyle;
+use queen_http::EncodedResponse;
 use queen_types::limits::NESTING_MAX;
 use queen_types::{MonoTime, ReplyAddress, RequestError};
 
@@ -120,16 +120,14 @@ pub struct InvalidCall {
     pub error: RequestError,
 }
 
-/// Appends the response to a pop that has taken calls. Removes the invalid ones, and returns them.
-pub fn write_calls(
+/// Encodes the response to a pop that has taken calls. Removes the invalid ones, and returns them.
+pub fn encode_calls(
     popped: &mut PoppedCalls,
     now: MonoTime,
-    style: ResponseStyle,
-    out: &mut BytesMut,
-) -> Vec<InvalidCall> {
+) -> (EncodedResponse, Vec<InvalidCall>) {
     let mut invalid = Vec::new();
-    out.reserve(popped.calls.iter().map(|(call, _)| call.envelope_bytes()).sum());
-    write_json_response(200, style, out, |out| {
+    let bytes = popped.calls.iter().map(|(call, _)| call.envelope_bytes()).sum();
+    let write_body = |out: &mut BytesMut| {
         put(out, "{\"queue\":");
         put_text(out, &popped.queue.name);
         put(out, ",\"messages\":[");
@@ -149,8 +147,9 @@ pub fn write_calls(
             }
         });
         put(out, "]}");
-    });
-    invalid
+    };
+    let write = |style, out: &mut BytesMut| write_json_response(200, style, out, write_body);
+    (EncodedResponse::new(bytes, write), invalid)
 }
 
 fn write_message(call: &Call, body: &CheckedBody<'_>, now: MonoTime, out: &mut BytesMut) {

@@ -23,7 +23,7 @@ pub mod scope;
 pub mod session;
 
 pub use configure::{read_declaration, read_options};
-pub use response::{NO_RESPONSE, Response};
+pub use response::Response;
 
 use std::borrow::Cow;
 

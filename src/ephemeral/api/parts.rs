@@ -4,26 +4,16 @@
 
 use std::borrow::Cow;
 
-use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::listing::{EphemeralQueueList, ListRequest, QueueView};
 use crate::types::{ListQueues, QueuePage};
 use queen_api::JsonResponse;
-use queen_http::{ResponseStyle, convert_response, response_head_len};
+use queen_http::EncodedResponse;
 
 /// The number of queues that each broker examines for one page of a listing.
 const SCAN_ROWS: u32 = 2_000;
-
-/// Returns the status code of an encoded HTTP response.
-pub fn status(response: &[u8]) -> &[u8] {
-    response.split(|&byte| byte == b' ').nth(1).unwrap_or_default()
-}
-
-fn body(response: &[u8]) -> &[u8] {
-    &response[response_head_len(response)..]
-}
 
 /// One broker's part of a listing.
 #[derive(Deserialize, Serialize)]
@@ -74,17 +64,13 @@ pub fn listing_part(
     JsonResponse::ok(&part)
 }
 
-/// Writes the rows up to the last name that every broker has examined, or the first error.
-pub fn merge_listings(
-    responses: &[Bytes],
-    limit: Option<u64>,
-    style: ResponseStyle,
-    out: &mut BytesMut,
-) {
+/// Returns the rows up to the last name that every broker has examined, or the first error.
+pub fn merge_listings(responses: &[EncodedResponse], limit: Option<u64>) -> EncodedResponse {
+    let bodies = Vec::from_iter(responses.iter().map(EncodedResponse::body));
     let mut all = ListingPart { rows: Vec::new(), bytes: 0, complete_through: None };
-    for response in responses {
-        let Ok(part) = serde_json::from_slice::<ListingPart<&RawValue>>(body(response)) else {
-            return convert_response(out, response, style);
+    for (response, body) in responses.iter().zip(&bodies) {
+        let Ok(part) = serde_json::from_slice::<ListingPart<&RawValue>>(body) else {
+            return response.clone();
         };
         all.rows.extend(part.rows);
         all.bytes = all.bytes.saturating_add(part.bytes);
@@ -102,5 +88,5 @@ pub fn merge_listings(
         truncated: all.complete_through.is_some().then_some(true),
         next_after: all.complete_through,
     };
-    JsonResponse::ok(&merged).write(style, out);
+    JsonResponse::ok(&merged).encode()
 }

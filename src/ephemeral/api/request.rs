@@ -17,7 +17,7 @@ use queen_api::nesting::is_deeper_than;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::write_json::{put, put_text};
 use queen_api::{ApiError, ErrorKind, Request, strict_json, write_json_response};
-use queen_http::ResponseStyle;
+use queen_http::{ResponseStyle, Written};
 use queen_types::RequestError;
 use queen_types::limits::{NESTING_MAX, POP_WAIT_MS_MAX};
 
@@ -102,23 +102,23 @@ pub fn decode(request: &Request<'_>) -> Result<NewCall, RequestError> {
 }
 
 /// Appends the response for the outcome of a call.
-pub fn write_response(outcome: &Outcome, style: ResponseStyle, out: &mut BytesMut) {
+pub fn write_response(outcome: &Outcome, style: ResponseStyle, out: &mut BytesMut) -> Written {
     out.reserve(outcome.body().map_or(0, |body| body.bytes.len() / 3 * 4) + OVERHEAD_BYTES);
     let written = match outcome {
         Outcome::Reply(body) => CheckedBody::new(body).map(|body| {
             write_json_response(200, style, out, |out| {
                 body.begin_object("payload", out);
                 put(out, "}");
-            });
+            })
         }),
         Outcome::Error { code, body } => write_error(code, body, style, out),
         Outcome::Failure(failure) => return failure.write(style, out),
     };
-    if let Err(problem) = written {
+    written.unwrap_or_else(|problem| {
         let text = format!("the handler has run, but its reply is not valid: {problem}");
         ApiError::new(ErrorKind::Http { status: 502, code: "invalid_reply" }, text)
-            .write(style, out);
-    }
+            .write(style, out)
+    })
 }
 
 fn write_error(
@@ -126,7 +126,7 @@ fn write_error(
     body: &Body,
     style: ResponseStyle,
     out: &mut BytesMut,
-) -> Result<(), &'static str> {
+) -> Result<Written, &'static str> {
     #[derive(Deserialize)]
     struct Details<'a> {
         #[serde(borrow)]
@@ -136,7 +136,7 @@ fn write_error(
     let details = serde_json::from_str::<Details<'_>>(parse_payload(body.split().1)?.get()).ok();
     let details =
         details.filter(|details| is_string(details.error)).ok_or("its error has no message")?;
-    write_json_response(502, style, out, |out| {
+    Ok(write_json_response(502, style, out, |out| {
         put_optional(out, "{\"error\":", Some(details.error));
         put(out, ",\"code\":\"handler_error\"");
         if !code.is_empty() {
@@ -145,8 +145,7 @@ fn write_error(
         }
         put_optional(out, ",\"data\":", details.data);
         put(out, "}");
-    });
-    Ok(())
+    }))
 }
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Call a service and wait for the reply")

@@ -5,11 +5,8 @@ use bytes::BytesMut;
 use super::{ack, configure, delete, delete_group, depth, members, pop, push, reset};
 use crate::types::{AckItem, AckOutcome, Command, MemberPage, Popped, PoppedCalls, Pushed, Reply};
 use queen_api::{ApiError, JsonResponse, write_json_response};
-use queen_http::ResponseStyle;
+use queen_http::{ResponseStyle, Written};
 use queen_types::{GroupName, RequestError};
-
-/// The encoding of [`Response::Gone`]. It passes between brokers, and never reaches a client.
-pub const NO_RESPONSE: &[u8] = b"HTTP/1.1 499 \r\n\r\n";
 
 /// Sorting and encoding a row of a depth report costs about as much as copying this many bytes.
 const DEPTH_ROW_COST_BYTES: usize = 1_024;
@@ -19,7 +16,7 @@ const DEPTH_ROW_COST_BYTES: usize = 1_024;
 pub enum Response<'a> {
     Pushed(Pushed),
     Popped(Popped),
-    /// Encoded by [`super::envelope::write_calls`] instead of [`Response::write`].
+    /// Encoded by [`super::envelope::encode_calls`] instead of [`Response::write`].
     PoppedCalls(Box<PoppedCalls>),
     Members(Box<MemberPage>),
     /// The acks of the request, and one outcome for each.
@@ -60,7 +57,6 @@ impl<'a> Response<'a> {
         }
     }
 
-    /// Returns the shard's reply, or `None` for an which has several.
     /// Returns the shard's reply.
     pub fn into_reply(self) -> Reply {
         match self {
@@ -121,24 +117,24 @@ impl<'a> Response<'a> {
     }
 
     /// Appends the HTTP response. Listings are streamed by [`super::listing::Listing`] instead.
-    pub fn write(&self, style: ResponseStyle, out: &mut BytesMut) {
+    pub fn write(&self, style: ResponseStyle, out: &mut BytesMut) -> Written {
         match self {
             Response::Pushed(pushed) => {
-                write_json_response(201, style, out, |out| push::write_body(pushed, out));
+                write_json_response(201, style, out, |out| push::write_body(pushed, out))
             }
             Response::Popped(popped) => {
-                write_json_response(200, style, out, |out| pop::write_body(popped, out));
+                write_json_response(200, style, out, |out| pop::write_body(popped, out))
             }
             Response::Acked(acks, outcomes) => {
-                write_json_response(200, style, out, |out| ack::write_body(acks, outcomes, out));
+                write_json_response(200, style, out, |out| ack::write_body(acks, outcomes, out))
             }
             Response::PoppedCalls(_) => unreachable!("calls are checked as they are encoded"),
             Response::Members(page) => {
-                write_json_response(200, style, out, |out| members::write_body(page, out));
+                write_json_response(200, style, out, |out| members::write_body(page, out))
             }
             Response::Admin(admin) => admin_response(&admin.0, &admin.1).write(style, out),
             Response::Rejected(err) => ApiError::from(err.clone()).write(style, out),
-            Response::Gone => out.extend_from_slice(NO_RESPONSE),
+            Response::Gone => Written::NOTHING,
         }
     }
 }

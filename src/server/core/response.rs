@@ -11,7 +11,7 @@ use queen_durable::api::{DurableContext, put_error, put_reply};
 use queen_durable::types::Reply as DurableReply;
 use queen_ephemeral::api::Response as EphemeralResponse;
 use queen_ephemeral::types::{Call, Popped, Reply, Route};
-use queen_http::{self as http, ResponseHead, ResponseStyle};
+use queen_http::{self as http, ResponseHead, ResponseStyle, Written};
 use queen_types::RequestId;
 use queen_types::limits::NAME_BYTES_MAX;
 
@@ -94,23 +94,28 @@ impl Response<'_> {
     /// Appends the HTTP response, and returns the messages in it.
     #[inline(always)]
     pub fn write(self, style: ResponseStyle, out: &mut BytesMut) -> Option<Delivery> {
-        match &self {
+        self.append(style, out);
+        self.into_delivery()
+    }
+
+    #[inline(always)]
+    pub(crate) fn append(&self, style: ResponseStyle, out: &mut BytesMut) -> Written {
+        match self {
             Response::Ephemeral(response) => response.write(style, out),
             Response::Worker(WorkerReply::Durable(reply), context) => {
-                put_reply(context, reply, style, out);
+                put_reply(context, reply, style, out)
             }
             Response::Worker(WorkerReply::Rejected(err), context) => {
-                put_error(context, err, style, out);
+                put_error(context, err, style, out)
             }
             Response::Worker(WorkerReply::Json(response), _) | Response::Json(response) => {
-                response.write(style, out);
+                response.write(style, out)
             }
             Response::Error(err) => err.write(style, out),
             Response::NoContent => {
-                http::write_response(out, &ResponseHead::new(204, "", style), |_| ());
+                http::write_response(out, &ResponseHead::new(204, "", style), |_| ())
             }
         }
-        self.into_delivery()
     }
 
     #[inline(always)]

@@ -4,12 +4,11 @@
 
 use std::cell::{Cell, RefCell};
 
-use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 
 use super::handler::RequestHandler;
 use super::offload::INLINE_BODY_BYTES_MAX;
-use super::respond::{CANONICAL_STYLE, UnsentDelivery};
+use super::respond::UnsentDelivery;
 use super::session::STOPPING;
 use crate::core::Delivery;
 use queen_ephemeral::api::envelope::{self, InvalidCall};
@@ -17,6 +16,7 @@ use queen_ephemeral::api::request::write_response;
 use queen_ephemeral::messaging::Caller;
 use queen_ephemeral::registry::OverheadCharge;
 use queen_ephemeral::types::{NewCall, Outcome, PoppedCalls};
+use queen_http::EncodedResponse;
 use queen_runtime as runtime;
 use queen_types::{Charge, MonoTime, RequestError, RequestId, TenantId, limits};
 
@@ -94,9 +94,7 @@ impl HttpCalls {
             return;
         }
         handler.responder().send_off_core(request_id, bytes, bytes, move || {
-            let mut out = BytesMut::new();
-            write_response(&outcome, CANONICAL_STYLE, &mut out);
-            (out.freeze(), None)
+            (EncodedResponse::new(0, |style, out| write_response(&outcome, style, out)), None)
         });
     }
 
@@ -150,16 +148,15 @@ pub(super) fn send_popped(
 }
 
 struct EncodedCalls {
-    http: Bytes,
+    http: EncodedResponse,
     valid: Box<PoppedCalls>,
     invalid: Vec<InvalidCall>,
 }
 
 impl EncodedCalls {
     fn new(mut popped: Box<PoppedCalls>) -> EncodedCalls {
-        let mut out = BytesMut::new();
-        let invalid = envelope::write_calls(&mut popped, runtime::now(), CANONICAL_STYLE, &mut out);
-        EncodedCalls { http: out.freeze(), valid: popped, invalid }
+        let (http, invalid) = envelope::encode_calls(&mut popped, runtime::now());
+        EncodedCalls { http, valid: popped, invalid }
     }
 
     fn send(self, handler: &RequestHandler, request_id: RequestId) {

@@ -11,7 +11,7 @@
 //! | Already encoded, such as a peer's response | `send_encoded` |
 //! | Any other | `send` |
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use uuid::Uuid;
 
 use super::calls;
@@ -21,19 +21,14 @@ use crate::core::frame::WorkerReply;
 use crate::core::{Completion, Delivery, Outcome, Response};
 use queen_cluster::{OwnerError, PeerResponse, RemoteDelivery};
 use queen_durable::storage::lease_id::lease_log_group;
-use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse, session};
-use queen_http::{self as http, ResponseStyle};
+use queen_ephemeral::api::{Response as EphemeralResponse, session};
+use queen_http::{EncodedResponse, ResponseStyle};
 use queen_net::CallOutcome;
 use queen_runtime as runtime;
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{
     Charge, Origin, RESPONSE_BUDGET_FULL, RequestError, RequestId, TenantBudget, TenantId,
 };
-
-/// The HTTP version and header options for responses that are encoded away from their connection.
-/// [`http::convert_response`] can convert this style to any other.
-pub(crate) const CANONICAL_STYLE: ResponseStyle =
-    ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
 
 /// Larger responses are encoded on an offload thread. This limit is higher than the one for bodies,
 /// because encoding is mostly copying.
@@ -49,6 +44,23 @@ pub(crate) enum UnsentDelivery {
     Local(Delivery),
     /// Ephemeral messages from a queue on another broker.
     Remote(RemoteDelivery),
+}
+
+impl UnsentDelivery {
+    fn has_calls(&self) -> bool {
+        match self {
+            UnsentDelivery::Local(delivery) => matches!(delivery, Delivery::Calls(_)),
+            UnsentDelivery::Remote(delivery) => delivery.has_calls,
+        }
+    }
+}
+
+impl queen_net::Delivery for UnsentDelivery {
+    /// A client could run the calls in a part of a response.
+    #[inline]
+    fn is_at_most_once(&self) -> bool {
+        self.has_calls()
+    }
 }
 
 impl From<Delivery> for UnsentDelivery {
@@ -170,14 +182,14 @@ impl<'a> Responder<'a> {
         self.send_off_core(request_id, cost_bytes, bytes, job);
     }
 
-    /// Runs `encode` on an offload thread and sends the response that it returns, which must be in
-    /// [`CANONICAL_STYLE`]. Meanwhile `charged_bytes` count against the response budget.
+    /// Runs `encode` on an offload thread and sends the response that it returns. Meanwhile
+    /// `charged_bytes` count against the response budget.
     pub(super) fn send_off_core(
         self,
         request_id: RequestId,
         cost_bytes: usize,
         charged_bytes: usize,
-        encode: impl FnOnce() -> (Bytes, Option<Delivery>) + Send + 'static,
+        encode: impl FnOnce() -> (EncodedResponse, Option<Delivery>) + Send + 'static,
     ) {
         let connections = self.handler.connections.clone();
         let tenant = self.tenant(request_id);
@@ -190,11 +202,11 @@ impl<'a> Responder<'a> {
         });
     }
 
-    /// Sends a response in [`CANONICAL_STYLE`], which contains the messages of `delivery`.
+    /// Sends a response that contains the messages of `delivery`.
     pub(super) fn send_encoded(
         self,
         request_id: RequestId,
-        http: Bytes,
+        http: EncodedResponse,
         delivery: Option<UnsentDelivery>,
     ) {
         self.handler.event_loop.record_activity();
@@ -215,18 +227,22 @@ impl<'a> Responder<'a> {
     fn write_to_client(
         self,
         request_id: RequestId,
-        mut http: Bytes,
+        http: EncodedResponse,
         mut delivery: Option<UnsentDelivery>,
     ) -> Option<UnsentDelivery> {
         let connections = &self.handler.connections;
-        if http == NO_RESPONSE {
+        if http.is_nothing() {
             connections.drop_request(request_id);
             return delivery;
         }
-        let is_large = http.len() > INLINE_BODY_BYTES_MAX;
-        let body = is_large.then(|| http.split_off(http::response_head_len(&http)));
+        let is_large = http.bytes() > INLINE_BODY_BYTES_MAX;
+        let body = is_large.then(|| http.body());
         connections.respond_shared(request_id, body, |style, out| {
-            http::convert_response(out, &http, style);
+            if is_large {
+                http.write_head(style, out);
+            } else {
+                http.write(style, out);
+            }
             delivery.take()
         });
         delivery
@@ -237,7 +253,7 @@ impl<'a> Responder<'a> {
     fn send_to_peer(
         self,
         request_id: RequestId,
-        http: Bytes,
+        http: EncodedResponse,
         delivery: Option<UnsentDelivery>,
     ) -> Option<UnsentDelivery> {
         let inbound = &self.handler.inbound;
@@ -246,7 +262,8 @@ impl<'a> Responder<'a> {
             UnsentDelivery::Local(Delivery::Durable { lease_id }) => *lease_id,
             _ => ephemeral_lease_id,
         });
-        if !inbound.respond(request_id, PeerResponse { http, lease_id }) {
+        let has_calls = delivery.as_ref().is_some_and(UnsentDelivery::has_calls);
+        if !inbound.respond(request_id, PeerResponse { http, lease_id, has_calls }) {
             return delivery;
         }
         if lease_id == Some(ephemeral_lease_id) {
@@ -333,15 +350,12 @@ impl<'a> Responder<'a> {
     }
 }
 
-/// Encodes a response in [`CANONICAL_STYLE`].
-fn encode(response: Response<'_>, capacity_bytes: usize) -> (Bytes, Option<Delivery>) {
-    let mut out = BytesMut::with_capacity(capacity_bytes);
-    let delivery = match &response {
+fn encode(response: Response<'_>, capacity_bytes: usize) -> (EncodedResponse, Option<Delivery>) {
+    let encoded = EncodedResponse::new(capacity_bytes, |style, out| match &response {
         Response::Ephemeral(EphemeralResponse::Popped(popped)) if popped.is_subscription => {
-            session::subscriptions::forwarded_messages(popped, CANONICAL_STYLE, &mut out);
-            response.into_delivery()
+            session::subscriptions::forwarded_messages(popped, style, out)
         }
-        _ => response.write(CANONICAL_STYLE, &mut out),
-    };
-    (out.freeze(), delivery)
+        _ => response.append(style, out),
+    });
+    (encoded, response.into_delivery())
 }

@@ -105,13 +105,17 @@ impl TestService {
         true
     }
 
-    fn forward(&self, name: &str, request_id: RequestId) -> CallOutcome<usize, StreamState> {
+    fn forward(&self, name: &str, request_id: RequestId) -> CallOutcome<BodyLength, StreamState> {
         self.forwarded.borrow_mut().push((name.to_owned(), request_id));
         self.log.update(|events| events.forwarded += 1);
         CallOutcome::Pending
     }
 
-    fn forward_ms(&self, query: &str, request_id: RequestId) -> CallOutcome<usize, StreamState> {
+    fn forward_ms(
+        &self,
+        query: &str,
+        request_id: RequestId,
+    ) -> CallOutcome<BodyLength, StreamState> {
         let connections = self.connections.clone();
         let delay = Duration::from_millis(query.parse().unwrap());
         runtime::spawn(async move {
@@ -153,7 +157,7 @@ impl TestService {
     fn respond(&self, request_id: RequestId, body: &[u8]) -> bool {
         self.connections.respond(request_id, |style, out| {
             write(out, 200, style, body);
-            Some(body.len())
+            Some(BodyLength(body.len()))
         })
     }
 }
@@ -177,7 +181,7 @@ fn head(status: u16, style: ResponseStyle) -> ResponseHead {
 }
 
 impl Service for TestService {
-    type Delivery = usize;
+    type Delivery = BodyLength;
     type StreamState = StreamState;
 
     fn call(
@@ -185,7 +189,7 @@ impl Service for TestService {
         request: &Request<'_>,
         request_id: RequestId,
         out: &mut BytesMut,
-    ) -> CallOutcome<usize, StreamState> {
+    ) -> CallOutcome<BodyLength, StreamState> {
         self.log.update(|events| events.calls += 1);
         let query = std::str::from_utf8(request.head.query.unwrap_or_default()).unwrap();
         let style = request.style;
@@ -231,7 +235,7 @@ impl Service for TestService {
             b"/big" => {
                 let count = query.parse().unwrap();
                 write(out, 200, style, &vec![b'x'; count]);
-                CallOutcome::Responded(Some(count))
+                CallOutcome::Responded(Some(BodyLength(count)))
             }
             b"/stream" | b"/stream_tiny" => {
                 http::start_streamed_response(out, &head(200, style));
@@ -293,7 +297,7 @@ impl Service for TestService {
         }
     }
 
-    fn requeue(&self, delivery: usize) {
+    fn requeue(&self, BodyLength(delivery): BodyLength) {
         self.log.update(|events| events.requeued.push(delivery));
     }
 
@@ -301,3 +305,8 @@ impl Service for TestService {
         write(out, err.status, style, err.code.as_bytes());
     }
 }
+
+/// The delivery of a response.
+pub(crate) struct BodyLength(usize);
+
+impl queen_net::Delivery for BodyLength {}

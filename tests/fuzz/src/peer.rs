@@ -1,9 +1,7 @@
 //! The peer protocol: the handshake, frames, forwarded requests, spool replays, views and responses.
 
-use bytes::BytesMut;
 use queen_cluster::testing::{accepts_hello, is_valid_view, reencode_frames};
 use queen_durable::types::{SpoolEntry, SpoolReplay};
-use queen_http::{ResponseStyle, convert_response};
 use queen_server::testing::{
     decode_request, is_valid_payload, merge_responses, spool_replay_payload,
 };
@@ -49,7 +47,7 @@ pub(crate) fn checks() -> Vec<Check> {
             payloads.chain([spool_replay_payload(&replay)]),
         ),
         Check::new(
-            response,
+            merge_responses,
             RESPONSE_BODIES
                 .map(|body| format!("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{body}")),
         ),
@@ -66,15 +64,4 @@ fn frames(data: &[u8]) {
     let whole = reencode_frames([data]);
     assert_eq!(reencode_frames(data.chunks(data.len() % 7 + 1)), whole);
     assert_eq!(reencode_frames([&whole[..]]), whole);
-}
-
-fn response(data: &[u8]) {
-    merge_responses(data);
-    for head_only in [false, true] {
-        convert_response(
-            &mut BytesMut::new(),
-            data,
-            ResponseStyle { head_only, ..ResponseStyle::CLOSING },
-        );
-    }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use queen_api::BodyBytes;
 use queen_ephemeral::api::{Response as EphemeralResponse, envelope, push};
 use queen_ephemeral::messaging::{
@@ -13,7 +12,6 @@ use queen_ephemeral::types::{
     Body, Call, CallKind, CallerEvent, Command, Member, MemberKind, NewCall, Outcome, Pop,
     PoppedCalls, QueueAddress,
 };
-use queen_http::{ResponseStyle, response_head_len};
 use queen_server::Response;
 use queen_types::{
     GroupName, MonoTime, PartitionName, QueueName, ReplyAddress, RequestId, TenantId,
@@ -337,11 +335,9 @@ impl Clients {
                 calls.for_each(|(call, caller)| messaging.return_call(call, caller))
             });
         }
-        let style =
-            ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
-        let mut http = BytesMut::new();
-        assert!(envelope::write_calls(&mut popped, self.cluster.now, style, &mut http).is_empty());
-        let response: Value = serde_json::from_slice(&http[response_head_len(&http)..]).unwrap();
+        let (http, invalid) = envelope::encode_calls(&mut popped, self.cluster.now);
+        assert!(invalid.is_empty());
+        let response: Value = serde_json::from_slice(&http.body()).unwrap();
         for message in response["messages"].as_array().unwrap() {
             let call = &message["payload"];
             let record = &mut self.calls[call["data"].as_u64().unwrap() as usize];

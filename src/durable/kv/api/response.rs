@@ -8,7 +8,7 @@ use crate::query::api::{MicroTimestamp, RawJson};
 use crate::types::{FailedPrecondition, KvConflict, KvOutcome, KvPage, KvResult, KvRow};
 use queen_api::write_json::put_json;
 use queen_api::write_json_response;
-use queen_http::{ResponseStyle, insert_header};
+use queen_http::{ResponseStyle, Written, insert_header};
 
 /// Appends the HTTP response. A single-key route returns its result without the `results` array.
 pub(crate) fn put_response(
@@ -16,9 +16,9 @@ pub(crate) fn put_response(
     is_single: bool,
     style: ResponseStyle,
     out: &mut BytesMut,
-) {
+) -> Written {
     let start = out.len();
-    write_json_response(200, style, out, |out| match results {
+    let written = write_json_response(200, style, out, |out| match results {
         Ok(results) if is_single => put_json(out, &KvResultView::new(0, &results[0])),
         Ok(results) => put_json(out, &KvResults::committed(results)),
         Err(failure) => put_json(out, &KvResults::rolled_back(failure)),
@@ -29,6 +29,7 @@ pub(crate) fn put_response(
     {
         insert_header(out, start, &format!("etag: \"{}\"", row.version));
     }
+    written
 }
 
 #[derive(Serialize, JsonSchema)]

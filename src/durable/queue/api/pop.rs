@@ -16,7 +16,7 @@ use queen_api::query_values;
 use queen_api::timestamp::{parse_timestamp, put_timestamp};
 use queen_api::write_json::{put, put_member, put_signed, put_text};
 use queen_api::{ApiError, Request, write_json_response};
-use queen_http::ResponseStyle;
+use queen_http::{ResponseStyle, Written};
 use queen_types::limits;
 
 /// Pops from all queues that match the `namespace` and `task` parameters.
@@ -202,7 +202,7 @@ pub(crate) fn write_response(
     requested_conflation: Option<bool>,
     style: ResponseStyle,
     out: &mut BytesMut,
-) {
+) -> Written {
     let conflation = popped.conflation.or(requested_conflation).unwrap_or(false);
     let is_conflict = requested_conflation == Some(!conflation);
     if popped.claims.is_empty() && !conflation && !is_conflict {
@@ -221,7 +221,7 @@ pub(crate) fn write_response(
             put(out, ",\"conflationConflict\":true");
         }
         put(out, "}");
-    });
+    })
 }
 
 /// Writes a non-empty response, except for its closing brace. The top-level partition fields

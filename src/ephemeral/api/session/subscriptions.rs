@@ -14,7 +14,7 @@ use crate::types::{Command, Delivered, Member, Pop, Popped, Position, Push};
 use queen_api::nesting::is_deeper_than;
 use queen_api::write_json::{put, put_member, put_number};
 use queen_api::{BodyBytes, Request, write_json_response};
-use queen_http::ResponseStyle;
+use queen_http::{ResponseStyle, Written};
 use queen_types::{GroupName, PartitionName, RequestError, limits};
 
 pub(super) fn publish(
@@ -120,13 +120,13 @@ pub fn end_messages(popped: &Popped, out: &mut BytesMut) {
 
 /// Appends the HTTP response to the pop of a subscriber on another broker, which can pass it on
 /// without parsing the messages.
-pub fn forwarded_messages(popped: &Popped, style: ResponseStyle, out: &mut BytesMut) {
+pub fn forwarded_messages(popped: &Popped, style: ResponseStyle, out: &mut BytesMut) -> Written {
     write_json_response(200, style, out, |out| {
         put(out, "{\"count\":");
         put_number(out, Batch::of(popped).count.into());
         put_subscriber_fields(popped, out);
         end_messages(popped, out);
-    });
+    })
 }
 
 /// Returns the end of the `messages` frame for a body from [`forwarded_messages`].

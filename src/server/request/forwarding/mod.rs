@@ -31,7 +31,6 @@ use queen_durable::types::Command;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::Command as EphemeralCommand;
 use queen_ephemeral::types::LinkId;
-use queen_http as http;
 use queen_net::{Connections, Service};
 use queen_types::{BufferBudgets, LogGroup, RequestError, RequestId, TenantId, TimerLimits};
 
@@ -323,8 +322,8 @@ pub(crate) fn replay_at_leader(
     let response = cluster
         .call_leader(log_group, payload::encode(POST, &request))
         .map_err(|err| format!("no response from the leader: {err}"))?;
-    let body = response.slice(http::response_head_len(&response)..);
-    if !response.starts_with(b"HTTP/1.1 200 ") {
+    let body = response.body();
+    if response.status() != 200 {
         return Err(format!("the leader returned {}", String::from_utf8_lossy(&body)));
     }
     Ok(body)

@@ -8,14 +8,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use hashbrown::HashMap;
 
 use super::{ClusterHost, internal_request, keep_if_expensive, payload};
 use crate::core::{Response, ShardCore};
 use crate::request::handler::RequestHandler;
 use crate::request::offload::INLINE_BODY_BYTES_MAX;
-use crate::request::respond::{CANONICAL_STYLE, Responder, UnsentDelivery};
+use crate::request::respond::{Responder, UnsentDelivery};
 use crate::routing::router::{Call, MethodSet, POST, Route};
 use crate::routing::routes::SESSION_COMMAND_PATH;
 use crate::system::monitoring::activity::ActivityRequest;
@@ -28,6 +28,7 @@ use queen_ephemeral::api::parts;
 use queen_ephemeral::api::{Response as EphemeralResponse, session};
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::{Command, Pop, Popped};
+use queen_http::EncodedResponse;
 use queen_runtime as runtime;
 use queen_types::{
     MemberNumber, MonoTime, Origin, Placement, PlacementKey, RequestError, RequestId, TenantId,
@@ -57,8 +58,8 @@ struct Relay {
 enum Parts {
     /// One part, whose response is sent to the client unchanged.
     Single(Option<LongPoll>),
-    /// One response per broker, which is empty until it has arrived.
-    Merged(Merge, Vec<Bytes>),
+    /// One response per broker, once it has arrived.
+    Merged(Merge, Vec<Option<EncodedResponse>>),
 }
 
 struct LongPoll {
@@ -232,30 +233,27 @@ impl Parts {
 
 impl Merge {
     /// Merges the responses of all brokers and sends the result.
-    fn respond(self, request_id: RequestId, responses: Vec<Bytes>, responder: Responder<'_>) {
-        let bytes = responses.iter().map(Bytes::len).sum();
+    fn respond(
+        self,
+        request_id: RequestId,
+        responses: Vec<EncodedResponse>,
+        responder: Responder<'_>,
+    ) {
+        let bytes = responses.iter().map(EncodedResponse::bytes).sum();
         if bytes <= INLINE_BODY_BYTES_MAX {
             return responder.send_encoded(request_id, self.apply(&responses), None);
         }
         responder.send_off_core(request_id, bytes, bytes, move || (self.apply(&responses), None));
     }
 
-    fn apply(&self, responses: &[Bytes]) -> Bytes {
-        let mut out = BytesMut::new();
+    fn apply(&self, responses: &[EncodedResponse]) -> EncodedResponse {
         match self {
-            Merge::Listing { limit } => {
-                parts::merge_listings(responses, *limit, CANONICAL_STYLE, &mut out)
-            }
+            Merge::Listing { limit } => parts::merge_listings(responses, *limit),
             Merge::Activity(request, brokers) => {
-                if let Some(overloaded) =
-                    responses.iter().find(|http| parts::status(http) == b"429")
-                {
-                    return overloaded.clone();
-                }
-                request.merge(brokers, responses).write(CANONICAL_STYLE, &mut out)
+                let overloaded = responses.iter().find(|response| response.status() == 429);
+                overloaded.cloned().unwrap_or_else(|| request.merge(brokers, responses).encode())
             }
         }
-        out.freeze()
     }
 }
 
@@ -320,7 +318,7 @@ impl RequestHandler {
             }
             Destination::AllBrokers(targets, merge) => {
                 let is_activity = matches!(merge, Merge::Activity(..));
-                let parts = Parts::Merged(merge, vec![Bytes::new(); targets.len()]);
+                let parts = Parts::Merged(merge, vec![None; targets.len()]);
                 let first_id = self.relays.borrow_mut().insert(request_id, parts);
                 for (id, target) in (first_id..).zip(targets) {
                     let part = OwnerRequest {
@@ -341,7 +339,7 @@ impl RequestHandler {
     pub(crate) fn complete_part(
         &self,
         id: u64,
-        response: Bytes,
+        response: EncodedResponse,
         mut delivery: Option<UnsentDelivery>,
     ) -> Option<UnsentDelivery> {
         let mut relays = self.relays.borrow_mut();
@@ -349,8 +347,8 @@ impl RequestHandler {
             return delivery;
         };
         if let Parts::Merged(_, responses) = &mut relay.parts {
-            responses[index] = response.clone();
-            if responses.iter().any(Bytes::is_empty) {
+            responses[index] = Some(response.clone());
+            if responses.iter().any(Option::is_none) {
                 return delivery;
             }
         }
@@ -360,7 +358,9 @@ impl RequestHandler {
         let responder = self.responder();
         match relay.parts {
             Parts::Single(_) => responder.send_encoded(request_id, response, delivery.take()),
-            Parts::Merged(merge, responses) => merge.respond(request_id, responses, responder),
+            Parts::Merged(merge, responses) => {
+                merge.respond(request_id, responses.into_iter().flatten().collect(), responder)
+            }
         }
         delivery
     }
@@ -396,7 +396,7 @@ impl RequestHandler {
             Parts::Single(_) => self.cancel_part(first_id),
             Parts::Merged(_, responses) => (first_id..)
                 .zip(responses)
-                .filter(|(_, response)| response.is_empty())
+                .filter(|(_, response)| response.is_none())
                 .for_each(|(id, _)| self.cancel_part(id)),
         }
     }
@@ -455,7 +455,7 @@ impl OwnerHost for ClusterHost {
         self.execute(RequestId::part(self.handler().core_id, id), request, decoded);
     }
 
-    fn on_response(&self, id: u64, http: Bytes, delivery: Option<RemoteDelivery>) {
+    fn on_response(&self, id: u64, http: EncodedResponse, delivery: Option<RemoteDelivery>) {
         let handler = self.handler();
         let part = RequestId::part(handler.core_id, id);
         let delivery = delivery.map(UnsentDelivery::Remote);

@@ -25,7 +25,6 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use slab::Slab;
 
 use super::handler::RequestHandler;
@@ -36,6 +35,7 @@ use queen_api::write_json::put;
 use queen_api::{ApiError, Request};
 use queen_ephemeral::api::session::control;
 use queen_ephemeral::messaging::{Departure, UnsentCall};
+use queen_http::EncodedResponse;
 use queen_metrics::SessionCounters;
 use queen_net::websocket::{CloseReason, WebSocket, handshake};
 use queen_net::{Connections, Service};
@@ -160,7 +160,7 @@ impl Sessions {
     }
 
     /// Like [`Self::send`], for the HTTP response of another broker.
-    pub(super) fn send_encoded(&self, slot: usize, request_id: RequestId, http: &Bytes) {
+    pub(super) fn send_encoded(&self, slot: usize, request_id: RequestId, http: &EncodedResponse) {
         self.complete(slot, request_id, Finished::from_http(http));
     }
 

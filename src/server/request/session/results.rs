@@ -13,10 +13,10 @@ use super::registrations::REGISTRATION_BIT;
 use super::subscriptions::PopOutcome;
 use crate::core::Response;
 use queen_api::{ApiError, Failure};
+use queen_ephemeral::api::Response as EphemeralResponse;
 use queen_ephemeral::api::session::control;
 use queen_ephemeral::api::session::subscriptions::{self as frames, Batch};
-use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse, parts};
-use queen_http::response_head_len;
+use queen_http::EncodedResponse;
 use queen_net::{ConnectionBudget, ConnectionCharge};
 use queen_runtime::{self as runtime, Notify};
 use queen_types::{TenantId, limits};
@@ -32,11 +32,10 @@ pub(super) enum Finished<'a> {
 }
 
 impl Finished<'_> {
-    pub(super) fn from_http(http: &Bytes) -> Finished<'static> {
+    pub(super) fn from_http(http: &EncodedResponse) -> Finished<'static> {
         // An interrupted pop is like one that found no messages.
-        let code = if http == NO_RESPONSE { b"200" } else { parts::status(http) };
-        let status = str::from_utf8(code).ok().and_then(|code| code.parse().ok()).unwrap_or(502);
-        Finished::Encoded { status, body: http.slice(response_head_len(http)..) }
+        let status = if http.is_nothing() { 200 } else { http.status() };
+        Finished::Encoded { status, body: http.body() }
     }
 
     fn from_error(err: &ApiError) -> Finished<'static> {

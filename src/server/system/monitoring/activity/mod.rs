@@ -15,7 +15,6 @@ pub(super) use sampler::{Snapshot, run};
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::Monitor;
@@ -23,7 +22,7 @@ use crate::system::BrokerView;
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse};
 use queen_auth::Scope;
-use queen_http::response_head_len;
+use queen_http::EncodedResponse;
 use queen_types::{RequestError, TenantId};
 
 /// Per tenant and broker. A part is computed even if its client has left.
@@ -58,7 +57,7 @@ impl ActivityRequest {
     }
 
     /// Combines the HTTP `responses` of `brokers` into the client's response.
-    pub(crate) fn merge(&self, brokers: &[String], responses: &[Bytes]) -> JsonResponse {
+    pub(crate) fn merge(&self, brokers: &[String], responses: &[EncodedResponse]) -> JsonResponse {
         match &self.report {
             Report::Queues(selection) => {
                 let (parts, unreachable) = parse_parts(brokers, responses);
@@ -75,12 +74,12 @@ impl ActivityRequest {
 /// Returns the parts, and the brokers that did not deliver one.
 fn parse_parts<T: DeserializeOwned>(
     brokers: &[String],
-    responses: &[Bytes],
+    responses: &[EncodedResponse],
 ) -> (Vec<T>, Vec<String>) {
     let mut parts = Vec::new();
     let mut unreachable = Vec::new();
     for (broker, response) in brokers.iter().zip(responses) {
-        match serde_json::from_slice(&response[response_head_len(response)..]) {
+        match serde_json::from_slice(&response.body()) {
             Ok(part) => parts.push(part),
             Err(_) => unreachable.push(broker.clone()),
         }

@@ -45,6 +45,14 @@ fn print_warnings(response: &str) {
     }
 }
 
+impl Options {
+    /// The settings for a client of the Rust library.
+    pub(super) fn library_options(&self) -> queen_rpc::Options {
+        let (token, tenant) = (self.token.clone(), self.tenant.clone());
+        queen_rpc::Options { token, tenant, ..queen_rpc::Options::default() }
+    }
+}
+
 impl Client {
     pub(super) fn new(options: Options) -> Client {
         Client::with_timeout(options, TIMEOUT)

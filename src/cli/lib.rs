@@ -61,6 +61,26 @@ enum CliError {
     Broker(#[from] Fatal),
 }
 
+impl CliError {
+    fn no_session() -> CliError {
+        let message = "cannot open a session; check the connection limits and any proxy";
+        CliError::Unavailable(message.to_owned())
+    }
+}
+
+impl From<queen_rpc::Error> for CliError {
+    fn from(error: queen_rpc::Error) -> CliError {
+        use queen_rpc::Error::{Invalid, Rejected, Unavailable};
+        let variant = match error {
+            Rejected { status: 400, .. } | Invalid(_) => CliError::Usage,
+            Rejected { status: 401 | 403, .. } => CliError::Denied,
+            Unavailable(_) => CliError::Unavailable,
+            _ => CliError::Failed,
+        };
+        variant(error.to_string())
+    }
+}
+
 type CliResult<T = ()> = Result<T, CliError>;
 
 /// Runs the broker or a client command. On failure, exits with the error's exit code.

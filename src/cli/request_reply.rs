@@ -1,17 +1,20 @@
 //! The `request` and `reply` commands: request/reply over ephemeral queues.
-//! `docs/request-reply.md` describes the JSON envelope that `reply` reads and writes.
+//! `request` uses the HTTP route, and `reply` is a worker on the Rust library.
 
-use serde_json::{Value, json};
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use queen_rpc::Payload;
+use serde_json::json;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 
 use super::args::{ReplyArgs, RequestArgs};
-use super::client::{Client, escape};
-use super::messages::{Message, Popped, field};
+use super::client::Client;
+use super::messages::{Message, field};
 use super::{CliError, CliResult, output};
 
-const POLL_MS: u128 = 30_000;
-/// Added to each reply's TTL. The broker rounds expiry times down to 100 ms, and delivers a
-/// message with a TTL of zero only to a consumer that is already waiting.
-const TTL_MARGIN_MS: u128 = 100;
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Prints the payload of the reply, or a binary one as a base64 string.
 pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
@@ -32,51 +35,42 @@ pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
     output::json_line(field(&reply, name))
 }
 
+/// Prints the payload of each call as `request` prints a reply, and then replies to it.
 pub(super) fn reply(client: &Client, args: &ReplyArgs) -> CliResult {
+    if args.count == Some(0) {
+        return Ok(());
+    }
+    // The library would wait for an unreachable broker.
+    client.get::<Message>("/livez")?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let worker = queen_rpc::Client::new(&[&client.options.url], client.options.library_options())?;
+    runtime.block_on(serve(&worker, args))
+}
+
+async fn serve(client: &queen_rpc::Client, args: &ReplyArgs) -> CliResult {
+    let (sender, mut calls) = mpsc::unbounded_channel();
+    let handler = move |payload: Payload| {
+        let (caller, reply) = oneshot::channel::<Payload>();
+        let _ = sender.send((payload, caller));
+        reply
+    };
+    let service = timeout(REGISTRATION_TIMEOUT, client.serve(&args.queue, handler, 1)).await;
+    let service = service.map_err(|_| CliError::no_session())??;
     let mut left = args.count.unwrap_or(usize::MAX);
-    while left > 0 {
-        let request = receive(client, &args.queue)?.unwrap_or_default();
-        let Ok(inbox) = serde_json::from_str::<String>(field(&request, "replyTo").get()) else {
-            continue;
-        };
-        let data = field(&request, "data");
-        output::json_line(data)?;
-        let reply = format!(
-            r#"{{"id":{},"data":{}}}"#,
-            field(&request, "id"),
-            args.payload.as_deref().unwrap_or(data)
-        );
-        let timeout_ms =
-            field(&request, "timeoutMs").get().parse::<u32>().map_or(POLL_MS, u128::from);
-        // An invalid or full inbox affects only this request. Other errors recur in `receive`.
-        match send(client, &inbox, &reply, timeout_ms) {
-            Ok(()) => left -= 1,
-            Err(error) => output::warn(format!("cannot reply to {inbox:?}: {error}")),
+    while let Some((payload, caller)) = calls.recv().await {
+        match &payload {
+            Payload::Json(json) => output::json_line(json)?,
+            Payload::Bytes(bytes) => output::json_value(&BASE64_STANDARD.encode(bytes).into())?,
         }
+        let reply = args.payload.clone().map_or(payload, Payload::Json);
+        left -= 1;
+        if left == 0 {
+            // Closing starts before the reply frees the only slot, so no further call arrives.
+            drop(calls);
+            let _ = tokio::join!(biased; service.close(), async { caller.send(reply) });
+            break;
+        }
+        let _ = caller.send(reply);
     }
     Ok(())
-}
-
-fn send(client: &Client, queue: &str, envelope: &str, timeout_ms: u128) -> CliResult {
-    let queue = json!(queue);
-    let ttl_ms = timeout_ms + TTL_MARGIN_MS;
-    client
-        .post(
-            "ephemeral/push",
-            format!(
-                r#"{{"queue":{queue},"messages":[{{"payload":{envelope},"ttlMs":{ttl_ms}}}]}}"#
-            ),
-        )
-        .map(drop::<Value>)
-}
-
-fn receive(client: &Client, queue: &str) -> CliResult<Option<Message>> {
-    let popped: Popped = client.get(&format!(
-        "ephemeral/pop?queue={}&autoAck=true&wait=true&timeout={POLL_MS}",
-        escape(queue)
-    ))?;
-    Ok(popped
-        .messages
-        .first()
-        .and_then(|message| serde_json::from_str(field(message, "payload").get()).ok()))
 }

@@ -95,7 +95,9 @@ fn call(session: &mut Session<'_>, queue: &str) -> CallOutcome {
     let reply = services.clients[session.broker].request(queue, number, timeout);
     let outcome = match services.runtime.block_on(reply) {
         Ok(reply) => CallOutcome::Replied(reply),
-        Err(Error::Timeout | Error::OutcomeUnknown(_)) => CallOutcome::Unknown,
+        Err(
+            Error::Timeout | Error::OutcomeUnknown(_) | Error::WorkerLost | Error::ReplyDropped,
+        ) => CallOutcome::Unknown,
         Err(_) => CallOutcome::DidNotRun,
     };
     session.workload.history().calls.outcomes.insert(number, outcome);

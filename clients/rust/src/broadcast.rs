@@ -1,49 +1,93 @@
-//! Scatter-gather: one request, and a reply from each broadcast worker.
+//! Scatter-gather: one call, and an outcome from each broadcast worker.
 
 use std::sync::Arc;
 
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
 
-use crate::session::{Inbox, Session};
-use crate::wire::{DURATION_MAX, Push, PushKind, Response};
-use crate::{Client, Decode, Encode, Error, Reply, Request, RequestOptions, too_many_calls};
+use crate::data::{BROADCAST, END, FAILURE, Frame, RECIPIENTS};
+use crate::limit::Permit;
+use crate::session::{Call, CancelGuard, Session};
+use crate::{Client, Decode, Encode, Error, Request, RequestOptions};
 
-/// The replies to [`Client::request_many`]. Drop it to abandon the call.
+/// The replies to [`Client::request_many`]. Drop it to cancel the call.
 pub struct Replies {
     /// `None` once the call has ended.
-    call: Option<(Inbox, OwnedSemaphorePermit)>,
-    missing: usize,
+    call: Option<(Accepted, Permit)>,
+    recipients: usize,
+    received: usize,
     deadline: Instant,
+}
+
+/// A broadcast that the broker has not rejected as a whole.
+struct Accepted {
+    first: Option<Frame>,
+    frames: mpsc::UnboundedReceiver<Result<Frame, Error>>,
+    _guard: CancelGuard,
+}
+
+impl Accepted {
+    async fn start(session: Arc<Session>, call: &Call) -> Result<Accepted, Error> {
+        let (sender, frames) = mpsc::unbounded_channel();
+        let mut call = Accepted { first: None, frames, _guard: session.broadcast(call, sender)? };
+        let first = call.next().await?;
+        if first.ends_call() && first.header.kind == FAILURE {
+            return first.into_outcome().map(|_| call);
+        }
+        call.first = Some(first);
+        Ok(call)
+    }
+
+    async fn next(&mut self) -> Result<Frame, Error> {
+        match self.first.take() {
+            Some(first) => Ok(first),
+            None => self.frames.recv().await.expect("every call gets a last frame or an error"),
+        }
+    }
 }
 
 impl Replies {
     /// Waits for the next reply, and returns `None` after the last. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::Handler`] and [`Error::Invalid`] take the place of one worker's reply.
-    /// [`Error::MissingReplies`] and [`Error::OutcomeUnknown`] end the call.
+    /// [`Error::MissingReplies`] and [`Error::OutcomeUnknown`] end the call. Any other error, such
+    /// as [`Error::Handler`] or [`Error::WorkerLost`], takes the place of one worker's reply.
     pub async fn next<R: Decode>(&mut self) -> Option<Result<R, Error>> {
-        let deadline = self.deadline;
-        let (inbox, _) = self.call.as_mut()?;
-        let (reply, missing) = match timeout_at(deadline, inbox.replies.recv()).await {
-            Ok(Some(reply)) => (reply, self.missing - 1),
-            Ok(None) => (Err(Error::OutcomeUnknown("the session has ended".to_owned())), 0),
-            Err(_) => (Err(Error::MissingReplies { missing: self.missing }), 0),
+        let end = loop {
+            let frame = match self.call.as_mut()?.0.next().await {
+                Ok(frame) => frame,
+                Err(error) => break Some(error),
+            };
+            if frame.header.kind == RECIPIENTS {
+                self.recipients = frame.header.value as usize;
+            } else if frame.header.kind == END {
+                break None;
+            } else if frame.ends_call() {
+                break frame.into_outcome().err();
+            } else {
+                self.received += 1;
+                let reply = frame.into_outcome();
+                return Some(
+                    reply.and_then(|reply| R::decode(Request::new(reply, self.deadline)?)),
+                );
+            }
         };
-        self.missing = missing;
-        if missing == 0 {
-            self.call = None;
-        }
-        Some(reply.and_then(|Reply { payload, headers }| {
-            R::decode(Request { payload, headers, deadline })
+        self.call = None;
+        Some(Err(match end? {
+            // The number of recipients can still be unknown.
+            Error::Timeout => Error::MissingReplies {
+                missing: self.recipients.saturating_sub(self.received).max(1),
+            },
+            error @ Error::OutcomeUnknown(_) => error,
+            // Some handlers may have run, whatever the broker's code says.
+            error => Error::OutcomeUnknown(error.to_string()),
         }))
     }
 }
 
 impl Client {
-    /// Sends a request to every [broadcast worker](crate::ServeOptions::broadcast) of `queue`, and
-    /// returns when the broker has accepted it. `options` is a timeout or [`RequestOptions`].
+    /// Calls every [broadcast worker](crate::ServeOptions::broadcast) of `queue`, and returns when
+    /// the broker has accepted the call. `options` is a timeout or [`RequestOptions`].
     ///
     /// # Errors
     /// As for [`Client::request`]. Without such workers, the code is `no_responders`.
@@ -53,24 +97,15 @@ impl Client {
         payload: impl Encode,
         options: impl Into<RequestOptions>,
     ) -> Result<Replies, Error> {
-        let RequestOptions { timeout, headers, wait_for_responder } = options.into();
-        if wait_for_responder {
+        let options = options.into();
+        if options.wait_for_responder {
             return Err(Error::invalid("request_many does not support wait_for_responder"));
         }
-        let timeout = timeout.min(DURATION_MAX);
-        let deadline = Instant::now() + timeout;
-        let body = &payload.encode(&headers)?;
-        let slot = timeout_at(deadline, Arc::clone(&self.request_slots).acquire_owned()).await;
-        let slot = slot.map_err(too_many_calls)?.expect("the semaphore is never closed");
-        let attempt = |session: Arc<Session>| async move {
-            let inbox = Inbox::open(&session);
-            let kind = PushKind::Broadcast { timeout, call_id: inbox.call_id };
-            match session.push(&Push { queue, body, expires_at: deadline, kind }, deadline).await? {
-                Response::Responders(count @ 1..) => Ok((inbox, count)),
-                _ => Err(Error::OutcomeUnknown("the broker counted no responders".to_owned())),
-            }
-        };
-        let (inbox, missing) = self.connector.retry(deadline, None, attempt).await?;
-        Ok(Replies { call: Some((inbox, slot)), missing, deadline })
+        let call = Call { flags: BROADCAST, ..options.into_call(queue, payload)? };
+        let deadline = call.deadline;
+        let permit = self.calls.acquire(queue, deadline).await?;
+        let accepted =
+            self.connector.retry(deadline, |session| Accepted::start(session, &call)).await?;
+        Ok(Replies { call: Some((accepted, permit)), recipients: 0, received: 0, deadline })
     }
 }

@@ -4,13 +4,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use serde_json::json;
 use tokio::sync::broadcast;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use crate::session::{Outcome, Session};
+use crate::control::UNSUPPORTED_VERSION;
+use crate::session::Session;
 use crate::transport::{Broker, Credentials, without_credentials};
-use crate::wire::{OutgoingReply, Push};
-use crate::{Callback, Error, Options};
+use crate::{Callback, Error, Options, connection};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -40,6 +41,10 @@ fn check_credential(value: &str) -> Result<(), Error> {
         return Err(Error::invalid("control character in the token or tenant"));
     }
     Ok(())
+}
+
+fn renew(session: &Session, token: &str) {
+    session.0.send_control(&json!({"op": "renew", "token": token}));
 }
 
 fn notify(callback: Option<&Callback>) {
@@ -74,37 +79,21 @@ impl Connector {
         let mut state = self.state();
         state.token = Some(token.to_owned());
         if let Some(session) = &state.session {
-            session.renew(token);
+            renew(session, token);
         }
         Ok(())
     }
 
-    pub(crate) fn push(
-        self: &Arc<Self>,
-        push: &Push<'_>,
-        deadline: Instant,
-        retired: Option<Arc<Session>>,
-    ) -> impl Future<Output = Outcome> {
-        self.retry(
-            deadline,
-            retired,
-            move |session| async move { session.push(push, deadline).await },
-        )
-    }
-
     /// Repeats an operation until it is executed, fails permanently or reaches its deadline.
-    ///
-    /// The first attempt uses `retired` if there is no current session.
     pub(crate) async fn retry<T, F: Future<Output = Result<T, Error>>>(
         self: &Arc<Self>,
         deadline: Instant,
-        mut retired: Option<Arc<Session>>,
         attempt: impl Fn(Arc<Session>) -> F,
     ) -> Result<T, Error> {
         let mut backoff = Backoff::default();
         let mut reason = None;
         loop {
-            let current = self.state().session.clone().or(retired.take());
+            let current = self.state().session.clone();
             let session = match current {
                 Some(session) => session,
                 None => match timeout_at(deadline, self.session()).await {
@@ -126,30 +115,6 @@ impl Connector {
             }
         }
         Err(Error::Unavailable(reason.unwrap_or_else(|| "cannot connect in time".to_owned())))
-    }
-
-    /// Sends a reply and waits for the result.
-    pub(crate) async fn reply(self: Arc<Self>, reply: OutgoingReply, origin: Arc<Session>) {
-        let outcome = self.push(&reply.as_push(), reply.deadline, Some(origin)).await;
-        if let Err(error) = outcome {
-            self.recover(reply, error).await;
-        }
-    }
-
-    /// Resubmits a reply that has failed, or replaces it with an error.
-    pub(crate) async fn recover(self: Arc<Self>, mut reply: OutgoingReply, mut error: Error) {
-        if matches!(error, Error::Unavailable(_)) && Instant::now() < reply.deadline {
-            match self.push(&reply.as_push(), reply.deadline, None).await {
-                Ok(_) => return,
-                Err(latest) => error = latest,
-            }
-        }
-        tracing::warn!(%error, queue = reply.queue, "cannot reply");
-        // A short error may be accepted where the reply was not, and spares the caller its timeout.
-        if matches!(error, Error::Rejected { .. }) {
-            reply.set_error(format!("reply rejected: {error}").into());
-            let _ = self.push(&reply.as_push(), reply.deadline, None).await;
-        }
     }
 
     /// Returns the current session, or the result of the next attempt to open one.
@@ -177,15 +142,20 @@ impl Connector {
     async fn connect(self: Arc<Self>, start: Instant) -> Connected {
         sleep_until(start).await;
         let mut reason = String::new();
+        let mut mismatch = None;
         for _ in &self.brokers {
             let broker = self.broker();
             let credentials = self.credentials();
-            let opened = Session::open(broker, &credentials, Arc::downgrade(&self));
+            let opened = connection::open(broker, &credentials, Arc::downgrade(&self));
             let error = match timeout(CONNECT_TIMEOUT, opened).await {
                 Ok(Ok((session, task))) => {
                     let session = self.install(session, &credentials);
                     tokio::spawn(task);
                     return Ok(session);
+                }
+                // During an upgrade, another broker may have the right version.
+                Ok(Err(error)) if error.has_code(UNSUPPORTED_VERSION) => {
+                    mismatch.insert(error).to_string()
                 }
                 // A rejection does not apply to a token that was set in the meantime.
                 Ok(Err(error @ Error::Rejected { status: 400..=403, .. }))
@@ -201,7 +171,7 @@ impl Connector {
             reason = format!("cannot connect to {}: {error}", without_credentials(&url));
             self.state().failovers += 1;
         }
-        Err(Error::Unavailable(reason))
+        Err(mismatch.unwrap_or(Error::Unavailable(reason)))
     }
 
     fn install(&self, session: Session, used: &Credentials) -> Arc<Session> {
@@ -210,7 +180,7 @@ impl Connector {
         if state.token != used.token
             && let Some(token) = &state.token
         {
-            session.renew(token);
+            renew(&session, token);
         }
         Arc::clone(state.session.insert(Arc::new(session)))
     }
@@ -238,7 +208,7 @@ impl Backoff {
         let recent = self.earliest.filter(|earliest| now < *earliest + BACKOFF_MAX);
         let start = recent.map_or(now, |earliest| earliest.max(now));
         self.delay = recent.map_or(BACKOFF_MIN, |_| BACKOFF_MAX.min(2 * self.delay));
-        self.earliest = Some(start + self.delay.mul_f32(0.5 + fastrand::f32() / 2.0));
+        self.earliest = Some(start + self.delay.mul_f32(rand::random_range(0.5..1.0)));
         start
     }
 }

@@ -18,6 +18,13 @@ pub enum Error {
         /// The number of workers that have not replied. They may have processed the request.
         missing: usize,
     },
+    /// The worker or its broker ended after the call was sent to it. The handler may have run.
+    #[error("the worker was lost during the call")]
+    WorkerLost,
+    /// The handler has run, but this client has not read its earlier replies, or the broker had no
+    /// memory for the reply.
+    #[error("the broker dropped the reply")]
+    ReplyDropped,
     /// The connection failed after the message was sent, so it may have been processed.
     #[error("outcome unknown: {0}")]
     OutcomeUnknown(String),
@@ -43,12 +50,16 @@ impl Error {
     pub(crate) fn invalid(reason: impl ToString) -> Error {
         Error::Invalid(reason.to_string())
     }
+
+    pub(crate) fn has_code(&self, expected: &str) -> bool {
+        matches!(self, Error::Rejected { code, .. } if code == expected)
+    }
 }
 
 /// An error that a handler returns to its caller. Any type with `Display` converts into one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HandlerError {
-    /// Chosen by the application. The responder logs errors that have none.
+    /// Chosen by the application. The worker logs errors that have none.
     pub code: Option<String>,
     /// A description for people.
     pub message: String,

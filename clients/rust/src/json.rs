@@ -5,17 +5,14 @@ use std::io;
 use serde::de::DeserializeOwned;
 use serde::ser::{self, Serialize};
 use serde_json::ser::{Formatter, Serializer};
-use serde_json::value::RawValue;
 
 use crate::Error;
 
 /// Every shorter integer fits in 64 bits.
 const LONG_INTEGER_DIGITS: usize = 19;
 
-/// Runs before the send buffer is locked, because `Serialize` can be slow, fail or panic.
-pub(crate) fn encode(prefix: &str, value: impl Serialize) -> Result<Vec<u8>, Error> {
+pub(crate) fn encode(value: impl Serialize) -> Result<Vec<u8>, Error> {
     let mut json = Vec::with_capacity(512);
-    json.extend_from_slice(prefix.as_bytes());
     let mut has_null = false;
     let mut serializer = Serializer::with_formatter(&mut json, NullDetector(&mut has_null));
     value.serialize(&mut serializer).map_err(Error::invalid)?;
@@ -26,11 +23,11 @@ pub(crate) fn encode(prefix: &str, value: impl Serialize) -> Result<Vec<u8>, Err
     Ok(json)
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(json: &RawValue) -> Result<T, Error> {
-    if find_rounded_integer(json.get()).is_some() {
+pub(crate) fn decode<T: DeserializeOwned>(json: &str) -> Result<T, Error> {
+    if find_rounded_integer(json).is_some() {
         return Err(Error::invalid("an integer exceeds 64 bits; send it as a string"));
     }
-    serde_json::from_str(json.get()).map_err(Error::invalid)
+    serde_json::from_str(json).map_err(Error::invalid)
 }
 
 /// Finds an integer that `serde_json` would read as a different `f64`.

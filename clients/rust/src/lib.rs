@@ -1,39 +1,50 @@
 //! Request/reply and publish/subscribe on queen's ephemeral queues.
 //!
-//! Start with [`Client`]. docs/request-reply.md describes the guarantees and the message format.
+//! Start with [`Client`]. docs/request-reply.md describes the guarantees, and docs/sessions.md
+//! the protocol.
 
 mod broadcast;
+mod connection;
 mod connector;
-mod consumer;
+mod control;
+mod data;
 mod error;
 mod json;
+mod limit;
 mod members;
 mod outbox;
 mod payload;
+mod registration;
 mod service;
 mod session;
 mod subscription;
 mod transport;
 #[expect(unreachable_pub, reason = "the broker compiles this file too, and exports its items")]
 mod trust;
-mod wire;
+mod websocket;
+mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::sync::Semaphore;
-use tokio::time::{Instant, error::Elapsed, timeout_at};
+use tokio::time::Instant;
 
 pub use broadcast::Replies;
 use connector::Connector;
+use data::Content;
 pub use error::{Error, HandlerError};
+use limit::QueueLimit;
 pub use members::{Member, MemberKind};
 pub use payload::{Decode, Encode, Headers, Payload, Reply, Request};
 pub use service::{ServeOptions, Service};
-use session::Outcome;
+use session::{Call, Session};
 pub use subscription::{Event, Subscription};
-use wire::{DURATION_MAX, Push, PushKind, Response};
+
+/// Longer timeouts and TTLs are clamped.
+const DURATION_MAX: Duration = Duration::from_secs(86_400);
+/// The broker rounds expiry times down to 100 ms.
+const TTL_MARGIN_MS: u128 = 100;
 
 /// Reports a change of the connection. It must not block.
 pub type Callback = Arc<dyn Fn() + Send + Sync>;
@@ -47,10 +58,8 @@ pub struct Options {
     pub tenant: Option<String>,
     /// Certificates to trust for https URLs, instead of the system's.
     pub ca_pem: Option<Vec<u8>>,
-    /// Requests in progress, and likewise publishes; further ones wait. Default: 1024.
+    /// Calls in progress per queue, and likewise publishes; further ones wait. Default: 1024.
     pub max_pending: usize,
-    /// Spreads requests over this many partitions of their queue. Default: 1.
-    pub partitions: u32,
     /// Time limit for the broker to accept a published message. Default: 5 s.
     pub publish_timeout: Duration,
     /// Called when a session has opened.
@@ -66,7 +75,6 @@ impl Default for Options {
             tenant: None,
             ca_pem: None,
             max_pending: 1024,
-            partitions: 1,
             publish_timeout: Duration::from_secs(5),
             on_connected: None,
             on_disconnected: None,
@@ -97,12 +105,21 @@ impl Default for RequestOptions {
     }
 }
 
+impl RequestOptions {
+    fn into_call(self, queue: &str, payload: impl Encode) -> Result<Call, Error> {
+        let deadline = Instant::now() + self.timeout.min(DURATION_MAX);
+        let content = Content { name: queue.to_owned(), ..payload.encode(&self.headers)? };
+        let flags = if self.wait_for_responder { data::WAIT } else { 0 };
+        Ok(Call { content: Arc::new(content), flags, deadline })
+    }
+}
+
 /// A client of one broker or cluster. Clones share one session.
 #[derive(Clone)]
 pub struct Client {
     connector: Arc<Connector>,
-    request_slots: Arc<Semaphore>,
-    publish_slots: Arc<Semaphore>,
+    calls: Arc<QueueLimit>,
+    publishes: Arc<QueueLimit>,
 }
 
 impl Client {
@@ -111,15 +128,11 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] for an invalid URL or option.
     pub fn new(urls: &[impl AsRef<str>], options: Options) -> Result<Client, Error> {
-        let Options { max_pending, partitions, .. } = options;
-        if urls.is_empty() || max_pending == 0 || partitions == 0 {
-            return Err(Error::invalid(
-                "expected at least one URL, and positive max_pending and partitions",
-            ));
+        if urls.is_empty() || options.max_pending == 0 {
+            return Err(Error::invalid("expected at least one URL, and a positive max_pending"));
         }
-        let slots = || Arc::new(Semaphore::new(max_pending.min(Semaphore::MAX_PERMITS)));
-        let connector = Arc::new(Connector::new(urls, options)?);
-        Ok(Client { connector, request_slots: slots(), publish_slots: slots() })
+        let [calls, publishes] = [options.max_pending; 2].map(QueueLimit::new);
+        Ok(Client { connector: Arc::new(Connector::new(urls, options)?), calls, publishes })
     }
 
     /// Replaces the bearer token, including that of running services and subscriptions.
@@ -127,7 +140,8 @@ impl Client {
         self.connector.set_token(token)
     }
 
-    /// Calls one responder at most once and returns its reply. Drop the future to abandon it.
+    /// Calls one worker at most once and returns its reply. Dropping the future withdraws the call,
+    /// or cancels its handler.
     ///
     /// `options` is a timeout or [`RequestOptions`]. To get the reply's headers, let `R` be a
     /// [`Reply`].
@@ -140,19 +154,11 @@ impl Client {
         payload: impl Encode,
         options: impl Into<RequestOptions>,
     ) -> Result<R, Error> {
-        let RequestOptions { timeout, headers, wait_for_responder } = options.into();
-        let timeout = timeout.min(DURATION_MAX);
-        let deadline = Instant::now() + timeout;
-        let partitions = self.connector.options.partitions;
-        let partition = (partitions > 1).then(|| fastrand::u32(..partitions));
-        let kind = PushKind::Request { timeout, partition, wait_for_responder };
-        let body = payload.encode(&headers)?;
-        let push = Push { queue, body: &body, expires_at: deadline, kind };
-        let reply = self.call(&push, &self.request_slots, deadline).await?;
-        let Response::Reply(Reply { payload, headers }) = reply else {
-            return Err(Error::OutcomeUnknown("no reply".into()));
-        };
-        R::decode(Request { payload, headers, deadline })
+        let call = &options.into().into_call(queue, payload)?;
+        let _permit = self.calls.acquire(queue, call.deadline).await?;
+        let attempt = |session: Arc<Session>| async { session.call(call).await?.into_outcome() };
+        let reply = self.connector.retry(call.deadline, attempt).await?;
+        R::decode(Request::new(reply, call.deadline)?)
     }
 
     /// Sends a message to all subscribers, and returns when the broker has accepted it.
@@ -168,20 +174,18 @@ impl Client {
         ttl: Duration,
     ) -> Result<(), Error> {
         let now = Instant::now();
-        let body = json::encode("", payload)?;
+        let payload = String::from_utf8(json::encode(payload)?).map_err(Error::invalid)?;
         let expires_at = now + ttl.min(DURATION_MAX);
-        let push = Push { queue, body: &body, expires_at, kind: PushKind::Publish };
         let deadline = now + self.connector.options.publish_timeout.min(DURATION_MAX);
-        self.call(&push, &self.publish_slots, deadline).await?;
-        Ok(())
+        let _permit = self.publishes.acquire(queue, deadline).await?;
+        let queue = serde_json::json!(queue);
+        let attempt = |session: Arc<Session>| {
+            let ttl_ms = (expires_at - Instant::now()).as_millis() + TTL_MARGIN_MS;
+            let frame = format!(
+                r#"{{"op":"publish","queue":{queue},"ttlMs":{ttl_ms},"payload":{payload}}}"#
+            );
+            session.execute(frame, deadline)
+        };
+        self.connector.retry(deadline, attempt).await.map(drop)
     }
-
-    async fn call(&self, push: &Push<'_>, slots: &Semaphore, deadline: Instant) -> Outcome {
-        let _slot = timeout_at(deadline, slots.acquire()).await.map_err(too_many_calls)?;
-        self.connector.push(push, deadline, None).await
-    }
-}
-
-fn too_many_calls(_: Elapsed) -> Error {
-    Error::Unavailable("too many pending calls".to_owned())
 }

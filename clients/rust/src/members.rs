@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::session::Session;
-use crate::wire::{self, Response};
+use crate::control::Response;
+use crate::session::{OPERATION_TIMEOUT, Session};
 use crate::{Client, Error};
 
 /// The broker's limit.
@@ -36,7 +36,7 @@ pub struct Member {
 pub enum MemberKind {
     /// Receives every message.
     Subscriber,
-    /// Shares the messages with the other workers.
+    /// Shares the calls with the other workers.
     Worker,
     /// Replies to [`Client::request_many`].
     BroadcastWorker,
@@ -52,14 +52,13 @@ impl Client {
         let mut frame = json!({"op": "members", "queue": queue, "limit": PAGE_MEMBERS});
         loop {
             let attempt = |session: Arc<Session>| {
-                let frame = frame.clone();
-                async move { session.execute(session.next_id(), frame).await }
+                session.execute(frame.to_string(), Instant::now() + OPERATION_TIMEOUT)
             };
-            let result = self.connector.retry(Instant::now() + RETRY_TIMEOUT, None, attempt).await;
-            let Response::Members { page, next } = result? else {
+            let result = self.connector.retry(Instant::now() + RETRY_TIMEOUT, attempt).await;
+            let Response { members: Some(page), next } = result? else {
                 return Err(Error::invalid("malformed result of `members`"));
             };
-            members.append(&mut wire::parse(Some(&page))?);
+            members.append(&mut serde_json::from_str(page.get()).map_err(Error::invalid)?);
             match next {
                 Some(cursor) => frame["after"] = cursor.into(),
                 None => return Ok(members),

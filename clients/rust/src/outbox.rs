@@ -1,130 +1,139 @@
-//! Collects the frames that wait to be written into WebSocket messages.
+//! The frames that wait to be written, and their grouping into WebSocket messages.
 
 use std::collections::VecDeque;
-use std::ops::Range;
+use std::io;
+use std::sync::Arc;
+
+use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
 use crate::Error;
-use crate::wire::Json;
+use crate::data::{Content, Header};
+use crate::websocket::Writer;
 
-/// Small messages let the broker work on one while the client prepares the next.
-pub(crate) const BATCH_FRAMES: usize = 32;
+/// The broker's limit for a text message.
+const BATCH_FRAMES: usize = 1000;
+/// The broker starts on a message only when all of it has arrived.
 const BATCH_BYTES: usize = 64 * 1024;
-/// An upper bound for one `credit` frame.
-const CREDIT_BYTES: usize = 72;
 
-/// One WebSocket message.
-struct Batch {
-    /// An opening bracket, and frames that are each followed by a comma.
-    json: Vec<u8>,
-    frames: usize,
-    /// Subscriptions and the credit to add, which follows the other frames.
-    credits: Vec<(u64, usize)>,
+pub(crate) enum Outgoing {
+    /// A JSON object.
+    Control(String),
+    /// A caller keeps the content, in case it has to send it again.
+    Data(Header, Arc<Content>),
+    Pong(Vec<u8>),
 }
 
-impl Batch {
-    fn new() -> Batch {
-        let mut json = Vec::with_capacity(1024);
-        json.push(b'[');
-        Batch { json, frames: 0, credits: Vec::new() }
+impl Outgoing {
+    fn opcode(&self) -> OpCode {
+        match self {
+            Outgoing::Control(_) => OpCode::Data(Data::Text),
+            Outgoing::Data(..) => OpCode::Data(Data::Binary),
+            Outgoing::Pong(_) => OpCode::Control(Control::Pong),
+        }
     }
 
-    /// Includes room for one more credit, so that a reply and its credit are not separated.
-    fn reserved_bytes(&self) -> usize {
-        self.json.len() + (self.credits.len() + 1) * CREDIT_BYTES
+    /// Includes the bracket or comma before a control frame.
+    fn bytes(&self) -> usize {
+        match self {
+            Outgoing::Control(json) => 1 + json.len(),
+            Outgoing::Data(_, content) => content.frame_bytes(),
+            Outgoing::Pong(payload) => payload.len(),
+        }
     }
 }
 
-/// The location of a frame in an [`Outbox`].
-pub(crate) struct Position {
-    batch: u64,
-    bytes: Range<usize>,
-}
-
+#[derive(Default)]
 pub(crate) struct Outbox {
-    batches: VecDeque<Batch>,
-    /// The number of batches taken, which is also the number of the first one in `batches`.
+    /// `None` stands for a withdrawn frame.
+    frames: VecDeque<Option<Outgoing>>,
+    /// The position of the first of `frames`.
     taken: u64,
-    max_message_bytes: usize,
+    pub(crate) max_message_bytes: usize,
 }
 
 impl Outbox {
-    pub(crate) fn new(max_message_bytes: usize) -> Outbox {
-        Outbox { batches: VecDeque::new(), taken: 0, max_message_bytes }
+    pub(crate) fn is_empty(&self) -> bool {
+        self.frames.is_empty()
     }
 
-    /// Appends a frame, unless it is too large for the broker.
-    pub(crate) fn push(&mut self, write: impl FnOnce(&mut Json<'_>)) -> Result<Position, Error> {
+    /// Fails if the broker would not accept the frame.
+    pub(crate) fn check(&self, frame: &Outgoing) -> Result<(), Error> {
         let limit = self.max_message_bytes;
-        let batch =
-            self.last_if(|last| last.frames < BATCH_FRAMES && last.json.len() < BATCH_BYTES);
-        let mut start = batch.json.len();
-        write(&mut Json(&mut batch.json));
-        batch.json.push(b',');
-        if batch.reserved_bytes() > limit {
-            let mut next = Batch::new();
-            next.json.extend_from_slice(&batch.json[start..]);
-            batch.json.truncate(start);
-            if next.reserved_bytes() > limit {
-                let message = format!("the broker accepts messages of up to {limit} bytes");
-                return Err(Error::Rejected {
-                    status: 413,
-                    code: "body_too_large".into(),
-                    message,
-                });
+        if frame.bytes() >= limit {
+            let message = format!("the broker accepts messages of up to {limit} bytes");
+            return Err(Error::Rejected { status: 413, code: "body_too_large".into(), message });
+        }
+        if matches!(frame, Outgoing::Data(_, content) if content.name.len() > u16::MAX.into()) {
+            return Err(Error::invalid("the queue's name or the error code is too long"));
+        }
+        Ok(())
+    }
+
+    /// Appends a frame and returns its position.
+    pub(crate) fn push(&mut self, frame: Outgoing) -> u64 {
+        self.frames.push_back(Some(frame));
+        self.taken + self.frames.len() as u64 - 1
+    }
+
+    /// Removes a frame. Returns false if it has already been taken.
+    pub(crate) fn withdraw(&mut self, position: u64) -> bool {
+        let index = position.checked_sub(self.taken);
+        index.and_then(|index| self.frames[index as usize].take()).is_some()
+    }
+
+    /// Moves the frames of the next message into an empty batch.
+    pub(crate) fn take(&mut self, batch: &mut Batch) {
+        let limit = BATCH_BYTES.min(self.max_message_bytes);
+        let fits = |batch: &Batch, frame: &Outgoing| match batch.frames.first() {
+            None => true,
+            Some(Outgoing::Pong(_)) => false,
+            Some(first) => {
+                first.opcode() == frame.opcode()
+                    && batch.bytes + frame.bytes() < limit
+                    && batch.frames.len() < BATCH_FRAMES
             }
-            self.batches.push_back(next);
-            start = 1;
-        }
-        let number = self.taken + self.batches.len() as u64 - 1;
-        let batch = self.batches.back_mut().expect("not empty");
-        batch.frames += 1;
-        Ok(Position { batch: number, bytes: start..batch.json.len() })
-    }
-
-    pub(crate) fn add_credit(&mut self, subscription: u64, credit: usize) {
-        let mut credits = self.batches.back_mut().into_iter().flat_map(|last| &mut last.credits);
-        if let Some((_, total)) = credits.find(|(id, _)| *id == subscription) {
-            *total += credit;
-            return;
-        }
-        let limit = self.max_message_bytes;
-        let fits =
-            |last: &Batch| last.credits.len() < BATCH_FRAMES && last.reserved_bytes() <= limit;
-        self.last_if(fits).credits.push((subscription, credit));
-    }
-
-    /// Returns the last batch if it has room, and otherwise a new one.
-    fn last_if(&mut self, has_room: impl FnOnce(&Batch) -> bool) -> &mut Batch {
-        if !self.batches.back().is_some_and(has_room) {
-            self.batches.push_back(Batch::new());
-        }
-        self.batches.back_mut().expect("not empty")
-    }
-
-    /// Replaces a frame with whitespace. Returns false if it has already been taken.
-    pub(crate) fn withdraw(&mut self, position: &Position) -> bool {
-        let Some(index) = position.batch.checked_sub(self.taken) else {
-            return false;
         };
-        self.batches[index as usize].json[position.bytes.clone()].fill(b' ');
-        true
-    }
-
-    /// Removes the next WebSocket message.
-    pub(crate) fn take(&mut self) -> Option<Vec<u8>> {
-        loop {
-            let Batch { mut json, credits, .. } = self.batches.pop_front()?;
+        while let Some(next) =
+            self.frames.pop_front_if(|next| next.as_ref().is_none_or(|frame| fits(batch, frame)))
+        {
             self.taken += 1;
-            json.truncate(json.trim_ascii_end().len());
-            for (subscription, credit) in credits {
-                let mut out = Json(&mut json);
-                out.raw(r#"{"op":"credit","subscription":"#).value(subscription);
-                out.raw(r#","credit":"#).value(credit).raw("},");
-            }
-            if json.pop() == Some(b',') {
-                json.push(b']');
-                return Some(json);
+            if let Some(frame) = next {
+                batch.bytes += frame.bytes();
+                batch.frames.push(frame);
             }
         }
+    }
+}
+
+/// The frames of one WebSocket message.
+#[derive(Default)]
+pub(crate) struct Batch {
+    frames: Vec<Outgoing>,
+    bytes: usize,
+}
+
+impl Batch {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.frames.is_empty()
+    }
+
+    /// Passes the message to `writer`, and empties the batch, which must have a frame.
+    pub(crate) async fn write(&mut self, writer: &mut Writer) -> io::Result<()> {
+        let is_text = matches!(self.frames[0], Outgoing::Control(_));
+        let closing: &[u8] = if is_text { b"]" } else { b"" };
+        writer.begin(self.frames[0].opcode(), self.bytes + closing.len());
+        self.bytes = 0;
+        for (index, frame) in self.frames.drain(..).enumerate() {
+            match frame {
+                Outgoing::Control(json) => {
+                    writer.append(if index == 0 { b"[" } else { b"," });
+                    writer.write(json.as_bytes()).await?;
+                }
+                Outgoing::Data(header, content) => content.write(header, writer).await?,
+                Outgoing::Pong(payload) => writer.append(&payload),
+            }
+        }
+        writer.append(closing);
+        Ok(())
     }
 }

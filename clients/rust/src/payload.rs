@@ -1,13 +1,15 @@
 //! The types that requests and replies can carry.
 
 use std::collections::BTreeMap;
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::value::RawValue;
 use tokio::time::Instant;
 
-use crate::wire::Json;
+use crate::data::Content;
 use crate::{Error, json};
 
 /// Metadata of a request or reply, such as a trace context.
@@ -32,6 +34,31 @@ pub struct Request<T> {
     pub headers: Headers,
     /// When the caller stops waiting and the handler is cancelled.
     pub deadline: Instant,
+    /// The subject of the caller's token, which the broker has verified.
+    pub subject: Option<String>,
+    /// Only a blocking handler has one.
+    pub(crate) cancellation: Option<Arc<AtomicBool>>,
+}
+
+impl<T> Request<T> {
+    /// Whether the call of a [blocking handler](crate::Client::serve_blocking) has been cancelled,
+    /// so that its result will be discarded. An asynchronous handler is dropped instead.
+    pub fn is_cancelled(&self) -> bool {
+        self.cancellation.as_ref().is_some_and(|is_cancelled| is_cancelled.load(Relaxed))
+    }
+}
+
+impl Request<Content> {
+    /// Decodes all but the payload of a call or reply.
+    pub(crate) fn new(mut content: Content, deadline: Instant) -> Result<Request<Content>, Error> {
+        let headers = match &content.headers[..] {
+            [] => Headers::new(),
+            json => serde_json::from_slice(json)
+                .map_err(|error| Error::Invalid(format!("invalid headers: {error}")))?,
+        };
+        let subject = Some(mem::take(&mut content.name)).filter(|name| !name.is_empty());
+        Ok(Request { payload: content, headers, deadline, subject, cancellation: None })
+    }
 }
 
 /// A reply with headers, which a handler can return and a caller can receive.
@@ -45,73 +72,79 @@ pub struct Reply<T> {
 
 /// A value that can be sent: any `Serialize` type, a [`Payload`], or a [`Reply`] of either.
 pub trait Encode {
-    /// Returns fields of the envelope, without braces.
     #[doc(hidden)]
-    fn encode(&self, headers: &Headers) -> Result<Vec<u8>, Error>;
+    fn encode(self, headers: &Headers) -> Result<Content, Error>;
 }
 
 impl<T: Serialize> Encode for T {
-    fn encode(&self, headers: &Headers) -> Result<Vec<u8>, Error> {
-        encode_fields(r#""data":"#, self, headers)
+    fn encode(self, headers: &Headers) -> Result<Content, Error> {
+        with_headers(Content::json(json::encode(self)?), headers)
     }
 }
 
 impl Encode for Payload {
-    fn encode(&self, headers: &Headers) -> Result<Vec<u8>, Error> {
-        match self {
-            Payload::Json(json) => Encode::encode(json, headers),
-            Payload::Bytes(bytes) => {
-                encode_fields(r#""bytes":"#, BASE64_STANDARD.encode(bytes), headers)
-            }
-        }
+    fn encode(self, headers: &Headers) -> Result<Content, Error> {
+        let content = match self {
+            Payload::Json(json) => Content::json(Box::<str>::from(json).into_string().into()),
+            Payload::Bytes(payload) => Content { payload, ..Content::default() },
+        };
+        with_headers(content, headers)
     }
 }
 
 impl<T: Encode> Encode for Reply<T> {
-    fn encode(&self, _: &Headers) -> Result<Vec<u8>, Error> {
+    fn encode(self, _: &Headers) -> Result<Content, Error> {
         self.payload.encode(&self.headers)
     }
 }
 
-fn encode_fields(key: &str, value: impl Serialize, headers: &Headers) -> Result<Vec<u8>, Error> {
-    let mut fields = json::encode(key, value)?;
+fn with_headers(mut content: Content, headers: &Headers) -> Result<Content, Error> {
     if !headers.is_empty() {
-        Json(&mut fields).raw(r#","headers":"#).value(headers);
+        content.headers = json::encode(headers)?;
     }
-    Ok(fields)
+    Ok(content)
 }
 
 /// A value that can be received: any `DeserializeOwned` type, a [`Payload`], or a [`Request`] or
 /// [`Reply`] of either.
 pub trait Decode: Sized {
     #[doc(hidden)]
-    fn decode(received: Request<Payload>) -> Result<Self, Error>;
+    fn decode(received: Request<Content>) -> Result<Self, Error>;
 }
 
 impl<T: DeserializeOwned> Decode for T {
-    fn decode(received: Request<Payload>) -> Result<T, Error> {
-        match received.payload {
-            Payload::Json(json) => json::decode(&json),
-            Payload::Bytes(_) => Err(Error::invalid("expected JSON, but the payload is bytes")),
+    fn decode(received: Request<Content>) -> Result<T, Error> {
+        let Content { payload, is_json, .. } = &received.payload;
+        if !is_json {
+            return Err(Error::invalid("expected JSON, but the payload is bytes"));
         }
+        json::decode(str::from_utf8(payload).map_err(Error::invalid)?)
     }
 }
 
 impl Decode for Payload {
-    fn decode(received: Request<Payload>) -> Result<Payload, Error> {
-        Ok(received.payload)
+    fn decode(received: Request<Content>) -> Result<Payload, Error> {
+        let Content { payload, is_json, .. } = received.payload;
+        if !is_json {
+            return Ok(Payload::Bytes(payload));
+        }
+        let text = String::from_utf8(payload).map_err(Error::invalid)?;
+        RawValue::from_string(text).map(Payload::Json).map_err(Error::invalid)
     }
 }
 
 impl<T: Decode> Decode for Request<T> {
-    fn decode(mut received: Request<Payload>) -> Result<Request<T>, Error> {
-        let headers = std::mem::take(&mut received.headers);
-        Ok(Request { headers, deadline: received.deadline, payload: T::decode(received)? })
+    fn decode(mut received: Request<Content>) -> Result<Request<T>, Error> {
+        let headers = mem::take(&mut received.headers);
+        let subject = received.subject.take();
+        let cancellation = received.cancellation.take();
+        let deadline = received.deadline;
+        Ok(Request { payload: T::decode(received)?, headers, deadline, subject, cancellation })
     }
 }
 
 impl<T: Decode> Decode for Reply<T> {
-    fn decode(received: Request<Payload>) -> Result<Reply<T>, Error> {
+    fn decode(received: Request<Content>) -> Result<Reply<T>, Error> {
         let Request { payload, headers, .. } = Request::<T>::decode(received)?;
         Ok(Reply { payload, headers })
     }

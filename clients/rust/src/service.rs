@@ -1,58 +1,56 @@
-//! Responders, which run a handler for each request.
+//! The public interface of workers, which run a handler for each call.
 
-use std::cell::Cell;
-use std::future::poll_fn;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use serde_json::Value;
-use tokio::time::{Instant, sleep_until};
-use uuid::Uuid;
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
-use crate::consumer::{CLOSE_TIMEOUT, Consumer, Settings, Sink, Slot, subscriber_name};
-use crate::session::Session;
-use crate::wire::{self, Envelope, Message, OutgoingReply};
-use crate::{Client, Decode, Encode, Error, HandlerError, Headers, Reply, Request};
+use crate::data::Content;
+use crate::registration::Registration;
+use crate::worker::{Handler, Worker};
+use crate::{Client, DURATION_MAX, Decode, Encode, Error, HandlerError, Headers, Request};
 
-/// A handler that computes for longer than this starts as a task, so that it can use other threads.
-const INLINE_POLL_MAX: Duration = Duration::from_micros(200);
-/// The broker's limit for one subscription.
-const CREDIT_MAX: usize = 1_000_000;
-
-thread_local! {
-    /// The service whose handler this thread is polling.
-    static POLLED_SERVICE: Cell<Option<Uuid>> = const { Cell::new(None) };
-}
-
-/// The body of a reply, or the reason why there is none.
-type Handled = Result<Vec<u8>, HandlerError>;
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The settings of a service. A `usize` converts into one with that concurrency.
 #[derive(Clone, Debug)]
 pub struct ServeOptions {
-    /// The number of handlers that may run at once.
+    /// The number of handlers that may run at once, up to 65,536. Default: 64.
     pub concurrency: usize,
-    /// Receives every request on the queue instead of a share, as [`Client::request_many`] needs.
+    /// Receives the calls of [`Client::request_many`] instead of those of [`Client::request`].
     pub broadcast: bool,
     /// Shown by [`Client::members`]. At most 1,024 bytes.
     pub label: Value,
+    /// A [blocking handler](Client::serve_blocking) that is still running this long after its
+    /// cancellation is logged, and its slot is freed. Default: 60 s.
+    pub abandon_after: Duration,
 }
 
 impl From<usize> for ServeOptions {
     fn from(concurrency: usize) -> ServeOptions {
-        ServeOptions { concurrency, broadcast: false, label: Value::Null }
+        let abandon_after = Duration::from_secs(60);
+        ServeOptions { concurrency, broadcast: false, label: Value::Null, abandon_after }
     }
 }
 
-/// A running responder. Dropping it closes it in the background.
+impl Default for ServeOptions {
+    fn default() -> ServeOptions {
+        64.into()
+    }
+}
+
+/// A running worker. Dropping it closes it in the background.
 #[must_use = "the service stops when it is dropped"]
 pub struct Service {
-    id: Uuid,
-    consumer: Consumer,
+    worker: Arc<Worker>,
+    /// `None` once it is closing.
+    registration: Option<Registration>,
+    /// The service can be dropped on a thread that has no runtime.
+    runtime: Handle,
 }
 
 impl Service {
@@ -61,30 +59,45 @@ impl Service {
         self.close_within(CLOSE_TIMEOUT).await;
     }
 
-    /// Stops taking requests and finishes those in progress. Cancels the handlers that are still
-    /// running after `limit`, and then takes up to a second to tell their callers.
+    /// Stops taking calls and finishes those in progress. Cancels the handlers that are still
+    /// running after `limit`, and then waits up to a second for them to end. Their callers get
+    /// [`Error::WorkerLost`].
     ///
     /// In one of the service's own handlers it returns at once, and closes in the background.
-    pub async fn close_within(self, limit: Duration) {
-        self.consumer.stop(limit);
-        if POLLED_SERVICE.get() != Some(self.id) {
-            self.consumer.closed().await;
+    pub async fn close_within(mut self, limit: Duration) {
+        if let Some(closing) = self.start_closing(limit)
+            && !self.worker.is_in_handler()
+        {
+            let _ = closing.await;
         }
+    }
+
+    fn start_closing(&mut self, limit: Duration) -> Option<JoinHandle<()>> {
+        let deadline = Instant::now() + limit.min(DURATION_MAX);
+        let registration = self.registration.take()?;
+        Some(self.runtime.spawn(Arc::clone(&self.worker).close(registration, deadline)))
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        self.start_closing(CLOSE_TIMEOUT);
     }
 }
 
 impl Client {
-    /// Replies to the requests on `queue`. `options` is the concurrency or [`ServeOptions`].
+    /// Replies to the calls on `queue`. `options` is the concurrency or [`ServeOptions`].
     ///
-    /// A handler takes the payload or a [`Request`], and returns a payload or a [`Reply`]. Its
-    /// future is dropped at the caller's deadline. It may run on the connection's task until it
-    /// first waits, so it must not block.
+    /// A handler takes the payload or a [`Request`], and returns a payload or a
+    /// [`Reply`](crate::Reply). Its future is dropped when the caller cancels, leaves or times out,
+    /// and when the session is lost. It may run on the connection's task until it first waits, so
+    /// it must not block. Use [`Client::serve_blocking`] for work that does.
     ///
     /// Waits while no broker is reachable; drop the future to give up.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if the broker rejects the queue's name or the credentials. Once the
-    /// service has started, failures are logged and retried.
+    /// [`Error::Rejected`] if the broker rejects the queue's name, the credentials or the protocol
+    /// version. Once the service has started, failures are logged and retried.
     pub async fn serve<T, R, E, F>(
         &self,
         queue: &str,
@@ -97,129 +110,54 @@ impl Client {
         E: Into<HandlerError>,
         F: Future<Output = Result<R, E>> + Send,
     {
-        let ServeOptions { concurrency, broadcast, label } = options.into();
-        if concurrency == 0 {
+        let handler = Arc::new(handler);
+        let start = move |request: Request<Content>| -> Pin<Box<dyn Future<Output = _> + Send>> {
+            let handler = Arc::clone(&handler);
+            Box::pin(async move {
+                let argument = T::decode(request)?;
+                encode(handler(argument).await)
+            })
+        };
+        self.start_service(queue, Handler::Async(Box::new(start)), options.into()).await
+    }
+
+    /// Like [`Client::serve`], for a handler that blocks or computes for long. Each call runs on
+    /// one of Tokio's blocking threads, of which a runtime has up to 512 by default.
+    ///
+    /// A function cannot be interrupted, so a cancelled call keeps its slot until the function
+    /// returns or is [abandoned](ServeOptions::abandon_after). To stop early, take a [`Request`] and
+    /// check [`Request::is_cancelled`].
+    pub async fn serve_blocking<T, R, E>(
+        &self,
+        queue: &str,
+        handler: impl Fn(T) -> Result<R, E> + Send + Sync + 'static,
+        options: impl Into<ServeOptions>,
+    ) -> Result<Service, Error>
+    where
+        T: Decode,
+        R: Encode,
+        E: Into<HandlerError>,
+    {
+        let run = move |request| encode(handler(T::decode(request)?));
+        self.start_service(queue, Handler::Blocking(Arc::new(run)), options.into()).await
+    }
+
+    async fn start_service(
+        &self,
+        queue: &str,
+        handler: Handler,
+        options: ServeOptions,
+    ) -> Result<Service, Error> {
+        if options.concurrency == 0 {
             return Err(Error::invalid("concurrency must be at least 1"));
         }
-        let id = Uuid::new_v4();
-        let handler = Arc::new(handler);
-        // Whether the first poll of the latest call exceeded `INLINE_POLL_MAX`.
-        let is_slow = Arc::new(AtomicBool::new(false));
-        let deliver = move |message: &Message<'_>, slot: Slot, session: &Arc<Session>| {
-            let now = Instant::now();
-            let request = wire::parse::<Envelope<'_>>(Some(message.payload)).ok();
-            // The caller counts only the replies of broadcast workers.
-            if !broadcast && request.as_ref().is_some_and(|request| request.broadcast) {
-                return;
-            }
-            let Some((reply, content)) = request.and_then(|mut request| {
-                Some((request.start_reply(message, now)?, request.content()))
-            }) else {
-                return tracing::warn!("skipped a message that is not a request");
-            };
-            let handler = Arc::clone(&handler);
-            let deadline = reply.deadline;
-            let call = Box::pin(async move {
-                let Reply { payload, headers } = content?;
-                let argument = T::decode(Request { payload, headers, deadline })?;
-                let result = handler(argument).await.map_err(Into::<HandlerError>::into)?;
-                Ok::<_, HandlerError>(result.encode(&Headers::new())?)
-            });
-            Job { service: id, call, reply, slot }.start(now, session, &is_slow);
-        };
-        let mut fields = vec![("label", label)];
-        if broadcast {
-            fields.extend([("subscriber", subscriber_name()), ("responder", true.into())]);
-        }
-        let settings = Settings {
-            queue: queue.to_owned(),
-            fields,
-            slots: concurrency.min(CREDIT_MAX),
-            credit_step: 1,
-            sink: Sink::Service(Box::new(deliver)),
-        };
-        Ok(Service { id, consumer: Consumer::start(Arc::clone(&self.connector), settings).await? })
+        let worker = Arc::new(Worker::new(queue, handler, options));
+        let connector = Arc::clone(&self.connector);
+        let registration = Registration::start(connector, Arc::clone(&worker)).await?;
+        Ok(Service { worker, registration: Some(registration), runtime: Handle::current() })
     }
 }
 
-type Call = Pin<Box<dyn Future<Output = Handled> + Send>>;
-
-/// One request, from its delivery until its reply is queued.
-struct Job {
-    service: Uuid,
-    call: Call,
-    reply: OutgoingReply,
-    slot: Slot,
-}
-
-impl Job {
-    fn start(mut self, now: Instant, session: &Arc<Session>, is_slow: &Arc<AtomicBool>) {
-        // Many handlers finish without waiting, and need no task or timer.
-        let is_inline = !is_slow.load(Relaxed);
-        if is_inline && let Poll::Ready(handled) = self.poll_first(now, is_slow) {
-            return self.finish(handled, session);
-        }
-        let session = Arc::clone(session);
-        let is_slow = (!is_inline).then(|| Arc::clone(is_slow));
-        tokio::spawn(async move {
-            if let Some(is_slow) = is_slow
-                && let Poll::Ready(handled) = self.poll_first(Instant::now(), &is_slow)
-            {
-                return self.finish(handled, &session);
-            }
-            let Job { service, call, reply, slot } = &mut self;
-            let handled = tokio::select! {
-                biased;
-                handled = poll_fn(|context| poll_call(*service, call, context)) => handled,
-                () = slot.cancelled() => Err("the service was closed".into()),
-                () = sleep_until(reply.deadline) => {
-                    let queue = slot.queue();
-                    return tracing::warn!(queue, "cancelled a handler at the caller's deadline");
-                }
-            };
-            self.finish(handled, &session);
-        });
-    }
-
-    fn poll_first(&mut self, now: Instant, is_slow: &AtomicBool) -> Poll<Handled> {
-        let poll = poll_call(self.service, &mut self.call, &mut Context::from_waker(Waker::noop()));
-        is_slow.store(now.elapsed() > INLINE_POLL_MAX, Relaxed);
-        poll
-    }
-
-    fn finish(self, handled: Handled, session: &Arc<Session>) {
-        let Job { mut reply, slot, .. } = self;
-        match handled {
-            Ok(body) => reply.body = body,
-            Err(error) => {
-                if error.code.is_none() {
-                    tracing::error!(
-                        queue = slot.queue(),
-                        error = error.message,
-                        "a handler failed"
-                    );
-                }
-                reply.set_error(error);
-            }
-        }
-        if let Err(reply) = session.try_reply(reply) {
-            let sent = Arc::clone(slot.connector()).reply(reply, Arc::clone(session));
-            tokio::spawn(async move {
-                sent.await;
-                drop(slot);
-            });
-        }
-    }
-}
-
-/// Turns a panic into an error. The panic hook has already printed its location.
-fn poll_call(service: Uuid, call: &mut Call, context: &mut Context<'_>) -> Poll<Handled> {
-    POLLED_SERVICE.set(Some(service));
-    let poll = catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(context)));
-    POLLED_SERVICE.set(None);
-    poll.unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-        Poll::Ready(Err(format!("the handler panicked: {text}").into()))
-    })
+fn encode(result: Result<impl Encode, impl Into<HandlerError>>) -> Result<Content, HandlerError> {
+    Ok(result.map_err(Into::<HandlerError>::into)?.encode(&Headers::new())?)
 }

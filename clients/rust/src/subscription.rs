@@ -1,17 +1,20 @@
 //! Subscribers, which receive every message of a queue, or a gap in its place.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::value::RawValue;
-use tokio::sync::mpsc;
+use serde_json::{Value, json};
+use tokio::sync::Notify;
 
-use crate::consumer::{CLOSE_TIMEOUT, Consumer, Settings, Sink, Slot, subscriber_name};
-use crate::wire::Message;
+use crate::registration::{Consumer, Membership, Registration, secret_name};
+use crate::session::{Delivery, Session};
 use crate::{Client, Error, json};
 
 const BUFFERED_MESSAGES: usize = 512;
+/// Credit is sent once the buffer has room for this many more messages.
+const CREDIT_STEP: usize = BUFFERED_MESSAGES / 4;
 
 /// An item of a [`Subscription`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,8 +27,9 @@ pub enum Event<T> {
 
 /// A subscriber with its own consumer group. Dropping it closes it in the background.
 pub struct Subscription {
-    consumer: Option<Consumer>,
-    received: mpsc::UnboundedReceiver<Item>,
+    subscriber: Arc<Subscriber>,
+    /// `None` once it is closed.
+    registration: Option<Registration>,
 }
 
 impl Subscription {
@@ -37,18 +41,25 @@ impl Subscription {
     /// - [`Error::Rejected`] if the broker refuses to renew the subscription. The client keeps
     ///   trying, and reports a gap when it succeeds.
     pub async fn next<T: DeserializeOwned>(&mut self) -> Option<Result<Event<T>, Error>> {
-        Some(match self.received.recv().await? {
-            Item::Message { payload, .. } => json::decode(&payload).map(Event::Message),
-            Item::Gap { .. } => Ok(Event::Gap),
-            Item::Error(error) => Err(*error),
-        })
+        loop {
+            let item = self.subscriber.feed().pop();
+            match item {
+                Some(Ok(Event::Message(json))) => {
+                    return Some(json::decode(&json).map(Event::Message));
+                }
+                Some(Ok(Event::Gap)) => return Some(Ok(Event::Gap)),
+                Some(Err(error)) => return Some(Err(*error)),
+                None if self.registration.is_none() => return None,
+                None => self.subscriber.changed.notified().await,
+            }
+        }
     }
 
     /// Stops new deliveries. [`Subscription::next`] still returns the earlier ones.
     pub async fn close(&mut self) {
-        if let Some(consumer) = self.consumer.take() {
-            consumer.stop(CLOSE_TIMEOUT);
-            consumer.closed().await;
+        if let Some(registration) = self.registration.take() {
+            self.subscriber.feed().membership = None;
+            let _ = registration.end().await;
         }
     }
 }
@@ -69,77 +80,133 @@ impl Client {
         queue: &str,
         label: impl Serialize,
     ) -> Result<Subscription, Error> {
-        let label = serde_json::from_slice(&json::encode("", label)?).map_err(Error::invalid)?;
-        let (sender, received) = mpsc::unbounded_channel();
-        let feed = Feed { sender, attempt: 0, last_gap: Weak::new(), has_failed: false };
-        let settings = Settings {
+        let subscriber = Arc::new(Subscriber {
             queue: queue.to_owned(),
-            fields: vec![("subscriber", subscriber_name()), ("label", label)],
-            slots: BUFFERED_MESSAGES,
-            credit_step: BUFFERED_MESSAGES / 4,
-            sink: Sink::Subscription(Mutex::new(feed)),
-        };
-        let consumer = Consumer::start(Arc::clone(&self.connector), settings).await?;
-        Ok(Subscription { consumer: Some(consumer), received })
+            name: format!("subscriber.{}", secret_name()),
+            label: serde_json::from_slice(&json::encode(label)?).map_err(Error::invalid)?,
+            feed: Mutex::default(),
+            changed: Notify::new(),
+        });
+        let connector = Arc::clone(&self.connector);
+        let registration = Registration::start(connector, Arc::clone(&subscriber)).await?;
+        Ok(Subscription { subscriber, registration: Some(registration) })
     }
 }
 
-enum Item {
-    Message { payload: Box<RawValue>, _slot: Slot },
-    Gap { _unread: Arc<()> },
-    Error(Box<Error>),
+struct Subscriber {
+    queue: String,
+    /// Subscribing with it again replaces the previous consumer group.
+    name: String,
+    label: Value,
+    feed: Mutex<Feed>,
+    changed: Notify,
 }
 
-/// Joins the deliveries of a consumer's successive attempts to subscribe, with gaps between them.
-pub(crate) struct Feed {
-    sender: mpsc::UnboundedSender<Item>,
-    /// The latest attempt that is known to have succeeded, counted from 1.
-    attempt: u64,
-    /// Alive while the last item is an unread gap. Gaps use no credit, so they must not pile up.
-    last_gap: Weak<()>,
-    /// Whether an error has been reported since `attempt`.
+impl Subscriber {
+    fn feed(&self) -> MutexGuard<'_, Feed> {
+        self.feed.lock().expect("not poisoned")
+    }
+}
+
+impl Consumer for Subscriber {
+    const END_OP: &str = "unsubscribe";
+    const OVERLAPS: bool = false;
+
+    fn queue(&self) -> &str {
+        &self.queue
+    }
+
+    fn register(&self, attempt: u64, send: impl FnOnce(Value) -> Option<Membership>) {
+        let Subscriber { queue, name, label, .. } = self;
+        let mut feed = self.feed();
+        feed.latest_attempt = attempt;
+        feed.credit = BUFFERED_MESSAGES.saturating_sub(feed.items.len());
+        feed.membership = send(json!({"op": "subscribe", "queue": queue, "subscriber": name,
+            "label": label, "credit": feed.credit}));
+    }
+
+    fn on_registered(&self, attempt: u64) {
+        self.feed().advance(attempt);
+        self.changed.notify_one();
+    }
+
+    fn on_rejected(&self, error: &Error) {
+        let mut feed = self.feed();
+        if !feed.has_failed {
+            feed.has_failed = true;
+            feed.items.push_back(Err(Box::new(error.clone())));
+            self.changed.notify_one();
+        }
+    }
+
+    fn deliver(self: &Arc<Self>, attempt: u64, _: &Arc<Session>, delivery: Delivery<'_>) {
+        match delivery {
+            Delivery::Message(payload) => self.feed().push_message(attempt, payload.get()),
+            Delivery::Gap => self.feed().push_gap(),
+            Delivery::Call(_) => return,
+        }
+        self.changed.notify_one();
+    }
+}
+
+type Item = Result<Event<Box<str>>, Box<Error>>;
+
+/// Joins the deliveries of successive attempts to subscribe, with gaps between them.
+#[derive(Default)]
+struct Feed {
+    items: VecDeque<Item>,
+    latest_attempt: u64,
+    /// The membership of `latest_attempt`, and the credit that it has left.
+    membership: Option<Membership>,
+    credit: usize,
+    /// The latest attempt that is known to have succeeded.
+    confirmed_attempt: u64,
+    /// Whether an error has been reported since `confirmed_attempt`.
     has_failed: bool,
 }
 
 impl Feed {
     /// Records that `attempt` has succeeded.
-    pub(crate) fn advance(&mut self, attempt: u64) {
-        if attempt <= self.attempt {
+    fn advance(&mut self, attempt: u64) {
+        if attempt <= self.confirmed_attempt {
             return;
         }
-        if self.attempt > 0 {
+        if self.confirmed_attempt > 0 {
             self.push_gap();
         }
-        self.attempt = attempt;
+        self.confirmed_attempt = attempt;
         self.has_failed = false;
     }
 
-    pub(crate) fn push_message(&mut self, attempt: u64, message: &Message<'_>, slot: Slot) {
-        // The session's task can get here before the consumer's task has seen the result.
+    fn push_message(&mut self, attempt: u64, json: &str) {
+        // The connection's task can get here before the registration's task has seen the result.
         self.advance(attempt);
         // A gap already covers the late messages of an earlier attempt.
-        if attempt == self.attempt {
-            self.push(Item::Message { payload: message.payload.to_owned(), _slot: slot });
+        if attempt == self.confirmed_attempt {
+            self.items.push_back(Ok(Event::Message(json.into())));
+        }
+        if attempt == self.latest_attempt {
+            self.credit = self.credit.saturating_sub(1);
         }
     }
 
-    pub(crate) fn push_gap(&mut self) {
-        if self.last_gap.strong_count() == 0 {
-            let unread = Arc::new(());
-            self.last_gap = Arc::downgrade(&unread);
-            let _ = self.sender.send(Item::Gap { _unread: unread });
+    /// Gaps use no credit, so adjacent ones are merged.
+    fn push_gap(&mut self) {
+        if !matches!(self.items.back(), Some(Ok(Event::Gap))) {
+            self.items.push_back(Ok(Event::Gap));
         }
     }
 
-    pub(crate) fn push_error(&mut self, error: &Error) {
-        if !self.has_failed {
-            self.has_failed = true;
-            self.push(Item::Error(Box::new(error.clone())));
+    fn pop(&mut self) -> Option<Item> {
+        let item = self.items.pop_front()?;
+        let free = BUFFERED_MESSAGES.saturating_sub(self.items.len() + self.credit);
+        if free >= CREDIT_STEP
+            && let Some(Membership { session, id }) = &self.membership
+            && let Some(session) = session.upgrade()
+        {
+            session.0.send_control(&json!({"op": "credit", "member": id, "credit": free}));
+            self.credit += free;
         }
-    }
-
-    fn push(&mut self, item: Item) {
-        self.last_gap = Weak::new();
-        let _ = self.sender.send(item);
+        Some(item)
     }
 }

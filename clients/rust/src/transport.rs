@@ -1,4 +1,4 @@
-//! TCP, TLS and WebSocket connections to one broker.
+//! TCP and TLS connections to one broker.
 
 use std::io;
 use std::pin::Pin;
@@ -10,8 +10,7 @@ use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_tungstenite::tungstenite::{self, http::Uri, protocol::WebSocketConfig};
-use tokio_tungstenite::{WebSocketStream, client_async_with_config};
+use tungstenite::http::Uri;
 
 use crate::Error;
 use crate::trust::{TrustedCertificates, client_builder};
@@ -20,12 +19,6 @@ pub(crate) const SILENCE_LIMIT_S: u32 = 6;
 /// A ping may be waiting behind a large message in the network's buffers.
 const SILENCE_LIMIT_AFTER_LARGE_WRITE_S: u32 = 15;
 const LARGE_WRITE_BYTES: usize = 64 * 1024;
-/// tungstenite zeroes this many bytes before every read.
-const READ_BYTES: usize = 16 * 1024;
-/// Twice the largest message that a broker can be configured to accept.
-const MAX_INCOMING_BYTES: usize = 2 << 30;
-
-pub(crate) type Socket = WebSocketStream<MonitoredStream>;
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
@@ -54,7 +47,7 @@ impl Broker {
         Ok(Broker { url, tls })
     }
 
-    async fn connect(&self) -> io::Result<Box<dyn Stream>> {
+    async fn open_stream(&self) -> io::Result<Box<dyn Stream>> {
         let host = self.url.host().unwrap_or_default().trim_matches(['[', ']']);
         let port = self.url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
         let socket = TcpStream::connect((host, port)).await?;
@@ -66,17 +59,15 @@ impl Broker {
         Ok(Box::new(tls.connect(name, socket).await?))
     }
 
-    pub(crate) async fn open_socket(&self) -> tungstenite::Result<Socket> {
+    pub(crate) async fn connect(&self) -> io::Result<MonitoredStream> {
         let seconds_left = Arc::new(AtomicU32::new(SILENCE_LIMIT_S));
-        let stream = MonitoredStream { stream: self.connect().await?, seconds_left };
-        let config = WebSocketConfig::default()
-            .read_buffer_size(READ_BYTES)
-            .max_frame_size(Some(MAX_INCOMING_BYTES))
-            .max_message_size(Some(MAX_INCOMING_BYTES));
+        Ok(MonitoredStream { stream: self.open_stream().await?, seconds_left })
+    }
+
+    pub(crate) fn session_url(&self) -> String {
         let authority = self.url.authority().map_or("", |authority| authority.as_str());
         let prefix = self.url.path().trim_end_matches('/');
-        let url = format!("ws://{authority}{prefix}/api/v1/ephemeral/session");
-        Ok(client_async_with_config(url, stream, Some(config)).await?.0)
+        format!("ws://{authority}{prefix}/api/v1/ephemeral/session")
     }
 }
 

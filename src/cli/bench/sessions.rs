@@ -32,11 +32,8 @@ pub(super) async fn run(
     for queues in queues.chunks(worker.run.args.queues) {
         worker.run.signals.check()?;
         let sender = Sender::connect(options, worker.run.args, queues, &mut consumers);
-        let sender = timeout(TIMEOUT, sender).await.map_err(|_| {
-            let message = "cannot open a session; check the connection limits and any proxy";
-            CliError::Unavailable(message.to_owned())
-        })?;
-        senders.push(Arc::new(sender.map_err(setup_error)?));
+        let sender = timeout(TIMEOUT, sender).await.map_err(|_| CliError::no_session())?;
+        senders.push(Arc::new(sender?));
     }
     // The sessions must answer the broker's pings while other workers connect.
     let ready = Arc::clone(&worker.run.ready);
@@ -48,14 +45,6 @@ pub(super) async fn run(
     consumers.stop.send_replace(());
     let _ = timeout(TIMEOUT, consumers.tasks.join_all()).await;
     Ok(())
-}
-
-fn setup_error(error: Error) -> CliError {
-    match error {
-        Error::Rejected { status: 401 | 403, .. } => CliError::Denied(error.to_string()),
-        Error::Unavailable(_) => CliError::Unavailable(error.to_string()),
-        _ => CliError::Failed(error.to_string()),
-    }
 }
 
 async fn send_all(worker: &mut Worker<'_>, senders: &[Arc<Sender>]) {
@@ -155,12 +144,8 @@ impl Sender {
         queues: &[String],
         consumers: &mut Consumers,
     ) -> Result<Sender, Error> {
-        let library_options = queen_rpc::Options {
-            token: options.token.clone(),
-            tenant: options.tenant.clone(),
-            publish_timeout: TIMEOUT,
-            ..queen_rpc::Options::default()
-        };
+        let library_options =
+            queen_rpc::Options { publish_timeout: TIMEOUT, ..options.library_options() };
         let new_client = || Client::new(&[&options.url], library_options.clone());
         let deliveries = Deliveries::default();
         let subscribers = if args.workload == Workload::FanOut { args.subscribers } else { 0 };

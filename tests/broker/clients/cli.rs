@@ -116,10 +116,10 @@ fn messages_round_trip_in_both_classes() {
 }
 
 /// A running `tail` of the ephemeral queue `q`. It never ends by itself, so dropping it kills it.
-struct Tail(Child);
+pub(super) struct Tail(pub Child);
 
 impl Tail {
-    fn start(broker: &Broker) -> Tail {
+    pub(super) fn start(broker: &Broker) -> Tail {
         let tail = Tail(Shell::at(broker).spawn("tail q -e"));
         eventually("tail has subscribed", || broker.queue_named("q").waiting() == 1);
         tail
@@ -304,11 +304,28 @@ fn request_and_reply_with_a_signed_token() {
     shell.0.push(("QUEEN_TOKEN", token.trim().to_owned()));
     let responder = shell.spawn("reply echo -n 1");
     shell.run(&[
-        (r#"push echo -e {"replyTo":"","data":0}"#, 0, ""),
+        ("push echo -e 0", 0, ""),
         ("request echo [7] --wait --timeout 60s", 0, "[7]"),
         ("request nobody 1 --wait --timeout 50ms", 5, "no reply"),
     ]);
-    assert_eq!(responder.wait_with_output().unwrap().stdout, b"0\n[7]\n");
+    assert_eq!(responder.wait_with_output().unwrap().stdout, b"[7]\n");
+}
+
+#[test]
+fn reply_takes_no_more_calls_than_its_count() {
+    let broker = BrokerBuilder::any().start();
+    let (shell, queue) = (Shell::at(&broker), broker.queue_named("q"));
+    let callers = [1, 2, 3].map(|number| {
+        let caller = shell.spawn(&format!("request q {number} --wait --timeout 60s"));
+        eventually("the call waits", || queue.try_depth("").json()["pending"] == number);
+        caller
+    });
+    assert_eq!(shell.run(&[("reply q -n 2", 0, "")]), "1\n2\n");
+    assert_eq!(shell.run(&[("reply q 7 -n 1", 0, "")]), "3\n");
+    let replies = callers.map(|caller| caller.wait_with_output().unwrap().stdout);
+    assert_eq!(replies, [b"1\n", b"2\n", b"7\n"]);
+    broker.kill();
+    shell.run(&[("reply q", 5, "check QUEEN_URL")]);
 }
 
 #[test]

@@ -218,6 +218,21 @@ fn serve_queues_of(owner: i64, broker: &Broker) -> [(Driver, Queue); 3] {
 }
 
 #[test]
+fn killed_worker_is_reported_through_other_brokers() {
+    let database = database();
+    let [first, second, _owner] = &start_cluster(&database);
+    each_language(|language| {
+        let queue = first.queue_named(&name_with_owners(3, 1, 3));
+        let (mut caller, mut worker) = (connect(language, first), connect(language, second));
+        worker.run("serve", &queue.name, 1);
+        let tag = caller.start(request(&queue, "hang"));
+        wait_for_events(&mut worker, "started", 1);
+        drop(worker);
+        assert_eq!(caller.wait(tag), "worker_lost");
+    });
+}
+
+#[test]
 fn calls_to_a_failed_owner_say_whether_they_may_have_run() {
     let database = database();
     let [first, killed, frozen] = start_cluster(&database);
@@ -248,7 +263,8 @@ fn calls_to_a_failed_owner_say_whether_they_may_have_run() {
 
     let mut clients = serve_queues_of(3, &first);
     suspend(frozen.pid());
-    let sent = clients.each_mut().map(|(client, queue)| client.start(job(queue, 1)));
+    let sent =
+        clients.each_mut().map(|(client, queue)| client.start(job(queue, 1).timeout_ms(5_000)));
     // After a missed ping, requests are held back until the queue has moved.
     sleep(Duration::from_millis(2_500));
     let held = clients.each_mut().map(|(client, queue)| client.start(job(queue, 2)));
@@ -256,7 +272,8 @@ fn calls_to_a_failed_owner_say_whether_they_may_have_run() {
         assert_eq!(client.wait(held[index]), json!({"job": 2}));
         // On a busy machine, the first request is held back too.
         let outcome = client.wait(sent[index]);
-        assert!(outcome == "outcome_unknown" || outcome == json!({"job": 1}), "{outcome}");
-        assert_eq!(jobs(client).len(), if outcome.is_string() { 1 } else { 2 });
+        let has_failed = outcome == "timeout" || outcome == "unavailable";
+        assert!(has_failed || outcome == json!({"job": 1}), "{outcome}");
+        assert_eq!(jobs(client).len(), if has_failed { 1 } else { 2 });
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! A driver reads lines of `[[tag, command], ...]`, starts the commands of a line together, and
 //! writes `[tag, outcome]` for each. `RustDriver::execute` defines the commands, and `handle` the
-//! handler. Where the language allows it, a driver empties an array payload as soon as it has made
+//! handler. The handler "stubborn" ignores its cancellation, which in Rust only a blocking one can.
+//! Where the language allows it, a driver empties an array payload as soon as it has made
 //! the request.
 //!
 //! `{"$bytes": [1, 2]}` stands for bytes, and "$nan" and "$infinity" for those numbers. A value
@@ -30,7 +31,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::clients::scripts::{node, python, script_dir};
-use crate::support::poll::sleep;
+use crate::support::poll::{eventually_within, sleep};
 
 pub(super) const DEADLINE: Duration = Duration::from_secs(60);
 pub(super) const LANGUAGES: [Language; 3] = [Language::Rust, Language::Python, Language::Node];
@@ -56,6 +57,8 @@ pub(super) struct Command {
     headers: Option<Headers>,
     wait_for_responder: bool,
     label: Value,
+    blocking: bool,
+    abandon_after_ms: Option<u64>,
 }
 
 pub(super) fn command(op: &'static str, queue: &str, data: impl Serialize) -> Command {
@@ -68,6 +71,8 @@ pub(super) fn command(op: &'static str, queue: &str, data: impl Serialize) -> Co
         headers: None,
         wait_for_responder: false,
         label: Value::Null,
+        blocking: false,
+        abandon_after_ms: None,
     }
 }
 
@@ -79,6 +84,14 @@ impl Command {
     /// The outcome then has the reply's `data` and `headers`.
     pub(super) fn headers(self, headers: Value) -> Command {
         Command { headers: serde_json::from_value(headers).unwrap(), ..self }
+    }
+
+    pub(super) fn blocking(self, blocking: bool) -> Command {
+        Command { blocking, ..self }
+    }
+
+    pub(super) fn abandon_after_ms(self, limit_ms: u64) -> Command {
+        Command { abandon_after_ms: Some(limit_ms), ..self }
     }
 
     pub(super) fn label(self, label: impl Serialize) -> Command {
@@ -193,7 +206,7 @@ impl Drop for Driver {
     }
 }
 
-/// Connection changes, the progress of the "hang" handler, started jobs, and log entries.
+/// Connection changes, the progress of "hang" and "stubborn", started jobs, and log entries.
 #[derive(Clone, Default)]
 struct Events(Arc<std::sync::Mutex<Vec<String>>>);
 
@@ -256,23 +269,29 @@ async fn run_rust(
         tenant: settings["tenant"].as_str().map(Into::into),
         ca_pem: settings["ca"].as_str().map(Into::into),
         max_pending: settings["maxPending"].as_u64().unwrap_or(1024) as usize,
-        partitions: settings["partitions"].as_u64().unwrap_or(1) as u32,
         publish_timeout: DEADLINE,
         on_connected: events.callback("connected"),
         on_disconnected: events.callback("disconnected"),
     };
-    let driver = Arc::new(RustDriver {
-        client: Client::new(&urls, options).unwrap(),
-        events,
-        blocked: Semaphore::new(0),
-        services: Mutex::default(),
-        subscriptions: Mutex::default(),
-    });
+    let new_driver = || {
+        Arc::new(RustDriver {
+            client: Client::new(&urls, options.clone()).unwrap(),
+            events: events.clone(),
+            blocked: Semaphore::new(0),
+            services: Mutex::default(),
+            subscriptions: Mutex::default(),
+        })
+    };
+    let mut driver = new_driver();
     let mut tasks = Vec::<JoinHandle<()>>::new();
     while let Some(line) = lines.recv().await {
         for (tag, command) in line {
             if command.op == "cancel" {
                 tasks[command.data.as_u64().unwrap() as usize].abort();
+            } else if command.op == "closeClient" {
+                // A client closes when it and its calls have been dropped.
+                tasks.iter().for_each(JoinHandle::abort);
+                driver = new_driver();
             }
             let (driver, outcomes) = (Arc::clone(&driver), outcomes.clone());
             tasks.push(tokio::spawn(async move {
@@ -325,7 +344,7 @@ impl RustDriver {
             // Blocks the event loop.
             "busy" => sleep(Duration::from_millis(data.as_u64().unwrap())),
             "token" => client.set_token(data.as_str().unwrap())?,
-            op => assert_eq!(op, "cancel"),
+            op => assert!(matches!(op, "cancel" | "closeClient"), "{op}"),
         }
         Ok(Value::Null)
     }
@@ -340,13 +359,21 @@ impl RustDriver {
         let broadcast = op == "serveBroadcast";
         let replacement = (broadcast && !label.is_null()).then(|| to_payload(&label));
         let driver = Arc::clone(self);
-        let handler = move |mut request: Request<Payload>| {
-            request.payload = replacement.clone().unwrap_or(request.payload);
-            Arc::clone(&driver).handle(request)
+        let mut options =
+            ServeOptions { broadcast, label, ..(data.as_u64().unwrap() as usize).into() };
+        if let Some(limit_ms) = command.abandon_after_ms {
+            options.abandon_after = Duration::from_millis(limit_ms);
+        }
+        let service = if command.blocking {
+            let handler = move |request| driver.handle_blocking(request);
+            self.client.serve_blocking(&queue, handler, options).await?
+        } else {
+            let handler = move |mut request: Request<Payload>| {
+                request.payload = replacement.clone().unwrap_or(request.payload);
+                Arc::clone(&driver).handle(request)
+            };
+            self.client.serve(&queue, handler, options).await?
         };
-        let options =
-            ServeOptions { concurrency: data.as_u64().unwrap() as usize, broadcast, label };
-        let service = self.client.serve(&queue, handler, options).await?;
         self.services.lock().await.push(service);
         Ok(())
     }
@@ -361,6 +388,7 @@ impl RustDriver {
             while let Some(reply) = call.next().await {
                 replies.push(match reply {
                     Err(Error::Handler(error)) => json!({"$error": error.message}),
+                    Err(error @ Error::WorkerLost) => json!({"$error": error.to_string()}),
                     reply => to_value(&reply?),
                 });
             }
@@ -398,7 +426,7 @@ impl RustDriver {
         self: Arc<Self>,
         request: Request<Payload>,
     ) -> Result<Reply<Payload>, HandlerError> {
-        let Request { mut payload, headers, deadline, .. } = request;
+        let Request { mut payload, headers, deadline, subject, .. } = request;
         let data = to_value(&payload);
         if let Some(job) = data.get("job") {
             self.events.record(&format!("job {job}"));
@@ -422,11 +450,28 @@ impl RustDriver {
             Some("deadline") => {
                 payload = to_payload(&json!((deadline - Instant::now()).as_millis() as u64));
             }
+            Some("subject") => payload = to_payload(&json!(subject)),
             Some("close") => self.services.lock().await.pop().unwrap().close().await,
             _ => {}
         }
         let headers = headers.into_iter().map(|(name, value)| (format!("echo-{name}"), value));
         Ok(Reply { payload, headers: headers.collect() })
+    }
+
+    fn handle_blocking(&self, request: Request<Value>) -> Result<Value, &'static str> {
+        if request.payload == "fail" {
+            return Err("out of stock");
+        }
+        if request.payload == "stubborn" {
+            self.events.record("started");
+            let is_released = || self.blocked.is_closed();
+            eventually_within(DEADLINE, "it is told", || request.is_cancelled() || is_released());
+            if request.is_cancelled() {
+                self.events.record("cancelled");
+            }
+            eventually_within(DEADLINE, "it is released", is_released);
+        }
+        Ok(request.payload)
     }
 }
 
@@ -460,6 +505,8 @@ fn describe(error: Error) -> (String, String) {
     let code = match &error {
         Error::Handler(error) => return ("handler_error".to_owned(), error.message.clone()),
         Error::Timeout => "timeout",
+        Error::WorkerLost => "worker_lost",
+        Error::ReplyDropped => "reply_dropped",
         Error::OutcomeUnknown(_) => "outcome_unknown",
         Error::Unavailable(_) => "unavailable",
         Error::Rejected { code, .. } => code,

@@ -65,47 +65,18 @@ fn rejection_affects_only_its_own_call() {
 }
 
 #[test]
-fn rejected_reply_becomes_an_error() {
-    each_client(json!({}), |client, queue| {
-        let tag = client.start(request(queue, "x".repeat(2000)));
-        let envelope = take(queue);
-        let inbox = broker().queue("small");
-        inbox.configure(json!({"maxBytes": 1000}));
-        queue.push(&[
-            json!({"id": envelope["id"], "replyTo": inbox.name, "data": envelope["data"]}),
-        ]);
-        client.run("serve", &queue.name, 1);
-        inbox_of(&envelope).push(&[take(&inbox)]);
-        let (_, text) = client.outcome(tag).unwrap_err();
-        assert!(text.starts_with("reply rejected: queue_full"), "{text}");
-    });
-}
-
-#[test]
-fn malformed_envelopes_do_not_affect_their_batch() {
-    let push_malformed = |queue: &Queue| {
-        for payload in [
-            "null",
-            "[1e999]",
-            r#""\ud83d""#,
-            r#"{"id":[],"replyTo":7}"#,
-            r#"{"id":"a","replyTo":""}"#,
-            r#"{"id":"\ud83d","replyTo":"\ud83d"}"#,
-            r#"{"id":"a","replyTo":"unused","timeoutMs":"soon"}"#,
-            r#"{"id":"a","replyTo":"unused","timeoutMs":-1e999,"data":"\ud83d"}"#,
-        ] {
-            push_raw(queue, payload);
-        }
-    };
-    each_client(json!({}), |client, queue| {
-        let tag = client.start(request(queue, "valid"));
-        let envelope = take(queue);
-        push_malformed(&inbox_of(&envelope));
-        push_malformed(queue);
-        queue.push(&[envelope]);
-        // Skipped messages must also free their slots.
-        client.run("serve", &queue.name, 3);
-        assert_eq!(client.wait(tag), "valid");
+fn killed_worker_fails_its_running_call_and_not_the_waiting_one() {
+    let broker = broker();
+    each_language(|language| {
+        let queue = broker.queue("lost");
+        let [mut caller, mut worker] = [(); 2].map(|()| connect(language, &broker));
+        worker.run("serve", &queue.name, 1);
+        let tags = caller.start_all([request(&queue, "hang"), request(&queue, 1)]);
+        wait_for_events(&mut worker, "started", 1);
+        drop(worker);
+        assert_eq!(caller.wait(tags[0]), "worker_lost");
+        caller.run("serve", &queue.name, 1);
+        assert_eq!(caller.wait(tags[1]), 1);
     });
 }
 
@@ -205,6 +176,25 @@ fn token_is_sent_and_can_be_replaced() {
         client.run("token", "", token("read-write"));
         client.run("serve", &queue.name, 1);
         assert_eq!(client.call(request(&queue, 2)), 2);
+    });
+}
+
+#[test]
+fn handler_sees_the_verified_subject_of_its_caller() {
+    let broker = broker_with_authentication();
+    let client_of = |language, subject| {
+        let token = bearer("read-write", subject).replace("Bearer ", "");
+        Driver::new(language, json!({"urls": [broker.url()], "token": token}))
+    };
+    each_language(|language| {
+        let (mut worker, queue) = (client_of(language, "worker"), broker.queue("echo"));
+        worker.run("serve", &queue.name, 1);
+        assert_eq!(client_of(Language::Rust, "zoë").run("request", &queue.name, "subject"), "zoë");
+        assert_eq!(worker.run("request", &queue.name, "subject"), "worker");
+    });
+    each_client(json!({}), |client, queue| {
+        client.run("serve", &queue.name, 1);
+        assert_eq!(client.run("request", &queue.name, "subject"), Value::Null);
     });
 }
 

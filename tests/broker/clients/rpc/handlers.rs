@@ -2,21 +2,19 @@
 
 use super::*;
 
-#[track_caller]
-fn wait_for_event(client: &mut Driver, event: &str) {
-    eventually_within(DEADLINE, event, || events(client, event).iter().any(|text| text == event));
-}
-
 #[test]
 fn handler_is_cancelled_at_the_deadline_and_frees_its_slot() {
     each_client(json!({}), |client, queue| {
         client.run("serve", &queue.name, 1);
         let left_ms = client.call(request(queue, "deadline")).as_f64().unwrap();
         assert!((60_000.0..=120_001.0).contains(&left_ms), "{left_ms}");
-        // Without a TTL, so that it cannot expire before its delivery.
-        queue.push(&[json!({"id": 1, "replyTo": "unused", "timeoutMs": 500, "data": "hang"})]);
+        // On a busy machine, a call can time out before it starts.
+        eventually_within(DEADLINE, "a handler starts", || {
+            let outcome = client.call(request(queue, "hang").timeout_ms(200));
+            outcome == "timeout" && count_events(client, "started") > 0
+        });
         assert_eq!(client.call(request(queue, 1)), 1);
-        wait_for_event(client, "cancelled");
+        wait_for_events(client, "cancelled", 1);
     });
 }
 
@@ -24,11 +22,12 @@ fn handler_is_cancelled_at_the_deadline_and_frees_its_slot() {
 fn closing_cancels_handlers_at_its_time_limit() {
     each_client(json!({}), |client, queue| {
         client.run("serve", &queue.name, 1);
-        client.start(request(queue, "hang"));
-        wait_for_event(client, "started");
+        let call = client.start(request(queue, "hang"));
+        wait_for_events(client, "started", 1);
         let closing = client.start(command("close", &queue.name, ()).timeout_ms(100));
         client.outcome(closing).unwrap();
-        wait_for_event(client, "cancelled");
+        wait_for_events(client, "cancelled", 1);
+        assert_eq!(client.wait(call), "worker_lost");
     });
 }
 

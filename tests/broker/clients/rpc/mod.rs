@@ -1,13 +1,16 @@
 //! The request/reply libraries in `clients/`. Every test runs on all three.
 
+mod cancellation;
 mod deploys;
 mod driver;
 mod examples;
 mod failures;
+mod fake_broker;
 mod handlers;
 mod protocol;
 mod scatter_gather;
 mod scopes;
+mod slots;
 mod topics;
 mod values;
 
@@ -15,6 +18,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
+use crate::clients::cli::{Tail, read_line};
 use crate::clients::scripts::{node, python, script_dir};
 use crate::support::setup::in_parallel;
 use crate::support::{Broker, BrokerBuilder, Queue, Setup, eventually_within, shared};
@@ -52,6 +56,15 @@ fn request(queue: &Queue, data: impl serde::Serialize) -> Command {
 fn events(client: &mut Driver, text: &str) -> Vec<String> {
     let events: Vec<String> = serde_json::from_value(client.run("events", "", ())).unwrap();
     events.into_iter().filter(|event| event.contains(text)).collect()
+}
+
+fn count_events(client: &mut Driver, event: &str) -> usize {
+    events(client, event).iter().filter(|text| *text == event).count()
+}
+
+#[track_caller]
+fn wait_for_events(client: &mut Driver, event: &str, count: usize) {
+    eventually_within(DEADLINE, event, || count_events(client, event) >= count);
 }
 
 /// Returns the next `count` items of a subscription, with the code in place of each error.
@@ -156,19 +169,15 @@ fn published_sdk_can_respond() {
 }
 
 #[test]
-fn concurrent_calls_share_a_reply_address_and_spread_over_partitions() {
-    each_client(json!({"partitions": 1_000_000}), |client, queue| {
+fn concurrent_calls_get_their_own_replies_in_any_order() {
+    each_client(json!({}), |client, queue| {
         let mut tags = Vec::new();
         for round in 1..=3 {
             tags.extend(client.start_all((0..50).map(|_| request(queue, round))));
             wait_for_pending(queue, 50 * round);
         }
-        assert!(queue.depth()["partitionsPending"].as_u64().unwrap() > 1);
         let envelopes = Vec::from_iter(tags.iter().map(|_| take(queue)));
-        for envelope in envelopes.iter().rev() {
-            assert_eq!(envelope["replyTo"], envelopes[0]["replyTo"]);
-            reply(envelope);
-        }
+        envelopes.iter().rev().for_each(reply);
         for (index, tag) in tags.into_iter().enumerate() {
             assert_eq!(client.wait(tag), index / 50 + 1);
         }
@@ -254,6 +263,18 @@ fn calls_wait_for_a_slot_and_cancellation_frees_it() {
 }
 
 #[test]
+fn hung_service_does_not_delay_calls_to_another() {
+    each_client(json!({"maxPending": 2}), |client, hung| {
+        let healthy = broker().queue("healthy");
+        client.run("serve", &healthy.name, 1);
+        client.start_all((0..4).map(|number| request(hung, number)));
+        wait_for_pending(hung, 2);
+        run_all(client, (0..4).map(|number| request(&healthy, number)));
+        assert_eq!(hung.depth()["pending"], 2);
+    });
+}
+
+#[test]
 fn payload_is_encoded_before_the_call_waits_for_a_slot() {
     each_client(json!({"maxPending": 1}), |client, queue| {
         client.run("serve", &queue.name, 1);
@@ -296,17 +317,34 @@ fn python_library_passes_its_own_checks() {
 }
 
 #[test]
-fn unread_requests_and_replies_expire() {
+fn unread_requests_expire() {
     each_client(json!({}), |client, queue| {
         // On a busy machine, a call can time out before it is sent.
         eventually_within(DEADLINE, "a sent request times out", || {
             client.call(request(queue, 1).timeout_ms(200)) == "timeout"
         });
-        eventually_within(DEADLINE, "the request expires", || queue.drops("ttl") == 1);
-        let inbox = broker().queue("inbox");
-        inbox.configure(json!({}));
-        queue.push(&[json!({"id": "a", "replyTo": inbox.name, "timeoutMs": 200})]);
-        client.run("serve", &queue.name, 1);
-        eventually_within(DEADLINE, "the reply expires", || inbox.drops("ttl") == 1);
+        wait_for_pending(queue, 0);
     });
+}
+
+#[test]
+fn tail_on_a_service_changes_nothing() {
+    let broker = BrokerBuilder::any().start();
+    let queue = broker.queue_named("q");
+    let mut tail = Tail::start(&broker);
+    let mut clients = LANGUAGES.map(|language| connect(language, &broker));
+    let tags = clients.each_mut().map(|client| client.start(command("request", "q", 0)));
+    for (client, tag) in clients.iter_mut().zip(tags) {
+        assert_eq!(client.wait(tag), "no_responders");
+    }
+    // Each call waits while there is no worker, as it would during a restart.
+    for client in &mut clients {
+        let tag = client.start(request(&queue, 1));
+        wait_for_pending(&queue, 1);
+        client.run("serve", "q", 1);
+        assert_eq!(client.wait(tag), 1);
+        client.run("close", "q", ());
+    }
+    clients[0].run("publish", "q", 2);
+    assert_eq!(read_line(&mut tail.0.stdout), "2");
 }

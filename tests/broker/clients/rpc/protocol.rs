@@ -1,168 +1,20 @@
 //! The libraries' side of the session protocol, checked by a scripted broker.
 
-use std::collections::VecDeque;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
 
-use tungstenite::{Message, WebSocket};
+use tungstenite::Message;
+use tungstenite::protocol::frame::Frame;
+use tungstenite::protocol::frame::coding::{Data, OpCode};
 
+use super::fake_broker::*;
 use super::*;
 
-const MAX_MESSAGE_BYTES: usize = 200_000;
-
-struct FakeBroker {
-    listener: TcpListener,
-    url: String,
-}
-
-impl FakeBroker {
-    fn start() -> FakeBroker {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.set_nonblocking(true).unwrap();
-        FakeBroker { url: format!("http://{}", listener.local_addr().unwrap()), listener }
-    }
-
-    fn accept_connection(&self) -> TcpStream {
-        let mut accepted = None;
-        eventually_within(DEADLINE, "the client connects", || {
-            accepted = self.listener.accept().ok();
-            accepted.is_some()
-        });
-        let (stream, _) = accepted.unwrap();
-        stream.set_read_timeout(Some(DEADLINE)).unwrap();
-        stream
-    }
-
-    /// Returns a session that has connected, and its `connect` frame.
-    fn accept(&self) -> (FakeSession, Value) {
-        let socket = tungstenite::accept(self.accept_connection()).unwrap();
-        let mut session = FakeSession { socket, frames: VecDeque::new(), messages: 0 };
-        let connect = session.expect("connect");
-        session.send(json!({"op": "result", "id": connect["id"], "status": 200,
-            "replyTo": "_reply.fake", "maxMessageBytes": MAX_MESSAGE_BYTES}));
-        (session, connect)
-    }
-}
-
-struct FakeSession {
-    socket: WebSocket<TcpStream>,
-    /// The unread frames of the last WebSocket message.
-    frames: VecDeque<Value>,
-    messages: usize,
-}
-
-impl FakeSession {
-    fn send(&mut self, frame: Value) {
-        self.socket.send(Message::text(json!([frame]).to_string())).unwrap();
-    }
-
-    fn confirm(&mut self, frame: &Value) {
-        let status = if frame["op"] == "push" { 201 } else { 200 };
-        self.send(json!({"op": "result", "id": frame["id"], "status": status}));
-    }
-
-    /// Returns the next frame other than a ping, or `None` once the client has disconnected.
-    fn receive(&mut self) -> Option<Value> {
-        loop {
-            match self.frames.pop_front() {
-                Some(frame) if frame["op"] == "ping" => self.confirm(&frame),
-                Some(frame) => return Some(frame),
-                None => self.read_message()?,
-            }
-        }
-    }
-
-    fn read_message(&mut self) -> Option<()> {
-        let message = self.socket.read().ok().filter(|message| !message.is_close())?;
-        if message.is_text() || message.is_binary() {
-            assert!(message.len() <= MAX_MESSAGE_BYTES, "{} bytes", message.len());
-            self.frames = match serde_json::from_slice(&message.into_data()).unwrap() {
-                Value::Array(frames) => frames.into(),
-                frame => [frame].into(),
-            };
-            assert!(self.frames.len() <= 1000, "{} frames", self.frames.len());
-            self.messages += 1;
-        }
-        Some(())
-    }
-
-    /// Returns the next frame with this `op`.
-    #[track_caller]
-    fn expect(&mut self, op: &str) -> Value {
-        std::iter::from_fn(|| self.receive()).find(|frame| frame["op"] == op).expect(op)
-    }
-
-    fn accept_subscription(&mut self) -> Value {
-        let subscribe = self.expect("subscribe");
-        self.confirm(&subscribe);
-        subscribe
-    }
-
-    fn reject(&mut self, push: &Value, mut error: Value) {
-        error["op"] = "result".into();
-        error["id"] = push["id"].clone();
-        error["queue"] = push["queue"].clone();
-        error["error"] = "not now".into();
-        self.send(error);
-    }
-
-    /// Rejects a push with each error that means "not executed", and returns its last attempt.
-    fn expect_resubmissions(&mut self) -> Value {
-        let mut push = self.expect("push");
-        for error in [
-            json!({"status": 503, "code": "owner_moved"}),
-            json!({"status": 429, "code": "overloaded"}),
-            json!({"status": 429, "code": "rate_limited"}),
-            json!({"status": 503, "code": "ephemeral_unavailable"}),
-            json!({"status": 503, "code": "ephemeral_forward_failed", "reason": "not_executed"}),
-        ] {
-            self.reject(&push, error);
-            push = self.expect("push");
-        }
-        push
-    }
-
-    /// Starts a service with one slot, and returns the id of its subscription.
-    fn start_service(fake: &FakeBroker, client: &mut Driver) -> (FakeSession, Value) {
-        let serving = client.start(command("serve", "q", 1));
-        let (mut session, _) = fake.accept();
-        let id = session.accept_subscription()["id"].take();
-        client.outcome(serving).unwrap();
-        (session, id)
-    }
-
-    /// Subscribes to "q", and returns the `subscribe` frame.
-    fn start_subscriber(fake: &FakeBroker, client: &mut Driver) -> (FakeSession, Value) {
-        let subscribing = client.start(command("subscribe", "q", ()).label("ada"));
-        let (mut session, _) = fake.accept();
-        let subscribe = session.accept_subscription();
-        client.outcome(subscribing).unwrap();
-        (session, subscribe)
-    }
-
-    fn deliver(&mut self, subscribe: &Value, payload: u64) {
-        let messages = [json!({"payload": payload})];
-        self.send(json!({"op": "messages", "subscription": subscribe["id"], "messages": messages}));
-    }
-
-    /// Returns once the client has handled all earlier frames.
-    fn synchronize(&mut self, client: &mut Driver) {
-        let tag = client.start(command("publish", "other", ()));
-        let push = self.expect("push");
-        self.confirm(&push);
-        client.outcome(tag).unwrap();
-    }
-
-    fn echo(&mut self, push: &Value) {
-        let request = payload_of(push);
-        self.send(
-            json!({"op": "reply", "payload": {"id": request["id"], "data": request["data"]}}),
-        );
-    }
-}
-
-fn payload_of(push: &Value) -> &Value {
-    push.get("payload").unwrap_or(&push["messages"][0]["payload"])
+/// Runs `test` with a client in each language and a fake broker of its own.
+fn each_fake(test: impl Fn(&FakeBroker, &mut Driver) + Sync) {
+    each_language(|language| {
+        let fake = FakeBroker::start();
+        test(&fake, &mut Driver::new(language, json!({"urls": [fake.url]})));
+    });
 }
 
 #[test]
@@ -177,12 +29,10 @@ fn calls_share_messages_within_the_limits() {
         let oversized = client.start(command("request", "q", "x".repeat(MAX_MESSAGE_BYTES)));
         let tags = client.start_all(payloads.iter().map(|data| command("request", "q", data)));
         let (mut session, connect) = fake.accept();
-        assert_eq!(connect["tenant"], "acme");
+        assert_eq!([&connect["tenant"], &connect["version"]], [&json!("acme"), &json!(2)]);
         for _ in &tags {
-            let push = session.expect("push");
-            assert_eq!([&push["quiet"], &push["request"]], [true; 2]);
-            assert_eq!(payload_of(&push)["replyTo"], "_reply.fake");
-            session.echo(&push);
+            let call = session.expect("call");
+            session.echo(&call);
         }
         assert!(session.messages < tags.len() / 4, "{} messages", session.messages);
         assert_eq!(client.wait(oversized), "body_too_large");
@@ -193,22 +43,158 @@ fn calls_share_messages_within_the_limits() {
 }
 
 #[test]
-fn worker_sends_credit_with_its_reply_and_resubscribes_when_ended() {
+fn worker_ignores_unknown_frames_and_registers_again_when_ended() {
+    each_fake(|fake, client| {
+        let (mut session, serve) = FakeSession::start_service(fake, client);
+        session.send(json!({"op": "from_a_later_version", "messages": 1}));
+        session.assign(&serve, 7, json!([1]));
+        let reply = session.expect("reply");
+        assert_eq!([&reply["id"], &reply["member"]], [&json!(7), &serve["id"]]);
+        assert_eq!(reply["payload"], json!([1]));
+
+        session.send(json!({"op": "ended", "member": serve["id"], "status": 403,
+            "code": "feature_gated", "error": "no grant"}));
+        assert_eq!(session.accept("serve")["queue"], "q");
+    });
+}
+
+#[test]
+fn limit_holds_while_a_worker_moves_to_another_broker() {
+    each_fake(|fake, client| {
+        let (mut old, first) = FakeSession::start_service(fake, client);
+        old.assign(&first, 0, "block");
+        old.send(json!({"op": "reconnect"}));
+        let (mut new, _) = fake.accept();
+        let second = new.accept("serve");
+        assert_eq!([&second["slots"], &second["busy"]], [1; 2]);
+        let unserve = old.expect("unserve");
+        old.confirm(&unserve);
+
+        // Both brokers can count the same slot as free.
+        new.assign(&second, 0, json!({"job": 1}));
+        new.assign(&second, 1, json!({"job": 2}));
+        new.send_data(json!({"op": "cancel", "id": 0, "member": second["id"]}));
+        assert_eq!(new.expect("failure")["id"], 0);
+        assert_eq!(events(client, "job "), [""; 0]);
+
+        client.run("release", "", ());
+        assert_eq!(old.expect("reply")["payload"], "block");
+        let mut frames = [(); 2].map(|()| new.receive().unwrap());
+        frames.sort_by_key(|frame| frame["op"].to_string());
+        let [credit, reply] = frames;
+        assert_eq!([&credit["op"], &credit["value"]], [&json!("credit"), &json!(1)]);
+        assert_eq!(credit["member"], second["id"]);
+        assert_eq!(reply["payload"], json!({"job": 2}));
+        assert_eq!(old.receive(), None);
+    });
+}
+
+#[test]
+fn undecodable_frame_fails_only_its_own_call() {
+    let faults = [
+        json!({"raw": "{"}),
+        json!({"raw": ""}),
+        json!({"payload": 1, "headers": "["}),
+        json!({"payload": 1, "headers": r#"{"a":1}"#}),
+    ];
+    each_fake(|fake, client| {
+        let (mut session, serve) = FakeSession::start_service(fake, client);
+        for mut frame in faults.clone() {
+            let tag = client.start(command("request", "other", 1).headers(json!({})));
+            frame["op"] = "reply".into();
+            frame["id"] = session.expect("call")["id"].take();
+            session.send_data(frame.clone());
+            assert_eq!(client.wait(tag), "invalid", "{frame}");
+
+            frame["op"] = "call".into();
+            frame["member"] = serve["id"].clone();
+            frame["value"] = 60_000.into();
+            session.send_data(frame.clone());
+            assert_eq!(session.expect("error")["id"], frame["id"]);
+        }
+        session.assign(&serve, 0, 2);
+        assert_eq!(session.expect("reply")["payload"], 2);
+    });
+}
+
+#[test]
+fn oversized_reply_becomes_an_error() {
+    each_fake(|fake, client| {
+        let (mut session, serve) = FakeSession::start_service(fake, client);
+        session.assign(&serve, 0, "x".repeat(MAX_MESSAGE_BYTES));
+        let error = session.expect("error");
+        assert!(error["payload"]["error"].as_str().unwrap().contains("body_too_large"), "{error}");
+    });
+}
+
+#[test]
+fn fragmented_message_is_joined_and_a_ping_inside_it_is_answered() {
+    each_fake(|fake, client| {
+        let data = "0123456789".repeat(15_000);
+        let tag = client.start(command("request", "q", &data));
+        let (mut session, _) = fake.accept();
+        let id = session.expect("call")["id"].take();
+        let reply = encode(&json!({"op": "reply", "id": id, "payload": data}));
+        for (fragment, kind, is_final) in [
+            (&reply[..5], Data::Binary, false),
+            (&[], Data::Continue, false),
+            (&reply[5..100_001], Data::Continue, false),
+            (&reply[100_001..], Data::Continue, true),
+        ] {
+            session.socket.send(Message::Ping("abc".into())).unwrap();
+            let frame = Frame::message(fragment.to_vec(), OpCode::Data(kind), is_final);
+            session.socket.send(Message::Frame(frame)).unwrap();
+        }
+        assert!(client.wait(tag) == data);
+        while session.socket.read().unwrap() != Message::Pong("abc".into()) {}
+    });
+}
+
+#[test]
+fn cancelled_call_keeps_its_id_and_its_late_reply_is_ignored() {
+    each_fake(|fake, client| {
+        let cancelled = client.start(command("request", "q", 1));
+        let (mut session, _) = fake.accept();
+        let first = session.expect("call");
+        client.run("cancel", "", cancelled);
+        assert_eq!(session.expect("cancel")["id"], first["id"]);
+        let tag = client.start(command("request", "q", 2));
+        let second = session.expect("call");
+        session.echo(&first);
+        session.echo(&second);
+        assert_eq!(client.wait(tag), 2);
+    });
+}
+
+#[test]
+fn stalled_topic_does_not_delay_publishes_to_another() {
     each_language(|language| {
         let fake = FakeBroker::start();
-        let mut client = Driver::new(language, json!({"urls": [fake.url]}));
-        let (mut session, id) = FakeSession::start_service(&fake, &mut client);
-        let request = json!({"payload": {"id": 7, "replyTo": "inbox", "data": 1}});
-        session.send(json!({"op": "messages", "subscription": id, "messages": [request]}));
-        assert_eq!(*payload_of(&session.expect("push")), json!({"id": 7, "data": 1}));
-        let messages = session.messages;
-        assert_eq!(session.expect("credit")["credit"], 1);
-        assert_eq!(session.messages, messages);
+        let mut client = Driver::new(language, json!({"urls": [fake.url], "maxPending": 1}));
+        client.start_all([1, 2].map(|number| command("publish", "stalled", number)));
+        let (mut session, _) = fake.accept();
+        assert_eq!(session.expect("publish")["payload"], 1);
+        client.start(command("publish", "other", 3));
+        assert_eq!(session.expect("publish")["payload"], 3);
+    });
+}
 
-        session.send(json!({"op": "from_a_later_version", "messages": 1}));
-        session.send(json!({"op": "ended", "subscription": id, "status": 403,
-            "code": "feature_gated", "error": "no grant"}));
-        assert_eq!(session.accept_subscription()["queue"], "q");
+#[test]
+fn broker_of_another_version_is_reported() {
+    let errors = [
+        ("unsupported_version", "this broker speaks version 3; use the same release"),
+        ("ephemeral_bad_request", "the frame is not valid: unknown field `version`"),
+    ];
+    each_fake(|fake, client| {
+        for ((code, error), op) in errors.into_iter().zip(["request", "serve"]) {
+            let tag = client.start(command(op, "q", 1));
+            let (mut session, connect) = fake.accept_socket();
+            session.send(json!({"op": "result", "id": connect["id"], "status": 400,
+                "code": code, "error": error}));
+            let (code, message) = client.outcome(tag).unwrap_err();
+            assert_eq!(code, "unsupported_version");
+            assert!(message.contains("release"), "{message}");
+        }
     });
 }
 
@@ -218,7 +204,7 @@ fn adjacent_gaps_merge_and_closing_keeps_the_last_deliveries() {
         let fake = FakeBroker::start();
         let mut client = Driver::new(language, json!({"urls": [fake.url]}));
         let (mut session, subscribe) = FakeSession::start_subscriber(&fake, &mut client);
-        let gap = json!({"op": "gap", "subscription": subscribe["id"]});
+        let gap = json!({"op": "gap", "member": subscribe["id"]});
         for payload in [1, 2] {
             session.send(gap.clone());
             session.send(gap.clone());
@@ -247,7 +233,7 @@ fn gap_separates_the_messages_of_two_sessions() {
         let (mut old, first) = FakeSession::start_subscriber(&fake, &mut client);
         // This call keeps the old session open.
         let call = client.start(command("request", "other", "old"));
-        let push = old.expect("push");
+        let sent = old.expect("call");
         old.deliver(&first, 1);
         old.send(json!({"op": "reconnect"}));
         let (mut new, _) = fake.accept();
@@ -264,7 +250,7 @@ fn gap_separates_the_messages_of_two_sessions() {
         assert_eq!(client.wait(gap), "gap");
 
         old.deliver(&first, 2);
-        old.echo(&push);
+        old.echo(&sent);
         assert_eq!(client.wait(call), "old");
         new.deliver(&second, 3);
         assert_eq!(client.run("next", "q", ()), 3);
@@ -272,53 +258,64 @@ fn gap_separates_the_messages_of_two_sessions() {
 }
 
 #[test]
-fn broadcast_request_is_resubmitted_and_counts_replies_that_precede_its_result() {
-    each_language(|language| {
-        let fake = FakeBroker::start();
-        let mut client = Driver::new(language, json!({"urls": [fake.url]}));
+fn broadcast_is_resubmitted_only_if_it_was_rejected_as_a_whole() {
+    each_fake(|fake, client| {
         let tag = client.start(command("requestMany", "q", 1).headers(json!({"a": "b"})));
         let (mut session, _) = fake.accept();
-        let push = session.expect_resubmissions();
-        let envelope = payload_of(&push);
-        assert_eq!([&push["publish"], &push["request"], &envelope["broadcast"]], [true; 3]);
-        assert_eq!(envelope["headers"], json!({"a": "b"}));
-        session.echo(&push);
-        session.send(json!({"op": "result", "id": push["id"], "status": 201, "responders": 2}));
-        session.echo(&push);
-        assert_eq!(client.wait(tag), json!({"replies": [1, 1], "error": null, "missing": null}));
+        let call = session.expect_resubmitted_call();
+        assert_eq!(call["flags"], JSON | BROADCAST);
+        assert_eq!(call["headers"], json!({"a": "b"}));
+        let part =
+            |call: &Value| json!({"op": "reply", "id": call["id"], "flags": PART, "payload": 2});
+        session.send_data(part(&call));
+        session.send_data(json!({"op": "recipients", "id": call["id"], "value": 2}));
+        session.send_data(part(&call));
+        session.send_data(json!({"op": "end", "id": call["id"]}));
+        assert_eq!(client.wait(tag), json!({"replies": [2, 2], "error": null, "missing": null}));
 
-        let tag = client.start(command("requestMany", "q", 2));
-        let push = session.expect("push");
-        session.send(json!({"op": "result", "id": push["id"], "status": 201, "responders": 2}));
-        session.echo(&push);
-        session.socket.close(None).unwrap();
-        let outcome = client.wait(tag);
-        assert_eq!(outcome["replies"], json!([2]));
-        assert_eq!(outcome["error"], "outcome_unknown");
+        for is_closed in [false, true] {
+            let tag = client.start(command("requestMany", "q", 2));
+            let call = session.expect("call");
+            session.send_data(json!({"op": "recipients", "id": call["id"], "value": 2}));
+            session.send_data(part(&call));
+            if is_closed {
+                session.socket.close(None).unwrap();
+            } else {
+                session.fail(&call, 503, "owner_moved");
+            }
+            let outcome = client.wait(tag);
+            assert_eq!(outcome["replies"], json!([2]));
+            assert!(outcome["error"].is_string(), "{outcome}");
+            assert!(!is_closed || outcome["error"] == "outcome_unknown", "{outcome}");
+        }
     });
 }
 
 #[test]
-fn pushes_that_were_not_executed_are_resubmitted() {
-    each_language(|language| {
-        let fake = FakeBroker::start();
-        let mut client = Driver::new(language, json!({"urls": [fake.url]}));
-        let (mut session, id) = FakeSession::start_service(&fake, &mut client);
+fn only_calls_and_publishes_that_were_not_executed_are_resubmitted() {
+    each_fake(|fake, client| {
         let tag = client.start(command("request", "q", 1));
-        let push = session.expect_resubmissions();
-        session.echo(&push);
+        let (mut session, _) = fake.accept();
+        let call = session.expect_resubmitted_call();
+        session.echo(&call);
         assert_eq!(client.wait(tag), 1);
 
-        let tag = client.start(command("publish", "q", 2));
-        let push = session.expect_resubmissions();
-        assert_eq!(*payload_of(&push), 2);
-        assert_eq!(push["publish"], true);
-        session.confirm(&push);
-        client.outcome(tag).unwrap();
+        for code in ["timeout", "worker_lost", "reply_dropped", "call_dropped", "from_the_future"] {
+            let tag = client.start(command("request", "q", 1));
+            let call = session.expect("call");
+            session.fail(&call, 503, code);
+            assert_eq!(client.wait(tag), code);
+        }
 
-        let request = json!({"payload": {"id": "a", "replyTo": "_reply.other", "data": 3}});
-        session.send(json!({"op": "messages", "subscription": id, "messages": [request]}));
-        assert_eq!(*payload_of(&session.expect_resubmissions()), json!({"id": "a", "data": 3}));
+        let tag = client.start(command("publish", "q", 2));
+        for (status, code) in TEMPORARY_ERRORS.into_iter().chain([(503, "ephemeral_unavailable")]) {
+            let id = session.expect("publish")["id"].take();
+            let reason = (code == "ephemeral_forward_failed").then_some("not_executed");
+            session.send(json!({"op": "result", "id": id, "status": status, "code": code,
+                "reason": reason, "error": "not now"}));
+        }
+        assert_eq!(session.accept("publish")["payload"], 2);
+        client.outcome(tag).unwrap();
     });
 }
 
@@ -330,26 +327,21 @@ fn request_returned_by_a_stopping_broker_is_resubmitted_to_the_next() {
         let mut client = Driver::new(language, json!({"urls": [fake.url, broker.url()]}));
         let tag = client.start(request(&queue, 1));
         let (mut session, _) = fake.accept();
-        let push = session.expect("push");
+        let call = session.expect("call");
         session.send(json!({"op": "reconnect"}));
-        session.reject(&push, json!({"status": 503, "code": "owner_moved"}));
+        session.fail(&call, 503, "owner_moved");
         reply(&take(&queue));
         assert_eq!(client.wait(tag), 1);
     });
 }
 
 #[test]
-fn time_spent_in_the_queue_shortens_the_deadline_of_a_handler() {
-    each_language(|language| {
-        let fake = FakeBroker::start();
-        let mut client = Driver::new(language, json!({"urls": [fake.url]}));
-        let (mut session, id) = FakeSession::start_service(&fake, &mut client);
-        let payload =
-            json!({"id": 1, "replyTo": "inbox", "timeoutMs": 900_000, "data": "deadline"});
-        let request = json!({"payload": payload, "ttlMs": 100_000});
-        session.send(json!({"op": "messages", "subscription": id, "messages": [request]}));
-        let left_ms = payload_of(&session.expect("push"))["data"].as_f64().unwrap();
-        assert!((40_000.0..=100_101.0).contains(&left_ms), "{language:?}: {left_ms}");
+fn deadline_of_a_handler_is_the_time_that_its_call_has_left() {
+    each_fake(|fake, client| {
+        let (mut session, serve) = FakeSession::start_service(fake, client);
+        session.assign(&serve, 0, "deadline");
+        let left_ms = session.expect("reply")["payload"].as_f64().unwrap();
+        assert!((40_000.0..=100_001.0).contains(&left_ms), "{left_ms}");
     });
 }
 
@@ -372,18 +364,18 @@ fn calls_in_progress_finish_on_a_stopping_broker() {
         let mut client = Driver::new(language, json!({"urls": [fake.url, broker.url()]}));
         let serving = client.start(command("serve", &queue.name, 1));
         let (mut session, _) = fake.accept();
-        session.accept_subscription();
+        session.accept("serve");
         client.outcome(serving).unwrap();
         let tag = client.start(request(&queue, "old"));
-        let push = session.expect("push");
+        let call = session.expect("call");
         session.send(json!({"op": "reconnect"}));
         eventually_within(DEADLINE, "the worker has moved", || queue.row().is_some());
         assert_eq!(client.call(request(&queue, "new")), "new");
-        session.echo(&push);
+        session.echo(&call);
         assert_eq!(client.wait(tag), "old");
         while let Some(frame) = session.receive() {
-            assert_ne!(frame["op"], "push");
-            if frame["op"] == "unsubscribe" {
+            assert_ne!(frame["op"], "call");
+            if frame["op"] == "unserve" {
                 session.confirm(&frame);
             }
         }
@@ -416,7 +408,7 @@ fn assert_fails_over(fault: impl Fn(&mut FakeSession) + Sync) {
         let mut client = Driver::new(language, json!({"urls": [fake.url, broker.url()]}));
         let tag = client.start(request(&queue, 1));
         let (mut session, _) = fake.accept();
-        session.expect("push");
+        session.expect("call");
         fault(&mut session);
         assert_eq!(client.wait(tag), "outcome_unknown");
         client.start(request(&queue, 2));
@@ -435,19 +427,25 @@ fn malformed_message_ends_the_session() {
 }
 
 #[test]
+fn truncated_frame_ends_the_session() {
+    let frame = encode(&json!({"op": "reply", "id": 1, "payload": "cut short"}));
+    assert_fails_over(|session| {
+        session.socket.send(Message::binary(frame[..30].to_vec())).unwrap()
+    });
+}
+
+#[test]
 fn closed_session_fails_sent_calls() {
     assert_fails_over(|session| session.socket.close(None).unwrap());
 }
 
 #[test]
-fn failed_forwarding_is_an_unknown_outcome() {
-    each_language(|language| {
-        let fake = FakeBroker::start();
-        let mut client = Driver::new(language, json!({"urls": [fake.url]}));
-        let tag = client.start(command("request", "remote", ()));
+fn failed_forwarding_of_a_publish_is_an_unknown_outcome() {
+    each_fake(|fake, client| {
+        let tag = client.start(command("publish", "remote", ()));
         let (mut session, _) = fake.accept();
-        let push = session.expect("push");
-        session.send(json!({"op": "result", "id": push["id"], "queue": "remote", "status": 503,
+        let id = session.expect("publish")["id"].take();
+        session.send(json!({"op": "result", "id": id, "status": 503,
             "code": "ephemeral_forward_failed", "error": "no response"}));
         assert_eq!(client.wait(tag), "outcome_unknown");
     });

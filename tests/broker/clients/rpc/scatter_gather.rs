@@ -41,6 +41,22 @@ fn call_ends_at_the_last_reply_even_if_a_handler_fails() {
 }
 
 #[test]
+fn killed_worker_is_an_error_among_the_replies() {
+    each_client(json!({}), |client, queue| {
+        let mut killed = connect(Language::Rust, &broker());
+        serve(&mut killed, queue, "hang");
+        serve(client, queue, "a");
+        let tag = client.start(request_many(queue));
+        wait_for_events(&mut killed, "started", 1);
+        drop(killed);
+        let mut outcome = client.wait(tag);
+        let replies = outcome["replies"].as_array_mut().unwrap();
+        assert_eq!(replies.extract_if(.., |reply| reply["$error"].is_string()).count(), 1);
+        assert_eq!(outcome, complete(json!(["a"])));
+    });
+}
+
+#[test]
 fn timeout_counts_the_missing_replies() {
     each_client(json!({}), |client, queue| {
         for label in ["a", "hang", "b"] {
@@ -62,6 +78,10 @@ fn replies_arrive_before_the_call_ends_and_abandoning_it_frees_its_slot() {
         for _ in 0..2 {
             assert_eq!(client.run("requestFirst", &queue.name, ()), "a");
         }
+        // A handler can also be cancelled before it has started.
+        eventually_within(DEADLINE, "the handlers are cancelled", || {
+            count_events(client, "started") == count_events(client, "cancelled")
+        });
     });
 }
 
@@ -79,9 +99,8 @@ fn only_broadcast_workers_count_and_reply() {
             let call = command("requestMany", &queue.name, json!({"job": job}));
             assert_eq!(client.call(call), complete(json!(["a"])));
         }
-        // The ordinary worker has skipped those requests, and still has its slot.
-        client.start(request(queue, json!({"job": 3})));
-        eventually_within(DEADLINE, "a job runs", || !events(client, "job ").is_empty());
+        // Only the ordinary worker gets a plain call, and it got none of the others.
+        assert_eq!(client.call(request(queue, json!({"job": 3}))), json!({"job": 3}));
         assert_eq!(events(client, "job "), ["job 3"]);
     });
 }

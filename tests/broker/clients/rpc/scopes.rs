@@ -49,11 +49,6 @@ fn caller_needs_only_produce_and_worker_only_consume() {
         for op in ["serve", "serveBroadcast", "subscribe", "members"] {
             assert_eq!(worker.call(command(op, "other", 1)), "scope_denied", "{op}");
         }
-
-        // A reply to a queue needs produce on it. The only slot must be freed nevertheless.
-        caller.run("publish", &service, json!({"id": "a", "replyTo": "inbox", "data": 4}));
-        wait_for_reports(&mut worker, "inbox");
-        assert_eq!(caller.run("request", &service, 5), 5);
     });
 }
 

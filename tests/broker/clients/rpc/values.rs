@@ -44,14 +44,11 @@ fn large_integer_is_never_rounded() {
         let reply = client.wait(tag);
         assert!(reply == LARGE_INTEGER || reply == "invalid", "{reply}");
 
-        let inbox = broker().queue("inbox");
-        let name = json!(inbox.name);
-        push_raw(queue, &format!(r#"{{"id":1,"replyTo":{name},"data":{LARGE_INTEGER}}}"#));
         client.run("serve", &queue.name, 1);
-        wait_for_pending(&inbox, 1);
-        let popped = inbox.get(&inbox.pop_target("autoAck=true"));
-        let text = popped.text();
-        assert!(text.contains(LARGE_INTEGER) || text.contains(r#""error""#), "{text}");
+        let body = format!(r#"{{"queue":{},"payload":{LARGE_INTEGER}}}"#, json!(queue.name));
+        let response = queue.post_raw("/api/v1/ephemeral/request", body.as_bytes());
+        let text = response.text();
+        assert!(text.contains(LARGE_INTEGER) || text.contains("handler_error"), "{text}");
     });
 }
 

@@ -1,0 +1,234 @@
+//! Opens a session, and runs the task that does its I/O.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::io;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout_at};
+use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
+
+use crate::connector::Connector;
+use crate::data::{self, CALL, CANCEL, END, ERROR, FAILURE, RECIPIENTS, REPLY};
+use crate::outbox::{Batch, Outgoing};
+use crate::session::{Delivery, Member, Session, Shared};
+use crate::transport::{Broker, Credentials, SILENCE_LIMIT_S};
+use crate::websocket::{self, Reader, Writer, malformed};
+use crate::{Error, control};
+
+/// See [`Turn`].
+const TURN_FRAMES: usize = 32;
+const TURN_BYTES: usize = 256 * 1024;
+const NORMAL_CLOSURE: u16 = 1000;
+
+/// Returns a session and its task, which the caller must spawn.
+pub(crate) async fn open(
+    broker: &Broker,
+    credentials: &Credentials,
+    connector: Weak<Connector>,
+) -> Result<(Session, impl Future<Output = ()> + Send + use<>), Error> {
+    fn failed(error: impl ToString) -> Error {
+        Error::Unavailable(error.to_string())
+    }
+    let shared = Arc::new(Shared::new());
+    let stream = broker.connect().await.map_err(failed)?;
+    let seconds_left = Arc::clone(&stream.seconds_left);
+    let pinged = Arc::clone(&shared);
+    let on_ping = move |payload| pinged.send(Outgoing::Pong(payload));
+    let (mut reader, mut writer) =
+        websocket::open(stream, &broker.session_url(), on_ping).await.map_err(failed)?;
+
+    let Credentials { token, tenant } = credentials;
+    let version = control::VERSION;
+    let connect =
+        json!({"op": "connect", "id": 0, "version": version, "token": token, "tenant": tenant});
+    let connect = connect.to_string();
+    writer.begin(OpCode::Data(Data::Text), connect.len());
+    writer.append(connect.as_bytes());
+    writer.flush().await.map_err(failed)?;
+    reader.next_message().await.map_err(failed)?;
+    let text = reader.read_text().await.map_err(failed)?;
+    let frames = control::Frame::parse_all(&text).map_err(failed)?;
+    if frames.iter().any(|frame| frame.op == "reconnect") {
+        return Err(failed("the broker is stopping"));
+    }
+    let result = frames.into_iter().find(|frame| frame.op == "result");
+    let limit = result.ok_or_else(|| failed(malformed()))?.into_connected()?;
+    shared.state().outbox.max_message_bytes = limit;
+
+    let reason = "the client's runtime has shut down".to_owned();
+    let connection = Connection { shared: Arc::clone(&shared), connector, reason };
+    Ok((Session(shared), connection.run(reader, writer, seconds_left)))
+}
+
+/// Dropping it closes the session.
+struct Connection {
+    shared: Arc<Shared>,
+    connector: Weak<Connector>,
+    /// Why the session has ended.
+    reason: String,
+}
+
+impl Connection {
+    async fn run(mut self, reader: Reader, writer: Writer, seconds_left: Arc<AtomicU32>) {
+        let Err(error) = tokio::select! {
+            biased;
+            result = self.write(writer) => result,
+            result = self.read(reader) => result,
+            result = self.detect_silence(&seconds_left) => result,
+            result = self.expire_calls() => result,
+        };
+        self.reason = error.to_string();
+        if !self.shared.state().is_dropped {
+            tracing::warn!(reason = self.reason, "the session has ended");
+        }
+    }
+
+    async fn write(&self, mut writer: Writer) -> io::Result<Infallible> {
+        let mut batch = Batch::default();
+        loop {
+            let is_dropped = {
+                let mut state = self.shared.state();
+                state.outbox.take(&mut batch);
+                state.is_dropped
+            };
+            if !batch.is_empty() {
+                batch.write(&mut writer).await?;
+            } else if is_dropped {
+                break;
+            } else {
+                writer.flush().await?;
+                self.shared.has_output.notified().await;
+            }
+        }
+        writer.begin(OpCode::Control(Control::Close), size_of_val(&NORMAL_CLOSURE));
+        writer.append(&NORMAL_CLOSURE.to_be_bytes());
+        writer.flush().await?;
+        // Closing the socket before the broker's close frame arrives could discard unsent data.
+        pending().await
+    }
+
+    async fn read(&self, mut reader: Reader) -> io::Result<Infallible> {
+        let mut turn = Turn::default();
+        let mut head = Vec::new();
+        loop {
+            let is_text = reader.next_message().await?;
+            if is_text {
+                self.handle_text(&reader.read_text().await?, &mut turn).await?;
+            }
+            while reader.has_more().await? {
+                let frame = data::Frame::read(&mut reader, &mut head).await?;
+                let bytes = frame.content.payload.len();
+                match frame.header.kind {
+                    CALL => self.shared.on_call(frame),
+                    CANCEL => self.shared.on_cancel(frame.header),
+                    REPLY | ERROR | FAILURE | RECIPIENTS | END => {
+                        self.shared.on_caller_frame(frame);
+                    }
+                    _ => {}
+                }
+                turn.count(bytes).await;
+            }
+        }
+    }
+
+    async fn handle_text(&self, text: &str, turn: &mut Turn) -> io::Result<()> {
+        for frame in control::Frame::parse_all(text).map_err(|_| malformed())? {
+            if frame.op != "messages" {
+                self.handle_control(frame);
+                turn.count(0).await;
+            } else if let Some(deliver) = self.shared.deliver_for(frame.member) {
+                for message in frame.messages {
+                    deliver(Delivery::Message(message.payload));
+                    turn.count(message.payload.get().len()).await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_control(&self, frame: control::Frame<'_>) {
+        match (frame.op, frame.id) {
+            ("result", Some(id)) => self.shared.on_result(id, frame.into_result()),
+            ("result", None) => {
+                if let Err(error) = frame.into_result() {
+                    tracing::warn!(%error, "an operation has failed");
+                }
+            }
+            ("gap", _) => {
+                if let Some(deliver) = self.shared.deliver_for(frame.member) {
+                    deliver(Delivery::Gap);
+                }
+            }
+            ("ended", _) => {
+                if let Some(Member { ended: Some(ended), .. }) =
+                    self.shared.take_member(frame.member)
+                    && let Err(error) = frame.into_result()
+                {
+                    let _ = ended.send(error);
+                }
+            }
+            ("reconnect", _) => self.retire(),
+            _ => {}
+        }
+    }
+
+    fn retire(&self) {
+        if self.shared.retire()
+            && let Some(connector) = self.connector.upgrade()
+        {
+            connector.retire_session();
+        }
+        self.shared.notify_members();
+    }
+
+    /// Counts ticks instead of elapsed time, so that a pause of this process is not a failure.
+    async fn detect_silence(&self, seconds_left: &AtomicU32) -> io::Result<Infallible> {
+        loop {
+            sleep(Duration::from_secs(1)).await;
+            match seconds_left.fetch_sub(1, Relaxed) {
+                0 => return Err(io::Error::other("the broker does not respond")),
+                left if left == SILENCE_LIMIT_S - 1 => {
+                    self.shared.send_control(&json!({"op": "ping", "id": 0}));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    async fn expire_calls(&self) -> io::Result<Infallible> {
+        loop {
+            let next_expiry = self.shared.expire(Instant::now());
+            let _ = timeout_at(next_expiry, self.shared.has_earlier_deadline.notified()).await;
+        }
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.retire();
+        self.shared.close(&self.reason);
+    }
+}
+
+/// The input that was handled since the task last yielded. Yielding lets the woken callers run and
+/// their frames be written, so that the broker works on those while this task handles the next.
+#[derive(Default)]
+struct Turn {
+    frames: usize,
+    bytes: usize,
+}
+
+impl Turn {
+    async fn count(&mut self, bytes: usize) {
+        self.frames += 1;
+        self.bytes += bytes;
+        if self.frames == TURN_FRAMES || self.bytes >= TURN_BYTES {
+            *self = Turn::default();
+            tokio::task::yield_now().await;
+        }
+    }
+}

@@ -1,0 +1,366 @@
+//! Runs the handlers of a service, at most `concurrency` at once over all of its sessions.
+//!
+//! Each call is a [`Job`]. The broker limits the jobs of one membership. Those of earlier
+//! memberships are *inherited*: the broker learns of them as `busy`, and of their end as `credit`.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::{Pin, pin};
+use std::ptr;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::data::{CREDIT, Content, ERROR, FAILURE, Frame, Header, REPLY};
+use crate::outbox::Outgoing;
+use crate::registration::{Consumer, Membership, Registration, secret_name};
+use crate::session::{Delivery, Session};
+use crate::{HandlerError, Request, ServeOptions};
+
+/// The broker's limit.
+const SLOTS_MAX: usize = 65_536;
+/// A handler that computes for longer than this starts as a task, so that it can use other threads.
+const INLINE_POLL_MAX: Duration = Duration::from_micros(200);
+/// How long closing may exceed its time limit to send the last answers.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+thread_local! {
+    /// The worker whose handler this thread is running.
+    static RUNNING_WORKER: Cell<*const Worker> = const { Cell::new(ptr::null()) };
+}
+
+/// A reply, or the reason why there is none.
+type Handled = Result<Content, HandlerError>;
+type Running = Pin<Box<dyn Future<Output = Handled> + Send>>;
+type BlockingFn = dyn Fn(Request<Content>) -> Handled + Send + Sync;
+
+pub(crate) enum Handler {
+    /// The function only creates the future, and runs no code of the application.
+    Async(Box<dyn Fn(Request<Content>) -> Running + Send + Sync>),
+    Blocking(Arc<BlockingFn>),
+}
+
+pub(crate) struct Worker {
+    queue: String,
+    handler: Handler,
+    options: ServeOptions,
+    /// Identifies a broadcast worker across its sessions.
+    secret: Option<String>,
+    slots: Arc<Semaphore>,
+    /// Whether the first poll of the latest call exceeded `INLINE_POLL_MAX`.
+    is_slow: AtomicBool,
+    state: Mutex<State>,
+    /// Notified while closing.
+    job_ended: Notify,
+    /// Set when closing has reached its time limit.
+    is_cancelled: watch::Sender<bool>,
+}
+
+#[derive(Default)]
+struct State {
+    attempt: u64,
+    membership: Option<Membership>,
+    jobs: usize,
+    inherited_jobs: usize,
+    /// The slots that the broker counts as taken by inherited jobs.
+    busy: usize,
+    /// While closing, the sessions that may have answers to write.
+    unflushed: Option<Vec<Arc<Session>>>,
+}
+
+impl Worker {
+    pub(crate) fn new(queue: &str, handler: Handler, mut options: ServeOptions) -> Worker {
+        options.concurrency = options.concurrency.min(SLOTS_MAX);
+        Worker {
+            queue: queue.to_owned(),
+            handler,
+            secret: options.broadcast.then(secret_name),
+            slots: Arc::new(Semaphore::new(options.concurrency)),
+            options,
+            is_slow: AtomicBool::new(false),
+            state: Mutex::default(),
+            job_ended: Notify::new(),
+            is_cancelled: watch::Sender::new(false),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("not poisoned")
+    }
+
+    /// Whether the caller is one of this worker's handlers.
+    pub(crate) fn is_in_handler(&self) -> bool {
+        ptr::eq(RUNNING_WORKER.get(), self)
+    }
+
+    /// Ends the registration at once. The future finishes the jobs, or cancels them at `deadline`.
+    pub(crate) fn close(
+        self: Arc<Self>,
+        registration: Registration,
+        deadline: Instant,
+    ) -> impl Future<Output = ()> {
+        let mut state = self.state();
+        let session = state.membership.as_ref().and_then(|current| current.session.upgrade());
+        state.unflushed = Some(Vec::from_iter(session));
+        drop(state);
+        let unregistered = registration.end();
+        async move {
+            let drained = async {
+                let _ = unregistered.await;
+                self.wait_for_jobs().await;
+            };
+            let _ = timeout_at(deadline, drained).await;
+            self.is_cancelled.send_replace(true);
+            // The process may exit next, so the last answers must have been sent.
+            let flushed = async {
+                self.wait_for_jobs().await;
+                let sessions = self.state().unflushed.take();
+                for session in sessions.into_iter().flatten() {
+                    session.flush().await;
+                }
+            };
+            let _ = timeout_at(deadline.max(Instant::now() + FLUSH_TIMEOUT), flushed).await;
+        }
+    }
+
+    async fn wait_for_jobs(&self) {
+        while self.state().jobs > 0 {
+            self.job_ended.notified().await;
+        }
+    }
+
+    /// Runs code of the application, and turns a panic into an error. The panic hook has already
+    /// printed its location.
+    fn enter<T>(&self, action: impl FnOnce() -> T) -> Result<T, HandlerError> {
+        let outer = RUNNING_WORKER.replace(self);
+        let result = catch_unwind(AssertUnwindSafe(action));
+        RUNNING_WORKER.set(outer);
+        result.map_err(|panic| {
+            let text = panic.downcast_ref::<String>().map(String::as_str);
+            let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+            format!("the handler panicked: {text}").into()
+        })
+    }
+
+    fn poll(&self, running: &mut Running, context: &mut Context<'_>) -> Poll<Handled> {
+        self.enter(|| running.as_mut().poll(context))
+            .unwrap_or_else(|error| Poll::Ready(Err(error)))
+    }
+
+    fn poll_first(&self, running: &mut Running, now: Instant) -> Poll<Handled> {
+        let poll = self.poll(running, &mut Context::from_waker(Waker::noop()));
+        self.is_slow.store(now.elapsed() > INLINE_POLL_MAX, Relaxed);
+        poll
+    }
+}
+
+impl Consumer for Worker {
+    const END_OP: &str = "unserve";
+    const OVERLAPS: bool = true;
+
+    fn queue(&self) -> &str {
+        &self.queue
+    }
+
+    fn register(&self, attempt: u64, send: impl FnOnce(Value) -> Option<Membership>) {
+        let ServeOptions { concurrency, label, .. } = &self.options;
+        let mut state = self.state();
+        state.attempt = attempt;
+        state.inherited_jobs = state.jobs;
+        state.busy = state.jobs.min(*concurrency);
+        state.membership = send(json!({"op": "serve", "queue": self.queue, "slots": concurrency,
+            "busy": state.busy, "broadcast": self.secret, "label": label}));
+    }
+
+    fn deliver(self: &Arc<Self>, attempt: u64, session: &Arc<Session>, delivery: Delivery<'_>) {
+        let Delivery::Call(Frame { header, content }) = delivery else { return };
+        let mut state = self.state();
+        state.jobs += 1;
+        state.inherited_jobs += usize::from(attempt != state.attempt);
+        drop(state);
+        let (worker, session) = (Arc::clone(self), Arc::clone(session));
+        Job { worker, session, attempt, call: header, slot: None, handled: None }.start(content);
+    }
+}
+
+/// One call, from its arrival until its handler has ended. Dropping it answers the call.
+struct Job {
+    worker: Arc<Worker>,
+    session: Arc<Session>,
+    attempt: u64,
+    call: Header,
+    slot: Option<OwnedSemaphorePermit>,
+    /// Stays `None` if the handler is cancelled.
+    handled: Option<Handled>,
+}
+
+/// The work that is left when a job gets a task.
+enum Work {
+    Unstarted(Running),
+    Started(Running),
+    Blocking(Arc<BlockingFn>, Request<Content>),
+}
+
+impl Job {
+    fn start(mut self, content: Content) {
+        let now = Instant::now();
+        let deadline = now + Duration::from_millis(self.call.value.into());
+        let request = match Request::new(content, deadline) {
+            Ok(request) => request,
+            Err(error) => {
+                self.handled = Some(Err(error.into()));
+                return;
+            }
+        };
+        let worker = &self.worker;
+        self.slot = Arc::clone(&worker.slots).try_acquire_owned().ok();
+        let work = match &worker.handler {
+            Handler::Blocking(run) => Work::Blocking(Arc::clone(run), request),
+            Handler::Async(start) if self.slot.is_none() || worker.is_slow.load(Relaxed) => {
+                Work::Unstarted(start(request))
+            }
+            // Many handlers finish without waiting, and need no task.
+            Handler::Async(start) => {
+                let mut running = start(request);
+                if let Poll::Ready(handled) = worker.poll_first(&mut running, now) {
+                    self.handled = Some(handled);
+                    return;
+                }
+                Work::Started(running)
+            }
+        };
+        let cancellation = self.session.cancellation(self.call);
+        tokio::spawn(async move {
+            self.handled = self.run(work, cancellation).await;
+            drop(self);
+        });
+    }
+
+    async fn run(&mut self, work: Work, cancellation: oneshot::Receiver<()>) -> Option<Handled> {
+        let worker = &self.worker;
+        let mut is_closed = worker.is_cancelled.subscribe();
+        let mut cancelled = pin!(async {
+            tokio::select! {
+                biased;
+                _ = cancellation => {}
+                _ = is_closed.wait_for(|is_closed| *is_closed) => {}
+            }
+        });
+        let slot = async {
+            if self.slot.is_none() {
+                self.slot = Arc::clone(&worker.slots).acquire_owned().await.ok();
+            }
+        };
+        unless(&mut cancelled, slot).await?;
+        let mut running = match work {
+            Work::Blocking(run, request) => {
+                return run_blocking(worker, run, request, cancelled).await;
+            }
+            Work::Started(running) => running,
+            Work::Unstarted(mut running) => match worker.poll_first(&mut running, Instant::now()) {
+                Poll::Ready(handled) => return Some(handled),
+                Poll::Pending => running,
+            },
+        };
+        unless(cancelled, poll_fn(|context| worker.poll(&mut running, context))).await
+    }
+
+    fn answer(&self, handled: Option<Handled>) {
+        let answer = |kind, content| self.session.0.answer(self.call, kind, content);
+        let queue = &self.worker.queue;
+        let answered = match handled {
+            None => answer(FAILURE, Content::default()),
+            Some(Ok(reply)) => answer(REPLY, reply),
+            Some(Err(error)) => {
+                if error.code.is_none() {
+                    tracing::error!(queue, error = error.message, "a handler failed");
+                }
+                answer(ERROR, Content::error(error))
+            }
+        };
+        if let Err(error) = answered {
+            tracing::warn!(%error, queue, "cannot reply");
+            let _ = answer(ERROR, Content::error(format!("reply rejected: {error}").into()));
+        }
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        // First, so that the slot is free when the broker sends the next call.
+        self.slot = None;
+        let handled = self.handled.take();
+        self.answer(handled);
+
+        let state = &mut *self.worker.state();
+        state.jobs -= 1;
+        state.inherited_jobs -= usize::from(self.attempt != state.attempt);
+        if state.inherited_jobs < state.busy {
+            state.busy -= 1;
+            if let Some(Membership { session, id }) = &state.membership
+                && let Some(session) = session.upgrade()
+            {
+                let credit = Header { kind: CREDIT, member: *id, value: 1, ..Header::default() };
+                session.0.send(Outgoing::Data(credit, Arc::default()));
+            }
+        }
+        if let Some(sessions) = &mut state.unflushed {
+            if !sessions.iter().any(|session| Arc::ptr_eq(session, &self.session)) {
+                sessions.push(Arc::clone(&self.session));
+            }
+            self.worker.job_ended.notify_one();
+        }
+    }
+}
+
+async fn run_blocking(
+    worker: &Arc<Worker>,
+    run: Arc<BlockingFn>,
+    mut request: Request<Content>,
+    cancelled: impl Future<Output = ()>,
+) -> Option<Handled> {
+    let flag = CancelOnDrop(Arc::default());
+    request.cancellation = Some(Arc::clone(&flag.0));
+    let owner = Arc::clone(worker);
+    let mut thread = spawn_blocking(move || owner.enter(|| run(request)).flatten());
+    if let Some(joined) = unless(cancelled, &mut thread).await {
+        return joined.ok();
+    }
+    drop(flag);
+    // This has an effect only while the function waits for a thread.
+    thread.abort();
+    let limit = worker.options.abandon_after;
+    if timeout(limit, thread).await.is_err() {
+        let queue = &worker.queue;
+        tracing::error!(
+            queue,
+            "abandoned a handler that is running {limit:?} after its cancellation"
+        );
+    }
+    None
+}
+
+/// Also tells a blocking handler that the runtime, which waits for it, is shutting down.
+struct CancelOnDrop(Arc<AtomicBool>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Relaxed);
+    }
+}
+
+/// Returns `None` if `cancelled` completes first.
+async fn unless<T>(cancelled: impl Future, future: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        _ = cancelled => None,
+        output = future => Some(output),
+    }
+}

@@ -38,7 +38,8 @@ fn find_rounded_integer(json: &str) -> Option<&str> {
         let digits_after = after.iter().take_while(|byte| byte.is_ascii_digit()).count();
         digits_before + digits_after >= LONG_INTEGER_DIGITS
     };
-    (0..json.len()).step_by(LONG_INTEGER_DIGITS).find(|&index| is_in_long_run(index))?;
+    let mut samples = (0..json.len()).step_by(LONG_INTEGER_DIGITS);
+    samples.find(|&index| json.as_bytes()[index].is_ascii_digit() && is_in_long_run(index))?;
     let mut is_quoted = false;
     let mut is_escaped = false;
     let mut numbers = json.split(|character: char| {

@@ -1,8 +1,8 @@
 //! Limits the operations in progress for each queue.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use foldhash::HashMap;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 

@@ -5,12 +5,12 @@
 //! connection has ended. Calls, members and handlers hold a reference to it, and dropping the last
 //! closes it.
 
-use std::collections::HashMap;
 use std::fmt::Write;
 use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use foldhash::HashMap;
 use serde_json::{Value, json, value::RawValue};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;

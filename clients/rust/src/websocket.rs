@@ -17,8 +17,9 @@ use crate::transport::MonitoredStream;
 const READ_BYTES: usize = 64 * 1024;
 /// Fewer bytes than this go through the read buffer, to share a system call with those that follow.
 const DIRECT_READ_BYTES_MIN: usize = 16 * 1024;
-/// Small enough to stay in the CPU's cache while it is copied, masked and written.
+/// Small enough to stay in the CPU's cache until it is written.
 const WRITE_BYTES: usize = 256 * 1024;
+const LONG_PART_BYTES_MIN: usize = 2048;
 /// Twice the largest message that a broker can be configured to accept.
 const FRAME_BYTES_MAX: u64 = 2 << 30;
 const CONTROL_BYTES_MAX: usize = 125;
@@ -195,8 +196,9 @@ fn check_open(read_bytes: usize) -> io::Result<usize> {
 pub(crate) struct Writer {
     stream: WriteHalf<MonitoredStream>,
     buffer: Vec<u8>,
-    /// The bytes of `buffer` that are ready to be written. `mask` is aligned with the next one.
+    /// The bytes of `buffer` that are ready to be written.
     masked: usize,
+    /// Rotated so that its first byte applies to the first byte after those.
     mask: [u8; 4],
 }
 
@@ -210,12 +212,21 @@ impl Writer {
         self.masked = self.buffer.len();
     }
 
-    /// Adds a short part of the message.
-    pub(crate) fn append(&mut self, bytes: &[u8]) {
+    /// Adds a part of the message. Short parts are masked together later. A long one is masked
+    /// while it is copied, which takes a third less time than two passes.
+    pub(crate) fn append(&mut self, mut bytes: &[u8]) {
+        if bytes.len() >= LONG_PART_BYTES_MIN {
+            self.apply_mask();
+            let (words, rest) = bytes.as_chunks();
+            let mask = self.mask;
+            self.buffer.extend(words.iter().flat_map(|word| xor(*word, mask)));
+            self.masked = self.buffer.len();
+            bytes = rest;
+        }
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Adds a part of any size, and writes the buffer whenever it is full.
+    /// Like [`Writer::append`], but writes the buffer whenever it is full.
     pub(crate) async fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while self.buffer.len() + bytes.len() > WRITE_BYTES {
             let (first, rest) = bytes.split_at(WRITE_BYTES.saturating_sub(self.buffer.len()));
@@ -236,15 +247,19 @@ impl Writer {
     }
 
     fn apply_mask(&mut self) {
+        let mask = self.mask;
         let (words, rest) = self.buffer[self.masked..].as_chunks_mut();
-        let mask = u32::from_ne_bytes(self.mask);
         for word in words {
-            *word = (u32::from_ne_bytes(*word) ^ mask).to_ne_bytes();
+            *word = xor(*word, mask);
         }
-        for (byte, mask) in rest.iter_mut().zip(self.mask) {
+        for (byte, mask) in rest.iter_mut().zip(mask) {
             *byte ^= mask;
         }
         self.mask.rotate_left(rest.len());
         self.masked = self.buffer.len();
     }
+}
+
+fn xor(word: [u8; 4], mask: [u8; 4]) -> [u8; 4] {
+    (u32::from_ne_bytes(word) ^ u32::from_ne_bytes(mask)).to_ne_bytes()
 }

@@ -400,6 +400,20 @@ fn call_is_sent_to_the_first_broker_that_opens_a_session() {
     });
 }
 
+#[test]
+fn broker_of_another_version_is_skipped() {
+    let broker = broker();
+    each_language(|language| {
+        let (fake, queue) = (FakeBroker::start(), broker.queue("echo"));
+        let mut client = Driver::new(language, json!({"urls": [fake.url, broker.url()]}));
+        let tag = client.start(command("serve", &queue.name, 1));
+        let (mut session, connect) = fake.accept_socket();
+        session.send(json!({"op": "result", "id": connect["id"], "status": 400,
+            "code": "unsupported_version", "error": "use the same release"}));
+        client.outcome(tag).unwrap();
+    });
+}
+
 /// Injects a fault after a request was sent. The call must fail, and the next one use another broker.
 fn assert_fails_over(fault: impl Fn(&mut FakeSession) + Sync) {
     let broker = broker();

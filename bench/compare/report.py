@@ -213,7 +213,7 @@ def benchmark_sections(parts, rows, versions):
     timed = [row for row in rows if row["metric"] in MEASURES]
     sections = {}
     if results := parts.get("clients"):
-        calls = [row for row in select(timed, "caller|open loop") if row in results["rows"]]
+        calls = [row for row in select(timed, "caller|open loop|busy polling|of bytes|burst") if row in results["rows"]]
         libraries = ", ".join(dict.fromkeys(row["peer"] for row in calls))
         sections["uneven"] = ["![Latency of short calls](charts/uneven-handlers.svg)"]
         sections["clients"] = [

@@ -136,12 +136,8 @@ class Server:
         return f"{self.scheme}://{HOST}:{self.port}"
 
     def pub_sub_url(self):
-        """For the hand-written clients. queen's use sessions, with pushes and consumer groups."""
+        """For the hand-written clients. queen's use sessions."""
         return self.url().replace("http:", "ws:")
-
-    def topic_url(self):
-        """Like `pub_sub_url`, but queen's clients use publishes and subscribers."""
-        return self.url().replace("http:", "topic:")
 
     def get(self, path):
         connection = HTTPConnection(HOST, self.port, timeout=60)
@@ -287,6 +283,7 @@ def queen_systems(broker, clients, data_dir):
     limits = ("MAX_BYTES", "QUEUE_MAX_BYTES", "QUEUE_MAX_LENGTH")
     return {
         "queen": Queen(broker, clients),
+        "queen-no-spin": Queen(broker, clients, {"QUEEN_SPIN_US": "0"}),
         "queen-large": Queen(broker, clients, {f"QUEEN_EPHEMERAL_{limit}": str(1 << 31) for limit in limits}),
         "queen-durable": DurableQueen(broker, clients, data_dir),
     }

@@ -117,7 +117,7 @@ def request_reply(role, count, responder="echo", workers=1, **parameters):
     def measure(run):
         with run.system.start() as server, run.waiting(responder, server.url(), workers, **parameters):
             # Unoptimized clients cannot keep up with a high fixed rate.
-            callers = run.scaled(count) if role == "open-loop" else count
+            callers = run.scaled(count) if role in ("open-loop", "bursts") else count
             latencies, cpu_ns = run.load(role, server.url(), callers, server.cpu_ns, **parameters)
         return percentiles(latencies) | {RATE: len(latencies) / run.duration_s, CPU: cpu_ns / 1000}
 
@@ -148,16 +148,16 @@ def idle_sessions(run):
 
 
 def many_topics(run):
-    with run.system.start() as server, run.waiting("many-topics", server.topic_url(), run.scaled(200)):
+    with run.system.start() as server, run.waiting("many-topics", server.pub_sub_url(), run.scaled(200)):
         before = server.resident_kib()
-        with run.waiting("many-topics", server.topic_url(), run.scaled(10_000)):
+        with run.waiting("many-topics", server.pub_sub_url(), run.scaled(10_000)):
             return {TOTAL_MEMORY: (server.resident_kib() - before) / 1024}
 
 
 def large_topic(run):
-    with run.system.start() as server, run.waiting("many-topics", server.topic_url(), run.scaled(200)):
+    with run.system.start() as server, run.waiting("many-topics", server.pub_sub_url(), run.scaled(200)):
         before = server.resident_kib()
-        with run.client("last-delivery", server.topic_url(), run.scaled(4000)) as client:
+        with run.client("last-delivery", server.pub_sub_url(), run.scaled(4000)) as client:
             latencies, _ = run.measure_latencies(client, server.cpu_ns)
             return percentiles(latencies) | {TOTAL_MEMORY: (server.resident_kib() - before) / 1024}
 
@@ -206,6 +206,11 @@ def closed_loops(language):
     ]
 
 
+def byte_payloads(language, size, payload_bytes, callers):
+    measure = request_reply("closed-loop", callers, payload_bytes=payload_bytes)
+    return calls(f"{size} of bytes, {callers} at a time", measure, [RATE, CPU], language)
+
+
 def stored(name, measure, peers):
     return Workload(name, measure, [MESSAGES], peers, queen="queen-large")
 
@@ -223,6 +228,18 @@ WORKLOADS = {
         *closed_loops("Rust"),
         calls("open loop at 1,000/s", request_reply("open-loop", 1000), [P50, P99, CPU]),
         calls("open loop at 20,000/s", request_reply("open-loop", 20_000), [P50, P99, CPU]),
+        calls("without busy polling, 1 caller", request_reply("closed-loop", 1), [P50, CPU], queen="queen-no-spin"),
+        calls("without busy polling, 1,000 calls/s", request_reply("open-loop", 1000), [P50, CPU], queen="queen-no-spin"),
+        byte_payloads("Rust", "4 KiB", 4 << 10, 64),
+        byte_payloads("Rust", "64 KiB", 64 << 10, 16),
+        byte_payloads("Rust", "1 MiB", 1 << 20, 4),
+        calls(
+            "whole burst of 64 calls that compute for 10 ms, 4 workers",
+            request_reply("bursts", 64, responder="compute", workers=4),
+            [P50],
+            shares_cpus=True,
+            duration_factor=2.5,
+        ),
         calls(
             "uneven handlers, short calls",
             request_reply("short-calls", 100, responder="uneven", workers=8),
@@ -230,7 +247,9 @@ WORKLOADS = {
             duration_factor=2.5,
         ),
         *closed_loops("Python"),
+        byte_payloads("Python", "64 KiB", 64 << 10, 16),
         *closed_loops("JavaScript"),
+        byte_payloads("JavaScript", "64 KiB", 64 << 10, 16),
         Workload("Fan-out to 100 subscribers", fan_out, [DELIVERIES, P50, P99, DELIVERY_CPU], {"Redis": "redis"}),
         Workload("Rust, 8 shards", frames, [FRAMES], {}, is_timed=False),
         Workload("Idle session with one subscription", idle_sessions, [MEMORY], {}, is_timed=False),

@@ -42,7 +42,7 @@ pub(crate) async fn publish(
 ) -> Result<()> {
     let (sender, mut arrivals) = mpsc::unbounded_channel();
     for index in 0..subscribers {
-        let subscriber = Connection::subscribe(url, TOPIC, &format!("group.{index}")).await?;
+        let subscriber = Connection::subscribe(url, TOPIC, &format!("subscriber.{index}")).await?;
         let sender = sender.clone();
         tokio::spawn(async move {
             if let Err(error) = receive(subscriber, &sender).await {
@@ -72,9 +72,9 @@ pub(crate) async fn publish(
 /// Subscribes to many topics on one connection.
 pub(crate) async fn subscribe_to_many(url: &str, topics: u32) -> Result<()> {
     let mut connection = Connection::open(url).await?;
-    for id in 0..topics {
+    for id in 1..=topics {
         let topic = format!("many.{}.{id}", std::process::id());
-        connection.add_subscription(id, &topic, "group").await?;
+        connection.add_subscription(id, &topic, "subscriber").await?;
     }
     finish("ready").await
 }
@@ -83,7 +83,7 @@ pub(crate) async fn subscribe_to_many(url: &str, topics: u32) -> Result<()> {
 pub(crate) async fn idle(url: &str, subscribers: u32) -> Result<()> {
     for index in 0..subscribers {
         let topic = format!("idle.{}.{index}", std::process::id());
-        let mut subscriber = Connection::subscribe(url, &topic, "group").await?;
+        let mut subscriber = Connection::subscribe(url, &topic, "subscriber").await?;
         spawn_or_exit(async move { subscriber.next().await.map(drop) });
     }
     finish("ready").await

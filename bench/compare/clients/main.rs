@@ -32,6 +32,8 @@ struct Job {
     /// Messages in total, for the roles that fill a queue.
     #[serde(default)]
     messages: usize,
+    /// If set, calls have this many bytes instead of JSON.
+    payload_bytes: Option<usize>,
 }
 
 /// About 256 bytes of JSON.
@@ -93,9 +95,12 @@ async fn main() -> Result<()> {
         duration: Duration::from_secs_f64(job.duration_s),
     };
     match job.role.as_str() {
+        "echo" if job.payload_bytes.is_some() => request_reply::echo_bytes(url).await,
         "echo" => request_reply::serve(url, count, Handler::Echo).await,
         "uneven" => request_reply::serve(url, count, Handler::Uneven).await,
-        "closed-loop" => request_reply::closed_loop(url, count, window).await,
+        "compute" => request_reply::serve_on_threads(url, count).await,
+        "closed-loop" => request_reply::closed_loop(url, count, window, job.payload_bytes).await,
+        "bursts" => request_reply::bursts(url, count, window).await,
         "open-loop" => request_reply::open_loop(url, count, window, Handler::Echo).await,
         "short-calls" => request_reply::open_loop(url, count, window, Handler::Uneven).await,
         "take-turns" => request_reply::take_turns(url, count, window).await,

@@ -21,10 +21,7 @@ const WEBSOCKET_PONG: u8 = 0x8a;
 
 #[derive(Clone, Copy)]
 enum Protocol {
-    /// A session with plain pushes and consumer groups.
     Session,
-    /// A session with publishes and subscribers.
-    Topic,
     Nats,
     Redis,
 }
@@ -60,7 +57,6 @@ impl Connection {
     pub(crate) async fn open(url: &str) -> Result<Connection> {
         let (protocol, address) = match url.split_once("://") {
             Some(("ws", address)) => (Protocol::Session, address),
-            Some(("topic", address)) => (Protocol::Topic, address),
             Some(("nats", address)) => (Protocol::Nats, address),
             Some(("redis", address)) => (Protocol::Redis, address),
             _ => return Err(format!("unsupported URL {url}").into()),
@@ -76,7 +72,7 @@ impl Connection {
             used_credit: 0,
         };
         match protocol {
-            Protocol::Session | Protocol::Topic => connection.start_session().await?,
+            Protocol::Session => connection.start_session().await?,
             Protocol::Nats => connection.output.extend(b"CONNECT {\"verbose\":false}\r\n"),
             Protocol::Redis => {}
         }
@@ -100,14 +96,14 @@ impl Connection {
             return Err(String::from_utf8_lossy(&self.input).into());
         }
         self.input.drain(..head_end);
-        self.queue_websocket(WEBSOCKET_TEXT, br#"{"op":"connect","id":0}"#);
+        self.queue_websocket(WEBSOCKET_TEXT, br#"{"op":"connect","id":0,"version":2}"#);
         self.next().await.map(drop)
     }
 
     /// Opens a connection with one subscription.
-    pub(crate) async fn subscribe(url: &str, topic: &str, group: &str) -> Result<Connection> {
+    pub(crate) async fn subscribe(url: &str, topic: &str, name: &str) -> Result<Connection> {
         let mut connection = Connection::open(url).await?;
-        connection.add_subscription(1, topic, group).await?;
+        connection.add_subscription(1, topic, name).await?;
         Ok(connection)
     }
 
@@ -116,23 +112,19 @@ impl Connection {
         &mut self,
         id: u32,
         topic: &str,
-        group: &str,
+        name: &str,
     ) -> Result<()> {
         match self.protocol {
-            Protocol::Session => {
-                self.queue_subscribe(id, topic, &format!(r#""group":"{group}","autoAck":true"#));
-            }
-            Protocol::Topic => {
-                self.queue_subscribe(id, topic, &format!(r#""subscriber":"{group}""#))
-            }
+            Protocol::Session => self.queue_subscribe(id, topic, name),
             Protocol::Nats => write!(&mut self.output, "SUB {topic} {id}\r\nPING\r\n")?,
             Protocol::Redis => self.queue_redis(&[b"SUBSCRIBE", topic.as_bytes()])?,
         }
         self.next().await.map(drop)
     }
 
-    fn queue_subscribe(&mut self, id: u32, topic: &str, consumer: &str) {
-        let fields = format!(r#""queue":"{topic}",{consumer},"credit":{}"#, 2 * CREDIT_STEP);
+    fn queue_subscribe(&mut self, id: u32, topic: &str, name: &str) {
+        let fields =
+            format!(r#""queue":"{topic}","subscriber":"{name}","credit":{}"#, 2 * CREDIT_STEP);
         let frame = format!(r#"{{"op":"subscribe","id":{id},{fields}}}"#);
         self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
     }
@@ -142,12 +134,8 @@ impl Connection {
         let json = String::from_utf8(payload.encode())?;
         match self.protocol {
             Protocol::Session => {
-                let frame = format!(r#"{{"op":"push","id":1,"queue":"{topic}","payload":{json}}}"#);
-                self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
-            }
-            Protocol::Topic => {
-                let fields = format!(r#""queue":"{topic}","publish":true,"payload":{json}"#);
-                let frame = format!(r#"{{"op":"push","id":1,{fields}}}"#);
+                let frame =
+                    format!(r#"{{"op":"publish","id":1,"queue":"{topic}","payload":{json}}}"#);
                 self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
             }
             Protocol::Nats => {
@@ -166,7 +154,7 @@ impl Connection {
                 return Ok(event);
             }
             let parsed_bytes = match self.protocol {
-                Protocol::Session | Protocol::Topic => self.parse_websocket()?,
+                Protocol::Session => self.parse_websocket()?,
                 Protocol::Nats => self.parse_nats()?,
                 Protocol::Redis => self.parse_redis()?,
             };
@@ -233,7 +221,7 @@ impl Connection {
         }
         if self.used_credit >= CREDIT_STEP {
             let credit = std::mem::take(&mut self.used_credit);
-            let frame = format!(r#"{{"op":"credit","subscription":1,"credit":{credit}}}"#);
+            let frame = format!(r#"{{"op":"credit","member":1,"credit":{credit}}}"#);
             self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
         }
         Ok(Some(start + length))

@@ -6,14 +6,18 @@ import { Client } from "queen-rpc";
 
 const QUEUE = "service.0";
 const TEXT = "x".repeat(232);
-const { role, url, count, warmup_s: warmupS, duration_s: durationS } = JSON.parse(process.argv[2]);
+const job = JSON.parse(process.argv[2]);
+const { role, url, count, warmup_s: warmupS, duration_s: durationS } = job;
+// The payload of every call, unless that is JSON.
+const data = job.payload_bytes ? new Uint8Array(job.payload_bytes).fill(120) : null;
 const isNats = url.startsWith("nats:");
 // By default, the NATS client captures a stack trace for every request.
 const client = isNats ? await connect({ servers: url, noAsyncTraces: true }) : new Client(url);
 
 async function echo() {
   if (isNats) {
-    const callback = (_error, request) => request.respond(JSON.stringify(request.json()));
+    const callback = (_error, request) =>
+      request.respond(data ? request.data : JSON.stringify(request.json()));
     client.subscribe(QUEUE, { queue: "workers", callback });
     await client.flush();
   } else {
@@ -24,12 +28,12 @@ async function echo() {
 
 async function call(payload) {
   if (!isNats) return await client.request(QUEUE, payload, { timeoutMs: 10_000 });
-  const reply = await client.request(QUEUE, JSON.stringify(payload), { timeout: 10_000 });
-  return reply.json();
+  const reply = await client.request(QUEUE, data ?? JSON.stringify(payload), { timeout: 10_000 });
+  return data ? reply.data : reply.json();
 }
 
 async function closedLoop() {
-  await call({});
+  await call(data ?? {});
   const start = performance.now() + 1000 * warmupS;
   const end = start + 1000 * durationS;
   setTimeout(() => console.log("start"), 1000 * warmupS);
@@ -39,8 +43,9 @@ async function closedLoop() {
     for (let number = 0; ; number++) {
       const sent = performance.now();
       if (sent >= end && latencies.length > 0) return;
-      const reply = await call({ number, text: TEXT });
-      assert(reply.number === number && reply.text.length === TEXT.length);
+      const reply = await call(data ?? { number, text: TEXT });
+      if (data) assert(reply.length === data.length);
+      else assert(reply.number === number && reply.text.length === TEXT.length);
       if (sent >= start) latencies.push(Math.round((performance.now() - sent) * 1e6));
     }
   }

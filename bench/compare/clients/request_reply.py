@@ -12,12 +12,12 @@ QUEUE = "service.0"
 TEXT = "x" * 232
 
 
-async def echo(url):
+async def echo(url, is_json):
     if url.startswith("nats:"):
         client = await nats.connect(url)
 
         async def respond(request):
-            await request.respond(orjson.dumps(orjson.loads(request.data)))
+            await request.respond(orjson.dumps(orjson.loads(request.data)) if is_json else request.data)
 
         await client.subscribe(QUEUE, "workers", respond)
         await client.flush()
@@ -31,13 +31,14 @@ async def echo(url):
     await finish("ready")
 
 
-async def closed_loop(url, callers, warmup_s, duration_s):
+async def closed_loop(url, callers, warmup_s, duration_s, data):
+    """Sends the bytes in `data`, or JSON if there are none."""
     if url.startswith("nats:"):
         client = await nats.connect(url)
 
         async def call(payload):
-            reply = await client.request(QUEUE, orjson.dumps(payload), timeout=10)
-            return orjson.loads(reply.data)
+            reply = await client.request(QUEUE, data or orjson.dumps(payload), timeout=10)
+            return reply.data if data else orjson.loads(reply.data)
 
     else:
         client = Client(url)
@@ -45,7 +46,7 @@ async def closed_loop(url, callers, warmup_s, duration_s):
         async def call(payload):
             return await client.request(QUEUE, payload, timeout=10)
 
-    await call({})
+    await call(data or {})
     start = perf_counter_ns() + int(warmup_s * 1e9)
     end = start + int(duration_s * 1e9)
     asyncio.get_running_loop().call_later(warmup_s, lambda: print("start", flush=True))
@@ -55,9 +56,9 @@ async def closed_loop(url, callers, warmup_s, duration_s):
         number = 0
         while (sent := perf_counter_ns()) < end or not latencies:
             number += 1
-            payload = {"number": number, "text": TEXT}
+            payload = data or {"number": number, "text": TEXT}
             reply = await call(payload)
-            assert reply == payload
+            assert len(reply) == len(data) if data else reply == payload
             if sent >= start:
                 latencies.append(perf_counter_ns() - sent)
 
@@ -71,10 +72,10 @@ async def finish(line):
     await asyncio.Event().wait()
 
 
-def main(role, url, count, warmup_s, duration_s):
+def main(role, url, count, warmup_s, duration_s, payload_bytes=0):
     if role == "echo":
-        return echo(url)
-    return closed_loop(url, count, warmup_s, duration_s)
+        return echo(url, payload_bytes == 0)
+    return closed_loop(url, count, warmup_s, duration_s, b"x" * payload_bytes)
 
 
 asyncio.run(main(**orjson.loads(sys.argv[1])))

@@ -1,15 +1,19 @@
 //! Request/reply with queen-rpc and async-nats.
 
 use std::convert::Infallible;
+use std::future::pending;
 use std::ops::Range;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt;
-use queen_rpc::{Client, Options};
+use queen_rpc::{Client, Options, Service};
+use rustix::time::{ClockId, clock_gettime};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use crate::schedule::{Arrivals, Window, now};
-use crate::{Payload, Result, finish, report};
+use crate::{Payload, Result, finish, report, spawn_or_exit};
 
 const QUEUE: &str = "service.0";
 /// The default of async-nats.
@@ -22,6 +26,8 @@ pub(crate) enum Handler {
     /// Takes 500 ms for every 50th call and 2 ms for the others. The workers share one queue, and
     /// have one slot each.
     Uneven,
+    /// Computes for 10 ms. The workers share one queue, and have 64 slots each.
+    Compute,
 }
 
 impl Handler {
@@ -33,6 +39,10 @@ impl Handler {
         if self == Handler::Uneven {
             let work_ms = if self.is_long(payload.number) { 500 } else { 2 };
             tokio::time::sleep(Duration::from_millis(work_ms)).await;
+        } else if self == Handler::Compute {
+            let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).ok();
+            let end = cpu_time().map(|start| start + Duration::from_millis(10));
+            while cpu_time() < end {}
         }
         payload
     }
@@ -41,21 +51,67 @@ impl Handler {
 pub(crate) async fn serve(url: &str, workers: u32, handler: Handler) -> Result<()> {
     let mut services = Vec::new();
     for worker in 0..workers {
-        let (queue, slots) = match handler {
-            Handler::Echo => (format!("service.{worker}"), 64),
-            Handler::Uneven => (QUEUE.to_owned(), 1),
-        };
-        match Connection::open(url).await? {
-            Connection::Queen(client) => {
-                let run =
-                    move |payload| async move { Ok::<_, Infallible>(handler.run(payload).await) };
-                let service = client.serve(&queue, run, slots).await?;
-                services.push((client, service));
-            }
-            Connection::Nats(client) => serve_nats(client, queue, handler).await?,
-        }
+        services.push(start_worker(url, worker, handler).await?);
     }
     finish("ready").await
+}
+
+/// Gives each worker a thread, as if it were a process of its own.
+pub(crate) async fn serve_on_threads(url: &str, workers: u32) -> Result<()> {
+    for worker in 0..workers {
+        let (started, result) = oneshot::channel();
+        let url = url.to_owned();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        std::thread::spawn(move || {
+            runtime.block_on(async {
+                match start_worker(&url, worker, Handler::Compute).await {
+                    Ok(_service) => {
+                        let _ = started.send(Ok(()));
+                        pending().await
+                    }
+                    Err(error) => _ = started.send(Err(error)),
+                }
+            });
+        });
+        result.await??;
+    }
+    finish("ready").await
+}
+
+async fn start_worker(url: &str, worker: u32, handler: Handler) -> Result<Option<Service>> {
+    let (queue, slots) = match handler {
+        Handler::Echo => (format!("service.{worker}"), 64),
+        Handler::Uneven => (QUEUE.to_owned(), 1),
+        Handler::Compute => (QUEUE.to_owned(), 64),
+    };
+    match Connection::open(url).await? {
+        Connection::Queen(client) => {
+            let run = move |payload| async move { Ok::<_, Infallible>(handler.run(payload).await) };
+            Ok(Some(client.serve(&queue, run, slots).await?))
+        }
+        Connection::Nats(client) => serve_nats(client, queue, handler).await.map(|()| None),
+    }
+}
+
+pub(crate) async fn echo_bytes(url: &str) -> Result<()> {
+    match Connection::open(url).await? {
+        Connection::Queen(client) => {
+            let echo = |payload: queen_rpc::Payload| async { Ok::<_, Infallible>(payload) };
+            let _service = client.serve(QUEUE, echo, 64).await?;
+            finish("ready").await
+        }
+        Connection::Nats(client) => {
+            let mut requests = client.queue_subscribe(QUEUE, "workers".into()).await?;
+            client.flush().await?;
+            spawn_or_exit(async move {
+                while let Some(request) = requests.next().await {
+                    client.publish(request.reply.ok_or("no inbox")?, request.payload).await?;
+                }
+                Ok(())
+            });
+            finish("ready").await
+        }
+    }
 }
 
 /// Handles one request at a time. For an echo, that is faster than a task per request.
@@ -107,18 +163,59 @@ impl Connection {
     }
 }
 
-/// Calls each target in turn, and returns the latencies of the calls that start in `measured`.
+/// Makes calls with JSON, or with bytes that neither library has to copy first.
+enum Caller {
+    Json(Connection, &'static str),
+    /// Sends each reply as the next request.
+    QueenBytes(Client, Vec<u8>),
+    NatsBytes(async_nats::Client, Bytes),
+}
+
+impl Caller {
+    fn new(connection: Connection, payload_bytes: Option<usize>) -> Caller {
+        match (connection, payload_bytes.map(|length| vec![b'x'; length])) {
+            (connection, None) => Caller::Json(connection, QUEUE),
+            (Connection::Queen(client), Some(data)) => Caller::QueenBytes(client, data),
+            (Connection::Nats(client), Some(data)) => Caller::NatsBytes(client, data.into()),
+        }
+    }
+
+    async fn call(&mut self, number: u64) -> Result<()> {
+        let (sent_bytes, received_bytes) = match self {
+            Caller::Json(connection, queue) => return connection.call(queue, number).await,
+            Caller::QueenBytes(client, data) => {
+                let sent_bytes = data.len();
+                let request = queen_rpc::Payload::Bytes(std::mem::take(data));
+                if let queen_rpc::Payload::Bytes(reply) =
+                    client.request(QUEUE, request, TIMEOUT).await?
+                {
+                    *data = reply;
+                }
+                (sent_bytes, data.len())
+            }
+            Caller::NatsBytes(client, data) => {
+                (data.len(), client.request(QUEUE, data.clone()).await?.payload.len())
+            }
+        };
+        if received_bytes != sent_bytes {
+            return Err(format!("sent {sent_bytes} bytes, received {received_bytes}").into());
+        }
+        Ok(())
+    }
+}
+
+/// Uses each caller in turn, and returns the latencies of the calls that start in `measured`.
 async fn call_repeatedly(
-    targets: Vec<(Connection, &'static str)>,
+    callers: &mut [Caller],
     measured: Range<Duration>,
 ) -> Result<Vec<Duration>> {
     let mut latencies = Vec::new();
-    for (number, (connection, queue)) in (0..).zip(targets.iter().cycle()) {
+    for (number, index) in (0..).zip((0..callers.len()).cycle()) {
         let sent = now();
         if sent >= measured.end && !latencies.is_empty() {
             break;
         }
-        connection.call(queue, number).await?;
+        callers[index].call(number).await?;
         if sent >= measured.start {
             latencies.push(now() - sent);
         }
@@ -126,10 +223,19 @@ async fn call_repeatedly(
     Ok(latencies)
 }
 
-pub(crate) async fn closed_loop(url: &str, callers: u32, window: Window) -> Result<()> {
-    let connection = Connection::ready(url, QUEUE).await?;
+pub(crate) async fn closed_loop(
+    url: &str,
+    callers: u32,
+    window: Window,
+    payload_bytes: Option<usize>,
+) -> Result<()> {
+    let connection = Connection::open(url).await?;
+    Caller::new(connection.clone(), payload_bytes).call(1).await?;
     let measured = window.begin();
-    let caller = |_| call_repeatedly(vec![(connection.clone(), QUEUE)], measured.clone());
+    let caller = |_| {
+        let (caller, measured) = (Caller::new(connection.clone(), payload_bytes), measured.clone());
+        async move { call_repeatedly(&mut [caller], measured).await }
+    };
     let mut latencies = Vec::new();
     for result in JoinSet::from_iter((0..callers).map(caller)).join_all().await {
         latencies.extend(result?);
@@ -137,14 +243,35 @@ pub(crate) async fn closed_loop(url: &str, callers: u32, window: Window) -> Resu
     report(&latencies).await
 }
 
+/// Starts `calls` at once, and reports the time until the last reply of each such burst.
+pub(crate) async fn bursts(url: &str, calls: u32, window: Window) -> Result<()> {
+    let connection = Connection::ready(url, QUEUE).await?;
+    let measured = window.begin();
+    let mut latencies = Vec::new();
+    while now() < measured.end || latencies.is_empty() {
+        let sent = now();
+        let call = |number: u32| {
+            let connection = connection.clone();
+            async move { connection.call(QUEUE, number.into()).await }
+        };
+        for result in JoinSet::from_iter((0..calls).map(call)).join_all().await {
+            result?;
+        }
+        if sent >= measured.start {
+            latencies.push(now() - sent);
+        }
+    }
+    report(&latencies).await
+}
+
 /// Makes one call at a time, over many clients and queues, to average over their shards.
 pub(crate) async fn take_turns(url: &str, clients: u32, window: Window) -> Result<()> {
-    let mut targets = Vec::new();
+    let mut callers = Vec::new();
     for client in 0..clients {
         let queue: &str = format!("service.{client}").leak();
-        targets.push((Connection::ready(url, queue).await?, queue));
+        callers.push(Caller::Json(Connection::ready(url, queue).await?, queue));
     }
-    report(&call_repeatedly(targets.clone(), window.begin()).await?).await
+    report(&call_repeatedly(&mut callers, window.begin()).await?).await
 }
 
 /// Starts each call when it is due, and counts its latency from then. Leaves out long calls.

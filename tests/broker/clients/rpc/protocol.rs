@@ -171,11 +171,13 @@ fn stalled_topic_does_not_delay_publishes_to_another() {
     each_language(|language| {
         let fake = FakeBroker::start();
         let mut client = Driver::new(language, json!({"urls": [fake.url], "maxPending": 1}));
-        client.start_all([1, 2].map(|number| command("publish", "stalled", number)));
+        let tags = client.start_all([1, 2].map(|number| command("publish", "stalled", number)));
         let (mut session, _) = fake.accept();
-        assert_eq!(session.expect("publish")["payload"], 1);
+        let stalled = session.expect("publish");
         client.start(command("publish", "other", 3));
         assert_eq!(session.expect("publish")["payload"], 3);
+        session.confirm(&stalled);
+        client.outcome(tags[0]).unwrap();
     });
 }
 

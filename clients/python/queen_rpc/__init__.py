@@ -15,10 +15,11 @@ from urllib.parse import urlsplit
 
 from ._calls import BroadcastRequest, MembersPage, Publish, Request
 from ._connection import Connection
-from ._consumers import CLOSE_TIMEOUT_S, RequestContext, Service, Subscription, is_in_handler_of
+from ._members import CLOSE_TIMEOUT_S, Subscription
 from ._protocol import (
-    ApplicationError, GapError, QueenError, clamp, encode, encode_body, headers_of, outcome_of,
+    BROADCAST, WAIT, ApplicationError, GapError, QueenError, clamp, encode, encode_body,
 )
+from ._service import RequestContext, Service, is_in_handler_of
 
 __all__ = [
     "ApplicationError", "Client", "GapError", "Member", "QueenError", "Reply", "RequestContext",
@@ -43,9 +44,9 @@ class Client:
     """A client of one broker or cluster.
 
     It connects on demand, separately in each event loop and each forked process, so it can be
-    created at import time. At most `max_pending` requests, and as many publishes, are in progress;
-    further ones wait. Requests are spread over `partitions` partitions of their queue. `tls`
-    applies to https URLs. `on_connected(url)` and `on_disconnected(reason)` may be async.
+    created at import time. At most `max_pending` requests, and as many publishes, are in progress
+    for each queue; further ones wait. `tls` applies to https URLs. `on_connected(url)` and
+    `on_disconnected(reason)` may be async.
     """
 
     def __init__(
@@ -56,12 +57,11 @@ class Client:
         tenant: str | None = None,
         tls: SSLContext | None = None,
         max_pending: int = 1024,
-        partitions: int = 1,
         on_connected: Callable[[str], Any] | None = None,
         on_disconnected: Callable[[str], Any] | None = None,
     ):
-        if max_pending < 1 or partitions < 1:
-            raise ValueError("max_pending and partitions must be at least 1")
+        if max_pending < 1:
+            raise ValueError("max_pending must be at least 1")
         parsed = [urlsplit(url) for url in ([urls] if isinstance(urls, str) else urls)]
         if not parsed or any(
             url.scheme not in ("http", "https") or not url.hostname or url.port == 0
@@ -71,7 +71,7 @@ class Client:
         if tls is None and any(url.scheme == "https" for url in parsed):
             tls = create_default_context()
         self._settings = SimpleNamespace(
-            urls=parsed, tenant=tenant, tls=tls, max_pending=max_pending, partitions=partitions,
+            urls=parsed, tenant=tenant, tls=tls, max_pending=max_pending,
             on_connected=on_connected, on_disconnected=on_disconnected,
         )
         self._connections = {}  # By event loop.
@@ -98,12 +98,13 @@ class Client:
         headers: Mapping[str, str] | None = None,
         wait_for_responder: bool = False,
     ) -> Coroutine[Any, Any, Any]:
-        """Returns the reply of one handler, which runs at most once. Cancel the task to abandon it.
+        """Returns the reply of one handler, which runs at most once.
 
+        Cancelling the task withdraws the request, or cancels its handler.
         Fails with "no_responders" if the queue has no consumer, unless `wait_for_responder` is set.
         """
-        body = encode_body(payload, headers)
-        return self._execute(Request(queue, body, timeout, timeout, wait_for_responder))
+        body = encode_body(payload, headers, WAIT if wait_for_responder else 0)
+        return self._execute(Request(queue, body, timeout))
 
     def request_with_headers(
         self,
@@ -115,10 +116,11 @@ class Client:
         wait_for_responder: bool = False,
     ) -> Coroutine[Any, Any, Reply]:
         """Like `request`, but also returns the headers of the reply."""
-        call = Request(queue, encode_body(payload, headers), timeout, timeout, wait_for_responder)
+        body = encode_body(payload, headers, WAIT if wait_for_responder else 0)
+        call = Request(queue, body, timeout)
 
         async def execute():
-            return Reply(await self._execute(call), headers_of(call.envelope))
+            return Reply(await self._execute(call), call.reply_headers)
 
         return execute()
 
@@ -132,18 +134,19 @@ class Client:
     ) -> AsyncGenerator[Any, None]:
         """Yields the reply of each broadcast worker as it arrives, and ends after the last one.
 
-        The request is sent when iteration starts. A failed handler is yielded as a QueenError.
+        The request is sent when iteration starts, and leaving the loop cancels it.
+        The failure of one worker is yielded as a QueenError.
         Raises "no_responders" if there is no such worker, and "timeout" if replies are `missing`.
         """
-        call = BroadcastRequest(queue, encode_body(payload, headers), timeout)
+        call = BroadcastRequest(queue, encode_body(payload, headers, BROADCAST), timeout)
 
         async def replies():
-            self._connection().callers[BroadcastRequest].start(call)
+            self._connection().requests.start(call)
             # The call ends even if the application keeps the iterator and stops reading it.
             call.result.add_done_callback(call.on_done)
             try:
-                while reply := await call.replies.get():
-                    yield outcome_of(reply)
+                while outcome := await call.outcomes.get():
+                    yield outcome[0]
                 await call.result
             finally:
                 call.result.cancel()
@@ -164,18 +167,28 @@ class Client:
         *,
         broadcast: bool = False,
         label: Any = None,
+        blocking: bool = False,
+        abandon_after: float = 60,
     ) -> Service:
         """Replies to each request with `handler(payload)` or `handler(payload, context)`.
 
-        The handler may be async and must not block. It is cancelled at the caller's deadline.
-        An exception is logged, and its text is returned to the caller.
-        With `broadcast`, this worker receives every request, and `request_many` waits for it.
+        The handler may be async and must not block. With `blocking`, it is a plain function that
+        runs in a thread. An exception is logged, and its text is returned to the caller.
+
+        A handler is cancelled when its caller cancels, leaves or times out, or the session is lost.
+        That cancels its task; a blocking handler can only check `context.cancelled`. It keeps its
+        slot until it ends, or until it is logged and abandoned `abandon_after` seconds later.
+
+        With `broadcast`, this worker receives every `request_many`, and no plain requests.
         `label` is a JSON value of up to 1,024 bytes, which `members` lists.
         Waits while no broker is reachable; use `asyncio.wait_for` to limit that.
         """
         if concurrency < 1:
             raise ValueError("concurrency must be at least 1")
-        service = Service(self._connection(), queue, handler, concurrency, broadcast, label)
+        service = Service(
+            self._connection(), queue, handler, concurrency,
+            broadcast=broadcast, label=label, blocking=blocking, abandon_after=abandon_after,
+        )
         return await service._start()
 
     async def subscribe(
@@ -194,7 +207,7 @@ class Client:
         members = []
         after = None
         while True:
-            page = await self._execute(MembersPage(queue, after, deadline - monotonic()))
+            page = await self._execute(MembersPage(queue, encode(after), deadline - monotonic()))
             members += [Member(row["id"], row["kind"], row["label"]) for row in page["members"]]
             if not (after := page["next"]):
                 return members
@@ -231,7 +244,8 @@ class Client:
         return connection
 
     async def _execute(self, call):
-        caller = self._connection().callers[type(call)]
+        connection = self._connection()
+        caller = connection.requests if type(call) is Request else connection.publishes
         caller.start(call)
         try:
             return await call.result

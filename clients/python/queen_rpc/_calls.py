@@ -1,201 +1,243 @@
 """Requests, publishes and listings, from the wait for a slot to the result or the timeout.
 
-A call is in `Caller.waiting` until it has a slot, in `Connection.outbox` until it is written, and
-then in `Session.calls`. A transient rejection returns it to the outbox after a delay.
-It can have had an effect only if its `session` is set.
+A call is in `Caller.waiting` until it has a slot, in `Connection.outbox` until a session can take
+it, and then in `Session.calls` until the broker has ended it. After a transient rejection, it is
+submitted again. It can be running only while its `session` is set.
 """
 
 from asyncio import Future, Queue
 from collections import OrderedDict
-from os import urandom
+from math import ceil
 from time import monotonic
 
 from orjson import dumps
 
-from ._protocol import TRANSIENT_CODES, QueenError, clamp, fail, outcome_of, ttl_ms
+from ._protocol import (
+    CALL, CANCEL, EMPTY_BODY, END, ERROR, FAILURE, PART, RECIPIENTS, REPLY,
+    QueenError, clamp, decode_outcome, fail,
+)
 from ._timers import DeadlineTimer, backoff_s
 
-ID_BYTES = 16
 MEMBERS_PER_PAGE = 1000
-
-
-def call_ids():
-    while True:
-        # One system call provides many ids.
-        yield from urandom(256 * ID_BYTES).hex(" ", ID_BYTES).split()
+# The broker rounds expiry times down to 100 ms.
+TTL_MARGIN_MS = 100
+OUTCOMES = REPLY, ERROR, FAILURE
+# The operation was not executed, and the cause is expected to pass.
+TRANSIENT_CODES = {"owner_moved", "overloaded", "rate_limited"}
+TRANSIENT_CALL_CODES = TRANSIENT_CODES | {"ephemeral_forward_failed"}
+TRANSIENT_CONTROL_CODES = TRANSIENT_CODES | {"unavailable", "ephemeral_unavailable"}
 
 
 class Call:
-    """`body` is encoded already, so the application may change its payload."""
+    """`queue` and `body` are encoded already, so the application may change its payload."""
 
-    __slots__ = ("queue", "body", "timeout", "ttl", "options", "session", "rejection", "rejections")
-    __slots__ += ("caller", "id", "deadline", "expires_at", "result")
+    __slots__ = ("queue", "body", "timeout", "session", "rejection", "rejections")
+    __slots__ += ("caller", "id", "deadline", "result")
 
-    def __init__(self, queue, body, timeout, ttl, wait_for_responder=False):
-        self.queue = dumps(queue)
+    def __init__(self, queue, body, timeout):
+        self.queue = str.encode(queue)
         self.body = body
         self.timeout = clamp(timeout)
-        self.ttl = self.timeout if ttl is timeout else clamp(ttl)
-        self.options = b',"waitForResponder":true' if wait_for_responder else b""
         self.session = self.rejection = None
         self.rejections = 0
 
-    def on_accepted(self, frame):
-        if not self.result.done():
-            self.result.set_result(frame)
+    def send(self, session, timeout):
+        self.id = next(session.ids)
+        try:
+            self.write(session, timeout)
+        except QueenError as error:
+            fail(self.result, error)
+        else:
+            self.session = session
+            session.calls[self.id] = self
 
-    def timeout_error(self):
-        return QueenError("timeout", f"no response from {self.queue.decode()}")
+    def detach(self):
+        session, self.session = self.session, None
+        del session.calls[self.id]
+        if session.is_retired:
+            session.close_if_drained()
 
+    def cancel(self):
+        self.detach()
 
-class Request(Call):
-    __slots__ = ("envelope",)  # The envelope of the reply.
-
-    def encode(self, reply_to, partition_field):
-        call_id = self.id.encode()
-        return (
-            b'{"op":"push","id":"%b","quiet":true,"request":true,"queue":%b%b%b,"ttlMs":%d,'
-            b'"payload":{"id":"%b","replyTo":%b,"timeoutMs":%d,%b}}'
-        ) % (
-            call_id, self.queue, partition_field, self.options, ttl_ms(self.expires_at),
-            call_id, reply_to, self.timeout * 1000, self.body,
-        )
-
-    def on_accepted(self, _frame):
-        pass
-
-    def on_reply(self, reply):
-        self.envelope = reply
-        if type(outcome := outcome_of(reply)) is QueenError:
+    def finish(self, outcome):
+        self.detach()
+        if type(outcome) is QueenError:
             fail(self.result, outcome)
         elif not self.result.done():
             self.result.set_result(outcome)
 
+    def retry(self, error):
+        self.detach()
+        self.rejection = error
+        self.rejections += 1
+        self.result.get_loop().call_later(backoff_s(self.rejections), self.caller.resubmit, self)
 
-class BroadcastRequest(Call):
-    """Its `result` is set at the last reply, whether or not the application has read them."""
+    def timeout_error(self):
+        return QueenError("timeout", f"no response from {self.queue.decode()!r}")
 
-    __slots__ = ("replies", "received", "responders")
+
+class Request(Call):
+    __slots__ = ("reply_headers",)
+
+    def write(self, session, timeout):
+        session.send_data(CALL, self.id, 0, ceil(timeout * 1000), self.queue, self.body)
+
+    def cancel(self):
+        # At the deadline, the broker ends the call itself and records a timeout.
+        if monotonic() < self.deadline:
+            self.session.send_data(CANCEL, self.id, 0, 0, b"", EMPTY_BODY)
+            self.session.flush_soon()
+        self.detach()
+
+    def on_data(self, kind, _id, value, name, body):
+        if kind in OUTCOMES:
+            outcome, self.reply_headers = decode_outcome(kind, value, name, body)
+            if kind == FAILURE:
+                self.on_failure(outcome)
+            else:
+                self.finish(outcome)
+
+    def on_failure(self, error):
+        if error.code in TRANSIENT_CALL_CODES and self.can_retry():
+            self.retry(error)
+        else:
+            self.finish(self.timeout_error() if error.code == "timeout" else error)
+
+    def can_retry(self):
+        return True
+
+
+class BroadcastRequest(Request):
+    """Its `result` is set at the last outcome, whether or not the application has read them."""
+
+    __slots__ = ("outcomes", "received", "recipients")
 
     def __init__(self, queue, body, timeout):
-        super().__init__(queue, body, timeout, timeout)
-        self.replies = Queue()  # Envelopes, and then None.
+        super().__init__(queue, body, timeout)
+        self.outcomes = Queue()  # Results of `decode_outcome`, and then None.
         self.received = 0
-        self.responders = None  # Replies can precede the broker's count.
+        self.recipients = None  # Outcomes can precede the broker's count.
 
-    def encode(self, reply_to, _partition_field):
-        call_id = self.id.encode()
-        return (
-            b'{"op":"push","id":"%b","publish":true,"request":true,"queue":%b,"ttlMs":%d,'
-            b'"payload":{"id":"%b","replyTo":%b,"timeoutMs":%d,"broadcast":true,%b}}'
-        ) % (
-            call_id, self.queue, ttl_ms(self.expires_at),
-            call_id, reply_to, self.timeout * 1000, self.body,
-        )
-
-    def on_accepted(self, frame):
-        self.responders = frame["responders"]
-        if self.received >= self.responders:
-            super().on_accepted(frame)
-
-    def on_reply(self, reply):
-        if not self.result.done():
-            self.replies.put_nowait(reply)
+    def on_data(self, kind, id, value, name, body):
+        if kind == RECIPIENTS:
+            self.recipients = value
+        elif kind == END:
+            self.finish(None)
+        elif not body[0] & PART:
+            super().on_data(kind, id, value, name, body)
+        elif kind in OUTCOMES and not self.result.done():
             self.received += 1
-            if self.received == self.responders:
-                self.result.set_result(None)
+            self.outcomes.put_nowait(decode_outcome(kind, value, name, body))
+
+    def can_retry(self):
+        return not self.received and self.recipients is None
 
     def on_done(self, _result):
         self.caller.remove(self)
-        self.replies.put_nowait(None)
+        self.outcomes.put_nowait(None)
 
     def timeout_error(self):
-        if self.responders is None:
+        if self.recipients is None:
             return super().timeout_error()
-        missing = self.responders - self.received
-        message = f"{missing} of {self.responders} replies from {self.queue.decode()} are missing"
+        missing = self.recipients - self.received
+        message = f"{missing} of {self.recipients} replies from {self.queue.decode()!r} are missing"
         return QueenError("timeout", message, missing=missing)
 
 
-class Publish(Call):
+class ControlCall(Call):
     __slots__ = ()
 
-    def encode(self, _reply_to, _partition_field):
-        frame = b'{"op":"push","id":"%b","publish":true,"queue":%b,"ttlMs":%d,"payload":%b}'
-        return frame % (self.id.encode(), self.queue, ttl_ms(self.expires_at), self.body)
+    def on_result(self, frame, error):
+        if error and error.code in TRANSIENT_CONTROL_CODES:
+            self.retry(error)
+        else:
+            self.finish(error or self.value_of(frame))
 
-    def on_accepted(self, _frame):
-        super().on_accepted(None)
+
+class Publish(ControlCall):
+    __slots__ = ("ttl",)
+
+    def __init__(self, queue, body, timeout, ttl):
+        super().__init__(queue, body, timeout)
+        self.ttl = clamp(ttl)
+
+    def write(self, session, timeout):
+        waited_s = self.timeout - timeout
+        ttl_ms = max(0, self.ttl - waited_s) * 1000 + TTL_MARGIN_MS
+        frame = b'{"op":"publish","id":%d,"queue":%b,"ttlMs":%d,"payload":%b}'
+        session.send_control(frame % (self.id, dumps(self.queue.decode()), ttl_ms, self.body))
+
+    def value_of(self, _frame):
+        return None
 
 
-class MembersPage(Call):
+class MembersPage(ControlCall):
+    """Its `body` is the value of `after`."""
+
     __slots__ = ()
 
-    def __init__(self, queue, after, timeout):
-        super().__init__(queue, b',"after":' + dumps(after) if after else b"", timeout, timeout)
+    def write(self, session, _timeout):
+        frame = b'{"op":"members","id":%d,"queue":%b,"limit":%d,"after":%b}'
+        queue = dumps(self.queue.decode())
+        session.send_control(frame % (self.id, queue, MEMBERS_PER_PAGE, self.body))
 
-    def encode(self, _reply_to, _partition_field):
-        frame = b'{"op":"members","id":"%b","queue":%b,"limit":%d%b}'
-        return frame % (self.id.encode(), self.queue, MEMBERS_PER_PAGE, self.body)
+    def value_of(self, frame):
+        return frame
 
 
 class Caller:
-    """Runs up to `max_pending` calls at once."""
+    """Runs up to `max_pending` calls at once for each queue."""
 
     def __init__(self, connection):
         self.connection = connection
         self.max_pending = connection.settings.max_pending
-        self.ids = call_ids()
         self.calls = {}  # An ordered set, including the calls that wait for a slot.
-        self.waiting = OrderedDict()  # An ordered set.
+        self.slots_taken = {}  # By queue. Never zero.
+        self.waiting = {}  # By queue, an ordered set that is never empty.
         self.timer = DeadlineTimer(self.calls, self.expire)
 
     def start(self, call):
-        now = monotonic()
         call.caller = self
-        call.id = next(self.ids)
-        call.deadline = now + call.timeout
-        call.expires_at = now + call.ttl
+        call.deadline = monotonic() + call.timeout
         call.result = Future(loop=self.connection.loop)
         self.calls[call] = None
-        if len(self.calls) > self.max_pending:
-            self.waiting[call] = None
+        if (taken := self.slots_taken.get(call.queue, 0)) < self.max_pending:
+            self.slots_taken[call.queue] = taken + 1
+            if call.timeout:
+                self.connection.submit(call, call.timeout, len(self.calls) == 1)
         else:
-            self.connection.submit(call, is_alone=len(self.calls) == 1)
+            self.waiting.setdefault(call.queue, OrderedDict())[call] = None
         if call.deadline < self.timer.earliest:
             self.timer.set(call.deadline)
 
     def remove(self, call):
         del self.calls[call]
-        if session := call.session:
-            del session.calls[call.id]
-            if session.is_retired:
-                session.close_if_drained()
-        elif call in self.waiting:
-            del self.waiting[call]
-            return
-        else:
+        if call.session:
+            call.cancel()
+        elif self.connection.outbox:
             self.connection.outbox.pop(call, None)
-        if self.waiting:
-            self.connection.submit(self.waiting.popitem(last=False)[0], is_alone=False)
-
-    def on_rejected(self, call, error):
-        if error.code not in TRANSIENT_CODES:
-            return fail(call.result, error)
-        del call.session.calls[call.id]
-        call.session = None
-        call.rejection = error
-        call.rejections += 1
-        self.connection.loop.call_later(backoff_s(call.rejections), self.resubmit, call)
+        queue = call.queue
+        if waiting := self.waiting.get(queue):
+            if call in waiting:
+                del waiting[call]
+            else:
+                self.resubmit(waiting.popitem(last=False)[0])
+            if not waiting:
+                del self.waiting[queue]
+        elif (taken := self.slots_taken[queue]) > 1:
+            self.slots_taken[queue] = taken - 1
+        else:
+            del self.slots_taken[queue]
 
     def resubmit(self, call):
-        if not call.result.done() and monotonic() < call.deadline:
-            self.connection.submit(call, is_alone=False)
+        if not call.result.done() and (timeout := call.deadline - monotonic()) > 0:
+            self.connection.submit(call, timeout)
 
     def expire(self, call):
         if call.session:
             error = call.timeout_error()
-        elif call in self.waiting:
+        elif call in self.waiting.get(call.queue, ()):
             error = QueenError("unavailable", "not sent: too many pending calls")
         else:
             cause = self.connection.last_error or call.rejection

@@ -1,23 +1,27 @@
-"""Errors and JSON. docs/sessions.md specifies the frames, docs/request-reply.md the envelope."""
+"""Errors, payloads and data frames. docs/sessions.md specifies the protocol.
+
+A *body* is the tuple `(flags, headers, payload)` of a data frame, with both parts encoded.
+"""
 
 import json
 import logging
-from base64 import b64decode, b64encode
 from decimal import Context, Decimal
 from math import isinf
-from time import monotonic
+from struct import Struct
 from typing import Any
 
 import orjson
 from orjson import dumps
 
+VERSION = 2
+# Type, flags, length of the name, id, member, value, and lengths of the headers and the payload.
+HEADER = Struct("<BBHIIIII")
+CALL, REPLY, ERROR, FAILURE, END, CANCEL, RECIPIENTS, CREDIT = range(1, 9)
+JSON, WAIT, BROADCAST, PART = 1, 2, 4, 8
+EMPTY_BODY = 0, b"", b""
+
+BYTES_TYPES = bytes, bytearray, memoryview
 DURATION_MAX_S = 86_400
-# The broker rounds expiry times down to 100 ms.
-TTL_MARGIN_MS = 100
-# The operation was not executed, and the cause is expected to pass.
-TRANSIENT_CODES = {
-    "unavailable", "owner_moved", "overloaded", "rate_limited", "ephemeral_unavailable",
-}
 NO_CONVERSIONS = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
 DIGITS_TO_ZERO = bytes.maketrans(b"-123456789", b"0" * 10)
 # An integer of fewer characters fits in 64 bits.
@@ -29,8 +33,9 @@ log = logging.getLogger("queen_rpc")
 class QueenError(Exception):
     """A failed call.
 
-    `code` is "handler_error", "timeout", "outcome_unknown", "unavailable", "closed" or an error
-    code of the broker, such as "no_responders", in which case `status` is its HTTP status.
+    `code` is "handler_error", "invalid_reply", "timeout", "outcome_unknown", "unavailable",
+    "closed" or a code of the broker, such as "no_responders" or "worker_lost", in which case
+    `status` is its HTTP status.
     `handler_code` and `data` are those of the handler's ApplicationError.
     `missing` is the number of replies that `request_many` lacked at its timeout, if that is known.
     """
@@ -67,6 +72,7 @@ class ApplicationError(Exception):
 
 
 def error_of(frame):
+    """Converts a `result` or `ended` frame."""
     code = frame["code"]
     if code == "ephemeral_forward_failed":
         code = "unavailable" if frame.get("reason") == "not_executed" else "outcome_unknown"
@@ -83,11 +89,6 @@ def clamp(seconds):
     return seconds if 0 <= seconds <= DURATION_MAX_S else min(max(0, seconds), DURATION_MAX_S)
 
 
-def ttl_ms(expires_at):
-    remaining_s = expires_at - monotonic()
-    return remaining_s * 1000 + TTL_MARGIN_MS if remaining_s > 0 else TTL_MARGIN_MS
-
-
 def encode(value):
     """Raises TypeError or ValueError for a value that JSON cannot represent."""
     text = dumps(value, None, NO_CONVERSIONS)
@@ -97,16 +98,21 @@ def encode(value):
     return text
 
 
-def decode(message):
+def decode(text):
+    """Raises ValueError or RecursionError if `text` is not JSON."""
     # orjson rounds long integers, and rejects lone surrogates and numbers beyond a float's range.
     try:
-        frames = orjson.loads(message)
-        # The first test is faster, and usually suffices.
-        if dumps(frames) == message or LONG_INTEGER not in message.translate(DIGITS_TO_ZERO):
-            return frames
+        value = orjson.loads(text)
+        # The first test is faster for a short text, and usually suffices.
+        if len(text) < 1024 and dumps(value) == text:
+            return value
+        if text.translate(DIGITS_TO_ZERO).find(LONG_INTEGER) < 0:
+            return value
     except (TypeError, ValueError):
         pass
-    return json.loads(message, parse_int=parse_number, parse_float=parse_number)
+    return json.loads(
+        text.decode(), parse_int=parse_number, parse_float=parse_number, parse_constant=orjson.loads
+    )
 
 
 def parse_number(text):
@@ -115,41 +121,40 @@ def parse_number(text):
     return int(text) if text.lstrip("-").isdigit() else number
 
 
-def encode_body(payload, headers):
-    """Returns the fields of an envelope that hold the payload and the headers."""
-    try:
-        body = b'"data":' + encode(payload)
-    except TypeError:
-        if not isinstance(payload, (bytes, bytearray, memoryview)):
-            raise
-        body = b'"bytes":"%b"' % b64encode(payload)
+def encode_body(payload, headers, flags=0):
     if not headers:
-        return body
-    if not all(isinstance(value, str) for value in headers.values()):
+        headers = b""
+    elif all(isinstance(value, str) for value in headers.values()):
+        headers = dumps(dict(headers))
+    else:
         raise TypeError("header values must be strings")
-    return b'%b,"headers":%b' % (body, dumps(dict(headers)))
+    if type(payload) is not dict and isinstance(payload, BYTES_TYPES):
+        return flags, headers, bytes(payload)  # Copies only the mutable types.
+    return flags | JSON, headers, encode(payload)
 
 
-def encode_error(message):
-    return b'"error":' + dumps(message.encode(errors="replace").decode())
+def decode_headers(text):
+    headers = orjson.loads(text)
+    if type(headers) is dict and all(type(value) is str for value in headers.values()):
+        return headers
+    raise ValueError("the headers are not an object of strings")
 
 
-def payload_of(envelope):
-    """Raises TypeError or ValueError if `bytes` is not base64."""
-    encoded = envelope.get("bytes")
-    return envelope.get("data") if encoded is None else b64decode(encoded, validate=True)
+def error_body(message, data=None):
+    return JSON, b"", encode({"error": message.encode(errors="replace").decode(), "data": data})
 
 
-def outcome_of(reply):
-    """Returns the payload of a reply, or a QueenError."""
-    if (message := reply.get("error")) is not None:
-        return QueenError("handler_error", str(message), None, reply.get("code"), reply.get("data"))
+def decode_outcome(kind, status, name, body):
+    """Returns the payload, or a QueenError, and the headers of a reply, error or failure."""
+    flags, headers, payload = body
     try:
-        return payload_of(reply)
-    except (TypeError, ValueError):
-        return QueenError("handler_error", "the reply's bytes are not base64")
-
-
-def headers_of(envelope):
-    headers = envelope.get("headers")
-    return headers if isinstance(headers, dict) else {}
+        if kind == REPLY:
+            payload = decode(payload) if flags & JSON else payload
+            return payload, decode_headers(headers) if headers else {}
+        fields, code = decode(payload), name.decode()
+        message = str(fields["error"])
+        if kind == FAILURE:
+            return QueenError(code, message, status), {}
+        return QueenError("handler_error", message, None, code or None, fields.get("data")), {}
+    except (KeyError, TypeError, ValueError, RecursionError) as error:
+        return QueenError("invalid_reply", f"cannot decode the reply: {error!r}"), {}

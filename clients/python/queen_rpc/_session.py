@@ -1,16 +1,18 @@
 """One WebSocket to one broker: batched writes, incoming frames and the heartbeat.
 
 A session is *retired* once it takes no new work, because its broker is stopping or its connection
-has failed. It closes when the calls, subscriptions and handlers that use it have ended.
+has failed. It closes when its calls and members have ended.
 """
 
 import asyncio
 import os
+import re
+from itertools import chain, repeat
 
 from orjson import dumps
 from picows import WSCloseCode, WSListener, WSMsgType, ws_connect
 
-from ._protocol import QueenError, decode, error_of, fail, log, ttl_ms
+from ._protocol import HEADER, VERSION, QueenError, decode, error_of, fail, log
 
 HANDSHAKE_TIMEOUT_S = 2
 # Also covers name resolution, TCP and TLS.
@@ -19,71 +21,43 @@ AUTHENTICATION_TIMEOUT_S = 8
 PING_INTERVAL_S = 2
 # Counting pings instead of seconds keeps a blocked event loop from being taken for a frozen broker.
 UNANSWERED_PINGS_MAX = 3
-# The broker handles a batch in a tenth of the time that Python needs, so shorter ones gain little
-# overlap, and each costs a system call and an iteration of the event loop on both sides.
-BATCH_FRAMES = 128
-LARGE_FRAME_BYTES = 32 * 1024
-MESSAGE_FRAMES_MAX = 1000
-CREDIT_MAX = 1_000_000
-# A reply gets no result unless it fails, so recent ones are kept in case they must be sent again.
-# They form two generations. Each ends at this size, or with a ping.
-REPLY_GENERATION_BYTES = 1024 * 1024
-REPLY_OVERHEAD_BYTES = 256
-CREDIT_FRAME = b'{"op":"credit","subscription":%d,"credit":%d}'
+# Frames that are ready together share a message up to these limits.
+BATCH_BYTES = 64 * 1024
+BATCH_CONTROL_FRAMES = 1000
+NAME_BYTES_MAX = 2**16 - 1
 DATA_TYPES = WSMsgType.TEXT, WSMsgType.BINARY, WSMsgType.CONTINUATION
-
-
-def encode_reply(frame_id, reply, quiet):
-    """A reply consists of the fields that address it, its deadline and its body."""
-    target, deadline, body = reply
-    frame = b'{"op":"push","id":%d,"quiet":%b,"ttlMs":%d,%b,%b}}'
-    return frame % (frame_id, quiet, ttl_ms(deadline), target, body)
-
-
-class SessionSubscription:
-    def __init__(self, session, consumer):
-        self.session = session
-        self.consumer = consumer
-        self.id = next(session.ids)
-        self.credit = 0
-        # Resolves to the broker's error, or to None if the session was retired.
-        self.ended = session.loop.create_future()
-
-    def take_credit(self):
-        """Raises the credit to the consumer's capacity, and returns the increase."""
-        added = max(0, min(self.consumer._capacity(), CREDIT_MAX) - self.credit)
-        self.credit += added
-        return added
-
-    def end(self, error=None):
-        if not self.ended.done():
-            self.ended.set_result(error)
+HEADER_BYTES, pack_header, unpack_header = HEADER.size, HEADER.pack, HEADER.unpack_from
 
 
 class Session(WSListener):
+    # Python does not optimize access to the dictionary of an extension type's instance.
+    __slots__ = ("calls", "members", "ids", "control_frames", "data_parts", "buffered_bytes")
+    __slots__ += ("batch_bytes", "is_flush_scheduled", "is_retired", "__dict__")
+
     def __init__(self, connection, url):
         self.connection = connection
         self.loop = connection.loop
         self.url = url
+        self.host = url.netloc.rpartition("@")[2]  # Without any password.
         self.token = connection.settings.token
-        self.transport = self.reply_to = None
-        self.max_message_bytes = 16 * 1024
-        self.is_open = self.is_paused = self.is_retired = self.is_closed = False
+        self.transport = None
+        self.max_message_bytes = self.batch_bytes = 16 * 1024
+        self.is_open = self.is_authenticated = self.is_paused = False
+        self.is_retired = self.is_closed = False
 
-        self.ids = connection.ids
         self.operations = {}  # Futures of results, by id.
-        self.calls = {}  # Calls that have been written, by id.
-        self.subscriptions = {}
-        self.users = 0  # Handlers and replies in progress.
-        self.replies = {}
-        self.older_replies = {}
-        self.reply_bytes = 0
+        self.calls = calls = {}  # Calls that have been written, by id.
+        self.members = members = {}  # By id.
+        ids = chain.from_iterable(repeat(range(1, 2**32)))
+        self.ids = (id for id in ids if id not in calls and id not in members)
 
-        self.frames = []
-        self.credit_due = set()  # Subscriptions whose credit the next flush raises.
+        self.control_frames = []
+        self.data_parts = []
+        self.buffered_bytes = 0
         self.is_flush_scheduled = False
 
         self.fragments = []
+        self.is_text = False
         self.unanswered_pings = self.unread_space = self.unsent_bytes = 0
 
     async def open(self, settings):
@@ -101,82 +75,70 @@ class Session(WSListener):
             use_aiofastnet=False,
         )
         await asyncio.wait_for(connecting, CONNECT_TIMEOUT_S)
-        frame = {"op": "connect", "token": self.token, "tenant": settings.tenant}
-        frame = {key: text for key, text in frame.items() if text}
-        result = await asyncio.wait_for(self.execute(frame), AUTHENTICATION_TIMEOUT_S)
-        self.reply_to = dumps(result["replyTo"])
+        frame = {"version": VERSION, "token": self.token, "tenant": settings.tenant}
+        frame = {"op": "connect"} | {key: value for key, value in frame.items() if value}
+        try:
+            result = await asyncio.wait_for(self.execute(frame), AUTHENTICATION_TIMEOUT_S)
+        except QueenError as error:
+            # A broker of version 0.2 rejects the field itself.
+            is_old = re.search("unknown field .version", error.message)
+            if error.code == "unsupported_version" or is_old:
+                message = (
+                    f"{self.host} does not support version {VERSION} of the session protocol; "
+                    "use the same release of the broker and this library"
+                )
+                raise QueenError("unsupported_version", message, error.status) from None
+            raise
+        self.is_authenticated = True
         self.max_message_bytes = result["maxMessageBytes"]
+        self.batch_bytes = min(self.max_message_bytes, BATCH_BYTES)
 
     # Sending
 
     def execute(self, frame):
-        """Sends a frame, and returns a future of its result."""
-        frame_id = frame.setdefault("id", next(self.ids))
-        return self.execute_encoded(frame_id, dumps(frame))
-
-    def execute_encoded(self, frame_id, frame):
+        """Sends a control frame after all earlier frames, and returns a future of its result."""
+        frame = {"id": next(self.ids), **frame}
         result = self.loop.create_future()
         try:
             if not self.is_open:
-                raise QueenError("unavailable", f"{self.url.netloc} closed the connection")
-            self.send(frame)
+                raise QueenError("unavailable", f"{self.host} closed the connection")
+            if self.data_parts:
+                self.flush()
+            self.send_control(dumps(frame))
         except QueenError as error:
             result.set_exception(error)
         else:
-            self.operations[frame_id] = result
+            self.operations[frame["id"]] = result
             self.flush_soon()
         return result
 
-    def subscribe(self, consumer):
-        """Returns the subscription, and a future of the broker's confirmation."""
-        subscription = SessionSubscription(self, consumer)
-        self.subscriptions[subscription.id] = subscription
-        frame = {"op": "subscribe", "id": subscription.id, "credit": subscription.take_credit()}
-        return subscription, self.execute({**frame, **consumer._fields, "autoAck": True})
-
-    def unsubscribe(self, subscription):
-        """Returns a future of the result. Until then, messages can still arrive."""
-
-        def remove(result):
-            result.exception()  # It fails only if the session has ended.
-            self.subscriptions.pop(subscription.id, None)
-            self.close_if_drained()
-
-        self.credit_due.discard(subscription)
-        result = self.execute({"op": "unsubscribe", "subscription": subscription.id})
-        result.add_done_callback(remove)
-        return result
-
-    def confirm_reply(self, reply):
-        frame_id = next(self.ids)
-        return self.execute_encoded(frame_id, encode_reply(frame_id, reply, b"false"))
-
-    def send_reply(self, reply):
-        """Buffers a reply, which the caller must flush."""
-        frame_id = next(self.ids)
-        try:
-            self.send(frame := encode_reply(frame_id, reply, b"true"))
-        except QueenError as error:
-            return self.connection.deliver_reply(self, reply, error)
-        self.replies[frame_id] = reply
-        self.reply_bytes += len(frame) + REPLY_OVERHEAD_BYTES
-        if self.reply_bytes > REPLY_GENERATION_BYTES:
-            self.age_replies()
-
-    def age_replies(self):
-        self.older_replies = self.replies
-        self.replies = {}
-        self.reply_bytes = 0
-
-    def send(self, frame):
+    def send_control(self, frame):
         """Buffers a frame, which the caller must flush. Raises QueenError if it is too large."""
-        size = len(frame)
+        size = len(frame) + len("[]")
+        is_full = len(self.control_frames) == BATCH_CONTROL_FRAMES
+        if is_full or self.buffered_bytes + size > self.batch_bytes:
+            self.make_room(size)
+        self.control_frames.append(frame)
+        self.buffered_bytes += size
+
+    def send_data(self, kind, id, member, value, name, body):
+        """Like `send_control`, for a data frame."""
+        flags, headers, payload = body
+        size = HEADER_BYTES + len(name) + len(headers) + len(payload)
+        if self.buffered_bytes + size > self.batch_bytes:
+            self.make_room(size, len(name))
+        header = pack_header(kind, flags, len(name), id, member, value, len(headers), len(payload))
+        self.data_parts += header, name, headers, payload
+        self.buffered_bytes += size
+
+    def make_room(self, size, name_bytes=0):
+        # The broker would close the session, which would fail the other calls too.
         if size > self.max_message_bytes:
             message = f"the message exceeds the broker's limit of {self.max_message_bytes} bytes"
             raise QueenError("body_too_large", message, 413)
-        self.frames.append(frame)
-        if size > LARGE_FRAME_BYTES or len(self.frames) >= BATCH_FRAMES:
-            self.flush()
+        if name_bytes > NAME_BYTES_MAX:
+            raise QueenError("body_too_large", "the queue's name or error code is too long", 413)
+        self.flush()
 
     def flush_soon(self):
         """Flushes after the tasks that are ready have run, so that they share a write."""
@@ -186,23 +148,22 @@ class Session(WSListener):
 
     def flush(self):
         self.is_flush_scheduled = False
-        frames, self.frames = self.frames, []
-        while self.credit_due:
-            subscription = self.credit_due.pop()
-            if credit := subscription.take_credit():
-                frames.append(CREDIT_FRAME % (subscription.id, credit))
-        if not (frames and self.is_open):
-            return
-        message = b"[%b]" % b",".join(frames)
-        if len(message) <= self.max_message_bytes and len(frames) <= MESSAGE_FRAMES_MAX:
-            self.transport.send(WSMsgType.BINARY, message)
-        else:
-            for frame in frames:
-                self.transport.send(WSMsgType.BINARY, frame)
+        self.buffered_bytes = 0
+        if frames := self.control_frames:
+            self.control_frames = []
+            if self.is_open:
+                self.transport.send(WSMsgType.TEXT, b"[%b]" % b",".join(frames))
+        if parts := self.data_parts:
+            self.data_parts = []
+            if self.is_open:
+                self.transport.send(WSMsgType.BINARY, b"".join(parts))
 
     def is_failing(self):
         """The transport knows of a failure one iteration of the event loop before the session."""
         return self.transport.underlying_transport.is_closing()
+
+    def is_writable(self):
+        return not (self.is_paused or self.is_failing())
 
     def pause_writing(self):
         self.is_paused = True
@@ -224,70 +185,73 @@ class Session(WSListener):
     def on_ws_frame(self, transport, fragment):
         self.unanswered_pings = 0
         try:
-            if fragment.msg_type in DATA_TYPES:
-                self.fragments.append(fragment.get_payload_as_bytes())
-                if fragment.fin:
-                    message = b"".join(self.fragments)
-                    self.fragments.clear()
-                    self.dispatch(decode(message))
+            if fragment.msg_type == WSMsgType.BINARY and fragment.fin:
+                self.on_data(fragment.get_payload_as_memoryview())
+            elif fragment.msg_type in DATA_TYPES:
+                self.on_fragment(fragment)
             elif fragment.msg_type == WSMsgType.CLOSE:
                 transport.send_close(WSCloseCode.OK)
                 self.abort(f"closed by the broker: {fragment.get_close_reason() or 'no reason'}")
         except Exception as error:
             self.abort(f"cannot process a message: {error!r}")
 
-    def dispatch(self, frames):
+    def on_fragment(self, fragment):
+        if not self.fragments:
+            self.is_text = fragment.msg_type == WSMsgType.TEXT
+        self.fragments.append(fragment.get_payload_as_bytes())
+        if fragment.fin:
+            message = b"".join(self.fragments)
+            self.fragments.clear()
+            if self.is_text:
+                self.on_control(decode(message))
+            else:
+                self.on_data(memoryview(message))
+
+    def on_data(self, message):
+        """`message` is a view of a buffer that the next read overwrites."""
+        end, size = 0, len(message)
+        while end < size:
+            header = unpack_header(message, end)
+            kind, flags, name_bytes, id, member, value, headers_bytes, payload_bytes = header
+            start = end + HEADER_BYTES
+            name = headers = b""
+            if name_bytes or headers_bytes:
+                name = message[start : start + name_bytes].tobytes()
+                start += name_bytes + headers_bytes
+                headers = message[start - headers_bytes : start].tobytes()
+            if (end := start + payload_bytes) > size:
+                raise ValueError("a data frame is cut short")
+            if target := self.members.get(member) if member else self.calls.get(id):
+                body = flags, headers, message[start:end].tobytes()
+                target.on_data(kind, id, value, name, body)
+
+    def on_control(self, frames):
         for frame in frames:
             match frame["op"]:
-                case "reply":
-                    try:
-                        call = self.calls[frame["payload"]["id"]]
-                    except (KeyError, TypeError):
-                        continue  # Late or malformed.
-                    call.on_reply(frame["payload"])
-                case "messages":
-                    if subscription := self.subscriptions.get(frame["subscription"]):
-                        subscription.credit -= len(frame["messages"])
-                        subscription.consumer._on_messages(subscription, frame["messages"])
                 case "result":
                     self.on_result(frame)
-                case "gap":
-                    if subscription := self.subscriptions.get(frame["subscription"]):
-                        subscription.consumer._on_gap(subscription)
-                case "ended":
-                    if subscription := self.subscriptions.get(frame["subscription"]):
-                        subscription.end(error_of(frame))
+                case "messages" | "gap" | "ended":
+                    if member := self.members.get(frame["member"]):
+                        member.on_control(frame)
                 case "reconnect":
                     self.retire("the broker is stopping")
         self.close_if_drained()
 
     def on_result(self, frame):
-        frame_id = frame.get("id")
         error = error_of(frame) if frame["status"] >= 400 else None
-        if call := self.calls.get(frame_id):
-            if error:
-                call.caller.on_rejected(call, error)
-            else:
-                call.on_accepted(frame)
-        elif result := self.operations.pop(frame_id, None):
+        if call := self.calls.get(frame["id"]):
+            call.on_result(frame, error)
+        elif result := self.operations.pop(frame["id"], None):
             if error:
                 fail(result, error)
             elif not result.done():
                 result.set_result(frame)
-        # A string is the id of a call that has ended.
-        elif error and not isinstance(frame_id, str):
-            if reply := self.replies.pop(frame_id, None) or self.older_replies.pop(frame_id, None):
-                self.connection.deliver_reply(self, reply, error)
-            else:
-                log.warning("cannot send a reply: %s", error)
 
     # Failure detection and closing
 
     def ping(self):
         if self.is_closed:
             return
-        if not self.unanswered_pings:
-            self.age_replies()
         # A large message delays the answers, so its progress in either direction counts as one.
         stream = self.transport.underlying_transport
         unread_space = len(stream.get_protocol().get_buffer(-1))
@@ -296,7 +260,7 @@ class Session(WSListener):
         if self.unanswered_pings == UNANSWERED_PINGS_MAX:
             return self.abort("the broker does not answer pings")
         self.unanswered_pings += 1
-        self.send(b'{"op":"ping","id":%d}' % next(self.ids))
+        self.send_control(b'{"op":"ping","id":%d}' % next(self.ids))
         self.flush()
         self.unread_space = unread_space
         self.unsent_bytes = stream.get_write_buffer_size()
@@ -306,12 +270,11 @@ class Session(WSListener):
         if not self.is_retired:
             self.is_retired = True
             self.connection.on_retired(self, reason)
-            for subscription in self.subscriptions.values():
-                subscription.end()
+            for member in self.members.values():
+                member.on_retired()
 
     def close_if_drained(self):
-        is_in_use = self.calls or self.operations or self.subscriptions or self.users
-        if self.is_retired and not is_in_use:
+        if self.is_retired and not (self.calls or self.operations or self.members):
             self.close()
 
     def close(self):
@@ -337,13 +300,15 @@ class Session(WSListener):
     def abort(self, reason):
         if self.is_closed:
             return
-        if self.reply_to and not (self.is_retired or self.connection.closed_error):
-            log.warning("lost the session with %s: %s", self.url.netloc, reason)
+        if self.is_authenticated and not (self.is_retired or self.connection.closed_error):
+            log.warning("lost the session with %s: %s", self.host, reason)
         self.is_closed = True
         self.is_open = False
         self.retire(reason)
         if self.transport:
             self.transport.disconnect(graceful=False)
-        error = QueenError("outcome_unknown", f"no response from {self.url.netloc}: {reason}")
+        error = QueenError("outcome_unknown", f"no response from {self.host}: {reason}")
         for result in [*self.operations.values(), *(call.result for call in self.calls.values())]:
             fail(result, error)
+        for member in list(self.members.values()):
+            member.on_lost()

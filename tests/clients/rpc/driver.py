@@ -73,6 +73,15 @@ class Driver:
                     await asyncio.Future()
                 finally:
                     events.append("cancelled")
+            case "stubborn":
+                events.append("started")
+                while not self.released.is_set():
+                    try:
+                        await self.released.wait()
+                    except asyncio.CancelledError:
+                        events.append("cancelled")
+            case "subject":
+                return context.subject
             case "deadline":
                 return int((context.deadline - time.monotonic()) * 1000)
             case "close":
@@ -82,6 +91,19 @@ class Driver:
             case {"job": job}:
                 events.append(f"job {job}")
                 await asyncio.sleep(0.05)
+        return data
+
+    def handle_blocking(self, data, context):
+        if data == "fail":
+            raise ValueError("out of stock")
+        if data == "stubborn":
+            events.append("started")
+            while not (context.cancelled or self.released.is_set()):
+                time.sleep(0.005)
+            if context.cancelled:
+                events.append("cancelled")
+            while not self.released.is_set():
+                time.sleep(0.005)
         return data
 
     async def request(self, queue, data, timeout, **options):
@@ -103,17 +125,20 @@ class Driver:
             return {"replies": replies, "error": error.code, "missing": error.missing}
         return {"replies": replies, "error": None, "missing": None}
 
-    async def serve(self, queue, concurrency, broadcast, label):
+    async def serve(self, queue, concurrency, broadcast, label, blocking, abandonAfterMs):
         def handle_label(_data, context):
-            return self.handle(label, context)
+            return handle(label, context)
 
-        handler = handle_label if broadcast and label is not None else self.handle
-        options = {"broadcast": broadcast, "label": label}
+        handle = self.handle_blocking if blocking else self.handle
+        handler = handle_label if broadcast and label is not None else handle
+        options = {"broadcast": broadcast, "label": label, "blocking": blocking}
+        if abandonAfterMs is not None:
+            options["abandon_after"] = abandonAfterMs / 1000
         self.service = await self.client.serve(queue, handler, concurrency, **options)
         self.consumers[queue] = self.service
 
     async def execute(
-        self, op, queue, data, timeoutMs, headers=None, waitForResponder=False, label=None
+        self, op, queue, data, timeoutMs, headers, waitForResponder, label, **serve_options
     ):
         timeout = timeoutMs / 1000
         match op:
@@ -129,7 +154,7 @@ class Driver:
                 async for reply in self.client.request_many(queue, from_command(data), timeout):
                     return reply
             case "serve" | "serveBroadcast":
-                await self.serve(queue, data, op == "serveBroadcast", label)
+                await self.serve(queue, data, op == "serveBroadcast", label, **serve_options)
             case "subscribe":
                 self.consumers[queue] = await self.client.subscribe(queue, label=label)
             case "next":
@@ -138,6 +163,8 @@ class Driver:
                 return [member._asdict() for member in await self.client.members(queue, timeout)]
             case "close":
                 await self.consumers[queue].close(timeout)
+            case "closeClient":
+                await self.client.close()
             case "cancel":
                 self.tasks[data].cancel()
             case "busy":
@@ -155,7 +182,8 @@ class Driver:
         except (TypeError, ValueError) as error:
             outcome = {"Err": ["invalid", str(error)]}
         except QueenError as error:
-            outcome = {"Err": [error.code, error.message]}
+            code = "invalid" if error.code == "invalid_reply" else error.code
+            outcome = {"Err": [code, error.message]}
             if code := error.handler_code:
                 fields = {"handlerCode": code, "message": error.message, "data": error.data}
                 outcome = {"Ok": fields}

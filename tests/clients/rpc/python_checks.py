@@ -8,13 +8,16 @@ import itertools
 import multiprocessing
 import os
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from unittest import TestCase, mock
 
+from picows import WSMsgType
 from queen_rpc import ApplicationError, Client, GapError, QueenError
 from queen_rpc._calls import Request
+from queen_rpc._session import Session
 
 check = TestCase()
 processes = multiprocessing.get_context("fork")
@@ -29,7 +32,7 @@ async def invalid_timeout_takes_no_slot(url, queue):
 
 async def client_survives_an_unexpected_exception(url, queue):
     async with Client(url) as client:
-        with mock.patch.object(Request, "on_reply", side_effect=RuntimeError):
+        with mock.patch.object(Request, "on_data", side_effect=RuntimeError):
             with check.assertRaisesRegex(QueenError, "outcome_unknown: .*RuntimeError"):
                 await client.request(queue, 1, timeout=60)
         check.assertEqual(await client.request(queue, 2, timeout=60), 2)
@@ -106,26 +109,82 @@ async def handler_errors_are_logged_once(url, queue):
         check.assertEqual((raised.exception.handler_code, raised.exception.data), ("a", [1]))
 
 
-async def handler_that_ignores_cancellation_loses_its_slot(url, queue):
-    started, released = asyncio.Event(), asyncio.Event()
+async def blocking_handlers_each_have_a_thread(url, queue):
+    count = 40  # More than the default executor of an event loop has.
+    barrier = threading.Barrier(count)
+    variable = contextvars.ContextVar("variable")
 
-    async def handler(payload):
-        started.set()
-        while payload == "hang" and not released.is_set():
+    def handler(payload):
+        if payload == "stop":
+            raise StopIteration
+        barrier.wait(60)
+        return variable.get()
+
+    async with Client(url) as client:
+        with check.assertRaisesRegex(TypeError, "plain function"):
+            await client.serve(queue, asyncio.sleep, blocking=True)
+        variable.set("serve")
+        await client.serve(name := f"{queue}.threads", handler, count, blocking=True)
+        calls = (client.request(name, None, timeout=60) for _ in range(count))
+        check.assertEqual(await asyncio.gather(*calls), ["serve"] * count)
+        with check.assertLogs("queen_rpc"), check.assertRaisesRegex(QueenError, "StopIteration"):
+            await client.request(name, "stop", timeout=60)
+
+
+async def cancellation_affects_only_its_own_handler(url, queue):
+    """Requests that arrive together can share a task."""
+    started, released = asyncio.Queue(), asyncio.Event()
+
+    async def handler(number):
+        if number % 2:
+            started.put_nowait(number)
             try:
                 await released.wait()
             except asyncio.CancelledError:
-                pass
-        return payload
+                started.put_nowait(-number)
+        return number
 
     async with Client(url) as client:
-        service = await client.serve(name := f"{queue}.stubborn", handler, concurrency=1)
-        while not started.is_set():
-            with check.assertRaises(QueenError):
-                await client.request(name, "hang", timeout=0.2)
-        check.assertEqual(await client.request(name, 1, timeout=60), 1)
-        await asyncio.wait_for(service.close(timeout=120), 60)
+        await client.serve(name := f"{queue}.siblings", handler)
+        calls = [asyncio.create_task(client.request(name, n, timeout=60)) for n in range(20)]
+        for _ in range(10):
+            await started.get()
+        for number in 1, 3:
+            calls[number].cancel()
+            check.assertEqual(await started.get(), -number)
         released.set()
+        check.assertEqual(await asyncio.gather(*calls[4:]), list(range(4, 20)))
+        check.assertTrue(started.empty())
+
+
+async def finished_calls_leave_no_state(url, queue):
+    async with Client(url, max_pending=1) as client:
+        names = [f"{queue}.unserved{number % 3}" for number in range(9)]
+        calls = [client.request(name, 0, 0.05, wait_for_responder=True) for name in names]
+        calls += [client.request(queue, number, 60) for number in range(3)]
+        await asyncio.gather(*calls, return_exceptions=True)
+        connection = client._connection()
+        caller = connection.requests
+        for state in caller.calls, caller.slots_taken, caller.waiting, connection.session.calls:
+            check.assertEqual(state, {})
+
+
+async def fragmented_messages_are_joined(url, queue):
+    """A proxy may split any message."""
+    on_ws_frame = Session.on_ws_frame
+
+    def split(session, transport, frame):
+        payload = frame.get_payload_as_bytes()
+        if frame.msg_type not in (WSMsgType.TEXT, WSMsgType.BINARY):
+            return on_ws_frame(session, transport, frame)
+        for msg_type, part in (frame.msg_type, payload[:5]), (WSMsgType.CONTINUATION, payload[5:]):
+            fragment = mock.Mock(msg_type=msg_type, fin=msg_type == WSMsgType.CONTINUATION)
+            fragment.get_payload_as_bytes.return_value = part
+            on_ws_frame(session, transport, fragment)
+
+    with mock.patch.object(Session, "on_ws_frame", split):
+        async with Client(url) as client:
+            check.assertEqual(await client.request(queue, b"bytes", timeout=60), b"bytes")
 
 
 async def handlers_can_close_the_client(url, queue):
@@ -175,31 +234,27 @@ async def requests_that_follow_reconnect_are_served_within_the_concurrency(url, 
 
     async with Client(url) as client, Client(url) as responder:
         service = await responder.serve(name := f"{queue}.moving", handler, concurrency=2)
-        old = service._subscription.session
-        # The old subscription keeps its credit until the broker has read `unsubscribe`.
-        held_frames = []
-        with mock.patch.object(old, "send", held_frames.append):
-            old.dispatch([{"op": "reconnect"}])
-            while not (held_frames and service._subscription):
+        old = service._member
+        # The old worker keeps its slots until the broker has read `unserve`.
+        with mock.patch.object(old, "leave") as leave:
+            old.session.on_control([{"op": "reconnect"}])
+            while not leave.called:
                 await asyncio.sleep(0.01)
             replies = asyncio.gather(*(client.request(name, n, timeout=60) for n in range(8)))
-            while not (old.users or replies.done()):
+            while not (old.requests or replies.done()):
                 await asyncio.sleep(0.01)
-        old.frames += held_frames
-        old.flush()
+        old.leave()
         check.assertLessEqual(max(await replies), 2)
-        while not old.is_closed:
+        while not old.session.is_closed:
             await asyncio.sleep(0.01)
 
 
 def deliver(subscription, *items):
     """Injects a message for each number, and a gap for each "gap"."""
-    current = subscription._subscription
+    current = subscription._member
     for item in items:
         frame = {"op": "gap"} if item == "gap" else {"op": "messages"}
-        current.session.dispatch([
-            {**frame, "subscription": current.id, "messages": [{"payload": item}]}
-        ])
+        current.session.on_control([{**frame, "member": current.id, "messages": [{"payload": item}]}])
 
 
 async def iteration_continues_after_a_gap_error(url, queue):
@@ -283,7 +338,7 @@ async def abandoned_request_many_frees_its_slot(url, queue):
         replies = client.request_many(name, None, timeout=600)
         check.assertEqual(await anext(replies), "fast")
         released.set()
-        check.assertEqual(await client.request(queue, 1, timeout=60), 1)
+        check.assertEqual(len([reply async for reply in client.request_many(name, None, 60)]), 2)
         check.assertEqual([reply async for reply in replies], [None])
 
 
@@ -371,10 +426,13 @@ async def main(url, queue):
         await misspelled_options_and_inexact_values_are_rejected(url, queue)
         await only_a_required_second_parameter_receives_the_context(url, queue)
         await handler_errors_are_logged_once(url, queue)
-        await handler_that_ignores_cancellation_loses_its_slot(url, queue)
+        await blocking_handlers_each_have_a_thread(url, queue)
         await handlers_can_close_the_client(url, queue)
         await handlers_see_only_the_context_variables_of_serve(url, queue)
         for function in (
+            cancellation_affects_only_its_own_handler,
+            finished_calls_leave_no_state,
+            fragmented_messages_are_joined,
             requests_that_follow_reconnect_are_served_within_the_concurrency,
             iteration_continues_after_a_gap_error,
             on_gap_runs_in_order_and_its_errors_reach_the_reader,

@@ -1,0 +1,244 @@
+"""Subscriptions, and the part of a service that stays registered as sessions come and go.
+
+A `Consumer` is the object that the application holds. It has a `SessionMember` on each session.
+"""
+
+import asyncio
+from collections import deque
+from inspect import isawaitable
+from time import monotonic
+from typing import Any
+from uuid import uuid4
+
+from orjson import Fragment, dumps
+
+from ._connection import CLOSED
+from ._protocol import GapError, QueenError, clamp, encode, error_of, fail, log
+from ._timers import Backoff
+
+CLOSE_TIMEOUT_S = 30
+BUFFER_MESSAGES = 512
+# A subscriber gives credit for this many messages at a time.
+CREDIT_STEP = 128
+# How often a closing subscription checks whether another `close` has advanced its deadline.
+CLOSE_POLL_INTERVAL_S = 1
+GAP = object()
+
+
+class SessionMember:
+    """A worker or subscriber. A subclass provides `JOIN` and `LEAVE`, the names of its frames."""
+
+    def __init__(self, consumer, session, fields):
+        self.consumer = consumer
+        self.session = session
+        self.id = next(session.ids)
+        session.members[self.id] = self
+        self.is_leaving = self.has_left = False
+        # Resolves to the broker's error, or to None if the session was retired.
+        self.ended = session.loop.create_future()
+        self.joined = session.execute({"op": self.JOIN, "id": self.id} | fields | consumer._fields)
+
+    def leave(self):
+        """Calls or messages can still arrive until the broker has confirmed this."""
+        if not self.is_leaving:
+            self.is_leaving = True
+            result = self.session.execute({"op": self.LEAVE, "member": self.id})
+            self.consumer._leaving.add(result)
+            result.add_done_callback(self.on_left)
+
+    def on_left(self, result):
+        result.exception()  # It fails only if the session has ended.
+        self.consumer._leaving.remove(result)
+        self.has_left = True
+        self.release()
+
+    def release(self):
+        self.session.members.pop(self.id, None)
+        self.session.close_if_drained()
+
+    def on_control(self, frame):
+        if frame["op"] == "ended" and not self.ended.done():
+            self.ended.set_result(error_of(frame))
+
+    def on_retired(self):
+        if not self.ended.done():
+            self.ended.set_result(None)
+
+    def on_lost(self):
+        pass
+
+
+class Consumer:
+    """A subclass provides `_join(session)`, which returns a SessionMember, and `_finish`."""
+
+    def __init__(self, connection, fields, label):
+        dumps(fields)  # Raises TypeError to the caller, instead of in the task.
+        self._connection = connection
+        self._fields = fields if label is None else {**fields, "label": Fragment(encode(label))}
+        self._started = connection.loop.create_future()
+        self._member = self._closing = None
+        self._previous_member = None  # It stays on a stopping broker until another has joined.
+        self._leaving = set()  # Futures of the results of `SessionMember.leave`.
+
+    async def _start(self):
+        """Returns once the first member is registered."""
+        self._connection.consumers[self] = None
+        self._task = self._connection.loop.create_task(self._stay_registered())
+        try:
+            await self._started
+        except BaseException:
+            self._stop(monotonic() + CLOSE_TIMEOUT_S)
+            raise
+        return self
+
+    async def _stay_registered(self):
+        backoff = Backoff()
+        while not self._connection.closed_error:
+            await backoff.wait()
+            self._member = None
+            try:
+                self._member = self._join(await self._connection.connect())
+                await self._member.joined
+                self._on_joined(self._member)
+                if error := await self._member.ended:
+                    raise error
+            except QueenError as error:
+                status = error.status or 500
+                if self._member:
+                    self._member.leave()
+                if status < 500 and status != 429 and not self._started.done():
+                    return fail(self._started, error)
+                if self._member and error.status:  # The connection logs its own errors.
+                    log.warning("%r: %s; retrying", self._fields["queue"], error)
+        fail(self._started, self._connection.closed_error)
+
+    def _on_joined(self, member):
+        if self._previous_member:
+            self._previous_member.leave()
+        self._previous_member = member
+        if not self._started.done():
+            self._started.set_result(None)
+
+    def _stop(self, deadline):
+        """Returns the task that closes this consumer. The earliest deadline applies."""
+        if self._closing:
+            self._close_deadline = min(self._close_deadline, deadline)
+            return self._closing
+        self._close_deadline = deadline
+        self._task.cancel()
+        for member in filter(None, [self._previous_member, self._member]):
+            member.leave()
+        fail(self._started, CLOSED)
+        self._closing = self._connection.loop.create_task(self._finish())
+        self._closing.add_done_callback(lambda _: self._connection.consumers.pop(self))
+        return self._closing
+
+
+class Subscriber(SessionMember):
+    JOIN, LEAVE = "subscribe", "unsubscribe"
+
+    def __init__(self, subscription, session, credit):
+        super().__init__(subscription, session, {"credit": credit})
+        self.credit = credit
+        self.is_started = False
+
+    def raise_credit(self, credit):
+        if credit - self.credit >= CREDIT_STEP and not self.is_leaving:
+            frame = {"op": "credit", "member": self.id, "credit": credit - self.credit}
+            self.credit = credit
+            self.session.send_control(dumps(frame))
+            self.session.flush()
+
+    def on_control(self, frame):
+        if frame["op"] == "messages":
+            self.credit -= len(frame["messages"])
+            self.consumer._receive(self, [message["payload"] for message in frame["messages"]])
+        elif frame["op"] == "gap":
+            self.consumer._receive(self, GAP)
+        else:
+            super().on_control(frame)
+
+    def on_retired(self):
+        super().on_retired()
+        self.leave()
+
+
+class Subscription(Consumer):
+    """An asynchronous iterator over published payloads, which ends once it is closed and drained.
+
+    Where messages may be missing, iteration calls `on_gap`, or raises GapError if there is none.
+    """
+
+    def __init__(self, connection, queue, label, on_gap):
+        super().__init__(connection, {"queue": queue, "subscriber": uuid4().hex}, label)
+        self._gap_callback = on_gap
+        self._received = deque()  # Payloads and gaps.
+        self._readable = asyncio.Event()
+        self._source = None  # The latest subscriber that the broker has confirmed or served.
+        self._is_closed = False
+
+    def __aiter__(self) -> "Subscription":
+        return self
+
+    async def __anext__(self) -> Any:
+        while self._received or not self._is_closed:
+            if self._member:
+                self._member.raise_credit(BUFFER_MESSAGES - len(self._received))
+            if not self._received:
+                self._readable.clear()
+                await self._readable.wait()
+            elif (item := self._received.popleft()) is GAP:
+                await self._report_gap()
+            else:
+                return item
+        raise StopAsyncIteration
+
+    async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
+        """Stops receiving. Iteration still yields the messages that have been received."""
+        await asyncio.shield(self._stop(monotonic() + clamp(timeout)))
+
+    async def _report_gap(self):
+        if self._gap_callback is None:
+            raise GapError("gap", f"messages of {self._fields['queue']!r} may be missing")
+        try:
+            if isawaitable(result := self._gap_callback()):
+                await result
+        except asyncio.CancelledError:
+            # A timeout around `anext` must not hide the gap.
+            if not (self._received and self._received[0] is GAP):
+                self._received.appendleft(GAP)
+            raise
+
+    def _join(self, session):
+        return Subscriber(self, session, max(0, BUFFER_MESSAGES - len(self._received)))
+
+    def _on_joined(self, subscriber):
+        super()._on_joined(subscriber)
+        self._receive(subscriber, [])
+
+    def _receive(self, subscriber, payloads):
+        # Messages can arrive before the task has seen the result of `subscribe`.
+        if not subscriber.is_started:
+            subscriber.is_started = True
+            if self._source:
+                self._add_gap()
+            self._source = subscriber
+        if subscriber is not self._source or self._is_closed:
+            return
+        if payloads is GAP:
+            self._add_gap()
+        else:
+            self._received += payloads
+            self._readable.set()
+
+    def _add_gap(self):
+        if not (self._received and self._received[-1] is GAP):
+            self._received.append(GAP)
+            self._readable.set()
+
+    async def _finish(self):
+        # Thousands of subscriptions can close together, which is too many for `wait_while`.
+        while self._leaving and (left_s := self._close_deadline - monotonic()) > 0:
+            await asyncio.wait(self._leaving, timeout=min(left_s, CLOSE_POLL_INTERVAL_S))
+        self._is_closed = True
+        self._readable.set()

@@ -1,0 +1,299 @@
+"""Runs a handler for each call, within one limit for all of a service's sessions."""
+
+import asyncio
+from collections import OrderedDict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import ContextVar, copy_context
+from inspect import isawaitable, iscoroutinefunction, signature
+from sys import maxsize
+from time import monotonic
+from types import CoroutineType
+from uuid import uuid4
+
+from ._members import CLOSE_TIMEOUT_S, Consumer, SessionMember
+from ._protocol import (
+    CALL, CANCEL, CREDIT, EMPTY_BODY, ERROR, FAILURE, JSON, REPLY, ApplicationError, QueenError,
+    clamp, decode, decode_headers, encode_body, error_body, log,
+)
+from ._timers import wait_while
+
+SLOTS_MAX = 65_536
+# An *outcome* is the type, name and body of a frame.
+NO_RESULT = FAILURE, b"", EMPTY_BODY
+
+current_request = ContextVar("current_request", default=None)
+
+
+def is_in_handler_of(services):
+    request = current_request.get()
+    return any(request in service._running for service in services if isinstance(service, Service))
+
+
+def takes_context(handler):
+    def accepts(count, **options):
+        try:
+            return bool(signature(handler, **options).bind(*range(count)))
+        except (TypeError, ValueError):  # Some built-in functions have no signature.
+            return False
+
+    # A decorator may supply the second argument itself.
+    return accepts(2) and accepts(2, follow_wrapped=False) and not accepts(1)
+
+
+def describe(error):
+    with suppress(Exception):
+        # The text of a KeyError is only the key.
+        if text := repr(error) if isinstance(error, KeyError) else str(error):
+            return text
+    return type(error).__name__
+
+
+def call_in_thread(handler, arguments):
+    try:
+        return handler(*arguments)
+    except StopIteration as error:  # A future cannot hold it, and would never complete.
+        raise RuntimeError("the handler raised StopIteration") from error
+
+
+class RequestContext:
+    """The second argument of a handler that has two required parameters."""
+
+    __slots__ = ("deadline", "subject", "headers", "reply_headers", "cancelled")
+    __slots__ += ("_worker", "_id", "_body", "_task", "_abandon_timer")
+
+    deadline: float
+    """The `time.monotonic()` at which the caller stops waiting and the handler is cancelled."""
+    subject: str | None
+    """The subject of the caller's token, which the broker has verified."""
+    headers: dict[str, str]
+    reply_headers: dict[str, str]
+    """Sent with the handler's result."""
+    cancelled: bool
+    """Whether the result is no longer needed. A blocking handler should then return."""
+
+    def __init__(self, worker, id, timeout_ms, subject, body):
+        self.deadline = monotonic() + timeout_ms / 1000
+        self.subject = subject.decode() if subject else None
+        self.reply_headers = {}
+        self.cancelled = False
+        self._worker = worker
+        self._id = id
+        self._body = body
+
+
+class Worker(SessionMember):
+    JOIN, LEAVE = "serve", "unserve"
+
+    def __init__(self, service, session):
+        self.requests = {}  # Those that have no outcome yet, by id.
+        self.inherited = {*service._running, *service._waiting}  # The requests of earlier workers.
+        super().__init__(service, session, {"busy": min(len(self.inherited), SLOTS_MAX)})
+
+    def on_data(self, kind, id, value, name, body):
+        if kind == CALL:
+            self.requests[id] = request = RequestContext(self, id, value, name, body)
+            self.consumer._add(request)
+        elif kind == CANCEL and (request := self.requests.get(id)):
+            self.consumer._cancel(request)
+
+    def on_lost(self):
+        for request in list(self.requests.values()):
+            self.consumer._cancel(request)
+
+    def send_outcome(self, id, outcome):
+        """The caller must flush the session."""
+        kind, name, body = outcome
+        try:
+            self.session.send_data(kind, id, self.id, 0, name, body)
+        except QueenError as error:
+            log.warning("cannot send a reply: %s", error)
+            return self.send_outcome(id, (ERROR, b"", error_body(f"reply rejected: {error}")))
+        del self.requests[id]
+        if self.has_left:
+            self.release()
+
+    def give_credit(self, request):
+        self.inherited.remove(request)
+        self.session.send_data(CREDIT, 0, self.id, 1, b"", EMPTY_BODY)
+        self.session.flush_soon()
+
+    def release(self):
+        if not self.requests:
+            super().release()
+
+
+class Service(Consumer):
+    """A running responder."""
+
+    def __init__(
+        self, connection, queue, handler, concurrency, *, broadcast, label, blocking, abandon_after
+    ):
+        if blocking and iscoroutinefunction(handler):
+            raise TypeError("a blocking handler must be a plain function")
+        self._takes_context = takes_context(handler)
+        self._handler = handler
+        self._concurrency = min(concurrency, SLOTS_MAX)
+        self._abandon_after = clamp(abandon_after)
+        fields = {"queue": queue, "slots": self._concurrency}
+        if broadcast:
+            fields["broadcast"] = uuid4().hex
+        super().__init__(connection, fields, label)
+        # The slots limit the threads. An abandoned handler keeps its thread, but not its slot.
+        self._threads = ThreadPoolExecutor(maxsize, "queen_rpc") if blocking else None
+        self._variables = copy_context()  # Each handler starts with those of `serve`.
+        self._running = set()
+        # An ordered set. While the service has two workers, requests can outnumber the slots.
+        self._waiting = OrderedDict()
+        self._is_start_scheduled = False
+        self._split = None  # The handle of the pending call of `_split_tasks`.
+
+    async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
+        """Stops taking requests, and finishes those in progress.
+
+        Cancels the handlers that remain after `timeout` seconds.
+        Inside one of its handlers, this returns without waiting for them.
+        """
+        task = self._stop(monotonic() + clamp(timeout))
+        if is_in_handler_of([self]):
+            await self._wait_while(lambda: self._leaving)
+        else:
+            await asyncio.shield(task)
+
+    def _join(self, session):
+        return Worker(self, session)
+
+    def _add(self, request):
+        self._waiting[request] = None
+        if not self._concurrency:  # The service has closed.
+            self._cancel(request)
+        elif not self._is_start_scheduled:
+            self._schedule_start()
+
+    def _schedule_start(self):
+        self._is_start_scheduled = True
+        self._variables.copy().run(self._connection.loop.create_task, self._share_task())
+
+    async def _share_task(self):
+        """Runs handlers until one waits or sets a context variable, because a task costs more than
+        a short handler. `_split_tasks` runs next, and gives each remaining request its own."""
+        self._is_start_scheduled = False
+        if len(self._waiting) <= 1:
+            return await self._own_task()
+        task, loop = asyncio.current_task(), self._connection.loop
+        split = self._split = loop.call_soon(self._split_tasks, context=self._variables.copy())
+        while request := self._take_request(task):
+            variables = copy_context()
+            await self._respond(request)
+            if self._split is not split or copy_context() != variables:
+                return
+        split.cancel()
+        self._split = None
+
+    def _split_tasks(self):
+        self._split = None
+        for _ in range(min(len(self._waiting), self._concurrency - len(self._running))):
+            self._connection.loop.create_task(self._own_task())
+
+    async def _own_task(self):
+        if request := self._take_request(asyncio.current_task()):
+            await self._respond(request)
+
+    def _take_request(self, task):
+        """Runs in the task, because one that is cancelled before it starts cannot free a slot."""
+        if self._waiting and len(self._running) < self._concurrency:
+            request, _ = self._waiting.popitem(False)
+            request._task = task
+            self._running.add(request)
+            current_request.set(request)
+            return request
+
+    async def _respond(self, request):
+        try:
+            flags, headers, payload = request._body
+            request.headers = decode_headers(headers) if headers else {}
+            payload = decode(payload) if flags & JSON else payload
+            arguments = (payload, request) if self._takes_context else (payload,)
+            try:
+                if self._threads:
+                    run = self._connection.loop.run_in_executor
+                    result = await run(
+                        self._threads, copy_context().run, call_in_thread, self._handler, arguments
+                    )
+                else:
+                    result = self._handler(*arguments)
+                    if type(result) is CoroutineType or isawaitable(result):
+                        result = await result
+            except ApplicationError as error:
+                result = error
+            if request.cancelled:
+                outcome = NO_RESULT
+            elif isinstance(result, ApplicationError):
+                body = error_body(str(result.message), result.data)
+                outcome = ERROR, str(result.code).encode(), body
+            else:
+                outcome = REPLY, b"", encode_body(result, request.reply_headers)
+        except (GeneratorExit, KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as error:
+            if request.cancelled and isinstance(error, asyncio.CancelledError):
+                outcome = NO_RESULT
+            else:
+                log.exception("the handler of %r failed", self._fields["queue"])
+                outcome = ERROR, b"", error_body(describe(error))
+        if request.cancelled:
+            request._abandon_timer.cancel()
+        if request in self._running:
+            self._complete(request, outcome)
+
+    def _cancel(self, request):
+        if request in self._waiting:
+            del self._waiting[request]
+            self._complete(request, NO_RESULT)
+        elif not request.cancelled:
+            request.cancelled = True
+            loop = self._connection.loop
+            request._abandon_timer = loop.call_later(self._abandon_after, self._abandon, request)
+            if not self._threads:
+                request._task.cancel()
+
+    def _abandon(self, request):
+        message = "abandoned a handler of %r that is still running %g s after its cancellation"
+        log.warning(message, self._fields["queue"], self._abandon_after)
+        if request in self._running:
+            self._complete(request, NO_RESULT)
+
+    def _complete(self, request, outcome):
+        """Sends the outcome of the request, and frees its slot."""
+        self._running.discard(request)
+        request._task = None  # The task refers to the request.
+        worker = request._worker
+        worker.send_outcome(request._id, outcome)
+        if self._running or self._waiting:
+            worker.session.flush_soon()
+        else:
+            worker.session.flush()
+        if worker is not self._member and self._member and request in self._member.inherited:
+            self._member.give_credit(request)
+        if self._waiting and not (self._is_start_scheduled or self._split):
+            self._schedule_start()
+
+    async def _wait_while(self, condition):
+        # Another call of `close` can advance the deadline.
+        deadline = self._close_deadline
+        await wait_while(lambda: condition() and monotonic() < self._close_deadline, deadline)
+
+    async def _finish(self):
+        await self._wait_while(lambda: self._leaving or self._running or self._waiting)
+        self._concurrency = 0
+        for request in [*self._waiting, *self._running]:
+            self._cancel(request)
+        for request in list(self._running):
+            self._complete(request, NO_RESULT)
+        if self._threads:
+            self._threads.shutdown(wait=False)
+        # Waits until the brokers have read the replies.
+        sessions = [session for session in self._connection.sessions if session.is_authenticated]
+        pings = [session.execute({"op": "ping"}) for session in sessions]
+        pings = asyncio.gather(*pings, return_exceptions=True)
+        await self._wait_while(lambda: not pings.done())

@@ -1,159 +1,216 @@
 // The requests or other calls in progress: their slots, deadlines and cancellation.
 
-import { QueenError, brokerError, closedError, isTransient } from "./errors.js";
-import { checkReceived, decodeHeaders, decodePayload, encodeBody, toJson } from "./payloads.js";
-import { randomId } from "./platform.js";
-import { pushFrame } from "./session.js";
+import { QueenError, brokerError, closedError, isTransient, isTransientFailure } from "./errors.js";
+import { BROADCAST, CALL, CANCEL, EMPTY_BODY, END, ERROR, FAILURE } from "./frames.js";
+import { PART, RECIPIENTS, REPLY, WAIT } from "./frames.js";
+import { decodeOutcome, encodeBody, snapshot, toJson } from "./payloads.js";
 import { Deadlines, clampMs } from "./timers.js";
 
 const MEMBERS_PAGE_LIMIT = 1000;
+// The broker rounds expiry times down to 100 ms.
+const TTL_MARGIN_MS = 100;
 
-/** Subclasses define `frame(batch)`. */
+const isOutcome = ({ type }) => type === REPLY || type === ERROR || type === FAILURE;
+
+/** Subclasses define `write(session, now)`, and `onData(frame)` or `onResult(result)`. */
 class Call {
-  id = randomId();
-  index = -1;
-  /** Set while a broker may have the call. Otherwise it has certainly not run. */
-  session = null;
-  /** The last rejection, after which the call was submitted again. */
-  rejection = null;
-  backoff = null;
-  resolve = null;
-  reject = null;
-  onAbort = null;
-
   constructor(queue, { timeoutMs, signal }) {
     this.queue = queue;
-    this.timeoutMs = clampMs(timeoutMs ?? 5000);
-    this.deadline = performance.now() + this.timeoutMs;
+    this.deadline = performance.now() + clampMs(timeoutMs ?? 5000);
     this.signal = signal;
+    this.index = -1;
+    /** Set while a broker has the call. Otherwise it is certainly not running. */
+    this.session = null;
+    this.id = 0;
+    /** The last rejection, after which the call was submitted again. */
+    this.rejection = this.backoff = null;
+    this.calls = this.slots = this.resolve = this.reject = this.onAbort = null;
   }
 
   isWanted(now) {
     return this.index >= 0 && now < this.deadline;
   }
 
-  encode(batch) {
-    if (!this.isWanted(batch.now)) return null;
-    this.session = batch.session;
-    this.session.retain();
-    return this.frame(batch);
+  detach() {
+    this.session?.forget(this.id);
+    this.session = null;
   }
 
-  /** Receives the broker's successful result, and returns whether the call is complete. */
-  onAccepted() {
-    return true;
+  /** Ends the call while the broker may still have it. */
+  cancel() {
+    this.detach();
+  }
+
+  complete(value) {
+    this.detach();
+    this.calls.remove(this);
+    this.resolve(value);
+  }
+
+  fail(error) {
+    this.detach();
+    this.calls.remove(this);
+    this.reject(error);
+  }
+
+  retry(rejection) {
+    this.detach();
+    this.rejection = rejection;
+    this.calls.connection.resubmit(this);
+  }
+
+  timeoutError() {
+    return new QueenError("timeout", `no response from "${this.queue}"`);
   }
 }
 
-export class Publish extends Call {
+/** Subclasses define `onSuccess(result)`. */
+class ControlCall extends Call {
+  onResult(result) {
+    if (isTransient(result)) this.retry(result.error);
+    else if (result.status >= 400) this.fail(brokerError(result));
+    else this.onSuccess(result);
+  }
+}
+
+export class Publish extends ControlCall {
   constructor(queue, payload, options) {
     super(queue, options);
     this.json = toJson(payload);
     this.expiresAt = performance.now() + clampMs(options.ttlMs ?? 60_000);
   }
 
-  frame({ now }) {
-    const fields = `"id":"${this.id}","publish":true`;
-    return pushFrame(fields, this.queue, this.expiresAt - now, this.json);
+  write(session, now) {
+    const ttlMs = clampMs(this.expiresAt - now) + TTL_MARGIN_MS;
+    const fields = `"id":${this.id},"queue":${JSON.stringify(this.queue)},"ttlMs":${ttlMs}`;
+    session.writeControl(`{"op":"publish",${fields},"payload":${this.json}}`);
+  }
+
+  onSuccess() {
+    this.complete();
   }
 }
 
-export class MembersPage extends Call {
+export class MembersPage extends ControlCall {
   constructor(queue, after, options) {
     super(queue, options);
     this.after = after;
   }
 
-  frame() {
+  write(session) {
     const { id, queue, after } = this;
-    return JSON.stringify({ op: "members", id, queue, after, limit: MEMBERS_PAGE_LIMIT });
+    const frame = { op: "members", id, queue, after, limit: MEMBERS_PAGE_LIMIT };
+    session.writeControl(JSON.stringify(frame));
+  }
+
+  onSuccess(page) {
+    this.complete(page);
   }
 }
 
 export class Request extends Call {
-  constructor(queue, payload, options, partitions, returnsHeaders) {
+  constructor(queue, payload, options, returnsHeaders) {
     super(queue, options);
-    this.body = encodeBody(payload, options.headers);
-    this.waitsForResponder = options.waitForResponder;
-    this.partitions = partitions;
+    this.body = encodeBody(payload, options.headers, options.waitForResponder ? WAIT : 0);
+    this.body.payload = snapshot(this.body.payload);
     this.returnsHeaders = returnsHeaders;
   }
 
-  frame({ now, replyTo, random }) {
-    const { id, timeoutMs, body, partitions } = this;
-    let fields = `"id":"${id}","quiet":true,"request":true`;
-    if (this.waitsForResponder) fields += ',"waitForResponder":true';
-    if (partitions > 1) fields += `,"partition":"${Math.floor(random * partitions)}"`;
-    const envelope = `{"id":"${id}","replyTo":${replyTo},"timeoutMs":${timeoutMs},${body}}`;
-    return pushFrame(fields, this.queue, this.deadline - now, envelope);
+  write(session, now) {
+    session.writeData(CALL, this.id, 0, clampMs(this.deadline - now), this.queue, this.body);
   }
 
-  onAccepted() {
-    return false;
+  cancel() {
+    this.session?.writeData(CANCEL, this.id, 0, 0, "", EMPTY_BODY);
+    this.detach();
+  }
+
+  onData(frame) {
+    if (!isOutcome(frame)) return;
+    const outcome = decodeOutcome(frame, this.returnsHeaders);
+    if (!(outcome instanceof QueenError)) this.complete(outcome);
+    else if (isTransientFailure(outcome) && this.canRetry()) this.retry(outcome.message);
+    else this.fail(outcome.code === "timeout" ? this.timeoutError() : outcome);
+  }
+
+  canRetry() {
+    return true;
   }
 }
 
-/** A request to all broadcast workers. Its replies can precede the result that counts them. */
-export class Broadcast extends Call {
+/** A request to all broadcast workers. Its outcomes can precede the frame that counts them. */
+export class Broadcast extends Request {
   /** Payloads and errors that have not been yielded. */
-  replies = [];
+  outcomes = [];
   received = 0;
-  responders = Infinity;
+  recipients = null;
   wakeReader = null;
 
   constructor(queue, payload, options) {
-    super(queue, options);
-    this.body = `"broadcast":true,${encodeBody(payload, options.headers)}`;
+    super(queue, payload, options, false);
+    this.body.flags |= BROADCAST;
   }
 
-  frame({ now, replyTo }) {
-    const { id, timeoutMs, body } = this;
-    const fields = `"id":"${id}","publish":true,"request":true`;
-    const envelope = `{"id":"${id}","replyTo":${replyTo},"timeoutMs":${timeoutMs},${body}}`;
-    return pushFrame(fields, this.queue, this.deadline - now, envelope);
+  onData(frame) {
+    if (frame.type === RECIPIENTS) {
+      this.recipients = frame.value;
+    } else if (frame.type === END) {
+      this.complete();
+    } else if (!(frame.flags & PART)) {
+      super.onData(frame);
+    } else if (isOutcome(frame)) {
+      this.outcomes.push(decodeOutcome(frame, false));
+      this.received++;
+      this.wakeReader?.();
+    }
   }
 
-  onAccepted({ responders }) {
-    this.responders = responders;
-    return this.received >= responders;
+  canRetry() {
+    return !this.received && this.recipients === null;
   }
 
-  /** Returns whether the call is complete. */
-  addReply(outcome) {
-    this.replies.push(outcome);
-    this.received++;
-    this.wakeReader?.();
-    return this.received >= this.responders;
+  timeoutError() {
+    if (this.recipients === null) return super.timeoutError();
+    const missing = this.recipients - this.received;
+    const message = `no reply from ${missing} of ${this.recipients} workers of "${this.queue}"`;
+    return new QueenError("timeout", message, { missing });
   }
 }
 
+/** Runs up to `maxPending` calls at once for each queue. */
 export class Calls {
-  #all = new Deadlines((call) => this.#fail(call, this.#timeoutError(call)));
-  /** The calls that have a slot, by id. */
-  #active = new Map();
-  #waiting = new Set();
+  #all = new Deadlines((call) => call.fail(this.#timeoutError(call)));
+  /** For each queue that has calls, the number of slots `taken` and the set of `waiting` calls. */
+  #slots = new Map();
   #isClosed = false;
-  #connection;
   #maxPending;
 
   constructor(connection, maxPending) {
-    this.#connection = connection;
+    this.connection = connection;
     this.#maxPending = maxPending;
   }
 
   start(call, resolve, reject) {
     if (this.#isClosed) throw closedError();
-    const { signal } = call;
+    const { signal, queue } = call;
     signal?.throwIfAborted();
-    signal?.addEventListener("abort", (call.onAbort = () => this.#fail(call, signal.reason)));
+    signal?.addEventListener("abort", (call.onAbort = () => abort(call, signal.reason)));
+    let slots = this.#slots.get(queue);
+    if (!slots) this.#slots.set(queue, (slots = { taken: 0, waiting: null }));
+    call.calls = this;
+    call.slots = slots;
     call.resolve = resolve;
     call.reject = reject;
     this.#all.add(call);
-    if (this.#active.size < this.#maxPending) this.#admit(call);
-    else this.#waiting.add(call);
+    if (slots.taken < this.#maxPending) {
+      slots.taken++;
+      this.connection.submit(call);
+    } else {
+      (slots.waiting ??= new Set()).add(call);
+    }
   }
 
-  /** Starts a `Broadcast`, and yields its replies. */
+  /** Starts a `Broadcast`, and yields its outcomes. */
   async *gather(call) {
     let failure = null;
     const onEnd = () => call.wakeReader?.();
@@ -162,109 +219,49 @@ export class Calls {
       onEnd();
     });
     try {
-      while (call.replies.length || call.index >= 0) {
-        if (call.replies.length) yield call.replies.shift();
+      while (call.outcomes.length || call.index >= 0) {
+        if (call.outcomes.length) yield call.outcomes.shift();
         else await new Promise((resolve) => (call.wakeReader = resolve));
       }
       if (failure) throw failure.error;
     } finally {
-      this.#remove(call);
+      abort(call);
     }
   }
 
-  onReply(reply) {
-    const call = this.#active.get(reply?.id);
-    if (!call) return; // Late or malformed.
-    const outcome = decodeReply(reply, call.returnsHeaders);
-    if (call instanceof Broadcast) {
-      if (call.addReply(outcome)) this.#complete(call);
-    } else if (outcome instanceof QueenError) {
-      this.#fail(call, outcome);
-    } else {
-      this.#complete(call, outcome);
-    }
+  failUnsent(error) {
+    for (const call of [...this.#all.items]) if (!call.session) call.fail(error);
   }
 
-  onResult(session, result) {
-    const call = this.#active.get(result.id);
-    if (call?.session !== session) return;
-    if (isTransient(result)) {
-      call.session = null;
-      call.rejection = result.error;
-      session.release();
-      this.#connection.resubmit(call);
-    } else if (result.status >= 400) {
-      this.#fail(call, brokerError(result));
-    } else if (call.onAccepted(result)) {
-      this.#complete(call, call instanceof MembersPage ? result : undefined);
-    }
-  }
-
-  /** Fails the calls that were written to `session`, or the unsent ones if it is null. */
-  failAll(session, error) {
-    for (const call of [...this.#all.items]) if (call.session === session) this.#fail(call, error);
-  }
-
+  /** Closing the sessions then cancels all sent calls at once. */
   close() {
     this.#isClosed = true;
-    this.#waiting.clear();
-    for (const call of [...this.#all.items]) this.#fail(call, closedError());
+    for (const call of [...this.#all.items].reverse()) call.fail(closedError());
   }
 
-  #admit(call) {
-    this.#active.set(call.id, call);
-    this.#connection.send(call);
-  }
-
-  #complete(call, value) {
-    this.#remove(call);
-    call.resolve(value);
-  }
-
-  #fail(call, error) {
-    this.#remove(call);
-    call.reject(error);
-  }
-
-  #remove(call) {
+  remove(call) {
     if (!this.#all.delete(call)) return;
-    call.signal?.removeEventListener("abort", call.onAbort);
-    call.session?.release();
-    if (!this.#active.delete(call.id)) return void this.#waiting.delete(call);
-    // V8 links the discarded tables of a long-lived Map, so their entries survive minor GCs.
-    if (!this.#active.size) this.#active = new Map();
-    if (!this.#waiting.size) return;
-    const [next] = this.#waiting;
-    this.#waiting.delete(next);
-    this.#admit(next);
+    const { signal, slots } = call;
+    signal?.removeEventListener("abort", call.onAbort);
+    if (!slots.waiting?.size) {
+      if (!--slots.taken) this.#slots.delete(call.queue);
+    } else if (!slots.waiting.delete(call)) {
+      const [next] = slots.waiting;
+      slots.waiting.delete(next);
+      this.connection.submit(next);
+    }
   }
 
+  /** A broker that has the call ends it at the same time, so it needs no `cancel`. */
   #timeoutError(call) {
-    if (call instanceof Broadcast && call.responders < Infinity) {
-      const missing = call.responders - call.received;
-      const message = `no reply from ${missing} of ${call.responders} workers of "${call.queue}"`;
-      return new QueenError("timeout", message, { missing });
-    }
-    if (call.session) return new QueenError("timeout", `no response from "${call.queue}"`);
-    const delay = call.rejection ?? this.#connection.lastError?.message ?? "timed out";
-    const reason = this.#waiting.has(call) ? "too many pending calls" : delay;
+    if (call.session) return call.timeoutError();
+    const delay = call.rejection ?? this.connection.lastError?.message ?? "timed out";
+    const reason = call.slots.waiting?.has(call) ? "too many pending calls" : delay;
     return new QueenError("unavailable", `not executed: ${reason}`);
   }
 }
 
-/** Returns the value of a reply, or a `QueenError`. */
-function decodeReply(reply, withHeaders) {
-  try {
-    if ((reply.error ?? null) !== null) return handlerError(reply);
-    const payload = decodePayload(reply);
-    return withHeaders ? { payload, headers: decodeHeaders(reply) } : payload;
-  } catch (error) {
-    return new QueenError("invalid_reply", error.message);
-  }
-}
-
-function handlerError({ error, code, data }) {
-  const message = typeof error === "string" ? error : JSON.stringify(error);
-  const details = typeof code === "string" ? { handlerCode: code, data: checkReceived(data) } : {};
-  return new QueenError("handler_error", message, details);
+function abort(call, reason) {
+  call.cancel();
+  call.fail(reason);
 }

@@ -3,10 +3,10 @@
 
 import { Broadcast, Calls, MembersPage, Publish, Request } from "./calls.js";
 import { Connection } from "./connection.js";
-import { Subscriber } from "./consumers.js";
+import { Subscription } from "./consumers.js";
 import { closedError } from "./errors.js";
 import { checkReceived } from "./payloads.js";
-import { Service, isInHandlerOf, onReplyRejected } from "./service.js";
+import { Service, isInHandlerOf } from "./service.js";
 
 export { ApplicationError, GapError, QueenError } from "./errors.js";
 
@@ -27,7 +27,6 @@ const CLIENT_OPTIONS = {
   tenant: STRING,
   tls: OBJECT,
   maxPending: COUNT,
-  partitions: COUNT,
   onError: FUNCTION,
   onConnected: FUNCTION,
   onDisconnected: FUNCTION,
@@ -37,7 +36,12 @@ const BROADCAST_OPTIONS = { ...CALL_OPTIONS, headers: OBJECT };
 const REQUEST_OPTIONS = { ...BROADCAST_OPTIONS, waitForResponder: BOOLEAN };
 const PUBLISH_OPTIONS = { ...CALL_OPTIONS, ttlMs: DURATION };
 const START_OPTIONS = { signal: OBJECT, label: JSON_VALUE };
-const SERVE_OPTIONS = { ...START_OPTIONS, concurrency: COUNT, broadcast: BOOLEAN };
+const SERVE_OPTIONS = {
+  ...START_OPTIONS,
+  concurrency: COUNT,
+  broadcast: BOOLEAN,
+  abandonAfterMs: DURATION,
+};
 const SUBSCRIBE_OPTIONS = { ...START_OPTIONS, onGap: FUNCTION };
 
 function check(name, value, { expected, accepts }) {
@@ -67,28 +71,18 @@ export class Client {
   #requests;
   /** Also has the pages of `members`, which should not wait for slow requests either. */
   #publishes;
-  #partitions;
   /** Includes those that are closing. */
   #consumers = new Set();
   #isClosing = false;
 
   constructor(urls = "http://127.0.0.1:6632", options = {}) {
     checkOptions(options, CLIENT_OPTIONS);
-    this.#connection = new Connection(urls, options, {
-      onReply: (reply) => this.#requests.onReply(reply),
-      onCallResult: (session, result) => {
-        this.#requests.onResult(session, result);
-        this.#publishes.onResult(session, result);
-      },
-      onReplyRejected: (...event) => onReplyRejected(this.#connection, ...event),
-      failCalls: (session, error) => {
-        this.#requests.failAll(session, error);
-        this.#publishes.failAll(session, error);
-      },
+    this.#connection = new Connection(urls, options, (error) => {
+      this.#requests.failUnsent(error);
+      this.#publishes.failUnsent(error);
     });
     this.#requests = new Calls(this.#connection, options.maxPending ?? 1024);
     this.#publishes = new Calls(this.#connection, options.maxPending ?? 1024);
-    this.#partitions = options.partitions ?? 1;
   }
 
   setToken(token) {
@@ -143,11 +137,11 @@ export class Client {
 
   async subscribe(queue, options = {}) {
     checkOptions(options, SUBSCRIBE_OPTIONS);
-    const subscriber = new Subscriber(this.#connection, queue, options);
-    const close = await this.#start(subscriber, options.signal);
+    const source = new Subscription(this.#connection, queue, options);
+    const close = await this.#start(source, options.signal);
     const subscription = {
       close: () => close(CLOSE_TIMEOUT_MS),
-      next: () => subscriber.next(),
+      next: () => source.next(),
       return: () => subscription.close().then(() => ({ done: true })),
       [Symbol.asyncIterator]: () => subscription,
     };
@@ -162,8 +156,7 @@ export class Client {
     return new Promise((resolve, reject) => {
       check("the queue", queue, STRING);
       checkOptions(options, REQUEST_OPTIONS);
-      const request = new Request(queue, payload, options, this.#partitions, returnsHeaders);
-      this.#requests.start(request, resolve, reject);
+      this.#requests.start(new Request(queue, payload, options, returnsHeaders), resolve, reject);
     });
   }
 
@@ -177,9 +170,9 @@ export class Client {
     }
   }
 
-  /** Waits for the consumer's first subscription, and returns a function that closes it. */
+  /** Waits for the consumer's first registration, and returns a function that closes it. */
   async #start(consumer, signal) {
-    check("the queue", consumer.source.queue, STRING);
+    check("the queue", consumer.fields.queue, STRING);
     if (this.#isClosing) throw closedError();
     signal?.throwIfAborted();
     const close = (ms) => consumer.close(ms).finally(() => this.#consumers.delete(consumer));

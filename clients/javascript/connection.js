@@ -27,7 +27,7 @@ export class Connection {
   lastError = null;
   /** Includes those that are connecting or retired. */
   #sessions = new Set();
-  /** Pushes that wait for a session. */
+  /** Calls that wait for a session. */
   #backlog = [];
   #backoff = new Backoff();
   /** Resolves when the current attempt to connect has ended. */
@@ -37,19 +37,19 @@ export class Connection {
   #urls;
   #settings;
   #callbacks;
-  #listener;
+  #onRejected;
+  #listener = {
+    onRetired: (session) => this.#onRetired(session),
+    onClosed: (session, error, unsentCalls) => this.#onClosed(session, error, unsentCalls),
+  };
 
-  /** `listener` has `onReply`, `onCallResult`, `onReplyRejected` and `failCalls`. */
-  constructor(urls, { token, tenant, tls, ...callbacks }, listener) {
+  /** `onRejected` receives the error of a broker that rejects `connect`. */
+  constructor(urls, { token, tenant, tls, ...callbacks }, onRejected) {
     this.#urls = [urls].flat().map(apiUrl);
     if (!this.#urls.length) throw new TypeError("expected at least one URL");
     this.#settings = { tenant: tenant || undefined, tls };
     this.#callbacks = callbacks;
-    this.#listener = {
-      ...listener,
-      onRetired: (session) => this.#onRetired(session),
-      onClosed: (session, error, unsentPushes) => this.#onClosed(session, error, unsentPushes),
-    };
+    this.#onRejected = onRejected;
     this.setToken(token);
   }
 
@@ -65,18 +65,16 @@ export class Connection {
     if (token) this.session?.execute({ op: "renew", token }).catch((error) => this.report(error));
   }
 
-  /** Prefers `session` for as long as it is open. */
-  send(push, session = null) {
-    if (session?.isOpen) return session.send(push);
-    if (this.session) return this.session.send(push);
-    this.#backlog.push(push);
+  submit(call) {
+    if (this.session) return this.session.submit(call);
+    this.#backlog.push(call);
     this.#connectIfNeeded();
   }
 
-  /** Sends a push again that was not executed. */
-  resubmit(push) {
-    push.backoff ??= new Backoff();
-    setTimeout(() => this.send(push), push.backoff.nextMs(RESUBMIT_DELAY_MAX_MS));
+  /** Submits a call again that was not executed. */
+  resubmit(call) {
+    call.backoff ??= new Backoff();
+    setTimeout(() => this.submit(call), call.backoff.nextMs(RESUBMIT_DELAY_MAX_MS));
   }
 
   add(consumer) {
@@ -85,9 +83,8 @@ export class Connection {
     else this.#connectIfNeeded();
   }
 
-  /** Waits until the brokers have received the pushes so far, or have failed. */
+  /** Waits until the brokers have received the frames so far, or have failed. */
   async flush() {
-    if (this.#backlog.length) await within(CLOSE_STEP_TIMEOUT_MS, this.#attempt);
     const sessions = [...this.#sessions].filter((session) => session.isOpen);
     const pings = sessions.map((session) => session.execute({ op: "ping" }));
     await within(CLOSE_STEP_TIMEOUT_MS, Promise.allSettled(pings));
@@ -103,7 +100,7 @@ export class Connection {
 
   #connectIfNeeded() {
     if (this.session || this.#attempt || this.#isClosed) return;
-    this.#backlog = this.#backlog.filter((push) => push.isWanted(performance.now()));
+    this.#backlog = this.#backlog.filter((call) => call.isWanted(performance.now()));
     if (!this.#backlog.length && !this.consumers.size) return;
     this.#attempt = this.#connect().then(() => {
       this.#attempt = null;
@@ -116,6 +113,7 @@ export class Connection {
     const delayMs = this.#backoff.nextMs();
     // Browsers slow down the timers of hidden pages, even those of zero length.
     await new Promise((resolve) => (delayMs ? setTimeout(resolve, delayMs) : resolve()));
+    let mismatch = null;
     for (let remaining = this.#urls.length; remaining > 0 && !this.#isClosed; remaining--) {
       const settings = this.#settings;
       const url = `${this.#urls[this.#index].replace("http", "ws")}/session`;
@@ -131,7 +129,9 @@ export class Connection {
         // The next attempt has the new token.
         if (settings !== this.#settings || this.#isClosed) return;
         this.#skipBroker();
-        if (isRefusal(error) || remaining === 1) return this.#onAttemptFailed(error);
+        if (error.code === "unsupported_version") mismatch = error;
+        else if (isRefusal(error)) return this.#onAttemptFailed(error);
+        if (remaining === 1) return this.#onAttemptFailed(mismatch ?? error);
       }
     }
   }
@@ -142,14 +142,14 @@ export class Connection {
     notify(this.#callbacks.onConnected, session.host);
     if (token !== this.#settings.token) this.setToken(this.#settings.token);
     for (const consumer of this.consumers) consumer.attach(session);
-    for (const push of this.#backlog.splice(0)) session.send(push);
+    for (const call of this.#backlog.splice(0)) session.submit(call);
   }
 
   #onAttemptFailed(error) {
     const consumers = [...this.consumers];
     const failing = isRefusal(error) ? consumers.filter((consumer) => consumer.starting) : [];
     for (const consumer of failing) consumer.starting.reject(error);
-    if (isRefusal(error)) this.#listener.failCalls(null, error);
+    if (isRefusal(error)) this.#onRejected(error);
     const isNew = error.code !== this.lastError?.code;
     if (isNew && consumers.length > failing.length) this.report(error);
     this.lastError = error;
@@ -168,14 +168,13 @@ export class Connection {
     this.#connectIfNeeded();
   }
 
-  #onClosed(session, error, unsentPushes) {
+  #onClosed(session, error, unsentCalls) {
     this.#sessions.delete(session);
     if (session === this.session) {
       this.lastError = error;
       if (this.consumers.size) this.report(error);
       this.#onRetired(session, error);
     }
-    for (const push of unsentPushes) this.send(push);
-    this.#listener.failCalls(session, error);
+    for (const call of unsentCalls) this.submit(call);
   }
 }

@@ -1,37 +1,70 @@
-// A consumer keeps one subscription on the connection's current session.
+// Subscriptions, and the part of a service that stays registered as sessions come and go.
+// A `Consumer` belongs to the application, and has a `SessionMember` on each session.
 
-import { GapError, closedError, isRefusal } from "./errors.js";
+import { GapError, brokerError, closedError, isRefusal } from "./errors.js";
 import { checkReceived, toJson } from "./payloads.js";
 import { randomId } from "./platform.js";
-import { nextId } from "./session.js";
 import { Backoff, within } from "./timers.js";
 
 const SUBSCRIBER_BUFFER_MESSAGES = 512;
+// Credit for each message would cost a write for each message.
+const CREDIT_STEP = SUBSCRIBER_BUFFER_MESSAGES / 2;
 const GAP = Symbol("gap");
 
-/** The name is kept across sessions, so that a new subscription replaces the previous group. */
-export const subscriberOf = (queue) => ({ queue, subscriber: `subscriber.${randomId()}` });
+let lastSubscriberNumber = 0;
 
-/** Subclasses define `freeSlots()`, `onMessage(message, session)` and `close(timeoutMs)`. */
+/** A worker or subscriber. Subclasses define `joinFrame()` and `leaveOp`. */
+export class SessionMember {
+  hasLeft = false;
+
+  constructor(consumer, session) {
+    this.consumer = consumer;
+    this.session = session;
+    this.id = session.addMember(this);
+  }
+
+  join() {
+    return this.session.execute({ ...this.joinFrame(), ...this.consumer.fields }, this.id);
+  }
+
+  /** Resolves after the last call or message. */
+  async leave() {
+    // If this fails, the member has ended with the session.
+    await this.session.execute({ op: this.leaveOp, member: this.id }).catch(() => {});
+    this.hasLeft = true;
+    this.release();
+  }
+
+  release() {
+    this.session.removeMember(this.id);
+  }
+
+  onControl(frame) {
+    if (frame.op === "ended") this.consumer.onEnded(this, brokerError(frame));
+  }
+
+  onLost() {}
+}
+
+/** Subclasses define `createMember(session)` and `close(timeoutMs)`. */
 export class Consumer {
-  /** Settles `start`. Null once the first subscription exists. */
+  /** Settles `start`. Null once the first member is registered. */
   starting = null;
-  #session = null;
-  #id = null;
-  /** Given to the broker and not yet used. */
-  #credit = 0;
-  #isCreditQueued = false;
+  /** The member on the connection's current session. */
+  member = null;
+  /** Includes those that stay on a stopping broker until another has joined. */
+  #members = new Set();
   #backoff = new Backoff();
   #retryTimer;
   #lastError = null;
-  /** Resolves after the last message of the previous subscriptions. */
+  /** Resolves after the last call or message for the members that have been told to leave. */
   #drained = Promise.resolve();
 
-  constructor(connection, source, label = null) {
+  constructor(connection, fields, label = null) {
     this.connection = connection;
-    this.source = source;
-    // A copy, because it is sent again with each subscription.
-    if (label !== null) source.label = JSON.parse(toJson(label));
+    this.fields = fields;
+    // A copy, because it is sent again for each member.
+    if (label !== null) fields.label = JSON.parse(toJson(label));
   }
 
   start() {
@@ -41,128 +74,142 @@ export class Consumer {
     });
   }
 
-  /** Resolves after the last message. */
+  /** Resolves after the last call or message. */
   stop() {
     this.starting?.reject(closedError());
     this.connection.consumers.delete(this);
     this.detach();
+    for (const member of this.#members) this.dismiss(member);
     return this.#drained;
   }
 
   attach(session) {
-    const id = nextId();
-    this.#id = id;
-    this.#session = session;
-    this.#credit = this.freeSlots();
-    this.#isCreditQueued = false;
-    session.consumers.set(id, this);
-    const frame = { op: "subscribe", ...this.source, autoAck: true, credit: this.#credit };
-    session.execute(frame, id).then(
-      () => this.onSubscribed(id),
-      (error) => this.onEnded(session, id, error),
+    const member = (this.member = this.createMember(session));
+    this.#members.add(member);
+    member.join().then(
+      () => this.onJoined(member),
+      (error) => this.onEnded(member, error),
     );
   }
 
   detach() {
     clearTimeout(this.#retryTimer);
-    const previous = this.#drained;
-    if (this.#session) this.#drained = this.#session.unsubscribe(this.#id).then(() => previous);
-    this.#session = this.#id = null;
+    this.member = null;
   }
 
-  onSubscribed() {
+  dismiss(member) {
+    const previous = this.#drained;
+    if (this.#members.delete(member)) this.#drained = member.leave().then(() => previous);
+  }
+
+  onJoined(member) {
     this.starting?.resolve();
     this.starting = this.#lastError = null;
+    if (member !== this.member) return;
+    for (const other of this.#members) if (other !== member) this.dismiss(other);
   }
 
-  onEnded(session, id, error) {
-    session.consumers.delete(id);
-    if (id !== this.#id) return;
-    this.#session = this.#id = null;
+  onEnded(member, error) {
+    this.dismiss(member);
+    if (member !== this.member) return;
+    this.member = null;
     if (this.starting && isRefusal(error)) return this.starting.reject(error);
     if (error.code !== this.#lastError?.code) this.connection.report(error);
     this.#lastError = error;
-    this.#retryTimer = setTimeout(() => this.attach(session), this.#backoff.nextMs());
-  }
-
-  onGap() {}
-
-  onMessages(session, id, messages) {
-    for (const message of messages) {
-      if (id === this.#id) this.#credit--;
-      this.onMessage(message, session);
-    }
-  }
-
-  /** Gives credit for the free slots, if at least `minimum` of them have none. */
-  replenish(minimum = 1) {
-    if (this.#isCreditQueued || !this.#session || this.freeSlots() - this.#credit < minimum) return;
-    const id = this.#id;
-    this.#isCreditQueued = true;
-    this.#session.send({ encode: () => (id === this.#id ? this.#creditFrame() : null) });
-  }
-
-  /** Covers all slots that have become free by the time the batch is written. */
-  #creditFrame() {
-    const credit = this.freeSlots() - this.#credit;
-    this.#isCreditQueued = false;
-    if (credit <= 0) return null;
-    this.#credit += credit;
-    return `{"op":"credit","subscription":${this.#id},"credit":${credit}}`;
+    this.#retryTimer = setTimeout(() => this.attach(member.session), this.#backoff.nextMs());
   }
 }
 
-export class Subscriber extends Consumer {
+class Subscriber extends SessionMember {
+  leaveOp = "unsubscribe";
+  /** Given to the broker and not yet used. */
+  credit = this.consumer.freeSlots();
+  /** Later subscribers have greater numbers. */
+  number = ++lastSubscriberNumber;
+
+  joinFrame() {
+    return { op: "subscribe", credit: this.credit };
+  }
+
+  replenish() {
+    const credit = this.consumer.freeSlots() - this.credit;
+    if (credit < CREDIT_STEP) return;
+    this.credit += credit;
+    this.session.writeControl(JSON.stringify({ op: "credit", member: this.id, credit }));
+  }
+
+  onControl(frame) {
+    if (frame.op === "messages") {
+      this.credit -= frame.messages.length;
+      this.consumer.onMessages(this, frame.messages);
+    } else if (frame.op === "gap") {
+      this.consumer.onGap(this);
+    } else {
+      super.onControl(frame);
+    }
+  }
+}
+
+export class Subscription extends Consumer {
   /** Payloads and gaps. */
   #received = [];
-  /** The latest subscription that is known to have started. Later ones have greater ids. */
-  #currentId = 0;
+  /** The latest subscriber that is known to have started. */
+  #sourceNumber = 0;
   #lastRead = Promise.resolve();
   #wakeReader = null;
   #hasEnded = false;
   #gapHandler;
 
   constructor(connection, queue, { label, onGap }) {
-    super(connection, subscriberOf(queue), label);
+    // The name is kept across sessions, so that a new subscriber replaces the previous one.
+    super(connection, { queue, subscriber: randomId() }, label);
     this.#gapHandler = onGap ?? (() => Promise.reject(new GapError(queue)));
+  }
+
+  createMember(session) {
+    return new Subscriber(this, session);
   }
 
   freeSlots() {
     return Math.max(SUBSCRIBER_BUFFER_MESSAGES - this.#received.length, 0);
   }
 
-  onSubscribed(id) {
-    super.onSubscribed();
-    this.#switchTo(id);
+  detach() {
+    this.dismiss(this.member);
+    super.detach();
   }
 
-  onGap(id) {
-    if (this.#switchTo(id)) this.#add(GAP);
+  onJoined(subscriber) {
+    super.onJoined(subscriber);
+    this.#switchTo(subscriber);
   }
 
-  onMessages(session, id, messages) {
-    if (this.#switchTo(id)) super.onMessages(session, id, messages);
+  onGap(subscriber) {
+    if (this.#switchTo(subscriber)) this.#add(GAP);
+  }
+
+  onMessages(subscriber, messages) {
+    if (!this.#switchTo(subscriber)) return;
+    for (const { payload } of messages) {
+      try {
+        this.#add(checkReceived(payload));
+      } catch (error) {
+        this.connection.report(error);
+        this.#add(GAP);
+        subscriber.replenish();
+      }
+    }
   }
 
   /**
-   * Adds a gap between two subscriptions, and returns false if `id` has been replaced. Deliveries
-   * call this too, because `onSubscribed` runs after the other frames of its WebSocket message.
+   * Adds a gap between two subscribers, and returns false if `subscriber` has been replaced.
+   * Deliveries call this too, because `onJoined` runs after the other frames of its message.
    */
-  #switchTo(id) {
-    if (id < this.#currentId) return false;
-    if (this.#currentId && id > this.#currentId) this.#add(GAP);
-    this.#currentId = id;
+  #switchTo(subscriber) {
+    if (subscriber.number < this.#sourceNumber) return false;
+    if (this.#sourceNumber && subscriber.number > this.#sourceNumber) this.#add(GAP);
+    this.#sourceNumber = subscriber.number;
     return true;
-  }
-
-  onMessage({ payload }) {
-    try {
-      this.#add(checkReceived(payload));
-    } catch (error) {
-      this.connection.report(error);
-      this.#add(GAP);
-      this.replenish();
-    }
   }
 
   #add(item) {
@@ -189,8 +236,7 @@ export class Subscriber extends Consumer {
         continue;
       }
       const value = this.#received.shift();
-      // Credit for each message would cost a write for each message.
-      this.replenish(SUBSCRIBER_BUFFER_MESSAGES / 2);
+      this.member?.replenish();
       if (value !== GAP) return { value, done: false };
       await this.#gapHandler.call(undefined);
     }

@@ -1,6 +1,6 @@
 // The errors of the library. See "Errors" in docs/request-reply.md.
 
-const TRANSIENT_CODES = ["owner_moved", "overloaded", "rate_limited", "ephemeral_unavailable"];
+const TRANSIENT_CODES = ["owner_moved", "overloaded", "rate_limited"];
 
 export class QueenError extends Error {
   constructor(code, message, details) {
@@ -25,15 +25,26 @@ export class ApplicationError extends Error {
 
 export const closedError = () => new QueenError("closed", "the client or service is closed");
 
+export const tooLargeError = (what, maxBytes) =>
+  new QueenError("body_too_large", `the ${what} exceeds the broker's limit of ${maxBytes} bytes`, {
+    status: 413,
+  });
+
 /** Converts a `result` or `ended` frame. */
 export function brokerError({ code, error, status }) {
   const isUnknown = code === "ephemeral_forward_failed";
   return new QueenError(isUnknown ? "outcome_unknown" : code, error, { status });
 }
 
-/** Whether a push was not executed, for a reason that will pass. */
+/** Whether a `result` means that the operation was not executed, for a reason that will pass. */
 export const isTransient = ({ code, reason }) =>
-  code === "ephemeral_forward_failed" ? reason === "not_executed" : TRANSIENT_CODES.includes(code);
+  code === "ephemeral_forward_failed"
+    ? reason === "not_executed"
+    : code === "ephemeral_unavailable" || TRANSIENT_CODES.includes(code);
+
+/** The same for the `failure` of a call. */
+export const isTransientFailure = ({ code }) =>
+  code === "ephemeral_forward_failed" || TRANSIENT_CODES.includes(code);
 
 /** Whether the broker has refused the client or its arguments, so that waiting would not help. */
 export const isRefusal = ({ status }) => status < 500 && status !== 408 && status !== 429;

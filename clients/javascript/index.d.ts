@@ -5,10 +5,8 @@ export interface ClientOptions {
   tenant?: string;
   /** Options of `tls.connect` for https URLs, for example `{ ca }`. Browsers ignore them. */
   tls?: object;
-  /** Requests in progress, and likewise publishes; further ones wait. Default: 1024. */
+  /** Requests in progress per queue, and likewise publishes; further ones wait. Default: 1024. */
   maxPending?: number;
-  /** Spreads requests over this many partitions of their queue. Default: 1. */
-  partitions?: number;
   /**
    * Receives background errors, such as a lost connection, or a failed handler with its error as
    * `cause`. Default: `console.error`, which also receives what these callbacks throw.
@@ -23,7 +21,7 @@ export interface ClientOptions {
 export interface CallOptions {
   /** Default: 5000. */
   timeoutMs?: number;
-  /** Abandons the call, which rejects with the signal's reason. */
+  /** Withdraws the call or cancels its handler. The call rejects with the signal's reason. */
   signal?: AbortSignal;
 }
 
@@ -44,8 +42,13 @@ export interface StartOptions {
 export interface ServeOptions extends StartOptions {
   /** Default: 64. */
   concurrency?: number;
-  /** Receives every request, instead of sharing them with other workers. See `requestMany`. */
+  /** Receives every `requestMany`, and no plain requests. */
   broadcast?: boolean;
+  /**
+   * A handler that is still running this long after its signal was aborted is reported to
+   * `onError` and loses its slot. Default: 60000.
+   */
+  abandonAfterMs?: number;
 }
 
 export interface SubscribeOptions extends StartOptions {
@@ -71,8 +74,14 @@ export interface CloseOptions {
 export interface RequestContext {
   /** When the caller stops waiting, as a value of `Date.now()`. */
   readonly deadline: number;
-  /** Aborted at the deadline, or at the limit of `close`. The handler's slot is then freed. */
+  /**
+   * Aborted when the caller cancels, leaves or times out, or the session is lost (the reason's
+   * `code` is `cancelled`), and at the limit of `close` (`closed`). The handler keeps its slot
+   * until it has ended.
+   */
   readonly signal: AbortSignal;
+  /** The subject of the caller's token, which the broker has verified. */
+  readonly subject?: string;
   readonly headers: Record<string, string>;
   /** Sent with a successful reply. */
   readonly replyHeaders: Record<string, string>;
@@ -83,7 +92,7 @@ export interface Service {
    * Stops taking requests and finishes those in progress. Inside one of its handlers it returns at
    * once, because it would wait for itself. After the handler's first `await`, that requires V8
    * (Node.js or Chromium) and an unbroken chain of `await`s. In a timer or event callback, do not
-   * make the handler wait for `close`: it would wait until its deadline.
+   * make the handler wait for `close`: it would wait until the time limit.
    */
   close(options?: CloseOptions): Promise<void>;
 }
@@ -100,7 +109,7 @@ export interface Subscription<T> extends AsyncIterableIterator<T> {
 export class QueenError extends Error {
   /**
    * `handler_error`, `invalid_reply`, `timeout`, `outcome_unknown`, `unavailable`, `closed`, `gap`,
-   * or a broker's code such as `no_responders`.
+   * or a broker's code such as `no_responders` or `worker_lost`.
    */
   readonly code: string;
   /** The HTTP status of a broker error. */
@@ -147,8 +156,9 @@ export class Client {
   ): Promise<{ payload: T; headers: Record<string, string> }>;
   /**
    * Sends a request to all broadcast workers when the iteration starts, yields their replies as
-   * they arrive, and ends after the last. A failed handler or an invalid reply is yielded as a
-   * `QueenError`. Other errors, such as `no_responders` and `timeout`, are thrown.
+   * they arrive, and ends after the last. Leaving the loop cancels the call. The failure of one
+   * worker is yielded as a `QueenError`. Other errors, such as `no_responders` and `timeout`, are
+   * thrown.
    */
   requestMany<T = unknown>(
     queue: string,

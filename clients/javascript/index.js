@@ -27,11 +27,18 @@ class Socket extends WebSocket {
   }
 }
 
+const readValidText = platform.readText;
+
 Object.assign(platform, {
   openSocket: (url, tls) => new Socket(url, tls),
   randomBytes,
-  toBase64: ({ buffer, byteOffset, length }) =>
-    Buffer.from(buffer, byteOffset, length).toString("base64"),
-  fromBase64: (text) => Buffer.from(text, "base64"),
+  allocate: Buffer.allocUnsafeSlow,
+  writeText: (buffer, start, text) => buffer.write(text, start),
+  readText(buffer, start, end) {
+    // This is faster than a `TextDecoder`, but replaces invalid sequences.
+    const text = buffer.toString(undefined, start, end);
+    return text.includes("\ufffd") ? readValidText(buffer, start, end) : text;
+  },
+  readBytes: (buffer, start, end) => buffer.subarray(start, end),
   defer: process.nextTick,
 });

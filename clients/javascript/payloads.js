@@ -1,13 +1,13 @@
 // Converts payloads to and from JSON, and throws a TypeError for a value that would change.
-// See "Envelope" in docs/request-reply.md.
 
+import { QueenError } from "./errors.js";
+import { FAILURE, JSON_FLAG, REPLY } from "./frames.js";
 import { platform } from "./platform.js";
 
 // JSON.stringify writes smaller numbers without an exponent, so others read them as integers.
 const EXPONENT_MIN = 1e21;
 // V8 searches for this much faster than for `\d{16}`.
 const LONG_INTEGER = new RegExp(`[:,[\\s-]${"\\d".repeat(16)}`);
-const BASE64 = /^[A-Za-z0-9+/]*={0,2}$/;
 
 const { hasOwnProperty, toString } = Object.prototype;
 const typeName = (value) => toString.call(value).slice("[object ".length, -1);
@@ -43,7 +43,10 @@ export function toJson(value = null) {
 
 /** Like `JSON.parse`, but an integer beyond ±(2^53 - 1) becomes `Infinity` instead of rounding. */
 export function parseJson(text) {
-  if (!LONG_INTEGER.test(text)) return JSON.parse(text);
+  return LONG_INTEGER.test(text) ? parseLongIntegers(text) : JSON.parse(text);
+}
+
+function parseLongIntegers(text) {
   let isInString = false;
   const replace = (token) => {
     if (token === '"') isInString = !isInString;
@@ -61,27 +64,64 @@ export function checkReceived(value = null) {
   throw new TypeError("received a number that is too large for JavaScript; send it as a string");
 }
 
-function encodePayload(payload) {
-  if (ArrayBuffer.isView(payload)) {
-    const { buffer, byteOffset, byteLength } = payload;
-    return `"bytes":"${platform.toBase64(new Uint8Array(buffer, byteOffset, byteLength))}"`;
+function hasLargeNumber(value) {
+  if (typeof value === "number") return Math.abs(value) > Number.MAX_SAFE_INTEGER;
+  if (Array.isArray(value)) return value.some(hasLargeNumber);
+  if (typeof value !== "object") return false;
+  for (const key in value) if (hasLargeNumber(value[key])) return true;
+  return false;
+}
+
+/** Returns an intact value or throws. Walking the value is faster than searching the text. */
+function fromJson(text) {
+  const value = JSON.parse(text);
+  return hasLargeNumber(value) ? checkReceived(parseLongIntegers(text)) : value;
+}
+
+/** Returns the body of a data frame. It refers to the bytes of `payload`. */
+export function encodeBody(payload, headers = null, flags = 0) {
+  if (headers && !isHeaders(headers)) throw new TypeError("headers must be an object of strings");
+  headers = headers ? JSON.stringify(headers) : "";
+  if (payload instanceof ArrayBuffer) return { flags, headers, payload: new Uint8Array(payload) };
+  if (!ArrayBuffer.isView(payload)) {
+    return { flags: flags | JSON_FLAG, headers, payload: toJson(payload) };
   }
-  if (payload instanceof ArrayBuffer) return encodePayload(new Uint8Array(payload));
-  return `"data":${toJson(payload)}`;
+  const { buffer, byteOffset, byteLength } = payload;
+  return { flags, headers, payload: new Uint8Array(buffer, byteOffset, byteLength) };
 }
 
-/** Returns the fields of an envelope for `payload` and `headers`. */
-export function encodeBody(payload, headers = null) {
-  if (headers === null) return encodePayload(payload);
-  if (!isHeaders(headers)) throw new TypeError("headers must be an object of strings");
-  return `${encodePayload(payload)},"headers":${JSON.stringify(headers)}`;
+/** Copies the `payload` of a body if the application could still change it. */
+export function snapshot(payload) {
+  if (typeof payload === "string") return payload;
+  const copy = platform.allocate(payload.length);
+  copy.set(payload);
+  return copy;
 }
 
-export function decodePayload({ data, bytes = null }) {
-  if (bytes === null) return checkReceived(data);
-  const isBase64 = typeof bytes === "string" && bytes.length % 4 === 0 && BASE64.test(bytes);
-  if (isBase64) return platform.fromBase64(bytes);
-  throw new TypeError("received `bytes` that are not padded base64");
+export const decodePayload = (frame) =>
+  frame.flags & JSON_FLAG ? fromJson(frame.payloadText()) : frame.payloadBytes();
+
+export function decodeHeaders(frame) {
+  const text = frame.headers();
+  if (!text) return {};
+  const headers = JSON.parse(text);
+  if (isHeaders(headers)) return headers;
+  throw new TypeError("the headers are not an object of strings");
 }
 
-export const decodeHeaders = ({ headers }) => (headers && isHeaders(headers) ? headers : {});
+/** Returns the value of a reply, or a `QueenError`, also for an error or failure. */
+export function decodeOutcome(frame, withHeaders) {
+  try {
+    if (frame.type === REPLY) {
+      const [payload, headers] = [decodePayload(frame), decodeHeaders(frame)];
+      return withHeaders ? { payload, headers } : payload;
+    }
+    const { error, data = null } = fromJson(frame.payloadText());
+    if (typeof error !== "string") throw new TypeError("the error has no message");
+    const code = frame.name();
+    if (frame.type === FAILURE) return new QueenError(code, error, { status: frame.value });
+    return new QueenError("handler_error", error, code ? { handlerCode: code, data } : {});
+  } catch (error) {
+    return new QueenError("invalid_reply", `cannot decode the reply: ${error.message}`);
+  }
+}

@@ -1,24 +1,24 @@
 // The functions that differ between browsers and Node.js. index.js replaces them in Node.js.
 
+const encoder = new TextEncoder();
+const decoder = new TextDecoder("utf-8", { fatal: true });
+
 export const platform = {
-  openSocket: (url) => new WebSocket(url),
+  openSocket: (url) => Object.assign(new WebSocket(url), { binaryType: "arraybuffer" }),
   /** Unlike `randomUUID`, `getRandomValues` is available on insecure origins. */
   randomBytes: (length) => crypto.getRandomValues(new Uint8Array(length)),
-  toBase64: (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join("")),
-  fromBase64: (text) => Uint8Array.from(atob(text), (character) => character.charCodeAt(0)),
+  /** The contents are unspecified. */
+  allocate: (length) => new Uint8Array(length),
+  /** Returns the number of bytes written. */
+  writeText: (bytes, start, text) => encoder.encodeInto(text, bytes.subarray(start)).written,
+  /** Throws a `TypeError` for invalid UTF-8. */
+  readText: (bytes, start, end) => decoder.decode(bytes.subarray(start, end)),
+  /** A copy, because pages commonly pass the `buffer` of a `Uint8Array` on. */
+  readBytes: (bytes, start, end) => bytes.slice(start, end),
   /** Runs `callback` after the promise callbacks that are ready, and before any I/O. */
   defer: (callback) => queueMicrotask(callback),
 };
 
-let randomText = "";
-let randomOffset = 0;
-
-/** Returns 96 random bits as 16 characters. */
-export function randomId() {
-  if (randomOffset === randomText.length) {
-    randomText = platform.toBase64(platform.randomBytes(256 * 12));
-    randomOffset = 0;
-  }
-  randomOffset += 16;
-  return randomText.slice(randomOffset - 16, randomOffset);
-}
+/** Returns 128 random bits in hexadecimal. */
+export const randomId = () =>
+  Array.from(platform.randomBytes(16), (byte) => byte.toString(16).padStart(2, "0")).join("");

@@ -1,14 +1,15 @@
-// Runs a handler for each request, within the caller's deadline, and sends its reply.
+// Runs a handler for each call, within one limit for all of a service's sessions.
 
-import { Consumer, subscriberOf } from "./consumers.js";
-import { ApplicationError, QueenError, brokerError, closedError, isTransient } from "./errors.js";
-import { decodeHeaders, decodePayload, encodeBody, toJson } from "./payloads.js";
-import { TTL_MARGIN_MS, nextId, pushFrame } from "./session.js";
-import { Deadlines, clampMs, within } from "./timers.js";
+import { Consumer, SessionMember } from "./consumers.js";
+import { ApplicationError, QueenError, closedError } from "./errors.js";
+import { CALL, CANCEL, CREDIT, EMPTY_BODY, ERROR, FAILURE, REPLY } from "./frames.js";
+import { decodeHeaders, decodePayload, encodeBody } from "./payloads.js";
+import { platform, randomId } from "./platform.js";
+import { IndexedSet, clampMs, within } from "./timers.js";
 
-const CREDIT_MAX = 1_000_000;
-const QUIET_REPLY_MAX_LENGTH = 4096;
-const DEFAULT_TIMEOUT_MS = 30_000;
+const SLOTS_MAX = 65_536;
+
+let lastServiceNumber = 0;
 
 /**
  * Whether this runs in a handler of one of `consumers`, or in a function that such a handler awaits.
@@ -35,192 +36,200 @@ function describe(error) {
   }
 }
 
-function isRequest(payload) {
-  const { id, replyTo, timeoutMs = 0 } = payload ?? {};
-  const hasId = typeof id === "string" || Number.isSafeInteger(id);
-  return hasId && typeof replyTo === "string" && typeof timeoutMs === "number";
-}
+const errorBody = (message, data) => encodeBody({ error: String(message), data });
 
-const errorBody = (message) => `"error":${toJson(String(message))}`;
-
-/** The reply to one request. It is created when the request arrives. */
-class Reply {
-  /** The id of the last frame that carried it. */
-  id = 0;
-  index = -1;
-  body = "";
-  headers = null;
-  controller = null;
-  backoff = null;
-  #isReplaced = false;
-
-  constructor(connection, session, { payload, ttlMs }) {
-    const { id, replyTo, timeoutMs = ttlMs ?? DEFAULT_TIMEOUT_MS } = payload;
-    const timeLeftMs = Math.min(timeoutMs, (ttlMs ?? Infinity) + TTL_MARGIN_MS);
-    this.connection = connection;
-    this.session = session;
-    this.callId = id;
-    this.queue = replyTo;
-    this.deadline = performance.now() + clampMs(timeLeftMs);
+/** A call that a worker has received. */
+class Job {
+  constructor(worker, frame) {
+    this.worker = worker;
+    this.frame = frame;
+    this.deadline = Date.now() + frame.value;
+    /** Not negative while the job has a slot. */
+    this.index = -1;
+    this.isCancelled = false;
+    this.replyHeaders = this.controller = this.abandonTimer = null;
   }
-
-  isWanted(now) {
-    return now < this.deadline;
-  }
-
-  encode(batch) {
-    const { session, now } = batch;
-    this.id = nextId();
-    const envelope = `{"id":${JSON.stringify(this.callId)},${this.body}}`;
-    const isShort = envelope.length + this.queue.length <= QUIET_REPLY_MAX_LENGTH;
-    // A retired session must stay open for a rejection, and a second attempt needs this object.
-    const isQuiet = isShort && session.acceptsWork && !this.backoff && !this.#isReplaced;
-    const fields = `"id":${this.id},"quiet":${isQuiet}`;
-    const frame = pushFrame(fields, this.queue, this.deadline - now, envelope);
-    if (isQuiet) batch.quietReplies += `${frame}\n`;
-    else session.expectResult(this);
-    return frame;
-  }
-
-  onResult(result, session) {
-    if (result.status < 400) return;
-    const isWanted = this.isWanted(performance.now());
-    if (isTransient(result) && isWanted) return this.connection.resubmit(this);
-    const error = brokerError(result);
-    this.connection.report(error);
-    if (!isWanted || this.#isReplaced || error.code === "outcome_unknown") return;
-    // A short error may be accepted where the reply was not, and spares the caller its timeout.
-    this.#isReplaced = true;
-    this.body = errorBody(`reply rejected: ${error.code}: ${error.message}`);
-    this.connection.send(this, session);
-  }
-}
-
-/** Restores a quiet reply from its `frame`, if the session still has that. */
-export function onReplyRejected(connection, session, result, frame) {
-  if (!frame) return connection.report(brokerError(result));
-  const { id, ...fields } = frame.payload;
-  const payload = { id, replyTo: frame.queue, timeoutMs: frame.ttlMs - TTL_MARGIN_MS };
-  const reply = new Reply(connection, session, { payload });
-  reply.body = JSON.stringify(fields).slice(1, -1);
-  reply.onResult(result, session);
 }
 
 class RequestContext {
-  #reply;
+  #job;
 
-  constructor(request, reply) {
-    this.headers = decodeHeaders(request);
-    this.#reply = reply;
+  constructor(job) {
+    this.deadline = job.deadline;
+    this.subject = job.frame.name() || undefined;
+    this.headers = decodeHeaders(job.frame);
+    this.#job = job;
   }
 
   get replyHeaders() {
-    return (this.#reply.headers ??= {});
-  }
-
-  get deadline() {
-    return Date.now() + Math.round(this.#reply.deadline - performance.now());
+    return (this.#job.replyHeaders ??= {});
   }
 
   /** Created on demand, because that takes longer than the rest of a call. */
   get signal() {
-    return (this.#reply.controller ??= new AbortController()).signal;
+    return (this.#job.controller ??= new AbortController()).signal;
+  }
+}
+
+class Worker extends SessionMember {
+  leaveOp = "unserve";
+  /** Those that have no outcome yet, by id. */
+  #jobs = new Map();
+  /** The jobs of earlier workers. */
+  #inherited = new Set(this.consumer.jobs());
+
+  joinFrame() {
+    return { op: "serve", busy: Math.min(this.#inherited.size, SLOTS_MAX) };
+  }
+
+  onData(frame) {
+    if (frame.type === CALL) {
+      const job = new Job(this, frame);
+      this.#jobs.set(frame.id, job);
+      this.consumer.add(job);
+    } else if (frame.type === CANCEL && this.#jobs.has(frame.id)) {
+      const reason = new QueenError("cancelled", "the caller has cancelled, left or timed out");
+      this.consumer.cancel(this.#jobs.get(frame.id), reason);
+    }
+  }
+
+  onLost({ message }) {
+    const reason = new QueenError("cancelled", message);
+    for (const job of this.#jobs.values()) this.consumer.cancel(job, reason);
+  }
+
+  sendOutcome(id, type, name, body) {
+    try {
+      this.session.writeData(type, id, this.id, 0, name, body);
+    } catch (error) {
+      this.consumer.connection.report(error);
+      const message = `reply rejected: ${error.code}: ${error.message}`;
+      return this.sendOutcome(id, ERROR, "", errorBody(message));
+    }
+    this.#jobs.delete(id);
+    if (this.hasLeft) this.release();
+  }
+
+  giveCredit(job) {
+    if (this.#inherited.delete(job)) this.session.writeData(CREDIT, 0, this.id, 1, "", EMPTY_BODY);
+  }
+
+  release() {
+    if (!this.#jobs.size) super.release();
   }
 }
 
 export class Service extends Consumer {
-  /** The replies of the handlers that have a slot. */
-  #running = new Deadlines((reply) => this.#expire(reply));
+  #running = new IndexedSet();
+  /** While the service has two workers, jobs can outnumber the slots. */
+  #waiting = new Set();
   #idleWaiters = [];
+  #isClosed = false;
   #handler;
-  #concurrency;
-  #isBroadcast;
+  #abandonAfterMs;
 
-  constructor(connection, queue, handler, { concurrency, broadcast, label }) {
-    super(connection, broadcast ? { ...subscriberOf(queue), responder: true } : { queue }, label);
-    this.#isBroadcast = broadcast;
+  constructor(connection, queue, handler, { concurrency, broadcast, label, abandonAfterMs }) {
+    const slots = Math.min(concurrency ?? 64, SLOTS_MAX);
+    super(connection, { queue, slots, broadcast: broadcast ? randomId() : undefined }, label);
     this.#handler = handler;
-    this.#concurrency = Math.min(concurrency ?? 64, CREDIT_MAX);
-    Object.defineProperty(this.runQueenHandler, "name", { value: `runQueenHandler_${nextId()}` });
+    this.#abandonAfterMs = clampMs(abandonAfterMs ?? 60_000);
+    const name = `runQueenHandler_${++lastServiceNumber}`;
+    Object.defineProperty(this.runQueenHandler, "name", { value: name });
   }
 
-  freeSlots() {
-    return Math.max(this.#concurrency - this.#running.items.length, 0);
+  createMember(session) {
+    return new Worker(this, session);
   }
 
-  onMessage(message, session) {
-    if (!isRequest(message.payload)) {
-      this.connection.report(new TypeError("skipped a message that is not a request"));
-      return this.replenish();
-    }
-    // The caller counts only the replies of broadcast workers.
-    if (message.payload.broadcast === true && !this.#isBroadcast) return this.replenish();
-    const reply = new Reply(this.connection, session, message);
-    this.#running.add(reply);
-    session.retain();
-    this.runQueenHandler(message.payload, reply);
+  jobs() {
+    return [...this.#waiting, ...this.#running.items];
+  }
+
+  add(job) {
+    if (this.#isClosed) this.#finish(job);
+    else if (this.#hasFreeSlot() && !this.#waiting.size) this.runQueenHandler(job);
+    else this.#waiting.add(job);
   }
 
   /** `isInHandlerOf` looks for this name, which minifiers keep because it is public. */
-  runQueenHandler = async (request, reply) => {
-    const context = new RequestContext(request, reply);
+  runQueenHandler = async (job) => {
+    this.#running.add(job);
     const handler = this.#handler;
     try {
-      let result = handler(decodePayload(request), context);
+      let result = handler(decodePayload(job.frame), new RequestContext(job));
       if (typeof result?.then === "function") result = await result;
       if (result instanceof ApplicationError) throw result;
-      this.#finish(reply, encodeBody(result, reply.headers));
+      if (!job.isCancelled) {
+        return this.#finish(job, REPLY, "", encodeBody(result, job.replyHeaders));
+      }
     } catch (error) {
-      // A handler that was cancelled has been reported, and usually throws its signal's reason.
-      if (reply.index >= 0) this.#finish(reply, this.#onFailure(error));
+      // A handler that was cancelled usually throws its signal's reason.
+      if (!job.isCancelled) return this.#onFailure(job, error);
     }
+    clearTimeout(job.abandonTimer);
+    if (job.index >= 0) this.#finish(job);
   };
+
+  cancel(job, reason) {
+    if (this.#waiting.delete(job)) return this.#finish(job);
+    if (job.isCancelled) return;
+    job.isCancelled = true;
+    job.abandonTimer = setTimeout(() => this.#abandon(job), this.#abandonAfterMs);
+    job.abandonTimer.unref?.();
+    (job.controller ??= new AbortController()).abort(reason);
+  }
 
   async close(timeoutMs) {
     const idle = this.stop().then(() => {
-      if (this.#running.items.length) return new Promise((done) => this.#idleWaiters.push(done));
+      if (this.jobs().length) return new Promise((done) => this.#idleWaiters.push(done));
     });
     await within(timeoutMs, idle);
-    for (const reply of [...this.#running.items]) {
-      this.#cancel(reply, closedError(), errorBody("the service closed before the handler ended"));
-    }
+    this.#isClosed = true;
+    for (const job of this.jobs()) this.cancel(job, closedError());
+    for (const job of this.jobs()) this.#finish(job);
     await this.connection.flush();
   }
 
-  /** Returns the body of the reply. */
-  #onFailure(cause) {
+  #hasFreeSlot() {
+    return this.#running.items.length < this.fields.slots;
+  }
+
+  #onFailure(job, cause) {
     try {
       if (cause instanceof ApplicationError) {
-        const { message, code, data } = cause;
-        return `${errorBody(message)},"code":${toJson(code)},"data":${toJson(data)}`;
+        return this.#finish(job, ERROR, String(cause.code), errorBody(cause.message, cause.data));
       }
     } catch (error) {
       cause = error;
     }
     const message = describe(cause);
-    const text = `the handler of "${this.source.queue}" failed: ${message}`;
+    const text = `the handler of "${this.fields.queue}" failed: ${message}`;
     this.connection.report(new QueenError("handler_error", text, { cause }));
-    return errorBody(message);
+    this.#finish(job, ERROR, "", errorBody(message));
   }
 
-  /** The caller has timed out too, so it needs no reply. */
-  #expire(reply) {
-    const text = `the handler of "${this.source.queue}" did not end before the caller's deadline`;
-    this.#cancel(reply, new QueenError("timeout", text), null);
+  #abandon(job) {
+    const problem = `is still running ${this.#abandonAfterMs} ms after its cancellation`;
+    const text = `abandoned a handler of "${this.fields.queue}" that ${problem}`;
+    this.connection.report(new QueenError("handler_error", text));
+    if (job.index >= 0) this.#finish(job);
   }
 
-  #cancel(reply, reason, body) {
-    this.#finish(reply, body);
-    this.connection.report(reason);
-    (reply.controller ??= new AbortController()).abort(reason);
+  /** Sends the outcome of the job, and frees its slot. */
+  #finish(job, type = FAILURE, name = "", body = EMPTY_BODY) {
+    this.#running.delete(job);
+    job.worker.sendOutcome(job.frame.id, type, name, body);
+    if (job.worker !== this.member) this.member?.giveCredit(job);
+    if (this.#waiting.size) platform.defer(() => this.#startWaiting());
+    if (this.#waiting.size || this.#running.items.length) return;
+    while (this.#idleWaiters.length) this.#idleWaiters.pop()();
   }
 
-  #finish(reply, body) {
-    if (!this.#running.delete(reply)) return;
-    reply.body = body;
-    if (body !== null) this.connection.send(reply, reply.session);
-    this.replenish();
-    reply.session.release();
-    if (!this.#running.items.length) while (this.#idleWaiters.length) this.#idleWaiters.pop()();
+  #startWaiting() {
+    for (const job of this.#waiting) {
+      if (!this.#hasFreeSlot()) break;
+      this.#waiting.delete(job);
+      this.runQueenHandler(job);
+    }
   }
 }

@@ -29,24 +29,12 @@ export class Backoff {
   }
 }
 
-/**
- * A set of objects with a `deadline`, and an `index` that is -1 outside the set.
- * One timer for the earliest deadline is cheaper than one for each object.
- */
-export class Deadlines {
+/** An unordered set of objects whose `index` is -1 outside it. It is faster than a `Set`. */
+export class IndexedSet {
   items = [];
-  #timer;
-  #timerAt = Infinity;
-  #onExpired;
-
-  /** `onExpired` must delete its argument. */
-  constructor(onExpired) {
-    this.#onExpired = onExpired;
-  }
 
   add(item) {
     item.index = this.items.push(item) - 1;
-    this.#expireAt(item.deadline);
   }
 
   /** Returns whether `item` was in the set. */
@@ -57,6 +45,24 @@ export class Deadlines {
     if (last !== item) this.items[last.index] = last;
     item.index = -1;
     return true;
+  }
+}
+
+/** A set of objects with a `deadline`. One timer for the earliest is cheaper than one for each. */
+export class Deadlines extends IndexedSet {
+  #timer;
+  #timerAt = Infinity;
+  #onExpired;
+
+  /** `onExpired` must delete its argument. */
+  constructor(onExpired) {
+    super();
+    this.#onExpired = onExpired;
+  }
+
+  add(item) {
+    super.add(item);
+    this.#expireAt(item.deadline);
   }
 
   #expireAt(time) {

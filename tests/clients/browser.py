@@ -29,7 +29,19 @@ REQUEST_REPLY = """async () => {
 BYTES = """async () => {
   const bytes = Uint8Array.from({ length: 200_000 }, (_, index) => index).subarray(1);
   const reply = await client.request("echo", bytes, { timeoutMs: 60_000 });
-  return reply instanceof Uint8Array && reply.join() === bytes.join();
+  return reply instanceof Uint8Array && reply.join() === bytes.join() && reply.buffer.byteLength === bytes.length;
+}"""
+
+CANCEL = """async () => {
+  const controller = new AbortController();
+  const cancelled = Promise.withResolvers();
+  await client.serve("cancelled", (_, { signal, headers }) => {
+    signal.onabort = () => cancelled.resolve([signal.reason.code, headers.trace]);
+    controller.abort();
+    return cancelled.promise;
+  });
+  const options = { timeoutMs: 600_000, signal: controller.signal, headers: { trace: "é" } };
+  return [await client.request("cancelled", null, options).catch((error) => error.name), ...(await cancelled.promise)];
 }"""
 
 CLOSE_IN_HANDLER = """async () => {
@@ -91,6 +103,7 @@ def check_allowed_origin():
     page = open_page("app.example", TOKEN)
     assert page.evaluate(REQUEST_REPLY)
     assert page.evaluate(BYTES)
+    assert page.evaluate(CANCEL) == ["AbortError", "cancelled", "é"]
     assert page.evaluate(CLOSE_IN_HANDLER) == "closed"
     assert page.evaluate(SUBSCRIBE) == {"title": "hello"}
     assert page.evaluate(LABELS) == ["ada"]

@@ -1,5 +1,6 @@
 // Runs test commands on the JavaScript library. driver.rs describes the protocol.
 
+import { once } from "node:events";
 import { createInterface } from "node:readline";
 import { inspect } from "node:util";
 import { ApplicationError, Client, QueenError } from "../../../clients/javascript/index.js";
@@ -42,10 +43,11 @@ async function handle(queue, data, context) {
     events.push(`job ${data.job}`);
     await new Promise((resolve) => setTimeout(resolve, 50));
   }
-  if (data === "hang") {
+  if (data === "subject") return context.subject;
+  if (data === "hang" || data === "stubborn") {
     events.push("started");
     context.signal.onabort = () => events.push("cancelled");
-    await new Promise(() => {});
+    await (data === "hang" ? once(context.signal, "abort") : released);
   }
   return data;
 }
@@ -86,11 +88,12 @@ async function first(call) {
 }
 
 async function execute(command, signal) {
-  const { op, queue, data, timeoutMs, label } = command;
+  const { op, queue, data, timeoutMs, label, abandonAfterMs } = command;
   const keep = (consumer) => void (consumers[queue] = consumer);
   const serve = (broadcast) => {
     const handler = (data, context) => handle(queue, broadcast ? (label ?? data) : data, context);
-    return client.serve(queue, handler, { concurrency: data, broadcast, label, signal }).then(keep);
+    const options = { concurrency: data, broadcast, label, signal, abandonAfterMs };
+    return client.serve(queue, handler, options).then(keep);
   };
   const operations = {
     request: () => request(command, signal),
@@ -104,6 +107,7 @@ async function execute(command, signal) {
     members: () => client.members(queue, { timeoutMs }),
     next: () => consumers[queue].next().then(({ done, value }) => (done ? "$end" : value)),
     close: () => consumers[queue].close({ timeoutMs }),
+    closeClient: () => client.close(),
     cancel: () => controllers[data].abort(),
     busy: () => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, data),
     token: () => client.setToken(data),

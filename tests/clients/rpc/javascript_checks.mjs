@@ -50,6 +50,29 @@ const checks = {
     }
   },
 
+  /** These fill the socket, which then holds messages while further ones are written. */
+  async bytesAreCopiedAtTheCallAndArriveIntact(client, queue) {
+    await client.serve(queue, echo);
+    const bytes = Buffer.alloc(300_000);
+    const lengths = Array(50).fill([9, 40_000, 70_000, 300_000]).flat();
+    const call = (length, index) =>
+      client.request(queue, bytes.fill(index).subarray(0, length), LONG);
+    for (const [index, reply] of (await Promise.all(lengths.map(call))).entries()) {
+      assert(reply.equals(Buffer.alloc(lengths[index], index)), `reply ${index}`);
+    }
+  },
+
+  async callThatIsAbortedBeforeItIsWrittenIsWithdrawn(client, queue) {
+    const received = [];
+    await client.serve(queue, (number) => received.push(number));
+    const controller = new AbortController();
+    const aborted = client.request(queue, 1, { signal: controller.signal });
+    controller.abort();
+    await assert.rejects(aborted, { name: "AbortError" });
+    await client.request(queue, 2, LONG);
+    assert.deepEqual(received, [2]);
+  },
+
   async valuesArriveIntactOrAreRefused(client, queue) {
     await client.serve(queue, echo);
     const cycle = [];
@@ -60,6 +83,7 @@ const checks = {
       await assert.rejects(client.publish(queue, { value }), TypeError);
     }
     const intact = [1 - 2 ** 53, 6.02e23, 0.1 + 0.2, '\\":18446744073709551617', { a: null }];
+    intact.push("\ufffd");
     assert.deepEqual(await client.request(queue, intact, LONG), intact);
     const converted = { absent: undefined, custom: { toJSON: () => 1 } };
     assert.deepEqual(await client.request(queue, converted, LONG), { custom: 1 });
@@ -109,13 +133,13 @@ const checks = {
     let payload = 0;
     socket.on("message", (text) => {
       for (const { op, id } of JSON.parse(text)) {
-        const result = { op: "result", id, status: 200, replyTo: "_reply.fake" };
+        const result = { op: "result", id, status: 200, maxMessageBytes: 1000 };
         if (op !== "subscribe") {
           send(result);
           continue;
         }
-        send(result, { op: "messages", subscription: id, messages: [{ payload: ++payload }] });
-        if (payload === 1) send({ op: "ended", subscription: id, status: 503, code: "overloaded" });
+        send(result, { op: "messages", member: id, messages: [{ payload: ++payload }] });
+        if (payload === 1) send({ op: "ended", member: id, status: 503, code: "overloaded" });
       }
     });
     const subscription = await started;
@@ -129,8 +153,8 @@ const checks = {
     await assert.rejects(client.subscribe(queue, { label: { since: new Date() } }), TypeError);
     const socket = new (load("ws"))(`${url.replace("http", "ws")}/api/v1/ephemeral/session`);
     await once(socket, "open");
-    socket.send('{"op":"connect"}');
-    socket.send(`{"op":"subscribe","id":1,"queue":"${queue}","label":9007199254740993}`);
+    socket.send('{"op":"connect","version":2}');
+    socket.send(`{"op":"serve","id":1,"queue":"${queue}","slots":1,"label":9007199254740993}`);
     for await (const [text] of on(socket, "message")) {
       if (JSON.parse(text).some(({ id }) => id === 1)) break;
     }
@@ -230,39 +254,11 @@ const checks = {
       onStart(signal);
       return once(signal, "abort");
     });
-    const failed = assert.rejects(client.request(queue, 1, LONG), /the service closed/);
+    const failed = assert.rejects(client.request(queue, 1, LONG), { code: "worker_lost" });
     const signal = await started;
     await service.close({ timeoutMs: 50 });
     assert.equal(signal.reason.code, "closed");
     await failed;
-  },
-
-  /** The replies overflow the session's log, and the rejected ones are on both of its pages. */
-  async quietRepliesAreResubmittedAfterALateRejection() {
-    const serve = (worker) => worker.serve("echo", echo, { concurrency: 500 });
-    const { socket, send, close } = await withFakeBroker(serve);
-    const payloads = Array.from({ length: 2700 }, (_, id) => ({ id, data: "é\n".repeat(250) }));
-    const resubmitted = [];
-    const quiet = [];
-    for await (const [text] of on(socket, "message")) {
-      for (const { op, id, payload, queue, ...frame } of JSON.parse(text)) {
-        if (op === "connect") send({ op: "result", id, status: 200, replyTo: "_reply.fake" });
-        if (op === "subscribe") {
-          const messages = payloads.map((fields) => ({ payload: { ...fields, replyTo: "inbox" } }));
-          send({ op: "result", id, status: 200 });
-          send({ op: "messages", subscription: id, messages });
-        }
-        if (op === "push" && !frame.quiet) resubmitted.push(payload);
-        if (op === "push" && frame.quiet && quiet.push(id) === payloads.length) {
-          for (const id of quiet.slice(-1000)) {
-            send({ op: "result", id, queue, status: 429, code: "overloaded", error: "" });
-          }
-        }
-      }
-      if (resubmitted.length === 1000) break;
-    }
-    assert.deepEqual(resubmitted, payloads.slice(-1000));
-    await close();
   },
 
   async waitForABrokerEndsWithItsSignalOrTheClient() {

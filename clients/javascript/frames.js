@@ -1,0 +1,136 @@
+// Reads and writes data frames. See "Data frames" in docs/sessions.md.
+
+import { tooLargeError } from "./errors.js";
+import { platform } from "./platform.js";
+
+export const [CALL, REPLY, ERROR, FAILURE] = [1, 2, 3, 4];
+export const [END, CANCEL, RECIPIENTS, CREDIT] = [5, 6, 7, 8];
+export const [JSON_FLAG, WAIT, BROADCAST, PART] = [1, 2, 4, 8];
+/** `headers` is JSON or empty, and `payload` is JSON or a `Uint8Array`. */
+export const EMPTY_BODY = { flags: 0, headers: "", payload: "" };
+/** Frames that are ready together share a message of up to this size. */
+export const BATCH_BYTES = 64 * 1024;
+
+const HEADER_BYTES = 24;
+// A frame that needs more gets a buffer of its own.
+const BUFFER_BYTES = 256 * 1024;
+const NAME_BYTES_MAX = 0xffff;
+// A UTF-16 unit takes up to this many bytes in UTF-8.
+const UNIT_BYTES_MAX = 3;
+
+const viewOf = (bytes) => new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
+
+/** A received frame, which refers to its message. */
+class Frame {
+  constructor(bytes, view, start) {
+    this.bytes = bytes;
+    this.type = bytes[start];
+    this.flags = bytes[start + 1];
+    this.id = view.getUint32(start + 4, true);
+    this.member = view.getUint32(start + 8, true);
+    this.value = view.getUint32(start + 12, true);
+    this.nameStart = start + HEADER_BYTES;
+    this.headersStart = this.nameStart + view.getUint16(start + 2, true);
+    this.payloadStart = this.headersStart + view.getUint32(start + 16, true);
+    this.end = this.payloadStart + view.getUint32(start + 20, true);
+  }
+
+  /** These methods throw a `TypeError` for invalid UTF-8. */
+  name() {
+    return this.#text(this.nameStart, this.headersStart);
+  }
+
+  headers() {
+    return this.#text(this.headersStart, this.payloadStart);
+  }
+
+  payloadText() {
+    return this.#text(this.payloadStart, this.end);
+  }
+
+  payloadBytes() {
+    return platform.readBytes(this.bytes, this.payloadStart, this.end);
+  }
+
+  #text(start, end) {
+    return start === end ? "" : platform.readText(this.bytes, start, end);
+  }
+}
+
+/** Calls `onFrame` for each frame of a binary message. */
+export function readFrames(bytes, onFrame) {
+  const view = viewOf(bytes);
+  for (let start = 0; start < bytes.length; ) {
+    const frame = new Frame(bytes, view, start);
+    if (frame.end > bytes.length) throw new RangeError("a data frame is cut short");
+    start = frame.end;
+    onFrame(frame);
+  }
+}
+
+/** Collects frames into a message. */
+export class FrameWriter {
+  maxMessageBytes = Infinity;
+  /** The number of frames that have not been sent. */
+  count = 0;
+  #bytes;
+  #view;
+  #start;
+  #end;
+  #onFull;
+
+  /** `onFull` must call `send`. */
+  constructor(onFull) {
+    this.#onFull = onFull;
+    this.#allocate(0);
+  }
+
+  /** Throws a `QueenError`, and writes nothing, if the broker would reject the frame's size. */
+  write(type, id, member, value, name, { flags, headers, payload }) {
+    const isText = typeof payload === "string";
+    const textLength = name.length + headers.length + (isText ? payload.length : 0);
+    this.#reserve(HEADER_BYTES + UNIT_BYTES_MAX * textLength + (isText ? 0 : payload.length));
+    const [bytes, view, start] = [this.#bytes, this.#view, this.#end];
+    const nameStart = start + HEADER_BYTES;
+    const headersStart = this.#writeText(name, nameStart);
+    const payloadStart = this.#writeText(headers, headersStart);
+    const end = isText ? this.#writeText(payload, payloadStart) : payloadStart + payload.length;
+    if (end - start > this.maxMessageBytes) throw tooLargeError("message", this.maxMessageBytes);
+    if (headersStart - nameStart > NAME_BYTES_MAX) throw tooLargeError("name", NAME_BYTES_MAX);
+    if (!isText) bytes.set(payload, payloadStart);
+    bytes[start] = type;
+    bytes[start + 1] = flags;
+    view.setUint16(start + 2, headersStart - nameStart, true);
+    view.setUint32(start + 4, id, true);
+    view.setUint32(start + 8, member, true);
+    view.setUint32(start + 12, value, true);
+    view.setUint32(start + 16, payloadStart - headersStart, true);
+    view.setUint32(start + 20, end - payloadStart, true);
+    this.#end = end;
+    this.count++;
+  }
+
+  /** `send(message)` returns whether the socket is done with the bytes, so they can be reused. */
+  send(send) {
+    const isReusable = send(this.#bytes.subarray(this.#start, this.#end));
+    this.count = 0;
+    this.#start = this.#end = isReusable && !this.#start ? 0 : this.#end;
+    if (this.#bytes.length > BUFFER_BYTES) this.#allocate(0);
+  }
+
+  #reserve(size) {
+    const limit = this.#start + Math.min(BATCH_BYTES, this.maxMessageBytes);
+    if (this.count && this.#end + size > Math.min(limit, this.#bytes.length)) this.#onFull();
+    if (this.#end + size > this.#bytes.length) this.#allocate(Math.max(size, BUFFER_BYTES));
+  }
+
+  #allocate(size) {
+    this.#bytes = platform.allocate(size);
+    this.#view = viewOf(this.#bytes);
+    this.#start = this.#end = 0;
+  }
+
+  #writeText(text, start) {
+    return text ? start + platform.writeText(this.#bytes, start, text) : start;
+  }
+}

@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import socket
+import struct
 import time
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, parse_headers
@@ -61,12 +62,13 @@ def eventually(condition):
 class Session:
     """A WebSocket client that is just sufficient for docs/sessions.md."""
 
-    TEXT, PING, PONG = 1, 9, 10
+    TEXT, BINARY, PING, PONG = 1, 2, 9, 10
+    CALL, REPLY = 1, 2
+    HEADER = struct.Struct("<BBHIIIII")
 
     def __init__(self, origin=URL):
         self.socket = socket.create_connection(("127.0.0.1", PORT), TIMEOUT_S)
         self.input = self.socket.makefile("rb")
-        self.frames = []
         self.socket.sendall(
             f"GET {API}/session HTTP/1.1\r\nHost: 127.0.0.1:{PORT}\r\nOrigin: {origin}\r\n"
             "Connection: keep-alive, Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
@@ -95,42 +97,45 @@ class Session:
             length = int.from_bytes(self.input.read(2 if length == 126 else 8), "big")
         return first & 0x0F, self.input.read(length)
 
-    def send(self, op, **fields):
-        self.write(self.TEXT, json.dumps({"op": op, **fields}).encode())
+    def receive(self, expected_opcode):
+        while (message := self.read())[0] == self.PING:
+            self.write(self.PONG, message[1])
+        assert message[0] == expected_opcode, message
+        return message[1]
 
-    def receive(self, op):
-        while not self.frames:
-            opcode, data = self.read()
-            if opcode == self.PING:
-                self.write(self.PONG, data)
-            else:
-                assert opcode == self.TEXT, (opcode, data)
-                self.frames = json.loads(data)
-        frame = self.frames.pop(0)
-        assert frame["op"] == op and "error" not in frame, frame
-        return frame
+    def execute(self, op, **fields):
+        self.write(self.TEXT, json.dumps({"op": op, "id": 1, **fields}).encode())
+        result = json.loads(self.receive(self.TEXT))[0]
+        assert result["status"] == 200, result
 
-    def call(self, op, **fields):
-        self.send(op, id=1, **fields)
-        return self.receive("result")
+    def send_data(self, kind, id, payload, *, name=b"", member=0, value=0):
+        header = self.HEADER.pack(kind, 0, len(name), id, member, value, 0, len(payload))
+        self.write(self.BINARY, header + name + payload)
+
+    def receive_data(self, kind):
+        """Returns the id and the payload of a message with one frame."""
+        message = self.receive(self.BINARY)
+        header = self.HEADER.unpack_from(message)
+        assert header[0] == kind, message
+        return header[3], message[len(message) - header[-1] :]
 
 
 @contextmanager
 def connect():
     with closing(Session()) as session:
         assert session.status == 101, session.status
-        session.address = session.call("connect")["replyTo"]
+        session.execute("connect", version=2)
         yield session
 
 
 def round_trip(queue, payload):
     """Consecutive connections reach different brokers."""
-    with connect() as responder, connect() as requester:
-        responder.call("subscribe", queue=queue, autoAck=True, credit=1)
-        requester.send("push", queue=queue, payload=payload)
-        [message] = responder.receive("messages")["messages"]
-        responder.send("push", queue=requester.address, payload=message["payload"])
-        return requester.receive("reply")["payload"]
+    with connect() as worker, connect() as caller:
+        worker.execute("serve", queue=queue, slots=1)
+        text = json.dumps(payload).encode()
+        caller.send_data(Session.CALL, 1, text, name=queue.encode(), value=TIMEOUT_S * 1000)
+        worker.send_data(Session.REPLY, *worker.receive_data(Session.CALL), member=1)
+        return json.loads(caller.receive_data(Session.REPLY)[1])
 
 
 def all_brokers_serve_one_queue():
@@ -162,7 +167,7 @@ def idle_session_is_pinged():
 
 def disconnect_ends_a_subscription():
     with connect() as session:
-        session.call("subscribe", queue="unsubscribed", autoAck=True, credit=1)
+        session.execute("subscribe", queue="unsubscribed", subscriber="once", credit=1)
         eventually(lambda: sum(metric("queen_core_parked_long_polls")) == 1)
     eventually(lambda: sum(metric("queen_core_parked_long_polls")) == 0)
     assert push("unsubscribed", 1) == 201

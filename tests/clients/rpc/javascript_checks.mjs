@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { on, once } from "node:events";
 import { createRequire } from "node:module";
 import { setImmediate } from "node:timers/promises";
+import { CANCEL, readFrames } from "../../../clients/javascript/frames.js";
 import { ApplicationError, Client, GapError } from "../../../clients/javascript/index.js";
 
 const load = createRequire(new URL("../../../clients/javascript/", import.meta.url));
@@ -71,6 +72,23 @@ const checks = {
     await assert.rejects(aborted, { name: "AbortError" });
     await client.request(queue, 2, LONG);
     assert.deepEqual(received, [2]);
+  },
+
+  /** Otherwise calls that wait on the broker would take the slots that the first cancels free. */
+  async callsThatAreAbortedTogetherAreCancelledInOneMessage() {
+    const controllers = Array.from({ length: 100 }, () => new AbortController());
+    const options = controllers.map(({ signal }) => ({ ...LONG, signal }));
+    const start = (client) => options.map((each) => client.request("q", 1, each).catch(() => {}));
+    const { socket, send, close } = await withFakeBroker(start);
+    const types = [];
+    for await (const [message, isBinary] of on(socket, "message")) {
+      if (!isBinary) send({ op: "result", id: 1, status: 200, maxMessageBytes: 1_000_000 });
+      else readFrames(message, ({ type }) => types.push(type));
+      if (types.length > controllers.length) break;
+      if (types.length === controllers.length) for (const each of controllers) each.abort();
+    }
+    assert.deepEqual(types.slice(controllers.length), Array(controllers.length).fill(CANCEL));
+    await close();
   },
 
   async valuesArriveIntactOrAreRefused(client, queue) {

@@ -215,3 +215,84 @@ fn unmask(bytes: &mut [u8], mask: [u8; 4]) {
         *byte ^= key;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MASK: [u8; 4] = [1, 2, 4, 8];
+    const BYTES_MAX: usize = 100;
+
+    fn frame(first_byte: u8, payload: &[u8]) -> Vec<u8> {
+        let masked = payload.iter().zip(MASK.iter().cycle()).map(|(byte, key)| byte ^ key);
+        [first_byte, 0x80 | payload.len() as u8].into_iter().chain(MASK).chain(masked).collect()
+    }
+
+    /// Returns the next event other than a request for capacity.
+    fn next(decoder: &mut Decoder, input: &mut BytesMut) -> Event {
+        loop {
+            match decoder.next(input, BYTES_MAX).unwrap() {
+                Event::NeedsCapacity(bytes) => decoder.reserve(bytes),
+                event => return event,
+            }
+        }
+    }
+
+    fn message(bytes: &'static [u8], is_text: bool, is_owned: bool) -> Event {
+        Event::Message(Payload { bytes: bytes.into(), is_text, is_owned })
+    }
+
+    #[test]
+    fn only_a_message_that_has_arrived_in_one_frame_stays_in_the_input() {
+        let frames =
+            [frame(0x82, b"whole"), frame(1, b"in "), frame(0x8a, b""), frame(0x80, b"parts")];
+        let mut input = BytesMut::from(&frames.concat()[..]);
+        let mut decoder = Decoder::default();
+        assert_eq!(next(&mut decoder, &mut input), message(b"whole", false, false));
+        assert_eq!(next(&mut decoder, &mut input), Event::Pong);
+        assert_eq!(next(&mut decoder, &mut input), message(b"in parts", true, true));
+        assert_eq!(next(&mut decoder, &mut input), Event::NeedsInput);
+    }
+
+    #[test]
+    fn bytes_read_into_the_lent_buffer_are_unmasked_from_any_offset() {
+        let bytes = frame(0x82, b"0123456789abcdef");
+        for (first_read, lent_read) in
+            (6..11).flat_map(|first| [1, 2, 3, 5, 99].map(|lent| (first, lent)))
+        {
+            let mut decoder = Decoder::default();
+            let mut input = BytesMut::from(&bytes[..first_read]);
+            let mut missing = bytes.len() - first_read;
+            for read in bytes[first_read..].chunks(lent_read) {
+                assert_eq!(next(&mut decoder, &mut input), Event::NeedsInput);
+                assert_eq!(decoder.lend(missing + 1), None);
+                let (mut buffer, missing_bytes) = decoder.lend(missing).unwrap();
+                assert!(missing_bytes == missing && buffer.capacity() - buffer.len() >= missing);
+                buffer.extend_from_slice(read);
+                decoder.restore(buffer, read.len());
+                missing -= read.len();
+            }
+            assert_eq!(next(&mut decoder, &mut input), message(b"0123456789abcdef", false, true));
+            assert_eq!(decoder.lend(0), None);
+        }
+    }
+
+    #[test]
+    fn capacity_doubles_for_fragments_up_to_the_limit() {
+        let bytes = [frame(2, b"x"), frame(0, b"x").repeat(BYTES_MAX)].concat();
+        let mut input = BytesMut::from(&bytes[..]);
+        let mut decoder = Decoder::default();
+        let mut capacities = Vec::new();
+        let end = loop {
+            match decoder.next(&mut input, BYTES_MAX) {
+                Ok(Event::NeedsCapacity(bytes)) => {
+                    decoder.reserve(bytes);
+                    capacities.push(bytes);
+                }
+                end => break end,
+            }
+        };
+        assert_eq!(capacities, [1, 2, 4, 8, 16, 32, 64, BYTES_MAX]);
+        assert_eq!(end, Err(CloseReason::TOO_LARGE));
+    }
+}

@@ -360,3 +360,168 @@ fn write_header(opcode: OpCode, length: usize, out: &mut impl std::io::Write) {
     let header = FrameHeader { opcode, ..FrameHeader::default() };
     header.format(length as u64, out).expect("the buffer has room for the header");
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+
+    use super::*;
+
+    const BINARY: OpCode = OpCode::Data(Data::Binary);
+    const TEXT: OpCode = OpCode::Data(Data::Text);
+
+    /// Queues a frame of `bytes` copies of `number`, which is also its delivery.
+    fn push(outbox: &mut Outbox<u8>, number: u8, bytes: usize) {
+        outbox.push_binary(&[number], &[], &vec![number; bytes - 1].into(), Some(number));
+    }
+
+    /// Writes to a socket that accepts `bytes_max`.
+    fn write(outbox: &mut Outbox<u8>, bytes_max: usize) -> Vec<u8> {
+        let mut written = Vec::new();
+        outbox.write_with(usize::MAX, |slices| {
+            slices.iter().for_each(|slice| written.extend_from_slice(slice));
+            written.truncate(bytes_max);
+            Some(written.len())
+        });
+        written
+    }
+
+    fn write_all(outbox: &mut Outbox<u8>, bytes_per_write: usize) -> Vec<u8> {
+        let mut written = Vec::new();
+        while outbox.unsent_bytes() > 0 {
+            written.extend(write(outbox, bytes_per_write));
+        }
+        written
+    }
+
+    fn messages(mut bytes: &[u8]) -> Vec<(OpCode, Vec<u8>)> {
+        let mut messages = Vec::new();
+        while !bytes.is_empty() {
+            let mut cursor = Cursor::new(bytes);
+            let (header, length) = FrameHeader::parse(&mut cursor).unwrap().unwrap();
+            // RFC 6455 requires the shortest encoding of the length.
+            assert_eq!(cursor.position() as usize, header.len(length));
+            let (payload, rest) = bytes[header.len(length)..].split_at(length as usize);
+            messages.push((header.opcode, payload.to_vec()));
+            bytes = rest;
+        }
+        messages
+    }
+
+    #[test]
+    fn adjacent_frames_of_one_kind_share_a_message() {
+        let mut outbox = Outbox::new(BufferBudget::default());
+        outbox.push_json(|out| out.put_u8(b'1'));
+        outbox.push_json(|out| out.put_u8(b'2'));
+        push(&mut outbox, 3, 2);
+        push(&mut outbox, 4, 1);
+        (0..=SESSION_FRAMES_MAX).for_each(|_| _ = outbox.push_json(|out| out.put_u8(b'5')));
+        let full = format!("[{}]", ["5"; SESSION_FRAMES_MAX].join(","));
+        let expected =
+            [(TEXT, &b"[1,2]"[..]), (BINARY, &[3, 3, 4]), (TEXT, full.as_bytes()), (TEXT, b"[5]")];
+        assert_eq!(
+            messages(&write(&mut outbox, usize::MAX)),
+            expected.map(|(kind, it)| (kind, it.to_vec()))
+        );
+    }
+
+    #[test]
+    fn messages_of_any_length_survive_partial_writes() {
+        let lengths = [3, 125, 126, UNBUDGETED_BYTES + 1, UNBUDGETED_BYTES + 2, 65_535, 65_536, 4];
+        for bytes_per_write in [997, 20_000, usize::MAX] {
+            let budget = BufferBudget::default();
+            let mut outbox = Outbox::new(budget.clone());
+            let mut written = Vec::new();
+            let mut expected = Vec::new();
+            for (number, length) in (0..).zip(lengths) {
+                push(&mut outbox, number, length);
+                outbox.push_json(|out| out.put_bytes(b'1', length - 2));
+                expected.push((BINARY, vec![number; length]));
+                expected.push((TEXT, format!("[{}]", "1".repeat(length - 2)).into_bytes()));
+                written.extend(write(&mut outbox, bytes_per_write));
+            }
+            written.extend(write_all(&mut outbox, bytes_per_write));
+            assert!(messages(&written) == expected, "{bytes_per_write}");
+            assert_eq!(budget.used_bytes(), 0);
+            assert!(outbox.discard().is_empty());
+        }
+    }
+
+    #[test]
+    fn large_body_is_not_copied() {
+        let mut outbox = Outbox::<()>::new(BufferBudget::default());
+        let body = Bytes::from(vec![0; UNBUDGETED_BYTES + 1]);
+        outbox.push_binary(b"header", b"name", &body, None);
+        outbox.write_with(usize::MAX, |slices| {
+            assert_eq!(slices[1].as_ptr(), body.as_ptr());
+            None
+        });
+        assert!(!body.is_unique());
+    }
+
+    #[test]
+    fn discard_completes_a_started_message_and_returns_the_later_deliveries() {
+        const LARGE: usize = 20_000;
+        // The messages have 12, 20,004 and 12 bytes.
+        for (written_bytes, kept) in
+            [(0, 0), (1, 1), (12, 1), (13, 2), (17, 2), (20_015, 2), (20_017, 3)]
+        {
+            let budget = BufferBudget::default();
+            let mut outbox = Outbox::new(budget.clone());
+            for (number, bytes) in [(0, 10), (1, LARGE), (2, 10)] {
+                push(&mut outbox, number, bytes);
+            }
+            outbox.complete_piece();
+            let mut written = write(&mut outbox, written_bytes);
+            assert_eq!(outbox.discard(), Vec::from_iter(kept..3), "{written_bytes}");
+            written.extend(write_all(&mut outbox, usize::MAX));
+            assert_eq!(messages(&written).len(), usize::from(kept));
+            assert_eq!(budget.used_bytes(), 0);
+        }
+    }
+
+    #[test]
+    fn partly_written_buffer_returns_no_deliveries() {
+        let mut outbox = Outbox::new(BufferBudget::default());
+        push(&mut outbox, 0, 10);
+        write(&mut outbox, 1);
+        push(&mut outbox, 1, 10);
+        assert_eq!(outbox.discard(), [1]);
+    }
+
+    #[test]
+    fn output_keeps_its_order_around_a_write_that_waits() {
+        let mut outbox = Outbox::new(BufferBudget::default());
+        push(&mut outbox, 0, 20_000);
+        push(&mut outbox, 1, 1);
+        let mut piece = outbox.take().unwrap();
+        push(&mut outbox, 2, 1);
+        outbox.push_control(Control::Ping, b"");
+        outbox.push_control(Control::Close, b"");
+        let mut written = piece.bytes[..3].to_vec();
+        piece.advance(3);
+        outbox.put_back(piece);
+        written.extend(write_all(&mut outbox, usize::MAX));
+        let [ping, close] =
+            [Control::Ping, Control::Close].map(|kind| (OpCode::Control(kind), vec![]));
+        assert!(
+            messages(&written) == [(BINARY, vec![0; 20_000]), ping, (BINARY, vec![1, 2]), close]
+        );
+    }
+
+    #[test]
+    fn pings_do_not_hide_output_from_the_budget() {
+        let budget = BufferBudget::default();
+        let mut outbox = Outbox::new(budget.clone());
+        for number in 0..1_000 {
+            if number % 3 == 0 {
+                outbox.push_json(|out| out.put_bytes(b'1', 1_000));
+            } else {
+                push(&mut outbox, 0, 1_000);
+            }
+            (0..10).for_each(|_| outbox.push_control(Control::Pong, b""));
+            assert!(outbox.unsent_bytes() < budget.used_bytes() + 2 * UNBUDGETED_BYTES);
+        }
+        assert!(outbox.pieces.len() < 100, "{} pieces", outbox.pieces.len());
+    }
+}

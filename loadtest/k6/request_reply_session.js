@@ -1,6 +1,6 @@
-// request/reply over WebSocket sessions, with credit and reply addresses
+// request/reply over WebSocket sessions
 import { endRun, load, prepareRun } from './shared/wire.js';
-import { prepareRequestReply, requestReplyRoles } from './shared/request_reply.js';
+import { requestReplyRoles } from './shared/request_reply.js';
 
 export { rejectFlags as default } from './shared/wire.js';
 export { requestBySession, respondBySession } from './shared/request_reply.js';
@@ -8,9 +8,7 @@ export { requestBySession, respondBySession } from './shared/request_reply.js';
 export const options = load(requestReplyRoles('requestBySession', 'respondBySession'));
 
 export function setup() {
-  const run = prepareRun();
-  prepareRequestReply();
-  return run;
+  return prepareRun();
 }
 
 export function teardown(run) {

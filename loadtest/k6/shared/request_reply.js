@@ -2,7 +2,7 @@
 // batches and push the replies.
 import exec from 'k6/execution';
 import { Counter, Trend } from 'k6/metrics';
-import { runSession } from './session.js';
+import { CALL, REPLY, WAIT_FLAG, runSession } from './session.js';
 import {
   CONNECTIONS,
   POLL_TIMEOUT_MS,
@@ -80,10 +80,19 @@ export function requestByPushAndPop(run) {
   });
 }
 
+// Calls have no partition, so each responder has a queue of its own to spread them over the shards.
+function serviceOf(responder) {
+  return queueName(`service-${responder}`);
+}
+
+function serviceFor(n) {
+  return serviceOf((exec.vu.idInTest + n) % RESPONDERS);
+}
+
 // Makes one call, for which the broker supplies the reply address.
 export function requestByCall(run) {
   joinRun(run);
-  requestWith((_, { n, text }) => [{ payload: callService(queueName(REQUESTS), { n, text }, partitionFor(n)) }]);
+  requestWith((_, { n, text }) => [{ payload: callService(serviceFor(n), { n, text }) }]);
 }
 
 // The broker wraps the payload of a call in an envelope (docs/request-reply.md).
@@ -96,17 +105,17 @@ function replyTo({ payload }) {
 }
 
 // Pops a batch, pushes each reply and acks the batch, until all requesters have finished.
-function respondWith(buildReply) {
+function respondWith(queue, buildReply) {
   const responder = exec.scenario.iterationInTest;
   const deadline = Date.now() + RUN_TIMEOUT_MS;
   let done = 0;
   while (done < REQUESTERS) {
-    const batch = pop(queueName(REQUESTS), { group: GROUP, batch: BATCH, wait: true, timeout: IDLE_MS });
+    const batch = pop(queue, { group: GROUP, batch: BATCH, wait: true, timeout: IDLE_MS });
     if (batch.length === 0) {
       done += countDone(responder);
     } else {
-      batch.map(buildReply).forEach(({ queue, payload }) => push(queue, [payload]));
-      ack(queueName(REQUESTS), GROUP, batch);
+      batch.map(buildReply).forEach((reply) => push(reply.queue, [reply.payload]));
+      ack(queue, GROUP, batch);
     }
     if (Date.now() > deadline) {
       expect('all requesters finish', false);
@@ -118,66 +127,56 @@ function respondWith(buildReply) {
 
 export function respondToCalls(run) {
   joinRun(run);
-  respondWith(replyToCall);
+  respondWith(serviceOf(exec.scenario.iterationInTest), replyToCall);
 }
 
 export function respondByPushAndPop(run) {
   joinRun(run);
-  respondWith(replyTo);
+  respondWith(queueName(REQUESTS), replyTo);
 }
 
-// Pushes each request without waiting for a result, and receives the reply at the session's address.
+// Makes one call at a time. Its last calls tell each responder that it has finished.
 export function requestBySession(run) {
   joinRun(run);
   const end = Date.now() + SECONDS * 1000;
-  let address;
   let n = 0;
   let sent;
-  const request = (session) => {
-    const payload = { replyTo: address, n, text: TEXT };
+  let told = 0;
+  const call = (session, name, id, payload) => {
     sent = Date.now();
-    session.send({ op: 'push', queue: queueName(REQUESTS), partition: partitionFor(n), payload });
+    session.send({ type: CALL, flags: WAIT_FLAG, name, id, value: POLL_TIMEOUT_MS, payload });
   };
-  runSession(RUN_TIMEOUT_MS, (frame, session) => {
-    if (frame.id === 'connect') {
-      address = frame.replyTo;
-      request(session);
-    } else if (frame.id === 'done') {
-      session.close();
-    } else if (frame.op === 'reply') {
+  runSession(RUN_TIMEOUT_MS, [], (frame, session) => {
+    if (frame.type === REPLY && told === 0) {
       ROUND_TRIP.add(Date.now() - sent);
-      expect('reply matches request', frame.payload.square === n * n);
+      expect('reply matches request', frame.id === n && frame.payload.square === n * n);
       REPLIES.add(1);
       n += 1;
-      if (Date.now() < end) {
-        request(session);
-      } else {
-        session.send({ op: 'push', id: 'done', queue: queueName(DONE_QUEUE), payload: address });
-      }
+    }
+    if (n === 0 || Date.now() < end) {
+      call(session, serviceFor(n), n, { n, text: TEXT });
+    } else if (told < RESPONDERS) {
+      call(session, serviceOf(told), n, { isDone: true });
+      told += 1;
+    } else {
+      session.close();
     }
   });
   finished();
 }
 
-// Subscribes to the requests, and returns their credit together with the replies.
 export function respondBySession(run) {
   joinRun(run);
-  const requests = { id: 1, queue: queueName(REQUESTS), group: GROUP, credit: BATCH };
-  const group = `responder-${exec.scenario.iterationInTest}`;
-  const completions = { id: 2, queue: queueName(DONE_QUEUE), group, credit: REQUESTERS };
+  const serve = { op: 'serve', id: 1, queue: serviceOf(exec.scenario.iterationInTest), slots: BATCH };
   let done = 0;
-  runSession(RUN_TIMEOUT_MS, (frame, session) => {
-    if (frame.id === 'connect') {
-      session.send({ op: 'subscribe', autoAck: true, ...requests });
-      session.send({ op: 'subscribe', autoAck: true, ...completions });
-    } else if (frame.op === 'messages' && frame.subscription === requests.id) {
-      frame.messages.forEach((message) => session.send({ op: 'push', ...replyTo(message) }));
-      session.send({ op: 'credit', subscription: requests.id, credit: frame.messages.length });
-    } else if (frame.op === 'messages') {
-      done += frame.messages.length;
-      if (done === REQUESTERS) {
-        session.close();
-      }
+  runSession(RUN_TIMEOUT_MS, [serve], ({ type, id, member, payload }, session) => {
+    if (type !== CALL) {
+      return;
+    }
+    session.send({ type: REPLY, id, member, payload: payload.isDone ? {} : { square: payload.n * payload.n } });
+    done += payload.isDone ? 1 : 0;
+    if (done === REQUESTERS) {
+      session.close();
     }
   });
   finished();

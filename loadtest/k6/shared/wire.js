@@ -160,8 +160,8 @@ export function push(queue, payloads, partition = null) {
 }
 
 // Returns the payload of the reply. Waits for a responder, because one may still be starting.
-export function callService(queue, payload, partition) {
-  return post('request', { queue, partition, payload, timeoutMs: POLL_TIMEOUT_MS, waitForResponder: true }, 200).payload;
+export function callService(queue, payload) {
+  return post('request', { queue, payload, timeoutMs: POLL_TIMEOUT_MS, waitForResponder: true }, 200).payload;
 }
 
 // Returns the popped messages. `parameters` become the query string.

@@ -7,6 +7,7 @@
 mod acks;
 mod activity;
 mod bounded;
+mod calls;
 mod catalog;
 mod clients;
 mod cluster;

@@ -397,6 +397,7 @@ impl<'a> Session<'a> {
             503 if response.json()["reason"] == "not_executed" => Outcome::Rejected,
             503 if response.json()["code"] == "outcome_unknown" => Outcome::Unknown,
             503 if response.json()["code"] == "ephemeral_forward_failed" => Outcome::Unknown,
+            502 if response.json()["code"] == "worker_lost" => Outcome::Unknown,
             504 => Outcome::Unknown,
             500.. if state_workload::ROUTES.contains(&path) => Outcome::Unknown,
             429 | 503 => Outcome::Rejected,

@@ -159,7 +159,7 @@ fn pipelining_stops_when_the_connection_budget_is_used_up() {
     assert!(queue.waiting() < 2 * DEPTH as u64, "{} pops are waiting", queue.waiting());
 
     let mut session = broker.session();
-    session.send(json!(vec![json!({"op": "push", "queue": "q", "payload": 1}); 640]));
+    session.send_publishes("q", [1; 640]);
     for client in &mut clients {
         for _ in 0..DEPTH {
             assert_eq!(client.read().expect(200)["messages"][0]["payload"], 1);

@@ -3,7 +3,9 @@
 use serde_json::json;
 
 use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
-use crate::support::session::Session;
+use crate::support::session::calls::{Frame, WAIT};
+use crate::support::session::topics::subscribe_frame;
+use crate::support::session::{Session, with};
 use crate::support::{Broker, BrokerBuilder, Client, Response};
 
 const GREEDY: &str = "11111111-2222-4333-8444-555555555555";
@@ -38,6 +40,10 @@ fn assert_other_is_served(broker: &Broker) {
     let push = json!({"queue": "q", "messages": [{"payload": 1}]});
     client_of(broker, OTHER).post("/api/v1/ephemeral/push", &push).expect(201);
     assert_eq!(session.payloads(subscription, 1), [json!(1)]);
+    let id = session.call(Frame::call("q", 2).with_flags(WAIT));
+    session.serve("q", json!({}));
+    session.echo();
+    assert_eq!(session.reply(id), 2);
 }
 
 #[test]
@@ -64,15 +70,31 @@ fn partitions_and_groups_leave_room_for_other_tenants() {
 }
 
 #[test]
-fn subscriptions_leave_room_for_other_tenants() {
-    let broker = with_tenants(BrokerBuilder::any());
-    let mut session = Session::connect(client_of(&broker, GREEDY), json!({}));
-    let label = "l".repeat(1_000);
-    let subscribe = json!({"op": "subscribe", "queue": "q", "credit": 0, "label": label});
-    let mut statuses = (0..5_000).map(|_| session.call(subscribe.clone())["status"].clone());
-    assert_eq!(statuses.find(|status| *status != 200), Some(json!(503)));
-    assert!(overhead_mib(&broker) < 4.0);
-    assert_other_is_served(&broker);
+fn members_leave_room_for_other_tenants() {
+    for frame_for in
+        [subscribe_frame, |queue: &str| json!({"op": "serve", "queue": queue, "slots": 1})]
+    {
+        let broker = with_tenants(BrokerBuilder::any());
+        let mut session = Session::connect(client_of(&broker, GREEDY), json!({}));
+        let frame = || with(frame_for("q"), json!({"label": "l".repeat(1_000)}));
+        let mut statuses = (0..5_000).map(|_| session.execute(frame())["status"].take());
+        assert_eq!(statuses.find(|status| *status != 200), Some(json!(503)));
+        assert!(overhead_mib(&broker) < 4.0);
+        assert_other_is_served(&broker);
+    }
+}
+
+#[test]
+fn waiting_calls_leave_room_for_other_tenants() {
+    for (count, bytes) in [(9_000, 0), (8, 1 << 20)] {
+        let broker = with_tenants(BrokerBuilder::any());
+        let mut session = Session::connect(client_of(&broker, GREEDY), json!({}));
+        let call = Frame::call("q", 1).with_flags(WAIT).with_bytes(vec![0; bytes]);
+        session.call_all(vec![call; count]);
+        session.try_take_data(|_| true).unwrap().expect_failure(503, "ephemeral_unavailable");
+        assert!(overhead_mib(&broker) < 4.0);
+        assert_other_is_served(&broker);
+    }
 }
 
 #[test]

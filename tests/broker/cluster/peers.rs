@@ -31,7 +31,7 @@ impl<'a> Dialer<'a> {
     }
 
     fn mac(&self, step: &str, challenge: &[u8]) -> Vec<u8> {
-        let prefix = format!("{step} queen-peer/1 {} ", self.incarnation);
+        let prefix = format!("{step} queen-peer/2 {} ", self.incarnation);
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.secret);
         hmac::sign(&key, &[prefix.as_bytes(), &NONCE, challenge].concat()).as_ref().to_vec()
     }
@@ -108,7 +108,10 @@ fn invalid_frames_affect_only_their_link() {
     let pair = Pair::start();
     let dialer = Dialer::new(&pair.leader, &pair.database);
     assert_eq!(next_tag(&dialer.send(&request(b""))), Some(RESPONSE));
-    for frame in [&[0, 0, 0, 0][..], &[255; 4], &[0, 0, 0, 1, 1], &[0, 0, 0, 1, 99]] {
+    // Messages whose fields are empty, and longer than the frame.
+    let [empty, short] = [0, 9].map(|length| [0, 0, 0, 5, 14, 0, 0, 0, length]);
+    for frame in [&[0, 0, 0, 0][..], &[255; 4], &[0, 0, 0, 1, 1], &[0, 0, 0, 1, 99], &empty, &short]
+    {
         assert_eq!(next_tag(&dialer.send(&[frame, &request(b"")].concat())), None);
     }
     assert_eq!(push(&pair.follower, 1), "queued");

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::net::{Shutdown, SocketAddr};
-use std::sync::Mutex;
+use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
@@ -14,108 +14,118 @@ use super::generator::{Generator, Record, corrupt};
 use super::state::{TENANTS, Tenant};
 use super::{HANG_TIMEOUT, chance, pick};
 use crate::support::poll::{sleep, step};
-use crate::support::session::{End, raw_frame};
+use crate::support::session::calls::*;
+use crate::support::session::topics::Event;
+use crate::support::session::{End, VERSION, raw_frame};
 use crate::support::{Client, Session};
-
-/// The latest values that sessions of either tenant have received.
-#[derive(Default)]
-pub(super) struct Sessions {
-    reply_address: Mutex<String>,
-    message_id: Mutex<Value>,
-}
 
 /// The input of one session, and what the broker may send in return.
 #[derive(Default)]
 struct Script {
     bytes: Vec<u8>,
-    /// The ids of the frames that must still get a result.
-    pending: BTreeSet<u64>,
-    /// The most messages that each subscription may still receive.
-    credits: BTreeMap<u64, u64>,
+    /// The ids of the frames that must still get a result or an outcome.
+    pending: BTreeSet<u32>,
+    /// The ids of the calls that have had no outcome.
+    calls: BTreeSet<u32>,
+    /// The most messages that each subscriber may still receive.
+    credits: BTreeMap<u32, u64>,
+    /// The id and the queue of each `serve`.
+    workers: Vec<(u32, String)>,
     /// Whether bytes were changed, so that the other fields do not apply.
     is_damaged: bool,
 }
 
-impl Sessions {
-    /// Runs one session, and returns whether it received the result of `connect`.
-    pub(super) fn run(
-        &self,
-        rng: &mut Rng,
-        address: SocketAddr,
-        tenant: &Tenant,
-        document: &Value,
-    ) -> bool {
-        let Ok(client) = Client::try_connect(address) else {
-            step();
-            return false;
-        };
-        client.set_read_timeout(HANG_TIMEOUT);
-        let Ok(Ok(mut session)) =
-            Session::try_open(client.with_header("authorization", &tenant.token))
-        else {
-            step();
-            return false;
-        };
-        let mut script = self.script(&mut Generator {
-            extreme_percent: pick(rng, &[0, 0, 10, 30]),
-            rng,
-            document,
-            tenant,
-            record: Record::new(),
-            keys: BTreeSet::new(),
-            is_long_poll: false,
-        });
-        let bytes = std::mem::take(&mut script.bytes);
-        let mut socket = session.stream().try_clone().expect("clone socket");
-        let is_abandoned = script.is_damaged || rng.bool();
-        let mut unread = 0;
-        if is_abandoned {
-            socket.set_read_timeout(Some(Duration::from_millis(50))).expect("timeout");
-            socket.set_write_timeout(Some(Duration::from_millis(100))).expect("timeout");
-            unread = rng.usize(..=script.pending.len());
-        }
-        thread::scope(|scope| {
-            // The broker stops reading while its frames are unread. Errors also reach the reader.
-            scope.spawn(move || socket.write_all(&bytes).is_ok());
-            while script.pending.len() > unread {
-                match session.try_take(|_| true) {
-                    Ok(frame) => self.check(&frame, &mut script, tenant),
-                    Err(End::TimedOut) if !is_abandoned => panic!("hang at {:?}", script.pending),
-                    Err(_) => break,
+/// Runs one session, and returns whether it received the result of `connect`.
+pub(super) fn run(rng: &mut Rng, address: SocketAddr, tenant: &Tenant, document: &Value) -> bool {
+    let Ok(client) = Client::try_connect(address) else {
+        step();
+        return false;
+    };
+    client.set_read_timeout(HANG_TIMEOUT);
+    let Ok(Ok(mut session)) = Session::try_open(client.with_header("authorization", &tenant.token))
+    else {
+        step();
+        return false;
+    };
+    let mut script = Script::new(&mut Generator {
+        extreme_percent: pick(rng, &[0, 0, 10, 30]),
+        rng,
+        document,
+        tenant,
+        record: Record::new(),
+        keys: BTreeSet::new(),
+        is_long_poll: false,
+    });
+    let (output, unsent) = mpsc::channel();
+    output.send(std::mem::take(&mut script.bytes)).expect("the receiver exists");
+    let mut socket = session.stream().try_clone().expect("clone socket");
+    let is_abandoned = script.is_damaged || rng.bool();
+    let mut unread = 0;
+    if is_abandoned {
+        socket.set_read_timeout(Some(Duration::from_millis(50))).expect("timeout");
+        socket.set_write_timeout(Some(Duration::from_millis(100))).expect("timeout");
+        unread = rng.usize(..=script.pending.len());
+    }
+    thread::scope(|scope| {
+        // The broker stops reading while its frames are unread. Errors also reach the reader.
+        scope.spawn(move || unsent.iter().all(|bytes| socket.write_all(&bytes).is_ok()));
+        let output = output;
+        while script.pending.len() > unread {
+            let (controls, data) = match session.try_take_all() {
+                Ok(frames) => frames,
+                Err(End::TimedOut) if !is_abandoned => panic!("hang at {:?}", script.pending),
+                Err(_) => break,
+            };
+            controls.iter().for_each(|frame| script.check_control(frame, tenant));
+            for frame in data {
+                script.check_data(&frame, tenant);
+                if frame.member != 0 && chance(rng, 80) {
+                    _ = output.send(raw_frame(0x82, answer(rng, tenant, &frame).encode()));
                 }
             }
-        });
-        sleep(Duration::from_micros(rng.u64(..20_000) >> rng.u32(..12)));
-        match rng.u8(..4) {
-            0 => _ = session.try_send_raw(&raw_frame(0x88, "")),
-            1 => _ = session.stream().shutdown(Shutdown::Write),
-            _ => session.reset(),
         }
-        !script.pending.contains(&0)
+    });
+    sleep(Duration::from_micros(rng.u64(..20_000) >> rng.u32(..12)));
+    match rng.u8(..4) {
+        0 => _ = session.try_send_raw(&raw_frame(0x88, "")),
+        1 => _ = session.stream().shutdown(Shutdown::Write),
+        _ => session.reset(),
     }
+    !script.pending.contains(&0)
+}
 
-    fn script(&self, generator: &mut Generator) -> Script {
+impl Script {
+    fn new(generator: &mut Generator) -> Script {
+        let connect = json!({"op": "connect", "id": 0, "version": VERSION});
         let mut script =
-            Script { bytes: raw_frame(0x81, r#"{"op":"connect","id":0}"#), ..Script::default() };
+            Script { bytes: raw_frame(0x81, connect.to_string()), ..Script::default() };
         script.pending.insert(0);
         let mut ids = 1..;
         for _ in 0..pick(generator.rng, &[1, 2, 4, 16]) {
-            let count = pick(generator.rng, &[1, 1, 2, 8]);
-            let frames = ids.by_ref().take(count).map(|id| self.frame(generator, id, &mut script));
-            let mut text = Value::from_iter(frames).to_string().into_bytes();
+            let ids = ids.by_ref().take(pick(generator.rng, &[1, 1, 2, 8]));
+            let (opcode, mut payload) = if generator.rng.bool() {
+                let frames = ids.map(|id| script.control_frame(generator, id));
+                (1, Value::from_iter(frames).to_string().into_bytes())
+            } else {
+                (
+                    2,
+                    Vec::from_iter(ids.map(|id| script.data_frame(generator, id).encode()))
+                        .concat(),
+                )
+            };
             let rng = &mut *generator.rng;
             if chance(rng, 3) {
-                corrupt(rng, &mut text);
+                corrupt(rng, &mut payload);
                 script.is_damaged = true;
             }
-            let opcode = pick(rng, &[1, 2]);
-            let (start, end) = text.split_at(rng.usize(..=text.len()));
+            let (start, end) = payload.split_at(rng.usize(..=payload.len()));
             let mut message = match rng.u8(..4) {
                 0 => [raw_frame(opcode, start), raw_frame(0x89, ""), raw_frame(0x80, end)].concat(),
-                _ => raw_frame(0x80 | opcode, &text),
+                _ => raw_frame(0x80 | opcode, &payload),
             };
             if chance(rng, 2) {
-                let at = rng.usize(..message.len().min(8));
+                // This can reach the header of a data frame.
+                let at = rng.usize(..message.len().min(8 + HEADER_BYTES));
                 message[at] = rng.u8(..);
                 script.is_damaged = true;
             }
@@ -124,33 +134,31 @@ impl Sessions {
         script
     }
 
-    fn frame(&self, generator: &mut Generator, id: u64, script: &mut Script) -> Value {
+    fn control_frame(&mut self, generator: &mut Generator, id: u32) -> Value {
         let ops = [
-            "push",
-            "push",
-            "push",
+            "serve",
+            "serve",
+            "serve",
+            "unserve",
+            "publish",
+            "publish",
             "subscribe",
             "subscribe",
             "credit",
-            "ack",
             "unsubscribe",
+            "members",
             "renew",
             "ping",
         ];
         let op = pick(generator.rng, &ops);
-        let mut frame = generator.value("", &schema(op, generator.document));
+        let mut frame = generator.value("", &schema(op));
         let rng = &mut *generator.rng;
         frame["op"] = json!(op);
-        frame["id"] = json!(id);
-        let subscription = rng.choice(script.credits.keys().copied()).unwrap_or(id);
+        let subscriber = rng.choice(self.credits.keys().copied()).unwrap_or(id);
         match op {
-            "push" if chance(rng, 30) => {
-                frame["queue"] = json!(*self.reply_address.lock().unwrap())
-            }
-            "ack" if rng.bool() => {
-                frame["acks"] = json!([{"id": *self.message_id.lock().unwrap()}])
-            }
-            "credit" | "unsubscribe" => frame["subscription"] = json!(subscription),
+            "serve" => self.workers.extend(frame["queue"].as_str().map(|queue| (id, queue.into()))),
+            "unserve" => frame["member"] = json!(rng.choice(&self.workers).map_or(id, |it| it.0)),
+            "credit" | "unsubscribe" => frame["member"] = json!(subscriber),
             "renew" if rng.bool() => {
                 let token = &TENANTS[rng.usize(..TENANTS.len())].token;
                 frame["token"] = json!(token.strip_prefix("Bearer "));
@@ -159,62 +167,130 @@ impl Sessions {
         }
         if op == "subscribe" || op == "credit" {
             let credit =
-                script.credits.entry(if op == "credit" { subscription } else { id }).or_default();
+                self.credits.entry(if op == "credit" { subscriber } else { id }).or_default();
             *credit = credit.saturating_add(frame["credit"].as_f64().unwrap_or(0.0) as u64);
         }
-        if chance(rng, 20) {
-            frame["quiet"] = json!(true);
-        } else if op != "credit" {
-            script.pending.insert(id);
+        if op != "credit" && chance(rng, 90) {
+            frame["id"] = json!(id);
+            self.pending.insert(id);
         }
         frame
     }
 
-    fn check(&self, frame: &Value, script: &mut Script, tenant: &Tenant) {
-        let text = frame.to_string();
-        let is_leaked = |other: &Tenant| other.id != tenant.id && text.contains(other.marker);
-        assert!(!TENANTS.iter().any(is_leaked), "another tenant's data: {text:.2000}");
-        let status = frame["status"].as_u64().unwrap_or(200);
-        assert!(status != 500 && (status < 400 || frame["code"].is_string()), "{text:.2000}");
-        if let Some(id) = frame["id"].as_u64() {
-            script.pending.remove(&id);
-        }
-        if let Some(address) = frame["replyTo"].as_str() {
-            *self.reply_address.lock().unwrap() = address.to_owned();
-        }
-        if let Some(messages) = frame["messages"].as_array().filter(|_| !script.is_damaged) {
-            let credit = script.credits.get_mut(&frame["subscription"].as_u64().expect("an id"));
-            let credit = credit.expect("a subscription of this session");
-            *credit = credit.checked_sub(messages.len() as u64).expect("enough credit");
-            // An id contains its partition, and the other tenant may send it and see it echoed.
-            let id = &messages[0]["id"];
-            if id.as_str().is_some_and(|id| !id.contains(tenant.marker)) {
-                *self.message_id.lock().unwrap() = id.clone();
+    fn data_frame(&mut self, generator: &mut Generator, id: u32) -> Frame {
+        let name = generator.value("queue", &json!({"type": "string"}));
+        let Generator { ref mut rng, tenant, extreme_percent, .. } = *generator;
+        let (member, queue) = match rng.choice(&self.workers).filter(|_| chance(rng, 80)) {
+            Some((member, queue)) => (*member, queue.as_str()),
+            None => (id, name.as_str().unwrap_or_default()),
+        };
+        match rng.u8(..10) {
+            0 => {
+                let cancelled = rng.choice(&self.calls).copied().unwrap_or(id);
+                self.pending.remove(&cancelled);
+                Frame::cancel(cancelled)
+            }
+            1 => Frame::credit(member, pick(rng, &[0, 1, u32::MAX])),
+            // The worker may not hold this call, or not have received it yet.
+            2 => {
+                let guess = Frame { id: rng.u32(..3), member, ..Frame::default() };
+                answer(rng, tenant, &guess)
+            }
+            _ => {
+                let queue = &queue[..queue.floor_char_boundary(u16::MAX.into())];
+                let mut call = with_content(rng, tenant, Frame { id, ..Frame::call(queue, 0) })
+                    .with_flags(pick(rng, &[0, 0, WAIT, BROADCAST]))
+                    .with_timeout_ms(pick(rng, &[1, 10, 60, 60, TIMEOUT_MS]));
+                if chance(rng, extreme_percent) {
+                    (call.flags, call.value) = (rng.u8(..16), pick(rng, &[0, 10, u32::MAX]));
+                }
+                self.calls.insert(id);
+                self.pending.extend((call.value != TIMEOUT_MS).then_some(id));
+                call
             }
         }
     }
+
+    fn check_control(&mut self, frame: &Value, tenant: &Tenant) {
+        let text = frame.to_string();
+        assert_not_leaked(&text, tenant);
+        let status = frame["status"].as_u64().unwrap_or(200);
+        assert!(status != 500 && (status < 400 || frame["code"].is_string()), "{text:.2000}");
+        if let Some(id) = frame["id"].as_u64() {
+            self.pending.remove(&(id as u32));
+        }
+        if let Some((member, Event::Messages(payloads))) =
+            Event::of(frame).filter(|_| !self.is_damaged)
+        {
+            let credit = self.credits.get_mut(&member).expect("a subscriber of this session");
+            *credit = credit.checked_sub(payloads.len() as u64).expect("enough credit");
+        }
+    }
+
+    fn check_data(&mut self, frame: &Frame, tenant: &Tenant) {
+        for field in [frame.name.as_bytes(), &frame.headers, &frame.payload] {
+            assert_not_leaked(&String::from_utf8_lossy(field), tenant);
+        }
+        if frame.kind == FAILURE {
+            assert!(frame.value != 500 && frame.json()["code"] == frame.name, "{frame:?}");
+        }
+        let is_known = match frame.member {
+            0 if frame.kind == RECIPIENTS || frame.flags & PART != 0 => {
+                self.calls.contains(&frame.id)
+            }
+            0 => {
+                self.pending.remove(&frame.id);
+                self.calls.remove(&frame.id)
+            }
+            member => self.workers.iter().any(|worker| worker.0 == member),
+        };
+        assert!(is_known || self.is_damaged, "for no call or worker of this session: {frame:?}");
+    }
+}
+
+fn assert_not_leaked(text: &str, tenant: &Tenant) {
+    let is_leaked = |other: &Tenant| other.id != tenant.id && text.contains(other.marker);
+    assert!(!TENANTS.iter().any(is_leaked), "another tenant's data: {text:.2000}");
+}
+
+fn answer(rng: &mut Rng, tenant: &Tenant, call: &Frame) -> Frame {
+    let answer = call.answer(pick(rng, &[REPLY, REPLY, ERROR, FAILURE]));
+    let name = pick(rng, &["", tenant.marker]).into();
+    with_content(rng, tenant, Frame { name, ..answer })
+}
+
+/// Adds headers and a payload, which need not be the JSON that they claim to be.
+fn with_content(rng: &mut Rng, tenant: &Tenant, frame: Frame) -> Frame {
+    let object = format!(r#"{{"error":"{}"}}"#, tenant.marker);
+    // The larger size counts towards the buffer budgets.
+    let large = format!(r#""{}""#, tenant.marker.repeat(2_000));
+    frame
+        .with_headers(pick(rng, &["", "", "", &object, &object[1..]]))
+        .with_bytes(pick(rng, &[&object, &object, &object, &object[1..], "", &large]))
+        .with_flags(pick(rng, &[JSON, JSON, 0]))
 }
 
 /// The schema of a frame's fields, besides those that refer to earlier frames.
-fn schema(op: &str, document: &Value) -> Value {
+fn schema(op: &str) -> Value {
     let [string, integer] = ["string", "integer"].map(|kind| json!({"type": kind}));
-    let object = |required: Value, properties: Value| json!({"type": "object", "required": required, "properties": properties});
-    let body = || {
-        let operation = &document["paths"][format!("/api/v1/ephemeral/{op}")]["post"];
-        operation["requestBody"]["content"]["application/json"]["schema"].clone()
-    };
-    match op {
-        "push" => {
-            let properties =
-                json!({"queue": string, "partition": string, "ttlMs": integer, "payload": {}});
-            json!({"anyOf": [body(), object(json!(["queue", "payload"]), properties)]})
-        }
-        "ack" => body(),
-        "subscribe" => object(
-            json!(["queue", "credit"]),
-            json!({"queue": string, "partition": string, "group": string, "credit": integer, "autoAck": {"type": "boolean"}}),
+    let (required, properties) = match op {
+        "serve" => (
+            json!(["queue", "slots"]),
+            json!({"queue": string, "slots": integer, "busy": integer, "broadcast": string, "label": {}}),
         ),
-        "credit" => object(json!(["credit"]), json!({"credit": integer})),
-        _ => object(json!([]), json!({"token": string})),
-    }
+        "publish" => {
+            (json!(["queue", "payload"]), json!({"queue": string, "ttlMs": integer, "payload": {}}))
+        }
+        "subscribe" => (
+            json!(["queue", "subscriber", "credit"]),
+            json!({"queue": string, "subscriber": string, "credit": integer, "label": {}}),
+        ),
+        "members" => {
+            (json!(["queue"]), json!({"queue": string, "after": string, "limit": integer}))
+        }
+        "credit" => (json!(["credit"]), json!({"credit": integer})),
+        "renew" => (json!([]), json!({"token": string})),
+        _ => (json!([]), json!({})),
+    };
+    json!({"type": "object", "required": required, "properties": properties})
 }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use self::Ending::{Close, Complete, HalfClose, Reset};
 use super::generator::{Generator, Record, corrupt, field_key};
 use super::routes::{Route, Routes};
-use super::sessions::Sessions;
+use super::sessions;
 use super::state::{self, TENANTS, Tenant};
 use super::{HANG_TIMEOUT, chance, pick};
 use crate::support::poll::{sleep, step};
@@ -44,7 +44,6 @@ struct Request<'a> {
 pub(super) struct Traffic {
     addresses: Vec<SocketAddr>,
     routes: Routes,
-    sessions: Sessions,
     /// The latest response that contained an id, by tenant and route.
     records: Mutex<BTreeMap<(&'static str, &'static str), Record>>,
     /// The number of successful responses, by method and pattern.
@@ -66,7 +65,6 @@ impl Traffic {
         Traffic {
             addresses: brokers.iter().map(Broker::address).collect(),
             routes: Routes::fetch(&brokers[0]),
-            sessions: Sessions::default(),
             records: Mutex::default(),
             successes: Mutex::default(),
             stopped: AtomicBool::new(false),
@@ -112,7 +110,7 @@ impl Traffic {
     }
 
     fn run_session(&self, rng: &mut Rng, address: SocketAddr, tenant: &Tenant) {
-        if self.sessions.run(rng, address, tenant, &self.routes.document) {
+        if sessions::run(rng, address, tenant, &self.routes.document) {
             *self.successes.lock().unwrap().entry(("GET", SESSION_PATH)).or_default() += 1;
         }
     }

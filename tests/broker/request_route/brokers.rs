@@ -36,15 +36,14 @@ fn request_and_reply_cross_brokers() {
     }
 
     let mut session = owner.session();
-    let subscription = session.subscribe(&queue.name, json!({"autoAck": true, "credit": 1}));
+    session.serve(&queue.name, json!({}));
     send(&mut client, &queue, json!({"payload": 1, "waitForResponder": false}));
-    let request = session.payloads(subscription, 1).remove(0);
-    let reply = reply_envelope(&request, json!({"data": 2}));
-    session.expect(201, json!({"op": "push", "queue": request["replyTo"], "payload": reply}));
+    let call = session.next_call();
+    session.send_data([call.reply(2)]);
     assert_eq!(client.read().expect(200)["payload"], 2);
 
     queue.configure(json!({"maxBytes": 1}));
-    send(&mut client, &queue, json!({"payload": 1}));
+    send(&mut client, &queue, json!({"payload": 10}));
     client.read().assert_error(429, "queue_full");
 }
 
@@ -73,10 +72,12 @@ fn request_is_submitted_again_while_its_owner_is_unreachable() {
     eventually("the owner is unreachable", || {
         queue.try_depth("").json()["reason"] == "not_executed"
     });
-    let before = forwarded(&first);
     let mut client = first.client();
     send(&mut client, &queue, json!({"payload": 1}));
-    eventually("the request has been submitted twice", || forwarded(&first) >= before + 2.0);
+    // A shorter call ends with the error of its last attempt.
+    let response = queue.post(REQUEST, &body(&queue, json!({"payload": 2, "timeoutMs": 100})));
+    response.assert_error(503, "ephemeral_forward_failed");
+    assert_eq!(response.json()["reason"], "not_executed");
     database.server().resume();
     eventually("the request is at the new owner", || queue.try_depth("").json()["pending"] == 1);
     echo(&first, &queue);
@@ -93,10 +94,9 @@ fn request_with_an_unknown_outcome_is_not_submitted_again() {
     client.get(&queue.pop_target("")).expect(200);
     let before = forwarded(&first);
     suspend(owner.pid());
-    send(&mut client, &queue, json!({"payload": 1}));
+    send(&mut client, &queue, json!({"payload": 1, "timeoutMs": 1_000}));
     eventually("the request has been forwarded", || forwarded(&first) > before);
     owner.kill();
-    let response = client.read();
-    response.assert_error(503, "ephemeral_forward_failed");
-    assert!(response.text().contains("may have been executed"), "{}", response.text());
+    client.read().assert_error(504, "timeout");
+    assert_eq!(forwarded(&first), before + 1.0);
 }

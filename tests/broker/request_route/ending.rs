@@ -61,15 +61,15 @@ fn stopping_broker_waits_for_replies_and_then_fails_its_calls() {
         let broker = BrokerBuilder::new(setup).start();
         let queue = broker.queue("service");
         let mut session = broker.session();
-        let [(mut answered, request), (mut unanswered, _)] = [(); 2].map(|()| {
-            let mut client = broker.client();
-            send(&mut client, &queue, json!({"payload": 1}));
-            (client, receive(&queue))
-        });
+        let [mut answered, mut unanswered] = [(); 2].map(|()| broker.client());
+        send(&mut unanswered, &queue, json!({"payload": 1}));
+        receive(&queue);
+        session.serve(&queue.name, json!({}));
+        send(&mut answered, &queue, json!({"payload": 1}));
+        let call = session.next_call();
         broker.send_sigterm();
         session.next("reconnect");
-        let reply = reply_envelope(&request, json!({"data": 2}));
-        session.expect(201, json!({"op": "push", "queue": request["replyTo"], "payload": reply}));
+        session.send_data([call.reply(2)]);
         assert_eq!(answered.read().expect(200)["payload"], 2);
         drop((answered, session));
         unanswered.read().assert_error(503, "outcome_unknown");

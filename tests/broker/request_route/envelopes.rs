@@ -9,17 +9,18 @@ fn responder_on_http_receives_the_documented_envelope() {
         let mut seen = Vec::new();
         for core in 0..broker.cores().count() {
             let mut client = broker.cores().take(core);
-            let fields = json!({"payload": [core], "partition": "p", "headers": {"trace": "t"}});
+            let fields = json!({"payload": [core], "headers": {"trace": "t"}});
             send(&mut client, &queue, fields);
             let popped = queue.get(&queue.pop_target("autoAck=true&wait=true")).expect(200);
             let message = &popped["messages"][0];
-            assert!(message["partition"] == "p" && message["expiresAt"].is_string(), "{message}");
+            assert!(message["expiresAt"].is_string(), "{message}");
             let request = &message["payload"];
             let expected = json!({
                 "id": request["id"].as_str(), "replyTo": request["replyTo"].as_str(),
-                "timeoutMs": 300_000, "data": [core], "headers": {"trace": "t"},
+                "timeoutMs": request["timeoutMs"], "data": [core], "headers": {"trace": "t"},
             });
             assert_eq!(*request, expected);
+            assert!((200_000..=300_000).contains(&request["timeoutMs"].as_u64().unwrap()));
             for unique in [&request["id"], &request["replyTo"]] {
                 assert!(!seen.contains(unique), "{unique} was used before");
                 seen.push(unique.clone());
@@ -36,16 +37,14 @@ fn responder_on_a_session_exchanges_bytes() {
     each_setup(|broker| {
         let queue = broker.queue("service");
         let mut session = broker.session();
-        let subscription = session.subscribe(&queue.name, json!({"autoAck": true, "credit": 1}));
+        session.serve(&queue.name, json!({}));
         let mut client = broker.client();
         let body = format!(r#"{{"queue":"{}","bytes":"\/w==","timeoutMs":60000}}"#, queue.name);
         client.send("POST", REQUEST, Some(body.as_bytes()));
-        let request = session.payloads(subscription, 1).remove(0);
-        assert!(request["bytes"] == "/w==" && request.get("data").is_none(), "{request}");
-        let fields = json!({"bytes": "AAE=", "headers": {"a": "b"}});
-        let reply = reply_envelope(&request, fields.clone());
-        session.expect(201, json!({"op": "push", "queue": request["replyTo"], "payload": reply}));
-        assert_eq!(client.read().expect(200), fields);
+        let call = session.next_call();
+        assert!(call.flags == 0 && call.payload == [0xff] && call.headers.is_empty(), "{call:?}");
+        session.send_data([call.echo().with_bytes([0, 1]).with_headers(r#"{"a":"b"}"#)]);
+        assert_eq!(client.read().expect(200), json!({"bytes": "AAE=", "headers": {"a": "b"}}));
     });
 }
 
@@ -60,7 +59,7 @@ fn payloads_are_kept_byte_for_byte() {
     let popped = queue.get(&queue.pop_target("wait=true"));
     assert!(popped.text().contains(payload), "{}", popped.text());
     let request = &popped.json()["messages"][0]["payload"];
-    assert_eq!(request["timeoutMs"], 5_000);
+    assert!((1..=5_000).contains(&request["timeoutMs"].as_u64().unwrap()));
     let push = format!(
         r#"{{"queue":{},"messages":[{{"payload":{{"id":{},"data":{payload}}}}}]}}"#,
         request["replyTo"], request["id"]

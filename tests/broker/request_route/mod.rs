@@ -7,17 +7,10 @@ mod rejections;
 
 use serde_json::{Value, json};
 
+use crate::support::session::with;
 use crate::support::{Broker, BrokerBuilder, Client, Queue, each_setup, eventually};
 
 const REQUEST: &str = "/api/v1/ephemeral/request";
-
-/// Adds `fields` to `object`.
-fn with(mut object: Value, fields: Value) -> Value {
-    for (name, value) in fields.as_object().unwrap() {
-        object[name] = value.clone();
-    }
-    object
-}
 
 /// A body whose call outlasts the test, unless it gets a reply.
 fn body(queue: &Queue, fields: Value) -> Value {

@@ -20,6 +20,7 @@ fn invalid_body_names_the_problem() {
         (json!({"payload": 1, "waitForResponder": 1}), "waitForResponder must be"),
         (json!({"payload": 1, "queue": "_reply.x"}), "reply addresses"),
         (json!({"payload": 1, "replyTo": "q"}), "replyTo"),
+        (json!({"payload": 1, "partition": "p"}), "partition"),
     ] {
         let response = queue.post(REQUEST, &body(&queue, fields));
         response.assert_error(400, "ephemeral_bad_request");

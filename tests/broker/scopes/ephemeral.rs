@@ -6,6 +6,8 @@ use serde_json::{Value, json};
 
 use crate::catalog::fixtures::{WAIT_TIMEOUT, broker_on, database};
 use crate::support::queue::name_with_owners;
+use crate::support::session::calls::{BROADCAST, Frame, WAIT};
+use crate::support::session::topics::subscribe_frame;
 use crate::support::token::{SECRET, bearer, bearer_with};
 use crate::support::{
     Broker, BrokerBuilder, Client, Queue, Response, Session, eventually_within, shared, unique,
@@ -55,10 +57,6 @@ fn wait_for_members(broker: &Broker, count: usize) {
 
 fn push_body(queue: &str) -> Value {
     json!({"queue": queue, "messages": [{"payload": 1}]})
-}
-
-fn push_frame(queue: &str) -> Value {
-    json!({"op": "push", "queue": queue, "payload": 1})
 }
 
 #[track_caller]
@@ -113,52 +111,69 @@ fn each_route_needs_its_action(broker: &Broker, name: &str) {
 }
 
 fn each_frame_needs_its_action(broker: &Broker, name: &str) {
-    let request = json!({"op": "push", "id": "c", "queue": name, "payload": 1, "ttlMs": 600_000,
-        "request": true, "waitForResponder": true});
+    /// Returns the result or the failure.
+    type Operation = fn(&mut Session, &str) -> Value;
+    fn call(session: &mut Session, name: &str, flags: u8) -> Value {
+        session.request(Frame::call(name, 1).with_flags(flags).with_timeout_ms(20)).json()
+    }
+    let operations: [(&str, Operation); 6] = [
+        ("produce", |session, name| session.try_publish(name, 1, json!({}))),
+        ("consume", |session, name| session.execute(json!({"op": "members", "queue": name}))),
+        ("produce", |session, name| call(session, name, BROADCAST)),
+        ("produce", |session, name| call(session, name, WAIT)),
+        ("consume", |session, name| session.execute(subscribe_frame(name))),
+        ("consume", |session, name| {
+            session.execute(json!({"op": "serve", "queue": name, "slots": 1}))
+        }),
+    ];
     let observer = queue(broker, name);
-    for (action, frame) in [
-        ("produce", push_frame(name)),
-        ("produce", json!({"op": "push", "queue": name, "payload": 1, "publish": true})),
-        ("produce", request),
-        ("consume", json!({"op": "subscribe", "queue": name})),
-        ("consume", json!({"op": "ack", "queue": name, "acks": [{"id": "e:1:p:1"}]})),
-        ("consume", json!({"op": "members", "queue": name})),
-        ("consume", json!({"op": "subscribe", "queue": name, "subscriber": "s"})),
-    ] {
-        let before = observer.row();
+    for (action, operation) in operations {
         let mut denied = session(broker, all_but(action, "other"));
-        let result = denied.expect_error(403, "scope_denied", frame.clone());
+        let result = operation(&mut denied, name);
+        assert_eq!(result["code"], "scope_denied", "{result}");
         assert!(result["error"].as_str().unwrap().contains(name), "{result}");
         denied.assert_idle();
-        assert_eq!(observer.row(), before, "{frame}");
-        let result = session(broker, json!({action: [name]})).call(frame);
-        assert!(result["status"] == 200 || result["status"] == 201, "{result}");
+    }
+    assert_eq!(observer.row(), None);
+    for (action, operation) in operations {
+        let result = operation(&mut session(broker, json!({action: [name]})), name);
+        assert!(
+            matches!(result["code"].as_str(), None | Some("timeout" | "no_responders")),
+            "{result}"
+        );
     }
 }
 
 fn only_consumers_can_reply(caller: &Broker, worker: &Broker, name: &str) {
-    let mut responder = session(worker, json!({"consume": [name]}));
-    let subscription = responder.subscribe(name, json!({"autoAck": true, "credit": 1}));
+    let mut responder = client(worker, json!({"consume": [name]}));
     let mut calling = client(caller, json!({"produce": [name]}));
-    let call = json!({"queue": name, "payload": 1, "timeoutMs": 60_000});
+    let call = json!({"queue": name, "payload": 1, "timeoutMs": 60_000, "waitForResponder": true});
     calling.send("POST", "/api/v1/ephemeral/request", Some(call.to_string().as_bytes()));
-    let request = responder.payloads(subscription, 1).remove(0);
+    let mut popped =
+        responder.get(&format!("/api/v1/ephemeral/pop?queue={name}&wait=true")).expect(200);
+    assert_eq!(popped["messages"][0]["subject"], "ada");
+    let request = popped["messages"][0]["payload"].take();
     let address = request["replyTo"].as_str().unwrap();
 
     let durable = json!({"ephemeral": {"consume": []}, "durable": {"consume": ["*"]}});
     for scope in [json!({"ephemeral": {"produce": [name], "manage": ["*"]}}), durable] {
         let mut other = worker.plain_client().with_header("authorization", &authorization(scope));
         assert_denied(&other.post(PUSH, &push_body(address)), address);
-        Session::connect(other, json!({})).expect_error(403, "scope_denied", push_frame(address));
     }
     for queue in ["_inbox.ada", "_reply", name] {
-        responder.expect_error(403, "scope_denied", push_frame(queue));
+        assert_denied(&responder.post(PUSH, &push_body(queue)), queue);
     }
     let mut over_http = client(worker, json!({"consume": ["any"]}));
     over_http.post(PUSH, &push_body(address)).expect(201);
     let reply = json!({"id": request["id"], "data": 2});
-    responder.expect(201, json!({"op": "push", "queue": address, "payload": reply}));
+    responder.post(PUSH, &json!({"queue": address, "messages": [{"payload": reply}]})).expect(201);
     assert_eq!(calling.read().expect(200)["payload"], 2);
+
+    let mut responder = session(worker, json!({"consume": [name]}));
+    responder.serve(name, json!({}));
+    calling.send("POST", "/api/v1/ephemeral/request", Some(call.to_string().as_bytes()));
+    assert_eq!(responder.echo().name, "ada");
+    assert_eq!(calling.read().expect(200)["payload"], 1);
 }
 
 /// Follows `nextAfter` to the end, and returns the names without `prefix`.
@@ -249,7 +264,7 @@ fn scope_applies_through_another_broker() {
 }
 
 #[test]
-fn renewed_token_must_permit_the_subscriptions() {
+fn renewed_token_must_permit_the_members() {
     let broker = broker();
     let [kept, dropped] = ["kept", "dropped"].map(unique);
     let renew = |actions: Value| {
@@ -257,30 +272,31 @@ fn renewed_token_must_permit_the_subscriptions() {
         json!({"op": "renew", "token": token})
     };
     let mut session = Session::connect(unscoped(&broker), json!({}));
-    let [first, second] =
-        [&kept, &dropped].map(|name| session.subscribe(name, json!({"credit": 1})));
+    let first = session.subscribe(&kept, json!({"credit": 1}));
     let narrower = renew(json!({"consume": [kept], "manage": ["*"]}));
-    let result = session.expect_error(403, "scope_denied", narrower.clone());
-    assert!(result["error"].as_str().unwrap().contains(&dropped), "{result}");
-    session.expect(201, push_frame(&dropped));
+    let assert_cannot_narrow = |session: &mut Session| {
+        let result = session.expect_error(403, "scope_denied", narrower.clone());
+        assert!(result["error"].as_str().unwrap().contains(&dropped), "{result}");
+    };
+    let second = session.subscribe(&dropped, json!({"credit": 1}));
+    assert_cannot_narrow(&mut session);
+    session.publish(&dropped, 1);
     assert_eq!(session.payloads(second, 1), [1]);
-
     session.unsubscribe(second);
-    session.expect(200, narrower);
-    session.expect_error(403, "scope_denied", push_frame(&kept));
-    session.expect_error(403, "scope_denied", json!({"op": "subscribe", "queue": dropped}));
-    session.expect(200, renew(json!({"consume": [kept], "produce": [kept]})));
-    session.expect(201, push_frame(&kept));
-    assert_eq!(session.payloads(first, 1), [1]);
-}
+    let worker = session.serve(&dropped, json!({}));
+    assert_cannot_narrow(&mut session);
+    let id = session.call(Frame::call(&dropped, 1));
+    session.echo();
+    assert_eq!(session.reply(id), 1);
+    session.unserve(worker);
 
-#[test]
-fn request_frame_cannot_name_another_reply_address() {
-    let broker = broker();
-    let victim = session(&broker, json!({}));
-    let frame = json!({"op": "push", "id": "c", "queue": "q", "payload": 1, "ttlMs": 1,
-        "request": true, "replyTo": victim.reply_to});
-    session(&broker, json!({"produce": ["q"]})).expect_error(400, "ephemeral_bad_request", frame);
+    session.expect(200, narrower);
+    session.request(Frame::call(&dropped, 1)).expect_failure(403, "scope_denied");
+    assert_eq!(session.try_publish(&kept, 1, json!({}))["code"], "scope_denied");
+    session.expect_error(403, "scope_denied", subscribe_frame(&dropped));
+    session.expect(200, renew(json!({"consume": [kept], "produce": [kept]})));
+    session.publish(&kept, 1);
+    assert_eq!(session.payloads(first, 1), [1]);
 }
 
 #[test]

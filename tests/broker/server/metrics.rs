@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use crate::support::queue::numbers;
+use crate::support::session::calls::Frame;
 use crate::support::{BrokerBuilder, Session, each_builder, each_setup, eventually};
 
 #[test]
@@ -246,17 +247,20 @@ fn session_traffic_is_counted() {
         }
     };
     let mut session = Session::connect(broker.plain_client(), json!({}));
-    let subscription = session.subscribe("counted", json!({"autoAck": true, "credit": 1}));
-    for queue in ["counted".to_owned(), session.reply_to.clone()] {
-        session.expect(201, json!({"op": "push", "queue": queue, "payload": 1}));
-    }
-    session.messages(subscription, 1);
-    session.expect(400, json!({"op": "push"}));
+    let subscription = session.subscribe("counted", json!({"credit": 1}));
+    session.publish("counted", 1);
+    session.payloads(subscription, 1);
+    session.serve("counted", json!({}));
+    let id = session.call(Frame::call("counted", 1));
+    session.echo();
+    session.reply(id);
+    session.expect(400, json!({"op": "serve"}));
+    session.request(Frame::call("", 1));
     expect(&[
         ("queen_sessions", 1),
-        ("queen_session_subscriptions", 1),
-        ("queen_session_operations_total", 5),
-        (r#"queen_session_errors_total{status="400"}"#, 1),
+        ("queen_session_subscriptions", 2),
+        ("queen_session_operations_total", 8),
+        (r#"queen_session_errors_total{status="400"}"#, 2),
         (r#"queen_ephemeral_messages_total{verb="pushed"}"#, 2),
         (r#"queen_ephemeral_messages_total{verb="popped"}"#, 2),
     ]);

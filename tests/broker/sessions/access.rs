@@ -9,6 +9,7 @@ use super::*;
 use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
 use crate::server::jwks::{new_key, with_key_set};
 use crate::support::data_dir::DataDir;
+use crate::support::session::calls::BROADCAST;
 use crate::support::token::{SECRET, bearer};
 use crate::support::{Client, shared};
 
@@ -36,7 +37,7 @@ fn renew(token: &str) -> Value {
 #[track_caller]
 fn assert_rejected(client: Client, fields: Value, status: u16) {
     let mut session = Session::open(client);
-    session.send(json!([with(json!({"op": "connect", "id": 1}), fields), {"op": "ping", "id": 2}]));
+    session.send(json!([with(connect_frame(), fields), {"op": "ping", "id": 2}]));
     assert_eq!(session.next("result")["status"], status);
     assert_eq!(session.try_take(|_| true), Err(End::Closed(1008)));
 }
@@ -54,24 +55,26 @@ fn each_operation_needs_its_role() {
     }
     let client = broker.plain_client().with_header("authorization", &bearer("write-only", "ada"));
     let mut session = Session::connect(client, json!({}));
-    session.expect(201, push("roles", 1));
-    let subscribe = json!({"op": "subscribe", "id": 1, "queue": "roles", "credit": 1});
-    let ack = json!({"op": "ack", "queue": "roles", "acks": []});
-    session.expect_error(403, "forbidden", subscribe.clone());
-    session.expect_error(403, "forbidden", ack.clone());
+    session.publish("roles", 1);
+    let call = session.call(Frame::call("roles", 1).with_flags(WAIT));
+    session.expect_error(403, "forbidden", subscribe_frame("roles"));
+    session.expect_error(403, "forbidden", serve_frame("roles"));
     session.expect_error(403, "forbidden", json!({"op": "members", "queue": "roles"}));
 
     session.expect(200, renew(&token(json!({}))));
     session.expect_error(401, "unauthorized", renew("a.b.c"));
     session.expect_error(403, "forbidden", renew(&token(json!({"role": "read-only"}))));
-    session.expect(200, ack);
-    session.expect(200, with(subscribe, json!({"credit": 2})));
-    assert_eq!(session.payloads(1, 1), [1]);
 
-    // A subscription must not outlast the role that allowed it.
+    // A member must not outlast the role that allowed it.
     let downgrade = renew(&token(json!({"role": "write-only"})));
+    let subscriber = session.subscribe("roles", credit(1));
     session.expect_error(403, "forbidden", downgrade.clone());
-    session.unsubscribe(1);
+    session.unsubscribe(subscriber);
+    let worker = session.serve("roles", json!({}));
+    session.expect_error(403, "forbidden", downgrade.clone());
+    session.echo();
+    assert_eq!(session.reply(call), 1);
+    session.unserve(worker);
     session.expect(200, downgrade);
 }
 
@@ -85,7 +88,7 @@ fn session_ends_when_its_token_expires_unless_it_is_renewed() {
     expiring.expect(401, renew("a.b.c"));
     assert_eq!(expiring.end(), End::Closed(1008));
     assert!(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() >= expiry);
-    renewed.expect(201, push("renewed", 1));
+    renewed.ping();
 }
 
 #[test]
@@ -100,11 +103,11 @@ fn session_ends_when_its_key_is_removed() {
         [removed, kept].map(|token| Session::connect(broker.client(), json!({"token": token})));
     publish(json!([kept_key]));
     assert_eq!(revoked.end(), End::Closed(1008));
-    valid.expect(201, push("q", 1));
+    valid.ping();
 }
 
 #[test]
-fn tenants_share_no_queues_or_reply_addresses() {
+fn tenants_share_no_queues() {
     let broker = with_auth().set("QUEEN_TENANCY_HEADER", "on").start();
     let own_token = token(json!({"tenant": OWN}));
     let admin_token = token(json!({"role": "admin"}));
@@ -118,8 +121,10 @@ fn tenants_share_no_queues_or_reply_addresses() {
     }
     let mut own = connect(&broker, json!({"tenant": OWN}));
     own.expect_error(403, "forbidden", renew(&token(json!({"tenant": OTHER}))));
-    let subscription = own.subscribe("q", auto_ack(9));
-    for (tenant, discarded) in [(OTHER, 1), (OWN, 0)] {
+    let subscription = own.subscribe("q", credit(9));
+    own.serve("q", json!({"slots": 9}));
+    own.serve("q", json!({"slots": 9, "broadcast": "b"}));
+    for tenant in [OTHER, OWN] {
         let header = broker.plain_client().with_header("x-queen-tenant", tenant);
         for mut session in [
             Session::connect(header, json!({"token": admin_token})),
@@ -128,13 +133,19 @@ fn tenants_share_no_queues_or_reply_addresses() {
                 json!({"token": admin_token, "tenant": tenant}),
             ),
         ] {
-            session.expect(201, push("q", tenant));
-            let result = session.expect(201, push(&own.reply_to, tenant));
-            assert_eq!(result["discarded"].as_u64().unwrap_or(0), discarded);
+            session.publish("q", tenant);
+            let call = session.call(Frame::call("q", tenant));
+            if tenant == OWN {
+                own.echo();
+                assert_eq!(session.reply(call), OWN);
+            } else {
+                let broadcast = Frame::call("q", tenant).with_flags(BROADCAST);
+                session.request(broadcast).expect_failure(503, "no_responders");
+            }
         }
     }
     assert_eq!(own.payloads(subscription, 2), [OWN; 2]);
-    assert_eq!([own.reply(), own.reply()], [OWN; 2]);
+    own.assert_idle();
 }
 
 #[test]
@@ -148,29 +159,41 @@ fn grants_and_quotas_apply_to_each_operation() {
     };
     grant(json!({"maxBytes": 100, "maxQueues": 1}));
     let mut session = Session::connect(broker.plain_client(), json!({"tenant": OWN}));
-    let subscription = session.subscribe("q", auto_ack(1));
-    let subscribe = json!({"op": "subscribe", "queue": "second"});
-    for frame in [push("q", "x".repeat(101)), push("second", 1), subscribe.clone()] {
-        session.expect_error(403, "ephemeral_quota_exceeded", frame);
-    }
+    let subscription = session.subscribe("q", credit(1));
+    let worker = session.serve("q", json!({}));
+    let running = session.call(Frame::call("q", 1));
+    let held = session.next_call();
+    let assert_all_fail = |session: &mut Session, payload: &str, code: &str| {
+        assert_eq!(session.try_publish("q", payload, json!({}))["code"], code);
+        for call in [Frame::call("q", payload), Frame::call("second", 1)] {
+            session.request(call.with_flags(WAIT)).expect_failure(403, code);
+        }
+        for frame in [subscribe_frame("second"), serve_frame("second")] {
+            session.expect_error(403, code, frame);
+        }
+    };
+    assert_all_fail(&mut session, &"x".repeat(101), "ephemeral_quota_exceeded");
 
     grant(json!({"maxMessagesPerSecond": 1}));
-    for queue in ["second".to_owned(), session.reply_to.clone()] {
-        let mut results = (0..20).map(|_| session.call(push(&queue, 1)));
-        let limited = results.find(|result| result["code"] == "rate_limited").expect(&queue);
-        assert!(limited["retryAfter"].is_number(), "{limited}");
-    }
+    let mut results = (0..20).map(|_| session.try_publish("second", 1, json!({})));
+    let limited = results.find(|result| result["code"] == "rate_limited").unwrap();
+    assert!(limited["retryAfter"].is_number(), "{limited}");
+    let mut outcomes = (0..20).map(|_| session.request(Frame::call("q", 1).with_timeout_ms(1)));
+    let limited = outcomes.find(|outcome| outcome.name == "rate_limited").unwrap();
+    assert!(limited.expect_failure(429, "rate_limited")["retryAfter"].is_number());
 
     broker.plain_client().delete(&path).expect(200);
-    let ended = session.next("ended");
-    assert_eq!(
-        json!([ended["subscription"], ended["status"], ended["code"]]),
-        json!([subscription, 403, "feature_gated"])
-    );
-    for frame in [push("q", 1), push(&session.reply_to, 1), subscribe] {
-        session.expect_error(403, "feature_gated", frame);
+    for member in [subscription, worker] {
+        let ended = session.try_take(|frame| frame["member"] == member).unwrap();
+        let fields = json!([ended["op"], ended["status"], ended["code"]]);
+        assert_eq!(fields, json!(["ended", 403, "feature_gated"]));
     }
+    assert_all_fail(&mut session, "x", "feature_gated");
     assert!(session.unsubscribe(subscription).is_empty());
+    // A worker that has ended still answers its calls.
+    session.unserve(worker);
+    session.send_data([held.echo()]);
+    assert_eq!(session.reply(running), 1);
 }
 
 #[test]
@@ -184,18 +207,17 @@ fn subscription_outlasts_a_pause() {
                 .expect(200)
         };
         let mut session = broker.session();
-        let waiting = session.subscribe("empty", auto_ack(1));
-        let without_credit = session.subscribe("q", auto_ack(0));
-        session.expect(201, push("q", 1));
+        let waiting = session.subscribe("empty", credit(1));
+        let without_credit = session.subscribe("q", credit(0));
+        session.publish("q", 1);
         enable(false);
         session.add_credit(without_credit, 1);
-        let ack = json!({"op": "ack", "queue": "q", "acks": [{"id": "e:1:p:1"}]});
-        for frame in [push("q", 2), push(&session.reply_to, 2), ack] {
-            assert_eq!(session.expect_error(503, "ephemeral_disabled", frame)["retryAfter"], 1);
-        }
+        let rejected = session.try_publish("q", 2, json!({}));
+        let fields = json!([rejected["status"], rejected["code"], rejected["retryAfter"]]);
+        assert_eq!(fields, json!([503, "ephemeral_disabled", 1]));
         session.assert_idle();
         enable(true);
-        session.expect(201, push("empty", 3));
+        session.publish("empty", 3);
         assert_eq!([session.payloads(without_credit, 1), session.payloads(waiting, 1)], [[1], [3]]);
         session.assert_idle();
     });
@@ -211,6 +233,6 @@ fn other_sites_cannot_open_a_session() {
         open(origin).unwrap_err().assert_error(403, "origin_not_allowed");
     }
     for origin in ["https://app.example", &broker.url()] {
-        open(origin).unwrap().expect(200, json!({"op": "connect"}));
+        open(origin).unwrap().expect(200, connect_frame());
     }
 }

@@ -4,17 +4,19 @@ use std::thread;
 
 use super::*;
 use crate::support::queue::numbers;
+use crate::support::session::calls::END;
 
 #[test]
 fn invalid_messages_close_the_session_and_change_nothing() {
     each_driver(|builder| {
         let broker = builder.set("QUEEN_MAX_BODY_BYTES", 200_000).start();
-        let valid = push("q", 1).to_string();
+        let valid = with(serve_frame("q"), json!({"id": 1})).to_string();
         let unmasked = [&[TEXT, valid.len() as u8], valid.as_bytes()].concat();
         let fragment = |first_byte| raw_frame(first_byte, " ".repeat(70_000));
-        let with_bytes = |first_byte| {
-            raw_frame(first_byte, b"{\"op\":\"push\",\"queue\":\"q\",\"payload\":\"\xff\"}")
-        };
+        let not_utf8 =
+            b"{\"op\":\"serve\",\"id\":1,\"queue\":\"q\",\"slots\":1,\"label\":\"\xff\"}";
+        let call = Frame::call("q", 1).with_flags(WAIT).encode();
+        let of_type = |kind| raw_frame(BINARY, [&[kind], &call[1..]].concat());
         for (code, cause, bytes) in [
             (1002, "no mask", unmasked),
             (1002, "reserved bit", raw_frame(0xc1, &valid)),
@@ -29,14 +31,20 @@ fn invalid_messages_close_the_session_and_change_nothing() {
             (1007, "number", raw_frame(TEXT, "1")),
             (1007, "truncated", raw_frame(TEXT, format!("[{valid},"))),
             (1007, "trailing text", raw_frame(TEXT, format!("{valid} x"))),
-            (1007, "text that is not UTF-8", with_bytes(TEXT)),
-            (1007, "binary that is not UTF-8", with_bytes(0x82)),
+            (1007, "text that is not UTF-8", raw_frame(TEXT, not_utf8)),
+            (1007, "JSON in a binary message", raw_frame(BINARY, &valid)),
+            (1007, "short header", raw_frame(BINARY, &call[..23])),
+            (1007, "short payload", raw_frame(BINARY, &call[..call.len() - 1])),
+            (1007, "largest lengths", raw_frame(BINARY, [&call[..16], &[0xff; 8], b"q"].concat())),
+            (1007, "type 0", of_type(0)),
+            (1007, "type that only the broker sends", of_type(END)),
             (
                 1007,
                 "1,001 frames",
                 raw_frame(TEXT, format!("[{}]", vec![&*valid; 1_001].join(","))),
             ),
             (1009, "announced length", frame_header(TEXT, 200_001)),
+            (1009, "announced binary length", frame_header(BINARY, 200_001)),
             (1009, "largest length", frame_header(TEXT, i64::MAX as usize)),
             (1009, "sum of fragments", [fragment(1), fragment(0), fragment(0x80)].concat()),
         ] {
@@ -61,15 +69,12 @@ fn invalid_messages_close_the_session_and_change_nothing() {
 fn connect_must_come_first_and_be_small() {
     each_setup(|broker| {
         let queue = broker.queue("unconnected");
+        let serve = with(serve_frame(&queue.name), json!({"id": 1}));
+        let invalid = with(connect_frame(), json!({"token": 1}));
         for (code, bytes) in [
-            (1008, raw_frame(TEXT, json!([push(&queue.name, 1), {"op": "connect"}]).to_string())),
-            (
-                1008,
-                raw_frame(
-                    TEXT,
-                    json!([{"op": "connect", "token": 1}, push(&queue.name, 1)]).to_string(),
-                ),
-            ),
+            (1008, raw_frame(TEXT, json!([serve, connect_frame()]).to_string())),
+            (1008, raw_frame(TEXT, json!([invalid, serve]).to_string())),
+            (1008, raw_frame(BINARY, Frame::call(&queue.name, 1).with_flags(WAIT).encode())),
             (1009, frame_header(TEXT, 16_385)),
         ] {
             let mut session = Session::open(broker.client());
@@ -102,18 +107,18 @@ fn only_silent_and_slow_clients_time_out() {
             }
             // This client sends nothing but pongs.
             let mut idle = open();
-            let subscription = idle.subscribe("idle", auto_ack(1));
+            let subscription = idle.subscribe("idle", credit(1));
             let idle = scope.spawn(move || idle.payloads(subscription, 1));
 
             let mut frozen = open();
-            frozen.subscribe("frozen", auto_ack(1));
+            frozen.subscribe("frozen", credit(1));
             let waiting = || {
                 broker.plain_client().get("/api/v1/ephemeral/queues/frozen/depth").json()["waiting"]
                     .take()
             };
             eventually("the subscription waits", || waiting() == 1);
             eventually("the frozen client is disconnected", || waiting() == 0);
-            open().expect(201, push("idle", 1));
+            open().publish("idle", 1);
             assert_eq!(idle.join().unwrap(), [1]);
         });
         wait_until_released(broker);
@@ -121,82 +126,57 @@ fn only_silent_and_slow_clients_time_out() {
 }
 
 #[test]
-fn closing_ends_subscriptions_and_executes_received_pushes() {
+fn closing_ends_subscriptions_and_executes_received_publishes() {
     each_setup(|broker| {
         for close in [Session::close, drop] {
-            let [subscribed, pushed] = ["subscribed", "pushed"].map(|name| broker.queue(name));
+            let subscribed = broker.queue("subscribed");
+            let published = with_group(broker.queue("published"));
             let mut session = broker.session();
-            session.subscribe(&subscribed.name, auto_ack(9));
+            session.subscribe(&subscribed.name, credit(9));
             eventually("the subscription waits", || subscribed.waiting() == 1);
-            session.send(push(&pushed.name, "x".repeat(MIB / 2)));
-            session.send((1..100).map(|number| push(&pushed.name, number)).collect());
+            session.send_publishes(&published.name, [json!("x".repeat(MIB / 2))]);
+            session.send_publishes(&published.name, 1..100);
             close(session);
             eventually("the subscription has ended", || subscribed.waiting() == 0);
-            eventually("the pushes are stored", || {
-                pushed.row().is_some_and(|row| row["depth"] == 100)
-            });
-            assert_eq!(pushed.pop_payloads("batch=100")[1..], numbers(1..100));
+            eventually("the messages are stored", || published.held().0 == 100);
+            assert_eq!(published.pop_payloads("group=g&batch=100")[1..], numbers(1..100));
         }
     });
 }
 
 #[test]
-fn received_pushes_are_executed_although_their_results_cannot_be_written() {
+fn received_publishes_are_executed_although_their_results_cannot_be_written() {
     each_driver(|builder| {
         let broker = builder.start();
-        for queue in ["a", "b", "c", "d"].map(|name| broker.queue_named(name)) {
+        for queue in ["a", "b", "c", "d"].map(|name| with_group(broker.queue_named(name))) {
             let mut session = broker.session();
-            let message = json!(vec![with(push(&queue.name, 1), json!({"id": 1})); 10]);
             broker.while_stopped(|| {
-                session.send_raw(&raw_frame(TEXT, message.to_string()).repeat(60));
+                session.send_raw(&publish_message(&queue.name, 0..10, Some(1)).repeat(60));
                 session.reset();
             });
-            eventually("the pushes are stored", || {
-                queue.row().is_some_and(|row| row["depth"] == 600)
-            });
+            eventually("the messages are stored", || queue.held().0 == 600);
         }
     });
 }
 
 #[test]
-fn message_that_races_with_a_reset_is_requeued() {
+fn call_that_races_with_the_reset_of_its_worker_goes_to_another() {
     each_driver(|builder| {
         let broker = builder.start();
         for round in 0..12 {
             let queue = broker.queue("race");
-            let mut session = broker.session();
-            session.subscribe(&queue.name, json!({"credit": 1, "autoAck": round % 3 != 0}));
-            let mut producer = broker.session();
+            let mut worker = broker.session();
+            worker.serve(&queue.name, json!({}));
+            let mut caller = broker.session();
+            let mut id = 0;
             broker.while_stopped(|| {
-                producer.send(push(&queue.name, round));
-                session.reset();
+                id = caller.call(Frame::call(&queue.name, round).with_flags(WAIT));
+                worker.reset();
             });
-            let message = queue.pop_one("wait=true&timeout=20000");
-            assert_eq!((message.payload, message.attempts), (json!(round), 1));
+            caller.serve(&queue.name, json!({}));
+            caller.echo();
+            assert_eq!(caller.reply(id), round);
         }
-    });
-}
-
-#[test]
-fn only_messages_of_which_nothing_was_written_are_requeued() {
-    each_driver(|builder| {
-        let broker = builder.start();
-        let [started, unwritten] = ["started", "unwritten"].map(|name| broker.queue_named(name));
-        let mut session = broker.session();
-        for queue in [&started, &unwritten] {
-            session.subscribe(&queue.name, auto_ack(1));
-            eventually("the subscription waits", || queue.waiting() == 1);
-        }
-        broker.session().send_raw(&large_push(1, &started.name, 15 * MIB));
-        eventually("the message is being written", || {
-            session.stream().peek(&mut [0; 1_000]).is_ok_and(|bytes| bytes == 1_000)
-        });
-        unwritten.push(&numbers(0..1));
-        eventually("the message is taken", || unwritten.waiting() == 0);
-        session.reset();
-        assert_eq!(unwritten.pop_one("wait=true&timeout=20000").attempts, 1);
-        wait_until_released(&broker);
-        assert_eq!(started.pop(""), []);
     });
 }
 
@@ -206,13 +186,19 @@ fn stopping_broker_asks_to_reconnect_and_still_delivers_replies() {
         let broker = builder.start();
         let mut caller = broker.session();
         let mut worker = broker.session();
-        worker.subscribe("q", auto_ack(1));
+        let member = worker.serve("q", json!({}));
+        let ids = caller.call_all([1, 2].map(|payload| Frame::call("q", payload)));
+        let running = worker.next_call();
         broker.send_sigterm();
         caller.next("reconnect");
         worker.next("reconnect");
-        worker.expect(201, push(&caller.reply_to, 1));
+        // There is no other broker.
+        assert_eq!(worker.next("ended")["member"], member);
+        worker.expect(503, serve_frame("q"));
+        caller.outcome(ids[1]).expect_failure(503, "owner_moved");
+        worker.send_data([running.echo()]);
         worker.close();
-        assert_eq!(caller.reply(), 1);
+        assert_eq!(caller.reply(ids[0]), 1);
         assert_eq!(caller.end(), End::Closed(1001));
         assert_eq!(broker.wait_for_exit().code(), Some(0), "{}", broker.output());
     });

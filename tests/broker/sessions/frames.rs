@@ -32,47 +32,62 @@ fn invalid_handshakes_get_an_http_error() {
 }
 
 #[test]
+fn other_versions_are_rejected_with_the_remedy() {
+    let broker = crate::support::shared(BrokerBuilder::any());
+    for fields in [
+        json!({"id": 1}),
+        // What the libraries of version 0.2 send.
+        json!({"id": "connect"}),
+        json!({"id": 1, "version": 1}),
+        json!({"id": 1, "version": "2"}),
+        json!({"id": 1, "version": 3, "futureField": true}),
+    ] {
+        let mut session = Session::open(broker.plain_client());
+        session.send(json!([with(json!({"op": "connect"}), fields), {"op": "ping", "id": 2}]));
+        let result = session.next("result");
+        assert_eq!(json!([result["status"], result["code"]]), json!([400, "unsupported_version"]));
+        assert!(result["error"].as_str().unwrap().contains("version 2"), "{result}");
+        assert_eq!(session.try_take(|_| true), Err(End::Closed(1008)));
+    }
+}
+
+#[test]
 fn frames_may_follow_connect_at_once() {
     each_setup(|broker| {
         let queue = broker.queue("eager");
         let mut session = Session::open(broker.client());
-        let subscribe = json!({"op": "subscribe", "id": 2, "queue": queue.name, "credit": 2});
-        let first = json!([{"op": "connect", "id": 1}, subscribe, push(&queue.name, 1)]);
+        let serve = with(serve_frame(&queue.name), json!({"id": 2}));
+        let first = json!([with(connect_frame(), json!({"id": 1})), serve]);
+        let call = Frame::call(&queue.name, "x".repeat(50_000));
         session.send_raw(
-            &[raw_frame(TEXT, first.to_string()), large_push(3, &queue.name, 50_000)].concat(),
+            &[raw_frame(TEXT, first.to_string()), raw_frame(BINARY, call.encode())].concat(),
         );
         let connected = session.result(&json!(1));
         assert_eq!(connected["maxMessageBytes"], 64 * MIB, "{connected}");
-        assert_eq!(session.payloads(2, 2)[0], 1);
+        assert!(session.next_call().payload == call.payload);
     });
 }
 
 #[test]
-fn results_repeat_the_id_unless_a_quiet_frame_succeeds() {
+fn results_repeat_the_id_and_a_frame_without_one_reports_only_failure() {
     each_setup(|broker| {
-        let queue = broker.queue("ids");
-        queue.configure(json!({"maxLength": 2}));
+        let [open, full] = ["open", "full"].map(|name| with_group(broker.queue(name)));
+        full.configure(json!({"maxLength": 1}));
+        full.push(&[json!(0)]);
         let mut session = broker.session();
-        for id in
-            [json!(0), json!((1_u64 << 53) - 1), json!(""), json!("\"é\n"), json!("x".repeat(128))]
-        {
+        for id in [0, u32::MAX] {
             session.expect(200, json!({"op": "ping", "id": id}));
         }
-        let quiet = |id| with(push(&queue.name, 1), json!({"id": id, "quiet": true}));
-        session.send(json!([
-            push(&queue.name, 1),
-            quiet("stored"),
-            quiet("full"),
-            push(&queue.name, 1)
-        ]));
-        for id in [json!("full"), Value::Null] {
-            let result = session.result(&id);
-            assert_eq!(
-                json!([result["status"], result["code"], result["queue"]]),
-                json!([429, "queue_full", queue.name])
-            );
+        session.send(json!({"op": "ping"}));
+        session.send_publishes(&open.name, [1]);
+        session.send_publishes(&full.name, [1]);
+        for result in [session.result(&Value::Null), session.try_publish(&full.name, 1, json!({}))]
+        {
+            assert_eq!(json!([result["status"], result["code"]]), json!([429, "queue_full"]));
         }
+        eventually("the message is stored", || open.held().0 == 1);
         session.send(json!([]));
+        session.send_data([]);
         session.assert_idle();
     });
 }
@@ -82,34 +97,45 @@ fn invalid_frames_get_400_and_change_nothing() {
     each_setup(|broker| {
         let queue = broker.queue("invalid");
         let mut session = broker.session();
-        let taken = session.subscribe(&broker.queue("other").name, json!({}));
-        let valid_push = push(&queue.name, 1);
-        let subscribe = json!({"op": "subscribe", "queue": queue.name});
+        let other = broker.queue("other").name.clone();
+        let taken = [session.subscribe(&other, json!({})), session.serve(&other, json!({}))];
+        let publish = json!({"op": "publish", "queue": queue.name, "payload": 1});
+        let [subscribe, serve] = [subscribe_frame(&queue.name), serve_frame(&queue.name)];
+        let names = json!([{"queue": ""}, {"queue": 1}, {"queue": null}, {"queue": "x".repeat(600)}, {"queue": "_reply.x"}]);
+        let member_ids = json!([{"id": 0}, {"id": taken[0]}, {"id": taken[1]}]);
         let changes = [
-            (&valid_push, json!([{"op": "pop"}, {"op": null}, {"op": 1}, {"quiet": "yes"}])),
-            (&valid_push, json!([{"queue": ""}, {"queue": 1}, {"queue": "x".repeat(600)}])),
-            (&valid_push, json!([{"ttlMs": -1}, {"partition": []}, {"messages": [{}]}])),
-            (&subscribe, json!([{"id": "text"}, {"id": taken}, {"queue": null}, {"group": 1}])),
-            (&subscribe, json!([{"credit": -1}, {"credit": 0.5}, {"autoAck": "yes"}])),
-            (&json!({"op": "push"}), json!([{"queue": queue.name}, {"payload": 1}])),
-            (&json!({"op": "ack", "queue": queue.name}), json!([{}, {"acks": [{}]}])),
+            (&publish, json!([{"op": "push"}, {"op": "ack"}, {"op": null}, {"op": 1}])),
+            (&publish, names.clone()),
+            (&publish, json!([{"ttlMs": -1}, {"partition": "p"}, {"quiet": true}])),
+            (&subscribe, names.clone()),
+            (&subscribe, member_ids.clone()),
+            (&subscribe, json!([{"credit": -1}, {"credit": 0.5}, {"autoAck": true}])),
+            (&serve, names),
+            (&serve, member_ids),
+            (&serve, json!([{"slots": 0}, {"slots": 65_537}, {"slots": null}, {"busy": 65_537}])),
             (
-                &json!({"op": "credit"}),
-                json!([{"credit": 1}, {"subscription": taken, "credit": -1}]),
+                &serve,
+                json!([{"broadcast": ""}, {"broadcast": "x".repeat(65)}, {"broadcast": true}]),
             ),
-            (&json!({}), json!([{}, {"op": "unsubscribe"}, {"op": "renew"}, {"op": "connect"}])),
+            (&json!({"op": "publish"}), json!([{"queue": queue.name}, {"payload": 1}])),
+            (&json!({"op": "credit"}), json!([{"credit": 1}, {"member": taken[0], "credit": -1}])),
+            (
+                &json!({}),
+                json!([{}, {"op": "unsubscribe"}, {"op": "unserve"}, {"op": "renew"}, connect_frame()]),
+            ),
         ];
         for (frame, variants) in changes {
             for fields in variants.as_array().unwrap() {
                 let frame = with(frame.clone(), fields.clone());
-                let result = session.call(frame.clone());
+                let result = session.execute(frame.clone());
                 assert_eq!(result["status"], 400, "{frame} => {result}");
                 assert!(result["code"].is_string() && result["error"].is_string(), "{result}");
             }
         }
-        let ids = [json!(-1), json!(0.5), json!(1_u64 << 53), json!("x".repeat(129)), json!([])];
-        let frames = ids.map(|id| with(valid_push.clone(), json!({"id": id})));
-        for frame in frames.into_iter().chain([subscribe, json!(1), json!([]), Value::Null]) {
+        let ids = [json!(-1), json!(0.5), json!(1_u64 << 32), json!("1"), json!([])];
+        let frames = ids.map(|id| with(serve.clone(), json!({"id": id})));
+        for frame in frames.into_iter().chain([subscribe, serve, json!(1), json!([]), Value::Null])
+        {
             session.send(json!([frame]));
             assert_eq!(session.result(&Value::Null)["status"], 400, "{frame}");
         }
@@ -123,32 +149,42 @@ fn invalid_frame_does_not_affect_the_others_of_its_message() {
     each_setup(|broker| {
         let queue = broker.queue("mixed");
         let mut session = broker.session();
-        let last = with(push(&queue.name, 2), json!({"id": 2}));
-        session.send(json!([push(&queue.name, 1), {"op": "push", "id": 1, "queue": 7}, last]));
-        assert_eq!([1, 2].map(|id| session.result(&json!(id))["status"].take()), [400, 201]);
-        assert_eq!(queue.pop_payloads("batch=9"), [1, 2]);
+        let serve = |id| with(serve_frame(&queue.name), json!({"id": id}));
+        session.send(json!([serve(1), {"op": "serve", "id": 2, "queue": 7}, serve(3)]));
+        assert_eq!(
+            [1, 2, 3].map(|id| session.result(&json!(id))["status"].take()),
+            [200, 400, 200]
+        );
     });
 }
 
 #[test]
-fn messages_may_be_binary_fragmented_and_split_anywhere() {
+fn messages_may_be_fragmented_and_split_anywhere() {
     each_setup(|broker| {
         let queue = broker.queue("fragments");
         let mut session = broker.session();
-        let subscription = session.subscribe(&queue.name, auto_ack(99));
+        session.serve(&queue.name, json!({"slots": 9}));
         for (opcode, repeat, fragment_bytes, write_bytes) in
             [(1, 3, 1, 1), (2, 3, 999, 3), (1, 9_000, 125, 7_001), (2, 200_000, 65_537, 50_000)]
         {
-            let payload = "é😀".repeat(repeat);
-            let text = push(&queue.name, &*payload).to_string();
+            let text = "é😀".repeat(repeat);
+            let message = if opcode == 1 {
+                json!({"op": "renew", "id": 1, "token": text}).to_string().into_bytes()
+            } else {
+                Frame { id: repeat as u32, ..Frame::call(&queue.name, &*text) }.encode()
+            };
             let mut bytes = raw_frame(opcode, "");
-            for fragment in text.as_bytes().chunks(fragment_bytes) {
+            for fragment in message.chunks(fragment_bytes) {
                 bytes.extend(raw_frame(0, fragment));
                 bytes.extend(raw_frame(0x8a, "unsolicited pong"));
             }
             bytes.extend(raw_frame(0x80, ""));
             bytes.chunks(write_bytes).for_each(|bytes| session.send_raw(bytes));
-            assert!(session.payloads(subscription, 1) == [payload]);
+            if opcode == 1 {
+                assert_eq!(session.result(&json!(1))["status"], 200);
+            } else {
+                assert!(session.next_call().json() == text);
+            }
         }
 
         session
@@ -164,16 +200,10 @@ fn payloads_are_not_reencoded() {
         let queue = broker.queue("verbatim");
         let payload = r#"{"b": 1.50, "a":"\u00e9", "b":123456789012345678901234567890}"#;
         let mut session = broker.session();
-        session.subscribe(&queue.name, auto_ack(1));
-        for name in [queue.name.clone(), session.reply_to.clone()] {
-            session.send_raw(&raw_frame(
-                TEXT,
-                format!(r#" {{"payload":{payload},"queue":"{name}","op":"push"}} "#),
-            ));
-            let message =
-                std::iter::repeat_with(|| session.read_message().unwrap()).flatten().next();
-            assert!(message.unwrap().to_text().unwrap().contains(payload));
-        }
+        session.subscribe(&queue.name, credit(1));
+        session.send_publishes(&queue.name, [payload]);
+        let message = std::iter::repeat_with(|| session.read_message().unwrap()).flatten().next();
+        assert!(String::from_utf8_lossy(&message.unwrap().into_data()).contains(payload));
     });
 }
 
@@ -183,12 +213,10 @@ fn sessions_work_over_tls() {
     each_driver(|builder| {
         let broker = builder.with_tls(&certificate).start();
         let mut session = broker.session();
-        let subscription = session.subscribe("q", auto_ack(9));
+        let subscription = session.subscribe("q", credit(9));
         for bytes in [1, 3 * MIB] {
-            session.send_raw(&large_push(1, "q", bytes));
-            session.send_raw(&large_push(2, &session.reply_to, bytes));
+            session.send_raw(&large_publish(1, "q", bytes));
             assert!(session.payloads(subscription, 1) == ["x".repeat(bytes)]);
-            assert!(session.reply() == "x".repeat(bytes));
         }
         session.close();
     });

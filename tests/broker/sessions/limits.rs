@@ -57,39 +57,52 @@ fn pipelined_handshakes_open_one_session() {
 }
 
 #[test]
-fn subscriptions_count_towards_the_memory_limit() {
-    let broker = BrokerBuilder::any().set("QUEEN_EPHEMERAL_MAX_BYTES", 8 << 20).start();
-    let subscribe = |id: usize| json!({"op": "subscribe", "id": id, "queue": "q".repeat(500)});
-    let mut greedy = broker.session();
-    let mut results = (0..5_000).map(|id| greedy.call(subscribe(id)));
-    let rejected = results.find(|result| result["status"] != 200).expect("a rejection");
-    assert_eq!(rejected["status"], 503, "{rejected}");
-    greedy.close();
-    let mut other = broker.session();
-    eventually("the memory is free again", || other.call(subscribe(0))["status"] == 200);
+fn members_count_towards_the_memory_limit() {
+    for frame_for in [subscribe_frame, serve_frame] {
+        let broker = BrokerBuilder::any().set("QUEEN_EPHEMERAL_MAX_BYTES", 8 << 20).start();
+        let frame = || with(frame_for(&"q".repeat(500)), json!({"label": "l".repeat(1_000)}));
+        let mut greedy = broker.session();
+        let mut results = (0..4_000).map(|_| greedy.execute(frame()));
+        let rejected = results.find(|result| result["status"] != 200).expect("a rejection");
+        assert_eq!(rejected["status"], 503, "{rejected}");
+        greedy.close();
+        let mut other = broker.session();
+        eventually("the memory is free again", || other.execute(frame())["status"] == 200);
+    }
 }
 
 #[test]
-fn subscriptions_are_limited_and_end_with_their_session() {
+fn members_are_limited_and_end_with_their_session() {
     const MAX: usize = 16_384;
     let broker = BrokerBuilder::any().start();
     let mut session = broker.session();
-    let subscribe =
-        |id| json!({"op": "subscribe", "id": id, "queue": format!("q{}", id % 64), "credit": 1});
-    for first in (0..MAX).step_by(512) {
-        session.send((first..first + 512).map(subscribe).collect());
+    let member = |id: usize| {
+        let queue = format!("q{}", id % 64);
+        let is_worker = id.is_multiple_of(2);
+        let frame =
+            if is_worker { serve_frame(&queue) } else { with(subscribe_frame(&queue), credit(1)) };
+        with(frame, json!({"id": id}))
+    };
+    for first in (1..=MAX).step_by(512) {
+        session.send((first..first + 512).map(member).collect());
         for _ in 0..512 {
             let result = session.next("result");
             assert_eq!(result["status"], 200, "{result}");
         }
     }
-    assert!(matches!(session.call(subscribe(MAX))["status"].as_u64(), Some(400..500)));
-    session.unsubscribe(0);
-    session.expect(200, subscribe(MAX));
+    for id in [MAX + 1, MAX + 2] {
+        session.expect(400, member(id));
+    }
+    session.unsubscribe(1);
+    session.expect(200, member(MAX + 2));
+    session.unserve(2);
+    session.expect(200, member(MAX + 1));
     session.reset();
     eventually("no pop waits", || {
         broker.sample(r#"queen_parked_long_polls{queue="eph:*"}"#) == 0.0
     });
+    let members = || broker.plain_client().get("/api/v1/ephemeral/queues/q0/members").expect(200);
+    eventually("the workers have left", || members()["members"] == json!([]));
 }
 
 #[test]
@@ -97,11 +110,10 @@ fn credit_saturates() {
     each_setup(|broker| {
         let queue = broker.queue("saturated");
         let mut session = broker.session();
-        let subscription = session.subscribe(&queue.name, auto_ack(1_000_000));
-        let credit = json!({"op": "credit", "subscription": subscription, "credit": 1_000_000});
+        let subscription = session.subscribe(&queue.name, credit(1_000_000));
         // The sum does not fit in 32 bits.
-        (0..5).for_each(|_| session.send(json!(vec![&credit; 1_000])));
-        session.send(push(&queue.name, 1));
+        (0..5).for_each(|_| session.add_credits(subscription, &[1_000_000; 1_000]));
+        session.publish(&queue.name, 1);
         assert_eq!(session.payloads(subscription, 1), [1]);
         session.assert_idle();
     });
@@ -114,31 +126,38 @@ fn subscriber_that_stops_reading_leaves_messages_in_the_queue() {
         let broker = builder.set("QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", 64 * MIB).start();
         let queue = broker.queue_named("q");
         let mut stalled = broker.session();
-        let subscription = stalled.subscribe("q", with(auto_ack(0), json!({"group": "g"})));
+        let subscription = stalled.subscribe("q", json!({"subscriber": "s"}));
         let mut bystander = broker.session();
         for id in 0..COUNT {
-            stalled.send_raw(&raw_frame(0x8a, ""));
-            bystander.send_raw(&large_push(id, "q", 100_000));
+            stalled.send_pong();
+            bystander.send_raw(&large_publish(id, "q", 100_000));
             assert_eq!(bystander.next("result")["status"], 201);
         }
         stalled.add_credit(subscription, 1_000_000);
-        let pending = || queue.group("g")["pending"].as_u64().unwrap() as usize;
+        let pending = || queue.group("s")["pending"].as_u64().unwrap() as usize;
         eventually("delivery starts", || pending() < COUNT);
+        bystander.serve("service", json!({}));
         for number in 0..20 {
-            bystander.send(push(&bystander.reply_to, number));
-            assert_eq!(bystander.reply(), number);
+            let id = bystander.call(Frame::call("service", number));
+            bystander.echo();
+            assert_eq!(bystander.reply(id), number);
         }
         // The socket buffers take a few megabytes.
         assert!(pending() > COUNT / 2, "{} are pending", pending());
-        assert_eq!(stalled.messages(subscription, COUNT).len(), COUNT);
+        assert_eq!(stalled.payloads(subscription, COUNT).len(), COUNT);
         wait_until_released(&broker);
     });
 }
 
 #[test]
 fn client_that_reads_no_results_is_not_read_either() {
-    let pings = json!(vec![json!({"op": "ping", "id": "x".repeat(128)}); 100]);
-    let inputs = [raw_frame(TEXT, pings.to_string()), raw_frame(0x89, [0; 125]).repeat(100)];
+    let pings = json!(vec![json!({"op": "ping", "id": u32::MAX}); 100]);
+    let inputs = [
+        raw_frame(TEXT, pings.to_string()),
+        raw_frame(0x89, [0; 125]).repeat(100),
+        // The broker fails each of these calls.
+        raw_frame(BINARY, Frame::call("", 1).encode().repeat(100)),
+    ];
     each_driver(|builder| {
         let broker = builder.start();
         let before = broker.peak_resident_bytes();
@@ -166,9 +185,9 @@ fn large_messages_wait_for_the_request_budget() {
         holder.send_raw(&frame_header(TEXT, 16 * MIB));
         eventually("the budget is used up", || used() >= 16 * MIB);
         let mut waiting = broker.session();
-        let message = large_push(1, "q", 2 * MIB);
+        let message = large_publish(1, "q", 2 * MIB);
         waiting.send_raw(&message[..1_000]);
-        broker.session().expect(201, push("q", 1));
+        broker.session().publish("q", 1);
         assert!(used() < 18 * MIB);
         drop(holder);
         waiting.send_raw(&message[1_000..]);
@@ -209,22 +228,28 @@ fn fragmented_message_does_not_wait_for_its_own_share_of_the_budget() {
 }
 
 #[test]
-fn response_budget_rejects_replies_and_delays_subscriptions() {
+fn response_budget_drops_replies_and_delays_subscriptions() {
     each_driver(|builder| {
         let broker = builder.set("QUEEN_RESPONSE_BUFFER_BYTES", 4 * MIB).start();
-        let stalled = broker.session();
+        let mut stalled = broker.session();
         let mut session = broker.session();
-        let reply = large_push(1, &stalled.reply_to, 2 * MIB);
-        let is_rejected = |_| {
-            session.send_raw(&reply);
-            session.next("result")["code"] == "overloaded"
-        };
-        assert!((0..16).any(is_rejected));
-        let subscription = session.subscribe("q", auto_ack(1));
-        session.send_raw(&large_push(2, "q", 3 * MIB));
+        session.serve("service", json!({}));
+        stalled.call_all(vec![Frame::call("service", 1); 12]);
+        for _ in 0..12 {
+            let call = session.next_call();
+            session.send_data([call.echo().with_bytes(vec![0; 2 * MIB])]);
+        }
+        let id = session.call(Frame::call("service", 1));
+        let call = session.next_call();
+        session.send_data([call.echo().with_bytes(vec![0; 2 * MIB])]);
+        session.outcome(id).expect_failure(502, "reply_dropped");
+        assert!(broker.sample(r#"queen_buffer_bytes{budget="responses"}"#) < 13.0 * MIB as f64);
+
+        let subscription = session.subscribe("q", credit(1));
+        session.send_raw(&large_publish(2, "q", 3 * MIB));
         assert_eq!(session.next("result")["status"], 201);
         stalled.reset();
-        session.messages(subscription, 1);
+        session.payloads(subscription, 1);
         session.assert_idle();
         wait_until_released(&broker);
     });

@@ -1,58 +1,53 @@
-//! The session protocol, as specified in `docs/sessions.md`.
+//! The session protocol, as specified in `docs/sessions.md`. The module `calls` covers its calls.
 
 mod access;
 mod brokers;
 mod closing;
 mod frames;
 mod limits;
-mod replies;
-mod requests;
 mod subscriptions;
 
 use serde_json::{Value, json};
 
-use crate::support::session::{End, frame_header, raw_frame};
+use crate::support::session::calls::{Frame, WAIT};
+use crate::support::session::topics::{publish_message, subscribe_frame};
+use crate::support::session::{End, VERSION, frame_header, raw_frame, with};
 use crate::support::setup::in_parallel;
 use crate::support::{Broker, BrokerBuilder, Queue, Session, Setup, each_setup, eventually};
 
 const MIB: usize = 1 << 20;
 
-/// The first byte of a WebSocket frame that is a whole text message.
+/// The first bytes of WebSocket frames that are whole messages.
 const TEXT: u8 = 0x81;
+const BINARY: u8 = 0x82;
 
 /// Runs `test` concurrently for each I/O driver, with two shards.
 fn each_driver(test: impl Fn(BrokerBuilder) + Sync) {
     in_parallel(&Setup::each_driver_with(2), |&setup| test(BrokerBuilder::new(setup)));
 }
 
-fn push(queue: &str, payload: impl Into<Value>) -> Value {
-    json!({"op": "push", "queue": queue, "payload": payload.into()})
+fn connect_frame() -> Value {
+    json!({"op": "connect", "version": VERSION})
 }
 
-/// Adds `fields` to `frame`.
-fn with(mut frame: Value, fields: Value) -> Value {
-    for (name, value) in fields.as_object().unwrap() {
-        frame[name] = value.clone();
-    }
-    frame
+/// A control frame that creates its queue.
+fn serve_frame(queue: &str) -> Value {
+    json!({"op": "serve", "queue": queue, "slots": 1})
 }
 
-/// A push of a string of `bytes` characters. Faster than serializing a `Value`.
-fn large_push(id: usize, queue: &str, bytes: usize) -> Vec<u8> {
-    let payload = "x".repeat(bytes);
-    raw_frame(TEXT, format!(r#"{{"op":"push","id":{id},"queue":"{queue}","payload":"{payload}"}}"#))
+/// Publishes a string of `bytes` characters. Faster than serializing a `Value`.
+fn large_publish(id: usize, queue: &str, bytes: usize) -> Vec<u8> {
+    publish_message(queue, [format!(r#""{}""#, "x".repeat(bytes))], Some(id as u32))
 }
 
-fn auto_ack(credit: usize) -> Value {
-    json!({"autoAck": true, "credit": credit})
+fn credit(credit: usize) -> Value {
+    json!({"credit": credit})
 }
 
-/// Waits until pushes to a reply address are discarded.
-#[track_caller]
-fn wait_until_ended(address: &Queue) {
-    eventually("the session has ended", || {
-        address.try_push(None, &[json!(0)]).json()["discarded"] == 1
-    });
+/// Adds the consumer group `g`, so that the queue stores published messages.
+fn with_group(queue: Queue) -> Queue {
+    queue.pop("group=g");
+    queue
 }
 
 #[track_caller]

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::scenarios::publish;
 use crate::support::{Broker, each_builder};
 
 #[test]
@@ -12,13 +13,8 @@ fn publish_succeeds_after_many_subscribers_join_a_full_topic() {
 fn join_and_publish(broker: &Broker) {
     let mut session = broker.session();
     session.subscribe("news", json!({"subscriber": "stalled"}));
-    let publish = |count: usize| {
-        let messages = vec![json!({"payload": 1}); count];
-        json!({"op": "push", "queue": "news", "publish": true, "messages": messages})
-    };
-    for _ in 0..10 {
-        session.expect(201, publish(1_000));
-    }
+    let queue = broker.queue_named("news");
+    publish(&queue, &[1; 10_000]);
 
     let mut subscribers = broker.session();
     for first in (1_000..4_000).step_by(500) {
@@ -28,11 +24,12 @@ fn join_and_publish(broker: &Broker) {
         };
         subscribers.send(Value::from_iter((first..first + 500).map(subscribe)));
         for _ in 0..500 {
+            session.send_pong();
             assert_eq!(subscribers.next("result")["status"], 200);
         }
     }
     let last = subscribers.subscribe("news", json!({"subscriber": "last", "credit": 1}));
 
-    session.expect(201, publish(1));
-    subscribers.messages(last, 1);
+    session.publish("news", 1);
+    subscribers.payloads(last, 1);
 }

@@ -243,7 +243,5 @@ fn invalid_subscribers_are_rejected() {
         let response = queue.get(&queue.pop_target(query));
         assert_eq!(response.status, 400, "{query}: {}", response.text());
     }
-    let pop = json!({"op": "subscribe", "queue": queue.name, "subscriber": "s", "autoAck": false});
-    broker.session().expect_error(400, "ephemeral_bad_request", pop);
     queue.try_depth("").assert_error(404, "ephemeral_queue_not_found");
 }

@@ -4,6 +4,8 @@ use serde_json::{Value, json};
 
 use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
 use crate::support::queue::name_with_owners;
+use crate::support::session::topics::subscribe_frame;
+use crate::support::session::with;
 use crate::support::{Broker, BrokerBuilder, Database, Session, each_setup, eventually};
 
 fn path(queue: &str, query: &str) -> String {
@@ -37,9 +39,19 @@ fn labels(members: &[Value]) -> Vec<u64> {
     labels
 }
 
+/// A frame that adds a worker or a subscriber, depending on `number`.
+fn member_frame(queue: &str, number: u64, label: impl Into<Value>) -> Value {
+    let worker = json!({"op": "serve", "queue": queue, "slots": 1});
+    let frame = if number.is_multiple_of(2) { worker } else { subscribe_frame(queue) };
+    with(frame, json!({"id": number + 1, "label": label.into()}))
+}
+
+/// Adds a worker and a subscriber with the same label.
 fn join(broker: &Broker, queue: &str, label: u64) -> Session {
     let mut session = broker.session();
-    session.subscribe(queue, json!({"subscriber": format!("s{label}"), "label": label}));
+    for number in 0..2 {
+        session.expect(200, member_frame(queue, number, label));
+    }
     session
 }
 
@@ -63,26 +75,22 @@ fn cluster_on<const COUNT: usize>(database: &Database) -> [Broker; COUNT] {
     cluster([(); COUNT].map(|()| broker_on(database)))
 }
 
-/// Subscribes in each way through `broker`, and lists the members through each of `readers`.
+/// Joins in each way through `broker`, and lists the members through each of `readers`.
 fn assert_lists_each_kind(broker: &Broker, queue: &str, readers: &[&Broker]) {
     let mut session = broker.session();
+    let worker = json!({"op": "serve", "queue": queue, "slots": 1});
     let cases = [
-        (json!({}), "worker", None),
-        (json!({"group": "g", "partition": "p", "label": [1, "é\""]}), "worker", Some("g")),
-        (json!({"subscriber": "s", "label": {"user": "ada"}}), "subscriber", Some("s")),
-        (json!({"subscriber": "b", "responder": true}), "broadcastWorker", Some("b")),
+        (worker.clone(), json!(null), "worker"),
+        (worker.clone(), json!([1, "é\""]), "worker"),
+        (subscribe_frame(queue), json!({"user": "ada"}), "subscriber"),
+        (with(worker, json!({"broadcast": "secret"})), json!(2), "broadcastWorker"),
     ];
-    for (index, (fields, kind, group)) in cases.into_iter().enumerate() {
-        session.subscribe(queue, fields.clone());
+    for (index, (frame, label, kind)) in cases.into_iter().enumerate() {
+        session.expect(200, with(frame, json!({"label": label})));
         let listed = members(broker, queue);
         assert_eq!(listed.len(), index + 1);
-        let member = listed.iter().find(|member| member["group"] == json!(group)).unwrap();
-        let id = member["id"].as_str().unwrap();
-        assert!(!session.reply_to.contains(id));
-        assert_eq!(
-            *member,
-            json!({"id": id, "kind": kind, "group": group, "label": fields["label"]})
-        );
+        let member = listed.iter().find(|member| member["label"] == label).unwrap();
+        assert_eq!(*member, json!({"id": member["id"].as_str(), "kind": kind, "label": label}));
     }
     for reader in readers {
         let mut other = reader.session();
@@ -98,7 +106,7 @@ fn assert_lists_each_kind(broker: &Broker, queue: &str, readers: &[&Broker]) {
 }
 
 #[test]
-fn subscriptions_are_listed_with_their_kind_and_label() {
+fn members_are_listed_with_their_kind_and_label() {
     each_setup(|broker| {
         let queue = broker.queue("members");
         let page = broker.client().get(&path(&queue.name, "")).expect(200);
@@ -114,7 +122,7 @@ fn pages_skip_no_member_when_others_leave() {
     let broker = BrokerBuilder::any().start();
     let mut session = broker.session();
     for label in 0..1_001 {
-        session.subscribe("q", json!({"id": label, "label": label}));
+        session.expect(200, member_frame("q", label, label));
     }
     let page = |query: &str| broker.client().get(&path("q", query)).expect(200);
     assert_eq!(page("limit=5000")["members"].as_array().unwrap().len(), 1_000);
@@ -122,7 +130,8 @@ fn pages_skip_no_member_when_others_leave() {
     let listed = all_pages(|after| {
         let page = page(&format!("after={after}"));
         for label in labels(page["members"].as_array().unwrap()) {
-            session.unsubscribe(label);
+            let op = if label.is_multiple_of(2) { "unserve" } else { "unsubscribe" };
+            session.expect(200, json!({"op": op, "member": label + 1}));
         }
         page
     });
@@ -135,11 +144,12 @@ fn invalid_labels_and_cursors_are_rejected() {
     let mut session = broker.session();
     session.subscribe("q", json!({"label": label_of(1_024)}));
     for frame in [
-        json!({"op": "subscribe", "queue": "q", "label": label_of(1_025)}),
-        json!({"op": "subscribe", "queue": "q", "member": "0000000000000001"}),
+        member_frame("q", 0, label_of(1_025)),
+        member_frame("q", 1, label_of(1_025)),
+        with(subscribe_frame("q"), json!({"member": "0000000000000001"})),
         json!({"op": "members", "queue": "q", "after": "x"}),
         json!({"op": "members", "queue": "q", "limit": -1}),
-        json!({"op": "members", "queue": session.reply_to}),
+        json!({"op": "members", "queue": "_reply.x"}),
         json!({"op": "members"}),
     ] {
         session.expect_error(400, "ephemeral_bad_request", frame);
@@ -166,7 +176,7 @@ fn member_disappears_when_its_client_ends_or_freezes() {
     let mut live = join(&brokers[0], queue, 4);
     eventually("the frozen members have left", || {
         live.ping();
-        labels(&members(&brokers[0], queue)) == [4]
+        labels(&members(&brokers[0], queue)) == [4, 4]
     });
 }
 
@@ -177,7 +187,7 @@ fn member_disappears_when_its_broker_freezes_or_is_killed() {
     let queue = &name_with_owners(1, 2, 3);
     let mut live = join(&owner, queue, 0);
     let _sessions = [join(&frozen, queue, 1), join(&killed, queue, 2)];
-    assert_eq!(labels(&members(&owner, queue)), [0, 1, 2]);
+    assert_eq!(labels(&members(&owner, queue)), [0, 0, 1, 1, 2, 2]);
     let mut wait_for = |expected: &[u64]| {
         eventually("the member has left", || {
             live.ping();
@@ -185,8 +195,8 @@ fn member_disappears_when_its_broker_freezes_or_is_killed() {
         });
     };
     killed.kill();
-    wait_for(&[0, 1]);
-    frozen.while_stopped(|| wait_for(&[0]));
+    wait_for(&[0, 0, 1, 1]);
+    frozen.while_stopped(|| wait_for(&[0, 0]));
 }
 
 #[test]
@@ -198,7 +208,6 @@ fn members_are_listed_through_any_broker_and_follow_their_queue() {
     eventually("the members have left", || members(&first, queue).is_empty());
 
     let mut session = join(&first, queue, 7);
-    session.subscribe(queue, json!({"label": 8}));
     let before = members(&first, queue);
     second.terminate();
     eventually("the new owner has the same members", || {
@@ -213,15 +222,21 @@ fn label_is_rejected_when_the_owner_has_no_memory() {
     let small = broker_on(&database).set("QUEEN_EPHEMERAL_MAX_BYTES", 8 << 20);
     let [first, owner] = cluster([broker_on(&database), small]);
     let queue = &name_with_owners(2, 1, 2);
-    let subscribe =
-        |id: usize| json!({"op": "subscribe", "id": id, "queue": queue, "label": label_of(1_024)});
+    let member = |number| member_frame(queue, number, label_of(1_024));
     let mut session = first.session();
-    let mut results = (0..8_192).map(|id| session.call(subscribe(id)));
-    let rejected = results.find(|result| result["status"] != 200).expect("a rejection");
-    assert_eq!(rejected["status"], 503, "{rejected}");
-    assert!(rejected["error"].as_str().unwrap().contains("QUEEN_EPHEMERAL_MAX_BYTES"));
-    assert_eq!(rejected["id"], members(&owner, queue).len());
+    let mut count = 0;
+    // Workers come first, because a queue has at most 4,096 subscribers.
+    for first_number in [0, 1] {
+        let mut results = (first_number..16_384).step_by(2).map(|it| session.execute(member(it)));
+        let rejected = results.find(|result| result["status"] != 200).expect("a rejection");
+        assert_eq!(rejected["status"], 503, "{rejected}");
+        assert!(rejected["error"].as_str().unwrap().contains("QUEEN_EPHEMERAL_MAX_BYTES"));
+        count += (rejected["id"].as_u64().unwrap() as usize - 1) / 2;
+    }
+    assert_eq!(members(&owner, queue).len(), count);
     session.close();
     let mut other = first.session();
-    eventually("the memory is free again", || other.call(subscribe(0))["status"] == 200);
+    for number in [0, 1] {
+        eventually("the memory is free again", || other.execute(member(number))["status"] == 200);
+    }
 }

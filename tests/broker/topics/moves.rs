@@ -16,7 +16,7 @@ fn start(database_url: String) -> Broker {
 }
 
 /// Returns a new session and its subscription.
-fn subscribe(broker: &Broker, queue: &str) -> (Session, u64) {
+fn subscribe(broker: &Broker, queue: &str) -> (Session, u32) {
     let mut session = broker.session();
     let subscription = session.subscribe(queue, json!({"subscriber": "s", "credit": 10}));
     (session, subscription)
@@ -56,7 +56,7 @@ fn gap_follows_a_publish_to_the_old_owner() {
     on_moved.assert_idle();
 
     link.set_blocked(false);
-    assert_eq!(on_moved.next("gap")["subscription"], moved_subscription);
+    on_moved.expect_gap(moved_subscription);
 
     wait_until_settled(&old_owner);
     publish(&old_owner, &kept, "received");
@@ -118,6 +118,6 @@ fn subscribers_of_an_evicted_broker_receive_a_gap_when_it_rejoins() {
     }
     signal(frozen.pid(), Signal::CONT);
     for (mut session, subscription) in subscribers {
-        assert_eq!(session.next("gap")["subscription"], subscription);
+        session.expect_gap(subscription);
     }
 }

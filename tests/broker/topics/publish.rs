@@ -1,10 +1,11 @@
-//! Publishes: what they store and evict, and the number of responders of a published request.
+//! Publishes: what they store and evict.
 
 use serde_json::{Value, json};
 
 use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
 use crate::support::queue::{name_with_owners, numbers};
-use crate::support::{BrokerBuilder, Queue, Response, Session, Setup, each_setup, eventually};
+use crate::support::session::with;
+use crate::support::{BrokerBuilder, Queue, Response, Setup, each_setup, eventually, shared};
 
 fn body(queue: &Queue, partition: &str, payload: u64) -> Value {
     json!({"queue": queue.name, "partition": partition, "publish": true, "messages": [{"payload": payload}]})
@@ -12,10 +13,6 @@ fn body(queue: &Queue, partition: &str, payload: u64) -> Value {
 
 fn publish(queue: &Queue, partition: &str, payload: u64) -> Response {
     queue.post("/api/v1/ephemeral/push", &body(queue, partition, payload))
-}
-
-fn request(queue: &Queue, id: &str) -> Value {
-    json!({"op": "push", "id": id, "queue": queue.name, "payload": id, "ttlMs": 600_000, "publish": true, "request": true})
 }
 
 #[test]
@@ -61,40 +58,11 @@ fn published_messages_are_freed_with_the_last_subscriber() {
 }
 
 #[test]
-fn invalid_publishes_are_rejected_and_reply_addresses_ignore_the_flag() {
-    let broker = BrokerBuilder::any().start();
+fn publish_flag_must_be_a_boolean() {
+    let broker = shared(BrokerBuilder::any());
     let queue = broker.queue("topic");
-    let mut session = broker.session();
-    for (field, value) in [("waitForResponder", json!(true)), ("publish", json!("yes"))] {
-        let mut frame = request(&queue, "a");
-        frame[field] = value;
-        session.expect_error(400, "ephemeral_bad_request", frame);
-    }
-    publish(&broker.queue_named(&session.reply_to), "a", 7).expect(201);
-    assert_eq!(session.reply(), 7);
-}
-
-fn count_responders(session: &mut Session, queue: &Queue) {
-    session.expect_error(503, "no_responders", request(queue, "no queue"));
-    session.subscribe(&queue.name, json!({"group": "ordinary"}));
-    session.subscribe(&queue.name, json!({"subscriber": "listener"}));
-    session.expect_error(503, "no_responders", request(queue, "no workers"));
-    let workers = ["a", "b"].map(|name| {
-        session.subscribe(&queue.name, json!({"subscriber": name, "responder": true, "credit": 9}))
-    });
-    assert_eq!(session.expect(201, request(queue, "both"))["responders"], 2);
-    for worker in workers {
-        assert_eq!(session.payloads(worker, 1), ["both"]);
-    }
-    session.unsubscribe(workers[0]);
-    eventually("one worker is left", || {
-        session.expect(201, request(queue, "one"))["responders"] == 1
-    });
-}
-
-#[test]
-fn published_request_counts_the_broadcast_workers() {
-    each_setup(|broker| count_responders(&mut broker.session(), &broker.queue("service")));
+    let body = with(body(&queue, "a", 0), json!({"publish": "yes"}));
+    queue.post("/api/v1/ephemeral/push", &body).assert_error(400, "ephemeral_bad_request");
 }
 
 #[test]
@@ -109,7 +77,10 @@ fn publishes_reach_the_owner() {
     let remote = brokers[0].queue_named(&name_with_owners(2, 1, 2));
     let mut session = brokers[0].session();
     publish(&remote, "a", 1).expect(201);
-    session.expect(201, json!({"op": "push", "queue": remote.name, "payload": 3, "publish": true}));
+    session.publish(&remote.name, 3);
     assert_eq!(remote.row(), None);
-    count_responders(&mut session, &remote);
+    let subscriber = session.subscribe(&remote.name, json!({"credit": 9}));
+    publish(&remote, "Default", 4).expect(201);
+    session.publish(&remote.name, 5);
+    assert_eq!(session.payloads(subscriber, 2), [4, 5]);
 }

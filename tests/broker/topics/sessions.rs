@@ -5,6 +5,8 @@ use serde_json::{Value, json};
 use super::scenarios::*;
 use crate::catalog::fixtures::database;
 use crate::support::queue::{name_with_owners, numbers};
+use crate::support::session::topics::{Event, subscribe_frame};
+use crate::support::session::with;
 use crate::support::{Broker, BrokerBuilder, Queue, Session, Setup, eventually, shared};
 
 scenarios! {
@@ -25,7 +27,7 @@ scenarios! {
 /// A session with one subscription.
 struct Subscriber {
     session: Session,
-    id: u64,
+    id: u32,
 }
 
 impl Subscriber {
@@ -43,13 +45,10 @@ impl Subscriber {
     /// The payloads of the next frame, or [`GAP`].
     #[track_caller]
     fn read(&mut self) -> Vec<Value> {
-        let frame = self.session.try_take(|_| true).expect("a message or a gap");
-        assert_eq!(frame["subscription"], self.id, "{frame}");
-        if frame["op"] == "gap" {
-            return vec![json!(GAP)];
+        match self.session.next_event(self.id) {
+            Event::Gap => vec![json!(GAP)],
+            Event::Messages(payloads) => payloads,
         }
-        let messages = frame["messages"].as_array().unwrap_or_else(|| panic!("{frame}"));
-        messages.iter().map(|message| message["payload"].clone()).collect()
     }
 
     /// The payloads and gaps up to the frame that contains `last`. Adjacent gaps are merged.
@@ -100,7 +99,7 @@ fn subscriber_starts_at_the_newest_message(broker: &Broker, queue: &Queue) {
     for (partition, batch) in numbers(0..300).chunks(50).enumerate() {
         publish_with(queue, json!({"partition": format!("p{partition}")}), batch);
     }
-    reader.session.messages(reader.id, 300);
+    reader.session.payloads(reader.id, 300);
     for partition in 0..8 {
         let mut late = Subscriber::start(broker, queue, &format!("late{partition}"), 1_000);
         publish_with(queue, json!({"partition": format!("p{partition}")}), &["new"]);
@@ -116,13 +115,14 @@ fn subscriber_that_keeps_up_gets_no_gap(broker: &Broker, queue: &Queue) {
     let _stalled = Subscriber::start(broker, queue, "stalled", 0);
     for batch in numbers(0..50).chunks(5) {
         for partition in 0..6 {
-            publish_with(queue, json!({"partition": format!("p{partition}")}), batch);
+            let payloads = Vec::from_iter(batch.iter().map(|number| json!([partition, number])));
+            publish_with(queue, json!({"partition": format!("p{partition}")}), &payloads);
         }
         live.add_credit(30);
-        let messages = live.session.messages(live.id, 30);
+        let payloads = live.session.payloads(live.id, 30);
         for partition in 0..6 {
-            let own = messages.iter().filter(|each| each["partition"] == format!("p{partition}"));
-            assert!(own.map(|message| &message["payload"]).eq(batch), "{messages:?}");
+            let own = payloads.iter().filter(|payload| payload[0] == partition);
+            assert!(own.map(|payload| &payload[1]).eq(batch), "{payloads:?}");
         }
     }
     assert!(queue.drops("bounds") > 0);
@@ -225,9 +225,9 @@ fn groups_and_subscribers_cannot_share_a_name(broker: &Broker, queue: &Queue) {
     let mut subscriber = Subscriber::start(broker, queue, "s", 0);
     publish(queue, &["kept"]);
     let mut other = broker.session();
+    let frame = with(subscribe_frame(&queue.name), json!({"subscriber": "g", "credit": 1}));
+    other.expect_error(409, "group_conflict", frame);
     for (field, name) in [("subscriber", "g"), ("group", "s")] {
-        let frame = json!({"op": "subscribe", "queue": queue.name, field: name, "credit": 1});
-        other.expect_error(409, "group_conflict", frame);
         let target = queue.pop_target(&format!("{field}={name}"));
         queue.get(&target).assert_error(409, "group_conflict");
     }
@@ -281,7 +281,7 @@ fn new_subscriber_does_not_block_publishes_to_a_large_full_topic() {
     let mut session = broker.session();
     let subscribe =
         |id| json!({"op": "subscribe", "id": id, "queue": "topic", "subscriber": format!("s{id}")});
-    for first in [0, 1_000] {
+    for first in [1, 1_001] {
         session.send((first..first + 1_000).map(subscribe).collect());
         (first..first + 1_000).for_each(|id| assert_eq!(session.result(&json!(id))["status"], 200));
     }
@@ -330,11 +330,11 @@ fn invalid_subscribers_are_rejected() {
         json!({"subscriber": ""}),
         json!({"subscriber": "s".repeat(513)}),
         json!({"subscriber": 1}),
-        json!({"subscriber": "s", "responder": "yes"}),
+        json!({}),
     ] {
         frame["op"] = json!("subscribe");
         frame["queue"] = json!(queue.name);
-        let result = session.call(frame.clone());
+        let result = session.execute(frame.clone());
         assert_eq!(result["status"], 400, "{frame}: {result}");
     }
     session.assert_idle();

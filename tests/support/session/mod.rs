@@ -1,5 +1,8 @@
 //! A blocking client for the session protocol. It answers WebSocket pings only while it reads.
 
+pub mod calls;
+pub mod topics;
+
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};
 use std::net::TcpStream;
@@ -12,8 +15,11 @@ use tungstenite::protocol::{Role, WebSocketConfig};
 use tungstenite::{Error, Message, WebSocket};
 
 use super::{Broker, Client, Response};
+use calls::Frame;
 
 pub const SESSION_PATH: &str = "/api/v1/ephemeral/session";
+
+pub const VERSION: u32 = 2;
 
 /// The reason that no further frame arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,11 +50,10 @@ pub fn raw_frame(first_byte: u8, payload: impl AsRef<[u8]>) -> Vec<u8> {
 #[derive(Debug)]
 pub struct Session {
     socket: WebSocket<BlockingStream>,
-    frames: VecDeque<Value>,
+    controls: VecDeque<Value>,
+    data: VecDeque<Frame>,
     timeout: Duration,
-    last_id: u64,
-    /// Empty until `connect` has succeeded.
-    pub reply_to: String,
+    last_id: u32,
 }
 
 impl Broker {
@@ -79,8 +84,8 @@ impl Session {
         let (stream, received) = client.into_parts();
         let config = WebSocketConfig::default().max_frame_size(None).max_message_size(None);
         let socket = WebSocket::from_partially_read(stream, received, Role::Client, Some(config));
-        let frames = VecDeque::new();
-        Ok(Ok(Session { socket, frames, timeout, last_id: 1_000_000, reply_to: String::new() }))
+        let (controls, data) = Default::default();
+        Ok(Ok(Session { socket, controls, data, timeout, last_id: 1_000_000 }))
     }
 
     /// Opens a WebSocket without sending `connect`.
@@ -94,8 +99,8 @@ impl Session {
     pub fn connect(client: Client, mut fields: Value) -> Session {
         let mut session = Session::open(client);
         fields["op"] = json!("connect");
-        let result = session.expect(200, fields);
-        session.reply_to = result["replyTo"].as_str().expect("replyTo").to_owned();
+        fields["version"] = json!(VERSION);
+        session.expect(200, fields);
         session
     }
 
@@ -112,11 +117,17 @@ impl Session {
         self.try_send_raw(bytes).expect("send");
     }
 
-    /// Sends a frame or an array of frames as one text message.
+    /// Sends a control frame or an array of them as one text message.
     #[track_caller]
     pub fn send(&mut self, frames: Value) {
         let message = Message::text(frames.to_string());
         self.socket.send(message).expect("send");
+    }
+
+    /// Keeps the session open without reading from it.
+    #[track_caller]
+    pub fn send_pong(&mut self) {
+        self.send_raw(&raw_frame(0x8a, ""));
     }
 
     /// Reads one WebSocket message, or returns `None` for a ping.
@@ -139,15 +150,13 @@ impl Session {
         }
     }
 
-    /// Waits for the first frame that satisfies `is_wanted`, and removes it.
-    pub fn try_take(&mut self, is_wanted: impl Fn(&Value) -> bool) -> Result<Value, End> {
+    /// Reads until `find` returns a value.
+    fn read_until<T>(&mut self, mut find: impl FnMut(&mut Self) -> Option<T>) -> Result<T, End> {
         let deadline = Instant::now() + self.timeout;
-        let mut checked = 0;
         loop {
-            if let Some(offset) = self.frames.range(checked..).position(&is_wanted) {
-                return Ok(self.frames.remove(checked + offset).expect("a valid index"));
+            if let Some(found) = find(self) {
+                return Ok(found);
             }
-            checked = self.frames.len();
             // The broker's pings restart the timeout of the socket.
             if Instant::now() > deadline {
                 return Err(End::TimedOut);
@@ -156,27 +165,58 @@ impl Session {
                 Some(Message::Text(text)) => {
                     let frames: Vec<Value> = serde_json::from_str(&text).expect("a JSON array");
                     assert!(frames.len() <= 1_000, "{} frames in a message", frames.len());
-                    self.frames.extend(frames);
+                    self.controls.extend(frames);
                 }
-                Some(Message::Binary(_)) => panic!("a binary message"),
+                Some(Message::Binary(bytes)) => self.data.extend(Frame::decode_all(&bytes)),
                 _ => {}
             }
         }
     }
 
+    /// Waits for the first control frame that satisfies `is_wanted`, and removes it.
+    pub fn try_take(&mut self, is_wanted: impl Fn(&Value) -> bool) -> Result<Value, End> {
+        let mut checked = 0;
+        self.read_until(|session| remove_first(&mut session.controls, &mut checked, &is_wanted))
+    }
+
+    /// Like [`Session::try_take`], for a data frame.
+    pub fn try_take_data(&mut self, is_wanted: impl Fn(&Frame) -> bool) -> Result<Frame, End> {
+        let mut checked = 0;
+        self.read_until(|session| remove_first(&mut session.data, &mut checked, &is_wanted))
+    }
+
+    /// Waits for any frame, and removes all that have arrived.
+    pub fn try_take_all(&mut self) -> Result<(Vec<Value>, Vec<Frame>), End> {
+        self.read_until(|Session { controls, data, .. }| {
+            let has_frames = !controls.is_empty() || !data.is_empty();
+            has_frames.then(|| (controls.drain(..).collect(), data.drain(..).collect()))
+        })
+    }
+
     #[track_caller]
     fn take(&mut self, description: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
-        match self.try_take(is_wanted) {
+        let taken = self.try_take(is_wanted);
+        self.unwrap(description, taken)
+    }
+
+    #[track_caller]
+    fn unwrap<T>(&self, description: &str, taken: Result<T, End>) -> T {
+        match taken {
             Ok(frame) => frame,
             Err(end) => panic!("{end:?} before {description}; unread: {:.2000}", self.unread()),
         }
     }
 
     fn unread(&self) -> String {
-        Value::from_iter(self.frames.iter().cloned()).to_string()
+        format!("{} {:?}", Value::from_iter(self.controls.iter().cloned()), self.data)
     }
 
-    /// Waits for a frame with this `op`.
+    fn new_id(&mut self) -> u32 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// Waits for a control frame with this `op`.
     #[track_caller]
     pub fn next(&mut self, op: &str) -> Value {
         self.take(op, |frame| frame["op"] == op)
@@ -189,20 +229,19 @@ impl Session {
 
     /// Sends a frame, with a new `id` unless it has one, and returns its result.
     #[track_caller]
-    pub fn call(&mut self, mut frame: Value) -> Value {
+    pub fn execute(&mut self, mut frame: Value) -> Value {
         if frame.get("id").is_none() {
-            self.last_id += 1;
-            frame["id"] = json!(self.last_id);
+            frame["id"] = json!(self.new_id());
         }
         let id = frame["id"].clone();
         self.send(frame);
         self.result(&id)
     }
 
-    /// Like [`Session::call`], and asserts the status.
+    /// Like [`Session::execute`], and asserts the status.
     #[track_caller]
     pub fn expect(&mut self, status: u16, frame: Value) -> Value {
-        let result = self.call(frame);
+        let result = self.execute(frame);
         assert_eq!(result["status"], status, "{result}");
         result
     }
@@ -220,59 +259,21 @@ impl Session {
         self.expect(200, json!({"op": "ping"}));
     }
 
-    /// Subscribes to `queue` with further `fields`, and returns the id of the subscription.
+    /// Runs `serve` or `subscribe` with further `fields`, and returns the id of the member.
     #[track_caller]
-    pub fn subscribe(&mut self, queue: &str, mut fields: Value) -> u64 {
-        fields["op"] = json!("subscribe");
-        fields["queue"] = json!(queue);
-        self.expect(200, fields)["id"].as_u64().expect("an integer id")
-    }
-
-    #[track_caller]
-    pub fn add_credit(&mut self, subscription: u64, credit: usize) {
-        self.send(json!({"op": "credit", "subscription": subscription, "credit": credit}));
-    }
-
-    /// Ends a subscription and returns the messages that no earlier call has returned.
-    #[track_caller]
-    pub fn unsubscribe(&mut self, subscription: u64) -> Vec<Value> {
-        self.expect(200, json!({"op": "unsubscribe", "subscription": subscription}));
-        let frames = self.frames.iter().filter(|frame| is_delivery(frame, subscription));
-        let count = frames.map(|frame| frame["messages"].as_array().map_or(0, Vec::len)).sum();
-        self.messages(subscription, count)
-    }
-
-    /// Waits for `count` messages, and asserts that their frames have no more.
-    #[track_caller]
-    pub fn messages(&mut self, subscription: u64, count: usize) -> Vec<Value> {
-        let mut messages = Vec::new();
-        while messages.len() < count {
-            let description = format!("message {} of {count}", messages.len() + 1);
-            let mut frame = self.take(&description, |frame| is_delivery(frame, subscription));
-            messages.append(frame["messages"].as_array_mut().expect("messages"));
-        }
-        assert_eq!(messages.len(), count, "too many messages");
-        messages
-    }
-
-    /// The payloads of [`Session::messages`].
-    #[track_caller]
-    pub fn payloads(&mut self, subscription: u64, count: usize) -> Vec<Value> {
-        let messages = self.messages(subscription, count);
-        messages.into_iter().map(|mut message| message["payload"].take()).collect()
-    }
-
-    /// Waits for a reply and returns its payload.
-    #[track_caller]
-    pub fn reply(&mut self) -> Value {
-        self.next("reply")["payload"].take()
+    fn add_member(&mut self, frame: Value, fields: Value) -> u32 {
+        self.expect(200, with(frame, fields))["id"].as_u64().expect("an integer id") as u32
     }
 
     /// Asserts that the session is open and that every frame so far has been taken.
     #[track_caller]
     pub fn assert_idle(&mut self) {
         self.ping();
-        assert!(self.frames.is_empty(), "unexpected frames: {:.2000}", self.unread());
+        assert!(
+            self.controls.is_empty() && self.data.is_empty(),
+            "unexpected frames: {:.2000}",
+            self.unread()
+        );
     }
 
     /// Reads until the session ends.
@@ -293,6 +294,20 @@ impl Session {
     }
 }
 
-fn is_delivery(frame: &Value, subscription: u64) -> bool {
-    frame["op"] == "messages" && frame["subscription"] == subscription
+/// Adds `fields` to `object`.
+pub fn with(mut object: Value, fields: Value) -> Value {
+    for (name, value) in fields.as_object().expect("an object") {
+        object[name] = value.clone();
+    }
+    object
+}
+
+/// Skips the `checked` frames that an earlier call has rejected.
+fn remove_first<T>(
+    frames: &mut VecDeque<T>,
+    checked: &mut usize,
+    is_wanted: impl Fn(&T) -> bool,
+) -> Option<T> {
+    let start = std::mem::replace(checked, frames.len());
+    frames.remove(start + frames.range(start..).position(is_wanted)?)
 }

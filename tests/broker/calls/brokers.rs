@@ -1,0 +1,248 @@
+//! Calls while brokers join, stop, fail and lose their links.
+
+use rustix::process::Signal;
+
+use super::*;
+use crate::support::data_dir::{signal, suspend};
+use crate::support::link::Link;
+
+/// A worker with one slot and a running call, and a waiting call of the same caller.
+struct Busy<'a> {
+    service: Service<'a>,
+    caller: Session,
+    worker: Session,
+    held: Frame,
+    running: u32,
+    waiting: u32,
+}
+
+impl<'a> Busy<'a> {
+    fn start(service: Service<'a>) -> Busy<'a> {
+        let mut worker = service.worker(1);
+        let mut caller = service.caller();
+        let ids = caller.call_all(["running", "waiting"].map(|payload| service.call(payload)));
+        let held = worker.next_call();
+        service.wait_for_depth(1);
+        Busy { service, caller, worker, held, running: ids[0], waiting: ids[1] }
+    }
+
+    fn keep_open(&mut self) {
+        self.caller.send_pong();
+        self.worker.send_pong();
+    }
+
+    #[track_caller]
+    fn assert_waiting_call_moved(&mut self) {
+        self.caller.outcome(self.waiting).expect_failure(503, "owner_moved");
+    }
+
+    /// Asserts that the worker is registered with the queue's new owner, that its call still has
+    /// its slot there, and that the reply arrives.
+    #[track_caller]
+    fn assert_continues(&mut self) {
+        let next = self.call_until_accepted();
+        self.service.assert_idle(&mut self.worker);
+        self.worker.send_data([self.held.echo()]);
+        assert_eq!(self.caller.reply(self.running), "running");
+        self.worker.echo();
+        assert_eq!(self.caller.reply(next), "next");
+    }
+
+    /// Repeats a call as a library does, until it waits at an owner that has the worker.
+    #[track_caller]
+    fn call_until_accepted(&mut self) -> u32 {
+        let members = format!("/api/v1/ephemeral/queues/{}/members", self.service.queue.name);
+        eventually("the worker is registered", || {
+            self.keep_open();
+            self.service.queue.get(&members).json()["members"][0].is_object()
+        });
+        let mut id = 0;
+        eventually("a call is accepted", || {
+            id = self.caller.call(self.service.call("next"));
+            self.service.sync(&mut self.caller);
+            let failure = self.caller.received_outcome(id);
+            let is_temporary = |failure: &Frame| {
+                matches!(&*failure.name, "owner_moved" | "ephemeral_forward_failed")
+            };
+            assert!(failure.as_ref().is_none_or(is_temporary), "{failure:?}");
+            failure.is_none()
+        });
+        id
+    }
+}
+
+#[test]
+fn running_calls_outlast_a_move_to_a_new_broker() {
+    let Cluster { brokers: [first, second], database } = &Cluster::start().connected();
+    let mut services = [(first, first), (first, second), (second, first), (second, second)].map(
+        |(callers, workers)| {
+            Busy::start(Service::new(callers, workers, &name_with_owners(3, 2, 3)))
+        },
+    );
+    let mut cancelled = Busy::start(Service::new(first, first, &name_with_owners(3, 2, 3)));
+    let mut lost = Busy::start(Service::new(first, first, &name_with_owners(3, 2, 3)));
+    let third = broker_on(database).spawn();
+    eventually("the third broker has joined", || {
+        services.iter_mut().chain([&mut cancelled, &mut lost]).for_each(Busy::keep_open);
+        third.is_healthy()
+            && [first, second, &third].iter().all(|broker| broker.members().len() == 3)
+    });
+    for busy in &mut services {
+        busy.assert_waiting_call_moved();
+        busy.assert_continues();
+    }
+    cancelled.assert_waiting_call_moved();
+    cancelled.caller.close();
+    cancelled.worker.expect_cancel(&cancelled.held);
+    lost.assert_waiting_call_moved();
+    lost.worker.reset();
+    lost.caller.outcome(lost.running).expect_failure(502, "worker_lost");
+}
+
+#[test]
+fn running_calls_outlast_their_killed_owner() {
+    let cluster = Cluster::<3>::start().connected();
+    let mut services = [[1, 2, 3], [1, 2, 1]].map(|at| Busy::start(cluster.service(at)));
+    cluster.brokers[1].kill();
+    eventually("the owner is evicted", || {
+        services.iter_mut().for_each(Busy::keep_open);
+        [0, 2].iter().all(|&index| cluster.brokers[index].members().len() == 2)
+    });
+    for busy in &mut services {
+        busy.assert_continues();
+        // The call that was waiting may have run, so it is not rejected or sent again.
+        busy.caller.assert_idle();
+        busy.service.assert_idle(&mut busy.worker);
+    }
+}
+
+#[test]
+fn killed_broker_ends_the_calls_of_its_callers_and_workers() {
+    let cluster = Cluster::<3>::start().connected();
+    let without_worker = [[1, 2, 3], [2, 2, 3]].map(|at| Busy::start(cluster.service(at)));
+    let without_caller = [[3, 2, 1], [3, 2, 2]].map(|at| Busy::start(cluster.service(at)));
+    cluster.brokers[2].kill();
+    for Busy { service, mut caller, running, waiting, .. } in without_worker {
+        caller.outcome(running).expect_failure(502, "worker_lost");
+        let mut worker = cluster.brokers[0].session();
+        worker.serve(&service.queue.name, json!({}));
+        worker.echo();
+        assert_eq!(caller.reply(waiting), "waiting");
+    }
+    for Busy { service, mut worker, held, .. } in without_caller {
+        worker.expect_cancel(&held);
+        service.wait_for_depth(0);
+    }
+}
+
+#[test]
+fn frozen_broker_ends_the_calls_of_its_workers_and_delays_no_others() {
+    let cluster = Cluster::<3>::start().connected();
+    let mut lost = Busy::start(cluster.service([1, 2, 3]));
+    let healthy = cluster.service([1, 2, 1]);
+    let mut worker = healthy.worker(1);
+    let stalled = cluster.service([1, 3, 1]);
+    suspend(cluster.brokers[2].pid());
+    let id = lost.caller.call(stalled.call(0).with_timeout_ms(1_000));
+    healthy.assert_serves(&mut lost.caller, &mut worker);
+    lost.caller.outcome(id).expect_failure(504, "timeout");
+    lost.caller.outcome(lost.running).expect_failure(502, "worker_lost");
+    signal(cluster.brokers[2].pid(), Signal::CONT);
+}
+
+#[test]
+fn stopping_broker_finishes_the_calls_of_its_callers_and_workers() {
+    let cluster = Cluster::<3>::start().connected();
+    let stopping = &cluster.brokers[0];
+    let placements = [[1, 2, 3], [3, 2, 1], [1, 1, 3], [3, 1, 1], [1, 1, 1], [1, 2, 1]];
+    let mut services = placements.map(|at| Busy::start(cluster.service(at)));
+    stopping.send_sigterm();
+    eventually("the queues have moved", || {
+        cluster.brokers[1..].iter().all(|broker| broker.members()[0]["stopping"] == true)
+    });
+    for (busy, [_, owner, _]) in services.iter_mut().zip(placements) {
+        busy.worker.send_data([busy.held.echo()]);
+        assert_eq!(busy.caller.reply(busy.running), "running");
+        if owner == 1 {
+            busy.assert_waiting_call_moved();
+            busy.waiting = busy.caller.call(busy.service.call("waiting"));
+        }
+        busy.worker.echo();
+        assert_eq!(busy.caller.reply(busy.waiting), "waiting");
+    }
+    drop(services);
+    assert_eq!(stopping.wait_for_exit().code(), Some(0), "{}", stopping.output());
+}
+
+/// Starts a cluster in which the others reach the broker with index `proxied` through a proxy.
+fn with_proxy<const COUNT: usize>(proxied: usize) -> (Cluster<COUNT>, Arc<Link>) {
+    let database = database();
+    let link = Link::start();
+    let brokers: [Broker; COUNT] = std::array::from_fn(|index| {
+        let mut builder = broker_on(&database);
+        if index == proxied {
+            builder = builder.set("QUEEN_ADVERTISE_ADDR", format!("127.0.0.1:{}", link.port));
+        }
+        let broker = builder.start();
+        if index == proxied {
+            link.set_target(broker.address().port());
+        }
+        wait_until_connected(&broker);
+        broker
+    });
+    brokers.iter().for_each(|broker| broker.wait_for_members(COUNT));
+    (Cluster { brokers, database }.connected(), link)
+}
+
+#[test]
+fn cut_link_to_the_owner_repeats_no_call_and_exceeds_no_slot() {
+    let (cluster, link) = with_proxy::<2>(1);
+    let mut busy = Busy::start(cluster.service([2, 2, 1]));
+    link.cut();
+    busy.caller.outcome(busy.running).expect_failure(502, "worker_lost");
+    busy.service.sync(&mut busy.worker);
+    assert_eq!(busy.worker.received_calls(), []);
+    busy.worker.send_data([busy.held.echo()]);
+    busy.worker.echo();
+    assert_eq!(busy.caller.reply(busy.waiting), "waiting");
+    busy.caller.assert_idle();
+}
+
+#[test]
+fn reply_passes_the_owner_if_there_is_no_link_to_the_caller() {
+    let (cluster, link) = with_proxy::<3>(0);
+    let mut busy = Busy::start(cluster.service([1, 2, 3]));
+    link.set_blocked(true);
+    link.cut();
+    // Each core notices that by itself.
+    let probe = Frame::call(&name_with_owners(1, 2, 3), 0).with_timeout_ms(100);
+    eventually("the worker's core has no link", || {
+        busy.worker.request(probe.clone()).name == "ephemeral_forward_failed"
+    });
+    busy.worker.send_data([busy.held.echo()]);
+    assert_eq!(busy.caller.reply(busy.running), "running");
+}
+
+#[test]
+fn stopping_broker_accepts_peer_links_and_pushed_replies() {
+    let (cluster, link) = with_proxy::<2>(1);
+    let service = cluster.service([2, 1, 1]);
+    let mut caller = service.caller();
+    let ids = caller.call_all([0, 1].map(|payload| service.call(payload).with_flags(WAIT)));
+    let requests = [(); 2].map(|()| service.queue.pop_one("wait=true&timeout=25000").payload);
+    let reply = |request: &Value| {
+        let address = service.workers.queue_named(request["replyTo"].as_str().unwrap());
+        address.try_push(None, &[json!({"id": request["id"], "data": request["data"]})]).status
+    };
+    service.callers.send_sigterm();
+    caller.next("reconnect");
+    eventually("the queues have moved", || service.workers.members()[1]["stopping"] == true);
+    assert_eq!(reply(&requests[0]), 201);
+    assert_eq!(caller.reply(ids[0]), 0);
+    link.cut();
+    eventually("a new link carries a reply", || reply(&requests[1]) == 201);
+    assert_eq!(caller.reply(ids[1]), 1);
+    drop(caller);
+    assert_eq!(service.callers.wait_for_exit().code(), Some(0), "{}", service.callers.output());
+    eventually("replies for the departed broker are discarded", || reply(&requests[0]) == 201);
+}

@@ -1,0 +1,137 @@
+//! Calls that end without a reply, because of their caller, their worker or their deadline.
+
+use super::*;
+use crate::support::session::{frame_header, raw_frame};
+
+scenarios! {
+    cancelled_calls_do_not_run,
+    calls_of_a_closed_session_do_not_run,
+    calls_of_closed_http_connections_do_not_run,
+    cancellation_that_follows_its_call_at_once_leaves_nothing,
+    lost_worker_fails_its_calls_at_once,
+    timeout_ends_waiting_and_running_calls,
+    id_of_an_ended_call_can_be_used_again,
+    duplicate_id_closes_the_session,
+}
+
+/// Asserts that the running call is cancelled, and that none of the waiting ones starts.
+#[track_caller]
+fn assert_withdrawn(service: &Service<'_>, mut worker: Session) {
+    let running = worker.next_call();
+    worker.expect_cancel(&running);
+    service.wait_for_depth(0);
+    worker.send_data([running.answer(FAILURE)]);
+    service.assert_serves(&mut service.caller(), &mut worker);
+    worker.unserve(WORKER);
+    worker.assert_idle();
+}
+
+fn cancelled_calls_do_not_run(service: &Service<'_>) {
+    let worker = service.worker(1);
+    let mut caller = service.caller();
+    let ids = caller.call_all(service.calls(200));
+    service.wait_for_depth(199);
+    caller.send_data(ids.iter().chain(&ids).map(|&id| Frame::cancel(id)));
+    assert_withdrawn(service, worker);
+    caller.assert_idle();
+}
+
+fn calls_of_a_closed_session_do_not_run(service: &Service<'_>) {
+    for leave in [Session::close, Session::reset, drop] {
+        let worker = service.worker(1);
+        let mut caller = service.caller();
+        caller.call_all(service.calls(200));
+        service.wait_for_depth(199);
+        leave(caller);
+        assert_withdrawn(service, worker);
+    }
+}
+
+fn calls_of_closed_http_connections_do_not_run(service: &Service<'_>) {
+    for leave in [Client::reset, drop] {
+        let worker = service.worker(1);
+        let callers = [(); 20].map(|()| service.http_call(json!({"payload": 1})));
+        service.wait_for_depth(19);
+        callers.into_iter().for_each(leave);
+        assert_withdrawn(service, worker);
+    }
+}
+
+/// A small frame can overtake a large one between brokers.
+fn cancellation_that_follows_its_call_at_once_leaves_nothing(service: &Service<'_>) {
+    let mut worker = service.worker_with(json!({"busy": 1}));
+    let mut caller = service.caller();
+    let call = |id, bytes| Frame { id, ..service.call(0).with_bytes(vec![0; bytes]) };
+    caller.send_data([call(1, MIB), Frame::cancel(1), call(2, 1), Frame::cancel(2), call(3, MIB)]);
+    eventually("only the last call waits", || service.queue.held() == (1, MIB as u64));
+    caller.send_data([Frame::cancel(3)]);
+    service.wait_for_depth(0);
+
+    worker.send_data([Frame::credit(WORKER, 1)]);
+    service.sync(&mut worker);
+    caller.send_data([call(4, MIB), Frame::cancel(4)]);
+    assert_withdrawn(service, worker);
+}
+
+fn lost_worker_fails_its_calls_at_once(service: &Service<'_>) {
+    let violate = |mut worker: Session| {
+        worker.send_raw(&raw_frame(0x82, [0]));
+        assert_eq!(worker.end(), End::Closed(1007));
+    };
+    let cut_short = |mut worker: Session| worker.send_raw(&frame_header(0x82, MIB));
+    for leave in [Session::close, Session::reset, drop, violate, cut_short] {
+        let mut worker = service.worker(2);
+        let mut caller = service.caller();
+        let running = caller.call(service.call(0));
+        let mut over_http = service.http_call(json!({"payload": 1}));
+        next_calls(&mut worker, 2);
+        let waiting = caller.call(service.call(2).with_flags(WAIT));
+        service.wait_for_depth(1);
+        leave(worker);
+        caller.outcome(running).expect_failure(502, "worker_lost");
+        over_http.read().assert_error(502, "worker_lost");
+
+        let mut next = service.worker(9);
+        next.echo();
+        assert_eq!(caller.reply(waiting), 2);
+        next.unserve(WORKER);
+        next.assert_idle();
+    }
+}
+
+fn timeout_ends_waiting_and_running_calls(service: &Service<'_>) {
+    let mut worker = service.worker(1);
+    let mut caller = service.caller();
+    let ids = caller.call_all([1_000, 1, 50].map(|ms| service.call(0).with_timeout_ms(ms)));
+    let running = worker.next_call();
+    assert!((1..=1_000).contains(&running.value), "{running:?}");
+    worker.expect_cancel(&running);
+    worker.send_data([running.answer(FAILURE)]);
+    expect_failures(&mut caller, &ids, 504, "timeout");
+    service.assert_serves(&mut caller, &mut worker);
+    caller.assert_idle();
+}
+
+fn id_of_an_ended_call_can_be_used_again(service: &Service<'_>) {
+    let mut worker = service.worker(2);
+    let mut caller = service.caller();
+    caller.send_data([service.call("old")]);
+    let old = worker.next_call();
+    caller.send_data([Frame::cancel(0), service.call("new")]);
+    let new = worker.next_call();
+    worker.send_data([old.echo(), new.echo()]);
+    assert_eq!(caller.reply(0), "new");
+    caller.send_data([service.call("last")]);
+    worker.echo();
+    assert_eq!(caller.reply(0), "last");
+}
+
+fn duplicate_id_closes_the_session(service: &Service<'_>) {
+    for duplicate in [service.call(1), Frame::call("", 1)] {
+        let worker = service.worker(1);
+        let mut caller = service.caller();
+        caller.send_data([service.call(0), duplicate]);
+        assert_eq!(caller.end(), End::Closed(1007));
+        assert_withdrawn(service, worker);
+    }
+}

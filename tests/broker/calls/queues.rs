@@ -1,0 +1,113 @@
+//! The options and the administration of a queue apply to its waiting calls.
+
+use super::*;
+
+scenarios! {
+    full_queue_rejects_calls,
+    oldest_call_is_dropped_for_a_new_one,
+    ttl_limits_the_wait_but_not_the_handler,
+    reset_and_deletion_drop_only_the_waiting_calls,
+}
+
+fn full_queue_rejects_calls(service: &Service<'_>) {
+    let queue = &service.queue;
+    queue.configure(json!({"maxLength": 2, "maxBytes": 100}));
+    let mut worker = service.worker(1);
+    let mut caller = service.caller();
+    let of_size = |bytes| service.call(0).with_bytes(vec![0; bytes]);
+    // Even with a free slot, because the outcome must not depend on the load.
+    assert_eq!(caller.request(of_size(99).with_headers("{}")).name, "queue_full");
+    let ids = caller.call_all([100, 60, 41, 40, 0].map(of_size));
+    expect_failures(&mut caller, &[ids[2], ids[4]], 429, "queue_full");
+    assert_eq!(queue.held(), (2, 100));
+    queue.try_push(None, &[json!(0)]).assert_error(429, "queue_full");
+    for id in [ids[0], ids[1], ids[3]] {
+        worker.echo();
+        assert_eq!(caller.outcome(id).kind, REPLY);
+    }
+    queue.push(&[json!(0)]);
+}
+
+fn oldest_call_is_dropped_for_a_new_one(service: &Service<'_>) {
+    let queue = &service.queue;
+    queue.configure(json!({"maxLength": 2, "policy": "dropOldest"}));
+    let mut worker = service.worker(1);
+    let mut caller = service.caller();
+    let ids = caller.call_all(service.calls(5));
+    expect_failures(&mut caller, &ids[1..3], 503, "call_dropped");
+    queue.try_push(None, &[json!(0)]).assert_error(429, "queue_full");
+    for number in [0, 3, 4] {
+        worker.echo();
+        assert_eq!(caller.reply(ids[number]), number);
+    }
+}
+
+fn ttl_limits_the_wait_but_not_the_handler(service: &Service<'_>) {
+    service.queue.configure(json!({"ttlSeconds": 1}));
+    let mut worker = service.worker(1);
+    let mut caller = service.caller();
+    let ids = caller.call_all(service.calls(3));
+    expect_failures(&mut caller, &ids[1..], 503, "call_dropped");
+    worker.echo();
+    assert_eq!(caller.reply(ids[0]), 0);
+    service.assert_idle(&mut worker);
+}
+
+fn reset_and_deletion_drop_only_the_waiting_calls(service: &Service<'_>) {
+    let reset = |queue: &Queue| assert_eq!(queue.reset(), 3);
+    let delete = |queue: &Queue| assert!(queue.delete().0);
+    let mut worker = service.worker(1);
+    let mut caller = service.caller();
+    for clear in [reset, delete, delete, reset] {
+        let ids = caller.call_all(service.calls(3));
+        let running = worker.next_call();
+        let mut over_http = service.http_call(json!({"payload": 1}));
+        service.wait_for_depth(3);
+        clear(&service.queue);
+        expect_failures(&mut caller, &ids[1..], 503, "call_dropped");
+        over_http.read().assert_error(503, "call_dropped");
+        let next = caller.call(service.call(1));
+        service.wait_for_depth(1);
+        service.assert_idle(&mut worker);
+        worker.send_data([running.echo()]);
+        worker.echo();
+        assert_eq!([caller.reply(ids[0]), caller.reply(next)], [0, 1]);
+    }
+}
+
+fn pause_fails_only_the_waiting_calls(service: &Service<'_>, brokers: &[Broker]) {
+    let enable = |enabled| {
+        let switch = "/api/v1/system/ephemeral";
+        brokers[0].plain_client().post(switch, &json!({"enabled": enabled})).expect(200);
+        for broker in brokers {
+            let is_enabled = || {
+                broker.plain_client().get(&service.queue.pop_target("subscriber=s")).status == 200
+            };
+            eventually("the switch has changed", || is_enabled() == enabled);
+        }
+    };
+    let mut worker = service.worker(1);
+    let mut caller = service.caller();
+    let ids = caller.call_all(service.calls(3));
+    service.wait_for_depth(2);
+    enable(false);
+    expect_failures(&mut caller, &ids[1..], 503, "ephemeral_disabled");
+    let error = caller.request(service.call(0)).expect_failure(503, "ephemeral_disabled");
+    assert_eq!(error["retryAfter"], 1);
+    worker.echo();
+    assert_eq!(caller.reply(ids[0]), 0);
+    enable(true);
+    service.assert_serves(&mut caller, &mut worker);
+}
+
+#[test]
+fn pause_applies_on_one_broker() {
+    let brokers = [BrokerBuilder::any().start()];
+    pause_fails_only_the_waiting_calls(&Service::on(&brokers[0]), &brokers);
+}
+
+#[test]
+fn pause_applies_through_other_brokers() {
+    let cluster = Cluster::<3>::start().connected();
+    pause_fails_only_the_waiting_calls(&cluster.service([1, 2, 3]), &cluster.brokers);
+}

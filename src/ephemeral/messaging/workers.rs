@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use slab::Slab;
+use hashbrown::hash_map::Entry;
 
 use super::message::{
     Departure, JobId, MemberAddress, Message, Register, SessionMember, ToCaller, ToHome, ToMember,
@@ -58,6 +58,8 @@ pub(super) struct Workers {
 struct SessionWorkers {
     by_id: BTreeMap<u32, Box<Worker>>,
     held_calls: usize,
+    /// Numbers are not reused early, so that a repeated answer cannot end another call.
+    last_number: u32,
 }
 
 #[derive(Debug)]
@@ -69,7 +71,7 @@ struct Worker {
     inherited: u32,
     broadcast: Option<Arc<str>>,
     /// By the call's number.
-    held: Slab<Held>,
+    held: HashMap<u32, Held>,
     numbers: HashMap<JobId, u32>,
     _charge: OverheadCharge,
 }
@@ -139,8 +141,8 @@ impl Workers {
 
     /// Whether a worker holds a call from this route whose caller may still wait.
     pub(super) fn uses(&self, route: Route) -> bool {
-        let mut held = self.all().flat_map(|(_, worker)| worker.held.iter());
-        held.any(|(_, held)| held.home == route && !held.is_cancelled)
+        let mut held = self.all().flat_map(|(_, worker)| worker.held.values());
+        held.any(|held| held.home == route && !held.is_cancelled)
     }
 
     /// Adds a worker, whose id must be free.
@@ -163,7 +165,7 @@ impl Workers {
             slots: new.slots,
             inherited: new.busy,
             broadcast: new.broadcast,
-            held: Slab::new(),
+            held: HashMap::new(),
             numbers: HashMap::new(),
         };
         let session = member.session as usize;
@@ -255,24 +257,25 @@ impl Workers {
         let Some(workers) = self.by_session.get_mut(session as usize).map(std::mem::take) else {
             return;
         };
-        let SessionWorkers { mut by_id, held_calls } = workers;
+        let SessionWorkers { mut by_id, held_calls, .. } = workers;
         self.entries -= by_id.len() + held_calls;
         // These come first, so that the returned calls go to other workers.
         for worker in by_id.values() {
             worker.membership.unregister(router, departure);
         }
         for UnsentCall { worker, number, call } in unsent {
-            // A client can answer a call without having received it, which frees the number.
+            // A client can answer a call without having received it.
             if let Some(worker) = by_id.get_mut(&worker)
-                && worker.held.get(number as usize).is_some_and(|held| held.job.call == call.id)
+                && let Some(Held { home, job, .. }) = worker.held.remove(&number)
             {
-                let Held { home, job, .. } = worker.held.remove(number as usize);
                 return_call(router, home, call, job.part);
             }
         }
-        for worker in by_id.values_mut() {
-            for held in std::mem::take(&mut worker.held).drain() {
-                worker.report(router, &held, Some(Outcome::failure(RequestError::WorkerLost)));
+        for worker in by_id.values() {
+            let mut held = Vec::from_iter(&worker.held);
+            held.sort_unstable_by_key(|&(&number, _)| number);
+            for (_, held) in held {
+                worker.report(router, held, Some(Outcome::failure(RequestError::WorkerLost)));
             }
         }
     }
@@ -289,13 +292,11 @@ impl Workers {
         let worker = Self::get_mut(&mut self.by_session, member);
         let is_current = worker.as_ref().is_some_and(|worker| worker.membership.is_current(serial));
         match (message, worker) {
-            (ToMember::Assign { call, part }, Some(worker)) if is_current => {
+            (ToMember::Assign { call, part }, _) if is_current => {
                 let job = JobId { call: call.id, part };
                 let Call { origin, deadline, .. } = *call;
                 let held = Held { job, origin, home: from, serial, deadline, is_cancelled: false };
-                let number = worker.held.insert(held) as u32;
-                worker.numbers.insert(job, number);
-                self.by_session[member.session as usize].held_calls += 1;
+                let number = self.by_session[member.session as usize].hold(member.id, held);
                 self.entries += 1;
                 self.timer.add(deadline);
                 router.emit(Output::Worker(member, WorkerEvent::Call(number, call)));
@@ -303,7 +304,8 @@ impl Workers {
             (ToMember::Assign { call, part }, _) => return_call(router, from, call, part),
             (ToMember::Cancel(job), Some(worker)) => {
                 if let Some(&number) = worker.numbers.get(&job) {
-                    worker.held[number as usize].cancel(router, member, number);
+                    let held = worker.held.get_mut(&number).expect("a number has a call");
+                    held.cancel(router, member, number);
                 }
             }
             (ToMember::Registered, Some(worker)) if is_current => {
@@ -349,7 +351,7 @@ impl Workers {
         let Some(worker) = Self::get_mut(&mut self.by_session, member) else {
             return;
         };
-        let Some(held) = worker.held.try_remove(number as usize) else {
+        let Some(held) = worker.held.remove(&number) else {
             return;
         };
         worker.numbers.remove(&held.job);
@@ -413,18 +415,41 @@ impl Workers {
         }
         for (session, workers) in (0..).zip(&mut self.by_session) {
             for (&id, worker) in &mut workers.by_id {
-                for (number, held) in worker.held.iter_mut().filter(|(_, held)| !held.is_cancelled)
+                let mut overdue = Vec::new();
+                for (&number, held) in worker.held.iter_mut().filter(|(_, held)| !held.is_cancelled)
                 {
                     if held.deadline <= now {
-                        held.cancel(router, SessionMember { session, id }, number as u32);
+                        overdue.push((number, held));
                     } else {
                         self.timer.add(held.deadline);
                     }
                 }
+                // The order of a hash table would differ between runs of the simulation.
+                overdue.sort_unstable_by_key(|&(number, _)| number);
+                for (number, held) in overdue {
+                    held.cancel(router, SessionMember { session, id }, number);
+                }
                 if worker.held.is_empty() {
-                    worker.held = Slab::new();
+                    worker.held = HashMap::new();
                     worker.numbers = HashMap::new();
                 }
+            }
+        }
+    }
+}
+
+impl SessionWorkers {
+    /// Gives a call to the worker `id`, and returns its number.
+    #[inline]
+    fn hold(&mut self, id: u32, held: Held) -> u32 {
+        let worker = self.by_id.get_mut(&id).expect("the worker exists");
+        self.held_calls += 1;
+        loop {
+            self.last_number = self.last_number.wrapping_add(1);
+            if let Entry::Vacant(entry) = worker.held.entry(self.last_number) {
+                worker.numbers.insert(held.job, self.last_number);
+                entry.insert(held);
+                return self.last_number;
             }
         }
     }

@@ -12,6 +12,7 @@ scenarios! {
     busy_slots_are_freed_by_credit,
     unserve_follows_the_last_call,
     worker_can_answer_only_the_calls_that_it_holds,
+    repeated_answer_does_not_end_a_later_call,
     subscribers_and_plain_pushes_are_separate_from_calls,
     workers_of_one_session_are_separate,
 }
@@ -176,6 +177,22 @@ fn worker_can_answer_only_the_calls_that_it_holds(service: &Service<'_>) {
     service.assert_idle(&mut worker);
     service.assert_idle(&mut caller);
     assert_eq!(victim.pop(""), []);
+}
+
+fn repeated_answer_does_not_end_a_later_call(service: &Service<'_>) {
+    let mut worker = service.worker(1);
+    let mut caller = service.caller();
+    let mut answered = Vec::new();
+    for number in 0..3 {
+        let id = caller.call(service.call(number));
+        answered.push(worker.next_call());
+        worker.send_data(answered.iter().map(Frame::echo));
+        assert_eq!(caller.reply(id), number);
+        if number == 1 {
+            worker.unserve(WORKER);
+            worker.serve(&service.queue.name, json!({"id": WORKER}));
+        }
+    }
 }
 
 fn subscribers_and_plain_pushes_are_separate_from_calls(service: &Service<'_>) {

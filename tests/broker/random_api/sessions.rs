@@ -193,7 +193,7 @@ impl Script {
             1 => Frame::credit(member, pick(rng, &[0, 1, u32::MAX])),
             // The worker may not hold this call, or not have received it yet.
             2 => {
-                let guess = Frame { id: rng.u32(..3), member, ..Frame::default() };
+                let guess = Frame { id: rng.u32(..4), member, ..Frame::default() };
                 answer(rng, tenant, &guess)
             }
             _ => {

@@ -103,7 +103,7 @@ fn waiting_calls_start_in_order() {
         let worker = serve(clients, 1, None);
         (0..5).for_each(|_| call(clients, 1));
         for expected in 0..5 {
-            assert_eq!(clients.workers[worker].running[&0].call, expected);
+            assert_eq!(clients.workers[worker].running.values().next().unwrap().call, expected);
             clients.finish_all(worker);
             clients.settle();
         }
@@ -135,11 +135,11 @@ fn cancelled_calls_do_not_start_and_keep_their_slot_until_they_end() {
         call(clients, 199);
         (0..200).for_each(|call| clients.cancel(call));
         call(clients, 1);
-        assert!(clients.workers[worker].running[&0].is_cancelled);
+        assert!(clients.workers[worker].running[&1].is_cancelled);
         assert!(clients.calls[200].runs.is_empty());
         clients.finish_all(worker);
         clients.settle();
-        assert_eq!(clients.workers[worker].running[&0].call, 200);
+        assert_eq!(clients.workers[worker].running.values().next().unwrap().call, 200);
         assert_eq!(clients.calls.iter().map(|call| call.runs.len()).sum::<usize>(), 2);
     });
 }
@@ -150,9 +150,9 @@ fn handler_is_cancelled_at_its_deadline() {
         let worker = serve(clients, 1, None);
         call(clients, 1);
         clients.wait(9_900);
-        assert!(!clients.workers[worker].running[&0].is_cancelled);
+        assert!(!clients.workers[worker].running[&1].is_cancelled);
         clients.wait(200);
-        assert!(clients.workers[worker].running[&0].is_cancelled);
+        assert!(clients.workers[worker].running[&1].is_cancelled);
         assert_eq!(clients.count("timeout"), 1);
     });
 }

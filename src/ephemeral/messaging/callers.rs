@@ -157,7 +157,7 @@ impl Callers {
             deadline,
             progress,
         });
-        self.timer.add(deadline);
+        self.timer.add(now, deadline);
         self.send(router, now, call);
     }
 
@@ -234,7 +234,7 @@ impl Callers {
             retry.at = now.after_ms(retry.backoff_ms);
             retry.backoff_ms = BACKOFF_MS_MAX.min(2 * retry.backoff_ms);
             pending.home = None;
-            return self.timer.add(retry.at);
+            return self.timer.add(now, retry.at);
         }
         let caller = self.remove(id).caller;
         router.emit(Output::Caller(caller, CallerEvent::Outcome(Outcome::Failure(failure))));
@@ -262,13 +262,13 @@ impl Callers {
                 overdue.push((pending.id, pending.timeout_ms));
                 continue;
             }
-            self.timer.add(pending.deadline);
+            self.timer.add(now, pending.deadline);
             if let Progress::Http(retry) = &mut pending.progress {
                 if retry.at <= now {
                     retry.at = MonoTime::NEVER;
                     repeated.push(Arc::clone(&retry.call));
                 }
-                self.timer.add(retry.at);
+                self.timer.add(now, retry.at);
             }
         }
         for (id, timeout_ms) in overdue {
@@ -286,8 +286,8 @@ impl Callers {
             self.calls.shrink_to_fit();
             self.by_request.shrink_to_fit();
         }
-        for calls in self.by_session.iter_mut().filter(|calls| calls.is_empty()) {
-            calls.shrink_to_fit();
+        for calls in &mut self.by_session {
+            calls.shrink_to(2 * calls.len());
         }
     }
 }
@@ -313,5 +313,33 @@ impl Parts {
             _ => {}
         }
         self.total == Some(self.ended.len() as u32)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::tests::registry;
+    use crate::types::Body;
+
+    #[test]
+    fn capacity_of_a_burst_is_freed_while_a_long_call_remains() {
+        let router = &mut Router::new(0, 1, Arc::new(registry()));
+        let mut callers = Callers::default();
+        for id in 0..1_000 {
+            let call = NewCall {
+                queue: Arc::new(QueueAddress::new(TenantId::DEFAULT, "q")),
+                kind: CallKind::Single,
+                waits_for_responder: true,
+                timeout_ms: 86_400_000,
+                subject: None,
+                body: Body::default(),
+            };
+            callers.start(router, MonoTime::ZERO, Caller::Session { session: 0, id }, call);
+        }
+        callers.tick(router, MonoTime::ZERO.after_ms(5_000));
+        callers.ids_of(0)[..999].iter().for_each(|&id| callers.cancel(router, id));
+        callers.tick(router, MonoTime::ZERO.after_ms(10_000));
+        assert!(callers.len() == 1 && callers.by_session[0].capacity() < 10);
     }
 }

@@ -1,13 +1,17 @@
 //! Decides when to search a table for entries whose deadline has passed.
 //!
 //! Nearly all calls end long before their deadline, so a timer for each would be wasted. A table
-//! instead keeps a lower bound on its deadlines, and is searched when that has passed.
+//! instead keeps a lower bound on its deadlines, and is searched when that has passed. The search also
+//! frees the capacity that a burst has left, which no budget counts.
 
 use queen_types::MonoTime;
 
 /// The time between two searches, for each entry that the first has visited. Visiting one takes a
 /// few nanoseconds, so searches use a few percent of a core at most.
 const PAUSE_NS_PER_ENTRY: u64 = 100;
+
+/// How soon a table with entries is searched, however distant their deadlines are.
+const INTERVAL_MS_MAX: u64 = 1_000;
 
 #[derive(Debug)]
 pub(super) struct ScanTimer {
@@ -23,8 +27,8 @@ impl Default for ScanTimer {
 
 impl ScanTimer {
     #[inline]
-    pub(super) fn add(&mut self, deadline: MonoTime) {
-        self.earliest = self.earliest.min(deadline);
+    pub(super) fn add(&mut self, now: MonoTime, deadline: MonoTime) {
+        self.earliest = self.earliest.min(deadline).min(now.after_ms(INTERVAL_MS_MAX));
     }
 
     #[inline]
@@ -53,11 +57,11 @@ mod tests {
     fn large_table_is_searched_less_often() {
         let at = |ms| MonoTime::ZERO.after_ms(ms);
         let mut timer = ScanTimer::default();
-        timer.add(at(20));
-        timer.add(at(10));
+        timer.add(at(0), at(20));
+        timer.add(at(0), at(10));
         assert!(!timer.begin_scan(at(9), 1_000_000));
         assert!(timer.begin_scan(at(10), 1_000_000));
-        timer.add(at(20));
+        timer.add(at(10), at(20));
         assert_eq!(timer.due_at(), at(110));
         assert!(timer.begin_scan(at(110), 10));
         assert_eq!(timer.due_at(), MonoTime::NEVER);

@@ -135,6 +135,7 @@ impl Service {
     /// Frees the memory that a burst has left.
     pub(super) fn shrink(&mut self) {
         self.jobs.shrink_to(RETAINED_JOBS.max(2 * self.jobs.len()));
+        self.broadcasts.shrink_to(2 * self.broadcasts.len());
     }
 
     /// Whether a call waits that an HTTP pop could take.

@@ -298,7 +298,7 @@ impl Workers {
                 let held = Held { job, origin, home: from, serial, deadline, is_cancelled: false };
                 let number = self.by_session[member.session as usize].hold(member.id, held);
                 self.entries += 1;
-                self.timer.add(deadline);
+                self.timer.add(now, deadline);
                 router.emit(Output::Worker(member, WorkerEvent::Call(number, call)));
             }
             (ToMember::Assign { call, part }, _) => return_call(router, from, call, part),
@@ -416,12 +416,11 @@ impl Workers {
         for (session, workers) in (0..).zip(&mut self.by_session) {
             for (&id, worker) in &mut workers.by_id {
                 let mut overdue = Vec::new();
-                for (&number, held) in worker.held.iter_mut().filter(|(_, held)| !held.is_cancelled)
-                {
-                    if held.deadline <= now {
+                for (&number, held) in &mut worker.held {
+                    let is_overdue = held.deadline <= now;
+                    self.timer.add(now, if is_overdue { MonoTime::NEVER } else { held.deadline });
+                    if is_overdue && !held.is_cancelled {
                         overdue.push((number, held));
-                    } else {
-                        self.timer.add(held.deadline);
                     }
                 }
                 // The order of a hash table would differ between runs of the simulation.
@@ -429,10 +428,8 @@ impl Workers {
                 for (number, held) in overdue {
                     held.cancel(router, SessionMember { session, id }, number);
                 }
-                if worker.held.is_empty() {
-                    worker.held = HashMap::new();
-                    worker.numbers = HashMap::new();
-                }
+                worker.held.shrink_to(2 * worker.held.len());
+                worker.numbers.shrink_to(2 * worker.held.len());
             }
         }
     }
@@ -496,4 +493,53 @@ impl Held {
 
 fn return_call(router: &mut Router, home: Route, call: Arc<Call>, part: u32) {
     router.send(home, Message::Home(Arc::clone(&call.queue), ToHome::Returned { call, part }));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::tests::registry;
+    use crate::types::{Body, CallId, CallKind, MemberKind};
+    use queen_types::TenantId;
+
+    #[test]
+    fn capacity_of_a_burst_is_freed_while_a_long_call_remains() {
+        let router = &mut Router::new(0, 1, Arc::new(registry()));
+        let (now, member) = (MonoTime::ZERO, SessionMember { session: 0, id: 1 });
+        let queue = Arc::new(QueueAddress::new(TenantId::DEFAULT, "q"));
+        let mut workers = Workers::default();
+        let worker = NewWorker {
+            queue: Arc::clone(&queue),
+            member: Member::new(MemberKind::Worker, None),
+            slots: 1_000,
+            busy: 0,
+            broadcast: None,
+        };
+        workers.add(router, now, member, worker).unwrap();
+        for key in 0..1_000 {
+            let call = Arc::new(Call {
+                id: CallId::new(key),
+                origin: router.origin(),
+                queue: Arc::clone(&queue),
+                kind: CallKind::Single,
+                waits_for_responder: true,
+                deadline: now.after_ms(86_400_000),
+                subject: None,
+                body: Body::default(),
+            });
+            let address = MemberAddress { member, serial: 1 };
+            workers.on_message(
+                router,
+                now,
+                Route::Core(0),
+                address,
+                ToMember::Assign { call, part: 0 },
+            );
+        }
+        workers.tick(router, now.after_ms(5_000));
+        (1..1_000).for_each(|number| workers.answer(router, now, member, number, None));
+        workers.tick(router, now.after_ms(10_000));
+        let Worker { held, numbers, .. } = workers.get(member).unwrap();
+        assert!(held.len() == 1 && held.capacity() + numbers.capacity() < 10);
+    }
 }

@@ -491,7 +491,7 @@ impl QueueRegistry {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use queen_types::MonoTime;
 
@@ -511,7 +511,7 @@ mod tests {
         }
     }
 
-    pub(super) fn registry() -> QueueRegistry {
+    pub(crate) fn registry() -> QueueRegistry {
         QueueRegistry::new(config())
     }
 

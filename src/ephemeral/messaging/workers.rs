@@ -356,8 +356,8 @@ impl Workers {
         };
         worker.numbers.remove(&held.job);
         // After the deadline, the caller gets a timeout.
-        let lost = || (now < held.deadline).then(|| Outcome::failure(RequestError::WorkerLost));
-        worker.report(router, &held, outcome.or_else(lost));
+        let lost = || Outcome::failure(RequestError::WorkerLost);
+        worker.report(router, &held, (now < held.deadline).then(|| outcome.unwrap_or_else(lost)));
         if !worker.membership.is_current(held.serial) {
             worker.free_slots(router, 1);
         }
@@ -458,7 +458,8 @@ impl Worker {
     fn report(&self, router: &mut Router, held: &Held, outcome: Option<Outcome>) {
         let Held { job, origin, home, .. } = *held;
         let mut undelivered = None;
-        if let Some(outcome) = outcome.filter(|_| !held.is_cancelled) {
+        // The caller may wait even for a cancelled call, if only its link to the service has failed.
+        if let Some(outcome) = outcome {
             match router.to_caller(origin) {
                 Some(route) => {
                     router.tell_caller(

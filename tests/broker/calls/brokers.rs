@@ -209,6 +209,20 @@ fn cut_link_to_the_owner_repeats_no_call_and_exceeds_no_slot() {
 }
 
 #[test]
+fn caller_whose_link_to_the_owner_is_cut_gets_the_answer() {
+    let (cluster, link) = with_proxy::<2>(1);
+    let [mut stopped, mut finished] = [(); 2].map(|()| Busy::start(cluster.service([1, 2, 2])));
+    link.cut();
+    // The owner cannot tell this from the loss of the caller's broker.
+    stopped.worker.expect_cancel(&stopped.held);
+    stopped.worker.send_data([stopped.held.answer(FAILURE)]);
+    stopped.caller.outcome(stopped.running).expect_failure(502, "worker_lost");
+    finished.worker.expect_cancel(&finished.held);
+    finished.worker.send_data([finished.held.echo()]);
+    assert_eq!(finished.caller.reply(finished.running), "running");
+}
+
+#[test]
 fn reply_passes_the_owner_if_there_is_no_link_to_the_caller() {
     let (cluster, link) = with_proxy::<3>(0);
     let mut busy = Busy::start(cluster.service([1, 2, 3]));

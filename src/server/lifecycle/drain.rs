@@ -56,6 +56,7 @@ impl Drain {
         calls.abort(handler);
         self.connections_closed.wait(calls_end).await;
 
+        handler.links.stop();
         inbound.close().await;
         connections.drained().await;
         sessions.drained().await;

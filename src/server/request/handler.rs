@@ -91,7 +91,7 @@ pub(crate) struct RequestHandler {
     pub(super) verifications: VerificationQueue,
     pub(crate) sessions: Sessions,
     pub(crate) calls: HttpCalls,
-    pub(super) links: Links,
+    pub(crate) links: Links,
     pub(crate) offload: OffloadThreads,
     /// Spreads large responses and requeues over iterations of the event loop.
     pub(crate) deliveries: TurnQueue,

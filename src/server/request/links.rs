@@ -1,6 +1,6 @@
 //! Connects a core's `Messaging` to its peer links.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -15,6 +15,7 @@ use queen_runtime as runtime;
 #[derive(Default)]
 pub(crate) struct Links {
     by_id: RefCell<HashMap<LinkId, Link>>,
+    is_stopped: Cell<bool>,
 }
 
 struct Link {
@@ -23,6 +24,12 @@ struct Link {
 }
 
 impl Links {
+    /// Must precede asking the peers to disconnect. A closed link then no longer means that its
+    /// callers and workers are gone, and their calls continue without this broker.
+    pub(crate) fn stop(&self) {
+        self.is_stopped.set(true);
+    }
+
     pub(super) fn on_event(&self, handler: &RequestHandler, event: LinkEvent) {
         match event {
             LinkEvent::Opened(sender) => {
@@ -39,7 +46,13 @@ impl Links {
             }
             LinkEvent::Closed(id) => {
                 self.by_id.borrow_mut().remove(&LinkId(id));
-                handler.with_messaging(|messaging, _| messaging.on_link_closed(LinkId(id)));
+                handler.with_messaging(|messaging, _| {
+                    if self.is_stopped.get() {
+                        messaging.remove_peer(LinkId(id));
+                    } else {
+                        messaging.on_link_closed(LinkId(id));
+                    }
+                });
             }
             LinkEvent::Tick => self.update_peers(handler),
         }

@@ -100,6 +100,19 @@ fn running_calls_outlast_a_move_to_a_new_broker() {
 }
 
 #[test]
+fn running_calls_outlast_their_stopped_owner() {
+    let cluster = Cluster::<3>::start().connected();
+    let mut services =
+        [[1, 2, 3], [3, 2, 1], [1, 2, 1], [3, 2, 3]].map(|at| Busy::start(cluster.service(at)));
+    cluster.brokers[1].send_sigterm();
+    services.iter_mut().for_each(Busy::assert_waiting_call_moved);
+    services.iter_mut().for_each(Busy::keep_open);
+    assert_eq!(cluster.brokers[1].wait_for_exit().code(), Some(0));
+    services.iter_mut().for_each(Busy::keep_open);
+    services.iter_mut().for_each(Busy::assert_continues);
+}
+
+#[test]
 fn running_calls_outlast_their_killed_owner() {
     let cluster = Cluster::<3>::start().connected();
     let mut services = [[1, 2, 3], [1, 2, 1]].map(|at| Busy::start(cluster.service(at)));

@@ -30,7 +30,7 @@ const SERVER_LAYERS: &[&str] = &[
 ];
 
 /// The layers of `ephemeral`, likewise.
-const EPHEMERAL_LAYERS: &[&str] = &["shard", "api registry routing", "types"];
+const EPHEMERAL_LAYERS: &[&str] = &["messaging", "shard", "api registry routing", "types"];
 
 const LAYERS: [(&str, &[&str]); 3] =
     [("durable", DURABLE_LAYERS), ("server", SERVER_LAYERS), ("ephemeral", EPHEMERAL_LAYERS)];
@@ -164,7 +164,8 @@ fn only_api_modules_use_the_protocol_crates() {
         if !is_feature || is_exempt {
             continue;
         }
-        let mut code = file.code().replace("queen_api::JsonResponse", "");
+        let mut code =
+            file.code().replace("queen_api::JsonResponse", "").replace("queen_api::Failure", "");
         for name in ["queen_auth::Action", "queen_auth::Pattern", "queen_auth::Scope"] {
             code = code.replace(name, "");
         }

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use crate::checker::caches::{EventKind, Publish};
 use crate::cluster::{BROKERS, RECOVERY_TIMEOUT};
 use crate::support::poll::sleep;
-use crate::support::session::{self, End, raw_frame};
+use crate::support::session::topics::{Event, credit_message};
+use crate::support::session::{self, End, VERSION, raw_frame};
 use crate::support::{Broker, Client, eventually_within};
 use crate::workload::{ABANDON_PERCENT, Operation, Outcome, Session, Workload, text};
 
@@ -62,7 +63,7 @@ fn write(session: &mut Session<'_>) {
         };
         let body = json!({
             "queue": topic, "partition": partition.to_string(), "publish": true,
-            "messages": [{"payload": number}],
+            "messages": [{"payload": [partition, number]}],
         });
         let publish = match session.request(session.broker, "ephemeral/push", Some(body)) {
             (call, Outcome::Success(_)) => Publish::Acknowledged(call),
@@ -115,13 +116,12 @@ impl Cache<'_> {
     }
 
     /// Records a batch, and sometimes stalls so that the cache falls behind.
-    fn receive(&mut self, messages: &[Value]) {
-        for message in messages {
-            let partition = text(&message["partition"]).parse().unwrap();
-            let number = message["payload"].as_u64().unwrap() as usize;
+    fn receive(&mut self, payloads: &[Value]) {
+        for payload in payloads {
+            let [partition, number] = [0, 1].map(|index| payload[index].as_u64().unwrap() as usize);
             self.record(EventKind::Message { partition, number });
         }
-        if !self.is_steady() && !messages.is_empty() && self.rng.u8(..25) == 0 {
+        if !self.is_steady() && !payloads.is_empty() && self.rng.u8(..25) == 0 {
             sleep(Duration::from_millis(self.rng.u64(..STALL_MS_MAX)));
         }
     }
@@ -159,7 +159,8 @@ impl Cache<'_> {
                 self.record(EventKind::Gap);
             }
             text(&body["position"]).clone_into(&mut position);
-            self.receive(body["messages"].as_array().unwrap());
+            let messages = body["messages"].as_array().unwrap().iter();
+            self.receive(&Vec::from_iter(messages.map(|message| message["payload"].clone())));
         }
     }
 
@@ -173,34 +174,26 @@ impl Cache<'_> {
             "op": "subscribe", "id": 1, "queue": self.topic, "subscriber": "session",
             "credit": BATCH,
         });
-        send(&mut session, &json!([{"op": "connect", "id": 0}, subscribe]))?;
+        let frames = json!([{"op": "connect", "id": 0, "version": VERSION}, subscribe]);
+        session.try_send_raw(&raw_frame(0x81, frames.to_string())).ok()?;
         while self.is_running() {
             let frame = match session.try_take(|_| true) {
                 Ok(frame) => frame,
                 Err(End::TimedOut) => continue,
                 Err(_) => break,
             };
-            match text(&frame["op"]) {
-                "result" if frame["status"] != 200 => break,
-                "result" if frame["id"] == 1 => self.record(EventKind::Subscribed),
-                "gap" => self.record(EventKind::Gap),
-                "messages" => {
-                    let messages = frame["messages"].as_array().unwrap();
-                    self.receive(messages);
-                    let credit = messages.len();
-                    send(
-                        &mut session,
-                        &json!({"op": "credit", "subscription": 1, "credit": credit}),
-                    )?;
+            match (text(&frame["op"]), Event::of(&frame)) {
+                (_, Some((_, Event::Gap))) => self.record(EventKind::Gap),
+                (_, Some((member, Event::Messages(payloads)))) => {
+                    self.receive(&payloads);
+                    session.try_send_raw(&credit_message(member, &[payloads.len()])).ok()?;
                 }
-                "ended" | "reconnect" => break,
+                ("result", _) if frame["status"] != 200 => break,
+                ("result", _) if frame["id"] == 1 => self.record(EventKind::Subscribed),
+                ("ended" | "reconnect", _) => break,
                 _ => {}
             }
         }
         None
     }
-}
-
-fn send(session: &mut session::Session, frames: &Value) -> Option<()> {
-    session.try_send_raw(&raw_frame(0x81, frames.to_string())).ok()
 }

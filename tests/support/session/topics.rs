@@ -47,6 +47,12 @@ pub fn publish_message(
     raw_frame(0x81, format!("[{}]", Vec::from_iter(frames).join(",")))
 }
 
+/// A WebSocket frame that adds each of these credits to a subscriber.
+pub fn credit_message(member: u32, credits: &[usize]) -> Vec<u8> {
+    let frame = |credit| json!({"op": "credit", "member": member, "credit": credit});
+    raw_frame(0x81, Value::from_iter(credits.iter().map(frame)).to_string())
+}
+
 fn is_for(frame: &Value, op: &str, member: u32) -> bool {
     frame["op"] == op && frame["member"] == member
 }
@@ -84,8 +90,7 @@ impl Session {
     /// Sends each credit in a frame of its own, all in one message.
     #[track_caller]
     pub fn add_credits(&mut self, member: u32, credits: &[usize]) {
-        let frame = |credit| json!({"op": "credit", "member": member, "credit": credit});
-        self.send(credits.iter().map(frame).collect());
+        self.send_raw(&credit_message(member, credits));
     }
 
     #[track_caller]

@@ -161,16 +161,19 @@ fn scenarios_are_listed_and_documented() {
     }
 }
 
-/// A one-byte memory budget makes the broker reject every push.
+/// A limit of one byte makes the broker reject every push or call. A call that finds a free worker
+/// uses none of the broker's memory budget.
 #[test]
 fn rejected_request_fails_run() {
-    for (tool, name) in
-        [("wrk", "pipelined"), ("k6", "presence_fan_out"), ("k6", "request_reply_session")]
-    {
+    for (tool, name, limit, evidence) in [
+        ("wrk", "pipelined", "QUEEN_EPHEMERAL_MAX_BYTES", "503"),
+        ("k6", "presence_fan_out", "QUEEN_EPHEMERAL_MAX_BYTES", "503"),
+        ("k6", "request_reply_session", "QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", "queue_full"),
+    ] {
         let mut command = scenario(tool, name, &["--tiny"]);
-        command.env("QUEEN_EPHEMERAL_MAX_BYTES", "1");
+        command.env(limit, "1");
         let (stdout, stderr) = run(&mut command, 1);
-        assert!(stdout.contains("503"), "{stdout}{stderr}");
+        assert!(stdout.contains(evidence), "{stdout}{stderr}");
         assert!(stderr.ends_with(&format!("\nFAILED: {tool} {name}\n")), "{stderr}");
     }
 }

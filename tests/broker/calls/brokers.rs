@@ -171,7 +171,7 @@ fn stopping_broker_finishes_the_calls_of_its_callers_and_workers() {
     let mut services = placements.map(|at| Busy::start(cluster.service(at)));
     stopping.send_sigterm();
     eventually("the queues have moved", || {
-        cluster.brokers[1..].iter().all(|broker| broker.members()[0]["stopping"] == true)
+        cluster.brokers.iter().all(|broker| broker.members()[0]["stopping"] == true)
     });
     for (busy, [_, owner, _]) in services.iter_mut().zip(placements) {
         busy.worker.send_data([busy.held.echo()]);

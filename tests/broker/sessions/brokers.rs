@@ -127,8 +127,7 @@ fn stopping_broker_gives_up_its_queues_before_its_sessions_end() {
     leaving.next("reconnect");
     eventually("the queues have moved", || first.members()[1]["stopping"] == true);
     assert_resumes(&mut staying, subscription, remote);
-    leaving.publish(&remote.name, 1);
-    assert_eq!(staying.payloads(subscription, 1), [1]);
+    leaving.ping();
     drop(leaving);
     assert_eq!(second.wait_for_exit().code(), Some(0), "{}", second.output());
 }

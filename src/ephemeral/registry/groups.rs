@@ -40,14 +40,17 @@ pub struct SharedGroup {
     subscriber: Option<Box<SubscriberState>>,
 }
 
-/// The part of a group that only a subscriber's has. One pop at a time changes the counter.
+/// The part of a group that only a subscriber's has.
 #[derive(Debug)]
 struct SubscriberState {
     holder: NonZeroU64,
     /// The counter of the pop that created the group.
     origin: u64,
     first_counter: u64,
+    /// Counts the entries of all replies, including those to pops that the client has given up.
     counter: AtomicU64,
+    /// The counter when the latest pop started. Only the home shard uses it.
+    pop_start: AtomicU64,
     has_gap: AtomicBool,
 }
 
@@ -60,6 +63,7 @@ impl SharedGroup {
                 origin: subscriber.position.counter,
                 first_counter,
                 counter: AtomicU64::new(first_counter),
+                pop_start: AtomicU64::new(first_counter),
                 has_gap: AtomicBool::new(false),
             }
         });
@@ -104,15 +108,33 @@ impl SharedGroup {
     /// Returns the subscriber that holds the group, with the position of its last reply.
     #[inline]
     pub(crate) fn subscriber(&self) -> Option<Subscriber> {
-        Some(Subscriber { position: self.advance(0)? })
+        let state = self.subscriber.as_ref()?;
+        let counter = state.counter.load(Ordering::SeqCst);
+        Some(Subscriber { position: Position { holder: state.holder, counter } })
     }
 
-    /// Records that entries were added to a subscriber's reply, and returns the position after them.
+    /// Starts a subscriber's pop, and returns the position from which its reply counts.
+    pub(crate) fn begin_pop(&self) -> Option<Position> {
+        let position = self.subscriber()?.position;
+        self.subscriber.as_ref()?.pop_start.store(position.counter, Ordering::Relaxed);
+        Some(position)
+    }
+
+    /// The result of the latest [`Self::begin_pop`].
     #[inline]
-    pub(crate) fn advance(&self, entries: usize) -> Option<Position> {
+    pub(crate) fn pop_start(&self) -> Option<Position> {
         let state = self.subscriber.as_ref()?;
+        Some(Position { holder: state.holder, counter: state.pop_start.load(Ordering::Relaxed) })
+    }
+
+    /// Records that entries were added to the reply at `position`. Returns `false` if the reply to
+    /// another pop has had entries since this one started.
+    pub(crate) fn advance(&self, position: &mut Position, entries: usize) -> bool {
+        let state = self.subscriber.as_ref().expect("only a subscriber has a position");
         let before = state.counter.fetch_add(entries as u64, Ordering::SeqCst);
-        Some(Position { holder: state.holder, counter: before + entries as u64 })
+        let is_continuous = before == position.counter;
+        position.counter += entries as u64;
+        is_continuous
     }
 
     /// Whether the group has issued this position, or was created by a pop that had it.

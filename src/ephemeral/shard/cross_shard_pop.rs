@@ -237,7 +237,10 @@ impl Shard {
         self.take_round_robin(event, queue, take, youngest, messages);
         self.count_popped(event.now, queue, &Delivered::without_gap(messages)[before..]);
         let local = &self.queues[queue];
-        *position = local.groups[*group].shared.advance(messages.len() - entries_before);
+        if let Some(position) = position {
+            let added = messages.len() - entries_before;
+            self.advance_position(&local.groups[*group].shared, position, messages, added);
+        }
         let more = !local.groups[*group].ready.is_empty();
         if more && !local.has_window() {
             self.schedule_ready_notification(queue, *group);

@@ -399,19 +399,25 @@ impl Shard {
         &self,
         selector: RingSelector,
         take: TakeParams,
-        messages: Vec<Delivered>,
+        mut messages: Vec<Delivered>,
     ) -> Popped {
         let LocalQueue { shared, groups, .. } = &self.queues[selector.queue];
+        let group = &groups[selector.group].shared;
+        let mut position = group.pop_start();
+        if let Some(position) = &mut position {
+            let added = messages.len();
+            self.advance_position(group, position, &mut messages, added);
+        }
         Popped {
             queue: Arc::clone(shared.name()),
             tenant: shared.tenant().id(),
             generation: shared.generation(),
             group: selector.group,
-            group_serial: groups[selector.group].shared.serial(),
+            group_serial: group.serial(),
             incarnation: self.settings.incarnation.for_generation(shared.generation()),
             auto_ack: take.auto_ack,
             is_subscription: take.is_subscription,
-            position: groups[selector.group].shared.advance(messages.len()),
+            position,
             charge: self.charge_response(selector.queue, take.peer, &messages),
             messages,
         }

@@ -1,7 +1,7 @@
 //! The consumer groups of a topic's subscribers: who may use one, and when it is removed.
 //!
 //! A subscriber's pops name no partition, so they all start on the queue's home shard. Each carries
-//! the [`Position`](crate::types::Position) of the previous reply, which reveals losses outside the
+//! the [`Position`] of the previous reply, which reveals losses outside the
 //! rings. Those inside are found by `partition::ring::gaps`.
 //!
 //! A session's group is deleted with its registration (see `registrations`). Any other expires once
@@ -14,7 +14,7 @@ use super::event::Event;
 use super::keys::QueueId;
 use super::waiters::RingSelector;
 use crate::registry::SharedGroup;
-use crate::types::{Delivered, GroupId, QueueRef, Subscriber};
+use crate::types::{Delivered, GroupId, Position, QueueRef, Subscriber};
 use queen_types::RequestError;
 
 const IS_ORDINARY: RequestError = RequestError::GroupConflict {
@@ -105,13 +105,31 @@ impl Shard {
     ) -> Option<Vec<Delivered>> {
         // The client has given up an earlier pop, which must not take messages beside this one.
         self.end_waiters_of_group(event, selector.queue, selector.group);
+        let group = &self.queues[selector.queue].groups[selector.group].shared;
+        let is_continuous = group.begin_pop() == Some(subscriber.position);
         if subscriber.position.is_opening() {
             return Some(Vec::new());
         }
-        let group = &self.queues[selector.queue].groups[selector.group].shared;
-        let is_continuous = group.subscriber().map(|own| own.position) == Some(subscriber.position);
         let has_gap = group.take_gap() || !is_continuous;
         has_gap.then(|| vec![Delivered::gap(Arc::clone(&self.default_partition))])
+    }
+
+    /// Counts the `added` last entries of a subscriber's reply in its position.
+    ///
+    /// A pop that the client has given up may still take messages on another shard. If it has done so,
+    /// this reply gets a gap. If it does so later, the next pop finds that the positions differ.
+    #[inline(never)]
+    pub(super) fn advance_position(
+        &self,
+        group: &SharedGroup,
+        position: &mut Position,
+        entries: &mut Vec<Delivered>,
+        added: usize,
+    ) {
+        let has_gap = Delivered::without_gap(entries).len() < entries.len();
+        if !group.advance(position, added) && !has_gap {
+            entries.insert(0, Delivered::gap(Arc::clone(&self.default_partition)));
+        }
     }
 
     /// Handles [`ShardMessage::Gap`](crate::types::ShardMessage::Gap).

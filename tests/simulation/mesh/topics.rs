@@ -255,7 +255,12 @@ impl Run {
         match self.random.below(100) {
             0..2 => self.disturb(reader),
             2..8 => self.sleep_ms(20),
-            8..35 => self.publish(),
+            8..33 => self.publish(),
+            // The client gives up a pop that the broker still runs, and repeats it.
+            33..35 if self.readers[reader].subscribed_step.is_some() => {
+                self.readers[reader].pop = None;
+                self.poll(reader, 2);
+            }
             35..55 => {
                 let batch = *self.random.pick(&[0, 1, 1, 2, 100]);
                 self.poll(reader, batch);

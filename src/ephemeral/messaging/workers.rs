@@ -308,11 +308,11 @@ impl Workers {
                     held.cancel(router, member, number);
                 }
             }
-            (ToMember::Registered, Some(worker)) if is_current => {
-                if worker.state == State::Starting {
-                    worker.state = State::Serving;
-                    router.emit(Output::Worker(member, WorkerEvent::Started));
-                }
+            (ToMember::Registered, Some(worker))
+                if is_current && worker.state == State::Starting =>
+            {
+                worker.state = State::Serving;
+                router.emit(Output::Worker(member, WorkerEvent::Started));
             }
             (ToMember::Ended(error), _) if is_current => self.on_ended(router, now, member, error),
             _ => {}

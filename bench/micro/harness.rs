@@ -67,6 +67,7 @@ impl Harness {
             payloads: vec![Bytes::from_static(PAYLOAD)],
             ttls_ms: Vec::new(),
             is_publish: false,
+            subject: None,
         }))
     }
 
@@ -79,9 +80,7 @@ impl Harness {
             batch: 1,
             wait_ms,
             since: None,
-            is_subscription: false,
             subscriber: None,
-            member: None,
             auto_ack,
         }))
     }

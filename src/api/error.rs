@@ -344,7 +344,9 @@ impl ErrorKind {
                 RequestError::WorkerLost => (502, "worker_lost"),
                 RequestError::CallTimeout { .. } => (504, "timeout"),
                 RequestError::ReplyDropped => (502, "reply_dropped"),
-                RequestError::StoppedDuringCall => (503, "outcome_unknown"),
+                RequestError::StoppedDuringCall | RequestError::PublishUnconfirmed => {
+                    (503, "outcome_unknown")
+                }
                 RequestError::ForwardFailed { .. } | RequestError::OwnerUnreachable => {
                     (503, "ephemeral_forward_failed")
                 }

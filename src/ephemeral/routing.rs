@@ -102,6 +102,7 @@ mod tests {
             payloads: Vec::new(),
             ttls_ms: Vec::new(),
             is_publish: false,
+            subject: None,
         });
         let pop = Command::Pop(Pop {
             queue: queue(),
@@ -110,9 +111,7 @@ mod tests {
             batch: 1,
             wait_ms: None,
             since: None,
-            is_subscription: false,
             subscriber: None,
-            member: None,
             auto_ack: false,
         });
         let route = |command| route(TenantId::DEFAULT, command, 64);

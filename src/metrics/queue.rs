@@ -20,6 +20,8 @@ pub struct QueueTraffic {
     pub wait_us: u64,
     /// Consumers that are subscribed, waiting or working on messages now. Not a running total.
     pub consumers: u64,
+    /// The subscribers of sessions among them, which take neither calls nor a backlog.
+    pub subscribers: u64,
 }
 
 impl AddAssign for QueueTraffic {
@@ -31,5 +33,6 @@ impl AddAssign for QueueTraffic {
         self.waits += other.waits;
         self.wait_us = self.wait_us.wrapping_add(other.wait_us);
         self.consumers += other.consumers;
+        self.subscribers += other.subscribers;
     }
 }

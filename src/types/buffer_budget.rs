@@ -131,6 +131,13 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
         bytes > UNBUDGETED_BYTES && self.is_overdrawn()
     }
 
+    /// Whether buffers that can just as well wait may be added. They leave half of the budget to the
+    /// others, and a tenant's leave half of the rest to the other tenants.
+    pub fn has_spare_room(&self) -> bool {
+        let limit = self.pools.medium.limit + self.pools.general.limit;
+        self.used_bytes() <= limit / 2 && self.held_bytes() <= limit / 4
+    }
+
     /// The largest buffer that is currently allowed.
     #[inline]
     pub fn allowed_bytes(&self) -> usize {

@@ -82,6 +82,8 @@ pub enum RequestError {
     ReplyDropped,
     #[error("the broker stopped before the reply arrived; the handler may have run")]
     StoppedDuringCall,
+    #[error("the link to the queue's broker failed; the message may have been published")]
+    PublishUnconfirmed,
     /// Nothing was sent to the broker that owns the ephemeral queue.
     #[error(
         "the queue's broker is unreachable and nothing has changed; retry, or see GET \

@@ -166,12 +166,10 @@ pub const SESSION_CALLS_MAX: usize = 65_536;
 /// The timeout of a session's call: one day.
 pub const CALL_TIMEOUT_MS_MAX: u32 = 86_400_000;
 
-/// The credit that a subscription can hold.
+/// The credit that a subscriber can hold.
 pub const CREDIT_MAX: u32 = 1_000_000;
-/// One pop of a subscription takes no further message once it has this many bytes.
-pub const SUBSCRIPTION_BATCH_BYTES: usize = 1 << 20;
-/// The timeout of a subscription's pop, after which it is repeated.
-pub const SUBSCRIPTION_WAIT_MS: u64 = 60_000;
+/// The timeout of a session's publish or request for members.
+pub const QUEUE_REQUEST_TIMEOUT_MS: u32 = 60_000;
 /// Unsent output above which a session gets no further calls or replies.
 pub const SESSION_UNSENT_BYTES_MAX: usize = 64 << 20;
 /// How long clients have to close their sessions during shutdown.

@@ -30,8 +30,8 @@ impl PeerSlot {
 pub enum Origin {
     /// A client's connection.
     Connection,
-    /// A client's session, with its slot on the core.
-    Session(usize),
+    /// The push that a queue's home shard runs for the publish of a session.
+    Publish,
     /// Another broker, which forwarded it over a peer link.
     Peer,
     /// One broker's part of a request that may involve several brokers, with the part's number.
@@ -62,27 +62,22 @@ impl RequestId {
 
     const PEER_LINK: u32 = u32::MAX;
     const PART: u32 = u32::MAX - 1;
-    const FIRST_SESSION: u32 = 1 << 31;
+    const PUBLISH: u32 = u32::MAX - 2;
 
     #[inline]
     pub const fn origin(self) -> Origin {
         match self.connection {
             Self::PEER_LINK => Origin::Peer,
             Self::PART => Origin::Part(self.request),
-            Self::FIRST_SESSION.. => Origin::Session(self.session_slot()),
+            Self::PUBLISH => Origin::Publish,
             _ if self.core == Self::NONE.core => Origin::Internal,
             _ => Origin::Connection,
         }
     }
 
-    /// Identifies a session, whose requests differ from this only in `request`.
-    pub const fn session(core: u16, slot: usize, generation: u64) -> RequestId {
-        RequestId { core, connection: Self::FIRST_SESSION + slot as u32, request: 0, generation }
-    }
-
-    /// The `slot` of [`Self::session`].
-    pub const fn session_slot(self) -> usize {
-        (self.connection - Self::FIRST_SESSION) as usize
+    /// See [`Origin::Publish`].
+    pub const fn publish(core: u16, request: u64) -> RequestId {
+        RequestId { core, connection: Self::PUBLISH, request, generation: 0 }
     }
 
     /// See [`Origin::Part`].
@@ -101,7 +96,7 @@ impl RequestId {
         matches!(self.origin(), Origin::Peer)
     }
 
-    /// Identifies the connection, session or peer link on which the request arrived.
+    /// Identifies the connection or peer link on which the request arrived.
     #[inline]
     pub const fn connection_key(self) -> ConnectionKey {
         let slot = if self.is_forwarded() { !(self.generation as u32) } else { self.connection };

@@ -1,19 +1,19 @@
 //! `GET /api/v1/ephemeral/queues/{queue}/members`, and a session's `members` frame: one page of the
 //! workers and subscribers of a queue.
 
-use std::sync::Arc;
-
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::pop::clamped_param;
 use super::{bad_request, queue_in_path};
-use crate::types::{Command, ListMembers, Member, MemberId, MemberKind, MemberPage};
+use crate::types::{
+    Command, ListMembers, Member, MemberChange, MemberId, MemberKind, MemberPage, MemberRange,
+};
 use queen_api::Request;
 use queen_api::openapi::{Doc, Tag};
-use queen_types::{QueueName, RequestError};
+use queen_types::RequestError;
 
 const LIMIT_DEFAULT: u64 = 100;
 const LIMIT_MAX: u64 = 1_000;
@@ -45,18 +45,34 @@ struct MemberView<'a> {
     /// The `label` of the `serve` or `subscribe` frame, or null.
     #[schemars(with = "serde_json::Value")]
     label: Option<&'a RawValue>,
+    /// The `sub` claim of the member's token, or null. Unlike the label, it is verified.
+    subject: Option<&'a str>,
+}
+
+/// The payload of a message for those who watch the members.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+enum ChangeView<'a> {
+    Joined(MemberView<'a>),
+    Left(String),
+}
+
+impl<'a> MemberView<'a> {
+    fn new(member: &'a Member) -> MemberView<'a> {
+        MemberView {
+            id: member.id.to_string(),
+            kind: member.kind,
+            label: member.label.as_deref().and_then(|label| serde_json::from_str(label).ok()),
+            subject: member.subject.as_deref(),
+        }
+    }
 }
 
 impl<'a> MembersResponse<'a> {
     fn new(page: &'a MemberPage) -> MembersResponse<'a> {
-        let view = |member: &'a Arc<Member>| MemberView {
-            id: member.id.to_string(),
-            kind: member.kind,
-            label: member.label.as_deref().and_then(|label| serde_json::from_str(label).ok()),
-        };
         MembersResponse {
             queue: &page.queue,
-            members: page.rows.iter().map(view).collect(),
+            members: page.rows.iter().map(|member| MemberView::new(member)).collect(),
             next: page.next.map(|id| id.to_string()),
         }
     }
@@ -66,19 +82,15 @@ pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
     let queue = queue_in_path(request)?;
     let params: MembersParams = request.query().map_err(bad_request)?;
     let limit = clamped_param("limit", params.limit.as_deref(), 1..=LIMIT_MAX)?;
-    validate(queue, params.after.as_deref(), limit)
+    Ok(Command::Members(ListMembers { queue, range: range(params.after.as_deref(), limit)? }))
 }
 
-pub(super) fn validate<'a>(
-    queue: QueueName<'a>,
-    after: Option<&str>,
-    limit: Option<u64>,
-) -> Result<Command<'a>, RequestError> {
+pub(super) fn range(after: Option<&str>, limit: Option<u64>) -> Result<MemberRange, RequestError> {
     let invalid = || RequestError::bad_request("after must be the next of the previous page");
     let after = after.filter(|text| !text.is_empty());
     let after = after.map(|text| MemberId::parse(text).ok_or_else(invalid)).transpose()?;
     let limit = limit.unwrap_or(LIMIT_DEFAULT).clamp(1, LIMIT_MAX) as u32;
-    Ok(Command::Members(ListMembers { queue, after, limit }))
+    Ok(MemberRange { after, limit })
 }
 
 pub(super) fn validate_label(label: Option<&RawValue>) -> Result<Option<Box<str>>, RequestError> {
@@ -94,6 +106,20 @@ pub(super) fn validate_label(label: Option<&RawValue>) -> Result<Option<Box<str>
 pub(super) fn write_body(page: &MemberPage, out: &mut BytesMut) {
     serde_json::to_writer(out.writer(), &MembersResponse::new(page))
         .expect("members serialize to JSON");
+}
+
+pub(crate) fn encode_page(page: &MemberPage) -> Bytes {
+    let mut out = BytesMut::new();
+    write_body(page, &mut out);
+    out.freeze()
+}
+
+pub(crate) fn encode_change(change: &MemberChange) -> Bytes {
+    let view = match change {
+        MemberChange::Joined(member) => ChangeView::Joined(MemberView::new(member)),
+        MemberChange::Left(id) => ChangeView::Left(id.to_string()),
+    };
+    serde_json::to_vec(&view).expect("members serialize to JSON").into_boxed_slice().into()
 }
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "List the members of an ephemeral queue")

@@ -57,11 +57,9 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
         batch: batch.unwrap_or(1) as u32,
         wait_ms: (flag("wait", wait.as_deref())? && timeout_ms > 0).then_some(timeout_ms),
         since: None,
-        is_subscription: false,
         auto_ack: flag("autoAck", auto_ack.as_deref())?
             | flag("commitOnDelivery", commit_on_delivery.as_deref())?,
         subscriber: None,
-        member: None,
     };
     if subscriber.is_some() || position.is_some() {
         let has_flag = [auto_ack, commit_on_delivery].iter().flatten().any(|text| !text.is_empty());

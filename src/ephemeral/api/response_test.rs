@@ -91,7 +91,6 @@ fn popped() {
         is_published: false,
     };
     let mut popped = Popped {
-        is_subscription: false,
         position: None,
         charge: Default::default(),
         queue: Arc::from("presence"),

@@ -26,8 +26,8 @@ const SHARD_OVERLOADED: RequestError =
 pub(super) struct Callers {
     /// By [`CallId::key`].
     calls: Slab<Pending>,
-    /// By session, and then by the id that its client has chosen.
-    by_session: Vec<HashMap<u32, CallId>>,
+    /// By session, and then by [`session_key`].
+    by_session: Vec<HashMap<u64, CallId>>,
     by_request: HashMap<RequestId, CallId>,
     pub(super) timer: ScanTimer,
     /// The broker is stopping, and its queues have nowhere to go.
@@ -39,6 +39,7 @@ struct Pending {
     id: CallId,
     caller: Caller,
     queue: Arc<QueueAddress>,
+    kind: CallKind,
     /// The route on which the call has left. `None` while it waits to be sent again.
     home: Option<Route>,
     timeout_ms: u32,
@@ -70,6 +71,16 @@ struct Parts {
     skipped: u32,
 }
 
+/// Returns the session of a caller and a key that is unique in it, or else its HTTP request.
+#[inline]
+fn session_key(caller: Caller) -> Result<(usize, u64), RequestId> {
+    match caller {
+        Caller::Session { session, id } => Ok((session as usize, id.into())),
+        Caller::Control { session, id } => Ok((session as usize, !u64::from(id))),
+        Caller::Http(request_id) => Err(request_id),
+    }
+}
+
 impl Callers {
     pub(super) fn len(&self) -> usize {
         self.calls.len()
@@ -80,9 +91,9 @@ impl Callers {
     }
 
     pub(super) fn find(&self, caller: Caller) -> Option<CallId> {
-        match caller {
-            Caller::Session { session, id } => self.by_session.get(session as usize)?.get(&id),
-            Caller::Http(request_id) => self.by_request.get(&request_id),
+        match session_key(caller) {
+            Ok((session, key)) => self.by_session.get(session)?.get(&key),
+            Err(request_id) => self.by_request.get(&request_id),
         }
         .copied()
     }
@@ -129,22 +140,21 @@ impl Callers {
             subject,
             body,
         });
-        let progress = match caller {
-            Caller::Http(request_id) => {
+        let progress = match session_key(caller) {
+            Err(request_id) => {
                 self.by_request.insert(request_id, id);
                 let call = Arc::clone(&call);
                 let retry = Retry { call, at: MonoTime::NEVER, backoff_ms: BACKOFF_MS_MIN };
                 Progress::Http(Box::new(retry))
             }
-            Caller::Session { session, id: client_id } => {
-                let session = session as usize;
+            Ok((session, key)) => {
                 if self.by_session.len() <= session {
                     self.by_session.resize_with(session + 1, HashMap::new);
                 }
-                self.by_session[session].insert(client_id, id);
+                self.by_session[session].insert(key, id);
                 match kind {
-                    CallKind::Single => Progress::Single,
                     CallKind::Broadcast => Progress::Broadcast(Box::default()),
+                    _ => Progress::Single,
                 }
             }
         };
@@ -152,6 +162,7 @@ impl Callers {
             id,
             caller,
             queue,
+            kind,
             home: None,
             timeout_ms,
             deadline,
@@ -243,11 +254,26 @@ impl Callers {
     #[inline]
     fn remove(&mut self, id: CallId) -> Pending {
         let pending = self.calls.remove(id.key());
-        match pending.caller {
-            Caller::Session { session, id } => self.by_session[session as usize].remove(&id),
-            Caller::Http(request_id) => self.by_request.remove(&request_id),
+        match session_key(pending.caller) {
+            Ok((session, key)) => self.by_session[session].remove(&key),
+            Err(request_id) => self.by_request.remove(&request_id),
         };
         pending
+    }
+
+    /// Fails the requests that only the queue's owner can end. A worker's reply takes another way.
+    pub(super) fn on_link_closed(&mut self, router: &mut Router, route: Route) {
+        let lost =
+            self.calls.iter().filter(|(_, it)| it.home == Some(route) && !it.kind.is_for_worker());
+        for (id, kind) in Vec::from_iter(lost.map(|(_, pending)| (pending.id, pending.kind))) {
+            let is_publish = matches!(kind, CallKind::Publish { .. });
+            let err = if is_publish {
+                RequestError::PublishUnconfirmed
+            } else {
+                RequestError::OwnerUnreachable
+            };
+            self.abort(router, id, err);
+        }
     }
 
     /// Times calls out, and repeats those whose backoff has ended.

@@ -6,7 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Body, Call, CallId, Member, MemberId, Outcome, QueueAddress};
+use crate::types::{
+    Body, Call, CallId, CallKind, LogAddress, Member, MemberId, Outcome, Publication, QueueAddress,
+    Stream,
+};
 use queen_api::Failure;
 use queen_types::{MonoTime, TenantId};
 
@@ -18,6 +21,7 @@ pub enum Message {
     Call(Arc<Call>),
     Home(Arc<QueueAddress>, ToHome),
     Member(MemberAddress, ToMember),
+    Log(LogAddress, ToLog),
     /// For the caller on this shard of the receiving broker.
     Caller {
         shard: u16,
@@ -52,9 +56,47 @@ pub enum ToHome {
         call: Arc<Call>,
         part: u32,
     },
+    Topic(LogAddress, ToTopic),
 }
 
-/// From a queue's home shard to the shard of one of its members.
+/// From a log to its queue's home shard.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ToTopic {
+    Open(Stream),
+    /// Lists subscribers as members. Each has its key in the log.
+    Join(Vec<(u32, Arc<Member>)>),
+    Leave(MemberId),
+    /// The frames that the subscribers have got since the last report.
+    Report {
+        deliveries: u64,
+        gaps: u64,
+    },
+    Close,
+}
+
+/// From the shards of a queue to a log.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ToLog {
+    Opened {
+        generation: u64,
+    },
+    /// The result of [`ToTopic::Join`] for some of its subscribers.
+    Joined(Vec<(u32, MemberId)>, Option<Box<Failure>>),
+    /// The only message that is dropped when its route is full.
+    Messages {
+        publication: Arc<Publication>,
+        follows_gap: bool,
+    },
+    Gap,
+    /// The queue has been reset, or replaced by a new one of this generation.
+    Reset {
+        generation: u64,
+    },
+    /// The last message of a registration.
+    Ended(Box<Failure>),
+}
+
+/// From a queue's home shard to the shard of one of its workers.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToMember {
     Registered,
@@ -91,7 +133,7 @@ pub struct JobId {
     pub(super) part: u32,
 }
 
-/// A worker, as its session knows it.
+/// A worker or a subscriber, as its session knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SessionMember {
     /// The session's slot on its core.
@@ -155,9 +197,15 @@ impl Message {
         }
     }
 
-    /// The size of [`Self::body`].
+    /// The size of the payloads, headers and labels in the message.
     pub fn body_bytes(&self) -> usize {
-        self.body().map_or(0, |body| body.bytes.len())
+        match self {
+            Message::Log(_, ToLog::Messages { publication, .. }) => publication.payload_bytes,
+            Message::Home(_, ToHome::Topic(_, ToTopic::Join(members))) => {
+                members.iter().map(|(_, member)| member.text_bytes()).sum()
+            }
+            _ => self.body().map_or(0, |body| body.bytes.len()),
+        }
     }
 
     /// The tenant whose share of a link the message uses. A reply has already been paid for.
@@ -167,7 +215,10 @@ impl Message {
                 Some(call.queue.tenant)
             }
             Message::Home(queue, _) => Some(queue.tenant),
-            Message::Member(..) | Message::Caller { .. } => None,
+            Message::Log(_, ToLog::Messages { publication, .. }) => {
+                Some(TenantId::from_u128(publication.tenant))
+            }
+            Message::Member(..) | Message::Log(..) | Message::Caller { .. } => None,
         }
     }
 
@@ -175,6 +226,7 @@ impl Message {
     pub fn reports_move(&self) -> bool {
         match self {
             Message::Member(_, ToMember::Ended(Some(failure)))
+            | Message::Log(_, ToLog::Ended(failure))
             | Message::Caller { event: ToCaller::Rejected(failure), .. } => {
                 failure.code == "owner_moved"
             }
@@ -195,6 +247,11 @@ impl Message {
     /// A small message may overtake a large one on a link, unless they have the same key.
     pub fn order_key(&self) -> u32 {
         match self {
+            Message::Call(call) if matches!(call.kind, CallKind::Publish { .. }) => {
+                call.queue.order_key()
+            }
+            Message::Home(queue, ToHome::Topic(..)) => queue.order_key(),
+            Message::Log(log, _) => !log.key,
             Message::Call(call) | Message::Home(_, ToHome::Returned { call, .. }) => {
                 call.id.key() as u32
             }
@@ -215,7 +272,10 @@ impl Message {
     pub fn encode(mut self, now: MonoTime) -> (Bytes, Bytes) {
         let remaining_us = self.call_mut().map(|call| call.deadline.since(now).as_micros() as u64);
         let fields = postcard::to_extend(&(&self, remaining_us), Vec::with_capacity(128));
-        let body = self.body().map(|body| body.bytes.clone()).unwrap_or_default();
+        let body = match &self {
+            Message::Log(_, ToLog::Messages { publication, .. }) => publication.join_payloads(),
+            _ => self.body().map(|body| body.bytes.clone()).unwrap_or_default(),
+        };
         (fields.expect("a message can be serialized").into(), body)
     }
 
@@ -227,6 +287,10 @@ impl Message {
             call.deadline = MonoTime::from_us(now.as_us().saturating_add(remaining_us?));
         }
         let body = match &mut message {
+            Message::Log(_, ToLog::Messages { publication, .. }) => {
+                Arc::get_mut(publication)?.split_payloads(bytes)?;
+                return Some(message);
+            }
             Message::Home(_, ToHome::Finished { undelivered, .. }) => {
                 undelivered.as_mut().and_then(|outcome| outcome.body_mut())
             }

@@ -1,10 +1,13 @@
-//! Calls between the clients of sessions, and HTTP clients that take part in them.
+//! Calls and topics between the clients of sessions, and HTTP clients that take part in them.
 //!
 //! ```text
 //! caller's shard          the queue's home shard            worker's shard
 //! Callers --- call -----> Service: waiting -> running ----> Workers
 //!         <------------------------------------------------ reply
 //!                         frees the slot <----------------- finished
+//!
+//! publisher's shard       the partition's shard             each shard with subscribers
+//! Callers -- publish ---> Shard: push --------------------> Subscribers: log -> sessions
 //! ```
 //!
 //! The three shards can be on different cores and brokers. Each shard has one [`Messaging`], which
@@ -12,7 +15,7 @@
 //! it the frames of clients and the messages of other shards, calls [`Messaging::run`], and then
 //! takes its batches for other cores and its [`Output`]s.
 //!
-//! A caller's or worker's shard reaches another broker through a link that it has opened, and the
+//! The shard of a caller, a worker or a subscriber reaches another broker through a link that it has opened, and the
 //! home shard responds on the same link. When the link closes, both ends therefore know which
 //! registrations and calls are affected.
 //!
@@ -22,47 +25,61 @@
 //! - A call that is not cancelled has exactly one outcome.
 //! - A worker never holds more calls than it has slots, also across moves of its queue.
 //! - A call is rejected with a temporary error only if no worker has received it.
+//! - A subscriber gets each partition in order, with a gap wherever messages may be missing.
+//! - Only the messages of topics are dropped when a route is full, and a gap then follows.
 //!
 //! # Modules
 //!
 //! | Role | Modules |
 //! |---|---|
 //! | Caller's shard | `callers` |
-//! | Home shard | `services`, `service`, `pool`, `capacity` |
-//! | Worker's shard | `workers`, `registrar` |
-//! | All | `message`, `router`, `scan_timer` |
+//! | Home shard | `services`, `service`, `pool`, `capacity`, `topic`, `publishes` |
+//! | Worker's shard | `workers` |
+//! | Subscriber's shard | `subscribers`, `fan_out`, `log`, `turns` |
+//! | All | `message`, `router`, `registrar`, `dropped`, `scan_timer` |
 
 mod callers;
 mod capacity;
+mod dropped;
+mod fan_out;
+mod log;
 mod message;
 mod pool;
+mod publishes;
 mod registrar;
 mod router;
 mod scan_timer;
 mod service;
 mod services;
+mod subscribers;
+mod topic;
+mod turns;
 mod workers;
 
 use std::sync::Arc;
 
 use callers::Callers;
+pub use fan_out::Sink;
+pub use log::Published;
 pub use message::{Departure, Message, SessionMember};
-use message::{JobId, ToCaller, ToHome, ToMember};
-pub use router::{Batch, Caller, Output, Peer, WorkerEvent};
+use message::{JobId, ToCaller, ToHome, ToLog, ToMember};
+pub use router::{Batch, Caller, MemberEvent, Output, Peer};
 use router::{Input, Router};
 pub use services::CallTotals;
 use services::{Context, Services};
+pub use subscribers::NewSubscriber;
+use subscribers::Subscribers;
 use workers::Workers;
 pub use workers::{NewWorker, UnsentCall};
 
 use crate::registry::QueueRegistry;
 use crate::shard::{Effect, Shard};
 use crate::types::{
-    Call, CallId, Incarnation, LinkId, MemberId, NewCall, Outcome, Pushed, QueueAddress,
+    Call, CallId, Destination, Incarnation, LinkId, NewCall, Outcome, Pushed, QueueAddress,
     QueueEvent, Reply, ReplyPush, Route,
 };
 use queen_api::Failure;
-use queen_types::{MemberNumber, MonoTime, RequestError, TenantId};
+use queen_types::{MemberNumber, MonoTime, RequestError, RequestId, TenantId};
 
 /// The messages and events that one call of [`Messaging::run`] produces before it stops. A single
 /// broadcast can exceed it.
@@ -71,21 +88,14 @@ const STEPS_MAX: usize = 8_192;
 const LINK_CONGESTED: RequestError =
     RequestError::Overloaded { text: "too much data is in transit between brokers; retry shortly" };
 
-/// One shard's part in all calls.
+/// One shard's part in all calls and topics.
 #[derive(Debug)]
 pub struct Messaging {
     router: Router,
     callers: Callers,
     services: Services,
     workers: Workers,
-}
-
-/// The entries that a [`Messaging`] has for one session.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SessionUsage {
-    pub workers: usize,
-    /// The calls that it has made, and those that its workers hold.
-    pub calls: usize,
+    subscribers: Subscribers,
 }
 
 /// The frames of clients.
@@ -107,7 +117,7 @@ impl Messaging {
         }
     }
 
-    /// Adds a worker with an unused id, which then gets [`WorkerEvent::Started`] or [`WorkerEvent::Ended`].
+    /// Adds a worker with an unused id, which then gets [`MemberEvent::Started`] or [`MemberEvent::Ended`].
     ///
     /// # Errors
     /// The worker does not fit the memory limits.
@@ -121,9 +131,22 @@ impl Messaging {
         self.workers.add(&mut self.router, now, member, worker)
     }
 
-    /// Ends a worker after its last call. Returns whether [`WorkerEvent::Ended`] follows.
-    pub fn unserve(&mut self, member: SessionMember) -> bool {
-        self.workers.unserve(&mut self.router, member)
+    /// Like [`Self::serve`], for a subscriber.
+    pub fn subscribe(
+        &mut self,
+        now: MonoTime,
+        member: SessionMember,
+        subscriber: NewSubscriber,
+    ) -> Result<(), RequestError> {
+        assert!(!self.has_member(member), "the id is in use");
+        self.subscribers.add(&mut self.router, now, member, subscriber)
+    }
+
+    /// Ends a subscriber, or a worker after its last call. Returns whether [`MemberEvent::Ended`]
+    /// follows.
+    pub fn end_member(&mut self, member: SessionMember) -> bool {
+        self.subscribers.end(&mut self.router, member, None)
+            || self.workers.unserve(&mut self.router, member)
     }
 
     /// Passes on a worker's answer to a call, and frees its slot. `None` means that the handler has
@@ -139,19 +162,25 @@ impl Messaging {
         self.workers.answer(&mut self.router, now, member, number, outcome);
     }
 
-    /// Frees slots that [`NewWorker::busy`] has reported.
-    pub fn add_credit(&mut self, member: SessionMember, slots: u32) {
-        self.workers.add_credit(&mut self.router, member, slots);
-    }
-
-    /// Ends all workers of a session at once. They still answer the calls that they hold.
-    pub fn expel_workers(&mut self, session: u32, failure: &Failure) {
-        for id in Vec::from_iter(self.workers.of_session(session).map(|(id, _)| id)) {
-            self.workers.expel(&mut self.router, SessionMember { session, id }, failure.clone());
+    /// Lets a subscriber receive more messages, or frees slots that [`NewWorker::busy`] has reported.
+    pub fn add_credit(&mut self, now: MonoTime, member: SessionMember, credit: u32) {
+        if !self.subscribers.add_credit(now, member, credit) {
+            self.workers.add_credit(&mut self.router, member, credit);
         }
     }
 
-    /// Cancels the calls of a session that has ended, and removes its workers. No further
+    /// Ends all members of a session at once. Workers still answer the calls that they hold.
+    pub fn expel_members(&mut self, session: u32, failure: &Failure) {
+        let mut ids = Vec::from_iter(self.members_of(session).map(|(id, _)| id));
+        ids.sort_unstable();
+        for member in ids.into_iter().map(|id| SessionMember { session, id }) {
+            if !self.subscribers.end(&mut self.router, member, Some(Box::new(failure.clone()))) {
+                self.workers.expel(&mut self.router, member, failure.clone());
+            }
+        }
+    }
+
+    /// Cancels the calls of a session that has ended, and removes its members. No further
     /// output follows for it.
     pub fn close_session(
         &mut self,
@@ -163,17 +192,21 @@ impl Messaging {
             self.callers.cancel(&mut self.router, id);
         }
         self.router.outputs.retain(|output| match *output {
-            Output::Worker(member, WorkerEvent::Call(number, ref call))
+            Output::Member(member, MemberEvent::Call(number, ref call))
                 if member.session == session =>
             {
                 unsent.push(UnsentCall { worker: member.id, number, call: Arc::clone(call) });
                 false
             }
-            Output::Worker(SessionMember { session: other, .. }, _)
-            | Output::Caller(Caller::Session { session: other, .. }, _) => other != session,
+            Output::Member(SessionMember { session: other, .. }, _)
+            | Output::Caller(
+                Caller::Session { session: other, .. } | Caller::Control { session: other, .. },
+                _,
+            ) => other != session,
             Output::Caller(..) | Output::Link(..) => true,
         });
         self.workers.close_session(&mut self.router, session, departure, unsent);
+        self.subscribers.close_session(&mut self.router, session);
     }
 
     pub fn has_call(&self, caller: Caller) -> bool {
@@ -181,18 +214,54 @@ impl Messaging {
     }
 
     pub fn has_member(&self, member: SessionMember) -> bool {
-        self.workers.contains(member)
+        self.workers.contains(member) || self.subscribers.contains(member)
     }
 
-    /// The queues of a session's workers.
-    pub fn queues_of(&self, session: u32) -> impl Iterator<Item = &QueueAddress> {
-        self.workers.of_session(session).map(|(_, queue)| queue)
+    /// The ids and queues of a session's members.
+    pub fn members_of(&self, session: u32) -> impl Iterator<Item = (u32, &QueueAddress)> {
+        self.workers.of_session(session).chain(self.subscribers.of_session(session))
     }
 
+    pub fn member_count(&self, session: u32) -> usize {
+        self.workers.count_of(session).0 + self.subscribers.count_of(session)
+    }
+
+    /// The calls that a session has made, and those that its workers hold.
     #[inline]
-    pub fn usage_of(&self, session: u32) -> SessionUsage {
-        let (workers, held_calls) = self.workers.count_of(session);
-        SessionUsage { workers, calls: held_calls + self.callers.count_of(session) }
+    pub fn call_count(&self, session: u32) -> usize {
+        self.workers.count_of(session).1 + self.callers.count_of(session)
+    }
+}
+
+/// The messages of subscribers, which sessions fetch in turns.
+impl Messaging {
+    /// Whether [`Self::begin_turn`] may return a session.
+    #[inline]
+    pub fn has_turns(&self) -> bool {
+        !self.subscribers.turns.is_empty()
+    }
+
+    /// Returns the next session that has frames to [deliver](Self::deliver).
+    #[inline]
+    pub fn begin_turn(&mut self, now: MonoTime) -> Option<u32> {
+        self.subscribers.turns.begin(now)
+    }
+
+    /// Passes the frames of a session's subscribers to `sink`, until that is full.
+    #[inline]
+    pub fn deliver(&mut self, now: MonoTime, session: u32, sink: &mut impl Sink) {
+        self.subscribers.deliver(now, session, sink);
+    }
+
+    /// Lets a session have another turn, because its frames have been written.
+    #[inline]
+    pub fn end_turn(&mut self, now: MonoTime, session: u32) {
+        self.subscribers.turns.end(now, session);
+    }
+
+    /// The estimated memory of this shard's logs.
+    pub fn log_bytes(&self) -> u64 {
+        self.subscribers.log_bytes()
     }
 }
 
@@ -270,7 +339,7 @@ impl Messaging {
         let shard = match &message {
             Message::Call(call) => call.queue.home(shards),
             Message::Home(queue, _) => queue.home(shards),
-            Message::Member(..) => core,
+            Message::Member(..) | Message::Log(..) => core,
             Message::Caller { shard, .. } => *shard,
         };
         if shard < shards {
@@ -278,11 +347,16 @@ impl Messaging {
         }
     }
 
-    /// Fails the call or reply in a message for a link that has too much unsent data. Returns the
+    /// Fails the call or reply in a message, or drops its published messages, for a link that has too much unsent data. Returns the
     /// message that must be sent even so, if any.
     pub fn on_congested(&mut self, link: LinkId, mut message: Message) -> Option<Message> {
         let dropped = || Outcome::failure(RequestError::ReplyDropped);
         let response = match &mut message {
+            &mut Message::Log(log, ToLog::Messages { .. }) => {
+                let route = Route::Link { core: self.router.core, link };
+                self.router.dropped.add(Destination { route, log });
+                return None;
+            }
             Message::Call(call) => {
                 let event = ToCaller::Rejected(Box::new(LINK_CONGESTED.into()));
                 Message::Caller { shard: self.router.core, call: call.id, event }
@@ -310,9 +384,14 @@ impl Messaging {
         None
     }
 
-    /// Registers the workers whose queues have moved with the new owners.
+    /// Registers the members whose queues have moved with the new owners, and sends the gaps that
+    /// follow a move.
     pub fn follow_placement(&mut self, now: MonoTime) {
         self.workers.follow_placement(&mut self.router, now);
+        self.subscribers.follow_placement(&mut self.router, now);
+        for queue in self.router.registry.take_topic_gaps() {
+            queue.destinations().iter().for_each(|&log| self.router.tell_log(log, ToLog::Gap));
+        }
     }
 }
 
@@ -324,6 +403,7 @@ impl Messaging {
             callers: Callers::default(),
             services: Services::default(),
             workers: Workers::default(),
+            subscribers: Subscribers::default(),
         }
     }
 
@@ -333,9 +413,18 @@ impl Messaging {
     }
 
     /// Accepts an event from this core's shard.
-    pub fn on_queue_event(&mut self, event: Box<QueueEvent>) {
-        let home = event.queue().home(self.router.shards);
-        self.router.post(home, Input::Queue(event));
+    pub fn on_queue_event(&mut self, event: Box<QueueEvent>, shard: &Shard) {
+        if let QueueEvent::Published(logs, messages) = &*event {
+            let budget = shard.responses();
+            self.router.publish(logs, messages, budget.is_overdrawn_by(messages.payload_bytes));
+        } else if let Some(queue) = event.queue() {
+            self.router.post(queue.home(self.router.shards), Input::Queue(event));
+        }
+    }
+
+    /// Accepts the shard's reply to a request whose origin is `Origin::Publish`.
+    pub fn on_published(&mut self, request_id: RequestId, reply: Reply) {
+        self.services.publishes.finish(&mut self.router, request_id, reply);
     }
 
     /// Whether [`Self::run`] has inputs left.
@@ -367,6 +456,9 @@ impl Messaging {
                     Message::Member(address, message) => {
                         self.workers.on_message(context.router, now, from, address, message);
                     }
+                    Message::Log(address, message) => {
+                        self.subscribers.on_message(context.router, now, address, message);
+                    }
                     Message::Caller { call, event, .. } => {
                         self.callers.on_event(context.router, now, call, event);
                     }
@@ -375,6 +467,8 @@ impl Messaging {
                 Input::LinkClosed(route) => {
                     self.services.on_link_closed(context, route);
                     self.workers.on_link_closed(context.router, now, route);
+                    self.subscribers.on_link_closed(now, route);
+                    self.callers.on_link_closed(context.router, route);
                 }
                 Input::Queue(event) => on_queue_event(&mut self.services, context, *event),
             }
@@ -396,7 +490,7 @@ impl Messaging {
 
     #[inline]
     pub fn next_output(&mut self) -> Option<Output> {
-        self.router.outputs.pop_front()
+        self.router.next_output()
     }
 
     /// When [`Self::tick`] and [`Self::run`] must next be called.
@@ -406,12 +500,17 @@ impl Messaging {
             return MonoTime::ZERO;
         }
         let calls = self.callers.timer.due_at().min(self.workers.timer.due_at());
-        calls.min(self.workers.registrar.retry_at).min(self.services.next_tick())
+        let topics = self.subscribers.next_deadline().min(self.router.dropped.due_at());
+        calls.min(topics).min(self.workers.registrar.retry_at).min(self.services.next_tick())
     }
 
     pub fn tick(&mut self, now: MonoTime, shard: &mut Shard, effects: &mut Vec<Effect>) {
         self.callers.tick(&mut self.router, now);
         self.workers.tick(&mut self.router, now);
+        self.subscribers.tick(&mut self.router, now);
+        for log in self.router.dropped.take_due(now) {
+            self.router.tell_log(log, ToLog::Gap);
+        }
         self.services.tick(&mut Context { now, router: &mut self.router, shard, effects });
     }
 
@@ -443,9 +542,12 @@ impl Messaging {
         self.services.totals
     }
 
-    /// The number of calls, services, workers and held calls.
+    /// The number of calls, services, workers, held calls and logs.
     pub fn entries(&self) -> usize {
-        self.callers.len() + self.services.len() + self.workers.len()
+        self.callers.len()
+            + self.services.len()
+            + self.workers.len()
+            + self.subscribers.topic_count()
     }
 }
 
@@ -461,13 +563,9 @@ fn on_queue_event(services: &mut Services, context: &mut Context<'_>, event: Que
         }
         QueueEvent::Reset(queue) => services.on_reset(context, &queue),
         QueueEvent::Removed(queue) => services.on_removed(context, &queue),
-        QueueEvent::Members { request_id, queue, after, limit } => {
-            let first = after.map_or(MemberId::MIN, MemberId::successor);
-            let workers = services.members(&queue, first);
-            let page = context.shard.list_members(&queue, first, limit, workers, request_id.peer());
-            context
-                .effects
-                .push(Effect::Reply { request_id, reply: Reply::Members(Box::new(page)) });
+        QueueEvent::Members { request_id, queue, range } => {
+            services.on_members(context, request_id, &queue, range);
         }
+        QueueEvent::Published(..) => unreachable!("it is not for the home shard"),
     }
 }

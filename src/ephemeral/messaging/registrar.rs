@@ -1,31 +1,30 @@
-//! Keeps the members of one shard's sessions registered with the owners of their queues.
+//! Keeps the workers and the logs of one shard registered with the owners of their queues.
 //!
 //! A registration ends when its queue moves or its link fails, and is then repeated. Each attempt
 //! has a new serial number, so that late messages for an earlier one can be recognized.
 
 use std::sync::Arc;
 
-use super::message::{Departure, MemberAddress, Message, Registration, SessionMember, ToHome};
+use super::message::{Message, ToHome};
 use super::router::Router;
-use crate::types::{Member, QueueAddress, Route};
+use crate::types::{QueueAddress, Route};
 use queen_types::{MemberNumber, MonoTime};
 
 const RETRY_MS_MIN: u64 = 5;
 const RETRY_MS_MAX: u64 = 160;
 
-/// What one member's shard knows about its registration.
+/// What the shard of a worker or a log knows about its registration.
 #[derive(Debug)]
 pub(super) struct Membership {
     pub(super) queue: Arc<QueueAddress>,
-    pub(super) member: Arc<Member>,
-    /// `None` while the member waits for its next attempt, and after it has ended.
+    /// `None` while it waits for its next attempt, and after it has ended.
     pub(super) current: Option<Attempt>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Attempt {
-    pub(super) serial: u64,
-    pub(super) home: Route,
+    serial: u64,
+    home: Route,
     owner: Option<MemberNumber>,
 }
 
@@ -34,41 +33,36 @@ impl Membership {
         self.current.is_some_and(|attempt| attempt.serial == serial)
     }
 
+    pub(super) fn uses(&self, route: Route) -> bool {
+        self.current.is_some_and(|attempt| attempt.home == route)
+    }
+
     /// Whether the queue has another owner than the one of the current attempt.
     pub(super) fn has_moved(&self, router: &Router) -> bool {
         self.current.is_some_and(|attempt| attempt.owner != router.remote_owner(&self.queue))
     }
 
-    /// Sends a message about the current attempt, if there is one.
-    pub(super) fn tell_home(
-        &self,
-        router: &mut Router,
-        message: impl FnOnce(Registration) -> ToHome,
-    ) {
+    /// Sends a message about the current attempt, if there is one. `message` gets its serial number.
+    pub(super) fn tell_home(&self, router: &mut Router, message: impl FnOnce(u64) -> ToHome) {
         if let Some(Attempt { serial, home, .. }) = self.current {
-            let message = message(Registration { member: self.member.id, serial });
-            router.send(home, Message::Home(Arc::clone(&self.queue), message));
+            router.send(home, Message::Home(Arc::clone(&self.queue), message(serial)));
         }
-    }
-
-    pub(super) fn unregister(&self, router: &mut Router, departure: Departure) {
-        self.tell_home(router, |registration| ToHome::Unregister { registration, departure });
     }
 }
 
-/// Starts attempts, and schedules those that must wait.
+/// Starts attempts, and schedules those that must wait. `K` identifies a worker or a log.
 #[derive(Debug)]
-pub(super) struct Registrar {
+pub(super) struct Registrar<K> {
     last_serial: u64,
-    /// The members without an attempt. Some may have ended since.
-    delayed: Vec<SessionMember>,
+    /// Those without an attempt. Some may have ended since.
+    delayed: Vec<K>,
     pub(super) retry_at: MonoTime,
     last_retry: MonoTime,
     backoff_ms: u64,
 }
 
-impl Default for Registrar {
-    fn default() -> Registrar {
+impl<K> Default for Registrar<K> {
+    fn default() -> Self {
         Registrar {
             last_serial: 0,
             delayed: Vec::new(),
@@ -79,36 +73,31 @@ impl Default for Registrar {
     }
 }
 
-impl Registrar {
-    /// Begins an attempt, for which the caller must send the registration. Returns `None`, and
-    /// delays the member, if its queue's owner is unreachable.
+impl<K> Registrar<K> {
+    /// Begins an attempt, for which the caller must send the registration, and returns its serial
+    /// number. If the queue's owner is unreachable, the attempt is delayed instead.
     pub(super) fn begin(
         &mut self,
         router: &Router,
         now: MonoTime,
-        member: SessionMember,
+        key: K,
         membership: &mut Membership,
-    ) -> Option<MemberAddress> {
+    ) -> Option<u64> {
         let owner = router.remote_owner(&membership.queue);
         let Ok(home) = router.to_home(&membership.queue, owner) else {
-            self.delay(now, member, membership);
+            self.delay(now, key, membership);
             return None;
         };
         self.last_serial += 1;
         membership.current = Some(Attempt { serial: self.last_serial, home, owner });
-        Some(MemberAddress { member, serial: self.last_serial })
+        Some(self.last_serial)
     }
 
-    /// Ends the member's attempt, and schedules another. The delay doubles while attempts keep
+    /// Ends an attempt, and schedules another. The delay doubles while attempts keep
     /// failing.
-    pub(super) fn delay(
-        &mut self,
-        now: MonoTime,
-        member: SessionMember,
-        membership: &mut Membership,
-    ) {
+    pub(super) fn delay(&mut self, now: MonoTime, key: K, membership: &mut Membership) {
         membership.current = None;
-        self.delayed.push(member);
+        self.delayed.push(key);
         if self.retry_at == MonoTime::NEVER {
             let is_repeated = now < self.last_retry.after_ms(RETRY_MS_MAX);
             let doubled_ms = if is_repeated { 2 * self.backoff_ms } else { 0 };
@@ -117,8 +106,8 @@ impl Registrar {
         }
     }
 
-    /// Takes the delayed members, each of which needs [`Self::begin`] unless it has ended.
-    pub(super) fn take_delayed(&mut self, now: MonoTime) -> Vec<SessionMember> {
+    /// Takes the delayed keys, each of which needs [`Self::begin`] unless it has ended.
+    pub(super) fn take_delayed(&mut self, now: MonoTime) -> Vec<K> {
         self.retry_at = MonoTime::NEVER;
         self.last_retry = now;
         std::mem::take(&mut self.delayed)

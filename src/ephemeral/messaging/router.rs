@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use super::message::{Message, SessionMember, ToCaller};
+use super::dropped::Dropped;
+use super::message::{Message, SessionMember, ToCaller, ToLog};
 use crate::registry::QueueRegistry;
 use crate::types::{
-    Call, CallId, CallOrigin, CallerEvent, LinkId, QueueAddress, QueueEvent, Route,
+    Call, CallId, CallOrigin, CallerEvent, Destination, LinkId, Publication, QueueAddress,
+    QueueEvent, Route,
 };
 use queen_api::Failure;
 use queen_types::limits::UNBUDGETED_BYTES;
@@ -49,6 +51,11 @@ pub enum Caller {
         session: u32,
         id: u32,
     },
+    /// Like `Session`, for the id of a control frame.
+    Control {
+        session: u32,
+        id: u32,
+    },
     Http(RequestId),
 }
 
@@ -58,17 +65,19 @@ pub enum Output {
     /// Send the message, or pass it to `Messaging::on_congested`.
     Link(LinkId, Message),
     Caller(Caller, CallerEvent),
-    Worker(SessionMember, WorkerEvent),
+    Member(SessionMember, MemberEvent),
 }
 
+/// What the client of a worker or a subscriber learns. A subscriber's messages come from
+/// [`Messaging::deliver`](super::Messaging::deliver) instead.
 #[derive(Debug)]
-pub enum WorkerEvent {
-    /// The worker is registered for the first time.
+pub enum MemberEvent {
+    /// The member is registered for the first time.
     Started,
     /// The worker must answer the call under this number.
     Call(u32, Arc<Call>),
     Cancel(u32),
-    /// The worker gets no more calls.
+    /// The member gets no more calls or messages.
     Ended {
         /// Set if `Started` has not been reported.
         is_starting: bool,
@@ -102,6 +111,7 @@ pub(super) struct Router {
     full_batches: VecDeque<(u16, Batch)>,
     /// Bitmask of the cores whose channels are full.
     pub(super) congested_cores: u64,
+    pub(super) dropped: Dropped,
     /// The messages and events so far, which measures the work of a turn.
     pub(super) steps: usize,
 }
@@ -121,6 +131,7 @@ impl Router {
             open_cores: 0,
             full_batches: VecDeque::new(),
             congested_cores: 0,
+            dropped: Dropped::default(),
             steps: 0,
         }
     }
@@ -189,6 +200,45 @@ impl Router {
                 self.post(core, Input::Message { from: Route::Core(self.core), message });
             }
         }
+    }
+
+    /// Sends messages to each log once, unless the channel to it is full. Other cores get nothing if
+    /// there is no memory for the backlog, which `is_overdrawn` says.
+    pub(super) fn publish(
+        &mut self,
+        logs: &[Destination],
+        messages: &Arc<Publication>,
+        is_overdrawn: bool,
+    ) {
+        for &destination in logs {
+            let (Route::Core(core) | Route::Link { core, .. }) = destination.route;
+            if core != self.core && (is_overdrawn || self.is_congested(Route::Core(core))) {
+                self.dropped.add(destination);
+            } else {
+                let follows_gap = self.dropped.take(destination);
+                self.tell_log(
+                    destination,
+                    ToLog::Messages { publication: Arc::clone(messages), follows_gap },
+                );
+            }
+        }
+    }
+
+    pub(super) fn tell_log(&mut self, Destination { route, log }: Destination, message: ToLog) {
+        self.send(route, Message::Log(log, message));
+    }
+
+    /// Takes the next output. The previous one may have been dropped, because its link was full.
+    #[inline]
+    pub(super) fn next_output(&mut self) -> Option<Output> {
+        let mut output = self.outputs.pop_front()?;
+        if let Output::Link(link, Message::Log(log, ToLog::Messages { follows_gap, .. })) =
+            &mut output
+        {
+            let route = Route::Link { core: self.core, link: *link };
+            *follows_gap |= self.dropped.take(Destination { route, log: *log });
+        }
+        Some(output)
     }
 
     pub(super) fn tell_caller(&mut self, route: Route, shard: u16, call: CallId, event: ToCaller) {

@@ -28,7 +28,13 @@ impl Default for ScanTimer {
 impl ScanTimer {
     #[inline]
     pub(super) fn add(&mut self, now: MonoTime, deadline: MonoTime) {
-        self.earliest = self.earliest.min(deadline).min(now.after_ms(INTERVAL_MS_MAX));
+        self.add_deadline(deadline.min(now.after_ms(INTERVAL_MS_MAX)));
+    }
+
+    /// Like [`Self::add`], for a table that frees its capacity without a search.
+    #[inline]
+    pub(super) fn add_deadline(&mut self, deadline: MonoTime) {
+        self.earliest = self.earliest.min(deadline);
     }
 
     #[inline]

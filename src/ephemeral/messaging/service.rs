@@ -22,7 +22,9 @@ use super::message::{
 use super::pool::{Candidate, Pool, Waiting};
 use super::router::Router;
 use crate::registry::{CONSUMER_GRACE_MS, OverheadCharge, SharedQueue};
-use crate::types::{Call, CallId, CallKind, Member, MemberId, Outcome, Policy, Route};
+use crate::types::{
+    Call, CallId, CallKind, Member, MemberChange, MemberId, Outcome, Policy, Route,
+};
 use queen_types::{MonoTime, RequestError, limits};
 
 /// The estimated memory of a worker in its service, apart from its label.
@@ -49,6 +51,8 @@ pub(super) struct Service {
     broadcasts: HashMap<CallId, Broadcast>,
     /// Orders the arrivals of jobs, and the turns of workers.
     sequence: u64,
+    /// The arrivals and departures of workers that have not been announced yet.
+    pub(super) member_changes: Vec<MemberChange>,
 }
 
 #[derive(Debug, Default)]
@@ -165,11 +169,11 @@ impl Service {
     ) {
         let Call { id, origin, .. } = *call;
         let result = self.admit(router, now, &call).and_then(|()| match call.kind {
-            CallKind::Single => {
+            CallKind::Broadcast => self.broadcast(router, now, from, &call),
+            _ => {
                 let job = self.new_job(from, &call);
                 self.place(router, now, job, None, (call, 0), &mut None)
             }
-            CallKind::Broadcast => self.broadcast(router, now, from, &call),
         });
         let traffic = &mut self.queue.as_mut().expect("attached by the caller").traffic;
         match result {
@@ -189,8 +193,8 @@ impl Service {
     #[inline]
     fn admit(&mut self, router: &Router, now: MonoTime, call: &Call) -> Result<(), RequestError> {
         let has_consumer = match call.kind {
-            CallKind::Single => call.waits_for_responder || self.live_until(router) > now,
             CallKind::Broadcast => !self.pools.broadcast.is_empty(),
+            _ => call.waits_for_responder || self.live_until(router) > now,
         };
         if !has_consumer {
             return Err(RequestError::NoResponders { queue: Arc::clone(&call.queue.name) });
@@ -528,7 +532,7 @@ impl Service {
             });
         }
         let shared = &self.queue.as_ref().expect("attached by the caller").shared;
-        let bytes = WORKER_BYTES + member.label_bytes();
+        let bytes = WORKER_BYTES + member.text_bytes();
         let charge = OverheadCharge::storage(Arc::clone(shared.tenant()), bytes)?;
         shared.count_workers(1);
         match &broadcast {
@@ -548,6 +552,7 @@ impl Service {
             );
         }
         let id = member.id;
+        self.member_changes.push(MemberChange::Joined(Arc::clone(&member)));
         let pool = broadcast;
         let worker =
             Worker { member, route, address, pool, slots, jobs: 0, busy, turn: 0, charge: None };
@@ -599,6 +604,7 @@ impl Service {
         let worker = &self.workers[key];
         worker.tell(router, ToMember::Ended(error.map(|err| Box::new(err.into()))));
         self.members.remove(&worker.member.id);
+        self.member_changes.push(MemberChange::Left(worker.member.id));
         let pool_key = worker.pool.clone();
         self.update_worker(router, now, key, |worker| worker.charge = None);
         if let Some(queue) = &mut self.queue {

@@ -1,4 +1,4 @@
-//! The services of the queues whose home is one shard. This connects them to their queues: it
+//! The services and topics of the queues whose home is one shard. This connects them to their queues: it
 //! creates and removes them, follows moves, resets and deletions, and offers calls to HTTP pops.
 
 use std::collections::BTreeSet;
@@ -8,18 +8,27 @@ use std::sync::Arc;
 use hashbrown::{DefaultHashBuilder, HashTable};
 use slab::Slab;
 
-use super::message::{MemberAddress, Message, ToCaller, ToHome, ToMember};
+use super::message::{MemberAddress, Message, ToCaller, ToHome, ToLog, ToMember, ToTopic};
+use super::publishes::Publishes;
 use super::router::{Input, Router};
 use super::service::Service;
+use super::topic::Topic;
+use crate::api::members;
 use crate::shard::{Effect, Shard};
 use crate::types::{
-    Call, CallKind, CallPop, Member, MemberId, PoppedCalls, QueueAddress, QueueEvent, Reply, Route,
+    Body, Call, CallKind, CallPop, Destination, Member, MemberId, MemberPage, MemberRange, Outcome,
+    PoppedCalls, QueueAddress, QueueEvent, Reply, Route,
 };
 use queen_types::limits::DUE_STEP_MAX;
-use queen_types::{MonoTime, RESPONSE_BUDGET_FULL, RequestError, cores_of};
+use queen_types::{Charge, MonoTime, RESPONSE_BUDGET_FULL, RequestError, RequestId, cores_of};
 
 /// How long after a change a service publishes its counts and checks its waiting calls.
 const TICK_MS: u64 = 100;
+
+/// The estimated size of a member in a response, apart from its label and subject.
+const MEMBER_ROW_BYTES: usize = 96;
+/// The size of a page of members for a session.
+const SESSION_PAGE_BYTES: usize = 128 * 1024;
 
 const RESET: RequestError = RequestError::CallDropped { cause: "its queue was reset" };
 const DELETED: RequestError = RequestError::CallDropped { cause: "its queue was deleted" };
@@ -43,13 +52,14 @@ pub(super) struct Services {
     /// The broker is stopping, so it gives up all queues.
     is_stopped: bool,
     pub(super) totals: CallTotals,
+    pub(super) publishes: Publishes,
 }
 
 /// Running totals, which lag by up to [`TICK_MS`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CallTotals {
     pub accepted: u64,
-    /// The calls that have gone to a worker or a pop.
+    /// The calls that have gone to a worker or a pop, and the deliveries to subscribers.
     pub started: u64,
 }
 
@@ -57,7 +67,17 @@ pub struct CallTotals {
 struct Entry {
     address: Arc<QueueAddress>,
     service: Service,
+    /// Empty unless the service has a queue.
+    topic: Topic,
     tick_at: MonoTime,
+}
+
+impl Entry {
+    /// Gives the queue up, and ends its calls and members with `err`.
+    fn detach(&mut self, router: &mut Router, now: MonoTime, err: &RequestError) {
+        self.topic.end(router, err);
+        self.service.detach(router, now, err);
+    }
 }
 
 fn hash(hasher: &DefaultHashBuilder, address: &QueueAddress) -> u64 {
@@ -66,7 +86,7 @@ fn hash(hasher: &DefaultHashBuilder, address: &QueueAddress) -> u64 {
 
 impl Services {
     pub(super) fn len(&self) -> usize {
-        self.entries.len()
+        self.entries.len() + self.publishes.len()
     }
 
     pub(super) fn has_calls(&self) -> bool {
@@ -77,13 +97,52 @@ impl Services {
         self.ticks.first().map_or(MonoTime::NEVER, |&(at, _)| at)
     }
 
-    /// The workers of a queue in the order of their ids, from `first` on.
-    pub(super) fn members(
+    /// Returns a page of a queue's members, which is shorter than its limit if it would exceed
+    /// `bytes_max`, and its estimated size.
+    fn members(
         &self,
         address: &QueueAddress,
-        first: MemberId,
-    ) -> impl Iterator<Item = &Arc<Member>> {
-        self.find(address).into_iter().flat_map(move |key| self.entries[key].service.members(first))
+        range: MemberRange,
+        bytes_max: usize,
+    ) -> (MemberPage, usize) {
+        let first = range.after.map_or(MemberId::MIN, MemberId::successor);
+        let count = range.limit as usize + 1;
+        let mut members: Vec<&Arc<Member>> = Vec::new();
+        if let Some(Entry { service, topic, .. }) = self.find(address).map(|key| &self.entries[key])
+        {
+            members
+                .extend(service.members(first).take(count).chain(topic.members(first).take(count)));
+        }
+        members.sort_unstable_by_key(|member| member.id);
+        let queue = Arc::clone(&address.name);
+        let mut page = MemberPage { queue, rows: Vec::new(), next: None, charge: Charge::NONE };
+        let mut bytes = 0;
+        for member in members {
+            let row_bytes = MEMBER_ROW_BYTES + member.text_bytes();
+            let is_full = page.rows.len() >= range.limit as usize || bytes + row_bytes > bytes_max;
+            if let Some(last) = page.rows.last().filter(|_| is_full) {
+                page.next = Some(last.id);
+                break;
+            }
+            bytes += row_bytes;
+            page.rows.push(Arc::clone(member));
+        }
+        (page, bytes)
+    }
+
+    /// Responds to an HTTP request for a page of a queue's members.
+    pub(super) fn on_members(
+        &self,
+        context: &mut Context<'_>,
+        request_id: RequestId,
+        address: &QueueAddress,
+        range: MemberRange,
+    ) {
+        let budget = context.shard.responses().for_tenant(address.tenant);
+        let (mut page, bytes) =
+            self.members(address, range, budget.allowed_bytes_for(request_id.peer()));
+        page.charge = budget.charge_for(request_id.peer(), bytes);
+        context.effects.push(Effect::Reply { request_id, reply: Reply::Members(Box::new(page)) });
     }
 
     #[inline]
@@ -132,17 +191,24 @@ impl Services {
         };
         let key = known.unwrap_or_else(|| {
             let address = Arc::clone(address);
-            let entry = Entry { address, service: Service::default(), tick_at: MonoTime::NEVER };
+            let entry = Entry {
+                address,
+                service: Service::default(),
+                topic: Topic::default(),
+                tick_at: MonoTime::NEVER,
+            };
             let key = self.entries.insert(entry);
             let hash_of = |&key: &usize| hash(&self.hasher, &self.entries[key].address);
             self.index.insert_unique(hash_of(&key), key, hash_of);
             key
         });
+        self.entries[key].topic.attach(&shared);
+        self.entries[key].topic.reset(context.router, &shared);
         self.entries[key].service.attach(shared);
         Ok(Some(key))
     }
 
-    /// Follows the removal of a service's queue. Unless it has moved, the workers keep serving a
+    /// Follows the removal of a service's queue. Unless it has moved, the members continue with a
     /// new queue of the same name.
     #[inline]
     fn check_removed(&mut self, context: &mut Context<'_>, key: usize) {
@@ -154,17 +220,17 @@ impl Services {
 
     #[cold]
     fn replace_queue(&mut self, context: &mut Context<'_>, key: usize) {
-        let Entry { address, service, .. } = &mut self.entries[key];
+        let Entry { address, service, topic, .. } = &mut self.entries[key];
         let has_moved = service.queue.as_ref().is_some_and(|queue| queue.shared.has_moved());
         service.fail_waiting(
             context.router,
             &if has_moved { RequestError::OwnerMoved } else { DELETED },
         );
         service.queue = None;
-        if service.members(MemberId::MIN).next().is_some() {
+        if service.members(MemberId::MIN).next().is_some() || !topic.is_empty() {
             let address = Arc::clone(address);
             if let Err(err) = self.attach(context, &address, Some(key), true) {
-                self.entries[key].service.detach(context.router, context.now, &err);
+                self.entries[key].detach(context.router, context.now, &err);
             }
         }
         self.after_change(context, key);
@@ -178,8 +244,12 @@ impl Services {
         };
         let found = if context.router.registry.paused() {
             Err(RequestError::Paused)
-        } else {
+        } else if call.kind.is_for_worker() {
             self.attached(context, &call.queue, may_wait)
+        } else if self.is_stopped {
+            Err(RequestError::OwnerMoved)
+        } else {
+            return self.on_request(context, from, &call);
         };
         let err = match found {
             Ok(Some(key)) => {
@@ -193,6 +263,61 @@ impl Services {
         context.router.tell_caller(from, call.origin.shard, call.id, event);
     }
 
+    /// Runs a call that is for the queue itself.
+    fn on_request(&mut self, context: &mut Context<'_>, from: Route, call: &Call) {
+        let event = match call.kind {
+            CallKind::Publish { ttl_ms } => {
+                return self.publishes.start(context, from, call, ttl_ms);
+            }
+            CallKind::Members(range)
+                if !context.router.registry.has_moved(call.queue.tenant, &call.queue.name) =>
+            {
+                let (page, _) = self.members(&call.queue, range, SESSION_PAGE_BYTES);
+                context.router.steps += page.rows.len();
+                ToCaller::Part(0, Outcome::Reply(Body::json(members::encode_page(&page))))
+            }
+            _ => ToCaller::Rejected(Box::new(RequestError::OwnerMoved.into())),
+        };
+        context.router.tell_caller(from, call.origin.shard, call.id, event);
+    }
+
+    #[inline(never)]
+    fn on_topic_message(
+        &mut self,
+        context: &mut Context<'_>,
+        address: &Arc<QueueAddress>,
+        log: Destination,
+        message: ToTopic,
+    ) {
+        let key = match message {
+            ToTopic::Open(_) => self.attached(context, address, |_| true).unwrap_or_else(|err| {
+                context.router.tell_log(log, ToLog::Ended(Box::new(err.into())));
+                None
+            }),
+            _ => self.find(address),
+        };
+        let Some(key) = key else {
+            return;
+        };
+        let Entry { service, topic, .. } = &mut self.entries[key];
+        let Some(queue) = &mut service.queue else {
+            return;
+        };
+        let Context { now, ref mut router, .. } = *context;
+        match message {
+            ToTopic::Open(stream) => topic.open(router, &queue.shared, log, stream),
+            ToTopic::Join(members) => topic.join(router, &queue.shared, log, members),
+            ToTopic::Leave(id) => topic.leave(router, &queue.shared, log, id),
+            ToTopic::Report { deliveries, .. } => queue.traffic.started += deliveries,
+            ToTopic::Close => {
+                topic.close(router, &queue.shared, log);
+                queue.shared.touch(now);
+                queue.shared.renew(now);
+            }
+        }
+        self.after_change(context, key);
+    }
+
     #[inline]
     pub(super) fn on_message(
         &mut self,
@@ -201,6 +326,14 @@ impl Services {
         address: &Arc<QueueAddress>,
         message: ToHome,
     ) {
+        if let ToHome::Topic(log, message) = message {
+            return self.on_topic_message(
+                context,
+                address,
+                Destination { route: from, log },
+                message,
+            );
+        }
         let key = match &message {
             ToHome::Register(register) => match self.attached(context, address, |_| true) {
                 Ok(key) => key,
@@ -231,13 +364,16 @@ impl Services {
             ToHome::Freed { registration, slots } => {
                 service.free_slots(router, now, registration, slots);
             }
+            ToHome::Topic(..) => unreachable!("handled above"),
         }
         self.after_change(context, key);
     }
 
     pub(super) fn on_reset(&mut self, context: &mut Context<'_>, address: &QueueAddress) {
         if let Some(key) = self.find(address) {
-            self.entries[key].service.fail_waiting(context.router, &RESET);
+            let Entry { service, topic, .. } = &mut self.entries[key];
+            service.fail_waiting(context.router, &RESET);
+            service.queue.iter().for_each(|queue| topic.reset(context.router, &queue.shared));
             self.after_change(context, key);
         }
     }
@@ -277,36 +413,48 @@ impl Services {
     }
 
     /// Applies `change` to every service.
-    fn for_each(&mut self, context: &mut Context<'_>, change: impl Fn(&mut Service, &mut Router)) {
+    fn for_each(&mut self, context: &mut Context<'_>, change: impl Fn(&mut Entry, &mut Router)) {
         for key in Vec::from_iter(self.entries.iter().map(|(key, _)| key)) {
-            change(&mut self.entries[key].service, context.router);
+            change(&mut self.entries[key], context.router);
             self.after_change(context, key);
         }
     }
 
     pub(super) fn on_link_closed(&mut self, context: &mut Context<'_>, route: Route) {
         let now = context.now;
-        self.for_each(context, |service, router| service.on_link_closed(router, now, route));
+        self.for_each(context, |Entry { service, topic, .. }, router| {
+            if let Some(queue) = &service.queue {
+                topic.on_link_closed(router, &queue.shared, route);
+                queue.shared.touch(now);
+            }
+            service.on_link_closed(router, now, route);
+        });
     }
 
     pub(super) fn on_paused(&mut self, context: &mut Context<'_>) {
-        self.for_each(context, |service, router| {
-            service.fail_waiting(router, &RequestError::Paused)
+        self.for_each(context, |entry, router| {
+            entry.service.fail_waiting(router, &RequestError::Paused)
         });
     }
 
     pub(super) fn stop(&mut self, context: &mut Context<'_>) {
         self.is_stopped = true;
         let now = context.now;
-        self.for_each(context, |service, router| {
-            service.detach(router, now, &RequestError::OwnerMoved)
+        self.for_each(context, |entry, router| {
+            entry.detach(router, now, &RequestError::OwnerMoved)
         });
     }
 
-    /// Offers waiting calls to HTTP pops, and schedules the service's next tick.
+    /// Announces workers, offers waiting calls to HTTP pops, and schedules the service's next tick.
     #[inline]
     fn after_change(&mut self, context: &mut Context<'_>, key: usize) {
         let entry = &mut self.entries[key];
+        if !entry.service.member_changes.is_empty() {
+            let changes = std::mem::take(&mut entry.service.member_changes);
+            if let Some(queue) = &entry.service.queue {
+                entry.topic.announce(context.router, &queue.shared, &changes);
+            }
+        }
         let has_calls = entry.service.has_calls_to_pop();
         // The flag is set before the waiters are read, and a pop parks before it reads the flag.
         if entry.service.queue.as_mut().is_some_and(|queue| queue.set_has_calls(has_calls)) {
@@ -353,7 +501,7 @@ impl Services {
             let Some(&(_, key)) = self.ticks.first().filter(|&&(at, _)| at <= context.now) else {
                 return;
             };
-            let service = &mut self.entries[key].service;
+            let Entry { service, topic, .. } = &mut self.entries[key];
             let next = service.fail_overdue(context.router, context.now);
             let has_calls = service.has_calls_to_pop();
             if let Some(queue) = &mut service.queue {
@@ -362,7 +510,7 @@ impl Services {
                 self.totals.started += queue.traffic.started;
                 queue.publish_traffic(context.now);
             }
-            if service.is_empty() {
+            if service.is_empty() && topic.is_empty() {
                 self.remove(key);
             } else {
                 service.shrink();

@@ -11,10 +11,11 @@ use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
 use super::message::{
-    Departure, JobId, MemberAddress, Message, Register, SessionMember, ToCaller, ToHome, ToMember,
+    Departure, JobId, MemberAddress, Message, Register, Registration, SessionMember, ToCaller,
+    ToHome, ToMember,
 };
 use super::registrar::{Membership, Registrar};
-use super::router::{Output, Router, WorkerEvent};
+use super::router::{MemberEvent, Output, Router};
 use super::scan_timer::ScanTimer;
 use crate::registry::OverheadCharge;
 use crate::types::{Call, CallOrigin, Member, Outcome, QueueAddress, Route};
@@ -48,7 +49,7 @@ pub struct UnsentCall {
 #[derive(Debug, Default)]
 pub(super) struct Workers {
     by_session: Vec<SessionWorkers>,
-    pub(super) registrar: Registrar,
+    pub(super) registrar: Registrar<SessionMember>,
     pub(super) timer: ScanTimer,
     /// The number of workers and of their calls.
     entries: usize,
@@ -65,6 +66,7 @@ struct SessionWorkers {
 #[derive(Debug)]
 struct Worker {
     membership: Membership,
+    member: Arc<Member>,
     state: State,
     slots: u32,
     /// See [`NewWorker::busy`].
@@ -153,14 +155,11 @@ impl Workers {
         member: SessionMember,
         new: NewWorker,
     ) -> Result<(), RequestError> {
-        let bytes = WORKER_BYTES + new.queue.name.len() + new.member.label_bytes();
+        let bytes = WORKER_BYTES + new.queue.name.len() + new.member.text_bytes();
         let worker = Worker {
             _charge: router.registry.charge_overhead(new.queue.tenant, bytes)?,
-            membership: Membership {
-                queue: new.queue,
-                member: Arc::new(new.member),
-                current: None,
-            },
+            membership: Membership { queue: new.queue, current: None },
+            member: Arc::new(new.member),
             state: State::Starting,
             slots: new.slots,
             inherited: new.busy,
@@ -185,11 +184,11 @@ impl Workers {
         };
         if matches!(worker.state, State::Starting | State::Serving)
             && worker.membership.current.is_none()
-            && let Some(address) = self.registrar.begin(router, now, member, &mut worker.membership)
+            && let Some(serial) = self.registrar.begin(router, now, member, &mut worker.membership)
         {
             let register = Box::new(Register {
-                address,
-                member: Arc::clone(&worker.membership.member),
+                address: MemberAddress { member, serial },
+                member: Arc::clone(&worker.member),
                 slots: worker.slots,
                 busy: worker.inherited + worker.held.len() as u32,
                 broadcast: worker.broadcast.clone(),
@@ -209,7 +208,7 @@ impl Workers {
             State::Leaving { .. } => {}
             state => {
                 worker.state = State::Leaving { is_starting: state == State::Starting };
-                worker.membership.unregister(router, Departure::Requested);
+                worker.unregister(router, Departure::Requested);
                 if worker.membership.current.is_none() {
                     self.end(router, member, None);
                 }
@@ -221,7 +220,7 @@ impl Workers {
     /// Ends a worker at once, for a reason that its client is told.
     pub(super) fn expel(&mut self, router: &mut Router, member: SessionMember, failure: Failure) {
         if let Some(worker) = self.get(member).filter(|worker| worker.state != State::Ended) {
-            worker.membership.unregister(router, Departure::Closed);
+            worker.unregister(router, Departure::Closed);
             self.end(router, member, Some(Box::new(failure)));
         }
     }
@@ -232,7 +231,7 @@ impl Workers {
             matches!(worker.state, State::Starting | State::Leaving { is_starting: true });
         worker.state = State::Ended;
         worker.membership.current = None;
-        router.emit(Output::Worker(member, WorkerEvent::Ended { is_starting, error }));
+        router.emit(Output::Member(member, MemberEvent::Ended { is_starting, error }));
         self.remove_if_done(member);
     }
 
@@ -261,7 +260,7 @@ impl Workers {
         self.entries -= by_id.len() + held_calls;
         // These come first, so that the returned calls go to other workers.
         for worker in by_id.values() {
-            worker.membership.unregister(router, departure);
+            worker.unregister(router, departure);
         }
         for UnsentCall { worker, number, call } in unsent {
             // A client can answer a call without having received it.
@@ -299,7 +298,7 @@ impl Workers {
                 let number = self.by_session[member.session as usize].hold(member.id, held);
                 self.entries += 1;
                 self.timer.add(now, deadline);
-                router.emit(Output::Worker(member, WorkerEvent::Call(number, call)));
+                router.emit(Output::Member(member, MemberEvent::Call(number, call)));
             }
             (ToMember::Assign { call, part }, _) => return_call(router, from, call, part),
             (ToMember::Cancel(job), Some(worker)) => {
@@ -312,7 +311,7 @@ impl Workers {
                 if is_current && worker.state == State::Starting =>
             {
                 worker.state = State::Serving;
-                router.emit(Output::Worker(member, WorkerEvent::Started));
+                router.emit(Output::Member(member, MemberEvent::Started));
             }
             (ToMember::Ended(error), _) if is_current => self.on_ended(router, now, member, error),
             _ => {}
@@ -379,9 +378,7 @@ impl Workers {
     }
 
     pub(super) fn on_link_closed(&mut self, router: &mut Router, now: MonoTime, route: Route) {
-        let is_lost =
-            |worker: &Worker| worker.membership.current.is_some_and(|at| at.home == route);
-        let lost = self.all().filter(|(_, worker)| is_lost(worker)).map(|(member, _)| member);
+        let lost = self.all().filter(|(_, it)| it.membership.uses(route)).map(|(member, _)| member);
         for member in Vec::from_iter(lost) {
             self.on_ended(router, now, member, None);
         }
@@ -392,7 +389,7 @@ impl Workers {
         let moved = self.all().filter(|(_, worker)| worker.membership.has_moved(router));
         for member in Vec::from_iter(moved.map(|(member, _)| member)) {
             let worker = self.get(member).expect("listed above");
-            worker.membership.unregister(router, Departure::Moved);
+            worker.unregister(router, Departure::Moved);
             self.on_ended(router, now, member, None);
         }
         self.register_delayed(router, now);
@@ -453,6 +450,15 @@ impl SessionWorkers {
 }
 
 impl Worker {
+    fn tell_home(&self, router: &mut Router, message: impl FnOnce(Registration) -> ToHome) {
+        let member = self.member.id;
+        self.membership.tell_home(router, |serial| message(Registration { member, serial }));
+    }
+
+    fn unregister(&self, router: &mut Router, departure: Departure) {
+        self.tell_home(router, |registration| ToHome::Unregister { registration, departure });
+    }
+
     /// Sends the outcome to the caller, and tells the service that the slot is free.
     #[inline]
     fn report(&self, router: &mut Router, held: &Held, outcome: Option<Outcome>) {
@@ -479,7 +485,7 @@ impl Worker {
     /// Frees slots that the current registration has reported as busy.
     fn free_slots(&self, router: &mut Router, slots: u32) {
         if slots > 0 {
-            self.membership.tell_home(router, |registration| ToHome::Freed { registration, slots });
+            self.tell_home(router, |registration| ToHome::Freed { registration, slots });
         }
     }
 }
@@ -487,7 +493,7 @@ impl Worker {
 impl Held {
     fn cancel(&mut self, router: &mut Router, member: SessionMember, number: u32) {
         if !std::mem::replace(&mut self.is_cancelled, true) {
-            router.emit(Output::Worker(member, WorkerEvent::Cancel(number)));
+            router.emit(Output::Member(member, MemberEvent::Cancel(number)));
         }
     }
 }

@@ -32,7 +32,7 @@ pub struct SharedGroup {
     available: OnceLock<Box<[AtomicU32]>>,
     serial: u32,
     is_deleted: AtomicBool,
-    /// Number of partitions on which the group has leases or parked pops, plus its subscriptions.
+    /// Number of partitions on which the group has leases or parked pops.
     /// Like `used_us`, the former is maintained only if the queue or its groups can expire.
     rings_in_use: AtomicU32,
     /// Time of the last use; `u64::MAX` until the pop that registered the group has set it.

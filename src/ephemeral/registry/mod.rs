@@ -66,6 +66,7 @@ pub struct QueueRegistry {
     rules: ArcSwap<OptionRules>,
     /// Payload bytes in all queues.
     broker: Budget,
+    published_memory_bytes: AtomicU64,
     overhead: Arc<Overhead>,
     tenants: Mutex<BTreeMap<TenantId, Arc<SharedTenant>>>,
     /// Striped by key hash, so that cores creating queues rarely contend. Each stripe is sorted, so
@@ -127,6 +128,7 @@ impl QueueRegistry {
             implicit: Arc::new(Configuration { tier: Tier::Implicit, declared: None, effective }),
             rules: ArcSwap::default(),
             broker: Budget::new(Some(config.broker_bytes)),
+            published_memory_bytes: AtomicU64::new(0),
             overhead: Arc::new(Overhead::new(config.broker_bytes)),
             tenants: Mutex::default(),
             stripes: (0..STRIPES).map(|_| Mutex::default()).collect(),

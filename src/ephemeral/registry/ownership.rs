@@ -25,6 +25,8 @@ pub(super) struct Ownership {
     wiped: Vec<Mutex<Vec<QueueRef>>>,
     /// For each shard, the subscribers that have a gap and may have a parked pop there.
     gaps: Vec<Mutex<Vec<(QueueRef, GroupId)>>>,
+    /// The queues whose destinations have a gap.
+    topic_gaps: Mutex<Vec<Arc<SharedQueue>>>,
 }
 
 impl Ownership {
@@ -36,6 +38,7 @@ impl Ownership {
             consumers_expected_until_us: AtomicU64::new(0),
             wiped: (0..shards).map(|_| Mutex::default()).collect(),
             gaps: (0..shards).map(|_| Mutex::default()).collect(),
+            topic_gaps: Mutex::default(),
         }
     }
 }
@@ -117,7 +120,15 @@ impl QueueRegistry {
         lock(&self.ownership.gaps[usize::from(shard)]).pop()
     }
 
-    fn report_gaps(&self, queue: &SharedQueue) {
+    /// Takes the queues whose destinations have a gap. Any shard may send it.
+    pub(crate) fn take_topic_gaps(&self) -> Vec<Arc<SharedQueue>> {
+        std::mem::take(&mut lock(&self.ownership.topic_gaps))
+    }
+
+    fn report_gaps(&self, queue: &Arc<SharedQueue>) {
+        if queue.has_destinations() {
+            lock(&self.ownership.topic_gaps).push(Arc::clone(queue));
+        }
         let queue_ref = QueueRef {
             tenant: queue.tenant().id(),
             name: Arc::clone(queue.name()),

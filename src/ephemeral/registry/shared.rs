@@ -1,6 +1,7 @@
 //! Per-queue and per-tenant state shared by all cores. The data path accesses it through atomics.
 
 mod calls;
+mod topics;
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard, OnceLock};
@@ -13,7 +14,8 @@ use super::published::PublishedTotal;
 use super::tenant_overhead::TenantOverhead;
 use super::traffic::{CONSUMER_GRACE_MS, SharedTraffic};
 use crate::types::{
-    DropCounts, EffectiveOptions, Evictable, Grant, GroupId, Policy, QueueOptions, Subscriber, Tier,
+    Destination, DropCounts, EffectiveOptions, Evictable, Grant, GroupId, Policy, QueueOptions,
+    Subscriber, Tier,
 };
 use queen_metrics::QueueTraffic;
 use queen_types::{Bucket, RateLimit};
@@ -110,6 +112,11 @@ impl SharedTenant {
         &self.overhead
     }
 
+    /// Whether the published messages in rings use more of the tenant's grant than they may.
+    pub(crate) fn has_too_much_published(&self) -> bool {
+        self.budget.has_too_much_evictable() || self.overhead.is_half_used()
+    }
+
     pub(crate) fn rate(&self) -> &Arc<PushRate> {
         &self.rate
     }
@@ -180,7 +187,9 @@ struct ColdFields {
     dropped_ttl: AtomicU64,
     dropped_retry: AtomicU64,
     rejected: AtomicU64,
-    subscriptions: AtomicU64,
+    /// The subscribers of sessions, on all brokers.
+    subscribers: AtomicU64,
+    destinations: ArcSwap<Vec<Destination>>,
     /// Push time of each shard's oldest message, in microseconds. Tracked only with several shards
     /// and `dropOldest`. A value may be earlier than the true one, but never later.
     oldest: OnceLock<Box<[AtomicU64]>>,
@@ -219,7 +228,8 @@ const NONE_US: u64 = u64::MAX;
 
 const DEAD: u64 = 1;
 const MOVED: u64 = 1 << 1;
-const SUBSCRIBED: u64 = 1 << 2;
+/// Some shard has a log for the queue's messages.
+const HAS_DESTINATIONS: u64 = 1 << 2;
 /// The queue has a service.
 const ATTACHED: u64 = 1 << 3;
 /// The service has waiting calls that a pop could take.
@@ -490,31 +500,13 @@ impl SharedQueue {
         assert!(state & WAITERS != 0, "no waiter to remove");
     }
 
-    /// Records that the queue has subscriptions. Only its home shard calls this.
-    pub(crate) fn set_subscribed(&self) -> Result<(), QueueRemoved> {
-        let before = self.state.fetch_or(SUBSCRIBED, Ordering::AcqRel);
-        if before & DEAD == 0 { Ok(()) } else { Err(QueueRemoved) }
-    }
-
-    pub(crate) fn clear_subscribed(&self) {
-        self.state.fetch_and(!SUBSCRIBED, Ordering::AcqRel);
-    }
-
-    pub(crate) fn add_subscription(&self) {
-        self.cold().subscriptions.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(crate) fn remove_subscription(&self) {
-        self.cold().subscriptions.fetch_sub(1, Ordering::Relaxed);
-    }
-
     /// Counts the consumer of an HTTP pop as live. Must precede [`Self::remove_waiter`].
     #[inline]
     pub(crate) fn set_busy_until(&self, end: MonoTime) {
         self.busy_until_us.store(end.as_us(), Ordering::Relaxed);
     }
 
-    /// Marks the queue dead if it has no messages, waiters or subscriptions. Returns whether it did.
+    /// Marks the queue dead if it has no messages, waiters or service. Returns whether it did.
     pub(super) fn mark_dead_if_unused(&self) -> bool {
         self.state.compare_exchange(0, DEAD, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
@@ -619,7 +611,7 @@ impl SharedQueue {
     pub(crate) fn traffic_at(&self, now: MonoTime) -> QueueTraffic {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let cold = self.cold.get();
-        let subscriptions = cold.map_or(0, |cold| load(&cold.subscriptions));
+        let subscribers = cold.map_or(0, |cold| load(&cold.subscribers));
         let drops = self.drops();
         let popped = load(&self.traffic.popped);
         QueueTraffic {
@@ -629,22 +621,20 @@ impl SharedQueue {
             dropped: drops.bounds + drops.ttl + drops.retry,
             waits: popped,
             wait_us: load(&self.traffic.wait_us),
-            // A parked pop belongs to a subscription or to a poller.
-            consumers: self.waiters().max(subscriptions + self.pollers(now, subscriptions))
-                + self.workers(),
+            consumers: self.waiters().max(self.pollers(now)) + self.workers() + subscribers,
+            subscribers,
         }
     }
 
     /// A published count lasts until its longest lease ends, even if the ack has reached another
     /// shard or connection. In an idle queue, only a poller that waits or holds a message is live.
-    fn pollers(&self, now: MonoTime, subscriptions: u64) -> u64 {
+    fn pollers(&self, now: MonoTime) -> u64 {
         let pollers = self.traffic.pollers(now);
         if pollers == 0 || now < self.touched().after_ms(CONSUMER_GRACE_MS) {
             return pollers;
         }
-        let waiting = self.waiters().saturating_sub(subscriptions);
         let leases_max = self.length() * self.group_count() as u64;
-        pollers.min(waiting + leases_max)
+        pollers.min(self.waiters() + leases_max)
     }
 
     /// Records a push, pop, ack or reset, which postpones idle collection.

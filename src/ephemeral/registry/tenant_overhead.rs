@@ -91,6 +91,10 @@ impl TenantOverhead {
         self.granted_bytes.load(Ordering::Relaxed)
     }
 
+    pub(super) fn is_half_used(&self) -> bool {
+        load(&self.storage) > self.granted_bytes() / 2
+    }
+
     #[cfg(test)]
     pub(crate) fn used_bytes(&self) -> u64 {
         load(&self.storage) + load(&self.leases) + load(&self.waiting)

@@ -321,7 +321,7 @@ impl Shard {
     }
 
     /// Evicts one message, and schedules shrinking if that empties the ring.
-    fn evict_oldest(
+    pub(super) fn evict_oldest(
         &mut self,
         now: MonoTime,
         ring: RingId,

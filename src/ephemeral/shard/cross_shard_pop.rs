@@ -221,11 +221,10 @@ impl Shard {
     }
 
     fn take_local(&mut self, event: &mut Event<'_>, queue: QueueId, pop: &mut CrossShardPop) {
-        let Popped { group, auto_ack, is_subscription, messages, position, .. } = &mut pop.popped;
+        let Popped { group, auto_ack, messages, position, .. } = &mut pop.popped;
         let take = TakeParams {
             group: *group,
             auto_ack: *auto_ack,
-            is_subscription: *is_subscription,
             batch: pop.batch as usize,
             peer: pop.request_id.peer(),
         };

@@ -33,7 +33,6 @@ impl Shard {
             }
             matches
         }) > 0;
-        self.end_registrations_of_deleted_groups(event, shared.generation());
         self.sync_replaced_groups(event, queue);
         self.broadcast_op(
             event,

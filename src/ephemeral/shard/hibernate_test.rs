@@ -168,6 +168,7 @@ impl Shards {
             payloads: vec![Bytes::from_static(text.as_bytes())],
             ttls_ms: Vec::new(),
             is_publish: false,
+            subject: None,
         });
         let request_id = self.command(self.owner(partition), push);
         let reply = self.reply(request_id);
@@ -183,9 +184,7 @@ impl Shards {
             batch: params.batch,
             wait_ms: params.wait_ms,
             since: None,
-            is_subscription: false,
             subscriber: None,
-            member: None,
             auto_ack: params.auto_ack,
         });
         self.command(self.owner(params.partition.unwrap_or(HOME_PARTITION)), pop)

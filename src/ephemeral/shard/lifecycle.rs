@@ -157,7 +157,6 @@ impl Shard {
         for parked in parked {
             self.repark(event, shared.tenant().id(), shared.name(), parked);
         }
-        self.move_registrations(event, &shared);
     }
 
     /// Schedules the queue's next deadline: removal one idle period after `from`, or hibernation
@@ -367,7 +366,9 @@ impl Shard {
         self.linger.account(&local.shared, lingering, ring.lingering());
         self.overhead.update_ring(&local.shared, ring);
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
-        local.index_by_age(key, ring);
+        if let Some(freed) = local.index_by_age(key, ring) {
+            self.published.remove(&self.registry, (queue, &local.shared), freed);
+        }
         let has_window = local.has_window();
         let redelivered = std::mem::take(&mut changes.redelivered);
         for &group in &redelivered {

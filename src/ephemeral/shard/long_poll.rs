@@ -55,7 +55,7 @@ impl Shard {
         if !queue.shared.add_waiter() {
             return Err(QueueRemoved);
         }
-        self.overhead.add_waiter(&queue.shared, &waiter, WAITER_BYTES);
+        self.overhead.add_waiter(&queue.shared, WAITER_BYTES);
         let first = match waiter.selector.ring {
             Some(ring) => self.rings[ring].groups[waiter.selector.group].waiters.insert(waiter_id),
             None => {
@@ -74,10 +74,8 @@ impl Shard {
         }
         self.mark_window_dirty(waiter.selector.queue);
         self.deadlines.insert(waiter.deadline, DeadlineKind::Timeout(waiter_id.serial()));
-        if !waiter.is_subscription {
-            let traffic = self.traffic_mut(now, waiter.selector.queue);
-            traffic.pollers.begin_wait(waiter.request_id.connection_key());
-        }
+        let traffic = self.traffic_mut(now, waiter.selector.queue);
+        traffic.pollers.begin_wait(waiter.request_id.connection_key());
         self.waiters.insert(waiter_id, waiter);
         Ok(())
     }
@@ -94,7 +92,7 @@ impl Shard {
             queue.shared.count_subscriber_waiters(-1);
         }
         queue.shared.remove_waiter();
-        self.overhead.add_waiter(&queue.shared, &waiter, -WAITER_BYTES);
+        self.overhead.add_waiter(&queue.shared, -WAITER_BYTES);
         let was_listed = match waiter.selector.ring {
             Some(ring) => {
                 let ring = &mut self.rings[ring];
@@ -112,9 +110,7 @@ impl Shard {
             self.publish_use(now, ring, waiter.selector.group);
         }
         self.mark_window_dirty(waiter.selector.queue);
-        if !waiter.is_subscription {
-            self.record_end_of_wait(now, waiter.selector.queue, waiter.request_id);
-        }
+        self.record_end_of_wait(now, waiter.selector.queue, waiter.request_id);
         self.arm_hibernation(now, waiter.selector.queue);
         Some(waiter)
     }
@@ -314,11 +310,10 @@ impl Shard {
         }
     }
 
-    /// Removes a parked pop or a registration without replying, because its client disconnected.
+    /// Removes a parked pop without replying, because its client disconnected.
     pub fn cancel(&mut self, now: MonoTime, request_id: RequestId, effects: &mut Vec<Effect>) {
         let Some(waiter_id) = self.waiters.find_by_request(request_id) else {
-            self.pending_commands.cancel(request_id, now);
-            return self.cancel_registration(now, request_id);
+            return self.pending_commands.cancel(request_id, now);
         };
         let event = &mut Event::new(now, effects);
         let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
@@ -343,13 +338,12 @@ impl Shard {
         }
     }
 
-    /// Completes all parked pops with empty replies, and ends all registrations. Used at shutdown.
+    /// Completes all parked pops with empty replies. Used at shutdown.
     pub fn drain_waiters(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
         let event = &mut Event::new(now, effects);
         for waiter_id in self.waiters.waiter_ids() {
             self.reply_empty(event, waiter_id);
         }
-        self.end_all_registrations(event);
         self.finish_event(event);
     }
 

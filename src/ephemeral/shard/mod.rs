@@ -42,7 +42,7 @@
 //! | Pop and ack | `pop`, `cross_shard_pop`, `settle`, `response_size` |
 //! | Long polls | `long_poll`, `waiters`, `window` |
 //! | Queues and pops for the services of calls | `services` |
-//! | Topics | `subscriber_groups`, `registrations`, `members` |
+//! | Topics | `subscriber_groups`, `published` |
 //! | Whole-queue commands | `admin`, `group_deletion`, `whole_queue`, `depth`, `sweep` |
 //! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger` |
 //! | Statistics of each queue | `traffic`, `pollers` |
@@ -65,7 +65,6 @@ mod keys;
 mod lifecycle;
 mod linger;
 mod long_poll;
-mod members;
 mod name_index;
 mod overhead;
 mod partition;
@@ -73,9 +72,9 @@ mod partition_map;
 mod per_group;
 mod pollers;
 mod pop;
+mod published;
 mod push;
 mod queue;
-mod registrations;
 mod response_size;
 mod ring_index;
 mod services;
@@ -103,9 +102,9 @@ use self::linger::Linger;
 use self::name_index::NameIndex;
 use self::overhead::UnpublishedOverhead;
 use self::partition::{Changes, Garbage, Ring};
+use self::published::PublishedMessages;
 use self::push::PushSteps;
 use self::queue::LocalQueue;
-use self::registrations::Registrations;
 use self::sweep::Sweeps;
 use self::tenants::TenantCache;
 use self::traffic::ChangedQueues;
@@ -172,7 +171,7 @@ pub struct Shard {
     /// Interned, because most rings have this name.
     default_partition: Arc<str>,
     waiters: Waiters,
-    registrations: Registrations,
+    published: PublishedMessages,
     deadlines: Deadlines,
     linger: Linger,
     blocked: BlockedPushes,
@@ -227,7 +226,7 @@ impl Shard {
             ring_serial: 0,
             default_partition: Arc::from(DEFAULT_PARTITION),
             waiters: Waiters::default(),
-            registrations: Registrations::default(),
+            published: PublishedMessages::default(),
             deadlines: Deadlines::default(),
             linger: Linger::new(cap_bytes, settings.shards, has_tenancy),
             blocked: BlockedPushes::default(),
@@ -280,9 +279,9 @@ impl Shard {
                 Ok(self.delete_group(event, request_id, tenant, queue.as_str(), group.as_str()))
             }
             Command::Queues(list) => Ok(Some(Reply::Queues(self.page(tenant, list)))),
-            &mut Command::Members(ListMembers { ref queue, after, limit }) => {
+            &mut Command::Members(ListMembers { ref queue, range }) => {
                 let queue = Arc::new(QueueAddress::new(tenant, queue.as_str()));
-                event.tell_service(QueueEvent::Members { request_id, queue, after, limit });
+                event.tell_service(QueueEvent::Members { request_id, queue, range });
                 Ok(None)
             }
             Command::Reply(_) => unreachable!("a reply is for `Messaging`"),

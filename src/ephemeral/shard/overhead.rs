@@ -9,7 +9,6 @@ use super::event::Event;
 use super::keys::QueueId;
 use super::partition::{Group, ResponseSize, Ring, TakeParams};
 use super::queue::{LocalQueue, QueueGroup};
-use super::waiters::Waiter;
 use crate::registry::{CURSOR_BYTES, OverheadCharge, SharedQueue};
 use queen_types::{RESPONSE_BUDGET_FULL, RequestError, TenantId};
 
@@ -63,10 +62,9 @@ impl UnpublishedOverhead {
         }
     }
 
-    /// The charge of a subscription already includes its pop.
     #[inline]
-    pub(super) fn add_waiter(&self, queue: &SharedQueue, waiter: &Waiter, bytes: i64) {
-        if self.has_tenancy && !waiter.is_subscription {
+    pub(super) fn add_waiter(&self, queue: &SharedQueue, bytes: i64) {
+        if self.has_tenancy {
             queue.tenant().overhead().add_waiting(bytes);
         }
     }
@@ -133,7 +131,7 @@ impl Shard {
     #[inline]
     pub(super) fn limit_leases(&self, event: &mut Event<'_>, queue: QueueId, take: TakeParams) {
         if !take.auto_ack && self.check_leases(queue).is_err() {
-            event.response_size = ResponseSize::new(0, 0);
+            event.response_size = ResponseSize::new(0);
         }
     }
 

@@ -40,9 +40,7 @@ fn pop<'a>(partition: &'a str, group: &'a str) -> Pop<'a> {
         batch: 10_000,
         wait_ms: None,
         since: None,
-        is_subscription: false,
         subscriber: None,
-        member: None,
         auto_ack: true,
     }
 }
@@ -127,6 +125,7 @@ impl Test {
             payloads: vec![Bytes::from(vec![b'1'; bytes]); count],
             ttls_ms: Vec::new(),
             is_publish: false,
+            subject: None,
         };
         self.call(tenant, Command::Push(push))
     }

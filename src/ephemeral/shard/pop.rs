@@ -16,9 +16,7 @@ use super::sweep::RING_STEPS;
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::CURSOR_BYTES;
-use crate::types::{
-    CallPop, Delivered, GroupId, Member, MemberKind, Pop, Popped, QueueEvent, Reply, Subscriber,
-};
+use crate::types::{CallPop, Delivered, GroupId, Pop, Popped, QueueEvent, Reply, Subscriber};
 use queen_types::limits;
 use queen_types::{Charge, RequestError, RequestId, TenantId};
 
@@ -52,25 +50,12 @@ impl Shard {
         let partition = pop.partition.as_ref().map(|partition| partition.as_str());
         let queue = pop.queue.as_str();
         let group = GroupRequest { name: pop.group.as_str(), subscriber: pop.subscriber };
-        if let Some(member) = &pop.member {
-            self.registrations.check_label(&self.registry, tenant, queue, member)?;
-        }
-        if pop.is_registration() {
-            let member = pop
-                .member
-                .clone()
-                .unwrap_or_else(|| Arc::new(Member::new(MemberKind::Subscriber, None)));
-            return self
-                .add_registration(event, request_id, tenant, queue, group, &member)
-                .map(|()| None);
-        }
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let selector = self.resolve(event, tenant, queue, group, partition)?;
             if pop.subscriber.is_some() && self.registry.has_moved(tenant, queue) {
                 // It was in transit during the move, and would wait here until its timeout.
                 return Err(RequestError::OwnerMoved);
             } else if let Some(subscriber) = pop.subscriber
-                && !pop.is_subscription
                 && self.delete_overtaken_group(event, selector, subscriber)
             {
                 continue;
@@ -100,7 +85,6 @@ impl Shard {
         let take = TakeParams {
             group: selector.group,
             auto_ack: pop.auto_ack,
-            is_subscription: pop.is_subscription,
             batch: pop.batch as usize,
             peer: request_id.peer(),
         };
@@ -151,7 +135,7 @@ impl Shard {
         windowed: bool,
     ) -> PopAttempt {
         let wait_ms = pop.wait_ms.unwrap_or(0);
-        if self.overhead.has_tenancy && !pop.is_subscription && wait_ms > 0 {
+        if self.overhead.has_tenancy && wait_ms > 0 {
             let overhead = self.queues[selector.queue].shared.tenant().overhead();
             if let Err(err) = overhead.check_waiting(WAITER_BYTES) {
                 return PopAttempt::Done(Reply::Rejected(err));
@@ -162,7 +146,6 @@ impl Shard {
             selector,
             batch: pop.batch,
             auto_ack: pop.auto_ack,
-            is_subscription: pop.is_subscription,
             waits: wait_ms > 0,
             deadline: event.now.after_ms(wait_ms),
             wake_at: None,
@@ -387,7 +370,6 @@ impl Shard {
             group_serial: 0,
             incarnation: self.settings.incarnation,
             auto_ack: false,
-            is_subscription: false,
             position: subscriber.map(|subscriber| subscriber.position),
             messages: Vec::new(),
             charge: Charge::NONE,
@@ -416,7 +398,6 @@ impl Shard {
             group_serial: group.serial(),
             incarnation: self.settings.incarnation.for_generation(shared.generation()),
             auto_ack: take.auto_ack,
-            is_subscription: take.is_subscription,
             position,
             charge: self.charge_response(selector.queue, take.peer, &messages),
             messages,

@@ -39,7 +39,7 @@ fn queue() -> QueueName<'static> {
 fn push(partition: &'static str, payloads: Vec<Bytes>, is_publish: bool) -> Command<'static> {
     let partition = PartitionName::new(partition).unwrap();
     let ttls_ms = Vec::new();
-    Command::Push(Push { queue: queue(), partition, payloads, ttls_ms, is_publish })
+    Command::Push(Push { queue: queue(), partition, payloads, ttls_ms, is_publish, subject: None })
 }
 
 fn payloads(popped: &Popped) -> Vec<Bytes> {
@@ -158,9 +158,7 @@ impl Test {
             batch,
             wait_ms: None,
             since: None,
-            is_subscription: false,
             subscriber: None,
-            member: None,
             auto_ack: true,
         };
         match self.call(partition, Command::Pop(pop)) {

@@ -8,6 +8,8 @@
 use super::capacity::{CapacityRequest, ReserveOutcome};
 use super::event::Event;
 use super::keys::{QueueId, RingId};
+use super::partition::MessageTotal;
+use super::published::{MESSAGE_BYTES, fan_out};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::types::{MessageTtl, Push, Pushed, Reply};
 use queen_types::{
@@ -21,8 +23,6 @@ const CURSOR_STEPS_MAX: usize = 128 * 1024;
 const NEW_CURSOR_STEPS: usize = 8;
 /// Queues with up to this many groups are exempt from `CURSOR_STEPS_MAX`.
 const FEW_GROUPS: usize = 32;
-/// The overhead that a message is expected to add.
-const MESSAGE_BYTES: u64 = 88;
 
 /// The steps used by the pushes of one event. An event is recognized by its timestamp.
 #[derive(Debug, Default)]
@@ -117,8 +117,12 @@ impl Shard {
         let name = push.queue.as_str();
         let known = self.find_queue(event, tenant, name);
         self.check_fits_empty(known, name, needed.messages, needed.bytes)?;
-        if push.is_publish && !known.is_some_and(|queue| self.queues[queue].has_groups()) {
-            return self.discard_publish(event.now, tenant, name, known, needed);
+        let total = MessageTotal { messages: needed.messages, bytes: needed.bytes };
+        if push.is_publish {
+            match known.filter(|&queue| self.queues[queue].has_groups()) {
+                Some(queue) => self.limit_published(event.now, queue, total),
+                None => return self.publish_without_storing(event, tenant, push, known, needed),
+            }
         }
         if !needed.budgets_reserved {
             self.registry.overhead().check_push()?;
@@ -168,27 +172,34 @@ impl Shard {
             ring.unwrap_or_else(|| self.create_ring(event.now, queue, push.partition.as_str()));
         self.queues[queue].shared.touch(event.now);
         self.traffic_mut(event.now, queue).pushed += needed.messages;
+        if push.is_publish {
+            self.published.add(&self.registry, (queue, &self.queues[queue].shared), total);
+        }
         Ok(PushOutcome::Stored(self.store(event, ring, push)))
     }
 
-    /// Accepts a publish to a queue without groups, and stores nothing.
+    /// Accepts a publish to a queue without groups.
     #[inline(never)]
-    fn discard_publish(
+    fn publish_without_storing(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         tenant: TenantId,
-        name: &str,
+        push: &Push<'_>,
         queue: Option<QueueId>,
         needed: &CapacityRequest,
     ) -> Result<PushOutcome, RequestError> {
         // The subscribers may have followed the queue to another broker.
-        if self.registry.has_moved(tenant, name) {
+        if self.registry.has_moved(tenant, push.queue.as_str()) {
             return Err(RequestError::OwnerMoved);
         }
         // The last group may have been removed while the publish was blocked.
         self.release_budgets(tenant, *needed);
         if let Some(queue) = queue {
-            self.traffic_mut(now, queue).pushed += needed.messages;
+            self.traffic_mut(event.now, queue).pushed += needed.messages;
+            if self.queues[queue].shared.has_destinations() {
+                self.statistics.pushed += needed.messages;
+                fan_out(event, &self.registry, &self.queues[queue], push);
+            }
         }
         Ok(PushOutcome::Stored(Pushed::without_ttl(needed.messages as u32)))
     }
@@ -206,6 +217,11 @@ impl Shard {
     }
 
     fn store(&mut self, event: &mut Event<'_>, key: RingId, push: &mut Push<'_>) -> Pushed {
+        let local = &self.queues[self.rings[key].queue];
+        let has_destinations = local.shared.has_destinations();
+        if has_destinations {
+            fan_out(event, &self.registry, local, push);
+        }
         let payloads = std::mem::take(&mut push.payloads);
         let mut result = Pushed::without_ttl(payloads.len() as u32);
         let pushed = event.now.max(self.last_push.next_us());
@@ -240,6 +256,12 @@ impl Shard {
         }
         self.highest_sequence = self.highest_sequence.max(ring.slots.tail());
         let groups = ring.groups.ids();
+        if has_destinations {
+            let options = self.ring_options(queue);
+            self.with_ring(key, |ring, changes| {
+                ring.retire_unclaimed(result.count, options, changes)
+            });
+        }
         if self.arriving.is_some() {
             // An interrupted pop would miss these messages.
             event.refill_pop_steps();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use super::keys::{RingId, RingRef, WaiterId};
-use super::partition::{GroupKind, Ring};
+use super::partition::{GroupKind, MessageTotal, Ring};
 use super::partition_map::PartitionMap;
 use super::per_group::PerGroup;
 use super::ring_index::RingIndex;
@@ -190,9 +190,9 @@ impl LocalQueue {
     }
 
     /// Updates a ring's entries in `by_age` and `published_by_age`. The capacity of its freed
-    /// messages must have been released.
+    /// messages must have been released. Returns the published ones among them, if any.
     #[inline]
-    pub(super) fn index_by_age(&mut self, key: RingId, ring: &mut Ring) {
+    pub(super) fn index_by_age(&mut self, key: RingId, ring: &mut Ring) -> Option<MessageTotal> {
         let oldest = match self.options.policy {
             Policy::DropOldest => ring.oldest_pushed(Evictable::All).unwrap_or(MonoTime::NEVER),
             Policy::Reject => MonoTime::NEVER,
@@ -201,23 +201,22 @@ impl LocalQueue {
         if before != oldest {
             self.by_age.update(key, before, oldest);
         }
-        if ring.slots.published.is_some() {
-            self.index_published(key, ring);
-        }
+        ring.slots.published.as_ref()?;
+        self.index_published(key, ring)
     }
 
     #[inline(never)]
-    fn index_published(&mut self, key: RingId, ring: &mut Ring) {
+    fn index_published(&mut self, key: RingId, ring: &mut Ring) -> Option<MessageTotal> {
         let oldest = ring.oldest_pushed(Evictable::Published).unwrap_or(MonoTime::NEVER);
         let published = ring.slots.published.as_mut().expect("checked by the caller");
         let before = std::mem::replace(&mut published.indexed_age, oldest);
         if before != oldest {
             self.published_by_age.get_or_insert_default().update(key, before, oldest);
         }
-        let freed = std::mem::take(&mut published.freed);
-        if freed.messages > 0 {
-            self.shared.remove_published(freed.messages, freed.bytes);
-        }
+        let freed =
+            Some(std::mem::take(&mut published.freed)).filter(|freed| freed.messages > 0)?;
+        self.shared.remove_published(freed.messages, freed.bytes);
+        Some(freed)
     }
 
     /// Returns the push time and ring of the oldest evictable local message, if it is known.

@@ -14,7 +14,6 @@ use super::partition::{ResponseSize, TakeParams};
 use crate::types::{Delivered, Reply};
 use queen_types::{
     BufferBudget, Charge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError, TenantBudget, TenantId,
-    limits,
 };
 
 /// Estimated size of a partition or group in a depth report, excluding its name.
@@ -38,11 +37,8 @@ impl Shard {
         taken: &[Delivered],
     ) {
         let taken_bytes = response_bytes(taken);
-        let batch_bytes =
-            if take.is_subscription { limits::SUBSCRIPTION_BATCH_BYTES } else { usize::MAX };
         event.response_size = ResponseSize::new(
             self.response_budget(queue).allowed_bytes_for(take.peer).saturating_sub(taken_bytes),
-            batch_bytes.saturating_sub(taken_bytes),
         );
     }
 

@@ -1,11 +1,10 @@
-//! The consumer groups of a topic's subscribers: who may use one, and when it is removed.
+//! The consumer groups of a topic's HTTP subscribers: who may use one, and when it is removed.
 //!
 //! A subscriber's pops name no partition, so they all start on the queue's home shard. Each carries
 //! the [`Position`] of the previous reply, which reveals losses outside the
 //! rings. Those inside are found by `partition::ring::gaps`.
 //!
-//! A session's group is deleted with its registration (see `registrations`). Any other expires once
-//! it has been unused for the length of a lease (see `unused`).
+//! A group expires once it has been unused for the length of a lease (see `unused`).
 
 use std::sync::Arc;
 
@@ -65,7 +64,6 @@ impl Shard {
 
     /// Deletes the group of an HTTP subscriber that has read from another owner of the queue since
     /// its last pop here, and returns whether it did. The group's messages may be older than those.
-    /// A session never returns to an owner, because all its pops follow the view of one broker.
     #[inline(never)]
     pub(super) fn delete_overtaken_group(
         &mut self,
@@ -91,7 +89,6 @@ impl Shard {
         shared.delete_group(group);
         let generation = shared.generation();
         self.check_unused_by(event.now, generation);
-        self.end_registrations_of_deleted_groups(event, generation);
         self.sync_replaced_groups(event, queue);
     }
 

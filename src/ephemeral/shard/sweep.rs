@@ -152,7 +152,9 @@ impl Shard {
         self.overhead.update_ring(&local.shared, ring);
         self.registry.add_cursors(ring.groups.len() - known);
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
-        local.index_by_age(key, ring);
+        if let Some(freed) = local.index_by_age(key, ring) {
+            self.published.remove(&self.registry, (queue, &local.shared), freed);
+        }
         for group in ring.groups.ids() {
             if seen < self.queues[queue].groups[group].version {
                 self.mark_ready(key, group);
@@ -302,6 +304,7 @@ mod tests {
                 payloads: vec![bytes::Bytes::from_static(b"1")],
                 ttls_ms: Vec::new(),
                 is_publish: false,
+                subject: None,
             })
         });
         for mut command in pushes.chain([Command::Depth { queue: queue(), group: None }]) {

@@ -108,9 +108,6 @@ impl Shard {
         take: TakeParams,
         has_messages: bool,
     ) {
-        if take.is_subscription {
-            return;
-        }
         let queue = &mut self.queues[key];
         let lease_ms = if has_messages && !take.auto_ack { queue.options.lease_ms } else { 0 };
         let end = now.after_ms(lease_ms.max(CONSUMER_GRACE_MS));

@@ -46,6 +46,7 @@ fn push(partition: &'static str, messages: usize) -> Push<'static> {
         payloads: vec![Bytes::from_static(b"1"); messages],
         ttls_ms: Vec::new(),
         is_publish: false,
+        subject: None,
     }
 }
 
@@ -57,10 +58,8 @@ fn pop() -> Pop<'static> {
         batch: 10,
         wait_ms: None,
         since: None,
-        is_subscription: false,
         auto_ack: true,
         subscriber: None,
-        member: None,
     }
 }
 
@@ -216,18 +215,6 @@ fn publish_without_subscribers_counts_as_pushed() {
     test.limit_length(3, Policy::Reject);
     test.push(Push { is_publish: true, ..push(DEFAULT_PARTITION, 2) });
     assert_eq!(test.traffic(), QueueTraffic { pushed: 2, ..QueueTraffic::default() });
-}
-
-#[test]
-fn subscriptions_count_once_with_or_without_credit() {
-    let mut test = Test::new();
-    let first = test.pop(client(1), pop().registration());
-    test.pop(client(1), pop().registration());
-    test.pop(client(1), Pop { is_subscription: true, ..long_poll() });
-    test.pop(client(2), pop());
-    assert_eq!(test.traffic().consumers, 3);
-    test.cancel(first);
-    assert_eq!(test.traffic_after(AFTER_GRACE_MS).consumers, 1);
 }
 
 #[test]

@@ -15,7 +15,6 @@ pub(super) struct Waiter {
     pub(super) selector: RingSelector,
     pub(super) batch: u32,
     pub(super) auto_ack: bool,
-    pub(super) is_subscription: bool,
     /// `false` for a pop that is parked only because it was interrupted; see `Event::pop_steps`.
     pub(super) waits: bool,
     /// When the long poll times out.
@@ -49,7 +48,6 @@ impl Waiter {
         TakeParams {
             group: self.selector.group,
             auto_ack: self.auto_ack,
-            is_subscription: self.is_subscription,
             batch: self.batch as usize,
             peer: self.request_id.peer(),
         }
@@ -144,7 +142,6 @@ mod tests {
                 selector,
                 batch: 1,
                 auto_ack: false,
-                is_subscription: false,
                 waits: true,
                 deadline: MonoTime::NEVER,
                 wake_at: None,

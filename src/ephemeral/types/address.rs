@@ -28,6 +28,11 @@ impl QueueAddress {
         }
     }
 
+    /// Is the same for all messages about the queue.
+    pub(crate) fn order_key(&self) -> u32 {
+        (self.home_hash >> 32) as u32
+    }
+
     /// The queue's home shard on a broker with this many shards.
     #[inline]
     pub(crate) fn home(&self, shards: u16) -> u16 {

@@ -21,7 +21,7 @@ pub struct NewCall {
     pub body: Body,
 }
 
-/// A request for a worker. It does not change on its way, so all who hold it share one copy.
+/// A request that has one outcome. It does not change on its way, so all who hold it share one copy.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Call {
     pub id: CallId,
@@ -66,6 +66,16 @@ pub enum CallKind {
     Single,
     /// For every broadcast worker.
     Broadcast,
+    /// For the queue itself, which publishes the payload. That has been validated.
+    Publish { ttl_ms: Option<u32> },
+    /// For the queue itself, which replies with a page of its members.
+    Members(super::MemberRange),
+}
+
+impl CallKind {
+    pub(crate) fn is_for_worker(self) -> bool {
+        matches!(self, CallKind::Single | CallKind::Broadcast)
+    }
 }
 
 /// Identifies a call in the whole cluster. It cannot be guessed, so it also serves as the secret of

@@ -49,15 +49,25 @@ pub struct Member {
     pub kind: MemberKind,
     /// Valid JSON.
     pub label: Option<Box<str>>,
+    /// The subject of its session's token.
+    pub subject: Option<Arc<str>>,
+}
+
+/// What the watchers of a queue's members learn.
+#[derive(Debug)]
+pub(crate) enum MemberChange {
+    Joined(Arc<Member>),
+    Left(MemberId),
 }
 
 impl Member {
     pub fn new(kind: MemberKind, label: Option<Box<str>>) -> Member {
-        Member { id: MemberId(Position::random_number().get()), kind, label }
+        Member { id: MemberId(Position::random_number().get()), kind, label, subject: None }
     }
 
-    pub fn label_bytes(&self) -> usize {
-        self.label.as_deref().map_or(0, str::len)
+    /// The size of the label and the subject.
+    pub(crate) fn text_bytes(&self) -> usize {
+        self.label.as_deref().map_or(0, str::len) + self.subject.as_deref().map_or(0, str::len)
     }
 }
 
@@ -65,10 +75,22 @@ impl Member {
 #[derive(Clone, Debug)]
 pub struct ListMembers<'a> {
     pub(crate) queue: QueueName<'a>,
+    pub(crate) range: MemberRange,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberRange {
     /// Exclusive lower bound on the id.
     pub(crate) after: Option<MemberId>,
     /// Maximum number of rows, at least 1.
     pub(crate) limit: u32,
+}
+
+impl MemberRange {
+    /// The first page.
+    pub fn first(limit: u32) -> MemberRange {
+        MemberRange { after: None, limit }
+    }
 }
 
 /// One page of a queue's members.

@@ -13,6 +13,8 @@ mod reply;
 mod request;
 mod shard_message;
 mod subscriber;
+mod topic;
+mod topic_sizes;
 
 pub use address::{LinkId, QueueAddress, Route};
 pub(crate) use address::{partition_hash, shard_of};
@@ -21,8 +23,8 @@ pub use call::{
 };
 pub use declaration::{Declaration, Grant};
 pub use group_id::GroupId;
-pub(crate) use member::ListMembers;
-pub use member::{Member, MemberId, MemberKind, MemberPage};
+pub(crate) use member::{ListMembers, MemberChange};
+pub use member::{Member, MemberId, MemberKind, MemberPage, MemberRange};
 pub(crate) use message_id::{CALL_ID_PREFIX, GENERATIONS_PER_OWNERSHIP};
 pub use message_id::{Incarnation, MessageId};
 pub(crate) use message_ttl::MessageTtl;
@@ -37,3 +39,5 @@ pub use request::{Ack, AckItem, AckStatus, Command, Configure, ListQueues, Pop, 
 pub(crate) use shard_message::{CrossShardPop, EvictRequest, Evictable, ShardOp, ShardOpResult};
 pub use shard_message::{QueueRef, ShardMessage};
 pub use subscriber::{Position, Subscriber};
+pub use topic::{Destination, LogAddress, Publication, Stream};
+pub(crate) use topic_sizes::TopicSizes;

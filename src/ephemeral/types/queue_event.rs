@@ -1,8 +1,8 @@
-//! What a shard tells the service of a queue, on the queue's home shard.
+//! What a shard passes to `messaging`, mostly for a queue's service on its home shard.
 
 use std::sync::Arc;
 
-use super::{MemberId, QueueAddress};
+use super::{Destination, MemberRange, Publication, QueueAddress};
 use queen_types::RequestId;
 
 #[derive(Debug)]
@@ -17,9 +17,10 @@ pub enum QueueEvent {
     Members {
         request_id: RequestId,
         queue: Arc<QueueAddress>,
-        after: Option<MemberId>,
-        limit: u32,
+        range: MemberRange,
     },
+    /// Messages that this shard has accepted. They do not pass the home shard.
+    Published(Arc<Vec<Destination>>, Arc<Publication>),
 }
 
 /// An HTTP pop that takes waiting calls instead of messages.
@@ -31,13 +32,15 @@ pub struct CallPop {
 }
 
 impl QueueEvent {
-    pub(crate) fn queue(&self) -> &QueueAddress {
+    /// The queue whose home shard handles the event.
+    pub(crate) fn queue(&self) -> Option<&QueueAddress> {
         match self {
             QueueEvent::Pop(CallPop { queue, .. })
             | QueueEvent::HasCalls(queue)
             | QueueEvent::Reset(queue)
             | QueueEvent::Removed(queue)
-            | QueueEvent::Members { queue, .. } => queue,
+            | QueueEvent::Members { queue, .. } => Some(queue),
+            QueueEvent::Published(..) => None,
         }
     }
 }

@@ -84,8 +84,6 @@ pub struct Popped {
     pub incarnation: Incarnation,
     /// Whether the messages were acknowledged on delivery instead of leased.
     pub auto_ack: bool,
-    /// See [`Pop::is_subscription`](super::Pop::is_subscription).
-    pub is_subscription: bool,
     /// For a subscriber, the position that its next pop must carry.
     pub position: Option<Position>,
     /// In delivery order. For a subscriber, the first entry may be a [gap](Delivered::gap).

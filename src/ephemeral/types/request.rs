@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{ListMembers, Member, QueueOptions, ReplyPush, Subscriber};
-use queen_types::{GroupName, MonoTime, PartitionName, QueueName, limits};
+use super::{ListMembers, QueueOptions, ReplyPush, Subscriber};
+use queen_types::{GroupName, MonoTime, PartitionName, QueueName};
 
 /// A decoded and validated request.
 #[derive(Clone, Debug)]
@@ -77,8 +77,8 @@ impl Command<'_> {
                 queue: queue.into_owned(),
                 group: group.map(GroupName::into_owned),
             },
-            Command::Members(ListMembers { queue, after, limit }) => {
-                Command::Members(ListMembers { queue: queue.into_owned(), after, limit })
+            Command::Members(ListMembers { queue, range }) => {
+                Command::Members(ListMembers { queue: queue.into_owned(), range })
             }
         }
     }
@@ -96,6 +96,8 @@ pub struct Push<'a> {
     pub ttls_ms: Vec<Option<u64>>,
     /// The messages are only for the groups that exist now, and a later publish may evict them.
     pub is_publish: bool,
+    /// The subject of the token of the session that has published the messages.
+    pub subject: Option<Arc<str>>,
 }
 
 impl Push<'_> {
@@ -119,53 +121,13 @@ pub struct Pop<'a> {
     /// Original arrival time of a resubmitted long poll, which preserves its position among
     /// waiters.
     pub since: Option<MonoTime>,
-    /// The pop belongs to a session's subscription. Its reply is smaller, and has another format.
-    pub is_subscription: bool,
     /// Acknowledge on delivery instead of leasing.
     pub auto_ack: bool,
     /// Set if `group` is a subscriber's own. The pop then has `auto_ack`, and no partition.
     pub subscriber: Option<Subscriber>,
-    /// Set for a subscription's registration, and for its first pop, which fails if there was no
-    /// memory for the registration.
-    pub member: Option<Arc<Member>>,
 }
 
-impl<'a> Pop<'a> {
-    /// Returns the pop that a subscription with this much credit runs next.
-    pub fn with_credit(self, credit: u32) -> Pop<'a> {
-        let is_first = credit == 0
-            && self.subscriber.is_none_or(|subscriber| subscriber.position.is_opening());
-        Pop {
-            member: self.member.filter(|_| is_first),
-            batch: credit.min(limits::BATCH_ITEMS_MAX as u32),
-            wait_ms: (credit > 0).then_some(limits::SUBSCRIPTION_WAIT_MS),
-            ..self
-        }
-    }
-
-    /// Returns the pop that a subscription keeps at the queue's home shard for as long as it exists.
-    /// It takes no messages, and tells the shard that the queue has a live consumer.
-    pub fn registration(self) -> Pop<'a> {
-        // The shard does not time it out. Forwarding does, so this is as long as it can express.
-        let wait_ms = Some(u32::MAX.into());
-        Pop { partition: None, batch: 0, wait_ms, is_subscription: true, auto_ack: true, ..self }
-    }
-
-    #[inline]
-    pub(crate) fn is_registration(&self) -> bool {
-        self.batch == 0 && self.is_subscription && self.wait_ms.is_some()
-    }
-
-    pub fn borrowed(&self) -> Pop<'_> {
-        Pop {
-            queue: self.queue.borrowed(),
-            partition: self.partition.as_ref().map(PartitionName::borrowed),
-            group: self.group.borrowed(),
-            member: self.member.clone(),
-            ..*self
-        }
-    }
-
+impl Pop<'_> {
     pub fn into_owned(self) -> Pop<'static> {
         Pop {
             queue: self.queue.into_owned(),

@@ -7,8 +7,13 @@ use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 
 use super::CloseReason;
+use queen_types::limits::UNBUDGETED_BYTES;
 
 const CONTROL_BYTES_MAX: usize = 125;
+
+/// The buffer of a message is at most this many times as large as the part that has arrived. A
+/// client thus cannot take memory by declaring a length.
+const GROWTH_FACTOR: usize = 4;
 
 /// The result of [`Decoder::next`].
 #[derive(Debug, PartialEq, Eq)]
@@ -87,9 +92,10 @@ impl Decoder {
     }
 
     /// Lends the message's buffer, so that the rest of a large fragment is read straight into it.
-    /// Also returns the number of missing bytes. [`Self::restore`] must follow.
+    /// Also returns the number of bytes to read at most. [`Self::restore`] must follow.
     pub fn lend(&mut self, bytes_min: usize) -> Option<(BytesMut, usize)> {
-        let missing_bytes = self.fragment.as_ref()?.remaining_bytes;
+        let room_bytes = self.message.capacity() - self.message.len();
+        let missing_bytes = self.fragment.as_ref()?.remaining_bytes.min(room_bytes);
         (missing_bytes >= bytes_min).then(|| (std::mem::take(&mut self.message), missing_bytes))
     }
 
@@ -166,14 +172,15 @@ impl Decoder {
         bytes_max: usize,
     ) -> Option<Event> {
         let start = self.message.len();
-        let end = start + fragment.remaining_bytes;
-        if end > self.message.capacity() {
-            // Doubling keeps many small fragments from costing quadratic time.
-            let doubled = if fragment.is_final { 0 } else { (2 * start).min(bytes_max) };
-            self.fragment = Some(fragment);
-            return Some(Event::NeedsCapacity(end.max(doubled)));
-        }
         let count = fragment.remaining_bytes.min(input.len());
+        // With a full buffer, the next read could not go straight into it.
+        let needed = start + fragment.remaining_bytes.min(count + 1);
+        if needed > self.message.capacity() {
+            let end = if fragment.is_final { start + fragment.remaining_bytes } else { bytes_max };
+            self.fragment = Some(fragment);
+            let capacity = needed.saturating_mul(GROWTH_FACTOR).max(UNBUDGETED_BYTES);
+            return Some(Event::NeedsCapacity(capacity.min(end).max(needed)));
+        }
         self.message.extend_from_slice(&input[..count]);
         input.advance(count);
         fragment.consume(&mut self.message[start..]);
@@ -197,7 +204,10 @@ fn control_event(kind: Control, payload: Vec<u8>) -> Result<Event, CloseReason> 
         (Control::Ping, _) => Ok(Event::Ping(payload.into())),
         (Control::Pong, _) => Ok(Event::Pong),
         (Control::Close, []) => Ok(Event::Close),
-        (Control::Close, &[high, low, ..]) if is_allowed([high, low]) => Ok(Event::Close),
+        (Control::Close, &[high, low, ref reason @ ..]) if is_allowed([high, low]) => {
+            let invalid = CloseReason { code: 1007, text: "the reason for closing is not UTF-8" };
+            str::from_utf8(reason).map(|_| Event::Close).map_err(|_| invalid)
+        }
         _ => Err(violation("invalid close code")),
     }
 }

@@ -128,29 +128,26 @@ impl<D> WebSocket<D> {
         self.connection_budget.allows_pipelining(self.tenant.get())
     }
 
-    /// Queues the JSON value that `write` appends. Does nothing once the socket is closing.
-    pub fn send(&self, write: impl FnOnce(&mut BytesMut)) {
-        self.send_json(write);
-    }
-
-    fn send_json(&self, write: impl FnOnce(&mut BytesMut)) -> usize {
-        if self.is_closing() {
-            return 0;
-        }
-        self.output.notify();
-        self.outbox.borrow_mut().push_json(write)
-    }
-
     /// Queues a binary frame of three parts. The socket must not be closing.
     #[inline]
     pub fn send_binary(&self, header: &[u8], name: &[u8], body: &Bytes, delivery: Option<D>) {
-        self.outbox.borrow_mut().push_binary(header, name, body, delivery);
+        self.queue_binary(header, name, body, delivery);
         self.output.notify();
     }
 
-    /// Like [`Self::send`], for the response to some input.
+    /// Like [`Self::send_binary`], but the caller must flush the output or wake the writing task.
+    #[inline]
+    pub fn queue_binary(&self, header: &[u8], name: &[u8], body: &Bytes, delivery: Option<D>) {
+        self.outbox.borrow_mut().push_binary(header, name, body, delivery);
+    }
+
+    /// Queues the JSON value that `write` appends, as the response to some input. Does nothing once
+    /// the socket is closing.
     pub fn respond(&self, write: impl FnOnce(&mut BytesMut)) {
-        self.count_response(self.send_json(write));
+        if !self.is_closing() {
+            self.count_response(self.outbox.borrow_mut().push_json(write));
+            self.output.notify();
+        }
     }
 
     /// Counts queued output as the response to some input. Reading pauses while the client leaves
@@ -165,7 +162,7 @@ impl<D> WebSocket<D> {
 
     /// Whether more than `bytes_max` is unsent, or more than the response budget allows.
     #[inline]
-    pub fn is_backlogged(&self, bytes_max: usize) -> bool {
+    fn is_backlogged(&self, bytes_max: usize) -> bool {
         let outbox = self.outbox.borrow();
         let unsent_bytes = outbox.unsent_bytes();
         unsent_bytes > limits::UNBUDGETED_BYTES
@@ -177,6 +174,11 @@ impl<D> WebSocket<D> {
     pub fn has_room_for(&self, bytes: usize) -> bool {
         let outbox = self.outbox.borrow();
         outbox.budget().allows(outbox.unsent_bytes() + bytes)
+    }
+
+    /// See [`BufferBudget::has_spare_room`].
+    pub fn has_spare_room(&self) -> bool {
+        self.outbox.borrow().budget().has_spare_room()
     }
 
     /// Whether a frame of `bytes` that cannot be refused without loss may be queued. It may exceed
@@ -236,6 +238,33 @@ impl<D> WebSocket<D> {
             Some(count) => count,
             None => Box::pin(self.write_and_wait()).await?,
         };
+        self.record_write(count);
+        Ok(count)
+    }
+
+    /// Writes what the socket accepts at once, and returns whether that was all of the output. Any
+    /// task may call this.
+    #[inline]
+    pub fn try_flush(&self) -> bool {
+        let write = |slices: &[io::IoSlice<'_>]| self.stream.try_send(slices);
+        // The buffer is written after the pieces that precede it.
+        for _ in 0..2 {
+            let mut outbox = self.outbox.borrow_mut();
+            if outbox.is_blocked() || outbox.unsent_bytes() == 0 {
+                break;
+            }
+            let Some(count) = outbox.write_with(WRITE_BYTES_MAX, write) else {
+                break;
+            };
+            drop(outbox);
+            self.record_write(count);
+        }
+        let outbox = self.outbox.borrow();
+        !outbox.is_blocked() && outbox.unsent_bytes() == 0
+    }
+
+    #[inline]
+    fn record_write(&self, count: usize) {
         if let Some(mut pace) = self.write_pace.get() {
             pace.record(runtime::now(), count);
             self.write_pace.set(Some(pace));
@@ -245,7 +274,6 @@ impl<D> WebSocket<D> {
             self.response_bytes.set(0);
             self.progress.notify();
         }
-        Ok(count)
     }
 
     async fn write_and_wait(&self) -> io::Result<usize> {

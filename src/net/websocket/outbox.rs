@@ -97,6 +97,11 @@ impl<D> Outbox<D> {
         self.piece_bytes + self.buffer.len()
     }
 
+    /// Whether a piece has been taken, so that nothing else may be written.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.is_blocked
+    }
+
     pub(super) fn set_tenant(&mut self, tenant: TenantId) {
         self.budget.set_tenant(tenant);
     }

@@ -3,7 +3,7 @@
 
 use super::ShardCore;
 use super::frame::Frame;
-use queen_ephemeral::messaging::{Messaging, SessionUsage};
+use queen_ephemeral::messaging::Messaging;
 use queen_ephemeral::types::QueueAddress;
 use queen_types::{MonoTime, RequestError};
 
@@ -20,8 +20,8 @@ impl ShardCore {
     }
 
     #[inline]
-    pub(crate) fn usage_of(&self, session: u32) -> SessionUsage {
-        self.messaging.usage_of(session)
+    pub(crate) fn call_count(&self, session: u32) -> usize {
+        self.messaging.call_count(session)
     }
 
     /// Charges a call to its tenant's rate limit.

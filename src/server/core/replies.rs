@@ -7,7 +7,7 @@ use super::{Completion, Response, ShardCore};
 use queen_ephemeral::api::Response as EphemeralResponse;
 use queen_ephemeral::shard::Effect;
 use queen_ephemeral::types::{Command, Pop, Reply, ShardMessage};
-use queen_types::{MonoTime, RequestError, RequestId, TenantId};
+use queen_types::{MonoTime, Origin, RequestError, RequestId, TenantId};
 
 impl ShardCore {
     /// Routes the shard's effects to their destinations. The reply to `current` is returned
@@ -33,6 +33,9 @@ impl ShardCore {
                     }
                 },
                 Effect::Reply { request_id, .. } if request_id == RequestId::NONE => {}
+                Effect::Reply { request_id, reply } if request_id.origin() == Origin::Publish => {
+                    self.messaging.on_published(request_id, reply);
+                }
                 Effect::Reply { request_id, reply } if request_id.core == self.core => {
                     self.on_reply(self.core, request_id, reply);
                 }
@@ -40,7 +43,7 @@ impl ShardCore {
                     let frame = Frame::Reply(Box::new(ReplyFrame { request_id, reply }));
                     self.mesh.reply(request_id.core, frame);
                 }
-                Effect::Queue(event) => self.messaging.on_queue_event(event),
+                Effect::Queue(event) => self.messaging.on_queue_event(event, &self.shard),
                 Effect::Send { shard, message } => self.send_message(shard, message),
             }
         }

@@ -107,6 +107,11 @@ async fn serve(
     }
     let for_timer = connections.clone();
     runtime::spawn(async move { run_timer(for_timer.service()).await });
+    let for_sessions = connections.clone();
+    runtime::spawn(async move {
+        let handler = for_sessions.service();
+        handler.sessions.deliver(handler).await;
+    });
     let for_mesh = connections.clone();
     runtime::spawn(async move { run_mesh(for_mesh.service(), wake_socket).await });
     // The receiver waits for the channel to close, and is gone only if startup has failed.

@@ -1,7 +1,7 @@
 //! Drives the [`ShardCore`]. Requests, frames from other threads and deadlines all reach it through
 //! this module, which then sends the resulting responses and wakes the threads that have new frames.
 
-use std::cell::{Cell, Ref, RefCell};
+use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::task::{Context, Poll};
@@ -61,6 +61,11 @@ impl EventLoop {
     /// Borrows the core for reading. Changes go through [`RequestHandler::with_core`].
     pub(super) fn core(&self) -> Ref<'_, ShardCore> {
         self.core.borrow()
+    }
+
+    /// Borrows the core for changes that cause no output. [`RequestHandler::with_core`] must follow.
+    pub(super) fn core_mut(&self) -> RefMut<'_, ShardCore> {
+        self.core.borrow_mut()
     }
 
     /// Restarts the busy-poll window. Deadlines and pings must not call this, or they would keep an
@@ -128,6 +133,9 @@ fn flush(handler: &RequestHandler) {
     let mut core = event_loop.core.borrow_mut();
     event_loop.notifiers.wake(core.flush());
     publish_counters(&mut core, &handler.counters);
+    if core.messaging_ref().has_turns() {
+        handler.sessions.has_turns.notify();
+    }
     if let Some(deadline) = core.next_deadline()
         && deadline < event_loop.timer_deadline.get()
     {
@@ -149,10 +157,13 @@ fn run_messaging(handler: &RequestHandler) {
                 Output::Caller(Caller::Session { session, id }, event) => {
                     handler.sessions.with(session, |session| session.tell_caller(id, event));
                 }
-                Output::Worker(member, event) => {
+                Output::Caller(Caller::Control { session, id }, event) => {
+                    handler.sessions.with(session, |session| session.send_members(id, event));
+                }
+                Output::Member(member, event) => {
                     handler
                         .sessions
-                        .with(member.session, |session| session.tell_worker(now, member.id, event));
+                        .with(member.session, |session| session.tell_member(now, member.id, event));
                 }
                 Output::Caller(Caller::Http(request_id), CallerEvent::Outcome(outcome)) => {
                     handler.calls.respond(handler, request_id, outcome);

@@ -1,4 +1,4 @@
-//! The one path by which a response leaves: to a client's connection or session, to the broker that forwarded
+//! The one path by which a response leaves: to a client's connection, to the broker that forwarded
 //! the request, or into a response that several brokers contribute to.
 //!
 //! The requester may have left at any time. Messages in a response that nobody receives are
@@ -21,7 +21,7 @@ use crate::core::frame::WorkerReply;
 use crate::core::{Completion, Delivery, Outcome, Response};
 use queen_cluster::{OwnerError, PeerResponse, RemoteDelivery};
 use queen_durable::storage::lease_id::lease_log_group;
-use queen_ephemeral::api::{Response as EphemeralResponse, session};
+use queen_ephemeral::api::Response as EphemeralResponse;
 use queen_http::{EncodedResponse, ResponseStyle};
 use queen_net::CallOutcome;
 use queen_runtime as runtime;
@@ -131,9 +131,7 @@ impl<'a> Responder<'a> {
         {
             *reply = WorkerReply::Rejected(RESPONSE_BUDGET_FULL);
         }
-        // A session does not copy large payloads.
-        let is_session = matches!(request_id.origin(), Origin::Session(_));
-        if response.cost_bytes() > INLINE_RESPONSE_BYTES_MAX && !is_session {
+        if response.cost_bytes() > INLINE_RESPONSE_BYTES_MAX {
             self.send_large(request_id, response);
         } else {
             self.send_small(request_id, response);
@@ -154,13 +152,10 @@ impl<'a> Responder<'a> {
                 let undelivered = unsent.and_then(Response::into_delivery);
                 self.requeue(undelivered.map(UnsentDelivery::from));
             }
-            (Origin::Session(slot), response) => {
-                self.handler.sessions.send(slot, request_id, response);
-            }
             (Origin::Peer, Response::Worker(WorkerReply::Rejected(RequestError::NotLeader), _)) => {
                 self.reject_misrouted(request_id);
             }
-            (Origin::Internal, response) => {
+            (Origin::Internal | Origin::Publish, response) => {
                 self.requeue(response.into_delivery().map(UnsentDelivery::from));
             }
             (Origin::Peer | Origin::Part(_), response) => {
@@ -212,13 +207,9 @@ impl<'a> Responder<'a> {
         self.handler.event_loop.record_activity();
         let undelivered = match request_id.origin() {
             Origin::Connection => self.write_to_client(request_id, http, delivery),
-            Origin::Session(slot) => {
-                self.handler.sessions.send_encoded(slot, request_id, &http);
-                None
-            }
             Origin::Peer => self.send_to_peer(request_id, http, delivery),
             Origin::Part(part) => self.handler.complete_part(part, http, delivery),
-            Origin::Internal => delivery,
+            Origin::Internal | Origin::Publish => delivery,
         };
         self.requeue(undelivered);
     }
@@ -279,7 +270,7 @@ impl<'a> Responder<'a> {
         match request_id.origin() {
             Origin::Peer => self.handler.inbound.reject(request_id),
             Origin::Part(part) => self.handler.fail_part(part, OwnerError::Rejected),
-            Origin::Connection | Origin::Session(_) | Origin::Internal => {
+            Origin::Connection | Origin::Publish | Origin::Internal => {
                 self.send(request_id, Response::Error(RequestError::OwnerMoved.into()));
             }
         }
@@ -324,7 +315,7 @@ impl<'a> Responder<'a> {
         self.handler.connections.budgets().responses.for_tenant(self.tenant(request_id))
     }
 
-    /// Returns `None` without tenancy, and for sessions, which charge their own output.
+    /// Returns `None` without tenancy.
     fn tenant(self, request_id: RequestId) -> Option<TenantId> {
         let handler = self.handler;
         match request_id.origin() {
@@ -335,7 +326,7 @@ impl<'a> Responder<'a> {
                 let whole = handler.relays.borrow_mut().request_of(part)?;
                 self.tenant(whole)
             }
-            Origin::Session(_) | Origin::Internal => None,
+            Origin::Publish | Origin::Internal => None,
         }
     }
 
@@ -351,11 +342,6 @@ impl<'a> Responder<'a> {
 }
 
 fn encode(response: Response<'_>, capacity_bytes: usize) -> (EncodedResponse, Option<Delivery>) {
-    let encoded = EncodedResponse::new(capacity_bytes, |style, out| match &response {
-        Response::Ephemeral(EphemeralResponse::Popped(popped)) if popped.is_subscription => {
-            session::subscriptions::forwarded_messages(popped, style, out)
-        }
-        _ => response.append(style, out),
-    });
+    let encoded = EncodedResponse::new(capacity_bytes, |style, out| response.append(style, out));
     (encoded, response.into_delivery())
 }

@@ -184,16 +184,7 @@ pub(crate) static ROUTES: &[Route] = &[
 ];
 
 pub(crate) const SPOOL_REPLAY_PATH: &str = "/internal/v1/spool";
-pub(crate) const SESSION_COMMAND_PATH: &str = "/internal/v1/session";
 
 /// Routes that can be reached only over a peer link.
-pub(crate) static PEER_ROUTES: &[Route] = &[
-    route(POST, SPOOL_REPLAY_PATH, Admin, Durable(spool::replay)).large_body(),
-    route(
-        POST,
-        SESSION_COMMAND_PATH,
-        Admin,
-        Ephemeral(ephemeral::session::subscriptions::decode_forwarded),
-    )
-    .large_body(),
-];
+pub(crate) static PEER_ROUTES: &[Route] =
+    &[route(POST, SPOOL_REPLAY_PATH, Admin, Durable(spool::replay)).large_body()];

@@ -109,6 +109,7 @@ impl TestShard {
                 payloads,
                 ttls_ms: Vec::new(),
                 is_publish: false,
+                subject: None,
             }),
         )
     }
@@ -171,9 +172,7 @@ fn pop_of(group: &str) -> Pop<'_> {
         batch: 10_000,
         wait_ms: None,
         since: None,
-        is_subscription: false,
         subscriber: None,
-        member: None,
         auto_ack: false,
     }
 }

@@ -1,12 +1,12 @@
 //! Sessions: the reassembly of WebSocket messages, and the frames in them.
 
 use bytes::{Bytes, BytesMut};
-use queen_api::{BodyBytes, Request};
+use queen_api::BodyBytes;
 use queen_ephemeral::api::request::write_response;
-use queen_ephemeral::api::session::control::{self, Operation};
-use queen_ephemeral::api::session::{data, subscriptions};
+use queen_ephemeral::api::session::control;
+use queen_ephemeral::api::session::data;
 use queen_ephemeral::messaging::Message;
-use queen_ephemeral::types::{CallerEvent, Command};
+use queen_ephemeral::types::CallerEvent;
 use queen_http::{ResponseStyle, response_head_len};
 use queen_net::websocket::CloseReason;
 use queen_net::websocket::decoder::{Decoder, Event, Payload};
@@ -22,10 +22,10 @@ const STYLE: ResponseStyle =
 
 const MESSAGES: [&str; 5] = [
     r#"[{"op":"connect","id":1,"version":2,"token":"a.b.c","tenant":"t"},{"op":"renew","token":""}]"#,
-    r#"{"op":"publish","id":3,"queue":"\u00e9","ttlMs":5,"payload":[1]}"#,
+    r#"{"op":"watch","id":3,"queue":"\u00e9","credit":5}"#,
     r#"[{"op":"serve","id":1,"queue":"q","slots":4,"busy":1,"broadcast":"b","label":{"a":1}},{"op":"unserve","member":1}]"#,
-    r#"[{"op":"subscribe","id":2,"queue":"q","subscriber":"s","credit":3},{"op":"members","queue":"q","limit":2}]"#,
-    r#"[{"op":"credit","member":2,"credit":1},{"op":"unsubscribe","member":2},{"op":"ping"},1]"#,
+    r#"[{"op":"subscribe","id":2,"queue":"q","credit":3},{"op":"members","queue":"q","limit":2}]"#,
+    r#"[{"op":"unsubscribe","member":2},{"op":"ping"},1]"#,
 ];
 
 pub(crate) fn checks() -> Vec<Check> {
@@ -41,6 +41,7 @@ pub(crate) fn checks() -> Vec<Check> {
         [data_frame(2, 1, ["", r#"{"a":"b"}"#, "{}"]), data_frame(2, 0, ["", "", "abcd"])].concat(),
         data_frame(3, 1, ["code", "", r#"{"error":"no","data":[1]}"#]),
         [data_frame(4, 0, [""; 3]), data_frame(8, 0, [""; 3])].concat(),
+        data_frame(9, 17, ["q", "", r#"{"a":[1]}"#]),
     ];
     let peers: [&[u8]; 2] = [
         b"\x00\x01\x02\x03\x02\x00\x05\x01q\x00\x01\x01\x01s\x02\x01\x01\x64",
@@ -88,37 +89,21 @@ fn events<'a>(reads: impl IntoIterator<Item = &'a [u8]>) -> Vec<Result<Event, Cl
     events
 }
 
-/// Exactly the JSON objects and arrays are accepted, each result is valid JSON, and forwarding does
-/// not change a command.
+/// Exactly the JSON objects and arrays are accepted, and each result is valid JSON.
 fn control_frames(data: &[u8]) {
     let count = match data.trim_ascii_start() {
         [b'{', ..] => serde_json::from_slice::<&RawValue>(data).ok().map(|_| 1),
         _ => serde_json::from_slice::<Vec<&RawValue>>(data).ok().map(|frames| frames.len()),
     };
-    let frames = control::decode(BodyBytes::borrowed(data)).ok();
+    let frames = control::decode(data).ok();
     assert_eq!(frames.as_ref().map(Vec::len), count.filter(|&count| count <= 1_000));
     for frame in frames.into_iter().flatten() {
-        match frame.operation {
-            Ok(Operation::Command(command)) => forward(&command),
-            Ok(Operation::Subscribe { pop, credit, .. }) => {
-                forward(&Command::Pop(pop.with_credit(credit)));
-            }
-            Ok(_) => {}
-            Err(err) => {
-                let mut result = BytesMut::new();
-                control::failure(frame.id, &err.into(), &mut result);
-                serde_json::from_slice::<&RawValue>(&result).unwrap();
-            }
+        if let Err(err) = frame.operation {
+            let mut result = BytesMut::new();
+            control::failure(frame.id, &err.into(), &mut result);
+            serde_json::from_slice::<&RawValue>(&result).unwrap();
         }
     }
-}
-
-fn forward(command: &Command<'_>) {
-    let body = subscriptions::forwarded(command);
-    let mut request = Request::for_test("/", "/", "");
-    request.body = BodyBytes::borrowed(&body);
-    let received = subscriptions::decode_forwarded(&request).unwrap();
-    assert_eq!(format!("{received:?}"), format!("{command:?}"));
 }
 
 fn data_frame(kind: u8, flags: u8, [name, headers, payload]: [&str; 3]) -> Vec<u8> {
@@ -137,6 +122,7 @@ fn data_frames(data: &[u8]) {
         match data::decode(BodyBytes::borrowed(data), &mut rest) {
             Err(_) => return,
             Ok(data::Frame::Call(call)) => {
+                call.published().map(|payload| data::check_published(payload));
                 if let Ok(queue) = data::queue_address(TenantId::DEFAULT, call.queue) {
                     drop(call.validate(queue.into(), None));
                 }

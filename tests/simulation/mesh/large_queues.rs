@@ -41,6 +41,7 @@ fn push(number: usize) -> Push<'static> {
         payloads: vec![Bytes::from_static(b"1")],
         ttls_ms: Vec::new(),
         is_publish: false,
+        subject: None,
     }
 }
 
@@ -56,9 +57,7 @@ fn pop(group: &'static str) -> Pop<'static> {
         batch: 100,
         wait_ms: None,
         since: None,
-        is_subscription: false,
         subscriber: None,
-        member: None,
         auto_ack: true,
     }
 }

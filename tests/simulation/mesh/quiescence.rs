@@ -26,9 +26,7 @@ impl PopParams {
             batch: self.batch as u32,
             wait_ms: self.wait_ms,
             since: None,
-            is_subscription: false,
             subscriber: None,
-            member: None,
             auto_ack: self.auto_ack,
         })
     }

@@ -57,10 +57,8 @@ fn pop(group: &'static str, batch: u32, subscriber: Option<Subscriber>) -> Comma
         batch,
         wait_ms: (batch > 0 && subscriber.is_some()).then_some(60_000),
         since: None,
-        is_subscription: false,
         auto_ack: true,
         subscriber,
-        member: None,
     })
 }
 
@@ -187,6 +185,7 @@ impl Run {
             payloads: vec![Bytes::from(self.step.to_string())],
             ttls_ms: vec![*self.random.pick(&[None, None, None, None, Some(0), Some(100)])],
             is_publish: self.random.chance(90),
+            subject: None,
         };
         // One core per partition, so that its messages are stored in the order of their steps.
         self.submit(partition % self.mesh.len(), None, Command::Push(push));

@@ -476,6 +476,7 @@ impl Workload {
             payloads,
             ttls_ms: Vec::new(),
             is_publish: false,
+            subject: None,
         });
         (Kind::Push(push), command)
     }

@@ -32,7 +32,8 @@ fn calls_keep_their_promises() {
         for _ in 0..STEPS {
             act(&mut clients);
             if !seed.is_multiple_of(3) {
-                inject_fault(&mut clients);
+                clients.cluster.inject_fault(true);
+                clients.observe();
             }
             for _ in 0..clients.cluster.random.below(5) {
                 clients.cluster.step();
@@ -106,23 +107,6 @@ fn act(clients: &mut Clients) {
             clients.observe();
         }
     }
-}
-
-fn inject_fault(clients: &mut Clients) {
-    let cluster = &mut clients.cluster;
-    match cluster.random.below(100) {
-        0 => cluster.change_owners(),
-        1..8 => {
-            let broker = cluster.random_node().broker;
-            cluster.adopt(broker);
-        }
-        8 => cluster.break_link(),
-        9..15 => drop(cluster.notice_break()),
-        15..20 => cluster.connect(),
-        20 => cluster.congestion_percent = *cluster.random.pick(&[0, 0, 30]),
-        _ => {}
-    }
-    clients.observe();
 }
 
 /// Ends the faults, and lets all handlers and deadlines end.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use queen_api::BodyBytes;
 use queen_ephemeral::api::{Response as EphemeralResponse, envelope, push};
 use queen_ephemeral::messaging::{
-    Caller, Departure, NewWorker, Output, SessionMember, UnsentCall, WorkerEvent,
+    Caller, Departure, MemberEvent, NewWorker, Output, SessionMember, UnsentCall,
 };
 use queen_ephemeral::types::{
     Body, Call, CallKind, CallerEvent, Command, Member, MemberKind, NewCall, Outcome, Pop,
@@ -226,7 +226,7 @@ impl Clients {
     pub(super) fn unserve(&mut self, worker: usize) {
         if !self.workers[worker].is_closed {
             self.cluster.with(self.workers[worker].node, |messaging, _| {
-                messaging.unserve(member_of(worker))
+                messaging.end_member(member_of(worker))
             });
             self.observe();
         }
@@ -293,7 +293,7 @@ impl Clients {
         if worker.busy > 0 && !worker.is_closed {
             worker.busy -= 1;
             self.cluster
-                .with(worker.node, |messaging, _| messaging.add_credit(member_of(index), 1));
+                .with(worker.node, |messaging, now| messaging.add_credit(now, member_of(index), 1));
             self.observe();
         }
     }
@@ -320,10 +320,8 @@ impl Clients {
             batch: 2,
             wait_ms,
             since: None,
-            is_subscription: false,
             auto_ack: true,
             subscriber: None,
-            member: None,
         };
         self.command(node, Command::Pop(pop));
     }
@@ -363,10 +361,10 @@ impl Clients {
                 Event::Output(Output::Caller(Caller::Http(id), event)) => {
                     self.on_caller_event(id.request as usize, event)
                 }
-                Event::Output(Output::Worker(member, event)) => {
+                Event::Output(Output::Member(member, event)) => {
                     self.on_worker_event(member.session as usize - 1, event)
                 }
-                Event::Output(Output::Link(..)) => unreachable!("the cluster sends these"),
+                Event::Output(output) => panic!("unexpected {output:?}"),
                 Event::Completion(completion) => {
                     if let Response::Ephemeral(EphemeralResponse::PoppedCalls(popped)) =
                         completion.response
@@ -401,16 +399,16 @@ impl Clients {
         }
     }
 
-    fn on_worker_event(&mut self, index: usize, event: WorkerEvent) {
+    fn on_worker_event(&mut self, index: usize, event: MemberEvent) {
         let worker = &mut self.workers[index];
         assert!(!worker.is_closed, "{event:?} for a closed session");
         match event {
-            WorkerEvent::Started => assert!(!std::mem::replace(&mut worker.has_started, true)),
-            WorkerEvent::Ended { is_starting, .. } => {
+            MemberEvent::Started => assert!(!std::mem::replace(&mut worker.has_started, true)),
+            MemberEvent::Ended { is_starting, .. } => {
                 assert_eq!(is_starting, !worker.has_started);
                 assert!(!std::mem::replace(&mut worker.has_ended, true));
             }
-            WorkerEvent::Call(number, call) => {
+            MemberEvent::Call(number, call) => {
                 assert!(!worker.has_ended, "a call follows the end of worker {index}");
                 worker.unread.push((number, call));
                 let occupied = worker.unread.len() + worker.running.len() + worker.busy as usize;
@@ -419,7 +417,7 @@ impl Clients {
                     self.read(index);
                 }
             }
-            WorkerEvent::Cancel(number) => {
+            MemberEvent::Cancel(number) => {
                 self.read(index);
                 self.workers[index]
                     .running

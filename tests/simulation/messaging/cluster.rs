@@ -14,6 +14,8 @@ use queen_types::{MemberNumber, MonoTime, Placement};
 
 use crate::random::Random;
 
+pub(super) const BROKER_BYTES: u64 = 64 << 20;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Node {
     pub(super) broker: usize,
@@ -64,7 +66,7 @@ fn member(broker: usize) -> MemberNumber {
 impl Broker {
     fn new(index: usize, shards: u16, queue_length: u64, channel_slots: usize) -> Broker {
         let registry = Arc::new(QueueRegistry::new(RegistryConfig {
-            broker_bytes: 64 << 20,
+            broker_bytes: BROKER_BYTES,
             queue_bytes: 16 << 20,
             queue_length,
             lease_ms: 30_000,
@@ -329,6 +331,31 @@ impl Cluster {
                 let peer = Peer { link: id, incarnation: member(broker) as u64, is_stalled: false };
                 self.with(node, |messaging, now| messaging.set_peer(now, member(broker), peer));
             }
+        }
+    }
+
+    /// Does what follows once all brokers have adopted the same owners, as if every queue had moved.
+    pub(super) fn settle_placement(&mut self) {
+        for broker in 0..self.brokers.len() {
+            let previous = Placement { owners: vec![MemberNumber::MAX], ..Placement::default() };
+            self.brokers[broker].registry.report_gaps_since(&previous);
+            self.adopt(broker);
+        }
+    }
+
+    /// Sometimes starts a fault, or repairs one.
+    pub(super) fn inject_fault(&mut self, moves_queues: bool) {
+        match self.random.below(100) {
+            0 if moves_queues => self.change_owners(),
+            1..8 => {
+                let broker = self.random_node().broker;
+                self.adopt(broker);
+            }
+            8 => self.break_link(),
+            9..15 => drop(self.notice_break()),
+            15..20 => self.connect(),
+            20 => self.congestion_percent = *self.random.pick(&[0, 0, 30]),
+            _ => {}
         }
     }
 

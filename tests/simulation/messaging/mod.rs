@@ -1,12 +1,15 @@
-//! Calls on several brokers with several shards each.
+//! Calls and topics on several brokers with several shards each.
 //!
 //! `cluster` delivers the messages in a random order, moves queues and breaks links. `calls` runs
-//! random clients on it and checks what they observe, and `scenarios` has fixed cases.
+//! random clients on it and checks what they observe, and `scenarios` has fixed cases. `topics`
+//! does both with the clients of `audience`.
 
+mod audience;
 mod calls;
 mod clients;
 mod cluster;
 mod scenarios;
+mod topics;
 
 use crate::{FAILURES_MAX, env_number};
 

@@ -311,6 +311,7 @@ impl Simulation {
             payloads: payloads.to_vec(),
             ttls_ms: Vec::new(),
             is_publish: false,
+            subject: None,
         });
         let (_, reply) = self.command(tenant, command)?;
         let bytes = payloads.iter().map(|payload| payload.len() as u64).sum();
@@ -352,9 +353,7 @@ impl Simulation {
             batch: params.batch,
             wait_ms: params.wait_ms,
             since: None,
-            is_subscription: false,
             subscriber: None,
-            member: None,
             auto_ack: params.auto_ack,
         });
         let (request_id, reply) = self.command(params.tenant, command)?;

@@ -79,6 +79,7 @@ impl Core {
             payloads: payloads.iter().map(|&payload| Bytes::from(payload)).collect(),
             ttls_ms: Vec::new(),
             is_publish: false,
+            subject: None,
         });
         let reply = self.command(command);
         assert!(matches!(reply, Some(Reply::Pushed { .. })), "{reply:?}");
@@ -149,9 +150,7 @@ fn pop(partition: Option<&str>, group: &str, batch: u32, wait_ms: Option<u64>) -
         batch,
         wait_ms,
         since: None,
-        is_subscription: false,
         subscriber: None,
-        member: None,
         auto_ack: false,
     })
 }

@@ -9,12 +9,12 @@ use serde::Deserialize;
 use serde::de::{Deserializer, Error, IgnoredAny, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::{MalformedMessage, VERSION, subscriptions};
+use super::{MalformedMessage, VERSION};
 use crate::api::{members, queue_name};
-use crate::types::{Command, Member, MemberKind, Pop};
+use crate::types::{Member, MemberKind, MemberRange};
 use queen_api::json::{describe, excerpt};
 use queen_api::write_json::{put, put_member, put_number};
-use queen_api::{ApiError, BodyBytes, ErrorKind, Failure};
+use queen_api::{ApiError, ErrorKind, Failure};
 use queen_types::{QueueName, RequestError, limits};
 
 pub const RECONNECT: &str = r#"{"op":"reconnect"}"#;
@@ -40,22 +40,20 @@ pub enum Operation {
     },
     Ping,
     Serve(Serve),
-    Unserve {
-        member: u32,
-    },
-    /// A publish, or a listing of members.
-    Command(Command<'static>),
+    /// `subscribe`, or `watch` if there is no member.
     Subscribe {
-        member: u32,
-        pop: Pop<'static>,
+        id: u32,
+        queue: QueueName<'static>,
+        member: Option<Member>,
         credit: u32,
     },
-    Credit {
+    /// `unserve` or `unsubscribe`.
+    End {
         member: u32,
-        credit: u32,
     },
-    Unsubscribe {
-        member: u32,
+    Members {
+        queue: QueueName<'static>,
+        range: MemberRange,
     },
 }
 
@@ -94,7 +92,6 @@ frame_fields!(ConnectFields {
 frame_fields!(RenewFields { token: String });
 frame_fields!(NoFields {});
 frame_fields!(MemberFields { member: u32 });
-frame_fields!(CreditFields { member: u32, credit: u64 });
 frame_fields!(MembersFields { queue: String, after: Option<String>, limit: Option<u64> });
 frame_fields!(ServeFields<'a> {
     queue: String,
@@ -106,17 +103,11 @@ frame_fields!(ServeFields<'a> {
 });
 frame_fields!(SubscribeFields<'a> {
     queue: String,
-    subscriber: String,
     credit: Option<u64>,
     #[serde(borrow)]
     label: Option<&'a RawValue>,
 });
-frame_fields!(PublishFields<'a> {
-    queue: String,
-    #[serde(borrow)]
-    payload: &'a RawValue,
-    ttl_ms: Option<&'a RawValue>,
-});
+frame_fields!(WatchFields { queue: String, credit: Option<u64> });
 
 /// The fields that decide how to read the others.
 #[derive(Deserialize)]
@@ -131,18 +122,18 @@ struct Head<'a> {
 ///
 /// # Errors
 /// The message is not a JSON object or array, or has too many frames.
-pub fn decode(message: BodyBytes<'_>) -> Result<Vec<Frame>, MalformedMessage> {
-    let text = str::from_utf8(message.text).map_err(|_| MalformedMessage)?;
+pub fn decode(message: &[u8]) -> Result<Vec<Frame>, MalformedMessage> {
+    let text = str::from_utf8(message).map_err(|_| MalformedMessage)?;
     let frames = if text.trim_ascii_start().starts_with('{') {
         serde_json::from_str(text).map(|frame| vec![frame])
     } else {
         serde_json::from_str(text).map(|RawFrames(frames)| frames)
     };
     let frames = frames.map_err(|_| MalformedMessage)?;
-    Ok(frames.into_iter().map(|frame| decode_frame(frame.get(), message)).collect())
+    Ok(frames.into_iter().map(|frame| decode_frame(frame.get())).collect())
 }
 
-fn decode_frame<'a>(text: &'a str, message: BodyBytes<'a>) -> Frame {
+fn decode_frame(text: &str) -> Frame {
     let Head { op, id, version } = match parse(text) {
         Ok(head) => head,
         Err(err) => return Frame { id: None, operation: Err(err.into()) },
@@ -157,7 +148,7 @@ fn decode_frame<'a>(text: &'a str, message: BodyBytes<'a>) -> Frame {
             Err(RequestError::bad_request("id must be an integer from 0 to 4294967295").into())
         }
         None => Err(RequestError::bad_request("op is required, and must be a string").into()),
-        Some(op) => operation(op, valid_id, text, message).map_err(ApiError::from),
+        Some(op) => operation(op, valid_id, text).map_err(ApiError::from),
     };
     Frame { id: valid_id, operation }
 }
@@ -190,17 +181,12 @@ fn shorten(err: &serde_json::Error) -> String {
     text
 }
 
-fn operation<'a>(
-    op: &str,
-    id: Option<u32>,
-    text: &'a str,
-    message: BodyBytes<'a>,
-) -> Result<Operation, RequestError> {
+fn operation(op: &str, id: Option<u32>, text: &str) -> Result<Operation, RequestError> {
     let member_id = || {
         let missing = || RequestError::bad_request(format!("{op} needs an id of at least 1"));
         id.filter(|&id| id > 0).ok_or_else(missing)
     };
-    let clamp = |credit: u64| credit.min(limits::CREDIT_MAX.into()) as u32;
+    let clamp = |credit: Option<u64>| credit.unwrap_or(0).min(limits::CREDIT_MAX.into()) as u32;
     Ok(match op {
         "connect" => {
             let ConnectFields { token, tenant, .. } = parse(text)?;
@@ -209,30 +195,37 @@ fn operation<'a>(
         "renew" => Operation::Renew { token: parse::<RenewFields>(text)?.token },
         "ping" => parse(text).map(|NoFields { .. }| Operation::Ping)?,
         "serve" => Operation::Serve(serve(member_id()?, parse(text)?)?),
-        "unserve" => Operation::Unserve { member: parse::<MemberFields>(text)?.member },
-        "publish" => {
-            let PublishFields { queue, payload, ttl_ms, .. } = parse(text)?;
-            Operation::Command(subscriptions::publish(queue, payload, ttl_ms, message)?)
-        }
+        "unserve" | "unsubscribe" => Operation::End { member: parse::<MemberFields>(text)?.member },
         "subscribe" => {
-            let SubscribeFields { queue, subscriber, credit, label, .. } = parse(text)?;
-            let member = Member::new(MemberKind::Subscriber, members::validate_label(label)?);
-            let pop = subscriptions::pop(queue, subscriber, None, Some(member))?;
-            Operation::Subscribe { member: member_id()?, pop, credit: clamp(credit.unwrap_or(0)) }
+            let SubscribeFields { queue, credit, label, .. } = parse(text)?;
+            let member = Some(Member::new(MemberKind::Subscriber, members::validate_label(label)?));
+            Operation::Subscribe {
+                id: member_id()?,
+                queue: queue_name(queue)?,
+                member,
+                credit: clamp(credit),
+            }
         }
-        "credit" => {
-            let CreditFields { member, credit, .. } = parse(text)?;
-            Operation::Credit { member, credit: clamp(credit) }
+        "watch" => {
+            let WatchFields { queue, credit, .. } = parse(text)?;
+            Operation::Subscribe {
+                id: member_id()?,
+                queue: queue_name(queue)?,
+                member: None,
+                credit: clamp(credit),
+            }
         }
-        "unsubscribe" => Operation::Unsubscribe { member: parse::<MemberFields>(text)?.member },
         "members" => {
             let MembersFields { queue, after, limit, .. } = parse(text)?;
-            Operation::Command(members::validate(queue_name(queue)?, after.as_deref(), limit)?)
+            Operation::Members {
+                queue: queue_name(queue)?,
+                range: members::range(after.as_deref(), limit)?,
+            }
         }
         _ => {
             return Err(RequestError::bad_request(format!(
-                "unknown op {:?}; use connect, renew, ping, serve, unserve, publish, subscribe, \
-                 credit, unsubscribe or members",
+                "unknown op {:?}; use connect, renew, ping, serve, unserve, subscribe, watch, \
+                 unsubscribe or members",
                 excerpt(op)
             )));
         }
@@ -328,17 +321,11 @@ pub fn result(
     merge_object(out, write_body);
 }
 
-/// Appends an `ended` frame. `write_error` appends the body of an error response.
-pub fn ended(
-    member: u32,
-    status: u16,
-    out: &mut BytesMut,
-    write_error: impl FnOnce(&mut BytesMut),
-) {
+pub fn ended(member: u32, failure: &Failure, out: &mut BytesMut) {
     put(out, "{\"op\":\"ended\"");
     put_member(out, "member", member.into());
-    put_member(out, "status", status.into());
-    merge_object(out, write_error);
+    put_member(out, "status", failure.status.into());
+    merge_object(out, |out| failure.write_embedded(out));
 }
 
 /// Ends an object with the members of the one that `write_object` appends.

@@ -4,12 +4,14 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use serde_json::value::RawValue;
 
 use super::MalformedMessage;
 use crate::api::queue_name;
 use crate::types::{Body, Call, CallKind, CallerEvent, NewCall, Outcome, QueueAddress};
 use queen_api::BodyBytes;
-use queen_types::limits::CALL_TIMEOUT_MS_MAX;
+use queen_api::nesting::is_deeper_than;
+use queen_types::limits::{CALL_TIMEOUT_MS_MAX, NESTING_MAX, QUEUE_REQUEST_TIMEOUT_MS};
 use queen_types::{MonoTime, RequestError, TenantId};
 
 pub const HEADER_BYTES: usize = 24;
@@ -22,11 +24,15 @@ const END: u8 = 5;
 const CANCEL: u8 = 6;
 const RECIPIENTS: u8 = 7;
 const CREDIT: u8 = 8;
+const PUBLISH: u8 = 9;
+const MESSAGE: u8 = 10;
+const GAP: u8 = 11;
 
 const JSON: u8 = 1;
 const WAIT: u8 = 2;
 const BROADCAST: u8 = 4;
 const PART: u8 = 8;
+const TTL: u8 = 16;
 
 /// A frame from a client.
 #[derive(Debug)]
@@ -47,19 +53,25 @@ pub enum Frame<'a> {
     },
 }
 
-/// A `call` frame that has not been validated.
+/// A `call` or `publish` frame that has not been validated.
 #[derive(Debug)]
 pub struct CallFrame<'a> {
     pub id: u32,
     pub queue: &'a [u8],
+    is_publish: bool,
     flags: u8,
-    timeout_ms: u32,
+    value: u32,
     body: Body,
 }
 
 impl CallFrame<'_> {
     pub fn is_broadcast(&self) -> bool {
         self.flags & BROADCAST != 0
+    }
+
+    /// The payload of a publish, which must pass [`check_published`].
+    pub fn published(&self) -> Option<&Bytes> {
+        self.is_publish.then_some(&self.body.bytes)
     }
 
     /// Completes the call. `queue` is the result of [`queue_address`] for its name.
@@ -69,28 +81,42 @@ impl CallFrame<'_> {
         queue: Arc<QueueAddress>,
         subject: Option<Arc<str>>,
     ) -> Result<NewCall, RequestError> {
-        let CallFrame { flags, timeout_ms, body, .. } = self;
+        let CallFrame { is_publish, flags, value, body, .. } = self;
+        let (kind, timeout_ms) = match (is_publish, flags & !JSON) {
+            (false, 0 | WAIT) => (CallKind::Single, value),
+            (false, BROADCAST) => (CallKind::Broadcast, value),
+            (false, _) => {
+                let text = "a call may have the flag JSON, and either WAIT or BROADCAST";
+                return Err(RequestError::bad_request(text));
+            }
+            (true, 0 | TTL) if body.is_json && body.headers_bytes == 0 => {
+                let ttl_ms = (flags & TTL != 0).then_some(value);
+                (CallKind::Publish { ttl_ms }, QUEUE_REQUEST_TIMEOUT_MS)
+            }
+            (true, _) => {
+                let text =
+                    "a publish needs the flag JSON, may have the flag TTL, and has no headers";
+                return Err(RequestError::bad_request(text));
+            }
+        };
         if !(1..=CALL_TIMEOUT_MS_MAX).contains(&timeout_ms) {
             let text = format!("the timeout must be from 1 to {CALL_TIMEOUT_MS_MAX} ms");
             return Err(RequestError::bad_request(text));
         }
-        let kind = match flags & !JSON {
-            0 | WAIT => CallKind::Single,
-            BROADCAST => CallKind::Broadcast,
-            _ => {
-                let text = "a call may have the flag JSON, and either WAIT or BROADCAST";
-                return Err(RequestError::bad_request(text));
-            }
-        };
-        Ok(NewCall {
-            queue,
-            kind,
-            waits_for_responder: flags & WAIT != 0,
-            timeout_ms,
-            subject,
-            body,
-        })
+        let waits_for_responder = flags & WAIT != 0;
+        Ok(NewCall { queue, kind, waits_for_responder, timeout_ms, subject, body })
     }
+}
+
+/// Checks that a published payload can be embedded in the response to an HTTP pop.
+pub fn check_published(payload: &[u8]) -> Result<(), RequestError> {
+    let json: &RawValue = serde_json::from_slice(payload)
+        .map_err(|_| RequestError::bad_request("a published payload must be valid JSON"))?;
+    if is_deeper_than(json.get(), NESTING_MAX) {
+        let text = format!("payload is nested deeper than {NESTING_MAX} levels");
+        return Err(RequestError::bad_request(text));
+    }
+    Ok(())
 }
 
 /// Validates the name of a queue in a frame.
@@ -124,7 +150,14 @@ pub fn decode<'a>(
         || Body { bytes: message.share_or_copy(body), headers_bytes, is_json: flags & JSON != 0 };
     let answer = |outcome| Frame::Answer { member, number: id, outcome };
     Ok(match kind {
-        CALL => Frame::Call(CallFrame { id, queue: name, flags, timeout_ms: value, body: body() }),
+        CALL | PUBLISH => Frame::Call(CallFrame {
+            id,
+            queue: name,
+            is_publish: kind == PUBLISH,
+            flags,
+            value,
+            body: body(),
+        }),
         REPLY => answer(Some(Outcome::Reply(body()))),
         ERROR => {
             let code = str::from_utf8(name).map_err(|_| MalformedMessage)?;
@@ -158,20 +191,24 @@ struct Fields {
 impl Fields {
     #[inline]
     fn encode<'a>(self, name: &'a str, body: &'a Body) -> Encoded<'a> {
-        let (headers, payload) = body.split();
+        let flags = self.flags | if body.is_json { JSON } else { 0 };
+        Fields { flags, ..self }.encode_parts(name, &body.bytes, body.split().0.len())
+    }
+
+    #[inline]
+    fn encode_parts<'a>(self, name: &'a str, body: &'a Bytes, headers_bytes: usize) -> Encoded<'a> {
         let name = &name.as_bytes()[..name.len().min(u16::MAX.into())];
         let [name_low, name_high] = (name.len() as u16).to_le_bytes();
-        let flags = self.flags | if body.is_json { JSON } else { 0 };
         let words = [
-            [self.kind, flags, name_low, name_high],
+            [self.kind, self.flags, name_low, name_high],
             self.id.to_le_bytes(),
             self.member.to_le_bytes(),
             self.value.to_le_bytes(),
-            (headers.len() as u32).to_le_bytes(),
-            (payload.len() as u32).to_le_bytes(),
+            (headers_bytes as u32).to_le_bytes(),
+            ((body.len() - headers_bytes) as u32).to_le_bytes(),
         ];
         let header = words.as_flattened().try_into().expect("six words");
-        Encoded { header, name, body: &body.bytes }
+        Encoded { header, name, body }
     }
 
     fn encode_empty(self) -> Encoded<'static> {
@@ -216,4 +253,15 @@ pub fn call(member: u32, number: u32, call: &Call, now: MonoTime) -> Encoded<'_>
 /// Encodes the cancellation of a call that the worker `member` holds.
 pub fn cancel(member: u32, number: u32) -> Encoded<'static> {
     Fields { kind: CANCEL, id: number, member, ..Fields::default() }.encode_empty()
+}
+
+/// Encodes a message for the subscriber `member`.
+#[inline]
+pub fn message<'a>(member: u32, subject: Option<&'a str>, payload: &'a Bytes) -> Encoded<'a> {
+    let fields = Fields { kind: MESSAGE, flags: JSON, member, ..Fields::default() };
+    fields.encode_parts(subject.unwrap_or_default(), payload, 0)
+}
+
+pub fn gap(member: u32) -> Encoded<'static> {
+    Fields { kind: GAP, member, ..Fields::default() }.encode_empty()
 }

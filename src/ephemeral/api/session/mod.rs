@@ -3,7 +3,6 @@
 
 pub mod control;
 pub mod data;
-pub mod subscriptions;
 
 use queen_api::openapi::{Doc, Tag};
 

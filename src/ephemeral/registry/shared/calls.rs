@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{ATTACHED, DEAD, HAS_CALLS, SharedQueue};
+use super::{ATTACHED, DEAD, HAS_CALLS, HAS_DESTINATIONS, SharedQueue};
 use queen_types::MonoTime;
 
 impl SharedQueue {
@@ -13,7 +13,8 @@ impl SharedQueue {
     }
 
     pub(crate) fn detach(&self) {
-        self.state.fetch_and(!(ATTACHED | HAS_CALLS), Ordering::AcqRel);
+        self.state.fetch_and(!(ATTACHED | HAS_CALLS | HAS_DESTINATIONS), Ordering::AcqRel);
+        self.set_subscribers(0);
     }
 
     pub(crate) fn is_attached(&self) -> bool {

@@ -27,5 +27,6 @@ pub(super) use self::group::{Group, GroupKind};
 pub(super) use self::operation::{
     Changes, Progress, ResponseSize, RingOptions, TakeLimits, TakeParams,
 };
+pub(super) use self::published::MessageTotal;
 pub(super) use self::ring::{Ring, RingCheckpoint};
 pub(super) use self::slots::{LingerTotal, SlotState};

@@ -32,7 +32,6 @@ impl RingOptions {
 pub(crate) struct TakeParams {
     pub(crate) group: GroupId,
     pub(crate) auto_ack: bool,
-    pub(crate) is_subscription: bool,
     /// Maximum number of messages in the reply, across all rings. With 0, it can only get a gap.
     pub(crate) batch: usize,
     /// The broker that forwarded the pop, if any. Selects the share of the response budget.
@@ -58,22 +57,19 @@ pub(crate) struct TakeLimits {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseSize {
     bytes_left: usize,
-    /// Unlike `bytes_left`, this may be exceeded by the last message.
-    batch_bytes_left: usize,
     /// A message was left in the queue because it did not fit.
     pub(crate) is_full: bool,
 }
 
 impl ResponseSize {
-    pub(crate) const UNLIMITED: ResponseSize = ResponseSize::new(usize::MAX, usize::MAX);
+    pub(crate) const UNLIMITED: ResponseSize = ResponseSize::new(usize::MAX);
 
-    pub(crate) const fn new(bytes_left: usize, batch_bytes_left: usize) -> ResponseSize {
-        ResponseSize { bytes_left, batch_bytes_left, is_full: false }
+    pub(crate) const fn new(bytes_left: usize) -> ResponseSize {
+        ResponseSize { bytes_left, is_full: false }
     }
 
     pub(super) fn try_add(&mut self, bytes: usize) -> bool {
-        self.is_full |= bytes > self.bytes_left || self.batch_bytes_left == 0;
-        self.batch_bytes_left = self.batch_bytes_left.saturating_sub(bytes);
+        self.is_full |= bytes > self.bytes_left;
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
         !self.is_full
     }

@@ -11,21 +11,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hashbrown::HashMap;
 
-use super::{ClusterHost, internal_request, keep_if_expensive, payload};
+use super::{ClusterHost, keep_if_expensive, payload};
 use crate::core::{Response, ShardCore};
 use crate::request::handler::RequestHandler;
 use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use crate::request::respond::{Responder, UnsentDelivery};
-use crate::routing::router::{Call, MethodSet, POST, Route};
-use crate::routing::routes::SESSION_COMMAND_PATH;
+use crate::routing::router::{Call, Route};
 use crate::system::monitoring::activity::ActivityRequest;
 use queen_api::{BodyBytes, Request};
 use queen_cluster::{
     Decoded, Host, OwnerError, OwnerHost, OwnerRequest, PeerRequest, RemoteDelivery, Target,
 };
+use queen_ephemeral::api::Response as EphemeralResponse;
 use queen_ephemeral::api::listing::ListRequest;
 use queen_ephemeral::api::parts;
-use queen_ephemeral::api::{Response as EphemeralResponse, session};
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::{Command, Pop, Popped};
 use queen_http::EncodedResponse;
@@ -97,24 +96,6 @@ impl<'a> RelayRequest<'a> {
     /// Encodes an ephemeral command for the owner of its queue.
     #[inline(never)]
     pub(crate) fn for_owner(route: &Route, request: &Request<'_>, call: Call<'a>) -> Self {
-        RelayRequest::for_command(route.methods, request, call)
-    }
-
-    /// Like [`Self::for_owner`], for the push, ack or pop of a session, which has no HTTP request.
-    #[inline(never)]
-    pub(crate) fn for_session(tenant: TenantId, call: Call<'a>) -> Self {
-        let Call::Ephemeral(command) = &call else {
-            unreachable!("a session has only ephemeral commands");
-        };
-        let body = session::subscriptions::forwarded(command);
-        RelayRequest::for_command(
-            POST,
-            &internal_request(tenant, SESSION_COMMAND_PATH, &body),
-            call,
-        )
-    }
-
-    fn for_command(methods: MethodSet, request: &Request<'_>, call: Call<'a>) -> Self {
         let Call::Ephemeral(command) = &call else {
             unreachable!("only ephemeral commands have owners");
         };
@@ -127,7 +108,7 @@ impl<'a> RelayRequest<'a> {
             },
             decoded: keep_if_expensive(request, call),
         };
-        RelayRequest { payload: payload::encode(methods, request), destination }
+        RelayRequest { payload: payload::encode(route.methods, request), destination }
     }
 
     #[inline(never)]

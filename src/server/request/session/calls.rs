@@ -1,18 +1,16 @@
-//! A session's part in calls: passes its data frames to `Messaging`, and turns the events of that
+//! Passes a session's data frames to `Messaging`, and turns the events of its calls and members
 //! into frames.
 
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use hashbrown::HashMap;
-
 use super::{NOT_CONNECTED, Session};
 use crate::core::ShardCore;
-use queen_api::{ApiError, BodyBytes, Failure};
+use crate::request::offload::INLINE_BODY_BYTES_MAX;
+use queen_api::{ApiError, BodyBytes};
 use queen_auth::{Action, Class};
-use queen_ephemeral::api::session::control::{self, Serve};
 use queen_ephemeral::api::session::data::{self, CallFrame, Encoded, Frame};
-use queen_ephemeral::messaging::{Caller, NewWorker, SessionMember, UnsentCall, WorkerEvent};
+use queen_ephemeral::messaging::{Caller, MemberEvent, UnsentCall};
 use queen_ephemeral::types::{Call, CallerEvent, NewCall, Outcome, QueueAddress};
 use queen_net::websocket::CloseReason;
 use queen_net::{ConnectionBudget, ConnectionCharge};
@@ -34,7 +32,7 @@ const DUPLICATE_ID: CloseReason =
     CloseReason { code: 1007, text: "a call has the id of another that is in progress" };
 
 const TOO_MANY_CALLS: RequestError = RequestError::Overloaded {
-    text: "the session has too many calls in progress (65536, or fewer if \
+    text: "the session has too many calls and publishes in progress (65536, or fewer if \
            QUEEN_CONNECTION_BUFFER_BYTES is short); retry shortly",
 };
 const WORKER_BACKLOGGED: RequestError = RequestError::Overloaded {
@@ -45,18 +43,12 @@ const WORKER_BACKLOGGED: RequestError = RequestError::Overloaded {
 pub(super) struct SessionCalls {
     /// The queue of the last call, which the session's token permits.
     last_queue: RefCell<Option<Arc<QueueAddress>>>,
-    /// By worker, the id of the `unserve` that waits for its end.
-    leaving: RefCell<HashMap<u32, Option<u32>>>,
     charge: ConnectionCharge,
 }
 
 impl SessionCalls {
     pub(super) fn new(budget: &ConnectionBudget) -> SessionCalls {
-        SessionCalls {
-            last_queue: RefCell::default(),
-            leaving: RefCell::default(),
-            charge: budget.charge(None, 0),
-        }
+        SessionCalls { last_queue: RefCell::default(), charge: budget.charge(None, 0) }
     }
 
     /// Must follow every change of the session's token.
@@ -72,71 +64,82 @@ impl SessionCalls {
 }
 
 impl Session {
-    fn member(&self, id: u32) -> SessionMember {
-        SessionMember { session: self.slot(), id }
-    }
-
     /// Executes some of the frames in `rest`, which is a part of `message`, and advances past them.
+    /// Returns a publish that is too large to be checked here, for [`Self::execute_checked`].
     pub(super) fn execute_data<'a>(
         &self,
         message: BodyBytes<'a>,
         rest: &mut &'a [u8],
-    ) -> Result<(), CloseReason> {
+    ) -> Result<Option<CallFrame<'a>>, CloseReason> {
         if self.identity.borrow().is_none() {
             return Err(NOT_CONNECTED);
         }
         self.handler().with_core(|core, now| {
-            let mut frames = 0;
-            while frames < STEP_FRAMES && !rest.is_empty() {
-                let frame = data::decode(message, rest).map_err(|_| MALFORMED)?;
-                // It causes a job for each worker.
-                let is_last = matches!(&frame, Frame::Call(call) if call.is_broadcast());
-                self.execute_frame(core, now, frame)?;
+            let (mut frames, mut checked_bytes, mut unchecked) = (0, 0, None);
+            while frames < STEP_FRAMES && checked_bytes <= INLINE_BODY_BYTES_MAX && !rest.is_empty()
+            {
                 frames += 1;
-                if is_last {
-                    break;
+                match data::decode(message, rest).map_err(|_| MALFORMED)? {
+                    Frame::Call(frame) => {
+                        let published = frame.published().map(|payload| &payload[..]);
+                        let bytes = published.map_or(0, <[u8]>::len);
+                        if bytes > INLINE_BODY_BYTES_MAX {
+                            unchecked = Some(frame);
+                            break;
+                        }
+                        checked_bytes += bytes;
+                        let is_broadcast = frame.is_broadcast();
+                        let check = published.map_or(Ok(()), data::check_published);
+                        self.start_call(core, now, frame, check)?;
+                        // It causes a job for each worker.
+                        if is_broadcast {
+                            break;
+                        }
+                    }
+                    Frame::Answer { member, number, outcome } => {
+                        core.messaging().answer(now, self.member(member), number, outcome);
+                    }
+                    Frame::Cancel { id } => {
+                        core.messaging().cancel(Caller::Session { session: self.slot(), id });
+                    }
+                    Frame::Credit { member, credit } => {
+                        core.messaging().add_credit(now, self.member(member), credit);
+                    }
                 }
             }
             self.counters().operations.add(frames as u64);
-            self.calls.set_count(core.messaging().usage_of(self.slot()).calls);
-            Ok(())
+            self.calls.set_count(core.call_count(self.slot()));
+            Ok(unchecked)
         })
     }
 
+    /// Starts a publish, given the result of [`data::check_published`] for its payload.
+    pub(super) fn execute_checked(
+        &self,
+        frame: CallFrame<'_>,
+        check: Result<(), RequestError>,
+    ) -> Result<(), CloseReason> {
+        self.handler().with_core(|core, now| self.start_call(core, now, frame, check))
+    }
+
     #[inline]
-    fn execute_frame(
+    fn start_call(
         &self,
         core: &mut ShardCore,
         now: MonoTime,
-        frame: Frame<'_>,
+        frame: CallFrame<'_>,
+        check: Result<(), RequestError>,
     ) -> Result<(), CloseReason> {
-        match frame {
-            Frame::Call(frame) => {
-                let id = frame.id;
-                let caller = Caller::Session { session: self.slot(), id };
-                match self.admit_call(core, now, frame) {
-                    Ok(call) => {
-                        return core
-                            .messaging()
-                            .call(now, caller, call)
-                            .then_some(())
-                            .ok_or(DUPLICATE_ID);
-                    }
-                    Err(_) if core.messaging().has_call(caller) => return Err(DUPLICATE_ID),
-                    Err(err) => self.tell_caller(id, CallerEvent::Outcome(Outcome::failure(err))),
-                }
-            }
-            Frame::Answer { member, number, outcome } => {
-                core.messaging().answer(now, self.member(member), number, outcome);
-            }
-            Frame::Cancel { id } => {
-                core.messaging().cancel(Caller::Session { session: self.slot(), id })
-            }
-            Frame::Credit { member, credit } => {
-                core.messaging().add_credit(self.member(member), credit)
+        let id = frame.id;
+        let caller = Caller::Session { session: self.slot(), id };
+        match check.map_err(ApiError::from).and_then(|()| self.admit_call(core, now, frame)) {
+            Ok(call) => core.messaging().call(now, caller, call).then_some(()).ok_or(DUPLICATE_ID),
+            Err(_) if core.messaging().has_call(caller) => Err(DUPLICATE_ID),
+            Err(err) => {
+                self.tell_caller(id, CallerEvent::Outcome(Outcome::failure(err)));
+                Ok(())
             }
         }
-        Ok(())
     }
 
     #[inline]
@@ -158,12 +161,16 @@ impl Session {
             }
         };
         let call = frame.validate(queue, identity.principal().subject().cloned())?;
-        self.handler().registry.admits(identity.tenant)?;
-        if !self.may_have_calls(core.messaging().usage_of(self.slot()).calls + 1) {
-            return Err(TOO_MANY_CALLS.into());
-        }
+        self.admit_request(identity.tenant, core.call_count(self.slot()))?;
         core.charge_call(now, &call.queue)?;
         Ok(call)
+    }
+
+    /// Checks that a session with this many calls may start another.
+    #[inline]
+    pub(super) fn admit_request(&self, tenant: TenantId, calls: usize) -> Result<(), RequestError> {
+        self.handler().registry.admits(tenant)?;
+        if self.may_have_calls(calls + 1) { Ok(()) } else { Err(TOO_MANY_CALLS) }
     }
 
     #[inline]
@@ -195,18 +202,18 @@ impl Session {
         });
     }
 
-    /// Sends the frame for an event of the client's worker `id`.
+    /// Sends the frame for an event of the client's worker or subscriber `id`.
     #[inline]
-    pub(crate) fn tell_worker(&self, now: MonoTime, id: u32, event: WorkerEvent) {
+    pub(crate) fn tell_member(&self, now: MonoTime, id: u32, event: MemberEvent) {
         match event {
-            WorkerEvent::Call(number, call) => self.send_call(now, id, number, call),
-            WorkerEvent::Cancel(number) => {
+            MemberEvent::Call(number, call) => self.send_call(now, id, number, call),
+            MemberEvent::Cancel(number) => {
                 let Encoded { header, name, body } = data::cancel(id, number);
                 self.socket.send_binary(&header, name, body, None);
             }
-            WorkerEvent::Started => self.send_success(Some(id)),
-            WorkerEvent::Ended { is_starting, error } => {
-                self.on_worker_ended(id, is_starting, error)
+            MemberEvent::Started => self.send_success(Some(id)),
+            MemberEvent::Ended { is_starting, error } => {
+                self.on_member_ended(id, is_starting, error)
             }
         }
     }
@@ -214,7 +221,7 @@ impl Session {
     #[inline]
     fn send_call(&self, now: MonoTime, worker: u32, number: u32, call: Arc<Call>) {
         let handler = self.handler();
-        let calls = handler.event_loop.core().usage_of(self.slot()).calls;
+        let calls = handler.event_loop.core().call_count(self.slot());
         self.calls.set_count(calls);
         let has_room = self.socket.unsent_bytes() <= SESSION_UNSENT_BYTES_MAX
             && self.socket.has_room_for(call.body.bytes.len())
@@ -228,44 +235,5 @@ impl Session {
         let Encoded { header, name, body } = data::call(worker, number, &call, now);
         let unsent = UnsentCall { worker, number, call: Arc::clone(&call) };
         self.socket.send_binary(&header, name, body, Some(unsent));
-    }
-
-    #[cold]
-    fn on_worker_ended(&self, id: u32, is_starting: bool, error: Option<Box<Failure>>) {
-        let unserve = self.calls.leaving.borrow_mut().remove(&id);
-        match error {
-            Some(error) if is_starting => self.send_failure(Some(id), &error),
-            Some(error) if unserve.is_none() => {
-                self.counters().errors.increment(error.status);
-                self.socket.respond(|out| {
-                    control::ended(id, error.status, out, |out| error.write_embedded(out))
-                });
-            }
-            None if is_starting => self.send_success(Some(id)),
-            _ => {}
-        }
-        self.send_success(unserve.flatten());
-    }
-
-    pub(super) fn serve(&self, tenant: TenantId, serve: Serve) -> Result<(), RequestError> {
-        let Serve { id, queue, member, slots, busy, broadcast } = serve;
-        self.check_new_member(id)?;
-        self.handler().registry.admits_member(tenant)?;
-        let queue = Arc::new(QueueAddress::new(tenant, queue.as_str()));
-        let worker = NewWorker { queue, member, slots, busy, broadcast };
-        self.handler()
-            .with_messaging(|messaging, now| messaging.serve(now, self.member(id), worker))
-    }
-
-    pub(super) fn unserve(&self, id: Option<u32>, worker: u32) -> Result<(), RequestError> {
-        if self.calls.leaving.borrow_mut().try_insert(worker, id).is_err() {
-            let text = format!("worker {worker} is already ending; wait for that result");
-            return Err(RequestError::bad_request(text));
-        }
-        if !self.handler().with_messaging(|messaging, _| messaging.unserve(self.member(worker))) {
-            self.calls.leaving.borrow_mut().remove(&worker);
-            self.send_success(id);
-        }
-        Ok(())
     }
 }

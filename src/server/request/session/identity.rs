@@ -1,7 +1,5 @@
 //! Authenticates a session and keeps its token up to date.
 
-use std::sync::Arc;
-
 use crate::routing::router::Router;
 use queen_api::ApiError;
 use queen_auth::{
@@ -89,16 +87,17 @@ impl Identity {
     }
 
     /// Replaces the token. Members outlive it, so the new one must permit their `queues`.
-    pub(super) fn renew(
+    pub(super) fn renew<'a>(
         &mut self,
         router: &Router,
         text: String,
-        queues: &[Arc<str>],
+        queues: impl Iterator<Item = &'a str>,
     ) -> Result<(), ApiError> {
         let (Some(authenticator), Some(token)) = (&router.authenticator, &mut self.token) else {
             return Ok(());
         };
-        let needed = if queues.is_empty() { SESSION_ACCESS } else { Access::ReadWrite };
+        let mut queues = queues.peekable();
+        let needed = if queues.peek().is_none() { SESSION_ACCESS } else { Access::ReadWrite };
         let renewed = authenticator.authorize_session(text.into_bytes().into(), needed)?;
         if renewed.principal.tenant().is_some_and(|bound| bound != self.tenant) {
             return Err(AuthError::OtherTenant.into());

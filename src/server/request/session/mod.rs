@@ -1,24 +1,17 @@
 //! Sessions: calls and topics over a WebSocket (docs/sessions.md).
 //!
 //! ```text
-//! tasks::read -> operations -> execute or forwarding -> respond -> results -> tasks::write
-//!                   ^                                                             |
-//!                   +---------------- renews the subscriptions -------------------+
+//! tasks::read -> operations (control frames) -> Messaging -> operations, calls -> tasks::write
+//!             -> calls (data frames) ---------^           -> deliveries
 //! ```
-//!
-//! The frames of calls go to the core's `Messaging`, through `calls`. A publish is an ordinary
-//! command whose `Origin` is the session. A subscription is a pop that the writing task repeats just
-//! before it writes, so messages that arrive together leave together.
 //!
 //! The core can complete a request of any session while it runs another. No `RefCell` of a session
 //! is therefore borrowed across a call into the core.
 
 mod calls;
+mod deliveries;
 mod identity;
 mod operations;
-mod registrations;
-mod results;
-mod subscriptions;
 mod tasks;
 
 use std::cell::{Cell, RefCell};
@@ -28,22 +21,19 @@ use std::time::Duration;
 use slab::Slab;
 
 use super::handler::RequestHandler;
-use crate::core::Response;
 use calls::SessionCalls;
+use deliveries::UnfinishedTurn;
 use identity::{Credentials, Identity};
+use operations::Leaving;
 use queen_api::write_json::put;
 use queen_api::{ApiError, Request};
 use queen_ephemeral::api::session::control;
 use queen_ephemeral::messaging::{Departure, UnsentCall};
-use queen_http::EncodedResponse;
 use queen_metrics::SessionCounters;
+use queen_net::Connections;
 use queen_net::websocket::{CloseReason, WebSocket, handshake};
-use queen_net::{Connections, Service};
 use queen_runtime::{self as runtime, Notify};
 use queen_types::{MonoTime, RequestError, RequestId, limits};
-use registrations::Registrations;
-use results::{Finished, PendingOperations};
-use subscriptions::Subscriptions;
 
 /// Each session is checked once per second, in one of this many slices.
 const TICK_SLICES: usize = 10;
@@ -64,17 +54,18 @@ const TOKEN_INVALID: CloseReason =
 pub(crate) struct Sessions {
     /// A session stays here until its socket is closed.
     all: RefCell<Slab<Rc<Session>>>,
-    last_generation: Cell<u64>,
     is_ticking: Cell<bool>,
     /// Notified when a session is removed.
     removed: Notify,
+    /// Wakes [`Self::deliver`].
+    pub(super) has_turns: Notify,
 }
 
 /// One client's session.
 pub(super) struct Session {
     connections: Connections<RequestHandler>,
-    /// The request id that its operations share. Each sets its own request number in it.
-    id: RequestId,
+    /// Its key in [`Sessions::all`].
+    slot: u32,
     socket: WebSocket<UnsentCall>,
     /// When the broker closes the session, unless it has connected or has ended by then.
     deadline: Cell<Option<(MonoTime, CloseReason)>>,
@@ -83,9 +74,8 @@ pub(super) struct Session {
     /// `None` until `connect` has succeeded.
     identity: RefCell<Option<Identity>>,
     calls: SessionCalls,
-    pending: PendingOperations,
-    subscriptions: RefCell<Subscriptions>,
-    registrations: RefCell<Registrations>,
+    leaving: Leaving,
+    unfinished_turn: UnfinishedTurn,
     /// This session's share of the gauge of subscriptions.
     counted_subscriptions: Cell<u64>,
     running_tasks: Cell<u8>,
@@ -122,19 +112,17 @@ impl Sessions {
                 return Ok(());
             }
         };
-        self.last_generation.update(|generation| generation + 1);
         let slot = self.all.borrow().vacant_key();
         let session = Rc::new(Session {
             connections: connections.clone(),
-            id: RequestId::session(handler.core_id, slot, self.last_generation.get()),
+            slot: slot as u32,
             socket,
             deadline: Cell::new(Some((runtime::now().after_ms(CONNECT_TIMEOUT_MS), NOT_CONNECTED))),
             credentials: Cell::new(Some(credentials)),
             identity: RefCell::new(None),
             calls: SessionCalls::new(connections.connection_budget()),
-            pending: PendingOperations::new(connections.connection_budget()),
-            subscriptions: RefCell::default(),
-            registrations: RefCell::default(),
+            leaving: Leaving::default(),
+            unfinished_turn: UnfinishedTurn::default(),
             counted_subscriptions: Cell::new(0),
             running_tasks: Cell::new(0),
         });
@@ -148,23 +136,13 @@ impl Sessions {
         Ok(())
     }
 
-    /// Passes a response to its session, unless that has ended.
-    pub(super) fn send(&self, slot: usize, request_id: RequestId, response: Response<'_>) {
-        self.complete(slot, request_id, Finished::Local(response));
-    }
-
     /// Runs `action` for a session to which `Messaging` has output.
     #[inline]
     pub(super) fn with(&self, slot: u32, action: impl FnOnce(&Session)) {
         action(&self.all.borrow()[slot as usize]);
     }
 
-    /// Like [`Self::send`], for the HTTP response of another broker.
-    pub(super) fn send_encoded(&self, slot: usize, request_id: RequestId, http: &EncodedResponse) {
-        self.complete(slot, request_id, Finished::from_http(http));
-    }
-
-    /// Ends all subscriptions and asks the clients to reconnect, for shutdown.
+    /// Asks the clients to reconnect, for shutdown.
     pub(crate) fn stop(&self, handler: &RequestHandler) {
         let is_alone = handler.registry.placement().peers().next().is_none();
         let deadline = runtime::now().after_ms(limits::DRAIN_SESSION_MS);
@@ -175,14 +153,9 @@ impl Sessions {
                 continue;
             }
             session.deadline.set(Some((deadline, GOING_AWAY)));
-            let running = session.subscriptions.borrow_mut().stop();
-            session.cancel_registrations();
-            for subscription in running {
-                session.handler().on_half_close(session.pop_id(subscription));
-            }
             session.socket.respond(|out| put(out, control::RECONNECT));
             if is_alone {
-                session.expel_workers(STOPPING);
+                session.expel_members(STOPPING);
             }
         }
     }
@@ -198,20 +171,12 @@ impl Sessions {
         }
     }
 
-    fn complete(&self, slot: usize, request_id: RequestId, finished: Finished<'_>) {
-        if let Some(session) =
-            self.get(slot).filter(|session| session.id.generation == request_id.generation)
-        {
-            session.complete(request_id.request, finished);
-        }
-    }
-
     fn get(&self, slot: usize) -> Option<Rc<Session>> {
         self.all.borrow().get(slot).cloned()
     }
 
     fn remove(&self, session: &Session) {
-        self.all.borrow_mut().remove(session.id.session_slot());
+        self.all.borrow_mut().remove(session.slot as usize);
         session.counters().open.subtract(1);
         self.removed.notify();
     }
@@ -240,17 +205,17 @@ impl Session {
 
     /// Identifies the session to `Messaging`.
     fn slot(&self) -> u32 {
-        self.id.session_slot() as u32
+        self.slot
     }
 
-    fn expel_workers(&self, err: RequestError) {
+    fn expel_members(&self, err: RequestError) {
         self.handler()
-            .with_messaging(|messaging, _| messaging.expel_workers(self.slot(), &err.into()));
+            .with_messaging(|messaging, _| messaging.expel_members(self.slot(), &err.into()));
     }
 
     /// Updates the charge for the calls in progress, some of which may have ended.
     fn count_calls(&self) {
-        self.calls.set_count(self.handler().event_loop.core().usage_of(self.slot()).calls);
+        self.calls.set_count(self.handler().event_loop.core().call_count(self.slot()));
     }
 
     fn counters(&self) -> &SessionCounters {
@@ -258,13 +223,13 @@ impl Session {
     }
 
     fn publish_subscription_count(&self) {
-        let workers = self.handler().event_loop.core().usage_of(self.slot()).workers;
-        let count = (self.subscriptions.borrow().len() + workers) as u64;
+        let count =
+            self.handler().event_loop.core().messaging_ref().member_count(self.slot()) as u64;
         let gauge = &self.counters().subscriptions;
         gauge.set(gauge.get() + count - self.counted_subscriptions.replace(count));
     }
 
-    fn tick(self: &Rc<Self>) {
+    fn tick(&self) {
         self.publish_subscription_count();
         if let Err(reason) = self.socket.tick() {
             return self.abandon(reason, Departure::Unresponsive);
@@ -277,26 +242,14 @@ impl Session {
         self.count_calls();
         self.check_token();
         self.check_grant();
-        self.repeat_lapsed_registrations();
-        self.subscriptions.borrow_mut().look_for_gaps();
-        if self.subscriptions.borrow().has_due() {
-            self.socket.output.notify();
-        }
     }
 
-    /// Ends the members if the tenant has lost its access. The renewal of an interrupted pop fails,
-    /// which ends its subscription.
+    /// Ends the members if the tenant has lost its access.
     fn check_grant(&self) {
         let handler = self.handler();
         let tenant = self.identity.borrow().as_ref().map(|identity| identity.tenant);
         if let Some(Err(err)) = tenant.map(|tenant| handler.registry.admits_member(tenant)) {
-            self.expel_workers(err);
-        }
-        if tenant.is_some_and(|tenant| handler.registry.admits(tenant).is_err()) {
-            let running = Vec::from_iter(self.subscriptions.borrow().running());
-            for subscription in running {
-                handler.on_half_close(self.pop_id(subscription));
-            }
+            self.expel_members(err);
         }
     }
 
@@ -319,17 +272,11 @@ impl Session {
     fn end(&self, reason: CloseReason, departure: Departure, unsent: Vec<UnsentCall>) {
         self.socket.close(reason);
         self.counters().closed.increment(reason.code);
-        self.pending.clear();
         let handler = self.handler();
         handler
             .with_messaging(|messaging, _| messaging.close_session(self.slot(), departure, unsent));
         self.calls.set_count(0);
-        let subscriptions = self.subscriptions.take();
         self.publish_subscription_count();
-        for subscription in subscriptions.running() {
-            handler.cancel(self.pop_id(subscription));
-        }
-        self.cancel_registrations();
         self.identity.take();
     }
 

@@ -1,5 +1,4 @@
-//! The two tasks of a session. One reads and executes frames; the other renews subscriptions and
-//! writes.
+//! The two tasks of a session. One reads and executes frames, and the other writes.
 
 use std::rc::Rc;
 
@@ -7,25 +6,17 @@ use super::Session;
 use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use queen_api::BodyBytes;
 use queen_ephemeral::api::session::control::{Frame, Operation, decode};
+use queen_ephemeral::api::session::data::{CallFrame, check_published};
 use queen_ephemeral::messaging::Departure;
-use queen_ephemeral::types::Command;
 use queen_net::websocket::decoder::Payload;
 use queen_net::websocket::{CloseReason, Message, ReadEnd, Reader};
 use queen_runtime as runtime;
 use queen_types::limits;
 
-/// Reading pauses while this many operations wait for other cores, so that one session does not
-/// fill the channels to them.
-const LOCAL_OPERATIONS_MAX: usize = 256;
+/// The control frames that are executed without yielding.
+const STEP_FRAMES: usize = 64;
 
-/// Reading yields after this many `subscribe` frames of one message. Each may add a group to
-/// hundreds of partitions.
-const SUBSCRIBES_STEP_MAX: usize = 8;
-
-/// Subscriptions are not renewed while this much output is unsent.
-const RENEW_BELOW_BYTES: usize = 1 << 20;
-
-/// The writing task yields after this much work. A write or a pop counts as [`STEP_BYTES`].
+/// The writing task yields after this much work. A write counts as [`STEP_BYTES`].
 const TURN_BYTES: usize = 256 * 1024;
 const STEP_BYTES: usize = 1024;
 
@@ -84,6 +75,25 @@ fn body_of(payload: &Payload) -> BodyBytes<'_> {
     }
 }
 
+/// Waits while earlier frames have caused more work than the core does in one turn.
+async fn wait_for_core(session: &Session) {
+    while session.handler().event_loop.core().messaging_ref().has_inputs() {
+        runtime::yield_now().await;
+    }
+}
+
+/// Runs a job whose cost is that of parsing `bytes` on another thread.
+async fn offload<T: Send + 'static>(
+    session: &Session,
+    bytes: usize,
+    job: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    let tenant = session.identity.borrow().as_ref().map(|identity| identity.tenant);
+    let result = session.handler().offload.for_bytes(bytes).run(tenant, job).await;
+    session.socket.excuse_silence();
+    result
+}
+
 async fn execute_data(session: &Session, message: Message) -> Result<(), CloseReason> {
     let body = body_of(&message.payload);
     let mut rest = body.text;
@@ -92,14 +102,13 @@ async fn execute_data(session: &Session, message: Message) -> Result<(), CloseRe
         if session.socket.has_unread_responses() {
             Box::pin(session.socket.wait_until_caught_up(0)).await?;
         }
-        // Earlier frames have caused more work than the core does in one turn.
-        while session.handler().event_loop.core().messaging_ref().has_inputs() {
-            runtime::yield_now().await;
-        }
+        wait_for_core(session).await;
         if session.socket.is_closing() {
             return Ok(());
         }
-        session.execute_data(body, &mut rest)?;
+        if let Some(frame) = session.execute_data(body, &mut rest)? {
+            Box::pin(publish_large(session, frame)).await?;
+        }
         if rest.is_empty() {
             return Ok(());
         }
@@ -107,33 +116,26 @@ async fn execute_data(session: &Session, message: Message) -> Result<(), CloseRe
     }
 }
 
-async fn execute_control(
-    session: &Rc<Session>,
-    Message { payload, charge }: Message,
-) -> Result<(), CloseReason> {
+async fn publish_large(session: &Session, frame: CallFrame<'_>) -> Result<(), CloseReason> {
+    let payload = frame.published().cloned().unwrap_or_default();
+    let check = offload(session, payload.len(), move || check_published(&payload)).await;
+    if session.socket.is_closing() { Ok(()) } else { session.execute_checked(frame, check) }
+}
+
+async fn execute_control(session: &Session, message: Message) -> Result<(), CloseReason> {
     let handler = session.handler();
-    let message_bytes = payload.bytes.len();
-    let frames = if message_bytes <= INLINE_BODY_BYTES_MAX {
-        decode(body_of(&payload))
+    let text = message.payload.bytes;
+    let frames = if text.len() <= INLINE_BODY_BYTES_MAX {
+        decode(&text)
     } else {
-        let job = move || decode(body_of(&payload));
-        let tenant = session.identity.borrow().as_ref().map(|identity| identity.tenant);
-        let frames = handler.offload.for_bytes(message_bytes).run(tenant, job).await;
-        session.socket.excuse_silence();
-        frames
+        offload(session, text.len(), move || decode(&text)).await
     };
     let frames = frames.map_err(|_| MALFORMED)?;
     session.check_token();
     let decoded_bytes = frames.len() * size_of::<Frame>();
-    // The request budget counts a large message.
-    let frame_bytes = message_bytes.min(limits::UNBUDGETED_BYTES) / frames.len().max(1);
-    let mut subscribes = 0;
-    for frame in frames {
-        let operations_max =
-            if session.socket.allows_pipelining() { LOCAL_OPERATIONS_MAX } else { 0 };
-        session.pending.wait_for_local(operations_max).await;
+    for (number, frame) in (1..).zip(frames) {
         if session.socket.has_unread_responses() {
-            Box::pin(session.socket.wait_until_caught_up(decoded_bytes)).await?;
+            session.socket.wait_until_caught_up(decoded_bytes).await?;
         }
         if let Ok(Operation::Connect { token: Some(token), .. } | Operation::Renew { token }) =
             &frame.operation
@@ -141,80 +143,41 @@ async fn execute_control(
         {
             turn.await;
         }
+        wait_for_core(session).await;
         if session.socket.is_closing() {
             break;
         }
-        let is_listing = matches!(frame.operation, Ok(Operation::Command(Command::Members(_))));
-        subscribes += usize::from(matches!(frame.operation, Ok(Operation::Subscribe { .. })));
-        session.execute(frame, frame_bytes);
-        // A page can be a megabyte, and a message can ask for a thousand.
-        if is_listing || subscribes == SUBSCRIBES_STEP_MAX {
-            subscribes = 0;
+        // These visit many members.
+        let is_expensive =
+            matches!(frame.operation, Ok(Operation::Members { .. } | Operation::Renew { .. }));
+        session.execute(frame);
+        if is_expensive || number % STEP_FRAMES == 0 {
             runtime::yield_now().await;
         }
     }
-    if charge.bytes() > 0 {
-        // The payloads count against the request budget until they are stored.
-        session.pending.wait_for_local(0).await;
-    }
     Ok(())
-}
-
-/// Decides whether to renew subscriptions before or after a write.
-///
-/// In a burst, renewing first adds the waiting messages to the same write. Otherwise it only delays
-/// the write, and those of all other sessions that the same push has woken.
-#[derive(Default)]
-struct RenewalOrder {
-    is_burst: bool,
-    /// Whether the renewals since the task last slept have found messages, if there were any.
-    found_messages: Option<bool>,
-}
-
-impl RenewalOrder {
-    fn record(&mut self, found_messages: bool) {
-        *self.found_messages.get_or_insert(false) |= found_messages;
-    }
-
-    /// Called when the task wakes. Returns whether to write first.
-    fn on_wake(&mut self) -> bool {
-        self.is_burst = self.found_messages.take().unwrap_or(self.is_burst);
-        !self.is_burst
-    }
 }
 
 async fn write(session: Rc<Session>) {
     let socket = &session.socket;
     let mut work_bytes = 0;
-    let mut order = RenewalOrder::default();
-    let mut writes_first = false;
-    loop {
-        while !writes_first && work_bytes < TURN_BYTES && !socket.is_backlogged(RENEW_BELOW_BYTES) {
-            let Some(subscription) = session.subscriptions.borrow_mut().next_due() else {
-                break;
-            };
-            let unsent_bytes = socket.unsent_bytes();
-            session.renew(subscription);
-            order.record(socket.unsent_bytes() > unsent_bytes);
-            work_bytes += STEP_BYTES;
-        }
-        let Ok(written_bytes) = socket.write_next().await else {
-            break;
-        };
+    while let Ok(written_bytes) = socket.write_next().await {
         session.count_calls();
+        if session.unfinished_turn.count(written_bytes) {
+            session
+                .handler()
+                .with_messaging(|messaging, now| messaging.end_turn(now, session.slot()));
+        }
         work_bytes += STEP_BYTES + written_bytes;
-        if std::mem::take(&mut writes_first) || work_bytes >= TURN_BYTES {
-            work_bytes = 0;
-            runtime::yield_now().await;
-        } else if written_bytes == 0 {
+        if written_bytes == 0 {
             if socket.is_closing() {
                 break;
             }
             work_bytes = 0;
             socket.output.notified().await;
-            writes_first = order.on_wake()
-                && socket.unsent_bytes() > 0
-                && session.subscriptions.borrow().has_due();
+        } else if work_bytes >= TURN_BYTES {
+            work_bytes = 0;
+            runtime::yield_now().await;
         }
     }
     socket.finish_writing();

@@ -88,9 +88,7 @@ impl Script {
                 batch: 3,
                 wait_ms: number(2),
                 since: None,
-                is_subscription: false,
                 subscriber: None,
-                member: None,
                 auto_ack: words[0] == "pop",
             }),
             "ack" | "nack" => {
@@ -157,7 +155,7 @@ impl Script {
         let (payloads, ttls_ms) = messages.unzip();
         let (queue, partition) =
             (QueueName::new(QUEUE).unwrap(), PartitionName::new(self.partition).unwrap());
-        let push = Push { queue, partition, payloads, ttls_ms, is_publish: false };
+        let push = Push { queue, partition, payloads, ttls_ms, is_publish: false, subject: None };
         let reply = self.call(Command::Push(push));
         self.describe(reply)
     }

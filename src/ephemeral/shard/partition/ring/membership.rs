@@ -85,6 +85,20 @@ impl Ring {
         self.members == 0 || sequence < self.unclaimed_below
     }
 
+    /// Retires the newest `count` messages if there is no group, because subscribers have them.
+    pub(crate) fn retire_unclaimed(
+        &mut self,
+        count: u32,
+        options: RingOptions,
+        changes: &mut Changes,
+    ) {
+        if self.members == 0 {
+            let tail = self.slots.tail();
+            (tail - u64::from(count)..tail)
+                .for_each(|sequence| self.retire(sequence, options, changes));
+        }
+    }
+
     /// Discards a group's cursor and leases. It must have no waiters.
     pub(crate) fn remove_group(&mut self, group: GroupId, garbage: &mut Garbage) {
         let mut removed = std::mem::replace(self.group(group), Group::vacant());

@@ -133,7 +133,7 @@ fn fraction(used: u64, limit: u64) -> f64 {
     (used as f64 * 1e3 / limit.max(1) as f64).floor() / 1e3
 }
 
-/// The growth of the totals. `consumers` is that of `after`.
+/// The growth of the totals. The current counts are those of `after`.
 fn increase(before: QueueTraffic, after: QueueTraffic) -> QueueTraffic {
     QueueTraffic {
         pushed: after.pushed.saturating_sub(before.pushed),
@@ -143,6 +143,7 @@ fn increase(before: QueueTraffic, after: QueueTraffic) -> QueueTraffic {
         waits: after.waits.saturating_sub(before.waits),
         wait_us: after.wait_us.saturating_sub(before.wait_us),
         consumers: after.consumers,
+        subscribers: after.subscribers,
     }
 }
 
@@ -218,7 +219,10 @@ impl QueueActivity {
             self.recent = None;
         }
         let increase = increase(before, self.traffic);
-        if self.unconsumed > 0 && increase.popped == 0 && self.traffic.consumers == 0 {
+        if self.unconsumed > 0
+            && increase.popped == 0
+            && self.traffic.consumers == self.traffic.subscribers
+        {
             let since = previous.and_then(|previous| previous.unconsumed_since);
             self.unconsumed_since = since.or(Some(time.now));
         }

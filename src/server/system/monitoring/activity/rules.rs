@@ -99,7 +99,7 @@ fn capacity_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Proble
     if let Some(fill) = queue.rejecting_fill.filter(is_full) {
         return Some(Problem::Full { fill, messages, rejected });
     }
-    let has_consumers = queue.traffic.consumers > 0;
+    let has_consumers = queue.traffic.consumers > queue.traffic.subscribers;
     (rejected > 0).then_some(Problem::Rejected { messages: rejected, has_consumers })
 }
 

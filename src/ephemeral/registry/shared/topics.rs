@@ -1,0 +1,66 @@
+//! The part of a queue's shared state that concerns the subscribers of sessions. Only the queue's
+//! home shard changes it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+
+use super::{HAS_DESTINATIONS, SharedQueue};
+use crate::types::{Destination, EffectiveOptions, Publication};
+
+impl SharedQueue {
+    /// Every push that starts after this call sees the new destinations.
+    pub(crate) fn set_destinations(&self, destinations: Vec<Destination>) {
+        let is_empty = destinations.is_empty();
+        if is_empty && !self.has_destinations() {
+            return;
+        }
+        self.cold().destinations.store(Arc::new(destinations));
+        if is_empty {
+            self.state.fetch_and(!HAS_DESTINATIONS, Ordering::SeqCst);
+        } else {
+            self.state.fetch_or(HAS_DESTINATIONS, Ordering::SeqCst);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn has_destinations(&self) -> bool {
+        self.state.load(Ordering::SeqCst) & HAS_DESTINATIONS != 0
+    }
+
+    /// The logs that receive the queue's messages.
+    pub(crate) fn destinations(&self) -> Arc<Vec<Destination>> {
+        self.cold().destinations.load_full()
+    }
+
+    pub(crate) fn set_subscribers(&self, count: usize) {
+        if count > 0 || self.cold.get().is_some() {
+            self.cold().subscribers.store(count as u64, Ordering::Relaxed);
+        }
+    }
+
+    /// Wraps messages of this queue for its destinations. `ttl_ms` has the TTL of each, by index.
+    pub(crate) fn publication(
+        &self,
+        options: &EffectiveOptions,
+        payloads: Vec<Bytes>,
+        ttl_ms: impl Fn(usize) -> Option<u64>,
+    ) -> Publication {
+        let sizes = payloads.iter().map(Bytes::len);
+        Publication {
+            tenant: self.tenant.id().as_u128(),
+            generation: self.generation,
+            max_length: options.max_length,
+            max_bytes: options.max_bytes,
+            subject: None,
+            messages: sizes
+                .clone()
+                .enumerate()
+                .map(|(at, size)| (size as u32, ttl_ms(at)))
+                .collect(),
+            payload_bytes: sizes.sum(),
+            payloads,
+        }
+    }
+}

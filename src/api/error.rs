@@ -341,6 +341,8 @@ impl ErrorKind {
                 RequestError::GroupConflict { .. } => (409, "group_conflict"),
                 RequestError::NoResponders { .. } => (503, "no_responders"),
                 RequestError::CallDropped { .. } => (503, "call_dropped"),
+                RequestError::ServiceOverloaded { .. } => (429, "service_overloaded"),
+                RequestError::RecipientsUnknown => (503, "recipients_unknown"),
                 RequestError::WorkerLost => (502, "worker_lost"),
                 RequestError::CallTimeout { .. } => (504, "timeout"),
                 RequestError::ReplyDropped => (502, "reply_dropped"),
@@ -369,6 +371,7 @@ impl ErrorKind {
                 RequestError::QueueFull { .. }
                 | RequestError::DurableUnavailable { .. }
                 | RequestError::Overloaded { .. }
+                | RequestError::ServiceOverloaded { .. }
                 | RequestError::Paused
                 | RequestError::NotLeader
                 | RequestError::StateRateLimited { .. }

@@ -71,6 +71,16 @@ pub enum RequestError {
     #[error("the worker or its broker failed during the call; the handler may have run")]
     WorkerLost,
     #[error(
+        "the workers of {queue} could not start the call in time, and it has not run; add workers or \
+         slots, or make fewer calls"
+    )]
+    ServiceOverloaded { queue: Arc<str> },
+    #[error(
+        "the broadcast has not run, because its workers were still reconnecting after a restart or a \
+         failure; retry in a few seconds"
+    )]
+    RecipientsUnknown,
+    #[error(
         "no reply within {timeout_ms} ms; the handler may have run; check the workers, or raise \
          the timeout"
     )]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use slab::Slab;
 
-use super::message::{Message, ToCaller, ToHome};
+use super::message::{BroadcastPart, Message, ToCaller, ToHome};
 use super::router::{Caller, Output, Router};
 use super::scan_timer::ScanTimer;
 use crate::types::{Call, CallId, CallKind, CallerEvent, NewCall, Outcome, QueueAddress, Route};
@@ -15,6 +15,7 @@ use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 const BACKOFF_MS_MIN: u64 = 4;
 const BACKOFF_MS_MAX: u64 = 128;
+const MOVED_PART_DELAY_MS: u64 = 20;
 
 /// Tables up to this capacity are never shrunk.
 const RETAINED_ENTRIES: usize = 256;
@@ -69,6 +70,10 @@ struct Parts {
     total: Option<u32>,
     ended: HashSet<u32>,
     skipped: u32,
+    /// The parts that wait to be sent to the queue's new owner.
+    moved: Vec<BroadcastPart>,
+    /// The routes on which such parts have left.
+    homes: Vec<Route>,
 }
 
 /// Returns the session of a caller and a key that is unique in it, or else its HTTP request.
@@ -115,7 +120,7 @@ impl Callers {
 
     /// Whether a call has left on this route and not ended.
     pub(super) fn uses(&self, route: Route) -> bool {
-        self.calls.iter().any(|(_, pending)| pending.home == Some(route))
+        self.calls.iter().any(|(_, pending)| pending.homes().any(|home| home == route))
     }
 
     /// Starts a call. `caller` must have no other.
@@ -189,8 +194,8 @@ impl Callers {
     /// Ends a call without an outcome.
     pub(super) fn cancel(&mut self, router: &mut Router, id: CallId) {
         let pending = self.remove(id);
-        if let Some(route) = pending.home {
-            router.send(route, Message::Home(pending.queue, ToHome::Cancel(id)));
+        for route in pending.homes() {
+            router.send(route, Message::Home(Arc::clone(&pending.queue), ToHome::Cancel(id)));
         }
     }
 
@@ -215,6 +220,10 @@ impl Callers {
         match (event, &mut pending.progress) {
             (ToCaller::Rejected(failure), _) => self.reject(router, now, id, failure),
             (ToCaller::Returned(call), _) => self.send(router, now, call),
+            (ToCaller::Moved(part), Progress::Broadcast(parts)) => {
+                parts.moved.push(part);
+                self.timer.add(now, now.after_ms(MOVED_PART_DELAY_MS));
+            }
             (event, Progress::Broadcast(parts)) => {
                 if parts.update(router, pending.caller, event) {
                     let caller = self.remove(id).caller;
@@ -228,7 +237,7 @@ impl Callers {
                 let caller = self.remove(id).caller;
                 router.emit(Output::Caller(caller, CallerEvent::Outcome(outcome)));
             }
-            (ToCaller::Recipients(_) | ToCaller::Skipped(_), _) => {}
+            (ToCaller::Recipients(_) | ToCaller::Skipped(_) | ToCaller::Moved(_), _) => {}
         }
     }
 
@@ -289,6 +298,12 @@ impl Callers {
                 continue;
             }
             self.timer.add(now, pending.deadline);
+            if let Progress::Broadcast(parts) = &mut pending.progress
+                && !parts.moved.is_empty()
+                && !parts.send_moved(router, &pending.queue)
+            {
+                self.timer.add(now, now.after_ms(MOVED_PART_DELAY_MS));
+            }
             if let Progress::Http(retry) = &mut pending.progress {
                 if retry.at <= now {
                     retry.at = MonoTime::NEVER;
@@ -318,7 +333,30 @@ impl Callers {
     }
 }
 
+impl Pending {
+    /// The routes to the services that may have the call.
+    fn homes(&self) -> impl Iterator<Item = Route> {
+        let later =
+            if let Progress::Broadcast(parts) = &self.progress { &parts.homes[..] } else { &[] };
+        self.home.into_iter().chain(later.iter().copied())
+    }
+}
+
 impl Parts {
+    /// Sends the moved parts to the queue's owner. Returns `false` if that is unreachable.
+    fn send_moved(&mut self, router: &mut Router, queue: &Arc<QueueAddress>) -> bool {
+        let Ok(home) = router.to_home(queue, router.remote_owner(queue)) else {
+            return false;
+        };
+        if !self.homes.contains(&home) {
+            self.homes.push(home);
+        }
+        for part in self.moved.drain(..) {
+            router.send(home, Message::Home(Arc::clone(queue), ToHome::Part(part)));
+        }
+        true
+    }
+
     /// Returns whether the broadcast is complete.
     fn update(&mut self, router: &mut Router, caller: Caller, event: ToCaller) -> bool {
         let mut tell = |event| router.emit(Output::Caller(caller, event));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::census::Report;
 use crate::types::{
     Body, Call, CallId, CallKind, LogAddress, Member, MemberId, Outcome, Publication, QueueAddress,
     Stream,
@@ -22,6 +23,8 @@ pub enum Message {
     Home(Arc<QueueAddress>, ToHome),
     Member(MemberAddress, ToMember),
     Log(LogAddress, ToLog),
+    /// For every shard of the receiving broker.
+    Census(Report),
     /// For the caller on this shard of the receiving broker.
     Caller {
         shard: u16,
@@ -56,6 +59,8 @@ pub enum ToHome {
         call: Arc<Call>,
         part: u32,
     },
+    /// Follows [`ToCaller::Moved`].
+    Part(BroadcastPart),
     Topic(LogAddress, ToTopic),
 }
 
@@ -123,6 +128,16 @@ pub enum ToCaller {
     Skipped(u32),
     /// An HTTP pop took the call, but nothing of its response was written.
     Returned(Arc<Call>),
+    /// The queue has moved before this part could start.
+    Moved(BroadcastPart),
+}
+
+/// The job of a broadcast for the worker with this secret.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BroadcastPart {
+    pub(super) call: Arc<Call>,
+    pub(super) part: u32,
+    pub(super) secret: Arc<str>,
 }
 
 /// The work of one worker on a call. A broadcast has a part for each worker, and any other call
@@ -168,14 +183,16 @@ pub struct Register {
     pub(super) busy: u32,
     /// The secret that identifies a broadcast worker.
     pub(super) broadcast: Option<Arc<str>>,
+    /// The worker has lost its session, or the owner with which it was registered.
+    pub(super) follows_fault: bool,
 }
 
 /// Why a member leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Departure {
-    /// Its client has asked for that, and still answers the calls that it has.
+    /// Its client has asked for that, or has closed its session in an orderly way.
     Requested,
-    /// Its session or link has ended.
+    /// Its session or link has failed.
     Closed,
     /// Its client has missed its pings, and may only be busy.
     Unresponsive,
@@ -190,6 +207,8 @@ impl Message {
             Message::Call(call)
             | Message::Home(_, ToHome::Returned { call, .. })
             | Message::Member(_, ToMember::Assign { call, .. })
+            | Message::Home(_, ToHome::Part(BroadcastPart { call, .. }))
+            | Message::Caller { event: ToCaller::Moved(BroadcastPart { call, .. }), .. }
             | Message::Caller { event: ToCaller::Returned(call), .. } => Some(&call.body),
             Message::Home(_, ToHome::Finished { undelivered, .. }) => undelivered.as_ref()?.body(),
             Message::Caller { event: ToCaller::Part(_, outcome), .. } => outcome.body(),
@@ -218,11 +237,14 @@ impl Message {
             Message::Log(_, ToLog::Messages { publication, .. }) => {
                 Some(TenantId::from_u128(publication.tenant))
             }
-            Message::Member(..) | Message::Log(..) | Message::Caller { .. } => None,
+            Message::Member(..)
+            | Message::Log(..)
+            | Message::Census(_)
+            | Message::Caller { .. } => None,
         }
     }
 
-    /// Whether the sender says that it does not own a queue, so its view may be newer.
+    /// Whether the sender's view may be newer, for example because it does not own a queue.
     pub fn reports_move(&self) -> bool {
         match self {
             Message::Member(_, ToMember::Ended(Some(failure)))
@@ -230,6 +252,7 @@ impl Message {
             | Message::Caller { event: ToCaller::Rejected(failure), .. } => {
                 failure.code == "owner_moved"
             }
+            Message::Census(_) | Message::Caller { event: ToCaller::Moved(_), .. } => true,
             _ => false,
         }
     }
@@ -239,6 +262,8 @@ impl Message {
             Message::Call(call)
             | Message::Home(_, ToHome::Returned { call, .. })
             | Message::Member(_, ToMember::Assign { call, .. })
+            | Message::Home(_, ToHome::Part(BroadcastPart { call, .. }))
+            | Message::Caller { event: ToCaller::Moved(BroadcastPart { call, .. }), .. }
             | Message::Caller { event: ToCaller::Returned(call), .. } => Some(call),
             _ => None,
         }
@@ -252,9 +277,12 @@ impl Message {
             }
             Message::Home(queue, ToHome::Topic(..)) => queue.order_key(),
             Message::Log(log, _) => !log.key,
-            Message::Call(call) | Message::Home(_, ToHome::Returned { call, .. }) => {
-                call.id.key() as u32
-            }
+            Message::Census(_) => 0,
+            Message::Call(call)
+            | Message::Home(
+                _,
+                ToHome::Returned { call, .. } | ToHome::Part(BroadcastPart { call, .. }),
+            ) => call.id.key() as u32,
             Message::Home(_, ToHome::Cancel(call)) | Message::Caller { call, .. } => {
                 call.key() as u32
             }

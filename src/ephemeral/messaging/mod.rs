@@ -25,6 +25,7 @@
 //! - A call that is not cancelled has exactly one outcome.
 //! - A worker never holds more calls than it has slots, also across moves of its queue.
 //! - A call is rejected with a temporary error only if no worker has received it.
+//! - A broadcast ends without an error only if it has reached every broadcast worker.
 //! - A subscriber gets each partition in order, with a gap wherever messages may be missing.
 //! - Only the messages of topics are dropped when a route is full, and a gap then follows.
 //!
@@ -36,10 +37,11 @@
 //! | Home shard | `services`, `service`, `pool`, `capacity`, `topic`, `publishes` |
 //! | Worker's shard | `workers` |
 //! | Subscriber's shard | `subscribers`, `fan_out`, `log`, `turns` |
-//! | All | `message`, `router`, `registrar`, `dropped`, `scan_timer` |
+//! | All | `message`, `router`, `registrar`, `census`, `dropped`, `scan_timer` |
 
 mod callers;
 mod capacity;
+mod census;
 mod dropped;
 mod fan_out;
 mod log;
@@ -59,6 +61,7 @@ mod workers;
 use std::sync::Arc;
 
 use callers::Callers;
+use census::Reporter;
 pub use fan_out::Sink;
 pub use log::Published;
 pub use message::{Departure, Message, SessionMember};
@@ -96,6 +99,7 @@ pub struct Messaging {
     services: Services,
     workers: Workers,
     subscribers: Subscribers,
+    reporter: Reporter,
 }
 
 /// The frames of clients.
@@ -296,8 +300,7 @@ impl Messaging {
 
     /// Fails a popped call that cannot be written into the pop's response.
     pub fn fail_call(&mut self, call: &Call, caller: Route, err: RequestError) {
-        let event = ToCaller::Rejected(Box::new(err.into()));
-        self.router.tell_caller(caller, call.origin.shard, call.id, event);
+        self.router.reject(caller, call.origin.shard, call.id, err);
     }
 }
 
@@ -328,9 +331,7 @@ impl Messaging {
     pub fn on_link_closed(&mut self, link: LinkId) {
         self.remove_peer(link);
         let route = Route::Link { core: self.router.core, link };
-        for core in 0..self.router.shards {
-            self.router.post(core, Input::LinkClosed(route));
-        }
+        self.router.post_to_all(|| Input::LinkClosed(route));
     }
 
     /// Passes a message from a link to the shard that it is for.
@@ -341,6 +342,7 @@ impl Messaging {
             Message::Home(queue, _) => queue.home(shards),
             Message::Member(..) | Message::Log(..) => core,
             Message::Caller { shard, .. } => *shard,
+            &Message::Census(report) => return self.router.post_to_all(|| Input::Census(report)),
         };
         if shard < shards {
             self.router.post(shard, Input::Message { from: Route::Link { core, link }, message });
@@ -360,6 +362,14 @@ impl Messaging {
             Message::Call(call) => {
                 let event = ToCaller::Rejected(Box::new(LINK_CONGESTED.into()));
                 Message::Caller { shard: self.router.core, call: call.id, event }
+            }
+            Message::Home(_, ToHome::Part(part)) => {
+                let event = ToCaller::Part(part.part, Outcome::failure(LINK_CONGESTED));
+                Message::Caller { shard: self.router.core, call: part.call.id, event }
+            }
+            &mut Message::Caller { shard, call, event: ToCaller::Moved(ref part) } => {
+                let event = ToCaller::Part(part.part, Outcome::failure(LINK_CONGESTED));
+                return Some(Message::Caller { shard, call, event });
             }
             Message::Member(_, ToMember::Assign { call, part }) => {
                 let job = JobId { call: call.id, part: *part };
@@ -389,6 +399,7 @@ impl Messaging {
     pub fn follow_placement(&mut self, now: MonoTime) {
         self.workers.follow_placement(&mut self.router, now);
         self.subscribers.follow_placement(&mut self.router, now);
+        self.reporter.report(&mut self.router, now, &self.workers);
         for queue in self.router.registry.take_topic_gaps() {
             queue.destinations().iter().for_each(|&log| self.router.tell_log(log, ToLog::Gap));
         }
@@ -404,6 +415,7 @@ impl Messaging {
             services: Services::default(),
             workers: Workers::default(),
             subscribers: Subscribers::default(),
+            reporter: Reporter::default(),
         }
     }
 
@@ -456,6 +468,7 @@ impl Messaging {
                     Message::Member(address, message) => {
                         self.workers.on_message(context.router, now, from, address, message);
                     }
+                    Message::Census(_) => unreachable!("it arrives as an input of its own"),
                     Message::Log(address, message) => {
                         self.subscribers.on_message(context.router, now, address, message);
                     }
@@ -469,6 +482,9 @@ impl Messaging {
                     self.workers.on_link_closed(context.router, now, route);
                     self.subscribers.on_link_closed(now, route);
                     self.callers.on_link_closed(context.router, route);
+                }
+                Input::Census(report) => {
+                    self.router.census.on_report(now, &self.router.registry.placement(), report);
                 }
                 Input::Queue(event) => on_queue_event(&mut self.services, context, *event),
             }
@@ -501,13 +517,20 @@ impl Messaging {
         }
         let calls = self.callers.timer.due_at().min(self.workers.timer.due_at());
         let topics = self.subscribers.next_deadline().min(self.router.dropped.due_at());
-        calls.min(topics).min(self.workers.registrar.retry_at).min(self.services.next_tick())
+        calls
+            .min(topics)
+            .min(self.reporter.due_at)
+            .min(self.workers.registrar.retry_at)
+            .min(self.services.next_tick())
     }
 
     pub fn tick(&mut self, now: MonoTime, shard: &mut Shard, effects: &mut Vec<Effect>) {
         self.callers.tick(&mut self.router, now);
         self.workers.tick(&mut self.router, now);
         self.subscribers.tick(&mut self.router, now);
+        if self.reporter.due_at <= now {
+            self.reporter.report(&mut self.router, now, &self.workers);
+        }
         for log in self.router.dropped.take_due(now) {
             self.router.tell_log(log, ToLog::Gap);
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::message::{Message, ToHome};
 use super::router::Router;
 use crate::types::{QueueAddress, Route};
-use queen_types::{MemberNumber, MonoTime};
+use queen_types::{MemberNumber, MonoTime, Placement};
 
 const RETRY_MS_MIN: u64 = 5;
 const RETRY_MS_MAX: u64 = 160;
@@ -26,11 +26,32 @@ pub(super) struct Attempt {
     serial: u64,
     home: Route,
     owner: Option<MemberNumber>,
+    is_confirmed: bool,
 }
 
 impl Membership {
     pub(super) fn is_current(&self, serial: u64) -> bool {
         self.current.is_some_and(|attempt| attempt.serial == serial)
+    }
+
+    /// Records that the home shard has accepted the current attempt.
+    pub(super) fn confirm(&mut self) {
+        self.current.iter_mut().for_each(|attempt| attempt.is_confirmed = true);
+    }
+
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.current.is_some_and(|attempt| attempt.is_confirmed)
+    }
+
+    /// Whether this broker, or the remote `owner`, has accepted the current attempt.
+    pub(super) fn is_confirmed_by(&self, owner: Option<MemberNumber>) -> bool {
+        self.current.is_some_and(|attempt| attempt.is_confirmed && attempt.owner == owner)
+    }
+
+    /// Whether the owner of the current attempt has left the cluster without ending it.
+    pub(super) fn has_lost_owner(&self, placement: &Placement) -> bool {
+        let owner = self.current.filter(|attempt| attempt.is_confirmed).and_then(|it| it.owner);
+        owner.is_some_and(|owner| placement.incarnations.iter().all(|&(it, _)| it != owner))
     }
 
     pub(super) fn uses(&self, route: Route) -> bool {
@@ -89,7 +110,8 @@ impl<K> Registrar<K> {
             return None;
         };
         self.last_serial += 1;
-        membership.current = Some(Attempt { serial: self.last_serial, home, owner });
+        membership.current =
+            Some(Attempt { serial: self.last_serial, home, owner, is_confirmed: false });
         Some(self.last_serial)
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
+use super::census::{Census, Report};
 use super::dropped::Dropped;
 use super::message::{Message, SessionMember, ToCaller, ToLog};
 use crate::registry::QueueRegistry;
@@ -15,7 +16,7 @@ use crate::types::{
 };
 use queen_api::Failure;
 use queen_types::limits::UNBUDGETED_BYTES;
-use queen_types::{Charge, MemberNumber, RequestError, RequestId, cores_of};
+use queen_types::{Charge, MemberNumber, MonoTime, RequestError, RequestId, cores_of};
 
 /// The estimated memory of a message in a batch, apart from its body.
 const MESSAGE_BYTES: usize = 192;
@@ -31,6 +32,7 @@ pub(super) enum Input {
     Forward(LinkId, Message),
     /// No further message arrives by this route.
     LinkClosed(Route),
+    Census(Report),
     Queue(Box<QueueEvent>),
 }
 
@@ -99,7 +101,8 @@ pub struct Peer {
 pub(super) struct Router {
     pub(super) core: u16,
     pub(super) shards: u16,
-    incarnation: u64,
+    pub(super) incarnation: u64,
+    pub(super) census: Census,
     pub(super) registry: Arc<QueueRegistry>,
     pub(super) peers: HashMap<MemberNumber, Peer>,
     pub(super) inbox: VecDeque<Input>,
@@ -123,6 +126,7 @@ impl Router {
             core,
             shards,
             incarnation,
+            census: Census::default(),
             registry,
             peers: HashMap::new(),
             inbox: VecDeque::new(),
@@ -165,10 +169,17 @@ impl Router {
     ) -> Result<Route, RequestError> {
         match owner {
             None => Ok(Route::Core(queue.home(self.shards))),
-            Some(owner) => {
-                self.usable(self.peers.get(&owner)).ok_or(RequestError::OwnerUnreachable)
-            }
+            Some(owner) => self.to_peer(owner).ok_or(RequestError::OwnerUnreachable),
         }
+    }
+
+    pub(super) fn to_peer(&self, member: MemberNumber) -> Option<Route> {
+        self.usable(self.peers.get(&member))
+    }
+
+    /// See [`Census::is_complete`].
+    pub(super) fn has_all_workers(&mut self, now: MonoTime, queue: &QueueAddress) -> bool {
+        self.census.is_complete(now, &self.registry.placement(), queue)
     }
 
     /// Returns the route to a caller's shard that does not pass the queue's owner, if there is one.
@@ -245,6 +256,15 @@ impl Router {
         self.send(route, Message::Caller { shard, call, event });
     }
 
+    /// Tells a caller that no worker has received its call, and none will.
+    pub(super) fn reject(&mut self, route: Route, shard: u16, call: CallId, err: RequestError) {
+        self.tell_caller(route, shard, call, ToCaller::Rejected(Box::new(err.into())));
+    }
+
+    pub(super) fn post_to_all(&mut self, input: impl Fn() -> Input) {
+        (0..self.shards).for_each(|core| self.post(core, input()));
+    }
+
     #[inline]
     pub(super) fn emit(&mut self, output: Output) {
         self.steps += 1;
@@ -264,7 +284,7 @@ impl Router {
     fn add_to_batch(&mut self, core: u16, input: Input) {
         let bytes = match &input {
             Input::Message { message, .. } | Input::Forward(_, message) => message.body_bytes(),
-            Input::LinkClosed(_) | Input::Queue(_) => 0,
+            Input::LinkClosed(_) | Input::Census(_) | Input::Queue(_) => 0,
         };
         let batch = &mut self.open_batches[usize::from(core)];
         if batch.bytes > 0 && batch.bytes + MESSAGE_BYTES + bytes > UNBUDGETED_BYTES {

@@ -48,10 +48,15 @@ impl ScanTimer {
         if self.due_at() > now {
             return false;
         }
+        self.restart(now, entries);
+        true
+    }
+
+    /// Like [`Self::begin_scan`], for a search that happens whether or not it is due.
+    pub(super) fn restart(&mut self, now: MonoTime, entries: usize) {
         self.earliest = MonoTime::NEVER;
         let pause_us = entries as u64 * PAUSE_NS_PER_ENTRY / 1_000;
         self.not_before = MonoTime::from_us(now.as_us() + pause_us);
-        true
     }
 }
 

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use hashbrown::{DefaultHashBuilder, HashTable};
 use slab::Slab;
 
-use super::message::{MemberAddress, Message, ToCaller, ToHome, ToLog, ToMember, ToTopic};
+use super::message::{
+    BroadcastPart, MemberAddress, Message, ToCaller, ToHome, ToLog, ToMember, ToTopic,
+};
 use super::publishes::Publishes;
 use super::router::{Input, Router};
 use super::service::Service;
@@ -161,7 +163,7 @@ impl Services {
         &mut self,
         context: &mut Context<'_>,
         address: &Arc<QueueAddress>,
-        creates: impl FnOnce(&Context<'_>) -> bool,
+        creates: impl FnOnce(&mut Context<'_>) -> bool,
     ) -> Result<Option<usize>, RequestError> {
         let known = self.find(address);
         if let Some(key) = known {
@@ -238,9 +240,12 @@ impl Services {
 
     #[inline]
     pub(super) fn on_call(&mut self, context: &mut Context<'_>, from: Route, call: Arc<Call>) {
-        let may_wait = |context: &Context<'_>| {
+        let may_wait = |context: &mut Context<'_>| {
             let is_early = context.router.registry.consumers_expected_until() > context.now;
-            call.kind == CallKind::Single && (call.waits_for_responder || is_early)
+            let is_broadcast = call.kind == CallKind::Broadcast;
+            call.waits_for_responder
+                || is_early
+                || (is_broadcast && !context.router.has_all_workers(context.now, &call.queue))
         };
         let found = if context.router.registry.paused() {
             Err(RequestError::Paused)
@@ -259,8 +264,22 @@ impl Services {
             Ok(None) => RequestError::NoResponders { queue: Arc::clone(&call.queue.name) },
             Err(err) => err,
         };
-        let event = ToCaller::Rejected(Box::new(err.into()));
-        context.router.tell_caller(from, call.origin.shard, call.id, event);
+        context.router.reject(from, call.origin.shard, call.id, err);
+    }
+
+    /// Continues the part of a broadcast that was waiting at the queue's previous owner.
+    #[cold]
+    fn on_part(&mut self, context: &mut Context<'_>, from: Route, part: BroadcastPart) {
+        let Call { id, origin, .. } = *part.call;
+        let event = match self.attached(context, &part.call.queue, |_| true) {
+            Ok(Some(key)) => {
+                self.entries[key].service.continue_part(context.router, context.now, from, part);
+                return self.after_change(context, key);
+            }
+            Ok(None) | Err(RequestError::OwnerMoved) => ToCaller::Moved(part),
+            Err(err) => ToCaller::Part(part.part, Outcome::failure(err)),
+        };
+        context.router.tell_caller(from, origin.shard, id, event);
     }
 
     /// Runs a call that is for the queue itself.
@@ -326,6 +345,9 @@ impl Services {
         address: &Arc<QueueAddress>,
         message: ToHome,
     ) {
+        if let ToHome::Part(part) = message {
+            return self.on_part(context, from, part);
+        }
         if let ToHome::Topic(log, message) = message {
             return self.on_topic_message(
                 context,
@@ -364,7 +386,7 @@ impl Services {
             ToHome::Freed { registration, slots } => {
                 service.free_slots(router, now, registration, slots);
             }
-            ToHome::Topic(..) => unreachable!("handled above"),
+            ToHome::Part(_) | ToHome::Topic(..) => unreachable!("handled above"),
         }
         self.after_change(context, key);
     }
@@ -460,8 +482,9 @@ impl Services {
         if entry.service.queue.as_mut().is_some_and(|queue| queue.set_has_calls(has_calls)) {
             self.offer_calls(context, key);
         }
-        if self.entries[key].tick_at > context.now.after_ms(TICK_MS) {
-            self.schedule(key, context.now.after_ms(TICK_MS));
+        let due_at = self.entries[key].service.timer.due_at().min(context.now.after_ms(TICK_MS));
+        if self.entries[key].tick_at > due_at {
+            self.schedule(key, due_at);
         }
     }
 
@@ -502,7 +525,8 @@ impl Services {
                 return;
             };
             let Entry { service, topic, .. } = &mut self.entries[key];
-            let next = service.fail_overdue(context.router, context.now);
+            service.fail_overdue(context.router, context.now);
+            let next = service.timer.due_at();
             let has_calls = service.has_calls_to_pop();
             if let Some(queue) = &mut service.queue {
                 queue.set_has_calls(has_calls);
@@ -514,7 +538,7 @@ impl Services {
                 self.remove(key);
             } else {
                 service.shrink();
-                self.schedule(key, next.max(context.now.after_ms(TICK_MS)));
+                self.schedule(key, next.max(context.now.after_ms(1)));
             }
         }
     }

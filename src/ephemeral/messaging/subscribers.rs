@@ -76,8 +76,6 @@ pub(super) struct Subscribers {
 struct Topic {
     membership: Membership,
     stream: Stream,
-    /// The home shard has confirmed the current registration.
-    is_open: bool,
     /// The newest generation of the queue that has reached the current registration.
     generation: Option<u64>,
     fan_out: FanOut,
@@ -163,7 +161,6 @@ impl Subscribers {
                     _charge: router.registry.charge_overhead(tenant, TOPIC_BYTES)?,
                     membership: Membership { queue, current: None },
                     stream,
-                    is_open: false,
                     generation: None,
                     fan_out: FanOut::default(),
                     counted_bytes: 0,
@@ -177,7 +174,7 @@ impl Subscribers {
         let subscriber = Subscriber::new(client, member.map(Arc::new), credit, charge);
         let key = self.topics[topic as usize].fan_out.add(subscriber);
         self.turns.get_or_add(client.session, tenant).subscribers.insert(client.id, (topic, key));
-        if self.topics[topic as usize].is_open {
+        if self.topics[topic as usize].membership.is_confirmed() {
             self.join(router, topic, &[key]);
         }
         Ok(())
@@ -215,7 +212,8 @@ impl Subscribers {
         topic.count_bytes(&mut self.sizes, topic_key);
         let SessionMember { session, id } = subscriber.client;
         self.turns.get_mut(session).expect("it has a subscriber").subscribers.remove(&id);
-        if let Some(member) = subscriber.member.as_ref().filter(|_| topic.is_open) {
+        if let Some(member) = subscriber.member.as_ref().filter(|_| topic.membership.is_confirmed())
+        {
             topic.tell_home(router, topic_key, ToTopic::Leave(member.id));
         }
         if topic.fan_out.subscribers().is_empty() {
@@ -284,7 +282,6 @@ impl Subscribers {
     /// Ends a log's registration, and schedules another.
     fn reopen_later(&mut self, now: MonoTime, key: u32) {
         let topic = &mut self.topics[key as usize];
-        topic.is_open = false;
         topic.generation = None;
         self.registrar.delay(now, key, &mut topic.membership);
     }
@@ -336,7 +333,7 @@ impl Subscribers {
             ToLog::Opened { generation } => {
                 self.follow_generation(key, generation, false);
                 let topic = &mut self.topics[key as usize];
-                topic.is_open = true;
+                topic.membership.confirm();
                 let keys = topic.fan_out.subscribers().iter().map(|(key, _)| key as u32);
                 for keys in Vec::from_iter(keys).chunks(JOIN_MEMBERS_MAX) {
                     self.join(router, key, keys);

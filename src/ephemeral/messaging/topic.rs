@@ -196,7 +196,11 @@ impl Topic {
             let options = queue.configuration().effective;
             let publication = queue.publication(&options, payloads, |_| None);
             // The members stay when the queue is replaced, so that causes no gap.
-            router.publish(&watchers, &Arc::new(Publication { generation: 0, ..publication }), false);
+            router.publish(
+                &watchers,
+                &Arc::new(Publication { generation: 0, ..publication }),
+                false,
+            );
         }
     }
 }

@@ -20,7 +20,7 @@ use super::scan_timer::ScanTimer;
 use crate::registry::OverheadCharge;
 use crate::types::{Call, CallOrigin, Member, Outcome, QueueAddress, Route};
 use queen_api::Failure;
-use queen_types::{MonoTime, RequestError};
+use queen_types::{MemberNumber, MonoTime, Placement, RequestError};
 
 /// The estimated memory of a worker on its shard, apart from its label and names.
 const WORKER_BYTES: usize = 512;
@@ -35,6 +35,8 @@ pub struct NewWorker {
     pub busy: u32,
     /// The secret that identifies a broadcast worker.
     pub broadcast: Option<Arc<str>>,
+    /// The client has lost the session in which it served before.
+    pub is_resumed: bool,
 }
 
 /// A call of which nothing was written to its worker.
@@ -72,6 +74,8 @@ struct Worker {
     /// See [`NewWorker::busy`].
     inherited: u32,
     broadcast: Option<Arc<str>>,
+    /// See [`Register::follows_fault`].
+    follows_fault: bool,
     /// By the call's number.
     held: HashMap<u32, Held>,
     numbers: HashMap<JobId, u32>,
@@ -147,6 +151,20 @@ impl Workers {
         held.any(|held| held.home == route && !held.is_cancelled)
     }
 
+    /// Whether this broker, or the remote `owner`, has yet to confirm a broadcast worker of its queues.
+    pub(super) fn has_unconfirmed_broadcast(
+        &self,
+        placement: &Placement,
+        owner: Option<MemberNumber>,
+    ) -> bool {
+        self.all().any(|(_, Worker { broadcast, state, membership, .. })| {
+            broadcast.is_some()
+                && matches!(state, State::Starting | State::Serving)
+                && !membership.is_confirmed_by(owner)
+                && placement.remote_owner(membership.queue.placement) == owner
+        })
+    }
+
     /// Adds a worker, whose id must be free.
     pub(super) fn add(
         &mut self,
@@ -164,6 +182,7 @@ impl Workers {
             slots: new.slots,
             inherited: new.busy,
             broadcast: new.broadcast,
+            follows_fault: new.is_resumed,
             held: HashMap::new(),
             numbers: HashMap::new(),
         };
@@ -192,6 +211,7 @@ impl Workers {
                 slots: worker.slots,
                 busy: worker.inherited + worker.held.len() as u32,
                 broadcast: worker.broadcast.clone(),
+                follows_fault: worker.follows_fault,
             });
             worker.membership.tell_home(router, |_| ToHome::Register(register));
         }
@@ -307,11 +327,13 @@ impl Workers {
                     held.cancel(router, member, number);
                 }
             }
-            (ToMember::Registered, Some(worker))
-                if is_current && worker.state == State::Starting =>
-            {
-                worker.state = State::Serving;
-                router.emit(Output::Member(member, MemberEvent::Started));
+            (ToMember::Registered, Some(worker)) if is_current => {
+                worker.membership.confirm();
+                worker.follows_fault = false;
+                if worker.state == State::Starting {
+                    worker.state = State::Serving;
+                    router.emit(Output::Member(member, MemberEvent::Started));
+                }
             }
             (ToMember::Ended(error), _) if is_current => self.on_ended(router, now, member, error),
             _ => {}
@@ -380,6 +402,8 @@ impl Workers {
     pub(super) fn on_link_closed(&mut self, router: &mut Router, now: MonoTime, route: Route) {
         let lost = self.all().filter(|(_, it)| it.membership.uses(route)).map(|(member, _)| member);
         for member in Vec::from_iter(lost) {
+            let worker = Self::get_mut(&mut self.by_session, member).expect("listed above");
+            worker.follows_fault |= worker.membership.is_confirmed();
             self.on_ended(router, now, member, None);
         }
     }
@@ -388,7 +412,8 @@ impl Workers {
     pub(super) fn follow_placement(&mut self, router: &mut Router, now: MonoTime) {
         let moved = self.all().filter(|(_, worker)| worker.membership.has_moved(router));
         for member in Vec::from_iter(moved.map(|(member, _)| member)) {
-            let worker = self.get(member).expect("listed above");
+            let worker = Self::get_mut(&mut self.by_session, member).expect("listed above");
+            worker.follows_fault |= worker.membership.has_lost_owner(&router.registry.placement());
             worker.unregister(router, Departure::Moved);
             self.on_ended(router, now, member, None);
         }
@@ -521,6 +546,7 @@ mod tests {
             slots: 1_000,
             busy: 0,
             broadcast: None,
+            is_resumed: false,
         };
         workers.add(router, now, member, worker).unwrap();
         for key in 0..1_000 {

@@ -34,7 +34,9 @@ pub struct Message {
 /// Why no further message will arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadEnd {
-    /// The client has closed the WebSocket or the connection, and processes no more output.
+    /// The client has sent a close frame, and processes no more output.
+    Closed,
+    /// The connection has ended without that, or the broker is closing it.
     Left,
     /// The broker must close the WebSocket with this reason.
     Failed(CloseReason),
@@ -74,7 +76,7 @@ impl Reader {
                 }
                 Event::Ping(payload) => socket.send_control(Control::Pong, &payload),
                 Event::Pong => {}
-                Event::Close => break,
+                Event::Close => return Err(ReadEnd::Closed),
             }
         }
         Err(ReadEnd::Left)

@@ -77,6 +77,8 @@ pub(super) struct Clients {
     pub(super) workers: Vec<WorkerRecord>,
     /// The chance that nothing of a pop's response is written.
     pub(super) lost_pops_percent: u64,
+    /// New workers say that they have served before.
+    pub(super) has_lost_sessions: bool,
     last_request: u64,
 }
 
@@ -99,6 +101,7 @@ impl Clients {
             calls: Vec::new(),
             workers: Vec::new(),
             lost_pops_percent: 0,
+            has_lost_sessions: false,
             last_request: 0,
         }
     }
@@ -215,6 +218,7 @@ impl Clients {
             slots,
             busy,
             broadcast: broadcast.map(Arc::from),
+            is_resumed: self.has_lost_sessions,
         };
         self.cluster
             .with(node, |messaging, now| messaging.serve(now, member_of(index), worker))

@@ -57,6 +57,8 @@ pub(super) struct Cluster {
     last_link: u32,
     /// The latest owners, which not all brokers may have adopted.
     owners: Vec<MemberNumber>,
+    /// By broker. One that becomes an owner again has joined with a new number.
+    numbers: Vec<MemberNumber>,
 }
 
 fn member(broker: usize) -> MemberNumber {
@@ -124,9 +126,11 @@ impl Cluster {
             link_messages: 0,
             links: Vec::new(),
             last_link: 0,
+            numbers: (0..brokers).map(member).collect(),
             owners: (0..brokers).map(member).collect(),
         };
         cluster.repair();
+        while cluster.step() {}
         cluster.advance(CONSUMER_GRACE_MS + 1);
         cluster
     }
@@ -254,27 +258,48 @@ impl Cluster {
         self.now = end;
     }
 
-    /// Chooses new owners. Each broker learns of them with [`Self::adopt`].
+    /// Adds or removes an owner. Each broker learns of that with [`Self::adopt`].
     pub(super) fn change_owners(&mut self) {
-        let all = (0..self.brokers.len()).map(member);
-        self.owners = all.filter(|_| self.random.chance(60)).collect();
-        if self.owners.is_empty() {
-            self.owners.push(member(0));
+        let broker = self.random_node().broker;
+        let number = self.numbers[broker];
+        if !self.owners.contains(&number) {
+            self.numbers[broker] = self.last_joined() + 1;
+            self.owners.push(self.numbers[broker]);
+        } else if self.owners.len() > 1 {
+            self.owners.retain(|&owner| owner != number);
         }
     }
 
+    fn last_joined(&self) -> MemberNumber {
+        self.numbers.iter().copied().max().unwrap_or(0)
+    }
+
+    /// Tells a node about a link that it has opened, under the number that it knows for the peer.
+    fn announce(&mut self, link: LinkId, [node, peer]: [Node; 2]) {
+        let incarnation = member(peer.broker) as u64;
+        let number = self.brokers[node.broker].registry.placement().incarnations[peer.broker].0;
+        self.with(node, |messaging, now| {
+            messaging.remove_peer(link);
+            messaging.set_peer(now, number, Peer { link, incarnation, is_stalled: false });
+        });
+    }
+
     pub(super) fn adopt(&mut self, broker: usize) {
-        let members = (0..self.brokers.len()).map(member);
         let placement = Placement {
             owners: self.owners.clone(),
-            local: Some(member(broker)),
-            last_joined: self.brokers.len() as MemberNumber,
-            incarnations: members.map(|member| (member, member as u64)).collect(),
+            local: Some(self.numbers[broker]),
+            last_joined: self.last_joined(),
+            incarnations: self.numbers.iter().copied().zip(1..).collect(),
         };
         let registry = &self.brokers[broker].registry;
         if **registry.placement() != placement {
             registry.expect_consumers_until(self.now.after_ms(CONSUMER_GRACE_MS));
             registry.set_placement(placement);
+            let own =
+                self.links.iter().filter(|it| it.ends[0].broker == broker && !it.is_closed[0]);
+            for (id, ends) in Vec::from_iter(own.map(|link| (link.id, link.ends))) {
+                self.announce(id, ends);
+            }
         }
         for shard in 0..self.brokers[broker].cores.len() {
             while self.with_core(Node { broker, shard }, ShardCore::process_moves) {}
@@ -328,8 +353,7 @@ impl Cluster {
                     is_broken: false,
                     is_closed: [false; 2],
                 });
-                let peer = Peer { link: id, incarnation: member(broker) as u64, is_stalled: false };
-                self.with(node, |messaging, now| messaging.set_peer(now, member(broker), peer));
+                self.announce(id, ends);
             }
         }
     }
@@ -346,7 +370,7 @@ impl Cluster {
     /// Sometimes starts a fault, or repairs one.
     pub(super) fn inject_fault(&mut self, moves_queues: bool) {
         match self.random.below(100) {
-            0 if moves_queues => self.change_owners(),
+            0 | 21 if moves_queues => self.change_owners(),
             1..8 => {
                 let broker = self.random_node().broker;
                 self.adopt(broker);

@@ -1,13 +1,15 @@
 //! Calls and topics on several brokers with several shards each.
 //!
 //! `cluster` delivers the messages in a random order, moves queues and breaks links. `calls` runs
-//! random clients on it and checks what they observe, and `scenarios` has fixed cases. `topics`
+//! random clients on it and checks what they observe, and `scenarios`, `overload` and `broadcasts` have fixed cases. `topics`
 //! does both with the clients of `audience`.
 
 mod audience;
+mod broadcasts;
 mod calls;
 mod clients;
 mod cluster;
+mod overload;
 mod scenarios;
 mod topics;
 

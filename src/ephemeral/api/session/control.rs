@@ -66,6 +66,7 @@ pub struct Serve {
     pub slots: u32,
     pub busy: u32,
     pub broadcast: Option<Arc<str>>,
+    pub is_resumed: bool,
 }
 
 /// Declares the fields of a frame. `op` and `id` have been read from it before.
@@ -98,6 +99,7 @@ frame_fields!(ServeFields<'a> {
     slots: u32,
     busy: Option<u32>,
     broadcast: Option<String>,
+    resumed: Option<bool>,
     #[serde(borrow)]
     label: Option<&'a RawValue>,
 });
@@ -233,7 +235,7 @@ fn operation(op: &str, id: Option<u32>, text: &str) -> Result<Operation, Request
 }
 
 fn serve(id: u32, fields: ServeFields<'_>) -> Result<Serve, RequestError> {
-    let ServeFields { queue, slots, busy, broadcast, label, .. } = fields;
+    let ServeFields { queue, slots, busy, broadcast, resumed, label, .. } = fields;
     let busy = busy.unwrap_or(0);
     if slots == 0 || slots.max(busy) > limits::WORKER_SLOTS_MAX {
         let text =
@@ -253,6 +255,7 @@ fn serve(id: u32, fields: ServeFields<'_>) -> Result<Serve, RequestError> {
         slots,
         busy,
         broadcast: broadcast.map(Arc::from),
+        is_resumed: resumed == Some(true),
     })
 }
 

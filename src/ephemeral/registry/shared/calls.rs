@@ -71,6 +71,11 @@ impl SharedQueue {
         self.waiters().saturating_sub(subscribers.unwrap_or(0))
     }
 
+    /// Whether the consumer of an HTTP pop may be busy with its messages.
+    pub(crate) fn has_busy_poller(&self, now: MonoTime) -> bool {
+        now.as_us() < self.busy_until_us.load(Ordering::Relaxed)
+    }
+
     /// Counts a worker that has left as a live consumer until `end`.
     pub(crate) fn expect_worker_until(&self, end: MonoTime) {
         self.cold().worker_expected_until_us.fetch_max(end.as_us(), Ordering::Relaxed);

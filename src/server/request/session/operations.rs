@@ -40,9 +40,16 @@ impl Session {
         let tenant = tenant.ok_or(RequestError::bad_request("the first frame must be connect"))?;
         let handler = self.handler();
         match operation {
-            Operation::Serve(Serve { id, queue, member, slots, busy, broadcast }) => {
+            Operation::Serve(Serve { id, queue, member, slots, busy, broadcast, is_resumed }) => {
                 let queue = self.admit_member(id, &queue)?;
-                let worker = NewWorker { queue, member: self.sign(member), slots, busy, broadcast };
+                let worker = NewWorker {
+                    queue,
+                    member: self.sign(member),
+                    slots,
+                    busy,
+                    broadcast,
+                    is_resumed,
+                };
                 handler.with_messaging(|it, now| it.serve(now, self.member(id), worker))?;
             }
             Operation::Subscribe { id, queue, member, credit } => {

@@ -60,6 +60,7 @@ async fn read(session: Rc<Session>) {
         }
     };
     match end {
+        ReadEnd::Closed => session.abandon(CloseReason::NORMAL, Departure::Requested),
         ReadEnd::Left => session.abandon(CloseReason::NORMAL, Departure::Closed),
         ReadEnd::Failed(reason) => session.close(reason),
     }

@@ -9,18 +9,23 @@
 //!              +----------+  returned, because nothing was written to the worker
 //! ```
 
+mod broadcasts;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
 use slab::Slab;
 
+use self::broadcasts::Broadcasts;
 use super::capacity::{AttachedQueue, ReservedBytes};
 use super::message::{
-    Departure, JobId, MemberAddress, Message, Register, Registration, ToCaller, ToMember,
+    BroadcastPart, Departure, JobId, MemberAddress, Message, Register, Registration, ToCaller,
+    ToMember,
 };
-use super::pool::{Candidate, Pool, Waiting};
+use super::pool::{Candidate, Pool, TimeLimit, Waiting};
 use super::router::Router;
+use super::scan_timer::ScanTimer;
 use crate::registry::{CONSUMER_GRACE_MS, OverheadCharge, SharedQueue};
 use crate::types::{
     Call, CallId, CallKind, Member, MemberChange, MemberId, Outcome, Policy, Route,
@@ -31,6 +36,9 @@ use queen_types::{MonoTime, RequestError, limits};
 const WORKER_BYTES: usize = 448;
 
 const RETAINED_JOBS: usize = 128;
+
+/// Visiting a waiting call costs as much as this many entries of a flat table.
+const SCAN_COST: usize = 4;
 
 const EVICTED: RequestError = RequestError::CallDropped { cause: "newer calls filled its queue" };
 const EXPIRED: RequestError = RequestError::CallDropped { cause: "its queue's TTL passed" };
@@ -48,7 +56,8 @@ pub(super) struct Service {
     members: BTreeMap<MemberId, usize>,
     pools: Pools,
     jobs: HashMap<JobId, Job>,
-    broadcasts: HashMap<CallId, Broadcast>,
+    /// When [`Self::fail_overdue`] is next needed.
+    pub(super) timer: ScanTimer,
     /// Orders the arrivals of jobs, and the turns of workers.
     sequence: u64,
     /// The arrivals and departures of workers that have not been announced yet.
@@ -58,7 +67,7 @@ pub(super) struct Service {
 #[derive(Debug, Default)]
 struct Pools {
     ordinary: Pool,
-    broadcast: BTreeMap<Arc<str>, Pool>,
+    broadcasts: Broadcasts,
 }
 
 #[derive(Debug)]
@@ -73,6 +82,8 @@ struct Worker {
     /// The slots that other calls occupy.
     busy: u32,
     turn: u64,
+    /// It has left at its own request, so it is not missing from a broadcast.
+    has_resigned: bool,
     /// `None` once it has left.
     charge: Option<OverheadCharge>,
 }
@@ -82,6 +93,8 @@ struct Job {
     caller: Route,
     caller_shard: u16,
     arrival: u64,
+    /// Set if it has started after a long wait.
+    limit: Option<TimeLimit>,
     state: JobState,
 }
 
@@ -91,10 +104,9 @@ enum JobState {
     Running { worker: usize, is_cancelled: bool },
 }
 
-#[derive(Debug)]
-struct Broadcast {
-    parts: u32,
-    unfinished: u32,
+/// Whether a call fails while its queue has no live consumer.
+fn needs_consumer(call: &Call) -> bool {
+    call.kind == CallKind::Single && !call.waits_for_responder
 }
 
 impl Pools {
@@ -102,12 +114,12 @@ impl Pools {
     fn get(&mut self, key: &PoolKey) -> Option<&mut Pool> {
         match key {
             None => Some(&mut self.ordinary),
-            Some(secret) => self.broadcast.get_mut(secret),
+            Some(secret) => self.broadcasts.pools.get_mut(secret),
         }
     }
 
     fn all(&mut self) -> impl Iterator<Item = &mut Pool> {
-        self.broadcast.values_mut().chain([&mut self.ordinary])
+        self.broadcasts.pools.values_mut().chain([&mut self.ordinary])
     }
 }
 
@@ -126,7 +138,7 @@ impl Worker {
 
 impl Service {
     pub(super) fn is_empty(&self) -> bool {
-        self.workers.is_empty() && self.jobs.is_empty()
+        self.workers.is_empty() && self.jobs.is_empty() && self.pools.broadcasts.is_empty()
     }
 
     /// Whether a caller may still wait for one of the jobs.
@@ -139,7 +151,7 @@ impl Service {
     /// Frees the memory that a burst has left.
     pub(super) fn shrink(&mut self) {
         self.jobs.shrink_to(RETAINED_JOBS.max(2 * self.jobs.len()));
-        self.broadcasts.shrink_to(2 * self.broadcasts.len());
+        self.pools.broadcasts.shrink();
     }
 
     /// Whether a call waits that an HTTP pop could take.
@@ -169,7 +181,7 @@ impl Service {
     ) {
         let Call { id, origin, .. } = *call;
         let result = self.admit(router, now, &call).and_then(|()| match call.kind {
-            CallKind::Broadcast => self.broadcast(router, now, from, &call),
+            CallKind::Broadcast => self.broadcast(router, now, from, call),
             _ => {
                 let job = self.new_job(from, &call);
                 self.place(router, now, job, None, (call, 0), &mut None)
@@ -180,23 +192,14 @@ impl Service {
             Ok(()) => traffic.accepted += 1,
             Err(err) => {
                 traffic.rejected += 1;
-                router.tell_caller(
-                    from,
-                    origin.shard,
-                    id,
-                    ToCaller::Rejected(Box::new(err.into())),
-                );
+                router.reject(from, origin.shard, id, err);
             }
         }
     }
 
     #[inline]
     fn admit(&mut self, router: &Router, now: MonoTime, call: &Call) -> Result<(), RequestError> {
-        let has_consumer = match call.kind {
-            CallKind::Broadcast => !self.pools.broadcast.is_empty(),
-            _ => call.waits_for_responder || self.live_until(router) > now,
-        };
-        if !has_consumer {
+        if needs_consumer(call) && self.live_until(router) <= now {
             return Err(RequestError::NoResponders { queue: Arc::clone(&call.queue.name) });
         }
         self.queue.as_mut().expect("attached by the caller").check_size(call)
@@ -216,31 +219,7 @@ impl Service {
     fn new_job(&mut self, caller: Route, call: &Call) -> Job {
         self.sequence += 1;
         let state = JobState::Waiting(None);
-        Job { caller, caller_shard: call.origin.shard, arrival: self.sequence, state }
-    }
-
-    fn broadcast(
-        &mut self,
-        router: &mut Router,
-        now: MonoTime,
-        from: Route,
-        call: &Arc<Call>,
-    ) -> Result<(), RequestError> {
-        let pools = Vec::from_iter(self.pools.broadcast.keys().cloned());
-        let parts = pools.len() as u32;
-        self.broadcasts.insert(call.id, Broadcast { parts, unfinished: parts });
-        router.tell_caller(from, call.origin.shard, call.id, ToCaller::Recipients(parts));
-        let mut payload = None;
-        for (part, pool) in (0..).zip(pools) {
-            let job = self.new_job(from, call);
-            let work = (Arc::clone(call), part);
-            if let Err(err) = self.place(router, now, job, Some(pool), work, &mut payload) {
-                let event = ToCaller::Part(part, Outcome::failure(err));
-                router.tell_caller(from, call.origin.shard, call.id, event);
-                self.end_part(call.id);
-            }
-        }
-        Ok(())
+        Job { caller, caller_shard: call.origin.shard, arrival: self.sequence, limit: None, state }
     }
 
     /// Starts a job on a worker of the pool, or lets it wait.
@@ -274,8 +253,13 @@ impl Service {
                 result => break result?,
             }
         };
-        let waiting = Waiting { call, part, since: now, _reservation: reservation };
-        self.pools.get(&pool_key).expect("found above").waiting.insert(job.arrival, waiting);
+        let limit = TimeLimit::new(now, call.deadline);
+        let is_absent = pool_key.as_ref().and_then(|it| self.pools.broadcasts.absent.get(it));
+        self.timer.add_deadline(
+            is_absent.map_or(limit.late_at, |it| it.expected_until.min(limit.late_at)),
+        );
+        let waiting = Waiting { call, part, limit, _reservation: reservation };
+        self.pools.get(&pool_key).expect("found above").add_call(job.arrival, waiting);
         job.state = JobState::Waiting(pool_key);
         self.jobs.insert(id, job);
         Ok(())
@@ -339,6 +323,7 @@ impl Service {
                 self.pools.get(pool_key).and_then(Pool::take_worker).expect("checked above");
             let job = self.jobs.get_mut(&waiting.job()).expect("a waiting call has a job");
             job.state = JobState::Running { worker, is_cancelled: false };
+            job.limit = Some(waiting.limit).filter(|limit| limit.is_long_wait(now));
             self.assign(router, worker, waiting.call, waiting.part);
         }
     }
@@ -351,10 +336,10 @@ impl Service {
         pool: &PoolKey,
     ) -> Option<Waiting> {
         loop {
-            let (_, waiting) = self.pools.get(pool)?.take_call()?;
+            let waiting = self.pools.get(pool)?.take_call(now)?;
             let queue = self.queue.as_mut().expect("only a service with a queue has waiting calls");
             if waiting.start_by(queue.options().ttl_ms) > now {
-                queue.traffic.wait_us += now.since(waiting.since).as_micros() as u64;
+                queue.traffic.wait_us += waiting.limit.waited_us(now);
                 return Some(waiting);
             }
             self.expire(router, now, &waiting);
@@ -400,19 +385,8 @@ impl Service {
     #[inline]
     fn remove_job(&mut self, id: JobId) -> Option<Job> {
         let job = self.jobs.remove(&id)?;
-        if !self.broadcasts.is_empty() {
-            self.end_part(id.call);
-        }
+        self.pools.broadcasts.end_part(id.call);
         Some(job)
-    }
-
-    fn end_part(&mut self, call: CallId) {
-        if let Some(broadcast) = self.broadcasts.get_mut(&call) {
-            broadcast.unfinished = broadcast.unfinished.saturating_sub(1);
-            if broadcast.unfinished == 0 {
-                self.broadcasts.remove(&call);
-            }
-        }
     }
 
     /// Removes a job that is in no pool, and tells its caller why.
@@ -447,8 +421,11 @@ impl Service {
         let Some((job, worker)) = self.take_running(id) else {
             return;
         };
-        if !self.broadcasts.is_empty() {
-            self.end_part(id.call);
+        self.pools.broadcasts.end_part(id.call);
+        if let Some(limit) = job.limit.filter(|limit| limit.late_at <= now)
+            && let Some(pool) = self.pools.get(&self.workers[worker].pool)
+        {
+            pool.on_overload(now, limit);
         }
         if let Some(outcome) = undelivered {
             router.tell_caller(
@@ -473,22 +450,32 @@ impl Service {
         let Some((job, worker)) = self.take_running(id) else {
             return;
         };
-        let pool = self.workers[worker].pool.clone();
+        let Worker { ref pool, has_resigned, .. } = self.workers[worker];
+        let pool = pool.clone();
         self.update_worker(router, now, worker, |worker| worker.jobs -= 1);
         let Job { caller, caller_shard, .. } = job;
-        if matches!(job.state, JobState::Running { is_cancelled: true, .. }) {
-            return self.end_part(id.call);
-        }
-        if let Err(err) = self.place(router, now, job, pool, (call, part), &mut None) {
-            let event = ToCaller::Part(part, Outcome::failure(err));
-            router.tell_caller(caller, caller_shard, id.call, event);
-            self.end_part(id.call);
-        }
+        let event = match pool {
+            _ if matches!(job.state, JobState::Running { is_cancelled: true, .. }) => None,
+            Some(_) if has_resigned && self.pools.get(&pool).is_none() => {
+                Some(ToCaller::Skipped(part))
+            }
+            Some(secret) if self.queue.is_none() => {
+                Some(ToCaller::Moved(BroadcastPart { call, part, secret }))
+            }
+            pool => match self.place(router, now, job, pool, (call, part), &mut None) {
+                Ok(()) => return,
+                Err(err) => Some(ToCaller::Part(part, Outcome::failure(err))),
+            },
+        };
+        self.pools.broadcasts.end_part(id.call);
+        event
+            .into_iter()
+            .for_each(|event| router.tell_caller(caller, caller_shard, id.call, event));
     }
 
     /// Withdraws the waiting jobs of a call, and tells the workers of its running ones.
     pub(super) fn cancel(&mut self, router: &mut Router, call: CallId) {
-        for part in 0..self.broadcasts.get(&call).map_or(1, |broadcast| broadcast.parts) {
+        for part in 0..self.pools.broadcasts.cancel(call) {
             self.cancel_job(router, JobId { call, part });
         }
     }
@@ -522,10 +509,10 @@ impl Service {
         route: Route,
         register: Register,
     ) -> Result<(), RequestError> {
-        let Register { address, member, slots, busy, broadcast } = register;
+        let Register { address, member, slots, busy, broadcast, follows_fault } = register;
         if let Some(secret) = &broadcast
-            && self.pools.broadcast.len() >= limits::BROADCAST_WORKERS_MAX
-            && !self.pools.broadcast.contains_key(secret)
+            && self.pools.broadcasts.pools.len() >= limits::BROADCAST_WORKERS_MAX
+            && !self.pools.broadcasts.pools.contains_key(secret)
         {
             return Err(RequestError::QuotaExceeded {
                 text: "the queue has reached its limit of 4096 broadcast workers; use another queue",
@@ -537,7 +524,9 @@ impl Service {
         shared.count_workers(1);
         match &broadcast {
             Some(secret) => {
-                self.pools.broadcast.entry(Arc::clone(secret)).or_default().workers += 1
+                let expected_until = router.registry.consumers_expected_until();
+                let others_until = if follows_fault { expected_until } else { MonoTime::ZERO };
+                self.pools.broadcasts.add_worker(secret, others_until);
             }
             None => self.pools.ordinary.workers += 1,
         }
@@ -554,8 +543,18 @@ impl Service {
         let id = member.id;
         self.member_changes.push(MemberChange::Joined(Arc::clone(&member)));
         let pool = broadcast;
-        let worker =
-            Worker { member, route, address, pool, slots, jobs: 0, busy, turn: 0, charge: None };
+        let worker = Worker {
+            member,
+            route,
+            address,
+            pool,
+            slots,
+            jobs: 0,
+            busy,
+            turn: 0,
+            has_resigned: false,
+            charge: None,
+        };
         worker.tell(router, ToMember::Registered);
         let key = self.workers.insert(worker);
         self.members.insert(id, key);
@@ -606,7 +605,10 @@ impl Service {
         self.members.remove(&worker.member.id);
         self.member_changes.push(MemberChange::Left(worker.member.id));
         let pool_key = worker.pool.clone();
-        self.update_worker(router, now, key, |worker| worker.charge = None);
+        self.update_worker(router, now, key, |worker| {
+            worker.charge = None;
+            worker.has_resigned = departure == Departure::Requested;
+        });
         if let Some(queue) = &mut self.queue {
             let grace_ms = match departure {
                 Departure::Unresponsive => queue.options().lease_ms.max(CONSUMER_GRACE_MS),
@@ -622,14 +624,7 @@ impl Service {
         let pool = self.pools.get(&pool_key).expect("a registered worker has a pool");
         pool.workers -= 1;
         if let Some(secret) = pool_key.filter(|_| pool.workers == 0) {
-            let pool = self.pools.broadcast.remove(&secret).expect("found above");
-            for id in pool.waiting.values().map(Waiting::job) {
-                match departure {
-                    Departure::Requested => self.end_job(router, id, ToCaller::Skipped(id.part)),
-                    Departure::Moved => self.fail(router, id, RequestError::OwnerMoved),
-                    _ => self.fail(router, id, RequestError::WorkerLost),
-                }
-            }
+            self.on_broadcast_worker_left(router, now, secret, departure);
         }
     }
 
@@ -657,10 +652,20 @@ impl Service {
         }
     }
 
+    /// Fails the waiting calls. After a move, those that are part of a broadcast can continue.
     pub(super) fn fail_waiting(&mut self, router: &mut Router, err: &RequestError) {
+        self.pools.broadcasts.fail_held(router, err);
         let waiting = self.pools.all().flat_map(|pool| std::mem::take(&mut pool.waiting));
-        for id in Vec::from_iter(waiting.map(|(_, waiting)| waiting.job())) {
-            self.fail(router, id, err.clone());
+        for waiting in Vec::from_iter(waiting.map(|(_, waiting)| waiting)) {
+            let id = waiting.job();
+            let event = match (&self.jobs[&id].state, err) {
+                (JobState::Waiting(Some(secret)), RequestError::OwnerMoved) => {
+                    let secret = Arc::clone(secret);
+                    ToCaller::Moved(BroadcastPart { call: waiting.call, part: id.part, secret })
+                }
+                _ => ToCaller::Part(id.part, Outcome::failure(err.clone())),
+            };
+            self.end_job(router, id, event);
         }
     }
 
@@ -670,46 +675,61 @@ impl Service {
         while let Some((_, &key)) = self.members.first_key_value() {
             self.remove_worker(router, now, key, Departure::Moved, Some(err.clone()));
         }
+        self.pools.broadcasts.pools.clear();
+        self.pools.broadcasts.absent.clear();
         self.queue = None;
     }
 
-    /// Fails the waiting calls that have expired or have no live consumer. Returns when that can
-    /// next be the case.
-    pub(super) fn fail_overdue(&mut self, router: &mut Router, now: MonoTime) -> MonoTime {
+    /// Fails the waiting calls that have expired, have no live consumer or must be shed, and sets
+    /// [`Self::timer`].
+    pub(super) fn fail_overdue(&mut self, router: &mut Router, now: MonoTime) {
+        self.timer.restart(now, SCAN_COST * self.jobs.len());
+        self.tick_broadcasts(router, now);
         let live_until = self.live_until(router);
         let Some(queue) = &mut self.queue else {
-            return MonoTime::NEVER;
+            return;
         };
         let ttl_ms = queue.options().ttl_ms;
         let name = Arc::clone(queue.shared.name());
-        let has_no_workers = self.pools.ordinary.workers == 0;
-        let needs_consumer =
-            |call: &Call| call.kind == CallKind::Single && !call.waits_for_responder;
-        let mut next = MonoTime::NEVER;
-        let mut is_overdue = |waiting: &Waiting| {
-            let mut end = waiting.start_by(ttl_ms);
-            if needs_consumer(&waiting.call) && has_no_workers {
-                // An HTTP pop that is waiting now can end at any time.
-                end = end.min(live_until).min(now.after_ms(CONSUMER_GRACE_MS));
-            }
-            if end > now {
-                next = next.min(end);
-            }
-            end <= now
-        };
+        let has_pollers = queue.shared.has_busy_poller(now);
         let mut overdue = Vec::new();
         for pool in self.pools.all() {
-            overdue.extend(pool.waiting.extract_if(.., |_, waiting| is_overdue(waiting)));
-        }
-        for (_, waiting) in overdue {
-            if waiting.start_by(ttl_ms) <= now {
-                self.expire(router, now, &waiting);
-            } else {
-                self.queue.as_mut().expect("checked above").traffic.rejected += 1;
-                let err = RequestError::NoResponders { queue: Arc::clone(&name) };
-                self.fail(router, waiting.job(), err);
+            let has_workers = pool.workers > 0;
+            let shed_at = |waiting: &Waiting| {
+                let is_served =
+                    has_workers || (has_pollers && waiting.call.kind == CallKind::Single);
+                if is_served { waiting.limit.late_at } else { MonoTime::NEVER }
+            };
+            let is_overdue = |_: &u64, waiting: &mut Waiting| {
+                let mut end = waiting.start_by(ttl_ms).min(shed_at(waiting));
+                if needs_consumer(&waiting.call) && !has_workers {
+                    // An HTTP pop that is waiting now can end at any time.
+                    end = end.min(live_until).min(now.after_ms(CONSUMER_GRACE_MS));
+                }
+                self.timer.add_deadline(if end > now { end } else { MonoTime::NEVER });
+                end <= now
+            };
+            for (_, waiting) in Vec::from_iter(pool.waiting.extract_if(.., is_overdue)) {
+                let is_shed = shed_at(&waiting) <= now;
+                if is_shed {
+                    pool.on_overload(now, waiting.limit);
+                }
+                overdue.push((waiting, is_shed));
             }
         }
-        next
+        for (waiting, is_shed) in overdue {
+            if !is_shed && waiting.start_by(ttl_ms) <= now {
+                self.expire(router, now, &waiting);
+                continue;
+            }
+            self.queue.as_mut().expect("checked above").traffic.rejected += 1;
+            let queue = Arc::clone(&name);
+            let err = if is_shed {
+                RequestError::ServiceOverloaded { queue }
+            } else {
+                RequestError::NoResponders { queue }
+            };
+            self.fail(router, waiting.job(), err);
+        }
     }
 }

@@ -1,0 +1,143 @@
+//! Decides whether a home shard knows all broadcast workers of a queue after the owners have changed.
+//!
+//! Each shard of the cluster registers its workers with their new owners at its own pace. Once a
+//! broker has confirmed all broadcast workers that a shard has for it, that shard sends a [`Report`]
+//! to all its shards. The list of a queue that has moved is complete when every shard has reported.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+use serde::{Deserialize, Serialize};
+
+use super::message::Message;
+use super::router::{Input, Router};
+use super::workers::Workers;
+use crate::types::{QueueAddress, Route};
+use queen_types::{MemberNumber, MonoTime, Placement};
+
+/// How often a shard checks whether its workers have been confirmed.
+const POLL_MS: u64 = 10;
+
+/// A broker that is not a member yet counts for this long after its report.
+const NEWCOMER_MS: u64 = 30_000;
+
+/// Orders the placements of a cluster, in which owners are only removed between two joins.
+type PlacementId = (MemberNumber, Reverse<usize>);
+
+fn id_of(placement: &Placement) -> PlacementId {
+    (placement.last_joined, Reverse(placement.owners.len()))
+}
+
+/// Says that the receiver has all broadcast workers of one shard for the queues that it owns.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Report {
+    incarnation: u64,
+    shard: u16,
+    shards: u16,
+    placement: PlacementId,
+}
+
+/// The latest reports of one broker.
+#[derive(Debug)]
+struct Reports {
+    placement: PlacementId,
+    /// Bitmask of its shards that have not reported for this placement.
+    missing: u64,
+    received_at: MonoTime,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Census {
+    /// By incarnation.
+    received: HashMap<u64, Reports>,
+    /// The last placement for which all shards have reported.
+    complete: Option<Arc<Placement>>,
+}
+
+/// Sends the reports of one shard.
+#[derive(Debug, Default)]
+pub(super) struct Reporter {
+    /// The last report to each member, and the route that it took.
+    sent: HashMap<MemberNumber, (PlacementId, Route)>,
+    /// When to send the reports that are missing.
+    pub(super) due_at: MonoTime,
+}
+
+impl Reporter {
+    /// Reports to the members that have confirmed this shard's workers. Must be repeated when a link
+    /// has opened or the placement has changed.
+    pub(super) fn report(&mut self, router: &mut Router, now: MonoTime, workers: &Workers) {
+        let placement = Arc::clone(&router.registry.placement());
+        let id = id_of(&placement);
+        self.due_at = MonoTime::NEVER;
+        self.sent.retain(|_, (sent, _)| *sent == id);
+        let (incarnation, shard, shards) = (router.incarnation, router.core, router.shards);
+        let report = Report { incarnation, shard, shards, placement: id };
+        for &member in &placement.owners {
+            let remote = Some(member).filter(|_| placement.local != Some(member));
+            let route = remote.map_or(Some(Route::Core(shard)), |member| router.to_peer(member));
+            let Some(route) = route.filter(|&route| self.sent.get(&member) != Some(&(id, route)))
+            else {
+                continue;
+            };
+            if workers.has_unconfirmed_broadcast(&placement, remote) {
+                self.due_at = now.after_ms(POLL_MS);
+                continue;
+            }
+            self.sent.insert(member, (id, route));
+            match remote {
+                Some(_) => router.send(route, Message::Census(report)),
+                None => router.post_to_all(|| Input::Census(report)),
+            }
+        }
+    }
+}
+
+impl Census {
+    pub(super) fn on_report(&mut self, now: MonoTime, placement: &Arc<Placement>, report: Report) {
+        let Report { incarnation, shard, shards, placement: id } = report;
+        let missing = u64::MAX.unbounded_shr(64_u32.saturating_sub(shards.into()));
+        let fresh = || Reports { placement: id, missing, received_at: now };
+        let reports = self.received.entry(incarnation).or_insert_with(fresh);
+        if reports.placement < id {
+            *reports = fresh();
+        }
+        if reports.placement == id {
+            reports.missing &= !1_u64.unbounded_shl(shard.into());
+        }
+        self.received.retain(|_, reports| reports.placement >= id_of(placement));
+        self.update(placement);
+    }
+
+    fn update(&mut self, placement: &Arc<Placement>) {
+        let has_reported = |(_, incarnation): &(MemberNumber, u64)| {
+            let reports = self.received.get(incarnation);
+            reports.is_some_and(|it| it.placement == id_of(placement) && it.missing == 0)
+        };
+        if placement.local.is_some() && placement.incarnations.iter().all(has_reported) {
+            self.complete = Some(Arc::clone(placement));
+        }
+    }
+
+    /// Whether every broadcast worker of a queue that is connected to the cluster is registered here.
+    pub(super) fn is_complete(
+        &mut self,
+        now: MonoTime,
+        placement: &Arc<Placement>,
+        queue: &QueueAddress,
+    ) -> bool {
+        if placement.local.is_none() {
+            return true;
+        }
+        self.update(placement);
+        // Workers may already be registering with the next owner.
+        let is_outdated = self.received.iter().any(|(incarnation, reports)| {
+            let is_member = || placement.incarnations.iter().any(|(_, known)| known == incarnation);
+            reports.placement > id_of(placement)
+                && (is_member() || now < reports.received_at.after_ms(NEWCOMER_MS))
+        });
+        !is_outdated
+            && self.complete.as_ref().is_some_and(|it| it.keeps(placement, queue.placement))
+    }
+}

@@ -217,6 +217,14 @@ fn violation(text: &'static str) -> CloseReason {
 }
 
 fn unmask(bytes: &mut [u8], mask: [u8; 4]) {
+    // Blocks of a fixed size become vector instructions without a loop.
+    let (blocks, rest) = bytes.as_chunks_mut::<128>();
+    blocks.iter_mut().for_each(|block| unmask_words(block, mask));
+    unmask_words(rest, mask);
+}
+
+#[inline(always)]
+fn unmask_words(bytes: &mut [u8], mask: [u8; 4]) {
     let (words, rest) = bytes.as_chunks_mut::<4>();
     for word in words {
         *word = (u32::from_ne_bytes(*word) ^ u32::from_ne_bytes(mask)).to_ne_bytes();

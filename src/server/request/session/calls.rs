@@ -17,8 +17,10 @@ use queen_net::{ConnectionBudget, ConnectionCharge};
 use queen_types::limits::{SESSION_CALLS_MAX, SESSION_UNSENT_BYTES_MAX};
 use queen_types::{MonoTime, RequestError, TenantId};
 
-/// The frames of a message that are executed before their results are sent.
+/// The part of a message that is executed before its results are sent. Those then fit into one write
+/// without another copy, and the memory of their bodies is reused.
 const STEP_FRAMES: usize = 256;
+const STEP_BYTES: usize = 32 * 1024;
 
 /// The estimated memory of a call on the shards of its caller, its queue and its worker.
 const CALL_BYTES: usize = 512;
@@ -75,19 +77,17 @@ impl Session {
             return Err(NOT_CONNECTED);
         }
         self.handler().with_core(|core, now| {
-            let (mut frames, mut checked_bytes, mut unchecked) = (0, 0, None);
-            while frames < STEP_FRAMES && checked_bytes <= INLINE_BODY_BYTES_MAX && !rest.is_empty()
-            {
+            let (mut frames, mut unchecked) = (0, None);
+            let rest_bytes_min = rest.len().saturating_sub(STEP_BYTES);
+            while frames < STEP_FRAMES && rest.len() > rest_bytes_min {
                 frames += 1;
                 match data::decode(message, rest).map_err(|_| MALFORMED)? {
                     Frame::Call(frame) => {
                         let published = frame.published().map(|payload| &payload[..]);
-                        let bytes = published.map_or(0, <[u8]>::len);
-                        if bytes > INLINE_BODY_BYTES_MAX {
+                        if published.is_some_and(|payload| payload.len() > INLINE_BODY_BYTES_MAX) {
                             unchecked = Some(frame);
                             break;
                         }
-                        checked_bytes += bytes;
                         let is_broadcast = frame.is_broadcast();
                         let check = published.map_or(Ok(()), data::check_published);
                         self.start_call(core, now, frame, check)?;

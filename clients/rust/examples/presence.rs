@@ -1,31 +1,43 @@
-//! Lists the users who are in a room.
+//! Follows the users who are in a room.
 //!
 //! Usage: `cargo run -p queen-rpc --example presence [URL]`
 
-use queen_rpc::{Client, Error, Options};
+use queen_rpc::{Client, Error, Member, MemberEvent, Options};
 use serde_json::json;
 
-async fn online(client: &Client, room: &str) -> Result<String, Error> {
-    let members = client.members(room).await?;
-    let mut names =
-        Vec::from_iter(members.iter().filter_map(|member| member.label["name"].as_str()));
-    names.sort_unstable();
-    // A user can be connected more than once.
-    names.dedup();
-    Ok(format!("online: {}", names.join(", ")))
+/// Other clients choose the labels, so a name can be missing.
+fn name(member: &Member) -> &str {
+    member.label["name"].as_str().unwrap_or("anonymous")
 }
 
 pub(crate) async fn run(url: &str) -> Result<String, Error> {
     let client = Client::new(&[url], Options::default())?;
-    // A user is listed until the subscription closes, or its process ends or freezes.
+    // A user is a member until the subscription closes, or its process ends or freezes.
     let mut ada = client.subscribe_with_label("room.7", json!({"name": "ada"})).await?;
-    let mut bob = client.subscribe_with_label("room.7", json!({"name": "bob"})).await?;
-    let before = online(&client, "room.7").await?;
+    let mut bob = None;
 
-    bob.close().await;
-    let after = online(&client, "room.7").await?;
-    ada.close().await;
-    Ok(format!("{before}\n{after}"))
+    let mut lines = Vec::new();
+    let mut watch = client.watch_members("room.7").await?;
+    while let Some(event) = watch.next().await {
+        match event? {
+            // The list comes first, and again whenever changes may have been missed.
+            MemberEvent::List(members) => {
+                let names = Vec::from_iter(members.iter().map(name));
+                lines.push(format!("online: {}", names.join(", ")));
+                bob = Some(client.subscribe_with_label("room.7", json!({"name": "bob"})).await?);
+            }
+            MemberEvent::Joined(member) => {
+                lines.push(format!("joined: {}", name(&member)));
+                ada.close().await;
+            }
+            MemberEvent::Left(member) => {
+                lines.push(format!("left: {}", name(&member)));
+                watch.close().await;
+            }
+        }
+    }
+    drop(bob);
+    Ok(lines.join("\n"))
 }
 
 #[tokio::main(flavor = "current_thread")]

@@ -103,7 +103,7 @@ impl Client {
         }
         let call = Call { flags: BROADCAST, ..options.into_call(queue, payload)? };
         let deadline = call.deadline;
-        let permit = self.calls.acquire(queue, deadline).await?;
+        let permit = self.limit.acquire(queue, deadline).await?;
         let accepted =
             self.connector.retry(deadline, |session| Accepted::start(session, &call)).await?;
         Ok(Replies { call: Some((accepted, permit)), recipients: 0, received: 0, deadline })

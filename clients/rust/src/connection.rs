@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
 use crate::connector::Connector;
-use crate::data::{self, CALL, CANCEL, END, ERROR, FAILURE, RECIPIENTS, REPLY};
+use crate::data::{self, CALL, CANCEL, END, ERROR, FAILURE, GAP, MESSAGE, RECIPIENTS, REPLY};
 use crate::outbox::{Batch, Outgoing};
-use crate::session::{Delivery, Member, Session, Shared};
+use crate::session::{Member, Session, Shared};
 use crate::transport::{Broker, Credentials, SILENCE_LIMIT_S};
 use crate::websocket::{self, Reader, Writer, malformed};
 use crate::{Error, control};
@@ -37,7 +37,8 @@ pub(crate) async fn open(
     let stream = broker.connect().await.map_err(failed)?;
     let seconds_left = Arc::clone(&stream.seconds_left);
     let pinged = Arc::clone(&shared);
-    let on_ping = move |payload| pinged.send(Outgoing::Pong(payload));
+    let on_ping =
+        move |payload| pinged.send(Outgoing::Message(OpCode::Control(Control::Pong), payload));
     let (mut reader, mut writer) =
         websocket::open(stream, &broker.session_url(), on_ping).await.map_err(failed)?;
 
@@ -117,13 +118,17 @@ impl Connection {
         loop {
             let is_text = reader.next_message().await?;
             if is_text {
-                self.handle_text(&reader.read_text().await?, &mut turn).await?;
+                let text = reader.read_text().await?;
+                for frame in control::Frame::parse_all(&text).map_err(|_| malformed())? {
+                    self.handle_control(frame);
+                    turn.count(0).await;
+                }
             }
             while reader.has_more().await? {
                 let frame = data::Frame::read(&mut reader, &mut head).await?;
                 let bytes = frame.content.payload.len();
                 match frame.header.kind {
-                    CALL => self.shared.on_call(frame),
+                    CALL | MESSAGE | GAP => self.shared.on_member_frame(frame),
                     CANCEL => self.shared.on_cancel(frame.header),
                     REPLY | ERROR | FAILURE | RECIPIENTS | END => {
                         self.shared.on_caller_frame(frame);
@@ -135,32 +140,12 @@ impl Connection {
         }
     }
 
-    async fn handle_text(&self, text: &str, turn: &mut Turn) -> io::Result<()> {
-        for frame in control::Frame::parse_all(text).map_err(|_| malformed())? {
-            if frame.op != "messages" {
-                self.handle_control(frame);
-                turn.count(0).await;
-            } else if let Some(deliver) = self.shared.deliver_for(frame.member) {
-                for message in frame.messages {
-                    deliver(Delivery::Message(message.payload));
-                    turn.count(message.payload.get().len()).await;
-                }
-            }
-        }
-        Ok(())
-    }
-
     fn handle_control(&self, frame: control::Frame<'_>) {
         match (frame.op, frame.id) {
             ("result", Some(id)) => self.shared.on_result(id, frame.into_result()),
             ("result", None) => {
                 if let Err(error) = frame.into_result() {
                     tracing::warn!(%error, "an operation has failed");
-                }
-            }
-            ("gap", _) => {
-                if let Some(deliver) = self.shared.deliver_for(frame.member) {
-                    deliver(Delivery::Gap);
                 }
             }
             ("ended", _) => {
@@ -192,7 +177,7 @@ impl Connection {
             match seconds_left.fetch_sub(1, Relaxed) {
                 0 => return Err(io::Error::other("the broker does not respond")),
                 left if left == SILENCE_LIMIT_S - 1 => {
-                    self.shared.send_control(&json!({"op": "ping", "id": 0}));
+                    self.shared.send(Outgoing::control(&json!({"op": "ping", "id": 0})));
                 }
                 _ => {}
             }
@@ -209,8 +194,9 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
+        self.shared.state().is_closed = true;
         self.retire();
-        self.shared.close(&self.reason);
+        self.shared.clear(&self.reason);
     }
 }
 

@@ -9,6 +9,7 @@ use tokio::sync::broadcast;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::control::UNSUPPORTED_VERSION;
+use crate::outbox::Outgoing;
 use crate::session::Session;
 use crate::transport::{Broker, Credentials, without_credentials};
 use crate::{Callback, Error, Options, connection};
@@ -44,7 +45,7 @@ fn check_credential(value: &str) -> Result<(), Error> {
 }
 
 fn renew(session: &Session, token: &str) {
-    session.0.send_control(&json!({"op": "renew", "token": token}));
+    session.0.send(Outgoing::control(&json!({"op": "renew", "token": token})));
 }
 
 fn notify(callback: Option<&Callback>) {
@@ -154,7 +155,7 @@ impl Connector {
                     return Ok(session);
                 }
                 // During an upgrade, another broker may have the right version.
-                Ok(Err(error)) if error.has_code(UNSUPPORTED_VERSION) => {
+                Ok(Err(error)) if error.code() == UNSUPPORTED_VERSION => {
                     mismatch.insert(error).to_string()
                 }
                 // A rejection does not apply to a token that was set in the meantime.

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::Error;
+use crate::{Error, Member};
 
 pub(crate) const VERSION: u32 = 2;
 pub(crate) const UNSUPPORTED_VERSION: &str = "unsupported_version";
@@ -15,25 +15,17 @@ pub(crate) struct Frame<'a> {
     pub(crate) op: &'a str,
     pub(crate) id: Option<u32>,
     pub(crate) member: u32,
-    pub(crate) messages: Vec<Message<'a>>,
     max_message_bytes: Option<usize>,
-    members: Option<&'a RawValue>,
+    members: Vec<Member>,
     next: Option<String>,
     status: u16,
     code: String,
-    reason: Option<String>,
     error: String,
-}
-
-#[derive(Deserialize)]
-pub(crate) struct Message<'a> {
-    #[serde(borrow)]
-    pub(crate) payload: &'a RawValue,
 }
 
 /// The fields of a successful result. Only that of `members` has any.
 pub(crate) struct Response {
-    pub(crate) members: Option<Box<RawValue>>,
+    pub(crate) members: Vec<Member>,
     pub(crate) next: Option<String>,
 }
 
@@ -49,13 +41,11 @@ impl Frame<'_> {
 
     /// Interprets a `result` or `ended`.
     pub(crate) fn into_result(self) -> Result<Response, Error> {
-        let Frame { status, code, reason, error, members, next, .. } = self;
+        let Frame { status, code, error, members, next, .. } = self;
         if (200..300).contains(&status) {
-            return Ok(Response { members: members.map(ToOwned::to_owned), next });
+            return Ok(Response { members, next });
         }
-        let is_temporary =
-            code == "ephemeral_unavailable" || reason.as_deref() == Some("not_executed");
-        Err(Failure { status, code, error }.into_error(is_temporary))
+        Err(Error::of_broker(status, code, error))
     }
 
     /// Interprets the result of `connect`, and returns the size limit of a message.
@@ -72,41 +62,5 @@ impl Frame<'_> {
         let limit = self.max_message_bytes;
         self.into_result()?;
         limit.ok_or_else(|| Error::Unavailable("malformed result of `connect`".to_owned()))
-    }
-}
-
-/// An error of the broker.
-#[derive(Default, Deserialize)]
-pub(crate) struct Failure {
-    #[serde(skip)]
-    pub(crate) status: u16,
-    #[serde(skip)]
-    pub(crate) code: String,
-    pub(crate) error: String,
-}
-
-impl Failure {
-    pub(crate) fn of_call(self) -> Error {
-        match self.code.as_str() {
-            "timeout" => Error::Timeout,
-            "worker_lost" => Error::WorkerLost,
-            "reply_dropped" => Error::ReplyDropped,
-            code => {
-                let is_temporary = code == "ephemeral_forward_failed";
-                self.into_error(is_temporary)
-            }
-        }
-    }
-
-    /// Returns [`Error::Unavailable`] if nothing was executed and a later attempt can succeed.
-    fn into_error(self, is_temporary: bool) -> Error {
-        let Failure { status, code, error } = self;
-        if is_temporary || matches!(&*code, "owner_moved" | "overloaded" | "rate_limited") {
-            Error::Unavailable(format!("{code}: {error}"))
-        } else if matches!(&*code, "" | "outcome_unknown" | "ephemeral_forward_failed") {
-            Error::OutcomeUnknown(error)
-        } else {
-            Error::Rejected { status, code, message: error }
-        }
     }
 }

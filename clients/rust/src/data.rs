@@ -3,9 +3,8 @@
 use std::io;
 
 use serde::Deserialize;
-use serde_json::{json, value::RawValue};
+use serde_json::{Value, json, value::RawValue};
 
-use crate::control::Failure;
 use crate::websocket::{Reader, Writer, malformed};
 use crate::{Error, HandlerError, json};
 
@@ -19,11 +18,15 @@ pub(crate) const END: u8 = 5;
 pub(crate) const CANCEL: u8 = 6;
 pub(crate) const RECIPIENTS: u8 = 7;
 pub(crate) const CREDIT: u8 = 8;
+pub(crate) const PUBLISH: u8 = 9;
+pub(crate) const MESSAGE: u8 = 10;
+pub(crate) const GAP: u8 = 11;
 
 const JSON: u8 = 1;
 pub(crate) const WAIT: u8 = 2;
 pub(crate) const BROADCAST: u8 = 4;
 pub(crate) const PART: u8 = 8;
+pub(crate) const TTL: u8 = 16;
 
 /// The fields of a frame's header that do not describe its [`Content`].
 #[derive(Clone, Copy, Default)]
@@ -119,9 +122,10 @@ impl Frame {
             REPLY => Ok(self.content),
             ERROR => Err(Error::Handler(handler_error(self.content)?)),
             FAILURE => {
-                let details = serde_json::from_slice(&self.content.payload).unwrap_or_default();
-                let (status, code) = (self.header.value as u16, self.content.name);
-                Err(Failure { status, code, ..details }.of_call())
+                let details: Value =
+                    serde_json::from_slice(&self.content.payload).unwrap_or_default();
+                let message = details["error"].as_str().unwrap_or_default().to_owned();
+                Err(Error::of_broker(self.header.value as u16, self.content.name, message))
             }
             _ => Err(Error::OutcomeUnknown("the call has ended without a reply".to_owned())),
         }

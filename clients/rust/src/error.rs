@@ -25,6 +25,10 @@ pub enum Error {
     /// memory for the reply.
     #[error("the broker dropped the reply")]
     ReplyDropped,
+    /// The workers could not have started the call in time, so no handler has run. Sending it again
+    /// at once would add to the overload.
+    #[error("the service is overloaded")]
+    ServiceOverloaded,
     /// The connection failed after the message was sent, so it may have been processed.
     #[error("outcome unknown: {0}")]
     OutcomeUnknown(String),
@@ -47,12 +51,40 @@ pub enum Error {
 }
 
 impl Error {
+    /// Names the kind of error, for logs and metrics: the broker's code if there is one.
+    pub fn code(&self) -> &str {
+        match self {
+            Error::Handler(_) => "handler_error",
+            Error::Timeout | Error::MissingReplies { .. } => "timeout",
+            Error::WorkerLost => "worker_lost",
+            Error::ReplyDropped => "reply_dropped",
+            Error::ServiceOverloaded => "service_overloaded",
+            Error::OutcomeUnknown(_) => "outcome_unknown",
+            Error::Unavailable(_) => "unavailable",
+            Error::Rejected { code, .. } => code,
+            Error::Invalid(_) => "invalid",
+        }
+    }
+
     pub(crate) fn invalid(reason: impl ToString) -> Error {
         Error::Invalid(reason.to_string())
     }
 
-    pub(crate) fn has_code(&self, expected: &str) -> bool {
-        matches!(self, Error::Rejected { code, .. } if code == expected)
+    /// Returns [`Error::Unavailable`] if nothing was executed and a later attempt can succeed.
+    pub(crate) fn of_broker(status: u16, code: String, message: String) -> Error {
+        match &*code {
+            "owner_moved"
+            | "overloaded"
+            | "rate_limited"
+            | "ephemeral_forward_failed"
+            | "ephemeral_unavailable" => Error::Unavailable(format!("{code}: {message}")),
+            "timeout" => Error::Timeout,
+            "worker_lost" => Error::WorkerLost,
+            "reply_dropped" => Error::ReplyDropped,
+            "service_overloaded" => Error::ServiceOverloaded,
+            "" | "outcome_unknown" => Error::OutcomeUnknown(message),
+            _ => Error::Rejected { status, code, message },
+        }
     }
 }
 

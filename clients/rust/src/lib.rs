@@ -35,8 +35,8 @@ use connector::Connector;
 use data::Content;
 pub use error::{Error, HandlerError};
 use limit::QueueLimit;
-pub use members::{Member, MemberKind};
-pub use payload::{Decode, Encode, Headers, Payload, Reply, Request};
+pub use members::{Member, MemberEvent, MemberKind, MemberWatch};
+pub use payload::{Decode, Encode, Headers, Message, Payload, Reply, Request};
 pub use service::{ServeOptions, Service};
 use session::{Call, Session};
 pub use subscription::{Event, Subscription};
@@ -44,7 +44,7 @@ pub use subscription::{Event, Subscription};
 /// Longer timeouts and TTLs are clamped.
 const DURATION_MAX: Duration = Duration::from_secs(86_400);
 /// The broker rounds expiry times down to 100 ms.
-const TTL_MARGIN_MS: u128 = 100;
+const TTL_MARGIN: Duration = Duration::from_millis(100);
 
 /// Reports a change of the connection. It must not block.
 pub type Callback = Arc<dyn Fn() + Send + Sync>;
@@ -58,7 +58,7 @@ pub struct Options {
     pub tenant: Option<String>,
     /// Certificates to trust for https URLs, instead of the system's.
     pub ca_pem: Option<Vec<u8>>,
-    /// Calls in progress per queue, and likewise publishes; further ones wait. Default: 1024.
+    /// Calls and publishes in progress per queue; further ones wait. Default: 1024.
     pub max_pending: usize,
     /// Time limit for the broker to accept a published message. Default: 5 s.
     pub publish_timeout: Duration,
@@ -110,7 +110,13 @@ impl RequestOptions {
         let deadline = Instant::now() + self.timeout.min(DURATION_MAX);
         let content = Content { name: queue.to_owned(), ..payload.encode(&self.headers)? };
         let flags = if self.wait_for_responder { data::WAIT } else { 0 };
-        Ok(Call { content: Arc::new(content), flags, deadline })
+        Ok(Call {
+            kind: data::CALL,
+            flags,
+            content: content.into(),
+            deadline,
+            expires_at: deadline,
+        })
     }
 }
 
@@ -118,8 +124,7 @@ impl RequestOptions {
 #[derive(Clone)]
 pub struct Client {
     connector: Arc<Connector>,
-    calls: Arc<QueueLimit>,
-    publishes: Arc<QueueLimit>,
+    limit: Arc<QueueLimit>,
 }
 
 impl Client {
@@ -131,8 +136,8 @@ impl Client {
         if urls.is_empty() || options.max_pending == 0 {
             return Err(Error::invalid("expected at least one URL, and a positive max_pending"));
         }
-        let [calls, publishes] = [options.max_pending; 2].map(QueueLimit::new);
-        Ok(Client { connector: Arc::new(Connector::new(urls, options)?), calls, publishes })
+        let limit = QueueLimit::new(options.max_pending);
+        Ok(Client { connector: Arc::new(Connector::new(urls, options)?), limit })
     }
 
     /// Replaces the bearer token, including that of running services and subscriptions.
@@ -154,11 +159,8 @@ impl Client {
         payload: impl Encode,
         options: impl Into<RequestOptions>,
     ) -> Result<R, Error> {
-        let call = &options.into().into_call(queue, payload)?;
-        let _permit = self.calls.acquire(queue, call.deadline).await?;
-        let attempt = |session: Arc<Session>| async { session.call(call).await?.into_outcome() };
-        let reply = self.connector.retry(call.deadline, attempt).await?;
-        R::decode(Request::new(reply, call.deadline)?)
+        let call = options.into().into_call(queue, payload)?;
+        R::decode(Request::new(self.execute(&call).await?, call.deadline)?)
     }
 
     /// Sends a message to all subscribers, and returns when the broker has accepted it.
@@ -174,18 +176,20 @@ impl Client {
         ttl: Duration,
     ) -> Result<(), Error> {
         let now = Instant::now();
-        let payload = String::from_utf8(json::encode(payload)?).map_err(Error::invalid)?;
-        let expires_at = now + ttl.min(DURATION_MAX);
-        let deadline = now + self.connector.options.publish_timeout.min(DURATION_MAX);
-        let _permit = self.publishes.acquire(queue, deadline).await?;
-        let queue = serde_json::json!(queue);
-        let attempt = |session: Arc<Session>| {
-            let ttl_ms = (expires_at - Instant::now()).as_millis() + TTL_MARGIN_MS;
-            let frame = format!(
-                r#"{{"op":"publish","queue":{queue},"ttlMs":{ttl_ms},"payload":{payload}}}"#
-            );
-            session.execute(frame, deadline)
+        let content = Content { name: queue.to_owned(), ..Content::json(json::encode(payload)?) };
+        let call = Call {
+            kind: data::PUBLISH,
+            flags: data::TTL,
+            content: content.into(),
+            deadline: now + self.connector.options.publish_timeout.min(DURATION_MAX),
+            expires_at: now + ttl.min(DURATION_MAX) + TTL_MARGIN,
         };
-        self.connector.retry(deadline, attempt).await.map(drop)
+        self.execute(&call).await.map(drop)
+    }
+
+    async fn execute(&self, call: &Call) -> Result<Content, Error> {
+        let _permit = self.limit.acquire(&call.content.name, call.deadline).await?;
+        let attempt = |session: Arc<Session>| async { session.call(call).await?.into_outcome() };
+        self.connector.retry(call.deadline, attempt).await
     }
 }

@@ -1,15 +1,17 @@
-//! Lists the subscribers and workers of a queue.
+//! Lists and watches the subscribers and workers of a queue.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
-use tokio::time::Instant;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Value, json, value::RawValue};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until};
 
-use crate::control::Response;
-use crate::session::{OPERATION_TIMEOUT, Session};
-use crate::{Client, Error};
+use crate::connector::Backoff;
+use crate::session::Session;
+use crate::{Client, Error, Event, Payload, Subscription, json};
 
 /// The broker's limit.
 const PAGE_MEMBERS: usize = 1000;
@@ -24,9 +26,15 @@ pub struct Member {
     pub id: String,
     /// How it consumes the queue.
     pub kind: MemberKind,
-    /// The label that it chose, or `null`.
-    #[serde(default)]
+    /// The label that it chose. It is `null` if it is absent or cannot be decoded intact.
+    #[serde(default, deserialize_with = "decode_label")]
     pub label: Value,
+    /// The subject of its token. Unlike the label, the broker has verified it.
+    pub subject: Option<String>,
+}
+
+fn decode_label<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Value, D::Error> {
+    Ok(json::decode(Box::<RawValue>::deserialize(deserializer)?.get()).unwrap_or_default())
 }
 
 /// How a [`Member`] consumes its queue.
@@ -42,7 +50,118 @@ pub enum MemberKind {
     BroadcastWorker,
 }
 
+/// An item of a [`MemberWatch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberEvent {
+    /// All members. This is the first event, and recurs wherever changes may have been missed.
+    List(Vec<Member>),
+    /// A member that was not in the list.
+    Joined(Member),
+    /// A member that was in the list.
+    Left(Member),
+}
+
+/// The payload of a message for a watcher.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Change {
+    Joined(Member),
+    Left(String),
+}
+
+/// Follows the members of a queue, without being one. Dropping it closes it in the background.
+pub struct MemberWatch {
+    client: Client,
+    queue: String,
+    changes: Subscription,
+    members: BTreeMap<String, Member>,
+    /// Set if the next event is a list. It is a task, so that cancelling `next` does not restart it.
+    listing: Option<JoinHandle<Result<Vec<Member>, Error>>>,
+    backoff: Backoff,
+}
+
+impl MemberWatch {
+    /// Waits for the next event. Returns `None` once it is closed. Cancel safe.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] if the broker refuses to renew the watch or to list the members. That
+    /// does not end the watch.
+    pub async fn next(&mut self) -> Option<Result<MemberEvent, Error>> {
+        while self.changes.registration.is_some() {
+            match self.advance().await {
+                Ok(Some(event)) => return Some(Ok(event)),
+                Ok(None) => {}
+                Err(error) => {
+                    self.start_listing();
+                    if matches!(error, Error::Rejected { .. }) {
+                        return Some(Err(error));
+                    }
+                }
+            }
+        }
+        None
+    }
+
+    /// The members as of the last event.
+    pub fn members(&self) -> impl ExactSizeIterator<Item = &Member> {
+        self.members.values()
+    }
+
+    /// Stops watching.
+    pub async fn close(&mut self) {
+        self.changes.close().await;
+    }
+
+    fn start_listing(&mut self) {
+        let (client, queue) = (self.client.clone(), self.queue.clone());
+        let start = self.backoff.next_attempt();
+        self.listing = Some(tokio::spawn(async move {
+            sleep_until(start).await;
+            client.members(&queue).await
+        }));
+    }
+
+    /// Applies the list or the next change, which the list may already include.
+    async fn advance(&mut self) -> Result<Option<MemberEvent>, Error> {
+        if let Some(listing) = &mut self.listing {
+            let list = listing.await.map_err(Error::invalid)??;
+            self.listing = None;
+            self.members = list.iter().map(|member| (member.id.clone(), member.clone())).collect();
+            return Ok(Some(MemberEvent::List(list)));
+        }
+        let Some(Event::Message(Payload::Json(change))) = self.changes.next().await.transpose()?
+        else {
+            self.start_listing();
+            return Ok(None);
+        };
+        Ok(match serde_json::from_str(change.get()).map_err(Error::invalid)? {
+            Change::Joined(member) => {
+                let is_new = self.members.insert(member.id.clone(), member.clone()).is_none();
+                is_new.then_some(MemberEvent::Joined(member))
+            }
+            Change::Left(id) => self.members.remove(&id).map(MemberEvent::Left),
+        })
+    }
+}
+
 impl Client {
+    /// Returns a watch that yields the list of `queue`'s members, and then each join and leave.
+    ///
+    /// # Errors
+    /// As for [`Client::serve`], which also waits for a broker in the same way.
+    pub async fn watch_members(&self, queue: &str) -> Result<MemberWatch, Error> {
+        let mut watch = MemberWatch {
+            client: self.clone(),
+            queue: queue.to_owned(),
+            changes: Subscription::start(self, json!({"op": "watch", "queue": queue})).await?,
+            members: BTreeMap::new(),
+            listing: None,
+            backoff: Backoff::default(),
+        };
+        watch.start_listing();
+        Ok(watch)
+    }
+
     /// Returns all members of `queue`. A queue that does not exist has none.
     ///
     /// # Errors
@@ -51,15 +170,10 @@ impl Client {
         let mut members = Vec::new();
         let mut frame = json!({"op": "members", "queue": queue, "limit": PAGE_MEMBERS});
         loop {
-            let attempt = |session: Arc<Session>| {
-                session.execute(frame.to_string(), Instant::now() + OPERATION_TIMEOUT)
-            };
-            let result = self.connector.retry(Instant::now() + RETRY_TIMEOUT, attempt).await;
-            let Response { members: Some(page), next } = result? else {
-                return Err(Error::invalid("malformed result of `members`"));
-            };
-            members.append(&mut serde_json::from_str(page.get()).map_err(Error::invalid)?);
-            match next {
+            let attempt = |session: Arc<Session>| session.execute(frame.clone());
+            let page = self.connector.retry(Instant::now() + RETRY_TIMEOUT, attempt).await?;
+            members.extend(page.members);
+            match page.next {
                 Some(cursor) => frame["after"] = cursor.into(),
                 None => return Ok(members),
             }

@@ -1,43 +1,35 @@
 //! The frames that wait to be written, and their grouping into WebSocket messages.
 
 use std::collections::VecDeque;
-use std::io;
 use std::sync::Arc;
+use std::{io, mem};
 
-use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
+use serde_json::Value;
+use tungstenite::protocol::frame::coding::{Data, OpCode};
 
 use crate::Error;
 use crate::data::{Content, Header};
 use crate::websocket::Writer;
 
-/// The broker's limit for a text message.
-const BATCH_FRAMES: usize = 1000;
 /// The broker starts on a message only when all of it has arrived.
 const BATCH_BYTES: usize = 64 * 1024;
 
 pub(crate) enum Outgoing {
-    /// A JSON object.
-    Control(String),
     /// A caller keeps the content, in case it has to send it again.
     Data(Header, Arc<Content>),
-    Pong(Vec<u8>),
+    /// A control frame or a pong, which has a WebSocket message of its own.
+    Message(OpCode, Vec<u8>),
 }
 
 impl Outgoing {
-    fn opcode(&self) -> OpCode {
-        match self {
-            Outgoing::Control(_) => OpCode::Data(Data::Text),
-            Outgoing::Data(..) => OpCode::Data(Data::Binary),
-            Outgoing::Pong(_) => OpCode::Control(Control::Pong),
-        }
+    pub(crate) fn control(frame: &Value) -> Outgoing {
+        Outgoing::Message(OpCode::Data(Data::Text), frame.to_string().into())
     }
 
-    /// Includes the bracket or comma before a control frame.
     fn bytes(&self) -> usize {
         match self {
-            Outgoing::Control(json) => 1 + json.len(),
             Outgoing::Data(_, content) => content.frame_bytes(),
-            Outgoing::Pong(payload) => payload.len(),
+            Outgoing::Message(_, payload) => payload.len(),
         }
     }
 }
@@ -59,7 +51,7 @@ impl Outbox {
     /// Fails if the broker would not accept the frame.
     pub(crate) fn check(&self, frame: &Outgoing) -> Result<(), Error> {
         let limit = self.max_message_bytes;
-        if frame.bytes() >= limit {
+        if frame.bytes() > limit {
             let message = format!("the broker accepts messages of up to {limit} bytes");
             return Err(Error::Rejected { status: 413, code: "body_too_large".into(), message });
         }
@@ -84,14 +76,9 @@ impl Outbox {
     /// Moves the frames of the next message into an empty batch.
     pub(crate) fn take(&mut self, batch: &mut Batch) {
         let limit = BATCH_BYTES.min(self.max_message_bytes);
-        let fits = |batch: &Batch, frame: &Outgoing| match batch.frames.first() {
-            None => true,
-            Some(Outgoing::Pong(_)) => false,
-            Some(first) => {
-                first.opcode() == frame.opcode()
-                    && batch.bytes + frame.bytes() < limit
-                    && batch.frames.len() < BATCH_FRAMES
-            }
+        let fits = |batch: &Batch, frame: &Outgoing| match (batch.frames.first(), frame) {
+            (Some(Outgoing::Data(..)), Outgoing::Data(..)) => batch.bytes + frame.bytes() <= limit,
+            (first, _) => first.is_none(),
         };
         while let Some(next) =
             self.frames.pop_front_if(|next| next.as_ref().is_none_or(|frame| fits(batch, frame)))
@@ -119,21 +106,17 @@ impl Batch {
 
     /// Passes the message to `writer`, and empties the batch, which must have a frame.
     pub(crate) async fn write(&mut self, writer: &mut Writer) -> io::Result<()> {
-        let is_text = matches!(self.frames[0], Outgoing::Control(_));
-        let closing: &[u8] = if is_text { b"]" } else { b"" };
-        writer.begin(self.frames[0].opcode(), self.bytes + closing.len());
-        self.bytes = 0;
-        for (index, frame) in self.frames.drain(..).enumerate() {
+        let opcode = match self.frames[0] {
+            Outgoing::Data(..) => OpCode::Data(Data::Binary),
+            Outgoing::Message(opcode, _) => opcode,
+        };
+        writer.begin(opcode, mem::take(&mut self.bytes));
+        for frame in self.frames.drain(..) {
             match frame {
-                Outgoing::Control(json) => {
-                    writer.append(if index == 0 { b"[" } else { b"," });
-                    writer.write(json.as_bytes()).await?;
-                }
                 Outgoing::Data(header, content) => content.write(header, writer).await?,
-                Outgoing::Pong(payload) => writer.append(&payload),
+                Outgoing::Message(_, payload) => writer.write(&payload).await?,
             }
         }
-        writer.append(closing);
         Ok(())
     }
 }

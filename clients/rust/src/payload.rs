@@ -1,4 +1,4 @@
-//! The types that requests and replies can carry.
+//! The types that requests, replies and published messages can carry.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -49,7 +49,7 @@ impl<T> Request<T> {
 }
 
 impl Request<Content> {
-    /// Decodes all but the payload of a call or reply.
+    /// Decodes all but the payload of a call, reply or message.
     pub(crate) fn new(mut content: Content, deadline: Instant) -> Result<Request<Content>, Error> {
         let headers = match &content.headers[..] {
             [] => Headers::new(),
@@ -68,6 +68,16 @@ pub struct Reply<T> {
     pub payload: T,
     /// The handler's headers.
     pub headers: Headers,
+}
+
+/// A published message with its sender, which a [`Subscription`](crate::Subscription) can yield.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Message<T> {
+    /// The publisher's payload.
+    pub payload: T,
+    /// The subject of the publishing session's token, which the broker has verified.
+    pub subject: Option<String>,
 }
 
 /// A value that can be sent: any `Serialize` type, a [`Payload`], or a [`Reply`] of either.
@@ -105,8 +115,8 @@ fn with_headers(mut content: Content, headers: &Headers) -> Result<Content, Erro
     Ok(content)
 }
 
-/// A value that can be received: any `DeserializeOwned` type, a [`Payload`], or a [`Request`] or
-/// [`Reply`] of either.
+/// A value that can be received: any `DeserializeOwned` type, a [`Payload`], or a [`Request`],
+/// [`Reply`] or [`Message`] of either.
 pub trait Decode: Sized {
     #[doc(hidden)]
     fn decode(received: Request<Content>) -> Result<Self, Error>;
@@ -147,5 +157,12 @@ impl<T: Decode> Decode for Reply<T> {
     fn decode(received: Request<Content>) -> Result<Reply<T>, Error> {
         let Request { payload, headers, .. } = Request::<T>::decode(received)?;
         Ok(Reply { payload, headers })
+    }
+}
+
+impl<T: Decode> Decode for Message<T> {
+    fn decode(received: Request<Content>) -> Result<Message<T>, Error> {
+        let Request { payload, subject, .. } = Request::<T>::decode(received)?;
+        Ok(Message { payload, subject })
     }
 }

@@ -9,7 +9,9 @@ use tokio::time::sleep_until;
 
 use crate::Error;
 use crate::connector::{Backoff, Connector};
-use crate::session::{Delivery, Member, Session};
+use crate::data::{CREDIT, Frame, Header};
+use crate::outbox::Outgoing;
+use crate::session::{Member, Session};
 
 /// A worker or subscriber. Its attempts to register are numbered from 1.
 pub(crate) trait Consumer: Send + Sync + 'static {
@@ -20,23 +22,37 @@ pub(crate) trait Consumer: Send + Sync + 'static {
 
     fn queue(&self) -> &str;
 
-    /// Passes its `serve` or `subscribe` frame to `send`. It holds its own lock meanwhile, so that
-    /// the frame precedes any credit.
+    /// Passes its first frame to `send`. It holds its own lock meanwhile, so that the frame
+    /// precedes any credit.
     fn register(&self, attempt: u64, send: impl FnOnce(Value) -> Option<Membership>);
 
-    fn on_registered(&self, _attempt: u64) {}
+    fn on_registered(&self) {}
 
     /// The broker has rejected an attempt after an earlier one had succeeded.
     fn on_rejected(&self, _error: &Error) {}
 
-    fn deliver(self: &Arc<Self>, attempt: u64, session: &Arc<Session>, delivery: Delivery<'_>);
+    fn deliver(self: &Arc<Self>, attempt: u64, session: &Arc<Session>, frame: Frame);
 }
 
 /// A member of one session. It does not keep that session open.
 #[derive(Clone)]
 pub(crate) struct Membership {
     pub(crate) session: Weak<Session>,
-    pub(crate) id: u32,
+    id: u32,
+}
+
+impl Membership {
+    pub(crate) fn give_credit(&self, credit: usize) {
+        let (member, value) = (self.id, credit as u32);
+        let header = Header { kind: CREDIT, member, value, ..Header::default() };
+        if let Some(session) = self.session.upgrade() {
+            session.0.send(Outgoing::Data(header, Arc::default()));
+        }
+    }
+
+    fn is_lost(&self) -> bool {
+        self.session.upgrade().is_none_or(|session| session.0.state().is_closed)
+    }
 }
 
 /// Dropping it ends the consumer's memberships in the background.
@@ -86,7 +102,7 @@ struct Task<C> {
     connector: Arc<Connector>,
     consumer: Arc<C>,
     current: Option<Membership>,
-    /// See [`Consumer::OVERLAPS`].
+    /// A worker's last membership, until the next has begun. See [`Consumer::OVERLAPS`].
     previous: Option<Membership>,
 }
 
@@ -100,7 +116,7 @@ impl<C: Consumer> Task<C> {
             let error = match self.register(attempt).await {
                 Ok(ended) => {
                     end::<C>(self.previous.take());
-                    self.consumer.on_registered(attempt);
+                    self.consumer.on_registered();
                     started.take().map(|started| started.send(Ok(())));
                     last_error = None;
                     let error = ended.await.ok();
@@ -131,12 +147,15 @@ impl<C: Consumer> Task<C> {
     async fn register(&mut self, attempt: u64) -> Result<oneshot::Receiver<Error>, Error> {
         let session = self.connector.session().await?;
         let (consumer, origin) = (Arc::clone(&self.consumer), Arc::clone(&session));
-        let deliver = move |delivery: Delivery<'_>| consumer.deliver(attempt, &origin, delivery);
+        let deliver = move |frame| consumer.deliver(attempt, &origin, frame);
         let (sender, ended) = oneshot::channel();
         let member = Member { deliver: Arc::new(deliver), ended: Some(sender) };
         let mut added = None;
-        self.consumer.register(attempt, |frame| {
-            let (id, _) = added.insert(session.add_member(&frame, member)).as_ref().ok()?;
+        self.consumer.register(attempt, |mut frame| {
+            if self.previous.as_ref().is_some_and(Membership::is_lost) {
+                frame["resumed"] = true.into();
+            }
+            let (id, _) = added.insert(session.add_member(frame, member)).as_ref().ok()?;
             self.current = Some(Membership { session: Arc::downgrade(&session), id: *id });
             self.current.clone()
         });
@@ -144,9 +163,4 @@ impl<C: Consumer> Task<C> {
         result.await?;
         Ok(ended)
     }
-}
-
-/// Returns a name that other clients cannot guess.
-pub(crate) fn secret_name() -> String {
-    format!("{:032x}", rand::random::<u128>())
 }

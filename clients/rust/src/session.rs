@@ -5,13 +5,12 @@
 //! connection has ended. Calls, members and handlers hold a reference to it, and dropping the last
 //! closes it.
 
-use std::fmt::Write;
 use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use foldhash::HashMap;
-use serde_json::{Value, json, value::RawValue};
+use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -20,18 +19,11 @@ use crate::data::{CALL, CANCEL, Content, FAILURE, Frame, Header};
 use crate::outbox::{Outbox, Outgoing};
 use crate::{DURATION_MAX, Error};
 
-/// For control frames other than `publish`. A broker needs up to 5 s to report a frozen peer.
-pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// For control frames. A broker needs up to 5 s to report a frozen peer.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Something that the broker has sent to a worker or subscriber.
-pub(crate) enum Delivery<'a> {
-    Call(Frame),
-    Message(&'a RawValue),
-    Gap,
-}
-
-/// Runs on the connection's task, without the session's lock.
-pub(crate) type Deliver = Arc<dyn Fn(Delivery<'_>) + Send + Sync>;
+/// Receives a member's frames. Runs on the connection's task, without the session's lock.
+type Deliver = Arc<dyn Fn(Frame) + Send + Sync>;
 
 /// A worker or subscriber.
 pub(crate) struct Member {
@@ -90,7 +82,7 @@ pub(crate) struct State {
     /// No deadline in `pending` is earlier, so one timer serves all calls.
     next_expiry: Option<Instant>,
     is_retired: bool,
-    is_closed: bool,
+    pub(crate) is_closed: bool,
     pub(crate) is_dropped: bool,
 }
 
@@ -123,11 +115,14 @@ impl Drop for CancelGuard {
     }
 }
 
-/// A call that can be sent more than once.
+/// A call or publish, which can be sent more than once.
 pub(crate) struct Call {
-    pub(crate) content: Arc<Content>,
+    pub(crate) kind: u8,
     pub(crate) flags: u8,
+    pub(crate) content: Arc<Content>,
     pub(crate) deadline: Instant,
+    /// When the broker may drop it: the deadline of a call, or the end of a message's TTL.
+    pub(crate) expires_at: Instant,
 }
 
 impl Session {
@@ -148,11 +143,11 @@ impl Session {
 
     fn submit_call(self: Arc<Self>, call: &Call, waiter: Waiter) -> Result<CancelGuard, Error> {
         // Rounded up, so that the handler is not cancelled while the caller still waits.
-        let left_ms = (call.deadline - Instant::now()).as_millis() + 1;
+        let left_ms = (call.expires_at - Instant::now()).as_millis() + 1;
         let value = left_ms.min(DURATION_MAX.as_millis()) as u32;
         let mut state = self.0.state();
         let id = state.next_id();
-        let header = Header { kind: CALL, flags: call.flags, id, member: 0, value };
+        let header = Header { kind: call.kind, flags: call.flags, id, member: 0, value };
         let frame = Outgoing::Data(header, Arc::clone(&call.content));
         self.0.submit(&mut state, id, frame, call.deadline, waiter)?;
         drop(state);
@@ -162,12 +157,11 @@ impl Session {
     /// Queues a control frame at once, and returns a future of its result.
     pub(crate) fn execute(
         self: &Arc<Self>,
-        json: String,
-        deadline: Instant,
+        frame: Value,
     ) -> impl Future<Output = Result<Response, Error>> + use<> {
         let mut state = self.0.state();
         let id = state.next_id();
-        let result = self.submit_control(&mut state, id, json, deadline);
+        let result = self.submit_control(&mut state, id, frame);
         async { result?.await }
     }
 
@@ -175,30 +169,27 @@ impl Session {
         self: &Arc<Self>,
         state: &mut State,
         id: u32,
-        mut json: String,
-        deadline: Instant,
+        mut frame: Value,
     ) -> Result<impl Future<Output = Result<Response, Error>> + use<>, Error> {
-        json.pop();
-        write!(json, r#","id":{id}}}"#).expect("a string accepts all text");
+        frame["id"] = id.into();
+        let deadline = Instant::now() + OPERATION_TIMEOUT;
         let (sender, result) = oneshot::channel();
-        self.0.submit(state, id, Outgoing::Control(json), deadline, Waiter::Operation(sender))?;
+        self.0.submit(state, id, Outgoing::control(&frame), deadline, Waiter::Operation(sender))?;
         Ok(CancelGuard { session: Arc::clone(self), id: Some(id) }.wait(result))
     }
 
-    /// Queues `serve` or `subscribe` at once. Returns the member's id and a future of the result.
+    /// Queues a member's first frame at once. Returns its id and a future of the result.
     pub(crate) fn add_member(
         self: &Arc<Self>,
-        frame: &Value,
+        frame: Value,
         member: Member,
     ) -> Result<(u32, impl Future<Output = Result<Response, Error>> + use<>), Error> {
-        let json = frame.to_string();
         let mut state = self.0.state();
         if state.is_retired {
             return Err(not_sent());
         }
         let id = state.next_id();
-        let result =
-            self.submit_control(&mut state, id, json, Instant::now() + OPERATION_TIMEOUT)?;
+        let result = self.submit_control(&mut state, id, frame)?;
         state.members.insert(id, member);
         Ok((id, result))
     }
@@ -210,8 +201,7 @@ impl Session {
         id: u32,
     ) -> Option<tokio::task::JoinHandle<()>> {
         self.0.deliver_for(id)?;
-        let json = json!({"op": op, "member": id}).to_string();
-        let result = self.execute(json, Instant::now() + OPERATION_TIMEOUT);
+        let result = self.execute(json!({"op": op, "member": id}));
         Some(tokio::spawn(async move {
             let _ = result.await;
             self.0.take_member(id);
@@ -227,8 +217,7 @@ impl Session {
 
     /// Waits until the broker has received all earlier frames, or the connection has failed.
     pub(crate) async fn flush(self: &Arc<Self>) {
-        let ping = json!({"op": "ping"}).to_string();
-        let _ = self.execute(ping, Instant::now() + OPERATION_TIMEOUT).await;
+        let _ = self.execute(json!({"op": "ping"})).await;
     }
 }
 
@@ -263,10 +252,6 @@ impl Shared {
     /// Queues a small frame that has no outcome.
     pub(crate) fn send(&self, frame: Outgoing) {
         self.push(&mut self.state(), frame);
-    }
-
-    pub(crate) fn send_control(&self, frame: &Value) {
-        self.send(Outgoing::Control(frame.to_string()));
     }
 
     /// Queues the answer to a worker's call, unless it is too large.
@@ -331,10 +316,11 @@ impl Shared {
         }
     }
 
-    pub(crate) fn on_call(&self, frame: Frame) {
-        match self.deliver_for(frame.header.member) {
-            Some(deliver) => deliver(Delivery::Call(frame)),
-            None => _ = self.answer(frame.header, FAILURE, Content::default()),
+    pub(crate) fn on_member_frame(&self, frame: Frame) {
+        if let Some(deliver) = self.deliver_for(frame.header.member) {
+            deliver(frame);
+        } else if frame.header.kind == CALL {
+            let _ = self.answer(frame.header, FAILURE, Content::default());
         }
     }
 
@@ -342,7 +328,7 @@ impl Shared {
         self.state().handlers.remove(&(call.member, call.id));
     }
 
-    pub(crate) fn deliver_for(&self, member: u32) -> Option<Deliver> {
+    fn deliver_for(&self, member: u32) -> Option<Deliver> {
         Some(Arc::clone(&self.state().members.get(&member)?.deliver))
     }
 
@@ -375,10 +361,9 @@ impl Shared {
         state.next_expiry.unwrap_or(now + DURATION_MAX)
     }
 
-    /// Fails the pending frames, cancels the handlers and removes the members.
-    pub(crate) fn close(&self, reason: &str) {
+    /// Fails the pending frames of a closed session, cancels its handlers and removes its members.
+    pub(crate) fn clear(&self, reason: &str) {
         let mut state = self.state();
-        state.is_closed = true;
         for pending in mem::take(&mut state.pending).into_values() {
             pending.fail(&mut state.outbox, Error::OutcomeUnknown(reason.to_owned()));
         }

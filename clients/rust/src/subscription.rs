@@ -1,16 +1,18 @@
 //! Subscribers, which receive every message of a queue, or a gap in its place.
 
 use std::collections::VecDeque;
+use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
-use crate::registration::{Consumer, Membership, Registration, secret_name};
-use crate::session::{Delivery, Session};
-use crate::{Client, Error, json};
+use crate::data::{Content, Frame, MESSAGE};
+use crate::registration::{Consumer, Membership, Registration};
+use crate::session::Session;
+use crate::{Client, Decode, Error, Request, json};
 
 const BUFFERED_MESSAGES: usize = 512;
 /// Credit is sent once the buffer has room for this many more messages.
@@ -25,27 +27,39 @@ pub enum Event<T> {
     Gap,
 }
 
-/// A subscriber with its own consumer group. Dropping it closes it in the background.
+/// A subscriber of a queue. Dropping it closes it in the background.
 pub struct Subscription {
     subscriber: Arc<Subscriber>,
     /// `None` once it is closed.
-    registration: Option<Registration>,
+    pub(crate) registration: Option<Registration>,
 }
 
 impl Subscription {
+    /// `frame` is a `subscribe` or `watch` frame, without its id and credit.
+    pub(crate) async fn start(client: &Client, frame: Value) -> Result<Subscription, Error> {
+        let subscriber =
+            Arc::new(Subscriber { frame, feed: Mutex::default(), changed: Notify::new() });
+        let connector = Arc::clone(&client.connector);
+        let registration = Registration::start(connector, Arc::clone(&subscriber)).await?;
+        Ok(Subscription { subscriber, registration: Some(registration) })
+    }
+
     /// Waits for the next event. Returns `None` once it is closed and drained. Cancel safe.
+    ///
+    /// To get the publisher's subject, let `T` be a [`Message`](crate::Message).
     ///
     /// # Errors
     /// An error does not end the subscription.
     /// - [`Error::Invalid`] if the message is not a `T`; it is skipped.
     /// - [`Error::Rejected`] if the broker refuses to renew the subscription. The client keeps
     ///   trying, and reports a gap when it succeeds.
-    pub async fn next<T: DeserializeOwned>(&mut self) -> Option<Result<Event<T>, Error>> {
+    pub async fn next<T: Decode>(&mut self) -> Option<Result<Event<T>, Error>> {
         loop {
             let item = self.subscriber.feed().pop();
             match item {
-                Some(Ok(Event::Message(json))) => {
-                    return Some(json::decode(&json).map(Event::Message));
+                Some(Ok(Event::Message(content))) => {
+                    let received = Request::new(content, Instant::now());
+                    return Some(received.and_then(T::decode).map(Event::Message));
                 }
                 Some(Ok(Event::Gap)) => return Some(Ok(Event::Gap)),
                 Some(Err(error)) => return Some(Err(*error)),
@@ -80,24 +94,13 @@ impl Client {
         queue: &str,
         label: impl Serialize,
     ) -> Result<Subscription, Error> {
-        let subscriber = Arc::new(Subscriber {
-            queue: queue.to_owned(),
-            name: format!("subscriber.{}", secret_name()),
-            label: serde_json::from_slice(&json::encode(label)?).map_err(Error::invalid)?,
-            feed: Mutex::default(),
-            changed: Notify::new(),
-        });
-        let connector = Arc::clone(&self.connector);
-        let registration = Registration::start(connector, Arc::clone(&subscriber)).await?;
-        Ok(Subscription { subscriber, registration: Some(registration) })
+        let label: Value = serde_json::from_slice(&json::encode(label)?).map_err(Error::invalid)?;
+        Subscription::start(self, json!({"op": "subscribe", "queue": queue, "label": label})).await
     }
 }
 
 struct Subscriber {
-    queue: String,
-    /// Subscribing with it again replaces the previous consumer group.
-    name: String,
-    label: Value,
+    frame: Value,
     feed: Mutex<Feed>,
     changed: Notify,
 }
@@ -113,20 +116,20 @@ impl Consumer for Subscriber {
     const OVERLAPS: bool = false;
 
     fn queue(&self) -> &str {
-        &self.queue
+        self.frame["queue"].as_str().unwrap_or_default()
     }
 
     fn register(&self, attempt: u64, send: impl FnOnce(Value) -> Option<Membership>) {
-        let Subscriber { queue, name, label, .. } = self;
+        let mut frame = self.frame.clone();
         let mut feed = self.feed();
-        feed.latest_attempt = attempt;
+        feed.attempt = attempt;
         feed.credit = BUFFERED_MESSAGES.saturating_sub(feed.items.len());
-        feed.membership = send(json!({"op": "subscribe", "queue": queue, "subscriber": name,
-            "label": label, "credit": feed.credit}));
+        frame["credit"] = feed.credit.into();
+        feed.membership = send(frame);
     }
 
-    fn on_registered(&self, attempt: u64) {
-        self.feed().advance(attempt);
+    fn on_registered(&self) {
+        self.feed().confirm();
         self.changed.notify_one();
     }
 
@@ -139,24 +142,32 @@ impl Consumer for Subscriber {
         }
     }
 
-    fn deliver(self: &Arc<Self>, attempt: u64, _: &Arc<Session>, delivery: Delivery<'_>) {
-        match delivery {
-            Delivery::Message(payload) => self.feed().push_message(attempt, payload.get()),
-            Delivery::Gap => self.feed().push_gap(),
-            Delivery::Call(_) => return,
+    fn deliver(self: &Arc<Self>, attempt: u64, _: &Arc<Session>, frame: Frame) {
+        let mut feed = self.feed();
+        // The latest attempt can receive the same messages, and its gap covers the others.
+        if attempt != feed.attempt {
+            return;
+        }
+        // The connection's task can get here before the registration's task has seen the result.
+        feed.confirm();
+        if frame.header.kind == MESSAGE {
+            feed.credit = feed.credit.saturating_sub(1);
+            feed.items.push_back(Ok(Event::Message(frame.content)));
+        } else {
+            feed.push_gap();
         }
         self.changed.notify_one();
     }
 }
 
-type Item = Result<Event<Box<str>>, Box<Error>>;
+type Item = Result<Event<Content>, Box<Error>>;
 
 /// Joins the deliveries of successive attempts to subscribe, with gaps between them.
 #[derive(Default)]
 struct Feed {
     items: VecDeque<Item>,
-    latest_attempt: u64,
-    /// The membership of `latest_attempt`, and the credit that it has left.
+    /// The latest attempt, its membership, and the credit that it has left.
+    attempt: u64,
     membership: Option<Membership>,
     credit: usize,
     /// The latest attempt that is known to have succeeded.
@@ -166,28 +177,13 @@ struct Feed {
 }
 
 impl Feed {
-    /// Records that `attempt` has succeeded.
-    fn advance(&mut self, attempt: u64) {
-        if attempt <= self.confirmed_attempt {
-            return;
-        }
-        if self.confirmed_attempt > 0 {
+    /// Records that the latest attempt has succeeded.
+    fn confirm(&mut self) {
+        let previous = mem::replace(&mut self.confirmed_attempt, self.attempt);
+        if previous != 0 && previous != self.attempt {
             self.push_gap();
         }
-        self.confirmed_attempt = attempt;
         self.has_failed = false;
-    }
-
-    fn push_message(&mut self, attempt: u64, json: &str) {
-        // The connection's task can get here before the registration's task has seen the result.
-        self.advance(attempt);
-        // A gap already covers the late messages of an earlier attempt.
-        if attempt == self.confirmed_attempt {
-            self.items.push_back(Ok(Event::Message(json.into())));
-        }
-        if attempt == self.latest_attempt {
-            self.credit = self.credit.saturating_sub(1);
-        }
     }
 
     /// Gaps use no credit, so adjacent ones are merged.
@@ -201,10 +197,9 @@ impl Feed {
         let item = self.items.pop_front()?;
         let free = BUFFERED_MESSAGES.saturating_sub(self.items.len() + self.credit);
         if free >= CREDIT_STEP
-            && let Some(Membership { session, id }) = &self.membership
-            && let Some(session) = session.upgrade()
+            && let Some(membership) = &self.membership
         {
-            session.0.send_control(&json!({"op": "credit", "member": id, "credit": free}));
+            membership.give_credit(free);
             self.credit += free;
         }
         Some(item)

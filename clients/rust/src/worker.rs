@@ -18,10 +18,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::data::{CREDIT, Content, ERROR, FAILURE, Frame, Header, REPLY};
-use crate::outbox::Outgoing;
-use crate::registration::{Consumer, Membership, Registration, secret_name};
-use crate::session::{Delivery, Session};
+use crate::data::{CALL, Content, ERROR, FAILURE, Frame, Header, REPLY};
+use crate::registration::{Consumer, Membership, Registration};
+use crate::session::Session;
 use crate::{HandlerError, Request, ServeOptions};
 
 /// The broker's limit.
@@ -81,7 +80,7 @@ impl Worker {
         Worker {
             queue: queue.to_owned(),
             handler,
-            secret: options.broadcast.then(secret_name),
+            secret: options.broadcast.then(|| format!("{:032x}", rand::random::<u128>())),
             slots: Arc::new(Semaphore::new(options.concurrency)),
             options,
             is_slow: AtomicBool::new(false),
@@ -179,8 +178,8 @@ impl Consumer for Worker {
             "busy": state.busy, "broadcast": self.secret, "label": label}));
     }
 
-    fn deliver(self: &Arc<Self>, attempt: u64, session: &Arc<Session>, delivery: Delivery<'_>) {
-        let Delivery::Call(Frame { header, content }) = delivery else { return };
+    fn deliver(self: &Arc<Self>, attempt: u64, session: &Arc<Session>, frame: Frame) {
+        let Frame { header: header @ Header { kind: CALL, .. }, content } = frame else { return };
         let mut state = self.state();
         state.jobs += 1;
         state.inherited_jobs += usize::from(attempt != state.attempt);
@@ -304,11 +303,8 @@ impl Drop for Job {
         state.inherited_jobs -= usize::from(self.attempt != state.attempt);
         if state.inherited_jobs < state.busy {
             state.busy -= 1;
-            if let Some(Membership { session, id }) = &state.membership
-                && let Some(session) = session.upgrade()
-            {
-                let credit = Header { kind: CREDIT, member: *id, value: 1, ..Header::default() };
-                session.0.send(Outgoing::Data(credit, Arc::default()));
+            if let Some(membership) = &state.membership {
+                membership.give_credit(1);
             }
         }
         if let Some(sessions) = &mut state.unflushed {

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::data::{BROADCAST, END, FAILURE, Frame, RECIPIENTS};
 use crate::limit::Permit;
-use crate::session::{Call, CancelGuard, Session};
+use crate::session::{Call, CancelGuard, Session, Waiter};
 use crate::{Client, Decode, Encode, Error, Request, RequestOptions};
 
 /// The replies to [`Client::request_many`]. Drop it to cancel the call.
@@ -29,7 +29,8 @@ struct Accepted {
 impl Accepted {
     async fn start(session: Arc<Session>, call: &Call) -> Result<Accepted, Error> {
         let (sender, frames) = mpsc::unbounded_channel();
-        let mut call = Accepted { first: None, frames, _guard: session.broadcast(call, sender)? };
+        let _guard = session.submit_call(call, Waiter::Broadcast(sender))?;
+        let mut call = Accepted { first: None, frames, _guard };
         let first = call.next().await?;
         if first.ends_call() && first.header.kind == FAILURE {
             return first.into_outcome().map(|_| call);

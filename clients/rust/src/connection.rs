@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout_at};
-use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
+use tungstenite::protocol::frame::coding::{Control, OpCode};
 
 use crate::connector::Connector;
 use crate::data::{self, CALL, CANCEL, END, ERROR, FAILURE, GAP, MESSAGE, RECIPIENTS, REPLY};
-use crate::outbox::{Batch, Outgoing};
+use crate::outbox::{self, Outgoing};
 use crate::session::{Member, Session, Shared};
 use crate::transport::{Broker, Credentials, SILENCE_LIMIT_S};
 use crate::websocket::{self, Reader, Writer, malformed};
@@ -46,9 +46,7 @@ pub(crate) async fn open(
     let version = control::VERSION;
     let connect =
         json!({"op": "connect", "id": 0, "version": version, "token": token, "tenant": tenant});
-    let connect = connect.to_string();
-    writer.begin(OpCode::Data(Data::Text), connect.len());
-    writer.append(connect.as_bytes());
+    outbox::write(&mut vec![Outgoing::control(&connect)], &mut writer).await.map_err(failed)?;
     writer.flush().await.map_err(failed)?;
     reader.next_message().await.map_err(failed)?;
     let text = reader.read_text().await.map_err(failed)?;
@@ -89,7 +87,7 @@ impl Connection {
     }
 
     async fn write(&self, mut writer: Writer) -> io::Result<Infallible> {
-        let mut batch = Batch::default();
+        let mut batch = Vec::new();
         loop {
             let is_dropped = {
                 let mut state = self.shared.state();
@@ -97,7 +95,7 @@ impl Connection {
                 state.is_dropped
             };
             if !batch.is_empty() {
-                batch.write(&mut writer).await?;
+                outbox::write(&mut batch, &mut writer).await?;
             } else if is_dropped {
                 break;
             } else {
@@ -142,16 +140,16 @@ impl Connection {
 
     fn handle_control(&self, frame: control::Frame<'_>) {
         match (frame.op, frame.id) {
-            ("result", Some(id)) => self.shared.on_result(id, frame.into_result()),
+            ("result", Some(_)) => self.shared.on_caller_frame(frame.into_data()),
             ("result", None) => {
-                if let Err(error) = frame.into_result() {
+                if let Err(error) = frame.into_data().into_outcome() {
                     tracing::warn!(%error, "an operation has failed");
                 }
             }
             ("ended", _) => {
                 if let Some(Member { ended: Some(ended), .. }) =
                     self.shared.take_member(frame.member)
-                    && let Err(error) = frame.into_result()
+                    && let Err(error) = frame.into_data().into_outcome()
                 {
                     let _ = ended.send(error);
                 }

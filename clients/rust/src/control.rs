@@ -3,7 +3,8 @@
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::{Error, Member};
+use crate::Error;
+use crate::data::{self, Content, FAILURE, Header, REPLY};
 
 pub(crate) const VERSION: u32 = 2;
 pub(crate) const UNSUPPORTED_VERSION: &str = "unsupported_version";
@@ -16,36 +17,27 @@ pub(crate) struct Frame<'a> {
     pub(crate) id: Option<u32>,
     pub(crate) member: u32,
     max_message_bytes: Option<usize>,
-    members: Vec<Member>,
-    next: Option<String>,
     status: u16,
     code: String,
     error: String,
+    #[serde(skip)]
+    text: &'a str,
 }
 
-/// The fields of a successful result. Only that of `members` has any.
-pub(crate) struct Response {
-    pub(crate) members: Vec<Member>,
-    pub(crate) next: Option<String>,
-}
-
-impl Frame<'_> {
-    pub(crate) fn parse_all(text: &str) -> serde_json::Result<Vec<Frame<'_>>> {
-        serde_json::from_str(text).or_else(|_| {
-            // An unknown frame may use a known field name for another type.
-            let frames: Vec<&RawValue> = serde_json::from_str(text)?;
-            let known = frames.iter().filter_map(|frame| serde_json::from_str(frame.get()).ok());
-            Ok(known.collect())
-        })
+impl<'a> Frame<'a> {
+    pub(crate) fn parse_all(text: &'a str) -> serde_json::Result<Vec<Frame<'a>>> {
+        let frames: Vec<&RawValue> = serde_json::from_str(text)?;
+        // An unknown frame may use a known field name for another type.
+        let parse = |text| Some(Frame { text, ..serde_json::from_str(text).ok()? });
+        Ok(frames.into_iter().map(RawValue::get).filter_map(parse).collect())
     }
 
-    /// Interprets a `result` or `ended`.
-    pub(crate) fn into_result(self) -> Result<Response, Error> {
-        let Frame { status, code, error, members, next, .. } = self;
-        if (200..300).contains(&status) {
-            return Ok(Response { members, next });
-        }
-        Err(Error::of_broker(status, code, error))
+    /// Converts a `result` or `ended` into the `reply` or `failure` that would end a call.
+    pub(crate) fn into_data(self) -> data::Frame {
+        let kind = if (200..300).contains(&self.status) { REPLY } else { FAILURE };
+        let (id, value) = (self.id.unwrap_or(0), self.status.into());
+        let content = Content { name: self.code, ..Content::json(self.text.into()) };
+        data::Frame { header: Header { kind, id, value, ..Header::default() }, content }
     }
 
     /// Interprets the result of `connect`, and returns the size limit of a message.
@@ -60,7 +52,7 @@ impl Frame<'_> {
             return Err(Error::Rejected { status: 400, code: UNSUPPORTED_VERSION.into(), message });
         }
         let limit = self.max_message_bytes;
-        self.into_result()?;
+        self.into_data().into_outcome()?;
         limit.ok_or_else(|| Error::Unavailable("malformed result of `connect`".to_owned()))
     }
 }

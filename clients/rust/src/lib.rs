@@ -38,7 +38,7 @@ use limit::QueueLimit;
 pub use members::{Member, MemberEvent, MemberKind, MemberWatch};
 pub use payload::{Decode, Encode, Headers, Message, Payload, Reply, Request};
 pub use service::{ServeOptions, Service};
-use session::{Call, Session};
+use session::Call;
 pub use subscription::{Event, Subscription};
 
 /// Longer timeouts and TTLs are clamped.
@@ -189,7 +189,6 @@ impl Client {
 
     async fn execute(&self, call: &Call) -> Result<Content, Error> {
         let _permit = self.limit.acquire(&call.content.name, call.deadline).await?;
-        let attempt = |session: Arc<Session>| async { session.call(call).await?.into_outcome() };
-        self.connector.retry(call.deadline, attempt).await
+        self.connector.retry(call.deadline, |session| session.call(call)).await
     }
 }

@@ -61,6 +61,12 @@ pub enum MemberEvent {
     Left(Member),
 }
 
+#[derive(Deserialize)]
+struct Page {
+    members: Vec<Member>,
+    next: Option<String>,
+}
+
 /// The payload of a message for a watcher.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -75,7 +81,7 @@ pub struct MemberWatch {
     queue: String,
     changes: Subscription,
     members: BTreeMap<String, Member>,
-    /// Set if the next event is a list. It is a task, so that cancelling `next` does not restart it.
+    /// Set if the next event is a list. As a task, it survives the cancellation of `next`.
     listing: Option<JoinHandle<Result<Vec<Member>, Error>>>,
     backoff: Backoff,
 }
@@ -172,6 +178,7 @@ impl Client {
         loop {
             let attempt = |session: Arc<Session>| session.execute(frame.clone());
             let page = self.connector.retry(Instant::now() + RETRY_TIMEOUT, attempt).await?;
+            let page: Page = serde_json::from_slice(&page.payload).map_err(Error::invalid)?;
             members.extend(page.members);
             match page.next {
                 Some(cursor) => frame["after"] = cursor.into(),

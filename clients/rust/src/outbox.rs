@@ -1,8 +1,8 @@
 //! The frames that wait to be written, and their grouping into WebSocket messages.
 
 use std::collections::VecDeque;
+use std::io;
 use std::sync::Arc;
-use std::{io, mem};
 
 use serde_json::Value;
 use tungstenite::protocol::frame::coding::{Data, OpCode};
@@ -74,49 +74,36 @@ impl Outbox {
     }
 
     /// Moves the frames of the next message into an empty batch.
-    pub(crate) fn take(&mut self, batch: &mut Batch) {
+    pub(crate) fn take(&mut self, batch: &mut Vec<Outgoing>) {
         let limit = BATCH_BYTES.min(self.max_message_bytes);
-        let fits = |batch: &Batch, frame: &Outgoing| match (batch.frames.first(), frame) {
-            (Some(Outgoing::Data(..)), Outgoing::Data(..)) => batch.bytes + frame.bytes() <= limit,
-            (first, _) => first.is_none(),
-        };
-        while let Some(next) =
-            self.frames.pop_front_if(|next| next.as_ref().is_none_or(|frame| fits(batch, frame)))
-        {
+        let mut bytes = 0;
+        while let Some(next) = self.frames.pop_front_if(|next| match (batch.first(), &*next) {
+            (Some(Outgoing::Data(..)), Some(frame @ Outgoing::Data(..))) => {
+                bytes + frame.bytes() <= limit
+            }
+            (first, next) => first.is_none() || next.is_none(),
+        }) {
             self.taken += 1;
             if let Some(frame) = next {
-                batch.bytes += frame.bytes();
-                batch.frames.push(frame);
+                bytes += frame.bytes();
+                batch.push(frame);
             }
         }
     }
 }
 
-/// The frames of one WebSocket message.
-#[derive(Default)]
-pub(crate) struct Batch {
-    frames: Vec<Outgoing>,
-    bytes: usize,
-}
-
-impl Batch {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.frames.is_empty()
-    }
-
-    /// Passes the message to `writer`, and empties the batch, which must have a frame.
-    pub(crate) async fn write(&mut self, writer: &mut Writer) -> io::Result<()> {
-        let opcode = match self.frames[0] {
-            Outgoing::Data(..) => OpCode::Data(Data::Binary),
-            Outgoing::Message(opcode, _) => opcode,
-        };
-        writer.begin(opcode, mem::take(&mut self.bytes));
-        for frame in self.frames.drain(..) {
-            match frame {
-                Outgoing::Data(header, content) => content.write(header, writer).await?,
-                Outgoing::Message(_, payload) => writer.write(&payload).await?,
-            }
+/// Writes `batch`, which must have a frame, as one WebSocket message, and empties it.
+pub(crate) async fn write(batch: &mut Vec<Outgoing>, writer: &mut Writer) -> io::Result<()> {
+    let opcode = match batch[0] {
+        Outgoing::Data(..) => OpCode::Data(Data::Binary),
+        Outgoing::Message(opcode, _) => opcode,
+    };
+    writer.begin(opcode, batch.iter().map(Outgoing::bytes).sum());
+    for frame in batch.drain(..) {
+        match frame {
+            Outgoing::Data(header, content) => content.write(header, writer).await?,
+            Outgoing::Message(_, payload) => writer.write(&payload).await?,
         }
-        Ok(())
     }
+    Ok(())
 }

@@ -14,7 +14,6 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::control::Response;
 use crate::data::{CALL, CANCEL, Content, FAILURE, Frame, Header};
 use crate::outbox::{Outbox, Outgoing};
 use crate::{DURATION_MAX, Error};
@@ -25,6 +24,8 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Receives a member's frames. Runs on the connection's task, without the session's lock.
 type Deliver = Arc<dyn Fn(Frame) + Send + Sync>;
 
+type Outcome = Result<Content, Error>;
+
 /// A worker or subscriber.
 pub(crate) struct Member {
     pub(crate) deliver: Deliver,
@@ -32,11 +33,19 @@ pub(crate) struct Member {
     pub(crate) ended: Option<oneshot::Sender<Error>>,
 }
 
-/// The receiver of a frame's outcome.
-enum Waiter {
-    Operation(oneshot::Sender<Result<Response, Error>>),
-    Call(oneshot::Sender<Result<Frame, Error>>),
+/// The receiver of a frame's outcome. The result of a control frame is a data frame here too.
+pub(crate) enum Waiter {
+    Single(oneshot::Sender<Result<Frame, Error>>),
     Broadcast(mpsc::UnboundedSender<Result<Frame, Error>>),
+}
+
+impl Waiter {
+    fn end(self, last: Result<Frame, Error>) {
+        match self {
+            Waiter::Single(sender) => _ = sender.send(last),
+            Waiter::Broadcast(sender) => _ = sender.send(last),
+        }
+    }
 }
 
 /// A frame that awaits its outcome.
@@ -49,12 +58,7 @@ struct Pending {
 impl Pending {
     /// Reports `error` only if the broker may have received the frame.
     fn fail(self, outbox: &mut Outbox, error: Error) {
-        let error = if outbox.withdraw(self.position) { not_sent() } else { error };
-        match self.waiter {
-            Waiter::Operation(sender) => _ = sender.send(Err(error)),
-            Waiter::Call(sender) => _ = sender.send(Err(error)),
-            Waiter::Broadcast(sender) => _ = sender.send(Err(error)),
-        }
+        self.waiter.end(Err(if outbox.withdraw(self.position) { not_sent() } else { error }));
     }
 }
 
@@ -90,13 +94,14 @@ pub(crate) struct State {
 pub(crate) struct CancelGuard {
     session: Arc<Session>,
     id: Option<u32>,
+    is_call: bool,
 }
 
 impl CancelGuard {
-    async fn wait<T>(mut self, outcome: oneshot::Receiver<T>) -> T {
+    async fn wait(mut self, outcome: oneshot::Receiver<Result<Frame, Error>>) -> Outcome {
         let outcome = outcome.await.expect("every pending frame gets an outcome");
         self.id = None;
-        outcome
+        outcome?.into_outcome()
     }
 }
 
@@ -107,7 +112,7 @@ impl Drop for CancelGuard {
         let mut state = shared.state();
         if let Some(pending) = state.pending.remove(&id)
             && !state.outbox.withdraw(pending.position)
-            && !matches!(pending.waiter, Waiter::Operation(_))
+            && self.is_call
         {
             let header = Header { kind: CANCEL, id, ..Header::default() };
             shared.push(&mut state, Outgoing::Data(header, Arc::default()));
@@ -126,22 +131,16 @@ pub(crate) struct Call {
 }
 
 impl Session {
-    /// Returns the frame that ends the call.
-    pub(crate) async fn call(self: Arc<Self>, call: &Call) -> Result<Frame, Error> {
+    pub(crate) async fn call(self: Arc<Self>, call: &Call) -> Outcome {
         let (sender, outcome) = oneshot::channel();
-        self.submit_call(call, Waiter::Call(sender))?.wait(outcome).await
+        self.submit_call(call, Waiter::Single(sender))?.wait(outcome).await
     }
 
-    /// Starts a call that gets several frames.
-    pub(crate) fn broadcast(
+    pub(crate) fn submit_call(
         self: Arc<Self>,
         call: &Call,
-        frames: mpsc::UnboundedSender<Result<Frame, Error>>,
+        waiter: Waiter,
     ) -> Result<CancelGuard, Error> {
-        self.submit_call(call, Waiter::Broadcast(frames))
-    }
-
-    fn submit_call(self: Arc<Self>, call: &Call, waiter: Waiter) -> Result<CancelGuard, Error> {
         // Rounded up, so that the handler is not cancelled while the caller still waits.
         let left_ms = (call.expires_at - Instant::now()).as_millis() + 1;
         let value = left_ms.min(DURATION_MAX.as_millis()) as u32;
@@ -151,14 +150,11 @@ impl Session {
         let frame = Outgoing::Data(header, Arc::clone(&call.content));
         self.0.submit(&mut state, id, frame, call.deadline, waiter)?;
         drop(state);
-        Ok(CancelGuard { session: self, id: Some(id) })
+        Ok(CancelGuard { session: self, id: Some(id), is_call: true })
     }
 
     /// Queues a control frame at once, and returns a future of its result.
-    pub(crate) fn execute(
-        self: &Arc<Self>,
-        frame: Value,
-    ) -> impl Future<Output = Result<Response, Error>> + use<> {
+    pub(crate) fn execute(self: &Arc<Self>, frame: Value) -> impl Future<Output = Outcome> + use<> {
         let mut state = self.0.state();
         let id = state.next_id();
         let result = self.submit_control(&mut state, id, frame);
@@ -170,12 +166,12 @@ impl Session {
         state: &mut State,
         id: u32,
         mut frame: Value,
-    ) -> Result<impl Future<Output = Result<Response, Error>> + use<>, Error> {
+    ) -> Result<impl Future<Output = Outcome> + use<>, Error> {
         frame["id"] = id.into();
         let deadline = Instant::now() + OPERATION_TIMEOUT;
         let (sender, result) = oneshot::channel();
-        self.0.submit(state, id, Outgoing::control(&frame), deadline, Waiter::Operation(sender))?;
-        Ok(CancelGuard { session: Arc::clone(self), id: Some(id) }.wait(result))
+        self.0.submit(state, id, Outgoing::control(&frame), deadline, Waiter::Single(sender))?;
+        Ok(CancelGuard { session: Arc::clone(self), id: Some(id), is_call: false }.wait(result))
     }
 
     /// Queues a member's first frame at once. Returns its id and a future of the result.
@@ -183,7 +179,7 @@ impl Session {
         self: &Arc<Self>,
         frame: Value,
         member: Member,
-    ) -> Result<(u32, impl Future<Output = Result<Response, Error>> + use<>), Error> {
+    ) -> Result<(u32, impl Future<Output = Outcome> + use<>), Error> {
         let mut state = self.0.state();
         if state.is_retired {
             return Err(not_sent());
@@ -288,15 +284,6 @@ impl Shared {
         Ok(())
     }
 
-    pub(crate) fn on_result(&self, id: u32, result: Result<Response, Error>) {
-        let mut state = self.state();
-        let Some(pending) = state.pending.remove(&id) else { return };
-        match pending.waiter {
-            Waiter::Operation(sender) => _ = sender.send(result),
-            _ => pending.fail(&mut state.outbox, Error::OutcomeUnknown("no reply".to_owned())),
-        }
-    }
-
     pub(crate) fn on_caller_frame(&self, frame: Frame) {
         let mut state = self.state();
         if !frame.ends_call() {
@@ -309,11 +296,7 @@ impl Shared {
         }
         let Some(pending) = state.pending.remove(&frame.header.id) else { return };
         drop(state);
-        match pending.waiter {
-            Waiter::Call(sender) => _ = sender.send(Ok(frame)),
-            Waiter::Broadcast(sender) => _ = sender.send(Ok(frame)),
-            Waiter::Operation(sender) => _ = sender.send(Err(Error::invalid("malformed result"))),
-        }
+        pending.waiter.end(Ok(frame));
     }
 
     pub(crate) fn on_member_frame(&self, frame: Frame) {

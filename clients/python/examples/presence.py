@@ -6,23 +6,26 @@ import sys
 from queen_rpc import Client
 
 
-async def online(client):
-    members = await client.members("room.7")
-    return sorted(member.label["name"] for member in members if member.label)
+def name(member):
+    # Other clients choose the labels, so a name can be missing.
+    return str(member.label.get("name")) if isinstance(member.label, dict) else "anonymous"
 
 
 async def main(url="http://127.0.0.1:6632"):
     async with Client(url) as client:
         # A subscriber is a member until it closes or its connection fails. It needs no heartbeat.
-        await client.subscribe("room.7", label={"name": "ada"})
-        bob = await client.subscribe("room.7", label={"name": "bob"})
-        print("online:", ", ".join(await online(client)))
-
-        await bob.close()
-        # The list can take up to a second to change.
-        while "bob" in (names := await online(client)):
-            await asyncio.sleep(0.1)
-        print("online:", ", ".join(names))
+        ada = await client.subscribe("room.7", label={"name": "ada"})
+        async for event in await client.watch_members("room.7"):
+            # The list comes first, and again whenever changes may have been missed.
+            if event.type == "list":
+                print("online:", ", ".join(map(name, event.members)))
+                await client.subscribe("room.7", label={"name": "bob"})
+            elif event.type == "joined":
+                print("joined:", name(event.member))
+                await ada.close()
+            else:
+                print("left:", name(event.member))
+                break
 
 
 asyncio.run(main(*sys.argv[1:]))

@@ -13,17 +13,16 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from ._calls import BroadcastRequest, MembersPage, Publish, Request
+from ._calls import BroadcastRequest, Call, MembersPage, Publish
 from ._connection import Connection
-from ._members import CLOSE_TIMEOUT_S, Subscription
-from ._protocol import (
-    BROADCAST, WAIT, ApplicationError, GapError, QueenError, clamp, encode, encode_body,
-)
+from ._members import CLOSE_TIMEOUT_S, Message, Subscription
+from ._presence import Member, MemberEvent, MemberWatch, member_of
+from ._protocol import BROADCAST, WAIT, ApplicationError, GapError, QueenError, clamp, encode_body
 from ._service import RequestContext, Service, is_in_handler_of
 
 __all__ = [
-    "ApplicationError", "Client", "GapError", "Member", "QueenError", "Reply", "RequestContext",
-    "Service", "Subscription",
+    "ApplicationError", "Client", "GapError", "Member", "MemberEvent", "MemberWatch", "Message",
+    "QueenError", "Reply", "RequestContext", "Service", "Subscription",
 ]
 
 
@@ -32,20 +31,12 @@ class Reply(NamedTuple):
     headers: dict[str, str]
 
 
-class Member(NamedTuple):
-    """`kind` is "subscriber", "worker" or "broadcastWorker"."""
-
-    id: str
-    kind: str
-    label: Any
-
-
 class Client:
     """A client of one broker or cluster.
 
     It connects on demand, separately in each event loop and each forked process, so it can be
-    created at import time. At most `max_pending` requests, and as many publishes, are in progress
-    for each queue; further ones wait. `tls` applies to https URLs. `on_connected(url)` and
+    created at import time. At most `max_pending` requests and publishes are in progress for each
+    queue; further ones wait. `tls` applies to https URLs. `on_connected(url)` and
     `on_disconnected(reason)` may be async.
     """
 
@@ -104,7 +95,7 @@ class Client:
         Fails with "no_responders" if the queue has no consumer, unless `wait_for_responder` is set.
         """
         body = encode_body(payload, headers, WAIT if wait_for_responder else 0)
-        return self._execute(Request(queue, body, timeout))
+        return self._execute(Call(queue, body, timeout))
 
     def request_with_headers(
         self,
@@ -117,7 +108,7 @@ class Client:
     ) -> Coroutine[Any, Any, Reply]:
         """Like `request`, but also returns the headers of the reply."""
         body = encode_body(payload, headers, WAIT if wait_for_responder else 0)
-        call = Request(queue, body, timeout)
+        call = Call(queue, body, timeout)
 
         async def execute():
             return Reply(await self._execute(call), call.reply_headers)
@@ -141,7 +132,7 @@ class Client:
         call = BroadcastRequest(queue, encode_body(payload, headers, BROADCAST), timeout)
 
         async def replies():
-            self._connection().requests.start(call)
+            self._connection().caller.start(call)
             # The call ends even if the application keeps the iterator and stops reading it.
             call.result.add_done_callback(call.on_done)
             try:
@@ -157,7 +148,7 @@ class Client:
         self, queue: str, payload: Any, ttl: float = 60, timeout: float = 5
     ) -> Coroutine[Any, Any, None]:
         """Sends a message to all subscribers, and returns when the broker has accepted it."""
-        return self._execute(Publish(queue, encode(payload), timeout, ttl))
+        return self._execute(Publish(queue, payload, timeout, ttl))
 
     async def serve(
         self,
@@ -192,14 +183,30 @@ class Client:
         return await service._start()
 
     async def subscribe(
-        self, queue: str, *, label: Any = None, on_gap: Callable[[], Any] | None = None
+        self,
+        queue: str,
+        *,
+        label: Any = None,
+        on_gap: Callable[[], Any] | None = None,
+        with_subject: bool = False,
     ) -> Subscription:
         """Returns once the subscriber is registered. It receives every later message, or a gap.
 
         At a gap, iteration calls `on_gap()`, which may be async, and passes on its exceptions.
         Without `on_gap`, it raises GapError. `label` is as for `serve`.
+        With `with_subject`, it yields each payload as a Message, which names the publisher.
         """
-        return await Subscription(self._connection(), queue, label, on_gap)._start()
+        fields = {"op": "subscribe", "queue": queue}
+        return await Subscription(self._connection(), fields, label, on_gap, with_subject)._start()
+
+    async def watch_members(self, queue: str) -> MemberWatch:
+        """Returns a watch that yields the list of members, and then each join and leave.
+
+        It yields the list again wherever changes may have been missed, as after a reconnect.
+        Waits for a broker like `serve`. A watch is not itself a member.
+        """
+        changes = Subscription(self._connection(), {"op": "watch", "queue": queue})
+        return MemberWatch(self, queue, await changes._start())
 
     async def members(self, queue: str, timeout: float = 5) -> list[Member]:
         """Returns the subscribers and workers that all clients have on the queue."""
@@ -207,8 +214,8 @@ class Client:
         members = []
         after = None
         while True:
-            page = await self._execute(MembersPage(queue, encode(after), deadline - monotonic()))
-            members += [Member(row["id"], row["kind"], row["label"]) for row in page["members"]]
+            page = await self._execute(MembersPage(queue, after, deadline - monotonic()))
+            members += map(member_of, page["members"])
             if not (after := page["next"]):
                 return members
 
@@ -244,8 +251,7 @@ class Client:
         return connection
 
     async def _execute(self, call):
-        connection = self._connection()
-        caller = connection.requests if type(call) is Request else connection.publishes
+        caller = self._connection().caller
         caller.start(call)
         try:
             return await call.result

@@ -10,11 +10,9 @@ from collections import OrderedDict
 from math import ceil
 from time import monotonic
 
-from orjson import dumps
-
 from ._protocol import (
-    CALL, CANCEL, EMPTY_BODY, END, ERROR, FAILURE, PART, RECIPIENTS, REPLY,
-    QueenError, clamp, decode_outcome, fail,
+    CALL, CANCEL, EMPTY_BODY, END, ERROR, FAILURE, JSON, PART, PUBLISH, RECIPIENTS, REPLY, TTL,
+    QueenError, clamp, decode_outcome, encode, fail,
 )
 from ._timers import DeadlineTimer, backoff_s
 
@@ -23,16 +21,16 @@ MEMBERS_PER_PAGE = 1000
 TTL_MARGIN_MS = 100
 OUTCOMES = REPLY, ERROR, FAILURE
 # The operation was not executed, and the cause is expected to pass.
-TRANSIENT_CODES = {"owner_moved", "overloaded", "rate_limited"}
-TRANSIENT_CALL_CODES = TRANSIENT_CODES | {"ephemeral_forward_failed"}
-TRANSIENT_CONTROL_CODES = TRANSIENT_CODES | {"unavailable", "ephemeral_unavailable"}
+TRANSIENT_CODES = {
+    "owner_moved", "overloaded", "rate_limited", "ephemeral_forward_failed", "ephemeral_unavailable"
+}
 
 
 class Call:
-    """`queue` and `body` are encoded already, so the application may change its payload."""
+    """A request. `queue` and `body` are encoded already, so the payload may change."""
 
     __slots__ = ("queue", "body", "timeout", "session", "rejection", "rejections")
-    __slots__ += ("caller", "id", "deadline", "result")
+    __slots__ += ("caller", "id", "deadline", "result", "reply_headers")
 
     def __init__(self, queue, body, timeout):
         self.queue = str.encode(queue)
@@ -50,35 +48,6 @@ class Call:
         else:
             self.session = session
             session.calls[self.id] = self
-
-    def detach(self):
-        session, self.session = self.session, None
-        del session.calls[self.id]
-        if session.is_retired:
-            session.close_if_drained()
-
-    def cancel(self):
-        self.detach()
-
-    def finish(self, outcome):
-        self.detach()
-        if type(outcome) is QueenError:
-            fail(self.result, outcome)
-        elif not self.result.done():
-            self.result.set_result(outcome)
-
-    def retry(self, error):
-        self.detach()
-        self.rejection = error
-        self.rejections += 1
-        self.result.get_loop().call_later(backoff_s(self.rejections), self.caller.resubmit, self)
-
-    def timeout_error(self):
-        return QueenError("timeout", f"no response from {self.queue.decode()!r}")
-
-
-class Request(Call):
-    __slots__ = ("reply_headers",)
 
     def write(self, session, timeout):
         session.send_data(CALL, self.id, 0, ceil(timeout * 1000), self.queue, self.body)
@@ -98,17 +67,51 @@ class Request(Call):
             else:
                 self.finish(outcome)
 
+    def detach(self):
+        session, self.session = self.session, None
+        del session.calls[self.id]
+        if session.is_retired:
+            session.close_if_drained()
+
+    def finish(self, outcome):
+        self.detach()
+        if type(outcome) is QueenError:
+            fail(self.result, outcome)
+        elif not self.result.done():
+            self.result.set_result(outcome)
+
     def on_failure(self, error):
-        if error.code in TRANSIENT_CALL_CODES and self.can_retry():
-            self.retry(error)
-        else:
-            self.finish(self.timeout_error() if error.code == "timeout" else error)
+        if error.code not in TRANSIENT_CODES or not self.can_retry():
+            return self.finish(self.timeout_error() if error.code == "timeout" else error)
+        self.detach()
+        self.rejection = error
+        self.rejections += 1
+        self.result.get_loop().call_later(backoff_s(self.rejections), self.caller.resubmit, self)
 
     def can_retry(self):
         return True
 
+    def timeout_error(self):
+        return QueenError("timeout", f"no response from {self.queue.decode()!r}")
 
-class BroadcastRequest(Request):
+
+class Publish(Call):
+    __slots__ = ("ttl",)
+
+    def __init__(self, queue, payload, timeout, ttl):
+        super().__init__(queue, (JSON | TTL, b"", encode(payload)), timeout)
+        self.ttl = clamp(ttl)
+
+    def write(self, session, timeout):
+        waited_s = self.timeout - timeout
+        ttl_ms = int(max(0, self.ttl - waited_s) * 1000) + TTL_MARGIN_MS
+        session.send_data(PUBLISH, self.id, 0, ttl_ms, self.queue, self.body)
+
+    def finish(self, outcome):
+        super().finish(outcome or None)  # The reply is empty.
+
+
+class BroadcastRequest(Call):
     """Its `result` is set at the last outcome, whether or not the application has read them."""
 
     __slots__ = ("outcomes", "received", "recipients")
@@ -145,45 +148,18 @@ class BroadcastRequest(Request):
         return QueenError("timeout", message, missing=missing)
 
 
-class ControlCall(Call):
+class MembersPage(Call):
     __slots__ = ()
 
-    def on_result(self, frame, error):
-        if error and error.code in TRANSIENT_CONTROL_CODES:
-            self.retry(error)
-        else:
-            self.finish(error or self.value_of(frame))
-
-
-class Publish(ControlCall):
-    __slots__ = ("ttl",)
-
-    def __init__(self, queue, body, timeout, ttl):
-        super().__init__(queue, body, timeout)
-        self.ttl = clamp(ttl)
-
-    def write(self, session, timeout):
-        waited_s = self.timeout - timeout
-        ttl_ms = max(0, self.ttl - waited_s) * 1000 + TTL_MARGIN_MS
-        frame = b'{"op":"publish","id":%d,"queue":%b,"ttlMs":%d,"payload":%b}'
-        session.send_control(frame % (self.id, dumps(self.queue.decode()), ttl_ms, self.body))
-
-    def value_of(self, _frame):
-        return None
-
-
-class MembersPage(ControlCall):
-    """Its `body` is the value of `after`."""
-
-    __slots__ = ()
+    def __init__(self, queue, after, timeout):
+        frame = {"op": "members", "queue": queue, "limit": MEMBERS_PER_PAGE, "after": after}
+        # With another name, it does not wait for the slots of slow requests.
+        super().__init__(queue + "/members", frame, timeout)
 
     def write(self, session, _timeout):
-        frame = b'{"op":"members","id":%d,"queue":%b,"limit":%d,"after":%b}'
-        queue = dumps(self.queue.decode())
-        session.send_control(frame % (self.id, queue, MEMBERS_PER_PAGE, self.body))
+        session.send_control(self.body | {"id": self.id})
 
-    def value_of(self, frame):
-        return frame
+    cancel = Call.detach
 
 
 class Caller:

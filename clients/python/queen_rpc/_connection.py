@@ -43,9 +43,7 @@ class Connection:
         self.is_session_needed = asyncio.Event()
         self.attempt_ended = asyncio.Event()
 
-        self.requests = Caller(self)
-        # Also has the pages of `members`, which should not wait for slow requests either.
-        self.publishes = Caller(self)
+        self.caller = Caller(self)
         self.outbox = OrderedDict()  # An ordered set of the calls that wait for a session.
         # An ordered set. An Event removes its waiters in linear time only if they leave in order.
         self.consumers = {}
@@ -180,9 +178,8 @@ class Connection:
     def fail_calls(self):
         self.closed_error = self.closed_error or CLOSED
         self.attempt_ended.set()
-        for caller in self.requests, self.publishes:
-            for call in caller.calls:
-                fail(call.result, CLOSED)
+        for call in self.caller.calls:
+            fail(call.result, CLOSED)
 
     async def close(self, deadline):
         while self.consumers:

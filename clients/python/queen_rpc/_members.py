@@ -7,13 +7,14 @@ import asyncio
 from collections import deque
 from inspect import isawaitable
 from time import monotonic
-from typing import Any
-from uuid import uuid4
+from typing import Any, NamedTuple
 
 from orjson import Fragment, dumps
 
 from ._connection import CLOSED
-from ._protocol import GapError, QueenError, clamp, encode, error_of, fail, log
+from ._protocol import (
+    CREDIT, EMPTY_BODY, GAP, MESSAGE, GapError, QueenError, clamp, decode, encode, fail, log,
+)
 from ._timers import Backoff
 
 CLOSE_TIMEOUT_S = 30
@@ -22,11 +23,18 @@ BUFFER_MESSAGES = 512
 CREDIT_STEP = 128
 # How often a closing subscription checks whether another `close` has advanced its deadline.
 CLOSE_POLL_INTERVAL_S = 1
-GAP = object()
+MISSING = object()  # Stands for a gap.
+
+
+class Message(NamedTuple):
+    """`subject` is that of the publishing session's token, which the broker has verified."""
+
+    payload: Any
+    subject: str | None
 
 
 class SessionMember:
-    """A worker or subscriber. A subclass provides `JOIN` and `LEAVE`, the names of its frames."""
+    """A worker or subscriber. A subclass provides `on_data`, and `LEAVE`, its last frame."""
 
     def __init__(self, consumer, session, fields):
         self.consumer = consumer
@@ -36,7 +44,7 @@ class SessionMember:
         self.is_leaving = self.has_left = False
         # Resolves to the broker's error, or to None if the session was retired.
         self.ended = session.loop.create_future()
-        self.joined = session.execute({"op": self.JOIN, "id": self.id} | fields | consumer._fields)
+        self.joined = session.execute({"id": self.id} | fields | consumer._fields)
 
     def leave(self):
         """Calls or messages can still arrive until the broker has confirmed this."""
@@ -56,13 +64,16 @@ class SessionMember:
         self.session.members.pop(self.id, None)
         self.session.close_if_drained()
 
-    def on_control(self, frame):
-        if frame["op"] == "ended" and not self.ended.done():
-            self.ended.set_result(error_of(frame))
+    def give_credit(self, credit):
+        self.session.send_data(CREDIT, 0, self.id, credit, b"", EMPTY_BODY)
+        self.session.flush()
+
+    def end(self, error):
+        if not self.ended.done():
+            self.ended.set_result(error)
 
     def on_retired(self):
-        if not self.ended.done():
-            self.ended.set_result(None)
+        self.end(None)
 
     def on_lost(self):
         pass
@@ -135,28 +146,23 @@ class Consumer:
 
 
 class Subscriber(SessionMember):
-    JOIN, LEAVE = "subscribe", "unsubscribe"
+    LEAVE = "unsubscribe"
 
     def __init__(self, subscription, session, credit):
         super().__init__(subscription, session, {"credit": credit})
         self.credit = credit
-        self.is_started = False
 
     def raise_credit(self, credit):
         if credit - self.credit >= CREDIT_STEP and not self.is_leaving:
-            frame = {"op": "credit", "member": self.id, "credit": credit - self.credit}
+            self.give_credit(credit - self.credit)
             self.credit = credit
-            self.session.send_control(dumps(frame))
-            self.session.flush()
 
-    def on_control(self, frame):
-        if frame["op"] == "messages":
-            self.credit -= len(frame["messages"])
-            self.consumer._receive(self, [message["payload"] for message in frame["messages"]])
-        elif frame["op"] == "gap":
-            self.consumer._receive(self, GAP)
-        else:
-            super().on_control(frame)
+    def on_data(self, kind, _id, _value, name, body):
+        if kind == MESSAGE:
+            self.credit -= 1
+            self.consumer._receive(self, (body[2], name))
+        elif kind == GAP:
+            self.consumer._receive(self, MISSING)
 
     def on_retired(self):
         super().on_retired()
@@ -169,12 +175,14 @@ class Subscription(Consumer):
     Where messages may be missing, iteration calls `on_gap`, or raises GapError if there is none.
     """
 
-    def __init__(self, connection, queue, label, on_gap):
-        super().__init__(connection, {"queue": queue, "subscriber": uuid4().hex}, label)
+    def __init__(self, connection, fields, label=None, on_gap=None, with_subject=False):
+        super().__init__(connection, fields, label)
         self._gap_callback = on_gap
-        self._received = deque()  # Payloads and gaps.
+        self._with_subject = with_subject
+        self._received = deque()  # Gaps, and pairs of an encoded payload and subject.
         self._readable = asyncio.Event()
-        self._source = None  # The latest subscriber that the broker has confirmed or served.
+        # The latest subscriber, and the latest that is known to have started.
+        self._latest = self._source = None
         self._is_closed = False
 
     def __aiter__(self) -> "Subscription":
@@ -187,7 +195,7 @@ class Subscription(Consumer):
             if not self._received:
                 self._readable.clear()
                 await self._readable.wait()
-            elif (item := self._received.popleft()) is GAP:
+            elif (item := self._take()) is MISSING:
                 await self._report_gap()
             else:
                 return item
@@ -197,6 +205,17 @@ class Subscription(Consumer):
         """Stops receiving. Iteration still yields the messages that have been received."""
         await asyncio.shield(self._stop(monotonic() + clamp(timeout)))
 
+    def _take(self):
+        """A message that cannot be decoded counts as a gap."""
+        if (item := self._received.popleft()) is MISSING:
+            return MISSING
+        try:
+            payload = decode(item[0])
+            return Message(payload, item[1].decode() or None) if self._with_subject else payload
+        except (ValueError, RecursionError) as error:
+            log.warning("cannot decode a message of %r: %r", self._fields["queue"], error)
+            return MISSING
+
     async def _report_gap(self):
         if self._gap_callback is None:
             raise GapError("gap", f"messages of {self._fields['queue']!r} may be missing")
@@ -205,35 +224,33 @@ class Subscription(Consumer):
                 await result
         except asyncio.CancelledError:
             # A timeout around `anext` must not hide the gap.
-            if not (self._received and self._received[0] is GAP):
-                self._received.appendleft(GAP)
+            if not (self._received and self._received[0] is MISSING):
+                self._received.appendleft(MISSING)
             raise
 
     def _join(self, session):
-        return Subscriber(self, session, max(0, BUFFER_MESSAGES - len(self._received)))
+        self._latest = Subscriber(self, session, max(0, BUFFER_MESSAGES - len(self._received)))
+        return self._latest
 
     def _on_joined(self, subscriber):
         super()._on_joined(subscriber)
-        self._receive(subscriber, [])
+        self._confirm()
 
-    def _receive(self, subscriber, payloads):
-        # Messages can arrive before the task has seen the result of `subscribe`.
-        if not subscriber.is_started:
-            subscriber.is_started = True
-            if self._source:
-                self._add_gap()
-            self._source = subscriber
-        if subscriber is not self._source or self._is_closed:
-            return
-        if payloads is GAP:
-            self._add_gap()
-        else:
-            self._received += payloads
-            self._readable.set()
+    def _receive(self, subscriber, item):
+        # The latest subscriber can receive the same messages, and its gap covers the others.
+        if subscriber is self._latest and not self._is_closed:
+            # Messages can arrive before the task has seen the result of `subscribe`.
+            self._confirm()
+            self._add(item)
 
-    def _add_gap(self):
-        if not (self._received and self._received[-1] is GAP):
-            self._received.append(GAP)
+    def _confirm(self):
+        if self._source not in (None, self._latest):
+            self._add(MISSING)
+        self._source = self._latest
+
+    def _add(self, item):
+        if not (item is MISSING and self._received and self._received[-1] is MISSING):
+            self._received.append(item)
             self._readable.set()
 
     async def _finish(self):

@@ -16,8 +16,8 @@ from orjson import dumps
 VERSION = 2
 # Type, flags, length of the name, id, member, value, and lengths of the headers and the payload.
 HEADER = Struct("<BBHIIIII")
-CALL, REPLY, ERROR, FAILURE, END, CANCEL, RECIPIENTS, CREDIT = range(1, 9)
-JSON, WAIT, BROADCAST, PART = 1, 2, 4, 8
+CALL, REPLY, ERROR, FAILURE, END, CANCEL, RECIPIENTS, CREDIT, PUBLISH, MESSAGE, GAP = range(1, 12)
+JSON, WAIT, BROADCAST, PART, TTL = 1, 2, 4, 8, 16
 EMPTY_BODY = 0, b"", b""
 
 BYTES_TYPES = bytes, bytearray, memoryview
@@ -73,10 +73,7 @@ class ApplicationError(Exception):
 
 def error_of(frame):
     """Converts a `result` or `ended` frame."""
-    code = frame["code"]
-    if code == "ephemeral_forward_failed":
-        code = "unavailable" if frame.get("reason") == "not_executed" else "outcome_unknown"
-    return QueenError(code, frame["error"], frame["status"])
+    return QueenError(frame["code"], frame["error"], frame["status"])
 
 
 def fail(future, error):

@@ -13,8 +13,8 @@ from uuid import uuid4
 
 from ._members import CLOSE_TIMEOUT_S, Consumer, SessionMember
 from ._protocol import (
-    CALL, CANCEL, CREDIT, EMPTY_BODY, ERROR, FAILURE, JSON, REPLY, ApplicationError, QueenError,
-    clamp, decode, decode_headers, encode_body, error_body, log,
+    CALL, CANCEL, EMPTY_BODY, ERROR, FAILURE, JSON, REPLY, ApplicationError, QueenError, clamp,
+    decode, decode_headers, encode_body, error_body, log,
 )
 from ._timers import wait_while
 
@@ -83,12 +83,15 @@ class RequestContext:
 
 
 class Worker(SessionMember):
-    JOIN, LEAVE = "serve", "unserve"
+    LEAVE = "unserve"
 
     def __init__(self, service, session):
         self.requests = {}  # Those that have no outcome yet, by id.
         self.inherited = {*service._running, *service._waiting}  # The requests of earlier workers.
-        super().__init__(service, session, {"busy": min(len(self.inherited), SLOTS_MAX)})
+        fields = {"busy": min(len(self.inherited), SLOTS_MAX)}
+        if service._previous_member and not service._previous_member.session.is_open:
+            fields["resumed"] = True
+        super().__init__(service, session, fields)
 
     def on_data(self, kind, id, value, name, body):
         if kind == CALL:
@@ -113,11 +116,6 @@ class Worker(SessionMember):
         if self.has_left:
             self.release()
 
-    def give_credit(self, request):
-        self.inherited.remove(request)
-        self.session.send_data(CREDIT, 0, self.id, 1, b"", EMPTY_BODY)
-        self.session.flush_soon()
-
     def release(self):
         if not self.requests:
             super().release()
@@ -135,7 +133,7 @@ class Service(Consumer):
         self._handler = handler
         self._concurrency = min(concurrency, SLOTS_MAX)
         self._abandon_after = clamp(abandon_after)
-        fields = {"queue": queue, "slots": self._concurrency}
+        fields = {"op": "serve", "queue": queue, "slots": self._concurrency}
         if broadcast:
             fields["broadcast"] = uuid4().hex
         super().__init__(connection, fields, label)
@@ -274,7 +272,8 @@ class Service(Consumer):
         else:
             worker.session.flush()
         if worker is not self._member and self._member and request in self._member.inherited:
-            self._member.give_credit(request)
+            self._member.inherited.remove(request)
+            self._member.give_credit(1)
         if self._waiting and not (self._is_start_scheduled or self._split):
             self._schedule_start()
 

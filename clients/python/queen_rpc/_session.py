@@ -21,9 +21,8 @@ AUTHENTICATION_TIMEOUT_S = 8
 PING_INTERVAL_S = 2
 # Counting pings instead of seconds keeps a blocked event loop from being taken for a frozen broker.
 UNANSWERED_PINGS_MAX = 3
-# Frames that are ready together share a message up to these limits.
+# Data frames that are ready together share a message of up to this size.
 BATCH_BYTES = 64 * 1024
-BATCH_CONTROL_FRAMES = 1000
 NAME_BYTES_MAX = 2**16 - 1
 DATA_TYPES = WSMsgType.TEXT, WSMsgType.BINARY, WSMsgType.CONTINUATION
 HEADER_BYTES, pack_header, unpack_header = HEADER.size, HEADER.pack, HEADER.unpack_from
@@ -31,8 +30,8 @@ HEADER_BYTES, pack_header, unpack_header = HEADER.size, HEADER.pack, HEADER.unpa
 
 class Session(WSListener):
     # Python does not optimize access to the dictionary of an extension type's instance.
-    __slots__ = ("calls", "members", "ids", "control_frames", "data_parts", "buffered_bytes")
-    __slots__ += ("batch_bytes", "is_flush_scheduled", "is_retired", "__dict__")
+    __slots__ = ("calls", "members", "ids", "data_parts", "buffered_bytes", "batch_bytes")
+    __slots__ += ("is_flush_scheduled", "is_retired", "__dict__")
 
     def __init__(self, connection, url):
         self.connection = connection
@@ -51,7 +50,6 @@ class Session(WSListener):
         ids = chain.from_iterable(repeat(range(1, 2**32)))
         self.ids = (id for id in ids if id not in calls and id not in members)
 
-        self.control_frames = []
         self.data_parts = []
         self.buffered_bytes = 0
         self.is_flush_scheduled = False
@@ -96,33 +94,28 @@ class Session(WSListener):
     # Sending
 
     def execute(self, frame):
-        """Sends a control frame after all earlier frames, and returns a future of its result."""
+        """Sends a control frame, and returns a future of its result."""
         frame = {"id": next(self.ids), **frame}
         result = self.loop.create_future()
         try:
             if not self.is_open:
                 raise QueenError("unavailable", f"{self.host} closed the connection")
-            if self.data_parts:
-                self.flush()
-            self.send_control(dumps(frame))
+            self.send_control(frame)
         except QueenError as error:
             result.set_exception(error)
         else:
             self.operations[frame["id"]] = result
-            self.flush_soon()
         return result
 
     def send_control(self, frame):
-        """Buffers a frame, which the caller must flush. Raises QueenError if it is too large."""
-        size = len(frame) + len("[]")
-        is_full = len(self.control_frames) == BATCH_CONTROL_FRAMES
-        if is_full or self.buffered_bytes + size > self.batch_bytes:
-            self.make_room(size)
-        self.control_frames.append(frame)
-        self.buffered_bytes += size
+        """Sends a frame after all earlier frames. Raises QueenError if it is too large."""
+        text = dumps(frame)
+        self.make_room(len(text))
+        if self.is_open:
+            self.transport.send(WSMsgType.TEXT, text)
 
     def send_data(self, kind, id, member, value, name, body):
-        """Like `send_control`, for a data frame."""
+        """Like `send_control`, but buffers the frame. The caller must flush it."""
         flags, headers, payload = body
         size = HEADER_BYTES + len(name) + len(headers) + len(payload)
         if self.buffered_bytes + size > self.batch_bytes:
@@ -149,10 +142,6 @@ class Session(WSListener):
     def flush(self):
         self.is_flush_scheduled = False
         self.buffered_bytes = 0
-        if frames := self.control_frames:
-            self.control_frames = []
-            if self.is_open:
-                self.transport.send(WSMsgType.TEXT, b"[%b]" % b",".join(frames))
         if parts := self.data_parts:
             self.data_parts = []
             if self.is_open:
@@ -230,9 +219,9 @@ class Session(WSListener):
             match frame["op"]:
                 case "result":
                     self.on_result(frame)
-                case "messages" | "gap" | "ended":
+                case "ended":
                     if member := self.members.get(frame["member"]):
-                        member.on_control(frame)
+                        member.end(error_of(frame))
                 case "reconnect":
                     self.retire("the broker is stopping")
         self.close_if_drained()
@@ -240,7 +229,10 @@ class Session(WSListener):
     def on_result(self, frame):
         error = error_of(frame) if frame["status"] >= 400 else None
         if call := self.calls.get(frame["id"]):
-            call.on_result(frame, error)
+            if error:
+                call.on_failure(error)
+            else:
+                call.finish(frame)
         elif result := self.operations.pop(frame["id"], None):
             if error:
                 fail(result, error)
@@ -260,8 +252,7 @@ class Session(WSListener):
         if self.unanswered_pings == UNANSWERED_PINGS_MAX:
             return self.abort("the broker does not answer pings")
         self.unanswered_pings += 1
-        self.send_control(b'{"op":"ping","id":%d}' % next(self.ids))
-        self.flush()
+        self.send_control({"op": "ping", "id": next(self.ids)})
         self.unread_space = unread_space
         self.unsent_bytes = stream.get_write_buffer_size()
         self.loop.call_later(PING_INTERVAL_S, self.ping)

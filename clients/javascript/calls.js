@@ -1,8 +1,8 @@
-// The requests or other calls in progress: their slots, deadlines and cancellation.
+// The requests, publishes and listings in progress: their slots, deadlines and cancellation.
 
-import { QueenError, brokerError, closedError, isTransient, isTransientFailure } from "./errors.js";
-import { BROADCAST, CALL, CANCEL, EMPTY_BODY, END, ERROR, FAILURE } from "./frames.js";
-import { PART, RECIPIENTS, REPLY, WAIT } from "./frames.js";
+import { QueenError, TRANSIENT_CODES, brokerError, closedError } from "./errors.js";
+import { BROADCAST, CALL, CANCEL, EMPTY_BODY, END, ERROR, FAILURE, JSON_FLAG } from "./frames.js";
+import { PART, PUBLISH, RECIPIENTS, REPLY, TTL, WAIT } from "./frames.js";
 import { decodeOutcome, encodeBody, snapshot, toJson } from "./payloads.js";
 import { Deadlines, clampMs } from "./timers.js";
 
@@ -12,10 +12,18 @@ const TTL_MARGIN_MS = 100;
 
 const isOutcome = ({ type }) => type === REPLY || type === ERROR || type === FAILURE;
 
-/** Subclasses define `write(session, now)`, and `onData(frame)` or `onResult(result)`. */
-class Call {
-  constructor(queue, { timeoutMs, signal }) {
+export function requestBody(payload, { headers, waitForResponder }) {
+  const body = encodeBody(payload, headers, waitForResponder ? WAIT : 0);
+  body.payload = snapshot(body.payload);
+  return body;
+}
+
+/** A request, unless a subclass writes another frame. */
+export class Call {
+  constructor(queue, body, { timeoutMs, signal }, returnsHeaders = false) {
     this.queue = queue;
+    this.body = body;
+    this.returnsHeaders = returnsHeaders;
     this.deadline = performance.now() + clampMs(timeoutMs ?? 5000);
     this.signal = signal;
     this.index = -1;
@@ -36,9 +44,21 @@ class Call {
     this.session = null;
   }
 
+  write(session, now) {
+    session.writeData(CALL, this.id, 0, clampMs(this.deadline - now), this.queue, this.body);
+  }
+
   /** Ends the call while the broker may still have it. */
   cancel() {
+    this.session?.writeData(CANCEL, this.id, 0, 0, "", EMPTY_BODY);
     this.detach();
+  }
+
+  onData(frame) {
+    if (!isOutcome(frame)) return;
+    const outcome = decodeOutcome(frame, this.returnsHeaders);
+    if (outcome instanceof QueenError) this.onFailure(outcome);
+    else this.complete(outcome);
   }
 
   complete(value) {
@@ -53,10 +73,17 @@ class Call {
     this.reject(error);
   }
 
-  retry(rejection) {
+  onFailure(error) {
+    if (!TRANSIENT_CODES.has(error.code) || !this.canRetry()) {
+      return this.fail(error.code === "timeout" ? this.timeoutError() : error);
+    }
     this.detach();
-    this.rejection = rejection;
+    this.rejection = error.message;
     this.calls.connection.resubmit(this);
+  }
+
+  canRetry() {
+    return true;
   }
 
   timeoutError() {
@@ -64,82 +91,45 @@ class Call {
   }
 }
 
-/** Subclasses define `onSuccess(result)`. */
-class ControlCall extends Call {
+export class MembersPage extends Call {
+  constructor(queue, after, options) {
+    // With another name, it does not wait for the slots of slow requests.
+    super(`${queue}/members`, { op: "members", queue, after, limit: MEMBERS_PAGE_LIMIT }, options);
+  }
+
+  write(session) {
+    session.writeControl({ ...this.body, id: this.id });
+  }
+
+  cancel() {
+    this.detach();
+  }
+
   onResult(result) {
-    if (isTransient(result)) this.retry(result.error);
-    else if (result.status >= 400) this.fail(brokerError(result));
-    else this.onSuccess(result);
+    if (result.status < 400) this.complete(result);
+    else this.onFailure(brokerError(result));
   }
 }
 
-export class Publish extends ControlCall {
+export class Publish extends Call {
   constructor(queue, payload, options) {
-    super(queue, options);
-    this.json = toJson(payload);
+    super(queue, { flags: JSON_FLAG | TTL, headers: "", payload: toJson(payload) }, options);
     this.expiresAt = performance.now() + clampMs(options.ttlMs ?? 60_000);
   }
 
   write(session, now) {
     const ttlMs = clampMs(this.expiresAt - now) + TTL_MARGIN_MS;
-    const fields = `"id":${this.id},"queue":${JSON.stringify(this.queue)},"ttlMs":${ttlMs}`;
-    session.writeControl(`{"op":"publish",${fields},"payload":${this.json}}`);
+    session.writeData(PUBLISH, this.id, 0, ttlMs, this.queue, this.body);
   }
 
-  onSuccess() {
-    this.complete();
-  }
-}
-
-export class MembersPage extends ControlCall {
-  constructor(queue, after, options) {
-    super(queue, options);
-    this.after = after;
-  }
-
-  write(session) {
-    const { id, queue, after } = this;
-    const frame = { op: "members", id, queue, after, limit: MEMBERS_PAGE_LIMIT };
-    session.writeControl(JSON.stringify(frame));
-  }
-
-  onSuccess(page) {
-    this.complete(page);
-  }
-}
-
-export class Request extends Call {
-  constructor(queue, payload, options, returnsHeaders) {
-    super(queue, options);
-    this.body = encodeBody(payload, options.headers, options.waitForResponder ? WAIT : 0);
-    this.body.payload = snapshot(this.body.payload);
-    this.returnsHeaders = returnsHeaders;
-  }
-
-  write(session, now) {
-    session.writeData(CALL, this.id, 0, clampMs(this.deadline - now), this.queue, this.body);
-  }
-
-  cancel() {
-    this.session?.writeData(CANCEL, this.id, 0, 0, "", EMPTY_BODY);
-    this.detach();
-  }
-
-  onData(frame) {
-    if (!isOutcome(frame)) return;
-    const outcome = decodeOutcome(frame, this.returnsHeaders);
-    if (!(outcome instanceof QueenError)) this.complete(outcome);
-    else if (isTransientFailure(outcome) && this.canRetry()) this.retry(outcome.message);
-    else this.fail(outcome.code === "timeout" ? this.timeoutError() : outcome);
-  }
-
-  canRetry() {
-    return true;
+  /** The reply is empty. */
+  complete() {
+    super.complete(undefined);
   }
 }
 
 /** A request to all broadcast workers. Its outcomes can precede the frame that counts them. */
-export class Broadcast extends Request {
+export class Broadcast extends Call {
   /** Payloads and errors that have not been yielded. */
   outcomes = [];
   received = 0;
@@ -147,7 +137,7 @@ export class Broadcast extends Request {
   wakeReader = null;
 
   constructor(queue, payload, options) {
-    super(queue, payload, options, false);
+    super(queue, requestBody(payload, options), options);
     this.body.flags |= BROADCAST;
   }
 

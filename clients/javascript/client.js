@@ -1,11 +1,11 @@
 // Request/reply and publish/subscribe on queen's ephemeral queues. index.d.ts documents the API.
 // This is the entry point for browsers, so it and its imports use no module of Node.js or npm.
 
-import { Broadcast, Calls, MembersPage, Publish, Request } from "./calls.js";
+import { Broadcast, Call, Calls, MembersPage, Publish, requestBody } from "./calls.js";
 import { Connection } from "./connection.js";
 import { Subscription } from "./consumers.js";
 import { closedError } from "./errors.js";
-import { checkReceived } from "./payloads.js";
+import { MemberWatch, toMember } from "./members.js";
 import { Service, isInHandlerOf } from "./service.js";
 
 export { ApplicationError, GapError, QueenError } from "./errors.js";
@@ -42,7 +42,7 @@ const SERVE_OPTIONS = {
   broadcast: BOOLEAN,
   abandonAfterMs: DURATION,
 };
-const SUBSCRIBE_OPTIONS = { ...START_OPTIONS, onGap: FUNCTION };
+const SUBSCRIBE_OPTIONS = { ...START_OPTIONS, onGap: FUNCTION, withSubject: BOOLEAN };
 
 function check(name, value, { expected, accepts }) {
   if (!accepts(value)) throw new TypeError(`${name} must be ${expected}`);
@@ -68,21 +68,15 @@ async function closeWith(close, consumers, options = {}) {
 
 export class Client {
   #connection;
-  #requests;
-  /** Also has the pages of `members`, which should not wait for slow requests either. */
-  #publishes;
+  #calls;
   /** Includes those that are closing. */
   #consumers = new Set();
   #isClosing = false;
 
   constructor(urls = "http://127.0.0.1:6632", options = {}) {
     checkOptions(options, CLIENT_OPTIONS);
-    this.#connection = new Connection(urls, options, (error) => {
-      this.#requests.failUnsent(error);
-      this.#publishes.failUnsent(error);
-    });
-    this.#requests = new Calls(this.#connection, options.maxPending ?? 1024);
-    this.#publishes = new Calls(this.#connection, options.maxPending ?? 1024);
+    this.#connection = new Connection(urls, options, (error) => this.#calls.failUnsent(error));
+    this.#calls = new Calls(this.#connection, options.maxPending ?? 1024);
   }
 
   setToken(token) {
@@ -100,7 +94,7 @@ export class Client {
   async *requestMany(queue, payload, options = {}) {
     check("the queue", queue, STRING);
     checkOptions(options, BROADCAST_OPTIONS);
-    yield* this.#requests.gather(new Broadcast(queue, payload, options));
+    yield* this.#calls.gather(new Broadcast(queue, payload, options));
   }
 
   async members(queue, options = {}) {
@@ -110,10 +104,8 @@ export class Client {
     let after;
     do {
       const call = new MembersPage(queue, after, options);
-      const page = await new Promise((...settle) => this.#publishes.start(call, ...settle));
-      for (const { id, kind, label } of page.members) {
-        members.push({ id, kind, label: this.#checkLabel(label) });
-      }
+      const page = await new Promise((...settle) => this.#calls.start(call, ...settle));
+      for (const row of page.members) members.push(toMember(row, this.#connection));
       after = page.next;
     } while (after);
     return members;
@@ -123,7 +115,7 @@ export class Client {
     return new Promise((resolve, reject) => {
       check("the queue", queue, STRING);
       checkOptions(options, PUBLISH_OPTIONS);
-      this.#publishes.start(new Publish(queue, payload, options), resolve, reject);
+      this.#calls.start(new Publish(queue, payload, options), resolve, reject);
     });
   }
 
@@ -137,15 +129,14 @@ export class Client {
 
   async subscribe(queue, options = {}) {
     checkOptions(options, SUBSCRIBE_OPTIONS);
-    const source = new Subscription(this.#connection, queue, options);
-    const close = await this.#start(source, options.signal);
-    const subscription = {
-      close: () => close(CLOSE_TIMEOUT_MS),
-      next: () => source.next(),
-      return: () => subscription.close().then(() => ({ done: true })),
-      [Symbol.asyncIterator]: () => subscription,
-    };
-    return subscription;
+    return this.#iterate(new Subscription(this.#connection, queue, options), options.signal);
+  }
+
+  async watchMembers(queue, options = {}) {
+    checkOptions(options, { signal: OBJECT });
+    const watch = new MemberWatch(this.#connection, queue, () => this.members(queue));
+    const iterator = await this.#iterate(watch, options.signal);
+    return Object.defineProperty(iterator, "members", { get: () => [...watch.members.values()] });
   }
 
   close(options) {
@@ -156,18 +147,20 @@ export class Client {
     return new Promise((resolve, reject) => {
       check("the queue", queue, STRING);
       checkOptions(options, REQUEST_OPTIONS);
-      this.#requests.start(new Request(queue, payload, options, returnsHeaders), resolve, reject);
+      const call = new Call(queue, requestBody(payload, options), options, returnsHeaders);
+      this.#calls.start(call, resolve, reject);
     });
   }
 
-  /** One member's label must not make the whole list unreadable. */
-  #checkLabel(label) {
-    try {
-      return checkReceived(label);
-    } catch (error) {
-      this.#connection.report(error);
-      return null;
-    }
+  async #iterate(feed, signal) {
+    const close = await this.#start(feed, signal);
+    const iterator = {
+      close: () => close(CLOSE_TIMEOUT_MS),
+      next: () => feed.next(),
+      return: () => iterator.close().then(() => ({ done: true })),
+      [Symbol.asyncIterator]: () => iterator,
+    };
+    return iterator;
   }
 
   /** Waits for the consumer's first registration, and returns a function that closes it. */
@@ -193,8 +186,7 @@ export class Client {
   async #close(timeoutMs) {
     this.#isClosing = true;
     await Promise.all([...this.#consumers].map((consumer) => consumer.close(timeoutMs)));
-    this.#requests.close();
-    this.#publishes.close();
+    this.#calls.close();
     await this.#connection.close();
   }
 }

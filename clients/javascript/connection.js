@@ -1,7 +1,6 @@
 // Keeps a session open while the client has work for it, on whichever broker is available.
 
 import { QueenError, isRefusal } from "./errors.js";
-import { platform } from "./platform.js";
 import { Session } from "./session.js";
 import { Backoff, within } from "./timers.js";
 
@@ -110,9 +109,7 @@ export class Connection {
 
   /** Tries each broker once, after the backoff. */
   async #connect() {
-    const delayMs = this.#backoff.nextMs();
-    // Browsers slow down the timers of hidden pages, even those of zero length.
-    await new Promise((resolve) => (delayMs ? setTimeout(resolve, delayMs) : resolve()));
+    await this.#backoff.wait();
     let mismatch = null;
     for (let remaining = this.#urls.length; remaining > 0 && !this.#isClosed; remaining--) {
       const settings = this.#settings;

@@ -1,19 +1,16 @@
 // Subscriptions, and the part of a service that stays registered as sessions come and go.
 // A `Consumer` belongs to the application, and has a `SessionMember` on each session.
 
-import { GapError, brokerError, closedError, isRefusal } from "./errors.js";
-import { checkReceived, toJson } from "./payloads.js";
-import { randomId } from "./platform.js";
+import { GapError, closedError, isRefusal } from "./errors.js";
+import { CREDIT, EMPTY_BODY, GAP, MESSAGE } from "./frames.js";
+import { fromJson, toJson } from "./payloads.js";
 import { Backoff, within } from "./timers.js";
 
 const SUBSCRIBER_BUFFER_MESSAGES = 512;
 // Credit for each message would cost a write for each message.
 const CREDIT_STEP = SUBSCRIBER_BUFFER_MESSAGES / 2;
-const GAP = Symbol("gap");
 
-let lastSubscriberNumber = 0;
-
-/** A worker or subscriber. Subclasses define `joinFrame()` and `leaveOp`. */
+/** A worker or subscriber. Subclasses define `joinFrame()`, `onData(frame)` and `leaveOp`. */
 export class SessionMember {
   hasLeft = false;
 
@@ -39,8 +36,12 @@ export class SessionMember {
     this.session.removeMember(this.id);
   }
 
-  onControl(frame) {
-    if (frame.op === "ended") this.consumer.onEnded(this, brokerError(frame));
+  giveCredit(credit) {
+    this.session.writeData(CREDIT, 0, this.id, credit, "", EMPTY_BODY);
+  }
+
+  onEnded(error) {
+    this.consumer.onEnded(this, error);
   }
 
   onLost() {}
@@ -52,6 +53,8 @@ export class Consumer {
   starting = null;
   /** The member on the connection's current session. */
   member = null;
+  /** The session of the last member that has joined. */
+  lastSession = null;
   /** Includes those that stay on a stopping broker until another has joined. */
   #members = new Set();
   #backoff = new Backoff();
@@ -105,6 +108,7 @@ export class Consumer {
   onJoined(member) {
     this.starting?.resolve();
     this.starting = this.#lastError = null;
+    this.lastSession = member.session;
     if (member !== this.member) return;
     for (const other of this.#members) if (other !== member) this.dismiss(other);
   }
@@ -114,9 +118,13 @@ export class Consumer {
     if (member !== this.member) return;
     this.member = null;
     if (this.starting && isRefusal(error)) return this.starting.reject(error);
+    this.reportOnce(error);
+    this.#retryTimer = setTimeout(() => this.attach(member.session), this.#backoff.nextMs());
+  }
+
+  reportOnce(error) {
     if (error.code !== this.#lastError?.code) this.connection.report(error);
     this.#lastError = error;
-    this.#retryTimer = setTimeout(() => this.attach(member.session), this.#backoff.nextMs());
   }
 }
 
@@ -124,50 +132,41 @@ class Subscriber extends SessionMember {
   leaveOp = "unsubscribe";
   /** Given to the broker and not yet used. */
   credit = this.consumer.freeSlots();
-  /** Later subscribers have greater numbers. */
-  number = ++lastSubscriberNumber;
 
   joinFrame() {
-    return { op: "subscribe", credit: this.credit };
+    return { credit: this.credit };
   }
 
   replenish() {
     const credit = this.consumer.freeSlots() - this.credit;
     if (credit < CREDIT_STEP) return;
     this.credit += credit;
-    this.session.writeControl(JSON.stringify({ op: "credit", member: this.id, credit }));
+    this.giveCredit(credit);
   }
 
-  onControl(frame) {
-    if (frame.op === "messages") {
-      this.credit -= frame.messages.length;
-      this.consumer.onMessages(this, frame.messages);
-    } else if (frame.op === "gap") {
-      this.consumer.onGap(this);
-    } else {
-      super.onControl(frame);
+  onData(frame) {
+    if (frame.type === MESSAGE) {
+      this.credit--;
+      this.consumer.receive(this, { text: frame.payloadText(), subject: frame.name() });
+    } else if (frame.type === GAP) {
+      this.consumer.receive(this, GAP);
     }
   }
 }
 
-export class Subscription extends Consumer {
-  /** Payloads and gaps. */
+/** Buffers the messages of successive subscribers. Subclasses define `read()`, for `next`. */
+export class Feed extends Consumer {
+  /** Messages, and `GAP` for each gap. */
   #received = [];
-  /** The latest subscriber that is known to have started. */
-  #sourceNumber = 0;
+  /** The latest subscriber, and the latest that is known to have started. */
+  #latest = null;
+  #source = null;
   #lastRead = Promise.resolve();
   #wakeReader = null;
-  #hasEnded = false;
-  #gapHandler;
-
-  constructor(connection, queue, { label, onGap }) {
-    // The name is kept across sessions, so that a new subscriber replaces the previous one.
-    super(connection, { queue, subscriber: randomId() }, label);
-    this.#gapHandler = onGap ?? (() => Promise.reject(new GapError(queue)));
-  }
+  hasEnded = false;
 
   createMember(session) {
-    return new Subscriber(this, session);
+    return (this.#latest = new Subscriber(this, session));
   }
 
   freeSlots() {
@@ -181,39 +180,28 @@ export class Subscription extends Consumer {
 
   onJoined(subscriber) {
     super.onJoined(subscriber);
-    this.#switchTo(subscriber);
+    this.#confirm(subscriber);
   }
 
-  onGap(subscriber) {
-    if (this.#switchTo(subscriber)) this.#add(GAP);
-  }
-
-  onMessages(subscriber, messages) {
-    if (!this.#switchTo(subscriber)) return;
-    for (const { payload } of messages) {
-      try {
-        this.#add(checkReceived(payload));
-      } catch (error) {
-        this.connection.report(error);
-        this.#add(GAP);
-        subscriber.replenish();
-      }
-    }
+  receive(subscriber, item) {
+    // `onJoined` runs only after the other frames that have arrived with the result.
+    if (this.#confirm(subscriber)) this.#add(item);
   }
 
   /**
-   * Adds a gap between two subscribers, and returns false if `subscriber` has been replaced.
-   * Deliveries call this too, because `onJoined` runs after the other frames of its message.
+   * Adds a gap between two subscribers. Returns false for one that has been replaced: the latest
+   * can receive the same messages, and its gap covers the others.
    */
-  #switchTo(subscriber) {
-    if (subscriber.number < this.#sourceNumber) return false;
-    if (this.#sourceNumber && subscriber.number > this.#sourceNumber) this.#add(GAP);
-    this.#sourceNumber = subscriber.number;
+  #confirm(subscriber) {
+    this.#source ??= subscriber;
+    if (subscriber !== this.#latest) return false;
+    if (this.#source !== subscriber) this.#add(GAP);
+    this.#source = subscriber;
     return true;
   }
 
   #add(item) {
-    if (this.#hasEnded || (item === GAP && this.#received.at(-1) === GAP)) return;
+    if (this.hasEnded || (item === GAP && this.#received.at(-1) === GAP)) return;
     this.#received.push(item);
     this.#wake();
   }
@@ -225,27 +213,56 @@ export class Subscription extends Consumer {
 
   /** Reads take turns, so that none overtakes the handler of a gap. */
   next() {
-    this.#lastRead = this.#lastRead.then(this.#read, this.#read);
-    return this.#lastRead;
+    return (this.#lastRead = this.#lastRead.then(this.#read, this.#read));
   }
 
-  #read = async () => {
-    while (this.#received.length || !this.#hasEnded) {
-      if (!this.#received.length) {
-        await new Promise((resolve) => (this.#wakeReader = resolve));
-        continue;
-      }
-      const value = this.#received.shift();
-      this.member?.replenish();
-      if (value !== GAP) return { value, done: false };
-      await this.#gapHandler.call(undefined);
-    }
-    return { done: true };
-  };
+  #read = () => this.read();
+
+  /** Returns the next message or gap, if one has been received. */
+  take() {
+    const item = this.#received.shift();
+    this.member?.replenish();
+    return item;
+  }
+
+  /** Resolves when something has been received, or the feed has ended. */
+  changed() {
+    return new Promise((resolve) => (this.#wakeReader = resolve));
+  }
 
   async close(timeoutMs) {
     await within(timeoutMs, this.stop());
-    this.#hasEnded = true;
+    this.hasEnded = true;
     this.#wake();
+  }
+}
+
+export class Subscription extends Feed {
+  #gapHandler;
+  #withSubject;
+
+  constructor(connection, queue, { label, onGap, withSubject }) {
+    super(connection, { op: "subscribe", queue }, label);
+    this.#gapHandler = onGap ?? (() => Promise.reject(new GapError(queue)));
+    this.#withSubject = withSubject;
+  }
+
+  async read() {
+    for (let item; (item = this.take()) || !this.hasEnded; ) {
+      const value = item && item !== GAP ? this.#decode(item) : undefined;
+      if (value !== undefined) return { value, done: false };
+      await (item ? this.#gapHandler.call(undefined) : this.changed());
+    }
+    return { done: true };
+  }
+
+  /** A message that cannot be decoded intact counts as a gap. */
+  #decode({ text, subject }) {
+    try {
+      const payload = fromJson(text);
+      return this.#withSubject ? { payload, subject: subject || undefined } : payload;
+    } catch (error) {
+      this.connection.report(error);
+    }
   }
 }

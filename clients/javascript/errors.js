@@ -1,6 +1,13 @@
 // The errors of the library. See "Errors" in docs/request-reply.md.
 
-const TRANSIENT_CODES = ["owner_moved", "overloaded", "rate_limited"];
+/** The operation was not executed, for a reason that will pass. */
+export const TRANSIENT_CODES = new Set([
+  "owner_moved",
+  "overloaded",
+  "rate_limited",
+  "ephemeral_forward_failed",
+  "ephemeral_unavailable",
+]);
 
 export class QueenError extends Error {
   constructor(code, message, details) {
@@ -31,20 +38,7 @@ export const tooLargeError = (what, maxBytes) =>
   });
 
 /** Converts a `result` or `ended` frame. */
-export function brokerError({ code, error, status }) {
-  const isUnknown = code === "ephemeral_forward_failed";
-  return new QueenError(isUnknown ? "outcome_unknown" : code, error, { status });
-}
-
-/** Whether a `result` means that the operation was not executed, for a reason that will pass. */
-export const isTransient = ({ code, reason }) =>
-  code === "ephemeral_forward_failed"
-    ? reason === "not_executed"
-    : code === "ephemeral_unavailable" || TRANSIENT_CODES.includes(code);
-
-/** The same for the `failure` of a call. */
-export const isTransientFailure = ({ code }) =>
-  code === "ephemeral_forward_failed" || TRANSIENT_CODES.includes(code);
+export const brokerError = ({ code, error, status }) => new QueenError(code, error, { status });
 
 /** Whether the broker has refused the client or its arguments, so that waiting would not help. */
 export const isRefusal = ({ status }) => status < 500 && status !== 408 && status !== 429;

@@ -5,7 +5,8 @@ import { platform } from "./platform.js";
 
 export const [CALL, REPLY, ERROR, FAILURE] = [1, 2, 3, 4];
 export const [END, CANCEL, RECIPIENTS, CREDIT] = [5, 6, 7, 8];
-export const [JSON_FLAG, WAIT, BROADCAST, PART] = [1, 2, 4, 8];
+export const [PUBLISH, MESSAGE, GAP] = [9, 10, 11];
+export const [JSON_FLAG, WAIT, BROADCAST, PART, TTL] = [1, 2, 4, 8, 16];
 /** `headers` is JSON or empty, and `payload` is JSON or a `Uint8Array`. */
 export const EMPTY_BODY = { flags: 0, headers: "", payload: "" };
 /** Frames that are ready together share a message of up to this size. */

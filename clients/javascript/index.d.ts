@@ -5,7 +5,7 @@ export interface ClientOptions {
   tenant?: string;
   /** Options of `tls.connect` for https URLs, for example `{ ca }`. Browsers ignore them. */
   tls?: object;
-  /** Requests in progress per queue, and likewise publishes; further ones wait. Default: 1024. */
+  /** Requests and publishes in progress per queue; further ones wait. Default: 1024. */
   maxPending?: number;
   /**
    * Receives background errors, such as a lost connection, or a failed handler with its error as
@@ -57,6 +57,14 @@ export interface SubscribeOptions extends StartOptions {
    * `() => cache.clear()`. The iteration throws what it throws. Default: throws a `GapError`.
    */
   onGap?: () => unknown;
+  /** Yields each payload as a `Message`, which names the publisher. */
+  withSubject?: boolean;
+}
+
+export interface Message<T = unknown> {
+  payload: T;
+  /** The subject of the publishing session's token, which the broker has verified. */
+  subject?: string;
 }
 
 export interface Member<Label = unknown> {
@@ -64,6 +72,20 @@ export interface Member<Label = unknown> {
   kind: "subscriber" | "worker" | "broadcastWorker";
   /** Chosen by the member, so validate it. Null if it is absent or cannot be decoded intact. */
   label: Label | null;
+  /** The subject of its token, which the broker has verified. */
+  subject?: string;
+}
+
+export type MemberEvent<Label = unknown> =
+  | { type: "list"; members: Member<Label>[] }
+  | { type: "joined" | "left"; member: Member<Label> };
+
+/** Leaving a `for await` loop closes the watch. */
+export interface MemberWatch<Label = unknown> extends AsyncIterableIterator<MemberEvent<Label>> {
+  /** The members as of the last event. */
+  readonly members: Member<Label>[];
+  /** Stops watching, and ends the iteration. */
+  close(): Promise<void>;
 }
 
 export interface CloseOptions {
@@ -109,7 +131,7 @@ export interface Subscription<T> extends AsyncIterableIterator<T> {
 export class QueenError extends Error {
   /**
    * `handler_error`, `invalid_reply`, `timeout`, `outcome_unknown`, `unavailable`, `closed`, `gap`,
-   * or a broker's code such as `no_responders` or `worker_lost`.
+   * or a broker's code such as `no_responders`, `service_overloaded` or `worker_lost`.
    */
   readonly code: string;
   /** The HTTP status of a broker error. */
@@ -167,6 +189,14 @@ export class Client {
   ): AsyncIterableIterator<T | QueenError>;
   /** Lists the subscribers and workers of `queue`. `timeoutMs` applies to each page of 1,000. */
   members<Label = unknown>(queue: string, options?: CallOptions): Promise<Member<Label>[]>;
+  /**
+   * Yields the list of members, and then each join and leave. Yields the list again wherever
+   * changes may have been missed, as after a reconnect. A watch is not itself a member.
+   */
+  watchMembers<Label = unknown>(
+    queue: string,
+    options?: Pick<StartOptions, "signal">,
+  ): Promise<MemberWatch<Label>>;
   /** Resolves when the broker has the message for its subscribers. `ttlMs` defaults to 60000. */
   publish(queue: string, payload: unknown, options?: CallOptions & { ttlMs?: number }): Promise<void>;
   /** Waits for a broker, then serves `queue` in the background. */
@@ -176,6 +206,10 @@ export class Client {
     options?: ServeOptions,
   ): Promise<Service>;
   /** Resolves once the subscriber is registered, so it receives every later message or a gap. */
+  subscribe<T = unknown>(
+    queue: string,
+    options: SubscribeOptions & { withSubject: true },
+  ): Promise<Subscription<Message<T>>>;
   subscribe<T = unknown>(queue: string, options?: SubscribeOptions): Promise<Subscription<T>>;
   /** Closes the services and subscriptions, then fails the remaining calls with `closed`. */
   close(options?: CloseOptions): Promise<void>;

@@ -6,8 +6,6 @@ import { platform } from "./platform.js";
 
 // JSON.stringify writes smaller numbers without an exponent, so others read them as integers.
 const EXPONENT_MIN = 1e21;
-// V8 searches for this much faster than for `\d{16}`.
-const LONG_INTEGER = new RegExp(`[:,[\\s-]${"\\d".repeat(16)}`);
 
 const { hasOwnProperty, toString } = Object.prototype;
 const typeName = (value) => toString.call(value).slice("[object ".length, -1);
@@ -41,9 +39,13 @@ export function toJson(value = null) {
   return json;
 }
 
-/** Like `JSON.parse`, but an integer beyond ±(2^53 - 1) becomes `Infinity` instead of rounding. */
-export function parseJson(text) {
-  return LONG_INTEGER.test(text) ? parseLongIntegers(text) : JSON.parse(text);
+/**
+ * Like `JSON.parse`, but an integer beyond ±(2^53 - 1) becomes `Infinity` instead of rounding. A
+ * value that may contain one goes through `check`. Walking it is faster than searching the text.
+ */
+export function parseJson(text, check = (value) => value) {
+  const value = JSON.parse(text);
+  return hasLargeNumber(value) ? check(parseLongIntegers(text)) : value;
 }
 
 function parseLongIntegers(text) {
@@ -72,11 +74,8 @@ function hasLargeNumber(value) {
   return false;
 }
 
-/** Returns an intact value or throws. Walking the value is faster than searching the text. */
-function fromJson(text) {
-  const value = JSON.parse(text);
-  return hasLargeNumber(value) ? checkReceived(parseLongIntegers(text)) : value;
-}
+/** Returns an intact value or throws. */
+export const fromJson = (text) => parseJson(text, checkReceived);
 
 /** Returns the body of a data frame. It refers to the bytes of `payload`. */
 export function encodeBody(payload, headers = null, flags = 0) {

@@ -2,7 +2,7 @@
 
 import { Consumer, SessionMember } from "./consumers.js";
 import { ApplicationError, QueenError, closedError } from "./errors.js";
-import { CALL, CANCEL, CREDIT, EMPTY_BODY, ERROR, FAILURE, REPLY } from "./frames.js";
+import { CALL, CANCEL, EMPTY_BODY, ERROR, FAILURE, REPLY } from "./frames.js";
 import { decodeHeaders, decodePayload, encodeBody } from "./payloads.js";
 import { platform, randomId } from "./platform.js";
 import { IndexedSet, clampMs, within } from "./timers.js";
@@ -79,7 +79,8 @@ class Worker extends SessionMember {
   #inherited = new Set(this.consumer.jobs());
 
   joinFrame() {
-    return { op: "serve", busy: Math.min(this.#inherited.size, SLOTS_MAX) };
+    const resumed = this.consumer.lastSession?.isOpen === false || undefined;
+    return { busy: Math.min(this.#inherited.size, SLOTS_MAX), resumed };
   }
 
   onData(frame) {
@@ -110,8 +111,8 @@ class Worker extends SessionMember {
     if (this.hasLeft) this.release();
   }
 
-  giveCredit(job) {
-    if (this.#inherited.delete(job)) this.session.writeData(CREDIT, 0, this.id, 1, "", EMPTY_BODY);
+  onJobEnded(job) {
+    if (this.#inherited.delete(job)) this.giveCredit(1);
   }
 
   release() {
@@ -130,7 +131,8 @@ export class Service extends Consumer {
 
   constructor(connection, queue, handler, { concurrency, broadcast, label, abandonAfterMs }) {
     const slots = Math.min(concurrency ?? 64, SLOTS_MAX);
-    super(connection, { queue, slots, broadcast: broadcast ? randomId() : undefined }, label);
+    const secret = broadcast ? randomId() : undefined;
+    super(connection, { op: "serve", queue, slots, broadcast: secret }, label);
     this.#handler = handler;
     this.#abandonAfterMs = clampMs(abandonAfterMs ?? 60_000);
     const name = `runQueenHandler_${++lastServiceNumber}`;
@@ -219,7 +221,7 @@ export class Service extends Consumer {
   #finish(job, type = FAILURE, name = "", body = EMPTY_BODY) {
     this.#running.delete(job);
     job.worker.sendOutcome(job.frame.id, type, name, body);
-    if (job.worker !== this.member) this.member?.giveCredit(job);
+    if (job.worker !== this.member) this.member?.onJobEnded(job);
     if (this.#waiting.size) platform.defer(() => this.#startWaiting());
     if (this.#waiting.size || this.#running.items.length) return;
     while (this.#idleWaiters.length) this.#idleWaiters.pop()();

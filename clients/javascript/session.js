@@ -44,9 +44,7 @@ export class Session {
   hasFailed = false;
   /** Calls that have not been written. */
   #outbox = [];
-  #controlFrames = "";
-  #controlCount = 0;
-  #dataFrames = new FrameWriter(() => this.#sendMessages());
+  #dataFrames = new FrameWriter(() => this.#sendData());
   #lastId = 0;
   #listener;
   #socket;
@@ -66,13 +64,14 @@ export class Session {
     this.host = new URL(url).host;
     this.#listener = listener;
     this.#socket = platform.openSocket(url, tls);
-    this.#socket.onopen = () => this.#flush();
     this.#socket.onmessage = ({ data }) => this.#receive(data);
     this.#socket.onerror = ({ message }) => this.abort(message || "connection failed");
     this.#socket.onclose = ({ code, reason }) => this.abort(reason || `closed with code ${code}`);
     this.#timer = setInterval(() => this.#tick(), TICK_MS);
     this.closed = new Promise((resolve) => (this.#onClosed = resolve));
-    this.connected = this.execute({ op: "connect", version: VERSION, token, tenant }).then(
+    const connect = { op: "connect", id: this.#nextId(), version: VERSION, token, tenant };
+    this.#socket.onopen = () => this.writeControl(connect);
+    this.connected = this.#resultOf(connect.id).then(
       ({ maxMessageBytes }) => {
         if (!maxMessageBytes) throw new QueenError("unavailable", `${this.host} is not a broker`);
         this.#isConnected = true;
@@ -91,11 +90,15 @@ export class Session {
   }
 
   /** Sends a control frame after all earlier frames, and resolves to its result. */
-  execute(frame, id = this.#nextId()) {
+  async execute(frame, id = this.#nextId()) {
+    if (this.#isClosed) throw new QueenError("unavailable", `not connected to ${this.host}`);
+    this.#flush();
+    this.writeControl({ ...frame, id });
+    return this.#resultOf(id);
+  }
+
+  #resultOf(id) {
     return new Promise((resolve, fail) => {
-      if (this.#isClosed) throw new QueenError("unavailable", `not connected to ${this.host}`);
-      if (this.#outbox.length || this.#dataFrames.count) this.#flush();
-      this.writeControl(JSON.stringify({ ...frame, id }));
       const onResult = (result) => {
         this.forget(id);
         if (result.status < 400) resolve(result);
@@ -131,21 +134,17 @@ export class Session {
   }
 
   /** Throws a `QueenError` if the frame is too large, for which the broker would disconnect. */
-  writeControl(text) {
-    const { maxMessageBytes } = this.#dataFrames;
-    if (!fits(text, maxMessageBytes - "[]".length)) throw tooLargeError("message", maxMessageBytes);
-    const length = this.#controlFrames.length + text.length + "[,]".length;
-    const isFull = this.#controlCount === BATCH_FRAMES;
-    if (isFull || length > Math.min(BATCH_BYTES, maxMessageBytes / 3)) this.#sendMessages();
-    this.#controlFrames += this.#controlCount++ ? `,${text}` : text;
-    this.#scheduleFlush();
+  writeControl(frame) {
+    const [text, { maxMessageBytes }] = [JSON.stringify(frame), this.#dataFrames];
+    if (!fits(text, maxMessageBytes)) throw tooLargeError("message", maxMessageBytes);
+    this.#send(text);
   }
 
-  /** Like `writeControl`, for a data frame. */
+  /** Like `writeControl`, but data frames that are ready together share a message. */
   writeData(type, id, member, value, name, body) {
     this.#dataFrames.write(type, id, member, value, name, body);
     // Cancels stay together, or calls that wait on the broker would take the slots of the first.
-    if (this.#dataFrames.count >= BATCH_FRAMES && type !== CANCEL) this.#sendMessages();
+    if (this.#dataFrames.count >= BATCH_FRAMES && type !== CANCEL) this.#sendData();
     else this.#scheduleFlush();
   }
 
@@ -188,7 +187,7 @@ export class Session {
       this.#outbox = [];
       for (const call of calls) if (call.isWanted(now)) this.#writeCall(call, now);
     }
-    this.#sendMessages();
+    this.#sendData();
   }
 
   #writeCall(call, now) {
@@ -202,11 +201,8 @@ export class Session {
     this.#pending.set(call.id, call);
   }
 
-  #sendMessages() {
-    if (this.#controlCount) this.#send(`[${this.#controlFrames}]`);
+  #sendData() {
     if (this.#dataFrames.count) this.#dataFrames.send(this.#send);
-    this.#controlFrames = "";
-    this.#controlCount = 0;
   }
 
   #send = (message) => {
@@ -235,10 +231,8 @@ export class Session {
     switch (frame.op) {
       case "result":
         return this.#pending.get(frame.id)?.onResult(frame);
-      case "messages":
-      case "gap":
       case "ended":
-        return this.#members.get(frame.member)?.onControl(frame);
+        return this.#members.get(frame.member)?.onEnded(brokerError(frame));
       case "reconnect":
         this.hasFailed = true;
         return this.retire();
@@ -256,8 +250,7 @@ export class Session {
     if (this.#silentTicks >= limit) return this.abort("timed out");
     if (this.#isInUse()) this.#idleTicks = 0;
     else if (++this.#idleTicks === IDLE_TICKS) this.retire();
-    if (this.#silentTicks !== PING_TICKS || !this.isOpen) return;
-    this.writeControl(`{"op":"ping","id":${this.#nextId()}}`);
+    if (this.#silentTicks === PING_TICKS) this.writeControl({ op: "ping", id: this.#nextId() });
   }
 
   abort(reason) {

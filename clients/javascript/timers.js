@@ -27,6 +27,12 @@ export class Backoff {
     this.#lastAt = now;
     return (this.#delayMs * (1 + Math.random())) / 2;
   }
+
+  wait() {
+    const delayMs = this.nextMs();
+    // Browsers slow down the timers of hidden pages, even those of zero length.
+    return new Promise((resolve) => (delayMs ? setTimeout(resolve, delayMs) : resolve()));
+  }
 }
 
 /** An unordered set of objects whose `index` is -1 outside it. It is faster than a `Set`. */

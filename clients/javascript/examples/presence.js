@@ -1,22 +1,25 @@
 // Shows who is in a room. room.html does the same in a browser. Usage: node presence.js [URL]
 
-import { setTimeout } from "node:timers/promises";
 import { Client } from "queen-rpc";
 
 const client = new Client(process.argv[2]);
 
-async function online() {
-  const names = (await client.members("room.7")).map(({ label }) => label?.name);
-  return names.filter((name) => typeof name === "string").sort();
-}
+// Other clients choose the labels, so a name can be missing.
+const name = ({ label }) => (typeof label?.name === "string" ? label.name : "anonymous");
 
 // A subscriber is a member until it closes or its connection fails. It needs no heartbeat.
-await client.subscribe("room.7", { label: { name: "ada" } });
-const bob = await client.subscribe("room.7", { label: { name: "bob" } });
-console.log("online:", (await online()).join(", "));
-
-await bob.close();
-// The list can take up to a second to change.
-while ((await online()).includes("bob")) await setTimeout(100);
-console.log("online:", (await online()).join(", "));
+const ada = await client.subscribe("room.7", { label: { name: "ada" } });
+for await (const { type, members, member } of await client.watchMembers("room.7")) {
+  // The list comes first, and again whenever changes may have been missed.
+  if (type === "list") {
+    console.log("online:", members.map(name).join(", "));
+    await client.subscribe("room.7", { label: { name: "bob" } });
+  } else if (type === "joined") {
+    console.log("joined:", name(member));
+    await ada.close();
+  } else {
+    console.log("left:", name(member));
+    break;
+  }
+}
 await client.close();

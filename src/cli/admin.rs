@@ -104,7 +104,7 @@ pub(super) fn members(client: &Client, queue: &str) -> CliResult {
     client.list(
         &format!("ephemeral/queues/{}/members?limit={PAGE_ROWS}", escape(queue)),
         "members",
-        &[("ID", "/id"), ("KIND", "/kind"), ("GROUP", "/group"), ("LABEL", "/label")],
+        &[("ID", "/id"), ("KIND", "/kind"), ("SUBJECT", "/subject"), ("LABEL", "/label")],
     )
 }
 

@@ -3,6 +3,7 @@
 //! Each thread is a `Worker` with its own connections, queues and share of the schedule. `push_pop`
 //! and `sessions` send the load, and `report` merges and prints the measurements.
 
+mod delay;
 mod push_pop;
 mod report;
 mod sessions;
@@ -17,6 +18,7 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use self::delay::HandlerDelay;
 use self::report::Measurements;
 use self::worker::{Run, Worker};
 use super::args::{duration, payload_bytes};
@@ -46,7 +48,7 @@ pub(super) struct BenchArgs {
     #[arg(value_enum, default_value = "push-pop")]
     workload: Workload,
     /// How long to send
-    #[arg(long, short, default_value = "10s", value_parser = run_duration)]
+    #[arg(long, short, default_value = "10s", value_parser = bounded_duration)]
     duration: Duration,
     /// Messages per second in total, with latency counted from when each is due [default: no limit]
     #[arg(long, value_parser = count(1_000_000_000))]
@@ -69,6 +71,17 @@ pub(super) struct BenchArgs {
     /// For request and fan-out: the most messages in progress per connection
     #[arg(long, default_value = "16", value_parser = count(1024))]
     in_flight: usize,
+    /// For request: workers per queue, each on another connection
+    #[arg(long, default_value = "1", value_parser = count(1024))]
+    workers: usize,
+    /// For request: the calls that a worker runs at once [default: --in-flight]
+    #[arg(long, value_parser = count(65_536))]
+    slots: Option<usize>,
+    #[command(flatten)]
+    delay: HandlerDelay,
+    /// For request: the timeout of a call
+    #[arg(long, default_value = "10s", value_parser = bounded_duration)]
+    timeout: Duration,
     /// For fan-out: subscribers per queue
     #[arg(long, default_value = "8", value_parser = count(1024))]
     subscribers: usize,
@@ -78,7 +91,7 @@ fn count(max: u64) -> RangedU64ValueParser<usize> {
     RangedU64ValueParser::new().range(1..=max)
 }
 
-fn run_duration(text: &str) -> Result<Duration, &'static str> {
+fn bounded_duration(text: &str) -> Result<Duration, &'static str> {
     let allowed = Duration::from_millis(1)..=Duration::from_secs(30 * 86_400);
     Some(duration(text)?).filter(|value| allowed.contains(value)).ok_or("expected 1ms to 30d")
 }

@@ -5,6 +5,7 @@ use std::time::Instant;
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::TIMEOUT;
+use super::report::Failure;
 use super::worker::{Worker, sleep_towards};
 use crate::client::Client;
 use crate::{CliError, CliResult};
@@ -20,7 +21,7 @@ pub(super) fn run(client: &Client, worker: &mut Worker<'_>, queues: &[String]) {
         };
         if let Err(error) = transfer_batch(client, worker, queue, due) {
             // The content of the queue is now unknown, so later batches cannot be checked.
-            worker.measurements.record_error(error.to_string(), 1);
+            worker.measurements.record_error(Failure::new("failed", error), 1);
             break;
         }
     }

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::Workload;
+use super::delay::Distribution;
 use super::worker::Run;
 use crate::args::Options;
 use crate::output::{self, Column, count};
@@ -21,11 +22,27 @@ const COLUMNS: [Column; 7] = [
     ("P99.9 (US)", "/p999Us"),
     ("MAX (US)", "/maxUs"),
 ];
-/// Further reasons are counted together.
-const ERROR_REASONS_MAX: usize = 8;
 /// The share of the scheduled messages that must be sent for a rate to count as reached.
 const RATE_REACHED_SHARE: f64 = 0.99;
 const BUSY_WARNING_PERCENT: u64 = 90;
+
+/// Why an operation has failed.
+pub(super) struct Failure {
+    code: String,
+    message: String,
+}
+
+impl Failure {
+    pub(super) fn new(code: &str, message: impl ToString) -> Failure {
+        Failure { code: code.to_owned(), message: message.to_string() }
+    }
+}
+
+impl From<queen_rpc::Error> for Failure {
+    fn from(error: queen_rpc::Error) -> Failure {
+        Failure::new(error.code(), &error)
+    }
+}
 
 pub(super) struct Measurements {
     /// Operations started. One of `push-pop` transfers a batch.
@@ -37,7 +54,8 @@ pub(super) struct Measurements {
     pub elapsed: Duration,
     /// The share of the time that the busiest thread ran or waited for a CPU.
     pub busy_percent: Option<u64>,
-    errors: BTreeMap<String, u64>,
+    /// By code, the first message and the number of failures.
+    errors: BTreeMap<String, (String, u64)>,
 }
 
 impl Default for Measurements {
@@ -54,11 +72,14 @@ impl Default for Measurements {
 }
 
 impl Measurements {
-    pub(super) fn record_error(&mut self, mut reason: String, number: u64) {
-        if self.errors.len() >= ERROR_REASONS_MAX && !self.errors.contains_key(&reason) {
-            reason = "other reasons".to_owned();
-        }
-        *self.errors.entry(reason).or_default() += number;
+    pub(super) fn record_error(&mut self, Failure { code, message }: Failure, number: u64) {
+        self.errors.entry(code).or_insert((message, 0)).1 += number;
+    }
+
+    /// The number of successes, and then of the failures with each code.
+    fn outcomes(&self) -> impl Iterator<Item = (&str, u64)> {
+        let failures = self.errors.iter().map(|(code, (_, number))| (code.as_str(), *number));
+        [("ok", self.messages)].into_iter().chain(failures)
     }
 
     pub(super) fn merge(&mut self, other: Measurements) {
@@ -69,8 +90,8 @@ impl Measurements {
         for (total, latencies) in self.latencies_us.iter_mut().zip(&other.latencies_us) {
             *total += latencies;
         }
-        for (reason, number) in other.errors {
-            self.record_error(reason, number);
+        for (code, (message, number)) in other.errors {
+            self.record_error(Failure { code, message }, number);
         }
     }
 }
@@ -78,24 +99,31 @@ impl Measurements {
 /// Prints the results. Fails if there were errors, or if the rate was not reached.
 pub(super) fn print(options: &Options, run: &Run<'_>, total: &Measurements) -> CliResult {
     let args = run.args;
-    let errors: u64 = total.errors.values().sum();
-    let rate = (total.messages as f64 / total.elapsed.as_secs_f64()).round() as u64;
+    let errors: u64 = total.errors.values().map(|(_, number)| number).sum();
+    let per_second = |messages| (messages as f64 / total.elapsed.as_secs_f64()).round() as u64;
+    let rate = per_second(total.messages);
     let interval_s = args.interval_s().filter(|_| !run.signals.interrupted());
     let rate_reached = interval_s.map(|interval_s| {
         total.operations as f64 * interval_s >= args.duration.as_secs_f64() * RATE_REACHED_SHARE
     });
     let operations: &[&str] = match args.workload {
         Workload::PushPop => &["push", "pop", "ack"],
+        Workload::Request if args.delay.distribution == Distribution::Uneven => {
+            &["request", "slow request"]
+        }
         Workload::Request => &["request"],
         Workload::FanOut => &["fan-out"],
     };
     let rows = operations.iter().zip(&total.latencies_us).map(|(operation, latencies)| {
         let [p50, p90, p99, p999] =
             [0.5, 0.9, 0.99, 0.999].map(|quantile| latencies.value_at_quantile(quantile));
+        let messages =
+            if args.workload == Workload::PushPop { total.messages } else { latencies.len() };
         json!({
-            "operation": operation, "messages": total.messages, "messagesPerSecond": rate,
+            "operation": operation, "messages": messages, "messagesPerSecond": per_second(messages),
             "p50Us": p50, "p90Us": p90, "p99Us": p99, "p999Us": p999, "maxUs": latencies.max(),
             "errors": errors, "rateReached": rate_reached, "busyPercent": total.busy_percent,
+            "outcomes": Value::from_iter(total.outcomes()),
         })
     });
     output::rows(options, &Vec::from_iter(rows), &COLUMNS)?;
@@ -107,8 +135,8 @@ pub(super) fn print(options: &Options, run: &Run<'_>, total: &Measurements) -> C
             "warning: a thread of this command was saturated, so the broker may be faster",
         );
     }
-    for (reason, number) in &total.errors {
-        output::warn(format!("{}: {reason}", count(*number, "error")));
+    for (message, number) in total.errors.values() {
+        output::warn(format!("{}: {message}", count(*number, "error")));
     }
     if errors > 0 {
         return Err(CliError::Failed(format!("the run had {}", count(errors, "error"))));
@@ -134,6 +162,12 @@ fn summary(run: &Run<'_>, total: &Measurements, errors: u64) -> String {
     );
     if run.args.workload == Workload::FanOut {
         text += &format!(" with {} each", count(run.args.subscribers as u64, "subscriber"));
+    } else if run.args.workload == Workload::Request {
+        text += &format!(" with {} each", count(run.args.workers as u64, "worker"));
+    }
+    if errors > 0 {
+        let outcomes = total.outcomes().map(|(code, number)| format!("{number} {code}"));
+        text += &format!(".\nOutcomes: {}", Vec::from_iter(outcomes).join(", "));
     }
     if let Some(percent) = total.busy_percent {
         text += &format!(".\nThe busiest thread of this command was {percent}% busy");

@@ -1,7 +1,7 @@
 //! The `request` and `fan-out` workloads, which use the Rust library.
 //!
-//! Each sending connection has its own queues. Their responder, or each of their subscribers, has
-//! a further connection on the same thread.
+//! Each sending connection has its own queues. Each of their workers or subscribers has a further
+//! connection on the same thread.
 
 use std::collections::{HashMap, VecDeque};
 use std::mem;
@@ -12,15 +12,16 @@ use std::time::{Duration, Instant};
 use queen_rpc::{Client, Error, Event, Subscription};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
+use super::report::Failure;
 use super::worker::{Worker, sleep_towards};
 use super::{BenchArgs, TIMEOUT, Workload};
 use crate::args::Options;
 use crate::{CliError, CliResult};
 
-/// The latency of an operation, or why it failed.
-type Outcome = Result<Duration, String>;
+/// The row of the report that an operation belongs to, and its latency.
+type Outcome = Result<(usize, Duration), Failure>;
 
 pub(super) async fn run(
     options: &Options,
@@ -61,10 +62,11 @@ async fn send_all(worker: &mut Worker<'_>, senders: &[Arc<Sender>]) {
         let index = free.pop_front().expect("the previous iteration waited for a free entry");
         let sender = Arc::clone(&senders[index]);
         let payload = args.payload(worker.measurements.operations);
+        let row = usize::from(args.workload == Workload::Request && args.delay.is_slow(&payload));
         let due = args.rate.map(|_| due);
         operations.spawn(async move {
             let started = due.unwrap_or_else(Instant::now);
-            (index, sender.send(payload).await.map(|()| started.elapsed()))
+            (index, sender.send(payload).await.map(|()| (row, started.elapsed())))
         });
         while let Some(joined) = operations.try_join_next() {
             free.push_back(record(worker, joined));
@@ -84,11 +86,11 @@ async fn send_all(worker: &mut Worker<'_>, senders: &[Arc<Sender>]) {
 fn record(worker: &mut Worker<'_>, joined: Result<(usize, Outcome), JoinError>) -> usize {
     let (index, outcome) = joined.expect("a panic aborts");
     match outcome {
-        Ok(latency) => {
-            worker.measurements.latencies_us[0] += latency.as_micros() as u64;
+        Ok((row, latency)) => {
+            worker.measurements.latencies_us[row] += latency.as_micros() as u64;
             worker.measurements.messages += 1;
         }
-        Err(reason) => worker.measurements.record_error(reason, 1),
+        Err(failure) => worker.measurements.record_error(failure, 1),
     }
     index
 }
@@ -132,6 +134,7 @@ struct Sender {
     client: Client,
     queues: Vec<String>,
     sent: AtomicUsize,
+    call_timeout: Duration,
     /// 0 for the `request` workload.
     subscribers: usize,
     deliveries: Deliveries,
@@ -157,11 +160,18 @@ impl Sender {
                 consumers.tasks.spawn(deliveries.clone().report(feed, index, stop));
             }
         }
-        if subscribers == 0 {
+        let workers = if args.workload == Workload::Request { args.workers } else { 0 };
+        let (delay, slots) = (args.delay, args.slots.unwrap_or(args.in_flight));
+        for _ in 0..workers {
             let responder = new_client()?;
             for queue in queues {
-                let echo = |payload: String| async move { Ok::<_, Error>(payload) };
-                let service = responder.serve(queue, echo, args.in_flight).await?;
+                let echo = move |payload: String| async move {
+                    if let Some(delay) = delay.of(&payload) {
+                        sleep(delay).await;
+                    }
+                    Ok::<_, Error>(payload)
+                };
+                let service = responder.serve(queue, echo, slots).await?;
                 let mut stop = consumers.stop.subscribe();
                 consumers.tasks.spawn(async move {
                     let _ = stop.changed().await;
@@ -173,10 +183,11 @@ impl Sender {
         // Opens the session before the measurement starts.
         client.members(&queues[0]).await?;
         let sent = AtomicUsize::new(0);
-        Ok(Sender { client, queues: queues.to_vec(), sent, subscribers, deliveries })
+        let call_timeout = args.timeout;
+        Ok(Sender { client, queues: queues.to_vec(), sent, call_timeout, subscribers, deliveries })
     }
 
-    async fn send(&self, payload: String) -> Result<(), String> {
+    async fn send(&self, payload: String) -> Result<(), Failure> {
         let queue = &self.queues[self.sent.fetch_add(1, Relaxed) % self.queues.len()];
         if self.subscribers == 0 {
             return self.request(queue, &payload).await;
@@ -188,10 +199,9 @@ impl Sender {
         result
     }
 
-    async fn request(&self, queue: &str, payload: &str) -> Result<(), String> {
-        let reply = self.client.request::<String>(queue, payload, TIMEOUT).await;
-        if reply.map_err(|error| error.to_string())? != payload {
-            return Err("a reply differs from its request".to_owned());
+    async fn request(&self, queue: &str, payload: &str) -> Result<(), Failure> {
+        if self.client.request::<String>(queue, payload, self.call_timeout).await? != payload {
+            return Err(Failure::new("wrong_reply", "a reply differs from its request"));
         }
         Ok(())
     }
@@ -201,14 +211,15 @@ impl Sender {
         queue: &str,
         payload: &str,
         mut received: mpsc::UnboundedReceiver<usize>,
-    ) -> Result<(), String> {
-        self.client.publish(queue, payload, TIMEOUT).await.map_err(|error| error.to_string())?;
+    ) -> Result<(), Failure> {
+        self.client.publish(queue, payload, TIMEOUT).await?;
         let mut has_received = vec![false; self.subscribers];
         for _ in 0..self.subscribers {
             let index = timeout(TIMEOUT, received.recv()).await.ok().flatten();
-            let index = index.ok_or("a subscriber did not receive a message")?;
+            let index = index
+                .ok_or_else(|| Failure::new("missed", "a subscriber did not receive a message"))?;
             if mem::replace(&mut has_received[index], true) {
-                return Err("a subscriber received a message twice".to_owned());
+                return Err(Failure::new("duplicate", "a subscriber received a message twice"));
             }
         }
         Ok(())

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::data_dir::{DataDir, signal};
-use crate::support::token::SECRET;
+use crate::support::token::{SECRET, bearer};
 use crate::support::{Broker, BrokerBuilder, Database, Server, eventually};
 
 /// The environment of a command.
@@ -183,7 +183,7 @@ fn ephemeral_tail_reports_gaps_and_outlasts_a_restart() {
 fn members_lists_every_page() {
     let broker = BrokerBuilder::any().start();
     let mut session = broker.session();
-    session.subscribe("a/b", json!({"subscriber": "ada", "label": {"name": "Ada"}}));
+    session.subscribe("a/b", json!({"label": {"name": "Ada"}}));
     for _ in 0..1_000 {
         session.subscribe("a/b", json!({}));
     }
@@ -191,6 +191,17 @@ fn members_lists_every_page() {
     let table = shell.run(&[("members a/b", 0, r#"{"name":"Ada"}"#)]);
     assert_eq!(table.lines().count(), 1 + 1_001);
     assert_eq!(shell.run(&[("members nobody --json", 0, "")]), "");
+}
+
+#[test]
+fn members_shows_the_subject() {
+    let broker = BrokerBuilder::any().set("JWT_ENABLED", "true").set("JWT_SECRET", SECRET).start();
+    let token = bearer("admin", "ada").replace("Bearer ", "");
+    let options = queen_rpc::Options { token: Some(token.clone()), ..Default::default() };
+    let client = queen_rpc::Client::new(&[broker.url()], options).unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _subscription = runtime.block_on(client.subscribe("room")).unwrap();
+    Shell::at(&broker).run(&[(&format!("members room --token {token}"), 0, " ada ")]);
 }
 
 #[test]

@@ -47,6 +47,17 @@ fn rejected_messages_fail_the_run() {
 }
 
 #[test]
+fn overload_is_reported_by_code() {
+    let broker = BrokerBuilder::any().start();
+    let service = "bench request -c 1 --queues 1 --workers 2 --slots 1";
+    // Two of the five calls get a slot, and keep it until they time out.
+    let load = "--handler-delay 1h --timeout 2s -d 1s --rate 5";
+    let output = Shell::at(&broker).run(&[(&format!("{service} {load} --json"), 1, "5 errors")]);
+    let row: Value = serde_json::from_str(output.lines().next().unwrap()).unwrap();
+    assert_eq!(row["outcomes"], json!({"ok": 0, "service_overloaded": 3, "timeout": 2}));
+}
+
+#[test]
 fn a_signal_ends_the_run_and_deletes_its_queues() {
     let broker = BrokerBuilder::any().start();
     let bench = Shell::at(&broker).spawn("bench fan-out -d 1h -c 1 --queues 1 --rate 1");

@@ -17,6 +17,7 @@ MEASURES = {
     "round trips/s": "Round trips",
     "deliveries/s": "Deliveries",
     "messages/s": "Messages",
+    "capacity used, %": "Calls that succeed, of capacity",
     "server CPU per round trip, us": "Server CPU per call",
     "server CPU per delivery, us": "Server CPU per delivery",
 }
@@ -47,8 +48,8 @@ def number(value):
     return f"{float(f'{value:.3g}'):,.10g}"
 
 
-def is_rate(row):
-    return row["metric"].endswith("/s")
+def is_higher_better(row):
+    return row["metric"].endswith(("/s", "%"))
 
 
 def title(workload):
@@ -69,8 +70,10 @@ def select(rows, workload="", metric="", peer=""):
 
 def quantity(row, value):
     """Formats a value of the row's metric with its unit."""
-    if is_rate(row):
+    if row["metric"].endswith("/s"):
         return f"{number(value)}/s"
+    if row["metric"].endswith("%"):
+        return f"{value:.0f}%"
     if row["metric"] not in BYTES_PER_UNIT:
         return f"{number(value)} µs" if value < 1000 else f"{number(value / 1000)} ms"
     size = value * BYTES_PER_UNIT[row["metric"]]
@@ -98,7 +101,7 @@ def comparison_table(rows, versions):
     for peers in group(rows, "workload", "metric"):
         first = peers[0]
         peers = [row for row in peers if row["peer"]]
-        best = (max if is_rate(first) else min)([first["queen"], *(row["other"] for row in peers)])
+        best = (max if is_higher_better(first) else min)([first["queen"], *(row["other"] for row in peers)])
 
         def cell(value, variant=""):
             shown = quantity(first, value)
@@ -136,7 +139,7 @@ def readme_table(rows, versions):
     for label, patterns in README_ROWS.items():
         for row in select(rows, *patterns):
             peer = versions[system(row)] + (" JetStream" if "JetStream" in row["peer"] else "")
-            is_ahead = row["queen"] > row["other"] if is_rate(row) else row["queen"] < row["other"]
+            is_ahead = row["queen"] > row["other"] if is_higher_better(row) else row["queen"] < row["other"]
             cells = [label, quantity(row, row["queen"]), f"{peer}: {quantity(row, row['other'])}"]
             (ahead if is_ahead else behind).append(cells)
     tables = {"Where queen is ahead": ahead, "Where queen is behind": behind}
@@ -213,7 +216,8 @@ def benchmark_sections(parts, rows, versions):
     timed = [row for row in rows if row["metric"] in MEASURES]
     sections = {}
     if results := parts.get("clients"):
-        calls = [row for row in select(timed, "caller|open loop|busy polling|of bytes|burst") if row in results["rows"]]
+        calls = select(timed, "caller|open loop|busy polling|of bytes|burst|overload")
+        calls = [row for row in calls if row in results["rows"]]
         libraries = ", ".join(dict.fromkeys(row["peer"] for row in calls))
         sections["uneven"] = ["![Latency of short calls](charts/uneven-handlers.svg)"]
         sections["clients"] = [

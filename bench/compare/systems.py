@@ -70,6 +70,14 @@ def install(directory, requirements, *commands, cwd=None):
         stamp.write_text(requirements)
 
 
+def check_bufferutil(library):
+    """npm skips an optional package that fails to install, and `ws` then masks slowly in JavaScript."""
+    is_native = "process.exit(+!`${require('bufferutil').mask}`.includes('[native code]'))"
+    is_wanted = "bufferutil" in (library / "package.json").read_text()
+    if is_wanted and run(["node", "--eval", is_native], cwd=library, capture_output=True).returncode:
+        sys.exit(f"bufferutil has no native code; install a C compiler, delete {library}/node_modules and try again")
+
+
 def prepare_clients(checkout, languages, rust_clients, is_tiny):
     """Returns the command of each language's benchmark, with the libraries of `checkout`."""
     directory = checkout / CLIENTS.relative_to(ROOT)
@@ -93,10 +101,11 @@ def prepare_clients(checkout, languages, rust_clients, is_tiny):
         install(venv, requirements, [sys.executable, "-m", "venv", venv], pip)
         commands["Python"] = [venv / "bin/python", directory / "request_reply.py"]
     if "JavaScript" in languages:
-        npm = "npm install --loglevel=error --no-package-lock --no-audit --no-fund --omit=dev"
+        npm = "npm install --loglevel=error --no-package-lock --no-audit --no-fund --omit=dev --include=optional"
         for package in (checkout / "clients/javascript", directory):
             requirements = (package / "package.json").read_text()
             install(package / "node_modules", requirements, npm.split(), cwd=package)
+        check_bufferutil(checkout / "clients/javascript")
         commands["JavaScript"] = ["node", directory / "request_reply.js"]
     return commands
 

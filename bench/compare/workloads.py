@@ -25,6 +25,7 @@ DELIVERIES = "deliveries/s"
 DELIVERY_CPU = "server CPU per delivery, us"
 MESSAGES = "messages/s"
 FRAMES = "frames between cores per round trip"
+CAPACITY = "capacity used, %"
 BYTES = "bytes"
 MEMORY = "RSS, KiB"
 TOTAL_MEMORY = "RSS, MiB"
@@ -92,14 +93,18 @@ class Round:
             if client.poll() is not None:
                 raise RunError(f"the client failed: {' '.join(client.args)}")
 
-    def measure_latencies(self, client, counter):
-        """Returns the sorted latencies, and the growth of `counter()` per latency."""
+    def read_latencies(self, client, counter=int):
+        """Returns the sorted latencies, and the growth of `counter()`."""
         first_line = self.read_line(client)
         before = counter()
         second_line = self.read_line(client)
         growth = counter() - before
         # A client that has stalled for the whole round can print its lines in either order.
-        latencies = sorted(json.loads(second_line if first_line == "start\n" else first_line))
+        return sorted(json.loads(second_line if first_line == "start\n" else first_line)), growth
+
+    def measure_latencies(self, client, counter):
+        """Like `read_latencies`, but requires some, and returns the growth per latency."""
+        latencies, growth = self.read_latencies(client, counter)
         if not latencies:
             raise RunError(f"the round was too short to measure: {' '.join(client.args)}")
         return latencies, growth / len(latencies)
@@ -122,6 +127,21 @@ def request_reply(role, count, responder="echo", workers=1, **parameters):
         return percentiles(latencies) | {RATE: len(latencies) / run.duration_s, CPU: cpu_ns / 1000}
 
     return measure
+
+
+def overload(factor):
+    """Offers a multiple of the capacity of 4 workers that take 20 ms, with a timeout of 1 s."""
+    workers, capacity_per_s = 4, 200
+
+    def measure(run):
+        # At 1.5 times the capacity, the backlog needs 2 s to reach the timeout.
+        warmup = {} if run.is_tiny else {"warmup_s": 4}
+        with run.system.start() as server, run.waiting("constant", server.url(), workers):
+            with run.client("overload", server.url(), int(factor * capacity_per_s), **warmup) as client:
+                successes = len(run.read_latencies(client)[0])
+        return {CAPACITY: 100 * successes / run.duration_s / capacity_per_s}
+
+    return calls(f"overload at {factor:g} times capacity", measure, [CAPACITY], duration_factor=2.5)
 
 
 def fan_out(run):
@@ -152,6 +172,17 @@ def many_topics(run):
         before = server.resident_kib()
         with run.waiting("many-topics", server.pub_sub_url(), run.scaled(10_000)):
             return {TOTAL_MEMORY: (server.resident_kib() - before) / 1024}
+
+
+def shared_topics(run):
+    """Compares two numbers of topics on the same number of connections, whose cost thus cancels."""
+    connections, topics = run.scaled(500), run.scaled(100)
+
+    def resident_kib(count):
+        with run.system.start() as server, run.waiting("many-topics", server.pub_sub_url(), count, connections=connections):
+            return server.stable_resident_kib(1.5 * run.duration_s)
+
+    return {BYTES: (resident_kib(2 * topics) - resident_kib(topics)) * 1024 / (connections * topics)}
 
 
 def large_topic(run):
@@ -246,16 +277,19 @@ WORKLOADS = {
             [P50, P90, P99],
             duration_factor=2.5,
         ),
+        overload(1.5),
+        overload(3),
         *closed_loops("Python"),
         byte_payloads("Python", "64 KiB", 64 << 10, 16),
         *closed_loops("JavaScript"),
         byte_payloads("JavaScript", "64 KiB", 64 << 10, 16),
-        Workload("Fan-out to 100 subscribers", fan_out, [DELIVERIES, P50, P99, DELIVERY_CPU], {"Redis": "redis"}),
+        Workload("Fan-out to 100 subscribers", fan_out, [DELIVERIES, P50, P99, DELIVERY_CPU], BOTH_PEERS),
         Workload("Rust, 8 shards", frames, [FRAMES], {}, is_timed=False),
         Workload("Idle session with one subscription", idle_sessions, [MEMORY], {}, is_timed=False),
     ],
     "topics": [
         Workload("10,000 subscriptions on one connection", many_topics, [TOTAL_MEMORY], BOTH_PEERS, is_timed=False),
+        Workload("Subscription to a topic that 500 connections share", shared_topics, [BYTES], BOTH_PEERS, is_timed=False),
         Workload("4,000 subscribers of one topic", large_topic, [P50, TOTAL_MEMORY], BOTH_PEERS),
     ],
     "queues": [

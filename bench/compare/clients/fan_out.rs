@@ -41,8 +41,8 @@ pub(crate) async fn publish(
     reported: Deliveries,
 ) -> Result<()> {
     let (sender, mut arrivals) = mpsc::unbounded_channel();
-    for index in 0..subscribers {
-        let subscriber = Connection::subscribe(url, TOPIC, &format!("subscriber.{index}")).await?;
+    for _ in 0..subscribers {
+        let subscriber = Connection::subscribe(url, TOPIC).await?;
         let sender = sender.clone();
         tokio::spawn(async move {
             if let Err(error) = receive(subscriber, &sender).await {
@@ -51,6 +51,13 @@ pub(crate) async fn publish(
         });
     }
     let mut publisher = Connection::open(url).await?;
+    // While a task is ready, Tokio polls the sockets without sleeping. Otherwise a server would pay
+    // for waking this thread, and the faster that it reads, the more often.
+    tokio::spawn(async {
+        loop {
+            tokio::task::yield_now().await;
+        }
+    });
     let measured = window.begin();
     let mut latencies = Vec::new();
     for number in 0.. {
@@ -69,12 +76,14 @@ pub(crate) async fn publish(
     report(&latencies).await
 }
 
-/// Subscribes to many topics on one connection.
-pub(crate) async fn subscribe_to_many(url: &str, topics: u32) -> Result<()> {
-    let mut connection = Connection::open(url).await?;
-    for id in 1..=topics {
-        let topic = format!("many.{}.{id}", std::process::id());
-        connection.add_subscription(id, &topic, "subscriber").await?;
+/// Opens connections that each subscribe to the same topics, and only answer pings.
+pub(crate) async fn subscribe_to_many(url: &str, connections: u32, topics: u32) -> Result<()> {
+    for _ in 0..connections {
+        let mut connection = Connection::open(url).await?;
+        for id in 1..=topics {
+            connection.add_subscription(id, &format!("many.{}.{id}", std::process::id())).await?;
+        }
+        spawn_or_exit(async move { connection.next().await.map(drop) });
     }
     finish("ready").await
 }
@@ -83,7 +92,7 @@ pub(crate) async fn subscribe_to_many(url: &str, topics: u32) -> Result<()> {
 pub(crate) async fn idle(url: &str, subscribers: u32) -> Result<()> {
     for index in 0..subscribers {
         let topic = format!("idle.{}.{index}", std::process::id());
-        let mut subscriber = Connection::subscribe(url, &topic, "subscriber").await?;
+        let mut subscriber = Connection::subscribe(url, &topic).await?;
         spawn_or_exit(async move { subscriber.next().await.map(drop) });
     }
     finish("ready").await

@@ -34,6 +34,8 @@ struct Job {
     messages: usize,
     /// If set, calls have this many bytes instead of JSON.
     payload_bytes: Option<usize>,
+    /// For `many-topics`. The default is one.
+    connections: Option<u32>,
 }
 
 /// About 256 bytes of JSON.
@@ -98,15 +100,17 @@ async fn main() -> Result<()> {
         "echo" if job.payload_bytes.is_some() => request_reply::echo_bytes(url).await,
         "echo" => request_reply::serve(url, count, Handler::Echo).await,
         "uneven" => request_reply::serve(url, count, Handler::Uneven).await,
+        "constant" => request_reply::serve(url, count, Handler::Constant).await,
         "compute" => request_reply::serve_on_threads(url, count).await,
         "closed-loop" => request_reply::closed_loop(url, count, window, job.payload_bytes).await,
         "bursts" => request_reply::bursts(url, count, window).await,
         "open-loop" => request_reply::open_loop(url, count, window, Handler::Echo).await,
         "short-calls" => request_reply::open_loop(url, count, window, Handler::Uneven).await,
+        "overload" => request_reply::open_loop(url, count, window, Handler::Constant).await,
         "take-turns" => request_reply::take_turns(url, count, window).await,
         "fan-out" => fan_out::publish(url, count, window, Deliveries::All).await,
         "last-delivery" => fan_out::publish(url, count, window, Deliveries::Last).await,
-        "many-topics" => fan_out::subscribe_to_many(url, count).await,
+        "many-topics" => fan_out::subscribe_to_many(url, job.connections.unwrap_or(1), count).await,
         "idle" => fan_out::idle(url, count).await,
         "fill" => queues::fill(&job).await,
         "drain" => queues::drain(&job, Pop::Leased(job.batch)).await,

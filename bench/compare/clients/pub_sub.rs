@@ -16,8 +16,16 @@ const API: &str = "/api/v1/ephemeral";
 /// A session's subscriber starts with twice this credit, and returns it in steps of this size.
 const CREDIT_STEP: u32 = 256;
 const WEBSOCKET_TEXT: u8 = 0x81;
+const WEBSOCKET_BINARY: u8 = 0x82;
 const WEBSOCKET_PING: u8 = 0x89;
 const WEBSOCKET_PONG: u8 = 0x8a;
+/// The data frames of docs/sessions.md.
+const HEADER_BYTES: usize = 24;
+const REPLY: u8 = 2;
+const CREDIT: u8 = 8;
+const PUBLISH: u8 = 9;
+const MESSAGE: u8 = 10;
+const JSON_FLAG: u8 = 1;
 
 #[derive(Clone, Copy)]
 enum Protocol {
@@ -33,15 +41,8 @@ pub(crate) enum Event {
 }
 
 #[derive(Deserialize)]
-struct Frame {
+struct ControlFrame {
     error: Option<String>,
-    #[serde(default)]
-    messages: Vec<Message>,
-}
-
-#[derive(Deserialize)]
-struct Message {
-    payload: Payload,
 }
 
 pub(crate) struct Connection {
@@ -101,43 +102,31 @@ impl Connection {
     }
 
     /// Opens a connection with one subscription.
-    pub(crate) async fn subscribe(url: &str, topic: &str, name: &str) -> Result<Connection> {
+    pub(crate) async fn subscribe(url: &str, topic: &str) -> Result<Connection> {
         let mut connection = Connection::open(url).await?;
-        connection.add_subscription(1, topic, name).await?;
+        connection.add_subscription(1, topic).await?;
         Ok(connection)
     }
 
     /// Returns once the server has registered the subscriber. Only subscription 1 gets new credit.
-    pub(crate) async fn add_subscription(
-        &mut self,
-        id: u32,
-        topic: &str,
-        name: &str,
-    ) -> Result<()> {
+    pub(crate) async fn add_subscription(&mut self, id: u32, topic: &str) -> Result<()> {
         match self.protocol {
-            Protocol::Session => self.queue_subscribe(id, topic, name),
+            Protocol::Session => {
+                let fields = format!(r#""id":{id},"queue":"{topic}","credit":{}"#, 2 * CREDIT_STEP);
+                let frame = format!(r#"{{"op":"subscribe",{fields}}}"#);
+                self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
+            }
             Protocol::Nats => write!(&mut self.output, "SUB {topic} {id}\r\nPING\r\n")?,
             Protocol::Redis => self.queue_redis(&[b"SUBSCRIBE", topic.as_bytes()])?,
         }
         self.next().await.map(drop)
     }
 
-    fn queue_subscribe(&mut self, id: u32, topic: &str, name: &str) {
-        let fields =
-            format!(r#""queue":"{topic}","subscriber":"{name}","credit":{}"#, 2 * CREDIT_STEP);
-        let frame = format!(r#"{{"op":"subscribe","id":{id},{fields}}}"#);
-        self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
-    }
-
     /// Returns once the server has accepted the message.
     pub(crate) async fn publish(&mut self, topic: &str, payload: &Payload) -> Result<()> {
         let json = String::from_utf8(payload.encode())?;
         match self.protocol {
-            Protocol::Session => {
-                let frame =
-                    format!(r#"{{"op":"publish","id":1,"queue":"{topic}","payload":{json}}}"#);
-                self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
-            }
+            Protocol::Session => self.queue_data(PUBLISH, JSON_FLAG, [1, 0, 0], topic, &json),
             Protocol::Nats => {
                 write!(&mut self.output, "PUB {topic} {}\r\n{json}\r\nPING\r\n", json.len())?;
             }
@@ -187,6 +176,17 @@ impl Connection {
         self.output.extend(body.iter().zip(MASK.iter().cycle()).map(|(byte, mask)| byte ^ mask));
     }
 
+    /// `fields` are the frame's id, member and value.
+    fn queue_data(&mut self, kind: u8, flags: u8, fields: [u32; 3], name: &str, payload: &str) {
+        let mut frame = vec![kind, flags];
+        frame.extend((name.len() as u16).to_le_bytes());
+        let words = fields.into_iter().chain([0, payload.len() as u32]);
+        frame.extend(words.flat_map(u32::to_le_bytes));
+        frame.extend_from_slice(name.as_bytes());
+        frame.extend_from_slice(payload.as_bytes());
+        self.queue_websocket(WEBSOCKET_BINARY, &frame);
+    }
+
     fn queue_redis(&mut self, arguments: &[&[u8]]) -> Result<()> {
         write!(&mut self.output, "*{}\r\n", arguments.len())?;
         for argument in arguments {
@@ -205,12 +205,18 @@ impl Connection {
             [_, 127..=255, ..] => return Err("unexpected WebSocket frame length".into()),
             _ => return Ok(None),
         };
-        let Some(body) = self.input.get(start..start + length) else { return Ok(None) };
+        let Some(mut body) = self.input.get(start..start + length) else { return Ok(None) };
         match kind {
             WEBSOCKET_TEXT => {
-                for frame in serde_json::from_slice::<Vec<Frame>>(body)? {
-                    self.used_credit += frame.messages.len() as u32;
-                    self.accept(frame)?;
+                for ControlFrame { error } in serde_json::from_slice::<Vec<_>>(body)? {
+                    self.events.push_back(error.map_or(Ok(Event::Completed), Err)?);
+                }
+            }
+            WEBSOCKET_BINARY => {
+                while !body.is_empty() {
+                    let event = take_data_frame(&mut body)?;
+                    self.used_credit += u32::from(matches!(event, Event::Message(_)));
+                    self.events.push_back(event);
                 }
             }
             WEBSOCKET_PING => {
@@ -221,22 +227,9 @@ impl Connection {
         }
         if self.used_credit >= CREDIT_STEP {
             let credit = std::mem::take(&mut self.used_credit);
-            let frame = format!(r#"{{"op":"credit","member":1,"credit":{credit}}}"#);
-            self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
+            self.queue_data(CREDIT, 0, [0, 1, credit], "", "");
         }
         Ok(Some(start + length))
-    }
-
-    fn accept(&mut self, frame: Frame) -> Result<()> {
-        if let Some(error) = frame.error {
-            return Err(error.into());
-        }
-        if frame.messages.is_empty() {
-            self.events.push_back(Event::Completed);
-        }
-        let payloads = frame.messages.into_iter().map(|message| message.payload);
-        self.events.extend(payloads.map(Event::Message));
-        Ok(())
     }
 
     /// NATS confirms no command, so each is followed by a `PING`.
@@ -273,6 +266,20 @@ impl Connection {
         };
         self.events.push_back(event);
         Ok(Some(self.input.len() - rest.len()))
+    }
+}
+
+/// Fails for a gap or a failure. The broker's other frames have no name and no headers here.
+fn take_data_frame(input: &mut &[u8]) -> Result<Event> {
+    let header = input.split_off(..HEADER_BYTES).ok_or("a frame is cut short")?;
+    let payload_bytes = u32::from_le_bytes(header[20..].try_into()?) as usize;
+    match header[0] {
+        REPLY => Ok(Event::Completed),
+        MESSAGE => {
+            let json = input.split_off(..payload_bytes).ok_or("a frame is cut short")?;
+            Ok(Event::Message(serde_json::from_slice(json)?))
+        }
+        kind => Err(format!("frame of type {kind}: {}", String::from_utf8_lossy(input)).into()),
     }
 }
 

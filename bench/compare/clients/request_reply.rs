@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use queen_rpc::{Client, Options, Service};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::schedule::{Arrivals, Window, now};
 use crate::{Payload, Result, finish, report, spawn_or_exit};
@@ -18,6 +18,7 @@ use crate::{Payload, Result, finish, report, spawn_or_exit};
 const QUEUE: &str = "service.0";
 /// The default of async-nats.
 const TIMEOUT: Duration = Duration::from_secs(10);
+const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Handler {
@@ -26,6 +27,8 @@ pub(crate) enum Handler {
     /// Takes 500 ms for every 50th call and 2 ms for the others. The workers share one queue, and
     /// have one slot each.
     Uneven,
+    /// Takes 20 ms. The workers share one queue, and have one slot each.
+    Constant,
     /// Computes for 10 ms. The workers share one queue, and have 64 slots each.
     Compute,
 }
@@ -39,6 +42,9 @@ impl Handler {
         if self == Handler::Uneven {
             let work_ms = if self.is_long(payload.number) { 500 } else { 2 };
             tokio::time::sleep(Duration::from_millis(work_ms)).await;
+        } else if self == Handler::Constant {
+            // Tokio's timers round up to a millisecond, which would lower the capacity.
+            let _ = spawn_blocking(|| std::thread::sleep(Duration::from_millis(20))).await;
         } else if self == Handler::Compute {
             let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).ok();
             let end = cpu_time().map(|start| start + Duration::from_millis(10));
@@ -81,7 +87,7 @@ pub(crate) async fn serve_on_threads(url: &str, workers: u32) -> Result<()> {
 async fn start_worker(url: &str, worker: u32, handler: Handler) -> Result<Option<Service>> {
     let (queue, slots) = match handler {
         Handler::Echo => (format!("service.{worker}"), 64),
-        Handler::Uneven => (QUEUE.to_owned(), 1),
+        Handler::Uneven | Handler::Constant => (QUEUE.to_owned(), 1),
         Handler::Compute => (QUEUE.to_owned(), 64),
     };
     match Connection::open(url).await? {
@@ -151,11 +157,16 @@ impl Connection {
     }
 
     async fn call(&self, queue: &'static str, number: u64) -> Result<()> {
+        self.call_within(queue, number, TIMEOUT).await
+    }
+
+    async fn call_within(&self, queue: &'static str, number: u64, timeout: Duration) -> Result<()> {
         let payload = Payload::new(number);
         let reply: Payload = match self {
-            Connection::Queen(client) => client.request(queue, &payload, TIMEOUT).await?,
+            Connection::Queen(client) => client.request(queue, &payload, timeout).await?,
             Connection::Nats(client) => {
-                let reply = client.request(queue, payload.encode().into()).await?;
+                let request = async_nats::Request::new().payload(payload.encode().into());
+                let reply = client.send_request(queue, request.timeout(Some(timeout))).await?;
                 serde_json::from_slice(&reply.payload)?
             }
         };
@@ -274,7 +285,8 @@ pub(crate) async fn take_turns(url: &str, clients: u32, window: Window) -> Resul
     report(&call_repeatedly(&mut callers, window.begin()).await?).await
 }
 
-/// Starts each call when it is due, and counts its latency from then. Leaves out long calls.
+/// Starts each call when it is due, and counts its latency from then. Leaves out long calls, and
+/// those that fail because the [`Handler::Constant`] workers are overloaded.
 pub(crate) async fn open_loop(
     url: &str,
     rate_per_s: u32,
@@ -294,7 +306,11 @@ pub(crate) async fn open_loop(
         }
         let connection = connection.clone();
         calls.spawn(async move {
-            connection.call(QUEUE, number).await?;
+            if handler != Handler::Constant {
+                connection.call(QUEUE, number).await?;
+            } else if connection.call_within(QUEUE, number, OVERLOAD_TIMEOUT).await.is_err() {
+                return Ok(None);
+            }
             Ok((due >= start && !handler.is_long(number)).then(|| now() - due))
         });
         while let Some(result) = calls.try_join_next() {

@@ -88,8 +88,8 @@ def open_page(host, token):
 def join_room(name):
     """Opens the example with this broker's address and credentials in place of the defaults."""
     source = Path("clients/javascript/examples/room.html").read_text()
-    arguments = json.dumps([URL, {"token": TOKEN, "tenant": TENANT}])
-    source = source.replace('Client("http://127.0.0.1:6632")', f"Client(...{arguments})")
+    arguments = f"{json.dumps(URL)}, {{ token: {json.dumps(TOKEN)}, tenant: {json.dumps(TENANT)},"
+    source = source.replace('"http://127.0.0.1:6632", {', arguments)
     page = browser.new_page()
     page.on("pageerror", lambda error: errors.append(error))
     page.goto("http://app.example/examples/")

@@ -167,9 +167,9 @@ def idle_session_is_pinged():
 
 def disconnect_ends_a_subscription():
     with connect() as session:
-        session.execute("subscribe", queue="unsubscribed", subscriber="once", credit=1)
-        eventually(lambda: sum(metric("queen_core_parked_long_polls")) == 1)
-    eventually(lambda: sum(metric("queen_core_parked_long_polls")) == 0)
+        session.execute("subscribe", queue="unsubscribed", credit=1)
+        eventually(lambda: sum(metric("queen_session_subscriptions")) == 1)
+    eventually(lambda: sum(metric("queen_session_subscriptions")) == 0)
     assert push("unsubscribed", 1) == 201
     assert pop("unsubscribed") == [1]
 

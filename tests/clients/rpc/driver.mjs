@@ -8,7 +8,7 @@ import { ApplicationError, Client, QueenError } from "../../../clients/javascrip
 const events = [];
 const controllers = {};
 const consumers = {};
-let release;
+let watch, release;
 const released = new Promise((resolve) => (release = resolve));
 
 // The library logs what its callbacks throw, which here is every event.
@@ -95,6 +95,7 @@ async function execute(command, signal) {
     const options = { concurrency: data, broadcast, label, signal, abandonAfterMs };
     return client.serve(queue, handler, options).then(keep);
   };
+  const next = () => consumers[queue].next().then(({ done, value }) => (done ? "$end" : value));
   const operations = {
     request: () => request(command, signal),
     requestInteger: () => request(command, signal).then(String),
@@ -105,7 +106,16 @@ async function execute(command, signal) {
     serveBroadcast: () => serve(true),
     subscribe: () => client.subscribe(queue, { label, signal }).then(keep),
     members: () => client.members(queue, { timeoutMs }),
-    next: () => consumers[queue].next().then(({ done, value }) => (done ? "$end" : value)),
+    subscribeWithSubject: () => client.subscribe(queue, { withSubject: true }).then(keep),
+    next,
+    nextWithSubject: next,
+    watch: async () => void (watch = await client.watchMembers(queue, { signal })),
+    nextEvent: async () => {
+      const { done, value } = await watch.next();
+      return done ? "$end" : [value.type, value.member ?? value.members];
+    },
+    watched: () => watch.members,
+    closeWatch: () => watch.close(),
     close: () => consumers[queue].close({ timeoutMs }),
     closeClient: () => client.close(),
     cancel: () => controllers[data].abort(),
@@ -126,12 +136,14 @@ function describe(error) {
   return { Err: [isInvalid ? "invalid" : String(code), message] };
 }
 
+const nullSubject = (key, value) => (key === "subject" ? (value ?? null) : value);
+
 for await (const line of createInterface({ input: process.stdin })) {
   for (const [tag, command] of JSON.parse(line)) {
     controllers[tag] = new AbortController();
     execute(command, controllers[tag].signal)
       .catch(describe)
-      .then((outcome) => console.log(JSON.stringify([tag, outcome])));
+      .then((outcome) => console.log(JSON.stringify([tag, outcome], nullSubject)));
   }
 }
 process.exit();

@@ -7,8 +7,9 @@ import math
 import ssl
 import sys
 import time
+from decimal import Decimal
 
-from queen_rpc import ApplicationError, Client, QueenError
+from queen_rpc import ApplicationError, Client, Member, Message, QueenError
 
 events = []
 
@@ -41,6 +42,21 @@ def from_command(data):
     return data
 
 
+def to_outcome(value):
+    match value:
+        case Member() | Message():
+            return to_outcome(value._asdict())
+        case dict():
+            return {key: to_outcome(item) for key, item in value.items()}
+        case list():
+            return [to_outcome(item) for item in value]
+        case bytes():
+            return {"$bytes": list(value)}
+        case Decimal():  # The test cannot read such a number.
+            return None
+    return value
+
+
 class Driver:
     def __init__(self, urls, ca=None, maxPending=1024, **options):
         self.client = Client(
@@ -52,7 +68,7 @@ class Driver:
             **options,
         )
         self.released = asyncio.Event()
-        self.service = None
+        self.service = self.watch = None
         self.tasks = {}
         self.consumers = {}
 
@@ -147,7 +163,7 @@ class Driver:
                 reply = await self.request(queue, data, timeout, **options)
                 return reply if op == "request" else str(reply)
             case "publish":
-                await self.client.publish(queue, from_command(data), timeout=timeout)
+                return await self.client.publish(queue, from_command(data), timeout=timeout)
             case "requestMany":
                 return await self.request_many(queue, from_command(data), timeout, headers)
             case "requestFirst":
@@ -155,12 +171,22 @@ class Driver:
                     return reply
             case "serve" | "serveBroadcast":
                 await self.serve(queue, data, op == "serveBroadcast", label, **serve_options)
-            case "subscribe":
-                self.consumers[queue] = await self.client.subscribe(queue, label=label)
-            case "next":
+            case "subscribe" | "subscribeWithSubject":
+                options = {"label": label, "with_subject": op != "subscribe"}
+                self.consumers[queue] = await self.client.subscribe(queue, **options)
+            case "next" | "nextWithSubject":
                 return await anext(self.consumers[queue], "$end")
+            case "watch":
+                self.watch = await self.client.watch_members(queue)
+            case "nextEvent":
+                event = await anext(self.watch, None)
+                return [event.type, event.member or event.members] if event else "$end"
+            case "watched":
+                return self.watch.members
+            case "closeWatch":
+                await self.watch.close()
             case "members":
-                return [member._asdict() for member in await self.client.members(queue, timeout)]
+                return await self.client.members(queue, timeout)
             case "close":
                 await self.consumers[queue].close(timeout)
             case "closeClient":
@@ -187,7 +213,7 @@ class Driver:
             if code := error.handler_code:
                 fields = {"handlerCode": code, "message": error.message, "data": error.data}
                 outcome = {"Ok": fields}
-        print(json.dumps([tag, outcome], default=lambda data: {"$bytes": list(data)}), flush=True)
+        print(json.dumps([tag, to_outcome(outcome)]), flush=True)
 
     async def run(self):
         while line := await asyncio.to_thread(sys.stdin.buffer.readline):

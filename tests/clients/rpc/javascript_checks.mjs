@@ -150,15 +150,15 @@ const checks = {
     const { started, socket, send, close } = await withFakeBroker(subscribe);
     let payload = 0;
     socket.on("message", (text) => {
-      for (const { op, id } of JSON.parse(text)) {
-        const result = { op: "result", id, status: 200, maxMessageBytes: 1000 };
-        if (op !== "subscribe") {
-          send(result);
-          continue;
-        }
-        send(result, { op: "messages", member: id, messages: [{ payload: ++payload }] });
-        if (payload === 1) send({ op: "ended", member: id, status: 503, code: "overloaded" });
-      }
+      const { op, id } = JSON.parse(text);
+      send({ op: "result", id, status: 200, maxMessageBytes: 1000 });
+      if (op !== "subscribe") return;
+      const message = Buffer.alloc(25);
+      message.set([10, 1]);
+      message.writeUInt32LE(id, 8);
+      message.writeUInt32LE(message.write(String(++payload), 24), 20);
+      socket.send(message);
+      if (payload === 1) send({ op: "ended", member: id, status: 503, code: "overloaded" });
     });
     const subscription = await started;
     assert.equal((await subscription.next()).value, 1);

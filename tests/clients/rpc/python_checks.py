@@ -16,7 +16,8 @@ from unittest import TestCase, mock
 
 from picows import WSMsgType
 from queen_rpc import ApplicationError, Client, GapError, QueenError
-from queen_rpc._calls import Request
+from queen_rpc._calls import Call
+from queen_rpc._protocol import GAP, MESSAGE, encode_body
 from queen_rpc._session import Session
 
 check = TestCase()
@@ -32,7 +33,7 @@ async def invalid_timeout_takes_no_slot(url, queue):
 
 async def client_survives_an_unexpected_exception(url, queue):
     async with Client(url) as client:
-        with mock.patch.object(Request, "on_data", side_effect=RuntimeError):
+        with mock.patch.object(Call, "on_data", side_effect=RuntimeError):
             with check.assertRaisesRegex(QueenError, "outcome_unknown: .*RuntimeError"):
                 await client.request(queue, 1, timeout=60)
         check.assertEqual(await client.request(queue, 2, timeout=60), 2)
@@ -164,7 +165,7 @@ async def finished_calls_leave_no_state(url, queue):
         calls += [client.request(queue, number, 60) for number in range(3)]
         await asyncio.gather(*calls, return_exceptions=True)
         connection = client._connection()
-        caller = connection.requests
+        caller = connection.caller
         for state in caller.calls, caller.slots_taken, caller.waiting, connection.session.calls:
             check.assertEqual(state, {})
 
@@ -253,8 +254,7 @@ def deliver(subscription, *items):
     """Injects a message for each number, and a gap for each "gap"."""
     current = subscription._member
     for item in items:
-        frame = {"op": "gap"} if item == "gap" else {"op": "messages"}
-        current.session.on_control([{**frame, "member": current.id, "messages": [{"payload": item}]}])
+        current.on_data(GAP if item == "gap" else MESSAGE, 0, 0, b"", encode_body(item, None))
 
 
 async def iteration_continues_after_a_gap_error(url, queue):

@@ -9,7 +9,7 @@
 //! `{"$bytes": [1, 2]}` stands for bytes, and "$nan" and "$infinity" for those numbers. A value
 //! that a library cannot send or receive intact has the error code "invalid". The connection
 //! callbacks fail after they have recorded their event. A gap is the error "gap", and "$end" is the
-//! end of a subscription.
+//! end of a subscription or watch. A member event is `[type, member or members]`.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -20,8 +20,8 @@ use std::thread;
 use std::time::Duration;
 
 use queen_rpc::{
-    Callback, Client, Error, Event, HandlerError, Headers, Options, Payload, Reply, Request,
-    RequestOptions, ServeOptions, Service, Subscription,
+    Callback, Client, Error, Event, HandlerError, Headers, MemberEvent, MemberWatch, Message,
+    Options, Payload, Reply, Request, RequestOptions, ServeOptions, Service, Subscription,
 };
 use serde::Serialize;
 use serde_json::{Value, json, value::to_raw_value};
@@ -251,6 +251,7 @@ struct RustDriver {
     /// The last one is the target of `close`.
     services: Mutex<Vec<Service>>,
     subscriptions: Mutex<HashMap<String, Arc<Mutex<Subscription>>>>,
+    watch: Mutex<Option<MemberWatch>>,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -280,6 +281,7 @@ async fn run_rust(
             blocked: Semaphore::new(0),
             services: Mutex::default(),
             subscriptions: Mutex::default(),
+            watch: Mutex::default(),
         })
     };
     let mut driver = new_driver();
@@ -291,6 +293,7 @@ async fn run_rust(
             } else if command.op == "closeClient" {
                 // A client closes when it and its calls have been dropped.
                 tasks.iter().for_each(JoinHandle::abort);
+                driver.services.lock().await.clear();
                 driver = new_driver();
             }
             let (driver, outcomes) = (Arc::clone(&driver), outcomes.clone());
@@ -319,15 +322,18 @@ impl RustDriver {
                 return replies.next().await.unwrap();
             }
             "serve" | "serveBroadcast" => self.serve(&command).await?,
-            "subscribe" => {
+            "subscribe" | "subscribeWithSubject" => {
                 let subscription = client.subscribe_with_label(queue, &command.label).await?;
                 let subscription = Arc::new(Mutex::new(subscription));
                 self.subscriptions.lock().await.insert(queue.clone(), subscription);
             }
-            "next" => {
+            "next" | "nextWithSubject" => {
                 let subscription = self.subscription(queue).await.unwrap();
                 return match subscription.lock().await.next().await.transpose()? {
-                    Some(Event::Message(payload)) => Ok(payload),
+                    Some(Event::Message(Message { payload, subject, .. })) => match command.op {
+                        "next" => Ok(payload),
+                        _ => Ok(json!({"payload": payload, "subject": subject})),
+                    },
                     Some(Event::Gap) => {
                         Err(Error::Rejected { status: 0, code: "gap".into(), message: "".into() })
                     }
@@ -338,6 +344,11 @@ impl RustDriver {
                 Some(subscription) => subscription.lock().await.close().await,
                 None => self.services.lock().await.pop().unwrap().close_within(timeout).await,
             },
+            "watch" => *self.watch.lock().await = Some(client.watch_members(queue).await?),
+            "nextEvent" | "watched" | "closeWatch" => {
+                let mut watch = self.watch.lock().await;
+                return use_watch(watch.as_mut().unwrap(), command.op).await;
+            }
             "members" => return Ok(json!(client.members(queue).await?)),
             "events" => return Ok(json!(*self.events.0.lock().unwrap())),
             "release" => self.blocked.close(),
@@ -475,6 +486,22 @@ impl RustDriver {
     }
 }
 
+async fn use_watch(watch: &mut MemberWatch, op: &str) -> Result<Value, Error> {
+    Ok(match op {
+        "watched" => json!(Vec::from_iter(watch.members())),
+        "closeWatch" => {
+            watch.close().await;
+            Value::Null
+        }
+        _ => match watch.next().await.transpose()? {
+            Some(MemberEvent::List(members)) => json!(["list", members]),
+            Some(MemberEvent::Joined(member)) => json!(["joined", member]),
+            Some(MemberEvent::Left(member)) => json!(["left", member]),
+            None => "$end".into(),
+        },
+    })
+}
+
 fn options_of(command: &Command) -> RequestOptions {
     RequestOptions {
         timeout: Duration::from_millis(command.timeout_ms),
@@ -502,15 +529,10 @@ fn to_value(payload: &Payload) -> Value {
 }
 
 fn describe(error: Error) -> (String, String) {
-    let code = match &error {
-        Error::Handler(error) => return ("handler_error".to_owned(), error.message.clone()),
-        Error::Timeout => "timeout",
-        Error::WorkerLost => "worker_lost",
-        Error::ReplyDropped => "reply_dropped",
-        Error::OutcomeUnknown(_) => "outcome_unknown",
-        Error::Unavailable(_) => "unavailable",
-        Error::Rejected { code, .. } => code,
-        _ => "invalid",
+    let message = match &error {
+        Error::Handler(error) => error.message.clone(),
+        Error::Rejected { code, .. } if code == "service_overloaded" => panic!("it has a variant"),
+        error => error.to_string(),
     };
-    (code.to_owned(), error.to_string())
+    (error.code().to_owned(), message)
 }

@@ -16,7 +16,7 @@ use crate::support::BrokerBuilder;
 
 const EXAMPLES: [(&str, &str); 3] = [
     ("request_reply", "2 + 3 = 5"),
-    ("presence", "online: ada, bob\nonline: ada"),
+    ("presence", "online: ada\njoined: bob\nleft: ada"),
     ("cache_invalidation", "cached: coffee"),
 ];
 

@@ -15,15 +15,28 @@ pub(super) const MAX_MESSAGE_BYTES: usize = 200_000;
 pub(super) const JSON: u8 = 1;
 pub(super) const BROADCAST: u8 = 4;
 pub(super) const PART: u8 = 8;
-pub(super) const TEMPORARY_ERRORS: [(u16, &str); 4] = [
+pub(super) const TTL: u8 = 16;
+pub(super) const TEMPORARY_ERRORS: [(u16, &str); 5] = [
     (503, "owner_moved"),
     (429, "overloaded"),
     (429, "rate_limited"),
     (503, "ephemeral_forward_failed"),
+    (503, "ephemeral_unavailable"),
 ];
 /// Numbered from 1.
-const TYPES: [&str; 8] =
-    ["call", "reply", "error", "failure", "end", "cancel", "recipients", "credit"];
+const TYPES: [&str; 11] = [
+    "call",
+    "reply",
+    "error",
+    "failure",
+    "end",
+    "cancel",
+    "recipients",
+    "credit",
+    "publish",
+    "message",
+    "gap",
+];
 
 pub(super) fn encode(frame: &Value) -> Vec<u8> {
     let number = |field| frame[field].as_u64().unwrap_or(0) as usize;
@@ -54,6 +67,14 @@ fn decode(rest: &mut &[u8]) -> Value {
         [headers, payload].map(|length| serde_json::from_slice(take(length)).unwrap_or_default());
     json!({"op": TYPES[usize::from(kind) - 1], "flags": flags, "id": id, "member": member,
         "value": value, "name": name, "headers": headers, "payload": payload})
+}
+
+/// Runs `test` with a client in each language and a fake broker of its own.
+pub(super) fn each_fake(test: impl Fn(&FakeBroker, &mut Driver) + Sync) {
+    each_language(|language| {
+        let fake = FakeBroker::start();
+        test(&fake, &mut Driver::new(language, json!({"urls": [fake.url]})));
+    });
 }
 
 pub(super) struct FakeBroker {
@@ -132,8 +153,10 @@ impl FakeSession {
     }
 
     pub(super) fn confirm(&mut self, frame: &Value) {
-        let status = if frame["op"] == "publish" { 201 } else { 200 };
-        self.send(json!({"op": "result", "id": frame["id"], "status": status}));
+        if frame["op"] == "publish" {
+            return self.send_data(json!({"op": "reply", "id": frame["id"]}));
+        }
+        self.send(json!({"op": "result", "id": frame["id"], "status": 200}));
     }
 
     /// Returns the next frame other than a ping, or `None` once the client has disconnected.
@@ -178,7 +201,7 @@ impl FakeSession {
         std::iter::from_fn(|| self.receive()).find(|frame| frame["op"] == op).expect(op)
     }
 
-    /// Confirms and returns the next control frame with this `op`.
+    /// Confirms and returns the next publish or control frame with this `op`.
     #[track_caller]
     pub(super) fn accept(&mut self, op: &str) -> Value {
         let frame = self.expect(op);
@@ -205,18 +228,18 @@ impl FakeSession {
             "payload": payload}));
     }
 
-    /// Fails a call with each temporary error, and returns its last attempt.
-    pub(super) fn expect_resubmitted_call(&mut self) -> Value {
+    /// Fails a call or publish with each temporary error, and returns its last attempt.
+    pub(super) fn expect_resubmitted(&mut self, op: &str) -> Value {
         for (status, code) in TEMPORARY_ERRORS {
-            let call = self.expect("call");
+            let call = self.expect(op);
             self.fail(&call, status, code);
         }
-        self.expect("call")
+        self.expect(op)
     }
 
-    pub(super) fn deliver(&mut self, subscribe: &Value, payload: u64) {
-        let messages = [json!({"payload": payload})];
-        self.send(json!({"op": "messages", "member": subscribe["id"], "messages": messages}));
+    pub(super) fn deliver(&mut self, subscribe: &Value, payload: impl ToString) {
+        let raw = payload.to_string();
+        self.send_data(json!({"op": "message", "member": subscribe["id"], "raw": raw}));
     }
 
     /// Returns once the client has handled all earlier frames.

@@ -7,6 +7,7 @@ mod examples;
 mod failures;
 mod fake_broker;
 mod handlers;
+mod members;
 mod protocol;
 mod scatter_gather;
 mod scopes;

@@ -9,14 +9,6 @@ use tungstenite::protocol::frame::coding::{Data, OpCode};
 use super::fake_broker::*;
 use super::*;
 
-/// Runs `test` with a client in each language and a fake broker of its own.
-fn each_fake(test: impl Fn(&FakeBroker, &mut Driver) + Sync) {
-    each_language(|language| {
-        let fake = FakeBroker::start();
-        test(&fake, &mut Driver::new(language, json!({"urls": [fake.url]})));
-    });
-}
-
 #[test]
 fn calls_share_messages_within_the_limits() {
     each_language(|language| {
@@ -67,6 +59,7 @@ fn limit_holds_while_a_worker_moves_to_another_broker() {
         let (mut new, _) = fake.accept();
         let second = new.accept("serve");
         assert_eq!([&second["slots"], &second["busy"]], [1; 2]);
+        assert_eq!([&first["resumed"], &second["resumed"]], [&Value::Null; 2]);
         let unserve = old.expect("unserve");
         old.confirm(&unserve);
 
@@ -208,16 +201,16 @@ fn adjacent_gaps_merge_and_closing_keeps_the_last_deliveries() {
         let (mut session, subscribe) = FakeSession::start_subscriber(&fake, &mut client);
         let gap = json!({"op": "gap", "member": subscribe["id"]});
         for payload in [1, 2] {
-            session.send(gap.clone());
-            session.send(gap.clone());
+            session.send_data(gap.clone());
+            session.send_data(gap.clone());
             session.deliver(&subscribe, payload);
         }
-        session.send(gap.clone());
+        session.send_data(gap.clone());
         session.synchronize(&mut client);
         assert_eq!(read(&mut client, "q", 5), json!(["gap", 1, "gap", 2, "gap"]));
 
         // A gap that has been read does not cover a later one.
-        session.send(gap);
+        session.send_data(gap);
         let closing = client.start(command("close", "q", ()));
         let unsubscribe = session.expect("unsubscribe");
         session.deliver(&subscribe, 3);
@@ -233,14 +226,13 @@ fn gap_separates_the_messages_of_two_sessions() {
         let fake = FakeBroker::start();
         let mut client = Driver::new(language, json!({"urls": [fake.url]}));
         let (mut old, first) = FakeSession::start_subscriber(&fake, &mut client);
-        // This call keeps the old session open.
-        let call = client.start(command("request", "other", "old"));
-        let sent = old.expect("call");
+        // These calls keep the old session open.
+        let calls = client.start_all([(); 2].map(|()| command("request", "other", "old")));
+        let sent = [(); 2].map(|()| old.expect("call"));
         old.deliver(&first, 1);
         old.send(json!({"op": "reconnect"}));
         let (mut new, _) = fake.accept();
         let second = new.expect("subscribe");
-        assert_eq!(second["subscriber"].as_str().unwrap(), first["subscriber"]);
         assert_eq!(second["label"], "ada");
 
         // A cache that was cleared and refilled now could still miss a change.
@@ -248,12 +240,16 @@ fn gap_separates_the_messages_of_two_sessions() {
         let gap = client.start(command("next", "q", ()));
         new.synchronize(&mut client);
         assert!(!client.has_finished(gap), "{language:?}");
+        // The new subscriber can already be registered, and then receives this message too.
+        old.deliver(&first, 3);
+        old.echo(&sent[0]);
+        assert_eq!(client.wait(calls[0]), "old");
         new.confirm(&second);
         assert_eq!(client.wait(gap), "gap");
 
         old.deliver(&first, 2);
-        old.echo(&sent);
-        assert_eq!(client.wait(call), "old");
+        old.echo(&sent[1]);
+        assert_eq!(client.wait(calls[1]), "old");
         new.deliver(&second, 3);
         assert_eq!(client.run("next", "q", ()), 3);
     });
@@ -264,7 +260,7 @@ fn broadcast_is_resubmitted_only_if_it_was_rejected_as_a_whole() {
     each_fake(|fake, client| {
         let tag = client.start(command("requestMany", "q", 1).headers(json!({"a": "b"})));
         let (mut session, _) = fake.accept();
-        let call = session.expect_resubmitted_call();
+        let call = session.expect_resubmitted("call");
         assert_eq!(call["flags"], JSON | BROADCAST);
         assert_eq!(call["headers"], json!({"a": "b"}));
         let part =
@@ -298,26 +294,81 @@ fn only_calls_and_publishes_that_were_not_executed_are_resubmitted() {
     each_fake(|fake, client| {
         let tag = client.start(command("request", "q", 1));
         let (mut session, _) = fake.accept();
-        let call = session.expect_resubmitted_call();
+        let call = session.expect_resubmitted("call");
         session.echo(&call);
         assert_eq!(client.wait(tag), 1);
 
-        for code in ["timeout", "worker_lost", "reply_dropped", "call_dropped", "from_the_future"] {
-            let tag = client.start(command("request", "q", 1));
-            let call = session.expect("call");
-            session.fail(&call, 503, code);
-            assert_eq!(client.wait(tag), code);
-        }
-
         let tag = client.start(command("publish", "q", 2));
-        for (status, code) in TEMPORARY_ERRORS.into_iter().chain([(503, "ephemeral_unavailable")]) {
-            let id = session.expect("publish")["id"].take();
-            let reason = (code == "ephemeral_forward_failed").then_some("not_executed");
-            session.send(json!({"op": "result", "id": id, "status": status, "code": code,
-                "reason": reason, "error": "not now"}));
+        let publish = session.expect_resubmitted("publish");
+        assert_eq!([&publish["payload"], &publish["flags"]], [2, JSON | TTL]);
+        assert!((1..=60_200).contains(&publish["value"].as_u64().unwrap()), "{publish}");
+        session.confirm(&publish);
+        assert_eq!(client.outcome(tag), Ok(Value::Null));
+
+        for (status, code) in [
+            (504, "timeout"),
+            (503, "outcome_unknown"),
+            (503, "worker_lost"),
+            (503, "reply_dropped"),
+            (503, "call_dropped"),
+            (429, "service_overloaded"),
+            (503, "recipients_unknown"),
+            (503, "from_the_future"),
+        ] {
+            for (op, frame) in
+                [("request", "call"), ("publish", "publish"), ("requestMany", "call")]
+            {
+                let tag = client.start(command(op, "q", 1));
+                let call = session.expect(frame);
+                session.fail(&call, status, code);
+                let outcome = client.wait(tag);
+                assert_eq!(outcome.get("error").unwrap_or(&outcome), code, "{op}");
+            }
         }
-        assert_eq!(session.accept("publish")["payload"], 2);
-        client.outcome(tag).unwrap();
+    });
+}
+
+#[test]
+fn worker_reports_that_it_resumes_only_if_its_session_has_ended() {
+    each_fake(|fake, client| {
+        let (lost, _) = FakeSession::start_service(fake, client);
+        drop(lost);
+        // An attempt that gets no result does not use up the flag.
+        assert_eq!(fake.accept().0.expect("serve")["resumed"], true);
+        let (mut stopping, _) = fake.accept();
+        assert_eq!(stopping.accept("serve")["resumed"], true);
+
+        stopping.synchronize(client);
+        stopping.send(json!({"op": "reconnect"}));
+        let (mut alone, _) = fake.accept();
+        let serve = alone.accept("serve");
+        assert_eq!(serve["resumed"], Value::Null);
+
+        // A single broker ends its workers when it stops, so all of them return after its restart.
+        alone.synchronize(client);
+        alone.send(json!({"op": "reconnect"}));
+        alone.send(json!({"op": "ended", "member": serve["id"], "status": 503,
+            "code": "ephemeral_unavailable", "error": "stopping"}));
+        drop(alone);
+        drop(fake.accept_socket());
+        assert_eq!(fake.accept().0.expect("serve")["resumed"], true);
+    });
+}
+
+#[test]
+fn undecodable_messages_are_reported_and_return_their_credit() {
+    each_fake(|fake, client| {
+        let (mut session, subscribe) = FakeSession::start_subscriber(fake, client);
+        let credit = subscribe["credit"].as_u64().unwrap() as usize;
+        session.deliver(&subscribe, "[".repeat(5000));
+        (1..credit).for_each(|_| session.deliver(&subscribe, "{"));
+        let reads = client.start_all((0..credit).map(|_| command("next", "q", ())));
+        assert_eq!(session.expect("credit")["member"], subscribe["id"]);
+        for item in reads.into_iter().map(|tag| client.wait(tag)) {
+            assert!(item == "gap" || item == "invalid", "{item}");
+        }
+        session.deliver(&subscribe, 1);
+        assert_eq!(client.run("next", "q", ()), 1);
     });
 }
 
@@ -453,16 +504,4 @@ fn truncated_frame_ends_the_session() {
 #[test]
 fn closed_session_fails_sent_calls() {
     assert_fails_over(|session| session.socket.close(None).unwrap());
-}
-
-#[test]
-fn failed_forwarding_of_a_publish_is_an_unknown_outcome() {
-    each_fake(|fake, client| {
-        let tag = client.start(command("publish", "remote", ()));
-        let (mut session, _) = fake.accept();
-        let id = session.expect("publish")["id"].take();
-        session.send(json!({"op": "result", "id": id, "status": 503,
-            "code": "ephemeral_forward_failed", "error": "no response"}));
-        assert_eq!(client.wait(tag), "outcome_unknown");
-    });
 }

@@ -57,6 +57,23 @@ fn killed_worker_is_an_error_among_the_replies() {
 }
 
 #[test]
+fn closed_worker_is_not_waited_for() {
+    each_client(json!({}), |client, queue| {
+        let mut caller = connect(Language::Rust, &broker());
+        serve(&mut caller, queue, "a");
+        for op in ["close", "closeClient"] {
+            serve(client, queue, "b");
+            client.run(op, &queue.name, ());
+            // A Rust client closes in the background.
+            eventually_within(DEADLINE, "the worker has left", || {
+                caller.run("members", &queue.name, ()).as_array().unwrap().len() == 1
+            });
+            assert_eq!(gather(&mut caller, request_many(queue)), complete(json!(["a"])), "{op}");
+        }
+    });
+}
+
+#[test]
 fn timeout_counts_the_missing_replies() {
     each_client(json!({}), |client, queue| {
         for label in ["a", "hang", "b"] {

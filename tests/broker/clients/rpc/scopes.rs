@@ -1,7 +1,7 @@
-//! Tokens that are limited to certain queues.
+//! Tokens that are limited to certain queues, and their subjects.
 
 use super::*;
-use crate::support::token::{SECRET, bearer_with};
+use crate::support::token::{SECRET, bearer, bearer_with};
 use crate::support::{eventually, unique};
 
 fn with_authentication() -> BrokerBuilder {
@@ -46,9 +46,30 @@ fn caller_needs_only_produce_and_worker_only_consume() {
             assert_eq!(caller.call(command(op, "other", 1)), "scope_denied", "{op}");
         }
         assert_eq!(caller.run("requestMany", "other", 1)["error"], "scope_denied");
-        for op in ["serve", "serveBroadcast", "subscribe", "members"] {
+        for op in ["serve", "serveBroadcast", "subscribe", "members", "watch"] {
             assert_eq!(worker.call(command(op, "other", 1)), "scope_denied", "{op}");
         }
+    });
+}
+
+#[test]
+fn messages_and_members_carry_the_verified_subject() {
+    let broker = shared(with_authentication());
+    each_language(|language| {
+        let topic = unique("topic");
+        let [mut ada, mut bob] = ["ada", "bób"].map(|subject| {
+            connect_with(language, &broker, &bearer("admin", subject).replace("Bearer ", ""))
+        });
+        bob.run("watch", &topic, ());
+        assert_eq!(bob.run("nextEvent", "", ()), json!(["list", []]));
+        ada.run("subscribeWithSubject", &topic, ());
+        assert_eq!(bob.run("nextEvent", "", ())[1]["subject"], "ada");
+        assert_eq!(bob.run("members", &topic, ())[0]["subject"], "ada");
+
+        bob.run("publish", &topic, 1);
+        assert_eq!(ada.run("nextWithSubject", &topic, ()), json!({"payload": 1, "subject": "bób"}));
+        connect_with(language, &broker, &token("produce", &[&topic])).run("publish", &topic, 2);
+        assert_eq!(ada.run("nextWithSubject", &topic, ()), json!({"payload": 2, "subject": null}));
     });
 }
 

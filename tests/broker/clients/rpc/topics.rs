@@ -1,8 +1,9 @@
-//! Publishers, subscribers, gaps and members.
+//! Publishers, subscribers and gaps.
 
 use std::ops::Range;
 
 use super::*;
+use crate::support::queue::metrics_sample;
 
 /// Publishes in small bursts. The tests share a broker, and while one of its shards is not scheduled,
 /// larger bursts would together fill the channel to it.
@@ -18,35 +19,23 @@ fn expect_numbers(client: &mut Driver, queue: &Queue, numbers: Range<u64>) {
     assert_eq!(items, Value::from_iter(numbers));
 }
 
-fn groups(queue: &Queue) -> Vec<Value> {
-    queue.depth()["groups"].as_array().unwrap().clone()
-}
-
-/// Returns the sorted kinds and labels of the members.
-fn members(client: &mut Driver, queue: &str) -> Value {
-    let members = client.run("members", queue, ());
-    let mut members = Vec::from_iter(members.as_array().unwrap().iter().map(|member| {
-        assert!(member["id"].is_string(), "{member}");
-        json!([member["kind"], member["label"]])
-    }));
-    members.sort_by_key(Value::to_string);
-    members.into()
+fn count_members(client: &mut Driver, queue: &Queue) -> usize {
+    client.run("members", &queue.name, ()).as_array().unwrap().len()
 }
 
 #[test]
-fn subscribers_receive_in_order_and_their_groups_end_with_them() {
+fn subscribers_receive_in_order_until_they_close() {
     each_client(json!({}), |client, queue| {
         let mut other = connect(Language::Rust, &broker());
         other.run("subscribe", &queue.name, ());
         client.run("subscribe", &queue.name, ());
+        // More than a subscriber buffers.
         publish(client, queue, 0..600);
-        // The messages that a subscriber cannot buffer stay on the broker.
-        assert!(groups(queue).iter().all(|group| group["pending"] != 0));
         for (subscriber, remaining) in [(client, 1), (&mut other, 0)] {
             expect_numbers(subscriber, queue, 0..600);
             subscriber.run("close", &queue.name, ());
-            eventually_within(DEADLINE, "the group is removed", || {
-                groups(queue).len() == remaining
+            eventually_within(DEADLINE, "it has left", || {
+                count_members(subscriber, queue) == remaining
             });
         }
     });
@@ -66,7 +55,7 @@ fn absent_and_killed_subscribers_do_not_fill_a_topic() {
             publish(client, queue, start..start + 50);
             expect_numbers(client, queue, start..start + 50);
         }
-        eventually_within(DEADLINE, "the group is removed", || groups(queue).len() == 1);
+        eventually_within(DEADLINE, "it has left", || count_members(client, queue) == 1);
     });
 }
 
@@ -107,51 +96,21 @@ fn new_subscriber_receives_only_later_messages() {
 
 #[test]
 fn closed_subscription_can_be_drained() {
-    each_client(json!({}), |client, queue| {
+    each_language(|language| {
+        let broker = BrokerBuilder::any().start();
+        let (client, queue) = (&mut connect(language, &broker), &broker.queue("topic"));
         client.run("subscribe", &queue.name, ());
         publish(client, queue, 0..10);
         expect_numbers(client, queue, 0..1);
-        eventually_within(DEADLINE, "all are delivered", || groups(queue)[0]["pending"] == 0);
+        eventually_within(DEADLINE, "all are delivered", || {
+            let metrics = broker.plain_client().get("/api/v1/system/metrics");
+            metrics_sample(&metrics.text(), r#"queen_ephemeral_messages_total{verb="popped"}"#)
+                == 10.0
+        });
         client.run("close", &queue.name, ());
         publish(client, queue, 10..11);
         expect_numbers(client, queue, 1..10);
         assert_eq!(read(client, &queue.name, 2), json!(["$end", "$end"]));
-    });
-}
-
-#[test]
-fn members_are_listed_with_their_labels_until_they_close() {
-    each_client(json!({}), |client, queue| {
-        assert_eq!(members(client, &broker().queue("absent").name), json!([]));
-        let name = &queue.name;
-        let mut killed = connect(Language::Node, &broker());
-        killed.run("subscribe", name, ());
-        run_all(client, [command("serve", name, 1).label(7)]);
-        run_all(client, [command("serveBroadcast", name, 1).label("é")]);
-        run_all(client, [command("subscribe", name, ()).label(json!({"name": "ada"}))]);
-        let workers = [json!(["broadcastWorker", "é"]), json!(["worker", 7])];
-        assert_eq!(
-            members(client, name),
-            json!([workers[0], ["subscriber", null], ["subscriber", {"name": "ada"}], workers[1]])
-        );
-
-        client.run("close", name, ());
-        drop(killed);
-        eventually_within(DEADLINE, "two have left", || members(client, name) == json!(workers));
-        let oversized = command("subscribe", name, ()).label("x".repeat(1024));
-        assert_eq!(client.call(oversized), "ephemeral_bad_request");
-    });
-}
-
-#[test]
-fn members_include_every_page() {
-    let broker = broker();
-    let queue = broker.queue("crowd");
-    let mut workers = connect(Language::Rust, &broker);
-    run_all(&mut workers, (1000..2100).map(|label| command("serve", &queue.name, 1).label(label)));
-    let expected = Value::from_iter((1000..2100).map(|label| json!(["worker", label])));
-    each_language(|language| {
-        assert!(members(&mut connect(language, &broker), &queue.name) == expected);
     });
 }
 

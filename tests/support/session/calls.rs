@@ -16,11 +16,15 @@ pub const END: u8 = 5;
 pub const CANCEL: u8 = 6;
 pub const RECIPIENTS: u8 = 7;
 pub const CREDIT: u8 = 8;
+pub const PUBLISH: u8 = 9;
+pub const MESSAGE: u8 = 10;
+pub const GAP: u8 = 11;
 
 pub const JSON: u8 = 1;
 pub const WAIT: u8 = 2;
 pub const BROADCAST: u8 = 4;
 pub const PART: u8 = 8;
+pub const TTL: u8 = 16;
 
 pub const HEADER_BYTES: usize = 24;
 
@@ -50,8 +54,8 @@ impl Frame {
         Frame { kind: CANCEL, id, ..Frame::default() }
     }
 
-    pub fn credit(member: u32, slots: u32) -> Frame {
-        Frame { kind: CREDIT, member, value: slots, ..Frame::default() }
+    pub fn credit(member: u32, value: u32) -> Frame {
+        Frame { kind: CREDIT, member, value, ..Frame::default() }
     }
 
     /// An empty frame of a worker about this call.
@@ -148,7 +152,11 @@ impl Session {
     }
 
     #[track_caller]
-    fn take_data(&mut self, description: &str, is_wanted: impl Fn(&Frame) -> bool) -> Frame {
+    pub(super) fn take_data(
+        &mut self,
+        description: &str,
+        is_wanted: impl Fn(&Frame) -> bool,
+    ) -> Frame {
         let taken = self.try_take_data(is_wanted);
         self.unwrap(description, taken)
     }

@@ -265,6 +265,21 @@ impl Session {
         self.expect(200, with(frame, fields))["id"].as_u64().expect("an integer id") as u32
     }
 
+    /// Runs `serve` or `subscribe` frames in few messages, and returns the ids of the members.
+    #[track_caller]
+    pub fn add_members(&mut self, mut frames: Vec<Value>) -> Vec<u32> {
+        let ids = Vec::from_iter(frames.iter().map(|_| self.new_id()));
+        frames.iter_mut().zip(&ids).for_each(|(frame, id)| frame["id"] = json!(id));
+        for frames in frames.chunks(1_000) {
+            self.send(frames.into());
+            for _ in frames {
+                let result = self.next("result");
+                assert_eq!(result["status"], 200, "{result}");
+            }
+        }
+        ids
+    }
+
     /// Asserts that the session is open and that every frame so far has been taken.
     #[track_caller]
     pub fn assert_idle(&mut self) {

@@ -1,84 +1,73 @@
-//! The methods with which tests publish and subscribe. Only they know how those frames are encoded.
+//! The methods with which tests publish and subscribe.
 
 use serde_json::{Value, json};
 
-use super::{Session, raw_frame, with};
-use crate::unique;
+use super::calls::{Frame, GAP, JSON, MESSAGE, PUBLISH, REPLY, TTL};
+use super::{Session, raw_frame};
 
 /// What a subscriber receives.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     Gap,
-    /// The payloads of one frame.
-    Messages(Vec<Value>),
+    Message(Value),
 }
 
-impl Event {
-    /// Returns the subscriber and the event, if the frame has one.
-    pub fn of(frame: &Value) -> Option<(u32, Event)> {
-        let event = match frame["op"].as_str()? {
-            "gap" => Event::Gap,
-            "messages" => {
-                let messages = frame["messages"].as_array().expect("messages");
-                Event::Messages(messages.iter().map(|message| message["payload"].clone()).collect())
-            }
-            _ => return None,
-        };
-        Some((frame["member"].as_u64().expect("a member") as u32, event))
+impl Frame {
+    /// [`Session::call`] gives it an id.
+    pub fn publish(queue: &str, payload: impl Into<Value>) -> Frame {
+        Frame::publish_text(queue, payload.into().to_string())
+    }
+
+    /// Like [`Frame::publish`], for a payload that is encoded already.
+    pub fn publish_text(queue: &str, text: impl Into<Vec<u8>>) -> Frame {
+        let (name, payload) = (queue.to_owned(), text.into());
+        Frame { kind: PUBLISH, flags: JSON, name, payload, ..Frame::default() }
+    }
+
+    pub fn with_ttl_ms(self, value: u32) -> Frame {
+        Frame { value, ..self }.with_flags(TTL)
     }
 }
 
-/// A `subscribe` frame with a new name, and without credit or an id.
+/// A `subscribe` frame without credit or an id.
 pub fn subscribe_frame(queue: &str) -> Value {
-    json!({"op": "subscribe", "queue": queue, "subscriber": unique("subscriber")})
+    json!({"op": "subscribe", "queue": queue})
 }
 
-/// A WebSocket frame that publishes these JSON texts. With a `first_id`, each gets a result, and
-/// their ids count from that.
+/// A WebSocket frame that publishes these JSON texts, with ids that count from `first_id`.
 pub fn publish_message(
     queue: &str,
     payloads: impl IntoIterator<Item = impl ToString>,
-    first_id: Option<u32>,
+    first_id: u32,
 ) -> Vec<u8> {
-    let frames = (0..).zip(payloads).map(|(index, payload)| {
-        let id = first_id.map(|first| format!(r#""id":{},"#, first + index)).unwrap_or_default();
-        format!(r#"{{"op":"publish",{id}"queue":"{queue}","payload":{}}}"#, payload.to_string())
-    });
-    raw_frame(0x81, format!("[{}]", Vec::from_iter(frames).join(",")))
-}
-
-/// A WebSocket frame that adds each of these credits to a subscriber.
-pub fn credit_message(member: u32, credits: &[usize]) -> Vec<u8> {
-    let frame = |credit| json!({"op": "credit", "member": member, "credit": credit});
-    raw_frame(0x81, Value::from_iter(credits.iter().map(frame)).to_string())
-}
-
-fn is_for(frame: &Value, op: &str, member: u32) -> bool {
-    frame["op"] == op && frame["member"] == member
+    let frames = (first_id..)
+        .zip(payloads)
+        .map(|(id, payload)| Frame { id, ..Frame::publish_text(queue, payload.to_string()) });
+    raw_frame(0x82, Vec::from_iter(frames.map(|frame| frame.encode())).concat())
 }
 
 impl Session {
-    /// Publishes a message with further `fields`, and returns the result.
-    #[track_caller]
-    pub fn try_publish(&mut self, queue: &str, payload: impl Into<Value>, fields: Value) -> Value {
-        let frame = json!({"op": "publish", "queue": queue, "payload": payload.into()});
-        self.execute(with(frame, fields))
-    }
-
     #[track_caller]
     pub fn publish(&mut self, queue: &str, payload: impl Into<Value>) {
-        let result = self.try_publish(queue, payload, json!({}));
-        assert_eq!(result["status"], 201, "{result}");
+        self.publish_all(queue, [payload]);
     }
 
-    /// Publishes JSON texts in one message. Only a failure gets a result.
+    /// Publishes in one WebSocket message, and waits until all are accepted.
     #[track_caller]
-    pub fn send_publishes(
+    pub fn publish_all(
         &mut self,
         queue: &str,
-        payloads: impl IntoIterator<Item = impl ToString>,
+        payloads: impl IntoIterator<Item = impl Into<Value>>,
     ) {
-        self.send_raw(&publish_message(queue, payloads, None));
+        let ids = self.call_all(payloads.into_iter().map(|payload| Frame::publish(queue, payload)));
+        self.expect_published(ids);
+    }
+
+    #[track_caller]
+    pub fn expect_published(&mut self, ids: impl IntoIterator<Item = u32>) {
+        for id in ids {
+            assert_eq!(self.outcome(id), Frame { kind: REPLY, id, ..Frame::default() });
+        }
     }
 
     /// Subscribes to `queue` with further `fields`, and returns the id of the subscriber.
@@ -87,10 +76,22 @@ impl Session {
         self.add_member(subscribe_frame(queue), fields)
     }
 
+    /// Like [`Session::subscribe`], for `count` subscribers. Returns their ids.
+    #[track_caller]
+    pub fn subscribe_many(&mut self, queue: &str, credit: u32, count: usize) -> Vec<u32> {
+        self.add_members(vec![json!({"op": "subscribe", "queue": queue, "credit": credit}); count])
+    }
+
+    /// Watches the members of `queue`, and returns the id of the watcher.
+    #[track_caller]
+    pub fn watch(&mut self, queue: &str, credit: u32) -> u32 {
+        self.add_member(json!({"op": "watch", "queue": queue}), json!({"credit": credit}))
+    }
+
     /// Sends each credit in a frame of its own, all in one message.
     #[track_caller]
     pub fn add_credits(&mut self, member: u32, credits: &[usize]) {
-        self.send_raw(&credit_message(member, credits));
+        self.send_data(credits.iter().map(|&credit| Frame::credit(member, credit as u32)));
     }
 
     #[track_caller]
@@ -102,41 +103,36 @@ impl Session {
     #[track_caller]
     pub fn unsubscribe(&mut self, member: u32) -> Vec<Value> {
         self.expect(200, json!({"op": "unsubscribe", "member": member}));
-        let frames = self.controls.iter().filter(|frame| is_for(frame, "messages", member));
-        let count = frames.map(|frame| frame["messages"].as_array().map_or(0, Vec::len)).sum();
+        let count = self.data.iter().filter(|it| it.kind == MESSAGE && it.member == member).count();
         self.payloads(member, count)
     }
 
     #[track_caller]
     pub fn next_event(&mut self, member: u32) -> Event {
-        let is_event =
-            |frame: &Value| is_for(frame, "gap", member) || is_for(frame, "messages", member);
-        Event::of(&self.take("a message or a gap", is_event)).expect("an event").1
+        let frame = self.take_data("a message or a gap", |frame| frame.member == member);
+        if frame.kind == GAP { Event::Gap } else { Event::Message(frame.json()) }
     }
 
-    /// Waits for `count` messages, and asserts that their frames have no more. Leaves gaps unread.
+    /// Waits for a message. Leaves gaps unread.
+    #[track_caller]
+    pub fn next_message(&mut self, member: u32) -> Frame {
+        self.take_data("a message", |frame| frame.kind == MESSAGE && frame.member == member)
+    }
+
+    /// Waits for `count` messages. Leaves gaps unread.
     #[track_caller]
     pub fn payloads(&mut self, member: u32, count: usize) -> Vec<Value> {
-        let mut payloads = Vec::new();
-        while payloads.len() < count {
-            let description = format!("message {} of {count}", payloads.len() + 1);
-            let frame = self.take(&description, |frame| is_for(frame, "messages", member));
-            if let Some((_, Event::Messages(more))) = Event::of(&frame) {
-                payloads.extend(more);
-            }
-        }
-        assert_eq!(payloads.len(), count, "too many messages");
-        payloads
+        (0..count).map(|_| self.next_message(member).json()).collect()
     }
 
     /// Waits for a gap. Leaves messages unread.
     #[track_caller]
     pub fn expect_gap(&mut self, member: u32) {
-        self.take("a gap", |frame| is_for(frame, "gap", member));
+        self.take_data("a gap", |frame| frame.kind == GAP && frame.member == member);
     }
 
     /// Discards the gaps that have been read from the socket.
     pub fn skip_gaps(&mut self) {
-        self.controls.retain(|frame| frame["op"] != "gap");
+        self.data.retain(|frame| frame.kind != GAP);
     }
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::checker::caches::{EventKind, Publish};
 use crate::cluster::{BROKERS, RECOVERY_TIMEOUT};
 use crate::support::poll::sleep;
-use crate::support::session::topics::{Event, credit_message};
+use crate::support::session::calls::{Frame, GAP};
 use crate::support::session::{self, End, VERSION, raw_frame};
 use crate::support::{Broker, Client, eventually_within};
 use crate::workload::{ABANDON_PERCENT, Operation, Outcome, Session, Workload, text};
@@ -170,28 +170,34 @@ impl Cache<'_> {
             Client::try_connect(self.workload.addresses[self.rng.usize(..BROKERS)]).ok()?;
         client.set_read_timeout(Duration::from_secs(1));
         let mut session = session::Session::try_open(client).ok()?.ok()?;
-        let subscribe = json!({
-            "op": "subscribe", "id": 1, "queue": self.topic, "subscriber": "session",
-            "credit": BATCH,
-        });
-        let frames = json!([{"op": "connect", "id": 0, "version": VERSION}, subscribe]);
+        let frames = json!([
+            {"op": "connect", "id": 0, "version": VERSION},
+            {"op": "subscribe", "id": 1, "queue": self.topic, "credit": BATCH},
+        ]);
         session.try_send_raw(&raw_frame(0x81, frames.to_string())).ok()?;
         while self.is_running() {
-            let frame = match session.try_take(|_| true) {
-                Ok(frame) => frame,
+            // These come from one WebSocket message, so they are all of one kind.
+            let (controls, data) = match session.try_take_all() {
+                Ok(frames) => frames,
                 Err(End::TimedOut) => continue,
                 Err(_) => break,
             };
-            match (text(&frame["op"]), Event::of(&frame)) {
-                (_, Some((_, Event::Gap))) => self.record(EventKind::Gap),
-                (_, Some((member, Event::Messages(payloads)))) => {
-                    self.receive(&payloads);
-                    session.try_send_raw(&credit_message(member, &[payloads.len()])).ok()?;
+            for frame in controls {
+                match text(&frame["op"]) {
+                    "result" if frame["status"] != 200 => return None,
+                    "result" if frame["id"] == 1 => self.record(EventKind::Subscribed),
+                    "ended" | "reconnect" => return None,
+                    _ => {}
                 }
-                ("result", _) if frame["status"] != 200 => break,
-                ("result", _) if frame["id"] == 1 => self.record(EventKind::Subscribed),
-                ("ended" | "reconnect", _) => break,
-                _ => {}
+            }
+            for frames in data.chunk_by(|a, b| a.kind == b.kind) {
+                if frames[0].kind == GAP {
+                    self.record(EventKind::Gap);
+                    continue;
+                }
+                self.receive(&Vec::from_iter(frames.iter().map(Frame::json)));
+                let credit = Frame::credit(1, frames.len() as u32);
+                session.try_send_raw(&raw_frame(0x82, credit.encode())).ok()?;
             }
         }
         None

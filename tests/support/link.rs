@@ -20,10 +20,11 @@ pub struct Link {
 struct State {
     target_port: u16,
     is_blocked: bool,
-    blocks_responses: bool,
-    /// Towards the target and from it.
+    /// Like the next field: towards the target and from it.
+    is_direction_blocked: [bool; 2],
     bytes_per_s: [Option<usize>; 2],
     is_saturated: bool,
+    response_bytes: usize,
     sockets: Vec<Weak<TcpStream>>,
 }
 
@@ -57,8 +58,19 @@ impl Link {
 
     /// Delays only the data that the target sends.
     pub fn set_responses_blocked(&self, is_blocked: bool) {
-        self.state.lock().unwrap().blocks_responses = is_blocked;
+        self.state.lock().unwrap().is_direction_blocked[1] = is_blocked;
         self.unblocked.notify_all();
+    }
+
+    /// Delays only the data for the target.
+    pub fn set_requests_blocked(&self, is_blocked: bool) {
+        self.state.lock().unwrap().is_direction_blocked[0] = is_blocked;
+        self.unblocked.notify_all();
+    }
+
+    /// The total that the target has sent.
+    pub fn response_bytes(&self) -> usize {
+        self.state.lock().unwrap().response_bytes
     }
 
     /// Limits the bytes per second of each connection, towards the target and from it.
@@ -108,8 +120,9 @@ impl Link {
             }
             let count = source.read(&mut buffer[..piece_bytes]).unwrap_or(0);
             self.state.lock().unwrap().is_saturated |= rate.is_some() && count == piece_bytes;
+            self.state.lock().unwrap().response_bytes += if is_response { count } else { 0 };
             drop(self.unblocked.wait_while(self.state.lock().unwrap(), |state| {
-                state.is_blocked || (is_response && state.blocks_responses)
+                state.is_blocked || state.is_direction_blocked[usize::from(is_response)]
             }));
             if count == 0 || target.write_all(&buffer[..count]).is_err() {
                 let _ = target.shutdown(Shutdown::Write);

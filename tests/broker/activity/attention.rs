@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 use super::{column, ephemeral_messages, poll, push_durable, push_ephemeral};
 use crate::durable::fixture::{WAIT_TIMEOUT, wait_until_disconnected};
-use crate::support::eventually_within;
+use crate::support::session::calls::{Frame, WAIT};
+use crate::support::{Session, eventually_within};
 use crate::tenant::{Tenant, schedule, start, start_broker, with};
 
 const SETTINGS: &[(&str, &str)] = &[("QUEEN_STALL_MS", "1000")];
@@ -116,6 +117,24 @@ fn rejections_are_reported_for_a_queue_that_is_not_full() {
     poll(&tenant, "attention", |list| {
         tenant.get("ephemeral/pop?queue=rejecting&autoAck=true");
         column(&list["items"], "cause") == ["The queue recently rejected 18 messages."]
+    });
+}
+
+#[test]
+fn subscribers_do_not_hide_a_queue_without_workers() {
+    let fixture = start(SETTINGS);
+    let tenant = Tenant::on(&fixture.broker);
+    let mut session = Session::connect(fixture.broker.plain_client(), json!({"tenant": tenant.id}));
+    tenant.get("ephemeral/pop?queue=jobs&group=dead");
+    let [_, subscriber] =
+        ["service", "jobs"].map(|queue| session.subscribe(queue, json!({"credit": 1_000_000})));
+    session.call_all(vec![Frame::call("service", 1).with_flags(WAIT); 20]);
+    poll(&tenant, "attention", |list| {
+        push_ephemeral(&tenant, "jobs", 1);
+        session.payloads(subscriber, 1);
+        let mut lines = lines(list);
+        lines.sort();
+        lines == ["no_consumers jobs", "no_consumers service"]
     });
 }
 

@@ -11,7 +11,7 @@ use crate::tenant::Tenant;
 
 /// Polls a route until it returns a complete response that satisfies `condition`.
 #[track_caller]
-fn poll(tenant: &Tenant, target: &str, condition: impl Fn(&Value) -> bool) -> Value {
+fn poll(tenant: &Tenant, target: &str, mut condition: impl FnMut(&Value) -> bool) -> Value {
     let mut body = Value::Null;
     eventually_within(WAIT_TIMEOUT, &format!("{target} has the expected result"), || {
         body = tenant.get(&format!("activity/{target}"));

@@ -2,6 +2,7 @@
 //! cannot buffer much outside them.
 
 use std::io::Read;
+use std::time::Duration;
 
 use serde_json::json;
 
@@ -39,21 +40,29 @@ fn unfinished_bodies_of_one_tenant_leave_room_for_others() {
              content-length: {}\r\n\r\n",
             2 * MIB
         );
-        let mut clients = Vec::new();
-        let mut sessions = Vec::new();
-        for _ in 0..8 {
+        let unfinished = vec![b' '; 2 * MIB - 1];
+        let (mut clients, mut sessions) = (Vec::new(), Vec::new());
+        // The broker stops reading when the share is used up.
+        let timeout = Some(Duration::from_millis(200));
+        for count in 1..=8 {
             if is_session {
                 let mut session = Session::connect(client(&broker, GREEDY), json!({}));
                 session.send_raw(&frame_header(0x81, 2 * MIB));
+                session.stream().set_write_timeout(timeout.filter(|_| count > 3)).unwrap();
+                let _ = session.try_send_raw(&unfinished);
                 sessions.push(session);
             } else {
                 let mut client = broker.plain_client();
                 client.send_raw(head.as_bytes());
+                client.stream().set_write_timeout(timeout.filter(|_| count > 3)).unwrap();
+                let _ = client.try_send_raw(&unfinished);
                 clients.push(client);
             }
+            let reserved_bytes = count.min(3) * 2 * MIB;
+            eventually("the body is charged", || used_bytes(&broker, "requests") >= reserved_bytes);
         }
-        eventually("the share is used up", || used_bytes(&broker, "requests") >= 6 * MIB);
-        assert_eq!(used_bytes(&broker, "requests"), 6 * MIB);
+        // The others wait with their share of the quarter that is reserved for medium buffers.
+        assert!(used_bytes(&broker, "requests") <= 9 * MIB);
         let body = json!({"queue": "q", "messages": [{"payload": "x".repeat(2 * MIB)}]});
         client(&broker, OTHER).post(PUSH, &body).expect(201);
     }
@@ -159,7 +168,7 @@ fn pipelining_stops_when_the_connection_budget_is_used_up() {
     assert!(queue.waiting() < 2 * DEPTH as u64, "{} pops are waiting", queue.waiting());
 
     let mut session = broker.session();
-    session.send_publishes("q", [1; 640]);
+    (0..40).for_each(|_| session.publish_all("q", [1; 16]));
     for client in &mut clients {
         for _ in 0..DEPTH {
             assert_eq!(client.read().expect(200)["messages"][0]["payload"], 1);

@@ -5,4 +5,5 @@ mod engine;
 mod ephemeral;
 mod groups;
 mod queries;
+mod sessions;
 mod state;

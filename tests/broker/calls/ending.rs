@@ -12,6 +12,7 @@ scenarios! {
     timeout_ends_waiting_and_running_calls,
     id_of_an_ended_call_can_be_used_again,
     duplicate_id_closes_the_session,
+    call_that_cannot_start_in_time_is_shed,
 }
 
 /// Asserts that the running call is cancelled, and that none of the waiting ones starts.
@@ -134,4 +135,30 @@ fn duplicate_id_closes_the_session(service: &Service<'_>) {
         assert_eq!(caller.end(), End::Closed(1007));
         assert_withdrawn(service, worker);
     }
+}
+
+/// On a busy machine the timeout can come first, so each call is repeated until it does not.
+fn call_that_cannot_start_in_time_is_shed(service: &Service<'_>) {
+    let mut worker = service.worker(1);
+    let mut caller = service.caller();
+    let running = caller.call(service.call("running"));
+    let held = worker.next_call();
+    eventually("a call over HTTP is shed", || {
+        worker.ping();
+        caller.ping();
+        let response = service.http_call(json!({"payload": 1, "timeoutMs": 500})).read();
+        if response.status != 504 {
+            response.assert_error(429, "service_overloaded");
+            assert_eq!(response.header("retry-after"), Some("1"));
+        }
+        response.status != 504
+    });
+    eventually("a call of a session is shed", || {
+        worker.ping();
+        let outcome = caller.request(service.call(1).with_timeout_ms(500));
+        outcome.name != "timeout" && outcome.expect_failure(429, "service_overloaded").is_object()
+    });
+    worker.send_data([held.echo()]);
+    assert_eq!(caller.reply(running), "running");
+    service.assert_serves(&mut caller, &mut worker);
 }

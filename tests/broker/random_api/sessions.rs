@@ -8,6 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use fastrand::Rng;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::generator::{Generator, Record, corrupt};
@@ -15,7 +16,6 @@ use super::state::{TENANTS, Tenant};
 use super::{HANG_TIMEOUT, chance, pick};
 use crate::support::poll::{sleep, step};
 use crate::support::session::calls::*;
-use crate::support::session::topics::Event;
 use crate::support::session::{End, VERSION, raw_frame};
 use crate::support::{Client, Session};
 
@@ -31,6 +31,8 @@ struct Script {
     credits: BTreeMap<u32, u64>,
     /// The id and the queue of each `serve`.
     workers: Vec<(u32, String)>,
+    /// The queue of each `subscribe` and `watch`.
+    topics: Vec<String>,
     /// Whether bytes were changed, so that the other fields do not apply.
     is_damaged: bool,
 }
@@ -79,7 +81,7 @@ pub(super) fn run(rng: &mut Rng, address: SocketAddr, tenant: &Tenant, document:
             controls.iter().for_each(|frame| script.check_control(frame, tenant));
             for frame in data {
                 script.check_data(&frame, tenant);
-                if frame.member != 0 && chance(rng, 80) {
+                if matches!(frame.kind, CALL | CANCEL) && chance(rng, 80) {
                     _ = output.send(raw_frame(0x82, answer(rng, tenant, &frame).encode()));
                 }
             }
@@ -140,11 +142,9 @@ impl Script {
             "serve",
             "serve",
             "unserve",
-            "publish",
-            "publish",
             "subscribe",
             "subscribe",
-            "credit",
+            "watch",
             "unsubscribe",
             "members",
             "renew",
@@ -158,19 +158,18 @@ impl Script {
         match op {
             "serve" => self.workers.extend(frame["queue"].as_str().map(|queue| (id, queue.into()))),
             "unserve" => frame["member"] = json!(rng.choice(&self.workers).map_or(id, |it| it.0)),
-            "credit" | "unsubscribe" => frame["member"] = json!(subscriber),
+            "unsubscribe" => frame["member"] = json!(subscriber),
             "renew" if rng.bool() => {
                 let token = &TENANTS[rng.usize(..TENANTS.len())].token;
                 frame["token"] = json!(token.strip_prefix("Bearer "));
             }
             _ => {}
         }
-        if op == "subscribe" || op == "credit" {
-            let credit =
-                self.credits.entry(if op == "credit" { subscriber } else { id }).or_default();
-            *credit = credit.saturating_add(frame["credit"].as_f64().unwrap_or(0.0) as u64);
+        if op == "subscribe" || op == "watch" {
+            self.credits.insert(id, frame["credit"].as_f64().unwrap_or(0.0) as u64);
+            self.topics.extend(frame["queue"].as_str().map(String::from));
         }
-        if op != "credit" && chance(rng, 90) {
+        if chance(rng, 90) {
             frame["id"] = json!(id);
             self.pending.insert(id);
         }
@@ -184,7 +183,7 @@ impl Script {
             Some((member, queue)) => (*member, queue.as_str()),
             None => (id, name.as_str().unwrap_or_default()),
         };
-        match rng.u8(..10) {
+        match rng.u8(..16) {
             0 => {
                 let cancelled = rng.choice(&self.calls).copied().unwrap_or(id);
                 self.pending.remove(&cancelled);
@@ -195,6 +194,32 @@ impl Script {
             2 => {
                 let guess = Frame { id: rng.u32(..4), member, ..Frame::default() };
                 answer(rng, tenant, &guess)
+            }
+            3 | 4 => {
+                let member = rng.choice(self.credits.keys().copied()).unwrap_or(id);
+                let added = pick(rng, &[0, 1, 5, u32::MAX]);
+                if let Some(credit) = self.credits.get_mut(&member) {
+                    *credit = credit.saturating_add(added.into());
+                }
+                Frame::credit(member, added)
+            }
+            5..9 => {
+                let topic = rng.choice(&self.topics).filter(|_| chance(rng, 80));
+                let topic = topic.map_or(queue, String::as_str);
+                let topic = &topic[..topic.floor_char_boundary(u16::MAX.into())];
+                let mut publish = Frame { id, ..Frame::publish(topic, tenant.marker) };
+                if chance(rng, 30) {
+                    publish = with_content(rng, tenant, publish);
+                }
+                if rng.bool() {
+                    publish = publish.with_ttl_ms(pick(rng, &[0, 1, 60, u32::MAX]));
+                }
+                if chance(rng, extreme_percent) {
+                    publish.flags = rng.u8(..);
+                }
+                self.calls.insert(id);
+                self.pending.insert(id);
+                publish
             }
             _ => {
                 let queue = &queue[..queue.floor_char_boundary(u16::MAX.into())];
@@ -219,12 +244,6 @@ impl Script {
         if let Some(id) = frame["id"].as_u64() {
             self.pending.remove(&(id as u32));
         }
-        if let Some((member, Event::Messages(payloads))) =
-            Event::of(frame).filter(|_| !self.is_damaged)
-        {
-            let credit = self.credits.get_mut(&member).expect("a subscriber of this session");
-            *credit = credit.checked_sub(payloads.len() as u64).expect("enough credit");
-        }
     }
 
     fn check_data(&mut self, frame: &Frame, tenant: &Tenant) {
@@ -242,9 +261,22 @@ impl Script {
                 self.pending.remove(&frame.id);
                 self.calls.remove(&frame.id)
             }
+            member if frame.kind == MESSAGE || frame.kind == GAP => {
+                // A damaged frame can publish anything, but only valid JSON is accepted.
+                if frame.kind == MESSAGE {
+                    serde_json::from_slice::<IgnoredAny>(&frame.payload).expect("a JSON message");
+                }
+                self.credits.get_mut(&member).is_some_and(|credit| {
+                    let rest = credit.checked_sub((frame.kind == MESSAGE).into());
+                    rest.map(|rest| *credit = rest).is_some()
+                })
+            }
             member => self.workers.iter().any(|worker| worker.0 == member),
         };
-        assert!(is_known || self.is_damaged, "for no call or worker of this session: {frame:?}");
+        assert!(
+            is_known || self.is_damaged,
+            "for no call, worker or credit of this session: {frame:?}"
+        );
     }
 }
 
@@ -278,17 +310,13 @@ fn schema(op: &str) -> Value {
             json!(["queue", "slots"]),
             json!({"queue": string, "slots": integer, "busy": integer, "broadcast": string, "label": {}}),
         ),
-        "publish" => {
-            (json!(["queue", "payload"]), json!({"queue": string, "ttlMs": integer, "payload": {}}))
+        "subscribe" => {
+            (json!(["queue", "credit"]), json!({"queue": string, "credit": integer, "label": {}}))
         }
-        "subscribe" => (
-            json!(["queue", "subscriber", "credit"]),
-            json!({"queue": string, "subscriber": string, "credit": integer, "label": {}}),
-        ),
+        "watch" => (json!(["queue", "credit"]), json!({"queue": string, "credit": integer})),
         "members" => {
             (json!(["queue"]), json!({"queue": string, "after": string, "limit": integer}))
         }
-        "credit" => (json!(["credit"]), json!({"credit": integer})),
         "renew" => (json!([]), json!({"token": string})),
         _ => (json!([]), json!({})),
     };

@@ -116,8 +116,12 @@ fn each_frame_needs_its_action(broker: &Broker, name: &str) {
     fn call(session: &mut Session, name: &str, flags: u8) -> Value {
         session.request(Frame::call(name, 1).with_flags(flags).with_timeout_ms(20)).json()
     }
-    let operations: [(&str, Operation); 6] = [
-        ("produce", |session, name| session.try_publish(name, 1, json!({}))),
+    let operations: [(&str, Operation); 7] = [
+        ("produce", |session, name| {
+            let outcome = session.request(Frame::publish(name, 1));
+            if outcome.payload.is_empty() { json!({}) } else { outcome.json() }
+        }),
+        ("consume", |session, name| session.execute(json!({"op": "watch", "queue": name}))),
         ("consume", |session, name| session.execute(json!({"op": "members", "queue": name}))),
         ("produce", |session, name| call(session, name, BROADCAST)),
         ("produce", |session, name| call(session, name, WAIT)),
@@ -292,7 +296,7 @@ fn renewed_token_must_permit_the_members() {
 
     session.expect(200, narrower);
     session.request(Frame::call(&dropped, 1)).expect_failure(403, "scope_denied");
-    assert_eq!(session.try_publish(&kept, 1, json!({}))["code"], "scope_denied");
+    session.request(Frame::publish(&kept, 1)).expect_failure(403, "scope_denied");
     session.expect_error(403, "scope_denied", subscribe_frame(&dropped));
     session.expect(200, renew(json!({"consume": [kept], "produce": [kept]})));
     session.publish(&kept, 1);

@@ -11,7 +11,7 @@ use crate::server::jwks::{new_key, with_key_set};
 use crate::support::data_dir::DataDir;
 use crate::support::session::calls::BROADCAST;
 use crate::support::token::{SECRET, bearer};
-use crate::support::{Client, shared};
+use crate::support::{Client, shared, unique};
 
 const OWN: &str = "00000000-0000-0000-0000-00000000000a";
 const OTHER: &str = "00000000-0000-0000-0000-00000000000b";
@@ -59,7 +59,9 @@ fn each_operation_needs_its_role() {
     let call = session.call(Frame::call("roles", 1).with_flags(WAIT));
     session.expect_error(403, "forbidden", subscribe_frame("roles"));
     session.expect_error(403, "forbidden", serve_frame("roles"));
-    session.expect_error(403, "forbidden", json!({"op": "members", "queue": "roles"}));
+    for op in ["members", "watch"] {
+        session.expect_error(403, "forbidden", json!({"op": op, "queue": "roles"}));
+    }
 
     session.expect(200, renew(&token(json!({}))));
     session.expect_error(401, "unauthorized", renew("a.b.c"));
@@ -76,6 +78,33 @@ fn each_operation_needs_its_role() {
     assert_eq!(session.reply(call), 1);
     session.unserve(worker);
     session.expect(200, downgrade);
+}
+
+#[test]
+fn members_and_messages_have_their_verified_subject() {
+    let broker = shared(with_auth());
+    let queue = &unique("subjects");
+    let mut observer = connect(&broker, json!({}));
+    let subscriber = observer.subscribe(queue, credit(9));
+    let watcher = observer.watch(queue, 9);
+    let mut ada = connect(&broker, json!({"sub": "ada"}));
+    ada.subscribe(queue, json!({"label": {"subject": "bob"}}));
+    ada.serve(queue, json!({}));
+    ada.expect(400, with(subscribe_frame(queue), json!({"subject": "bob"})));
+    for joined in observer.payloads(watcher, 2) {
+        assert_eq!(joined["joined"]["subject"], "ada", "{joined}");
+    }
+    let page = observer.expect(200, json!({"op": "members", "queue": queue}));
+    let members = page["members"].as_array().unwrap();
+    let mut subjects = Vec::from_iter(members.iter().map(|member| member["subject"].as_str()));
+    subjects.sort_unstable();
+    assert_eq!(subjects, [None, Some("ada"), Some("ada")]);
+
+    ada.publish(queue, 1);
+    observer.publish(queue, 2);
+    ada.expect(200, renew(&token(json!({"sub": "eve"}))));
+    ada.publish(queue, 3);
+    assert_eq!([(); 3].map(|()| observer.next_message(subscriber).name), ["ada", "", "eve"]);
 }
 
 #[test]
@@ -164,7 +193,7 @@ fn grants_and_quotas_apply_to_each_operation() {
     let running = session.call(Frame::call("q", 1));
     let held = session.next_call();
     let assert_all_fail = |session: &mut Session, payload: &str, code: &str| {
-        assert_eq!(session.try_publish("q", payload, json!({}))["code"], code);
+        session.request(Frame::publish("q", payload)).expect_failure(403, code);
         for call in [Frame::call("q", payload), Frame::call("second", 1)] {
             session.request(call.with_flags(WAIT)).expect_failure(403, code);
         }
@@ -175,12 +204,11 @@ fn grants_and_quotas_apply_to_each_operation() {
     assert_all_fail(&mut session, &"x".repeat(101), "ephemeral_quota_exceeded");
 
     grant(json!({"maxMessagesPerSecond": 1}));
-    let mut results = (0..20).map(|_| session.try_publish("second", 1, json!({})));
-    let limited = results.find(|result| result["code"] == "rate_limited").unwrap();
-    assert!(limited["retryAfter"].is_number(), "{limited}");
-    let mut outcomes = (0..20).map(|_| session.request(Frame::call("q", 1).with_timeout_ms(1)));
-    let limited = outcomes.find(|outcome| outcome.name == "rate_limited").unwrap();
-    assert!(limited.expect_failure(429, "rate_limited")["retryAfter"].is_number());
+    for frame in [Frame::publish("second", 1), Frame::call("q", 1).with_timeout_ms(1)] {
+        let mut outcomes = (0..20).map(|_| session.request(frame.clone()));
+        let limited = outcomes.find(|outcome| outcome.name == "rate_limited").unwrap();
+        assert!(limited.expect_failure(429, "rate_limited")["retryAfter"].is_number());
+    }
 
     broker.plain_client().delete(&path).expect(200);
     for member in [subscription, worker] {
@@ -211,12 +239,11 @@ fn subscription_outlasts_a_pause() {
         let without_credit = session.subscribe("q", credit(0));
         session.publish("q", 1);
         enable(false);
-        session.add_credit(without_credit, 1);
-        let rejected = session.try_publish("q", 2, json!({}));
-        let fields = json!([rejected["status"], rejected["code"], rejected["retryAfter"]]);
-        assert_eq!(fields, json!([503, "ephemeral_disabled", 1]));
+        let rejected = session.request(Frame::publish("q", 2));
+        assert_eq!(rejected.expect_failure(503, "ephemeral_disabled")["retryAfter"], 1);
         session.assert_idle();
         enable(true);
+        session.add_credit(without_credit, 1);
         session.publish("empty", 3);
         assert_eq!([session.payloads(without_credit, 1), session.payloads(waiting, 1)], [[1], [3]]);
         session.assert_idle();

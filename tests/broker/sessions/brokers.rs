@@ -31,13 +31,14 @@ impl Cluster {
     }
 }
 
-/// Pushes until the subscription delivers, because a move loses the messages of the former owner.
+/// Waits for the gap of a move, and then for a new message.
 #[track_caller]
 fn assert_resumes(session: &mut Session, subscription: u32, queue: &Queue) {
-    eventually("the subscription waits at the new owner", || {
-        session.ping();
-        queue.try_depth("").json()["waiting"] == 1
+    eventually("the new owner lists the subscriber", || {
+        let page = session.execute(json!({"op": "members", "queue": queue.name}));
+        page["members"][0].is_object()
     });
+    session.expect_gap(subscription);
     session.publish(&queue.name, "resumed");
     assert_eq!(session.payloads(subscription, 1), ["resumed"]);
 }
@@ -46,11 +47,10 @@ fn assert_resumes(session: &mut Session, subscription: u32, queue: &Queue) {
 fn every_operation_reaches_the_owner() {
     let Cluster { first, remote, .. } = &Cluster::start();
     let mut session = first.session();
-    let subscription = session.subscribe(&remote.name, json!({"subscriber": "s"}));
+    let subscription = session.subscribe(&remote.name, credit(0));
     let sizes = [MIB, 1, 100_000, 2, 3];
     session.send_raw(&sizes.map(|bytes| large_publish(bytes, &remote.name, bytes)).concat());
-    assert!(sizes.iter().all(|id| session.result(&json!(id))["status"] == 201));
-    assert_eq!(remote.group("s")["pending"], sizes.len());
+    session.expect_published(sizes.map(|id| id as u32));
     for sizes in sizes.chunks(4) {
         session.add_credit(subscription, sizes.len());
         for (payload, bytes) in session.payloads(subscription, sizes.len()).iter().zip(sizes) {
@@ -58,12 +58,14 @@ fn every_operation_reaches_the_owner() {
         }
     }
     session.add_credit(subscription, 500);
-    session.send_publishes(&remote.name, 0..500);
+    session.publish_all(&remote.name, 0..500);
     assert_eq!(session.payloads(subscription, 500), numbers(0..500));
-    assert_eq!(session.try_publish(&remote.name, 1, json!({"ttlMs": 1}))["status"], 201);
+    remote.pop("group=g");
+    let id = session.call(Frame::publish(&remote.name, 1).with_ttl_ms(1));
+    session.expect_published([id]);
     eventually("the message has expired", || remote.drops("ttl") == 1);
     remote.configure(json!({"maxBytes": 1}));
-    assert_eq!(session.try_publish(&remote.name, 10, json!({}))["code"], "queue_full");
+    session.request(Frame::publish(&remote.name, 10)).expect_failure(429, "queue_full");
     session.unsubscribe(subscription);
     session.skip_gaps();
     session.assert_idle();
@@ -106,12 +108,13 @@ fn frozen_owner_delays_only_its_own_operations() {
     let served = session.subscribe(&local, credit(9));
     suspend(second.pid());
     session.send_raw(
-        &[publish_message(&remote.name, [1], Some(1)), publish_message(&local, [2], None)].concat(),
+        &[publish_message(&remote.name, [1], 1), publish_message(&local, [2], 2)].concat(),
     );
+    session.expect_published([2]);
     assert_eq!(session.payloads(served, 1), [2]);
     session.skip_gaps();
     session.assert_idle();
-    assert_eq!(session.result(&json!(1))["code"], "ephemeral_forward_failed");
+    assert_eq!(session.outcome(1).name, "outcome_unknown");
     assert_resumes(&mut session, stalled, remote);
     signal(second.pid(), Signal::CONT);
 }
@@ -120,7 +123,7 @@ fn frozen_owner_delays_only_its_own_operations() {
 fn stopping_broker_gives_up_its_queues_before_its_sessions_end() {
     let Cluster { first, second, remote, .. } = &Cluster::start();
     let mut leaving = second.session();
-    leaving.subscribe(&remote.name, credit(9));
+    leaving.watch(&remote.name, 0);
     let mut staying = first.session();
     let subscription = staying.subscribe(&remote.name, credit(9));
     second.send_sigterm();

@@ -27,6 +27,7 @@ fn invalid_messages_close_the_session_and_change_nothing() {
             (1002, "fragmented ping", raw_frame(9, "")),
             (1002, "long ping", raw_frame(0x89, [0; 126])),
             (1002, "half a close code", raw_frame(0x88, [3])),
+            (1007, "close reason that is not UTF-8", raw_frame(0x88, [3, 232, 0xff])),
             (1007, "empty", raw_frame(TEXT, "")),
             (1007, "number", raw_frame(TEXT, "1")),
             (1007, "truncated", raw_frame(TEXT, format!("[{valid},"))),
@@ -112,12 +113,7 @@ fn only_silent_and_slow_clients_time_out() {
 
             let mut frozen = open();
             frozen.subscribe("frozen", credit(1));
-            let waiting = || {
-                broker.plain_client().get("/api/v1/ephemeral/queues/frozen/depth").json()["waiting"]
-                    .take()
-            };
-            eventually("the subscription waits", || waiting() == 1);
-            eventually("the frozen client is disconnected", || waiting() == 0);
+            eventually("the frozen client is disconnected", || !has_members(broker, "frozen"));
             open().publish("idle", 1);
             assert_eq!(idle.join().unwrap(), [1]);
         });
@@ -133,11 +129,10 @@ fn closing_ends_subscriptions_and_executes_received_publishes() {
             let published = with_group(broker.queue("published"));
             let mut session = broker.session();
             session.subscribe(&subscribed.name, credit(9));
-            eventually("the subscription waits", || subscribed.waiting() == 1);
-            session.send_publishes(&published.name, [json!("x".repeat(MIB / 2))]);
-            session.send_publishes(&published.name, 1..100);
+            session.send_raw(&large_publish(0, &published.name, MIB / 2));
+            session.send_raw(&publish_message(&published.name, 1..100, 1));
             close(session);
-            eventually("the subscription has ended", || subscribed.waiting() == 0);
+            eventually("the subscription has ended", || !has_members(broker, &subscribed.name));
             eventually("the messages are stored", || published.held().0 == 100);
             assert_eq!(published.pop_payloads("group=g&batch=100")[1..], numbers(1..100));
         }
@@ -151,7 +146,9 @@ fn received_publishes_are_executed_although_their_results_cannot_be_written() {
         for queue in ["a", "b", "c", "d"].map(|name| with_group(broker.queue_named(name))) {
             let mut session = broker.session();
             broker.while_stopped(|| {
-                session.send_raw(&publish_message(&queue.name, 0..10, Some(1)).repeat(60));
+                for first_id in (0..600).step_by(10) {
+                    session.send_raw(&publish_message(&queue.name, 0..10, first_id));
+                }
                 session.reset();
             });
             eventually("the messages are stored", || queue.held().0 == 600);

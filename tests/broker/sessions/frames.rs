@@ -71,21 +71,13 @@ fn frames_may_follow_connect_at_once() {
 #[test]
 fn results_repeat_the_id_and_a_frame_without_one_reports_only_failure() {
     each_setup(|broker| {
-        let [open, full] = ["open", "full"].map(|name| with_group(broker.queue(name)));
-        full.configure(json!({"maxLength": 1}));
-        full.push(&[json!(0)]);
         let mut session = broker.session();
         for id in [0, u32::MAX] {
             session.expect(200, json!({"op": "ping", "id": id}));
         }
         session.send(json!({"op": "ping"}));
-        session.send_publishes(&open.name, [1]);
-        session.send_publishes(&full.name, [1]);
-        for result in [session.result(&Value::Null), session.try_publish(&full.name, 1, json!({}))]
-        {
-            assert_eq!(json!([result["status"], result["code"]]), json!([429, "queue_full"]));
-        }
-        eventually("the message is stored", || open.held().0 == 1);
+        session.send(json!({"op": "renew"}));
+        assert_eq!(session.result(&Value::Null)["status"], 400);
         session.send(json!([]));
         session.send_data([]);
         session.assert_idle();
@@ -99,17 +91,19 @@ fn invalid_frames_get_400_and_change_nothing() {
         let mut session = broker.session();
         let other = broker.queue("other").name.clone();
         let taken = [session.subscribe(&other, json!({})), session.serve(&other, json!({}))];
-        let publish = json!({"op": "publish", "queue": queue.name, "payload": 1});
+        let watch = json!({"op": "watch", "queue": queue.name});
         let [subscribe, serve] = [subscribe_frame(&queue.name), serve_frame(&queue.name)];
         let names = json!([{"queue": ""}, {"queue": 1}, {"queue": null}, {"queue": "x".repeat(600)}, {"queue": "_reply.x"}]);
         let member_ids = json!([{"id": 0}, {"id": taken[0]}, {"id": taken[1]}]);
         let changes = [
-            (&publish, json!([{"op": "push"}, {"op": "ack"}, {"op": null}, {"op": 1}])),
-            (&publish, names.clone()),
-            (&publish, json!([{"ttlMs": -1}, {"partition": "p"}, {"quiet": true}])),
+            (&watch, json!([{"op": "push"}, {"op": "publish"}, {"op": null}, {"op": 1}])),
+            (&watch, names.clone()),
+            (&watch, member_ids.clone()),
+            (&watch, json!([{"credit": -1}, {"label": 1}])),
             (&subscribe, names.clone()),
             (&subscribe, member_ids.clone()),
             (&subscribe, json!([{"credit": -1}, {"credit": 0.5}, {"autoAck": true}])),
+            (&subscribe, json!([{"group": "g"}, {"partition": "p"}])),
             (&serve, names),
             (&serve, member_ids),
             (&serve, json!([{"slots": 0}, {"slots": 65_537}, {"slots": null}, {"busy": 65_537}])),
@@ -117,8 +111,6 @@ fn invalid_frames_get_400_and_change_nothing() {
                 &serve,
                 json!([{"broadcast": ""}, {"broadcast": "x".repeat(65)}, {"broadcast": true}]),
             ),
-            (&json!({"op": "publish"}), json!([{"queue": queue.name}, {"payload": 1}])),
-            (&json!({"op": "credit"}), json!([{"credit": 1}, {"member": taken[0], "credit": -1}])),
             (
                 &json!({}),
                 json!([{}, {"op": "unsubscribe"}, {"op": "unserve"}, {"op": "renew"}, connect_frame()]),
@@ -141,6 +133,37 @@ fn invalid_frames_get_400_and_change_nothing() {
         }
         session.assert_idle();
         assert_eq!(queue.row(), None);
+    });
+}
+
+#[test]
+fn invalid_publish_fails_alone() {
+    each_setup(|broker| {
+        let queue = broker.queue("invalid");
+        let mut session = broker.session();
+        let subscription = session.subscribe(&queue.name, credit(99));
+        let valid = Frame::publish(&queue.name, 1);
+        let text = |text: &[u8]| Frame::publish_text(&queue.name, text);
+        let ids = session.call_all([
+            text(b""),
+            text(b"1 2"),
+            text(b"\"\xff\""),
+            text(&[[b'['; 200], [b']'; 200]].concat()),
+            // This is checked on another thread.
+            text(&vec![b'['; MIB / 2]),
+            valid.clone().with_bytes("1"),
+            valid.clone().with_headers("{}"),
+            valid.clone().with_flags(WAIT),
+            Frame::publish("", 1),
+            Frame::publish("_reply.x", 1),
+            Frame::publish(&"x".repeat(600), 1),
+        ]);
+        for id in ids {
+            session.outcome(id).expect_failure(400, "ephemeral_bad_request");
+        }
+        session.publish(&queue.name, 2);
+        assert_eq!(session.payloads(subscription, 1), [2]);
+        session.assert_idle();
     });
 }
 
@@ -200,24 +223,40 @@ fn payloads_are_not_reencoded() {
         let queue = broker.queue("verbatim");
         let payload = r#"{"b": 1.50, "a":"\u00e9", "b":123456789012345678901234567890}"#;
         let mut session = broker.session();
-        session.subscribe(&queue.name, credit(1));
-        session.send_publishes(&queue.name, [payload]);
-        let message = std::iter::repeat_with(|| session.read_message().unwrap()).flatten().next();
-        assert!(String::from_utf8_lossy(&message.unwrap().into_data()).contains(payload));
+        let subscription = session.subscribe(&queue.name, credit(1));
+        session.call(Frame::publish_text(&queue.name, payload));
+        assert_eq!(session.next_message(subscription).payload, payload.as_bytes());
     });
 }
 
 #[test]
-fn sessions_work_over_tls() {
+fn large_messages_reach_each_subscriber_also_over_tls() {
     let certificate = Certificate::new();
     each_driver(|builder| {
-        let broker = builder.with_tls(&certificate).start();
-        let mut session = broker.session();
-        let subscription = session.subscribe("q", credit(9));
-        for bytes in [1, 3 * MIB] {
-            session.send_raw(&large_publish(1, "q", bytes));
-            assert!(session.payloads(subscription, 1) == ["x".repeat(bytes)]);
+        for builder in [builder.clone(), builder.with_tls(&certificate)] {
+            let broker = builder.start();
+            let mut sessions = [(); 2].map(|()| broker.session());
+            let members = sessions.each_mut().map(|session| session.subscribe_many("q", 9, 2));
+            // The largest does not fit into the buffers of a socket.
+            let sizes = [1, 16_400, 3 * MIB, 2, 70_000];
+            let publishes = sizes.map(|bytes| {
+                let text = format!("\"{}\"", &"0123456".repeat(bytes / 7 + 1)[..bytes]);
+                Frame::publish_text("q", text)
+            });
+            let ids = sessions[0].call_all(publishes.clone());
+            sessions[0].expect_published(ids);
+            for (mut session, members) in sessions.into_iter().zip(members) {
+                for member in members {
+                    assert!(
+                        publishes
+                            .iter()
+                            .all(|it| session.next_message(member).payload == it.payload)
+                    );
+                }
+                session.assert_idle();
+                session.close();
+            }
+            wait_until_released(&broker);
         }
-        session.close();
     });
 }

@@ -98,11 +98,9 @@ fn members_are_limited_and_end_with_their_session() {
     session.unserve(2);
     session.expect(200, member(MAX + 1));
     session.reset();
-    eventually("no pop waits", || {
-        broker.sample(r#"queen_parked_long_polls{queue="eph:*"}"#) == 0.0
+    eventually("the members have left", || {
+        !has_members(&broker, "q0") && !has_members(&broker, "q1")
     });
-    let members = || broker.plain_client().get("/api/v1/ephemeral/queues/q0/members").expect(200);
-    eventually("the workers have left", || members()["members"] == json!([]));
 }
 
 #[test]
@@ -120,22 +118,23 @@ fn credit_saturates() {
 }
 
 #[test]
-fn subscriber_that_stops_reading_leaves_messages_in_the_queue() {
+fn subscriber_that_stops_reading_leaves_messages_in_the_log() {
     const COUNT: usize = 300;
     each_driver(|builder| {
+        let builder = builder.set("QUEEN_EPHEMERAL_MAX_BYTES", 512 * MIB);
         let broker = builder.set("QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", 64 * MIB).start();
-        let queue = broker.queue_named("q");
         let mut stalled = broker.session();
-        let subscription = stalled.subscribe("q", json!({"subscriber": "s"}));
+        let subscription = stalled.subscribe("q", credit(0));
         let mut bystander = broker.session();
         for id in 0..COUNT {
             stalled.send_pong();
             bystander.send_raw(&large_publish(id, "q", 100_000));
-            assert_eq!(bystander.next("result")["status"], 201);
+            bystander.expect_published([id as u32]);
         }
         stalled.add_credit(subscription, 1_000_000);
-        let pending = || queue.group("s")["pending"].as_u64().unwrap() as usize;
-        eventually("delivery starts", || pending() < COUNT);
+        let delivered =
+            || broker.sample(r#"queen_ephemeral_messages_total{verb="popped"}"#) as usize;
+        eventually("delivery starts", || delivered() > 0);
         bystander.serve("service", json!({}));
         for number in 0..20 {
             let id = bystander.call(Frame::call("service", number));
@@ -143,7 +142,7 @@ fn subscriber_that_stops_reading_leaves_messages_in_the_queue() {
             assert_eq!(bystander.reply(id), number);
         }
         // The socket buffers take a few megabytes.
-        assert!(pending() > COUNT / 2, "{} are pending", pending());
+        assert!(delivered() < COUNT / 2, "{} were delivered", delivered());
         assert_eq!(stalled.payloads(subscription, COUNT).len(), COUNT);
         wait_until_released(&broker);
     });
@@ -175,6 +174,36 @@ fn client_that_reads_no_results_is_not_read_either() {
     });
 }
 
+/// Enough of a message for the broker to reserve all of its `bytes`.
+fn unfinished_message(bytes: usize) -> Vec<u8> {
+    [frame_header(TEXT, bytes), vec![b' '; bytes - 10_000]].concat()
+}
+
+#[test]
+fn declared_lengths_take_no_memory() {
+    let broker = BrokerBuilder::any().set("QUEEN_HEAD_TIMEOUT_MS", 600_000).start();
+    let push = "POST /api/v1/ephemeral/push HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\n";
+    let mut idle = Vec::new();
+    for bytes in [[64 * MIB; 3].as_slice(), &[MIB; 64]].concat() {
+        let mut session = Session::connect(broker.plain_client(), json!({}));
+        session.send_raw(&[frame_header(BINARY, bytes), vec![0]].concat());
+        let mut client = broker.plain_client();
+        client.send_raw(format!("{push}content-length: {bytes}\r\n\r\n").as_bytes());
+        client.wait_for_response();
+        client.send_raw(b" ");
+        idle.push((session, client));
+    }
+    let mut worker = broker.session();
+    assert_eq!(broker.sample(r#"queen_buffer_bytes{budget="requests"}"#), 0.0);
+    worker.serve("q", json!({}));
+    for text in [20_000, 2 * MIB].map(|bytes| "x".repeat(bytes)) {
+        let id = worker.call(Frame::call("q", &*text));
+        worker.echo();
+        assert!(worker.reply(id) == text);
+        broker.queue_named("pushed").push(&[json!(text)]);
+    }
+}
+
 #[test]
 fn large_messages_wait_for_the_request_budget() {
     each_driver(|builder| {
@@ -182,16 +211,18 @@ fn large_messages_wait_for_the_request_budget() {
         let broker = builder.set("QUEEN_HEAD_TIMEOUT_MS", 600_000).start();
         let used = || broker.sample(r#"queen_buffer_bytes{budget="requests"}"#) as usize;
         let mut holder = broker.session();
-        holder.send_raw(&frame_header(TEXT, 16 * MIB));
+        holder.send_raw(&unfinished_message(16 * MIB));
         eventually("the budget is used up", || used() >= 16 * MIB);
         let mut waiting = broker.session();
         let message = large_publish(1, "q", 2 * MIB);
-        waiting.send_raw(&message[..1_000]);
-        broker.session().publish("q", 1);
-        assert!(used() < 18 * MIB);
-        drop(holder);
-        waiting.send_raw(&message[1_000..]);
-        assert_eq!(waiting.next("result")["status"], 201);
+        std::thread::scope(|scope| {
+            scope.spawn(|| waiting.send_raw(&message));
+            eventually("the message outgrows a medium buffer", || used() > 16 * MIB + MIB / 4);
+            broker.session().publish("q", 1);
+            assert!(used() < 18 * MIB);
+            drop(holder);
+        });
+        waiting.expect_published([1]);
         wait_until_released(&broker);
     });
 }
@@ -202,11 +233,13 @@ fn message_that_finds_no_room_in_the_budget_closes_the_session() {
     let builder = builder.set("QUEEN_MIN_TRANSFER_BYTES_PER_S", 1);
     let broker = builder.set("QUEEN_HEAD_TIMEOUT_MS", 3_000).start();
     let [mut holder, mut waiting] = [broker.session(), broker.session()];
-    holder.send_raw(&frame_header(TEXT, 2 * MIB));
+    holder.send_raw(&unfinished_message(2 * MIB));
     eventually("the budget is used up", || {
-        broker.sample(r#"queen_buffer_bytes{budget="requests"}"#) > 0.0
+        broker.sample(r#"queen_buffer_bytes{budget="requests"}"#) as usize >= 2 * MIB
     });
-    waiting.send_raw(&frame_header(TEXT, 2 * MIB));
+    // Blocks if the socket's buffers are full.
+    waiting.stream().set_write_timeout(Some(Duration::from_millis(200))).unwrap();
+    let _ = waiting.try_send_raw(&unfinished_message(2 * MIB));
     waiting.stream().set_read_timeout(Some(Duration::from_millis(50))).unwrap();
     let mut end = End::TimedOut;
     eventually("the session ends", || {
@@ -247,7 +280,7 @@ fn response_budget_drops_replies_and_delays_subscriptions() {
 
         let subscription = session.subscribe("q", credit(1));
         session.send_raw(&large_publish(2, "q", 3 * MIB));
-        assert_eq!(session.next("result")["status"], 201);
+        session.expect_published([2]);
         stalled.reset();
         session.payloads(subscription, 1);
         session.assert_idle();

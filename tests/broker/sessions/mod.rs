@@ -37,7 +37,7 @@ fn serve_frame(queue: &str) -> Value {
 
 /// Publishes a string of `bytes` characters. Faster than serializing a `Value`.
 fn large_publish(id: usize, queue: &str, bytes: usize) -> Vec<u8> {
-    publish_message(queue, [format!(r#""{}""#, "x".repeat(bytes))], Some(id as u32))
+    publish_message(queue, [format!(r#""{}""#, "x".repeat(bytes))], id as u32)
 }
 
 fn credit(credit: usize) -> Value {
@@ -48,6 +48,11 @@ fn credit(credit: usize) -> Value {
 fn with_group(queue: Queue) -> Queue {
     queue.pop("group=g");
     queue
+}
+
+fn has_members(broker: &Broker, queue: &str) -> bool {
+    let page = broker.plain_client().get(&format!("/api/v1/ephemeral/queues/{queue}/members"));
+    page.expect(200)["members"] != json!([])
 }
 
 #[track_caller]

@@ -14,7 +14,7 @@ fn sessions_share_queues_with_http_clients() {
         assert_eq!(parked.message().payload, Value::Null);
         assert_eq!(session.payloads(subscription, 1), [Value::Null]);
         queue.push(&numbers(1..2));
-        session.send_publishes(&queue.name, 2..4);
+        session.publish_all(&queue.name, 2..4);
         assert_eq!(session.payloads(subscription, 3), numbers(1..4));
         assert_eq!(queue.pop_payloads("group=b&batch=9"), numbers(1..4));
     });
@@ -25,15 +25,17 @@ fn credit_is_never_exceeded_across_partitions() {
     each_setup(|broker| {
         let queue = broker.queue("credit");
         let mut session = broker.session();
-        let subscription = session.subscribe(&queue.name, json!({"subscriber": "g", "credit": 3}));
+        let subscription = session.subscribe(&queue.name, credit(3));
+        let unlimited = session.subscribe(&queue.name, credit(200));
         for number in 0..200 {
             queue.push_to(&format!("p{}", number % 8), &[json!(number)]);
         }
+        session.payloads(unlimited, 200);
         let mut received = session.payloads(subscription, 3);
         for credits in [&[1][..], &[1, 1, 1], &[0], &[50, 7], &[135]] {
             session.add_credits(subscription, credits);
             received.extend(session.payloads(subscription, credits.iter().sum()));
-            assert_eq!(queue.group("g")["pending"], 200 - received.len());
+            session.assert_idle();
         }
         assert!(session.unsubscribe(subscription).is_empty());
 
@@ -54,7 +56,7 @@ fn publishes_of_any_size_keep_their_order() {
         let subscription = consumer.subscribe(&queue.name, credit(100));
         let mut producer = broker.session();
         producer.send_raw(&sizes.map(|bytes| large_publish(bytes, &queue.name, bytes)).concat());
-        assert!(sizes.iter().all(|id| producer.result(&json!(id))["status"] == 201));
+        producer.expect_published(sizes.map(|id| id as u32));
         let payloads = consumer.payloads(subscription, sizes.len());
         assert_eq!(Vec::from_iter(payloads.iter().map(|text| text.as_str().unwrap().len())), sizes);
     });
@@ -71,8 +73,9 @@ pub(super) fn unsubscribe_during_delivery(mut session: Session, queue: &Queue) {
         if number % 2 == 0 {
             session.ping();
         }
-        session.send_publishes(&queue.name, [number]);
-        assert!(session.unsubscribe(1).len() <= 2);
+        let id = session.call(Frame::publish(&queue.name, number));
+        assert!(session.unsubscribe(1).len() <= 1);
+        session.expect_published([id]);
         assert_eq!(session.result(&json!(1))["status"], 200);
         session.skip_gaps();
         session.assert_idle();
@@ -90,11 +93,10 @@ fn subscription_survives_reset_and_delete() {
         let subscription = session.subscribe(&queue.name, credit(9));
         queue.reset();
         queue.delete();
-        eventually("the subscription waits", || queue.waiting() == 1);
+        session.expect_gap(subscription);
+        eventually("the queue exists again", || queue.row().is_some());
         queue.push(&numbers(0..1));
-        assert_eq!(session.payloads(subscription, 1), [0]);
-        eventually("the subscription waits", || queue.waiting() == 1);
-        assert_eq!(session.try_publish(&queue.name, 1, json!({"ttlMs": 0}))["status"], 201);
-        assert_eq!(session.payloads(subscription, 1), [1]);
+        session.publish(&queue.name, 1);
+        assert_eq!(session.payloads(subscription, 2), [0, 1]);
     });
 }

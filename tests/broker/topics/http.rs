@@ -19,6 +19,7 @@ scenarios! {
     lost_gap_is_repeated,
     unused_group_expires,
     pop_without_a_position_starts_again,
+    groups_and_subscribers_cannot_share_a_name,
 }
 
 #[derive(Clone)]
@@ -191,16 +192,24 @@ fn unused_group_expires(_: &Broker, queue: &Queue) {
     subscriber.assert_resumes();
 }
 
-fn pop_without_a_position_starts_again(broker: &Broker, queue: &Queue) {
-    let mut session = broker.session();
-    session.subscribe(&queue.name, json!({"subscriber": "s"}));
+fn pop_without_a_position_starts_again(_: &Broker, queue: &Queue) {
     let replaced = Subscriber::start(queue);
-    assert_eq!(session.next("ended")["code"], "group_conflict");
     publish(queue, &["before"]);
     let mut subscriber = Subscriber::start(queue);
     publish(queue, &["after"]);
     queue.get(&queue.pop_target(&replaced.query())).assert_error(409, "group_conflict");
     assert_eq!(subscriber.read_until("after"), ["after"]);
+}
+
+fn groups_and_subscribers_cannot_share_a_name(_: &Broker, queue: &Queue) {
+    queue.pop("group=g");
+    let mut subscriber = Subscriber::start(queue);
+    publish(queue, &["kept"]);
+    for query in ["subscriber=g", "group=s"] {
+        queue.get(&queue.pop_target(query)).assert_error(409, "group_conflict");
+    }
+    assert_eq!(subscriber.read_until("kept"), ["kept"]);
+    assert_eq!(queue.pop_payloads("group=g"), ["kept"]);
 }
 
 #[test]

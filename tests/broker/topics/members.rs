@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
 use crate::support::queue::name_with_owners;
 use crate::support::session::topics::subscribe_frame;
-use crate::support::session::with;
+use crate::support::session::{raw_frame, with};
 use crate::support::{Broker, BrokerBuilder, Database, Session, each_setup, eventually};
 
 fn path(queue: &str, query: &str) -> String {
@@ -90,7 +90,8 @@ fn assert_lists_each_kind(broker: &Broker, queue: &str, readers: &[&Broker]) {
         let listed = members(broker, queue);
         assert_eq!(listed.len(), index + 1);
         let member = listed.iter().find(|member| member["label"] == label).unwrap();
-        assert_eq!(*member, json!({"id": member["id"].as_str(), "kind": kind, "label": label}));
+        let id = member["id"].as_str();
+        assert_eq!(*member, json!({"id": id, "kind": kind, "label": label, "subject": null}));
     }
     for reader in readers {
         let mut other = reader.session();
@@ -154,10 +155,39 @@ fn invalid_labels_and_cursors_are_rejected() {
     ] {
         session.expect_error(400, "ephemeral_bad_request", frame);
     }
+    // Common parsers would reject the whole list because of one of these.
+    for label in ["[".repeat(200) + &"]".repeat(200), r#""\ud800""#.into(), "1e999".into()] {
+        let frame = format!(r#"{{"op":"subscribe","id":1,"queue":"q","label":{label}}}"#);
+        session.send_raw(&raw_frame(0x81, frame));
+        assert_eq!(session.result(&json!(1))["status"], 400, "{label}");
+    }
     for query in ["after=x", "limit=x"] {
         broker.client().get(&path("q", query)).assert_error(400, "ephemeral_bad_request");
     }
     assert_eq!(members(&broker, "q").len(), 1);
+}
+
+#[test]
+fn id_of_a_member_gives_no_control_over_it() {
+    let broker = BrokerBuilder::any().start();
+    let mut victim = broker.session();
+    let subscriber = victim.subscribe("q", json!({"credit": 1}));
+    let listed = members(&broker, "q");
+    let id = listed[0]["id"].as_str().unwrap();
+
+    let mut other = broker.session();
+    other.expect(400, with(subscribe_frame("q"), json!({"subscriber": id})));
+    other.subscribe("q", json!({"id": subscriber}));
+    other.unsubscribe(subscriber);
+    other.unsubscribe(subscriber);
+    let queue = broker.queue_named("q");
+    queue.pop(&format!("subscriber={id}"));
+    super::scenarios::delete_group(&queue, id);
+
+    other.publish("q", 1);
+    assert_eq!(victim.payloads(subscriber, 1), [1]);
+    victim.assert_idle();
+    assert_eq!(members(&broker, "q"), listed);
 }
 
 #[test]
@@ -225,7 +255,6 @@ fn label_is_rejected_when_the_owner_has_no_memory() {
     let member = |number| member_frame(queue, number, label_of(1_024));
     let mut session = first.session();
     let mut count = 0;
-    // Workers come first, because a queue has at most 4,096 subscribers.
     for first_number in [0, 1] {
         let mut results = (first_number..16_384).step_by(2).map(|it| session.execute(member(it)));
         let rejected = results.find(|result| result["status"] != 200).expect("a rejection");

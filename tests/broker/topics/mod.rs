@@ -2,8 +2,11 @@
 
 mod backlog;
 mod http;
+mod isolation;
+mod links;
 mod members;
 mod moves;
 mod publish;
 mod scenarios;
 mod sessions;
+mod watchers;

@@ -18,7 +18,7 @@ fn start(database_url: String) -> Broker {
 /// Returns a new session and its subscription.
 fn subscribe(broker: &Broker, queue: &str) -> (Session, u32) {
     let mut session = broker.session();
-    let subscription = session.subscribe(queue, json!({"subscriber": "s", "credit": 10}));
+    let subscription = session.subscribe(queue, json!({"credit": 10}));
     (session, subscription)
 }
 

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::scenarios::delete_group;
 use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
 use crate::support::queue::{name_with_owners, numbers};
 use crate::support::session::with;
@@ -46,14 +47,13 @@ fn publish_evicts_only_published_messages() {
 fn published_messages_are_freed_with_the_last_subscriber() {
     let broker = BrokerBuilder::new(Setup::with_shards(2)).start();
     let queue = broker.queue("topic");
-    let mut session = broker.session();
-    session.subscribe(&queue.name, json!({"subscriber": "s"}));
+    queue.pop("subscriber=s");
     queue.push(&numbers(0..1));
     for number in 1..9 {
         publish(&queue, &number.to_string(), number).expect(201);
     }
     assert_eq!(queue.held().0, 9);
-    session.close();
+    delete_group(&queue, "s");
     eventually("only the plain message is left", || queue.held().0 == 1);
 }
 

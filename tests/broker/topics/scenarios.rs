@@ -93,7 +93,7 @@ pub(super) fn brief_messages() -> Vec<(Value, Value)> {
 /// Takes the queue and the name of a subscriber, and leaves no message to deliver.
 type Loss = fn(&Queue, &str);
 
-/// Ways to lose a message that a subscriber has not asked for yet.
+/// Ways to lose a message that an HTTP subscriber has not asked for yet.
 pub(super) const LOSSES: [(&str, Loss); 5] = [
     ("expiry", |queue, _| {
         publish_with(queue, json!({"ttlMs": 1, "partition": "other"}), &["lost"]);

@@ -9,8 +9,10 @@ from broker import TIMEOUT_S
 API = "/api/v1/ephemeral"
 
 HEADER = struct.Struct("<BBHIIIII")
-CALL, REPLY = 1, 2
+CALL, REPLY, CREDIT, PUBLISH, MESSAGE = 1, 2, 8, 9, 10
 JSON_FLAG = 1
+# A library's subscriber returns credit for this many messages at a time.
+CREDIT_STEP = 128
 
 
 def encode(value):
@@ -76,6 +78,7 @@ class Session(Connection):
         self._write_request("GET", "session", [*headers, "sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA=="])
         self._read_response(101)
         self._execute({"op": "connect", "id": 0, "version": 2})
+        self._used_credit = 0
 
     def _write_message(self, kind, body):
         if len(body) < 126:
@@ -107,6 +110,9 @@ class Session(Connection):
     def serve(self, queue, slots):
         self._execute({"op": "serve", "id": 1, "queue": queue, "slots": slots})
 
+    def subscribe(self, queue):
+        self._execute({"op": "subscribe", "id": 1, "queue": queue, "credit": 1000})
+
     def _receive(self, count):
         """Returns the type, id, member and payload of the next data frames."""
         frames = []
@@ -132,3 +138,16 @@ class Session(Connection):
 
     def receive_replies(self, payload, count):
         assert self._receive(count) == [(REPLY, number, 0, payload) for number in range(count)]
+
+    def publish(self, queue, payload, count):
+        """Publishes `count` messages at once, and waits for their results."""
+        frames = (data_frame(PUBLISH, number, 0, payload, queue.encode()) for number in range(count))
+        self._write_message(self.BINARY, b"".join(frames))
+        self.receive_replies(b"", count)
+
+    def receive_messages(self, payload, count):
+        assert self._receive(count) == [(MESSAGE, 0, 1, payload)] * count
+        self._used_credit += count
+        if self._used_credit >= CREDIT_STEP:
+            self._write_message(self.BINARY, HEADER.pack(CREDIT, 0, 0, 0, 1, self._used_credit, 0, 0))
+            self._used_credit = 0

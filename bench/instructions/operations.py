@@ -57,6 +57,22 @@ def session_calls(broker, payload, batch):
     return broker.count(call, times=2000 if batch == 1 else 200) / batch
 
 
+def deliveries(broker, batch):
+    """Publishes `batch` messages at a time to 100 sessions, and counts per message and subscriber."""
+    publisher = Session(broker)
+    subscribers = [Session(broker) for _ in range(100)]
+    for subscriber in subscribers:
+        subscriber.subscribe("news")
+    payload = encode(PAYLOAD)
+
+    def publish():
+        publisher.publish("news", payload, batch)
+        for subscriber in subscribers:
+            subscriber.receive_messages(payload, batch)
+
+    return broker.count(publish, times=256 if batch == 1 else 40) / batch / len(subscribers)
+
+
 OPERATIONS = {
     "http_push": http_push,
     "http_pop": http_pop,
@@ -64,4 +80,6 @@ OPERATIONS = {
     "call": lambda broker: session_calls(broker, PAYLOAD, batch=1),
     "call_batched": lambda broker: session_calls(broker, PAYLOAD, batch=32),
     "call_batched_4k": lambda broker: session_calls(broker, RECORDS, batch=32),
+    "delivery": lambda broker: deliveries(broker, batch=1),
+    "delivery_batched": lambda broker: deliveries(broker, batch=32),
 }

@@ -1,14 +1,14 @@
 //! Accumulates request bodies that are chunked or too large for the read buffer.
 //!
-//! A large body must be *admitted* before it is read: its size is charged to the broker's memory
-//! budget for requests (see [`queen_types::BufferBudget`]).
+//! Each part of a large body must be *admitted* before it is read: it is charged to the broker's
+//! memory budget for requests (see [`queen_types::BufferBudget`]).
 
 use bytes::{Bytes, BytesMut};
 
 use super::input::Input;
 use queen_http::{ChunkedDecoder, ParseError};
-use queen_types::Charge;
-use queen_types::limits::{MEDIUM_BUFFER_BYTES, UNBUDGETED_BYTES};
+use queen_types::limits::{INPUT_GROWTH_FACTOR, MEDIUM_BUFFER_BYTES, UNBUDGETED_BYTES};
+use queen_types::{Charge, TenantBudget};
 
 const INITIAL_CAPACITY: usize = 64 * 1024;
 /// Maximum size of one read. A socket can hold megabytes, and copying them at once would delay
@@ -52,21 +52,24 @@ impl PendingBody {
     }
 
     fn new(head: &[u8], framing: BodyFraming) -> Box<PendingBody> {
+        let is_large = matches!(framing, BodyFraming::Length(length) if length > UNBUDGETED_BYTES);
         Box::new(PendingBody {
             head: head.to_vec(),
             bytes: BytesMut::new(),
             framing,
             started: false,
-            admitted_bytes: UNBUDGETED_BYTES,
+            admitted_bytes: if is_large { 0 } else { UNBUDGETED_BYTES },
             charge: Charge::NONE,
         })
     }
 
-    /// The size to charge before more is read, if the current charge is too small. Charging the
-    /// final size at once keeps partial bodies from using up the budget and waiting for each other.
+    /// The size to admit before more is read, if the current charge is too small.
     pub(super) fn bytes_to_admit(&self) -> Option<usize> {
         let bytes = match (&self.framing, self.bytes.len()) {
-            (BodyFraming::Length(length), _) => *length,
+            (BodyFraming::Length(_), received) if received < self.admitted_bytes => 0,
+            (BodyFraming::Length(length), received) => {
+                (received * INPUT_GROWTH_FACTOR).max(UNBUDGETED_BYTES).min(*length)
+            }
             (_, ..=UNBUDGETED_BYTES) => 0,
             (_, ..=MEDIUM_BUFFER_BYTES) => MEDIUM_BUFFER_BYTES,
             (BodyFraming::Chunked { bytes_max, .. }, _) => *bytes_max,
@@ -74,15 +77,24 @@ impl PendingBody {
         (bytes > self.admitted_bytes).then_some(bytes)
     }
 
-    /// Lets the body grow to `bytes`, which `charge` has reserved in the budget.
-    pub(super) fn admit(&mut self, bytes: usize, charge: Charge) {
-        self.admitted_bytes = bytes;
-        self.charge = charge;
-        // Growing a large buffer later would copy it. Pages become resident only when written.
-        let missing = bytes.saturating_sub(self.bytes.len());
-        if matches!(self.framing, BodyFraming::Length(_)) || bytes > MEDIUM_BUFFER_BYTES {
-            grow(&mut self.bytes, missing, bytes);
+    /// Lets the body grow to `bytes`, if `budget` allows that.
+    pub(super) fn try_admit(&mut self, bytes: usize, budget: &TenantBudget<'_>) -> bool {
+        let final_bytes = match self.framing {
+            BodyFraming::Length(length) => length,
+            BodyFraming::Chunked { .. } => bytes,
+        };
+        // A body is not started while the budget is too full for it.
+        let may_start = self.admitted_bytes > 0 || budget.allows(final_bytes);
+        if !may_start || !budget.try_grow(&mut self.charge, bytes, final_bytes) {
+            return false;
         }
+        self.admitted_bytes = bytes.max(self.charge.bytes());
+        // Growing a large buffer later would copy it. Pages become resident only when written.
+        let missing = self.admitted_bytes.saturating_sub(self.bytes.len());
+        if matches!(self.framing, BodyFraming::Length(_)) || bytes > MEDIUM_BUFFER_BYTES {
+            grow(&mut self.bytes, missing, self.admitted_bytes);
+        }
+        true
     }
 
     /// Consumes body bytes from `input`. Returns whether the body is complete.
@@ -126,8 +138,8 @@ impl PendingBody {
         let BodyFraming::Length(length) = self.framing else {
             return None;
         };
-        let remaining = length - self.bytes.len();
-        assert!(remaining > 0);
+        assert!(self.bytes.len() < length);
+        let remaining = self.admitted_bytes.clamp(self.bytes.len() + 1, length) - self.bytes.len();
         grow(&mut self.bytes, 1, length);
         Some((std::mem::take(&mut self.bytes), remaining.min(READ_BYTES_MAX)))
     }

@@ -165,6 +165,22 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
         had_room.then_some(charge)
     }
 
+    /// Raises the `charge` of input that is still arriving to at least `bytes`, if that is allowed.
+    ///
+    /// Without spare room, it is raised to the input's `final_bytes`. Partial inputs could otherwise
+    /// use up the budget, and wait for each other.
+    pub fn try_grow(&self, charge: &mut Charge, bytes: usize, final_bytes: usize) -> bool {
+        if bytes <= charge.bytes().max(UNBUDGETED_BYTES) {
+            return true;
+        }
+        // The old charge does not count, or the input could wait for itself.
+        let old_bytes = std::mem::take(charge).bytes();
+        let grown = self.try_charge(if self.has_spare_room() { bytes } else { final_bytes });
+        let is_allowed = grown.is_some();
+        *charge = grown.unwrap_or_else(|| self.charge(old_bytes));
+        is_allowed
+    }
+
     /// Counts a buffer, even beyond the limit.
     #[inline]
     pub fn charge(&self, bytes: usize) -> Charge {
@@ -218,6 +234,24 @@ impl Drop for Entry {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn inputs_that_grow_in_step_do_not_wait_for_each_other() {
+        const FINAL_BYTES: usize = 8 << 20;
+        let budget = BufferBudget::new(256 << 20);
+        let mut inputs = Vec::from_iter((0..200).map(|_| (Charge::NONE, UNBUDGETED_BYTES)));
+        while !inputs.is_empty() {
+            let mut has_progress = false;
+            for (charge, bytes) in &mut inputs {
+                let next = FINAL_BYTES.min(4 * *bytes);
+                if budget.try_grow(charge, next, FINAL_BYTES) {
+                    (*bytes, has_progress) = (next, true);
+                }
+            }
+            assert!(has_progress, "{} inputs are stuck", inputs.len());
+            inputs.retain(|&(_, bytes)| bytes < FINAL_BYTES);
+        }
+    }
     use crate::PeerSlot;
 
     #[test]

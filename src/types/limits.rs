@@ -132,6 +132,10 @@ pub const LINK_BYTES: usize = 2 << 20;
 /// The unsent small frames of all links, beyond [`LINK_BYTES`] each.
 pub const LINKS_BYTES_MAX: usize = 512 << 20;
 
+/// The buffer of a request body or session message is at most this many times as large as the part
+/// that has arrived. A client thus cannot take memory by declaring a length.
+pub const INPUT_GROWTH_FACTOR: usize = 4;
+
 /// A quarter of each budget is reserved for request bodies and responses up to this size.
 pub const MEDIUM_BUFFER_BYTES: usize = 1024 * 1024;
 

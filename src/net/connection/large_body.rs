@@ -60,10 +60,7 @@ impl<S: Service> ConnectionTask<S> {
             let now = runtime::now();
             // Check the response budget too: the response to a write, such as a push, grows with
             // its body and cannot be refused once the write has been executed.
-            if !responses.is_overdrawn()
-                && let Some(charge) = requests.try_charge(bytes)
-            {
-                body.admit(bytes, charge);
+            if !responses.is_overdrawn() && body.try_admit(bytes, &requests) {
                 self.body_pace = None;
                 self.body = Some(body);
                 break;

@@ -7,13 +7,9 @@ use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 
 use super::CloseReason;
-use queen_types::limits::UNBUDGETED_BYTES;
+use queen_types::limits::{INPUT_GROWTH_FACTOR, MEDIUM_BUFFER_BYTES, UNBUDGETED_BYTES};
 
 const CONTROL_BYTES_MAX: usize = 125;
-
-/// The buffer of a message is at most this many times as large as the part that has arrived. A
-/// client thus cannot take memory by declaring a length.
-const GROWTH_FACTOR: usize = 4;
 
 /// The result of [`Decoder::next`].
 #[derive(Debug, PartialEq, Eq)]
@@ -82,6 +78,16 @@ impl Decoder {
             if let Some(event) = event {
                 return Ok(event);
             }
+        }
+    }
+
+    /// The size to expect of the message that needs a buffer of `bytes`. It is known only during
+    /// the last fragment.
+    pub fn final_bytes(&self, bytes: usize, bytes_max: usize) -> usize {
+        match &self.fragment {
+            Some(fragment) if fragment.is_final => self.message.len() + fragment.remaining_bytes,
+            _ if bytes <= MEDIUM_BUFFER_BYTES => MEDIUM_BUFFER_BYTES,
+            _ => bytes_max,
         }
     }
 
@@ -178,7 +184,7 @@ impl Decoder {
         if needed > self.message.capacity() {
             let end = if fragment.is_final { start + fragment.remaining_bytes } else { bytes_max };
             self.fragment = Some(fragment);
-            let capacity = needed.saturating_mul(GROWTH_FACTOR).max(UNBUDGETED_BYTES);
+            let capacity = needed.saturating_mul(INPUT_GROWTH_FACTOR).max(UNBUDGETED_BYTES);
             return Some(Event::NeedsCapacity(capacity.min(end).max(needed)));
         }
         self.message.extend_from_slice(&input[..count]);
@@ -296,21 +302,37 @@ mod tests {
     }
 
     #[test]
-    fn capacity_doubles_for_fragments_up_to_the_limit() {
+    fn capacity_follows_the_bytes_that_have_arrived() {
+        const LENGTH: usize = 1 << 20;
+        let header = [&[0x82, 0xff][..], &(LENGTH as u64).to_be_bytes(), &MASK].concat();
+        let mut input = BytesMut::from(&header[..]);
+        let mut decoder = Decoder::default();
+        let mut arrived = 0;
+        loop {
+            match decoder.next(&mut input, LENGTH).unwrap() {
+                Event::NeedsCapacity(bytes) => {
+                    let limit =
+                        UNBUDGETED_BYTES.max(INPUT_GROWTH_FACTOR * (arrived + 1)).min(LENGTH);
+                    assert!(bytes <= limit, "{bytes} after {arrived}");
+                    decoder.reserve(bytes);
+                }
+                Event::NeedsInput => {
+                    input.extend_from_slice(&[0; 1024]);
+                    arrived += 1024;
+                }
+                _ => break,
+            }
+        }
+        assert_eq!(arrived, LENGTH);
+    }
+
+    #[test]
+    fn fragments_count_towards_the_limit_together() {
         let bytes = [frame(2, b"x"), frame(0, b"x").repeat(BYTES_MAX)].concat();
         let mut input = BytesMut::from(&bytes[..]);
         let mut decoder = Decoder::default();
-        let mut capacities = Vec::new();
-        let end = loop {
-            match decoder.next(&mut input, BYTES_MAX) {
-                Ok(Event::NeedsCapacity(bytes)) => {
-                    decoder.reserve(bytes);
-                    capacities.push(bytes);
-                }
-                end => break end,
-            }
-        };
-        assert_eq!(capacities, [1, 2, 4, 8, 16, 32, 64, BYTES_MAX]);
-        assert_eq!(end, Err(CloseReason::TOO_LARGE));
+        assert_eq!(decoder.next(&mut input, BYTES_MAX), Ok(Event::NeedsCapacity(BYTES_MAX)));
+        decoder.reserve(BYTES_MAX);
+        assert_eq!(decoder.next(&mut input, BYTES_MAX), Err(CloseReason::TOO_LARGE));
     }
 }

@@ -11,7 +11,7 @@ use super::{CloseReason, WebSocket};
 use crate::ConnectionCharge;
 use crate::pace::Pace;
 use queen_runtime as runtime;
-use queen_types::{BufferBudget, Charge};
+use queen_types::Charge;
 
 /// The buffer of an idle session. It must hold a control frame.
 const READ_BYTES_MIN: usize = 1024;
@@ -65,8 +65,11 @@ impl Reader {
             match self.decoder.next(&mut self.input, bytes_max).map_err(ReadEnd::Failed)? {
                 Event::NeedsInput => self.receive(socket).await?,
                 Event::NeedsCapacity(bytes) => {
-                    if !try_grow(&mut self.charge, &socket.requests.borrow(), bytes) {
-                        Box::pin(wait_for_budget(socket, &mut self.charge, bytes)).await?;
+                    let final_bytes = self.decoder.final_bytes(bytes, bytes_max);
+                    let charge = &mut self.charge;
+                    let mut grow = || socket.requests.borrow().try_grow(charge, bytes, final_bytes);
+                    if !grow() {
+                        Box::pin(wait_for_budget(socket, grow)).await?;
                     }
                     self.decoder.reserve(bytes);
                 }
@@ -152,27 +155,16 @@ impl Reader {
     }
 }
 
-/// Raises `charge` to `bytes` if the budget allows that. The old charge does not count, or a
-/// fragmented message could wait for itself.
-fn try_grow(charge: &mut Charge, budget: &BufferBudget, bytes: usize) -> bool {
-    let old_bytes = std::mem::take(charge).bytes();
-    let grown = budget.try_charge(bytes);
-    let is_allowed = grown.is_some();
-    *charge = grown.unwrap_or_else(|| budget.charge(old_bytes));
-    is_allowed
-}
-
 /// The socket is not read meanwhile, so TCP slows the client down.
 async fn wait_for_budget<D>(
     socket: &WebSocket<D>,
-    charge: &mut Charge,
-    bytes: usize,
+    mut grow: impl FnMut() -> bool,
 ) -> Result<(), ReadEnd> {
     let deadline = runtime::now().after_ms(socket.settings.head_timeout_ms);
     while runtime::now() < deadline && !socket.is_closing() {
         socket.excuse_silence();
         runtime::sleep(BUDGET_POLL_INTERVAL).await;
-        if try_grow(charge, &socket.requests.borrow(), bytes) {
+        if grow() {
             return Ok(());
         }
     }

@@ -1,6 +1,5 @@
 //! The memory of request bodies and unsent responses stays bounded, whatever clients do.
 
-use std::io::Read;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -36,10 +35,11 @@ fn announce(broker: &Broker, request_line: &str, headers: &str, bytes: usize) ->
 
 /// Starts a push that uses up the budget for large bodies.
 fn occupy_request_budget(broker: &Broker) -> Client {
-    let client = announce(broker, &format!("POST {PUSH}"), "expect: 100-continue\r\n", 16 * MIB);
-    let mut interim = [0; 25];
-    client.stream().read_exact(&mut interim).unwrap();
-    assert!(interim.starts_with(b"HTTP/1.1 100"));
+    let mut client = announce(broker, &format!("POST {PUSH}"), "", 16 * MIB);
+    client.send_raw(&vec![b' '; 15 * MIB]);
+    eventually_within(TIMEOUT, "the whole body is charged", || {
+        broker.sample(r#"queen_buffer_bytes{budget="requests"}"#) >= (16 * MIB) as f64
+    });
     client
 }
 

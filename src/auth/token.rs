@@ -362,6 +362,7 @@ impl Authenticator {
     /// The returned function tells whether the reload has finished.
     pub fn reload_keys_for(&self, token: &[u8]) -> Option<impl Fn() -> bool + use<>> {
         let keys = &self.verifier.keys;
+        let token = Some(token).filter(|token| token.len() <= limits::TOKEN_BYTES_MAX)?;
         let header = jsonwebtoken::decode_header(token).ok()?;
         keys.current()
             .find(header.kid.as_deref())

@@ -66,7 +66,7 @@ pub struct CallFrame<'a> {
 
 impl CallFrame<'_> {
     pub fn is_broadcast(&self) -> bool {
-        self.flags & BROADCAST != 0
+        !self.is_publish && self.flags & BROADCAST != 0
     }
 
     /// The payload of a publish, which must pass [`check_published`].

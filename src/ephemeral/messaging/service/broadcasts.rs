@@ -177,6 +177,7 @@ impl Service {
             call.id,
             ToCaller::Recipients(secrets.len() as u32),
         );
+        router.steps += secrets.len();
         let mut payload = None;
         for (part, secret) in (0..).zip(secrets) {
             let part = BroadcastPart { call: Arc::clone(call), part, secret };

@@ -65,36 +65,44 @@ impl SessionCalls {
     }
 }
 
+/// Why [`Session::execute_data`] has returned.
+pub(super) enum Pause<'a> {
+    EndOfStep,
+    /// This frame must wait for its turn, because it causes a job for each worker.
+    Broadcast(CallFrame<'a>),
+    /// This publish is too large to be checked on the core.
+    LargePublish(CallFrame<'a>),
+}
+
 impl Session {
     /// Executes some of the frames in `rest`, which is a part of `message`, and advances past them.
-    /// Returns a publish that is too large to be checked here, for [`Self::execute_checked`].
+    /// A frame in the result is left to [`Self::execute_checked`].
     pub(super) fn execute_data<'a>(
         &self,
         message: BodyBytes<'a>,
         rest: &mut &'a [u8],
-    ) -> Result<Option<CallFrame<'a>>, CloseReason> {
+    ) -> Result<Pause<'a>, CloseReason> {
         if self.identity.borrow().is_none() {
             return Err(NOT_CONNECTED);
         }
         self.handler().with_core(|core, now| {
-            let (mut frames, mut unchecked) = (0, None);
+            let (mut frames, mut pause) = (0, Pause::EndOfStep);
             let rest_bytes_min = rest.len().saturating_sub(STEP_BYTES);
             while frames < STEP_FRAMES && rest.len() > rest_bytes_min {
                 frames += 1;
                 match data::decode(message, rest).map_err(|_| MALFORMED)? {
+                    Frame::Call(frame) if frame.is_broadcast() => {
+                        pause = Pause::Broadcast(frame);
+                        break;
+                    }
                     Frame::Call(frame) => {
                         let published = frame.published().map(|payload| &payload[..]);
                         if published.is_some_and(|payload| payload.len() > INLINE_BODY_BYTES_MAX) {
-                            unchecked = Some(frame);
+                            pause = Pause::LargePublish(frame);
                             break;
                         }
-                        let is_broadcast = frame.is_broadcast();
                         let check = published.map_or(Ok(()), data::check_published);
                         self.start_call(core, now, frame, check)?;
-                        // It causes a job for each worker.
-                        if is_broadcast {
-                            break;
-                        }
                     }
                     Frame::Answer { member, number, outcome } => {
                         core.messaging().answer(now, self.member(member), number, outcome);
@@ -109,17 +117,25 @@ impl Session {
             }
             self.counters().operations.add(frames as u64);
             self.calls.set_count(core.call_count(self.slot()));
-            Ok(unchecked)
+            Ok(pause)
         })
     }
 
-    /// Starts a publish, given the result of [`data::check_published`] for its payload.
+    /// Starts a call or publish, unless the session has closed. `check` is the result of
+    /// [`data::check_published`] for the payload of a publish.
     pub(super) fn execute_checked(
         &self,
         frame: CallFrame<'_>,
         check: Result<(), RequestError>,
     ) -> Result<(), CloseReason> {
-        self.handler().with_core(|core, now| self.start_call(core, now, frame, check))
+        if self.socket.is_closing() {
+            return Ok(());
+        }
+        self.handler().with_core(|core, now| {
+            self.start_call(core, now, frame, check)?;
+            self.calls.set_count(core.call_count(self.slot()));
+            Ok(())
+        })
     }
 
     #[inline]

@@ -32,7 +32,7 @@ use queen_ephemeral::messaging::{Departure, UnsentCall};
 use queen_metrics::SessionCounters;
 use queen_net::Connections;
 use queen_net::websocket::{CloseReason, WebSocket, handshake};
-use queen_runtime::{self as runtime, Notify};
+use queen_runtime::{self as runtime, Notify, TurnQueue};
 use queen_types::{MonoTime, RequestError, RequestId, limits};
 
 /// Each session is checked once per second, in one of this many slices.
@@ -59,6 +59,9 @@ pub(crate) struct Sessions {
     removed: Notify,
     /// Wakes [`Self::deliver`].
     pub(super) has_turns: Notify,
+    /// The sessions whose next frame may visit thousands of members. One of them continues in
+    /// each iteration of the event loop.
+    expensive_turns: TurnQueue,
 }
 
 /// One client's session.

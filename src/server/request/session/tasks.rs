@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use super::Session;
+use super::calls::Pause;
 use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use queen_api::BodyBytes;
 use queen_ephemeral::api::session::control::{Frame, Operation, decode};
@@ -83,6 +84,12 @@ async fn wait_for_core(session: &Session) {
     }
 }
 
+/// Waits before a frame that may visit thousands of members.
+async fn wait_for_expensive_turn(session: &Session) {
+    session.handler().sessions.expensive_turns.take_turn().await;
+    session.socket.excuse_silence();
+}
+
 /// Runs a job whose cost is that of parsing `bytes` on another thread.
 async fn offload<T: Send + 'static>(
     session: &Session,
@@ -107,8 +114,10 @@ async fn execute_data(session: &Session, message: Message) -> Result<(), CloseRe
         if session.socket.is_closing() {
             return Ok(());
         }
-        if let Some(frame) = session.execute_data(body, &mut rest)? {
-            Box::pin(publish_large(session, frame)).await?;
+        match session.execute_data(body, &mut rest)? {
+            Pause::EndOfStep => {}
+            Pause::Broadcast(frame) => Box::pin(broadcast(session, frame)).await?,
+            Pause::LargePublish(frame) => Box::pin(publish_large(session, frame)).await?,
         }
         if rest.is_empty() {
             return Ok(());
@@ -117,10 +126,15 @@ async fn execute_data(session: &Session, message: Message) -> Result<(), CloseRe
     }
 }
 
+async fn broadcast(session: &Session, frame: CallFrame<'_>) -> Result<(), CloseReason> {
+    wait_for_expensive_turn(session).await;
+    session.execute_checked(frame, Ok(()))
+}
+
 async fn publish_large(session: &Session, frame: CallFrame<'_>) -> Result<(), CloseReason> {
     let payload = frame.published().cloned().unwrap_or_default();
     let check = offload(session, payload.len(), move || check_published(&payload)).await;
-    if session.socket.is_closing() { Ok(()) } else { session.execute_checked(frame, check) }
+    session.execute_checked(frame, check)
 }
 
 async fn execute_control(session: &Session, message: Message) -> Result<(), CloseReason> {
@@ -144,15 +158,15 @@ async fn execute_control(session: &Session, message: Message) -> Result<(), Clos
         {
             turn.await;
         }
+        if matches!(frame.operation, Ok(Operation::Members { .. } | Operation::Renew { .. })) {
+            wait_for_expensive_turn(session).await;
+        }
         wait_for_core(session).await;
         if session.socket.is_closing() {
             break;
         }
-        // These visit many members.
-        let is_expensive =
-            matches!(frame.operation, Ok(Operation::Members { .. } | Operation::Renew { .. }));
         session.execute(frame);
-        if is_expensive || number % STEP_FRAMES == 0 {
+        if number % STEP_FRAMES == 0 {
             runtime::yield_now().await;
         }
     }

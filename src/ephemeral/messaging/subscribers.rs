@@ -424,7 +424,8 @@ impl Subscribers {
         let limit =
             router.registry.config().broker_bytes / BUDGET_DIVISOR / u64::from(router.shards);
         if self.sizes.total() + bytes > limit {
-            self.shrink_to(limit.saturating_sub(bytes + limit / EVICTION_DIVISOR));
+            // One huge publish must not empty the logs of other topics.
+            self.shrink_to(limit - bytes.min(limit / 2) - limit / EVICTION_DIVISOR);
         }
         let topic = &mut self.topics[key as usize];
         let turns = &mut self.turns;

@@ -219,8 +219,9 @@ impl QueueActivity {
             self.recent = None;
         }
         let increase = increase(before, self.traffic);
+        // Deliveries to subscribers count as pops, but consume nothing.
         if self.unconsumed > 0
-            && increase.popped == 0
+            && (increase.popped == 0 || self.traffic.subscribers > 0)
             && self.traffic.consumers == self.traffic.subscribers
         {
             let since = previous.and_then(|previous| previous.unconsumed_since);

@@ -285,6 +285,58 @@ impl From<&ParseError> for ApiError {
     }
 }
 
+fn status_and_code_of(err: &RequestError) -> (u16, &'static str) {
+    match *err {
+        RequestError::BadRequest { .. } => (400, "ephemeral_bad_request"),
+        RequestError::QueueFull { .. } | RequestError::PushTooLarge { .. } => (429, "queue_full"),
+        RequestError::QuotaExceeded { .. } => (403, "ephemeral_quota_exceeded"),
+        RequestError::FeatureGated { .. } => (403, "feature_gated"),
+        RequestError::RateLimited { .. } | RequestError::StateRateLimited { .. } => {
+            (429, "rate_limited")
+        }
+        RequestError::StateQuotaExceeded { code, .. }
+        | RequestError::StatePaused { code, in_transaction: true } => (403, code),
+        RequestError::StatePaused { code, .. } => (503, code),
+        RequestError::TimerEncryptedTwice { .. } => (400, "timers_bad_request"),
+        RequestError::TooManyLockHolders => (400, "locks_bad_request"),
+        RequestError::DeadLettersTooLarge | RequestError::TooManyQueues => (400, "bad_request"),
+        RequestError::TooManyGroups { .. } => (403, "group_quota_exceeded"),
+        RequestError::ScopeDenied { .. } => (403, "scope_denied"),
+        RequestError::Unavailable { .. } | RequestError::CatalogUnavailable { .. } => {
+            (503, "ephemeral_unavailable")
+        }
+        RequestError::StoreFailed { removal: true, .. } => (500, "ephemeral_delete_failed"),
+        RequestError::StoreFailed { .. } => (500, "ephemeral_configure_failed"),
+        RequestError::DurableUnavailable { outcome_unknown: true, .. } => (503, "outcome_unknown"),
+        RequestError::DurableUnavailable { .. } | RequestError::NotLeader => {
+            (503, "durable_unavailable")
+        }
+        RequestError::DurableFailed { .. } => (500, "durable_failed"),
+        RequestError::UnreadablePayload { cause, .. } => (500, cause.code()),
+        RequestError::Overloaded { .. } => (429, "overloaded"),
+        RequestError::OwnerMoved => (503, "owner_moved"),
+        RequestError::GroupConflict { .. } => (409, "group_conflict"),
+        RequestError::NoResponders { .. } => (503, "no_responders"),
+        RequestError::CallDropped { .. } => (503, "call_dropped"),
+        RequestError::ServiceOverloaded { .. } => (429, "service_overloaded"),
+        RequestError::RecipientsUnknown => (503, "recipients_unknown"),
+        RequestError::WorkerLost => (502, "worker_lost"),
+        RequestError::CallTimeout { .. } => (504, "timeout"),
+        RequestError::ReplyDropped => (502, "reply_dropped"),
+        RequestError::StoppedDuringCall | RequestError::PublishUnconfirmed => {
+            (503, "outcome_unknown")
+        }
+        RequestError::ForwardFailed { .. } | RequestError::OwnerUnreachable => {
+            (503, "ephemeral_forward_failed")
+        }
+        RequestError::Paused => (503, "ephemeral_disabled"),
+        RequestError::PopsPaused => (503, "pop_maintenance"),
+        RequestError::PolicyNotFound => (404, "policy_not_found"),
+        RequestError::TooManyPolicies => (403, "policy_quota_exceeded"),
+        RequestError::QueueNotFound { .. } => (404, "ephemeral_queue_not_found"),
+    }
+}
+
 impl ErrorKind {
     fn status_and_code(&self) -> (u16, &'static str) {
         match self {
@@ -303,61 +355,7 @@ impl ErrorKind {
             ErrorKind::Auth(err) if err.is_forbidden() => (403, "forbidden"),
             ErrorKind::ScopeDenied => (403, "scope_denied"),
             ErrorKind::Auth(_) => (401, "unauthorized"),
-            ErrorKind::Rejected(err) => match **err {
-                RequestError::BadRequest { .. } => (400, "ephemeral_bad_request"),
-                RequestError::QueueFull { .. } | RequestError::PushTooLarge { .. } => {
-                    (429, "queue_full")
-                }
-                RequestError::QuotaExceeded { .. } => (403, "ephemeral_quota_exceeded"),
-                RequestError::FeatureGated { .. } => (403, "feature_gated"),
-                RequestError::RateLimited { .. } | RequestError::StateRateLimited { .. } => {
-                    (429, "rate_limited")
-                }
-                RequestError::StateQuotaExceeded { code, .. }
-                | RequestError::StatePaused { code, in_transaction: true } => (403, code),
-                RequestError::StatePaused { code, .. } => (503, code),
-                RequestError::TimerEncryptedTwice { .. } => (400, "timers_bad_request"),
-                RequestError::TooManyLockHolders => (400, "locks_bad_request"),
-                RequestError::DeadLettersTooLarge | RequestError::TooManyQueues => {
-                    (400, "bad_request")
-                }
-                RequestError::TooManyGroups { .. } => (403, "group_quota_exceeded"),
-                RequestError::ScopeDenied { .. } => (403, "scope_denied"),
-                RequestError::Unavailable { .. } | RequestError::CatalogUnavailable { .. } => {
-                    (503, "ephemeral_unavailable")
-                }
-                RequestError::StoreFailed { removal: true, .. } => (500, "ephemeral_delete_failed"),
-                RequestError::StoreFailed { .. } => (500, "ephemeral_configure_failed"),
-                RequestError::DurableUnavailable { outcome_unknown: true, .. } => {
-                    (503, "outcome_unknown")
-                }
-                RequestError::DurableUnavailable { .. } | RequestError::NotLeader => {
-                    (503, "durable_unavailable")
-                }
-                RequestError::DurableFailed { .. } => (500, "durable_failed"),
-                RequestError::UnreadablePayload { cause, .. } => (500, cause.code()),
-                RequestError::Overloaded { .. } => (429, "overloaded"),
-                RequestError::OwnerMoved => (503, "owner_moved"),
-                RequestError::GroupConflict { .. } => (409, "group_conflict"),
-                RequestError::NoResponders { .. } => (503, "no_responders"),
-                RequestError::CallDropped { .. } => (503, "call_dropped"),
-                RequestError::ServiceOverloaded { .. } => (429, "service_overloaded"),
-                RequestError::RecipientsUnknown => (503, "recipients_unknown"),
-                RequestError::WorkerLost => (502, "worker_lost"),
-                RequestError::CallTimeout { .. } => (504, "timeout"),
-                RequestError::ReplyDropped => (502, "reply_dropped"),
-                RequestError::StoppedDuringCall | RequestError::PublishUnconfirmed => {
-                    (503, "outcome_unknown")
-                }
-                RequestError::ForwardFailed { .. } | RequestError::OwnerUnreachable => {
-                    (503, "ephemeral_forward_failed")
-                }
-                RequestError::Paused => (503, "ephemeral_disabled"),
-                RequestError::PopsPaused => (503, "pop_maintenance"),
-                RequestError::PolicyNotFound => (404, "policy_not_found"),
-                RequestError::TooManyPolicies => (403, "policy_quota_exceeded"),
-                RequestError::QueueNotFound { .. } => (404, "ephemeral_queue_not_found"),
-            },
+            ErrorKind::Rejected(err) => status_and_code_of(err),
         }
     }
 

@@ -11,6 +11,8 @@ const UNSAFE_FILES: [&str; 2] = ["src/http/simd.rs", "src/runtime/stream.rs"];
 
 /// Files that may sleep, because they poll with a deadline or simulate a slow peer.
 const SLEEPING_FILES: &[&str] = &[
+    // A handler of constant length.
+    "bench/compare/clients/request_reply.rs",
     // `queen tail` polls for changed partitions, and for an unavailable broker.
     "src/cli/messages.rs",
     // Polls for the broker's first activity snapshot.

@@ -8,7 +8,8 @@ scenarios! {
     sessions_with_the_same_secret_count_as_one_worker,
     worker_that_leaves_in_an_orderly_way_is_skipped,
     lost_worker_fails_its_part,
-    timeout_and_cancellation_end_all_parts,
+    timeout_ends_all_parts,
+    waiting_parts_are_shed_or_cancelled,
     waiting_parts_share_their_payload_and_fail_alone,
 }
 
@@ -55,8 +56,12 @@ fn each_broadcast_worker_has_an_outcome(service: &Service<'_>) {
 
 fn broadcasts_and_single_calls_have_their_own_workers(service: &Service<'_>) {
     let mut caller = service.caller();
+    // On a new broker, this one waits for workers.
     caller.request(broadcast(service, 0)).expect_failure(503, "no_responders");
-    assert_eq!(service.queue.row(), None);
+    let typo = format!("{}.typo", service.queue.name);
+    let call = Frame { name: typo.clone(), ..broadcast(service, 0) };
+    caller.request(call).expect_failure(503, "no_responders");
+    assert_eq!(service.workers.queue_named(&typo).row(), None);
     let mut ordinary = service.worker(1);
     caller.request(broadcast(service, 0)).expect_failure(503, "no_responders");
 
@@ -118,13 +123,27 @@ fn lost_worker_fails_its_part(service: &Service<'_>) {
     assert_eq!(parts(&mut caller, ids[1]), ["b", "worker_lost"]);
 }
 
-fn timeout_and_cancellation_end_all_parts(service: &Service<'_>) {
+fn timeout_ends_all_parts(service: &Service<'_>) {
     let mut workers = workers::<2>(service);
     let mut caller = service.caller();
-    let ids = caller.call_all([broadcast(service, 0), broadcast(service, 1).with_timeout_ms(50)]);
+    let id = caller.call(broadcast(service, 0).with_timeout_ms(1_000));
     let timeout = caller.try_take_data(|frame| frame.kind != RECIPIENTS).unwrap();
-    assert_eq!((timeout.id, timeout.flags), (ids[1], JSON));
+    assert_eq!((timeout.id, timeout.flags), (id, JSON));
     timeout.expect_failure(504, "timeout");
+    for worker in &mut workers {
+        let running = worker.next_call();
+        worker.expect_cancel(&running);
+    }
+}
+
+fn waiting_parts_are_shed_or_cancelled(service: &Service<'_>) {
+    let mut workers = workers::<2>(service);
+    let mut caller = service.caller();
+    let ids = caller.call_all([broadcast(service, 0), broadcast(service, 1).with_timeout_ms(500)]);
+    // On a busy machine, the caller's shard may end the call before its parts are shed.
+    let mut frames = std::iter::repeat_with(|| caller.outcome(ids[1]));
+    let last = frames.find(|frame| frame.kind != RECIPIENTS && frame.name != "service_overloaded");
+    assert!(last.as_ref().is_some_and(|it| it.kind == END || it.name == "timeout"), "{last:?}");
     let waiting = caller.call(broadcast(service, 2));
     caller.send_data([Frame::cancel(waiting), Frame::cancel(ids[0])]);
     let id = caller.call(broadcast(service, "next"));

@@ -6,11 +6,12 @@ use super::*;
 
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Whether a call is accepted. It then times out.
+/// Whether a call is accepted. It is then shed or times out.
 fn is_live(service: &Service<'_>, caller: &mut Session) -> bool {
     let failure = caller.request(service.call(0).with_timeout_ms(300));
-    assert!(matches!(&*failure.name, "timeout" | "no_responders"), "{failure:?}");
-    failure.name == "timeout"
+    let is_live = matches!(&*failure.name, "service_overloaded" | "timeout");
+    assert!(is_live || failure.name == "no_responders", "{failure:?}");
+    is_live
 }
 
 /// Waits for `no_responders`, and keeps the `others` connected meanwhile.

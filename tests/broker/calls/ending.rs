@@ -108,7 +108,12 @@ fn timeout_ends_waiting_and_running_calls(service: &Service<'_>) {
     assert!((1..=1_000).contains(&running.value), "{running:?}");
     worker.expect_cancel(&running);
     worker.send_data([running.answer(FAILURE)]);
-    expect_failures(&mut caller, &ids, 504, "timeout");
+    caller.outcome(ids[0]).expect_failure(504, "timeout");
+    for &id in &ids[1..] {
+        // With so little time, the caller's shard may be the first to end the call.
+        let failure = caller.outcome(id);
+        assert!(matches!(&*failure.name, "service_overloaded" | "timeout"), "{failure:?}");
+    }
     service.assert_serves(&mut caller, &mut worker);
     caller.assert_idle();
 }

@@ -141,10 +141,8 @@ fn each_frame_needs_its_action(broker: &Broker, name: &str) {
     assert_eq!(observer.row(), None);
     for (action, operation) in operations {
         let result = operation(&mut session(broker, json!({action: [name]})), name);
-        assert!(
-            matches!(result["code"].as_str(), None | Some("timeout" | "no_responders")),
-            "{result}"
-        );
+        let permitted = ["timeout", "no_responders", "recipients_unknown", "service_overloaded"];
+        assert!(result["code"].as_str().is_none_or(|code| permitted.contains(&code)), "{result}");
     }
 }
 

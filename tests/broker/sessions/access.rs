@@ -190,6 +190,9 @@ fn grants_and_quotas_apply_to_each_operation() {
     let mut session = Session::connect(broker.plain_client(), json!({"tenant": OWN}));
     let subscription = session.subscribe("q", credit(1));
     let worker = session.serve("q", json!({}));
+    // The quota counts stored bytes, and a publish is stored only for groups.
+    let mut client = broker.plain_client().with_header("x-queen-tenant", OWN);
+    client.get("/api/v1/ephemeral/pop?queue=q&group=g").expect(200);
     let running = session.call(Frame::call("q", 1));
     let held = session.next_call();
     let assert_all_fail = |session: &mut Session, payload: &str, code: &str| {

@@ -146,9 +146,9 @@ fn received_publishes_are_executed_although_their_results_cannot_be_written() {
         for queue in ["a", "b", "c", "d"].map(|name| with_group(broker.queue_named(name))) {
             let mut session = broker.session();
             broker.while_stopped(|| {
-                for first_id in (0..600).step_by(10) {
-                    session.send_raw(&publish_message(&queue.name, 0..10, first_id));
-                }
+                // One write, because the reset discards what the kernel has not sent yet.
+                let messages = (0..60).map(|index| publish_message(&queue.name, 0..10, 10 * index));
+                session.send_raw(&Vec::from_iter(messages).concat());
                 session.reset();
             });
             eventually("the messages are stored", || queue.held().0 == 600);

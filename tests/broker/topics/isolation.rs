@@ -123,7 +123,7 @@ fn subscribers_without_credit_cause_no_work() {
     queue.configure(json!({"maxLength": 1}));
     let mut sessions = [(); 2].map(|()| broker.session());
     let members = sessions.each_mut().map(|session| session.subscribe_many("q", 0, COUNT / 2));
-    publish(&queue, &[1, 2]);
+    (1..3).for_each(|number| publish(&queue, &[number]));
     for (session, members) in sessions.iter_mut().zip(members) {
         members.into_iter().for_each(|member| session.expect_gap(member));
     }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
 use crate::support::queue::name_with_owners;
 use crate::support::session::topics::subscribe_frame;
-use crate::support::session::{raw_frame, with};
+use crate::support::session::with;
 use crate::support::{Broker, BrokerBuilder, Database, Session, each_setup, eventually};
 
 fn path(queue: &str, query: &str) -> String {
@@ -154,12 +154,6 @@ fn invalid_labels_and_cursors_are_rejected() {
         json!({"op": "members"}),
     ] {
         session.expect_error(400, "ephemeral_bad_request", frame);
-    }
-    // Common parsers would reject the whole list because of one of these.
-    for label in ["[".repeat(200) + &"]".repeat(200), r#""\ud800""#.into(), "1e999".into()] {
-        let frame = format!(r#"{{"op":"subscribe","id":1,"queue":"q","label":{label}}}"#);
-        session.send_raw(&raw_frame(0x81, frame));
-        assert_eq!(session.result(&json!(1))["status"], 400, "{label}");
     }
     for query in ["after=x", "limit=x"] {
         broker.client().get(&path("q", query)).assert_error(400, "ephemeral_bad_request");

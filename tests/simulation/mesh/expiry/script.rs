@@ -39,6 +39,8 @@ impl Script {
         let mut mesh =
             Mesh::new(MeshConfig { cores, lease_ms: 1_000, idle_ms: 300_000, ..config() });
         mesh.now = MonoTime::ZERO.after_ms(START_MS);
+        // A core's first tick is due at once.
+        mesh.cores.iter_mut().for_each(|core| core.tick(mesh.now));
         Script {
             mesh,
             partition,

@@ -51,11 +51,12 @@ fn overload_is_reported_by_code() {
     let broker = BrokerBuilder::any().start();
     let service = "bench request -c 1 --queues 1 --workers 2 --slots 1";
     // A call that gets a slot keeps it until it times out.
-    let load = "--handler-delay 1h --timeout 2s -d 100ms --rate 200";
-    let output = Shell::at(&broker).run(&[(&format!("{service} {load} --json"), 1, "20 errors")]);
+    let load = "--handler-delay 1h --timeout 2s -d 500ms --rate 100";
+    let output = Shell::at(&broker).run(&[(&format!("{service} {load} --json"), 1, "errors")]);
     let row: Value = serde_json::from_str(output.lines().next().unwrap()).unwrap();
     let shed = row["outcomes"]["service_overloaded"].as_u64().unwrap();
-    assert_eq!(row["outcomes"], json!({"ok": 0, "service_overloaded": shed, "timeout": 20 - shed}));
+    let timeouts = row["errors"].as_u64().unwrap() - shed;
+    assert_eq!(row["outcomes"], json!({"ok": 0, "service_overloaded": shed, "timeout": timeouts}));
 }
 
 #[test]

@@ -217,9 +217,10 @@ fn large_messages_wait_for_the_request_budget() {
         let message = large_publish(1, "q", 2 * MIB);
         std::thread::scope(|scope| {
             scope.spawn(|| waiting.send_raw(&message));
-            eventually("the message outgrows a medium buffer", || used() > 16 * MIB + MIB / 4);
-            broker.session().publish("q", 1);
-            assert!(used() < 18 * MIB);
+            for _ in 0..10 {
+                broker.session().publish("other", "x".repeat(MIB / 2));
+                assert!(used() < 18 * MIB);
+            }
             drop(holder);
         });
         waiting.expect_published([1]);

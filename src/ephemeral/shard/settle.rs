@@ -7,7 +7,7 @@
 use super::event::Event;
 use super::keys::{QueueId, RingId};
 use super::lifecycle::RingOutcome;
-use super::partition::Ring;
+use super::partition::{MessageTotal, Ring};
 use super::{Effect, Shard};
 use crate::types::{
     Ack, AckItem, AckOutcome, AckStatus, CALL_ID_PREFIX, Delivered, GroupId, MessageId, Popped,
@@ -167,6 +167,10 @@ impl Shard {
                 changes.dropped.bounds += u64::from(!expired);
             });
             return Vec::new();
+        }
+        if message.is_published {
+            let total = MessageTotal { messages: 1, bytes: message.payload.len() as u64 };
+            self.published.add(&self.registry, (queue, &self.queues[queue].shared), total);
         }
         self.with_ring(key, |ring, changes| ring.revive(group, message, changes)).redelivered
     }

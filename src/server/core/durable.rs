@@ -376,6 +376,8 @@ mod tests {
     fn release_is_retried_while_inbox_is_full() {
         let mut fixture = fixture(1);
         let start = MonoTime::from_us(1_000);
+        // A core's first tick is due at once.
+        fixture.core.tick(start);
         let lease_id = Uuid::from_u128(9);
         fixture.submit(1, pop(None));
         fixture.core.release(start, lease_id);

@@ -23,3 +23,4 @@ pub use response::{
     CONTINUE, ResponseHead, ResponseStyle, Written, end_streamed_response, insert_header,
     response_head_len, start_streamed_response, write_chunk, write_head, write_response,
 };
+pub use simd::unmask;

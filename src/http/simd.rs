@@ -1,4 +1,4 @@
-//! SIMD fast path that classifies 16 bytes of a request head at a time.
+//! SIMD fast paths: classifying 16 bytes of a request head at a time, and unmasking WebSocket frames.
 //!
 //! A [`Run`] covers only the common bytes of a character class. A byte outside it, called a stop,
 //! may still be valid, so callers check it against the tables in [`super::octets`].
@@ -43,6 +43,44 @@ pub(super) fn stops(run: Run, chunk: &[u8; WIDTH]) -> u32 {
     return unsafe { sse2::stops(run, chunk) };
     #[cfg(not(target_arch = "x86_64"))]
     portable::stops(run, chunk)
+}
+
+/// Applies the masking key of a WebSocket frame to its payload (RFC 6455 section 5.3).
+pub fn unmask(bytes: &mut [u8], mask: [u8; 4]) {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("avx2") {
+        // SAFETY: the CPU has AVX2.
+        #[allow(unsafe_code, reason = "the build cannot assume AVX2")]
+        return unsafe { unmask_avx2(bytes, mask) };
+    }
+    unmask_blocks(bytes, mask);
+}
+
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx2")]
+fn unmask_avx2(bytes: &mut [u8], mask: [u8; 4]) {
+    unmask_blocks(bytes, mask);
+}
+
+/// Blocks of a fixed size become vector instructions without a loop.
+#[inline(always)]
+fn unmask_blocks(bytes: &mut [u8], mask: [u8; 4]) {
+    let (blocks, rest) = bytes.as_chunks_mut::<128>();
+    for block in blocks {
+        unmask_words(block, mask);
+    }
+    unmask_words(rest, mask);
+}
+
+#[inline(always)]
+fn unmask_words(bytes: &mut [u8], mask: [u8; 4]) {
+    let (words, rest) = bytes.as_chunks_mut::<4>();
+    for word in words {
+        *word = (u32::from_ne_bytes(*word) ^ u32::from_ne_bytes(mask)).to_ne_bytes();
+    }
+    for (byte, key) in rest.iter_mut().zip(mask) {
+        *byte ^= key;
+    }
 }
 
 #[cfg(target_arch = "x86_64")]

@@ -7,6 +7,7 @@ use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 
 use super::CloseReason;
+use queen_http::unmask;
 use queen_types::limits::{INPUT_GROWTH_FACTOR, MEDIUM_BUFFER_BYTES, UNBUDGETED_BYTES};
 
 const CONTROL_BYTES_MAX: usize = 125;
@@ -220,24 +221,6 @@ fn control_event(kind: Control, payload: Vec<u8>) -> Result<Event, CloseReason> 
 
 fn violation(text: &'static str) -> CloseReason {
     CloseReason { code: 1002, text }
-}
-
-fn unmask(bytes: &mut [u8], mask: [u8; 4]) {
-    // Blocks of a fixed size become vector instructions without a loop.
-    let (blocks, rest) = bytes.as_chunks_mut::<128>();
-    blocks.iter_mut().for_each(|block| unmask_words(block, mask));
-    unmask_words(rest, mask);
-}
-
-#[inline(always)]
-fn unmask_words(bytes: &mut [u8], mask: [u8; 4]) {
-    let (words, rest) = bytes.as_chunks_mut::<4>();
-    for word in words {
-        *word = (u32::from_ne_bytes(*word) ^ u32::from_ne_bytes(mask)).to_ne_bytes();
-    }
-    for (byte, key) in rest.iter_mut().zip(mask) {
-        *byte ^= key;
-    }
 }
 
 #[cfg(test)]

@@ -76,10 +76,9 @@ impl Registration {
                 _ = stopped => {}
                 () = task.stay_registered(started) => {}
             }
-            for ending in [task.current.take(), task.previous.take()].map(end::<C>) {
-                if let Some(ending) = ending {
-                    let _ = ending.await;
-                }
+            let endings = [task.current.take(), task.previous.take()].map(end::<C>);
+            for ending in endings.into_iter().flatten() {
+                let _ = ending.await;
             }
         });
         result.await.map_err(Error::invalid)??;

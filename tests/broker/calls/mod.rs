@@ -176,7 +176,9 @@ impl<const COUNT: usize> Cluster<COUNT> {
 /// The brokers of the caller, the queue and the worker, in each way that involves a peer link.
 const PLACEMENTS: [[usize; 3]; 4] = [[1, 2, 3], [1, 2, 1], [1, 2, 2], [2, 2, 3]];
 
-fn run_in_cluster(scenarios: &[(&str, fn(&Service<'_>))]) {
+type Scenario = fn(&Service<'_>);
+
+fn run_in_cluster(scenarios: &[(&str, Scenario)]) {
     static CLUSTER: Mutex<Weak<Cluster<3>>> = Mutex::new(Weak::new());
     let cluster = fixtures::shared(&CLUSTER, || Arc::new(Cluster::start().connected()));
     for placement in PLACEMENTS {

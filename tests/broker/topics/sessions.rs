@@ -163,7 +163,8 @@ fn gap_is_where_a_message_expired(broker: &Broker, queue: &Queue) {
 }
 
 fn gap_needs_no_credit_or_later_message(broker: &Broker, queue: &Queue) {
-    let losses: [(u64, fn(&Queue)); 4] = [
+    type Loss = fn(&Queue);
+    let losses: [(u64, Loss); 4] = [
         (1, |_| ()),
         (0, |_| ()),
         (600_000, |queue| _ = queue.reset()),

@@ -85,6 +85,8 @@ pub struct ServerConfig {
     /// Limits the time to receive the headers, and each pause within a body.
     pub head_timeout_ms: u64,
     pub idle_timeout_ms: u64,
+    /// How long shutdown waits for calls.
+    pub drain_timeout_ms: u64,
     /// Total for all shards.
     pub max_connections: usize,
 }

@@ -147,6 +147,7 @@ impl Loader {
             min_transfer_bytes_per_s: server.min_transfer_bytes_per_s,
             head_timeout_ms: server.head_timeout_ms,
             idle_timeout_ms: server.idle_timeout_ms,
+            drain_timeout_ms: server.drain_timeout_ms,
             max_connections: server.max_connections as usize / if is_halved { 2 } else { 1 },
         }
     }

@@ -28,9 +28,8 @@ use queen_types::{BufferBudgets, Charge, MonoTime, RequestId, RequestTag, Tenant
 /// How long shutdown waits for the first request of a new connection.
 const DRAIN_FIRST_REQUEST_MS: u64 = 250;
 
-/// Added to the time for writing during shutdown. A call that waits until the end of the drain
-/// still needs its error response.
-const DRAIN_LAST_RESPONSE_MS: u64 = 500;
+/// How long the client of the last call has to read its response during shutdown.
+const DRAIN_LAST_RESPONSE_MS: u64 = 1_500;
 
 /// How long the body of a cancelled request stays charged to the budget if no response arrives.
 const CANCELLED_BODY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,6 +64,8 @@ pub(super) struct Shared<S: Service> {
     /// Limits TLS handshakes to one step per event-loop iteration.
     pub(super) handshakes: TurnQueue,
     stopped_at: Cell<Option<MonoTime>>,
+    /// See [`Connections::limit_writes`].
+    writes_end: Cell<MonoTime>,
     pub(super) is_listening: Cell<bool>,
     /// Wakes the acceptor when it must close the listener.
     pub(super) stop_signal: Notify,
@@ -108,6 +109,7 @@ impl<S: Service> Connections<S> {
             pool: BufferPool::default(),
             handshakes: TurnQueue::default(),
             stopped_at: Cell::new(None),
+            writes_end: Cell::new(MonoTime::NEVER),
             is_listening: Cell::new(true),
             stop_signal: Notify::new(),
             aux_tasks: Cell::new(0),
@@ -280,6 +282,20 @@ impl<S: Service> Connections<S> {
         self.core.notify_if_drained();
     }
 
+    /// Sets the time at which shutdown disconnects the clients that have not read their responses.
+    /// Call this once no request waits for a slow event any more.
+    pub fn limit_writes(&self) {
+        let now = runtime::now();
+        let earliest = self.core.stopped_at.get().unwrap_or(now).after_ms(limits::DRAIN_WRITE_MS);
+        let end = earliest.max(now.after_ms(DRAIN_LAST_RESPONSE_MS));
+        self.core.writes_end.set(end);
+        for (_, handle) in self.core.handles.borrow().iter() {
+            if handle.waiting.get() == WaitReason::Writing {
+                self.core.set_deadline(handle, TimeoutKind::Write, end);
+            }
+        }
+    }
+
     /// Whether shutdown has begun.
     pub fn is_stopping(&self) -> bool {
         self.core.stopped_at.get().is_some()
@@ -407,12 +423,9 @@ impl<S: Service> Shared<S> {
             }
             // The in-flight read still returns data that has already arrived, which is served.
             WaitReason::Reading => handle.stream.shutdown_read(),
-            waiting @ (WaitReason::Response | WaitReason::Writing) => {
+            WaitReason::Response | WaitReason::Writing => {
                 if !partial {
                     handle.outbox.borrow_mut().seal();
-                }
-                if waiting == WaitReason::Writing {
-                    self.set_deadline(handle, TimeoutKind::Write, self.write_deadline(now));
                 }
                 handle.wake.notify();
             }
@@ -435,13 +448,7 @@ impl<S: Service> Shared<S> {
 
     /// The time at which a write fails if it makes no progress after `now`.
     pub(super) fn write_deadline(&self, now: MonoTime) -> MonoTime {
-        let stalled = now.after_ms(limits::WRITE_STALL_MS);
-        match self.stopped_at.get() {
-            None => stalled,
-            Some(stopped_at) => {
-                stalled.min(stopped_at.after_ms(limits::DRAIN_WRITE_MS + DRAIN_LAST_RESPONSE_MS))
-            }
-        }
+        now.after_ms(limits::WRITE_STALL_MS).min(self.writes_end.get())
     }
 
     /// Replaces the connection's deadline, starting the timer task if necessary.

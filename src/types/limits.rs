@@ -145,9 +145,8 @@ pub const WRITE_STALL_MS: u64 = 30_000;
 /// How long input is drained after the last response, so that a TCP reset does not discard it.
 pub const STAGED_CLOSE_MS: u64 = 1_000;
 
-/// How long clients have to read their responses during shutdown, including those of calls that
-/// end at the last moment.
-pub const DRAIN_WRITE_MS: u64 = DRAIN_SESSION_MS + 1_000;
+/// How long clients have to read their responses during shutdown, unless calls last longer.
+pub const DRAIN_WRITE_MS: u64 = DRAIN_IDLE_MS + 1_500;
 
 /// How long shutdown waits for the rest of a partially received request.
 pub const DRAIN_PARTIAL_MS: u64 = 2_000;
@@ -176,8 +175,8 @@ pub const CREDIT_MAX: u32 = 1_000_000;
 pub const QUEUE_REQUEST_TIMEOUT_MS: u32 = 60_000;
 /// Unsent output above which a session gets no further calls or replies.
 pub const SESSION_UNSENT_BYTES_MAX: usize = 64 << 20;
-/// How long clients have to close their sessions during shutdown.
-pub const DRAIN_SESSION_MS: u64 = 5_000;
+/// How long shutdown waits for the sessions and connections that have no call in progress.
+pub const DRAIN_IDLE_MS: u64 = 5_000;
 
 // Ephemeral queue options
 
@@ -216,7 +215,8 @@ pub const QUEUE_SERIES_MAX: usize = 200;
 /// Length of the accept queue. The kernel caps it at `net.core.somaxconn`.
 pub const LISTEN_BACKLOG: u32 = 4_096;
 
-/// Time allowed for a graceful shutdown before the process exits anyway.
+/// Time allowed for a graceful shutdown before the process exits anyway. Calls that outlast
+/// [`DRAIN_IDLE_MS`] extend it.
 pub const SHUTDOWN_MS_MAX: u64 = 10_000;
 
 /// Capacity of the request channel between two cores. Further requests get 429 `overloaded`.

@@ -81,7 +81,10 @@ fn number(text: &str, name: &str) -> u64 {
 #[test]
 fn limits_match_the_broker() {
     let unit = text("queen.service");
-    assert!(number(&unit, "TimeoutStopSec") * 1_000 > SHUTDOWN_MS_MAX);
+    let reference = include_str!("../../docs/configuration.md");
+    let (_, row) = reference.split_once("| `QUEEN_DRAIN_TIMEOUT_MS` | `").unwrap();
+    let drain_ms: u64 = row.split_once('`').unwrap().0.parse().unwrap();
+    assert!(number(&unit, "TimeoutStopSec") * 1_000 >= drain_ms + SHUTDOWN_MS_MAX);
     assert!(number(&unit, "LimitNOFILE") > 65_536 + 128);
     assert_eq!(value(&unit, "KillMode"), "mixed");
     let backlog = u64::from(LISTEN_BACKLOG);

@@ -23,8 +23,9 @@ use super::setup::Setup;
 
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The documented upper limit on graceful shutdown.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The documented upper limit on graceful shutdown, with the default drain timeout. Without calls,
+/// the broker itself fails after 10 s.
+const STOP_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Another process can bind a port between `free_port` and the broker's startup.
 const PORT_ATTEMPTS: usize = 10;

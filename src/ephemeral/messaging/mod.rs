@@ -235,6 +235,11 @@ impl Messaging {
     pub fn call_count(&self, session: u32) -> usize {
         self.workers.count_of(session).1 + self.callers.count_of(session)
     }
+
+    /// Whether closing a session would fail a call whose caller still waits.
+    pub fn is_session_busy(&self, session: u32) -> bool {
+        self.callers.count_of(session) > 0 || self.workers.have_calls(session)
+    }
 }
 
 /// The messages of subscribers, which sessions fetch in turns.

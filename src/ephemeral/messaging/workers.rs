@@ -138,6 +138,13 @@ impl Workers {
         workers.map_or((0, 0), |workers| (workers.by_id.len(), workers.held_calls))
     }
 
+    /// Whether a session's workers hold a call that has not been cancelled.
+    pub(super) fn have_calls(&self, session: u32) -> bool {
+        let workers = self.by_session.get(session as usize).filter(|all| all.held_calls > 0);
+        let workers = workers.into_iter().flat_map(|all| all.by_id.values());
+        workers.flat_map(|worker| worker.held.values()).any(|held| !held.is_cancelled)
+    }
+
     /// The ids and queues of a session's workers that can still receive calls.
     pub(super) fn of_session(&self, session: u32) -> impl Iterator<Item = (u32, &QueueAddress)> {
         let workers = self.by_session.get(session as usize).into_iter().flat_map(|all| &all.by_id);

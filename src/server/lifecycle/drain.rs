@@ -3,21 +3,26 @@
 //! A call outlives its request: the reply may come from any broker, including one that joins
 //! meanwhile. The listener and the peer links therefore stay open until the calls of all cores have
 //! ended. By then the heartbeat thread has given the queues to the other brokers.
+//!
+//! Only calls get the whole drain timeout. Clients without one get [`limits::DRAIN_IDLE_MS`].
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::request::handler::RequestHandler;
 use queen_runtime as runtime;
-use queen_types::{MonoTime, limits};
+use queen_types::{MonoTime, ShutdownToken, limits};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// When the last responses from other brokers are given up. Leaves time to leave the cluster.
-const LINKS_END_MS: u64 = limits::SHUTDOWN_MS_MAX - 2_000;
+const LINKS_LIMIT: Duration = Duration::from_millis(limits::SHUTDOWN_MS_MAX - 2_000);
 
 /// The steps of shutdown that all cores finish together.
 pub(crate) struct Drain {
+    timeout_ms: u64,
+    shutdown: Arc<ShutdownToken>,
     calls_ended: Barrier,
     connections_closed: Barrier,
     input_ended: Barrier,
@@ -25,9 +30,11 @@ pub(crate) struct Drain {
 }
 
 impl Drain {
-    pub(crate) fn new(cores: usize) -> Drain {
+    pub(crate) fn new(cores: usize, timeout_ms: u64, shutdown: Arc<ShutdownToken>) -> Drain {
         let barrier = || Barrier { missing: AtomicUsize::new(cores) };
         Drain {
+            timeout_ms,
+            shutdown,
             calls_ended: barrier(),
             connections_closed: barrier(),
             input_ended: barrier(),
@@ -38,22 +45,24 @@ impl Drain {
     /// Shuts down one core. Returns when no other core needs its shard.
     pub(crate) async fn run(&self, handler: &RequestHandler) {
         let RequestHandler { connections, sessions, calls, inbound, owner_client, .. } = handler;
-        let calls_end = runtime::now().after_ms(limits::DRAIN_SESSION_MS);
-        let links_end = runtime::now().after_ms(LINKS_END_MS);
+        let calls_end = runtime::now().after_ms(self.timeout_ms);
 
         connections.begin_stop();
-        calls.stop(calls_end);
-        sessions.stop(handler);
+        calls.stop(runtime::now().after_ms(self.timeout_ms / 2));
+        sessions.stop(handler, calls_end);
         inbound.stop();
         handler.end_long_polls();
-        let has_calls = || calls.has_calls_from_before_stop() || handler.has_running_calls();
-        wait_until(calls_end, || sessions.is_empty() && !has_calls()).await;
+        let has_calls = || handler.has_running_calls() || sessions.have_calls();
+        let has_earlier_calls = || calls.has_calls_from_before_stop() || has_calls();
+        self.wait_for_clients(calls_end, has_earlier_calls, || sessions.is_empty()).await;
         self.calls_ended.wait(calls_end).await;
 
         // The HTTP calls that have arrived meanwhile still receive replies over the existing links.
         connections.stop();
-        wait_until(calls_end, || connections.is_empty()).await;
+        let has_any_calls = || !calls.is_empty() || has_calls();
+        self.wait_for_clients(calls_end, has_any_calls, || connections.is_empty()).await;
         calls.abort(handler);
+        connections.limit_writes();
         self.connections_closed.wait(calls_end).await;
 
         handler.links.stop();
@@ -62,8 +71,28 @@ impl Drain {
         sessions.drained().await;
         self.input_ended.wait(MonoTime::NEVER).await;
 
-        owner_client.close(links_end).await;
+        let time_left_ms = self.shutdown.remaining(LINKS_LIMIT).as_millis() as u64;
+        owner_client.close(runtime::now().after_ms(time_left_ms)).await;
         self.links_closed.wait(MonoTime::NEVER).await;
+    }
+
+    /// Waits until no call is left, and the clients have either left or had their time for that.
+    /// The later steps of shutdown keep their time, however long the calls take.
+    async fn wait_for_clients(
+        &self,
+        deadline: MonoTime,
+        has_calls: impl Fn() -> bool,
+        have_left: impl Fn() -> bool,
+    ) {
+        let idle_limit = Duration::from_millis(limits::DRAIN_IDLE_MS);
+        let is_done = || {
+            if has_calls() {
+                self.shutdown.extend(idle_limit);
+                return false;
+            }
+            have_left() || self.shutdown.elapsed() >= idle_limit
+        };
+        wait_until(deadline, is_done).await;
     }
 }
 

@@ -49,6 +49,8 @@ pub(crate) struct EngineParts {
     pub(crate) registry: Arc<QueueRegistry>,
     /// Set just before the shard cores start.
     pub(crate) serving: Arc<AtomicBool>,
+    /// Stops reconnects and background work. Requests are served until [`EngineThread::finish`].
+    pub(crate) shutdown: Arc<ShutdownToken>,
 }
 
 /// The main thread's handle to the engine and catalog threads.
@@ -57,7 +59,6 @@ pub(crate) struct EngineThread {
     threads: Vec<JoinHandle<()>>,
     startup_events: Receiver<StartupEvent>,
     status: Arc<Status>,
-    shutdown: Arc<ShutdownToken>,
     /// Dropping this ends the catalog, which closes the engine's wake channel and so ends it too.
     exit: Sender<()>,
 }
@@ -78,7 +79,7 @@ impl EngineThread {
         let (startup_sender, startup_events) = bounded(STARTUP_EVENTS_MAX);
         let (exit, exit_receiver) = bounded(0);
         let (wake_engines, wakes): (_, Vec<_>) = parts.engines.iter().map(|_| bounded(1)).unzip();
-        let shutdown = Arc::new(ShutdownToken::default());
+        let shutdown = parts.shutdown;
         let sender = WorkerSink::new(parts.mesh, parts.notifiers);
         let shards = ShardCores {
             sender: sender.clone(),
@@ -110,7 +111,7 @@ impl EngineThread {
                 Engine::new(config, channels, replies).run()
             })?);
         }
-        Ok(EngineThread { threads, startup_events, status: parts.status, shutdown, exit })
+        Ok(EngineThread { threads, startup_events, status: parts.status, exit })
     }
 
     /// Waits up to [`START_WAIT_MS`] for the catalog to load, not counting the time that an
@@ -144,14 +145,8 @@ impl EngineThread {
         StartupState::Cancelled
     }
 
-    /// Stops reconnects and background work. Requests are still served until [`Self::finish`].
-    pub(crate) fn begin_shutdown(&self) {
-        self.shutdown.cancel();
-    }
-
-    /// Joins the threads. Call this after the shard cores have stopped sending requests.
+    /// Joins the threads. Shutdown must have begun, and the shard cores must send no more requests.
     pub(crate) fn finish(self) {
-        self.begin_shutdown();
         drop(self.exit);
         for thread in self.threads {
             thread.join().expect("a panic aborts the process");

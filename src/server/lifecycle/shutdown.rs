@@ -2,6 +2,7 @@
 //! requests under a [`DrainGuard`], which forces an exit on timeout or on a second signal.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator;
 
 use super::fatal::Fatal;
+use queen_types::ShutdownToken;
 
 /// Receives SIGTERM and SIGINT.
 #[derive(Debug)]
@@ -73,14 +75,21 @@ pub(crate) struct DrainGuard {
 }
 
 impl DrainGuard {
-    /// Arms the watchdog: the process exits after `limit` or on the next signal.
-    pub(crate) fn start(mut signals: StopSignals, limit: Duration) -> io::Result<DrainGuard> {
+    /// Arms the watchdog: the process exits after `limit`, as `shutdown` extends it, or on the next
+    /// signal.
+    pub(crate) fn start(
+        mut signals: StopSignals,
+        shutdown: Arc<ShutdownToken>,
+        limit: Duration,
+    ) -> io::Result<DrainGuard> {
         let (done, finished) = mpsc::channel::<()>();
         let handle = signals.signals.handle();
         let watchdog = thread::Builder::new().name("drain-watchdog".into()).spawn(move || {
-            if let Err(RecvTimeoutError::Timeout) = finished.recv_timeout(limit) {
-                let limit_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
-                Fatal::DrainTimeout { limit_ms }.exit();
+            while finished.recv_timeout(shutdown.remaining(limit)) == Err(RecvTimeoutError::Timeout)
+            {
+                if shutdown.remaining(limit).is_zero() {
+                    Fatal::DrainTimeout { limit_ms: shutdown.elapsed().as_millis() as u64 }.exit();
+                }
             }
         })?;
         thread::Builder::new().name("second-signal".into()).spawn(move || {
@@ -127,6 +136,6 @@ mod tests {
         canceller.cancel();
         assert_eq!(waiter.join().unwrap(), None);
         let signals = StopSignals::register().unwrap();
-        DrainGuard::start(signals, Duration::from_secs(60)).unwrap().finish();
+        DrainGuard::start(signals, Arc::default(), Duration::from_secs(60)).unwrap().finish();
     }
 }

@@ -18,7 +18,6 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 
-use self::database::DatabaseThreads;
 use super::core_thread::{self, CoreError, CoreParts};
 use super::drain::Drain;
 use super::fatal::Fatal;
@@ -44,7 +43,7 @@ use queen_postgres::ActiveEndpoint;
 use queen_runtime::{IoChoice, Notifier, RuntimeError};
 use queen_tls::ServerTls;
 use queen_types::limits;
-use queen_types::{BufferBudget, BufferBudgets, RateLimit};
+use queen_types::{BufferBudget, BufferBudgets, RateLimit, ShutdownToken};
 
 /// Runs the broker until it has shut down gracefully.
 ///
@@ -76,8 +75,8 @@ pub fn serve(config: &Config) -> Result<(), Fatal> {
         None => Ok(true),
     };
     let result = match ready {
-        Ok(true) => serve_clients(config, shared, signals, threads.as_ref()),
-        Ok(false) => drain_guard(signals),
+        Ok(true) => serve_clients(config, shared, signals, threads.is_some()),
+        Ok(false) => begin_shutdown(signals, shared.shutdown),
         Err(fatal) => Err(fatal),
     };
     // Runs on errors too, so that embedded PostgreSQL is not left running.
@@ -98,14 +97,15 @@ fn serve_clients(
     config: &Config,
     shared: Shared,
     mut signals: StopSignals,
-    threads: Option<&DatabaseThreads>,
+    has_database: bool,
 ) -> Result<DrainGuard, Fatal> {
     let address = SocketAddr::new(config.server.bind_addr, config.server.port);
     let (address, sockets) = open_listeners(address, config.server.shards)?;
     // Connections wait in the backlog until the role is known. Returning leaves the cluster.
-    let heartbeat = threads.map(|_| cluster::join(config, &shared, address)).transpose()?;
+    let heartbeat = has_database.then(|| cluster::join(config, &shared, address)).transpose()?;
     let (stop_sender, stop) =
         UnixStream::pair().map_err(os_error("creating the shutdown socket"))?;
+    let shutdown = Arc::clone(&shared.shutdown);
     let parts = core_parts(config, shared, sockets, &stop);
     let (exit_sender, exits) = mpsc::channel();
     let (start_sender, starts) = mpsc::channel();
@@ -128,12 +128,9 @@ fn serve_clients(
         return Err(shard_error(err.expect("only an error cancels the wait")));
     };
     announce::stopping(signal);
-    let guard = drain_guard(signals)?;
+    let guard = begin_shutdown(signals, shutdown)?;
     if let Some(heartbeat) = &heartbeat {
         heartbeat.resign();
-    }
-    if let Some(threads) = threads {
-        threads.begin_shutdown();
     }
     // Closing the socket pair makes every shard start draining.
     drop((stop_sender, stop));
@@ -143,9 +140,11 @@ fn serve_clients(
     }
 }
 
-/// Arms the shutdown watchdog.
-fn drain_guard(signals: StopSignals) -> Result<DrainGuard, Fatal> {
-    DrainGuard::start(signals, Duration::from_millis(limits::SHUTDOWN_MS_MAX))
+/// Arms the shutdown watchdog. The database threads stop their background work, reject new queries
+/// and end long polls, but still deliver replies.
+fn begin_shutdown(signals: StopSignals, shutdown: Arc<ShutdownToken>) -> Result<DrainGuard, Fatal> {
+    shutdown.cancel();
+    DrainGuard::start(signals, shutdown, Duration::from_millis(limits::SHUTDOWN_MS_MAX))
         .map_err(os_error("starting the shutdown watchdog"))
 }
 
@@ -243,6 +242,7 @@ struct Shared {
     tokens: Option<Arc<TokenVerifier>>,
     /// Set when the shard threads are about to start.
     serving: Arc<AtomicBool>,
+    shutdown: Arc<ShutdownToken>,
 }
 
 impl Shared {
@@ -286,6 +286,7 @@ impl Shared {
             tls: None,
             tokens: None,
             serving: Arc::new(AtomicBool::new(false)),
+            shutdown: Arc::default(),
         })
     }
 }
@@ -342,7 +343,8 @@ fn core_parts(
     let shards = config.server.shards;
     let (metrics, monitor) = start_monitor(config, &shared)?;
     let count = ConnectionCount::new();
-    let drain = Arc::new(Drain::new(usize::from(shards)));
+    let drain =
+        Arc::new(Drain::new(shards.into(), config.server.drain_timeout_ms, shared.shutdown));
     shared.serving.store(true, Ordering::SeqCst);
     let cores = shared.mesh_endpoints.into_iter().zip(sockets).zip(shared.wake_sockets);
     let parts = cores.map(|((mesh, socket), wake_socket)| {

@@ -18,20 +18,16 @@ use queen_ephemeral::registry::OverheadCharge;
 use queen_ephemeral::types::{NewCall, Outcome, PoppedCalls};
 use queen_http::EncodedResponse;
 use queen_runtime as runtime;
-use queen_types::{Charge, MonoTime, RequestError, RequestId, TenantId, limits};
+use queen_types::{Charge, MonoTime, RequestError, RequestId, TenantId};
 
 /// Estimated memory of a call, apart from its body.
 const CALL_BYTES: usize = 768;
-
-/// A stopping broker accepts a call only if it has this much time left for it. Load balancers keep
-/// sending requests until its health check has failed.
-const TIME_LEFT_MS_MIN: u64 = limits::DRAIN_SESSION_MS / 2;
 
 /// The calls of one core's HTTP clients.
 #[derive(Default)]
 pub(crate) struct HttpCalls {
     waiting: RefCell<HashMap<RequestId, Waiting>>,
-    /// When all calls end, once the broker is stopping.
+    /// Until when calls may start, once the broker is stopping.
     stop_deadline: Cell<Option<MonoTime>>,
 }
 
@@ -52,7 +48,7 @@ impl HttpCalls {
         call: NewCall,
     ) -> Result<(), RequestError> {
         let stop_deadline = self.stop_deadline.get();
-        if stop_deadline.is_some_and(|end| end < runtime::now().after_ms(TIME_LEFT_MS_MIN)) {
+        if stop_deadline.is_some_and(|end| end < runtime::now()) {
             return Err(STOPPING);
         }
         let tenant = call.queue.tenant;
@@ -105,9 +101,14 @@ impl HttpCalls {
         }
     }
 
-    /// Limits the time in which calls may still start, for shutdown.
+    /// Limits the time in which calls may still start, for shutdown. Load balancers keep sending
+    /// requests until the broker's health check has failed.
     pub(crate) fn stop(&self, deadline: MonoTime) {
         self.stop_deadline.set(Some(deadline));
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.borrow().is_empty()
     }
 
     /// Whether a call that was waiting at [`Self::stop`] still is.

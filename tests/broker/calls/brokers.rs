@@ -101,7 +101,8 @@ fn running_calls_outlast_a_move_to_a_new_broker() {
 
 #[test]
 fn running_calls_outlast_their_stopped_owner() {
-    let cluster = Cluster::<3>::start().connected();
+    let brief_drain = |_, builder: BrokerBuilder| builder.set("QUEEN_DRAIN_TIMEOUT_MS", 2_000);
+    let cluster = Cluster::<3>::start_with(brief_drain).connected();
     let mut services =
         [[1, 2, 3], [3, 2, 1], [1, 2, 1], [3, 2, 3]].map(|at| Busy::start(cluster.service(at)));
     cluster.brokers[1].send_sigterm();

@@ -88,6 +88,7 @@ impl Server {
                     snapshot_sender.send(core_log.get()).unwrap();
                 }
                 connections.stop();
+                connections.limit_writes();
                 connections.service().release_all();
                 connections.drained().await;
                 assert_eq!(count.get(), 0);

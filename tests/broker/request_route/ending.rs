@@ -58,7 +58,7 @@ fn waiting_call_holds_its_budget_until_the_client_leaves() {
 #[test]
 fn stopping_broker_waits_for_replies_and_then_fails_its_calls() {
     in_parallel(&Setup::each_driver_with(2), |&setup| {
-        let broker = BrokerBuilder::new(setup).start();
+        let broker = BrokerBuilder::new(setup).set("QUEEN_DRAIN_TIMEOUT_MS", 5_000).start();
         let queue = broker.queue("service");
         let mut session = broker.session();
         let [mut answered, mut unanswered] = [(); 2].map(|()| broker.client());

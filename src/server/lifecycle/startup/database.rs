@@ -34,19 +34,13 @@ use super::{Shared, os_error};
 pub(super) struct DatabaseThreads {
     engine: EngineThread,
     query_pool: QueryPool,
-    query_shutdown: Arc<ShutdownToken>,
+    shutdown: Arc<ShutdownToken>,
 }
 
 impl DatabaseThreads {
-    /// Stops background work, rejects new queries and ends long polls. Replies are still delivered.
-    pub(super) fn begin_shutdown(&self) {
-        self.engine.begin_shutdown();
-        self.query_shutdown.cancel();
-    }
-
     /// Joins the threads. Call this after the shard cores have drained.
     pub(super) fn finish(self) {
-        self.query_shutdown.cancel();
+        self.shutdown.cancel();
         self.query_pool.join();
         self.engine.finish();
     }
@@ -76,8 +70,7 @@ pub(super) fn start(
     let (catalog, catalog_inbox) = crossbeam_channel::bounded(limits::ENGINE_REQUESTS_MAX);
     let handle = EngineHandle::new(senders, catalog, Arc::clone(&shared.status));
     shared.engine_handle = Some(handle.with_limits(inbox_limits));
-    let query_shutdown = Arc::default();
-    let query_pool = start_query_pool(config, shared, &query_shutdown)?;
+    let query_pool = start_query_pool(config, shared)?;
     let parts = EngineParts {
         engines: engines.into_iter().zip(inboxes).collect(),
         catalog_inbox,
@@ -88,9 +81,10 @@ pub(super) fn start(
         notifiers: shared.notifiers.clone(),
         registry: Arc::clone(&shared.registry),
         serving: Arc::clone(&shared.serving),
+        shutdown: Arc::clone(&shared.shutdown),
     };
     let engine = EngineThread::start(parts).map_err(os_error("starting the engine thread"))?;
-    Ok(Some(DatabaseThreads { engine, query_pool, query_shutdown }))
+    Ok(Some(DatabaseThreads { engine, query_pool, shutdown: Arc::clone(&shared.shutdown) }))
 }
 
 /// Builds one engine configuration per log group (a set of tenants with one leader). The engine of
@@ -130,16 +124,12 @@ fn engine_configs(
     Ok(spools.into_iter().enumerate().map(engine).collect())
 }
 
-fn start_query_pool(
-    config: &Config,
-    shared: &mut Shared,
-    shutdown: &Arc<ShutdownToken>,
-) -> Result<QueryPool, Fatal> {
+fn start_query_pool(config: &Config, shared: &mut Shared) -> Result<QueryPool, Fatal> {
     let query = QueryConfig {
         rules: server_rules(config),
         endpoint: Arc::clone(&shared.endpoint),
         engines: shared.status.engines.clone(),
-        shutdown: Arc::clone(shutdown),
+        shutdown: Arc::clone(&shared.shutdown),
         cipher: cipher(config),
         response_budget: shared.budgets.responses.clone(),
         has_tenancy: config.tenancy.header,

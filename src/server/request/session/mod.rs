@@ -55,6 +55,8 @@ pub(crate) struct Sessions {
     /// A session stays here until its socket is closed.
     all: RefCell<Slab<Rc<Session>>>,
     is_ticking: Cell<bool>,
+    /// When shutdown stops waiting for the sessions that have no call in progress.
+    idle_deadline: Cell<Option<MonoTime>>,
     /// Notified when a session is removed.
     removed: Notify,
     /// Wakes [`Self::deliver`].
@@ -145,10 +147,10 @@ impl Sessions {
         action(&self.all.borrow()[slot as usize]);
     }
 
-    /// Asks the clients to reconnect, for shutdown.
-    pub(crate) fn stop(&self, handler: &RequestHandler) {
+    /// Asks the clients to reconnect, for shutdown. Their calls may last until `deadline`.
+    pub(crate) fn stop(&self, handler: &RequestHandler, deadline: MonoTime) {
         let is_alone = handler.registry.placement().peers().next().is_none();
-        let deadline = runtime::now().after_ms(limits::DRAIN_SESSION_MS);
+        self.idle_deadline.set(Some(runtime::now().after_ms(limits::DRAIN_IDLE_MS)));
         let all = Vec::from_iter(self.all.borrow().iter().map(|(_, session)| Rc::clone(session)));
         for session in all {
             if session.identity.borrow().is_none() {
@@ -165,6 +167,11 @@ impl Sessions {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.all.borrow().is_empty()
+    }
+
+    /// Whether a caller waits for a call that one of the sessions has made or is running.
+    pub(crate) fn have_calls(&self) -> bool {
+        self.all.borrow().iter().any(|(_, session)| session.is_busy())
     }
 
     /// Waits until all sessions have ended after [`Self::stop`].
@@ -216,6 +223,10 @@ impl Session {
             .with_messaging(|messaging, _| messaging.expel_members(self.slot(), &err.into()));
     }
 
+    fn is_busy(&self) -> bool {
+        self.handler().event_loop.core().messaging_ref().is_session_busy(self.slot())
+    }
+
     /// Updates the charge for the calls in progress, some of which may have ended.
     fn count_calls(&self) {
         self.calls.set_count(self.handler().event_loop.core().call_count(self.slot()));
@@ -245,6 +256,19 @@ impl Session {
         self.count_calls();
         self.check_token();
         self.check_grant();
+        self.check_shutdown();
+    }
+
+    /// Ends a session that has ignored `reconnect`, as soon as its calls have ended.
+    fn check_shutdown(&self) {
+        if self.handler().sessions.idle_deadline.get().is_none_or(|end| runtime::now() < end) {
+            return;
+        }
+        if self.is_busy() {
+            self.expel_members(STOPPING);
+        } else {
+            self.close(GOING_AWAY);
+        }
     }
 
     /// Ends the members if the tenant has lost its access.

@@ -53,7 +53,7 @@ pub use messages::{LinkEvent, MessageLink};
 pub use outbound::RemoteDelivery;
 pub use owner_client::{MemberStatus, OwnerClient, OwnerError, OwnerHost, OwnerRequest, Target};
 pub use spool_reports::DepartedBroker;
-pub use view::{Cluster, Role};
+pub use view::{Cluster, Membership, Role};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 

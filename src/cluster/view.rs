@@ -58,6 +58,16 @@ pub enum Role {
     Unknown,
 }
 
+/// Whether this broker is a member, according to the latest view that it knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Membership {
+    /// It has not reached the database yet, and serves all queues by itself.
+    Pending,
+    Joined,
+    /// It has lost the database, and a peer has reported its eviction.
+    Evicted,
+}
+
 /// The view and the heartbeat results, published as one snapshot.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct State {
@@ -120,6 +130,15 @@ impl Cluster {
 
     pub fn role(&self, log_group: LogGroup) -> Role {
         self.state().role(log_group)
+    }
+
+    pub fn membership(&self) -> Membership {
+        let state = self.state();
+        match (&state.view, state.member(&self.incarnation)) {
+            (None, _) => Membership::Pending,
+            (Some(_), Some(_)) => Membership::Joined,
+            (Some(_), None) => Membership::Evicted,
+        }
     }
 
     /// A broker counts as a leader if it leads any log group.

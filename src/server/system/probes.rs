@@ -7,10 +7,11 @@ use super::{BrokerView, FIXED_REPORT};
 use crate::status::Database;
 use queen_api::JsonResponse;
 use queen_api::openapi::{Doc, Tag};
+use queen_cluster::Membership;
 
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct Probe {
-    /// `alive`, `starting`, `ready` or `stopping`.
+    /// `alive`, `starting`, `ready`, `evicted` or `stopping`.
     status: &'static str,
 }
 
@@ -21,10 +22,13 @@ pub(crate) fn live(_: &BrokerView<'_>) -> JsonResponse {
 
 /// `GET /readyz`. 503 until the catalog (stored declarations and settings) has been loaded once,
 /// which halts a rollout with wrong database settings. A later outage affects all brokers, which
-/// must stay in the load balancer's rotation to buffer pushes on disk.
+/// must stay in the load balancer's rotation to buffer pushes on disk. A broker that alone has lost
+/// the database is evicted, and the replies of HTTP workers then no longer reach it.
 pub(crate) fn ready(broker: &BrokerView<'_>) -> JsonResponse {
     let (http_status, status) = if broker.is_stopping {
         (503, "stopping")
+    } else if broker.cluster.membership() == Membership::Evicted {
+        (503, "evicted")
     } else if broker.status.catalog.is_loaded() || broker.status.get().database == Database::Off {
         (200, "ready")
     } else {
@@ -37,5 +41,5 @@ pub(crate) const LIVE: Doc =
     Doc::new(Tag::System, "Check liveness").returns::<Probe>().bounds(FIXED_REPORT);
 pub(crate) const READY: Doc = Doc::new(Tag::System, "Check readiness")
     .returns::<Probe>()
-    .or_status(503, "The broker is starting or stopping")
+    .or_status(503, "The broker is starting, stopping, or evicted from its cluster")
     .bounds(FIXED_REPORT);

@@ -296,11 +296,11 @@ pub fn success(id: u32, out: &mut BytesMut) {
     result(Some(id), 200, out, |_| ());
 }
 
-pub fn connected(id: Option<u32>, bytes_max: u64, out: &mut BytesMut) {
+pub fn connected(id: Option<u32>, bytes_max: u64, is_detached: bool, out: &mut BytesMut) {
     result(id, 200, out, |out| {
         put(out, "{\"maxMessageBytes\":");
         put_number(out, bytes_max);
-        put(out, "}");
+        put(out, if is_detached { ",\"detached\":true}" } else { "}" });
     });
 }
 

@@ -27,6 +27,7 @@ use identity::{Credentials, Identity};
 use operations::Leaving;
 use queen_api::write_json::put;
 use queen_api::{ApiError, Request};
+use queen_cluster::Membership;
 use queen_ephemeral::api::session::control;
 use queen_ephemeral::messaging::{Departure, UnsentCall};
 use queen_metrics::SessionCounters;
@@ -40,6 +41,10 @@ const TICK_SLICES: usize = 10;
 const SLICE_INTERVAL: Duration = Duration::from_millis(100);
 
 const CONNECT_TIMEOUT_MS: u64 = 5_000;
+
+/// An evicted broker sends `reconnect` only to sessions of this age. A client may return to it,
+/// because it knows no other broker or its load balancer has not noticed yet.
+const RECONNECT_AGE_MS: u64 = 5_000;
 
 pub(super) const STOPPING: RequestError =
     RequestError::Unavailable { text: "this broker is stopping; connect to another one" };
@@ -74,6 +79,8 @@ pub(super) struct Session {
     socket: WebSocket<UnsentCall>,
     /// When the broker closes the session, unless it has connected or has ended by then.
     deadline: Cell<Option<(MonoTime, CloseReason)>>,
+    /// When the session may be asked to leave an evicted broker. That happens only once.
+    reconnect_at: Cell<MonoTime>,
     /// The headers of the handshake, until `connect` takes them.
     credentials: Cell<Option<Credentials>>,
     /// `None` until `connect` has succeeded.
@@ -123,6 +130,7 @@ impl Sessions {
             slot: slot as u32,
             socket,
             deadline: Cell::new(Some((runtime::now().after_ms(CONNECT_TIMEOUT_MS), NOT_CONNECTED))),
+            reconnect_at: Cell::new(runtime::now().after_ms(RECONNECT_AGE_MS)),
             credentials: Cell::new(Some(credentials)),
             identity: RefCell::new(None),
             calls: SessionCalls::new(connections.connection_budget()),
@@ -158,7 +166,7 @@ impl Sessions {
                 continue;
             }
             session.deadline.set(Some((deadline, GOING_AWAY)));
-            session.socket.respond(|out| put(out, control::RECONNECT));
+            session.ask_to_reconnect();
             if is_alone {
                 session.expel_members(STOPPING);
             }
@@ -218,6 +226,12 @@ impl Session {
         self.slot
     }
 
+    fn ask_to_reconnect(&self) {
+        if self.reconnect_at.replace(MonoTime::NEVER) != MonoTime::NEVER {
+            self.socket.respond(|out| put(out, control::RECONNECT));
+        }
+    }
+
     fn expel_members(&self, err: RequestError) {
         self.handler()
             .with_messaging(|messaging, _| messaging.expel_members(self.slot(), &err.into()));
@@ -256,7 +270,19 @@ impl Session {
         self.count_calls();
         self.check_token();
         self.check_grant();
+        self.check_membership();
         self.check_shutdown();
+    }
+
+    /// An evicted broker still forwards calls, but no owner waits for its broadcast workers after a
+    /// move, and the replies of HTTP workers do not reach it.
+    fn check_membership(&self) {
+        if self.handler().cluster.membership() == Membership::Evicted
+            && self.reconnect_at.get() <= runtime::now()
+            && self.identity.borrow().is_some()
+        {
+            self.ask_to_reconnect();
+        }
     }
 
     /// Ends a session that has ignored `reconnect`, as soon as its calls have ended.

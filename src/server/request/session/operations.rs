@@ -7,8 +7,10 @@ use bytes::BufMut;
 use hashbrown::HashMap;
 
 use super::{NOT_CONNECTED, STOPPING, Session};
+use crate::status::Database;
 use queen_api::{ApiError, Failure};
 use queen_auth::{Access, Action, Class};
+use queen_cluster::Membership;
 use queen_ephemeral::api::session::control::{self, Frame, Operation, Serve};
 use queen_ephemeral::messaging::{Caller, NewSubscriber, NewWorker, SessionMember};
 use queen_ephemeral::types::{
@@ -91,7 +93,9 @@ impl Session {
         self.identity.replace(Some(identity));
         self.deadline.set(None);
         let bytes_max = self.connections.settings().max_body_bytes;
-        self.socket.respond(|out| control::connected(id, bytes_max, out));
+        let is_detached = handler.cluster.membership() != Membership::Joined
+            && handler.status.get().database != Database::Off;
+        self.socket.respond(|out| control::connected(id, bytes_max, is_detached, out));
         Ok(())
     }
 

@@ -61,7 +61,13 @@ export class Connection {
       throw new TypeError("the token and tenant must not contain control characters");
     }
     this.#settings = { ...this.#settings, token: token || undefined };
-    if (token) this.session?.execute({ op: "renew", token }).catch((error) => this.report(error));
+    if (!token) return;
+    // A retired session needs a valid token until its calls have ended.
+    for (const session of [...this.#sessions].filter((session) => session.isConnected)) {
+      session.execute({ op: "renew", token }).catch((error) => {
+        if (session === this.session) this.report(error);
+      });
+    }
   }
 
   submit(call) {
@@ -107,9 +113,25 @@ export class Connection {
     });
   }
 
-  /** Tries each broker once, after the backoff. */
+  /**
+   * Uses a detached broker only if no other is available. It is then the first in the list, so that
+   * clients with the same list meet there.
+   */
   async #connect() {
     await this.#backoff.wait();
+    const detached = [];
+    const error = await this.#tryEachBroker(detached);
+    const index = detached.findIndex((opened) => opened?.session.acceptsWork);
+    if (!this.session && index >= 0) {
+      this.#index = index;
+      this.#use(detached[index].session, detached[index].settings);
+    }
+    for (const opened of detached) if (opened?.session !== this.session) opened?.session.retire();
+    if (error && !this.session) this.#onAttemptFailed(error);
+  }
+
+  /** Stores the sessions of detached brokers at their indexes, and returns any error to report. */
+  async #tryEachBroker(detached) {
     let mismatch = null;
     for (let remaining = this.#urls.length; remaining > 0 && !this.#isClosed; remaining--) {
       const settings = this.#settings;
@@ -119,16 +141,20 @@ export class Connection {
         session = new Session(url, settings, this.#listener);
         this.#sessions.add(session);
         await session.connected;
-        if (session.acceptsWork) return this.#use(session, settings);
-        throw new QueenError("unavailable", `${session.host} is stopping`);
+        if (!session.acceptsWork) throw new QueenError("unavailable", `${session.host} is stopping`);
+        if (!session.isDetached) return this.#use(session, settings);
+        detached[this.#index] = { session, settings };
+        this.#skipBroker();
       } catch (error) {
         session?.retire();
         // The next attempt has the new token.
-        if (settings !== this.#settings || this.#isClosed) return;
+        if (settings !== this.#settings || this.#isClosed) {
+          return detached.forEach((opened) => opened.session.retire());
+        }
         this.#skipBroker();
         if (error.code === "unsupported_version") mismatch = error;
-        else if (isRefusal(error)) return this.#onAttemptFailed(error);
-        if (remaining === 1) return this.#onAttemptFailed(mismatch ?? error);
+        else if (isRefusal(error)) return error;
+        if (remaining === 1) return mismatch ?? error;
       }
     }
   }

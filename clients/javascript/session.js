@@ -42,6 +42,8 @@ export class Session {
   #pending = new Map();
   /** Whether the next session should be on another broker. */
   hasFailed = false;
+  /** Whether the broker is not a member of its cluster. */
+  isDetached = false;
   /** Calls that have not been written. */
   #outbox = [];
   #dataFrames = new FrameWriter(() => this.#sendData());
@@ -72,9 +74,10 @@ export class Session {
     const connect = { op: "connect", id: this.#nextId(), version: VERSION, token, tenant };
     this.#socket.onopen = () => this.writeControl(connect);
     this.connected = this.#resultOf(connect.id).then(
-      ({ maxMessageBytes }) => {
+      ({ maxMessageBytes, detached = false }) => {
         if (!maxMessageBytes) throw new QueenError("unavailable", `${this.host} is not a broker`);
         this.#isConnected = true;
+        this.isDetached = detached;
         this.#dataFrames.maxMessageBytes = maxMessageBytes;
       },
       (error) => Promise.reject(connectError(this.host, error)),
@@ -83,6 +86,10 @@ export class Session {
 
   get isOpen() {
     return !this.#isClosed && this.#socket.readyState === this.#socket.OPEN;
+  }
+
+  get isConnected() {
+    return this.isOpen && this.#isConnected;
   }
 
   get acceptsWork() {

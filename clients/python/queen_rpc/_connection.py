@@ -107,16 +107,24 @@ class Connection:
             session.abort("the client is closed")
 
     async def try_each_broker(self):
-        mismatch = None
+        mismatch, opened = None, []
         for _ in self.urls:
-            error = await self.open_session()
-            if error and error.code == "unsupported_version":
+            session, error = await self.open_session()
+            if session:
+                opened.append(session)
+                if not session.is_detached:
+                    break
+            elif error.code == "unsupported_version":
                 mismatch = error
-            elif not error or error.code != "unavailable":
+            elif error.code != "unavailable":
                 break
             self.urls.append(self.urls.pop(0))
         else:
             error = mismatch or error
+        if self.use_best(opened):
+            error = None
+        elif not error:
+            error = QueenError("unavailable", "the broker has closed the connection")
         if error and not (self.last_error and self.last_error.code == error.code):
             log.warning("%s", error)
         if error and error.code != "unavailable":
@@ -126,7 +134,7 @@ class Connection:
         self.last_error = error
 
     async def open_session(self):
-        """Returns None, the broker's rejection of `connect`, or an "unavailable" error."""
+        """Returns a session or an error: the broker's rejection of `connect`, or "unavailable"."""
         session = Session(self, self.urls[0])
         self.sessions = [old for old in self.sessions if not old.is_closed] + [session]
         try:
@@ -136,11 +144,25 @@ class Connection:
         except Exception as error:  # Includes UnicodeError for an invalid host name.
             session.abort("cannot connect")
             if isinstance(error, QueenError) and error.status in (400, 401, 403):
-                return error if session.token == self.settings.token else await self.open_session()
-            return QueenError("unavailable", f"cannot connect to {session.host}: {error!r}")
-        self.session = session
-        self.renew_token()
-        self.notify(self.settings.on_connected, session.url.geturl())
+                is_current = session.token == self.settings.token
+                return (None, error) if is_current else await self.open_session()
+            return None, QueenError("unavailable", f"cannot connect to {session.host}: {error!r}")
+        return session, None
+
+    def use_best(self, opened):
+        """Uses one of the sessions, if possible, and closes the others. Among detached brokers it
+        takes the first in the list, so that clients with the same list meet there."""
+        usable = [session for session in opened if not session.is_retired]
+        usable.sort(key=lambda it: (it.is_detached, self.settings.urls.index(it.url)))
+        for session in usable[1:]:
+            session.close()
+        if usable:
+            self.session = usable[0]
+            first = self.urls.index(self.session.url)
+            self.urls = self.urls[first:] + self.urls[:first]
+            self.renew_token()
+            self.notify(self.settings.on_connected, self.session.url.geturl())
+        return bool(usable)
 
     def on_retired(self, session, reason):
         if session is self.session:

@@ -43,6 +43,7 @@ class Session(WSListener):
         self.max_message_bytes = self.batch_bytes = 16 * 1024
         self.is_open = self.is_authenticated = self.is_paused = False
         self.is_retired = self.is_closed = False
+        self.is_detached = False  # The broker is not a member of its cluster.
 
         self.operations = {}  # Futures of results, by id.
         self.calls = calls = {}  # Calls that have been written, by id.
@@ -88,6 +89,7 @@ class Session(WSListener):
                 raise QueenError("unsupported_version", message, error.status) from None
             raise
         self.is_authenticated = True
+        self.is_detached = result.get("detached", False)
         self.max_message_bytes = result["maxMessageBytes"]
         self.batch_bytes = min(self.max_message_bytes, BATCH_BYTES)
 
@@ -223,7 +225,7 @@ class Session(WSListener):
                     if member := self.members.get(frame["member"]):
                         member.end(error_of(frame))
                 case "reconnect":
-                    self.retire("the broker is stopping")
+                    self.retire("the broker is stopping or has been evicted")
         self.close_if_drained()
 
     def on_result(self, frame):

@@ -24,12 +24,27 @@ const TURN_FRAMES: usize = 32;
 const TURN_BYTES: usize = 256 * 1024;
 const NORMAL_CLOSURE: u16 = 1000;
 
-/// Returns a session and its task, which the caller must spawn.
-pub(crate) async fn open(
-    broker: &Broker,
-    credentials: &Credentials,
-    connector: Weak<Connector>,
-) -> Result<(Session, impl Future<Output = ()> + Send + use<>), Error> {
+/// A session whose `connect` has succeeded, and which is not in use yet.
+pub(crate) struct Opened {
+    shared: Arc<Shared>,
+    reader: Reader,
+    writer: Writer,
+    seconds_left: Arc<AtomicU32>,
+    /// The broker is not a member of its cluster.
+    pub(crate) is_detached: bool,
+}
+
+impl Opened {
+    /// Returns the session and its task, which the caller must spawn.
+    pub(crate) fn start(self, connector: Weak<Connector>) -> (Session, impl Future<Output = ()>) {
+        let Opened { shared, reader, writer, seconds_left, .. } = self;
+        let reason = "the client's runtime has shut down".to_owned();
+        let connection = Connection { shared: Arc::clone(&shared), connector, reason };
+        (Session(shared), connection.run(reader, writer, seconds_left))
+    }
+}
+
+pub(crate) async fn open(broker: &Broker, credentials: &Credentials) -> Result<Opened, Error> {
     fn failed(error: impl ToString) -> Error {
         Error::Unavailable(error.to_string())
     }
@@ -55,12 +70,10 @@ pub(crate) async fn open(
         return Err(failed("the broker is stopping"));
     }
     let result = frames.into_iter().find(|frame| frame.op == "result");
-    let limit = result.ok_or_else(|| failed(malformed()))?.into_connected()?;
-    shared.state().outbox.max_message_bytes = limit;
-
-    let reason = "the client's runtime has shut down".to_owned();
-    let connection = Connection { shared: Arc::clone(&shared), connector, reason };
-    Ok((Session(shared), connection.run(reader, writer, seconds_left)))
+    let result = result.ok_or_else(|| failed(malformed()))?;
+    let is_detached = result.detached;
+    shared.state().outbox.max_message_bytes = result.into_connected()?;
+    Ok(Opened { shared, reader, writer, seconds_left, is_detached })
 }
 
 /// Dropping it closes the session.

@@ -1,13 +1,15 @@
 //! Opens sessions on demand, fails over between brokers, and resubmits operations.
 
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use serde_json::json;
 use tokio::sync::broadcast;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use crate::connection::Opened;
 use crate::control::UNSUPPORTED_VERSION;
 use crate::outbox::Outgoing;
 use crate::session::Session;
@@ -31,6 +33,8 @@ pub(crate) struct Connector {
 struct State {
     token: Option<String>,
     session: Option<Arc<Session>>,
+    /// Earlier sessions, which need a valid token until their calls have ended.
+    retired: Vec<Weak<Session>>,
     /// The result of the attempt to connect that is in progress, if any.
     attempt: Option<broadcast::WeakSender<Connected>>,
     backoff: Backoff,
@@ -67,10 +71,6 @@ impl Connector {
         self.state.lock().expect("not poisoned")
     }
 
-    fn broker(&self) -> &Broker {
-        &self.brokers[self.state().failovers % self.brokers.len()]
-    }
-
     fn credentials(&self) -> Credentials {
         Credentials { token: self.state().token.clone(), tenant: self.options.tenant.clone() }
     }
@@ -79,8 +79,8 @@ impl Connector {
         check_credential(token)?;
         let mut state = self.state();
         state.token = Some(token.to_owned());
-        if let Some(session) = &state.session {
-            renew(session, token);
+        for session in state.retired.iter().filter_map(Weak::upgrade).chain(state.session.clone()) {
+            renew(&session, token);
         }
         Ok(())
     }
@@ -139,21 +139,24 @@ impl Connector {
         result.recv().await.unwrap_or_else(|_| Err(Error::Unavailable("not connected".to_owned())))
     }
 
-    /// Tries each broker once.
+    /// Tries each broker once. A detached one is used only if no other is available. It is then the
+    /// first in the list, so that clients with the same list meet there.
     async fn connect(self: Arc<Self>, start: Instant) -> Connected {
         sleep_until(start).await;
         let mut reason = String::new();
         let mut mismatch = None;
+        let mut detached = BTreeMap::new();
         for _ in &self.brokers {
-            let broker = self.broker();
+            let index = self.state().failovers % self.brokers.len();
+            let broker = &self.brokers[index];
             let credentials = self.credentials();
-            let opened = connection::open(broker, &credentials, Arc::downgrade(&self));
+            let opened = connection::open(broker, &credentials);
             let error = match timeout(CONNECT_TIMEOUT, opened).await {
-                Ok(Ok((session, task))) => {
-                    let session = self.install(session, &credentials);
-                    tokio::spawn(task);
-                    return Ok(session);
+                Ok(Ok(opened)) if opened.is_detached => {
+                    detached.insert(index, (opened, credentials));
+                    "it is not a member of its cluster".to_owned()
                 }
+                Ok(Ok(opened)) => return Ok(self.install(opened, &credentials)),
                 // During an upgrade, another broker may have the right version.
                 Ok(Err(error)) if error.code() == UNSUPPORTED_VERSION => {
                     mismatch.insert(error).to_string()
@@ -172,10 +175,15 @@ impl Connector {
             reason = format!("cannot connect to {}: {error}", without_credentials(&url));
             self.state().failovers += 1;
         }
-        Err(mismatch.unwrap_or(Error::Unavailable(reason)))
+        let Some((index, (opened, credentials))) = detached.pop_first() else {
+            return Err(mismatch.unwrap_or(Error::Unavailable(reason)));
+        };
+        self.state().failovers = index;
+        Ok(self.install(opened, &credentials))
     }
 
-    fn install(&self, session: Session, used: &Credentials) -> Arc<Session> {
+    fn install(self: &Arc<Self>, opened: Opened, used: &Credentials) -> Arc<Session> {
+        let (session, task) = opened.start(Arc::downgrade(self));
         notify(self.options.on_connected.as_ref());
         let mut state = self.state();
         if state.token != used.token
@@ -183,14 +191,19 @@ impl Connector {
         {
             renew(&session, token);
         }
-        Arc::clone(state.session.insert(Arc::new(session)))
+        let session = Arc::clone(state.session.insert(Arc::new(session)));
+        drop(state);
+        tokio::spawn(task);
+        session
     }
 
     /// Called once by the current session, when it takes no new work.
     pub(crate) fn retire_session(&self) {
         notify(self.options.on_disconnected.as_ref());
         let mut state = self.state();
-        state.session = None;
+        let session = state.session.take();
+        state.retired.retain(|session| session.strong_count() > 0);
+        state.retired.extend(session.as_ref().map(Arc::downgrade));
         state.failovers += 1;
     }
 }

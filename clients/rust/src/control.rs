@@ -17,6 +17,7 @@ pub(crate) struct Frame<'a> {
     pub(crate) id: Option<u32>,
     pub(crate) member: u32,
     max_message_bytes: Option<usize>,
+    pub(crate) detached: bool,
     status: u16,
     code: String,
     error: String,

@@ -1,10 +1,13 @@
 //! Calls while brokers join, stop, fail and lose their links.
 
+use std::time::Duration;
+
 use rustix::process::Signal;
 
 use super::*;
 use crate::support::data_dir::{signal, suspend};
 use crate::support::link::Link;
+use crate::support::poll::sleep;
 
 /// A worker with one slot and a running call, and a waiting call of the same caller.
 struct Busy<'a> {
@@ -185,6 +188,38 @@ fn stopping_broker_finishes_the_calls_of_its_callers_and_workers() {
         assert_eq!(busy.caller.reply(busy.waiting), "waiting");
     }
     drop(services);
+    assert_eq!(stopping.wait_for_exit().code(), Some(0), "{}", stopping.output());
+}
+
+#[test]
+fn stopping_broker_waits_only_for_the_calls_of_sessions_that_ignore_reconnect() {
+    let endless_drain = |_, builder: BrokerBuilder| builder.set("QUEEN_DRAIN_TIMEOUT_MS", "1h");
+    let cluster = Cluster::<2>::start_with(endless_drain).connected();
+    let stopping = &cluster.brokers[0];
+    let mut busy = Busy::start(cluster.service([2, 2, 1]));
+    let mut cancelled = Busy::start(cluster.service([2, 2, 1]));
+    cancelled.caller.close();
+    cancelled.worker.expect_cancel(&cancelled.held);
+    let service = cluster.service([1, 2, 2]);
+    let mut worker = service.worker(1);
+    let mut http_caller = service.http_call(json!({"payload": "late"}));
+    let held = worker.next_call();
+    let mut idle = stopping.session();
+
+    stopping.send_sigterm();
+    for _ in 0..4 {
+        busy.keep_open();
+        [&mut worker, &mut idle, &mut cancelled.worker].into_iter().for_each(Session::send_pong);
+        sleep(Duration::from_secs(1));
+    }
+    assert_eq!([idle.end(), cancelled.worker.end()], [End::Closed(1001); 2]);
+    assert_eq!(busy.worker.next("ended")["member"], WORKER);
+    sleep(Duration::from_secs(2));
+    busy.worker.send_data([busy.held.echo()]);
+    assert_eq!(busy.caller.reply(busy.running), "running");
+    assert_eq!(busy.worker.end(), End::Closed(1001));
+    worker.send_data([held.echo()]);
+    assert_eq!(http_caller.read().expect(200)["payload"], "late");
     assert_eq!(stopping.wait_for_exit().code(), Some(0), "{}", stopping.output());
 }
 

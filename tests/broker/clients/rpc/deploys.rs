@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
+use super::scatter_gather::{self, complete, gather};
 use super::*;
 use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
 use crate::support::broker::free_port;
@@ -24,9 +25,10 @@ const CALL_TIMEOUT_MS: u64 = 20_000;
 const CALLS_PER_CLIENT: usize = 8;
 const HANDLERS_PER_QUEUE: usize = 2;
 
+/// With this drain timeout, a broker that waits for more than its calls fails the test.
 fn start_cluster(database: &Database) -> [Broker; 3] {
     let brokers = [(); 3].map(|()| {
-        let broker = broker_on(database).start();
+        let broker = broker_on(database).set("QUEEN_DRAIN_TIMEOUT_MS", "1h").start();
         wait_until_connected(&broker);
         broker
     });
@@ -123,6 +125,22 @@ impl Load {
         }
     }
 
+    /// Stops the load even if `deploy` panics.
+    fn stop_after(&self, deploy: impl FnOnce()) {
+        let deployed = catch_unwind(AssertUnwindSafe(deploy));
+        self.is_stopped.store(true, Relaxed);
+        deployed.unwrap_or_else(|panic| resume_unwind(panic));
+    }
+
+    fn restart_each(&self, brokers: &mut [Broker]) {
+        self.wait_for_progress();
+        for broker in brokers {
+            broker.terminate();
+            *broker = broker.restart();
+            self.wait_for_progress();
+        }
+    }
+
     /// Waits until about twice as many calls have finished as are in progress.
     fn wait_for_progress(&self) {
         let target = self.finished.load(Relaxed) + 100;
@@ -174,20 +192,13 @@ fn deploys_lose_no_calls() {
             scope.spawn(|| load.call_from_library(*language, client));
             scope.spawn(|| load.call_over_http(&addresses));
         }
-        let deployed = catch_unwind(AssertUnwindSafe(|| {
-            load.wait_for_progress();
-            for broker in &mut brokers {
-                broker.terminate();
-                *broker = broker.restart();
-                load.wait_for_progress();
-            }
+        load.stop_after(|| {
+            load.restart_each(&mut brokers);
             joined = Some(broker_on(&database).start());
             load.wait_for_progress();
             brokers[0].terminate();
             load.wait_for_progress();
-        }));
-        load.is_stopped.store(true, Relaxed);
-        deployed.unwrap_or_else(|panic| resume_unwind(panic));
+        });
     });
 
     assert_eq!(*load.failures.lock().unwrap(), [""; 0]);
@@ -198,6 +209,70 @@ fn deploys_lose_no_calls() {
     assert_eq!(runs.len() as u64, load.started.load(Relaxed));
     runs.retain(|_, count| *count > 1);
     assert_eq!(runs, BTreeMap::new(), "these jobs ran more than once");
+}
+
+/// Returns a client that tries the brokers in turn, from the one with the index `first`.
+fn connect_from(language: Language, brokers: &[Broker; 3], first: usize) -> Driver {
+    let mut urls = brokers.each_ref().map(Broker::url);
+    urls.rotate_left(first);
+    Driver::new(language, json!({"urls": urls}))
+}
+
+#[test]
+fn stopping_broker_waits_for_long_calls() {
+    let database = database();
+    let brokers = start_cluster(&database);
+    let mut calls = Vec::new();
+    let mut clients = LANGUAGES.map(|it| [0, 1].map(|first| connect_from(it, &brokers, first)));
+    for (language, pair) in clients.iter_mut().enumerate() {
+        // The stopping broker has the caller, the queue or the worker, or all three.
+        for (caller, owner, worker) in [(0, 3, 1), (1, 1, 1), (1, 3, 0), (0, 1, 0)] {
+            let queue = brokers[1].queue_named(&name_with_owners(owner, 2, 3));
+            pair[worker].run("serve", &queue.name, 2);
+            calls.push((language, caller, pair[caller].start(request(&queue, "block"))));
+            // Calls start in order.
+            assert_eq!(pair[caller].call(request(&queue, 1)), 1);
+        }
+    }
+    brokers[0].send_sigterm();
+    // Longer than a broker without calls may take to stop.
+    sleep(Duration::from_millis(queen_types::limits::SHUTDOWN_MS_MAX + 500));
+    clients.iter_mut().flatten().for_each(|client| _ = client.run("release", "", ()));
+    for (language, caller, tag) in calls {
+        assert_eq!(clients[language][caller].wait(tag), "block", "{:?}", LANGUAGES[language]);
+    }
+    assert_eq!(brokers[0].wait_for_exit().code(), Some(0), "{}", brokers[0].output());
+}
+
+#[test]
+fn broadcasts_reach_all_workers_throughout_a_rolling_restart() {
+    let database = database();
+    let mut brokers = start_cluster(&database);
+    let owners = [(1, 5), (2, 6), (3, 4), (4, 1), (5, 2), (6, 3)];
+    let queues = owners.map(|(owner, fallback)| name_with_owners(owner, fallback, 6));
+    let labels = ["a", "b", "c", "d", "e", "f"];
+    let mut clients = Vec::from_iter(labels.iter().enumerate().map(|(index, label)| {
+        let mut client = connect_from(LANGUAGES[index % 3], &brokers, index / 2);
+        for queue in &queues {
+            scatter_gather::serve(&mut client, &brokers[0].queue_named(queue), label);
+        }
+        client
+    }));
+
+    let load = &Load { queues: queues.into(), ..Load::default() };
+    let expected = &complete(json!(labels));
+    thread::scope(|scope| {
+        for client in &mut clients {
+            scope.spawn(move || {
+                while let Some((queue, _)) = load.next_call() {
+                    let call = command("requestMany", queue, ()).timeout_ms(CALL_TIMEOUT_MS);
+                    load.finish(queue, expected, Ok(gather(client, call)));
+                }
+            });
+        }
+        load.stop_after(|| load.restart_each(&mut brokers));
+    });
+    assert_eq!(*load.failures.lock().unwrap(), [""; 0]);
 }
 
 /// The numbers of the jobs that the client's handler has run.

@@ -8,6 +8,7 @@ mod failures;
 mod fake_broker;
 mod handlers;
 mod members;
+mod outages;
 mod protocol;
 mod scatter_gather;
 mod scopes;
@@ -272,6 +273,25 @@ fn hung_service_does_not_delay_calls_to_another() {
         wait_for_pending(hung, 2);
         run_all(client, (0..4).map(|number| request(&healthy, number)));
         assert_eq!(hung.depth()["pending"], 2);
+    });
+}
+
+/// The backlog is that of 500 calls per second after 3 s, and exceeds the default `max_pending`.
+#[test]
+fn backlog_at_a_hung_worker_does_not_delay_calls_to_another() {
+    each_client(json!({}), |client, hung| {
+        let healthy = broker().queue("healthy");
+        client.run("serve", &healthy.name, 1);
+        client.run("serve", &hung.name, 1);
+        // In bursts that do not fill the channels between the shards.
+        for pending in (99..1_000).step_by(100) {
+            client.start_all((0..100).map(|_| request(hung, "hang")));
+            wait_for_pending(hung, pending);
+        }
+        client.start_all((0..500).map(|_| request(hung, "hang")));
+        wait_for_pending(hung, 1_023);
+        run_all(client, (0..4).map(|number| request(&healthy, number)));
+        assert_eq!(hung.depth()["pending"], 1_023);
     });
 }
 

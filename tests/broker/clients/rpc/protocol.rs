@@ -83,6 +83,19 @@ fn limit_holds_while_a_worker_moves_to_another_broker() {
 }
 
 #[test]
+fn token_is_also_renewed_in_a_session_that_only_finishes_its_calls() {
+    each_fake(|fake, client| {
+        let (mut old, serve) = FakeSession::start_service(fake, client);
+        old.assign(&serve, 0, "block");
+        old.send(json!({"op": "reconnect"}));
+        let (mut new, _) = fake.accept();
+        new.accept("serve");
+        client.run("token", "", "second");
+        assert_eq!([&old.expect("renew")["token"], &new.expect("renew")["token"]], ["second"; 2]);
+    });
+}
+
+#[test]
 fn undecodable_frame_fails_only_its_own_call() {
     let faults = [
         json!({"raw": "{"}),

@@ -3,12 +3,12 @@
 use super::*;
 
 /// Starts a broadcast worker that replies with `label`, or behaves as it says.
-fn serve(client: &mut Driver, queue: &Queue, label: &str) {
+pub(super) fn serve(client: &mut Driver, queue: &Queue, label: &str) {
     run_all(client, [command("serveBroadcast", &queue.name, 4).label(label)]);
 }
 
 /// Returns the outcome of the call, with its replies sorted.
-fn gather(client: &mut Driver, call: Command) -> Value {
+pub(super) fn gather(client: &mut Driver, call: Command) -> Value {
     let mut outcome = client.call(call);
     outcome["replies"].as_array_mut().unwrap().sort_by_key(Value::to_string);
     outcome
@@ -18,7 +18,7 @@ fn request_many(queue: &Queue) -> Command {
     command("requestMany", &queue.name, ())
 }
 
-fn complete(replies: Value) -> Value {
+pub(super) fn complete(replies: Value) -> Value {
     json!({"replies": replies, "error": null, "missing": null})
 }
 
@@ -70,6 +70,22 @@ fn closed_worker_is_not_waited_for() {
             });
             assert_eq!(gather(&mut caller, request_many(queue)), complete(json!(["a"])), "{op}");
         }
+    });
+}
+
+#[test]
+fn calls_in_progress_end_at_the_last_reply_when_a_worker_closes() {
+    each_client(json!({}), |client, queue| {
+        let mut caller = connect(Language::Rust, &broker());
+        serve(&mut caller, queue, "a");
+        run_all(client, [command("serveBroadcast", &queue.name, 1).label("block")]);
+        let tags = caller.start_all([request_many(queue), request_many(queue)]);
+        wait_for_pending(queue, 1);
+        let closing = client.start(command("close", &queue.name, ()));
+        assert_eq!(caller.wait(tags[1]), complete(json!(["a"])));
+        client.run("release", "", ());
+        assert_eq!(caller.wait(tags[0]), complete(json!(["a", "block"])));
+        client.outcome(closing).unwrap();
     });
 }
 

@@ -1,0 +1,108 @@
+//! Calls and topics while one broker, or every broker, has no database.
+
+use super::*;
+use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
+use crate::support::Database;
+use crate::support::link::Link;
+use crate::support::queue::name_with_owners;
+
+/// Returns members 1 and 2, each with its link to the database.
+fn start_pair(database: &Database) -> [(Broker, Arc<Link>); 2] {
+    let pair = [(); 2].map(|()| {
+        let link = Link::start();
+        link.set_target(database.server().port());
+        let broker = broker_on(database).set("DATABASE_URL", database.proxy_url(link.port)).start();
+        wait_until_connected(&broker);
+        (broker, link)
+    });
+    pair.iter().for_each(|(broker, _)| broker.wait_for_members(2));
+    pair
+}
+
+fn connect_to(language: Language, brokers: &[&Broker]) -> Driver {
+    Driver::new(language, json!({"urls": Vec::from_iter(brokers.iter().map(|it| it.url()))}))
+}
+
+fn readiness(broker: &Broker) -> (u16, Value) {
+    let response = broker.plain_client().get("/readyz");
+    (response.status, response.json()["status"].take())
+}
+
+#[test]
+fn clients_leave_an_evicted_broker_and_calls_through_it_succeed() {
+    let database = database();
+    let [(member, _), (evicted, link)] = &start_pair(&database);
+    let queues = [(1, 2), (2, 1)].map(|(owner, next)| name_with_owners(owner, next, 2));
+    let mut worker = connect(Language::Rust, member);
+    queues.iter().for_each(|queue| _ = worker.run("serve", queue, 4));
+    let mut moving = LANGUAGES.map(|language| connect_to(language, &[evicted, member]));
+    let mut staying = LANGUAGES.map(|language| connect(language, evicted));
+    for client in moving.iter_mut().chain(&mut staying) {
+        client.run("serve", &name_with_owners(2, 1, 2), 1);
+    }
+
+    link.set_blocked(true);
+    eventually_within(DEADLINE, "it knows of its eviction", || evicted.members().len() == 1);
+    for client in &mut staying {
+        queues.iter().for_each(|queue| assert_eq!(client.run("request", queue, 1), 1));
+    }
+    // The reply of an HTTP worker reaches only members.
+    let polled = member.queue_named(&name_with_owners(1, 2, 2));
+    for client in &mut moving {
+        wait_for_events(client, "connected", 2);
+        let tag = client.start(request(&polled, 2));
+        let envelope = take(&polled);
+        let inbox = member.queue_named(envelope["replyTo"].as_str().unwrap());
+        inbox.push(&[json!({"id": envelope["id"], "data": 3})]);
+        assert_eq!(client.wait(tag), 3);
+    }
+    assert_eq!(readiness(evicted), (503, "evicted".into()));
+    for client in &mut staying {
+        wait_for_events(client, "connected", 2);
+        assert_eq!(client.run("request", &queues[1], 4), 4);
+    }
+
+    link.set_blocked(false);
+    eventually_within(DEADLINE, "it has joined again", || readiness(evicted).0 == 200);
+}
+
+#[test]
+fn broker_that_restarts_during_an_outage_is_used_only_if_there_is_no_other() {
+    let database = database();
+    let [(member, first_link), (stopped, second_link)] = &start_pair(&database);
+    let service = name_with_owners(1, 2, 2);
+    let mut worker = connect(Language::Rust, member);
+    worker.run("serve", &service, 4);
+    let topic = name_with_owners(1, 2, 2);
+    worker.run("subscribe", &topic, ());
+    for link in [first_link, second_link] {
+        link.set_blocked(true);
+        link.cut();
+    }
+    stopped.terminate();
+    let restarted = &stopped.restart();
+
+    for (number, language) in LANGUAGES.into_iter().enumerate() {
+        let mut client = connect_to(language, &[restarted, member]);
+        assert_eq!(client.call(command("request", &service, 1)), 1, "{language:?}");
+        client.run("publish", &topic, number);
+        while worker.call(command("next", &topic, ())) != number {}
+    }
+
+    // The restarted broker becomes member 3. One of these topics stays on it, and the other moves.
+    let topics = [(3, 1), (1, 3)].map(|(owner, next)| name_with_owners(owner, next, 3));
+    let unreachable = format!("http://127.0.0.1:{}", Link::start().port);
+    let mut clients = LANGUAGES.map(|language| {
+        let mut client = Driver::new(language, json!({"urls": [restarted.url(), unreachable]}));
+        let local = format!("{language:?}");
+        client.run("serve", &local, 1);
+        assert_eq!(client.run("request", &local, 2), 2);
+        topics.iter().for_each(|topic| _ = client.run("subscribe", topic, ()));
+        assert_eq!(count_events(&mut client, "connected"), 1, "{language:?}");
+        client
+    });
+    [first_link, second_link].iter().for_each(|link| link.set_blocked(false));
+    for client in &mut clients {
+        topics.iter().for_each(|topic| assert_eq!(read(client, topic, 1), json!(["gap"])));
+    }
+}

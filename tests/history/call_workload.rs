@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use queen_rpc::{Client, Error, Options, Service};
+use queen_rpc::{Client, Error, Options, ServeOptions, Service};
 use serde_json::json;
 use tokio::runtime::{self, Runtime};
 
-use crate::checker::calls::CallOutcome;
+use crate::checker::calls::{Broadcast, CallOutcome};
 use crate::cluster::{BROKERS, RECOVERY_TIMEOUT};
 use crate::support::eventually_within;
 use crate::workload::{Outcome, Session};
@@ -20,13 +20,16 @@ use crate::workload::{Outcome, Session};
 const QUEUES: usize = 6;
 /// Some calls end during a fault, and some outlast it.
 const TIMEOUTS_MS: [u64; 3] = [300, 2_000, 7_000];
+/// Short, so that each queue gets broadcasts throughout a fault.
+const BROADCAST_TIMEOUTS_MS: [u64; 2] = [300, 1_000];
 /// Long enough that requests queue up.
 const HANDLER_MS_MAX: u64 = 100;
 
-pub(crate) const OPERATIONS: [fn(&mut Session<'_>); 4] =
-    [call_from_library, call_from_library, call_over_http, call_over_http];
+pub(crate) const OPERATIONS: [fn(&mut Session<'_>); 5] =
+    [call_from_library, call_from_library, call_over_http, call_over_http, broadcast_to_any];
 
 /// One library client per broker. Each serves a share of the queues, and every queue has two.
+/// Each is also a broadcast worker of every queue.
 pub(crate) struct Services {
     clients: [Client; BROKERS],
     _running: Vec<Service>,
@@ -60,6 +63,18 @@ impl Services {
             let client: &Client = &clients[index % BROKERS];
             running.push(runtime.block_on(client.serve(&queue, handler, 1)).unwrap());
         }
+        for index in 0..BROKERS * QUEUES {
+            let (runs, worker) = (Arc::clone(&runs), index % BROKERS);
+            let handler = move |first: u64| {
+                let number = first + worker as u64;
+                *runs.lock().unwrap().entry(number).or_default() += 1;
+                async move { Ok::<_, Infallible>(number) }
+            };
+            let queue = queue_name(index / BROKERS);
+            let options = ServeOptions { broadcast: true, ..ServeOptions::default() };
+            let client: &Client = &clients[worker];
+            running.push(runtime.block_on(client.serve(&queue, handler, options)).unwrap());
+        }
         Services { clients, _running: running, runs, next_number: AtomicU64::new(0), runtime }
     }
 
@@ -79,6 +94,11 @@ pub(crate) fn finish(session: &mut Session<'_>) {
             matches!(call(session, &queue), CallOutcome::Replied(_))
         });
     }
+    for queue in 0..QUEUES {
+        eventually_within(RECOVERY_TIMEOUT, "all broadcast workers reply", || {
+            broadcast(session, queue) == BROKERS
+        });
+    }
     let workload = session.workload;
     workload.history().calls.runs = workload.services.runs.lock().unwrap().clone();
 }
@@ -95,13 +115,58 @@ fn call(session: &mut Session<'_>, queue: &str) -> CallOutcome {
     let reply = services.clients[session.broker].request(queue, number, timeout);
     let outcome = match services.runtime.block_on(reply) {
         Ok(reply) => CallOutcome::Replied(reply),
-        Err(
-            Error::Timeout | Error::OutcomeUnknown(_) | Error::WorkerLost | Error::ReplyDropped,
-        ) => CallOutcome::Unknown,
-        Err(_) => CallOutcome::DidNotRun,
+        Err(error) => outcome_of(&error),
     };
     session.workload.history().calls.outcomes.insert(number, outcome);
     outcome
+}
+
+fn outcome_of(error: &Error) -> CallOutcome {
+    match error {
+        Error::Timeout | Error::OutcomeUnknown(_) | Error::WorkerLost | Error::ReplyDropped => {
+            CallOutcome::Unknown
+        }
+        _ => CallOutcome::DidNotRun,
+    }
+}
+
+fn broadcast_to_any(session: &mut Session<'_>) {
+    let queue = session.rng.usize(..QUEUES);
+    broadcast(session, queue);
+}
+
+/// Returns the number of replies. The part of each worker has a call number of its own.
+fn broadcast(session: &mut Session<'_>, queue: usize) -> usize {
+    let workload = session.workload;
+    let Services { clients, runtime, next_number, .. } = &workload.services;
+    let first = next_number.fetch_add(BROKERS as u64, Ordering::Relaxed);
+    let timeout = Duration::from_millis(session.rng.choice(BROADCAST_TIMEOUTS_MS).unwrap());
+    let start = workload.now();
+    let mut outcomes = [CallOutcome::Unknown; BROKERS];
+    let mut workers = Vec::new();
+    let mut is_complete = true;
+    match runtime.block_on(clients[session.broker].request_many(&queue_name(queue), first, timeout))
+    {
+        Ok(mut replies) => {
+            while let Some(reply) = runtime.block_on(replies.next::<u64>()) {
+                is_complete &= reply.is_ok();
+                if let Ok(number) = reply {
+                    let worker = (number - first) as usize;
+                    outcomes[worker] = CallOutcome::Replied(number);
+                    workers.push(worker);
+                }
+            }
+        }
+        Err(error) => {
+            is_complete = error.code() == "no_responders";
+            outcomes.fill(outcome_of(&error));
+        }
+    }
+    let (end, replies) = (workload.now(), workers.len());
+    let calls = &mut workload.history().calls;
+    calls.outcomes.extend((first..).zip(outcomes));
+    calls.broadcasts.push(Broadcast { queue, start, end, workers, is_complete });
+    replies
 }
 
 fn call_over_http(session: &mut Session<'_>) {

@@ -48,6 +48,18 @@ impl Cluster {
         leader.unwrap()
     }
 
+    /// Separates all brokers from PostgreSQL.
+    pub(crate) fn disconnect_database(&self) {
+        for node in &self.nodes {
+            node.to_database.set_blocked(true);
+            node.to_database.cut();
+        }
+    }
+
+    pub(crate) fn reconnect_database(&self) {
+        self.nodes.iter().for_each(|node| node.to_database.set_blocked(false));
+    }
+
     /// Waits until each broker lists the same members, and reaches all of them.
     pub(crate) fn wait_for_members(&self) {
         eventually_within(RECOVERY_TIMEOUT, "the brokers agree on the members", || {

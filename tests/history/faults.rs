@@ -22,6 +22,10 @@ pub(crate) enum Fault {
     IsolateBroker,
     /// A broker receives the requests of its peers, but its responses do not reach them.
     OneWayCut,
+    /// Separates a broker from PostgreSQL until it has been evicted.
+    LoseDatabase,
+    /// Restarts a broker while none reaches PostgreSQL.
+    RestartDuringOutage,
     DelayCommit,
     CrashPrimary,
     FreezeStandby,
@@ -31,11 +35,13 @@ pub(crate) enum Fault {
 }
 
 /// Every run includes these, however short it is.
-pub(crate) const REQUIRED: [Fault; 7] = [
+pub(crate) const REQUIRED: [Fault; 9] = [
     Fault::KillBroker,
     Fault::FreezeBroker,
     Fault::CutConnections,
     Fault::OneWayCut,
+    Fault::LoseDatabase,
+    Fault::RestartDuringOutage,
     Fault::DelayCommit,
     Fault::PromoteStandby,
     Fault::RestoreDataDir,
@@ -105,6 +111,8 @@ impl Injector<'_> {
                 node.from_peers.cut();
                 node.from_peers.set_responses_blocked(false);
             }
+            Fault::LoseDatabase => self.lose_database(victim),
+            Fault::RestartDuringOutage => self.restart_during_outage(victim),
             Fault::CrashPrimary => {
                 self.cluster.primary.server().kill_all();
                 sleep_up_to(rng, 2_000);
@@ -122,6 +130,29 @@ impl Injector<'_> {
             Fault::PromoteStandby => self.promote_standby(),
             Fault::RestoreDataDir => self.restore_data_dir(victim),
         }
+    }
+
+    fn lose_database(&mut self, victim: usize) {
+        // A broker that has not joined is not ready either.
+        self.cluster.wait_for_members();
+        let node = &self.cluster.nodes[victim];
+        node.to_database.set_blocked(true);
+        node.to_database.cut();
+        eventually_within(RECOVERY_TIMEOUT, "the broker is evicted", || {
+            node.broker.plain_client().get("/readyz").status == 503
+        });
+        sleep_up_to(&mut self.rng, 2_000);
+        node.to_database.set_blocked(false);
+    }
+
+    fn restart_during_outage(&mut self, victim: usize) {
+        self.cluster.wait_for_members();
+        self.cluster.disconnect_database();
+        let node = &mut self.cluster.nodes[victim];
+        node.kill();
+        node.restart();
+        sleep_up_to(&mut self.rng, 2_000);
+        self.cluster.reconnect_database();
     }
 
     /// Delays a leader's commit in the network until its successor has moved the same cursor further.
@@ -185,17 +216,13 @@ impl Injector<'_> {
 
     /// Separates all brokers from PostgreSQL until `broker` has spooled a push.
     fn spool_pushes(&mut self, broker: usize) {
-        let links = self.cluster.nodes.each_ref().map(|node| &node.to_database);
         let spooled = self.workload.count_spooled(broker);
-        for link in links {
-            link.set_blocked(true);
-            link.cut();
-        }
+        self.cluster.disconnect_database();
         eventually_within(RECOVERY_TIMEOUT, "a push is spooled", || {
             self.workload.count_spooled(broker) > spooled
         });
         sleep_up_to(&mut self.rng, 1_000);
-        links.iter().for_each(|link| link.set_blocked(false));
+        self.cluster.reconnect_database();
     }
 
     /// Fails over while the primary has unreplicated commits. In half of the cases the old primary

@@ -61,6 +61,9 @@ pub(crate) enum Rule {
     HandlersRunOnce,
     /// No handler runs for a call whose error says that none has.
     RejectedCallsDoNotRun,
+    /// A broadcast that ends without an error has a reply from every worker, except those that may
+    /// have been absent for 5 s.
+    CompleteBroadcasts,
     /// If a subscriber misses a message, a gap lies between the messages before and after it.
     GapsMarkLosses,
     /// If it misses the last messages, or one that was published around a move, a gap follows.

@@ -323,9 +323,10 @@ fn status_and_code_of(err: &RequestError) -> (u16, &'static str) {
         RequestError::WorkerLost => (502, "worker_lost"),
         RequestError::CallTimeout { .. } => (504, "timeout"),
         RequestError::ReplyDropped => (502, "reply_dropped"),
-        RequestError::StoppedDuringCall | RequestError::PublishUnconfirmed => {
-            (503, "outcome_unknown")
-        }
+        RequestError::UnexpectedPart => (502, "invalid_reply"),
+        RequestError::StoppedDuringCall
+        | RequestError::StreamInterrupted
+        | RequestError::PublishUnconfirmed => (503, "outcome_unknown"),
         RequestError::ForwardFailed { .. } | RequestError::OwnerUnreachable => {
             (503, "ephemeral_forward_failed")
         }

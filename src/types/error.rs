@@ -94,6 +94,12 @@ pub enum RequestError {
     StoppedDuringCall,
     #[error("the link to the queue's broker failed; the message may have been published")]
     PublishUnconfirmed,
+    #[error("the link to the queue's broker failed, so the streamed reply is incomplete")]
+    StreamInterrupted,
+    #[error(
+        "the worker has sent a part of a reply that was not requested as a stream, or without credit"
+    )]
+    UnexpectedPart,
     /// Nothing was sent to the broker that owns the ephemeral queue.
     #[error(
         "the queue's broker is unreachable and nothing has changed; retry, or see GET \

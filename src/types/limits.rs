@@ -169,6 +169,11 @@ pub const SESSION_CALLS_MAX: usize = 65_536;
 /// The timeout of a session's call: one day.
 pub const CALL_TIMEOUT_MS_MAX: u32 = 86_400_000;
 
+/// A worker may send another part of a streamed reply while the parts that its caller has yet to
+/// consume are smaller than this. Each part counts as its body and [`STREAM_PART_BYTES`].
+pub const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
+pub const STREAM_PART_BYTES: u32 = 256;
+
 /// The credit that a subscriber can hold.
 pub const CREDIT_MAX: u32 = 1_000_000;
 /// The timeout of a session's publish or request for members.

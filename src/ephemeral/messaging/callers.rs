@@ -9,6 +9,7 @@ use slab::Slab;
 use super::message::{BroadcastPart, Message, ToCaller, ToHome};
 use super::router::{Caller, Output, Router};
 use super::scan_timer::ScanTimer;
+use super::window::Window;
 use crate::types::{Call, CallId, CallKind, CallerEvent, NewCall, Outcome, QueueAddress, Route};
 use queen_api::Failure;
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
@@ -46,6 +47,8 @@ struct Pending {
     timeout_ms: u32,
     deadline: MonoTime,
     progress: Progress,
+    /// Used only by a stream.
+    window: Window,
 }
 
 #[derive(Debug)]
@@ -172,6 +175,7 @@ impl Callers {
             timeout_ms,
             deadline,
             progress,
+            window: Window::default(),
         });
         self.timer.add(now, deadline);
         self.send(router, now, call);
@@ -199,6 +203,15 @@ impl Callers {
         }
     }
 
+    pub(super) fn consume(&mut self, router: &mut Router, caller: Caller, bytes: u32) {
+        if let Some(call) = self.find(caller)
+            && let Pending { home: Some(home), queue, window, .. } = &mut self.calls[call.key()]
+            && let Some(bytes) = window.add_credit(bytes)
+        {
+            router.send(*home, Message::Home(Arc::clone(queue), ToHome::Credit { call, bytes }));
+        }
+    }
+
     /// Ends a call that may still be waiting or running.
     pub(super) fn abort(&mut self, router: &mut Router, id: CallId, err: RequestError) {
         let caller = self.calls[id.key()].caller;
@@ -220,6 +233,14 @@ impl Callers {
         match (event, &mut pending.progress) {
             (ToCaller::Rejected(failure), _) => self.reject(router, now, id, failure),
             (ToCaller::Returned(call), _) => self.send(router, now, call),
+            (ToCaller::Stream(Some(part)), _) => {
+                pending.window.add_part(part.body().map_or(0, |body| body.bytes.len()));
+                router.emit(Output::Caller(pending.caller, CallerEvent::Part(part)));
+            }
+            (ToCaller::Stream(None), _) => {
+                let caller = self.remove(id).caller;
+                router.emit(Output::Caller(caller, CallerEvent::End));
+            }
             (ToCaller::Moved(part), Progress::Broadcast(parts)) => {
                 parts.moved.push(part);
                 self.timer.add(now, now.after_ms(MOVED_PART_DELAY_MS));
@@ -272,14 +293,13 @@ impl Callers {
 
     /// Fails the requests that only the queue's owner can end. A worker's reply takes another way.
     pub(super) fn on_link_closed(&mut self, router: &mut Router, route: Route) {
-        let lost =
-            self.calls.iter().filter(|(_, it)| it.home == Some(route) && !it.kind.is_for_worker());
+        let lost = self.calls.iter().filter(|(_, pending)| pending.home == Some(route));
         for (id, kind) in Vec::from_iter(lost.map(|(_, pending)| (pending.id, pending.kind))) {
-            let is_publish = matches!(kind, CallKind::Publish { .. });
-            let err = if is_publish {
-                RequestError::PublishUnconfirmed
-            } else {
-                RequestError::OwnerUnreachable
+            let err = match kind {
+                CallKind::Single | CallKind::Broadcast => continue,
+                CallKind::Stream => RequestError::StreamInterrupted,
+                CallKind::Publish { .. } => RequestError::PublishUnconfirmed,
+                CallKind::Members(_) => RequestError::OwnerUnreachable,
             };
             self.abort(router, id, err);
         }

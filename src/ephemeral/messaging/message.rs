@@ -59,6 +59,16 @@ pub enum ToHome {
         call: Arc<Call>,
         part: u32,
     },
+    /// A part of a streamed reply, or its end.
+    Stream {
+        call: CallId,
+        part: Option<Outcome>,
+    },
+    /// The caller has consumed this much of a stream.
+    Credit {
+        call: CallId,
+        bytes: u32,
+    },
     /// Follows [`ToCaller::Moved`].
     Part(BroadcastPart),
     Topic(LogAddress, ToTopic),
@@ -105,7 +115,7 @@ pub enum ToLog {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToMember {
     Registered,
-    /// The last message of a registration, apart from cancellations. It has no error if it confirms
+    /// The last message of a registration, apart from those about running calls. It has no error if it confirms
     /// [`ToHome::Unregister`].
     Ended(Option<Box<Failure>>),
     Assign {
@@ -113,6 +123,11 @@ pub enum ToMember {
         part: u32,
     },
     Cancel(JobId),
+    /// See [`ToHome::Credit`].
+    Credit {
+        job: JobId,
+        bytes: u32,
+    },
 }
 
 /// From a queue's home shard or a worker's shard to the caller's shard.
@@ -120,6 +135,8 @@ pub enum ToMember {
 pub enum ToCaller {
     /// The outcome at one worker. It ends the call, unless that is a broadcast.
     Part(u32, Outcome),
+    /// See [`ToHome::Stream`].
+    Stream(Option<Outcome>),
     /// No worker has received the call, and none will.
     Rejected(Box<Failure>),
     /// A broadcast has this many parts, numbered from 0.
@@ -211,7 +228,11 @@ impl Message {
             | Message::Caller { event: ToCaller::Moved(BroadcastPart { call, .. }), .. }
             | Message::Caller { event: ToCaller::Returned(call), .. } => Some(&call.body),
             Message::Home(_, ToHome::Finished { undelivered, .. }) => undelivered.as_ref()?.body(),
-            Message::Caller { event: ToCaller::Part(_, outcome), .. } => outcome.body(),
+            Message::Home(_, ToHome::Stream { part: Some(outcome), .. })
+            | Message::Caller {
+                event: ToCaller::Part(_, outcome) | ToCaller::Stream(Some(outcome)),
+                ..
+            } => outcome.body(),
             _ => None,
         }
     }
@@ -269,6 +290,16 @@ impl Message {
         }
     }
 
+    pub(super) fn outcome_mut(&mut self) -> Option<&mut Outcome> {
+        match self {
+            Message::Home(_, ToHome::Finished { undelivered, .. }) => undelivered.as_deref_mut(),
+            Message::Home(_, ToHome::Stream { part, .. })
+            | Message::Caller { event: ToCaller::Stream(part), .. } => part.as_mut(),
+            Message::Caller { event: ToCaller::Part(_, outcome), .. } => Some(outcome),
+            _ => None,
+        }
+    }
+
     /// A small message may overtake a large one on a link, unless they have the same key.
     pub fn order_key(&self) -> u32 {
         match self {
@@ -283,9 +314,11 @@ impl Message {
                 _,
                 ToHome::Returned { call, .. } | ToHome::Part(BroadcastPart { call, .. }),
             ) => call.id.key() as u32,
-            Message::Home(_, ToHome::Cancel(call)) | Message::Caller { call, .. } => {
-                call.key() as u32
-            }
+            Message::Home(
+                _,
+                ToHome::Cancel(call) | ToHome::Stream { call, .. } | ToHome::Credit { call, .. },
+            )
+            | Message::Caller { call, .. } => call.key() as u32,
             Message::Member(address, _) => !(address.serial as u32),
             Message::Home(_, ToHome::Register(register)) => register.member.id.low_bits(),
             Message::Home(_, ToHome::Finished { job, .. }) => job.call.key() as u32,
@@ -311,6 +344,7 @@ impl Message {
     pub fn decode(now: MonoTime, fields: &[u8], bytes: Bytes) -> Option<Message> {
         let (mut message, remaining_us): (Message, Option<u64>) =
             postcard::from_bytes(fields).ok()?;
+        let has_call = message.call_mut().is_some();
         if let Some(call) = message.call_mut().and_then(Arc::get_mut) {
             call.deadline = MonoTime::from_us(now.as_us().saturating_add(remaining_us?));
         }
@@ -319,11 +353,8 @@ impl Message {
                 Arc::get_mut(publication)?.split_payloads(bytes)?;
                 return Some(message);
             }
-            Message::Home(_, ToHome::Finished { undelivered, .. }) => {
-                undelivered.as_mut().and_then(|outcome| outcome.body_mut())
-            }
-            Message::Caller { event: ToCaller::Part(_, outcome), .. } => outcome.body_mut(),
-            other => other.call_mut().and_then(Arc::get_mut).map(|call| &mut call.body),
+            other if has_call => other.call_mut().and_then(Arc::get_mut).map(|call| &mut call.body),
+            other => other.outcome_mut().and_then(Outcome::body_mut),
         };
         if let Some(body) = body {
             body.bytes = bytes;

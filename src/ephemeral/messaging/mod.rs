@@ -37,7 +37,7 @@
 //! | Home shard | `services`, `service`, `pool`, `capacity`, `topic`, `publishes` |
 //! | Worker's shard | `workers` |
 //! | Subscriber's shard | `subscribers`, `fan_out`, `log`, `turns` |
-//! | All | `message`, `router`, `registrar`, `census`, `dropped`, `scan_timer` |
+//! | All | `message`, `router`, `registrar`, `census`, `dropped`, `scan_timer`, `window` |
 
 mod callers;
 mod capacity;
@@ -56,6 +56,7 @@ mod services;
 mod subscribers;
 mod topic;
 mod turns;
+mod window;
 mod workers;
 
 use std::sync::Arc;
@@ -78,7 +79,7 @@ pub use workers::{NewWorker, UnsentCall};
 use crate::registry::QueueRegistry;
 use crate::shard::{Effect, Shard};
 use crate::types::{
-    Call, CallId, Destination, Incarnation, LinkId, NewCall, Outcome, Pushed, QueueAddress,
+    Body, Call, CallId, Destination, Incarnation, LinkId, NewCall, Outcome, Pushed, QueueAddress,
     QueueEvent, Reply, ReplyPush, Route,
 };
 use queen_api::Failure;
@@ -164,6 +165,22 @@ impl Messaging {
         outcome: Option<Outcome>,
     ) {
         self.workers.answer(&mut self.router, now, member, number, outcome);
+    }
+
+    /// Passes on a part of a worker's streamed reply. `None` ends the stream, and frees the slot.
+    pub fn stream(
+        &mut self,
+        now: MonoTime,
+        member: SessionMember,
+        number: u32,
+        part: Option<Body>,
+    ) {
+        self.workers.stream(&mut self.router, now, member, number, part);
+    }
+
+    /// Lets the worker of a stream continue, because its caller has consumed this much.
+    pub fn consume(&mut self, caller: Caller, bytes: u32) {
+        self.callers.consume(&mut self.router, caller, bytes);
     }
 
     /// Lets a subscriber receive more messages, or frees slots that [`NewWorker::busy`] has reported.
@@ -357,7 +374,6 @@ impl Messaging {
     /// Fails the call or reply in a message, or drops its published messages, for a link that has too much unsent data. Returns the
     /// message that must be sent even so, if any.
     pub fn on_congested(&mut self, link: LinkId, mut message: Message) -> Option<Message> {
-        let dropped = || Outcome::failure(RequestError::ReplyDropped);
         let response = match &mut message {
             &mut Message::Log(log, ToLog::Messages { .. }) => {
                 let route = Route::Link { core: self.router.core, link };
@@ -381,19 +397,12 @@ impl Messaging {
                 let undelivered = Some(Box::new(Outcome::failure(LINK_CONGESTED)));
                 Message::Home(Arc::clone(&call.queue), ToHome::Finished { job, undelivered })
             }
-            Message::Caller { event: ToCaller::Part(_, outcome), .. }
-                if outcome.body().is_some() =>
-            {
-                *outcome = dropped();
+            other => {
+                if let Some(outcome) = other.outcome_mut().filter(|it| it.body().is_some()) {
+                    *outcome = Outcome::failure(RequestError::ReplyDropped);
+                }
                 return Some(message);
             }
-            Message::Home(_, ToHome::Finished { undelivered: Some(outcome), .. })
-                if outcome.body().is_some() =>
-            {
-                **outcome = dropped();
-                return Some(message);
-            }
-            _ => return Some(message),
         };
         self.on_link_message(link, response);
         None

@@ -79,6 +79,11 @@ pub enum MemberEvent {
     /// The worker must answer the call under this number.
     Call(u32, Arc<Call>),
     Cancel(u32),
+    /// The caller of the stream with this number has consumed this many bytes.
+    Credit {
+        number: u32,
+        bytes: u32,
+    },
     /// The member gets no more calls or messages.
     Ended {
         /// Set if `Started` has not been reported.

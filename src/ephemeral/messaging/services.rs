@@ -372,6 +372,8 @@ impl Services {
             ToHome::Finished { job, undelivered } => {
                 service.finish(router, now, job, undelivered.map(|outcome| *outcome));
             }
+            ToHome::Stream { call, part } => service.relay(router, call, part),
+            ToHome::Credit { call, bytes } => service.relay_credit(router, call, bytes),
             ToHome::Cancel(call) => service.cancel(router, call),
             ToHome::Returned { call, part } => service.take_back(router, now, call, part),
             ToHome::Register(register) => {

@@ -17,8 +17,9 @@ use super::message::{
 use super::registrar::{Membership, Registrar};
 use super::router::{MemberEvent, Output, Router};
 use super::scan_timer::ScanTimer;
+use super::window::Window;
 use crate::registry::OverheadCharge;
-use crate::types::{Call, CallOrigin, Member, Outcome, QueueAddress, Route};
+use crate::types::{Body, Call, CallKind, CallOrigin, Member, Outcome, QueueAddress, Route};
 use queen_api::Failure;
 use queen_types::{MemberNumber, MonoTime, Placement, RequestError};
 
@@ -104,6 +105,8 @@ struct Held {
     serial: u64,
     deadline: MonoTime,
     is_cancelled: bool,
+    /// Set for a stream, all of which passes through the service.
+    window: Option<Window>,
 }
 
 impl Workers {
@@ -320,8 +323,10 @@ impl Workers {
         match (message, worker) {
             (ToMember::Assign { call, part }, _) if is_current => {
                 let job = JobId { call: call.id, part };
-                let Call { origin, deadline, .. } = *call;
-                let held = Held { job, origin, home: from, serial, deadline, is_cancelled: false };
+                let Call { origin, deadline, kind, .. } = *call;
+                let window = (kind == CallKind::Stream).then(Window::default);
+                let held =
+                    Held { job, origin, home: from, serial, deadline, is_cancelled: false, window };
                 let number = self.by_session[member.session as usize].hold(member.id, held);
                 self.entries += 1;
                 self.timer.add(now, deadline);
@@ -332,6 +337,14 @@ impl Workers {
                 if let Some(&number) = worker.numbers.get(&job) {
                     let held = worker.held.get_mut(&number).expect("a number has a call");
                     held.cancel(router, member, number);
+                }
+            }
+            (ToMember::Credit { job, bytes }, Some(worker)) => {
+                if let Some(&number) = worker.numbers.get(&job)
+                    && let Some(Held { window: Some(window), .. }) = worker.held.get_mut(&number)
+                    && let Some(bytes) = window.add_credit(bytes)
+                {
+                    router.emit(Output::Member(member, MemberEvent::Credit { number, bytes }));
                 }
             }
             (ToMember::Registered, Some(worker)) if is_current => {
@@ -397,6 +410,37 @@ impl Workers {
         }
     }
 
+    /// Passes on a part of a streamed reply, or its end.
+    pub(super) fn stream(
+        &mut self,
+        router: &mut Router,
+        now: MonoTime,
+        member: SessionMember,
+        number: u32,
+        part: Option<Body>,
+    ) {
+        let Some(worker) = Self::get_mut(&mut self.by_session, member) else {
+            return;
+        };
+        let Some(held) = worker.held.get_mut(&number) else {
+            return;
+        };
+        let is_allowed = held.window.as_mut().is_some_and(|window| {
+            part.as_ref().is_none_or(|body| window.add_part(body.bytes.len()))
+        });
+        if !is_allowed {
+            held.cancel(router, member, number);
+            let failure = Outcome::failure(RequestError::UnexpectedPart);
+            return self.answer(router, now, member, number, Some(failure));
+        }
+        let is_end = part.is_none();
+        let message = ToHome::Stream { call: held.job.call, part: part.map(Outcome::Reply) };
+        router.send(held.home, Message::Home(Arc::clone(&worker.membership.queue), message));
+        if is_end {
+            self.answer(router, now, member, number, None);
+        }
+    }
+
     /// Frees slots that calls from an earlier session have occupied.
     pub(super) fn add_credit(&mut self, router: &mut Router, member: SessionMember, slots: u32) {
         if let Some(worker) = Self::get_mut(&mut self.by_session, member) {
@@ -407,6 +451,17 @@ impl Workers {
     }
 
     pub(super) fn on_link_closed(&mut self, router: &mut Router, now: MonoTime, route: Route) {
+        for (session, workers) in (0..).zip(&mut self.by_session) {
+            for (&id, worker) in &mut workers.by_id {
+                let is_cut = |held: &Held| held.home == route && held.window.is_some();
+                let mut streams =
+                    Vec::from_iter(worker.held.iter_mut().filter(|(_, it)| is_cut(it)));
+                streams.sort_unstable_by_key(|&(&number, _)| number);
+                for (&number, held) in streams {
+                    held.cancel(router, SessionMember { session, id }, number);
+                }
+            }
+        }
         let lost = self.all().filter(|(_, it)| it.membership.uses(route)).map(|(member, _)| member);
         for member in Vec::from_iter(lost) {
             let worker = Self::get_mut(&mut self.by_session, member).expect("listed above");
@@ -498,7 +553,7 @@ impl Worker {
         let mut undelivered = None;
         // The caller may wait even for a cancelled call, if only its link to the service has failed.
         if let Some(outcome) = outcome {
-            match router.to_caller(origin) {
+            match router.to_caller(origin).filter(|_| held.window.is_none()) {
                 Some(route) => {
                     router.tell_caller(
                         route,
@@ -538,7 +593,7 @@ fn return_call(router: &mut Router, home: Route, call: Arc<Call>, part: u32) {
 mod tests {
     use super::*;
     use crate::registry::tests::registry;
-    use crate::types::{Body, CallId, CallKind, MemberKind};
+    use crate::types::{CallId, MemberKind};
     use queen_types::TenantId;
 
     #[test]

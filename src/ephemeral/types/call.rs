@@ -64,6 +64,8 @@ impl Call {
 pub enum CallKind {
     /// For one worker.
     Single,
+    /// For one worker, which may reply in parts.
+    Stream,
     /// For every broadcast worker.
     Broadcast,
     /// For the queue itself, which publishes the payload. That has been validated.
@@ -74,7 +76,11 @@ pub enum CallKind {
 
 impl CallKind {
     pub(crate) fn is_for_worker(self) -> bool {
-        matches!(self, CallKind::Single | CallKind::Broadcast)
+        self.is_for_one_worker() || self == CallKind::Broadcast
+    }
+
+    pub(crate) fn is_for_one_worker(self) -> bool {
+        matches!(self, CallKind::Single | CallKind::Stream)
     }
 }
 
@@ -174,11 +180,12 @@ impl Outcome {
 pub enum CallerEvent {
     /// The call has ended.
     Outcome(Outcome),
-    /// The outcome of a broadcast at one worker.
+    /// The outcome of a broadcast at one worker, or a part of a stream. A stream whose part is a
+    /// failure must be cancelled.
     Part(Outcome),
     /// The number of parts that the broadcast will have.
     Recipients(u32),
-    /// The broadcast has ended, with all its parts.
+    /// The broadcast or stream has ended, with all its parts.
     End,
 }
 

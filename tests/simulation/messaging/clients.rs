@@ -421,6 +421,7 @@ impl Clients {
                     self.read(index);
                 }
             }
+            MemberEvent::Credit { .. } => panic!("no call is a stream"),
             MemberEvent::Cancel(number) => {
                 self.read(index);
                 self.workers[index]

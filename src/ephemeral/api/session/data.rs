@@ -47,6 +47,17 @@ pub enum Frame<'a> {
         number: u32,
         outcome: Option<Outcome>,
     },
+    /// A part of a worker's streamed reply, or its end.
+    Stream {
+        member: u32,
+        number: u32,
+        part: Option<Body>,
+    },
+    /// The caller of a stream has consumed this much of it.
+    Consumed {
+        id: u32,
+        bytes: u32,
+    },
     Credit {
         member: u32,
         credit: u32,
@@ -84,9 +95,11 @@ impl CallFrame<'_> {
         let CallFrame { is_publish, flags, value, body, .. } = self;
         let (kind, timeout_ms) = match (is_publish, flags & !JSON) {
             (false, 0 | WAIT) => (CallKind::Single, value),
+            (false, flags) if flags & !WAIT == PART => (CallKind::Stream, value),
             (false, BROADCAST) => (CallKind::Broadcast, value),
             (false, _) => {
-                let text = "a call may have the flag JSON, and either WAIT or BROADCAST";
+                let text =
+                    "a call may have the flag JSON, and either BROADCAST or any of WAIT and PART";
                 return Err(RequestError::bad_request(text));
             }
             (true, 0 | TTL) if body.is_json && body.headers_bytes == 0 => {
@@ -158,6 +171,8 @@ pub fn decode<'a>(
             value,
             body: body(),
         }),
+        REPLY if flags & PART != 0 => Frame::Stream { member, number: id, part: Some(body()) },
+        END => Frame::Stream { member, number: id, part: None },
         REPLY => answer(Some(Outcome::Reply(body()))),
         ERROR => {
             let code = str::from_utf8(name).map_err(|_| MalformedMessage)?;
@@ -165,6 +180,7 @@ pub fn decode<'a>(
         }
         FAILURE => answer(None),
         CANCEL => Frame::Cancel { id },
+        CREDIT if member == 0 => Frame::Consumed { id, bytes: value },
         CREDIT => Frame::Credit { member, credit: value },
         _ => return Err(MalformedMessage),
     })
@@ -246,13 +262,19 @@ pub fn for_caller(id: u32, event: &CallerEvent, send: impl FnOnce(Encoded<'_>)) 
 /// Encodes a call for the worker `member`.
 #[inline]
 pub fn call(member: u32, number: u32, call: &Call, now: MonoTime) -> Encoded<'_> {
-    let fields = Fields { kind: CALL, flags: 0, id: number, member, value: call.remaining_ms(now) };
+    let flags = if call.kind == CallKind::Stream { PART } else { 0 };
+    let fields = Fields { kind: CALL, flags, id: number, member, value: call.remaining_ms(now) };
     fields.encode(call.subject.as_deref().unwrap_or_default(), &call.body)
 }
 
 /// Encodes the cancellation of a call that the worker `member` holds.
 pub fn cancel(member: u32, number: u32) -> Encoded<'static> {
     Fields { kind: CANCEL, id: number, member, ..Fields::default() }.encode_empty()
+}
+
+/// Encodes the credit for a stream of the worker `member`.
+pub fn credit(member: u32, number: u32, bytes: u32) -> Encoded<'static> {
+    Fields { kind: CREDIT, id: number, member, value: bytes, flags: 0 }.encode_empty()
 }
 
 /// Encodes a message for the subscriber `member`.

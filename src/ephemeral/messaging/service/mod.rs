@@ -106,7 +106,7 @@ enum JobState {
 
 /// Whether a call fails while its queue has no live consumer.
 fn needs_consumer(call: &Call) -> bool {
-    call.kind == CallKind::Single && !call.waits_for_responder
+    call.kind.is_for_one_worker() && !call.waits_for_responder
 }
 
 impl Pools {
@@ -438,6 +438,21 @@ impl Service {
         self.update_worker(router, now, worker, |worker| worker.jobs -= 1);
     }
 
+    /// Passes a part or the end of a stream on. All of a stream takes this way, so it stays in order.
+    pub(super) fn relay(&self, router: &mut Router, call: CallId, part: Option<Outcome>) {
+        if let Some(job) = self.jobs.get(&JobId { call, part: 0 }) {
+            router.tell_caller(job.caller, job.caller_shard, call, ToCaller::Stream(part));
+        }
+    }
+
+    /// Passes the credit for a stream on to its worker.
+    pub(super) fn relay_credit(&self, router: &mut Router, call: CallId, bytes: u32) {
+        let job = JobId { call, part: 0 };
+        if let Some(&Job { state: JobState::Running { worker, .. }, .. }) = self.jobs.get(&job) {
+            self.workers[worker].tell(router, ToMember::Credit { job, bytes });
+        }
+    }
+
     /// Finds another worker for a call that did not reach its first one.
     pub(super) fn take_back(
         &mut self,
@@ -697,7 +712,7 @@ impl Service {
             let has_workers = pool.workers > 0;
             let shed_at = |waiting: &Waiting| {
                 let is_served =
-                    has_workers || (has_pollers && waiting.call.kind == CallKind::Single);
+                    has_workers || (has_pollers && waiting.call.kind.is_for_one_worker());
                 if is_served { waiting.limit.late_at } else { MonoTime::NEVER }
             };
             let is_overdue = |_: &u64, waiting: &mut Waiting| {

@@ -107,6 +107,13 @@ impl Session {
                     Frame::Answer { member, number, outcome } => {
                         core.messaging().answer(now, self.member(member), number, outcome);
                     }
+                    Frame::Stream { member, number, part } => {
+                        core.messaging().stream(now, self.member(member), number, part);
+                    }
+                    Frame::Consumed { id, bytes } => {
+                        core.messaging()
+                            .consume(Caller::Session { session: self.slot(), id }, bytes);
+                    }
                     Frame::Cancel { id } => {
                         core.messaging().cancel(Caller::Session { session: self.slot(), id });
                     }
@@ -223,15 +230,17 @@ impl Session {
     pub(crate) fn tell_member(&self, now: MonoTime, id: u32, event: MemberEvent) {
         match event {
             MemberEvent::Call(number, call) => self.send_call(now, id, number, call),
-            MemberEvent::Cancel(number) => {
-                let Encoded { header, name, body } = data::cancel(id, number);
-                self.socket.send_binary(&header, name, body, None);
-            }
+            MemberEvent::Cancel(number) => self.send(data::cancel(id, number)),
+            MemberEvent::Credit { number, bytes } => self.send(data::credit(id, number, bytes)),
             MemberEvent::Started => self.send_success(Some(id)),
             MemberEvent::Ended { is_starting, error } => {
                 self.on_member_ended(id, is_starting, error)
             }
         }
+    }
+
+    fn send(&self, Encoded { header, name, body }: Encoded<'_>) {
+        self.socket.send_binary(&header, name, body, None);
     }
 
     #[inline]

@@ -200,7 +200,7 @@ export class Calls {
     }
   }
 
-  /** Starts a `Broadcast`, and yields its outcomes. */
+  /** Starts a `Broadcast` or a `StreamRequest`, and yields its outcomes. */
   async *gather(call) {
     let failure = null;
     const onEnd = () => call.wakeReader?.();

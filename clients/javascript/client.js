@@ -7,6 +7,7 @@ import { Subscription } from "./consumers.js";
 import { closedError } from "./errors.js";
 import { MemberWatch, toMember } from "./members.js";
 import { Service, isInHandlerOf } from "./service.js";
+import { StreamRequest } from "./streams.js";
 
 export { ApplicationError, GapError, QueenError } from "./errors.js";
 
@@ -89,6 +90,13 @@ export class Client {
 
   requestWithHeaders(queue, payload, options = {}) {
     return this.#request(queue, payload, options, true);
+  }
+
+  async *requestStream(queue, payload, options = {}) {
+    check("the queue", queue, STRING);
+    checkOptions(options, REQUEST_OPTIONS);
+    const call = new StreamRequest(queue, payload, options);
+    for await (const part of this.#calls.gather(call)) yield call.consume(part);
   }
 
   async *requestMany(queue, payload, options = {}) {

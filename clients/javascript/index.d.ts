@@ -105,7 +105,7 @@ export interface RequestContext {
   /** The subject of the caller's token, which the broker has verified. */
   readonly subject?: string;
   readonly headers: Record<string, string>;
-  /** Sent with a successful reply. */
+  /** Sent with a successful reply, or with the first part of a stream. */
   readonly replyHeaders: Record<string, string>;
 }
 
@@ -177,6 +177,17 @@ export class Client {
     options?: RequestOptions,
   ): Promise<{ payload: T; headers: Record<string, string> }>;
   /**
+   * Sends a request when the iteration starts, and yields the parts of a generator handler in
+   * order, or the reply of any other handler. Leaving the loop cancels the handler, which pauses
+   * while 256 KiB of its parts are unread. A stream that is cut short throws after the parts that
+   * have arrived. `timeoutMs` is for the whole stream, and defaults to 60000.
+   */
+  requestStream<T = unknown>(
+    queue: string,
+    payload: unknown,
+    options?: RequestOptions,
+  ): AsyncIterableIterator<T>;
+  /**
    * Sends a request to all broadcast workers when the iteration starts, yields their replies as
    * they arrive, and ends after the last. Leaving the loop cancels the call. The failure of one
    * worker is yielded as a `QueenError`. Other errors, such as `no_responders` and `timeout`, are
@@ -199,7 +210,10 @@ export class Client {
   ): Promise<MemberWatch<Label>>;
   /** Resolves when the broker has the message for its subscribers. `ttlMs` defaults to 60000. */
   publish(queue: string, payload: unknown, options?: CallOptions & { ttlMs?: number }): Promise<void>;
-  /** Waits for a broker, then serves `queue` in the background. */
+  /**
+   * Waits for a broker, then serves `queue` in the background. A handler that is a generator, or
+   * returns an asynchronous iterable, yields the parts of a reply to `requestStream`.
+   */
   serve<T = unknown>(
     queue: string,
     handler: (payload: T, context: RequestContext) => unknown,

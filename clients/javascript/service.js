@@ -2,9 +2,10 @@
 
 import { Consumer, SessionMember } from "./consumers.js";
 import { ApplicationError, QueenError, closedError } from "./errors.js";
-import { CALL, CANCEL, EMPTY_BODY, ERROR, FAILURE, REPLY } from "./frames.js";
+import { CALL, CANCEL, CREDIT, EMPTY_BODY, END, ERROR, FAILURE, REPLY } from "./frames.js";
 import { decodeHeaders, decodePayload, encodeBody } from "./payloads.js";
 import { platform, randomId } from "./platform.js";
+import { PartSender, isStream } from "./streams.js";
 import { IndexedSet, clampMs, within } from "./timers.js";
 
 const SLOTS_MAX = 65_536;
@@ -47,7 +48,7 @@ class Job {
     /** Not negative while the job has a slot. */
     this.index = -1;
     this.isCancelled = false;
-    this.replyHeaders = this.controller = this.abandonTimer = null;
+    this.replyHeaders = this.controller = this.abandonTimer = this.sender = null;
   }
 }
 
@@ -91,6 +92,8 @@ class Worker extends SessionMember {
     } else if (frame.type === CANCEL && this.#jobs.has(frame.id)) {
       const reason = new QueenError("cancelled", "the caller has cancelled, left or timed out");
       this.consumer.cancel(this.#jobs.get(frame.id), reason);
+    } else if (frame.type === CREDIT) {
+      this.#jobs.get(frame.id)?.sender?.addCredit(frame.value);
     }
   }
 
@@ -161,7 +164,10 @@ export class Service extends Consumer {
       let result = handler(decodePayload(job.frame), new RequestContext(job));
       if (typeof result?.then === "function") result = await result;
       if (result instanceof ApplicationError) throw result;
-      if (!job.isCancelled) {
+      if (isStream(result)) {
+        await (job.sender = new PartSender(job)).run(result);
+        if (!job.isCancelled) return this.#finish(job, END);
+      } else if (!job.isCancelled) {
         return this.#finish(job, REPLY, "", encodeBody(result, job.replyHeaders));
       }
     } catch (error) {
@@ -178,6 +184,7 @@ export class Service extends Consumer {
     job.isCancelled = true;
     job.abandonTimer = setTimeout(() => this.#abandon(job), this.#abandonAfterMs);
     job.abandonTimer.unref?.();
+    job.sender?.addCredit(0);
     (job.controller ??= new AbortController()).abort(reason);
   }
 

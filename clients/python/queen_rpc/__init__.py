@@ -17,8 +17,11 @@ from ._calls import BroadcastRequest, Call, MembersPage, Publish
 from ._connection import Connection
 from ._members import CLOSE_TIMEOUT_S, Message, Subscription
 from ._presence import Member, MemberEvent, MemberWatch, member_of
-from ._protocol import BROADCAST, WAIT, ApplicationError, GapError, QueenError, clamp, encode_body
+from ._protocol import (
+    BROADCAST, PART, WAIT, ApplicationError, GapError, QueenError, clamp, encode_body,
+)
 from ._service import RequestContext, Service, is_in_handler_of
+from ._streams import StreamRequest
 
 __all__ = [
     "ApplicationError", "Client", "GapError", "Member", "MemberEvent", "MemberWatch", "Message",
@@ -115,6 +118,24 @@ class Client:
 
         return execute()
 
+    def request_stream(
+        self,
+        queue: str,
+        payload: Any,
+        timeout: float = 60,
+        *,
+        headers: Mapping[str, str] | None = None,
+        wait_for_responder: bool = False,
+    ) -> AsyncGenerator[Any, None]:
+        """Yields the parts of one generator handler in order, or the reply of any other handler.
+
+        The request is sent when iteration starts, and leaving the loop cancels it. `timeout` is for
+        the whole stream. If that is cut short, QueenError follows the parts that have arrived.
+        The handler pauses while 256 KiB of its parts are unread.
+        """
+        body = encode_body(payload, headers, PART | (WAIT if wait_for_responder else 0))
+        return StreamRequest(queue, body, timeout).parts(self._connection)
+
     def request_many(
         self,
         queue: str,
@@ -165,6 +186,7 @@ class Client:
 
         The handler may be async and must not block. With `blocking`, it is a plain function that
         runs in a thread. An exception is logged, and its text is returned to the caller.
+        A handler that is a generator yields the parts of a reply to `request_stream`.
 
         A handler is cancelled when its caller cancels, leaves or times out, or the session is lost.
         That cancels its task; a blocking handler can only check `context.cancelled`. It keeps its

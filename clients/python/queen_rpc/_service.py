@@ -5,7 +5,7 @@ from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
-from inspect import isawaitable, iscoroutinefunction, signature
+from inspect import isasyncgenfunction, isawaitable, iscoroutinefunction, signature
 from sys import maxsize
 from time import monotonic
 from types import CoroutineType
@@ -13,14 +13,16 @@ from uuid import uuid4
 
 from ._members import CLOSE_TIMEOUT_S, Consumer, SessionMember
 from ._protocol import (
-    CALL, CANCEL, EMPTY_BODY, ERROR, FAILURE, JSON, REPLY, ApplicationError, QueenError, clamp,
-    decode, decode_headers, encode_body, error_body, log,
+    CALL, CANCEL, CREDIT, EMPTY_BODY, END, ERROR, FAILURE, JSON, REPLY, ApplicationError,
+    QueenError, clamp, decode, decode_headers, encode_body, error_body, log,
 )
+from ._streams import GENERATOR_TYPES, PartSender
 from ._timers import wait_while
 
 SLOTS_MAX = 65_536
 # An *outcome* is the type, name and body of a frame.
 NO_RESULT = FAILURE, b"", EMPTY_BODY
+END_OF_STREAM = END, b"", EMPTY_BODY
 
 current_request = ContextVar("current_request", default=None)
 
@@ -68,7 +70,7 @@ class RequestContext:
     """The subject of the caller's token, which the broker has verified."""
     headers: dict[str, str]
     reply_headers: dict[str, str]
-    """Sent with the handler's result."""
+    """Sent with the handler's result, or with its first part."""
     cancelled: bool
     """Whether the result is no longer needed. A blocking handler should then return."""
 
@@ -87,6 +89,7 @@ class Worker(SessionMember):
 
     def __init__(self, service, session):
         self.requests = {}  # Those that have no outcome yet, by id.
+        self.senders = {}  # Of the requests whose generator is running, by id.
         self.inherited = {*service._running, *service._waiting}  # The requests of earlier workers.
         fields = {"busy": min(len(self.inherited), SLOTS_MAX)}
         if service._previous_member and not service._previous_member.session.is_open:
@@ -99,6 +102,15 @@ class Worker(SessionMember):
             self.consumer._add(request)
         elif kind == CANCEL and (request := self.requests.get(id)):
             self.consumer._cancel(request)
+        elif kind == CREDIT and (sender := self.senders.get(id)):
+            sender.add_credit(value)
+
+    async def stream(self, request, generator, threads):
+        self.senders[request._id] = sender = PartSender(request)
+        try:
+            await sender.run(generator, threads)
+        finally:
+            del self.senders[request._id]
 
     def on_lost(self):
         for request in list(self.requests.values()):
@@ -127,8 +139,8 @@ class Service(Consumer):
     def __init__(
         self, connection, queue, handler, concurrency, *, broadcast, label, blocking, abandon_after
     ):
-        if blocking and iscoroutinefunction(handler):
-            raise TypeError("a blocking handler must be a plain function")
+        if blocking and (iscoroutinefunction(handler) or isasyncgenfunction(handler)):
+            raise TypeError("a blocking handler must be a plain function or generator")
         self._takes_context = takes_context(handler)
         self._handler = handler
         self._concurrency = min(concurrency, SLOTS_MAX)
@@ -222,10 +234,15 @@ class Service(Consumer):
                     result = self._handler(*arguments)
                     if type(result) is CoroutineType or isawaitable(result):
                         result = await result
+                if type(result) in GENERATOR_TYPES:
+                    await request._worker.stream(request, result, self._threads)
+                    result = END_OF_STREAM
             except ApplicationError as error:
                 result = error
             if request.cancelled:
                 outcome = NO_RESULT
+            elif result is END_OF_STREAM:
+                outcome = result
             elif isinstance(result, ApplicationError):
                 body = error_body(str(result.message), result.data)
                 outcome = ERROR, str(result.code).encode(), body
@@ -254,6 +271,8 @@ class Service(Consumer):
             request._abandon_timer = loop.call_later(self._abandon_after, self._abandon, request)
             if not self._threads:
                 request._task.cancel()
+            elif sender := request._worker.senders.get(request._id):
+                sender.changed.set()
 
     def _abandon(self, request):
         message = "abandoned a handler of %r that is still running %g s after its cancellation"

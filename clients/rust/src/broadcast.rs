@@ -1,6 +1,8 @@
 //! Scatter-gather: one call, and an outcome from each broadcast worker.
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -19,18 +21,18 @@ pub struct Replies {
     deadline: Instant,
 }
 
-/// A broadcast that the broker has not rejected as a whole.
-struct Accepted {
+/// A broadcast or stream that the broker has not rejected as a whole.
+pub(crate) struct Accepted {
     first: Option<Frame>,
     frames: mpsc::UnboundedReceiver<Result<Frame, Error>>,
-    _guard: CancelGuard,
+    pub(crate) guard: CancelGuard,
 }
 
 impl Accepted {
-    async fn start(session: Arc<Session>, call: &Call) -> Result<Accepted, Error> {
+    pub(crate) async fn start(session: Arc<Session>, call: &Call) -> Result<Accepted, Error> {
         let (sender, frames) = mpsc::unbounded_channel();
-        let _guard = session.submit_call(call, Waiter::Broadcast(sender))?;
-        let mut call = Accepted { first: None, frames, _guard };
+        let guard = session.submit_call(call, Waiter::Parts(sender))?;
+        let mut call = Accepted { first: None, frames, guard };
         let first = call.next().await?;
         if first.ends_call() && first.header.kind == FAILURE {
             return first.into_outcome().map(|_| call);
@@ -40,10 +42,15 @@ impl Accepted {
     }
 
     async fn next(&mut self) -> Result<Frame, Error> {
-        match self.first.take() {
-            Some(first) => Ok(first),
-            None => self.frames.recv().await.expect("every call gets a last frame or an error"),
+        poll_fn(|context| self.poll_next(context)).await
+    }
+
+    pub(crate) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Frame, Error>> {
+        if let Some(first) = self.first.take() {
+            return Poll::Ready(Ok(first));
         }
+        let frame = self.frames.poll_recv(context);
+        frame.map(|frame| frame.expect("every call gets a last frame or an error"))
     }
 }
 

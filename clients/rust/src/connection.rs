@@ -141,6 +141,7 @@ impl Connection {
                 match frame.header.kind {
                     CALL | MESSAGE | GAP => self.shared.on_member_frame(frame),
                     CANCEL => self.shared.on_cancel(frame.header),
+                    data::CREDIT => self.shared.on_credit(frame.header),
                     REPLY | ERROR | FAILURE | RECIPIENTS | END => {
                         self.shared.on_caller_frame(frame);
                     }

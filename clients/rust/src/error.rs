@@ -81,6 +81,7 @@ impl Error {
             "timeout" => Error::Timeout,
             "worker_lost" => Error::WorkerLost,
             "reply_dropped" => Error::ReplyDropped,
+            "invalid_reply" => Error::Invalid(message),
             "service_overloaded" => Error::ServiceOverloaded,
             "" | "outcome_unknown" => Error::OutcomeUnknown(message),
             _ => Error::Rejected { status, code, message },

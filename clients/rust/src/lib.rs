@@ -17,6 +17,7 @@ mod payload;
 mod registration;
 mod service;
 mod session;
+mod stream;
 mod subscription;
 mod transport;
 #[expect(unreachable_pub, reason = "the broker compiles this file too, and exports its items")]
@@ -39,6 +40,7 @@ pub use members::{Member, MemberEvent, MemberKind, MemberWatch};
 pub use payload::{Decode, Encode, Headers, Message, Payload, Reply, Request};
 pub use service::{ServeOptions, Service};
 use session::Call;
+pub use stream::Parts;
 pub use subscription::{Event, Subscription};
 
 /// Longer timeouts and TTLs are clamped.

@@ -1,9 +1,11 @@
 //! The public interface of workers, which run a handler for each call.
 
-use std::pin::Pin;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_core::Stream;
 use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -11,7 +13,8 @@ use tokio::time::Instant;
 
 use crate::data::Content;
 use crate::registration::Registration;
-use crate::worker::{Handler, Worker};
+use crate::stream::PartSender;
+use crate::worker::{Handler, Running, Worker};
 use crate::{Client, DURATION_MAX, Decode, Encode, Error, HandlerError, Headers, Request};
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -111,7 +114,7 @@ impl Client {
         F: Future<Output = Result<R, E>> + Send,
     {
         let handler = Arc::new(handler);
-        let start = move |request: Request<Content>| -> Pin<Box<dyn Future<Output = _> + Send>> {
+        let start = move |request: Request<Content>| -> Running {
             let handler = Arc::clone(&handler);
             Box::pin(async move {
                 let argument = T::decode(request)?;
@@ -140,6 +143,42 @@ impl Client {
     {
         let run = move |request| encode(handler(T::decode(request)?));
         self.start_service(queue, Handler::Blocking(Arc::new(run)), options.into()).await
+    }
+
+    /// Like [`Client::serve`], for a handler that returns a stream. Each item is a part of the reply
+    /// to [`Client::request_stream`], and an error ends it. The stream is not polled while the
+    /// caller is 256 KiB behind, and it is dropped when the call is cancelled.
+    ///
+    /// Any other request fails with the [`HandlerError`] code `stream_required`.
+    pub async fn serve_stream<T, R, E, S>(
+        &self,
+        queue: &str,
+        handler: impl Fn(T) -> S + Send + Sync + 'static,
+        options: impl Into<ServeOptions>,
+    ) -> Result<Service, Error>
+    where
+        T: Decode + Send,
+        R: Encode,
+        E: Into<HandlerError>,
+        S: Stream<Item = Result<R, E>> + Send,
+    {
+        let handler = Arc::new(handler);
+        let start = move |request: Request<Content>, sender: PartSender| -> Running {
+            let handler = Arc::clone(&handler);
+            Box::pin(async move {
+                let argument = T::decode(request)?;
+                let mut stream = pin!(handler(argument));
+                while let Some(part) = poll_fn(|context| {
+                    stream.as_mut().poll_next(context).map(|item| item.map(encode))
+                })
+                .await
+                {
+                    sender.send(part?).await.map_err(|error| format!("reply rejected: {error}"))?;
+                }
+                Ok(Content::default())
+            })
+        };
+        self.start_service(queue, Handler::Stream(Box::new(start)), options.into()).await
     }
 
     async fn start_service(

@@ -14,8 +14,9 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::data::{CALL, CANCEL, Content, FAILURE, Frame, Header};
+use crate::data::{CALL, CANCEL, CREDIT, Content, FAILURE, Frame, Header};
 use crate::outbox::{Outbox, Outgoing};
+use crate::stream::Window;
 use crate::{DURATION_MAX, Error};
 
 /// For control frames. A broker needs up to 5 s to report a frozen peer.
@@ -36,14 +37,14 @@ pub(crate) struct Member {
 /// The receiver of a frame's outcome. The result of a control frame is a data frame here too.
 pub(crate) enum Waiter {
     Single(oneshot::Sender<Result<Frame, Error>>),
-    Broadcast(mpsc::UnboundedSender<Result<Frame, Error>>),
+    Parts(mpsc::UnboundedSender<Result<Frame, Error>>),
 }
 
 impl Waiter {
     fn end(self, last: Result<Frame, Error>) {
         match self {
             Waiter::Single(sender) => _ = sender.send(last),
-            Waiter::Broadcast(sender) => _ = sender.send(last),
+            Waiter::Parts(sender) => _ = sender.send(last),
         }
     }
 }
@@ -83,6 +84,8 @@ pub(crate) struct State {
     members: HashMap<u32, Member>,
     /// The handlers that are waiting, by member and call. Dropping a sender cancels its handler.
     handlers: HashMap<(u32, u32), oneshot::Sender<()>>,
+    /// The windows of the streams that handlers are sending, by member and call.
+    pub(crate) windows: HashMap<(u32, u32), Arc<Window>>,
     /// No deadline in `pending` is earlier, so one timer serves all calls.
     next_expiry: Option<Instant>,
     is_retired: bool,
@@ -98,6 +101,14 @@ pub(crate) struct CancelGuard {
 }
 
 impl CancelGuard {
+    /// Reports that this much of the call's stream has been consumed.
+    pub(crate) fn give_credit(&self, bytes: usize) {
+        if let Some(id) = self.id {
+            let header = Header { kind: CREDIT, id, value: bytes as u32, ..Header::default() };
+            self.session.0.send(Outgoing::Data(header, Arc::default()));
+        }
+    }
+
     async fn wait(mut self, outcome: oneshot::Receiver<Result<Frame, Error>>) -> Outcome {
         let outcome = outcome.await.expect("every pending frame gets an outcome");
         self.id = None;
@@ -250,6 +261,15 @@ impl Shared {
         self.push(&mut self.state(), frame);
     }
 
+    /// Queues a data frame that has no outcome, unless it is too large.
+    pub(crate) fn send_checked(&self, header: Header, content: Content) -> Result<(), Error> {
+        let frame = Outgoing::Data(header, Arc::new(content));
+        let mut state = self.state();
+        state.outbox.check(&frame)?;
+        self.push(&mut state, frame);
+        Ok(())
+    }
+
     /// Queues the answer to a worker's call, unless it is too large.
     pub(crate) fn answer(&self, call: Header, kind: u8, content: Content) -> Result<(), Error> {
         let header = Header { kind, id: call.id, member: call.member, ..Header::default() };
@@ -287,7 +307,7 @@ impl Shared {
     pub(crate) fn on_caller_frame(&self, frame: Frame) {
         let mut state = self.state();
         if !frame.ends_call() {
-            if let Some(Pending { waiter: Waiter::Broadcast(sender), .. }) =
+            if let Some(Pending { waiter: Waiter::Parts(sender), .. }) =
                 state.pending.get(&frame.header.id)
             {
                 let _ = sender.send(Ok(frame));
@@ -309,6 +329,12 @@ impl Shared {
 
     pub(crate) fn on_cancel(&self, call: Header) {
         self.state().handlers.remove(&(call.member, call.id));
+    }
+
+    pub(crate) fn on_credit(&self, credit: Header) {
+        if let Some(window) = self.state().windows.get(&(credit.member, credit.id)) {
+            window.add_credit(credit.value);
+        }
     }
 
     fn deliver_for(&self, member: u32) -> Option<Deliver> {

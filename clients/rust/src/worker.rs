@@ -18,9 +18,10 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::data::{CALL, Content, ERROR, FAILURE, Frame, Header, REPLY};
+use crate::data::{CALL, Content, END, ERROR, FAILURE, Frame, Header, PART, REPLY};
 use crate::registration::{Consumer, Membership, Registration};
 use crate::session::Session;
+use crate::stream::PartSender;
 use crate::{HandlerError, Request, ServeOptions};
 
 /// The broker's limit.
@@ -37,13 +38,15 @@ thread_local! {
 
 /// A reply, or the reason why there is none.
 type Handled = Result<Content, HandlerError>;
-type Running = Pin<Box<dyn Future<Output = Handled> + Send>>;
+pub(crate) type Running = Pin<Box<dyn Future<Output = Handled> + Send>>;
 type BlockingFn = dyn Fn(Request<Content>) -> Handled + Send + Sync;
 
 pub(crate) enum Handler {
     /// The function only creates the future, and runs no code of the application.
     Async(Box<dyn Fn(Request<Content>) -> Running + Send + Sync>),
     Blocking(Arc<BlockingFn>),
+    /// Like `Async`. The future sends the parts, and its reply is empty.
+    Stream(Box<dyn Fn(Request<Content>, PartSender) -> Running + Send + Sync>),
 }
 
 pub(crate) struct Worker {
@@ -222,6 +225,16 @@ impl Job {
         self.slot = Arc::clone(&worker.slots).try_acquire_owned().ok();
         let work = match &worker.handler {
             Handler::Blocking(run) => Work::Blocking(Arc::clone(run), request),
+            Handler::Stream(_) if self.call.flags & PART == 0 => {
+                let message = "the handler streams its reply; request it as a stream";
+                self.handled =
+                    Some(Err(HandlerError::new("stream_required", message, Value::Null)));
+                return;
+            }
+            Handler::Stream(start) => Work::Unstarted(start(
+                request,
+                PartSender::new(Arc::clone(&self.session), self.call),
+            )),
             Handler::Async(start) if self.slot.is_none() || worker.is_slow.load(Relaxed) => {
                 Work::Unstarted(start(request))
             }
@@ -276,6 +289,7 @@ impl Job {
         let queue = &self.worker.queue;
         let answered = match handled {
             None => answer(FAILURE, Content::default()),
+            Some(Ok(end)) if matches!(self.worker.handler, Handler::Stream(_)) => answer(END, end),
             Some(Ok(reply)) => answer(REPLY, reply),
             Some(Err(error)) => {
                 if error.code.is_none() {

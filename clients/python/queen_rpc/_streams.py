@@ -1,0 +1,152 @@
+"""Streamed replies, and their flow control. See "Streams" in docs/sessions.md."""
+
+import asyncio
+import concurrent.futures
+from contextlib import aclosing, closing
+from contextvars import copy_context
+from types import AsyncGeneratorType, GeneratorType
+
+from ._calls import Call
+from ._protocol import (
+    CREDIT, EMPTY_BODY, END, PART, REPLY, ApplicationError, QueenError, decode_outcome, encode_body,
+    fail,
+)
+
+WINDOW_BYTES = 256 * 1024
+PART_BYTES = 256
+CREDIT_BYTES_MIN = WINDOW_BYTES // 4
+GENERATOR_TYPES = frozenset([AsyncGeneratorType, GeneratorType])
+LOOP_CHECK_INTERVAL_S = 1
+
+
+def window_bytes(body):
+    return PART_BYTES + len(body[1]) + len(body[2])
+
+
+class StreamRequest(Call):
+    """Its `result` is set at the end of the stream, whether or not the application has read it."""
+
+    __slots__ = ("bodies", "has_parts")
+
+    def __init__(self, queue, body, timeout):
+        super().__init__(queue, body, timeout)
+        self.bodies = asyncio.Queue()  # Those of the parts, and then None.
+        self.has_parts = False
+
+    def on_data(self, kind, id, value, name, body):
+        if self.result.done():
+            return
+        if kind == REPLY:
+            self.has_parts = True
+            self.bodies.put_nowait(body)
+            if not body[0] & PART:
+                self.finish(None)
+        elif kind == END:
+            self.finish(None)
+        elif body[0] & PART:  # A part was lost. The handler is still running.
+            fail(self.result, decode_outcome(kind, value, name, body)[0])
+        else:
+            super().on_data(kind, id, value, name, body)
+
+    def can_retry(self):
+        return not self.has_parts
+
+    def on_done(self, _result):
+        self.caller.remove(self)
+        self.bodies.put_nowait(None)
+
+    def timeout_error(self):
+        if not self.has_parts:
+            return super().timeout_error()
+        return QueenError("timeout", f"the reply from {self.queue.decode()!r} did not end in time")
+
+    async def parts(self, get_connection):
+        get_connection().caller.start(self)
+        # The call ends even if the application keeps the iterator and stops reading it.
+        self.result.add_done_callback(self.on_done)
+        consumed_bytes = 0
+        try:
+            while body := await self.bodies.get():
+                part, _headers = decode_outcome(REPLY, 0, b"", body)
+                if type(part) is QueenError:
+                    raise part
+                consumed_bytes += window_bytes(body)
+                if consumed_bytes >= CREDIT_BYTES_MIN and self.session:
+                    self.session.send_data(CREDIT, self.id, 0, consumed_bytes, b"", EMPTY_BODY)
+                    self.session.flush()
+                    consumed_bytes = 0
+                yield part
+            await self.result
+        finally:
+            self.result.cancel()
+
+
+def raise_returned_error(generator):
+    if isinstance(result := (yield from generator), ApplicationError):
+        raise result
+
+
+class PartSender:
+    """Runs the generator of a handler, and pauses it while the caller is a window behind."""
+
+    def __init__(self, request):
+        self.request = request
+        self.used_bytes = 0
+        self.is_first = True
+        self.changed = asyncio.Event()  # Set by credit and by the cancellation.
+
+    def add_credit(self, size):
+        self.used_bytes -= size
+        self.changed.set()
+
+    async def run(self, generator, threads):
+        """Returns once the generator has ended, including its `finally` blocks."""
+        if not self.request._body[0] & PART:
+            message = "the handler streams its reply; request it as a stream"
+            raise ApplicationError("stream_required", message)
+        if self.request.cancelled:
+            return
+        if type(generator) is AsyncGeneratorType:
+            async with aclosing(generator):
+                async for part in generator:
+                    if not await self.send(self.encode(part)):
+                        break
+        elif threads:
+            loop = asyncio.get_running_loop()
+            run = copy_context().run
+            await loop.run_in_executor(threads, run, self.run_in_thread, generator, loop)
+        else:
+            with closing(raise_returned_error(generator)) as parts:
+                for part in parts:
+                    if not await self.send(self.encode(part)):
+                        break
+
+    def run_in_thread(self, generator, loop):
+        """One thread runs all of it, because it may use a database connection of that thread."""
+        with closing(raise_returned_error(generator)) as parts:
+            for part in parts:
+                sent = asyncio.run_coroutine_threadsafe(self.send(self.encode(part)), loop)
+                while not (sent.done() or loop.is_closed()):
+                    concurrent.futures.wait([sent], LOOP_CHECK_INTERVAL_S)
+                if not (sent.done() and sent.result()):
+                    break
+
+    def encode(self, part):
+        headers = self.request.reply_headers if self.is_first else None
+        self.is_first = False
+        return encode_body(part, headers, PART)
+
+    async def send(self, body):
+        """Waits until the window has room for another part. Returns False after a cancellation."""
+        request, worker = self.request, self.request._worker
+        if request.cancelled:
+            return False
+        worker.session.send_data(REPLY, request._id, worker.id, 0, b"", body)
+        worker.session.flush_soon()
+        self.used_bytes += window_bytes(body)
+        # A generator that never waits would otherwise delay its own parts, and other calls.
+        await asyncio.sleep(0)
+        while self.used_bytes >= WINDOW_BYTES and not request.cancelled:
+            self.changed.clear()
+            await self.changed.wait()
+        return not request.cancelled

@@ -373,7 +373,7 @@ pub(super) struct RequestArgs {
     /// The request, as JSON
     #[arg(value_parser = json)]
     pub payload: Box<RawValue>,
-    /// How long to wait for the reply
+    /// How long to wait for the whole reply
     #[arg(long, default_value = "5s", value_parser = duration)]
     pub timeout: Duration,
     /// Wait until the timeout if the queue has no responder

@@ -2,12 +2,16 @@
 //! variants, which determine the exit code.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::io::{BufRead, BufReader};
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_json::value::RawValue;
+use ureq::Body;
+use ureq::http::Response;
 
 use super::args::Options;
 use super::json::{self, Json};
@@ -91,11 +95,46 @@ impl Client {
         Ok(serde_json::from_str(&response)?)
     }
 
+    /// Sends a POST request that asks for Server-Sent Events, and returns the lines of the response.
+    pub(super) fn post_for_events(
+        &self,
+        path: &str,
+        body: String,
+    ) -> CliResult<impl Iterator<Item = CliResult<String>>> {
+        let response = self.open("POST", path, body, "text/event-stream")?;
+        let lines = BufReader::new(response.into_body().into_reader()).lines();
+        Ok(lines.map(|line| line.map_err(|error| self.unreachable(error))))
+    }
+
     fn send(&self, method: &str, path: &str, body: String) -> CliResult<String> {
+        let mut response = self.open(method, path, body, "*/*")?;
+        if response.status() == 204 { Ok("{}".to_owned()) } else { self.read(&mut response) }
+    }
+
+    fn read(&self, response: &mut Response<Body>) -> CliResult<String> {
+        response.body_mut().with_config().read_to_string().map_err(|error| self.unreachable(error))
+    }
+
+    fn unreachable(&self, error: impl Display) -> CliError {
+        let url = self.options.url.trim_end_matches('/');
+        // A password may precede the host.
+        let server = url.rsplit_once('@').map_or(url, |(_, server)| server);
+        CliError::Unavailable(format!("no response from {server}: {error}; check QUEEN_URL"))
+    }
+
+    /// Returns a successful response, whose body has not been read.
+    fn open(
+        &self,
+        method: &str,
+        path: &str,
+        body: String,
+        accept: &str,
+    ) -> CliResult<Response<Body>> {
         let url = self.options.url.trim_end_matches('/');
         let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
         let mut request =
             ureq::http::Request::builder().method(method).uri(format!("{url}{prefix}{path}"));
+        request = request.header("accept", accept);
         if let Some(token) = &self.options.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
@@ -108,31 +147,32 @@ impl Client {
         let request = request
             .body(body)
             .map_err(|error| CliError::Usage(format!("invalid URL, token or tenant: {error}")))?;
-        let unreachable = |error: String| {
-            // A password may precede the host.
-            let server = url.rsplit_once('@').map_or(url, |(_, server)| server);
-            CliError::Unavailable(format!("no response from {server}: {error}; check QUEEN_URL"))
-        };
-        let mut response = self.http.send(request).map_err(unreachable)?;
-        let text = response.body_mut().with_config().read_to_string();
-        let text = text.map_err(|error| unreachable(error.to_string()))?;
-        let error = match response.status().as_u16() {
-            204 => return Ok("{}".to_owned()),
-            200..300 => return Ok(text),
+        let mut response = self.http.send(request).map_err(|error| self.unreachable(error))?;
+        let kind = match response.status().as_u16() {
+            200..300 => return Ok(response),
             400 | 413 => CliError::Usage,
             401 | 403 => CliError::Denied,
             404 => CliError::NotFound,
             429 | 502..=504 => CliError::Unavailable,
             _ => CliError::Failed,
         };
-        // The `data` of this error may be JSON that `Value` rejects.
-        let raw = serde_json::from_str(&text).unwrap_or(RawValue::NULL);
-        if json::decode(raw, "/code") == Some("handler_error") {
-            let message = json::at(raw, "/error");
-            return Err(CliError::Failed(format!("the responder failed: {message}")));
-        }
-        let body: Value = serde_json::from_str(&text).unwrap_or_default();
-        let message = body["detail"].as_str().or(body["error"].as_str()).unwrap_or(&text);
-        Err(error(format!("{message} ({})", response.status())))
+        Err(broker_error(kind, &self.read(&mut response)?, response.status()))
     }
+}
+
+/// Converts the JSON of an error. `detail` is added to its message.
+pub(super) fn broker_error(
+    kind: fn(String) -> CliError,
+    text: &str,
+    detail: impl Display,
+) -> CliError {
+    // The `data` of this error may be JSON that `Value` rejects.
+    let raw = serde_json::from_str(text).unwrap_or(RawValue::NULL);
+    if json::decode(raw, "/code") == Some("handler_error") {
+        let message = json::at(raw, "/error");
+        return CliError::Failed(format!("the responder failed: {message}"));
+    }
+    let body: Value = serde_json::from_str(text).unwrap_or_default();
+    let message = body["detail"].as_str().or(body["error"].as_str()).unwrap_or(text);
+    kind(format!("{message} ({detail})"))
 }

@@ -10,13 +10,14 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::args::{ReplyArgs, RequestArgs};
-use super::client::Client;
+use super::client::{Client, broker_error};
 use super::messages::{Message, field};
 use super::{CliError, CliResult, output};
 
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
+const INCOMPLETE: &str = "the reply is incomplete";
 
-/// Prints the payload of the reply, or a binary one as a base64 string.
+/// Prints the payload of the reply, or of each part as it arrives. A binary one is a base64 string.
 pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
     let body = format!(
         r#"{{"queue":{},"payload":{},"timeoutMs":{},"waitForResponder":{}}}"#,
@@ -25,14 +26,29 @@ pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
         args.timeout.as_millis(),
         args.wait
     );
-    let reply: Message = client.post("ephemeral/request", body).map_err(|err| match err {
+    let lines = client.post_for_events("ephemeral/request", body).map_err(|err| match err {
         CliError::Unavailable(text) => {
             CliError::Unavailable(text.replace("set waitForResponder", "use --wait"))
         }
         err => err,
     })?;
-    let name = if reply.contains_key("bytes") { "bytes" } else { "payload" };
-    output::json_line(field(&reply, name))
+    let mut is_error = false;
+    for line in lines {
+        match line?.split_once(": ") {
+            Some(("event", "end")) => return Ok(()),
+            Some(("event", name)) => is_error = name == "error",
+            Some(("data", error)) if is_error => {
+                return Err(broker_error(CliError::Unavailable, error, INCOMPLETE));
+            }
+            Some(("data", part)) => {
+                let part: Message = serde_json::from_str(part)?;
+                let name = if part.contains_key("bytes") { "bytes" } else { "payload" };
+                output::json_line(field(&part, name))?;
+            }
+            _ => {}
+        }
+    }
+    Err(CliError::Unavailable(format!("the connection has closed ({INCOMPLETE})")))
 }
 
 /// Prints the payload of each call as `request` prints a reply, and then replies to it.

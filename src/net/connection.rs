@@ -529,6 +529,7 @@ impl<S: Service> ConnectionTask<S> {
     /// EOF counts as a disconnect if a request is parked (a long poll). Otherwise it is a
     /// half-close, and the pending requests still receive their responses.
     async fn wait_for_response(&mut self, blocked_on: BlockedOn) -> Result<(), Disconnected> {
+        self.handle.wake_flush_waiters();
         if blocked_on == BlockedOn::Output && !self.half_closed && self.check_hangup()? {
             return Ok(());
         }
@@ -686,6 +687,7 @@ pub fn parse_again<'a>(bytes: &'a [u8], slots: &'a mut FieldSlots) -> Head<'a> {
 impl<S: Service> Drop for ConnectionTask<S> {
     fn drop(&mut self) {
         self.core.unregister(self.handle.key);
+        self.handle.wake_flush_waiters();
         self.input.discard();
         self.input.release(&self.core.pool);
         let unfinished = self.handle.outbox.borrow_mut().tear_down();

@@ -1,6 +1,7 @@
 //! Connection state shared between its task, the registry and the timer task.
 
 use std::cell::{Cell, RefCell};
+use std::task::Waker;
 
 use super::ConnectionCharge;
 use super::deadline::{ConnectionKey, Deadline, TimeoutKind};
@@ -45,6 +46,8 @@ pub(super) struct ConnectionHandle<D, S> {
     pub(super) outbox: RefCell<Outbox<D, S>>,
     /// Wakes the task from [`WaitReason::Response`].
     pub(super) wake: Notify,
+    /// The tasks of chunked responses that wait for the output to be written.
+    pub(super) flush_waiters: RefCell<Vec<Waker>>,
     pub(super) waiting: Cell<WaitReason>,
     pub(super) hangup: Cell<Hangup>,
     /// An incomplete request is buffered.
@@ -74,6 +77,7 @@ impl<D: crate::Delivery, S> ConnectionHandle<D, S> {
             permit: RefCell::new(Some(permit)),
             outbox: RefCell::new(Outbox::new(responses)),
             wake: Notify::new(),
+            flush_waiters: RefCell::default(),
             waiting: Cell::new(WaitReason::Reading),
             hangup: Cell::new(Hangup::Unwatched),
             partial: Cell::new(false),
@@ -90,6 +94,13 @@ impl<D: crate::Delivery, S> ConnectionHandle<D, S> {
             connection: self.key.slot,
             request,
             generation: self.key.generation,
+        }
+    }
+
+    #[inline]
+    pub(super) fn wake_flush_waiters(&self) {
+        if !self.flush_waiters.borrow().is_empty() {
+            self.flush_waiters.take().into_iter().for_each(Waker::wake);
         }
     }
 

@@ -7,6 +7,7 @@
 
 mod body;
 mod budget;
+mod chunked_response;
 mod connection;
 mod deadline;
 mod handle;
@@ -21,6 +22,7 @@ mod staged_close;
 pub mod websocket;
 
 pub use budget::{ConnectionBudget, ConnectionCharge};
+pub use chunked_response::ChunkedResponse;
 pub use connection::parse_again;
 pub use port_holder::PortHolder;
 pub use registry::Connections;

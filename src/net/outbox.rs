@@ -203,6 +203,14 @@ impl<D: Delivery, S> Outbox<D, S> {
         }
     }
 
+    /// The style and the tag of a pending request.
+    pub(super) fn pending(&self, request: u64) -> Option<(ResponseStyle, RequestTag)> {
+        match self.slots[self.index(request)?] {
+            Slot::Pending { style, tag, .. } => Some((style, tag)),
+            _ => None,
+        }
+    }
+
     /// Whether a request is pending and not parked.
     pub(super) fn is_executing(&self, request: u64) -> bool {
         self.index(request).is_some_and(|index| {
@@ -247,6 +255,18 @@ impl<D: Delivery, S> Outbox<D, S> {
         assert!(self.all_responded());
         self.out.extend_from_slice(bytes);
         self.queued_bytes += bytes.len() as u64;
+    }
+
+    /// Appends a piece of the response to the oldest request, which stays pending.
+    pub(super) fn push_partial(&mut self, bytes: BytesMut) {
+        assert!(!self.lent && self.stream_state.is_none());
+        self.queued_bytes += bytes.len() as u64;
+        if bytes.len() > PIECE_BYTES {
+            self.push_shared(bytes.freeze());
+        } else {
+            self.out.unsplit(bytes);
+        }
+        self.update_charge();
     }
 
     /// Registers a new request and lends a buffer for an immediate response.

@@ -250,7 +250,7 @@ impl<S: Service> Connections<S> {
         Ok(WebSocket::new(stream, permit, response, self.core.settings, budgets, connection_budget))
     }
 
-    fn handle_for(&self, request_id: RequestId) -> Option<Rc<HandleOf<S>>> {
+    pub(super) fn handle_for(&self, request_id: RequestId) -> Option<Rc<HandleOf<S>>> {
         assert!(request_id.core == self.core.core_id, "response routed to the wrong core");
         self.core.handle(ConnectionKey {
             slot: request_id.connection,

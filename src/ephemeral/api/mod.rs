@@ -9,6 +9,7 @@ pub mod delete;
 pub mod delete_group;
 pub mod depth;
 pub mod envelope;
+pub mod events;
 pub mod listing;
 pub mod members;
 mod options;

@@ -10,7 +10,7 @@ use serde::de::{Error, MapAccess};
 use serde_json::value::RawValue;
 
 use super::envelope::{CheckedBody, Content, is_string, parse_payload, put_optional};
-use super::{queue_name, schema};
+use super::{events, queue_name, schema};
 use crate::types::{Body, CallKind, NewCall, Outcome, QueueAddress};
 use queen_api::json::{Fields, NullableText, Text, parse_object, required, store};
 use queen_api::nesting::is_deeper_than;
@@ -22,6 +22,7 @@ use queen_types::RequestError;
 use queen_types::limits::{NESTING_MAX, POP_WAIT_MS_MAX};
 
 const DEFAULT_TIMEOUT_MS: u64 = 5_000;
+const DEFAULT_STREAM_TIMEOUT_MS: u64 = 60_000;
 
 /// Room for everything in a response, apart from the payload and the headers.
 const OVERHEAD_BYTES: usize = 224;
@@ -37,7 +38,7 @@ struct RequestBody<'a> {
     payload: Option<&'a RawValue>,
     /// A binary payload, as padded base64.
     bytes: Option<Option<Cow<'a, str>>>,
-    /// How long to wait for the reply. Defaults to 5,000.
+    /// How long to wait for the whole reply. Defaults to 5,000, or 60,000 for a stream.
     #[schemars(with = "Option<u32>", range(min = 1, max = POP_WAIT_MS_MAX))]
     timeout_ms: Option<Option<u64>>,
     /// Strings for the handler, such as a trace context.
@@ -76,7 +77,12 @@ impl<'a> Fields<'a> for RequestBody<'a> {
 pub fn decode(request: &Request<'_>) -> Result<NewCall, RequestError> {
     let fields: RequestBody<'_> = parse_object(request.body)?;
     let queue = queue_name(required(fields.queue, "queue")?)?;
-    let timeout_ms = fields.timeout_ms.flatten().unwrap_or(DEFAULT_TIMEOUT_MS);
+    let (kind, default_timeout_ms) = if request.head.is_some_and(events::is_accepted) {
+        (CallKind::Stream, DEFAULT_STREAM_TIMEOUT_MS)
+    } else {
+        (CallKind::Single, DEFAULT_TIMEOUT_MS)
+    };
+    let timeout_ms = fields.timeout_ms.flatten().unwrap_or(default_timeout_ms);
     if !(1..=POP_WAIT_MS_MAX).contains(&timeout_ms) {
         let text = format!("timeoutMs must be from 1 to {POP_WAIT_MS_MAX}");
         return Err(RequestError::bad_request(text));
@@ -93,7 +99,7 @@ pub fn decode(request: &Request<'_>) -> Result<NewCall, RequestError> {
     let content = Content { json: fields.payload, base64, headers: fields.headers.flatten() };
     Ok(NewCall {
         queue: Arc::new(QueueAddress::new(request.tenant, queue.as_str())),
-        kind: CallKind::Single,
+        kind,
         waits_for_responder: fields.wait_for_responder.flatten() == Some(true),
         timeout_ms: timeout_ms as u32,
         subject: request.principal.subject().cloned(),
@@ -111,51 +117,60 @@ pub fn write_response(outcome: &Outcome, style: ResponseStyle, out: &mut BytesMu
                 put(out, "}");
             })
         }),
-        Outcome::Error { code, body } => write_error(code, body, style, out),
+        Outcome::Error { code, body } => HandlerError::new(code, body)
+            .map(|error| write_json_response(502, style, out, |out| error.put(out))),
         Outcome::Failure(failure) => return failure.write(style, out),
     };
-    written.unwrap_or_else(|problem| {
-        let text = format!("the handler has run, but its reply is not valid: {problem}");
-        ApiError::new(ErrorKind::Http { status: 502, code: "invalid_reply" }, text)
-            .write(style, out)
-    })
+    written.unwrap_or_else(|problem| invalid_reply(problem).write(style, out))
 }
 
-fn write_error(
-    code: &str,
-    body: &Body,
-    style: ResponseStyle,
-    out: &mut BytesMut,
-) -> Result<Written, &'static str> {
-    #[derive(Deserialize)]
-    struct Details<'a> {
-        #[serde(borrow)]
-        error: &'a RawValue,
-        data: Option<&'a RawValue>,
+pub(super) fn invalid_reply(problem: &str) -> ApiError {
+    let text = format!("the handler has run, but its reply is not valid: {problem}");
+    ApiError::new(ErrorKind::Http { status: 502, code: "invalid_reply" }, text)
+}
+
+/// The error of a handler, which can be embedded in JSON.
+#[derive(Deserialize)]
+pub(super) struct HandlerError<'a> {
+    #[serde(skip)]
+    code: &'a str,
+    #[serde(borrow)]
+    error: &'a RawValue,
+    data: Option<&'a RawValue>,
+}
+
+impl<'a> HandlerError<'a> {
+    /// Returns the problem with `body`, if it has one.
+    pub(super) fn new(code: &'a str, body: &'a Body) -> Result<HandlerError<'a>, &'static str> {
+        let details = serde_json::from_str::<Self>(parse_payload(body.split().1)?.get()).ok();
+        let details =
+            details.filter(|details| is_string(details.error)).ok_or("its error has no message")?;
+        Ok(HandlerError { code, ..details })
     }
-    let details = serde_json::from_str::<Details<'_>>(parse_payload(body.split().1)?.get()).ok();
-    let details =
-        details.filter(|details| is_string(details.error)).ok_or("its error has no message")?;
-    Ok(write_json_response(502, style, out, |out| {
-        put_optional(out, "{\"error\":", Some(details.error));
+
+    pub(super) fn put(&self, out: &mut BytesMut) {
+        put_optional(out, "{\"error\":", Some(self.error));
         put(out, ",\"code\":\"handler_error\"");
-        if !code.is_empty() {
+        if !self.code.is_empty() {
             put(out, ",\"handlerCode\":");
-            put_text(out, code);
+            put_text(out, self.code);
         }
-        put_optional(out, ",\"data\":", details.data);
+        put_optional(out, ",\"data\":", self.data);
         put(out, "}");
-    }))
+    }
 }
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Call a service and wait for the reply")
     .note(
         "Fails with 503 `no_responders`, 504 `timeout`, 502 `worker_lost`, or 502 `handler_error`, which adds the \
-         handler's `handlerCode` and `data` if it has set them.",
+         handler's `handlerCode` and `data` if it has set them. With `Accept: text/event-stream`, the \
+         reply is streamed as Server-Sent Events: one for each part, and then `end` or `error`.",
     )
     .bounds(
         "One message, with the limits of a push, and a wait of at most 300 s. The request \
-         counts towards `QUEEN_REQUEST_BUFFER_BYTES` until the call ends or the client leaves.",
+         counts towards `QUEEN_REQUEST_BUFFER_BYTES` until the call ends or the client leaves. \
+         A stream pauses while 256 KiB of it are unwritten.",
     )
     .body::<RequestBody<'_>>()
-    .returns::<schema::EphemeralReply>();
+    .returns::<schema::EphemeralReply>()
+    .returns_text(events::MEDIA_TYPE);

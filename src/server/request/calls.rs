@@ -6,16 +6,18 @@ use std::cell::{Cell, RefCell};
 
 use hashbrown::HashMap;
 
+use super::event_stream::EventStream;
 use super::handler::RequestHandler;
 use super::offload::INLINE_BODY_BYTES_MAX;
 use super::respond::UnsentDelivery;
 use super::session::STOPPING;
 use crate::core::Delivery;
 use queen_ephemeral::api::envelope::{self, InvalidCall};
+use queen_ephemeral::api::events;
 use queen_ephemeral::api::request::write_response;
 use queen_ephemeral::messaging::Caller;
 use queen_ephemeral::registry::OverheadCharge;
-use queen_ephemeral::types::{NewCall, Outcome, PoppedCalls};
+use queen_ephemeral::types::{CallKind, CallerEvent, NewCall, Outcome, PoppedCalls};
 use queen_http::EncodedResponse;
 use queen_runtime as runtime;
 use queen_types::{Charge, MonoTime, RequestError, RequestId, TenantId};
@@ -34,6 +36,9 @@ pub(crate) struct HttpCalls {
 struct Waiting {
     tenant: TenantId,
     is_from_before_stop: bool,
+    is_stream: bool,
+    /// Set by the first part. Until then, an error is an ordinary response with its own status.
+    events: Option<EventStream>,
     /// The body is kept in case the call must be repeated.
     _body_charge: Charge,
     _overhead: Option<OverheadCharge>,
@@ -58,6 +63,8 @@ impl HttpCalls {
             let waiting = Waiting {
                 tenant,
                 is_from_before_stop: stop_deadline.is_none(),
+                is_stream: call.kind == CallKind::Stream,
+                events: None,
                 _overhead: core.charge_waiting(tenant, CALL_BYTES)?,
                 _body_charge: requests.charge(call.body.bytes.len()),
             };
@@ -74,13 +81,19 @@ impl HttpCalls {
         request_id: RequestId,
         mut outcome: Outcome,
     ) {
-        let Some(Waiting { tenant, .. }) = self.waiting.borrow_mut().remove(&request_id) else {
+        let Some(Waiting { tenant, is_stream, events, .. }) =
+            self.waiting.borrow_mut().remove(&request_id)
+        else {
             return;
         };
         let mut bytes = outcome.body().map_or(0, |body| body.bytes.len());
         if handler.connections.budgets().responses.for_tenant(tenant).is_overdrawn_by(bytes) {
             outcome = Outcome::failure(RequestError::ReplyDropped);
             bytes = 0;
+        }
+        if is_stream && (events.is_some() || matches!(outcome, Outcome::Reply(_))) {
+            let events = events.unwrap_or_else(|| EventStream::start(handler, request_id, tenant));
+            return events.push(handler, CallerEvent::Outcome(outcome));
         }
         if bytes <= INLINE_BODY_BYTES_MAX {
             handler.connections.respond(request_id, |style, out| {
@@ -94,7 +107,35 @@ impl HttpCalls {
         });
     }
 
-    /// Ends the call of a client that has disconnected.
+    /// Passes on a part of a streamed reply, or its end.
+    #[inline(never)]
+    pub(super) fn stream(
+        &self,
+        handler: &RequestHandler,
+        request_id: RequestId,
+        event: CallerEvent,
+    ) {
+        let mut waiting = self.waiting.borrow_mut();
+        let Some(&mut Waiting { tenant, ref mut events, .. }) = waiting.get_mut(&request_id) else {
+            return;
+        };
+        let is_end = matches!(event, CallerEvent::End);
+        let bytes =
+            events.as_ref().map_or(0, EventStream::queued_bytes) + events::window_bytes(&event);
+        let budget = handler.connections.budgets().responses.for_tenant(tenant);
+        if !is_end && budget.is_overdrawn_by(bytes) {
+            drop(waiting);
+            handler.with_messaging(|messaging, _| messaging.cancel(Caller::Http(request_id)));
+            return self.respond(handler, request_id, Outcome::failure(RequestError::ReplyDropped));
+        }
+        let events = events.get_or_insert_with(|| EventStream::start(handler, request_id, tenant));
+        events.push(handler, event);
+        if is_end {
+            waiting.remove(&request_id);
+        }
+    }
+
+    /// Ends a call without a response, as when its client has disconnected.
     pub(super) fn cancel(&self, handler: &RequestHandler, request_id: RequestId) {
         if self.waiting.borrow_mut().remove(&request_id).is_some() {
             handler.with_messaging(|messaging, _| messaging.cancel(Caller::Http(request_id)));

@@ -168,7 +168,9 @@ fn run_messaging(handler: &RequestHandler) {
                 Output::Caller(Caller::Http(request_id), CallerEvent::Outcome(outcome)) => {
                     handler.calls.respond(handler, request_id, outcome);
                 }
-                Output::Caller(Caller::Http(_), _) => unreachable!("HTTP clients cannot broadcast"),
+                Output::Caller(Caller::Http(request_id), event) => {
+                    handler.calls.stream(handler, request_id, event);
+                }
                 Output::Link(link, message) => handler.links.send(handler, link, message),
             }
         }

@@ -8,12 +8,14 @@
 //! `handler` routes and decodes a client's request, and passes it to `forwarding` if another broker
 //! must run it. `execute` starts it on this broker. Its result, whether immediate or picked up later
 //! by `event_loop`, leaves through `respond`. `session` does the work of `handler` for the frames of a
-//! WebSocket, and `calls` for calls over HTTP. `links` carries the messages of calls between brokers.
+//! WebSocket, and `calls` for calls over HTTP, with `event_stream` for streamed replies.
+//! `links` carries the messages of calls between brokers.
 
 mod activity;
 mod busy_poll;
 mod calls;
 pub(super) mod event_loop;
+mod event_stream;
 mod execute;
 pub(super) mod forwarding;
 pub(super) mod handler;

@@ -1,0 +1,117 @@
+//! A streamed reply as Server-Sent Events (HTML Standard, section 9.2). docs/request-reply.md
+//! specifies them.
+
+use bytes::BytesMut;
+
+use super::envelope::CheckedBody;
+use super::request::{HandlerError, invalid_reply};
+use crate::types::{Body, CallerEvent, Outcome};
+use queen_api::write_json::put;
+use queen_http::{
+    Head, ResponseHead, ResponseStyle, insert_header, start_streamed_response, write_chunk,
+};
+use queen_types::limits::STREAM_PART_BYTES;
+
+pub(super) const MEDIA_TYPE: &str = "text/event-stream";
+
+/// Without the second, nginx collects the events in its buffer.
+const HEADERS: &str = "cache-control: no-cache\r\nx-accel-buffering: no";
+
+/// Whether the `Accept` header names the media type, with a weight other than 0.
+pub(super) fn is_accepted(head: &Head<'_>) -> bool {
+    let lists = head.fields("accept").filter(|list| list.len() >= MEDIA_TYPE.len());
+    lists.flat_map(|list| list.split(|&byte| byte == b',')).any(|range| {
+        let mut items = range.split(|&byte| byte == b';').map(<[u8]>::trim_ascii);
+        let is_zero = |weight: &[u8]| weight.iter().all(|byte| b"0.".contains(byte));
+        items.next().is_some_and(|name| name.eq_ignore_ascii_case(MEDIA_TYPE.as_bytes()))
+            && !items.any(|item| item.strip_prefix(b"q=").is_some_and(is_zero))
+    })
+}
+
+/// Appends the head of the response.
+pub fn write_head(style: ResponseStyle, out: &mut BytesMut) {
+    let start = out.len();
+    start_streamed_response(out, &ResponseHead::new(200, MEDIA_TYPE, style));
+    insert_header(out, start, HEADERS);
+}
+
+/// The size of an event in the window of its stream.
+pub fn window_bytes(event: &CallerEvent) -> usize {
+    let (CallerEvent::Part(outcome) | CallerEvent::Outcome(outcome)) = event else {
+        return 0;
+    };
+    STREAM_PART_BYTES as usize + outcome.body().map_or(0, |body| body.bytes.len())
+}
+
+/// A chunk of the response.
+#[derive(Debug, Default)]
+pub struct Chunk {
+    pub bytes: BytesMut,
+    /// It has an `end` or `error` event.
+    pub is_last: bool,
+}
+
+/// Encodes events, up to the first that ends the stream. An invalid part does so too.
+pub fn encode(events: &[CallerEvent], style: ResponseStyle) -> Chunk {
+    let mut chunk = Chunk::default();
+    write_chunk(&mut chunk.bytes, style, |out| {
+        chunk.is_last = events.iter().any(|event| {
+            write_event(event, out).unwrap_or_else(|problem| {
+                put_event("error", out, |out| invalid_reply(problem).write_embedded(out));
+                true
+            })
+        });
+    });
+    chunk
+}
+
+/// Returns whether the stream has ended, or the problem with a body.
+fn write_event(event: &CallerEvent, out: &mut BytesMut) -> Result<bool, &'static str> {
+    let put_end = |out| put_event("end", out, |out| put(out, "{}"));
+    match event {
+        CallerEvent::Part(Outcome::Reply(body)) => return put_part(body, out).map(|()| false),
+        CallerEvent::Outcome(Outcome::Reply(body)) => {
+            put_part(body, out)?;
+            put_end(out);
+        }
+        CallerEvent::End => put_end(out),
+        CallerEvent::Part(Outcome::Error { code, body })
+        | CallerEvent::Outcome(Outcome::Error { code, body }) => {
+            let error = HandlerError::new(code, body)?;
+            put_event("error", out, |out| error.put(out));
+        }
+        CallerEvent::Part(Outcome::Failure(failure))
+        | CallerEvent::Outcome(Outcome::Failure(failure)) => {
+            put_event("error", out, |out| failure.write_embedded(out));
+        }
+        CallerEvent::Recipients(_) => unreachable!("HTTP clients cannot broadcast"),
+    }
+    Ok(true)
+}
+
+fn put_part(body: &Body, out: &mut BytesMut) -> Result<(), &'static str> {
+    let body = CheckedBody::new(body)?;
+    put_data(out, |out| {
+        body.begin_object("payload", out);
+        put(out, "}");
+    });
+    Ok(())
+}
+
+fn put_event(name: &str, out: &mut BytesMut, put_json: impl FnOnce(&mut BytesMut)) {
+    for text in ["event: ", name, "\n"] {
+        put(out, text);
+    }
+    put_data(out, put_json);
+}
+
+fn put_data(out: &mut BytesMut, put_json: impl FnOnce(&mut BytesMut)) {
+    put(out, "data: ");
+    let start = out.len();
+    put_json(out);
+    // A line break would end the field. In valid JSON it can only be whitespace.
+    for byte in &mut out[start..] {
+        *byte = if matches!(*byte, b'\n' | b'\r') { b' ' } else { *byte };
+    }
+    put(out, "\n\n");
+}

@@ -1,0 +1,109 @@
+//! Sends a streamed reply to an HTTP client. A task writes the events that have arrived, and only
+//! then gives credit for them, so a client that does not read pauses the worker.
+
+use std::cell::{Cell, RefCell};
+use std::mem;
+use std::rc::Rc;
+
+use super::handler::RequestHandler;
+use super::offload::INLINE_BODY_BYTES_MAX;
+use queen_ephemeral::api::events;
+use queen_ephemeral::messaging::Caller;
+use queen_ephemeral::types::CallerEvent;
+use queen_runtime::{self as runtime, Notify};
+use queen_types::{Charge, RequestId, TenantId};
+
+/// A response that has started. Dropping it ends its task after the queued events.
+pub(super) struct EventStream(Rc<Shared>);
+
+struct Shared {
+    tenant: TenantId,
+    queued: RefCell<Batch>,
+    is_dropped: Cell<bool>,
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct Batch {
+    events: Vec<CallerEvent>,
+    /// See [`events::window_bytes`].
+    bytes: usize,
+    charge: Charge,
+}
+
+impl EventStream {
+    pub(super) fn start(handler: &RequestHandler, request_id: RequestId, tenant: TenantId) -> Self {
+        let shared = Rc::new(Shared {
+            tenant,
+            queued: RefCell::default(),
+            is_dropped: Cell::new(false),
+            changed: Notify::new(),
+        });
+        let stream = EventStream(Rc::clone(&shared));
+        let connections = handler.connections.clone();
+        runtime::spawn(async move {
+            shared.write(connections.service(), request_id).await;
+        });
+        stream
+    }
+
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.0.queued.borrow().bytes
+    }
+
+    pub(super) fn push(&self, handler: &RequestHandler, event: CallerEvent) {
+        let budget = handler.connections.budgets().responses.for_tenant(self.0.tenant);
+        let mut queued = self.0.queued.borrow_mut();
+        queued.bytes += events::window_bytes(&event);
+        queued.charge = budget.charge(queued.bytes);
+        queued.events.push(event);
+        self.0.changed.notify();
+    }
+}
+
+impl Drop for EventStream {
+    fn drop(&mut self) {
+        self.0.is_dropped.set(true);
+        self.0.changed.notify();
+    }
+}
+
+impl Shared {
+    /// Returns `None` if the client has left, in which case its connection has cancelled the call.
+    async fn write(&self, handler: &RequestHandler, request_id: RequestId) -> Option<()> {
+        let response = handler.connections.start_chunked(request_id, events::write_head).await?;
+        loop {
+            let Batch { events, bytes, charge } = self.next_batch().await?;
+            let style = response.style;
+            let encode = move || events::encode(&events, style);
+            let chunk = if bytes <= INLINE_BODY_BYTES_MAX {
+                encode()
+            } else {
+                handler.offload.for_bytes(bytes).run(Some(self.tenant), encode).await
+            };
+            // From here on, the connection counts the chunk.
+            drop(charge);
+            if chunk.is_last {
+                // After an invalid part, the call is still running.
+                handler.calls.cancel(handler, request_id);
+                response.send(chunk.bytes).await?;
+                response.finish();
+                return Some(());
+            }
+            response.send(chunk.bytes).await?;
+            let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+            handler
+                .with_messaging(|messaging, _| messaging.consume(Caller::Http(request_id), bytes));
+        }
+    }
+
+    async fn next_batch(&self) -> Option<Batch> {
+        while self.queued.borrow().events.is_empty() {
+            if self.is_dropped.get() {
+                return None;
+            }
+            self.changed.notified().await;
+        }
+        Some(mem::take(&mut *self.queued.borrow_mut()))
+    }
+}

@@ -8,6 +8,7 @@ mod http;
 mod limits;
 mod payloads;
 mod queues;
+mod streams;
 mod workers;
 
 use std::sync::{Arc, Mutex, Weak};

@@ -82,7 +82,16 @@ pub(super) fn run(rng: &mut Rng, address: SocketAddr, tenant: &Tenant, document:
             for frame in data {
                 script.check_data(&frame, tenant);
                 if matches!(frame.kind, CALL | CANCEL) && chance(rng, 80) {
-                    _ = output.send(raw_frame(0x82, answer(rng, tenant, &frame).encode()));
+                    let mut answers = Vec::new();
+                    // The larger number of parts can exceed the window.
+                    if frame.flags & PART != 0 || chance(rng, 5) {
+                        for _ in 0..pick(rng, &[0, 1, 3, 60]) {
+                            let part = with_content(rng, tenant, frame.answer(REPLY));
+                            answers.extend(part.with_flags(PART).encode());
+                        }
+                    }
+                    answers.extend(answer(rng, tenant, &frame).encode());
+                    _ = output.send(raw_frame(0x82, answers));
                 }
             }
         }
@@ -189,7 +198,10 @@ impl Script {
                 self.pending.remove(&cancelled);
                 Frame::cancel(cancelled)
             }
-            1 => Frame::credit(member, pick(rng, &[0, 1, u32::MAX])),
+            1 => {
+                let credit = Frame::credit(pick(rng, &[member, 0]), pick(rng, &[0, 1, u32::MAX]));
+                Frame { id: rng.choice(&self.calls).copied().unwrap_or(id), ..credit }
+            }
             // The worker may not hold this call, or not have received it yet.
             2 => {
                 let guess = Frame { id: rng.u32(..4), member, ..Frame::default() };
@@ -224,7 +236,7 @@ impl Script {
             _ => {
                 let queue = &queue[..queue.floor_char_boundary(u16::MAX.into())];
                 let mut call = with_content(rng, tenant, Frame { id, ..Frame::call(queue, 0) })
-                    .with_flags(pick(rng, &[0, 0, WAIT, BROADCAST]))
+                    .with_flags(pick(rng, &[0, 0, WAIT, BROADCAST, PART, PART | WAIT]))
                     .with_timeout_ms(pick(rng, &[1, 10, 60, 60, TIMEOUT_MS]));
                 if chance(rng, extreme_percent) {
                     (call.flags, call.value) = (rng.u8(..16), pick(rng, &[0, 10, u32::MAX]));
@@ -286,7 +298,7 @@ fn assert_not_leaked(text: &str, tenant: &Tenant) {
 }
 
 fn answer(rng: &mut Rng, tenant: &Tenant, call: &Frame) -> Frame {
-    let answer = call.answer(pick(rng, &[REPLY, REPLY, ERROR, FAILURE]));
+    let answer = call.answer(pick(rng, &[REPLY, REPLY, ERROR, FAILURE, END]));
     let name = pick(rng, &["", tenant.marker]).into();
     with_content(rng, tenant, Frame { name, ..answer })
 }

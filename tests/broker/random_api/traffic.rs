@@ -169,6 +169,9 @@ impl Traffic {
         let token = if is_broker_wide { &state::OPERATOR_TOKEN } else { &tenant.token };
         let mut head = format!("{} {target} HTTP/1.1\r\nhost: localhost\r\n", route.method);
         head.push_str(&format!("authorization: {}\r\n", **token));
+        if chance(rng, 20) {
+            head.push_str("accept: text/event-stream\r\n");
+        }
         if !body.is_empty() && chance(rng, 10) {
             head.push_str("transfer-encoding: chunked\r\n\r\n");
             head.push_str(&format!("{:x}\r\n", body.len()));

@@ -52,6 +52,20 @@ async function handle(queue, data, context) {
   return data;
 }
 
+async function* generate({ count, padding = 0, then }, { signal }) {
+  try {
+    for (let index = 0; index < count; index++) {
+      events.push("part");
+      yield [index, "é".repeat(padding)];
+    }
+    if (then === "fail") throw new Error("out of stock");
+    if (then === "hang") await once(signal, "abort");
+  } finally {
+    events.push("ended");
+    if (then === "linger") await released;
+  }
+}
+
 function toPayload(data) {
   if (data === "$nan") return { a: [NaN] };
   if (data === "$infinity") return Infinity;
@@ -83,6 +97,23 @@ async function gather(call) {
   }
 }
 
+async function requestStream({ queue, data, timeoutMs, waitForResponder, label }, signal) {
+  const parts = [];
+  try {
+    const options = { timeoutMs, waitForResponder, signal };
+    for await (const part of client.requestStream(queue, toPayload(data), options)) {
+      parts.push(fromPayload(part));
+      if (label === "leave") break;
+      if (label !== "pause") continue;
+      events.push("paused");
+      await released;
+    }
+    return { parts, error: null };
+  } catch (error) {
+    return { parts, error: error.code };
+  }
+}
+
 async function first(call) {
   for await (const reply of call) return fromPayload(reply);
 }
@@ -101,6 +132,8 @@ async function execute(command, signal) {
     requestInteger: () => request(command, signal).then(String),
     requestMany: () => gather(requestMany(command, signal)),
     requestFirst: () => first(requestMany(command, signal)),
+    requestStream: () => requestStream(command, signal),
+    serveStream: () => client.serve(queue, generate, { concurrency: data }).then(keep),
     publish: () => client.publish(queue, toPayload(data), { timeoutMs }),
     serve: () => serve(false),
     serveBroadcast: () => serve(true),

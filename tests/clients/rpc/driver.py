@@ -6,6 +6,7 @@ import logging
 import math
 import ssl
 import sys
+import threading
 import time
 from decimal import Decimal
 
@@ -122,6 +123,50 @@ class Driver:
                 time.sleep(0.005)
         return data
 
+    def parts(self, plan):
+        for index in range(plan["count"]):
+            events.append("part")
+            yield [index, "é" * plan.get("padding", 0)]
+        if plan.get("then") == "fail":
+            raise ValueError("out of stock")
+
+    async def generate(self, plan):
+        try:
+            for part in self.parts(plan):
+                yield part
+            if plan.get("then") == "hang":
+                await asyncio.Future()
+        finally:
+            events.append("ended")
+            if plan.get("then") == "linger":
+                await self.released.wait()
+
+    def generate_blocking(self, plan, context):
+        thread = threading.current_thread()
+        try:
+            yield from self.parts(plan)
+            while plan.get("then") == "hang" and not context.cancelled:
+                time.sleep(0.005)
+        finally:
+            assert threading.current_thread() is thread
+            events.append("ended")
+            while plan.get("then") == "linger" and not self.released.is_set():
+                time.sleep(0.005)
+
+    async def request_stream(self, queue, data, timeout, label, **options):
+        parts = []
+        try:
+            async for part in self.client.request_stream(queue, data, timeout, **options):
+                parts.append(part)
+                if label == "leave":
+                    break
+                if label == "pause":
+                    events.append("paused")
+                    await self.released.wait()
+        except QueenError as error:
+            return {"parts": parts, "error": error.code}
+        return {"parts": parts, "error": None}
+
     async def request(self, queue, data, timeout, **options):
         has_headers = options["headers"] is not None
         send = self.client.request_with_headers if has_headers else self.client.request
@@ -169,6 +214,13 @@ class Driver:
             case "requestFirst":
                 async for reply in self.client.request_many(queue, from_command(data), timeout):
                     return reply
+            case "requestStream":
+                options = {"wait_for_responder": waitForResponder}
+                return await self.request_stream(queue, from_command(data), timeout, label, **options)
+            case "serveStream":
+                blocking = serve_options["blocking"]
+                handler = self.generate_blocking if blocking else self.generate
+                await self.client.serve(queue, handler, data, blocking=blocking)
             case "serve" | "serveBroadcast":
                 await self.serve(queue, data, op == "serveBroadcast", label, **serve_options)
             case "subscribe" | "subscribeWithSubject":

@@ -1,10 +1,11 @@
 //! Random calls, workers and faults. `clients` checks that no call runs twice or has two outcomes,
-//! and that no worker exceeds its slots. The rest is checked here at the end.
+//! that no worker exceeds its slots, and that streams are in order and complete. The rest is checked here at the end.
 
 use std::collections::BTreeSet;
 
 use queen_ephemeral::types::{CallKind, Command};
 use queen_types::QueueName;
+use queen_types::limits::STREAM_WINDOW_BYTES;
 
 use super::clients::{Clients, WorkerRecord};
 use super::cluster::{Cluster, Shape};
@@ -42,13 +43,15 @@ fn calls_keep_their_promises() {
                 clients.observe();
             }
         }
+        check_streams_continue(&mut clients);
         finish_calls(&mut clients);
         codes.extend(clients.calls.iter().map(|call| call.code().to_owned()));
         check_outcomes(&clients);
         check_slots_are_free(&mut clients);
         check_nothing_is_left(&mut clients);
     });
-    let others = ["reply", "end", "cancelled", "timeout", "worker_lost", "reply_dropped"];
+    let others =
+        ["reply", "end", "cancelled", "timeout", "worker_lost", "reply_dropped", "outcome_unknown"];
     let missing =
         Vec::from_iter(NOT_RUN.into_iter().chain(others).filter(|code| !codes.contains(*code)));
     assert!(
@@ -80,7 +83,7 @@ fn act(clients: &mut Clients) {
     let worker = clients.workers.len().checked_sub(random.between(1, 8) as usize);
     let call = clients.calls.len().checked_sub(random.between(1, 8) as usize);
     let partition = *random.pick(&[None, None, Some("a"), Some("b")]);
-    match (random.below(100), worker) {
+    match (random.below(115), worker) {
         (0..20, _) => clients.call(node, queue, CallKind::Single, timeout_ms, small as usize),
         (20..25, _) => clients.call(node, queue, CallKind::Broadcast, timeout_ms, 1),
         (25..32, _) => clients.call_over_http(node, queue, timeout_ms, is_rare),
@@ -104,6 +107,9 @@ fn act(clients: &mut Clients) {
             clients.command(node, Command::Delete(QueueName::new(queue).unwrap()))
         }
         (89, _) => clients.command(node, Command::Reset(QueueName::new(queue).unwrap())),
+        (100..106, _) => clients.call(node, queue, CallKind::Stream, timeout_ms, 1),
+        (106..112, Some(worker)) => clients.send_parts(worker),
+        (112.., _) => clients.consume(small),
         _ => {
             clients.cluster.advance(if is_rare { 150 } else { 7 });
             clients.observe();
@@ -111,9 +117,21 @@ fn act(clients: &mut Clients) {
     }
 }
 
-/// Ends the faults, and lets all handlers and deadlines end.
-fn finish_calls(clients: &mut Clients) {
+/// Ends the faults. The worker of a stream whose caller has consumed all parts may then send more.
+fn check_streams_continue(clients: &mut Clients) {
     clients.cluster.repair();
+    clients.settle();
+    clients.consume(STREAM_WINDOW_BYTES / 1_024);
+    clients.settle();
+    for running in clients.workers.iter().flat_map(|worker| worker.running.values()) {
+        let call = &clients.calls[running.call];
+        let has_failed = call.outcome.is_some() || call.parts.iter().any(|code| code != "part");
+        assert!(has_failed || running.used_bytes < STREAM_WINDOW_BYTES, "it is stuck: {call:?}");
+    }
+}
+
+/// Lets all handlers and deadlines end.
+fn finish_calls(clients: &mut Clients) {
     for wait_ms in [0, 300, 300, 10_000, 0] {
         clients.wait(wait_ms);
         for worker in 0..clients.workers.len() {

@@ -13,6 +13,7 @@ use queen_ephemeral::types::{
     PoppedCalls, QueueAddress,
 };
 use queen_server::Response;
+use queen_types::limits::{STREAM_PART_BYTES, STREAM_WINDOW_BYTES};
 use queen_types::{
     GroupName, MonoTime, PartitionName, QueueName, ReplyAddress, RequestId, TenantId,
 };
@@ -25,6 +26,9 @@ pub(super) const TENANT: TenantId = TenantId::DEFAULT;
 /// The session of all callers on a node. Each worker has a session of its own.
 const CALLER_SESSION: u32 = 0;
 
+/// The size of each part of a stream, in its window.
+const PART_BYTES: u32 = 48 * 1024;
+
 /// Its payload is its index.
 #[derive(Debug)]
 pub(super) struct CallRecord {
@@ -36,9 +40,12 @@ pub(super) struct CallRecord {
     pub(super) runs: Vec<Option<usize>>,
     /// `reply`, `end`, `cancelled` or the code of a failure, and when it arrived.
     pub(super) outcome: Option<(String, MonoTime)>,
-    /// Likewise for each part of a broadcast.
+    /// Likewise for each part of a broadcast or stream.
     pub(super) parts: Vec<String>,
     recipients: Option<u32>,
+    /// The number of a stream's parts, once its worker has ended it.
+    total_parts: Option<u8>,
+    unconsumed_bytes: u32,
 }
 
 impl CallRecord {
@@ -69,6 +76,9 @@ pub(super) struct WorkerRecord {
 pub(super) struct Running {
     pub(super) call: usize,
     pub(super) is_cancelled: bool,
+    sent_parts: u8,
+    /// The size of the parts for which there has been no credit.
+    pub(super) used_bytes: u32,
 }
 
 pub(super) struct Clients {
@@ -135,6 +145,8 @@ impl Clients {
             outcome: None,
             parts: Vec::new(),
             recipients: None,
+            total_parts: None,
+            unconsumed_bytes: 0,
         });
         let (queue, body) = (address(queue), Body::json(index.to_string()));
         (
@@ -257,7 +269,7 @@ impl Clients {
         let worker = &mut self.workers[index];
         for (number, call) in worker.unread.drain(..) {
             let call = index_in(&call.body);
-            let running = Running { call, is_cancelled: false };
+            let running = Running { call, is_cancelled: false, sent_parts: 0, used_bytes: 0 };
             assert!(worker.running.insert(number, running).is_none(), "number {number} is in use");
             let record = &mut self.calls[call];
             assert_eq!(record.kind == CallKind::Broadcast, worker.is_broadcast);
@@ -270,6 +282,35 @@ impl Clients {
         }
     }
 
+    /// Sends as many parts of a worker's streams as their windows allow. Each starts with its number.
+    pub(super) fn send_parts(&mut self, index: usize) {
+        let worker = &mut self.workers[index];
+        for (&number, running) in &mut worker.running {
+            let is_stream = self.calls[running.call].kind == CallKind::Stream;
+            while is_stream && running.used_bytes < STREAM_WINDOW_BYTES && running.sent_parts < 200
+            {
+                let mut bytes = vec![0; (PART_BYTES - STREAM_PART_BYTES) as usize];
+                bytes[0] = running.sent_parts;
+                running.sent_parts += 1;
+                running.used_bytes += PART_BYTES;
+                self.cluster.with(worker.node, |messaging, now| {
+                    messaging.stream(now, member_of(index), number, Some(Body::json(bytes)));
+                });
+            }
+        }
+        self.observe();
+    }
+
+    /// Gives credit for up to `parts` parts of each stream.
+    pub(super) fn consume(&mut self, parts: u32) {
+        for call in self.calls.iter_mut().filter(|call| call.unconsumed_bytes > 0) {
+            let bytes = call.unconsumed_bytes.min(parts * PART_BYTES);
+            call.unconsumed_bytes -= bytes;
+            self.cluster.with(call.node, |messaging, _| messaging.consume(call.caller, bytes));
+        }
+        self.observe();
+    }
+
     /// Answers calls of a worker in one WebSocket message.
     pub(super) fn finish(&mut self, index: usize, numbers: &[u32]) {
         let worker = &mut self.workers[index];
@@ -277,7 +318,12 @@ impl Clients {
             numbers.iter().map(|number| (*number, worker.running.remove(number).unwrap())),
         );
         self.cluster.with(worker.node, |messaging, now| {
-            for (number, Running { call, is_cancelled, .. }) in finished {
+            for (number, Running { call, is_cancelled, sent_parts, .. }) in finished {
+                if sent_parts > 0 && !is_cancelled {
+                    self.calls[call].total_parts = Some(sent_parts);
+                    messaging.stream(now, member_of(index), number, None);
+                    continue;
+                }
                 let reply = (!is_cancelled).then(|| Outcome::Reply(Body::json(call.to_string())));
                 messaging.answer(now, member_of(index), number, reply);
             }
@@ -394,10 +440,20 @@ impl Clients {
             CallerEvent::Outcome(outcome) => {
                 record.outcome = Some((code_of(outcome), self.cluster.now))
             }
+            CallerEvent::Part(outcome) if record.kind == CallKind::Stream => {
+                let Some(body) = outcome.body() else {
+                    return record.parts.push(code_of(outcome));
+                };
+                assert_eq!(usize::from(body.bytes[0]), record.parts.len(), "{record:?}");
+                assert!(record.unconsumed_bytes < STREAM_WINDOW_BYTES, "{record:?}");
+                record.unconsumed_bytes += PART_BYTES;
+                record.parts.push("part".into());
+            }
             CallerEvent::Part(outcome) => record.parts.push(code_of(outcome)),
             CallerEvent::Recipients(count) => record.recipients = Some(count),
             CallerEvent::End => {
-                assert_eq!(record.recipients, Some(record.parts.len() as u32), "{record:?}");
+                let total = record.recipients.or(record.total_parts.map(u32::from));
+                assert_eq!(total, Some(record.parts.len() as u32), "{record:?}");
                 record.outcome = Some(("end".into(), self.cluster.now));
             }
         }
@@ -421,7 +477,12 @@ impl Clients {
                     self.read(index);
                 }
             }
-            MemberEvent::Credit { .. } => panic!("no call is a stream"),
+            MemberEvent::Credit { number, bytes } => {
+                if let Some(running) = worker.running.get_mut(&number) {
+                    running.used_bytes =
+                        running.used_bytes.checked_sub(bytes).expect("it was used");
+                }
+            }
             MemberEvent::Cancel(number) => {
                 self.read(index);
                 self.workers[index]

@@ -161,6 +161,11 @@ impl Session {
         self.unwrap(description, taken)
     }
 
+    /// Whether such a frame has been read, and not taken.
+    pub fn has_data(&self, is_wanted: impl Fn(&Frame) -> bool) -> bool {
+        self.data.iter().any(is_wanted)
+    }
+
     /// Sends a call with a new id, and returns that.
     #[track_caller]
     pub fn call(&mut self, call: Frame) -> u32 {

@@ -26,7 +26,7 @@ const CALLS_PER_CLIENT: usize = 8;
 const HANDLERS_PER_QUEUE: usize = 2;
 
 /// With this drain timeout, a broker that waits for more than its calls fails the test.
-fn start_cluster(database: &Database) -> [Broker; 3] {
+pub(super) fn start_cluster(database: &Database) -> [Broker; 3] {
     let brokers = [(); 3].map(|()| {
         let broker = broker_on(database).set("QUEEN_DRAIN_TIMEOUT_MS", "1h").start();
         wait_until_connected(&broker);

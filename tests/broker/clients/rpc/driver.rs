@@ -19,11 +19,12 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use futures_util::{Stream, stream};
 use queen_rpc::{
     Callback, Client, Error, Event, HandlerError, Headers, MemberEvent, MemberWatch, Message,
     Options, Payload, Reply, Request, RequestOptions, ServeOptions, Service, Subscription,
 };
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json, value::to_raw_value};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Mutex, Semaphore};
@@ -243,6 +244,46 @@ impl Drop for RecordCancellation<'_> {
     }
 }
 
+/// The payload for the handler of `serveStream`. That yields `[index, padding]` and records "part"
+/// `count` times, and records "ended" however it ends.
+#[derive(Deserialize)]
+struct Plan {
+    count: u32,
+    #[serde(default)]
+    padding: usize,
+    /// "fail", "hang", or "linger", with which the cleanup of a generator waits for `release`.
+    #[serde(default)]
+    then: String,
+}
+
+struct Generator {
+    plan: Plan,
+    events: Events,
+}
+
+impl Generator {
+    fn into_stream(self) -> impl Stream<Item = Result<Value, &'static str>> {
+        stream::unfold((self, 0), |(this, index)| async move {
+            let part = match &*this.plan.then {
+                _ if index < this.plan.count => {
+                    this.events.record("part");
+                    Ok(json!([index, "é".repeat(this.plan.padding)]))
+                }
+                "fail" => Err("out of stock"),
+                "hang" => pending().await,
+                _ => return None,
+            };
+            Some((part, (this, index + 1)))
+        })
+    }
+}
+
+impl Drop for Generator {
+    fn drop(&mut self) {
+        self.events.record("ended");
+    }
+}
+
 struct RustDriver {
     client: Client,
     events: Events,
@@ -320,6 +361,13 @@ impl RustDriver {
             "requestFirst" => {
                 let mut replies = client.request_many(queue, data, options_of(&command)).await?;
                 return replies.next().await.unwrap();
+            }
+            "requestStream" => return Ok(self.request_stream(&command).await),
+            "serveStream" => {
+                let events = self.events.clone();
+                let handler = move |plan| Generator { plan, events: events.clone() }.into_stream();
+                let service = client.serve_stream(queue, handler, data.as_u64().unwrap() as usize);
+                self.services.lock().await.push(service.await?);
             }
             "serve" | "serveBroadcast" => self.serve(&command).await?,
             "subscribe" | "subscribeWithSubject" => {
@@ -411,6 +459,29 @@ impl RustDriver {
             Err(error) => (Some(describe(error).0), None),
         };
         json!({"replies": replies, "error": error, "missing": missing})
+    }
+
+    /// Returns the parts, and the error that followed them. After the first part, the label "leave"
+    /// leaves the loop, and "pause" waits for `release`.
+    async fn request_stream(&self, command: &Command) -> Value {
+        let mut parts = Vec::new();
+        let received = async {
+            let payload = to_payload(&command.data);
+            let mut stream =
+                self.client.request_stream(&command.queue, payload, options_of(command)).await?;
+            while let Some(part) = stream.next().await {
+                parts.push(to_value(&part?));
+                if command.label == "leave" {
+                    break;
+                } else if command.label == "pause" {
+                    self.events.record("paused");
+                    drop(self.blocked.acquire().await);
+                }
+            }
+            Ok(())
+        };
+        let error = received.await.err().map(|error| describe(error).0);
+        json!({"parts": parts, "error": error})
     }
 
     async fn request(&self, command: &Command) -> Result<Value, Error> {

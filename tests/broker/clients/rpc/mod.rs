@@ -13,6 +13,7 @@ mod protocol;
 mod scatter_gather;
 mod scopes;
 mod slots;
+mod streams;
 mod topics;
 mod values;
 

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::ConnectOptions;
-use super::connection::CONNECT_TIMEOUT_MS;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -19,7 +18,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 impl ConnectOptions {
     /// The longest time between two attempts at the same host, if no host responds.
     pub fn reconnect_cycle(&self) -> Duration {
-        Duration::from_millis(CONNECT_TIMEOUT_MS * self.endpoints.len() as u64) + BACKOFF_MAX
+        self.limit.recent() * self.endpoints.len() as u32 + BACKOFF_MAX
     }
 }
 

@@ -2,10 +2,11 @@
 //! `sslmode`.
 
 use std::future::poll_fn;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Context;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
@@ -17,9 +18,6 @@ use super::DbError;
 use super::error::error_text;
 use super::options::{ConnectOptions, Endpoint};
 use super::tls::SslMode;
-
-/// Time limit for one connection attempt, including TLS and authentication.
-pub(super) const CONNECT_TIMEOUT_MS: u64 = 2_000;
 
 /// Time limit for sending a cancel request, or for reading a closed connection's final error.
 pub const CANCEL_TIMEOUT_MS: u64 = 300;
@@ -141,28 +139,54 @@ fn transports(mode: SslMode, endpoint: &Endpoint) -> &'static [Transport] {
 
 struct AttemptError {
     message: String,
+    cause: Cause,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
     /// The server or the TLS handshake rejected the attempt, so another transport may work.
-    is_rejection: bool,
+    Rejection,
+    Timeout,
+    Other,
 }
 
 /// Connects to the first endpoint that works. The error lists the failure at each endpoint. Clients
 /// and `/health` show it, so it contains no address.
 pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, String> {
+    let limit = options.limit.current();
     let mut errors = Vec::new();
+    let mut have_all_timed_out = true;
     for endpoint in &options.endpoints {
-        match connect_to(options, endpoint).await {
-            Ok(connection) => return Ok(connection),
-            Err(error) if options.endpoints.len() == 1 => errors.push(error),
-            Err(error) => errors.push(format!("host {}: {error}", endpoint.number)),
-        }
+        let start = Instant::now();
+        let AttemptError { message, cause } = match connect_to(options, endpoint, limit).await {
+            Ok(connection) => {
+                options.limit.on_connected(start.elapsed());
+                return Ok(connection);
+            }
+            Err(error) => error,
+        };
+        have_all_timed_out &= cause == Cause::Timeout;
+        errors.push(match options.endpoints.len() {
+            1 => message,
+            _ => format!("host {}: {message}", endpoint.number),
+        });
+    }
+    // While a standby responds, a longer wait for the failed primary would only delay the failover.
+    if have_all_timed_out {
+        options.limit.on_timeout(limit);
     }
     Err(format!("cannot connect to PostgreSQL: {}", errors.join("; ")))
 }
 
-async fn connect_to(options: &ConnectOptions, endpoint: &Endpoint) -> Result<Connection, String> {
+async fn connect_to(
+    options: &ConnectOptions,
+    endpoint: &Endpoint,
+    limit: Duration,
+) -> Result<Connection, AttemptError> {
     let mut errors: Vec<String> = Vec::new();
+    let mut cause = Cause::Other;
     for &transport in transports(options.tls.mode, endpoint) {
-        match try_connect(options, endpoint, transport).await {
+        match try_connect(options, endpoint, transport, limit).await {
             Ok(connection) => {
                 if let (Transport::Plain, Some(reason)) = (transport, errors.first()) {
                     tracing::warn!(reason, "{PLAIN_TEXT_FALLBACK}");
@@ -171,29 +195,32 @@ async fn connect_to(options: &ConnectOptions, endpoint: &Endpoint) -> Result<Con
             }
             Err(failure) => {
                 errors.push(failure.message);
-                if !failure.is_rejection {
+                cause = failure.cause;
+                if cause != Cause::Rejection {
                     break;
                 }
             }
         }
     }
     errors.dedup();
-    Err(errors.join("; with the fallback TLS mode: "))
+    Err(AttemptError { message: errors.join("; with the fallback TLS mode: "), cause })
 }
 
 async fn try_connect(
     options: &ConnectOptions,
     endpoint: &Endpoint,
     transport: Transport,
+    limit: Duration,
 ) -> Result<Connection, AttemptError> {
     let mut config = options.driver_config(endpoint);
+    config.connect_timeout(options.limit.per_address(limit));
     let connector = match transport {
         Transport::Plain => None,
         Transport::Tls | Transport::TlsOrPlain => Some(
             options
                 .tls
                 .connector()
-                .map_err(|message| AttemptError { message, is_rejection: false })?,
+                .map_err(|message| AttemptError { message, cause: Cause::Other })?,
         ),
     };
     config.ssl_mode(match transport {
@@ -201,7 +228,6 @@ async fn try_connect(
         Transport::TlsOrPlain => Encryption::Prefer,
         Transport::Tls => Encryption::Require,
     });
-    let limit = Duration::from_millis(CONNECT_TIMEOUT_MS);
     let events = Arc::new(Events::default());
     let connected = tokio::time::timeout(limit, async {
         match &connector {
@@ -220,17 +246,24 @@ async fn try_connect(
             Ok(Connection { client, endpoint: endpoint.clone(), io_task, events, connector })
         }
         Ok(Err(err)) => {
-            Err(AttemptError { is_rejection: is_rejection(&err), message: login_error_text(&err) })
+            Err(AttemptError { cause: cause_of(&err), message: login_error_text(&err) })
         }
         Err(_) => Err(AttemptError {
-            message: format!("no response within {CONNECT_TIMEOUT_MS} ms"),
-            is_rejection: false,
+            message: format!("no response within {} ms", limit.as_millis()),
+            cause: Cause::Timeout,
         }),
     }
 }
 
-fn is_rejection(err: &Error) -> bool {
-    err.as_db_error().is_some() || err.to_string().contains("TLS")
+fn cause_of(err: &Error) -> Cause {
+    let source = std::error::Error::source(err).and_then(|source| source.downcast_ref());
+    if source.is_some_and(|source: &io::Error| source.kind() == io::ErrorKind::TimedOut) {
+        Cause::Timeout
+    } else if err.as_db_error().is_some() || err.to_string().contains("TLS") {
+        Cause::Rejection
+    } else {
+        Cause::Other
+    }
 }
 
 /// Like [`error_text`], without the addresses, users and databases that the server quotes when it

@@ -6,6 +6,7 @@
 //! applies even if the server hangs.
 
 mod availability;
+mod connect_limit;
 mod connection;
 mod connection_string;
 mod embedded;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, TargetSessionAttrs};
 
-use super::connection::CONNECT_TIMEOUT_MS;
+use super::connect_limit::ConnectLimit;
 use super::connection_string;
 use super::embedded::Address;
 use super::tls::{Roots, SslMode, TlsOptions};
@@ -21,10 +21,6 @@ const KEEPALIVE_S: u64 = 5;
 /// How long sent data may remain unacknowledged. Linux also counts the time in which a working
 /// server does not read, so this must leave slow statements to their own timeouts.
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Timeout per resolved address, short enough to try two within [`CONNECT_TIMEOUT_MS`].
-const ADDRESS_TIMEOUT_MS: u64 = 900;
-const _: () = assert!(2 * ADDRESS_TIMEOUT_MS < CONNECT_TIMEOUT_MS);
 
 /// Used, if it exists, when a connection string has no host.
 const DEFAULT_SOCKET_DIR: &str = "/var/run/postgresql";
@@ -57,6 +53,7 @@ impl Endpoint {
 pub struct ConnectOptions {
     pub endpoints: Vec<Endpoint>,
     pub tls: TlsOptions,
+    pub(crate) limit: ConnectLimit,
     /// The driver settings that all endpoints share, such as the credentials.
     config: Config,
 }
@@ -72,6 +69,7 @@ impl ConnectOptions {
         let over_network = endpoints.iter().any(|endpoint| !endpoint.is_socket());
         let tls = parser.tls(over_network);
         let config = parser.config();
+        let limit = ConnectLimit::new(parser.connect_timeout());
         parser.reject_unsupported();
         if !parser.errors.is_empty() {
             return Err(parser.errors);
@@ -79,7 +77,7 @@ impl ConnectOptions {
         if over_network && tls.mode != SslMode::Disable {
             tls.connector().map_err(|err| vec![format!("TLS to PostgreSQL: {err}")])?;
         }
-        Ok(ConnectOptions { endpoints, tls, config })
+        Ok(ConnectOptions { endpoints, tls, limit, config })
     }
 
     /// Options for the Unix socket of the embedded server.
@@ -94,6 +92,7 @@ impl ConnectOptions {
                 port: address.port,
             }],
             tls: TlsOptions { mode: SslMode::Disable, roots: Roots::Unverified, client_cert: None },
+            limit: ConnectLimit::new(None),
             config,
         }
     }
@@ -161,7 +160,6 @@ fn base_config() -> Config {
     let mut config = Config::new();
     config
         .application_name("queen")
-        .connect_timeout(Duration::from_millis(ADDRESS_TIMEOUT_MS))
         .tcp_user_timeout(USER_TIMEOUT)
         .keepalives(true)
         .keepalives_idle(Duration::from_secs(KEEPALIVE_S))
@@ -339,6 +337,16 @@ impl<'a> OptionsParser<'a> {
             self.errors.push(text.to_owned());
         }
         client_cert
+    }
+
+    /// libpq waits forever for a value below 1. The default is the closest, because it grows.
+    fn connect_timeout(&mut self) -> Option<Duration> {
+        let Ok(seconds) = self.take("connect_timeout")?.trim().parse::<i32>() else {
+            let text = "DATABASE_URL: connect_timeout must be a whole number of seconds";
+            self.errors.push(text.to_owned());
+            return None;
+        };
+        (seconds > 0).then(|| Duration::from_secs(seconds.unsigned_abs().into()))
     }
 
     fn config(&mut self) -> Config {

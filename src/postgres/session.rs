@@ -8,7 +8,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error};
 
-use super::connection::{CANCEL_TIMEOUT_MS, CONNECT_TIMEOUT_MS, Connection, connect};
+use super::connection::{CANCEL_TIMEOUT_MS, Connection, connect};
 use super::error::error_text;
 use super::pooler::reject_pooler;
 use super::schema::{CREATE_TIMEOUT_MS, Schema, check_server};
@@ -237,8 +237,9 @@ async fn open(
     keep_waiting: &mut dyn FnMut() -> bool,
 ) -> Result<Connection, DbError> {
     // At most two attempts per endpoint. Each has its own timeout, so this one is only a backstop.
-    let attempts = 2 * options.endpoints.len() as u64;
-    let timeout = Timeout::from_ms(attempts * CONNECT_TIMEOUT_MS + SESSION_MARGIN_MS);
+    let attempts = 2 * options.endpoints.len() as u32;
+    let margin = Duration::from_millis(SESSION_MARGIN_MS);
+    let timeout = Timeout::new(attempts * options.limit.current() + margin);
     let connected = timeout.run(connect(options), keep_waiting).await;
     let wait_error = |err: WaitError, phase: &str| {
         DbError::connection(match err {
@@ -252,7 +253,9 @@ async fn open(
         .map_err(|err| wait_error(err, "connection setup"))?
         .map_err(DbError::connection)?;
     let client = &connection.client;
-    Timeout::from_ms(SESSION_STATEMENT_MS)
+    // The check for a pooler opens a second connection.
+    let connect_limit = if rules.detect_pooler { options.limit.current() } else { Duration::ZERO };
+    Timeout::new(Duration::from_millis(SESSION_STATEMENT_MS) + connect_limit)
         .run(
             async {
                 if rules.detect_pooler {

@@ -3,13 +3,12 @@
 
 use super::connection_string::Parameter;
 
-/// Accepted with any value. The broker sets its own timeouts, encoding and application name, and
+/// Accepted with any value. The broker sets its own keepalives, encoding and application name, and
 /// current versions of libpq ignore or no longer have the others.
-const IGNORED: [&str; 12] = [
+const IGNORED: [&str; 11] = [
     "application_name",
     "authtype",
     "client_encoding",
-    "connect_timeout",
     "fallback_application_name",
     "keepalives",
     "keepalives_count",
@@ -58,7 +57,7 @@ const RESTRICTED: [(&str, &[&str], &str); 28] = [
 /// Does not quote the keyword, which might be part of a badly quoted password.
 const UNKNOWN: &str = "DATABASE_URL has a parameter that libpq does not define; the supported \
     ones are host, hostaddr, port, dbname, user, password, options, sslmode, sslrootcert, sslcert, \
-    sslkey, channel_binding and target_session_attrs";
+    sslkey, channel_binding, connect_timeout and target_session_attrs";
 
 /// Returns the error for a parameter that the broker has not used, unless it is safe to ignore.
 pub(super) fn rejection(Parameter { keyword, value }: &Parameter) -> Option<String> {

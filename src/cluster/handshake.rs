@@ -16,7 +16,9 @@
 //! encrypted nor signed.
 
 use std::io::{self, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::sync::mpsc;
+use std::thread;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -124,11 +126,21 @@ impl Handshake {
     }
 }
 
-/// Connects to `peer` and runs the dialer's side. Blocks for up to `timeout` per step.
+/// Connects to `peer` and runs the dialer's side. Blocks for the name lookup, and then for up to
+/// `timeout` per step.
 pub(super) fn dial(peer: &Member, view: &View, timeout: Duration) -> io::Result<BlockingStream> {
+    let addresses = peer.address.trim_start_matches(TLS_PREFIX).to_socket_addrs()?;
+    upgrade(connect(addresses, timeout)?, peer, view, timeout)
+}
+
+fn upgrade(
+    socket: TcpStream,
+    peer: &Member,
+    view: &View,
+    timeout: Duration,
+) -> io::Result<BlockingStream> {
     let tls_address = peer.address.strip_prefix(TLS_PREFIX);
     let address = tls_address.unwrap_or(&peer.address);
-    let socket = connect(address, timeout)?;
     socket.set_nodelay(true)?;
     socket.set_read_timeout(Some(timeout))?;
     let tls = tls_address.map(|_| tls::unverified_session(socket.peer_addr()?.ip())).transpose()?;
@@ -156,15 +168,31 @@ pub(super) fn dial(peer: &Member, view: &View, timeout: Duration) -> io::Result<
     Ok(stream)
 }
 
-/// Whether the peer's host reports that nothing listens at its address.
-pub(super) fn refuses_connections(peer: &Member, timeout: Duration) -> bool {
-    connect(peer.address.trim_start_matches(TLS_PREFIX), timeout)
-        .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+/// Whether [`dial`] succeeds, if the name lookup is also limited to `timeout`.
+pub(super) fn accepts_links(peer: &Member, view: &View, timeout: Duration) -> bool {
+    probe(peer, timeout).and_then(|socket| upgrade(socket, peer, view, timeout)).is_ok()
 }
 
-fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
+/// Whether the peer's host reports that nothing listens at its address.
+pub(super) fn refuses_connections(peer: &Member, timeout: Duration) -> bool {
+    probe(peer, timeout).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+/// Does not wait for a slow name server, because the heartbeat would be late.
+fn probe(peer: &Member, timeout: Duration) -> io::Result<TcpStream> {
+    let address = peer.address.trim_start_matches(TLS_PREFIX).to_owned();
+    let (sender, addresses) = mpsc::channel();
+    let look_up = move || sender.send(address.to_socket_addrs());
+    thread::Builder::new().name("peer-lookup".into()).spawn(look_up)?;
+    connect(addresses.recv_timeout(timeout).map_err(io::Error::other)??, timeout)
+}
+
+fn connect(
+    addresses: impl Iterator<Item = SocketAddr>,
+    timeout: Duration,
+) -> io::Result<TcpStream> {
     let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
-    for address in address.to_socket_addrs()? {
+    for address in addresses {
         result = result.or_else(|_| TcpStream::connect_timeout(&address, timeout));
     }
     result

@@ -356,7 +356,7 @@ impl Heartbeat {
             Some(_) if !snapshot.leaders[&log_group].can_lead => true,
             // A restart of PostgreSQL also disconnects a live leader.
             Some(leader) if snapshot.disconnected.contains(leader) => {
-                handshake::dial(leader, &snapshot.view, PROBE_TIMEOUT).is_err()
+                !handshake::accepts_links(leader, &snapshot.view, PROBE_TIMEOUT)
             }
             Some(_) => false,
         }

@@ -30,6 +30,11 @@ const PING_TICKS: u8 = 2;
 /// Ticks without input after which the client counts as frozen. One that is blocked for 7 s still
 /// answers in time.
 const FROZEN_TICKS: u8 = PING_TICKS + 9;
+/// Consecutive ticks with input but without output after which a ping is sent. The client's own
+/// pings are behind its other input, so it could not tell a slow link from a frozen broker.
+const RECEIVING_TICKS: u8 = 3;
+/// A script sees this, unlike a ping of RFC 6455, which a browser answers even for a frozen page.
+const PING_FRAME: &[u8] = br#"{"op":"ping"}"#;
 /// Ticks that the closing handshake may take.
 const CLOSE_TICKS: u8 = 2;
 
@@ -77,6 +82,8 @@ pub struct WebSocket<D> {
     /// The size of the responses to the client's input since it last caught up with the output.
     response_bytes: Cell<usize>,
     silent_ticks: Cell<u8>,
+    /// The ticks since the last write or silence.
+    receiving_ticks: Cell<u8>,
     /// The ticks since [`Self::close`].
     closing_ticks: Cell<Option<u8>>,
     /// Set while a message is incomplete.
@@ -108,6 +115,7 @@ impl<D> WebSocket<D> {
             progress: Notify::new(),
             response_bytes: Cell::new(0),
             silent_ticks: Cell::new(0),
+            receiving_ticks: Cell::new(0),
             closing_ticks: Cell::new(None),
             read_pace: Cell::new(None),
             write_pace: Cell::new(None),
@@ -120,6 +128,12 @@ impl<D> WebSocket<D> {
         self.requests.borrow_mut().set_tenant(tenant);
         self.outbox.borrow_mut().set_tenant(tenant);
         self.tenant.set(Some(tenant));
+    }
+
+    /// Adapts to a browser, which shows its script neither pings nor the progress of a message. Pings
+    /// become JSON frames, and a large binary frame is split into several messages.
+    pub fn adapt_to_browser(&self) {
+        self.outbox.borrow_mut().is_for_browser = true;
     }
 
     /// Whether the client may start an operation before its earlier ones are complete.
@@ -265,6 +279,7 @@ impl<D> WebSocket<D> {
 
     #[inline]
     fn record_write(&self, count: usize) {
+        self.receiving_ticks.set(0);
         if let Some(mut pace) = self.write_pace.get() {
             pace.record(runtime::now(), count);
             self.write_pace.set(Some(pace));
@@ -356,10 +371,23 @@ impl<D> WebSocket<D> {
         if is_late(&self.read_pace) {
             return Err(CloseReason::TOO_SLOW);
         }
+        let has_received = self.silent_ticks.get() == 1;
+        self.receiving_ticks.update(|ticks| if has_received { ticks.saturating_add(1) } else { 0 });
         if self.silent_ticks.get() == PING_TICKS {
-            self.send_control(Control::Ping, b"");
+            if self.outbox.borrow().is_for_browser {
+                self.send_ping_frame();
+            } else {
+                self.send_control(Control::Ping, b"");
+            }
+        } else if self.receiving_ticks.get() == RECEIVING_TICKS {
+            self.send_ping_frame();
         }
         Ok(())
+    }
+
+    fn send_ping_frame(&self) {
+        self.outbox.borrow_mut().push_json(|out| out.extend_from_slice(PING_FRAME));
+        self.output.notify();
     }
 
     fn send_control(&self, kind: Control, payload: &[u8]) {

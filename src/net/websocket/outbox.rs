@@ -31,6 +31,8 @@ const HEADER_BYTES: usize = 4;
 /// With this many pieces waiting, a pong replaces the one before it (RFC 6455 section 5.5.3).
 const REPLACE_PONG_PIECES: usize = 16;
 
+const BINARY: OpCode = OpCode::Data(Data::Binary);
+
 thread_local! {
     static POOL: RefCell<Vec<BytesMut>> = const { RefCell::new(Vec::new()) };
 }
@@ -49,6 +51,8 @@ pub(super) struct Outbox<D> {
     buffer_charge: Charge,
     /// The socket is full, so new output will wait.
     is_blocked: bool,
+    /// Large binary frames are split into messages of [`PIECE_BYTES`].
+    pub(super) is_for_browser: bool,
     budget: BufferBudget,
 }
 
@@ -66,7 +70,7 @@ struct OpenMessage {
 pub(super) struct Piece<D> {
     pub(super) bytes: Bytes,
     deliveries: Vec<D>,
-    /// A message starts here, and none of it has been written.
+    /// A message starts here that does not continue a frame, and none of it has been written.
     is_start: bool,
     _charge: Charge,
 }
@@ -89,6 +93,7 @@ impl<D> Outbox<D> {
             buffer_deliveries: Vec::new(),
             buffer_charge: Charge::NONE,
             is_blocked: false,
+            is_for_browser: false,
             budget,
         }
     }
@@ -146,16 +151,22 @@ impl<D> Outbox<D> {
 
     fn push_large(&mut self, header: &[u8], name: &[u8], body: &Bytes, delivery: Option<D>) {
         self.complete_piece();
+        let part_bytes = if self.is_for_browser { PIECE_BYTES } else { usize::MAX };
+        let mut rest = body.clone();
+        let first = rest.split_to(part_bytes.min(rest.len()));
         let mut start = Vec::with_capacity(16 + header.len() + name.len());
-        write_header(
-            OpCode::Data(Data::Binary),
-            header.len() + name.len() + body.len(),
-            &mut start,
-        );
+        write_header(BINARY, header.len() + name.len() + first.len(), &mut start);
         start.extend_from_slice(header);
         start.extend_from_slice(name);
         self.push_piece(start.into(), true, Vec::from_iter(delivery));
-        self.push_piece(body.clone(), false, Vec::new());
+        self.push_piece(first, false, Vec::new());
+        while !rest.is_empty() {
+            let part = rest.split_to(part_bytes.min(rest.len()));
+            let mut start = Vec::new();
+            write_header(BINARY, part.len(), &mut start);
+            self.push_piece(start.into(), false, Vec::new());
+            self.push_piece(part, false, Vec::new());
+        }
     }
 
     /// Makes room for a frame in a message of this kind. Returns that message's number of frames.
@@ -372,7 +383,6 @@ mod tests {
 
     use super::*;
 
-    const BINARY: OpCode = OpCode::Data(Data::Binary);
     const TEXT: OpCode = OpCode::Data(Data::Text);
 
     /// Queues a frame of `bytes` copies of `number`, which is also its delivery.
@@ -450,6 +460,19 @@ mod tests {
             assert_eq!(budget.used_bytes(), 0);
             assert!(outbox.discard().is_empty());
         }
+    }
+
+    #[test]
+    fn frame_for_a_browser_is_split_and_discarded_only_as_a_whole() {
+        let mut outbox = Outbox::new(BufferBudget::default());
+        outbox.is_for_browser = true;
+        push(&mut outbox, 0, 2 * PIECE_BYTES + 8);
+        push(&mut outbox, 1, 2 * PIECE_BYTES);
+        let mut written = write(&mut outbox, 1);
+        assert_eq!(outbox.discard(), [1]);
+        written.extend(write_all(&mut outbox, usize::MAX));
+        let expected = [PIECE_BYTES + 1, PIECE_BYTES, 7].map(|bytes| (BINARY, vec![0; bytes]));
+        assert!(messages(&written) == expected);
     }
 
     #[test]

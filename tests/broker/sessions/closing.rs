@@ -106,6 +106,11 @@ fn only_silent_and_slow_clients_time_out() {
                     assert_eq!(slow.end(), End::Closed(1008), "{announced}");
                 });
             }
+            // The browser of a frozen page would still send pongs.
+            scope.spawn(|| {
+                let mut page = Session::connect(broker.plain_client(), json!({"browser": true}));
+                assert_eq!(page.end(), End::Closed(1008));
+            });
             // This client sends nothing but pongs.
             let mut idle = open();
             let subscription = idle.subscribe("idle", credit(1));

@@ -165,7 +165,7 @@ impl Session {
                 Some(Message::Text(text)) => {
                     let frames: Vec<Value> = serde_json::from_str(&text).expect("a JSON array");
                     assert!(frames.len() <= 1_000, "{} frames in a message", frames.len());
-                    self.controls.extend(frames);
+                    self.controls.extend(frames.into_iter().filter(|frame| frame["op"] != "ping"));
                 }
                 Some(Message::Binary(bytes)) => self.data.extend(Frame::decode_all(&bytes)),
                 _ => {}

@@ -34,6 +34,7 @@ pub enum Operation {
     Connect {
         token: Option<String>,
         tenant: Option<String>,
+        is_browser: bool,
     },
     Renew {
         token: String,
@@ -89,6 +90,7 @@ frame_fields!(ConnectFields {
     _version: IgnoredAny,
     token: Option<String>,
     tenant: Option<String>,
+    browser: Option<bool>,
 });
 frame_fields!(RenewFields { token: String });
 frame_fields!(NoFields {});
@@ -191,8 +193,8 @@ fn operation(op: &str, id: Option<u32>, text: &str) -> Result<Operation, Request
     let clamp = |credit: Option<u64>| credit.unwrap_or(0).min(limits::CREDIT_MAX.into()) as u32;
     Ok(match op {
         "connect" => {
-            let ConnectFields { token, tenant, .. } = parse(text)?;
-            Operation::Connect { token, tenant }
+            let ConnectFields { token, tenant, browser, .. } = parse(text)?;
+            Operation::Connect { token, tenant, is_browser: browser.unwrap_or(false) }
         }
         "renew" => Operation::Renew { token: parse::<RenewFields>(text)?.token },
         "ping" => parse(text).map(|NoFields { .. }| Operation::Ping)?,

@@ -35,7 +35,10 @@ impl Session {
     }
 
     fn run(&self, id: Option<u32>, operation: Operation) -> Result<(), ApiError> {
-        if let Operation::Connect { token, tenant } = operation {
+        if let Operation::Connect { token, tenant, is_browser } = operation {
+            if is_browser {
+                self.socket.adapt_to_browser();
+            }
             return self.connect(id, token, tenant.as_deref());
         }
         let tenant = self.identity.borrow().as_ref().map(|identity| identity.tenant);

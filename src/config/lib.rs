@@ -33,6 +33,7 @@ pub use topology::{ReadFile, Topology, read_system_file};
 pub use unit::{Unit, parse_duration};
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use queen_tls::CertificateFiles;
 
@@ -57,6 +58,7 @@ pub struct Config {
 pub struct ServerConfig {
     pub port: u16,
     pub bind_addr: IpAddr,
+    pub ready_file: Option<PathBuf>,
     /// The `host:port` at which other brokers reach this one.
     pub advertise_addr: Option<String>,
     pub tls: Option<CertificateFiles>,

@@ -130,6 +130,7 @@ impl Loader {
         ServerConfig {
             port: server.port as u16,
             bind_addr: server.bind_addr,
+            ready_file: server.ready_file.clone(),
             advertise_addr: server.advertise_addr.clone(),
             tls: tls.map(|(chain, key)| CertificateFiles { chain, key }),
             cors_origins: server.cors_origins.clone().unwrap_or_default(),

@@ -68,6 +68,9 @@ pub(super) struct ServerArgs {
     #[arg(long, env = "QUEEN_BIND_ADDR", default_value = "127.0.0.1")]
     #[arg(value_parser = ip_address)]
     pub bind_addr: IpAddr,
+    /// File to which the broker writes its URL once it accepts connections.
+    #[arg(long, env = "QUEEN_READY_FILE")]
+    pub ready_file: Option<PathBuf>,
     /// The host:port at which other brokers reach this one. Defaults to the bind address or, for a
     /// wildcard, the local address that routes to the database.
     #[arg(long, env = "QUEEN_ADVERTISE_ADDR", value_parser = host_and_port)]

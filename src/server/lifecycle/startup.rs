@@ -119,7 +119,7 @@ fn serve_clients(
     }
     drop((start_sender, exit_sender));
     if starts.iter().count() == usize::from(config.server.shards) {
-        announce::ready(config, address);
+        announce::ready(config, address).map_err(os_error("writing QUEEN_READY_FILE"))?;
     }
     // A failing shard cancels the wait for a signal.
     let supervisor = supervise_shards(exits, signals.canceller())?;
@@ -394,6 +394,7 @@ fn core_parts(
                 pop_default_timeout_ms: config.ephemeral.pop_default_timeout_ms,
                 timer_limits: config.durable.timer_limits,
                 spin_us: config.server.spin_us,
+                has_fixed_port: config.server.port != 0,
             },
             wake_socket,
             drain: Arc::clone(&drain),

@@ -62,6 +62,8 @@ pub(crate) struct HandlerParts {
     pub(crate) timer_limits: TimerLimits,
     /// The longest time that the core busy-polls after an event. 0 disables this.
     pub(crate) spin_us: u64,
+    /// Without a fixed port, the workers of a previous run cannot reconnect.
+    pub(crate) has_fixed_port: bool,
 }
 
 /// Serves the requests of one core. Shared by all its tasks, and never by two threads.
@@ -103,7 +105,9 @@ impl RequestHandler {
         offload: OffloadThreads,
         connections: &Connections<RequestHandler>,
     ) -> RequestHandler {
-        parts.registry.expect_consumers_until(runtime::now().after_ms(CONSUMER_GRACE_MS));
+        if parts.has_fixed_port {
+            parts.registry.expect_consumers_until(runtime::now().after_ms(CONSUMER_GRACE_MS));
+        }
         let counters = Arc::clone(parts.metrics.core(usize::from(parts.core_id)));
         counters.connection_buffer_bytes.get_or_init(|| connections.connection_budget().gauge());
         let host = || Rc::new(ClusterHost(connections.clone()));

@@ -1,6 +1,7 @@
-//! Reports startup and shutdown to the log and to systemd.
+//! Reports startup and shutdown to the log, to systemd and in `QUEEN_READY_FILE`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::{fs, io};
 
 use sd_notify::NotifyState;
 
@@ -8,10 +9,14 @@ use crate::lifecycle::shutdown::StopSignal;
 use queen_config::Config;
 
 /// Call this once every shard accepts connections on `address`.
-pub(super) fn ready(config: &Config, address: SocketAddr) {
+pub(super) fn ready(config: &Config, address: SocketAddr) -> io::Result<()> {
     let dashboard = dashboard_url(address, config.server.tls.is_some());
+    if let Some(path) = &config.server.ready_file {
+        fs::write(path, format!("{}\n", dashboard.trim_end_matches('/')))?;
+    }
     tracing::info!(%address, version = env!("CARGO_PKG_VERSION"), %dashboard, "queen is listening");
     notify_systemd(&[NotifyState::Ready, NotifyState::Status(&dashboard)]);
+    Ok(())
 }
 
 pub(super) fn stopping(signal: StopSignal) {

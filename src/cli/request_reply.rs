@@ -14,8 +14,9 @@ use super::client::{Client, broker_error};
 use super::messages::{Message, field};
 use super::{CliError, CliResult, output};
 
-const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 const INCOMPLETE: &str = "the reply is incomplete";
+/// Leaves the library time to raise its limits on a slow network.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prints the payload of the reply, or of each part as it arrives. A binary one is a base64 string.
 pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {

@@ -1,17 +1,19 @@
 //! The blocking HTTP client of the command line and of key set downloads.
 
 mod proxy;
+#[path = "../../clients/rust/src/proxy_rules.rs"]
+mod proxy_rules;
 mod transport;
 
 use std::time::Duration;
 
 use ureq::http::{Request, Response, Uri};
 use ureq::unversioned::resolver::DefaultResolver;
-use ureq::unversioned::transport::{ConnectProxyConnector, Connector, TcpConnector};
+use ureq::unversioned::transport::{ConnectProxyConnector, Connector};
 use ureq::{Agent, AsSendBody, Body};
 
 use proxy::SelectedProxy;
-use transport::TlsConnector;
+use transport::{RetryingConnector, TlsConnector};
 
 /// A client for one server. It trusts the system's certificates, or those in `SSL_CERT_FILE`, and
 /// selects a proxy as curl does. It follows no redirects, and returns responses of any status.
@@ -35,7 +37,7 @@ impl HttpClient {
             .build();
         let connector =
             ().chain(ConnectProxyConnector::default())
-                .chain(TcpConnector::default())
+                .chain(RetryingConnector::default())
                 .chain(TlsConnector::default());
         let agent = Agent::with_parts(config, connector, DefaultResolver::default());
         HttpClient { agent, proxy }

@@ -2,13 +2,11 @@
 //! for an `http` URL, and so send it a token in plain text.
 
 use std::fmt;
-use std::net::IpAddr;
 
 use ureq::http::Uri;
 use ureq::{Proxy, ProxyProtocol};
 
-/// curl's port for an `http` proxy whose URL has none.
-const DEFAULT_PORT: u16 = 1080;
+use crate::proxy_rules::{self, DEFAULT_PORT};
 
 #[derive(Debug)]
 pub(super) struct SelectedProxy {
@@ -29,24 +27,11 @@ pub(super) fn select(
     url: &Uri,
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<Option<SelectedProxy>, String> {
-    let first_set = |names: &[&'static str]| {
-        names.iter().find_map(|&name| Some((name, environment(name).filter(|v| !v.is_empty())?)))
-    };
-    let names: &[&'static str] = match url.scheme_str() {
-        Some("https") => &["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"],
-        // Not `HTTP_PROXY`, which a request header can set in a CGI program.
-        _ => &["http_proxy", "all_proxy", "ALL_PROXY"],
-    };
-    let Some((variable, value)) = first_set(names) else {
+    let (is_https, host) = (url.scheme_str() == Some("https"), url.host().unwrap_or_default());
+    let Some((variable, value)) = proxy_rules::select(is_https, host, environment) else {
         return Ok(None);
     };
-    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-    if first_set(&["no_proxy", "NO_PROXY"]).is_some_and(|(_, list)| is_exempt(host, &list)) {
-        return Ok(None);
-    }
-    let proxy = parse(&value).ok_or_else(|| {
-        format!("{variable} must be an http:// or https:// proxy; change it, or set no_proxy")
-    })?;
+    let proxy = parse(&value).ok_or_else(|| proxy_rules::unsupported(variable))?;
     Ok(Some(SelectedProxy { proxy, variable }))
 }
 
@@ -59,33 +44,6 @@ fn parse(url: &str) -> Option<Proxy> {
         ProxyProtocol::Http | ProxyProtocol::Https => Some(proxy),
         _ => None,
     }
-}
-
-/// `list` is `*`, or has domains, addresses and CIDR blocks.
-fn is_exempt(host: &str, list: &str) -> bool {
-    let mut entries = list.split([',', ' ', '\t']).filter(|entry| !entry.is_empty());
-    match host.parse() {
-        _ if list == "*" => true,
-        Ok(address) => entries.any(|entry| is_in_block(address, entry) == Some(true)),
-        Err(_) => entries.any(|entry| is_in_domain(host, entry)),
-    }
-}
-
-fn is_in_domain(host: &str, domain: &str) -> bool {
-    let with_leading_dot = |name: &str| format!(".{}", name.trim_matches('.').to_lowercase());
-    with_leading_dot(host).ends_with(&with_leading_dot(domain))
-}
-
-/// Returns `None` if `block` is not an address or CIDR block of the same family.
-fn is_in_block(address: IpAddr, block: &str) -> Option<bool> {
-    let (network, prefix) = block.split_once('/').unzip();
-    let (difference, width): (u128, u32) = match (address, network.unwrap_or(block).parse().ok()?) {
-        (IpAddr::V4(ours), IpAddr::V4(theirs)) => ((ours.to_bits() ^ theirs.to_bits()).into(), 32),
-        (IpAddr::V6(ours), IpAddr::V6(theirs)) => (ours.to_bits() ^ theirs.to_bits(), 128),
-        _ => return None,
-    };
-    let prefix_bits = prefix.map_or(Ok(width), str::parse).ok()?;
-    Some(difference.checked_shr(width.checked_sub(prefix_bits)?).unwrap_or(0) == 0)
 }
 
 #[cfg(test)]

@@ -1,17 +1,56 @@
-//! TLS for ureq, whose own connector cannot use another certificate verifier.
+//! TCP and TLS for ureq. Its own connectors wait minutes for an address that drops packets, and cannot
+//! use another certificate verifier.
 
 use std::io::{Read, Write};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
-use ureq::Error;
 use ureq::unversioned::transport::{
-    Buffers, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout, Transport,
-    TransportAdapter,
+    Buffers, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout, TcpConnector,
+    Transport, TransportAdapter,
 };
+use ureq::{Error, Timeout};
 
 use queen_tls::{TrustedCertificates, client_builder};
+
+/// The time limits of successive attempts, each of which ureq divides among the addresses.
+const ATTEMPT_LIMITS: [Duration; 3] =
+    [Duration::from_secs(2), Duration::from_secs(8), Duration::from_secs(20)];
+
+/// Starts with a short limit, so that the next address is tried soon.
+#[derive(Debug, Default)]
+pub(super) struct RetryingConnector(TcpConnector);
+
+impl<In: Transport> Connector<In> for RetryingConnector {
+    type Out = <TcpConnector as Connector<In>>::Out;
+
+    fn connect(
+        &self,
+        details: &ConnectionDetails<'_>,
+        mut chained: Option<In>,
+    ) -> Result<Option<Self::Out>, Error> {
+        let mut left = *details.timeout.after;
+        for limit in ATTEMPT_LIMITS {
+            let after = limit.min(left);
+            let attempt = ConnectionDetails {
+                addrs: details.addrs.clone(),
+                now: (details.current_time)(),
+                timeout: NextTimeout { after: after.into(), ..details.timeout },
+                current_time: Arc::clone(&details.current_time),
+                run_connector: Arc::clone(&details.run_connector),
+                register_shutdown: Arc::clone(&details.register_shutdown),
+                ..*details
+            };
+            match self.0.connect(&attempt, chained.take()) {
+                Err(Error::Timeout(_)) if left > after => left -= after,
+                result => return result,
+            }
+        }
+        Err(Error::Timeout(Timeout::Connect))
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct TlsConnector {

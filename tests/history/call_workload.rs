@@ -46,7 +46,7 @@ impl Services {
             let _context = runtime.enter();
             let mut urls = addresses.map(|address| format!("http://{address}"));
             urls.rotate_left(first);
-            Client::new(&urls, Options::default()).unwrap()
+            Client::new(&urls, Options { shuffle_urls: false, ..Options::default() }).unwrap()
         });
         let runs = Arc::<Mutex<BTreeMap<u64, u32>>>::default();
         let mut running = Vec::new();

@@ -5,7 +5,6 @@ use std::future::pending;
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -13,9 +12,10 @@ use tungstenite::protocol::frame::coding::{Control, OpCode};
 
 use crate::connector::Connector;
 use crate::data::{self, CALL, CANCEL, END, ERROR, FAILURE, GAP, MESSAGE, RECIPIENTS, REPLY};
+use crate::heartbeat::TICK_INTERVAL;
 use crate::outbox::{self, Outgoing};
 use crate::session::{Member, Session, Shared};
-use crate::transport::{Broker, Credentials, SILENCE_LIMIT_S};
+use crate::transport::{Broker, Credentials};
 use crate::websocket::{self, Reader, Writer, malformed};
 use crate::{Error, control};
 
@@ -104,8 +104,8 @@ impl Connection {
         loop {
             let is_dropped = {
                 let mut state = self.shared.state();
-                state.outbox.take(&mut batch);
-                state.is_dropped
+                state.take_output(&mut batch);
+                state.is_dropped && !state.heartbeat.is_probing()
             };
             if !batch.is_empty() {
                 outbox::write(&mut batch, &mut writer).await?;
@@ -154,6 +154,9 @@ impl Connection {
 
     fn handle_control(&self, frame: control::Frame<'_>) {
         match (frame.op, frame.id) {
+            ("result", Some(id)) if self.shared.state().heartbeat.on_result(id) => {
+                self.shared.has_output.notify_one();
+            }
             ("result", Some(_)) => self.shared.on_caller_frame(frame.into_data()),
             ("result", None) => {
                 if let Err(error) = frame.into_data().into_outcome() {
@@ -185,14 +188,12 @@ impl Connection {
     /// Counts ticks instead of elapsed time, so that a pause of this process is not a failure.
     async fn detect_silence(&self, seconds_left: &AtomicU32) -> io::Result<Infallible> {
         loop {
-            sleep(Duration::from_secs(1)).await;
-            match seconds_left.fetch_sub(1, Relaxed) {
-                0 => return Err(io::Error::other("the broker does not respond")),
-                left if left == SILENCE_LIMIT_S - 1 => {
-                    self.shared.send(Outgoing::control(&json!({"op": "ping", "id": 0})));
-                }
-                _ => {}
+            sleep(TICK_INTERVAL).await;
+            if seconds_left.fetch_sub(1, Relaxed) == 0 {
+                return Err(io::Error::other("the broker does not respond"));
             }
+            self.shared.state().heartbeat.tick();
+            self.shared.has_output.notify_one();
         }
     }
 

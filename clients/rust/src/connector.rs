@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
+use rand::seq::SliceRandom;
 use serde_json::json;
 use tokio::sync::broadcast;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -16,7 +17,9 @@ use crate::session::Session;
 use crate::transport::{Broker, Credentials, without_credentials};
 use crate::{Callback, Error, Options, connection};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The limit for opening a session starts short, so that the next broker is tried soon.
+const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
@@ -25,7 +28,8 @@ type Connected = Result<Arc<Session>, Error>;
 /// Provides the session for new work.
 pub(crate) struct Connector {
     pub(crate) options: Options,
-    brokers: Vec<Broker>,
+    /// In the order in which they are tried, each with its position in the application's list.
+    brokers: Vec<(usize, Broker)>,
     state: Mutex<State>,
 }
 
@@ -39,6 +43,8 @@ struct State {
     attempt: Option<broadcast::WeakSender<Connected>>,
     backoff: Backoff,
     failovers: usize,
+    /// Twice the duration of the last attempt that succeeded or timed out.
+    connect_timeout: Duration,
 }
 
 fn check_credential(value: &str) -> Result<(), Error> {
@@ -63,7 +69,11 @@ impl Connector {
         let token = options.token.take();
         token.iter().chain(&options.tenant).try_for_each(|value| check_credential(value))?;
         let brokers = urls.iter().map(|url| Broker::new(url.as_ref(), options.ca_pem.as_deref()));
-        let brokers = Result::from_iter(brokers)?;
+        let brokers: Vec<Broker> = Result::from_iter(brokers)?;
+        let mut brokers = Vec::from_iter(brokers.into_iter().enumerate());
+        if options.shuffle_urls {
+            brokers.shuffle(&mut rand::rng());
+        }
         Ok(Connector { options, brokers, state: Mutex::new(State { token, ..State::default() }) })
     }
 
@@ -146,14 +156,20 @@ impl Connector {
         let mut reason = String::new();
         let mut mismatch = None;
         let mut detached = BTreeMap::new();
+        let limit = self.state().connect_timeout.clamp(CONNECT_TIMEOUT_MIN, CONNECT_TIMEOUT_MAX);
         for _ in &self.brokers {
             let index = self.state().failovers % self.brokers.len();
-            let broker = &self.brokers[index];
+            let (position, broker) = &self.brokers[index];
             let credentials = self.credentials();
             let opened = connection::open(broker, &credentials);
-            let error = match timeout(CONNECT_TIMEOUT, opened).await {
+            let started = Instant::now();
+            let opened = timeout(limit, opened).await;
+            if !matches!(opened, Ok(Err(_))) {
+                self.state().connect_timeout = 2 * started.elapsed();
+            }
+            let error = match opened {
                 Ok(Ok(opened)) if opened.is_detached => {
-                    detached.insert(index, (opened, credentials));
+                    detached.insert(*position, (index, opened, credentials));
                     "it is not a member of its cluster".to_owned()
                 }
                 Ok(Ok(opened)) => return Ok(self.install(opened, &credentials)),
@@ -173,9 +189,12 @@ impl Connector {
             };
             let url = broker.url.to_string();
             reason = format!("cannot connect to {}: {error}", without_credentials(&url));
+            if let Some(proxy) = &broker.proxy {
+                reason += &format!(", through {proxy}");
+            }
             self.state().failovers += 1;
         }
-        let Some((index, (opened, credentials))) = detached.pop_first() else {
+        let Some((_, (index, opened, credentials))) = detached.pop_first() else {
             return Err(mismatch.unwrap_or(Error::Unavailable(reason)));
         };
         self.state().failovers = index;

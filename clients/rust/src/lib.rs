@@ -9,11 +9,14 @@ mod connector;
 mod control;
 mod data;
 mod error;
+mod heartbeat;
 mod json;
 mod limit;
 mod members;
 mod outbox;
 mod payload;
+mod proxy;
+mod proxy_rules;
 mod registration;
 mod service;
 mod session;
@@ -60,6 +63,8 @@ pub struct Options {
     pub tenant: Option<String>,
     /// Certificates to trust for https URLs, instead of the system's.
     pub ca_pem: Option<Vec<u8>>,
+    /// Tries the URLs in a random order, so that clients spread over the brokers. Default: true.
+    pub shuffle_urls: bool,
     /// Calls and publishes in progress per queue; further ones wait. Default: 1024.
     pub max_pending: usize,
     /// Time limit for the broker to accept a published message. Default: 5 s.
@@ -76,6 +81,7 @@ impl Default for Options {
             token: None,
             tenant: None,
             ca_pem: None,
+            shuffle_urls: true,
             max_pending: 1024,
             publish_timeout: Duration::from_secs(5),
             on_connected: None,
@@ -133,7 +139,7 @@ impl Client {
     /// Creates a client that connects on demand.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for an invalid URL or option.
+    /// [`Error::Invalid`] for an invalid URL, option or proxy variable.
     pub fn new(urls: &[impl AsRef<str>], options: Options) -> Result<Client, Error> {
         if urls.is_empty() || options.max_pending == 0 {
             return Err(Error::invalid("expected at least one URL, and a positive max_pending"));

@@ -7,7 +7,7 @@
 
 use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use foldhash::HashMap;
 use serde_json::{Value, json};
@@ -15,6 +15,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::data::{CALL, CANCEL, CREDIT, Content, FAILURE, Frame, Header};
+use crate::heartbeat::Heartbeat;
 use crate::outbox::{Outbox, Outgoing};
 use crate::stream::Window;
 use crate::{DURATION_MAX, Error};
@@ -79,6 +80,7 @@ pub(crate) struct Shared {
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) outbox: Outbox,
+    pub(crate) heartbeat: Heartbeat,
     last_id: u32,
     pending: HashMap<u32, Pending>,
     members: HashMap<u32, Member>,
@@ -384,6 +386,19 @@ impl Shared {
 }
 
 impl State {
+    /// Moves the frames of the next message into an empty batch.
+    pub(crate) fn take_output(&mut self, batch: &mut Vec<Outgoing>) {
+        if self.heartbeat.has_paused(SystemTime::now()) {
+            let id = self.next_id();
+            self.heartbeat.start_probe(id);
+        }
+        if let Some(id) = self.heartbeat.take_ping() {
+            batch.push(Outgoing::control(&json!({"op": "ping", "id": id})));
+        } else if !self.heartbeat.is_probing() {
+            self.outbox.take(batch);
+        }
+    }
+
     /// Frames for a call can arrive after its end, so an id recurs only after 2^32 others.
     fn next_id(&mut self) -> u32 {
         loop {

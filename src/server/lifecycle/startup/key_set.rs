@@ -7,7 +7,8 @@ use std::time::Duration;
 use queen_http_client::HttpClient;
 
 const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
-const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// A lookup takes 10 s if two name servers are silent.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// `location` is a URL or a path.
 pub(super) fn fetch(location: &str) -> io::Result<Vec<u8>> {

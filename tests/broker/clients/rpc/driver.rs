@@ -9,7 +9,8 @@
 //! `{"$bytes": [1, 2]}` stands for bytes, and "$nan" and "$infinity" for those numbers. A value
 //! that a library cannot send or receive intact has the error code "invalid". The connection
 //! callbacks fail after they have recorded their event. A gap is the error "gap", and "$end" is the
-//! end of a subscription or watch. A member event is `[type, member or members]`.
+//! end of a subscription or watch. A member event is `[type, member or members]`. URLs are tried in
+//! order, unless the option `shuffleUrls` is set.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -118,11 +119,21 @@ pub(super) struct Driver {
 
 impl Driver {
     pub(super) fn new(language: Language, options: Value) -> Driver {
+        Driver::with_variables(language, options, &[])
+    }
+
+    /// The environment variables do not apply to Rust, which runs in this process.
+    pub(super) fn with_variables(
+        language: Language,
+        options: Value,
+        variables: &[(&str, &str)],
+    ) -> Driver {
         let (sender, outcomes) = mpsc::channel();
         let spawn = |interpreter, script| {
             let mut child = process::Command::new(interpreter)
                 .arg(script_dir().join(script))
                 .arg(options.to_string())
+                .envs(variables.iter().copied())
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn()
@@ -310,6 +321,7 @@ async fn run_rust(
         token: settings["token"].as_str().map(Into::into),
         tenant: settings["tenant"].as_str().map(Into::into),
         ca_pem: settings["ca"].as_str().map(Into::into),
+        shuffle_urls: settings["shuffleUrls"] == true,
         max_pending: settings["maxPending"].as_u64().unwrap_or(1024) as usize,
         publish_timeout: DEADLINE,
         on_connected: events.callback("connected"),
@@ -398,6 +410,7 @@ impl RustDriver {
                 return use_watch(watch.as_mut().unwrap(), command.op).await;
             }
             "members" => return Ok(json!(client.members(queue).await?)),
+            "countMembers" => return Ok(client.members(queue).await?.len().into()),
             "events" => return Ok(json!(*self.events.0.lock().unwrap())),
             "release" => self.blocked.close(),
             // Blocks the event loop.

@@ -4,9 +4,11 @@ import { QueenError, TRANSIENT_CODES, brokerError, closedError } from "./errors.
 import { BROADCAST, CALL, CANCEL, EMPTY_BODY, END, ERROR, FAILURE, JSON_FLAG } from "./frames.js";
 import { PART, PUBLISH, RECIPIENTS, REPLY, TTL, WAIT } from "./frames.js";
 import { decodeOutcome, encodeBody, snapshot, toJson } from "./payloads.js";
+import { platform } from "./platform.js";
 import { Deadlines, clampMs } from "./timers.js";
 
-const MEMBERS_PAGE_LIMIT = 1000;
+// A browser does not show the progress of a page, so it must arrive soon even on a slow link.
+const membersPerPage = () => (platform.isBrowser ? 50 : 1000);
 // The broker rounds expiry times down to 100 ms.
 const TTL_MARGIN_MS = 100;
 
@@ -94,7 +96,7 @@ export class Call {
 export class MembersPage extends Call {
   constructor(queue, after, options) {
     // With another name, it does not wait for the slots of slow requests.
-    super(`${queue}/members`, { op: "members", queue, after, limit: MEMBERS_PAGE_LIMIT }, options);
+    super(`${queue}/members`, { op: "members", queue, after, limit: membersPerPage() }, options);
   }
 
   write(session) {

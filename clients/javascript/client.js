@@ -27,6 +27,7 @@ const CLIENT_OPTIONS = {
   token: STRING,
   tenant: STRING,
   tls: OBJECT,
+  shuffleUrls: BOOLEAN,
   maxPending: COUNT,
   onError: FUNCTION,
   onConnected: FUNCTION,

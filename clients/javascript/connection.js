@@ -1,15 +1,31 @@
 // Keeps a session open while the client has work for it, on whichever broker is available.
 
 import { QueenError, isRefusal } from "./errors.js";
+import { platform } from "./platform.js";
 import { Session } from "./session.js";
 import { Backoff, within } from "./timers.js";
 
 const RESUBMIT_DELAY_MAX_MS = 250;
 const CLOSE_STEP_TIMEOUT_MS = 3000;
+// The limit for opening a session starts short, so that the next broker is tried soon.
+const CONNECT_TIMEOUT_MIN_MS = 2000;
+const CONNECT_TIMEOUT_MAX_MS = 32_000;
 
-function apiUrl(text) {
-  const { protocol, origin, pathname } = new URL(text);
-  if (/^https?:$/.test(protocol)) return `${origin}${pathname.replace(/\/$/, "")}/api/v1/ephemeral`;
+function shuffle(items) {
+  for (let index = items.length - 1; index > 0; index--) {
+    const other = Math.floor(Math.random() * (index + 1));
+    [items[index], items[other]] = [items[other], items[index]];
+  }
+}
+
+/** Returns the URL of a broker's sessions, the proxy for it, and its position in the list. */
+function toBroker(text, position) {
+  const base = new URL(text);
+  if (/^https?:$/.test(base.protocol)) {
+    const path = `${base.pathname.replace(/\/$/, "")}/api/v1/ephemeral/session`;
+    const url = base.origin.replace("http", "ws") + path;
+    return { url, proxy: platform.selectProxy(base), position };
+  }
   throw new TypeError(`expected a URL such as http://127.0.0.1:6632, got "${text}"`);
 }
 
@@ -33,7 +49,9 @@ export class Connection {
   #attempt = null;
   #isClosed = false;
   #index = 0;
-  #urls;
+  #brokers;
+  /** Of the last attempt that succeeded or timed out. */
+  #connectDurationMs = 0;
   #settings;
   #callbacks;
   #onRejected;
@@ -43,9 +61,10 @@ export class Connection {
   };
 
   /** `onRejected` receives the error of a broker that rejects `connect`. */
-  constructor(urls, { token, tenant, tls, ...callbacks }, onRejected) {
-    this.#urls = [urls].flat().map(apiUrl);
-    if (!this.#urls.length) throw new TypeError("expected at least one URL");
+  constructor(urls, { token, tenant, tls, shuffleUrls, ...callbacks }, onRejected) {
+    this.#brokers = [urls].flat().map(toBroker);
+    if (!this.#brokers.length) throw new TypeError("expected at least one URL");
+    if (shuffleUrls ?? true) shuffle(this.#brokers);
     this.#settings = { tenant: tenant || undefined, tls };
     this.#callbacks = callbacks;
     this.#onRejected = onRejected;
@@ -121,32 +140,36 @@ export class Connection {
     await this.#backoff.wait();
     const detached = [];
     const error = await this.#tryEachBroker(detached);
-    const index = detached.findIndex((opened) => opened?.session.acceptsWork);
-    if (!this.session && index >= 0) {
-      this.#index = index;
-      this.#use(detached[index].session, detached[index].settings);
+    const first = detached.find((opened) => opened?.session.acceptsWork);
+    if (!this.session && first) {
+      this.#index = first.index;
+      this.#use(first.session, first.settings);
     }
     for (const opened of detached) if (opened?.session !== this.session) opened?.session.retire();
     if (error && !this.session) this.#onAttemptFailed(error);
   }
 
-  /** Stores the sessions of detached brokers at their indexes, and returns any error to report. */
+  /** Stores the sessions of detached brokers at their positions, and returns any error to report. */
   async #tryEachBroker(detached) {
     let mismatch = null;
-    for (let remaining = this.#urls.length; remaining > 0 && !this.#isClosed; remaining--) {
+    const doubledMs = Math.min(2 * this.#connectDurationMs, CONNECT_TIMEOUT_MAX_MS);
+    const timeoutMs = Math.max(doubledMs, CONNECT_TIMEOUT_MIN_MS);
+    for (let remaining = this.#brokers.length; remaining > 0 && !this.#isClosed; remaining--) {
       const settings = this.#settings;
-      const url = `${this.#urls[this.#index].replace("http", "ws")}/session`;
+      const startedAt = performance.now();
       let session;
       try {
-        session = new Session(url, settings, this.#listener);
+        session = new Session(this.#brokers[this.#index], settings, timeoutMs, this.#listener);
         this.#sessions.add(session);
         await session.connected;
+        this.#connectDurationMs = performance.now() - startedAt;
         if (!session.acceptsWork) throw new QueenError("unavailable", `${session.host} is stopping`);
         if (!session.isDetached) return this.#use(session, settings);
-        detached[this.#index] = { session, settings };
+        detached[this.#brokers[this.#index].position] = { session, settings, index: this.#index };
         this.#skipBroker();
       } catch (error) {
         session?.retire();
+        if (session?.hasTimedOut) this.#connectDurationMs = timeoutMs;
         // The next attempt has the new token.
         if (settings !== this.#settings || this.#isClosed) {
           return detached.forEach((opened) => opened.session.retire());
@@ -179,7 +202,7 @@ export class Connection {
   }
 
   #skipBroker() {
-    this.#index = (this.#index + 1) % this.#urls.length;
+    this.#index = (this.#index + 1) % this.#brokers.length;
   }
 
   #onRetired(session, error) {

@@ -10,7 +10,7 @@ export const [JSON_FLAG, WAIT, BROADCAST, PART, TTL] = [1, 2, 4, 8, 16];
 /** `headers` is JSON or empty, and `payload` is JSON or a `Uint8Array`. */
 export const EMPTY_BODY = { flags: 0, headers: "", payload: "" };
 /** Frames that are ready together share a message of up to this size. */
-export const BATCH_BYTES = 64 * 1024;
+const BATCH_BYTES = 64 * 1024;
 
 const HEADER_BYTES = 24;
 // A frame that needs more gets a buffer of its own.
@@ -66,6 +66,27 @@ export function readFrames(bytes, onFrame) {
     if (frame.end > bytes.length) throw new RangeError("a data frame is cut short");
     start = frame.end;
     onFrame(frame);
+  }
+}
+
+/** Joins the messages into which the broker splits a large frame for a browser. */
+export class FrameJoiner {
+  #frame = null;
+  #length = 0;
+
+  /** Returns a message of complete frames, or `null` if more parts follow. */
+  add(message) {
+    if (!this.#frame) {
+      const { end } = new Frame(message, viewOf(message), 0);
+      if (end <= message.length) return message;
+      [this.#frame, this.#length] = [platform.allocate(end), 0];
+    }
+    const frame = this.#frame;
+    frame.set(message, this.#length);
+    this.#length += message.length;
+    if (this.#length < frame.length) return null;
+    this.#frame = null;
+    return frame;
   }
 }
 

@@ -5,6 +5,8 @@ export interface ClientOptions {
   tenant?: string;
   /** Options of `tls.connect` for https URLs, for example `{ ca }`. Browsers ignore them. */
   tls?: object;
+  /** Tries the URLs in a random order, so that clients spread over the brokers. Default: true. */
+  shuffleUrls?: boolean;
   /** Requests and publishes in progress per queue; further ones wait. Default: 1024. */
   maxPending?: number;
   /**

@@ -4,6 +4,7 @@ import { randomBytes } from "node:crypto";
 import { json } from "node:stream/consumers";
 import WebSocket from "ws";
 import { platform } from "./platform.js";
+import { selectProxy, tunnel } from "./proxy.js";
 
 export * from "./client.js";
 
@@ -11,8 +12,12 @@ export * from "./client.js";
 class Socket extends WebSocket {
   #stream;
 
-  constructor(url, tls) {
-    super(url, { ...tls, maxPayload: 0, perMessageDeflate: false, skipUTF8Validation: true });
+  constructor(url, { tls, proxy, timeoutMs }) {
+    // Node.js abandons an address when it tries the next, so that delay must grow too.
+    const tcp = { autoSelectFamily: true, autoSelectFamilyAttemptTimeout: timeoutMs >> 3 };
+    const createConnection = proxy && tunnel(proxy, url.startsWith("wss:"), tcp, timeoutMs);
+    const messages = { maxPayload: 0, perMessageDeflate: false, skipUTF8Validation: true };
+    super(url, { ...tcp, createConnection, ...tls, ...messages });
     this.on("upgrade", (response) => (this.#stream = response.socket));
     this.on("unexpected-response", async (_request, response) => {
       const status = response.statusCode;
@@ -30,7 +35,9 @@ class Socket extends WebSocket {
 const readValidText = platform.readText;
 
 Object.assign(platform, {
-  openSocket: (url, tls) => new Socket(url, tls),
+  isBrowser: false,
+  selectProxy,
+  openSocket: (url, options) => new Socket(url, options),
   randomBytes,
   allocate: Buffer.allocUnsafeSlow,
   writeText: (buffer, start, text) => buffer.write(text, start),

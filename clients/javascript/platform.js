@@ -4,6 +4,10 @@ const encoder = new TextEncoder();
 const decoder = new TextDecoder("utf-8", { fatal: true });
 
 export const platform = {
+  /** A browser shows a page neither the pings of RFC 6455 nor the progress of a message. */
+  isBrowser: true,
+  /** Returns the URL of the proxy for a broker, if the library has to use one itself. */
+  selectProxy: () => undefined,
   openSocket: (url) => Object.assign(new WebSocket(url), { binaryType: "arraybuffer" }),
   /** Unlike `randomUUID`, `getRandomValues` is available on insecure origins. */
   randomBytes: (length) => crypto.getRandomValues(new Uint8Array(length)),

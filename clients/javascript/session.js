@@ -1,7 +1,7 @@
 // One WebSocket to one broker. docs/sessions.md specifies the protocol.
 
 import { QueenError, brokerError, tooLargeError } from "./errors.js";
-import { BATCH_BYTES, CANCEL, FrameWriter, readFrames } from "./frames.js";
+import { CANCEL, FrameJoiner, FrameWriter, readFrames } from "./frames.js";
 import { parseJson } from "./payloads.js";
 import { platform } from "./platform.js";
 
@@ -13,11 +13,11 @@ const ID_MAX = 2 ** 30 - 1;
 
 // Timeouts count ticks, because a blocked event loop then uses up only one, however long it takes.
 const TICK_MS = 1000;
-const HANDSHAKE_TICKS = 2;
-const PING_TICKS = 2;
+// Pings are also sent while input arrives, because those of the broker are behind that input.
+const PING_INTERVAL_MS = 1500;
 const SILENCE_TICKS = 7;
-// A ping may be behind a large message that is still in transit.
-const TRANSIT_TICKS = 15;
+// A longer time without a tick means that the program has paused.
+const PAUSE_MIN_MS = 3000;
 // An unused session would keep Node.js from exiting.
 const IDLE_TICKS = 15;
 
@@ -44,11 +44,14 @@ export class Session {
   hasFailed = false;
   /** Whether the broker is not a member of its cluster. */
   isDetached = false;
+  /** Whether it has failed to connect in time. */
+  hasTimedOut = false;
   /** Calls that have not been written. */
   #outbox = [];
   #dataFrames = new FrameWriter(() => this.#sendData());
   #lastId = 0;
   #listener;
+  #proxy;
   #socket;
   #timer;
   #isConnected = false;
@@ -58,20 +61,32 @@ export class Session {
   #onClosed;
   #bytesRead;
   #silentTicks = 0;
-  #transitTicks = 0;
+  #connectTicks;
+  #joiner = platform.isBrowser ? new FrameJoiner() : null;
+  #pingedAt = performance.now();
+  /** By the wall clock, because the monotonic one stops while the machine is suspended. */
+  #runningAt = Date.now();
+  /** The id of the ping that followed the last pause, until its result. */
+  #probe = null;
   #idleTicks = 0;
 
   /** `listener` has `onRetired` and `onClosed`. */
-  constructor(url, { token, tenant, tls }, listener) {
+  constructor({ url, proxy }, { token, tenant, tls }, timeoutMs, listener) {
     this.host = new URL(url).host;
     this.#listener = listener;
-    this.#socket = platform.openSocket(url, tls);
+    this.#connectTicks = Math.ceil(timeoutMs / TICK_MS);
+    this.#proxy = proxy;
+    this.#socket = platform.openSocket(url, { tls, proxy, timeoutMs });
     this.#socket.onmessage = ({ data }) => this.#receive(data);
-    this.#socket.onerror = ({ message }) => this.abort(message || "connection failed");
+    this.#socket.onerror = ({ message, error }) => {
+      this.hasTimedOut ||= error?.code === "ETIMEDOUT";
+      this.abort(message || error?.code || "connection failed");
+    };
     this.#socket.onclose = ({ code, reason }) => this.abort(reason || `closed with code ${code}`);
     this.#timer = setInterval(() => this.#tick(), TICK_MS);
     this.closed = new Promise((resolve) => (this.#onClosed = resolve));
     const connect = { op: "connect", id: this.#nextId(), version: VERSION, token, tenant };
+    if (platform.isBrowser) connect.browser = true;
     this.#socket.onopen = () => this.writeControl(connect);
     this.connected = this.#resultOf(connect.id).then(
       ({ maxMessageBytes, detached = false }) => {
@@ -188,8 +203,9 @@ export class Session {
 
   #flush() {
     if (!this.isOpen) return;
+    if (this.#outbox.length) this.#probeAfterPause();
     // A call that fails here can pass its slot to another.
-    while (this.#outbox.length) {
+    while (this.#outbox.length && !this.#probe) {
       const [calls, now] = [this.#outbox, performance.now()];
       this.#outbox = [];
       for (const call of calls) if (call.isWanted(now)) this.#writeCall(call, now);
@@ -213,7 +229,6 @@ export class Session {
   }
 
   #send = (message) => {
-    if (message.length > BATCH_BYTES) this.#transitTicks = TRANSIT_TICKS;
     if (this.isOpen) this.#socket.send(message);
     return !this.#socket.bufferedAmount;
   };
@@ -223,10 +238,18 @@ export class Session {
     this.#silentTicks = 0;
     try {
       if (typeof data === "string") for (const frame of parseJson(data)) this.#onControl(frame);
-      else readFrames(data instanceof Uint8Array ? data : new Uint8Array(data), this.#onData);
+      else this.#receiveData(data instanceof Uint8Array ? data : new Uint8Array(data));
     } catch (error) {
       this.abort(`malformed message: ${error.message}`);
     }
+  }
+
+  #receiveData(message) {
+    if (!this.#joiner) return readFrames(message, this.#onData);
+    const frames = this.#joiner.add(message);
+    if (frames) readFrames(frames, this.#onData);
+    // The timers of a hidden page may run only once a minute.
+    this.#pingIfDue();
   }
 
   #onData = (frame) => {
@@ -240,6 +263,8 @@ export class Session {
         return this.#pending.get(frame.id)?.onResult(frame);
       case "ended":
         return this.#members.get(frame.member)?.onEnded(brokerError(frame));
+      case "ping":
+        return this.writeControl({ op: "ping" });
       case "reconnect":
         this.hasFailed = true;
         return this.retire();
@@ -247,17 +272,45 @@ export class Session {
   }
 
   #tick() {
-    const { bytesRead, readyState, CONNECTING } = this.#socket;
+    if (!this.#isConnected) {
+      this.#runningAt = Date.now();
+      this.hasTimedOut = --this.#connectTicks <= 0;
+      if (this.hasTimedOut) this.abort("timed out");
+      return;
+    }
+    const { bytesRead } = this.#socket;
     if (bytesRead !== this.#bytesRead) this.#silentTicks = 0;
     this.#bytesRead = bytesRead;
-    this.#silentTicks++;
-    this.#transitTicks--;
-    let limit = this.#transitTicks >= 0 ? TRANSIT_TICKS : SILENCE_TICKS;
-    if (readyState === CONNECTING) limit = HANDSHAKE_TICKS;
-    if (this.#silentTicks >= limit) return this.abort("timed out");
+    if (++this.#silentTicks >= SILENCE_TICKS) return this.abort("timed out");
     if (this.#isInUse()) this.#idleTicks = 0;
     else if (++this.#idleTicks === IDLE_TICKS) this.retire();
-    if (this.#silentTicks === PING_TICKS) this.writeControl({ op: "ping", id: this.#nextId() });
+    this.#probeAfterPause();
+    this.#runningAt = Date.now();
+    this.#pingIfDue();
+  }
+
+  #pingIfDue() {
+    const now = performance.now();
+    if (now - this.#pingedAt < PING_INTERVAL_MS) return;
+    this.#pingedAt = now;
+    this.writeControl({ op: "ping", id: this.#nextId() });
+  }
+
+  /**
+   * Holds back calls until the session is known to have outlasted a pause. If the broker has closed
+   * it, they would have an unknown outcome, instead of going to the next session.
+   */
+  #probeAfterPause() {
+    if (Date.now() - this.#runningAt < PAUSE_MIN_MS) return;
+    this.#runningAt = Date.now();
+    const id = (this.#probe = this.#nextId());
+    const onResult = () => {
+      this.forget(id);
+      if (id === this.#probe) this.#probe = null;
+      this.#scheduleFlush();
+    };
+    this.#pending.set(id, { onResult, fail() {} });
+    this.writeControl({ op: "ping", id });
   }
 
   abort(reason) {
@@ -278,7 +331,8 @@ export class Session {
     const { rejection } = this.#socket;
     if (this.#isConnected) return new QueenError("outcome_unknown", `lost ${host}: ${reason}`);
     if (rejection?.code) return brokerError(rejection);
-    const message = `cannot connect to ${host}: ${rejection?.error ?? reason}`;
+    const route = this.#proxy ? `, through the proxy ${this.#proxy.host}` : "";
+    const message = `cannot connect to ${host}: ${rejection?.error ?? reason}${route}`;
     return new QueenError("unavailable", message);
   }
 }

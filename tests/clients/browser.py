@@ -59,6 +59,11 @@ SUBSCRIBE = """async () => {
   return (await subscription.next()).value;
 }"""
 
+NEXT_CHANGE = """Promise.race([
+  watch.next().then(({ value }) => [value.type, value.member.label]),
+  new Promise((resolve) => setTimeout(resolve, 30_000)),
+])"""
+
 LABELS = "client.members('news', { timeoutMs: 60_000 }).then((all) => all.map(({ label }) => label))"
 SERVE_ERROR = "client.serve('refused', () => {}).then(() => 'accepted', (error) => error.code)"
 REQUEST_ERROR = "client.request('refused', null, { timeoutMs: 1000 }).catch((error) => error.code)"
@@ -69,8 +74,9 @@ class Files(SimpleHTTPRequestHandler):
         pass
 
 
-def open_page(host, token):
+def open_page(host, token, init_script=""):
     page = browser.new_page()
+    page.add_init_script(init_script)
     page.on("pageerror", lambda error: errors.append(error))
     page.expose_function("report", lambda message: errors.append(message))
     page.goto(f"http://{host}/")
@@ -125,6 +131,22 @@ def check_room():
     expect(ada.get_by_role("listitem")).to_have_text(["ada"], timeout=60_000)
 
 
+def check_frozen_and_hidden_pages():
+    # Chromium runs the timers of a page that has long been hidden once a minute.
+    throttle = "const original = setInterval; window.setInterval = (run) => original(run, 60_000)"
+    hidden = open_page("app.example", TOKEN, throttle)
+    frozen, observer = (open_page("app.example", TOKEN) for _ in range(2))
+    hidden.evaluate("client.subscribe('tabs', { label: 'hidden' }).then(() => {})")
+    observer.wait_for_timeout(2000)
+    frozen.evaluate("client.subscribe('tabs', { label: 'frozen' }).then(() => {})")
+    observer.evaluate("client.watchMembers('tabs').then((watch) => (window.watch = watch).next())")
+    # This stops the page's scripts, while the browser still answers pings.
+    debugger = frozen.context.new_cdp_session(frozen)
+    debugger.send("Debugger.enable")
+    debugger.send("Debugger.pause")
+    assert observer.evaluate(NEXT_CHANGE) == ["left", "frozen"]
+
+
 def check_refusals():
     assert open_page("app.example", "invalid").evaluate(SERVE_ERROR) == "unauthorized"
     # A browser does not tell a page why a handshake failed.
@@ -139,6 +161,7 @@ with sync_playwright() as playwright:
     browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=arguments)
     check_allowed_origin()
     check_room()
+    check_frozen_and_hidden_pages()
     check_refusals()
     assert not errors, errors
 print("ok")

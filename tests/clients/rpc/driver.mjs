@@ -1,9 +1,18 @@
 // Runs test commands on the JavaScript library. driver.rs describes the protocol.
 
 import { once } from "node:events";
+import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
 import { inspect } from "node:util";
-import { ApplicationError, Client, QueenError } from "../../../clients/javascript/index.js";
+
+const { urls, ca, page, ...options } = JSON.parse(process.argv[2]);
+const library = new URL("../../../clients/javascript/", import.meta.url);
+// As a `page`, the library uses only the standard interface of a WebSocket.
+if (page) globalThis.WebSocket = createRequire(library)("ws");
+// The timers of a hidden page run once a minute.
+if (page === "hidden") globalThis.setInterval = (callback) => setTimeout(callback, 60_000);
+const entry = new URL(page ? "client.js" : "index.js", library);
+const { ApplicationError, Client, QueenError } = await import(entry);
 
 const events = [];
 const controllers = {};
@@ -19,9 +28,9 @@ function recordAndThrow(event) {
   throw new Error("a callback failed");
 }
 
-const { urls, ca, ...options } = JSON.parse(process.argv[2]);
 const client = new Client(urls, {
   tls: { ca },
+  shuffleUrls: false,
   onConnected: () => recordAndThrow("connected"),
   onDisconnected: async () => recordAndThrow("disconnected"),
   onError: (error) => recordAndThrow(`log: ${inspect(error)}`),
@@ -139,6 +148,7 @@ async function execute(command, signal) {
     serveBroadcast: () => serve(true),
     subscribe: () => client.subscribe(queue, { label, signal }).then(keep),
     members: () => client.members(queue, { timeoutMs }),
+    countMembers: async () => (await client.members(queue, { timeoutMs })).length,
     subscribeWithSubject: () => client.subscribe(queue, { withSubject: true }).then(keep),
     next,
     nextWithSubject: next,

@@ -6,6 +6,7 @@ import { createRequire } from "node:module";
 import { setImmediate } from "node:timers/promises";
 import { CANCEL, readFrames } from "../../../clients/javascript/frames.js";
 import { ApplicationError, Client, GapError } from "../../../clients/javascript/index.js";
+import { selectProxy } from "../../../clients/javascript/proxy.js";
 
 const load = createRequire(new URL("../../../clients/javascript/", import.meta.url));
 const [url, prefix] = process.argv.slice(2);
@@ -37,6 +38,16 @@ async function withFakeBroker(start) {
 const causeGap = (queue) => push(queue, "1e999");
 
 const checks = {
+  proxyIsSelectedAsByCurl() {
+    const { env } = process;
+    for (const [url, variables, expected] of load("../../tests/clients/rpc/proxy_rules.json")) {
+      process.env = variables;
+      if (expected === "error") assert.throws(() => new Client(url), /all_proxy must be[^@]*$/);
+      else assert.equal(selectProxy(new URL(url))?.href ?? null, expected && `${expected}/`, url);
+    }
+    process.env = env;
+  },
+
   async buffersAndTheirViewsAreBytes(client, queue) {
     await client.serve(queue, echo);
     const { buffer } = Uint8Array.of(0, 1, 254, 255);

@@ -1,7 +1,8 @@
 """Request/reply and publish/subscribe on queen's ephemeral queues.
 
-Payloads are JSON values; requests and replies may also be bytes. Other values raise TypeError or
-ValueError. Durations are in seconds, and failed calls raise QueenError. See docs/request-reply.md.
+Payloads are JSON values, which may contain dataclasses, enums, UUIDs, dates and times; requests and
+replies may also be bytes. Other values raise TypeError or ValueError. Durations are in seconds, and
+failed calls raise QueenError. See docs/request-reply.md.
 """
 
 import asyncio
@@ -22,10 +23,13 @@ from ._protocol import (
 )
 from ._service import RequestContext, Service, is_in_handler_of
 from ._streams import StreamRequest
+from ._sync import Listener, SyncClient, SyncMemberWatch, SyncService, SyncSubscription
+from ._transport import select_proxy
 
 __all__ = [
-    "ApplicationError", "Client", "GapError", "Member", "MemberEvent", "MemberWatch", "Message",
-    "QueenError", "Reply", "RequestContext", "Service", "Subscription",
+    "ApplicationError", "Client", "GapError", "Listener", "Member", "MemberEvent", "MemberWatch",
+    "Message", "QueenError", "Reply", "RequestContext", "Service", "Subscription", "SyncClient",
+    "SyncMemberWatch", "SyncService", "SyncSubscription",
 ]
 
 
@@ -40,7 +44,8 @@ class Client:
     It connects on demand, separately in each event loop and each forked process, so it can be
     created at import time. At most `max_pending` requests and publishes are in progress for each
     queue; further ones wait. `tls` applies to https URLs. `on_connected(url)` and
-    `on_disconnected(reason)` may be async.
+    `on_disconnected(reason)` may be async. The URLs are tried in a random order, so that clients
+    spread over the brokers, unless `shuffle_urls` is false.
     """
 
     def __init__(
@@ -50,6 +55,7 @@ class Client:
         token: str | None = None,
         tenant: str | None = None,
         tls: SSLContext | None = None,
+        shuffle_urls: bool = True,
         max_pending: int = 1024,
         on_connected: Callable[[str], Any] | None = None,
         on_disconnected: Callable[[str], Any] | None = None,
@@ -66,6 +72,7 @@ class Client:
             tls = create_default_context()
         self._settings = SimpleNamespace(
             urls=parsed, tenant=tenant, tls=tls, max_pending=max_pending,
+            shuffle_urls=shuffle_urls, proxies={url: select_proxy(url) for url in parsed},
             on_connected=on_connected, on_disconnected=on_disconnected,
         )
         self._connections = {}  # By event loop.

@@ -6,6 +6,7 @@ from collections import OrderedDict
 from contextlib import suppress
 from contextvars import Context
 from inspect import isawaitable
+from random import SystemRandom
 from time import monotonic
 from weakref import WeakSet
 
@@ -14,6 +15,9 @@ from ._protocol import QueenError, fail, log
 from ._session import Session
 from ._timers import Backoff, wait_while
 
+# The limit for opening a session starts short, so that the next broker is tried soon.
+CONNECT_TIMEOUT_MIN_S = 3
+CONNECT_TIMEOUT_MAX_S = 32
 CLOSE_HANDSHAKE_TIMEOUT_S = 2
 CLOSED = QueenError("closed", "the client is closed")
 
@@ -37,6 +41,9 @@ class Connection:
         self.settings = settings
         self.loop = asyncio.get_running_loop()
         self.urls = list(settings.urls)
+        if settings.shuffle_urls:
+            SystemRandom().shuffle(self.urls)  # An application may seed the default generator.
+        self.connect_duration_s = 0  # Of the last attempt that succeeded or timed out.
         self.session = None  # The session for new work. Its URL is the first of `urls`.
         self.sessions = []  # Includes retired sessions.
         self.last_error = self.closed_error = self.closing = None
@@ -108,8 +115,9 @@ class Connection:
 
     async def try_each_broker(self):
         mismatch, opened = None, []
+        timeout = min(max(2 * self.connect_duration_s, CONNECT_TIMEOUT_MIN_S), CONNECT_TIMEOUT_MAX_S)
         for _ in self.urls:
-            session, error = await self.open_session()
+            session, error = await self.open_session(timeout)
             if session:
                 opened.append(session)
                 if not session.is_detached:
@@ -133,20 +141,27 @@ class Connection:
             self.outbox.clear()
         self.last_error = error
 
-    async def open_session(self):
+    async def open_session(self, timeout):
         """Returns a session or an error: the broker's rejection of `connect`, or "unavailable"."""
         session = Session(self, self.urls[0])
         self.sessions = [old for old in self.sessions if not old.is_closed] + [session]
+        started = monotonic()
         try:
-            await session.open(self.settings)
+            await asyncio.wait_for(session.open(self.settings), timeout)
             if session.is_retired:
                 raise ConnectionError("the broker is stopping")
         except Exception as error:  # Includes UnicodeError for an invalid host name.
             session.abort("cannot connect")
             if isinstance(error, QueenError) and error.status in (400, 401, 403):
                 is_current = session.token == self.settings.token
-                return (None, error) if is_current else await self.open_session()
-            return None, QueenError("unavailable", f"cannot connect to {session.host}: {error!r}")
+                return (None, error) if is_current else await self.open_session(timeout)
+            if isinstance(error, asyncio.TimeoutError):
+                self.connect_duration_s = timeout
+            message = f"cannot connect to {session.host}: {error!r}"
+            if session.proxy:
+                message += f", through the proxy {session.proxy.rpartition('@')[2]}"
+            return None, QueenError("unavailable", message)
+        self.connect_duration_s = monotonic() - started
         return session, None
 
     def use_best(self, opened):

@@ -5,10 +5,14 @@ A *body* is the tuple `(flags, headers, payload)` of a data frame, with both par
 
 import json
 import logging
+from dataclasses import fields, is_dataclass
+from datetime import date, time
 from decimal import Context, Decimal
+from enum import Enum
 from math import isinf
 from struct import Struct
 from typing import Any
+from uuid import UUID
 
 import orjson
 from orjson import dumps
@@ -22,7 +26,8 @@ EMPTY_BODY = 0, b"", b""
 
 BYTES_TYPES = bytes, bytearray, memoryview
 DURATION_MAX_S = 86_400
-NO_CONVERSIONS = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
+# orjson omits the fields that start with an underscore, and the seconds of a UTC offset.
+PASSTHROUGH = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
 DIGITS_TO_ZERO = bytes.maketrans(b"-123456789", b"0" * 10)
 # An integer of fewer characters fits in 64 bits.
 LONG_INTEGER = b"0" * 20
@@ -86,12 +91,25 @@ def clamp(seconds):
     return seconds if 0 <= seconds <= DURATION_MAX_S else min(max(0, seconds), DURATION_MAX_S)
 
 
+def convert(value):
+    """Returns the JSON form of a value that has no JSON type."""
+    if is_dataclass(type(value)):
+        return {field.name: getattr(value, field.name) for field in fields(value)}
+    if isinstance(value, (date, time)):
+        return value.isoformat()
+    if isinstance(value, Enum):
+        return value.value
+    if isinstance(value, UUID):
+        return str(value)
+    raise TypeError
+
+
 def encode(value):
     """Raises TypeError or ValueError for a value that JSON cannot represent."""
-    text = dumps(value, None, NO_CONVERSIONS)
+    text = dumps(value, convert, PASSTHROUGH)
     # orjson writes infinity and NaN as null. The comparison is faster than the standard encoder.
     if text.find(b"null") >= 0 and orjson.loads(text) != value:
-        json.dumps(value, allow_nan=False, default=str)
+        json.dumps(value, allow_nan=False, default=convert)
     return text
 
 
@@ -148,10 +166,10 @@ def decode_outcome(kind, status, name, body):
         if kind == REPLY:
             payload = decode(payload) if flags & JSON else payload
             return payload, decode_headers(headers) if headers else {}
-        fields, code = decode(payload), name.decode()
-        message = str(fields["error"])
+        details, code = decode(payload), name.decode()
+        message = str(details["error"])
         if kind == FAILURE:
             return QueenError(code, message, status), {}
-        return QueenError("handler_error", message, None, code or None, fields.get("data")), {}
+        return QueenError("handler_error", message, None, code or None, details.get("data")), {}
     except (KeyError, TypeError, ValueError, RecursionError) as error:
         return QueenError("invalid_reply", f"cannot decode the reply: {error!r}"), {}

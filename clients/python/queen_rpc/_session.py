@@ -4,21 +4,21 @@ A session is *retired* once it takes no new work, because its broker is stopping
 has failed. It closes when its calls and members have ended.
 """
 
-import asyncio
 import os
 import re
 from itertools import chain, repeat
+from time import time
 
 from orjson import dumps
 from picows import WSCloseCode, WSListener, WSMsgType, ws_connect
 
 from ._protocol import HEADER, VERSION, QueenError, decode, error_of, fail, log
+from ._transport import open_socket
 
-HANDSHAKE_TIMEOUT_S = 2
-# Also covers name resolution, TCP and TLS.
-CONNECT_TIMEOUT_S = 3
-AUTHENTICATION_TIMEOUT_S = 8
+# Pings are also sent while input arrives, because those of the broker are behind that input.
 PING_INTERVAL_S = 2
+# A longer time between two pings means that the event loop has paused.
+PAUSE_MIN_S = PING_INTERVAL_S + 2
 # Counting pings instead of seconds keeps a blocked event loop from being taken for a frozen broker.
 UNANSWERED_PINGS_MAX = 3
 # Data frames that are ready together share a message of up to this size.
@@ -31,13 +31,14 @@ HEADER_BYTES, pack_header, unpack_header = HEADER.size, HEADER.pack, HEADER.unpa
 class Session(WSListener):
     # Python does not optimize access to the dictionary of an extension type's instance.
     __slots__ = ("calls", "members", "ids", "data_parts", "buffered_bytes", "batch_bytes")
-    __slots__ += ("is_flush_scheduled", "is_retired", "__dict__")
+    __slots__ += ("is_flush_scheduled", "is_retired", "running_at", "probe", "__dict__")
 
     def __init__(self, connection, url):
         self.connection = connection
         self.loop = connection.loop
         self.url = url
         self.host = url.netloc.rpartition("@")[2]  # Without any password.
+        self.proxy = connection.settings.proxies[url]
         self.token = connection.settings.token
         self.transport = None
         self.max_message_bytes = self.batch_bytes = 16 * 1024
@@ -57,27 +58,31 @@ class Session(WSListener):
 
         self.fragments = []
         self.is_text = False
-        self.unanswered_pings = self.unread_space = self.unsent_bytes = 0
+        self.unanswered_pings = self.unread_space = 0
+        # By the wall clock, because the monotonic one stops while the machine is suspended.
+        self.running_at = time()
+        self.probe = None  # The future of the ping that followed the last pause, until its result.
 
     async def open(self, settings):
         is_secure = self.url.scheme == "https"
         path = self.url.path.rstrip("/") + "/api/v1/ephemeral/session"
-        connecting = ws_connect(
+        await ws_connect(
             lambda: self,
             f"{'wss' if is_secure else 'ws'}://{self.url.netloc}{path}",
             ssl_context=settings.tls if is_secure else None,
-            websocket_handshake_timeout=HANDSHAKE_TIMEOUT_S,
+            proxy=self.proxy,
+            socket_factory=open_socket,
+            websocket_handshake_timeout=None,
             max_frame_size=2**31 - 1,
             # The token must not be sent to another host.
             max_redirects=0,
             # The alternative transports are no faster here, and replace the TLS code of asyncio.
             use_aiofastnet=False,
         )
-        await asyncio.wait_for(connecting, CONNECT_TIMEOUT_S)
         frame = {"version": VERSION, "token": self.token, "tenant": settings.tenant}
         frame = {"op": "connect"} | {key: value for key, value in frame.items() if value}
         try:
-            result = await asyncio.wait_for(self.execute(frame), AUTHENTICATION_TIMEOUT_S)
+            result = await self.execute(frame)
         except QueenError as error:
             # A broker of version 0.2 rejects the field itself.
             is_old = re.search("unknown field .version", error.message)
@@ -154,7 +159,9 @@ class Session(WSListener):
         return self.transport.underlying_transport.is_closing()
 
     def is_writable(self):
-        return not (self.is_paused or self.is_failing())
+        if time() - self.running_at > PAUSE_MIN_S:
+            self.start_probe()
+        return not (self.is_paused or self.probe or self.is_failing())
 
     def pause_writing(self):
         self.is_paused = True
@@ -171,6 +178,7 @@ class Session(WSListener):
             transport.disconnect(graceful=False)
         else:
             self.is_open = True
+            self.running_at = time()
             self.loop.call_later(PING_INTERVAL_S, self.ping)
 
     def on_ws_frame(self, transport, fragment):
@@ -246,18 +254,32 @@ class Session(WSListener):
     def ping(self):
         if self.is_closed:
             return
-        # A large message delays the answers, so its progress in either direction counts as one.
-        stream = self.transport.underlying_transport
-        unread_space = len(stream.get_protocol().get_buffer(-1))
-        if unread_space != self.unread_space or stream.get_write_buffer_size() < self.unsent_bytes:
+        if time() - self.running_at > PAUSE_MIN_S:
+            self.start_probe()
+        self.running_at = time()
+        # A large message delays the answers, so its progress counts as one.
+        unread_space = len(self.transport.underlying_transport.get_protocol().get_buffer(-1))
+        if unread_space != self.unread_space:
             self.unanswered_pings = 0
         if self.unanswered_pings == UNANSWERED_PINGS_MAX:
             return self.abort("the broker does not answer pings")
         self.unanswered_pings += 1
         self.send_control({"op": "ping", "id": next(self.ids)})
         self.unread_space = unread_space
-        self.unsent_bytes = stream.get_write_buffer_size()
         self.loop.call_later(PING_INTERVAL_S, self.ping)
+
+    def start_probe(self):
+        """Holds back calls until the session is known to have outlasted a pause. If the broker has
+        closed it, they would have an unknown outcome, instead of going to the next session."""
+
+        def on_result(probe):
+            if not probe.exception() and probe is self.probe:
+                self.probe = None
+                self.connection.flush()
+
+        self.running_at = time()
+        self.probe = self.execute({"op": "ping"})
+        self.probe.add_done_callback(on_result)
 
     def retire(self, reason):
         if not self.is_retired:

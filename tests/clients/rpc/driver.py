@@ -59,10 +59,11 @@ def to_outcome(value):
 
 
 class Driver:
-    def __init__(self, urls, ca=None, maxPending=1024, **options):
+    def __init__(self, urls, ca=None, maxPending=1024, shuffleUrls=False, **options):
         self.client = Client(
             urls,
             tls=ca and ssl.create_default_context(cadata=ca),
+            shuffle_urls=shuffleUrls,
             max_pending=maxPending,
             on_connected=failing_callback("connected"),
             on_disconnected=failing_callback("disconnected"),
@@ -237,6 +238,8 @@ class Driver:
                 return self.watch.members
             case "closeWatch":
                 await self.watch.close()
+            case "countMembers":
+                return len(await self.client.members(queue, timeout))
             case "members":
                 return await self.client.members(queue, timeout)
             case "close":

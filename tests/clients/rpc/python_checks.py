@@ -5,23 +5,53 @@ import contextvars
 import functools
 import gc
 import itertools
+import json
 import multiprocessing
 import os
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from datetime import date
+from dataclasses import dataclass
+from datetime import date, datetime
+from enum import Enum
 from unittest import TestCase, mock
+from urllib.parse import urlsplit
+from uuid import UUID
 
 from picows import WSMsgType
 from queen_rpc import ApplicationError, Client, GapError, QueenError
 from queen_rpc._calls import Call
 from queen_rpc._protocol import GAP, MESSAGE, encode_body
 from queen_rpc._session import Session
+from queen_rpc._transport import select_proxy
 
 check = TestCase()
 processes = multiprocessing.get_context("fork")
+
+
+@dataclass
+class Order:
+    item: object
+    _note: object = None
+
+
+async def dataclasses_and_times_are_sent_without_loss(url, queue):
+    moment = "2026-01-02T03:04:05.000006+00:19:32"
+    items = [date(2026, 1, 2), datetime.fromisoformat(moment), UUID(int=0), Enum("Size", "S").S]
+    expected = {"item": ["2026-01-02", moment, str(UUID(int=0)), 1], "_note": None}
+    async with Client(url) as client:
+        check.assertEqual(await client.request(queue, [Order(items)], timeout=60), [expected])
+
+
+def proxy_is_selected_as_by_curl():
+    with open(os.path.join(os.path.dirname(__file__), "proxy_rules.json")) as file:
+        for url, variables, expected in json.load(file):
+            with mock.patch.dict(os.environ, variables, clear=True):
+                if expected == "error":
+                    check.assertRaisesRegex(ValueError, "^all_proxy must be[^@]*$", Client, url)
+                else:
+                    check.assertEqual(select_proxy(urlsplit(url)), expected, (url, variables))
 
 
 async def invalid_timeout_takes_no_slot(url, queue):
@@ -68,7 +98,9 @@ async def misspelled_options_and_inexact_values_are_rejected(url, queue):
         check.assertRaises(TypeError, client.request, queue, 1, timeuot=1)
         check.assertRaises(TypeError, client.serve, queue, print, concurency=1)
         check.assertRaises(TypeError, client.request, queue, 1, headers={"a": 1})
-        for value in [[b"nested"], {1: 2}, date.today(), 2**64, (None, float("-inf"))]:
+        nan = float("nan")
+        values = [[b"nested"], {1: 2}, {1}, 2**64, (None, float("-inf")), Order, Order(nan)]
+        for value in [*values, Enum("Odd", {"A": nan}).A]:
             check.assertRaises((TypeError, ValueError), client.request, queue, value)
         for value in [b"", [None, "null", 1e308], -(2**63), 2**64 - 1, "1" * 30]:
             check.assertEqual(await client.request(queue, value, timeout=60), value)
@@ -420,6 +452,8 @@ async def main(url, queue):
                 forked_processes_receive_their_own_replies,
             )
         ]
+        proxy_is_selected_as_by_curl()
+        await dataclasses_and_times_are_sent_without_loss(url, queue)
         await invalid_timeout_takes_no_slot(url, queue)
         await client_survives_an_unexpected_exception(url, queue)
         await timeout_outlasts_other_calls(url, queue)

@@ -17,7 +17,7 @@ if ! "$venv/bin/python" -c 'import queen' 2>/dev/null; then
 fi
 say "installing the client libraries"
 "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --editable clients/python \
-  opentelemetry-sdk==1.45.2 # For the tracing example in docs/request-reply.md.
+  gunicorn==27.0.1 pytest==9.2.0 opentelemetry-sdk==1.45.2 # For the examples.
 (cd clients/javascript && npm install --loglevel=error --no-package-lock --no-audit --no-fund)
 export QUEEN_TEST_PYTHON=${QUEEN_TEST_PYTHON:-$venv/bin/python}
 export QUEEN_TEST_NODE=${QUEEN_TEST_NODE:-node}

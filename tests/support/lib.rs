@@ -11,6 +11,7 @@ pub mod pg_proxy;
 pub mod poll;
 pub mod queue;
 pub mod requests;
+pub mod resolver;
 pub mod restart;
 pub mod server;
 pub mod session;

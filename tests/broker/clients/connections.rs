@@ -19,7 +19,7 @@ use crate::support::broker::free_port;
 use crate::support::tls::Certificate;
 
 /// Runs a client command, and returns its exit code and output.
-fn queen(arguments: &str, variables: &[(&str, &str)]) -> (i32, String) {
+pub(super) fn queen(arguments: &str, variables: &[(&str, &str)]) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_queen"));
     command.args(arguments.split(' ')).env_clear().envs(variables.iter().copied());
     let output = command.output().unwrap();
@@ -60,13 +60,19 @@ fn https_server(certificate: &Certificate) -> String {
 }
 
 /// Starts a proxy. Returns its address, and the targets of its `CONNECT` requests.
-fn proxy() -> (String, mpsc::Receiver<String>) {
+/// It rejects those without the header line `required`.
+pub(super) fn proxy(required: Option<&'static str>) -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (sender, targets) = mpsc::channel();
     thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
-            let target = read_head(&client)[0].split(' ').nth(1).unwrap().to_owned();
+            let head = read_head(&client);
+            if required.is_some_and(|it| !head.iter().any(|line| line.eq_ignore_ascii_case(it))) {
+                let _ = client.write_all(b"HTTP/1.1 407 No\r\n\r\n");
+                continue;
+            }
+            let target = head[0].split(' ').nth(1).unwrap().to_owned();
             let server = TcpStream::connect(&target).unwrap();
             let _ = sender.send(target);
             client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").unwrap();
@@ -148,7 +154,7 @@ async fn self_signed_certificate_needs_trust_its_name_and_its_validity_period() 
 
 #[test]
 fn proxy_is_used_only_for_its_scheme() {
-    let (proxy, targets) = proxy();
+    let (proxy, targets) = proxy(None);
     let broker = BrokerBuilder::any().start();
     for command in ["status", "push q -e 1"] {
         for variable in ["HTTPS_PROXY", "HTTP_PROXY", "http_proxy"] {

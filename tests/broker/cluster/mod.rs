@@ -10,6 +10,7 @@ mod log_groups;
 mod peers;
 mod slow_database;
 mod slow_links;
+mod slow_names;
 mod tls;
 
 use serde_json::{Value, json};

@@ -9,6 +9,7 @@ mod fake_broker;
 mod handlers;
 mod members;
 mod outages;
+mod networks;
 mod protocol;
 mod scatter_gather;
 mod scopes;

@@ -1,0 +1,204 @@
+"""Tests SyncClient, with the fixtures of docs/testing.md."""
+
+import json
+import multiprocessing
+import os
+import queue
+import runpy
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+from queen_rpc import ApplicationError, Client, GapError, QueenError, SyncClient
+
+ROOT = Path(__file__).parents[3]
+EXAMPLE = ROOT / "clients/python/examples/testing"
+fixtures = runpy.run_path(str(EXAMPLE / "conftest.py"))
+queen_url, client = fixtures["queen_url"], fixtures["client"]
+LONG = 60
+
+
+def eventually(condition):
+    deadline = time.monotonic() + LONG
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def test_guide_shows_the_tested_files():
+    guide = (ROOT / "docs/testing.md").read_text()
+    for name in "conftest.py", "test_quotes.py":
+        assert (EXAMPLE / name).read_text() in guide
+
+
+def test_has_every_operation_of_client():
+    assert {name for name in vars(Client) if not name.startswith("_")} <= set(vars(SyncClient))
+
+
+def test_threads_share_one_session_and_handlers_may_block(queen_url):
+    sessions, barrier = [], threading.Barrier(8)
+
+    def handler(number):
+        barrier.wait(LONG)
+        return client.request("double", number, LONG)
+
+    async def double(number):
+        return 2 * number
+
+    with SyncClient(queen_url, on_connected=sessions.append) as client:
+        with ThreadPoolExecutor(8) as threads:
+            list(threads.map(client.serve, ["double", "outer"], [double, handler]))
+            replies = threads.map(lambda number: client.request("outer", number, LONG), range(32))
+            assert list(replies) == list(range(0, 64, 2))
+    assert len(sessions) == 1
+
+
+def test_errors_and_headers_reach_the_caller(client):
+    client.serve("q", lambda _, context: context.reply_headers.update(context.headers))
+    assert client.request_with_headers("q", 1, LONG, headers={"a": "b"}) == (None, {"a": "b"})
+    client.serve("failing", lambda _: ApplicationError("sold_out", "no tea"))
+    with pytest.raises(QueenError, match="no tea"):
+        client.request("failing", 1, LONG)
+
+    async def deadlocking(_):
+        return client.request("q", 1, LONG)
+
+    client.serve("deadlocking", deadlocking)
+    with pytest.raises(QueenError, match="cannot use its SyncClient"):
+        client.request("deadlocking", 1, LONG)
+
+
+def test_leaving_or_interrupting_a_call_cancels_its_handler(client):
+    started, cancelled = threading.Semaphore(0), threading.Semaphore(0)
+
+    def hang(_, context):
+        started.release()
+        eventually(lambda: context.cancelled)
+        cancelled.release()
+
+    client.serve("many", hang, broadcast=True)
+    client.serve("many", lambda _: started.acquire(timeout=LONG), broadcast=True)
+    for reply in client.request_many("many", None, 600):
+        assert reply is True
+        break
+    assert cancelled.acquire(timeout=LONG)
+
+    def interrupt(*arguments):
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        hang(*arguments)
+
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    client.serve("one", lambda payload, context: interrupt(payload, context))
+    with pytest.raises(KeyboardInterrupt):
+        client.request("one", None, 600)
+    assert cancelled.acquire(timeout=LONG)
+
+
+def test_subscriptions_and_watches_are_iterators(client):
+    gaps = []
+    watch = client.watch_members("news")
+    assert watch.next(LONG).members == []
+    plain = client.subscribe("news", label="plain")
+    assert watch.next(LONG).member == client.members("news")[0] == watch.members[0]
+    handled = client.subscribe("news", on_gap=lambda: gaps.append(threading.current_thread()))
+    with pytest.raises(TimeoutError):
+        plain.next(0.01)
+    for subscription in plain, handled:
+        source = subscription._source
+        client._loop.loop.call_soon_threadsafe(source._add, sys.modules["queen_rpc._members"].MISSING)
+    client.publish("news", 1)
+    with pytest.raises(GapError):
+        next(plain)
+    assert (next(plain), next(handled), gaps) == (1, 1, [threading.current_thread()])
+    plain.close()
+    assert list(plain) == []
+
+
+def test_failure_of_a_listener_counts_as_a_gap(client):
+    events = queue.Queue()
+    listener = client.listen("news", lambda n: events.put(1 / n), on_gap=lambda: events.put("gap"))
+    for number in 0, 1:
+        client.publish("news", number)
+    assert [events.get(timeout=LONG) for _ in range(2)] == ["gap", 1]
+    listener.close()
+    assert client.members("news") == []
+
+
+def test_close_ends_waiting_calls_and_the_thread(client):
+    with ThreadPoolExecutor() as threads:
+        reading = threads.submit(list, client.subscribe("news"))
+        calling = threads.submit(client.request, "nobody", 1, 600, wait_for_responder=True)
+        client.close()
+        assert reading.result(LONG) == []
+        assert calling.exception(LONG).code == "closed"
+    eventually(lambda: not client._loop.thread.is_alive())
+    with pytest.raises(QueenError, match="closed"):
+        client.publish("news", 1)
+
+
+def test_handler_can_close_its_client(client, queen_url):
+    worker = SyncClient(queen_url)
+    worker.serve("stop", lambda _: worker.close() or "stopped")
+    assert client.request("stop", None, LONG) == "stopped"
+    eventually(lambda: not worker._loop.thread.is_alive())
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_inherited_subscription_fails_loudly_and_stays_in_the_parent(client, caplog):
+    def child():
+        assert "'news' is not followed after a fork" in caplog.text
+        with pytest.raises(QueenError, match="fork"):
+            next(subscription)
+        client.publish("news", client.request("pid", None, LONG))
+        for inherited in subscription, service, client:
+            inherited.close()
+
+    subscription = client.subscribe("news")
+    service = client.serve("pid", lambda _: os.getpid())
+    process = multiprocessing.get_context("fork").Process(target=child, daemon=True)
+    process.start()
+    process.join(LONG)
+    assert process.exitcode == 0
+    assert subscription.next(LONG) == client.request("pid", None, LONG) == os.getpid()
+
+
+@pytest.mark.parametrize("preload", [[], ["--preload"]])
+def test_every_gunicorn_worker_calls_and_listens(client, queen_url, preload):
+    events = {}
+
+    def get(number):
+        connection = HTTPConnection(*listener.getsockname(), timeout=LONG)
+        connection.request("GET", f"/?{number}")
+        response = json.load(connection.getresponse())
+        connection.close()
+        assert response["reply"] == str(number)
+        events[response["pid"]] = response["events"]
+
+    def both_workers_have(expected):
+        list(threads.map(get, range(16)))
+        return list(events.values()) == [expected] * 2
+
+    client.serve("echo", lambda payload: payload)
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(8) as threads:
+        options = ["--workers=2", "--threads=4", f"--bind=fd://{listener.fileno()}", *preload]
+        server = subprocess.Popen(
+            [sys.executable, "-m", "gunicorn", *options, "wsgi_app"],
+            cwd=Path(__file__).parent,
+            env=os.environ | {"QUEEN_URL": queen_url},
+            pass_fds=[listener.fileno()],
+        )
+        try:
+            start = ["gap"] if preload else []
+            eventually(lambda: both_workers_have(start))
+            client.publish("prices", 7)
+            eventually(lambda: both_workers_have([*start, 7]))
+        finally:
+            server.terminate()
+            server.wait(LONG)

@@ -160,6 +160,11 @@ fn odd_label_hides_no_other_member() {
     let queue = broker.queue("labels");
     let deep = "[".repeat(500) + &"]".repeat(500);
     let labels = ["1e999", "-1e99999999999999999999", r#""\ud800""#, &"9".repeat(1_000), &deep];
+    // They start first, because the raw session answers no pings meanwhile.
+    let mut clients = LANGUAGES.map(|language| connect(language, &broker));
+    for client in &mut clients {
+        assert_eq!(client.run("countMembers", &queue.name, ()), 0);
+    }
     let mut others = broker.session();
     for (id, label) in (1..).zip(labels) {
         let name = json!(queue.name);
@@ -167,10 +172,9 @@ fn odd_label_hides_no_other_member() {
         others.send_raw(&crate::support::session::raw_frame(0x81, frame));
         assert_eq!(others.result(&json!(id))["status"], 200, "{label}");
     }
-    each_language(|language| {
-        let mut client = connect(language, &broker);
+    for (client, language) in clients.iter_mut().zip(LANGUAGES) {
         assert_eq!(client.run("countMembers", &queue.name, ()), labels.len(), "{language:?}");
-    });
+    }
 }
 
 #[test]

@@ -61,6 +61,12 @@ class SyncClient:
         """See `Client.request_with_headers`."""
         return self._loop.run(self._client.request_with_headers(queue, payload, timeout, **options))
 
+    def request_stream(
+        self, queue: str, payload: Any, timeout: float = 60, **options: Any
+    ) -> Generator[Any, None, None]:
+        """See `Client.request_stream`."""
+        return self._loop.iterate(self._client.request_stream(queue, payload, timeout, **options))
+
     def request_many(
         self, queue: str, payload: Any, timeout: float = 5, **options: Any
     ) -> Generator[Any, None, None]:

@@ -60,6 +60,23 @@ def test_threads_share_one_session_and_handlers_may_block(queen_url):
     assert len(sessions) == 1
 
 
+def test_leaving_a_stream_ends_its_generator(client):
+    ended = threading.Event()
+
+    def count(limit):
+        try:
+            yield from range(limit)
+        finally:
+            ended.set()
+
+    client.serve("q", count)
+    for number in client.request_stream("q", 10**12, 10 * LONG):
+        if number == 2:
+            break
+    assert ended.wait(LONG)
+    assert list(client.request_stream("q", 3)) == [0, 1, 2]
+
+
 def test_errors_and_headers_reach_the_caller(client):
     client.serve("q", lambda _, context: context.reply_headers.update(context.headers))
     assert client.request_with_headers("q", 1, LONG, headers={"a": "b"}) == (None, {"a": "b"})

@@ -263,7 +263,7 @@ fn killed_owner_ends_its_streams_on_both_sides() {
 
 #[test]
 fn stopping_broker_ends_an_event_stream_with_an_error() {
-    let broker = BrokerBuilder::any().start();
+    let broker = BrokerBuilder::any().set("QUEEN_DRAIN_TIMEOUT_MS", 1_000).start();
     let service = Service::on(&broker);
     let mut client = broker.plain_client();
     let mut worker = service.worker(1);

@@ -38,7 +38,8 @@ const TOO_MANY_CALLS: RequestError = RequestError::Overloaded {
            QUEEN_CONNECTION_BUFFER_BYTES is short); retry shortly",
 };
 const WORKER_BACKLOGGED: RequestError = RequestError::Overloaded {
-    text: "too many calls are waiting to be read by the worker; retry shortly",
+    text: "too many calls are waiting to be read by the worker, or too many responses by all \
+           clients (QUEEN_RESPONSE_BUFFER_BYTES); retry shortly",
 };
 
 /// The state of a session that concerns only calls.

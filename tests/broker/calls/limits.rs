@@ -15,7 +15,7 @@ fn invalid_call_fails_alone_and_changes_nothing() {
         valid.clone().with_timeout_ms(0),
         valid.clone().with_timeout_ms(86_400_001),
         valid.clone().with_flags(BROADCAST),
-        valid.clone().with_flags(PART),
+        service.call(0).with_flags(PART | BROADCAST),
         valid.clone().with_flags(0x80),
         Frame { name: String::new(), ..valid.clone() },
         Frame { name: "x".repeat(65_535), ..valid.clone() },

@@ -4,7 +4,7 @@ use std::thread;
 
 use super::*;
 use crate::support::queue::numbers;
-use crate::support::session::calls::END;
+use crate::support::session::calls::RECIPIENTS;
 
 #[test]
 fn invalid_messages_close_the_session_and_change_nothing() {
@@ -38,7 +38,7 @@ fn invalid_messages_close_the_session_and_change_nothing() {
             (1007, "short payload", raw_frame(BINARY, &call[..call.len() - 1])),
             (1007, "largest lengths", raw_frame(BINARY, [&call[..16], &[0xff; 8], b"q"].concat())),
             (1007, "type 0", of_type(0)),
-            (1007, "type that only the broker sends", of_type(END)),
+            (1007, "type that only the broker sends", of_type(RECIPIENTS)),
             (
                 1007,
                 "1,001 frames",

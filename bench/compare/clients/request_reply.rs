@@ -295,22 +295,23 @@ pub(crate) async fn open_loop(
 ) -> Result<()> {
     let connection = Connection::ready(url, QUEUE).await?;
     let measured = window.begin();
-    let start = measured.start;
+    let (start, end) = (measured.start, measured.end);
     let mut arrivals = Arrivals::new(rate_per_s)?;
     let mut calls = JoinSet::<Result<Option<Duration>>>::new();
     let mut latencies = Vec::new();
     for number in 0.. {
         let due = arrivals.next().await?;
-        if due >= measured.end {
+        if due >= end {
             break;
         }
         let connection = connection.clone();
         calls.spawn(async move {
-            if handler != Handler::Constant {
-                connection.call(QUEUE, number).await?;
-            } else if connection.call_within(QUEUE, number, OVERLOAD_TIMEOUT).await.is_err() {
-                return Ok(None);
+            if handler == Handler::Constant {
+                let result = connection.call_within(QUEUE, number, OVERLOAD_TIMEOUT).await;
+                // The backlog that finishes after the load has ended would exceed the capacity.
+                return Ok((result.is_ok() && (start..end).contains(&now())).then(|| now() - due));
             }
+            connection.call(QUEUE, number).await?;
             Ok((due >= start && !handler.is_long(number)).then(|| now() - due))
         });
         while let Some(result) = calls.try_join_next() {

@@ -591,6 +591,7 @@ impl Messaging {
 fn on_queue_event(services: &mut Services, context: &mut Context<'_>, event: QueueEvent) {
     match event {
         QueueEvent::Pop(pop) => services.on_pop(context, pop),
+        QueueEvent::Parked(queue) => services.on_parked(context, &queue),
         QueueEvent::HasCalls(queue) => {
             if let Some(pop) = context.shard.release_consumer(context.now, &queue, context.effects)
             {

@@ -408,6 +408,13 @@ impl Services {
         }
     }
 
+    /// Offers the waiting calls to the parked pops.
+    pub(super) fn on_parked(&mut self, context: &mut Context<'_>, address: &QueueAddress) {
+        if let Some(key) = self.find(address) {
+            self.after_change(context, key);
+        }
+    }
+
     /// Responds to an HTTP pop with waiting calls. It is empty if others have taken them meanwhile.
     pub(super) fn on_pop(&mut self, context: &mut Context<'_>, pop: CallPop) {
         let key = self.find(&pop.queue);

@@ -95,7 +95,7 @@ impl Shard {
         if let Some(entries) = at_once {
             return PopAttempt::Done(Reply::Popped(self.popped(selector, take, entries)));
         }
-        if self.queues[selector.queue].shared.has_calls() && self.prefers_calls(selector) {
+        if self.queues[selector.queue].shared.has_calls() && self.prefers_calls(selector, pop) {
             self.record_poller(event.now, selector.queue, request_id, take, true);
             let queue = self.queues[selector.queue].address();
             event.tell_service(QueueEvent::Pop(CallPop { request_id, queue, batch: pop.batch }));
@@ -155,10 +155,14 @@ impl Shard {
             return PopAttempt::QueueRemoved;
         }
         // A call that has arrived meanwhile may have missed this waiter.
-        if self.queues[selector.queue].shared.has_calls() && pop.subscriber.is_none() {
-            let pop = self.release_waiter(event, waiter_id);
-            event.tell_service(QueueEvent::Pop(pop));
-            return PopAttempt::Deferred;
+        let local = &self.queues[selector.queue];
+        if local.shared.has_calls() && pop.subscriber.is_none() {
+            if local.home != self.settings.shard {
+                let pop = self.release_waiter(event, waiter_id);
+                event.tell_service(QueueEvent::Pop(pop));
+                return PopAttempt::Deferred;
+            }
+            event.tell_service(QueueEvent::Parked(local.address()));
         }
         self.retry_if_interrupted(event, waiter_id);
         if windowed {

@@ -11,7 +11,7 @@ use super::queue::LocalQueue;
 use super::waiters::RingSelector;
 use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::SharedQueue;
-use crate::types::{CallPop, QueueAddress};
+use crate::types::{CallPop, Pop, QueueAddress};
 use queen_types::{MonoTime, RequestError};
 
 impl Shard {
@@ -88,12 +88,18 @@ impl Shard {
 
     /// Whether a new pop goes to the service of a queue that has waiting calls. Only the home shard
     /// knows that they are still there, so elsewhere a partition's own messages come first.
+    ///
+    /// A long poll that has no messages to take parks instead, because earlier pops may take the calls.
     #[cold]
-    pub(super) fn prefers_calls(&self, selector: RingSelector) -> bool {
+    pub(super) fn prefers_calls(&self, selector: RingSelector, pop: &Pop<'_>) -> bool {
         let LocalQueue { home, groups, .. } = &self.queues[selector.queue];
-        let has_messages =
-            selector.ring.is_some_and(|ring| self.rings[ring].has_available(selector.group));
-        !groups[selector.group].shared.is_subscriber()
-            && (*home == self.settings.shard || !has_messages)
+        let group = &groups[selector.group];
+        let has_messages = match selector.ring {
+            Some(ring) => self.rings[ring].has_available(selector.group),
+            None => !group.ready.is_empty() || self.ready_remote_shards(selector) != 0,
+        };
+        let waits = pop.wait_ms.is_some_and(|wait_ms| wait_ms > 0);
+        !group.shared.is_subscriber()
+            && if has_messages { *home == self.settings.shard } else { !waits }
     }
 }

@@ -8,6 +8,8 @@ use queen_types::RequestId;
 #[derive(Debug)]
 pub enum QueueEvent {
     Pop(CallPop),
+    /// A pop has parked on the home shard while calls are waiting.
+    Parked(Arc<QueueAddress>),
     /// From the service to another shard, which should hand over one of its parked pops.
     HasCalls(Arc<QueueAddress>),
     Reset(Arc<QueueAddress>),
@@ -36,6 +38,7 @@ impl QueueEvent {
     pub(crate) fn queue(&self) -> Option<&QueueAddress> {
         match self {
             QueueEvent::Pop(CallPop { queue, .. })
+            | QueueEvent::Parked(queue)
             | QueueEvent::HasCalls(queue)
             | QueueEvent::Reset(queue)
             | QueueEvent::Removed(queue)

@@ -255,3 +255,23 @@ fn unwritten_call_returns_through_another_broker() {
     let cluster = Cluster::<2>::start().connected();
     only_unwritten_call_returns_from_a_closed_pop(&cluster.service([2, 2, 1]), &cluster.brokers[1]);
 }
+
+#[test]
+fn long_poll_keeps_waiting_if_another_takes_the_only_call() {
+    let broker = BrokerBuilder::new(crate::support::Setup::with_shards(2)).start();
+    // In about every fourth round, both pops reach the queue's shard in one batch.
+    for _ in 0..30 {
+        let service = Service::on(&broker);
+        let mut caller = service.caller();
+        caller.call(service.call(0).with_flags(WAIT));
+        let mut clients = [(); 2].map(|()| broker.plain_client());
+        clients.iter_mut().for_each(|client| _ = client.get("/health"));
+        let target = service.queue.pop_target("wait=true&timeout=100000&batch=1");
+        broker.while_stopped(|| clients.iter_mut().for_each(|it| it.send("GET", &target, None)));
+        eventually("a pop has returned", || clients.iter().any(|it| !it.is_reusable()));
+        caller.call(service.call(1).with_flags(WAIT));
+        for client in &mut clients {
+            assert_eq!(client.read().expect(200)["messages"].as_array().unwrap().len(), 1);
+        }
+    }
+}

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::message::Message;
 use super::router::{Input, Router};
 use super::workers::Workers;
+use crate::registry::CONSUMER_GRACE_MS;
 use crate::types::{QueueAddress, Route};
 use queen_types::{MemberNumber, MonoTime, Placement};
 
@@ -53,6 +54,8 @@ pub(super) struct Census {
     received: HashMap<u64, Reports>,
     /// The last placement for which all shards have reported.
     complete: Option<Arc<Placement>>,
+    /// An owner has been evicted, so its workers may be reconnecting until this time.
+    evicted_until: Option<MonoTime>,
 }
 
 /// Sends the reports of one shard.
@@ -107,16 +110,24 @@ impl Census {
             reports.missing &= !1_u64.unbounded_shl(shard.into());
         }
         self.received.retain(|_, reports| reports.placement >= id_of(placement));
-        self.update(placement);
+        self.update(now, placement);
     }
 
-    fn update(&mut self, placement: &Arc<Placement>) {
+    fn update(&mut self, now: MonoTime, placement: &Arc<Placement>) {
+        // A broker that stops gives up its queues before it leaves.
+        let is_gone = |owner| !placement.incarnations.iter().any(|(member, _)| member == owner);
+        if self.complete.as_ref().is_some_and(|last| last.owners.iter().any(is_gone))
+            && now < *self.evicted_until.get_or_insert(now.after_ms(CONSUMER_GRACE_MS))
+        {
+            return;
+        }
         let has_reported = |(_, incarnation): &(MemberNumber, u64)| {
             let reports = self.received.get(incarnation);
             reports.is_some_and(|it| it.placement == id_of(placement) && it.missing == 0)
         };
         if placement.local.is_some() && placement.incarnations.iter().all(has_reported) {
             self.complete = Some(Arc::clone(placement));
+            self.evicted_until = None;
         }
     }
 
@@ -130,7 +141,7 @@ impl Census {
         if placement.local.is_none() {
             return true;
         }
-        self.update(placement);
+        self.update(now, placement);
         // Workers may already be registering with the next owner.
         let is_outdated = self.received.iter().any(|(incarnation, reports)| {
             let is_member = || placement.incarnations.iter().any(|(_, known)| known == incarnation);
@@ -139,5 +150,41 @@ impl Census {
         });
         !is_outdated
             && self.complete.as_ref().is_some_and(|it| it.keeps(placement, queue.placement))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Lets every member report, and returns whether the placement then counts as complete.
+    fn adopt(
+        census: &mut Census,
+        ms: u64,
+        owners: &[MemberNumber],
+        members: &[MemberNumber],
+    ) -> bool {
+        let placement = Arc::new(Placement {
+            local: Some(1),
+            owners: owners.to_vec(),
+            last_joined: 2,
+            incarnations: members.iter().map(|&member| (member, member as u64)).collect(),
+        });
+        for &(_, incarnation) in &placement.incarnations {
+            let report = Report { incarnation, shard: 0, shards: 1, placement: id_of(&placement) };
+            census.on_report(MonoTime::ZERO.after_ms(ms), &placement, report);
+        }
+        census.complete.as_ref() == Some(&placement)
+    }
+
+    #[test]
+    fn workers_of_an_evicted_owner_get_time_to_reconnect() {
+        let [mut stopped, mut evicted] = [(); 2].map(|()| Census::default());
+        assert!(adopt(&mut stopped, 0, &[1, 2], &[1, 2]));
+        assert!(adopt(&mut stopped, 0, &[1], &[1, 2]));
+        assert!(adopt(&mut stopped, 0, &[1], &[1]));
+        assert!(adopt(&mut evicted, 0, &[1, 2], &[1, 2]));
+        assert!(!adopt(&mut evicted, 0, &[1], &[1]));
+        assert!(adopt(&mut evicted, CONSUMER_GRACE_MS, &[1], &[1]));
     }
 }

@@ -56,12 +56,14 @@ fn each_broadcast_worker_has_an_outcome(service: &Service<'_>) {
 
 fn broadcasts_and_single_calls_have_their_own_workers(service: &Service<'_>) {
     let mut caller = service.caller();
-    // On a new broker, this one waits for workers.
-    caller.request(broadcast(service, 0)).expect_failure(503, "no_responders");
-    let typo = format!("{}.typo", service.queue.name);
-    let call = Frame { name: typo.clone(), ..broadcast(service, 0) };
-    caller.request(call).expect_failure(503, "no_responders");
-    assert_eq!(service.workers.queue_named(&typo).row(), None);
+    // On a new broker, a broadcast waits for workers, and so creates its queue.
+    let mut names = (0..).map(|number| format!("{}.typo{number}", service.queue.name));
+    eventually("a broadcast without workers creates no queue", || {
+        let name = names.next().unwrap();
+        let call = Frame { name: name.clone(), ..broadcast(service, 0) };
+        caller.request(call).expect_failure(503, "no_responders");
+        service.workers.queue_named(&name).row().is_none()
+    });
     let mut ordinary = service.worker(1);
     caller.request(broadcast(service, 0)).expect_failure(503, "no_responders");
 

@@ -67,7 +67,7 @@ impl Harness {
             payloads: vec![Bytes::from_static(PAYLOAD)],
             ttls_ms: Vec::new(),
             is_publish: false,
-            subject: None,
+            publisher: None,
         }))
     }
 

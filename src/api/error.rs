@@ -12,7 +12,7 @@ use super::ttl::FieldError;
 use super::write_json::put_json;
 use queen_auth::{AuthError, OriginError, ScopeDenied};
 use queen_http::{ParseError, ResponseHead, ResponseStyle, Written, write_response};
-use queen_types::RequestError;
+use queen_types::{RequestError, UserLimit};
 
 /// SDKs look for these words in the `error` of a transaction that had no effect.
 pub const ROLLED_BACK: &str = "the transaction was rolled back";
@@ -294,6 +294,9 @@ fn status_and_code_of(err: &RequestError) -> (u16, &'static str) {
         RequestError::RateLimited { .. } | RequestError::StateRateLimited { .. } => {
             (429, "rate_limited")
         }
+        RequestError::UserLimitExceeded { limit, .. } => {
+            (if limit == UserLimit::MessageBytes { 413 } else { 429 }, "user_limit_exceeded")
+        }
         RequestError::StateQuotaExceeded { code, .. }
         | RequestError::StatePaused { code, in_transaction: true } => (403, code),
         RequestError::StatePaused { code, .. } => (503, code),
@@ -364,6 +367,9 @@ impl ErrorKind {
         match self {
             ErrorKind::Rejected(err) => match **err {
                 RequestError::RateLimited { retry_after_s } => Some(retry_after_s.max(1)),
+                RequestError::UserLimitExceeded { limit, .. } => {
+                    (limit != UserLimit::MessageBytes).then_some(1)
+                }
                 // The protocol puts the header on every ephemeral `queue_full`, even a permanent
                 // one.
                 RequestError::PushTooLarge { option, .. } => (option != "maxSize").then_some(1),

@@ -1,11 +1,14 @@
 //! Access levels, which routes require and token roles grant.
 
-/// An access level. Levels form a lattice: `Authenticated` < `Read`, `Write` < `ReadWrite` <
-/// `Admin`. Neither of `Read` and `Write` includes the other.
+/// An access level. Levels form a lattice: `Authenticated` < `EndUser` < `Read`, `Write` <
+/// `ReadWrite` < `Admin`. Neither of `Read` and `Write` includes the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// Any valid token, regardless of roles.
     Authenticated,
+    /// Call, publish, subscribe and list members over a session, within limits per subject. No
+    /// route accepts it, and any other role replaces it.
+    EndUser,
     /// Inspect state without changing it.
     Read,
     /// Push messages.
@@ -26,13 +29,20 @@ const _: () = {
 
 impl Access {
     /// All levels in declaration order. The protocol between brokers depends on this order.
-    pub const ALL: [Access; 5] =
-        [Access::Authenticated, Access::Read, Access::Write, Access::ReadWrite, Access::Admin];
+    pub const ALL: [Access; 6] = [
+        Access::Authenticated,
+        Access::EndUser,
+        Access::Read,
+        Access::Write,
+        Access::ReadWrite,
+        Access::Admin,
+    ];
 
     /// Returns the lowest level that includes both.
     pub fn join(self, other: Access) -> Access {
         match (self, other) {
             (Access::Authenticated, level) | (level, Access::Authenticated) => level,
+            (Access::EndUser, level) | (level, Access::EndUser) => level,
             (Access::Admin, _) | (_, Access::Admin) => Access::Admin,
             (level, same) if level == same => level,
             _ => Access::ReadWrite,
@@ -48,6 +58,7 @@ impl Access {
     pub fn name(self) -> &'static str {
         match self {
             Access::Authenticated => "none",
+            Access::EndUser => "end-user",
             Access::Read => "read-only",
             Access::Write => "write-only",
             Access::ReadWrite => "read-write",
@@ -64,16 +75,17 @@ impl Access {
 
 #[cfg(test)]
 mod tests {
-    use super::Access::{Admin, Authenticated, Read, ReadWrite, Write};
+    use super::Access::{Admin, Authenticated, EndUser, Read, ReadWrite, Write};
     use super::*;
 
     #[test]
     fn level_inclusion() {
         for (level, included) in [
             (Authenticated, vec![Authenticated]),
-            (Read, vec![Authenticated, Read]),
-            (Write, vec![Authenticated, Write]),
-            (ReadWrite, vec![Authenticated, Read, Write, ReadWrite]),
+            (EndUser, vec![Authenticated, EndUser]),
+            (Read, vec![Authenticated, EndUser, Read]),
+            (Write, vec![Authenticated, EndUser, Write]),
+            (ReadWrite, vec![Authenticated, EndUser, Read, Write, ReadWrite]),
             (Admin, Access::ALL.to_vec()),
         ] {
             for needed in Access::ALL {

@@ -17,7 +17,7 @@ pub use crypto::sign_token;
 pub use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 pub use keys::{KeyStore, Keys};
 pub use origin::{LinkRisk, OriginError, OriginPolicy};
-pub use scope::{Action, Class, Pattern, SCOPE_CLAIM, Scope, ScopeDenied};
+pub use scope::{Action, Class, Pattern, SCOPE_CLAIM, Scope, ScopeDenied, ScopeError};
 pub use settings::TokenSettings;
 pub use token::{
     AuthError, Authenticator, Principal, SessionToken, TokenState, TokenVerifier, bearer_token,

@@ -52,6 +52,28 @@ pub struct ScopeDenied {
     pub name: Box<str>,
 }
 
+/// Why a `queen_scope` claim is rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ScopeError {
+    #[error(
+        "token claim {SCOPE_CLAIM} is malformed; it must map ephemeral, durable or kv to produce, \
+         consume or manage, and those to arrays of names, which may end in * and may have {SUBJECT} \
+         if the token has a subject"
+    )]
+    Malformed,
+    #[error(
+        "in token claim {SCOPE_CLAIM}, {SUBJECT} must end a name or be followed by a separator, as \
+         in user:{SUBJECT}:*"
+    )]
+    MissingSeparator,
+    #[error(
+        "the token's subject contains {0:?}, which follows {SUBJECT} in its {SCOPE_CLAIM} claim, so \
+         its names would overlap with another subject's; use a separator that no subject contains, \
+         as in user:{SUBJECT}:*"
+    )]
+    SeparatorInSubject(char),
+}
+
 impl Class {
     pub const ALL: [Class; 3] = [Class::Ephemeral, Class::Durable, Class::Kv];
 
@@ -88,18 +110,26 @@ impl Action {
 
 impl Pattern {
     /// The subject is filled in last, so that it cannot add a wildcard.
-    fn parse(pattern: &str, subject: Option<&str>) -> Option<Pattern> {
+    fn parse(pattern: &str, subject: Option<&str>) -> Result<Pattern, ScopeError> {
         let prefix = pattern.strip_suffix('*');
         let text = prefix.unwrap_or(pattern);
-        if pattern.is_empty() || text.contains('*') {
-            return None;
+        let subject = subject.unwrap_or_default();
+        if pattern.is_empty()
+            || text.contains('*')
+            || (text.contains(SUBJECT) && subject.is_empty())
+        {
+            return Err(ScopeError::Malformed);
         }
-        let text = if text.contains(SUBJECT) {
-            text.replace(SUBJECT, subject.filter(|subject| !subject.is_empty())?)
-        } else {
-            text.to_owned()
-        };
-        Some(Pattern { text, is_prefix: prefix.is_some() })
+        for (start, _) in pattern.match_indices(SUBJECT) {
+            let rest = &pattern[start + SUBJECT.len()..];
+            if rest == "*" || rest.starts_with(SUBJECT) {
+                return Err(ScopeError::MissingSeparator);
+            }
+            if let Some(separator) = rest.chars().next().filter(|&it| subject.contains(it)) {
+                return Err(ScopeError::SeparatorInSubject(separator));
+            }
+        }
+        Ok(Pattern { text: text.replace(SUBJECT, subject), is_prefix: prefix.is_some() })
     }
 
     pub fn matches(&self, name: &str) -> bool {
@@ -108,23 +138,28 @@ impl Pattern {
 }
 
 impl Scope {
-    /// Parses a claim of the form `{class: {action: [pattern]}}`. Returns `None` if it has anything
-    /// else, uses `{sub}` without a subject, or has more than 16 KiB of patterns once that is filled in.
-    pub fn parse(claim: &Value, subject: Option<&str>) -> Option<Scope> {
+    /// Parses a claim of the form `{class: {action: [pattern]}}`.
+    ///
+    /// # Errors
+    /// The claim has anything else, or more than 16 KiB of patterns once `{sub}` is filled in. Or
+    /// `{sub}` could match a name of another subject.
+    pub fn parse(claim: &Value, subject: Option<&str>) -> Result<Scope, ScopeError> {
+        use ScopeError::Malformed;
         let mut scope = Scope::default();
         let mut bytes_left: usize = 16 * 1024;
-        for (class, actions) in claim.as_object()? {
-            let class = Class::ALL.into_iter().find(|known| known.name() == class)?;
-            for (action, patterns) in actions.as_object()? {
-                let action = Action::ALL.into_iter().find(|known| known.name() == action)?;
-                for pattern in patterns.as_array()? {
-                    let pattern = Pattern::parse(pattern.as_str()?, subject)?;
-                    bytes_left = bytes_left.checked_sub(pattern.text.len())?;
+        for (class, actions) in claim.as_object().ok_or(Malformed)? {
+            let class = Class::ALL.into_iter().find(|it| it.name() == class).ok_or(Malformed)?;
+            for (action, patterns) in actions.as_object().ok_or(Malformed)? {
+                let action =
+                    Action::ALL.into_iter().find(|it| it.name() == action).ok_or(Malformed)?;
+                for pattern in patterns.as_array().ok_or(Malformed)? {
+                    let pattern = Pattern::parse(pattern.as_str().ok_or(Malformed)?, subject)?;
+                    bytes_left = bytes_left.checked_sub(pattern.text.len()).ok_or(Malformed)?;
                     scope.patterns[class as usize][action as usize].push(pattern);
                 }
             }
         }
-        Some(scope)
+        Ok(scope)
     }
 
     pub fn patterns(&self, class: Class, action: Action) -> &[Pattern] {
@@ -184,6 +219,21 @@ mod tests {
     }
 
     #[test]
+    fn subject_cannot_reach_the_names_of_another() {
+        for (pattern, subject, error) in [
+            ("user.{sub}.*", "bob@example.co", Some(ScopeError::SeparatorInSubject('.'))),
+            ("{sub}:{sub}/inbox", "a/b", Some(ScopeError::SeparatorInSubject('/'))),
+            ("user:{sub}*", "ada", Some(ScopeError::MissingSeparator)),
+            ("{sub}{sub}:*", "ada", Some(ScopeError::MissingSeparator)),
+            ("user:{sub}:*", "bob@example.co", None),
+            ("user.{sub}", "bob@example.co", None),
+        ] {
+            let claim = json!({"kv": {"consume": [pattern]}});
+            assert_eq!(Scope::parse(&claim, Some(subject)).err(), error, "{pattern}");
+        }
+    }
+
+    #[test]
     fn malformed_claims_are_rejected() {
         let with_patterns = |patterns| json!({"kv": {"consume": patterns}});
         for claim in [
@@ -197,7 +247,7 @@ mod tests {
             with_patterns(json!(["a*b"])),
             with_patterns(json!(["{sub}*"])),
         ] {
-            assert_eq!(Scope::parse(&claim, None), None, "{claim}");
+            assert_eq!(Scope::parse(&claim, None), Err(ScopeError::Malformed), "{claim}");
         }
     }
 }

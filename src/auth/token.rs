@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 use super::access::Access;
 use super::crypto;
 use super::keys::KeyStore;
-use super::scope::{Action, Class, SCOPE_CLAIM, Scope, ScopeDenied};
+use super::scope::{Action, Class, SCOPE_CLAIM, Scope, ScopeDenied, ScopeError};
 use super::settings::TokenSettings;
 use queen_http::Head;
 use queen_types::TenantId;
@@ -63,23 +63,23 @@ impl TokenVerifier {
             }
             Some(_) => return Err(AuthError::Claim("sub")),
         };
-        let scope = claims.get(SCOPE_CLAIM).map(|claim| {
-            Scope::parse(claim, subject.as_deref()).map(Arc::new).ok_or(AuthError::InvalidScope)
-        });
+        let scope = claims.get(SCOPE_CLAIM).map(|claim| Scope::parse(claim, subject.as_deref()));
+        let scope = scope.transpose().map_err(AuthError::InvalidScope)?.map(Arc::new);
         let tenant = claims
             .get(&self.settings.tenant_claim)
             .map(|claim| claim.as_str().and_then(TenantId::parse).ok_or(AuthError::InvalidTenant));
         let role_claims = self.settings.role_claims.iter();
         let roles = role_claims.filter_map(|path| find_claim(&claims, path));
+        let level = roles.fold(Access::Authenticated, add_roles);
+        if level == Access::EndUser
+            && (scope.is_none() || subject.as_deref().is_none_or(str::is_empty))
+        {
+            return Err(AuthError::IncompleteEndUser);
+        }
         Ok(VerifiedToken {
             expires_at: time_claim(&claims, "exp")?.ok_or(AuthError::Claim("exp"))?,
             not_before: time_claim(&claims, "nbf")?.unwrap_or_default(),
-            principal: Principal {
-                level: roles.fold(Access::Authenticated, add_roles),
-                subject,
-                tenant: tenant.transpose()?,
-                scope: scope.transpose()?,
-            },
+            principal: Principal { level, subject, tenant: tenant.transpose()?, scope },
         })
     }
 }
@@ -182,6 +182,17 @@ impl Principal {
         self.subject.as_ref()
     }
 
+    /// The subject, if the role is `end-user`.
+    #[inline]
+    pub fn end_user(&self) -> Option<&Arc<str>> {
+        self.subject.as_ref().filter(|_| self.level == Access::EndUser)
+    }
+
+    /// Like [`Self::require`], for an operation of a session that an end user may perform too.
+    pub fn require_unless_end_user(&self, needed: Access) -> Result<(), AuthError> {
+        if self.level == Access::EndUser { Ok(()) } else { self.require(needed) }
+    }
+
     /// Checks that the caller has the `needed` access level.
     ///
     /// # Errors
@@ -227,12 +238,12 @@ pub enum AuthError {
     UnknownKey,
     #[error("the token's tenant claim (JWT_TENANT_CLAIM) must be a UUID")]
     InvalidTenant,
-    #[error(
-        "token claim {SCOPE_CLAIM} is malformed; it must map ephemeral, durable or kv to produce, \
-         consume or manage, and those to arrays of names, which may end in * and may have {{sub}} \
-         if the token has a subject"
-    )]
-    InvalidScope,
+    #[error(transparent)]
+    InvalidScope(ScopeError),
+    #[error("a token with the role end-user needs the claims sub and {SCOPE_CLAIM}")]
+    IncompleteEndUser,
+    #[error("an end user's session keeps its subject and its role; open another session")]
+    OtherUser,
     #[error(
         "token has no tenant claim (JWT_TENANT_CLAIM); add one, or set JWT_TRUST_TENANT_HEADER"
     )]
@@ -254,6 +265,7 @@ impl AuthError {
             AuthError::Forbidden { .. }
                 | AuthError::MissingTenant
                 | AuthError::OtherTenant
+                | AuthError::OtherUser
                 | AuthError::BoundToTenant
         )
     }
@@ -324,13 +336,14 @@ impl Authenticator {
         self.cache().contains_key(token)
     }
 
-    /// Like [`Self::authorize`], for the token of a session.
+    /// Like [`Self::authorize`], for the token of a session. An end user does not need `needed`.
     pub fn authorize_session(
         &self,
         text: Box<[u8]>,
         needed: Access,
     ) -> Result<SessionToken, AuthError> {
-        let principal = self.authorize_token(&text, needed, SystemTime::now())?;
+        let principal = self.authorize_token(&text, Access::Authenticated, SystemTime::now())?;
+        principal.require_unless_end_user(needed)?;
         let expires_at = self.verified.borrow().get(&text).map(|token| token.expires_at);
         Ok(SessionToken {
             principal,

@@ -2,15 +2,15 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use queen_auth::{Action, Class, SCOPE_CLAIM, Scope};
+use queen_auth::{Access, Action, Class, SCOPE_CLAIM, Scope, ScopeError};
 use serde_json::{Map, Value, json};
 
 use super::{CliError, CliResult, args, output};
 
 #[derive(clap::Args)]
 pub(super) struct TokenArgs {
-    /// The operations that the token permits
-    #[arg(value_parser = ["admin", "read-write", "read-only", "write-only"])]
+    /// The operations that the token permits. end-user needs --subject, and --produce or --consume
+    #[arg(value_parser = ["admin", "read-write", "read-only", "write-only", "end-user"])]
     role: String,
     /// Recorded as the producer of pushed messages, and replaces {sub} in names
     #[arg(long)]
@@ -59,12 +59,20 @@ fn scope_claim(args: &TokenArgs) -> Result<Value, CliError> {
             }
         }
     }
-    if !claim.is_null() && Scope::parse(&claim, args.subject.as_deref()).is_none() {
-        let text = "a name must not be empty, may have * only at its end, and needs --subject if \
-                    it has {sub}";
+    let subject = args.subject.as_deref().filter(|subject| !subject.is_empty());
+    if args.role == Access::EndUser.name() && (claim.is_null() || subject.is_none()) {
+        let text = "the role end-user needs --subject, and --produce or --consume";
         return Err(CliError::Usage(text.to_owned()));
     }
-    Ok(claim)
+    match Scope::parse(&claim, subject).err().filter(|_| !claim.is_null()) {
+        None => Ok(claim),
+        Some(ScopeError::Malformed) => Err(CliError::Usage(
+            "a name must not be empty, may have * only at its end, and needs --subject if it has \
+             {sub}"
+                .to_owned(),
+        )),
+        Some(err) => Err(CliError::Usage(err.to_string())),
+    }
 }
 
 pub(super) fn issue(args: &TokenArgs, tenant: Option<&str>) -> CliResult {

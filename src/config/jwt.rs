@@ -15,7 +15,7 @@ pub(super) const ALGORITHMS: [&str; 12] = [
 ];
 
 /// Settings that apply only when `JWT_ENABLED` is on.
-const JWT_SETTINGS: [&str; 13] = [
+const JWT_SETTINGS: [&str; 16] = [
     "JWT_ALGORITHM",
     "JWT_SECRET",
     "JWT_PUBLIC_KEY",
@@ -29,6 +29,9 @@ const JWT_SETTINGS: [&str; 13] = [
     "JWT_JWKS_REFRESH_S",
     "JWT_TENANT_CLAIM",
     "JWT_TRUST_TENANT_HEADER",
+    "QUEEN_USER_MAX_SESSIONS",
+    "QUEEN_USER_MAX_MESSAGE_BYTES",
+    "QUEEN_USER_RATE",
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -45,6 +45,7 @@ pub struct Config {
     pub tenancy: TenancyConfig,
     /// `None` if authentication is disabled.
     pub jwt: Option<JwtConfig>,
+    pub user_limits: queen_types::UserLimits,
     pub durable: DurableConfig,
     /// A `tracing` filter directive.
     pub log_filter: String,

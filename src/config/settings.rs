@@ -429,6 +429,21 @@ pub(super) struct JwtArgs {
     #[arg(long, env = "JWT_TRUST_TENANT_HEADER", default_value = "off")]
     #[arg(value_parser = switch)]
     pub jwt_trust_tenant_header: Switch,
+    /// Sessions of each end user on one broker. A user may have 8 times as many subscriptions, and 4
+    /// times as many calls in progress.
+    #[arg(long, env = "QUEEN_USER_MAX_SESSIONS", default_value = "16")]
+    #[arg(value_parser = integer(1, 65_536))]
+    pub user_max_sessions: u64,
+    /// Largest call or published message of an end user. 128 times as much may wait to be read by
+    /// that user.
+    #[arg(long, env = "QUEEN_USER_MAX_MESSAGE_BYTES", default_value = "65536")]
+    #[arg(value_parser = quantity(Unit::Bytes, 1 << 12, 1 << 28))]
+    pub user_max_message_bytes: u64,
+    /// Calls, publishes, subscriptions and member lists per second for each end user on one broker.
+    /// Every 4 KiB of a message count as one more.
+    #[arg(long, env = "QUEEN_USER_RATE", default_value = "50")]
+    #[arg(value_parser = integer(1, 1_000_000))]
+    pub user_rate: u64,
 }
 
 #[derive(Args)]

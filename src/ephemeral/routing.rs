@@ -102,7 +102,7 @@ mod tests {
             payloads: Vec::new(),
             ttls_ms: Vec::new(),
             is_publish: false,
-            subject: None,
+            publisher: None,
         });
         let pop = Command::Pop(Pop {
             queue: queue(),

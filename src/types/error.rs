@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::PayloadError;
+use super::{PayloadError, UserLimit};
 use crate::limits::{
     ACK_DEAD_LETTER_BYTES_MAX, GROUPS_MAX, KV_READ_BYTES_MAX, LOCK_READ_PERMITS_MAX,
     LOCK_SLOTS_MAX, POLICIES_MAX, REQUEST_GROUPS_MAX,
@@ -52,6 +52,8 @@ pub enum RequestError {
          after the delay in the Retry-After header"
     )]
     RateLimited { retry_after_s: u64 },
+    #[error("the user has reached the limit of {value} {}", .limit.text())]
+    UserLimitExceeded { limit: UserLimit, value: u64 },
     /// A broker-wide limit on ephemeral memory, queues or tenants has been reached.
     #[error("{text}")]
     Unavailable { text: &'static str },

@@ -28,6 +28,7 @@ mod state_limits;
 mod tenant;
 mod time;
 mod ttl;
+mod user_limits;
 
 pub use buffer_budget::{BufferBudget, BufferBudgets, Charge, RESPONSE_BUDGET_FULL, TenantBudget};
 pub use connect_settings::ConnectSettings;
@@ -55,3 +56,4 @@ pub use state_limits::{StateLimits, TimerLimits};
 pub use tenant::TenantId;
 pub use time::MonoTime;
 pub use ttl::{DEADLINE_RESOLUTION_MS, deadline_ms, lower_limit};
+pub use user_limits::{UserLimit, UserLimits};

@@ -180,6 +180,9 @@ pub const CREDIT_MAX: u32 = 1_000_000;
 pub const QUEUE_REQUEST_TIMEOUT_MS: u32 = 60_000;
 /// Unsent output above which a session gets no further calls or replies.
 pub const SESSION_UNSENT_BYTES_MAX: usize = 64 << 20;
+
+/// An end user's call or stream times out after this long at the latest, which frees its slot.
+pub const USER_CALL_TIMEOUT_MS_MAX: u32 = 300_000;
 /// How long shutdown waits for the sessions and connections that have no call in progress.
 pub const DRAIN_IDLE_MS: u64 = 5_000;
 
@@ -358,7 +361,7 @@ pub const READ_ENTRIES_MAX: usize = 1_024;
 /// Largest `maxWaitMs` of a fetch.
 pub const FETCH_WAIT_MS_MAX: u64 = 30_000;
 
-/// `/fetch` requests that may long-poll at the same time. Further ones return immediately.
+/// `/fetch` requests that may long-poll at the same time. Further ones get 429.
 pub const FETCHES_WAITING_MAX: usize = 64;
 
 /// How far the `safeTime` of `/partitions/changed` trails the clock. A message commits within this

@@ -1,4 +1,4 @@
-//! A lock-free token bucket for per-tenant rate limits.
+//! A lock-free token bucket for the rate limits of tenants and end users.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -24,6 +24,10 @@ impl Bucket {
     /// rate.
     pub fn fill(&self) {
         self.full_at_us.store(0, Ordering::Relaxed);
+    }
+
+    pub fn is_full(&self, now: MonoTime) -> bool {
+        self.full_at_us.load(Ordering::Relaxed) <= now.as_us()
     }
 
     /// Takes `messages` tokens, capped at the burst size. On failure, returns the seconds to wait.

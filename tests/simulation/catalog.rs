@@ -206,7 +206,7 @@ fn push(queue: &'static str, partition: &'static str) -> Command<'static> {
         payloads: vec![bytes::Bytes::from_static(b"1")],
         ttls_ms: Vec::new(),
         is_publish: false,
-        subject: None,
+        publisher: None,
     })
 }
 

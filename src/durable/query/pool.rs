@@ -322,21 +322,21 @@ impl<S: ReplySink<JsonResponse>> Responder<S> {
         let now = Instant::now();
         let max_wait = result.as_ref().ok().and_then(|outcome| outcome.max_wait);
         let deadline = request.received + max_wait.unwrap_or_default();
-        if now < deadline && self.may_park(tenant, &request) {
+        let may_wait = request.cancellation.may_wait() && !self.pool.config.shutdown.is_cancelled();
+        if now >= deadline || !may_wait {
+            self.sink.send(request.id, result.map(|outcome| outcome.response));
+        } else if request.is_long_poll || self.long_polls.fits(tenant, 1, FETCHES_WAITING_MAX) {
             self.long_polls.add(tenant, 1);
             request.is_long_poll = true;
             let pause = run_time * LONG_POLL_PAUSE_FACTOR;
             let pause = pause.clamp(LONG_POLL_INTERVAL, LONG_POLL_INTERVAL_MAX);
             self.parked.push((deadline.min(now + pause), request));
         } else {
-            self.sink.send(request.id, result.map(|outcome| outcome.response));
+            // After an empty response, the client would ask again at once.
+            let text = "too many fetches are waiting; retry after the delay in the Retry-After \
+                        header, or put more entries into each fetch";
+            self.sink.send(request.id, Err(RequestError::Overloaded { text }));
         }
-    }
-
-    fn may_park(&self, tenant: Option<TenantId>, request: &QueryRequest) -> bool {
-        self.long_polls.fits(tenant, 1, FETCHES_WAITING_MAX)
-            && request.cancellation.may_wait()
-            && !self.pool.config.shutdown.is_cancelled()
     }
 }
 

@@ -157,7 +157,7 @@ fn validate<'a>(fields: PushBody<'a>, body: BodyBytes<'a>) -> Result<Push<'a>, R
         payloads.push(body.share_or_copy(raw.get()));
     }
     let is_publish = fields.publish.flatten() == Some(true);
-    Ok(Push { queue, partition, payloads, ttls_ms, is_publish, subject: None })
+    Ok(Push { queue, partition, payloads, ttls_ms, is_publish, publisher: None })
 }
 
 pub(super) fn write_body(pushed: &Pushed, out: &mut BytesMut) {

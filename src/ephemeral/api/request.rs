@@ -103,6 +103,7 @@ pub fn decode(request: &Request<'_>) -> Result<NewCall, RequestError> {
         waits_for_responder: fields.wait_for_responder.flatten() == Some(true),
         timeout_ms: timeout_ms as u32,
         subject: request.principal.subject().cloned(),
+        is_end_user: false,
         body: content.into_body().map_err(RequestError::bad_request)?,
     })
 }

@@ -60,7 +60,7 @@ pub(crate) struct EphemeralPopped {
 #[derive(JsonSchema)]
 #[schemars(rename_all = "camelCase")]
 pub(crate) struct EphemeralMessage {
-    /// For a call, the subject of the caller's token, if it has one.
+    /// For a call, or a message that a session has published, the verified subject of its sender.
     subject: Option<String>,
     /// Stays the same across redeliveries.
     id: String,

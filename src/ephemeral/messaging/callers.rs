@@ -135,7 +135,8 @@ impl Callers {
         caller: Caller,
         new: NewCall,
     ) {
-        let NewCall { queue, kind, waits_for_responder, timeout_ms, subject, body } = new;
+        let NewCall { queue, kind, waits_for_responder, timeout_ms, subject, is_end_user, body } =
+            new;
         let id = CallId::new(self.calls.vacant_key() as u32);
         let deadline = now.after_ms(timeout_ms.into());
         let call = Arc::new(Call {
@@ -146,6 +147,7 @@ impl Callers {
             waits_for_responder,
             deadline,
             subject,
+            is_end_user,
             body,
         });
         let progress = match session_key(caller) {
@@ -417,6 +419,7 @@ mod tests {
                 waits_for_responder: true,
                 timeout_ms: 86_400_000,
                 subject: None,
+                is_end_user: false,
                 body: Body::default(),
             };
             callers.start(router, MonoTime::ZERO, Caller::Session { session: 0, id }, call);

@@ -87,9 +87,16 @@ impl AttachedQueue {
         registry.overhead().check_push()?;
         let overhead = OverheadCharge::storage(Arc::clone(shared.tenant()), WAITING_CALL_BYTES)?;
         registry.check_bytes(shared.tenant(), bytes)?;
-        match shared.reserve(1, bytes, &options) {
+        // Published messages must not displace a call. The next publish evicts them.
+        let (plain_length, plain_bytes) = shared.plain_usage();
+        let limits = EffectiveOptions {
+            max_length: options.max_length + shared.length().saturating_sub(plain_length),
+            max_bytes: options.max_bytes + shared.bytes().saturating_sub(plain_bytes),
+            ..options
+        };
+        match shared.reserve(1, bytes, &limits) {
             Ok(true) => {}
-            Ok(false) => return Err(shared.full_error(&options, shared.bytes() + bytes)),
+            Ok(false) => return Err(shared.full_error(&options, plain_bytes + bytes)),
             Err(_) => return Err(RequestError::OwnerMoved),
         }
         if let Err(err) = registry.reserve_bytes(shared.tenant(), bytes) {

@@ -71,6 +71,8 @@ struct Entry {
     service: Service,
     /// Empty unless the service has a queue.
     topic: Topic,
+    /// A subscriber or a caller has created the queue, and it has had no worker.
+    is_temporary: bool,
     tick_at: MonoTime,
 }
 
@@ -187,9 +189,12 @@ impl Services {
         if self.is_stopped {
             return Err(RequestError::OwnerMoved);
         }
-        let Some(shared) = context.shard.attach(context.now, address, creates, context.effects)?
-        else {
-            return Ok(None);
+        let mut attach =
+            |creates| context.shard.attach(context.now, address, creates, context.effects);
+        let (shared, is_new) = match attach(false)? {
+            Some(shared) => (shared, false),
+            None if creates => (attach(true)?.expect("it was created"), true),
+            None => return Ok(None),
         };
         let key = known.unwrap_or_else(|| {
             let address = Arc::clone(address);
@@ -197,6 +202,7 @@ impl Services {
                 address,
                 service: Service::default(),
                 topic: Topic::default(),
+                is_temporary: false,
                 tick_at: MonoTime::NEVER,
             };
             let key = self.entries.insert(entry);
@@ -204,9 +210,11 @@ impl Services {
             self.index.insert_unique(hash_of(&key), key, hash_of);
             key
         });
-        self.entries[key].topic.attach(&shared);
-        self.entries[key].topic.reset(context.router, &shared);
-        self.entries[key].service.attach(shared);
+        let Entry { service, topic, is_temporary, .. } = &mut self.entries[key];
+        *is_temporary = is_new && service.members(MemberId::MIN).next().is_none();
+        topic.attach(&shared);
+        topic.reset(context.router, &shared);
+        service.attach(shared);
         Ok(Some(key))
     }
 
@@ -366,7 +374,7 @@ impl Services {
         let Some(key) = key else {
             return;
         };
-        let service = &mut self.entries[key].service;
+        let Entry { service, is_temporary, .. } = &mut self.entries[key];
         let Context { now, ref mut router, .. } = *context;
         match message {
             ToHome::Finished { job, undelivered } => {
@@ -377,6 +385,7 @@ impl Services {
             ToHome::Cancel(call) => service.cancel(router, call),
             ToHome::Returned { call, part } => service.take_back(router, now, call, part),
             ToHome::Register(register) => {
+                *is_temporary = false;
                 let member = register.address;
                 if let Err(err) = service.register(router, now, from, *register) {
                     refuse(router, from, member, err);
@@ -480,6 +489,7 @@ impl Services {
     #[inline]
     fn after_change(&mut self, context: &mut Context<'_>, key: usize) {
         let entry = &mut self.entries[key];
+        entry.service.resume_deferred(context.router, context.now);
         if !entry.service.member_changes.is_empty() {
             let changes = std::mem::take(&mut entry.service.member_changes);
             if let Some(queue) = &entry.service.queue {
@@ -535,6 +545,7 @@ impl Services {
             };
             let Entry { service, topic, .. } = &mut self.entries[key];
             service.fail_overdue(context.router, context.now);
+            service.resume_deferred(context.router, context.now);
             let next = service.timer.due_at();
             let has_calls = service.has_calls_to_pop();
             if let Some(queue) = &mut service.queue {
@@ -544,7 +555,7 @@ impl Services {
                 queue.publish_traffic(context.now);
             }
             if service.is_empty() && topic.is_empty() {
-                self.remove(key);
+                self.remove(context, key);
             } else {
                 service.shrink();
                 self.schedule(key, next.max(context.now.after_ms(1)));
@@ -552,12 +563,17 @@ impl Services {
         }
     }
 
-    fn remove(&mut self, key: usize) {
+    fn remove(&mut self, context: &mut Context<'_>, key: usize) {
         self.schedule(key, MonoTime::NEVER);
         let entry = self.entries.remove(key);
         let found =
             self.index.find_entry(hash(&self.hasher, &entry.address), |&known| known == key);
         found.expect("every service is indexed").remove();
+        // The queue cannot be collected while its service exists.
+        drop(entry.service);
+        if entry.is_temporary {
+            context.shard.collect_if_untouched(context.now, &entry.address, context.effects);
+        }
         if self.entries.is_empty() {
             self.entries = Slab::new();
             self.index = HashTable::new();

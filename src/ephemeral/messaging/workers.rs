@@ -620,6 +620,7 @@ mod tests {
                 waits_for_responder: true,
                 deadline: now.after_ms(86_400_000),
                 subject: None,
+                is_end_user: false,
                 body: Body::default(),
             });
             let address = MemberAddress { member, serial: 1 };

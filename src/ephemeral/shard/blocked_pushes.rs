@@ -245,7 +245,7 @@ fn blocked_push(
         payloads: std::mem::take(&mut push.payloads),
         ttls_ms: std::mem::take(&mut push.ttls_ms),
         is_publish: push.is_publish,
-        subject: None,
+        publisher: push.publisher.take(),
     };
     BlockedPush {
         request_id,

@@ -168,7 +168,7 @@ impl Shards {
             payloads: vec![Bytes::from_static(text.as_bytes())],
             ttls_ms: Vec::new(),
             is_publish: false,
-            subject: None,
+            publisher: None,
         });
         let request_id = self.command(self.owner(partition), push);
         let reply = self.reply(request_id);

@@ -125,7 +125,7 @@ impl Test {
             payloads: vec![Bytes::from(vec![b'1'; bytes]); count],
             ttls_ms: Vec::new(),
             is_publish: false,
-            subject: None,
+            publisher: None,
         };
         self.call(tenant, Command::Push(push))
     }

@@ -39,7 +39,14 @@ fn queue() -> QueueName<'static> {
 fn push(partition: &'static str, payloads: Vec<Bytes>, is_publish: bool) -> Command<'static> {
     let partition = PartitionName::new(partition).unwrap();
     let ttls_ms = Vec::new();
-    Command::Push(Push { queue: queue(), partition, payloads, ttls_ms, is_publish, subject: None })
+    Command::Push(Push {
+        queue: queue(),
+        partition,
+        payloads,
+        ttls_ms,
+        is_publish,
+        publisher: None,
+    })
 }
 
 fn payloads(popped: &Popped) -> Vec<Bytes> {

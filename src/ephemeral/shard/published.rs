@@ -36,8 +36,12 @@ pub(super) fn fan_out(
         let own = push.ttls_ms.get(index).and_then(|&ttl_ms| registry.config().clamp_ttl(ttl_ms));
         lower_limit(options.ttl_ms, own)
     };
-    let mut publication = shared.publication(options, push.payloads.clone(), ttl_ms);
-    publication.subject = push.subject.clone();
+    let mut payloads = push.payloads.clone();
+    if let Some(publisher) = &push.publisher {
+        payloads.iter_mut().for_each(|it| it.truncate(it.len() - publisher.suffix_bytes));
+    }
+    let mut publication = shared.publication(options, payloads, ttl_ms);
+    publication.subject = push.publisher.as_ref().map(|it| Arc::clone(&it.subject));
     event.tell_service(QueueEvent::Published(shared.destinations(), Arc::new(publication)));
 }
 

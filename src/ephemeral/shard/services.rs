@@ -11,7 +11,7 @@ use super::queue::LocalQueue;
 use super::waiters::RingSelector;
 use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::SharedQueue;
-use crate::types::{CallPop, Pop, QueueAddress};
+use crate::types::{CallPop, Pop, QueueAddress, Tier};
 use queen_types::{MonoTime, RequestError};
 
 impl Shard {
@@ -50,6 +50,24 @@ impl Shard {
         let result = attach();
         self.finish_event(event);
         result
+    }
+
+    /// Removes a queue that is not declared, and that no HTTP client has pushed to or popped from.
+    pub(crate) fn collect_if_untouched(
+        &mut self,
+        now: MonoTime,
+        queue: &QueueAddress,
+        effects: &mut Vec<Effect>,
+    ) {
+        let event = &mut Event::new(now, effects);
+        if let Some(key) = self.find_local_queue(event, queue.tenant, &queue.name)
+            && let shared = &self.queues[key].shared
+            && shared.configuration().tier != Tier::Declared
+            && (shared.partitions(), shared.group_count()) == (0, 0)
+        {
+            self.remove_queue(event, key);
+        }
+        self.finish_event(event);
     }
 
     /// Unparks the oldest pop of a queue that may take calls, if this shard has one.

@@ -304,7 +304,7 @@ mod tests {
                 payloads: vec![bytes::Bytes::from_static(b"1")],
                 ttls_ms: Vec::new(),
                 is_publish: false,
-                subject: None,
+                publisher: None,
             })
         });
         for mut command in pushes.chain([Command::Depth { queue: queue(), group: None }]) {

@@ -46,7 +46,7 @@ fn push(partition: &'static str, messages: usize) -> Push<'static> {
         payloads: vec![Bytes::from_static(b"1"); messages],
         ttls_ms: Vec::new(),
         is_publish: false,
-        subject: None,
+        publisher: None,
     }
 }
 

@@ -18,6 +18,7 @@ pub struct NewCall {
     pub waits_for_responder: bool,
     pub timeout_ms: u32,
     pub subject: Option<Arc<str>>,
+    pub is_end_user: bool,
     pub body: Body,
 }
 
@@ -35,6 +36,8 @@ pub struct Call {
     pub deadline: MonoTime,
     /// The subject of the caller's token.
     pub subject: Option<Arc<str>>,
+    /// The token has the role `end-user`, so the subject gets only a share of the workers.
+    pub is_end_user: bool,
     pub body: Body,
 }
 

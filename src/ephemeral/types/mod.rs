@@ -35,7 +35,7 @@ pub use reply::{
     AckOutcome, Delivered, Depth, DropCounts, GroupDepth, PartitionDepth, Popped, Pushed,
     QueuePage, Reply, Tier,
 };
-pub use request::{Ack, AckItem, AckStatus, Command, Configure, ListQueues, Pop, Push};
+pub use request::{Ack, AckItem, AckStatus, Command, Configure, ListQueues, Pop, Publisher, Push};
 pub(crate) use shard_message::{CrossShardPop, EvictRequest, Evictable, ShardOp, ShardOpResult};
 pub use shard_message::{QueueRef, ShardMessage};
 pub use subscriber::{Position, Subscriber};

@@ -96,8 +96,17 @@ pub struct Push<'a> {
     pub ttls_ms: Vec<Option<u64>>,
     /// The messages are only for the groups that exist now, and a later publish may evict them.
     pub is_publish: bool,
-    /// The subject of the token of the session that has published the messages.
-    pub subject: Option<Arc<str>>,
+    /// Set if a session with a subject has published the messages.
+    pub publisher: Option<Box<Publisher>>,
+}
+
+/// The verified sender of a published message.
+#[derive(Clone, Debug)]
+pub struct Publisher {
+    pub(crate) subject: Arc<str>,
+    /// The payload ends with a `subject` member of this size, for the response to an HTTP pop. Other
+    /// messages thus need no room for a subject in their rings.
+    pub(crate) suffix_bytes: usize,
 }
 
 impl Push<'_> {

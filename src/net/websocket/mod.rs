@@ -174,6 +174,11 @@ impl<D> WebSocket<D> {
         self.outbox.borrow().unsent_bytes()
     }
 
+    /// The unsent output, including that of a write that is waiting.
+    pub fn held_bytes(&self) -> usize {
+        self.outbox.borrow().held_bytes()
+    }
+
     /// Whether more than `bytes_max` is unsent, or more than the response budget allows.
     #[inline]
     fn is_backlogged(&self, bytes_max: usize) -> bool {

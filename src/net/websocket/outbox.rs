@@ -49,8 +49,8 @@ pub(super) struct Outbox<D> {
     buffer_deliveries: Vec<D>,
     /// Reserved once the buffer is too large to be exempt.
     buffer_charge: Charge,
-    /// The socket is full, so new output will wait.
-    is_blocked: bool,
+    /// The size of the piece that has been taken. The socket is then full, so new output will wait.
+    taken_bytes: usize,
     /// Large binary frames are split into messages of [`PIECE_BYTES`].
     pub(super) is_for_browser: bool,
     budget: BufferBudget,
@@ -92,7 +92,7 @@ impl<D> Outbox<D> {
             open: None,
             buffer_deliveries: Vec::new(),
             buffer_charge: Charge::NONE,
-            is_blocked: false,
+            taken_bytes: 0,
             is_for_browser: false,
             budget,
         }
@@ -104,7 +104,12 @@ impl<D> Outbox<D> {
 
     /// Whether a piece has been taken, so that nothing else may be written.
     pub(super) fn is_blocked(&self) -> bool {
-        self.is_blocked
+        self.taken_bytes > 0
+    }
+
+    /// Like [`Self::unsent_bytes`], including the piece that has been taken.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.unsent_bytes() + self.taken_bytes
     }
 
     pub(super) fn set_tenant(&mut self, tenant: TenantId) {
@@ -179,7 +184,7 @@ impl<D> Outbox<D> {
         self.complete_message();
         if self.buffer.capacity() == 0 {
             // A large buffer could stay here for long, without being charged.
-            let pooled = POOL.with_borrow_mut(|pool| pool.pop_if(|_| !self.is_blocked));
+            let pooled = POOL.with_borrow_mut(|pool| pool.pop_if(|_| !self.is_blocked()));
             self.buffer = pooled.unwrap_or_else(|| BytesMut::with_capacity(BUFFER_BYTES_MIN));
         }
         self.open = Some(OpenMessage { kind, start: self.buffer.len(), frames: 1 });
@@ -294,12 +299,12 @@ impl<D> Outbox<D> {
         }
         let piece = self.pieces.pop_front()?;
         self.piece_bytes -= piece.bytes.len();
-        self.is_blocked = true;
+        self.taken_bytes = piece.bytes.len();
         Some(piece)
     }
 
     pub(super) fn put_back(&mut self, piece: Piece<D>) {
-        self.is_blocked = false;
+        self.taken_bytes = 0;
         if !piece.bytes.is_empty() {
             self.piece_bytes += piece.bytes.len();
             self.pieces.push_front(piece);

@@ -25,6 +25,7 @@ use super::shutdown::{DrainGuard, StopSignals, WaitCanceller};
 use crate::core::frame::Frame;
 use crate::notifiers::CoreNotifiers;
 use crate::request::handler::HandlerParts;
+use crate::request::session::EndUsers;
 use crate::system::monitoring::{Monitor, Sources};
 use crate::{EngineHandle, ShardCore, Status};
 use queen_auth::{KeyStore, OriginPolicy, TokenVerifier};
@@ -343,6 +344,7 @@ fn core_parts(
     let shards = config.server.shards;
     let (metrics, monitor) = start_monitor(config, &shared)?;
     let count = ConnectionCount::new();
+    let end_users = Arc::new(EndUsers::new(config.user_limits));
     let drain =
         Arc::new(Drain::new(shards.into(), config.server.drain_timeout_ms, shared.shutdown));
     shared.serving.store(true, Ordering::SeqCst);
@@ -390,6 +392,7 @@ fn core_parts(
                 notifiers: shared.notifiers.clone(),
                 tenancy: config.tenancy.header,
                 tokens: shared.tokens.clone(),
+                end_users: Arc::clone(&end_users),
                 origins: origin_policy(config),
                 pop_default_timeout_ms: config.ephemeral.pop_default_timeout_ms,
                 timer_limits: config.durable.timer_limits,

@@ -15,7 +15,7 @@ use super::forwarding::{ClusterHost, LeaderRequest, RelayRequest, Relays};
 use super::links::Links;
 use super::offload::{self, OffloadThreads, Prepared};
 use super::respond::{Responder, UnsentDelivery};
-use super::session::Sessions;
+use super::session::{EndUsers, Sessions};
 use super::streamed::{self, Streamed};
 use super::verification::VerificationQueue;
 use crate::Status;
@@ -56,6 +56,7 @@ pub(crate) struct HandlerParts {
     pub(crate) tenancy: bool,
     /// `None` if authentication is disabled.
     pub(crate) tokens: Option<Arc<TokenVerifier>>,
+    pub(crate) end_users: Arc<EndUsers>,
     pub(crate) origins: OriginPolicy,
     /// The timeout of long polls that do not specify one.
     pub(crate) pop_default_timeout_ms: u64,
@@ -136,7 +137,7 @@ impl RequestHandler {
             monitor: parts.monitor,
             metrics: parts.metrics,
             verifications: VerificationQueue::default(),
-            sessions: Sessions::default(),
+            sessions: Sessions::new(parts.end_users),
             calls: HttpCalls::default(),
             links: Links::default(),
             offload,

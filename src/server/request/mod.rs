@@ -22,6 +22,6 @@ pub(super) mod handler;
 mod links;
 pub(super) mod offload;
 pub(super) mod respond;
-mod session;
+pub(super) mod session;
 mod streamed;
 mod verification;

@@ -347,6 +347,9 @@ fn token_can_be_limited_to_queues() {
         ("token admin --produce echo", 2, "ephemeral:NAME"),
         ("token admin --manage kv:a*b", 2, "only at its end"),
         ("token admin --consume durable:{sub}", 2, "--subject"),
+        ("token end-user --subject ada", 2, "--produce or --consume"),
+        ("token end-user --subject a.b --consume ephemeral:user.{sub}.*", 2, "separator"),
+        ("token end-user --subject a.b --consume ephemeral:user:{sub}:*", 0, "."),
     ]);
     let [caller, worker] = [
         "token write-only --produce ephemeral:other --produce ephemeral:echo:*",

@@ -136,6 +136,15 @@ impl Walk<'_> {
             }
         }
         send(self.client(json!({"role": "read-only", "tenant": OWNER})));
+        let actions = json!({"produce": ["*"], "consume": ["*"], "manage": ["*"]});
+        let scope = json!({"ephemeral": actions, "durable": actions, "kv": actions});
+        let end_user =
+            json!({"role": "end-user", "sub": "a", "tenant": OWNER, "queen_scope": scope});
+        let response = send(self.client(end_user));
+        assert!(
+            response.status == 403 && response.text().contains("requires the role"),
+            "{sample:?}"
+        );
     }
 
     /// Sends the request as an admin who may do everything, but only with `names`.

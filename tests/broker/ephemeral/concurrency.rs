@@ -405,7 +405,7 @@ fn drive_shard(number: u16, registry: &Arc<QueueRegistry>, policy: Policy) {
             payloads: vec![Bytes::from(vec![b'1'; bytes])],
             ttls_ms: Vec::new(),
             is_publish: false,
-            subject: None,
+            publisher: None,
         }));
         let allowed = match &pushed {
             Reply::Pushed(Pushed { count: 1, .. })

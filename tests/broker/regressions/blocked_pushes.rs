@@ -96,7 +96,7 @@ fn push(queue: &str, partition: &str, payload: &'static str) -> Command<'static>
         payloads: vec![Bytes::from_static(payload.as_bytes())],
         ttls_ms: Vec::new(),
         is_publish: false,
-        subject: None,
+        publisher: None,
     })
 }
 

@@ -135,7 +135,7 @@ fn push_and_reset(shard: &mut Shard, partition: &str, payloads: Vec<Bytes>) -> R
         payloads,
         ttls_ms: Vec::new(),
         is_publish: false,
-        subject: None,
+        publisher: None,
     };
     let mut effects = Vec::new();
     let mut run = |mut command| {

@@ -109,7 +109,7 @@ impl TestShard {
                 payloads,
                 ttls_ms: Vec::new(),
                 is_publish: false,
-                subject: None,
+                publisher: None,
             }),
         )
     }

@@ -16,11 +16,11 @@ use crate::support::{Client, shared, unique};
 const OWN: &str = "00000000-0000-0000-0000-00000000000a";
 const OTHER: &str = "00000000-0000-0000-0000-00000000000b";
 
-fn with_auth() -> BrokerBuilder {
+pub(super) fn with_auth() -> BrokerBuilder {
     BrokerBuilder::any().set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET).set("JWT_CLOCK_SKEW", 0)
 }
 
-fn token(claims: Value) -> String {
+pub(super) fn token(claims: Value) -> String {
     let claims = with(json!({"role": "read-write", "exp": u32::MAX}), claims);
     sign_token(Algorithm::HS256, SECRET.as_bytes(), &claims).unwrap()
 }
@@ -29,13 +29,13 @@ fn connect(broker: &Broker, claims: Value) -> Session {
     Session::connect(broker.plain_client(), json!({"token": token(claims)}))
 }
 
-fn renew(token: &str) -> Value {
+pub(super) fn renew(token: &str) -> Value {
     json!({"op": "renew", "token": token})
 }
 
 /// Asserts that `connect` fails with `status`, and that the frame after it is not executed.
 #[track_caller]
-fn assert_rejected(client: Client, fields: Value, status: u16) {
+pub(super) fn assert_rejected(client: Client, fields: Value, status: u16) {
     let mut session = Session::open(client);
     session.send(json!([with(connect_frame(), fields), {"op": "ping", "id": 2}]));
     assert_eq!(session.next("result")["status"], status);

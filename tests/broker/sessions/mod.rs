@@ -3,6 +3,7 @@
 mod access;
 mod brokers;
 mod closing;
+mod end_users;
 mod frames;
 mod limits;
 mod subscriptions;

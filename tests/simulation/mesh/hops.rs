@@ -79,7 +79,7 @@ impl World {
             payloads,
             ttls_ms: Vec::new(),
             is_publish: false,
-            subject: None,
+            publisher: None,
         });
         self.submit(core, (TENANT, queue), Kind::Push(push), command).expect("a push");
     }

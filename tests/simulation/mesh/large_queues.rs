@@ -41,7 +41,7 @@ fn push(number: usize) -> Push<'static> {
         payloads: vec![Bytes::from_static(b"1")],
         ttls_ms: Vec::new(),
         is_publish: false,
-        subject: None,
+        publisher: None,
     }
 }
 

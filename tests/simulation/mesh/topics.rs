@@ -185,7 +185,7 @@ impl Run {
             payloads: vec![Bytes::from(self.step.to_string())],
             ttls_ms: vec![*self.random.pick(&[None, None, None, None, Some(0), Some(100)])],
             is_publish: self.random.chance(90),
-            subject: None,
+            publisher: None,
         };
         // One core per partition, so that its messages are stored in the order of their steps.
         self.submit(partition % self.mesh.len(), None, Command::Push(push));

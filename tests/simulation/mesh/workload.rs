@@ -476,7 +476,7 @@ impl Workload {
             payloads,
             ttls_ms: Vec::new(),
             is_publish: false,
-            subject: None,
+            publisher: None,
         });
         (Kind::Push(push), command)
     }

@@ -116,7 +116,15 @@ impl Sink for Turn<'_> {
 
 fn request(queue: &str, kind: CallKind, body: Body) -> NewCall {
     let queue = Arc::new(QueueAddress::new(TENANT, queue));
-    NewCall { queue, kind, waits_for_responder: false, timeout_ms: 60_000, subject: None, body }
+    NewCall {
+        queue,
+        kind,
+        waits_for_responder: false,
+        timeout_ms: 60_000,
+        subject: None,
+        is_end_user: false,
+        body,
+    }
 }
 
 impl Audience {
@@ -255,7 +263,7 @@ impl Audience {
             payloads: vec![payload.into()],
             ttls_ms: Vec::new(),
             is_publish,
-            subject: None,
+            publisher: None,
         };
         if let Some(response) = self.submit(node, id.into(), Command::Push(push)) {
             self.on_outcome(id as usize, matches!(response, EphemeralResponse::Pushed(_)));

@@ -32,6 +32,7 @@ fn calls_keep_their_promises() {
     let mut codes = BTreeSet::new();
     run_seeds(400, |seed| {
         let mut clients = new_clients(seed);
+        clients.has_end_users = seed % 2 == 1;
         for _ in 0..STEPS {
             act(&mut clients);
             if !seed.is_multiple_of(3) {

@@ -87,6 +87,8 @@ pub(super) struct Clients {
     pub(super) workers: Vec<WorkerRecord>,
     /// The chance that nothing of a pop's response is written.
     pub(super) lost_pops_percent: u64,
+    /// Two thirds of the calls for one worker come from two end users.
+    pub(super) has_end_users: bool,
     /// New workers say that they have served before.
     pub(super) has_lost_sessions: bool,
     last_request: u64,
@@ -111,6 +113,7 @@ impl Clients {
             calls: Vec::new(),
             workers: Vec::new(),
             lost_pops_percent: 0,
+            has_end_users: false,
             has_lost_sessions: false,
             last_request: 0,
         }
@@ -149,9 +152,19 @@ impl Clients {
             unconsumed_bytes: 0,
         });
         let (queue, body) = (address(queue), Body::json(index.to_string()));
+        let is_end_user = self.has_end_users && kind != CallKind::Broadcast && index % 3 > 0;
+        let subject = is_end_user.then(|| (index % 3).to_string().into());
         (
             caller,
-            NewCall { queue, kind, waits_for_responder: false, timeout_ms, subject: None, body },
+            NewCall {
+                queue,
+                kind,
+                waits_for_responder: false,
+                timeout_ms,
+                subject,
+                is_end_user,
+                body,
+            },
         )
     }
 

@@ -333,7 +333,7 @@ fn stalled_http_subscribers_leave_the_whole_budget_to_pushes() {
             payloads: vec![vec![b'1'; BROKER_BYTES as usize / 4].into()],
             ttls_ms: Vec::new(),
             is_publish: false,
-            subject: None,
+            publisher: None,
         };
         audience.command(FIRST, Command::Push(push));
         audience.settle();

@@ -311,7 +311,7 @@ impl Simulation {
             payloads: payloads.to_vec(),
             ttls_ms: Vec::new(),
             is_publish: false,
-            subject: None,
+            publisher: None,
         });
         let (_, reply) = self.command(tenant, command)?;
         let bytes = payloads.iter().map(|payload| payload.len() as u64).sum();

@@ -79,7 +79,7 @@ impl Core {
             payloads: payloads.iter().map(|&payload| Bytes::from(payload)).collect(),
             ttls_ms: Vec::new(),
             is_publish: false,
-            subject: None,
+            publisher: None,
         });
         let reply = self.command(command);
         assert!(matches!(reply, Some(Reply::Pushed { .. })), "{reply:?}");

@@ -220,7 +220,7 @@ fn scope_adds_no_work_for_invented_leases() {
     let required_leases = (0..10_000).map(|_| new_lease_id(origin).to_string().into()).collect();
     let transaction = Transaction { required_leases, ..Transaction::default() };
     let claim = serde_json::json!({"durable": {"consume": ["q"]}});
-    let [unscoped, scoped] = [None, queen_auth::Scope::parse(&claim, None)].map(|scope| {
+    let [unscoped, scoped] = [None, queen_auth::Scope::parse(&claim, None).ok()].map(|scope| {
         engine.restart();
         engine.work = 0;
         let command = Command::Transaction(transaction.clone());

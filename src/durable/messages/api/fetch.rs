@@ -325,7 +325,8 @@ pub const DOC: Doc = Doc::new(Tag::Messages, "Fetch messages by offset")
     .returns::<Response<'_>>()
     .bounds(
         "At most 1,024 entries, 65,536 segments and 8 MiB, but at least one segment. At most 64 \
-         fetches wait at a time, and with tenancy at most half of them for one tenant.",
+         fetches wait at a time, and with tenancy at most half of them for one tenant. Others that \
+         would wait get 429.",
     );
 
 #[cfg(test)]

@@ -117,7 +117,15 @@ impl CallFrame<'_> {
             return Err(RequestError::bad_request(text));
         }
         let waits_for_responder = flags & WAIT != 0;
-        Ok(NewCall { queue, kind, waits_for_responder, timeout_ms, subject, body })
+        Ok(NewCall {
+            queue,
+            kind,
+            waits_for_responder,
+            timeout_ms,
+            subject,
+            is_end_user: false,
+            body,
+        })
     }
 }
 

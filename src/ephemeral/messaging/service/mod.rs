@@ -10,6 +10,7 @@
 //! ```
 
 mod broadcasts;
+mod shares;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use hashbrown::HashMap;
 use slab::Slab;
 
 use self::broadcasts::Broadcasts;
+use self::shares::UserShares;
 use super::capacity::{AttachedQueue, ReservedBytes};
 use super::message::{
     BroadcastPart, Departure, JobId, MemberAddress, Message, Register, Registration, ToCaller,
@@ -56,6 +58,7 @@ pub(super) struct Service {
     members: BTreeMap<MemberId, usize>,
     pools: Pools,
     jobs: HashMap<JobId, Job>,
+    shares: UserShares,
     /// When [`Self::fail_overdue`] is next needed.
     pub(super) timer: ScanTimer,
     /// Orders the arrivals of jobs, and the turns of workers.
@@ -67,6 +70,8 @@ pub(super) struct Service {
 #[derive(Debug, Default)]
 struct Pools {
     ordinary: Pool,
+    /// The jobs that exceed the share of their end user. Nothing starts from here.
+    deferred: Pool,
     broadcasts: Broadcasts,
 }
 
@@ -95,11 +100,13 @@ struct Job {
     arrival: u64,
     /// Set if it has started after a long wait.
     limit: Option<TimeLimit>,
+    end_user: Option<Arc<str>>,
     state: JobState,
 }
 
 #[derive(Debug)]
 enum JobState {
+    Deferred,
     Waiting(PoolKey),
     Running { worker: usize, is_cancelled: bool },
 }
@@ -119,7 +126,7 @@ impl Pools {
     }
 
     fn all(&mut self) -> impl Iterator<Item = &mut Pool> {
-        self.broadcasts.pools.values_mut().chain([&mut self.ordinary])
+        self.broadcasts.pools.values_mut().chain([&mut self.ordinary, &mut self.deferred])
     }
 }
 
@@ -152,6 +159,7 @@ impl Service {
     pub(super) fn shrink(&mut self) {
         self.jobs.shrink_to(RETAINED_JOBS.max(2 * self.jobs.len()));
         self.pools.broadcasts.shrink();
+        self.shares.shrink();
     }
 
     /// Whether a call waits that an HTTP pop could take.
@@ -184,6 +192,9 @@ impl Service {
             CallKind::Broadcast => self.broadcast(router, now, from, call),
             _ => {
                 let job = self.new_job(from, &call);
+                if job.end_user.as_ref().is_some_and(|user| !self.shares.has_room(user)) {
+                    return self.defer(router, now, job, call);
+                }
                 self.place(router, now, job, None, (call, 0), &mut None)
             }
         });
@@ -218,8 +229,31 @@ impl Service {
     #[inline]
     fn new_job(&mut self, caller: Route, call: &Call) -> Job {
         self.sequence += 1;
-        let state = JobState::Waiting(None);
-        Job { caller, caller_shard: call.origin.shard, arrival: self.sequence, limit: None, state }
+        Job {
+            caller,
+            caller_shard: call.origin.shard,
+            arrival: self.sequence,
+            limit: None,
+            end_user: call.is_end_user.then(|| call.subject.clone()).flatten(),
+            state: JobState::Waiting(None),
+        }
+    }
+
+    #[inline]
+    fn add_job(&mut self, id: JobId, job: Job) {
+        if let Some(user) = &job.end_user {
+            self.shares.add(user, matches!(job.state, JobState::Deferred).then_some(job.arrival));
+        }
+        self.jobs.insert(id, job);
+    }
+
+    #[inline]
+    fn take_job(&mut self, id: JobId) -> Option<Job> {
+        let job = self.jobs.remove(&id)?;
+        if let Some(user) = &job.end_user {
+            self.shares.remove(user, job.arrival);
+        }
+        Some(job)
     }
 
     /// Starts a job on a worker of the pool, or lets it wait.
@@ -240,7 +274,7 @@ impl Service {
         let pool = self.pools.get(&pool_key).ok_or(RequestError::WorkerLost)?;
         if let Some(worker) = pool.take_worker() {
             job.state = JobState::Running { worker, is_cancelled: false };
-            self.jobs.insert(id, job);
+            self.add_job(id, job);
             self.assign(router, worker, call, part);
             return Ok(());
         }
@@ -261,7 +295,7 @@ impl Service {
         let waiting = Waiting { call, part, limit, _reservation: reservation };
         self.pools.get(&pool_key).expect("found above").add_call(job.arrival, waiting);
         job.state = JobState::Waiting(pool_key);
-        self.jobs.insert(id, job);
+        self.add_job(id, job);
         Ok(())
     }
 
@@ -377,6 +411,7 @@ impl Service {
             let job = self.remove_job(waiting.job()).expect("a waiting call has a job");
             calls.push((waiting.call, job.caller));
             self.queue.as_mut().expect("it had a waiting call").traffic.started += 1;
+            self.resume_deferred(router, now);
         }
         Some(calls)
     }
@@ -384,7 +419,7 @@ impl Service {
     /// Removes a job that is in no pool.
     #[inline]
     fn remove_job(&mut self, id: JobId) -> Option<Job> {
-        let job = self.jobs.remove(&id)?;
+        let job = self.take_job(id)?;
         self.pools.broadcasts.end_part(id.call);
         Some(job)
     }
@@ -406,7 +441,7 @@ impl Service {
         let JobState::Running { worker, .. } = self.jobs.get(&id)?.state else {
             return None;
         };
-        Some((self.jobs.remove(&id)?, worker))
+        Some((self.take_job(id)?, worker))
     }
 
     /// Frees the slot of a job whose handler has ended.
@@ -505,6 +540,10 @@ impl Service {
                 *is_cancelled = true;
                 self.workers[*worker].tell(router, ToMember::Cancel(id));
             }
+            JobState::Deferred => {
+                self.pools.deferred.waiting.remove(&job.arrival);
+                self.remove_job(id);
+            }
             JobState::Waiting(pool) => {
                 self.pools
                     .get(pool)
@@ -543,7 +582,10 @@ impl Service {
                 let others_until = if follows_fault { expected_until } else { MonoTime::ZERO };
                 self.pools.broadcasts.add_worker(secret, others_until);
             }
-            None => self.pools.ordinary.workers += 1,
+            None => {
+                self.pools.ordinary.workers += 1;
+                self.shares.add_slots(slots);
+            }
         }
         // The member has lost a link whose end has not been noticed here yet.
         if let Some(&replaced) = self.members.get(&member.id) {
@@ -620,6 +662,9 @@ impl Service {
         self.members.remove(&worker.member.id);
         self.member_changes.push(MemberChange::Left(worker.member.id));
         let pool_key = worker.pool.clone();
+        if pool_key.is_none() {
+            self.shares.remove_slots(worker.slots);
+        }
         self.update_worker(router, now, key, |worker| {
             worker.charge = None;
             worker.has_resigned = departure == Departure::Requested;
@@ -651,7 +696,7 @@ impl Service {
         }
         let has_lost_worker = |job: &Job| match job.state {
             JobState::Running { worker, .. } => self.workers[worker].route == route,
-            JobState::Waiting(_) => false,
+            JobState::Deferred | JobState::Waiting(_) => false,
         };
         let affected =
             self.jobs.iter().map(|(&id, job)| (job.arrival, id, has_lost_worker(job), job.caller));
@@ -708,6 +753,8 @@ impl Service {
         let name = Arc::clone(queue.shared.name());
         let has_pollers = queue.shared.has_busy_poller(now);
         let mut overdue = Vec::new();
+        // Deferred jobs are shed like those that wait for the same workers.
+        self.pools.deferred.workers = self.pools.ordinary.workers;
         for pool in self.pools.all() {
             let has_workers = pool.workers > 0;
             let shed_at = |waiting: &Waiting| {

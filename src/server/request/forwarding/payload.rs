@@ -91,7 +91,7 @@ mod tests {
         let mut request =
             Request::for_test("/api/v1/pop/queue/{queue}", "/api/v1/pop/queue/q?batch=2", "");
         let claim = serde_json::json!({"durable": {"consume": ["{sub}.*"]}});
-        let scope = queen_auth::Scope::parse(&claim, Some("alice")).map(Arc::new);
+        let scope = queen_auth::Scope::parse(&claim, Some("alice")).ok().map(Arc::new);
         request.principal = Principal::new(Access::Write, Some("alice".into())).with_scope(scope);
         let payload = encode(router::GET, &request);
         assert_eq!(format!("{:?}", decode(&payload).unwrap().1), format!("{request:?}"));

@@ -8,14 +8,14 @@ use super::{NOT_CONNECTED, Session};
 use crate::core::ShardCore;
 use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use queen_api::{ApiError, BodyBytes};
-use queen_auth::{Action, Class};
+use queen_auth::{Access, Action, Class};
 use queen_ephemeral::api::session::data::{self, CallFrame, Encoded, Frame};
 use queen_ephemeral::messaging::{Caller, MemberEvent, UnsentCall};
-use queen_ephemeral::types::{Call, CallerEvent, NewCall, Outcome, QueueAddress};
+use queen_ephemeral::types::{Call, CallKind, CallerEvent, NewCall, Outcome, QueueAddress};
 use queen_net::websocket::CloseReason;
 use queen_net::{ConnectionBudget, ConnectionCharge};
-use queen_types::limits::{SESSION_CALLS_MAX, SESSION_UNSENT_BYTES_MAX};
-use queen_types::{MonoTime, RequestError, TenantId};
+use queen_types::limits::{SESSION_CALLS_MAX, SESSION_UNSENT_BYTES_MAX, USER_CALL_TIMEOUT_MS_MAX};
+use queen_types::{MonoTime, RequestError, TenantId, UserLimit};
 
 /// The part of a message that is executed before its results are sent. Those then fit into one write
 /// without another copy, and the memory of their bodies is reused.
@@ -124,7 +124,7 @@ impl Session {
                 }
             }
             self.counters().operations.add(frames as u64);
-            self.calls.set_count(core.call_count(self.slot()));
+            self.set_call_count(core.call_count(self.slot()));
             Ok(pause)
         })
     }
@@ -141,7 +141,7 @@ impl Session {
         }
         self.handler().with_core(|core, now| {
             self.start_call(core, now, frame, check)?;
-            self.calls.set_count(core.call_count(self.slot()));
+            self.set_call_count(core.call_count(self.slot()));
             Ok(())
         })
     }
@@ -184,16 +184,37 @@ impl Session {
                 Arc::clone(last_queue.insert(Arc::new(queue)))
             }
         };
-        let call = frame.validate(queue, identity.principal().subject().cloned())?;
-        self.admit_request(identity.tenant, core.call_count(self.slot()))?;
+        let mut call = frame.validate(queue, identity.principal().subject().cloned())?;
+        if self.quota.get().is_some() {
+            if call.kind == CallKind::Broadcast {
+                identity.principal().require(Access::Write)?;
+            }
+            call.is_end_user = true;
+            call.timeout_ms = call.timeout_ms.min(USER_CALL_TIMEOUT_MS_MAX);
+        }
+        self.admit_request(
+            now,
+            identity.tenant,
+            core.call_count(self.slot()),
+            call.body.bytes.len(),
+        )?;
         core.charge_call(now, &call.queue)?;
         Ok(call)
     }
 
-    /// Checks that a session with this many calls may start another.
+    /// Checks that a session with this many calls may start another, whose body has `bytes`.
     #[inline]
-    pub(super) fn admit_request(&self, tenant: TenantId, calls: usize) -> Result<(), RequestError> {
+    pub(super) fn admit_request(
+        &self,
+        now: MonoTime,
+        tenant: TenantId,
+        calls: usize,
+        bytes: usize,
+    ) -> Result<(), RequestError> {
         self.handler().registry.admits(tenant)?;
+        if let Some(quota) = self.quota.get() {
+            quota.admit_call(now, calls, bytes)?;
+        }
         if self.may_have_calls(calls + 1) { Ok(()) } else { Err(TOO_MANY_CALLS) }
     }
 
@@ -209,6 +230,7 @@ impl Session {
         if let CallerEvent::Outcome(outcome) | CallerEvent::Part(outcome) = &mut event {
             if outcome.body().is_some_and(|body| {
                 !self.socket.can_hold(body.bytes.len(), SESSION_UNSENT_BYTES_MAX)
+                    || !self.user_has_room_for_output()
             }) {
                 *outcome = Outcome::failure(RequestError::ReplyDropped);
             }
@@ -224,6 +246,9 @@ impl Session {
                 self.socket.count_response(header.len() + name.len() + body.len());
             }
         });
+        if let Some(quota) = self.quota.get() {
+            quota.set(UserLimit::UnsentBytes, self.socket.held_bytes());
+        }
     }
 
     /// Sends the frame for an event of the client's worker or subscriber `id`.
@@ -248,7 +273,7 @@ impl Session {
     fn send_call(&self, now: MonoTime, worker: u32, number: u32, call: Arc<Call>) {
         let handler = self.handler();
         let calls = handler.event_loop.core().call_count(self.slot());
-        self.calls.set_count(calls);
+        self.set_call_count(calls);
         let has_room = self.socket.unsent_bytes() <= SESSION_UNSENT_BYTES_MAX
             && self.socket.has_room_for(call.body.bytes.len())
             && self.may_have_calls(calls);

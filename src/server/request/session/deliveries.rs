@@ -10,9 +10,9 @@ use std::time::Duration;
 use super::{Session, Sessions};
 use crate::request::handler::RequestHandler;
 use queen_ephemeral::api::session::data::{self, Encoded};
-use queen_ephemeral::messaging::{Published, Sink, UnsentCall};
-use queen_net::websocket::WebSocket;
+use queen_ephemeral::messaging::{Published, Sink};
 use queen_runtime as runtime;
+use queen_types::UserLimit;
 use queen_types::limits::UNBUDGETED_BYTES;
 
 /// The output of one turn of a session, and while the response budget is short.
@@ -43,9 +43,9 @@ impl UnfinishedTurn {
 
 /// Collects the frames of one turn in a session's socket.
 struct Turn<'a> {
-    socket: &'a WebSocket<UnsentCall>,
+    session: &'a Session,
     bytes: usize,
-    /// The next message is large, and the response budget has no room for it.
+    /// The next message is large, and the response budget or an end user has no room for it.
     lacks_memory: bool,
 }
 
@@ -53,7 +53,7 @@ impl Turn<'_> {
     #[inline]
     fn send(&mut self, Encoded { header, name, body }: Encoded<'_>) {
         self.bytes += header.len() + name.len() + body.len();
-        self.socket.queue_binary(&header, name, body, None);
+        self.session.socket.queue_binary(&header, name, body, None);
     }
 }
 
@@ -61,7 +61,7 @@ impl Sink for Turn<'_> {
     #[inline]
     fn is_full(&self) -> bool {
         self.bytes >= TURN_BYTES
-            || (self.bytes >= SHORT_TURN_BYTES && !self.socket.has_spare_room())
+            || (self.bytes >= SHORT_TURN_BYTES && !self.session.socket.has_spare_room())
     }
 
     #[inline]
@@ -69,7 +69,9 @@ impl Sink for Turn<'_> {
         if self.is_full() {
             return false;
         }
-        if payload.len() > UNBUDGETED_BYTES && !self.socket.has_spare_room() {
+        if payload.len() > UNBUDGETED_BYTES
+            && !(self.session.socket.has_spare_room() && self.session.user_has_room_for_output())
+        {
             self.lacks_memory = true;
             return false;
         }
@@ -104,13 +106,16 @@ impl Sessions {
         while work_bytes < STEP_BYTES
             && let Some(slot) = messaging.begin_turn(now)
         {
-            let Session { socket, unfinished_turn, .. } = &*all[slot as usize];
-            let mut turn = Turn { socket, bytes: 0, lacks_memory: false };
+            let session @ Session { socket, unfinished_turn, quota, .. } = &*all[slot as usize];
+            let mut turn = Turn { session, bytes: 0, lacks_memory: false };
             messaging.deliver(now, slot, &mut turn);
             work_bytes += WRITE_BYTES + turn.bytes;
             if !socket.try_flush() {
                 unfinished_turn.0.set(Some(socket.unsent_bytes()));
                 socket.output.notify();
+                if let Some(quota) = quota.get() {
+                    quota.set(UserLimit::UnsentBytes, socket.held_bytes());
+                }
             } else if turn.lacks_memory {
                 postponed.push(slot);
             } else {

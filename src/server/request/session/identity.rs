@@ -8,7 +8,7 @@ use queen_auth::{
 use queen_http::Head;
 use queen_types::{RequestError, TenantId};
 
-/// The role that opens a session. Operations that consume messages need more.
+/// The role that opens a session, besides `end-user`. Operations that consume messages need more.
 const SESSION_ACCESS: Access = Access::Write;
 
 /// The token and tenant that a client has named.
@@ -36,7 +36,8 @@ impl Credentials {
         let token = match (authenticator, auth::bearer_token(head)) {
             (None, _) | (_, Err(AuthError::Missing)) => None,
             (Some(authenticator), token) => {
-                authenticator.authorize(head, Some(SESSION_ACCESS))?;
+                let principal = authenticator.authorize(head, Some(Access::Authenticated))?;
+                principal.require_unless_end_user(SESSION_ACCESS)?;
                 Some(token?.into())
             }
         };
@@ -101,6 +102,9 @@ impl Identity {
         let renewed = authenticator.authorize_session(text.into_bytes().into(), needed)?;
         if renewed.principal.tenant().is_some_and(|bound| bound != self.tenant) {
             return Err(AuthError::OtherTenant.into());
+        }
+        if renewed.principal.end_user() != token.principal.end_user() {
+            return Err(AuthError::OtherUser.into());
         }
         for queue in queues {
             renewed.principal.permit(Class::Ephemeral, Action::Consume, queue)?;

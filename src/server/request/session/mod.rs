@@ -10,12 +10,14 @@
 
 mod calls;
 mod deliveries;
+mod end_users;
 mod identity;
 mod operations;
 mod tasks;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use slab::Slab;
@@ -23,6 +25,8 @@ use slab::Slab;
 use super::handler::RequestHandler;
 use calls::SessionCalls;
 use deliveries::UnfinishedTurn;
+pub(crate) use end_users::EndUsers;
+use end_users::UserQuota;
 use identity::{Credentials, Identity};
 use operations::Leaving;
 use queen_api::write_json::put;
@@ -34,7 +38,7 @@ use queen_metrics::SessionCounters;
 use queen_net::Connections;
 use queen_net::websocket::{CloseReason, WebSocket, handshake};
 use queen_runtime::{self as runtime, Notify, TurnQueue};
-use queen_types::{MonoTime, RequestError, RequestId, limits};
+use queen_types::{MonoTime, RequestError, RequestId, UserLimit, limits};
 
 /// Each session is checked once per second, in one of this many slices.
 const TICK_SLICES: usize = 10;
@@ -55,7 +59,6 @@ const TOKEN_INVALID: CloseReason =
     CloseReason { code: 1008, text: "the token is no longer valid; send renew before it expires" };
 
 /// The sessions of one core.
-#[derive(Default)]
 pub(crate) struct Sessions {
     /// A session stays here until its socket is closed.
     all: RefCell<Slab<Rc<Session>>>,
@@ -69,6 +72,7 @@ pub(crate) struct Sessions {
     /// The sessions whose next frame may visit thousands of members. One of them continues in
     /// each iteration of the event loop.
     expensive_turns: TurnQueue,
+    end_users: Arc<EndUsers>,
 }
 
 /// One client's session.
@@ -85,6 +89,8 @@ pub(super) struct Session {
     credentials: Cell<Option<Credentials>>,
     /// `None` until `connect` has succeeded.
     identity: RefCell<Option<Identity>>,
+    /// Set for an end user. It is held until the socket is closed, which may have unsent output.
+    quota: OnceCell<Box<UserQuota>>,
     calls: SessionCalls,
     leaving: Leaving,
     unfinished_turn: UnfinishedTurn,
@@ -94,6 +100,18 @@ pub(super) struct Session {
 }
 
 impl Sessions {
+    pub(super) fn new(end_users: Arc<EndUsers>) -> Sessions {
+        Sessions {
+            all: RefCell::default(),
+            is_ticking: Cell::new(false),
+            idle_deadline: Cell::new(None),
+            removed: Notify::new(),
+            has_turns: Notify::new(),
+            expensive_turns: TurnQueue::default(),
+            end_users,
+        }
+    }
+
     /// Turns the connection of a handshake into a session.
     ///
     /// # Errors
@@ -133,6 +151,7 @@ impl Sessions {
             reconnect_at: Cell::new(runtime::now().after_ms(RECONNECT_AGE_MS)),
             credentials: Cell::new(Some(credentials)),
             identity: RefCell::new(None),
+            quota: OnceCell::new(),
             calls: SessionCalls::new(connections.connection_budget()),
             leaving: Leaving::default(),
             unfinished_turn: UnfinishedTurn::default(),
@@ -243,7 +262,28 @@ impl Session {
 
     /// Updates the charge for the calls in progress, some of which may have ended.
     fn count_calls(&self) {
-        self.calls.set_count(self.handler().event_loop.core().call_count(self.slot()));
+        self.set_call_count(self.handler().event_loop.core().call_count(self.slot()));
+    }
+
+    #[inline]
+    fn set_call_count(&self, calls: usize) {
+        self.calls.set_count(calls);
+        if let Some(quota) = self.quota.get() {
+            quota.set(UserLimit::Calls, calls);
+            quota.set(UserLimit::UnsentBytes, self.socket.held_bytes());
+        }
+    }
+
+    /// Returns `false` if this is an end user that has left too much output unread.
+    #[inline]
+    fn user_has_room_for_output(&self) -> bool {
+        self.quota.get().is_none_or(|quota| quota.has_room_for_output(self.socket.held_bytes()))
+    }
+
+    /// The limit on a WebSocket message from the client.
+    fn message_bytes_max(&self) -> u64 {
+        let bytes = self.connections.settings().max_body_bytes;
+        self.quota.get().map_or(bytes, |quota| bytes.min(quota.batch_bytes_max()))
     }
 
     fn counters(&self) -> &SessionCounters {
@@ -255,6 +295,9 @@ impl Session {
             self.handler().event_loop.core().messaging_ref().member_count(self.slot()) as u64;
         let gauge = &self.counters().subscriptions;
         gauge.set(gauge.get() + count - self.counted_subscriptions.replace(count));
+        if let Some(quota) = self.quota.get() {
+            quota.set(UserLimit::Subscriptions, count as usize);
+        }
     }
 
     fn tick(&self) {
@@ -328,7 +371,7 @@ impl Session {
         let handler = self.handler();
         handler
             .with_messaging(|messaging, _| messaging.close_session(self.slot(), departure, unsent));
-        self.calls.set_count(0);
+        self.set_call_count(0);
         self.publish_subscription_count();
         self.identity.take();
     }

@@ -16,6 +16,7 @@ use queen_ephemeral::messaging::{Caller, NewSubscriber, NewWorker, SessionMember
 use queen_ephemeral::types::{
     Body, CallKind, CallerEvent, Member, MemberRange, NewCall, Outcome, QueueAddress,
 };
+use queen_runtime as runtime;
 use queen_types::{QueueName, RequestError, limits};
 
 /// By member, the id of the `unserve` or `unsubscribe` that waits for its end.
@@ -46,6 +47,10 @@ impl Session {
         let handler = self.handler();
         match operation {
             Operation::Serve(Serve { id, queue, member, slots, busy, broadcast, is_resumed }) => {
+                self.identity
+                    .borrow()
+                    .iter()
+                    .try_for_each(|it| it.principal().require(Access::ReadWrite))?;
                 let queue = self.admit_member(id, &queue)?;
                 let worker = NewWorker {
                     queue,
@@ -91,11 +96,16 @@ impl Session {
         let mut credentials = self.credentials.take().ok_or_else(repeated)?;
         credentials.replace(&handler.router, token, tenant);
         let identity = credentials.verify(&handler.router)?;
+        if let Some(subject) = identity.principal().end_user() {
+            let quota =
+                handler.sessions.end_users.connect(runtime::now(), identity.tenant, subject)?;
+            self.quota.get_or_init(|| Box::new(quota));
+        }
         self.calls.on_authenticated(identity.tenant);
         self.socket.set_tenant(identity.tenant);
         self.identity.replace(Some(identity));
         self.deadline.set(None);
-        let bytes_max = self.connections.settings().max_body_bytes;
+        let bytes_max = self.message_bytes_max();
         let is_detached = handler.cluster.membership() != Membership::Joined
             && handler.status.get().database != Database::Off;
         self.socket.respond(|out| control::connected(id, bytes_max, is_detached, out));
@@ -106,7 +116,7 @@ impl Session {
     fn permit(&self, queue: &QueueName<'_>) -> Result<Arc<QueueAddress>, ApiError> {
         let identity = self.identity.borrow();
         let identity = identity.as_ref().expect("checked by `run`");
-        identity.principal().require(Access::ReadWrite)?;
+        identity.principal().require_unless_end_user(Access::ReadWrite)?;
         identity.principal().permit(Class::Ephemeral, Action::Consume, queue.as_str())?;
         Ok(Arc::new(QueueAddress::new(identity.tenant, queue.as_str())))
     }
@@ -122,7 +132,8 @@ impl Session {
             let text = format!("member {id} already exists; use another id");
             return Err(RequestError::bad_request(text).into());
         }
-        if core.messaging_ref().member_count(self.slot()) >= limits::SESSION_MEMBERS_MAX {
+        let members = core.messaging_ref().member_count(self.slot());
+        if members >= limits::SESSION_MEMBERS_MAX {
             return Err(RequestError::bad_request(format!(
                 "a session may have at most {} workers and subscribers; open another session",
                 limits::SESSION_MEMBERS_MAX
@@ -130,6 +141,9 @@ impl Session {
             .into());
         }
         self.handler().registry.admits_member(queue.tenant)?;
+        if let Some(quota) = self.quota.get() {
+            quota.admit_subscription(runtime::now(), members)?;
+        }
         Ok(queue)
     }
 
@@ -157,6 +171,7 @@ impl Session {
 
     #[cold]
     pub(super) fn on_member_ended(&self, id: u32, is_starting: bool, error: Option<Box<Failure>>) {
+        self.publish_subscription_count();
         let request = self.leaving.borrow_mut().remove(&id);
         match error {
             Some(error) if is_starting => self.send_failure(Some(id), &error),
@@ -178,13 +193,15 @@ impl Session {
     ) -> Result<(), ApiError> {
         let queue = self.permit(queue)?;
         let id = id.ok_or(RequestError::bad_request("members needs an id"))?;
-        self.admit_request(queue.tenant, self.handler().event_loop.core().call_count(self.slot()))?;
+        let calls = self.handler().event_loop.core().call_count(self.slot());
+        self.admit_request(runtime::now(), queue.tenant, calls, 0)?;
         let request = NewCall {
             queue,
             kind: CallKind::Members(range),
             waits_for_responder: false,
             timeout_ms: limits::QUEUE_REQUEST_TIMEOUT_MS,
             subject: None,
+            is_end_user: false,
             body: Body::default(),
         };
         let caller = Caller::Control { session: self.slot(), id };
@@ -201,7 +218,8 @@ impl Session {
     pub(crate) fn send_members(&self, id: u32, event: CallerEvent) {
         match event {
             CallerEvent::Outcome(Outcome::Reply(page))
-                if self.socket.has_room_for(page.bytes.len()) =>
+                if self.socket.has_room_for(page.bytes.len())
+                    && self.user_has_room_for_output() =>
             {
                 self.socket
                     .respond(|out| control::result(Some(id), 200, out, |out| out.put(page.bytes)));

@@ -43,7 +43,7 @@ async fn read(session: Rc<Session>) {
     let mut reader = Reader::default();
     let end = loop {
         let bytes_max = match *session.identity.borrow() {
-            Some(_) => session.connections.settings().max_body_bytes as usize,
+            Some(_) => session.message_bytes_max() as usize,
             None => limits::UNBUDGETED_BYTES,
         };
         let message = match reader.next(&session.socket, bytes_max).await {

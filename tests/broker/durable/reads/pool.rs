@@ -5,7 +5,9 @@ use std::thread;
 use serde_json::json;
 
 use crate::durable::fixture::{WAIT_TIMEOUT, wait_until_connected};
-use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within};
+use crate::support::{
+    Broker, BrokerBuilder, Client, Database, Server, eventually, eventually_within,
+};
 
 /// A dedicated broker whose queue `q` has one message in each partition.
 struct Fixture {
@@ -105,6 +107,26 @@ fn waiting_fetches_do_not_occupy_workers() {
     for client in &mut clients {
         assert_eq!(client.read().expect(200)["entries"][0]["records"][0]["offset"], 1);
     }
+}
+
+#[test]
+fn fetch_that_cannot_wait_is_told_to_retry_later() {
+    let fixture = Fixture::with_partitions(1);
+    let entry = json!({"queue": "q", "partition": "0", "offset": 1});
+    let body = |wait_ms: u32| json!({"entries": [entry], "maxWaitMs": wait_ms});
+    let mut clients: Vec<_> = (0..65).map(|_| fixture.broker.plain_client()).collect();
+    for client in &mut clients {
+        client.send("POST", "/api/v1/fetch", Some(body(30_000).to_string().as_bytes()));
+        client.stream().set_nonblocking(true).unwrap();
+    }
+    let has_response = |client: &Client| client.stream().peek(&mut [0]).is_ok();
+    eventually("one fetch has ended", || clients.iter().any(has_response));
+    let client = clients.iter_mut().find(|client| has_response(client)).unwrap();
+    client.stream().set_nonblocking(false).unwrap();
+    let response = client.read();
+    response.assert_error(429, "overloaded");
+    assert_eq!(response.header("retry-after"), Some("1"));
+    client.post("/api/v1/fetch", &body(0)).expect(200);
 }
 
 #[test]

@@ -157,7 +157,7 @@ impl Script {
         let (payloads, ttls_ms) = messages.unzip();
         let (queue, partition) =
             (QueueName::new(QUEUE).unwrap(), PartitionName::new(self.partition).unwrap());
-        let push = Push { queue, partition, payloads, ttls_ms, is_publish: false, subject: None };
+        let push = Push { queue, partition, payloads, ttls_ms, is_publish: false, publisher: None };
         let reply = self.call(Command::Push(push));
         self.describe(reply)
     }

@@ -1,0 +1,71 @@
+//! The limits of each end user on one broker (docs/security.md#end-users).
+
+use super::{RateLimit, RequestError};
+
+/// The limits of one subject whose token has the role `end-user`. The others derive from these.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UserLimits {
+    pub sessions: u64,
+    /// The size of the headers and the payload of one call or publish.
+    pub message_bytes: u64,
+    pub operations_per_s: u64,
+}
+
+/// One of the limits of an end user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UserLimit {
+    Sessions,
+    Subscriptions,
+    /// Calls, publishes and requests for members that are in progress.
+    Calls,
+    UnsentBytes,
+    MessageBytes,
+    Rate,
+}
+
+impl UserLimits {
+    pub fn get(&self, limit: UserLimit) -> u64 {
+        match limit {
+            UserLimit::Sessions => self.sessions,
+            UserLimit::Subscriptions => 8 * self.sessions,
+            UserLimit::Calls => 4 * self.sessions,
+            UserLimit::UnsentBytes => 128 * self.message_bytes,
+            UserLimit::MessageBytes => self.message_bytes,
+            UserLimit::Rate => self.operations_per_s,
+        }
+    }
+
+    /// The burst lets all tabs of a user subscribe again at once, after a reconnect.
+    pub fn rate(&self) -> RateLimit {
+        let burst = (4 * self.operations_per_s).max(self.get(UserLimit::Subscriptions));
+        RateLimit { per_second: self.operations_per_s, burst }
+    }
+
+    pub fn exceeded(&self, limit: UserLimit) -> RequestError {
+        RequestError::UserLimitExceeded { limit, value: self.get(limit) }
+    }
+}
+
+impl UserLimit {
+    /// Completes the sentence "the user has reached the limit of N ...".
+    pub(crate) fn text(self) -> &'static str {
+        match self {
+            UserLimit::Sessions => "sessions (QUEEN_USER_MAX_SESSIONS); close another one",
+            UserLimit::Subscriptions => {
+                "subscriptions (8 times QUEEN_USER_MAX_SESSIONS); end another one"
+            }
+            UserLimit::Calls => {
+                "calls and publishes in progress (4 times QUEEN_USER_MAX_SESSIONS); wait for some \
+                 to end"
+            }
+            UserLimit::UnsentBytes => {
+                "unread bytes (128 times QUEEN_USER_MAX_MESSAGE_BYTES); read replies and messages \
+                 promptly"
+            }
+            UserLimit::MessageBytes => {
+                "bytes per message (QUEEN_USER_MAX_MESSAGE_BYTES); send a smaller one"
+            }
+            UserLimit::Rate => "operations per second (QUEEN_USER_RATE); retry shortly",
+        }
+    }
+}

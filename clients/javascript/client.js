@@ -20,11 +20,15 @@ const FUNCTION = ofType("function");
 const OBJECT = { ...ofType("object"), expected: "an object" };
 const DURATION = { expected: "a number", accepts: (ms) => typeof ms === "number" && !isNaN(ms) };
 const COUNT = { expected: "a positive integer", accepts: (n) => Number.isSafeInteger(n) && n > 0 };
+const TOKEN = {
+  expected: "a string or a function",
+  accepts: (token) => STRING.accepts(token) || FUNCTION.accepts(token),
+};
 // `toJson` checks it.
 const JSON_VALUE = { accepts: () => true };
 
 const CLIENT_OPTIONS = {
-  token: STRING,
+  token: TOKEN,
   tenant: STRING,
   tls: OBJECT,
   shuffleUrls: BOOLEAN,

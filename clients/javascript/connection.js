@@ -4,6 +4,7 @@ import { QueenError, isRefusal } from "./errors.js";
 import { platform } from "./platform.js";
 import { Session } from "./session.js";
 import { Backoff, within } from "./timers.js";
+import { TokenSource } from "./tokens.js";
 
 const RESUBMIT_DELAY_MAX_MS = 250;
 const CLOSE_STEP_TIMEOUT_MS = 3000;
@@ -53,9 +54,12 @@ export class Connection {
   /** Of the last attempt that succeeded or timed out. */
   #connectDurationMs = 0;
   #settings;
+  /** Set if the application has a callback for tokens. */
+  #tokens = null;
   #callbacks;
   #onRejected;
   #listener = {
+    onPing: () => this.#renewIfDue(),
     onRetired: (session) => this.#onRetired(session),
     onClosed: (session, error, unsentCalls) => this.#onClosed(session, error, unsentCalls),
   };
@@ -68,7 +72,8 @@ export class Connection {
     this.#settings = { tenant: tenant || undefined, tls };
     this.#callbacks = callbacks;
     this.#onRejected = onRejected;
-    this.setToken(token);
+    if (typeof token !== "function") this.setToken(token);
+    else this.#tokens = new TokenSource(token, (next) => this.setToken(next));
   }
 
   report(error) {
@@ -83,9 +88,13 @@ export class Connection {
     if (!token) return;
     // A retired session needs a valid token until its calls have ended.
     for (const session of [...this.#sessions].filter((session) => session.isConnected)) {
-      session.execute({ op: "renew", token }).catch((error) => {
-        if (session === this.session) this.report(error);
-      });
+      session.execute({ op: "renew", token }).then(
+        () => this.#tokens?.onAccepted(),
+        (error) => {
+          if (error.status) this.#tokens?.onRejected();
+          if (session === this.session) this.report(error);
+        },
+      );
     }
   }
 
@@ -122,6 +131,12 @@ export class Connection {
     for (const session of sessions) session.abort("the client is closed");
   }
 
+  async #renewIfDue() {
+    if (!this.#tokens?.isDue || this.#isClosed) return;
+    await this.#tokens.refresh();
+    if (this.#tokens.error && !this.#isClosed) this.report(this.#tokens.error);
+  }
+
   #connectIfNeeded() {
     if (this.session || this.#attempt || this.#isClosed) return;
     this.#backlog = this.#backlog.filter((call) => call.isWanted(performance.now()));
@@ -138,6 +153,8 @@ export class Connection {
    */
   async #connect() {
     await this.#backoff.wait();
+    if (this.#tokens && !this.#isClosed) await this.#tokens.refresh();
+    if (this.#tokens?.error) return this.#onAttemptFailed(this.#tokens.error);
     const detached = [];
     const error = await this.#tryEachBroker(detached);
     const first = detached.find((opened) => opened?.session.acceptsWork);
@@ -170,8 +187,11 @@ export class Connection {
       } catch (error) {
         session?.retire();
         if (session?.hasTimedOut) this.#connectDurationMs = timeoutMs;
+        const isUnauthorized = error.status === 401 && settings === this.#settings;
+        if (isUnauthorized) this.#tokens?.onRejected();
+        const isReplaced = settings !== this.#settings || (isUnauthorized && this.#tokens?.isDue);
         // The next attempt has the new token.
-        if (settings !== this.#settings || this.#isClosed) {
+        if (isReplaced || this.#isClosed) {
           return detached.forEach((opened) => opened.session.retire());
         }
         this.#skipBroker();
@@ -186,7 +206,8 @@ export class Connection {
     this.session = session;
     this.lastError = null;
     notify(this.#callbacks.onConnected, session.host);
-    if (token !== this.#settings.token) this.setToken(this.#settings.token);
+    if (token === this.#settings.token) this.#tokens?.onAccepted();
+    else this.setToken(this.#settings.token);
     for (const consumer of this.consumers) consumer.attach(session);
     for (const call of this.#backlog.splice(0)) session.submit(call);
   }

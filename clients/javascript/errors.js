@@ -40,5 +40,6 @@ export const tooLargeError = (what, maxBytes) =>
 /** Converts a `result` or `ended` frame. */
 export const brokerError = ({ code, error, status }) => new QueenError(code, error, { status });
 
-/** Whether the broker has refused the client or its arguments, so that waiting would not help. */
-export const isRefusal = ({ status }) => status < 500 && status !== 408 && status !== 429;
+/** Whether the client, its user or its arguments are the cause, so that waiting would not help. */
+export const isRefusal = ({ status, code }) =>
+  code === "user_limit_exceeded" || (status < 500 && status !== 408 && status !== 429);

@@ -1,6 +1,10 @@
 export interface ClientOptions {
-  /** A bearer token. */
-  token?: string;
+  /**
+   * A bearer token, or a function that returns one within 10 s. The client calls it before it first
+   * connects, when half of a token's lifetime has passed, and when a broker rejects the token. It
+   * renews its sessions with the result, and repeats a failed call with backoff.
+   */
+  token?: string | (() => string | Promise<string>);
   /** The tenant, if the broker requires one and the token does not name it. */
   tenant?: string;
   /** Options of `tls.connect` for https URLs, for example `{ ca }`. Browsers ignore them. */
@@ -133,7 +137,7 @@ export interface Subscription<T> extends AsyncIterableIterator<T> {
 export class QueenError extends Error {
   /**
    * `handler_error`, `invalid_reply`, `timeout`, `outcome_unknown`, `unavailable`, `closed`, `gap`,
-   * or a broker's code such as `no_responders`, `service_overloaded` or `worker_lost`.
+   * or a broker's code such as `no_responders`, `worker_lost` or `user_limit_exceeded`.
    */
   readonly code: string;
   /** The HTTP status of a broker error. */

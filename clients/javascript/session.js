@@ -70,7 +70,7 @@ export class Session {
   #probe = null;
   #idleTicks = 0;
 
-  /** `listener` has `onRetired` and `onClosed`. */
+  /** `listener` has `onPing`, `onRetired` and `onClosed`. */
   constructor({ url, proxy }, { token, tenant, tls }, timeoutMs, listener) {
     this.host = new URL(url).host;
     this.#listener = listener;
@@ -264,6 +264,7 @@ export class Session {
       case "ended":
         return this.#members.get(frame.member)?.onEnded(brokerError(frame));
       case "ping":
+        this.#listener.onPing();
         return this.writeControl({ op: "ping" });
       case "reconnect":
         this.hasFailed = true;
@@ -293,6 +294,7 @@ export class Session {
     const now = performance.now();
     if (now - this.#pingedAt < PING_INTERVAL_MS) return;
     this.#pingedAt = now;
+    this.#listener.onPing();
     this.writeControl({ op: "ping", id: this.#nextId() });
   }
 

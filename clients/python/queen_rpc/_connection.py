@@ -11,7 +11,7 @@ from time import monotonic
 from weakref import WeakSet
 
 from ._calls import Caller
-from ._protocol import QueenError, fail, log
+from ._protocol import QueenError, fail, is_user_limit, log
 from ._session import Session
 from ._timers import Backoff, wait_while
 
@@ -152,6 +152,8 @@ class Connection:
                 raise ConnectionError("the broker is stopping")
         except Exception as error:  # Includes UnicodeError for an invalid host name.
             session.abort("cannot connect")
+            if isinstance(error, QueenError) and is_user_limit(error):
+                return None, error
             if isinstance(error, QueenError) and error.status in (400, 401, 403):
                 is_current = session.token == self.settings.token
                 return (None, error) if is_current else await self.open_session(timeout)

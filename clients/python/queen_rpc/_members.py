@@ -13,7 +13,8 @@ from orjson import Fragment, dumps
 
 from ._connection import CLOSED
 from ._protocol import (
-    CREDIT, EMPTY_BODY, GAP, MESSAGE, GapError, QueenError, clamp, decode, encode, fail, log,
+    CREDIT, EMPTY_BODY, GAP, MESSAGE, GapError, QueenError, clamp, decode, encode, fail,
+    is_user_limit, log,
 )
 from ._timers import Backoff
 
@@ -117,7 +118,8 @@ class Consumer:
                 status = error.status or 500
                 if self._member:
                     self._member.leave()
-                if status < 500 and status != 429 and not self._started.done():
+                is_rejected = (status < 500 and status != 429) or is_user_limit(error)
+                if is_rejected and not self._started.done():
                     return fail(self._started, error)
                 if self._member and error.status:  # The connection logs its own errors.
                     log.warning("%r: %s; retrying", self._fields["queue"], error)

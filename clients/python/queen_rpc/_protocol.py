@@ -81,6 +81,11 @@ def error_of(frame):
     return QueenError(frame["code"], frame["error"], frame["status"])
 
 
+def is_user_limit(error):
+    """Unlike other errors with status 429, it is the application's to handle."""
+    return error.code == "user_limit_exceeded"
+
+
 def fail(future, error):
     """Sets a copy of the error, so that each future has its own traceback."""
     if not future.done():

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { on, once } from "node:events";
 import { createRequire } from "node:module";
-import { setImmediate } from "node:timers/promises";
+import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import { CANCEL, readFrames } from "../../../clients/javascript/frames.js";
 import { ApplicationError, Client, GapError } from "../../../clients/javascript/index.js";
 import { selectProxy } from "../../../clients/javascript/proxy.js";
@@ -33,6 +33,41 @@ async function withFakeBroker(start) {
   }
   return { started, socket, close, send: (...frames) => socket.send(JSON.stringify(frames)) };
 }
+
+/** Runs `check` against a broker whose result for each control frame has the fields of `respond`. */
+async function withScriptedBroker(options, respond, check) {
+  const server = new (load("ws").WebSocketServer)({ host: "127.0.0.1", port: 0 });
+  await once(server, "listening");
+  const [frames, errors] = [[], []];
+  server.on("connection", (socket) =>
+    socket.on("message", (text, isBinary) => {
+      if (isBinary) return;
+      const frame = JSON.parse(text);
+      frames.push(frame);
+      const success = { op: "result", id: frame.id, status: 200, maxMessageBytes: 1000, members: [] };
+      const result = { ...success, ...respond(frame) };
+      socket.send(JSON.stringify([result]));
+      if (frame.op === "connect" && result.status >= 400) socket.close(1008);
+    }),
+  );
+  const onError = (error) => errors.push(error);
+  const client = new Client(`http://127.0.0.1:${server.address().port}`, { ...options, onError });
+  const sent = (op) => frames.filter((frame) => frame.op === op);
+  const disconnect = () => server.clients.forEach((socket) => socket.terminate());
+  await check({ client, errors, sent, disconnect });
+  await client.close();
+  server.close();
+}
+
+async function until(condition) {
+  while (!condition()) await sleep(5);
+}
+
+const accept = () => ({});
+const USER_LIMIT = { status: 429, code: "user_limit_exceeded", error: "too many" };
+const UNAUTHORIZED = { status: 401, code: "unauthorized", error: "invalid token" };
+const jwt = (claims) => `e30.${Buffer.from(JSON.stringify(claims)).toString("base64url")}.`;
+const tokensOf = (frames) => frames.map(({ token }) => token);
 
 /** The library cannot decode this message, so its subscribers get a gap. */
 const causeGap = (queue) => push(queue, "1e999");
@@ -176,6 +211,85 @@ const checks = {
     await assert.rejects(subscription.next(), GapError);
     assert.equal((await subscription.next()).value, 2);
     await close();
+  },
+
+  async userLimitFailsAnOperationWithoutARetry() {
+    for (const denied of ["connect", "subscribe", "members"]) {
+      const respond = ({ op }) => op === denied && USER_LIMIT;
+      await withScriptedBroker({}, respond, async ({ client, sent }) => {
+        const starts = [];
+        if (denied !== "members") starts.push(() => client.subscribe("q", { signal }));
+        if (denied !== "subscribe") starts.push(() => client.members("q", { signal, ...LONG }));
+        const signal = AbortSignal.timeout(30_000);
+        const expected = { name: "QueenError", code: "user_limit_exceeded", status: 429 };
+        for (const start of starts) await assert.rejects(start, expected);
+        assert.equal(sent(denied).length, starts.length);
+      });
+    }
+  },
+
+  async subscriptionOutlastsAUserLimitWithBackoff() {
+    let denials = 0;
+    const respond = ({ op }) => op === "connect" && denials && denials-- && USER_LIMIT;
+    await withScriptedBroker({}, respond, async ({ client, errors, disconnect }) => {
+      const subscription = await client.subscribe("q");
+      const startedAt = performance.now();
+      denials = 4;
+      disconnect();
+      await assert.rejects(subscription.next(), GapError);
+      assert(performance.now() - startedAt > 100);
+      assert.equal(errors.filter(({ code }) => code === "user_limit_exceeded").length, 1);
+    });
+  },
+
+  /** The local clock may be an hour ahead or behind, and the callback may fail. */
+  async tokenFromACallbackIsRenewedInTheSession() {
+    async function check(offsetS) {
+      const iat = Date.now() / 1000 + offsetS;
+      const results = [jwt({ iat, exp: iat + 1 }), jwt({ iat, exp: iat + 7200 })];
+      const expected = results.map((token) => [token]);
+      if (!offsetS) results.splice(1, 0, undefined);
+      const options = { token: async () => results.shift() };
+      await withScriptedBroker(options, accept, async ({ client, errors, sent }) => {
+        await client.subscribe("q");
+        await until(() => sent("renew").length);
+        assert.deepEqual([sent("connect"), sent("renew")].map(tokensOf), expected);
+        assert.equal(errors.length, offsetS ? 0 : 1);
+      });
+    }
+    await Promise.all([0, 3600, -3600].map(check));
+  },
+
+  async tokenFromACallbackIsKeptUntilItIsRejected() {
+    let [issued, valid] = [0, "1"];
+    const respond = ({ op, token }) => op === "connect" && token !== valid && UNAUTHORIZED;
+    const options = { token: () => String(++issued) };
+    await withScriptedBroker(options, respond, async ({ client, errors, sent, disconnect }) => {
+      const subscription = await client.subscribe("q");
+      for (valid of ["1", "2"]) {
+        disconnect();
+        await assert.rejects(subscription.next(), GapError);
+      }
+      assert.deepEqual(tokensOf(sent("connect")), ["1", "1", "1", "2"]);
+      assert(!errors.some(({ code }) => code === "unauthorized"));
+      // A new token that is rejected is an error, and does not cause a call for each attempt.
+      valid = null;
+      disconnect();
+      await until(() => errors.some(({ code }) => code === "unauthorized"));
+      assert.equal(issued, 3);
+    });
+  },
+
+  async failedTokenCallbackIsReportedAndRepeated() {
+    const cause = new Error("signed out");
+    let calls = 0;
+    const token = () => (++calls === 1 ? Promise.reject(cause) : "token");
+    await withScriptedBroker({ token }, accept, async ({ client, errors }) => {
+      const startedAt = performance.now();
+      await client.subscribe("q");
+      assert(performance.now() - startedAt > 400);
+      assert.deepEqual(errors.map((error) => [error.code, error.cause]), [["unavailable", cause]]);
+    });
   },
 
   async labelThatWouldChangeIsRefusedOrHidden(client, queue, errors) {

@@ -220,6 +220,33 @@ async def fragmented_messages_are_joined(url, queue):
             check.assertEqual(await client.request(queue, b"bytes", timeout=60), b"bytes")
 
 
+async def user_limit_fails_an_operation_without_a_retry(url, queue):
+    on_result, send_control = Session.on_result, Session.send_control
+    denial = {"status": 429, "code": "user_limit_exceeded", "error": "too many"}
+
+    def record(session, frame):
+        if frame["op"] == denied and session.connection.settings is client._settings:
+            attempts.append((session, frame["id"]))
+        send_control(session, frame)
+
+    def deny(session, frame):
+        on_result(session, frame | denial if (session, frame["id"]) in attempts else frame)
+
+    with mock.patch.multiple(Session, send_control=record, on_result=deny):
+        for denied, start in [
+            ("connect", lambda: client.request(queue, 1, timeout=60)),
+            ("connect", lambda: client.subscribe(queue)),
+            ("subscribe", lambda: client.subscribe(queue)),
+            ("members", lambda: client.members(queue)),
+        ]:
+            attempts = []
+            async with Client(url) as client:
+                with check.assertRaises(QueenError) as raised:
+                    await asyncio.wait_for(start(), 30)
+            check.assertEqual((raised.exception.code, raised.exception.status), (denial["code"], 429))
+            check.assertEqual(len(attempts), 1, denied)
+
+
 async def handlers_can_close_the_client(url, queue):
     async with Client(url) as client, Client(url) as responder:
         started = asyncio.Queue()
@@ -467,6 +494,7 @@ async def main(url, queue):
             cancellation_affects_only_its_own_handler,
             finished_calls_leave_no_state,
             fragmented_messages_are_joined,
+            user_limit_fails_an_operation_without_a_retry,
             requests_that_follow_reconnect_are_served_within_the_concurrency,
             iteration_continues_after_a_gap_error,
             on_gap_runs_in_order_and_its_errors_reach_the_reader,

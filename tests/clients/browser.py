@@ -4,20 +4,29 @@ Usage: browser.py URL TOKEN
 
 The pages are on http://app.example, which the broker allows, and on http://other.example.
 Both are insecure origins, which lack parts of the Web Crypto API.
+The example of docs/browsers.md runs on localhost, with a broker of its own.
 """
 
-import json
+import os
+import re
 import shutil
+import socket
+import subprocess
 import sys
+import time
+from contextlib import contextmanager
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from select import select
 from threading import Thread
 
 from playwright.sync_api import expect, sync_playwright
 
 URL, TOKEN = sys.argv[1:]
 TENANT = "6f0c1c1e-8d2b-4a57-9c3e-2f4b7a1d5e90"
+CHAT = Path("clients/javascript/examples/chat")
+TOKEN_LIFETIME_S = 10
 
 REQUEST_REPLY = """async () => {
   await client.serve("echo", async (data) => data, { concurrency: 8 });
@@ -64,6 +73,18 @@ NEXT_CHANGE = """Promise.race([
   new Promise((resolve) => setTimeout(resolve, 30_000)),
 ])"""
 
+# A user can run any code with the page's token.
+MISBEHAVE = """async () => {
+  const [{ Client }, { brokerUrl }] = await Promise.all([import("queen-rpc"), import("/config.js")]);
+  const token = () => fetch(`/token${location.search}`).then((response) => response.text());
+  const client = new Client(brokerUrl, { token });
+  await client.subscribe("room:lobby", { label: { subject: "eve" } });
+  await client.publish("room:lobby", { subject: "ada", payload: "forged" });
+  await client.publish("room:lobby", "I am ada");
+  const attempts = [client.serve("room:lobby", () => {}), client.subscribe("greeter")];
+  return Promise.all(attempts.map((attempt) => attempt.then(() => "accepted", (error) => error.code)));
+}"""
+
 LABELS = "client.members('news', { timeoutMs: 60_000 }).then((all) => all.map(({ label }) => label))"
 SERVE_ERROR = "client.serve('refused', () => {}).then(() => 'accepted', (error) => error.code)"
 REQUEST_ERROR = "client.request('refused', null, { timeoutMs: 1000 }).catch((error) => error.code)"
@@ -91,18 +112,49 @@ def open_page(host, token, init_script=""):
     return page
 
 
-def join_room(name):
-    """Opens the example with this broker's address and credentials in place of the defaults."""
-    source = Path("clients/javascript/examples/room.html").read_text()
-    arguments = f"{json.dumps(URL)}, {{ token: {json.dumps(TOKEN)}, tenant: {json.dumps(TENANT)},"
-    source = source.replace('"http://127.0.0.1:6632", {', arguments)
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+@contextmanager
+def running(command, **options):
+    with subprocess.Popen(command, text=True, **options) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+@contextmanager
+def chat_example():
+    """Starts a broker and the backend as the guide does, and yields the link of each user."""
+    port, backend_port = free_port(), str(free_port())
+    env = {"PATH": os.environ["PATH"], "JWT_SECRET": os.environ["JWT_SECRET"]}
+    settings = {"JWT_ENABLED": "on", "QUEEN_CORS_ORIGINS": f"http://localhost:{backend_port}"}
+    settings |= {"PORT": str(port), "JWT_CLOCK_SKEW": "0", "QUEEN_USER_MAX_SESSIONS": "2"}
+    settings |= {"QUEEN_DURABLE": "off", "QUEEN_SHARDS": "2", "QUEEN_PIN": "off"}
+    settings |= {"QUEEN_SPIN_US": "0", "QUEEN_LOG": "error"}
+    command = ["node", CHAT / "backend.js", f"http://127.0.0.1:{port}", backend_port, str(TOKEN_LIFETIME_S)]
+    with (
+        running([os.environ.get("QUEEN_TEST_BROKER", "target/debug/queen")], env=env | settings),
+        running(command, env=env, stdout=subprocess.PIPE) as backend,
+    ):
+        assert select([backend.stdout], [], [], 60)[0], "the backend has not started"
+        yield dict(backend.stdout.readline().strip().split(": ") for _ in range(2))
+
+
+def open_chat(link):
     page = browser.new_page()
     page.on("pageerror", lambda error: errors.append(error))
-    page.goto("http://app.example/examples/")
-    page.set_content(source)
-    page.get_by_label("Your name").fill(name)
-    page.get_by_role("button", name="Join").click()
+    page.goto(link)
     return page
+
+
+def send(page, text):
+    page.get_by_label("Message").fill(text)
+    page.get_by_role("button", name="Send").click()
+    expect(page.get_by_label("Message")).to_be_empty()
 
 
 def check_allowed_origin():
@@ -118,17 +170,44 @@ def check_allowed_origin():
     page.evaluate("client.close()")
 
 
-def check_room():
+def check_guide_quotes_the_example():
+    sources = [path.read_text() for path in CHAT.iterdir()]
+    blocks = re.findall(r"```javascript\n(.*?)```", Path("docs/browsers.md").read_text(), re.DOTALL)
+    assert blocks
+    for block in blocks:
+        assert any(block in source for source in sources), block
+
+
+def check_chat(links):
+    def expect_items(pages, selector, texts):
+        for page in pages:
+            expect(page.locator(f"{selector} li")).to_have_text(texts)
+
+    ada = open_chat(links["ada"])
+    expect(ada.locator("#greeting")).to_have_text("Hello, ada!")
+    expect_items([ada], "#members", ["ada"])
+    bob = open_chat(links["bob"])
+    expect(bob.locator("#greeting")).to_have_text("Hello, bob!")
+    expect_items([ada, bob], "#members", ["ada", "bob"])
+    first_tokens_expire_at = time.time() + TOKEN_LIFETIME_S
+
     markup = "<img src=x onerror=alert(1)>"
-    ada = join_room("ada")
-    other = join_room(markup)
-    # Any client can join with any label.
-    stranger = open_page("app.example", TOKEN)
-    stranger.evaluate("Promise.all([null, { name: {} }].map((label) => client.subscribe('room.7', { label })))")
-    for page in [ada, other]:
-        expect(page.get_by_role("listitem")).to_have_text([markup, "ada"], timeout=60_000)
-    other.close()
-    expect(ada.get_by_role("listitem")).to_have_text(["ada"], timeout=60_000)
+    send(ada, markup)
+    assert bob.evaluate(MISBEHAVE) == ["forbidden", "scope_denied"]
+    # Bob now has two sessions, which is the limit.
+    expect(open_chat(links["bob"]).get_by_role("alert")).to_contain_text("QUEEN_USER_MAX_SESSIONS")
+    expect(open_chat(links["ada"] + "0").get_by_role("alert")).to_contain_text("cannot get a token")
+
+    # A page that had to reconnect would show a gap among the messages.
+    while time.time() < first_tokens_expire_at + 2:
+        ada.wait_for_timeout(100)
+    send(bob, "still here")
+    expect_items([ada, bob], "#messages", [f"ada: {markup}", "bob: I am ada", "bob: still here"])
+    expect_items([ada, bob], "#members", ["ada", "bob"])
+    bob.close()
+    expect_items([ada], "#members", ["ada"])
+    for context in browser.contexts:
+        context.close()
 
 
 def check_frozen_and_hidden_pages():
@@ -156,11 +235,14 @@ def check_refusals():
 files = ThreadingHTTPServer(("127.0.0.1", 0), partial(Files, directory="clients/javascript"))
 Thread(target=files.serve_forever, daemon=True).start()
 errors = []
+expect.set_options(timeout=60_000)
 with sync_playwright() as playwright:
     arguments = ["--no-proxy-server", f"--host-resolver-rules=MAP *.example 127.0.0.1:{files.server_port}"]
     browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=arguments)
+    check_guide_quotes_the_example()
+    with chat_example() as links:
+        check_chat(links)
     check_allowed_origin()
-    check_room()
     check_frozen_and_hidden_pages()
     check_refusals()
     assert not errors, errors

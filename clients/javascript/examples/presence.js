@@ -1,4 +1,4 @@
-// Shows who is in a room. room.html does the same in a browser. Usage: node presence.js [URL]
+// Shows who is in a room. chat/page.js does the same in a browser. Usage: node presence.js [URL]
 
 import { Client } from "queen-rpc";
 

@@ -177,6 +177,7 @@ impl Connector {
                 Ok(Err(error)) if error.code() == UNSUPPORTED_VERSION => {
                     mismatch.insert(error).to_string()
                 }
+                Ok(Err(error)) if error.code() == "user_limit_exceeded" => return Err(error),
                 // A rejection does not apply to a token that was set in the meantime.
                 Ok(Err(error @ Error::Rejected { status: 400..=403, .. }))
                     if self.state().token == credentials.token =>

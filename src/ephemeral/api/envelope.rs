@@ -8,13 +8,15 @@ use std::fmt;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::put_expires_at;
-use crate::types::{Body, CALL_ID_PREFIX, Call, CallId, PoppedCalls, Push, ReplyPush, Route};
+use crate::types::{
+    Body, CALL_ID_PREFIX, Call, CallId, PoppedCalls, Publisher, Push, ReplyPush, Route,
+};
 use queen_api::json::Text;
 use queen_api::nesting::is_deeper_than;
 use queen_api::timestamp::put_timestamp;
@@ -243,4 +245,16 @@ impl<'a> Visitor<'a> for OnlyStrings {
         }
         Ok(())
     }
+}
+
+/// Returns the payload of a publish as a ring stores it, followed by the `subject` of its sender. The
+/// payload is valid JSON, so it cannot add a subject of its own.
+pub(crate) fn published(call: &Call) -> (Bytes, Option<Box<Publisher>>) {
+    let Some(subject) = call.subject.clone() else {
+        return (call.body.bytes.clone(), None);
+    };
+    let mut suffix = BytesMut::from(",\"subject\":");
+    put_text(&mut suffix, &subject);
+    let stored = [&call.body.bytes[..], &suffix].concat();
+    (stored.into(), Some(Box::new(Publisher { subject, suffix_bytes: suffix.len() })))
 }

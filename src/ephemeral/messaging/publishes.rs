@@ -1,16 +1,13 @@
 //! Runs the publishes of sessions on their queue's home shard. Each is an ordinary push, which the
 //! shard also stores if HTTP clients need it.
 
-use std::sync::Arc;
-
-use bytes::{Bytes, BytesMut};
 use slab::Slab;
 
 use super::message::ToCaller;
 use super::router::Router;
 use super::services::Context;
-use crate::types::{Body, Call, CallId, Command, Outcome, Publisher, Push, Reply, Route};
-use queen_api::write_json::{escape, put};
+use crate::api::envelope;
+use crate::types::{Body, Call, CallId, Command, Outcome, Push, Reply, Route};
 use queen_types::{PartitionName, QueueName, RequestId};
 
 /// The publishes that wait for the shard's reply.
@@ -37,7 +34,7 @@ impl Publishes {
             return;
         };
         let number = self.waiting.insert((from, call.origin.shard, call.id));
-        let (payload, publisher) = sign(call);
+        let (payload, publisher) = envelope::published(call);
         let mut push = Command::Push(Push {
             queue,
             partition: PartitionName::DEFAULT,
@@ -58,17 +55,4 @@ impl Publishes {
         };
         router.tell_caller(route, shard, id, event);
     }
-}
-
-/// Returns the payload to store. It is valid JSON, so it cannot contain a subject of its own choice.
-fn sign(call: &Call) -> (Bytes, Option<Box<Publisher>>) {
-    let Some(subject) = &call.subject else {
-        return (call.body.bytes.clone(), None);
-    };
-    let suffix = [",\"subject\":\"", &escape(subject), "\""];
-    let suffix_bytes = suffix.iter().map(|part| part.len()).sum();
-    let mut payload = BytesMut::with_capacity(call.body.bytes.len() + suffix_bytes);
-    payload.extend_from_slice(&call.body.bytes);
-    suffix.iter().for_each(|part| put(&mut payload, part));
-    (payload.freeze(), Some(Box::new(Publisher { subject: Arc::clone(subject), suffix_bytes })))
 }

@@ -158,6 +158,7 @@ fn check_outcomes(clients: &Clients) {
 
 /// Every worker that has not left is registered, and gets as many calls as it has slots.
 fn check_slots_are_free(clients: &mut Clients) {
+    clients.has_end_users = false;
     clients.workers.iter_mut().for_each(|worker| worker.reads_at_once = true);
     let node = clients.cluster.random_node();
     let is_serving = |worker: &&WorkerRecord| !worker.has_ended && !worker.is_closed;

@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 use super::Distribution;
 
 /// Label names and values.
-pub type Labels<'a> = [(&'static str, &'a dyn fmt::Display)];
+type Labels<'a> = [(&'static str, &'a dyn fmt::Display)];
 
 /// The metric families of one scrape, in the order in which they were added.
 #[derive(Debug, Default)]
@@ -60,8 +60,13 @@ impl Family {
 
     pub fn series(&mut self, labels: &Labels<'_>, value: impl Into<Value>) -> &mut Family {
         let labels = labels.iter().map(|(name, value)| (*name, value.to_string()));
-        self.series.push((labels.collect(), value.into()));
+        self.add(labels.collect(), value);
         self
+    }
+
+    /// Like [`Self::series`], for labels that are already text.
+    pub fn add(&mut self, labels: Vec<(&'static str, String)>, value: impl Into<Value>) {
+        self.series.push((labels, value.into()));
     }
 }
 

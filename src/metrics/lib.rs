@@ -4,7 +4,9 @@
 //! Each thread writes only its own counters. `queen_server::system::monitoring` sums and reports
 //! them.
 
+mod calls;
 mod counters;
+mod durations;
 mod exposition;
 mod histogram;
 mod history;
@@ -14,13 +16,15 @@ mod queue;
 mod requests;
 mod sessions;
 
+pub use calls::{CallOutcome, CallStats, OutcomeCounts};
 pub use counters::{CoreCounters, LocalCounter, MetricsRegistry, Totals};
-pub use exposition::{Exposition, Family, Labels, Value};
+pub use durations::{Durations, Percentiles};
+pub use exposition::{Exposition, Family, Value};
 pub use histogram::{Distribution, LocalHistogram};
 pub use history::{History, Interval, MessageRates, Window, per_second, unix_now_us};
 pub use logs::init_logging;
 pub use process::ProcessStats;
-pub use queue::QueueTraffic;
+pub use queue::{QueueTraffic, TopicTraffic};
 pub use requests::{Latencies, RequestRecorder, RequestStats};
 pub use sessions::{CodeCounters, SessionCounters};
 

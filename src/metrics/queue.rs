@@ -10,7 +10,7 @@ pub struct QueueTraffic {
     pub pushed: u64,
     /// Deliveries to consumers, including repeated ones.
     pub popped: u64,
-    /// Messages refused because of a limit, or because a service had no worker.
+    /// Messages refused because of a limit.
     pub rejected: u64,
     /// Messages lost to a size limit, a TTL or the retry limit.
     pub dropped: u64,
@@ -22,6 +22,37 @@ pub struct QueueTraffic {
     pub consumers: u64,
     /// The subscribers of sessions among them, which take neither calls nor a backlog.
     pub subscribers: u64,
+    pub topic: TopicTraffic,
+}
+
+/// The part of a queue's totals that concerns the subscribers of sessions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TopicTraffic {
+    /// Messages accepted while there were subscribers.
+    pub published: u64,
+    pub delivered: u64,
+    pub gaps: u64,
+    /// Messages that were evicted or expired before they were delivered, once for each subscriber.
+    pub lost: u64,
+}
+
+impl TopicTraffic {
+    /// Applies `combine` to each pair of totals.
+    pub fn zip(self, other: TopicTraffic, combine: fn(u64, u64) -> u64) -> TopicTraffic {
+        TopicTraffic {
+            published: combine(self.published, other.published),
+            delivered: combine(self.delivered, other.delivered),
+            gaps: combine(self.gaps, other.gaps),
+            lost: combine(self.lost, other.lost),
+        }
+    }
+}
+
+impl QueueTraffic {
+    /// Whether the queue has or has had subscribers on sessions.
+    pub fn is_topic(&self) -> bool {
+        self.subscribers > 0 || self.topic != TopicTraffic::default()
+    }
 }
 
 impl AddAssign for QueueTraffic {
@@ -34,5 +65,6 @@ impl AddAssign for QueueTraffic {
         self.wait_us = self.wait_us.wrapping_add(other.wait_us);
         self.consumers += other.consumers;
         self.subscribers += other.subscribers;
+        self.topic = self.topic.zip(other.topic, u64::wrapping_add);
     }
 }

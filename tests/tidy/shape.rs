@@ -29,6 +29,7 @@ const SLEEPING_FILES: &[&str] = &[
     "src/server/lifecycle/startup/cluster.rs",
     // A thread that samples metrics periodically.
     "src/server/system/monitoring/history.rs",
+    "src/server/system/monitoring/activity/services/mod.rs",
     // Waits for the port during startup.
     "src/net/listener.rs",
     // Polls a process that is not our child.

@@ -91,6 +91,8 @@ pub(super) struct FanOut {
     /// The frames that have not been reported to the home shard yet.
     pub(super) deliveries: u64,
     pub(super) gaps: u64,
+    /// Likewise, the messages that subscribers have missed.
+    pub(super) lost: u64,
 }
 
 impl FanOut {
@@ -158,7 +160,7 @@ impl FanOut {
 
     pub(super) fn evict_while(&mut self, is_full: impl Fn(&Log) -> bool, mut wake: impl Wake) {
         while self.log.len() > 0 && is_full(&self.log) {
-            self.log.evict();
+            self.lost += u64::from(self.log.evict());
         }
         while let Some(&(position, key)) = self.stalled.first()
             && position < self.log.first()
@@ -197,6 +199,7 @@ impl FanOut {
             let message = entry.flatten().filter(|message| message.expires_at >= stalled_until);
             if entry.is_some() && message.is_none() {
                 has_missed = true;
+                self.lost += u64::from(entry.flatten().is_some());
                 *steps = steps.saturating_sub(1);
                 position += 1;
                 continue;

@@ -97,10 +97,13 @@ impl Log {
         }
     }
 
-    /// Removes the oldest entry, if there is one, although readers need it.
-    pub(super) fn evict(&mut self) {
+    /// Removes the oldest entry, if there is one, although readers need it. Returns the number of
+    /// readers that have thereby lost a message.
+    pub(super) fn evict(&mut self) -> u32 {
+        let is_message = self.entries.front().is_some_and(|oldest| oldest.message.is_some());
         let readers = self.pop_front();
         *self.readers_at(self.first) += readers;
+        if is_message { readers } else { 0 }
     }
 
     /// Adds a reader at the end, and returns its position.

@@ -12,6 +12,7 @@ use crate::types::{
     Stream,
 };
 use queen_api::Failure;
+use queen_metrics::CallOutcome;
 use queen_types::{MonoTime, TenantId};
 
 /// Messages from one shard to another arrive in order, unless a link fails. On a link, only those
@@ -53,6 +54,7 @@ pub enum ToHome {
         job: JobId,
         /// Set if the worker's shard has no link to the caller's broker.
         undelivered: Option<Box<Outcome>>,
+        result: HandlerResult,
     },
     /// Nothing of the call was written to the worker.
     Returned {
@@ -74,6 +76,41 @@ pub enum ToHome {
     Topic(LogAddress, ToTopic),
 }
 
+/// How a job has ended at its worker, for the statistics of its service.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct HandlerResult {
+    pub(super) outcome: CallOutcome,
+    /// The start of the code of an application error.
+    pub(super) code: Option<Box<str>>,
+    /// `None` if the end of the handler was not seen.
+    pub(super) handler_us: Option<u32>,
+}
+
+impl HandlerResult {
+    /// `outcome` is `None` after the deadline.
+    #[inline]
+    pub(super) fn new(outcome: Option<&Outcome>, handler_us: Option<u32>) -> HandlerResult {
+        const CODE_BYTES_MAX: usize = 64;
+        let (outcome, code) = match outcome {
+            None => (CallOutcome::Timeout, None),
+            Some(Outcome::Reply(_)) => (CallOutcome::Ok, None),
+            Some(Outcome::Error { code, .. }) if code.is_empty() => {
+                (CallOutcome::HandlerError, None)
+            }
+            Some(Outcome::Error { code, .. }) => {
+                let code = &code[..code.floor_char_boundary(CODE_BYTES_MAX)];
+                (CallOutcome::ApplicationError, Some(code.into()))
+            }
+            Some(Outcome::Failure(failure)) => match &*failure.code {
+                "worker_lost" => (CallOutcome::WorkerLost, None),
+                "overloaded" => (CallOutcome::Overloaded, None),
+                _ => (CallOutcome::HandlerError, None),
+            },
+        };
+        HandlerResult { outcome, code, handler_us }
+    }
+}
+
 /// From a log to its queue's home shard.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToTopic {
@@ -81,10 +118,12 @@ pub enum ToTopic {
     /// Lists subscribers as members. Each has its key in the log.
     Join(Vec<(u32, Arc<Member>)>),
     Leave(MemberId),
-    /// The frames that the subscribers have got since the last report.
+    /// The frames that the subscribers have got since the last report, and the messages that they
+    /// have missed.
     Report {
         deliveries: u64,
         gaps: u64,
+        lost: u64,
     },
     Close,
 }

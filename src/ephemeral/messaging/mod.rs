@@ -34,7 +34,7 @@
 //! | Role | Modules |
 //! |---|---|
 //! | Caller's shard | `callers` |
-//! | Home shard | `services`, `service`, `pool`, `capacity`, `topic`, `publishes` |
+//! | Home shard | `services`, `service`, `pool`, `capacity`, `topic`, `publishes`, `unserved` |
 //! | Worker's shard | `workers` |
 //! | Subscriber's shard | `subscribers`, `fan_out`, `log`, `turns` |
 //! | All | `message`, `router`, `registrar`, `census`, `dropped`, `scan_timer`, `window` |
@@ -56,6 +56,7 @@ mod services;
 mod subscribers;
 mod topic;
 mod turns;
+mod unserved;
 mod window;
 mod workers;
 
@@ -66,7 +67,7 @@ use census::Reporter;
 pub use fan_out::Sink;
 pub use log::Published;
 pub use message::{Departure, Message, SessionMember};
-use message::{JobId, ToCaller, ToHome, ToLog, ToMember};
+use message::{HandlerResult, JobId, ToCaller, ToHome, ToLog, ToMember};
 pub use router::{Batch, Caller, MemberEvent, Output, Peer};
 use router::{Input, Router};
 pub use services::CallTotals;
@@ -395,7 +396,11 @@ impl Messaging {
             Message::Member(_, ToMember::Assign { call, part }) => {
                 let job = JobId { call: call.id, part: *part };
                 let undelivered = Some(Box::new(Outcome::failure(LINK_CONGESTED)));
-                Message::Home(Arc::clone(&call.queue), ToHome::Finished { job, undelivered })
+                let result = HandlerResult::new(undelivered.as_deref(), None);
+                Message::Home(
+                    Arc::clone(&call.queue),
+                    ToHome::Finished { job, undelivered, result },
+                )
             }
             other => {
                 if let Some(outcome) = other.outcome_mut().filter(|it| it.body().is_some()) {

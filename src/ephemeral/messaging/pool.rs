@@ -26,6 +26,12 @@ const MARGIN_US_MAX: u64 = 250_000;
 /// A call that has waited for a smaller fraction of its time is late only because it is slow.
 const LONG_WAIT_DIVISOR: u64 = 10;
 
+/// Saturates after 71 minutes.
+#[inline]
+pub(super) fn elapsed_us(since: MonoTime, now: MonoTime) -> u32 {
+    u32::try_from(now.as_us().saturating_sub(since.as_us())).unwrap_or(u32::MAX)
+}
+
 /// A worker with a free slot. The smallest one gets the next call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Candidate {
@@ -39,7 +45,7 @@ pub(super) struct Candidate {
 /// The time that a call has, from its arrival at its service.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TimeLimit {
-    since: MonoTime,
+    pub(super) since: MonoTime,
     /// From this time on, a waiting call is shed, and a running one is late.
     pub(super) late_at: MonoTime,
 }

@@ -13,14 +13,16 @@ use super::message::{
 };
 use super::publishes::Publishes;
 use super::router::{Input, Router};
-use super::service::Service;
+use super::service::{REPORT_INTERVAL_MS, Service};
 use super::topic::Topic;
+use super::unserved::Unserved;
 use crate::api::members;
 use crate::shard::{Effect, Shard};
 use crate::types::{
     Body, Call, CallKind, CallPop, Destination, Member, MemberId, MemberPage, MemberRange, Outcome,
     PoppedCalls, QueueAddress, QueueEvent, Reply, Route,
 };
+use queen_metrics::TopicTraffic;
 use queen_types::limits::DUE_STEP_MAX;
 use queen_types::{Charge, MonoTime, RESPONSE_BUDGET_FULL, RequestError, RequestId, cores_of};
 
@@ -55,6 +57,7 @@ pub(super) struct Services {
     is_stopped: bool,
     pub(super) totals: CallTotals,
     pub(super) publishes: Publishes,
+    unserved: Unserved,
 }
 
 /// Running totals, which lag by up to [`TICK_MS`].
@@ -74,6 +77,8 @@ struct Entry {
     /// A subscriber or a caller has created the queue, and it has had no worker.
     is_temporary: bool,
     tick_at: MonoTime,
+    /// The earliest time of the next report to the monitoring.
+    report_at: MonoTime,
 }
 
 impl Entry {
@@ -98,7 +103,7 @@ impl Services {
     }
 
     pub(super) fn next_tick(&self) -> MonoTime {
-        self.ticks.first().map_or(MonoTime::NEVER, |&(at, _)| at)
+        self.ticks.first().map_or(MonoTime::NEVER, |&(at, _)| at).min(self.unserved.due_at())
     }
 
     /// Returns a page of a queue's members, which is shorter than its limit if it would exceed
@@ -204,6 +209,7 @@ impl Services {
                 topic: Topic::default(),
                 is_temporary: false,
                 tick_at: MonoTime::NEVER,
+                report_at: MonoTime::ZERO,
             };
             let key = self.entries.insert(entry);
             let hash_of = |&key: &usize| hash(&self.hasher, &self.entries[key].address);
@@ -234,6 +240,7 @@ impl Services {
         let has_moved = service.queue.as_ref().is_some_and(|queue| queue.shared.has_moved());
         service.fail_waiting(
             context.router,
+            context.now,
             &if has_moved { RequestError::OwnerMoved } else { DELETED },
         );
         service.queue = None;
@@ -272,6 +279,9 @@ impl Services {
             Ok(None) => RequestError::NoResponders { queue: Arc::clone(&call.queue.name) },
             Err(err) => err,
         };
+        if call.kind.is_for_worker() {
+            self.unserved.count(context.now, &call.queue, &err);
+        }
         context.router.reject(from, call.origin.shard, call.id, err);
     }
 
@@ -335,7 +345,11 @@ impl Services {
             ToTopic::Open(stream) => topic.open(router, &queue.shared, log, stream),
             ToTopic::Join(members) => topic.join(router, &queue.shared, log, members),
             ToTopic::Leave(id) => topic.leave(router, &queue.shared, log, id),
-            ToTopic::Report { deliveries, .. } => queue.traffic.started += deliveries,
+            ToTopic::Report { deliveries, gaps, lost } => {
+                queue.traffic.started += deliveries;
+                let traffic = TopicTraffic { published: 0, delivered: deliveries, gaps, lost };
+                queue.shared.add_topic_traffic(traffic);
+            }
             ToTopic::Close => {
                 topic.close(router, &queue.shared, log);
                 queue.shared.touch(now);
@@ -377,12 +391,12 @@ impl Services {
         let Entry { service, is_temporary, .. } = &mut self.entries[key];
         let Context { now, ref mut router, .. } = *context;
         match message {
-            ToHome::Finished { job, undelivered } => {
-                service.finish(router, now, job, undelivered.map(|outcome| *outcome));
+            ToHome::Finished { job, undelivered, result } => {
+                service.finish(router, now, job, undelivered.map(|outcome| *outcome), result);
             }
             ToHome::Stream { call, part } => service.relay(router, call, part),
             ToHome::Credit { call, bytes } => service.relay_credit(router, call, bytes),
-            ToHome::Cancel(call) => service.cancel(router, call),
+            ToHome::Cancel(call) => service.cancel(router, now, call),
             ToHome::Returned { call, part } => service.take_back(router, now, call, part),
             ToHome::Register(register) => {
                 *is_temporary = false;
@@ -405,7 +419,7 @@ impl Services {
     pub(super) fn on_reset(&mut self, context: &mut Context<'_>, address: &QueueAddress) {
         if let Some(key) = self.find(address) {
             let Entry { service, topic, .. } = &mut self.entries[key];
-            service.fail_waiting(context.router, &RESET);
+            service.fail_waiting(context.router, context.now, &RESET);
             service.queue.iter().for_each(|queue| topic.reset(context.router, &queue.shared));
             self.after_change(context, key);
         }
@@ -472,8 +486,9 @@ impl Services {
     }
 
     pub(super) fn on_paused(&mut self, context: &mut Context<'_>) {
+        let now = context.now;
         self.for_each(context, |entry, router| {
-            entry.service.fail_waiting(router, &RequestError::Paused)
+            entry.service.fail_waiting(router, now, &RequestError::Paused)
         });
     }
 
@@ -539,14 +554,15 @@ impl Services {
 
     /// Publishes counts, fails overdue calls and removes the services that are no longer needed.
     pub(super) fn tick(&mut self, context: &mut Context<'_>) {
+        self.unserved.tick(context.now, &context.router.registry);
         for _ in 0..DUE_STEP_MAX {
             let Some(&(_, key)) = self.ticks.first().filter(|&&(at, _)| at <= context.now) else {
                 return;
             };
-            let Entry { service, topic, .. } = &mut self.entries[key];
+            let Entry { address, service, topic, report_at, .. } = &mut self.entries[key];
             service.fail_overdue(context.router, context.now);
             service.resume_deferred(context.router, context.now);
-            let next = service.timer.due_at();
+            let mut next = service.timer.due_at();
             let has_calls = service.has_calls_to_pop();
             if let Some(queue) = &mut service.queue {
                 queue.set_has_calls(has_calls);
@@ -554,7 +570,16 @@ impl Services {
                 self.totals.started += queue.traffic.started;
                 queue.publish_traffic(context.now);
             }
-            if service.is_empty() && topic.is_empty() {
+            let is_unused = service.is_empty() && topic.is_empty();
+            let is_reporting = is_unused || *report_at <= context.now;
+            if is_reporting && let Some(report) = service.report(context.now, address) {
+                context.router.registry.report_service(report);
+                *report_at = context.now.after_ms(REPORT_INTERVAL_MS);
+            }
+            if !is_reporting || service.has_jobs() {
+                next = next.min(*report_at);
+            }
+            if is_unused {
                 self.remove(context, key);
             } else {
                 service.shrink();

@@ -94,8 +94,9 @@ impl Topic {
     fn report(&mut self, router: &mut Router, key: u32) {
         let deliveries = std::mem::take(&mut self.fan_out.deliveries);
         let gaps = std::mem::take(&mut self.fan_out.gaps);
+        let lost = std::mem::take(&mut self.fan_out.lost);
         if std::mem::take(&mut self.is_unreported) && self.stream == Stream::Messages {
-            self.tell_home(router, key, ToTopic::Report { deliveries, gaps });
+            self.tell_home(router, key, ToTopic::Report { deliveries, gaps, lost });
         }
     }
 
@@ -323,6 +324,11 @@ impl Subscribers {
         match message {
             ToLog::Messages { publication, follows_gap } => {
                 self.follow_generation(key, publication.generation, follows_gap);
+                if follows_gap {
+                    // A full route has dropped at least one message.
+                    let fan_out = &mut self.topics[key as usize].fan_out;
+                    fan_out.lost += fan_out.subscribers().len() as u64;
+                }
                 self.publish(router, now, key, &publication);
             }
             ToLog::Gap => self.change(key, |fan_out, wake| fan_out.add_gap(wake)),
@@ -416,6 +422,16 @@ impl Subscribers {
         let topic = &mut self.topics[key as usize];
         change(&mut topic.fan_out, &mut waker(&mut self.turns, key));
         topic.count_bytes(&mut self.sizes, key);
+        self.note_losses(key);
+    }
+
+    /// A subscriber without credit loses messages without having a turn.
+    #[inline]
+    fn note_losses(&mut self, key: u32) {
+        let topic = &mut self.topics[key as usize];
+        if topic.fan_out.lost > 0 && !std::mem::replace(&mut topic.is_unreported, true) {
+            self.unreported.push(key);
+        }
     }
 
     #[inline]
@@ -436,6 +452,15 @@ impl Subscribers {
         router.steps += new.messages.len();
         topic.count_bytes(&mut self.sizes, key);
         self.expiry.add_deadline(topic.fan_out.log().next_expiry().max(now.after_ms(TICK_MS)));
+        self.note_losses(key);
+        self.schedule_report(now);
+    }
+
+    #[inline]
+    fn schedule_report(&mut self, now: MonoTime) {
+        if !self.unreported.is_empty() {
+            self.report_at.get_or_insert(now.after_ms(TICK_MS));
+        }
     }
 
     #[cold]
@@ -480,5 +505,6 @@ impl Subscribers {
             let next = self.topics[key as usize].fan_out.log().next_expiry();
             self.expiry.add_deadline(next.max(now.after_ms(TICK_MS)));
         }
+        self.schedule_report(now);
     }
 }

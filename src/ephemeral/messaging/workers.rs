@@ -11,9 +11,10 @@ use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
 use super::message::{
-    Departure, JobId, MemberAddress, Message, Register, Registration, SessionMember, ToCaller,
-    ToHome, ToMember,
+    Departure, HandlerResult, JobId, MemberAddress, Message, Register, Registration, SessionMember,
+    ToCaller, ToHome, ToMember,
 };
+use super::pool::elapsed_us;
 use super::registrar::{Membership, Registrar};
 use super::router::{MemberEvent, Output, Router};
 use super::scan_timer::ScanTimer;
@@ -103,6 +104,7 @@ struct Held {
     /// The route to the service that assigned the call, and the registration at that time.
     home: Route,
     serial: u64,
+    started_at: MonoTime,
     deadline: MonoTime,
     is_cancelled: bool,
     /// Set for a stream, all of which passes through the service.
@@ -304,7 +306,7 @@ impl Workers {
             let mut held = Vec::from_iter(&worker.held);
             held.sort_unstable_by_key(|&(&number, _)| number);
             for (_, held) in held {
-                worker.report(router, held, Some(Outcome::failure(RequestError::WorkerLost)));
+                worker.report(router, held, Some(Outcome::failure(RequestError::WorkerLost)), None);
             }
         }
     }
@@ -325,8 +327,16 @@ impl Workers {
                 let job = JobId { call: call.id, part };
                 let Call { origin, deadline, kind, .. } = *call;
                 let window = (kind == CallKind::Stream).then(Window::default);
-                let held =
-                    Held { job, origin, home: from, serial, deadline, is_cancelled: false, window };
+                let held = Held {
+                    job,
+                    origin,
+                    home: from,
+                    serial,
+                    started_at: now,
+                    deadline,
+                    is_cancelled: false,
+                    window,
+                };
                 let number = self.by_session[member.session as usize].hold(member.id, held);
                 self.entries += 1;
                 self.timer.add(now, deadline);
@@ -398,7 +408,8 @@ impl Workers {
         worker.numbers.remove(&held.job);
         // After the deadline, the caller gets a timeout.
         let lost = || Outcome::failure(RequestError::WorkerLost);
-        worker.report(router, &held, (now < held.deadline).then(|| outcome.unwrap_or_else(lost)));
+        let outcome = (now < held.deadline).then(|| outcome.unwrap_or_else(lost));
+        worker.report(router, &held, outcome, Some(elapsed_us(held.started_at, now)));
         if !worker.membership.is_current(held.serial) {
             worker.free_slots(router, 1);
         }
@@ -437,7 +448,8 @@ impl Workers {
         let message = ToHome::Stream { call: held.job.call, part: part.map(Outcome::Reply) };
         router.send(held.home, Message::Home(Arc::clone(&worker.membership.queue), message));
         if is_end {
-            self.answer(router, now, member, number, None);
+            // The caller ignores this, because its stream has ended.
+            self.answer(router, now, member, number, Some(Outcome::Reply(Body::default())));
         }
     }
 
@@ -548,8 +560,15 @@ impl Worker {
 
     /// Sends the outcome to the caller, and tells the service that the slot is free.
     #[inline]
-    fn report(&self, router: &mut Router, held: &Held, outcome: Option<Outcome>) {
+    fn report(
+        &self,
+        router: &mut Router,
+        held: &Held,
+        outcome: Option<Outcome>,
+        handler_us: Option<u32>,
+    ) {
         let Held { job, origin, home, .. } = *held;
+        let result = HandlerResult::new(outcome.as_ref(), handler_us);
         let mut undelivered = None;
         // The caller may wait even for a cancelled call, if only its link to the service has failed.
         if let Some(outcome) = outcome {
@@ -565,7 +584,7 @@ impl Worker {
                 None => undelivered = Some(Box::new(outcome)),
             }
         }
-        let finished = ToHome::Finished { job, undelivered };
+        let finished = ToHome::Finished { job, undelivered, result };
         router.send(home, Message::Home(Arc::clone(&self.membership.queue), finished));
     }
 

@@ -51,7 +51,7 @@ pub(crate) use traffic::PollerCount;
 
 use self::admission::AdmissionControl;
 use self::key::{Key, QueueByName, QueueKey};
-use crate::types::{EffectiveOptions, Grant, Policy, QueueOptions, QueueRef, Tier};
+use crate::types::{EffectiveOptions, Grant, Policy, QueueOptions, QueueRef, ServiceReport, Tier};
 use queen_types::limits;
 use queen_types::{RequestError, TenantId};
 
@@ -84,6 +84,8 @@ pub struct QueueRegistry {
     pause_changes: AtomicU64,
     /// Declared queues that have expired, and whose rows the catalog thread has yet to delete.
     expired: Mutex<Vec<QueueRef>>,
+    /// The reports that the monitoring has yet to take.
+    service_reports: Mutex<Vec<ServiceReport>>,
     ownership: ownership::Ownership,
 }
 
@@ -140,6 +142,7 @@ impl QueueRegistry {
             admission: AdmissionControl::new(config.require_grant),
             pause_changes: AtomicU64::new(0),
             expired: Mutex::default(),
+            service_reports: Mutex::default(),
             ownership: ownership::Ownership::new(config.shards),
         }
     }

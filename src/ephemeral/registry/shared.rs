@@ -190,6 +190,7 @@ struct ColdFields {
     /// The subscribers of sessions, on all brokers.
     subscribers: AtomicU64,
     destinations: ArcSwap<Vec<Destination>>,
+    topic: topics::TopicCounters,
     /// Push time of each shard's oldest message, in microseconds. Tracked only with several shards
     /// and `dropOldest`. A value may be earlier than the true one, but never later.
     oldest: OnceLock<Box<[AtomicU64]>>,
@@ -623,6 +624,7 @@ impl SharedQueue {
             wait_us: load(&self.traffic.wait_us),
             consumers: self.waiters().max(self.pollers(now)) + self.workers() + subscribers,
             subscribers,
+            topic: cold.map(|cold| cold.topic.read()).unwrap_or_default(),
         }
     }
 

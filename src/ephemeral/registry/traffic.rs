@@ -1,8 +1,13 @@
-//! The traffic counts of a queue that shards publish, and that any thread may read.
+//! The traffic counts of queues and services that shards publish, and that any thread may read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::{QueueRegistry, lock};
+use crate::types::ServiceReport;
 use queen_types::MonoTime;
+
+/// Further reports are dropped until the monitoring has taken these.
+const SERVICE_REPORTS_MAX: usize = 65_536;
 
 /// How long a consumer counts as live after its last pop or subscription, and how long every queue
 /// is assumed to have one after a start or a change of membership.
@@ -68,5 +73,19 @@ impl SharedTraffic {
 
     pub(super) fn pollers(&self, now: MonoTime) -> u64 {
         PollerCount::unpack(self.pollers.load(Ordering::Relaxed)).at(now).into()
+    }
+}
+
+impl QueueRegistry {
+    pub(crate) fn report_service(&self, report: ServiceReport) {
+        let mut reports = lock(&self.service_reports);
+        if reports.len() < SERVICE_REPORTS_MAX {
+            reports.push(report);
+        }
+    }
+
+    /// Returns the reports since the last call, oldest first.
+    pub fn take_service_reports(&self) -> Vec<ServiceReport> {
+        std::mem::take(&mut lock(&self.service_reports))
     }
 }

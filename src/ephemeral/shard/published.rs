@@ -14,6 +14,7 @@ use super::partition::MessageTotal;
 use super::queue::LocalQueue;
 use crate::registry::{QueueRegistry, SharedQueue};
 use crate::types::{Evictable, Push, QueueEvent, TopicSizes};
+use queen_metrics::TopicTraffic;
 use queen_types::{MonoTime, TenantId, lower_limit};
 
 /// The overhead of a stored message.
@@ -36,6 +37,8 @@ pub(super) fn fan_out(
         let own = push.ttls_ms.get(index).and_then(|&ttl_ms| registry.config().clamp_ttl(ttl_ms));
         lower_limit(options.ttl_ms, own)
     };
+    let published = push.payloads.len() as u64;
+    shared.add_topic_traffic(TopicTraffic { published, ..TopicTraffic::default() });
     let mut payloads = push.payloads.clone();
     if let Some(publisher) = &push.publisher {
         payloads.iter_mut().for_each(|it| it.truncate(it.len() - publisher.suffix_bytes));

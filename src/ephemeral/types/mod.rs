@@ -11,6 +11,7 @@ mod options;
 mod queue_event;
 mod reply;
 mod request;
+mod service_report;
 mod shard_message;
 mod subscriber;
 mod topic;
@@ -36,6 +37,9 @@ pub use reply::{
     QueuePage, Reply, Tier,
 };
 pub use request::{Ack, AckItem, AckStatus, Command, Configure, ListQueues, Pop, Publisher, Push};
+pub use service_report::{
+    CallError, OTHER_SERVICES, RecentCalls, ServiceLoad, ServiceReport, WorkerReport, WorkerTotals,
+};
 pub(crate) use shard_message::{CrossShardPop, EvictRequest, Evictable, ShardOp, ShardOpResult};
 pub use shard_message::{QueueRef, ShardMessage};
 pub use subscriber::{Position, Subscriber};

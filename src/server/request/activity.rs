@@ -24,7 +24,13 @@ pub(super) fn start(
     request: ActivityRequest,
 ) -> Outcome<Response<'static>> {
     let monitor = Arc::clone(&handler.monitor);
-    let part = match ActivityPart::begin(monitor, &handler.view(), tenant, request) {
+    let part = match ActivityPart::begin(
+        monitor,
+        Arc::clone(&handler.registry),
+        &handler.view(),
+        tenant,
+        request,
+    ) {
         Ok(part) => part,
         Err(err) => return Outcome::error(err),
     };

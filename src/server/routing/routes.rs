@@ -11,7 +11,7 @@ use super::router::Handler::{
     PauseKvTimers, PeerLink, Policies, Query, RequestReply, Session, System,
 };
 use super::router::{DELETE, GET, GET_NO_HEAD, POST, PUT, Route, public, route};
-use crate::system::monitoring::activity::{attention, listing};
+use crate::system::monitoring::activity::{attention, listing, services};
 use crate::system::monitoring::{history, prometheus, summary};
 use crate::system::{grants, health, members, probes};
 use queen_api::ErrorEnvelope;
@@ -119,6 +119,8 @@ pub(crate) static ROUTES: &[Route] = &[
     route(GET, "/api/v1/status/queues/{queue}", Read, Query(stats::queues::get_status)).doc(&stats::queues::GET_STATUS),
     route(GET, "/api/v1/status/analytics", Read, Query(stats::overview::analytics)).doc(&stats::overview::ANALYTICS),
     route(GET, "/api/v1/activity/queues", Read, Activity(listing::decode)).doc(&listing::DOC),
+    route(GET, "/api/v1/activity/services", Read, Activity(services::listing::decode)).doc(&services::listing::DOC),
+    route(GET, "/api/v1/activity/topics", Read, Activity(listing::decode_topics)).doc(&listing::TOPICS),
     route(GET, "/api/v1/activity/attention", Read, Activity(attention::decode)).doc(&attention::DOC),
     route(GET, "/api/v1/analytics/system-metrics", Read, Local(history::system_metrics)).covers(QUEUES).doc(&history::DOC),
     route(GET, "/api/v1/analytics/worker-metrics", Read, Query(stats::overview::worker_metrics)).doc(&stats::overview::WORKER_METRICS),

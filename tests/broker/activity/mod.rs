@@ -2,6 +2,7 @@
 
 mod attention;
 mod queues;
+mod services;
 
 use serde_json::{Value, json};
 

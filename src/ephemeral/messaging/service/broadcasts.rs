@@ -214,8 +214,9 @@ impl Service {
         let started = self.pools.broadcasts.started.entry(id).or_default();
         started.parts = started.parts.max(part.saturating_add(1));
         started.unfinished += 1;
-        let job = self.new_job(caller, &call);
+        let job = self.new_job(now, caller, &call);
         if let Err(err) = self.place(router, now, job, Some(secret), (call, part), payload) {
+            self.count_failure(now, &err);
             router.tell_caller(
                 caller,
                 origin.shard,
@@ -267,7 +268,7 @@ impl Service {
             }
             is_kept
         });
-        lost.into_iter().for_each(|id| self.fail(router, id, RequestError::WorkerLost));
+        lost.into_iter().for_each(|id| self.fail(router, now, id, RequestError::WorkerLost));
 
         let first = self.pools.broadcasts.held.front().map(|(_, held)| Arc::clone(&held.call));
         if first.is_some_and(|call| self.knows_workers(router, now, &call)) {
@@ -276,6 +277,7 @@ impl Service {
             {
                 drop(reservation);
                 if let Err(err) = self.start_broadcast(router, now, caller, &call) {
+                    self.count_failure(now, &err);
                     router.reject(caller, call.origin.shard, id, err);
                 }
             }

@@ -10,6 +10,8 @@
 //! ```
 
 mod broadcasts;
+mod registration;
+mod reports;
 mod shares;
 
 use std::collections::BTreeMap;
@@ -19,23 +21,25 @@ use hashbrown::HashMap;
 use slab::Slab;
 
 use self::broadcasts::Broadcasts;
+pub(super) use self::reports::outcome_of;
 use self::shares::UserShares;
 use super::capacity::{AttachedQueue, ReservedBytes};
 use super::message::{
-    BroadcastPart, Departure, JobId, MemberAddress, Message, Register, Registration, ToCaller,
-    ToMember,
+    BroadcastPart, Departure, HandlerResult, JobId, MemberAddress, Message, ToCaller, ToMember,
 };
-use super::pool::{Candidate, Pool, TimeLimit, Waiting};
+use super::pool::{Candidate, Pool, TimeLimit, Waiting, elapsed_us};
 use super::router::Router;
 use super::scan_timer::ScanTimer;
 use crate::registry::{CONSUMER_GRACE_MS, OverheadCharge, SharedQueue};
 use crate::types::{
-    Call, CallId, CallKind, Member, MemberChange, MemberId, Outcome, Policy, Route,
+    Call, CallId, CallKind, Member, MemberChange, MemberId, Outcome, Policy, RecentCalls, Route,
+    ServiceLoad, WorkerTotals,
 };
-use queen_types::{MonoTime, RequestError, limits};
+use queen_metrics::CallOutcome;
+use queen_types::{MonoTime, RequestError};
 
-/// The estimated memory of a worker in its service, apart from its label.
-const WORKER_BYTES: usize = 448;
+/// A service reports to the monitoring at most this often.
+pub(super) const REPORT_INTERVAL_MS: u64 = 500;
 
 const RETAINED_JOBS: usize = 128;
 
@@ -65,6 +69,8 @@ pub(super) struct Service {
     sequence: u64,
     /// The arrivals and departures of workers that have not been announced yet.
     pub(super) member_changes: Vec<MemberChange>,
+    calls: Box<RecentCalls>,
+    reported_load: ServiceLoad,
 }
 
 #[derive(Debug, Default)]
@@ -87,6 +93,7 @@ struct Worker {
     /// The slots that other calls occupy.
     busy: u32,
     turn: u64,
+    totals: WorkerTotals,
     /// It has left at its own request, so it is not missing from a broadcast.
     has_resigned: bool,
     /// `None` once it has left.
@@ -98,6 +105,10 @@ struct Job {
     caller: Route,
     caller_shard: u16,
     arrival: u64,
+    arrived_at: MonoTime,
+    deadline: MonoTime,
+    /// The time until it started.
+    wait_us: u32,
     /// Set if it has started after a long wait.
     limit: Option<TimeLimit>,
     end_user: Option<Arc<str>>,
@@ -191,7 +202,7 @@ impl Service {
         let result = self.admit(router, now, &call).and_then(|()| match call.kind {
             CallKind::Broadcast => self.broadcast(router, now, from, call),
             _ => {
-                let job = self.new_job(from, &call);
+                let job = self.new_job(now, from, &call);
                 if job.end_user.as_ref().is_some_and(|user| !self.shares.has_room(user)) {
                     return self.defer(router, now, job, call);
                 }
@@ -202,7 +213,8 @@ impl Service {
         match result {
             Ok(()) => traffic.accepted += 1,
             Err(err) => {
-                traffic.rejected += 1;
+                traffic.rejected += u64::from(outcome_of(&err) == Some(CallOutcome::Rejected));
+                self.count_failure(now, &err);
                 router.reject(from, origin.shard, id, err);
             }
         }
@@ -227,12 +239,15 @@ impl Service {
     }
 
     #[inline]
-    fn new_job(&mut self, caller: Route, call: &Call) -> Job {
+    fn new_job(&mut self, now: MonoTime, caller: Route, call: &Call) -> Job {
         self.sequence += 1;
         Job {
             caller,
             caller_shard: call.origin.shard,
             arrival: self.sequence,
+            arrived_at: now,
+            deadline: call.deadline,
+            wait_us: 0,
             limit: None,
             end_user: call.is_end_user.then(|| call.subject.clone()).flatten(),
             state: JobState::Waiting(None),
@@ -275,6 +290,7 @@ impl Service {
         if let Some(worker) = pool.take_worker() {
             job.state = JobState::Running { worker, is_cancelled: false };
             self.add_job(id, job);
+            self.calls.stats.wait.record(0);
             self.assign(router, worker, call, part);
             return Ok(());
         }
@@ -283,7 +299,7 @@ impl Service {
             let may_evict = queue.options().policy == Policy::DropOldest;
             match queue.reserve(&router.registry, &call, payload) {
                 Err(RequestError::QueueFull { .. })
-                    if may_evict && self.evict(router, &pool_key) => {}
+                    if may_evict && self.evict(router, now, &pool_key) => {}
                 result => break result?,
             }
         };
@@ -300,12 +316,12 @@ impl Service {
     }
 
     /// Fails the oldest waiting job of a pool. Returns `false` if it has none.
-    fn evict(&mut self, router: &mut Router, pool: &PoolKey) -> bool {
+    fn evict(&mut self, router: &mut Router, now: MonoTime, pool: &PoolKey) -> bool {
         let oldest = self.pools.get(pool).and_then(|pool| pool.waiting.pop_first());
         let Some((_, waiting)) = oldest else {
             return false;
         };
-        self.fail(router, waiting.job(), EVICTED);
+        self.fail(router, now, waiting.job(), EVICTED);
         true
     }
 
@@ -357,6 +373,7 @@ impl Service {
                 self.pools.get(pool_key).and_then(Pool::take_worker).expect("checked above");
             let job = self.jobs.get_mut(&waiting.job()).expect("a waiting call has a job");
             job.state = JobState::Running { worker, is_cancelled: false };
+            job.wait_us = elapsed_us(job.arrived_at, now);
             job.limit = Some(waiting.limit).filter(|limit| limit.is_long_wait(now));
             self.assign(router, worker, waiting.call, waiting.part);
         }
@@ -374,6 +391,7 @@ impl Service {
             let queue = self.queue.as_mut().expect("only a service with a queue has waiting calls");
             if waiting.start_by(queue.options().ttl_ms) > now {
                 queue.traffic.wait_us += waiting.limit.waited_us(now);
+                self.calls.stats.wait.record(elapsed_us(waiting.limit.since, now));
                 return Some(waiting);
             }
             self.expire(router, now, &waiting);
@@ -383,9 +401,10 @@ impl Service {
     fn expire(&mut self, router: &mut Router, now: MonoTime, waiting: &Waiting) {
         if waiting.call.deadline <= now {
             // The caller's shard reports the timeout.
+            self.calls.count(now, CallOutcome::Timeout, None);
             self.remove_job(waiting.job());
         } else {
-            self.fail(router, waiting.job(), EXPIRED);
+            self.fail(router, now, waiting.job(), EXPIRED);
         }
     }
 
@@ -410,6 +429,7 @@ impl Service {
             bytes = rest;
             let job = self.remove_job(waiting.job()).expect("a waiting call has a job");
             calls.push((waiting.call, job.caller));
+            self.calls.count(now, CallOutcome::Popped, None);
             self.queue.as_mut().expect("it had a waiting call").traffic.started += 1;
             self.resume_deferred(router, now);
         }
@@ -425,7 +445,13 @@ impl Service {
     }
 
     /// Removes a job that is in no pool, and tells its caller why.
-    fn fail(&mut self, router: &mut Router, id: JobId, err: RequestError) {
+    fn fail(&mut self, router: &mut Router, now: MonoTime, id: JobId, err: RequestError) {
+        if matches!(self.jobs.get(&id), Some(Job { state: JobState::Deferred, .. })) {
+            // One end user has exceeded its share, which says nothing about the service.
+            self.calls.count(now, CallOutcome::Rejected, None);
+        } else {
+            self.count_failure(now, &err);
+        }
         self.end_job(router, id, ToCaller::Part(id.part, Outcome::failure(err)));
     }
 
@@ -452,11 +478,13 @@ impl Service {
         now: MonoTime,
         id: JobId,
         undelivered: Option<Outcome>,
+        result: HandlerResult,
     ) {
         let Some((job, worker)) = self.take_running(id) else {
             return;
         };
         self.pools.broadcasts.end_part(id.call);
+        self.count_finished(now, &job, worker, result);
         if let Some(limit) = job.limit.filter(|limit| limit.late_at <= now)
             && let Some(pool) = self.pools.get(&self.workers[worker].pool)
         {
@@ -514,7 +542,10 @@ impl Service {
             }
             pool => match self.place(router, now, job, pool, (call, part), &mut None) {
                 Ok(()) => return,
-                Err(err) => Some(ToCaller::Part(part, Outcome::failure(err))),
+                Err(err) => {
+                    self.count_failure(now, &err);
+                    Some(ToCaller::Part(part, Outcome::failure(err)))
+                }
             },
         };
         self.pools.broadcasts.end_part(id.call);
@@ -524,196 +555,34 @@ impl Service {
     }
 
     /// Withdraws the waiting jobs of a call, and tells the workers of its running ones.
-    pub(super) fn cancel(&mut self, router: &mut Router, call: CallId) {
+    pub(super) fn cancel(&mut self, router: &mut Router, now: MonoTime, call: CallId) {
         for part in 0..self.pools.broadcasts.cancel(call) {
-            self.cancel_job(router, JobId { call, part });
+            self.cancel_job(router, now, JobId { call, part });
         }
     }
 
-    fn cancel_job(&mut self, router: &mut Router, id: JobId) {
+    fn cancel_job(&mut self, router: &mut Router, now: MonoTime, id: JobId) {
         let Some(job) = self.jobs.get_mut(&id) else {
             return;
         };
-        match &mut job.state {
-            JobState::Running { is_cancelled: true, .. } => {}
-            JobState::Running { worker, is_cancelled } => {
+        let outcome = job.or_timeout(now, CallOutcome::Cancelled);
+        let pool = match &mut job.state {
+            JobState::Running { is_cancelled: true, .. } => return,
+            &mut JobState::Running { worker, ref mut is_cancelled } => {
                 *is_cancelled = true;
-                self.workers[*worker].tell(router, ToMember::Cancel(id));
+                self.workers[worker].tell(router, ToMember::Cancel(id));
+                return self.count_at_worker(now, worker, outcome, None);
             }
-            JobState::Deferred => {
-                self.pools.deferred.waiting.remove(&job.arrival);
-                self.remove_job(id);
-            }
-            JobState::Waiting(pool) => {
-                self.pools
-                    .get(pool)
-                    .expect("a waiting job has a pool")
-                    .waiting
-                    .remove(&job.arrival);
-                self.remove_job(id);
-            }
-        }
-    }
-
-    /// Adds a worker. The service must have a queue.
-    pub(super) fn register(
-        &mut self,
-        router: &mut Router,
-        now: MonoTime,
-        route: Route,
-        register: Register,
-    ) -> Result<(), RequestError> {
-        let Register { address, member, slots, busy, broadcast, follows_fault } = register;
-        if let Some(secret) = &broadcast
-            && self.pools.broadcasts.pools.len() >= limits::BROADCAST_WORKERS_MAX
-            && !self.pools.broadcasts.pools.contains_key(secret)
-        {
-            return Err(RequestError::QuotaExceeded {
-                text: "the queue has reached its limit of 4096 broadcast workers; use another queue",
-            });
-        }
-        let shared = &self.queue.as_ref().expect("attached by the caller").shared;
-        let bytes = WORKER_BYTES + member.text_bytes();
-        let charge = OverheadCharge::storage(Arc::clone(shared.tenant()), bytes)?;
-        shared.count_workers(1);
-        match &broadcast {
-            Some(secret) => {
-                let expected_until = router.registry.consumers_expected_until();
-                let others_until = if follows_fault { expected_until } else { MonoTime::ZERO };
-                self.pools.broadcasts.add_worker(secret, others_until);
-            }
-            None => {
-                self.pools.ordinary.workers += 1;
-                self.shares.add_slots(slots);
-            }
-        }
-        // The member has lost a link whose end has not been noticed here yet.
-        if let Some(&replaced) = self.members.get(&member.id) {
-            self.remove_worker(
-                router,
-                now,
-                replaced,
-                Departure::Moved,
-                Some(RequestError::OwnerMoved),
-            );
-        }
-        let id = member.id;
-        self.member_changes.push(MemberChange::Joined(Arc::clone(&member)));
-        let pool = broadcast;
-        let worker = Worker {
-            member,
-            route,
-            address,
-            pool,
-            slots,
-            jobs: 0,
-            busy,
-            turn: 0,
-            has_resigned: false,
-            charge: None,
+            JobState::Deferred => &mut self.pools.deferred,
+            JobState::Waiting(pool) => self.pools.get(pool).expect("a waiting job has a pool"),
         };
-        worker.tell(router, ToMember::Registered);
-        let key = self.workers.insert(worker);
-        self.members.insert(id, key);
-        self.update_worker(router, now, key, |worker| worker.charge = Some(charge));
-        Ok(())
-    }
-
-    fn find(&self, registration: Registration) -> Option<usize> {
-        let key = *self.members.get(&registration.member)?;
-        (self.workers[key].address.serial == registration.serial).then_some(key)
-    }
-
-    pub(super) fn free_slots(
-        &mut self,
-        router: &mut Router,
-        now: MonoTime,
-        registration: Registration,
-        slots: u32,
-    ) {
-        if let Some(key) = self.find(registration) {
-            self.update_worker(router, now, key, |worker| worker.busy -= slots.min(worker.busy));
-        }
-    }
-
-    pub(super) fn unregister(
-        &mut self,
-        router: &mut Router,
-        now: MonoTime,
-        registration: Registration,
-        departure: Departure,
-    ) {
-        if let Some(key) = self.find(registration) {
-            self.remove_worker(router, now, key, departure, None);
-        }
-    }
-
-    /// Gives a worker no more calls, and tells its shard so. Its running jobs stay.
-    fn remove_worker(
-        &mut self,
-        router: &mut Router,
-        now: MonoTime,
-        key: usize,
-        departure: Departure,
-        error: Option<RequestError>,
-    ) {
-        let worker = &self.workers[key];
-        worker.tell(router, ToMember::Ended(error.map(|err| Box::new(err.into()))));
-        self.members.remove(&worker.member.id);
-        self.member_changes.push(MemberChange::Left(worker.member.id));
-        let pool_key = worker.pool.clone();
-        if pool_key.is_none() {
-            self.shares.remove_slots(worker.slots);
-        }
-        self.update_worker(router, now, key, |worker| {
-            worker.charge = None;
-            worker.has_resigned = departure == Departure::Requested;
-        });
-        if let Some(queue) = &mut self.queue {
-            let grace_ms = match departure {
-                Departure::Unresponsive => queue.options().lease_ms.max(CONSUMER_GRACE_MS),
-                _ => CONSUMER_GRACE_MS,
-            };
-            if pool_key.is_none() {
-                queue.shared.expect_worker_until(now.after_ms(grace_ms));
-            }
-            queue.shared.count_workers(-1);
-            queue.shared.touch(now);
-            queue.shared.renew(now);
-        }
-        let pool = self.pools.get(&pool_key).expect("a registered worker has a pool");
-        pool.workers -= 1;
-        if let Some(secret) = pool_key.filter(|_| pool.workers == 0) {
-            self.on_broadcast_worker_left(router, now, secret, departure);
-        }
-    }
-
-    /// Ends what depends on a link: its workers, their jobs, and the jobs of its callers.
-    pub(super) fn on_link_closed(&mut self, router: &mut Router, now: MonoTime, route: Route) {
-        let registered = self.members.values().copied();
-        for key in Vec::from_iter(registered.filter(|&key| self.workers[key].route == route)) {
-            self.remove_worker(router, now, key, Departure::Closed, None);
-        }
-        let has_lost_worker = |job: &Job| match job.state {
-            JobState::Running { worker, .. } => self.workers[worker].route == route,
-            JobState::Deferred | JobState::Waiting(_) => false,
-        };
-        let affected =
-            self.jobs.iter().map(|(&id, job)| (job.arrival, id, has_lost_worker(job), job.caller));
-        let mut affected =
-            Vec::from_iter(affected.filter(|&(.., is_lost, caller)| is_lost || caller == route));
-        affected.sort_unstable_by_key(|&(arrival, ..)| arrival);
-        for (_, id, is_lost, _) in affected {
-            if is_lost {
-                self.finish(router, now, id, Some(Outcome::failure(RequestError::WorkerLost)));
-            } else {
-                self.cancel_job(router, id);
-            }
-        }
+        pool.waiting.remove(&job.arrival);
+        self.remove_job(id);
+        self.calls.count(now, outcome, None);
     }
 
     /// Fails the waiting calls. After a move, those that are part of a broadcast can continue.
-    pub(super) fn fail_waiting(&mut self, router: &mut Router, err: &RequestError) {
+    pub(super) fn fail_waiting(&mut self, router: &mut Router, now: MonoTime, err: &RequestError) {
         self.pools.broadcasts.fail_held(router, err);
         let waiting = self.pools.all().flat_map(|pool| std::mem::take(&mut pool.waiting));
         for waiting in Vec::from_iter(waiting.map(|(_, waiting)| waiting)) {
@@ -725,13 +594,14 @@ impl Service {
                 }
                 _ => ToCaller::Part(id.part, Outcome::failure(err.clone())),
             };
+            self.count_failure(now, err);
             self.end_job(router, id, event);
         }
     }
 
     /// Gives the queue up: fails the waiting calls and ends the registrations, all with `err`.
     pub(super) fn detach(&mut self, router: &mut Router, now: MonoTime, err: &RequestError) {
-        self.fail_waiting(router, err);
+        self.fail_waiting(router, now, err);
         while let Some((_, &key)) = self.members.first_key_value() {
             self.remove_worker(router, now, key, Departure::Moved, Some(err.clone()));
         }
@@ -784,14 +654,13 @@ impl Service {
                 self.expire(router, now, &waiting);
                 continue;
             }
-            self.queue.as_mut().expect("checked above").traffic.rejected += 1;
             let queue = Arc::clone(&name);
             let err = if is_shed {
                 RequestError::ServiceOverloaded { queue }
             } else {
                 RequestError::NoResponders { queue }
             };
-            self.fail(router, waiting.job(), err);
+            self.fail(router, now, waiting.job(), err);
         }
     }
 }

@@ -2,14 +2,39 @@
 //! home shard changes it.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
 use super::{HAS_DESTINATIONS, SharedQueue};
 use crate::types::{Destination, EffectiveOptions, Publication};
+use queen_metrics::TopicTraffic;
+
+/// See [`TopicTraffic`]. Any shard of the queue counts the published messages.
+#[derive(Debug, Default)]
+pub(super) struct TopicCounters([AtomicU64; 4]);
+
+impl TopicCounters {
+    pub(super) fn read(&self) -> TopicTraffic {
+        let [published, delivered, gaps, lost] =
+            self.0.each_ref().map(|it| it.load(Ordering::Relaxed));
+        TopicTraffic { published, delivered, gaps, lost }
+    }
+}
 
 impl SharedQueue {
+    #[inline]
+    pub(crate) fn add_topic_traffic(
+        &self,
+        TopicTraffic { published, delivered, gaps, lost }: TopicTraffic,
+    ) {
+        for (total, count) in self.cold().topic.0.iter().zip([published, delivered, gaps, lost]) {
+            if count > 0 {
+                total.fetch_add(count, Ordering::Relaxed);
+            }
+        }
+    }
+
     /// Every push that starts after this call sees the new destinations.
     pub(crate) fn set_destinations(&self, destinations: Vec<Destination>) {
         let is_empty = destinations.is_empty();

@@ -110,12 +110,12 @@ impl QueueSeries {
 
     /// Keeps only the running totals.
     fn carried_over(&self) -> QueueSeries {
-        let traffic = QueueTraffic { consumers: 0, ..self.traffic };
+        let traffic = QueueTraffic { consumers: 0, subscribers: 0, ..self.traffic };
         QueueSeries { traffic, ..QueueSeries::default() }
     }
 }
 
-/// Whether a queue is full or stuck, its lag and dead letters, and its pushed messages.
+/// Whether a queue is full, is stuck or has lost messages, its lag and dead letters, and its pushed messages.
 type Rank = Reverse<(bool, u64, u64)>;
 
 /// The [`QUEUE_SERIES_MAX`] queues with the highest [`Rank`].
@@ -149,7 +149,8 @@ impl TopQueues {
         increase: QueueTraffic,
     ) {
         self.total.combine(&queue, increase);
-        let is_troubled = queue.stuck_groups > 0 || queue.fill.is_some_and(|fill| fill >= FULL);
+        let is_troubled = queue.stuck_groups + queue.traffic.topic.lost > 0
+            || queue.fill.is_some_and(|fill| fill >= FULL);
         let waiting = queue.backlog.lag + queue.backlog.dead_letters;
         let rank = Reverse((is_troubled, waiting, queue.traffic.pushed));
         let is_outranked = self.named.len() == QUEUE_SERIES_MAX

@@ -44,6 +44,9 @@ pub(crate) struct Monitor {
     /// `None` while nobody needs it, and until the first pass has ended.
     storage: ArcSwapOption<backlog::StorageSample>,
     activity: ArcSwap<activity::Snapshot>,
+    /// Cores do not take this lock.
+    services: Mutex<activity::services::ServiceTable>,
+    service_series: ArcSwap<activity::services::ServiceSeries>,
     demand: demand::Demand,
     /// The activity requests in progress.
     activity_requests: SharedCounts<TenantId>,
@@ -62,6 +65,7 @@ impl Monitor {
         spawn("history", history::run)?;
         spawn("backlog", backlog::run)?;
         spawn("activity", activity::run)?;
+        spawn("services", activity::services::run)?;
         Ok(monitor)
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::activity::services::{ServiceSeries, ServiceValues};
 use super::backlog::{OTHER_QUEUES, QueueSeries, Sample, TopQueues};
 use crate::status::{Database, Status};
 use crate::system::{BrokerView, LocalResponse};
@@ -11,8 +12,8 @@ use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, Request};
 use queen_durable::clock::ClockStatus;
 use queen_metrics::{
-    CoreCounters, Distribution, Exposition, Family, Labels, MetricsRegistry, ProcessStats, Totals,
-    Value,
+    CoreCounters, Distribution, Exposition, Family, MetricsRegistry, ProcessStats, QueueTraffic,
+    Totals, Value,
 };
 use queen_types::limits::QUEUE_SERIES_MAX;
 use queen_types::{BufferBudgets, PauseTarget, RequestTag, TenantId};
@@ -58,6 +59,8 @@ fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
     engines(&mut out, broker.status);
     clocks(&mut out, broker.status);
     backlog(&mut out, &broker.monitor.backlog.load(), naming);
+    services(&mut out, &broker.monitor.service_series.load(), naming);
+    topics(&mut out, broker.monitor.backlog.load().ephemeral.as_ref(), naming);
     disks(&mut out, &broker.monitor.backlog.load());
     cores(&mut out, broker.metrics);
     buffers(&mut out, broker.budgets);
@@ -279,6 +282,75 @@ fn traffic(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
     add_queues(family, ephemeral, naming, |queue| Duration::from_micros(queue.traffic.wait_us));
 }
 
+/// Returns the labels and values of each series: those that are `named`, and one for the `others`.
+/// Without names, that has the `total`.
+fn labelled<'a, T>(
+    naming: QueueLabels,
+    label: &'static str,
+    named: impl Iterator<Item = (&'a TenantId, &'a str, &'a T)>,
+    [others, total]: [&'a T; 2],
+) -> Vec<(Vec<(&'static str, String)>, &'a T)> {
+    let named = named.filter(|_| naming != QueueLabels::Hidden).map(|(tenant, name, values)| {
+        let tenant =
+            (naming == QueueLabels::TenantAndQueue).then(|| ("tenant", tenant.to_string()));
+        ([(label, name.to_owned())].into_iter().chain(tenant).collect(), values)
+    });
+    let rest = if naming == QueueLabels::Hidden { total } else { others };
+    named.chain([(vec![(label, OTHER_QUEUES.to_owned())], rest)]).collect()
+}
+
+fn services(out: &mut Exposition, series: &ServiceSeries, naming: QueueLabels) {
+    let named = series.named.iter().map(|((tenant, name), values)| (tenant, &**name, values));
+    let services = labelled(naming, "service", named, [&series.others, &series.total]);
+    let family = out.counter("queen_service_calls", "Calls by outcome");
+    for (labels, service) in &services {
+        for (outcome, count) in service.calls.outcomes.iter() {
+            family.add(
+                [labels.clone(), vec![("outcome", outcome.name().to_owned())]].concat(),
+                count,
+            );
+        }
+    }
+    let family = out.gauge("queen_service_problems", "Services in the attention list");
+    for (labels, service) in &services {
+        for (kind, severity, count) in service.problems() {
+            family.add(
+                [labels.clone(), vec![("kind", kind), ("severity", severity)]].concat(),
+                count,
+            );
+        }
+    }
+    let fill = |family: &mut Family, read: fn(&ServiceValues) -> Value| {
+        services.iter().for_each(|(labels, service)| family.add(labels.clone(), read(service)));
+    };
+    let family = out.histogram("queen_service_wait_seconds", "Time until a call starts");
+    fill(family, |service| service.calls.wait.distribution().into());
+    let family = out.histogram("queen_service_handler_seconds", "Time until its handler ends");
+    fill(family, |service| service.calls.handler.distribution().into());
+    fill(out.gauge("queen_service_workers", "Workers on sessions"), |it| it.load.workers.into());
+    fill(out.gauge("queen_service_slots", "Slots of those workers"), |it| it.load.slots.into());
+    fill(out.gauge("queen_service_running_calls", "Slots in use"), |it| it.load.running.into());
+    fill(out.gauge("queen_service_waiting_calls", "Calls without a slot"), |it| {
+        it.load.waiting.into()
+    });
+}
+
+fn topics(out: &mut Exposition, queues: Option<&TopQueues>, naming: QueueLabels) {
+    let topics = queues.map_or_else(Vec::new, |queues| {
+        let named = queues.named().filter(|(.., queue)| queue.traffic.is_topic());
+        let named = named.map(|(tenant, name, queue)| (tenant, &**name, queue));
+        labelled(naming, "topic", named, [&queues.others, &queues.total])
+    });
+    let fill = |family: &mut Family, read: fn(&QueueTraffic) -> u64| {
+        topics.iter().for_each(|(labels, topic)| family.add(labels.clone(), read(&topic.traffic)));
+    };
+    fill(out.gauge("queen_topic_subscribers", "Subscribers on sessions"), |it| it.subscribers);
+    fill(out.counter("queen_topic_published", "Messages for them"), |it| it.topic.published);
+    fill(out.counter("queen_topic_delivered", "Messages that they got"), |it| it.topic.delivered);
+    fill(out.counter("queen_topic_gaps", "Gaps that they got"), |it| it.topic.gaps);
+    fill(out.counter("queen_topic_lost", "Messages that they missed"), |it| it.topic.lost);
+}
+
 fn disks(out: &mut Exposition, sample: &Sample) {
     let family = out.gauge("queen_database_size_bytes", "Size of the database, without the WAL");
     if let Some(bytes) = sample.database_bytes {
@@ -302,16 +374,10 @@ fn add_queues<V: Into<Value>>(
 ) {
     for (class, queues) in classes {
         let Some(queues) = queues else { continue };
-        for (tenant, name, queue) in queues.named() {
-            let labels: &Labels<'_> = &[("class", class), ("queue", name), ("tenant", tenant)];
-            match naming {
-                QueueLabels::Hidden => break,
-                QueueLabels::Queue => family.series(&labels[..2], read(queue)),
-                QueueLabels::TenantAndQueue => family.series(labels, read(queue)),
-            };
+        let named = queues.named().map(|(tenant, name, queue)| (tenant, &**name, queue));
+        for (labels, queue) in labelled(naming, "queue", named, [&queues.others, &queues.total]) {
+            family.add([vec![("class", (*class).to_owned())], labels].concat(), read(queue));
         }
-        let rest = if naming == QueueLabels::Hidden { &queues.total } else { &queues.others };
-        family.series(&[("class", class), ("queue", &OTHER_QUEUES)], read(rest));
     }
 }
 
@@ -369,7 +435,7 @@ fn process(out: &mut Exposition, metrics: &MetricsRegistry, totals: &Totals) {
         .value(Duration::from_secs_f64(process.cpu_user_s + process.cpu_system_s));
 }
 
-pub(super) const BOUNDS: &str = "Reads counters from memory, and names at most 200 queues per class. \
+pub(super) const BOUNDS: &str = "Reads counters from memory, and names at most 200 queues per class and 200 services. \
     An unread response counts against `QUEEN_CONNECTION_BUFFER_BYTES`.";
 
 pub(crate) const PUBLIC: Doc = Doc::new(Tag::System, "Get Prometheus metrics")

@@ -10,21 +10,29 @@ use super::{ActivityPart, ActivityRequest, QueueClass, Report, Snapshot, earlies
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, Request};
+use queen_metrics::lock;
 
 const DEFAULT_PER_KIND: usize = 3;
 const PER_KIND_MAX: usize = 100;
 
 // The variants of both enums are declared worst first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "AttentionKind")]
 pub(super) enum Kind {
     Degraded,
     UnreachableBroker,
     Paused,
+    NoWorkers,
+    FailingService,
+    ServiceTimeouts,
+    OverloadedService,
     StuckGroup,
     FullQueue,
     RejectedPushes,
+    LostMessages,
     Spooled,
     LateTimers,
     LaggingGroup,
@@ -32,7 +40,9 @@ pub(super) enum Kind {
     NoConsumers,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Severity {
     Critical,
@@ -99,8 +109,7 @@ pub(crate) fn decode(request: &Request<'_>) -> Result<ActivityRequest, ApiError>
     if !(1..=PER_KIND_MAX).contains(&per_kind) {
         return Err(ApiError::bad_request("perKind must be between 1 and 100"));
     }
-    let scope = request.principal.scope().cloned();
-    Ok(ActivityRequest { report: Report::Attention { per_kind }, scope })
+    Ok(ActivityRequest::new(request, Report::Attention { per_kind }))
 }
 
 /// Keeps the first `per_kind` entries of each kind, and adds the others to `omitted`.
@@ -124,7 +133,8 @@ pub(super) fn part(
     if snapshot.has_storage_failed() && !is_degraded {
         broker_items.push(rules::sampling_failed());
     }
-    let findings = rules::findings(snapshot, part.tenant).into_iter();
+    let services = lock(&part.monitor.services).problems(part.tenant, &part.registry);
+    let findings = rules::findings(snapshot, &services, part.tenant).into_iter();
     let visible = findings.filter(|finding| part.request.reveals(finding.class, finding.queue));
     let mut findings = Vec::from_iter(visible.map(|finding| (finding.rank(), finding)));
     findings.sort_by_key(|(rank, finding)| (*rank, finding.queue));

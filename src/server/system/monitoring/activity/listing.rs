@@ -1,4 +1,4 @@
-//! `GET /api/v1/activity/queues`: searches and sorts the queues of a snapshot.
+//! `GET /api/v1/activity/queues` and `/topics`: search and sort the queues of a snapshot.
 
 use std::cmp::Ordering;
 
@@ -25,6 +25,8 @@ enum Sort {
     Consumers,
     DeadLetters,
     Fill,
+    Subscribers,
+    Lost,
     Name,
 }
 
@@ -44,20 +46,41 @@ pub(super) struct Selection {
     limit: Option<u32>,
     #[schemars(range(max = 999))]
     offset: Option<u32>,
+    #[serde(skip)]
+    is_for_topics: bool,
 }
 
 pub(crate) fn decode(request: &Request<'_>) -> Result<ActivityRequest, ApiError> {
+    Ok(ActivityRequest::new(request, Report::Queues(selection(request)?)))
+}
+
+pub(crate) fn decode_topics(request: &Request<'_>) -> Result<ActivityRequest, ApiError> {
+    let class = Some(QueueClass::Ephemeral);
+    let selection = Selection { class, is_for_topics: true, ..selection(request)? };
+    Ok(ActivityRequest::new(request, Report::Queues(selection)))
+}
+
+fn selection(request: &Request<'_>) -> Result<Selection, ApiError> {
     let mut selection: Selection = request.query()?;
     selection.search = selection.search.filter(|text| !text.is_empty());
     selection.search = selection.search.map(|text| text.to_lowercase());
-    let last = selection.offset().saturating_add(selection.limit.unwrap_or(1) as usize);
-    if last > ROWS_MAX || selection.limit == Some(0) {
+    validate_page(selection.offset, selection.limit)?;
+    Ok(selection)
+}
+
+pub(super) fn validate_page(offset: Option<u32>, limit: Option<u32>) -> Result<(), ApiError> {
+    let last = offset.unwrap_or(0).saturating_add(limit.unwrap_or(1));
+    if last as usize > ROWS_MAX || limit == Some(0) {
         return Err(ApiError::bad_request(
             "limit must be positive, and offset plus limit at most 1000; use search or another sort",
         ));
     }
-    let scope = request.principal.scope().cloned();
-    Ok(ActivityRequest { report: Report::Queues(selection), scope })
+    Ok(())
+}
+
+/// The number of rows up to the end of a valid page.
+pub(super) fn page_end(offset: Option<u32>, limit: Option<u32>) -> usize {
+    ((offset.unwrap_or(0) + limit.unwrap_or(DEFAULT_LIMIT)) as usize).min(ROWS_MAX)
 }
 
 /// The values by which a queue is sorted.
@@ -80,16 +103,16 @@ impl Selection {
         self.offset.unwrap_or(0) as usize
     }
 
-    /// The number of rows up to the end of the page.
     fn end(&self) -> usize {
-        (self.offset() + self.limit.unwrap_or(DEFAULT_LIMIT) as usize).min(ROWS_MAX)
+        page_end(self.offset, self.limit)
     }
 
     fn matches(&self, queue: &QueueActivity) -> bool {
         match (&self.queue, &self.search) {
+            _ if self.is_for_topics && !queue.traffic.is_topic() => false,
             (Some(name), _) => *queue.name == **name,
             (None, Some(text)) => queue.name.to_lowercase().contains(text),
-            (None, None) => !queue.is_inbox,
+            (None, None) => self.is_for_topics || !queue.is_inbox,
         }
     }
 
@@ -102,6 +125,8 @@ impl Selection {
             Sort::Consumers => values.consumers as f64,
             Sort::DeadLetters => values.dead_letters as f64,
             Sort::Fill => values.fill.unwrap_or(-1.0),
+            Sort::Subscribers => values.subscribers as f64,
+            Sort::Lost => values.rates.lost_per_second,
             Sort::Name => return SortKey { depth: 0, ..key },
         };
         SortKey { value, ..key }
@@ -174,6 +199,8 @@ struct QueueValues {
     oldest_age_ms: Option<u64>,
     dead_letters: u64,
     consumers: u64,
+    /// The consumers that subscribe on a session.
+    subscribers: u64,
     /// Only for an ephemeral queue.
     bytes: Option<u64>,
     /// The fuller of length and bytes, as a fraction of the queue's limit.
@@ -187,6 +214,10 @@ struct QueueValues {
     popped: u64,
     rejected: u64,
     dropped: u64,
+    published: u64,
+    delivered: u64,
+    gaps: u64,
+    lost: u64,
 }
 
 impl QueueValues {
@@ -200,6 +231,7 @@ impl QueueValues {
             oldest_age_ms: has_age.then_some(backlog.oldest_age.as_millis() as u64),
             dead_letters: backlog.dead_letters,
             consumers: queue.traffic.consumers,
+            subscribers: queue.traffic.subscribers,
             bytes: queue.bytes.map(|(used, _)| used),
             fill: queue.fill(),
             max_length: queue.max_length(),
@@ -209,6 +241,10 @@ impl QueueValues {
             popped: queue.traffic.popped,
             rejected: queue.traffic.rejected,
             dropped: queue.traffic.dropped,
+            published: queue.traffic.topic.published,
+            delivered: queue.traffic.topic.delivered,
+            gaps: queue.traffic.topic.gaps,
+            lost: queue.traffic.topic.lost,
         }
     }
 }
@@ -276,10 +312,14 @@ pub(super) fn merge(
     list
 }
 
+const BOUNDS: &str = "Each broker searches a snapshot of the tenant's queues on an offload thread, and \
+    returns at most 1,000. A tenant may have 64 activity requests in progress.";
+
 pub(crate) const DOC: Doc = Doc::new(Tag::System, "List queues by activity")
     .query::<Selection>()
     .returns::<ActivityList>()
-    .bounds(
-        "Each broker searches a snapshot of the tenant's queues on an offload thread, and returns \
-         at most 1,000. A tenant may have 64 activity requests in progress.",
-    );
+    .bounds(BOUNDS);
+pub(crate) const TOPICS: Doc = Doc::new(Tag::System, "List the queues that have subscribers")
+    .query::<Selection>()
+    .returns::<ActivityList>()
+    .bounds(BOUNDS);

@@ -1,4 +1,4 @@
-//! The `/api/v1/activity` routes: the queues with their rates, and what needs attention.
+//! The `/api/v1/activity` routes: the queues, topics and services with their rates, and what needs attention.
 //!
 //! `sampler` keeps a [`Snapshot`] of the queues that this broker owns or leads. A request goes to
 //! every broker, which computes an [`ActivityPart`] from its snapshot. The broker that received the
@@ -9,6 +9,7 @@ pub(crate) mod listing;
 mod queue;
 mod rules;
 mod sampler;
+pub(crate) mod services;
 
 pub(super) use queue::QueueClass;
 pub(super) use sampler::{Snapshot, run};
@@ -20,9 +21,11 @@ use serde::de::DeserializeOwned;
 use super::Monitor;
 use crate::system::BrokerView;
 use queen_api::timestamp::Timestamp;
-use queen_api::{ApiError, JsonResponse};
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_auth::Scope;
+use queen_ephemeral::registry::QueueRegistry;
 use queen_http::EncodedResponse;
+use queen_metrics::lock;
 use queen_types::{RequestError, TenantId};
 
 /// Per tenant and broker. A part is computed even if its client has left.
@@ -32,7 +35,7 @@ const TOO_MANY_REQUESTS: RequestError = RequestError::Overloaded {
     text: "too many activity requests are in progress (limit 64); retry shortly",
 };
 
-/// A decoded request to either route.
+/// A decoded request to one of the routes.
 pub(crate) struct ActivityRequest {
     report: Report,
     scope: Option<Arc<Scope>>,
@@ -40,10 +43,15 @@ pub(crate) struct ActivityRequest {
 
 enum Report {
     Queues(listing::Selection),
+    Services(services::listing::Selection),
     Attention { per_kind: usize },
 }
 
 impl ActivityRequest {
+    fn new(request: &Request<'_>, report: Report) -> ActivityRequest {
+        ActivityRequest { report, scope: request.principal.scope().cloned() }
+    }
+
     fn reveals(&self, class: QueueClass, name: &str) -> bool {
         self.scope.as_ref().is_none_or(|scope| scope.reveals(class.into(), name))
     }
@@ -52,6 +60,7 @@ impl ActivityRequest {
     fn includes_durable(&self) -> bool {
         match &self.report {
             Report::Queues(selection) => selection.class != Some(QueueClass::Ephemeral),
+            Report::Services(_) => false,
             Report::Attention { .. } => true,
         }
     }
@@ -62,6 +71,10 @@ impl ActivityRequest {
             Report::Queues(selection) => {
                 let (parts, unreachable) = parse_parts(brokers, responses);
                 JsonResponse::ok(&listing::merge(selection, parts, unreachable))
+            }
+            Report::Services(selection) => {
+                let (parts, unreachable) = parse_parts(brokers, responses);
+                JsonResponse::ok(&services::listing::merge(selection, parts, unreachable))
             }
             Report::Attention { per_kind } => {
                 let (parts, unreachable) = parse_parts(brokers, responses);
@@ -95,6 +108,7 @@ fn earliest(times: impl Iterator<Item = Option<Timestamp>>) -> Option<Timestamp>
 /// This broker's share of a request in progress.
 pub(crate) struct ActivityPart {
     monitor: Arc<Monitor>,
+    registry: Arc<QueueRegistry>,
     tenant: TenantId,
     request: ActivityRequest,
     /// The problems of the broker itself, which only a core can read.
@@ -108,6 +122,7 @@ impl ActivityPart {
     /// 429 if the tenant has too many requests in progress.
     pub(crate) fn begin(
         monitor: Arc<Monitor>,
+        registry: Arc<QueueRegistry>,
         broker: &BrokerView<'_>,
         tenant: TenantId,
         request: ActivityRequest,
@@ -116,21 +131,24 @@ impl ActivityPart {
             return Err(TOO_MANY_REQUESTS.into());
         }
         monitor.activity_requests.add(tenant, 1);
-        monitor.demand.record_view();
+        if !matches!(request.report, Report::Services(_)) {
+            monitor.demand.record_view();
+        }
         let broker_items = match &request.report {
-            Report::Queues(_) => Vec::new(),
+            Report::Queues(_) | Report::Services(_) => Vec::new(),
             Report::Attention { .. } => {
                 let shows_counts = !broker.has_tenancy && request.scope.is_none();
                 rules::broker_items(broker, shows_counts)
             }
         };
-        Ok(ActivityPart { monitor, tenant, request, broker_items })
+        Ok(ActivityPart { monitor, registry, tenant, request, broker_items })
     }
 
     /// Whether the samplers have only just been woken, and have not delivered yet.
     pub(crate) fn should_wait(&self) -> bool {
         let snapshot = self.monitor.activity.load();
-        snapshot.sampled_at(self.request.includes_durable()).is_none()
+        !matches!(self.request.report, Report::Services(_))
+            && snapshot.sampled_at(self.request.includes_durable()).is_none()
             && !snapshot.is_storage_overdue()
     }
 
@@ -146,6 +164,10 @@ impl ActivityPart {
         match &self.request.report {
             Report::Queues(selection) => {
                 JsonResponse::ok(&listing::part(&self, &snapshot, selection))
+            }
+            Report::Services(selection) => {
+                let part = services::listing::part(&self, &lock(&self.monitor.services), selection);
+                JsonResponse::ok(&part)
             }
             Report::Attention { per_kind } => {
                 JsonResponse::ok(&attention::part(&self, &snapshot, *per_kind, broker_items))

@@ -52,6 +52,12 @@ pub(super) struct Rates {
     dropped_per_second: f64,
     /// The mean time from push to delivery, in an ephemeral queue. Null without deliveries.
     wait_ms: Option<f64>,
+    /// This and the following rates concern the subscribers of sessions.
+    published_per_second: f64,
+    delivered_per_second: f64,
+    gaps_per_second: f64,
+    /// Missed messages, once for each subscriber.
+    pub(super) lost_per_second: f64,
 }
 
 impl Rates {
@@ -63,6 +69,10 @@ impl Rates {
             rejected_per_second: rate(increase.rejected),
             dropped_per_second: rate(increase.dropped),
             wait_ms: increase.wait_us.checked_div(increase.waits).map(|us| us as f64 / 1e3),
+            published_per_second: rate(increase.topic.published),
+            delivered_per_second: rate(increase.topic.delivered),
+            gaps_per_second: rate(increase.topic.gaps),
+            lost_per_second: rate(increase.topic.lost),
         }
     }
 }
@@ -74,6 +84,7 @@ pub(super) struct ActivityPoint {
     /// Null for a durable queue at times when the database was not sampled.
     depth: Option<u64>,
     consumers: u64,
+    subscribers: u64,
     #[serde(flatten)]
     rates: Rates,
 }
@@ -144,6 +155,7 @@ fn increase(before: QueueTraffic, after: QueueTraffic) -> QueueTraffic {
         wait_us: after.wait_us.saturating_sub(before.wait_us),
         consumers: after.consumers,
         subscribers: after.subscribers,
+        topic: after.topic.zip(before.topic, u64::saturating_sub),
     }
 }
 
@@ -227,7 +239,13 @@ impl QueueActivity {
             let since = previous.and_then(|previous| previous.unconsumed_since);
             self.unconsumed_since = since.or(Some(time.now));
         }
-        if increase.pushed + increase.popped + increase.rejected + increase.dropped > 0 {
+        if increase.pushed
+            + increase.popped
+            + increase.rejected
+            + increase.dropped
+            + increase.topic.lost
+            > 0
+        {
             let rejections = self.recent_rejections(time.now) + increase.rejected;
             let recent = self.activate(before, time.now);
             if increase.popped > 0 {
@@ -281,6 +299,7 @@ impl QueueActivity {
             timestamp: Timestamp(unix_us),
             depth: self.backlog.map(|backlog| backlog.depth),
             consumers: self.traffic.consumers,
+            subscribers: self.traffic.subscribers,
             rates,
         }
     }

@@ -1,10 +1,13 @@
 //! The attention rules and their texts. docs/monitoring.md lists them for users.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::attention::{Item, Kind, Rank, Severity};
 use super::queue::QueueActivity;
+use super::services::rules::ServiceProblem;
 use super::{QueueClass, Snapshot};
 use crate::system::monitoring::backlog::FULL;
 use crate::system::{BrokerView, health};
@@ -28,6 +31,8 @@ pub(super) struct Finding<'a> {
 
 #[derive(Clone, Copy)]
 enum Problem {
+    Service(ServiceProblem),
+    LostMessages { per_second: u64 },
     Stuck { lag: u64, duration: Duration, attempts: u64 },
     Full { fill: f64, messages: u64, rejected: u64 },
     Rejected { messages: u64, has_consumers: bool },
@@ -45,9 +50,18 @@ impl Problem {
     }
 }
 
-/// Applies the rules to the queues of a tenant.
-pub(super) fn findings(snapshot: &Snapshot, tenant: TenantId) -> Vec<Finding<'_>> {
-    let mut findings = Vec::new();
+/// Applies the rules to the queues of a tenant, and adds the problems of its `services`.
+pub(super) fn findings<'a>(
+    snapshot: &'a Snapshot,
+    services: &'a BTreeMap<Arc<str>, ServiceProblem>,
+    tenant: TenantId,
+) -> Vec<Finding<'a>> {
+    let mut findings = Vec::from_iter(services.iter().map(|(queue, &problem)| Finding {
+        class: QueueClass::Ephemeral,
+        queue,
+        group: None,
+        problem: Problem::Service(problem),
+    }));
     let durable = snapshot.durable(tenant);
     let class = QueueClass::Durable;
     let delay_max = (snapshot.stall / TIMER_DELAY_DIVISOR).max(TIMER_DELAY_MIN);
@@ -69,11 +83,18 @@ pub(super) fn findings(snapshot: &Snapshot, tenant: TenantId) -> Vec<Finding<'_>
         for queue in snapshot.queues(tenant, class) {
             let has_group_finding = class == QueueClass::Durable
                 && durable.is_some_and(|durable| !durable.groups_of(&queue.name).is_empty());
-            let capacity = capacity_problem(queue, snapshot);
-            // The line of a full queue or of a group already reports the backlog.
-            let is_reported = has_group_finding || matches!(capacity, Some(Problem::Full { .. }));
+            let has_service_finding =
+                class == QueueClass::Ephemeral && services.contains_key(&queue.name);
+            let capacity = capacity_problem(queue, snapshot).filter(|_| !has_service_finding);
+            // The line of a full queue, a group or a service already reports the backlog.
+            let is_reported = has_group_finding
+                || has_service_finding
+                || matches!(capacity, Some(Problem::Full { .. }));
             let consumers = consumer_problem(class, queue, snapshot).filter(|_| !is_reported);
-            let problems = [capacity, consumers, dead_letter_problem(queue)].into_iter().flatten();
+            let problems =
+                [capacity, consumers, dead_letter_problem(queue), loss_problem(queue, snapshot)]
+                    .into_iter()
+                    .flatten();
             let queue = &*queue.name;
             findings.extend(problems.map(|problem| Finding { class, queue, group: None, problem }));
         }
@@ -122,6 +143,11 @@ fn consumer_problem(
     Problem::no_consumers(backlog.lag, available.min(since_pop), snapshot.stall)
 }
 
+fn loss_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Problem> {
+    let per_second = queue.rates(&snapshot.time).lost_per_second as u64;
+    (per_second > 0).then_some(Problem::LostMessages { per_second })
+}
+
 fn dead_letter_problem(queue: &QueueActivity) -> Option<Problem> {
     let backlog = queue.backlog?;
     let new = backlog.new_dead_letters;
@@ -132,6 +158,8 @@ impl Finding<'_> {
     pub(super) fn rank(&self) -> Rank {
         use Severity::{Critical, Warning};
         let (severity, kind, size) = match self.problem {
+            Problem::Service(problem) => return problem.rank(),
+            Problem::LostMessages { per_second } => (Warning, Kind::LostMessages, per_second),
             // This may be a long job, and it holds up few messages.
             Problem::Stuck { lag, attempts: ..=1, .. } if lag < SMALL_BACKLOG => {
                 (Warning, Kind::StuckGroup, lag)
@@ -166,6 +194,13 @@ impl Finding<'_> {
             Some(name) => format!("Group {name}"),
         };
         match self.problem {
+            Problem::Service(problem) => problem.cause(),
+            Problem::LostMessages { per_second } => {
+                format!(
+                    "Subscribers miss {} per second, because they read too slowly.",
+                    counted(per_second, "message")
+                )
+            }
             Problem::Stuck { lag, duration, attempts } => {
                 let retries = format!(" The blocking message was delivered {attempts} times.");
                 let retries = if attempts > 1 { &retries[..] } else { "" };
@@ -203,6 +238,11 @@ impl Finding<'_> {
 
     fn remedy(&self) -> &'static str {
         match self.problem {
+            Problem::Service(problem) => problem.remedy(),
+            Problem::LostMessages { .. } => {
+                "Make the slow subscribers faster, or publish less. A higher maxLength, maxBytes or TTL \
+                 helps only with bursts."
+            }
             Problem::Stuck { attempts: ..=1, .. } => {
                 "Inspect the blocking message and its worker. If jobs take this long, raise \
                  QUEEN_STALL_MS."
@@ -274,14 +314,14 @@ pub(super) fn sampling_failed() -> Item {
     Item::new(Kind::Degraded, Severity::Warning, cause, "Check PostgreSQL and the leader's log.")
 }
 
-fn with_commas(number: u64) -> String {
+pub(super) fn with_commas(number: u64) -> String {
     match number {
         ..1_000 => number.to_string(),
         _ => format!("{},{:03}", with_commas(number / 1_000), number % 1_000),
     }
 }
 
-fn counted(count: u64, noun: &str) -> String {
+pub(super) fn counted(count: u64, noun: &str) -> String {
     format!("{} {noun}{}", with_commas(count), if count == 1 { "" } else { "s" })
 }
 

@@ -133,7 +133,8 @@ enum Category {
 impl Category {
     /// Returns `None` if there is nothing to remember about the queue.
     fn of(queue: &QueueActivity) -> Option<Category> {
-        if queue.traffic.rejected > 0 || queue.unconsumed_since.is_some() {
+        if queue.traffic.rejected + queue.traffic.topic.lost > 0 || queue.unconsumed_since.is_some()
+        {
             Some(Category::Suspect)
         } else if queue.traffic == QueueTraffic::default() {
             None
@@ -268,7 +269,8 @@ fn series_name(queue: &QueueActivity) -> &str {
         return OTHER_QUEUES;
     };
     let traffic = queue.traffic;
-    let is_busy = traffic.pushed >= IMPLICIT_MESSAGES_MIN || traffic.rejected > 0;
+    let is_busy =
+        traffic.pushed >= IMPLICIT_MESSAGES_MIN || traffic.rejected + traffic.topic.lost > 0;
     let is_named =
         queue.is_declared || backlog.depth >= IMPLICIT_MESSAGES_MIN || (is_busy && !queue.is_inbox);
     if is_named { &queue.name } else { OTHER_QUEUES }

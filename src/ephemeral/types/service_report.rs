@@ -1,0 +1,86 @@
+//! What a queue's home shard tells the monitoring about its service, about once per second.
+
+use std::ops::AddAssign;
+use std::sync::Arc;
+
+use super::Member;
+use queen_metrics::{CallOutcome, CallStats};
+use queen_types::{MonoTime, TenantId};
+
+/// The name under which services beyond a limit are combined.
+pub const OTHER_SERVICES: &str = "*";
+
+#[derive(Debug)]
+pub struct ServiceReport {
+    pub tenant: TenantId,
+    pub name: Arc<str>,
+    pub calls: RecentCalls,
+    /// `None` if the queue does not exist.
+    pub state: Option<(ServiceLoad, Vec<WorkerReport>)>,
+}
+
+/// The calls since the previous report.
+#[derive(Debug, Default)]
+pub struct RecentCalls {
+    pub stats: CallStats,
+    pub last_error: Option<CallError>,
+}
+
+#[derive(Clone, Debug)]
+pub struct CallError {
+    pub outcome: CallOutcome,
+    /// Set for an application error.
+    pub code: Option<Box<str>>,
+    pub at: MonoTime,
+}
+
+/// The current counts of a service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ServiceLoad {
+    pub workers: u64,
+    pub slots: u64,
+    pub running: u64,
+    pub waiting: u64,
+    /// The running and the waiting calls that have used half of their time.
+    pub late_running: u64,
+    pub late_waiting: u64,
+}
+
+#[derive(Debug)]
+pub struct WorkerReport {
+    pub member: Arc<Member>,
+    pub slots: u32,
+    pub running: u32,
+    pub totals: WorkerTotals,
+}
+
+/// Running totals since a worker has registered.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WorkerTotals {
+    pub calls: u64,
+    pub failures: u64,
+    /// The handlers that have ended, and the sum of their times.
+    pub handlers: u64,
+    pub handler_us: u64,
+}
+
+impl RecentCalls {
+    #[inline]
+    pub(crate) fn count(&mut self, now: MonoTime, outcome: CallOutcome, code: Option<Box<str>>) {
+        self.stats.outcomes[outcome] += 1;
+        if outcome.is_failure() || code.is_some() {
+            self.last_error = Some(CallError { outcome, code, at: now });
+        }
+    }
+}
+
+impl AddAssign for ServiceLoad {
+    fn add_assign(&mut self, other: ServiceLoad) {
+        self.workers += other.workers;
+        self.slots += other.slots;
+        self.running += other.running;
+        self.waiting += other.waiting;
+        self.late_running += other.late_running;
+        self.late_waiting += other.late_waiting;
+    }
+}

@@ -1,0 +1,131 @@
+//! How the calls of a service have ended, and how long they took.
+
+use std::ops::{AddAssign, Index, IndexMut};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Durations;
+
+/// How a call has ended, as the broker that owns its queue sees it.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum CallOutcome {
+    Ok,
+    /// The handler has returned an error on purpose, with a code.
+    ApplicationError,
+    /// The handler has failed in any other way.
+    HandlerError,
+    Timeout,
+    WorkerLost,
+    /// It could not start in time.
+    Overloaded,
+    NoResponders,
+    /// It has not run because of a limit, a pause, a reset or a deletion.
+    Rejected,
+    Cancelled,
+    /// An HTTP worker has taken it. The rest is unknown.
+    Popped,
+}
+
+impl CallOutcome {
+    pub const ALL: [CallOutcome; 10] = {
+        use CallOutcome::*;
+        [
+            Ok,
+            ApplicationError,
+            HandlerError,
+            Timeout,
+            WorkerLost,
+            Overloaded,
+            NoResponders,
+            Rejected,
+            Cancelled,
+            Popped,
+        ]
+    };
+
+    pub fn name(self) -> &'static str {
+        match self {
+            CallOutcome::Ok => "ok",
+            CallOutcome::ApplicationError => "application_error",
+            CallOutcome::HandlerError => "handler_error",
+            CallOutcome::Timeout => "timeout",
+            CallOutcome::WorkerLost => "worker_lost",
+            CallOutcome::Overloaded => "overloaded",
+            CallOutcome::NoResponders => "no_responders",
+            CallOutcome::Rejected => "rejected",
+            CallOutcome::Cancelled => "cancelled",
+            CallOutcome::Popped => "popped",
+        }
+    }
+
+    /// Whether the service has failed its caller.
+    #[inline]
+    pub fn is_failure(self) -> bool {
+        use CallOutcome::{ApplicationError, Cancelled, Ok, Popped};
+        !matches!(self, Ok | ApplicationError | Cancelled | Popped)
+    }
+}
+
+/// A number of calls for each [`CallOutcome`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OutcomeCounts([u64; CallOutcome::ALL.len()]);
+
+impl OutcomeCounts {
+    pub fn iter(&self) -> impl Iterator<Item = (CallOutcome, u64)> {
+        CallOutcome::ALL.into_iter().zip(self.0)
+    }
+
+    pub fn total(&self) -> u64 {
+        self.0.iter().sum()
+    }
+
+    pub fn failures(&self) -> u64 {
+        self.iter().filter(|(outcome, _)| outcome.is_failure()).map(|(_, count)| count).sum()
+    }
+}
+
+impl Index<CallOutcome> for OutcomeCounts {
+    type Output = u64;
+
+    fn index(&self, outcome: CallOutcome) -> &u64 {
+        &self.0[outcome as usize]
+    }
+}
+
+impl IndexMut<CallOutcome> for OutcomeCounts {
+    #[inline]
+    fn index_mut(&mut self, outcome: CallOutcome) -> &mut u64 {
+        &mut self.0[outcome as usize]
+    }
+}
+
+impl AddAssign for OutcomeCounts {
+    fn add_assign(&mut self, other: OutcomeCounts) {
+        self.0.iter_mut().zip(other.0).for_each(|(count, other)| *count += other);
+    }
+}
+
+/// The calls of some period.
+#[derive(Clone, Debug, Default)]
+pub struct CallStats {
+    pub outcomes: OutcomeCounts,
+    /// From the arrival of a call until it went to a worker or a pop.
+    pub wait: Durations,
+    /// From then until its handler ended.
+    pub handler: Durations,
+    /// The sum of both.
+    pub duration: Durations,
+}
+
+impl AddAssign<&CallStats> for CallStats {
+    fn add_assign(&mut self, other: &CallStats) {
+        self.outcomes += other.outcomes;
+        self.wait += &other.wait;
+        self.handler += &other.handler;
+        self.duration += &other.duration;
+    }
+}

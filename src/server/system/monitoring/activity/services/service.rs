@@ -1,0 +1,179 @@
+//! The recent calls and the history of one service.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use queen_ephemeral::types::{
+    CallError, MemberId, ServiceLoad, ServiceReport, WorkerReport, WorkerTotals,
+};
+use queen_metrics::{
+    CallOutcome, CallStats, Durations, History, Interval, OutcomeCounts, Percentiles, Window,
+};
+
+/// Rates and percentiles cover the current step and the one before it.
+const STEP_US: i64 = 10_000_000;
+/// The steps before those whose outcomes are kept, for a service that has few calls.
+const EARLIER_STEPS: usize = 4;
+/// A service without workers is forgotten this long after its last call.
+const RETENTION_US: i64 = 600_000_000;
+
+#[derive(Debug)]
+pub(super) struct ServiceActivity {
+    pub(super) load: ServiceLoad,
+    pub(super) workers: Vec<WorkerReport>,
+    pub(super) totals: OutcomeCounts,
+    pub(super) last_error: Option<CallError>,
+    /// It has had a worker, on a session or over HTTP.
+    pub(super) was_served: bool,
+    pub(super) history: Option<Box<CallHistory>>,
+    active_at_us: i64,
+    previous: Step,
+    current: Step,
+    earlier: VecDeque<OutcomeCounts>,
+}
+
+#[derive(Debug, Default)]
+struct Step {
+    start_us: i64,
+    calls: CallStats,
+    /// The totals of the workers at its start.
+    workers: BTreeMap<MemberId, WorkerTotals>,
+}
+
+pub(super) fn is_served(report: &ServiceReport) -> bool {
+    report.state.as_ref().is_some_and(|(load, _)| load.workers > 0)
+        || report.calls.stats.outcomes[CallOutcome::Popped] > 0
+}
+
+impl ServiceActivity {
+    pub(super) fn new(now_us: i64) -> ServiceActivity {
+        let step = || Step { start_us: now_us, ..Step::default() };
+        ServiceActivity {
+            load: ServiceLoad::default(),
+            workers: Vec::new(),
+            totals: OutcomeCounts::default(),
+            last_error: None,
+            was_served: false,
+            history: None,
+            active_at_us: now_us,
+            previous: step(),
+            current: step(),
+            earlier: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, now_us: i64, report: ServiceReport) {
+        self.was_served |= is_served(&report);
+        self.active_at_us = now_us;
+        self.totals += report.calls.stats.outcomes;
+        self.current.calls += &report.calls.stats;
+        self.history.iter_mut().for_each(|history| history.add(now_us, &report.calls.stats));
+        self.last_error = report.calls.last_error.or(self.last_error.take());
+        if let Some(state) = report.state {
+            (self.load, self.workers) = state;
+        }
+    }
+
+    /// Ends the current step if that is due. Returns whether the service must be kept.
+    pub(super) fn advance(&mut self, now_us: i64) -> bool {
+        if now_us - self.current.start_us >= STEP_US {
+            let workers = self.workers.iter().map(|it| (it.member.id, it.totals)).collect();
+            let next = Step { start_us: now_us, calls: CallStats::default(), workers };
+            let ended =
+                std::mem::replace(&mut self.previous, std::mem::replace(&mut self.current, next));
+            self.earlier.push_front(ended.calls.outcomes);
+            self.earlier.truncate(EARLIER_STEPS);
+        }
+        self.load != ServiceLoad::default() || now_us - self.active_at_us < RETENTION_US
+    }
+
+    /// The length of the period that [`Self::recent`] covers.
+    pub(super) fn recent_us(&self, now_us: i64) -> i64 {
+        now_us - self.previous.start_us
+    }
+
+    /// The calls of the last 10 to 20 s.
+    pub(super) fn recent(&self) -> CallStats {
+        let mut calls = self.previous.calls.clone();
+        calls += &self.current.calls;
+        calls
+    }
+
+    /// The outcomes of [`Self::recent`], and those of the last 50 to 60 s.
+    pub(super) fn outcomes(&self) -> (OutcomeCounts, OutcomeCounts) {
+        let mut recent = self.previous.calls.outcomes;
+        recent += self.current.calls.outcomes;
+        let mut minute = recent;
+        self.earlier.iter().for_each(|&step| minute += step);
+        (recent, minute)
+    }
+
+    /// A worker's part of [`Self::recent`].
+    pub(super) fn recent_of(&self, worker: &WorkerReport) -> WorkerTotals {
+        // The totals restart if the worker registers again.
+        let start = self.previous.workers.get(&worker.member.id).copied();
+        let start = start.filter(|start| start.calls <= worker.totals.calls).unwrap_or_default();
+        WorkerTotals {
+            calls: worker.totals.calls - start.calls,
+            failures: worker.totals.failures.saturating_sub(start.failures),
+            handlers: worker.totals.handlers.saturating_sub(start.handlers),
+            handler_us: worker.totals.handler_us.saturating_sub(start.handler_us),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct CallBucket {
+    pub(super) calls: u64,
+    pub(super) failures: u64,
+    pub(super) duration_ms: Option<Percentiles>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct CallHistory {
+    buckets: History<CallBucket>,
+    /// By [`Interval`], the durations of the latest bucket.
+    durations: [Durations; 3],
+    /// The times of the first and of the latest calls.
+    range_us: Option<(i64, i64)>,
+}
+
+impl CallHistory {
+    pub(super) fn add(&mut self, now_us: i64, calls: &CallStats) {
+        if calls.outcomes.total() == 0 {
+            return;
+        }
+        self.range_us.get_or_insert((now_us, now_us)).1 = now_us;
+        for (interval, durations) in Interval::ALL.into_iter().zip(&mut self.durations) {
+            let bucket = self.buckets.current(interval, now_us);
+            if bucket.calls == 0 {
+                *durations = Durations::default();
+            }
+            *durations += &calls.duration;
+            bucket.calls += calls.outcomes.total();
+            bucket.failures += calls.outcomes.failures();
+            bucket.duration_ms = durations.percentiles();
+        }
+    }
+
+    pub(super) fn has_points(&self, now_us: i64) -> bool {
+        let oldest_us = Window::new(Interval::Hour, None, None, now_us).from_us;
+        self.range_us.is_some_and(|(_, last_us)| last_us > oldest_us)
+    }
+
+    /// The buckets that have calls, oldest first, each with its start and the length that was observed.
+    pub(super) fn points(
+        &self,
+        interval: Interval,
+        now_us: i64,
+    ) -> impl Iterator<Item = (i64, i64, CallBucket)> {
+        let first_us = self.range_us.map_or(0, |(first_us, _)| first_us);
+        Window::new(interval, None, None, now_us).starts_us().filter_map(move |start_us| {
+            let length_us = now_us.min(start_us + interval.width_us()) - start_us.max(first_us);
+            Some((
+                start_us,
+                length_us.max(Interval::Second.width_us()),
+                *self.buckets.get(interval, start_us)?,
+            ))
+        })
+    }
+}

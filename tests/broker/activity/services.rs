@@ -1,0 +1,177 @@
+//! The statistics of services and topics, with callers and workers on different brokers.
+
+use serde_json::{Value, json};
+
+use super::{column, poll};
+use crate::support::session::calls::{END, ERROR, Frame, PART, REPLY, WAIT};
+use crate::support::token::{SECRET, bearer, bearer_with};
+use crate::support::{Client, Session, eventually};
+use crate::tenant::{Tenant, has_fields, start};
+
+/// Returns a session on each of the two brokers.
+fn sessions(tenant: &Tenant) -> [Session; 2] {
+    [0, 1].map(|it| {
+        Session::connect(Client::connect(tenant.brokers[it]), json!({"tenant": tenant.id}))
+    })
+}
+
+fn error(call: &Frame, code: &str) -> Frame {
+    Frame { name: code.to_owned(), ..call.answer(ERROR).with_json(json!({"error": "no"})) }
+}
+
+/// Waits until the row of a service has the `expected` fields.
+#[track_caller]
+fn row(tenant: &Tenant, service: &str, expected: Value) -> Value {
+    let target = format!("services?service={service}&interval=hour");
+    poll(tenant, &target, |list| has_fields(&list["services"][0], &expected))
+}
+
+#[test]
+fn each_call_is_counted_once_by_its_outcome() {
+    let tenant = Tenant::new();
+    let [mut caller, mut worker] = sessions(&tenant);
+    worker.serve("s", json!({"label": "host"}));
+    for code in [None, Some(""), Some("sold_out")] {
+        let id = caller.call(Frame::call("s", 1));
+        let call = worker.next_call();
+        worker.send_data([code.map_or(call.echo(), |code| error(&call, code))]);
+        caller.outcome(id);
+    }
+    let last_error = json!({"outcome": "application_error", "code": "sold_out"});
+    row(&tenant, "s", json!({"lastError": last_error, "workers": 1, "slots": 1, "running": 0}));
+
+    caller.call(Frame::call("s", 1).with_flags(PART));
+    let stream = worker.next_call();
+    worker.send_data([stream.answer(REPLY).with_flags(PART), stream.answer(END)]);
+    let cancelled = caller.call(Frame::call("s", 1));
+    let call = worker.next_call();
+    caller.send_data([Frame::cancel(cancelled)]);
+    worker.expect_cancel(&call);
+    worker.send_data([call.echo()]);
+
+    // This handler keeps its slot after its timeout.
+    caller.request(Frame::call("s", 1).with_timeout_ms(1_000)).expect_failure(504, "timeout");
+    caller
+        .request(Frame::call("s", 1).with_timeout_ms(1_000))
+        .expect_failure(429, "service_overloaded");
+    caller.call(Frame::call("s", 1));
+    row(&tenant, "s", json!({"running": 1, "waiting": 1}));
+    worker.echo();
+    worker.next_call();
+    let totals = json!({"label": "host", "calls": 6, "failures": 2, "running": 1});
+    let list = row(&tenant, "s", json!({"waiting": 0, "workerList": [totals]}));
+    let service = &list["services"][0];
+    assert!(service["handlerMs"]["p99"].as_f64().unwrap() > 1_500.0, "{service}");
+    assert!(service["waitMs"]["p99"].as_f64().unwrap() > 10.0, "{service}");
+    worker.reset();
+
+    let outcomes = json!({"ok": 2, "application_error": 1, "handler_error": 1, "timeout": 1, "worker_lost": 1,
+        "overloaded": 1, "no_responders": 0, "rejected": 0, "cancelled": 1, "popped": 0});
+    let list = row(&tenant, "s", json!({"outcomes": outcomes, "workers": 0, "workerList": []}));
+    assert!(list["history"][0]["failuresPerSecond"].is_number(), "{list}");
+    let queue = poll(&tenant, "queues?queue=s", |list| list["queues"][0]["pushed"] == 8);
+    assert_eq!(queue["queues"][0]["rejected"], 0);
+    assert_eq!(Tenant::new().get("activity/services")["total"], 0);
+}
+
+#[test]
+fn call_for_a_pop_has_only_a_waiting_time() {
+    let tenant = Tenant::new();
+    let [mut caller, _] = sessions(&tenant);
+    caller.call(Frame::call("s", 1).with_flags(WAIT));
+    tenant.get("ephemeral/pop?queue=s&wait=true");
+    let list = row(&tenant, "s", json!({"outcomes": {"popped": 1}, "handlerMs": null, "slots": 0}));
+    assert!(
+        list["services"][0]["waitMs"].is_object() && list["totals"]["failuresPerSecond"] == 0.0
+    );
+}
+
+#[test]
+fn attention_names_exactly_the_services_and_topics_that_fail() {
+    let tenant = Tenant::new();
+    let [mut caller, mut worker] = sessions(&tenant);
+    let members =
+        ["healthy", "deliberate", "throws"].map(|it| worker.serve(it, json!({"slots": 9})));
+    let [mut hung, mut busy] = sessions(&tenant);
+    hung.serve("hangs", json!({"slots": 2}));
+    busy.serve("busy", json!({}));
+    for topic in ["lossy", "prompt"] {
+        tenant.post("ephemeral/configure", json!({"queue": topic, "options": {"maxLength": 50}}));
+    }
+    worker.subscribe("lossy", json!({"credit": 0}));
+    let prompt = worker.subscribe("prompt", json!({"credit": 1_000_000}));
+    let expected = [
+        "no_workers",
+        "failing_service",
+        "service_timeouts",
+        "overloaded_service",
+        "lost_messages",
+    ];
+    let list = poll(&tenant, "attention", |list| {
+        for (name, member) in ["healthy", "deliberate", "throws"].into_iter().zip(members) {
+            caller.call(Frame::call(name, 1));
+            let call = worker.next_call();
+            assert_eq!(call.member, member);
+            let code = if name == "deliberate" { "sold_out" } else { "" };
+            worker.send_data([if name == "healthy" { call.echo() } else { error(&call, code) }]);
+        }
+        caller.call(Frame::call("busy", 1));
+        let running = busy.next_call();
+        let short = |name| Frame::call(name, 1).with_timeout_ms(400);
+        for id in caller.call_all(["absent", "hangs", "busy"].repeat(3).into_iter().map(short)) {
+            caller.outcome(id);
+        }
+        busy.send_data([running.echo()]);
+        hung.ping();
+        for topic in ["lossy", "prompt"] {
+            let ids = caller.call_all(vec![Frame::publish(topic, 1); 40]);
+            caller.expect_published(ids);
+        }
+        worker.payloads(prompt, 40);
+        column(&list["items"], "kind") == expected
+    });
+    assert_eq!(column(&list["items"], "queue"), ["absent", "throws", "hangs", "busy", "lossy"]);
+    assert_eq!(
+        column(&tenant.get("activity/services?sort=name&offset=4")["services"], "service"),
+        ["healthy", "throws"]
+    );
+
+    let topics = poll(&tenant, "topics?sort=lost", |list| {
+        let [lossy, prompt] = [0, 1].map(|index| &list["queues"][index]);
+        prompt["delivered"] == prompt["published"]
+            && lossy["published"] == prompt["published"]
+            && lossy["lost"].as_u64().map(|lost| lost + 50) == lossy["published"].as_u64()
+    });
+    assert_eq!(column(&topics["queues"], "queue"), ["lossy", "prompt"]);
+    assert!(has_fields(
+        &topics["queues"][0],
+        &json!({"subscribers": 1, "delivered": 0, "gaps": 1})
+    ));
+    assert!(has_fields(&topics["queues"][1], &json!({"lost": 0, "gaps": 0})));
+}
+
+#[test]
+fn scope_hides_services_and_the_public_metrics_name_none() {
+    let fixture =
+        start(&[("JWT_ENABLED", "on"), ("JWT_SECRET", SECRET), ("JWT_TRUST_TENANT_HEADER", "on")]);
+    let admin = Tenant { token: Some(bearer("admin", "root")), ..Tenant::on(&fixture.broker) };
+    for queue in ["mine", "secret", "secret", "secret"] {
+        admin.post("ephemeral/request", json!({"queue": queue, "payload": 1, "timeoutMs": 100}));
+    }
+    poll(&admin, "attention", |list| column(&list["items"], "queue") == ["secret"]);
+    assert!(admin.get("activity/services?interval=second")["history"][0].is_object());
+
+    let scope = json!({"ephemeral": {"produce": ["mine"]}});
+    let token = bearer_with(json!({"role": "admin", "queen_scope": scope}));
+    let scoped = Tenant { id: admin.id.clone(), token: Some(token), ..Tenant::on(&fixture.broker) };
+    let list = scoped.get("activity/services?interval=second");
+    assert_eq!(column(&list["services"], "service"), ["mine"]);
+    assert_eq!(list["totals"]["callsPerSecond"], list["services"][0]["callsPerSecond"]);
+    let hidden = scoped.get("activity/services?interval=second&service=secret");
+    assert!(list["history"].is_null() && hidden["history"].is_null() && hidden["total"] == 0);
+    assert_eq!(scoped.get("activity/attention")["items"], json!([]));
+    eventually("the problem is exported", || {
+        fixture.broker.metrics().contains(r#"queen_service_problems{service="*",kind="no_workers""#)
+    });
+    assert!(!fixture.broker.metrics().contains("secret"));
+}

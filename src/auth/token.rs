@@ -201,7 +201,10 @@ impl Principal {
         if self.level.includes(needed) {
             return Ok(());
         }
-        Err(AuthError::Forbidden { needed })
+        Err(match self.level {
+            Access::EndUser => AuthError::NotForEndUsers,
+            _ => AuthError::Forbidden { needed },
+        })
     }
 }
 
@@ -245,6 +248,10 @@ pub enum AuthError {
     #[error("an end user's session keeps its subject and its role; open another session")]
     OtherUser,
     #[error(
+        "an end user may only call, publish, subscribe and list members, over a session; leave the rest to a backend"
+    )]
+    NotForEndUsers,
+    #[error(
         "token has no tenant claim (JWT_TENANT_CLAIM); add one, or set JWT_TRUST_TENANT_HEADER"
     )]
     MissingTenant,
@@ -266,6 +273,7 @@ impl AuthError {
                 | AuthError::MissingTenant
                 | AuthError::OtherTenant
                 | AuthError::OtherUser
+                | AuthError::NotForEndUsers
                 | AuthError::BoundToTenant
         )
     }

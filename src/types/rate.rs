@@ -30,6 +30,12 @@ impl Bucket {
         self.full_at_us.load(Ordering::Relaxed) <= now.as_us()
     }
 
+    /// Takes tokens that have already been used, even if that leaves a debt.
+    pub fn overdraw(&self, limit: RateLimit, messages: u64, now: MonoTime) {
+        self.full_at_us.fetch_max(now.as_us(), Ordering::Relaxed);
+        self.full_at_us.fetch_add(messages * 1_000_000 / limit.per_second, Ordering::Relaxed);
+    }
+
     /// Takes `messages` tokens, capped at the burst size. On failure, returns the seconds to wait.
     pub fn charge(&self, limit: RateLimit, messages: u64, now: MonoTime) -> Result<(), u64> {
         let refill_us = |tokens: u64| tokens.saturating_mul(1_000_000).div_ceil(limit.per_second);

@@ -456,7 +456,11 @@ impl Services {
         let budget = context.shard.responses().for_tenant(queue.tenant);
         let bytes_max = budget.allowed_bytes_for(request_id.peer());
         let calls = key.map_or(Some(Vec::new()), |key| {
-            self.entries[key].service.pop(context.router, context.now, batch as usize, bytes_max)
+            let service = &mut self.entries[key].service;
+            let calls = service.pop(context.router, context.now, batch as usize, bytes_max);
+            // Not earlier, or one end user could fill the batch.
+            service.resume_deferred(context.router, context.now);
+            calls
         });
         let reply = calls.map_or(Reply::Rejected(RESPONSE_BUDGET_FULL), |calls| {
             let bytes = calls.iter().map(|(call, _)| call.envelope_bytes()).sum();

@@ -142,7 +142,7 @@ impl Walk<'_> {
             json!({"role": "end-user", "sub": "a", "tenant": OWNER, "queen_scope": scope});
         let response = send(self.client(end_user));
         assert!(
-            response.status == 403 && response.text().contains("requires the role"),
+            response.status == 403 && response.text().contains("an end user may only"),
             "{sample:?}"
         );
     }

@@ -159,10 +159,11 @@ fn users_take_turns_at_a_worker_that_pops() {
         session.expect(200, json!({"op": "members", "queue": queue.name}));
         session
     });
-    let popped = queue.get(&queue.pop_target("batch=9")).expect(200);
-    let subjects =
-        Vec::from_iter(popped["messages"].as_array().unwrap().iter().map(|it| &it["subject"]));
-    assert_eq!(subjects, ["first", "second", "first", "second", "first"]);
+    for expected in [&["first", "second"][..], &["first", "second"], &["first"]] {
+        let popped = queue.get(&queue.pop_target("batch=9")).expect(200);
+        let calls = popped["messages"].as_array().unwrap();
+        assert_eq!(Vec::from_iter(calls.iter().map(|call| &call["subject"])), expected);
+    }
 }
 
 #[test]

@@ -431,7 +431,6 @@ impl Service {
             calls.push((waiting.call, job.caller));
             self.calls.count(now, CallOutcome::Popped, None);
             self.queue.as_mut().expect("it had a waiting call").traffic.started += 1;
-            self.resume_deferred(router, now);
         }
         Some(calls)
     }

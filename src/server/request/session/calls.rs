@@ -228,6 +228,9 @@ impl Session {
     pub(crate) fn tell_caller(&self, id: u32, mut event: CallerEvent) {
         let mut is_failure = false;
         if let CallerEvent::Outcome(outcome) | CallerEvent::Part(outcome) = &mut event {
+            if let (Some(quota), Some(body)) = (self.quota.get(), outcome.body()) {
+                quota.charge_reply(queen_runtime::now(), body.bytes.len());
+            }
             if outcome.body().is_some_and(|body| {
                 !self.socket.can_hold(body.bytes.len(), SESSION_UNSENT_BYTES_MAX)
                     || !self.user_has_room_for_output()

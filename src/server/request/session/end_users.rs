@@ -12,6 +12,9 @@ use queen_types::{Bucket, MonoTime, RequestError, TenantId, UserLimit, UserLimit
 /// A message counts towards the rate once, and once more for each multiple of this size.
 const OPERATION_BYTES: u64 = 4 * 1024;
 
+/// Each multiple of this size in a reply counts towards the rate too.
+const REPLY_OPERATION_BYTES: usize = 64 * 1024;
+
 /// The limits before [`UserLimit::MessageBytes`] have a counter.
 const COUNTERS: usize = UserLimit::MessageBytes as usize;
 
@@ -124,6 +127,15 @@ impl UserQuota {
         self.charge(now, 1 + bytes as u64 / OPERATION_BYTES)
     }
 
+    /// Counts a reply, even one that is dropped. Large ones delay the other replies of their worker.
+    pub(super) fn charge_reply(&self, now: MonoTime, bytes: usize) {
+        self.account.rate.overdraw(self.limits.rate(), (bytes / REPLY_OPERATION_BYTES) as u64, now);
+    }
+
+    pub(super) fn exceeded(&self, limit: UserLimit) -> RequestError {
+        self.limits.exceeded(limit)
+    }
+
     fn charge(&self, now: MonoTime, operations: u64) -> Result<(), RequestError> {
         let charged = self.account.rate.charge(self.limits.rate(), operations, now);
         charged.map_err(|_| self.limits.exceeded(UserLimit::Rate))
@@ -163,6 +175,14 @@ mod tests {
         drop(first);
         assert_eq!(second.admit_call(MonoTime::ZERO, 7, 0), Ok(()));
         assert!(connect(&users, 0, "a").is_ok());
+    }
+
+    #[test]
+    fn large_reply_delays_further_calls() {
+        let quota = connect(&EndUsers::new(LIMITS), 0, "a").unwrap();
+        quota.charge_reply(MonoTime::ZERO, 100 * REPLY_OPERATION_BYTES);
+        let is_admitted = |at_ms| quota.admit_call(MonoTime::ZERO.after_ms(at_ms), 0, 0).is_ok();
+        assert_eq!([6_000, 6_100].map(is_admitted), [false, true]);
     }
 
     #[test]

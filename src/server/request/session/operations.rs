@@ -17,7 +17,7 @@ use queen_ephemeral::types::{
     Body, CallKind, CallerEvent, Member, MemberRange, NewCall, Outcome, QueueAddress,
 };
 use queen_runtime as runtime;
-use queen_types::{QueueName, RequestError, limits};
+use queen_types::{QueueName, RequestError, UserLimit, limits};
 
 /// By member, the id of the `unserve` or `unsubscribe` that waits for its end.
 pub(super) type Leaving = RefCell<HashMap<u32, Option<u32>>>;
@@ -216,10 +216,12 @@ impl Session {
     /// Sends the result of `members`.
     #[cold]
     pub(crate) fn send_members(&self, id: u32, event: CallerEvent) {
+        if let Some(quota) = self.quota.get().filter(|_| !self.user_has_room_for_output()) {
+            return self.send_failure(Some(id), &quota.exceeded(UserLimit::UnsentBytes).into());
+        }
         match event {
             CallerEvent::Outcome(Outcome::Reply(page))
-                if self.socket.has_room_for(page.bytes.len())
-                    && self.user_has_room_for_output() =>
+                if self.socket.has_room_for(page.bytes.len()) =>
             {
                 self.socket
                     .respond(|out| control::result(Some(id), 200, out, |out| out.put(page.bytes)));

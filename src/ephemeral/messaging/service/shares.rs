@@ -4,7 +4,7 @@
 //! even after they were cancelled, and those that wait in the pool. Further jobs are *deferred*: they
 //! join the end of the pool when an earlier one has ended.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use hashbrown::HashMap;
@@ -21,7 +21,7 @@ pub(super) struct UserShares {
     slots: u64,
     users: HashMap<Arc<str>, User>,
     /// The users who may have both a deferred job and room for it.
-    ready: Vec<Arc<str>>,
+    ready: VecDeque<Arc<str>>,
 }
 
 #[derive(Debug, Default)]
@@ -72,14 +72,14 @@ impl UserShares {
     fn take_ready(&mut self) -> Option<u64> {
         let share = self.share();
         loop {
-            let user = self.users.get_mut(self.ready.last()?).filter(|user| user.jobs < share);
+            let user = self.users.get_mut(self.ready.front()?).filter(|user| user.jobs < share);
             if let Some(user) = user
                 && let Some(arrival) = user.deferred.pop_first()
             {
                 user.jobs += 1;
                 return Some(arrival);
             }
-            self.ready.pop();
+            self.ready.pop_front();
         }
     }
 

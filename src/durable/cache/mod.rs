@@ -10,6 +10,7 @@
 //! messages there, and has a *deadline* if it becomes ready when a lease or delay ends (`cursors`).
 
 mod activity;
+pub(crate) mod autopilot;
 mod cursors;
 mod dedup;
 mod discovery;
@@ -73,6 +74,7 @@ pub(crate) struct Cache {
     /// The next search for each tenant's due expiry checks starts after the queue with this id.
     pub(crate) checks_after_queue_id: i64,
     pub(crate) activity: Activity,
+    pub(crate) autopilot: autopilot::Autopilot,
     pub(crate) policies: Arc<Policies>,
     /// The current pass has applied `policies` to the queues up to this id.
     pub(crate) policies_applied_to_id: i64,

@@ -52,6 +52,10 @@ impl ReadySet {
         self.current_round.iter().chain(&self.next_round).map(|id| id as i64)
     }
 
+    pub(crate) fn len(&self) -> usize {
+        (self.current_round.len() + self.next_round.len()) as usize
+    }
+
     pub(super) fn memory_bytes(&self) -> usize {
         self.current_round.serialized_size() + self.next_round.serialized_size()
     }

@@ -21,6 +21,7 @@ use super::search::SearchExtent;
 use super::settle::{AckItem, FailedMessage, LeaseCheck, Settled, settle};
 use crate::cache::{CursorRef, Load, PartitionRef};
 use crate::storage::cipher::AssociatedData;
+use crate::storage::lease_id::lease_scope;
 use crate::storage::{CursorState, NewDeadLetter, SegmentRead};
 use crate::types::{Ack, AckError, AckOutcome, AckStatus, Record, SegmentWriter, transaction_ids};
 use queen_types::RequestError;
@@ -116,13 +117,15 @@ impl Planner<'_> {
             });
         }
         let mut redelivered = BTreeSet::new();
+        let is_batch_failure =
+            acks.len() > 1 && acks.iter().all(|ack| ack.status == AckStatus::Failed);
         let updates =
             collect_all(by_cursor.into_iter().map(|((partition_id, group), indexes)| {
                 let Some(cursor) = self.cursor_of_group(partition_id, group)? else {
                     return Ok(None);
                 };
                 let own: Vec<&Ack> = indexes.iter().map(|&index| acks[index]).collect();
-                let settled = self.settle_cursor(cursor, &own, &required)?;
+                let settled = self.settle_cursor(cursor, &own, &required, is_batch_failure)?;
                 let conflated = self.count_conflated(cursor, &settled);
                 for (index, result) in indexes.into_iter().zip(settled.outcomes) {
                     let outcome = &mut outcomes[index];
@@ -186,13 +189,19 @@ impl Planner<'_> {
     }
 
     /// Computes the effect of one cursor's acks, without applying it.
+    ///
+    /// A request that fails all of its several messages does not show which of them is bad. If the
+    /// lease allows it, none is charged, and they are delivered again one at a time.
     fn settle_cursor(
         &mut self,
         cursor: CursorRef,
         acks: &[&Ack],
         required_leases: &BTreeSet<Uuid>,
+        is_batch_failure: bool,
     ) -> Plan<Settled> {
         let state = self.cache.cursor(cursor);
+        let splits = is_batch_failure
+            && state.lease_id.and_then(lease_scope).is_some_and(|it| it.is_splittable);
         let default_lease = LeaseCheck::any_of(required_leases, &state);
         let delivered = self.find_delivered(cursor, acks.iter().map(|ack| &*ack.transaction_id))?;
         let items = collect_all(acks.iter().map(|ack| {
@@ -210,7 +219,7 @@ impl Planner<'_> {
             // A message that fails after its deadline expires, whatever its retry count.
             let status = match (ack.status, offset) {
                 (AckStatus::Failed, Some(offset))
-                    if self.has_expired(cursor.partition, offset)? =>
+                    if splits || self.has_expired(cursor.partition, offset)? =>
                 {
                     AckStatus::Retry
                 }
@@ -218,7 +227,11 @@ impl Planner<'_> {
             };
             Ok(AckItem { offset, status, lease, error: ack.error.as_deref() })
         }))?;
-        Ok(settle(&state, self.options(cursor.partition.queue), self.now_us, &items))
+        let mut settled = settle(&state, self.options(cursor.partition.queue), self.now_us, &items);
+        if splits && settled.released {
+            settled.state.isolated_end = state.isolated_end.max(state.batch_end);
+        }
+        Ok(settled)
     }
 
     /// Finds transaction ids among the messages that were delivered to a group and not settled.

@@ -14,12 +14,16 @@ use crate::types::DeadLetterReason;
 impl Planner<'_> {
     /// Dead-letters the cursor's next message if it has reached the limit. Returns whether the next
     /// pop may take only one message. The cursor must have no live lease.
-    pub(super) fn apply_delivery_limit(&mut self, cursor: CursorRef) -> Plan<bool> {
+    pub(super) fn apply_delivery_limit(
+        &mut self,
+        cursor: CursorRef,
+        omits_batch: bool,
+    ) -> Plan<bool> {
         let limit = self.options(cursor.partition.queue).max_deliveries as i32;
-        if limit == 0 {
-            return Ok(false);
-        }
         let mut state = self.cache.cursor(cursor);
+        if limit == 0 {
+            return Ok(state.committed < self.isolated_end(cursor, omits_batch));
+        }
         let unsettled = self.delivered_range(cursor);
         let offset = unsettled.start;
         if state.attempts >= limit
@@ -42,15 +46,17 @@ impl Planner<'_> {
             state = settle::expire(&state, offset + 1, self.now_us);
             self.move_cursor(cursor, state);
         }
-        Ok(state.committed < self.isolated_end(cursor))
+        Ok(state.committed < self.isolated_end(cursor, omits_batch))
     }
 
     /// The offset before which the next pops deliver messages one at a time. It is extended over
-    /// the last delivery if that lease expired or the limit is about to be reached.
-    pub(super) fn isolated_end(&self, cursor: CursorRef) -> i64 {
+    /// the last delivery if that lease expired or the limit is about to be reached. Without a limit,
+    /// it applies only to a pop that has left out `batch`.
+    pub(super) fn isolated_end(&self, cursor: CursorRef, omits_batch: bool) -> i64 {
         let limit = self.options(cursor.partition.queue).max_deliveries as i32;
         let state = self.cache.cursor(cursor);
         match limit {
+            0 if omits_batch => state.isolated_end,
             0 => 0,
             _ if state.lease_id.is_some() || state.attempts >= (limit - 1).max(1) => {
                 state.isolated_end.max(state.batch_end)

@@ -396,6 +396,10 @@ impl Planner<'_> {
             if let Some(lease_id) = state.lease_id {
                 consumers.push(ConsumerEvent::Leased { lease_id, until_us: state.lease_until_us });
             }
+            if let Some(lease_id) = before.lease_id.filter(|&id| state.lease_id != Some(id)) {
+                let is_settled = state.committed >= before.batch_end;
+                self.cache.autopilot.on_released(self.now_us, lease_id, is_settled);
+            }
             let lease_ended = before.is_leased(self.now_us) && state.lease_id.is_none();
             if lease_ended {
                 self.cache.record_use(cursor.partition.queue);

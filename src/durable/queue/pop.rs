@@ -16,8 +16,10 @@ use uuid::Uuid;
 use super::batch::BATCH_EXPIRY_WORK;
 use super::planner::{Blocked, Plan, Planner};
 use super::read::Messages;
+use crate::cache::autopilot::{GroupKey, Lease};
 use crate::cache::{CursorRef, Load, PartitionRef, QueueKey};
 use crate::queue_meter::ConsumerEvent;
+use crate::status::PopSource;
 use crate::storage::lease_id::{LeaseScope, new_lease_id};
 use crate::storage::{BacklogScan, CursorState, LeasedCursor, PartitionLookup, SegmentRead};
 use crate::types::{PartitionClaim, Pop, PopTarget, Popped, STREAM_GROUP_PREFIX};
@@ -63,6 +65,11 @@ pub(super) struct Selection {
     /// When a long poll arrived.
     waiting_since_us: Option<i64>,
     auto_ack: bool,
+    omits_batch: bool,
+    /// The number of workers that share the ready partitions, until the pop's share has been applied.
+    workers: Option<usize>,
+    /// For a discovery, the number of other queues that may have messages.
+    pub(super) other_ready: usize,
     /// A partition's messages end before a repeated transaction id, so waiting cannot add any.
     has_repeated_id: bool,
 }
@@ -81,6 +88,14 @@ impl Selection {
 
     fn has_full_batch(&self) -> bool {
         self.messages_left <= 0 || self.bytes_left == 0
+    }
+
+    /// Limits the pop to its share of the `ready` partitions.
+    fn take_share(&mut self, ready: usize) {
+        if let Some(workers) = self.workers.take() {
+            let share = (ready + self.other_ready).div_ceil(workers);
+            self.partitions_left = self.partitions_left.min(share.max(1));
+        }
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -110,8 +125,12 @@ impl Planner<'_> {
             conflation: None,
             waiting_since_us: pop.wait_ms.map(|_| wait_us.start),
             auto_ack: pop.auto_ack,
+            omits_batch: pop.omits_batch,
+            workers: None,
+            other_ready: 0,
             has_repeated_id: false,
         };
+        let sized_group = pop.autopilot.then(|| self.apply_autopilot(pop, &mut selection));
         self.scratch.pop_expiry_work.get_or_insert(0);
         let queue = self.select(pop, &mut selection)?;
         self.finish_validation()?;
@@ -138,7 +157,29 @@ impl Planner<'_> {
             return Ok(PopOutcome::Filling { until_us });
         }
         let queue = queue.map(|queue| self.cache.queue(queue).name.clone());
-        Ok(PopOutcome::Done(self.take(pop, queue, selection)))
+        Ok(PopOutcome::Done(self.take(pop, queue, selection, sized_group)))
+    }
+
+    /// Lowers the limits that the pop has left out.
+    fn apply_autopilot(&mut self, pop: &Pop, selection: &mut Selection) -> GroupKey {
+        let label = |label: &Option<Box<str>>| label.as_deref().unwrap_or_default().into();
+        let source = match &pop.target {
+            PopTarget::Queue(queue) | PopTarget::Partition { queue, .. } => {
+                PopSource::Queue(self.tenant, (**queue).into())
+            }
+            PopTarget::Discovery { namespace, task, .. } => {
+                PopSource::Labels(self.tenant, label(namespace), label(task))
+            }
+        };
+        let key = self.cache.autopilot.key((&source, &pop.group));
+        let size =
+            self.cache.autopilot.size(self.now_us, key, self.settings.waiting.count(&source));
+        // Without a lease, there is no speed to measure and no deadline to miss.
+        if pop.omits_batch && !pop.auto_ack {
+            selection.messages_left = selection.messages_left.min(size.batch);
+        }
+        selection.workers = pop.omits_partitions.then_some(size.workers);
+        key
     }
 
     /// Fills `selection` from the pop's target. Returns the queue, unless the pop is a discovery.
@@ -181,6 +222,9 @@ impl Planner<'_> {
             selection.is_blocked |= after.is_empty();
             let scan = BacklogScan { queue_id: self.cache.queue(queue).id(), group_id, after };
             self.needs.loads.push(Load::Backlog(queue, scan));
+        }
+        if selection.workers.is_some() {
+            selection.take_share(self.cache.queue_mut(queue).ready_set(group_id).len());
         }
         let mut kept = 0;
         'search: while !selection.is_complete() {
@@ -277,7 +321,7 @@ impl Planner<'_> {
         }
         self.trim_overflow(partition.queue)?;
         let is_conflated = self.is_conflated(cursor);
-        let is_isolated = self.apply_delivery_limit(cursor)?;
+        let is_isolated = self.apply_delivery_limit(cursor, selection.omits_batch)?;
         if is_isolated && !selection.picks.is_empty() {
             return Ok(true);
         }
@@ -367,6 +411,7 @@ impl Planner<'_> {
         pop: &Pop,
         queue: Option<Arc<str>>,
         selection: Selection,
+        sized_group: Option<GroupKey>,
     ) -> Result<Popped, RequestError> {
         let charge = self
             .settings
@@ -388,19 +433,34 @@ impl Planner<'_> {
         if let Some(error) = first_error.filter(|_| picks.is_empty()) {
             return Err(error);
         }
+        let messages = picks.iter().map(|(_, messages)| messages.count()).sum();
+        let is_alone = messages == 1;
         let lease_id = picks.first().filter(|_| !pop.auto_ack).map(|(first, _)| {
             let lease_id = new_lease_id(LeaseScope {
                 group_id: first.group_id,
                 is_multi_queue: queue.is_none(),
+                is_splittable: pop.omits_batch && !is_alone,
             });
             let leased = picks.iter().map(|(one, _)| LeasedCursor {
                 partition_id: one.partition.id,
                 group_id: one.group_id,
             });
             self.cache.insert_lease(lease_id, leased.collect());
+            if let Some(group) = sized_group {
+                let (start_us, end_us) =
+                    (self.now_us, self.new_lease_end_us(pop, first.partition.queue));
+                let lease = Lease {
+                    group,
+                    start_us,
+                    end_us,
+                    messages,
+                    cursors: picks.len(),
+                    has_failed: false,
+                };
+                self.cache.autopilot.on_leased(lease_id, lease);
+            }
             lease_id
         });
-        let is_alone = matches!(&picks[..], [(_, messages)] if messages.count() == 1);
         let claims = picks
             .into_iter()
             .map(|(cursor, messages)| self.claim(pop, lease_id, cursor, messages, is_alone));
@@ -412,6 +472,10 @@ impl Planner<'_> {
             charge,
             conflation,
         })
+    }
+
+    fn new_lease_end_us(&self, pop: &Pop, queue: QueueKey) -> i64 {
+        self.now_us + i64::from(pop.lease_s.unwrap_or(self.options(queue).lease_s)) * 1_000_000
     }
 
     /// Advances or leases one cursor for the selected messages. `is_alone` means that the pop
@@ -434,17 +498,16 @@ impl Planner<'_> {
                 before.attempts = 0;
             }
         }
-        before.isolated_end = self.isolated_end(cursor);
+        before.isolated_end = self.isolated_end(cursor, pop.omits_batch);
         // A message that `maxDeliveries` redelivers on its own was already delivered in a batch.
         let attempts = before.attempts.max(i32::from(end <= before.isolated_end)).saturating_add(1);
-        let lease_s = pop.lease_s.unwrap_or(self.options(cursor.partition.queue).lease_s);
         let is_repeated = start < before.batch_end && before.delivered_us > 0;
         let state = match lease_id {
             Some(_) => CursorState {
                 committed: start,
                 batch_end: end,
                 lease_id,
-                lease_until_us: self.now_us + i64::from(lease_s) * 1_000_000,
+                lease_until_us: self.new_lease_end_us(pop, cursor.partition.queue),
                 attempts,
                 held_until_us: 0,
                 delivered_us: if is_repeated { before.delivered_us } else { self.now_us },

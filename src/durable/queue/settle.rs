@@ -16,6 +16,8 @@ use crate::types::{AckError, AckStatus, DeadLetterReason, QueueOptions};
 /// A cursor stores this much of an error, which keeps its row small.
 const ERROR_CHARS_MAX: usize = 400;
 
+const BACKOFF_MS_MAX: u32 = 60_000;
+
 /// An ack whose transaction id has been resolved to an offset.
 #[derive(Clone, Debug)]
 pub(crate) struct AckItem<'a> {
@@ -216,8 +218,9 @@ fn fail(
         return;
     }
     if i64::from(state.retries) < i64::from(options.retry_limit) {
+        let delay_ms = options.retry_delay_ms.unwrap_or(backoff_ms(state.retries));
         state.retries += 1;
-        if let Some(delay_ms) = options.retry_delay_ms {
+        if delay_ms > 0 {
             state.held_until_us = now_us + i64::from(delay_ms) * 1_000;
         }
         return;
@@ -233,6 +236,15 @@ fn fail(
         options,
         items,
     );
+}
+
+/// The pause before a retry that follows `retries` others: none, and then 1 s, 2 s, 4 s and so on.
+/// The SDKs expect the first retry at once.
+fn backoff_ms(retries: i32) -> u32 {
+    match retries {
+        ..=0 => 0,
+        _ => (1_000 << (retries - 1).min(16)).min(BACKOFF_MS_MAX),
+    }
 }
 
 fn validate(before: &CursorState, now_us: i64, item: &AckItem<'_>) -> ItemResult {
@@ -461,6 +473,20 @@ mod tests {
         assert_eq!(settled.outcomes[0].error, Some(AckError::Unresolved));
         assert_eq!(settled.outcomes[1].error, Some(AckError::NotDelivered));
         assert_eq!(settled.state, leased());
+    }
+
+    #[test]
+    fn retries_back_off_unless_the_delay_is_set() {
+        let delays_s = |retry_delay_ms| {
+            [0, 1, 2, 3, 6, 7, 999].map(|retries| {
+                let options = QueueOptions { retry_delay_ms, ..options(1_000) };
+                let before = CursorState { retries, ..leased() };
+                let settled = settle(&before, &options, NOW, &[item(10, AckStatus::Failed)]);
+                (settled.state.held_until_us - NOW).max(0) / 1_000_000
+            })
+        };
+        assert_eq!(delays_s(None), [0, 1, 2, 4, 32, 60, 60]);
+        assert_eq!([delays_s(Some(0)), delays_s(Some(5_000))], [[0; 7], [5; 7]]);
     }
 
     #[test]

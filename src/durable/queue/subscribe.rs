@@ -140,6 +140,7 @@ impl Planner<'_> {
     pub(super) fn select_by_discovery(&mut self, pop: &Pop, selection: &mut Selection) -> Plan<()> {
         let key = self.open_discovery(pop)?;
         let labels = selector_of(self.tenant, pop).map(|one| (one.namespace, one.task));
+        selection.other_ready = self.cache.discovery(key).ready.len().saturating_sub(1);
         let mut kept = 0;
         let mut examined = 0;
         let mut lock_holder = None;

@@ -128,7 +128,11 @@ impl Planner<'_> {
             let status = self.claimable(source.as_ref()).map(|cursor| {
                 let group_id = cursor.group_id;
                 lease_id.get_or_insert_with(|| {
-                    new_lease_id(LeaseScope { group_id, is_multi_queue: false })
+                    new_lease_id(LeaseScope {
+                        group_id,
+                        is_multi_queue: false,
+                        is_splittable: false,
+                    })
                 });
                 leased.push(LeasedCursor { partition_id: cursor.partition.id, group_id });
                 self.move_cursor(

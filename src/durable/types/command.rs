@@ -237,7 +237,10 @@ pub struct Pop {
     pub batch: u32,
     /// Maximum number of partitions to claim, 1 to 256.
     pub partitions: u32,
-    /// The client lets the broker choose omitted limits; the response reports them.
+    /// Whether the client has left out `batch`. It then need not get a failed batch back whole.
+    pub omits_batch: bool,
+    pub omits_partitions: bool,
+    /// The broker may lower the omitted limits, and the response reports the highest.
     pub autopilot: bool,
     /// Long-poll timeout; `None` returns immediately.
     pub wait_ms: Option<u64>,

@@ -16,8 +16,8 @@ pub struct QueueOptions {
     pub lease_s: u32,
     /// `retryLimit`: failed deliveries allowed before a message is dead-lettered or dropped.
     pub retry_limit: u32,
-    /// `retryDelay`: how long a failure pauses the group on that partition. If unset there is no
-    /// pause, although the API reports 1,000.
+    /// `retryDelay`: how long a failure pauses the group on that partition. If unset, the pause
+    /// grows with each retry, and the API reports 1,000.
     pub retry_delay_ms: Option<u32>,
     /// `deadLetterQueue`.
     pub dead_letter_queue: bool,

@@ -269,6 +269,8 @@ mod tests {
             group: "g".into(),
             batch: 1,
             partitions: 1,
+            omits_batch: false,
+            omits_partitions: false,
             autopilot: false,
             wait_ms,
             auto_ack: false,

@@ -2,6 +2,7 @@
 
 mod access;
 mod auth;
+mod autopilot;
 mod clock;
 mod conflation;
 mod deletion;

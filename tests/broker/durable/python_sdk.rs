@@ -39,6 +39,11 @@ fn python_sdk_works() {
 }
 
 #[test]
+fn jobs_work_with_the_default_options() {
+    assert!(run("tests/clients/jobs.py", &Fixture::shared().broker).ends_with("ok\n"));
+}
+
+#[test]
 fn booking_example_works() {
     let output = run("examples/booking.py", &Fixture::shared().broker);
     let expected = "ada: held\nada: confirmed\nbob: held\nbob: expired\nbob: refunded\n";

@@ -305,6 +305,8 @@ fn pop(target: &str) -> Pop {
         group: "g".into(),
         batch: 100,
         partitions: 100,
+        omits_batch: false,
+        omits_partitions: false,
         autopilot: false,
         wait_ms: None,
         auto_ack: false,

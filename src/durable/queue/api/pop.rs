@@ -98,6 +98,8 @@ fn decode(
     let waits = flag("wait", wait)?;
     let auto_ack = flag("autoAck", auto_ack)?;
     Ok(Pop {
+        omits_batch: batch.is_none(),
+        omits_partitions: partitions.is_none(),
         target: match target {
             Some(target) => target,
             None => discovery(namespace, task)?,
@@ -188,7 +190,7 @@ fn lease_seconds(text: Option<Cow<'_, str>>) -> Result<Option<u32>, ApiError> {
     }
 }
 
-/// The effective limits of a pop, reported to clients that set `autopilot`.
+/// The upper limits of a pop, reported to clients that set `autopilot`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Autopilot {
     pub(crate) partitions: u32,

@@ -34,7 +34,7 @@ pub(crate) struct PopParams {
     batch: Option<u32>,
     /// The maximum number of partitions to lease. Defaults to 1.
     partitions: Option<u32>,
-    /// Makes `partitions` default to 64, and reports the values used.
+    /// Lets the broker choose an omitted `batch` (up to 200) and `partitions` (up to 64).
     autopilot: Option<bool>,
     /// Long-polls if there is no message.
     wait: Option<bool>,

@@ -24,7 +24,7 @@ const DURABLE_FIELDS = {
   Delivery: [
     seconds("leaseTime", "Lease", { empty: "Default: 5 min", min: 1 }),
     count("retryLimit", "Retries after a failure", { empty: "Default: 3", max: 1_000_000 }),
-    milliseconds("retryDelay", "Pause after a failure", { empty: "None, or 1 s", max: MILLISECONDS.days, hint: "The broker reports an unset pause as 1 s. Enter 0 for none." }),
+    milliseconds("retryDelay", "Pause after a failure", { empty: "Growing, or 1 s", max: MILLISECONDS.days, hint: "An unset pause grows with each retry, and is reported as 1 s. Enter 0 for none." }),
     count("maxDeliveries", "Maximum deliveries", { empty: "Unlimited", max: 1_000_000, hint: "Includes expired leases." }),
     {
       name: "deadLetterQueue",

@@ -186,8 +186,11 @@ fn discovery_lease_is_found_in_all_queues() {
     let (mut fixture, _) = Fixture::with_partitions(0);
     let groups = [QUEUE, "other"].map(|queue| fixture.register(queue, "g", StartPosition::All));
     for (is_multi_queue, expected) in [(false, 1), (true, 2)] {
-        let id =
-            lease_id::new_lease_id(lease_id::LeaseScope { group_id: groups[0], is_multi_queue });
+        let id = lease_id::new_lease_id(lease_id::LeaseScope {
+            group_id: groups[0],
+            is_multi_queue,
+            is_splittable: false,
+        });
         for group in groups {
             fixture.set_cursor(group, 70, CursorState { lease_id: Some(id), ..LEASED });
             fixture.set_cursor(group, 71, LEASED);

@@ -1,0 +1,109 @@
+"""Runs jobs with the published Python SDK's `consume` and its default options.
+
+usage: jobs.py URL; prints `ok` at the end.
+"""
+
+import asyncio
+import collections
+import sys
+import time
+import uuid
+
+from queen import Queen
+
+
+class Jobs:
+    """A queue of numbered jobs, and what its workers have done with them."""
+
+    def __init__(self, queen, count, partitions):
+        self.queen, self.count, self.partitions = queen, count, partitions
+        self.name = f"jobs-{uuid.uuid4().hex[:8]}"
+        self.executions = 0
+        self.done = []
+        self.by_worker = collections.Counter()
+
+    async def dead_letters(self):
+        result = await self.queen.queue(self.name).dlq().limit(100).get()
+        return [letter["data"]["n"] for letter in result["messages"]]
+
+    async def run(self, work, *, workers=1, each=False, **options):
+        """Returns once every job is done or dead-lettered."""
+        queue = lambda: self.queen.queue(self.name)
+        if options:
+            await queue().config(options).create()
+        await queue().push(
+            [{"data": {"n": n}, "partition": f"p{n % self.partitions}"} for n in range(self.count)]
+        )
+
+        async def consume(worker):
+            async def handle(messages):
+                numbers = [it["data"]["n"] for it in ([messages] if each else messages)]
+                self.executions += len(numbers)
+                for number in numbers:
+                    await work(number)
+                self.done += numbers
+                self.by_worker[worker] += len(numbers)
+
+            await (queue().each() if each else queue()).consume(handle)
+
+        tasks = [asyncio.create_task(consume(worker)) for worker in range(workers)]
+        while len(set(self.done)) + len(await self.dead_letters()) < self.count:
+            await asyncio.sleep(0.1)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def workers_share_the_jobs(queen):
+    jobs = Jobs(queen, 50, partitions=50)
+    await jobs.run(lambda _: asyncio.sleep(0.5), workers=10)
+    assert len(jobs.by_worker) == 10 and max(jobs.by_worker.values()) <= 12, jobs.by_worker
+
+
+async def slow_jobs_run_once_and_in_order(queen, partitions, each):
+    # Together, the jobs take longer than their lease.
+    jobs = Jobs(queen, 60, partitions)
+    await jobs.run(lambda _: asyncio.sleep(0.1), workers=3, each=each, lease_time=5)
+    assert jobs.executions == 60, jobs.executions
+    for partition in range(partitions):
+        numbers = [number for number in jobs.done if number % partitions == partition]
+        assert numbers == sorted(numbers), numbers
+
+
+async def one_bad_job_is_one_dead_letter(queen, partitions):
+    async def work(number):
+        if number == 60:
+            raise ValueError("bad job")
+
+    jobs = Jobs(queen, 100, partitions)
+    await jobs.run(work)
+    assert await jobs.dead_letters() == [60] and len(jobs.done) == 99
+    assert jobs.executions < 250, jobs.executions
+
+
+async def outage_causes_no_dead_letters(queen, each):
+    first_call = []
+
+    async def work(_):
+        first_call.append(time.monotonic())
+        if time.monotonic() < first_call[0] + 2:
+            raise RuntimeError("the dependency is down")
+
+    jobs = Jobs(queen, 100, partitions=4)
+    await jobs.run(work, workers=2, each=each)
+    assert await jobs.dead_letters() == []
+
+
+async def main(url):
+    async with Queen(url) as queen:
+        await asyncio.wait_for(workers_share_the_jobs(queen), 60)
+        cases = [
+            *(slow_jobs_run_once_and_in_order(queen, *it) for it in [(1, False), (15, True)]),
+            *(one_bad_job_is_one_dead_letter(queen, partitions) for partitions in (1, 100)),
+            *(outage_causes_no_dead_letters(queen, each) for each in (False, True)),
+        ]
+        await asyncio.wait_for(asyncio.gather(*cases), 90)
+    print("ok")
+
+
+asyncio.run(main(sys.argv[1]))

@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
-use std::net::Shutdown;
+use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 
 use bytes::BytesMut;
@@ -68,6 +68,11 @@ impl Stream {
             socket: Socket::Tls(Box::new(tls)),
             poll_abandoned: Cell::new(false),
         }
+    }
+
+    /// `None` if the connection has been reset.
+    pub fn peer_address(&self) -> Option<SocketAddr> {
+        SockRef::from(self).peer_addr().ok()?.as_socket()
     }
 
     pub fn tls(&self) -> Option<&TlsStream> {

@@ -51,6 +51,9 @@ pub struct Member {
     pub label: Option<Box<str>>,
     /// The subject of its session's token.
     pub subject: Option<Arc<str>>,
+    /// For a worker, its client as `name (address)` or `address`. Only operators may see this, so
+    /// the listing omits it.
+    pub client: Option<Box<str>>,
 }
 
 /// What the watchers of a queue's members learn.
@@ -62,12 +65,14 @@ pub(crate) enum MemberChange {
 
 impl Member {
     pub fn new(kind: MemberKind, label: Option<Box<str>>) -> Member {
-        Member { id: MemberId(Position::random_number().get()), kind, label, subject: None }
+        let id = MemberId(Position::random_number().get());
+        Member { id, kind, label, subject: None, client: None }
     }
 
-    /// The size of the label and the subject.
+    /// The size of the label, the subject and the client.
     pub(crate) fn text_bytes(&self) -> usize {
-        self.label.as_deref().map_or(0, str::len) + self.subject.as_deref().map_or(0, str::len)
+        let texts = [self.label.as_deref(), self.subject.as_deref(), self.client.as_deref()];
+        texts.into_iter().flatten().map(str::len).sum()
     }
 }
 

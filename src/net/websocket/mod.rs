@@ -12,6 +12,7 @@ pub use reader::{Message, ReadEnd, Reader};
 
 use std::cell::{Cell, RefCell};
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -121,6 +122,11 @@ impl<D> WebSocket<D> {
             write_pace: Cell::new(None),
             _permit: permit,
         }
+    }
+
+    /// `None` if the connection has been reset.
+    pub fn peer_address(&self) -> Option<SocketAddr> {
+        self.stream.peer_address()
     }
 
     /// Charges further messages, in both directions, to `tenant`.

@@ -20,6 +20,7 @@ use queen_types::{QueueName, RequestError, limits};
 pub const RECONNECT: &str = r#"{"op":"reconnect"}"#;
 
 const BROADCAST_BYTES_MAX: usize = 64;
+const CLIENT_NAME_BYTES_MAX: usize = 128;
 
 /// A frame from the client.
 #[derive(Debug)]
@@ -35,6 +36,7 @@ pub enum Operation {
         token: Option<String>,
         tenant: Option<String>,
         is_browser: bool,
+        names: Box<ClientNames>,
     },
     Renew {
         token: String,
@@ -56,6 +58,15 @@ pub enum Operation {
         queue: QueueName<'static>,
         range: MemberRange,
     },
+}
+
+/// How a client describes itself in `connect`. None of it is verified.
+#[derive(Debug)]
+pub struct ClientNames {
+    pub name: Option<Box<str>>,
+    pub library: Option<Box<str>>,
+    /// The version of the library.
+    pub version: Option<Box<str>>,
 }
 
 /// A valid `serve` frame.
@@ -91,6 +102,9 @@ frame_fields!(ConnectFields {
     token: Option<String>,
     tenant: Option<String>,
     browser: Option<bool>,
+    name: Option<String>,
+    library: Option<String>,
+    library_version: Option<String>,
 });
 frame_fields!(RenewFields { token: String });
 frame_fields!(NoFields {});
@@ -193,8 +207,14 @@ fn operation(op: &str, id: Option<u32>, text: &str) -> Result<Operation, Request
     let clamp = |credit: Option<u64>| credit.unwrap_or(0).min(limits::CREDIT_MAX.into()) as u32;
     Ok(match op {
         "connect" => {
-            let ConnectFields { token, tenant, browser, .. } = parse(text)?;
-            Operation::Connect { token, tenant, is_browser: browser.unwrap_or(false) }
+            let ConnectFields { token, tenant, browser, name, library, library_version, .. } =
+                parse(text)?;
+            let names = Box::new(ClientNames {
+                name: client_name("name", name)?,
+                library: client_name("library", library)?,
+                version: client_name("libraryVersion", library_version)?,
+            });
+            Operation::Connect { token, tenant, is_browser: browser.unwrap_or(false), names }
         }
         "renew" => Operation::Renew { token: parse::<RenewFields>(text)?.token },
         "ping" => parse(text).map(|NoFields { .. }| Operation::Ping)?,
@@ -234,6 +254,17 @@ fn operation(op: &str, id: Option<u32>, text: &str) -> Result<Operation, Request
             )));
         }
     })
+}
+
+fn client_name(field: &str, text: Option<String>) -> Result<Option<Box<str>>, RequestError> {
+    match text {
+        Some(text) if text.len() > CLIENT_NAME_BYTES_MAX || text.contains(char::is_control) => {
+            Err(RequestError::bad_request(format!(
+                "{field} must have at most {CLIENT_NAME_BYTES_MAX} bytes, and no control characters"
+            )))
+        }
+        text => Ok(text.filter(|text| !text.is_empty()).map(Box::from)),
+    }
 }
 
 fn serve(id: u32, fields: ServeFields<'_>) -> Result<Serve, RequestError> {

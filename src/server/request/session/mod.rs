@@ -9,6 +9,7 @@
 //! is therefore borrowed across a call into the core.
 
 mod calls;
+mod client;
 mod deliveries;
 mod end_users;
 mod identity;
@@ -24,6 +25,7 @@ use slab::Slab;
 
 use super::handler::RequestHandler;
 use calls::SessionCalls;
+use client::Client;
 use deliveries::UnfinishedTurn;
 pub(crate) use end_users::EndUsers;
 use end_users::UserQuota;
@@ -89,6 +91,8 @@ pub(super) struct Session {
     credentials: Cell<Option<Credentials>>,
     /// `None` until `connect` has succeeded.
     identity: RefCell<Option<Identity>>,
+    /// Set by `connect`.
+    client: OnceCell<Box<Client>>,
     /// Set for an end user. It is held until the socket is closed, which may have unsent output.
     quota: OnceCell<Box<UserQuota>>,
     calls: SessionCalls,
@@ -151,6 +155,7 @@ impl Sessions {
             reconnect_at: Cell::new(runtime::now().after_ms(RECONNECT_AGE_MS)),
             credentials: Cell::new(Some(credentials)),
             identity: RefCell::new(None),
+            client: OnceCell::new(),
             quota: OnceCell::new(),
             calls: SessionCalls::new(connections.connection_budget()),
             leaving: Leaving::default(),

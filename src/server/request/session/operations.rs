@@ -6,12 +6,13 @@ use std::sync::Arc;
 use bytes::BufMut;
 use hashbrown::HashMap;
 
+use super::client::Client;
 use super::{NOT_CONNECTED, STOPPING, Session};
 use crate::status::Database;
 use queen_api::{ApiError, Failure};
 use queen_auth::{Access, Action, Class};
 use queen_cluster::Membership;
-use queen_ephemeral::api::session::control::{self, Frame, Operation, Serve};
+use queen_ephemeral::api::session::control::{self, ClientNames, Frame, Operation, Serve};
 use queen_ephemeral::messaging::{Caller, NewSubscriber, NewWorker, SessionMember};
 use queen_ephemeral::types::{
     Body, CallKind, CallerEvent, Member, MemberRange, NewCall, Outcome, QueueAddress,
@@ -36,11 +37,11 @@ impl Session {
     }
 
     fn run(&self, id: Option<u32>, operation: Operation) -> Result<(), ApiError> {
-        if let Operation::Connect { token, tenant, is_browser } = operation {
+        if let Operation::Connect { token, tenant, is_browser, names } = operation {
             if is_browser {
                 self.socket.adapt_to_browser();
             }
-            return self.connect(id, token, tenant.as_deref());
+            return self.connect(id, token, tenant.as_deref(), *names);
         }
         let tenant = self.identity.borrow().as_ref().map(|identity| identity.tenant);
         let tenant = tenant.ok_or(RequestError::bad_request("the first frame must be connect"))?;
@@ -52,9 +53,10 @@ impl Session {
                     .iter()
                     .try_for_each(|it| it.principal().require(Access::ReadWrite))?;
                 let queue = self.admit_member(id, &queue)?;
+                let client = self.client.get().map(|client| client.description().into());
                 let worker = NewWorker {
                     queue,
-                    member: self.sign(member),
+                    member: Member { client, ..self.sign(member) },
                     slots,
                     busy,
                     broadcast,
@@ -90,6 +92,7 @@ impl Session {
         id: Option<u32>,
         token: Option<String>,
         tenant: Option<&str>,
+        names: ClientNames,
     ) -> Result<(), ApiError> {
         let handler = self.handler();
         let repeated = || RequestError::bad_request("the session is already connected");
@@ -103,6 +106,8 @@ impl Session {
         }
         self.calls.on_authenticated(identity.tenant);
         self.socket.set_tenant(identity.tenant);
+        let client = Client::new(runtime::now(), self.socket.peer_address(), names);
+        self.client.get_or_init(|| Box::new(client));
         self.identity.replace(Some(identity));
         self.deadline.set(None);
         let bytes_max = self.message_bytes_max();

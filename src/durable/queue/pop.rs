@@ -447,8 +447,9 @@ impl Planner<'_> {
             });
             self.cache.insert_lease(lease_id, leased.collect());
             if let Some(group) = sized_group {
+                let lease_s = pop.lease_s.unwrap_or(self.options(first.partition.queue).lease_s);
                 let (start_us, end_us) =
-                    (self.now_us, self.new_lease_end_us(pop, first.partition.queue));
+                    (self.now_us, self.now_us + i64::from(lease_s) * 1_000_000);
                 let lease = Lease {
                     group,
                     start_us,
@@ -474,10 +475,6 @@ impl Planner<'_> {
         })
     }
 
-    fn new_lease_end_us(&self, pop: &Pop, queue: QueueKey) -> i64 {
-        self.now_us + i64::from(pop.lease_s.unwrap_or(self.options(queue).lease_s)) * 1_000_000
-    }
-
     /// Advances or leases one cursor for the selected messages. `is_alone` means that the pop
     /// delivers only one message in total.
     fn claim(
@@ -501,13 +498,15 @@ impl Planner<'_> {
         before.isolated_end = self.isolated_end(cursor, pop.omits_batch);
         // A message that `maxDeliveries` redelivers on its own was already delivered in a batch.
         let attempts = before.attempts.max(i32::from(end <= before.isolated_end)).saturating_add(1);
+        let lease_s = pop.lease_s.unwrap_or(self.options(cursor.partition.queue).lease_s);
         let is_repeated = start < before.batch_end && before.delivered_us > 0;
         let state = match lease_id {
             Some(_) => CursorState {
                 committed: start,
                 batch_end: end,
                 lease_id,
-                lease_until_us: self.new_lease_end_us(pop, cursor.partition.queue),
+                lease_until_us: self.now_us + i64::from(lease_s) * 1_000_000,
+                lease_s: lease_s.try_into().unwrap_or(i32::MAX),
                 attempts,
                 held_until_us: 0,
                 delivered_us: if is_repeated { before.delivered_us } else { self.now_us },

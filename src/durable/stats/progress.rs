@@ -17,7 +17,8 @@ const LAGGING_FACTOR: u32 = 5;
 /// Whether a consumer group keeps up. The first variant that applies is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
 pub enum GroupState {
-    /// In some partition, messages were delivered and none was acked for `QUEEN_STALL_MS`.
+    /// In some partition, messages were delivered and none was acked for `QUEEN_STALL_MS`. A first
+    /// delivery may also use all of its lease, without extensions.
     Stuck,
     /// Messages have been available for that long, and the group has received none.
     Idle,
@@ -87,9 +88,11 @@ impl Progress {
         let available = waited.min(since(number("created_us")?));
         let no_progress = available.min(since(number("acked_us")?));
         let is_idle = no_progress >= stall && since(number("delivered_us")?) >= stall;
-        let state = if is_idle {
+        // Nor is the time that a job has taken so far, if its lease allows for that.
+        let running = row.try_get::<_, Option<i64>>("running_us")?.map(since);
+        let state = if is_idle && running.is_none() {
             GroupState::Idle
-        } else if available > stall * LAGGING_FACTOR {
+        } else if available.saturating_sub(running.unwrap_or_default()) > stall * LAGGING_FACTOR {
             GroupState::Lagging
         } else {
             GroupState::Stable

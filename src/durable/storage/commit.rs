@@ -155,6 +155,7 @@ impl<'a> Statement<'a> {
             row.isolated_end,
             row.delivered_us,
             row.acked_us,
+            row.lease_s,
             writes.cursor_errors.get(&(*group_id, *partition_id)).map(|error| replace_nul(error)),
         ]);
         add!(self, "dead_letters.sql", writes.dead_letters, |row| [

@@ -431,6 +431,7 @@ fn cursors_of(rows: &[Row]) -> Result<Vec<(i64, CursorState)>, DbError> {
             batch_end: row.try_get("batch_end")?,
             lease_id: row.try_get("lease_id")?,
             lease_until_us: row.try_get("lease_until_us")?,
+            lease_s: row.try_get("lease_s")?,
             retries: row.try_get("retries")?,
             attempts: row.try_get("attempts")?,
             held_until_us: row.try_get("held_until_us")?,

@@ -195,6 +195,8 @@ pub struct CursorState {
     /// The lease on `committed..batch_end`.
     pub lease_id: Option<Uuid>,
     pub lease_until_us: i64,
+    /// The duration of the last lease that a pop has taken, without extensions, or 0.
+    pub lease_s: i32,
     /// Failures counted against the message at `committed`.
     pub retries: i32,
     /// Deliveries since `committed` last moved.

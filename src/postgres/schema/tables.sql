@@ -342,6 +342,7 @@ CREATE TABLE queen.durable_cursor (
   delivered_us bigint NOT NULL DEFAULT 0,
   acked_us bigint NOT NULL DEFAULT 0,
   last_error text,
+  lease_s integer NOT NULL DEFAULT 0,
   PRIMARY KEY (group_id, partition_id)
 ) WITH (
   fillfactor = 50,
@@ -357,6 +358,8 @@ COMMENT ON COLUMN queen.durable_cursor.batch_end IS
   'Exclusive end offset of the current or most recent lease.';
 COMMENT ON COLUMN queen.durable_cursor.lease_id IS
   'Lease on offsets from committed to batch_end; NULL if none.';
+COMMENT ON COLUMN queen.durable_cursor.lease_s IS
+  'The duration of the last lease that a pop has taken, without extensions, or 0.';
 COMMENT ON COLUMN queen.durable_cursor.held_until_us IS
   'Delivery is delayed until this time; 0 for no delay.';
 COMMENT ON COLUMN queen.durable_cursor.delivered_us IS

@@ -45,7 +45,7 @@ fn first_response_names_the_problems_worst_first() {
     });
     tenant.post("ack", ack).expect(200);
     push_durable(&tenant, "orders", 1_200);
-    tenant.pop("orders", "consumerGroup=billing&subscriptionMode=all&batch=1");
+    tenant.pop("orders", "consumerGroup=billing&subscriptionMode=all&batch=1&leaseSeconds=1");
     // This route does not wake the samplers.
     eventually_within(WAIT_TIMEOUT, "the group is stuck", || {
         tenant.get("consumer-groups").to_string().contains("Stuck")

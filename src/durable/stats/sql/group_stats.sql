@@ -5,9 +5,13 @@
 -- that the group has yet to consume, and `count_live` counts the unexpired messages from there. See
 -- queue_stats.sql for the access pattern.
 --
--- `blocking` is the message that has awaited an ack the longest, or else the oldest pending one, as
--- an array of 0 or 1 respectively, that time, its partition id, its offset and its
--- deliveries. An ack of earlier messages of the same delivery resets `attempts`, hence the minimum.
+-- A cursor `is_running` while it has a first delivery, and the lease that the pop asked for has not
+-- passed since that delivery or the last ack. Extensions do not count, because they can go on forever.
+--
+-- `blocking` is the message that has awaited an ack the longest, preferably one that is not running,
+-- or else the oldest pending one. It is an array of 0, 1 (running) or 2 (pending), that time, its
+-- partition id, its offset and its deliveries.
+-- An ack of earlier messages of the same delivery resets `attempts`, hence the minimum.
 -- $1 tenant, $2 limit, $3 offset, $4 queue (NULL: all), $5 permitted queues (NULL: all),
 -- $6 group (NULL: all), $7 and $8 the queue and group after which to start
 WITH clock AS MATERIALIZED (
@@ -48,15 +52,17 @@ WITH clock AS MATERIALIZED (
   FROM page CROSS JOIN clock
   CROSS JOIN LATERAL (
     SELECT stored.partition_id, stored.committed, stored.batch_end, stored.attempts,
-           stored.delivered_us, stored.acked_us,
+           stored.delivered_us, stored.acked_us, stored.lease_s,
            stored.lease_id IS NOT NULL AND stored.lease_until_us > clock.now_us AS is_leased
     FROM queen.durable_cursor AS stored WHERE stored.group_id = page.id OFFSET 0
   ) AS cur
 ), positions AS (
   SELECT page.id AS group_id, extents.*, cursors.batch_end, cursors.attempts, cursors.delivered_us, cursors.acked_us,
          cursors.partition_id IS NOT NULL AS is_stored, coalesce(cursors.is_leased, false) AS is_leased,
+         cursors.is_leased AND cursors.attempts <= 1
+           AND greatest(cursors.delivered_us, cursors.acked_us) + cursors.lease_s * 1000000::bigint > clock.now_us AS is_running,
          least(extents.next_offset, greatest(extents.first_offset, extents.expired_before, coalesce(cursors.committed, 0))) AS pending_from
-  FROM extents
+  FROM extents CROSS JOIN clock
   JOIN page ON page.queue = extents.queue
   LEFT JOIN cursors ON cursors.group_id = page.id AND cursors.partition_id = extents.id
 ), totals AS MATERIALIZED (
@@ -67,10 +73,11 @@ WITH clock AS MATERIALIZED (
          coalesce(max(clock.now_us - coalesce(first_pending.created_us, positions.newest_us))
                   FILTER (WHERE positions.next_offset > positions.pending_from), 0)::bigint AS lag_us,
          max(positions.delivered_us) AS delivered_us, max(positions.acked_us) AS acked_us,
+         min(greatest(positions.delivered_us, positions.acked_us)) FILTER (WHERE positions.is_running) AS running_us,
          min(CASE WHEN positions.batch_end > positions.pending_from AND positions.delivered_us > 0
-             THEN ARRAY[0, greatest(positions.delivered_us, positions.acked_us), positions.id,
+             THEN ARRAY[positions.is_running::integer, greatest(positions.delivered_us, positions.acked_us), positions.id,
                         positions.pending_from, greatest(positions.attempts, 1)]
-             ELSE ARRAY[1, coalesce(first_pending.created_us, positions.newest_us), positions.id,
+             ELSE ARRAY[2, coalesce(first_pending.created_us, positions.newest_us), positions.id,
                         positions.pending_from, 0]
              END) FILTER (WHERE positions.next_offset > positions.pending_from) AS blocking
   FROM positions CROSS JOIN clock
@@ -87,7 +94,7 @@ SELECT page.id, page.name, page.queue, page.mode, page.from_us, page.created_us,
        coalesce(totals.lagging_partitions, 0) AS lagging_partitions,
        coalesce(totals.lag, 0) AS lag, greatest(coalesce(totals.lag_us, 0), 0) AS lag_us,
        coalesce(totals.delivered_us, 0) AS delivered_us, coalesce(totals.acked_us, 0) AS acked_us,
-       CASE WHEN totals.blocking[1] = 0 THEN totals.blocking[2] END AS unacked_us,
+       CASE WHEN totals.blocking[1] = 0 THEN totals.blocking[2] END AS unacked_us, totals.running_us,
        totals.blocking[3] AS blocking_partition_id, totals.blocking[4] AS blocking_offset,
        coalesce(totals.blocking[5], 0) AS attempts,
        coalesce(queues.delay_s, 0) * 1000000 AS delay_us, clock.now_us

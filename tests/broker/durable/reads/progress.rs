@@ -76,6 +76,31 @@ fn states_are_right_after_a_restart() {
 }
 
 #[test]
+fn first_delivery_may_use_all_of_its_lease() {
+    let fixture = Arc::new(Fixture::start());
+    let queue = Queue::on(Arc::clone(&fixture), json!({"leaseTime": 3_600}));
+    queue.push("a", &Vec::from_iter(1..=12));
+    queue.push("b", &[13]);
+    let long = format!("batch=1&leaseSeconds={DAY_S}");
+    queue.pop("working", &long);
+    let lease_id = queue.pop("extending", "batch=1")[0]["leaseId"].take();
+    let extend = format!("/api/v1/lease/{}/extend", lease_id.as_str().unwrap());
+    fixture.broker.plain_client().post(&extend, &json!({"seconds": DAY_S})).expect(200);
+    let both = format!("batch=13&leaseSeconds={DAY_S}");
+    queue.ack("failing", &queue.pop("failing", &both), "retry");
+    assert_eq!(queue.pop("failing", &both).len(), 13);
+    queue.pop("mixed", &long);
+    queue.pop("mixed", "batch=1");
+
+    fixture.database.execute(&A_DAY_PASSES.replace("86400000000", "7200000000"));
+    let working = assert_state(&queue, "working", "Stable");
+    assert!(working["blocking"]["leasedUntil"].is_string(), "{working}");
+    for group in ["extending", "failing", "mixed"] {
+        assert_state(&queue, group, "Stuck");
+    }
+}
+
+#[test]
 fn blocking_message_has_its_own_attempts_and_error() {
     let queue = Queue::configured(json!({"retryLimit": 1}));
     queue.push("a", &[1, 2, 3]);

@@ -245,7 +245,7 @@ impl Finding<'_> {
             }
             Problem::Stuck { attempts: ..=1, .. } => {
                 "Inspect the blocking message and its worker. If jobs take this long, raise \
-                 QUEEN_STALL_MS."
+                 the lease time."
             }
             Problem::Stuck { .. } => {
                 "Inspect the blocking message, then fix the worker or seek past it."

@@ -229,6 +229,7 @@ fn cursor_at(offset: i64) -> CursorState {
 /// A cursor in which every field is set.
 const LEASED: CursorState = CursorState {
     isolated_end: 2,
+    lease_s: 30,
     delivered_us: START_US - 2,
     acked_us: START_US - 1,
     committed: 4,

@@ -30,6 +30,7 @@ const JSON_VALUE = { accepts: () => true };
 const CLIENT_OPTIONS = {
   token: TOKEN,
   tenant: STRING,
+  name: STRING,
   tls: OBJECT,
   shuffleUrls: BOOLEAN,
   maxPending: COUNT,

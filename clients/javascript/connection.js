@@ -65,11 +65,11 @@ export class Connection {
   };
 
   /** `onRejected` receives the error of a broker that rejects `connect`. */
-  constructor(urls, { token, tenant, tls, shuffleUrls, ...callbacks }, onRejected) {
+  constructor(urls, { token, tenant, name, tls, shuffleUrls, ...callbacks }, onRejected) {
     this.#brokers = [urls].flat().map(toBroker);
     if (!this.#brokers.length) throw new TypeError("expected at least one URL");
     if (shuffleUrls ?? true) shuffle(this.#brokers);
-    this.#settings = { tenant: tenant || undefined, tls };
+    this.#settings = { tenant: tenant || undefined, name, tls };
     this.#callbacks = callbacks;
     this.#onRejected = onRejected;
     if (typeof token !== "function") this.setToken(token);

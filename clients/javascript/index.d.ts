@@ -7,6 +7,8 @@ export interface ClientOptions {
   token?: string | (() => string | Promise<string>);
   /** The tenant, if the broker requires one and the token does not name it. */
   tenant?: string;
+  /** Identifies this client to operators, in the list of connections. At most 128 bytes. */
+  name?: string;
   /** Options of `tls.connect` for https URLs, for example `{ ca }`. Browsers ignore them. */
   tls?: object;
   /** Tries the URLs in a random order, so that clients spread over the brokers. Default: true. */

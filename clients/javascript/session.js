@@ -6,6 +6,7 @@ import { parseJson } from "./payloads.js";
 import { platform } from "./platform.js";
 
 const VERSION = 2;
+const LIBRARY = { library: "queen-javascript", libraryVersion: "0.2.0" };
 // A short batch lets the broker work on it while the client prepares the next.
 const BATCH_FRAMES = 32;
 // V8 stores larger integers less efficiently.
@@ -71,7 +72,7 @@ export class Session {
   #idleTicks = 0;
 
   /** `listener` has `onPing`, `onRetired` and `onClosed`. */
-  constructor({ url, proxy }, { token, tenant, tls }, timeoutMs, listener) {
+  constructor({ url, proxy }, { token, tenant, name, tls }, timeoutMs, listener) {
     this.host = new URL(url).host;
     this.#listener = listener;
     this.#connectTicks = Math.ceil(timeoutMs / TICK_MS);
@@ -86,6 +87,7 @@ export class Session {
     this.#timer = setInterval(() => this.#tick(), TICK_MS);
     this.closed = new Promise((resolve) => (this.#onClosed = resolve));
     const connect = { op: "connect", id: this.#nextId(), version: VERSION, token, tenant };
+    Object.assign(connect, LIBRARY, { name });
     if (platform.isBrowser) connect.browser = true;
     this.#socket.onopen = () => this.writeControl(connect);
     this.connected = this.#resultOf(connect.id).then(

@@ -9,6 +9,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::bench::BenchArgs;
+use super::connections::ConnectionsCommand;
 use super::cpus::CpusArgs;
 use super::queues::ListArgs;
 use super::status::Switch;
@@ -79,6 +80,11 @@ pub(super) enum Command {
     Members {
         /// Name of the ephemeral queue
         queue: String,
+    },
+    /// List the sessions of clients, or close one
+    Connections {
+        #[command(subcommand)]
+        command: Option<ConnectionsCommand>,
     },
     /// Send a request to an ephemeral queue and print the reply
     Request(RequestArgs),

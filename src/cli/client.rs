@@ -53,7 +53,12 @@ impl Options {
     /// The settings for a client of the Rust library.
     pub(super) fn library_options(&self) -> queen_rpc::Options {
         let (token, tenant) = (self.token.clone(), self.tenant.clone());
-        queen_rpc::Options { token, tenant, ..queen_rpc::Options::default() }
+        queen_rpc::Options {
+            token,
+            tenant,
+            name: Some("queen-cli".to_owned()),
+            ..queen_rpc::Options::default()
+        }
     }
 }
 

@@ -8,6 +8,7 @@ mod args;
 mod backup;
 mod bench;
 mod client;
+mod connections;
 mod cpus;
 mod invocation;
 mod json;
@@ -148,6 +149,7 @@ fn run(Cli { options, command }: Cli) -> CliResult {
         Command::Pop(args) => Signals::defer(|signals| pop::run(client, &args, signals)),
         Command::Tail(args) => messages::tail(client, &args),
         Command::Members { queue } => admin::members(client, &queue),
+        Command::Connections { command } => connections::run(client, command),
         Command::Request(args) => request_reply::request(client, &args),
         Command::Reply(args) => request_reply::reply(client, &args),
         Command::Bench(args) => Signals::defer(|signals| bench::run(client, &args, signals)),

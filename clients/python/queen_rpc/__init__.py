@@ -45,7 +45,8 @@ class Client:
     created at import time. At most `max_pending` requests and publishes are in progress for each
     queue; further ones wait. `tls` applies to https URLs. `on_connected(url)` and
     `on_disconnected(reason)` may be async. The URLs are tried in a random order, so that clients
-    spread over the brokers, unless `shuffle_urls` is false.
+    spread over the brokers, unless `shuffle_urls` is false. `name`, of at most 128 bytes,
+    identifies the client to operators in the list of connections.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class Client:
         *,
         token: str | None = None,
         tenant: str | None = None,
+        name: str | None = None,
         tls: SSLContext | None = None,
         shuffle_urls: bool = True,
         max_pending: int = 1024,
@@ -71,7 +73,7 @@ class Client:
         if tls is None and any(url.scheme == "https" for url in parsed):
             tls = create_default_context()
         self._settings = SimpleNamespace(
-            urls=parsed, tenant=tenant, tls=tls, max_pending=max_pending,
+            urls=parsed, tenant=tenant, name=name, tls=tls, max_pending=max_pending,
             shuffle_urls=shuffle_urls, proxies={url: select_proxy(url) for url in parsed},
             on_connected=on_connected, on_disconnected=on_disconnected,
         )

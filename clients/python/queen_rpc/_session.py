@@ -12,7 +12,7 @@ from time import time
 from orjson import dumps
 from picows import WSCloseCode, WSListener, WSMsgType, ws_connect
 
-from ._protocol import HEADER, VERSION, QueenError, decode, error_of, fail, log
+from ._protocol import HEADER, LIBRARY, VERSION, QueenError, decode, error_of, fail, log
 from ._transport import open_socket
 
 # Pings are also sent while input arrives, because those of the broker are behind that input.
@@ -80,6 +80,7 @@ class Session(WSListener):
             use_aiofastnet=False,
         )
         frame = {"version": VERSION, "token": self.token, "tenant": settings.tenant}
+        frame |= LIBRARY | {"name": settings.name}
         frame = {"op": "connect"} | {key: value for key, value in frame.items() if value}
         try:
             result = await self.execute(frame)

@@ -44,7 +44,11 @@ impl Opened {
     }
 }
 
-pub(crate) async fn open(broker: &Broker, credentials: &Credentials) -> Result<Opened, Error> {
+pub(crate) async fn open(
+    broker: &Broker,
+    credentials: &Credentials,
+    name: Option<&str>,
+) -> Result<Opened, Error> {
     fn failed(error: impl ToString) -> Error {
         Error::Unavailable(error.to_string())
     }
@@ -59,8 +63,10 @@ pub(crate) async fn open(broker: &Broker, credentials: &Credentials) -> Result<O
 
     let Credentials { token, tenant } = credentials;
     let version = control::VERSION;
-    let connect =
-        json!({"op": "connect", "id": 0, "version": version, "token": token, "tenant": tenant});
+    let connect = json!({
+        "op": "connect", "id": 0, "version": version, "token": token, "tenant": tenant,
+        "name": name, "library": "queen-rust", "libraryVersion": env!("CARGO_PKG_VERSION"),
+    });
     outbox::write(&mut vec![Outgoing::control(&connect)], &mut writer).await.map_err(failed)?;
     writer.flush().await.map_err(failed)?;
     reader.next_message().await.map_err(failed)?;

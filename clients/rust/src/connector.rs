@@ -161,7 +161,7 @@ impl Connector {
             let index = self.state().failovers % self.brokers.len();
             let (position, broker) = &self.brokers[index];
             let credentials = self.credentials();
-            let opened = connection::open(broker, &credentials);
+            let opened = connection::open(broker, &credentials, self.options.name.as_deref());
             let started = Instant::now();
             let opened = timeout(limit, opened).await;
             if !matches!(opened, Ok(Err(_))) {

@@ -43,8 +43,8 @@ impl<'a> Frame<'a> {
 
     /// Interprets the result of `connect`, and returns the size limit of a message.
     pub(crate) fn into_connected(self) -> Result<usize, Error> {
-        // The broker of version 0.2 does not know the field.
-        let is_old = self.code == "ephemeral_bad_request" && self.error.contains("version");
+        // The broker of version 0.2 does not know `version` or `library`.
+        let is_old = self.code == "ephemeral_bad_request" && self.error.contains("unknown field");
         if is_old || self.code == UNSUPPORTED_VERSION {
             let message = format!(
                 "the broker does not support version {VERSION} of the session protocol; use a \

@@ -61,6 +61,8 @@ pub struct Options {
     pub token: Option<String>,
     /// The tenant, as in the `x-queen-tenant` header.
     pub tenant: Option<String>,
+    /// Identifies this client to operators, in the list of connections. At most 128 bytes.
+    pub name: Option<String>,
     /// Certificates to trust for https URLs, instead of the system's.
     pub ca_pem: Option<Vec<u8>>,
     /// Tries the URLs in a random order, so that clients spread over the brokers. Default: true.
@@ -80,6 +82,7 @@ impl Default for Options {
         Options {
             token: None,
             tenant: None,
+            name: None,
             ca_pem: None,
             shuffle_urls: true,
             max_pending: 1024,

@@ -241,7 +241,15 @@ impl Messaging {
 
     /// The ids and queues of a session's members.
     pub fn members_of(&self, session: u32) -> impl Iterator<Item = (u32, &QueueAddress)> {
-        self.workers.of_session(session).chain(self.subscribers.of_session(session))
+        self.workers_of(session).chain(self.subscribers_of(session))
+    }
+
+    pub fn workers_of(&self, session: u32) -> impl Iterator<Item = (u32, &QueueAddress)> {
+        self.workers.of_session(session)
+    }
+
+    pub fn subscribers_of(&self, session: u32) -> impl Iterator<Item = (u32, &QueueAddress)> {
+        self.subscribers.of_session(session)
     }
 
     pub fn member_count(&self, session: u32) -> usize {

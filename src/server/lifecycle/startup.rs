@@ -25,7 +25,7 @@ use super::shutdown::{DrainGuard, StopSignals, WaitCanceller};
 use crate::core::frame::Frame;
 use crate::notifiers::CoreNotifiers;
 use crate::request::handler::HandlerParts;
-use crate::request::session::EndUsers;
+use crate::request::session::SharedSessionState;
 use crate::system::monitoring::{Monitor, Sources};
 use crate::{EngineHandle, ShardCore, Status};
 use queen_auth::{KeyStore, OriginPolicy, TokenVerifier};
@@ -344,7 +344,7 @@ fn core_parts(
     let shards = config.server.shards;
     let (metrics, monitor) = start_monitor(config, &shared)?;
     let count = ConnectionCount::new();
-    let end_users = Arc::new(EndUsers::new(config.user_limits));
+    let sessions = Arc::new(SharedSessionState::new(config.user_limits));
     let drain =
         Arc::new(Drain::new(shards.into(), config.server.drain_timeout_ms, shared.shutdown));
     shared.serving.store(true, Ordering::SeqCst);
@@ -392,7 +392,7 @@ fn core_parts(
                 notifiers: shared.notifiers.clone(),
                 tenancy: config.tenancy.header,
                 tokens: shared.tokens.clone(),
-                end_users: Arc::clone(&end_users),
+                sessions: Arc::clone(&sessions),
                 origins: origin_policy(config),
                 pop_default_timeout_ms: config.ephemeral.pop_default_timeout_ms,
                 timer_limits: config.durable.timer_limits,

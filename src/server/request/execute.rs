@@ -4,6 +4,7 @@
 use super::activity;
 use super::forwarding::unsupported;
 use super::handler::RequestHandler;
+use super::session::SessionDirectory;
 use crate::core::durable::no_database;
 use crate::core::frame::WorkerReply;
 use crate::core::{Outcome, Response, ShardCore};
@@ -33,6 +34,9 @@ impl Execution<'_> {
                 .map(Response::Ephemeral),
             Call::Listing(listing) => self.list_owned(&listing),
             Call::Activity(request) => activity::start(handler, request_id, tenant, *request),
+            Call::Connections(request) => {
+                SessionDirectory::start(handler, request_id, tenant, request)
+            }
             Call::Durable(command, _) if !handler.event_loop.core().has_engine() => {
                 let rejection = WorkerReply::Rejected(no_database(&handler.status));
                 Outcome::Ready(Response::Worker(rejection, DurableContext::of(&command)))

@@ -15,7 +15,7 @@ use super::forwarding::{ClusterHost, LeaderRequest, RelayRequest, Relays};
 use super::links::Links;
 use super::offload::{self, OffloadThreads, Prepared};
 use super::respond::{Responder, UnsentDelivery};
-use super::session::{EndUsers, Sessions};
+use super::session::{Sessions, SharedSessionState};
 use super::streamed::{self, Streamed};
 use super::verification::VerificationQueue;
 use crate::Status;
@@ -56,7 +56,7 @@ pub(crate) struct HandlerParts {
     pub(crate) tenancy: bool,
     /// `None` if authentication is disabled.
     pub(crate) tokens: Option<Arc<TokenVerifier>>,
-    pub(crate) end_users: Arc<EndUsers>,
+    pub(crate) sessions: Arc<SharedSessionState>,
     pub(crate) origins: OriginPolicy,
     /// The timeout of long polls that do not specify one.
     pub(crate) pop_default_timeout_ms: u64,
@@ -137,7 +137,7 @@ impl RequestHandler {
             monitor: parts.monitor,
             metrics: parts.metrics,
             verifications: VerificationQueue::default(),
-            sessions: Sessions::new(parts.end_users),
+            sessions: Sessions::new(parts.sessions),
             calls: HttpCalls::default(),
             links: Links::default(),
             offload,
@@ -272,8 +272,8 @@ impl RequestHandler {
             {
                 self.forward(tenant, LeaderRequest::new(route, request, call), request_id)
             }
-            Ok(Call::Activity(activity)) => {
-                let relayed = RelayRequest::for_activity(self, route, request, activity);
+            Ok(call @ (Call::Activity(_) | Call::Connections(_))) => {
+                let relayed = RelayRequest::for_activity(self, route, request, call);
                 self.relay(tenant, relayed, request_id);
                 Outcome::Pending
             }

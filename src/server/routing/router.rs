@@ -10,6 +10,7 @@ use super::scope;
 use crate::system::dashboard::{self, Asset};
 use crate::system::health;
 use crate::system::monitoring::activity::ActivityRequest;
+use crate::system::monitoring::connections::ConnectionsRequest;
 use crate::system::{BrokerView, LocalResponse};
 use queen_api::openapi::Doc;
 use queen_api::{ApiError, BodyBytes, ErrorEnvelope, ErrorKind, JsonResponse, Request};
@@ -72,6 +73,8 @@ pub(crate) enum Handler {
     Listing,
     /// Reads the sampled activity of every broker.
     Activity(fn(&Request<'_>) -> Result<ActivityRequest, ApiError>),
+    /// Examines the sessions of every core of every broker.
+    Connections(fn(&Request<'_>) -> Result<ConnectionsRequest, ApiError>),
     /// Runs on the leader's durable engine, which orders all writes.
     Durable(fn(&Request<'_>) -> Result<DurableCommand, ApiError>),
     /// A database read that runs on a query worker of the leader.
@@ -106,6 +109,7 @@ pub(crate) enum Call<'a> {
     RequestReply(Box<NewCall>),
     Listing(ListRequest),
     Activity(Box<ActivityRequest>),
+    Connections(Arc<ConnectionsRequest>),
     /// With the token's scope, against which the engine checks ids.
     Durable(DurableCommand, Option<Arc<Scope>>),
     Query(Box<dyn Query>, ErrorEnvelope),
@@ -140,6 +144,7 @@ impl Call<'_> {
             Call::RequestReply(call) => Call::RequestReply(call),
             Call::Listing(listing) => Call::Listing(listing),
             Call::Activity(request) => Call::Activity(request),
+            Call::Connections(request) => Call::Connections(request),
             Call::Durable(command, scope) => Call::Durable(command, scope),
             Call::Query(query, envelope) => Call::Query(query, envelope),
             Call::Policies(request) => Call::Policies(request),
@@ -327,6 +332,7 @@ impl Route {
                 Call::Listing(listing::decode(request)?)
             }
             Handler::Activity(decode) => Call::Activity(Box::new(decode(request)?)),
+            Handler::Connections(decode) => Call::Connections(Arc::new(decode(request)?)),
             Handler::Durable(decode) => {
                 let mut command = decode(request).map_err(wrap)?;
                 let scope = request.principal.scope();
@@ -534,6 +540,7 @@ impl Router {
             | Handler::RequestReply
             | Handler::Listing => Err(RequestError::bad_request(err.to_string()).into()),
             Handler::Activity(_)
+            | Handler::Connections(_)
             | Handler::Durable(_)
             | Handler::Query(_)
             | Handler::Policies(_) => {

@@ -7,12 +7,12 @@
 
 use super::openapi;
 use super::router::Handler::{
-    Activity, Dashboard, Durable, Ephemeral, EphemeralPush, Grants, Listing, Local, Pause,
-    PauseKvTimers, PeerLink, Policies, Query, RequestReply, Session, System,
+    Activity, Connections, Dashboard, Durable, Ephemeral, EphemeralPush, Grants, Listing, Local,
+    Pause, PauseKvTimers, PeerLink, Policies, Query, RequestReply, Session, System,
 };
 use super::router::{DELETE, GET, GET_NO_HEAD, POST, PUT, Route, public, route};
 use crate::system::monitoring::activity::{attention, listing, services};
-use crate::system::monitoring::{history, prometheus, summary};
+use crate::system::monitoring::{connections, history, prometheus, summary};
 use crate::system::{grants, health, members, probes};
 use queen_api::ErrorEnvelope;
 use queen_auth::Access::{Admin, Read, ReadWrite, Write};
@@ -122,6 +122,8 @@ pub(crate) static ROUTES: &[Route] = &[
     route(GET, "/api/v1/activity/services", Read, Activity(services::listing::decode)).doc(&services::listing::DOC),
     route(GET, "/api/v1/activity/topics", Read, Activity(listing::decode_topics)).doc(&listing::TOPICS),
     route(GET, "/api/v1/activity/attention", Read, Activity(attention::decode)).doc(&attention::DOC),
+    route(GET, "/api/v1/activity/connections", Admin, Connections(connections::decode_list)).doc(&connections::LIST),
+    route(DELETE, "/api/v1/activity/connections/{id}", Admin, Connections(connections::decode_close)).doc(&connections::CLOSE),
     route(GET, "/api/v1/analytics/system-metrics", Read, Local(history::system_metrics)).covers(QUEUES).doc(&history::DOC),
     route(GET, "/api/v1/analytics/worker-metrics", Read, Query(stats::overview::worker_metrics)).doc(&stats::overview::WORKER_METRICS),
     route(POST, "/api/v1/stats/refresh", Admin, Query(stats::overview::refresh)).doc(&stats::overview::REFRESH),

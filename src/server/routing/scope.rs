@@ -11,7 +11,11 @@ pub(super) fn check(scope: &Scope, route: &Route, call: &Call<'_>) -> Result<(),
             scope.permit(Class::Ephemeral, Action::Produce, &call.queue.name)
         }
         // These carry the scope, because they filter by it or must first resolve ids to names.
-        Call::Listing(_) | Call::Activity(_) | Call::Durable(..) | Call::Query(..) => Ok(()),
+        Call::Listing(_)
+        | Call::Activity(_)
+        | Call::Connections(_)
+        | Call::Durable(..)
+        | Call::Query(..) => Ok(()),
         // A session checks each frame.
         Call::Session => Ok(()),
         Call::Policies(_)

@@ -1,6 +1,7 @@
 //! The `/api/v1/activity` routes: queues with their rates, and what needs attention.
 
 mod attention;
+mod connections;
 mod queues;
 mod services;
 

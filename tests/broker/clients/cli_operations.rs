@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::cli::{Shell, on_database};
 use crate::support::token::SECRET;
-use crate::support::{Broker, BrokerBuilder, Server, eventually};
+use crate::support::{Broker, BrokerBuilder, Server, Session, eventually};
 
 /// Repeats a command until its output contains `expected`, and returns that output.
 fn wait_for(shell: &Shell, line: &str, expected: &str) -> String {
@@ -26,12 +26,25 @@ fn names(table: &str) -> Vec<&str> {
 }
 
 #[test]
+fn connection_is_listed_and_closed() {
+    let broker = BrokerBuilder::any().start();
+    let mut session = Session::connect(broker.plain_client(), json!({"name": "billing-3"}));
+    session.serve("quotes", json!({"slots": 1}));
+    let shell = Shell::at(&broker);
+    let row = shell.run(&[("connections list --search quot --json", 0, "billing-3")]);
+    let row: Value = serde_json::from_str(&row).unwrap();
+    let close = format!("connections close {}", row["id"].as_str().unwrap());
+    assert!(!shell.run(&[("connections list --search other", 0, "")]).contains("billing-3"));
+    shell.run(&[("connections", 0, "quotes"), (&close, 0, "Closed"), (&close, 3, "no such")]);
+}
+
+#[test]
 fn stuck_group_is_found_and_purged() {
     let database = Server::start().database();
     let broker = on_database(&database).set("QUEEN_STALL_MS", 1_000).start();
     let shell = Shell::at(&broker);
     shell.run(&[
-        ("queue configure it's leaseTime=600", 0, "Configured the durable queue it's."),
+        ("queue configure it's leaseTime=1", 0, "Configured the durable queue it's."),
         ("push it's < 1e999\n2", 0, "Pushed 2 messages"),
         ("timer schedule reminders later 1h 1", 0, ""),
         ("timer list", 0, "reminders"),

@@ -282,6 +282,7 @@ pub(crate) fn decode<'a>(
         call @ (Call::Ephemeral(_)
         | Call::Listing(_)
         | Call::Activity(_)
+        | Call::Connections(_)
         | Call::Durable(..)
         | Call::Query(..)) => Ok((request.tenant, call)),
         _ => Err(unsupported()),

@@ -18,6 +18,7 @@ use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use crate::request::respond::{Responder, UnsentDelivery};
 use crate::routing::router::{Call, Route};
 use crate::system::monitoring::activity::ActivityRequest;
+use crate::system::monitoring::connections::ConnectionsRequest;
 use queen_api::{BodyBytes, Request};
 use queen_cluster::{
     Decoded, Host, OwnerError, OwnerHost, OwnerRequest, PeerRequest, RemoteDelivery, Target,
@@ -74,6 +75,7 @@ enum Merge {
     },
     /// With the id of each part's broker.
     Activity(Box<ActivityRequest>, Vec<String>),
+    Connections(Arc<ConnectionsRequest>, Vec<String>),
 }
 
 /// An ephemeral request, encoded for the brokers that must execute it.
@@ -126,17 +128,17 @@ impl<'a> RelayRequest<'a> {
         handler: &RequestHandler,
         route: &Route,
         request: &Request<'_>,
-        activity: Box<ActivityRequest>,
+        call: Call<'_>,
     ) -> Self {
         let placement = handler.registry.placement();
         let peer_ids = placement.peers().map(|member| handler.cluster.member_id(member));
         let brokers = peer_ids.chain([handler.cluster.incarnation.clone()]).collect();
-        RelayRequest::for_all_brokers(
-            &placement,
-            route,
-            request,
-            Merge::Activity(activity, brokers),
-        )
+        let merge = match call {
+            Call::Activity(activity) => Merge::Activity(activity, brokers),
+            Call::Connections(connections) => Merge::Connections(connections, brokers),
+            _ => unreachable!("not a request to an activity route"),
+        };
+        RelayRequest::for_all_brokers(&placement, route, request, merge)
     }
 
     fn for_all_brokers(
@@ -228,11 +230,14 @@ impl Merge {
     }
 
     fn apply(&self, responses: &[EncodedResponse]) -> EncodedResponse {
+        let overloaded = || responses.iter().find(|response| response.status() == 429).cloned();
         match self {
             Merge::Listing { limit } => parts::merge_listings(responses, *limit),
             Merge::Activity(request, brokers) => {
-                let overloaded = responses.iter().find(|response| response.status() == 429);
-                overloaded.cloned().unwrap_or_else(|| request.merge(brokers, responses).encode())
+                overloaded().unwrap_or_else(|| request.merge(brokers, responses).encode())
+            }
+            Merge::Connections(request, brokers) => {
+                overloaded().unwrap_or_else(|| request.merge(brokers, responses))
             }
         }
     }
@@ -298,7 +303,7 @@ impl RequestHandler {
                 }
             }
             Destination::AllBrokers(targets, merge) => {
-                let is_activity = matches!(merge, Merge::Activity(..));
+                let is_activity = matches!(merge, Merge::Activity(..) | Merge::Connections(..));
                 let parts = Parts::Merged(merge, vec![None; targets.len()]);
                 let first_id = self.relays.borrow_mut().insert(request_id, parts);
                 for (id, target) in (first_id..).zip(targets) {

@@ -20,7 +20,7 @@ const COUNTERS: usize = UserLimit::MessageBytes as usize;
 
 /// The accounts of all end users. Only `connect` takes the lock.
 #[derive(Debug)]
-pub(crate) struct EndUsers {
+pub(super) struct EndUsers {
     limits: UserLimits,
     accounts: Mutex<Accounts>,
 }
@@ -49,7 +49,7 @@ pub(super) struct UserQuota {
 }
 
 impl EndUsers {
-    pub(crate) fn new(limits: UserLimits) -> EndUsers {
+    pub(super) fn new(limits: UserLimits) -> EndUsers {
         EndUsers { limits, accounts: Mutex::default() }
     }
 

@@ -80,6 +80,11 @@ impl Identity {
         self.token.as_ref().map_or(&UNCHECKED, |token| &token.principal)
     }
 
+    /// `None` if the session needs no token.
+    pub(super) fn role(&self) -> Option<Access> {
+        self.token.as_ref().map(|token| token.principal.level())
+    }
+
     pub(super) fn is_valid(&mut self, router: &Router) -> bool {
         match (&router.authenticator, &mut self.token) {
             (Some(authenticator), Some(token)) => authenticator.is_still_valid(token),

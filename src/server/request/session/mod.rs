@@ -11,6 +11,7 @@
 mod calls;
 mod client;
 mod deliveries;
+mod directory;
 mod end_users;
 mod identity;
 mod operations;
@@ -27,8 +28,8 @@ use super::handler::RequestHandler;
 use calls::SessionCalls;
 use client::Client;
 use deliveries::UnfinishedTurn;
-pub(crate) use end_users::EndUsers;
-use end_users::UserQuota;
+pub(crate) use directory::SessionDirectory;
+use end_users::{EndUsers, UserQuota};
 use identity::{Credentials, Identity};
 use operations::Leaving;
 use queen_api::write_json::put;
@@ -40,7 +41,7 @@ use queen_metrics::SessionCounters;
 use queen_net::Connections;
 use queen_net::websocket::{CloseReason, WebSocket, handshake};
 use queen_runtime::{self as runtime, Notify, TurnQueue};
-use queen_types::{MonoTime, RequestError, RequestId, UserLimit, limits};
+use queen_types::{MonoTime, RequestError, RequestId, UserLimit, UserLimits, limits};
 
 /// Each session is checked once per second, in one of this many slices.
 const TICK_SLICES: usize = 10;
@@ -74,7 +75,24 @@ pub(crate) struct Sessions {
     /// The sessions whose next frame may visit thousands of members. One of them continues in
     /// each iteration of the event loop.
     expensive_turns: TurnQueue,
-    end_users: Arc<EndUsers>,
+    /// Like `expensive_turns`, for the requests that list or close sessions.
+    scan_turns: TurnQueue,
+    shared: Arc<SharedSessionState>,
+}
+
+/// The state that the sessions of all cores share.
+pub(crate) struct SharedSessionState {
+    end_users: EndUsers,
+    directory: SessionDirectory,
+}
+
+impl SharedSessionState {
+    pub(crate) fn new(limits: UserLimits) -> SharedSessionState {
+        SharedSessionState {
+            end_users: EndUsers::new(limits),
+            directory: SessionDirectory::default(),
+        }
+    }
 }
 
 /// One client's session.
@@ -104,7 +122,7 @@ pub(super) struct Session {
 }
 
 impl Sessions {
-    pub(super) fn new(end_users: Arc<EndUsers>) -> Sessions {
+    pub(super) fn new(shared: Arc<SharedSessionState>) -> Sessions {
         Sessions {
             all: RefCell::default(),
             is_ticking: Cell::new(false),
@@ -112,7 +130,8 @@ impl Sessions {
             removed: Notify::new(),
             has_turns: Notify::new(),
             expensive_turns: TurnQueue::default(),
-            end_users,
+            scan_turns: TurnQueue::default(),
+            shared,
         }
     }
 
@@ -167,8 +186,9 @@ impl Sessions {
         session.counters().open.add(1);
         tasks::start(&session);
         if !self.is_ticking.replace(true) {
+            self.shared.directory.add_core(handler.core_id);
             let connections = connections.clone();
-            runtime::spawn(async move { connections.service().sessions.tick().await });
+            runtime::spawn(async move { connections.service().sessions.tick(&connections).await });
         }
         Ok(())
     }
@@ -224,7 +244,8 @@ impl Sessions {
     }
 
     /// Runs while there are sessions.
-    async fn tick(&self) {
+    async fn tick(&self, connections: &Connections<RequestHandler>) {
+        let core = connections.service().core_id;
         for slice in (0..TICK_SLICES).cycle() {
             runtime::sleep(SLICE_INTERVAL).await;
             if self.all.borrow().is_empty() {
@@ -234,7 +255,11 @@ impl Sessions {
             for session in slots.filter_map(|slot| self.get(slot)) {
                 session.tick();
             }
+            for scan in self.shared.directory.take_scans(core) {
+                runtime::spawn(scan.run(connections.clone()));
+            }
         }
+        self.shared.directory.remove_core(core);
         self.all.borrow_mut().shrink_to_fit();
         self.is_ticking.set(false);
     }

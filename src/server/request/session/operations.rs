@@ -100,8 +100,11 @@ impl Session {
         credentials.replace(&handler.router, token, tenant);
         let identity = credentials.verify(&handler.router)?;
         if let Some(subject) = identity.principal().end_user() {
-            let quota =
-                handler.sessions.end_users.connect(runtime::now(), identity.tenant, subject)?;
+            let quota = handler.sessions.shared.end_users.connect(
+                runtime::now(),
+                identity.tenant,
+                subject,
+            )?;
             self.quota.get_or_init(|| Box::new(quota));
         }
         self.calls.on_authenticated(identity.tenant);

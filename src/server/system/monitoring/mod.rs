@@ -4,6 +4,7 @@
 
 pub(crate) mod activity;
 mod backlog;
+pub(crate) mod connections;
 mod demand;
 pub(crate) mod history;
 pub(crate) mod prometheus;

@@ -320,6 +320,7 @@ async fn run_rust(
     let options = Options {
         token: settings["token"].as_str().map(Into::into),
         tenant: settings["tenant"].as_str().map(Into::into),
+        name: settings["name"].as_str().map(Into::into),
         ca_pem: settings["ca"].as_str().map(Into::into),
         shuffle_urls: settings["shuffleUrls"] == true,
         max_pending: settings["maxPending"].as_u64().unwrap_or(1024) as usize,

@@ -518,3 +518,31 @@ fn truncated_frame_ends_the_session() {
 fn closed_session_fails_sent_calls() {
     assert_fails_over(|session| session.socket.close(None).unwrap());
 }
+
+#[test]
+fn client_is_listed_by_name_and_reconnects_when_an_admin_closes_it() {
+    let broker = broker();
+    each_language(|language| {
+        let (name, queue) = (crate::support::unique("client"), broker.queue("closed"));
+        let mut worker = Driver::new(language, json!({"urls": [broker.url()], "name": name}));
+        worker.run("serve", &queue.name, 1);
+        let path = "/api/v1/activity/connections";
+        let find = || {
+            let list = broker.plain_client().get(&format!("{path}?search={}", queue.name));
+            list.expect(200)["connections"][0].take()
+        };
+        let row = find();
+        assert_eq!(row["name"], name);
+        assert_eq!(
+            row["library"],
+            ["queen-rust", "queen-python", "queen-javascript"][language as usize]
+        );
+        assert_eq!(row["version"], env!("CARGO_PKG_VERSION"));
+        broker
+            .plain_client()
+            .delete(&format!("{path}/{}", row["id"].as_str().unwrap()))
+            .expect(200);
+        assert_eq!(connect(language, &broker).call(request(&queue, 7)), 7);
+        assert_ne!(find()["id"], row["id"]);
+    });
+}

@@ -85,7 +85,7 @@ impl ActivityRequest {
 }
 
 /// Returns the parts, and the brokers that did not deliver one.
-fn parse_parts<T: DeserializeOwned>(
+pub(super) fn parse_parts<T: DeserializeOwned>(
     brokers: &[String],
     responses: &[EncodedResponse],
 ) -> (Vec<T>, Vec<String>) {

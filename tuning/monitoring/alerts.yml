@@ -1,5 +1,41 @@
 # Prometheus alert rules for one cluster per job. See docs/monitoring.md.
 groups:
+  # These fire within 30 s if the brokers are scraped every 5 s. The broker applies the thresholds
+  # for services and sets `severity`, so they need no `for`.
+  - name: queen-services-and-topics
+    interval: 5s
+    rules:
+      - alert: QueenServiceHasNoWorkers
+        expr: max by (job, tenant, service, severity) (queen_service_problems{kind="no_workers"}) > 0
+        annotations:
+          summary: "{{ $labels.service }} is called, but has no workers."
+          description: "Start its workers, or correct the name that the callers use."
+
+      - alert: QueenServiceFailing
+        expr: max by (job, tenant, service, severity) (queen_service_problems{kind="failing_service"}) > 0
+        annotations:
+          summary: "The handlers of {{ $labels.service }} throw errors, or its workers disconnect during calls."
+          description: "`queen services` with its name shows which workers fail. Read their logs, and restart or roll them back."
+
+      - alert: QueenServiceTimeouts
+        expr: max by (job, tenant, service, severity) (queen_service_problems{kind="service_timeouts"}) > 0
+        annotations:
+          summary: "The handlers of {{ $labels.service }} hang, or are too slow for the callers' timeout."
+          description: "`queen services` with its name shows which workers are slow. Check what they wait for, or raise the timeout."
+
+      - alert: QueenServiceOverloaded
+        expr: max by (job, tenant, service, severity) (queen_service_problems{kind="overloaded_service"}) > 0
+        annotations:
+          summary: "Calls to {{ $labels.service }} arrive faster than its workers finish them."
+          description: "Add workers or slots, or make fewer calls."
+
+      - alert: QueenTopicLosesMessages
+        expr: sum by (job, tenant, topic) (increase(queen_topic_lost_total[1m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A subscriber of {{ $labels.topic }} is too slow, and misses messages."
+          description: "Make it faster, or publish less. For bursts, raise the topic's maxLength, maxBytes or TTL."
+
   - name: queen
     rules:
       - alert: QueenDown
@@ -66,8 +102,10 @@ groups:
         annotations:
           summary: "The database is larger than 50 GiB; check its free disk space, retention and consumer lag."
 
+      # A call that gets 502 or 504 has failed in its service, perhaps with an application error.
       - alert: QueenServerErrors
-        expr: sum by (job, instance) (rate(queen_http_responses_total{status=~"5.."}[5m]))
+        expr: sum by (job, instance) (rate(queen_http_responses_total{status=~"5.."}[5m])
+          unless queen_http_responses_total{route="/api/v1/ephemeral/request", status=~"502|504"})
           / sum by (job, instance) (rate(queen_http_responses_total[5m])) > 0.01
         for: 5m
         labels: {severity: critical}

@@ -1,5 +1,6 @@
 # Run by `promtool test rules`.
 rule_files: [alerts.yml]
+evaluation_interval: 5s
 tests:
   - name: every alert can fire
     interval: 1m
@@ -30,10 +31,15 @@ tests:
       - {series: 'queen_ephemeral_bytes', values: 95x30}
       - {series: 'queen_ephemeral_overhead_bytes', values: 7000000x30}
       - {series: 'queen_ephemeral_limit_bytes', values: 100x30}
+      - {series: 'queen_service_problems{kind="no_workers"}', values: 1x30}
+      - {series: 'queen_service_problems{kind="failing_service"}', values: 1x30}
+      - {series: 'queen_service_problems{kind="service_timeouts"}', values: 1x30}
+      - {series: 'queen_service_problems{kind="overloaded_service"}', values: 1x30}
+      - {series: 'queen_topic_lost_total', values: 0+60x30}
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: "{}", value: 22}]
+        exp_samples: [{labels: "{}", value: 27}]
 
   - name: an idle broker raises no alert
     interval: 1m
@@ -81,3 +87,26 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: 'ALERTS{alertname="QueenPaused",alertstate="firing",severity="warning",switch="pushes"}', value: 1}
+
+  - name: problems of services and topics fire at the next scrape and resolve, and application errors do not
+    interval: 5s
+    input_series:
+      - {series: 'queen_service_problems{service="a",kind="no_workers",severity="critical"}', values: _x12 1x5 stale}
+      - {series: 'queen_service_problems{service="b",kind="failing_service",severity="critical"}', values: _x12 1x5 stale}
+      - {series: 'queen_service_problems{service="c",kind="service_timeouts",severity="warning"}', values: _x12 1x5 stale}
+      - {series: 'queen_service_problems{service="*",kind="overloaded_service",severity="warning"}', values: _x12 2x5 stale}
+      - {series: 'queen_topic_lost_total{topic="slow"}', values: 0x11 2000x30}
+      - {series: 'queen_topic_lost_total{topic="recovered"}', values: 7x40}
+      - {series: 'queen_service_calls_total{service="d",outcome="application_error"}', values: 0+100x120}
+      - {series: 'queen_http_responses_total{route="/api/v1/ephemeral/request",status="502"}', values: 0+100x120}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 55s, exp_samples: []}
+      - expr: ALERTS
+        eval_time: 60s
+        exp_samples:
+          - {labels: 'ALERTS{alertname="QueenServiceHasNoWorkers",alertstate="firing",service="a",severity="critical"}', value: 1}
+          - {labels: 'ALERTS{alertname="QueenServiceFailing",alertstate="firing",service="b",severity="critical"}', value: 1}
+          - {labels: 'ALERTS{alertname="QueenServiceTimeouts",alertstate="firing",service="c",severity="warning"}', value: 1}
+          - {labels: 'ALERTS{alertname="QueenServiceOverloaded",alertstate="firing",service="*",severity="warning"}', value: 1}
+          - {labels: 'ALERTS{alertname="QueenTopicLosesMessages",alertstate="firing",topic="slow",severity="warning"}', value: 1}
+      - {expr: ALERTS, eval_time: 8m, exp_samples: []}

@@ -1,20 +1,20 @@
-//! Reads and formats the broker's activity snapshot: the attention list, and the queues with their
-//! rates. `top`, `status` and `queue` use it, and the dashboard reads the same routes.
+//! Reads the broker's activity snapshot: the attention list, and the services, topics and queues
+//! with their rates. The dashboard reads the same routes.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use console::{measure_text_width, truncate_str};
 use serde_json::Value;
 
 use super::CliResult;
 use super::admin::elements;
 use super::client::{Client, escape};
-use super::output::{self, text};
+use super::listing::{Layout, Listing, QUEUES, SERVICES, TOPICS};
+use super::output::text;
 
-/// The most queues that the broker ranks.
-pub(super) const QUEUES_MAX: u16 = 1_000;
+/// The most rows that the broker ranks.
+pub(super) const ROWS_MAX: u16 = 1_000;
 /// Aligns continuation lines with the text after an item's severity.
 pub(super) const INDENT: &str = "          ";
 const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -72,17 +72,67 @@ fn read(client: &Client, path: &str) -> CliResult<Value> {
     }
 }
 
-pub(super) fn attention(client: &Client) -> CliResult<Value> {
-    read(client, "activity/attention")
+/// The part of the snapshot that both `status` and `top` show.
+pub(super) struct Overview {
+    pub attention: Value,
+    services: Listing,
+    topics: Listing,
 }
 
-pub(super) fn queues(client: &Client, selection: &Selection<'_>) -> CliResult<Value> {
-    let Selection { class, sort, search, limit } = selection;
-    let mut path = format!("activity/queues?sort={}&limit={limit}", sort.parameter());
-    for (name, value) in [("class", class), ("search", search)] {
-        path.extend(value.map(|value| format!("&{name}={}", escape(value))));
+impl Overview {
+    /// `search` and `limit` apply to the services and the topics.
+    pub(super) fn read(client: &Client, search: Option<&str>, limit: u16) -> CliResult<Overview> {
+        Ok(Overview {
+            attention: read(client, "activity/attention")?,
+            services: services(client, search, limit)?,
+            topics: topics(client, search, limit)?,
+        })
     }
-    read(client, &path)
+
+    /// The services and the topics, if there are any.
+    pub(super) fn listings(&self) -> impl Iterator<Item = &Listing> {
+        [&self.services, &self.topics].into_iter().filter(|listing| !listing.rows().is_empty())
+    }
+
+    /// Adds the fields for `--json`.
+    pub(super) fn add_to(&self, object: &mut Value) {
+        object["attention"] = self.attention["items"].clone();
+        object["services"] = self.services.rows().into();
+        object["topics"] = self.topics.rows().into();
+    }
+}
+
+fn list(
+    client: &Client,
+    layout: &'static Layout,
+    sort: &'static str,
+    mut path: String,
+    search: Option<&str>,
+) -> CliResult<Listing> {
+    path += &format!("&sort={sort}");
+    path.extend(search.map(|search| format!("&search={}", escape(search))));
+    Ok(Listing { layout, sort, response: read(client, &path)? })
+}
+
+/// Those with the most failures come first, and then the busiest.
+pub(super) fn services(client: &Client, search: Option<&str>, limit: u16) -> CliResult<Listing> {
+    list(client, &SERVICES, "failures", format!("activity/services?limit={limit}"), search)
+}
+
+/// Has at most one row, which includes the workers.
+pub(super) fn service(client: &Client, name: &str) -> CliResult<Listing> {
+    list(client, &SERVICES, "name", format!("activity/services?service={}", escape(name)), None)
+}
+
+/// Those that lose the most messages come first, and then the busiest.
+fn topics(client: &Client, search: Option<&str>, limit: u16) -> CliResult<Listing> {
+    list(client, &TOPICS, "lost", format!("activity/topics?limit={limit}"), search)
+}
+
+pub(super) fn queues(client: &Client, selection: &Selection<'_>) -> CliResult<Listing> {
+    let mut path = format!("activity/queues?limit={}", selection.limit);
+    path.extend(selection.class.map(|class| format!("&class={class}")));
+    list(client, &QUEUES, selection.sort.parameter(), path, selection.search)
 }
 
 /// Returns a queue's row, or null if it is unavailable.
@@ -113,95 +163,4 @@ pub(super) fn problem(item: &Value) -> String {
         line += &format!(" ({more} more like this)");
     }
     line
-}
-
-/// Formats a rate or a mean, with a decimal place only if it is small.
-pub(super) fn decimal(value: &Value) -> String {
-    match value.as_f64() {
-        None => "-".to_owned(),
-        Some(number) if number > 0.0 && number < 10.0 => format!("{:.1}", number.max(0.1)),
-        Some(number) => format!("{number:.0}"),
-    }
-}
-
-pub(super) fn percent(fraction: &Value) -> String {
-    fraction.as_f64().map_or("-".to_owned(), |fraction| format!("{:.0}%", fraction * 100.0))
-}
-
-#[derive(Clone, Copy)]
-struct QueueColumn {
-    heading: &'static str,
-    field: &'static str,
-    format: fn(&Value) -> String,
-}
-
-/// Ordered by importance, because a narrow terminal omits the last ones.
-const QUEUE_COLUMNS: [QueueColumn; 11] = [
-    QueueColumn { heading: "CLASS", field: "class", format: text },
-    QueueColumn { heading: "DEPTH", field: "depth", format: text },
-    QueueColumn { heading: "IN/S", field: "pushedPerSecond", format: decimal },
-    QueueColumn { heading: "OUT/S", field: "poppedPerSecond", format: decimal },
-    QueueColumn { heading: "CONSUMERS", field: "consumers", format: text },
-    QueueColumn { heading: "LAG", field: "lag", format: text },
-    QueueColumn { heading: "FILL", field: "fill", format: percent },
-    QueueColumn { heading: "DEAD", field: "deadLetters", format: text },
-    QueueColumn { heading: "REJECTED/S", field: "rejectedPerSecond", format: decimal },
-    QueueColumn { heading: "DROPPED/S", field: "droppedPerSecond", format: decimal },
-    QueueColumn { heading: "WAIT (MS)", field: "waitMs", format: decimal },
-];
-
-/// Removes the middle of a name that exceeds `width`, because related names differ at their end.
-fn shorten(name: &str, width: usize) -> String {
-    let kept = name.char_indices().rev().take(width / 3).last();
-    let end = kept.map_or("", |(index, _)| &name[index..]);
-    truncate_str(name, width, &format!("...{end}")).into_owned()
-}
-
-/// Formats queues as a table. To fit `width`, it shortens long names and omits columns other than
-/// the sort key.
-pub(super) fn queue_table(queues: &[Value], sort: Sort, width: usize) -> String {
-    let mut columns = QUEUE_COLUMNS.to_vec();
-    loop {
-        let headings = columns.iter().map(|column| column.heading);
-        let rows = queues.iter().map(|queue| {
-            let name = shorten(&text(&queue["queue"]), width / 3);
-            let cells = columns.iter().map(|column| (column.format)(&queue[column.field]));
-            Vec::from_iter([name].into_iter().chain(cells))
-        });
-        let table = output::table(&Vec::from_iter(["QUEUE"].into_iter().chain(headings)), rows);
-        let is_too_wide = table.lines().any(|line| measure_text_width(line) > width);
-        match columns.iter().rposition(|column| column.field != sort.parameter()) {
-            Some(last) if is_too_wide => _ = columns.remove(last),
-            _ => return table,
-        }
-    }
-}
-
-/// Describes the queues that a table of `shown` rows from `listing` omits.
-pub(super) fn omitted(listing: &Value, shown: usize) -> Vec<String> {
-    let mut lines = Vec::new();
-    if listing["sampledAt"].is_null() {
-        lines.push("Statistics are still loading, so queues may be missing.".to_owned());
-    }
-    let inboxes = &listing["inboxes"];
-    if let Some(count @ 1..) = inboxes["count"].as_u64() {
-        lines.push(format!(
-            "Inboxes: {count}, with depth {}, {} in/s and {} out/s.",
-            text(&inboxes["depth"]),
-            decimal(&inboxes["pushedPerSecond"]),
-            decimal(&inboxes["poppedPerSecond"]),
-        ));
-    }
-    let unreachable = Vec::from_iter(elements(&listing["unreachable"]).iter().map(text));
-    if !unreachable.is_empty() {
-        lines.push(format!(
-            "Missing the queues of unreachable brokers: {}.",
-            unreachable.join(", ")
-        ));
-    }
-    let total = listing["total"].as_u64().unwrap_or(0);
-    if total > shown as u64 {
-        lines.push(format!("Showing {shown} of {}.", output::count(total, "queue")));
-    }
-    lines
 }

@@ -51,10 +51,15 @@ pub(super) struct Options {
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Show the broker's health and what needs attention
+    /// Show the broker's health, what needs attention, and its services and topics
     Status,
-    /// Watch what needs attention, and the busiest queues
+    /// Watch what needs attention, and the services, topics and queues
     Top(TopArgs),
+    /// List the services with their calls, failures and latency
+    Services {
+        /// Show this service with its workers
+        name: Option<String>,
+    },
     /// Pause parts of the broker for all tenants
     Pause {
         /// The parts to pause

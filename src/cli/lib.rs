@@ -12,12 +12,14 @@ mod connections;
 mod cpus;
 mod invocation;
 mod json;
+mod listing;
 mod lookup;
 mod messages;
 mod output;
 mod pop;
 mod queues;
 mod request_reply;
+mod services;
 mod signals;
 mod status;
 mod token;
@@ -136,6 +138,8 @@ fn run(Cli { options, command }: Cli) -> CliResult {
     match command {
         Command::Status => status::status(client),
         Command::Top(args) => top::run(client, &args),
+        Command::Services { name: None } => services::list(client),
+        Command::Services { name: Some(name) } => services::show(client, &name),
         Command::Pause { switches } => status::pause(client, &switches),
         Command::Resume { switches } => status::resume(client, switches),
         Command::Queue(command) => admin::queue(client, command),

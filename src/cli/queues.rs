@@ -7,10 +7,11 @@ use serde_json::value::to_raw_value;
 use serde_json::{Value, json};
 
 use super::CliResult;
-use super::activity::{self, QUEUES_MAX, Selection, Sort, decimal, percent};
+use super::activity::{self, ROWS_MAX, Selection, Sort};
 use super::admin::elements;
 use super::client::{Client, escape};
 use super::json::{self, Json};
+use super::listing::{Listing, decimal, percent};
 use super::output::{self, Column, confirm, count, text};
 
 const DEFAULT_LIMIT: u16 = 50;
@@ -51,7 +52,7 @@ pub(super) struct ListArgs {
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
     /// Maximum number of queues [default: 50 with --sort or --search, otherwise all]
-    #[arg(long, short = 'n', value_parser = clap::value_parser!(u16).range(1..=i64::from(QUEUES_MAX)))]
+    #[arg(long, short = 'n', value_parser = clap::value_parser!(u16).range(1..=i64::from(ROWS_MAX)))]
     limit: Option<u16>,
 }
 
@@ -66,13 +67,13 @@ pub(super) fn list(client: &Client, args: &ListArgs) -> CliResult {
         limit: args.limit.unwrap_or(DEFAULT_LIMIT),
     };
     let listing = activity::queues(client, &selection)?;
-    let queues = elements(&listing["queues"]);
+    let queues = listing.rows();
     if client.options.json {
         queues.iter().try_for_each(output::json_value)?;
     } else {
-        output::line(activity::queue_table(queues, selection.sort, usize::MAX))?;
+        output::line(listing.table(queues.len(), usize::MAX))?;
     }
-    activity::omitted(&listing, queues.len()).iter().for_each(output::warn);
+    listing.omitted(queues.len()).iter().for_each(output::warn);
     Ok(())
 }
 
@@ -89,11 +90,11 @@ fn list_all(client: &Client, prefix: Option<&str>) -> CliResult {
         return client.list(&path, "queues", columns);
     }
     let class = Some(activity::class(client));
-    let selection = Selection { class, sort: Sort::Rate, search: prefix, limit: QUEUES_MAX };
+    let selection = Selection { class, sort: Sort::Rate, search: prefix, limit: ROWS_MAX };
     // The list is useful without rates, and the next request reports any lasting error.
-    let busiest = activity::queues(client, &selection).unwrap_or_default();
+    let busiest = activity::queues(client, &selection);
     let traffic: HashMap<&Value, &Value> =
-        elements(&busiest["queues"]).iter().map(|row| (&row["queue"], row)).collect();
+        busiest.iter().flat_map(Listing::rows).map(|row| (&row["queue"], row)).collect();
     client.list_pages("queues", columns, |after| {
         let after = after.map(|after| format!("&after={}", escape(after))).unwrap_or_default();
         let mut page: Value = client.get(&format!("{path}{after}"))?;

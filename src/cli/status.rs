@@ -3,11 +3,14 @@
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
-use super::activity::{self, INDENT};
+use super::activity::{self, INDENT, Overview};
 use super::admin::elements;
 use super::client::Client;
 use super::output::{self, confirm, text};
 use super::{CliError, CliResult};
+
+/// The most services, and the most topics, that `status` shows.
+const ROWS: u16 = 10;
 
 /// The names are those in the `paused` field of `/health`.
 #[derive(Clone, Copy, ValueEnum)]
@@ -80,7 +83,7 @@ pub(super) fn resume(client: &Client, mut switches: Vec<Switch>) -> CliResult {
     switches.iter().try_for_each(|switch| switch.set(client, false))
 }
 
-/// Only the health determines the exit code. It needs no token, unlike the attention list.
+/// Only the health determines the exit code. It needs no token, unlike the rest.
 pub(super) fn status(client: &Client) -> CliResult {
     let mut health: Value = client.get("/health")?;
     if !health["status"].is_string() {
@@ -89,9 +92,9 @@ pub(super) fn status(client: &Client) -> CliResult {
     if !client.options.json {
         print_health(&health)?;
     }
-    match activity::attention(client) {
-        Ok(attention) if client.options.json => health["attention"] = attention["items"].clone(),
-        Ok(attention) => print_attention(&attention)?,
+    match Overview::read(client, None, ROWS) {
+        Ok(overview) if client.options.json => overview.add_to(&mut health),
+        Ok(overview) => print_overview(&overview)?,
         Err(error) => output::warn(format!("cannot read the attention list: {error}")),
     }
     if client.options.json {
@@ -117,14 +120,17 @@ fn print_health(health: &Value) -> CliResult {
     ])
 }
 
-fn print_attention(attention: &Value) -> CliResult {
-    output::line(format!("\n{}", activity::attention_heading(attention)))?;
-    for item in elements(&attention["items"]) {
+fn print_overview(overview: &Overview) -> CliResult {
+    output::line(format!("\n{}", activity::attention_heading(&overview.attention)))?;
+    for item in elements(&overview.attention["items"]) {
         output::line(activity::problem(item))?;
         output::line(format!("{INDENT}{}", text(&item["remedy"])))?;
         if let Some(command) = next_command(item) {
             output::line(format!("{INDENT}$ queen {command}"))?;
         }
+    }
+    for listing in overview.listings() {
+        output::line(listing.section(listing.rows().len(), usize::MAX).join("\n"))?;
     }
     Ok(())
 }
@@ -133,6 +139,8 @@ fn print_attention(attention: &Value) -> CliResult {
 fn next_command(item: &Value) -> Option<String> {
     let command = match item["kind"].as_str()? {
         "paused" => return Some("resume".to_owned()),
+        "no_workers" | "failing_service" | "service_timeouts" | "overloaded_service" => "services",
+        "lost_messages" => "members",
         _ if item["class"] == "ephemeral" => "queue show -e",
         _ if item["group"].is_string() => "group show",
         "dead_letters" => "dlq list",

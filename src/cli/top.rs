@@ -1,4 +1,4 @@
-//! The `top` command: the attention list and the busiest queues, refreshed in place.
+//! The `top` command: the attention list, services, topics and queues, refreshed in place.
 //!
 //! It only moves the cursor and erases text. It changes no terminal mode and does not use the
 //! alternate screen, so there is nothing to restore, even after SIGKILL.
@@ -12,15 +12,16 @@ use console::{Term, measure_text_width, truncate_str};
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::activity::{self, INDENT, QUEUES_MAX, Selection, Sort};
+use super::activity::{self, INDENT, Overview, ROWS_MAX, Selection, Sort};
 use super::admin::elements;
 use super::client::Client;
+use super::listing::Listing;
 use super::{CliError, CliResult, args, output};
 
 /// Limits how long a frame stays on the screen if the broker stops responding.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// The number of queues if the output is not a terminal.
+/// The rows of each table if the output is not a terminal.
 const DEFAULT_LIMIT: u16 = 20;
 
 const CURSOR_HOME: &str = "\x1b[H";
@@ -32,14 +33,14 @@ pub(super) struct TopArgs {
     /// The order of the queues; highest first, except for names
     #[arg(long, short, value_enum, default_value = "rate")]
     sort: Sort,
-    /// Show only queues whose name contains this text, in any case
+    /// Show only the names that contain this text, in any case
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
-    /// Show only queues of this class
+    /// Limit the table of queues to this class
     #[arg(long, value_parser = ["ephemeral", "durable"])]
     class: Option<String>,
-    /// Maximum number of queues [default: as many as fit, or 20 without a terminal]
-    #[arg(long, short = 'n', value_parser = clap::value_parser!(u16).range(1..=i64::from(QUEUES_MAX)))]
+    /// Maximum rows per table [default: as many as fit, or 20 without a terminal]
+    #[arg(long, short = 'n', value_parser = clap::value_parser!(u16).range(1..=i64::from(ROWS_MAX)))]
     limit: Option<u16>,
     /// Time between refreshes, at least 100ms
     #[arg(long, default_value = "2s", value_parser = interval)]
@@ -72,8 +73,8 @@ impl Size {
 }
 
 struct Snapshot {
-    attention: Value,
-    listing: Value,
+    overview: Overview,
+    queues: Listing,
 }
 
 impl Snapshot {
@@ -84,17 +85,17 @@ impl Snapshot {
             search: args.search.as_deref(),
             limit: args.limit.unwrap_or(default_limit),
         };
-        let attention = activity::attention(client)?;
-        Ok(Snapshot { attention, listing: activity::queues(client, &selection)? })
+        let overview = Overview::read(client, selection.search, selection.limit)?;
+        Ok(Snapshot { overview, queues: activity::queues(client, &selection)? })
     }
 
-    fn lines(&self, sort: Sort, size: Size) -> Vec<String> {
-        let mut lines = vec![activity::attention_heading(&self.attention).to_owned()];
-        let items = elements(&self.attention["items"]);
-        let queues = elements(&self.listing["queues"]);
-        // The queues get up to half of the screen, and any rows that the attention list leaves.
-        let other_rows = 2 + activity::omitted(&self.listing, 0).len();
-        let reserved = (queues.len() + other_rows).min(size.height / 2);
+    fn lines(&self, size: Size) -> Vec<String> {
+        let mut lines = vec![activity::attention_heading(&self.overview.attention).to_owned()];
+        let items = elements(&self.overview.attention["items"]);
+        let listings = Vec::from_iter(self.overview.listings().chain([&self.queues]));
+        // The tables get up to half of the screen, and any rows that the attention list leaves.
+        let heights = listings.iter().map(|listing| listing.rows().len() + listing.other_lines());
+        let reserved = heights.sum::<usize>().min(size.height / 2);
         for (index, item) in items.iter().enumerate() {
             let wrapped = wrap(&activity::problem(item), size.width);
             let left = items.len() - index;
@@ -104,13 +105,33 @@ impl Snapshot {
             }
             lines.extend(wrapped);
         }
-        let shown = queues.len().min(size.height.saturating_sub(lines.len() + other_rows));
-        lines.push(String::new());
-        let table = activity::queue_table(&queues[..shown], sort, size.width);
-        lines.extend(table.lines().map(str::to_owned));
-        lines.extend(activity::omitted(&self.listing, shown));
+        let shares = share_rows(&listings, size.height.saturating_sub(lines.len()));
+        for (listing, shown) in listings.iter().zip(shares) {
+            lines.extend(listing.section(shown, size.width));
+        }
         lines
     }
+}
+
+/// Divides `height` equally, and returns the number of rows for each table. The last tables are
+/// left out if there is no room for one row of each.
+fn share_rows(listings: &[&Listing], mut height: usize) -> Vec<usize> {
+    let mut shares = Vec::new();
+    for listing in listings {
+        let first_row = listing.rows().len().min(1);
+        let Some(left) = height.checked_sub(listing.other_lines() + first_row) else { break };
+        height = left;
+        shares.push(first_row);
+    }
+    for count in 2..=usize::from(ROWS_MAX) {
+        for (share, listing) in shares.iter_mut().zip(listings) {
+            if height > 0 && count <= listing.rows().len() {
+                *share = count;
+                height -= 1;
+            }
+        }
+    }
+    shares
 }
 
 /// Breaks a line at spaces. A word that is wider than `width` stays whole.
@@ -154,18 +175,18 @@ pub(super) fn run(client: &Client, args: &TopArgs) -> CliResult {
     }
     let snapshot = Snapshot::read(client, args, DEFAULT_LIMIT)?;
     if client.options.json {
-        let mut object = snapshot.listing;
-        object["attention"] = snapshot.attention["items"].clone();
+        let mut object = snapshot.queues.response;
+        snapshot.overview.add_to(&mut object);
         return output::json_value(&object);
     }
-    output::line(snapshot.lines(args.sort, Size::UNLIMITED).join("\n"))
+    output::line(snapshot.lines(Size::UNLIMITED).join("\n"))
 }
 
 /// Draws frames until a signal ends the process. After the first one, it waits for a broker that
 /// is unavailable.
 fn refresh(client: &Client, args: &TopArgs) -> CliResult {
     let read = || {
-        let rows = Size::of_terminal().height.clamp(1, QUEUES_MAX.into());
+        let rows = Size::of_terminal().height.clamp(1, ROWS_MAX.into());
         Snapshot::read(client, args, rows as u16)
     };
     let mut snapshot: CliResult<Snapshot> = Ok(read()?);
@@ -176,9 +197,7 @@ fn refresh(client: &Client, args: &TopArgs) -> CliResult {
         let time = Timestamp::now().strftime("%H:%M:%S");
         let mut lines = vec![format!("queen top at {time} UTC. Press Ctrl-C to quit.")];
         lines.extend(match snapshot {
-            Ok(snapshot) => {
-                snapshot.lines(args.sort, Size { height: size.height.saturating_sub(1), ..size })
-            }
+            Ok(snapshot) => snapshot.lines(Size { height: size.height.saturating_sub(1), ..size }),
             Err(error @ (CliError::Denied(_) | CliError::Usage(_))) => return Err(error),
             Err(error) => wrap(&format!("Retrying: {error}"), size.width),
         });

@@ -6,6 +6,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use serde_json::{Value, json};
 
 use super::cli::{Shell, on_database};
+use crate::support::session::calls::{ERROR, Frame};
 use crate::support::token::SECRET;
 use crate::support::{Broker, BrokerBuilder, Server, Session, eventually};
 
@@ -105,6 +106,51 @@ fn queues_are_ranked_searched_and_purged() {
         ("queue purge -e b-large -y", 0, "Discarded 3 messages"),
         ("queue purge -e missing -y", 3, ""),
         ("pop -e b-large", 3, "no messages"),
+    ]);
+}
+
+#[test]
+fn failing_service_and_lossy_topic_are_found() {
+    let broker = BrokerBuilder::any().start();
+    let shell = Shell::at(&broker);
+    shell.run(&[("queue configure -e prices maxLength=1", 0, "")]);
+    let mut session = broker.session();
+    session.serve("quotes", json!({"slots": 4, "label": "host-a"}));
+    session.serve("idle", json!({}));
+    session.subscribe("prices", json!({}));
+    let mut text = String::new();
+    eventually("both problems are listed", || {
+        let id = session.call(Frame::call("quotes", 1));
+        let error = session.next_call().answer(ERROR).with_json(json!({"error": "bug"}));
+        session.send_data([error]);
+        session.outcome(id);
+        session.publish_all("prices", 0..10);
+        text = shell.run(&[("status", 0, "")]);
+        text.contains("$ queen services quotes") && text.contains("$ queen members prices")
+    });
+    assert!(text.contains("\n SERVICE") && text.contains("\n TOPIC"), "{text}");
+    session.call(Frame::call("quotes", 1));
+    session.next_call();
+
+    let top = wait_for(&shell, "top", " 1/4 ");
+    let rows = Vec::from_iter(top.lines().filter_map(|line| line.strip_prefix(' ')));
+    let first_cells = Vec::from_iter(rows.iter().map(|row| row.split(' ').next().unwrap()));
+    assert_eq!(first_cells[..6], ["SERVICE", "quotes", "idle", "TOPIC", "prices", "QUEUE"]);
+    // A field that the broker does not send would be shown as a dash.
+    assert!(rows[1].contains("handler_error") && !rows[1].contains(" -"), "{top}");
+    assert!(!rows[4].contains(" -"), "{top}");
+    assert!(!shell.run(&[("top --search pric", 0, "TOPIC")]).contains("SERVICE"));
+    for line in ["top --json", "status --json"] {
+        let object: Value = serde_json::from_str(&shell.run(&[(line, 0, "")])).unwrap();
+        assert_eq!(object["services"][0]["service"], "quotes");
+        assert_eq!(object["topics"][0]["subscribers"], 1);
+    }
+    shell.run(&[
+        ("services", 0, "idle"),
+        ("services quotes", 0, "handler_error ("),
+        ("services quotes", 0, "host-a"),
+        ("services quotes --json", 0, "workerList"),
+        ("services quots", 3, "no workers or recent calls"),
     ]);
 }
 
@@ -218,6 +264,11 @@ fn top_fits_the_terminal_and_outlasts_a_restart() {
     let mut terminal = Terminal::start(&broker);
     terminal.wait_for("of 20 queues");
     terminal.wait_for("...注文注文-0 ");
+    let mut worker = broker.session();
+    for number in 0..20 {
+        worker.serve(&format!("service-{number}"), json!({}));
+    }
+    terminal.wait_for("of 20 services");
     broker.kill();
     terminal.wait_for("Retrying");
     let restarted = broker.restart();

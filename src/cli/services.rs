@@ -1,0 +1,72 @@
+//! The `services` command: the calls of every service, or the details and workers of one.
+
+use serde_json::Value;
+
+use super::activity::{self, ROWS_MAX};
+use super::client::Client;
+use super::listing::{self, Listing, WORKERS, decimal, milliseconds};
+use super::output::{self, text};
+use super::{CliError, CliResult};
+
+pub(super) fn list(client: &Client) -> CliResult {
+    let services = activity::services(client, None, ROWS_MAX)?;
+    let count = services.rows().len();
+    if client.options.json {
+        services.rows().iter().try_for_each(output::json_value)?;
+    } else {
+        output::line(services.table(count, usize::MAX))?;
+    }
+    services.omitted(count).iter().for_each(output::warn);
+    Ok(())
+}
+
+pub(super) fn show(client: &Client, name: &str) -> CliResult {
+    let found = activity::service(client, name)?;
+    found.omitted(1).iter().for_each(output::warn);
+    let Some(service) = found.rows().first() else {
+        return Err(CliError::NotFound(format!(
+            "the service {name} has no workers or recent calls"
+        )));
+    };
+    if client.options.json {
+        return output::json_value(service);
+    }
+    output::fields([
+        ("Service", text(&service["service"])),
+        ("Workers", text(&service["workers"])),
+        ("Slots in use", listing::slots(service)),
+        ("Waiting calls", text(&service["waiting"])),
+        ("Calls", outcomes(service)),
+        ("Waiting time", percentiles(&service["waitMs"])),
+        ("Handler time", percentiles(&service["handlerMs"])),
+        ("Last error", last_error(&service["lastError"])),
+    ])?;
+    let workers = Listing { layout: &WORKERS, sort: "", response: service.clone() };
+    match workers.rows().len() {
+        0 => Ok(()),
+        count => output::line(format!("\n{}", workers.table(count, usize::MAX))),
+    }
+}
+
+/// The total and the rate of each outcome that has occurred.
+fn outcomes(service: &Value) -> String {
+    let totals = service["outcomes"].as_object().into_iter().flatten();
+    let described = totals.filter(|(_, total)| **total != 0).map(|(outcome, total)| {
+        format!("{total} {outcome} ({}/s)", decimal(&service["outcomesPerSecond"][outcome]))
+    });
+    Vec::from_iter(described).join(", ")
+}
+
+fn percentiles(times_ms: &Value) -> String {
+    if times_ms.is_null() {
+        return String::new();
+    }
+    ["p50", "p90", "p99"].map(|key| format!("{key} {}", milliseconds(&times_ms[key]))).join(", ")
+}
+
+fn last_error(error: &Value) -> String {
+    if error.is_null() {
+        return String::new();
+    }
+    format!("{} at {}", listing::error_code(error), text(&error["timestamp"]))
+}

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::durable::clock::set_database_clock;
 use crate::durable::fixture::{Fixture, durable_broker, wait_until_connected};
+use crate::support::session::calls::{ERROR, Frame};
 use crate::support::token::{SECRET, bearer, bearer_with};
 use crate::support::{
     Broker, BrokerBuilder, Client, Database, Server, Session, eventually, eventually_within,
@@ -75,6 +76,30 @@ fn use_sessions(broker: &Broker) -> Session {
     let mut session = Session::connect(broker.plain_client(), json!({}));
     session.subscribe("subscribed", json!({}));
     session.expect(400, json!({"op": "unknown"}));
+    session
+}
+
+/// Returns a session whose service has failed calls, a running call and a waiting one.
+fn use_service(broker: &Broker) -> Session {
+    let mut session = Session::connect(broker.plain_client(), json!({}));
+    session.serve("service", json!({}));
+    session.call_all(vec![Frame::call("service", 1); 7]);
+    for _ in 0..5 {
+        let error = session.next_call().answer(ERROR).with_json(json!({"error": "bug"}));
+        session.send_data([error]);
+    }
+    session
+}
+
+/// Returns a session whose subscriber has received a message, and has missed others.
+fn use_topic(broker: &Broker) -> Session {
+    let options = json!({"queue": "topic", "options": {"maxLength": 1}});
+    post(&mut broker.plain_client(), "ephemeral/configure", options);
+    let mut session = Session::connect(broker.plain_client(), json!({}));
+    let subscriber = session.subscribe("topic", json!({}));
+    session.publish_all("topic", 0..3);
+    session.add_credit(subscriber, 1);
+    session.next_message(subscriber);
     session
 }
 
@@ -168,9 +193,11 @@ fn every_metric_moves() {
         waiter.send("GET", "/api/v1/ephemeral/pop?queue=w&wait=true&timeout=300000", None);
     }
     session.batch_execute("BEGIN; SELECT txid_current()").unwrap();
-    let mut subscriber = use_sessions(&broker);
-    unmoved.wait(&[&on_outage[..], &on_restart, &on_join].concat(), || subscriber.ping());
-    subscriber.close();
+    let mut sessions = [use_sessions(&broker), use_service(&broker), use_topic(&broker)];
+    unmoved.wait(&[&on_outage[..], &on_restart, &on_join].concat(), || {
+        sessions.iter_mut().for_each(Session::ping);
+    });
+    sessions.into_iter().for_each(Session::close);
     for (gauge, count) in [("lag", 2), ("dead_letters", 1)] {
         let sample = format!("queen_queue_{gauge}{{class=\"durable\",queue=\"q\"}} {count}\n");
         eventually_within(SAMPLE_TIMEOUT, &sample, || broker.metrics().contains(&sample));

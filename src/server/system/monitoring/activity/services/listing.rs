@@ -246,7 +246,13 @@ impl Selection {
             Sort::Latency => row.rates.duration_ms.map_or(-1.0, |duration| duration.p99),
             Sort::Name => 0.0,
         };
-        value(right).total_cmp(&value(left)).then_with(|| left.service.cmp(&right.service))
+        let mut order = value(right).total_cmp(&value(left));
+        if matches!(self.sort, Some(Sort::Failures)) {
+            // Most services have no failures.
+            order =
+                order.then(right.rates.calls_per_second.total_cmp(&left.rates.calls_per_second));
+        }
+        order.then_with(|| left.service.cmp(&right.service))
     }
 
     fn keep_to_end_of_page(&self, rows: &mut Vec<ServiceRow>) {

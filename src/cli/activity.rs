@@ -124,9 +124,12 @@ pub(super) fn service(client: &Client, name: &str) -> CliResult<Listing> {
     list(client, &SERVICES, "name", format!("activity/services?service={}", escape(name)), None)
 }
 
-/// Those that lose the most messages come first, and then the busiest.
 fn topics(client: &Client, search: Option<&str>, limit: u16) -> CliResult<Listing> {
-    list(client, &TOPICS, "lost", format!("activity/topics?limit={limit}"), search)
+    let mut topics =
+        list(client, &TOPICS, "rate", format!("activity/topics?limit={limit}"), search)?;
+    // The rows include the inboxes, so their summary would repeat them.
+    topics.response["inboxes"].take();
+    Ok(topics)
 }
 
 pub(super) fn queues(client: &Client, selection: &Selection<'_>) -> CliResult<Listing> {

@@ -10,7 +10,6 @@ use std::time::Duration;
 use clap::Args;
 use console::{Term, measure_text_width, truncate_str};
 use jiff::Timestamp;
-use serde_json::Value;
 
 use super::activity::{self, INDENT, Overview, ROWS_MAX, Selection, Sort};
 use super::admin::elements;

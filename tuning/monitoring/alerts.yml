@@ -1,9 +1,9 @@
 # Prometheus alert rules for one cluster per job. See docs/monitoring.md.
 groups:
-  # These fire within 30 s if the brokers are scraped every 5 s. The broker applies the thresholds
-  # for services and sets `severity`, so they need no `for`.
+  # The broker applies the thresholds for services and sets `severity`, so these need no `for`.
+  # Scrape every 5 s to get them within 30 s.
   - name: queen-services-and-topics
-    interval: 5s
+    interval: 1s
     rules:
       - alert: QueenServiceHasNoWorkers
         expr: max by (job, tenant, service, severity) (queen_service_problems{kind="no_workers"}) > 0
@@ -30,7 +30,7 @@ groups:
           description: "Add workers or slots, or make fewer calls."
 
       - alert: QueenTopicLosesMessages
-        expr: sum by (job, tenant, topic) (increase(queen_topic_lost_total[1m])) > 0
+        expr: sum by (job, tenant, topic) (increase(queen_topic_lost_total[1m])) >= 10
         labels: {severity: warning}
         annotations:
           summary: "A subscriber of {{ $labels.topic }} is too slow, and misses messages."

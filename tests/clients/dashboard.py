@@ -8,17 +8,20 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from urllib.parse import quote
 from urllib.request import Request, urlopen
 
 from dashboard_forms import FormChecks
 from dashboard_scenario import CLIENTS, SERVICE_WORKERS, WORKER_ERROR, Client, scenario
+from dashboard_services import PROBLEMS, SLOW_HOST, services
 from playwright.sync_api import expect, sync_playwright
 
 URL, QUEEN, SCREENSHOT_DIR = sys.argv[1:]
 MARKUP = "<img src=x onerror=alert(1)>"
 TIMEOUT_MS = 60_000
-TENANT, OTHER_TENANT, SCENARIO_TENANT = (f"6f0c1c1e-8d2b-4a57-9c3e-2f4b7a1d5e9{n}" for n in range(3))
+DETECTION_MS = 30_000
+TENANT, OTHER_TENANT, SCENARIO_TENANT, SERVICES_TENANT = (f"6f0c1c1e-8d2b-4a57-9c3e-2f4b7a1d5e9{n}" for n in range(4))
 
 
 def queen(*arguments):
@@ -69,6 +72,14 @@ def see_value(name, pattern):
 
 def problem(label):
     return page.get_by_label("Needs attention").get_by_role("listitem").filter(has=page.get_by_text(label, exact=True)).first
+
+
+def row(text):
+    return page.locator("tbody tr").filter(has=page.get_by_text(text, exact=True))
+
+
+def chart(title):
+    return page.locator(".charts section").filter(has=page.get_by_role("heading", name=title, exact=True))
 
 
 def dead_letter(queue, count):
@@ -226,6 +237,82 @@ def check_scenario():
     act("Set token or tenant", tenant=TENANT)
 
 
+def check_only_the_problems_are_named():
+    visit("", "Needs attention")
+    names = page.get_by_label("Needs attention").locator("b")
+    expect(names.filter(has_text=re.compile("|".join(PROBLEMS)))).to_have_count(len(PROBLEMS), timeout=DETECTION_MS)
+    assert sorted(names.all_inner_texts()) == sorted(PROBLEMS)
+    for name, label in PROBLEMS.items():
+        expect(problem(label)).to_contain_text(name)
+        expect(problem(label)).to_be_in_viewport(ratio=1)
+    see_value("Calls/s", "^[1-9]")
+    see_value("Failures/s", "^[1-9]")
+    see_value("Latency p99", r"\d m?s$")
+    page.screenshot(path=f"{SCREENSHOT_DIR}/overview-services.png")
+
+
+def check_service_pages():
+    problem("Failing service").get_by_role("link").click()
+    see_value("Success", "^0%$")
+    expect(row("handler_error")).to_be_visible()
+    visit("services", "quotes")
+    expect(row("accounts")).to_contain_text(re.compile("100%.*unknown_account"))
+    sort_by("Service", "accounts")
+    visit("services/legacy", "pop over HTTP")
+    see_value("Success", "unknown")
+    visit("services/quotes", "Outcomes")
+    slow_workers = page.locator("tr:has([data-label='Mean handler time'] .warning)")
+    expect(slow_workers).to_have_text([re.compile(SLOW_HOST)])
+    expect(chart("Call latency")).to_contain_text(re.compile(r"p99\s*[\d.]+ m?s"))
+    for label, interval in [("Last 24 h", "hour"), ("Last 1 h", "minute"), ("Last 5 min", "second")]:
+        with page.expect_response(f"**/activity/services?*interval={interval}"):
+            page.get_by_label("Time range").select_option(label=label)
+        expect(chart("Calls/s")).to_contain_text(re.compile(r"calls\s*\d"))
+    slow_workers.get_by_role("link").click()
+    see("1 connection")
+    expect(row(SLOW_HOST)).to_contain_text(re.compile("queen-python.*quotes"))
+
+
+def check_topic_pages():
+    visit("", "Needs attention")
+    problem("Lost messages").get_by_role("link").click()
+    see_value("Lost", "^[1-9]")
+    visit("topics", "prices")
+    sort_by("Lost/s", "audit")
+    sort_by("Subscribers", "prices")
+    visit("topics/prices", "Messages/s")
+    see_value("Subscribers", "^2$")
+    see_value("Delivered", "^[1-9]")
+    see_value("Lost", r"^0\s*$")
+
+
+def check_disconnect():
+    def ids():
+        return [one["id"] for one in api("activity/connections?search=ticker-1", tenant=SERVICES_TENANT)["connections"]]
+
+    [closed] = ids()
+    visit("connections", "gateway")
+    page.keyboard.type("/ticker-1")
+    expect(page.locator("tbody tr")).to_have_count(1)
+    act("Disconnect")
+    deadline = time.monotonic() + TIMEOUT_MS / 1000
+    while closed in ids():
+        assert time.monotonic() < deadline, "the connection is still open"
+        page.wait_for_timeout(100)
+
+
+def check_services():
+    api(f"system/grants/{SERVICES_TENANT}", {"enabled": True}, "PUT")
+    act("Set token or tenant", tenant=SERVICES_TENANT)
+    with services(URL, headers(SERVICES_TENANT), token=TOKEN, tenant=SERVICES_TENANT):
+        check_only_the_problems_are_named()
+        check_service_pages()
+        check_topic_pages()
+        check_only_the_problems_are_named()
+        check_disconnect()
+    act("Set token or tenant", tenant=TENANT)
+
+
 def check_many_queues():
     client = Client(URL, headers(TENANT))
     for first in range(0, 100_000, 50):
@@ -273,6 +360,7 @@ with sync_playwright() as playwright:
         check_paging()
         check_keys_and_timers()
         check_scenario()
+        check_services()
         check_many_queues()
         check_overview()
     except Exception:

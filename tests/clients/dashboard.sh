@@ -4,6 +4,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 source tuning/prerequisites.sh
 source tests/support/playwright.sh
+"$venv/bin/python" -m pip install --quiet --disable-pip-version-check --editable clients/python
 
 export QUEEN_TENANCY_HEADER=on JWT_ENABLED=true JWT_SECRET=a-secret-for-the-dashboard-test-only
 # One tenant may use half of this, and the test creates 100,000 queues.

@@ -5,6 +5,7 @@ QUEEN_TEST_BROKER=$(realpath "${1:?usage: dashboard_screenshot.sh QUEEN_BINARY}"
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 source tuning/prerequisites.sh
 source tests/support/playwright.sh
+"$venv/bin/python" -m pip install --quiet --disable-pip-version-check --editable clients/python
 
 export QUEEN_STALL_MS=10000
 source tests/support/broker.sh

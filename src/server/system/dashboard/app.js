@@ -3,12 +3,15 @@
 import { html, render, useEffect, useState } from "./vendor/preact.js";
 import { useEvent } from "./api.js";
 import { Dialog, Header, Links, SignIn } from "./components.js";
+import { Connections } from "./connections.js";
 import { DeadLetters, Keys, Namespaces, QueueTimers, TimersPage } from "./data.js";
 import { Group, Groups } from "./groups.js";
 import { Brokers, Overview } from "./overview.js";
 import { Policies } from "./policies.js";
 import { Queue, Queues } from "./queues.js";
+import { Service, Services } from "./services.js";
 import { PausedBanner, Switches } from "./switches.js";
+import { Topic, Topics } from "./topics.js";
 
 const titled =
   (View) =>
@@ -17,6 +20,9 @@ const titled =
 
 const SECTIONS = [
   { section: "", title: "Overview", List: Overview, Item: Brokers },
+  { section: "services", title: "Services", List: Services, Item: Service },
+  { section: "topics", title: "Topics", List: Topics, Item: Topic },
+  { section: "connections", title: "Connections", List: Connections },
   { section: "ephemeral", title: "Ephemeral queues", List: Queues, Item: Queue },
   { section: "durable", title: "Durable queues", List: Queues, Item: Queue },
   { section: "groups", title: "Consumer groups", List: titled(Groups), Item: Group },

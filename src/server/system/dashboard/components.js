@@ -20,6 +20,21 @@ export const warningsOf = (response) => [response].flat().flatMap((item) => item
 
 export const time = (iso) => iso && html`<time title=${iso}>${new Date(iso).toLocaleString()}</time>`;
 
+/** Returns a function that shows a value in the largest of `units` that fits, or else in the last. */
+const withUnit = (units) => (value) => {
+  if (value == null) return null;
+  const [unit, size] = Object.entries(units).find(([, size]) => value >= size) ?? Object.entries(units).at(-1);
+  const amount = Math.max(value, 0) / size;
+  return `${amount < 10 ? Number(amount.toPrecision(2)) : Math.round(amount)} ${unit}`;
+};
+
+/** Formats milliseconds. */
+export const duration = withUnit({ d: 86_400_000, h: 3_600_000, min: 60_000, s: 1000, ms: 1 });
+
+export const bytes = withUnit({ GiB: 2 ** 30, MiB: 2 ** 20, KiB: 2 ** 10, B: 1 });
+
+export const ago = (iso) => iso && html`<time title=${iso}>${duration(Date.now() - Date.parse(iso))} ago</time>`;
+
 export const Header = ({ title, children }) =>
   html`<header class="toolbar"><h1>${title}</h1>${children}</header>`;
 
@@ -53,13 +68,13 @@ function Selector({ rows, selection, label }) {
   return html`<input type="checkbox" aria-label=${label} checked=${checked} onChange=${toggle} />`;
 }
 
-/** `columns` maps each heading to a field name, or to a function of the row. */
-export function Table({ rows, columns, actions, empty, selection }) {
+/** `columns` maps each heading to a field name, or to a function of the row. Numbers, and the headings in `numeric`, are aligned to the right. */
+export function Table({ rows, columns, numeric = [], actions, empty, selection }) {
   if (!rows.length) return html`<p class="card empty">${empty}</p>`;
   const cells = rows.map((row) =>
     Object.values(columns).map((column) => (column.call ? column(row) : row[column])),
   );
-  const align = (index) => (typeof cells[0][index] === "number" ? "number" : null);
+  const align = (index) => (typeof cells[0][index] === "number" || numeric.includes(Object.keys(columns)[index]) ? "number" : null);
   return html`<div class="card"><table class="rows">
     <thead><tr>
       ${selection && html`<th class="select"><${Selector} rows=${rows} selection=${selection} label="Select this page" /></th>`}
@@ -108,8 +123,8 @@ export function Listing({ load, field, byOffset, above, ...table }) {
 
 /** Returns the text of a search box once typing pauses, and the box. */
 export function useSearch(label, attributes) {
-  const [typed, setTyped] = useState("");
-  const [text, setText] = useState("");
+  const [typed, setTyped] = useState(attributes?.defaultValue ?? "");
+  const [text, setText] = useState(typed);
   useEffect(() => {
     const timer = setTimeout(() => setText(typed), 200);
     return () => clearTimeout(timer);

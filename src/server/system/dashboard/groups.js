@@ -1,9 +1,8 @@
 // The listing and pages of the consumer groups of durable queues.
 
 import { html } from "./vendor/preact.js";
-import { duration } from "./activity.js";
 import { call, get, url, usePolling, withQuery } from "./api.js";
-import { Action, Header, Listing, Payload, Pending, Stats, time } from "./components.js";
+import { Action, Header, Listing, Payload, Pending, Stats, ago, duration, time } from "./components.js";
 
 /** Worst first. */
 const STATES = {
@@ -92,7 +91,7 @@ export function Group({ name, tab: queue }) {
     Lag: data.totalLag,
     "Oldest pending": whileLagging(data, data.maxTimeLag),
     "No progress for": whileLagging(data, data.noProgressSeconds),
-    "Last ack": data.lastAckAt && html`<time title=${data.lastAckAt}>${duration(Date.now() - Date.parse(data.lastAckAt))} ago</time>`,
+    "Last ack": ago(data.lastAckAt),
     Leases: data.members,
   };
   return html`<${Header} title=${html`${name} <span class="muted">on</span> ${queueLink(data)}`}><${Seek} ...${data} /><${Delete} ...${data} /><//>

@@ -25,7 +25,8 @@ macro_rules! assets {
 static ASSETS: &[Asset] = assets! {
     "text/html; charset=utf-8": "index.html";
     "text/css": "style.css" "vendor/uplot.css";
-    "text/javascript": "activity.js" "chart.js" "groups.js"
+    "text/javascript": "activity.js" "attention.js" "chart.js" "groups.js"
+        "connections.js" "services.js" "topics.js"
         "app.js" "api.js" "components.js" "overview.js" "queues.js" "data.js"
         "bulk.js" "fields.js" "options.js" "policies.js" "switches.js"
         "vendor/preact.js" "vendor/uplot.js";

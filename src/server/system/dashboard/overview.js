@@ -1,94 +1,43 @@
-// The overview: problems that need attention, the busiest queues, charts of this broker, and the cluster.
+// The overview: calls, problems that need attention, the busiest services and queues, charts of this broker, and the cluster.
 
 import { html } from "./vendor/preact.js";
 import { BusiestQueues } from "./activity.js";
-import { get, url, usePolling } from "./api.js";
-import { Chart } from "./chart.js";
+import { get, usePolling } from "./api.js";
+import { Attention, brokersPage, useAttention } from "./attention.js";
+import { Charts, percentileChart, rateChart, useRange } from "./chart.js";
 import { Header, Pending, Stats, Table } from "./components.js";
+import { CallCharts, ServiceTable, callStats, useCalls } from "./services.js";
 
 /** The route does not wait for the database, so a slow response means that the broker hangs. */
 const HEALTH_TIMEOUT_MS = 5000;
 /** Few, so that one kind does not push the others off the screen. */
 const PROBLEMS_PER_KIND = 2;
 const STATUS_TONES = { healthy: "good", paused: "warning" };
-
-const brokersPage = () => "#//Brokers";
-const groupPage = (item) => url`#/groups/${item.group}/${item.queue}`;
-const queuePage = (item) => url`#/${item.class}/${item.queue}`;
-const queueList = (item) => `#/${item.class}`;
-
-/** For each kind of problem: its label, the page with the remedy, and the page that lists further cases. */
-const PROBLEMS = {
-  degraded: { label: "Degraded", page: brokersPage },
-  unreachable_broker: { label: "Unreachable", page: brokersPage },
-  paused: { label: "Paused", page: () => "#/switches" },
-  stuck_group: { label: "Stuck group", page: groupPage, list: () => "#/groups" },
-  full_queue: { label: "Full queue", page: queuePage, list: queueList },
-  rejected_pushes: { label: "Rejected pushes", page: queuePage, list: queueList },
-  spooled: { label: "Spooled", page: brokersPage },
-  late_timers: { label: "Late timers", page: (item) => url`#/timers/${item.queue}`, list: () => "#/timers" },
-  lagging_group: { label: "Lagging group", page: groupPage, list: () => "#/groups" },
-  dead_letters: { label: "Dead letters", page: (item) => `${queuePage(item)}/Dead%20letters`, list: () => "#/dlq" },
-  no_consumers: { label: "No consumers", page: queuePage, list: queueList },
-};
-
-/** The series of a point's message rates, or of those of one queue class. */
-const rates = (queueClass) =>
-  Object.fromEntries(
-    ["pushed", "popped", "acked"].map((verb) => [verb, (point) => (point[queueClass] ?? point)[`${verb}PerSecond`]]),
-  );
-
-function Problem({ item }) {
-  // A newer broker in the cluster may report other kinds.
-  const { label, page, list = page } = PROBLEMS[item.kind] ?? { label: item.kind, page: brokersPage };
-  return html`<li>
-    <span class="badge ${item.severity}" title=${item.severity}>${label}</span>
-    <div>
-      ${item.queue && html`<b>${item.queue}</b>`} ${item.cause}
-      <a class="remedy" href=${page(item)}>${item.remedy}</a>
-    </div>
-    ${item.more > 0 && html`<a href=${list(item)}>${item.more.toLocaleString()} more</a>`}
-  </li>`;
-}
-
-function Attention({ data, error }) {
-  if (!data?.items.length && !data?.sampledAt) return html`<${Pending} error=${error} />`;
-  if (!data.items.length) return html`<p class="card good">Nothing needs attention.</p>`;
-  return html`<div class="stack">
-    <ul class="card attention" aria-label="Needs attention">${data.items.map((item) => html`<${Problem} item=${item} />`)}</ul>
-    ${!data.sampledAt && html`<span class="muted">Durable queues have not been checked yet.</span>`}
-  </div>`;
-}
+const VERBS = ["pushed", "popped", "acked"];
 
 /** A token that is bound to a tenant may read only that tenant's series. */
-function TenantChart() {
-  const { data, error } = usePolling(() => get("status/analytics?interval=second"));
+function TenantChart({ range }) {
+  const { data, error } = usePolling(() => get(`status/analytics?interval=${range.interval}`), [range]);
   if (!data) return html`<${Pending} error=${error} />`;
   if (data.dataPoints.length < 2) return html`<p class="card empty">No recent durable traffic.</p>`;
-  return html`<div class="charts"><${Chart} title="Durable messages/s" points=${data.dataPoints} series=${rates()} /></div>`;
+  return html`<${Charts} charts=${{ "Durable messages/s": rateChart(VERBS) }} points=${data.dataPoints} range=${range} end=${data.timeRange.to} />`;
 }
 
-function Charts() {
-  const { data, error } = usePolling(() => get("analytics/system-metrics?interval=second"));
-  if (error?.status === 403) return html`<${TenantChart} />`;
+function BrokerCharts({ range }) {
+  const { data, error } = usePolling(() => get(`analytics/system-metrics?interval=${range.interval}`), [range]);
+  if (error?.status === 403) return html`<${TenantChart} range=${range} />`;
   const points = data?.replicas[0].timeSeries;
   if (!points?.length) return html`<${Pending} error=${error} />`;
+  const cores = points[0].coreLoad.map((_, core) => [`core ${core}`, (point) => 100 * point.coreLoad[core]]);
   const charts = {
-    "Ephemeral messages/s": rates("ephemeral"),
-    "Durable messages/s": rates("durable"),
-    "Requests/s": { all: (point) => point.requestsPerSecond, errors: (point) => point.errorsPerSecond },
-    "Latency, ms": Object.fromEntries(
-      ["p50", "p90", "p99"].map((name) => [name, (point) => point.latencyMs?.[name] ?? null]),
-    ),
-    "Core load, %": Object.fromEntries(
-      points[0].coreLoad.map((_, core) => [`core ${core}`, (point) => 100 * point.coreLoad[core]]),
-    ),
-    "Memory, MiB": {
-      resident: (point) => point.residentBytes / 2 ** 20,
-      ephemeral: (point) => point.ephemeralBytes / 2 ** 20,
-    },
+    "Ephemeral messages/s": rateChart(VERBS, "ephemeral"),
+    "Durable messages/s": rateChart(VERBS, "durable"),
+    "HTTP requests/s": rateChart(["requests", "errors"]),
+    "HTTP latency": percentileChart("latencyMs"),
+    "Core load, %": { series: Object.fromEntries(cores) },
+    "Memory, MiB": { series: { resident: (point) => point.residentBytes / 2 ** 20, ephemeral: (point) => point.ephemeralBytes / 2 ** 20 } },
   };
-  return html`<div class="charts">${Object.entries(charts).map(([title, series]) => html`<${Chart} ...${{ title, points, series }} />`)}</div>`;
+  return html`<${Charts} charts=${charts} points=${points} range=${range} end=${data.timeRange.to} />`;
 }
 
 function Members() {
@@ -128,16 +77,21 @@ export function Brokers() {
 
 export function Overview() {
   const { data: health, error } = useHealth();
-  const attention = usePolling(() => get(`activity/attention?perKind=${PROBLEMS_PER_KIND}`));
+  const attention = useAttention(PROBLEMS_PER_KIND);
+  const [range, rangeControl] = useRange();
+  const { data: calls } = useCalls(range);
   if (error) return html`<${Header} title="Overview" /><${Pending} error=${error} />`;
   // A green badge above a list of problems would mislead.
   const showStatus = health && (health.status !== "healthy" || attention.data?.items.length === 0);
   const status =
     showStatus && html`<a class="badge ${STATUS_TONES[health.status] ?? "critical"}" href=${brokersPage()}>Broker ${health.status}</a>`;
-  return html`<${Header} title="Overview">${status}<//>
+  return html`<${Header} title="Overview">${status}${rangeControl}<//>
+    <section class="stack">${calls && html`<${Stats} values=${callStats(calls.totals)} />`}</section>
     <section class="stack"><h2>Needs attention</h2><${Attention} ...${attention} /></section>
+    <section class="stack">${calls?.history?.length > 0 && html`<${CallCharts} data=${calls} />`}</section>
+    <section class="stack">${calls?.total > 0 && html`<h2>Busiest services</h2><${ServiceTable} rows=${calls.services} />`}</section>
     <section class="stack"><h2>Busiest queues</h2><${BusiestQueues} /></section>
-    <section class="stack"><h2>This broker</h2><${Charts} /></section>
+    <section class="stack"><h2>This broker</h2><${BrokerCharts} range=${range} /></section>
     <section class="stack">${health && html`<${Health} health=${health} />`}</section>
     <section class="stack"><${Members} /></section>`;
 }

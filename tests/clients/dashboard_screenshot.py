@@ -12,7 +12,7 @@ from playwright.sync_api import expect, sync_playwright
 URL, FILE = sys.argv[1:]
 WIDTH = 1360
 # Long enough to draw the charts.
-SETTLE_MS = 120_000
+SETTLE_MS = 60_000
 
 with sync_playwright() as playwright, services(URL, {}):
     browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))

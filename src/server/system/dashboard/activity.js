@@ -3,7 +3,7 @@
 
 import { html, useState } from "./vendor/preact.js";
 import { get, url, usePolling, withQuery } from "./api.js";
-import { Charts, rateChart } from "./chart.js";
+import { Charts, chartDuration, rateChart } from "./chart.js";
 import { Pending, duration } from "./components.js";
 
 const PAGE_ROWS = 50;
@@ -149,7 +149,7 @@ export function History({ activity: { data, error } }) {
   if (data === undefined) return html`<${Pending} error=${error} />`;
   const points = data?.history ?? [];
   if (points.length < 2) return html`<p class="card empty">No recent history.</p>`;
-  const wait = { series: { mean: (point) => point.waitMs }, format: duration };
+  const wait = { series: { mean: (point) => point.waitMs }, format: chartDuration };
   const charts = {
     "Messages/s": rateChart(["pushed", "popped", "rejected", "dropped"]),
     Depth: { series: { depth: (point) => point.depth } },

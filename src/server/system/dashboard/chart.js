@@ -28,10 +28,13 @@ export function useRange() {
   return [RANGES[name], html`<select aria-label="Time range" value=${name} onChange=${onChange}>${options}</select>`];
 }
 
+/** Three digits keep ticks such as 12.5 ms exact. */
+export const chartDuration = (ms) => duration(ms, 3);
+
 /** A chart of the percentiles in a point's `field`. */
 export const percentileChart = (field) => ({
   series: Object.fromEntries(["p50", "p90", "p99"].map((name) => [name, (point) => point[field]?.[name]])),
-  format: duration,
+  format: chartDuration,
 });
 
 /** A chart of the `…PerSecond` fields of a point, or of its `group`. */
@@ -65,7 +68,7 @@ function Chart({ title, points, span, series, format = compact.format }) {
       series: [{ class: "hidden" }, ...lines],
       scales: { x: { range: (_chart, min, max) => [min, max] }, y: { range: (_chart, _min, max) => [0, max * 1.1 || 1] } },
       axes: [
-        { ...AXIS, size: 24, space: 60, values: TIME_FORMATS },
+        { ...AXIS, size: 24, space: 72, values: TIME_FORMATS },
         { ...AXIS, size: 66, space: 24, values: (_, ticks) => ticks.map((tick) => format(tick)) },
       ],
     };
@@ -79,7 +82,7 @@ function Chart({ title, points, span, series, format = compact.format }) {
   }, []);
   useLayoutEffect(() => {
     const seconds = points.map((point) => Date.parse(point.timestamp) / 1000);
-    const [min, max] = span ?? [seconds[0], seconds.at(-1)];
+    const [min, max] = span;
     plot.current.batch(() => {
       plot.current.setData([seconds, ...Object.values(series).map((read) => points.map((point) => read(point) ?? null))]);
       plot.current.setScale("x", { min, max });
@@ -88,9 +91,15 @@ function Chart({ title, points, span, series, format = compact.format }) {
   return html`<section class="card"><h3>${title}</h3><div ref=${container} /></section>`;
 }
 
-/** `charts` maps titles to a `series` and a `format`. With `range`, the time axis covers it up to `end`, a time of the broker's clock. */
-export function Charts({ charts, points, range, end }) {
-  const span = range && [Date.parse(end) - range.lengthMs, Date.parse(end)].map((ms) => ms / 1000);
+/**
+ * `charts` maps titles to a `series` and a `format`. The time axis covers the points or, with `range`,
+ * the part of it from the first point to `end`, which is a time of the broker's clock.
+ */
+export function Charts({ charts, points, range, end = points.at(-1).timestamp }) {
+  const endMs = Date.parse(end);
+  const { lengthMs = Infinity, stepMs = 1000 } = range ?? {};
+  const shownMs = Math.min(Math.max(endMs - Date.parse(points[0].timestamp), stepMs), lengthMs);
+  const span = [(endMs - shownMs) / 1000, endMs / 1000];
   return html`<div class="charts">
     ${Object.entries(charts).map(([title, chart]) => html`<${Chart} key=${title} ...${{ title, points, span, ...chart }} />`)}
   </div>`;

@@ -20,12 +20,12 @@ export const warningsOf = (response) => [response].flat().flatMap((item) => item
 
 export const time = (iso) => iso && html`<time title=${iso}>${new Date(iso).toLocaleString()}</time>`;
 
-/** Returns a function that shows a value in the largest of `units` that fits, or else in the last. */
-const withUnit = (units) => (value) => {
+/** Returns a function that shows a value in the largest of `units` that fits, or else in the last, with at least `digits` significant digits. */
+const withUnit = (units) => (value, digits = 2) => {
   if (value == null) return null;
   const [unit, size] = Object.entries(units).find(([, size]) => value >= size) ?? Object.entries(units).at(-1);
   const amount = Math.max(value, 0) / size;
-  return `${amount < 10 ? Number(amount.toPrecision(2)) : Math.round(amount)} ${unit}`;
+  return `${amount < 10 ** digits ? Number(amount.toPrecision(digits)) : Math.round(amount)} ${unit}`;
 };
 
 /** Formats milliseconds. */

@@ -5,7 +5,7 @@ import { BusiestQueues } from "./activity.js";
 import { get, usePolling } from "./api.js";
 import { Attention, brokersPage, useAttention } from "./attention.js";
 import { Charts, percentileChart, rateChart, useRange } from "./chart.js";
-import { Header, Pending, Stats, Table } from "./components.js";
+import { Header, Pending, Stats, Table, bytes } from "./components.js";
 import { CallCharts, ServiceTable, callStats, useCalls } from "./services.js";
 
 /** The route does not wait for the database, so a slow response means that the broker hangs. */
@@ -13,6 +13,7 @@ const HEALTH_TIMEOUT_MS = 5000;
 /** Few, so that one kind does not push the others off the screen. */
 const PROBLEMS_PER_KIND = 2;
 const STATUS_TONES = { healthy: "good", paused: "warning" };
+const MIB = 2 ** 20;
 const VERBS = ["pushed", "popped", "acked"];
 
 /** A token that is bound to a tenant may read only that tenant's series. */
@@ -20,7 +21,7 @@ function TenantChart({ range }) {
   const { data, error } = usePolling(() => get(`status/analytics?interval=${range.interval}`), [range]);
   if (!data) return html`<${Pending} error=${error} />`;
   if (data.dataPoints.length < 2) return html`<p class="card empty">No recent durable traffic.</p>`;
-  return html`<${Charts} charts=${{ "Durable messages/s": rateChart(VERBS) }} points=${data.dataPoints} range=${range} end=${data.timeRange.to} />`;
+  return html`<${Charts} charts=${{ "Durable messages/s": rateChart(VERBS) }} points=${data.dataPoints} range=${range} end=${data.to} />`;
 }
 
 function BrokerCharts({ range }) {
@@ -34,8 +35,12 @@ function BrokerCharts({ range }) {
     "Durable messages/s": rateChart(VERBS, "durable"),
     "HTTP requests/s": rateChart(["requests", "errors"]),
     "HTTP latency": percentileChart("latencyMs"),
-    "Core load, %": { series: Object.fromEntries(cores) },
-    "Memory, MiB": { series: { resident: (point) => point.residentBytes / 2 ** 20, ephemeral: (point) => point.ephemeralBytes / 2 ** 20 } },
+    "Core load": { series: Object.fromEntries(cores), format: (percent) => `${Number(percent.toPrecision(3))}%` },
+    // In MiB, so that the ticks are round numbers.
+    Memory: {
+      series: { resident: (point) => point.residentBytes / MIB, ephemeral: (point) => point.ephemeralBytes / MIB },
+      format: (mib) => bytes(mib * MIB, 3),
+    },
   };
   return html`<${Charts} charts=${charts} points=${points} range=${range} end=${data.timeRange.to} />`;
 }

@@ -290,10 +290,10 @@ def check_disconnect():
     def ids():
         return [one["id"] for one in api("activity/connections?search=ticker-1", tenant=SERVICES_TENANT)["connections"]]
 
-    [closed] = ids()
     visit("connections", "gateway")
     page.keyboard.type("/ticker-1")
     expect(page.locator("tbody tr")).to_have_count(1)
+    [closed] = ids()
     act("Disconnect")
     deadline = time.monotonic() + TIMEOUT_MS / 1000
     while closed in ids():

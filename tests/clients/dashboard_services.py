@@ -81,7 +81,7 @@ async def run(url, credentials, stopped):
             stack.push_async_callback(client.close, timeout=0.1)
             return client
 
-        for host, seconds in {"web-1": 0.004, "web-2": 0.004, SLOW_HOST: 0.08}.items():
+        for host, seconds in {"web-1": 0.004, "web-2": 0.004, SLOW_HOST: 0.3}.items():
             await connect(host).serve("quotes", replies_after(seconds), 16)
         backend = connect("backend")
         await backend.serve("accounts", find_account)

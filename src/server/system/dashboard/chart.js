@@ -64,7 +64,7 @@ function Chart({ title, points, span, series, format = compact.format }) {
     });
     const options = {
       ...size(),
-      padding: [8, 16, 0, 0],
+      padding: [10, 26, 0, 0],
       series: [{ class: "hidden" }, ...lines],
       scales: { x: { range: (_chart, min, max) => [min, max] }, y: { range: (_chart, _min, max) => [0, max * 1.1 || 1] } },
       axes: [

@@ -5,7 +5,7 @@ import { Unreachable } from "./activity.js";
 import { call, get, url, withQuery } from "./api.js";
 import { Action, Header, Listing, bytes, counted, duration, useSearch } from "./components.js";
 
-const NAMES_SHOWN = 3;
+const NAMES_SHOWN = 5;
 
 function Members({ serves, subscribes, memberCount }) {
   const line = (verb, section, names) =>
@@ -26,7 +26,7 @@ const COLUMNS = {
   Library: (row) => withDetail(row.library, row.version),
   "Services and topics": (row) => (row.memberCount ? html`<${Members} ...${row} />` : null),
   Age: (row) => duration(row.ageMs),
-  Calls: "calls",
+  "Open calls": "calls",
   Unsent: (row) => html`<span class=${row.unsentBytes ? "warning" : "muted"}>${bytes(row.unsentBytes)}</span>`,
 };
 

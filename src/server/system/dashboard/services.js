@@ -1,6 +1,6 @@
 // The calls of services: outcomes, latency and workers, for the whole cluster.
 
-import { html } from "./vendor/preact.js";
+import { html, useState } from "./vendor/preact.js";
 import { ActivityList, ActivityTable, Bar, Unreachable, number } from "./activity.js";
 import { get, url, usePolling, withQuery } from "./api.js";
 import { ProblemsOf } from "./attention.js";
@@ -8,6 +8,7 @@ import { Charts, percentileChart, rateChart, useRange } from "./chart.js";
 import { Header, Payload, Pending, Stats, Table, ago, duration, useSearch } from "./components.js";
 
 const BUSIEST_ROWS = 5;
+const WORKER_ROWS = 10;
 /** The shares of failures from which the broker reports a service. */
 const FAILURES_WARNING = 0.05;
 const FAILURES_CRITICAL = 0.5;
@@ -129,6 +130,7 @@ function Latency({ service }) {
 }
 
 function Workers({ service }) {
+  const [shown, setShown] = useState(WORKER_ROWS);
   const rows = service.workerList;
   const means = rows.flatMap((row) => row.handlerMeanMs ?? []).sort((a, b) => a - b);
   const slowMs = SLOW_WORKER_FACTOR * means[(means.length - 1) >> 1] + SLOW_WORKER_MARGIN_MS;
@@ -143,13 +145,14 @@ function Workers({ service }) {
   };
   const columns = {
     Worker: (row) => (row.client ? html`<span><a href=${url`#/connections/${address(row.client)}`}>${row.client}</a></span>` : row.id),
-    ...(rows.some((row) => row.label != null) && { Label: (row) => row.label != null ? html`<${Payload} value=${row.label} />` : null }),
+    ...(rows.some((row) => row.label != null) && { Label: (row) => (row.label == null ? null : html`<${Payload} value=${row.label} />`) }),
     ...(rows.some((row) => row.subject) && { Subject: "subject" }),
     ...numbers,
   };
   return html`<section class="stack">
-    <h2>Workers${service.workers > rows.length && ` (the worst ${rows.length})`}</h2>
-    <${Table} rows=${rows} columns=${columns} numeric=${Object.keys(numbers)} empty="No worker is connected on a session." />
+    <h2>Workers (${service.workers.toLocaleString()})</h2>
+    <${Table} rows=${rows.slice(0, shown)} columns=${columns} numeric=${Object.keys(numbers)} empty="No worker is connected on a session." />
+    ${rows.length > shown && html`<button onClick=${() => setShown(Infinity)}>Show ${rows.length - shown} more</button>`}
   </section>`;
 }
 
@@ -162,7 +165,8 @@ export function Service({ name }) {
     return html`<${Header} title=${name} /><${Pending} error=${error ?? missing} />`;
   }
   const { lastError } = service;
-  const stats = { ...callStats(service), Workers: unlessHttp(service, service.workers), "Slots in use": unlessHttp(service, slotUsage(service)), Waiting: service.waiting };
+  const slots = `${service.running.toLocaleString()}/${service.slots.toLocaleString()}`;
+  const stats = { ...callStats(service), "Slots in use": unlessHttp(service, slots), Waiting: service.waiting };
   return html`<${Header} title=${name}>${rangeControl}<//>
     <${Unreachable} brokers=${data.unreachable} />
     <${ProblemsOf} name=${name} />

@@ -9,7 +9,7 @@ const FAILURE_COLORS = { errors: "#ef4444", failures: "#ef4444", lost: "#ef4444"
 const CHART_HEIGHT = 150;
 const AXIS = { stroke: "#7b8494", grid: { stroke: "#7b849422", width: 1 }, ticks: { show: false } };
 /** Each row has the least distance between ticks in seconds, and their format. */
-const TIME_FORMATS = [[86_400, "{MMM} {D}"], [60, "{HH}:{mm}"], [0, "{HH}:{mm}:{ss}"]];
+const TIME_FORMATS = [[86_400, "{MMM} {D}"], [6 * 3600, "{WWW} {HH}:{mm}"], [60, "{HH}:{mm}"], [0, "{HH}:{mm}:{ss}"]];
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
 const RANGES = {

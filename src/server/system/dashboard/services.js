@@ -33,7 +33,7 @@ const HTTP_WORKERS = "The broker cannot see the results, handler times or slots 
 const CALL_CHARTS = { "Calls/s": rateChart(["calls", "failures"]), "Call latency": percentileChart("durationMs") };
 
 const loadServices = (query) => get(withQuery("activity/services", query));
-const unknown = () => html`<span class="muted" title=${HTTP_WORKERS}>unknown</span>`;
+const unknown = () => html`<small class="muted" title=${HTTP_WORKERS}>unknown</small>`;
 const hasOnlyHttpWorkers = (row) => !row.workers && row.outcomesPerSecond?.popped > 0;
 const unlessHttp = (row, value) => (hasOnlyHttpWorkers(row) ? unknown() : value);
 
@@ -131,6 +131,7 @@ function Latency({ service }) {
 
 function Workers({ service }) {
   const [shown, setShown] = useState(WORKER_ROWS);
+  if (hasOnlyHttpWorkers(service)) return html`<section class="stack" />`;
   const rows = service.workerList;
   const means = rows.flatMap((row) => row.handlerMeanMs ?? []).sort((a, b) => a - b);
   const slowMs = SLOW_WORKER_FACTOR * means[(means.length - 1) >> 1] + SLOW_WORKER_MARGIN_MS;

@@ -11,12 +11,12 @@ const TABLE = {
   heading: "Topic",
   name: (row) => html`<a href=${url`#/topics/${row.queue}`} title=${row.queue}>${row.queue}</a>`,
   columns: [
-    { heading: "Subscribers", sort: "subscribers", cell: (row) => number(row.subscribers) },
     { heading: "Published/s", sort: "rate", cell: (row) => number(row.publishedPerSecond) },
+    { heading: "Lost/s", sort: "lost", cell: (row) => number(row.lostPerSecond, "bad") },
     { heading: "Delivered/s", sort: "rate", cell: (row) => number(row.deliveredPerSecond) },
     { heading: "Gaps/s", cell: (row) => number(row.gapsPerSecond, "warning") },
-    { heading: "Lost/s", sort: "lost", cell: (row) => number(row.lostPerSecond, "bad") },
-    { heading: "Lost", cell: (row) => number(row.lost, "bad") },
+    { heading: "Subscribers", sort: "subscribers", cell: (row) => number(row.subscribers) },
+    { heading: "Total lost", cell: (row) => number(row.lost, "bad") },
   ],
 };
 

@@ -10,7 +10,7 @@ const NAMES_SHOWN = 5;
 function Members({ serves, subscribes, memberCount }) {
   const line = (verb, section, names) =>
     names.length > 0 &&
-    html`<div><span class="muted">${verb}</span>${names.slice(0, NAMES_SHOWN).map((name, index) => html`${index ? ", " : " "}<a href=${url`#/${section}/${name}`}>${name}</a>`)}</div>`;
+    html`<div><span class="muted">${verb}</span>${names.slice(0, NAMES_SHOWN).map((name, index) => html`${index ? ", " : " "}<a class="clipped" title=${name} href=${url`#/${section}/${name}`}>${name}</a>`)}</div>`;
   const shown = Math.min(serves.length, NAMES_SHOWN) + Math.min(subscribes.length, NAMES_SHOWN);
   return html`<div class="prose">
     ${line("Serves", "services", serves)}${line("Subscribes to", "topics", subscribes)}
@@ -18,7 +18,7 @@ function Members({ serves, subscribes, memberCount }) {
   </div>`;
 }
 
-const withDetail = (value, detail) => html`${value ?? "–"}<small class="muted block">${detail}</small>`;
+const withDetail = (value, detail) => html`<span class="clipped" title=${value}>${value ?? "–"}</span><small class="muted block">${detail}</small>`;
 
 const COLUMNS = {
   Client: (row) => html`<span title="Broker ${row.broker}">${row.name ? withDetail(row.name, row.address) : row.address}</span>`,

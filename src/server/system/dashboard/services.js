@@ -49,7 +49,7 @@ const slotUsage = ({ running, slots }) =>
   slots > 0 ? html`<${Bar} share=${running / slots}>${running.toLocaleString()}/${slots.toLocaleString()}<//>` : null;
 
 const errorCode = (error) =>
-  error && html`<span class="code ${OUTCOMES[error.outcome]?.tone}" title="${error.code ?? error.outcome}, ${new Date(error.timestamp).toLocaleString()}">${error.code ?? error.outcome}</span>`;
+  error && html`<span class="clipped ${OUTCOMES[error.outcome]?.tone}" title="${error.code ?? error.outcome}, ${new Date(error.timestamp).toLocaleString()}">${error.code ?? error.outcome}</span>`;
 
 const TABLE = {
   heading: "Service",
@@ -145,7 +145,7 @@ function Workers({ service }) {
     "Slots in use": slotUsage,
   };
   const columns = {
-    Worker: (row) => (row.client ? html`<span><a href=${url`#/connections/${address(row.client)}`}>${row.client}</a></span>` : row.id),
+    Worker: (row) => (row.client ? html`<span><a class="name" title=${row.client} href=${url`#/connections/${address(row.client)}`}>${row.client}</a></span>` : row.id),
     ...(rows.some((row) => row.label != null) && { Label: (row) => (row.label == null ? null : html`<${Payload} value=${row.label} />`) }),
     ...(rows.some((row) => row.subject) && { Subject: "subject" }),
     ...numbers,

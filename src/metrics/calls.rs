@@ -113,7 +113,7 @@ impl AddAssign for OutcomeCounts {
 #[derive(Clone, Debug, Default)]
 pub struct CallStats {
     pub outcomes: OutcomeCounts,
-    /// From the arrival of a call until it went to a worker or a pop.
+    /// From the arrival of a call until it went to a worker or a pop, or was shed.
     pub wait: Durations,
     /// From then until its handler ended.
     pub handler: Durations,

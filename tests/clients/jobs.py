@@ -31,9 +31,9 @@ class Jobs:
         queue = lambda: self.queen.queue(self.name)
         if options:
             await queue().config(options).create()
-        await queue().push(
-            [{"data": {"n": n}, "partition": f"p{n % self.partitions}"} for n in range(self.count)]
-        )
+        for partition in range(self.partitions):
+            numbers = range(partition, self.count, self.partitions)
+            await queue().partition(f"p{partition}").push([{"data": {"n": n}} for n in numbers])
 
         async def consume(worker):
             async def handle(messages):

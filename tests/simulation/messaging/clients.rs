@@ -152,7 +152,8 @@ impl Clients {
             unconsumed_bytes: 0,
         });
         let (queue, body) = (address(queue), Body::json(index.to_string()));
-        let is_end_user = self.has_end_users && kind != CallKind::Broadcast && index % 3 > 0;
+        let is_end_user =
+            self.has_end_users && kind != CallKind::Broadcast && !index.is_multiple_of(3);
         let subject = is_end_user.then(|| (index % 3).to_string().into());
         (
             caller,

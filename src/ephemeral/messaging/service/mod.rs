@@ -653,6 +653,9 @@ impl Service {
                 self.expire(router, now, &waiting);
                 continue;
             }
+            if is_shed {
+                self.calls.stats.wait.record(elapsed_us(waiting.limit.since, now));
+            }
             let queue = Arc::clone(&name);
             let err = if is_shed {
                 RequestError::ServiceOverloaded { queue }

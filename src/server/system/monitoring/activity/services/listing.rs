@@ -205,7 +205,7 @@ fn worker_rows(service: &ServiceActivity, period_us: i64) -> Vec<WorkerRow> {
     });
     let rows = workers.into_iter().take(WORKERS_MAX).map(|(worker, recent)| WorkerRow {
         id: worker.member.id.to_string(),
-        client: None,
+        client: worker.member.client.as_deref().map(str::to_owned),
         label: worker.member.label.as_deref().and_then(|label| serde_json::from_str(label).ok()),
         subject: worker.member.subject.as_deref().map(str::to_owned),
         slots: worker.slots,

@@ -112,6 +112,7 @@ impl<S: Shards> CatalogQueue<S> {
 
     /// Waits up to `timeout` for a new request. Returns `false` if `exit` is closed.
     pub(super) fn wait(&mut self, mut timeout: Duration, exit: &Receiver<()>) -> bool {
+        self.status.pulse.record();
         if self.has_unsent {
             timeout = timeout.min(Duration::from_millis(ENGINE_FLUSH_MS));
         }
@@ -158,6 +159,7 @@ impl<S: Shards> CatalogQueue<S> {
 
     /// Fails the requests that exceeded the queue timeout, or all if the database is unavailable.
     pub(super) fn expire_queued(&mut self) {
+        self.status.pulse.record();
         self.receive(None);
         let timeout = match self.unavailable {
             Some(_) => Duration::ZERO,

@@ -23,6 +23,7 @@ impl Default for SyncRequests {
 #[derive(Debug, Default)]
 pub struct CatalogStatus {
     pub connection: ConnectionStatus,
+    pub pulse: queen_types::Pulse,
     pub(super) sync_requests: SyncRequests,
     mirrored: AtomicBool,
     transactions: AtomicU64,

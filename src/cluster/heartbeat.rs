@@ -58,7 +58,10 @@ pub struct HeartbeatConfig {
 
 /// The condition of this broker's durable engines, reported with each heartbeat.
 pub struct EngineHealth {
-    pub last_progress: Instant,
+    /// The time since an engine last ran.
+    pub silence: Duration,
+    /// Whether the broker's other connections work.
+    pub is_database_up: bool,
     /// Why the engine cannot commit.
     pub error: Option<String>,
     pub spool_backlogs: Vec<SpoolBacklog>,
@@ -86,6 +89,7 @@ impl HeartbeatThread {
             settlement: Settlement::default(),
             spool_reporter: SpoolReporter::default(),
             state: State::default(),
+            failing_since: None,
             asked_peer_at: Instant::now(),
             peers_asked: 0,
             resigning: Arc::default(),
@@ -136,6 +140,8 @@ struct Heartbeat {
     settlement: Settlement,
     spool_reporter: SpoolReporter,
     state: State,
+    /// Since when heartbeats have failed although the database is up.
+    failing_since: Option<Instant>,
     asked_peer_at: Instant,
     /// Number of view requests so far, which selects the next peer to ask.
     peers_asked: usize,
@@ -152,6 +158,7 @@ impl Heartbeat {
     fn run(mut self) {
         self.config.cluster.heartbeat_thread.get_or_init(thread::current);
         while !self.exiting.load(Ordering::Relaxed) {
+            self.config.cluster.heartbeat_pulse.record();
             self.measure_spools();
             let result = self.take_connection().and_then(|mut connection| {
                 self.beat(&mut connection)?;
@@ -163,6 +170,7 @@ impl Heartbeat {
                 self.detector.reset();
             }
             self.state.heartbeat_error = result.err().map(|error| error.to_string());
+            self.check_lapse();
             self.check_reachability();
             self.config.cluster.publish(&self.state);
             if self.state.heartbeat_error.is_some()
@@ -209,6 +217,15 @@ impl Heartbeat {
         Ok(())
     }
 
+    /// During an outage of the database, no broker can evict another. Otherwise, one whose heartbeats
+    /// fail has to assume that it has been evicted, perhaps by a broker that it does not know.
+    fn check_lapse(&mut self) {
+        let is_failing =
+            self.state.heartbeat_error.is_some() && (self.config.engine_health)().is_database_up;
+        self.failing_since = is_failing.then(|| self.failing_since.unwrap_or_else(Instant::now));
+        self.state.has_lapsed = self.failing_since.is_some_and(|it| it.elapsed() > FAILURE_TIMEOUT);
+    }
+
     fn check_reachability(&mut self) {
         let cluster = &self.config.cluster;
         // The peers close their links to a broker that is about to exit.
@@ -230,10 +247,9 @@ impl Heartbeat {
                 Ok(connection)
             }
             (_, Some(options)) => {
-                let incarnation = self.config.cluster.incarnation.clone();
+                let cluster = Arc::clone(&self.config.cluster);
                 let exiting = Arc::clone(&self.exiting);
-                let store =
-                    MembershipStore::open(&options, &self.config.rules, incarnation, exiting)?;
+                let store = MembershipStore::open(&options, &self.config.rules, cluster, exiting)?;
                 self.spool_reporter.on_reconnect();
                 Ok(Connection { store, options })
             }
@@ -245,6 +261,7 @@ impl Heartbeat {
     fn beat(&mut self, Connection { store, options }: &mut Connection) -> Result<(), DbError> {
         let mut commit = Commit::Local;
         loop {
+            self.config.cluster.heartbeat_pulse.record();
             let report = self.report();
             let adopted = self.state.view.as_ref().map(|view| PlacementId::of(&view.placement));
             let Some(snapshot) = store.heartbeat(&report, adopted, commit)? else {
@@ -321,8 +338,8 @@ impl Heartbeat {
     }
 
     fn report(&self) -> Report {
-        let EngineHealth { last_progress, error, .. } = (self.config.engine_health)();
-        let stalled = last_progress.elapsed() > FAILURE_TIMEOUT;
+        let EngineHealth { silence, error, .. } = (self.config.engine_health)();
+        let stalled = silence > FAILURE_TIMEOUT;
         let is_stopping = self.resigning.load(Ordering::Relaxed);
         Report { can_lead: !stalled && !is_stopping, is_stopping, error }
     }

@@ -14,6 +14,7 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement};
 use uuid::Uuid;
 
+use super::Cluster;
 use super::handshake::Secret;
 use super::settlement::PlacementId;
 use super::spool_reports::{DepartedBroker, SpoolReport};
@@ -61,7 +62,7 @@ pub(super) struct Snapshot {
 
 pub(super) struct MembershipStore {
     session: Session<Statements>,
-    incarnation: String,
+    cluster: Arc<Cluster>,
     /// Once set, operations that do not complete promptly are abandoned.
     exiting: Arc<AtomicBool>,
 }
@@ -74,14 +75,20 @@ struct Statements {
     report_spools: Statement,
 }
 
+/// The periodic callback of an operation that waits for the database.
+fn keep_waiting(cluster: &Cluster, exiting: &AtomicBool) -> bool {
+    cluster.heartbeat_pulse.record();
+    !exiting.load(Ordering::Relaxed)
+}
+
 impl MembershipStore {
     pub(super) fn open(
         options: &ConnectOptions,
         rules: &ServerRules,
-        incarnation: String,
+        cluster: Arc<Cluster>,
         exiting: Arc<AtomicBool>,
     ) -> Result<MembershipStore, DbError> {
-        let keep_waiting = &mut || !exiting.load(Ordering::Relaxed);
+        let keep_waiting = &mut || keep_waiting(&cluster, &exiting);
         let session = Session::open(options, rules, keep_waiting)?;
         let session = session.prepare(keep_waiting, async |client| {
             Ok(Statements {
@@ -92,7 +99,7 @@ impl MembershipStore {
                 report_spools: client.prepare(include_str!("sql/report_spools.sql")).await?,
             })
         })?;
-        Ok(MembershipStore { session, incarnation, exiting })
+        Ok(MembershipStore { session, cluster, exiting })
     }
 
     /// Returns `None` if this broker is not a member.
@@ -102,7 +109,7 @@ impl MembershipStore {
         adopted: Option<PlacementId>,
         commit: Commit,
     ) -> Result<Option<Snapshot>, DbError> {
-        let me = self.incarnation.clone();
+        let me = self.cluster.incarnation.clone();
         let replicated = commit == Commit::Replicated;
         let rows = self.query(
             |all| &all.heartbeat,
@@ -157,7 +164,7 @@ impl MembershipStore {
             if row.try_get("is_disconnected")? {
                 snapshot.disconnected.push(member.clone());
             }
-            if member.incarnation == self.incarnation {
+            if member.incarnation == self.cluster.incarnation {
                 snapshot.view.placement.local = Some(member.number);
             } else {
                 snapshot.counters.push((member.incarnation.clone(), row.try_get("heartbeats")?));
@@ -181,7 +188,7 @@ impl MembershipStore {
     }
 
     pub(super) fn join(&mut self, address: &str) -> Result<(), DbError> {
-        let me = self.incarnation.clone();
+        let me = self.cluster.incarnation.clone();
         let secret = Secret::generate();
         self.query(|all| &all.join, &[&me, &address, &secret.0, &env!("CARGO_PKG_VERSION")])
             .map(drop)
@@ -189,7 +196,7 @@ impl MembershipStore {
 
     /// Takes the leadership, unless `view` is out of date.
     pub(super) fn elect_self(&mut self, view: &View, log_group: LogGroup) -> Result<(), DbError> {
-        let me = self.incarnation.clone();
+        let me = self.cluster.incarnation.clone();
         self.query(|all| &all.elect, &[&me, &view.version, &(log_group as i32)]).map(drop)
     }
 
@@ -199,7 +206,7 @@ impl MembershipStore {
     }
 
     pub(super) fn report_spools(&mut self, reports: &[&SpoolReport]) -> Result<(), DbError> {
-        let me = self.incarnation.clone();
+        let me = self.cluster.incarnation.clone();
         let members = || reports.iter().map(|report| &report.member);
         let backlogs = || reports.iter().map(|report| report.backlog);
         self.query(
@@ -219,7 +226,7 @@ impl MembershipStore {
     /// Lists the former members whose spools have not been replayed. The statement is not prepared
     /// in advance, so that a lock on the replay positions cannot keep a broker from joining.
     pub(super) fn departed(&mut self) -> Result<Vec<DepartedBroker>, DbError> {
-        let keep_waiting = &mut || !self.exiting.load(Ordering::Relaxed);
+        let keep_waiting = &mut || keep_waiting(&self.cluster, &self.exiting);
         let timeout = Timeout::new(STATEMENT_TIMEOUT);
         let rows = self.session.run(&timeout, keep_waiting, async |connection, _| {
             connection.client.query_typed(include_str!("sql/departed.sql"), &[]).await
@@ -235,7 +242,7 @@ impl MembershipStore {
     }
 
     pub(super) fn leave(mut self) -> Result<(), DbError> {
-        let me = vec![self.incarnation.clone()];
+        let me = vec![self.cluster.incarnation.clone()];
         self.query(|all| &all.remove, &[&me, &None::<i64>]).map(drop)
     }
 
@@ -244,7 +251,7 @@ impl MembershipStore {
         statement: fn(&Statements) -> &Statement,
         params: &[&(dyn ToSql + Sync)],
     ) -> Result<Vec<Row>, DbError> {
-        let keep_waiting = &mut || !self.exiting.load(Ordering::Relaxed);
+        let keep_waiting = &mut || keep_waiting(&self.cluster, &self.exiting);
         let timeout = Timeout::new(STATEMENT_TIMEOUT);
         self.session.run(&timeout, keep_waiting, async |connection, statements| {
             connection.client.query(statement(statements), params).await

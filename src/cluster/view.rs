@@ -11,11 +11,12 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Guard};
 use serde::{Deserialize, Serialize};
 
+use super::detector::FAILURE_TIMEOUT;
 use super::handshake::{Handshake, Secret};
 use super::spool_reports::{DepartedBroker, SpoolReport};
 use queen_http::Head;
 use queen_runtime::{self as runtime, Notifier, WakeReceiver};
-use queen_types::{LogGroup, LogGroups, MemberNumber, MonoTime, Placement};
+use queen_types::{LogGroup, LogGroups, MemberNumber, MonoTime, Placement, Pulse};
 
 /// A broker that has joined the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,6 +67,8 @@ pub enum Membership {
     Joined,
     /// It has lost the database, and a peer has reported its eviction.
     Evicted,
+    /// Its heartbeats have stopped for long enough to be evicted, and the database is not the cause.
+    Lapsed,
 }
 
 /// The view and the heartbeat results, published as one snapshot.
@@ -77,6 +80,8 @@ pub(super) struct State {
     pub(super) roles: Vec<Role>,
     /// Why this broker's latest heartbeat failed.
     pub(super) heartbeat_error: Option<String>,
+    /// Its heartbeats have been failing although the database is up.
+    pub(super) has_lapsed: bool,
     /// Why a leader cannot commit, according to its latest heartbeat.
     pub(super) leader_errors: BTreeMap<LogGroup, String>,
     /// There are other brokers, but none of them can connect to this one.
@@ -110,6 +115,7 @@ pub struct Cluster {
     state: ArcSwap<State>,
     subscribers: Mutex<Vec<Notifier>>,
     pub(super) heartbeat_thread: OnceLock<Thread>,
+    pub(super) heartbeat_pulse: Pulse,
     pub(super) heartbeat_attempts: AtomicU64,
     /// The open links that other brokers have made to any core.
     pub(super) inbound_links: AtomicUsize,
@@ -123,6 +129,7 @@ impl Cluster {
             state: ArcSwap::default(),
             subscribers: Mutex::default(),
             heartbeat_thread: OnceLock::new(),
+            heartbeat_pulse: Pulse::default(),
             heartbeat_attempts: AtomicU64::new(0),
             inbound_links: AtomicUsize::new(0),
         }
@@ -135,10 +142,23 @@ impl Cluster {
     pub fn membership(&self) -> Membership {
         let state = self.state();
         match (&state.view, state.member(&self.incarnation)) {
+            (Some(_), None) => Membership::Evicted,
+            _ if state.has_lapsed || self.is_heartbeat_stalled() => Membership::Lapsed,
             (None, _) => Membership::Pending,
             (Some(_), Some(_)) => Membership::Joined,
-            (Some(_), None) => Membership::Evicted,
         }
+    }
+
+    /// Whether the heartbeat thread has not run for as long as the other brokers wait for it.
+    pub fn is_heartbeat_stalled(&self) -> bool {
+        self.heartbeat_pulse.silence() > FAILURE_TIMEOUT
+    }
+
+    /// The reason for `/health`, if heartbeats fail although the database is up.
+    pub fn lapse_reason(&self) -> Option<String> {
+        let state = self.state();
+        let error = state.heartbeat_error.as_ref().filter(|_| state.has_lapsed)?;
+        Some(format!("this broker cannot renew its membership of the cluster: {error}"))
     }
 
     /// A broker counts as a leader if it leads any log group.

@@ -143,6 +143,7 @@ impl SpooledPartitions {
 /// the measurements and reads the pause switches and policies.
 #[derive(Debug, Default)]
 pub struct EngineStatus {
+    pub pulse: Arc<queen_types::Pulse>,
     pub connection: ConnectionStatus,
     pub clock: ClockStatus,
     pub meter: Mutex<Meter>,

@@ -22,7 +22,7 @@ pub use durations::{Durations, Percentiles};
 pub use exposition::{Exposition, Family, Value};
 pub use histogram::{Distribution, LocalHistogram};
 pub use history::{History, Interval, MessageRates, Window, per_second, unix_now_us};
-pub use logs::init_logging;
+pub use logs::{dropped_log_lines, finish_logging, init_logging};
 pub use process::ProcessStats;
 pub use queue::{QueueTraffic, TopicTraffic};
 pub use requests::{Latencies, RequestRecorder, RequestStats};

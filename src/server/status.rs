@@ -2,6 +2,7 @@
 //! connection, for the health, metrics and system routes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use queen_catalog::CatalogStatus;
 use queen_durable::meter::Traffic;
@@ -94,6 +95,11 @@ impl Status {
         connections
             .min_by_key(|health| health.error.is_none())
             .expect("there is at least one log group")
+    }
+
+    /// The longest time for which one of the engines has not run.
+    pub(crate) fn engine_silence(&self) -> Duration {
+        self.engines.iter().map(|engine| engine.pulse.silence()).max().unwrap_or_default()
     }
 
     fn sum(&self, count: impl Fn(&EngineStatus) -> u64) -> u64 {

@@ -52,6 +52,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use PostgreSQL; /health gives the reason."
 
+      - alert: QueenThreadStalled
+        expr: queen_thread_stalled == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "The {{ $labels.thread }} thread of {{ $labels.instance }} has stalled; check the disk and the CPU, or restart the broker."
+
       - alert: QueenNoLeader
         expr: max by (job, log_group) (queen_leader) == 0
         for: 1m

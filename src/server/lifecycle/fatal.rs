@@ -1,8 +1,7 @@
 //! Fatal errors with their exit codes, and the panic hook.
 
-use std::io::Write;
 use std::net::SocketAddr;
-use std::{backtrace, fmt, io, panic, process, thread};
+use std::{backtrace, fmt, panic, process, thread};
 
 /// An error that terminates the process. Exit codes are distinct and follow `sysexits.h` where
 /// possible.
@@ -67,9 +66,9 @@ impl Fatal {
     }
 }
 
-/// Unlike `eprintln!`, does not panic if stderr is closed, which would change the exit code.
+/// Unlike `eprintln!`, neither blocks if stderr is full nor panics if it is closed.
 fn print_error(message: fmt::Arguments<'_>) {
-    let _ = writeln!(io::stderr(), "queen: {message}");
+    queen_metrics::finish_logging(&format!("queen: {message}\n"));
 }
 
 /// Makes a panic on any thread print a backtrace and abort. A broker that survived the loss of a

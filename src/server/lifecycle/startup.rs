@@ -86,6 +86,7 @@ pub fn serve(config: &Config) -> Result<(), Fatal> {
     }
     result?.finish();
     tracing::info!("stopped");
+    metrics::finish_logging("");
     Ok(())
 }
 
@@ -267,7 +268,9 @@ impl Shared {
             ),
             incarnation,
             cluster: Arc::new(Cluster::new(format!("{:x}", incarnation.0), status.log_groups())),
-            leaderships: status.log_groups().all().map(|_| Arc::default()).collect(),
+            leaderships: Vec::from_iter(
+                status.engines.iter().map(|it| Arc::new(Leadership::new(Arc::clone(&it.pulse)))),
+            ),
             endpoint: Arc::default(),
             mesh_endpoints: channel::mesh(
                 cores,

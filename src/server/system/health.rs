@@ -38,6 +38,26 @@ struct Health<'a> {
     /// The pause switches that are set, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     paused: Option<Vec<&'static str>>,
+    /// The threads that have stopped running, if any: `heartbeat`, `catalog` or `engine`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stalled: Option<Vec<&'static str>>,
+}
+
+/// The catalog and the engines run at least once per second, also while they wait for PostgreSQL.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Each thread that is watched, and whether it has stopped running.
+pub(super) fn threads(broker: &BrokerView<'_>) -> [(&'static str, bool); 3] {
+    [
+        ("heartbeat", broker.cluster.is_heartbeat_stalled()),
+        ("catalog", broker.status.catalog.pulse.silence() > STALL_TIMEOUT),
+        ("engine", broker.status.engine_silence() > STALL_TIMEOUT),
+    ]
+}
+
+fn stalled_threads(broker: &BrokerView<'_>) -> Option<Vec<&'static str>> {
+    let stalled = threads(broker).into_iter().filter(|&(_, is_stalled)| is_stalled);
+    Some(Vec::from_iter(stalled.map(|(name, _)| name))).filter(|names| !names.is_empty())
 }
 
 /// Logs the reasons that `/health` hides. Anyone can call that route, so the rate is limited.
@@ -64,15 +84,24 @@ const HIDDEN_REASON: &str = "see the broker's log; details are hidden because au
 /// The broker's state, with problems other than the database's as further reasons.
 fn full_state(broker: &BrokerView<'_>) -> State {
     let mut state = broker.status.get();
-    state.reason = state.reason.or_else(|| {
-        broker
-            .leader_clients
-            .iter()
-            .find_map(|leader_client| leader_client.degraded_reason())
-            .or_else(|| broker.owner_client.members().into_iter().find_map(|member| member.error))
-            .or_else(|| broker.cluster.unreachable_reason())
-            .or_else(|| broker.status.engines.iter().find_map(|engine| engine.spool_damage()))
-    });
+    let stall = || {
+        let names = stalled_threads(broker)?.join(" and the ");
+        Some(format!(
+            "the {names} thread has stalled; check the disk and the CPU, or restart the broker"
+        ))
+    };
+    state.reason =
+        state.reason.or_else(stall).or_else(|| broker.cluster.lapse_reason()).or_else(|| {
+            broker
+                .leader_clients
+                .iter()
+                .find_map(|leader_client| leader_client.degraded_reason())
+                .or_else(|| {
+                    broker.owner_client.members().into_iter().find_map(|member| member.error)
+                })
+                .or_else(|| broker.cluster.unreachable_reason())
+                .or_else(|| broker.status.engines.iter().find_map(|engine| engine.spool_damage()))
+        });
     state.reason = state
         .reason
         .or_else(|| broker.status.engines.iter().find_map(|engine| engine.clock.disagreement()));
@@ -120,6 +149,7 @@ pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
         version: env!("CARGO_PKG_VERSION"),
         buffered: Some(broker.status.spooled().0).filter(|&count| count > 0),
         paused: is_paused.then_some(paused),
+        stalled: stalled_threads(broker),
     };
     JsonResponse::new(http_status, &health)
 }

@@ -11,7 +11,7 @@ use queen_cluster::Membership;
 
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct Probe {
-    /// `alive`, `starting`, `ready`, `evicted` or `stopping`.
+    /// `alive`, `starting`, `ready`, `evicted`, `lapsed` or `stopping`.
     status: &'static str,
 }
 
@@ -29,6 +29,8 @@ pub(crate) fn ready(broker: &BrokerView<'_>) -> JsonResponse {
         (503, "stopping")
     } else if broker.cluster.membership() == Membership::Evicted {
         (503, "evicted")
+    } else if broker.cluster.membership() == Membership::Lapsed {
+        (503, "lapsed")
     } else if broker.status.catalog.is_loaded() || broker.status.get().database == Database::Off {
         (200, "ready")
     } else {
@@ -41,5 +43,5 @@ pub(crate) const LIVE: Doc =
     Doc::new(Tag::System, "Check liveness").returns::<Probe>().bounds(FIXED_REPORT);
 pub(crate) const READY: Doc = Doc::new(Tag::System, "Check readiness")
     .returns::<Probe>()
-    .or_status(503, "The broker is starting, stopping, or evicted from its cluster")
+    .or_status(503, "The broker is starting, stopping, or no longer a member of its cluster")
     .bounds(FIXED_REPORT);

@@ -11,6 +11,7 @@ mod peers;
 mod slow_database;
 mod slow_links;
 mod slow_names;
+mod stalls;
 mod tls;
 
 use serde_json::{Value, json};

@@ -168,6 +168,10 @@ fn every_metric_moves() {
     wait_until_connected(&broker);
     wait_until_idle(&broker, &database);
     let mut unmoved = Unmoved(&broker, family_sums(&broker));
+    // The tests in `cluster::stalls` move these.
+    unmoved.1.retain(|name, _| {
+        !["queen_thread_stalled", "queen_log_dropped_lines"].contains(&name.as_str())
+    });
     let on_restart = ["queen_engine_sessions", "queen_leader_changes"];
     let on_outage = [
         "queen_database_up",

@@ -9,6 +9,7 @@ use super::database::server_rules;
 use super::{Shared, os_error};
 use crate::lifecycle::fatal::Fatal;
 use crate::pinning;
+use crate::status::Database;
 use queen_cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread, Role};
 use queen_config::Config;
 use queen_durable::engine;
@@ -29,13 +30,10 @@ pub(super) fn join(
     shared: &Shared,
     listen_addr: SocketAddr,
 ) -> Result<HeartbeatThread, Fatal> {
-    let leaderships = shared.leaderships.clone();
     let status = Arc::clone(&shared.status);
     let engine_health = Box::new(move || EngineHealth {
-        last_progress: leaderships
-            .iter()
-            .map(|engine| engine.last_progress())
-            .fold(Instant::now(), Instant::min),
+        silence: status.engine_silence(),
+        is_database_up: status.get().database == Database::Connected,
         error: status.engine_connection().error.clone(),
         spool_backlogs: status.engines.iter().flat_map(|engine| engine.spool_backlogs()).collect(),
     });

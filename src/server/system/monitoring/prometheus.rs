@@ -7,13 +7,13 @@ use std::time::Duration;
 use super::activity::services::{ServiceSeries, ServiceValues};
 use super::backlog::{OTHER_QUEUES, QueueSeries, Sample, TopQueues};
 use crate::status::{Database, Status};
-use crate::system::{BrokerView, LocalResponse};
+use crate::system::{BrokerView, LocalResponse, health};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, Request};
 use queen_durable::clock::ClockStatus;
 use queen_metrics::{
     CoreCounters, Distribution, Exposition, Family, MetricsRegistry, ProcessStats, QueueTraffic,
-    Totals, Value,
+    Totals, Value, dropped_log_lines,
 };
 use queen_types::limits::QUEUE_SERIES_MAX;
 use queen_types::{BufferBudgets, PauseTarget, RequestTag, TenantId};
@@ -56,6 +56,12 @@ fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
     out.gauge("queen_departed_spooled", "Messages in the spools of former members")
         .value(broker.cluster.departed().iter().map(|former| former.buffered).sum::<u64>());
     pauses(&mut out, &broker.paused());
+    let family = out.gauge("queen_thread_stalled", "1 while a background thread does not run");
+    for (thread, is_stalled) in health::threads(broker) {
+        family.series(&[("thread", &thread)], u64::from(is_stalled));
+    }
+    out.counter("queen_log_dropped_lines", "Log lines that could not be written")
+        .value(dropped_log_lines());
     engines(&mut out, broker.status);
     clocks(&mut out, broker.status);
     backlog(&mut out, &broker.monitor.backlog.load(), naming);

@@ -16,7 +16,7 @@ use crate::types::{AckError, AckStatus, DeadLetterReason, QueueOptions};
 /// A cursor stores this much of an error, which keeps its row small.
 const ERROR_CHARS_MAX: usize = 400;
 
-const BACKOFF_MS_MAX: u32 = 60_000;
+const BACKOFF_MS_MAX: f64 = 60_000.0;
 
 /// An ack whose transaction id has been resolved to an offset.
 #[derive(Clone, Debug)]
@@ -238,12 +238,12 @@ fn fail(
     );
 }
 
-/// The pause before a retry that follows `retries` others: none, and then 1 s, 2 s, 4 s and so on.
-/// The SDKs expect the first retry at once.
+/// The pause before a retry that follows `retries` others: none, then 1 s, and then 1.4 times the last.
+/// The Rust SDK's tests expect the first retry at once, and the third within 1.45 s.
 fn backoff_ms(retries: i32) -> u32 {
     match retries {
         ..=0 => 0,
-        _ => (1_000 << (retries - 1).min(16)).min(BACKOFF_MS_MAX),
+        _ => (1_000.0 * 1.4_f64.powi(retries - 1)).round().min(BACKOFF_MS_MAX) as u32,
     }
 }
 
@@ -477,16 +477,16 @@ mod tests {
 
     #[test]
     fn retries_back_off_unless_the_delay_is_set() {
-        let delays_s = |retry_delay_ms| {
-            [0, 1, 2, 3, 6, 7, 999].map(|retries| {
+        let delays_ms = |retry_delay_ms| {
+            [0, 1, 2, 3, 13, 14, 9_999].map(|retries| {
                 let options = QueueOptions { retry_delay_ms, ..options(1_000) };
                 let before = CursorState { retries, ..leased() };
                 let settled = settle(&before, &options, NOW, &[item(10, AckStatus::Failed)]);
-                (settled.state.held_until_us - NOW).max(0) / 1_000_000
+                (settled.state.held_until_us - NOW).max(0) / 1_000
             })
         };
-        assert_eq!(delays_s(None), [0, 1, 2, 4, 32, 60, 60]);
-        assert_eq!([delays_s(Some(0)), delays_s(Some(5_000))], [[0; 7], [5; 7]]);
+        assert_eq!(delays_ms(None), [0, 1_000, 1_400, 1_960, 56_694, 60_000, 60_000]);
+        assert_eq!([delays_ms(Some(0)), delays_ms(Some(5_000))], [[0; 7], [5_000; 7]]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 
 use super::clock::ClockStatus;
 use super::meter::{Meter, Traffic};
-use crate::queue_meter::QueueMeter;
+use crate::queue_meter::{QueueEvents, QueueMeter};
 use crate::types::tenant_hash;
 use queen_metrics::{LocalCounter, LocalHistogram, QueueTraffic, lock};
 use queen_postgres::ConnectionStatus;
@@ -152,6 +152,8 @@ pub struct EngineStatus {
     pub commit_us: LocalHistogram,
     pub batch_requests: LocalHistogram,
     pub terms_started: LocalCounter,
+    /// The sum of [`QueueTraffic::dedup_misses`] since startup.
+    pub dedup_misses: LocalCounter,
     pub waiting_pops: Arc<WaitingPops>,
     pub spooled_partitions: Arc<SpooledPartitions>,
     /// Shared by the engines of all log groups, as are `pauses_loaded` and `policies`.
@@ -283,6 +285,21 @@ impl EngineStatus {
 
     pub(crate) fn set_waiting(&self, pops: usize) {
         self.waiting.store(pops as u64, Relaxed);
+    }
+
+    /// Records the events of a committed batch, and logs the first miss of the dedup cache.
+    pub(crate) fn record_queue_events(&self, events: QueueEvents, now_us: i64) {
+        let misses = events.traffic.dedup_misses;
+        if misses > 0 && self.dedup_misses.get() == 0 {
+            tracing::warn!(
+                tenant = %events.queue.tenant,
+                queue = &*events.queue.name,
+                "the dedup cache is full, so pushes search PostgreSQL and are slow; lower \
+                 dedupWindowSeconds on the busiest queues, or raise QUEEN_DEDUP_CACHE_BYTES"
+            );
+        }
+        self.dedup_misses.add(misses);
+        self.queue_meter.record(events, now_us);
     }
 
     /// Message counts since startup.

@@ -14,6 +14,8 @@ pub struct QueueTraffic {
     pub rejected: u64,
     /// Messages lost to a size limit, a TTL or the retry limit.
     pub dropped: u64,
+    /// Lookups of a transaction id that read PostgreSQL because the dedup cache was full.
+    pub dedup_misses: u64,
     /// Deliveries whose wait for a consumer was measured.
     pub waits: u64,
     /// The sum of those waits. It wraps around.
@@ -61,6 +63,7 @@ impl AddAssign for QueueTraffic {
         self.popped += other.popped;
         self.rejected += other.rejected;
         self.dropped += other.dropped;
+        self.dedup_misses += other.dedup_misses;
         self.waits += other.waits;
         self.wait_us = self.wait_us.wrapping_add(other.wait_us);
         self.consumers += other.consumers;

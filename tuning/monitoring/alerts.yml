@@ -133,6 +133,13 @@ groups:
         annotations:
           summary: "The p99 commit latency is above 200 ms; check the database's disk and standbys."
 
+      - alert: QueenDedupCacheFull
+        expr: rate(queen_dedup_cache_misses_total[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The dedup cache of {{ $labels.instance }} is full, which slows pushes; lower dedupWindowSeconds or raise QUEEN_DEDUP_CACHE_BYTES."
+
       - alert: QueenLongTransaction
         expr: max by (job) (queen_database_oldest_transaction_seconds) > 30
         for: 30s

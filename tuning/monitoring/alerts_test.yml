@@ -20,6 +20,7 @@ tests:
       - {series: 'queen_http_request_duration_seconds_bucket{le="+Inf"}', values: 0+60x30}
       - {series: 'queen_engine_commit_duration_seconds_bucket{le="1.0"}', values: 0x30}
       - {series: 'queen_engine_commit_duration_seconds_bucket{le="+Inf"}', values: 0+60x30}
+      - {series: 'queen_dedup_cache_misses_total', values: 0+60x30}
       - {series: 'queen_database_oldest_transaction_seconds', values: 0+60x30}
       - {series: 'queen_queue_oldest_age_seconds', values: 0+60x30}
       - {series: 'queen_queue_lag', values: 200000x30}
@@ -39,7 +40,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: "{}", value: 27}]
+        exp_samples: [{labels: "{}", value: 28}]
 
   - name: an idle broker raises no alert
     interval: 1m
@@ -59,6 +60,7 @@ tests:
       - {series: 'queen_http_request_duration_seconds_bucket{le="+Inf"}', values: 0x30}
       - {series: 'queen_engine_commit_duration_seconds_bucket{le="1.0"}', values: 0x30}
       - {series: 'queen_engine_commit_duration_seconds_bucket{le="+Inf"}', values: 0x30}
+      - {series: 'queen_dedup_cache_misses_total', values: 0x30}
       - {series: 'queen_database_oldest_transaction_seconds', values: 0x30}
       - {series: 'queen_queue_oldest_age_seconds', values: 0x30}
       - {series: 'queen_queue_lag', values: 0x30}

@@ -97,6 +97,8 @@ pub(crate) struct Cache {
     transient: Vec<CacheEntry>,
     /// By partition id.
     dedup: HashMap<i64, DedupIndex>,
+    /// The creation time of the newest message whose id was evicted from `dedup` for lack of memory.
+    pub(crate) dedup_evicted_us: i64,
     /// The `ready_at_us` entries of all queues, earliest first.
     deadlines: BTreeSet<(i64, CursorRef)>,
     /// Partition ids by rounded deadline, queue and group id. They are never cancelled.

@@ -60,13 +60,13 @@ impl Cache {
         None
     }
 
-    /// Returns a partition's dedup index, to look up a message accepted at `accepted_us`. Drops the
+    /// Returns a partition's dedup index, to look up the messages since `since_us`. Drops the
     /// blocks that are older than the deduplication window.
     pub(crate) fn dedup_index(
         &mut self,
         partition: PartitionRef,
         window_us: i64,
-        accepted_us: i64,
+        since_us: i64,
         now_us: i64,
     ) -> &DedupIndex {
         let cached = &self.queues[&partition.queue].partitions[&partition.id];
@@ -76,7 +76,7 @@ impl Cache {
         if resized {
             *index = DedupIndex::new(cached.next_offset, cached.written_us);
         }
-        if accepted_us < now_us {
+        if since_us < now_us - window_us {
             index.kept_until_us = now_us + DEDUP_KEEP_US;
         }
         while index.kept_until_us <= now_us && index.drop_block_before(now_us - window_us) {
@@ -118,6 +118,7 @@ impl Cache {
             index.frozen_until_us = now_us + DEDUP_FREEZE_US;
         }
         if index.drop_block_before(i64::MAX) {
+            self.dedup_evicted_us = self.dedup_evicted_us.max(index.unindexed_us);
             return self.usage.charge(entry, index.memory_bytes());
         }
         self.usage.remove(entry);

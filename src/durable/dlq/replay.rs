@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::admin::Scope;
 use crate::queue::planner::{Plan, Planner};
-use crate::queue::push::PushKey;
+use crate::queue::push::{IdSource, PushKey};
 use crate::queue::task::{StepOutcome, Task, TaskKind};
 use crate::storage::StoredDeadLetter;
 use crate::storage::cipher::AssociatedData;
@@ -103,6 +103,8 @@ impl Planner<'_> {
                     queue: &entry.queue,
                     partition: &entry.partition,
                     transaction_id: &record.transaction_id,
+                    // The id is predictable, so a client may have used it.
+                    id_source: IdSource::Client,
                 }
             }))?;
         self.free_space(&pushes)?;

@@ -142,7 +142,7 @@ impl Leader {
             lock(&status.meter).record(tenant, added, unix_now_us());
         }
         for (_, events) in batch.pending.queue_events.drain().filter(|_| committed.is_ok()) {
-            status.queue_meter.record(events, now_us);
+            status.record_queue_events(events, now_us);
         }
         self.scheduler.finish(batch, committed.as_ref().copied(), self.now_us());
         self.finish_steps(now_us);

@@ -304,7 +304,7 @@ impl Planner<'_> {
         let is_conflated = self.is_conflated(cursor);
         let mut find = |start: i64, end: i64| -> Plan<Option<i64>> {
             let extent = SearchExtent::Between { start, end };
-            let found = self.find_message(cursor.partition, id, extent, self.now_us)?;
+            let found = self.find_message(cursor.partition, id, extent, i64::MIN)?;
             Ok(found.map(|found| found.offset))
         };
         // Only a lease keeps `batch_end` constant while a worker searches. Without one, rounding

@@ -7,7 +7,7 @@
 
 use super::batch::BYTES_PER_EXPIRY_WORK;
 use super::planner::{Plan, Planner};
-use super::push::PushKey;
+use super::push::{IdSource, PushKey};
 use super::settle::FailedMessage;
 use crate::cache::PartitionRef;
 use crate::storage::cipher::AssociatedData;
@@ -125,8 +125,9 @@ impl Planner<'_> {
             queue: target,
             partition: &partition,
             transaction_id: transaction_id.as_bytes(),
+            id_source: IdSource::Broker,
         };
-        let push = self.validate_unique_push(key)?;
+        let push = self.validate_pushes(std::iter::once(key))?[0];
         if self.check_max_size(&[push]).is_some() {
             return Ok(false);
         }

@@ -18,6 +18,22 @@ use crate::storage::hash_of;
 use crate::types::{PushItem, PushOutcome, PushStatus, Record, Reply};
 use queen_types::{RequestError, TenantId};
 
+/// How far a broker's clock may be ahead of the leader's without affecting the deduplication of a
+/// spooled message whose id it generated.
+const CLOCK_SKEW_MAX_US: i64 = 60_000_000;
+
+/// The source of a transaction id, which determines the messages that it can duplicate.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IdSource {
+    /// Any message in the deduplication window.
+    Client,
+    /// None, because the broker generated the id and no client has seen it.
+    Broker,
+    /// Only a newer message. The broker generated the id, and a client may have sent it again while
+    /// the message was in the spool.
+    Spool,
+}
+
 /// The destination and deduplication key of a message.
 #[derive(Clone, Copy)]
 pub(crate) struct PushKey<'a> {
@@ -25,6 +41,7 @@ pub(crate) struct PushKey<'a> {
     pub(crate) queue: &'a str,
     pub(crate) partition: &'a str,
     pub(crate) transaction_id: &'a [u8],
+    pub(crate) id_source: IdSource,
 }
 
 /// A message whose partition is cached and whose transaction id has been looked up.
@@ -55,6 +72,7 @@ impl<'a> PushKey<'a> {
             queue: &item.queue,
             partition: &item.partition,
             transaction_id: item.transaction_id.as_bytes(),
+            id_source: if item.has_generated_id { IdSource::Broker } else { IdSource::Client },
         }
     }
 }
@@ -98,32 +116,28 @@ impl Planner<'_> {
             self.tenant = key.tenant;
             let queue = self.queue(key.queue)?;
             let partition = self.partition(queue, key.partition)?;
-            let stored = self.find_message(
-                partition,
-                key.transaction_id,
-                SearchExtent::DedupWindow,
-                accepted_us,
-            )?;
-            let mut duplicate = stored.map(Duplicate::OfStored);
-            let options = self.options(queue);
-            if duplicate.is_none() && options.dedup_window_s > 0 {
+            let window_us = i64::from(self.options(queue).dedup_window_s) * 1_000_000;
+            let age_max_us = match key.id_source {
+                IdSource::Client => window_us,
+                IdSource::Broker => 0,
+                IdSource::Spool => window_us.min(CLOCK_SKEW_MAX_US),
+            };
+            let mut duplicate = None;
+            if age_max_us > 0 {
+                let extent = SearchExtent::DedupWindow;
+                let since_us = accepted_us - age_max_us;
+                let stored = self.find_message(partition, key.transaction_id, extent, since_us)?;
+                duplicate = stored.map(Duplicate::OfStored);
+            }
+            if age_max_us > 0 && duplicate.is_none() {
                 let first = *first_index.entry((partition.id, key.transaction_id)).or_insert(index);
                 duplicate = (first != index).then_some(Duplicate::InRequest(first));
             }
-            if options.max_size > 0 {
+            if self.options(queue).max_size > 0 {
                 self.require_backlog(queue)?;
             }
             Ok(ValidatedPush { partition, duplicate })
         }))
-    }
-
-    /// Like [`Self::validate_pushes`], for a transaction id that cannot be a duplicate.
-    pub(super) fn validate_unique_push(&mut self, key: PushKey<'_>) -> Plan<ValidatedPush> {
-        let queue = self.queue(key.queue)?;
-        if self.options(queue).max_size > 0 {
-            self.require_backlog(queue)?;
-        }
-        Ok(ValidatedPush { partition: self.partition(queue, key.partition)?, duplicate: None })
     }
 
     /// Expires what is due in the queues that the new messages would take over their `maxSize`.

@@ -139,20 +139,15 @@ impl PartitionSearch {
 
 impl Planner<'_> {
     /// Finds a message with this transaction id, or returns [`Blocked`] after requesting a database
-    /// read. The dedup window is measured back from `accepted_us`.
+    /// read. Messages created before `since_us` are ignored.
     pub(crate) fn find_message(
         &mut self,
         partition: PartitionRef,
         transaction_id: &[u8],
         extent: SearchExtent,
-        accepted_us: i64,
+        since_us: i64,
     ) -> Plan<Option<FoundMessage>> {
         let window_us = i64::from(self.options(partition.queue).dedup_window_s) * 1_000_000;
-        let since_us = match extent {
-            SearchExtent::DedupWindow if window_us == 0 => return Ok(None),
-            SearchExtent::DedupWindow => accepted_us - window_us,
-            _ => i64::MIN,
-        };
         let cached = self.cache.partition(partition);
         let mut start = cached.first_offset.max(extent.offsets().start);
         let end = cached.next_offset.min(extent.offsets().end);
@@ -168,15 +163,22 @@ impl Planner<'_> {
         }
 
         let hash = hash_of(transaction_id);
-        let index = self.cache.dedup_index(partition, window_us, accepted_us, self.now_us);
+        let is_dedup = extent == SearchExtent::DedupWindow;
+        // Otherwise an incomplete index is one that has not been loaded yet.
+        let is_cache_full = is_dedup && self.cache.dedup_evicted_us >= since_us;
+        let needed_since_us = if is_dedup { since_us } else { i64::MAX };
+        let index = self.cache.dedup_index(partition, window_us, needed_since_us, self.now_us);
         let mut ranges = index.candidates(hash);
-        if start < index.range.start && index.unindexed_us >= since_us {
+        let is_incomplete = start < index.range.start && index.unindexed_us >= since_us;
+        let misses = u64::from(is_incomplete && is_cache_full);
+        if is_incomplete {
             let indexed = index.range.clone();
-            if extent == SearchExtent::DedupWindow && index.frozen_until_us <= self.now_us {
+            if is_dedup && index.frozen_until_us <= self.now_us {
                 // Pages grow, because the start of the window is not known in advance.
                 let page = (7 * (indexed.end - indexed.start)).clamp(512, READ_OFFSETS_MAX);
                 let start = start.max(indexed.start - page);
                 let end = indexed.start;
+                self.events(partition.queue).traffic.dedup_misses += misses;
                 return self.load(Load::Hashes(OffsetRange {
                     partition_id: partition.id,
                     start,
@@ -198,6 +200,7 @@ impl Planner<'_> {
         if uncached.is_empty() {
             return Ok(None);
         }
+        self.events(partition.queue).traffic.dedup_misses += misses;
         let requested = &mut self.scratch.searches.requested;
         let search = requested
             .entry((partition.id, extent))

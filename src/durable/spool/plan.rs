@@ -7,15 +7,23 @@
 //! `engine::dispatch` calls [`Planner::replay_spool`]. After the commit the new position returns to
 //! `engine::spool_replay` on the broker that owns the spool.
 
+use uuid::Uuid;
+
 use crate::queue::batch::BATCH_APPENDS_MAX;
 use crate::queue::planner::{Plan, Planner, collect_all};
-use crate::queue::push::PushKey;
+use crate::queue::push::{IdSource, PushKey};
 use crate::queue::settle::FailedMessage;
 use crate::queue::task::StepOutcome;
 use crate::types::{DeadLetterReason, Record, SpoolEntry, SpoolReplay, SpoolReplayResult};
 
 /// The consumer group recorded for spooled messages that PostgreSQL rejects.
 const SPOOL_GROUP: &str = "__SPOOL__";
+
+/// A generated transaction id is the text of the message id, which a client cannot choose.
+fn id_source(record: &Record) -> IdSource {
+    let is_generated = Uuid::try_parse_ascii(&record.transaction_id) == Ok(record.message_id);
+    if is_generated { IdSource::Spool } else { IdSource::Client }
+}
 
 impl Planner<'_> {
     /// Stores the entries if they start at the stored position. Returns the position afterwards.
@@ -50,6 +58,7 @@ impl Planner<'_> {
                 queue: &entry.queue,
                 partition: &entry.partition,
                 transaction_id: &entry.record.transaction_id,
+                id_source: id_source(&entry.record),
             };
             (key, accepted_us(entry))
         }))?;

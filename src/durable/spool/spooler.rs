@@ -413,6 +413,7 @@ mod tests {
                 queue: "orders".into(),
                 partition: "p".into(),
                 transaction_id: "t".into(),
+                has_generated_id: false,
                 message_id: Uuid::from_u128(payload_bytes as u128),
                 payload: vec![b'1'; payload_bytes].into(),
                 planned_offset: None,

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use hashbrown::HashSet;
 
 use crate::queue::planner::{Plan, Planner, collect_all};
-use crate::queue::push::{Duplicate, PushKey, ValidatedPush};
+use crate::queue::push::{Duplicate, IdSource, PushKey, ValidatedPush};
 use crate::queue::settle::FailedMessage;
 use crate::queue::task::StepOutcome;
 use crate::storage::{StateRow, Timer};
@@ -33,6 +33,7 @@ pub(super) fn push_key(timer: &Timer) -> PushKey<'_> {
         queue: &timer.key.scope,
         partition: &timer.partition,
         transaction_id: &timer.record.transaction_id,
+        id_source: IdSource::Client,
     }
 }
 

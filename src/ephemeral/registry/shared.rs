@@ -620,6 +620,7 @@ impl SharedQueue {
             popped,
             rejected: cold.map_or(0, |cold| load(&cold.rejected)),
             dropped: drops.bounds + drops.ttl + drops.retry,
+            dedup_misses: 0,
             waits: popped,
             wait_us: load(&self.traffic.wait_us),
             consumers: self.waiters().max(self.pollers(now)) + self.workers() + subscribers,

@@ -6,9 +6,10 @@ use serde_json::{Value, json};
 
 use super::{column, ephemeral_messages, poll, push_durable, push_ephemeral};
 use crate::durable::fixture::{WAIT_TIMEOUT, wait_until_disconnected};
+use crate::support::queue::metrics_sample;
 use crate::support::session::calls::{Frame, WAIT};
 use crate::support::{Session, eventually_within};
-use crate::tenant::{Tenant, schedule, start, start_broker, with};
+use crate::tenant::{Tenant, numbered, schedule, start, start_broker, with};
 
 const SETTINGS: &[(&str, &str)] = &[("QUEEN_STALL_MS", "1000")];
 
@@ -183,6 +184,27 @@ fn pauses_and_their_effects_are_listed_once() {
     poll(&operator, "attention", |list| {
         lines(list) == ["paused", "spooled", "late_timers reminders"]
     });
+}
+
+#[test]
+fn full_dedup_cache_is_listed_exported_and_logged_once() {
+    let fixture = start(&[("QUEEN_DEDUP_CACHE_BYTES", "1048576")]);
+    let tenant = Tenant::on(&fixture.broker);
+    let misses = || metrics_sample(&fixture.broker.metrics(), "queen_dedup_cache_misses_total");
+    // The indexes of this many partitions do not fit, even with one id each.
+    let push_to_each_partition = |id: &str| {
+        let item = |name: &str| json!({"queue": "orders", "partition": name, "transactionId": id});
+        tenant.post("push", json!({"items": numbered(4_000, item)})).expect(201);
+    };
+    push_to_each_partition("first");
+    assert_eq!(misses(), 0.0);
+    push_to_each_partition("second");
+    push_to_each_partition("third");
+    let list = poll(&tenant, "attention", |list| has_kind(list, "full_dedup_cache"));
+    assert_eq!(lines(&list), ["full_dedup_cache orders"]);
+    assert!(column(&list["items"], "remedy")[0].contains("dedupWindowSeconds"), "{list}");
+    assert!(misses() > 0.0);
+    assert_eq!(fixture.broker.output().matches("the dedup cache is full").count(), 1);
 }
 
 #[test]

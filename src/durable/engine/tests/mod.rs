@@ -2,6 +2,7 @@
 
 mod acks;
 mod bounded_work;
+mod dedup;
 mod delivery;
 mod discovery;
 mod expiry;
@@ -60,6 +61,7 @@ struct Harness {
     /// Requests, messages and partitions examined: in all batches, and in the largest.
     work: usize,
     batch_work_max: usize,
+    dedup_misses: u64,
 }
 
 impl Harness {
@@ -91,6 +93,7 @@ impl Harness {
             commits: 0,
             work: 0,
             batch_work_max: 0,
+            dedup_misses: 0,
         }
     }
 
@@ -122,6 +125,8 @@ impl Harness {
         let batch = self.scheduler.plan(self.now_us);
         self.work += batch.pending.work;
         self.batch_work_max = self.batch_work_max.max(batch.pending.work);
+        let events = batch.pending.queue_events.values();
+        self.dedup_misses += events.map(|events| events.traffic.dedup_misses).sum::<u64>();
         let mut result = Ok(());
         if batch.needs_commit() {
             self.commits += 1;
@@ -277,6 +282,7 @@ fn item(path: &str) -> PushItem {
         message_id: Uuid::new_v4(),
         planned_offset: None,
         transaction_id: id.into(),
+        has_generated_id: false,
         payload: format!("\"{id}\"").into(),
         trace_id: None,
         producer: None,

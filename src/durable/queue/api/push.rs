@@ -172,7 +172,7 @@ impl<'a> Item<'a> {
     ) -> Result<PushItem, ApiError> {
         let lacks_payload = !self.has_payload();
         let queue = required(self.queue.flatten(), || field_path("queue"))?;
-        let transaction_id = self.transaction_id.flatten();
+        let transaction_id = self.transaction_id.flatten().filter(|text| !text.is_empty());
         if self.payload.is_some() && self.data.is_some() {
             return Err(ApiError::bad_request(format!(
                 "{} is an alias of payload; send only one",
@@ -188,13 +188,15 @@ impl<'a> Item<'a> {
             let text: String = serde_json::from_str(trace_id.get()).ok()?;
             Uuid::try_parse(&text).ok()
         });
+        let message_id = new_id();
         Ok(PushItem {
             planned_offset: None,
             queue: name(queue, || field_path("queue"))?,
             partition: partition(self.partition.flatten(), || field_path("partition"))?,
-            message_id: new_id(),
-            transaction_id: match transaction_id.filter(|text| !text.is_empty()) {
-                None => new_id().to_string().into(),
+            message_id,
+            has_generated_id: transaction_id.is_none(),
+            transaction_id: match transaction_id {
+                None => message_id.to_string().into(),
                 Some(text) => name(text, || field_path("transactionId"))?,
             },
             payload,
@@ -270,6 +272,7 @@ mod tests {
         let item = item.unwrap();
         assert_eq!((&*item.queue, &*item.partition), ("a/b", "p\u{e9}"));
         assert_eq!(&*item.transaction_id, "t 1");
+        assert!(!item.has_generated_id);
         assert_eq!(item.payload, "{\"n\" : [1.0] }");
         assert_eq!((item.trace_id, item.producer), (None, None));
         let trace = "018f4d3e-2b7c-7e0f-9d6e-0a1b2c3d4e5f";
@@ -281,6 +284,7 @@ mod tests {
             assert_eq!(item.trace_id, None, "`traceId` is only read in transactions");
             let generated = Uuid::try_parse(&item.transaction_id).unwrap();
             assert_eq!(generated.get_version_num(), 7);
+            assert!(item.has_generated_id && generated == item.message_id);
         }
         assert_eq!(push(r#"{"items":[]}"#).unwrap().len(), 0);
     }

@@ -26,6 +26,7 @@ const PROBLEMS = {
   stuck_group: { label: "Stuck group", page: groupPage, list: () => "#/groups" },
   full_queue: { label: "Full queue", page: queuePage, list: queueList },
   rejected_pushes: { label: "Rejected pushes", page: queuePage, list: queueList },
+  full_dedup_cache: { label: "Full dedup cache", page: queuePage, list: queueList },
   spooled: { label: "Spooled", page: brokersPage },
   late_timers: { label: "Late timers", page: (item) => url`#/timers/${item.queue}`, list: () => "#/timers" },
   lagging_group: { label: "Lagging group", page: groupPage, list: () => "#/groups" },

@@ -219,6 +219,8 @@ fn engines(out: &mut Exposition, status: &Status) {
     out.histogram("queen_engine_batch_requests", "Requests per batch").value(sizes);
     out.histogram("queen_engine_commit_duration_seconds", "Time per commit")
         .value(Distribution::of_durations(engines().map(|engine| &engine.commit_us)));
+    out.counter("queen_dedup_cache_misses", "Id lookups in PostgreSQL due to a full dedup cache")
+        .value(engines().map(|engine| engine.dedup_misses.get()).sum::<u64>());
     out.counter("queen_leader_changes", "Terms started by this broker")
         .value(engines().map(|engine| engine.terms_started.get()).sum::<u64>());
     let family = out.gauge("queen_leader", "1 while this broker leads the log group");

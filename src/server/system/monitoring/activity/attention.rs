@@ -33,6 +33,7 @@ pub(super) enum Kind {
     FullQueue,
     RejectedPushes,
     LostMessages,
+    FullDedupCache,
     Spooled,
     LateTimers,
     LaggingGroup,

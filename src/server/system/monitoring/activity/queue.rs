@@ -18,6 +18,8 @@ const HISTORY_POINTS_MAX: usize = 120;
 const RECENT_PERIOD: Duration = Duration::from_secs(600);
 /// Rejections that are less than this apart count as one series, which is reported for this long.
 const REJECTION_PERIOD: Duration = Duration::from_secs(60);
+/// A miss of the dedup cache is reported for this long.
+const DEDUP_MISS_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
@@ -110,6 +112,7 @@ pub(super) struct Recent {
     popped_at: Option<Instant>,
     /// The size of the latest series of rejections, and the time of its last.
     rejections: Option<(u64, Instant)>,
+    dedup_missed_at: Option<Instant>,
     history: Arc<[ActivityPoint]>,
 }
 
@@ -151,6 +154,7 @@ fn increase(before: QueueTraffic, after: QueueTraffic) -> QueueTraffic {
         popped: after.popped.saturating_sub(before.popped),
         rejected: after.rejected.saturating_sub(before.rejected),
         dropped: after.dropped.saturating_sub(before.dropped),
+        dedup_misses: after.dedup_misses.saturating_sub(before.dedup_misses),
         waits: after.waits.saturating_sub(before.waits),
         wait_us: after.wait_us.saturating_sub(before.wait_us),
         consumers: after.consumers,
@@ -243,6 +247,7 @@ impl QueueActivity {
             + increase.popped
             + increase.rejected
             + increase.dropped
+            + increase.dedup_misses
             + increase.topic.lost
             > 0
         {
@@ -250,6 +255,9 @@ impl QueueActivity {
             let recent = self.activate(before, time.now);
             if increase.popped > 0 {
                 recent.popped_at = Some(time.now);
+            }
+            if increase.dedup_misses > 0 {
+                recent.dedup_missed_at = Some(time.now);
             }
             if increase.rejected > 0 {
                 recent.rejections = Some((rejections, time.now));
@@ -268,6 +276,7 @@ impl QueueActivity {
                 active_at: now,
                 popped_at: None,
                 rejections: None,
+                dedup_missed_at: None,
                 history: Arc::default(),
             })
         });
@@ -321,6 +330,11 @@ impl QueueActivity {
     pub(super) fn recent_rejections(&self, now: Instant) -> u64 {
         let rejections = self.recent.as_ref().and_then(|recent| recent.rejections);
         rejections.filter(|&(_, at)| now - at < REJECTION_PERIOD).map_or(0, |(count, _)| count)
+    }
+
+    pub(super) fn has_recent_dedup_miss(&self, now: Instant) -> bool {
+        let missed_at = self.recent.as_ref().and_then(|recent| recent.dedup_missed_at);
+        missed_at.is_some_and(|at| now - at < DEDUP_MISS_PERIOD)
     }
 
     pub(super) fn popped_at(&self) -> Option<Instant> {

@@ -36,6 +36,7 @@ enum Problem {
     Stuck { lag: u64, duration: Duration, attempts: u64 },
     Full { fill: f64, messages: u64, rejected: u64 },
     Rejected { messages: u64, has_consumers: bool },
+    FullDedupCache { pushed_per_second: u64 },
     LateTimers(Duration),
     Lagging { lag: u64, age: Duration },
     DeadLetters { new: u64, total: u64 },
@@ -91,10 +92,14 @@ pub(super) fn findings<'a>(
                 || has_service_finding
                 || matches!(capacity, Some(Problem::Full { .. }));
             let consumers = consumer_problem(class, queue, snapshot).filter(|_| !is_reported);
-            let problems =
-                [capacity, consumers, dead_letter_problem(queue), loss_problem(queue, snapshot)]
-                    .into_iter()
-                    .flatten();
+            let problems = [
+                capacity,
+                consumers,
+                dead_letter_problem(queue),
+                loss_problem(queue, snapshot),
+                dedup_problem(queue, snapshot),
+            ];
+            let problems = problems.into_iter().flatten();
             let queue = &*queue.name;
             findings.extend(problems.map(|problem| Finding { class, queue, group: None, problem }));
         }
@@ -148,6 +153,12 @@ fn loss_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Problem> {
     (per_second > 0).then_some(Problem::LostMessages { per_second })
 }
 
+fn dedup_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Problem> {
+    queue.has_recent_dedup_miss(snapshot.time.now).then(|| Problem::FullDedupCache {
+        pushed_per_second: queue.rates(&snapshot.time).pushed_per_second as u64,
+    })
+}
+
 fn dead_letter_problem(queue: &QueueActivity) -> Option<Problem> {
     let backlog = queue.backlog?;
     let new = backlog.new_dead_letters;
@@ -170,6 +181,9 @@ impl Finding<'_> {
             }
             Problem::Full { messages, .. } => (Warning, Kind::FullQueue, messages),
             Problem::Rejected { messages, .. } => (Warning, Kind::RejectedPushes, messages),
+            Problem::FullDedupCache { pushed_per_second } => {
+                (Warning, Kind::FullDedupCache, pushed_per_second)
+            }
             Problem::LateTimers(delay) => (Warning, Kind::LateTimers, delay.as_secs()),
             Problem::Lagging { lag, .. } => (Warning, Kind::LaggingGroup, lag),
             Problem::DeadLetters { new, .. } => (Warning, Kind::DeadLetters, new),
@@ -220,6 +234,9 @@ impl Finding<'_> {
                 let messages = counted(messages, "message");
                 format!("The queue recently rejected {messages}{consumers}.")
             }
+            Problem::FullDedupCache { .. } => {
+                "The dedup cache is full, so pushes search PostgreSQL and are slow.".to_owned()
+            }
             Problem::LateTimers(delay) => format!("Timers are {} late.", rounded(delay)),
             Problem::Lagging { lag, age } => {
                 format!("{group} is {} behind; {}.", rounded(age), waiting(lag))
@@ -253,6 +270,9 @@ impl Finding<'_> {
             Problem::Full { .. } => "Add consumers, raise the queue's limit, or purge it.",
             Problem::Rejected { .. } => {
                 "Start or add consumers, or raise the limit that the producers' error names."
+            }
+            Problem::FullDedupCache { .. } => {
+                "Lower dedupWindowSeconds on the busiest queues, or raise QUEEN_DEDUP_CACHE_BYTES."
             }
             Problem::LateTimers(_) => {
                 "Check that timer firing is not paused, and that the queue is not full."

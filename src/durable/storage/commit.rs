@@ -1,9 +1,9 @@
 //! Commits the changes of one batch of requests, a [`WriteSet`], with one SQL statement.
 //!
 //! Each kind of row has its own SQL fragment in `sql/commit/`. The fragments that a batch needs
-//! become common table expressions of a statement that checks the term (the leader's fencing
-//! token). A single statement is atomic, takes one round trip, and holds no lock while the server
-//! waits for the broker.
+//! become common table expressions, named after their files, of a statement that checks the term
+//! (the leader's fencing token). A single statement is atomic, takes one round trip, and holds no
+//! lock while the server waits for the broker.
 //!
 //! `engine::leader` calls [`Storage::commit_while`] for each batch and reports the result to the
 //! scheduler, which releases the replies or discards the cache.
@@ -23,9 +23,25 @@ use queen_postgres::DbError;
 /// The fragments and parameters of one statement.
 #[derive(Default)]
 struct Statement<'a> {
-    /// Each fragment with the number of parameters that precede its own.
-    fragments: Vec<(&'static str, usize)>,
+    fragments: Vec<Fragment>,
     params: Vec<Box<dyn ToSql + Sync + 'a>>,
+}
+
+struct Fragment {
+    file: &'static str,
+    sql: &'static str,
+    /// The number of parameters that precede its own.
+    first_param: usize,
+}
+
+/// Adds a fragment with these parameters.
+macro_rules! add_fragment {
+    ($statement:ident, $file:literal $(, $param:expr)*) => {
+        let sql = include_str!(concat!("sql/commit/", $file));
+        let first_param = $statement.params.len();
+        $statement.fragments.push(Fragment { file: $file, sql, first_param });
+        $($statement.params.push(Box::new($param));)*
+    };
 }
 
 /// Adds a fragment if it has rows. Each column is passed as one array parameter.
@@ -33,9 +49,7 @@ macro_rules! add {
     ($statement:ident, $file:literal, $rows:expr, |$row:pat_param| [$($column:expr),+ $(,)?]) => {
         #[allow(unused_variables, reason = "a column uses only part of its row")]
         if !$rows.is_empty() {
-            let sql = include_str!(concat!("sql/commit/", $file));
-            $statement.fragments.push((sql, $statement.params.len()));
-            $($statement.params.push(Box::new(Vec::from_iter($rows.iter().map(|$row| $column))));)+
+            add_fragment!($statement, $file $(, Vec::from_iter($rows.iter().map(|$row| $column)))+);
         }
     };
 }
@@ -71,8 +85,7 @@ impl<'a> Statement<'a> {
         add!(self, "removed_cursors.sql", writes.removed_cursors, |key| [key.0, key.1]);
         self.add_groups(&writes.groups);
         if writes.next_id.or(writes.clock_us).is_some() {
-            self.fragments.push((include_str!("sql/commit/engine_state.sql"), self.params.len()));
-            self.params.extend([writes.next_id, writes.clock_us].map(|value| Box::new(value) as _));
+            add_fragment!(self, "engine_state.sql", writes.next_id, writes.clock_us);
         }
     }
 
@@ -132,14 +145,27 @@ impl<'a> Statement<'a> {
     }
 
     fn add_messages(&mut self, writes: &'a WriteSet) {
-        add!(self, "segments.sql", writes.segments, |row| [
-            row.partition_id,
-            row.base_offset,
-            row.created_us,
-            row.count,
-            &*row.hashes,
-            &*row.payload,
-        ]);
+        if let [row] = &writes.segments[..] {
+            add_fragment!(
+                self,
+                "segment.sql",
+                row.partition_id,
+                row.base_offset,
+                row.created_us,
+                row.count,
+                &*row.hashes,
+                &*row.payload
+            );
+        } else {
+            add!(self, "segments.sql", writes.segments, |row| [
+                row.partition_id,
+                row.base_offset,
+                row.created_us,
+                row.count,
+                &*row.hashes,
+                &*row.payload,
+            ]);
+        }
         add!(self, "cursors.sql", writes.cursors, |((group_id, partition_id), row)| [
             group_id,
             partition_id,
@@ -158,6 +184,10 @@ impl<'a> Statement<'a> {
             row.lease_s,
             writes.cursor_errors.get(&(*group_id, *partition_id)).map(|error| replace_nul(error)),
         ]);
+        if !writes.cursors.is_empty() {
+            add_fragment!(self, "updated_cursors.sql");
+            add_fragment!(self, "inserted_cursors.sql");
+        }
         add!(self, "dead_letters.sql", writes.dead_letters, |row| [
             row.queue_id,
             row.partition_id,
@@ -261,10 +291,13 @@ impl<'a> Statement<'a> {
     /// so the term check, before the fragments.
     fn sql(&self) -> String {
         let mut sql = String::with_capacity(2_048);
-        for (index, (fragment, first_param)) in self.fragments.iter().enumerate() {
+        for (index, Fragment { file, sql: fragment, first_param }) in
+            self.fragments.iter().enumerate()
+        {
             let separator = if index == 0 { "WITH" } else { "," };
+            let name = file.trim_end_matches(".sql");
             let mut parts = fragment.split('$');
-            let _ = write!(sql, "{separator} part{index} AS (\n{}", parts.next().unwrap_or(""));
+            let _ = write!(sql, "{separator} {name} AS (\n{}", parts.next().unwrap_or(""));
             for part in parts {
                 let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
                 let number: usize = part[..part.len() - rest.len()].parse().expect("a parameter");

@@ -1,6 +1,9 @@
 //! A batch is stored completely or not at all.
 
+use std::time::Duration;
+
 use super::*;
+use crate::support::eventually_within;
 
 fn every_kind_of_row() -> WriteSet {
     let row =
@@ -54,6 +57,29 @@ fn rows_are_loaded_as_written() {
     sweep(&mut fixture.storage, 100);
     assert_eq!(fixture.counts(), "2 0 0 0 0");
     assert_eq!(lead(&fixture.database, "b").1.next_id, 13);
+}
+
+#[test]
+fn cursor_is_written_despite_a_concurrent_update() {
+    let (mut fixture, ids) = Fixture::with_partitions(1);
+    let key = (fixture.register(QUEUE, "workers", StartPosition::All), ids[0]);
+    let move_to =
+        |offset| WriteSet { cursors: [(key, cursor_at(offset))].into(), ..WriteSet::default() };
+    fixture.commit(&move_to(1));
+    let mut other = fixture.database.client();
+    other.batch_execute("BEGIN; UPDATE queen.durable_cursor SET committed = 2").unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            let sql = "SELECT FROM pg_locks
+                WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+            eventually_within(Duration::from_secs(10), "the commit waits", || {
+                other.execute(sql, &[]).unwrap() > 0
+            });
+            other.batch_execute("COMMIT").unwrap();
+        });
+        fixture.commit(&move_to(3));
+    });
+    assert_eq!(fixture.partition(ids[0]).cursors, [(key.0, cursor_at(3))]);
 }
 
 #[test]

@@ -130,3 +130,36 @@ fn frequent_statements_use_indexes() {
         check_plans(&mut fixture, &ids, group);
     }
 }
+
+#[test]
+fn cursor_update_skips_the_versions_that_a_snapshot_keeps() {
+    let (mut fixture, ids) = Fixture::with_partitions(1);
+    let key = (fixture.register(QUEUE, "workers", StartPosition::All), ids[0]);
+    let move_to =
+        |offset| WriteSet { cursors: [(key, cursor_at(offset))].into(), ..WriteSet::default() };
+    fixture.commit(&move_to(0));
+    let mut backup = fixture.database.client();
+    backup.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").unwrap();
+    // The old versions fill 100 pages.
+    fixture.database.run(
+        "DO $$ BEGIN FOR n IN 1..700 LOOP
+           UPDATE queen.durable_cursor SET last_error = repeat('x', 1000);
+         END LOOP; END $$",
+    );
+    log_plans(&fixture.database);
+    let name = &fixture.database.name;
+    fixture.database.run(&format!(
+        "ALTER DATABASE {name} SET auto_explain.log_analyze = on;
+         ALTER DATABASE {name} SET auto_explain.log_buffers = on"
+    ));
+    fixture.storage = fixture.worker().unwrap();
+    (1..=3).for_each(|offset| fixture.commit(&move_to(offset)));
+
+    let plan = plans(&fixture.database).into_iter().rfind(|plan| plan.contains("durable_cursor"));
+    let plan = plan.unwrap();
+    let hits = plan.split("shared hit=").skip(1).map(|rest| {
+        rest.split(|c: char| !c.is_ascii_digit()).next().unwrap().parse::<u32>().unwrap()
+    });
+    assert!(hits.max().unwrap() < 20, "{plan}");
+    assert_eq!(fixture.partition(ids[0]).cursors, [(key.0, cursor_at(3))]);
+}

@@ -18,7 +18,9 @@ use crate::support::{
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Two constants, and two gauges that are above zero for too short a time to be scraped reliably.
-const NOT_DRIVEN: [&str; 4] = [
+/// The counter needs a small dedup cache, and is tested in `activity::attention`.
+const NOT_DRIVEN: [&str; 5] = [
+    "queen_dedup_cache_misses",
     "queen_ephemeral_limit_bytes",
     "queen_disk_size_bytes",
     "queen_core_channel_frames",

@@ -178,12 +178,9 @@ impl Planner<'_> {
                 let page = (7 * (indexed.end - indexed.start)).clamp(512, READ_OFFSETS_MAX);
                 let start = start.max(indexed.start - page);
                 let end = indexed.start;
+                let page = OffsetRange { partition_id: partition.id, start, end };
                 self.events(partition.queue).traffic.dedup_misses += misses;
-                return self.load(Load::Hashes(OffsetRange {
-                    partition_id: partition.id,
-                    start,
-                    end,
-                }));
+                return self.load(Load::Hashes(page));
             }
             ranges.push(start..indexed.start);
         }

@@ -168,6 +168,13 @@ groups:
         annotations:
           summary: "A consumer group of {{ $labels.queue }} acknowledges nothing; its page in the dashboard shows the blocking message."
 
+      - alert: QueenQueueSamplesMissing
+        expr: queen_queue_samples_missing > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no figures for some durable queues, so their alerts cannot fire; see `queen status`."
+
       - alert: QueenQueueFull
         expr: queen_queue_fill_ratio >= 0.9
         for: 2m

@@ -7,6 +7,7 @@ tests:
     input_series:
       - {series: 'up{job="queen"}', values: 0x30}
       - {series: 'queen_degraded', values: 1x30}
+      - {series: 'queen_thread_stalled', values: 1x30}
       - {series: 'queen_leader', values: 0x30}
       - {series: 'queen_leader_changes_total', values: 0+1x30}
       - {series: 'queen_clock_offset_seconds', values: -60x30}
@@ -26,6 +27,7 @@ tests:
       - {series: 'queen_queue_lag', values: 200000x30}
       - {series: 'queen_queue_dead_letters', values: 1x30}
       - {series: 'queen_queue_stuck_groups', values: 1x30}
+      - {series: 'queen_queue_samples_missing', values: 1x30}
       - {series: 'queen_queue_fill_ratio', values: 0.95x30}
       - {series: 'queen_paused', values: 1x30}
       - {series: 'queen_timer_lag_seconds', values: 60x30}
@@ -40,7 +42,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: "{}", value: 28}]
+        exp_samples: [{labels: "{}", value: 30}]
 
   - name: an idle broker raises no alert
     interval: 1m
@@ -66,6 +68,7 @@ tests:
       - {series: 'queen_queue_lag', values: 0x30}
       - {series: 'queen_queue_dead_letters', values: 0x30}
       - {series: 'queen_queue_stuck_groups', values: 0x30}
+      - {series: 'queen_queue_samples_missing', values: 0x30}
       - {series: 'queen_queue_fill_ratio', values: 0x30}
       - {series: 'queen_paused', values: 0x30}
       - {series: 'queen_timer_lag_seconds', values: 0x30}

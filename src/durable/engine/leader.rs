@@ -145,6 +145,7 @@ impl Leader {
             status.record_queue_events(events, now_us);
         }
         self.scheduler.finish(batch, committed.as_ref().copied(), self.now_us());
+        self.retention.report(&mut self.scheduler.changes);
         self.finish_steps(now_us);
         self.scheduler.jobs.drain(..).for_each(|job| self.workers.submit(job));
         committed.map(|()| self.checkpoint_us >= now_us)

@@ -28,6 +28,7 @@ use crate::cache::{Cache, CacheEntry, Load, LoadJob, Loaded, QueueChange};
 use crate::queue::batch::{IdGenerator, PendingBatch};
 use crate::queue::planner::{Blocked, DurableSettings, Needs, Planner};
 use crate::queue::task::{Locks, Scratch, StepOutcome, TaskKind, Ticket};
+use crate::retention::schedule::Changes;
 use crate::storage::{QueueName, Timer};
 use crate::types::{Command, DueKind, PopTarget, Reply};
 use queen_postgres::DbError;
@@ -157,6 +158,8 @@ pub(super) struct Scheduler {
     pub(super) completed: Vec<(EngineRequest, RequestOutcome)>,
     /// Output: work for the database workers.
     pub(super) jobs: Vec<Job>,
+    /// Committed changes that the driver passes on to retention.
+    pub(super) changes: Changes,
 }
 
 impl Scheduler {
@@ -183,6 +186,7 @@ impl Scheduler {
             long_polls: HashMap::new(),
             completed: Vec::new(),
             jobs: Vec::new(),
+            changes: Changes::default(),
         }
     }
 
@@ -507,6 +511,7 @@ impl Scheduler {
         self.stored_next_id = batch.pending.writes.next_id.unwrap_or(self.stored_next_id);
         self.completed
             .extend(batch.done.into_iter().map(|(entry, outcome)| (entry.request, outcome)));
+        self.changes.record_batch(&batch.pending.writes, &self.cache);
         self.cache.enforce_limits(now_us);
         batch.loads.append(&mut batch.prefetch);
         self.start_loads(batch.loads);
@@ -609,6 +614,7 @@ impl Scheduler {
             self.cache.forget_use(tenant, name);
         }
         if is_write {
+            self.changes.record_task(tenant, &task.scope);
             self.invalidate(tenant, task.scope);
         }
         match result {

@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use super::cache::{CacheKey, ResultCache};
 use super::memory::{QueryMemory, row_bytes};
+use super::samples::{LargeQueue, QueueSample};
 use super::session::ReadSession;
 use super::{Cancellation, QueryConfig, QueryError, QueryResult};
 use crate::status::{EngineStatus, PopSource};
@@ -26,6 +27,9 @@ const SLOW_QUERY: Duration = Duration::from_millis(250);
 /// server is busy, which must not cost a small deployment its read-your-writes listings.
 const CACHED_PARTITIONS_MIN: i64 = 2_000;
 
+/// A query that has run for this long does not start to wait for a sample.
+const SAMPLE_WAITS_MAX: Duration = Duration::from_secs(1);
+
 /// Gives a running query access to the database, its tenant and the payload cipher.
 pub struct QueryContext<'a> {
     pub(super) tenant: TenantId,
@@ -38,6 +42,7 @@ pub struct QueryContext<'a> {
     pub(super) cache_age: Duration,
     /// Statistics may be stale, so they are sent without confirming that this broker still leads.
     pub(super) is_statistics: bool,
+    pub(super) has_client: bool,
 }
 
 impl QueryContext<'_> {
@@ -121,13 +126,33 @@ impl QueryContext<'_> {
         Ok(rows)
     }
 
-    /// The age of the oldest cached result that this query has used, or zero.
+    /// Like [`query`](Self::query), for statistics that are not worth caching.
+    pub(crate) fn query_statistics(
+        &mut self,
+        sql: &'static str,
+        params: Params<'_>,
+    ) -> QueryResult<Vec<Row>> {
+        self.is_statistics = true;
+        self.query(sql, params)
+    }
+
+    /// Returns the sample of a large queue of the tenant. A client may wait briefly for the first.
+    pub(crate) fn sample(&mut self, id: i64, name: &str) -> Arc<QueueSample> {
+        let queue = LargeQueue { tenant: self.tenant, id, name: name.into() };
+        let may_wait = self.has_client && self.started.elapsed() < SAMPLE_WAITS_MAX;
+        let sample = self.config.samples.request(&queue, may_wait);
+        self.cache_age = self.cache_age.max(sample.started.elapsed());
+        sample
+    }
+
+    /// The age of the oldest cached result or sample that this query has used, or zero.
     pub(crate) fn cache_age(&self) -> Duration {
         self.cache_age
     }
 
-    /// Discards the tenant's cached results.
+    /// Discards the tenant's cached results, and has its large queues sampled again.
     pub(crate) fn invalidate_cache(&self) {
+        self.config.samples.refresh(self.tenant);
         self.cache.invalidate(self.tenant);
     }
 

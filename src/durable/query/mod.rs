@@ -13,7 +13,9 @@ mod context;
 mod memory;
 mod pool;
 mod query_queue;
+pub(crate) mod samples;
 mod session;
+pub(crate) mod totals;
 mod worker;
 
 use std::fmt;
@@ -21,6 +23,7 @@ use std::time::Duration;
 
 pub(crate) use self::context::{QueryContext, check_row_limit, queue_options};
 pub use self::pool::{PoolUsage, QueryConfig, QueryHandle, QueryPool};
+pub use self::samples::QueueSamples;
 pub(crate) use self::worker::Worker;
 pub use crate::types::Cancellation;
 use queen_api::JsonResponse;
@@ -47,6 +50,8 @@ pub enum QueryError {
         QUERY_STATEMENT_TIMEOUT_MS / 1_000
     )]
     TimedOut,
+    #[error("the queue has many partitions, which are still being counted; retry shortly")]
+    NotSampled,
     #[error("the query was cancelled; keep the connection open until the response arrives")]
     Cancelled,
 }

@@ -20,7 +20,7 @@ use serde::Serialize;
 use super::api::error_response;
 use super::query_queue::QueryQueue;
 use super::worker::Worker;
-use super::{Cancellation, Query, QueryError, QueryOutcome};
+use super::{Cancellation, Query, QueryError, QueryOutcome, QueueSamples};
 use crate::status::EngineStatus;
 use crate::storage::cipher::PayloadCipher;
 use queen_api::JsonResponse;
@@ -59,10 +59,11 @@ pub struct QueryConfig {
     pub has_tenancy: bool,
     /// Time without progress after which a consumer group is stuck or idle.
     pub stall: Duration,
+    pub samples: Arc<QueueSamples>,
 }
 
 impl QueryConfig {
-    pub(super) fn log_group(&self, tenant: TenantId) -> LogGroup {
+    pub(crate) fn log_group(&self, tenant: TenantId) -> LogGroup {
         LogGroups(self.engines.len()).of(tenant)
     }
 }

@@ -22,16 +22,24 @@ pub(crate) struct Worker {
     target: Option<Arc<ConnectOptions>>,
     session: Option<ReadSession>,
     connect_failure: Option<(Instant, DbError)>,
+    has_clients: bool,
 }
 
 impl Worker {
     pub(super) fn new(config: QueryConfig, cache: Arc<ResultCache<Arc<[Row]>>>) -> Worker {
-        Worker { config, cache, target: None, session: None, connect_failure: None }
+        Worker {
+            config,
+            cache,
+            target: None,
+            session: None,
+            connect_failure: None,
+            has_clients: true,
+        }
     }
 
     /// Creates a worker outside the pool.
     pub(crate) fn standalone(config: &QueryConfig) -> Worker {
-        Worker::new(config.clone(), Arc::default())
+        Worker { has_clients: false, ..Worker::new(config.clone(), Arc::default()) }
     }
 
     /// Like [`Self::execute_for`], for a query that has no client.
@@ -64,6 +72,7 @@ impl Worker {
             started: Instant::now(),
             cache_age: Duration::ZERO,
             is_statistics: false,
+            has_client: self.has_clients,
         };
         let result = query(&mut context);
         let needs_term = result.is_ok() && !context.is_statistics;

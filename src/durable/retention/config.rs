@@ -4,7 +4,7 @@ use std::time::Duration;
 
 #[derive(Clone, Copy, Debug)]
 pub struct RetentionConfig {
-    /// Time between two rounds over all partitions.
+    /// Time between two rounds.
     pub interval: Duration,
     /// Rows that one step may delete.
     pub rows_max: i32,

@@ -40,11 +40,30 @@ pub struct Scan {
     /// With `partition`, the position at which the next step resumes.
     queue_id: i64,
     partition: String,
+    /// The sorted ids of the queues to which a round of [`ScanKind::Consumed`] is limited.
+    pub(super) queue_ids: Option<Vec<i64>>,
+    /// From the last step of such a round: queue ids, each with a time at which it has segments to
+    /// delete.
+    pub(super) due: Vec<(i64, i64)>,
 }
 
 impl Scan {
     pub fn new(kind: ScanKind) -> Scan {
-        Scan { kind, is_complete: false, queue_id: 0, partition: String::new() }
+        Scan {
+            kind,
+            is_complete: false,
+            queue_id: 0,
+            partition: String::new(),
+            queue_ids: None,
+            due: Vec::new(),
+        }
+    }
+
+    /// Splits the rest of `queue_ids` into those for the next step and those after it.
+    fn remaining_ids(&self) -> Option<(&[i64], &[i64])> {
+        let ids = self.queue_ids.as_deref()?;
+        let rest = &ids[ids.partition_point(|&id| id < self.queue_id)..];
+        Some(rest.split_at(rest.len().min(STEP_PARTITIONS as usize)))
     }
 
     /// Deletes or reports at most `rows_max` rows.
@@ -55,6 +74,8 @@ impl Scan {
     ) -> Result<Option<RetentionStep>, DbError> {
         let sql = |call: &str| include_str!("sql/targets.sql").replace("{call}", call);
         let Scan { queue_id, partition, .. } = &*self;
+        let (step_ids, later_ids) = self.remaining_ids().unzip();
+        let next_id = later_ids.and_then(|ids| ids.first().copied());
         let mut rows = match self.kind {
             ScanKind::Leftovers => {
                 let deleted = store.write("SELECT queen.sweep_leftovers($1)", &[&rows_max])?;
@@ -75,10 +96,9 @@ impl Scan {
                 return Ok(None);
             }
             ScanKind::Consumed => store.write(
-                &sql("apply_retention($1, $2, $3, $4)"),
-                &[queue_id, partition, &rows_max, &STEP_PARTITIONS],
+                &sql("apply_retention($1, $2, $3, $4, $5)"),
+                &[queue_id, partition, &rows_max, &STEP_PARTITIONS, &step_ids],
             )?,
-
             ScanKind::Idle(idle) => store.read(
                 &sql("find_idle_partitions($1, $2, $3, $4, $5)"),
                 &[queue_id, partition, &(idle.as_micros() as i64), &rows_max, &STEP_PARTITIONS],
@@ -88,6 +108,14 @@ impl Scan {
         self.is_complete = row.try_get("is_over")?;
         self.queue_id = row.try_get("at_queue")?;
         self.partition = row.try_get("at_partition")?;
+        if let Some(next_id) = next_id.filter(|_| self.is_complete) {
+            self.is_complete = false;
+            self.queue_id = next_id;
+        }
+        if let ScanKind::Consumed = self.kind {
+            let queues: Vec<i64> = row.try_get("due_queues")?;
+            self.due = queues.into_iter().zip(row.try_get::<_, Vec<i64>>("due_us")?).collect();
+        }
         let targets = targets_of(&row)?;
         Ok(match self.kind {
             _ if targets.is_empty() => None,

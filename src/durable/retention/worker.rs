@@ -4,15 +4,17 @@
 //! messages), and the remaining rows of deleted queues and groups. Idle partitions are reported to
 //! the engine, which removes them in one of its own commits.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 
 use super::config::RetentionConfig;
 use super::scan::{Scan, ScanKind};
+use super::schedule::{Changes, Schedule};
 use crate::storage::Term;
 use crate::types::RetentionStep;
+use queen_metrics::lock;
 
 const STEP_PAUSE: Duration = Duration::from_millis(20);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -20,6 +22,7 @@ const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Handle of the retention thread. Dropping it ends the thread after its current step.
 pub(crate) struct RetentionWorker {
     pub(crate) results: Receiver<RetentionStep>,
+    changes: Arc<Mutex<Changes>>,
     _stop: Sender<()>,
 }
 
@@ -28,17 +31,25 @@ impl RetentionWorker {
         let (sender, mut results) = bounded(1);
         let (_stop, stopped) = bounded(0);
         let thread = std::thread::Builder::new().name("retention".into());
-        if let Err(error) = thread.spawn(move || run(config, &term, &sender, &stopped)) {
+        let changes = Arc::<Mutex<Changes>>::default();
+        let shared = Arc::clone(&changes);
+        if let Err(error) = thread.spawn(move || run(config, &term, &shared, &sender, &stopped)) {
             tracing::error!("cannot start the retention thread: {error}");
             results = crossbeam_channel::never();
         }
-        RetentionWorker { results, _stop }
+        RetentionWorker { results, changes, _stop }
+    }
+
+    /// Takes committed changes, whose queues the next round scans.
+    pub(crate) fn report(&self, changes: &mut Changes) {
+        lock(&self.changes).append(changes);
     }
 }
 
 fn run(
     config: RetentionConfig,
     term: &Term,
+    changes: &Mutex<Changes>,
     results: &Sender<RetentionStep>,
     stopped: &Receiver<()>,
 ) {
@@ -53,12 +64,26 @@ fn run(
     let mut scans: Vec<_> =
         kinds.map(|kind| (Instant::now() + config.interval, Scan::new(kind))).collect();
     let mut storage = None;
+    let mut schedule = Schedule::new(term.clock.now_us());
     let mut resume_at = Instant::now();
     while let Some((due, scan)) = scans.iter_mut().min_by_key(|(due, _)| *due)
         && stopped.recv_deadline(resume_at.max(*due)) == Err(RecvTimeoutError::Timeout)
     {
         let started = Instant::now();
-        let step = term.connect(&mut storage).and_then(|store| scan.step(store, config.rows_max));
+        let step = term.connect(&mut storage).and_then(|store| {
+            if matches!(scan.kind, ScanKind::Consumed) && scan.is_complete {
+                let changed = std::mem::take(&mut *lock(changes));
+                let changed = changed.into_queue_ids(store).ok();
+                scan.queue_ids = schedule.start_round(changed, term.clock.now_us());
+                if scan.queue_ids.as_ref().is_some_and(Vec::is_empty) {
+                    return Ok(None);
+                }
+                // If the step fails, it is repeated with the same queues.
+                scan.is_complete = false;
+            }
+            scan.step(store, config.rows_max)
+        });
+        scan.due.drain(..).for_each(|(queue_id, due_us)| schedule.set_due(queue_id, due_us));
         // Pausing for as long as the step took leaves half of the database's time to clients.
         resume_at = Instant::now() + started.elapsed();
         *due = Instant::now()

@@ -2,14 +2,16 @@
 //!
 //! The state depends only on stored rows, so it is right as soon as a broker has started.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio_postgres::Row;
 
+use super::large::Sampling;
+use crate::query::totals::{Blocking, GroupTotals};
 use crate::query::{QueryContext, QueryResult};
+use crate::storage::Params;
 
 /// A group lags once a message has been available for this many times the stall time.
 const LAGGING_FACTOR: u32 = 5;
@@ -41,12 +43,34 @@ pub(crate) struct GroupSelector<'a> {
 }
 
 impl GroupSelector<'_> {
-    /// Returns one row per group and queue, sorted by queue and then by group.
-    pub(crate) fn load(&self, context: &mut QueryContext<'_>) -> QueryResult<Arc<[Row]>> {
-        context.query_cached(
+    /// Returns one entry per group and queue, sorted by queue and then by group.
+    pub(crate) fn load(&self, context: &mut QueryContext<'_>) -> QueryResult<Vec<GroupStats>> {
+        let rows =
+            self.run(context, None, |context, sql, params| context.query_cached(sql, params))?;
+        rows.iter().map(|row| GroupStats::from_row(row, context)).collect()
+    }
+
+    /// Examines only the partitions with these sorted ids, which belong to the selected queue.
+    pub(super) fn load_partitions(
+        &self,
+        context: &mut QueryContext<'_>,
+        ids: &[i64],
+    ) -> QueryResult<Vec<Row>> {
+        self.run(context, Some(ids), |context, sql, params| context.query_statistics(sql, params))
+    }
+
+    fn run<T>(
+        &self,
+        context: &mut QueryContext<'_>,
+        partition_ids: Option<&[i64]>,
+        query: fn(&mut QueryContext<'_>, &'static str, Params<'_>) -> T,
+    ) -> T {
+        let tenant = context.tenant_uuid();
+        query(
+            context,
             include_str!("sql/group_stats.sql"),
             &[
-                &context.tenant_uuid(),
+                &tenant,
                 &self.limit,
                 &self.offset,
                 &self.queue,
@@ -54,8 +78,50 @@ impl GroupSelector<'_> {
                 &self.group,
                 &self.after.0,
                 &self.after.1,
+                &partition_ids,
             ],
         )
+    }
+}
+
+/// A consumer group of one queue, and its statistics.
+pub(crate) struct GroupStats {
+    pub(crate) name: String,
+    pub(crate) queue: String,
+    /// The start position: `all`, `new`, or `from` with `from_us`.
+    pub(crate) mode: String,
+    pub(crate) from_us: Option<i64>,
+    pub(crate) created_us: i64,
+    pub(crate) conflation: bool,
+    /// How long the queue withholds a new message from consumers.
+    delay_us: i64,
+    pub(crate) totals: GroupTotals,
+    pub(crate) sampling: Option<Sampling>,
+}
+
+impl GroupStats {
+    fn from_row(row: &Row, context: &mut QueryContext<'_>) -> QueryResult<GroupStats> {
+        let mut group = GroupStats {
+            name: row.try_get("name")?,
+            queue: row.try_get("queue")?,
+            mode: row.try_get("mode")?,
+            from_us: row.try_get("from_us")?,
+            created_us: row.try_get("created_us")?,
+            conflation: row.try_get("conflation")?,
+            delay_us: row.try_get("delay_us")?,
+            totals: GroupTotals::from_row(row)?,
+            sampling: None,
+        };
+        if let Some(queue_id) = row.try_get("large_queue_id")? {
+            let sample = context.sample(queue_id, &group.queue);
+            let mut sampling = Sampling::of(&sample);
+            match sample.groups.get(&group.name) {
+                Some(totals) if totals.group_id == group.totals.group_id => group.totals = *totals,
+                _ => sampling.partial = true,
+            }
+            group.sampling = Some(sampling);
+        }
+        Ok(group)
     }
 }
 
@@ -71,25 +137,25 @@ pub(super) fn duration(us: i64) -> Duration {
 }
 
 impl Progress {
-    /// Evaluates a row of [`GroupSelector::load`].
-    pub(crate) fn from_row(row: &Row, stall: Duration) -> QueryResult<Progress> {
-        let number = |column: &str| row.try_get::<_, i64>(column);
-        if number("lag")? == 0 {
-            return Ok(Progress { state: GroupState::Stable, no_progress: Duration::ZERO });
+    pub(crate) fn of(group: &GroupStats, stall: Duration) -> Progress {
+        let totals = &group.totals;
+        if totals.lag == 0 {
+            return Progress { state: GroupState::Stable, no_progress: Duration::ZERO };
         }
-        let now_us = number("now_us")?;
-        let since = |time_us: i64| duration(now_us - time_us);
-        let unacked = row.try_get::<_, Option<i64>>("unacked_us")?.map(since);
+        let since = |time_us: i64| duration(totals.now_us - time_us);
+        let unacked = totals.blocking.and_then(Blocking::unacked_us).map(since);
         if let Some(no_progress) = unacked.filter(|unacked| *unacked >= stall) {
-            return Ok(Progress { state: GroupState::Stuck, no_progress });
+            return Progress { state: GroupState::Stuck, no_progress };
         }
         // Time during which the group had nothing to do, or did not exist, is not held against it.
-        let waited = duration(number("lag_us")? - number("delay_us")?);
-        let available = waited.min(since(number("created_us")?));
-        let no_progress = available.min(since(number("acked_us")?));
-        let is_idle = no_progress >= stall && since(number("delivered_us")?) >= stall;
+        let waited = duration(totals.lag_us - group.delay_us);
+        let available = waited.min(since(group.created_us));
+        let no_progress = available.min(since(totals.acked_us));
+        // The last delivery may be in a partition that has yet to be sampled.
+        let is_partial = group.sampling.is_some_and(|sampling| sampling.partial);
+        let is_idle = no_progress >= stall && since(totals.delivered_us) >= stall && !is_partial;
         // Nor is the time that a job has taken so far, if its lease allows for that.
-        let running = row.try_get::<_, Option<i64>>("running_us")?.map(since);
+        let running = totals.running_us.map(since);
         let state = if is_idle && running.is_none() {
             GroupState::Idle
         } else if available.saturating_sub(running.unwrap_or_default()) > stall * LAGGING_FACTOR {
@@ -97,6 +163,6 @@ impl Progress {
         } else {
             GroupState::Stable
         };
-        Ok(Progress { state, no_progress })
+        Progress { state, no_progress }
     }
 }

@@ -9,9 +9,10 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 pub use super::progress::GroupState;
-use super::progress::{GroupSelector, Progress, duration};
+use super::progress::{GroupSelector, GroupStats, Progress, duration};
 use super::store::{QueueSelector, QueueStats};
-use crate::query::{QueryConfig, QueryResult, Worker};
+use crate::query::{QueryConfig, QueryError, QueryResult, Worker};
+use queen_postgres::DbError;
 use queen_types::{LogGroup, LogGroups, TenantId};
 
 /// Queues per transaction, so that the sampler holds no snapshot for long.
@@ -19,6 +20,10 @@ const PAGE_QUEUES: usize = 256;
 const PAGE_GROUPS: usize = 256;
 /// Maximum number of troubled groups to report per tenant.
 const TROUBLED_GROUPS_MAX: usize = 1_000;
+/// After this many queues of a tenant have failed, perhaps by timing out, its others are not tried.
+const FAILURES_MAX: usize = 3;
+/// The sample of a large queue counts as missing from this age.
+const SAMPLE_AGE_MAX_S: u64 = 600;
 /// A dead letter is new for this long.
 const NEW_DEAD_LETTER_US: i64 = 15 * 60_000_000;
 
@@ -42,6 +47,35 @@ pub struct Backlog {
     pub drops_oldest: bool,
     /// Whether a consumer holds a lease, even one from before this broker led.
     pub has_leases: bool,
+    /// The age of the figures of a large queue, and 0 for others.
+    pub sample_age_s: u64,
+    /// Whether the figures could not be read, are outdated, or cover only some partitions.
+    pub is_missing: bool,
+}
+
+/// The queues and the troubled groups of one tenant.
+#[derive(Debug, Default)]
+pub struct TenantSample {
+    pub queues: Vec<(String, Backlog)>,
+    /// The worst groups: by state, and then by lag.
+    pub groups: Vec<TroubledGroup>,
+}
+
+impl TenantSample {
+    fn rank_groups(&mut self) {
+        self.groups.sort_by_key(|one| (one.state, Reverse(one.lag)));
+        self.groups.truncate(TROUBLED_GROUPS_MAX);
+    }
+}
+
+/// Whether an error may be caused by the data of one queue, as opposed to the connection.
+fn is_data_error(error: &QueryError) -> bool {
+    matches!(
+        error,
+        QueryError::TooLarge
+            | QueryError::TimedOut
+            | QueryError::Database(DbError::Statement { .. })
+    )
 }
 
 /// A consumer group of one queue that is stuck, idle or lagging.
@@ -62,21 +96,18 @@ pub struct TroubledGroup {
 
 impl TroubledGroup {
     /// Returns `None` for a stable group.
-    fn from_row(row: &Row, stall: Duration) -> QueryResult<Option<TroubledGroup>> {
-        let Progress { state, no_progress } = Progress::from_row(row, stall)?;
-        if state == GroupState::Stable {
-            return Ok(None);
-        }
-        let attempts: i64 = row.try_get("attempts")?;
-        Ok(Some(TroubledGroup {
-            queue: row.try_get("queue")?,
-            group: row.try_get("name")?,
+    fn of(group: &GroupStats, stall: Duration) -> Option<TroubledGroup> {
+        let Progress { state, no_progress } = Progress::of(group, stall);
+        let blocking = group.totals.blocking.filter(|_| state == GroupState::Stuck);
+        (state != GroupState::Stable).then(|| TroubledGroup {
+            queue: group.queue.clone(),
+            group: group.name.clone(),
             state,
-            lag: row.try_get::<_, i64>("lag")?.cast_unsigned(),
+            lag: group.totals.lag.cast_unsigned(),
             no_progress,
-            oldest_age: duration(row.try_get("lag_us")?),
-            attempts: if state == GroupState::Stuck { attempts.cast_unsigned() } else { 0 },
-        }))
+            oldest_age: duration(group.totals.lag_us),
+            attempts: blocking.map_or(0, |blocking| blocking.attempts.cast_unsigned()),
+        })
     }
 }
 
@@ -140,71 +171,94 @@ impl DatabaseSampler {
         })
     }
 
-    /// Visits every queue of a log group.
-    pub fn visit_queues(
-        &mut self,
-        log_group: LogGroup,
-        mut visit: impl FnMut(TenantId, &str, Backlog),
-    ) -> QueryResult<()> {
-        for tenant in self.tenants(log_group)? {
-            let mut after = Some(String::new());
-            while after.is_some() {
-                let selector = QueueSelector {
-                    after: after.as_deref(),
-                    limit: Some(PAGE_QUEUES as i64),
-                    with_time_lag: true,
-                    ..QueueSelector::default()
-                };
-                let page = self.worker.execute(tenant, |context| selector.load(context))?;
-                let new_dead_letters = self.new_dead_letters(tenant, &page)?;
-                for queue in &page {
-                    let backlog = Backlog {
-                        depth: queue.messages.total as u64,
-                        lag: queue.messages.pending as u64,
-                        oldest_age: duration(queue.time_lag_us.max),
-                        delay_s: queue.options.delay_s.max(queue.options.window_s),
-                        dead_letters: queue.messages.dead_letter as u64,
-                        new_dead_letters: new_dead_letters.get(&queue.id).copied().unwrap_or(0),
-                        max_size: Some(queue.options.max_size).filter(|&limit| limit > 0),
-                        drops_oldest: queue.options.drop_oldest && queue.options.max_size > 0,
-                        has_leases: queue.leases > 0,
-                    };
-                    visit(tenant, &queue.name, backlog);
-                }
-                after = page.get(PAGE_QUEUES - 1).map(|last| last.name.clone());
-            }
+    /// Samples the queues and groups of a tenant. A queue that cannot be read is marked as missing.
+    ///
+    /// # Errors
+    /// The connection failed, or the queues cannot even be listed.
+    pub fn sample_tenant(&mut self, tenant: TenantId) -> QueryResult<TenantSample> {
+        match self.sample_queues(tenant, None) {
+            Err(error) if is_data_error(&error) => self.sample_separately(tenant),
+            result => result,
         }
-        Ok(())
     }
 
-    /// Visits the worst groups of each tenant of a log group: by state, and then by lag.
-    pub fn visit_troubled_groups(
-        &mut self,
-        log_group: LogGroup,
-        mut visit: impl FnMut(TenantId, TroubledGroup),
-    ) -> QueryResult<()> {
-        for tenant in self.tenants(log_group)? {
-            let mut troubled: Vec<TroubledGroup> = Vec::new();
-            let mut after = Some((String::new(), String::new()));
-            while let Some((queue, group)) = after.take() {
-                let selector = GroupSelector {
-                    after: (&queue, &group),
-                    limit: PAGE_GROUPS as i64,
-                    ..GroupSelector::default()
-                };
-                let rows = self.worker.execute(tenant, |context| selector.load(context))?;
-                for row in rows.iter() {
-                    troubled.extend(TroubledGroup::from_row(row, self.stall)?);
-                }
-                troubled.sort_by_key(|one| (one.state, Reverse(one.lag)));
-                troubled.truncate(TROUBLED_GROUPS_MAX);
-                if let Some(last) = rows.get(PAGE_GROUPS - 1) {
-                    after = Some((last.try_get("queue")?, last.try_get("name")?));
+    fn sample_separately(&mut self, tenant: TenantId) -> QueryResult<TenantSample> {
+        let sql = "SELECT name FROM queen.durable_queue WHERE tenant = $1";
+        let names = self
+            .worker
+            .execute(tenant, |context| context.query_statistics(sql, &[&context.tenant_uuid()]))?;
+        let mut sample = TenantSample::default();
+        let mut failures = 0;
+        for row in names {
+            let name: String = row.try_get("name")?;
+            if failures < FAILURES_MAX {
+                match self.sample_queues(tenant, Some(&name)) {
+                    Ok(one) => {
+                        sample.queues.extend(one.queues);
+                        sample.groups.extend(one.groups);
+                        continue;
+                    }
+                    Err(error) if is_data_error(&error) => {
+                        tracing::warn!("cannot sample the metrics of queue {name}: {error}");
+                        failures += 1;
+                    }
+                    Err(error) => return Err(error),
                 }
             }
-            troubled.into_iter().for_each(|group| visit(tenant, group));
+            sample.queues.push((name, Backlog { is_missing: true, ..Backlog::default() }));
         }
-        Ok(())
+        sample.rank_groups();
+        Ok(sample)
+    }
+
+    /// Samples the queue with this name, or all of them.
+    fn sample_queues(&mut self, tenant: TenantId, name: Option<&str>) -> QueryResult<TenantSample> {
+        let mut sample = TenantSample::default();
+        let mut after = Some(String::new());
+        while after.is_some() {
+            let selector = QueueSelector {
+                name,
+                after: after.as_deref(),
+                limit: Some(PAGE_QUEUES as i64),
+                with_time_lag: true,
+                ..QueueSelector::default()
+            };
+            let page = self.worker.execute(tenant, |context| selector.load(context))?;
+            let new_dead_letters = self.new_dead_letters(tenant, &page)?;
+            after = page.get(PAGE_QUEUES - 1).map(|last| last.name.clone());
+            for queue in page {
+                let backlog = Backlog {
+                    depth: queue.messages.total as u64,
+                    lag: queue.messages.pending as u64,
+                    oldest_age: duration(queue.time_lag_us.max),
+                    delay_s: queue.options.delay_s.max(queue.options.window_s),
+                    dead_letters: queue.messages.dead_letter as u64,
+                    new_dead_letters: new_dead_letters.get(&queue.id).copied().unwrap_or(0),
+                    max_size: Some(queue.options.max_size).filter(|&limit| limit > 0),
+                    drops_oldest: queue.options.drop_oldest && queue.options.max_size > 0,
+                    has_leases: queue.leases > 0,
+                    sample_age_s: queue.sampling.map_or(0, |sampling| sampling.stats_age),
+                    is_missing: queue.sampling.is_some_and(|sampling| {
+                        sampling.partial || sampling.stats_age >= SAMPLE_AGE_MAX_S
+                    }),
+                };
+                sample.queues.push((queue.name, backlog));
+            }
+        }
+        let mut after = Some((String::new(), String::new()));
+        while let Some((queue, group)) = after {
+            let selector = GroupSelector {
+                queue: name,
+                after: (&queue, &group),
+                limit: PAGE_GROUPS as i64,
+                ..GroupSelector::default()
+            };
+            let page = self.worker.execute(tenant, |context| selector.load(context))?;
+            sample.groups.extend(page.iter().filter_map(|one| TroubledGroup::of(one, self.stall)));
+            sample.rank_groups();
+            after = page.get(PAGE_GROUPS - 1).map(|last| (last.queue.clone(), last.name.clone()));
+        }
+        Ok(sample)
     }
 
     /// Visits the queues whose timers are more than a second late, with the longest delay of each,
@@ -224,7 +278,7 @@ impl DatabaseSampler {
     }
 
     /// The tenants of a log group that have queues.
-    fn tenants(&mut self, log_group: LogGroup) -> QueryResult<Vec<TenantId>> {
+    pub fn tenants(&mut self, log_group: LogGroup) -> QueryResult<Vec<TenantId>> {
         let sql =
             "SELECT DISTINCT tenant FROM queen.durable_queue WHERE log_group = queen.log_group()";
         let any_tenant = self.log_groups.any_tenant(log_group);

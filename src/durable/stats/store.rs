@@ -6,8 +6,11 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tokio_postgres::Row;
 
+use super::large::Sampling;
+use crate::query::samples::QueueSample;
+use crate::query::totals::{Lag, QueueTotals};
 use crate::query::{QueryContext, QueryResult, check_row_limit, queue_options};
-use crate::storage::expired_counts_of;
+use crate::storage::{Params, expired_counts_of};
 use crate::types::{ExpiredCounts, QueueOptions};
 
 /// Partitions that one statement examines.
@@ -63,14 +66,6 @@ impl AddAssign for MessageCounts {
     }
 }
 
-/// Lag aggregated over the partitions of a queue that have pending messages.
-#[derive(Clone, Copy)]
-pub(super) struct Lag {
-    pub(super) sum: i64,
-    pub(super) min: i64,
-    pub(super) max: i64,
-}
-
 /// A queue and its statistics.
 pub(super) struct QueueStats {
     pub(super) id: i64,
@@ -102,6 +97,7 @@ pub(super) struct QueueStats {
     pub(super) time_lag_us: Lag,
     /// Number of pending messages per partition.
     pub(super) offset_lag: Lag,
+    pub(super) sampling: Option<Sampling>,
 }
 
 /// Selects queues of the requesting tenant. The default selects all of them.
@@ -126,10 +122,34 @@ impl QueueSelector<'_> {
     /// Returns the selected queues, sorted by name. They no longer count towards the memory limit of
     /// the query, so a caller that loads several pages must reserve what it keeps.
     pub(super) fn load(&self, context: &mut QueryContext<'_>) -> QueryResult<Vec<QueueStats>> {
-        let rows = context.query_cached(
+        let rows =
+            self.run(context, None, |context, sql, params| context.query_cached(sql, params))?;
+        check_row_limit(&rows)?;
+        context.release(&rows);
+        rows.iter().map(|row| QueueStats::from_row(row, self.group, context)).collect()
+    }
+
+    /// Examines only the partitions with these sorted ids, which belong to the selected queue.
+    pub(super) fn load_partitions(
+        &self,
+        context: &mut QueryContext<'_>,
+        ids: &[i64],
+    ) -> QueryResult<Vec<Row>> {
+        self.run(context, Some(ids), |context, sql, params| context.query_statistics(sql, params))
+    }
+
+    fn run<T>(
+        &self,
+        context: &mut QueryContext<'_>,
+        partition_ids: Option<&[i64]>,
+        query: fn(&mut QueryContext<'_>, &'static str, Params<'_>) -> T,
+    ) -> T {
+        let tenant = context.tenant_uuid();
+        query(
+            context,
             include_str!("sql/queue_stats.sql"),
             &[
-                &context.tenant_uuid(),
+                &tenant,
                 &self.name,
                 &self.namespace,
                 &self.task,
@@ -142,44 +162,74 @@ impl QueueSelector<'_> {
                 &self.patterns,
                 &PARTITIONS_MAX,
                 &ROWS_MAX,
+                &partition_ids,
             ],
-        )?;
-        check_row_limit(&rows)?;
-        context.release(&rows);
-        rows.iter().map(|row| QueueStats::from_row(row, context)).collect()
+        )
     }
 }
 
+/// The totals of a sample. With a `group`, those that the depth route reports are for that group.
+fn sampled_totals(sample: &QueueSample, group: Option<&str>) -> QueueTotals {
+    let mut totals = sample.totals;
+    match group.map(|name| sample.groups.get(name)) {
+        None => {}
+        Some(Some(group)) => {
+            totals.pending.sum = group.lag;
+            totals.processing = group.processing;
+            totals.partitions_pending = group.lagging_partitions;
+            totals.partitions_ready = group.ready_partitions;
+        }
+        Some(None) => {
+            totals.pending.sum = totals.live;
+            totals.processing = 0;
+            totals.partitions_pending = totals.partitions_live;
+            totals.partitions_ready = totals.partitions_live;
+        }
+    }
+    totals
+}
+
 impl QueueStats {
-    fn from_row(row: &Row, context: &QueryContext<'_>) -> QueryResult<QueueStats> {
+    fn from_row(
+        row: &Row,
+        group: Option<&str>,
+        context: &mut QueryContext<'_>,
+    ) -> QueryResult<QueueStats> {
+        let id = row.try_get("id")?;
+        let name: &str = row.try_get("name")?;
+        let sample = row.try_get::<_, bool>("is_large")?.then(|| context.sample(id, name));
+        let totals = match &sample {
+            Some(sample) => sampled_totals(sample, group),
+            None => QueueTotals::from_row(row)?,
+        };
         Ok(QueueStats {
-            id: row.try_get("id")?,
-            name: row.try_get("name")?,
+            id,
+            name: name.to_owned(),
             namespace: row.try_get("namespace")?,
             task: row.try_get("task")?,
             options: queue_options(row)?,
             created_us: row.try_get("created_us")?,
             computed_us: row.try_get("now_us")?,
-            partitions: row.try_get("partitions")?,
-            partitions_pending: row.try_get("partitions_pending")?,
+            partitions: totals.partitions,
+            partitions_pending: totals.partitions_pending,
             is_conflated: false,
-            partitions_ready: row.try_get("partitions_ready")?,
-            messages: MessageCounts::from_row(row)?,
-            segments: row.try_get("segments")?,
-            bytes: row.try_get("bytes")?,
+            partitions_ready: totals.partitions_ready,
+            messages: MessageCounts {
+                total: totals.stored,
+                pending: totals.pending.sum,
+                processing: totals.processing,
+                completed: totals.stored - totals.pending.sum,
+                dead_letter: row.try_get("dead_letters")?,
+                failed: totals.failed,
+            },
+            segments: totals.segments,
+            bytes: totals.bytes,
             expired: expired_counts_of(row)?,
-            waiting: context.waiting_pops(row.try_get("name")?),
-            leases: row.try_get("leases")?,
-            time_lag_us: Lag {
-                sum: row.try_get("lag_sum_us")?,
-                min: row.try_get("lag_min_us")?,
-                max: row.try_get("lag_max_us")?,
-            },
-            offset_lag: Lag {
-                sum: row.try_get("pending")?,
-                min: row.try_get("pending_min")?,
-                max: row.try_get("pending_max")?,
-            },
+            waiting: context.waiting_pops(name),
+            leases: totals.leases,
+            time_lag_us: totals.time_lag_us,
+            offset_lag: totals.pending,
+            sampling: sample.as_deref().map(Sampling::of),
         })
     }
 }

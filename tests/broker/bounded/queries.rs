@@ -1,5 +1,6 @@
 //! Reads that run on the query workers.
 
+use super::wait_for_counters;
 use crate::tenant::*;
 
 fn push_to_partitions(tenant: &Tenant, queue: &str, partitions: usize) {
@@ -95,14 +96,7 @@ fn listings_read_no_rows_of_other_tenants() {
     }
     tenant.get(&format!("traces/{address}"));
 
-    // A backend reports its counters when it exits.
-    fixture.broker.kill();
-    let mut observer = fixture.database.client();
-    eventually_within(WAIT_TIMEOUT, "the broker's backends exit", || {
-        let sql = "SELECT FROM pg_stat_activity WHERE datname = current_database() \
-                   AND backend_type = 'client backend' AND pid <> pg_backend_pid()";
-        observer.query(sql, &[]).unwrap().is_empty()
-    });
+    let mut observer = wait_for_counters(&fixture);
     let sql = "SELECT (seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes AS i \
                WHERE i.relid = t.relid))::bigint FROM pg_stat_user_tables AS t WHERE relname = $1";
     for table in ["dead_letter", "trace"] {
@@ -188,8 +182,8 @@ fn statements_report_their_row_limit() {
         client.query(&sql, &[]).unwrap()[0].get::<_, bool>("is_over_limit")
     };
     for (limits, expected) in [("3, 1", false), ("2, 1", true), ("3, 0", true)] {
-        assert_eq!(is_over_limit("queues", 10, limits), expected, "{limits}");
-        assert_eq!(is_over_limit("top", 3, limits), expected, "{limits}");
+        assert_eq!(is_over_limit("queues", 10, &format!("{limits}, NULL")), expected, "{limits}");
+        assert_eq!(is_over_limit("top", 3, &format!("{limits}, NULL")), expected, "{limits}");
     }
     assert!(!is_over_limit("letters", 9, "1"));
     assert!(is_over_limit("letters", 9, "0"));

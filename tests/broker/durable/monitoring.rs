@@ -18,9 +18,13 @@ use crate::support::{
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Two constants, and two gauges that are above zero for too short a time to be scraped reliably.
-/// The counter needs a small dedup cache, and is tested in `activity::attention`.
-const NOT_DRIVEN: [&str; 5] = [
+/// The others are tested in `activity::attention`, `bounded::partitions` and `cluster::stalls`.
+const NOT_DRIVEN: [&str; 9] = [
     "queen_dedup_cache_misses",
+    "queen_queue_samples_missing",
+    "queen_queue_sample_age_seconds",
+    "queen_thread_stalled",
+    "queen_log_dropped_lines",
     "queen_ephemeral_limit_bytes",
     "queen_disk_size_bytes",
     "queen_core_channel_frames",
@@ -170,10 +174,6 @@ fn every_metric_moves() {
     wait_until_connected(&broker);
     wait_until_idle(&broker, &database);
     let mut unmoved = Unmoved(&broker, family_sums(&broker));
-    // The tests in `cluster::stalls` move these.
-    unmoved.1.retain(|name, _| {
-        !["queen_thread_stalled", "queen_log_dropped_lines"].contains(&name.as_str())
-    });
     let on_restart = ["queen_engine_sessions", "queen_leader_changes"];
     let on_outage = [
         "queen_database_up",

@@ -4,10 +4,10 @@
 use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::Serialize;
-use tokio_postgres::Row;
 
 use super::list::GroupSummary;
 use crate::query::api::{AsString, NameFilter, RawJson, error_response, parse_name};
+use crate::query::totals::{Blocking, GroupTotals};
 use crate::query::{self, Query, QueryContext, QueryResult};
 use crate::stats::progress::GroupSelector;
 use crate::types::records;
@@ -55,14 +55,13 @@ pub fn detail(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             limit: 1,
             ..GroupSelector::default()
         };
-        let rows = selector.load(context)?;
-        let Some(row) = rows.first() else {
+        let Some(group) = selector.load(context)?.pop() else {
             let text = "the queue has no consumer group of this name; list the groups with \
                 GET /api/v1/consumer-groups";
             return Ok(error_response(404, "not_found", text));
         };
-        let summary = GroupSummary::from_row(row, context.stall())?;
-        let mut blocking = load_blocking(context, row)?;
+        let summary = GroupSummary::new(&group, context.stall());
+        let mut blocking = load_blocking(context, &group.totals)?;
         if let Some(message) = blocking.as_mut().filter(|_| !may_consume) {
             message.last_error = None;
             message.data = None;
@@ -74,16 +73,14 @@ pub fn detail(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 /// Returns `None` if the group has no lag, or retention has just removed the message.
 fn load_blocking(
     context: &mut QueryContext<'_>,
-    group: &Row,
+    group: &GroupTotals,
 ) -> QueryResult<Option<BlockingMessage>> {
-    if group.try_get::<_, i64>("lag")? == 0 {
+    let blocking = group.blocking.filter(|_| group.lag > 0);
+    let Some(Blocking { partition_id, offset, attempts, .. }) = blocking else {
         return Ok(None);
-    }
-    let group_id: i64 = group.try_get("id")?;
-    let partition_id: i64 = group.try_get("blocking_partition_id")?;
-    let offset: i64 = group.try_get("blocking_offset")?;
+    };
     let sql = include_str!("../sql/blocking.sql");
-    let Some(row) = context.query(sql, &[&group_id, &partition_id, &offset])?.pop() else {
+    let Some(row) = context.query(sql, &[&group.group_id, &partition_id, &offset])?.pop() else {
         return Ok(None);
     };
     let base_offset: i64 = row.try_get("base_offset")?;
@@ -99,7 +96,7 @@ fn load_blocking(
         offset,
         transaction_id,
         created_at,
-        attempts: group.try_get("attempts")?,
+        attempts,
         last_error: row.try_get("last_error")?,
         leased_until: row.try_get::<_, Option<_>>("lease_until_us")?.map(Timestamp),
         data: plaintext.map(|one| RawJson(one.payload)),
@@ -108,4 +105,4 @@ fn load_blocking(
 
 pub const DOC: Doc = Doc::new(Tag::Groups, "Show a group's progress and its blocking message")
     .returns::<GroupDetail<'_>>()
-    .bounds("Returns one message. Visits each partition of the queue, for at most 15 s.");
+    .bounds("Returns one message. Visits each partition of the queue, unless it is large, for at most 15 s.");

@@ -13,7 +13,8 @@ use uuid::Uuid;
 
 use crate::query::api::{AsString, NameFilter, OffsetQuery, Pagination, Param, parse_name};
 use crate::query::{self, Query, QueryResult};
-use crate::stats::progress::{GroupSelector, GroupState, Progress};
+use crate::stats::large::{Sampling, ranked_partitions};
+use crate::stats::progress::{GroupSelector, GroupState, GroupStats, Progress};
 use crate::types::QUEUE_MODE_GROUP;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
@@ -48,36 +49,37 @@ pub(super) struct GroupSummary<'a> {
     subscription_timestamp: Option<Timestamp>,
     subscription_created_at: Timestamp,
     conflation: bool,
+    #[serde(flatten)]
+    sampling: Option<Sampling>,
 }
 
 impl<'a> GroupSummary<'a> {
-    pub(super) fn from_row(row: &'a Row, stall: Duration) -> QueryResult<GroupSummary<'a>> {
-        let name = row.try_get("name")?;
-        let queue_name = row.try_get("queue")?;
-        let mode = match row.try_get("mode")? {
+    pub(super) fn new(group: &'a GroupStats, stall: Duration) -> GroupSummary<'a> {
+        let mode = match group.mode.as_str() {
             "from" => "timestamp",
             mode => mode,
         };
-        let progress = Progress::from_row(row, stall)?;
-        let acked_us: i64 = row.try_get("acked_us")?;
-        Ok(GroupSummary {
-            name,
-            topics: [queue_name],
-            queue_name,
-            members: row.try_get("members")?,
-            partition_cursors: row.try_get("cursors")?,
-            partitions_with_lag: row.try_get("lagging_partitions")?,
-            total_lag: row.try_get("lag")?,
-            max_time_lag: time_lag_s(row)?,
+        let progress = Progress::of(group, stall);
+        let totals = &group.totals;
+        GroupSummary {
+            name: &group.name,
+            topics: [&group.queue],
+            queue_name: &group.queue,
+            members: totals.members,
+            partition_cursors: totals.cursors,
+            partitions_with_lag: totals.lagging_partitions,
+            total_lag: totals.lag,
+            max_time_lag: totals.lag_us / 1_000_000,
             state: progress.state,
-            last_ack_at: (acked_us > 0).then_some(Timestamp(acked_us)),
+            last_ack_at: (totals.acked_us > 0).then_some(Timestamp(totals.acked_us)),
             no_progress_seconds: progress.no_progress.as_secs(),
             storage: "segments",
-            subscription_mode: (name != QUEUE_MODE_GROUP).then_some(mode),
-            subscription_timestamp: row.try_get::<_, Option<_>>("from_us")?.map(Timestamp),
-            subscription_created_at: Timestamp(row.try_get("created_us")?),
-            conflation: row.try_get("conflation")?,
-        })
+            subscription_mode: (group.name != QUEUE_MODE_GROUP).then_some(mode),
+            subscription_timestamp: group.from_us.map(Timestamp),
+            subscription_created_at: Timestamp(group.created_us),
+            conflation: group.conflation,
+            sampling: group.sampling,
+        }
     }
 }
 
@@ -99,12 +101,9 @@ pub fn groups(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             offset: page.offset,
             ..GroupSelector::default()
         };
-        let rows = selector.load(context)?;
-        let mut groups = Vec::new();
-        for row in rows.iter() {
-            groups.push(GroupSummary::from_row(row, context.stall())?);
-        }
-        Ok(JsonResponse::ok(&groups))
+        let groups = selector.load(context)?;
+        let summaries = groups.iter().map(|group| GroupSummary::new(group, context.stall()));
+        Ok(JsonResponse::ok(&Vec::from_iter(summaries)))
     }))
 }
 
@@ -140,9 +139,10 @@ pub fn lagging(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let min_lag_us = min_lag_s.unwrap_or(MIN_LAG_DEFAULT_S) * 1_000_000;
     let patterns = NameFilter::statistics(request, Class::Durable).patterns();
     Ok(query::boxed(move |context| {
+        let ranked = ranked_partitions(context, None, patterns.as_deref(), |one| &one.oldest)?;
         let rows = context.query_cached(
             include_str!("../sql/list_lagging.sql"),
-            &[&context.tenant_uuid(), &min_lag_us, &page.limit, &page.offset, &patterns],
+            &[&context.tenant_uuid(), &min_lag_us, &page.limit, &page.offset, &patterns, &ranked],
         )?;
         let mut partitions = Vec::new();
         for row in rows.iter() {
@@ -232,7 +232,7 @@ pub const GROUPS: Doc = Doc::new(Tag::Groups, "List consumer groups")
     .returns::<Vec<GroupSummary<'_>>>()
     .bounds(
         "Returns at most 10,000 groups. Visits each partition of their queues once per group, \
-         for at most 15 s.",
+         for at most 15 s. Large queues are sampled in the background instead.",
     );
 pub const LAGGING: Doc = Doc::new(Tag::Groups, "List lagging cursors")
     .query::<LagParams>()
@@ -240,9 +240,9 @@ pub const LAGGING: Doc = Doc::new(Tag::Groups, "List lagging cursors")
     .returns::<Vec<PartitionLag<'_>>>()
     .bounds(
         "Returns at most 10,000 cursors. Visits each of the tenant's partitions once per group, \
-         for at most 15 s.",
+         for at most 15 s; of a large queue, only the 1,000 that were furthest behind in its sample.",
     );
 pub const CURSORS: Doc = Doc::new(Tag::Groups, "List the cursors of a group")
     .query::<OffsetQuery>()
     .returns::<BTreeMap<&str, QueueCursors<'_>>>()
-    .bounds("Returns at most 10,000 cursors. Visits all of the group's cursors, for at most 15 s.");
+    .bounds("Returns at most 10,000 cursors. In each queue, visits up to 20,000 of them, or its partitions up to the page, for at most 15 s.");

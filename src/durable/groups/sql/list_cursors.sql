@@ -4,6 +4,9 @@
 -- A segment is a row of consecutive messages; a partition's oldest and newest segments give its
 -- offset range. `pending_from` is the first offset that the group has yet to consume, and
 -- `count_live` counts the unexpired messages from there.
+--
+-- If a group `has_many` cursors, the partitions are read in name order until the page is full, instead
+-- of sorting all cursors.
 -- $1 tenant, $2 group, $3 limit, $4 offset, $5 permitted queues (NULL: all)
 SELECT page.queue, page.conflation, page.partition, page.lease_id, page.settled_us, page.settled_count,
        queen.count_live(page.positions, page.holes, backlog.pending_from, newest.next_offset) AS lag,
@@ -15,17 +18,31 @@ FROM (
   FROM (
     SELECT queen.now_us() AS now_us
   ) AS clock
-  CROSS JOIN queen.durable_group AS grp
+  CROSS JOIN (
+    SELECT stored.*, EXISTS (SELECT FROM queen.durable_cursor WHERE group_id = stored.id OFFSET 20000) AS has_many
+    FROM queen.durable_group AS stored
+    WHERE stored.tenant = $1::uuid AND stored.name = $2::text
+      AND ($5::text[] IS NULL OR stored.queue LIKE ANY ($5::text[]))
+    OFFSET 0
+  ) AS grp
   LEFT JOIN LATERAL (
-    SELECT cur.* FROM queen.durable_cursor AS cur WHERE cur.group_id = grp.id OFFSET 0
+    SELECT cur.* FROM queen.durable_cursor AS cur WHERE NOT grp.has_many AND cur.group_id = grp.id
+    UNION ALL (
+      SELECT cur.* FROM queen.durable_partition AS named
+      CROSS JOIN LATERAL (
+        SELECT * FROM queen.durable_cursor WHERE group_id = grp.id AND partition_id = named.id OFFSET 0
+      ) AS cur
+      WHERE grp.has_many
+        AND named.queue_id = (SELECT id FROM queen.durable_queue WHERE tenant = $1::uuid AND name = grp.queue)
+      ORDER BY named.name LIMIT $3::bigint + $4::bigint
+    )
+    OFFSET 0
   ) AS cursor ON true
   LEFT JOIN LATERAL (
     SELECT stored.id, stored.name, stored.expired_before, stored.positions, stored.holes
     FROM queen.durable_partition AS stored
     WHERE stored.id = cursor.partition_id OFFSET 0
   ) AS part ON true
-  WHERE grp.tenant = $1::uuid AND grp.name = $2::text
-    AND ($5::text[] IS NULL OR grp.queue LIKE ANY ($5::text[]))
   ORDER BY grp.queue, part.name LIMIT $3::bigint OFFSET $4::bigint
 ) AS page
 LEFT JOIN LATERAL (

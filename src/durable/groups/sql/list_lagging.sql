@@ -4,14 +4,15 @@
 -- offset range (`extents`). `pending_from` is the first offset that the group has yet to consume,
 -- and `count_live` counts the unexpired messages from there. See stats/sql/queue_stats.sql for the
 -- access pattern.
--- $1 tenant, $2 minimum lag (us), $3 limit, $4 offset, $5 permitted queues (NULL: all)
+-- $1 tenant, $2 minimum lag (us), $3 limit, $4 offset, $5 permitted queues (NULL: all), $6 the partitions
+-- to examine in large queues, as in stats/sql/top_partitions.sql
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), grp AS MATERIALIZED (
   SELECT stored.id, stored.name, stored.queue FROM queen.durable_group AS stored
   WHERE stored.tenant = $1::uuid AND ($5::text[] IS NULL OR stored.queue LIKE ANY ($5::text[]))
 ), queues AS MATERIALIZED (
-  SELECT queue.id, names.queue AS name
+  SELECT queue.id, names.queue AS name, translate($6::text::jsonb ->> queue.id::text, '[]', '{}')::bigint[] AS only_ids
   FROM (SELECT DISTINCT grp.queue FROM grp) AS names
   CROSS JOIN LATERAL (
     SELECT stored.id FROM queen.durable_queue AS stored
@@ -23,8 +24,11 @@ WITH clock AS MATERIALIZED (
   FROM queues
   CROSS JOIN LATERAL (
     SELECT stored.id, stored.name, stored.expired_before, stored.positions, stored.holes
-    FROM queen.durable_partition AS stored
-    WHERE stored.queue_id = queues.id OFFSET 0
+    FROM (
+      SELECT * FROM queen.durable_partition WHERE queues.only_ids IS NULL AND queue_id = queues.id
+      UNION ALL
+      SELECT * FROM queen.durable_partition WHERE id = ANY (queues.only_ids)
+    ) AS stored OFFSET 0
   ) AS part
   CROSS JOIN LATERAL (
     SELECT segment.base_offset + segment.count AS next_offset, segment.base_offset, segment.created_us
@@ -37,11 +41,16 @@ WITH clock AS MATERIALIZED (
   ) AS oldest
 ), cursors AS MATERIALIZED (
   SELECT grp.id AS group_id, cur.*
-  FROM grp CROSS JOIN clock
+  FROM (SELECT grp.id, queues.only_ids FROM grp JOIN queues ON queues.name = grp.queue OFFSET 0) AS grp
+  CROSS JOIN clock
   CROSS JOIN LATERAL (
     SELECT stored.partition_id, stored.committed, stored.settled_us,
            CASE WHEN stored.lease_until_us > clock.now_us THEN stored.lease_id END AS lease_id
-    FROM queen.durable_cursor AS stored WHERE stored.group_id = grp.id OFFSET 0
+    FROM (
+      SELECT * FROM queen.durable_cursor WHERE grp.only_ids IS NULL AND group_id = grp.id
+      UNION ALL
+      SELECT * FROM queen.durable_cursor WHERE group_id = grp.id AND partition_id = ANY (grp.only_ids)
+    ) AS stored OFFSET 0
   ) AS cur
 ), positions AS (
   SELECT grp.name AS group_name, extents.*, cursors.lease_id, cursors.settled_us,

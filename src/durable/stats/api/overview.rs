@@ -9,8 +9,9 @@ use serde::Serialize;
 
 use super::seconds;
 use crate::query::api::{NameFilter, Page, PageQuery};
+use crate::query::totals::Lag;
 use crate::query::{self, Query, QueryContext, QueryResult};
-use crate::stats::store::{Lag, MessageCounts, QueueSelector, QueueStats};
+use crate::stats::store::{MessageCounts, QueueSelector, QueueStats};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::series::{Point, SeriesHeader, SeriesParams, parse_window};
 use queen_api::timestamp::Timestamp;
@@ -33,6 +34,7 @@ struct QueueFigures {
     messages: MessageCounts,
     time_lag_us: Lag,
     offset_lag: Lag,
+    is_partial: bool,
 }
 
 impl From<QueueStats> for QueueFigures {
@@ -48,6 +50,7 @@ impl From<QueueStats> for QueueFigures {
             messages: stats.messages,
             time_lag_us: stats.time_lag_us,
             offset_lag: stats.offset_lag,
+            is_partial: stats.sampling.is_some_and(|sampling| sampling.partial),
         }
     }
 }
@@ -85,6 +88,9 @@ struct Totals {
     queues: usize,
     partitions: i64,
     messages: MessageCounts,
+    /// Present while the partitions of a large queue are counted for the first time.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    partial: bool,
     #[serde(skip)]
     leases: i64,
 }
@@ -92,6 +98,7 @@ struct Totals {
 impl Totals {
     fn add(&mut self, queue: &QueueFigures) {
         self.queues += 1;
+        self.partial |= queue.is_partial;
         self.partitions += queue.partitions;
         self.messages += queue.messages;
         self.leases += queue.leases;
@@ -157,8 +164,11 @@ struct Overview {
     lag: LagSummary,
     throughput: Throughput,
     timestamp: Timestamp,
-    /// Whole seconds for which the statistics have been cached.
+    /// Whole seconds for which the statistics have been cached, or the age of the oldest sample.
     stats_age: u64,
+    /// Present while the partitions of a large queue are counted for the first time.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    partial: bool,
 }
 
 /// Lag of the slowest group per lagging partition, in seconds (`time`) and messages (`offset`).
@@ -207,6 +217,7 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             },
             timestamp: Timestamp(stats.computed_us),
             stats_age: context.cache_age().as_secs(),
+            partial: stats.totals.partial,
         }))
     }))
 }
@@ -238,6 +249,9 @@ struct Status {
     #[serde(flatten)]
     header: SeriesHeader,
     stats_age: u64,
+    /// Present while the partitions of a large queue are counted for the first time.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    partial: bool,
     throughput: Series,
     workers: [EngineSummary; 1],
     queues: QueueCounts,
@@ -282,6 +296,7 @@ pub fn status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         Ok(JsonResponse::ok(&Status {
             header: SeriesHeader::new(window, throughput.len()),
             stats_age: context.cache_age().as_secs(),
+            partial: stats.totals.partial,
             throughput,
             workers: workers(context),
             queues: QueueCounts {
@@ -339,6 +354,9 @@ struct WorkerSummary {
     partitions: i64,
     active_leases: i64,
     messages: MessageCounts,
+    /// Present while the partitions of a large queue are counted for the first time.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    partial: bool,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -370,6 +388,7 @@ pub fn worker_metrics(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
                 partitions: stats.totals.partitions,
                 active_leases: stats.totals.leases,
                 messages: stats.totals.messages,
+                partial: stats.totals.partial,
             },
             time_series,
             workers: workers(context),

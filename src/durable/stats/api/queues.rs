@@ -7,8 +7,9 @@ use super::seconds;
 use crate::query::api::{
     AsString, NameFilter, NextPage, Page, PageQuery, Pagination, Param, error_response, parse_name,
 };
-use crate::query::{self, Query, QueryContext, QueryResult};
+use crate::query::{self, Query, QueryContext, QueryError, QueryResult};
 use crate::queue::api::OptionsView;
+use crate::stats::large::{Sampling, ranked_partitions};
 use crate::stats::store::{MessageCounts, PARTITIONS_MAX, QueueSelector, QueueStats, ROWS_MAX};
 use crate::storage::TenantUsage;
 use crate::types::ExpiredCounts;
@@ -35,6 +36,8 @@ struct QueueSummary<'a> {
     messages: MessageCounts,
     expired: ExpiredCounts,
     waiting: usize,
+    #[serde(flatten)]
+    sampling: Option<Sampling>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -57,6 +60,7 @@ impl<'a> From<&'a QueueStats> for QueueSummary<'a> {
             messages: stats.messages,
             expired: stats.expired,
             waiting: stats.waiting,
+            sampling: stats.sampling,
         }
     }
 }
@@ -153,7 +157,7 @@ fn query_queue(
     request: &Request<'_>,
     page: Page,
     group: Option<String>,
-    respond: impl Fn(&QueueStats, PartitionPage) -> JsonResponse + Send + 'static,
+    respond: impl Fn(&QueueStats, PartitionPage) -> QueryResult + Send + 'static,
 ) -> Result<Box<dyn Query>, ApiError> {
     let name = parse_name("queue", &request.param("queue")?)?;
     NameFilter::statistics(request, Class::Durable).permit(&name)?;
@@ -174,7 +178,7 @@ fn query_queue(
                 )?
                 .is_empty();
         let partitions = load_partitions(context, &queue, selector.group, &page)?;
-        Ok(respond(&queue, partitions))
+        respond(&queue, partitions)
     }))
 }
 
@@ -228,13 +232,15 @@ struct QueueDetail<'a> {
     segments: SegmentCounts,
     expired: ExpiredCounts,
     waiting: usize,
+    #[serde(flatten)]
+    sampling: Option<Sampling>,
 }
 
 /// `GET /api/v1/resources/queues/{queue}`: a queue with its options and partitions.
 pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     query_queue(request, Page::parse(request, READ_ROWS_MAX)?, None, |stats, page| {
         let queue = QueueSummary::from(stats);
-        JsonResponse::ok(&QueueDetail {
+        Ok(JsonResponse::ok(&QueueDetail {
             id: queue.id,
             page,
             name: queue.name,
@@ -246,7 +252,8 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             segments: queue.segments,
             expired: queue.expired,
             waiting: queue.waiting,
-        })
+            sampling: queue.sampling,
+        }))
     })
 }
 
@@ -271,7 +278,7 @@ pub fn get_status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             summary: QueueSummary::from(stats),
             config: OptionsView::from(&stats.options),
         };
-        JsonResponse::ok(&QueueStatus { queue, page })
+        Ok(JsonResponse::ok(&QueueStatus { queue, page }))
     })
 }
 
@@ -292,6 +299,8 @@ struct QueueDepth<'a> {
     expired: ExpiredCounts,
     waiting: usize,
     partitions: Vec<PartitionDepth>,
+    #[serde(flatten)]
+    sampling: Option<Sampling>,
     #[serde(flatten)]
     next_page: Option<NextPage>,
 }
@@ -315,13 +324,17 @@ pub fn depth(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let (page, params) = Page::with_filter::<DepthParams>(request, READ_ROWS_MAX)?;
     let group = params.group.name("group")?;
     query_queue(request, page, group.clone(), move |queue, page| {
+        // An autoscaler would act on a depth that is too low.
+        if queue.sampling.is_some_and(|sampling| sampling.partial) {
+            return Err(QueryError::NotSampled);
+        }
         let partitions = page.partitions.into_iter().map(|partition| PartitionDepth {
             partition: partition.name,
             pending: partition.stats.pending,
             processing: partition.stats.processing,
             ready: partition.stats.ready(),
         });
-        JsonResponse::ok(&QueueDepth {
+        Ok(JsonResponse::ok(&QueueDepth {
             queue: &queue.name,
             group: group.as_deref(),
             pending: queue.messages.pending,
@@ -343,8 +356,9 @@ pub fn depth(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
                 queue.messages.ready()
             },
             partitions: partitions.collect(),
+            sampling: queue.sampling,
             next_page: page.next_page,
-        })
+        }))
     })
 }
 
@@ -384,6 +398,8 @@ pub fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
     let offset = params.offset.integer("offset", 0..=TOP_PARTITIONS_OFFSET_MAX)?.unwrap_or(0);
     let patterns = NameFilter::statistics(request, Class::Durable).for_listing(queue.as_deref())?;
     Ok(query::boxed(move |context| {
+        let ranked =
+            ranked_partitions(context, queue.as_deref(), patterns.as_deref(), |one| &one.longest)?;
         let rows = context.query_cached(
             include_str!("../sql/top_partitions.sql"),
             &[
@@ -393,6 +409,7 @@ pub fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
                 &patterns,
                 &PARTITIONS_MAX,
                 &ROWS_MAX,
+                &ranked,
             ],
         )?;
         query::check_row_limit(&rows)?;
@@ -411,10 +428,11 @@ pub fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
     }))
 }
 
-const LIST_BOUNDS: &str = "Returns at most 1,000 queues. Responds with 413 if they have more than \
-    2 million partitions, 20 million cursors or 20 million dead letters.";
-const QUEUE_BOUNDS: &str = "Returns at most 1,000 partitions. Responds with 413 if the queue has \
-    more than 2 million partitions, 20 million cursors or 20 million dead letters.";
+const LIST_BOUNDS: &str = "Returns at most 1,000 queues. Large ones are sampled in the \
+    background. Responds with 413 if the others have more than 2 million partitions or 20 million \
+    cursors, or if there are more than 20 million dead letters.";
+const QUEUE_BOUNDS: &str = "Returns at most 1,000 partitions. The totals of a large queue are \
+    sampled in the background. Responds with 413 if it has more than 20 million dead letters.";
 
 pub const LIST: Doc = Doc::new(Tag::Statistics, "List queues")
     .query::<ListParams>()
@@ -443,6 +461,7 @@ pub const TOP_PARTITIONS: Doc = Doc::new(Tag::Statistics, "List partitions by ba
     .query::<TopParams>()
     .returns::<TopPartitions<'_>>()
     .bounds(
-        "Returns at most 1,000 partitions, at an offset of at most 10,000. Responds with 413 if \
-         the selected queues have more than 2 million partitions or 20 million cursors.",
+        "Returns at most 1,000 partitions, at an offset of at most 10,000. Of a large queue, visits \
+         only the 1,000 that had the most pending messages in its sample. Responds with 413 if \
+         the other queues have more than 2 million partitions or 20 million cursors.",
     );

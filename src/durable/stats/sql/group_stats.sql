@@ -13,7 +13,8 @@
 -- partition id, its offset and its deliveries.
 -- An ack of earlier messages of the same delivery resets `attempts`, hence the minimum.
 -- $1 tenant, $2 limit, $3 offset, $4 queue (NULL: all), $5 permitted queues (NULL: all),
--- $6 group (NULL: all), $7 and $8 the queue and group after which to start
+-- $6 group (NULL: all), $7 and $8 the queue and group after which to start, $9 the partitions of a
+-- large queue to examine, as in queue_stats.sql
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), page AS MATERIALIZED (
@@ -24,6 +25,7 @@ WITH clock AS MATERIALIZED (
   ORDER BY grp.queue, grp.name LIMIT $2::bigint OFFSET $3::bigint
 ), queues AS MATERIALIZED (
   SELECT queue.id, names.queue AS name,
+         $9::bigint[] IS NULL AND queen.is_large_queue(queue.id, $1::uuid, names.queue) AS is_large,
          greatest((queue.options->>'delay_s')::bigint, (queue.options->>'window_s')::bigint) AS delay_s
   FROM (SELECT DISTINCT page.queue FROM page) AS names
   CROSS JOIN LATERAL (
@@ -36,7 +38,10 @@ WITH clock AS MATERIALIZED (
   FROM queues
   CROSS JOIN LATERAL (
     SELECT stored.id, stored.expired_before, stored.positions, stored.holes
-    FROM queen.durable_partition AS stored WHERE stored.queue_id = queues.id OFFSET 0
+    FROM queen.durable_partition AS stored
+    WHERE NOT queues.is_large
+      AND CASE WHEN $9::bigint[] IS NULL THEN stored.queue_id = queues.id ELSE stored.id = ANY ($9::bigint[]) END
+    OFFSET 0
   ) AS part
   LEFT JOIN LATERAL (
     SELECT segment.base_offset + segment.count AS next_offset, segment.base_offset, segment.created_us
@@ -49,15 +54,19 @@ WITH clock AS MATERIALIZED (
   ) AS oldest ON true
 ), cursors AS MATERIALIZED (
   SELECT page.id AS group_id, cur.*
-  FROM page CROSS JOIN clock
+  FROM (
+    SELECT page.id FROM page JOIN queues ON queues.name = page.queue WHERE NOT queues.is_large OFFSET 0
+  ) AS page CROSS JOIN clock
   CROSS JOIN LATERAL (
     SELECT stored.partition_id, stored.committed, stored.batch_end, stored.attempts,
            stored.delivered_us, stored.acked_us, stored.lease_s,
            stored.lease_id IS NOT NULL AND stored.lease_until_us > clock.now_us AS is_leased
-    FROM queen.durable_cursor AS stored WHERE stored.group_id = page.id OFFSET 0
+    FROM queen.durable_cursor AS stored WHERE stored.group_id = page.id
+      AND ($9::bigint[] IS NULL OR stored.partition_id BETWEEN ($9::bigint[])[1] AND ($9::bigint[])[cardinality($9::bigint[])])
+    OFFSET 0
   ) AS cur
 ), positions AS (
-  SELECT page.id AS group_id, extents.*, cursors.batch_end, cursors.attempts, cursors.delivered_us, cursors.acked_us,
+  SELECT page.id AS group_id, extents.*, cursors.committed, cursors.batch_end, cursors.attempts, cursors.delivered_us, cursors.acked_us,
          cursors.partition_id IS NOT NULL AS is_stored, coalesce(cursors.is_leased, false) AS is_leased,
          cursors.is_leased AND cursors.attempts <= 1
            AND greatest(cursors.delivered_us, cursors.acked_us) + cursors.lease_s * 1000000::bigint > clock.now_us AS is_running,
@@ -69,6 +78,9 @@ WITH clock AS MATERIALIZED (
   SELECT positions.group_id, count(*) FILTER (WHERE positions.is_leased) AS members,
          count(*) FILTER (WHERE positions.is_stored) AS cursors,
          count(*) FILTER (WHERE positions.next_offset > positions.pending_from) AS lagging_partitions,
+         count(*) FILTER (WHERE positions.next_offset > positions.pending_from AND NOT positions.is_leased) AS ready_partitions,
+         coalesce(sum(least(positions.batch_end - positions.committed, positions.next_offset - positions.pending_from))
+                  FILTER (WHERE positions.is_leased), 0)::bigint AS processing,
          coalesce(sum(queen.count_live(positions.positions, positions.holes, positions.pending_from, positions.next_offset)), 0)::bigint AS lag,
          coalesce(max(clock.now_us - coalesce(first_pending.created_us, positions.newest_us))
                   FILTER (WHERE positions.next_offset > positions.pending_from), 0)::bigint AS lag_us,
@@ -94,9 +106,8 @@ SELECT page.id, page.name, page.queue, page.mode, page.from_us, page.created_us,
        coalesce(totals.lagging_partitions, 0) AS lagging_partitions,
        coalesce(totals.lag, 0) AS lag, greatest(coalesce(totals.lag_us, 0), 0) AS lag_us,
        coalesce(totals.delivered_us, 0) AS delivered_us, coalesce(totals.acked_us, 0) AS acked_us,
-       CASE WHEN totals.blocking[1] = 0 THEN totals.blocking[2] END AS unacked_us, totals.running_us,
-       totals.blocking[3] AS blocking_partition_id, totals.blocking[4] AS blocking_offset,
-       coalesce(totals.blocking[5], 0) AS attempts,
+       coalesce(totals.ready_partitions, 0) AS ready_partitions, coalesce(totals.processing, 0) AS processing,
+       totals.running_us, totals.blocking, CASE WHEN queues.is_large THEN queues.id END AS large_queue_id,
        coalesce(queues.delay_s, 0) * 1000000 AS delay_us, clock.now_us
 FROM page CROSS JOIN clock LEFT JOIN totals ON totals.group_id = page.id
 LEFT JOIN queues ON queues.name = page.queue

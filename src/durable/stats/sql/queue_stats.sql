@@ -6,12 +6,15 @@
 -- lag takes a third lookup unless the first pending message is in the newest segment. OFFSET 0 keeps
 -- the planner from turning an index lookup into a join.
 --
+-- The partitions of a queue that `is_large` are left out. stats/large.rs examines them a page at a
+-- time, by passing their sorted ids as $14, and then also gets the figures of each.
+--
 -- $1 tenant, $2 queue, $3 namespace, $4 task, $5 group (NULL: the slowest), $6 after name, $7 limit,
 -- $8 offset, $9 compute time lag, $10 name prefix, $11 permitted queues (NULL: all), $12 partitions to
 -- examine, $13 cursors and dead letters to examine. If is_over_limit is set, the figures are wrong.
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
-), page AS MATERIALIZED (
+), selected AS MATERIALIZED (
   SELECT queue.* FROM queen.durable_queue AS queue
   WHERE queue.tenant = $1::uuid
     AND ($2::text IS NULL OR queue.name = $2::text)
@@ -22,6 +25,8 @@ WITH clock AS MATERIALIZED (
     -- Unlike starts_with, LIKE uses the index in all supported versions.
     AND ($10::text IS NULL OR queue.name LIKE regexp_replace($10::text, '[!%_]', E'!\\&', 'g') || '%' ESCAPE '!')
   ORDER BY queue.name LIMIT $7::bigint OFFSET $8::bigint
+), page AS MATERIALIZED (
+  SELECT selected.*, $14::bigint[] IS NULL AND queen.is_large_queue(id, tenant, name) AS is_large FROM selected
 ), groups AS MATERIALIZED (
   SELECT page.id AS queue_id, grp.id
   FROM page
@@ -30,6 +35,7 @@ WITH clock AS MATERIALIZED (
     WHERE stored.tenant = $1::uuid AND stored.queue = page.name
       AND ($5::text IS NULL OR stored.name = $5::text) OFFSET 0
   ) AS grp
+  WHERE NOT page.is_large
 ), group_counts AS MATERIALIZED (
   SELECT groups.queue_id, count(*) AS groups FROM groups GROUP BY groups.queue_id
 ), positions AS MATERIALIZED (
@@ -42,7 +48,9 @@ WITH clock AS MATERIALIZED (
     CROSS JOIN LATERAL (
       SELECT stored.partition_id, stored.committed, stored.batch_end, stored.retries,
              stored.lease_id IS NOT NULL AND stored.lease_until_us > clock.now_us AS is_leased
-      FROM queen.durable_cursor AS stored WHERE stored.group_id = groups.id OFFSET 0
+      FROM queen.durable_cursor AS stored WHERE stored.group_id = groups.id
+        AND ($14::bigint[] IS NULL OR stored.partition_id BETWEEN ($14::bigint[])[1] AND ($14::bigint[])[cardinality($14::bigint[])])
+      OFFSET 0
     ) AS one
     LIMIT $13::bigint + 1
   ) AS cur
@@ -52,6 +60,7 @@ WITH clock AS MATERIALIZED (
   FROM (
     SELECT page.id AS queue_id FROM page
     CROSS JOIN LATERAL (SELECT FROM queen.dead_letter AS stored WHERE stored.queue_id = page.id OFFSET 0) AS one
+    WHERE $14::bigint[] IS NULL
     LIMIT $13::bigint + 1
   ) AS letter
   GROUP BY letter.queue_id
@@ -62,7 +71,10 @@ WITH clock AS MATERIALIZED (
   FROM page
   CROSS JOIN LATERAL (
     SELECT stored.id, stored.expired_before, stored.positions, stored.holes
-    FROM queen.durable_partition AS stored WHERE stored.queue_id = page.id OFFSET 0
+    FROM queen.durable_partition AS stored
+    WHERE NOT page.is_large
+      AND CASE WHEN $14::bigint[] IS NULL THEN stored.queue_id = page.id ELSE stored.id = ANY ($14::bigint[]) END
+    OFFSET 0
   ) AS part
   LEFT JOIN LATERAL (
     SELECT segment.base_offset + segment.count AS next_offset, segment.base_offset, segment.created_us,
@@ -102,7 +114,15 @@ WITH clock AS MATERIALIZED (
          coalesce(max(parts.next_offset - parts.pending_from), 0)::bigint AS pending_max,
          coalesce(sum(age.us), 0)::bigint AS lag_sum_us,
          coalesce(min(age.us), 0)::bigint AS lag_min_us,
-         coalesce(max(age.us), 0)::bigint AS lag_max_us
+         coalesce(max(age.us), 0)::bigint AS lag_max_us,
+         -- The backlog of a group without cursors.
+         coalesce(sum(queen.count_live(parts.positions, parts.holes, greatest(parts.first_offset, parts.expired_before),
+                                       parts.next_offset)), 0)::bigint AS live,
+         count(*) FILTER (WHERE parts.next_offset > greatest(parts.first_offset, parts.expired_before)) AS partitions_live,
+         array_agg(parts.id) FILTER (WHERE $14::bigint[] IS NOT NULL) AS each_id,
+         array_agg(queen.count_live(parts.positions, parts.holes, parts.pending_from, parts.next_offset))
+           FILTER (WHERE $14::bigint[] IS NOT NULL) AS each_pending,
+         array_agg(clock.now_us - age.us) FILTER (WHERE $14::bigint[] IS NOT NULL) AS each_oldest_us
   FROM parts CROSS JOIN clock
   LEFT JOIN LATERAL (
     SELECT segment.created_us FROM queen.durable_segment AS segment
@@ -118,7 +138,8 @@ WITH clock AS MATERIALIZED (
 )
 SELECT page.id, page.name, page.namespace, page.task, page.options::text AS options, page.created_us,
        page.expired_dlq, page.expired_forwarded, page.expired_dropped,
-       clock.now_us,
+       clock.now_us, page.is_large, totals.each_id, totals.each_pending, totals.each_oldest_us,
+       coalesce(totals.live, 0) AS live, coalesce(totals.partitions_live, 0) AS partitions_live,
        coalesce(totals.partitions, 0) AS partitions, coalesce(totals.stored, 0) AS stored,
        coalesce(totals.pending, 0) AS pending, coalesce(totals.processing, 0) AS processing,
        coalesce(totals.failed, 0) AS failed, coalesce(totals.leases, 0) AS leases,

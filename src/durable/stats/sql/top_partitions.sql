@@ -2,14 +2,16 @@
 -- the access pattern.
 -- $1 tenant, $2 queue (NULL: all), $3 limit, $4 permitted queues (NULL: all), $5 partitions to examine,
 -- $6 cursors to examine. If is_over_limit is set, the figures are wrong.
+-- $7 is a JSON object with the ids of the only partitions to examine in each large queue, by queue id.
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us
 ), page AS MATERIALIZED (
-  SELECT queue.id, queue.name FROM queen.durable_queue AS queue
+  SELECT queue.id, queue.name, translate($7::text::jsonb ->> queue.id::text, '[]', '{}')::bigint[] AS only_ids
+  FROM queen.durable_queue AS queue
   WHERE queue.tenant = $1::uuid AND ($2::text IS NULL OR queue.name = $2::text)
     AND ($4::text[] IS NULL OR queue.name LIKE ANY ($4::text[]))
 ), groups AS MATERIALIZED (
-  SELECT page.id AS queue_id, grp.id
+  SELECT page.id AS queue_id, page.only_ids, grp.id
   FROM page
   CROSS JOIN LATERAL (
     SELECT stored.id FROM queen.durable_group AS stored
@@ -26,7 +28,11 @@ WITH clock AS MATERIALIZED (
       SELECT stored.partition_id, stored.committed,
              CASE WHEN stored.lease_id IS NOT NULL AND stored.lease_until_us > clock.now_us
              THEN stored.batch_end - stored.committed ELSE 0 END AS processing
-      FROM queen.durable_cursor AS stored WHERE stored.group_id = groups.id OFFSET 0
+      FROM (
+        SELECT * FROM queen.durable_cursor WHERE groups.only_ids IS NULL AND group_id = groups.id
+        UNION ALL
+        SELECT * FROM queen.durable_cursor WHERE group_id = groups.id AND partition_id = ANY (groups.only_ids)
+      ) AS stored OFFSET 0
     ) AS one
     LIMIT $6::bigint + 1
   ) AS cur
@@ -37,8 +43,11 @@ WITH clock AS MATERIALIZED (
   FROM page
   CROSS JOIN LATERAL (
     SELECT stored.id, stored.name, stored.expired_before, stored.positions, stored.holes
-    FROM queen.durable_partition AS stored
-    WHERE stored.queue_id = page.id OFFSET 0
+    FROM (
+      SELECT * FROM queen.durable_partition WHERE page.only_ids IS NULL AND queue_id = page.id
+      UNION ALL
+      SELECT * FROM queen.durable_partition WHERE id = ANY (page.only_ids)
+    ) AS stored OFFSET 0
   ) AS part
   LEFT JOIN LATERAL (
     SELECT segment.base_offset + segment.count AS next_offset

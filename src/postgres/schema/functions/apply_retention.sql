@@ -3,11 +3,17 @@
 -- the next position, whether the scan is complete, and the new first offset of each trimmed
 -- partition.
 --
+-- Unless queue_ids is NULL, only those queues are scanned. For each queue in due_queues, due_us is
+-- when a consumed segment of the scanned partitions will be old enough. Nothing else in them can be
+-- deleted before the queue changes.
+--
 -- This can run beside the engine, because no batch depends on the deleted rows: the last segment and
 -- the dedup window are kept, and a group that seeks backwards reads whatever remains.
 CREATE FUNCTION queen.apply_retention(
   INOUT at_queue bigint, INOUT at_partition text, rows_max integer, partitions_max integer,
-  OUT removed integer, OUT is_over boolean, OUT partition_ids bigint[], OUT offsets bigint[]
+  queue_ids bigint[] DEFAULT NULL,
+  OUT removed integer, OUT is_over boolean, OUT partition_ids bigint[], OUT offsets bigint[],
+  OUT due_queues bigint[], OUT due_us bigint[]
 )
 LANGUAGE plpgsql VOLATILE AS $$
 DECLARE
@@ -16,6 +22,8 @@ DECLARE
   partition_row record;
   last_base bigint;
   consumed bigint;
+  next_queue bigint;
+  oldest_row record;
   boundary record;
   deleted integer;
   scanned integer := 0;
@@ -24,12 +32,16 @@ BEGIN
   is_over := false;
   partition_ids := '{}';
   offsets := '{}';
+  due_queues := '{}';
+  due_us := '{}';
   <<scan>>
   LOOP
-    SELECT id, tenant, name, queen.retention_age_us(options) AS retention_us,
-           1000000 * coalesce((options->>'dedup_window_s')::bigint, 3600) AS window_us
+    next_queue := CASE WHEN queue_ids IS NULL THEN at_queue
+                  ELSE (SELECT min(id) FROM unnest(queue_ids) AS id WHERE id >= at_queue) END;
+    SELECT id, tenant, name, greatest(queen.retention_age_us(options),
+             1000000 * coalesce((options->>'dedup_window_s')::bigint, 3600)) AS age_us
     INTO queue_row FROM queen.durable_queue
-    WHERE log_group = queen.log_group() AND id >= at_queue AND queen.retention_age_us(options) IS NOT NULL
+    WHERE log_group = queen.log_group() AND id >= next_queue AND queen.retention_age_us(options) IS NOT NULL
     ORDER BY id LIMIT 1;
     IF NOT FOUND THEN
       is_over := true;
@@ -41,6 +53,7 @@ BEGIN
       at_queue := queue_row.id;
       at_partition := '';
     END IF;
+    CONTINUE WHEN queue_row.id <> ALL (queue_ids);
     scanned := scanned + 1;
     FOR partition_row IN
       SELECT id, name, expired_before FROM queen.durable_partition WHERE queue_id = at_queue AND name > at_partition
@@ -57,16 +70,27 @@ BEGIN
       FROM queen.durable_group AS group_row
       WHERE group_row.tenant = queue_row.tenant AND group_row.queue = queue_row.name;
       consumed := coalesce(consumed, partition_row.expired_before, 0);
-      SELECT oldest.base_offset, oldest.base_offset + oldest.count AS next_offset INTO boundary
-      FROM (
-        SELECT base_offset, count, created_us FROM queen.durable_segment
-        WHERE partition_id = partition_row.id AND base_offset < last_base
-        ORDER BY base_offset LIMIT rows_max - removed
-      ) AS oldest
-      WHERE oldest.created_us < now_us - greatest(queue_row.retention_us, queue_row.window_us)
-        AND oldest.base_offset + oldest.count <= consumed
-      ORDER BY oldest.base_offset DESC LIMIT 1;
-      IF FOUND THEN
+      LOOP
+        SELECT base_offset + count AS next_offset, created_us + queue_row.age_us AS due_us
+        INTO oldest_row FROM queen.durable_segment
+        WHERE partition_id = partition_row.id AND base_offset < last_base ORDER BY base_offset LIMIT 1;
+        EXIT WHEN NOT FOUND OR oldest_row.next_offset > consumed;
+        IF oldest_row.due_us >= now_us THEN
+          IF due_queues[cardinality(due_queues)] IS DISTINCT FROM at_queue THEN
+            due_queues := due_queues || at_queue;
+          END IF;
+          due_us[cardinality(due_queues)] := least(due_us[cardinality(due_queues)], oldest_row.due_us);
+          EXIT;
+        END IF;
+        SELECT oldest.base_offset, oldest.base_offset + oldest.count AS next_offset INTO boundary
+        FROM (
+          SELECT base_offset, count, created_us FROM queen.durable_segment
+          WHERE partition_id = partition_row.id AND base_offset < last_base
+          ORDER BY base_offset LIMIT rows_max - removed
+        ) AS oldest
+        WHERE oldest.created_us < now_us - queue_row.age_us AND oldest.base_offset + oldest.count <= consumed
+        ORDER BY oldest.base_offset DESC LIMIT 1;
+        EXIT WHEN NOT FOUND;
         DELETE FROM queen.durable_segment WHERE partition_id = partition_row.id AND base_offset <= boundary.base_offset;
         GET DIAGNOSTICS deleted = ROW_COUNT;
         removed := removed + deleted;
@@ -74,7 +98,7 @@ BEGIN
         offsets := offsets || boundary.next_offset;
         -- Leave at_partition unchanged, as this partition may have more to delete.
         EXIT scan WHEN removed >= rows_max;
-      END IF;
+      END LOOP;
       at_partition := partition_row.name;
     END LOOP;
     EXIT scan WHEN scanned >= partitions_max;

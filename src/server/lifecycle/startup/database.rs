@@ -134,6 +134,7 @@ fn start_query_pool(config: &Config, shared: &mut Shared) -> Result<QueryPool, F
         response_budget: shared.budgets.responses.clone(),
         has_tenancy: config.tenancy.header,
         stall: config.durable.stall,
+        samples: Arc::default(),
     };
     let mesh = shared.mesh_endpoints.pop().expect("reserved in Shared::new");
     let sink = WorkerSink::new(mesh, shared.notifiers.clone());

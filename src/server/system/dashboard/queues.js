@@ -23,7 +23,7 @@ const CLASSES = {
   durable: {
     title: "Durable queues",
     async load(queue) {
-      const { totals, retainedBytes } = await get(url`resources/queues/${queue}?limit=1`);
+      const { totals, retainedBytes, statsAge } = await get(url`resources/queues/${queue}?limit=1`);
       return {
         stats: {
           Pending: totals.pending,
@@ -31,6 +31,7 @@ const CLASSES = {
           "Dead letters": totals.deadLetter,
           Stored: totals.total,
           Bytes: retainedBytes,
+          ...(statsAge !== undefined && { "Age of counts (s)": statsAge }),
         },
       };
     },

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use super::{Monitor, Sources};
 use crate::Status;
 use queen_durable::query::QueryResult;
-use queen_durable::stats::sampler::{Backlog, DatabaseSampler, GroupState, TroubledGroup};
+use queen_durable::stats::sampler::{
+    Backlog, DatabaseSampler, GroupState, TenantSample, TroubledGroup,
+};
 use queen_metrics::{QueueTraffic, unix_now_us};
 use queen_types::TenantId;
 use queen_types::limits::QUEUE_SERIES_MAX;
@@ -29,6 +31,8 @@ pub(super) struct Sample {
     pub(super) ephemeral: Option<TopQueues>,
     /// Covers only the log groups (sets of tenants) that this broker leads, as does `timer_lag`.
     pub(super) durable: Option<TopQueues>,
+    /// The durable queues without current figures, or 1 if none could be read.
+    pub(super) missing: u64,
     pub(super) timer_lag: Option<Duration>,
     pub(super) oldest_transaction: Option<Duration>,
     pub(super) database_bytes: Option<u64>,
@@ -53,6 +57,15 @@ pub(super) struct DurableTenant {
     pub(super) groups: BTreeMap<String, Vec<TroubledGroup>>,
     /// The delay of the earliest due timer.
     pub(super) late_timers: Vec<(String, Duration)>,
+}
+
+impl StorageSample {
+    /// See [`Sample::missing`].
+    pub(super) fn missing(&self) -> u64 {
+        let Some(tenants) = &self.tenants else { return 1 };
+        let queues = tenants.values().flat_map(|tenant| tenant.queues.values());
+        queues.filter(|backlog| backlog.is_missing).count() as u64
+    }
 }
 
 impl DurableTenant {
@@ -103,6 +116,7 @@ impl QueueSeries {
         self.backlog.lag += queue.backlog.lag;
         self.backlog.dead_letters += queue.backlog.dead_letters;
         self.backlog.oldest_age = self.backlog.oldest_age.max(queue.backlog.oldest_age);
+        self.backlog.sample_age_s = self.backlog.sample_age_s.max(queue.backlog.sample_age_s);
         self.traffic += increase;
         self.fill = self.fill.into_iter().chain(queue.fill).reduce(f64::max);
         self.stuck_groups += queue.stuck_groups;
@@ -203,6 +217,12 @@ pub(super) fn run(monitor: &Monitor, sources: &Sources) {
     }
 }
 
+pub(super) fn run_large_queues(_: &Monitor, sources: &Sources) {
+    if let Some(queries) = &sources.queries {
+        queen_durable::stats::large::run(queries.config());
+    }
+}
+
 fn sample_durable(
     database: &mut DatabaseSampler,
     status: &Status,
@@ -214,13 +234,14 @@ fn sample_durable(
         status.log_groups().all().filter(|&group| status.engines[group].term().is_some())
     {
         sample.timer_lag = sample.timer_lag.max(Some(database.timer_lag(log_group)?));
-        database.visit_queues(log_group, |tenant, name, backlog| {
-            tenants.entry(tenant).or_default().queues.insert(name.into(), backlog);
-        })?;
-        database.visit_troubled_groups(log_group, |tenant, group| {
-            let groups = &mut tenants.entry(tenant).or_default().groups;
-            groups.entry(group.queue.clone()).or_default().push(group);
-        })?;
+        for tenant in database.tenants(log_group)? {
+            let TenantSample { queues, groups } = database.sample_tenant(tenant)?;
+            let durable = tenants.entry(tenant).or_default();
+            durable.queues.extend(queues.into_iter().map(|(name, backlog)| (name.into(), backlog)));
+            for group in groups {
+                durable.groups.entry(group.queue.clone()).or_default().push(group);
+            }
+        }
         database.visit_late_timers(log_group, |tenant, queue, delay| {
             tenants.entry(tenant).or_default().late_timers.push((queue.to_owned(), delay));
         })?;

@@ -65,6 +65,7 @@ impl Monitor {
         };
         spawn("history", history::run)?;
         spawn("backlog", backlog::run)?;
+        spawn("large-queues", backlog::run_large_queues)?;
         spawn("activity", activity::run)?;
         spawn("services", activity::services::run)?;
         Ok(monitor)

@@ -35,6 +35,7 @@ pub(super) enum Kind {
     LostMessages,
     FullDedupCache,
     Spooled,
+    MissingSample,
     LateTimers,
     LaggingGroup,
     DeadLetters,

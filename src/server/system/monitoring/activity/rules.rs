@@ -37,6 +37,7 @@ enum Problem {
     Full { fill: f64, messages: u64, rejected: u64 },
     Rejected { messages: u64, has_consumers: bool },
     FullDedupCache { pushed_per_second: u64 },
+    MissingSample,
     LateTimers(Duration),
     Lagging { lag: u64, age: Duration },
     DeadLetters { new: u64, total: u64 },
@@ -95,6 +96,7 @@ pub(super) fn findings<'a>(
             let problems = [
                 capacity,
                 consumers,
+                sample_problem(queue),
                 dead_letter_problem(queue),
                 loss_problem(queue, snapshot),
                 dedup_problem(queue, snapshot),
@@ -139,7 +141,7 @@ fn consumer_problem(
         let duration = now - queue.unconsumed_since?;
         return Problem::no_consumers(queue.unconsumed, duration, snapshot.stall);
     }
-    let backlog = queue.backlog?;
+    let backlog = queue.backlog.filter(|backlog| !backlog.is_missing)?;
     if queue.traffic.consumers > 0 || backlog.has_leases || backlog.drops_oldest {
         return None;
     }
@@ -157,6 +159,10 @@ fn dedup_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Problem> 
     queue.has_recent_dedup_miss(snapshot.time.now).then(|| Problem::FullDedupCache {
         pushed_per_second: queue.rates(&snapshot.time).pushed_per_second as u64,
     })
+}
+
+fn sample_problem(queue: &QueueActivity) -> Option<Problem> {
+    queue.backlog?.is_missing.then_some(Problem::MissingSample)
 }
 
 fn dead_letter_problem(queue: &QueueActivity) -> Option<Problem> {
@@ -184,6 +190,7 @@ impl Finding<'_> {
             Problem::FullDedupCache { pushed_per_second } => {
                 (Warning, Kind::FullDedupCache, pushed_per_second)
             }
+            Problem::MissingSample => (Warning, Kind::MissingSample, 0),
             Problem::LateTimers(delay) => (Warning, Kind::LateTimers, delay.as_secs()),
             Problem::Lagging { lag, .. } => (Warning, Kind::LaggingGroup, lag),
             Problem::DeadLetters { new, .. } => (Warning, Kind::DeadLetters, new),
@@ -237,6 +244,10 @@ impl Finding<'_> {
             Problem::FullDedupCache { .. } => {
                 "The dedup cache is full, so pushes search PostgreSQL and are slow.".to_owned()
             }
+            Problem::MissingSample => {
+                "The queue's counts are incomplete or outdated, so its problems may not be shown."
+                    .to_owned()
+            }
             Problem::LateTimers(delay) => format!("Timers are {} late.", rounded(delay)),
             Problem::Lagging { lag, age } => {
                 format!("{group} is {} behind; {}.", rounded(age), waiting(lag))
@@ -273,6 +284,10 @@ impl Finding<'_> {
             }
             Problem::FullDedupCache { .. } => {
                 "Lower dedupWindowSeconds on the busiest queues, or raise QUEEN_DEDUP_CACHE_BYTES."
+            }
+            Problem::MissingSample => {
+                "Counting a queue with many partitions can take a few minutes. If this persists, \
+                 check the leader's log."
             }
             Problem::LateTimers(_) => {
                 "Check that timer firing is not paused, and that the queue is not full."

@@ -265,7 +265,7 @@ impl Pass<'_> {
 
 /// The queue's `queue` label in Prometheus.
 fn series_name(queue: &QueueActivity) -> &str {
-    let Some(backlog) = queue.backlog else {
+    let Some(backlog) = queue.backlog.filter(|backlog| !backlog.is_missing) else {
         return OTHER_QUEUES;
     };
     let traffic = queue.traffic;
@@ -276,11 +276,12 @@ fn series_name(queue: &QueueActivity) -> &str {
     if is_named { &queue.name } else { OTHER_QUEUES }
 }
 
-fn prometheus_sample(storage: &StorageSample, series: &[TopQueues; 2]) -> Sample {
+fn prometheus_sample(storage: &StorageSample, series: &[TopQueues; 2], missing: u64) -> Sample {
     let [durable, ephemeral] = series.clone();
     Sample {
         ephemeral: Some(ephemeral),
         durable: Some(durable).filter(|_| storage.tenants.is_some()),
+        missing,
         timer_lag: storage.timer_lag,
         oldest_transaction: storage.oldest_transaction,
         database_bytes: storage.database_bytes,
@@ -305,12 +306,13 @@ pub(crate) fn run(monitor: &Monitor, sources: &Sources) {
         let started = pass.snapshot.time.now;
         pass.add_durable(&sources.status);
         pass.add_ephemeral(&sources.registry);
+        let missing = pass.snapshot.storage.as_deref().map_or(0, StorageSample::missing);
         monitor.activity.store(Arc::new(pass.snapshot));
         drop(previous);
         let mut pause = started.elapsed() * monitor.demand.pause_factor();
         let mut sample = Sample::default();
         if monitor.demand.is_scraped_or_viewed() {
-            sample = prometheus_sample(&storage.unwrap_or_default(), &series);
+            sample = prometheus_sample(&storage.unwrap_or_default(), &series, missing);
         } else {
             pause = pause.max(STEP.min(sources.stall));
         }

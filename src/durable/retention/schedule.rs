@@ -1,0 +1,133 @@
+//! Decides which queues a round of retention scans.
+//!
+//! A segment becomes deletable only when its queue changes, or when it reaches its age after being
+//! consumed. The engine reports the former as [`Changes`], and each scan returns the next time of the
+//! latter. Nothing is stored: the first round of a term scans every queue.
+
+use std::sync::Arc;
+
+use hashbrown::{HashMap, HashSet};
+
+use crate::admin::Scope;
+use crate::cache::Cache;
+use crate::storage::{Store, WriteSet};
+use queen_postgres::DbError;
+use queen_types::TenantId;
+
+/// Every queue is scanned this often, in case the database was changed by other means.
+const FULL_ROUND_US: i64 = 3_600_000_000;
+
+/// The queues in which committed writes may have made messages deletable.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    queue_ids: HashSet<i64>,
+    /// Admin operations name their queue, which may not be cached. `None` means all of the tenant's.
+    names: HashSet<(TenantId, Option<Arc<str>>)>,
+}
+
+impl Changes {
+    /// Records a committed batch. `cache` must still hold the partitions that it wrote to.
+    pub(crate) fn record_batch(&mut self, writes: &WriteSet, cache: &Cache) {
+        // An append counts, because retention keeps the last segment.
+        let appended = writes.segments.iter().map(|segment| segment.partition_id);
+        let moved = writes.cursors.keys().map(|&(_, partition_id)| partition_id);
+        let queues = appended.chain(moved).filter_map(|partition_id| {
+            Some(cache.queue(cache.find_partition(partition_id)?.queue).row.as_ref()?.id)
+        });
+        let expired = writes.expired_offsets.values().map(|row| row.partition.queue_id);
+        for queue_id in queues.chain(expired).chain(writes.queues.keys().copied()) {
+            self.queue_ids.insert(queue_id);
+        }
+        // The first group of a queue may start after all of its messages.
+        for group in &writes.groups {
+            self.names.insert((group.queue.tenant, Some(group.queue.name.clone())));
+        }
+    }
+
+    /// Records a write that a worker has finished.
+    pub(crate) fn record_task(&mut self, tenant: TenantId, scope: &Scope) {
+        let queue = match scope {
+            Scope::None | Scope::DeadLetters => return,
+            Scope::Queue(queue) | Scope::Messages(queue) | Scope::Cursors { queue, .. } => {
+                Some(queue)
+            }
+            Scope::Group { queue, .. } => queue.as_ref(),
+            Scope::StreamQuery { .. } => None,
+        };
+        self.names.insert((tenant, queue.cloned()));
+    }
+
+    /// Moves all changes of `other` here.
+    pub(super) fn append(&mut self, other: &mut Changes) {
+        self.queue_ids.extend(other.queue_ids.drain());
+        self.names.extend(other.names.drain());
+    }
+
+    pub(super) fn into_queue_ids(self, store: &mut dyn Store) -> Result<Vec<i64>, DbError> {
+        let mut ids = Vec::from_iter(self.queue_ids);
+        if !self.names.is_empty() {
+            let tenants = Vec::from_iter(self.names.iter().map(|(tenant, _)| tenant.as_uuid()));
+            let names = Vec::from_iter(self.names.iter().map(|(_, name)| name.as_deref()));
+            for row in store.read(include_str!("sql/queue_ids.sql"), &[&tenants, &names])? {
+                ids.push(row.try_get("id")?);
+            }
+        }
+        Ok(ids)
+    }
+}
+
+/// When queues must be scanned although they have not changed, in engine time.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    due_us: HashMap<i64, i64>,
+    full_round_us: i64,
+}
+
+impl Schedule {
+    /// Creates the schedule for the rounds after the first, which starts at `now_us`.
+    pub(super) fn new(now_us: i64) -> Schedule {
+        Schedule { due_us: HashMap::new(), full_round_us: now_us + FULL_ROUND_US }
+    }
+
+    pub(super) fn set_due(&mut self, queue_id: i64, due_us: i64) {
+        let earliest_us = self.due_us.entry(queue_id).or_insert(due_us);
+        *earliest_us = due_us.min(*earliest_us);
+    }
+
+    /// Returns the sorted ids of the queues to scan, or `None` for all. Their due times are
+    /// forgotten, because the scan finds them again. `changed` is `None` if it is unknown.
+    pub(super) fn start_round(
+        &mut self,
+        changed: Option<Vec<i64>>,
+        now_us: i64,
+    ) -> Option<Vec<i64>> {
+        let Some(mut ids) = changed.filter(|_| now_us < self.full_round_us) else {
+            *self = Schedule::new(now_us);
+            return None;
+        };
+        ids.extend(self.due_us.iter().filter(|(_, due_us)| **due_us < now_us).map(|(id, _)| *id));
+        ids.sort_unstable();
+        ids.dedup();
+        for id in &ids {
+            self.due_us.remove(id);
+        }
+        Some(ids)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounds_cover_changed_and_due_queues() {
+        let mut schedule = Schedule::new(0);
+        schedule.set_due(2, 20);
+        schedule.set_due(2, 50);
+        assert_eq!(schedule.start_round(Some(vec![]), 15), Some(vec![]));
+        assert_eq!(schedule.start_round(Some(vec![3, 1, 3]), 21), Some(vec![1, 2, 3]));
+        assert_eq!(schedule.start_round(Some(vec![]), 60), Some(vec![]));
+        assert_eq!(schedule.start_round(None, 70), None);
+        assert_eq!(schedule.start_round(Some(vec![]), 70 + FULL_ROUND_US), None);
+    }
+}

@@ -1,7 +1,8 @@
-//! `/api/v1/policies`: lists, reads, writes and deletes a tenant's policies. A *policy* sets a
-//! message TTL or an idle expiry for all queues whose names match a pattern.
+//! `/api/v1/policies`: lists, reads, writes and deletes a tenant's policies. A *policy* sets
+//! options for all queues whose names match a pattern.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -11,9 +12,12 @@ use super::PolicyChange;
 use queen_api::json::excerpt;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::ttl::{FieldError, QUEUE_EXPIRES, TTL};
+use queen_api::unknown::field_names;
 use queen_api::{ApiError, JsonResponse, Request};
+use queen_types::limits::{DURABLE_RETRY_LIMIT_MAX, DURABLE_SECONDS_MAX, RETRY_DELAY_MS_MAX};
 use queen_types::{
-    NamePattern, PolicyClass, PolicyDefinition, QueueName, QueuePolicy, RequestError,
+    DurableDefaults, NamePattern, PolicyClass, PolicyDefinition, QueueName, QueuePolicy,
+    RequestError,
 };
 
 pub enum PolicyRequest {
@@ -85,6 +89,12 @@ pub fn put(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
         priority: body.priority.unwrap_or(0),
         definition: read_definition(&body.definition).map_err(|err| err.within("definition"))?,
     };
+    if policy.class == PolicyClass::Ephemeral && !policy.definition.durable.is_empty() {
+        return Err(ApiError::bad_request(
+            "only message-ttl and expires apply to ephemeral queues; remove the other options, or \
+             set class to durable or all",
+        ));
+    }
     Ok(PolicyRequest::Change(Box::new(PolicyChange::Put(policy))))
 }
 
@@ -105,19 +115,45 @@ fn name_in_path(request: &Request<'_>) -> Result<String, ApiError> {
 fn read_definition(fields: &BTreeMap<String, &RawValue>) -> Result<PolicyDefinition, FieldError> {
     let mut definition = PolicyDefinition::default();
     for (key, &raw) in fields {
+        let durable = &mut definition.durable;
+        let within = |range| read_integer(key, raw, range);
         match key.as_str() {
             "message-ttl" => definition.message_ttl_ms = TTL.read_one(key, Some(raw), 1)?,
             "expires" => definition.expires_ms = QUEUE_EXPIRES.read_one(key, Some(raw), 1)?,
+            "leaseTime" => durable.lease_s = within(1..=DURABLE_SECONDS_MAX)?,
+            "retryLimit" => durable.retry_limit = within(0..=DURABLE_RETRY_LIMIT_MAX)?,
+            "retryDelay" => durable.retry_delay_ms = within(0..=RETRY_DELAY_MS_MAX)?,
+            "maxDeliveries" => durable.max_deliveries = within(0..=DURABLE_RETRY_LIMIT_MAX)?,
+            "dedupWindowSeconds" => durable.dedup_window_s = within(0..=DURABLE_SECONDS_MAX)?,
+            "retentionSeconds" => durable.retention_s = within(0..=DURABLE_SECONDS_MAX)?,
             _ => {
-                return Err(FieldError::new(
-                    "unknown_option",
-                    excerpt(key),
-                    "is not an option; use message-ttl or expires",
-                ));
+                let others = field_names::<DurableDefaults>().join(", ");
+                let problem = format!("is not an option; use message-ttl, expires, {others}");
+                return Err(FieldError::new("unknown_option", excerpt(key), problem));
             }
         }
     }
     Ok(definition)
+}
+
+/// `null` leaves the option unset.
+fn read_integer(
+    key: &str,
+    raw: &RawValue,
+    range: RangeInclusive<u32>,
+) -> Result<Option<u32>, FieldError> {
+    let is_valid = |value: f64| {
+        value.fract() == 0.0
+            && (f64::from(*range.start())..=f64::from(*range.end())).contains(&value)
+    };
+    match serde_json::from_str::<Option<f64>>(raw.get()) {
+        Ok(value) if value.is_none_or(is_valid) => Ok(value.map(|value| value as u32)),
+        _ => {
+            let problem =
+                format!("must be a whole number from {} to {}", range.start(), range.end());
+            Err(FieldError::new("bad_request", key, problem))
+        }
+    }
 }
 
 pub fn read_response(

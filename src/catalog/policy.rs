@@ -1,5 +1,5 @@
-//! Stores policies, in PostgreSQL or, without a database, in memory. A *policy* sets a message TTL
-//! or an idle expiry for all queues whose names match a pattern.
+//! Stores policies, in PostgreSQL or, without a database, in memory. A *policy* sets options
+//! for all queues whose names match a pattern.
 
 use tokio_postgres::{Client, Error, Row};
 
@@ -7,7 +7,8 @@ use super::changes::{limit_of, tenant_of};
 use super::store::LOCK;
 use queen_types::limits::POLICIES_MAX;
 use queen_types::{
-    NamePattern, PatternError, Policies, PolicyClass, PolicyDefinition, QueuePolicy, TenantId,
+    DurableDefaults, NamePattern, PatternError, Policies, PolicyClass, PolicyDefinition,
+    QueuePolicy, TenantId,
 };
 
 #[derive(Clone, Debug)]
@@ -47,6 +48,7 @@ impl PolicyChange {
             PolicyChange::Put(policy) => {
                 let ttl_ms = policy.definition.message_ttl_ms.map(u64::cast_signed);
                 let expires_ms = policy.definition.expires_ms.map(u64::cast_signed);
+                let durable = policy.definition.durable;
                 client
                     .execute(
                         include_str!("sql/put_policy.sql"),
@@ -59,6 +61,12 @@ impl PolicyChange {
                             &ttl_ms,
                             &expires_ms,
                             &(POLICIES_MAX as i64),
+                            &durable.lease_s.map(u32::cast_signed),
+                            &durable.retry_limit.map(u32::cast_signed),
+                            &durable.retry_delay_ms.map(u32::cast_signed),
+                            &durable.max_deliveries.map(u32::cast_signed),
+                            &durable.dedup_window_s.map(u32::cast_signed),
+                            &durable.retention_s.map(u32::cast_signed),
                         ],
                     )
                     .await?
@@ -81,6 +89,8 @@ pub struct PolicyRow {
 
 impl PolicyRow {
     pub(super) fn read(row: &Row) -> Result<PolicyRow, Error> {
+        let option =
+            |column| row.try_get(column).map(|value: Option<i32>| value.map(i32::cast_unsigned));
         Ok(PolicyRow {
             tenant: tenant_of(row)?,
             name: row.try_get("name")?,
@@ -94,6 +104,14 @@ impl PolicyRow {
             definition: PolicyDefinition {
                 message_ttl_ms: limit_of(row, "message_ttl_ms")?,
                 expires_ms: limit_of(row, "expires_ms")?,
+                durable: DurableDefaults {
+                    lease_s: option("lease_s")?,
+                    retry_limit: option("retry_limit")?,
+                    retry_delay_ms: option("retry_delay_ms")?,
+                    max_deliveries: option("max_deliveries")?,
+                    dedup_window_s: option("dedup_window_s")?,
+                    retention_s: option("retention_s")?,
+                },
             },
         })
     }

@@ -302,12 +302,21 @@ pub(super) fn policy(client: &Client, command: PolicyCommand) -> CliResult {
                 ("PRIORITY", "/priority"),
                 ("TTL (MS)", "/definition/message-ttl"),
                 ("EXPIRES (MS)", "/definition/expires"),
+                ("LEASE (S)", "/definition/leaseTime"),
+                ("RETRIES", "/definition/retryLimit"),
+                ("DELAY (MS)", "/definition/retryDelay"),
+                ("DELIVERIES", "/definition/maxDeliveries"),
+                ("DEDUP (S)", "/definition/dedupWindowSeconds"),
+                ("RETENTION (S)", "/definition/retentionSeconds"),
             ],
         ),
-        PolicyCommand::Set { name, pattern, message_ttl, expires, class, priority } => {
+        PolicyCommand::Set { name, pattern, defaults, message_ttl, expires, class, priority } => {
             let [ttl_ms, expires_ms] =
                 [message_ttl, expires].map(|time| time.map(|time| time.as_millis() as u64));
-            let definition = json!({"message-ttl": ttl_ms, "expires": expires_ms});
+            let mut definition = json!({"message-ttl": ttl_ms, "expires": expires_ms});
+            for (option, value) in defaults {
+                definition[option] = value;
+            }
             let policy = json!({"pattern": pattern, "class": class, "priority": priority, "definition": definition});
             let response: Json =
                 client.call("PUT", &format!("policies/{}", escape(&name)), policy)?;

@@ -107,7 +107,7 @@ pub(super) enum Command {
     /// List, schedule and cancel timers
     #[command(subcommand)]
     Timer(TimerCommand),
-    /// Manage the TTL and expiry of queues by name pattern
+    /// Manage the options of queues by name pattern
     #[command(subcommand)]
     Policy(PolicyCommand),
     /// Manage the tenants' ephemeral quotas
@@ -296,6 +296,10 @@ pub(super) enum PolicyCommand {
         name: String,
         /// Regular expression for the names of the queues
         pattern: String,
+        /// Defaults of durable queues: leaseTime, retryLimit, retryDelay, maxDeliveries,
+        /// dedupWindowSeconds and retentionSeconds. Times may have a unit, as in leaseTime=2m
+        #[arg(value_parser = assignment, value_name = "NAME=VALUE")]
+        defaults: Vec<(String, Value)>,
         /// Lifetime of a message, such as 30s
         #[arg(long, value_parser = duration)]
         message_ttl: Option<Duration>,

@@ -70,6 +70,9 @@ pub struct Rewind<'a> {
 }
 
 /// The part of a tenant's state that an operation locks while it runs.
+///
+/// Pushes continue during `Messages`, `Group` and `Cursors`. Their messages are newer than
+/// [`AdminContext::now_us`], and the operation must leave them pending.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// Only data that the engine does not use, such as traces.

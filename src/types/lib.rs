@@ -45,7 +45,9 @@ pub use name_pattern::{NamePattern, PatternError};
 pub use pause::PauseTarget;
 pub use payload_error::PayloadError;
 pub use placement::{MemberNumber, Placement, PlacementKey};
-pub use policy::{Policies, PolicyClass, PolicyDefinition, QueueClass, QueuePolicy};
+pub use policy::{
+    DurableDefaults, Policies, PolicyClass, PolicyDefinition, QueueClass, QueuePolicy,
+};
 pub use pulse::Pulse;
 pub use rate::{Bucket, RateLimit};
 pub use reply_address::ReplyAddress;

@@ -1,4 +1,4 @@
-//! Policies, which set expiry on the queues whose names match a regular expression.
+//! Policies, which set options on the queues whose names match a regular expression.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -44,13 +44,41 @@ impl PolicyClass {
     }
 }
 
-/// The upper bounds that a policy puts on a queue's options. `None` leaves an option unchanged.
+/// Upper bounds on a queue's TTL and expiry, and defaults for other options of a durable queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct PolicyDefinition {
     #[serde(rename = "message-ttl", skip_serializing_if = "Option::is_none")]
     pub message_ttl_ms: Option<u64>,
     #[serde(rename = "expires", skip_serializing_if = "Option::is_none")]
     pub expires_ms: Option<u64>,
+    #[serde(flatten)]
+    pub durable: DurableDefaults,
+}
+
+/// Values for the options that `configure` has not set on a durable queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
+pub struct DurableDefaults {
+    /// Seconds.
+    #[serde(rename = "leaseTime", skip_serializing_if = "Option::is_none")]
+    pub lease_s: Option<u32>,
+    #[serde(rename = "retryLimit", skip_serializing_if = "Option::is_none")]
+    pub retry_limit: Option<u32>,
+    /// Milliseconds.
+    #[serde(rename = "retryDelay", skip_serializing_if = "Option::is_none")]
+    pub retry_delay_ms: Option<u32>,
+    #[serde(rename = "maxDeliveries", skip_serializing_if = "Option::is_none")]
+    pub max_deliveries: Option<u32>,
+    #[serde(rename = "dedupWindowSeconds", skip_serializing_if = "Option::is_none")]
+    pub dedup_window_s: Option<u32>,
+    /// Also enables retention, unless it is 0.
+    #[serde(rename = "retentionSeconds", skip_serializing_if = "Option::is_none")]
+    pub retention_s: Option<u32>,
+}
+
+impl DurableDefaults {
+    pub fn is_empty(&self) -> bool {
+        *self == DurableDefaults::default()
+    }
 }
 
 /// Applies `definition` to the queues of `class` whose names match `pattern`. If several policies

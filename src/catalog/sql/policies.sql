@@ -1,2 +1,3 @@
-SELECT tenant, name, pattern, class, priority, message_ttl_ms, expires_ms
+SELECT tenant, name, pattern, class, priority, message_ttl_ms, expires_ms,
+  lease_s, retry_limit, retry_delay_ms, max_deliveries, dedup_window_s, retention_s
 FROM queen.policy ORDER BY tenant, name

@@ -95,13 +95,12 @@ impl Cache {
         }
     }
 
-    /// Records that a worker has just registered a group at the end of every partition.
-    pub(crate) fn note_group_at_end(&mut self, group: &NewGroup) {
+    /// Records that a worker has just registered a group.
+    pub(crate) fn note_group_registered(&mut self, group: &NewGroup) {
         if let Some(key) = self.queue_key(group.queue.tenant, &group.queue.name) {
             let queue = self.queue_mut(key);
             // Until the queue is loaded again, invalidations find the ready set by this name.
             queue.group_ids.insert(group.name.clone(), group.id);
-            queue.insert_empty_ready_set(group.id);
         }
     }
 

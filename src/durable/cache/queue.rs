@@ -215,7 +215,7 @@ impl CachedQueue {
     }
 
     /// Adds the ready set of a group that has consumed everything, which needs no scan.
-    pub(super) fn insert_empty_ready_set(&mut self, group_id: i64) {
+    pub(crate) fn insert_empty_ready_set(&mut self, group_id: i64) {
         let mut ready = ReadySet::new(self.append_log.len());
         ready.scan_after = None;
         self.ready_sets.insert(group_id, ready);

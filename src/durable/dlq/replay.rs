@@ -105,6 +105,7 @@ impl Planner<'_> {
                     transaction_id: &record.transaction_id,
                     // The id is predictable, so a client may have used it.
                     id_source: IdSource::Client,
+                    has_ttl: record.ttl_ms().is_some(),
                 }
             }))?;
         self.free_space(&pushes)?;

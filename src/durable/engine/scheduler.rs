@@ -125,7 +125,7 @@ impl Entry {
 #[derive(PartialEq, Eq, Hash)]
 enum Event {
     Loaded(Load),
-    /// A request, or its task, has ended.
+    /// A request, or its task, has ended, or the task's lock has begun to admit pushes.
     Released(Ticket),
 }
 
@@ -515,7 +515,12 @@ impl Scheduler {
         self.cache.enforce_limits(now_us);
         batch.loads.append(&mut batch.prefetch);
         self.start_loads(batch.loads);
-        self.jobs.extend(batch.tasks.into_iter().map(Job::Task));
+        for job in batch.tasks {
+            if self.locks.admit_pushes(job.tenant, &job.task.scope) {
+                self.notify(&Event::Released(job.ticket));
+            }
+            self.jobs.push(Job::Task(job));
+        }
     }
 
     /// Makes jobs of the loads: one series for each busy tenant, and one for all others.

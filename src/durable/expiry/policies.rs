@@ -1,6 +1,6 @@
-//! Copies the limits of the matching policy into the options of existing queues.
+//! Copies the limits and defaults of the matching policy into the options of existing queues.
 //!
-//! A policy sets a message TTL or an idle expiry for all queues whose names match a pattern. The
+//! A policy sets options for all queues whose names match a pattern. The
 //! leader scans its queues when the policies change, and at the start of each term (period of
 //! leadership) in case they changed earlier. A worker does the matching, and only the queues that
 //! differ are loaded. The scan also finds groups whose queue does not exist, so that `expires`
@@ -15,9 +15,9 @@
 use crate::queue::planner::{Plan, Planner, collect_all};
 use crate::queue::task::StepOutcome;
 use crate::storage::{QueueName, Store};
-use crate::types::DueKind;
+use crate::types::{DueKind, QueueOptions};
 use queen_postgres::DbError;
-use queen_types::{Policies, PolicyDefinition, QueueClass};
+use queen_types::{Policies, QueueClass};
 
 impl Planner<'_> {
     /// Updates the outdated queues in the next page of `rows_max` rows.
@@ -47,7 +47,7 @@ impl Planner<'_> {
     }
 }
 
-/// Reads the page after `after_id` and finds the queues whose stored limits differ from their
+/// Reads the page after `after_id` and finds the queues whose stored options differ from their
 /// policy. The scan advances only past a page that needs no change, so a failed update is repeated.
 fn find_outdated(
     store: &mut dyn Store,
@@ -68,18 +68,11 @@ fn find_outdated(
     for row in &rows {
         let queue = QueueName::from_row(row)?;
         let wanted = || policies.definition(queue.tenant, QueueClass::Durable, &queue.name);
-        let stored = |column| {
-            row.try_get::<_, Option<&str>>(column)
-                .map(|text| text.and_then(|text| text.parse().ok()))
-        };
         let is_outdated = if row.try_get("is_group")? {
             row.try_get("lacks_queue")? && wanted().expires_ms.is_some()
         } else {
-            wanted()
-                != PolicyDefinition {
-                    message_ttl_ms: stored("ttl_ms")?,
-                    expires_ms: stored("expires_ms")?,
-                }
+            let stored = serde_json::from_str::<QueueOptions>(row.try_get("policy")?);
+            wanted() != stored.map(|options| options.policy()).unwrap_or_default()
         };
         if is_outdated {
             outdated.push(queue);

@@ -126,6 +126,7 @@ impl Planner<'_> {
             partition: &partition,
             transaction_id: transaction_id.as_bytes(),
             id_source: IdSource::Broker,
+            has_ttl: false,
         };
         let push = self.validate_pushes(std::iter::once(key))?[0];
         if self.check_max_size(&[push]).is_some() {

@@ -148,8 +148,12 @@ impl Planner<'_> {
 
     /// Looks up a queue by name. One that does not exist has a cache entry without a row.
     pub(crate) fn queue(&mut self, name: &str) -> Plan<QueueKey> {
-        let unlocked = self.wait_for(self.locks.queue_holder(self.tenant, name));
-        unlocked.inspect_err(|Blocked| self.batch.work += 1)?;
+        self.queue_after(self.locks.queue_holder(self.tenant, name), name)
+    }
+
+    /// Like [`Self::queue`], but waits only for the lock of `holder`.
+    pub(super) fn queue_after(&mut self, holder: Option<Ticket>, name: &str) -> Plan<QueueKey> {
+        self.wait_for(holder).inspect_err(|Blocked| self.batch.work += 1)?;
         let Some(key) = self.cache.find_queue(self.tenant, name) else {
             self.batch.work += 1;
             return self.load(Load::Queue(QueueName { tenant: self.tenant, name: name.into() }));
@@ -160,6 +164,18 @@ impl Planner<'_> {
 
     pub(crate) fn options(&self, queue: QueueKey) -> &QueueOptions {
         self.cache.queue(queue).options()
+    }
+
+    /// Whether the queue deduplicates. One that does not exist yet will get its policy's window.
+    pub(super) fn deduplicates(&self, queue: QueueKey) -> bool {
+        let cached = self.cache.queue(queue);
+        let mut window_s = cached.options().dedup_window_s;
+        if cached.row.is_none() {
+            let policy =
+                self.cache.policies.definition(cached.tenant, QueueClass::Durable, &cached.name);
+            window_s = policy.durable.dedup_window_s.unwrap_or(window_s);
+        }
+        window_s > 0
     }
 
     /// The id of a group, if it is registered on the queue.
@@ -326,8 +342,7 @@ impl Planner<'_> {
     /// Stores a queue under the policy that matches it, and schedules the checks for changed limits.
     pub(crate) fn save_queue(&mut self, queue: QueueKey, mut row: QueueRow) {
         let policy = self.cache.policies.definition(row.tenant, QueueClass::Durable, &row.name);
-        row.options.policy_ttl_ms = policy.message_ttl_ms;
-        row.options.policy_expires_ms = policy.expires_ms;
+        row.options.set_policy(policy);
         let old = self.options(queue).clone();
         row.options.expiry_cutoff = old.expiry_cutoff;
         row.options.has_message_ttl = old.has_message_ttl;

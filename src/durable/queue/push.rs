@@ -42,6 +42,8 @@ pub(crate) struct PushKey<'a> {
     pub(crate) partition: &'a str,
     pub(crate) transaction_id: &'a [u8],
     pub(crate) id_source: IdSource,
+    /// Whether the message has a TTL of its own.
+    pub(crate) has_ttl: bool,
 }
 
 /// A message whose partition is cached and whose transaction id has been looked up.
@@ -73,6 +75,7 @@ impl<'a> PushKey<'a> {
             partition: &item.partition,
             transaction_id: item.transaction_id.as_bytes(),
             id_source: if item.has_generated_id { IdSource::Broker } else { IdSource::Client },
+            has_ttl: item.ttl_ms.is_some(),
         }
     }
 }
@@ -114,8 +117,8 @@ impl Planner<'_> {
         let mut first_index = HashMap::with_capacity(keys.size_hint().0);
         collect_all(keys.enumerate().map(|(index, (key, accepted_us))| {
             self.tenant = key.tenant;
-            let queue = self.queue(key.queue)?;
-            let partition = self.partition(queue, key.partition)?;
+            let partition = self.push_partition(key)?;
+            let queue = partition.queue;
             let window_us = i64::from(self.options(queue).dedup_window_s) * 1_000_000;
             let age_max_us = match key.id_source {
                 IdSource::Client => window_us,
@@ -131,13 +134,27 @@ impl Planner<'_> {
             }
             if age_max_us > 0 && duplicate.is_none() {
                 let first = *first_index.entry((partition.id, key.transaction_id)).or_insert(index);
-                duplicate = (first != index).then_some(Duplicate::InRequest(first));
+                let is_repeat = first != index && self.deduplicates(queue);
+                duplicate = is_repeat.then_some(Duplicate::InRequest(first));
             }
             if self.options(queue).max_size > 0 {
                 self.require_backlog(queue)?;
             }
             Ok(ValidatedPush { partition, duplicate })
         }))
+    }
+
+    /// Looks up a message's partition. While a task changes the queue's cursors, the cached ones may
+    /// be outdated and the partition's row may be locked, so a push that uses either waits.
+    fn push_partition(&mut self, key: PushKey<'_>) -> Plan<PartitionRef> {
+        let queue = self.queue_after(self.locks.push_holder(key.tenant, key.queue), key.queue)?;
+        let partition = self.partition(queue, key.partition)?;
+        let cached = self.cache.partition(partition);
+        let updates_row = key.has_ttl && cached.exists && cached.expired.is_none();
+        if updates_row || self.options(queue).max_size > 0 {
+            self.wait_for(self.locks.queue_holder(key.tenant, key.queue))?;
+        }
+        Ok(partition)
     }
 
     /// Expires what is due in the queues that the new messages would take over their `maxSize`.

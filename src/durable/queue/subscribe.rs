@@ -55,11 +55,7 @@ fn registration_task(group: NewGroup) -> Task {
     Task::new(TaskKind::Write, scope, move |store| {
         store.register_group(&group)?;
         let group = group.clone();
-        Ok(StepOutcome::resume(move |cache, _| {
-            if group.start == StartPosition::New {
-                cache.note_group_at_end(&group);
-            }
-        }))
+        Ok(StepOutcome::resume(move |cache, _| cache.note_group_registered(&group)))
     })
 }
 
@@ -110,7 +106,13 @@ impl Planner<'_> {
                 queue.partitions.iter().map(|(&id, one)| (id, one.next_offset)).collect()
             }
             StartPosition::New | StartPosition::At(_) => {
-                return self.spawn(registration_task(group));
+                let is_first_task = self.needs.task.is_none();
+                let blocked = self.spawn(registration_task(group));
+                if start == StartPosition::New && is_first_task && self.needs.task.is_some() {
+                    // The set collects the pushes that arrive during the task.
+                    self.cache.queue_mut(key).insert_empty_ready_set(id);
+                }
+                return blocked;
             }
         };
         self.cache.insert_group(key, &group);

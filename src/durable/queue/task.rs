@@ -1,6 +1,6 @@
 //! Tasks: database work that a worker thread performs for one request, outside the engine's batched
 //! commits. A task locks its [`Scope`], such as one queue, so that other requests in that scope
-//! wait until it ends.
+//! wait until it ends. Pushes are the exception: most continue during a task that changes cursors.
 
 use std::sync::Arc;
 
@@ -107,7 +107,7 @@ pub(crate) struct Locks {
 
 #[derive(Debug, Default)]
 struct TenantLocks {
-    queues: HashMap<Arc<str>, Ticket>,
+    queues: HashMap<Arc<str>, QueueLock>,
     /// By name. The lock on the source queue is not enough, because a registration can change the
     /// source. Each is held together with a lock in `queues`.
     stream_queries: HashMap<Arc<str>, Ticket>,
@@ -115,9 +115,37 @@ struct TenantLocks {
     group: Option<(Arc<str>, Ticket)>,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct QueueLock {
+    holder: Ticket,
+    admits_pushes: bool,
+}
+
 impl Locks {
     pub(crate) fn queue_holder(&self, tenant: TenantId, name: &str) -> Option<Ticket> {
-        self.tenants.get(&tenant)?.queues.get(name).copied()
+        self.tenants.get(&tenant)?.queues.get(name).map(|lock| lock.holder)
+    }
+
+    /// Like [`Locks::queue_holder`], for a push that only appends messages.
+    pub(super) fn push_holder(&self, tenant: TenantId, name: &str) -> Option<Ticket> {
+        let lock = self.tenants.get(&tenant)?.queues.get(name)?;
+        (!lock.admits_pushes).then_some(lock.holder)
+    }
+
+    /// Lets pushes pass the lock on `scope`, unless its task depends on them. Returns whether it did.
+    ///
+    /// Call it after the batch that took the lock has committed. Every later push is then newer than
+    /// that batch, so the task's statement can exclude it by time, whenever it takes its snapshot.
+    pub(crate) fn admit_pushes(&mut self, tenant: TenantId, scope: &Scope) -> bool {
+        let (Scope::Messages(queue)
+        | Scope::Cursors { queue, .. }
+        | Scope::Group { queue: Some(queue), .. }) = scope
+        else {
+            return false;
+        };
+        let lock = self.tenants.get_mut(&tenant).and_then(|locks| locks.queues.get_mut(queue));
+        lock.expect("the task holds the lock").admits_pushes = true;
+        true
     }
 
     pub(crate) fn locked_queues(&self) -> Vec<QueueName> {
@@ -144,18 +172,19 @@ impl Locks {
     /// A request whose task must end before `scope` can be locked.
     pub(crate) fn conflict(&self, tenant: TenantId, scope: &Scope) -> Option<Ticket> {
         let locks = self.tenants.get(&tenant)?;
-        let queue_holder = match scope {
+        let queue_lock = match scope {
             Scope::None | Scope::DeadLetters => return None,
             Scope::Queue(queue)
             | Scope::Messages(queue)
             | Scope::Cursors { queue, .. }
             | Scope::Group { queue: Some(queue), .. } => locks.queues.get(queue),
-            Scope::StreamQuery { name, source } => {
-                locks.queues.get(source).or(locks.stream_queries.get(name))
-            }
+            Scope::StreamQuery { name, source } => match locks.stream_queries.get(name) {
+                Some(&holder) => return Some(holder),
+                None => locks.queues.get(source),
+            },
             Scope::Group { queue: None, .. } => locks.queues.values().next(),
         };
-        queue_holder.copied().or(locks.group.as_ref().map(|(_, ticket)| *ticket))
+        queue_lock.map(|lock| lock.holder).or(locks.group.as_ref().map(|(_, ticket)| *ticket))
     }
 
     /// Locks a scope for `holder`, or unlocks it.
@@ -169,7 +198,8 @@ impl Locks {
             | Scope::StreamQuery { source: queue, .. }
             | Scope::Group { queue: Some(queue), .. } => {
                 locks.queues.remove(queue);
-                locks.queues.extend(holder.map(|ticket| (queue.clone(), ticket)));
+                let lock = holder.map(|holder| QueueLock { holder, admits_pushes: false });
+                locks.queues.extend(lock.map(|lock| (queue.clone(), lock)));
             }
             Scope::Group { name, queue: None } => {
                 locks.group = holder.map(|ticket| (name.clone(), ticket))

@@ -59,6 +59,7 @@ impl Planner<'_> {
                 partition: &entry.partition,
                 transaction_id: &entry.record.transaction_id,
                 id_source: id_source(&entry.record),
+                has_ttl: entry.record.ttl_ms().is_some(),
             };
             (key, accepted_us(entry))
         }))?;

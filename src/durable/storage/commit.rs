@@ -372,7 +372,8 @@ impl Storage {
                 row.id,
                 row.queue.tenant.as_uuid(),
                 &*row.queue.name,
-                start_columns(row).1
+                start_columns(row).1,
+                row.created_us
             ]);
         }
         statement.execute(self, Duration::from_millis(TASK_TIMEOUT_MS), &mut || true)

@@ -34,6 +34,7 @@ pub(super) fn push_key(timer: &Timer) -> PushKey<'_> {
         partition: &timer.partition,
         transaction_id: &timer.record.transaction_id,
         id_source: IdSource::Client,
+        has_ttl: timer.record.ttl_ms().is_some(),
     }
 }
 

@@ -26,8 +26,8 @@ pub(crate) use kv::{
     FailedPrecondition, Increment, KvAction, KvConflict, KvOp, KvOutcome, KvPage, KvResult, KvRow,
     KvWrite, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, parse_counter,
 };
-pub use options::QueueOptions;
 pub(crate) use options::{OptionChange, OptionChanges};
+pub use options::{OwnOptions, QueueOptions};
 pub(crate) use queen_types::PayloadError;
 pub(crate) use replay::{BulkReplay, ReplayOutcome, Replayed, replay_transaction_id};
 pub use replay::{DeadLetterFilter, MessageAddress, Replay};

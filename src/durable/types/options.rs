@@ -3,7 +3,7 @@
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{ExpiryCutoff, OnExpired, QueueTtl};
-use queen_types::lower_limit;
+use queen_types::{DurableDefaults, PolicyDefinition, lower_limit};
 
 /// The effective options of a durable queue (see `docs/durable-queues.md`).
 ///
@@ -58,6 +58,12 @@ pub struct QueueOptions {
     pub policy_ttl_ms: Option<u64>,
     /// The queue expiry of that policy.
     pub policy_expires_ms: Option<u64>,
+    /// The defaults of that policy.
+    #[serde(skip_serializing_if = "DurableDefaults::is_empty")]
+    pub policy_defaults: DurableDefaults,
+    /// `None` until `configure` or a policy first changes the options.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub own: Option<Box<OwnOptions>>,
     /// Maintained by the engine; not an API option.
     pub expiry_cutoff: ExpiryCutoff,
     /// Whether the queue has ever stored a message with its own TTL. Maintained by the engine.
@@ -70,6 +76,71 @@ pub struct QueueOptions {
     pub sink_hold: Box<str>,
     /// `retentionSinkHoldMaxSeconds`: stored and reported, but has no effect.
     pub sink_hold_max_s: u32,
+}
+
+/// The values that `configure` has set, for the options to which a policy can give a default.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct OwnOptions {
+    lease_s: Option<u32>,
+    retry_limit: Option<u32>,
+    retry_delay_ms: Option<u32>,
+    max_deliveries: Option<u32>,
+    dedup_window_s: Option<u32>,
+    retention_enabled: Option<bool>,
+    retention_s: Option<u32>,
+    completed_retention_s: Option<u32>,
+    /// Applies if neither `configure` nor a policy sets the lease.
+    default_lease_s: u32,
+}
+
+impl OwnOptions {
+    /// Without a stored record, the values that differ from their default count as set.
+    fn of(options: &QueueOptions) -> OwnOptions {
+        if let Some(own) = &options.own {
+            return (**own).clone();
+        }
+        let default = QueueOptions::default();
+        let default_lease_s =
+            if options.lease_s == IMPLICIT_LEASE_S { IMPLICIT_LEASE_S } else { DEFAULT_LEASE_S };
+        let unless = |default, value| (value != default).then_some(value);
+        OwnOptions {
+            lease_s: unless(default_lease_s, options.lease_s),
+            retry_limit: unless(default.retry_limit, options.retry_limit),
+            retry_delay_ms: options.retry_delay_ms,
+            max_deliveries: unless(default.max_deliveries, options.max_deliveries),
+            dedup_window_s: unless(default.dedup_window_s, options.dedup_window_s),
+            retention_enabled: options.retention_enabled.then_some(true),
+            retention_s: unless(default.retention_s, options.retention_s),
+            completed_retention_s: unless(
+                default.completed_retention_s,
+                options.completed_retention_s,
+            ),
+            default_lease_s,
+        }
+    }
+
+    /// Sets each option to its own value, or else to the policy's, or else to the default.
+    fn apply_to(self, options: &mut QueueOptions) {
+        let policy = options.policy_defaults;
+        let default = QueueOptions::default();
+        options.lease_s = self.lease_s.or(policy.lease_s).unwrap_or(self.default_lease_s);
+        options.retry_limit =
+            self.retry_limit.or(policy.retry_limit).unwrap_or(default.retry_limit);
+        options.retry_delay_ms = self.retry_delay_ms.or(policy.retry_delay_ms);
+        options.max_deliveries =
+            self.max_deliveries.or(policy.max_deliveries).unwrap_or(default.max_deliveries);
+        options.dedup_window_s =
+            self.dedup_window_s.or(policy.dedup_window_s).unwrap_or(default.dedup_window_s);
+        // The lower age applies, so a policy must neither add to the queue's own ages nor enable them.
+        let has_own_retention = self.retention_enabled == Some(false)
+            || self.retention_s.or(self.completed_retention_s).is_some();
+        let policy_retention_s =
+            policy.retention_s.filter(|&age_s| age_s > 0 && !has_own_retention);
+        options.retention_enabled = self.retention_enabled.unwrap_or(policy_retention_s.is_some());
+        options.retention_s = self.retention_s.or(policy_retention_s).unwrap_or(0);
+        options.completed_retention_s = self.completed_retention_s.unwrap_or(0);
+        options.own = Some(Box::new(self));
+    }
 }
 
 /// Default lease duration of a queue created by `configure`.
@@ -103,6 +174,8 @@ impl Default for QueueOptions {
             queue_expires_ms: None,
             policy_ttl_ms: None,
             policy_expires_ms: None,
+            policy_defaults: DurableDefaults::default(),
+            own: None,
             expiry_cutoff: ExpiryCutoff::default(),
             has_message_ttl: false,
             ttl_s: 3_600,
@@ -117,6 +190,25 @@ impl QueueOptions {
     /// The options of a queue created on first use rather than by `configure`.
     pub fn implicit() -> QueueOptions {
         QueueOptions { lease_s: IMPLICIT_LEASE_S, ..QueueOptions::default() }
+    }
+
+    /// The definition that [`QueueOptions::set_policy`] last applied.
+    pub(crate) fn policy(&self) -> PolicyDefinition {
+        PolicyDefinition {
+            message_ttl_ms: self.policy_ttl_ms,
+            expires_ms: self.policy_expires_ms,
+            durable: self.policy_defaults,
+        }
+    }
+
+    /// Replaces the limits and defaults of the previous policy.
+    pub(crate) fn set_policy(&mut self, policy: PolicyDefinition) {
+        self.policy_ttl_ms = policy.message_ttl_ms;
+        self.policy_expires_ms = policy.expires_ms;
+        if self.policy_defaults != policy.durable {
+            self.policy_defaults = policy.durable;
+            OwnOptions::of(self).apply_to(self);
+        }
     }
 
     /// The queue's TTL rules. The TTL is the lowest of `message_ttl_ms`, `policy_ttl_ms` and
@@ -238,10 +330,71 @@ impl OptionChanges {
                 }
             )+};
         }
-        apply!(lease_s retry_limit retry_delay_ms dead_letter_queue dead_letter_after_retries);
-        apply!(delay_s window_s retention_enabled retention_s completed_retention_s max_wait_s);
-        apply!(encryption dedup_window_s min_pop_wait_ms max_size drop_oldest max_deliveries);
+        apply!(dead_letter_queue dead_letter_after_retries delay_s window_s max_wait_s);
+        apply!(encryption min_pop_wait_ms max_size drop_oldest);
         apply!(message_ttl_ms on_expired queue_expires_ms ttl_s priority sink_hold sink_hold_max_s);
+
+        let mut own = OwnOptions::of(stored);
+        macro_rules! apply_own {
+            ($($field:ident)+) => {$(
+                match self.$field {
+                    OptionChange::Keep => {}
+                    OptionChange::Reset => own.$field = None,
+                    OptionChange::Set(value) => own.$field = Some(value),
+                }
+            )+};
+        }
+        apply_own!(lease_s retry_limit retry_delay_ms max_deliveries dedup_window_s);
+        apply_own!(retention_enabled retention_s completed_retention_s);
+        if self.lease_s == OptionChange::Reset {
+            own.default_lease_s = DEFAULT_LEASE_S;
+        }
+        own.apply_to(&mut options);
         options
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::OptionChange::Set;
+    use super::*;
+
+    fn with_policy(mut options: QueueOptions, durable: DurableDefaults) -> QueueOptions {
+        options.set_policy(PolicyDefinition { durable, ..PolicyDefinition::default() });
+        options
+    }
+
+    #[test]
+    fn policy_keeps_the_values_of_a_queue_from_an_earlier_version() {
+        let stored = serde_json::from_str(r#"{"lease_s":60,"retry_limit":9}"#).unwrap();
+        let policy =
+            DurableDefaults { lease_s: Some(5), retry_limit: Some(1), ..Default::default() };
+        let options = with_policy(stored, policy);
+        assert_eq!((options.lease_s, options.retry_limit), (5, 9));
+        let options = with_policy(options, DurableDefaults::default());
+        assert_eq!((options.lease_s, options.retry_limit), (60, 9));
+    }
+
+    #[test]
+    fn policy_does_not_shorten_or_enable_own_retention() {
+        let policy = DurableDefaults { retention_s: Some(10), ..Default::default() };
+        let none = OptionChanges::default;
+        for (changes, expected) in [
+            (none(), (true, 10)),
+            (OptionChanges { retention_enabled: Set(true), ..none() }, (true, 10)),
+            (OptionChanges { retention_enabled: Set(false), ..none() }, (false, 0)),
+            (OptionChanges { retention_s: Set(5), ..none() }, (false, 5)),
+            (
+                OptionChanges {
+                    retention_enabled: Set(true),
+                    completed_retention_s: Set(99),
+                    ..none()
+                },
+                (true, 0),
+            ),
+        ] {
+            let options = with_policy(changes.applied_to(&QueueOptions::default()), policy);
+            assert_eq!((options.retention_enabled, options.retention_s), expected, "{changes:?}");
+        }
     }
 }

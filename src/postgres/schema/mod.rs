@@ -27,6 +27,7 @@ const MIGRATIONS: &[&str] = &[
     include_str!("migrations/008_group_progress.sql"),
     include_str!("migrations/009_lease_duration.sql"),
     include_str!("migrations/010_large_queues.sql"),
+    include_str!("migrations/011_policy_defaults.sql"),
 ];
 
 /// PostgreSQL 12, as a `server_version_num`.

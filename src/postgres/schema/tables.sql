@@ -92,10 +92,16 @@ CREATE TABLE queen.policy (
   priority integer NOT NULL DEFAULT 0,
   message_ttl_ms bigint CHECK (message_ttl_ms BETWEEN 0 AND 315360000000),
   expires_ms bigint CHECK (expires_ms BETWEEN 1 AND 315360000000),
+  lease_s integer CHECK (lease_s BETWEEN 1 AND 315360000),
+  retry_limit integer CHECK (retry_limit BETWEEN 0 AND 1000000),
+  retry_delay_ms integer CHECK (retry_delay_ms BETWEEN 0 AND 86400000),
+  max_deliveries integer CHECK (max_deliveries BETWEEN 0 AND 1000000),
+  dedup_window_s integer CHECK (dedup_window_s BETWEEN 0 AND 315360000),
+  retention_s integer CHECK (retention_s BETWEEN 0 AND 315360000),
   PRIMARY KEY (tenant, name)
 );
 
-COMMENT ON TABLE queen.policy IS 'Expiry policies of both classes. Brokers apply changes within a second.';
+COMMENT ON TABLE queen.policy IS 'Queue options by name pattern. Brokers apply changes within a second.';
 COMMENT ON COLUMN queen.policy.pattern IS 'Regular expression for queue names, evaluated by brokers.';
 
 CREATE TABLE queen.switch (

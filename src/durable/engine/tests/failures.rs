@@ -171,6 +171,33 @@ fn admin_write_blocks_only_its_scope() {
 }
 
 #[test]
+fn purge_delays_only_the_pushes_that_use_cursors_or_the_partition_row() {
+    for (max_size, path, ttl_ms, waits) in [
+        (0, "p/1", None, false),
+        (0, "added/1", Some(1_000), false),
+        (0, "with_ttl/1", Some(1_000), false),
+        (0, "p/1", Some(1_000), true),
+        (9, "p/1", None, true),
+    ] {
+        let mut engine = Harness::new(AMPLE_BYTES);
+        let push_one = |path, ttl_ms| Command::Push(vec![PushItem { ttl_ms, ..item(path) }]);
+        engine.configure(|changes| changes.max_size = crate::types::OptionChange::Set(max_size));
+        engine.push("p/0");
+        engine.call(push_one("with_ttl/0", Some(1_000))).unwrap();
+        engine.submit(Command::admin(Lock(Scope::Messages("q".into()))));
+        let request = engine.submit(push_one(path, ttl_ms));
+        engine.run_batch();
+        assert!(!engine.is_done(request), "a later push must be newer than the purge");
+        let purge = std::mem::take(&mut engine.jobs);
+        engine.run();
+        assert_eq!(engine.is_done(request), !waits, "{max_size} {path} {ttl_ms:?}");
+        engine.jobs = purge;
+        engine.run();
+        assert!(engine.reply(request).is_ok());
+    }
+}
+
+#[test]
 fn load_that_overlaps_an_admin_write_is_repeated() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.push("old");

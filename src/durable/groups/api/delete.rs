@@ -82,12 +82,15 @@ impl AdminOp for DeleteGroup {
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {
-        let sql = if self.unregister {
-            include_str!("../sql/delete.sql")
+        let tenant = context.tenant_uuid();
+        let now_us = context.now_us;
+        let rows = if self.unregister {
+            context
+                .write(include_str!("../sql/delete.sql"), &[&tenant, &self.group, &self.queue])?
         } else {
-            include_str!("../sql/reset.sql")
+            let sql = include_str!("../sql/reset.sql");
+            context.write(sql, &[&tenant, &self.group, &self.queue, &now_us])?
         };
-        let rows = context.write(sql, &[&context.tenant_uuid(), &self.group, &self.queue])?;
         let cursors = rows.iter().map(|row| row.try_get::<_, i64>("cursors"));
         Ok(JsonResponse::ok(&DeleteGroupResponse {
             success: true,
@@ -110,7 +113,7 @@ pub const EVERYWHERE: Doc = Doc::new(Tag::Groups, "Delete a group")
 pub const FROM_QUEUE: Doc = Doc::new(Tag::Groups, "Delete a group from a queue")
     .bounds(
         "One statement of at most 300 s over the group's cursors in the queue. \
-        Only requests to that queue wait.",
+        Pushes continue, and other requests to that queue wait.",
     )
     .query::<DeleteGroupParams>()
     .returns::<DeleteGroupResponse<'_>>();

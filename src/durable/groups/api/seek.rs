@@ -166,7 +166,7 @@ impl AdminOp for Seek {
 pub const QUEUE: Doc = Doc::new(Tag::Groups, "Seek in a queue")
     .bounds(
         "One statement of at most 300 s that writes a cursor per partition. \
-        Only requests to that queue wait.",
+        Pushes continue, and other requests to that queue wait.",
     )
     .note("Moves the cursors, ends leases and clears failure counts. Send exactly one field.")
     .body::<SeekBody>()

@@ -1,13 +1,15 @@
 -- Moves group $2 of tenant $1 back to its start position in queue $3, or in all queues if $3 is
 -- NULL, and returns the cursor count per queue. A partition without a cursor is already at the
 -- start position, since it was empty or absent when the group registered. `= ANY (ARRAY[x])` forces
--- an index lookup regardless of table statistics.
+-- an index lookup regardless of table statistics. Messages accepted after time $4 are never skipped.
 WITH moved AS (
   UPDATE queen.durable_cursor AS stored
   SET (committed, batch_end) = (
         SELECT start.new_offset, start.new_offset FROM (
           SELECT CASE consumer.mode WHEN 'all' THEN 0
-            ELSE queen.durable_offset_at(stored.partition_id, coalesce(consumer.from_us, consumer.created_us))
+            ELSE queen.durable_offset_at(
+              stored.partition_id, least(coalesce(consumer.from_us, consumer.created_us), $4::bigint + 1)
+            )
           END AS new_offset
         ) AS start
       ),

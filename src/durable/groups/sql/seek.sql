@@ -3,13 +3,15 @@
 -- range, or the end if both are NULL. Leases and retry counts are cleared. An unknown group is
 -- registered with id $7, unless no partition matches. Partitions in which expired messages may become
 -- pending get an expiry check of kind $8, which makes the engine examine them at time $9.
+-- Messages accepted after that time are never skipped.
 WITH target AS MATERIALIZED (
   SELECT part.id, part.queue_id, part.expired IS NOT NULL AS uses_expiry,
-         CASE WHEN $5::bigint IS NOT NULL THEN queen.durable_offset_at(part.id, $5::bigint)
+         CASE WHEN $5::bigint IS NOT NULL THEN queen.durable_offset_at(part.id, least($5::bigint, $9::bigint + 1))
          ELSE least(
            coalesce((
              SELECT segment.base_offset + segment.count FROM queen.durable_segment AS segment
-             WHERE segment.partition_id = part.id ORDER BY segment.base_offset DESC LIMIT 1
+             WHERE segment.partition_id = part.id AND segment.created_us <= $9
+             ORDER BY segment.base_offset DESC LIMIT 1
            ), 0),
            greatest($6::bigint, CASE WHEN $6::bigint IS NOT NULL THEN (
              SELECT segment.base_offset FROM queen.durable_segment AS segment

@@ -60,7 +60,7 @@ impl AdminOp for DeleteQueue {
 
 pub const DOC: Doc = Doc::new(Tag::Durable, "Delete a queue")
     .bounds(
-        "One statement of at most 300 s over the queue's partitions and groups, during which only \
-        requests to that queue wait. Messages are deleted in the background.",
+        "One statement over the queue's groups, during which only requests to that queue wait. \
+        Partitions and messages are deleted in the background.",
     )
     .returns::<DeleteQueueResponse<'_>>();

@@ -1,7 +1,7 @@
 //! `POST /api/v1/resources/queues/{queue}/purge`: discards a queue's messages for all groups.
 //!
-//! The messages are marked as expired in one statement, while the queue is locked. Their rows are
-//! left to retention, because they define the offsets and the dedup window.
+//! The messages are marked as expired in one statement, during which the queue only takes pushes.
+//! Their rows are left to retention, because they define the offsets and the dedup window.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -54,8 +54,11 @@ impl AdminOp for PurgeQueue {
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {
-        let rows = context
-            .write(include_str!("../sql/purge.sql"), &[&context.tenant_uuid(), &self.queue])?;
+        let now_us = context.now_us;
+        let rows = context.write(
+            include_str!("../sql/purge.sql"),
+            &[&context.tenant_uuid(), &self.queue, &now_us],
+        )?;
         let Some(row) = rows.first() else {
             let body = json!({"success": false, "error": "Queue not found", "code": "not_found"});
             return Ok(JsonResponse::new(404, &body));
@@ -67,7 +70,7 @@ impl AdminOp for PurgeQueue {
 pub const DOC: Doc = Doc::new(Tag::Durable, "Purge a queue")
     .bounds(
         "One statement of at most 300 s that writes a row per partition and a cursor per partition \
-        and group. Only requests to that queue wait.",
+        and group. Pushes continue, and other requests to that queue wait.",
     )
     .note("Discards all messages and ends their leases. Options, groups and dead letters are kept.")
     .returns::<PurgeQueueResponse>();

@@ -1,5 +1,5 @@
--- Marks every message of queue $2 of tenant $1 as expired, without applying `onExpired`, and moves all
--- groups to the end as a seek does. The mark also covers groups that are created or rewound later.
+-- Marks the messages that queue $2 of tenant $1 had at time $3 as expired, without applying `onExpired`,
+-- and moves all groups past them as a seek does. The mark also covers groups that are created or rewound later.
 -- Returns the number of messages that some group had not consumed, or no row if there is no queue.
 WITH owner AS (
   SELECT id FROM queen.durable_queue WHERE tenant = $1 AND name = $2
@@ -16,7 +16,7 @@ WITH owner AS (
   FROM queen.durable_partition AS part
   CROSS JOIN LATERAL (
     SELECT base_offset + count AS next_offset FROM queen.durable_segment
-    WHERE partition_id = part.id ORDER BY base_offset DESC LIMIT 1
+    WHERE partition_id = part.id AND created_us <= $3 ORDER BY base_offset DESC LIMIT 1
   ) AS newest
   WHERE part.queue_id = (TABLE owner)
 ), marked AS (

@@ -1,5 +1,6 @@
 -- Deletes up to rows_max rows that belonged to deleted queues, partitions, groups and stream queries,
--- and returns the count. A count below rows_max means that no unlocked work remains.
+-- and returns the count, or rows_max if it has added entries. A lower result means that no unlocked
+-- work remains.
 --
 -- durable_leftover is scanned once per call. Rescanning it for each entry would revisit the rows
 -- just deleted: 50 ms per 1,000 rows instead of 12.
@@ -9,6 +10,7 @@ DECLARE
   leftover record;
   removed integer;
   total integer := 0;
+  has_added boolean := false;
 BEGIN
   FOR leftover IN
     SELECT kind, id FROM queen.durable_leftover WHERE log_group = queen.log_group()
@@ -43,6 +45,18 @@ BEGIN
         ) AS chunk
       );
     WHEN 'queue' THEN
+      WITH deleted AS (
+        DELETE FROM queen.durable_partition WHERE ctid = ANY (ARRAY(
+          SELECT ctid FROM queen.durable_partition WHERE queue_id = leftover.id
+          ORDER BY queue_id, name LIMIT rows_max - total
+        ))
+        RETURNING id
+      ), added AS (
+        INSERT INTO queen.durable_leftover (kind, id) SELECT 'partition', id FROM deleted ON CONFLICT DO NOTHING
+      )
+      SELECT count(*) INTO removed FROM deleted;
+      total := total + removed;
+      has_added := has_added OR removed > 0;
       DELETE FROM queen.dead_letter WHERE queue_id = leftover.id AND id <= (
         SELECT max(chunk.id) FROM (
           SELECT id FROM queen.dead_letter WHERE queue_id = leftover.id
@@ -79,5 +93,5 @@ BEGIN
       total := total + 1;
     END IF;
   END LOOP;
-  RETURN total;
+  RETURN CASE WHEN has_added THEN rows_max ELSE total END;
 END $$;

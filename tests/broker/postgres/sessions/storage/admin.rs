@@ -23,7 +23,7 @@ fn run(storage: &mut Storage, tenant: TenantId, command: Result<Command, ApiErro
     let mut context = AdminContext {
         store: storage,
         tenant,
-        now_us: START_US,
+        now_us: 2 * START_US,
         new_id: Some(1_000_000),
         cancellation: &Cancellation::default(),
     };

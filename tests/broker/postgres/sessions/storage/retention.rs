@@ -162,6 +162,8 @@ fn sweep_removes_only_the_deleted_queue() {
 fn concurrent_deletes_hide_nothing_from_the_sweep() {
     let (mut fixture, _) = Fixture::aged(1);
     delete_queue(&mut fixture.storage);
+    // The first step removes the partition, and leaves its segments to the next.
+    sweep(&mut fixture.storage, 4);
     let mut other = fixture.database.client();
     other.batch_execute("BEGIN; DELETE FROM queen.durable_segment WHERE base_offset < 4").unwrap();
     std::thread::scope(|scope| {

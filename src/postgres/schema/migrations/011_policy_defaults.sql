@@ -1,0 +1,104 @@
+-- Lets a policy set default options of durable queues, and leaves the partitions of a deleted queue
+-- to the background sweep.
+
+ALTER TABLE queen.policy
+  ADD COLUMN lease_s integer CHECK (lease_s BETWEEN 1 AND 315360000),
+  ADD COLUMN retry_limit integer CHECK (retry_limit BETWEEN 0 AND 1000000),
+  ADD COLUMN retry_delay_ms integer CHECK (retry_delay_ms BETWEEN 0 AND 86400000),
+  ADD COLUMN max_deliveries integer CHECK (max_deliveries BETWEEN 0 AND 1000000),
+  ADD COLUMN dedup_window_s integer CHECK (dedup_window_s BETWEEN 0 AND 315360000),
+  ADD COLUMN retention_s integer CHECK (retention_s BETWEEN 0 AND 315360000);
+
+COMMENT ON TABLE queen.policy IS 'Queue options by name pattern. Brokers apply changes within a second.';
+
+CREATE OR REPLACE FUNCTION queen.sweep_leftovers(rows_max integer) RETURNS integer
+LANGUAGE plpgsql AS $$
+DECLARE
+  leftover record;
+  removed integer;
+  total integer := 0;
+  has_added boolean := false;
+BEGIN
+  FOR leftover IN
+    SELECT kind, id FROM queen.durable_leftover WHERE log_group = queen.log_group()
+    ORDER BY kind, id LIMIT rows_max FOR UPDATE SKIP LOCKED
+  LOOP
+    EXIT WHEN total >= rows_max;
+    CASE leftover.kind
+    WHEN 'check' THEN
+      -- The engine deletes checks that are due. Waiting for its commit could cause a deadlock.
+      DELETE FROM queen.expiry_check WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM queen.expiry_check WHERE queue_id = leftover.id AND queue_id <> 0
+        ORDER BY queue_id, due_us LIMIT rows_max - total FOR UPDATE SKIP LOCKED
+      ));
+    WHEN 'group' THEN
+      DELETE FROM queen.durable_cursor WHERE group_id = leftover.id AND partition_id <= (
+        SELECT max(chunk.partition_id) FROM (
+          SELECT partition_id FROM queen.durable_cursor WHERE group_id = leftover.id
+          ORDER BY partition_id LIMIT rows_max - total
+        ) AS chunk
+      );
+    WHEN 'partition' THEN
+      DELETE FROM queen.stream_state WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM queen.stream_state WHERE partition_id = leftover.id AND query_id <> 0
+        LIMIT rows_max - total
+      ));
+      GET DIAGNOSTICS removed = ROW_COUNT;
+      total := total + removed;
+      DELETE FROM queen.durable_segment WHERE partition_id = leftover.id AND base_offset <= (
+        SELECT max(chunk.base_offset) FROM (
+          SELECT base_offset FROM queen.durable_segment WHERE partition_id = leftover.id
+          ORDER BY base_offset LIMIT rows_max - total
+        ) AS chunk
+      );
+    WHEN 'queue' THEN
+      WITH deleted AS (
+        DELETE FROM queen.durable_partition WHERE ctid = ANY (ARRAY(
+          SELECT ctid FROM queen.durable_partition WHERE queue_id = leftover.id
+          ORDER BY queue_id, name LIMIT rows_max - total
+        ))
+        RETURNING id
+      ), added AS (
+        INSERT INTO queen.durable_leftover (kind, id) SELECT 'partition', id FROM deleted ON CONFLICT DO NOTHING
+      )
+      SELECT count(*) INTO removed FROM deleted;
+      total := total + removed;
+      has_added := has_added OR removed > 0;
+      DELETE FROM queen.dead_letter WHERE queue_id = leftover.id AND id <= (
+        SELECT max(chunk.id) FROM (
+          SELECT id FROM queen.dead_letter WHERE queue_id = leftover.id
+          ORDER BY id LIMIT rows_max - total
+        ) AS chunk
+      );
+    WHEN 'stream_query' THEN
+      DELETE FROM queen.stream_state WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM queen.stream_state WHERE query_id = leftover.id
+        ORDER BY query_id, partition_id, key LIMIT rows_max - total
+      ));
+    WHEN 'trace' THEN
+      DELETE FROM queen.trace WHERE queue_id = leftover.id AND id <= (
+        SELECT max(chunk.id) FROM (
+          SELECT id FROM queen.trace WHERE queue_id = leftover.id
+          ORDER BY id LIMIT rows_max - total
+        ) AS chunk
+      );
+    WHEN 'trace_name' THEN
+      DELETE FROM queen.trace_name WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM queen.trace_name WHERE queue_id = leftover.id
+        ORDER BY queue_id, trace_id LIMIT rows_max - total
+      ));
+    END CASE;
+    GET DIAGNOSTICS removed = ROW_COUNT;
+    total := total + removed;
+    -- Staying under the limit normally means that the entry is finished. Segments are rechecked
+    -- because retention may have deleted some of the selected rows concurrently.
+    IF total < rows_max AND NOT (leftover.kind = 'partition' AND EXISTS (
+      SELECT FROM queen.durable_segment WHERE partition_id = leftover.id
+    )) THEN
+      DELETE FROM queen.durable_leftover
+      WHERE log_group = queen.log_group() AND kind = leftover.kind AND id = leftover.id;
+      total := total + 1;
+    END IF;
+  END LOOP;
+  RETURN CASE WHEN has_added THEN rows_max ELSE total END;
+END $$;

@@ -185,7 +185,7 @@ fn with_host<T>(action: impl FnOnce(&Host<'_>) -> T) -> CliResult<T> {
 fn load_config(arguments: impl Iterator<Item = OsString>) -> CliResult<Config> {
     match with_host(|host| Config::load(arguments, |name| env::var_os(name), host))? {
         Ok(mut config) => {
-            config.warn_about_unknown_variables(env::vars_os().map(|(name, _)| name));
+            config.warn_about_unknown_variables(env::vars_os());
             Ok(config)
         }
         Err(ConfigError::Help(text)) => {

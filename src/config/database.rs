@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::Host;
-use super::parse::Loader;
+use super::parse::{Loader, group_names};
 use super::secret::EncryptionKey;
-use super::settings::{PostgresArgs, Settings, TenancyArgs};
+use super::settings::{DurableArgs, PostgresArgs, Settings, StateArgs, TenancyArgs};
 use queen_types::{ConnectSettings, LogGroups, StateLimits, TimerLimits};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,6 +114,8 @@ impl Loader {
         if !settings.durable.durable {
             pg_settings.insert(0, "DATABASE_URL");
             self.warn_ignored("QUEEN_DURABLE is off", &pg_settings);
+            let unused = [group_names::<DurableArgs>(), group_names::<StateArgs>()].concat();
+            self.ignore_invalid("QUEEN_DURABLE is off", &unused);
             return disabled("QUEEN_DURABLE is off; turn it on to enable durable queues");
         }
         if let Some(url) = &settings.postgres.database_url {
@@ -124,6 +126,14 @@ impl Loader {
             });
         }
         if SERVER_SETTINGS.iter().any(|name| self.is_set(name)) {
+            if self.is_set("PG_SSLMODE") {
+                self.ignore_invalid(
+                    "PG_SSLMODE is set",
+                    &["PG_USE_SSL", "PG_SSL_REJECT_UNAUTHORIZED"],
+                );
+            } else if !settings.postgres.pg_use_ssl {
+                self.ignore_invalid("PG_USE_SSL is off", &["PG_SSL_REJECT_UNAUTHORIZED"]);
+            }
             return DatabaseChoice::Server(server_settings(&settings.postgres));
         }
         self.warn_ignored("no external server is configured", &TLS_SETTINGS);
@@ -354,6 +364,18 @@ mod tests {
     }
 
     #[test]
+    fn service_link_counts_as_unset() {
+        for link in ["tcp://10.96.0.7:5432", "tcp://[fd00::7]:5432"] {
+            let config = load(&[("PG_PORT", link)], true);
+            assert_eq!(config.durable.choice, DatabaseChoice::Embedded);
+            assert!(config.warnings[0].contains("enableServiceLinks: false"));
+            assert_eq!(server(load(&[("PG_PORT", link), ("PG_HOST", "pg")], true)).port, None);
+        }
+        // Kubernetes never writes a host name, so an operator has set this one.
+        assert_eq!(errors(&[("PG_PORT", "tcp://db:5432")], true).len(), 1);
+    }
+
+    #[test]
     fn passwords_are_never_printed() {
         let secrets = [("DATABASE_URL", "postgres://a:hunter2@h/d"), ("PG_PASSWORD", "hunter2")];
         let config = load(&secrets, true);
@@ -363,7 +385,7 @@ mod tests {
         let config = load(&off, true);
         assert!(!format!("{config:?}").contains("hunter2"));
         let invalid =
-            [&secrets[..], &[("PG_PORT", "0"), ("PG_SSLMODE", "no"), ("QUEEN_DURABLE", "?")]]
+            [&secrets[1..], &[("PG_PORT", "0"), ("PG_SSLMODE", "no"), ("QUEEN_DURABLE", "?")]]
                 .concat();
         let found = errors(&invalid, true);
         assert_eq!(found.len(), 3, "{found:?}");

@@ -64,10 +64,12 @@ impl JwtConfig {
 impl Loader {
     /// Returns `None` if authentication is disabled or the key is missing.
     pub(super) fn jwt(&mut self, args: &JwtArgs, tenancy: bool) -> Option<JwtConfig> {
-        let skip_paths = self.skip_paths(args.jwt_skip_paths.as_deref().unwrap_or_default());
         if !args.jwt_enabled {
             self.warn_ignored("JWT_ENABLED is off", &JWT_SETTINGS);
             return None;
+        }
+        if !tenancy {
+            self.ignore_invalid("QUEEN_TENANCY_HEADER is off", &["JWT_TRUST_TENANT_HEADER"]);
         }
         let algorithm = match args.jwt_algorithm.as_str() {
             _ if args.jwt_jwks_url.is_some() && !self.is_set("JWT_ALGORITHM") => Algorithm::RS256,
@@ -79,7 +81,7 @@ impl Loader {
             issuer: args.jwt_issuer.clone(),
             audience: args.jwt_audience.clone(),
             clock_skew: Duration::from_secs(args.jwt_clock_skew),
-            skip_paths,
+            skip_paths: self.skip_paths(args.jwt_skip_paths.as_deref().unwrap_or_default()),
             role_claims: [args.jwt_roles_claim.clone(), args.jwt_roles_array_claim.clone()],
             tenant_claim: args.jwt_tenant_claim.clone(),
             requires_tenant: tenancy && !args.jwt_trust_tenant_header,

@@ -85,7 +85,8 @@ impl Config {
         let mut loader = Loader::default();
         let settings = loader.parse(&flags, &environment, &host.cgroup);
         let config = loader.config(&settings, host);
-        if loader.errors.is_empty() { Ok(config) } else { Err(ConfigError::Invalid(loader.errors)) }
+        let errors = loader.into_errors();
+        if errors.is_empty() { Ok(config) } else { Err(ConfigError::Invalid(errors)) }
     }
 }
 
@@ -524,6 +525,36 @@ pub(super) mod tests {
         ] {
             assert!(errors.iter().any(|error| error.starts_with(part)), "{part}");
         }
+    }
+
+    #[test]
+    fn validates_only_settings_in_use() {
+        const JWT: (&str, &str) = ("JWT_ENABLED", "on");
+        const KEY: (&str, &str) = ("JWT_SECRET", "a secret of more than thirty-two bytes");
+        const HOST: (&str, &str) = ("PG_HOST", "db");
+        const OFF: (&str, &str) = ("QUEEN_DURABLE", "off");
+        const JWKS: (&str, &str) = ("JWT_JWKS_URL", "https://id.example");
+        for (name, unused, used) in [
+            ("PG_PORT", &[("DATABASE_URL", "x")][..], &[][..]),
+            ("PG_PORT", &[OFF], &[HOST]),
+            ("PG_SSLMODE", &[], &[HOST]),
+            ("PG_USE_SSL", &[HOST, ("PG_SSLMODE", "require")], &[HOST]),
+            ("PG_SSL_REJECT_UNAUTHORIZED", &[HOST], &[HOST, ("PG_USE_SSL", "on")]),
+            ("QUEEN_ENCRYPTION_KEY", &[OFF], &[]),
+            ("QUEEN_KV_MAX_ROWS", &[OFF], &[]),
+            ("QUEEN_EPHEMERAL_BURST", &[], &[("QUEEN_EPHEMERAL_RATE", "1")]),
+            ("JWT_ALGORITHM", &[], &[JWT, KEY]),
+            ("JWT_SKIP_PATHS", &[], &[JWT, KEY]),
+            ("JWT_JWKS_REFRESH_S", &[JWT, KEY], &[JWT, JWKS]),
+            ("JWT_TRUST_TENANT_HEADER", &[JWT, KEY], &[JWT, KEY, ("QUEEN_TENANCY_HEADER", "on")]),
+        ] {
+            let invalid = [(name, "?")];
+            let warnings = load(&[], &[unused, &invalid].concat()).expect(name).warnings;
+            assert!(warnings.concat().contains(&format!("{name} is ignored")), "{warnings:?}");
+            let errors = errors(&[], &[used, &invalid].concat());
+            assert!(errors[0].starts_with(name), "{errors:?}");
+        }
+        assert_eq!(errors(&[], &[("JWT_ENABLED", "?"), ("QUEEN_DURABLE", "?")]).len(), 2);
     }
 
     #[test]

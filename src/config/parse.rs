@@ -5,13 +5,14 @@
 
 use std::collections::HashMap;
 use std::error::Error as _;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
+use clap::{Arg, ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 
 use super::CgroupLimits;
 use super::settings::{ENV_ALIASES, Settings};
+use super::variables::{is_service_link, service_link_warning};
 
 /// Accumulates errors and warnings while the configuration is built.
 #[derive(Default)]
@@ -19,6 +20,8 @@ pub(super) struct Loader {
     /// Maps each explicitly set setting, by variable name, to the flag, variable or alias that set
     /// it.
     sources: HashMap<String, String>,
+    /// The variable name and error of each invalid value. It is dropped if the setting is unused.
+    invalid_values: Vec<(String, String)>,
     pub(super) errors: Vec<String>,
     pub(super) warnings: Vec<String>,
 }
@@ -45,18 +48,14 @@ impl Loader {
                 }
                 continue;
             };
-            let value = if is_secret(arg) { &value } else { value.trim() };
-            match validate(arg, value) {
-                Ok(()) => valid_args.push(format!("{}={value}", flag_name(arg))),
-                Err(expected) if is_secret(arg) => {
-                    self.errors.push(format!("{source} must be {expected}"))
-                }
+            let name = env_names(arg)[0].to_owned();
+            match to_argument(arg, &value) {
+                Ok(argument) => valid_args.push(argument),
                 Err(expected) => {
-                    let excerpt: String = value.chars().take(80).collect();
-                    self.errors.push(format!("{source} must be {expected}, not {excerpt:?}"));
+                    self.invalid_values.push((name.clone(), format!("{source} must be {expected}")))
                 }
             }
-            self.sources.insert(env_names(arg)[0].to_owned(), source);
+            self.sources.insert(name, source);
         }
         if !lowered.is_empty() {
             self.warnings.push(format!(
@@ -76,17 +75,20 @@ impl Loader {
         &mut self,
         arg: &Arg,
         env: &impl Fn(&str) -> Option<OsString>,
-    ) -> Option<(String, String)> {
+    ) -> Option<(String, OsString)> {
         let mut found = None;
         for name in env_names(arg) {
-            match (env(name).unwrap_or_default().into_string(), &found) {
-                (Err(_), _) => self.errors.push(format!("{name} must be UTF-8")),
-                (Ok(value), _) if value.trim().is_empty() => {}
-                (Ok(value), None) => found = Some((name.to_owned(), value)),
-                (Ok(value), Some((primary, used))) if value != *used => {
+            let value = env(name).unwrap_or_default();
+            match &found {
+                _ if value.to_string_lossy().trim().is_empty() => {}
+                _ if is_service_link(name, &value) => {
+                    self.warnings.push(service_link_warning(name))
+                }
+                None => found = Some((name.to_owned(), value)),
+                Some((primary, used)) if value != *used => {
                     self.warnings.push(format!("{name} is ignored because {primary} is set"));
                 }
-                (Ok(_), Some(_)) => {}
+                Some(_) => {}
             }
         }
         found
@@ -102,12 +104,40 @@ impl Loader {
         self.sources.get(name).map_or(name, String::as_str)
     }
 
-    /// Adds one warning that lists those of `names` that are set.
+    /// Marks settings as unused, so that their values may be invalid. Adds one warning that lists
+    /// those that are set.
     pub(super) fn warn_ignored(&mut self, reason: &str, names: &[&str]) {
+        self.invalid_values.retain(|(name, _)| !names.contains(&name.as_str()));
         let ignored: Vec<&str> = names.iter().copied().filter(|name| self.is_set(name)).collect();
         if !ignored.is_empty() {
             let verb = if ignored.len() == 1 { "is" } else { "are" };
             self.warnings.push(format!("{reason}: {} {verb} ignored", ignored.join(", ")));
+        }
+    }
+
+    /// Like [`Loader::warn_ignored`], but warns only about the settings with invalid values.
+    pub(super) fn ignore_invalid(&mut self, reason: &str, names: &[impl AsRef<str>]) {
+        let is_invalid = |name: &&str| self.invalid_values.iter().any(|(other, _)| other == name);
+        let invalid = Vec::from_iter(names.iter().map(AsRef::as_ref).filter(is_invalid));
+        self.warn_ignored(reason, &invalid);
+    }
+
+    /// Returns the invalid values of the settings in use, followed by the other errors.
+    pub(super) fn into_errors(self) -> Vec<String> {
+        self.invalid_values.into_iter().map(|(_, error)| error).chain(self.errors).collect()
+    }
+}
+
+/// Returns `--flag=value` if the value is valid. The error completes "NAME must be ...".
+fn to_argument(arg: &Arg, value: &OsStr) -> Result<String, String> {
+    let value = value.to_str().ok_or("UTF-8")?;
+    let value = if is_secret(arg) { value } else { value.trim() };
+    match validate(arg, value) {
+        Ok(()) => Ok(format!("{}={value}", flag_name(arg))),
+        Err(expected) if is_secret(arg) => Err(expected),
+        Err(expected) => {
+            let excerpt: String = value.chars().take(80).collect();
+            Err(format!("{expected}, not {excerpt:?}"))
         }
     }
 }
@@ -116,12 +146,12 @@ fn numeric_default(arg: &Arg) -> Option<u64> {
     arg.get_default_values().first()?.to_str()?.parse().ok()
 }
 
-fn read_flag(arg: &Arg, flags: &ArgMatches) -> Option<(String, String)> {
+fn read_flag(arg: &Arg, flags: &ArgMatches) -> Option<(String, OsString)> {
     let id = arg.get_id().as_str();
     if is_secret(arg) || flags.value_source(id) != Some(ValueSource::CommandLine) {
         return None;
     }
-    Some((flag_name(arg), flags.get_one::<String>(id)?.clone()))
+    Some((flag_name(arg), flags.get_one::<String>(id)?.into()))
 }
 
 /// Runs the setting's value parser. The error describes the accepted values.
@@ -146,6 +176,12 @@ pub(super) fn env_names(arg: &Arg) -> Vec<&str> {
     let name = arg.get_env().and_then(|name| name.to_str()).expect("every setting declares `env`");
     let aliases = ENV_ALIASES.iter().filter(|(primary, _)| *primary == name);
     [name].into_iter().chain(aliases.map(|(_, alias)| *alias)).collect()
+}
+
+/// The environment variables of one group of settings, without aliases.
+pub(super) fn group_names<Group: Args>() -> Vec<String> {
+    let command = Group::augment_args(Command::new("queen"));
+    command.get_arguments().map(|arg| env_names(arg)[0].to_owned()).collect()
 }
 
 /// Names of all environment variables that the broker reads, including aliases.

@@ -1,31 +1,53 @@
 //! Warns about environment variables that look like settings but are not, such as misspellings. The
 //! entry point calls this after loading the configuration, and startup logs the warnings.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::net::SocketAddr;
 
 use super::Config;
 use super::parse::setting_names;
 use queen_types::closest_name;
 
-/// Prefixes that belong to clients, test scripts and Kubernetes service links.
-const FOREIGN_PREFIXES: &[&str] = &[
-    "QUEEN_URL",
-    "QUEEN_TOKEN",
-    "QUEEN_TENANT",
-    "QUEEN_SDK_",
-    "QUEEN_BROKER",
-    "QUEEN_TEST_",
-    "QUEEN_SERVICE_",
-    "QUEEN_PORT_",
-];
+/// Prefixes that belong to clients and test scripts.
+const FOREIGN_PREFIXES: &[&str] =
+    &["QUEEN_URL", "QUEEN_TOKEN", "QUEEN_TENANT", "QUEEN_SDK_", "QUEEN_BROKER", "QUEEN_TEST_"];
+
+/// Whether this is the variable `SERVICE_PORT=tcp://ADDRESS:PORT`, which Kubernetes sets for every
+/// service in a pod's namespace.
+pub(super) fn is_service_link(name: &str, value: &OsStr) -> bool {
+    let url = value.to_str().and_then(|value| value.split_once("://"));
+    name.ends_with("_PORT")
+        && url.is_some_and(|(protocol, address)| {
+            ["tcp", "udp", "sctp"].contains(&protocol) && address.parse::<SocketAddr>().is_ok()
+        })
+}
+
+pub(super) fn service_link_warning(name: &str) -> String {
+    format!(
+        "{name} is a Kubernetes service link and is ignored; set `enableServiceLinks: false` in \
+         the pod's spec"
+    )
+}
 
 impl Config {
     /// Adds a warning for each variable that has one of our prefixes or resembles a setting, but
     /// has no effect.
-    pub fn warn_about_unknown_variables(&mut self, names: impl Iterator<Item = OsString>) {
+    pub fn warn_about_unknown_variables(
+        &mut self,
+        variables: impl Iterator<Item = (OsString, OsString)>,
+    ) {
         let settings = setting_names();
-        for name in names.filter_map(|name| name.into_string().ok()) {
+        let variables = Vec::from_iter(
+            variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value))),
+        );
+        // Each link comes with more variables, which need no warnings of their own.
+        let links = variables.iter().filter(|(name, value)| is_service_link(name, value));
+        let link_prefixes = Vec::from_iter(links.flat_map(|(name, _)| {
+            [format!("{name}_"), format!("{}_SERVICE_", name.trim_end_matches("_PORT"))]
+        }));
+        for (name, value) in variables {
             if settings.contains(&name)
+                || link_prefixes.iter().any(|prefix| name.starts_with(prefix))
                 || FOREIGN_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
             {
                 continue;
@@ -38,7 +60,32 @@ impl Config {
                 }
                 _ => continue,
             };
-            self.warnings.push(format!("{name} is not a setting and is ignored; {advice}"));
+            self.warnings.push(if is_service_link(&name, &value) {
+                service_link_warning(&name)
+            } else {
+                format!("{name} is not a setting and is ignored; {advice}")
+            });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warns_once_for_each_service_link() {
+        let variables = [
+            ("QUEEN_PORT", "tcp://10.96.0.7:6632"),
+            ("QUEEN_SERVICE_HOST", "10.96.0.7"),
+            ("QUEEN_DB_PORT", "tcp://10.96.0.8:5432"),
+            ("QUEEN_DB_PORT_5432_TCP_PORT", "5432"),
+            ("QUEEN_DB_SERVICE_PORT", "5432"),
+            ("KUBERNETES_PORT", "tcp://10.96.0.1:443"),
+        ];
+        let mut config = Config::default();
+        let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
+        config.warn_about_unknown_variables(variables);
+        assert_eq!(config.warnings, ["QUEEN_PORT", "QUEEN_DB_PORT"].map(service_link_warning));
     }
 }

@@ -8,6 +8,7 @@ source tests/support/steps.sh
 
 cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt
 require_programs curl python3 node:nodejs npm pgbouncer
+compgen -G '/usr/lib/*/libnss_wrapper.so' >/dev/null || apt_install libnss-wrapper
 python3 -c 'import venv, ensurepip' 2>/dev/null || apt_install python3-venv
 venv=$PWD/tests/clients/.venv
 if ! "$venv/bin/python" -c 'import queen' 2>/dev/null; then

@@ -3,8 +3,8 @@
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, Write};
 use std::ops::ControlFlow;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -14,11 +14,12 @@ use rustix::event::PollFlags;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
+use super::backup_tools::InstalledTools;
 use super::signals::Signals;
 use super::{CliError, CliResult, output};
 use queen_config::{Config, DatabaseChoice};
 use queen_postgres::{
-    ConnectOptions, EmbeddedError, EmbeddedPostgres, address_in, choose_installation, lacks_cluster,
+    ClientTools, ConnectOptions, EmbeddedError, EmbeddedPostgres, address_in, lacks_cluster,
 };
 use queen_server::startup::{connect_options, embedded_config};
 
@@ -30,6 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const ADVANCE_IDS_SQL: &str = "SELECT queen.advance_ids()";
 /// The first bytes of a dump.
 const DUMP_MAGIC: &[u8] = b"PGDMP";
+/// The major version that added `transaction_timeout`, which its `pg_restore` always sets.
+const TRANSACTION_TIMEOUT_VERSION: u32 = 17;
 
 /// Dumps the `queen` schema to `<path>.partial`, and renames that to `path` once it is complete and
 /// on disk.
@@ -39,7 +42,9 @@ pub(super) fn backup(config: &Config, path: &Path) -> CliResult {
         Err(_) => Ok(()),
     };
     check_unused()?;
+    let installed = InstalledTools::find(config)?;
     let database = Database::open(config, false)?;
+    let tools = installed.for_backup(database.version(installed.newest())?)?;
     let mut partial = std::path::absolute(path)?;
     partial.as_mut_os_string().push(".partial");
     let cannot_create =
@@ -56,7 +61,8 @@ pub(super) fn backup(config: &Config, path: &Path) -> CliResult {
     let dump = || -> CliResult {
         let arguments = ["--format=custom", "--schema=queen", "--exclude-table-data=queen.broker"];
         let progress = output::progress("{spinner} {bytes} written, {elapsed}", 0);
-        let tool = Tool::spawn(database.command("pg_dump", &arguments).stdout(file.try_clone()?))?;
+        let tool =
+            Tool::spawn(database.command(tools, "pg_dump", &arguments).stdout(file.try_clone()?))?;
         tool.wait(&database.signals, || progress.set_position(position(&file)))?;
         file.sync_all()?;
         check_unused()?;
@@ -97,20 +103,30 @@ fn open_locked(path: &Path) -> io::Result<File> {
 pub(super) fn restore(config: &Config, path: &Path) -> CliResult {
     let file = File::open(path)
         .map_err(|error| failed(format!("cannot open {}: {error}", path.display())))?;
+    let installed = InstalledTools::find(config)?;
     let database = Database::open(config, true)?;
+    let server_version = database.version(installed.newest())?;
+    let tools = installed.for_restore(server_version, dump_format(&file))?;
     let progress =
         output::progress("{wide_bar} {bytes}/{total_bytes}, {elapsed}", file.metadata()?.len());
     let tick = || progress.set_position(position(&file));
     let (reader, mut script) = io::pipe()?;
     script.write_all(b"BEGIN;\n")?;
     let arguments = ["--no-psqlrc", "--set=ON_ERROR_STOP=on", "--file=-"];
-    let psql = Tool::spawn(database.command("psql", &arguments).stdin(reader))?;
+    let psql = Tool::spawn(database.command(tools, "psql", &arguments).stdin(reader))?;
     let write_script = || -> CliResult {
         // The script starts with CREATE SCHEMA, so it cannot change existing data.
         let arguments = ["--no-owner", "--no-privileges", "--file=-"];
-        let mut command = database.command("pg_restore", &arguments);
-        command.stdin(file.try_clone()?).stdout(script.try_clone()?);
-        Tool::spawn(&mut command)?.wait(&database.signals, tick)?;
+        let mut output = script.try_clone()?;
+        let needs_filter =
+            (server_version + 1..=tools.version).contains(&TRANSACTION_TIMEOUT_VERSION);
+        let filter = needs_filter.then(|| omit_transaction_timeout(&mut output)).transpose()?;
+        let mut command = database.command(tools, "pg_restore", &arguments);
+        let pg_restore = Tool::spawn(command.stdin(file.try_clone()?).stdout(output))?;
+        // The filter ends only when every copy of its input is closed.
+        drop(command);
+        pg_restore.wait(&database.signals, tick)?;
+        filter.map_or(Ok(()), |filter| filter.wait(&database.signals, tick))?;
         database.signals.wait_until_ready(&script, PollFlags::OUT)?;
         Ok((&script).write_all(format!("{ADVANCE_IDS_SQL};\nCOMMIT;\n").as_bytes())?)
     };
@@ -129,6 +145,22 @@ pub(super) fn restore(config: &Config, path: &Path) -> CliResult {
     }
 }
 
+/// Returns the minor version of a dump's format, or `None` if `file` is a pipe or not a dump.
+fn dump_format(file: &File) -> Option<u8> {
+    let mut header = [0; DUMP_MAGIC.len() + 2];
+    file.read_exact_at(&mut header, 0).ok()?;
+    header.strip_prefix(DUMP_MAGIC).map(|version| version[1])
+}
+
+/// Puts a filter in front of `script` that removes a setting that older servers reject from the
+/// script's preamble.
+fn omit_transaction_timeout(script: &mut io::PipeWriter) -> CliResult<Tool> {
+    let (input, writer) = io::pipe()?;
+    let mut sed = Command::new("sed");
+    sed.arg("1,/^CREATE /{/^SET transaction_timeout = 0;$/d;}").env("LC_ALL", "C");
+    Tool::spawn(sed.stdin(input).stdout(std::mem::replace(script, writer)).stderr(Stdio::piped()))
+}
+
 /// Returns the bytes read or written by the child process, which shares this file's offset.
 fn position(mut file: &File) -> u64 {
     file.stream_position().unwrap_or(0)
@@ -138,11 +170,9 @@ fn failed(error: impl ToString) -> CliError {
     CliError::Failed(error.to_string())
 }
 
-/// The database to back up or restore, and the PostgreSQL client tools to use on it.
+/// The database to back up or restore.
 struct Database {
     options: ConnectOptions,
-    /// Directory of the client tools; empty to search the `PATH`.
-    bin_dir: PathBuf,
     /// `None` for an external server, or an embedded one that a running broker manages.
     _server: Option<TemporaryServer>,
     signals: Signals,
@@ -162,19 +192,14 @@ impl Database {
             }
             DatabaseChoice::Embedded => embedded_config(config)?,
             DatabaseChoice::Server(settings) => {
-                let bin_dir = config.durable.pg_bin_dir.clone().unwrap_or_default();
                 return Ok(Database {
                     options: connect_options(settings)?,
-                    bin_dir,
                     _server: None,
                     signals,
                 });
             }
         };
         let data_dir = embedded.data_dir.clone();
-        // Tools of another major version may reject the server, or send settings that it lacks.
-        let installation = choose_installation(&data_dir, &embedded.installations);
-        let bin_dir = installation.map_err(failed)?.dir().to_owned();
         let missing = || {
             failed(format!(
                 "no database in {}; set QUEEN_DATA_DIR or DATABASE_URL",
@@ -201,11 +226,24 @@ impl Database {
                 .map_err(failed)?;
         }
         let options = ConnectOptions::for_embedded(&address_in(&data_dir).ok_or_else(missing)?);
-        Ok(Database { options, bin_dir, _server: server, signals })
+        Ok(Database { options, _server: server, signals })
     }
 
-    fn command(&self, tool: &str, arguments: &[&str]) -> Command {
-        let mut command = Command::new(self.bin_dir.join(tool));
+    /// Queries the server's major version, which `psql` of any version can do.
+    fn version(&self, tools: &ClientTools) -> CliResult<u32> {
+        let arguments = ["--no-psqlrc", "--tuples-only", "--command=SHOW server_version_num"];
+        let (output, writer) = io::pipe()?;
+        let psql = Tool::spawn(self.command(tools, "psql", &arguments).stdout(writer))?;
+        psql.wait(&self.signals, || ())?;
+        let text = io::read_to_string(output)?;
+        match text.trim().parse::<u32>() {
+            Ok(number) => Ok(number / 10_000),
+            Err(_) => Err(failed(format!("psql printed {text:?} instead of the server's version"))),
+        }
+    }
+
+    fn command(&self, tools: &ClientTools, tool: &str, arguments: &[&str]) -> Command {
+        let mut command = Command::new(tools.dir.join(tool));
         command
             .arg("--no-password")
             .args(arguments)
@@ -217,7 +255,7 @@ impl Database {
     }
 }
 
-/// A running PostgreSQL client tool.
+/// A running child process.
 struct Tool {
     process: Child,
     /// Collects its standard error.
@@ -228,7 +266,7 @@ impl Tool {
     fn spawn(command: &mut Command) -> CliResult<Tool> {
         let mut process = command.spawn().map_err(|error| {
             let name = command.get_program().display();
-            failed(format!("cannot run {name}: {error}; install the PostgreSQL client tools"))
+            failed(format!("cannot run {name}: {error}"))
         })?;
         let mut stderr = process.stderr.take().expect("piped");
         let errors = thread::spawn(move || {

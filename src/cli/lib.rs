@@ -6,6 +6,7 @@ mod activity;
 mod admin;
 mod args;
 mod backup;
+mod backup_tools;
 mod bench;
 mod client;
 mod connections;

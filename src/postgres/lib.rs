@@ -24,8 +24,9 @@ pub use availability::{ActiveEndpoint, ConnectionHealth, ConnectionStatus};
 pub use availability::{Backoff, EndpointState};
 pub use connection::CANCEL_TIMEOUT_MS;
 pub use embedded::{
-    Address, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, Progress, Started,
-    Stopped, address_in, choose_installation, default_data_dir, find_installations, lacks_cluster,
+    Address, ClientTools, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, Progress,
+    Started, Stopped, address_in, default_data_dir, find_client_tools, find_installations,
+    lacks_cluster,
 };
 pub use error::DbError;
 pub use options::ConnectOptions;

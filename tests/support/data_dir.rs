@@ -50,6 +50,14 @@ pub fn installations() -> Vec<Installation> {
     found
 }
 
+/// Creates an executable shell script. A child process writes it, because a concurrent test's child
+/// could inherit a descriptor of this process, and running the script would then fail with ETXTBSY.
+pub fn write_script(path: &Path, script: &str) {
+    let mut writer = Command::new("sh");
+    writer.args(["-c", r#"printf '#!/bin/sh\n%s\n' "$0" >"$1" && chmod 755 "$1""#, script]);
+    assert!(writer.arg(path).status().expect("run sh").success());
+}
+
 /// A data directory inside a temporary root. Dropping it stops any server using it and removes the
 /// root.
 #[derive(Debug)]

@@ -146,6 +146,9 @@ impl Engine {
             {
                 self.report(StartupEvent::DataDirUnusable(err));
             }
+            ConnectError::Embedded(err @ EmbeddedError::UnknownUser { .. }) => {
+                self.report(StartupEvent::DataDirUnusable(err));
+            }
             ConnectError::Embedded(_) => self.report(StartupEvent::EmbeddedFailed),
             ConnectError::Database(DbError::Incompatible { reason }) => {
                 self.report(StartupEvent::Incompatible(reason))

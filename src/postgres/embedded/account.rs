@@ -65,6 +65,12 @@ impl Account {
         command
     }
 
+    /// Returns a passwd(5) line for this user, if `/etc/passwd` has none.
+    pub(super) fn missing_passwd_entry(&self) -> Option<String> {
+        let Account { name, uid, gid, .. } = self;
+        (*name == uid.to_string()).then(|| format!("queen:x:{uid}:{gid}::/:/bin/false\n"))
+    }
+
     pub(super) fn spawn_error(&self, program: &Path, err: std::io::Error) -> EmbeddedError {
         EmbeddedError::SpawnFailed { program: program.to_owned(), account: self.name.clone(), err }
     }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader, PipeReader};
 use std::path::Path;
-use std::process::Child;
+use std::process::{Child, Command};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::Instant;
@@ -21,6 +21,9 @@ use super::server_log::{mentions_full_disk, summarize_errors};
 use super::settings;
 use super::{CLEANUP_TIMEOUT, USER};
 
+/// The file in the data directory from which nss_wrapper reads users while `initdb` runs.
+const PASSWD_NAME: &str = "initdb-passwd";
+
 pub(super) fn create(
     dir: &DataDir,
     installation: &Installation,
@@ -35,6 +38,7 @@ pub(super) fn create(
     let staging = dir.create_staging_dir()?;
     let created = run_initdb(dir, installation, &staging, monitor)
         .and_then(|()| settings::append(dir, &staging));
+    let _ = fs::remove_file(dir.path().join(PASSWD_NAME));
     let finished = created.and_then(|()| dir.install_cluster(&staging));
     if finished.is_err() {
         remove(&staging);
@@ -89,6 +93,7 @@ fn run_initdb(
         .args(["--data-checksums", "--auth-local", "trust", "--auth-host", "reject"])
         .stdout(writer.try_clone().map_err(spawn_error)?)
         .stderr(writer);
+    provide_user_name(dir, &mut command)?;
     let child = command.spawn().map_err(spawn_error)?;
     // Close our copies of the write end, so that the reader sees EOF.
     drop(command);
@@ -103,10 +108,29 @@ fn run_initdb(
     if mentions_full_disk(&transcript) {
         return Err(EmbeddedError::DiskFull { dir: dir.path().to_owned() });
     }
+    if transcript.contains("could not look up effective user ID") {
+        return Err(EmbeddedError::UnknownUser { uid: dir.account.uid });
+    }
     Err(EmbeddedError::CreationFailed {
         dir: dir.path().to_owned(),
         output: format!("{status}; {}", summarize_initdb_errors(&transcript)),
     })
+}
+
+/// Unlike the server, `initdb` requires its user to have a name, which a container's user may lack.
+/// The library nss_wrapper supplies one. If it is not installed, the dynamic linker only warns, and
+/// `initdb` may still find the user in a source such as LDAP.
+fn provide_user_name(dir: &DataDir, initdb: &mut Command) -> Result<(), EmbeddedError> {
+    let Some(entry) = dir.account.missing_passwd_entry() else {
+        return Ok(());
+    };
+    let path = dir.path().join(PASSWD_NAME);
+    dir.write_file(&path, &entry).map_err(|err| dir.io_error("writing", &path, err))?;
+    initdb
+        .env("LD_PRELOAD", "libnss_wrapper.so")
+        .env("NSS_WRAPPER_PASSWD", path)
+        .env("NSS_WRAPPER_GROUP", "/dev/null");
+    Ok(())
 }
 
 /// Extracts initdb's diagnostics, falling back to its last lines.

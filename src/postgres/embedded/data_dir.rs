@@ -137,6 +137,14 @@ impl DataDir {
         Ok(())
     }
 
+    /// Creates or replaces a file that only the PostgreSQL user can access.
+    pub(super) fn write_file(&self, path: &Path, text: &str) -> io::Result<()> {
+        let mut file =
+            open_nofollow(OpenOptions::new().write(true).create(true).truncate(true), path)?;
+        self.account.chown_file(&file)?;
+        file.write_all(text.as_bytes())
+    }
+
     pub(super) fn is_full(&self) -> bool {
         rustix::fs::statvfs(&self.path).is_ok_and(|disk| {
             let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);

@@ -18,6 +18,11 @@ pub enum EmbeddedError {
     )]
     NoAccount,
     #[error(
+        "initdb needs a name for user id {uid}, which has no entry in /etc/passwd; add one, install \
+         the package libnss-wrapper or nss_wrapper, or set DATABASE_URL to use an external server"
+    )]
+    UnknownUser { uid: u32 },
+    #[error(
         "PostgreSQL runs as user {account} and cannot access the data directory {} because it cannot \
          enter {}; grant access (chmod o+x) or change QUEEN_DATA_DIR",
         .dir.display(), .blocked_at.display()
@@ -59,7 +64,8 @@ pub enum EmbeddedError {
     NotACluster { cluster: PathBuf },
     #[error(
         "{} was created by PostgreSQL {required}, but only {found} was found; install PostgreSQL \
-         {required}, point QUEEN_PG_BIN at it, or migrate the data with pg_upgrade",
+         {required} or point QUEEN_PG_BIN at it, which a major upgrade also needs (see \
+         docs/postgresql.md)",
         .cluster.display()
     )]
     VersionMismatch { cluster: PathBuf, required: String, found: String },

@@ -1,4 +1,4 @@
-//! Finds the PostgreSQL installations on this machine.
+//! Finds the PostgreSQL servers and client tools that are installed on this machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use super::error::EmbeddedError;
 
 const REQUIRED_BINARIES: [&str; 2] = ["initdb", "postgres"];
+const CLIENT_BINARIES: [&str; 3] = ["pg_dump", "pg_restore", "psql"];
 
 /// Per-version locations, as (parent directory, subdirectory prefix, path to the binaries).
 const VERSIONED_DIRS: [(&str, &str, &str); 5] = [
@@ -84,6 +85,32 @@ pub fn find_installations(bin_dir: Option<&Path>) -> Result<Vec<Installation>, E
     Ok(search(configured.as_deref(), &standard_locations(Path::new("/"))))
 }
 
+/// A directory containing `pg_dump`, `pg_restore` and `psql`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientTools {
+    pub dir: PathBuf,
+    /// The major version.
+    pub version: u32,
+}
+
+/// Lists the client tools in `bin_dir` (`QUEEN_PG_BIN`), the directory reported by `pg_config`, the
+/// standard locations and the `PATH`. Returns the first of each major version, oldest version first.
+pub fn find_client_tools(bin_dir: Option<&Path>) -> Vec<ClientTools> {
+    // The `PATH` comes last, because Debian's wrappers there choose a version on every run.
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let dirs = (bin_dir.map(Path::to_owned).into_iter())
+        .chain(pg_config_bin_dir())
+        .chain(standard_locations(Path::new("/")))
+        .chain(std::env::split_paths(&path));
+    let mut found: Vec<ClientTools> = dirs
+        .filter(|dir| CLIENT_BINARIES.iter().all(|program| dir.join(program).is_file()))
+        .filter_map(|dir| Some(ClientTools { version: query_version(&dir.join("pg_dump"))?, dir }))
+        .collect();
+    found.sort_by_key(|tools| tools.version);
+    found.dedup_by_key(|tools| tools.version);
+    found
+}
+
 fn search(configured: Option<&Path>, locations: &[PathBuf]) -> Vec<Installation> {
     let mut found: Vec<Installation> =
         locations.iter().filter_map(|location| Installation::from_dir(location).ok()).collect();
@@ -126,8 +153,8 @@ fn pg_config_bin_dir() -> Option<PathBuf> {
     (!dir.is_empty()).then(|| PathBuf::from(dir))
 }
 
-fn query_version(postgres: &Path) -> Option<u32> {
-    parse_version(&capture_stdout(Command::new(postgres).arg("--version"))?)
+fn query_version(program: &Path) -> Option<u32> {
+    parse_version(&capture_stdout(Command::new(program).arg("--version"))?)
 }
 
 /// Returns `None` if the command fails.

@@ -26,12 +26,10 @@ use std::time::Duration;
 
 pub use data_dir::{default_data_dir, lacks_cluster};
 pub use error::EmbeddedError;
-pub use installation::{Installation, find_installations};
+pub use installation::{ClientTools, Installation, find_client_tools, find_installations};
 pub use postmaster::Stopped;
 pub use progress::Progress;
-pub use server::{
-    Address, EmbeddedConfig, EmbeddedPostgres, Started, address_in, choose_installation,
-};
+pub use server::{Address, EmbeddedConfig, EmbeddedPostgres, Started, address_in};
 
 /// How long to wait for the processes of a previous server to exit and release its files.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);

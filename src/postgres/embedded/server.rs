@@ -1,13 +1,11 @@
 //! The handle that creates, starts, adopts and stops the embedded server.
 
 use std::fs;
-use std::io::Write;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::account::Account;
-use super::data_dir::{self, CLUSTER_NAME, DataDir, cluster_version};
+use super::data_dir::{CLUSTER_NAME, DataDir, cluster_version};
 use super::deadline::sleep_poll_interval;
 use super::postmaster::{Postmaster, StartupOutcome, clean_up_dead_server, kill_orphans};
 use super::progress::StartupMonitor;
@@ -256,7 +254,7 @@ impl EmbeddedPostgres {
         let path = socket_dir::create(&self.dir.account)?;
         let record = self.socket_record_path();
         let text = path.display().to_string();
-        if let Err(err) = write_record(&record, &text, &self.dir.account) {
+        if let Err(err) = self.dir.write_file(&record, &text) {
             socket_dir::remove(&path, &self.dir.account);
             return Err(self.dir.io_error("writing", &record, err));
         }
@@ -290,19 +288,8 @@ pub fn address_in(data_dir: &Path) -> Option<Address> {
     Some(Address { socket_dir: dir.trim().into(), port: PORT, user: USER, database: DATABASE })
 }
 
-fn write_record(path: &Path, text: &str, account: &Account) -> std::io::Result<()> {
-    let mut options = fs::OpenOptions::new();
-    options.write(true).create(true).truncate(true);
-    let mut file = data_dir::open_nofollow(&mut options, path)?;
-    account.chown_file(&file)?;
-    file.write_all(text.as_bytes())
-}
-
 /// Picks the installation that matches the existing cluster's version, or the first for a new one.
-///
-/// # Errors
-/// The version cannot be read, or no installation has it.
-pub fn choose_installation(
+fn choose_installation(
     data_dir: &Path,
     found: &[Installation],
 ) -> Result<Installation, EmbeddedError> {

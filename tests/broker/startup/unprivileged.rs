@@ -10,10 +10,13 @@ use super::embedded::with_fsync_cluster;
 use crate::catalog::fixtures::{
     broker_on, database, declare, embedded_broker, has_option, wait_until_connected,
 };
-use crate::support::data_dir::{DataDir, is_alive, is_root, note};
+use crate::support::broker::free_port;
+use crate::support::data_dir::{DataDir, installations, is_alive, is_root, note, write_script};
 
 /// The conventional overflow UID, present on all Linux systems.
 const USER_ID: u32 = 65_534;
+/// A UID without an entry in `/etc/passwd`, such as OpenShift assigns.
+const UNNAMED_USER_ID: u32 = 1_000_660_000;
 
 fn chown_recursive(path: &Path) {
     chown(path, Some(USER_ID), Some(USER_ID)).expect("chown");
@@ -47,6 +50,35 @@ fn runs_embedded_postgres() {
     assert!(has_option(&broker.queue_named(&name), "maxLength", 7));
     broker.terminate();
     assert!(!is_alive(pid));
+}
+
+#[test]
+fn user_without_a_name_needs_only_nss_wrapper() {
+    if !is_root() {
+        note("skipped the unprivileged broker tests: requires root");
+        return;
+    }
+    let data_dir = DataDir::in_memory("data");
+    fs::create_dir_all(data_dir.data()).expect("create directory");
+    chown(data_dir.data(), Some(UNNAMED_USER_ID), None).expect("chown");
+    let binary_dir = DataDir::empty();
+    let builder = embedded_broker(&data_dir).run_as(UNNAMED_USER_ID, binary_dir.root());
+
+    // These programs behave as if the library were not installed.
+    for program in ["initdb", "postgres"] {
+        let real = installations()[0].dir().join(program);
+        let script = format!(r#"unset LD_PRELOAD; exec '{}' "$@""#, real.display());
+        write_script(&binary_dir.root().join(program), &script);
+    }
+    let without_library = builder.clone().set("QUEEN_PG_BIN", binary_dir.root().display());
+    let failure = without_library.start_expecting_failure(free_port());
+    assert_eq!(failure.status.and_then(|status| status.code()), Some(73), "{failure:?}");
+    assert!(failure.output.contains("libnss-wrapper"), "{failure:?}");
+
+    let broker = builder.start();
+    wait_until_connected(&broker);
+    declare(&broker.queue("ordinary"), json!({}));
+    broker.terminate();
 }
 
 #[test]

@@ -10,13 +10,14 @@ RUN cargo build --profile dist --locked --bin queen && install -s target/dist/qu
 
 FROM debian:bookworm-slim
 # The major version is fixed, because no other can open the data directory.
+# curl is for health checks. libnss-wrapper and the directory's mode let the image run as any user id.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends ca-certificates postgresql-common tini \
+    && apt-get install -y --no-install-recommends ca-certificates curl libnss-wrapper postgresql-common tini \
     && echo 'create_main_cluster = false' >> /etc/postgresql-common/createcluster.conf \
     && apt-get install -y --no-install-recommends postgresql-15 \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --uid 6632 --user-group --home-dir /var/lib/queen queen \
-    && install -d -o queen -g queen -m 0700 /var/lib/queen
+    && install -d -o queen -g queen -m 0777 /var/lib/queen
 COPY --from=binary /queen /usr/local/bin/queen
 
 # Containers on one host would all pin their threads to the same CPUs.

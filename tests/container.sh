@@ -22,6 +22,7 @@ dir=$(mktemp -d "$cache/run.XXXXXX")
 buildah=(buildah --root "$dir/storage" --runroot "$dir/run" --storage-driver vfs)
 export BUILDAH_ISOLATION=chroot
 runner=
+user=()
 
 clean_up() {
   local pid_file=$dir/volume/cluster/postmaster.pid
@@ -69,7 +70,7 @@ start() {
   mapfile -t entrypoint < <(jq -r '.Entrypoint[]' "$dir/config.json")
   : >"$dir/log"
   # The container shares the host's network, so it listens only on loopback.
-  "${buildah[@]}" run --volume "$dir/volume:/var/lib/queen" --env PORT=0 --env QUEEN_BIND_ADDR=127.0.0.1 \
+  "${buildah[@]}" run "${user[@]}" --volume "$dir/volume:/var/lib/queen" --env PORT=0 --env QUEEN_BIND_ADDR=127.0.0.1 \
     "$container" -- "${entrypoint[@]}" </dev/null >>"$dir/log" 2>&1 &
   runner=$!
   for _ in {1..600}; do
@@ -149,5 +150,14 @@ start io_uring_enter
 expect_log 'driver=epoll .*Operation not permitted'
 check_ephemeral_queue
 pop_durable third
+stop
+
+say "new volume, with a user id that has no name"
+rm -r "$dir/volume"
+user=(--user 1000660000:1000660000)
+start
+[ "$(stat -c %u "/proc/$(entrypoint_pid)")" = 1000660000 ] || fail "the broker does not run as that user"
+push_durable fourth
+pop_durable fourth
 stop
 say "the image works"

@@ -1,0 +1,30 @@
+# One broker with embedded PostgreSQL, on http://127.0.0.1:6632:
+#
+#   docker compose -f packaging/compose/single.yaml up --wait
+#
+# Enable authentication (docs/security.md) before you publish the port more widely.
+name: queen
+
+services:
+  queen:
+    build:
+      context: ../..
+      dockerfile: packaging/Dockerfile
+    ports: ["127.0.0.1:6632:6632"]
+    volumes: ["data:/var/lib/queen"]
+    # The broker sizes its threads and memory budgets from these limits. To pin the threads, replace
+    # `cpus` with a `cpuset` that no other container uses, and set QUEEN_PIN=auto.
+    cpus: 2
+    mem_limit: 2g
+    # QUEEN_DRAIN_TIMEOUT_MS (25 s) plus 10 s.
+    stop_grace_period: 35s
+    restart: unless-stopped
+    healthcheck:
+      test: [CMD, curl, --fail, --silent, --noproxy, "*", "http://127.0.0.1:6632/readyz"]
+      interval: 5s
+      timeout: 3s
+      # Covers the creation or recovery of the database.
+      start_period: 10m
+
+volumes:
+  data:

@@ -32,6 +32,7 @@ step "repeated kills" env QUEEN_TEST_KILLS=50 "${cargo_test[@]}" --test broker d
 step "cluster history" "${cargo_test[@]}" --test history -- --nocapture
 
 fork_step "random API requests" env QUEEN_RANDOM_API_SECONDS=60 "${cargo_test[@]}" --test broker random_api
+step "overload in 256 MiB" python3 tests/memory_limit.py target/debug/queen 256 3
 step "dependencies" bash tests/dependencies.sh
 step "release artifacts" bash tests/package.sh
 step "workflows" bash tests/workflows.sh

@@ -6,18 +6,19 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-use queen_types::limits::{LINK_BYTES, LINKS_BYTES_MAX};
+use queen_types::limits::LINK_BYTES;
 
 /// One link's part of the total. Its first [`LINK_BYTES`] are exempt, so a link that keeps up is
 /// not affected by slow ones, and does not write to the shared counter.
 pub(super) struct Backlog {
     total_bytes: Arc<AtomicUsize>,
+    total_bytes_max: usize,
     excess_bytes: Cell<usize>,
 }
 
 impl Backlog {
-    pub(super) fn new(total_bytes: Arc<AtomicUsize>) -> Backlog {
-        Backlog { total_bytes, excess_bytes: Cell::new(0) }
+    pub(super) fn new(total_bytes: Arc<AtomicUsize>, total_bytes_max: usize) -> Backlog {
+        Backlog { total_bytes, total_bytes_max, excess_bytes: Cell::new(0) }
     }
 
     pub(super) fn set(&self, bytes: usize) {
@@ -33,12 +34,12 @@ impl Backlog {
     /// the responses to admitted requests, which cannot be rejected.
     pub(super) fn free_bytes(&self) -> Option<usize> {
         (self.excess_bytes.get() > 0)
-            .then(|| (LINKS_BYTES_MAX / 2).saturating_sub(self.total_bytes.load(Relaxed)))
+            .then(|| (self.total_bytes_max / 2).saturating_sub(self.total_bytes.load(Relaxed)))
     }
 
     /// Whether the link must close.
     pub(super) fn is_overdrawn(&self) -> bool {
-        self.excess_bytes.get() > 0 && self.total_bytes.load(Relaxed) > LINKS_BYTES_MAX
+        self.excess_bytes.get() > 0 && self.total_bytes.load(Relaxed) > self.total_bytes_max
     }
 }
 
@@ -51,11 +52,13 @@ impl Drop for Backlog {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use queen_types::limits::LINKS_BYTES_MAX;
 
     #[test]
     fn slow_links_share_one_limit_that_spares_other_links() {
         let total_bytes = Arc::new(AtomicUsize::new(0));
-        let [first, second, healthy] = [(); 3].map(|()| Backlog::new(Arc::clone(&total_bytes)));
+        let [first, second, healthy] =
+            [(); 3].map(|()| Backlog::new(Arc::clone(&total_bytes), LINKS_BYTES_MAX));
         healthy.set(LINK_BYTES);
         first.set(LINK_BYTES + LINKS_BYTES_MAX / 2);
         second.set(LINK_BYTES + 1);

@@ -74,7 +74,7 @@ impl Link {
             reader: stream.try_clone()?,
             writer: stream,
             queue: RefCell::default(),
-            backlog: Backlog::new(budgets.link_bytes),
+            backlog: Backlog::new(budgets.link_bytes, budgets.link_bytes_max),
             credits: RefCell::new(Credits::new(budgets.responses, peer)),
             requests: budgets.requests,
             peer,

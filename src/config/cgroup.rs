@@ -4,23 +4,6 @@
 use std::fs;
 use std::path::Path;
 
-/// Under a memory limit, each of these settings defaults to at most the limit divided by its
-/// number. The rest is left for overhead, connections and embedded PostgreSQL.
-const MEMORY_DIVISORS: &[(&str, u64)] = &[
-    ("QUEEN_EPHEMERAL_MAX_BYTES", 8),
-    ("QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", 16),
-    ("QUEEN_DURABLE_CACHE_BYTES", 16),
-    ("QUEEN_DEDUP_CACHE_BYTES", 16),
-    ("QUEEN_REQUEST_BUFFER_BYTES", 32),
-    ("QUEEN_RESPONSE_BUFFER_BYTES", 16),
-    ("QUEEN_CONNECTION_BUFFER_BYTES", 16),
-    ("QUEEN_MAX_BODY_BYTES", 32),
-    ("QUEEN_POP_MAX_BYTES", 32),
-];
-/// A smaller memory limit is treated as this one, which keeps the lowered defaults within the valid
-/// ranges of their settings.
-const MEMORY_BYTES_MIN: u64 = 32 << 20;
-
 /// The tightest limits of the control group and its ancestors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CgroupLimits {
@@ -64,12 +47,6 @@ impl CgroupLimits {
             memory_bytes: memory.into_iter().min(),
         }
     }
-
-    /// Returns a lower default for the setting `name` if the memory limit calls for one.
-    pub(super) fn lower_default(&self, name: &str, default: u64) -> Option<u64> {
-        let (_, divisor) = MEMORY_DIVISORS.iter().find(|(other, _)| *other == name)?;
-        Some(self.memory_bytes?.max(MEMORY_BYTES_MIN) / divisor).filter(|&bytes| bytes < default)
-    }
 }
 
 #[cfg(test)]
@@ -110,10 +87,10 @@ mod tests {
         );
     }
 
-    fn load(cpus: usize, memory_bytes: u64, flags: &[&str]) -> Config {
+    fn load(cpus: usize, flags: &[&str]) -> Config {
         let host = Host {
             usable_cpus: &Vec::from_iter(0..16),
-            cgroup: CgroupLimits { cpus: Some(cpus), memory_bytes: Some(memory_bytes) },
+            cgroup: CgroupLimits { cpus: Some(cpus), memory_bytes: None },
             ..Host::default()
         };
         Config::load(["queen"].iter().chain(flags), |_| None, &host).unwrap()
@@ -128,23 +105,12 @@ mod tests {
             (2, &["--pin=5"], (1, Some(5), 0)),
             (2, &["--shards=4", "--spin-us=9"], (4, None, 9)),
         ] {
-            let server = load(cpus, u64::MAX, flags).server;
+            let server = load(cpus, flags).server;
             assert_eq!(
                 (server.shards, server.pins[0], server.spin_us),
                 expected,
                 "{cpus} {flags:?}"
             );
         }
-    }
-
-    #[test]
-    fn memory_defaults_follow_the_limit() {
-        let budget = |limit, flags| load(1, limit, flags).ephemeral.max_bytes;
-        assert_eq!(budget(64 << 30, &[]), 256 << 20);
-        assert_eq!(budget(256 << 20, &[]), 32 << 20);
-        assert_eq!(budget(1, &[]), 4 << 20);
-        assert_eq!(budget(256 << 20, &["--ephemeral-max-bytes=99999999"]), 99_999_999);
-        let names = crate::parse::setting_names();
-        assert!(MEMORY_DIVISORS.iter().all(|(name, _)| names.contains(&name.to_string())));
     }
 }

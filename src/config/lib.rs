@@ -9,6 +9,7 @@ mod database;
 mod help;
 mod jwt;
 mod load;
+mod memory;
 mod open_files;
 mod parse;
 mod pinning;
@@ -27,6 +28,7 @@ pub use cpu_division::CpuDivision;
 pub use database::{DatabaseChoice, DurableConfig};
 pub use jwt::{JwtConfig, JwtKeys};
 pub use load::{ConfigError, Host};
+pub use memory::MemoryTotal;
 pub use open_files::raise_open_files_limit;
 pub use secret::{EncryptionKey, Secret};
 pub use topology::{ReadFile, Topology, read_system_file};
@@ -41,6 +43,7 @@ use queen_tls::CertificateFiles;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     pub server: ServerConfig,
+    pub memory: MemoryTotal,
     pub ephemeral: EphemeralConfig,
     pub tenancy: TenancyConfig,
     /// `None` if authentication is disabled.

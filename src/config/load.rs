@@ -9,8 +9,8 @@ use super::pinning::{self, Pin, PinPlan};
 use super::settings::{CpuArgs, Settings};
 use super::topology::{ReadFile, Topology};
 use super::{
-    CgroupLimits, Config, DatabaseChoice, EphemeralConfig, IoChoice, ServerConfig, TenancyConfig,
-    help,
+    CgroupLimits, Config, DatabaseChoice, EphemeralConfig, IoChoice, MemoryTotal, ServerConfig,
+    TenancyConfig, help,
 };
 use queen_tls::CertificateFiles;
 
@@ -83,8 +83,10 @@ impl Config {
             }
         })?;
         let mut loader = Loader::default();
-        let settings = loader.parse(&flags, &environment, &host.cgroup);
-        let config = loader.config(&settings, host);
+        let mut settings = loader.parse(&flags, &environment);
+        let memory = MemoryTotal::new(settings.server.memory_bytes, host.cgroup.memory_bytes);
+        loader.fit_budgets(&mut settings, memory);
+        let config = loader.config(&settings, host, memory);
         let errors = loader.into_errors();
         if errors.is_empty() { Ok(config) } else { Err(ConfigError::Invalid(errors)) }
     }
@@ -97,11 +99,12 @@ impl Default for Config {
 }
 
 impl Loader {
-    fn config(&mut self, settings: &Settings, host: &Host<'_>) -> Config {
+    fn config(&mut self, settings: &Settings, host: &Host<'_>, memory: MemoryTotal) -> Config {
         let durable = self.durable(settings, host);
         let embedded = durable.choice == DatabaseChoice::Embedded;
         Config {
-            server: self.server(settings, host, embedded),
+            server: self.server(settings, host, embedded, memory),
+            memory,
             ephemeral: self.ephemeral(settings, &durable.choice),
             tenancy: TenancyConfig {
                 header: settings.tenancy.tenancy_header,
@@ -120,9 +123,15 @@ impl Loader {
         }
     }
 
-    fn server(&mut self, settings: &Settings, host: &Host<'_>, embedded: bool) -> ServerConfig {
+    fn server(
+        &mut self,
+        settings: &Settings,
+        host: &Host<'_>,
+        embedded: bool,
+        memory: MemoryTotal,
+    ) -> ServerConfig {
         let Settings { server, cpu, .. } = settings;
-        let plan = self.pin_plan(cpu, host, embedded);
+        let plan = self.pin_plan(cpu, host, embedded, memory);
         if !server.bind_addr.to_canonical().is_loopback() && !settings.jwt.jwt_enabled {
             self.warnings.push(format!("QUEEN_BIND_ADDR is {} without authentication, so anyone who can reach the port has \
                  full access; set JWT_ENABLED (see docs/security.md)", server.bind_addr));
@@ -192,7 +201,13 @@ impl Loader {
         }
     }
 
-    fn pin_plan(&mut self, args: &CpuArgs, host: &Host<'_>, embedded: bool) -> PinPlan {
+    fn pin_plan(
+        &mut self,
+        args: &CpuArgs,
+        host: &Host<'_>,
+        embedded: bool,
+        memory: MemoryTotal,
+    ) -> PinPlan {
         let usable_cpus = host.usable_cpus;
         let quota = host.cpu_quota();
         let topology = host.topology();
@@ -200,7 +215,9 @@ impl Loader {
             Some(shards) => Some(shards as u16),
             // The value was invalid; avoid follow-up errors based on the default.
             None if self.is_set("QUEEN_SHARDS") => None,
-            None => Some(pinning::default_shards(&topology, quota, embedded)),
+            None => {
+                Some(pinning::default_shards(&topology, quota, embedded).min(memory.shards_max()))
+            }
         };
         let errors = pinning::validate(&args.pin, shards, usable_cpus);
         for error in &errors {

@@ -10,7 +10,6 @@ use std::ffi::{OsStr, OsString};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 
-use super::CgroupLimits;
 use super::settings::{ENV_ALIASES, Settings};
 use super::variables::{is_service_link, service_link_warning};
 
@@ -32,20 +31,11 @@ impl Loader {
         &mut self,
         flags: &ArgMatches,
         env: &impl Fn(&str) -> Option<OsString>,
-        cgroup: &CgroupLimits,
     ) -> Settings {
-        let mut lowered = Vec::new();
         let mut valid_args = vec!["queen".to_owned()];
         for arg in Settings::command().get_arguments() {
             let Some((source, value)) = read_flag(arg, flags).or_else(|| self.read_env(arg, env))
             else {
-                let name = env_names(arg)[0];
-                if let Some(bytes) =
-                    numeric_default(arg).and_then(|default| cgroup.lower_default(name, default))
-                {
-                    valid_args.push(format!("{}={bytes}", flag_name(arg)));
-                    lowered.push(format!("{name}={bytes}"));
-                }
                 continue;
             };
             let name = env_names(arg)[0].to_owned();
@@ -56,12 +46,6 @@ impl Loader {
                 }
             }
             self.sources.insert(name, source);
-        }
-        if !lowered.is_empty() {
-            self.warnings.push(format!(
-                "defaults are lowered to fit the cgroup memory limit: {}",
-                lowered.join(", ")
-            ));
         }
         let matches =
             Settings::command().mut_args(|arg| arg.env(None)).try_get_matches_from(valid_args);
@@ -142,10 +126,6 @@ fn to_argument(arg: &Arg, value: &OsStr) -> Result<String, String> {
     }
 }
 
-fn numeric_default(arg: &Arg) -> Option<u64> {
-    arg.get_default_values().first()?.to_str()?.parse().ok()
-}
-
 fn read_flag(arg: &Arg, flags: &ArgMatches) -> Option<(String, OsString)> {
     let id = arg.get_id().as_str();
     if is_secret(arg) || flags.value_source(id) != Some(ValueSource::CommandLine) {
@@ -208,6 +188,7 @@ mod tests {
         for arg in Settings::command().get_arguments() {
             let name = env_names(arg)[0];
             let value = match name.rsplit('_').next() {
+                _ if name == "QUEEN_MEMORY_BYTES" => "1GiB",
                 _ if name.contains("_BYTES") => "1MiB",
                 Some("US" | "MS") => "100ms",
                 Some("S" | "DAYS") => "1d",

@@ -11,6 +11,7 @@ use clap::{Args, Parser};
 use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 
 use super::jwt::ALGORITHMS;
+use super::memory::{TOTAL_BYTES_MAX, TOTAL_BYTES_MIN};
 use super::pinning::Pin;
 use super::secret::{EncryptionKey, Secret};
 use super::unit::Unit;
@@ -88,6 +89,11 @@ pub(super) struct ServerArgs {
     /// is checked only on a loopback address without authentication.
     #[arg(long, env = "QUEEN_ALLOWED_HOSTS", value_parser = host_names)]
     pub allowed_hosts: Option<List>,
+    /// Memory for the broker and embedded PostgreSQL together. Defaults to the cgroup's limit. Below
+    /// about 16 GiB, it lowers the defaults of the other memory and connection limits.
+    #[arg(long, env = "QUEEN_MEMORY_BYTES")]
+    #[arg(value_parser = quantity(Unit::Bytes, TOTAL_BYTES_MIN, TOTAL_BYTES_MAX))]
+    pub memory_bytes: Option<u64>,
     /// Maximum request body size; larger requests receive 413.
     #[arg(long, env = "QUEEN_MAX_BODY_BYTES", default_value = "67108864")]
     #[arg(value_parser = quantity(Unit::Bytes, 1, 1 << 30))]
@@ -143,7 +149,8 @@ pub(super) struct CpuArgs {
     #[arg(value_parser = one_of(&["auto", "uring", "epoll", "glommio"]))]
     pub io: String,
     /// Number of shard threads. Defaults to the usable physical cores of one socket, minus those
-    /// reserved for the engine, PostgreSQL and the system. A cgroup CPU quota lowers the count.
+    /// reserved for the engine, PostgreSQL and the system. A cgroup CPU quota or a small
+    /// `QUEEN_MEMORY_BYTES` lowers the count.
     #[arg(long, env = "QUEEN_SHARDS")]
     #[arg(value_parser = integer(1, limits::SHARDS_MAX.into()))]
     pub shards: Option<u64>,

@@ -42,6 +42,8 @@ pub struct Settings {
     pub idle_timeout_ms: u64,
     /// Process-wide connection limit. Further connections receive 503.
     pub max_connections: usize,
+    /// Limits the kernel's unread and unsent data of each connection.
+    pub socket_buffer_bytes: Option<u32>,
     /// The limit of each core's [`ConnectionBudget`].
     pub connection_buffer_bytes: usize,
 }

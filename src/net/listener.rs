@@ -229,7 +229,7 @@ impl<S: Service> Acceptor<S> {
 
     fn admit(&self, socket: TcpStream) {
         // Fails only if the connection is already dead, which the first read reports.
-        let _ = set_options(&socket);
+        let _ = set_options(&socket, self.connections.settings().socket_buffer_bytes);
         let Ok(stream) = self.stream(socket) else {
             return;
         };
@@ -301,9 +301,13 @@ fn is_connection_error(error: &io::Error) -> bool {
     )
 }
 
-fn set_options(socket: &TcpStream) -> io::Result<()> {
+fn set_options(socket: &TcpStream, buffer_bytes: Option<u32>) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let socket = SockRef::from(socket);
+    if let Some(bytes) = buffer_bytes {
+        socket.set_recv_buffer_size(bytes as usize)?;
+        socket.set_tcp_notsent_lowat(bytes)?;
+    }
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_TIME).with_interval(KEEPALIVE_INTERVAL);
     socket.set_tcp_keepalive(&keepalive)?;
     socket.set_tcp_user_timeout(Some(USER_TIMEOUT))

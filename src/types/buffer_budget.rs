@@ -30,12 +30,25 @@ pub const RESPONSE_BUDGET_FULL: RequestError = RequestError::Overloaded {
 };
 
 /// A broker's memory budgets for request bodies and for unsent responses.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct BufferBudgets {
     pub requests: BufferBudget,
     pub responses: BufferBudget,
-    /// The usage of [`LINKS_BYTES_MAX`](crate::limits::LINKS_BYTES_MAX).
+    /// The usage of `link_bytes_max`.
     pub link_bytes: Arc<AtomicUsize>,
+    /// At most [`LINKS_BYTES_MAX`](crate::limits::LINKS_BYTES_MAX).
+    pub link_bytes_max: usize,
+}
+
+impl Default for BufferBudgets {
+    fn default() -> BufferBudgets {
+        BufferBudgets {
+            requests: BufferBudget::default(),
+            responses: BufferBudget::default(),
+            link_bytes: Arc::default(),
+            link_bytes_max: crate::limits::LINKS_BYTES_MAX,
+        }
+    }
 }
 
 /// A limit on the total size of buffers. Clones share the same budget. The default is unlimited.

@@ -170,6 +170,8 @@ impl BrokerBuilder {
         let mut child = command
             .env_clear()
             .env("QUEEN_DATA_DIR", &dir.0)
+            // The defaults must not depend on the container in which the tests run.
+            .env("QUEEN_MEMORY_BYTES", "1TiB")
             .envs(&self.settings)
             .env("PORT", port.to_string())
             .stdin(Stdio::null())

@@ -103,6 +103,7 @@ impl Engine {
                 let log_group = self.config.log_group;
                 tracing::info!(log_group, term = start.number, "leading the durable class");
                 let term = Term {
+                    read_bytes: self.config.settings.pop_max_bytes,
                     log_group,
                     number: start.number,
                     clock: start.clock,
@@ -179,6 +180,7 @@ impl Engine {
         let session = Session::open(&target, &rules, keep_waiting)?;
         session.prefer_endpoint(&mut target);
         let mut storage = Storage::new(session, self.config.log_group)?;
+        storage.read_bytes = self.config.settings.pop_max_bytes;
         storage.init_log_groups(self.config.log_groups)?;
         self.storage = Some(storage);
         Ok(target)

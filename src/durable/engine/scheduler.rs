@@ -168,7 +168,10 @@ impl Scheduler {
         Scheduler {
             request_shares: Shares::new(BLOCKED_REQUESTS_MAX, has_tenancy),
             long_poll_shares: Shares::new(DURABLE_LONG_POLLS_MAX, has_tenancy),
-            pin_budget: PinBudget::new(PinBudget::limit_bytes(settings.cache), has_tenancy),
+            pin_budget: PinBudget::new(
+                PinBudget::limit_bytes(settings.cache, settings.pop_max_bytes),
+                has_tenancy,
+            ),
             cache: Cache::new(settings.cache, next_id, has_tenancy),
             waiters: Waiters::new(settings.waiting.clone()),
             pacer: ExpiryPacer::default(),

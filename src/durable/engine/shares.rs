@@ -8,13 +8,8 @@ use hashbrown::HashMap;
 use super::{CacheLimits, EngineRequest};
 use crate::queue::task::Ticket;
 use queen_metrics::lock;
-use queen_types::limits::{
-    ENGINE_ITEM_BYTES_MAX, ENGINE_REQUESTS_MAX, ENGINE_SHARED_REQUESTS_MAX, UNBUDGETED_BYTES,
-};
+use queen_types::limits::{ENGINE_REQUESTS_MAX, ENGINE_SHARED_REQUESTS_MAX, UNBUDGETED_BYTES};
 use queen_types::{LogGroup, TenantId, TenantLedger};
-
-/// Even with a small cache, blocked requests may pin enough for two pops of the default size.
-const PINNED_BYTES_MIN: usize = 32 << 20;
 
 /// A limit and its use: per tenant with tenancy, and otherwise only in total.
 #[derive(Debug)]
@@ -67,8 +62,9 @@ impl PinBudget {
         PinBudget { bytes, charges: HashMap::new(), exempt: None }
     }
 
-    pub(super) fn limit_bytes(cache: CacheLimits) -> usize {
-        cache.segment_bytes.max(PINNED_BYTES_MIN)
+    /// Even with a small cache, blocked requests may pin enough for two pops.
+    pub(super) fn limit_bytes(cache: CacheLimits, pop_max_bytes: usize) -> usize {
+        cache.segment_bytes.max(2 * pop_max_bytes)
     }
 
     /// Whether a request may pin `bytes` until [`PinBudget::release`]. One that waits for another
@@ -112,6 +108,8 @@ impl Permit {
         amount: usize,
     ) -> Option<Box<Permit>> {
         let mut locked = lock(shares);
+        // A request that exceeds the limit runs alone, instead of being rejected forever.
+        let amount = amount.min(locked.limit);
         locked.fits(tenant, amount).then(|| {
             locked.add(tenant, amount);
             Box::new(Permit { shares: Arc::clone(shares), tenant, amount })
@@ -135,12 +133,12 @@ pub struct InboxLimits {
 }
 
 impl InboxLimits {
-    pub fn new(log_groups: usize, has_tenancy: bool) -> InboxLimits {
+    pub fn new(log_groups: usize, has_tenancy: bool, item_bytes: usize) -> InboxLimits {
         let shares = |limit| Arc::new(Mutex::new(Shares::new(limit, has_tenancy)));
         let slots = (0..log_groups).filter(|_| has_tenancy);
         InboxLimits {
             slots: slots.map(|_| shares(ENGINE_SHARED_REQUESTS_MAX)).collect(),
-            item_bytes: shares(ENGINE_ITEM_BYTES_MAX),
+            item_bytes: shares(item_bytes),
         }
     }
 

@@ -10,9 +10,6 @@ use queen_metrics::lock;
 use queen_types::TenantId;
 
 const TTL: Duration = Duration::from_secs(5);
-const TOTAL_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Keeps one tenant from filling the cache.
-const TENANT_BYTES_MAX: usize = TOTAL_BYTES_MAX / 4;
 const GENERATIONS: usize = 32;
 
 #[derive(PartialEq)]
@@ -30,11 +27,11 @@ struct Entry<T> {
     created: Instant,
 }
 
-#[derive(Default)]
 pub(super) struct ResultCache<T>(Mutex<State<T>>);
 
-#[derive(Default)]
 struct State<T> {
+    /// One tenant may use a quarter.
+    bytes_max: usize,
     /// A list suffices: the workers complete only a few dozen slow queries per TTL.
     entries: Vec<Entry<T>>,
     /// Indexed by [`generation_index`], so that an invalidation affects few other tenants.
@@ -46,6 +43,11 @@ fn generation_index(tenant: TenantId) -> usize {
 }
 
 impl<T: Clone> ResultCache<T> {
+    pub(super) fn new(bytes_max: usize) -> ResultCache<T> {
+        let state = State { bytes_max, entries: Vec::new(), generations: [0; GENERATIONS] };
+        ResultCache(Mutex::new(state))
+    }
+
     /// Returns the cached value and its age, after dropping all expired entries.
     pub(super) fn get(&self, key: &CacheKey, now: Instant) -> Option<(T, Duration)> {
         let mut state = lock(&self.0);
@@ -78,7 +80,7 @@ impl<T: Clone> ResultCache<T> {
                 tenant_bytes += entry.bytes;
             }
         }
-        let fits = total_bytes <= TOTAL_BYTES_MAX && tenant_bytes <= TENANT_BYTES_MAX;
+        let fits = total_bytes <= state.bytes_max && tenant_bytes <= state.bytes_max / 4;
         if fits && generation == state.generations[generation_index(key.tenant)] {
             state.entries.push(Entry { key, value, bytes, created: now });
         }
@@ -95,13 +97,15 @@ impl<T: Clone> ResultCache<T> {
 mod tests {
     use super::*;
 
+    const TENANT_BYTES_MAX: usize = 100;
+
     fn key(tenant: u128, params: &str) -> CacheKey {
         CacheKey { tenant: TenantId::from_u128(tenant), sql: "SELECT", params: params.to_owned() }
     }
 
     #[test]
     fn entries_match_their_key_until_expiry() {
-        let cache = ResultCache::default();
+        let cache = ResultCache::new(4 * TENANT_BYTES_MAX);
         let now = Instant::now();
         cache.insert(key(1, "a"), 7, 1, 0, now);
         assert_eq!(cache.get(&key(2, "a"), now), None);
@@ -112,7 +116,7 @@ mod tests {
 
     #[test]
     fn byte_budgets_are_enforced() {
-        let cache = ResultCache::default();
+        let cache = ResultCache::new(4 * TENANT_BYTES_MAX);
         let now = Instant::now();
         let admits = |tenant, params, bytes| {
             cache.insert(key(tenant, params), (), bytes, 0, now);
@@ -127,7 +131,7 @@ mod tests {
 
     #[test]
     fn invalidation_covers_queries_in_flight() {
-        let cache = ResultCache::default();
+        let cache = ResultCache::new(4 * TENANT_BYTES_MAX);
         let now = Instant::now();
         let generation = cache.generation(TenantId::from_u128(1));
         cache.insert(key(1, "a"), (), 1, generation, now);

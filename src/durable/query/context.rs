@@ -51,6 +51,11 @@ impl QueryContext<'_> {
         self.tenant.as_uuid()
     }
 
+    /// Payload bytes after which a fetch or listing ends.
+    pub(crate) fn page_bytes(&self) -> i64 {
+        self.config.page_bytes
+    }
+
     /// Runs a statement, preparing it on first use. Each statement sees its own snapshot. The rows
     /// count towards the query's memory limit until it ends or [releases](Self::release) them.
     pub(crate) fn query(&mut self, sql: &'static str, params: Params<'_>) -> QueryResult<Vec<Row>> {

@@ -18,6 +18,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::api::error_response;
+use super::cache::ResultCache;
 use super::query_queue::QueryQueue;
 use super::worker::Worker;
 use super::{Cancellation, Query, QueryError, QueryOutcome, QueueSamples};
@@ -55,6 +56,8 @@ pub struct QueryConfig {
     pub shutdown: Arc<ShutdownToken>,
     /// Large results count against this while they are read.
     pub response_budget: BufferBudget,
+    /// Payload bytes after which a fetch or listing ends. The result cache holds eight times as much.
+    pub page_bytes: i64,
     /// Whether a tenant is limited to its share of the workers and slots.
     pub has_tenancy: bool,
     /// Time without progress after which a consumer group is stuck or idle.
@@ -63,6 +66,10 @@ pub struct QueryConfig {
 }
 
 impl QueryConfig {
+    pub(super) fn cache_bytes(&self) -> usize {
+        8 * self.page_bytes as usize
+    }
+
     pub(crate) fn log_group(&self, tenant: TenantId) -> LogGroup {
         LogGroups(self.engines.len()).of(tenant)
     }
@@ -212,7 +219,7 @@ impl QueryPool {
         let handle = QueryHandle { inbox: Arc::clone(&inbox), config: Arc::new(config.clone()) };
         let mut pool = QueryPool { handle, threads: Vec::new() };
         let (completions, completion_receiver) = bounded(WORKERS);
-        let cache = Arc::default();
+        let cache = Arc::new(ResultCache::new(config.cache_bytes()));
         for index in 0..WORKERS {
             let worker = Worker::new(config.clone(), Arc::clone(&cache));
             let handle = pool.handle();

@@ -39,7 +39,10 @@ impl Worker {
 
     /// Creates a worker outside the pool.
     pub(crate) fn standalone(config: &QueryConfig) -> Worker {
-        Worker { has_clients: false, ..Worker::new(config.clone(), Arc::default()) }
+        Worker {
+            has_clients: false,
+            ..Worker::new(config.clone(), Arc::new(ResultCache::new(config.cache_bytes())))
+        }
     }
 
     /// Like [`Self::execute_for`], for a query that has no client.

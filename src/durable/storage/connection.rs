@@ -31,6 +31,8 @@ pub struct Storage {
     /// How far the server's clock was ahead of the broker's at the last commit or ping.
     pub(crate) clock_offset_us: Option<i64>,
     pub(super) used_at: Instant,
+    /// Payload bytes after which a segment read stops.
+    pub(crate) read_bytes: usize,
 }
 
 /// Prepared statements by SQL text.
@@ -65,6 +67,7 @@ impl Storage {
             clock: None,
             clock_offset_us: None,
             used_at: Instant::now(),
+            read_bytes: super::load::READ_BYTES_MAX,
         };
         // Timeouts differ per statement. The session cancels a statement that exceeds its own.
         let sql = "SELECT set_config('statement_timeout', '0', false), set_config('queen.log_group', $1, false)";

@@ -23,8 +23,8 @@ use queen_postgres::DbError;
 use queen_types::TenantId;
 use queen_types::limits::SPOOL_POSITIONS_MAX;
 
-/// Payload bytes after which a segment read stops.
-const READ_BYTES_MAX: i64 = 16 << 20;
+/// Payload bytes after which a segment read stops, unless pops are limited to less.
+pub(super) const READ_BYTES_MAX: usize = 16 << 20;
 /// Bytes of each range that are read with priority, and the limit for read-ahead.
 const READ_SMALL_BYTES: i64 = 128 << 10;
 const DUE_TIMER_BYTES_MAX: i64 = 4 << 20;
@@ -82,7 +82,7 @@ impl Storage {
             &column(reads, |read| read.start),
             &column(reads, |read| read.required_end),
             &column(reads, |read| read.end),
-            &READ_BYTES_MAX,
+            &(self.read_bytes.min(READ_BYTES_MAX) as i64),
             &READ_SMALL_BYTES,
             &message_bytes_max,
         ];

@@ -36,6 +36,8 @@ pub struct Term {
     pub clock: EngineClock,
     pub options: Arc<ConnectOptions>,
     pub rules: ServerRules,
+    /// Payload bytes after which a segment read stops.
+    pub read_bytes: usize,
 }
 
 impl Storage {
@@ -95,6 +97,7 @@ impl Term {
         let session = Session::open(&self.options, &self.rules, &mut || true)?;
         let mut storage = Storage::new(session, self.log_group)?;
         storage.term = self.number;
+        storage.read_bytes = self.read_bytes;
         storage.clock = Some(self.clock);
         // After a failover the same address may lead to a different server.
         storage.query("SELECT queen.check_term($1)", &[&self.number], COMMIT_TIMEOUT_MS)?;

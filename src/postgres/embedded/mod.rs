@@ -30,6 +30,7 @@ pub use installation::{ClientTools, Installation, find_client_tools, find_instal
 pub use postmaster::Stopped;
 pub use progress::Progress;
 pub use server::{Address, EmbeddedConfig, EmbeddedPostgres, Started, address_in};
+pub use settings::shared_buffers_mb;
 
 /// How long to wait for the processes of a previous server to exit and release its files.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);

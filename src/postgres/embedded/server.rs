@@ -12,7 +12,7 @@ use super::progress::StartupMonitor;
 use super::server_log::ServerLog;
 use super::{
     CLEANUP_TIMEOUT, DATABASE, EmbeddedError, Installation, PORT, Progress, Stopped, USER, create,
-    socket_dir,
+    settings, socket_dir,
 };
 
 const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,11 +28,18 @@ pub struct EmbeddedConfig {
     pub installations: Vec<Installation>,
     /// How long creation, startup or recovery may run without visible progress.
     pub stall_timeout: Duration,
+    /// The memory of the broker and the server together, if it is limited.
+    pub memory_bytes: Option<u64>,
 }
 
 impl EmbeddedConfig {
     pub fn new(data_dir: PathBuf, installations: Vec<Installation>) -> EmbeddedConfig {
-        EmbeddedConfig { data_dir, installations, stall_timeout: DEFAULT_STALL_TIMEOUT }
+        EmbeddedConfig {
+            data_dir,
+            installations,
+            stall_timeout: DEFAULT_STALL_TIMEOUT,
+            memory_bytes: None,
+        }
     }
 }
 
@@ -64,6 +71,7 @@ pub struct EmbeddedPostgres {
     dir: DataDir,
     installation: Installation,
     stall_timeout: Duration,
+    memory_bytes: Option<u64>,
     postmaster: Option<Postmaster>,
     /// Socket directory of the current or most recent server.
     socket_dir: Option<PathBuf>,
@@ -95,6 +103,7 @@ impl EmbeddedPostgres {
             dir,
             installation,
             stall_timeout: config.stall_timeout,
+            memory_bytes: config.memory_bytes,
             postmaster: None,
             socket_dir: None,
         })
@@ -176,6 +185,10 @@ impl EmbeddedPostgres {
         let cluster = self.dir.cluster();
         clean_up_dead_server(&self.dir)?;
         self.remove_socket_dir();
+        // The server can still start, for example if the operator has made its configuration a link.
+        if let Err(err) = settings::write_memory(&self.dir, self.memory_bytes) {
+            tracing::warn!(%err, "cannot update the memory settings; set shared_buffers in postgresql.conf");
+        }
         let (log, file) = ServerLog::open(&self.dir)?;
         let socket_dir = self.create_socket_dir()?;
         self.socket_dir = Some(socket_dir.clone());

@@ -1,49 +1,23 @@
-//! Tuning appended to `postgresql.conf` when a cluster is created. Operators may edit it
-//! afterwards.
+//! The broker's settings for the server.
+//!
+//! Tuning is appended to `postgresql.conf` when a cluster is created. Memory settings are written
+//! to a file of their own at every start. `postgresql.conf` includes that file first, so that its
+//! other lines and `ALTER SYSTEM` take precedence.
 
-use std::fs::OpenOptions;
-use std::io::Write;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
 use std::path::Path;
 
 use super::data_dir::{DataDir, open_nofollow};
 use super::error::EmbeddedError;
 
-const BUFFERS_MIN_MB: u64 = 128;
-const BUFFERS_MAX_MB: u64 = 512;
+const MEMORY_FILE: &str = "queen-memory.conf";
 
-/// `shared_buffers` is total memory divided by this, within the limits above.
-const MEMORY_DIVISOR: u64 = 8;
-
-pub(super) fn append(dir: &DataDir, cluster: &Path) -> Result<(), EmbeddedError> {
-    let path = cluster.join("postgresql.conf");
-    let written = open_nofollow(OpenOptions::new().append(true), &path).and_then(|mut file| {
-        file.write_all(render(buffers_mb(memory_bytes())).as_bytes())?;
-        file.sync_all()
-    });
-    written.map_err(|err| dir.io_error("writing", &path, err))
-}
-
-fn memory_bytes() -> u64 {
-    let system = rustix::system::sysinfo();
-    // `totalram` is a C long, whose width depends on the platform.
-    (system.totalram as u64).saturating_mul(u64::from(system.mem_unit))
-}
-
-fn buffers_mb(memory_bytes: u64) -> u64 {
-    let share_mb = memory_bytes / MEMORY_DIVISOR / (1024 * 1024);
-    share_mb.clamp(BUFFERS_MIN_MB, BUFFERS_MAX_MB)
-}
-
-fn render(buffers_mb: u64) -> String {
-    format!(
-        "
+const TUNING: &str = "
 #------------------------------------------------------------------------------
 # QUEEN: tuning for durable queues. The broker never overwrites your changes.
 #------------------------------------------------------------------------------
 
-# One eighth of RAM, up to {BUFFERS_MAX_MB} MB. A push reads only the tail of its partition, and
-# larger values did not improve throughput.
-shared_buffers = {buffers_mb}MB
 # Once the buffers are full, pushes must evict dirty pages. With 5 million stored messages, large
 # pushes ran at 60% of their initial rate with the default background writer, and 87% with this one.
 bgwriter_delay = 10ms
@@ -52,8 +26,103 @@ bgwriter_lru_multiplier = 4
 # Checkpoints flush all dirty pages and trigger full-page writes. The default of 1 GB lasts only
 # seconds under large pushes. A higher value costs disk space and crash recovery time.
 max_wal_size = 4GB
+";
+
+/// A push reads only the tail of its partition, and larger values did not improve throughput.
+const BUFFERS_MAX_MB: u64 = 512;
+
+/// The line before the `shared_buffers` that versions up to 0.2.0 appended.
+const OLD_BUFFERS_COMMENT: &str = "# larger values did not improve throughput.\n";
+
+pub(super) fn append(dir: &DataDir, cluster: &Path) -> Result<(), EmbeddedError> {
+    let path = cluster.join("postgresql.conf");
+    let written = open_nofollow(OpenOptions::new().append(true), &path).and_then(|mut file| {
+        file.write_all(TUNING.as_bytes())?;
+        file.sync_all()
+    });
+    written.map_err(|err| dir.io_error("writing", &path, err))
+}
+
+/// The default of `shared_buffers`, if the broker and the server together have `total_bytes`.
+pub fn shared_buffers_mb(total_bytes: Option<u64>) -> u64 {
+    let share_mb = total_bytes.map_or(u64::MAX, |bytes| (bytes >> 20) / 16);
+    share_mb.min(host_buffers_mb())
+}
+
+fn host_buffers_mb() -> u64 {
+    let system = rustix::system::sysinfo();
+    // `totalram` is a C long, whose width depends on the platform.
+    let memory_bytes = (system.totalram as u64).saturating_mul(u64::from(system.mem_unit));
+    ((memory_bytes >> 20) / 8).clamp(128, BUFFERS_MAX_MB)
+}
+
+/// Brings the memory settings up to date. Writes nothing if they already are.
+pub(super) fn write_memory(dir: &DataDir, total_bytes: Option<u64>) -> io::Result<()> {
+    let path = dir.cluster().join(MEMORY_FILE);
+    let settings = render_memory(total_bytes);
+    if read(&path).ok().as_ref() != Some(&settings) {
+        replace(dir, &path, &settings)?;
+    }
+    let path = dir.cluster().join("postgresql.conf");
+    match with_include(&read(&path)?, host_buffers_mb()) {
+        Some(text) => replace(dir, &path, &text),
+        None => Ok(()),
+    }
+}
+
+fn render_memory(total_bytes: Option<u64>) -> String {
+    let buffers_mb = shared_buffers_mb(total_bytes);
+    let work_mb = total_bytes.map_or(64, |bytes| ((bytes >> 20) / 128).clamp(1, 64));
+    format!(
+        "# Rewritten at every start. Override these in postgresql.conf or with ALTER SYSTEM.
+shared_buffers = {buffers_mb}MB
+maintenance_work_mem = {work_mb}MB
+# The work_mem of the broker's listings and statistics.
+queen.query_work_mem = {work_mb}MB
 "
     )
+}
+
+/// Makes `postgresql.conf` include [`MEMORY_FILE`], or returns `None` if it already does.
+///
+/// Comments out the `shared_buffers` of `initdb` and of earlier versions of the broker, unless they
+/// were edited. Those versions wrote `host_buffers_mb`, or the maximum on a large host.
+fn with_include(conf: &str, host_buffers_mb: u64) -> Option<String> {
+    if conf.contains(MEMORY_FILE) {
+        return None;
+    }
+    let old_lines =
+        [host_buffers_mb, BUFFERS_MAX_MB].map(|mb| format!("shared_buffers = {mb}MB\n"));
+    let mut text = format!(
+        "# QUEEN: defaults from QUEEN_MEMORY_BYTES. The lines below override them.\n\
+         include_if_exists = '{MEMORY_FILE}'\n\n"
+    );
+    for line in conf.split_inclusive('\n') {
+        let is_from_initdb = line.starts_with("shared_buffers = 128MB\t");
+        let is_from_broker =
+            text.ends_with(OLD_BUFFERS_COMMENT) && old_lines.iter().any(|old| old == line);
+        if is_from_initdb || is_from_broker {
+            text.push('#');
+        }
+        text.push_str(line);
+    }
+    Some(text)
+}
+
+fn read(path: &Path) -> io::Result<String> {
+    io::read_to_string(open_nofollow(OpenOptions::new().read(true), path)?)
+}
+
+/// Replaces a file atomically.
+fn replace(dir: &DataDir, path: &Path, text: &str) -> io::Result<()> {
+    let staging = path.with_extension("queen-new");
+    // A crash may have left it behind.
+    let _ = fs::remove_file(&staging);
+    let mut file = open_nofollow(OpenOptions::new().write(true).create_new(true), &staging)?;
+    dir.account.chown_file(&file)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&staging, path)
 }
 
 #[cfg(test)]
@@ -61,10 +130,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_scale_with_memory() {
-        assert_eq!(buffers_mb(0), 128);
-        assert_eq!(buffers_mb(2 << 30), 256);
-        assert_eq!(buffers_mb(1 << 40), 512);
-        assert!(memory_bytes() > 1 << 26);
+    fn only_generated_buffer_sizes_are_commented_out() {
+        for (before, line, is_kept) in [
+            ("", "shared_buffers = 128MB\t\t\t# min 128kB\n", false),
+            ("", "shared_buffers = 1GB\t\t\t# min 128kB\n", true),
+            (OLD_BUFFERS_COMMENT, "shared_buffers = 512MB\n", false),
+            (OLD_BUFFERS_COMMENT, "shared_buffers = 245MB\n", false),
+            (OLD_BUFFERS_COMMENT, "shared_buffers = 256MB\n", true),
+            ("max_wal_size = 4GB\n", "shared_buffers = 512MB\n", true),
+        ] {
+            let text = with_include(&format!("{before}{line}"), 245).unwrap();
+            assert_eq!(text.ends_with(&format!("\n{line}")), is_kept, "{text}");
+            assert_eq!(with_include(&text, 245), None);
+        }
     }
 }

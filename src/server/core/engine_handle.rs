@@ -35,7 +35,9 @@ impl EngineHandle {
         catalog: Sender<CatalogRequest>,
         status: Arc<Status>,
     ) -> EngineHandle {
-        EngineHandle { limits: InboxLimits::new(inboxes.len(), false), inboxes, catalog, status }
+        let limits =
+            InboxLimits::new(inboxes.len(), false, queen_types::limits::ENGINE_ITEM_BYTES_MAX);
+        EngineHandle { limits, inboxes, catalog, status }
     }
 
     /// Replaces the default limits, which are those without tenancy.

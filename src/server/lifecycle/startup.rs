@@ -57,6 +57,10 @@ pub fn serve(config: &Config) -> Result<(), Fatal> {
         tracing::warn!("{warning}");
     }
     tracing::info!("{}", config.server.pinning);
+    let is_embedded = config.durable.choice == DatabaseChoice::Embedded;
+    let default_shared_buffers_mb =
+        is_embedded.then(|| queen_postgres::shared_buffers_mb(config.memory.bytes));
+    tracing::info!(default_shared_buffers_mb, "memory: {}", config.memory_summary());
     match &config.jwt {
         Some(jwt) => {
             tracing::info!(algorithm = ?jwt.tokens.algorithm, "JWT authentication enabled")
@@ -286,6 +290,7 @@ impl Shared {
                 requests: budget(config.server.request_buffer_bytes),
                 responses: budget(config.server.response_buffer_bytes),
                 link_bytes: Arc::default(),
+                link_bytes_max: config.memory.link_bytes(),
             },
             tls: None,
             tokens: None,
@@ -326,13 +331,14 @@ fn start_monitor(config: &Config, shared: &Shared) -> io::Result<(MetricsRegistr
     Ok((sources.metrics, monitor))
 }
 
-fn connection_settings(Config { server, .. }: &Config) -> Settings {
+fn connection_settings(Config { server, memory, .. }: &Config) -> Settings {
     Settings {
         max_body_bytes: server.max_body_bytes as u64,
         min_transfer_bytes_per_s: server.min_transfer_bytes_per_s,
         head_timeout_ms: server.head_timeout_ms,
         idle_timeout_ms: server.idle_timeout_ms,
         max_connections: server.max_connections,
+        socket_buffer_bytes: memory.socket_buffer_bytes(),
         connection_buffer_bytes: server.connection_buffer_bytes / usize::from(server.shards),
     }
 }

@@ -8,6 +8,7 @@ mod partitions;
 mod queries;
 mod sessions;
 mod state;
+mod total;
 
 use crate::tenant::{Fixture, WAIT_TIMEOUT, eventually_within};
 

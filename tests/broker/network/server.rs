@@ -26,6 +26,7 @@ pub(crate) const SETTINGS: Settings = Settings {
     head_timeout_ms: 60_000,
     idle_timeout_ms: 60_000,
     max_connections: 1_000,
+    socket_buffer_bytes: None,
     connection_buffer_bytes: 512 << 20,
 };
 

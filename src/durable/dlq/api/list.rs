@@ -12,7 +12,6 @@ use crate::types::{Record, records};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
-use queen_types::limits::READ_BYTES_MAX;
 
 const LIMIT_DEFAULT: i64 = 100;
 /// Dead letters that one request examines.
@@ -82,7 +81,7 @@ struct Params {
 /// `GET /api/v1/dlq`: dead letters, newest first.
 ///
 /// `from` (inclusive) and `to` (exclusive) filter on the failure time. A page ends early once it
-/// reaches [`READ_BYTES_MAX`].
+/// reaches the page size.
 pub fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let params: Params = request.query()?;
     let queue = params.queue.name("queue")?;
@@ -105,7 +104,7 @@ pub fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
                 &to_us,
                 &limit,
                 &offset,
-                &READ_BYTES_MAX,
+                &context.page_bytes(),
                 &patterns,
                 &EXAMINED_ROWS_MAX,
             ],

@@ -96,7 +96,7 @@ fn inbox_leaves_room_for_other_tenants() {
     };
     // The slots limit small requests, and the memory limits large ones.
     for (acks, expected) in [(vec![], 2_048), (vec![ack], 31)] {
-        let limits = InboxLimits::new(1, true);
+        let limits = InboxLimits::new(1, true, 256 << 20);
         let admit = |tenant| {
             limits.admit(0, EngineRequest::new(RequestId::NONE, tenant, Command::Ack(acks.clone())))
         };

@@ -22,7 +22,7 @@ use crate::types::{PayloadError, QUEUE_MODE_GROUP, QueueOptions};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
-use queen_types::limits::{MESSAGES_SCAN_MAX, READ_BYTES_MAX};
+use queen_types::limits::MESSAGES_SCAN_MAX;
 
 const LIMIT_DEFAULT: i64 = 200;
 /// Without `from`, a listing covers the last hour.
@@ -65,7 +65,7 @@ struct Position {
 /// `GET /api/v1/messages`: messages created from `from` until just before `to`, newest first.
 ///
 /// At most [`MESSAGES_SCAN_MAX`] messages are scanned, so a `status` filter can miss older matches.
-/// A page ends early once it reaches [`READ_BYTES_MAX`].
+/// A page ends early once it reaches the page size.
 pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let filter = MessageFilter::parse(request)?;
     Ok(query::boxed(move |context| {
@@ -99,7 +99,8 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         };
         let matching = scanned.iter().filter(has_status);
         let remaining = Vec::from_iter(matching.skip(filter.offset as usize));
-        let page = &remaining[..page_len(&remaining).min(filter.limit as usize)];
+        let page =
+            &remaining[..page_len(&remaining, context.page_bytes()).min(filter.limit as usize)];
 
         let messages: Vec<_> = read_messages(context, page)?
             .into_iter()
@@ -144,13 +145,13 @@ fn load_dead_letter_offsets(
     Ok(offsets)
 }
 
-/// Counts the leading messages, up to the end of the segment that reaches [`READ_BYTES_MAX`].
-fn page_len(positions: &[&Position]) -> usize {
+/// Counts the leading messages, up to the end of the segment that reaches `page_bytes`.
+fn page_len(positions: &[&Position], page_bytes: i64) -> usize {
     let mut bytes = 0;
     let fits = |run: &&[&Position]| {
         let preceding_bytes = bytes;
         bytes += run[0].segment_bytes;
-        preceding_bytes < READ_BYTES_MAX
+        preceding_bytes < page_bytes
     };
     let runs = positions.chunk_by(|a, b| a.segment == b.segment);
     runs.take_while(fits).map(<[_]>::len).sum()

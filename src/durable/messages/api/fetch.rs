@@ -237,7 +237,7 @@ impl Fetch {
 
         let mut keys = Vec::new();
         let mut entry_indexes = Vec::new();
-        for row in &rows[..segments_within(&sizes, self.max_bytes)] {
+        for row in &rows[..segments_within(&sizes, self.max_bytes.min(context.page_bytes()))] {
             let entry = &readable[array_index(row)?];
             entry_indexes.push(entry.index);
             keys.push(SegmentKey {

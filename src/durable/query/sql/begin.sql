@@ -9,7 +9,8 @@ SET LOCAL enable_seqscan = off;
 SET LOCAL enable_bitmapscan = off;
 SET LOCAL enable_nestloop = off;
 SET LOCAL enable_mergejoin = off;
-SET LOCAL work_mem = '64MB';
+-- An embedded server with little memory has a lower value.
+SELECT set_config('work_mem', coalesce(current_setting('queen.query_work_mem', true), '64MB'), true);
 -- Disabled plan types inflate cost estimates, which would trigger JIT compilation.
 SET LOCAL jit = off;
 -- No partition is looked up twice, so memoization (PostgreSQL 14 and later) is pure overhead.

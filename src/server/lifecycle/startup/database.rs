@@ -64,7 +64,8 @@ pub(super) fn start(
         DatabaseChoice::Embedded => DatabaseMode::Embedded(embedded_config(config)?),
     };
     let engines = engine_configs(config, shared, &database)?;
-    let inbox_limits = InboxLimits::new(engines.len(), config.tenancy.header);
+    let inbox_limits =
+        InboxLimits::new(engines.len(), config.tenancy.header, config.memory.item_bytes());
     let (senders, inboxes): (_, Vec<_>) =
         engines.iter().map(|_| crossbeam_channel::bounded(inbox_limits.capacity())).unzip();
     let (catalog, catalog_inbox) = crossbeam_channel::bounded(limits::ENGINE_REQUESTS_MAX);
@@ -132,6 +133,7 @@ fn start_query_pool(config: &Config, shared: &mut Shared) -> Result<QueryPool, F
         shutdown: Arc::clone(&shared.shutdown),
         cipher: cipher(config),
         response_budget: shared.budgets.responses.clone(),
+        page_bytes: config.memory.page_bytes(),
         has_tenancy: config.tenancy.header,
         stall: config.durable.stall,
         samples: Arc::default(),
@@ -250,7 +252,8 @@ pub fn embedded_config(config: &Config) -> Result<EmbeddedConfig, Fatal> {
             "the PostgreSQL binaries disappeared during startup; reinstall them".to_owned(),
         ));
     }
-    Ok(EmbeddedConfig::new(data_dir(config), installations))
+    let memory_bytes = config.memory.bytes;
+    Ok(EmbeddedConfig { memory_bytes, ..EmbeddedConfig::new(data_dir(config), installations) })
 }
 
 /// Whether the binaries for embedded PostgreSQL are installed.

@@ -3,6 +3,7 @@
 mod adoption;
 mod creation;
 mod full_disk;
+mod memory;
 mod owner;
 mod shutdown;
 mod startup_errors;

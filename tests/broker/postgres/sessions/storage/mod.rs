@@ -59,8 +59,14 @@ impl Fixture {
     fn on(database: Database, partitions: i64) -> (Fixture, Vec<i64>) {
         let (storage, start) = lead(&database, "a");
         let options = Arc::new(ConnectOptions::parse(&database.settings()).unwrap());
-        let term =
-            Term { log_group: 0, number: start.number, clock: start.clock, options, rules: RULES };
+        let term = Term {
+            log_group: 0,
+            number: start.number,
+            clock: start.clock,
+            options,
+            rules: RULES,
+            read_bytes: usize::MAX,
+        };
         let mut fixture = Fixture { database, storage, term, last_id: QUEUE_ID };
         fixture.save_queue(queue(QUEUE_ID, QUEUE));
         let partitions = Vec::from_iter(

@@ -89,7 +89,7 @@ struct Totals {
     partitions: i64,
     messages: MessageCounts,
     /// Present while the partitions of a large queue are counted for the first time.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     partial: bool,
     #[serde(skip)]
     leases: i64,
@@ -167,7 +167,7 @@ struct Overview {
     /// Whole seconds for which the statistics have been cached, or the age of the oldest sample.
     stats_age: u64,
     /// Present while the partitions of a large queue are counted for the first time.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     partial: bool,
 }
 
@@ -250,7 +250,7 @@ struct Status {
     header: SeriesHeader,
     stats_age: u64,
     /// Present while the partitions of a large queue are counted for the first time.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     partial: bool,
     throughput: Series,
     workers: [EngineSummary; 1],
@@ -355,7 +355,7 @@ struct WorkerSummary {
     active_leases: i64,
     messages: MessageCounts,
     /// Present while the partitions of a large queue are counted for the first time.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     partial: bool,
 }
 

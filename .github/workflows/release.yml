@@ -1,4 +1,4 @@
-# Publishes a GitHub release and a container image for a tag such as v0.2.0.
+# Publishes a GitHub release and a container image for a tag such as v0.3.0.
 name: Release
 
 on:

@@ -51,7 +51,7 @@ pub(super) struct Options {
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Show the broker's health, what needs attention, and its services and topics
+    /// Show health, what needs attention, and the services and topics
     Status,
     /// Watch what needs attention, and the services, topics and queues
     Top(TopArgs),

@@ -90,7 +90,7 @@ pub(super) struct ServerArgs {
     #[arg(long, env = "QUEEN_ALLOWED_HOSTS", value_parser = host_names)]
     pub allowed_hosts: Option<List>,
     /// Memory for the broker and embedded PostgreSQL together. Defaults to the cgroup's limit. Below
-    /// about 16 GiB, it lowers the defaults of the other memory and connection limits.
+    /// 17 GiB, it lowers the defaults of the other memory and connection limits.
     #[arg(long, env = "QUEEN_MEMORY_BYTES")]
     #[arg(value_parser = quantity(Unit::Bytes, TOTAL_BYTES_MIN, TOTAL_BYTES_MAX))]
     pub memory_bytes: Option<u64>,

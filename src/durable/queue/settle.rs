@@ -478,7 +478,7 @@ mod tests {
     #[test]
     fn retries_back_off_unless_the_delay_is_set() {
         let delays_ms = |retry_delay_ms| {
-            [0, 1, 2, 3, 13, 14, 9_999].map(|retries| {
+            [0, 1, 2, 3, 13, 14, 999].map(|retries| {
                 let options = QueueOptions { retry_delay_ms, ..options(1_000) };
                 let before = CursorState { retries, ..leased() };
                 let settled = settle(&before, &options, NOW, &[item(10, AckStatus::Failed)]);

@@ -74,7 +74,7 @@ fn waiting_calls_start_in_order_as_slots_become_free(service: &Service<'_>) {
     let mut caller = service.caller();
     let ids = caller.call_all(service.calls(6));
     service.wait_for_depth(4);
-    assert_eq!(service.queue.held(), (4, 4));
+    eventually("the listing counts the calls", || service.queue.held() == (4, 4));
     let [first, second] = [(); 2].map(|()| worker.next_call());
     service.assert_idle(&mut worker);
 

@@ -10,7 +10,7 @@ fn unanswered_call_times_out_and_is_counted_without_latency() {
     let queue = broker.queue("service");
     let response = queue.post(REQUEST, &body(&queue, json!({"payload": 1, "timeoutMs": 50})));
     response.assert_error(504, "timeout");
-    eventually("the request has expired", || queue.held().0 == 0);
+    eventually("the request has expired", || queue.row().is_none_or(|row| row["depth"] == 0));
     let route = format!(r#"method="POST",route="{REQUEST}""#);
     let counted = format!(r#"queen_http_responses_total{{{route},status="504"}}"#);
     assert_eq!(broker.sample(&counted), 1.0);

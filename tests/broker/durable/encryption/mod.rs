@@ -408,8 +408,9 @@ fn missing_key_warns_and_stores_plaintext() {
 #[test]
 fn malformed_key_fails_startup_without_being_logged() {
     for malformed in ["hunter2", &KEY[1..], &KEY.replace('a', "z")] {
-        let builder = BrokerBuilder::any().set("QUEEN_ENCRYPTION_KEY", malformed);
-        let failure = builder.start_expecting_failure(free_port());
+        let builder = BrokerBuilder::any().set("QUEEN_DURABLE", "on");
+        let failure =
+            builder.set("QUEEN_ENCRYPTION_KEY", malformed).start_expecting_failure(free_port());
         assert_eq!(failure.status.and_then(|status| status.code()), Some(78));
         let text = "QUEEN_ENCRYPTION_KEY must be 64 hexadecimal digits";
         assert!(failure.output.contains(text), "{}", failure.output);

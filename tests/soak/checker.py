@@ -1,0 +1,190 @@
+"""Checks the history while the clients write it.
+
+Each line is `[CLIENT, [EVENT...]]`. An event starts with its kind, and continues with the
+parameters of the `on_` method of that name. An id has the form `CLIENT/SERIES/N`, where N counts
+from 0. A publisher or producer starts a new series after any outcome that leaves the order open.
+"""
+
+import collections
+import functools
+import time
+
+import orjson
+
+CALL_KINDS = ["call", "large", "stream"]
+NOT_RUN = {"no_responders", "service_overloaded", "unavailable"}
+MAY_HAVE_RUN = {"worker_lost", "timeout", "outcome_unknown"}
+# The clients' timeout is 10 s. The rest is for scheduling on a saturated machine.
+DURATION_MAX_MS = 12_000
+# A kill explains the errors of operations that start up to this much later.
+RECOVERY_S = 8
+# The time in which a message or its gap must arrive.
+DELIVERY_S = 25
+STALL_S = 45
+
+
+def split(id):
+    series, _, n = id.rpartition("/")
+    return series, int(n)
+
+
+def language(name):
+    return name.partition("-")[0]
+
+
+class RecentSet:
+    """Keeps at least the last `size` items."""
+
+    def __init__(self, size):
+        self.size, self.new, self.old = size, set(), set()
+
+    def add(self, item):
+        if len(self.new) == self.size:
+            self.new, self.old = set(), self.new
+        self.new.add(item)
+
+    def __contains__(self, item):
+        return item in self.new or item in self.old
+
+
+class Checker:
+    def __init__(self, path, violation):
+        self.history, self.partial_line = open(path, "rb"), b""
+        self.violation = violation
+        self.now = time.monotonic()
+        self.totals = collections.Counter()  # By kind and language.
+        self.errors = collections.Counter()  # By kind, code and the kill that explains them.
+        self.killed_at = {"broker": float("-inf"), "client": float("-inf")}
+        self.progress = {}  # Running client -> lane -> time of its last success.
+        self.ran, self.not_run = RecentSet(500_000), RecentSet(500_000)
+        self.published = {}  # Series -> its topic, last accepted N, and the time of that.
+        self.gaps = collections.Counter()  # By client and topic.
+        self.received = collections.defaultdict(dict)  # Series -> client -> last N, earlier gaps.
+        self.pushed, self.popped = {}, {}  # Series -> highest N.
+        self.acked = {}  # Series -> highest N, and the time of its ack.
+        self.handlers = {kind: functools.partial(self.on_call, kind) for kind in CALL_KINDS}
+        for kind in ["ran", "publish", "message", "gap", "pushed", "popped", "acked", "retry"]:
+            self.handlers[kind] = getattr(self, f"on_{kind}")
+
+    def read(self):
+        self.now = time.monotonic()
+        *lines, self.partial_line = (self.partial_line + self.history.read()).split(b"\n")
+        for line in filter(None, lines):
+            try:
+                client, events = orjson.loads(line)
+            except orjson.JSONDecodeError:
+                # A kill has interrupted the write.
+                self.totals["torn lines", "all"] += 1
+                continue
+            for kind, *parameters in events:
+                self.handlers[kind](client, *parameters)
+        self.check_progress()
+        self.check_last_messages()
+
+    def succeed(self, client, kind, lane, count=1):
+        self.totals[kind, language(client)] += count
+        if client in self.progress:
+            self.progress[client][kind, lane] = self.now
+
+    def check_progress(self):
+        for client, lanes in self.progress.items():
+            for lane, last in lanes.items():
+                if self.now - last > STALL_S:
+                    self.violation(f"{client}: no progress in {lane} for {STALL_S} s")
+                    lanes[lane] = self.now
+
+    def on_call(self, kind, client, lane, id, outcome, duration_ms):
+        if duration_ms > DURATION_MAX_MS:
+            self.violation(f"{kind} {id} ended with {outcome} after {duration_ms} ms")
+        if outcome == "ok":
+            return self.succeed(client, kind, lane)
+        started_at = self.now - duration_ms / 1000
+        kills = [victim for victim, at in self.killed_at.items() if started_at < at + RECOVERY_S]
+        cause = f"{kills[0]} kill" if kills else "no kill"
+        self.errors[kind, outcome, cause] += 1
+        # Only a kill may lose a call, and that of a worker is reported at once.
+        is_explained = "broker" in kills or (kills and outcome == "worker_lost")
+        if outcome not in NOT_RUN | MAY_HAVE_RUN:
+            self.violation(f"{kind} {id} ended with {outcome}")
+        elif kind != "publish" and not is_explained:
+            self.violation(f"{kind} {id} ended with {outcome} after {cause}")
+        if outcome in NOT_RUN:
+            self.not_run.add(id)
+            if id in self.ran:
+                self.violation(f"{id} ran, but ended with {outcome}")
+
+    def on_ran(self, client, id):
+        self.succeed(client, "handler", 0)
+        if id in self.ran or id in self.not_run:
+            self.violation(f"{client} ran {id}, which has already run or was reported as not run")
+        self.ran.add(id)
+
+    def on_publish(self, client, topic, id, outcome, duration_ms):
+        self.on_call("publish", client, topic, id, outcome, duration_ms)
+        if outcome == "ok":
+            series, n = split(id)
+            self.published[series] = topic, n, self.now
+
+    def on_gap(self, client, topic):
+        self.totals["gap", language(client)] += 1
+        self.gaps[client, topic] += 1
+
+    def on_message(self, client, topic, id):
+        self.succeed(client, "message", topic)
+        series, n = split(id)
+        gaps = self.gaps[client, topic]
+        last, earlier_gaps = self.received[series].get(client, (n - 1, gaps))
+        if n <= last:
+            self.violation(f"{client} received {id} after {last}")
+        elif n > last + 1 and gaps == earlier_gaps:
+            self.violation(f"{client} received {id} after {last}, without a gap")
+        self.received[series][client] = n, gaps
+
+    def check_last_messages(self):
+        """Finds the losses at the end of a series, which no later message reveals."""
+        for series, (topic, n, at) in list(self.published.items()):
+            if self.now - at > DELIVERY_S:
+                del self.published[series]
+                for client, (last, gaps) in self.received[series].items():
+                    if client in self.progress and last < n and gaps == self.gaps[client, topic]:
+                        self.violation(f"{client} received neither {series}/{n} nor a gap")
+
+    def on_pushed(self, client, tenant, ids, statuses):
+        self.succeed(client, "pushed", tenant, len(ids))
+        for status in statuses:
+            self.totals[f"pushed: {status}", language(client)] += 1
+        if not set(statuses) <= {"queued", "duplicate", "buffered"} or len(statuses) != len(ids):
+            self.violation(f"the push of {ids[0]} returned {statuses}")
+        series, n = split(ids[-1])
+        self.pushed[series] = n
+
+    def on_popped(self, client, tenant, ids, is_intact, started_at):
+        self.succeed(client, "popped", tenant, len(ids))
+        if not is_intact:
+            self.violation(f"{client} popped a corrupt job with {ids[0]}")
+        in_batch = {}
+        for series, n in map(split, ids):
+            highest = self.popped.get(series, -1)
+            acked, acked_at = self.acked.get(series, (-1, 0))
+            if n > highest + 1 or n != in_batch.get(series, n - 1) + 1:
+                self.violation(f"{client} popped {series}/{n} out of order, after {highest}")
+            if n <= acked and acked_at < started_at:
+                self.violation(f"{client} popped {series}/{n} after its ack")
+            if n <= highest:
+                self.totals["popped again", language(client)] += 1
+            in_batch[series] = n
+            self.popped[series] = max(n, highest)
+
+    def on_acked(self, client, ids, at):
+        self.totals["acked", language(client)] += len(ids)
+        for series, n in map(split, ids):
+            if n > self.acked.get(series, (-1, 0))[0]:
+                self.acked[series] = n, at
+
+    def on_retry(self, client, status, code):
+        self.errors["durable", f"{status} {code}" if status else code, "retried"] += 1
+        if status not in [None, 429, 503]:
+            self.violation(f"{client} received {status} {code}")
+
+    def unconsumed_jobs(self):
+        return sum(max(0, n - self.popped.get(series, -1)) for series, n in self.pushed.items())

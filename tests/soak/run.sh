@@ -1,0 +1,70 @@
+#!/usr/bin/env bash
+# Runs three brokers under full load from all libraries, with restarts and kills, and checks what
+# the clients saw. After a failure, it keeps the logs and the history.
+#
+#   bash tests/soak/run.sh [--broker PATH] [--minutes MINUTES] [--port PORT]
+#
+#   --broker   broker executable (default: build it in release mode)
+#   --minutes  duration of the load (default: 30)
+#   --port     the first of the brokers' three ports (default: 31000)
+set -euo pipefail
+source "$(dirname "${BASH_SOURCE[0]}")/../../tuning/prerequisites.sh"
+
+broker="" minutes=30 port=31000
+while [ $# -gt 0 ]; do
+  case $1=${2:-} in
+    --broker=?*) broker=$(realpath "$2") ;;
+    --minutes=[0-9]*) minutes=$2 ;;
+    --port=[1-9]*) port=$2 ;;
+    *) say "invalid argument: ${*:1:2}; see the top of tests/soak/run.sh for usage" && exit 2 ;;
+  esac
+  shift 2
+done
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+
+require_rust
+require_postgresql
+require_programs python3 node:nodejs npm
+if [ -z "$broker" ]; then
+  cargo build --release --locked --bin queen
+  broker=$target/release/queen
+fi
+CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_DEV_DEBUG=false \
+  cargo build --locked -p queen-soak --target-dir "$target/soak"
+python=${QUEEN_TEST_PYTHON:-$target/soak/venv/bin/python}
+if [ -z "${QUEEN_TEST_PYTHON:-}" ]; then
+  python3 -c 'import venv, ensurepip' 2>/dev/null || apt_install python3-venv
+  python3 -m venv "$target/soak/venv"
+  "$python" -m pip install --quiet --disable-pip-version-check --editable clients/python
+fi
+(cd clients/javascript && npm install --loglevel=error --no-package-lock --no-audit --no-fund)
+
+dir=$(mktemp -d)
+chmod 711 "$dir"
+mkdir -m 700 "$dir/postgresql"
+# PostgreSQL does not run as root.
+unprivileged=()
+if [ "$(id -u)" -eq 0 ]; then
+  unprivileged=(setpriv --reuid nobody --regid "$(id -g nobody)" --clear-groups)
+  chown nobody "$dir/postgresql"
+fi
+
+pg_ctl() {
+  (cd / && "${unprivileged[@]}" "$(postgresql_bin_dir)/pg_ctl" --silent --pgdata "$dir/postgresql" "$@")
+}
+
+clean_up() {
+  local status=$?
+  if pg_ctl status >/dev/null 2>&1; then pg_ctl stop --mode immediate; fi
+  if [ "$status" -eq 0 ]; then rm -rf "$dir"; else say "the logs and the history are in $dir"; fi
+}
+trap clean_up EXIT
+
+pg_ctl initdb -o '--username queen --auth trust --encoding UTF8 --no-locale --no-sync'
+pg_ctl start -o "-h '' -p 5432 -k '$dir/postgresql'" >"$dir/postgresql.log" 2>&1
+say "running for $minutes minutes in $dir"
+env -u DATABASE_URL -u QUEEN_ADVERTISE_ADDR no_proxy=127.0.0.1 PYTHONPATH="$PWD/clients/python" \
+  PG_HOST="$dir/postgresql" PG_PORT=5432 PG_USER=queen PG_DATABASE=postgres \
+  "$python" -B tests/soak/soak.py --dir "$dir" --broker "$broker" --port "$port" --minutes "$minutes" \
+  --rust-client "$target/soak/debug/soak-client" --node "${QUEEN_TEST_NODE:-node}"

@@ -1,0 +1,285 @@
+"""Runs the brokers and clients of the soak test, injects faults, and reports. Started by run.sh."""
+
+import argparse
+import collections
+import itertools
+import os
+import random
+import re
+import signal
+import statistics
+import subprocess
+import sys
+import time
+import urllib.request
+from pathlib import Path
+
+from checker import Checker
+
+HERE = Path(__file__).parent
+CLIENT_FAULT_INTERVAL_S = 8
+BROKER_FAULT_INTERVAL_S = 35
+SAMPLE_INTERVAL_S = 5
+TENANT = "00000000-0000-0000-0000-000000000001"
+EXIT_TIMEOUT_S = 45
+DRAIN_TIMEOUT_S = 60
+# A shorter run ends before the caches have filled.
+LEVEL_MINUTES_MIN = 10
+BROKER_ENV = {
+    "QUEEN_BIND_ADDR": "127.0.0.1",
+    "QUEEN_DURABLE": "on",
+    "QUEEN_SHARDS": "2",
+    "QUEEN_PIN": "off",
+    "QUEEN_SPIN_US": "0",
+    # Each broker leads a group. A single group would stay on the broker that never restarts.
+    "QUEEN_LOG_GROUPS": "3",
+    "QUEEN_TENANCY_HEADER": "on",
+    "QUEEN_EPHEMERAL_REQUIRE_GRANT": "off",
+    # Fills in the first minutes, so that later growth is a leak.
+    "QUEEN_DURABLE_CACHE_BYTES": str(24 << 20),
+}
+# One lane of each kind. The checker learns of the others when they first succeed.
+LIBRARY_LANES = [(kind, 0) for kind in ["handler", "call", "large", "stream", "publish", "message"]]
+JOB_LANES = [("pushed", 0), ("popped", 0)]
+
+Sample = collections.namedtuple("Sample", "at_s rss_mib descriptors")
+
+
+class Soak:
+    """The generator methods are concurrent activities. Each yields the seconds until its next step."""
+
+    def __init__(self, options):
+        self.options, self.dir = options, options.dir
+        self.urls = [f"http://127.0.0.1:{options.port + index}" for index in range(3)]
+        self.commands = {
+            "rust": [options.rust_client],
+            "python": [sys.executable, HERE / "client.py"],
+            "javascript": [options.node, HERE / "client.mjs"],
+            "http": [sys.executable, HERE / "jobs.py"],
+        }
+        self.start, self.duration_s = time.monotonic(), 60 * options.minutes
+        self.history = open(self.dir / "history", "ab")
+        self.checker = Checker(self.dir / "history", self.violation)
+        self.children, self.brokers, self.clients = [], {}, {}
+        self.numbers = itertools.count()
+        self.samples = collections.defaultdict(list)
+        self.faults = collections.Counter()
+        self.violations = 0
+
+    def elapsed_s(self):
+        return time.monotonic() - self.start
+
+    def say(self, text):
+        minutes, seconds = divmod(int(self.elapsed_s()), 60)
+        print(f"{minutes:02}:{seconds:02} {text}", flush=True)
+
+    def violation(self, text):
+        self.violations += 1
+        if self.violations <= 200:
+            self.say(f"VIOLATION: {text}")
+
+    def spawn(self, name, command, **options):
+        with open(self.dir / f"{name}.log", "ab") as log:
+            options.setdefault("stdout", log)
+            self.children.append(subprocess.Popen(command, stderr=log, **options))
+        return self.children[-1]
+
+    def request(self, index, path, body=None):
+        request = urllib.request.Request(self.urls[index] + path, body, {"x-queen-tenant": TENANT})
+        return urllib.request.urlopen(request, timeout=5).read()
+
+    def start_broker(self, index):
+        name = f"broker-{index}"
+        own = {"PORT": str(self.options.port + index), "QUEEN_DATA_DIR": str(self.dir / name)}
+        env = os.environ | BROKER_ENV | own
+        self.brokers[index] = self.spawn(name, [self.options.broker], env=env)
+        deadline = time.monotonic() + 60
+        while True:
+            try:
+                return self.request(index, "/readyz")
+            except OSError as error:
+                if time.monotonic() > deadline:
+                    sys.exit(f"broker {index} is not ready: {error}")
+            yield 0.2
+
+    def start_client(self, language, name=None):
+        name = name or f"{language}-{next(self.numbers)}"
+        command = [*self.commands[language], name, *self.urls]
+        self.clients[name] = self.spawn(name, command, stdin=subprocess.PIPE, stdout=self.history)
+        return name
+
+    def start_watched_client(self, language):
+        lanes = JOB_LANES if language == "http" else LIBRARY_LANES
+        self.checker.progress[self.start_client(language)] = dict.fromkeys(lanes, time.monotonic())
+
+    def wait_for_exit(self, name, process):
+        deadline = time.monotonic() + EXIT_TIMEOUT_S
+        while process.poll() is None and time.monotonic() < deadline:
+            yield 0.1
+        if process.returncode != 0:
+            self.violation(f"{name} did not stop cleanly: status {process.returncode}")
+            process.kill()
+
+    def stop_clients(self, names):
+        processes = {name: self.clients.pop(name) for name in names}
+        for name, process in processes.items():
+            self.checker.progress.pop(name, None)
+            process.stdin.close()
+        for name, process in processes.items():
+            yield from self.wait_for_exit(name, process)
+
+    def stop_broker(self, index):
+        process = self.brokers.pop(index)
+        process.terminate()
+        yield from self.wait_for_exit(f"broker {index}", process)
+
+    def kill(self, victim, process):
+        process.kill()
+        process.wait()
+        self.checker.killed_at[victim] = time.monotonic()
+
+    def fault_delays(self, mean_s):
+        while self.elapsed_s() + (delay_s := random.uniform(0.5, 1.5) * mean_s) < self.duration_s:
+            yield delay_s
+
+    def replace_clients(self):
+        for delay_s in self.fault_delays(CLIENT_FAULT_INTERVAL_S):
+            yield delay_s
+            name = random.choice(list(self.clients))
+            action = random.choice(["stop", "kill"])
+            language = name.partition("-")[0]
+            self.faults[f"client {action}", language] += 1
+            self.say(f"{action} {name}")
+            if action == "kill":
+                del self.checker.progress[name]
+                self.kill("client", self.clients.pop(name))
+            else:
+                yield from self.stop_clients([name])
+            self.start_watched_client(language)
+
+    def restart_brokers(self):
+        """Spares broker 0."""
+        actions = itertools.cycle(["kill", "stop"])
+        for action, delay_s in zip(actions, self.fault_delays(BROKER_FAULT_INTERVAL_S)):
+            yield delay_s
+            index = random.choice([1, 2])
+            self.faults[f"broker {action}", str(index)] += 1
+            self.say(f"{action} broker {index}")
+            if action == "kill":
+                self.kill("broker", self.brokers.pop(index))
+            else:
+                yield from self.stop_broker(index)
+            yield random.choice([0, 2, 8])
+            self.say(f"start broker {index}")
+            yield from self.start_broker(index)
+
+    def sample(self):
+        while True:
+            for index, process in self.brokers.items():
+                pages = int(Path(f"/proc/{process.pid}/statm").read_text().split()[1])
+                descriptors = len(os.listdir(f"/proc/{process.pid}/fd"))
+                rss_mib = pages * os.sysconf("SC_PAGE_SIZE") / 2**20
+                self.samples[index].append(Sample(self.elapsed_s(), rss_mib, descriptors))
+            yield SAMPLE_INTERVAL_S
+
+    def show_progress(self):
+        while True:
+            before = self.checker.totals.copy()
+            yield 30
+            counts = collections.Counter()
+            for (kind, _), count in (self.checker.totals - before).items():
+                counts[kind] += count
+            kinds = ["call", "large", "stream", "publish", "message", "pushed"]
+            rates = ", ".join(f"{kind} {counts[kind] / 30:.0f}" for kind in kinds)
+            usage = ", ".join(f"{it[-1].rss_mib:.0f}/{it[-1].descriptors}" for it in self.samples.values())
+            self.say(f"per second: {rates}; MiB/descriptors: {usage}; load {os.getloadavg()[0]:.1f}")
+
+    def drive(self, *activities, background=()):
+        """Runs the checker and the background activities until the other activities have ended."""
+        due = dict.fromkeys([*activities, *background], 0)
+        while due.keys() & activities:
+            for name, process in [*self.brokers.items(), *self.clients.items()]:
+                if process.poll() is not None:
+                    sys.exit(f"process {name} has exited with status {process.returncode}")
+            self.checker.read()
+            for activity in [activity for activity, at in due.items() if at <= time.monotonic()]:
+                del due[activity]
+                if (delay_s := next(activity, None)) is not None:
+                    due[activity] = time.monotonic() + delay_s
+            time.sleep(0.1)
+
+    def start_all(self):
+        for index in range(3):
+            yield from self.start_broker(index)
+        yield 2
+        # Small enough for a subscriber to fall behind.
+        self.request(0, "/api/v1/ephemeral/configure", b'{"queue":"topic.0","options":{"maxLength":100}}')
+        for language in 2 * list(self.commands):
+            self.start_watched_client(language)
+
+    def stop_all(self):
+        yield from self.stop_clients(list(self.clients))
+        self.start_client("http", "drain")
+        deadline = time.monotonic() + DRAIN_TIMEOUT_S
+        yield 1
+        while self.checker.unconsumed_jobs() and time.monotonic() < deadline:
+            yield 1
+        if count := self.checker.unconsumed_jobs():
+            self.violation(f"{count} acknowledged jobs were never consumed")
+        yield from self.stop_clients(["drain"])
+        for index in range(3):
+            yield from self.stop_broker(index)
+
+    def median(self, samples, part, parts):
+        chosen = [sample for sample in samples if parts * sample.at_s // self.duration_s == part]
+        return Sample(*map(statistics.median, zip(*chosen or [(0, 0, 0)])))
+
+    def check_levels(self):
+        print("\nMedian RSS in MiB/descriptors, in each sixth of the run")
+        for index, samples in self.samples.items():
+            sixths = [self.median(samples, n, 6) for n in range(6)]
+            print(f"  broker {index}:", "  ".join(f"{it.rss_mib:.0f}/{it.descriptors:.0f}" for it in sixths))
+        middle, last = (self.median(self.samples[0], n, 3) for n in [1, 2])
+        has_grown = last.rss_mib > 1.15 * middle.rss_mib or last.descriptors > middle.descriptors + 10
+        if has_grown and self.options.minutes >= LEVEL_MINUTES_MIN:
+            self.violation(f"broker 0 has grown from {middle} to {last}")
+
+    def check_logs(self):
+        for log in sorted(self.dir.glob("*.log")):
+            if found := re.search(r".*(panicked|Traceback).*", log.read_text(errors="replace")):
+                self.violation(f"{log.name}: {found[0]}")
+
+    def run(self):
+        self.drive(self.start_all())
+        self.start = time.monotonic()
+        duration = iter([self.duration_s])
+        background = [self.sample(), self.show_progress()]
+        self.drive(duration, self.replace_clients(), self.restart_brokers(), background=background)
+        self.drive(self.stop_all())
+        tables = dict(Totals=self.checker.totals, Faults=self.faults, Errors=self.checker.errors)
+        for title, counts in tables.items():
+            print(f"\n{title}")
+            for key, count in sorted(counts.items()):
+                print(f"  {count:>12,}  {', '.join(key)}")
+        self.check_levels()
+        self.check_logs()
+        self.say(f"{self.violations} violations")
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    types = {"dir": Path, "port": int, "minutes": float}
+    for name in [*types, "broker", "rust-client", "node"]:
+        parser.add_argument(f"--{name}", type=types.get(name), required=True)
+    soak = Soak(parser.parse_args())
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    try:
+        soak.run()
+    finally:
+        for process in soak.children:
+            process.kill()
+            process.wait()
+    sys.exit(1 if soak.violations else 0)
+
+
+main()

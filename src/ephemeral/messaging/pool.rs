@@ -119,7 +119,9 @@ impl Pool {
         if let Some(before) = before {
             self.candidates.remove(&before);
         }
-        self.candidates.extend(after);
+        if let Some(after) = after {
+            self.candidates.insert(after);
+        }
     }
 
     pub(super) fn add_call(&mut self, arrival: u64, waiting: Waiting) {

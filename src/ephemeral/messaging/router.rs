@@ -205,8 +205,18 @@ impl Router {
         matches!(route, Route::Core(core) if self.congested_cores & (1 << core) != 0)
     }
 
-    #[inline]
+    /// Is inlined so that a message for this core is built in the inbox, instead of being copied.
+    #[inline(always)]
     pub(super) fn send(&mut self, route: Route, message: Message) {
+        if route == Route::Core(self.core) {
+            self.steps += 1;
+            self.inbox.push_back(Input::Message { from: route, message });
+        } else {
+            self.send_away(route, message);
+        }
+    }
+
+    fn send_away(&mut self, route: Route, message: Message) {
         match route {
             Route::Link { core, link } if core == self.core => {
                 self.emit(Output::Link(link, message));

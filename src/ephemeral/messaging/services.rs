@@ -89,6 +89,7 @@ impl Entry {
     }
 }
 
+#[inline(always)]
 fn hash(hasher: &DefaultHashBuilder, address: &QueueAddress) -> u64 {
     hasher.hash_one((address.tenant.as_u128(), address.name.as_bytes()))
 }
@@ -154,7 +155,7 @@ impl Services {
         context.effects.push(Effect::Reply { request_id, reply: Reply::Members(Box::new(page)) });
     }
 
-    #[inline]
+    #[inline(always)]
     fn find(&self, address: &QueueAddress) -> Option<usize> {
         let is_same = |&key: &usize| {
             let known = &self.entries[key].address;

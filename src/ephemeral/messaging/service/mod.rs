@@ -262,7 +262,7 @@ impl Service {
         self.jobs.insert(id, job);
     }
 
-    #[inline]
+    #[inline(always)]
     fn take_job(&mut self, id: JobId) -> Option<Job> {
         let job = self.jobs.remove(&id)?;
         if let Some(user) = &job.end_user {
@@ -286,7 +286,9 @@ impl Service {
         if self.jobs.contains_key(&id) {
             return Ok(());
         }
-        let pool = self.pools.get(&pool_key).ok_or(RequestError::WorkerLost)?;
+        let Some(pool) = self.pools.get(&pool_key) else {
+            return Err(RequestError::WorkerLost);
+        };
         if let Some(worker) = pool.take_worker() {
             job.state = JobState::Running { worker, is_cancelled: false };
             self.add_job(id, job);

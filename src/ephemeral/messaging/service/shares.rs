@@ -112,9 +112,14 @@ impl Service {
     /// Moves the deferred jobs that now fit into the pool. Must follow every change of the service.
     #[inline]
     pub(in crate::messaging) fn resume_deferred(&mut self, router: &mut Router, now: MonoTime) {
-        while !self.shares.ready.is_empty()
-            && let Some(arrival) = self.shares.take_ready()
-        {
+        if !self.shares.ready.is_empty() {
+            self.resume_ready(router, now);
+        }
+    }
+
+    #[cold]
+    fn resume_ready(&mut self, router: &mut Router, now: MonoTime) {
+        while let Some(arrival) = self.shares.take_ready() {
             let waiting = self.pools.deferred.waiting.remove(&arrival).expect("it was deferred");
             let job = self.jobs.get_mut(&waiting.job()).expect("a waiting call has a job");
             self.sequence += 1;

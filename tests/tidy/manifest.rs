@@ -81,10 +81,17 @@ fn every_suite_and_bench_is_in_the_manifest() {
             || (path.starts_with("tests/") && depth == 1 && path.ends_with(".rs"))
             || (path.starts_with("tests/") && depth == 2 && path.ends_with("/main.rs"))
     };
+    let members = manifest.lines().find(|line| line.starts_with("default-members"));
+    let members = members.expect("the workspace has default members");
+    let is_listed = |path: &str| {
+        let package = path.trim_end_matches("/main.rs");
+        manifest.contains(&format!("path = \"{path}\""))
+            || members.contains(&format!("\"{package}\""))
+    };
     let violations: Vec<String> = files()
         .into_iter()
         .map(|file| file.path)
-        .filter(|path| is_target(path) && !manifest.contains(&format!("path = \"{path}\"")))
+        .filter(|path| is_target(path) && !is_listed(path))
         .collect();
     assert_none("a suite or bench that never runs", &violations);
 }

@@ -250,4 +250,11 @@ mod tests {
             assert_eq!(Scope::parse(&claim, None), Err(ScopeError::Malformed), "{claim}");
         }
     }
+
+    #[test]
+    fn denial_names_the_action_and_the_target() {
+        let scope = Scope::parse(&json!({"kv": {"consume": ["a"]}}), None).unwrap();
+        let denial = scope.permit(Class::Durable, Action::Produce, "orders").unwrap_err();
+        assert!(denial.to_string().contains(r#"produce on durable queue "orders""#), "{denial}");
+    }
 }

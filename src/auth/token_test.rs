@@ -329,3 +329,18 @@ fn only_hmac_tokens_can_be_signed() {
         }
     }
 }
+
+#[test]
+fn only_end_users_are_exempt_from_the_role_of_an_operation() {
+    let may_write =
+        |level| Principal::new(level, None).require_unless_end_user(Access::Write).is_ok();
+    assert_eq!([Access::EndUser, Access::Write, Access::Read].map(may_write), [true, true, false]);
+}
+
+#[test]
+fn restored_principal_keeps_its_scope() {
+    let scope = Scope::parse(&serde_json::json!({"kv": {"consume": ["a"]}}), None).unwrap();
+    let principal = Principal::new(Access::Write, None).with_scope(Some(Arc::new(scope)));
+    let may_read = |name| principal.permit(Class::Kv, Action::Consume, name).is_ok();
+    assert_eq!(["a", "b"].map(may_read), [true, false]);
+}

@@ -187,4 +187,16 @@ mod tests {
         assert!(!adopt(&mut evicted, 0, &[1], &[1]));
         assert!(adopt(&mut evicted, CONSUMER_GRACE_MS, &[1], &[1]));
     }
+
+    #[test]
+    fn report_of_a_newcomer_makes_the_list_incomplete_for_a_while() {
+        let mut census = Census::default();
+        assert!(adopt(&mut census, 0, &[1], &[1]));
+        let placement = census.complete.clone().unwrap();
+        let report = Report { incarnation: 3, shard: 0, shards: 1, placement: (3, Reverse(2)) };
+        census.on_report(MonoTime::ZERO, &placement, report);
+        let queue = QueueAddress::new(queen_types::TenantId::DEFAULT, "q");
+        let is_complete = |ms| census.is_complete(MonoTime::ZERO.after_ms(ms), &placement, &queue);
+        assert_eq!([1, NEWCOMER_MS + 1].map(is_complete), [false, true]);
+    }
 }

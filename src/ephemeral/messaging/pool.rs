@@ -147,3 +147,25 @@ impl Pool {
         self.overloaded_until = self.overloaded_until.max(end);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> MonoTime {
+        MonoTime::ZERO.after_ms(ms)
+    }
+
+    #[test]
+    fn wait_is_long_after_a_tenth_of_the_time() {
+        let limit = TimeLimit { since: at(0), late_at: at(1_000) };
+        assert_eq!([100, 101].map(|ms| limit.is_long_wait(at(ms))), [false, true]);
+    }
+
+    #[test]
+    fn overload_lasts_for_half_of_the_time_of_a_call() {
+        let mut pool = Pool::default();
+        pool.on_overload(at(1_000), TimeLimit { since: at(0), late_at: at(1_000) });
+        assert_eq!(pool.overloaded_until, at(1_500));
+    }
+}

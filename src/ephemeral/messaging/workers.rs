@@ -615,10 +615,11 @@ mod tests {
     use crate::types::{CallId, MemberKind};
     use queen_types::TenantId;
 
-    #[test]
-    fn capacity_of_a_burst_is_freed_while_a_long_call_remains() {
-        let router = &mut Router::new(0, 1, Arc::new(registry()));
-        let (now, member) = (MonoTime::ZERO, SessionMember { session: 0, id: 1 });
+    const MEMBER: SessionMember = SessionMember { session: 0, id: 1 };
+
+    /// Returns a worker that holds a call of each kind, from the home shard beside it.
+    fn holding(calls: &[(CallKind, u16)], timeout_ms: u64) -> (Workers, Router) {
+        let mut router = Router::new(0, 2, Arc::new(registry()));
         let queue = Arc::new(QueueAddress::new(TenantId::DEFAULT, "q"));
         let mut workers = Workers::default();
         let worker = NewWorker {
@@ -629,32 +630,56 @@ mod tests {
             broadcast: None,
             is_resumed: false,
         };
-        workers.add(router, now, member, worker).unwrap();
-        for key in 0..1_000 {
+        workers.add(&mut router, MonoTime::ZERO, MEMBER, worker).unwrap();
+        for (key, &(kind, home)) in (0..).zip(calls) {
             let call = Arc::new(Call {
                 id: CallId::new(key),
                 origin: router.origin(),
                 queue: Arc::clone(&queue),
-                kind: CallKind::Single,
+                kind,
                 waits_for_responder: true,
-                deadline: now.after_ms(86_400_000),
+                deadline: MonoTime::ZERO.after_ms(timeout_ms),
                 subject: None,
                 is_end_user: false,
                 body: Body::default(),
             });
-            let address = MemberAddress { member, serial: 1 };
-            workers.on_message(
-                router,
-                now,
-                Route::Core(0),
-                address,
-                ToMember::Assign { call, part: 0 },
-            );
+            let address = MemberAddress { member: MEMBER, serial: 1 };
+            let assign = ToMember::Assign { call, part: 0 };
+            workers.on_message(&mut router, MonoTime::ZERO, Route::Core(home), address, assign);
         }
+        (workers, router)
+    }
+
+    fn cancelled(router: &Router) -> Vec<u32> {
+        Vec::from_iter(router.outputs.iter().filter_map(|output| match output {
+            Output::Member(_, MemberEvent::Cancel(number)) => Some(*number),
+            _ => None,
+        }))
+    }
+
+    #[test]
+    fn capacity_of_a_burst_is_freed_while_a_long_call_remains() {
+        let (workers, router) = &mut holding(&[(CallKind::Single, 0); 1_000], 86_400_000);
+        let now = MonoTime::ZERO;
         workers.tick(router, now.after_ms(5_000));
-        (1..1_000).for_each(|number| workers.answer(router, now, member, number, None));
+        (1..1_000).for_each(|number| workers.answer(router, now, MEMBER, number, None));
         workers.tick(router, now.after_ms(10_000));
-        let Worker { held, numbers, .. } = workers.get(member).unwrap();
+        let Worker { held, numbers, .. } = workers.get(MEMBER).unwrap();
         assert!(held.len() == 1 && held.capacity() + numbers.capacity() < 10);
+    }
+
+    #[test]
+    fn handler_is_cancelled_at_its_deadline_without_a_message_from_the_caller() {
+        let (workers, router) = &mut holding(&[(CallKind::Single, 0)], 1_000);
+        workers.tick(router, MonoTime::ZERO.after_ms(2_000));
+        assert_eq!(cancelled(router), [1]);
+    }
+
+    #[test]
+    fn failed_route_cancels_only_its_streams() {
+        let calls = [(CallKind::Stream, 0), (CallKind::Stream, 1), (CallKind::Single, 1)];
+        let (workers, router) = &mut holding(&calls, 1_000);
+        workers.on_link_closed(router, MonoTime::ZERO, Route::Core(1));
+        assert_eq!(cancelled(router), [2]);
     }
 }

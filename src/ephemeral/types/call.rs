@@ -213,3 +213,24 @@ pub struct PoppedCalls {
     /// Counts the calls against the response budget until they are encoded.
     pub charge: Charge,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn size_in_a_pop_covers_base64_and_the_subject() {
+        let call = Call {
+            id: CallId::new(0),
+            origin: CallOrigin { incarnation: 1, member: Default::default(), shard: 0 },
+            queue: Arc::new(QueueAddress::new(queen_types::TenantId::DEFAULT, "q")),
+            kind: CallKind::Single,
+            waits_for_responder: false,
+            deadline: MonoTime::NEVER,
+            subject: Some("a".repeat(500).into()),
+            is_end_user: false,
+            body: Body::json(vec![b'1'; 30_000]),
+        };
+        assert!((40_500..41_000).contains(&call.envelope_bytes()));
+    }
+}

@@ -98,7 +98,7 @@ fn address(queue: &str) -> Arc<QueueAddress> {
     Arc::new(QueueAddress::new(TENANT, queue))
 }
 
-fn member_of(worker: usize) -> SessionMember {
+pub(super) fn member_of(worker: usize) -> SessionMember {
     SessionMember { session: worker as u32 + 1, id: 1 }
 }
 
@@ -130,7 +130,7 @@ impl Clients {
     }
 
     /// Records a call from a session, and returns the arguments that start it.
-    fn prepare(
+    pub(super) fn prepare(
         &mut self,
         node: Node,
         queue: &str,

@@ -1,9 +1,10 @@
 //! Fixed cases of calls, each on one shard, on several, and on several brokers.
 
+use queen_ephemeral::messaging::Departure;
 use queen_ephemeral::types::{CallKind, Command, Configure, Policy, QueueOptions};
 use queen_types::QueueName;
 
-use super::clients::Clients;
+use super::clients::{Clients, TENANT, member_of};
 use super::cluster::{Cluster, Node, Shape};
 
 const QUEUE: &str = "quotes";
@@ -36,9 +37,7 @@ fn running(clients: &Clients) -> Vec<usize> {
 
 /// Runs a command on the queue's owner.
 fn administer(clients: &mut Clients, command: Command<'_>) {
-    let owns = |&node: &Node| {
-        clients.cluster.brokers[node.broker].registry.owns(super::clients::TENANT, QUEUE)
-    };
+    let owns = |&node: &Node| clients.cluster.brokers[node.broker].registry.owns(TENANT, QUEUE);
     let node = clients.cluster.nodes().into_iter().find(owns).unwrap();
     clients.command(node, command);
     clients.settle();
@@ -288,4 +287,86 @@ fn calls_in_a_batch_share_their_channel_messages() {
     assert_eq!(clients.count("reply"), 32);
     let frames = clients.cluster.channel_frames() - before;
     assert!(frames <= 22, "{frames} channel messages for 32 calls");
+}
+
+fn on_one_shard() -> Clients {
+    Clients::new(Cluster::new(0, Shape::new(1, 1)))
+}
+
+#[test]
+fn call_that_a_closing_session_has_not_fetched_goes_to_another_unless_it_is_cancelled() {
+    for is_cancelled in [false, true] {
+        let clients = &mut on_one_shard();
+        let (first, _) = (serve(clients, 1, None), serve(clients, 1, None));
+        let (caller, call) = clients.prepare(FIRST, QUEUE, CallKind::Single, 10_000);
+        clients.cluster.with_core(FIRST, |core, now| {
+            core.messaging().call(now, caller, call);
+            core.run_messaging(now);
+            if is_cancelled {
+                core.messaging().cancel(caller);
+            }
+            core.messaging().close_session(member_of(first).session, Departure::Closed, Vec::new());
+        });
+        clients.settle();
+        assert_eq!(running(clients), [0, usize::from(!is_cancelled)]);
+    }
+}
+
+#[test]
+fn call_in_an_unwritten_response_goes_to_the_next_pop() {
+    let clients = &mut on_one_shard();
+    clients.lost_pops_percent = 100;
+    clients.pop(FIRST, QUEUE, None, Some(10_000));
+    call(clients, 1);
+    clients.lost_pops_percent = 0;
+    clients.pop(FIRST, QUEUE, None, Some(10_000));
+    clients.wait(500);
+    assert_eq!(clients.count("reply"), 1);
+}
+
+#[test]
+fn call_that_waits_for_a_first_worker_is_not_shed() {
+    let clients = &mut on_one_shard();
+    clients.call_over_http(FIRST, QUEUE, 1_000, true);
+    clients.wait(1_100);
+    assert_eq!(clients.calls[0].code(), "timeout");
+    let reports = clients.cluster.brokers[0].registry.take_service_reports();
+    assert!(reports.iter().all(|report| report.calls.stats.wait.percentiles().is_none()));
+}
+
+#[test]
+fn sessions_are_busy_until_their_calls_are_cancelled() {
+    let clients = &mut on_one_shard();
+    let worker = member_of(serve(clients, 1, None));
+    // For the caller's session and the worker's: members, calls, and whether it is busy.
+    let sessions = |clients: &mut Clients| {
+        let messaging = clients.cluster.core(FIRST).messaging();
+        assert!(messaging.has_member(worker));
+        [0, worker.session].map(|session| {
+            let is_busy = messaging.is_session_busy(session);
+            (messaging.member_count(session), messaging.call_count(session), is_busy)
+        })
+    };
+    call(clients, 2);
+    assert_eq!(sessions(clients), [(0, 2, true), (1, 1, true)]);
+    [1, 0].into_iter().for_each(|call| clients.cancel(call));
+    assert_eq!(sessions(clients), [(0, 0, false), (1, 1, false)]);
+}
+
+#[test]
+fn calls_are_counted_and_timed() {
+    let clients = &mut on_one_shard();
+    configure(clients, QueueOptions { max_length: Some(1), ..QueueOptions::default() });
+    let worker = serve(clients, 1, None);
+    call(clients, 3);
+    clients.wait(500);
+    clients.finish_all(worker);
+    clients.wait(3_000);
+    let totals = clients.cluster.core(FIRST).messaging().totals();
+    let registry = &clients.cluster.brokers[0].registry;
+    let rejected = registry.peek(TENANT, QUEUE).unwrap().traffic().rejected;
+    assert_eq!((totals.accepted, totals.started, rejected), (2, 2, 1));
+    let reports = registry.take_service_reports();
+    let handler_ms = reports.iter().find_map(|it| it.calls.stats.handler.percentiles()).unwrap();
+    assert!((400.0..=500.0).contains(&handler_ms.p50), "{handler_ms:?}");
 }

@@ -320,8 +320,11 @@ fn stalled_http_subscribers_leave_the_whole_budget_to_pushes() {
     for queue in MANY_QUEUES {
         audience.command(FIRST, Command::Pop(http_subscriber(queue)));
     }
+    let mut peak = 0;
     flood(&mut audience, |audience| {
-        assert!(audience.cluster.brokers[0].registry.broker().used() <= BROKER_BYTES / 2);
+        let used = audience.cluster.brokers[0].registry.broker().used();
+        peak = used.max(peak);
+        assert!((peak / 4 * 3..=BROKER_BYTES / 2).contains(&used), "{used} after {peak}");
     });
     let registry = std::sync::Arc::clone(&audience.cluster.brokers[0].registry);
     let published = registry.broker().used();
@@ -339,4 +342,28 @@ fn stalled_http_subscribers_leave_the_whole_budget_to_pushes() {
         audience.settle();
     }
     assert_eq!(registry.broker().used(), published + BROKER_BYTES);
+}
+
+#[test]
+fn subscribers_and_their_deliveries_are_counted() {
+    let mut audience = with_subscribers(Shape::new(1, 1), 3, AMPLE);
+    audience.publish(FIRST, "news", 0, None);
+    audience.wait(3_000);
+    let messaging = audience.cluster.core(FIRST).messaging();
+    let queues = Vec::from_iter(messaging.subscribers_of(1).map(|(_, queue)| &*queue.name));
+    assert_eq!(queues, ["news"]);
+    // The entries are the topic and its log.
+    assert_eq!((messaging.totals().started, messaging.entries()), (3, 2));
+}
+
+#[test]
+fn publish_fails_if_pushed_messages_fill_the_queue() {
+    let mut audience =
+        Audience::new(Cluster::new(1, Shape { queue_length: 2, ..Shape::new(1, 1) }));
+    audience.command(FIRST, Command::Pop(http_subscriber("news")));
+    (0..2).for_each(|_| audience.push(FIRST, "news", "Default", false));
+    audience.publish(FIRST, "news", 0, None);
+    audience.settle();
+    let publish = &audience.messages[2];
+    assert!(publish.has_outcome && publish.accepted_at.is_none(), "{publish:?}");
 }

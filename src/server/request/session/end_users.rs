@@ -198,4 +198,25 @@ mod tests {
         (0..9).for_each(|number| drop(connect(&users, 5_000, &number.to_string())));
         assert!(lock(&users.accounts).by_subject.len() <= 2);
     }
+
+    #[test]
+    fn rejected_subscription_takes_no_place() {
+        let users = EndUsers::new(LIMITS);
+        let [first, second] = ["a", "a"].map(|it| connect(&users, 0, it).unwrap());
+        assert_eq!(first.admit_subscription(MonoTime::ZERO, 15), Ok(()));
+        let denial = second.admit_subscription(MonoTime::ZERO, 0).unwrap_err();
+        assert!(denial.to_string().contains("limit of 16 subscriptions"), "{denial}");
+        first.set(UserLimit::Subscriptions, 0);
+        assert_eq!(first.admit_subscription(MonoTime::ZERO, 15), Ok(()));
+    }
+
+    #[test]
+    fn message_size_is_limited_and_counts_towards_the_rate() {
+        let limits = UserLimits { message_bytes: 3 * 4096, ..LIMITS };
+        let quota = connect(&EndUsers::new(limits), 0, "a").unwrap();
+        let publish = |bytes| quota.admit_call(MonoTime::ZERO, 0, bytes);
+        assert_eq!(publish(3 * 4096 + 1), Err(limits.exceeded(UserLimit::MessageBytes)));
+        // The burst is 40 operations, and each of these counts as four.
+        assert_eq!((0..40).take_while(|_| publish(3 * 4096).is_ok()).count(), 10);
+    }
 }

@@ -1,4 +1,4 @@
-"""Compares queen with NATS and Redis, saves the results, and updates the charts and tables."""
+"""Compares queen with NATS, Redis and pgmq, saves the results, and updates the charts and tables."""
 
 import argparse
 import json
@@ -11,15 +11,14 @@ import signal
 import sys
 import tempfile
 import time
-from contextlib import nullcontext
 from pathlib import Path
 from statistics import median
 from subprocess import check_output, run
 
 import report
-from report import PARTS, ROOT, number
-from systems import RunError, build, find_redis, idle_loops, peer_systems, prepare_clients, queen_systems
-from workloads import BULK_MESSAGES, WORKLOADS, Round
+from report import PARTS, ROOT, describe_ratio, number
+from systems import Pgmq, RunError, build, find_redis, install_pgmq, peer_systems, prepare_clients, queen_systems
+from workloads import WORKLOADS, Round
 
 BASELINE = "baseline"
 
@@ -27,29 +26,29 @@ BASELINE = "baseline"
 def compare(options, workload, systems):
     """Measures the systems, by label, in turn. Prints and yields a row per metric and peer."""
     samples = {label: [] for label in systems}
-    needs_idle_loops = workload.is_timed and not workload.shares_cpus and not options.tiny
-    with idle_loops() if needs_idle_loops else nullcontext():
-        for round_number in range(options.rounds if workload.is_timed else 1):
-            # Alternating the order cancels drift.
-            for label in list(systems)[:: -1 if round_number % 2 else 1]:
-                measured = Round(systems[label], workload, options.duration_s * workload.duration_factor, options.tiny)
-                samples[label].append(workload.measure(measured))
+    for round_number in range(options.rounds if workload.is_timed else 1):
+        # Alternating the order cancels drift.
+        for label in list(systems)[:: -1 if round_number % 2 else 1]:
+            measured = Round(systems[label], workload, options.duration_s * workload.duration_factor, options.tiny)
+            samples[label].append(workload.measure(measured))
     for metric in workload.metrics:
         values = {label: [sample[metric] for sample in samples[label]] for label in systems}
         ours = values.pop("queen")
-        print(f"  {metric}: {number(median(ours))}")
+        print(f"  {metric}: {number(median(ours))}", flush=True)
         for label, theirs in values.items():
-            print(f"    {label}: {number(median(theirs))}{describe_ratios(ours, theirs)}", flush=True)
-        values.pop(BASELINE, None)
-        row = {"workload": workload.name, "metric": metric, "peer": None, "queen": median(ours), "other": None}
-        yield from [row | {"peer": label, "other": median(theirs)} for label, theirs in values.items()] or [row]
+            row = {"workload": workload.name, "metric": metric, "peer": label}
+            row |= {"queen": median(ours), "other": median(theirs), "ratio": summarize_ratios(ours, theirs)}
+            print(f"    {label}: {number(row['other'])}, ratio {describe_ratio(row)}", flush=True)
+            if label != BASELINE:
+                yield row
 
 
-def describe_ratios(ours, theirs):
+def summarize_ratios(ours, theirs):
+    """Returns the median, minimum and maximum over the rounds, or None if a divisor is zero."""
     if not all(theirs):
-        return ""
+        return None
     ratios = [our / their for our, their in zip(ours, theirs)]
-    return f", ratio {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+    return [median(ratios), min(ratios), max(ratios)]
 
 
 def measure_part(options, part, systems, baseline):
@@ -83,7 +82,7 @@ def fsync_us(directory):
     return median(times_ns) / 1000
 
 
-def describe_part(options, part):
+def describe_part(options, part, systems):
     """Returns the conditions that the part's caption states."""
     conditions = {"rounds": options.rounds, "duration_s": options.duration_s}
     if part == "clients":
@@ -93,8 +92,7 @@ def describe_part(options, part):
         postgres = version_number(f"{os.environ['QUEEN_PG_BIN']}/postgres", "--version")
         conditions["file_system"] = check_output(["df", "--output=fstype", options.data_dir], text=True).split()[-1]
         conditions |= {"fsync_us": fsync_us(options.data_dir), "postgres": f"PostgreSQL {postgres}"}
-    if part == "queues":
-        conditions["messages"] = BULK_MESSAGES
+        conditions["pgmq"] = systems["pgmq"].version()
     return conditions
 
 
@@ -130,20 +128,20 @@ def parse_options():
     add = parser.add_argument
     add("--parts", nargs="+", choices=PARTS, default=PARTS)
     add("--rows", default="", metavar="REGEX", help="only the workloads with such a name")
-    add("--rounds", type=int, help="default: 3")
-    add("--duration-s", type=float, help="of each round; default: 2")
+    add("--rounds", type=int, help="default: 10")
+    add("--duration-s", type=float, help="of each round; default: 1")
     add("--tiny", action="store_true", help="only check that the workloads run: short, small, and with debug clients")
     add("--baseline", type=path, help="another checkout to measure; overwrites its bench/compare/clients")
     for name in ("broker", "rust-clients", "baseline-broker", "baseline-rust-clients"):
-        add(f"--{name}", type=path, help="default: build with --release")
+        add(f"--{name}", type=path, help="default: build it")
     add("--nats-server", default="nats-server", type=shutil.which)
     add("--redis-server", type=os.path.abspath, help="Redis or Valkey")
     add("--data-dir", type=path, default="/var/tmp", help="for durable data; must be on a disk")
     add("--prepare", action="store_true", help="only build and install")
     add("--out", type=path, help="default: this repository, or nowhere with --rows, --tiny or --baseline")
     options = parser.parse_args()
-    options.rounds = options.rounds or (1 if options.tiny else 3)
-    options.duration_s = options.duration_s or (0.2 if options.tiny else 2)
+    options.rounds = options.rounds or (1 if options.tiny else 10)
+    options.duration_s = options.duration_s or (0.2 if options.tiny else 1)
     if not (options.out or options.rows or options.tiny or options.baseline):
         options.out = ROOT
     options.workloads = {}
@@ -163,6 +161,9 @@ def prepare_systems(options):
     clients = prepare_clients(ROOT, languages, options.rust_clients, options.tiny)
     systems = queen_systems(options.broker, clients, options.data_dir)
     systems |= peer_systems(options.nats_server, options.redis_server or find_redis(), clients, options.data_dir)
+    if "durable" in options.workloads:
+        install_pgmq()
+        systems["pgmq"] = Pgmq(options.broker, clients, options.data_dir)
     if not options.baseline:
         return systems, None
     broker = options.baseline_broker or build(options.baseline, "queen", "--locked")
@@ -192,7 +193,8 @@ def main():
             failed.append(part)
             continue
         if options.out:
-            save(options, part, {"setup": setup, **describe_part(options, part), "rows": rows})
+            save(options, part, {"setup": setup, **describe_part(options, part, systems), "rows": rows})
+    print(f"==> {time.monotonic() - started_s:.0f} s: done")
     if failed:
         sys.exit(f"some measurements failed; repeat them with --parts {' '.join(failed)}")
     if options.out:

@@ -7,7 +7,7 @@ from html import escape
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PARTS = ["clients", "topics", "queues", "memory", "durable"]
+PARTS = ["load", "clients", "payloads", "polling", "topics", "queues", "durable", "memory"]
 WIDTH = 720
 QUEEN, NATS, REDIS, TEXT, MUTED = "#6f42c1", "#2a9d8f", "#e07b39", "#24292f", "#656d76"
 # The metrics that the tables show, with their names.
@@ -17,25 +17,27 @@ MEASURES = {
     "round trips/s": "Round trips",
     "deliveries/s": "Deliveries",
     "messages/s": "Messages",
-    "capacity used, %": "Calls that succeed, of capacity",
+    "capacity used, %": "Goodput",
     "server CPU per round trip, us": "Server CPU per call",
     "server CPU per delivery, us": "Server CPU per delivery",
 }
 BYTES_PER_UNIT = {"bytes": 1, "RSS, KiB": 2**10, "RSS, MiB": 2**20}
 # The README's name for a row, and patterns for its workload, metric and peer.
 README_ROWS = {
-    "Uneven handlers, p99 latency of short calls": ("uneven", "p99,", ""),
-    "One Rust caller, median latency": ("Rust, 1 caller", "p50", ""),
-    "64 Rust callers, round trips": ("Rust, 64 callers", "/s", ""),
-    "64 Python callers, round trips": ("Python, 64 callers", "/s", ""),
-    "Durable pushes, 64 clients, both with fsync": ("durable push, 64", "", "with fsync"),
-    "Durable pushes, 64 clients, only queen with fsync": ("durable push, 64", "", "without fsync"),
-    "Fan-out to 100 subscribers, deliveries": ("Fan-out", "/s", ""),
-    "Server CPU per call at 1,000 calls/s": ("at 1,000/s", "CPU", ""),
-    "Memory for 10,000 subscriptions": ("10,000 subscriptions", "", "NATS"),
+    "One caller, median latency": ("Rust, 1 caller$", "p50", ""),
+    "64 callers": ("Rust, 64 callers", "/s", ""),
+    "64 KiB payloads": ("Rust, 64 KiB", "/s", ""),
+    "Uneven handlers, p99 latency": ("uneven", "p99", ""),
+    "Burst over 4 workers": ("burst", "", ""),
+    "Goodput at twice the capacity": ("overload", "", ""),
+    "Durable push, 1 client": ("^push, 1 client", "", "pgmq"),
+    "Durable push, 64 clients": ("^push, 64 clients", "", ""),
+    "Fan-out to 100 subscribers": ("Fan-out", "/s", "Redis"),
+    "CPU per call at 1,000/s": ("1,000 calls/s$", "CPU", ""),
+    "CPU per call, no busy polling": ("1,000 calls/s, no", "CPU", ""),
+    "Memory, 10,000 subscriptions": ("10,000 subscriptions", "", "NATS"),
 }
 UNEVEN = "8 workers, one call at a time each, 100 calls/s. Calls take 2 ms, but every 50th takes 500 ms."
-PAYLOADS = "256-byte payloads"
 
 
 def write(path, content):
@@ -43,9 +45,8 @@ def write(path, content):
     path.write_text(content)
 
 
-def number(value):
-    """Rounds to three significant digits."""
-    return f"{float(f'{value:.3g}'):,.10g}"
+def number(value, significant_digits=3):
+    return f"{float(f'{value:.{significant_digits}g}'):,.10g}"
 
 
 def is_higher_better(row):
@@ -65,7 +66,7 @@ def group(rows, *fields):
 
 def select(rows, workload="", metric="", peer=""):
     patterns = {"workload": workload, "metric": metric, "peer": peer}
-    return [row for row in rows if all(re.search(patterns[key], row[key] or "") for key in patterns)]
+    return [row for row in rows if all(re.search(patterns[key], row[key]) for key in patterns)]
 
 
 def quantity(row, value):
@@ -82,6 +83,14 @@ def quantity(row, value):
     return f"{number(size / 2**10)} KiB" if size < 2**20 else f"{number(size / 2**20)} MiB"
 
 
+def describe_ratio(row):
+    """Formats queen's value divided by the peer's, with its range if the rounds differ."""
+    if not row["ratio"]:
+        return "–"
+    middle, low, high = (f"{ratio:.2f}" if 0.1 <= ratio < 10 else number(ratio, 2) for ratio in row["ratio"])
+    return middle if row["ratio"][1] == row["ratio"][2] else f"{middle} ({low}–{high})"
+
+
 def system(row):
     """Returns the key of the peer's name and version in the saved setup."""
     return "redis" if row["peer"].startswith(("Redis", "Valkey")) else "nats"
@@ -93,30 +102,31 @@ def markdown(header, lines, text_columns):
 
 
 def comparison_table(rows, versions):
-    """Has a column per server, and shows the best value of each line in bold."""
-    servers = [key for key in ("nats", "redis") if any(row["peer"] and system(row) == key for row in rows)]
-    has_measures = any(row["metric"] in MEASURES for row in rows)
+    """Has a column per server and the ratio to the best peer, and shows the best value of each line in bold."""
+    servers = [key for key in ("nats", "redis") if any(system(row) == key for row in rows)]
+    is_timed = rows[0]["metric"] in MEASURES
     lines = []
     previous = None
     for peers in group(rows, "workload", "metric"):
-        first = peers[0]
-        peers = [row for row in peers if row["peer"]]
-        best = (max if is_higher_better(first) else min)([first["queen"], *(row["other"] for row in peers)])
+        best_of = max if is_higher_better(peers[0]) else min
+        rival = best_of(peers, key=lambda row: row["other"])
+        best = quantity(rival, best_of(rival["queen"], rival["other"]))
 
         def cell(value, variant=""):
-            shown = quantity(first, value)
-            shown = f"**{shown}**" if peers and shown == quantity(first, best) else shown
+            shown = quantity(rival, value)
+            shown = f"**{shown}**" if shown == best else shown
             return f"{shown} ({variant})" if variant else shown
 
-        line = [title(first["workload"]) if first["workload"] != previous else ""]
-        line += [MEASURES[first["metric"]]] if has_measures else []
-        line.append(cell(first["queen"]))
+        name = title(rival["workload"]) if rival["workload"] != previous else ""
+        values = [cell(rival["queen"])]
         for key in servers:
-            line.append("<br>".join(cell(row["other"], variant(row)) for row in peers if system(row) == key))
-        lines.append(line)
-        previous = first["workload"]
-    labels = ["Workload", "Measure"] if has_measures else ["Workload"]
-    return markdown([*labels, "queen", *map(versions.get, servers)], lines, len(labels))
+            values.append("<br>".join(cell(row["other"], variant(row)) for row in peers if system(row) == key) or "–")
+        lines.append([name, MEASURES[rival["metric"]], *values, describe_ratio(rival)] if is_timed else [name, *values])
+        previous = rival["workload"]
+    names = ["queen", *map(versions.get, servers)]
+    if is_timed:
+        return markdown(["Workload", "Measure", *names, "Ratio"], lines, 2)
+    return markdown(["Workload", *names], lines, 1)
 
 
 def variant(row):
@@ -124,13 +134,16 @@ def variant(row):
     return re.sub(r"^(NATS|Redis|Valkey) ?|^\S+ [\d.]+$", "", row["peer"])
 
 
+def pair(row, peer):
+    """Returns the cells of a table that has a line per peer."""
+    return [quantity(row, row["queen"]), f"{peer}: {quantity(row, row['other'])}", describe_ratio(row)]
+
+
 def durable_table(rows):
-    peers = list(dict.fromkeys(row["peer"] for row in rows))
     lines = []
-    for line in group(rows, "workload"):
-        values = [line[0]["queen"], *(row["other"] for row in line)]
-        lines.append([title(line[0]["workload"]), *(quantity(line[0], value) for value in values)])
-    return markdown(["Workload", "queen", *peers], lines, 1)
+    for peers in group(rows, "workload"):
+        lines += [[title(row["workload"]) if row is peers[0] else "", *pair(row, row["peer"])] for row in peers]
+    return markdown(["Workload", "queen", "Compared with", "Ratio"], lines, 1)
 
 
 def readme_table(rows, versions):
@@ -138,12 +151,12 @@ def readme_table(rows, versions):
     behind = []
     for label, patterns in README_ROWS.items():
         for row in select(rows, *patterns):
-            peer = versions[system(row)] + (" JetStream" if "JetStream" in row["peer"] else "")
-            is_ahead = row["queen"] > row["other"] if is_higher_better(row) else row["queen"] < row["other"]
-            cells = [label, quantity(row, row["queen"]), f"{peer}: {quantity(row, row['other'])}"]
-            (ahead if is_ahead else behind).append(cells)
+            peer = row["peer"] if re.match("JetStream|pgmq", row["peer"]) else versions[system(row)].split()[0]
+            lead = row["ratio"][0] - 1 if row["ratio"] else row["queen"] - row["other"]
+            is_ahead = lead > 0 if is_higher_better(row) else lead < 0
+            (ahead if is_ahead else behind).append([label, *pair(row, peer)])
     tables = {"Where queen is ahead": ahead, "Where queen is behind": behind}
-    return [markdown([name, "queen", "Compared with"], lines, 1) for name, lines in tables.items() if lines]
+    return [markdown([name, "queen", "Compared with", "Ratio"], lines, 1) for name, lines in tables.items() if lines]
 
 
 def text(x, y, content, anchor="start", fill=TEXT, weight="normal"):
@@ -189,9 +202,9 @@ def uneven_chart(rows, versions):
 
 
 def clients_chart(rows, versions):
-    panels = {row["workload"]: row for row in select(rows, "callers", "/s")}
+    panels = {row["workload"]: row for row in select(rows, r"^\w+, 64 callers", "/s")}
     heading = "Request/reply round trips per second (longer is better)"
-    return bar_chart(heading, "One connection for all callers, and one echo responder.", panels, versions)
+    return bar_chart(heading, "One connection for all callers, and one echo worker.", panels, versions)
 
 
 def describe_rounds(results):
@@ -202,8 +215,8 @@ def describe_rounds(results):
 
 def durable_blocks(results, versions):
     blocks = [
-        f"{results['postgres']} and {versions['nats']}, on {results['file_system']}, where a small write and"
-        f" its `fsync` take {number(results['fsync_us'])} µs. {describe_rounds(results)}",
+        f"{results['postgres']}, {results['pgmq']} and {versions['nats']}, on {results['file_system']},"
+        f" where a small write and its `fsync` take {number(results['fsync_us'])} µs. {describe_rounds(results)}",
         durable_table(results["rows"]),
     ]
     if not select(results["rows"], peer="with fsync"):
@@ -213,29 +226,18 @@ def durable_blocks(results, versions):
 
 def benchmark_sections(parts, rows, versions):
     """Returns the paragraphs of each section that has results."""
-    timed = [row for row in rows if row["metric"] in MEASURES]
     sections = {}
-    if results := parts.get("clients"):
-        calls = select(timed, "caller|open loop|busy polling|of bytes|burst|overload")
-        calls = [row for row in calls if row in results["rows"]]
-        libraries = ", ".join(dict.fromkeys(row["peer"] for row in calls))
-        sections["uneven"] = ["![Latency of short calls](charts/uneven-handlers.svg)"]
-        sections["clients"] = [
-            f"{libraries}; {results['runtimes']}. {describe_rounds(results)}",
-            "![Round trips per second](charts/clients.svg)",
-            comparison_table(calls, versions),
-        ]
-    if results := parts.get("topics"):
-        # These rounds have too few publishes for a 99th percentile.
-        topics = select(timed, "Fan-out") + select(results["rows"], metric="p50")
-        caption = f"{describe_rounds(results)} Fan-out has the same rounds as the client libraries."
-        sections["topics"] = [caption, comparison_table(topics, versions)]
-    if results := parts.get("queues"):
-        queues = [row for row in timed if row in results["rows"]]
-        caption = f"{describe_rounds(results)} Batch pushes and pops are timed over {results['messages']:,} messages."
-        sections["queues"] = [caption, comparison_table(queues, versions)]
-    if results := parts.get("durable"):
-        sections["durable"] = durable_blocks(results, versions)
+    for part, results in parts.items():
+        if part == "durable":
+            sections[part] = durable_blocks(results, versions)
+        elif timed := [row for row in results["rows"] if row["metric"] in MEASURES]:
+            sections[part] = [describe_rounds(results), comparison_table(timed, versions)]
+        if part == "clients":
+            libraries = ", ".join(dict.fromkeys(row["peer"] for row in results["rows"]))
+            sections[part][0] += f" The NATS clients are {libraries}; {results['runtimes']}."
+            sections[part].append("![Round trips per second](charts/clients.svg)")
+        if part == "load":
+            sections[part].append("![Latency of short calls](charts/uneven-handlers.svg)")
     if sizes := [row for row in rows if row["metric"] in BYTES_PER_UNIT]:
         sections["memory"] = [comparison_table(sizes, versions)]
     return sections
@@ -263,10 +265,9 @@ def generate(out):
     write(out / "docs/charts/clients.svg", clients_chart(rows, setup))
     conditions = (
         f"Measured with {setup['queen']} (commit `{setup['commit']}`) on {setup['machine']},"
-        f" over loopback, with {PAYLOADS}."
+        f" over loopback, against {setup['nats']} and {setup['redis']}."
     )
-    peers = f"The other servers are {setup['nats']} and {setup['redis']}."
-    sections = benchmark_sections(parts, rows, setup) | {"setup": [f"{conditions} {peers}"]}
+    sections = benchmark_sections(parts, rows, setup) | {"setup": [conditions]}
     update_page(out, "docs/benchmarks.md", sections)
     chart = "![Latency of short calls when some calls are slow](docs/charts/uneven-handlers.svg)"
     update_page(out, "README.md", {"uneven": [chart], "summary": [*readme_table(rows, setup), conditions]})

@@ -7,17 +7,22 @@ import socket
 import sys
 import tempfile
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from http.client import HTTPConnection
 from pathlib import Path
 from subprocess import DEVNULL, Popen, TimeoutExpired, check_call, check_output, run
+from urllib.parse import quote
 
 from report import ROOT
 
 CLIENTS = ROOT / "bench/compare/clients"
 HOST = "127.0.0.1"
 NATS_PY = "2.17.0"
+# The Python client of pgmq, which includes its SQL.
+PGMQ_PY = "1.1.4"
+PGMQ = ROOT / "target/pgmq"
+PGMQ_SQL = PGMQ / "pgmq/sql"
 NATS_LIBRARIES = {
     "Rust": "async-nats " + re.search(r'async-nats = .*?"=(.+?)"', (CLIENTS / "Cargo.toml").read_text())[1],
     "Python": f"nats-py {NATS_PY}",
@@ -43,7 +48,7 @@ class RunError(Exception):
     """A server or client failed."""
 
 
-def build(workspace, binary, *flags, profile="release"):
+def build(workspace, binary, *flags, profile="dist"):
     target = workspace / "target"
     check_call(["cargo", "build", "--profile", profile, "--bin", binary, "--target-dir", target, *flags], cwd=workspace)
     return target / ("debug" if profile == "dev" else profile) / binary
@@ -68,6 +73,14 @@ def install(directory, requirements, *commands, cwd=None):
             check_call(command, cwd=cwd)
         directory.mkdir(exist_ok=True)
         stamp.write_text(requirements)
+
+
+def install_pgmq():
+    venv = PGMQ / ".venv"
+    pip = [venv / "bin/pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps", "--upgrade"]
+    # Only the SQL is used, so the version of Python does not matter.
+    pip += ["--ignore-requires-python", "--no-compile", "--target", PGMQ, f"pgmq=={PGMQ_PY}"]
+    install(PGMQ, PGMQ_PY, [sys.executable, "-m", "venv", venv], pip)
 
 
 def check_bufferutil(library):
@@ -124,15 +137,6 @@ def process(cpus, command, **options):
             child.kill()
 
 
-@contextmanager
-def idle_loops():
-    """Keeps virtual CPUs from halting, which would add a variable delay to every wake-up."""
-    with ExitStack() as loops:
-        for cpu in CPUS:
-            loops.enter_context(process([cpu], ["chrt", "--idle", 0, "sh", "-c", "while kill -0 $PPID; do :; done"]))
-        yield
-
-
 @dataclass
 class Server:
     """A running server."""
@@ -140,9 +144,11 @@ class Server:
     scheme: str
     port: int
     pid: int
+    # Replaces the host and port in the URL.
+    address: str = ""
 
     def url(self):
-        return f"{self.scheme}://{HOST}:{self.port}"
+        return f"{self.scheme}://" + (self.address or f"{HOST}:{self.port}")
 
     def pub_sub_url(self):
         """For the hand-written clients. queen's use sessions."""
@@ -209,12 +215,12 @@ class Queen:
     clients: dict
     settings: dict = field(default_factory=dict)
 
-    def start(self, shards=1, **settings):
+    def start(self, shards=1):
         port = free_port()
         env = {"PORT": str(port), "QUEEN_BIND_ADDR": HOST, "QUEEN_DURABLE": "off"}
         # Only the shard is pinned. The other threads are idle.
         env |= {"QUEEN_SHARDS": str(shards), "QUEEN_PIN": str(CPUS[0]) if shards == 1 else "off"}
-        return listening("http", port, CPUS, [self.program], env | self.settings | settings)
+        return listening("http", port, CPUS, [self.program], env | self.settings)
 
 
 @dataclass
@@ -237,7 +243,25 @@ class DurableQueen:
             env = {name: os.environ[name] for name in ("PATH", "QUEEN_PG_BIN")}
             env |= {"PORT": str(port), "QUEEN_BIND_ADDR": HOST, "QUEEN_DATA_DIR": f"{directory}/data"}
             with listening("durable", port, ALL_CPUS, [self.program], env, is_ready) as server:
-                yield server
+                yield self.prepare(server, Path(directory, "data"))
+
+    def prepare(self, server, _data):
+        return server
+
+
+class Pgmq(DurableQueen):
+    """Runs in the embedded PostgreSQL of an idle broker, so that the version and settings are queen's."""
+
+    def prepare(self, server, data):
+        socket_dir = (data / "socket-dir").read_text().strip()
+        server = replace(server, scheme="postgresql", address=f"queen@{quote(socket_dir, safe='')}/postgres")
+        psql = [f"{os.environ['QUEEN_PG_BIN']}/psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", "--single-transaction"]
+        if run([*psql, "--file", PGMQ_SQL / "pgmq.sql", server.url()], env={}, stdout=DEVNULL).returncode:
+            raise RunError("pgmq could not be installed")
+        return server
+
+    def version(self):
+        return "pgmq " + (PGMQ_SQL / "VERSION").read_text().strip()
 
 
 @dataclass
@@ -293,6 +317,7 @@ def queen_systems(broker, clients, data_dir):
     return {
         "queen": Queen(broker, clients),
         "queen-no-spin": Queen(broker, clients, {"QUEEN_SPIN_US": "0"}),
+        "queen-no-linger": Queen(broker, clients, {"QUEEN_EPHEMERAL_LINGER_S": "0"}),
         "queen-large": Queen(broker, clients, {f"QUEEN_EPHEMERAL_{limit}": str(1 << 31) for limit in limits}),
         "queen-durable": DurableQueen(broker, clients, data_dir),
     }

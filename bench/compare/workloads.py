@@ -29,8 +29,8 @@ CAPACITY = "capacity used, %"
 BYTES = "bytes"
 MEMORY = "RSS, KiB"
 TOTAL_MEMORY = "RSS, MiB"
-# Per measurement of batch pushes or pops.
-BULK_MESSAGES = 200_000
+# Per pass of batch pushes or pops. docs/benchmarks.md states it.
+BULK_MESSAGES = 100_000
 # Limits the wait for a client, beyond the duration of its round.
 TIMEOUT_S = 120
 
@@ -68,7 +68,7 @@ class Round:
     def client(self, role, url, count, **parameters):
         language = self.workload.language
         # The JIT compiler needs a longer warm-up.
-        warmup_s = self.duration_s * (0.75 if language == "JavaScript" else 0.1)
+        warmup_s = self.duration_s * (1 if language == "JavaScript" else 0.1)
         job = {"role": role, "url": url, "count": count, "warmup_s": warmup_s, "duration_s": self.duration_s}
         command = [*self.system.clients[language], json.dumps(job | parameters)]
         return process(ALL_CPUS if self.workload.shares_cpus else CPUS[-1:], command, stdout=PIPE)
@@ -118,9 +118,9 @@ def percentiles(latencies):
     return {f"p{p}, us": latencies[int(len(latencies) * p / 100)] / 1000 for p in PERCENTILES}
 
 
-def request_reply(role, count, responder="echo", workers=1, **parameters):
+def request_reply(role, count, handler="echo", workers=1, **parameters):
     def measure(run):
-        with run.system.start() as server, run.waiting(responder, server.url(), workers, **parameters):
+        with run.system.start() as server, run.waiting(handler, server.url(), workers, **parameters):
             # Unoptimized clients cannot keep up with a high fixed rate.
             callers = run.scaled(count) if role in ("open-loop", "bursts") else count
             latencies, cpu_ns = run.load(role, server.url(), callers, server.cpu_ns, **parameters)
@@ -134,14 +134,14 @@ def overload(factor):
     workers, capacity_per_s = 4, 200
 
     def measure(run):
-        # At 1.5 times the capacity, the backlog needs 2 s to reach the timeout.
-        warmup = {} if run.is_tiny else {"warmup_s": 4}
+        # In arrival order, replies are in time for the first factor / (factor - 1) seconds.
+        warmup = {} if run.is_tiny else {"warmup_s": factor / (factor - 1) + 0.5}
         with run.system.start() as server, run.waiting("constant", server.url(), workers):
             with run.client("overload", server.url(), int(factor * capacity_per_s), **warmup) as client:
                 successes = len(run.read_latencies(client)[0])
         return {CAPACITY: 100 * successes / run.duration_s / capacity_per_s}
 
-    return calls(f"overload at {factor:g} times capacity", measure, [CAPACITY], duration_factor=2.5)
+    return calls(f"overload at {factor:g} times capacity", measure, [CAPACITY])
 
 
 def fan_out(run):
@@ -180,7 +180,7 @@ def shared_topics(run):
 
     def resident_kib(count):
         with run.system.start() as server, run.waiting("many-topics", server.pub_sub_url(), count, connections=connections):
-            return server.stable_resident_kib(1.5 * run.duration_s)
+            return server.stable_resident_kib(3 * run.duration_s)
 
     return {BYTES: (resident_kib(2 * topics) - resident_kib(topics)) * 1024 / (connections * topics)}
 
@@ -209,7 +209,7 @@ def batches(role, connections, batch):
 
 def bytes_per_item(run, server, role, count):
     # An allocator takes a few seconds to return free memory.
-    period_s = 1.5 * run.duration_s
+    period_s = 3 * run.duration_s
     before = server.stable_resident_kib(period_s)
     with run.waiting(role, server.url(), count):
         return {BYTES: (server.stable_resident_kib(period_s) - before) * 1024 / count}
@@ -221,8 +221,11 @@ def parked_consumers(run):
 
 
 def idle_queues(run):
-    with run.system.start(QUEEN_EPHEMERAL_LINGER_S="0") as server, run.waiting("use-queues", server.url(), run.scaled(1000)):
-        return bytes_per_item(run, server, "use-queues", run.scaled(200_000))
+    with run.system.start() as server:
+        # Streams are larger, and take longer to create.
+        count = {"http": 100_000, "redis-stream": 20_000, "jetstream-memory": 1000}[server.scheme]
+        with run.waiting("use-queues", server.url(), run.scaled(count // 20)):
+            return bytes_per_item(run, server, "use-queues", run.scaled(count))
 
 
 def calls(name, measure, metrics, language="Rust", **options):
@@ -239,65 +242,67 @@ def closed_loops(language):
 
 def byte_payloads(language, size, payload_bytes, callers):
     measure = request_reply("closed-loop", callers, payload_bytes=payload_bytes)
-    return calls(f"{size} of bytes, {callers} at a time", measure, [RATE, CPU], language)
+    return calls(f"{size}, {callers} callers", measure, [RATE, CPU], language)
 
 
 def stored(name, measure, peers):
     return Workload(name, measure, [MESSAGES], peers, queen="queen-large")
 
 
-def durable(name, clients, batch):
-    peers = {"JetStream with fsync": "jetstream-fsync", "JetStream without fsync": "jetstream-file"}
-    measure = batches("append", clients, batch)
-    return Workload(f"durable push, {name}", measure, [MESSAGES], peers, queen="queen-durable", shares_cpus=True)
+def polling(name, measure):
+    metrics = [P50, P99, CPU]
+    return [calls(name, measure, metrics), calls(f"{name}, no busy polling", measure, metrics, queen="queen-no-spin")]
+
+
+def durable(name, measure):
+    peers = {"pgmq": "pgmq", "JetStream with fsync": "jetstream-fsync", "JetStream without fsync": "jetstream-file"}
+    return Workload(name, measure, [MESSAGES], peers, queen="queen-durable", shares_cpus=True)
+
+
+def memory(name, measure, metric, peers=None, **options):
+    return Workload(name, measure, [metric], peers or BOTH_PEERS, is_timed=False, **options)
 
 
 BOTH_PEERS = {"NATS": "nats", "Redis": "redis"}
-# Each part is saved as one file in bench/results.
+# Each part is saved as one file in bench/results, and has one table on the benchmarks page.
 WORKLOADS = {
-    "clients": [
-        *closed_loops("Rust"),
-        calls("open loop at 1,000/s", request_reply("open-loop", 1000), [P50, P99, CPU]),
-        calls("open loop at 20,000/s", request_reply("open-loop", 20_000), [P50, P99, CPU]),
-        calls("without busy polling, 1 caller", request_reply("closed-loop", 1), [P50, CPU], queen="queen-no-spin"),
-        calls("without busy polling, 1,000 calls/s", request_reply("open-loop", 1000), [P50, CPU], queen="queen-no-spin"),
+    "load": [
+        calls(
+            "uneven handlers, short calls",
+            request_reply("short-calls", 100, handler="uneven", workers=8),
+            [P50, P90, P99],
+            duration_factor=2,
+        ),
+        calls(
+            "burst of 64 calls",
+            request_reply("bursts", 64, handler="compute", workers=4),
+            [P50],
+            shares_cpus=True,
+        ),
+        overload(2),
+    ],
+    "clients": [*closed_loops("Rust"), *closed_loops("Python"), *closed_loops("JavaScript")],
+    "payloads": [
         byte_payloads("Rust", "4 KiB", 4 << 10, 64),
         byte_payloads("Rust", "64 KiB", 64 << 10, 16),
         byte_payloads("Rust", "1 MiB", 1 << 20, 4),
-        calls(
-            "whole burst of 64 calls that compute for 10 ms, 4 workers",
-            request_reply("bursts", 64, responder="compute", workers=4),
-            [P50],
-            shares_cpus=True,
-            duration_factor=2.5,
-        ),
-        calls(
-            "uneven handlers, short calls",
-            request_reply("short-calls", 100, responder="uneven", workers=8),
-            [P50, P90, P99],
-            duration_factor=2.5,
-        ),
-        overload(1.5),
-        overload(3),
-        *closed_loops("Python"),
-        byte_payloads("Python", "64 KiB", 64 << 10, 16),
-        *closed_loops("JavaScript"),
-        byte_payloads("JavaScript", "64 KiB", 64 << 10, 16),
-        Workload("Fan-out to 100 subscribers", fan_out, [DELIVERIES, P50, P99, DELIVERY_CPU], BOTH_PEERS),
-        Workload("Rust, 8 shards", frames, [FRAMES], {}, is_timed=False),
-        Workload("Idle session with one subscription", idle_sessions, [MEMORY], {}, is_timed=False),
+    ],
+    "polling": [
+        calls("1 caller, no busy polling", request_reply("closed-loop", 1), [P50, P99, CPU], queen="queen-no-spin"),
+        *polling("1,000 calls/s", request_reply("open-loop", 1000)),
+        *polling("20,000 calls/s", request_reply("open-loop", 20_000)),
     ],
     "topics": [
-        Workload("10,000 subscriptions on one connection", many_topics, [TOTAL_MEMORY], BOTH_PEERS, is_timed=False),
-        Workload("Subscription to a topic that 500 connections share", shared_topics, [BYTES], BOTH_PEERS, is_timed=False),
+        Workload("Fan-out to 100 subscribers", fan_out, [DELIVERIES, P50, P99, DELIVERY_CPU], BOTH_PEERS),
+        # A round has too few publishes for a 99th percentile.
         Workload("4,000 subscribers of one topic", large_topic, [P50, TOTAL_MEMORY], BOTH_PEERS),
     ],
     "queues": [
         Workload(
-            "request/reply by plain push and pop, 16 requesters, 4 responders",
-            request_reply("push-and-pop", 16, responder="pop-and-push", workers=4),
+            "request/reply by plain push and pop, 16 callers, 4 workers",
+            request_reply("push-and-pop", 16, handler="pop-and-push", workers=4),
             [RATE],
-            {"Redis BLPOP": "redis"},
+            {"NATS": "nats", "Redis BLPOP": "redis"},
         ),
         Workload("delivery to a parked consumer", delivery, [P50, P99], BOTH_PEERS),
         stored(
@@ -310,13 +315,31 @@ WORKLOADS = {
             batches("drain", 8, 100),
             {"JetStream": "jetstream-memory", "Redis XREADGROUP + XACK": "redis-stream"},
         ),
-        stored("pop 100 with `autoAck`, 1 connection", batches("drain-auto-ack", 1, 100), {"Redis LPOP 100": "redis"}),
-        Workload("RSS of a parked consumer, connection included", parked_consumers, [BYTES], BOTH_PEERS, is_timed=False),
+        stored(
+            "pop 100 without acks, 1 connection",
+            batches("drain-auto-ack", 1, 100),
+            {"JetStream": "jetstream-memory", "Redis LPOP": "redis"},
+        ),
     ],
-    "memory": [Workload("Idle ephemeral queue, one of 200,000", idle_queues, [BYTES], {}, is_timed=False)],
     "durable": [
-        durable("1 client", 1, 1),
-        durable("64 clients", 64, 1),
-        durable("8 clients, batches of 100", 8, 100),
+        durable("push, 1 client", batches("append", 1, 1)),
+        durable("push, 64 clients", batches("append", 64, 1)),
+        durable("push, 8 clients, batches of 100", batches("append", 8, 100)),
+        durable("push, pop and ack, 1 client, batches of 100", batches("push-pop-ack", 1, 100)),
+    ],
+    "memory": [
+        memory("Idle connection with one subscription", idle_sessions, MEMORY),
+        memory("10,000 subscriptions on one connection", many_topics, TOTAL_MEMORY),
+        memory("Subscription to a topic that 500 connections share", shared_topics, BYTES),
+        memory("Parked consumer, connection included", parked_consumers, BYTES),
+        memory(
+            "Idle queue",
+            idle_queues,
+            BYTES,
+            {"JetStream": "jetstream-memory", "Redis stream": "redis-stream"},
+            queen="queen-no-linger",
+        ),
+        # This count is not published. It is for comparisons with --baseline.
+        Workload("Rust, 8 shards", frames, [FRAMES], {}, is_timed=False),
     ],
 }

@@ -1,5 +1,6 @@
 //! The Rust clients of the benchmarks. ../workloads.py describes the argument and the output.
 
+mod durable;
 mod fan_out;
 mod pub_sub;
 mod queue_client;
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use durable::Cycle;
 use fan_out::Deliveries;
 use queue_client::Pop;
 use request_reply::Handler;
@@ -29,7 +31,7 @@ struct Job {
     /// Messages per push or pop.
     #[serde(default)]
     batch: usize,
-    /// Messages in total, for the roles that fill a queue.
+    /// Messages per pass, for the roles that fill a queue.
     #[serde(default)]
     messages: usize,
     /// If set, calls have this many bytes instead of JSON.
@@ -112,10 +114,11 @@ async fn main() -> Result<()> {
         "last-delivery" => fan_out::publish(url, count, window, Deliveries::Last).await,
         "many-topics" => fan_out::subscribe_to_many(url, job.connections.unwrap_or(1), count).await,
         "idle" => fan_out::idle(url, count).await,
-        "fill" => queues::fill(&job).await,
-        "drain" => queues::drain(&job, Pop::Leased(job.batch)).await,
-        "drain-auto-ack" => queues::drain(&job, Pop::AutoAck(job.batch)).await,
-        "append" => queues::append(&job, window).await,
+        "fill" => queues::batches(&job, window, None).await,
+        "drain" => queues::batches(&job, window, Some(Pop::Leased(job.batch))).await,
+        "drain-auto-ack" => queues::batches(&job, window, Some(Pop::AutoAck(job.batch))).await,
+        "append" => durable::measure(&job, window, Cycle::Push).await,
+        "push-pop-ack" => durable::measure(&job, window, Cycle::PushPopAck).await,
         "pop-and-push" => queues::respond(url, count).await,
         "push-and-pop" => queues::request(url, count, window).await,
         "deliver" => queues::deliver(url, count, window).await,

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use memchr::memmem;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -51,6 +51,21 @@ struct Message<'a> {
     payload: &'a RawValue,
 }
 
+#[derive(Deserialize)]
+struct PoppedDurable<'a> {
+    #[serde(borrow)]
+    messages: Vec<DurableAck<'a>>,
+}
+
+/// The fields of a durable message that its ack repeats.
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct DurableAck<'a> {
+    transaction_id: &'a str,
+    partition_id: &'a str,
+    lease_id: &'a str,
+}
+
 pub(crate) struct QueueClient {
     store: Store,
     socket: BufReader<TcpStream>,
@@ -86,7 +101,11 @@ impl QueueClient {
             unconfirmed: Vec::new(),
             line: String::new(),
             body: Vec::new(),
-            inbox: format!("_INBOX.{}", NEXT_ID.fetch_add(1, Ordering::Relaxed)),
+            inbox: format!(
+                "_INBOX.{}.{}",
+                std::process::id(),
+                NEXT_ID.fetch_add(1, Ordering::Relaxed)
+            ),
         };
         if let Store::Nats | Store::JetStream { .. } = store {
             client.output.extend(b"CONNECT {\"verbose\":false}\r\n");
@@ -97,11 +116,12 @@ impl QueueClient {
         Ok(client)
     }
 
-    /// Opens a connection that can wait for the messages of `queue`.
-    pub(crate) async fn consumer(url: &str, queue: &str) -> Result<QueueClient> {
+    /// Opens a connection that can wait for the messages of `queue`. In NATS, consumers share
+    /// them if they name a queue group.
+    pub(crate) async fn consumer(url: &str, queue: &str, group: &str) -> Result<QueueClient> {
         let mut client = QueueClient::open(url).await?;
         if client.store == Store::Nats {
-            write!(&mut client.output, "SUB {queue} 1\r\nPING\r\n")?;
+            write!(&mut client.output, "SUB {queue} {group} 1\r\nPING\r\n")?;
             client.unconfirmed.push(("PONG", 1));
         }
         client.confirm().await?;
@@ -136,18 +156,42 @@ impl QueueClient {
         self.confirm_last().await
     }
 
-    /// Prepares [`Pop::Leased`] on a queue that has messages.
-    pub(crate) async fn create_group(&mut self, queue: &str) -> Result<()> {
+    /// Prepares a stream for such pops. In Redis, it must have messages.
+    pub(crate) async fn create_group(&mut self, queue: &str, pop: Pop) -> Result<()> {
         match self.store {
             Store::RedisStream => self.write_redis(&["XGROUP", "CREATE", queue, GROUP, "0"])?,
-            Store::JetStream { .. } => {
-                let options = r#""ack_policy":"explicit","max_ack_pending":-1,"mem_storage":true"#;
+            Store::JetStream { storage } => {
+                let acks = match pop {
+                    Pop::Leased(_) => r#""explicit","max_ack_pending":-1"#,
+                    Pop::Wait | Pop::AutoAck(_) => r#""none""#,
+                };
+                let options =
+                    format!(r#""ack_policy":{acks},"mem_storage":{}"#, storage == "memory");
                 let config = format!(r#"{{"durable_name":"{GROUP}",{options}}}"#);
                 let subject = format!("$JS.API.CONSUMER.DURABLE.CREATE.{queue}.{GROUP}");
                 let body = format!(r#"{{"stream_name":"{queue}","config":{config}}}"#);
                 self.write_nats(&subject, &body)?;
             }
             _ => return Ok(()),
+        }
+        self.confirm_last().await
+    }
+
+    /// Passes one message through a new queue, which is then empty.
+    pub(crate) async fn pass_through(&mut self, queue: &str, payload: &str) -> Result<()> {
+        if self.store == Store::Ephemeral {
+            self.push(queue, payload, 1)?;
+            return self.pop(queue, Pop::AutoAck(1)).await.map(drop);
+        }
+        self.create_queue(queue).await?;
+        self.push(queue, payload, 1)?;
+        self.confirm().await?;
+        self.create_group(queue, Pop::Leased(1)).await?;
+        self.pop(queue, Pop::Leased(1)).await?;
+        if self.store == Store::RedisStream {
+            self.write_redis(&["XTRIM", queue, "MAXLEN", "0"])?;
+        } else {
+            self.write_nats(&format!("$JS.API.STREAM.PURGE.{queue}"), "")?;
         }
         self.confirm_last().await
     }
@@ -194,10 +238,11 @@ impl QueueClient {
         Ok(())
     }
 
-    /// Returns the payload of the last message. Fails if there are too few messages.
+    /// Returns the payload for [`Pop::Wait`]. Fails if there are too few messages.
     pub(crate) async fn pop(&mut self, queue: &str, pop: Pop) -> Result<&[u8]> {
         match (self.store, pop) {
             (Store::Ephemeral, _) => self.pop_ephemeral(queue, pop).await?,
+            (Store::Durable, Pop::Leased(count)) => self.pop_durable(queue, count).await?,
             (Store::RedisList, Pop::Wait) => self.read_array(&["BLPOP", queue, "0"], 2).await?,
             (Store::RedisList, Pop::AutoAck(count)) => {
                 self.read_array(&["LPOP", queue, &count.to_string()], count).await?;
@@ -207,7 +252,9 @@ impl QueueClient {
                 self.confirm().await?;
                 self.read_nats().await?;
             }
-            (Store::JetStream { .. }, Pop::Leased(count)) => self.fetch(queue, count).await?,
+            (Store::JetStream { .. }, Pop::Leased(count) | Pop::AutoAck(count)) => {
+                self.fetch(queue, count, pop).await?
+            }
             (store, _) => return Err(format!("{store:?} does not support {pop:?}").into()),
         }
         Ok(&self.body)
@@ -239,6 +286,17 @@ impl QueueClient {
         Ok(())
     }
 
+    async fn pop_durable(&mut self, queue: &str, count: usize) -> Result<()> {
+        self.write_http("GET", &format!("pop/queue/{queue}?batch={count}&wait=true"), "")?;
+        self.confirm().await?;
+        self.read_http().await?;
+        let PoppedDurable { messages } = serde_json::from_slice(&self.body)?;
+        let body = format!(r#"{{"acknowledgments":{}}}"#, serde_json::to_string(&messages)?);
+        self.write_http("POST", "ack/batch", &body)?;
+        self.unconfirmed.push((r#""success":true"#, count));
+        Ok(())
+    }
+
     async fn pop_redis_stream(&mut self, queue: &str, count: usize) -> Result<()> {
         let limit = count.to_string();
         let command = ["XREADGROUP", "GROUP", GROUP, GROUP, "COUNT", &limit, "STREAMS", queue, ">"];
@@ -263,14 +321,17 @@ impl QueueClient {
         Ok(())
     }
 
-    async fn fetch(&mut self, queue: &str, count: usize) -> Result<()> {
+    async fn fetch(&mut self, queue: &str, count: usize, pop: Pop) -> Result<()> {
         let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{queue}.{GROUP}");
         self.write_nats(&subject, &format!(r#"{{"batch":{count},"expires":30000000000}}"#))?;
         self.confirm().await?;
         for _ in 0..count {
             self.read_nats().await?;
             let reply_to = self.line.split(' ').find(|word| word.starts_with("$JS.ACK."));
-            write!(&mut self.output, "PUB {} 4\r\n+ACK\r\n", reply_to.ok_or("the fetch failed")?)?;
+            let reply_to = reply_to.ok_or("the fetch failed")?;
+            if let Pop::Leased(_) = pop {
+                write!(&mut self.output, "PUB {reply_to} 4\r\n+ACK\r\n")?;
+            }
         }
         Ok(())
     }

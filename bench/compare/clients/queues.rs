@@ -9,12 +9,12 @@ use crate::queue_client::{Pop, QueueClient};
 use crate::schedule::{Arrivals, Window, now};
 use crate::{Job, Payload, Result, finish, report, spawn_or_exit};
 
-const QUEUE: &str = "jobs";
+pub(crate) const QUEUE: &str = "jobs";
 const DELIVERIES_PER_S: u32 = 2000;
 /// They take turns, so that a push does not wait for the response to the previous one.
 const PRODUCERS: u32 = 8;
 
-fn payload(number: u64) -> String {
+pub(crate) fn payload(number: u64) -> String {
     String::from_utf8(Payload::new(number).encode()).expect("JSON is UTF-8")
 }
 
@@ -22,76 +22,61 @@ fn number_of(payload: &[u8]) -> Result<u64> {
     Ok(serde_json::from_slice::<Payload>(payload)?.number)
 }
 
-#[derive(Clone, Copy)]
-enum Limit {
-    /// In total. It is rounded down to the same number of batches for each connection.
-    Messages(usize),
-    Time(Duration),
-}
-
-/// Pushes batches on each connection, or pops them if `pop` is set. Returns messages per second.
-async fn transfer(job: &Job, limit: Limit, pop: Option<Pop>) -> Result<f64> {
+/// Pushes `batches` on each connection, or pops them if `pop` is set. Returns the time taken.
+async fn transfer(job: &Job, batches: usize, pop: Option<Pop>) -> Result<Duration> {
     let mut clients = Vec::new();
     for _ in 0..job.count {
         clients.push(QueueClient::open(&job.url).await?);
     }
     let batch = job.batch;
     let start = now();
-    let (batches_max, end) = match limit {
-        Limit::Messages(messages) => (messages / batch / clients.len(), Duration::MAX),
-        Limit::Time(duration) => (usize::MAX, start + duration),
-    };
     let run = |mut client: QueueClient| async move {
         let payload = payload(0);
-        let mut batches = 0;
-        while batches < batches_max && (batches == 0 || now() < end) {
+        for _ in 0..batches {
             if let Some(pop) = pop {
                 client.pop(QUEUE, pop).await?;
             } else {
                 client.push(QUEUE, &payload, batch)?;
                 client.confirm().await?;
             }
-            batches += 1;
         }
-        client.confirm().await.map(|()| batches)
+        client.confirm().await
     };
-    let results = JoinSet::from_iter(clients.into_iter().map(run)).join_all().await;
-    let batches: usize = results.into_iter().sum::<Result<_>>()?;
-    Ok((batches * batch) as f64 / (now() - start).as_secs_f64())
+    Result::<()>::from_iter(JoinSet::from_iter(clients.into_iter().map(run)).join_all().await)?;
+    Ok(now() - start)
 }
 
-/// Fills a queue twice and reports the second rate, because the first includes page faults.
-pub(crate) async fn fill(job: &Job) -> Result<()> {
+/// Reports the rate at which a queue is filled, or emptied if `pop` is set. To bound the server's
+/// memory, it repeats that with a new queue until the timed passes add up to the round.
+pub(crate) async fn batches(job: &Job, window: Window, pop: Option<Pop>) -> Result<()> {
     let mut admin = QueueClient::open(&job.url).await?;
-    let mut rate = 0.0;
-    for _ in 0..2 {
+    let messages_per_step = job.batch * job.count as usize;
+    let batches = job.messages / messages_per_step;
+    let mut pass = async || {
         admin.create_queue(QUEUE).await?;
-        rate = transfer(job, Limit::Messages(job.messages), None).await?;
-        admin.delete_queue(QUEUE).await?;
+        let mut elapsed = transfer(job, batches, None).await?;
+        if let Some(pop) = pop {
+            admin.create_group(QUEUE, pop).await?;
+            elapsed = transfer(job, batches, Some(pop)).await?;
+        }
+        admin.delete_queue(QUEUE).await.map(|()| elapsed)
+    };
+    if pop.is_none() {
+        // The first pushes include page faults.
+        pass().await?;
     }
-    finish(&rate.to_string()).await
-}
-
-/// Fills a queue, and reports the rate at which it is emptied.
-pub(crate) async fn drain(job: &Job, pop: Pop) -> Result<()> {
-    let mut admin = QueueClient::open(&job.url).await?;
-    admin.create_queue(QUEUE).await?;
-    transfer(job, Limit::Messages(job.messages), None).await?;
-    admin.create_group(QUEUE).await?;
-    finish(&transfer(job, Limit::Messages(job.messages), Some(pop)).await?.to_string()).await
-}
-
-/// Pushes for the duration of the round, and reports the rate.
-pub(crate) async fn append(job: &Job, window: Window) -> Result<()> {
-    QueueClient::open(&job.url).await?.create_queue(QUEUE).await?;
-    transfer(job, Limit::Time(window.warmup), None).await?;
-    finish(&transfer(job, Limit::Time(window.duration), None).await?.to_string()).await
+    let (mut messages, mut elapsed) = (0, Duration::ZERO);
+    while elapsed < window.duration {
+        elapsed += pass().await?;
+        messages += batches * messages_per_step;
+    }
+    finish(&(messages as f64 / elapsed.as_secs_f64()).to_string()).await
 }
 
 /// Pushes each request to the inbox that its number selects.
-pub(crate) async fn respond(url: &str, responders: u32) -> Result<()> {
-    for _ in 0..responders {
-        let mut client = QueueClient::open(url).await?;
+pub(crate) async fn respond(url: &str, workers: u32) -> Result<()> {
+    for _ in 0..workers {
+        let mut client = QueueClient::consumer(url, QUEUE, "workers").await?;
         spawn_or_exit(async move {
             loop {
                 let number = number_of(client.pop(QUEUE, Pop::Wait).await?)?;
@@ -107,10 +92,10 @@ pub(crate) async fn request(url: &str, requesters: u32, window: Window) -> Resul
     let measured = window.begin();
     let mut tasks = JoinSet::<Result<_>>::new();
     for number in 0..u64::from(requesters) {
-        let mut client = QueueClient::open(url).await?;
+        let inbox = format!("inbox-{number}");
+        let mut client = QueueClient::consumer(url, &inbox, "").await?;
         let measured = measured.clone();
         tasks.spawn(async move {
-            let inbox = format!("inbox-{number}");
             let request = payload(number);
             let mut latencies = Vec::new();
             while now() < measured.end || latencies.is_empty() {
@@ -137,7 +122,7 @@ async fn start_consumers(
     let (sender, receiver) = mpsc::unbounded_channel();
     for index in 0..count {
         let queue = format!("inbox-{index}");
-        let mut client = QueueClient::consumer(url, &queue).await?;
+        let mut client = QueueClient::consumer(url, &queue, "").await?;
         let sender = sender.clone();
         spawn_or_exit(async move {
             loop {
@@ -195,8 +180,7 @@ pub(crate) async fn use_queues(url: &str, queues: u32) -> Result<()> {
     let payload = payload(0);
     for index in 0..queues {
         let queue = format!("inbox-{:010}-{index:015}", std::process::id());
-        client.push(&queue, &payload, 1)?;
-        client.pop(&queue, Pop::AutoAck(1)).await?;
+        client.pass_through(&queue, &payload).await?;
     }
     finish("ready").await
 }

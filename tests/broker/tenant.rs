@@ -47,6 +47,15 @@ pub(crate) fn start_broker(database: &Database, settings: &[(&str, &str)]) -> Br
     broker
 }
 
+/// Starts a second broker, and waits until both agree on the owners of ephemeral queues. A queue
+/// that moves loses its messages.
+pub(crate) fn start_follower(leader: &Fixture, settings: &[(&str, &str)]) -> Broker {
+    let follower = start_broker(&leader.database, settings);
+    follower.wait_for_members(2);
+    leader.broker.wait_for_members(2);
+    follower
+}
+
 pub(crate) struct Cluster {
     pub(crate) follower: Broker,
     pub(crate) leader: Fixture,
@@ -69,7 +78,7 @@ impl Tenant {
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         let cluster = shared.upgrade().unwrap_or_else(|| {
             let leader = start(&[]);
-            let follower = start_broker(&leader.database, &[]);
+            let follower = start_follower(&leader, &[]);
             Arc::new(Cluster { follower, leader })
         });
         *shared = Arc::downgrade(&cluster);

@@ -13,6 +13,12 @@ const PIPELINE_DEPTH: usize = 50;
 /// Longer than any long poll that a test waits out.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Aborts a connection (RST) at once. Closing it would not, while a process that another test is
+/// starting still has a copy of the descriptor.
+pub fn reset(socket: &TcpStream) {
+    rustix::net::connect_unspec(socket).expect("disconnect");
+}
+
 /// Percent-encodes everything that is not unreserved (RFC 3986 section 2.3).
 pub fn encode(text: &str) -> String {
     let mut encoded = String::new();
@@ -236,8 +242,7 @@ impl Client {
 
     /// Aborts the connection (RST).
     pub fn reset(self) {
-        let socket = socket2::Socket::from(self.stream.socket);
-        socket.set_linger(Some(Duration::ZERO)).expect("configure socket");
+        reset(self.stream());
     }
 
     /// Returns the connection and the bytes that follow the last response.

@@ -9,7 +9,7 @@ use crate::durable::fixture::{WAIT_TIMEOUT, wait_until_disconnected};
 use crate::support::queue::metrics_sample;
 use crate::support::session::calls::{Frame, WAIT};
 use crate::support::{Session, eventually_within};
-use crate::tenant::{Tenant, numbered, schedule, start, start_broker, with};
+use crate::tenant::{Tenant, numbered, schedule, start, start_follower, with};
 
 const SETTINGS: &[(&str, &str)] = &[("QUEEN_STALL_MS", "1000")];
 
@@ -31,7 +31,7 @@ fn configure_ephemeral(tenant: &Tenant, queue: &str, options: Value) {
 #[test]
 fn first_response_names_the_problems_worst_first() {
     let fixture = start(SETTINGS);
-    let follower = start_broker(&fixture.database, SETTINGS);
+    let follower = start_follower(&fixture, SETTINGS);
     let tenant = Tenant::on(&follower);
     configure_ephemeral(&tenant, "full", json!({"maxLength": 20}));
     push_ephemeral(&tenant, "full", 20);
@@ -174,7 +174,7 @@ fn ordinary_use_needs_no_attention() {
 #[test]
 fn pauses_and_their_effects_are_listed_once() {
     let fixture = start(SETTINGS);
-    let follower = start_broker(&fixture.database, SETTINGS);
+    let follower = start_follower(&fixture, SETTINGS);
     let tenant = Tenant::on(&fixture.broker);
     tenant.post("system/kv-timers", json!({"timersFireEnabled": false})).expect(200);
     tenant.batch("timers", json!([with(schedule("k", 1), json!({"queue": "reminders"}))]));
@@ -210,8 +210,7 @@ fn full_dedup_cache_is_listed_exported_and_logged_once() {
 #[test]
 fn routes_respond_without_postgres_and_without_a_peer() {
     let fixture = start(SETTINGS);
-    let follower = start_broker(&fixture.database, SETTINGS);
-    follower.wait_for_members(2);
+    let follower = start_follower(&fixture, SETTINGS);
     let tenant = Tenant::on(&follower);
     for number in 0..30 {
         push_ephemeral(&tenant, &format!("jobs.{number}"), 1);

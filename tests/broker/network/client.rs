@@ -114,6 +114,6 @@ impl Client {
 
     /// Closes the connection with RST.
     pub(crate) fn reset(self) {
-        socket2::SockRef::from(&self.socket).set_linger(Some(Duration::ZERO)).unwrap();
+        crate::support::client::reset(&self.socket);
     }
 }

@@ -305,7 +305,7 @@ impl Session {
 
     /// Aborts the connection (RST).
     pub fn reset(self) {
-        socket2::SockRef::from(self.stream()).set_linger(Some(Duration::ZERO)).expect("configure");
+        super::client::reset(self.stream());
     }
 }
 

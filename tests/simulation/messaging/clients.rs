@@ -38,6 +38,8 @@ pub(super) struct CallRecord {
     pub(super) kind: CallKind,
     /// The workers that have received it. `None` is an HTTP pop.
     pub(super) runs: Vec<Option<usize>>,
+    /// The text of its failure, if any.
+    pub(super) error: String,
     /// `reply`, `end`, `cancelled` or the code of a failure, and when it arrived.
     pub(super) outcome: Option<(String, MonoTime)>,
     /// Likewise for each part of a broadcast or stream.
@@ -146,6 +148,7 @@ impl Clients {
             kind,
             runs: Vec::new(),
             outcome: None,
+            error: String::new(),
             parts: Vec::new(),
             recipients: None,
             total_parts: None,
@@ -443,6 +446,9 @@ impl Clients {
     fn on_caller_event(&mut self, index: usize, event: CallerEvent) {
         let record = &mut self.calls[index];
         assert!(record.outcome.is_none(), "{event:?} follows the end of {record:?}");
+        if let CallerEvent::Outcome(Outcome::Failure(failure)) = &event {
+            record.error.clone_from(&failure.message);
+        }
         let code_of = |outcome: Outcome| match outcome {
             Outcome::Failure(failure) => failure.code.into_owned(),
             outcome => {

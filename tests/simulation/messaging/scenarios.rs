@@ -84,6 +84,22 @@ fn idle_workers_take_turns() {
 }
 
 #[test]
+fn turns_follow_the_order_in_which_waiting_calls_have_started() {
+    on_each_shape(|clients| {
+        for _ in 0..2 {
+            serve(clients, 1, None);
+        }
+        call(clients, 4);
+        for worker in [1, 0, 0, 1] {
+            clients.finish_all(worker);
+            clients.settle();
+        }
+        call(clients, 1);
+        assert_eq!(running(clients), [0, 1]);
+    });
+}
+
+#[test]
 fn frozen_worker_gets_no_more_than_the_healthy_one_runs() {
     on_each_shape(|clients| {
         let (frozen, healthy) = (serve(clients, 64, None), serve(clients, 64, None));
@@ -225,6 +241,24 @@ fn queue_limits_apply_to_waiting_calls() {
             serve(clients, 1, None);
             (0..4).for_each(|_| call(clients, 1));
             assert_eq!((clients.calls[failed].code(), clients.count("")), (code, 3));
+        });
+    }
+}
+
+#[test]
+fn rejected_call_names_the_limit_that_it_has_reached() {
+    let limits = |max_length, max_bytes| QueueOptions {
+        max_length: Some(max_length),
+        max_bytes: Some(max_bytes),
+        ..QueueOptions::default()
+    };
+    // Each payload has one byte.
+    for (options, name) in [(limits(2, 3), "maxLength"), (limits(3, 2), "maxBytes")] {
+        on_each_shape(|clients| {
+            configure(clients, options);
+            serve(clients, 1, None);
+            (0..4).for_each(|_| call(clients, 1));
+            assert!(clients.calls[3].error.contains(name), "{:?}", clients.calls[3]);
         });
     }
 }

@@ -25,6 +25,9 @@ EXIT_TIMEOUT_S = 45
 DRAIN_TIMEOUT_S = 60
 # A shorter run ends before the caches have filled.
 LEVEL_MINUTES_MIN = 10
+# The growth that is allowed from the middle third of the run to the last.
+RSS_RATIO_MAX = 1.08
+NEW_DESCRIPTORS_MAX = 10
 BROKER_ENV = {
     "QUEEN_BIND_ADDR": "127.0.0.1",
     "QUEEN_DURABLE": "on",
@@ -240,7 +243,8 @@ class Soak:
             sixths = [self.median(samples, n, 6) for n in range(6)]
             print(f"  broker {index}:", "  ".join(f"{it.rss_mib:.0f}/{it.descriptors:.0f}" for it in sixths))
         middle, last = (self.median(self.samples[0], n, 3) for n in [1, 2])
-        has_grown = last.rss_mib > 1.15 * middle.rss_mib or last.descriptors > middle.descriptors + 10
+        has_grown = last.rss_mib > RSS_RATIO_MAX * middle.rss_mib
+        has_grown |= last.descriptors > middle.descriptors + NEW_DESCRIPTORS_MAX
         if has_grown and self.options.minutes >= LEVEL_MINUTES_MIN:
             self.violation(f"broker 0 has grown from {middle} to {last}")
 

@@ -19,7 +19,7 @@ if uses_embedded_postgresql && ! require_postgresql; then
   say "or set QUEEN_PG_BIN to the directory of initdb, or DATABASE_URL to a running server."
 fi
 
-say "building (the first build takes about five minutes on two cores)"
+say "building (the first build takes five to ten minutes on two cores)"
 cargo build --release --locked --bin queen
 say "starting the broker; press Ctrl-C to stop it"
 exec "${CARGO_TARGET_DIR:-target}/release/queen" "$@"

@@ -42,6 +42,8 @@ if $is_listing; then
   exit
 fi
 mapfile -t filters < <(sed 's/[][\\.*+?(){}|^$]/\\&/g; s/.*/--re=^&$/' <<<"$sample")
+# `--re` does not filter the mutants that delete a field, so limit those to the sample's files.
+mapfile -t -O "${#filters[@]}" filters < <(sed 's/:.*//; s/^/--file=/' <<<"$sample" | sort -u)
 
 # Exit codes 2 and 3 report missed mutants and timeouts.
 run_mutants() {

@@ -4,10 +4,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 source tuning/prerequisites.sh
 
-if ! require_rust; then
-  say "queen needs a C compiler, make and Rust 1.95 or later (https://rustup.rs)"
-  exit 1
-fi
+require_rust
 
 uses_embedded_postgresql() {
   [ "${QUEEN_DURABLE:-}" != off ] && [ -z "${DATABASE_URL:-}${PG_HOST:-}" ]
@@ -19,7 +16,7 @@ if uses_embedded_postgresql && ! require_postgresql; then
   say "or set QUEEN_PG_BIN to the directory of initdb, or DATABASE_URL to a running server."
 fi
 
-say "building (the first build takes five to ten minutes on two cores)"
+say "building (the first build takes 5 to 10 minutes on two cores)"
 cargo build --release --locked --bin queen
 say "starting the broker; press Ctrl-C to stop it"
-exec "${CARGO_TARGET_DIR:-target}/release/queen" "$@"
+exec "$target_dir/release/queen" "$@"

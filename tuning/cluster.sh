@@ -151,7 +151,7 @@ if [ "$database" = patroni ]; then require_patroni; fi
 if [ -z "$broker" ]; then
   require_rust
   (cd "$tuning/.." && cargo build --release --locked --bin queen)
-  broker=$(cd "$tuning/.." && realpath "${CARGO_TARGET_DIR:-target}/release/queen")
+  broker=$target_dir/release/queen
 fi
 
 dir=$(mktemp -d)

@@ -3,12 +3,23 @@
 # Packages are installed with apt-get; on other systems the functions fail and name what is missing.
 set -euo pipefail
 
+checkout=$(realpath "$(dirname "${BASH_SOURCE[0]}")/..")
+# Holds the builds, and the tools that the scripts install.
+target_dir=$(cd "$checkout" && realpath -m "${CARGO_TARGET_DIR:-target}")
+
 say() {
   printf '==> %s\n' "$*" >&2
 }
 
 as_root() {
-  if [ "$(id -u)" -eq 0 ]; then "$@"; else sudo "$@"; fi
+  if [ "$(id -u)" -eq 0 ]; then
+    "$@"
+  elif command -v sudo >/dev/null; then
+    sudo "$@"
+  else
+    say "this needs root or sudo: $*"
+    return 1
+  fi
 }
 
 apt_install() {
@@ -31,13 +42,55 @@ require_programs() {
   [ ${#missing[@]} -eq 0 ] || apt_install "${missing[@]}"
 }
 
+require_venv() {
+  require_programs python3 && { python3 -c 'import venv, ensurepip' 2>/dev/null || apt_install python3-venv; }
+}
+
+# has_rust VERSION: whether cargo and rustc are at least that new.
+has_rust() {
+  local program version
+  for program in cargo rustc; do
+    version=$("$program" --version 2>/dev/null | cut -d' ' -f2) || return 1
+    printf '%s\n' "$1" "$version" | sort --version-sort --check=quiet || return 1
+  done
+}
+
+# select_rust VERSION: finds or installs such a toolchain, without changing the user's default.
+select_rust() {
+  local toolchain
+  has_rust "$1" && return 0
+  # A distribution's older cargo can precede that of rustup.
+  PATH=${CARGO_HOME:-$HOME/.cargo}/bin:$PATH
+  has_rust "$1" && return 0
+  if ! command -v rustup >/dev/null; then
+    require_programs curl update-ca-certificates:ca-certificates || return 1
+    say "installing Rust with rustup"
+    curl --proto '=https' -sSf https://sh.rustup.rs | sh -s -- -y --no-modify-path && hash -r && has_rust "$1"
+    return
+  fi
+  for toolchain in $(rustup toolchain list --quiet); do
+    export RUSTUP_TOOLCHAIN=$toolchain
+    has_rust "$1" && return 0
+  done
+  say "installing Rust $1 with rustup"
+  rustup toolchain install --no-self-update "$1" && export RUSTUP_TOOLCHAIN=$1 && has_rust "$1"
+}
+
 require_rust() {
-  require_programs cc:build-essential make || return 1
-  PATH=$PATH:${CARGO_HOME:-$HOME/.cargo}/bin
-  command -v cargo >/dev/null && return 0
-  require_programs curl update-ca-certificates:ca-certificates || return 1
-  say "installing Rust with rustup"
-  curl --proto '=https' -sSf https://sh.rustup.rs | sh -s -- -y --no-modify-path
+  local version
+  version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' "$checkout/Cargo.toml")
+  if ! require_programs cc:build-essential make; then
+    say "queen needs a C compiler and make (Debian: apt-get install build-essential)"
+    return 1
+  elif ! select_rust "$version"; then
+    say "queen needs Rust $version or later; install it from https://rustup.rs, or run: rustup update stable"
+    return 1
+  fi
+  # Overrides a directory in the user's Cargo configuration, where the scripts would not find the builds.
+  export CARGO_TARGET_DIR=$target_dir
+  # The path in .cargo/config.toml is valid only for the default directory.
+  install -D -m 644 -t "$target_dir" "$checkout/.cargo/jemalloc.site"
+  export CONFIG_SITE=../../../../../jemalloc.site
 }
 
 # Prints a directory for temporary databases: a tmpfs if it has 2 GiB free, so that commit latency

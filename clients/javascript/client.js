@@ -18,7 +18,7 @@ const STRING = ofType("string");
 const BOOLEAN = ofType("boolean");
 const FUNCTION = ofType("function");
 const OBJECT = { ...ofType("object"), expected: "an object" };
-const DURATION = { expected: "a number", accepts: (ms) => typeof ms === "number" && !isNaN(ms) };
+const DURATION = { expected: "a number", accepts: (ms) => typeof ms === "number" && !Number.isNaN(ms) };
 const COUNT = { expected: "a positive integer", accepts: (n) => Number.isSafeInteger(n) && n > 0 };
 const TOKEN = {
   expected: "a string or a function",

@@ -192,7 +192,8 @@ export class Connection {
         const isReplaced = settings !== this.#settings || (isUnauthorized && this.#tokens?.isDue);
         // The next attempt has the new token.
         if (isReplaced || this.#isClosed) {
-          return detached.forEach((opened) => opened.session.retire());
+          for (const opened of detached) opened.session.retire();
+          return;
         }
         this.#skipBroker();
         if (error.code === "unsupported_version") mismatch = error;

@@ -85,8 +85,7 @@ export interface Member<Label = unknown> {
 }
 
 export type MemberEvent<Label = unknown> =
-  | { type: "list"; members: Member<Label>[] }
-  | { type: "joined" | "left"; member: Member<Label> };
+  { type: "list"; members: Member<Label>[] } | { type: "joined" | "left"; member: Member<Label> };
 
 /** Leaving a `for await` loop closes the watch. */
 export interface MemberWatch<Label = unknown> extends AsyncIterableIterator<MemberEvent<Label>> {
@@ -190,11 +189,7 @@ export class Client {
    * while 256 KiB of its parts are unread. A stream that is cut short throws after the parts that
    * have arrived. `timeoutMs` is for the whole stream, and defaults to 60000.
    */
-  requestStream<T = unknown>(
-    queue: string,
-    payload: unknown,
-    options?: RequestOptions,
-  ): AsyncIterableIterator<T>;
+  requestStream<T = unknown>(queue: string, payload: unknown, options?: RequestOptions): AsyncIterableIterator<T>;
   /**
    * Sends a request to all broadcast workers when the iteration starts, yields their replies as
    * they arrive, and ends after the last. Leaving the loop cancels the call. The failure of one
@@ -212,10 +207,7 @@ export class Client {
    * Yields the list of members, and then each join and leave. Yields the list again wherever
    * changes may have been missed, as after a reconnect. A watch is not itself a member.
    */
-  watchMembers<Label = unknown>(
-    queue: string,
-    options?: Pick<StartOptions, "signal">,
-  ): Promise<MemberWatch<Label>>;
+  watchMembers<Label = unknown>(queue: string, options?: Pick<StartOptions, "signal">): Promise<MemberWatch<Label>>;
   /** Resolves when the broker has the message for its subscribers. `ttlMs` defaults to 60000. */
   publish(queue: string, payload: unknown, options?: CallOptions & { ttlMs?: number }): Promise<void>;
   /**

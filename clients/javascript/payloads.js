@@ -7,11 +7,10 @@ import { platform } from "./platform.js";
 // JSON.stringify writes smaller numbers without an exponent, so others read them as integers.
 const EXPONENT_MIN = 1e21;
 
-const { hasOwnProperty, toString } = Object.prototype;
-const typeName = (value) => toString.call(value).slice("[object ".length, -1);
+const { hasOwnProperty: hasOwn, toString: typeTag } = Object.prototype;
+const typeName = (value) => typeTag.call(value).slice("[object ".length, -1);
 const isRecord = (value) => value?.constructor === Object || typeName(value) === "Object";
-const isHeaders = (value) =>
-  isRecord(value) && Object.values(value).every((text) => typeof text === "string");
+const isHeaders = (value) => isRecord(value) && Object.values(value).every((text) => typeof text === "string");
 
 function checkSent(value) {
   if (typeof value === "string" || typeof value === "boolean" || value === null) return;
@@ -27,7 +26,7 @@ function checkSent(value) {
     checkSent(value.toJSON());
   } else {
     for (const key in value) {
-      if (value[key] !== undefined && hasOwnProperty.call(value, key)) checkSent(value[key]);
+      if (value[key] !== undefined && hasOwn.call(value, key)) checkSent(value[key]);
     }
   }
 }

@@ -3,7 +3,7 @@
 import http from "node:http";
 import https from "node:https";
 import { BlockList, isIP } from "node:net";
-import { unescape } from "node:querystring";
+import querystring from "node:querystring";
 import { connect } from "node:tls";
 
 const DEFAULT_PORT = 1080;
@@ -54,7 +54,7 @@ export function tunnel(proxy, isSecure, tcp, timeoutMs) {
     const path = isIP(host) === 6 ? `[${host}]:${port}` : `${host}:${port}`;
     const headers = { host: path };
     if (proxy.username) {
-      const credentials = Buffer.from(unescape(`${proxy.username}:${proxy.password}`));
+      const credentials = Buffer.from(querystring.unescape(`${proxy.username}:${proxy.password}`));
       headers["proxy-authorization"] = `Basic ${credentials.toString("base64")}`;
     }
     const address = { host: withoutBrackets(proxy.hostname), port: proxy.port, agent: false };

@@ -23,13 +23,10 @@ const PAUSE_MIN_MS = 3000;
 const IDLE_TICKS = 15;
 
 /** Exact, but measures only a text that may be too long: a UTF-16 unit takes up to 3 bytes. */
-const fits = (text, maxBytes) =>
-  3 * text.length <= maxBytes || new TextEncoder().encode(text).length <= maxBytes;
+const fits = (text, maxBytes) => 3 * text.length <= maxBytes || new TextEncoder().encode(text).length <= maxBytes;
 
 function connectError(host, error) {
-  // A broker of version 0.2 rejects the field itself.
-  const isOld = /unknown field .version/.test(error.message);
-  if (error.code !== "unsupported_version" && !isOld) return error;
+  if (error.code !== "unsupported_version") return error;
   const problem = `${host} does not support version ${VERSION} of the session protocol`;
   const remedy = "use the same release of the broker and this library";
   return new QueenError("unsupported_version", `${problem}; ${remedy}`, { status: error.status });

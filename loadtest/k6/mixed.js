@@ -1,6 +1,6 @@
 // concurrent request/reply, fan-out, workers with retries, and monitoring
-import exec from 'k6/execution';
-import { Counter } from 'k6/metrics';
+import exec from "k6/execution";
+import { Counter } from "k6/metrics";
 import {
   CONNECTIONS,
   SECONDS,
@@ -17,25 +17,25 @@ import {
   push,
   queueName,
   role,
-} from './shared/wire.js';
-import { prepareRequestReply, requestReplyRoles } from './shared/request_reply.js';
-import { checkPresence, preparePresence, presenceRoles } from './shared/presence.js';
+} from "./shared/wire.js";
+import { prepareRequestReply, requestReplyRoles } from "./shared/request_reply.js";
+import { checkPresence, preparePresence, presenceRoles } from "./shared/presence.js";
 
-export { rejectFlags as default } from './shared/wire.js';
-export { requestByPushAndPop, respondByPushAndPop } from './shared/request_reply.js';
-export { pushHeartbeats, receiveHeartbeats } from './shared/presence.js';
+export { rejectFlags as default } from "./shared/wire.js";
+export { requestByPushAndPop, respondByPushAndPop } from "./shared/request_reply.js";
+export { pushHeartbeats, receiveHeartbeats } from "./shared/presence.js";
 
 const WORKERS = Math.ceil(CONNECTIONS / 2);
-const JOBS = 'jobs';
-const GROUP = 'workers';
+const JOBS = "jobs";
+const GROUP = "workers";
 const BATCH = 10;
-const DONE = new Counter('jobs_done');
+const DONE = new Counter("jobs_done");
 
 export const options = load({
-  ...requestReplyRoles('requestByPushAndPop', 'respondByPushAndPop'),
+  ...requestReplyRoles("requestByPushAndPop", "respondByPushAndPop"),
   ...presenceRoles(),
-  workers: role('work', WORKERS),
-  watchers: role('watch', 1),
+  workers: role("work", WORKERS),
+  watchers: role("watch", 1),
 });
 
 export function setup() {
@@ -48,7 +48,7 @@ export function setup() {
 export function teardown(run) {
   endRun(run, () => {
     checkPresence();
-    expect('no job is left', get(`queues/${queueName(JOBS)}/depth?group=${GROUP}`).pending === 0);
+    expect("no job is left", get(`queues/${queueName(JOBS)}/depth?group=${GROUP}`).pending === 0);
   });
 }
 
@@ -68,16 +68,23 @@ export function work(run) {
   const partition = `worker-${exec.vu.idInTest}`;
   const popOptions = { group: GROUP, partition, batch: BATCH };
   repeatUntilDeadline(() => {
-    push(queue, Array.from({ length: BATCH }, (_, n) => ({ n })), partition);
+    push(
+      queue,
+      Array.from({ length: BATCH }, (_, n) => ({ n })),
+      partition,
+    );
     const messages = pop(queue, popOptions);
     const isExpected = (message, n) => message.payload.n === n && message.attempts === 1;
-    if (!expect('batch arrives complete and in order', messages.length === BATCH && messages.every(isExpected))) {
+    if (!expect("batch arrives complete and in order", messages.length === BATCH && messages.every(isExpected))) {
       throw new Error(`${partition}: ${JSON.stringify(messages)}`);
     }
-    ack(queue, GROUP, messages.slice(0, 1), 'retry');
+    ack(queue, GROUP, messages.slice(0, 1), "retry");
     ack(queue, GROUP, messages.slice(1));
     const again = pop(queue, popOptions);
-    expect('retried job is redelivered', again.length === 1 && again[0].id === messages[0].id && again[0].attempts === 2);
+    expect(
+      "retried job is redelivered",
+      again.length === 1 && again[0].id === messages[0].id && again[0].attempts === 2,
+    );
     ack(queue, GROUP, again);
     DONE.add(BATCH);
   });
@@ -87,9 +94,9 @@ export function work(run) {
 export function watch(run) {
   joinRun(run);
   repeatUntilDeadline(() => {
-    const { queues, count } = get('queues');
-    expect('the list is complete', queues.length === count);
-    getPlain('/health');
-    getPlain('/metrics/prometheus');
+    const { queues, count } = get("queues");
+    expect("the list is complete", queues.length === count);
+    getPlain("/health");
+    getPlain("/metrics/prometheus");
   });
 }

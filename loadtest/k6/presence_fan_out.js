@@ -1,9 +1,9 @@
 // heartbeat fan-out from one producer to many consumer groups
-import { endRun, load, prepareRun } from './shared/wire.js';
-import { checkPresence, preparePresence, presenceRoles } from './shared/presence.js';
+import { endRun, load, prepareRun } from "./shared/wire.js";
+import { checkPresence, preparePresence, presenceRoles } from "./shared/presence.js";
 
-export { rejectFlags as default } from './shared/wire.js';
-export { pushHeartbeats, receiveHeartbeats } from './shared/presence.js';
+export { rejectFlags as default } from "./shared/wire.js";
+export { pushHeartbeats, receiveHeartbeats } from "./shared/presence.js";
 
 export const options = load(presenceRoles());
 

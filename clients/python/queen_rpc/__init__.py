@@ -19,7 +19,14 @@ from ._connection import Connection
 from ._members import CLOSE_TIMEOUT_S, Message, Subscription
 from ._presence import Member, MemberEvent, MemberWatch, member_of
 from ._protocol import (
-    BROADCAST, PART, WAIT, ApplicationError, GapError, QueenError, clamp, encode_body,
+    BROADCAST,
+    PART,
+    WAIT,
+    ApplicationError,
+    GapError,
+    QueenError,
+    clamp,
+    encode_body,
 )
 from ._service import RequestContext, Service, is_in_handler_of
 from ._streams import StreamRequest
@@ -27,9 +34,23 @@ from ._sync import Listener, SyncClient, SyncMemberWatch, SyncService, SyncSubsc
 from ._transport import select_proxy
 
 __all__ = [
-    "ApplicationError", "Client", "GapError", "Listener", "Member", "MemberEvent", "MemberWatch",
-    "Message", "QueenError", "Reply", "RequestContext", "Service", "Subscription", "SyncClient",
-    "SyncMemberWatch", "SyncService", "SyncSubscription",
+    "ApplicationError",
+    "Client",
+    "GapError",
+    "Listener",
+    "Member",
+    "MemberEvent",
+    "MemberWatch",
+    "Message",
+    "QueenError",
+    "Reply",
+    "RequestContext",
+    "Service",
+    "Subscription",
+    "SyncClient",
+    "SyncMemberWatch",
+    "SyncService",
+    "SyncSubscription",
 ]
 
 
@@ -66,16 +87,21 @@ class Client:
             raise ValueError("max_pending must be at least 1")
         parsed = [urlsplit(url) for url in ([urls] if isinstance(urls, str) else urls)]
         if not parsed or any(
-            url.scheme not in ("http", "https") or not url.hostname or url.port == 0
-            for url in parsed
+            url.scheme not in ("http", "https") or not url.hostname or url.port == 0 for url in parsed
         ):
             raise ValueError(f"expected URLs such as http://127.0.0.1:6632, got {urls!r}")
         if tls is None and any(url.scheme == "https" for url in parsed):
             tls = create_default_context()
         self._settings = SimpleNamespace(
-            urls=parsed, tenant=tenant, name=name, tls=tls, max_pending=max_pending,
-            shuffle_urls=shuffle_urls, proxies={url: select_proxy(url) for url in parsed},
-            on_connected=on_connected, on_disconnected=on_disconnected,
+            urls=parsed,
+            tenant=tenant,
+            name=name,
+            tls=tls,
+            max_pending=max_pending,
+            shuffle_urls=shuffle_urls,
+            proxies={url: select_proxy(url) for url in parsed},
+            on_connected=on_connected,
+            on_disconnected=on_disconnected,
         )
         self._connections = {}  # By event loop.
         self.set_token(token)
@@ -174,9 +200,7 @@ class Client:
 
         return replies()
 
-    def publish(
-        self, queue: str, payload: Any, ttl: float = 60, timeout: float = 5
-    ) -> Coroutine[Any, Any, None]:
+    def publish(self, queue: str, payload: Any, ttl: float = 60, timeout: float = 5) -> Coroutine[Any, Any, None]:
         """Sends a message to all subscribers, and returns when the broker has accepted it."""
         return self._execute(Publish(queue, payload, timeout, ttl))
 
@@ -208,8 +232,14 @@ class Client:
         if concurrency < 1:
             raise ValueError("concurrency must be at least 1")
         service = Service(
-            self._connection(), queue, handler, concurrency,
-            broadcast=broadcast, label=label, blocking=blocking, abandon_after=abandon_after,
+            self._connection(),
+            queue,
+            handler,
+            concurrency,
+            broadcast=broadcast,
+            label=label,
+            blocking=blocking,
+            abandon_after=abandon_after,
         )
         return await service._start()
 

@@ -11,8 +11,23 @@ from math import ceil
 from time import monotonic
 
 from ._protocol import (
-    CALL, CANCEL, EMPTY_BODY, END, ERROR, FAILURE, JSON, PART, PUBLISH, RECIPIENTS, REPLY, TTL,
-    QueenError, clamp, decode_outcome, encode, fail,
+    CALL,
+    CANCEL,
+    EMPTY_BODY,
+    END,
+    ERROR,
+    FAILURE,
+    JSON,
+    PART,
+    PUBLISH,
+    RECIPIENTS,
+    REPLY,
+    TTL,
+    QueenError,
+    clamp,
+    decode_outcome,
+    encode,
+    fail,
 )
 from ._timers import DeadlineTimer, backoff_s
 
@@ -21,9 +36,7 @@ MEMBERS_PER_PAGE = 1000
 TTL_MARGIN_MS = 100
 OUTCOMES = REPLY, ERROR, FAILURE
 # The operation was not executed, and the cause is expected to pass.
-TRANSIENT_CODES = {
-    "owner_moved", "overloaded", "rate_limited", "ephemeral_forward_failed", "ephemeral_unavailable"
-}
+TRANSIENT_CODES = {"owner_moved", "overloaded", "rate_limited", "ephemeral_forward_failed", "ephemeral_unavailable"}
 
 
 class Call:

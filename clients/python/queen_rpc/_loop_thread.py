@@ -58,9 +58,7 @@ class LoopThread:
             await self.stopped.wait()
 
         started = Future()
-        self.thread = threading.Thread(
-            target=lambda: asyncio.run(run_until_stopped()), name="queen_rpc", daemon=True
-        )
+        self.thread = threading.Thread(target=lambda: asyncio.run(run_until_stopped()), name="queen_rpc", daemon=True)
         self.thread.start()
         self.loop = started.result()
         return self.loop

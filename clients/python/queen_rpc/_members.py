@@ -13,8 +13,18 @@ from orjson import Fragment, dumps
 
 from ._connection import CLOSED
 from ._protocol import (
-    CREDIT, EMPTY_BODY, GAP, MESSAGE, GapError, QueenError, clamp, decode, encode, fail,
-    is_user_limit, log,
+    CREDIT,
+    EMPTY_BODY,
+    GAP,
+    MESSAGE,
+    GapError,
+    QueenError,
+    clamp,
+    decode,
+    encode,
+    fail,
+    is_user_limit,
+    log,
 )
 from ._timers import Backoff
 

@@ -131,9 +131,7 @@ def decode(text):
             return value
     except (TypeError, ValueError):
         pass
-    return json.loads(
-        text.decode(), parse_int=parse_number, parse_float=parse_number, parse_constant=orjson.loads
-    )
+    return json.loads(text.decode(), parse_int=parse_number, parse_float=parse_number, parse_constant=orjson.loads)
 
 
 def parse_number(text):

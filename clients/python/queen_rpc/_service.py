@@ -13,8 +13,23 @@ from uuid import uuid4
 
 from ._members import CLOSE_TIMEOUT_S, Consumer, SessionMember
 from ._protocol import (
-    CALL, CANCEL, CREDIT, EMPTY_BODY, END, ERROR, FAILURE, JSON, REPLY, ApplicationError,
-    QueenError, clamp, decode, decode_headers, encode_body, error_body, log,
+    CALL,
+    CANCEL,
+    CREDIT,
+    EMPTY_BODY,
+    END,
+    ERROR,
+    FAILURE,
+    JSON,
+    REPLY,
+    ApplicationError,
+    QueenError,
+    clamp,
+    decode,
+    decode_headers,
+    encode_body,
+    error_body,
+    log,
 )
 from ._streams import GENERATOR_TYPES, PartSender
 from ._timers import wait_while
@@ -136,9 +151,7 @@ class Worker(SessionMember):
 class Service(Consumer):
     """A running responder."""
 
-    def __init__(
-        self, connection, queue, handler, concurrency, *, broadcast, label, blocking, abandon_after
-    ):
+    def __init__(self, connection, queue, handler, concurrency, *, broadcast, label, blocking, abandon_after):
         if blocking and (iscoroutinefunction(handler) or isasyncgenfunction(handler)):
             raise TypeError("a blocking handler must be a plain function or generator")
         self._takes_context = takes_context(handler)
@@ -227,9 +240,7 @@ class Service(Consumer):
             try:
                 if self._threads:
                     run = self._connection.loop.run_in_executor
-                    result = await run(
-                        self._threads, copy_context().run, call_in_thread, self._handler, arguments
-                    )
+                    result = await run(self._threads, copy_context().run, call_in_thread, self._handler, arguments)
                 else:
                     result = self._handler(*arguments)
                     if type(result) is CoroutineType or isawaitable(result):

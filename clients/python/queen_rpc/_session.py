@@ -5,7 +5,6 @@ has failed. It closes when its calls and members have ended.
 """
 
 import os
-import re
 from itertools import chain, repeat
 from time import time
 
@@ -85,9 +84,7 @@ class Session(WSListener):
         try:
             result = await self.execute(frame)
         except QueenError as error:
-            # A broker of version 0.2 rejects the field itself.
-            is_old = re.search("unknown field .version", error.message)
-            if error.code == "unsupported_version" or is_old:
+            if error.code == "unsupported_version":
                 message = (
                     f"{self.host} does not support version {VERSION} of the session protocol; "
                     "use the same release of the broker and this library"

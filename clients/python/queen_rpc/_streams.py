@@ -8,7 +8,15 @@ from types import AsyncGeneratorType, GeneratorType
 
 from ._calls import Call
 from ._protocol import (
-    CREDIT, EMPTY_BODY, END, PART, REPLY, ApplicationError, QueenError, decode_outcome, encode_body,
+    CREDIT,
+    EMPTY_BODY,
+    END,
+    PART,
+    REPLY,
+    ApplicationError,
+    QueenError,
+    decode_outcome,
+    encode_body,
     fail,
 )
 

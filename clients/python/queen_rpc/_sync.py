@@ -55,9 +55,7 @@ class SyncClient:
         """See `Client.request`."""
         return self._loop.run(self._client.request(queue, payload, timeout, **options))
 
-    def request_with_headers(
-        self, queue: str, payload: Any, timeout: float = 5, **options: Any
-    ) -> "queen_rpc.Reply":
+    def request_with_headers(self, queue: str, payload: Any, timeout: float = 5, **options: Any) -> "queen_rpc.Reply":
         """See `Client.request_with_headers`."""
         return self._loop.run(self._client.request_with_headers(queue, payload, timeout, **options))
 
@@ -67,9 +65,7 @@ class SyncClient:
         """See `Client.request_stream`."""
         return self._loop.iterate(self._client.request_stream(queue, payload, timeout, **options))
 
-    def request_many(
-        self, queue: str, payload: Any, timeout: float = 5, **options: Any
-    ) -> Generator[Any, None, None]:
+    def request_many(self, queue: str, payload: Any, timeout: float = 5, **options: Any) -> Generator[Any, None, None]:
         """See `Client.request_many`."""
         return self._loop.iterate(self._client.request_many(queue, payload, timeout, **options))
 
@@ -81,18 +77,14 @@ class SyncClient:
         """See `Client.members`."""
         return self._loop.run(self._client.members(queue, timeout))
 
-    def serve(
-        self, queue: str, handler: Callable[..., Any], concurrency: int = 64, **options: Any
-    ) -> "SyncService":
+    def serve(self, queue: str, handler: Callable[..., Any], concurrency: int = 64, **options: Any) -> "SyncService":
         """See `Client.serve`. A plain function runs in a thread, so it may block."""
         is_async = iscoroutinefunction(handler) or isasyncgenfunction(handler)
         options.setdefault("blocking", not is_async)
         service = self._loop.run(self._client.serve(queue, handler, concurrency, **options))
         return SyncService(self._loop, service)
 
-    def subscribe(
-        self, queue: str, *, on_gap: Callable[[], Any] | None = None, **options: Any
-    ) -> "SyncSubscription":
+    def subscribe(self, queue: str, *, on_gap: Callable[[], Any] | None = None, **options: Any) -> "SyncSubscription":
         """See `Client.subscribe`. `on_gap` runs in the thread that iterates."""
         subscription = self._loop.run(self._client.subscribe(queue, **options))
         return SyncSubscription(self, queue, subscription, on_gap)

@@ -1,8 +1,8 @@
 // Request/reply: requesters push a request and wait for its reply; responders receive requests in
 // batches and push the replies.
-import exec from 'k6/execution';
-import { Counter, Trend } from 'k6/metrics';
-import { CALL, REPLY, WAIT_FLAG, runSession } from './session.js';
+import exec from "k6/execution";
+import { Counter, Trend } from "k6/metrics";
+import { CALL, REPLY, WAIT_FLAG, runSession } from "./session.js";
 import {
   CONNECTIONS,
   POLL_TIMEOUT_MS,
@@ -17,23 +17,23 @@ import {
   push,
   queueName,
   role,
-} from './wire.js';
+} from "./wire.js";
 
 const REQUESTERS = CONNECTIONS;
 const RESPONDERS = Math.ceil(REQUESTERS / 4);
-const REQUESTS = 'requests';
-const GROUP = 'responders';
+const REQUESTS = "requests";
+const GROUP = "responders";
 // Requesters announce completion on this queue. Each responder reads it as a separate group.
-const DONE_QUEUE = 'requests-done';
+const DONE_QUEUE = "requests-done";
 const BATCH = 16;
 // Idle time after which a responder checks whether the requesters have finished.
 const IDLE_MS = 200;
 // Only reached if something has failed.
 const RUN_TIMEOUT_MS = SECONDS * 1000 + 2 * POLL_TIMEOUT_MS;
-const TEXT = 'x'.repeat(200);
+const TEXT = "x".repeat(200);
 
-const ROUND_TRIP = new Trend('round_trip', true);
-const REPLIES = new Counter('replies');
+const ROUND_TRIP = new Trend("round_trip", true);
+const REPLIES = new Counter("replies");
 
 export function requestReplyRoles(requester, responder) {
   return {
@@ -62,7 +62,7 @@ function requestWith(send) {
     const replies = send(inbox, { replyTo: inbox, n, text: TEXT });
     ROUND_TRIP.add(Date.now() - sent);
     const isExpected = replies.length === 1 && replies[0].payload.square === n * n;
-    if (!expect('reply matches request', isExpected)) {
+    if (!expect("reply matches request", isExpected)) {
       throw new Error(`${inbox}: request ${n}, replies ${JSON.stringify(replies)}`);
     }
     REPLIES.add(1);
@@ -114,11 +114,11 @@ function respondWith(queue, buildReply) {
     if (batch.length === 0) {
       done += countDone(responder);
     } else {
-      batch.map(buildReply).forEach((reply) => push(reply.queue, [reply.payload]));
+      for (const reply of batch.map(buildReply)) push(reply.queue, [reply.payload]);
       ack(queue, GROUP, batch);
     }
     if (Date.now() > deadline) {
-      expect('all requesters finish', false);
+      expect("all requesters finish", false);
       return;
     }
   }
@@ -149,7 +149,7 @@ export function requestBySession(run) {
   runSession(RUN_TIMEOUT_MS, [], (frame, session) => {
     if (frame.type === REPLY && told === 0) {
       ROUND_TRIP.add(Date.now() - sent);
-      expect('reply matches request', frame.id === n && frame.payload.square === n * n);
+      expect("reply matches request", frame.id === n && frame.payload.square === n * n);
       REPLIES.add(1);
       n += 1;
     }
@@ -167,7 +167,7 @@ export function requestBySession(run) {
 
 export function respondBySession(run) {
   joinRun(run);
-  const serve = { op: 'serve', id: 1, queue: serviceOf(exec.scenario.iterationInTest), slots: BATCH };
+  const serve = { op: "serve", id: 1, queue: serviceOf(exec.scenario.iterationInTest), slots: BATCH };
   let done = 0;
   runSession(RUN_TIMEOUT_MS, [serve], ({ type, id, member, payload }, session) => {
     if (type !== CALL) {

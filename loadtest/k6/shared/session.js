@@ -1,8 +1,8 @@
 // A client for sessions (docs/sessions.md) that validates each result.
-import ws from 'k6/ws';
-import { BASE, HEADERS, expect } from './wire.js';
+import ws from "k6/ws";
+import { BASE, HEADERS, expect } from "./wire.js";
 
-const URL = `${BASE.replace(/^http/, 'ws')}/session`;
+const URL = `${BASE.replace(/^http/, "ws")}/session`;
 const HEADER_BYTES = 24;
 
 export const [CALL, REPLY] = [1, 2];
@@ -10,11 +10,11 @@ export const [JSON_FLAG, WAIT_FLAG] = [1, 2];
 
 // Names and payloads are ASCII, so each character is one byte.
 function encode(frames) {
-  const texts = frames.map(({ name = '', payload }) => name + JSON.stringify(payload));
+  const texts = frames.map(({ name = "", payload }) => name + JSON.stringify(payload));
   const bytes = new Uint8Array(texts.reduce((sum, text) => sum + HEADER_BYTES + text.length, 0));
   const view = new DataView(bytes.buffer);
   let at = 0;
-  frames.forEach(({ type, flags = 0, name = '', id, member = 0, value = 0 }, index) => {
+  frames.forEach(({ type, flags = 0, name = "", id, member = 0, value = 0 }, index) => {
     const text = texts[index];
     const start = type | ((flags | JSON_FLAG) << 8) | (name.length << 16);
     for (const word of [start, id, member, value, 0, text.length - name.length]) {
@@ -33,10 +33,12 @@ function decode(buffer) {
   const frames = [];
   for (let at = 0; at < buffer.byteLength; ) {
     const header = new DataView(buffer, at, HEADER_BYTES);
-    const [id, member, value, headersBytes, payloadBytes] = [4, 8, 12, 16, 20].map((offset) => header.getUint32(offset, true));
+    const [id, member, value, headersBytes, payloadBytes] = [4, 8, 12, 16, 20].map((offset) =>
+      header.getUint32(offset, true),
+    );
     at += HEADER_BYTES + header.getUint16(2, true) + headersBytes + payloadBytes;
     const text = String.fromCharCode.apply(null, new Uint8Array(buffer, at - payloadBytes, payloadBytes));
-    frames.push({ type: header.getUint8(0), id, member, value, payload: JSON.parse(text || 'null') });
+    frames.push({ type: header.getUint8(0), id, member, value, payload: JSON.parse(text || "null") });
   }
   return frames;
 }
@@ -55,7 +57,7 @@ export function runSession(timeoutMs, controls, onFrame) {
     };
     const receive = (frames) => {
       for (const frame of frames) {
-        if (!expect('no operation fails', (frame.payload || frame).error === undefined)) {
+        if (!expect("no operation fails", (frame.payload || frame).error === undefined)) {
           throw new Error(JSON.stringify(frame));
         }
         onFrame(frame, session);
@@ -67,11 +69,11 @@ export function runSession(timeoutMs, controls, onFrame) {
         socket.close();
       }
     };
-    socket.on('open', () => socket.send(JSON.stringify([{ op: 'connect', id: 0, version: 2 }, ...controls])));
-    socket.on('message', (text) => receive(JSON.parse(text)));
-    socket.on('binaryMessage', (buffer) => receive(decode(buffer)));
+    socket.on("open", () => socket.send(JSON.stringify([{ op: "connect", id: 0, version: 2 }, ...controls])));
+    socket.on("message", (text) => receive(JSON.parse(text)));
+    socket.on("binaryMessage", (buffer) => receive(decode(buffer)));
     socket.setTimeout(() => socket.close(), timeoutMs);
   });
-  expect('the handshake returns 101', response.status === 101);
-  expect('the session lasts until its work is done', isFinished);
+  expect("the handshake returns 101", response.status === 101);
+  expect("the session lasts until its work is done", isFinished);
 }

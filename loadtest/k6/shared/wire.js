@@ -1,22 +1,22 @@
 // Shared k6 options, and request helpers that validate each response.
-import exec from 'k6/execution';
-import http from 'k6/http';
-import { check } from 'k6';
-import { Counter } from 'k6/metrics';
+import exec from "k6/execution";
+import http from "k6/http";
+import { check } from "k6";
+import { Counter } from "k6/metrics";
 
-const BROKER_URL = (__ENV.QUEEN_URL || 'http://127.0.0.1:6632').replace(/\/+$/, '');
+const BROKER_URL = (__ENV.QUEEN_URL || "http://127.0.0.1:6632").replace(/\/+$/, "");
 if (!/^https?:\/\//.test(BROKER_URL)) {
-  throw new Error('QUEEN_URL must be a URL such as http://10.0.0.1:6632');
+  throw new Error("QUEEN_URL must be a URL such as http://10.0.0.1:6632");
 }
 export const BASE = `${BROKER_URL}/api/v1/ephemeral`;
 export const HEADERS = {
   ...(__ENV.QUEEN_TOKEN && { Authorization: `Bearer ${__ENV.QUEEN_TOKEN}` }),
-  ...(__ENV.QUEEN_TENANT && { 'x-queen-tenant': __ENV.QUEEN_TENANT }),
+  ...(__ENV.QUEEN_TENANT && { "x-queen-tenant": __ENV.QUEEN_TENANT }),
 };
-const JSON_BODY = { headers: { ...HEADERS, 'Content-Type': 'application/json' } };
+const JSON_BODY = { headers: { ...HEADERS, "Content-Type": "application/json" } };
 // A hash assigns partitions to shards, so it takes many per shard to spread the load.
 const PARTITIONS_PER_SHARD = 32;
-const FINISHED = new Counter('roles_finished');
+const FINISHED = new Counter("roles_finished");
 
 // Long-poll timeout for an expected message. It only expires if something has failed.
 export const POLL_TIMEOUT_MS = 20000;
@@ -29,8 +29,8 @@ function positiveInteger(name, fallback) {
   return text ? Number(text) : fallback;
 }
 
-export const CONNECTIONS = positiveInteger('LOAD_CONNECTIONS', 16);
-export const SECONDS = positiveInteger('LOAD_DURATION_S', 10);
+export const CONNECTIONS = positiveInteger("LOAD_CONNECTIONS", 16);
+export const SECONDS = positiveInteger("LOAD_DURATION_S", 10);
 
 // The result of `prepareRun`. Each virtual user has its own copy of this module.
 let run;
@@ -38,17 +38,17 @@ let run;
 // Checks the broker and the token. `setup` must call this first, and return the result.
 export function prepareRun() {
   const metrics = http.get(`${BROKER_URL}/metrics/prometheus`);
-  const shards = (metrics.body || '').split('\nqueen_core_requests_total{').length - 1;
+  const shards = (metrics.body || "").split("\nqueen_core_requests_total{").length - 1;
   if (shards === 0) {
     exec.test.abort(`no queen broker at ${BROKER_URL} (${metrics.error || metrics.status}); set QUEEN_URL`);
   }
   run = {
     // A random prefix keeps a run apart from other runs and from the broker's own queues.
     prefix: `k6-${Math.random().toString(16).slice(2, 10)}-`,
-    partitions: positiveInteger('LOAD_QUEUES', shards * PARTITIONS_PER_SHARD),
+    partitions: positiveInteger("LOAD_QUEUES", shards * PARTITIONS_PER_SHARD),
   };
   // Deleting a queue that does not exist checks the token and changes nothing.
-  const probe = deleteQueue(queueName('probe'));
+  const probe = deleteQueue(queueName("probe"));
   if (probe.status !== 200) {
     exec.test.abort(`the broker returned ${probe.status} ${probe.body}; check QUEEN_TOKEN`);
   }
@@ -74,7 +74,7 @@ export function partitionFor(n) {
 }
 
 function deleteQueue(queue) {
-  return http.del(`${BASE}/queue/${queue}`, null, { headers: HEADERS, tags: { name: 'delete' } });
+  return http.del(`${BASE}/queue/${queue}`, null, { headers: HEADERS, tags: { name: "delete" } });
 }
 
 // Calls `finalChecks`, then deletes the queues of the run even if it has failed.
@@ -83,21 +83,21 @@ export function endRun(prepared, finalChecks = () => {}) {
   try {
     finalChecks();
   } finally {
-    for (const { queue } of get('queues').queues.filter(({ queue }) => queue.startsWith(run.prefix))) {
-      expect('the queue is deleted', deleteQueue(queue).status === 200);
+    for (const { queue } of get("queues").queues.filter(({ queue }) => queue.startsWith(run.prefix))) {
+      expect("the queue is deleted", deleteQueue(queue).status === 200);
     }
   }
 }
 
 // The default function. k6 calls it only if its flags have replaced the script's scenarios.
 export function rejectFlags() {
-  exec.test.abort('set LOAD_CONNECTIONS and LOAD_DURATION_S instead of --vus, --duration or --iterations');
+  exec.test.abort("set LOAD_CONNECTIONS and LOAD_DURATION_S instead of --vus, --duration or --iterations");
 }
 
 // A k6 scenario in which each virtual user calls the function `name` once. It runs its own
 // loop, so that it can finish its work cleanly.
 export function role(name, users) {
-  return { executor: 'per-vu-iterations', exec: name, vus: users, iterations: 1, maxDuration: `${SECONDS + 60}s` };
+  return { executor: "per-vu-iterations", exec: name, vus: users, iterations: 1, maxDuration: `${SECONDS + 60}s` };
 }
 
 // Builds the k6 options. Finished users are counted because an exception alone does not fail k6.
@@ -106,10 +106,10 @@ export function load(scenarios) {
   const users = Object.values(scenarios).reduce((sum, scenario) => sum + scenario.vus, 0);
   return {
     scenarios,
-    summaryTrendStats: ['med', 'p(95)', 'p(99)', 'max'],
+    summaryTrendStats: ["med", "p(95)", "p(99)", "max"],
     thresholds: {
-      checks: [{ threshold: 'rate==1', abortOnFail: true }],
-      http_req_failed: ['rate==0'],
+      checks: [{ threshold: "rate==1", abortOnFail: true }],
+      http_req_failed: ["rate==0"],
       roles_finished: [`count==${users}`],
     },
   };
@@ -136,7 +136,7 @@ function body(label, response, status) {
 
 // The metrics are tagged without the queue, which differs in every run.
 export function get(path) {
-  const name = path.split('?')[0].replace(run.prefix, '');
+  const name = path.split("?")[0].replace(run.prefix, "");
   return body(name, http.get(`${BASE}/${path}`, { headers: HEADERS, tags: { name } }), 200);
 }
 
@@ -150,29 +150,29 @@ function post(verb, content, status) {
 }
 
 export function configure(queue, options) {
-  const response = post('configure', { queue, options }, 201);
-  expect('the queue is declared', response.declared);
+  const response = post("configure", { queue, options }, 201);
+  expect("the queue is declared", response.declared);
 }
 
 export function push(queue, payloads, partition = null) {
-  const response = post('push', { queue, partition, messages: payloads.map((payload) => ({ payload })) }, 201);
-  expect('all messages are stored', response.pushed === payloads.length);
+  const response = post("push", { queue, partition, messages: payloads.map((payload) => ({ payload })) }, 201);
+  expect("all messages are stored", response.pushed === payloads.length);
 }
 
 // Returns the payload of the reply. Waits for a responder, because one may still be starting.
 export function callService(queue, payload) {
-  return post('request', { queue, payload, timeoutMs: POLL_TIMEOUT_MS, waitForResponder: true }, 200).payload;
+  return post("request", { queue, payload, timeoutMs: POLL_TIMEOUT_MS, waitForResponder: true }, 200).payload;
 }
 
 // Returns the popped messages. `parameters` become the query string.
 export function pop(queue, parameters) {
   const query = Object.entries(parameters).map(([name, value]) => `&${name}=${value}`);
-  return get(`pop?queue=${queue}${query.join('')}`).messages;
+  return get(`pop?queue=${queue}${query.join("")}`).messages;
 }
 
-export function ack(queue, group, messages, status = 'completed') {
-  const { results } = post('ack', { queue, group, acks: messages.map(({ id }) => ({ id, status })) }, 200);
-  const outcome = status === 'completed' ? 'acked' : 'redelivered';
+export function ack(queue, group, messages, status = "completed") {
+  const { results } = post("ack", { queue, group, acks: messages.map(({ id }) => ({ id, status })) }, 200);
+  const outcome = status === "completed" ? "acked" : "redelivered";
   const isExpected = (result, at) => result.id === messages[at].id && result.outcome === outcome;
-  expect('every ack takes effect', results.length === messages.length && results.every(isExpected));
+  expect("every ack takes effect", results.length === messages.length && results.every(isExpected));
 }

@@ -14,7 +14,10 @@ if (!secret) throw new Error("set JWT_SECRET to that of the broker");
 function sign(claims) {
   const encode = (value) => Buffer.from(JSON.stringify(value)).toString("base64url");
   const iat = Math.floor(Date.now() / 1000);
-  const parts = [{ alg: "HS256", typ: "JWT" }, { ...claims, iat, exp: iat + Number(lifetimeS) }];
+  const parts = [
+    { alg: "HS256", typ: "JWT" },
+    { ...claims, iat, exp: iat + Number(lifetimeS) },
+  ];
   const text = parts.map(encode).join(".");
   return `${text}.${createHmac("sha256", secret).update(text).digest("base64url")}`;
 }

@@ -1,8 +1,9 @@
 //! Sizes the pops that leave that to the broker, from the speed and number of their group's workers.
 //!
 //! A group starts with one message per pop. Each lease that is fully acked shows how long a message
-//! takes, and the next batches are sized to take an eighth of their lease. A batch is at most four
-//! times as large as one that has been measured, so a fast group reaches 200 with its fifth pop.
+//! takes, and the next batches are sized to take a quarter of their lease. The size is rounded up, so
+//! it also grows for a handler that takes as long for any batch. A batch is at most four times as
+//! large as one that has been measured, so a fast group reaches 200 with its fifth pop.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, Hash};
@@ -11,7 +12,7 @@ use hashbrown::{DefaultHashBuilder, HashMap};
 use hashlink::LinkedHashMap;
 use uuid::Uuid;
 
-const LEASE_DIVISOR: i64 = 8;
+const LEASE_DIVISOR: i64 = 4;
 const GROWTH_FACTOR: i64 = 4;
 
 /// A worker holds no lease between its ack and its next pop, so the highest count lasts this long.
@@ -114,8 +115,8 @@ impl Autopilot {
         {
             let length_us = lease.end_us - lease.start_us;
             let target_us = length_us / LEASE_DIVISOR;
-            let fitting =
-                lease.messages.saturating_mul(target_us) / (now_us - lease.start_us).max(1);
+            let took_us = (now_us - lease.start_us).max(1);
+            let fitting = (lease.messages.saturating_mul(target_us) - 1) / took_us + 1;
             let measured = if lease.has_failed { 0 } else { lease.messages };
             group.batch = fitting.clamp(1, group.batch.max(GROWTH_FACTOR * measured).max(1));
             group.valid_until_us = now_us + length_us;
@@ -173,10 +174,12 @@ mod tests {
     #[test]
     fn batch_grows_as_far_as_it_fits_the_lease() {
         assert_eq!(Workers::default().run(true, |count| count * 100), [1, 4, 16, 64, 200]);
-        assert_eq!(Workers::default().run(true, |count| count * 1_000_000), [1, 4, 7, 7]);
+        assert_eq!(Workers::default().run(true, |count| count * 1_000_000), [1, 4, 15, 15]);
         assert_eq!(Workers::default().run(true, |count| count * 20_000_000), [1, 1]);
         // A bulk write takes the same time for any size.
-        assert_eq!(Workers::default().run(true, |_| 2_000_000), [1, 3, 11, 41, 153, 200]);
+        assert_eq!(Workers::default().run(true, |_| 2_000_000), [1, 4, 16, 64, 200]);
+        assert_eq!(Workers::default().run(true, |_| 5_000_000), [1, 3, 9, 27, 81, 200]);
+        assert_eq!(Workers::default().run(true, |_| 12_000_000), [1, 2, 3, 4, 5, 7]);
         assert_eq!(Workers::default().run(false, |_| 1), [1, 1]);
     }
 
@@ -187,7 +190,7 @@ mod tests {
             workers.run::<5>(true, |_| 1);
             workers
         };
-        assert_eq!(fast().run(true, |count| count * 250_000), [200, 30]);
+        assert_eq!(fast().run(true, |count| count * 250_000), [200, 60]);
         let mut paused = fast();
         paused.now_us += LEASE_US;
         assert_eq!(paused.pop().1.batch, 1);

@@ -22,6 +22,7 @@ mod queue;
 mod ready;
 mod segments;
 mod shares;
+mod stall;
 mod state;
 mod usage;
 
@@ -42,6 +43,7 @@ pub(crate) use self::invalidate::QueueChange;
 pub(crate) use self::keys::{CursorRef, PartitionRef, QueueKey};
 pub(crate) use self::load::{JOB_CURSORS_MAX, JOB_LOADS_MAX, Load, LoadJob, Loaded};
 pub(crate) use self::queue::{CachedPartition, CachedQueue};
+pub(crate) use self::stall::Stall;
 use self::state::{ScanStart, StateRows};
 pub(crate) use self::usage::CacheEntry;
 pub use self::usage::CacheLimits;
@@ -75,6 +77,7 @@ pub(crate) struct Cache {
     pub(crate) checks_after_queue_id: i64,
     pub(crate) activity: Activity,
     pub(crate) autopilot: autopilot::Autopilot,
+    pub(crate) stall: Stall,
     pub(crate) policies: Arc<Policies>,
     /// The current pass has applied `policies` to the queues up to this id.
     pub(crate) policies_applied_to_id: i64,
@@ -125,6 +128,7 @@ impl Cache {
         self.note_due(DueKind::ExpiredMessages, 0);
         self.note_due(DueKind::UnusedQueues, 0);
         *self = Cache {
+            stall: self.stall,
             activity: std::mem::take(&mut self.activity),
             policies: self.policies.clone(),
             needs_policy_pass: self.needs_policy_pass,
@@ -176,10 +180,9 @@ impl Cache {
     }
 
     pub(crate) fn cursor(&self, cursor: CursorRef) -> CursorState {
-        self.partition(cursor.partition).cursor(cursor.group_id)
+        self.stall.prolong(self.partition(cursor.partition).cursor(cursor.group_id))
     }
 
-    /// Updates the queue's size in the memory accounting.
     /// Counts the consumer groups and stream queries of the queues that the current request has
     /// used. Call it after `Usage::touched_bytes`, which removes repeated entries.
     pub(crate) fn touched_groups(&self) -> usize {
@@ -190,6 +193,7 @@ impl Cache {
         queues.map(|queue| queue.group_ids.len() + queue.stream_queries.len()).sum()
     }
 
+    /// Updates the queue's size in the memory accounting.
     fn charge_queue(&mut self, key: QueueKey) {
         self.usage.charge(CacheEntry::Queue(key), self.queues[&key].memory_bytes());
     }

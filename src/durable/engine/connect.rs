@@ -110,7 +110,7 @@ impl Engine {
                     options,
                     rules: self.config.rules,
                 };
-                self.leader = Some(Leader::new(&self.config, term, start));
+                self.leader = Some(Leader::new(&self.config, term, start, self.last_stall));
                 self.config.status.clock.set_engine(Some(start.clock));
                 self.report_clock_offset();
                 self.config.status.set_term(Some(start.number));

@@ -12,6 +12,7 @@ use super::request_queue::RequestQueue;
 use super::responder::Responder;
 use super::spool_replay::ReplayProgress;
 use super::{DatabaseMode, EngineChannels, EngineConfig, Role, StartupEvent};
+use crate::cache::Stall;
 use crate::spool::spooler::Spooler;
 use crate::storage::{CommitTimeout, Storage};
 use crate::types::Reply;
@@ -46,6 +47,8 @@ pub struct Engine {
     pub(super) role: Role,
     /// `Some` during a term.
     pub(super) leader: Option<Leader>,
+    /// From the previous term, which may have ended during its grace period.
+    pub(super) last_stall: Stall,
     pub(super) replay: ReplayProgress,
     pub(super) disk: DiskWatch,
     housekeeping_at: Instant,
@@ -77,6 +80,7 @@ impl Engine {
             term_timeout: CommitTimeout::default(),
             role: Role::Unknown,
             leader: None,
+            last_stall: Stall::default(),
             replay: ReplayProgress::default(),
             disk: DiskWatch::default(),
             housekeeping_at: now,

@@ -10,6 +10,7 @@ use super::scheduler::Scheduler;
 use super::ticker::Ticker;
 use super::workers::Workers;
 use super::{EngineConfig, EngineRequest};
+use crate::cache::Stall;
 use crate::clock::{CLOCK_CHECKPOINT_US, EngineClock};
 use crate::retention::worker::RetentionWorker;
 use crate::state::admission::Admission;
@@ -38,10 +39,13 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new(config: &EngineConfig, term: Term, start: TermStart) -> Leader {
+    pub(super) fn new(config: &EngineConfig, term: Term, start: TermStart, stall: Stall) -> Leader {
         let term = Arc::new(term);
+        let mut scheduler = Scheduler::new(config.settings.clone(), start.next_id);
+        scheduler.cache.stall = stall;
+        scheduler.cache.stall.record(start.previous_us..start.clock.now_us());
         Leader {
-            scheduler: Scheduler::new(config.settings.clone(), start.next_id),
+            scheduler,
             retention: RetentionWorker::spawn(config.retention, term.clone()),
             workers: Workers::new(term, config.settings.has_tenancy),
             tickers: Ticker::all(&config.settings),

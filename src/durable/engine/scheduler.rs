@@ -94,6 +94,7 @@ struct Entry {
     request: EngineRequest,
     /// From arrival until a long poll times out. Empty for other requests.
     wait_us: Range<i64>,
+    sent_us: i64,
     scratch: Scratch,
     /// Cache entries that must not be evicted while the request waits.
     pins: Vec<CacheEntry>,
@@ -231,6 +232,7 @@ impl Scheduler {
         self.last_ticket += 1;
         self.insert(Box::new(Entry {
             ticket: self.last_ticket,
+            sent_us: now_us - request.sent_at.elapsed().as_millis() as i64 * 1_000,
             request,
             wait_us: now_us..now_us + wait_ms as i64 * 1_000,
             scratch: Scratch::default(),
@@ -404,6 +406,7 @@ impl Scheduler {
             tenant,
             peer: entry.request.request_id.peer(),
             now_us,
+            sent_us: entry.sent_us,
         };
         let planned = dispatch::plan(&mut planner, &mut entry.request, entry.wait_us.clone());
         planner.trim_overflowed();
@@ -506,6 +509,12 @@ impl Scheduler {
         committed: Result<(), &DbError>,
         now_us: i64,
     ) {
+        self.cache.stall.record(batch.planned_us..now_us);
+        if matches!(committed, Err(DbError::Statement { retryable: true, .. })) {
+            self.cache.stall.begin_failures(batch.planned_us);
+        } else if batch.needs_commit() {
+            self.cache.stall.end_failures();
+        }
         if let Err(error) = committed {
             return self.roll_back(batch, error, now_us);
         }

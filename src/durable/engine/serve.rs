@@ -159,6 +159,8 @@ impl Engine {
         tracing::info!("leader term ended: {cause}");
         self.config.status.set_term(None);
         self.config.status.clock.set_engine(None);
+        self.last_stall = leader.scheduler.cache.stall;
+        self.last_stall.end_failures();
         let unexecuted = leader.scheduler.abort(cause);
         for (request, outcome) in std::mem::take(&mut leader.scheduler.completed) {
             self.reply(request, outcome);

@@ -147,6 +147,12 @@ impl InboxLimits {
         if self.slots.is_empty() { ENGINE_REQUESTS_MAX } else { ENGINE_SHARED_REQUESTS_MAX }
     }
 
+    /// The used part of the fullest limit, from 0 to 1.
+    pub fn fill(&self) -> f64 {
+        let all = self.slots.iter().chain([&self.item_bytes]).map(|shares| lock(shares));
+        all.map(|shares| shares.ledger.total() as f64 / shares.limit as f64).fold(0.0, f64::max)
+    }
+
     /// Charges a request, or returns `None` if it exceeds a limit.
     pub fn admit(&self, log_group: LogGroup, mut request: EngineRequest) -> Option<EngineRequest> {
         if let Some(slots) = self.slots.get(log_group) {

@@ -30,9 +30,11 @@ impl Planner<'_> {
         let id = queue.id;
         let tenant = queue.tenant.as_uuid();
         let name = queue.name.clone();
+        let stall = self.cache.stall;
         self.spawn(Task::new(TaskKind::Write, Scope::Queue((*name).into()), move |store| {
             let leased_until_us: i64 =
                 store.read(include_str!("sql/last_lease.sql"), &[&tenant, &name])?[0].try_get(0)?;
+            let leased_until_us = stall.deadline_us(leased_until_us, i32::MAX);
             if leased_until_us > cutoff_us {
                 // Cap the deadline: a seek or a group deletion can end the lease early.
                 let used_us = leased_until_us.min(cutoff_us + 2 * expires_us);

@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::batch::IDS_PER_WORK;
 use super::planner::{Blocked, Plan, Planner, collect_all};
 use super::search::SearchExtent;
-use super::settle::{AckItem, FailedMessage, LeaseCheck, Settled, settle};
+use super::settle::{AckItem, AckTime, FailedMessage, LeaseCheck, Settled, renew, renewal, settle};
 use crate::cache::{CursorRef, Load, PartitionRef};
 use crate::storage::cipher::AssociatedData;
 use crate::storage::lease_id::lease_scope;
@@ -52,6 +52,8 @@ pub(crate) struct CursorUpdate {
     is_exhausted: bool,
     /// The consumer's error for a message that will be delivered again.
     error: Option<Box<str>>,
+    /// The cursors of the lease, if these acks renew it.
+    renewed: Vec<CursorRef>,
 }
 
 impl ValidatedAcks {
@@ -117,6 +119,8 @@ impl Planner<'_> {
             });
         }
         let mut redelivered = BTreeSet::new();
+        let mut renewed_leases = BTreeSet::new();
+        let time = AckTime { sent_us: self.sent_us, now_us: self.now_us };
         let is_batch_failure =
             acks.len() > 1 && acks.iter().all(|ack| ack.status == AckStatus::Failed);
         let updates =
@@ -127,6 +131,13 @@ impl Planner<'_> {
                 let own: Vec<&Ack> = indexes.iter().map(|&index| acks[index]).collect();
                 let settled = self.settle_cursor(cursor, &own, &required, is_batch_failure)?;
                 let conflated = self.count_conflated(cursor, &settled);
+                let before = self.cache.cursor(cursor);
+                let renewed = match renewal(&before, &settled, time) {
+                    Some(lease_id) if renewed_leases.insert(lease_id) => {
+                        self.live_lease(lease_id)?
+                    }
+                    _ => Vec::new(),
+                };
                 for (index, result) in indexes.into_iter().zip(settled.outcomes) {
                     let outcome = &mut outcomes[index];
                     outcome.error = result.error;
@@ -143,6 +154,7 @@ impl Planner<'_> {
                     dead_letters: Vec::new(),
                     is_exhausted: settled.is_exhausted,
                     error: settled.error,
+                    renewed,
                 };
                 Ok(Some((update, settled.failed)))
             }))?;
@@ -191,7 +203,7 @@ impl Planner<'_> {
     /// Computes the effect of one cursor's acks, without applying it.
     ///
     /// A request that fails all of its several messages does not show which of them is bad. If the
-    /// lease allows it, none is charged, and they are delivered again one at a time.
+    /// lease allows it, none is charged, and they are delivered again in smaller parts.
     fn settle_cursor(
         &mut self,
         cursor: CursorRef,
@@ -213,7 +225,7 @@ impl Planner<'_> {
             let mut offset = delivered[id];
             // The message is not awaiting an ack. This search only decides whether the ack is a
             // no-op or an error, and which error.
-            if offset.is_none() && lease.admits(&state, self.now_us) {
+            if offset.is_none() && lease.admits(&state, self.sent_us) {
                 offset = self.find_outside_delivery(cursor, id, lease)?;
             }
             // A message that fails after its deadline expires, whatever its retry count.
@@ -227,9 +239,10 @@ impl Planner<'_> {
             };
             Ok(AckItem { offset, status, lease, error: ack.error.as_deref() })
         }))?;
-        let mut settled = settle(&state, self.options(cursor.partition.queue), self.now_us, &items);
+        let time = AckTime { sent_us: self.sent_us, now_us: self.now_us };
+        let mut settled = settle(&state, self.options(cursor.partition.queue), time, &items);
         if splits && settled.released {
-            settled.state.isolated_end = state.isolated_end.max(state.batch_end);
+            settled.state.isolated_end = state.batch_end;
         }
         Ok(settled)
     }
@@ -322,7 +335,9 @@ impl Planner<'_> {
     }
 
     pub(crate) fn apply_acks(&mut self, updates: Vec<CursorUpdate>) {
-        for CursorUpdate { cursor, state, dead_letters, is_exhausted, error } in updates {
+        let mut all_renewed = Vec::new();
+        for CursorUpdate { cursor, state, dead_letters, is_exhausted, error, renewed } in updates {
+            all_renewed.extend(renewed.into_iter().map(|other| (other, state.acked_us)));
             self.events(cursor.partition.queue).traffic.dropped += u64::from(is_exhausted);
             for (failure, record) in dead_letters {
                 let group =
@@ -332,6 +347,14 @@ impl Planner<'_> {
             self.move_cursor(cursor, state);
             let key = (cursor.group_id, cursor.partition.id);
             self.batch.writes.cursor_errors.extend(error.map(|error| (key, error)));
+        }
+        for (cursor, acked_us) in all_renewed {
+            let mut state = renew(&self.cache.cursor(cursor), self.now_us);
+            // A first delivery that awaits its turn at a busy worker is not stuck.
+            if state.lease_id.is_some() && state.attempts <= 1 {
+                state.acked_us = state.acked_us.max(acked_us);
+            }
+            self.move_cursor(cursor, state);
         }
     }
 

@@ -3,8 +3,8 @@
 //! An expired lease does not show which of its messages stopped the worker. They are therefore
 //! delivered again one at a time, and only a message that was leased alone is dead-lettered.
 //!
-//! `pop` calls [`Planner::apply_delivery_limit`] before it reads a partition, and takes a single
-//! message if the result is `true`. The dead letter commits with the batch.
+//! `pop` calls [`Planner::apply_delivery_limit`] before it reads a partition. The dead letter commits
+//! with the batch.
 
 use super::planner::{Plan, Planner};
 use super::settle::{self, FailedMessage};
@@ -12,17 +12,21 @@ use crate::cache::CursorRef;
 use crate::types::DeadLetterReason;
 
 impl Planner<'_> {
-    /// Dead-letters the cursor's next message if it has reached the limit. Returns whether the next
-    /// pop may take only one message. The cursor must have no live lease.
+    /// Dead-letters the cursor's next message if it has reached the limit. The cursor must have no
+    /// live lease. If its messages are isolated, returns how many the next pop may take: one, or
+    /// without a limit half of them, which finds a bad message by bisection.
     pub(super) fn apply_delivery_limit(
         &mut self,
         cursor: CursorRef,
         omits_batch: bool,
-    ) -> Plan<bool> {
+    ) -> Plan<Option<i64>> {
         let limit = self.options(cursor.partition.queue).max_deliveries as i32;
         let mut state = self.cache.cursor(cursor);
         if limit == 0 {
-            return Ok(state.committed < self.isolated_end(cursor, omits_batch));
+            let isolated = state.committed..self.isolated_end(cursor, omits_batch);
+            let partition = self.cache.partition(cursor.partition);
+            let live = isolated.filter(|&offset| !partition.is_expired(offset)).count() as i64;
+            return Ok((live > 0).then_some((live / 2).max(1)));
         }
         let unsettled = self.delivered_range(cursor);
         let offset = unsettled.start;
@@ -46,10 +50,10 @@ impl Planner<'_> {
             state = settle::expire(&state, offset + 1, self.now_us);
             self.move_cursor(cursor, state);
         }
-        Ok(state.committed < self.isolated_end(cursor, omits_batch))
+        Ok((state.committed < self.isolated_end(cursor, omits_batch)).then_some(1))
     }
 
-    /// The offset before which the next pops deliver messages one at a time. It is extended over
+    /// The offset before which messages are delivered apart from all others. It is extended over
     /// the last delivery if that lease expired or the limit is about to be reached. Without a limit,
     /// it applies only to a pop that has left out `batch`.
     pub(super) fn isolated_end(&self, cursor: CursorRef, omits_batch: bool) -> i64 {

@@ -52,9 +52,9 @@ impl Planner<'_> {
     }
 
     /// The tenant's cursors on which a lease has not expired.
-    fn live_lease(&mut self, lease_id: Uuid) -> Plan<Vec<CursorRef>> {
+    pub(super) fn live_lease(&mut self, lease_id: Uuid) -> Plan<Vec<CursorRef>> {
         let mut cursors = self.leased_cursors(lease_id)?;
-        cursors.retain(|&cursor| self.cache.cursor(cursor).lease_until_us > self.now_us);
+        cursors.retain(|&cursor| self.cache.cursor(cursor).is_leased(self.sent_us));
         Ok(cursors)
     }
 
@@ -99,7 +99,7 @@ impl Planner<'_> {
         };
         let is_live = |planner: &Self, cursor: CursorRef| {
             let state = planner.cache.cursor(cursor);
-            state.lease_id == Some(lease_id) && state.is_leased(planner.now_us)
+            state.lease_id == Some(lease_id) && state.is_leased(planner.sent_us)
         };
         // The first cursor usually decides, which saves looking up as many as 255 others.
         let cursor = self.cursor_by_id(first.partition_id, first.group_id)?;

@@ -93,6 +93,9 @@ pub(crate) struct Planner<'a> {
     pub(crate) peer: Option<PeerSlot>,
     /// Engine time of the batch, in Unix microseconds.
     pub(crate) now_us: i64,
+    /// When the request was sent to the engine. Its lease counts as live if it was at that time and
+    /// no pop has replaced it, so that a worker does not pay for a slow commit or load.
+    pub(crate) sent_us: i64,
     /// `false` while the operator has paused timer firing or pushes.
     pub(crate) fires_timers: bool,
 }

@@ -321,11 +321,13 @@ impl Planner<'_> {
         }
         self.trim_overflow(partition.queue)?;
         let is_conflated = self.is_conflated(cursor);
-        let is_isolated = self.apply_delivery_limit(cursor, selection.omits_batch)?;
+        let isolated_count = self.apply_delivery_limit(cursor, selection.omits_batch)?;
+        let is_isolated = isolated_count.is_some();
         if is_isolated && !selection.picks.is_empty() {
             return Ok(true);
         }
-        let count = if is_isolated || is_conflated { 1 } else { selection.messages_left };
+        let count_max = if is_conflated { 1 } else { isolated_count.unwrap_or(i64::MAX) };
+        let count = selection.messages_left.min(count_max);
         let Range { start, end } = self.live_range(cursor, count, selection.waiting_since_us)?;
         if start >= end {
             return Ok(false);
@@ -440,6 +442,7 @@ impl Planner<'_> {
                 group_id: first.group_id,
                 is_multi_queue: queue.is_none(),
                 is_splittable: pop.omits_batch && !is_alone,
+                is_renewable: pop.omits_batch && pop.lease_s.is_none(),
             });
             let leased = picks.iter().map(|(one, _)| LeasedCursor {
                 partition_id: one.partition.id,
@@ -487,13 +490,15 @@ impl Planner<'_> {
     ) -> PartitionClaim {
         let Range { mut start, end } = messages.range;
         let mut before = self.cache.cursor(cursor);
+        let mut is_new_message = start != before.committed;
         if self.is_conflated(cursor) {
             start = self.cache.partition(cursor.partition).unconsumed(cursor.group_id).start;
-            // The failures of a superseded message do not count against its successor.
-            if before.batch_end != end {
-                before.retries = 0;
-                before.attempts = 0;
-            }
+            is_new_message = before.batch_end != end;
+        }
+        // The failures of a superseded or purged message do not count against its successor.
+        if is_new_message {
+            before.retries = 0;
+            before.attempts = 0;
         }
         before.isolated_end = self.isolated_end(cursor, pop.omits_batch);
         // A message that `maxDeliveries` redelivers on its own was already delivered in a batch.

@@ -11,12 +11,17 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 use crate::storage::CursorState;
+use crate::storage::lease_id::lease_scope;
 use crate::types::{AckError, AckStatus, DeadLetterReason, QueueOptions};
 
 /// A cursor stores this much of an error, which keeps its row small.
 const ERROR_CHARS_MAX: usize = 400;
 
 const BACKOFF_MS_MAX: f64 = 60_000.0;
+
+/// A renewal writes every cursor of its lease, so one that gains less than this, and less than 1/64
+/// of the lease, is left out.
+const RENEWAL_US_MIN: i64 = 250_000;
 
 /// An ack whose transaction id has been resolved to an offset.
 #[derive(Clone, Debug)]
@@ -68,6 +73,13 @@ impl LeaseCheck {
     }
 }
 
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AckTime {
+    /// See `Planner::sent_us`.
+    pub(crate) sent_us: i64,
+    pub(crate) now_us: i64,
+}
+
 /// The result of one ack.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ItemResult {
@@ -107,11 +119,11 @@ pub(crate) struct Settled {
 pub(crate) fn settle(
     before: &CursorState,
     options: &QueueOptions,
-    now_us: i64,
+    AckTime { sent_us, now_us }: AckTime,
     items: &[AckItem<'_>],
 ) -> Settled {
     let outcomes: Vec<ItemResult> =
-        items.iter().map(|item| validate(before, now_us, item)).collect();
+        items.iter().map(|item| validate(before, sent_us, item)).collect();
     let mut settled = Settled { state: *before, outcomes, ..Settled::default() };
     let is_effective = |outcome: &ItemResult| outcome.error.is_none() && !outcome.noop;
     let effective: Vec<(i64, AckStatus)> = items
@@ -142,7 +154,6 @@ pub(crate) fn settle(
     if let Some(last_settled) = last_settled {
         advance(state, last_settled + 1, now_us);
         if state.committed == state.batch_end {
-            state.retries = 0;
             release(state);
         }
     }
@@ -151,7 +162,7 @@ pub(crate) fn settle(
         dead_letter(
             &mut settled,
             &failed,
-            before.retries,
+            |offset| if offset == before.committed { before.retries } else { 0 },
             DeadLetterReason::Rejected,
             options,
             items,
@@ -175,16 +186,15 @@ fn error_of(items: &[AckItem<'_>], offset: i64) -> Option<Box<str>> {
     Some(error?.chars().take(ERROR_CHARS_MAX).collect())
 }
 
-/// Resets the retry count and dead-letters `offsets`, if the queue keeps dead letters.
+/// Dead-letters `offsets`, if the queue keeps dead letters.
 fn dead_letter(
     settled: &mut Settled,
     offsets: &BTreeSet<i64>,
-    retries: i32,
+    retries_of: impl Fn(i64) -> i32,
     reason: DeadLetterReason,
     options: &QueueOptions,
     items: &[AckItem<'_>],
 ) {
-    settled.state.retries = 0;
     if !options.keeps_dead_letters() {
         return;
     }
@@ -195,7 +205,7 @@ fn dead_letter(
     settled.failed.extend(offsets.iter().map(|&offset| FailedMessage {
         offset,
         error: errors.get(&Some(offset)).copied().unwrap_or(fallback).to_owned(),
-        retries,
+        retries: retries_of(offset),
         reason,
     }));
     for (item, outcome) in items.iter().zip(&mut settled.outcomes) {
@@ -225,13 +235,13 @@ fn fail(
         }
         return;
     }
-    advance(state, offset + 1, now_us);
     let retries = state.retries;
+    advance(state, offset + 1, now_us);
     settled.is_exhausted = true;
     dead_letter(
         settled,
         &BTreeSet::from([offset]),
-        retries,
+        |_| retries,
         DeadLetterReason::DeliveryLimit,
         options,
         items,
@@ -247,9 +257,9 @@ fn backoff_ms(retries: i32) -> u32 {
     }
 }
 
-fn validate(before: &CursorState, now_us: i64, item: &AckItem<'_>) -> ItemResult {
+fn validate(before: &CursorState, sent_us: i64, item: &AckItem<'_>) -> ItemResult {
     let rejected = |reason| ItemResult { error: Some(reason), ..ItemResult::default() };
-    if !item.lease.admits(before, now_us) {
+    if !item.lease.admits(before, sent_us) {
         return rejected(AckError::Lease);
     }
     let Some(offset) = item.offset else {
@@ -268,13 +278,30 @@ fn validate(before: &CursorState, now_us: i64, item: &AckItem<'_>) -> ItemResult
     ItemResult::default()
 }
 
-/// Settles everything before `committed`.
+/// Settles everything before `committed`. The next message starts with no failures of its own.
 fn advance(state: &mut CursorState, committed: i64, now_us: i64) {
     state.settled_count += committed - state.committed;
     state.settled_us = now_us;
     state.acked_us = now_us;
     state.committed = committed;
     state.attempts = 0;
+    state.retries = 0;
+}
+
+/// The lease that these acks renew, if the broker has chosen its size and duration. The worker then
+/// has the whole duration for each message, however many it was given.
+pub(crate) fn renewal(before: &CursorState, settled: &Settled, time: AckTime) -> Option<Uuid> {
+    let lease_id = before.lease_id.filter(|&id| lease_scope(id).is_some_and(|it| it.is_renewable));
+    let gain_us = renew(before, time.now_us).lease_until_us - before.lease_until_us;
+    let gain_us_min = RENEWAL_US_MIN.min(i64::from(before.lease_s) * 1_000_000 / 64);
+    let is_live = before.is_leased(time.sent_us);
+    lease_id.filter(|_| is_live && settled.state != *before && gain_us >= gain_us_min)
+}
+
+/// Restarts the duration of the lease, if there is one. A lease is never shortened.
+pub(crate) fn renew(before: &CursorState, now_us: i64) -> CursorState {
+    let until_us = before.lease_id.map_or(0, |_| now_us + i64::from(before.lease_s) * 1_000_000);
+    CursorState { lease_until_us: before.lease_until_us.max(until_us), ..*before }
 }
 
 /// Ends the lease. Its messages can still be acked without a lease id.
@@ -291,7 +318,6 @@ pub(crate) fn expire(before: &CursorState, offset: i64, now_us: i64) -> CursorSt
     release(&mut state);
     state.batch_end = state.batch_end.max(offset);
     state.held_until_us = 0;
-    state.retries = 0;
     state
 }
 
@@ -301,6 +327,7 @@ mod tests {
 
     const LEASE: Uuid = Uuid::from_u128(7);
     const NOW: i64 = 1_000_000;
+    const TIME: AckTime = AckTime { sent_us: NOW, now_us: NOW };
 
     /// Offsets 10 to 14 are leased.
     fn leased() -> CursorState {
@@ -323,7 +350,7 @@ mod tests {
     }
 
     fn apply(state: &CursorState, items: &[AckItem<'_>]) -> Settled {
-        settle(state, &options(1), NOW, items)
+        settle(state, &options(1), TIME, items)
     }
 
     #[test]
@@ -356,6 +383,19 @@ mod tests {
     }
 
     #[test]
+    fn message_does_not_inherit_the_failures_of_an_earlier_one() {
+        let before = CursorState { retries: 1, ..leased() };
+        let items = [item(10, AckStatus::Completed), item(11, AckStatus::Failed)];
+        let together = apply(&before, &items);
+        let in_turn = apply(&apply(&before, &items[..1]).state, &items[1..]);
+        for settled in [together, in_turn] {
+            assert_eq!((settled.state.retries, settled.failed), (1, vec![]));
+        }
+        let rejected = apply(&before, &[10, 11].map(|offset| item(offset, AckStatus::DeadLetter)));
+        assert_eq!(Vec::from_iter(rejected.failed.iter().map(|it| it.retries)), [1, 0]);
+    }
+
+    #[test]
     fn retry_status_is_not_charged() {
         let mut state = leased();
         for _ in 0..6 {
@@ -377,7 +417,7 @@ mod tests {
         assert_eq!((failed.offset, &*failed.error, failed.retries), (10, "broken", 1));
         assert_eq!((second.state.committed, second.state.retries), (11, 0));
         assert!(second.outcomes[0].dead_lettered);
-        let no_retries = settle(&leased(), &options(0), NOW, &[item(10, AckStatus::Failed)]);
+        let no_retries = settle(&leased(), &options(0), TIME, &[item(10, AckStatus::Failed)]);
         assert_eq!(no_retries.failed.len(), 1);
     }
 
@@ -388,7 +428,7 @@ mod tests {
             dead_letter_after_retries: false,
             ..options(0)
         };
-        let settled = settle(&leased(), &options, NOW, &[item(10, AckStatus::Failed)]);
+        let settled = settle(&leased(), &options, TIME, &[item(10, AckStatus::Failed)]);
         assert_eq!((settled.failed, settled.state.committed), (vec![], 11));
         assert!(!settled.outcomes[0].dead_lettered);
     }
@@ -436,7 +476,7 @@ mod tests {
         let dead = settled.outcomes.iter().map(|one| one.dead_lettered);
         assert_eq!(dead.collect::<Vec<_>>(), [true, false, false]);
         // With no retries left, the failed message is dead-lettered too.
-        let settled = settle(&leased(), &options(0), NOW, &items);
+        let settled = settle(&leased(), &options(0), TIME, &items);
         let offsets: Vec<i64> = settled.failed.iter().map(|one| one.offset).collect();
         assert_eq!((offsets, settled.state.committed), (vec![10, 12], 13));
     }
@@ -481,7 +521,7 @@ mod tests {
             [0, 1, 2, 3, 13, 14, 999].map(|retries| {
                 let options = QueueOptions { retry_delay_ms, ..options(1_000) };
                 let before = CursorState { retries, ..leased() };
-                let settled = settle(&before, &options, NOW, &[item(10, AckStatus::Failed)]);
+                let settled = settle(&before, &options, TIME, &[item(10, AckStatus::Failed)]);
                 (settled.state.held_until_us - NOW).max(0) / 1_000
             })
         };
@@ -493,7 +533,7 @@ mod tests {
     fn retry_delay_applies_only_to_failed() {
         let options = QueueOptions { retry_delay_ms: Some(5), ..options(3) };
         let held = |status| {
-            let settled = settle(&leased(), &options, NOW, &[item(10, status)]);
+            let settled = settle(&leased(), &options, TIME, &[item(10, status)]);
             settled.state.held_until_us
         };
         assert_eq!((held(AckStatus::Failed), held(AckStatus::Retry)), (NOW + 5_000, 0));

@@ -206,12 +206,13 @@ pub struct CursorState {
     /// When a message was last settled, or 0.
     pub settled_us: i64,
     pub settled_count: i64,
-    /// Messages before this offset are delivered one at a time (`maxDeliveries`, or after their
+    /// Messages before this offset are delivered in small parts (`maxDeliveries`, or after their
     /// batch has failed as a whole).
     pub isolated_end: i64,
     /// The time of the last delivery that did not repeat an unsettled message, or 0.
     pub delivered_us: i64,
-    /// When a consumer last settled a message, or 0. Unlike `settled_us`, it ignores expiry.
+    /// When a consumer last settled a message, here or under a lease that this renewed, or 0.
+    /// Unlike `settled_us`, it ignores expiry.
     pub acked_us: i64,
 }
 

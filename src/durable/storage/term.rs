@@ -26,6 +26,8 @@ pub struct TermStart {
     /// The next id for a queue, partition or group.
     pub next_id: i64,
     pub clock: EngineClock,
+    /// The last engine time that an earlier term has stored.
+    pub previous_us: i64,
 }
 
 /// What a worker needs to connect on behalf of a term.
@@ -70,17 +72,17 @@ impl Storage {
         let sql = "SELECT next_id, engine_us, database_us, queen.unix_us(clock_timestamp()) AS now_us \
             FROM queen.engine_state WHERE log_group = queen.log_group()";
         let state = &self.query(sql, &[], COMMIT_TIMEOUT_MS)?[0];
-        let checkpoint = Checkpoint {
-            engine_us: state.try_get("engine_us")?,
-            database_us: state.try_get("database_us")?,
-        };
+        let previous_us = state.try_get("engine_us")?;
+        let checkpoint =
+            Checkpoint { engine_us: previous_us, database_us: state.try_get("database_us")? };
         let start_us = checkpoint.next_start_us(broker_now_us(), state.try_get("now_us")?);
         let clock = EngineClock::starting_at(start_us);
         self.clock = Some(clock);
         // A worker may store a time before the first batch commits.
         let checkpoint = WriteSet { clock_us: Some(start_us), ..WriteSet::default() };
         self.commit_while(&checkpoint, timeout, keep_waiting)?;
-        Ok(Some(TermStart { number: self.term, next_id: state.try_get("next_id")?, clock }))
+        let next_id = state.try_get("next_id")?;
+        Ok(Some(TermStart { number: self.term, next_id, clock, previous_us }))
     }
 }
 

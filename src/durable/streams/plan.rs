@@ -54,7 +54,7 @@ impl Planner<'_> {
             return Ok(Ok(source));
         };
         let fence = LeaseCheck::of(Some(&lease.id));
-        let is_leased = |cursor| fence.admits(&self.cache.cursor(cursor), self.now_us);
+        let is_leased = |cursor| fence.admits(&self.cache.cursor(cursor), self.sent_us);
         if !source.cursor.is_some_and(is_leased) {
             return Ok(Err(CycleError::Lease));
         }
@@ -121,6 +121,7 @@ impl Planner<'_> {
         )?;
         self.finish_validation()?;
         let until_us = self.now_us + i64::from(claim.lease_s) * 1_000_000;
+        let lease_s = claim.lease_s.try_into().unwrap_or(i32::MAX);
         let mut lease_id = None;
         let mut leased = Vec::new();
         let mut partitions = Vec::new();
@@ -128,16 +129,13 @@ impl Planner<'_> {
             let status = self.claimable(source.as_ref()).map(|cursor| {
                 let group_id = cursor.group_id;
                 lease_id.get_or_insert_with(|| {
-                    new_lease_id(LeaseScope {
-                        group_id,
-                        is_multi_queue: false,
-                        is_splittable: false,
-                    })
+                    new_lease_id(LeaseScope { group_id, ..Default::default() })
                 });
                 leased.push(LeasedCursor { partition_id: cursor.partition.id, group_id });
+                let before = self.cache.cursor(cursor);
                 self.move_cursor(
                     cursor,
-                    CursorState { lease_id, lease_until_us: until_us, ..self.cache.cursor(cursor) },
+                    CursorState { lease_id, lease_until_us: until_us, lease_s, ..before },
                 );
             });
             partitions.push(ClaimResult {

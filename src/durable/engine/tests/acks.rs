@@ -197,3 +197,33 @@ fn valid_acks_are_applied_after_the_client_has_left() {
     assert!(error.contains("cancelled"), "{error}");
     assert_eq!(engine.pop(pop("q"))[0], "0");
 }
+
+/// Consumes 64 messages with a handler of whole batches, and returns the size of each batch.
+fn batch_sizes(engine: &mut Harness, mut fails: impl FnMut(&[Message]) -> bool) -> Vec<usize> {
+    engine.configure(|options| options.retry_limit = Set(0));
+    engine.push(&Vec::from_iter((0..64).map(|number| number.to_string())).join(" "));
+    let sizes = std::iter::repeat_with(|| {
+        let batch = engine.pop(Pop { omits_batch: true, ..pop("q") });
+        let status = if fails(&batch) { AckStatus::Failed } else { AckStatus::Completed };
+        let acks = batch.iter().map(|message| Ack { status, ..message.ack() });
+        engine.call(Command::Ack(acks.collect())).unwrap();
+        batch.len()
+    });
+    sizes.take_while(|&size| size > 0).take(100).collect()
+}
+
+#[test]
+fn batch_that_fails_once_returns_in_few_parts() {
+    warm_and_cold(|engine| {
+        assert_eq!(batch_sizes(engine, |batch| batch.len() == 64), [64, 32, 16, 8, 4, 2, 1, 1]);
+    });
+}
+
+#[test]
+fn bad_message_of_a_batch_is_found_by_bisection() {
+    for bad in 0..64 {
+        let (mut engine, bad) = (Harness::new(AMPLE_BYTES), bad.to_string());
+        let sizes = batch_sizes(&mut engine, |batch| batch.iter().any(|it| *it == bad.as_str()));
+        assert!(sizes.len() <= 10 && engine.store.dead_letters.len() == 1, "{bad}: {sizes:?}");
+    }
+}

@@ -7,6 +7,7 @@ mod delivery;
 mod discovery;
 mod expiry;
 mod failures;
+mod leases;
 mod simulation;
 mod spool;
 mod state;

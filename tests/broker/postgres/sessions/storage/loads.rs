@@ -189,7 +189,7 @@ fn discovery_lease_is_found_in_all_queues() {
         let id = lease_id::new_lease_id(lease_id::LeaseScope {
             group_id: groups[0],
             is_multi_queue,
-            is_splittable: false,
+            ..Default::default()
         });
         for group in groups {
             fixture.set_cursor(group, 70, CursorState { lease_id: Some(id), ..LEASED });

@@ -98,11 +98,7 @@ fn check_plans(fixture: &mut Fixture, ids: &[i64], group_id: i64) {
     storage
         .scan_backlog(&[BacklogScan { queue_id: QUEUE_ID, group_id, after: "".into() }])
         .unwrap();
-    let lease_id = lease_id::new_lease_id(lease_id::LeaseScope {
-        group_id,
-        is_multi_queue: false,
-        is_splittable: false,
-    });
+    let lease_id = lease_id::new_lease_id(lease_id::LeaseScope { group_id, ..Default::default() });
     storage.find_leases(&[LeaseLookup { lease_id, tenant: Some(TENANT) }]).unwrap();
     sweep(storage, 10);
     let plans = plans(&fixture.database).split_off(seen);

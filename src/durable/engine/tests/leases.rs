@@ -1,0 +1,125 @@
+//! A worker that acts in time keeps its lease.
+
+use super::*;
+
+const IMPLICIT_LEASE_MS: i64 = 60_000;
+
+fn sized_by_broker() -> Pop {
+    Pop { omits_batch: true, ..pop("q") }
+}
+
+#[test]
+fn ack_renews_all_partitions_of_a_lease_that_the_broker_sized() {
+    warm_and_cold(|engine| {
+        engine.push("p/a p/b r/c s/d");
+        for message in engine.pop(sized_by_broker()) {
+            engine.advance(IMPLICIT_LEASE_MS - 1_000);
+            assert_eq!(engine.pop(pop("q")), NOTHING);
+            assert_eq!(engine.ack(message.ack()).error, None);
+            // Otherwise the partitions that await their turn would be reported as stuck.
+            let mut leased = engine.store.cursors.values().filter(|it| it.lease_id.is_some());
+            assert!(leased.all(|it| it.acked_us == engine.now_us));
+        }
+    });
+}
+
+#[test]
+fn other_leases_and_repeated_acks_renew_nothing() {
+    let with_duration =
+        Pop { lease_s: Some(IMPLICIT_LEASE_MS as u32 / 1_000), ..sized_by_broker() };
+    for (request, is_repeated) in
+        [(pop("q"), false), (with_duration, false), (sized_by_broker(), true)]
+    {
+        let mut engine = Harness::new(AMPLE_BYTES);
+        engine.push("a b");
+        let first = engine.pop(request).remove(0);
+        if is_repeated {
+            engine.ack(first.ack());
+        }
+        engine.advance(IMPLICIT_LEASE_MS / 2);
+        assert_eq!(engine.ack(first.ack()).error, None);
+        engine.advance(IMPLICIT_LEASE_MS / 2 + 1_000);
+        assert_eq!(engine.pop(pop("q")), ["b"]);
+    }
+}
+
+#[test]
+fn time_in_the_engine_does_not_count_against_a_lease() {
+    warm_and_cold(|engine| {
+        engine.push("p/a r/b");
+        let [acked, extended] = ["q/p", "q/r"].map(|target| engine.pop(pop(target)).remove(0));
+        engine.advance(IMPLICIT_LEASE_MS - 1_000);
+        let lease_id = extended.ack().lease_id.unwrap();
+        let ack = engine.submit(Command::Ack(vec![acked.ack()]));
+        let extend = engine.submit(Command::Extend(Extend { lease_id, seconds: 60 }));
+        engine.advance(5_000);
+        assert!(
+            matches!(engine.reply(ack), Ok(Reply::Acked(outcomes)) if outcomes[0].error.is_none())
+        );
+        assert!(matches!(engine.reply(extend), Ok(Reply::Extended(Extended { renewed: 1, .. }))));
+        assert_eq!(engine.pop(pop("q")), NOTHING);
+    });
+}
+
+/// Pushes to another partition in a commit that takes 70 s.
+fn stall(engine: &mut Harness) {
+    engine.commit_us = |_| 70_000_000;
+    engine.push("other/stall");
+    engine.commit_us = |_| 0;
+}
+
+#[test]
+fn lease_outlasts_a_stall() {
+    warm_and_cold(|engine| {
+        engine.push("p/a");
+        let message = engine.pop(pop("q/p")).remove(0);
+        stall(engine);
+        engine.advance(IMPLICIT_LEASE_MS - 1_000);
+        assert_eq!(engine.pop(pop("q/p")), NOTHING);
+        assert_eq!(engine.ack(message.ack()).error, None);
+    });
+}
+
+#[test]
+fn lease_outlasts_a_second_stall_during_its_grace() {
+    warm_and_cold(|engine| {
+        engine.push("p/a");
+        let message = engine.pop(pop("q/p")).remove(0);
+        stall(engine);
+        engine.advance(1_000);
+        stall(engine);
+        assert_eq!(engine.ack(message.ack()).error, None);
+    });
+}
+
+#[test]
+fn lease_outlasts_commits_that_fail_at_once() {
+    warm_and_cold(|engine| {
+        engine.push("p/a");
+        let message = engine.pop(pop("q/p")).remove(0);
+        engine.commit_hook = |_| super::failures::statement_error(true);
+        for _ in 0..70 {
+            engine.submit(Command::Ack(vec![message.ack()]));
+            engine.advance(1_000);
+        }
+        engine.commit_hook = |_| Ok(());
+        assert_eq!(engine.ack(message.ack()).error, None);
+    });
+}
+
+#[test]
+fn abandoned_lease_ends_despite_stalls() {
+    warm_and_cold(|engine| {
+        engine.push("p/a");
+        let short = Pop { lease_s: Some(5), ..pop("q/p") };
+        engine.pop(short.clone());
+        stall(engine);
+        let waiting = engine.park(short);
+        engine.advance(5_000);
+        assert_eq!(messages(engine.reply(waiting).unwrap()), ["a"]);
+
+        engine.commit_us = |_| 3_000_000;
+        let mut pops = (0..25).map(|_| engine.pop(pop("q/p")));
+        assert!(pops.any(|popped| popped == ["a"]));
+    });
+}

@@ -53,10 +53,14 @@ async def send(queen, booking, *events):
 
 
 async def work_until(queen, state):
-    while True:
-        for message in await queen.queue(BOOKINGS).batch(1).wait(True).pop():
-            if await handle(queen, message) == state:
-                return
+    reached = asyncio.Event()
+
+    async def on_message(message):
+        if await handle(queen, message) == state:
+            reached.set()
+
+    # `consume` raises an error such as an expired token. `pop` would return no messages instead.
+    await queen.queue(BOOKINGS).batch(1).auto_ack(False).consume(on_message, signal=reached)
 
 
 async def main(url="http://127.0.0.1:6632"):

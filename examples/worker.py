@@ -87,14 +87,16 @@ def send_with_retries(path, body, should_retry):
 
 def pop():
     """Waits for one message. Returns None if the poll ends without one."""
-    query = urllib.parse.urlencode({
-        "consumerGroup": GROUP,
-        "subscriptionMode": "all",
-        "batch": 1,
-        "leaseSeconds": LEASE_SECONDS,
-        "wait": "true",
-        "timeout": POLL_SECONDS * 1000,
-    })
+    query = urllib.parse.urlencode(
+        {
+            "consumerGroup": GROUP,
+            "subscriptionMode": "all",
+            "batch": 1,
+            "leaseSeconds": LEASE_SECONDS,
+            "wait": "true",
+            "timeout": POLL_SECONDS * 1000,
+        }
+    )
     path = f"pop/queue/{urllib.parse.quote(QUEUE, safe='')}?{query}"
     response = send_with_retries(path, None, lambda: not stopping.is_set())
     return response["messages"][0] if response and response["messages"] else None

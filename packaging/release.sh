@@ -8,11 +8,10 @@
 #   --out DIRECTORY   output directory (default: target/packages)
 set -euo pipefail
 umask 022
-root=$(realpath "$(dirname "${BASH_SOURCE[0]}")/..")
-source "$root/tuning/prerequisites.sh"
+source "$(dirname "${BASH_SOURCE[0]}")/../tuning/prerequisites.sh"
 
 usage() {
-  sed -n '2,/^set /s/^# \?//p' "$root/packaging/release.sh"
+  sed -n '2,/^set /s/^# \?//p' "$checkout/packaging/release.sh"
 }
 
 fail() {
@@ -21,7 +20,7 @@ fail() {
 }
 
 broker=
-out=$root/target/packages
+out=$target_dir/packages
 while [ $# -gt 0 ]; do
   case $1 in
     --broker) broker=$(realpath -e "${2:?--broker needs a path}") ;;
@@ -31,14 +30,14 @@ while [ $# -gt 0 ]; do
   esac
   shift 2
 done
-cd "$root"
+cd "$checkout"
 
 require_rust
 require_programs strip:binutils objdump:binutils dpkg-deb:dpkg python3 node:nodejs npm
 python3 -m pip --version >/dev/null 2>&1 || apt_install python3-pip
 if [ -z "$broker" ]; then
   cargo build --profile dist --locked --bin queen
-  broker=${CARGO_TARGET_DIR:-target}/dist/queen
+  broker=$target_dir/dist/queen
 fi
 
 version=$(sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml)
@@ -46,7 +45,7 @@ version=$(sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo
 debian_architecture=$(dpkg --print-architecture)
 tarball=queen-$version-linux-$(uname -m)
 deb=queen_$version-1_$debian_architecture.deb
-libraries=("queen_rpc-$version-py3-none-any.whl" "queen-rpc-$version.tgz" "queen-rpc-$version.crate")
+libraries=("queen_rpc-$version-py3-none-any.whl" "queen-rpc-$version.tgz" "queen-rpc-rust-$version.tar")
 
 stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
@@ -103,9 +102,11 @@ build_libraries() {
   done
   python3 -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$stage" "$stage/python"
   (cd "$stage" && npm pack --loglevel=error ./javascript >/dev/null)
-  cargo package --quiet --no-verify --exclude-lockfile \
-    --manifest-path "$stage/rust/Cargo.toml" --target-dir "$stage"
-  mv "$stage"/package/*.crate "$stage"
+  # `cargo package` would leave out the two crates in its folder, which are in no registry.
+  local rust_version
+  rust_version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$stage/rust/Cargo.toml")
+  tar -cf "$stage/queen-rpc-rust-$rust_version.tar" --owner=0 --group=0 -C "$stage" \
+    --transform "s/^rust/queen-rpc-$rust_version/" rust
   (cd "$stage" && cp "${libraries[@]}" "$out") || fail "each library in clients/ must have version $version"
 }
 

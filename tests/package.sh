@@ -10,12 +10,11 @@ set -o errtrace
 dist=${1:+$(realpath -e "$1")}
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tuning/prerequisites.sh
-repository=$PWD
 
 require_rust
 require_postgresql
 require_programs systemd-analyze:systemd ps:procps readelf:binutils curl python3 node:nodejs npm
-python3 -c 'import venv, ensurepip' 2>/dev/null || apt_install python3-venv
+require_venv
 no_proxy=${no_proxy:-${NO_PROXY:-}}
 export no_proxy=127.0.0.1${no_proxy:+,$no_proxy}
 
@@ -58,12 +57,12 @@ enter_clean_directory() {
 }
 
 run_examples() {
-  python3 "$repository/tests/clients/readme.py" "$1" "$url"
+  python3 "$checkout/tests/clients/readme.py" "$1" "$url"
 }
 
 if [ -z "$dist" ]; then
   dist=$dir/dist
-  bash packaging/release.sh --broker target/debug/queen --out "$dist"
+  bash packaging/release.sh --broker "$target_dir/debug/queen" --out "$dist"
 fi
 cd "$dist"
 sha256sum --check --strict SHA256SUMS
@@ -76,7 +75,7 @@ artifact() {
 say "tarball"
 enter_clean_directory tarball
 tar -xzf "$(artifact tar.gz)" --strip-components=1
-cmp LICENSE "$repository/LICENSE"
+cmp LICENSE "$checkout/LICENSE"
 version=$(./queen --version | cut -d' ' -f2)
 grep -q "^## $version" CHANGELOG.md
 readelf --section-headers --wide queen | awk '/\.symtab|\.debug_info/ { found = 1 } END { exit found }'
@@ -89,14 +88,14 @@ enter_clean_directory python
 python3 -m venv .venv
 .venv/bin/pip install --quiet --disable-pip-version-check "$(artifact whl)"
 metadata=$(echo .venv/lib/*/site-packages/queen_rpc-*.dist-info)
-cmp "$metadata/licenses/LICENSE" "$repository/LICENSE"
+cmp "$metadata/licenses/LICENSE" "$checkout/LICENSE"
 run_examples "$metadata/METADATA"
 run_examples ../tarball/README.md
 
 say "npm package"
 enter_clean_directory javascript
 npm install --loglevel=error --no-audit --no-fund --prefix . "$(artifact tgz)"
-cmp node_modules/queen-rpc/LICENSE "$repository/LICENSE"
+cmp node_modules/queen-rpc/LICENSE "$checkout/LICENSE"
 [ -f node_modules/queen-rpc/index.d.ts ]
 run_examples node_modules/queen-rpc/README.md
 
@@ -105,12 +104,12 @@ run_examples node_modules/queen-rpc/README.md
 say "crate"
 enter_clean_directory rust
 cargo init --quiet --vcs none --name example
-cp "$repository/Cargo.lock" .
-tar -xzf "$(artifact crate)"
-cmp queen-rpc-*/LICENSE "$repository/LICENSE"
+cp "$checkout/Cargo.lock" .
+tar -xf "$(artifact tar)"
+cmp queen-rpc-*/LICENSE "$checkout/LICENSE"
 cargo add --quiet --path queen-rpc-*/
 cargo add --quiet tokio --features macros,rt
-CARGO_TARGET_DIR=$repository/target/package-test CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 \
+CARGO_TARGET_DIR=$target_dir/package-test CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 \
   run_examples queen-rpc-*/README.md
 stop_broker
 

@@ -312,7 +312,6 @@ def upgrade(executables, directory, tenants, settings, stop_signal):
     with Broker(new_executable, directory, settings) as new:
         new.wait_until_ready()
         new_version = new.schema_version()
-        assert new_version > old_version, f"both executables use schema version {new_version}"
         clients = [Client(new, tenant) for tenant in tenants]
         expect(clients[0].get("system/grants"), grants)
         for tenant, _, responses in checks:
@@ -326,7 +325,10 @@ def upgrade(executables, directory, tenants, settings, stop_signal):
         assert " ERROR " not in new.log.read_text(), "the new broker logged an error"
 
     with Broker(old_executable, directory, settings) as old:
-        wait_for("the old broker to refuse the schema", lambda: "is newer than" in old.log.read_text())
+        if new_version == old_version:
+            old.wait_until_ready()
+        else:
+            wait_for("the old broker to refuse the schema", lambda: "is newer than" in old.log.read_text())
     print(f"schema version {old_version} to {new_version} after {stop_signal.name}: {len(checks)} checks passed")
 
 

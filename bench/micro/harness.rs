@@ -66,8 +66,6 @@ impl Harness {
             partition: PartitionName::DEFAULT,
             payloads: vec![Bytes::from_static(PAYLOAD)],
             ttls_ms: Vec::new(),
-            is_publish: false,
-            publisher: None,
         }))
     }
 
@@ -80,7 +78,6 @@ impl Harness {
             batch: 1,
             wait_ms,
             since: None,
-            subscriber: None,
             auto_ack,
         }))
     }

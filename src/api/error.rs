@@ -68,20 +68,40 @@ pub struct OperationError {
     pub reason: Box<str>,
 }
 
-/// Extra fields that the SDKs expect in the error bodies of some routes.
+/// The extra fields and statuses that the SDKs need in the errors of some routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorEnvelope {
     Plain,
     /// Durable pops add `"success": false` and `"messages": []`.
     Pop,
+    /// Like `Pop`, with the status 429 in place of 503. The SDKs repeat a long poll indefinitely
+    /// after a 429, but end their consumer after three 503s.
+    LongPoll,
     /// Transactions add `transactionId`, `"success": false`, `reason` and `"results": []`.
     Transaction,
+    /// Like `Plain`, but `durable_unavailable` is 429 without `Retry-After`. The SDKs then back off
+    /// for two minutes, whereas they drop an ack after three 503s.
+    Ack,
+    /// The fields of `Transaction` with the status of `Ack`.
+    TransactionWithAck,
     /// `error` holds the code, on which SDKs branch, and `detail` holds the message.
     Kv,
     /// The same fields as `Kv`, with the error codes of the timer routes.
     Timers,
     /// Stream routes add `"success": false` and `"rows": []`.
     Stream,
+}
+
+impl ErrorEnvelope {
+    /// The envelope for an error that waiting does not resolve.
+    pub fn permanent(self) -> ErrorEnvelope {
+        match self {
+            ErrorEnvelope::LongPoll => ErrorEnvelope::Pop,
+            ErrorEnvelope::Ack => ErrorEnvelope::Plain,
+            ErrorEnvelope::TransactionWithAck => ErrorEnvelope::Transaction,
+            other => other,
+        }
+    }
 }
 
 #[derive(Default, Serialize, JsonSchema)]
@@ -125,7 +145,7 @@ impl ApiError {
     /// Sets the format of the body. If a transaction is known to have had no effect, also appends
     /// `ROLLED_BACK` to the message.
     pub fn with_envelope(mut self, envelope: ErrorEnvelope) -> ApiError {
-        if envelope == ErrorEnvelope::Transaction
+        if matches!(envelope, ErrorEnvelope::Transaction | ErrorEnvelope::TransactionWithAck)
             && matches!(self.kind, ErrorKind::Rejected(_))
             && self.kind.status_and_code().1 != "outcome_unknown"
         {
@@ -135,13 +155,22 @@ impl ApiError {
     }
 
     pub fn status(&self) -> u16 {
-        self.kind.status_and_code().0
+        match (self.kind.status_and_code().0, self.envelope) {
+            (503, ErrorEnvelope::LongPoll) => 429,
+            (503, _) if self.is_postponed_ack() => 429,
+            (status, _) => status,
+        }
+    }
+
+    fn is_postponed_ack(&self) -> bool {
+        matches!(self.envelope, ErrorEnvelope::Ack | ErrorEnvelope::TransactionWithAck)
+            && self.kind.status_and_code().1 == "durable_unavailable"
     }
 
     /// Appends the complete HTTP response to `out`.
     pub fn write(&self, style: ResponseStyle, out: &mut BytesMut) -> Written {
         let mut head = ResponseHead::new(self.status(), JSON, style);
-        head.retry_after_s = self.kind.retry_after_s();
+        head.retry_after_s = self.kind.retry_after_s().filter(|_| !self.is_postponed_ack());
         match self.kind {
             ErrorKind::MethodNotAllowed { allow } => head.allow = Some(allow),
             ErrorKind::Auth(err) => head.challenge = Some(challenge(err)),
@@ -183,7 +212,7 @@ impl ApiError {
             body.field = Some(&err.field);
         }
         match self.envelope {
-            ErrorEnvelope::Plain => body,
+            ErrorEnvelope::Plain | ErrorEnvelope::Ack => body,
             ErrorEnvelope::Kv | ErrorEnvelope::Timers => ErrorBody {
                 error: match (self.envelope, code) {
                     (ErrorEnvelope::Kv, "durable_unavailable" | "outcome_unknown") => {
@@ -198,8 +227,10 @@ impl ApiError {
                 ..body
             },
             ErrorEnvelope::Stream => ErrorBody { success: Some(false), rows: Some([]), ..body },
-            ErrorEnvelope::Pop => ErrorBody { success: Some(false), messages: Some([]), ..body },
-            ErrorEnvelope::Transaction => ErrorBody {
+            ErrorEnvelope::Pop | ErrorEnvelope::LongPoll => {
+                ErrorBody { success: Some(false), messages: Some([]), ..body }
+            }
+            ErrorEnvelope::Transaction | ErrorEnvelope::TransactionWithAck => ErrorBody {
                 transaction_id: Some(Uuid::now_v7().to_string()),
                 success: Some(false),
                 reason: Some(code),
@@ -318,7 +349,6 @@ fn status_and_code_of(err: &RequestError) -> (u16, &'static str) {
         RequestError::UnreadablePayload { cause, .. } => (500, cause.code()),
         RequestError::Overloaded { .. } => (429, "overloaded"),
         RequestError::OwnerMoved => (503, "owner_moved"),
-        RequestError::GroupConflict { .. } => (409, "group_conflict"),
         RequestError::NoResponders { .. } => (503, "no_responders"),
         RequestError::CallDropped { .. } => (503, "call_dropped"),
         RequestError::ServiceOverloaded { .. } => (429, "service_overloaded"),

@@ -13,6 +13,7 @@ use serde::de::{
 use serde_json::value::RawValue;
 
 use super::BodyBytes;
+use super::raw_json::RESERVED_KEY;
 use super::unknown::unknown_name;
 use queen_types::RequestError;
 use queen_types::limits::BATCH_ITEMS_MAX;
@@ -67,6 +68,9 @@ pub fn excerpt(text: &str) -> String {
 /// Formats an error, truncating long messages but keeping the line and column.
 pub fn describe(error: &serde_json::Error) -> String {
     let text = error.to_string();
+    if text.starts_with("unsupported nesting of RawValue") {
+        return format!("the key {RESERVED_KEY:?} is reserved; rename it");
+    }
     match text.char_indices().nth(ERROR_CHARS_MAX) {
         None => text,
         Some((end, _)) => {

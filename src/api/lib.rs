@@ -9,6 +9,7 @@ mod error;
 pub mod json;
 pub mod nesting;
 pub mod openapi;
+pub mod raw_json;
 mod request;
 mod response;
 pub mod series;

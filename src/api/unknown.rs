@@ -17,6 +17,7 @@ pub fn unknown_name(noun: &str, name: &str, known: &[&str]) -> String {
         ("headers", _) if has_payload => {
             "message headers are not supported; put them in the payload".to_owned()
         }
+        _ if let Some(advice) = amqp_advice(name) => advice.to_owned(),
         ("where", _) => "filters are not supported".to_owned(),
         ("from" | "partitionBy" | "start", _) if noun == "option" => {
             "queues that are fed from other queues are not supported".to_owned()
@@ -26,6 +27,15 @@ pub fn unknown_name(noun: &str, name: &str, known: &[&str]) -> String {
         _ => format!("expected one of {}", known.join(", ")),
     };
     format!("unknown {noun} {:?} ({advice})", excerpt(name))
+}
+
+/// Names the option that replaces one of an AMQP broker.
+pub fn amqp_advice(name: &str) -> Option<&'static str> {
+    match name {
+        "x-message-ttl" | "expiration" => Some("use ttlMs, on the queue or a message"),
+        "x-expires" => Some("use queueExpiresMs, on the queue"),
+        _ => None,
+    }
 }
 
 /// Returns the first key of a JSON object that is not in `known`, or `None` for invalid JSON.

@@ -8,8 +8,8 @@ use clap::ValueEnum;
 use serde_json::Value;
 
 use super::CliResult;
-use super::admin::elements;
 use super::client::{Client, escape};
+use super::json::elements;
 use super::listing::{Layout, Listing, QUEUES, SERVICES, TOPICS};
 use super::output::text;
 

@@ -10,89 +10,40 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::args::{
-    DlqCommand, GrantCommand, GroupCommand, KvCommand, PolicyCommand, QueueCommand, TimerCommand,
+    DlqCommand, GrantCommand, GroupCommand, KvCommand, PolicyCommand, TimerCommand, assignment,
 };
-use super::client::{Client, escape};
+use super::client::{Client, PAGE_ROWS, escape};
 use super::json::{self, Json};
-use super::output::{self, Column, Rows, confirm};
+use super::output::{self, confirm};
 use super::{CliError, CliResult, lookup, queues};
 
-const PAGE_ROWS: usize = 1_000;
-
-impl Client {
-    /// Sends a DELETE request and prints `sentence`. The API reports a missing item with status
-    /// 200 and `false` in the response field named `flag`. `item` is the noun for the error
-    /// message.
-    fn remove(&self, path: &str, flag: &str, item: &str, sentence: &str) -> CliResult {
-        match self.delete(path)? {
-            response if json::decode(&response, &format!("/{flag}")) == Some(false) => {
-                Err(CliError::NotFound(format!("no such {item}")))
-            }
-            response => output::result(&self.options, &response, sentence),
-        }
-    }
-
-    /// Prints the rows in the field `key` of every page of a listing. Each page's `nextAfter` or
-    /// `next` is the `after` parameter of the next request. `path` must already contain a `?`.
-    pub(super) fn list(&self, path: &str, key: &str, columns: &[Column]) -> CliResult {
-        let page = |after: Option<&str>| {
-            self.get(
-                &after.map_or(path.to_owned(), |after| format!("{path}&after={}", escape(after))),
-            )
-        };
-        self.list_pages(key, columns, page)
-    }
-
-    pub(super) fn list_pages(
-        &self,
-        key: &str,
-        columns: &[Column],
-        fetch: impl Fn(Option<&str>) -> CliResult<Json>,
-    ) -> CliResult {
-        let mut rows = Rows::new(&self.options, columns);
-        let mut after = None::<String>;
-        loop {
-            let page = fetch(after.as_deref())?;
-            rows.add(json::at(&page, &format!("/{key}")))?;
-            after = json::decode(&page, "/nextAfter").or_else(|| json::decode(&page, "/next"));
-            if after.is_none() {
-                return rows.finish();
-            }
-        }
-    }
-
-    /// Prints a listing that is paged by `offset`. It reads until a page is empty, because the
-    /// response size limit can shorten any page.
-    fn list_by_offset(&self, path: &str, pointer: &str, columns: &[Column]) -> CliResult {
-        let mut rows = Rows::new(&self.options, columns);
-        let mut offset = 0;
-        loop {
-            let page: Json = self.get(&format!("{path}&limit={PAGE_ROWS}&offset={offset}"))?;
-            match rows.add(json::at(&page, pointer))? {
-                0 => return rows.finish(),
-                count => offset += count,
-            }
-        }
-    }
-
-    pub(super) fn queue_path(&self, queue: &str) -> String {
-        let base = if self.options.ephemeral { "ephemeral/queue" } else { "resources/queues" };
-        format!("{base}/{}", escape(queue))
-    }
-
-    pub(super) fn group_path(&self, queue: &str, group: &str) -> String {
-        let queue = escape(queue);
-        let group = escape(group);
-        if self.options.ephemeral {
-            format!("ephemeral/queues/{queue}/groups/{group}")
-        } else {
-            format!("consumer-groups/{group}/queues/{queue}")
-        }
-    }
-}
-
-pub(super) fn elements(array: &Value) -> &[Value] {
-    array.as_array().map_or(&[], Vec::as_slice)
+#[derive(clap::Subcommand)]
+pub(super) enum QueueCommand {
+    /// List, rank and search queues
+    List(queues::ListArgs),
+    /// Show a queue's options and counts
+    Show {
+        /// Name of the queue
+        queue: String,
+    },
+    /// Create a queue or set its options, such as leaseTime=60
+    Configure {
+        /// Name of the queue
+        queue: String,
+        /// Options to set. Sizes and durations may have a unit, as in maxBytes=1MiB or ttlMs=30s
+        #[arg(value_parser = assignment, value_name = "NAME=VALUE")]
+        settings: Vec<(String, Value)>,
+    },
+    /// Discard a queue's messages, and keep its options
+    Purge {
+        /// Name of the queue
+        queue: String,
+    },
+    /// Delete a queue with its messages
+    Delete {
+        /// Name of the queue
+        queue: String,
+    },
 }
 
 /// Formats an optional query parameter as `name=value`, or returns an empty string.

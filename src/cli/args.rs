@@ -1,30 +1,11 @@
-//! The client commands and their arguments. The doc comments become `--help`.
+//! The options and arguments of the client commands, and the parsers of their values.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Subcommand};
 use queen_config::{Unit, parse_duration};
 use serde_json::Value;
 use serde_json::value::RawValue;
-
-use super::bench::BenchArgs;
-use super::connections::ConnectionsCommand;
-use super::cpus::CpusArgs;
-use super::queues::ListArgs;
-use super::status::Switch;
-use super::token::TokenArgs;
-use super::top::TopArgs;
-
-/// Client commands. Without one, `queen` runs the broker; `queen --help` lists its settings.
-#[derive(Parser)]
-#[command(name = "queen", version)]
-pub(super) struct Cli {
-    #[command(flatten, next_help_heading = "Common options")]
-    pub options: Options,
-    #[command(subcommand)]
-    pub command: Command,
-}
 
 #[derive(Args, Clone)]
 pub(super) struct Options {
@@ -47,122 +28,6 @@ pub(super) struct Options {
     /// Do not ask before deleting or skipping messages
     #[arg(long, short, global = true)]
     pub yes: bool,
-}
-
-#[derive(Subcommand)]
-pub(super) enum Command {
-    /// Show health, what needs attention, and the services and topics
-    Status,
-    /// Watch what needs attention, and the services, topics and queues
-    Top(TopArgs),
-    /// List the services with their calls, failures and latency
-    Services {
-        /// Show this service with its workers
-        name: Option<String>,
-    },
-    /// Pause parts of the broker for all tenants
-    Pause {
-        /// The parts to pause
-        #[arg(required = true, value_enum, value_name = "SWITCH")]
-        switches: Vec<Switch>,
-    },
-    /// Resume paused parts of the broker
-    Resume {
-        /// The parts to resume; all if omitted
-        #[arg(value_enum, value_name = "SWITCH")]
-        switches: Vec<Switch>,
-    },
-    /// List, inspect, configure and delete queues
-    #[command(subcommand)]
-    Queue(QueueCommand),
-    /// Push one payload, or each line of standard input
-    Push(PushArgs),
-    /// Print messages, then acknowledge them
-    Pop(PopArgs),
-    /// Print new messages without taking them from consumer groups
-    Tail(TailArgs),
-    /// List the subscribers and workers of an ephemeral queue
-    Members {
-        /// Name of the ephemeral queue
-        queue: String,
-    },
-    /// List the sessions of clients, or close one
-    Connections {
-        #[command(subcommand)]
-        command: Option<ConnectionsCommand>,
-    },
-    /// Send a request to an ephemeral queue and print the reply
-    Request(RequestArgs),
-    /// Reply to the requests on an ephemeral queue
-    Reply(ReplyArgs),
-    /// List, move and delete consumer groups
-    #[command(subcommand)]
-    Group(GroupCommand),
-    /// List, replay and delete dead letters
-    #[command(subcommand)]
-    Dlq(DlqCommand),
-    /// Read and write the key-value store
-    #[command(subcommand)]
-    Kv(KvCommand),
-    /// List, schedule and cancel timers
-    #[command(subcommand)]
-    Timer(TimerCommand),
-    /// Manage the options of queues by name pattern
-    #[command(subcommand)]
-    Policy(PolicyCommand),
-    /// Manage the tenants' ephemeral quotas
-    #[command(subcommand)]
-    Grant(GrantCommand),
-    /// Sign a token with JWT_SECRET
-    Token(TokenArgs),
-    /// Measure push/pop, request/reply or fan-out on temporary queues
-    Bench(BenchArgs),
-    /// Dump the database of DATABASE_URL or QUEEN_DATA_DIR to a new file
-    Backup {
-        /// The file to create
-        file: PathBuf,
-    },
-    /// Load a backup into a database that has no broker data
-    Restore {
-        /// A file that `queen backup` wrote
-        file: PathBuf,
-    },
-    /// Divide this host's CPUs between a broker and a load generator
-    Cpus(CpusArgs),
-    /// Print a completion script
-    Completions {
-        /// The shell that will read the script
-        shell: clap_complete::Shell,
-    },
-}
-
-#[derive(Subcommand)]
-pub(super) enum QueueCommand {
-    /// List, rank and search queues
-    List(ListArgs),
-    /// Show a queue's options and counts
-    Show {
-        /// Name of the queue
-        queue: String,
-    },
-    /// Create a queue or set its options, such as leaseTime=60
-    Configure {
-        /// Name of the queue
-        queue: String,
-        /// Options to set. Sizes and durations may have a unit, as in maxBytes=1MiB or ttlMs=30s
-        #[arg(value_parser = assignment, value_name = "NAME=VALUE")]
-        settings: Vec<(String, Value)>,
-    },
-    /// Discard a queue's messages, and keep its options
-    Purge {
-        /// Name of the queue
-        queue: String,
-    },
-    /// Delete a queue with its messages
-    Delete {
-        /// Name of the queue
-        queue: String,
-    },
 }
 
 #[derive(Subcommand)]
@@ -349,7 +214,7 @@ pub(super) struct PushArgs {
     /// The partition, within which messages keep their order
     #[arg(long, short, default_value = "Default")]
     pub partition: String,
-    /// Store the messages only for an ephemeral queue's current groups, evicting old ones if it is full
+    /// Send the messages to an ephemeral queue's current subscribers, instead of storing them
     #[arg(long)]
     pub publish: bool,
 }
@@ -424,7 +289,7 @@ pub(super) fn payload_bytes(text: &str) -> Result<u16, &'static str> {
 
 /// Parses `NAME=VALUE`. A value that is not valid JSON is a number with a unit if the option has
 /// one, and otherwise a string.
-fn assignment(text: &str) -> Result<(String, Value), String> {
+pub(super) fn assignment(text: &str) -> Result<(String, Value), String> {
     let (name, text) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     let value = match (serde_json::from_str::<Value>(text), unit_of(name)) {
         (Ok(value), _) => value,

@@ -15,11 +15,15 @@ use ureq::http::Response;
 
 use super::args::Options;
 use super::json::{self, Json};
-use super::{CliError, CliResult, output};
+use super::output::{self, Column, Rows};
+use super::{CliError, CliResult};
 use queen_http_client::HttpClient;
 
+pub(super) const PAGE_ROWS: usize = 1_000;
 /// The request timeout, which exceeds the longest long poll.
 const TIMEOUT: Duration = Duration::from_secs(330);
+/// Leaves the library time to raise its limits on a slow network.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// A larger request body is sent only after `100 Continue`. The broker closes the connection when
 /// it rejects a request early, and the failed write would hide its response.
 const IMMEDIATE_BODY_BYTES_MAX: usize = 1 << 20;
@@ -34,6 +38,14 @@ pub(super) fn escape(text: &str) -> PercentEncode<'_> {
     utf8_percent_encode(text, NON_ALPHANUMERIC)
 }
 
+/// Waits until the library has registered a worker or a subscriber.
+pub(super) async fn register<T>(
+    registration: impl Future<Output = Result<T, queen_rpc::Error>>,
+) -> CliResult<T> {
+    let result = tokio::time::timeout(REGISTRATION_TIMEOUT, registration).await;
+    Ok(result.map_err(|_| CliError::no_session())??)
+}
+
 /// Prints each distinct warning of a response, or of the results in an array, to standard error.
 fn print_warnings(response: &str) {
     // Most responses have none, and need not be parsed twice.
@@ -46,6 +58,84 @@ fn print_warnings(response: &str) {
         results.iter().filter_map(|result| json::decode::<Vec<String>>(result, "/warnings"));
     for warning in BTreeSet::from_iter(warnings.flatten()) {
         output::warn(format!("warning: {warning}"));
+    }
+}
+
+/// Listings and paths.
+impl Client {
+    /// Sends a DELETE request and prints `sentence`. The API reports a missing item with status
+    /// 200 and `false` in the response field named `flag`. `item` is the noun for the error
+    /// message.
+    pub(super) fn remove(&self, path: &str, flag: &str, item: &str, sentence: &str) -> CliResult {
+        match self.delete(path)? {
+            response if json::decode(&response, &format!("/{flag}")) == Some(false) => {
+                Err(CliError::NotFound(format!("no such {item}")))
+            }
+            response => output::result(&self.options, &response, sentence),
+        }
+    }
+
+    /// Prints the rows in the field `key` of every page of a listing. Each page's `nextAfter` or
+    /// `next` is the `after` parameter of the next request. `path` must already contain a `?`.
+    pub(super) fn list(&self, path: &str, key: &str, columns: &[Column]) -> CliResult {
+        let page = |after: Option<&str>| {
+            self.get(
+                &after.map_or(path.to_owned(), |after| format!("{path}&after={}", escape(after))),
+            )
+        };
+        self.list_pages(key, columns, page)
+    }
+
+    pub(super) fn list_pages(
+        &self,
+        key: &str,
+        columns: &[Column],
+        fetch: impl Fn(Option<&str>) -> CliResult<Json>,
+    ) -> CliResult {
+        let mut rows = Rows::new(&self.options, columns);
+        let mut after = None::<String>;
+        loop {
+            let page = fetch(after.as_deref())?;
+            rows.add(json::at(&page, &format!("/{key}")))?;
+            after = json::decode(&page, "/nextAfter").or_else(|| json::decode(&page, "/next"));
+            if after.is_none() {
+                return rows.finish();
+            }
+        }
+    }
+
+    /// Prints a listing that is paged by `offset`. It reads until a page is empty, because the
+    /// response size limit can shorten any page.
+    pub(super) fn list_by_offset(
+        &self,
+        path: &str,
+        pointer: &str,
+        columns: &[Column],
+    ) -> CliResult {
+        let mut rows = Rows::new(&self.options, columns);
+        let mut offset = 0;
+        loop {
+            let page: Json = self.get(&format!("{path}&limit={PAGE_ROWS}&offset={offset}"))?;
+            match rows.add(json::at(&page, pointer))? {
+                0 => return rows.finish(),
+                count => offset += count,
+            }
+        }
+    }
+
+    pub(super) fn queue_path(&self, queue: &str) -> String {
+        let base = if self.options.ephemeral { "ephemeral/queue" } else { "resources/queues" };
+        format!("{base}/{}", escape(queue))
+    }
+
+    pub(super) fn group_path(&self, queue: &str, group: &str) -> String {
+        let queue = escape(queue);
+        let group = escape(group);
+        if self.options.ephemeral {
+            format!("ephemeral/queues/{queue}/groups/{group}")
+        } else {
+            format!("consumer-groups/{group}/queues/{queue}")
+        }
     }
 }
 
@@ -69,6 +159,18 @@ impl Client {
 
     pub(super) fn with_timeout(options: Options, timeout: Duration) -> Client {
         Client { http: HttpClient::new(&options.url, timeout), options }
+    }
+
+    /// Runs `command` with a client of the Rust library.
+    pub(super) fn with_session(
+        &self,
+        command: impl AsyncFnOnce(&queen_rpc::Client) -> CliResult,
+    ) -> CliResult {
+        // The library would wait for an unreachable broker.
+        self.get::<Json>("/livez")?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let session = queen_rpc::Client::new(&[&self.options.url], self.options.library_options())?;
+        runtime.block_on(command(&session))
     }
 
     pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> CliResult<T> {

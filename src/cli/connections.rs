@@ -4,8 +4,8 @@ use clap::Subcommand;
 use serde_json::Value;
 
 use super::CliResult;
-use super::admin::elements;
 use super::client::{Client, escape};
+use super::json::elements;
 use super::output::{self, text};
 
 const PAGE_ROWS: usize = 1_000;

@@ -4,7 +4,8 @@
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches};
 
-use super::args::{Cli, Options};
+use super::args::Options;
+use super::command::Cli;
 use super::{CliError, CliResult, lookup, output};
 
 /// Common options that select the data. Ignoring one could change the wrong data, so it is an error.

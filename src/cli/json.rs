@@ -25,3 +25,7 @@ pub(super) fn at<'a>(json: &'a RawValue, pointer: &str) -> &'a RawValue {
 pub(super) fn decode<'a, T: Deserialize<'a>>(json: &'a RawValue, pointer: &str) -> Option<T> {
     serde_json::from_str(at(json, pointer).get()).ok()
 }
+
+pub(super) fn elements(array: &serde_json::Value) -> &[serde_json::Value] {
+    array.as_array().map_or(&[], Vec::as_slice)
+}

@@ -1,6 +1,6 @@
 //! The entry point. Plain `queen` runs the broker, and `queen COMMAND` is a client for it.
 //!
-//! `args` defines the commands, `client` sends their HTTP requests and `output` prints the results.
+//! `command` lists the commands, `client` sends their HTTP requests and `output` prints the results.
 
 mod activity;
 mod admin;
@@ -9,6 +9,7 @@ mod backup;
 mod backup_tools;
 mod bench;
 mod client;
+mod command;
 mod connections;
 mod cpus;
 mod invocation;
@@ -33,8 +34,8 @@ use std::{env, process};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 
-use self::args::{Cli, Command};
 use self::client::Client;
+use self::command::{Cli, Command};
 use self::signals::Signals;
 use queen_config::{self as config, Config, ConfigError, Host};
 use queen_server::fatal::{self, Fatal};

@@ -3,7 +3,7 @@
 use console::{measure_text_width, truncate_str};
 use serde_json::Value;
 
-use super::admin::elements;
+use super::json::elements;
 use super::output::{self, text};
 
 /// A heading, the JSON pointer of the value in each row, and its format.

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::admin::elements;
 use super::args::Options;
 use super::client::{Client, escape};
+use super::json::elements;
 use super::{CliError, CliResult};
 use queen_types::{TenantId, closest_name};
 

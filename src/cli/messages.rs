@@ -8,15 +8,15 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::iter::zip;
 use std::time::Duration;
 
+use queen_rpc::{Event, Payload};
 use rustix::event::PollFlags;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
-use uuid::Uuid;
 
-use super::admin::elements;
 use super::args::{self, PushArgs, TailArgs};
-use super::client::{Client, escape};
+use super::client::{Client, escape, register};
+use super::json::elements;
 use super::signals::Signals;
 use super::{CliError, CliResult, output};
 
@@ -209,58 +209,30 @@ pub(super) fn tail(client: &Client, args: &TailArgs) -> CliResult {
                 .to_owned(),
         ));
     }
-    let name = format!("tail-{}", Uuid::new_v4());
-    let signals = Signals::catch()?;
-    let result = tail_ephemeral(client, &args.queue, &name, left, &signals);
-    // If this fails, the group expires after a lease.
-    let _ = client.delete(&client.group_path(&args.queue, &name));
-    if signals.interrupted() { Ok(()) } else { result }
+    client.with_session(async |session| tail_ephemeral(client, session, &args.queue, left).await)
 }
 
-/// Prints up to `left` new messages of an ephemeral queue, as the subscriber `name`. Once it has
-/// subscribed, it waits for an unavailable broker, which reports any loss in that time as a gap.
-fn tail_ephemeral(
+/// Prints up to `left` new messages of an ephemeral queue. Once it has subscribed, it waits for an
+/// unavailable broker, and reports that time as a gap.
+async fn tail_ephemeral(
     client: &Client,
+    session: &queen_rpc::Client,
     queue: &str,
-    name: &str,
     mut left: usize,
-    signals: &Signals,
 ) -> CliResult {
-    #[derive(Deserialize)]
-    struct Received {
-        position: String,
-        gap: bool,
-        messages: Vec<Message>,
-    }
-
-    let subscribe = format!("ephemeral/pop?queue={}&subscriber={name}", escape(queue));
-    let mut position = client.get::<Received>(&subscribe)?.position;
-    let mut is_retrying = false;
-    while left > 0 && !signals.interrupted() {
-        let pop = format!(
-            "{subscribe}&position={}&batch={}&wait=true&timeout={}",
-            escape(&position),
-            left.min(BATCH_MESSAGES),
-            TAIL_INTERVAL.as_millis()
-        );
-        let received: Received = match client.get(&pop) {
-            Err(CliError::Unavailable(error)) => {
-                if !is_retrying {
-                    output::warn(format!("retrying: {error}"));
-                }
-                is_retrying = true;
-                std::thread::sleep(TAIL_INTERVAL);
-                continue;
-            }
-            result => result?,
-        };
-        is_retrying = false;
-        if received.gap {
+    let mut subscription = register(session.subscribe(queue)).await?;
+    while left > 0
+        && let Some(event) = subscription.next().await
+    {
+        let Event::Message(queen_rpc::Message { payload: Payload::Json(payload), subject, .. }) =
+            event?
+        else {
             output::warn("gap: messages may be missing here");
-        }
-        received.messages.iter().try_for_each(|message| client.print(message))?;
-        left = left.saturating_sub(received.messages.len());
-        position = received.position;
+            continue;
+        };
+        let subject = serde_json::value::to_raw_value(&subject)?;
+        client.print(&[("payload".into(), payload), ("subject".into(), subject)].into())?;
+        left -= 1;
     }
     Ok(())
 }

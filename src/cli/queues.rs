@@ -8,9 +8,8 @@ use serde_json::{Value, json};
 
 use super::CliResult;
 use super::activity::{self, ROWS_MAX, Selection, Sort};
-use super::admin::elements;
 use super::client::{Client, escape};
-use super::json::{self, Json};
+use super::json::{self, Json, elements};
 use super::listing::{Listing, decimal, percent};
 use super::output::{self, Column, confirm, count, text};
 

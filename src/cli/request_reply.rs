@@ -1,22 +1,17 @@
 //! The `request` and `reply` commands: request/reply over ephemeral queues.
 //! `request` uses the HTTP route, and `reply` is a worker on the Rust library.
 
-use std::time::Duration;
-
 use base64::prelude::{BASE64_STANDARD, Engine};
 use queen_rpc::Payload;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
 
 use super::args::{ReplyArgs, RequestArgs};
-use super::client::{Client, broker_error};
+use super::client::{Client, broker_error, register};
 use super::messages::{Message, field};
 use super::{CliError, CliResult, output};
 
 const INCOMPLETE: &str = "the reply is incomplete";
-/// Leaves the library time to raise its limits on a slow network.
-const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prints the payload of the reply, or of each part as it arrives. A binary one is a base64 string.
 pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
@@ -57,11 +52,7 @@ pub(super) fn reply(client: &Client, args: &ReplyArgs) -> CliResult {
     if args.count == Some(0) {
         return Ok(());
     }
-    // The library would wait for an unreachable broker.
-    client.get::<Message>("/livez")?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let worker = queen_rpc::Client::new(&[&client.options.url], client.options.library_options())?;
-    runtime.block_on(serve(&worker, args))
+    client.with_session(async |session| serve(session, args).await)
 }
 
 async fn serve(client: &queen_rpc::Client, args: &ReplyArgs) -> CliResult {
@@ -71,8 +62,7 @@ async fn serve(client: &queen_rpc::Client, args: &ReplyArgs) -> CliResult {
         let _ = sender.send((payload, caller));
         reply
     };
-    let service = timeout(REGISTRATION_TIMEOUT, client.serve(&args.queue, handler, 1)).await;
-    let service = service.map_err(|_| CliError::no_session())??;
+    let service = register(client.serve(&args.queue, handler, 1)).await?;
     let mut left = args.count.unwrap_or(usize::MAX);
     while let Some((payload, caller)) = calls.recv().await {
         match &payload {

@@ -4,8 +4,8 @@ use clap::ValueEnum;
 use serde_json::{Value, json};
 
 use super::activity::{self, INDENT, Overview};
-use super::admin::elements;
 use super::client::Client;
+use super::json::elements;
 use super::output::{self, confirm, text};
 use super::{CliError, CliResult};
 

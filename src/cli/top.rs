@@ -12,8 +12,8 @@ use console::{Term, measure_text_width, truncate_str};
 use jiff::Timestamp;
 
 use super::activity::{self, INDENT, Overview, ROWS_MAX, Selection, Sort};
-use super::admin::elements;
 use super::client::Client;
+use super::json::elements;
 use super::listing::Listing;
 use super::{CliError, CliResult, args, output};
 

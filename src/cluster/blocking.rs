@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::frame::{self, Decoder, Frame, PeerRequest};
 use super::link::{CHUNK_BYTES, SILENCE_TIMEOUT};
-use super::view::{Member, PeerStatus, View};
+use super::view::{BrokerInfo, PeerStatus, View};
 use super::{CONNECT_TIMEOUT, Cluster, NO_LEADER, handshake};
 use queen_http::EncodedResponse;
 use queen_types::LogGroup;
@@ -39,7 +39,7 @@ impl Cluster {
 
 /// Returns the view that `peer` has adopted, without the secret, and its spool reports.
 pub(super) fn fetch_status(
-    peer: &Member,
+    peer: &BrokerInfo,
     current: &View,
     timeout: Duration,
 ) -> io::Result<PeerStatus> {

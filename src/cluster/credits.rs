@@ -76,7 +76,7 @@ mod tests {
             let frame = |id| Frame::Response { id, response: response.clone() };
             let budget = BufferBudget::new(1 << 20);
             let [mut inbound, mut outbound] =
-                [1, 2].map(|member| Credits::new(budget.clone(), PeerSlot::of(member)));
+                [1, 2].map(|broker| Credits::new(budget.clone(), PeerSlot::of(broker)));
             (0..20).for_each(|id| inbound.on_send(&frame(id), None));
             assert!(!budget.allows(bytes));
 

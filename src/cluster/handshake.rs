@@ -25,11 +25,11 @@ use bytes::BytesMut;
 use ring::hmac;
 use ring::rand::{self, SystemRandom};
 
-use super::view::{Member, View};
+use super::view::{BrokerInfo, View};
 use queen_http::Head;
 use queen_runtime::{BlockingStream, Stream};
 use queen_tls as tls;
-use queen_types::{MemberNumber, PeerSlot};
+use queen_types::{BrokerNumber, PeerSlot};
 
 /// The route on which a broker accepts peer links.
 pub const PEER_PATH: &str = "/internal/v1/peer";
@@ -39,7 +39,7 @@ pub(super) const TLS_PREFIX: &str = "https://";
 
 const HEADER: &str = "x-queen-peer";
 /// The dialer's member number, which selects its share of the response budget.
-const MEMBER_HEADER: &str = "x-queen-member";
+const BROKER_HEADER: &str = "x-queen-member";
 const PROTOCOL: &str = "queen-peer/2";
 const SWITCHING_PROTOCOLS: &[u8] =
     b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: queen-peer/2\r\n\r\n";
@@ -70,7 +70,7 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    fn new(secret: &Secret, listener: &str, dialer: MemberNumber, nonce: &[u8]) -> Handshake {
+    fn new(secret: &Secret, listener: &str, dialer: BrokerNumber, nonce: &[u8]) -> Handshake {
         Handshake {
             key: hmac::Key::new(hmac::HMAC_SHA256, &secret.0),
             transcript: [format!(" {PROTOCOL} {listener} ").as_bytes(), nonce].concat(),
@@ -97,7 +97,7 @@ impl Handshake {
         let hello: Vec<u8> = head.field(HEADER)?.chunks(2).map(parse_hex).collect::<Option<_>>()?;
         let (nonce, mac) = hello.split_at_checked(NONCE_BYTES)?;
         let dialer =
-            head.field(MEMBER_HEADER).and_then(|text| str::from_utf8(text).ok()?.parse().ok());
+            head.field(BROKER_HEADER).and_then(|text| str::from_utf8(text).ok()?.parse().ok());
         let handshake = Handshake::new(secret, incarnation, dialer.unwrap_or_default(), nonce);
         handshake.verify("hello", mac).ok()?;
         Some(handshake)
@@ -128,14 +128,18 @@ impl Handshake {
 
 /// Connects to `peer` and runs the dialer's side. Blocks for the name lookup, and then for up to
 /// `timeout` per step.
-pub(super) fn dial(peer: &Member, view: &View, timeout: Duration) -> io::Result<BlockingStream> {
+pub(super) fn dial(
+    peer: &BrokerInfo,
+    view: &View,
+    timeout: Duration,
+) -> io::Result<BlockingStream> {
     let addresses = peer.address.trim_start_matches(TLS_PREFIX).to_socket_addrs()?;
     upgrade(connect(addresses, timeout)?, peer, view, timeout)
 }
 
 fn upgrade(
     socket: TcpStream,
-    peer: &Member,
+    peer: &BrokerInfo,
     view: &View,
     timeout: Duration,
 ) -> io::Result<BlockingStream> {
@@ -147,13 +151,13 @@ fn upgrade(
     let mut stream = BlockingStream { socket, tls };
 
     let nonce = random::<NONCE_BYTES>();
-    let member = view.placement.local.unwrap_or_default();
-    let mut handshake = Handshake::new(&view.secret, &peer.incarnation, member, &nonce);
+    let broker = view.placement.local.unwrap_or_default();
+    let mut handshake = Handshake::new(&view.secret, &peer.incarnation, broker, &nonce);
     let hello = [&nonce, handshake.sign("hello").as_ref()].concat();
     let hello: String = hello.iter().map(|byte| format!("{byte:02x}")).collect();
     let request = format!(
         "GET {PEER_PATH} HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: {PROTOCOL}\r\n\
-         {HEADER}: {hello}\r\n{MEMBER_HEADER}: {member}\r\n\r\n"
+         {HEADER}: {hello}\r\n{BROKER_HEADER}: {broker}\r\n\r\n"
     );
     stream.write_all(request.as_bytes())?;
 
@@ -169,17 +173,17 @@ fn upgrade(
 }
 
 /// Whether [`dial`] succeeds, if the name lookup is also limited to `timeout`.
-pub(super) fn accepts_links(peer: &Member, view: &View, timeout: Duration) -> bool {
+pub(super) fn accepts_links(peer: &BrokerInfo, view: &View, timeout: Duration) -> bool {
     probe(peer, timeout).and_then(|socket| upgrade(socket, peer, view, timeout)).is_ok()
 }
 
 /// Whether the peer's host reports that nothing listens at its address.
-pub(super) fn refuses_connections(peer: &Member, timeout: Duration) -> bool {
+pub(super) fn refuses_connections(peer: &BrokerInfo, timeout: Duration) -> bool {
     probe(peer, timeout).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Does not wait for a slow name server, because the heartbeat would be late.
-fn probe(peer: &Member, timeout: Duration) -> io::Result<TcpStream> {
+fn probe(peer: &BrokerInfo, timeout: Duration) -> io::Result<TcpStream> {
     let address = peer.address.trim_start_matches(TLS_PREFIX).to_owned();
     let (sender, addresses) = mpsc::channel();
     let look_up = move || sender.send(address.to_socket_addrs());

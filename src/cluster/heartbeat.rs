@@ -20,8 +20,8 @@ use super::detector::{FAILURE_TIMEOUT, FailureDetector};
 use super::reachability::Reachability;
 use super::settlement::{PlacementId, Settlement};
 use super::spool_reports::{SpoolReport, SpoolReporter};
-use super::store::{Commit, MembershipStore, Report, Snapshot};
-use super::view::{Member, State, View};
+use super::store::{ClusterStore, Commit, Report, Snapshot};
+use super::view::{BrokerInfo, State, View};
 use super::{Cluster, Role, blocking, handshake};
 use queen_postgres::{ActiveEndpoint, ConnectOptions, DbError, ServerRules};
 use queen_types::{LogGroup, Placement, SpoolBacklog};
@@ -150,7 +150,7 @@ struct Heartbeat {
 }
 
 struct Connection {
-    store: MembershipStore,
+    store: ClusterStore,
     options: Arc<ConnectOptions>,
 }
 
@@ -180,7 +180,7 @@ impl Heartbeat {
             }
             self.config.cluster.heartbeat_attempts.fetch_add(1, Ordering::Release);
             let state = &self.state;
-            let is_alone = state.view.as_ref().is_some_and(|view| view.members.len() == 1)
+            let is_alone = state.view.as_ref().is_some_and(|view| view.brokers.len() == 1)
                 && state.heartbeat_error.is_none()
                 && state.leader_errors.is_empty();
             thread::park_timeout(if is_alone { LONE_INTERVAL } else { INTERVAL });
@@ -196,22 +196,18 @@ impl Heartbeat {
 
     /// Updates this broker's spool reports. An evicted broker still reports under its former name.
     fn measure_spools(&mut self) {
-        let member = self.state.member(&self.config.cluster.incarnation);
-        let earlier = self.state.spool_reports.first().map(|report| &report.member);
-        let Some(member) = member.or(earlier).cloned() else {
+        let broker = self.state.broker(&self.config.cluster.incarnation);
+        let earlier = self.state.spool_reports.first().map(|report| &report.broker);
+        let Some(broker) = broker.or(earlier).cloned() else {
             return;
         };
         let backlogs = (self.config.engine_health)().spool_backlogs.into_iter();
         self.state.spool_reports =
-            backlogs.map(|backlog| SpoolReport { member: member.clone(), backlog }).collect();
+            backlogs.map(|backlog| SpoolReport { broker: broker.clone(), backlog }).collect();
     }
 
     /// Stores new spool reports, and reads those of the former members.
-    fn sync_spools(
-        &mut self,
-        store: &mut MembershipStore,
-        has_departed: bool,
-    ) -> Result<(), DbError> {
+    fn sync_spools(&mut self, store: &mut ClusterStore, has_departed: bool) -> Result<(), DbError> {
         self.spool_reporter.store(store, &self.state.spool_reports)?;
         self.state.departed = if has_departed { store.departed()? } else { Vec::new() };
         Ok(())
@@ -249,7 +245,7 @@ impl Heartbeat {
             (_, Some(options)) => {
                 let cluster = Arc::clone(&self.config.cluster);
                 let exiting = Arc::clone(&self.exiting);
-                let store = MembershipStore::open(&options, &self.config.rules, cluster, exiting)?;
+                let store = ClusterStore::open(&options, &self.config.rules, cluster, exiting)?;
                 self.spool_reporter.on_reconnect();
                 Ok(Connection { store, options })
             }
@@ -273,7 +269,7 @@ impl Heartbeat {
                 options.reconnect_cycle(),
                 Instant::now(),
             );
-            failed.extend(crashed_members(&snapshot));
+            failed.extend(crashed_brokers(&snapshot));
             if !failed.is_empty() {
                 tracing::info!(?failed, "evicting brokers that stopped sending heartbeats");
                 store.evict(&snapshot.view, &failed)?;
@@ -309,7 +305,7 @@ impl Heartbeat {
         if let Some(previous) = self.settlement.observe(&view.placement, adopted) {
             (self.config.on_settled)(previous);
             self.config.cluster.wake_subscribers();
-            tracing::info!(members = view.members.len(), "all members have adopted the placement");
+            tracing::info!(members = view.brokers.len(), "all members have adopted the placement");
         }
     }
 
@@ -321,8 +317,8 @@ impl Heartbeat {
             return None;
         }
         let current = self.state.view.as_ref()?;
-        let is_local = |member: &&Member| member.incarnation == self.config.cluster.incarnation;
-        let peers = Vec::from_iter(current.members.iter().filter(|member| !is_local(member)));
+        let is_local = |broker: &&BrokerInfo| broker.incarnation == self.config.cluster.incarnation;
+        let peers = Vec::from_iter(current.brokers.iter().filter(|broker| !is_local(broker)));
         let peer = peers[self.peers_asked.checked_rem(peers.len())?];
         let result = blocking::fetch_status(peer, current, PROBE_TIMEOUT);
         self.asked_peer_at = Instant::now();
@@ -331,7 +327,7 @@ impl Heartbeat {
         let status = result.ok()?;
         self.spool_reporter.receive(status.spool_reports);
         let mut view = status.view.filter(|view| view.version > current.version)?;
-        let number = view.members.iter().find(is_local).map(|member| member.number);
+        let number = view.brokers.iter().find(is_local).map(|broker| broker.number);
         view.placement.local = number.or(current.placement.local);
         view.secret = current.secret.clone();
         Some(view)
@@ -388,7 +384,7 @@ impl Heartbeat {
         let roles = Vec::from_iter(self.config.cluster.log_groups.all().map(role));
         tracing::info!(
             version = view.version,
-            members = view.members.len(),
+            members = view.brokers.len(),
             ?roles,
             "cluster view changed"
         );
@@ -422,20 +418,20 @@ impl Heartbeat {
 
 /// Returns the members that have lost their database connection and whose process is certainly
 /// gone. One that is merely slow keeps its ephemeral queues until the failure timeout.
-fn crashed_members(Snapshot { view, disconnected, .. }: &Snapshot) -> Vec<String> {
+fn crashed_brokers(Snapshot { view, disconnected, .. }: &Snapshot) -> Vec<String> {
     let deadline = Instant::now() + PROBE_TIMEOUT;
-    let is_replaced = |member: &Member| {
-        view.members
+    let is_replaced = |broker: &BrokerInfo| {
+        view.brokers
             .iter()
-            .any(|other| other.address == member.address && other.number > member.number)
+            .any(|other| other.address == broker.address && other.number > broker.number)
     };
-    let is_refused = |member: &Member| {
-        Instant::now() < deadline && handshake::refuses_connections(member, PROBE_TIMEOUT)
+    let is_refused = |broker: &BrokerInfo| {
+        Instant::now() < deadline && handshake::refuses_connections(broker, PROBE_TIMEOUT)
     };
     disconnected
         .iter()
-        .filter(|member| is_replaced(member) || is_refused(member))
-        .map(|member| member.incarnation.clone())
+        .filter(|broker| is_replaced(broker) || is_refused(broker))
+        .map(|broker| broker.incarnation.clone())
         .collect()
 }
 

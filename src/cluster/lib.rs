@@ -51,9 +51,9 @@ pub use inbound::Inbound;
 pub use leader_client::{LeaderClient, RequestKind};
 pub use messages::{LinkEvent, MessageLink};
 pub use outbound::RemoteDelivery;
-pub use owner_client::{MemberStatus, OwnerClient, OwnerError, OwnerHost, OwnerRequest, Target};
+pub use owner_client::{BrokerStatus, OwnerClient, OwnerError, OwnerHost, OwnerRequest, Target};
 pub use spool_reports::DepartedBroker;
-pub use view::{Cluster, Membership, Role};
+pub use view::{Cluster, JoinState, Role};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::Host;
 use super::frame::{self, Frame};
 use super::link::{CHUNK_BYTES, Link};
-use queen_types::{MemberNumber, MonoTime, TenantId};
+use queen_types::{BrokerNumber, MonoTime, TenantId};
 
 thread_local! {
     static LAST_ID: Cell<u32> = const { Cell::new(0) };
@@ -24,7 +24,7 @@ pub struct MessageLink {
     /// Unique on this core.
     pub id: u32,
     /// The broker to which this core has opened the link. `None` if it has accepted the link.
-    pub member: Option<MemberNumber>,
+    pub broker: Option<BrokerNumber>,
     link: Rc<Link>,
 }
 
@@ -40,10 +40,10 @@ pub enum LinkEvent {
 
 impl MessageLink {
     /// Reports a new link to `host`, and returns its id.
-    pub(super) fn open(link: &Rc<Link>, member: Option<MemberNumber>, host: &dyn Host) -> u32 {
+    pub(super) fn open(link: &Rc<Link>, broker: Option<BrokerNumber>, host: &dyn Host) -> u32 {
         let id = LAST_ID.get().wrapping_add(1);
         LAST_ID.set(id);
-        host.on_link_event(LinkEvent::Opened(MessageLink { id, member, link: Rc::clone(link) }));
+        host.on_link_event(LinkEvent::Opened(MessageLink { id, broker, link: Rc::clone(link) }));
         id
     }
 

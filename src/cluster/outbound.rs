@@ -13,7 +13,7 @@ use super::frame::{self, Frame, PeerRequest, PeerResponse};
 use super::handshake;
 use super::link::Link;
 use super::messages::{self, LinkEvent, MessageLink};
-use super::view::{Member, View};
+use super::view::{BrokerInfo, View};
 use super::{CONNECT_TIMEOUT, Host};
 use queen_runtime::{self as runtime, Notifier, Stream, WakeReceiver};
 use queen_types::{BufferBudgets, MonoTime, PeerSlot, RequestId, TenantId};
@@ -63,7 +63,7 @@ impl Drop for RemoteDelivery {
 }
 
 pub(super) struct Outbound {
-    pub(super) peer: Member,
+    pub(super) peer: BrokerInfo,
     link: Rc<Link>,
     /// Maps a request's id on the link to its local id and its tenant.
     in_flight: RefCell<HashMap<u64, (RequestId, Option<TenantId>)>>,
@@ -84,7 +84,7 @@ pub(super) struct Outbound {
 impl Outbound {
     /// Connects to `peer`. Name resolution blocks, so dialing runs on a temporary thread.
     pub(super) async fn connect(
-        peer: Member,
+        peer: BrokerInfo,
         view: Arc<View>,
         budgets: BufferBudgets,
     ) -> io::Result<Rc<Outbound>> {
@@ -101,7 +101,7 @@ impl Outbound {
         Outbound::new(peer, socket.into_stream()?, budgets)
     }
 
-    fn new(peer: Member, stream: Stream, budgets: BufferBudgets) -> io::Result<Rc<Outbound>> {
+    fn new(peer: BrokerInfo, stream: Stream, budgets: BufferBudgets) -> io::Result<Rc<Outbound>> {
         Ok(Rc::new(Outbound {
             link: Link::new(stream, budgets, PeerSlot::of(peer.number))?,
             peer,
@@ -286,7 +286,7 @@ mod tests {
         let (mut remote, _) = listener.accept().unwrap();
         remote.write_all(input).unwrap();
         remote.shutdown(Shutdown::Write).unwrap();
-        let peer = Member {
+        let peer = BrokerInfo {
             incarnation: String::new(),
             address: String::new(),
             version: String::new(),

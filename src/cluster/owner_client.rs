@@ -20,12 +20,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::outbound::{ForwardOutcome, Outbound, RemoteDelivery};
-use super::view::{Member, View};
+use super::view::{BrokerInfo, View};
 use super::{Cluster, Decoded, Host, LinkEvent, PeerRequest};
 use queen_http::EncodedResponse;
 use queen_runtime::{self as runtime, Notify};
 use queen_types::{
-    Charge, LogGroup, MemberNumber, MonoTime, PeerSlot, Placement, PlacementKey, RequestId,
+    BrokerNumber, Charge, LogGroup, MonoTime, PeerSlot, Placement, PlacementKey, RequestId,
     TenantLedger,
 };
 
@@ -45,7 +45,7 @@ const REFRESH_TIMEOUT_MS: u64 = 1_000;
 /// The callbacks through which [`OwnerClient`] uses the server. They may call back into it.
 pub trait OwnerHost: Host {
     /// Returns `None` if this broker owns the queue.
-    fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber>;
+    fn remote_owner(&self, key: PlacementKey) -> Option<BrokerNumber>;
     fn placement(&self) -> Arc<Placement>;
     /// Executes a request whose target is this broker. No other callback follows for it.
     fn execute_part(&self, id: u64, request: &PeerRequest, decoded: Decoded);
@@ -60,7 +60,7 @@ pub trait OwnerHost: Host {
 pub enum Target {
     /// The broker that owns this queue when the request is sent.
     Owner(PlacementKey),
-    Member(MemberNumber),
+    Broker(BrokerNumber),
     Local,
 }
 
@@ -94,7 +94,7 @@ pub struct OwnerRequest {
 
 /// A member as seen from this core.
 #[derive(Serialize, JsonSchema)]
-pub struct MemberStatus {
+pub struct BrokerStatus {
     pub id: String,
     pub address: String,
     pub version: String,
@@ -114,7 +114,7 @@ pub struct MemberStatus {
 pub struct OwnerClient {
     cluster: Arc<Cluster>,
     host: Rc<dyn OwnerHost>,
-    connections: RefCell<HashMap<MemberNumber, Connection>>,
+    connections: RefCell<HashMap<BrokerNumber, Connection>>,
     waiting: RefCell<Waiting>,
     has_waiting: Cell<bool>,
     in_flight: RefCell<HashMap<u64, InFlight>>,
@@ -142,7 +142,7 @@ struct InFlight {
 struct Waiting {
     requests: Vec<OwnerRequest>,
     /// The owners that each client connection waits for. `None` is this broker.
-    owners: HashMap<u32, HashSet<Option<MemberNumber>>>,
+    owners: HashMap<u32, HashSet<Option<BrokerNumber>>>,
     /// The placement at the last retry. If it has changed since, `owners` may be out of date.
     placement: Arc<Placement>,
     charges: Vec<Charge>,
@@ -192,7 +192,7 @@ impl OwnerClient {
     pub fn must_wait(
         &self,
         request_id: RequestId,
-        owner: Option<MemberNumber>,
+        owner: Option<BrokerNumber>,
         now: MonoTime,
     ) -> bool {
         let waiting = self.waiting.borrow();
@@ -207,21 +207,21 @@ impl OwnerClient {
     /// Accepts a request, to be completed through the [`OwnerHost`].
     pub fn submit(&self, request: OwnerRequest, now: MonoTime) {
         let OwnerRequest { id, request_id, deadline, is_safe_to_cancel, .. } = request;
-        let member = match request.target {
+        let broker = match request.target {
             Target::Owner(key) => self.host.remote_owner(key),
-            Target::Member(member) => Some(member),
+            Target::Broker(broker) => Some(broker),
             Target::Local => None,
         };
-        if self.must_wait(request_id, member, now) {
-            return self.wait(request, member, now);
+        if self.must_wait(request_id, broker, now) {
+            return self.wait(request, broker, now);
         }
         let tenant = self.host.tenant(&request.payload);
         let waited_ms = now.since(request.received_at).as_millis() as u32;
         let for_peer =
             |payload| PeerRequest { payload, waited_ms, connection: request_id.connection };
-        match member.map(|member| self.link_for(&request, member)) {
+        match broker.map(|broker| self.link_for(&request, broker)) {
             None => self.host.execute_part(id, &for_peer(request.payload), request.decoded),
-            Some(None) => self.wait(request, member, now),
+            Some(None) => self.wait(request, broker, now),
             Some(Some(link)) if link.is_congested(tenant, request.payload.len()) => {
                 self.host.on_error(id, OwnerError::Overloaded)
             }
@@ -279,49 +279,49 @@ impl OwnerClient {
     }
 
     /// The members in the order in which they joined.
-    pub fn members(&self) -> Vec<MemberStatus> {
+    pub fn brokers(&self) -> Vec<BrokerStatus> {
         let Some(view) = self.cluster.state().view.clone() else {
             return Vec::new();
         };
-        let status = |member: &Member| {
-            let is_local = member.incarnation == self.cluster.incarnation;
-            let is_stopping = !view.placement.owners.contains(&member.number);
-            MemberStatus {
-                id: member.incarnation.clone(),
-                address: member.address.clone(),
-                version: member.version.clone(),
+        let status = |broker: &BrokerInfo| {
+            let is_local = broker.incarnation == self.cluster.incarnation;
+            let is_stopping = !view.placement.owners.contains(&broker.number);
+            BrokerStatus {
+                id: broker.incarnation.clone(),
+                address: broker.address.clone(),
+                version: broker.version.clone(),
                 is_local,
                 is_stopping,
-                is_reachable: is_local || self.link(member.number).is_some(),
-                error: match self.connections.borrow().get(&member.number) {
+                is_reachable: is_local || self.link(broker.number).is_some(),
+                error: match self.connections.borrow().get(&broker.number) {
                     Some(Connection::Failed(error)) if !is_stopping => Some(format!(
                         "the broker at {} is unreachable: {error}; check the network and its \
                          QUEEN_ADVERTISE_ADDR",
-                        member.address
+                        broker.address
                     )),
                     _ => None,
                 },
                 leads: view
                     .leaders
                     .iter()
-                    .filter(|(_, leader)| *leader == member)
+                    .filter(|(_, leader)| *leader == broker)
                     .map(|(&log_group, _)| log_group)
                     .collect(),
             }
         };
-        view.members.iter().map(status).collect()
+        view.brokers.iter().map(status).collect()
     }
 
-    fn link(&self, member: MemberNumber) -> Option<Rc<Outbound>> {
-        match self.connections.borrow().get(&member)? {
+    fn link(&self, broker: BrokerNumber) -> Option<Rc<Outbound>> {
+        match self.connections.borrow().get(&broker)? {
             Connection::Open(link) if link.accepts_replies() => Some(Rc::clone(link)),
             _ => None,
         }
     }
 
     /// Returns the link to `member`, if the request may use it now.
-    fn link_for(&self, request: &OwnerRequest, member: MemberNumber) -> Option<Rc<Outbound>> {
-        let link = self.link(member)?;
+    fn link_for(&self, request: &OwnerRequest, broker: BrokerNumber) -> Option<Rc<Outbound>> {
+        let link = self.link(broker)?;
         let is_reply = matches!(request.target, Target::Owner(key) if key.is_reply_address());
         if !is_reply && !link.accepts_requests() {
             // The member is stopping, and the view does not show that yet.
@@ -331,7 +331,7 @@ impl OwnerClient {
         Some(link)
     }
 
-    fn wait(&self, request: OwnerRequest, owner: Option<MemberNumber>, now: MonoTime) {
+    fn wait(&self, request: OwnerRequest, owner: Option<BrokerNumber>, now: MonoTime) {
         let end = request.received_at.after_ms(WAIT_TIMEOUT_MS);
         if now >= end.min(request.deadline.unwrap_or(MonoTime::NEVER)) {
             return self.host.on_error(request.id, OwnerError::Unreachable);
@@ -381,19 +381,19 @@ impl OwnerClient {
             return;
         };
         let others =
-            view.members.iter().filter(|member| Some(member.number) != view.placement.local);
-        let peers: HashSet<_> = others.clone().map(|member| member.number).collect();
+            view.brokers.iter().filter(|broker| Some(broker.number) != view.placement.local);
+        let peers: HashSet<_> = others.clone().map(|broker| broker.number).collect();
         for (_, connection) in
-            self.connections.borrow_mut().extract_if(|member, _| !peers.contains(member))
+            self.connections.borrow_mut().extract_if(|broker, _| !peers.contains(broker))
         {
             if let Connection::Open(link) = connection {
                 link.retire();
             }
         }
-        for member in others {
-            if self.connections.borrow_mut().try_insert(member.number, Connection::Dialing).is_ok()
+        for broker in others {
+            if self.connections.borrow_mut().try_insert(broker.number, Connection::Dialing).is_ok()
             {
-                runtime::spawn(Rc::clone(self).stay_connected(member.clone(), Arc::clone(&view)));
+                runtime::spawn(Rc::clone(self).stay_connected(broker.clone(), Arc::clone(&view)));
                 self.start_ticking.notify();
             }
         }
@@ -401,11 +401,11 @@ impl OwnerClient {
     }
 
     /// Runs until the member has left.
-    async fn stay_connected(self: Rc<Self>, member: Member, view: Arc<View>) {
-        while self.connections.borrow().contains_key(&member.number) {
+    async fn stay_connected(self: Rc<Self>, broker: BrokerInfo, view: Arc<View>) {
+        while self.connections.borrow().contains_key(&broker.number) {
             let result =
-                Outbound::connect(member.clone(), Arc::clone(&view), self.host.budgets()).await;
-            match (self.connections.borrow_mut().get_mut(&member.number), &result) {
+                Outbound::connect(broker.clone(), Arc::clone(&view), self.host.budgets()).await;
+            match (self.connections.borrow_mut().get_mut(&broker.number), &result) {
                 (None, _) => return,
                 (Some(connection), Ok(link)) => *connection = Connection::Open(Rc::clone(link)),
                 (Some(connection), Err(error)) => {

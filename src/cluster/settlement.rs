@@ -1,13 +1,13 @@
 //! Detects when a placement of the ephemeral queues has *settled*: every member has adopted it.
 //! Until then, a queue that has moved may have two owners.
 
-use queen_types::{MemberNumber, Placement};
+use queen_types::{BrokerNumber, Placement};
 
 /// Identifies a placement among all those of a cluster, because owners are only removed between two
 /// joins. The view's version cannot: it stays the same when a member begins to stop.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct PlacementId {
-    pub(super) joins: MemberNumber,
+    pub(super) joins: BrokerNumber,
     pub(super) owners: i32,
 }
 
@@ -27,7 +27,7 @@ impl Settlement {
     pub(super) fn on_adopted(&mut self, placement: &Placement) {
         // If there are other members, they owned every queue before this broker joined.
         self.settled.get_or_insert_with(|| Placement {
-            local: placement.local.filter(|_| !placement.has_other_members()),
+            local: placement.local.filter(|_| !placement.has_other_brokers()),
             ..placement.clone()
         });
     }
@@ -50,8 +50,8 @@ mod tests {
     use super::*;
     use queen_types::{PlacementKey, TenantId};
 
-    fn placement(owners: &[MemberNumber], local: MemberNumber) -> Placement {
-        let last_joined = owners.iter().copied().fold(local, MemberNumber::max);
+    fn placement(owners: &[BrokerNumber], local: BrokerNumber) -> Placement {
+        let last_joined = owners.iter().copied().fold(local, BrokerNumber::max);
         Placement { owners: owners.to_vec(), local: Some(local), last_joined, incarnations: vec![] }
     }
 
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn new_member_keeps_no_queue_even_if_the_others_leave_without_adopting() {
+    fn new_broker_keeps_no_queue_even_if_the_others_leave_without_adopting() {
         let mut settlement = Settlement::default();
         let joined = placement(&[1, 2], 2);
         settlement.on_adopted(&joined);
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn placement_settles_once_when_the_stopping_member_has_adopted_it() {
+    fn placement_settles_once_when_the_stopping_broker_has_adopted_it() {
         let mut settlement = Settlement::default();
         let before = placement(&[1, 2], 2);
         let after = placement(&[2], 2);

@@ -10,15 +10,16 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::store::MembershipStore;
-use super::view::Member;
+use super::store::ClusterStore;
+use super::view::BrokerInfo;
 use queen_postgres::DbError;
 use queen_types::SpoolBacklog;
 
 /// A backlog, and the broker that has it on its disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SpoolReport {
-    pub(super) member: Member,
+    #[serde(rename = "member")]
+    pub(super) broker: BrokerInfo,
     pub(super) backlog: SpoolBacklog,
 }
 
@@ -45,7 +46,7 @@ impl SpoolReporter {
     pub(super) fn receive(&mut self, reports: Vec<SpoolReport>) {
         for report in reports {
             if !self.received.contains_key(&report.backlog.identity) {
-                let address = &report.member.address;
+                let address = &report.broker.address;
                 tracing::info!(address, "another broker has spooled messages");
             }
             self.received.insert(report.backlog.identity, report);
@@ -60,7 +61,7 @@ impl SpoolReporter {
     /// Stores the received reports, and this broker's if they have changed.
     pub(super) fn store(
         &mut self,
-        store: &mut MembershipStore,
+        store: &mut ClusterStore,
         own: &[SpoolReport],
     ) -> Result<(), DbError> {
         if !self.received.is_empty() || (!own.is_empty() && own != self.stored) {

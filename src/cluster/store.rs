@@ -18,7 +18,7 @@ use super::Cluster;
 use super::handshake::Secret;
 use super::settlement::PlacementId;
 use super::spool_reports::{DepartedBroker, SpoolReport};
-use super::view::{Member, View};
+use super::view::{BrokerInfo, View};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{ConnectOptions, DbError, ServerRules, Session};
 use queen_types::{LogGroup, Placement};
@@ -55,12 +55,12 @@ pub(super) struct Snapshot {
     /// The latest report of each log group's leader.
     pub(super) leaders: BTreeMap<LogGroup, Report>,
     /// The members whose last heartbeat came from a connection that no longer exists.
-    pub(super) disconnected: Vec<Member>,
+    pub(super) disconnected: Vec<BrokerInfo>,
     /// Whether a former member has left a spool report.
     pub(super) has_departed: bool,
 }
 
-pub(super) struct MembershipStore {
+pub(super) struct ClusterStore {
     session: Session<Statements>,
     cluster: Arc<Cluster>,
     /// Once set, operations that do not complete promptly are abandoned.
@@ -81,13 +81,13 @@ fn keep_waiting(cluster: &Cluster, exiting: &AtomicBool) -> bool {
     !exiting.load(Ordering::Relaxed)
 }
 
-impl MembershipStore {
+impl ClusterStore {
     pub(super) fn open(
         options: &ConnectOptions,
         rules: &ServerRules,
         cluster: Arc<Cluster>,
         exiting: Arc<AtomicBool>,
-    ) -> Result<MembershipStore, DbError> {
+    ) -> Result<ClusterStore, DbError> {
         let keep_waiting = &mut || keep_waiting(&cluster, &exiting);
         let session = Session::open(options, rules, keep_waiting)?;
         let session = session.prepare(keep_waiting, async |client| {
@@ -99,7 +99,7 @@ impl MembershipStore {
                 report_spools: client.prepare(include_str!("sql/report_spools.sql")).await?,
             })
         })?;
-        Ok(MembershipStore { session, cluster, exiting })
+        Ok(ClusterStore { session, cluster, exiting })
     }
 
     /// Returns `None` if this broker is not a member.
@@ -133,7 +133,7 @@ impl MembershipStore {
         let mut snapshot = Snapshot {
             view: View {
                 version: first.try_get("view_version")?,
-                members: Vec::new(),
+                brokers: Vec::new(),
                 leaders: BTreeMap::new(),
                 placement: Placement {
                     last_joined: first.try_get("joins")?,
@@ -148,7 +148,7 @@ impl MembershipStore {
             leaders: BTreeMap::new(),
         };
         for row in rows {
-            let member = Member {
+            let broker = BrokerInfo {
                 incarnation: row.try_get("incarnation")?,
                 address: row.try_get("address")?,
                 version: row.try_get("version")?,
@@ -156,18 +156,18 @@ impl MembershipStore {
             };
             let is_stopping: bool = row.try_get("is_stopping")?;
             if !is_stopping {
-                snapshot.view.placement.owners.push(member.number);
+                snapshot.view.placement.owners.push(broker.number);
             }
-            if let Ok(incarnation) = u64::from_str_radix(&member.incarnation, 16) {
-                snapshot.view.placement.incarnations.push((member.number, incarnation));
+            if let Ok(incarnation) = u64::from_str_radix(&broker.incarnation, 16) {
+                snapshot.view.placement.incarnations.push((broker.number, incarnation));
             }
             if row.try_get("is_disconnected")? {
-                snapshot.disconnected.push(member.clone());
+                snapshot.disconnected.push(broker.clone());
             }
-            if member.incarnation == self.cluster.incarnation {
-                snapshot.view.placement.local = Some(member.number);
+            if broker.incarnation == self.cluster.incarnation {
+                snapshot.view.placement.local = Some(broker.number);
             } else {
-                snapshot.counters.push((member.incarnation.clone(), row.try_get("heartbeats")?));
+                snapshot.counters.push((broker.incarnation.clone(), row.try_get("heartbeats")?));
                 let adopted =
                     Option::zip(row.try_get("adopted_joins")?, row.try_get("adopted_owners")?);
                 snapshot.adopted.push(adopted.map(|(joins, owners)| PlacementId { joins, owners }));
@@ -179,10 +179,10 @@ impl MembershipStore {
                     error: row.try_get("error")?,
                 };
                 let log_group = log_group as LogGroup;
-                snapshot.view.leaders.insert(log_group, member.clone());
+                snapshot.view.leaders.insert(log_group, broker.clone());
                 snapshot.leaders.insert(log_group, status);
             }
-            snapshot.view.members.push(member);
+            snapshot.view.brokers.push(broker);
         }
         Ok(snapshot)
     }
@@ -207,15 +207,15 @@ impl MembershipStore {
 
     pub(super) fn report_spools(&mut self, reports: &[&SpoolReport]) -> Result<(), DbError> {
         let me = self.cluster.incarnation.clone();
-        let members = || reports.iter().map(|report| &report.member);
+        let brokers = || reports.iter().map(|report| &report.broker);
         let backlogs = || reports.iter().map(|report| report.backlog);
         self.query(
             |all| &all.report_spools,
             &[
                 &me,
                 &Vec::from_iter(backlogs().map(|backlog| Uuid::from_u128(backlog.identity))),
-                &Vec::from_iter(members().map(|member| &member.incarnation)),
-                &Vec::from_iter(members().map(|member| &member.address)),
+                &Vec::from_iter(brokers().map(|broker| &broker.incarnation)),
+                &Vec::from_iter(brokers().map(|broker| &broker.address)),
                 &Vec::from_iter(backlogs().map(|backlog| backlog.end_position as i64)),
                 &Vec::from_iter(backlogs().map(|backlog| backlog.messages as i64)),
             ],

@@ -16,17 +16,17 @@ use super::handshake::{Handshake, Secret};
 use super::spool_reports::{DepartedBroker, SpoolReport};
 use queen_http::Head;
 use queen_runtime::{self as runtime, Notifier, WakeReceiver};
-use queen_types::{LogGroup, LogGroups, MemberNumber, MonoTime, Placement, Pulse};
+use queen_types::{BrokerNumber, LogGroup, LogGroups, MonoTime, Placement, Pulse};
 
 /// A broker that has joined the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Member {
+pub(super) struct BrokerInfo {
     /// Identifies one run of a broker process.
     pub(super) incarnation: String,
     /// Advertised `host:port`, after `https://` if the broker requires TLS.
     pub(super) address: String,
     pub(super) version: String,
-    pub(super) number: MemberNumber,
+    pub(super) number: BrokerNumber,
 }
 
 /// The members and the leaders at one point in time.
@@ -34,8 +34,9 @@ pub(super) struct Member {
 pub(super) struct View {
     /// Incremented by every join, departure and election.
     pub(super) version: i64,
-    pub(super) members: Vec<Member>,
-    pub(super) leaders: BTreeMap<LogGroup, Member>,
+    #[serde(rename = "members")]
+    pub(super) brokers: Vec<BrokerInfo>,
+    pub(super) leaders: BTreeMap<LogGroup, BrokerInfo>,
     /// Determines the broker that owns each ephemeral queue.
     pub(super) placement: Placement,
     #[serde(skip)]
@@ -61,7 +62,7 @@ pub enum Role {
 
 /// Whether this broker is a member, according to the latest view that it knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Membership {
+pub enum JoinState {
     /// It has not reached the database yet, and serves all queues by itself.
     Pending,
     Joined,
@@ -96,12 +97,12 @@ impl State {
         self.roles.get(log_group).copied().unwrap_or_default()
     }
 
-    pub(super) fn member(&self, incarnation: &str) -> Option<&Member> {
-        self.view.as_ref()?.members.iter().find(|member| member.incarnation == incarnation)
+    pub(super) fn broker(&self, incarnation: &str) -> Option<&BrokerInfo> {
+        self.view.as_ref()?.brokers.iter().find(|broker| broker.incarnation == incarnation)
     }
 
     /// The leader, if it is another broker, and the view for connecting to it.
-    pub(super) fn remote_leader(&self, log_group: LogGroup) -> Option<(&Member, &Arc<View>)> {
+    pub(super) fn remote_leader(&self, log_group: LogGroup) -> Option<(&BrokerInfo, &Arc<View>)> {
         let view = self.view.as_ref().filter(|_| self.role(log_group) == Role::Follower)?;
         Some((view.leaders.get(&log_group)?, view))
     }
@@ -139,13 +140,13 @@ impl Cluster {
         self.state().role(log_group)
     }
 
-    pub fn membership(&self) -> Membership {
+    pub fn join_state(&self) -> JoinState {
         let state = self.state();
-        match (&state.view, state.member(&self.incarnation)) {
-            (Some(_), None) => Membership::Evicted,
-            _ if state.has_lapsed || self.is_heartbeat_stalled() => Membership::Lapsed,
-            (None, _) => Membership::Pending,
-            (Some(_), Some(_)) => Membership::Joined,
+        match (&state.view, state.broker(&self.incarnation)) {
+            (Some(_), None) => JoinState::Evicted,
+            _ if state.has_lapsed || self.is_heartbeat_stalled() => JoinState::Lapsed,
+            (None, _) => JoinState::Pending,
+            (Some(_), Some(_)) => JoinState::Joined,
         }
     }
 
@@ -170,7 +171,7 @@ impl Cluster {
     /// The reason for `/health`, if no other broker can connect to this one.
     pub fn unreachable_reason(&self) -> Option<String> {
         let state = self.state();
-        let local = state.member(&self.incarnation).filter(|_| state.is_unreachable)?;
+        let local = state.broker(&self.incarnation).filter(|_| state.is_unreachable)?;
         Some(format!(
             "no other broker can connect to this one at {}, so the requests that they must forward \
              to it fail; check the network and QUEEN_ADVERTISE_ADDR",
@@ -179,11 +180,11 @@ impl Cluster {
     }
 
     /// The id of a member, or its number if it has left.
-    pub fn member_id(&self, number: MemberNumber) -> String {
+    pub fn broker_id(&self, number: BrokerNumber) -> String {
         let state = self.state();
-        let mut members = state.view.iter().flat_map(|view| &view.members);
-        let member = members.find(|member| member.number == number);
-        member.map_or_else(|| number.to_string(), |member| member.incarnation.clone())
+        let mut brokers = state.view.iter().flat_map(|view| &view.brokers);
+        let broker = brokers.find(|broker| broker.number == number);
+        broker.map_or_else(|| number.to_string(), |broker| broker.incarnation.clone())
     }
 
     /// The former members whose spools have not been replayed, as of the latest heartbeat.

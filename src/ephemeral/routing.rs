@@ -27,6 +27,7 @@ pub fn route(tenant: TenantId, command: &Command<'_>, shards: u16) -> ShardTarge
         }
         Command::Ack(ack) => return route_acks(tenant, ack, shards),
         Command::Configure(configure) => (configure.queue.as_str(), DEFAULT_PARTITION),
+        Command::Publish(publish) => (publish.queue.as_str(), DEFAULT_PARTITION),
         Command::Members(list) => (list.queue.as_str(), DEFAULT_PARTITION),
         Command::Reset(queue)
         | Command::Delete(queue)
@@ -44,7 +45,7 @@ pub fn route(tenant: TenantId, command: &Command<'_>, shards: u16) -> ShardTarge
 pub fn whole_queue<'a>(command: &'a Command<'_>) -> Option<&'a str> {
     match command {
         Command::Push(_) | Command::Pop(_) | Command::Ack(_) => None,
-        Command::Reply(_) | Command::Members(_) => None,
+        Command::Publish(_) | Command::Reply(_) | Command::Members(_) => None,
         _ => command.queue(),
     }
 }
@@ -101,8 +102,6 @@ mod tests {
             partition: PartitionName::DEFAULT,
             payloads: Vec::new(),
             ttls_ms: Vec::new(),
-            is_publish: false,
-            publisher: None,
         });
         let pop = Command::Pop(Pop {
             queue: queue(),
@@ -111,7 +110,6 @@ mod tests {
             batch: 1,
             wait_ms: None,
             since: None,
-            subscriber: None,
             auto_ack: false,
         });
         let route = |command| route(TenantId::DEFAULT, command, 64);

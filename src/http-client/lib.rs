@@ -1,8 +1,6 @@
 //! The blocking HTTP client of the command line and of key set downloads.
 
 mod proxy;
-#[path = "../../clients/rust/src/proxy_rules.rs"]
-mod proxy_rules;
 mod transport;
 
 use std::time::Duration;

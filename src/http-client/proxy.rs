@@ -6,7 +6,7 @@ use std::fmt;
 use ureq::http::Uri;
 use ureq::{Proxy, ProxyProtocol};
 
-use crate::proxy_rules::{self, DEFAULT_PORT};
+use queen_dial::proxy_rules::{self, DEFAULT_PORT};
 
 #[derive(Debug)]
 pub(super) struct SelectedProxy {

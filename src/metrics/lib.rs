@@ -1,7 +1,7 @@
 //! Building blocks for monitoring: counters, histograms, time series, the Prometheus format and
 //! logs.
 //!
-//! Each thread writes only its own counters. `queen_server::system::monitoring` sums and reports
+//! Each thread writes only its own counters. `queen_server::monitoring` sums and reports
 //! them.
 
 mod calls;

@@ -6,19 +6,19 @@ use std::task::Poll;
 
 use bytes::BytesMut;
 
-use super::{Connections, Service};
+use super::{Connections, HttpService};
 use queen_http::{ResponseStyle, end_streamed_response};
 use queen_types::RequestId;
 
 /// The rest of a response whose head has been queued. It must be finished, unless its connection
 /// has closed.
-pub struct ChunkedResponse<'a, S: Service> {
+pub struct ChunkedResponse<'a, S: HttpService> {
     connections: &'a Connections<S>,
     request_id: RequestId,
     pub style: ResponseStyle,
 }
 
-impl<S: Service> Connections<S> {
+impl<S: HttpService> Connections<S> {
     /// Waits for the earlier responses of a pending request's connection, and then queues the head
     /// that `write_head` appends. Returns `None` if the request is no longer pending.
     pub async fn start_chunked(
@@ -54,7 +54,7 @@ impl<S: Service> Connections<S> {
     }
 }
 
-impl<S: Service> ChunkedResponse<'_, S> {
+impl<S: HttpService> ChunkedResponse<'_, S> {
     /// Sends the output of `queen_http::write_chunk`, and waits until the kernel has accepted it.
     /// Returns `None` if the connection has closed.
     pub async fn send(&self, chunk: BytesMut) -> Option<()> {

@@ -1,6 +1,6 @@
 //! Per-core HTTP server: accepts connections, reads requests and writes responses in request order.
 //!
-//! Requests are handled by a [`Service`]; this crate knows nothing about queues or other cores.
+//! Requests are handled by an [`HttpService`]; this crate knows nothing about queues or other cores.
 //! `listener` accepts sockets, `registry` tracks the connections of a core, and `connection` is the
 //! task that serves one socket using `input`, `body` and `outbox`. `deadline` implements timeouts.
 //! [`websocket`] serves a connection that has been upgraded.
@@ -26,7 +26,7 @@ pub use chunked_response::ChunkedResponse;
 pub use connection::parse_again;
 pub use port_holder::PortHolder;
 pub use registry::Connections;
-pub use service::{Body, CallOutcome, Decoded, Deferral, Delivery, Request, Service};
+pub use service::{Body, Decoded, Deferral, Delivery, Disposition, HttpService, Request};
 
 /// Configurable connection limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
-use super::Service;
+use super::HttpService;
 use super::port_holder::{self, PortHolder};
 use super::registry::Connections;
 use super::staged_close::close_in_stages;
@@ -154,7 +154,7 @@ impl Drop for Permit {
 ///
 /// # Errors
 /// The socket cannot be registered with the runtime.
-pub fn listen<S: Service>(
+pub fn listen<S: HttpService>(
     socket: TcpListener,
     connections: &Connections<S>,
     count: &ConnectionCount,
@@ -172,13 +172,13 @@ pub fn listen<S: Service>(
     Ok(())
 }
 
-struct Acceptor<S: Service> {
+struct Acceptor<S: HttpService> {
     connections: Connections<S>,
     count: ConnectionCount,
     tls: Option<Arc<ServerTls>>,
 }
 
-impl<S: Service> Acceptor<S> {
+impl<S: HttpService> Acceptor<S> {
     async fn accept_until_stop(&self, listener: &Listener) {
         let mut failing = false;
         while self.connections.core.is_listening.get() {

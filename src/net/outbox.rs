@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 
-use super::{CallOutcome, Delivery};
+use super::{Delivery, Disposition};
 use queen_http::ResponseStyle;
 use queen_types::limits;
 use queen_types::{BufferBudget, Charge, RequestTag, TenantId};
@@ -279,17 +279,17 @@ impl<D: Delivery, S> Outbox<D, S> {
     }
 
     /// Returns the buffer lent by [`Self::begin_call`] and records the outcome.
-    pub(super) fn end_call(&mut self, buffer: ResponseBuffer, outcome: CallOutcome<D, S>) {
+    pub(super) fn end_call(&mut self, buffer: ResponseBuffer, outcome: Disposition<D, S>) {
         match outcome {
-            CallOutcome::Responded(delivery) => self.complete(buffer, delivery, None),
-            CallOutcome::Streaming(stream_state) => {
+            Disposition::Responded(delivery) => self.complete(buffer, delivery, None),
+            Disposition::Streaming(stream_state) => {
                 if !buffer.style.keeps_alive_after_stream() {
                     self.sealed = true;
                 }
                 self.complete(buffer, None, stream_state);
             }
-            CallOutcome::Parked => self.defer(buffer, true),
-            CallOutcome::Pending => self.defer(buffer, false),
+            Disposition::Parked => self.defer(buffer, true),
+            Disposition::Pending => self.defer(buffer, false),
         }
     }
 
@@ -554,7 +554,7 @@ mod tests {
     fn respond_now(outbox: &mut TestOutbox, bytes: &[u8], delivery: char) {
         let mut buffer = outbox.begin_call(STYLE);
         buffer.bytes.extend_from_slice(bytes);
-        outbox.end_call(buffer, CallOutcome::Responded(Some(delivery)));
+        outbox.end_call(buffer, Disposition::Responded(Some(delivery)));
     }
 
     #[test]
@@ -583,14 +583,14 @@ mod tests {
     }
 
     fn park(outbox: &mut TestOutbox) -> u64 {
-        defer(outbox, CallOutcome::Parked)
+        defer(outbox, Disposition::Parked)
     }
 
     fn leave_pending(outbox: &mut TestOutbox) -> u64 {
-        defer(outbox, CallOutcome::Pending)
+        defer(outbox, Disposition::Pending)
     }
 
-    fn defer(outbox: &mut TestOutbox, outcome: CallOutcome<char, ()>) -> u64 {
+    fn defer(outbox: &mut TestOutbox, outcome: Disposition<char, ()>) -> u64 {
         let buffer = outbox.begin_call(STYLE);
         let request = buffer.request;
         outbox.end_call(buffer, outcome);
@@ -715,17 +715,17 @@ mod tests {
         let mut outbox = TestOutbox::new(BufferBudget::default());
         let buffer = outbox.begin_call(STYLE);
         assert!(respond_later(&mut outbox, 0, b"0", 'a'));
-        outbox.end_call(buffer, CallOutcome::Pending);
+        outbox.end_call(buffer, Disposition::Pending);
         assert_eq!(written(&mut outbox), b"0");
         let earlier = leave_pending(&mut outbox);
         let buffer = outbox.begin_call(STYLE);
         assert!(respond_later(&mut outbox, buffer.request, b"2", 'c'));
         assert!(respond_later(&mut outbox, earlier, b"1", 'b'));
-        outbox.end_call(buffer, CallOutcome::Pending);
+        outbox.end_call(buffer, Disposition::Pending);
         assert_eq!(written(&mut outbox), b"12");
         let buffer = outbox.begin_call(STYLE);
         outbox.drop_request(buffer.request);
-        outbox.end_call(buffer, CallOutcome::Pending);
+        outbox.end_call(buffer, Disposition::Pending);
         assert!(outbox.is_aborted());
         assert!(outbox.tear_down().pending.is_empty());
     }

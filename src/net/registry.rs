@@ -19,7 +19,7 @@ use super::handle::{ConnectionHandle, WaitReason};
 use super::input::BufferPool;
 use super::listener::Permit;
 use super::websocket::WebSocket;
-use super::{ConnectionBudget, Service, Settings};
+use super::{ConnectionBudget, HttpService, Settings};
 use queen_http::{FieldSlots, ResponseStyle};
 use queen_runtime::{self as runtime, HangupWatcher, Notify, Stream, TurnQueue};
 use queen_types::limits;
@@ -35,15 +35,15 @@ const DRAIN_LAST_RESPONSE_MS: u64 = 1_500;
 const CANCELLED_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) type HandleOf<S> =
-    ConnectionHandle<<S as Service>::Delivery, <S as Service>::StreamState>;
+    ConnectionHandle<<S as HttpService>::Delivery, <S as HttpService>::StreamState>;
 
 /// The connections of one core and their service. Clones share the same registry.
-pub struct Connections<S: Service> {
+pub struct Connections<S: HttpService> {
     pub(super) core: Rc<Shared<S>>,
 }
 
 /// State shared by all connection tasks of a core.
-pub(super) struct Shared<S: Service> {
+pub(super) struct Shared<S: HttpService> {
     core_id: u16,
     service: OnceCell<S>,
     pub(super) settings: Settings,
@@ -75,13 +75,13 @@ pub(super) struct Shared<S: Service> {
     drained: Notify,
 }
 
-impl<S: Service> Clone for Connections<S> {
+impl<S: HttpService> Clone for Connections<S> {
     fn clone(&self) -> Connections<S> {
         Connections { core: Rc::clone(&self.core) }
     }
 }
 
-impl<S: Service> Connections<S> {
+impl<S: HttpService> Connections<S> {
     /// Creates the registry for core `core_id`, calling `build` to construct its service.
     ///
     /// The service may keep a clone of the registry to send deferred responses. That forms an `Rc`
@@ -197,7 +197,7 @@ impl<S: Service> Connections<S> {
         true
     }
 
-    /// Stores a tag with a pending request, for [`Service::on_deferred_response`].
+    /// Stores a tag with a pending request, for [`HttpService::on_deferred_response`].
     pub fn set_tag(&self, request_id: RequestId, tag: RequestTag) {
         if let Some(handle) = self.handle_for(request_id)
             && let Some(slot) = handle.outbox.borrow_mut().tag(request_id.request)
@@ -206,10 +206,10 @@ impl<S: Service> Connections<S> {
         }
     }
 
-    /// Ends a pending request without a response, following [`Service::on_half_close`].
+    /// Ends a pending request without a response, following [`HttpService::on_half_close`].
     ///
     /// The connection closes once all earlier responses are written. Later responses are requeued
-    /// and later pending requests cancelled; [`Service::cancel`] is not called for this one. Does
+    /// and later pending requests cancelled; [`HttpService::cancel`] is not called for this one. Does
     /// nothing if the request is no longer pending.
     pub fn drop_request(&self, request_id: RequestId) {
         self.core.release_body(request_id);
@@ -324,7 +324,7 @@ impl<S: Service> Connections<S> {
     }
 }
 
-impl<S: Service> Shared<S> {
+impl<S: HttpService> Shared<S> {
     pub(super) fn service(&self) -> &S {
         self.service.get().expect("set when the registry is built")
     }
@@ -483,7 +483,7 @@ impl<S: Service> Shared<S> {
 }
 
 /// Expires connection deadlines, and exits when none are left.
-async fn run_timer<S: Service>(core: Rc<Shared<S>>) {
+async fn run_timer<S: HttpService>(core: Rc<Shared<S>>) {
     loop {
         core.expire_due(runtime::now());
         let next = core.deadlines.next();

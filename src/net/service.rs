@@ -1,4 +1,4 @@
-//! The [`Service`] trait, through which a connection passes its requests to the application.
+//! The [`HttpService`] trait, through which a connection passes its requests to the application.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -21,7 +21,7 @@ pub trait Delivery {
 
 /// Handles the requests of one core. Implemented by the broker and by the benchmarks' null
 /// responder.
-pub trait Service: 'static {
+pub trait HttpService: 'static {
     type Delivery: Delivery;
     /// Progress of a response that is produced chunk by chunk.
     type StreamState;
@@ -54,7 +54,7 @@ pub trait Service: 'static {
         request: &Request<'_>,
         request_id: RequestId,
         out: &mut BytesMut,
-    ) -> CallOutcome<Self::Delivery, Self::StreamState>;
+    ) -> Disposition<Self::Delivery, Self::StreamState>;
 
     /// Called after `Connections::respond` has encoded a response, with the metrics tag from
     /// `Connections::set_tag`.
@@ -66,7 +66,7 @@ pub trait Service: 'static {
     /// Cancels a parked or pending request because its connection has closed.
     fn cancel(&self, request_id: RequestId);
 
-    /// Called once for each [`CallOutcome::Pending`] request when the client half-closes.
+    /// Called once for each [`Disposition::Pending`] request when the client half-closes.
     ///
     /// The service must finish the request without long-polling: with `Connections::respond` if
     /// it can be served now, otherwise with `Connections::drop_request`. Either may be called
@@ -102,15 +102,15 @@ pub trait Service: 'static {
     fn write_error(&self, err: &http::ParseError, style: http::ResponseStyle, out: &mut BytesMut);
 }
 
-/// Result of [`Service::defer`]. Once polled, it is run to completion.
+/// Result of [`HttpService::defer`]. Once polled, it is run to completion.
 pub type Deferral = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Result of [`Service::decode`], in a type of the service's choice.
+/// Result of [`HttpService::decode`], in a type of the service's choice.
 pub type Decoded = Option<Box<dyn Any>>;
 
-/// Result of [`Service::call`].
+/// Result of [`HttpService::call`].
 #[derive(Debug)]
-pub enum CallOutcome<Delivery, StreamState> {
+pub enum Disposition<Delivery, StreamState> {
     /// The response is in the buffer. The delivery is tracked until the kernel accepts the last
     /// byte.
     Responded(Option<Delivery>),
@@ -122,7 +122,7 @@ pub enum CallOutcome<Delivery, StreamState> {
     Parked,
     /// Another thread is serving the request, to be completed by `Connections::respond`. Nothing
     /// was written. A client that half-closes still receives the response, unless the connection
-    /// also has a parked request; see [`Service::on_half_close`].
+    /// also has a parked request; see [`HttpService::on_half_close`].
     Pending,
 }
 
@@ -132,7 +132,7 @@ pub struct Request<'a> {
     pub head: &'a http::Head<'a>,
     pub body: Body<'a>,
     pub style: http::ResponseStyle,
-    /// The result of [`Service::decode`], if it was called. The service takes it out of the cell.
+    /// The result of [`HttpService::decode`], if it was called. The service takes it out of the cell.
     pub decoded: RefCell<Decoded>,
 }
 

@@ -9,24 +9,29 @@
 //! | `lifecycle` | Startup, the threads, shutdown |
 //! | `request` | The path of a request and its response through a shard core |
 //! | `routing` | The route table |
-//! | `system` | Routes about the broker itself |
+//! | `system`, `dashboard` | Grants, probes and the list of brokers; the files of the dashboard |
+//! | `monitoring` | Health, metrics and activity, with their samplers |
+//! | `session` | The protocol state of a WebSocket session, without I/O |
 //! | `core` | Runs commands on the local shard or sends them to other threads, without I/O |
 //!
-//! [`startup::serve`] runs a broker. [`core`] is public for the simulations and benchmarks.
+//! [`startup::serve`] runs a broker. [`core`] and [`session`] are public for the simulations and benchmarks.
 
 pub mod core;
+mod dashboard;
 mod lifecycle;
+mod monitoring;
 mod notifiers;
 mod pinning;
 mod request;
 mod routing;
+pub mod session;
 mod status;
 mod system;
 #[doc(hidden)]
 pub mod testing;
 
 pub use core::engine_handle::EngineHandle;
-pub use core::{Completion, Outcome, Response, ShardCore};
+pub use core::{Completion, Response, ShardCore, Submission};
 pub use lifecycle::{fatal, startup};
 pub use pinning::usable_cpus;
 pub use status::Status;

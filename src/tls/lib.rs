@@ -1,10 +1,5 @@
 //! TLS settings of the broker's listeners and of its outgoing connections.
 
-// Shared as source. The library must build alone, and depending on it would make every user of this
-// crate depend on Tokio, and rebuild whenever the library changes.
-#[path = "../../clients/rust/src/trust.rs"]
-mod trust;
-
 use std::fmt::Display;
 use std::io;
 use std::net::IpAddr;
@@ -21,6 +16,7 @@ use rustls::{
     ServerConnection,
 };
 
+use queen_dial::trust;
 pub use trust::{CertificatePolicy, TrustedCertificates, client_builder, provider, verifier};
 
 /// Whether the certificate has X.509 version 1, which `openssl x509 -req` wrote by default before

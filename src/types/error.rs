@@ -59,9 +59,6 @@ pub enum RequestError {
     Unavailable { text: &'static str },
     #[error("the queue is moving to another broker and nothing has changed; retry the request")]
     OwnerMoved,
-    /// The name of an ephemeral consumer group is in use by a subscriber, or is needed by one.
-    #[error("{text}")]
-    GroupConflict { text: &'static str },
     #[error(
         "no worker is serving queue {queue:?}, so the call was not executed; check the \
          name, or set waitForResponder"

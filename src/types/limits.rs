@@ -155,6 +155,9 @@ pub const DRAIN_PARTIAL_MS: u64 = 2_000;
 
 /// Frames per WebSocket message.
 pub const SESSION_FRAMES_MAX: usize = 1_000;
+/// Larger bodies are decoded on an offload thread.
+pub const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
+
 /// Workers and subscribers per session.
 pub const SESSION_MEMBERS_MAX: usize = 16_384;
 /// Broadcast workers per queue. A broadcast is sent to all of them in one step.
@@ -237,8 +240,8 @@ pub const REPLY_CHANNEL_SLOTS: usize = 1_024;
 /// quota covers waiting pushes.
 pub const BLOCKED_PUSHES_MAX: usize = 1_024;
 
-/// Replaces `BLOCKED_PUSHES_MAX` for publishes, and while the pushes wait only because the shard has
-/// reached its limit of work per event. It is higher because one session message can hold many pushes.
+/// Replaces `BLOCKED_PUSHES_MAX` while the pushes wait only because the shard has reached its limit
+/// of work per event.
 pub const POSTPONED_PUSHES_MAX: usize = 16 * 1_024;
 
 /// Blocked pushes that a shard retries before it yields to requests.

@@ -9,7 +9,7 @@ use super::{ReplyAddress, TenantId};
 
 /// Identifies a broker in the cluster. Numbers are assigned in order of joining, from 1. A broker
 /// that is evicted rejoins with a new number.
-pub type MemberNumber = i64;
+pub type BrokerNumber = i64;
 
 /// Determines the broker of a queue or a reply address.
 #[derive(Clone, Copy, Debug)]
@@ -31,8 +31,8 @@ impl PlacementKey {
         self.address.is_some()
     }
 
-    fn score(self, member: MemberNumber) -> u64 {
-        mix(self.hash ^ mix(member as u64))
+    fn score(self, broker: BrokerNumber) -> u64 {
+        mix(self.hash ^ mix(broker as u64))
     }
 }
 
@@ -48,47 +48,47 @@ fn mix(value: u64) -> u64 {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     /// The members that are not stopping.
-    pub owners: Vec<MemberNumber>,
+    pub owners: Vec<BrokerNumber>,
     /// This broker, once it has joined.
-    pub local: Option<MemberNumber>,
+    pub local: Option<BrokerNumber>,
     /// The latest member to join. It may have left again.
-    pub last_joined: MemberNumber,
+    pub last_joined: BrokerNumber,
     /// All members, including those that are stopping, and the incarnations of their processes.
     #[serde(default)]
-    pub incarnations: Vec<(MemberNumber, u64)>,
+    pub incarnations: Vec<(BrokerNumber, u64)>,
 }
 
 impl Placement {
     /// The owners other than this broker.
-    pub fn peers(&self) -> impl Iterator<Item = MemberNumber> {
-        self.owners.iter().copied().filter(|&member| Some(member) != self.local)
+    pub fn peers(&self) -> impl Iterator<Item = BrokerNumber> {
+        self.owners.iter().copied().filter(|&broker| Some(broker) != self.local)
     }
 
     /// Whether there is another member. One that is stopping still has its reply addresses.
-    pub fn has_other_members(&self) -> bool {
-        let mut members = self.incarnations.iter();
-        self.peers().next().is_some() || members.any(|(member, _)| Some(*member) != self.local)
+    pub fn has_other_brokers(&self) -> bool {
+        let mut brokers = self.incarnations.iter();
+        self.peers().next().is_some() || brokers.any(|(broker, _)| Some(*broker) != self.local)
     }
 
     /// Returns the member that owns the queue, or `None` if that is this broker.
-    pub fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber> {
+    pub fn remote_owner(&self, key: PlacementKey) -> Option<BrokerNumber> {
         let owner = match key.address {
-            None => self.owners.iter().copied().max_by_key(|&member| key.score(member)),
-            Some(address) => self.member_with(address),
+            None => self.owners.iter().copied().max_by_key(|&broker| key.score(broker)),
+            Some(address) => self.broker_with(address),
         };
         owner.filter(|_| owner != self.local)
     }
 
     /// Returns the member that has issued a reply address, unless it has left.
-    fn member_with(&self, address: ReplyAddress) -> Option<MemberNumber> {
-        let mut members = self.incarnations.iter();
-        let known = members.find(|(_, incarnation)| *incarnation == address.incarnation);
+    fn broker_with(&self, address: ReplyAddress) -> Option<BrokerNumber> {
+        let mut brokers = self.incarnations.iter();
+        let known = brokers.find(|(_, incarnation)| *incarnation == address.incarnation);
         // A broker that had no number yet may have taken the next one since.
-        let is_unnumbered = address.member == 0 && address != ReplyAddress::default();
+        let is_unnumbered = address.broker == 0 && address != ReplyAddress::default();
         let number =
-            if is_unnumbered { self.last_joined.saturating_add(1) } else { address.member };
+            if is_unnumbered { self.last_joined.saturating_add(1) } else { address.broker };
         let is_newer_than_view = self.local.is_some() && number > self.last_joined;
-        known.map(|(member, _)| *member).or(is_newer_than_view.then_some(number))
+        known.map(|(broker, _)| *broker).or(is_newer_than_view.then_some(number))
     }
 
     pub fn owns(&self, key: PlacementKey) -> bool {
@@ -111,7 +111,7 @@ impl Placement {
 mod tests {
     use super::*;
 
-    fn view(owners: &[MemberNumber], local: MemberNumber, last_joined: MemberNumber) -> Placement {
+    fn view(owners: &[BrokerNumber], local: BrokerNumber, last_joined: BrokerNumber) -> Placement {
         Placement {
             owners: owners.to_vec(),
             local: Some(local),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn join_moves_one_share_to_the_new_member() {
+    fn join_moves_one_share_to_the_new_broker() {
         let before = view(&[1, 2, 3, 4], 1, 4);
         let after = view(&[1, 2, 3, 4, 5], 1, 5);
         let moved = Vec::from_iter(
@@ -151,7 +151,7 @@ mod tests {
     fn reply_address_ends_only_when_its_broker_has_left() {
         // Member 2 is stopping, and member 3 has left.
         let placement = Placement { incarnations: vec![(1, 0xa), (2, 0xb)], ..view(&[1], 1, 3) };
-        assert!(placement.has_other_members());
+        assert!(placement.has_other_brokers());
         for (fields, owner) in [
             ("a.0.0.1", None),
             ("b.2.0.1", Some(2)),
@@ -167,8 +167,8 @@ mod tests {
     }
 
     #[test]
-    fn largest_member_number_does_not_overflow() {
-        let placement = view(&[1], 1, MemberNumber::MAX);
+    fn largest_broker_number_does_not_overflow() {
+        let placement = view(&[1], 1, BrokerNumber::MAX);
         assert!(keys().all(|key| placement.keeps(&placement, key)));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::MemberNumber;
+use super::BrokerNumber;
 
 /// A name that takes the place of a queue in a push, and leads to the one client that it was issued
 /// to. Its text is `_reply.<incarnation>.<member>.<shard>.<secret>`.
@@ -12,7 +12,7 @@ pub struct ReplyAddress {
     pub incarnation: u64,
     /// The broker's number when it issued the address, or 0 if it had not joined. It tells other
     /// brokers whether an unknown incarnation has left, or is newer than their view.
-    pub member: MemberNumber,
+    pub broker: BrokerNumber,
     pub shard: u16,
     pub secret: u128,
 }
@@ -33,7 +33,7 @@ impl ReplyAddress {
         let mut fields = fields.splitn(4, ['.']);
         Some(ReplyAddress {
             incarnation: u64::from_str_radix(fields.next()?, 16).ok()?,
-            member: fields.next()?.parse().ok()?,
+            broker: fields.next()?.parse().ok()?,
             shard: fields.next()?.parse().ok()?,
             secret: u128::from_str_radix(fields.next()?, 16).ok()?,
         })
@@ -42,8 +42,8 @@ impl ReplyAddress {
 
 impl fmt::Display for ReplyAddress {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ReplyAddress { incarnation, member, shard, secret } = self;
-        write!(formatter, "{}{incarnation:x}.{member}.{shard}.{secret:032x}", Self::PREFIX)
+        let ReplyAddress { incarnation, broker, shard, secret } = self;
+        write!(formatter, "{}{incarnation:x}.{broker}.{shard}.{secret:032x}", Self::PREFIX)
     }
 }
 
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn only_the_prefix_makes_an_address() {
-        let address = ReplyAddress { incarnation: 0xab, member: 12, shard: 3, secret: u128::MAX };
+        let address = ReplyAddress { incarnation: 0xab, broker: 12, shard: 3, secret: u128::MAX };
         assert_eq!(ReplyAddress::of(&address.to_string()), Some(address));
         assert_eq!(ReplyAddress::of("_reply.mine"), Some(ReplyAddress::default()));
         assert_eq!(ReplyAddress::of("_replies"), None);

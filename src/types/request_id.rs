@@ -1,6 +1,6 @@
 //! Identifies a request, so that a reply from any thread can be routed back to its connection.
 
-use super::MemberNumber;
+use super::BrokerNumber;
 
 /// Identifies another broker in the buffer budgets. Brokers whose member numbers differ by a
 /// multiple of [`Self::COUNT`] have the same slot.
@@ -10,8 +10,8 @@ pub struct PeerSlot(u8);
 impl PeerSlot {
     pub const COUNT: u64 = 64;
 
-    pub const fn of(member: MemberNumber) -> PeerSlot {
-        PeerSlot((member as u64 % Self::COUNT) as u8)
+    pub const fn of(broker: BrokerNumber) -> PeerSlot {
+        PeerSlot((broker as u64 % Self::COUNT) as u8)
     }
 
     pub const fn index(self) -> usize {
@@ -30,8 +30,6 @@ impl PeerSlot {
 pub enum Origin {
     /// A client's connection.
     Connection,
-    /// The push that a queue's home shard runs for the publish of a session.
-    Publish,
     /// Another broker, which forwarded it over a peer link.
     Peer,
     /// One broker's part of a request that may involve several brokers, with the part's number.
@@ -62,22 +60,15 @@ impl RequestId {
 
     const PEER_LINK: u32 = u32::MAX;
     const PART: u32 = u32::MAX - 1;
-    const PUBLISH: u32 = u32::MAX - 2;
 
     #[inline]
     pub const fn origin(self) -> Origin {
         match self.connection {
             Self::PEER_LINK => Origin::Peer,
             Self::PART => Origin::Part(self.request),
-            Self::PUBLISH => Origin::Publish,
             _ if self.core == Self::NONE.core => Origin::Internal,
             _ => Origin::Connection,
         }
-    }
-
-    /// See [`Origin::Publish`].
-    pub const fn publish(core: u16, request: u64) -> RequestId {
-        RequestId { core, connection: Self::PUBLISH, request, generation: 0 }
     }
 
     /// See [`Origin::Part`].

@@ -8,9 +8,10 @@ use postgres::NoTls;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::catalog::fixtures::{broker_on, dedicated_database, wait_until_connected};
+use crate::catalog::fixtures::{broker_on, wait_until_connected};
 use crate::support::data_dir::{is_alive, signal, suspend_idle_backend};
-use crate::support::poll::{eventually, step};
+use crate::support::poll::{eventually, eventually_within, step};
+use crate::support::{Database, Server};
 
 /// Whether the server replies to an `SSLRequest` message.
 fn is_responsive(port: u16) -> bool {
@@ -24,14 +25,10 @@ fn is_responsive(port: u16) -> bool {
 
 #[test]
 fn server_fixture_injects_failures_and_cleans_up() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let server = database.server();
     database.execute("CREATE TABLE kept (number int); INSERT INTO kept VALUES (1)");
-    for shut_down in [
-        crate::support::Server::stop,
-        crate::support::Server::stop_immediately,
-        crate::support::Server::kill,
-    ] {
+    for shut_down in [Server::stop, Server::stop_immediately, Server::kill] {
         shut_down(server);
         assert!(!server.is_running());
         server.restart();
@@ -58,10 +55,27 @@ fn server_fixture_injects_failures_and_cleans_up() {
     assert!(!root.exists());
 }
 
+#[test]
+#[should_panic(expected = "other tests use this server")]
+fn shared_server_is_not_available_for_faults() {
+    Database::create().server();
+}
+
+#[test]
+fn database_on_the_shared_server_is_dropped() {
+    let (dropped, kept) = (Database::create(), Database::create());
+    let query = format!("SELECT FROM pg_database WHERE datname = '{}'", dropped.name());
+    let exists = || kept.client().execute(&query, &[]).unwrap() == 1;
+    let _session = dropped.client();
+    assert!(exists());
+    drop(dropped);
+    eventually_within(Duration::from_secs(120), "the database is dropped", || !exists());
+}
+
 /// Test brokers must not share a spool.
 #[test]
 fn broker_data_dirs_are_isolated_and_removed() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let brokers = [broker_on(&database).start(), broker_on(&database).start()];
     brokers.iter().for_each(wait_until_connected);
     database.server().stop_immediately();
@@ -85,7 +99,7 @@ fn broker_data_dirs_are_isolated_and_removed() {
 
 #[test]
 fn idle_backend_is_suspended_without_locks() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let (mut client, mut observer) = (database.client(), database.client());
     let pid: i32 = client.query_one("SELECT pg_backend_pid()", &[]).unwrap().get(0);
     // Ends with the server. `execute` uses the extended protocol, as the engine does.

@@ -22,6 +22,7 @@ mod postgres;
 mod random_api;
 mod regressions;
 mod request_route;
+mod reserved_key;
 mod scopes;
 mod server;
 mod sessions;

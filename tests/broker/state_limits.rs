@@ -88,7 +88,7 @@ fn timer_quota_counts_only_timers_that_stay() {
 
 #[test]
 fn reads_report_an_outage_with_their_own_codes() {
-    let fixture = start(&[]);
+    let fixture = start_on(Server::start().database(), &[]);
     let tenant = Tenant::on(&fixture.broker);
     fixture.database.server().stop();
     for (method, path, body, error) in [

@@ -171,7 +171,7 @@ fn state_filters_combine() {
 
 #[test]
 fn state_reads_fetch_only_the_selected_keys() {
-    let fixture = start(&[]);
+    let fixture = start_on(Server::start().database(), &[]);
     let mut client = fixture.database.client();
     let fill = "INSERT INTO queen.stream_state SELECT 1, 1, 0, NULL, n::text::bytea, '1' FROM generate_series(1, 20000) AS n";
     let begin = include_str!("../../src/durable/query/sql/begin.sql");

@@ -5,7 +5,7 @@
 
 pub(crate) use std::net::SocketAddr;
 pub(crate) use std::sync::atomic::{AtomicUsize, Ordering};
-pub(crate) use std::sync::{Arc, Mutex, PoisonError, Weak};
+pub(crate) use std::sync::{Arc, Mutex, Weak};
 pub(crate) use std::thread;
 pub(crate) use std::time::Duration;
 
@@ -14,11 +14,13 @@ pub(crate) use jiff::Timestamp;
 pub(crate) use serde_json::{Value, json};
 pub(crate) use uuid::Uuid;
 
+use crate::catalog::fixtures::shared;
 pub(crate) use crate::durable::fixture::{
     Fixture, WAIT_TIMEOUT, durable_broker, wait_until_connected,
 };
 pub(crate) use crate::support::{
-    Broker, Client, Database, Response, Server, encode, eventually_within, poll,
+    Broker, BrokerBuilder, Client, Cluster, Database, Response, Server, encode, eventually_within,
+    poll,
 };
 
 pub(crate) const HOUR_MS: i64 = 3_600_000;
@@ -28,37 +30,30 @@ pub(crate) const MIB: usize = 1 << 20;
 /// Stands for a missing object key in [`assert_fields`] and [`with`].
 pub(crate) const OMITTED: &str = "<omitted>";
 
-/// Starts a broker with tenancy on a new database.
+fn with_tenancy(builder: BrokerBuilder, settings: &[(&str, &str)]) -> BrokerBuilder {
+    let builder =
+        builder.set("QUEEN_TENANCY_HEADER", "on").set("QUEEN_EPHEMERAL_REQUIRE_GRANT", "off");
+    settings.iter().fold(builder, |builder, (name, value)| builder.set(name, value))
+}
+
+/// Starts a broker with tenancy on a new database of the shared server.
 pub(crate) fn start(settings: &[(&str, &str)]) -> Fixture {
-    let database = Server::start().database();
-    let broker = start_broker(&database, settings);
-    Fixture { broker, database }
+    start_on(Database::create(), settings)
+}
+
+pub(crate) fn start_on(database: Database, settings: &[(&str, &str)]) -> Fixture {
+    Fixture { broker: start_broker(&database, settings), database }
 }
 
 pub(crate) fn start_broker(database: &Database, settings: &[(&str, &str)]) -> Broker {
-    let mut builder = durable_broker(database)
-        .set("QUEEN_TENANCY_HEADER", "on")
-        .set("QUEEN_EPHEMERAL_REQUIRE_GRANT", "off");
-    for (name, value) in settings {
-        builder = builder.set(name, value);
-    }
-    let broker = builder.start();
+    let broker = with_tenancy(durable_broker(database), settings).start();
     wait_until_connected(&broker);
     broker
 }
 
-/// Starts a second broker, and waits until both agree on the owners of ephemeral queues. A queue
-/// that moves loses its messages.
-pub(crate) fn start_follower(leader: &Fixture, settings: &[(&str, &str)]) -> Broker {
-    let follower = start_broker(&leader.database, settings);
-    follower.wait_for_members(2);
-    leader.broker.wait_for_members(2);
-    follower
-}
-
-pub(crate) struct Cluster {
-    pub(crate) follower: Broker,
-    pub(crate) leader: Fixture,
+/// Starts a leader and a follower with tenancy.
+pub(crate) fn start_cluster(database: Database, settings: &[(&str, &str)]) -> Cluster<2> {
+    Cluster::start_on(database, |_, builder| with_tenancy(builder, settings).start())
 }
 
 /// A client for one tenant. Successive requests rotate over the brokers.
@@ -68,22 +63,17 @@ pub(crate) struct Tenant {
     pub(crate) brokers: Vec<SocketAddr>,
     pub(crate) requests: AtomicUsize,
     /// Keeps the shared brokers running.
-    pub(crate) _cluster: Option<Arc<Cluster>>,
+    pub(crate) _cluster: Option<Arc<Cluster<2>>>,
 }
 
 impl Tenant {
     /// A new tenant that alternates between the shared follower and leader.
     pub(crate) fn new() -> Tenant {
-        static SHARED: Mutex<Weak<Cluster>> = Mutex::new(Weak::new());
-        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
-        let cluster = shared.upgrade().unwrap_or_else(|| {
-            let leader = start(&[]);
-            let follower = start_follower(&leader, &[]);
-            Arc::new(Cluster { follower, leader })
-        });
-        *shared = Arc::downgrade(&cluster);
-        let mut tenant = Tenant::on(&cluster.follower);
-        tenant.brokers.push(cluster.leader.broker.address());
+        static SHARED: Mutex<Weak<Cluster<2>>> = Mutex::new(Weak::new());
+        let cluster = shared(&SHARED, || Arc::new(start_cluster(Database::create(), &[])));
+        let [leader, follower] = &cluster.brokers;
+        let mut tenant = Tenant::on(follower);
+        tenant.brokers.push(leader.address());
         Tenant { _cluster: Some(cluster), ..tenant }
     }
 

@@ -194,7 +194,7 @@ fn backlog_fires_in_due_order() {
 
 #[test]
 fn timers_fire_after_a_failed_scan() {
-    let Fixture { broker, database } = &start(&[]);
+    let Fixture { broker, database } = &start_on(Server::start().database(), &[]);
     let tenant = Tenant::on(broker);
     tenant.batch("timers", json!([schedule("later", HOUR_MS)]));
     database.execute("ALTER TABLE queen.timer RENAME TO hidden");

@@ -99,16 +99,12 @@ async def transaction_is_atomic(queen):
     source, target = name("input"), name("output")
     await queen.queue(source).push([{"data": {"n": 1}}])
     [message] = await queen.queue(source).batch(1).wait(True).pop()
-    await (
-        queen.transaction().ack(message).queue(target).push([{"data": {"n": 2}}]).commit()
-    )
+    await queen.transaction().ack(message).queue(target).push([{"data": {"n": 2}}]).commit()
     [result] = await queen.queue(target).batch(1).wait(True).pop()
     assert result["data"] == {"n": 2}, result
     # Acking the same message again must abort the whole transaction.
     try:
-        await (
-            queen.transaction().ack(message).queue(target).push([{"data": {"n": 3}}]).commit()
-        )
+        await queen.transaction().ack(message).queue(target).push([{"data": {"n": 3}}]).commit()
     except Exception as err:
         assert "invalid or expired lease" in str(err), err
     else:
@@ -120,9 +116,7 @@ async def transaction_is_atomic(queen):
 async def buffered_pushes_arrive(queen):
     queue = name("buffered")
     for n in range(250):
-        await queen.queue(queue).buffer({"message_count": 100, "time_millis": 1000}).push(
-            [{"data": {"n": n}}]
-        )
+        await queen.queue(queue).buffer({"message_count": 100, "time_millis": 1000}).push([{"data": {"n": n}}])
     await queen.flush_all_buffers()
     received = await drain(queen, queue, count=250)
     assert [m["data"]["n"] for m in received] == list(range(250))

@@ -94,6 +94,26 @@ async def outage_causes_no_dead_letters(queen, each):
     assert await jobs.dead_letters() == []
 
 
+async def jobs_do_not_share_retries(queen):
+    failed = set()
+
+    async def work(number):
+        if number % 10 == 9 and number not in failed:
+            failed.add(number)
+            raise RuntimeError("the first run fails")
+
+    jobs = Jobs(queen, 150, partitions=1)
+    await jobs.run(work, each=True)
+    assert await jobs.dead_letters() == [] and jobs.executions == 165, jobs.executions
+
+
+async def slow_jobs_after_fast_ones_run_once(queen):
+    # The batch that the fast jobs have earned takes longer than its lease.
+    jobs = Jobs(queen, 150, partitions=1)
+    await jobs.run(lambda n: asyncio.sleep(0.15 * (n >= 100)), workers=2, each=True, lease_time=5)
+    assert jobs.executions == 150, jobs.executions
+
+
 async def main(url):
     async with Queen(url) as queen:
         await asyncio.wait_for(workers_share_the_jobs(queen), 60)
@@ -101,6 +121,8 @@ async def main(url):
             *(slow_jobs_run_once_and_in_order(queen, *it) for it in [(1, False), (15, True)]),
             *(one_bad_job_is_one_dead_letter(queen, partitions) for partitions in (1, 100)),
             *(outage_causes_no_dead_letters(queen, each) for each in (False, True)),
+            jobs_do_not_share_retries(queen),
+            slow_jobs_after_fast_ones_run_once(queen),
         ]
         await asyncio.wait_for(asyncio.gather(*cases), 90)
     print("ok")

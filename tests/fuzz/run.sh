@@ -15,7 +15,7 @@ require_programs c++:g++
 seconds=${1:-600}
 targets=("${@:2}")
 [ ${#targets[@]} -gt 0 ] || targets=(http api session peer formats)
-work=$PWD/target/fuzz
+work=$target_dir/fuzz
 mkdir -p "$work"
 
 # Only the workspace's crates are instrumented, so the dependencies of the test build are reused.
@@ -34,7 +34,7 @@ grep -rhoE --include='*.rs' '"[A-Za-z][A-Za-z_-]{1,30}"' src | sort -u >"$work/d
 declare -A pids
 for target in "${targets[@]}"; do
   mkdir -p "$work/$target"
-  FUZZ_TARGET=$target FUZZ_CORPUS=$work/$target "${CARGO_TARGET_DIR:-target}/debug/examples/fuzzer" \
+  FUZZ_TARGET=$target FUZZ_CORPUS=$work/$target "$target_dir/debug/examples/fuzzer" \
     -max_total_time="$seconds" -timeout=60 -dict="$work/dictionary" -print_final_stats=1 \
     -artifact_prefix="$work/$target-" "$work/$target" 2>"$work/$target.log" &
   pids[$target]=$!

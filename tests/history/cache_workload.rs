@@ -1,4 +1,4 @@
-//! Writers that publish invalidations, and caches that subscribe to them through a session or HTTP.
+//! Writers that publish invalidations, and caches that subscribe to them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::support::poll::sleep;
 use crate::support::session::calls::{Frame, GAP};
 use crate::support::session::{self, End, VERSION, raw_frame};
 use crate::support::{Broker, Client, eventually_within};
-use crate::workload::{ABANDON_PERCENT, Operation, Outcome, Session, Workload, text};
+use crate::workload::{Operation, Outcome, Session, Workload, text};
 
 /// The name of a topic says how it loses messages. A `steady` one does so only in a fault, so that
 /// no other gap conceals a missing one.
@@ -28,18 +28,17 @@ pub(crate) const TOPICS: [&str; 9] = [
     "reset-0",
     "reset-1",
 ];
-pub(crate) const TRANSPORTS: [&str; 2] = ["session", "http"];
+pub(crate) const CACHES: [&str; 2] = ["first", "second"];
 
 pub(crate) const OPERATIONS: [Operation; 2] = [write, reset];
 
 const BATCH: usize = 4;
-/// Some stalls outlast a lease of 1 s, after which the group of an HTTP subscriber expires.
 const STALL_MS_MAX: u64 = 1_300;
 
 pub(crate) fn declare_topics(broker: &Broker) {
     for topic in TOPICS {
         let options = match topic.split_once('-').unwrap().0 {
-            "overflow" => json!({"maxLength": 8, "leaseSeconds": 1}),
+            "overflow" => json!({"maxLength": 8}),
             "expiry" => json!({"ttlMs": 200}),
             _ => continue,
         };
@@ -50,7 +49,7 @@ pub(crate) fn declare_topics(broker: &Broker) {
     }
 }
 
-/// The client of each broker writes to a partition of its own, one publish at a time.
+/// The client of each broker writes to its own partition of the keys, one publish at a time.
 fn write(session: &mut Session<'_>) {
     let partition = session.broker;
     for _ in 0..3 {
@@ -62,7 +61,7 @@ fn write(session: &mut Session<'_>) {
             publishes.len() - 1
         };
         let body = json!({
-            "queue": topic, "partition": partition.to_string(), "publish": true,
+            "queue": topic, "publish": true,
             "messages": [{"payload": [partition, number]}],
         });
         let publish = match session.request(session.broker, "ephemeral/push", Some(body)) {
@@ -87,16 +86,13 @@ fn reset(session: &mut Session<'_>) {
 pub(crate) struct Cache<'a> {
     pub(crate) workload: &'a Workload,
     pub(crate) topic: &'static str,
-    pub(crate) transport: &'static str,
+    pub(crate) name: &'static str,
     pub(crate) rng: Rng,
     pub(crate) stopped: &'a AtomicBool,
 }
 
 impl Cache<'_> {
     pub(crate) fn run(mut self) {
-        if self.transport == "http" {
-            return self.poll();
-        }
         while self.is_running() {
             self.follow_session();
             sleep(Duration::from_millis(20));
@@ -112,7 +108,7 @@ impl Cache<'_> {
     }
 
     fn record(&self, kind: EventKind) {
-        self.workload.history().topic(self.topic).record(self.transport, kind);
+        self.workload.history().topic(self.topic).record(self.name, kind);
     }
 
     /// Records a batch, and sometimes stalls so that the cache falls behind.
@@ -123,44 +119,6 @@ impl Cache<'_> {
         }
         if !self.is_steady() && !payloads.is_empty() && self.rng.u8(..25) == 0 {
             sleep(Duration::from_millis(self.rng.u64(..STALL_MS_MAX)));
-        }
-    }
-
-    fn poll(&mut self) {
-        let mut client = Session::new(self.workload, self.rng.usize(..BROKERS), self.rng.fork());
-        if !self.is_steady() {
-            client.abandon_percent = ABANDON_PERCENT;
-        }
-        // The others change their broker for each pop, as behind a load balancer.
-        let is_sticky = self.topic.ends_with('0');
-        let mut name = 0;
-        let mut position = String::new();
-        while self.is_running() {
-            let mut path = format!("ephemeral/pop?queue={}&batch={BATCH}", self.topic);
-            if position.is_empty() {
-                // An earlier attempt may still be executed, and would replace a group of this name.
-                name += 1;
-            } else {
-                path += &format!("&position={position}&wait=true&timeout=200");
-            }
-            path += &format!("&subscriber=http-{name}");
-            let (_, outcome) = client.request(client.broker, &path, None);
-            if !is_sticky || !matches!(outcome, Outcome::Success(_)) {
-                client.broker = self.rng.usize(..BROKERS);
-            }
-            let Outcome::Success(body) = outcome else {
-                client.think();
-                continue;
-            };
-            if position.is_empty() {
-                self.record(EventKind::Subscribed);
-            }
-            if body["gap"].as_bool().unwrap() {
-                self.record(EventKind::Gap);
-            }
-            text(&body["position"]).clone_into(&mut position);
-            let messages = body["messages"].as_array().unwrap().iter();
-            self.receive(&Vec::from_iter(messages.map(|message| message["payload"].clone())));
         }
     }
 

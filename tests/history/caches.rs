@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 
-use crate::cache_workload::{self, Cache, TOPIC_KINDS, TOPICS, TRANSPORTS};
+use crate::cache_workload::{self, CACHES, Cache, TOPIC_KINDS, TOPICS};
 use crate::checker::caches::CacheHistory;
 use crate::checker::{self, Rule};
-use crate::cluster::{BROKERS, Cluster, RECOVERY_TIMEOUT};
+use crate::cluster::{BROKERS, RECOVERY_TIMEOUT, ReplicatedCluster};
 use crate::faults::sleep_up_to;
 use crate::support::eventually_within;
 use crate::support::poll::sleep;
@@ -39,8 +39,7 @@ fn every_loss_is_reported_by_a_gap() {
     let _exclusive = crate::ONE_CLUSTER.lock();
     let mut rng = crate::seeded_rng();
     let duration = Duration::from_secs(crate::setting("QUEEN_HISTORY_SECONDS").unwrap_or(0));
-    let mut cluster = Cluster::start();
-    cluster.wait_for_members();
+    let mut cluster = ReplicatedCluster::start();
     cache_workload::declare_topics(&cluster.nodes[0].broker);
     let workload = &Workload::new(&cluster);
     let mut injector = Injector { cluster: &mut cluster, workload, rng: rng.fork() };
@@ -73,8 +72,8 @@ fn run_clients_during(workload: &Workload, mut rng: Rng, body: impl FnOnce()) {
     let stopped = &AtomicBool::new(false);
     thread::scope(|scope| {
         for topic in TOPICS {
-            for transport in TRANSPORTS {
-                let cache = Cache { workload, topic, transport, rng: rng.fork(), stopped };
+            for name in CACHES {
+                let cache = Cache { workload, topic, name, rng: rng.fork(), stopped };
                 scope.spawn(|| cache.run());
             }
         }
@@ -103,30 +102,26 @@ fn wait_until_valid(workload: &Workload) -> CacheHistory {
     }
 }
 
-/// Checks that each kind of cache has lost messages in each way, and that the checker rejects the
+/// Checks that the caches have lost messages in each way, and that the checker rejects the
 /// same history without the broker's gaps.
 fn check_gaps_were_needed(history: &CacheHistory) -> Result<(), String> {
     for kind in TOPIC_KINDS {
-        for transport in TRANSPORTS {
-            let counts = history.select(kind, transport).counts();
-            if counts.messages == 0 || counts.losses == 0 || counts.gaps == 0 {
-                return Err(format!("{transport} caches of {kind} topics have only {counts:?}"));
-            }
+        let counts = history.select(kind).counts();
+        if counts.messages == 0 || counts.losses == 0 || counts.gaps == 0 {
+            return Err(format!("the caches of {kind} topics have only {counts:?}"));
         }
     }
-    for transport in TRANSPORTS {
-        let violations = history.select("", transport).without_gaps().check();
-        for rule in [Rule::GapsMarkLosses, Rule::GapsFollowLosses, Rule::FreshCaches] {
-            if violations.iter().all(|violation| violation.rule != rule) {
-                return Err(format!("{transport} caches satisfy {rule:?} without gaps"));
-            }
+    let violations = history.clone().without_gaps().check();
+    for rule in [Rule::GapsMarkLosses, Rule::GapsFollowLosses, Rule::FreshCaches] {
+        if violations.iter().all(|violation| violation.rule != rule) {
+            return Err(format!("the caches satisfy {rule:?} without gaps"));
         }
     }
     Ok(())
 }
 
 struct Injector<'a> {
-    cluster: &'a mut Cluster,
+    cluster: &'a mut ReplicatedCluster,
     workload: &'a Workload,
     rng: Rng,
 }

@@ -14,7 +14,7 @@ pub(crate) const BROKERS: usize = 3;
 /// The test fails if the cluster needs longer than this to recover from a fault.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) struct Cluster {
+pub(crate) struct ReplicatedCluster {
     pub(crate) nodes: [Node; BROKERS],
     pub(crate) primary: Database,
     pub(crate) standby: Database,
@@ -26,13 +26,14 @@ pub(crate) struct Node {
     pub(crate) from_peers: Arc<Link>,
 }
 
-impl Cluster {
-    pub(crate) fn start() -> Cluster {
+impl ReplicatedCluster {
+    pub(crate) fn start() -> ReplicatedCluster {
         let primary = Server::start().database();
         let standby = primary.start_standby();
         let nodes = std::array::from_fn(|_| Node::start(&primary));
-        let cluster = Cluster { nodes, primary, standby };
+        let cluster = ReplicatedCluster { nodes, primary, standby };
         cluster.wait_until_drained();
+        cluster.wait_for_members();
         cluster
     }
 
@@ -90,9 +91,7 @@ impl Node {
         let broker = BrokerBuilder::any()
             .set("QUEEN_DURABLE", "on")
             .set("DATABASE_URL", database.proxy_url(to_database.port))
-            .set("QUEEN_ADVERTISE_ADDR", format!("127.0.0.1:{}", from_peers.port))
-            .start();
-        from_peers.set_target(broker.address().port());
+            .start_behind(&from_peers);
         Node { broker, to_database, from_peers }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use rustix::process::Signal;
 
-use crate::cluster::{BROKERS, Cluster, RECOVERY_TIMEOUT};
+use crate::cluster::{BROKERS, RECOVERY_TIMEOUT, ReplicatedCluster};
 use crate::state_workload::MAX_TIMER_DELAY_MS;
 use crate::support::data_dir::{DataDir, copy, signal};
 use crate::support::eventually_within;
@@ -61,7 +61,7 @@ pub(crate) fn schedule(mut rng: Rng) -> impl Iterator<Item = Fault> {
 }
 
 pub(crate) struct Injector<'a> {
-    pub(crate) cluster: &'a mut Cluster,
+    pub(crate) cluster: &'a mut ReplicatedCluster,
     pub(crate) workload: &'a Workload,
     pub(crate) rng: Rng,
 }
@@ -228,7 +228,7 @@ impl Injector<'_> {
     /// Fails over while the primary has unreplicated commits. In half of the cases the old primary
     /// keeps running, so that for a while the brokers disagree about which server to use.
     fn promote_standby(&mut self) {
-        let Cluster { nodes, primary, standby } = &mut *self.cluster;
+        let ReplicatedCluster { nodes, primary, standby } = &mut *self.cluster;
         if self.rng.bool() {
             standby.server().stop_immediately();
             sleep_up_to(&mut self.rng, 3_000);

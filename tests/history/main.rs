@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use crate::cluster::Cluster;
+use crate::cluster::ReplicatedCluster;
 use crate::faults::Injector;
 use crate::workload::Workload;
 
@@ -57,7 +57,7 @@ fn guarantees_hold_under_random_faults() {
     let mut rng = seeded_rng();
     let seed = rng.get_seed();
 
-    let mut cluster = Cluster::start();
+    let mut cluster = ReplicatedCluster::start();
     if setting("QUEEN_HISTORY_UNFENCED") == Some(1) {
         cluster.primary.execute(
             "CREATE OR REPLACE FUNCTION queen.check_term(expected bigint) RETURNS void

@@ -12,7 +12,7 @@ use fastrand::Rng;
 use serde_json::{Value, json};
 
 use crate::call_workload::{self, Services};
-use crate::cluster::{BROKERS, Cluster, RECOVERY_TIMEOUT};
+use crate::cluster::{BROKERS, RECOVERY_TIMEOUT, ReplicatedCluster};
 use crate::operations::{Ack, Call, Delivery, History, LEASE, Message, Push, PushOutcome};
 use crate::support::poll::sleep;
 use crate::support::{Client, eventually_within};
@@ -71,7 +71,7 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    pub(crate) fn new(cluster: &Cluster) -> Workload {
+    pub(crate) fn new(cluster: &ReplicatedCluster) -> Workload {
         let brokers = cluster.nodes.each_ref().map(|node| &node.broker);
         for queue in
             QUEUES.into_iter().chain(state_workload::QUEUES).chain([transfer_workload::QUEUE])
@@ -395,7 +395,7 @@ impl<'a> Session<'a> {
             200 | 201 => Outcome::Success(response.json()),
             204 => Outcome::Success(Value::Null),
             503 if response.json()["reason"] == "not_executed" => Outcome::Rejected,
-            503 if response.json()["code"] == "outcome_unknown" => Outcome::Unknown,
+            429 | 503 if response.json()["code"] == "outcome_unknown" => Outcome::Unknown,
             503 if response.json()["code"] == "ephemeral_forward_failed" => Outcome::Unknown,
             502 if response.json()["code"] == "worker_lost" => Outcome::Unknown,
             504 => Outcome::Unknown,

@@ -205,8 +205,6 @@ fn push(queue: &'static str, partition: &'static str) -> Command<'static> {
         partition: PartitionName::new(partition).expect("a name"),
         payloads: vec![bytes::Bytes::from_static(b"1")],
         ttls_ms: Vec::new(),
-        is_publish: false,
-        publisher: None,
     })
 }
 

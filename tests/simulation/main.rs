@@ -6,6 +6,7 @@
 //! - [`messaging`] runs calls on several brokers, with moves and failing links (400 seeds).
 //! - [`catalog`] interleaves persisted declarations with other commands.
 //!
+//! With `QUEEN_TEST_QUICK`, a tenth of the seeds run.
 //! `QUEEN_SIM_SEEDS=100000` sets the number of single-shard seeds, and `QUEEN_SIM_SEED=7` replays
 //! one with tracing. `QUEEN_SIM_MESH_SEEDS` and `QUEEN_SIM_MESH_SEED` do the same for the mesh,
 //! and `QUEEN_SIM_MESSAGING_SEEDS` and `QUEEN_SIM_MESSAGING_SEED` for calls.
@@ -33,4 +34,9 @@ const FAILURES_MAX: u64 = 20;
 fn env_number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(text.parse().expect("a number of seeds, or a seed"))
+}
+
+/// The number of seeds to run, unless a variable sets it.
+fn default_seeds(full: u64) -> u64 {
+    if std::env::var_os("QUEEN_TEST_QUICK").is_some() { full.div_ceil(10) } else { full }
 }

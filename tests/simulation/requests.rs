@@ -5,7 +5,7 @@ use bytes::BytesMut;
 use queen_ephemeral::api::Response;
 use queen_ephemeral::types::{Command, Popped, Reply};
 use queen_http::ResponseStyle;
-use queen_server::{Outcome, ShardCore};
+use queen_server::{ShardCore, Submission};
 use queen_types::{MonoTime, RequestId, TenantId};
 
 const STYLE: ResponseStyle =
@@ -23,7 +23,7 @@ pub(crate) fn submit(
     request_id: RequestId,
     tenant: TenantId,
     command: Command<'_>,
-) -> Outcome<Reply> {
+) -> Submission<Reply> {
     core.command(now, request_id, tenant, command).map(check_encoding)
 }
 

@@ -17,9 +17,12 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use super::client::Client;
 use super::cores::CorePool;
 use super::data_dir::copy;
+use super::link::Link;
 use super::poll::{eventually, eventually_within, step};
 use super::queue::{Queue, metrics_sample, unique};
+use super::server::Database;
 use super::setup::Setup;
+use super::token::bearer;
 
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -85,6 +88,10 @@ impl BrokerBuilder {
         self
     }
 
+    pub fn on_database(self, database: &Database) -> BrokerBuilder {
+        self.set("QUEEN_DURABLE", "on").set("DATABASE_URL", database.url())
+    }
+
     pub fn wrapped_in(mut self, command: &[&str]) -> BrokerBuilder {
         self.wrapper = command.iter().map(|&word| word.to_owned()).collect();
         self
@@ -108,6 +115,14 @@ impl BrokerBuilder {
             Ok(broker) => broker,
             Err(failure) => panic!("{failure:?}"),
         }
+    }
+
+    /// Starts a broker that its peers reach through `link`.
+    #[track_caller]
+    pub fn start_behind(self, link: &Link) -> Broker {
+        let broker = self.set("QUEEN_ADVERTISE_ADDR", format!("127.0.0.1:{}", link.port)).start();
+        link.set_target(broker.address().port());
+        broker
     }
 
     pub fn try_start(&self) -> Result<Broker, StartFailure> {
@@ -271,10 +286,11 @@ pub struct Broker {
 
 impl Broker {
     pub fn members(&self) -> Vec<serde_json::Value> {
-        serde_json::from_value(
-            self.plain_client().get("/api/v1/cluster").expect(200)["members"].take(),
-        )
-        .unwrap()
+        let mut client = self.plain_client();
+        if self.builder.settings.contains_key("JWT_SECRET") {
+            client = client.with_header("authorization", &bearer("admin", "root"));
+        }
+        serde_json::from_value(client.get("/api/v1/cluster").expect(200)["members"].take()).unwrap()
     }
 
     #[track_caller]

@@ -3,6 +3,7 @@
 
 pub mod broker;
 pub mod client;
+pub mod cluster;
 pub mod cores;
 pub mod data_dir;
 pub mod link;
@@ -21,6 +22,7 @@ pub mod token;
 
 pub use broker::{Broker, BrokerBuilder, shared};
 pub use client::{Client, Response, encode};
+pub use cluster::Cluster;
 pub use parked::ParkedPop;
 pub use pg_proxy::PgProxy;
 pub use poll::{eventually, eventually_within};
@@ -33,4 +35,10 @@ pub use setup::{Driver, Setup, each_builder, each_setup};
 fn profile_dir() -> std::path::PathBuf {
     let test = std::env::current_exe().expect("test binary path");
     test.ancestors().nth(2).expect("Cargo runs tests from PROFILE/deps").to_owned()
+}
+
+/// Whether `tests/all.sh` could not install `program`. It reports the tests that need it as skipped.
+pub fn is_missing(program: &str) -> bool {
+    let missing = std::env::var("QUEEN_TEST_MISSING").unwrap_or_default();
+    missing.split(' ').any(|name| name == program)
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use queen_ephemeral::routing;
-use queen_types::{DEFAULT_PARTITION, MemberNumber, Placement, PlacementKey, TenantId};
+use queen_types::{BrokerNumber, DEFAULT_PARTITION, Placement, PlacementKey, TenantId};
 use serde_json::{Value, json};
 
 use super::client::{Client, Response, encode};
@@ -21,9 +21,9 @@ pub fn unique(name: &str) -> String {
 
 /// Returns a new name that `owner` owns among the first `members` brokers, and `fallback` otherwise.
 pub fn name_with_owners(
-    owner: MemberNumber,
-    fallback: MemberNumber,
-    members: MemberNumber,
+    owner: BrokerNumber,
+    fallback: BrokerNumber,
+    members: BrokerNumber,
 ) -> String {
     let owner_without = |name: &str, absent| {
         let owners = (1..=members).filter(|&member| member != absent).collect();

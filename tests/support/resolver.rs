@@ -1,6 +1,7 @@
 //! Slow name lookups and unreachable addresses for child processes, without root.
 
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::IntoRawFd;
 use std::process::{self, Command};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -19,15 +20,15 @@ pub fn slow_name(delay_ms: u32) -> String {
 /// The value of `LD_PRELOAD` with which a process resolves these names.
 pub fn library() -> &'static str {
     static PATH: LazyLock<String> = LazyLock::new(|| {
-        let path = super::profile_dir().join("test_resolver.so");
-        // Another test process may be using the previous file.
-        let new = path.with_extension(process::id().to_string());
+        let path = super::profile_dir().join(format!("test_resolver_{}.so", process::id()));
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/resolver.c");
         let mut compile = Command::new("cc");
-        compile.args(["-shared", "-fPIC", source, "-ldl", "-o"]).arg(&new);
+        compile.args(["-shared", "-fPIC", source, "-ldl", "-o"]).arg(&path);
         assert!(compile.status().expect("run cc").success());
-        fs::rename(new, &path).expect("rename");
-        path.display().to_string()
+        // `LD_PRELOAD` cannot name a path with spaces, so name a descriptor that stays open.
+        let descriptor = fs::File::open(&path).expect("open").into_raw_fd();
+        fs::remove_file(path).expect("remove");
+        format!("/proc/{}/fd/{descriptor}", process::id())
     });
     &PATH
 }

@@ -1,12 +1,15 @@
-//! An external PostgreSQL server for fault injection: it can be stopped, suspended, killed and
-//! restarted. Listens on a Unix socket and on loopback TCP.
+//! External PostgreSQL servers, which listen on a Unix socket and on loopback TCP.
+//!
+//! [`Database::create`] uses one server for all tests of the process. A test that injects faults or
+//! inspects server-wide state starts its own [`Server`], which it can stop, suspend, kill and restart.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use postgres::{Client, NoTls};
@@ -42,6 +45,35 @@ const SETTINGS: [&str; 6] = [
     "lc_messages=C",
     "log_line_prefix=%m [%p] %d ",
 ];
+
+/// Waits for the end of its input, then stops postmaster `$0` of cluster `$1` and removes `$2`.
+const CLEANUP_SCRIPT: &str = r#"read -r line
+kill -QUIT "$0"
+while [ -e "$1/postmaster.pid" ] && kill -0 "$0"; do sleep 0.02; done
+rm -rf "$2""#;
+
+/// A server that runs until the test process exits.
+struct SharedServer {
+    server: Arc<Server>,
+    /// Statics are never dropped, so this child cleans up when the exit closes its input.
+    _cleanup: Child,
+}
+
+static SHARED: LazyLock<SharedServer> = LazyLock::new(|| {
+    // Two tests per CPU, each with a few brokers that open about a dozen connections each.
+    let cpus = thread::available_parallelism().map_or(1, usize::from);
+    let server = Server::start_with(&[&format!("max_connections={}", 400 + 100 * cpus)]);
+    let cleanup = Command::new("sh")
+        .args(["-c", CLEANUP_SCRIPT, &server.pid().to_string()])
+        .args([&server.data_dir.cluster(), server.data_dir.root()])
+        // Ctrl-C must not end it.
+        .process_group(0)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn();
+    SharedServer { server, _cleanup: cleanup.expect("sh runs") }
+});
 
 /// Dropping the server stops it and removes its files.
 #[derive(Debug)]
@@ -195,7 +227,7 @@ impl Server {
         let create = format!("CREATE DATABASE {name}");
         let mut client = self.superuser("postgres");
         client.batch_execute(&create).expect("create database");
-        Database { server: Arc::clone(self), name }
+        Database { server: Arc::clone(self), name, is_on_shared_server: false }
     }
 
     fn try_connect(&self, database: &str) -> Result<Client, postgres::Error> {
@@ -281,7 +313,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if std::thread::panicking() {
+        if thread::panicking() {
             eprintln!("--- log of the server\n{}---", self.log());
         }
         let child = self.child.get_mut().unwrap_or_else(|poison| poison.into_inner());
@@ -327,11 +359,35 @@ fn bin_dir_for(data_dir: &DataDir) -> PathBuf {
 pub struct Database {
     server: Arc<Server>,
     name: String,
+    is_on_shared_server: bool,
 }
 
 impl Database {
+    /// Creates an empty database on the shared server.
+    pub fn create() -> Database {
+        let mut database = SHARED.server.database();
+        database.is_on_shared_server = true;
+        database
+    }
+
+    /// # Panics
+    /// If the server is shared.
+    #[track_caller]
     pub fn server(&self) -> &Arc<Server> {
+        self.assert_dedicated();
         &self.server
+    }
+
+    #[track_caller]
+    fn assert_dedicated(&self) {
+        assert!(
+            !self.is_on_shared_server,
+            "other tests use this server; create the database with `Server::start().database()`"
+        );
+    }
+
+    pub fn port(&self) -> u16 {
+        self.server.port
     }
 
     pub fn name(&self) -> &str {
@@ -391,7 +447,7 @@ impl Database {
             let query = "SELECT FROM pg_stat_replication WHERE sync_state = 'sync'";
             client.execute(query, &[]).unwrap() == 1
         });
-        Database { server, name: self.name.clone() }
+        Database { server, name: self.name.clone(), is_on_shared_server: false }
     }
 
     pub fn socket_url(&self) -> String {
@@ -412,6 +468,9 @@ impl Database {
 
     #[track_caller]
     pub fn execute(&self, statements: &str) {
+        if statements.contains("ALTER SYSTEM") {
+            self.assert_dedicated();
+        }
         if let Err(err) = self.client().batch_execute(statements) {
             panic!("{statements}: {err:?}");
         }
@@ -426,5 +485,21 @@ impl Database {
         let rows = { rows }.query(sql, &[&self.name]).expect("sessions");
         let pids = rows.iter().map(|row| row.get::<_, i32>(0).unsigned_abs());
         pids.collect()
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        if !self.is_on_shared_server {
+            return;
+        }
+        if thread::panicking() {
+            let (log, prefix_end) = (self.server.log(), format!("] {} ", self.name));
+            let lines = Vec::from_iter(log.lines().filter(|line| line.contains(&prefix_end)));
+            eprintln!("--- log of the database\n{}\n---", lines.join("\n"));
+        }
+        // The statement waits for every backend, including those that other tests have blocked.
+        let statement = format!("DROP DATABASE {} WITH (FORCE)", self.name);
+        thread::spawn(move || SHARED.server.try_connect("postgres")?.batch_execute(&statement));
     }
 }

@@ -86,17 +86,22 @@ impl Setup {
         Setup { driver, shards: 1 }
     }
 
-    /// Every driver with one and two shards, plus the first driver with four.
+    /// Every driver with one and two shards, plus the first driver with four. For the modules in
+    /// `QUEEN_TEST_QUICK`, only the first driver with two.
     pub fn all() -> &'static [Setup] {
         static ALL: OnceLock<Vec<Setup>> = OnceLock::new();
-        ALL.get_or_init(|| {
+        let all = ALL.get_or_init(|| {
             let mut all: Vec<Setup> = Driver::available()
                 .iter()
                 .flat_map(|&driver| [1, 2].map(|shards| Setup { driver, shards }))
                 .collect();
             all.push(Setup::with_shards(4));
             all
-        })
+        });
+        let modules = std::env::var("QUEEN_TEST_QUICK").unwrap_or_default();
+        let test = thread::current().name().unwrap_or_default().to_owned();
+        let is_quick = modules.split_whitespace().any(|module| test.starts_with(module));
+        if is_quick { &all[1..2] } else { all }
     }
 
     pub fn each_driver_with(shards: u16) -> Vec<Setup> {

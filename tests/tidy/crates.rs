@@ -80,8 +80,8 @@ fn manifests_follow_the_code_map() {
         let row = rows.get(folder).unwrap_or_else(|| panic!("{folder}/ is not in the code map"));
         let ours = file.text.lines().filter_map(|line| line.strip_prefix("queen-"));
         for name in ours.filter_map(|rest| rest.split(['.', ' ']).next()) {
-            // `queen bench` uses the library in clients/rust, which depends on no crate of the map.
-            if (folder, name) == ("cli", "rpc") {
+            // The crates in clients/rust depend on no crate of the map.
+            if (folder, name) == ("cli", "rpc") || ["dial", "wire"].contains(&name) {
                 continue;
             }
             let is_lower = rows.get(name).is_some_and(|other| other.layer < row.layer);

@@ -24,7 +24,9 @@ const SERVER_LAYERS: &[&str] = &[
     "lifecycle testing",
     "request",
     "routing",
-    "system",
+    "system dashboard",
+    "monitoring",
+    "session",
     "core EngineHandle ShardCore",
     "status notifiers pinning Status",
 ];
@@ -32,8 +34,25 @@ const SERVER_LAYERS: &[&str] = &[
 /// The layers of `ephemeral`, likewise.
 const EPHEMERAL_LAYERS: &[&str] = &["messaging", "shard", "api registry routing", "types"];
 
-const LAYERS: [(&str, &[&str]); 3] =
-    [("durable", DURABLE_LAYERS), ("server", SERVER_LAYERS), ("ephemeral", EPHEMERAL_LAYERS)];
+/// The layers of `cli`, likewise.
+const CLI_LAYERS: &[&str] = &[
+    "invocation",
+    "command",
+    "admin backup bench connections cpus pop request_reply services status token top",
+    "queues messages lookup",
+    "activity",
+    "client listing",
+    "output",
+    "args backup_tools json signals",
+    "CliError CliResult with_host",
+];
+
+const LAYERS: [(&str, &[&str]); 4] = [
+    ("cli", CLI_LAYERS),
+    ("durable", DURABLE_LAYERS),
+    ("server", SERVER_LAYERS),
+    ("ephemeral", EPHEMERAL_LAYERS),
+];
 
 /// Further rules: the first module imports nothing from the second, apart from its own items.
 const FORBIDDEN: &[(&str, &str)] =

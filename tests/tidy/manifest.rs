@@ -95,3 +95,18 @@ fn every_suite_and_bench_is_in_the_manifest() {
         .collect();
     assert_none("a suite or bench that never runs", &violations);
 }
+
+/// A renamed test would silently return to `tests/all.sh`.
+#[test]
+fn every_slow_test_exists() {
+    let sources = Vec::from_iter(files().into_iter().filter(|file| file.path.ends_with(".rs")));
+    let exists = |name: &str| {
+        let last = name.trim_end_matches(':').rsplit(':').next().expect("a name");
+        let definitions = [format!("fn {last}("), format!("mod {last};")];
+        sources.iter().any(|file| definitions.iter().any(|text| file.text.contains(text)))
+    };
+    let list = read_text("tests/slow.txt");
+    let names = list.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let missing = Vec::from_iter(names.filter(|name| !exists(name)).map(str::to_owned));
+    assert_none("not found, but listed in tests/slow.txt", &missing);
+}

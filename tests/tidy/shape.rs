@@ -13,7 +13,7 @@ const UNSAFE_FILES: [&str; 2] = ["src/http/simd.rs", "src/runtime/stream.rs"];
 const SLEEPING_FILES: &[&str] = &[
     // A handler of constant length.
     "bench/compare/clients/request_reply.rs",
-    // `queen tail` polls for changed partitions, and for an unavailable broker.
+    // `queen tail` polls for changed partitions.
     "src/cli/messages.rs",
     // Polls for the broker's first activity snapshot.
     "src/cli/activity.rs",
@@ -28,8 +28,7 @@ const SLEEPING_FILES: &[&str] = &[
     // Waits for the first election during startup.
     "src/server/lifecycle/startup/cluster.rs",
     // A thread that samples metrics periodically.
-    "src/server/system/monitoring/history.rs",
-    "src/server/system/monitoring/activity/services/mod.rs",
+    "src/server/monitoring/mod.rs",
     // Waits for the port during startup.
     "src/net/listener.rs",
     // Polls a process that is not our child.
@@ -186,6 +185,18 @@ fn source_files_have_module_docs() {
     let violations: Vec<String> =
         rust_files().iter().filter(undocumented).map(|file| file.path.clone()).collect();
     assert_none("a file does not begin with //!", &violations);
+}
+
+/// A module with submodules is a folder with `mod.rs`, and no file is loaded from elsewhere.
+#[test]
+fn module_files_follow_one_convention() {
+    let files = rust_files();
+    let deviates = |file: &&File| {
+        let folder = format!("{}/", file.path.trim_end_matches(".rs"));
+        file.code().contains("#[path") || files.iter().any(|other| other.path.starts_with(&folder))
+    };
+    let violations = Vec::from_iter(files.iter().filter(deviates).map(|file| file.path.clone()));
+    assert_none("a file has #[path], or should be a mod.rs", &violations);
 }
 
 #[test]

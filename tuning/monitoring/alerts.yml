@@ -203,17 +203,9 @@ groups:
         annotations:
           summary: "Timers are more than 10 s late; check the pause switches and commit latency."
 
-      - alert: QueenEphemeralMemory
-        expr: queen_ephemeral_bytes / queen_ephemeral_limit_bytes > 0.9
-        for: 5m
-        labels: {severity: warning}
+      - alert: QueenBudgetFull
+        expr: queen_budget_fill_ratio >= 0.9
+        for: 1m
+        labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} is close to QUEEN_EPHEMERAL_MAX_BYTES and will reject pushes."
-
-      # The overhead has its own limit of the same size, but at least 8 MiB. Pushes can use 7/8 of it.
-      - alert: QueenEphemeralOverhead
-        expr: queen_ephemeral_overhead_bytes / clamp_min(queen_ephemeral_limit_bytes, 8 * 1024 * 1024) > 0.8
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} has nearly as many messages, groups or queues as QUEEN_EPHEMERAL_MAX_BYTES allows."
+          summary: "{{ $labels.instance }} is at its limit on {{ $labels.budget }}, which fails unrelated requests. `queen status` names the remedy."

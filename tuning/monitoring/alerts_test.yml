@@ -31,9 +31,7 @@ tests:
       - {series: 'queen_queue_fill_ratio', values: 0.95x30}
       - {series: 'queen_paused', values: 1x30}
       - {series: 'queen_timer_lag_seconds', values: 60x30}
-      - {series: 'queen_ephemeral_bytes', values: 95x30}
-      - {series: 'queen_ephemeral_overhead_bytes', values: 7000000x30}
-      - {series: 'queen_ephemeral_limit_bytes', values: 100x30}
+      - {series: 'queen_budget_fill_ratio', values: 0.95x30}
       - {series: 'queen_service_problems{kind="no_workers"}', values: 1x30}
       - {series: 'queen_service_problems{kind="failing_service"}', values: 1x30}
       - {series: 'queen_service_problems{kind="service_timeouts"}', values: 1x30}
@@ -42,7 +40,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: "{}", value: 30}]
+        exp_samples: [{labels: "{}", value: 29}]
 
   - name: an idle broker raises no alert
     interval: 1m
@@ -72,9 +70,7 @@ tests:
       - {series: 'queen_queue_fill_ratio', values: 0x30}
       - {series: 'queen_paused', values: 0x30}
       - {series: 'queen_timer_lag_seconds', values: 0x30}
-      - {series: 'queen_ephemeral_bytes', values: 0x30}
-      - {series: 'queen_ephemeral_overhead_bytes', values: 5000x30}
-      - {series: 'queen_ephemeral_limit_bytes', values: 100x30}
+      - {series: 'queen_budget_fill_ratio', values: 0.01x30}
     promql_expr_test:
       - expr: ALERTS
         eval_time: 20m

@@ -41,7 +41,7 @@ async fn load_price(key: &str) -> u32 {
     if key == "tea" { 3 } else { 4 }
 }
 
-pub(crate) async fn run(url: &str) -> Result<String, Error> {
+async fn run(url: &str) -> Result<String, Error> {
     let client = Client::new(&[url], Options::default())?;
     // Each application server subscribes before it fills its cache, so it misses no change.
     let changes = client.subscribe("prices.changed").await?;

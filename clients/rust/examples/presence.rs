@@ -10,7 +10,7 @@ fn name(member: &Member) -> &str {
     member.label["name"].as_str().unwrap_or("anonymous")
 }
 
-pub(crate) async fn run(url: &str) -> Result<String, Error> {
+async fn run(url: &str) -> Result<String, Error> {
     let client = Client::new(&[url], Options::default())?;
     // A user is a member until the subscription closes, or its process ends or freezes.
     let mut ada = client.subscribe_with_label("room.7", json!({"name": "ada"})).await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use queen_rpc::{Client, Error, Options};
 
-pub(crate) async fn run(url: &str) -> Result<String, Error> {
+async fn run(url: &str) -> Result<String, Error> {
     let client = Client::new(&[url], Options::default())?;
     let add = |(a, b): (i64, i64)| async move { a.checked_add(b).ok_or("overflow") };
     let service = client.serve("sum", add, 16).await?;

@@ -14,7 +14,7 @@ use crate::connector::Connector;
 use crate::data::{self, CALL, CANCEL, END, ERROR, FAILURE, GAP, MESSAGE, RECIPIENTS, REPLY};
 use crate::heartbeat::TICK_INTERVAL;
 use crate::outbox::{self, Outgoing};
-use crate::session::{Member, Session, Shared};
+use crate::session::{Registered, Session, Shared};
 use crate::transport::{Broker, Credentials};
 use crate::websocket::{self, Reader, Writer, malformed};
 use crate::{Error, control};
@@ -62,7 +62,7 @@ pub(crate) async fn open(
         websocket::open(stream, &broker.session_url(), on_ping).await.map_err(failed)?;
 
     let Credentials { token, tenant } = credentials;
-    let version = control::VERSION;
+    let version = queen_wire::VERSION;
     let connect = json!({
         "op": "connect", "id": 0, "version": version, "token": token, "tenant": tenant,
         "name": name, "library": "queen-rust", "libraryVersion": env!("CARGO_PKG_VERSION"),
@@ -170,7 +170,7 @@ impl Connection {
                 }
             }
             ("ended", _) => {
-                if let Some(Member { ended: Some(ended), .. }) =
+                if let Some(Registered { ended: Some(ended), .. }) =
                     self.shared.take_member(frame.member)
                     && let Err(error) = frame.into_data().into_outcome()
                 {

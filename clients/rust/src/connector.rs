@@ -11,11 +11,11 @@ use tokio::sync::broadcast;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::connection::Opened;
-use crate::control::UNSUPPORTED_VERSION;
 use crate::outbox::Outgoing;
 use crate::session::Session;
 use crate::transport::{Broker, Credentials, without_credentials};
 use crate::{Callback, Error, Options, connection};
+use queen_wire::UNSUPPORTED_VERSION;
 
 /// The limit for opening a session starts short, so that the next broker is tried soon.
 const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);

@@ -1,13 +1,10 @@
 //! The JSON frames of docs/sessions.md.
 
 use serde::Deserialize;
-use serde_json::value::RawValue;
 
 use crate::Error;
 use crate::data::{self, Content, FAILURE, Header, REPLY};
-
-pub(crate) const VERSION: u32 = 2;
-pub(crate) const UNSUPPORTED_VERSION: &str = "unsupported_version";
+use queen_wire::{UNSUPPORTED_VERSION, VERSION, split_control};
 
 /// A frame from the broker. Its `op` determines which fields are present.
 #[derive(Default, Deserialize)]
@@ -27,10 +24,9 @@ pub(crate) struct Frame<'a> {
 
 impl<'a> Frame<'a> {
     pub(crate) fn parse_all(text: &'a str) -> serde_json::Result<Vec<Frame<'a>>> {
-        let frames: Vec<&RawValue> = serde_json::from_str(text)?;
         // An unknown frame may use a known field name for another type.
         let parse = |text| Some(Frame { text, ..serde_json::from_str(text).ok()? });
-        Ok(frames.into_iter().map(RawValue::get).filter_map(parse).collect())
+        Ok(split_control(text)?.filter_map(parse).collect())
     }
 
     /// Converts a `result` or `ended` into the `reply` or `failure` that would end a call.
@@ -43,9 +39,7 @@ impl<'a> Frame<'a> {
 
     /// Interprets the result of `connect`, and returns the size limit of a message.
     pub(crate) fn into_connected(self) -> Result<usize, Error> {
-        // The broker of version 0.2 does not know `version` or `library`.
-        let is_old = self.code == "ephemeral_bad_request" && self.error.contains("unknown field");
-        if is_old || self.code == UNSUPPORTED_VERSION {
+        if self.code == UNSUPPORTED_VERSION {
             let message = format!(
                 "the broker does not support version {VERSION} of the session protocol; use a \
                  broker and a library of the same release"

@@ -7,36 +7,7 @@ use serde_json::{Value, json, value::RawValue};
 
 use crate::websocket::{Reader, Writer, malformed};
 use crate::{Error, HandlerError, json};
-
-const HEADER_BYTES: usize = 24;
-
-pub(crate) const CALL: u8 = 1;
-pub(crate) const REPLY: u8 = 2;
-pub(crate) const ERROR: u8 = 3;
-pub(crate) const FAILURE: u8 = 4;
-pub(crate) const END: u8 = 5;
-pub(crate) const CANCEL: u8 = 6;
-pub(crate) const RECIPIENTS: u8 = 7;
-pub(crate) const CREDIT: u8 = 8;
-pub(crate) const PUBLISH: u8 = 9;
-pub(crate) const MESSAGE: u8 = 10;
-pub(crate) const GAP: u8 = 11;
-
-const JSON: u8 = 1;
-pub(crate) const WAIT: u8 = 2;
-pub(crate) const BROADCAST: u8 = 4;
-pub(crate) const PART: u8 = 8;
-pub(crate) const TTL: u8 = 16;
-
-/// The fields of a frame's header that do not describe its [`Content`].
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Header {
-    pub(crate) kind: u8,
-    pub(crate) flags: u8,
-    pub(crate) id: u32,
-    pub(crate) member: u32,
-    pub(crate) value: u32,
-}
+pub(crate) use queen_wire::*;
 
 /// The name, headers and payload of a frame.
 #[derive(Default)]
@@ -66,17 +37,12 @@ impl Content {
 
     /// Writes a frame. The outbox has checked that its lengths fit their fields.
     pub(crate) async fn write(&self, header: Header, writer: &mut Writer) -> io::Result<()> {
-        let [name_low, name_high] = (self.name.len() as u16).to_le_bytes();
         let flags = header.flags | if self.is_json { JSON } else { 0 };
-        let words = [
-            [header.kind, flags, name_low, name_high],
-            header.id.to_le_bytes(),
-            header.member.to_le_bytes(),
-            header.value.to_le_bytes(),
-            (self.headers.len() as u32).to_le_bytes(),
-            (self.payload.len() as u32).to_le_bytes(),
-        ];
-        writer.append(words.as_flattened());
+        writer.append(&Header { flags, ..header }.encode(Lengths {
+            name_bytes: self.name.len() as u16,
+            headers_bytes: self.headers.len() as u32,
+            payload_bytes: self.payload.len() as u32,
+        }));
         writer.append(self.name.as_bytes());
         writer.append(&self.headers);
         writer.write(&self.payload).await
@@ -94,12 +60,10 @@ impl Frame {
     pub(crate) async fn read(reader: &mut Reader, head: &mut Vec<u8>) -> io::Result<Frame> {
         head.clear();
         reader.read(HEADER_BYTES, head).await?;
-        let (words, _) = head.as_chunks();
-        let [kind, flags, name_low, name_high] = words[0];
-        let [id, member, value, headers_bytes, payload_bytes] =
-            [1, 2, 3, 4, 5].map(|index| u32::from_le_bytes(words[index]));
-        let mut content = Content { is_json: flags & JSON != 0, ..Content::default() };
-        if let name_bytes @ 1.. = u16::from_le_bytes([name_low, name_high]) {
+        let (header, Lengths { name_bytes, headers_bytes, payload_bytes }) =
+            Header::decode(head.first_chunk().ok_or_else(malformed)?);
+        let mut content = Content { is_json: header.flags & JSON != 0, ..Content::default() };
+        if name_bytes > 0 {
             let mut name = Vec::new();
             reader.read(name_bytes.into(), &mut name).await?;
             content.name = String::from_utf8(name).map_err(|_| malformed())?;
@@ -108,7 +72,7 @@ impl Frame {
             reader.read(headers_bytes as usize, &mut content.headers).await?;
         }
         reader.read(payload_bytes as usize, &mut content.payload).await?;
-        Ok(Frame { header: Header { kind, flags, id, member, value }, content })
+        Ok(Frame { header, content })
     }
 
     /// Whether this frame for a caller is the last of its call.

@@ -16,15 +16,12 @@ mod members;
 mod outbox;
 mod payload;
 mod proxy;
-mod proxy_rules;
 mod registration;
 mod service;
 mod session;
 mod stream;
 mod subscription;
 mod transport;
-#[expect(unreachable_pub, reason = "the broker compiles this file too, and exports its items")]
-mod trust;
 mod websocket;
 mod worker;
 

@@ -34,7 +34,9 @@ pub struct Member {
 }
 
 fn decode_label<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Value, D::Error> {
-    Ok(json::decode(Box::<RawValue>::deserialize(deserializer)?.get()).unwrap_or_default())
+    // The frame is valid JSON, so this fails only for a reserved key, after reading the label.
+    let label = Box::<RawValue>::deserialize(deserializer);
+    Ok(label.ok().and_then(|label| json::decode(label.get()).ok()).unwrap_or_default())
 }
 
 /// How a [`Member`] consumes its queue.

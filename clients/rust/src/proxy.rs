@@ -7,8 +7,9 @@ use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tungstenite::http::Uri;
 
+use crate::Error;
 use crate::transport::{Endpoint, Stream};
-use crate::{Error, proxy_rules};
+use queen_dial::proxy_rules;
 
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 

@@ -11,7 +11,7 @@ use crate::Error;
 use crate::connector::{Backoff, Connector};
 use crate::data::{CREDIT, Frame, Header};
 use crate::outbox::Outgoing;
-use crate::session::{Member, Session};
+use crate::session::{Registered, Session};
 
 /// A worker or subscriber. Its attempts to register are numbered from 1.
 pub(crate) trait Consumer: Send + Sync + 'static {
@@ -148,7 +148,7 @@ impl<C: Consumer> Task<C> {
         let (consumer, origin) = (Arc::clone(&self.consumer), Arc::clone(&session));
         let deliver = move |frame| consumer.deliver(attempt, &origin, frame);
         let (sender, ended) = oneshot::channel();
-        let member = Member { deliver: Arc::new(deliver), ended: Some(sender) };
+        let member = Registered { deliver: Arc::new(deliver), ended: Some(sender) };
         let mut added = None;
         self.consumer.register(attempt, |mut frame| {
             if self.previous.as_ref().is_some_and(Membership::is_lost) {

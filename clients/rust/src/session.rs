@@ -29,7 +29,7 @@ type Deliver = Arc<dyn Fn(Frame) + Send + Sync>;
 type Outcome = Result<Content, Error>;
 
 /// A worker or subscriber.
-pub(crate) struct Member {
+pub(crate) struct Registered {
     pub(crate) deliver: Deliver,
     /// Dropped when the session is retired.
     pub(crate) ended: Option<oneshot::Sender<Error>>,
@@ -83,7 +83,7 @@ pub(crate) struct State {
     pub(crate) heartbeat: Heartbeat,
     last_id: u32,
     pending: HashMap<u32, Pending>,
-    members: HashMap<u32, Member>,
+    members: HashMap<u32, Registered>,
     /// The handlers that are waiting, by member and call. Dropping a sender cancels its handler.
     handlers: HashMap<(u32, u32), oneshot::Sender<()>>,
     /// The windows of the streams that handlers are sending, by member and call.
@@ -191,7 +191,7 @@ impl Session {
     pub(crate) fn add_member(
         self: &Arc<Self>,
         frame: Value,
-        member: Member,
+        member: Registered,
     ) -> Result<(u32, impl Future<Output = Outcome> + use<>), Error> {
         let mut state = self.0.state();
         if state.is_retired {
@@ -344,7 +344,7 @@ impl Shared {
     }
 
     /// The member refers to its session, so it must be dropped without the lock.
-    pub(crate) fn take_member(&self, id: u32) -> Option<Member> {
+    pub(crate) fn take_member(&self, id: u32) -> Option<Registered> {
         self.state().members.remove(&id)
     }
 

@@ -18,7 +18,7 @@ use tungstenite::http::Uri;
 
 use crate::Error;
 use crate::proxy::Proxy;
-use crate::trust::{TrustedCertificates, client_builder};
+use queen_dial::trust::{TrustedCertificates, client_builder};
 
 const SILENCE_LIMIT_S: u32 = 6;
 /// The time after which the next address is also tried (RFC 8305, section 5).

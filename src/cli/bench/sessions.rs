@@ -21,7 +21,7 @@ use crate::args::Options;
 use crate::{CliError, CliResult};
 
 /// The row of the report that an operation belongs to, and its latency.
-type Outcome = Result<(usize, Duration), Failure>;
+type Timed = Result<(usize, Duration), Failure>;
 
 pub(super) async fn run(
     options: &Options,
@@ -83,7 +83,7 @@ async fn send_all(worker: &mut Worker<'_>, senders: &[Arc<Sender>]) {
 }
 
 /// Records a finished operation, and returns the index of its sender.
-fn record(worker: &mut Worker<'_>, joined: Result<(usize, Outcome), JoinError>) -> usize {
+fn record(worker: &mut Worker<'_>, joined: Result<(usize, Timed), JoinError>) -> usize {
     let (index, outcome) = joined.expect("a panic aborts");
     match outcome {
         Ok((row, latency)) => {

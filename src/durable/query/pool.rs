@@ -82,7 +82,7 @@ struct QueryRequest {
     query: Box<dyn Query>,
     cancellation: Arc<Cancellation>,
     received: Instant,
-    /// Whether the request is counted in `Responder::long_polls`.
+    /// Whether the request is counted in `Inbox::long_polls`.
     is_long_poll: bool,
 }
 
@@ -98,6 +98,8 @@ struct Inbox {
     /// `None` once the pool has stopped.
     queue: Mutex<Option<QueryQueue<QueryRequest>>>,
     changed: Condvar,
+    /// Counts the long polls that are parked, queued for a rerun or running.
+    long_polls: Mutex<TenantLedger>,
 }
 
 impl Inbox {
@@ -173,6 +175,16 @@ impl QueryHandle {
         }
     }
 
+    /// The used part of the limit on queries that wait for a worker, from 0 to about 1.
+    pub fn queue_fill(&self) -> f64 {
+        self.usage().waiting_requests as f64 / PENDING_QUERIES_MAX as f64
+    }
+
+    /// Like [`Self::queue_fill`], for fetches that wait for messages.
+    pub fn long_poll_fill(&self) -> f64 {
+        lock(&self.inbox.long_polls).total() as f64 / FETCHES_WAITING_MAX as f64
+    }
+
     /// Enqueues `query`. The response for `id` arrives through the [`ReplySink`], even if the query
     /// is cancelled.
     ///
@@ -215,7 +227,11 @@ impl QueryPool {
         spawn: impl Fn(String, Box<dyn FnOnce() + Send>) -> io::Result<JoinHandle<()>>,
     ) -> io::Result<QueryPool> {
         let queue = QueryQueue::new(WORKERS, config.has_tenancy);
-        let inbox = Arc::new(Inbox { queue: Mutex::new(Some(queue)), changed: Condvar::new() });
+        let inbox = Arc::new(Inbox {
+            queue: Mutex::new(Some(queue)),
+            changed: Condvar::new(),
+            long_polls: Mutex::default(),
+        });
         let handle = QueryHandle { inbox: Arc::clone(&inbox), config: Arc::new(config.clone()) };
         let mut pool = QueryPool { handle, threads: Vec::new() };
         let (completions, completion_receiver) = bounded(WORKERS);
@@ -227,12 +243,7 @@ impl QueryPool {
             let run = move || run_worker(worker, &handle, &completions);
             pool.threads.push(spawn(format!("query-{index}"), Box::new(run))?);
         }
-        let responder = Responder {
-            sink,
-            pool: pool.handle(),
-            parked: Vec::new(),
-            long_polls: TenantLedger::default(),
-        };
+        let responder = Responder { sink, pool: pool.handle(), parked: Vec::new() };
         let run = move || responder.run(&completion_receiver);
         pool.threads.push(spawn("query-responder".to_owned(), Box::new(run))?);
         Ok(pool)
@@ -296,8 +307,6 @@ struct Responder<S> {
     pool: QueryHandle,
     /// Long polls, each with the time of its next run.
     parked: Vec<(Instant, QueryRequest)>,
-    /// Counts the long polls that are parked, queued for a rerun or running.
-    long_polls: TenantLedger,
 }
 
 impl<S: ReplySink<JsonResponse>> Responder<S> {
@@ -324,8 +333,9 @@ impl<S: ReplySink<JsonResponse>> Responder<S> {
 
     fn respond_or_park(&mut self, Completion { mut request, result, run_time }: Completion) {
         let tenant = self.pool.config.has_tenancy.then_some(request.tenant);
+        let long_polls = &self.pool.inbox.long_polls;
         if request.is_long_poll {
-            self.long_polls.subtract(tenant, 1);
+            lock(long_polls).subtract(tenant, 1);
         }
         let now = Instant::now();
         let max_wait = result.as_ref().ok().and_then(|outcome| outcome.max_wait);
@@ -333,8 +343,8 @@ impl<S: ReplySink<JsonResponse>> Responder<S> {
         let may_wait = request.cancellation.may_wait() && !self.pool.config.shutdown.is_cancelled();
         if now >= deadline || !may_wait {
             self.sink.send(request.id, result.map(|outcome| outcome.response));
-        } else if request.is_long_poll || self.long_polls.fits(tenant, 1, FETCHES_WAITING_MAX) {
-            self.long_polls.add(tenant, 1);
+        } else if request.is_long_poll || lock(long_polls).fits(tenant, 1, FETCHES_WAITING_MAX) {
+            lock(long_polls).add(tenant, 1);
             request.is_long_poll = true;
             let pause = run_time * LONG_POLL_PAUSE_FACTOR;
             let pause = pause.clamp(LONG_POLL_INTERVAL, LONG_POLL_INTERVAL_MAX);

@@ -14,6 +14,7 @@ use crate::types::{Command, Configure, EffectiveOptions, Policy, QueueOptions, W
 use queen_api::json::{excerpt, required};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::ttl::{DurationField, FieldError, QUEUE_EXPIRES, Unsigned};
+use queen_api::unknown::amqp_advice;
 use queen_api::{JsonResponse, Request, strict_json};
 use queen_types::RequestError;
 use queen_types::limits;
@@ -253,9 +254,11 @@ fn read_unsigned(field: &str, raw: Option<&RawValue>) -> Result<Option<u64>, Req
 fn unknown_option(object: &str, key: &str) -> RequestError {
     let durable_only = object == "options" && matches!(key, "onExpired" | "expiredQueue");
     let (reason, rule) = if durable_only {
-        ("option_not_on_class", "does not exist on ephemeral queues")
+        ("option_not_on_class", "does not exist on ephemeral queues".to_owned())
+    } else if let Some(advice) = amqp_advice(key) {
+        ("unknown_option", format!("is not an option; {advice}"))
     } else {
-        ("unknown_option", "is not an option")
+        ("unknown_option", "is not an option".to_owned())
     };
     FieldError::new(reason, key, rule).within(object).into()
 }

@@ -8,17 +8,16 @@ use std::fmt;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::put_expires_at;
-use crate::types::{
-    Body, CALL_ID_PREFIX, Call, CallId, PoppedCalls, Publisher, Push, ReplyPush, Route,
-};
+use crate::types::{Body, CALL_ID_PREFIX, Call, CallId, PoppedCalls, Push, ReplyPush, ShardRoute};
 use queen_api::json::Text;
 use queen_api::nesting::is_deeper_than;
+use queen_api::raw_json::RawJson;
 use queen_api::timestamp::put_timestamp;
 use queen_api::write_json::{put, put_member, put_text};
 use queen_api::write_json_response;
@@ -28,7 +27,7 @@ use queen_types::{MonoTime, ReplyAddress, RequestError};
 
 /// The payload and the headers of a call or a reply, as an HTTP client has sent them.
 pub(super) struct Content<'a> {
-    pub(super) json: Option<&'a RawValue>,
+    pub(super) json: Option<RawJson<&'a str>>,
     pub(super) base64: Option<Cow<'a, str>>,
     pub(super) headers: Option<&'a RawValue>,
 }
@@ -42,7 +41,7 @@ impl Content<'_> {
         let headers_bytes = u32::try_from(headers.len()).map_err(|_| "headers is too long")?;
         let bytes = match (self.json, &self.base64) {
             (Some(_), Some(_)) => return Err("send either payload or bytes"),
-            (json, None) => [headers, json.map_or("null", RawValue::get).as_bytes()].concat(),
+            (json, None) => [headers, json.map_or("null", |json| json.0).as_bytes()].concat(),
             (None, Some(text)) => {
                 let mut bytes = headers.to_vec();
                 let decoded = BASE64_STANDARD.decode_vec(text.as_bytes(), &mut bytes);
@@ -57,7 +56,7 @@ impl Content<'_> {
 /// A body that can be embedded in JSON.
 pub(super) struct CheckedBody<'a> {
     headers: Option<&'a RawValue>,
-    json: Option<&'a RawValue>,
+    json: Option<&'a str>,
     payload: &'a [u8],
 }
 
@@ -81,7 +80,7 @@ impl<'a> CheckedBody<'a> {
     /// Appends an object without its closing brace. A JSON payload gets the name `json_key`.
     pub(super) fn begin_object(&self, json_key: &str, out: &mut BytesMut) {
         if let Some(json) = self.json {
-            for part in ["{\"", json_key, "\":", json.get()] {
+            for part in ["{\"", json_key, "\":", json] {
                 put(out, part);
             }
         } else {
@@ -93,24 +92,24 @@ impl<'a> CheckedBody<'a> {
                 .expect("the length is exact");
             put(out, "\"");
         }
-        put_optional(out, ",\"headers\":", self.headers);
+        put_optional(out, ",\"headers\":", self.headers.map(RawValue::get));
     }
 }
 
-pub(super) fn parse_payload(payload: &[u8]) -> Result<&RawValue, &'static str> {
-    let json: &RawValue =
+pub(super) fn parse_payload(payload: &[u8]) -> Result<&str, &'static str> {
+    let RawJson(json) =
         serde_json::from_slice(payload).map_err(|_| "its payload is not valid JSON")?;
     // The envelope adds a level.
-    if is_deeper_than(json.get(), NESTING_MAX - 1) {
+    if is_deeper_than(json, NESTING_MAX - 1) {
         return Err("its payload is nested too deeply");
     }
     Ok(json)
 }
 
-pub(super) fn put_optional(out: &mut BytesMut, prefix: &str, value: Option<&RawValue>) {
+pub(super) fn put_optional(out: &mut BytesMut, prefix: &str, value: Option<&str>) {
     if let Some(value) = value {
         put(out, prefix);
-        put(out, value.get());
+        put(out, value);
     }
 }
 
@@ -118,7 +117,7 @@ pub(super) fn put_optional(out: &mut BytesMut, prefix: &str, value: Option<&RawV
 #[derive(Debug)]
 pub struct InvalidCall {
     pub call: Arc<Call>,
-    pub caller: Route,
+    pub caller: ShardRoute,
     pub error: RequestError,
 }
 
@@ -181,7 +180,7 @@ struct ReplyEnvelope<'a> {
     #[serde(borrow)]
     id: Cow<'a, str>,
     #[serde(borrow)]
-    data: Option<&'a RawValue>,
+    data: Option<RawJson<&'a str>>,
     bytes: Option<&'a RawValue>,
     headers: Option<&'a RawValue>,
     error: Option<&'a RawValue>,
@@ -213,8 +212,8 @@ fn read_reply(message: &[u8], id: &str) -> Option<(Body, Option<Box<str>>)> {
         return Some((body, None));
     };
     let mut details = BytesMut::new();
-    put_optional(&mut details, "{\"error\":", Some(error));
-    put_optional(&mut details, ",\"data\":", reply.data);
+    put_optional(&mut details, "{\"error\":", Some(error.get()));
+    put_optional(&mut details, ",\"data\":", reply.data.map(|data| data.0));
     put(&mut details, "}");
     Some((Body::json(details), Some(code.unwrap_or_default().into())))
 }
@@ -245,16 +244,4 @@ impl<'a> Visitor<'a> for OnlyStrings {
         }
         Ok(())
     }
-}
-
-/// Returns the payload of a publish as a ring stores it, followed by the `subject` of its sender. The
-/// payload is valid JSON, so it cannot add a subject of its own.
-pub(crate) fn published(call: &Call) -> (Bytes, Option<Box<Publisher>>) {
-    let Some(subject) = call.subject.clone() else {
-        return (call.body.bytes.clone(), None);
-    };
-    let mut suffix = BytesMut::from(",\"subject\":");
-    put_text(&mut suffix, &subject);
-    let stored = [&call.body.bytes[..], &suffix].concat();
-    (stored.into(), Some(Box::new(Publisher { subject, suffix_bytes: suffix.len() })))
 }

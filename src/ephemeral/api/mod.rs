@@ -102,5 +102,4 @@ fn group_name(text: Option<Cow<'_, str>>) -> Result<Option<GroupName<'_>>, Reque
 }
 
 #[cfg(test)]
-#[path = "response_test.rs"]
 mod tests;

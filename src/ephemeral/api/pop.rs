@@ -1,16 +1,15 @@
 //! `GET /api/v1/ephemeral/pop`: leases messages, optionally waiting for them (long poll).
 
-use std::borrow::Cow;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 
 use super::{group_name, partition_name, put_expires_at, queue_name, schema};
-use crate::types::{Command, Delivered, Pop, Popped, Position, Subscriber};
+use crate::types::{Command, Delivered, Pop, Popped};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::put_timestamp;
-use queen_api::write_json::{escape, put, put_flag, put_hex, put_number, put_text};
+use queen_api::write_json::{escape, put, put_hex, put_number};
 use queen_api::{Request, query_flag, query_values};
 use queen_types::limits;
 use queen_types::{GroupName, RequestError};
@@ -46,11 +45,18 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
         subscriber,
         position,
     ] = query_values(query, KEYS).map_err(RequestError::bad_request)?;
+    // Ignoring these would make a subscriber of version 0.3 take messages from the consumers.
+    if subscriber.is_some() || position.is_some() {
+        return Err(RequestError::bad_request(
+            "subscriber and position are no longer supported; give each HTTP reader a group of its \
+             own and send plain pushes, or subscribe on a session",
+        ));
+    }
     let queue = queue.ok_or_else(|| RequestError::bad_request("queue is required"))?;
     let batch = clamped_param("batch", batch.as_deref(), 1..=limits::BATCH_ITEMS_MAX as u64)?;
     let timeout = clamped_param("timeout", timeout.as_deref(), 0..=limits::POP_WAIT_MS_MAX)?;
     let timeout_ms = timeout.unwrap_or(default_timeout_ms);
-    let mut pop = Pop {
+    Ok(Pop {
         queue: queue_name(queue)?,
         partition: partition_name(partition)?,
         group: group_name(group)?.unwrap_or(GroupName::QUEUE_MODE),
@@ -59,53 +65,7 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
         since: None,
         auto_ack: flag("autoAck", auto_ack.as_deref())?
             | flag("commitOnDelivery", commit_on_delivery.as_deref())?,
-        subscriber: None,
-    };
-    if subscriber.is_some() || position.is_some() {
-        let has_flag = [auto_ack, commit_on_delivery].iter().flatten().any(|text| !text.is_empty());
-        pop.auto_ack |= !has_flag;
-        make_subscriber(&mut pop, subscriber, position.as_deref())?;
-    }
-    Ok(pop)
-}
-
-/// Turns a pop into that of a subscriber. Without a position, the subscriber is a new one.
-///
-/// `pop.auto_ack` must be false only if the request set it to false.
-#[inline(never)]
-pub(super) fn make_subscriber<'a>(
-    pop: &mut Pop<'a>,
-    name: Option<Cow<'a, str>>,
-    position: Option<&str>,
-) -> Result<(), RequestError> {
-    let name = group_name(name)?.filter(|name| *name != GroupName::QUEUE_MODE);
-    let name = name.ok_or_else(|| {
-        RequestError::bad_request(
-            "subscriber is required; set it to a name that no other consumer of the queue uses",
-        )
-    })?;
-    if pop.partition.is_some() || pop.group != GroupName::QUEUE_MODE {
-        return Err(RequestError::bad_request(
-            "a subscriber reads all partitions through a group of its own; remove partition and group",
-        ));
-    }
-    if !pop.auto_ack {
-        return Err(RequestError::bad_request(
-            "a subscriber's messages are acknowledged on delivery; remove autoAck (or \
-             commitOnDelivery), or use a group instead of a subscriber",
-        ));
-    }
-    let position = match position {
-        None | Some("") => Position::opening(),
-        Some(text) => Position::parse(text).ok_or_else(|| {
-            RequestError::bad_request(
-                "position is not valid; send that of the last response, or none to subscribe again",
-            )
-        })?,
-    };
-    pop.group = name;
-    pop.subscriber = Some(Subscriber { position });
-    Ok(())
+    })
 }
 
 /// Parses a boolean parameter. An empty value counts as absent.
@@ -128,12 +88,9 @@ pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
     );
     put(out, "{\"queue\":\"");
     put(out, &escape(&popped.queue));
-    put(out, "\"");
-    put_subscriber_fields(popped, out);
-    put(out, ",\"messages\":[");
-    let messages = Delivered::without_gap(&popped.messages);
+    put(out, "\",\"messages\":[");
     let mut shared = BytesMut::new();
-    for (index, run) in messages.chunk_by(has_same_metadata).enumerate() {
+    for (index, run) in popped.messages.chunk_by(has_same_metadata).enumerate() {
         if index > 0 {
             put(out, ",");
         }
@@ -168,16 +125,6 @@ pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
         put(out, "}");
     }
     put(out, "]}");
-}
-
-#[inline]
-pub(super) fn put_subscriber_fields(popped: &Popped, out: &mut BytesMut) {
-    if let Some(position) = popped.position {
-        put(out, ",\"position\":");
-        put_text(out, &position.to_string());
-        put(out, ",\"gap\":");
-        put_flag(out, popped.has_gap());
-    }
 }
 
 /// Whether two messages have the same JSON, apart from their sequence numbers and payloads.

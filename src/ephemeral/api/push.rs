@@ -8,10 +8,11 @@ use serde::de::{Error, MapAccess};
 use serde_json::value::RawValue;
 
 use super::{envelope, put_expires_at, queue_or_address, read_ttl, schema};
-use crate::types::{Command, Push, Pushed};
+use crate::types::{Command, Publish, Push, Pushed};
 use queen_api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
 use queen_api::nesting::is_deeper_than;
 use queen_api::openapi::{Doc, Tag};
+use queen_api::raw_json::RawJson;
 use queen_api::ttl::FieldError;
 use queen_api::write_json::{put, put_member, put_number};
 use queen_api::{BodyBytes, strict_json};
@@ -27,11 +28,10 @@ pub(crate) struct PushBody<'a> {
     /// Defaults to `Default`.
     partition: Option<Option<Cow<'a, str>>>,
     #[schemars(with = "Vec<Message<'a>>")]
-    messages: Option<Vec<(&'a RawValue, RawTtl<'a>)>>,
+    messages: Option<Vec<(RawJson<&'a str>, RawTtl<'a>)>>,
     #[schemars(flatten)]
     ttl: RawTtl<'a>,
-    /// Stores the messages only if the queue has consumer groups or subscribers. If the queue is
-    /// full, its oldest published messages are evicted, under either policy.
+    /// Sends the messages to the queue's subscribers instead of storing them. Excludes `partition`.
     publish: Option<Option<bool>>,
 }
 
@@ -77,7 +77,7 @@ impl<'a> Fields<'a> for PushBody<'a> {
 #[schemars(inline)]
 struct Message<'a> {
     #[schemars(with = "serde_json::Value")]
-    payload: Option<&'a RawValue>,
+    payload: Option<RawJson<&'a str>>,
     #[schemars(flatten)]
     ttl: RawTtl<'a>,
 }
@@ -110,7 +110,7 @@ impl<'a> Fields<'a> for Message<'a> {
 
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
         let field = match key {
-            0 => &mut self.payload,
+            0 => return store(&mut self.payload, Self::KEYS[key], map.next_value()?),
             1 => &mut self.ttl.ms,
             _ => &mut self.ttl.seconds,
         };
@@ -121,11 +121,22 @@ impl<'a> Fields<'a> for Message<'a> {
 /// Decodes a push. Payloads are kept byte for byte as the client sent them.
 #[inline]
 pub fn decode(body: BodyBytes<'_>) -> Result<Command<'_>, RequestError> {
-    let push = validate(parse_object(body)?, body)?;
+    let fields: PushBody<'_> = parse_object(body)?;
+    let is_publish = fields.publish.flatten() == Some(true);
+    let push = validate(fields, body)?;
     Ok(match ReplyAddress::of(push.queue.as_str()) {
         Some(address) => Command::Reply(envelope::reply_push(push, address)),
+        None if is_publish && !push.payloads.is_empty() => Command::Publish(into_publish(push)?),
         None => Command::Push(push),
     })
+}
+
+fn into_publish(push: Push<'_>) -> Result<Publish<'_>, RequestError> {
+    let Push { queue, partition, payloads, ttls_ms } = push;
+    if partition != PartitionName::DEFAULT {
+        return Err(RequestError::bad_request("a publish has no partition; remove partition"));
+    }
+    Ok(Publish { queue, payloads, ttls_ms })
 }
 
 /// Converts a parsed body into a command. `fields` must have been parsed from `body`.
@@ -140,7 +151,7 @@ fn validate<'a>(fields: PushBody<'a>, body: BodyBytes<'a>) -> Result<Push<'a>, R
     let mut payloads = Vec::with_capacity(messages.len());
     let default_ttl_ms = fields.ttl.read_or(None)?;
     let mut ttls_ms = Vec::new();
-    for (position, (raw, ttl)) in messages.into_iter().enumerate() {
+    for (position, (RawJson(json), ttl)) in messages.into_iter().enumerate() {
         let ttl_ms = ttl
             .read_or(default_ttl_ms)
             .map_err(|err| err.within(format_args!("messages[{position}]")))?;
@@ -148,16 +159,15 @@ fn validate<'a>(fields: PushBody<'a>, body: BodyBytes<'a>) -> Result<Push<'a>, R
             ttls_ms.resize(position, None);
             ttls_ms.push(ttl_ms);
         }
-        if is_deeper_than(raw.get(), limits::NESTING_MAX) {
+        if is_deeper_than(json, limits::NESTING_MAX) {
             return Err(RequestError::bad_request(format!(
                 "messages[{position}].payload is nested deeper than {} levels",
                 limits::NESTING_MAX
             )));
         }
-        payloads.push(body.share_or_copy(raw.get()));
+        payloads.push(body.share_or_copy(json));
     }
-    let is_publish = fields.publish.flatten() == Some(true);
-    Ok(Push { queue, partition, payloads, ttls_ms, is_publish, publisher: None })
+    Ok(Push { queue, partition, payloads, ttls_ms })
 }
 
 pub(super) fn write_body(pushed: &Pushed, out: &mut BytesMut) {

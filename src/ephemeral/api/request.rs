@@ -15,6 +15,7 @@ use crate::types::{Body, CallKind, NewCall, Outcome, QueueAddress};
 use queen_api::json::{Fields, NullableText, Text, parse_object, required, store};
 use queen_api::nesting::is_deeper_than;
 use queen_api::openapi::{Doc, Tag};
+use queen_api::raw_json::RawJson;
 use queen_api::write_json::{put, put_text};
 use queen_api::{ApiError, ErrorKind, Request, strict_json, write_json_response};
 use queen_http::{ResponseStyle, Written};
@@ -35,7 +36,7 @@ struct RequestBody<'a> {
     queue: Option<Cow<'a, str>>,
     /// Required, unless there is `bytes`.
     #[schemars(with = "Option<serde_json::Value>")]
-    payload: Option<&'a RawValue>,
+    payload: Option<RawJson<&'a str>>,
     /// A binary payload, as padded base64.
     bytes: Option<Option<Cow<'a, str>>>,
     /// How long to wait for the whole reply. Defaults to 5,000, or 60,000 for a stream.
@@ -92,7 +93,7 @@ pub fn decode(request: &Request<'_>) -> Result<NewCall, RequestError> {
         return Err(RequestError::bad_request("payload or bytes is required"));
     }
     // The envelope for an HTTP worker adds a level.
-    if fields.payload.is_some_and(|payload| is_deeper_than(payload.get(), NESTING_MAX - 1)) {
+    if fields.payload.is_some_and(|payload| is_deeper_than(payload.0, NESTING_MAX - 1)) {
         let text = format!("payload is nested deeper than {} levels", NESTING_MAX - 1);
         return Err(RequestError::bad_request(text));
     }
@@ -137,26 +138,26 @@ pub(super) struct HandlerError<'a> {
     code: &'a str,
     #[serde(borrow)]
     error: &'a RawValue,
-    data: Option<&'a RawValue>,
+    data: Option<RawJson<&'a str>>,
 }
 
 impl<'a> HandlerError<'a> {
     /// Returns the problem with `body`, if it has one.
     pub(super) fn new(code: &'a str, body: &'a Body) -> Result<HandlerError<'a>, &'static str> {
-        let details = serde_json::from_str::<Self>(parse_payload(body.split().1)?.get()).ok();
+        let details = serde_json::from_str::<Self>(parse_payload(body.split().1)?).ok();
         let details =
             details.filter(|details| is_string(details.error)).ok_or("its error has no message")?;
         Ok(HandlerError { code, ..details })
     }
 
     pub(super) fn put(&self, out: &mut BytesMut) {
-        put_optional(out, "{\"error\":", Some(self.error));
+        put_optional(out, "{\"error\":", Some(self.error.get()));
         put(out, ",\"code\":\"handler_error\"");
         if !self.code.is_empty() {
             put(out, ",\"handlerCode\":");
             put_text(out, self.code);
         }
-        put_optional(out, ",\"data\":", self.data);
+        put_optional(out, ",\"data\":", self.data.map(|data| data.0));
         put(out, "}");
     }
 }

@@ -28,11 +28,6 @@ pub(crate) struct EphemeralPop {
     auto_ack: Option<bool>,
     /// An alias of `autoAck`.
     commit_on_delivery: Option<bool>,
-    /// Pops as the subscriber of this name, which has a group of its own and is told of gaps.
-    /// Excludes `group`, `partition` and `autoAck=false`.
-    subscriber: Option<String>,
-    /// The `position` of the subscriber's last response. Without it, the subscriber starts anew.
-    position: Option<String>,
 }
 
 #[derive(JsonSchema)]
@@ -50,17 +45,13 @@ pub(crate) struct EphemeralPushed {
 #[derive(JsonSchema)]
 pub(crate) struct EphemeralPopped {
     queue: String,
-    /// For a subscriber, the `position` of its next pop.
-    position: Option<String>,
-    /// For a subscriber, whether messages may be missing before those of this response.
-    gap: Option<bool>,
     messages: Vec<EphemeralMessage>,
 }
 
 #[derive(JsonSchema)]
 #[schemars(rename_all = "camelCase")]
 pub(crate) struct EphemeralMessage {
-    /// For a call, or a message that a session has published, the verified subject of its sender.
+    /// For a call, the verified subject of its sender.
     subject: Option<String>,
     /// Stays the same across redeliveries.
     id: String,

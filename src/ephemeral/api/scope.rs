@@ -14,7 +14,7 @@ pub fn check_command(scope: &Scope, command: &Command<'_>) -> Result<(), ScopeDe
         Command::Reply(_) if !scope.patterns(Ephemeral, Action::Consume).is_empty() => {
             return Ok(());
         }
-        Command::Push(_) | Command::Reply(_) => Action::Produce,
+        Command::Push(_) | Command::Publish(_) | Command::Reply(_) => Action::Produce,
         Command::Depth { .. } if scope.reveals(Ephemeral, queue) => return Ok(()),
         Command::Depth { .. } | Command::Pop(_) | Command::Ack(_) | Command::Members(_) => {
             Action::Consume

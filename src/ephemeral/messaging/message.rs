@@ -1,12 +1,13 @@
 //! The messages between the shards of a caller, a queue and a worker, and their encoding for peer
 //! links.
 
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::census::Report;
+use super::calls::census::Report;
 use crate::types::{
     Body, Call, CallId, CallKind, LogAddress, Member, MemberId, Outcome, Publication, QueueAddress,
     Stream,
@@ -198,10 +199,18 @@ pub struct BroadcastPart {
 
 /// The work of one worker on a call. A broadcast has a part for each worker, and any other call
 /// has only part 0.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobId {
     pub(super) call: CallId,
     pub(super) part: u32,
+}
+
+impl Hash for JobId {
+    /// One word is enough, because the upper half of a call's id is random.
+    #[inline]
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64((self.call.secret() >> 64) as u64 ^ u64::from(self.part));
+    }
 }
 
 /// A worker or a subscriber, as its session knows it.

@@ -6,8 +6,8 @@
 //!         <------------------------------------------------ reply
 //!                         frees the slot <----------------- finished
 //!
-//! publisher's shard       the partition's shard             each shard with subscribers
-//! Callers -- publish ---> Shard: push --------------------> Subscribers: log -> sessions
+//! publisher's shard       the queue's home shard            each shard with subscribers
+//! Callers -- publish ---> Home ---------------------------> Subscribers: log -> sessions
 //! ```
 //!
 //! The three shards can be on different cores and brokers. Each shard has one [`Messaging`], which
@@ -31,60 +31,42 @@
 //!
 //! # Modules
 //!
-//! | Role | Modules |
-//! |---|---|
-//! | Caller's shard | `callers` |
-//! | Home shard | `services`, `service`, `pool`, `capacity`, `topic`, `publishes`, `unserved` |
-//! | Worker's shard | `workers` |
-//! | Subscriber's shard | `subscribers`, `fan_out`, `log`, `turns` |
-//! | All | `message`, `router`, `registrar`, `census`, `dropped`, `scan_timer`, `window` |
+//! `calls` and `topics` have the two subjects, and `home` connects both to their queues. The other
+//! modules are used by both.
 
-mod callers;
-mod capacity;
-mod census;
-mod dropped;
-mod fan_out;
-mod log;
+mod bus;
+mod calls;
+mod home;
 mod message;
-mod pool;
-mod publishes;
 mod registrar;
-mod router;
 mod scan_timer;
-mod service;
-mod services;
-mod subscribers;
-mod topic;
-mod turns;
-mod unserved;
-mod window;
-mod workers;
+mod topics;
 
 use std::sync::Arc;
 
-use callers::Callers;
-use census::Reporter;
-pub use fan_out::Sink;
-pub use log::Published;
+pub use bus::{Batch, Caller, MemberEvent, Output, Peer};
+use bus::{Bus, Input};
+use calls::callers::Callers;
+use calls::census::Reporter;
+use calls::workers::Workers;
+pub use calls::workers::{NewWorker, UnsentCall};
+pub use home::CallTotals;
+use home::{Context, Home};
 pub use message::{Departure, Message, SessionMember};
 use message::{HandlerResult, JobId, ToCaller, ToHome, ToLog, ToMember};
-pub use router::{Batch, Caller, MemberEvent, Output, Peer};
-use router::{Input, Router};
-pub use services::CallTotals;
-use services::{Context, Services};
-pub use subscribers::NewSubscriber;
-use subscribers::Subscribers;
-use workers::Workers;
-pub use workers::{NewWorker, UnsentCall};
+pub use topics::fan_out::Sink;
+pub use topics::log::Published;
+pub use topics::subscribers::NewSubscriber;
+use topics::subscribers::Subscribers;
 
 use crate::registry::QueueRegistry;
 use crate::shard::{Effect, Shard};
 use crate::types::{
     Body, Call, CallId, Destination, Incarnation, LinkId, NewCall, Outcome, Pushed, QueueAddress,
-    QueueEvent, Reply, ReplyPush, Route,
+    QueueEvent, Reply, ReplyPush, ShardRoute,
 };
 use queen_api::Failure;
-use queen_types::{MemberNumber, MonoTime, RequestError, RequestId, TenantId};
+use queen_types::{BrokerNumber, MonoTime, RequestError, TenantId};
 
 /// The messages and events that one call of [`Messaging::run`] produces before it stops. A single
 /// broadcast can exceed it.
@@ -96,9 +78,9 @@ const LINK_CONGESTED: RequestError =
 /// One shard's part in all calls and topics.
 #[derive(Debug)]
 pub struct Messaging {
-    router: Router,
+    bus: Bus,
     callers: Callers,
-    services: Services,
+    home: Home,
     workers: Workers,
     subscribers: Subscribers,
     reporter: Reporter,
@@ -111,7 +93,7 @@ impl Messaging {
     pub fn call(&mut self, now: MonoTime, caller: Caller, call: NewCall) -> bool {
         let is_new = self.callers.find(caller).is_none();
         if is_new {
-            self.callers.start(&mut self.router, now, caller, call);
+            self.callers.start(&mut self.bus, now, caller, call);
         }
         is_new
     }
@@ -119,7 +101,7 @@ impl Messaging {
     /// Ends a call, if it is in progress. No event follows.
     pub fn cancel(&mut self, caller: Caller) {
         if let Some(id) = self.callers.find(caller) {
-            self.callers.cancel(&mut self.router, id);
+            self.callers.cancel(&mut self.bus, id);
         }
     }
 
@@ -134,7 +116,7 @@ impl Messaging {
         worker: NewWorker,
     ) -> Result<(), RequestError> {
         assert!(!self.has_member(member), "the id is in use");
-        self.workers.add(&mut self.router, now, member, worker)
+        self.workers.add(&mut self.bus, now, member, worker)
     }
 
     /// Like [`Self::serve`], for a subscriber.
@@ -145,14 +127,14 @@ impl Messaging {
         subscriber: NewSubscriber,
     ) -> Result<(), RequestError> {
         assert!(!self.has_member(member), "the id is in use");
-        self.subscribers.add(&mut self.router, now, member, subscriber)
+        self.subscribers.add(&mut self.bus, now, member, subscriber)
     }
 
     /// Ends a subscriber, or a worker after its last call. Returns whether [`MemberEvent::Ended`]
     /// follows.
     pub fn end_member(&mut self, member: SessionMember) -> bool {
-        self.subscribers.end(&mut self.router, member, None)
-            || self.workers.unserve(&mut self.router, member)
+        self.subscribers.end(&mut self.bus, member, None)
+            || self.workers.unserve(&mut self.bus, member)
     }
 
     /// Passes on a worker's answer to a call, and frees its slot. `None` means that the handler has
@@ -165,7 +147,7 @@ impl Messaging {
         number: u32,
         outcome: Option<Outcome>,
     ) {
-        self.workers.answer(&mut self.router, now, member, number, outcome);
+        self.workers.answer(&mut self.bus, now, member, number, outcome);
     }
 
     /// Passes on a part of a worker's streamed reply. `None` ends the stream, and frees the slot.
@@ -176,18 +158,18 @@ impl Messaging {
         number: u32,
         part: Option<Body>,
     ) {
-        self.workers.stream(&mut self.router, now, member, number, part);
+        self.workers.stream(&mut self.bus, now, member, number, part);
     }
 
     /// Lets the worker of a stream continue, because its caller has consumed this much.
     pub fn consume(&mut self, caller: Caller, bytes: u32) {
-        self.callers.consume(&mut self.router, caller, bytes);
+        self.callers.consume(&mut self.bus, caller, bytes);
     }
 
     /// Lets a subscriber receive more messages, or frees slots that [`NewWorker::busy`] has reported.
     pub fn add_credit(&mut self, now: MonoTime, member: SessionMember, credit: u32) {
         if !self.subscribers.add_credit(now, member, credit) {
-            self.workers.add_credit(&mut self.router, member, credit);
+            self.workers.add_credit(&mut self.bus, member, credit);
         }
     }
 
@@ -196,8 +178,8 @@ impl Messaging {
         let mut ids = Vec::from_iter(self.members_of(session).map(|(id, _)| id));
         ids.sort_unstable();
         for member in ids.into_iter().map(|id| SessionMember { session, id }) {
-            if !self.subscribers.end(&mut self.router, member, Some(Box::new(failure.clone()))) {
-                self.workers.expel(&mut self.router, member, failure.clone());
+            if !self.subscribers.end(&mut self.bus, member, Some(Box::new(failure.clone()))) {
+                self.workers.expel(&mut self.bus, member, failure.clone());
             }
         }
     }
@@ -211,9 +193,9 @@ impl Messaging {
         mut unsent: Vec<UnsentCall>,
     ) {
         for id in self.callers.ids_of(session) {
-            self.callers.cancel(&mut self.router, id);
+            self.callers.cancel(&mut self.bus, id);
         }
-        self.router.outputs.retain(|output| match *output {
+        self.bus.outputs.retain(|output| match *output {
             Output::Member(member, MemberEvent::Call(number, ref call))
                 if member.session == session =>
             {
@@ -227,8 +209,8 @@ impl Messaging {
             ) => other != session,
             Output::Caller(..) | Output::Link(..) => true,
         });
-        self.workers.close_session(&mut self.router, session, departure, unsent);
-        self.subscribers.close_session(&mut self.router, session);
+        self.workers.close_session(&mut self.bus, session, departure, unsent);
+        self.subscribers.close_session(&mut self.bus, session);
     }
 
     pub fn has_call(&self, caller: Caller) -> bool {
@@ -318,28 +300,28 @@ impl Messaging {
                     Some(code) => Outcome::Error { code, body },
                     None => Outcome::Reply(body),
                 };
-                self.callers.on_event(&mut self.router, now, id, ToCaller::Part(0, outcome));
+                self.callers.on_event(&mut self.bus, now, id, ToCaller::Part(0, outcome));
             }
         }
         Reply::Pushed(Pushed { discarded, ..Pushed::without_ttl(push.count) })
     }
 
     /// Lets a popped call start again, because nothing of the pop's response was written.
-    pub fn return_call(&mut self, call: Arc<Call>, caller: Route) {
-        self.router.tell_caller(caller, call.origin.shard, call.id, ToCaller::Returned(call));
+    pub fn return_call(&mut self, call: Arc<Call>, caller: ShardRoute) {
+        self.bus.tell_caller(caller, call.origin.shard, call.id, ToCaller::Returned(call));
     }
 
     /// Fails a popped call that cannot be written into the pop's response.
-    pub fn fail_call(&mut self, call: &Call, caller: Route, err: RequestError) {
-        self.router.reject(caller, call.origin.shard, call.id, err);
+    pub fn fail_call(&mut self, call: &Call, caller: ShardRoute, err: RequestError) {
+        self.bus.reject(caller, call.origin.shard, call.id, err);
     }
 }
 
 /// Peer links.
 impl Messaging {
     /// Records a link that this core has opened, or a change of its state.
-    pub fn set_peer(&mut self, now: MonoTime, member: MemberNumber, peer: Peer) {
-        let before = self.router.peers.insert(member, peer);
+    pub fn set_peer(&mut self, now: MonoTime, broker: BrokerNumber, peer: Peer) {
+        let before = self.bus.peers.insert(broker, peer);
         if !peer.is_stalled
             && before.is_none_or(|before| before.is_stalled || before.link != peer.link)
         {
@@ -349,34 +331,34 @@ impl Messaging {
 
     /// Stops using a link for new calls, replies and registrations.
     pub fn remove_peer(&mut self, link: LinkId) {
-        self.router.peers.retain(|_, peer| peer.link != link);
+        self.bus.peers.retain(|_, peer| peer.link != link);
     }
 
     /// Whether a call of this shard's clients depends on a link that it has opened.
     pub fn uses_link(&self, link: LinkId) -> bool {
-        let route = Route::Link { core: self.router.core, link };
+        let route = ShardRoute::Link { core: self.bus.core, link };
         self.callers.uses(route) || self.workers.uses(route)
     }
 
     /// Tells all shards that a link of this core has closed.
     pub fn on_link_closed(&mut self, link: LinkId) {
         self.remove_peer(link);
-        let route = Route::Link { core: self.router.core, link };
-        self.router.post_to_all(|| Input::LinkClosed(route));
+        let route = ShardRoute::Link { core: self.bus.core, link };
+        self.bus.post_to_all(|| Input::LinkClosed(route));
     }
 
     /// Passes a message from a link to the shard that it is for.
     pub fn on_link_message(&mut self, link: LinkId, message: Message) {
-        let Router { core, shards, .. } = self.router;
+        let Bus { core, shards, .. } = self.bus;
         let shard = match &message {
             Message::Call(call) => call.queue.home(shards),
             Message::Home(queue, _) => queue.home(shards),
             Message::Member(..) | Message::Log(..) => core,
             Message::Caller { shard, .. } => *shard,
-            &Message::Census(report) => return self.router.post_to_all(|| Input::Census(report)),
+            &Message::Census(report) => return self.bus.post_to_all(|| Input::Census(report)),
         };
         if shard < shards {
-            self.router.post(shard, Input::Message { from: Route::Link { core, link }, message });
+            self.bus.post(shard, Input::Message { from: ShardRoute::Link { core, link }, message });
         }
     }
 
@@ -385,17 +367,17 @@ impl Messaging {
     pub fn on_congested(&mut self, link: LinkId, mut message: Message) -> Option<Message> {
         let response = match &mut message {
             &mut Message::Log(log, ToLog::Messages { .. }) => {
-                let route = Route::Link { core: self.router.core, link };
-                self.router.dropped.add(Destination { route, log });
+                let route = ShardRoute::Link { core: self.bus.core, link };
+                self.bus.dropped.add(Destination { route, log });
                 return None;
             }
             Message::Call(call) => {
                 let event = ToCaller::Rejected(Box::new(LINK_CONGESTED.into()));
-                Message::Caller { shard: self.router.core, call: call.id, event }
+                Message::Caller { shard: self.bus.core, call: call.id, event }
             }
             Message::Home(_, ToHome::Part(part)) => {
                 let event = ToCaller::Part(part.part, Outcome::failure(LINK_CONGESTED));
-                Message::Caller { shard: self.router.core, call: part.call.id, event }
+                Message::Caller { shard: self.bus.core, call: part.call.id, event }
             }
             &mut Message::Caller { shard, call, event: ToCaller::Moved(ref part) } => {
                 let event = ToCaller::Part(part.part, Outcome::failure(LINK_CONGESTED));
@@ -424,11 +406,11 @@ impl Messaging {
     /// Registers the members whose queues have moved with the new owners, and sends the gaps that
     /// follow a move.
     pub fn follow_placement(&mut self, now: MonoTime) {
-        self.workers.follow_placement(&mut self.router, now);
-        self.subscribers.follow_placement(&mut self.router, now);
-        self.reporter.report(&mut self.router, now, &self.workers);
-        for queue in self.router.registry.take_topic_gaps() {
-            queue.destinations().iter().for_each(|&log| self.router.tell_log(log, ToLog::Gap));
+        self.workers.follow_placement(&mut self.bus, now);
+        self.subscribers.follow_placement(&mut self.bus, now);
+        self.reporter.report(&mut self.bus, now, &self.workers);
+        for queue in self.bus.registry.take_topic_gaps() {
+            queue.destinations().iter().for_each(|&log| self.bus.tell_log(log, ToLog::Gap));
         }
     }
 }
@@ -437,9 +419,9 @@ impl Messaging {
 impl Messaging {
     pub fn new(core: u16, incarnation: Incarnation, registry: Arc<QueueRegistry>) -> Messaging {
         Messaging {
-            router: Router::new(core, incarnation.0, registry),
+            bus: Bus::new(core, incarnation.0, registry),
             callers: Callers::default(),
-            services: Services::default(),
+            home: Home::default(),
             workers: Workers::default(),
             subscribers: Subscribers::default(),
             reporter: Reporter::default(),
@@ -448,79 +430,74 @@ impl Messaging {
 
     /// Accepts the messages of another core.
     pub fn receive(&mut self, batch: Batch) {
-        self.router.inbox.extend(batch.inputs);
+        self.bus.inbox.extend(batch.inputs);
     }
 
     /// Accepts an event from this core's shard.
     pub fn on_queue_event(&mut self, event: Box<QueueEvent>, shard: &Shard) {
-        if let QueueEvent::Published(logs, messages) = &*event {
+        if let QueueEvent::Pushed(logs, messages) = &*event {
             let budget = shard.responses();
-            self.router.publish(logs, messages, budget.is_overdrawn_by(messages.payload_bytes));
+            self.bus.publish(logs, messages, budget.is_overdrawn_by(messages.payload_bytes));
         } else if let Some(queue) = event.queue() {
-            self.router.post(queue.home(self.router.shards), Input::Queue(event));
+            self.bus.post(queue.home(self.bus.shards), Input::Queue(event));
         }
-    }
-
-    /// Accepts the shard's reply to a request whose origin is `Origin::Publish`.
-    pub fn on_published(&mut self, request_id: RequestId, reply: Reply) {
-        self.services.publishes.finish(&mut self.router, request_id, reply);
     }
 
     /// Whether [`Self::run`] has inputs left.
     #[inline]
     pub fn has_inputs(&self) -> bool {
-        !self.router.inbox.is_empty()
+        !self.bus.inbox.is_empty()
     }
 
     /// Whether there are inputs, batches or outputs.
     #[inline]
     pub fn has_work(&self) -> bool {
-        self.has_inputs() || !self.router.outputs.is_empty() || self.router.has_batches()
+        self.has_inputs() || !self.bus.outputs.is_empty() || self.bus.has_batches()
     }
 
     /// Handles a bounded number of inputs.
     pub fn run(&mut self, now: MonoTime, shard: &mut Shard, effects: &mut Vec<Effect>) {
-        self.router.steps = 0;
-        while self.router.steps < STEPS_MAX
-            && let Some(input) = self.router.inbox.pop_front()
+        self.bus.steps = 0;
+        while self.bus.steps < STEPS_MAX
+            && let Some(input) = self.bus.inbox.pop_front()
         {
-            self.router.steps += 1;
-            let context = &mut Context { now, router: &mut self.router, shard, effects };
+            self.bus.steps += 1;
+            let context = &mut Context { now, bus: &mut self.bus, shard, effects };
             match input {
                 Input::Message { from, message } => match message {
-                    Message::Call(call) => self.services.on_call(context, from, call),
+                    Message::Call(call) => self.home.on_call(context, from, call),
                     Message::Home(queue, message) => {
-                        self.services.on_message(context, from, &queue, message);
+                        self.home.on_message(context, from, &queue, message);
                     }
                     Message::Member(address, message) => {
-                        self.workers.on_message(context.router, now, from, address, message);
+                        self.workers.on_message(context.bus, now, from, address, message);
                     }
                     Message::Census(_) => unreachable!("it arrives as an input of its own"),
                     Message::Log(address, message) => {
-                        self.subscribers.on_message(context.router, now, address, message);
+                        self.subscribers.on_message(context.bus, now, address, message);
                     }
                     Message::Caller { call, event, .. } => {
-                        self.callers.on_event(context.router, now, call, event);
+                        self.callers.on_event(context.bus, now, call, event);
                     }
                 },
-                Input::Forward(link, message) => self.router.emit(Output::Link(link, message)),
+                Input::Forward(link, message) => self.bus.emit(Output::Link(link, message)),
                 Input::LinkClosed(route) => {
-                    self.services.on_link_closed(context, route);
-                    self.workers.on_link_closed(context.router, now, route);
+                    self.home.on_link_closed(context, route);
+                    self.workers.on_link_closed(context.bus, now, route);
                     self.subscribers.on_link_closed(now, route);
-                    self.callers.on_link_closed(context.router, route);
+                    self.callers.on_link_closed(context.bus, route);
                 }
                 Input::Census(report) => {
-                    self.router.census.on_report(now, &self.router.registry.placement(), report);
+                    self.bus.census.on_report(now, &self.bus.registry.placement(), report);
                 }
-                Input::Queue(event) => on_queue_event(&mut self.services, context, *event),
+                Input::Queue(event) => on_queue_event(&mut self.home, context, *event),
             }
         }
     }
 
     /// Takes a batch, which must be passed to [`Self::receive`] on that core, in order.
     pub fn next_batch(&mut self, shard: &Shard) -> Option<(u16, Batch)> {
-        let (core, mut batch) = self.router.next_batch()?;
+        let (core, mut batch) = self.bus.next_batch()?;
         batch.charge = shard.responses().charge(batch.bytes);
         Some((core, batch))
     }
@@ -528,12 +505,12 @@ impl Messaging {
     /// Sets the bitmask of the cores whose channels are full. New calls for them are rejected.
     #[inline]
     pub fn set_congested_cores(&mut self, cores: u64) {
-        self.router.congested_cores = cores;
+        self.bus.congested_cores = cores;
     }
 
     #[inline]
     pub fn next_output(&mut self) -> Option<Output> {
-        self.router.next_output()
+        self.bus.next_output()
     }
 
     /// When [`Self::tick`] and [`Self::run`] must next be called.
@@ -543,80 +520,83 @@ impl Messaging {
             return MonoTime::ZERO;
         }
         let calls = self.callers.timer.due_at().min(self.workers.timer.due_at());
-        let topics = self.subscribers.next_deadline().min(self.router.dropped.due_at());
+        let topics = self.subscribers.next_deadline().min(self.bus.dropped.due_at());
         calls
             .min(topics)
             .min(self.reporter.due_at)
             .min(self.workers.registrar.retry_at)
-            .min(self.services.next_tick())
+            .min(self.home.next_tick())
     }
 
     pub fn tick(&mut self, now: MonoTime, shard: &mut Shard, effects: &mut Vec<Effect>) {
-        self.callers.tick(&mut self.router, now);
-        self.workers.tick(&mut self.router, now);
-        self.subscribers.tick(&mut self.router, now);
+        self.callers.tick(&mut self.bus, now);
+        self.workers.tick(&mut self.bus, now);
+        self.subscribers.tick(&mut self.bus, now);
         if self.reporter.due_at <= now {
-            self.reporter.report(&mut self.router, now, &self.workers);
+            self.reporter.report(&mut self.bus, now, &self.workers);
         }
-        for log in self.router.dropped.take_due(now) {
-            self.router.tell_log(log, ToLog::Gap);
+        for log in self.bus.dropped.take_due(now) {
+            self.bus.tell_log(log, ToLog::Gap);
         }
-        self.services.tick(&mut Context { now, router: &mut self.router, shard, effects });
+        self.home.tick(&mut Context { now, bus: &mut self.bus, shard, effects });
     }
 
     /// Fails the waiting calls, because the operator has paused all queues.
     pub fn on_paused(&mut self, now: MonoTime, shard: &mut Shard, effects: &mut Vec<Effect>) {
-        self.services.on_paused(&mut Context { now, router: &mut self.router, shard, effects });
+        self.home.on_paused(&mut Context { now, bus: &mut self.bus, shard, effects });
     }
 
     /// Gives up all queues, for shutdown. Running calls continue.
     pub fn stop(&mut self, now: MonoTime, shard: &mut Shard, effects: &mut Vec<Effect>) {
-        self.callers.has_no_owner = self.router.registry.placement().peers().next().is_none();
-        self.services.stop(&mut Context { now, router: &mut self.router, shard, effects });
+        self.callers.has_no_owner = self.bus.registry.placement().peers().next().is_none();
+        self.home.stop(&mut Context { now, bus: &mut self.bus, shard, effects });
     }
 
     /// Ends a call with an error, if it is in progress.
     pub fn abort(&mut self, caller: Caller, err: RequestError) {
         if let Some(id) = self.callers.find(caller) {
-            self.callers.abort(&mut self.router, id, err);
+            self.callers.abort(&mut self.bus, id, err);
         }
     }
 
     /// Whether a caller waits for a call of one of this shard's services.
     pub fn has_running_calls(&self) -> bool {
-        self.services.has_calls()
+        self.home.has_calls()
     }
 
     /// The totals of this shard's services.
     pub fn totals(&self) -> CallTotals {
-        self.services.totals
+        self.home.totals
     }
 
     /// The number of calls, services, workers, held calls and logs.
     pub fn entries(&self) -> usize {
-        self.callers.len()
-            + self.services.len()
-            + self.workers.len()
-            + self.subscribers.topic_count()
+        self.callers.len() + self.home.len() + self.workers.len() + self.subscribers.topic_count()
     }
 }
 
-fn on_queue_event(services: &mut Services, context: &mut Context<'_>, event: QueueEvent) {
+fn on_queue_event(home: &mut Home, context: &mut Context<'_>, event: QueueEvent) {
     match event {
-        QueueEvent::Pop(pop) => services.on_pop(context, pop),
-        QueueEvent::Parked(queue) => services.on_parked(context, &queue),
+        QueueEvent::Pop(pop) => home.on_pop(context, pop),
+        QueueEvent::Parked(queue) => home.on_parked(context, &queue),
         QueueEvent::HasCalls(queue) => {
             if let Some(pop) = context.shard.release_consumer(context.now, &queue, context.effects)
             {
-                let home = queue.home(context.router.shards);
-                context.router.post(home, Input::Queue(Box::new(QueueEvent::Pop(pop))));
+                let shard = queue.home(context.bus.shards);
+                context.bus.post(shard, Input::Queue(Box::new(QueueEvent::Pop(pop))));
             }
         }
-        QueueEvent::Reset(queue) => services.on_reset(context, &queue),
-        QueueEvent::Removed(queue) => services.on_removed(context, &queue),
+        QueueEvent::Reset(queue) => home.on_reset(context, &queue),
+        QueueEvent::Removed(queue) => home.on_removed(context, &queue),
         QueueEvent::Members { request_id, queue, range } => {
-            services.on_members(context, request_id, &queue, range);
+            home.on_members(context, request_id, &queue, range);
         }
-        QueueEvent::Published(..) => unreachable!("it is not for the home shard"),
+        QueueEvent::Publish { request_id, queue, messages } => {
+            let accepted = Reply::Pushed(Pushed::without_ttl(messages.payloads.len() as u32));
+            let reply =
+                home.publish(context, &queue, messages).map_or_else(Reply::Rejected, |()| accepted);
+            context.effects.push(Effect::Reply { request_id, reply });
+        }
+        QueueEvent::Pushed(..) => unreachable!("it is not for the home shard"),
     }
 }

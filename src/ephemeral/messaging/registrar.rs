@@ -5,27 +5,27 @@
 
 use std::sync::Arc;
 
+use super::bus::Bus;
 use super::message::{Message, ToHome};
-use super::router::Router;
-use crate::types::{QueueAddress, Route};
-use queen_types::{MemberNumber, MonoTime, Placement};
+use crate::types::{QueueAddress, ShardRoute};
+use queen_types::{BrokerNumber, MonoTime, Placement};
 
 const RETRY_MS_MIN: u64 = 5;
 const RETRY_MS_MAX: u64 = 160;
 
 /// What the shard of a worker or a log knows about its registration.
 #[derive(Debug)]
-pub(super) struct Membership {
+pub(crate) struct Membership {
     pub(super) queue: Arc<QueueAddress>,
     /// `None` while it waits for its next attempt, and after it has ended.
     pub(super) current: Option<Attempt>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Attempt {
+pub(crate) struct Attempt {
     serial: u64,
-    home: Route,
-    owner: Option<MemberNumber>,
+    home: ShardRoute,
+    owner: Option<BrokerNumber>,
     is_confirmed: bool,
 }
 
@@ -44,7 +44,7 @@ impl Membership {
     }
 
     /// Whether this broker, or the remote `owner`, has accepted the current attempt.
-    pub(super) fn is_confirmed_by(&self, owner: Option<MemberNumber>) -> bool {
+    pub(super) fn is_confirmed_by(&self, owner: Option<BrokerNumber>) -> bool {
         self.current.is_some_and(|attempt| attempt.is_confirmed && attempt.owner == owner)
     }
 
@@ -54,26 +54,26 @@ impl Membership {
         owner.is_some_and(|owner| placement.incarnations.iter().all(|&(it, _)| it != owner))
     }
 
-    pub(super) fn uses(&self, route: Route) -> bool {
+    pub(super) fn uses(&self, route: ShardRoute) -> bool {
         self.current.is_some_and(|attempt| attempt.home == route)
     }
 
     /// Whether the queue has another owner than the one of the current attempt.
-    pub(super) fn has_moved(&self, router: &Router) -> bool {
-        self.current.is_some_and(|attempt| attempt.owner != router.remote_owner(&self.queue))
+    pub(super) fn has_moved(&self, bus: &Bus) -> bool {
+        self.current.is_some_and(|attempt| attempt.owner != bus.remote_owner(&self.queue))
     }
 
     /// Sends a message about the current attempt, if there is one. `message` gets its serial number.
-    pub(super) fn tell_home(&self, router: &mut Router, message: impl FnOnce(u64) -> ToHome) {
+    pub(super) fn tell_home(&self, bus: &mut Bus, message: impl FnOnce(u64) -> ToHome) {
         if let Some(Attempt { serial, home, .. }) = self.current {
-            router.send(home, Message::Home(Arc::clone(&self.queue), message(serial)));
+            bus.send(home, Message::Home(Arc::clone(&self.queue), message(serial)));
         }
     }
 }
 
 /// Starts attempts, and schedules those that must wait. `K` identifies a worker or a log.
 #[derive(Debug)]
-pub(super) struct Registrar<K> {
+pub(crate) struct Registrar<K> {
     last_serial: u64,
     /// Those without an attempt. Some may have ended since.
     delayed: Vec<K>,
@@ -99,13 +99,13 @@ impl<K> Registrar<K> {
     /// number. If the queue's owner is unreachable, the attempt is delayed instead.
     pub(super) fn begin(
         &mut self,
-        router: &Router,
+        bus: &Bus,
         now: MonoTime,
         key: K,
         membership: &mut Membership,
     ) -> Option<u64> {
-        let owner = router.remote_owner(&membership.queue);
-        let Ok(home) = router.to_home(&membership.queue, owner) else {
+        let owner = bus.remote_owner(&membership.queue);
+        let Ok(home) = bus.to_home(&membership.queue, owner) else {
             self.delay(now, key, membership);
             return None;
         };

@@ -14,7 +14,7 @@ const PAUSE_NS_PER_ENTRY: u64 = 100;
 const INTERVAL_MS_MAX: u64 = 1_000;
 
 #[derive(Debug)]
-pub(super) struct ScanTimer {
+pub(crate) struct ScanTimer {
     earliest: MonoTime,
     not_before: MonoTime,
 }

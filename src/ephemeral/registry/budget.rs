@@ -10,8 +10,6 @@ use queen_types::fits_fair_share;
 #[repr(align(128))]
 pub struct Budget {
     used: AtomicU64,
-    /// The part of `used` that does not count against the cap, because it has a limit of its own.
-    evictable: AtomicU64,
     cap: AtomicU64,
 }
 
@@ -20,7 +18,7 @@ const UNLIMITED: u64 = u64::MAX;
 impl Budget {
     pub(crate) fn new(cap: Option<u64>) -> Budget {
         let cap = AtomicU64::new(cap.unwrap_or(UNLIMITED));
-        Budget { used: AtomicU64::new(0), evictable: AtomicU64::new(0), cap }
+        Budget { used: AtomicU64::new(0), cap }
     }
 
     /// Replaces the cap. Existing reservations remain even if they exceed it.
@@ -50,29 +48,15 @@ impl Budget {
     pub(crate) fn fits_share_of(&self, broker: &Budget, amount: u64) -> bool {
         self.cap.load(Ordering::Relaxed) != UNLIMITED
             || fits_fair_share(
-                self.counted(self.used()),
+                self.used(),
                 amount,
-                broker.counted(broker.used()),
+                broker.used(),
                 broker.cap.load(Ordering::Relaxed),
             )
     }
 
     fn next(&self, used: u64, amount: u64) -> Option<u64> {
-        let next = used.checked_add(amount)?;
-        let cap = self.cap.load(Ordering::Relaxed);
-        (next <= cap || self.counted(next) <= cap).then_some(next)
-    }
-
-    fn counted(&self, used: u64) -> u64 {
-        used.saturating_sub(self.evictable.load(Ordering::Relaxed))
-    }
-
-    pub(super) fn count_evictable(&self, change: i64) {
-        self.evictable.fetch_add(change as u64, Ordering::Relaxed);
-    }
-
-    pub(super) fn has_too_much_evictable(&self) -> bool {
-        self.evictable.load(Ordering::Relaxed) > self.cap.load(Ordering::Relaxed)
+        used.checked_add(amount).filter(|&next| next <= self.cap.load(Ordering::Relaxed))
     }
 
     pub(crate) fn release(&self, amount: u64) {
@@ -81,6 +65,11 @@ impl Budget {
         }
         let before = self.used.fetch_sub(amount, Ordering::Relaxed);
         assert!(before >= amount, "released {amount} of {before} reserved");
+    }
+
+    /// The used part of the cap, from 0 to 1.
+    pub fn fill(&self) -> f64 {
+        self.used() as f64 / self.cap.load(Ordering::Relaxed) as f64
     }
 
     pub fn used(&self) -> u64 {

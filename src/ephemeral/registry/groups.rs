@@ -3,14 +3,13 @@
 //! A *wildcard pop* names no partition, so its messages may be on any shard. It waits on the
 //! queue's *home shard* (see [`crate::routing`]).
 
-use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock};
 
 use smallvec::SmallVec;
 
 use super::{TenantOverhead, lock};
-use crate::types::{GroupId, Position, Subscriber};
+use crate::types::GroupId;
 use queen_types::limits;
 use queen_types::{MonoTime, QUEUE_MODE_GROUP, RequestError};
 
@@ -37,36 +36,10 @@ pub struct SharedGroup {
     rings_in_use: AtomicU32,
     /// Time of the last use; `u64::MAX` until the pop that registered the group has set it.
     used_us: AtomicU64,
-    subscriber: Option<Box<SubscriberState>>,
-}
-
-/// The part of a group that only a subscriber's has.
-#[derive(Debug)]
-struct SubscriberState {
-    holder: NonZeroU64,
-    /// The counter of the pop that created the group.
-    origin: u64,
-    first_counter: u64,
-    /// Counts the entries of all replies, including those to pops that the client has given up.
-    counter: AtomicU64,
-    /// The counter when the latest pop started. Only the home shard uses it.
-    pop_start: AtomicU64,
-    has_gap: AtomicBool,
 }
 
 impl SharedGroup {
-    fn new(name: Arc<str>, serial: u32, subscriber: Option<Subscriber>) -> SharedGroup {
-        let subscriber = subscriber.map(|subscriber| {
-            let first_counter = Position::random_number().get();
-            SubscriberState {
-                holder: subscriber.position.holder,
-                origin: subscriber.position.counter,
-                first_counter,
-                counter: AtomicU64::new(first_counter),
-                pop_start: AtomicU64::new(first_counter),
-                has_gap: AtomicBool::new(false),
-            }
-        });
+    fn new(name: Arc<str>, serial: u32) -> SharedGroup {
         SharedGroup {
             name,
             ready: AtomicU64::new(0),
@@ -77,7 +50,6 @@ impl SharedGroup {
             is_deleted: AtomicBool::new(false),
             rings_in_use: AtomicU32::new(0),
             used_us: AtomicU64::new(u64::MAX),
-            subscriber: subscriber.map(Box::new),
         }
     }
 
@@ -100,63 +72,7 @@ impl SharedGroup {
         self.is_deleted.load(Ordering::SeqCst)
     }
 
-    #[inline]
-    pub(crate) fn is_subscriber(&self) -> bool {
-        self.subscriber.is_some()
-    }
-
-    /// Returns the subscriber that holds the group, with the position of its last reply.
-    #[inline]
-    pub(crate) fn subscriber(&self) -> Option<Subscriber> {
-        let state = self.subscriber.as_ref()?;
-        let counter = state.counter.load(Ordering::SeqCst);
-        Some(Subscriber { position: Position { holder: state.holder, counter } })
-    }
-
-    /// Starts a subscriber's pop, and returns the position from which its reply counts.
-    pub(crate) fn begin_pop(&self) -> Option<Position> {
-        let position = self.subscriber()?.position;
-        self.subscriber.as_ref()?.pop_start.store(position.counter, Ordering::Relaxed);
-        Some(position)
-    }
-
-    /// The result of the latest [`Self::begin_pop`].
-    #[inline]
-    pub(crate) fn pop_start(&self) -> Option<Position> {
-        let state = self.subscriber.as_ref()?;
-        Some(Position { holder: state.holder, counter: state.pop_start.load(Ordering::Relaxed) })
-    }
-
-    /// Records that entries were added to the reply at `position`. Returns `false` if the reply to
-    /// another pop has had entries since this one started.
-    pub(crate) fn advance(&self, position: &mut Position, entries: usize) -> bool {
-        let state = self.subscriber.as_ref().expect("only a subscriber has a position");
-        let before = state.counter.fetch_add(entries as u64, Ordering::SeqCst);
-        let is_continuous = before == position.counter;
-        position.counter += entries as u64;
-        is_continuous
-    }
-
-    /// Whether the group has issued this position, or was created by a pop that had it.
-    pub(crate) fn knows(&self, position: Position) -> bool {
-        self.subscriber.as_ref().is_some_and(|state| {
-            let issued = state.first_counter..=state.counter.load(Ordering::SeqCst);
-            position.counter == state.origin || issued.contains(&position.counter)
-        })
-    }
-
-    /// Makes the next pop of a subscriber return a gap.
-    pub(crate) fn report_gap(&self) {
-        if let Some(state) = &self.subscriber {
-            state.has_gap.store(true, Ordering::SeqCst);
-        }
-    }
-
-    pub(crate) fn take_gap(&self) -> bool {
-        self.subscriber.as_ref().is_some_and(|state| state.has_gap.swap(false, Ordering::SeqCst))
-    }
-
-    /// Whether the group has a subscription, or leases or parked pops on a partition.
+    /// Whether the group has leases or parked pops on a partition.
     pub(crate) fn is_in_use(&self) -> bool {
         self.rings_in_use.load(Ordering::SeqCst) > 0
     }
@@ -165,8 +81,7 @@ impl SharedGroup {
         self.used_us.store(now.as_us(), Ordering::Release);
     }
 
-    /// Records that the group now has leases or parked pops on one more partition, or one more
-    /// subscription.
+    /// Records that the group now has leases or parked pops on one more partition.
     pub(crate) fn begin_use(&self) {
         self.rings_in_use.fetch_add(1, Ordering::SeqCst);
     }
@@ -291,6 +206,13 @@ impl GroupList {
         lock(&self.groups).iter().map(|group| group.overhead_bytes()).sum()
     }
 
+    /// Whether there is no group, or the default group is the only one that was ever registered.
+    pub(super) fn is_unnamed(&self) -> bool {
+        self.lock().iter().all(|group| {
+            group.is_deleted() || (self.replacements() == 0 && &*group.name == QUEUE_MODE_GROUP)
+        })
+    }
+
     pub(super) fn count(&self) -> usize {
         match self.replacements() {
             0 => self.version() as usize,
@@ -310,13 +232,6 @@ impl GroupList {
         deleted
     }
 
-    pub(super) fn delete_one(&self, group: &SharedGroup) {
-        let _groups = lock(&self.groups);
-        if !group.is_deleted.swap(true, Ordering::SeqCst) {
-            self.replacements.fetch_add(1, Ordering::SeqCst);
-        }
-    }
-
     pub(super) fn since(&self, from: u32) -> Vec<Arc<SharedGroup>> {
         lock(&self.groups)[from as usize..].to_vec()
     }
@@ -327,7 +242,6 @@ impl GroupList {
     pub(super) fn register(
         &self,
         name: &str,
-        subscriber: Option<Subscriber>,
         shards: &AtomicU64,
         partitions: &AtomicU32,
         overhead: &TenantOverhead,
@@ -346,7 +260,7 @@ impl GroupList {
                        groups, or set groupExpiresMs",
             });
         }
-        let group = Arc::new(SharedGroup::new(intern_name(name), self.replacements(), subscriber));
+        let group = Arc::new(SharedGroup::new(intern_name(name), self.replacements()));
         overhead.add_storage(group.overhead_bytes());
         if vacant.is_some() {
             overhead.add_storage(-groups[index].overhead_bytes());

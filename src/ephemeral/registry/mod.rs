@@ -20,7 +20,6 @@ mod overhead;
 mod ownership;
 mod page;
 mod payload_bytes;
-mod published;
 mod reservation;
 mod rules;
 mod shared;
@@ -39,7 +38,7 @@ pub(crate) use budget::Budget;
 pub use config::RegistryConfig;
 pub(crate) use groups::SharedGroup;
 pub(crate) use overhead::CURSOR_BYTES;
-pub(crate) use overhead::Overhead;
+pub(crate) use overhead::{Overhead, Pressure};
 pub use reservation::QueueReservation;
 pub use rules::OptionRules;
 pub use shared::SharedQueue;
@@ -66,7 +65,6 @@ pub struct QueueRegistry {
     rules: ArcSwap<OptionRules>,
     /// Payload bytes in all queues.
     broker: Budget,
-    published_memory_bytes: AtomicU64,
     overhead: Arc<Overhead>,
     tenants: Mutex<BTreeMap<TenantId, Arc<SharedTenant>>>,
     /// Striped by key hash, so that cores creating queues rarely contend. Each stripe is sorted, so
@@ -130,7 +128,6 @@ impl QueueRegistry {
             implicit: Arc::new(Configuration { tier: Tier::Implicit, declared: None, effective }),
             rules: ArcSwap::default(),
             broker: Budget::new(Some(config.broker_bytes)),
-            published_memory_bytes: AtomicU64::new(0),
             overhead: Arc::new(Overhead::new(config.broker_bytes)),
             tenants: Mutex::default(),
             stripes: (0..STRIPES).map(|_| Mutex::default()).collect(),
@@ -260,6 +257,13 @@ impl QueueRegistry {
         shared.set_grant(self.admission.grant_of(tenant).as_ref());
         tenants.insert(tenant, Arc::clone(&shared));
         Ok(shared)
+    }
+
+    /// The used part of [`RegistryConfig::tenants`], without those that could be removed.
+    pub fn tenant_fill(&self) -> f64 {
+        let tenants = lock(&self.tenants);
+        let used = tenants.values().filter(|tenant| Arc::strong_count(tenant) > 1).count();
+        used as f64 / self.config.tenants as f64
     }
 
     /// Removes the tenants that have no queue, reservation, reserved bytes or policy.
@@ -406,11 +410,14 @@ impl QueueRegistry {
         self.queues.release(1);
     }
 
-    /// Removes a queue if it has no messages and no waiters, and returns whether it did. No shard
-    /// can attach afterwards, so [`SharedQueue::shards`] is the complete set to notify.
+    /// Removes an implicit queue if it has no messages and no waiters, and returns whether it did. No
+    /// shard can attach afterwards, so [`SharedQueue::shards`] is the complete set to notify.
     #[must_use = "the shards that use a removed queue must be notified"]
     pub(crate) fn collect(&self, queue: &Arc<SharedQueue>) -> bool {
-        self.remove(queue, SharedQueue::mark_dead_if_unused)
+        // Another shard may have declared it since the caller looked.
+        self.remove(queue, |it| {
+            it.configuration().tier != Tier::Declared && it.mark_dead_if_unused()
+        })
     }
 
     /// Removes a queue regardless of its contents. Returns `false` if it was already removed. The
@@ -500,7 +507,7 @@ pub(crate) mod tests {
     use super::*;
     use queen_types::MonoTime;
 
-    pub(super) fn config() -> RegistryConfig {
+    pub(crate) fn config() -> RegistryConfig {
         RegistryConfig {
             broker_bytes: 1_000,
             queue_bytes: 100,
@@ -646,6 +653,15 @@ pub(crate) mod tests {
         assert!(!queue.add_waiter(), "a dead queue accepts no waiters");
         let next = registry.find_or_create(0, &tenant, "q").expect("within quota");
         assert!(next.generation() > queue.generation());
+    }
+
+    #[test]
+    fn declared_queue_is_not_collected() {
+        let registry = registry();
+        let tenant = registry.tenant(TenantId::DEFAULT).expect("within quota");
+        let queue = registry.find_or_create(0, &tenant, "q").expect("within quota");
+        registry.declare(&queue, &QueueOptions::default());
+        assert!(!registry.collect(&queue));
     }
 
     #[test]

@@ -5,6 +5,8 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use super::shared::QUEUE_BYTES;
+use queen_types::limits::QUEUES_MAX;
 use queen_types::{RequestError, fits_fair_share};
 
 /// A group's state in one partition, and the partition's entry in the group's ready list.
@@ -15,13 +17,24 @@ const LIMIT_BYTES_MIN: u64 = 8 << 20;
 
 const FULL: RequestError = RequestError::Unavailable {
     text: "the broker has too many messages, partitions, groups, queues or subscriptions for its \
-           memory limit; consume messages, delete unused queues, or raise QUEEN_EPHEMERAL_MAX_BYTES",
+           memory limit; consume messages, raise QUEEN_EPHEMERAL_MAX_BYTES, or free abandoned \
+           queues, such as inboxes with late replies, with an expires policy (/api/v1/policies)",
 };
 
 const TOO_MANY_LEASES: RequestError = RequestError::Overloaded {
     text: "the broker has too many unacknowledged messages for its memory limit; acknowledge \
            them, use autoAck, or raise QUEEN_EPHEMERAL_MAX_BYTES",
 };
+
+/// How close the stored overhead is to its limit, or to 2 GiB if that is less. Under pressure, unused
+/// queues are collected early.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Pressure {
+    /// More than five eighths are used.
+    Moderate,
+    /// More than three quarters are used. Pushes are rejected from seven eighths.
+    Severe,
+}
 
 /// Estimated bytes in use, and their limit. Every push reads it and it is rarely written, so it has
 /// its own cache lines.
@@ -33,6 +46,8 @@ pub struct Overhead {
     /// Leases and redeliveries. They have their own limit, so that a full broker can be drained.
     leases: AtomicI64,
     limit: i64,
+    /// An eighth of the limit, or of what [`QUEUES_MAX`] queues take if that is less.
+    pressure_unit: i64,
     /// Parked pops, blocked pushes and calls. Counted only with tenancy.
     waiting: WaitingBytes,
 }
@@ -48,10 +63,12 @@ pub(super) fn load(counter: &AtomicI64) -> u64 {
 
 impl Overhead {
     pub(super) fn new(broker_bytes: u64) -> Overhead {
+        let limit = i64::try_from(broker_bytes.max(LIMIT_BYTES_MIN)).unwrap_or(i64::MAX);
         Overhead {
             storage: AtomicI64::new(0),
             leases: AtomicI64::new(0),
-            limit: i64::try_from(broker_bytes.max(LIMIT_BYTES_MIN)).unwrap_or(i64::MAX),
+            limit,
+            pressure_unit: limit.min(QUEUES_MAX as i64 * QUEUE_BYTES) / 8,
             waiting: WaitingBytes::default(),
         }
     }
@@ -59,6 +76,29 @@ impl Overhead {
     pub fn used_bytes(&self) -> u64 {
         let published = self.storage.load(Ordering::Relaxed) + self.leases.load(Ordering::Relaxed);
         published.max(0) as u64 + load(&self.waiting.0)
+    }
+
+    /// The used part of what pushes may use, from 0 to about 1.
+    pub fn storage_fill(&self) -> f64 {
+        load(&self.storage) as f64 / (self.limit - self.limit / 8) as f64
+    }
+
+    /// Like [`Self::storage_fill`], for leases.
+    pub fn lease_fill(&self) -> f64 {
+        load(&self.leases) as f64 / (self.limit / 2) as f64
+    }
+
+    /// Like [`Self::storage_fill`], for parked pops, blocked pushes and calls.
+    pub fn waiting_fill(&self) -> f64 {
+        load(&self.waiting.0) as f64 / (self.limit / 2) as f64
+    }
+
+    #[inline]
+    pub(crate) fn pressure(&self) -> Option<Pressure> {
+        let storage = self.storage.load(Ordering::Relaxed);
+        let is_severe = || storage > 6 * self.pressure_unit;
+        (storage > 5 * self.pressure_unit)
+            .then(|| if is_severe() { Pressure::Severe } else { Pressure::Moderate })
     }
 
     pub(crate) fn add_storage(&self, bytes: i64) {
@@ -78,6 +118,11 @@ impl Overhead {
         fits_fair_share(held, wanted, load(&self.storage), (self.limit - self.limit / 8) as u64)
     }
 
+    /// Whether a tenant could be close to its share, which shrinks with what the others hold.
+    pub(super) fn is_share_short(&self) -> bool {
+        self.storage.load(Ordering::Relaxed) > self.limit / 4
+    }
+
     pub(super) fn leases_fit_share(&self, held: u64) -> bool {
         fits_fair_share(held, 0, load(&self.leases), self.limit as u64 / 2)
     }
@@ -95,6 +140,12 @@ impl Overhead {
     /// groups that will drain the queues.
     pub(crate) fn check_push(&self) -> Result<(), RequestError> {
         self.check_storage(self.limit / 8)
+    }
+
+    /// Fails before [`Self::check_push`] does, but only under [`Pressure::Severe`], which frees the
+    /// unused queues.
+    pub(super) fn check_subscription(&self) -> Result<(), RequestError> {
+        self.check_storage(self.limit / 16 * 3)
     }
 
     /// Fails if leases and redeliveries use more than half of the limit.

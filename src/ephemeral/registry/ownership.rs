@@ -12,7 +12,7 @@ use arc_swap::{ArcSwap, Guard};
 
 use super::key::{Key, QueueByName};
 use super::{QueueRegistry, SharedQueue, lock};
-use crate::types::{GENERATIONS_PER_OWNERSHIP, GroupId, QueueRef};
+use crate::types::{GENERATIONS_PER_OWNERSHIP, QueueRef};
 use queen_types::{MonoTime, Placement, PlacementKey, TenantId, cores_of};
 
 #[derive(Debug)]
@@ -23,8 +23,6 @@ pub(super) struct Ownership {
     consumers_expected_until_us: AtomicU64,
     /// For each shard, the wiped queues whose local state it has yet to discard.
     wiped: Vec<Mutex<Vec<QueueRef>>>,
-    /// For each shard, the subscribers that have a gap and may have a parked pop there.
-    gaps: Vec<Mutex<Vec<(QueueRef, GroupId)>>>,
     /// The queues whose destinations have a gap.
     topic_gaps: Mutex<Vec<Arc<SharedQueue>>>,
 }
@@ -37,7 +35,6 @@ impl Ownership {
             wiped_partitions: AtomicU64::new(0),
             consumers_expected_until_us: AtomicU64::new(0),
             wiped: (0..shards).map(|_| Mutex::default()).collect(),
-            gaps: (0..shards).map(|_| Mutex::default()).collect(),
             topic_gaps: Mutex::default(),
         }
     }
@@ -87,7 +84,7 @@ impl QueueRegistry {
         if *previous == next {
             return;
         }
-        let has_peers = next.has_other_members();
+        let has_peers = next.has_other_brokers();
         if has_peers || previous.local.is_some() {
             self.generation.fetch_add(GENERATIONS_PER_OWNERSHIP, Ordering::Relaxed);
         }
@@ -108,41 +105,20 @@ impl QueueRegistry {
 
     /// Reports a gap to the subscribers of this broker's queues that have had another owner in or
     /// since `previous`, which may have accepted messages after the move. This visits every queue,
-    /// so it must not run on a shard. Afterwards each shard must drain [`Self::next_gap`].
+    /// so it must not run on a shard. Afterwards a shard must call [`Self::take_topic_gaps`].
     pub fn report_gaps_since(&self, previous: &Placement) {
         let current = self.ownership.placement.load_full();
         let is_gained = |key| current.owns(key) && !previous.keeps(&current, key);
-        self.for_each_matching(is_gained, |queue| self.report_gaps(queue));
-    }
-
-    /// Takes a subscriber whose parked pop `shard` must end because it has a gap.
-    pub fn next_gap(&self, shard: u16) -> Option<(QueueRef, GroupId)> {
-        lock(&self.ownership.gaps[usize::from(shard)]).pop()
+        self.for_each_matching(is_gained, |queue| {
+            if queue.has_destinations() {
+                lock(&self.ownership.topic_gaps).push(Arc::clone(queue));
+            }
+        });
     }
 
     /// Takes the queues whose destinations have a gap. Any shard may send it.
     pub(crate) fn take_topic_gaps(&self) -> Vec<Arc<SharedQueue>> {
         std::mem::take(&mut lock(&self.ownership.topic_gaps))
-    }
-
-    fn report_gaps(&self, queue: &Arc<SharedQueue>) {
-        if queue.has_destinations() {
-            lock(&self.ownership.topic_gaps).push(Arc::clone(queue));
-        }
-        let queue_ref = QueueRef {
-            tenant: queue.tenant().id(),
-            name: Arc::clone(queue.name()),
-            generation: queue.generation(),
-        };
-        for (index, group) in queue.groups_since(0).iter().enumerate() {
-            if group.is_subscriber() && !group.is_deleted() {
-                group.report_gap();
-                for shard in cores_of(queue.shards()) {
-                    let entry = (queue_ref.clone(), GroupId::from_index(index));
-                    lock(&self.ownership.gaps[usize::from(shard)]).push(entry);
-                }
-            }
-        }
     }
 
     fn for_each_matching(

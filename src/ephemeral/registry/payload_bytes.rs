@@ -1,7 +1,5 @@
 //! The limits of a tenant and of the broker on stored payload bytes.
 
-use std::sync::atomic::Ordering;
-
 use super::{QueueRegistry, SharedTenant};
 use queen_types::RequestError;
 
@@ -17,7 +15,8 @@ const BROKER_FULL: RequestError = RequestError::Unavailable {
 };
 
 const SHARE_FULL: RequestError = RequestError::Unavailable {
-    text: "the tenant has used up its share of the broker's payload bytes; consume messages, or \
+    text: "the tenant has used up its share of the broker's payload bytes; consume messages, free \
+           abandoned queues with an expires policy (/api/v1/policies) or a message TTL (ttlMs), or \
            ask the operator for a grant with maxBytes or a higher QUEEN_EPHEMERAL_MAX_BYTES",
 };
 
@@ -53,18 +52,6 @@ impl QueueRegistry {
             return Err(SHARE_FULL);
         }
         Ok(())
-    }
-
-    /// Counts published messages in rings, which `shard::published` limits instead of the budgets.
-    /// `memory_bytes` includes their overhead.
-    pub(crate) fn count_published(&self, tenant: &SharedTenant, bytes: i64, memory_bytes: i64) {
-        tenant.budget().count_evictable(bytes);
-        self.broker.count_evictable(bytes);
-        self.published_memory_bytes.fetch_add(memory_bytes as u64, Ordering::Relaxed);
-    }
-
-    pub(crate) fn published_memory_bytes(&self) -> u64 {
-        self.published_memory_bytes.load(Ordering::Relaxed)
     }
 
     #[inline]

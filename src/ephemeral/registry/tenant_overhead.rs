@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use super::overhead::{CURSOR_BYTES, Overhead, load};
+use super::overhead::{CURSOR_BYTES, Overhead, Pressure, load};
 use super::{QueueRegistry, SharedTenant};
 use crate::types::Grant;
 use queen_types::{RequestError, TenantId, fits_fair_share, limits};
@@ -18,13 +18,14 @@ const GRANT_BYTES_PER_QUEUE: u64 = 4 << 10;
 
 const STORAGE_OVER_GRANT: RequestError = RequestError::QuotaExceeded {
     text: "the tenant has too many messages, partitions, groups, queues or subscriptions for its \
-           grant; consume messages, delete unused queues, or ask the operator to raise maxBytes",
+           grant; consume messages, delete unused queues or give them an expires policy \
+           (/api/v1/policies), or ask the operator to raise maxBytes",
 };
 
 const STORAGE_OVER_SHARE: RequestError = RequestError::Unavailable {
     text: "the tenant's messages, partitions, groups, queues and subscriptions have used up its \
-           share of the broker's memory; consume messages, delete unused queues, or raise \
-           QUEEN_EPHEMERAL_MAX_BYTES",
+           share of the broker's memory; consume messages, delete unused queues or give them an \
+           expires policy (/api/v1/policies), or raise QUEEN_EPHEMERAL_MAX_BYTES",
 };
 
 const CURSORS_OVER_SHARE: RequestError = RequestError::Unavailable {
@@ -91,10 +92,6 @@ impl TenantOverhead {
         self.granted_bytes.load(Ordering::Relaxed)
     }
 
-    pub(super) fn is_half_used(&self) -> bool {
-        load(&self.storage) > self.granted_bytes() / 2
-    }
-
     #[cfg(test)]
     pub(crate) fn used_bytes(&self) -> u64 {
         load(&self.storage) + load(&self.leases) + load(&self.waiting)
@@ -152,6 +149,19 @@ impl TenantOverhead {
         self.check_storage((bytes + load(&self.storage) / 8) as i64)
     }
 
+    /// The pressure on the limits of the tenant or the broker, whichever is higher.
+    pub(crate) fn pressure(&self) -> Option<Pressure> {
+        let held = load(&self.storage) as i64;
+        let exceeds = |bytes| held > 0 && self.check_storage(bytes).is_err();
+        let own = if exceeds(held / 3) {
+            Some(Pressure::Severe)
+        } else {
+            let limits_others = self.has_tenancy && self.broker.is_share_short();
+            (limits_others || exceeds(held * 3 / 5)).then_some(Pressure::Moderate)
+        };
+        own.max(self.broker.pressure())
+    }
+
     /// Fails unless `added` more cursors fit the tenant's share. The broker has `total`.
     pub(crate) fn check_cursors(&self, added: usize, total: usize) -> Result<(), RequestError> {
         let held = load(&self.cursors);
@@ -197,6 +207,17 @@ impl OverheadCharge {
         Ok(OverheadCharge { tenant, bytes, is_waiting: false })
     }
 
+    /// Like [`Self::storage`], but leaves room for pushes, calls and workers.
+    pub(crate) fn subscription(
+        tenant: Arc<SharedTenant>,
+        bytes: usize,
+    ) -> Result<OverheadCharge, RequestError> {
+        let overhead = tenant.overhead();
+        overhead.check_storage(load(&overhead.storage) as i64 / 4)?;
+        overhead.broker.check_subscription()?;
+        OverheadCharge::storage(tenant, bytes)
+    }
+
     /// Charges a request that waits. Requires tenancy.
     pub(crate) fn waiting(
         tenant: Arc<SharedTenant>,
@@ -210,7 +231,7 @@ impl OverheadCharge {
 }
 
 impl QueueRegistry {
-    /// Charges memory outside the shards, such as a subscription.
+    /// Charges memory outside the shards, such as a worker.
     ///
     /// # Errors
     /// Fails if `bytes` more do not fit the limits of the tenant and the broker.

@@ -13,7 +13,6 @@ use super::depth::DepthScan;
 use super::event::Event;
 use super::keys::{QueueId, WaiterId};
 use super::partition::Progress;
-use super::pop::GroupRequest;
 use super::queue::options_of;
 use super::waiters::{RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
@@ -203,8 +202,7 @@ impl Shard {
     }
 
     /// Parks a pop of a deleted queue on a new queue with the same name, keeping its position and
-    /// deadline. If the queue has moved to another broker, the pop returns empty. So does that of a
-    /// subscriber, whose next pop gets a gap.
+    /// deadline. If the queue has moved to another broker, the pop returns empty.
     pub(super) fn repark(
         &mut self,
         event: &mut Event<'_>,
@@ -213,12 +211,12 @@ impl Shard {
         parked: DetachedWaiter,
     ) {
         let DetachedWaiter { waiter_id, waiter, group, partition } = parked;
-        if !self.registry.owns(tenant, name) || group.is_subscriber() {
-            let reply = Reply::Popped(self.no_messages(tenant, name, group.subscriber()));
+        if !self.registry.owns(tenant, name) {
+            let reply = Reply::Popped(self.empty_pop(tenant, name));
             event.reply(waiter.request_id, reply);
             return;
         }
-        let group = GroupRequest { name: group.name(), subscriber: None };
+        let group = group.name();
         let mut failure = Shard::REMOVED_REPEATEDLY;
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let selector = match self.resolve(event, tenant, name, group, partition.as_deref()) {

@@ -142,7 +142,7 @@ impl Shard {
         let bytes = PUSH_BYTES + push.payloads.len() * MESSAGE_BYTES + needed.bytes as usize;
         let charge = self.charge_waiting(tenant, bytes)?;
         let blocked = self.blocked.queues.get_mut(&token).expect("a request is waiting");
-        let pushes_max = if blocked.is_postponed || push.is_publish {
+        let pushes_max = if blocked.is_postponed {
             limits::POSTPONED_PUSHES_MAX
         } else {
             limits::BLOCKED_PUSHES_MAX
@@ -185,9 +185,7 @@ impl Shard {
             let result = if first.attempts >= ATTEMPTS_MAX || deadline <= event.now {
                 Err(EVICTION_TIMEOUT)
             } else {
-                let needed = &mut first.needed;
-                needed.followers = blocked.pushes.len();
-                self.try_push(event, blocked.tenant, &mut first.push, needed)
+                self.try_push(event, blocked.tenant, &mut first.push, &mut first.needed)
             };
             let reply = match result {
                 Ok(Some(pushed)) => Reply::Pushed(pushed),
@@ -244,8 +242,6 @@ fn blocked_push(
         partition: push.partition.clone(),
         payloads: std::mem::take(&mut push.payloads),
         ttls_ms: std::mem::take(&mut push.ttls_ms),
-        is_publish: push.is_publish,
-        publisher: push.publisher.take(),
     };
     BlockedPush {
         request_id,

@@ -8,12 +8,6 @@
 //! `dropOldest` evicts in push order across all partitions. Each shard publishes the push time of
 //! its oldest message. If the oldest is on another shard, the push sends that shard an eviction
 //! request and blocks (see `blocked_pushes`).
-//!
-//! A publish evicts in the same way under either policy, but only messages that were published. It
-//! is rejected, and evicts nothing, if the plain messages alone leave no room for it.
-//!
-//! The exact order costs a round trip per push. Publishes that pile up behind it therefore evict *in
-//! bulk*: one request makes room for many, and any message at least half as old as the oldest may go.
 
 use super::Shard;
 use super::event::Event;
@@ -21,7 +15,7 @@ use super::keys::{QueueId, RingId};
 use super::lifecycle::RingOutcome;
 use super::partition::Progress;
 use crate::registry::QueueRemoved;
-use crate::types::{EffectiveOptions, EvictRequest, Evictable, Policy, Push, ShardMessage};
+use crate::types::{EffectiveOptions, EvictRequest, Policy, Push, ShardMessage};
 use queen_types::limits::EXPIRE_STEP_MAX;
 use queen_types::{MonoTime, RequestError, TenantId};
 
@@ -30,7 +24,6 @@ use queen_types::{MonoTime, RequestError, TenantId};
 pub(super) struct CapacityRequest {
     pub(super) messages: u64,
     pub(super) bytes: u64,
-    is_publish: bool,
     /// Correlates eviction replies with the push if it blocks.
     pub(super) token: u64,
     /// Whether the tenant and broker budgets have been charged. This precedes any eviction, and the
@@ -43,8 +36,6 @@ pub(super) struct CapacityRequest {
     /// The lowest length of the queue while the push was blocked. A decrease counts as progress,
     /// and extends the timeout.
     pub(super) queue_length: u64,
-    /// The number of pushes that were blocked behind this one at its last attempt.
-    pub(super) followers: usize,
 }
 
 impl CapacityRequest {
@@ -52,33 +43,13 @@ impl CapacityRequest {
         CapacityRequest {
             messages: push.payloads.len() as u64,
             bytes: push.payloads.iter().map(|payload| payload.len() as u64).sum(),
-            is_publish: push.is_publish,
             token,
             budgets_reserved: false,
             steps: 0,
             is_postponed: false,
             queue_length: u64::MAX,
-            followers: 0,
         }
     }
-
-    fn evicts_in_bulk(&self) -> bool {
-        self.is_publish && self.followers >= BULK_FOLLOWERS_MIN
-    }
-
-    /// The messages that the push may evict, unless [`Shard::check_may_evict`] fails.
-    fn evictable(&self) -> Evictable {
-        if self.is_publish { Evictable::Published } else { Evictable::All }
-    }
-}
-
-const BULK_FOLLOWERS_MIN: usize = 16;
-/// Eviction in bulk frees at most this fraction of a queue's limits ahead of need.
-const BULK_DIVISOR: u64 = 16;
-
-/// Whether the oldest local message may be evicted, given the oldest one of the other shards.
-fn is_old_enough(now: MonoTime, local: MonoTime, remote: MonoTime, is_bulk: bool) -> bool {
-    local <= remote || (is_bulk && local.since(remote) <= now.since(local))
 }
 
 /// A push may expire or evict as many messages as it contains. The pushes of one event share this
@@ -112,21 +83,7 @@ impl Shard {
             Some(queue) => self.options(queue),
             None => self.registry.implicit_options(),
         };
-        let never_fits = |bound, limit, wanted| {
-            Err(RequestError::PushTooLarge {
-                queue: name.into(),
-                option: bound,
-                limit,
-                requested: wanted,
-            })
-        };
-        if bytes > options.max_bytes {
-            return never_fits("maxBytes", options.max_bytes, bytes);
-        }
-        if count > options.max_length {
-            return never_fits("maxLength", options.max_length, count);
-        }
-        Ok(())
+        options.check_fits_empty(name, count, bytes)
     }
 
     pub(super) fn options(&self, queue: QueueId) -> &EffectiveOptions {
@@ -165,7 +122,7 @@ impl Shard {
         let Ok(mut queue_reserved) = self.reserve_in_queue(queue, needed) else {
             return Ok(ReserveOutcome::QueueRemoved);
         };
-        if !queue_reserved && !self.evicts_during_recount(queue, needed) {
+        if !queue_reserved {
             if self.reclaim_expired(event, queue, needed) {
                 return Ok(ReserveOutcome::Blocked);
             }
@@ -181,11 +138,7 @@ impl Shard {
             && let Err(err) = self.reserve_budgets(queue, needed.bytes)
         {
             if queue_reserved {
-                self.queues[queue].cancel_reservation(
-                    needed.messages,
-                    needed.bytes,
-                    needed.is_publish,
-                );
+                self.queues[queue].shared.release(needed.messages, needed.bytes);
             }
             return Err(err);
         }
@@ -194,21 +147,6 @@ impl Shard {
             return Ok(ReserveOutcome::Reserved);
         }
         Ok(self.evict_until_fits(event, queue, needed))
-    }
-
-    /// Whether a publish evicts without reclaiming first. Each subscriber that comes or goes starts
-    /// a recount, which in a full queue with many groups outlasts the timeout of a blocked push.
-    fn evicts_during_recount(&self, queue: QueueId, needed: &CapacityRequest) -> bool {
-        let shared = &self.queues[queue].shared;
-        needed.is_publish
-            && (self.is_recounting(queue)
-                || shared.expired_elsewhere(self.settings.shard, MonoTime::ZERO).is_some())
-            && self.check_may_evict(queue, needed).is_ok()
-    }
-
-    /// A ring's next expiry is zero while it has messages to recount.
-    fn is_recounting(&self, queue: QueueId) -> bool {
-        self.queues[queue].by_expiry.first().is_some_and(|(at, _)| at == MonoTime::ZERO)
     }
 
     /// Removes expired messages, which must not cause a rejection or an eviction. Returns `true` if
@@ -253,7 +191,6 @@ impl Shard {
         let shared = &self.queues[queue].shared;
         let options = self.options(queue);
         let (kept, kept_bytes) = match options.policy {
-            _ if needed.is_publish => (shared.plain_length(), shared.plain_bytes()),
             Policy::DropOldest => shared.waiting_calls(),
             Policy::Reject => return Err(shared.full_error(options, shared.bytes() + needed.bytes)),
         };
@@ -285,24 +222,17 @@ impl Shard {
             // The sweep may yet find older messages, or free those that a reset has dropped.
             return ReserveOutcome::Blocked;
         }
-        let evictable = needed.evictable();
-        let is_bulk = needed.evicts_in_bulk();
         while needed.steps > 0 {
-            let local = self.queues[queue].oldest(evictable);
-            let remote = self.oldest_elsewhere(queue, evictable);
-            match (local, remote) {
+            let local = self.queues[queue].oldest();
+            match (local, self.oldest_elsewhere(queue)) {
                 (local, Some((shard, pushed_at)))
-                    if local.is_none_or(|(oldest, _)| {
-                        !is_old_enough(event.now, oldest, pushed_at, is_bulk)
-                    }) =>
+                    if local.is_none_or(|(oldest, _)| oldest > pushed_at) =>
                 {
                     self.publish_oldest(queue);
                     self.request_eviction(event, queue, shard, needed);
                     return ReserveOutcome::Blocked;
                 }
-                (Some((_, ring)), _) => {
-                    self.evict_oldest(event.now, ring, evictable, &mut needed.steps)
-                }
+                (Some((_, ring)), _) => self.evict_oldest(event.now, ring, &mut needed.steps),
                 (None, _) => {
                     // Concurrent pushes have reserved the capacity but not stored their messages
                     // yet.
@@ -321,16 +251,10 @@ impl Shard {
     }
 
     /// Evicts one message, and schedules shrinking if that empties the ring.
-    pub(super) fn evict_oldest(
-        &mut self,
-        now: MonoTime,
-        ring: RingId,
-        evictable: Evictable,
-        steps: &mut usize,
-    ) {
+    fn evict_oldest(&mut self, now: MonoTime, ring: RingId, steps: &mut usize) {
         let RingOutcome { value: live, .. } = self.with_ring(ring, |ring, changes| {
             *steps = steps.saturating_sub(ring.removal_steps());
-            ring.evict_oldest(evictable, changes);
+            ring.evict_oldest(changes);
             ring.slots.live()
         });
         if live == 0 {
@@ -338,9 +262,8 @@ impl Shard {
         }
     }
 
-    fn oldest_elsewhere(&self, queue: QueueId, evictable: Evictable) -> Option<(u16, MonoTime)> {
-        let shared = &self.queues[queue].shared;
-        shared.oldest_elsewhere(self.settings.shard, evictable)
+    fn oldest_elsewhere(&self, queue: QueueId) -> Option<(u16, MonoTime)> {
+        self.queues[queue].shared.oldest_elsewhere(self.settings.shard)
     }
 
     fn request_eviction(
@@ -350,18 +273,12 @@ impl Shard {
         shard: u16,
         needed: &CapacityRequest,
     ) {
-        let is_bulk = needed.evicts_in_bulk();
-        let followers = if is_bulk { needed.followers as u64 } else { 0 };
-        let with_followers =
-            |own: u64, limit: u64| own + (own * followers).min(limit / BULK_DIVISOR);
-        let options = self.options(queue);
         let message = ShardMessage::Evict(EvictRequest {
             queue: self.queues[queue].queue_ref(),
             token: needed.token,
-            messages: with_followers(needed.messages, options.max_length),
-            bytes: with_followers(needed.bytes, options.max_bytes),
-            is_bulk,
-            evictable: needed.budgets_reserved.then(|| needed.evictable()),
+            messages: needed.messages,
+            bytes: needed.bytes,
+            may_evict: needed.budgets_reserved,
         });
         event.send(shard, message);
     }
@@ -377,19 +294,15 @@ impl Shard {
         if let Some(queue) = self.find_generation(event, &request.queue) {
             let options = *self.options(queue);
             let mut steps = request.messages as usize + EXTRA_REMOVAL_STEPS;
-            if request.evictable != Some(Evictable::Published) || !self.is_recounting(queue) {
-                self.expire_until_fits(event, queue, request.messages, request.bytes, &mut steps);
-            }
+            self.expire_until_fits(event, queue, request.messages, request.bytes, &mut steps);
             while steps > 0
-                && let Some(evictable) = request.evictable
-                && (evictable == Evictable::Published || options.policy == Policy::DropOldest)
+                && request.may_evict
+                && options.policy == Policy::DropOldest
                 && !self.fits_queue(queue, request.messages, request.bytes)
-                && let Some((oldest, ring)) = self.queues[queue].oldest(evictable)
-                && self.oldest_elsewhere(queue, evictable).is_none_or(|(_, pushed_at)| {
-                    is_old_enough(event.now, oldest, pushed_at, request.is_bulk)
-                })
+                && let Some((oldest, ring)) = self.queues[queue].oldest()
+                && self.oldest_elsewhere(queue).is_none_or(|(_, pushed_at)| oldest <= pushed_at)
             {
-                self.evict_oldest(event.now, ring, evictable, &mut steps);
+                self.evict_oldest(event.now, ring, &mut steps);
             }
             self.publish_oldest(queue);
         }
@@ -410,7 +323,7 @@ impl Shard {
         queue: QueueId,
         needed: &CapacityRequest,
     ) -> Result<bool, QueueRemoved> {
-        self.queues[queue].reserve(needed.messages, needed.bytes, needed.is_publish)
+        self.queues[queue].reserve(needed.messages, needed.bytes)
     }
 
     pub(super) fn reserve_budgets(&self, queue: QueueId, bytes: u64) -> Result<(), RequestError> {
@@ -449,16 +362,12 @@ impl Shard {
         true
     }
 
-    /// Publishes the push times of the oldest evictable local messages, if the queue tracks them.
+    /// Publishes the push time of the oldest local message, if the queue tracks it.
     pub(super) fn publish_oldest(&mut self, queue: QueueId) {
         let local = &self.queues[queue];
         if local.shared.tracks_oldest() {
-            let oldest = local.oldest(Evictable::All).map(|(pushed_at, _)| pushed_at);
+            let oldest = local.oldest().map(|(pushed_at, _)| pushed_at);
             local.shared.set_oldest(self.settings.shard, oldest);
-        }
-        if local.published_by_age.is_some() && self.settings.shards > 1 {
-            let oldest = local.oldest(Evictable::Published).map(|(pushed_at, _)| pushed_at);
-            local.shared.set_oldest_published(self.settings.shard, self.settings.shards, oldest);
         }
     }
 }

@@ -221,7 +221,7 @@ impl Shard {
     }
 
     fn take_local(&mut self, event: &mut Event<'_>, queue: QueueId, pop: &mut CrossShardPop) {
-        let Popped { group, auto_ack, messages, position, .. } = &mut pop.popped;
+        let Popped { group, auto_ack, messages, .. } = &mut pop.popped;
         let take = TakeParams {
             group: *group,
             auto_ack: *auto_ack,
@@ -230,16 +230,11 @@ impl Shard {
         };
         self.begin_take(event, queue, take, messages);
         self.limit_leases(event, queue, take);
-        let entries_before = messages.len();
-        let before = Delivered::without_gap(messages).len();
+        let before = messages.len();
         let youngest = Some(WaiterId::YOUNGEST);
         self.take_round_robin(event, queue, take, youngest, messages);
-        self.count_popped(event.now, queue, &Delivered::without_gap(messages)[before..]);
+        self.count_popped(event.now, queue, &messages[before..]);
         let local = &self.queues[queue];
-        if let Some(position) = position {
-            let added = messages.len() - entries_before;
-            self.advance_position(&local.groups[*group].shared, position, messages, added);
-        }
         let more = !local.groups[*group].ready.is_empty();
         if more && !local.has_window() {
             self.schedule_ready_notification(queue, *group);

@@ -30,6 +30,7 @@ impl Shard {
         let event = &mut Event::new(now, effects);
         self.continue_rematch(event);
         self.continue_sweep(event);
+        self.continue_reclaiming(event);
         self.publish_due_traffic(now);
         self.garbage.free(limits::EXPIRE_STEP_MAX);
         self.drop_stale_deadlines();

@@ -32,8 +32,7 @@ impl Shard {
         let home = self.queues[queue].home;
         for group in self.rings[ring].groups.ids() {
             let shared = &self.queues[queue].groups[group].shared;
-            // An offer could overtake a pop that is on its way, and reorder a subscriber's messages.
-            if home == self.settings.shard || !shared.has_waiters() || shared.is_subscriber() {
+            if home == self.settings.shard || !shared.has_waiters() {
                 continue;
             }
             let take =

@@ -52,18 +52,6 @@ impl Shard {
             assert_eq!(indexed.count(), queue.by_expiry.len());
             let indexed = rings().filter(|ring| ring.indexed_age < MonoTime::NEVER);
             assert_eq!(indexed.count(), queue.by_age.len());
-            let published = || rings().filter_map(|ring| ring.slots.published.as_deref());
-            let indexed = published().filter(|published| published.live.messages > 0);
-            assert_eq!(
-                indexed.count(),
-                queue.published_by_age.as_ref().map_or(0, |index| index.len())
-            );
-            if single_shard && queue.published_by_age.is_some() {
-                let length: u64 = published().map(|published| published.live.messages).sum();
-                let bytes: u64 = published().map(|published| published.live.bytes).sum();
-                assert_eq!(queue.shared.plain_length() + length, queue.shared.length());
-                assert_eq!(queue.shared.plain_bytes() + bytes, queue.shared.bytes());
-            }
             if single_shard {
                 let length: u64 = rings().map(|ring| ring.slots.live()).sum();
                 let bytes: u64 = rings().map(|ring| ring.slots.live_bytes()).sum();

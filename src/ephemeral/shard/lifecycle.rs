@@ -119,6 +119,9 @@ impl Shard {
         let shard = self.settings.shard;
         let shared = self.registry.find_or_create(shard, &shared_tenant, name)?;
         shared.touch(event.now);
+        if self.settings.implicit_idle_ms > 0 {
+            self.reclaimer.insert(event.now, &shared);
+        }
         let key = self.add_queue(shared, true);
         self.watch_new_queue(event, key);
         Ok(key)
@@ -184,6 +187,7 @@ impl Shard {
         queue.version += 1;
         queue.reset_version = queue.version;
         self.names.remove(&queue.shared, QueueKey::Active(key));
+        self.reclaimer.remove(&queue.shared);
         self.stop_unused_timer(self.queues[key].shared.generation());
         for ring in self.rings_to_update_now(key) {
             self.free_ring(ring);
@@ -304,7 +308,7 @@ impl Shard {
         };
         let base = self.highest_sequence + 1;
         let mut ring = Ring::new(Arc::clone(&partition), queue, serial, base);
-        ring.sync_groups(local.group_kinds());
+        ring.sync_groups(local.group_deletions());
         self.registry.add_cursors(ring.groups.len());
         ring.touched = now;
         ring.version = local.version;
@@ -366,9 +370,7 @@ impl Shard {
         self.linger.account(&local.shared, lingering, ring.lingering());
         self.overhead.update_ring(&local.shared, ring);
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
-        if let Some(freed) = local.index_by_age(key, ring) {
-            self.published.remove(&self.registry, (queue, &local.shared), freed);
-        }
+        local.index_by_age(key, ring);
         let has_window = local.has_window();
         let redelivered = std::mem::take(&mut changes.redelivered);
         for &group in &redelivered {

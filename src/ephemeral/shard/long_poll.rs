@@ -62,9 +62,6 @@ impl Shard {
                 assert_eq!(queue.home, self.settings.shard, "not the home shard");
                 let group = &mut queue.groups[waiter.selector.group];
                 group.shared.add_waiter();
-                if group.shared.is_subscriber() {
-                    queue.shared.count_subscriber_waiters(1);
-                }
                 group.waiters.insert(waiter_id)
             }
         };
@@ -86,11 +83,7 @@ impl Shard {
         let waiter = self.waiters.remove(waiter_id)?;
         self.touch_group(now, waiter.selector.queue, waiter.selector.group);
         let queue = &mut self.queues[waiter.selector.queue];
-        let is_subscriber = queue.groups[waiter.selector.group].shared.is_subscriber();
-        queue.record_pop(now, is_subscriber);
-        if is_subscriber {
-            queue.shared.count_subscriber_waiters(-1);
-        }
+        queue.record_pop(now);
         queue.shared.remove_waiter();
         self.overhead.add_waiter(&queue.shared, -WAITER_BYTES);
         let was_listed = match waiter.selector.ring {

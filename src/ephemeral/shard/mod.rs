@@ -42,9 +42,8 @@
 //! | Pop and ack | `pop`, `cross_shard_pop`, `settle`, `response_size` |
 //! | Long polls | `long_poll`, `waiters`, `window` |
 //! | Queues and pops for the services of calls | `services` |
-//! | Topics | `subscriber_groups`, `published` |
 //! | Whole-queue commands | `admin`, `group_deletion`, `whole_queue`, `depth`, `sweep` |
-//! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger` |
+//! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `reclaim`, `linger` |
 //! | Statistics of each queue | `traffic`, `pollers` |
 //! | Test support | `invariants` |
 
@@ -72,14 +71,13 @@ mod partition_map;
 mod per_group;
 mod pollers;
 mod pop;
-mod published;
 mod push;
 mod queue;
+mod reclaim;
 mod response_size;
 mod ring_index;
 mod services;
 mod settle;
-mod subscriber_groups;
 mod sweep;
 mod tenants;
 mod traffic;
@@ -102,9 +100,9 @@ use self::linger::Linger;
 use self::name_index::NameIndex;
 use self::overhead::UnpublishedOverhead;
 use self::partition::{Changes, Garbage, Ring};
-use self::published::PublishedMessages;
 use self::push::PushSteps;
 use self::queue::LocalQueue;
+use self::reclaim::Reclaimer;
 use self::sweep::Sweeps;
 use self::tenants::TenantCache;
 use self::traffic::ChangedQueues;
@@ -115,7 +113,7 @@ use self::whole_queue::PendingCommands;
 use crate::registry::QueueRegistry;
 use crate::types::{
     Command, DropCounts, GroupId, Incarnation, ListMembers, QueueAddress, QueueEvent, Reply,
-    ShardMessage,
+    ShardMessage, TopicMessages,
 };
 use queen_types::{BufferBudget, DEFAULT_PARTITION, MonoTime, RequestError, RequestId, TenantId};
 
@@ -171,7 +169,6 @@ pub struct Shard {
     /// Interned, because most rings have this name.
     default_partition: Arc<str>,
     waiters: Waiters,
-    published: PublishedMessages,
     deadlines: Deadlines,
     linger: Linger,
     blocked: BlockedPushes,
@@ -181,6 +178,7 @@ pub struct Shard {
     overhead: UnpublishedOverhead,
     ring_visits: u64,
     unused: Unused,
+    reclaimer: Reclaimer,
     /// During a push of messages that must be delivered at once, their ring; see `immediate`.
     arriving: Option<RingId>,
     /// Not part of [`Event`], because all commands with the same timestamp share it.
@@ -226,7 +224,6 @@ impl Shard {
             ring_serial: 0,
             default_partition: Arc::from(DEFAULT_PARTITION),
             waiters: Waiters::default(),
-            published: PublishedMessages::default(),
             deadlines: Deadlines::default(),
             linger: Linger::new(cap_bytes, settings.shards, has_tenancy),
             blocked: BlockedPushes::default(),
@@ -236,6 +233,7 @@ impl Shard {
             overhead: UnpublishedOverhead::new(has_tenancy),
             ring_visits: 0,
             unused: Unused::default(),
+            reclaimer: Reclaimer::default(),
             arriving: None,
             push_steps: PushSteps::default(),
             expiry_steps: 0,
@@ -265,6 +263,7 @@ impl Shard {
         command: &mut Command<'_>,
         effects: &mut Vec<Effect>,
     ) {
+        self.reclaim(now, tenant, effects);
         let event = &mut Event::new(now, effects);
         self.run_deadlines_if_due(event);
         let result = match command {
@@ -282,6 +281,16 @@ impl Shard {
             &mut Command::Members(ListMembers { ref queue, range }) => {
                 let queue = Arc::new(QueueAddress::new(tenant, queue.as_str()));
                 event.tell_service(QueueEvent::Members { request_id, queue, range });
+                Ok(None)
+            }
+            Command::Publish(publish) => {
+                let queue = Arc::new(QueueAddress::new(tenant, publish.queue.as_str()));
+                let messages = TopicMessages {
+                    payloads: std::mem::take(&mut publish.payloads),
+                    ttls_ms: std::mem::take(&mut publish.ttls_ms),
+                    subject: None,
+                };
+                event.tell_service(QueueEvent::Publish { request_id, queue, messages });
                 Ok(None)
             }
             Command::Reply(_) => unreachable!("a reply is for `Messaging`"),
@@ -323,7 +332,7 @@ impl Shard {
             }
             ShardMessage::OpDone { token, result } => self.on_op_done(event, token, result),
             ShardMessage::Reload(queue) => self.on_reload(event, &queue),
-            ShardMessage::Gap { queue, group } => self.on_gap(event, &queue, group),
+            ShardMessage::Reclaim => _ = self.reclaimer.search(now),
             ShardMessage::Offer(offer) => self.on_offer(event, from, offer),
             ShardMessage::OfferDone { consumed, unused } => {
                 self.on_offer_done(event, &consumed, unused)
@@ -349,7 +358,10 @@ impl Shard {
 
     /// The time at which [`Shard::run_due`] should next be called.
     pub fn next_deadline(&self) -> Option<MonoTime> {
-        if !self.unused.rematches.is_empty() || !self.sweeps.is_empty() || !self.garbage.is_empty()
+        if !self.unused.rematches.is_empty()
+            || !self.sweeps.is_empty()
+            || !self.garbage.is_empty()
+            || self.reclaimer.has_work()
         {
             return Some(MonoTime::ZERO);
         }

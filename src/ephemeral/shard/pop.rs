@@ -11,21 +11,13 @@ use super::keys::{QueueId, RingId, WaiterId};
 use super::overhead::WAITER_BYTES;
 use super::partition::{Progress, TakeLimits, TakeParams};
 use super::queue::LocalQueue;
-use super::subscriber_groups::check_holder;
 use super::sweep::RING_STEPS;
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::CURSOR_BYTES;
-use crate::types::{CallPop, Delivered, GroupId, Pop, Popped, QueueEvent, Reply, Subscriber};
+use crate::types::{CallPop, Delivered, GroupId, Pop, Popped, QueueEvent, Reply};
 use queen_types::limits;
 use queen_types::{Charge, RequestError, RequestId, TenantId};
-
-/// The consumer group that a pop asks for.
-#[derive(Clone, Copy)]
-pub(super) struct GroupRequest<'a> {
-    pub(super) name: &'a str,
-    pub(super) subscriber: Option<Subscriber>,
-}
 
 enum PopAttempt {
     Done(Reply),
@@ -49,17 +41,9 @@ impl Shard {
         }
         let partition = pop.partition.as_ref().map(|partition| partition.as_str());
         let queue = pop.queue.as_str();
-        let group = GroupRequest { name: pop.group.as_str(), subscriber: pop.subscriber };
+        let group = pop.group.as_str();
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let selector = self.resolve(event, tenant, queue, group, partition)?;
-            if pop.subscriber.is_some() && self.registry.has_moved(tenant, queue) {
-                // It was in transit during the move, and would wait here until its timeout.
-                return Err(RequestError::OwnerMoved);
-            } else if let Some(subscriber) = pop.subscriber
-                && self.delete_overtaken_group(event, selector, subscriber)
-            {
-                continue;
-            }
             match self.pop_from(event, request_id, selector, pop) {
                 PopAttempt::Done(reply) => return Ok(Some(reply)),
                 PopAttempt::Deferred => return Ok(None),
@@ -77,7 +61,7 @@ impl Shard {
         selector: RingSelector,
         pop: &Pop<'_>,
     ) -> PopAttempt {
-        self.queues[selector.queue].record_pop(event.now, pop.subscriber.is_some());
+        self.queues[selector.queue].record_pop(event.now);
         self.touch_group(event.now, selector.queue, selector.group);
         if let Some(ring) = selector.ring {
             self.refresh_ring(event, ring);
@@ -88,12 +72,8 @@ impl Shard {
             batch: pop.batch as usize,
             peer: request_id.peer(),
         };
-        let at_once = match pop.subscriber {
-            Some(subscriber) => self.check_position(event, selector, subscriber),
-            None => (pop.batch == 0).then(Vec::new),
-        };
-        if let Some(entries) = at_once {
-            return PopAttempt::Done(Reply::Popped(self.popped(selector, take, entries)));
+        if pop.batch == 0 {
+            return PopAttempt::Done(Reply::Popped(self.popped(selector, take, Vec::new())));
         }
         if self.queues[selector.queue].shared.has_calls() && self.prefers_calls(selector, pop) {
             self.record_poller(event.now, selector.queue, request_id, take, true);
@@ -156,7 +136,7 @@ impl Shard {
         }
         // A call that has arrived meanwhile may have missed this waiter.
         let local = &self.queues[selector.queue];
-        if local.shared.has_calls() && pop.subscriber.is_none() {
+        if local.shared.has_calls() {
             if local.home != self.settings.shard {
                 let pop = self.release_waiter(event, waiter_id);
                 event.tell_service(QueueEvent::Pop(pop));
@@ -191,7 +171,7 @@ impl Shard {
         event: &mut Event<'_>,
         tenant: TenantId,
         queue: &str,
-        group: GroupRequest<'_>,
+        group: &str,
         partition: Option<&str>,
     ) -> Result<RingSelector, RequestError> {
         let existing = self.find_queue(event, tenant, queue);
@@ -211,7 +191,7 @@ impl Shard {
         &mut self,
         event: &mut Event<'_>,
         queue: QueueId,
-        group: GroupRequest<'_>,
+        group: &str,
         partition: Option<&str>,
     ) -> Result<RingSelector, RequestError> {
         let known = partition.and_then(|partition| self.find_ring(queue, partition));
@@ -233,14 +213,11 @@ impl Shard {
         &mut self,
         event: &mut Event<'_>,
         queue: QueueId,
-        GroupRequest { name, subscriber }: GroupRequest<'_>,
+        name: &str,
     ) -> Result<GroupId, RequestError> {
-        if let Some(subscriber) = subscriber {
-            self.replace_subscriber(event, queue, name, subscriber);
-        }
         let local = &self.queues[queue];
         if let Some(group) = local.group(name) {
-            return check_holder(&local.groups[group].shared, subscriber).map(|()| group);
+            return Ok(group);
         }
         if !local.groups.iter().any(|group| group.is_deleted) {
             self.check_cursors_fit(local, local.shared.partitions() as usize)?;
@@ -250,7 +227,7 @@ impl Shard {
             let bytes = local.shared.partitions() as i64 * CURSOR_BYTES;
             local.shared.tenant().overhead().check_storage(bytes)?;
         }
-        local.shared.register_group(name, subscriber)?;
+        local.shared.register_group(name)?;
         if local.has_window() {
             // The new group's window needs message counts from the other shards.
             self.send_refresh(event, &local.queue_ref(), local.shared.shards());
@@ -262,10 +239,6 @@ impl Shard {
             text: "the group was deleted during the request; retry shortly",
         })?;
         local.groups[group].shared.touch(event.now);
-        check_holder(&local.groups[group].shared, subscriber)?;
-        if subscriber.is_some() {
-            self.update_unused_timer(event.now, queue);
-        }
         Ok(group)
     }
 
@@ -290,7 +263,7 @@ impl Shard {
             }
             None => self.take_round_robin(event, selector.queue, take, waiter, &mut delivered),
         }
-        self.count_popped(event.now, selector.queue, Delivered::without_gap(&delivered));
+        self.count_popped(event.now, selector.queue, &delivered);
         delivered
     }
 
@@ -356,16 +329,7 @@ impl Shard {
     }
 
     /// Builds an empty pop reply. The queue does not need to exist.
-    pub fn empty_pop(&self, tenant: TenantId, pop: &Pop<'_>) -> Popped {
-        self.no_messages(tenant, pop.queue.as_str(), pop.subscriber)
-    }
-
-    pub(super) fn no_messages(
-        &self,
-        tenant: TenantId,
-        queue: &str,
-        subscriber: Option<Subscriber>,
-    ) -> Popped {
+    pub fn empty_pop(&self, tenant: TenantId, queue: &str) -> Popped {
         Popped {
             queue: Arc::from(queue),
             tenant,
@@ -374,26 +338,20 @@ impl Shard {
             group_serial: 0,
             incarnation: self.settings.incarnation,
             auto_ack: false,
-            position: subscriber.map(|subscriber| subscriber.position),
             messages: Vec::new(),
             charge: Charge::NONE,
         }
     }
 
-    /// Builds the reply for entries that have just been taken.
+    /// Builds the reply for messages that have just been taken.
     pub(super) fn popped(
         &self,
         selector: RingSelector,
         take: TakeParams,
-        mut messages: Vec<Delivered>,
+        messages: Vec<Delivered>,
     ) -> Popped {
         let LocalQueue { shared, groups, .. } = &self.queues[selector.queue];
         let group = &groups[selector.group].shared;
-        let mut position = group.pop_start();
-        if let Some(position) = &mut position {
-            let added = messages.len();
-            self.advance_position(group, position, &mut messages, added);
-        }
         Popped {
             queue: Arc::clone(shared.name()),
             tenant: shared.tenant().id(),
@@ -402,7 +360,6 @@ impl Shard {
             group_serial: group.serial(),
             incarnation: self.settings.incarnation.for_generation(shared.generation()),
             auto_ack: take.auto_ack,
-            position,
             charge: self.charge_response(selector.queue, take.peer, &messages),
             messages,
         }

@@ -5,16 +5,21 @@
 //! The work of one event is limited, and counted in *steps*. A push that exceeds the limit, or has
 //! to wait for capacity, is retried later (see `blocked_pushes`).
 
+use std::sync::Arc;
+
 use super::capacity::{CapacityRequest, ReserveOutcome};
 use super::event::Event;
 use super::keys::{QueueId, RingId};
-use super::partition::MessageTotal;
-use super::published::{MESSAGE_BYTES, fan_out};
+use super::queue::LocalQueue;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::types::{MessageTtl, Push, Pushed, Reply};
+use crate::registry::QueueRegistry;
+use crate::types::{MessageTtl, Push, Pushed, QueueEvent, Reply, TopicMessages};
 use queen_types::{
     DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit,
 };
+
+/// The overhead of a stored message.
+const MESSAGE_BYTES: u64 = 88;
 
 /// Maximum steps per event for updating cursors, at one step per push and consumer group. Pushes
 /// beyond this limit wait for a later event.
@@ -117,13 +122,6 @@ impl Shard {
         let name = push.queue.as_str();
         let known = self.find_queue(event, tenant, name);
         self.check_fits_empty(known, name, needed.messages, needed.bytes)?;
-        let total = MessageTotal { messages: needed.messages, bytes: needed.bytes };
-        if push.is_publish {
-            match known.filter(|&queue| self.queues[queue].has_groups()) {
-                Some(queue) => self.limit_published(event.now, queue, total),
-                None => return self.publish_without_storing(event, tenant, push, known, needed),
-            }
-        }
         if !needed.budgets_reserved {
             self.registry.overhead().check_push()?;
             if self.overhead.has_tenancy
@@ -172,36 +170,7 @@ impl Shard {
             ring.unwrap_or_else(|| self.create_ring(event.now, queue, push.partition.as_str()));
         self.queues[queue].shared.touch(event.now);
         self.traffic_mut(event.now, queue).pushed += needed.messages;
-        if push.is_publish {
-            self.published.add(&self.registry, (queue, &self.queues[queue].shared), total);
-        }
         Ok(PushOutcome::Stored(self.store(event, ring, push)))
-    }
-
-    /// Accepts a publish to a queue without groups.
-    #[inline(never)]
-    fn publish_without_storing(
-        &mut self,
-        event: &mut Event<'_>,
-        tenant: TenantId,
-        push: &Push<'_>,
-        queue: Option<QueueId>,
-        needed: &CapacityRequest,
-    ) -> Result<PushOutcome, RequestError> {
-        // The subscribers may have followed the queue to another broker.
-        if self.registry.has_moved(tenant, push.queue.as_str()) {
-            return Err(RequestError::OwnerMoved);
-        }
-        // The last group may have been removed while the publish was blocked.
-        self.release_budgets(tenant, *needed);
-        if let Some(queue) = queue {
-            self.traffic_mut(event.now, queue).pushed += needed.messages;
-            if self.queues[queue].shared.has_destinations() {
-                self.statistics.pushed += needed.messages;
-                fan_out(event, &self.registry, &self.queues[queue], push);
-            }
-        }
-        Ok(PushOutcome::Stored(Pushed::without_ttl(needed.messages as u32)))
     }
 
     /// Returns `false` if earlier pushes of this event have used up the steps.
@@ -232,12 +201,6 @@ impl Shard {
         self.with_ring(key, |ring, _| {
             ring.touched = event.now;
             ring.push(payloads, pushed);
-            if push.is_publish {
-                let tail = ring.slots.tail();
-                for sequence in tail - u64::from(result.count)..tail {
-                    ring.slots.set_published(sequence);
-                }
-            }
         });
         let ring = &mut self.rings[key];
         let queue = ring.queue;
@@ -282,6 +245,20 @@ impl Shard {
     }
 }
 
-#[cfg(test)]
-#[path = "publish_test.rs"]
-mod tests;
+/// Sends the messages of a push to the queue's subscribers.
+#[inline(never)]
+fn fan_out(
+    event: &mut Event<'_>,
+    registry: &QueueRegistry,
+    LocalQueue { shared, options, .. }: &LocalQueue,
+    push: &Push<'_>,
+) {
+    shared.count_published(push.payloads.len() as u64);
+    let messages = TopicMessages {
+        payloads: push.payloads.clone(),
+        ttls_ms: push.ttls_ms.clone(),
+        subject: None,
+    };
+    let publication = shared.publication(registry.config(), options, messages);
+    event.tell_service(QueueEvent::Pushed(shared.destinations(), Arc::new(publication)));
+}

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use super::keys::{RingId, RingRef, WaiterId};
-use super::partition::{GroupKind, MessageTotal, Ring};
+use super::partition::Ring;
 use super::partition_map::PartitionMap;
 use super::per_group::PerGroup;
 use super::ring_index::RingIndex;
 use super::traffic::LocalTraffic;
 use crate::registry::{QueueRemoved, SharedGroup, SharedQueue};
-use crate::types::{EffectiveOptions, Evictable, GroupId, Policy, QueueAddress, QueueRef};
+use crate::types::{EffectiveOptions, GroupId, Policy, QueueAddress, QueueRef};
 use queen_types::MonoTime;
 
 /// A consumer group's state across the local partitions, used by wildcard pops (those that name no
@@ -48,16 +48,6 @@ impl QueueGroup {
         }
     }
 
-    pub(super) fn kind(&self) -> GroupKind {
-        if self.is_deleted {
-            GroupKind::Deleted
-        } else if self.shared.is_subscriber() {
-            GroupKind::Subscriber
-        } else {
-            GroupKind::Ordinary
-        }
-    }
-
     pub(super) fn name(&self) -> &Arc<str> {
         self.shared.name()
     }
@@ -88,8 +78,6 @@ pub(super) struct LocalQueue {
     pub(super) by_expiry: RingIndex,
     /// With `dropOldest`, the rings that have live messages, by the push time of the oldest one.
     pub(super) by_age: RingIndex,
-    /// Like `by_age`, for published messages and under either policy. Allocated for the first one.
-    pub(super) published_by_age: Option<Box<RingIndex>>,
     /// The `version` of the last reset or overflow policy change. `by_age` is complete once all
     /// rings have reached it.
     pub(super) by_age_version: u64,
@@ -146,7 +134,6 @@ impl LocalQueue {
             groups: PerGroup::new(),
             group_index: None,
             by_age: RingIndex::default(),
-            published_by_age: None,
             by_age_version: 0,
             armed: None,
             collects: false,
@@ -172,11 +159,9 @@ impl LocalQueue {
 
     /// Records the start or the end of a pop.
     #[inline]
-    pub(super) fn record_pop(&self, now: MonoTime, is_subscriber: bool) {
+    pub(super) fn record_pop(&self, now: MonoTime) {
         self.shared.touch(now);
-        if !is_subscriber {
-            self.shared.set_busy_until(now.after_ms(self.options.lease_ms));
-        }
+        self.shared.set_busy_until(now.after_ms(self.options.lease_ms));
     }
 
     /// Whether the group is so new that some rings may not be on its ready list yet.
@@ -189,69 +174,28 @@ impl LocalQueue {
         self.by_age_version <= self.swept_version
     }
 
-    /// Updates a ring's entries in `by_age` and `published_by_age`. The capacity of its freed
-    /// messages must have been released. Returns the published ones among them, if any.
+    /// Updates a ring's entry in `by_age`.
     #[inline]
-    pub(super) fn index_by_age(&mut self, key: RingId, ring: &mut Ring) -> Option<MessageTotal> {
+    pub(super) fn index_by_age(&mut self, key: RingId, ring: &mut Ring) {
         let oldest = match self.options.policy {
-            Policy::DropOldest => ring.oldest_pushed(Evictable::All).unwrap_or(MonoTime::NEVER),
+            Policy::DropOldest => ring.oldest_pushed().unwrap_or(MonoTime::NEVER),
             Policy::Reject => MonoTime::NEVER,
         };
         let before = std::mem::replace(&mut ring.indexed_age, oldest);
         if before != oldest {
             self.by_age.update(key, before, oldest);
         }
-        ring.slots.published.as_ref()?;
-        self.index_published(key, ring)
     }
 
-    #[inline(never)]
-    fn index_published(&mut self, key: RingId, ring: &mut Ring) -> Option<MessageTotal> {
-        let oldest = ring.oldest_pushed(Evictable::Published).unwrap_or(MonoTime::NEVER);
-        let published = ring.slots.published.as_mut().expect("checked by the caller");
-        let before = std::mem::replace(&mut published.indexed_age, oldest);
-        if before != oldest {
-            self.published_by_age.get_or_insert_default().update(key, before, oldest);
-        }
-        let freed =
-            Some(std::mem::take(&mut published.freed)).filter(|freed| freed.messages > 0)?;
-        self.shared.remove_published(freed.messages, freed.bytes);
-        Some(freed)
-    }
-
-    /// Returns the push time and ring of the oldest evictable local message, if it is known.
-    pub(super) fn oldest(&self, evictable: Evictable) -> Option<(MonoTime, RingId)> {
-        let index = match evictable {
-            Evictable::All => &self.by_age,
-            Evictable::Published => self.published_by_age.as_deref()?,
-        };
-        index.first().filter(|_| self.is_indexed_by_age())
-    }
-
-    pub(super) fn has_groups(&self) -> bool {
-        self.groups.iter().any(|group| !group.is_deleted)
+    /// Returns the push time and ring of the oldest local message, if it is known.
+    pub(super) fn oldest(&self) -> Option<(MonoTime, RingId)> {
+        self.by_age.first().filter(|_| self.is_indexed_by_age())
     }
 
     /// Reserves queue capacity; see [`SharedQueue::reserve`].
     #[inline]
-    pub(super) fn reserve(
-        &self,
-        messages: u64,
-        bytes: u64,
-        is_publish: bool,
-    ) -> Result<bool, QueueRemoved> {
-        if is_publish {
-            return self.shared.reserve_published(messages, bytes, &self.options);
-        }
+    pub(super) fn reserve(&self, messages: u64, bytes: u64) -> Result<bool, QueueRemoved> {
         self.shared.reserve(messages, bytes, &self.options)
-    }
-
-    /// Undoes a successful [`LocalQueue::reserve`].
-    pub(super) fn cancel_reservation(&self, messages: u64, bytes: u64, is_publish: bool) {
-        self.shared.release(messages, bytes);
-        if is_publish {
-            self.shared.remove_published(messages, bytes);
-        }
     }
 
     /// Whether this shard has applied all changes that other cores have made to the queue.
@@ -276,8 +220,9 @@ impl LocalQueue {
         rings
     }
 
-    pub(super) fn group_kinds(&self) -> impl ExactSizeIterator<Item = GroupKind> {
-        self.groups.iter().map(QueueGroup::kind)
+    /// Whether each group has been deleted, in the order of their ids.
+    pub(super) fn group_deletions(&self) -> impl ExactSizeIterator<Item = bool> {
+        self.groups.iter().map(|group| group.is_deleted)
     }
 
     /// Returns the id of a group, if this shard has seen it.

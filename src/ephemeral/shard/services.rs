@@ -87,13 +87,9 @@ impl Shard {
     }
 
     fn oldest_consumer(&self, key: QueueId) -> Option<WaiterId> {
-        let consumers =
-            self.queues[key].groups.iter().filter(|group| !group.shared.is_subscriber());
-        let wildcard = consumers.filter_map(|group| group.waiters.first().copied()).min();
-        // A subscriber names no partition.
-        let names_partition =
-            |id: &WaiterId| self.waiters.get(*id).is_some_and(|it| it.selector.ring.is_some());
-        wildcard.or_else(|| self.waiters_of(key).into_iter().find(names_partition))
+        let groups = self.queues[key].groups.iter();
+        let wildcard = groups.filter_map(|group| group.waiters.first().copied()).min();
+        wildcard.or_else(|| self.waiters_of(key).into_iter().next())
     }
 
     #[cold]
@@ -117,7 +113,6 @@ impl Shard {
             None => !group.ready.is_empty() || self.ready_remote_shards(selector) != 0,
         };
         let waits = pop.wait_ms.is_some_and(|wait_ms| wait_ms > 0);
-        !group.shared.is_subscriber()
-            && if has_messages { *home == self.settings.shard } else { !waits }
+        if has_messages { *home == self.settings.shard } else { !waits }
     }
 }

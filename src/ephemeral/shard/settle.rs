@@ -7,7 +7,7 @@
 use super::event::Event;
 use super::keys::{QueueId, RingId};
 use super::lifecycle::RingOutcome;
-use super::partition::{MessageTotal, Ring};
+use super::partition::Ring;
 use super::{Effect, Shard};
 use crate::types::{
     Ack, AckItem, AckOutcome, AckStatus, CALL_ID_PREFIX, Delivered, GroupId, MessageId, Popped,
@@ -109,9 +109,7 @@ impl Shard {
     }
 
     pub(super) fn requeue_messages(&mut self, event: &mut Event<'_>, popped: Popped) {
-        // A subscriber gets a gap instead, because its next pop lacks the position of this reply.
-        let Some(queue) = self.find_group_of(event, &popped).filter(|_| popped.position.is_none())
-        else {
+        let Some(queue) = self.find_group_of(event, &popped) else {
             return;
         };
         for message in popped.messages {
@@ -168,10 +166,6 @@ impl Shard {
             });
             return Vec::new();
         }
-        if message.is_published {
-            let total = MessageTotal { messages: 1, bytes: message.payload.len() as u64 };
-            self.published.add(&self.registry, (queue, &self.queues[queue].shared), total);
-        }
         self.with_ring(key, |ring, changes| ring.revive(group, message, changes)).redelivered
     }
 
@@ -179,13 +173,12 @@ impl Shard {
         let bytes = message.payload.len() as u64;
         let local = &self.queues[queue];
         // A removed queue is treated as full.
-        let in_queue = local.reserve(1, bytes, message.is_published);
-        if in_queue != Ok(true) {
+        if local.reserve(1, bytes) != Ok(true) {
             return false;
         }
         let reserved = self.reserve_budgets(queue, bytes).is_ok();
         if !reserved {
-            local.cancel_reservation(1, bytes, message.is_published);
+            local.shared.release(1, bytes);
         }
         reserved
     }

@@ -134,7 +134,7 @@ impl Shard {
         let seen = std::mem::replace(&mut ring.version, local.version);
         ring.keep_expired(local.expired_before);
         if seen < local.reset_version {
-            local.reset_dropped += ring.slots.live();
+            local.reset_dropped += ring.slots.live() + ring.held_lingering();
             self.linger.account(&local.shared, ring.lingering(), Default::default());
             ring.reset(&mut changes, &mut self.garbage);
         }
@@ -146,15 +146,15 @@ impl Shard {
                 self.overhead.add_leases(&local.shared, -i64::from(ring.groups[id].charged_bytes));
                 ring.remove_group(id, &mut self.garbage);
             }
-            ring.add_group(id, group.kind());
+            if !group.is_deleted {
+                ring.add_group(id);
+            }
         }
-        ring.sync_groups(local.group_kinds());
+        ring.sync_groups(local.group_deletions());
         self.overhead.update_ring(&local.shared, ring);
         self.registry.add_cursors(ring.groups.len() - known);
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
-        if let Some(freed) = local.index_by_age(key, ring) {
-            self.published.remove(&self.registry, (queue, &local.shared), freed);
-        }
+        local.index_by_age(key, ring);
         for group in ring.groups.ids() {
             if seen < self.queues[queue].groups[group].version {
                 self.mark_ready(key, group);
@@ -303,8 +303,6 @@ mod tests {
                 partition: PartitionName::new(name.as_str()).unwrap(),
                 payloads: vec![bytes::Bytes::from_static(b"1")],
                 ttls_ms: Vec::new(),
-                is_publish: false,
-                publisher: None,
             })
         });
         for mut command in pushes.chain([Command::Depth { queue: queue(), group: None }]) {

@@ -20,12 +20,17 @@ struct CachedTenant {
 }
 
 impl TenantCache {
+    /// Returns a tenant that this shard has seen, and that is still registered.
+    pub(super) fn find(&self, tenant: TenantId) -> Option<Arc<SharedTenant>> {
+        self.entries.get(&tenant)?.shared.upgrade()
+    }
+
     pub(super) fn get(
         &mut self,
         registry: &QueueRegistry,
         tenant: TenantId,
     ) -> Result<Arc<SharedTenant>, RequestError> {
-        if let Some(shared) = self.entries.get(&tenant).and_then(|cached| cached.shared.upgrade()) {
+        if let Some(shared) = self.find(tenant) {
             return Ok(shared);
         }
         let shared = registry.tenant(tenant)?;

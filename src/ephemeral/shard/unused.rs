@@ -1,13 +1,11 @@
-//! Expiry of unused queues (`queueExpiresMs`) and consumer groups (`groupExpiresMs`, or
-//! `leaseSeconds` for that of a subscriber).
+//! Expiry of unused queues (`queueExpiresMs`) and consumer groups (`groupExpiresMs`).
 //!
 //! `expiry` calls [`Shard::on_unused_deadline`], which deletes the unused groups or queue.
 //!
-//! A group is in use while it has a waiting pop, a lease or a subscription, and a queue while any
-//! of its groups is.
-//! Shards publish this in `SharedGroup`, but only for queues with one of the two options, and for
-//! subscribers. The home shard (see `routing`) keeps one timer per such queue. The timer reads only
-//! shared state, so it does not prevent hibernation (see `hibernate`).
+//! A group is in use while it has a waiting pop or a lease, and a queue while any of its groups is.
+//! Shards publish this in `SharedGroup`, but only for queues with one of the two options. The home
+//! shard (see `routing`) keeps one timer per such queue. The timer reads only shared state, so it
+//! does not prevent hibernation (see `hibernate`).
 //!
 //! This module also applies changed policies, which can set `queueExpiresMs`, to existing queues.
 
@@ -48,9 +46,6 @@ pub(super) struct UnusedTimer {
     shared: Arc<SharedQueue>,
     queue: Period,
     groups: Period,
-    subscribers: Period,
-    /// `SharedQueue::group_replacements` when the shards were last told of deleted groups.
-    group_replacements: u32,
     /// The time of its current entry in the deadline queue.
     pub(super) armed: MonoTime,
     /// `QueueRegistry::pause_changes` at the last deadline. A pause restarts the idle periods.
@@ -77,9 +72,8 @@ impl Shard {
     #[inline]
     pub(super) fn touch_group(&self, now: MonoTime, queue: QueueId, group: GroupId) {
         let local = &self.queues[queue];
-        let shared = &local.groups[group].shared;
-        if local.options.expires_unused() || shared.is_subscriber() {
-            shared.touch(now);
+        if local.options.expires_unused() {
+            local.groups[group].shared.touch(now);
         }
     }
 
@@ -122,9 +116,7 @@ impl Shard {
     pub(super) fn update_unused_timer(&mut self, now: MonoTime, queue: QueueId) {
         let local = &self.queues[queue];
         let generation = local.shared.generation();
-        let has_subscribers = local.groups.iter().any(|group| group.shared.is_subscriber());
-        if local.home != self.settings.shard || !(local.options.expires_unused() || has_subscribers)
-        {
+        if local.home != self.settings.shard || !local.options.expires_unused() {
             self.unused.timers.remove(&generation);
             return;
         }
@@ -132,24 +124,13 @@ impl Shard {
             shared: Arc::clone(&local.shared),
             queue: Period::default(),
             groups: Period::default(),
-            subscribers: Period::default(),
-            group_replacements: local.shared.group_replacements(),
             armed: MonoTime::NEVER,
             pause_changes: self.registry.pause_changes(),
         });
         timer.queue.update(now, local.options.queue_expires_ms);
         timer.groups.update(now, local.options.group_expires_ms);
-        timer.subscribers.update(now, has_subscribers.then_some(local.options.lease_ms));
-        let at = timer.queue.end(now).min(timer.groups.end(now)).min(timer.subscribers.end(now));
-        self.check_unused_by(at, generation);
-    }
-
-    /// Makes a queue's timer fire no later than `at`. It then has the shards apply the deletions of
-    /// groups, which is much cheaper for many at once.
-    pub(super) fn check_unused_by(&mut self, at: MonoTime, generation: u64) {
-        if let Some(timer) = self.unused.timers.get_mut(&generation)
-            && at < timer.armed
-        {
+        let at = timer.queue.end(now).min(timer.groups.end(now));
+        if at < timer.armed {
             timer.armed = at;
             self.deadlines.insert(at, DeadlineKind::Unused(generation));
         }
@@ -173,17 +154,13 @@ impl Shard {
             // Consumers could not reach the queue, so it may not be unused.
             timer.queue.since = event.now;
             timer.groups.since = event.now;
-            timer.subscribers.since = event.now;
         }
         let mut last_use = shared.renewed();
         let mut next = timer.groups.end(event.now);
         let expired_groups = shared.delete_groups(|group| {
             let used = group.last_use(event.now);
             last_use = last_use.max(used);
-            let mut end = timer.groups.end(used);
-            if group.is_subscriber() {
-                end = end.min(timer.subscribers.end(used));
-            }
+            let end = timer.groups.end(used);
             if end > event.now {
                 next = next.min(end);
             }
@@ -193,9 +170,6 @@ impl Shard {
         let is_in_use = shared.waiters() > 0 || shared.workers() > 0;
         let end = timer.queue.end(if is_in_use { event.now } else { last_use });
         timer.armed = next.min(end).max(event.now.after_ms(self.settings.ttl_tick_ms));
-        let replacements = shared.group_replacements();
-        let has_changed =
-            std::mem::replace(&mut timer.group_replacements, replacements) != replacements;
         if timer.armed == MonoTime::NEVER {
             self.stop_unused_timer(generation);
         } else {
@@ -203,7 +177,7 @@ impl Shard {
         }
         let queue = queue_ref(&shared);
         self.statistics.groups_expired += expired_groups;
-        if has_changed {
+        if expired_groups > 0 {
             self.send_refresh(event, &queue, shared.shards());
             self.find_generation(event, &queue);
         }

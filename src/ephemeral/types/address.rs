@@ -81,7 +81,7 @@ pub struct LinkId(pub u32);
 
 /// How the shards of this broker reach another shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Route {
+pub enum ShardRoute {
     /// It is on this broker.
     Core(u16),
     /// It is behind a peer link, which `core` has opened or accepted.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::QueueAddress;
 use queen_api::Failure;
-use queen_types::{Charge, MemberNumber, MonoTime, ReplyAddress};
+use queen_types::{BrokerNumber, Charge, MonoTime, ReplyAddress};
 
 /// A call as a client has sent it.
 #[derive(Debug)]
@@ -44,8 +44,8 @@ pub struct Call {
 impl Call {
     /// The name to which an HTTP worker pushes its reply.
     pub(crate) fn reply_address(&self) -> ReplyAddress {
-        let CallOrigin { incarnation, member, shard } = self.origin;
-        ReplyAddress { incarnation, member, shard, secret: self.id.secret() }
+        let CallOrigin { incarnation, broker, shard } = self.origin;
+        ReplyAddress { incarnation, broker, shard, secret: self.id.secret() }
     }
 
     /// Estimates the call's share of the response to an HTTP pop, which has bytes as base64.
@@ -118,7 +118,7 @@ impl CallId {
 pub struct CallOrigin {
     /// See [`ReplyAddress`] for the fields.
     pub(crate) incarnation: u64,
-    pub(crate) member: MemberNumber,
+    pub(crate) broker: BrokerNumber,
     pub(crate) shard: u16,
 }
 
@@ -209,7 +209,7 @@ pub struct ReplyPush<'a> {
 pub struct PoppedCalls {
     pub queue: Arc<QueueAddress>,
     /// Each call, with the route to its caller's shard.
-    pub calls: Vec<(Arc<Call>, super::Route)>,
+    pub calls: Vec<(Arc<Call>, super::ShardRoute)>,
     /// Counts the calls against the response budget until they are encoded.
     pub charge: Charge,
 }
@@ -222,7 +222,7 @@ mod tests {
     fn size_in_a_pop_covers_base64_and_the_subject() {
         let call = Call {
             id: CallId::new(0),
-            origin: CallOrigin { incarnation: 1, member: Default::default(), shard: 0 },
+            origin: CallOrigin { incarnation: 1, broker: Default::default(), shard: 0 },
             queue: Arc::new(QueueAddress::new(queen_types::TenantId::DEFAULT, "q")),
             kind: CallKind::Single,
             waits_for_responder: false,

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Position;
 use queen_types::{Charge, QueueName};
 
 /// Identifies a member to other clients, and orders the listing. It is random, so it reveals
@@ -65,7 +64,9 @@ pub(crate) enum MemberChange {
 
 impl Member {
     pub fn new(kind: MemberKind, label: Option<Box<str>>) -> Member {
-        let id = MemberId(Position::random_number().get());
+        let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
+        // The rotation separates the fixed bits of the two halves.
+        let id = MemberId((high.rotate_left(32) ^ low) >> 1);
         Member { id, kind, label, subject: None, client: None }
     }
 

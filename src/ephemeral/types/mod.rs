@@ -13,11 +13,9 @@ mod reply;
 mod request;
 mod service_report;
 mod shard_message;
-mod subscriber;
 mod topic;
-mod topic_sizes;
 
-pub use address::{LinkId, QueueAddress, Route};
+pub use address::{LinkId, QueueAddress, ShardRoute};
 pub(crate) use address::{partition_hash, shard_of};
 pub use call::{
     Body, Call, CallId, CallKind, CallOrigin, CallerEvent, NewCall, Outcome, PoppedCalls, ReplyPush,
@@ -36,12 +34,10 @@ pub use reply::{
     AckOutcome, Delivered, Depth, DropCounts, GroupDepth, PartitionDepth, Popped, Pushed,
     QueuePage, Reply, Tier,
 };
-pub use request::{Ack, AckItem, AckStatus, Command, Configure, ListQueues, Pop, Publisher, Push};
+pub use request::{Ack, AckItem, AckStatus, Command, Configure, ListQueues, Pop, Publish, Push};
 pub use service_report::{
     CallError, OTHER_SERVICES, RecentCalls, ServiceLoad, ServiceReport, WorkerReport, WorkerTotals,
 };
-pub(crate) use shard_message::{CrossShardPop, EvictRequest, Evictable, ShardOp, ShardOpResult};
+pub(crate) use shard_message::{CrossShardPop, EvictRequest, ShardOp, ShardOpResult};
 pub use shard_message::{QueueRef, ShardMessage};
-pub use subscriber::{Position, Subscriber};
-pub use topic::{Destination, LogAddress, Publication, Stream};
-pub(crate) use topic_sizes::TopicSizes;
+pub use topic::{Destination, LogAddress, Publication, Stream, TopicMessages};

@@ -1,5 +1,7 @@
 //! Queue options, both as requested by a client and with defaults and limits applied.
 
+use queen_types::RequestError;
+
 /// Overflow policy for a push to a full queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Policy {
@@ -57,6 +59,24 @@ pub struct EffectiveOptions {
 }
 
 impl EffectiveOptions {
+    /// Rejects messages that would not fit `queue` even if it were empty.
+    #[inline]
+    pub(crate) fn check_fits_empty(
+        &self,
+        queue: &str,
+        count: u64,
+        bytes: u64,
+    ) -> Result<(), RequestError> {
+        let (option, limit, requested) = if bytes > self.max_bytes {
+            ("maxBytes", self.max_bytes, bytes)
+        } else if count > self.max_length {
+            ("maxLength", self.max_length, count)
+        } else {
+            return Ok(());
+        };
+        Err(RequestError::PushTooLarge { queue: queue.into(), option, limit, requested })
+    }
+
     /// Whether the queue or its groups expire when they are unused.
     pub fn expires_unused(&self) -> bool {
         self.queue_expires_ms.is_some() || self.group_expires_ms.is_some()

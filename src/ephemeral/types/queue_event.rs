@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Destination, MemberRange, Publication, QueueAddress};
+use super::{Destination, MemberRange, Publication, QueueAddress, TopicMessages};
 use queen_types::RequestId;
 
 #[derive(Debug)]
@@ -21,8 +21,14 @@ pub enum QueueEvent {
         queue: Arc<QueueAddress>,
         range: MemberRange,
     },
-    /// Messages that this shard has accepted. They do not pass the home shard.
-    Published(Arc<Vec<Destination>>, Arc<Publication>),
+    /// An HTTP client's [`Publish`](super::Publish).
+    Publish {
+        request_id: RequestId,
+        queue: Arc<QueueAddress>,
+        messages: TopicMessages,
+    },
+    /// Messages that this shard has stored, for the subscribers. They do not pass the home shard.
+    Pushed(Arc<Vec<Destination>>, Arc<Publication>),
 }
 
 /// An HTTP pop that takes waiting calls instead of messages.
@@ -42,8 +48,9 @@ impl QueueEvent {
             | QueueEvent::HasCalls(queue)
             | QueueEvent::Reset(queue)
             | QueueEvent::Removed(queue)
+            | QueueEvent::Publish { queue, .. }
             | QueueEvent::Members { queue, .. } => Some(queue),
-            QueueEvent::Published(..) => None,
+            QueueEvent::Pushed(..) => None,
         }
     }
 }

@@ -7,8 +7,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{
-    EffectiveOptions, GroupId, Incarnation, MemberPage, MessageTtl, PoppedCalls, Position,
-    QueueOptions, QueueRef,
+    EffectiveOptions, GroupId, Incarnation, MemberPage, MessageTtl, PoppedCalls, QueueOptions,
+    QueueRef,
 };
 use queen_types::{Charge, MonoTime, RequestError, TenantId};
 
@@ -84,20 +84,13 @@ pub struct Popped {
     pub incarnation: Incarnation,
     /// Whether the messages were acknowledged on delivery instead of leased.
     pub auto_ack: bool,
-    /// For a subscriber, the position that its next pop must carry.
-    pub position: Option<Position>,
-    /// In delivery order. For a subscriber, the first entry may be a [gap](Delivered::gap).
+    /// In delivery order.
     pub messages: Vec<Delivered>,
     /// Counts the messages against the response budget until they are encoded.
     pub charge: Charge,
 }
 
 impl Popped {
-    /// Whether messages may be missing before those of this reply.
-    pub fn has_gap(&self) -> bool {
-        Delivered::without_gap(&self.messages).len() < self.messages.len()
-    }
-
     pub(crate) fn queue_ref(&self) -> QueueRef {
         QueueRef { tenant: self.tenant, name: Arc::clone(&self.queue), generation: self.generation }
     }
@@ -118,35 +111,9 @@ pub struct Delivered {
     /// The deadline under the current options, or [`MonoTime::NEVER`].
     pub expires_at: MonoTime,
     pub payload: Bytes,
-    /// See [`Push::is_publish`](super::Push::is_publish).
-    pub is_published: bool,
 }
 
 impl Delivered {
-    /// Returns an entry that stands for messages which a subscriber may have missed.
-    pub(crate) fn gap(partition: Arc<str>) -> Delivered {
-        Delivered {
-            partition,
-            sequence: 0,
-            attempts: 0,
-            delivery: 0,
-            pushed: MonoTime::ZERO,
-            ttl: MessageTtl::NONE,
-            expires_at: MonoTime::NEVER,
-            payload: Bytes::new(),
-            is_published: false,
-        }
-    }
-
-    /// Returns the messages among the entries of a reply.
-    #[inline]
-    pub fn without_gap(entries: &[Delivered]) -> &[Delivered] {
-        match entries {
-            [Delivered { attempts: 0, .. }, messages @ ..] => messages,
-            messages => messages,
-        }
-    }
-
     /// Estimates a message's share of a pop response, which names its partition twice.
     pub(crate) fn response_bytes(partition: &str, payload: &[u8]) -> usize {
         const FIXED_BYTES: usize = 160;

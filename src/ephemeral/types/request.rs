@@ -4,17 +4,17 @@
 //! them. `into_owned` detaches a command that has to be queued or sent to another core.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{ListMembers, QueueOptions, ReplyPush, Subscriber};
+use super::{ListMembers, QueueOptions, ReplyPush};
 use queen_types::{GroupName, MonoTime, PartitionName, QueueName};
 
 /// A decoded and validated request.
 #[derive(Clone, Debug)]
 pub enum Command<'a> {
     Push(Push<'a>),
+    Publish(Publish<'a>),
     Reply(ReplyPush<'a>),
     Pop(Pop<'a>),
     Ack(Ack<'a>),
@@ -41,6 +41,7 @@ impl Command<'_> {
     pub fn queue(&self) -> Option<&str> {
         match self {
             Command::Push(Push { queue, .. })
+            | Command::Publish(Publish { queue, .. })
             | Command::Pop(Pop { queue, .. })
             | Command::Ack(Ack { queue, .. })
             | Command::Configure(Configure { queue, .. })
@@ -57,6 +58,9 @@ impl Command<'_> {
     pub fn into_owned(self) -> Command<'static> {
         match self {
             Command::Push(push) => Command::Push(push.into_owned()),
+            Command::Publish(publish) => {
+                Command::Publish(Publish { queue: publish.queue.into_owned(), ..publish })
+            }
             Command::Reply(push) => {
                 Command::Reply(ReplyPush { name: Cow::Owned(push.name.into_owned()), ..push })
             }
@@ -94,25 +98,20 @@ pub struct Push<'a> {
     /// The TTL of each message, parallel to `payloads`. It may be shorter, and is usually empty;
     /// the remaining messages have no TTL of their own.
     pub ttls_ms: Vec<Option<u64>>,
-    /// The messages are only for the groups that exist now, and a later publish may evict them.
-    pub is_publish: bool,
-    /// Set if a session with a subject has published the messages.
-    pub publisher: Option<Box<Publisher>>,
-}
-
-/// The verified sender of a published message.
-#[derive(Clone, Debug)]
-pub struct Publisher {
-    pub(crate) subject: Arc<str>,
-    /// The payload ends with a `subject` member of this size, for the response to an HTTP pop. Other
-    /// messages thus need no room for a subject in their rings.
-    pub(crate) suffix_bytes: usize,
 }
 
 impl Push<'_> {
     pub(crate) fn into_owned(self) -> Push<'static> {
         Push { queue: self.queue.into_owned(), partition: self.partition.into_owned(), ..self }
     }
+}
+
+/// Sends messages to the subscribers of a queue, and stores nothing. See [`Push`] for the fields.
+#[derive(Clone, Debug)]
+pub struct Publish<'a> {
+    pub queue: QueueName<'a>,
+    pub payloads: Vec<Bytes>,
+    pub ttls_ms: Vec<Option<u64>>,
 }
 
 /// Fetches messages for a consumer group.
@@ -122,8 +121,7 @@ pub struct Pop<'a> {
     /// `None` is a wildcard pop, which reads from any partition.
     pub partition: Option<PartitionName<'a>>,
     pub group: GroupName<'a>,
-    /// Maximum number of messages, up to 10,000. With 0, the pop only creates the group, or
-    /// looks for a subscriber's gap.
+    /// Maximum number of messages, up to 10,000. With 0, the pop only creates the group.
     pub batch: u32,
     /// Long-poll timeout; `None` returns immediately.
     pub wait_ms: Option<u64>,
@@ -132,8 +130,6 @@ pub struct Pop<'a> {
     pub since: Option<MonoTime>,
     /// Acknowledge on delivery instead of leasing.
     pub auto_ack: bool,
-    /// Set if `group` is a subscriber's own. The pop then has `auto_ack`, and no partition.
-    pub subscriber: Option<Subscriber>,
 }
 
 impl Pop<'_> {

@@ -47,8 +47,8 @@ pub enum ShardMessage {
     /// `Refresh`, it creates local state for the queue if there is none, because the home shard
     /// must run the timer that expires an unused queue or group.
     Reload(QueueRef),
-    /// Makes the receiver end the parked pop, if it has one, of a subscriber that has a gap.
-    Gap { queue: QueueRef, group: GroupId },
+    /// Makes the receiver collect unused queues, because memory is short.
+    Reclaim,
     /// Hands leased messages to the wildcard pops parked on the home shard. Used if their TTL is so
     /// short that they would expire before a pop from another shard could fetch them.
     Offer(Popped),
@@ -85,19 +85,8 @@ pub struct EvictRequest {
     pub(crate) messages: u64,
     /// Their payload bytes.
     pub(crate) bytes: u64,
-    /// The room is for many publishes, so the order of eviction need not be exact.
-    pub(crate) is_bulk: bool,
-    /// The messages that may be evicted. With `None`, only expired ones are removed.
-    pub(crate) evictable: Option<Evictable>,
-}
-
-/// The messages that a push may evict from a full queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Evictable {
-    /// For a plain push under `dropOldest`.
-    All,
-    /// For a publish, under either policy.
-    Published,
+    /// If not set, only expired messages are removed.
+    pub(crate) may_evict: bool,
 }
 
 /// One shard's share of a whole-queue command.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Route;
+use super::ShardRoute;
 
 /// What a subscriber receives from its queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -26,11 +26,22 @@ pub struct LogAddress {
 /// One registration of a log, as the queue's broker knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Destination {
-    pub(crate) route: Route,
+    pub(crate) route: ShardRoute,
     pub(crate) log: LogAddress,
 }
 
-/// The messages of one accepted push. All destinations share one copy.
+/// Messages for subscribers, as a client has sent them.
+#[derive(Debug, Default)]
+pub struct TopicMessages {
+    /// Valid JSON.
+    pub(crate) payloads: Vec<Bytes>,
+    /// See [`Push::ttls_ms`](super::Push::ttls_ms).
+    pub(crate) ttls_ms: Vec<Option<u64>>,
+    /// The subject of the publisher's token.
+    pub(crate) subject: Option<Arc<str>>,
+}
+
+/// The messages of one accepted publish or push. All destinations share one copy.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Publication {
     /// See [`TenantId::as_u128`](queen_types::TenantId::as_u128).

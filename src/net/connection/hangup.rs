@@ -6,13 +6,13 @@ use std::io;
 use std::rc::Rc;
 
 use super::{ConnectionTask, Disconnected};
-use crate::Service;
+use crate::HttpService;
 use crate::deadline::ConnectionKey;
 use crate::handle::Hangup;
 use crate::registry::Shared;
 use queen_runtime::{self as runtime, HangupWatcher};
 
-impl<S: Service> ConnectionTask<S> {
+impl<S: HttpService> ConnectionTask<S> {
     /// Called before each wait during which the socket is not read. After a hangup, the unread
     /// requests are still served, because the client may only have closed its sending side.
     ///
@@ -66,7 +66,7 @@ fn token_of(key: ConnectionKey) -> u64 {
     (key.generation << 32) | u64::from(key.slot)
 }
 
-async fn report_hangups<S: Service>(core: Rc<Shared<S>>, watcher: Rc<HangupWatcher>) {
+async fn report_hangups<S: HttpService>(core: Rc<Shared<S>>, watcher: Rc<HangupWatcher>) {
     loop {
         for token in watcher.next().await {
             if let Some(handle) = core.handles.borrow().get(token as u32 as usize)

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::{ConnectionTask, Disconnected, Dispatch, parse_again};
 use crate::body::PendingBody;
-use crate::{Body, Decoded, Service};
+use crate::{Body, Decoded, HttpService};
 use queen_http::{FieldSlots, Head, ParseError, ResponseStyle};
 use queen_runtime::{self as runtime, PeerState};
 use queen_types::Charge;
@@ -33,7 +33,7 @@ const REQUEST_BUDGET_FULL: ParseError = ParseError {
     text: "too many large transfers are in progress (QUEEN_REQUEST_BUFFER_BYTES); retry shortly",
 };
 
-impl<S: Service> ConnectionTask<S> {
+impl<S: HttpService> ConnectionTask<S> {
     pub(super) fn bytes_to_admit(&self) -> Option<usize> {
         self.body.as_ref()?.bytes_to_admit()
     }

@@ -2,7 +2,7 @@
 //! connection's loop calls this before it waits for the client or for a response.
 
 use super::ConnectionTask;
-use crate::Service;
+use crate::HttpService;
 use queen_http::ParseError;
 use queen_types::limits::{CONNECTION_BYTES, UNBUDGETED_BYTES};
 
@@ -15,7 +15,7 @@ pub(super) const NO_ROOM_FOR_HEAD: ParseError = ParseError {
     text: "no memory for headers over 16 KiB (QUEEN_CONNECTION_BUFFER_BYTES); retry shortly",
 };
 
-impl<S: Service> ConnectionTask<S> {
+impl<S: HttpService> ConnectionTask<S> {
     /// Whether the next request in the input may start now.
     #[inline]
     pub(super) fn may_start_request(&self) -> bool {

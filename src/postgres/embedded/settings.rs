@@ -31,9 +31,6 @@ max_wal_size = 4GB
 /// A push reads only the tail of its partition, and larger values did not improve throughput.
 const BUFFERS_MAX_MB: u64 = 512;
 
-/// The line before the `shared_buffers` that versions up to 0.2.0 appended.
-const OLD_BUFFERS_COMMENT: &str = "# larger values did not improve throughput.\n";
-
 pub(super) fn append(dir: &DataDir, cluster: &Path) -> Result<(), EmbeddedError> {
     let path = cluster.join("postgresql.conf");
     let written = open_nofollow(OpenOptions::new().append(true), &path).and_then(|mut file| {
@@ -64,7 +61,7 @@ pub(super) fn write_memory(dir: &DataDir, total_bytes: Option<u64>) -> io::Resul
         replace(dir, &path, &settings)?;
     }
     let path = dir.cluster().join("postgresql.conf");
-    match with_include(&read(&path)?, host_buffers_mb()) {
+    match with_include(&read(&path)?) {
         Some(text) => replace(dir, &path, &text),
         None => Ok(()),
     }
@@ -85,23 +82,17 @@ queen.query_work_mem = {work_mb}MB
 
 /// Makes `postgresql.conf` include [`MEMORY_FILE`], or returns `None` if it already does.
 ///
-/// Comments out the `shared_buffers` of `initdb` and of earlier versions of the broker, unless they
-/// were edited. Those versions wrote `host_buffers_mb`, or the maximum on a large host.
-fn with_include(conf: &str, host_buffers_mb: u64) -> Option<String> {
+/// Comments out the `shared_buffers` of `initdb`, unless it was edited.
+fn with_include(conf: &str) -> Option<String> {
     if conf.contains(MEMORY_FILE) {
         return None;
     }
-    let old_lines =
-        [host_buffers_mb, BUFFERS_MAX_MB].map(|mb| format!("shared_buffers = {mb}MB\n"));
     let mut text = format!(
         "# QUEEN: defaults from QUEEN_MEMORY_BYTES. The lines below override them.\n\
          include_if_exists = '{MEMORY_FILE}'\n\n"
     );
     for line in conf.split_inclusive('\n') {
-        let is_from_initdb = line.starts_with("shared_buffers = 128MB\t");
-        let is_from_broker =
-            text.ends_with(OLD_BUFFERS_COMMENT) && old_lines.iter().any(|old| old == line);
-        if is_from_initdb || is_from_broker {
+        if line.starts_with("shared_buffers = 128MB\t") {
             text.push('#');
         }
         text.push_str(line);
@@ -134,14 +125,11 @@ mod tests {
         for (before, line, is_kept) in [
             ("", "shared_buffers = 128MB\t\t\t# min 128kB\n", false),
             ("", "shared_buffers = 1GB\t\t\t# min 128kB\n", true),
-            (OLD_BUFFERS_COMMENT, "shared_buffers = 512MB\n", false),
-            (OLD_BUFFERS_COMMENT, "shared_buffers = 245MB\n", false),
-            (OLD_BUFFERS_COMMENT, "shared_buffers = 256MB\n", true),
             ("max_wal_size = 4GB\n", "shared_buffers = 512MB\n", true),
         ] {
-            let text = with_include(&format!("{before}{line}"), 245).unwrap();
+            let text = with_include(&format!("{before}{line}")).unwrap();
             assert_eq!(text.ends_with(&format!("\n{line}")), is_kept, "{text}");
-            assert_eq!(with_include(&text, 245), None);
+            assert_eq!(with_include(&text), None);
         }
     }
 }

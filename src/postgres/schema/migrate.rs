@@ -1,14 +1,14 @@
 //! Brings a database to this broker's schema version.
 //!
-//! `queen.schema_version` has one row with a fingerprint per applied script. If those rows are a
-//! prefix of this broker's scripts, the rest is applied in one transaction. Any other database is
+//! `queen.schema_version` has a fingerprint for each version so far. If those are a prefix of this
+//! broker's, and include release 0.3.0, the rest is applied in one transaction. Any other database is
 //! rejected and left untouched.
 
 use std::sync::LazyLock;
 
 use tokio_postgres::Client;
 
-use super::{MIGRATIONS, classify, fingerprint, incompatible_schema};
+use super::{BASELINE, FUNCTIONS, MIGRATIONS, classify, fingerprint, incompatible_schema};
 use crate::DbError;
 use crate::error::error_text;
 
@@ -27,16 +27,13 @@ pub(crate) const CREATE_TIMEOUT_MS: u64 = 10_000;
 /// Time limit for migrating existing data, which may rewrite large tables.
 const UPGRADE_TIMEOUT_MS: u64 = 3_600_000;
 
-/// The scripts that build the schema. Version `n` is the result of the first `n`.
+/// The versions of the schema.
 #[derive(Debug)]
 pub struct Schema {
-    scripts: Vec<Script>,
-}
-
-#[derive(Debug)]
-struct Script {
-    sql: &'static str,
-    fingerprint: String,
+    /// One for each version, from 1.
+    fingerprints: Vec<String>,
+    /// One for each version after [`BASELINE`].
+    migrations: Vec<&'static str>,
 }
 
 impl Schema {
@@ -48,38 +45,31 @@ impl Schema {
     /// Returns this broker's schema followed by `migrations`. Tests use this to simulate a later
     /// release.
     pub fn extended_by(migrations: &[&'static str]) -> Schema {
-        let all = MIGRATIONS.iter().chain(migrations);
-        let scripts = all.map(|&sql| Script { sql, fingerprint: fingerprint::compute(sql) });
-        Schema { scripts: scripts.collect() }
+        let migrations = [MIGRATIONS, migrations].concat();
+        let mut fingerprints = Vec::from(BASELINE.map(String::from));
+        fingerprints.extend(migrations.iter().map(|sql| fingerprint::compute(sql)));
+        Schema { fingerprints, migrations }
     }
 
-    /// Returns the first version. Tests use this to create a database to upgrade.
-    pub fn version_1() -> Schema {
-        let mut schema = Schema::extended_by(&[]);
-        schema.scripts.truncate(1);
-        schema
-    }
-
-    /// The number of scripts.
     pub fn version(&self) -> usize {
-        self.scripts.len()
+        self.fingerprints.len()
     }
 
     /// Returns the time limit for [`Schema::migrate`], or `None` if the database is up to date.
     ///
     /// # Errors
-    /// [`DbError::Incompatible`] if the database has a newer or an unknown schema.
+    /// [`DbError::Incompatible`] if the database has a schema that is newer, too old or unknown.
     pub(crate) async fn migration_timeout_ms(
         &self,
         client: &Client,
     ) -> Result<Option<u64>, DbError> {
         Ok(match self.installed_version(client).await? {
             0 => Some(CREATE_TIMEOUT_MS),
-            version => (version < self.scripts.len()).then_some(UPGRADE_TIMEOUT_MS),
+            version => (version < self.version()).then_some(UPGRADE_TIMEOUT_MS),
         })
     }
 
-    /// Applies the missing scripts. After an error the caller must close the connection, which
+    /// Creates or upgrades the schema. After an error the caller must close the connection, which
     /// rolls the transaction back.
     ///
     /// # Errors
@@ -95,24 +85,40 @@ impl Schema {
         client.batch_execute(&begin).await.map_err(classify)?;
         // Another broker may have migrated during the lock wait.
         let from = self.installed_version(client).await?;
-        let to = self.scripts.len();
+        let to = self.version();
         if (1..to).contains(&from) {
             check_no_broker_runs(client).await?;
             tracing::info!(from, to, "migrating the database schema");
         }
-        for (version, Script { sql, fingerprint }) in (1..).zip(&self.scripts).skip(from) {
-            let sql = format!(
-                "{sql}\n; INSERT INTO queen.schema_version VALUES ({version}, '{fingerprint}')"
-            );
-            client.batch_execute(&sql).await.map_err(|err| match from {
+        for sql in self.scripts_after(from) {
+            client.batch_execute(sql).await.map_err(|err| match from {
                 0 => classify(err),
                 _ => DbError::connection(format!(
-                    "the migration to schema version {version} was rolled back: {}",
+                    "the migration to schema version {to} was rolled back: {}",
                     error_text(&err)
                 )),
             })?;
         }
+        for (version, fingerprint) in (1..).zip(&self.fingerprints).skip(from) {
+            let sql =
+                format!("INSERT INTO queen.schema_version VALUES ({version}, '{fingerprint}')");
+            client.batch_execute(&sql).await.map_err(classify)?;
+        }
         client.batch_execute("COMMIT").await.map_err(classify)
+    }
+
+    /// The scripts that bring a database of this version up to date.
+    fn scripts_after(&self, mut version: usize) -> Vec<&'static str> {
+        let mut scripts = Vec::new();
+        if version == 0 {
+            scripts.extend([include_str!("namespace.sql"), FUNCTIONS, include_str!("tables.sql")]);
+            version = BASELINE.len() + MIGRATIONS.len();
+        }
+        if version < self.version() {
+            scripts.extend(&self.migrations[version - BASELINE.len()..]);
+            scripts.push(FUNCTIONS);
+        }
+        scripts
     }
 
     /// Returns 0 if the schema is missing or has no tables.
@@ -129,9 +135,8 @@ impl Schema {
         } else {
             Vec::new()
         };
-        for (row, script) in applied.iter().zip(&self.scripts) {
+        for (row, expected) in applied.iter().zip(&self.fingerprints) {
             let found: &str = row.get(0);
-            let expected = &script.fingerprint;
             if found != expected {
                 return Err(incompatible_schema(&format!(
                     "found fingerprint {found}, expected {expected}"
@@ -140,10 +145,14 @@ impl Schema {
         }
         match applied.len() {
             0 => Err(incompatible_schema(&format!("found table queen.{first} but no fingerprint"))),
-            version if version > self.scripts.len() => Err(DbError::incompatible(format!(
+            version if version > self.version() => Err(DbError::incompatible(format!(
                 "the database has an incompatible queen schema (version {version} is newer than this \
                  broker's {}); upgrade the broker, or restore a backup from before the migration",
-                self.scripts.len()
+                self.version()
+            ))),
+            version if version < BASELINE.len() => Err(DbError::incompatible(format!(
+                "the database has an incompatible queen schema (version {version} is too old) and was \
+                 not modified; run queen 0.3.0 on it first, which upgrades it"
             ))),
             version => Ok(version),
         }

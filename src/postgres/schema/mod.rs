@@ -1,7 +1,7 @@
 //! Checks that a server is usable, and defines the `queen` schema.
 //!
-//! `tables.sql` and `functions/` show the current schema, for reading. Databases are created and
-//! upgraded by [`MIGRATIONS`], and a test checks that the two agree.
+//! A database is created from `tables.sql` and `functions/`. An upgrade runs the [`MIGRATIONS`] and
+//! replaces the functions, and a test checks that both give the same result.
 
 mod fingerprint;
 mod migrate;
@@ -14,21 +14,51 @@ pub use self::migrate::Schema;
 use super::error::error_text;
 use super::{DbError, ServerRules};
 
-/// The scripts that build the schema, oldest first. Append only: databases record a fingerprint
-/// of each script, and are rejected if one differs.
-const MIGRATIONS: &[&str] = &[
-    include_str!("migrations/001_initial.sql"),
-    include_str!("migrations/002_leftovers.sql"),
-    include_str!("migrations/003_spool_report.sql"),
-    include_str!("migrations/004_engine_time.sql"),
-    include_str!("migrations/005_adopted_placement.sql"),
-    include_str!("migrations/006_tenant_scans.sql"),
-    include_str!("migrations/007_discovery_pages.sql"),
-    include_str!("migrations/008_group_progress.sql"),
-    include_str!("migrations/009_lease_duration.sql"),
-    include_str!("migrations/010_large_queues.sql"),
-    include_str!("migrations/011_policy_defaults.sql"),
+const FUNCTIONS: &str = concat!(
+    include_str!("functions/advance_ids.sql"),
+    include_str!("functions/advance_revision.sql"),
+    include_str!("functions/after_queue_delete.sql"),
+    include_str!("functions/after_queue_truncate.sql"),
+    include_str!("functions/apply_retention.sql"),
+    include_str!("functions/before_change.sql"),
+    include_str!("functions/before_queue_row.sql"),
+    include_str!("functions/begin_term.sql"),
+    include_str!("functions/check_term.sql"),
+    include_str!("functions/confirm_term.sql"),
+    include_str!("functions/count_live.sql"),
+    include_str!("functions/durable_offset_at.sql"),
+    include_str!("functions/find_idle_partitions.sql"),
+    include_str!("functions/init_log_groups.sql"),
+    include_str!("functions/is_large_queue.sql"),
+    include_str!("functions/is_partition_idle.sql"),
+    include_str!("functions/limit_message_times.sql"),
+    include_str!("functions/log_group.sql"),
+    include_str!("functions/matching_dead_letters.sql"),
+    include_str!("functions/now_us.sql"),
+    include_str!("functions/retention_age_us.sql"),
+    include_str!("functions/rewind_time.sql"),
+    include_str!("functions/sweep_leftovers.sql"),
+    include_str!("functions/unix_us.sql"),
+);
+
+/// The fingerprints of the versions up to release 0.3.0, the oldest that can be upgraded.
+const BASELINE: [&str; 11] = [
+    "d02eecaa6e4bf6da",
+    "bef9866ff91b9f3e",
+    "9b85b24595dabbb8",
+    "1381a681e8948f51",
+    "31055c114a877098",
+    "02d2ff3ea7f44a1f",
+    "65052ee22430864b",
+    "cf0d2d24229ee4ad",
+    "0568e2d9299d78db",
+    "b97aa899f05afc7e",
+    "187585b45ef782ef",
 ];
+
+/// The scripts for the later versions, oldest first. Append only: databases record a fingerprint
+/// of each script, and are rejected if one differs.
+const MIGRATIONS: &[&str] = &[];
 
 /// PostgreSQL 12, as a `server_version_num`.
 const SERVER_VERSION_MIN: i32 = 120_000;

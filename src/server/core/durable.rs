@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::frame::WorkerReply;
 use super::in_flight::{PendingDurable, PendingRequest};
-use super::{Completion, Outcome, Response, ShardCore};
+use super::{Completion, Response, ShardCore, Submission};
 use crate::Status;
 use queen_api::ErrorEnvelope;
 use queen_auth::Scope;
@@ -38,8 +38,8 @@ impl PendingNotifications {
 }
 
 impl ShardCore {
-    pub(crate) fn has_engine(&self) -> bool {
-        self.engine.is_some()
+    pub(crate) fn engine(&self) -> Option<&super::EngineHandle> {
+        self.engine.as_ref()
     }
 
     /// Whether the local engine has pushes from this core that it may yet spool.
@@ -57,7 +57,8 @@ impl ShardCore {
         tenant: TenantId,
         mut command: Command,
         scope: Option<Arc<Scope>>,
-    ) -> Outcome<Response<'static>> {
+    ) -> Submission<Response<'static>> {
+        let context = DurableContext::of(&command);
         match &mut command {
             Command::Push(items) if items.is_empty() => {
                 return ready(DurableReply::Pushed(vec![]));
@@ -75,18 +76,21 @@ impl ShardCore {
         let pending = PendingDurable {
             cancellation: cancellation.clone(),
             log_group: engine.log_group(tenant),
-            context: DurableContext::of(&command),
+            context,
             is_long_poll,
             is_push: matches!(command, Command::Push(_)),
         };
 
         if let Err(err) = engine.send(request_id, tenant, command, scope, cancellation) {
-            return Outcome::Ready(Response::Worker(WorkerReply::Rejected(err), pending.context));
+            return Submission::Ready(Response::Worker(
+                WorkerReply::Rejected(err),
+                pending.context,
+            ));
         }
         self.durable_pushes[pending.log_group] += usize::from(pending.is_push);
         let before = self.in_flight.insert(request_id, PendingRequest::Durable(pending));
         assert!(before.is_none(), "duplicate request id");
-        if is_long_poll { Outcome::Parked } else { Outcome::Pending }
+        if is_long_poll { Submission::Parked } else { Submission::Pending }
     }
 
     /// Records the JSON format for a query's errors, and the means to cancel it.
@@ -189,8 +193,8 @@ impl ShardCore {
     }
 }
 
-fn ready(reply: DurableReply) -> Outcome<Response<'static>> {
-    Outcome::Ready(Response::Worker(reply.into(), DurableContext::Plain))
+fn ready(reply: DurableReply) -> Submission<Response<'static>> {
+    Submission::Ready(Response::Worker(reply.into(), DurableContext::Plain))
 }
 
 /// The error for a request that needs PostgreSQL on a broker without a database.
@@ -288,7 +292,7 @@ mod tests {
     }
 
     impl Fixture {
-        fn submit(&mut self, request: u64, command: Command) -> Outcome<Response<'static>> {
+        fn submit(&mut self, request: u64, command: Command) -> Submission<Response<'static>> {
             self.core.durable(request_id(request), TENANT, command, None)
         }
 
@@ -322,15 +326,15 @@ mod tests {
     #[test]
     fn reply_carries_response_context() {
         let mut fixture = fixture(4);
-        assert!(matches!(fixture.submit(1, pop(None)), Outcome::Pending));
+        assert!(matches!(fixture.submit(1, pop(None)), Submission::Pending));
         assert!(matches!(fixture.sent(), (to, Command::Pop(_)) if to == request_id(1)));
-        assert!(matches!(fixture.submit(2, pop(None)), Outcome::Pending));
-        assert!(matches!(fixture.submit(3, pop(Some(5))), Outcome::Parked));
+        assert!(matches!(fixture.submit(2, pop(None)), Submission::Pending));
+        assert!(matches!(fixture.submit(3, pop(Some(5))), Submission::Parked));
         assert_eq!(fixture.core.in_flight_count(), 3);
         let completion = fixture.reply(1, DurableReply::Acked(Vec::new())).unwrap();
         assert_eq!(
             context_of(completion),
-            DurableContext::Pop { autopilot: None, conflation: None }
+            DurableContext::Pop { autopilot: None, conflation: None, waits: false }
         );
         assert_eq!(fixture.core.in_flight_count(), 2);
     }
@@ -339,7 +343,7 @@ mod tests {
     fn empty_batches_skip_the_engine() {
         let mut fixture = fixture(1);
         for command in [Command::Push(Vec::new()), Command::Ack(Vec::new())] {
-            assert!(matches!(fixture.submit(1, command), Outcome::Ready(_)));
+            assert!(matches!(fixture.submit(1, command), Submission::Ready(_)));
         }
         assert!(fixture.inbox.is_empty());
     }
@@ -347,14 +351,15 @@ mod tests {
     #[test]
     fn full_inbox_rejects_request() {
         let mut fixture = fixture(1);
-        assert!(matches!(fixture.submit(1, pop(None)), Outcome::Pending));
-        let Outcome::Ready(Response::Worker(WorkerReply::Rejected(err), _)) =
+        assert!(matches!(fixture.submit(1, pop(None)), Submission::Pending));
+        let Submission::Ready(Response::Worker(WorkerReply::Rejected(err), _)) =
             fixture.submit(2, pop(None))
         else {
             panic!("the inbox should be full");
         };
         assert!(matches!(err, RequestError::Overloaded { .. }));
         assert_eq!(fixture.core.in_flight_count(), 1);
+        assert_eq!(fixture.core.engine().unwrap().fill(), 1.0);
     }
 
     #[test]
@@ -405,10 +410,10 @@ mod tests {
         let completion = fixture.core.next_completion().unwrap();
         assert_eq!(
             (completion.request_id, context_of(completion)),
-            (request_id(1), DurableContext::Pop { autopilot: None, conflation: None })
+            (request_id(1), DurableContext::Pop { autopilot: None, conflation: None, waits: true })
         );
         assert!(fixture.core.next_completion().is_none());
-        assert!(matches!(fixture.submit(3, pop(Some(5))), Outcome::Pending));
+        assert!(matches!(fixture.submit(3, pop(Some(5))), Submission::Pending));
         let sent: Vec<Command> = (0..4).map(|_| fixture.sent().1).collect();
         let [Command::Pop(_), Command::Pop(_), Command::Cancel { .. }, Command::Pop(last)] =
             &sent[..]

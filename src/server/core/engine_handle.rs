@@ -63,6 +63,7 @@ impl EngineHandle {
                 declared == Some(true) || !self.is_catalog_loaded()
             }
             Command::Push(_)
+            | Command::Publish(_)
             | Command::Reply(_)
             | Command::Pop(_)
             | Command::Ack(_)
@@ -80,6 +81,14 @@ impl EngineHandle {
 
     pub(crate) fn log_group(&self, tenant: TenantId) -> LogGroup {
         self.status.log_groups().of(tenant)
+    }
+
+    /// The used part of the fullest inbox or limit, from 0 to 1.
+    pub(crate) fn fill(&self) -> f64 {
+        fn of<T>(inbox: &Sender<T>) -> f64 {
+            inbox.capacity().map_or(0.0, |capacity| inbox.len() as f64 / capacity as f64)
+        }
+        self.inboxes.iter().map(of).chain([of(&self.catalog)]).fold(self.limits.fill(), f64::max)
     }
 
     /// Queues a durable command. Fails if the engine's inbox, or the tenant's share of it, is full.

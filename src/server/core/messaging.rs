@@ -4,6 +4,7 @@
 use super::ShardCore;
 use super::frame::Frame;
 use queen_ephemeral::messaging::Messaging;
+use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::QueueAddress;
 use queen_types::{MonoTime, RequestError};
 
@@ -17,6 +18,11 @@ impl ShardCore {
     #[inline]
     pub fn messaging_ref(&self) -> &Messaging {
         &self.messaging
+    }
+
+    #[inline]
+    pub(crate) fn registry(&self) -> &QueueRegistry {
+        &self.registry
     }
 
     #[inline]

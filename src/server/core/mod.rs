@@ -32,7 +32,7 @@ use queen_ephemeral::registry::{OverheadCharge, QueueRegistry};
 use queen_ephemeral::shard::{Effect, Shard, Statistics};
 use queen_ephemeral::types::ShardMessage;
 use queen_types::{LogGroups, MonoTime, RequestError, RequestId, TenantId};
-pub use response::{Completion, Delivery, Outcome, Response};
+pub use response::{Completion, Delivery, Response, Submission};
 
 /// A shard, its channels to the other threads, and the unfinished requests of its connections.
 #[derive(Debug)]
@@ -87,19 +87,14 @@ impl ShardCore {
         ShardCore { engine: Some(engine), ..self }
     }
 
-    /// Does some of the work that follows moves between brokers: frees the queues, and ends the pops
-    /// of subscribers that have a gap. Returns `false` if none is left.
+    /// Does some of the work that follows moves between brokers. Returns `false` if none is left.
     pub fn process_moves(&mut self, now: MonoTime) -> bool {
         for _ in 0..queen_types::limits::DUE_STEP_MAX {
-            let message = if let Some(queue) = self.registry.next_wiped(self.core) {
-                ShardMessage::Reload(queue)
-            } else if let Some((queue, group)) = self.registry.next_gap(self.core) {
-                ShardMessage::Gap { queue, group }
-            } else {
+            let Some(queue) = self.registry.next_wiped(self.core) else {
                 self.messaging.follow_placement(now);
                 return false;
             };
-            self.receive(now, self.core, Frame::Shard(Box::new(message)));
+            self.receive(now, self.core, Frame::Shard(Box::new(ShardMessage::Reload(queue))));
         }
         true
     }

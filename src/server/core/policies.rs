@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::{Outcome, Response, ShardCore};
+use super::{Response, ShardCore, Submission};
 use queen_catalog::api::{PolicyRequest, change_response, read_response};
 use queen_catalog::{CatalogOp, GrantOp};
 use queen_ephemeral::registry::OptionRules;
@@ -18,8 +18,8 @@ impl ShardCore {
         request_id: RequestId,
         tenant: TenantId,
         request: PolicyRequest,
-    ) -> Result<Outcome<Response<'static>>, RequestError> {
-        let ready = |response| Outcome::Ready(Response::Json(response));
+    ) -> Result<Submission<Response<'static>>, RequestError> {
+        let ready = |response| Submission::Ready(Response::Json(response));
         match (request, &self.engine) {
             (PolicyRequest::Read(_), Some(engine)) if !engine.is_catalog_loaded() => {
                 Err(RequestError::DurableUnavailable {
@@ -33,7 +33,7 @@ impl ShardCore {
             }
             (PolicyRequest::Change(change), Some(engine)) => engine
                 .send_to_catalog(request_id, tenant, CatalogOp::Policy(change))
-                .map(|()| Outcome::Pending),
+                .map(|()| Submission::Pending),
             (PolicyRequest::Change(change), None) => {
                 // Fails if this tenant is new and would exceed the limit on tenants. The reference
                 // keeps it registered until it has the policy.

@@ -7,7 +7,7 @@ use super::{Completion, Response, ShardCore};
 use queen_ephemeral::api::Response as EphemeralResponse;
 use queen_ephemeral::shard::Effect;
 use queen_ephemeral::types::{Command, Pop, Reply, ShardMessage};
-use queen_types::{MonoTime, Origin, RequestError, RequestId, TenantId};
+use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 impl ShardCore {
     /// Routes the shard's effects to their destinations. The reply to `current` is returned
@@ -33,9 +33,6 @@ impl ShardCore {
                     }
                 },
                 Effect::Reply { request_id, .. } if request_id == RequestId::NONE => {}
-                Effect::Reply { request_id, reply } if request_id.origin() == Origin::Publish => {
-                    self.messaging.on_published(request_id, reply);
-                }
                 Effect::Reply { request_id, reply } if request_id.core == self.core => {
                     self.on_reply(self.core, request_id, reply);
                 }
@@ -104,7 +101,7 @@ impl ShardCore {
         if wait.half_closed {
             self.on_reply(self.core, request_id, Reply::Gone);
         } else if self.stopping || wait.deadline <= now {
-            let empty = Reply::Popped(self.shard.empty_pop(tenant, &pop));
+            let empty = Reply::Popped(self.shard.empty_pop(tenant, pop.queue.as_str()));
             self.on_reply(self.core, request_id, empty);
         } else if core == self.core {
             self.park_again(now, request_id, tenant, pop);

@@ -10,7 +10,7 @@ use queen_api::{ApiError, JsonResponse};
 use queen_durable::api::{DurableContext, put_error, put_reply};
 use queen_durable::types::Reply as DurableReply;
 use queen_ephemeral::api::Response as EphemeralResponse;
-use queen_ephemeral::types::{Call, Popped, Reply, Route};
+use queen_ephemeral::types::{Call, Popped, Reply, ShardRoute};
 use queen_http::{self as http, ResponseHead, ResponseStyle, Written};
 use queen_types::RequestId;
 use queen_types::limits::NAME_BYTES_MAX;
@@ -21,7 +21,7 @@ const RESULT_BYTES: usize = 160;
 /// The immediate result of starting a request. If it is not ready, a [`Completion`] follows, unless
 /// the request is cancelled.
 #[derive(Debug)]
-pub enum Outcome<T> {
+pub enum Submission<T> {
     Ready(T),
     /// A long poll is waiting for messages.
     Parked,
@@ -29,35 +29,35 @@ pub enum Outcome<T> {
     Pending,
 }
 
-impl<T> Outcome<T> {
+impl<T> Submission<T> {
     #[inline]
-    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Outcome<U> {
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Submission<U> {
         match self {
-            Outcome::Ready(response) => Outcome::Ready(convert(response)),
-            Outcome::Parked => Outcome::Parked,
-            Outcome::Pending => Outcome::Pending,
+            Submission::Ready(response) => Submission::Ready(convert(response)),
+            Submission::Parked => Submission::Parked,
+            Submission::Pending => Submission::Pending,
         }
     }
 
     #[inline]
     pub fn ready(self) -> Option<T> {
         match self {
-            Outcome::Ready(response) => Some(response),
-            Outcome::Parked | Outcome::Pending => None,
+            Submission::Ready(response) => Some(response),
+            Submission::Parked | Submission::Pending => None,
         }
     }
 }
 
-impl Outcome<EphemeralResponse<'_>> {
+impl Submission<EphemeralResponse<'_>> {
     /// Returns the shard's reply to a command if it is ready.
     pub fn reply(self) -> Option<Reply> {
         self.ready().map(EphemeralResponse::into_reply)
     }
 }
 
-impl Outcome<Response<'_>> {
+impl Submission<Response<'_>> {
     pub fn error(err: impl Into<ApiError>) -> Self {
-        Outcome::Ready(Response::Error(err.into()))
+        Submission::Ready(Response::Error(err.into()))
     }
 }
 
@@ -84,7 +84,7 @@ pub enum Response<'a> {
 pub enum Delivery {
     Ephemeral(Popped),
     /// Each call, with the route to its caller.
-    Calls(Vec<(Arc<Call>, Route)>),
+    Calls(Vec<(Arc<Call>, ShardRoute)>),
     Durable {
         lease_id: Uuid,
     },

@@ -4,15 +4,15 @@
 
 use super::frame::{Frame, ShardRequest};
 use super::in_flight::{LongPoll, PendingRequest, SplitAcks};
-use super::{Outcome, SHARD_OVERLOADED, ShardCore};
+use super::{SHARD_OVERLOADED, ShardCore, Submission};
 use queen_catalog::CatalogOp;
 use queen_ephemeral::api::Response as EphemeralResponse;
 use queen_ephemeral::routing::{self, ShardTarget};
-use queen_ephemeral::types::{Command, Pushed};
+use queen_ephemeral::types::{Command, Publish, Push, Pushed};
 use queen_types::{MonoTime, PauseTarget, RequestError, RequestId, TenantId, cores_of};
 
-fn rejected<'a>(err: RequestError) -> Outcome<EphemeralResponse<'a>> {
-    Outcome::Ready(EphemeralResponse::Rejected(err))
+fn rejected<'a>(err: RequestError) -> Submission<EphemeralResponse<'a>> {
+    Submission::Ready(EphemeralResponse::Rejected(err))
 }
 
 impl ShardCore {
@@ -25,15 +25,16 @@ impl ShardCore {
         request_id: RequestId,
         tenant: TenantId,
         mut command: Command<'a>,
-    ) -> Outcome<EphemeralResponse<'a>> {
+    ) -> Submission<EphemeralResponse<'a>> {
         match &mut command {
             Command::Push(push) if push.payloads.is_empty() => {
-                return Outcome::Ready(EphemeralResponse::Pushed(Pushed::without_ttl(0)));
+                return Submission::Ready(EphemeralResponse::Pushed(Pushed::without_ttl(0)));
             }
-            Command::Push(push) => {
-                let messages = push.payloads.len() as u64;
+            Command::Push(Push { queue, payloads, .. })
+            | Command::Publish(Publish { queue, payloads, .. }) => {
+                let messages = payloads.len() as u64;
                 if let Err(err) = self.shard.charge(now, tenant, messages) {
-                    self.shard.count_rejected(now, tenant, push.queue.as_str(), messages, &err);
+                    self.shard.count_rejected(now, tenant, queue.as_str(), messages, &err);
                     return rejected(err);
                 }
             }
@@ -41,7 +42,7 @@ impl ShardCore {
                 if push.address.shard == self.core || push.address.shard >= self.shards =>
             {
                 let reply = self.messaging.push_reply(now, tenant, push);
-                return Outcome::Ready(EphemeralResponse::new(command, reply));
+                return Submission::Ready(EphemeralResponse::new(command, reply));
             }
             Command::Pop(pop) if self.stopping => pop.wait_ms = None,
             _ => {}
@@ -58,7 +59,7 @@ impl ShardCore {
         request_id: RequestId,
         tenant: TenantId,
         command: Command<'a>,
-    ) -> Outcome<EphemeralResponse<'a>> {
+    ) -> Submission<EphemeralResponse<'a>> {
         if self.needs_catalog(tenant, &command) {
             if let Command::Configure(configure) = &command
                 && let Some(queue) = self.registry.peek(tenant, configure.queue.as_str())
@@ -91,7 +92,7 @@ impl ShardCore {
         request_id: RequestId,
         tenant: TenantId,
         command: Command<'a>,
-    ) -> Outcome<EphemeralResponse<'a>> {
+    ) -> Submission<EphemeralResponse<'a>> {
         let op = match command.clone().into_owned() {
             Command::Configure(configure) => CatalogOp::Declare(configure),
             Command::Delete(queue) => CatalogOp::Remove(queue),
@@ -103,7 +104,7 @@ impl ShardCore {
         let before =
             self.in_flight.insert(request_id, PendingRequest::Command(command.into_owned()));
         assert!(before.is_none(), "duplicate request id");
-        Outcome::Pending
+        Submission::Pending
     }
 
     pub(super) fn send_to_catalog(
@@ -141,7 +142,7 @@ impl ShardCore {
         request_id: RequestId,
         tenant: TenantId,
         mut command: Command<'a>,
-    ) -> Outcome<EphemeralResponse<'a>> {
+    ) -> Submission<EphemeralResponse<'a>> {
         if self.any_channel_full(tenant, &command) {
             return rejected(SHARD_OVERLOADED);
         }
@@ -149,14 +150,14 @@ impl ShardCore {
         let current_reply = self.dispatch_effects(Some(request_id));
         self.retry_missed(now);
         if let Some(reply) = current_reply {
-            return Outcome::Ready(EphemeralResponse::new(command, reply));
+            return Submission::Ready(EphemeralResponse::new(command, reply));
         }
         // A pop on one partition never leaves this shard, so it needs no in-flight entry.
         let stays_local = matches!(&command, Command::Pop(pop) if pop.partition.is_some());
         if (self.shards > 1 && !stays_local) || routing::whole_queue(&command).is_some() {
             self.track_in_flight(now, self.core, request_id, tenant, command);
         }
-        if self.shard.is_parked(request_id) { Outcome::Parked } else { Outcome::Pending }
+        if self.shard.is_parked(request_id) { Submission::Parked } else { Submission::Pending }
     }
 
     /// Backpressure for whole-queue commands, which start only if every shard of the queue can
@@ -175,16 +176,16 @@ impl ShardCore {
         request_id: RequestId,
         tenant: TenantId,
         command: Command<'a>,
-    ) -> Outcome<EphemeralResponse<'a>> {
+    ) -> Submission<EphemeralResponse<'a>> {
         if !self.mesh.has_capacity(owner) {
             return rejected(SHARD_OVERLOADED);
         }
         let owned = command.into_owned();
-        if !matches!(owned, Command::Push(_) | Command::Reply(_)) {
+        if !matches!(owned, Command::Push(_) | Command::Publish(_) | Command::Reply(_)) {
             self.track_in_flight(now, owner, request_id, tenant, owned.clone());
         }
         self.send_request(owner, request_id, tenant, owned);
-        Outcome::Pending
+        Submission::Pending
     }
 
     pub(super) fn send_request(
@@ -208,7 +209,9 @@ impl ShardCore {
         command: Command<'_>,
     ) {
         let pending = match command {
-            Command::Push(_) | Command::Queues(_) | Command::Members(_) => return,
+            Command::Push(_) | Command::Publish(_) | Command::Queues(_) | Command::Members(_) => {
+                return;
+            }
             Command::Pop(pop) => {
                 let Some(wait_ms) = pop.wait_ms else {
                     return;
@@ -235,7 +238,7 @@ impl ShardCore {
         request_id: RequestId,
         tenant: TenantId,
         command: Command<'a>,
-    ) -> Outcome<EphemeralResponse<'a>> {
+    ) -> Submission<EphemeralResponse<'a>> {
         let Command::Ack(ack) = command else {
             unreachable!("only acks can be split");
         };
@@ -258,6 +261,6 @@ impl ShardCore {
                 self.send_request(owner, request_id, tenant, part);
             }
         }
-        Outcome::Pending
+        Submission::Pending
     }
 }

@@ -49,7 +49,7 @@ impl Drain {
 
         connections.begin_stop();
         calls.stop(runtime::now().after_ms(self.timeout_ms / 2));
-        sessions.stop(handler, calls_end);
+        sessions.stop(calls_end);
         inbound.stop();
         handler.end_long_polls();
         let has_calls = || handler.has_running_calls() || sessions.have_calls();

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::handler::RequestHandler;
-use crate::core::{Outcome, Response};
-use crate::system::monitoring::activity::{ActivityPart, ActivityRequest};
+use crate::core::{Response, Submission};
+use crate::monitoring::activity::{ActivityPart, ActivityRequest};
 use queen_runtime as runtime;
 use queen_types::{RequestId, TenantId};
 
@@ -22,7 +22,7 @@ pub(super) fn start(
     request_id: RequestId,
     tenant: TenantId,
     request: ActivityRequest,
-) -> Outcome<Response<'static>> {
+) -> Submission<Response<'static>> {
     let monitor = Arc::clone(&handler.monitor);
     let part = match ActivityPart::begin(
         monitor,
@@ -32,7 +32,7 @@ pub(super) fn start(
         request,
     ) {
         Ok(part) => part,
-        Err(err) => return Outcome::error(err),
+        Err(err) => return Submission::error(err),
     };
     let connections = handler.connections.clone();
     let deadline = runtime::now().after_ms(SNAPSHOT_TIMEOUT_MS);
@@ -45,5 +45,5 @@ pub(super) fn start(
         let response = thread.run(Some(tenant), move || part.compute()).await;
         handler.responder().send(request_id, Response::Json(response));
     });
-    Outcome::Pending
+    Submission::Pending
 }

@@ -8,10 +8,9 @@ use hashbrown::HashMap;
 
 use super::event_stream::EventStream;
 use super::handler::RequestHandler;
-use super::offload::INLINE_BODY_BYTES_MAX;
 use super::respond::UnsentDelivery;
-use super::session::STOPPING;
 use crate::core::Delivery;
+use crate::session::STOPPING;
 use queen_ephemeral::api::envelope::{self, InvalidCall};
 use queen_ephemeral::api::events;
 use queen_ephemeral::api::request::write_response;
@@ -20,6 +19,7 @@ use queen_ephemeral::registry::OverheadCharge;
 use queen_ephemeral::types::{CallKind, CallerEvent, NewCall, Outcome, PoppedCalls};
 use queen_http::EncodedResponse;
 use queen_runtime as runtime;
+use queen_types::limits::INLINE_BODY_BYTES_MAX;
 use queen_types::{Charge, MonoTime, RequestError, RequestId, TenantId};
 
 /// Estimated memory of a call, apart from its body.

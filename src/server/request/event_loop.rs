@@ -155,15 +155,15 @@ fn run_messaging(handler: &RequestHandler) {
         while let Some(output) = next_output() {
             match output {
                 Output::Caller(Caller::Session { session, id }, event) => {
-                    handler.sessions.with(session, |session| session.tell_caller(id, event));
+                    handler.sessions.with(session, |session| session.tell_caller(now, id, event));
                 }
                 Output::Caller(Caller::Control { session, id }, event) => {
                     handler.sessions.with(session, |session| session.send_members(id, event));
                 }
                 Output::Member(member, event) => {
-                    handler
-                        .sessions
-                        .with(member.session, |session| session.tell_member(now, member.id, event));
+                    handler.sessions.with(member.session, |session| {
+                        session.tell_member(&mut core.borrow_mut(), now, member.id, event)
+                    });
                 }
                 Output::Caller(Caller::Http(request_id), CallerEvent::Outcome(outcome)) => {
                     handler.calls.respond(handler, request_id, outcome);

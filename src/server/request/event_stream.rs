@@ -6,11 +6,11 @@ use std::mem;
 use std::rc::Rc;
 
 use super::handler::RequestHandler;
-use super::offload::INLINE_BODY_BYTES_MAX;
 use queen_ephemeral::api::events;
 use queen_ephemeral::messaging::Caller;
 use queen_ephemeral::types::CallerEvent;
 use queen_runtime::{self as runtime, Notify};
+use queen_types::limits::INLINE_BODY_BYTES_MAX;
 use queen_types::{Charge, RequestId, TenantId};
 
 /// A response that has started. Dropping it ends its task after the queued events.

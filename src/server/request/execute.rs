@@ -4,12 +4,12 @@
 use super::activity;
 use super::forwarding::unsupported;
 use super::handler::RequestHandler;
-use super::session::SessionDirectory;
+use super::sessions::SessionDirectory;
 use crate::core::durable::no_database;
 use crate::core::frame::WorkerReply;
-use crate::core::{Outcome, Response, ShardCore};
-use crate::routing::router::Call;
-use crate::system::health;
+use crate::core::{Response, ShardCore, Submission};
+use crate::monitoring::health;
+use crate::routing::router::Intent;
 use queen_api::{ApiError, ErrorEnvelope};
 use queen_durable::api::DurableContext;
 use queen_durable::query::Query;
@@ -26,55 +26,60 @@ pub(super) struct Execution<'h> {
 
 impl Execution<'_> {
     #[inline(always)]
-    pub(super) fn start(self, call: Call<'_>) -> Outcome<Response<'_>> {
+    pub(super) fn start(self, intent: Intent<'_>) -> Submission<Response<'_>> {
         let Execution { handler, request_id, tenant } = self;
-        match call {
-            Call::Ephemeral(command) => handler
+        match intent {
+            Intent::Ephemeral(command) => handler
                 .with_core(|core, now| core.submit(now, request_id, tenant, command))
                 .map(Response::Ephemeral),
-            Call::Listing(listing) => self.list_owned(&listing),
-            Call::Activity(request) => activity::start(handler, request_id, tenant, *request),
-            Call::Connections(request) => {
+            Intent::Listing(listing) => self.list_owned(&listing),
+            Intent::Activity(request) => activity::start(handler, request_id, tenant, *request),
+            Intent::Connections(request) => {
                 SessionDirectory::start(handler, request_id, tenant, request)
             }
-            Call::Durable(command, _) if !handler.event_loop.core().has_engine() => {
+            Intent::Durable(command, _) if handler.engine.is_none() => {
                 let rejection = WorkerReply::Rejected(no_database(&handler.status));
-                Outcome::Ready(Response::Worker(rejection, DurableContext::of(&command)))
+                let envelope = DurableContext::of(&command).envelope().permanent();
+                Submission::Ready(Response::Worker(rejection, DurableContext::Errors(envelope)))
             }
-            Call::Durable(command, scope) => {
+            Intent::Durable(command, scope) => {
                 handler.with_core(|core, _| core.durable(request_id, tenant, command, scope))
             }
-            Call::Query(query, envelope) => self.query(query, envelope),
-            Call::Policies(request) => handler
+            Intent::Query(query, envelope) => self.query(query, envelope),
+            Intent::Policies(request) => handler
                 .with_core(|core, now| core.policies(now, request_id, tenant, request))
-                .unwrap_or_else(Outcome::error),
-            Call::Grants(op) => match handler.event_loop.core().grants(request_id, op) {
-                Ok(()) => Outcome::Pending,
-                Err(err) => Outcome::error(err),
+                .unwrap_or_else(Submission::error),
+            Intent::Grants(op) => match handler.event_loop.core().grants(request_id, op) {
+                Ok(()) => Submission::Pending,
+                Err(err) => Submission::error(err),
             },
-            Call::SetEnabled(switches) => self.set_enabled(&switches),
-            Call::System(report) => Outcome::Ready(Response::Json(report(&handler.view()))),
+            Intent::SetEnabled(switches) => self.set_enabled(&switches),
+            Intent::System(report) => Submission::Ready(Response::Json(report(&handler.view()))),
             // `handler` serves these itself, and `forwarding` does not accept them.
-            Call::Local(_)
-            | Call::Asset(_)
-            | Call::PeerLink
-            | Call::Session
-            | Call::RequestReply(_) => Outcome::error(unsupported()),
+            Intent::Local(_)
+            | Intent::Asset(_)
+            | Intent::PeerLink
+            | Intent::Session
+            | Intent::RequestReply(_) => Submission::error(unsupported()),
         }
     }
 
     /// Returns this broker's part of a listing that spans the cluster.
-    fn list_owned(self, request: &ListRequest) -> Outcome<Response<'static>> {
+    fn list_owned(self, request: &ListRequest) -> Submission<Response<'static>> {
         let core = self.handler.event_loop.core();
         let page = scope::read_page(request.scope.as_deref(), &parts::scan(request), |list| {
             core.shard().page(self.tenant, list)
         });
         let is_owned = |queue: &str| self.handler.registry.owns(self.tenant, queue);
         let part = parts::listing_part(page, request.limit, is_owned);
-        Outcome::Ready(Response::Json(part))
+        Submission::Ready(Response::Json(part))
     }
 
-    fn query(self, query: Box<dyn Query>, envelope: ErrorEnvelope) -> Outcome<Response<'static>> {
+    fn query(
+        self,
+        query: Box<dyn Query>,
+        envelope: ErrorEnvelope,
+    ) -> Submission<Response<'static>> {
         let handler = self.handler;
         let submitted = match &handler.queries {
             Some(queries) => queries.submit(self.request_id, self.tenant, query),
@@ -82,29 +87,29 @@ impl Execution<'_> {
         };
         let cancellation = match submitted {
             Ok(cancellation) => cancellation,
-            Err(err) => return Outcome::error(ApiError::from(err).with_envelope(envelope)),
+            Err(err) => return Submission::error(ApiError::from(err).with_envelope(envelope)),
         };
         handler.with_core(|core, _| core.track_query(self.request_id, envelope, cancellation));
-        Outcome::Pending
+        Submission::Pending
     }
 
     /// Changes pause switches. Without a database, only ephemeral queues can be paused, and only on
     /// this broker.
-    fn set_enabled(self, switches: &[(PauseTarget, bool)]) -> Outcome<Response<'static>> {
+    fn set_enabled(self, switches: &[(PauseTarget, bool)]) -> Submission<Response<'static>> {
         let handler = self.handler;
         let sent = handler.event_loop.core().set_enabled(self.request_id, switches);
         match (sent, switches) {
-            (Some(Ok(())), _) => Outcome::Pending,
-            (Some(Err(err)), _) => Outcome::error(err),
+            (Some(Ok(())), _) => Submission::Pending,
+            (Some(Err(err)), _) => Submission::error(err),
             (None, &[(PauseTarget::Ephemeral, enabled)]) => {
                 handler.registry.set_paused(!enabled);
                 if !enabled {
                     handler.with_core(ShardCore::reject_all_waiters);
                 }
                 let response = health::ephemeral_response(enabled, &handler.status);
-                Outcome::Ready(Response::Json(response))
+                Submission::Ready(Response::Json(response))
             }
-            (None, _) => Outcome::error(no_database(&handler.status)),
+            (None, _) => Submission::error(no_database(&handler.status)),
         }
     }
 }

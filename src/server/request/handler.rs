@@ -1,4 +1,4 @@
-//! The per-core [`Service`]: routes and decodes each HTTP request, and decides whether this broker
+//! The per-core [`HttpService`]: routes and decodes each HTTP request, and decides whether this broker
 //! or another one executes it.
 
 use std::cell::{Cell, RefCell};
@@ -15,15 +15,15 @@ use super::forwarding::{ClusterHost, LeaderRequest, RelayRequest, Relays};
 use super::links::Links;
 use super::offload::{self, OffloadThreads, Prepared};
 use super::respond::{Responder, UnsentDelivery};
-use super::session::{Sessions, SharedSessionState};
+use super::sessions::{Sessions, SharedSessionState};
 use super::streamed::{self, Streamed};
 use super::verification::VerificationQueue;
-use crate::Status;
-use crate::core::{Outcome, ShardCore};
+use crate::core::{ShardCore, Submission};
+use crate::monitoring::BrokerView;
+use crate::monitoring::Monitor;
 use crate::notifiers::CoreNotifiers;
-use crate::routing::router::{self, Call, Route, Routed, Router, rejected_tag};
-use crate::system::BrokerView;
-use crate::system::monitoring::Monitor;
+use crate::routing::router::{self, Intent, Route, Routed, Router, rejected_tag};
+use crate::{EngineHandle, Status};
 use queen_api::{ApiError, BodyBytes};
 use queen_auth::{Authenticator, OriginPolicy, TokenVerifier};
 use queen_cluster::{Cluster, Inbound, LeaderClient, OwnerClient};
@@ -33,11 +33,11 @@ use queen_ephemeral::api::scope;
 use queen_ephemeral::registry::{CONSUMER_GRACE_MS, QueueRegistry};
 use queen_http::{Head, ParseError, ResponseHead, ResponseStyle, write_response};
 use queen_metrics::{CoreCounters, MetricsRegistry, RequestRecorder};
-use queen_net::{Body, CallOutcome, Connections, Decoded, Deferral, Request, Service};
+use queen_net::{Body, Connections, Decoded, Deferral, Disposition, HttpService, Request};
 use queen_runtime::{self as runtime, TurnQueue};
 use queen_types::{RequestId, RequestTag, TenantId, TimerLimits};
 
-pub(super) type Handled = CallOutcome<UnsentDelivery, Streamed>;
+pub(super) type Handled = Disposition<UnsentDelivery, Streamed>;
 
 /// The arguments of [`RequestHandler::new`].
 pub(crate) struct HandlerParts {
@@ -83,6 +83,8 @@ pub(crate) struct RequestHandler {
     /// Receives the requests that other brokers forward.
     pub(crate) inbound: Rc<Inbound>,
     pub(crate) queries: Option<QueryHandle>,
+    /// `None` without a database.
+    pub(super) engine: Option<EngineHandle>,
     pub(crate) connections: Connections<RequestHandler>,
     metrics: MetricsRegistry,
     pub(super) monitor: Arc<Monitor>,
@@ -113,6 +115,7 @@ impl RequestHandler {
         counters.connection_buffer_bytes.get_or_init(|| connections.connection_budget().gauge());
         let host = || Rc::new(ClusterHost(connections.clone()));
         RequestHandler {
+            engine: parts.core.engine().cloned(),
             event_loop: EventLoop::new(parts.core, parts.notifiers, parts.spin_us),
             registry: parts.registry,
             status: parts.status,
@@ -164,9 +167,11 @@ impl RequestHandler {
             leader_clients: &self.leader_clients,
             owner_client: &self.owner_client,
             queries: self.queries.as_ref(),
+            engine: self.engine.as_ref(),
             metrics: &self.metrics,
             monitor: &self.monitor,
             budgets: self.connections.budgets(),
+            network: self.connections.settings(),
             route_labels: router::labels,
             is_stopping: self.connections.is_stopping(),
             has_tenancy: self.router.tenancy,
@@ -206,12 +211,12 @@ impl RequestHandler {
             Ok(Routed::Options { allow }) => {
                 let head = ResponseHead { allow: Some(allow), ..ResponseHead::new(204, "", style) };
                 write_response(out, &head, |_| ());
-                return CallOutcome::Responded(None);
+                return Disposition::Responded(None);
             }
             Err(err) => {
                 *tag = rejected_tag(request.head);
                 err.write(style, out);
-                return CallOutcome::Responded(None);
+                return Disposition::Responded(None);
             }
         };
         // On a public route, anyone can name any tenant.
@@ -220,10 +225,10 @@ impl RequestHandler {
         }
         *tag = self.recorder.begin(route.index());
         self.deferred_tag.set(*tag);
-        let call = match decoded {
+        let intent = match decoded {
             None => route.decode(&request, |tenant| self.registry.admits(tenant)),
             Some(prepared) => match *prepared.downcast().expect("returned by `decode`") {
-                Prepared::Local(call) => call,
+                Prepared::Local(intent) => intent,
                 Prepared::Leader(for_leader) => {
                     let outcome = self.forward(request.tenant, for_leader, request_id);
                     return self.responder().write(request_id, outcome, style, out);
@@ -233,14 +238,14 @@ impl RequestHandler {
                         self.deferred_tag.set(RequestTag::untimed(tag.route));
                     }
                     self.relay(request.tenant, relayed, request_id);
-                    return CallOutcome::Pending;
+                    return Disposition::Pending;
                 }
             },
         };
-        if tag.weight > 0 && call.as_ref().is_ok_and(Call::is_long_poll) {
+        if tag.weight > 0 && intent.as_ref().is_ok_and(Intent::is_long_poll) {
             self.deferred_tag.set(RequestTag::untimed(tag.route));
         }
-        self.start(route, &request, call, request_id, style, out)
+        self.start(route, &request, intent, request_id, style, out)
     }
 
     /// Starts a client's request on the broker that must execute it.
@@ -249,50 +254,50 @@ impl RequestHandler {
         &self,
         route: &Route,
         request: &queen_api::Request<'_>,
-        call: Result<Call<'_>, ApiError>,
+        intent: Result<Intent<'_>, ApiError>,
         request_id: RequestId,
         style: ResponseStyle,
         out: &mut BytesMut,
     ) -> Handled {
         let tenant = request.tenant;
-        let outcome = match call {
-            Err(err) => Outcome::error(err),
-            Ok(call) if self.may_relay() && self.needs_relay(tenant, &call, request_id) => {
-                let relayed = match call {
-                    Call::Listing(listing) => {
+        let outcome = match intent {
+            Err(err) => Submission::error(err),
+            Ok(intent) if self.may_relay() && self.needs_relay(tenant, &intent, request_id) => {
+                let relayed = match intent {
+                    Intent::Listing(listing) => {
                         RelayRequest::for_listing(self, route, request, &listing)
                     }
-                    call => RelayRequest::for_owner(route, request, call),
+                    intent => RelayRequest::for_owner(route, request, intent),
                 };
                 self.relay(tenant, relayed, request_id);
-                Outcome::Pending
+                Submission::Pending
             }
-            Ok(call @ (Call::Durable(..) | Call::Query(..)))
+            Ok(intent @ (Intent::Durable(..) | Intent::Query(..)))
                 if self.leader_client(tenant).is_active() =>
             {
-                self.forward(tenant, LeaderRequest::new(route, request, call), request_id)
+                self.forward(tenant, LeaderRequest::new(route, request, intent), request_id)
             }
-            Ok(call @ (Call::Activity(_) | Call::Connections(_))) => {
-                let relayed = RelayRequest::for_activity(self, route, request, call);
+            Ok(intent @ (Intent::Activity(_) | Intent::Connections(_))) => {
+                let relayed = RelayRequest::for_activity(self, route, request, intent);
                 self.relay(tenant, relayed, request_id);
-                Outcome::Pending
+                Submission::Pending
             }
-            Ok(Call::PeerLink) => self.accept_peer(request, request_id),
-            Ok(Call::Session) => match self.sessions.accept(self, request, request_id) {
-                Ok(()) => Outcome::Pending,
-                Err(err) => Outcome::error(err),
+            Ok(Intent::PeerLink) => self.accept_peer(request, request_id),
+            Ok(Intent::Session) => match self.sessions.accept(self, request, request_id) {
+                Ok(()) => Submission::Pending,
+                Err(err) => Submission::error(err),
             },
-            Ok(Call::RequestReply(call)) => {
-                let started = self.calls.start(self, request_id, *call);
-                started.map_or_else(Outcome::error, |()| Outcome::Parked)
+            Ok(Intent::RequestReply(intent)) => {
+                let started = self.calls.start(self, request_id, *intent);
+                started.map_or_else(Submission::error, |()| Submission::Parked)
             }
-            Ok(Call::Listing(listing)) => {
+            Ok(Intent::Listing(listing)) => {
                 let mut listing = Streamed::Listing(Listing::begin(tenant, listing, style, out));
                 let has_more = !style.head_only && self.write_next_chunk(&mut listing, out);
-                return CallOutcome::Streaming(has_more.then_some(listing));
+                return Disposition::Streaming(has_more.then_some(listing));
             }
-            Ok(Call::Asset(asset)) => return streamed::begin_asset(asset, style, out),
-            Ok(Call::Local(report)) => match report(&self.view(), request) {
+            Ok(Intent::Asset(asset)) => return streamed::begin_asset(asset, style, out),
+            Ok(Intent::Local(report)) => match report(&self.view(), request) {
                 Ok(response) => {
                     // Without authentication, any other route could exhaust the response budget.
                     let is_public = route.access.is_none() && self.router.authenticator.is_some();
@@ -300,15 +305,15 @@ impl RequestHandler {
                     let tenant = route.access.is_some().then_some(tenant);
                     return streamed::begin_local(response, is_public, budget, tenant, style, out);
                 }
-                Err(err) => Outcome::error(err),
+                Err(err) => Submission::error(err),
             },
-            Ok(call) => Execution { handler: self, request_id, tenant }.start(call),
+            Ok(intent) => Execution { handler: self, request_id, tenant }.start(intent),
         };
         self.responder().write(request_id, outcome, style, out)
     }
 }
 
-impl Service for RequestHandler {
+impl HttpService for RequestHandler {
     type Delivery = UnsentDelivery;
     type StreamState = Streamed;
 

@@ -63,11 +63,11 @@ impl Links {
         handler.with_messaging_quietly(|messaging, now| {
             let placement = handler.registry.placement();
             for (&link, Link { sender, is_retired }) in self.by_id.borrow().iter() {
-                let mut members = placement.incarnations.iter();
-                let known = members.find(|(member, _)| Some(*member) == sender.member);
-                if let Some(&(member, incarnation)) = known.filter(|_| !is_retired) {
+                let mut brokers = placement.incarnations.iter();
+                let known = brokers.find(|(broker, _)| Some(*broker) == sender.broker);
+                if let Some(&(broker, incarnation)) = known.filter(|_| !is_retired) {
                     let is_stalled = sender.is_stalled(now);
-                    messaging.set_peer(now, member, Peer { link, incarnation, is_stalled });
+                    messaging.set_peer(now, broker, Peer { link, incarnation, is_stalled });
                 }
             }
         });

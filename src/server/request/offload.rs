@@ -10,15 +10,13 @@ use memchr::memmem;
 
 use super::forwarding::{self, DecodedPayload, LeaderRequest, RelayRequest, has_remote_queue};
 use super::handler::RequestHandler;
-use crate::routing::router::{Call, Routed};
+use crate::routing::router::{Intent, Routed};
 use queen_api::{ApiError, BodyBytes, Request};
 use queen_http::{FieldSlots, Framing};
 use queen_net::{Decoded, parse_again};
 use queen_runtime::OffloadThread;
 use queen_types::RequestError;
-
-/// Larger bodies are decoded on an offload thread.
-pub(crate) const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
+use queen_types::limits::INLINE_BODY_BYTES_MAX;
 
 /// Error messages are truncated to this size, because they can quote the input.
 const ERROR_BYTES_MAX: usize = 4_096;
@@ -52,7 +50,7 @@ impl OffloadThreads {
 
 /// A request that an offload thread has decoded.
 pub(crate) enum Prepared {
-    Local(Result<Call<'static>, ApiError>),
+    Local(Result<Intent<'static>, ApiError>),
     /// Encoded for the broker that owns its ephemeral queue.
     Owner(RelayRequest<'static>),
     /// Encoded for the leader.
@@ -121,14 +119,14 @@ impl RequestHandler {
                 timer_limits,
                 head: Some(&head),
             };
-            match route.decode(&request, |tenant| registry.admits(tenant)).map(Call::into_owned) {
-                Ok(call) if has_remote_queue(&registry, tenant, &call) => {
-                    Prepared::Owner(RelayRequest::for_owner(route, &request, call))
+            match route.decode(&request, |tenant| registry.admits(tenant)).map(Intent::into_owned) {
+                Ok(intent) if has_remote_queue(&registry, tenant, &intent) => {
+                    Prepared::Owner(RelayRequest::for_owner(route, &request, intent))
                 }
-                Ok(call @ (Call::Durable(..) | Call::Query(..))) if is_follower => {
-                    Prepared::Leader(LeaderRequest::new(route, &request, call))
+                Ok(intent @ (Intent::Durable(..) | Intent::Query(..))) if is_follower => {
+                    Prepared::Leader(LeaderRequest::new(route, &request, intent))
                 }
-                call => Prepared::Local(call.map_err(shorten)),
+                intent => Prepared::Local(intent.map_err(shorten)),
             }
         };
         Some(Box::new(thread.run(Some(tenant), decode).await))
@@ -142,7 +140,7 @@ impl RequestHandler {
             .for_bytes(payload.len())
             .run(forwarding::payload::tenant(&payload), move || {
                 forwarding::decode(&registry, timer_limits, &payload)
-                    .map(|(tenant, call)| (tenant, call.into_owned()))
+                    .map(|(tenant, intent)| (tenant, intent.into_owned()))
             })
             .await
     }

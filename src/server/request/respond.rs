@@ -16,15 +16,15 @@ use uuid::Uuid;
 
 use super::calls;
 use super::handler::{Handled, RequestHandler};
-use super::offload::INLINE_BODY_BYTES_MAX;
 use crate::core::frame::WorkerReply;
-use crate::core::{Completion, Delivery, Outcome, Response};
+use crate::core::{Completion, Delivery, Response, Submission};
 use queen_cluster::{OwnerError, PeerResponse, RemoteDelivery};
 use queen_durable::storage::lease_id::lease_log_group;
 use queen_ephemeral::api::Response as EphemeralResponse;
 use queen_http::{EncodedResponse, ResponseStyle};
-use queen_net::CallOutcome;
+use queen_net::Disposition;
 use queen_runtime as runtime;
+use queen_types::limits::INLINE_BODY_BYTES_MAX;
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{
     Charge, Origin, RESPONSE_BUDGET_FULL, RequestError, RequestId, TenantBudget, TenantId,
@@ -86,20 +86,20 @@ impl<'a> Responder<'a> {
     pub(super) fn write(
         self,
         request_id: RequestId,
-        outcome: Outcome<Response<'_>>,
+        outcome: Submission<Response<'_>>,
         style: ResponseStyle,
         out: &mut BytesMut,
     ) -> Handled {
         match outcome {
-            Outcome::Ready(response) if response.cost_bytes() > INLINE_RESPONSE_BYTES_MAX => {
+            Submission::Ready(response) if response.cost_bytes() > INLINE_RESPONSE_BYTES_MAX => {
                 self.send_large(request_id, response);
-                CallOutcome::Pending
+                Disposition::Pending
             }
-            Outcome::Ready(response) => {
-                CallOutcome::Responded(response.write(style, out).map(UnsentDelivery::from))
+            Submission::Ready(response) => {
+                Disposition::Responded(response.write(style, out).map(UnsentDelivery::from))
             }
-            Outcome::Parked => CallOutcome::Parked,
-            Outcome::Pending => CallOutcome::Pending,
+            Submission::Parked => Disposition::Parked,
+            Submission::Pending => Disposition::Pending,
         }
     }
 
@@ -155,7 +155,7 @@ impl<'a> Responder<'a> {
             (Origin::Peer, Response::Worker(WorkerReply::Rejected(RequestError::NotLeader), _)) => {
                 self.reject_misrouted(request_id);
             }
-            (Origin::Internal | Origin::Publish, response) => {
+            (Origin::Internal, response) => {
                 self.requeue(response.into_delivery().map(UnsentDelivery::from));
             }
             (Origin::Peer | Origin::Part(_), response) => {
@@ -209,7 +209,7 @@ impl<'a> Responder<'a> {
             Origin::Connection => self.write_to_client(request_id, http, delivery),
             Origin::Peer => self.send_to_peer(request_id, http, delivery),
             Origin::Part(part) => self.handler.complete_part(part, http, delivery),
-            Origin::Internal | Origin::Publish => delivery,
+            Origin::Internal => delivery,
         };
         self.requeue(undelivered);
     }
@@ -270,7 +270,7 @@ impl<'a> Responder<'a> {
         match request_id.origin() {
             Origin::Peer => self.handler.inbound.reject(request_id),
             Origin::Part(part) => self.handler.fail_part(part, OwnerError::Rejected),
-            Origin::Connection | Origin::Publish | Origin::Internal => {
+            Origin::Connection | Origin::Internal => {
                 self.send(request_id, Response::Error(RequestError::OwnerMoved.into()));
             }
         }
@@ -326,7 +326,7 @@ impl<'a> Responder<'a> {
                 let whole = handler.relays.borrow_mut().request_of(part)?;
                 self.tenant(whole)
             }
-            Origin::Publish | Origin::Internal => None,
+            Origin::Internal => None,
         }
     }
 

@@ -3,12 +3,12 @@
 use bytes::{Bytes, BytesMut};
 
 use super::handler::Handled;
-use crate::system::LocalResponse;
-use crate::system::dashboard::{self, Asset};
+use crate::dashboard::{self, Asset};
+use crate::monitoring::LocalResponse;
 use queen_api::ApiError;
 use queen_ephemeral::api::listing::Listing;
 use queen_http::{ResponseHead, ResponseStyle, insert_header, write_head, write_response};
-use queen_net::{CallOutcome, ConnectionBudget, ConnectionCharge};
+use queen_net::{ConnectionBudget, ConnectionCharge, Disposition};
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{RequestError, TenantId};
 
@@ -52,7 +52,7 @@ pub(super) fn begin_local(
         response.body.len() > PIECE_BYTES && (response.body.is_unique() || !is_public);
     if needs_memory && budget.is_full(tenant) {
         ApiError::from(NO_ROOM_FOR_REPORT).write(style, out);
-        return CallOutcome::Responded(None);
+        return Disposition::Responded(None);
     }
     if is_public {
         let charge = needs_memory.then(|| budget.charge(tenant, response.body.len()));
@@ -60,7 +60,7 @@ pub(super) fn begin_local(
     }
     let head = ResponseHead::new(200, response.content_type, style);
     write_response(out, &head, |out| out.extend_from_slice(&response.body));
-    CallOutcome::Responded(None)
+    Disposition::Responded(None)
 }
 
 /// Starts a 200 response for a route that needs no token. It is written in pieces, so that
@@ -77,9 +77,9 @@ fn begin_public(
     }
     write_head(out, &ResponseHead::new(200, content_type, style), body.len());
     if style.head_only || !write_piece(&mut body, out) {
-        return CallOutcome::Responded(None);
+        return Disposition::Responded(None);
     }
-    CallOutcome::Streaming(Some(Streamed::Body { body, _charge: charge }))
+    Disposition::Streaming(Some(Streamed::Body { body, _charge: charge }))
 }
 
 /// Returns `false` after the last piece.

@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use serde_json::Value;
 
-use super::router::Call;
+use super::router::Intent;
 use super::router::tests::{RULES, Rules, request};
 use queen_api::ApiError;
 use queen_durable::types::Command;
@@ -13,8 +13,8 @@ use queen_types::TenantId;
 const TENANTS: Rules<'static> = Rules { tenancy: true, ..RULES };
 
 fn call(line: &str, body: &str, rules: &Rules<'_>) -> Result<(TenantId, Command), ApiError> {
-    request(line, body.as_bytes(), rules, |call| match call {
-        Ok((tenant, Call::Durable(command, _))) => Ok((tenant, command)),
+    request(line, body.as_bytes(), rules, |intent| match intent {
+        Ok((tenant, Intent::Durable(command, _))) => Ok((tenant, command)),
         Ok(_) => panic!("{line} is not a durable route"),
         Err(err) => Err(err),
     })

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::router::Route;
 use super::routes::ROUTES;
-use crate::system::{BrokerView, LocalResponse};
+use crate::monitoring::{BrokerView, LocalResponse};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, ErrorBody, JSON, Request};
 use queen_auth::TENANT_HEADER;

@@ -11,9 +11,12 @@ use super::router::Handler::{
     Pause, PauseKvTimers, PeerLink, Policies, Query, RequestReply, Session, System,
 };
 use super::router::{DELETE, GET, GET_NO_HEAD, POST, PUT, Route, public, route};
-use crate::system::monitoring::activity::{attention, listing, services};
-use crate::system::monitoring::{connections, history, prometheus, summary};
-use crate::system::{grants, health, members, probes};
+use crate::monitoring::activity::{attention, listing, services};
+use crate::monitoring::health;
+use crate::monitoring::{connections, history, prometheus, summary};
+use crate::system::brokers;
+use crate::system::grants;
+use crate::system::probes;
 use queen_api::ErrorEnvelope;
 use queen_auth::Access::{Admin, Read, ReadWrite, Write};
 use queen_auth::Class;
@@ -183,7 +186,7 @@ pub(crate) static ROUTES: &[Route] = &[
     public(GET,         "/dashboard/{*file}", Dashboard),
 
     // Cluster. The handshake is authenticated with the cluster secret.
-    route(GET,         "/api/v1/cluster", Read, System(members::list)).covers(QUEUES).doc(&members::DOC),
+    route(GET,         "/api/v1/cluster", Read, System(brokers::list)).covers(QUEUES).doc(&brokers::DOC),
     public(GET_NO_HEAD, PEER_PATH, PeerLink),
 ];
 

@@ -1,30 +1,30 @@
 //! Checks a decoded request against its token's scope (docs/security.md#scopes).
 
-use super::router::{Call, Route};
+use super::router::{Intent, Route};
 use queen_auth::{Access, Action, Class, Scope, ScopeDenied};
 use queen_ephemeral::api::scope::check_command;
 
-pub(super) fn check(scope: &Scope, route: &Route, call: &Call<'_>) -> Result<(), ScopeDenied> {
-    match call {
-        Call::Ephemeral(command) => check_command(scope, command),
-        Call::RequestReply(call) => {
-            scope.permit(Class::Ephemeral, Action::Produce, &call.queue.name)
+pub(super) fn check(scope: &Scope, route: &Route, intent: &Intent<'_>) -> Result<(), ScopeDenied> {
+    match intent {
+        Intent::Ephemeral(command) => check_command(scope, command),
+        Intent::RequestReply(intent) => {
+            scope.permit(Class::Ephemeral, Action::Produce, &intent.queue.name)
         }
         // These carry the scope, because they filter by it or must first resolve ids to names.
-        Call::Listing(_)
-        | Call::Activity(_)
-        | Call::Connections(_)
-        | Call::Durable(..)
-        | Call::Query(..) => Ok(()),
+        Intent::Listing(_)
+        | Intent::Activity(_)
+        | Intent::Connections(_)
+        | Intent::Durable(..)
+        | Intent::Query(..) => Ok(()),
         // A session checks each frame.
-        Call::Session => Ok(()),
-        Call::Policies(_)
-        | Call::Grants(_)
-        | Call::System(_)
-        | Call::Local(_)
-        | Call::SetEnabled(_)
-        | Call::Asset(_)
-        | Call::PeerLink => check_all_names(scope, route),
+        Intent::Session => Ok(()),
+        Intent::Policies(_)
+        | Intent::Grants(_)
+        | Intent::System(_)
+        | Intent::Local(_)
+        | Intent::SetEnabled(_)
+        | Intent::Asset(_)
+        | Intent::PeerLink => check_all_names(scope, route),
     }
 }
 

@@ -3,11 +3,11 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{BrokerView, FIXED_REPORT};
+use crate::monitoring::{BrokerView, FIXED_REPORT};
 use crate::status::Database;
 use queen_api::JsonResponse;
 use queen_api::openapi::{Doc, Tag};
-use queen_cluster::Membership;
+use queen_cluster::JoinState;
 
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct Probe {
@@ -27,9 +27,9 @@ pub(crate) fn live(_: &BrokerView<'_>) -> JsonResponse {
 pub(crate) fn ready(broker: &BrokerView<'_>) -> JsonResponse {
     let (http_status, status) = if broker.is_stopping {
         (503, "stopping")
-    } else if broker.cluster.membership() == Membership::Evicted {
+    } else if broker.cluster.join_state() == JoinState::Evicted {
         (503, "evicted")
-    } else if broker.cluster.membership() == Membership::Lapsed {
+    } else if broker.cluster.join_state() == JoinState::Lapsed {
         (503, "lapsed")
     } else if broker.status.catalog.is_loaded() || broker.status.get().database == Database::Off {
         (200, "ready")

@@ -8,8 +8,8 @@ use super::{column, ephemeral_messages, poll, push_durable, push_ephemeral};
 use crate::durable::fixture::{WAIT_TIMEOUT, wait_until_disconnected};
 use crate::support::queue::metrics_sample;
 use crate::support::session::calls::{Frame, WAIT};
-use crate::support::{Session, eventually_within};
-use crate::tenant::{Tenant, numbered, schedule, start, start_follower, with};
+use crate::support::{Database, Server, Session, eventually_within};
+use crate::tenant::{Tenant, numbered, schedule, start, start_cluster, with};
 
 const SETTINGS: &[(&str, &str)] = &[("QUEEN_STALL_MS", "1000")];
 
@@ -30,8 +30,8 @@ fn configure_ephemeral(tenant: &Tenant, queue: &str, options: Value) {
 
 #[test]
 fn first_response_names_the_problems_worst_first() {
-    let fixture = start(SETTINGS);
-    let follower = start_follower(&fixture, SETTINGS);
+    let cluster = start_cluster(Database::create(), SETTINGS);
+    let [_leader, follower] = cluster.brokers;
     let tenant = Tenant::on(&follower);
     configure_ephemeral(&tenant, "full", json!({"maxLength": 20}));
     push_ephemeral(&tenant, "full", 20);
@@ -173,9 +173,9 @@ fn ordinary_use_needs_no_attention() {
 
 #[test]
 fn pauses_and_their_effects_are_listed_once() {
-    let fixture = start(SETTINGS);
-    let follower = start_follower(&fixture, SETTINGS);
-    let tenant = Tenant::on(&fixture.broker);
+    let cluster = start_cluster(Database::create(), SETTINGS);
+    let [leader, follower] = cluster.brokers;
+    let tenant = Tenant::on(&leader);
     tenant.post("system/kv-timers", json!({"timersFireEnabled": false})).expect(200);
     tenant.batch("timers", json!([with(schedule("k", 1), json!({"queue": "reminders"}))]));
     tenant.post("system/maintenance", json!({"enabled": true})).expect(200);
@@ -209,19 +209,19 @@ fn full_dedup_cache_is_listed_exported_and_logged_once() {
 
 #[test]
 fn routes_respond_without_postgres_and_without_a_peer() {
-    let fixture = start(SETTINGS);
-    let follower = start_follower(&fixture, SETTINGS);
+    let cluster = start_cluster(Server::start().database(), SETTINGS);
+    let [leader, follower] = cluster.brokers;
     let tenant = Tenant::on(&follower);
     for number in 0..30 {
         push_ephemeral(&tenant, &format!("jobs.{number}"), 1);
     }
-    fixture.database.server().stop_immediately();
-    wait_until_disconnected(&fixture.broker);
+    cluster.database.server().stop_immediately();
+    wait_until_disconnected(&leader);
     poll(&tenant, "attention", |list| has_kind(list, "degraded"));
     poll(&tenant, "queues", |list| list["total"] == 30);
 
     // Without the database, the member cannot be removed.
-    fixture.broker.while_stopped(|| {
+    leader.while_stopped(|| {
         let list = poll(&tenant, "queues", |list| list["unreachable"] != json!([]));
         assert!((1..30).contains(&list["total"].as_u64().unwrap()), "{list}");
         assert!(has_kind(&tenant.get("activity/attention"), "unreachable_broker"));

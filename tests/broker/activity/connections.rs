@@ -6,8 +6,8 @@ use super::column;
 use crate::support::session::calls::Frame;
 use crate::support::session::{End, VERSION, with};
 use crate::support::token::{SECRET, bearer, bearer_with};
-use crate::support::{Broker, BrokerBuilder, Session, Setup, eventually};
-use crate::tenant::{Tenant, start, start_follower};
+use crate::support::{Broker, BrokerBuilder, Database, Session, Setup, eventually};
+use crate::tenant::{Tenant, start, start_cluster};
 
 const PATH: &str = "/api/v1/activity/connections";
 
@@ -36,8 +36,7 @@ fn close(broker: &Broker, tenant: &Tenant, row: &Value) -> u16 {
 
 #[test]
 fn any_broker_lists_and_closes_the_tenants_sessions() {
-    let fixture = start(&[]);
-    let (first, second) = (&fixture.broker, &start_follower(&fixture, &[]));
+    let [first, second] = &start_cluster(Database::create(), &[]).brokers;
     let (tenant, stranger) = (Tenant::on(second), Tenant::on(second));
     let fields = json!({"name": "Billing-3", "library": "queen-test", "libraryVersion": "1.2"});
     let mut worker = connect(first, &tenant, fields);

@@ -8,7 +8,9 @@ use serde_json::json;
 
 use crate::support::session::frame_header;
 use crate::support::setup::in_parallel;
-use crate::support::{Broker, BrokerBuilder, Client, Server, Session, Setup, eventually};
+use crate::support::{
+    Broker, BrokerBuilder, Client, Cluster, Database, Session, Setup, eventually,
+};
 
 const PUSH: &str = "/api/v1/ephemeral/push";
 const MIB: usize = 1 << 20;
@@ -101,16 +103,8 @@ fn unread_responses_of_one_tenant_leave_room_for_others() {
 
 #[test]
 fn unread_forwarded_responses_of_one_tenant_leave_credits_for_others() {
-    let database = Server::start().database();
-    let plan = with_tenants()
-        .set("QUEEN_RESPONSE_BUFFER_BYTES", 64 * MIB)
-        .set("QUEEN_DURABLE", "on")
-        .set("DATABASE_URL", database.url());
-    let leader = plan.clone().start();
-    let follower = plan.start();
-    for broker in [&leader, &follower] {
-        broker.wait_for_members(2);
-    }
+    let cluster = Cluster::start_with(with_tenants().set("QUEEN_RESPONSE_BUFFER_BYTES", 64 * MIB));
+    let [_leader, follower] = cluster.brokers;
     let body = json!({"items": [{"queue": "q", "payload": "x".repeat(POP_BYTES)}]});
     let push = |client: &mut Client| {
         assert_eq!(client.post("/api/v1/push", &body).expect(201)[0]["status"], "queued");
@@ -121,7 +115,7 @@ fn unread_forwarded_responses_of_one_tenant_leave_credits_for_others() {
 
 #[test]
 fn lock_holders_count_against_the_response_budget() {
-    let database = Server::start().database();
+    let database = Database::create();
     let plan = one_shard().set("QUEEN_RESPONSE_BUFFER_BYTES", 16 * MIB).set("QUEEN_DURABLE", "on");
     let broker = plan.set("DATABASE_URL", database.url()).start();
     let locks = |op| broker.plain_client().post("/api/v1/locks", &json!([op]));
@@ -167,8 +161,8 @@ fn pipelining_stops_when_the_connection_budget_is_used_up() {
     eventually("pops are waiting", || queue.waiting() >= 48);
     assert!(queue.waiting() < 2 * DEPTH as u64, "{} pops are waiting", queue.waiting());
 
-    let mut session = broker.session();
-    (0..40).for_each(|_| session.publish_all("q", [1; 16]));
+    broker.session().publish_all("other", [1; 16]);
+    (0..40).for_each(|_| queue.push(&vec![json!(1); 16]));
     for client in &mut clients {
         for _ in 0..DEPTH {
             assert_eq!(client.read().expect(200)["messages"][0]["payload"], 1);

@@ -33,7 +33,7 @@ fn acks_of_large_messages_need_little_memory() {
 #[test]
 fn invented_leases_do_not_multiply_the_rows_read() {
     const PARTITIONS: usize = 200;
-    let fixture = start(&[]);
+    let fixture = start_on(Server::start().database(), &[]);
     let owner = Tenant::on(&fixture.broker);
     let items = numbered(PARTITIONS, |name| json!({"queue": "q", "partition": name, "payload": 1}));
     owner.post("push", json!({"items": items})).expect(201);

@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
-use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
+use crate::catalog::fixtures::{broker_on, wait_until_connected};
 use crate::support::session::calls::{Frame, WAIT};
 use crate::support::session::topics::subscribe_frame;
 use crate::support::session::{Session, with};
-use crate::support::{Broker, BrokerBuilder, Client, Response};
+use crate::support::{Broker, BrokerBuilder, Client, Database, Response};
 
 const GREEDY: &str = "11111111-2222-4333-8444-555555555555";
 const OTHER: &str = "aaaaaaaa-bbbb-4ccc-8ddd-eeeeeeeeeeee";
@@ -48,7 +48,7 @@ fn assert_other_is_served(broker: &Broker) {
 
 #[test]
 fn small_grant_limits_partitions_and_groups() {
-    let database = database();
+    let database = Database::create();
     let broker = with_tenants(broker_on(&database));
     wait_until_connected(&broker);
     for tenant in [GREEDY, OTHER] {

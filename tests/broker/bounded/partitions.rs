@@ -150,7 +150,7 @@ fn an_unreadable_queue_hides_no_other() {
 
 #[test]
 fn a_page_of_cursors_does_not_read_them_all() {
-    let fixture = start(&[]);
+    let fixture = start_on(Server::start().database(), &[]);
     let tenant = Tenant::on(&fixture.broker);
     tenant.post("push", push("q", "m")).expect(201);
     tenant.pop("q", "consumerGroup=g&subscriptionMode=all");
@@ -195,7 +195,7 @@ fn push_two(tenant: &Tenant, queue: &str, retention_s: u32) {
 
 #[test]
 fn retention_does_not_reread_an_idle_queue() {
-    let mut fixture = start(&[("RETENTION_INTERVAL", "1000000")]);
+    let mut fixture = start_on(Server::start().database(), &[("RETENTION_INTERVAL", "1000000")]);
     let mut tenant = Tenant::on(&fixture.broker);
     set_retention(&tenant, "idle", 1);
     tenant.post("push", push("idle", "m")).expect(201);

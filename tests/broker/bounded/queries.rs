@@ -81,7 +81,7 @@ fn totals_cover_more_queues_than_fit_in_a_result() {
 
 #[test]
 fn listings_read_no_rows_of_other_tenants() {
-    let fixture = start(&[]);
+    let fixture = start_on(Server::start().database(), &[]);
     let tenant = Tenant::on(&fixture.broker);
     let address = trace_and_dead_letter(&tenant);
     fixture.database.execute(

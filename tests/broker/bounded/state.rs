@@ -102,7 +102,7 @@ fn backlog_of_due_rows_does_not_delay_other_tenants() {
 
 #[test]
 fn dead_letter_filter_reads_only_the_rows_of_its_tenant() {
-    let fixture = start(&[]);
+    let fixture = start_on(Server::start().database(), &[]);
     let [own, other] = [(); 2].map(|()| Tenant::on(&fixture.broker));
     for (tenant, rows) in [(&other, 5_000), (&own, 1)] {
         tenant.configure(json!({}));

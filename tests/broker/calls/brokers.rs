@@ -5,6 +5,8 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use super::*;
+use crate::catalog::fixtures::broker_on;
+use crate::support::Database;
 use crate::support::data_dir::{signal, suspend};
 use crate::support::link::Link;
 use crate::support::poll::sleep;
@@ -104,10 +106,10 @@ fn running_calls_outlast_a_move_to_a_new_broker() {
 
 #[test]
 fn running_calls_outlast_their_stopped_owner() {
-    let brief_drain = |_, builder: BrokerBuilder| builder.set("QUEEN_DRAIN_TIMEOUT_MS", 2_000);
+    let brief_drain = BrokerBuilder::any().set("QUEEN_DRAIN_TIMEOUT_MS", 2_000);
     let cluster = Cluster::<3>::start_with(brief_drain).connected();
-    let mut services =
-        [[1, 2, 3], [3, 2, 1], [1, 2, 1], [3, 2, 3]].map(|at| Busy::start(cluster.service(at)));
+    let mut services = [[1, 2, 3], [3, 2, 1], [1, 2, 1], [3, 2, 3]]
+        .map(|at| Busy::start(Service::at(&cluster, at)));
     cluster.brokers[1].send_sigterm();
     services.iter_mut().for_each(Busy::assert_waiting_call_moved);
     services.iter_mut().for_each(Busy::keep_open);
@@ -119,7 +121,7 @@ fn running_calls_outlast_their_stopped_owner() {
 #[test]
 fn running_calls_outlast_their_killed_owner() {
     let cluster = Cluster::<3>::start().connected();
-    let mut services = [[1, 2, 3], [1, 2, 1]].map(|at| Busy::start(cluster.service(at)));
+    let mut services = [[1, 2, 3], [1, 2, 1]].map(|at| Busy::start(Service::at(&cluster, at)));
     cluster.brokers[1].kill();
     eventually("the owner is evicted", || {
         services.iter_mut().for_each(Busy::keep_open);
@@ -136,8 +138,8 @@ fn running_calls_outlast_their_killed_owner() {
 #[test]
 fn killed_broker_ends_the_calls_of_its_callers_and_workers() {
     let cluster = Cluster::<3>::start().connected();
-    let without_worker = [[1, 2, 3], [2, 2, 3]].map(|at| Busy::start(cluster.service(at)));
-    let without_caller = [[3, 2, 1], [3, 2, 2]].map(|at| Busy::start(cluster.service(at)));
+    let without_worker = [[1, 2, 3], [2, 2, 3]].map(|at| Busy::start(Service::at(&cluster, at)));
+    let without_caller = [[3, 2, 1], [3, 2, 2]].map(|at| Busy::start(Service::at(&cluster, at)));
     cluster.brokers[2].kill();
     for Busy { service, mut caller, running, waiting, .. } in without_worker {
         caller.outcome(running).expect_failure(502, "worker_lost");
@@ -155,10 +157,10 @@ fn killed_broker_ends_the_calls_of_its_callers_and_workers() {
 #[test]
 fn frozen_broker_ends_the_calls_of_its_workers_and_delays_no_others() {
     let cluster = Cluster::<3>::start().connected();
-    let mut lost = Busy::start(cluster.service([1, 2, 3]));
-    let healthy = cluster.service([1, 2, 1]);
+    let mut lost = Busy::start(Service::at(&cluster, [1, 2, 3]));
+    let healthy = Service::at(&cluster, [1, 2, 1]);
     let mut worker = healthy.worker(1);
-    let stalled = cluster.service([1, 3, 1]);
+    let stalled = Service::at(&cluster, [1, 3, 1]);
     suspend(cluster.brokers[2].pid());
     let id = lost.caller.call(stalled.call(0).with_timeout_ms(1_000));
     healthy.assert_serves(&mut lost.caller, &mut worker);
@@ -172,7 +174,7 @@ fn stopping_broker_finishes_the_calls_of_its_callers_and_workers() {
     let cluster = Cluster::<3>::start().connected();
     let stopping = &cluster.brokers[0];
     let placements = [[1, 2, 3], [3, 2, 1], [1, 1, 3], [3, 1, 1], [1, 1, 1], [1, 2, 1]];
-    let mut services = placements.map(|at| Busy::start(cluster.service(at)));
+    let mut services = placements.map(|at| Busy::start(Service::at(&cluster, at)));
     stopping.send_sigterm();
     eventually("the queues have moved", || {
         cluster.brokers.iter().all(|broker| broker.members()[0]["stopping"] == true)
@@ -193,14 +195,14 @@ fn stopping_broker_finishes_the_calls_of_its_callers_and_workers() {
 
 #[test]
 fn stopping_broker_waits_only_for_the_calls_of_sessions_that_ignore_reconnect() {
-    let endless_drain = |_, builder: BrokerBuilder| builder.set("QUEEN_DRAIN_TIMEOUT_MS", "1h");
+    let endless_drain = BrokerBuilder::any().set("QUEEN_DRAIN_TIMEOUT_MS", "1h");
     let cluster = Cluster::<2>::start_with(endless_drain).connected();
     let stopping = &cluster.brokers[0];
-    let mut busy = Busy::start(cluster.service([2, 2, 1]));
-    let mut cancelled = Busy::start(cluster.service([2, 2, 1]));
+    let mut busy = Busy::start(Service::at(&cluster, [2, 2, 1]));
+    let mut cancelled = Busy::start(Service::at(&cluster, [2, 2, 1]));
     cancelled.caller.close();
     cancelled.worker.expect_cancel(&cancelled.held);
-    let service = cluster.service([1, 2, 2]);
+    let service = Service::at(&cluster, [1, 2, 2]);
     let mut worker = service.worker(1);
     let mut http_caller = service.http_call(json!({"payload": "late"}));
     let held = worker.next_call();
@@ -223,30 +225,19 @@ fn stopping_broker_waits_only_for_the_calls_of_sessions_that_ignore_reconnect() 
     assert_eq!(stopping.wait_for_exit().code(), Some(0), "{}", stopping.output());
 }
 
-/// Starts a cluster in which the others reach the broker with index `proxied` through a proxy.
-fn with_proxy<const COUNT: usize>(proxied: usize) -> (Cluster<COUNT>, Arc<Link>) {
-    let database = database();
+/// Starts a cluster in which the others reach the broker with index `target` through a link.
+fn with_link<const COUNT: usize>(target: usize) -> (Cluster<COUNT>, Arc<Link>) {
     let link = Link::start();
-    let brokers: [Broker; COUNT] = std::array::from_fn(|index| {
-        let mut builder = broker_on(&database);
-        if index == proxied {
-            builder = builder.set("QUEEN_ADVERTISE_ADDR", format!("127.0.0.1:{}", link.port));
-        }
-        let broker = builder.start();
-        if index == proxied {
-            link.set_target(broker.address().port());
-        }
-        wait_until_connected(&broker);
-        broker
+    let cluster = Cluster::start_on(Database::create(), |index, builder| {
+        if index == target { builder.start_behind(&link) } else { builder.start() }
     });
-    brokers.iter().for_each(|broker| broker.wait_for_members(COUNT));
-    (Cluster { brokers, database }.connected(), link)
+    (cluster.connected(), link)
 }
 
 #[test]
 fn cut_link_to_the_owner_repeats_no_call_and_exceeds_no_slot() {
-    let (cluster, link) = with_proxy::<2>(1);
-    let mut busy = Busy::start(cluster.service([2, 2, 1]));
+    let (cluster, link) = with_link::<2>(1);
+    let mut busy = Busy::start(Service::at(&cluster, [2, 2, 1]));
     link.cut();
     busy.caller.outcome(busy.running).expect_failure(502, "worker_lost");
     busy.service.sync(&mut busy.worker);
@@ -259,8 +250,9 @@ fn cut_link_to_the_owner_repeats_no_call_and_exceeds_no_slot() {
 
 #[test]
 fn caller_whose_link_to_the_owner_is_cut_gets_the_answer() {
-    let (cluster, link) = with_proxy::<2>(1);
-    let [mut stopped, mut finished] = [(); 2].map(|()| Busy::start(cluster.service([1, 2, 2])));
+    let (cluster, link) = with_link::<2>(1);
+    let [mut stopped, mut finished] =
+        [(); 2].map(|()| Busy::start(Service::at(&cluster, [1, 2, 2])));
     link.cut();
     // The owner cannot tell this from the loss of the caller's broker.
     stopped.worker.expect_cancel(&stopped.held);
@@ -273,8 +265,8 @@ fn caller_whose_link_to_the_owner_is_cut_gets_the_answer() {
 
 #[test]
 fn reply_passes_the_owner_if_there_is_no_link_to_the_caller() {
-    let (cluster, link) = with_proxy::<3>(0);
-    let mut busy = Busy::start(cluster.service([1, 2, 3]));
+    let (cluster, link) = with_link::<3>(0);
+    let mut busy = Busy::start(Service::at(&cluster, [1, 2, 3]));
     link.set_blocked(true);
     link.cut();
     // Each core notices that by itself.
@@ -288,8 +280,8 @@ fn reply_passes_the_owner_if_there_is_no_link_to_the_caller() {
 
 #[test]
 fn stopping_broker_accepts_peer_links_and_pushed_replies() {
-    let (cluster, link) = with_proxy::<2>(1);
-    let service = cluster.service([2, 1, 1]);
+    let (cluster, link) = with_link::<2>(1);
+    let service = Service::at(&cluster, [2, 1, 1]);
     let mut caller = service.caller();
     let ids = caller.call_all([0, 1].map(|payload| service.call(payload).with_flags(WAIT)));
     let requests = [(); 2].map(|()| service.queue.pop_one("wait=true&timeout=25000").payload);

@@ -41,7 +41,6 @@ fn calls_fail_without_a_live_consumer<'a>(started: Instant, new_service: impl Fn
     busy.queue.configure(json!({"queueExpiresMs": 1_000}));
     let mut observer = observed.worker_with(json!({"broadcast": "b"}));
     observer.subscribe(&observed.queue.name, json!({"credit": 1}));
-    observed.queue.pop("subscriber=s");
     let is_busy = json!({"busy": 1});
     let mut others = [closed.worker_with(is_busy.clone()), busy.worker_with(is_busy), observer];
 
@@ -84,5 +83,5 @@ fn on_one_broker() {
 fn through_other_brokers() {
     let started = Instant::now();
     let cluster = Cluster::<3>::start().connected();
-    calls_fail_without_a_live_consumer(started, || cluster.service([1, 2, 3]));
+    calls_fail_without_a_live_consumer(started, || Service::at(&cluster, [1, 2, 3]));
 }

@@ -194,9 +194,11 @@ fn http_caller_receives_only_valid_json(service: &Service<'_>) {
 fn reply_address_is_bound_to_the_tenant() {
     const TENANTS: [&str; 2] =
         ["00000000-0000-0000-0000-00000000000b", "00000000-0000-0000-0000-00000000000a"];
-    let cluster = Cluster::<2>::start_with(|_, builder| {
-        builder.set("QUEEN_TENANCY_HEADER", "on").set("QUEEN_EPHEMERAL_REQUIRE_GRANT", "off")
-    });
+    let cluster = Cluster::<2>::start_with(
+        BrokerBuilder::any()
+            .set("QUEEN_TENANCY_HEADER", "on")
+            .set("QUEEN_EPHEMERAL_REQUIRE_GRANT", "off"),
+    );
     let mut caller =
         Session::connect(cluster.brokers[0].plain_client(), json!({"tenant": TENANTS[1]}));
     // The result shows that the session's core has a link, if it needs one.
@@ -253,7 +255,10 @@ fn unwritten_call_returns_on_one_broker() {
 #[test]
 fn unwritten_call_returns_through_another_broker() {
     let cluster = Cluster::<2>::start().connected();
-    only_unwritten_call_returns_from_a_closed_pop(&cluster.service([2, 2, 1]), &cluster.brokers[1]);
+    only_unwritten_call_returns_from_a_closed_pop(
+        &Service::at(&cluster, [2, 2, 1]),
+        &cluster.brokers[1],
+    );
 }
 
 #[test]

@@ -141,7 +141,7 @@ fn unwritten_calls_go_to_another_worker_on_one_broker() {
 #[test]
 fn unwritten_calls_go_to_another_worker_through_other_brokers() {
     let cluster = Cluster::<3>::start().connected();
-    only_unwritten_calls_go_to_another_worker(&cluster.service([1, 2, 3]));
+    only_unwritten_calls_go_to_another_worker(&Service::at(&cluster, [1, 2, 3]));
     cluster.brokers.iter().for_each(wait_until_released);
 }
 

@@ -15,12 +15,12 @@ use std::sync::{Arc, Mutex, Weak};
 
 use serde_json::{Value, json};
 
-use crate::catalog::fixtures::{self, broker_on, database, wait_until_connected};
+use crate::catalog::fixtures;
 use crate::support::queue::name_with_owners;
 use crate::support::session::calls::*;
 use crate::support::session::{End, with};
 use crate::support::setup::in_parallel;
-use crate::support::{Broker, BrokerBuilder, Client, Database, Queue, Session, eventually};
+use crate::support::{Broker, BrokerBuilder, Client, Cluster, Queue, Session, eventually};
 
 const MIB: usize = 1 << 20;
 
@@ -60,6 +60,15 @@ impl<'a> Service<'a> {
 
     fn new(callers: &'a Broker, workers: &'a Broker, name: &str) -> Service<'a> {
         Service { callers, workers, queue: workers.queue_named(name) }
+    }
+
+    /// A service with these member numbers. Its queue moves to the next member if its owner leaves.
+    fn at<const COUNT: usize>(
+        cluster: &'a Cluster<COUNT>,
+        [callers, owner, workers]: [usize; 3],
+    ) -> Service<'a> {
+        let name = name_with_owners(owner as _, (owner % COUNT + 1) as _, COUNT as _);
+        Service::new(&cluster.brokers[callers - 1], &cluster.brokers[workers - 1], &name)
     }
 
     #[track_caller]
@@ -128,52 +137,6 @@ impl<'a> Service<'a> {
     }
 }
 
-/// Brokers whose member numbers count from 1.
-struct Cluster<const COUNT: usize> {
-    brokers: [Broker; COUNT],
-    database: Database,
-}
-
-impl<const COUNT: usize> Cluster<COUNT> {
-    fn start() -> Self {
-        Cluster::start_with(|_, builder| builder)
-    }
-
-    /// `configure` gets the index of each broker.
-    fn start_with(configure: impl Fn(usize, BrokerBuilder) -> BrokerBuilder) -> Self {
-        let database = database();
-        let brokers = std::array::from_fn(|index| {
-            let broker = configure(index, broker_on(&database)).start();
-            wait_until_connected(&broker);
-            broker
-        });
-        let cluster = Cluster { brokers, database };
-        cluster.brokers.iter().for_each(|broker| broker.wait_for_members(COUNT));
-        cluster
-    }
-
-    /// Waits until every core can send calls to every broker.
-    fn connected(self) -> Self {
-        let members = COUNT as _;
-        for broker in &self.brokers {
-            for _ in 0..broker.cores().count() {
-                let mut session = broker.session();
-                for owner in 1..=members {
-                    let name = name_with_owners(owner, owner % members + 1, members);
-                    session.serve(&name, json!({}));
-                }
-            }
-        }
-        self
-    }
-
-    /// A service with these member numbers. Its queue moves to the next member if its owner leaves.
-    fn service(&self, [callers, owner, workers]: [usize; 3]) -> Service<'_> {
-        let name = name_with_owners(owner as _, (owner % COUNT + 1) as _, COUNT as _);
-        Service::new(&self.brokers[callers - 1], &self.brokers[workers - 1], &name)
-    }
-}
-
 /// The brokers of the caller, the queue and the worker, in each way that involves a peer link.
 const PLACEMENTS: [[usize; 3]; 4] = [[1, 2, 3], [1, 2, 1], [1, 2, 2], [2, 2, 3]];
 
@@ -184,7 +147,7 @@ fn run_in_cluster(scenarios: &[(&str, Scenario)]) {
     let cluster = fixtures::shared(&CLUSTER, || Arc::new(Cluster::start().connected()));
     for placement in PLACEMENTS {
         eprintln!("brokers of the caller, the queue and the worker: {placement:?}");
-        in_parallel(scenarios, |(_, scenario)| scenario(&cluster.service(placement)));
+        in_parallel(scenarios, |(_, scenario)| scenario(&Service::at(&cluster, placement)));
     }
 }
 

@@ -90,18 +90,18 @@ fn payloads_cross_tls_connections_and_links() {
         exchange(&Service::on(&broker), &sizes);
         wait_until_released(&broker);
     });
-    let cluster = Cluster::<2>::start_with(|_, builder| builder.with_tls(&certificate)).connected();
-    exchange(&cluster.service([1, 2, 1]), &sizes);
+    let cluster = Cluster::<2>::start_with(BrokerBuilder::any().with_tls(&certificate)).connected();
+    exchange(&Service::at(&cluster, [1, 2, 1]), &sizes);
     cluster.brokers.iter().for_each(wait_until_released);
 }
 
 #[test]
 fn largest_message_crosses_three_brokers() {
-    let cluster = Cluster::<3>::start_with(|_, builder| {
-        builder.set("QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", 64 * MIB)
-    })
+    let cluster = Cluster::<3>::start_with(
+        BrokerBuilder::any().set("QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", 64 * MIB),
+    )
     .connected();
-    let service = cluster.service([1, 2, 3]);
+    let service = Service::at(&cluster, [1, 2, 3]);
     let mut worker = service.worker(1);
     let mut caller = service.caller();
     let payload = pattern(64 * MIB - HEADER_BYTES - service.queue.name.len());

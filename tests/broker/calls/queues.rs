@@ -80,9 +80,8 @@ fn pause_fails_only_the_waiting_calls(service: &Service<'_>, brokers: &[Broker])
         let switch = "/api/v1/system/ephemeral";
         brokers[0].plain_client().post(switch, &json!({"enabled": enabled})).expect(200);
         for broker in brokers {
-            let is_enabled = || {
-                broker.plain_client().get(&service.queue.pop_target("subscriber=s")).status == 200
-            };
+            let is_enabled =
+                || broker.plain_client().get("/api/v1/ephemeral/pop?queue=probe").status == 200;
             eventually("the switch has changed", || is_enabled() == enabled);
         }
     };
@@ -109,5 +108,5 @@ fn pause_applies_on_one_broker() {
 #[test]
 fn pause_applies_through_other_brokers() {
     let cluster = Cluster::<3>::start().connected();
-    pause_fails_only_the_waiting_calls(&cluster.service([1, 2, 3]), &cluster.brokers);
+    pause_fails_only_the_waiting_calls(&Service::at(&cluster, [1, 2, 3]), &cluster.brokers);
 }

@@ -251,7 +251,7 @@ fn event_stream_on_http_1_0_ends_with_its_connection() {
 #[test]
 fn killed_owner_ends_its_streams_on_both_sides() {
     let cluster = Cluster::<2>::start().connected();
-    let service = cluster.service([1, 2, 1]);
+    let service = Service::at(&cluster, [1, 2, 1]);
     let (mut caller, mut worker) = (service.caller(), service.worker(1));
     let (id, call) = start(&service, &mut caller, &mut worker);
     worker.send_data([part(&call, 1)]);

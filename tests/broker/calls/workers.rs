@@ -204,7 +204,6 @@ fn subscribers_and_plain_pushes_are_separate_from_calls(service: &Service<'_>) {
     let mut caller = service.caller();
     let id = caller.call(service.call(0).with_flags(WAIT));
     service.wait_for_depth(1);
-    assert_eq!(queue.pop("subscriber=http"), []);
 
     let mut worker = service.worker(1);
     worker.echo();
@@ -228,23 +227,15 @@ fn workers_of_one_session_are_separate(service: &Service<'_>) {
 
 #[test]
 fn worker_receives_the_verified_subject() {
-    let database = database();
-    let builder = broker_on(&database).set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET);
-    let brokers = [(); 2].map(|()| builder.clone().start());
+    let builder = BrokerBuilder::any().set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET);
+    let Cluster { brokers, .. } = &Cluster::<2>::start_with(builder);
     let client =
         |broker: &Broker, token: &str| broker.plain_client().with_header("authorization", token);
     let admin = bearer("admin", "root");
-    eventually("the brokers reach each other", || {
-        let is_connected = |broker| {
-            let text = client(broker, &admin).get("/api/v1/cluster").text();
-            text.matches(r#""reachable":true"#).count() == 2
-        };
-        brokers.iter().all(is_connected)
-    });
     let name = name_with_owners(2, 1, 2);
     let mut worker = Session::connect(client(&brokers[0], &admin), json!({}));
     worker.serve(&name, json!({}));
-    for broker in &brokers {
+    for broker in brokers {
         let mut caller =
             Session::connect(client(broker, &bearer("write-only", "ada é")), json!({}));
         caller.expect_error(403, "forbidden", json!({"op": "serve", "queue": name, "slots": 1}));

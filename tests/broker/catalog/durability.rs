@@ -7,12 +7,11 @@ use std::thread;
 use serde_json::json;
 
 use crate::catalog::fixtures::{
-    WAIT_TIMEOUT, broker_on, dedicated_database, has_option, wait_until_connected,
-    wait_until_stored,
+    WAIT_TIMEOUT, broker_on, has_option, wait_until_connected, wait_until_stored,
 };
 use crate::support::poll::eventually_within;
 use crate::support::setup::in_parallel;
-use crate::support::{Broker, Client, Database};
+use crate::support::{Broker, Client, Database, Server};
 
 const CLIENTS: u64 = 4;
 
@@ -94,7 +93,7 @@ fn acknowledged_declarations_survive_kill() {
     in_parallel(
         &[BrokerKilled, BrokerStopped, ServerKilled, ServerStopped, AsyncCommitServerKilled],
         |&failure| {
-            let database = dedicated_database();
+            let database = Server::start().database();
             if failure == AsyncCommitServerKilled {
                 let name = database.name();
                 database.execute(&format!("ALTER DATABASE {name} SET synchronous_commit = off"));

@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use crate::catalog::fixtures::{broker_on, database, declare, has_option};
-use crate::support::encode;
+use crate::catalog::fixtures::{broker_on, declare, has_option};
+use crate::support::{Database, encode};
 
 /// Names that would break incorrect SQL, array or JSON escaping.
 const NAMES: [&str; 8] = [
@@ -19,7 +19,7 @@ const NAMES: [&str; 8] = [
 
 #[test]
 fn unusual_names_round_trip() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     let long = "\u{e9}".repeat(256);
     let names: Vec<&str> = NAMES.into_iter().chain([long.as_str()]).collect();
@@ -52,7 +52,7 @@ fn unusual_names_round_trip() {
 
 #[test]
 fn nul_in_name_returns_400() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     let body = br#"{"queue":"a\u0000b","options":{}}"#;
     let response = broker.plain_client().post_raw("/api/v1/ephemeral/configure", body);
@@ -62,7 +62,7 @@ fn nul_in_name_returns_400() {
 
 #[test]
 fn oversized_options_cause_no_server_error() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     let queue = broker.queue("wide");
     let space = " ".repeat(1_000_000);

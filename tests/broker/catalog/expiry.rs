@@ -5,11 +5,11 @@ use queen_types::limits::POLICIES_MAX;
 use serde_json::json;
 
 use crate::catalog::fixtures::{
-    WAIT_TIMEOUT, broker_on, database, declare, has_option, wait_for_option,
-    wait_until_disconnected, wait_until_unlisted,
+    WAIT_TIMEOUT, broker_on, declare, has_option, wait_for_option, wait_until_disconnected,
+    wait_until_unlisted,
 };
 use crate::support::queue::numbers;
-use crate::support::{Broker, BrokerBuilder, Database, eventually_within};
+use crate::support::{Broker, BrokerBuilder, Cluster, Database, eventually_within};
 
 fn policy_count(broker: &Broker) -> usize {
     broker.client().get("/api/v1/policies").expect(200)["policies"].as_array().unwrap().len()
@@ -25,9 +25,7 @@ fn wait_for_declarations(database: &Database, count: usize) {
 
 #[test]
 fn policies_reach_all_brokers_and_survive_restarts() {
-    let database = database();
-    let (first, second) = (broker_on(&database).start(), broker_on(&database).start());
-    first.wait_for_members(2);
+    let Cluster { brokers: [first, second], database } = Cluster::start();
     // Neither an invalid row nor another tenant's policy has any effect.
     database.execute(&format!(
         "INSERT INTO queen.policy (tenant, name, pattern, priority, message_ttl_ms)
@@ -52,7 +50,7 @@ fn policies_reach_all_brokers_and_survive_restarts() {
 
 #[test]
 fn policy_count_is_limited() {
-    let database = database();
+    let database = Database::create();
     for broker in [broker_on(&database).start(), BrokerBuilder::any().start()] {
         let policy = json!({"pattern": "", "definition": {}});
         for name in (0..POLICIES_MAX).chain([0]) {
@@ -65,7 +63,7 @@ fn policy_count_is_limited() {
 
 #[test]
 fn untouched_declaration_expires_after_restart() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).set("QUEEN_EPHEMERAL_MAX_TTL_S", 60).start();
     declare(&broker.queue_named("unused"), json!({}));
     declare(&broker.queue_named("kept"), json!({"ttlSeconds": 3_600}));
@@ -80,7 +78,7 @@ fn untouched_declaration_expires_after_restart() {
 /// Another broker may have taken over the queue in the meantime.
 #[test]
 fn expiry_while_disconnected_keeps_the_declaration() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     let queue = broker.queue_named("q");
     queue.push(&numbers(0..1));
@@ -89,7 +87,7 @@ fn expiry_while_disconnected_keeps_the_declaration() {
     let mut client = database.client();
     let allow = |allowed| {
         let name = database.name();
-        let admin = database.server().database();
+        let admin = Database::create();
         admin.execute(&format!("ALTER DATABASE {name} ALLOW_CONNECTIONS {allowed}"));
     };
     allow(false);
@@ -111,7 +109,7 @@ fn expiry_while_disconnected_keeps_the_declaration() {
 
 #[test]
 fn late_removal_of_an_expired_declaration_spares_the_next_queue() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     let [implicit, declared] = ["implicit", "declared"].map(|name| broker.queue_named(name));
     let leases = [&implicit, &declared].map(|queue| {
@@ -141,7 +139,7 @@ fn late_removal_of_an_expired_declaration_spares_the_next_queue() {
 
 #[test]
 fn implicit_queues_use_the_default_options_of_the_grant() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     let [old, new, declared] = ["old", "new", "declared"].map(|name| broker.queue(name));
     old.push(&numbers(0..1));

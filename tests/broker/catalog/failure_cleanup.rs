@@ -9,12 +9,12 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::catalog::fixtures::{
-    DATABASE_URL, WAIT_TIMEOUT, assert_unavailable, broker_on, configure, database, declare,
-    dedicated_database, has_option, terminate_sessions, wait_for_option, wait_until_connected,
-    wait_until_degraded, wait_until_disconnected, wait_until_stored,
+    DATABASE_URL, WAIT_TIMEOUT, assert_unavailable, broker_on, configure, declare, has_option,
+    terminate_sessions, wait_for_option, wait_until_connected, wait_until_degraded,
+    wait_until_disconnected, wait_until_stored,
 };
 use crate::support::data_dir::signal;
-use crate::support::{Broker, Database, Queue, eventually_within};
+use crate::support::{Broker, Database, Queue, Server, eventually_within};
 
 const TENANT: &str = "11111111-2222-4333-8444-555555555555";
 const OTHER: &str = "aaaaaaaa-bbbb-4ccc-8ddd-eeeeeeeeeeee";
@@ -32,7 +32,7 @@ fn grant(database: &Database, columns: &str, values: &str) {
 
 #[test]
 fn failed_declaration_releases_quota() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let builder = broker_on(&database).set("QUEEN_TENANCY_HEADER", true);
     builder.clone().start().terminate();
     grant(&database, "max_queues", "2");
@@ -54,7 +54,7 @@ fn failed_declaration_releases_quota() {
 
 #[test]
 fn stored_declarations_load_despite_lower_quota() {
-    let database = database();
+    let database = Database::create();
     let builder = broker_on(&database).set("QUEEN_TENANCY_HEADER", true);
     let broker = builder.clone().start();
     grant(&database, "max_queues", "1");
@@ -84,7 +84,7 @@ fn stored_declarations_load_despite_lower_quota() {
 
 #[test]
 fn excess_stored_tenants_do_not_block_startup() {
-    let database = database();
+    let database = Database::create();
     let builder = broker_on(&database)
         .set("QUEEN_TENANCY_HEADER", true)
         .set("QUEEN_EPHEMERAL_REQUIRE_GRANT", false);
@@ -103,7 +103,7 @@ fn excess_stored_tenants_do_not_block_startup() {
 
 #[test]
 fn write_times_out_when_backend_hangs() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let broker = broker_on(&database).start();
     let queue = broker.queue("changed");
     declare(&queue, json!({}));
@@ -133,7 +133,7 @@ fn write_times_out_when_backend_hangs() {
 
 #[test]
 fn catalog_converges_after_unknown_outcome() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let broker = broker_on(&database).start();
     let queue = broker.queue("perhaps");
     database.server().hang();
@@ -163,7 +163,7 @@ fn resource_counts(broker: &Broker) -> (usize, usize) {
 
 #[test]
 fn reconnects_leak_no_descriptors_or_threads() {
-    let database = database();
+    let database = Database::create();
     // Disable retention, which could open another session between the two counts.
     let never_ms = 86_400_000;
     let builder = broker_on(&database).set("RETENTION_INTERVAL", never_ms);
@@ -194,7 +194,7 @@ fn reconnects_leak_no_descriptors_or_threads() {
 
 #[test]
 fn reports_connection_limit_and_recovers() {
-    let database = database();
+    let database = Database::create();
     let login = format!("{}_limited", database.name());
     let name = database.name();
     database

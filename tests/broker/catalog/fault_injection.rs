@@ -7,17 +7,17 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::catalog::fixtures::{
-    WAIT_TIMEOUT, assert_unavailable, broker_on, configure, declare, dedicated_database, delete,
-    terminate_sessions, terminate_sessions_with, wait_until_connected, wait_until_degraded,
-    wait_until_disconnected, wait_until_stored, within_timeout,
+    WAIT_TIMEOUT, assert_unavailable, broker_on, configure, declare, delete, terminate_sessions,
+    terminate_sessions_with, wait_until_connected, wait_until_degraded, wait_until_disconnected,
+    wait_until_stored, within_timeout,
 };
 use crate::catalog::traffic::with_traffic;
 use crate::support::data_dir::{signal, suspend_idle_backend};
 use crate::support::poll::step;
 use crate::support::setup::in_parallel;
-use crate::support::{Broker, Database, Queue, eventually_within};
+use crate::support::{Broker, Database, Queue, Server, eventually_within};
 
-/// A broker with one declared queue on a dedicated server.
+/// A broker with one declared queue.
 struct Fixture {
     broker: Broker,
     database: Database,
@@ -25,8 +25,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new() -> Fixture {
-        let database = dedicated_database();
+    fn on(database: Database) -> Fixture {
         let broker = broker_on(&database).start();
         wait_until_connected(&broker);
         let queue = broker.queue("declared");
@@ -74,7 +73,7 @@ fn attempt_writes(queue: &Queue, fixture: &Fixture) {
 
 #[test]
 fn recovers_from_hung_server() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::on(Server::start().database());
     fixture.inject(|queue| {
         fixture.database.server().hang();
         for _ in 0..2 {
@@ -88,7 +87,7 @@ fn recovers_from_hung_server() {
 
 #[test]
 fn hung_postmaster_does_not_affect_open_sessions() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::on(Server::start().database());
     fixture.inject(|queue| {
         fixture.database.server().hang_postmaster();
         configure(queue, json!({"maxLength": 8})).expect(201);
@@ -99,7 +98,7 @@ fn hung_postmaster_does_not_affect_open_sessions() {
 
 #[test]
 fn hung_sessions_are_replaced() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::on(Server::start().database());
     let hung = fixture.database.sessions();
     assert!(!hung.is_empty(), "the broker has a session");
     fixture.inject(|queue| {
@@ -114,7 +113,7 @@ fn hung_sessions_are_replaced() {
 
 #[test]
 fn recovers_from_any_single_hung_session() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::on(Server::start().database());
     for index in 0..fixture.database.sessions().len() {
         let mut sessions = fixture.database.sessions();
         sessions.sort_unstable();
@@ -132,7 +131,7 @@ fn recovers_from_any_single_hung_session() {
 
 #[test]
 fn reconnects_after_server_restart() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::on(Server::start().database());
     fixture.inject(|queue| {
         fixture.database.server().stop();
         attempt_writes(queue, &fixture);
@@ -143,7 +142,7 @@ fn reconnects_after_server_restart() {
 
 #[test]
 fn reconnects_after_immediate_shutdown() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::on(Server::start().database());
     fixture.inject(|queue| {
         fixture.database.server().stop_immediately();
         attempt_writes(queue, &fixture);
@@ -153,7 +152,7 @@ fn reconnects_after_immediate_shutdown() {
 
 #[test]
 fn reconnects_after_kill_without_data_loss() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::on(Server::start().database());
     let before = fixture.broker.queue("before");
     declare(&before, json!({"maxLength": 5}));
     fixture.inject(|queue| {
@@ -169,7 +168,7 @@ fn reconnects_after_kill_without_data_loss() {
 
 #[test]
 fn recovers_from_repeated_backend_termination() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::on(Database::create());
     fixture.inject(|queue| {
         let deadline = Instant::now() + Duration::from_secs(2);
         let mut client = fixture.database.client();
@@ -187,7 +186,7 @@ fn recovers_from_repeated_backend_termination() {
 
 #[test]
 fn lock_wait_times_out() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::on(Database::create());
     fixture.inject(|queue| {
         let mut lock_holder = fixture.database.client();
         lock_holder
@@ -200,10 +199,10 @@ fn lock_wait_times_out() {
     });
 }
 
-/// Each request is a separate transaction; their lock timeouts must not add up.
+/// Each request is a separate transaction; their lock timeouts must not add up to 45 s.
 #[test]
 fn concurrent_pause_requests_time_out_on_lock() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::on(Database::create());
     let mut lock_holder = fixture.database.client();
     lock_holder
         .batch_execute("BEGIN; LOCK TABLE queen.revision, queen.switch")
@@ -213,7 +212,7 @@ fn concurrent_pause_requests_time_out_on_lock() {
         let body = json!({"enabled": enabled});
         within_timeout("switch", || client.post("/api/v1/system/ephemeral", &body)).expect(200)
     };
-    in_parallel(&[false, true, false, true, false, true, false], |&enabled| {
+    in_parallel(&[false, true].repeat(15), |&enabled| {
         assert_eq!(switch(enabled)["mirrored"], false);
     });
     lock_holder.batch_execute("ROLLBACK").expect("roll back");
@@ -226,14 +225,14 @@ fn concurrent_pause_requests_time_out_on_lock() {
 /// Isolating the failing rows of a batch must not delay the other requests past their timeout.
 #[test]
 fn slow_failing_trigger_does_not_stall_requests() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::on(Database::create());
     fixture.database.execute(
         "CREATE FUNCTION public.refuse() RETURNS trigger LANGUAGE plpgsql AS $$
          BEGIN PERFORM pg_catalog.pg_sleep(0.7); RAISE EXCEPTION 'not this one'; END $$;
          CREATE TRIGGER refuse BEFORE INSERT ON queen.ephemeral_queue FOR EACH ROW
          WHEN (NEW.queue LIKE 'refused%') EXECUTE FUNCTION public.refuse()",
     );
-    let names: Vec<&str> = ["refused", "taken"].repeat(10);
+    let names: Vec<&str> = ["refused", "taken"].repeat(40);
     fixture.inject(|_| {
         in_parallel(&names, |name| {
             let response = configure(&fixture.broker.queue(name), json!({}));
@@ -248,7 +247,7 @@ fn slow_failing_trigger_does_not_stall_requests() {
 
 #[test]
 fn idle_session_timeout_is_overridden() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::on(Database::create());
     let name = fixture.database.name();
     // Connect first: the setting applies only to new sessions.
     let mut client = fixture.database.client();
@@ -272,7 +271,7 @@ fn idle_session_timeout_is_overridden() {
 
 #[test]
 fn read_only_database_reports_degraded() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::on(Database::create());
     let database = &fixture.database;
     fixture.inject(|queue| {
         let name = database.name();

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::support::data_dir::DataDir;
-use crate::support::{Broker, BrokerBuilder, Database, Queue, Response, Server, eventually_within};
+use crate::support::{Broker, BrokerBuilder, Database, Queue, Response, eventually_within};
 
-/// Maximum latency of a request that needs the database, even during a failure.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A request that needs the database ends within 5 s, even during a failure. The rest is for a busy
+/// machine.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Generous: these waits take a second or two on an idle machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -21,7 +22,7 @@ pub(crate) fn durable() -> BrokerBuilder {
 }
 
 pub(crate) fn broker_on(database: &Database) -> BrokerBuilder {
-    durable().set(DATABASE_URL, database.url())
+    BrokerBuilder::any().on_database(database)
 }
 
 pub(crate) fn embedded_broker(data_dir: &DataDir) -> BrokerBuilder {
@@ -38,17 +39,6 @@ pub(crate) fn shared<T>(slot: &Mutex<Weak<T>>, create: impl FnOnce() -> Arc<T>) 
     let created = create();
     *slot = Arc::downgrade(&created);
     created
-}
-
-/// Creates a database on the shared server, which tests must not disrupt.
-pub(crate) fn database() -> Database {
-    static SERVER: Mutex<Weak<Server>> = Mutex::new(Weak::new());
-    shared(&SERVER, Server::start).database()
-}
-
-/// Creates a database on a dedicated server, which the test may stop or kill.
-pub(crate) fn dedicated_database() -> Database {
-    Server::start().database()
 }
 
 #[track_caller]

@@ -3,11 +3,11 @@
 use serde_json::json;
 
 use crate::catalog::fixtures::{
-    WAIT_TIMEOUT, assert_unavailable, broker_on, database, declare, dedicated_database, durable,
-    wait_until_connected, wait_until_disconnected,
+    WAIT_TIMEOUT, assert_unavailable, broker_on, declare, durable, wait_until_connected,
+    wait_until_disconnected,
 };
 use crate::support::broker::free_port;
-use crate::support::{Broker, Queue, eventually_within};
+use crate::support::{Broker, Database, Queue, Server, eventually_within};
 
 const TENANT: &str = "11111111-2222-4333-8444-555555555555";
 const OTHER: &str = "aaaaaaaa-bbbb-4ccc-8ddd-eeeeeeeeeeee";
@@ -23,7 +23,7 @@ fn queue_of(broker: &Broker, tenant: &str) -> Queue {
 
 #[test]
 fn unloaded_grants_return_503() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let builder = broker_on(&database).set(TENANCY, true);
     builder.clone().start().terminate();
     database.execute(&format!("INSERT INTO queen.ephemeral_grant (tenant) VALUES ('{TENANT}')"));
@@ -71,7 +71,7 @@ fn requiring_grants_without_database_fails_startup() {
 
 #[test]
 fn optional_grants_still_enforce_quotas() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     let queue = broker.queue("q");
     queue.push(&[json!(1)]);
@@ -88,7 +88,7 @@ fn optional_grants_still_enforce_quotas() {
 
 #[test]
 fn grants_can_be_required_without_tenancy() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).set(REQUIRE, true).start();
     let queue = broker.queue("q");
     let response = queue.try_push(None, &[json!(1)]);

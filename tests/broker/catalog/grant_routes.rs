@@ -3,10 +3,9 @@
 use serde_json::{Value, json};
 
 use crate::catalog::fixtures::{
-    WAIT_TIMEOUT, broker_on, database, dedicated_database, wait_until_connected,
-    wait_until_disconnected,
+    WAIT_TIMEOUT, broker_on, wait_until_connected, wait_until_disconnected,
 };
-use crate::support::{Broker, BrokerBuilder, Response, eventually_within};
+use crate::support::{Broker, BrokerBuilder, Database, Response, Server, eventually_within};
 
 const GRANTS: &str = "/api/v1/system/grants";
 
@@ -32,7 +31,7 @@ fn list(broker: &Broker, query: &str) -> Response {
 
 #[test]
 fn changes_apply_at_once_and_reach_other_brokers() {
-    let (database, id) = (database(), tenant(7));
+    let (database, id) = (Database::create(), tenant(7));
     let builder = broker_on(&database).set("QUEEN_TENANCY_HEADER", true);
     let broker = builder.clone().start();
     wait_until_connected(&broker);
@@ -73,7 +72,7 @@ fn changes_apply_at_once_and_reach_other_brokers() {
 
 #[test]
 fn listing_is_paged() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     wait_until_connected(&broker);
     database.execute(
@@ -98,7 +97,7 @@ fn listing_is_paged() {
 
 #[test]
 fn invalid_requests_change_nothing() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     wait_until_connected(&broker);
     let send = |body| put(&broker, &tenant(7), &body);
@@ -124,7 +123,7 @@ fn invalid_requests_change_nothing() {
 
 #[test]
 fn requests_fail_without_a_database() {
-    let (database, id) = (dedicated_database(), tenant(7));
+    let (database, id) = (Server::start().database(), tenant(7));
     let disconnected = broker_on(&database).start();
     database.server().stop();
     wait_until_disconnected(&disconnected);

@@ -5,7 +5,7 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::catalog::fixtures::{WAIT_TIMEOUT, broker_on, database, declare, shared};
+use crate::catalog::fixtures::{WAIT_TIMEOUT, broker_on, declare, shared};
 use crate::support::queue::numbers;
 use crate::support::{Broker, Database, Queue, Response, eventually_within};
 
@@ -19,7 +19,7 @@ impl Fixture {
     fn shared() -> Arc<Fixture> {
         static SHARED: Mutex<Weak<Fixture>> = Mutex::new(Weak::new());
         shared(&SHARED, || {
-            let database = database();
+            let database = Database::create();
             // Enabling tenancy makes grants required by default.
             let broker = broker_on(&database).set("QUEEN_TENANCY_HEADER", true).start();
             Arc::new(Fixture { broker, database })

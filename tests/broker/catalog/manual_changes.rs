@@ -3,13 +3,12 @@
 use serde_json::json;
 
 use crate::catalog::fixtures::{
-    WAIT_TIMEOUT, broker_on, database, declare, dedicated_database, has_option, health,
-    wait_for_option, wait_until_connected, wait_until_disconnected, wait_until_stored,
-    wait_until_unlisted,
+    WAIT_TIMEOUT, broker_on, declare, has_option, health, wait_for_option, wait_until_connected,
+    wait_until_disconnected, wait_until_stored, wait_until_unlisted,
 };
 use crate::support::data_dir::copy;
 use crate::support::queue::numbers;
-use crate::support::{Broker, eventually_within};
+use crate::support::{Broker, Database, Server, eventually_within};
 
 fn count(broker: &Broker) -> u64 {
     let list = broker.plain_client().get("/api/v1/ephemeral/queues?limit=1");
@@ -21,7 +20,7 @@ fn count(broker: &Broker) -> u64 {
 
 #[test]
 fn bulk_sql_changes_are_applied() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     let implicit = broker.queue("implicit");
     implicit.push(&numbers(0..3));
@@ -42,7 +41,7 @@ fn bulk_sql_changes_are_applied() {
 
 #[test]
 fn catalog_reloads_after_restore_from_backup() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let server = database.server();
     let broker = broker_on(&database).start();
     let (kept, lost) = (broker.queue("kept"), broker.queue("lost"));
@@ -72,7 +71,7 @@ fn catalog_reloads_after_restore_from_backup() {
 
 #[test]
 fn dropped_schema_is_recreated() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     let queue = broker.queue("declared");
     declare(&queue, json!({"maxLength": 7}));
@@ -95,7 +94,7 @@ fn dropped_schema_is_recreated() {
 
 #[test]
 fn long_read_transaction_does_not_block_writes() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     declare(&broker.queue("declared"), json!({}));
     let mut reader = database.client();
@@ -109,7 +108,7 @@ fn long_read_transaction_does_not_block_writes() {
 
 #[test]
 fn failing_declaration_does_not_fail_its_batch() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     database.execute(
         "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$

@@ -3,15 +3,16 @@
 use serde_json::json;
 
 use crate::catalog::fixtures::{
-    assert_serves, assert_unavailable, broker_on, configure, declare, dedicated_database, delete,
-    has_option, wait_for_option, wait_until_connected, wait_until_disconnected, wait_until_stored,
+    assert_serves, assert_unavailable, broker_on, configure, declare, delete, has_option,
+    wait_for_option, wait_until_connected, wait_until_disconnected, wait_until_stored,
 };
 use crate::catalog::traffic::with_traffic;
+use crate::support::Server;
 use crate::support::queue::numbers;
 
 #[test]
 fn outage_blocks_only_declaration_changes() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let broker = broker_on(&database).start();
     let declared = broker.queue("declared");
     declare(&declared, json!({"maxLength": 7}));
@@ -42,7 +43,7 @@ fn outage_blocks_only_declaration_changes() {
 
 #[test]
 fn declarations_load_after_restart_during_outage() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let broker = broker_on(&database).start();
     let queue = broker.queue("declared");
     declare(&queue, json!({"maxLength": 7}));
@@ -61,7 +62,7 @@ fn declarations_load_after_restart_during_outage() {
 
 #[test]
 fn external_changes_apply_after_reconnect() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let broker = broker_on(&database).start();
     let (removed, changed) = (broker.queue("removed"), broker.queue("changed"));
     let (added, implicit) = (broker.queue("added"), broker.queue("implicit"));
@@ -94,7 +95,7 @@ fn external_changes_apply_after_reconnect() {
 
 #[test]
 fn outage_does_not_block_shutdown() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let broker = broker_on(&database).start();
     declare(&broker.queue("declared"), json!({}));
     database.server().hang();

@@ -1,15 +1,13 @@
 //! Bursts of `configure` requests: backpressure, group commit and client disconnects.
 
-use std::time::{Duration, Instant};
-
 use serde_json::json;
 
 use crate::catalog::fixtures::{
-    WAIT_TIMEOUT, assert_serves, broker_on, database, declare, dedicated_database, has_option,
-    wait_until_connected, wait_until_stored,
+    WAIT_TIMEOUT, assert_serves, broker_on, declare, has_option, wait_until_connected,
+    wait_until_stored, within_timeout,
 };
 use crate::support::queue::unique;
-use crate::support::{Broker, Client, eventually_within};
+use crate::support::{Broker, Client, Database, Server, eventually_within};
 
 const CONFIGURE: &str = "/api/v1/ephemeral/configure";
 
@@ -38,16 +36,15 @@ fn flood(broker: &Broker, name: &str) -> Vec<Client> {
 
 #[test]
 fn burst_is_rejected_promptly_when_database_hangs() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let broker = broker_on(&database).start();
     let queue = broker.queue("served");
     declare(&queue, json!({}));
     database.server().hang();
-    let started_at = Instant::now();
     let mut clients = flood(&broker, &unique("flood"));
     assert_serves(&queue);
     let (mut unavailable, mut overloaded) = (0, 0);
-    for client in &mut clients {
+    let read_all = |client: &mut Client| {
         for _ in 0..REQUESTS {
             let response = client.read();
             match response.status {
@@ -62,9 +59,8 @@ fn burst_is_rejected_promptly_when_database_hangs() {
                 }
             }
         }
-    }
-    let elapsed = started_at.elapsed();
-    assert!(elapsed < Duration::from_secs(6), "{elapsed:?}");
+    };
+    within_timeout("the burst", || clients.iter_mut().for_each(read_all));
     assert_eq!(unavailable + overloaded, CONNECTIONS * REQUESTS);
     assert!(unavailable > 0);
     database.server().resume();
@@ -74,7 +70,7 @@ fn burst_is_rejected_promptly_when_database_hangs() {
 
 #[test]
 fn burst_is_group_committed() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     let name = unique("batch");
     let started_at = broker.sample("queen_catalog_transactions_total");
@@ -100,7 +96,7 @@ fn burst_is_group_committed() {
 
 #[test]
 fn disconnects_leave_catalog_consistent() {
-    let database = database();
+    let database = Database::create();
     let builder = broker_on(&database);
     let broker = builder.clone().start();
     let name = unique("vanished");

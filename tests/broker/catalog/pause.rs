@@ -3,11 +3,10 @@
 use serde_json::{Value, json};
 
 use crate::catalog::fixtures::{
-    WAIT_TIMEOUT, broker_on, database, dedicated_database, durable, wait_until_connected,
-    wait_until_disconnected,
+    WAIT_TIMEOUT, broker_on, durable, wait_until_connected, wait_until_disconnected,
 };
 use crate::support::queue::name_with_owners;
-use crate::support::{Broker, eventually_within};
+use crate::support::{Broker, Cluster, Database, Server, eventually_within};
 
 const PAUSE_PATH: &str = "/api/v1/system/ephemeral";
 
@@ -44,11 +43,9 @@ fn wait_for(broker: &Broker, enabled: bool) {
 
 #[test]
 fn pause_is_shared_and_survives_restart() {
-    let database = database();
-    let builder = broker_on(&database);
-    let (first, second) = (builder.clone().start(), builder.clone().start());
+    let cluster = Cluster::start();
+    let [first, second] = cluster.brokers;
     assert_eq!(get(&first), pause_state(true, true));
-    first.wait_for_members(2);
     let queue = second.queue("parked");
     let mut parked = queue.park(second.client(), "group=g");
     assert_eq!(set(&first, false), pause_state(false, true));
@@ -59,8 +56,8 @@ fn pause_is_shared_and_survives_restart() {
     first.terminate();
     second.kill();
     let (first, second) = (first.restart(), second.restart());
-    first.wait_for_members(2);
     for broker in [&first, &second] {
+        broker.wait_for_members(2);
         assert_eq!(push_status(broker), 503);
         assert_eq!(get(broker), pause_state(false, true));
     }
@@ -71,7 +68,7 @@ fn pause_is_shared_and_survives_restart() {
 
 #[test]
 fn pause_can_be_set_by_sql() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     database.execute("UPDATE queen.switch SET enabled = false WHERE name = 'ephemeral'");
     wait_for(&broker, false);
@@ -87,7 +84,7 @@ fn pause_is_local_without_database() {
     assert_eq!(get(&off), pause_state(false, false));
     assert_eq!(push_status(&off), 503);
 
-    let database = dedicated_database();
+    let database = Server::start().database();
     let broker = broker_on(&database).start();
     assert_eq!(get(&broker), pause_state(true, true));
     database.server().stop();
@@ -104,10 +101,8 @@ fn pause_is_local_without_database() {
 
 #[test]
 fn pause_during_outage_is_persisted_on_reconnect() {
-    let database = dedicated_database();
-    let builder = broker_on(&database);
-    let (first, second) = (builder.clone().start(), builder.start());
-    first.wait_for_members(2);
+    let Cluster { brokers: [first, second], database } =
+        Cluster::start_on(Server::start().database(), |_, builder| builder.start());
     database.server().stop();
     wait_until_disconnected(&first);
     wait_until_disconnected(&second);

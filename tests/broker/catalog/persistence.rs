@@ -4,14 +4,13 @@
 use serde_json::{Value, json};
 
 use crate::catalog::fixtures::{
-    broker_on, database, declare, dedicated_database, durable, has_option, health, wait_for_option,
-    wait_until_connected,
+    broker_on, declare, durable, has_option, health, wait_for_option, wait_until_connected,
 };
 use crate::catalog::traffic::with_traffic;
 use crate::support::queue::numbers;
 use crate::support::restart::{RESTART_KINDS, RestartKind, RestartScenario};
 use crate::support::setup::in_parallel;
-use crate::support::{Broker, Queue};
+use crate::support::{Broker, Database, Queue, Server};
 
 const LIST: &str = "/api/v1/ephemeral/queues";
 
@@ -25,7 +24,7 @@ fn listed(queue: &Queue) -> Vec<Value> {
 /// queues.
 #[track_caller]
 fn assert_only_declaration_survives(end: RestartKind) {
-    let database = database();
+    let database = Database::create();
     let scenario = RestartScenario::begin(end, broker_on(&database));
     let queue = scenario.queue();
     declare(&queue, json!({"maxLength": 9}));
@@ -83,7 +82,7 @@ fn failover_keeps_only_declarations() {
 #[test]
 fn implicit_queues_never_survive() {
     in_parallel(&RESTART_KINDS, |&end| {
-        let database = database();
+        let database = Database::create();
         let scenario = RestartScenario::begin(end, broker_on(&database));
         let queue = scenario.queue();
         queue.push(&numbers(0..3));
@@ -99,7 +98,7 @@ fn implicit_queues_never_survive() {
 
 #[test]
 fn postgres_restart_keeps_all_state() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let broker = broker_on(&database).start();
     let declared = broker.queue("declared");
     declare(&declared, json!({"maxLength": 7}));
@@ -131,7 +130,7 @@ fn postgres_restart_keeps_all_state() {
 
 #[test]
 fn deletion_survives_crash() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     let queue = broker.queue("deleted");
     declare(&queue, json!({"maxLength": 7}));
@@ -148,7 +147,7 @@ fn declarations_are_restored_per_tenant() {
     const FIRST: &str = "11111111-2222-4333-8444-555555555555";
     const SECOND: &str = "aaaaaaaa-bbbb-4ccc-8ddd-eeeeeeeeeeee";
     const TENANT_HEADER: &str = "x-queen-tenant";
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database)
         .set("QUEEN_TENANCY_HEADER", true)
         .set("QUEEN_EPHEMERAL_REQUIRE_GRANT", false)
@@ -165,7 +164,7 @@ fn declarations_are_restored_per_tenant() {
 
 #[test]
 fn options_are_stored_verbatim() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     let queue = broker.queue("as-sent");
     let sent = r#"{ "retryLimit":3,"policy" : "dropOldest", "maxLength": 99999999 }"#;

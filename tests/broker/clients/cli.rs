@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::support::data_dir::{DataDir, signal};
 use crate::support::token::{SECRET, bearer};
-use crate::support::{Broker, BrokerBuilder, Database, Server, eventually};
+use crate::support::{Broker, BrokerBuilder, Database, eventually};
 
 /// The environment of a command.
 pub(super) struct Shell(pub Vec<(&'static str, String)>);
@@ -86,7 +86,7 @@ fn dead_letter(broker: &Broker, queue: &str, payload: &str) {
 
 #[test]
 fn messages_round_trip_in_both_classes() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = on_database(&database).start();
     let exact = r#"{"b":12345678901234567890123,"a":1.0}"#;
     let lines = String::from_iter((0..2_500).map(|number| format!("{number}\n")));
@@ -121,7 +121,9 @@ pub(super) struct Tail(pub Child);
 impl Tail {
     pub(super) fn start(broker: &Broker) -> Tail {
         let tail = Tail(Shell::at(broker).spawn("tail q -e"));
-        eventually("tail has subscribed", || broker.queue_named("q").waiting() == 1);
+        let members =
+            || broker.plain_client().get("/api/v1/ephemeral/queues/q/members").expect(200);
+        eventually("tail has subscribed", || members()["members"] != json!([]));
         tail
     }
 }
@@ -154,16 +156,12 @@ fn ephemeral_tail_leaves_the_backlog_and_no_group() {
     let mut tail = Tail::start(&broker);
     shell.run(&[("push q -e --publish 3", 0, "")]);
     assert_eq!(read_line(&mut tail.0.stdout), "3");
-    signal(tail.0.id(), Signal::TERM);
-    assert!(tail.0.wait().unwrap().success());
+    shell.run(&[("push q -e 4", 0, "")]);
+    assert_eq!(read_line(&mut tail.0.stdout), "4");
     assert_eq!(count_groups(&broker), 0);
-
-    let killed = Tail::start(&broker);
-    shell.run(&[("queue configure q -e leaseSeconds=1", 0, "")]);
-    drop(killed);
-    eventually("the group expires", || count_groups(&broker) == 0);
+    drop(tail);
     assert_eq!(broker.queue_named("q").held().0, 2);
-    assert_eq!(shell.run(&[("pop q -e -n 9", 0, "")]), "1\n2\n");
+    assert_eq!(shell.run(&[("pop q -e -n 2", 0, "")]), "1\n2\n");
 }
 
 #[test]
@@ -172,7 +170,6 @@ fn ephemeral_tail_reports_gaps_and_outlasts_a_restart() {
     let shell = Shell::at(&broker);
     let mut tail = Tail::start(&broker);
     broker.kill();
-    assert!(read_line(&mut tail.0.stderr).contains("retrying"));
     let _restarted = broker.restart();
     assert_eq!(read_line(&mut tail.0.stderr), "queen: gap: messages may be missing here");
     shell.run(&[("push q -e --publish 1", 0, "")]);
@@ -206,7 +203,7 @@ fn members_shows_the_subject() {
 
 #[test]
 fn admin_commands() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = on_database(&database).start();
     let shell = Shell::at(&broker);
     for queue in ["q", "r"] {
@@ -258,7 +255,7 @@ fn admin_commands() {
 
 #[test]
 fn listings_are_complete_and_keep_payloads_exact() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = on_database(&database).start();
     let shell = Shell::at(&broker);
     for payload in [r#""\ud83d""#, r#"{"\ud83d":1}"#, "1e999", "12345678901234567890123"] {
@@ -294,7 +291,7 @@ fn listings_are_complete_and_keep_payloads_exact() {
 
 #[test]
 fn failed_output_and_oversized_input() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = on_database(&database).set("QUEEN_MAX_BODY_BYTES", 1 << 20).start();
     let shell = Shell::at(&broker);
     let oversized = json!("x".repeat(16 << 20));
@@ -387,7 +384,7 @@ fn request_reports_a_failed_handler() {
 /// From a running embedded database to a stopped one, and from there to an external one.
 #[test]
 fn backup_round_trip() {
-    let (source, copy, external) = (DataDir::empty(), DataDir::empty(), Server::start().database());
+    let (source, copy, external) = (DataDir::empty(), DataDir::empty(), Database::create());
     let embedded =
         |dir: &DataDir| Shell(vec![("QUEEN_DATA_DIR", dir.data().display().to_string())]);
     let [first, second] =

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::cli::{Shell, on_database, read_line};
 use crate::support::data_dir::{DataDir, signal};
-use crate::support::{BrokerBuilder, Server, eventually};
+use crate::support::{BrokerBuilder, Database, eventually};
 
 /// Lines that are each larger than a pipe's buffer, so that `pop` blocks until they are read.
 fn large_lines(count: usize) -> Vec<String> {
@@ -19,7 +19,7 @@ fn large_lines(count: usize) -> Vec<String> {
 
 #[test]
 fn pop_acknowledges_only_what_it_wrote() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = on_database(&database).start();
     let shell = Shell::at(&broker);
     let lines = large_lines(6);
@@ -78,8 +78,8 @@ fn queues_of_a_killed_bench_have_an_expiry() {
 
 #[test]
 fn backup_and_restore_can_be_repeated_after_a_kill() {
-    let source = Server::start().database();
-    let target = Server::start().database();
+    let source = Database::create();
+    let target = Database::create();
     let connect = |url: &str| postgres::Client::connect(url, postgres::NoTls).unwrap();
     let mut source_session = connect(&source.url());
     let mut target_session = connect(&target.url());

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::cli::{Shell, on_database};
 use crate::support::session::calls::{ERROR, Frame};
 use crate::support::token::SECRET;
-use crate::support::{Broker, BrokerBuilder, Server, Session, eventually};
+use crate::support::{Broker, BrokerBuilder, Database, Session, eventually};
 
 /// Repeats a command until its output contains `expected`, and returns that output.
 fn wait_for(shell: &Shell, line: &str, expected: &str) -> String {
@@ -41,7 +41,7 @@ fn connection_is_listed_and_closed() {
 
 #[test]
 fn stuck_group_is_found_and_purged() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = on_database(&database).set("QUEEN_STALL_MS", 1_000).start();
     let shell = Shell::at(&broker);
     shell.run(&[
@@ -156,7 +156,7 @@ fn failing_service_and_lossy_topic_are_found() {
 
 #[test]
 fn status_fails_while_any_switch_is_paused() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = on_database(&database).start();
     let shell = Shell::at(&broker);
     let paused = || broker.plain_client().get("/health").json()["paused"].take();
@@ -183,7 +183,7 @@ fn status_needs_no_token() {
 
 #[test]
 fn warnings_go_to_standard_error() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = on_database(&database).start();
     let child = Shell::at(&broker).spawn("queue configure q retentionSeconds=60");
     let output = child.wait_with_output().unwrap();

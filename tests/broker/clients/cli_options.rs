@@ -1,7 +1,7 @@
 //! An argument of a client command either takes effect, or is reported.
 
 use super::cli::{Shell, on_database};
-use crate::support::{BrokerBuilder, Server};
+use crate::support::{BrokerBuilder, Database};
 
 const TENANT: &str = "6f0c1c1e-8d2b-4a57-9c3e-2f4b7a1d5e90";
 
@@ -40,7 +40,7 @@ fn tenant_is_rejected_by_a_broker_without_tenancy() {
 
 #[test]
 fn names_are_checked_and_units_are_converted() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = on_database(&database).start();
     let shell = Shell::at(&broker);
     shell.run(&[

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::cli::{Shell, on_database};
 use crate::catalog::fixtures::embedded_broker;
-use crate::support::Server;
+use crate::support::Database;
 use crate::support::data_dir::{DataDir, installations, note, write_script};
 use queen_postgres::find_installations;
 
@@ -26,7 +26,7 @@ fn fake_tools(dir: &Path, version: u32, script: &str) -> String {
 
 #[test]
 fn tools_suit_an_external_server() {
-    let (source, target) = (Server::start().database(), Server::start().database());
+    let (source, target) = (Database::create(), Database::create());
     Shell::at(&on_database(&source).start()).run(&[("push q 7", 0, "")]);
     let scratch = DataDir::empty();
     let dir = fake_tools(scratch.root(), 11, "echo 'server version mismatch' >&2; exit 1");
@@ -45,7 +45,7 @@ fn newer_tools_restore_to_an_older_server() {
     if version >= 17 {
         return note("skipped a restore to a server without transaction_timeout");
     }
-    let target = Server::start().database();
+    let target = Database::create();
     let scratch = DataDir::empty();
     let script = r#"case $0 in *psql) exec "$real" "$@" ;; esac
         echo "SET transaction_timeout = 0;

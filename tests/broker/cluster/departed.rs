@@ -47,8 +47,7 @@ fn spool_is_listed_until_it_is_replayed_elsewhere() {
 
 #[test]
 fn broker_lost_during_a_database_outage_is_listed() {
-    let pair = Pair::start();
-    pair.leader.wait_for_members(2);
+    let pair = Pair::start_on_dedicated_server();
     pair.database.server().stop();
     wait_until_disconnected(&pair.follower);
     assert_eq!(push(&pair.follower, 1), "buffered");

@@ -25,8 +25,6 @@ struct Forwarding {
 impl Forwarding {
     fn start() -> Forwarding {
         let pair = Pair::start_with(BrokerBuilder::any().set("QUEEN_SHARDS", SHARDS));
-        pair.leader.wait_for_members(2);
-        pair.follower.wait_for_members(2);
         let queue = pair.follower.queue_named(&name_with_owners(2, 1, 2));
         // An expired lease must not stand in for a requeue.
         queue.configure(json!({"leaseSeconds": 3_600}));

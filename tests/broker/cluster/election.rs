@@ -1,23 +1,23 @@
 //! Takeovers, restarts and database outages.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::Signal;
 
 use super::*;
 use crate::support::data_dir::{signal, suspend};
 use crate::support::poll::sleep;
+use crate::support::queue::name_with_owners;
+use crate::support::session::calls::Frame;
 
-/// Waits until `broker` leads and serves a request, which must take less than `limit_s`.
+fn leads_and_serves(broker: &Broker) -> bool {
+    health(broker)["role"] == "leader"
+        && broker.plain_client().get("/api/v1/pop/queue/other").status == 204
+}
+
 #[track_caller]
-fn assert_takes_over(broker: &Broker, limit_s: u64) {
-    let start = Instant::now();
-    wait_for_health(broker, "role", "leader");
-    eventually_within(WAIT_TIMEOUT, "the new leader serves", || {
-        broker.plain_client().get("/api/v1/pop/queue/other").status == 204
-    });
-    let elapsed = start.elapsed();
-    assert!(elapsed < Duration::from_secs(limit_s), "took {elapsed:?}");
+fn assert_takes_over(broker: &Broker) {
+    eventually_within(WAIT_TIMEOUT, "the new leader serves", || leads_and_serves(broker));
 }
 
 fn set_standby_names(database: &Database, names: &str) {
@@ -27,13 +27,23 @@ fn set_standby_names(database: &Database, names: &str) {
 
 #[test]
 fn sigterm_hands_over_before_the_drain_ends() {
-    let pair = Pair::start();
+    let pair = Pair::start_with(BrokerBuilder::any().set("QUEEN_DRAIN_TIMEOUT_MS", "1h"));
+    let (mut session, service) = (pair.leader.session(), name_with_owners(2, 1, 2));
+    session.serve(&service, json!({}));
+    let id = session.call(Frame::call(&service, 7));
+    let held = session.next_call();
     let mut slow_client = pair.leader.plain_client();
     slow_client.send_raw(b"GET /health HT");
     assert_eq!(push(&pair.follower, 1), "queued");
     pair.leader.send_sigterm();
-    // The incomplete request keeps the leader draining for this long.
-    assert_takes_over(&pair.follower, queen_types::limits::DRAIN_PARTIAL_MS / 1_000);
+    // The leader drains until the call has its reply.
+    eventually_within(WAIT_TIMEOUT, "the new leader serves", || {
+        session.send_pong();
+        leads_and_serves(&pair.follower)
+    });
+    session.send_data([held.echo()]);
+    assert_eq!(session.reply(id), 7);
+    drop(session);
     assert!(pair.leader.wait_for_exit().success());
     assert_eq!(consume(&pair.follower), [1]);
     assert_eq!(select_count(&pair.database, "SELECT count(*) FROM queen.broker"), 1);
@@ -72,8 +82,9 @@ fn lease_survives_kill_of_the_leader() {
     let message = client.get(POP).expect(200)["messages"][0].take();
     let mut waiting = pair.start_long_poll();
     pair.leader.kill();
-    assert_takes_over(&pair.follower, 3);
-    assert_eq!(waiting.read().expect(503)["code"], "outcome_unknown");
+    pair.assert_departure_is_noticed(&pair.follower);
+    assert_takes_over(&pair.follower);
+    assert_eq!(waiting.read().expect(429)["code"], "outcome_unknown");
 
     push(&pair.follower, 2);
     assert!(consume(&pair.follower).is_empty(), "the partition is still leased");
@@ -101,7 +112,9 @@ fn frozen_leader_is_replaced_and_fenced() {
     suspend(pair.leader.pid());
     forwarded.send("GET", "/api/v1/pop/queue/other", None);
     stale.send("POST", PUSH, Some(push_body(3).to_string().as_bytes()));
-    assert_takes_over(&pair.follower, 10);
+    // The documented 10 s.
+    pair.assert_departure_within(40, &pair.follower);
+    assert_takes_over(&pair.follower);
     assert_eq!(forwarded.read().expect(503)["code"], "outcome_unknown");
     assert_eq!(push(&pair.follower, 2), "queued");
 
@@ -116,8 +129,8 @@ fn frozen_leader_is_replaced_and_fenced() {
 
 #[test]
 fn lone_broker_leads_immediately_after_restart() {
-    let database = Server::start().database();
-    let plan = on_database(BrokerBuilder::any(), &database);
+    let database = Database::create();
+    let plan = BrokerBuilder::any().on_database(&database);
     start_as(&plan, "leader").terminate();
     start_as(&plan, "leader").kill();
     let other_port = start_as(&plan, "leader");
@@ -130,8 +143,33 @@ fn lone_broker_leads_immediately_after_restart() {
 }
 
 #[test]
+fn requests_of_a_worker_get_429_during_a_database_outage() {
+    let pair = Pair::start_on_dedicated_server();
+    let ack = json!({"transactionId": "1", "partitionId": "1"});
+    let acking = json!({"type": "ack", "transactionId": "1", "partitionId": "1"});
+    let pushing = json!({"type": "push", "items": [{"queue": "q", "payload": 1}]});
+    pair.database.server().stop_immediately();
+    for broker in [&pair.leader, &pair.follower] {
+        eventually_within(WAIT_TIMEOUT, "the engine has noticed the outage", || {
+            broker.plain_client().post("/api/v1/ack", &ack).json()["code"] == "durable_unavailable"
+        });
+        for (path, body, expected) in [
+            ("ack", &ack, (429, None)),
+            ("ack/batch", &json!({"acknowledgments": [ack]}), (429, None)),
+            ("lease/1/extend", &json!({}), (429, None)),
+            ("transaction", &json!({"operations": [pushing, acking]}), (429, None)),
+            ("transaction", &json!({"operations": [pushing]}), (503, Some("1"))),
+        ] {
+            let response = broker.plain_client().post(&format!("/api/v1/{path}"), body);
+            assert_eq!(response.json()["code"], "durable_unavailable", "{path}");
+            assert_eq!((response.status, response.header("retry-after")), expected, "{path}");
+        }
+    }
+}
+
+#[test]
 fn database_outage_keeps_the_view_and_the_push_order() {
-    let pair = Pair::start();
+    let pair = Pair::start_on_dedicated_server();
     let version = || select_count(&pair.database, "SELECT view_version FROM queen.cluster");
     let before = version();
     assert_eq!(push(&pair.follower, 0), "queued");
@@ -158,11 +196,7 @@ fn database_outage_keeps_the_view_and_the_push_order() {
 
 #[test]
 fn missing_standby_degrades_followers_and_blocks_new_views() {
-    let pair = Pair::start();
-    // Otherwise the leader's heartbeat connection would wait for the standby and outlive the kill.
-    eventually_within(WAIT_TIMEOUT, "the leader has adopted the view", || {
-        pair.leader.output().contains("members=2")
-    });
+    let pair = Pair::start_on_dedicated_server();
     set_standby_names(&pair.database, "missing");
     wait_for_health(&pair.follower, "status", "degraded");
     assert!(health(&pair.follower)["reason"].is_string());

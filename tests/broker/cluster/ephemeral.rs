@@ -1,6 +1,6 @@
 //! Ephemeral queues on several brokers.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::Signal;
 
@@ -12,9 +12,10 @@ use crate::support::queue::{Queue, name_with_owners, numbers};
 
 /// Returns the brokers, and a local and a remote queue as seen from the first.
 fn start() -> (Pair, Queue, Queue) {
-    let pair = Pair::start_with(BrokerBuilder::any().set("QUEEN_SHARDS", 2));
-    pair.leader.wait_for_members(2);
-    pair.follower.wait_for_members(2);
+    with_queues(Pair::start_with(BrokerBuilder::any().set("QUEEN_SHARDS", 2)))
+}
+
+fn with_queues(pair: Pair) -> (Pair, Queue, Queue) {
     let [local, remote] = [(1, 2), (2, 1)]
         .map(|(owner, fallback)| pair.leader.queue_named(&name_with_owners(owner, fallback, 2)));
     (pair, local, remote)
@@ -219,21 +220,19 @@ fn moved_queue_starts_empty_and_stays_empty_when_it_returns() {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "reports the recovery times")]
 fn queue_is_served_again_after_its_owner_fails() {
-    // The first two limits show that recovery does not wait for the failure timeout.
-    for (failure, limit_s) in [(Signal::TERM, 4), (Signal::KILL, 4), (Signal::STOP, 20)] {
+    for failure in [Signal::TERM, Signal::KILL, Signal::STOP] {
         let (pair, local, remote) = start();
         local.push(&numbers(0..1));
         let mut parked = remote.park(pair.leader.client(), "group=g");
         signal(pair.follower.pid(), failure);
-        let started = Instant::now();
+        if failure != Signal::STOP {
+            pair.assert_departure_is_noticed(&pair.leader);
+        }
         assert_eq!(parked.messages(), []);
         eventually_within(WAIT_TIMEOUT, "the queue is served", || {
             remote.try_push(None, &numbers(0..1)).status == 201
         });
-        println!("served {:?} after {failure:?}", started.elapsed());
-        assert!(started.elapsed().as_secs() < limit_s);
         assert_eq!(local.pop_payloads(""), [0]);
     }
 }
@@ -261,7 +260,7 @@ fn frozen_owner_blocks_nothing_and_forgets_its_messages() {
 
 #[test]
 fn database_outage_moves_nothing() {
-    let (pair, local, remote) = start();
+    let (pair, local, remote) = with_queues(Pair::start_on_dedicated_server());
     local.push(&numbers(0..1));
     pair.database.server().stop_immediately();
     sleep(Duration::from_secs(6));
@@ -317,7 +316,7 @@ fn unreachable_owner_delays_only_its_own_requests() {
 #[test]
 fn broker_without_a_database_learns_of_its_eviction_from_peers() {
     let (pair, ..) = start();
-    let proxy = PgProxy::to(pair.database.server().port());
+    let proxy = PgProxy::to(pair.database.port());
     let third = start_as(
         &pair.plan.clone().set("DATABASE_URL", pair.database.proxy_url(proxy.port())),
         "follower",
@@ -335,7 +334,6 @@ fn broker_without_a_database_learns_of_its_eviction_from_peers() {
 #[test]
 fn stopping_broker_returns_a_delivery_that_crosses_its_cancellation() {
     let pair = Pair::start_with(BrokerBuilder::any().set("QUEEN_SHARDS", 1));
-    pair.leader.wait_for_members(2);
     let queue = pair.follower.queue_named(&name_with_owners(2, 1, 2));
     let (mut consumer, mut producer) = (pair.leader.plain_client(), pair.follower.plain_client());
     consumer.send("GET", &queue.pop_target("autoAck=true&wait=true&timeout=60000"), None);

@@ -128,8 +128,8 @@ fn undelivered_response_releases_its_lease() {
 
 #[test]
 fn unreachable_leader_degrades_the_follower() {
-    let database = Server::start().database();
-    let plan = on_database(BrokerBuilder::any(), &database);
+    let database = Database::create();
+    let plan = BrokerBuilder::any().on_database(&database);
     let nowhere = format!("localhost:{}", free_port());
     let leader = start_as(&plan.clone().set("QUEEN_ADVERTISE_ADDR", &nowhere), "leader");
     let follower = plan.start();
@@ -147,8 +147,8 @@ fn unreachable_leader_degrades_the_follower() {
 
 #[test]
 fn public_routes_hide_addresses_with_authentication() {
-    let database = Server::start().database();
-    let plan = on_database(BrokerBuilder::any(), &database);
+    let database = Database::create();
+    let plan = BrokerBuilder::any().on_database(&database);
     let plan = plan.set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET);
     let nowhere = format!("localhost:{}", free_port());
     let _leader = start_as(&plan.clone().set("QUEEN_ADVERTISE_ADDR", &nowhere), "leader");
@@ -166,13 +166,12 @@ fn public_routes_hide_addresses_with_authentication() {
 
 #[test]
 fn leader_is_degraded_while_no_peer_can_reach_it() {
-    let database = Server::start().database();
-    let plan = on_database(BrokerBuilder::any(), &database);
     let link = crate::support::link::Link::start();
     let address = format!("127.0.0.1:{}", link.port);
-    let leader = start_as(&plan.clone().set("QUEEN_ADVERTISE_ADDR", &address), "leader");
-    link.set_target(leader.address().port());
-    let follower = start_as(&plan, "follower");
+    let cluster = Cluster::start_on(Database::create(), |index, plan| {
+        if index == 0 { plan.start_behind(&link) } else { start_as(&plan, "follower") }
+    });
+    let [leader, follower] = cluster.brokers;
     assert_eq!(push(&follower, 1), "queued");
 
     link.set_blocked(true);

@@ -74,7 +74,7 @@ fn blocked_group_does_not_delay_the_others() {
 
 #[test]
 fn spools_replay_through_each_leader() {
-    let Fixture { broker: first, database } = start(SETTINGS);
+    let Fixture { broker: first, database } = start_on(Server::start().database(), SETTINGS);
     let second = start_broker(&database, SETTINGS);
     wait_for_balance(&database, &[&second, &first], &[2, 2]);
     database.server().stop_immediately();

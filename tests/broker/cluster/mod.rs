@@ -18,14 +18,14 @@ use serde_json::{Value, json};
 
 use crate::durable::fixture::{WAIT_TIMEOUT, wait_until_connected, wait_until_drained};
 use crate::support::{
-    Broker, BrokerBuilder, Client, Database, Response, Server, eventually_within,
+    Broker, BrokerBuilder, Client, Cluster, Database, Response, Server, eventually_within,
 };
 
 const PUSH: &str = "/api/v1/push";
 const POP: &str = "/api/v1/pop/queue/q?batch=1000";
 const LONG_POLL: &str = "/api/v1/pop/queue/q?wait=true&timeout=60000";
 
-/// Two brokers, named after their initial roles.
+/// The brokers of a [`Cluster`], named after their initial roles.
 struct Pair {
     follower: Broker,
     leader: Broker,
@@ -39,9 +39,22 @@ impl Pair {
     }
 
     fn start_with(plan: BrokerBuilder) -> Pair {
+        let database = Database::create();
+        Pair::start_on(plan.on_database(&database), database)
+    }
+
+    fn start_on_dedicated_server() -> Pair {
         let database = Server::start().database();
-        let plan = on_database(plan, &database);
-        let (leader, follower) = (start_as(&plan, "leader"), start_as(&plan, "follower"));
+        Pair::start_on(BrokerBuilder::any().on_database(&database), database)
+    }
+
+    fn start_on(plan: BrokerBuilder, database: Database) -> Pair {
+        let start = |index, _| start_as(&plan, ["leader", "follower"][index]);
+        Pair::new(Cluster::start_on(database, start), plan)
+    }
+
+    fn new(cluster: Cluster<2>, plan: BrokerBuilder) -> Pair {
+        let Cluster { brokers: [leader, follower], database } = cluster;
         Pair { follower, leader, plan, database }
     }
 
@@ -53,6 +66,29 @@ impl Pair {
         }
     }
 
+    /// Waits until the other broker has left or is stopping, which must not take the failure timeout.
+    /// That lasts 20 heartbeats of `survivor`, and a busy machine only makes them fewer.
+    #[track_caller]
+    fn assert_departure_is_noticed(&self, survivor: &Broker) {
+        self.assert_departure_within(16, survivor);
+    }
+
+    #[track_caller]
+    fn assert_departure_within(&self, heartbeats: i64, survivor: &Broker) {
+        let query = "SELECT heartbeats FROM queen.broker WHERE address = $1
+            AND EXISTS (SELECT FROM queen.broker WHERE address <> $1 AND NOT is_stopping)";
+        let (mut client, mut first) = (self.database.client(), None);
+        eventually_within(WAIT_TIMEOUT, "the other broker has left", || {
+            let Some(row) = client.query_opt(query, &[&survivor.address().to_string()]).unwrap()
+            else {
+                return true;
+            };
+            let count: i64 = row.get(0);
+            assert!(count - *first.get_or_insert(count) < heartbeats, "it is still a member");
+            false
+        });
+    }
+
     /// Starts a long poll at the follower and waits until it is parked at the leader.
     fn start_long_poll(&self) -> Client {
         let mut client = self.follower.plain_client();
@@ -60,10 +96,6 @@ impl Pair {
         wait_for_long_polls(&self.leader, 1);
         client
     }
-}
-
-fn on_database(plan: BrokerBuilder, database: &Database) -> BrokerBuilder {
-    plan.set("QUEEN_DURABLE", "on").set("DATABASE_URL", database.url())
 }
 
 /// Starts a broker, which must know its role by the time it responds.

@@ -12,14 +12,13 @@ const BYTES_PER_S: usize = 1_300_000;
 
 /// Returns the brokers, and the link over which both reach the database.
 fn start() -> (Pair, Arc<Link>) {
-    let database = Server::start().database();
+    let database = Database::create();
     let link = Link::start();
-    link.set_target(database.server().port());
-    let plan = on_database(BrokerBuilder::any(), &database)
+    link.set_target(database.port());
+    let plan = BrokerBuilder::any()
+        .on_database(&database)
         .set("DATABASE_URL", database.proxy_url(link.port));
-    let leader = start_as(&plan, "leader");
-    let follower = start_as(&plan, "follower");
-    (Pair { follower, leader, plan, database }, link)
+    (Pair::start_on(plan, database), link)
 }
 
 fn terms_started(pair: &Pair) -> f64 {

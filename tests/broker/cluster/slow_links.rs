@@ -13,18 +13,16 @@ const SLOW: Option<usize> = Some(20_000);
 
 /// Returns the brokers, and the link over which the follower reaches the leader.
 fn start(shards: u16) -> (Pair, Arc<Link>) {
-    let (database, link) = (Server::start().database(), Link::start());
-    let plan = on_database(BrokerBuilder::any(), &database)
+    let (database, link) = (Database::create(), Link::start());
+    let plan = BrokerBuilder::any()
+        .on_database(&database)
         .set("QUEEN_SHARDS", shards)
         .set("QUEEN_REQUEST_BUFFER_BYTES", BUDGET_BYTES)
         .set("QUEEN_RESPONSE_BUFFER_BYTES", BUDGET_BYTES);
-    let address = format!("127.0.0.1:{}", link.port);
-    let leader = start_as(&plan.clone().set("QUEEN_ADVERTISE_ADDR", address), "leader");
-    link.set_target(leader.address().port());
-    let follower = start_as(&plan, "follower");
-    leader.wait_for_members(2);
-    follower.wait_for_members(2);
-    (Pair { follower, leader, plan, database }, link)
+    let cluster = Cluster::start_on(database, |index, _| {
+        if index == 0 { plan.clone().start_behind(&link) } else { start_as(&plan, "follower") }
+    });
+    (Pair::new(cluster, plan), link)
 }
 
 impl Pair {

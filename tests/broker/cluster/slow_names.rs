@@ -15,7 +15,7 @@ use crate::support::resolver::{self, FullListener, TWO_ADDRESSES, slow_name};
 const LOOKUP_MS: u32 = 2_200;
 
 fn with_resolver(database: &Database) -> BrokerBuilder {
-    on_database(BrokerBuilder::any(), database).set("LD_PRELOAD", resolver::library())
+    BrokerBuilder::any().on_database(database).set("LD_PRELOAD", resolver::library())
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn database_is_reached_by_any_name_that_works() {
 
 #[test]
 fn peer_is_reached_by_any_name_that_works() {
-    let database = Server::start().database();
+    let database = Database::create();
     let ports = [free_port(), free_port()];
     let _first = FullListener::bind(ports[1]);
     let names = [slow_name(LOOKUP_MS), TWO_ADDRESSES.to_owned()];

@@ -37,14 +37,15 @@ fn readiness(broker: &Broker) -> Value {
 
 #[test]
 fn brokers_form_one_cluster_while_a_log_is_not_read() {
-    let (dir, database) = (DataDir::empty(), Server::start().database());
-    let plan = on_database(BrokerBuilder::any(), &database);
+    let (dir, database) = (DataDir::empty(), Database::create());
+    let plan = BrokerBuilder::any().on_database(&database);
     let (stalled, mut pipe) = with_full_log(plan.clone(), &dir);
     // Each of these unknown settings causes a long warning.
     let names = (0..12).map(|number| format!("QUEEN_{number}{}", "X".repeat(100_000)));
     let first = start_as(&names.fold(stalled, |plan, name| plan.set(&name, 1)), "leader");
     let second = start_as(&plan, "follower");
     first.wait_for_members(2);
+    second.wait_for_members(2);
     for name in (0..8).map(|number| number.to_string()) {
         first.queue_named(&name).push(&[json!(1)]);
         assert_eq!(second.queue_named(&name).pop_payloads(""), [1]);
@@ -82,10 +83,9 @@ fn stop_thread(broker: &Broker, name: &str) -> Pid {
 
 #[test]
 fn health_names_a_stalled_thread() {
-    let server = Server::start();
     crate::support::setup::in_parallel(&["heartbeat", "catalog", "engine"], |&name| {
-        let database = server.database();
-        let broker = start_as(&on_database(BrokerBuilder::any(), &database), "leader");
+        let database = Database::create();
+        let broker = start_as(&BrokerBuilder::any().on_database(&database), "leader");
         let thread = stop_thread(&broker, name);
         wait_for_health(&broker, "status", "degraded");
         let health = health(&broker);
@@ -103,8 +103,8 @@ fn health_names_a_stalled_thread() {
 
 #[test]
 fn broker_whose_heartbeats_fail_is_not_ready() {
-    let database = Server::start().database();
-    let broker = start_as(&on_database(BrokerBuilder::any(), &database), "leader");
+    let database = Database::create();
+    let broker = start_as(&BrokerBuilder::any().on_database(&database), "leader");
     let mut session = database.client();
     session.batch_execute("BEGIN; SELECT FROM queen.broker FOR UPDATE").unwrap();
     eventually_within(WAIT_TIMEOUT, "it is not ready", || readiness(&broker) == "lapsed");

@@ -17,7 +17,7 @@ fn requests_are_forwarded_over_tls() {
     for setup in Setup::each_driver_with(1) {
         let pair = Pair::start_with(BrokerBuilder::new(setup).with_tls(&certificate));
         // TLS can be enabled one broker at a time.
-        let plain = start_as(&on_database(BrokerBuilder::new(setup), &pair.database), "follower");
+        let plain = start_as(&BrokerBuilder::new(setup).on_database(&pair.database), "follower");
         let mut poll = pair.start_long_poll();
         push(&plain, &*large);
         assert!(payloads(&poll.read()) == [&*large]);
@@ -42,9 +42,9 @@ fn intercept(socket: TcpStream, target: SocketAddr, tls: &ServerTls) -> Option<b
 
 #[test]
 fn man_in_the_middle_fails_the_handshake() {
-    let (certificate, database) = (Certificate::new(), Server::start().database());
+    let (certificate, database) = (Certificate::new(), Database::create());
     let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
-    let plan = on_database(BrokerBuilder::any().with_tls(&certificate), &database);
+    let plan = BrokerBuilder::any().with_tls(&certificate).on_database(&database);
     let leader =
         start_as(&plan.clone().set("QUEEN_ADVERTISE_ADDR", proxy.local_addr().unwrap()), "leader");
     let (target, tls) = (leader.address(), ServerTls::load(certificate.files.clone()).unwrap());

@@ -12,7 +12,7 @@ use crate::durable::fixture::{durable_broker, wait_until_drained};
 use crate::openapi::Document;
 use crate::support::requests::{self, Sample};
 use crate::support::token::{SECRET, bearer_with};
-use crate::support::{Broker, Client, Response, Server};
+use crate::support::{Broker, Client, Database, Response};
 
 const OWNER: &str = "00000000-0000-0000-0000-00000000000a";
 const INTRUDER: &str = "00000000-0000-0000-0000-00000000000b";
@@ -248,7 +248,7 @@ fn every_route_enforces_scopes() {
 }
 
 fn assert_owner_is_unaffected_by(visit_all: impl FnOnce(&Walk<'_>)) {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = durable_broker(&database)
         .set("JWT_ENABLED", "on")
         .set("JWT_SECRET", SECRET)

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::durable::fixture::{durable_broker, wait_until_drained};
 use crate::support::data_dir::DataDir;
 use crate::support::token::{SECRET, bearer};
-use crate::support::{Broker, Client, Server, unique};
+use crate::support::{Broker, Client, Database, unique};
 
 fn authenticated_client(broker: &Broker, role: &str, subject: &str) -> Client {
     let token = bearer(role, subject);
@@ -14,7 +14,7 @@ fn authenticated_client(broker: &Broker, role: &str, subject: &str) -> Client {
 
 #[test]
 fn roles_are_enforced_and_producer_is_recorded() {
-    let (database, data_dir) = (Server::start().database(), DataDir::empty());
+    let (database, data_dir) = (Database::create(), DataDir::empty());
     let builder = durable_broker(&database)
         .set("QUEEN_DATA_DIR", data_dir.data().display())
         .set("JWT_ENABLED", "on")

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_connected};
-use crate::support::{Broker, Database, Server, eventually_within};
+use crate::support::{Broker, Cluster, Database, eventually_within};
 
 /// Replaces the only function through which the engine reads the server's clock.
 pub(super) fn set_database_clock(database: &Database, offset: &str) {
@@ -17,9 +17,8 @@ pub(super) fn set_database_clock(database: &Database, offset: &str) {
 
 /// Starts a 2 s lease or delay, restarts the broker, and waits for the message.
 fn assert_ends_on_time(option: &str, first_pop_status: u16) {
-    let server = Server::start();
     for while_stopped in [false, true] {
-        let database = server.database();
+        let database = Database::create();
         let broker = durable_broker(&database).start();
         wait_until_connected(&broker);
         let mut client = broker.plain_client();
@@ -38,7 +37,7 @@ fn assert_ends_on_time(option: &str, first_pop_status: u16) {
             set_database_clock(&database, "-1 hour");
         }
         let broker = broker.restart();
-        eventually_within(Duration::from_secs(8), "the message becomes available", || {
+        eventually_within(WAIT_TIMEOUT, "the message becomes available", || {
             broker.plain_client().get("/api/v1/pop/queue/q").status == 200
         });
         assert!(started.elapsed() > Duration::from_millis(1_900), "{option} ended early");
@@ -109,11 +108,7 @@ fn assert_reports_hour_ahead(broker: &Broker, clock: &str, subject: &str) {
 
 #[test]
 fn database_clock_that_is_ahead_ends_nothing_early() {
-    let database = Server::start().database();
-    let leader = durable_broker(&database).start();
-    wait_until_connected(&leader);
-    let follower = durable_broker(&database).start();
-    wait_until_connected(&follower);
+    let Cluster { brokers: [leader, follower], database } = Cluster::start();
     start_deadlines(&leader);
 
     // Until the next checkpoint, the stored time predates the change of the clock.
@@ -136,7 +131,7 @@ fn database_clock_that_is_ahead_ends_nothing_early() {
 
 #[test]
 fn stored_offset_is_reported_and_can_be_rewound() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = durable_broker(&database).start();
     wait_until_connected(&broker);
     broker.terminate();

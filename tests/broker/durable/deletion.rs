@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use super::upgrade::populated_version_1;
 use crate::tenant::*;
 
 const SETTINGS: [(&str, &str); 2] =
@@ -155,22 +154,4 @@ fn deleted_stream_query_leaves_nothing() {
     });
     tenant.delete("resources/queues/q");
     wait_for_usage(&fixture, &before);
-}
-
-#[test]
-fn upgrade_frees_the_rows_of_earlier_deletions() {
-    let database = populated_version_1();
-    database.execute(
-        r#"INSERT INTO queen.expiry_check (kind, due_us, queue_id, tenant, subject, name)
-           SELECT 3, 9e15, id, tenant, '"unused"', 'q' FROM queen.tenant_usage, unnest('{1,50}'::int[]) AS id;
-           INSERT INTO queen.durable_discovery SELECT tenant, 'd', 'n', '', 0, '{1,50}' FROM queen.tenant_usage;
-           INSERT INTO queen.expired_queue SELECT 51, tenant, 'expired' FROM queen.tenant_usage;
-           INSERT INTO queen.tenant_usage VALUES ('00000000-0000-0000-0000-00000000000b', 0, 0, 0, 0)"#,
-    );
-    let fixture = Fixture { broker: start_broker(&database, &SETTINGS), database };
-    eventually_within(WAIT_TIMEOUT, "only the rows of queue q and its tenant remain", || {
-        let usage = usage(&fixture);
-        ["expiry_check", "excepted", "tenant_usage", "expired_queue"].map(|table| &*usage[table])
-            == ["1", "1", "1", "0"]
-    });
 }

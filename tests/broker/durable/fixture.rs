@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use serde_json::{Value, json};
 
 use crate::support::{
-    Broker, BrokerBuilder, Client, Database, Response, Server, encode, eventually_within, unique,
+    Broker, BrokerBuilder, Client, Database, Response, encode, eventually_within, unique,
 };
 
 /// Timeout for events that take a second or two on an idle machine.
 pub(crate) const WAIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 pub(crate) fn durable_broker(database: &Database) -> BrokerBuilder {
-    BrokerBuilder::any().set("QUEEN_DURABLE", "on").set("DATABASE_URL", database.url())
+    BrokerBuilder::any().on_database(database)
 }
 
 /// Whether a `/health` response is `healthy` or `paused`.
@@ -54,9 +54,9 @@ pub(crate) struct Fixture {
 }
 
 impl Fixture {
-    /// Starts a dedicated broker and database.
+    /// Starts a dedicated broker on a new database of the shared server.
     pub(crate) fn start() -> Fixture {
-        let database = Server::start().database();
+        let database = Database::create();
         let broker = durable_broker(&database).set("RETENTION_INTERVAL", 200).start();
         wait_until_connected(&broker);
         Fixture { broker, database }

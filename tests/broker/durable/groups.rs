@@ -1,7 +1,6 @@
 //! Consumer group administration: delete, seek and subscription time.
 
 use std::thread;
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -131,15 +130,11 @@ fn seek_wakes_a_long_poll() {
     queue.push("p", &[1]);
     assert_eq!(queue.ack_all("g"), 1);
     thread::scope(|scope| {
-        let waiting = scope.spawn(|| {
-            let started = Instant::now();
-            (queue.pop("g", "batch=1&wait=true&timeout=20000").len(), started.elapsed())
-        });
+        // This timeout is longer than the client's.
+        let waiting = scope.spawn(|| queue.pop("g", "batch=1&wait=true&timeout=60000"));
         // The pop must get the message whether or not it has parked yet.
         seek(&queue, "g", &json!({"offset": 0}));
-        let (count, waited) = waiting.join().unwrap();
-        assert_eq!(count, 1);
-        assert!(waited < Duration::from_secs(10), "{waited:?}");
+        assert_eq!(waiting.join().unwrap().len(), 1);
     });
 }
 

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_connected};
-use crate::support::{Broker, Client, Database, Server, eventually_within, unique};
+use crate::support::{Broker, Client, Database, eventually_within, unique};
 
 fn start(database: &Database) -> Broker {
     let builder = durable_broker(database).set("RETENTION_INTERVAL", 100);
@@ -32,7 +32,7 @@ fn consume(client: &mut Client, queue: &str) -> Vec<Value> {
 
 #[test]
 fn idle_partition_is_removed_and_recreated() {
-    let database = Server::start().database();
+    let database = Database::create();
     let queue = unique("idle");
     let broker = start(&database);
     let mut client = broker.plain_client();

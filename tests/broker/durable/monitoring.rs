@@ -276,7 +276,7 @@ fn many_queues_are_searchable_and_their_series_capped() {
 
 #[test]
 fn series_and_queue_names_are_private_to_the_tenant() {
-    let database = Server::start().database();
+    let database = Database::create();
     let builder = durable_broker(&database).set("QUEEN_TENANCY_HEADER", "on");
     let broker = builder.set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET).start();
     wait_until_connected(&broker);

@@ -5,15 +5,17 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use queen_postgres::find_installations;
 use queen_types::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
 use serde_json::{Value, json};
 
 use crate::durable::fixture::{
-    WAIT_TIMEOUT, durable_broker, wait_until_disconnected, wait_until_drained,
+    WAIT_TIMEOUT, durable_broker, wait_until_connected, wait_until_disconnected, wait_until_drained,
 };
 use crate::support::data_dir::{DataDir, note};
+use crate::support::poll::sleep;
 use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within, unique};
 
 struct Deployment {
@@ -32,8 +34,8 @@ fn builder(database: &Database, data_dir: &DataDir) -> BrokerBuilder {
 }
 
 impl Deployment {
-    fn start() -> Deployment {
-        let (database, data_dir) = (Server::start().database(), DataDir::empty());
+    fn start_on(database: Database) -> Deployment {
+        let data_dir = DataDir::empty();
         let broker = broker(&database, &data_dir);
         let env = Deployment { database, data_dir, broker, queue: unique("outage") };
         wait_until_drained(&env.broker);
@@ -117,7 +119,7 @@ fn missing_postgres_binaries_degrade_health() {
 
 #[test]
 fn spooled_pushes_are_replayed_in_order() {
-    let env = Deployment::start();
+    let env = Deployment::start_on(Server::start().database());
     let mut expected = vec![("a".to_owned(), env.push("a").1)];
     env.database.server().stop_immediately();
     wait_until_disconnected(&env.broker);
@@ -144,7 +146,7 @@ fn spooled_pushes_are_replayed_in_order() {
 
 #[test]
 fn push_is_spooled_when_the_database_hangs() {
-    let env = Deployment::start();
+    let env = Deployment::start_on(Server::start().database());
     env.push("a");
     env.database.server().hang();
     // The push is accepted whether or not its commit was sent before the timeout.
@@ -159,7 +161,7 @@ fn push_is_spooled_when_the_database_hangs() {
 
 #[test]
 fn spool_survives_kill_with_a_torn_record() {
-    let mut env = Deployment::start();
+    let mut env = Deployment::start_on(Server::start().database());
     env.push("a");
     env.database.server().stop_immediately();
     wait_until_disconnected(&env.broker);
@@ -179,7 +181,7 @@ fn spool_survives_kill_with_a_torn_record() {
 
 #[test]
 fn damaged_spool_file_is_replayed_kept_and_reported() {
-    let mut env = Deployment::start();
+    let mut env = Deployment::start_on(Database::create());
     set_maintenance(&env.broker, PUSH_MAINTENANCE, true);
     for id in ["a", "b", "c", "d"] {
         assert_eq!(env.push(id).0, "buffered");
@@ -209,7 +211,7 @@ fn damaged_spool_file_is_replayed_kept_and_reported() {
 
 #[test]
 fn drained_spool_works_with_another_database() {
-    let mut env = Deployment::start();
+    let mut env = Deployment::start_on(Server::start().database());
     env.stop_with_drained_spool();
     let other = env.database.server().database();
     env.broker = broker(&other, &env.data_dir);
@@ -229,7 +231,7 @@ fn drained_spool_works_with_another_database() {
 /// The spool needs several replay steps, and the first must not discard the remaining entries.
 #[test]
 fn long_spool_is_fully_replayed_after_restart() {
-    let mut env = Deployment::start();
+    let mut env = Deployment::start_on(Server::start().database());
     env.stop_with_drained_spool();
     env.broker = env.broker.restart();
     wait_until_drained(&env.broker);
@@ -261,7 +263,7 @@ fn set_maintenance(broker: &Broker, path: &str, enabled: bool) -> Value {
 
 #[test]
 fn push_maintenance_survives_kill() {
-    let mut env = Deployment::start();
+    let mut env = Deployment::start_on(Database::create());
     let mut expected = vec![("a".to_owned(), env.push("a").1)];
     set_maintenance(&env.broker, PUSH_MAINTENANCE, true);
     let (status, id) = env.push("b");
@@ -289,8 +291,29 @@ fn push_maintenance_survives_kill() {
 }
 
 #[test]
+fn lease_outlasts_successive_outages() {
+    let env = Deployment::start_on(Server::start().database());
+    env.push("a");
+    let pop = format!("/api/v1/pop/queue/{}?leaseSeconds=6", env.queue);
+    let message = env.broker.plain_client().get(&pop).expect(200)["messages"][0].take();
+    for outage_s in [6, 1] {
+        env.database.server().stop_immediately();
+        wait_until_disconnected(&env.broker);
+        sleep(Duration::from_secs(outage_s));
+        env.database.server().restart();
+        wait_until_connected(&env.broker);
+        assert_eq!(env.broker.plain_client().get(&pop).status, 204);
+    }
+    let ack = json!({
+        "transactionId": "a", "partitionId": message["partitionId"], "leaseId": message["leaseId"],
+    });
+    let acked = env.broker.plain_client().post("/api/v1/ack", &ack).expect(200);
+    assert_eq!(acked[0]["success"], true, "{acked}");
+}
+
+#[test]
 fn pop_maintenance_applies_to_all_brokers() {
-    let (env, data_dir) = (Deployment::start(), DataDir::empty());
+    let (env, data_dir) = (Deployment::start_on(Server::start().database()), DataDir::empty());
     let other = broker(&env.database, &data_dir);
     wait_until_drained(&other);
     let pop = format!("/api/v1/pop/queue/{}?wait=true&timeout=60000", env.queue);
@@ -302,9 +325,11 @@ fn pop_maintenance_applies_to_all_brokers() {
     });
     assert_eq!(set_maintenance(&env.broker, POP_MAINTENANCE, true)["popMaintenanceMode"], true);
     for rejected in [waiting.read(), env.broker.plain_client().get(&pop)] {
-        assert_eq!(rejected.expect(503)["code"], "pop_maintenance");
+        assert_eq!(rejected.expect(429)["code"], "pop_maintenance");
         assert_eq!(rejected.header("retry-after"), Some("1"));
     }
+    let without_waiting = other.plain_client().get(&format!("/api/v1/pop/queue/{}", env.queue));
+    assert_eq!(without_waiting.expect(503)["code"], "pop_maintenance");
     assert_eq!(env.push("a").0, "queued");
     // A change during an outage applies locally at once, and on other brokers after recovery.
     env.database.server().stop_immediately();
@@ -324,7 +349,7 @@ fn ids(all: Vec<(String, String)>) -> Vec<String> {
 
 #[test]
 fn rejected_push_does_not_fail_its_batch() {
-    let env = Deployment::start();
+    let env = Deployment::start_on(Database::create());
     env.database.execute(NO_POISON);
     let mut client = env.broker.plain_client();
     // These share a batch, because they all wait for the queue to load.
@@ -339,7 +364,7 @@ fn rejected_push_does_not_fail_its_batch() {
 
 #[test]
 fn rejected_spool_entry_is_dead_lettered() {
-    let env = Deployment::start();
+    let env = Deployment::start_on(Database::create());
     env.database.execute(NO_POISON);
     set_maintenance(&env.broker, PUSH_MAINTENANCE, true);
     for id in ["a", "b", "poison", "c"] {
@@ -359,7 +384,7 @@ fn rejected_spool_entry_is_dead_lettered() {
 
 #[test]
 fn consumers_are_served_while_a_spool_is_replayed() {
-    let mut env = Deployment::start();
+    let mut env = Deployment::start_on(Database::create());
     set_maintenance(&env.broker, PUSH_MAINTENANCE, true);
     let body = json!({"items": vec![json!({"queue": env.queue}); SPOOL_READ_ENTRIES]});
     for _ in 0..5 {
@@ -384,7 +409,7 @@ fn consumers_are_served_while_a_spool_is_replayed() {
 
 #[test]
 fn full_spool_rejects_new_pushes() {
-    let mut env = Deployment::start();
+    let mut env = Deployment::start_on(Server::start().database());
     env.broker.terminate();
     env.broker =
         builder(&env.database, &env.data_dir).set("QUEEN_SPOOL_MAX_BYTES", 1 << 20).start();
@@ -403,7 +428,7 @@ fn full_spool_rejects_new_pushes() {
 
 #[test]
 fn message_over_the_default_body_limit_is_replayed() {
-    let env = Deployment::start();
+    let env = Deployment::start_on(Database::create());
     let data_dir = DataDir::empty();
     let follower = builder(&env.database, &data_dir).set("QUEEN_MAX_BODY_BYTES", 128 << 20).start();
     wait_until_drained(&follower);
@@ -420,7 +445,7 @@ fn message_over_the_default_body_limit_is_replayed() {
 
 #[test]
 fn replay_pauses_after_repeated_rejections() {
-    let env = Deployment::start();
+    let env = Deployment::start_on(Database::create());
     env.database.execute(NO_POISON);
     set_maintenance(&env.broker, PUSH_MAINTENANCE, true);
     for number in 0..SPOOL_DEAD_LETTERS_MAX + 2 {
@@ -437,7 +462,7 @@ fn replay_pauses_after_repeated_rejections() {
 
 #[test]
 fn pipelined_push_follows_one_whose_load_failed() {
-    let mut env = Deployment::start();
+    let mut env = Deployment::start_on(Database::create());
     env.push("a");
     env.broker.terminate();
     env.broker = env.broker.restart();

@@ -6,7 +6,7 @@ use crate::durable::fixture::{
     WAIT_TIMEOUT, durable_broker, wait_until_connected, wait_until_disconnected,
 };
 use crate::support::restart::{RestartKind, RestartScenario};
-use crate::support::{Broker, Response, Server, eventually_within, unique};
+use crate::support::{Broker, Database, Response, Server, eventually_within, unique};
 
 /// A queue in a known state, to be verified after a restart.
 struct SeededQueue {
@@ -127,7 +127,7 @@ fn numbers(messages: &[Value]) -> Vec<u64> {
 
 #[track_caller]
 fn assert_survives(end: RestartKind) {
-    let database = Server::start().database();
+    let database = Database::create();
     let scenario = RestartScenario::begin(end, durable_broker(&database));
     wait_until_connected(&scenario.broker);
     let seeded = SeededQueue::create(&scenario.broker);
@@ -176,7 +176,7 @@ fn state_survives_postgres_restart() {
 
 #[test]
 fn multi_queue_lease_survives_configure_and_kill() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = durable_broker(&database).start();
     wait_until_connected(&broker);
     let queues = ["shop.a", "shop.b", "shop.c"];

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
 use crate::support::data_dir::{DataDir, copy};
-use crate::support::{Broker, Database, Server, eventually_within};
+use crate::support::{Broker, Database, eventually_within};
 
 fn start(database: &Database, data_dir: &DataDir) -> Broker {
     let builder = durable_broker(database).set("RETENTION_INTERVAL", 200);
@@ -18,7 +18,7 @@ fn start(database: &Database, data_dir: &DataDir) -> Broker {
 
 /// Starts a broker with a queue that does not deduplicate, so that a second replay is visible.
 fn deploy() -> (Database, DataDir, Broker) {
-    let database = Server::start().database();
+    let database = Database::create();
     let data_dir = DataDir::empty();
     let broker = start(&database, &data_dir);
     wait_until_drained(&broker);

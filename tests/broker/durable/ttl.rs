@@ -283,8 +283,8 @@ fn late_sweep_neither_revives_messages_nor_keeps_a_queue_full() {
 
 #[test]
 fn new_leader_continues_expiry() {
-    let fixture = start(&[]);
-    let follower = start_broker(&fixture.database, &[]);
+    let Cluster { brokers: [broker, follower], database } = start_cluster(Database::create(), &[]);
+    let fixture = Fixture { broker, database };
     let tenant = Tenant::on(&follower);
     let pop = |queue, group| {
         let query = format!("consumerGroup={group}&subscriptionMode=all&leaseSeconds=3600");
@@ -317,6 +317,21 @@ fn new_leader_continues_expiry() {
     );
     assert_eq!(count("count(*)"), 10_001);
     assert_eq!(count("count(DISTINCT (group_name, message_offset))"), 10_001);
+}
+
+#[test]
+fn queue_does_not_expire_while_a_lease_outlasts_a_restart() {
+    let mut fixture = start(&[]);
+    let mut tenant = Tenant::on(&fixture.broker);
+    tenant.push_items(json!([item("a", json!({}))]));
+    tenant.pop("q", "leaseSeconds=6");
+    tenant.configure(json!({"queueExpiresMs": 100}));
+    let unused = json!({"queue": "unused", "options": {"queueExpiresMs": 1_000}});
+    tenant.post("configure", unused).expect(200);
+    crate::support::data_dir::suspend(fixture.broker.pid());
+    crate::support::poll::sleep(std::time::Duration::from_secs(6));
+    tenant.restart(&mut fixture, &[]);
+    tenant.wait_for_queues(&["q"]);
 }
 
 #[test]
@@ -467,4 +482,23 @@ fn invalid_values_change_nothing() {
         }
     }
     tenant.wait_for_queues(&[]);
+}
+
+#[test]
+fn amqp_names_get_an_error_with_our_option() {
+    let tenant = crate::tenant::Tenant::new();
+    let names =
+        [("x-message-ttl", "ttlMs"), ("expiration", "ttlMs"), ("x-expires", "queueExpiresMs")];
+    for (name, option) in names {
+        for (path, body) in [
+            ("configure", json!({"queue": "q", "options": {name: 1}})),
+            ("configure", json!({"queue": "q", name: 1})),
+            ("ephemeral/configure", json!({"queue": "q", "options": {name: 1}})),
+            ("push", json!({"items": [{"queue": "q", "payload": 1, name: 1}]})),
+            ("ephemeral/push", json!({"queue": "q", "messages": [{"payload": 1, name: 1}]})),
+        ] {
+            let error = tenant.post(path, body).expect(400)["error"].take();
+            assert!(error.as_str().unwrap().contains(&format!("use {option}")), "{path}: {error}");
+        }
+    }
 }

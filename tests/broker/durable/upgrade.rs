@@ -1,23 +1,19 @@
-//! A broker migrates a database of schema version 1, and serves its data.
+//! A broker opens a database of release 0.3.0, and serves its data.
 
 use queen_durable::types::{Record, SegmentWriter};
-use queen_postgres::{ConnectOptions, ConnectSettings, Schema, ServerRules, Session};
+use queen_postgres::Schema;
 
 use crate::tenant::*;
 
 const TENANT: &str = "00000000-0000-0000-0000-00000000000a";
 
-/// Creates a version 1 database with the rows of `version_1.sql`. Queue `q` has the messages `a`,
+/// Creates a 0.3.0 database with the rows of `rows_0_3_0.sql`. Queue `q` has the messages `a`,
 /// `b` and `c`, and group `g` has dead-lettered the first.
-pub(crate) fn populated_version_1() -> Database {
-    let database = Server::start().database();
-    let settings = ConnectSettings { database_url: Some(database.url()), ..Default::default() };
-    let options = ConnectOptions::parse(&settings).expect("valid settings");
-    let rules = ServerRules { allow_fsync_off: true, detect_pooler: false };
-    Session::open_with_schema(&options, &rules, &Schema::version_1(), &mut || true)
-        .expect("create schema");
+fn populated_0_3_0() -> Database {
+    let database = Database::create();
+    database.execute(include_str!("schema_0_3_0.sql"));
     let now_us = Timestamp::now().as_microsecond();
-    let rows = include_str!("version_1.sql").replace("{tenant}", TENANT);
+    let rows = include_str!("rows_0_3_0.sql").replace("{tenant}", TENANT);
     database.execute(&rows.replace("{now}", &now_us.to_string()));
 
     let records = ["a", "b", "c"].map(|id| Record {
@@ -45,8 +41,8 @@ pub(crate) fn populated_version_1() -> Database {
 }
 
 #[test]
-fn version_1_data_is_served_after_the_upgrade() {
-    let database = populated_version_1();
+fn data_of_0_3_0_is_served_after_the_upgrade() {
+    let database = populated_0_3_0();
     let broker = start_broker(&database, &[]);
     let applied = database.client().query("SELECT FROM queen.schema_version", &[]).unwrap();
     assert_eq!(applied.len(), Schema::current().version());

@@ -71,12 +71,11 @@ fn workers_retry_extend_leases_and_stop_after_the_current_job() {
         broker.plain_client().post("/api/v1/system/maintenance/pop", &body).expect(200);
     };
     pause_pops(true);
-    let mut workers = [
-        Worker::start(&python(), "worker.py", broker),
-        Worker::start(&node(), "worker.mjs", broker),
-    ];
+    let mut workers = Vec::new();
+    workers.extend(python().map(|python| Worker::start(&python, "worker.py", broker)));
+    workers.extend(node().map(|node| Worker::start(&node, "worker.mjs", broker)));
     for worker in &workers {
-        worker.wait_for("retrying: 503");
+        worker.wait_for("retrying: 429");
     }
     pause_pops(false);
 

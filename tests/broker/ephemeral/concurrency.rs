@@ -404,8 +404,6 @@ fn drive_shard(number: u16, registry: &Arc<QueueRegistry>, policy: Policy) {
             partition: PartitionName::DEFAULT,
             payloads: vec![Bytes::from(vec![b'1'; bytes])],
             ttls_ms: Vec::new(),
-            is_publish: false,
-            publisher: None,
         }));
         let allowed = match &pushed {
             Reply::Pushed(Pushed { count: 1, .. })

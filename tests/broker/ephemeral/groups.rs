@@ -1,9 +1,8 @@
 //! Consumer groups: fan-out, shared cursors, and lingering messages for late groups.
 
-use std::time::{Duration, Instant};
-
 use serde_json::{Value, json};
 
+use crate::ephemeral::UNTIL_WOKEN;
 use crate::support::each_setup;
 use crate::support::queue::{numbers, payloads};
 
@@ -196,10 +195,8 @@ fn new_group_window_counts_all_partitions() {
             queue.push_to(&format!("p{number}"), &[json!(number)]);
         }
         for group in ["first", "second"] {
-            let started = Instant::now();
-            let query = format!("group={group}&batch=20&wait=true&timeout=20000");
+            let query = format!("group={group}&batch=20&{UNTIL_WOKEN}");
             assert_eq!(queue.pop(&query).len(), 8);
-            assert!(started.elapsed() < Duration::from_secs(10));
         }
     });
 }
@@ -230,5 +227,18 @@ fn lease_belongs_to_its_group() {
         assert_eq!(outcome, "unknown");
         let outcome = queue.settle_one(Some("a"), &message.id, "completed");
         assert_eq!(outcome, "acked");
+    });
+}
+
+#[test]
+fn reset_counts_the_messages_that_late_groups_hold() {
+    each_setup(|broker| {
+        let queue = broker.queue("late");
+        queue.push(&[json!(1), json!(2), json!(3)]);
+        assert_eq!(queue.pop("group=first&batch=3&autoAck=true").len(), 3);
+        for group in ["late", "later"] {
+            assert_eq!(queue.pop(&format!("group={group}&batch=2")).len(), 2);
+        }
+        assert_eq!(queue.reset(), 2);
     });
 }

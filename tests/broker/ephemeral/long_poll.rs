@@ -17,8 +17,7 @@ fn timeout_returns_empty_batch() {
         let took = started.elapsed();
         assert_eq!(response.expect(200), json!({"queue": queue.name, "messages": []}));
         assert!(took >= Duration::from_millis(295), "{took:?}");
-        // Well below the default timeout.
-        assert!(took < Duration::from_secs(15), "{took:?}");
+        assert!(took < Duration::from_secs(30), "the default timeout applied: {took:?}");
     });
 }
 

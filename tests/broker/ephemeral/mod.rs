@@ -11,6 +11,7 @@ mod expiry;
 mod groups;
 mod idle_collection;
 mod ids;
+mod inboxes;
 mod lifecycle;
 mod listing;
 mod long_poll;

@@ -70,7 +70,7 @@ fn shutdown_completes_in_flight_requests() {
             assert!(response.head.contains("connection: close"));
             partial.assert_closed();
         });
-        assert!(start.elapsed().as_secs() < 10);
+        assert!(start.elapsed() < super::server::TEST_TIMEOUT);
         assert_eq!(server.log.get().cancelled, 0);
     });
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use queen_http::{self as http, ParseError, ResponseHead, ResponseStyle};
-use queen_net::{Body, CallOutcome, Connections, Request, Service};
+use queen_net::{Body, Connections, Disposition, HttpService, Request};
 use queen_runtime as runtime;
 use queen_types::RequestId;
 
@@ -105,17 +105,17 @@ impl TestService {
         true
     }
 
-    fn forward(&self, name: &str, request_id: RequestId) -> CallOutcome<BodyLength, StreamState> {
+    fn forward(&self, name: &str, request_id: RequestId) -> Disposition<BodyLength, StreamState> {
         self.forwarded.borrow_mut().push((name.to_owned(), request_id));
         self.log.update(|events| events.forwarded += 1);
-        CallOutcome::Pending
+        Disposition::Pending
     }
 
     fn forward_ms(
         &self,
         query: &str,
         request_id: RequestId,
-    ) -> CallOutcome<BodyLength, StreamState> {
+    ) -> Disposition<BodyLength, StreamState> {
         let connections = self.connections.clone();
         let delay = Duration::from_millis(query.parse().unwrap());
         runtime::spawn(async move {
@@ -180,7 +180,7 @@ fn head(status: u16, style: ResponseStyle) -> ResponseHead {
     ResponseHead::new(status, "text/plain", style)
 }
 
-impl Service for TestService {
+impl HttpService for TestService {
     type Delivery = BodyLength;
     type StreamState = StreamState;
 
@@ -189,7 +189,7 @@ impl Service for TestService {
         request: &Request<'_>,
         request_id: RequestId,
         out: &mut BytesMut,
-    ) -> CallOutcome<BodyLength, StreamState> {
+    ) -> Disposition<BodyLength, StreamState> {
         self.log.update(|events| events.calls += 1);
         let query = std::str::from_utf8(request.head.query.unwrap_or_default()).unwrap();
         let style = request.style;
@@ -203,12 +203,12 @@ impl Service for TestService {
                     }
                 };
                 write(out, 200, style, body);
-                CallOutcome::Responded(None)
+                Disposition::Responded(None)
             }
             b"/park" => {
                 self.parked.borrow_mut().push((query.to_owned(), request_id));
                 self.log.update(|events| events.parked += 1);
-                CallOutcome::Parked
+                Disposition::Parked
             }
             b"/park_briefly" => {
                 let connections = self.connections.clone();
@@ -219,7 +219,7 @@ impl Service for TestService {
                         None
                     });
                 });
-                CallOutcome::Parked
+                Disposition::Parked
             }
             b"/forward" => self.forward(query, request_id),
             b"/forward_ms" => self.forward_ms(query, request_id),
@@ -230,17 +230,17 @@ impl Service for TestService {
                     self.drop_request(query)
                 };
                 write(out, 200, style, if is_done { b"yes" } else { b"no" });
-                CallOutcome::Responded(None)
+                Disposition::Responded(None)
             }
             b"/big" => {
                 let count = query.parse().unwrap();
                 write(out, 200, style, &vec![b'x'; count]);
-                CallOutcome::Responded(Some(BodyLength(count)))
+                Disposition::Responded(Some(BodyLength(count)))
             }
             b"/stream" | b"/stream_tiny" => {
                 http::start_streamed_response(out, &head(200, style));
                 let small = request.head.path == b"/stream_tiny";
-                CallOutcome::Streaming(Some(StreamState {
+                Disposition::Streaming(Some(StreamState {
                     chunks: query.parse().unwrap(),
                     chunk_bytes: if small { 1 } else { CHUNK_BYTES },
                     style,
@@ -248,7 +248,7 @@ impl Service for TestService {
             }
             _ => {
                 write(out, 404, style, b"");
-                CallOutcome::Responded(None)
+                Disposition::Responded(None)
             }
         }
     }

@@ -22,7 +22,7 @@ use rustix::process::Signal;
 use crate::support::data_dir::{signal, suspend};
 use crate::support::poll::{sleep, step};
 use crate::support::token::SECRET;
-use crate::support::{Broker, BrokerBuilder, Server, Setup, eventually_within};
+use crate::support::{Broker, BrokerBuilder, Database, Setup, eventually_within};
 use traffic::Traffic;
 
 const CLIENTS: usize = 8;
@@ -51,7 +51,7 @@ fn run(broker_count: usize, shards: u16) {
     eprintln!("QUEEN_RANDOM_API_SEED={seed}");
     let mut rng = Rng::with_seed(seed);
 
-    let database = Server::start().database();
+    let database = Database::create();
     let builder = BrokerBuilder::new(Setup::with_shards(shards))
         .set("QUEEN_DURABLE", "on")
         .set("DATABASE_URL", database.url())

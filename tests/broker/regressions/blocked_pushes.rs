@@ -8,7 +8,7 @@ use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
 use queen_ephemeral::routing;
 use queen_ephemeral::shard::{Effect, Shard};
 use queen_ephemeral::types::{Command, Configure, Policy, Push, Pushed, QueueOptions, Reply};
-use queen_server::{Outcome, ShardCore};
+use queen_server::{ShardCore, Submission};
 use queen_types::limits;
 use queen_types::{
     DEFAULT_PARTITION, MonoTime, PartitionName, QueueName, RequestError, RequestId, TenantId,
@@ -95,8 +95,6 @@ fn push(queue: &str, partition: &str, payload: &'static str) -> Command<'static>
         partition: PartitionName::new(partition.to_owned()).expect("valid name"),
         payloads: vec![Bytes::from_static(payload.as_bytes())],
         ttls_ms: Vec::new(),
-        is_publish: false,
-        publisher: None,
     })
 }
 
@@ -205,7 +203,7 @@ fn full_channel_does_not_affect_unrelated_queues() {
     let local = names.find(|name| home_of(name) == 0).expect("valid name");
     let remote = names.find(|name| home_of(name) == 1).expect("valid name");
     let remote_push = || push(&remote, DEFAULT_PARTITION, "1");
-    assert!(matches!(serve(remote_push()), Outcome::Pending));
+    assert!(matches!(serve(remote_push()), Submission::Pending));
     let full = serve(remote_push()).reply();
     assert!(matches!(full, Some(Reply::Rejected(RequestError::Overloaded { .. }))), "{full:?}");
     assert!(matches!(

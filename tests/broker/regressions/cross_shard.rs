@@ -134,8 +134,6 @@ fn push_and_reset(shard: &mut Shard, partition: &str, payloads: Vec<Bytes>) -> R
         partition: PartitionName::new(partition).expect("valid name"),
         payloads,
         ttls_ms: Vec::new(),
-        is_publish: false,
-        publisher: None,
     };
     let mut effects = Vec::new();
     let mut run = |mut command| {

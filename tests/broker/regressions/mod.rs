@@ -108,8 +108,6 @@ impl TestShard {
                 partition: PartitionName::new(partition).expect("valid name"),
                 payloads,
                 ttls_ms: Vec::new(),
-                is_publish: false,
-                publisher: None,
             }),
         )
     }
@@ -172,7 +170,6 @@ fn pop_of(group: &str) -> Pop<'_> {
         batch: 10_000,
         wait_ms: None,
         since: None,
-        subscriber: None,
         auto_ack: false,
     }
 }

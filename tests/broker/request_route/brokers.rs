@@ -1,22 +1,15 @@
 //! Calls to a queue that another broker owns.
 
 use super::*;
-use crate::catalog::fixtures::{broker_on, database, dedicated_database, wait_until_connected};
-use crate::support::Database;
 use crate::support::data_dir::suspend;
 use crate::support::queue::name_with_owners;
+use crate::support::{Cluster, Database, Server};
 
-/// Returns two brokers, and a queue of the second as seen from the first.
-fn start(database: &Database) -> (Broker, Broker, Queue) {
-    let [first, owner] = [(); 2].map(|()| {
-        let broker = broker_on(database).start();
-        wait_until_connected(&broker);
-        broker
-    });
-    first.wait_for_members(2);
-    owner.wait_for_members(2);
-    let queue = first.queue_named(&name_with_owners(2, 1, 2));
-    (first, owner, queue)
+/// Returns the brokers, and a queue of the second as seen from the first.
+fn start(database: Database) -> (Cluster<2>, Queue) {
+    let cluster = Cluster::start_on(database, |_, builder| builder.start());
+    let queue = cluster.brokers[0].queue_named(&name_with_owners(2, 1, 2));
+    (cluster, queue)
 }
 
 fn forwarded(broker: &Broker) -> f64 {
@@ -25,8 +18,8 @@ fn forwarded(broker: &Broker) -> f64 {
 
 #[test]
 fn request_and_reply_cross_brokers() {
-    let database = database();
-    let (first, owner, queue) = start(&database);
+    let (cluster, queue) = start(Database::create());
+    let [first, owner] = cluster.brokers;
     let mut client = first.client();
     for bytes in [1, 400_000] {
         let payload = "x".repeat(bytes);
@@ -49,8 +42,8 @@ fn request_and_reply_cross_brokers() {
 
 #[test]
 fn queued_request_follows_its_queue_when_the_owner_stops() {
-    let database = database();
-    let (first, owner, queue) = start(&database);
+    let (cluster, queue) = start(Database::create());
+    let [first, owner] = cluster.brokers;
     let is_queued = || queue.try_depth("").json()["pending"] == 1;
     let mut client = first.client();
     send(&mut client, &queue, json!({"payload": 1}));
@@ -64,8 +57,7 @@ fn queued_request_follows_its_queue_when_the_owner_stops() {
 
 #[test]
 fn request_is_submitted_again_while_its_owner_is_unreachable() {
-    let database = dedicated_database();
-    let (first, owner, queue) = start(&database);
+    let (Cluster { brokers: [first, owner], database }, queue) = start(Server::start().database());
     // Without the database, the queue stays with its dead owner.
     database.server().hang();
     owner.kill();
@@ -87,8 +79,8 @@ fn request_is_submitted_again_while_its_owner_is_unreachable() {
 
 #[test]
 fn request_with_an_unknown_outcome_is_not_submitted_again() {
-    let database = database();
-    let (first, owner, queue) = start(&database);
+    let (cluster, queue) = start(Database::create());
+    let [first, owner] = cluster.brokers;
     // This client's core is known to have a link.
     let mut client = first.client();
     client.get(&queue.pop_target("")).expect(200);

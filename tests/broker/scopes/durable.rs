@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
 use crate::support::token::{SECRET, bearer, bearer_with};
-use crate::support::{Broker, Client, Database, Response, Server, eventually_within};
+use crate::support::{Broker, Client, Database, Response, eventually_within};
 
 /// Creates the data for [`CASES`]. ` => $NAME pointer` takes an id from the response.
 const SETUP: &str = r#"
@@ -154,7 +154,7 @@ fn stored_rows(database: &Database) -> String {
 
 #[test]
 fn commands_need_exactly_their_permissions() {
-    let database = Server::start().database();
+    let database = Database::create();
     let first = start(&database);
     let ids = Ids::set_up(&first);
     // The next leader must load what the ids refer to.
@@ -194,7 +194,7 @@ fn commands_need_exactly_their_permissions() {
 
 #[test]
 fn stream_query_of_another_queue_cannot_be_replaced() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = start(&database);
     let register = |permissions: &[&str], source: &str| {
         let query = json!({"name": "q", "source_queue": source, "config_hash": "h", "reset": true});
@@ -209,7 +209,7 @@ fn stream_query_of_another_queue_cannot_be_replaced() {
 fn concurrent_registration_cannot_replace_a_new_stream_query() {
     const BLOCKED_WRITES: &str = "SELECT count(*) FROM pg_locks \
         WHERE NOT granted AND relation = 'queen.stream_query'::regclass";
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = start(&database);
     let register = |name: &str, source: &str| {
         let query =
@@ -241,7 +241,7 @@ fn concurrent_registration_cannot_replace_a_new_stream_query() {
 #[test]
 fn pop_by_namespace_reads_only_permitted_queues() {
     const POP: &str = "/api/v1/pop?namespace=user&batch=10&partitions=10&autoAck=true";
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = start(&database);
     let push = |queue: &str| {
         let body = json!({"items": [{"queue": queue, "payload": queue}]});
@@ -276,7 +276,7 @@ fn pop_by_namespace_reads_only_permitted_queues() {
 
 #[test]
 fn denied_push_is_not_spooled() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = start(&database);
     let pause = |enabled: bool| {
         let body = json!({"enabled": enabled});
@@ -295,7 +295,7 @@ fn denied_push_is_not_spooled() {
 
 #[test]
 fn queue_expiry_needs_the_admin_role() {
-    let database = Server::start().database();
+    let database = Database::create();
     let broker = start(&database);
     let configure = |role, body: &Value| unscoped(&broker, role).post("/api/v1/configure", body);
     for body in [

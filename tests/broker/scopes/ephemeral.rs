@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::catalog::fixtures::{WAIT_TIMEOUT, broker_on, database};
 use crate::support::queue::name_with_owners;
 use crate::support::session::calls::{BROADCAST, Frame, WAIT};
 use crate::support::session::topics::subscribe_frame;
 use crate::support::token::{SECRET, bearer, bearer_with};
 use crate::support::{
-    Broker, BrokerBuilder, Client, Queue, Response, Session, eventually_within, shared, unique,
+    Broker, BrokerBuilder, Client, Cluster, Queue, Response, Session, shared, unique,
 };
 
 const ACTIONS: [&str; 3] = ["produce", "consume", "manage"];
@@ -47,14 +46,6 @@ fn queue(broker: &Broker, name: &str) -> Queue {
     broker.queue_named(name).with_header("authorization", &bearer("admin", "root"))
 }
 
-fn wait_for_members(broker: &Broker, count: usize) {
-    eventually_within(WAIT_TIMEOUT, "all members are reachable", || {
-        let cluster = unscoped(broker).get("/api/v1/cluster").expect(200);
-        let members = cluster["members"].as_array().unwrap();
-        members.iter().filter(|member| member["reachable"] == true).count() == count
-    });
-}
-
 fn push_body(queue: &str) -> Value {
     json!({"queue": queue, "messages": [{"payload": 1}]})
 }
@@ -84,7 +75,12 @@ fn each_route_needs_its_action(broker: &Broker, name: &str) {
         ("produce", "POST", "push".to_owned(), push_body(name)),
         ("produce", "POST", "push".to_owned(), large),
         ("consume", "GET", format!("pop?queue={name}&group=g"), Value::Null),
-        ("consume", "GET", format!("pop?queue={name}&subscriber=s"), Value::Null),
+        (
+            "produce",
+            "POST",
+            "push".to_owned(),
+            json!({"queue": name, "publish": true, "messages": [{"payload": 1}]}),
+        ),
         ("consume", "POST", "ack".to_owned(), ack.clone()),
         ("consume", "GET", format!("queues/{name}/members"), Value::Null),
         ("manage", "POST", "configure".to_owned(), expiry),
@@ -251,13 +247,8 @@ fn listing_is_limited_to_the_scope() {
 
 #[test]
 fn scope_applies_through_another_broker() {
-    let database = database();
-    let [first, second] = [1, 2].map(|members| {
-        let broker = with_auth(broker_on(&database)).start();
-        wait_for_members(&broker, members);
-        broker
-    });
-    wait_for_members(&first, 2);
+    let cluster = Cluster::start_with(with_auth(BrokerBuilder::any()));
+    let [first, second] = cluster.brokers;
     let remote = || name_with_owners(2, 1, 2);
     each_route_needs_its_action(&first, &remote());
     each_frame_needs_its_action(&first, &remote());

@@ -6,12 +6,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use queen_auth::{Algorithm, sign_token};
 
 use super::*;
-use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
+use crate::catalog::fixtures::{broker_on, wait_until_connected};
 use crate::server::jwks::{new_key, with_key_set};
 use crate::support::data_dir::DataDir;
 use crate::support::session::calls::BROADCAST;
 use crate::support::token::{SECRET, bearer};
-use crate::support::{Client, shared, unique};
+use crate::support::{Client, Database, shared, unique};
 
 const OWN: &str = "00000000-0000-0000-0000-00000000000a";
 const OTHER: &str = "00000000-0000-0000-0000-00000000000b";
@@ -179,7 +179,7 @@ fn tenants_share_no_queues() {
 
 #[test]
 fn grants_and_quotas_apply_to_each_operation() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).set("QUEEN_TENANCY_HEADER", "on").start();
     wait_until_connected(&broker);
     let path = format!("/api/v1/system/grants/{OWN}");
@@ -190,13 +190,9 @@ fn grants_and_quotas_apply_to_each_operation() {
     let mut session = Session::connect(broker.plain_client(), json!({"tenant": OWN}));
     let subscription = session.subscribe("q", credit(1));
     let worker = session.serve("q", json!({}));
-    // The quota counts stored bytes, and a publish is stored only for groups.
-    let mut client = broker.plain_client().with_header("x-queen-tenant", OWN);
-    client.get("/api/v1/ephemeral/pop?queue=q&group=g").expect(200);
     let running = session.call(Frame::call("q", 1));
     let held = session.next_call();
     let assert_all_fail = |session: &mut Session, payload: &str, code: &str| {
-        session.request(Frame::publish("q", payload)).expect_failure(403, code);
         for call in [Frame::call("q", payload), Frame::call("second", 1)] {
             session.request(call.with_flags(WAIT)).expect_failure(403, code);
         }
@@ -205,6 +201,8 @@ fn grants_and_quotas_apply_to_each_operation() {
         }
     };
     assert_all_fail(&mut session, &"x".repeat(101), "ephemeral_quota_exceeded");
+    // The quota counts stored bytes, and a publish stores none.
+    session.publish("second", "x".repeat(101));
 
     grant(json!({"maxMessagesPerSecond": 1}));
     for frame in [Frame::publish("second", 1), Frame::call("q", 1).with_timeout_ms(1)] {
@@ -220,6 +218,7 @@ fn grants_and_quotas_apply_to_each_operation() {
         assert_eq!(fields, json!(["ended", 403, "feature_gated"]));
     }
     assert_all_fail(&mut session, "x", "feature_gated");
+    session.request(Frame::publish("q", 1)).expect_failure(403, "feature_gated");
     assert!(session.unsubscribe(subscription).is_empty());
     // A worker that has ended still answers its calls.
     session.unserve(worker);

@@ -3,32 +3,14 @@
 use rustix::process::Signal;
 
 use super::*;
-use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
-use crate::support::Database;
+use crate::catalog::fixtures::broker_on;
+use crate::support::Cluster;
 use crate::support::data_dir::{signal, suspend};
 use crate::support::queue::{name_with_owners, numbers};
 
-/// Two brokers. `remote` is a queue of the second, and moves to the first if the second leaves.
-struct Cluster {
-    first: Broker,
-    second: Broker,
-    remote: Queue,
-    database: Database,
-}
-
-impl Cluster {
-    fn start() -> Cluster {
-        let database = database();
-        let [first, second] = [(); 2].map(|()| {
-            let broker = broker_on(&database).start();
-            wait_until_connected(&broker);
-            broker
-        });
-        first.wait_for_members(2);
-        second.wait_for_members(2);
-        let remote = first.queue_named(&name_with_owners(2, 1, 2));
-        Cluster { first, second, remote, database }
-    }
+/// Returns a queue of the second broker, which moves to the first if the second leaves.
+fn remote_queue(first: &Broker) -> Queue {
+    first.queue_named(&name_with_owners(2, 1, 2))
 }
 
 /// Waits for the gap of a move, and then for a new message.
@@ -45,7 +27,8 @@ fn assert_resumes(session: &mut Session, subscription: u32, queue: &Queue) {
 
 #[test]
 fn every_operation_reaches_the_owner() {
-    let Cluster { first, remote, .. } = &Cluster::start();
+    let Cluster { brokers: [first, _], .. } = &Cluster::start();
+    let remote = &remote_queue(first);
     let mut session = first.session();
     let subscription = session.subscribe(&remote.name, credit(0));
     let sizes = [MIB, 1, 100_000, 2, 3];
@@ -60,24 +43,22 @@ fn every_operation_reaches_the_owner() {
     session.add_credit(subscription, 500);
     session.publish_all(&remote.name, 0..500);
     assert_eq!(session.payloads(subscription, 500), numbers(0..500));
-    remote.pop("group=g");
+    session.skip_gaps();
     let id = session.call(Frame::publish(&remote.name, 1).with_ttl_ms(1));
     session.expect_published([id]);
-    eventually("the message has expired", || remote.drops("ttl") == 1);
+    // The subscriber has no credit left, so the message expires.
+    session.expect_gap(subscription);
     remote.configure(json!({"maxBytes": 1}));
     session.request(Frame::publish(&remote.name, 10)).expect_failure(429, "queue_full");
     session.unsubscribe(subscription);
     session.skip_gaps();
     session.assert_idle();
-    subscriptions::unsubscribe_during_delivery(
-        session,
-        &first.queue_named(&name_with_owners(2, 1, 2)),
-    );
+    subscriptions::unsubscribe_during_delivery(session, &remote_queue(first));
 }
 
 #[test]
 fn subscription_follows_its_queue() {
-    let Cluster { first, second, database, .. } = &Cluster::start();
+    let Cluster { brokers: [first, second], database } = &Cluster::start();
     let queues = [(3, 1), (3, 2)]
         .map(|(owner, fallback)| first.queue_named(&name_with_owners(owner, fallback, 3)));
     let mut session = first.session();
@@ -101,7 +82,8 @@ fn subscription_follows_its_queue() {
 
 #[test]
 fn frozen_owner_delays_only_its_own_operations() {
-    let Cluster { first, second, remote, .. } = &Cluster::start();
+    let Cluster { brokers: [first, second], .. } = &Cluster::start();
+    let remote = &remote_queue(first);
     let local = name_with_owners(1, 2, 2);
     let mut session = first.session();
     let stalled = session.subscribe(&remote.name, credit(9));
@@ -121,7 +103,8 @@ fn frozen_owner_delays_only_its_own_operations() {
 
 #[test]
 fn stopping_broker_gives_up_its_queues_before_its_sessions_end() {
-    let Cluster { first, second, remote, .. } = &Cluster::start();
+    let Cluster { brokers: [first, second], .. } = &Cluster::start();
+    let remote = &remote_queue(first);
     let mut leaving = second.session();
     leaving.watch(&remote.name, 0);
     let mut staying = first.session();

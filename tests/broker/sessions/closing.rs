@@ -131,15 +131,16 @@ fn closing_ends_subscriptions_and_executes_received_publishes() {
     each_setup(|broker| {
         for close in [Session::close, drop] {
             let subscribed = broker.queue("subscribed");
-            let published = with_group(broker.queue("published"));
+            let published = broker.queue("published");
+            let mut reader = broker.session();
+            let subscriber = reader.subscribe(&published.name, credit(100));
             let mut session = broker.session();
             session.subscribe(&subscribed.name, credit(9));
             session.send_raw(&large_publish(0, &published.name, MIB / 2));
             session.send_raw(&publish_message(&published.name, 1..100, 1));
             close(session);
             eventually("the subscription has ended", || !has_members(broker, &subscribed.name));
-            eventually("the messages are stored", || published.held().0 == 100);
-            assert_eq!(published.pop_payloads("group=g&batch=100")[1..], numbers(1..100));
+            assert_eq!(reader.payloads(subscriber, 100)[1..], numbers(1..100));
         }
     });
 }
@@ -148,7 +149,9 @@ fn closing_ends_subscriptions_and_executes_received_publishes() {
 fn received_publishes_are_executed_although_their_results_cannot_be_written() {
     each_driver(|builder| {
         let broker = builder.start();
-        for queue in ["a", "b", "c", "d"].map(|name| with_group(broker.queue_named(name))) {
+        for queue in ["a", "b", "c", "d"].map(|name| broker.queue_named(name)) {
+            let mut reader = broker.session();
+            let subscriber = reader.subscribe(&queue.name, credit(600));
             let mut session = broker.session();
             broker.while_stopped(|| {
                 // One write, because the reset discards what the kernel has not sent yet.
@@ -156,7 +159,7 @@ fn received_publishes_are_executed_although_their_results_cannot_be_written() {
                 session.send_raw(&Vec::from_iter(messages).concat());
                 session.reset();
             });
-            eventually("the messages are stored", || queue.held().0 == 600);
+            reader.payloads(subscriber, 600);
         }
     });
 }

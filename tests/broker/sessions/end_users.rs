@@ -191,10 +191,7 @@ fn published_messages_have_their_sender_and_displace_no_call() {
     assert_eq!(caller.received_outcome(call), None, "the call does not wait");
     caller.send_data([Frame::cancel(call)]);
     caller.expect(200, json!({"op": "members", "queue": queue.name}));
-    let popped = queue.get(&queue.pop_target("group=g&batch=9")).expect(200);
-    let last = &popped["messages"][2];
-    assert_eq!(last["subject"], subject);
-    assert_eq!(last["payload"], json!({"subject": "bob", "number": 4}));
+    assert_eq!(queue.pop("group=g&batch=9"), []);
 }
 
 #[test]

@@ -45,12 +45,6 @@ fn credit(credit: usize) -> Value {
     json!({"credit": credit})
 }
 
-/// Adds the consumer group `g`, so that the queue stores published messages.
-fn with_group(queue: Queue) -> Queue {
-    queue.pop("group=g");
-    queue
-}
-
 fn has_members(broker: &Broker, queue: &str) -> bool {
     let page = broker.plain_client().get(&format!("/api/v1/ephemeral/queues/{queue}/members"));
     page.expect(200)["members"] != json!([])

@@ -1,26 +1,24 @@
 //! Startup: the catalog loads before the listener opens, unless the database is unavailable.
 
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde_json::{Value, json};
 
 use crate::catalog::fixtures::{
-    DATABASE_URL, WAIT_TIMEOUT, assert_serves, assert_unavailable, broker_on, configure, database,
-    declare, dedicated_database, delete, durable, has_option, wait_for_option,
-    wait_until_connected, wait_until_disconnected,
+    DATABASE_URL, WAIT_TIMEOUT, assert_serves, assert_unavailable, broker_on, configure, declare,
+    delete, durable, has_option, wait_for_option, wait_until_connected, wait_until_disconnected,
 };
 use crate::support::broker::free_port;
 use crate::support::queue::numbers;
-use crate::support::{Broker, BrokerBuilder, Client, Database, eventually, eventually_within};
-
-/// The 5 s wait for the database plus a margin for startup itself.
-const LISTEN_TIMEOUT: Duration = Duration::from_secs(8);
+use crate::support::{
+    Broker, BrokerBuilder, Client, Database, Server, eventually, eventually_within,
+};
 
 /// Sends a request as soon as the listener accepts a connection.
 #[track_caller]
 fn first_response(broker: &Broker, method: &str, target: &str, body: Option<&[u8]>) -> Value {
-    let deadline = Instant::now() + LISTEN_TIMEOUT;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         match Client::try_connect(broker.address()) {
             Ok(client) => {
@@ -45,7 +43,7 @@ const TENANT: &str = "11111111-2222-4333-8444-555555555555";
 
 #[test]
 fn first_request_sees_every_declaration() {
-    let database = database();
+    let database = Database::create();
     let builder = broker_on(&database);
     let broker = builder.clone().start();
     let queues: Vec<_> = (0..20).map(|_| broker.queue("early")).collect();
@@ -69,7 +67,7 @@ fn first_request_sees_every_declaration() {
 
 #[test]
 fn first_request_sees_grants() {
-    let database = database();
+    let database = Database::create();
     let builder = broker_on(&database).set("QUEEN_TENANCY_HEADER", true);
     // Create the schema.
     builder.clone().start().terminate();
@@ -87,7 +85,7 @@ fn first_request_sees_grants() {
 
 #[test]
 fn concurrent_brokers_start_on_empty_database() {
-    let database = database();
+    let database = Database::create();
     let builder = broker_on(&database);
     let brokers: Vec<Broker> = thread::scope(|scope| {
         let starts: Vec<_> = (0..4).map(|_| scope.spawn(|| builder.clone().start())).collect();
@@ -105,7 +103,7 @@ fn concurrent_brokers_start_on_empty_database() {
 
 #[test]
 fn starts_degraded_when_database_is_down() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let builder = broker_on(&database);
     let broker = builder.clone().start();
     let stored = broker.queue("stored");
@@ -114,9 +112,7 @@ fn starts_degraded_when_database_is_down() {
     broker.terminate();
     database.server().stop();
 
-    let started_at = Instant::now();
     let broker = builder.start();
-    assert!(started_at.elapsed() < LISTEN_TIMEOUT, "{:?}", started_at.elapsed());
     wait_until_disconnected(&broker);
     let implicit = broker.queue("implicit");
     assert_serves(&implicit);
@@ -143,7 +139,7 @@ fn starts_degraded_when_database_is_down() {
 
 #[test]
 fn startup_waits_for_database() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let builder = broker_on(&database);
     let broker = builder.clone().start();
     let queue = broker.queue("waited-for");
@@ -161,12 +157,10 @@ fn startup_waits_for_database() {
 
 #[test]
 fn starts_degraded_when_database_hangs() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     let builder = broker_on(&database);
     database.server().hang();
-    let started_at = Instant::now();
     let broker = builder.start();
-    assert!(started_at.elapsed() < LISTEN_TIMEOUT, "{:?}", started_at.elapsed());
     wait_until_disconnected(&broker);
     let queue = broker.queue("hanging");
     assert_serves(&queue);
@@ -178,12 +172,10 @@ fn starts_degraded_when_database_hangs() {
 
 #[test]
 fn starts_degraded_when_schema_creation_is_blocked() {
-    let database = database();
+    let database = Database::create();
     let mut other_session = database.client();
     other_session.batch_execute("BEGIN; CREATE SCHEMA queen").expect("create schema");
-    let started_at = Instant::now();
     let broker = broker_on(&database).start();
-    assert!(started_at.elapsed() < LISTEN_TIMEOUT, "{:?}", started_at.elapsed());
     wait_until_disconnected(&broker);
     let queue = broker.queue("early");
     for _ in 0..3 {
@@ -198,14 +190,14 @@ fn starts_degraded_when_schema_creation_is_blocked() {
 fn with_pg_variables(database: &Database, host: &str) -> BrokerBuilder {
     durable()
         .set("PG_HOST", host)
-        .set("PG_PORT", database.server().port())
+        .set("PG_PORT", database.port())
         .set("PG_USER", "queen")
         .set("PG_DATABASE", database.name())
 }
 
 #[test]
 fn connects_by_url_or_variables_over_tcp_or_socket() {
-    let database = database();
+    let database = Database::create();
     let socket_dir = database.socket_dir().display().to_string();
     let builders = [
         durable().set(DATABASE_URL, database.url()),

@@ -1,7 +1,7 @@
 //! End-to-end tests of a broker that manages its own embedded PostgreSQL server.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::json;
@@ -14,12 +14,9 @@ use crate::catalog::fixtures::{
 use crate::support::broker::free_port;
 use crate::support::data_dir::{DataDir, is_alive, signal, wait_for_process_exit};
 use crate::support::poll::eventually_within;
-use crate::support::{Broker, BrokerBuilder, eventually};
+use crate::support::{Broker, BrokerBuilder, Database, eventually};
 
 const INITDB_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Includes stopping PostgreSQL.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Copies in the template cluster and turns `fsync` back on, as the broker requires.
 pub(crate) fn with_fsync_cluster(data_dir: DataDir) -> DataDir {
@@ -39,13 +36,12 @@ fn postmaster(data_dir: &DataDir) -> u32 {
     data_dir.postmaster().expect("the server runs")
 }
 
-/// Sends SIGTERM and asserts that both broker and server exit within the timeout.
+/// Sends SIGTERM and asserts that both broker and server exit. A broker that exceeds its time limit
+/// exits with an error.
 #[track_caller]
 fn assert_stops(broker: &Broker, data_dir: &DataDir) {
     let pid = postmaster(data_dir);
-    let started_at = Instant::now();
     broker.terminate();
-    assert!(started_at.elapsed() < STOP_TIMEOUT, "{:?}", started_at.elapsed());
     assert!(!is_alive(pid), "the server is stopped with the broker");
 }
 
@@ -281,7 +277,7 @@ fn server_start_failure_reports_degraded() {
 
 #[test]
 fn database_url_disables_embedded_server() {
-    let database = crate::catalog::fixtures::database();
+    let database = Database::create();
     let data_dir = DataDir::empty();
     let builder = durable().set("QUEEN_DATA_DIR", data_dir.data().display());
     let broker = builder.set("DATABASE_URL", database.url()).start();

@@ -1,22 +1,17 @@
 //! Interrupted and failed startups exit promptly and leave no PostgreSQL process behind.
 
 use std::net::TcpListener;
-use std::time::{Duration, Instant};
 
 use serde_json::json;
 
 use super::embedded::with_fsync_cluster;
 use crate::catalog::fixtures::{
-    DATABASE_URL, WAIT_TIMEOUT, broker_on, database, declare, durable, embedded_broker,
-    wait_until_connected,
+    DATABASE_URL, WAIT_TIMEOUT, broker_on, declare, durable, embedded_broker, wait_until_connected,
 };
-use crate::support::Broker;
 use crate::support::broker::{EXIT_ADDRESS_IN_USE, free_port};
 use crate::support::data_dir::{DataDir, processes_using};
 use crate::support::poll::eventually_within;
-
-/// Shorter than a normal shutdown because there are no requests to drain.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::support::{Broker, Database};
 
 #[track_caller]
 fn wait_for_output(broker: &Broker, text: &str) {
@@ -26,11 +21,13 @@ fn wait_for_output(broker: &Broker, text: &str) {
     });
 }
 
+/// A broker that finished its wait for the database would listen, and one that took more than 10 s
+/// to stop would exit with an error.
 #[track_caller]
 fn assert_stops_promptly(broker: &Broker) {
-    let started_at = Instant::now();
     broker.terminate();
-    assert!(started_at.elapsed() < STOP_TIMEOUT, "{:?}", started_at.elapsed());
+    eventually_within(WAIT_TIMEOUT, "the log ends", || broker.output().contains("stopped"));
+    assert!(!broker.output().contains("queen is listening"));
 }
 
 #[test]
@@ -83,7 +80,7 @@ fn shutdown_interrupts_host_fallback() {
 
 #[test]
 fn shutdown_interrupts_schema_lock_wait() {
-    let database = database();
+    let database = Database::create();
     let mut other = database.client();
     let lock = "BEGIN; SELECT pg_advisory_xact_lock(x'00717565656e0001'::bit(64)::bigint)";
     other.batch_execute(lock).expect("acquire lock");

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::catalog::fixtures::{
-    DATABASE_URL, database, declare, durable, health, wait_until_connected, wait_until_degraded,
+    DATABASE_URL, declare, durable, health, wait_until_connected, wait_until_degraded,
     wait_until_disconnected,
 };
 use crate::support::broker::free_port;
@@ -38,7 +38,7 @@ fn with_url(database: &Database, user: &str, password: &str) -> BrokerBuilder {
 fn with_pg_variables(database: &Database, user: &str, password: &str) -> BrokerBuilder {
     durable()
         .set("PG_HOST", "127.0.0.1")
-        .set("PG_PORT", database.server().port())
+        .set("PG_PORT", database.port())
         .set("PG_USER", user)
         .set("PG_PASSWORD", password)
         .set("PG_DATABASE", database.name())
@@ -64,7 +64,7 @@ fn assert_no_leak(broker: &Broker) {
 
 #[test]
 fn successful_login_does_not_leak_password() {
-    let database = database();
+    let database = Database::create();
     let user = login(&database);
     let builders =
         [with_url(&database, &user, PASSWORD), with_pg_variables(&database, &user, PASSWORD)];
@@ -79,7 +79,7 @@ fn successful_login_does_not_leak_password() {
 
 #[test]
 fn failed_login_does_not_leak_password() {
-    let database = database();
+    let database = Database::create();
     let user = login(&database);
     let builders = [with_url(&database, &user, WRONG), with_pg_variables(&database, &user, WRONG)];
     in_parallel(&builders, |builder| {
@@ -123,7 +123,7 @@ fn config_error_does_not_leak_password() {
 
 #[test]
 fn command_line_does_not_leak_password() {
-    let database = database();
+    let database = Database::create();
     let user = login(&database);
     let broker = with_pg_variables(&database, &user, PASSWORD).start();
     wait_until_connected(&broker);

@@ -2,12 +2,10 @@
 
 use std::os::unix::net::UnixDatagram;
 
-use crate::catalog::fixtures::{
-    WAIT_TIMEOUT, broker_on, dedicated_database, embedded_broker, wait_until_disconnected,
-};
+use crate::catalog::fixtures::{WAIT_TIMEOUT, broker_on, embedded_broker, wait_until_disconnected};
 use crate::support::data_dir::DataDir;
 use crate::support::token::SECRET;
-use crate::support::{Broker, BrokerBuilder, eventually_within};
+use crate::support::{Broker, BrokerBuilder, Server, eventually_within};
 
 /// The statuses of `/livez` and `/readyz`.
 fn probe(broker: &Broker) -> [u16; 2] {
@@ -26,7 +24,7 @@ fn probes_need_no_token_tenant_or_database() {
 
 #[test]
 fn readiness_waits_for_the_first_connection_only() {
-    let database = dedicated_database();
+    let database = Server::start().database();
     database.server().stop();
     let broker = broker_on(&database).start();
     assert_eq!(probe(&broker), [200, 503]);

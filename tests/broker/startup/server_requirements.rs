@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::catalog::fixtures::{
-    assert_serves, assert_unavailable, broker_on, configure, database, declare, terminate_sessions,
+    assert_serves, assert_unavailable, broker_on, configure, declare, terminate_sessions,
     wait_until_connected, wait_until_degraded,
 };
 use crate::support::broker::free_port;
@@ -44,7 +44,7 @@ fn fsync_off_requires_opt_in() {
 
 #[test]
 fn different_schema_fails_startup() {
-    let database = database();
+    let database = Database::create();
     let builder = broker_on(&database);
     let broker = builder.clone().start();
     declare(&broker.queue("kept"), json!({}));
@@ -56,7 +56,7 @@ fn different_schema_fails_startup() {
 
 #[test]
 fn different_schema_is_detected_on_reconnect() {
-    let database = database();
+    let database = Database::create();
     let broker = broker_on(&database).start();
     wait_until_connected(&broker);
     database.execute("UPDATE queen.schema_version SET fingerprint = 'x' || fingerprint");
@@ -75,7 +75,7 @@ fn rows(database: &Database) -> i64 {
 
 #[test]
 fn non_utf8_database_fails_startup() {
-    let database = database();
+    let database = Database::create();
     let other = format!("{}_latin", database.name());
     database.execute(&format!("CREATE DATABASE {other} ENCODING 'LATIN1' TEMPLATE template0"));
     let url = database.url().replace(database.name(), &other);
@@ -85,7 +85,7 @@ fn non_utf8_database_fails_startup() {
 
 #[test]
 fn reports_missing_privilege_and_recovers() {
-    let database = database();
+    let database = Database::create();
     let login = format!("{}_guest", database.name());
     database.execute(&format!("CREATE ROLE {login} LOGIN"));
     let url = database.url_with_login(&login);
@@ -98,7 +98,7 @@ fn reports_missing_privilege_and_recovers() {
 
 #[test]
 fn reports_missing_database_and_recovers() {
-    let database = database();
+    let database = Database::create();
     let other = format!("{}_later", database.name());
     let url = database.url().replace(database.name(), &other);
     let broker = broker_on(&database).set("DATABASE_URL", url).start();

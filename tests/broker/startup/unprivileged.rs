@@ -8,8 +8,9 @@ use serde_json::json;
 
 use super::embedded::with_fsync_cluster;
 use crate::catalog::fixtures::{
-    broker_on, database, declare, embedded_broker, has_option, wait_until_connected,
+    broker_on, declare, embedded_broker, has_option, wait_until_connected,
 };
+use crate::support::Database;
 use crate::support::broker::free_port;
 use crate::support::data_dir::{DataDir, installations, is_alive, is_root, note, write_script};
 
@@ -54,6 +55,9 @@ fn runs_embedded_postgres() {
 
 #[test]
 fn user_without_a_name_needs_only_nss_wrapper() {
+    if crate::support::is_missing("nss_wrapper") {
+        return;
+    }
     if !is_root() {
         note("skipped the unprivileged broker tests: requires root");
         return;
@@ -88,7 +92,7 @@ fn connects_to_external_server() {
         return;
     }
     let data_dir = DataDir::empty();
-    let database = database();
+    let database = Database::create();
     let builder = broker_on(&database).set("DATABASE_URL", database.socket_url());
     let broker = builder.run_as(USER_ID, data_dir.root()).start();
     wait_until_connected(&broker);

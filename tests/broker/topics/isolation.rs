@@ -7,8 +7,8 @@ use serde_json::json;
 use super::scenarios::publish;
 use crate::support::poll::sleep;
 use crate::support::session::calls::Frame;
-use crate::support::session::topics::Event;
-use crate::support::{Broker, BrokerBuilder, Session, Setup};
+use crate::support::session::topics::{Event, subscribe_frame};
+use crate::support::{Broker, BrokerBuilder, Session, Setup, eventually};
 
 const MIB: u64 = 1 << 20;
 
@@ -56,17 +56,45 @@ fn session_that_never_reads_gets_gaps_and_fails_nobody() {
 }
 
 #[test]
-fn http_subscribers_that_stall_get_gaps_and_fail_nobody() {
-    let broker = small_broker().start();
-    let pop = |number, position: &str| {
-        let queue = broker.queue_named(&topic(number));
-        queue.get(&queue.pop_target(&format!("subscriber=s&position={position}"))).expect(200)
-    };
-    let first = Vec::from_iter((0..20).map(|number| pop(number, "")));
-    overfill(&broker, || ());
-    for (number, first) in first.iter().enumerate() {
-        assert_eq!(pop(number, first["position"].as_str().unwrap())["gap"], true);
+fn subscriptions_are_refused_before_anything_else() {
+    const TENANT: &str = "00000000-0000-0000-0000-00000000000a";
+    for tenancy in ["off", "on"] {
+        let broker = small_broker().set("QUEEN_TENANCY_HEADER", tenancy).start();
+        let client = || broker.plain_client().with_header("x-queen-tenant", TENANT);
+        let mut greedy = Session::connect(client(), json!({}));
+        let mut results = (0..).map(|number| greedy.execute(subscribe_frame(&topic(number))));
+        let refusal = results.find(|result| result["status"] != 200).unwrap();
+        assert!(refusal["error"].as_str().unwrap().contains("subscriptions"), "{refusal}");
+
+        let (mut session, mut client) = (Session::connect(client(), json!({})), client());
+        for number in 0..20 {
+            let queue = format!("new{number}");
+            let push = json!({"queue": queue, "messages": [{"payload": number}]});
+            client.post("/api/v1/ephemeral/push", &push).expect(201);
+            let popped = client.get(&format!("/api/v1/ephemeral/pop?queue={queue}&group=g"));
+            assert_eq!(popped.expect(200)["messages"][0]["payload"], number);
+            session.serve(&queue, json!({}));
+            session.publish(&topic(number), 1);
+        }
     }
+}
+
+#[test]
+fn topic_with_one_subscriber_is_small() {
+    const TOPICS: usize = 30_000;
+    let broker = BrokerBuilder::new(Setup::with_shards(1)).start();
+    let mut sessions = [(); 3].map(|()| broker.session());
+    let before = broker.resident_bytes();
+    for batch in 0..TOPICS / 500 {
+        let frames = (0..500).map(|number| subscribe_frame(&topic(500 * batch + number)));
+        sessions[batch % 3].add_members(frames.collect());
+    }
+    // The allocator takes a moment to return the memory of tables that have grown.
+    eventually("a topic takes at most 2,900 bytes", || {
+        sessions.iter_mut().for_each(Session::send_pong);
+        broker.resident_bytes().saturating_sub(before) / TOPICS as u64 <= 2_900
+    });
+    eprintln!("{} bytes per topic", broker.resident_bytes().saturating_sub(before) / TOPICS as u64);
 }
 
 #[test]

@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use serde_json::json;
 
-use super::scenarios::{join, publish};
-use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
+use super::scenarios::publish;
 use crate::support::link::Link;
 use crate::support::queue::name_with_owners;
-use crate::support::{Broker, BrokerBuilder, Database, Queue, Session, Setup, eventually};
+use crate::support::{Broker, BrokerBuilder, Cluster, Database, Queue, Session, Setup};
 
 /// Subscribers on every shard of a broker.
 struct Subscribers(Vec<(Session, Vec<u32>)>);
@@ -32,36 +31,21 @@ impl Subscribers {
     }
 }
 
-/// The owner of `queue`, and a broker that reaches it through `link`.
-struct Cluster {
-    queue: Queue,
-    link: Arc<Link>,
-    other: Broker,
-    _owner: Broker,
-    _database: Database,
-}
-
-impl Cluster {
-    fn start() -> Cluster {
-        let (database, link) = (database(), Link::start());
-        let address = format!("127.0.0.1:{}", link.port);
-        let owner = broker_on(&database).set("QUEEN_ADVERTISE_ADDR", address).start();
-        link.set_target(owner.address().port());
-        wait_until_connected(&owner);
-        let other = join(&database);
-        [&owner, &other].iter().for_each(|broker| broker.wait_for_members(2));
-        eventually("the placement has settled", || {
-            owner.output().contains("all members have adopted the placement")
-        });
-        let queue = owner.queue_named(&name_with_owners(1, 2, 2));
-        Cluster { queue, link, other, _owner: owner, _database: database }
-    }
+/// Returns a cluster, the link through which its second broker reaches the first, and a queue of
+/// the first.
+fn start() -> (Cluster<2>, Arc<Link>, Queue) {
+    let link = Link::start();
+    let cluster = Cluster::start_on(Database::create(), |index, builder| {
+        if index == 0 { builder.start_behind(&link) } else { builder.start() }
+    });
+    let queue = cluster.brokers[0].queue_named(&name_with_owners(1, 2, 2));
+    (cluster, link, queue)
 }
 
 #[test]
 fn link_carries_a_message_once_for_each_shard_and_needs_no_request() {
     const BYTES: usize = 20_000;
-    let Cluster { queue, link, other, .. } = &Cluster::start();
+    let (Cluster { brokers: [_, other], .. }, link, queue) = &start();
     let mut subscribers = Subscribers::start(other, &queue.name, 100);
     let before = link.response_bytes();
     let large = "x".repeat(BYTES);
@@ -80,7 +64,7 @@ fn link_carries_a_message_once_for_each_shard_and_needs_no_request() {
 
 #[test]
 fn failed_link_is_a_gap() {
-    let Cluster { queue, link, other, .. } = &Cluster::start();
+    let (Cluster { brokers: [_, other], .. }, link, queue) = &start();
     let mut session = other.session();
     let subscriber = session.subscribe(&queue.name, json!({"credit": 9}));
     link.set_responses_blocked(true);

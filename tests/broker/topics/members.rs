@@ -2,11 +2,10 @@
 
 use serde_json::{Value, json};
 
-use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
 use crate::support::queue::name_with_owners;
 use crate::support::session::topics::subscribe_frame;
 use crate::support::session::with;
-use crate::support::{Broker, BrokerBuilder, Database, Session, each_setup, eventually};
+use crate::support::{Broker, BrokerBuilder, Cluster, Database, Session, each_setup, eventually};
 
 fn path(queue: &str, query: &str) -> String {
     format!("/api/v1/ephemeral/queues/{queue}/members?{query}")
@@ -58,21 +57,6 @@ fn join(broker: &Broker, queue: &str, label: u64) -> Session {
 /// A JSON string of `bytes` bytes.
 fn label_of(bytes: usize) -> String {
     "x".repeat(bytes - 2)
-}
-
-/// Starts the brokers in order, so that their member numbers count from 1.
-fn cluster<const COUNT: usize>(builders: [BrokerBuilder; COUNT]) -> [Broker; COUNT] {
-    let brokers = builders.map(|builder| {
-        let broker = builder.start();
-        wait_until_connected(&broker);
-        broker
-    });
-    brokers.iter().for_each(|broker| broker.wait_for_members(COUNT));
-    brokers
-}
-
-fn cluster_on<const COUNT: usize>(database: &Database) -> [Broker; COUNT] {
-    cluster([(); COUNT].map(|()| broker_on(database)))
 }
 
 /// Joins in each way through `broker`, and lists the members through each of `readers`.
@@ -175,7 +159,7 @@ fn id_of_a_member_gives_no_control_over_it() {
     other.unsubscribe(subscriber);
     other.unsubscribe(subscriber);
     let queue = broker.queue_named("q");
-    queue.pop(&format!("subscriber={id}"));
+    queue.pop(&format!("group={id}"));
     super::scenarios::delete_group(&queue, id);
 
     other.publish("q", 1);
@@ -186,8 +170,8 @@ fn id_of_a_member_gives_no_control_over_it() {
 
 #[test]
 fn member_disappears_when_its_client_ends_or_freezes() {
-    let database = database();
-    let brokers: [Broker; 2] = cluster_on(&database);
+    let cluster = Cluster::<2>::start();
+    let brokers = cluster.brokers;
     let queue = &name_with_owners(2, 1, 2);
     let _frozen = [join(&brokers[0], queue, 0), join(&brokers[1], queue, 1)];
     let has_left = |label| !labels(&members(&brokers[0], queue)).contains(&label);
@@ -206,8 +190,8 @@ fn member_disappears_when_its_client_ends_or_freezes() {
 
 #[test]
 fn member_disappears_when_its_broker_freezes_or_is_killed() {
-    let database = database();
-    let [owner, frozen, killed] = cluster_on(&database);
+    let cluster = Cluster::start();
+    let [owner, frozen, killed] = cluster.brokers;
     let queue = &name_with_owners(1, 2, 3);
     let mut live = join(&owner, queue, 0);
     let _sessions = [join(&frozen, queue, 1), join(&killed, queue, 2)];
@@ -225,8 +209,8 @@ fn member_disappears_when_its_broker_freezes_or_is_killed() {
 
 #[test]
 fn members_are_listed_through_any_broker_and_follow_their_queue() {
-    let database = database();
-    let [first, second] = cluster_on(&database);
+    let cluster = Cluster::start();
+    let [first, second] = cluster.brokers;
     let queue = &name_with_owners(2, 1, 2);
     assert_lists_each_kind(&first, queue, &[&first, &second]);
     eventually("the members have left", || members(&first, queue).is_empty());
@@ -242,9 +226,11 @@ fn members_are_listed_through_any_broker_and_follow_their_queue() {
 
 #[test]
 fn label_is_rejected_when_the_owner_has_no_memory() {
-    let database = database();
-    let small = broker_on(&database).set("QUEEN_EPHEMERAL_MAX_BYTES", 8 << 20);
-    let [first, owner] = cluster([broker_on(&database), small]);
+    let cluster = Cluster::start_on(Database::create(), |index, builder| match index {
+        0 => builder.start(),
+        _ => builder.set("QUEEN_EPHEMERAL_MAX_BYTES", 8 << 20).start(),
+    });
+    let [first, owner] = cluster.brokers;
     let queue = &name_with_owners(2, 1, 2);
     let member = |number| member_frame(queue, number, label_of(1_024));
     let mut session = first.session();

@@ -1,7 +1,6 @@
 //! Topics: publishes, subscribers and gaps.
 
 mod backlog;
-mod http;
 mod isolation;
 mod links;
 mod members;

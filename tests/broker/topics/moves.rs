@@ -8,7 +8,7 @@ use crate::support::data_dir::{signal, suspend};
 use crate::support::link::Link;
 use crate::support::queue::name_with_owners;
 use crate::support::session::Session;
-use crate::support::{Broker, BrokerBuilder, Server, eventually_within};
+use crate::support::{Broker, BrokerBuilder, Cluster, Database, eventually_within};
 
 fn start(database_url: String) -> Broker {
     let plan = BrokerBuilder::any().set("QUEEN_SHARDS", 2).set("QUEEN_DURABLE", "on");
@@ -37,9 +37,9 @@ fn wait_until_settled(broker: &Broker) {
 
 #[test]
 fn gap_follows_a_publish_to_the_old_owner() {
-    let database = Server::start().database();
+    let database = Database::create();
     let link = Link::start();
-    link.set_target(database.server().port());
+    link.set_target(database.port());
     let old_owner = start(database.proxy_url(link.port));
     old_owner.wait_for_members(1);
     let moved = name_with_owners(2, 1, 2);
@@ -65,48 +65,9 @@ fn gap_follows_a_publish_to_the_old_owner() {
 }
 
 #[test]
-fn http_subscriber_that_returns_to_the_old_owner_gets_no_older_message() {
-    let database = Server::start().database();
-    let link = Link::start();
-    link.set_target(database.server().port());
-    let old_owner = start(database.proxy_url(link.port));
-    old_owner.wait_for_members(1);
-    let queue = name_with_owners(2, 1, 2);
-    let mut position = String::new();
-    // Reads until a response has neither a gap nor a message.
-    let mut read = |broker: &Broker| {
-        let mut payloads = Vec::new();
-        loop {
-            let path =
-                format!("/api/v1/ephemeral/pop?queue={queue}&subscriber=s&position={position}");
-            let body = broker.plain_client().get(&path).expect(200);
-            position = body["position"].as_str().unwrap().to_owned();
-            match body["messages"].get(0) {
-                Some(message) => payloads.push(message["payload"].clone()),
-                None if body["gap"] == false => return payloads,
-                None => {}
-            }
-        }
-    };
-    read(&old_owner);
-    publish(&old_owner, &queue, "older");
-
-    link.set_blocked(true);
-    let new_owner = start(database.url());
-    eventually_within(WAIT_TIMEOUT, "the broker joins", || new_owner.members().len() == 2);
-    read(&new_owner);
-    publish(&new_owner, &queue, "newer");
-    assert_eq!(read(&new_owner), ["newer"]);
-    assert_eq!(read(&old_owner), [""; 0]);
-}
-
-#[test]
 fn subscribers_of_an_evicted_broker_receive_a_gap_when_it_rejoins() {
-    let database = Server::start().database();
-    let other = start(database.url());
-    let frozen = start(database.url());
-    wait_until_settled(&other);
-    wait_until_settled(&frozen);
+    let cluster = Cluster::start();
+    let [other, frozen] = cluster.brokers;
     // The frozen broker is member 2, and rejoins as member 3. It owns only the first queue again.
     let queues = [name_with_owners(3, 2, 3), name_with_owners(2, 1, 3)];
     let subscribers = queues.each_ref().map(|queue| subscribe(&frozen, queue));

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
+use crate::catalog::fixtures::{broker_on, wait_until_connected};
 use crate::support::queue::name_with_owners;
 use crate::support::setup::in_parallel;
-use crate::support::{Broker, Database, Queue, eventually};
+use crate::support::{Broker, Cluster, Database, Queue};
 
 /// Stands for a gap in a list of payloads.
 pub(super) const GAP: &str = "<gap>";
@@ -38,21 +38,15 @@ pub(super) fn join(database: &Database) -> Broker {
 }
 
 pub(super) fn run_in_cluster(scenarios: &[(&str, Scenario)]) {
-    let database = database();
-    let brokers = [join(&database), join(&database)];
-    brokers.iter().for_each(|broker| broker.wait_for_members(2));
-    // Until then, the subscribers of the new owner can receive a gap.
-    eventually("the placement has settled", || {
-        brokers[1].output().contains("all members have adopted the placement")
-    });
+    let Cluster { brokers, .. } = &Cluster::<2>::start();
     in_parallel(scenarios, |(_, scenario)| {
         scenario(&brokers[0], &brokers[0].queue_named(&name_with_owners(2, 1, 2)));
     });
 }
 
-/// Publishes over HTTP. `body` has the other fields of the push.
+/// Publishes over HTTP, or pushes if `body` names a partition. It has the other fields of the push.
 #[track_caller]
-pub(super) fn publish_with(queue: &Queue, mut body: Value, payloads: &[impl Clone + Into<Value>]) {
+pub(super) fn send_with(queue: &Queue, mut body: Value, payloads: &[impl Clone + Into<Value>]) {
     let ttl_ms = body.as_object_mut().unwrap().remove("ttlMs");
     let message = |payload: Value| match &ttl_ms {
         Some(ttl_ms) => json!({"payload": payload, "ttlMs": ttl_ms}),
@@ -60,20 +54,20 @@ pub(super) fn publish_with(queue: &Queue, mut body: Value, payloads: &[impl Clon
     };
     body["messages"] = payloads.iter().cloned().map(Into::into).map(message).collect();
     body["queue"] = json!(queue.name);
-    body["publish"] = json!(true);
+    body["publish"] = json!(body["partition"].is_null());
     assert_eq!(queue.post("/api/v1/ephemeral/push", &body).expect(201)["pushed"], payloads.len());
 }
 
 #[track_caller]
 pub(super) fn publish(queue: &Queue, payloads: &[impl Clone + Into<Value>]) {
-    publish_with(queue, json!({}), payloads);
+    send_with(queue, json!({}), payloads);
 }
 
 /// Publishes `a`, `b` and `c`, and returns when `b` has expired.
 #[track_caller]
 pub(super) fn publish_and_expire_b(queue: &Queue) {
     publish(queue, &["a"]);
-    publish_with(queue, json!({"ttlMs": 20}), &["b"]);
+    send_with(queue, json!({"ttlMs": 20}), &["b"]);
     publish(queue, &["c"]);
     crate::support::poll::sleep(std::time::Duration::from_millis(40));
 }
@@ -83,48 +77,15 @@ pub(super) fn brief_messages() -> Vec<(Value, Value)> {
     let window = json!({"windowBuffer": {"ms": 50, "count": 5}});
     let mut cases = Vec::new();
     for (options, ttl_ms) in [(json!({}), 0), (window.clone(), 0), (window, 10)] {
-        for partition in ["Default", "p0", "p1"] {
+        for partition in [None, Some("Default"), Some("p0"), Some("p1")] {
             cases.push((options.clone(), json!({"ttlMs": ttl_ms, "partition": partition})));
         }
     }
     cases
 }
 
-/// Takes the queue and the name of a subscriber, and leaves no message to deliver.
-type Loss = fn(&Queue, &str);
-
-/// Ways to lose a message that an HTTP subscriber has not asked for yet.
-pub(super) const LOSSES: [(&str, Loss); 5] = [
-    ("expiry", |queue, _| {
-        publish_with(queue, json!({"ttlMs": 1, "partition": "other"}), &["lost"]);
-        eventually("the message has expired", || queue.drops("ttl") > 0);
-    }),
-    ("zero TTL", |queue, _| publish_with(queue, json!({"ttlMs": 0}), &["lost"])),
-    ("reset", |queue, _| {
-        publish(queue, &["lost"]);
-        queue.reset();
-    }),
-    ("group deletion", |queue, name| {
-        publish(queue, &["lost"]);
-        delete_group(queue, name);
-    }),
-    ("queue deletion", |queue, _| {
-        publish(queue, &["lost"]);
-        queue.delete();
-    }),
-];
-
 #[track_caller]
 pub(super) fn delete_group(queue: &Queue, name: &str) {
     let target = format!("/api/v1/ephemeral/queues/{}/groups/{name}", queue.name);
     assert_eq!(queue.request("DELETE", &target, None).expect(200)["deleted"], true);
-}
-
-#[track_caller]
-pub(super) fn wait_for_groups(queue: &Queue, names: &[&str]) {
-    eventually(&format!("the groups are {names:?}"), || {
-        let depth = queue.try_depth("").json();
-        let groups = depth["groups"].as_array().into_iter().flatten();
-        groups.map(|row| &row["group"]).eq(names)
-    });
 }

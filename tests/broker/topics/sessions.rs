@@ -5,12 +5,13 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::scenarios::*;
-use crate::catalog::fixtures::database;
 use crate::support::poll::sleep;
 use crate::support::queue::{name_with_owners, numbers};
 use crate::support::session::calls::Frame;
 use crate::support::session::topics::Event;
-use crate::support::{Broker, BrokerBuilder, Queue, Session, Setup, eventually, shared, unique};
+use crate::support::{
+    Broker, BrokerBuilder, Database, Queue, Session, Setup, eventually, shared, unique,
+};
 
 scenarios! {
     absent_subscribers_do_not_block_publishers,
@@ -105,12 +106,12 @@ fn subscriber_starts_at_the_newest_message(broker: &Broker, queue: &Queue) {
     let mut reader = Subscriber::start(broker, queue, 1_000);
     let _stalled = [(); 4].map(|()| Subscriber::start(broker, queue, 0));
     for (partition, batch) in numbers(0..300).chunks(50).enumerate() {
-        publish_with(queue, json!({"partition": format!("p{partition}")}), batch);
+        send_with(queue, json!({"partition": format!("p{partition}")}), batch);
     }
     reader.session.payloads(reader.id, 300);
     for partition in 0..8 {
         let mut late = Subscriber::start(broker, queue, 1_000);
-        publish_with(queue, json!({"partition": format!("p{partition}")}), &["new"]);
+        send_with(queue, json!({"partition": format!("p{partition}")}), &["new"]);
         assert_eq!(late.read(), "new");
         assert!(late.session.unsubscribe(late.id).is_empty());
         late.session.assert_idle();
@@ -124,7 +125,7 @@ fn subscriber_that_keeps_up_gets_no_gap(broker: &Broker, queue: &Queue) {
     for batch in numbers(0..50).chunks(5) {
         for partition in 0..6 {
             let payloads = Vec::from_iter(batch.iter().map(|number| json!([partition, number])));
-            publish_with(queue, json!({"partition": format!("p{partition}")}), &payloads);
+            send_with(queue, json!({"partition": format!("p{partition}")}), &payloads);
         }
         live.add_credit(30);
         let payloads = live.session.payloads(live.id, 30);
@@ -173,7 +174,7 @@ fn gap_needs_no_credit_or_later_message(broker: &Broker, queue: &Queue) {
     for (ttl_ms, lose) in losses {
         let mut subscriber = Subscriber::start(broker, queue, 0);
         let fields = json!({"ttlMs": ttl_ms, "partition": "other"});
-        subscriber.after_arrival(queue, "lost", || publish_with(queue, fields, &["lost"]));
+        subscriber.after_arrival(queue, "lost", || send_with(queue, fields, &["lost"]));
         lose(queue);
         assert_eq!(subscriber.read(), GAP, "{ttl_ms}");
         subscriber.assert_resumes(queue);
@@ -207,7 +208,7 @@ fn subscriber_with_credit_gets_every_brief_message(broker: &Broker, queue: &Queu
     assert_eq!(subscriber.read_until(99), numbers(0..100));
     for (options, fields) in brief_messages() {
         queue.configure(options);
-        publish_with(queue, fields.clone(), &["brief"]);
+        send_with(queue, fields.clone(), &["brief"]);
         assert_eq!(subscriber.read(), "brief", "{fields}");
     }
 }
@@ -272,23 +273,8 @@ fn frozen_subscriber_does_not_delay_another() {
 }
 
 #[test]
-fn new_subscriber_does_not_block_publishes_to_a_large_full_topic() {
-    let broker = BrokerBuilder::new(Setup::with_shards(2)).start();
-    let queue = broker.queue_named("topic");
-    let pop = |name: &str| queue.pop_target(&format!("subscriber={name}"));
-    let mut client = broker.plain_client();
-    (0..2_000).for_each(|number| _ = client.get(&pop(&format!("s{number}"))).expect(200));
-    publish(&queue, &numbers(0..10_000));
-    // Some of these are on another shard than the messages.
-    for partition in ["Default", "p0", "p1", "p2", "p3"] {
-        client.get(&pop(partition)).expect(200);
-        publish_with(&queue, json!({"partition": partition}), &["accepted"]);
-    }
-}
-
-#[test]
 fn move_is_a_gap() {
-    let database = database();
+    let database = Database::create();
     let first = join(&database);
     let queue = first.queue_named(&name_with_owners(2, 1, 2));
     let mut subscribers = [0, 9].map(|credit| Subscriber::start(&first, &queue, credit));

@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::scenarios::*;
-use crate::catalog::fixtures::database;
 use crate::support::queue::name_with_owners;
 use crate::support::session::topics::Event;
-use crate::support::{Broker, Queue, Session, eventually};
+use crate::support::{Broker, Database, Queue, Session, eventually};
 
 scenarios! {
     watcher_gets_each_join_and_leave,
@@ -121,7 +120,7 @@ fn watcher_that_falls_behind_gets_a_gap(broker: &Broker, queue: &Queue) {
 
 #[test]
 fn watcher_follows_a_move_and_the_loss_of_a_broker() {
-    let database = database();
+    let database = Database::create();
     let first = join(&database);
     let queue = &name_with_owners(2, 1, 2);
     let mut watcher = Watcher::start(&first, queue, 99);

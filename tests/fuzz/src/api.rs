@@ -3,9 +3,10 @@
 use bytes::BytesMut;
 use queen_http::{ResponseStyle, response_head_len};
 use queen_server::testing::{decode_request, is_valid_payload};
+use queen_test_support::requests;
 
+use crate::Check;
 use crate::http::with_head;
-use crate::{Check, requests};
 
 const UUID: &str = "018f4d3e-2b7c-7e0f-9d6e-0a1b2c3d4e5f";
 

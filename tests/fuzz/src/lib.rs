@@ -9,9 +9,6 @@ mod http;
 #[cfg(test)]
 mod inputs;
 mod peer;
-#[path = "../../support/requests.rs"]
-#[expect(dead_code, reason = "seeds need no access levels")]
-mod requests;
 mod session;
 
 /// The invariants of one parser, with inputs to start from.

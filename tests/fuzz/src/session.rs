@@ -132,7 +132,7 @@ fn data_frames(data: &[u8]) {
                 write_response(&outcome, STYLE, &mut http);
                 serde_json::from_slice::<&RawValue>(&http[response_head_len(&http)..]).unwrap();
                 data::for_caller(7, &CallerEvent::Outcome(outcome), |frame| {
-                    assert_eq!(frame.header[16..], start[16..data::HEADER_BYTES]);
+                    assert_eq!(frame.header[16..], start[16..queen_wire::HEADER_BYTES]);
                     assert!(start[..start.len() - rest.len()].ends_with(frame.body));
                 });
             }

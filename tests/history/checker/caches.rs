@@ -86,13 +86,10 @@ impl CacheHistory {
         self
     }
 
-    /// Keeps the topics whose names start with `prefix`, and one cache of each.
-    pub(crate) fn select(&self, prefix: &str, cache: &str) -> CacheHistory {
+    /// Keeps only the topics whose names start with `prefix`.
+    pub(crate) fn select(&self, prefix: &str) -> CacheHistory {
         let mut selected = self.clone();
         selected.topics.retain(|name, _| name.starts_with(prefix));
-        for topic in selected.topics.values_mut() {
-            topic.caches.retain(|name, _| *name == cache);
-        }
         selected
     }
 

@@ -78,8 +78,6 @@ impl World {
             partition: PartitionName::new(partition).expect("a name"),
             payloads,
             ttls_ms: Vec::new(),
-            is_publish: false,
-            publisher: None,
         });
         self.submit(core, (TENANT, queue), Kind::Push(push), command).expect("a push");
     }

@@ -40,8 +40,6 @@ fn push(number: usize) -> Push<'static> {
         partition: partition(number),
         payloads: vec![Bytes::from_static(b"1")],
         ttls_ms: Vec::new(),
-        is_publish: false,
-        publisher: None,
     }
 }
 
@@ -57,7 +55,6 @@ fn pop(group: &'static str) -> Pop<'static> {
         batch: 100,
         wait_ms: None,
         since: None,
-        subscriber: None,
         auto_ack: true,
     }
 }

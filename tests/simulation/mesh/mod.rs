@@ -13,7 +13,6 @@ mod hops;
 mod large_queues;
 mod quiescence;
 mod regressions;
-mod topics;
 mod totals;
 mod workload;
 mod world;
@@ -24,7 +23,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use self::workload::Workload;
-use crate::{FAILURES_MAX, env_number};
+use crate::{FAILURES_MAX, default_seeds, env_number};
 
 const SEEDS: u64 = 5_000;
 
@@ -114,7 +113,7 @@ fn multiple_cores_produce_consistent_history() {
         assert!(outcome.is_ok(), "seed {seed}: {outcome:?}");
         return;
     }
-    let seeds = env_number("QUEEN_SIM_MESH_SEEDS").unwrap_or(SEEDS);
+    let seeds = env_number("QUEEN_SIM_MESH_SEEDS").unwrap_or(default_seeds(SEEDS));
     let (next, failed) = (AtomicU64::new(0), AtomicU64::new(0));
     let coverage = Mutex::new(Coverage::new());
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -129,6 +128,6 @@ fn multiple_cores_produce_consistent_history() {
     for label in REQUIRED_COVERAGE {
         let times = sums.get(label).copied().unwrap_or(0);
         eprintln!("{times:>12}  {label}");
-        assert!(times > 0 || seeds < SEEDS, "no run reached: {label}");
+        assert!(times > 0 || seeds < default_seeds(SEEDS), "no run reached: {label}");
     }
 }

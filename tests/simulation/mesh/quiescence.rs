@@ -26,7 +26,6 @@ impl PopParams {
             batch: self.batch as u32,
             wait_ms: self.wait_ms,
             since: None,
-            subscriber: None,
             auto_ack: self.auto_ack,
         })
     }

@@ -475,8 +475,6 @@ impl Workload {
             partition: PartitionName::new(partition).expect("a name"),
             payloads,
             ttls_ms: Vec::new(),
-            is_publish: false,
-            publisher: None,
         });
         (Kind::Push(push), command)
     }

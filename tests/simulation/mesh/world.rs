@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use queen_ephemeral::types::{
     AckOutcome, AckStatus, Command, Depth, EffectiveOptions, Popped, Pushed, Reply, ShardMessage,
 };
-use queen_server::Outcome;
+use queen_server::Submission;
 use queen_server::core::frame::{Frame, ShardRequest};
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
@@ -238,11 +238,11 @@ impl World {
         self.log(|| format!("{} at {core}: {command:?}", self.clients));
         let now = self.mesh.now_of(core);
         match submit(&mut self.mesh.cores[core], now, request_id, tenant, command) {
-            Outcome::Ready(reply) => self.check_reply(core, &pending, reply, true)?,
-            Outcome::Parked => {
+            Submission::Ready(reply) => self.check_reply(core, &pending, reply, true)?,
+            Submission::Parked => {
                 self.open.insert(request_id, pending);
             }
-            Outcome::Pending => {
+            Submission::Pending => {
                 pending.forwarded = true;
                 self.open.insert(request_id, pending);
             }
@@ -663,9 +663,8 @@ fn coverage_label(frame: &Frame) -> &'static str {
             ShardMessage::Op { .. } => "shard op",
             ShardMessage::OpDone { .. } => "shard op result",
             ShardMessage::Offer(_) | ShardMessage::OfferDone { .. } => "offer",
-            ShardMessage::Refresh(_) | ShardMessage::Reload(_) | ShardMessage::Gap { .. } => {
-                "queue refresh"
-            }
+            ShardMessage::Reclaim => "reclaim",
+            ShardMessage::Refresh(_) | ShardMessage::Reload(_) => "queue refresh",
         },
         Frame::WorkerReply(_) => unreachable!("this simulation has no workers"),
         Frame::Batch(_) => unreachable!("this simulation has no calls"),

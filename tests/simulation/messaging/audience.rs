@@ -8,8 +8,8 @@ use queen_ephemeral::messaging::{
     Caller, Departure, MemberEvent, NewSubscriber, Output, Published, SessionMember, Sink,
 };
 use queen_ephemeral::types::{
-    Body, CallKind, CallerEvent, Command, Member, MemberKind, MemberRange, NewCall, Outcome, Push,
-    QueueAddress,
+    Body, CallKind, CallerEvent, Command, Member, MemberKind, MemberRange, NewCall, Outcome,
+    Publish, Push, QueueAddress,
 };
 use queen_server::Response;
 use queen_types::{PartitionName, QueueName, RequestId};
@@ -245,27 +245,25 @@ impl Audience {
         self.cluster.with(node, |messaging, now| messaging.call(now, caller, call));
     }
 
-    /// Pushes over HTTP, if the node's broker thinks that it owns the queue.
+    /// Pushes over HTTP, if the node's broker thinks that it owns the queue. Without a partition,
+    /// this is a publish.
     pub(super) fn push(
         &mut self,
         node: Node,
         queue: &'static str,
-        partition: &'static str,
-        is_publish: bool,
+        partition: Option<&'static str>,
     ) {
         if !self.cluster.brokers[node.broker].registry.owns(TENANT, queue) {
             return;
         }
-        let (id, payload) = self.record(queue, partition, 0);
-        let push = Push {
-            queue: QueueName::new(queue).unwrap(),
-            partition: PartitionName::new(partition).unwrap(),
-            payloads: vec![payload.into()],
-            ttls_ms: Vec::new(),
-            is_publish,
-            publisher: None,
+        let (id, payload) = self.record(queue, partition.unwrap_or("Default"), 0);
+        let (queue, payloads, ttls_ms) =
+            (QueueName::new(queue).unwrap(), vec![payload.into()], Vec::new());
+        let command = match partition.map(|name| PartitionName::new(name).unwrap()) {
+            Some(partition) => Command::Push(Push { queue, partition, payloads, ttls_ms }),
+            None => Command::Publish(Publish { queue, payloads, ttls_ms }),
         };
-        if let Some(response) = self.submit(node, id.into(), Command::Push(push)) {
+        if let Some(response) = self.submit(node, id.into(), command) {
             self.on_outcome(id as usize, matches!(response, EphemeralResponse::Pushed(_)));
         }
     }

@@ -388,7 +388,6 @@ impl Clients {
             wait_ms,
             since: None,
             auto_ack: true,
-            subscriber: None,
         };
         self.command(node, Command::Pop(pop));
     }

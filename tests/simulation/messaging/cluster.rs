@@ -10,7 +10,7 @@ use queen_ephemeral::registry::{CONSUMER_GRACE_MS, QueueRegistry, RegistryConfig
 use queen_ephemeral::shard::{Shard, ShardSettings};
 use queen_ephemeral::types::{Incarnation, LinkId};
 use queen_server::{Completion, ShardCore};
-use queen_types::{MemberNumber, MonoTime, Placement};
+use queen_types::{BrokerNumber, MonoTime, Placement};
 
 use crate::random::Random;
 
@@ -56,13 +56,13 @@ pub(super) struct Cluster {
     links: Vec<Link>,
     last_link: u32,
     /// The latest owners, which not all brokers may have adopted.
-    owners: Vec<MemberNumber>,
+    owners: Vec<BrokerNumber>,
     /// By broker. One that becomes an owner again has joined with a new number.
-    numbers: Vec<MemberNumber>,
+    numbers: Vec<BrokerNumber>,
 }
 
-fn member(broker: usize) -> MemberNumber {
-    broker as MemberNumber + 1
+fn member(broker: usize) -> BrokerNumber {
+    broker as BrokerNumber + 1
 }
 
 impl Broker {
@@ -270,7 +270,7 @@ impl Cluster {
         }
     }
 
-    fn last_joined(&self) -> MemberNumber {
+    fn last_joined(&self) -> BrokerNumber {
         self.numbers.iter().copied().max().unwrap_or(0)
     }
 
@@ -361,7 +361,7 @@ impl Cluster {
     /// Does what follows once all brokers have adopted the same owners, as if every queue had moved.
     pub(super) fn settle_placement(&mut self) {
         for broker in 0..self.brokers.len() {
-            let previous = Placement { owners: vec![MemberNumber::MAX], ..Placement::default() };
+            let previous = Placement { owners: vec![BrokerNumber::MAX], ..Placement::default() };
             self.brokers[broker].registry.report_gaps_since(&previous);
             self.adopt(broker);
         }

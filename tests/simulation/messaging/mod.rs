@@ -2,7 +2,7 @@
 //!
 //! `cluster` delivers the messages in a random order, moves queues and breaks links. `calls` runs
 //! random clients on it and checks what they observe, and `scenarios`, `overload` and `broadcasts` have fixed cases. `topics`
-//! does both with the clients of `audience`.
+//! does both with the clients of `audience`. `sessions` sends encoded frames through sessions.
 
 mod audience;
 mod broadcasts;
@@ -11,15 +11,16 @@ mod clients;
 mod cluster;
 mod overload;
 mod scenarios;
+mod sessions;
 mod topics;
 
-use crate::{FAILURES_MAX, env_number};
+use crate::{FAILURES_MAX, default_seeds, env_number};
 
 /// Runs the seeds that the environment selects, or `0..seeds`.
 fn run_seeds(seeds: u64, mut run: impl FnMut(u64)) {
     let seeds = match env_number("QUEEN_SIM_MESSAGING_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..env_number("QUEEN_SIM_MESSAGING_SEEDS").unwrap_or(seeds),
+        None => 0..env_number("QUEEN_SIM_MESSAGING_SEEDS").unwrap_or(default_seeds(seeds)),
     };
     let fails =
         |&seed: &u64| std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(seed))).is_err();

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use queen_ephemeral::types::{Command, Pop, Position, Subscriber};
+use queen_ephemeral::types::{Command, Pop};
 use queen_types::{GroupName, QueueName};
 
 use super::audience::{Audience, SubscriberRecord};
@@ -74,7 +74,7 @@ fn act(audience: &mut Audience, faults: Faults) {
     let random = &mut audience.cluster.random;
     let queue = *random.skewed(&QUEUES);
     let name = QueueName::new(queue).unwrap();
-    let partition = *random.pick(&["Default", "a", "b"]);
+    let partition = *random.pick(&[None, Some("Default"), Some("a"), Some("b")]);
     let credit = *random.pick(&[0, 1, 3, 200]);
     let is_rare = random.chance(25);
     let may_lose = faults != Faults::None;
@@ -82,7 +82,7 @@ fn act(audience: &mut Audience, faults: Faults) {
     let subscriber = audience.subscribers.len().checked_sub(random.between(1, 10) as usize);
     match (random.below(100), subscriber) {
         (0..25, _) => audience.publish(node, queue, 0, (is_rare && may_lose).then_some(credit)),
-        (25..45, _) => audience.push(node, queue, partition, !is_rare),
+        (25..45, _) => audience.push(node, queue, partition),
         (45..52, _) => drop(audience.subscribe(session, queue, credit)),
         (52, _) => drop(audience.watch(session, queue, credit)),
         (53..63, Some(subscriber)) => audience.add_credit(subscriber, credit),
@@ -91,15 +91,15 @@ fn act(audience: &mut Audience, faults: Faults) {
         (66..70, _) => audience.sessions[session].turn_frames = credit as usize,
         (70, _) if may_lose && is_rare => audience.command(node, Command::Delete(name)),
         (70, _) if may_lose => audience.command(node, Command::Reset(name)),
-        (71, _) => audience.command(node, Command::Pop(http_subscriber(queue))),
+        (71, _) => audience.command(node, Command::Pop(group_pop(queue))),
         (72..92, _) => drop(audience.take_turns(node, 4)),
         _ => audience.cluster.advance(if is_rare { 150 } else { 7 }),
     }
     audience.observe();
 }
 
-/// Makes the queue store what is published.
-fn http_subscriber(queue: &'static str) -> Pop<'static> {
+/// Makes the queue store what is pushed.
+fn group_pop(queue: &'static str) -> Pop<'static> {
     Pop {
         queue: QueueName::new(queue).unwrap(),
         partition: None,
@@ -108,7 +108,6 @@ fn http_subscriber(queue: &'static str) -> Pop<'static> {
         wait_ms: None,
         since: None,
         auto_ack: true,
-        subscriber: Some(Subscriber { position: Position::opening() }),
     }
 }
 
@@ -315,33 +314,14 @@ fn session_that_does_not_read_loses_messages_before_one_that_is_only_behind() {
 }
 
 #[test]
-fn stalled_http_subscribers_leave_the_whole_budget_to_pushes() {
+fn publishes_leave_the_whole_budget_to_pushes() {
     let mut audience = Audience::new(Cluster::new(1, Shape::new(1, 2)));
     for queue in MANY_QUEUES {
-        audience.command(FIRST, Command::Pop(http_subscriber(queue)));
+        audience.command(FIRST, Command::Pop(group_pop(queue)));
     }
-    let mut peak = 0;
     flood(&mut audience, |audience| {
-        let used = audience.cluster.brokers[0].registry.broker().used();
-        peak = used.max(peak);
-        assert!((peak / 4 * 3..=BROKER_BYTES / 2).contains(&used), "{used} after {peak}");
+        assert_eq!(audience.cluster.brokers[0].registry.broker().used(), 0)
     });
-    let registry = std::sync::Arc::clone(&audience.cluster.brokers[0].registry);
-    let published = registry.broker().used();
-    assert!(published > BROKER_BYTES / 8);
-    for queue in ["w", "x", "y", "z"] {
-        let push = queen_ephemeral::types::Push {
-            queue: QueueName::new(queue).unwrap(),
-            partition: queen_types::PartitionName::DEFAULT,
-            payloads: vec![vec![b'1'; BROKER_BYTES as usize / 4].into()],
-            ttls_ms: Vec::new(),
-            is_publish: false,
-            publisher: None,
-        };
-        audience.command(FIRST, Command::Push(push));
-        audience.settle();
-    }
-    assert_eq!(registry.broker().used(), published + BROKER_BYTES);
 }
 
 #[test]
@@ -357,13 +337,13 @@ fn subscribers_and_their_deliveries_are_counted() {
 }
 
 #[test]
-fn publish_fails_if_pushed_messages_fill_the_queue() {
+fn publish_succeeds_if_pushed_messages_fill_the_queue() {
     let mut audience =
         Audience::new(Cluster::new(1, Shape { queue_length: 2, ..Shape::new(1, 1) }));
-    audience.command(FIRST, Command::Pop(http_subscriber("news")));
-    (0..2).for_each(|_| audience.push(FIRST, "news", "Default", false));
+    audience.command(FIRST, Command::Pop(group_pop("news")));
+    (0..2).for_each(|_| audience.push(FIRST, "news", Some("Default")));
     audience.publish(FIRST, "news", 0, None);
     audience.settle();
     let publish = &audience.messages[2];
-    assert!(publish.has_outcome && publish.accepted_at.is_none(), "{publish:?}");
+    assert!(publish.accepted_at.is_some(), "{publish:?}");
 }

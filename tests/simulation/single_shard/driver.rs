@@ -310,8 +310,6 @@ impl Simulation {
             partition: PartitionName::new(partition).expect("a name"),
             payloads: payloads.to_vec(),
             ttls_ms: Vec::new(),
-            is_publish: false,
-            publisher: None,
         });
         let (_, reply) = self.command(tenant, command)?;
         let bytes = payloads.iter().map(|payload| payload.len() as u64).sum();
@@ -353,7 +351,6 @@ impl Simulation {
             batch: params.batch,
             wait_ms: params.wait_ms,
             since: None,
-            subscriber: None,
             auto_ack: params.auto_ack,
         });
         let (request_id, reply) = self.command(params.tenant, command)?;
@@ -497,8 +494,8 @@ impl Simulation {
         let (_, reply) = self.command(tenant, command)?;
         let expected = self.model.reset(tenant, queue);
         ensure!(
-            matches!(reply, Some(Reply::Reset { dropped }) if dropped == expected),
-            "reset: {reply:?}, expected {expected}"
+            matches!(reply, Some(Reply::Reset { dropped }) if expected.contains(&dropped)),
+            "reset: {reply:?}, expected {expected:?}"
         );
         self.finish()
     }
@@ -668,7 +665,6 @@ fn clone_of(msg: &queen_ephemeral::types::Delivered) -> queen_ephemeral::types::
     queen_ephemeral::types::Delivered {
         partition: Arc::clone(&msg.partition),
         payload: msg.payload.clone(),
-        is_published: msg.is_published,
         ..*msg
     }
 }

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use self::model::Coverage;
 use self::workload::Workload;
-use crate::{FAILURES_MAX, env_number};
+use crate::{FAILURES_MAX, default_seeds, env_number};
 
 const SEEDS: u64 = 2_000;
 
@@ -66,7 +66,7 @@ fn single_shard_matches_model() {
         assert!(outcome.is_ok(), "seed {seed}: {outcome:?}");
         return;
     }
-    let seeds = env_number("QUEEN_SIM_SEEDS").unwrap_or(SEEDS);
+    let seeds = env_number("QUEEN_SIM_SEEDS").unwrap_or(default_seeds(SEEDS));
     let (next, failed) = (AtomicU64::new(0), AtomicU64::new(0));
     let coverage = Mutex::new(Vec::new());
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -80,6 +80,6 @@ fn single_shard_matches_model() {
     let sums = coverage.into_inner().expect("lock is not poisoned");
     for ((name, _), times) in Coverage::default().by_name().iter().zip(sums) {
         eprintln!("{times:>12}  {name}");
-        assert!(times > 0 || seeds < SEEDS, "no run reached: {name}");
+        assert!(times > 0 || seeds < default_seeds(SEEDS), "no run reached: {name}");
     }
 }

@@ -549,14 +549,19 @@ impl Model {
         effective
     }
 
-    /// Drops all messages and returns how many were live.
-    pub(crate) fn reset(&mut self, tenant: TenantId, name: &str) -> u64 {
+    /// Drops all messages and returns how many may be reported: the live ones, and those that a late
+    /// group holds if they still linger.
+    pub(crate) fn reset(&mut self, tenant: TenantId, name: &str) -> std::ops::RangeInclusive<u64> {
         let Some(queue) = self.find(tenant, name) else {
-            return 0;
+            return 0..=0;
         };
         let now = self.now;
         let queue = &mut self.queues[queue];
-        let dropped = queue.live();
+        let is_held = |state: &State| matches!(state, State::Leased(_) | State::Pending { .. });
+        let messages = queue.rings.iter().flat_map(|ring| &ring.messages);
+        let held =
+            messages.filter(|it| it.phase == Phase::Consumed && it.states.iter().any(is_held));
+        let dropped = queue.live()..=queue.live() + held.count() as u64;
         queue.touched = now;
         queue.last_use = now;
         for ring in &mut queue.rings {

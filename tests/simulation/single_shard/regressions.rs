@@ -78,8 +78,6 @@ impl Core {
             partition: PartitionName::new(partition).expect("a name"),
             payloads: payloads.iter().map(|&payload| Bytes::from(payload)).collect(),
             ttls_ms: Vec::new(),
-            is_publish: false,
-            publisher: None,
         });
         let reply = self.command(command);
         assert!(matches!(reply, Some(Reply::Pushed { .. })), "{reply:?}");
@@ -150,7 +148,6 @@ fn pop(partition: Option<&str>, group: &str, batch: u32, wait_ms: Option<u64>) -
         batch,
         wait_ms,
         since: None,
-        subscriber: None,
         auto_ack: false,
     })
 }

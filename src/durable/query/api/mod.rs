@@ -5,12 +5,11 @@ mod scope;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
-use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
-use serde_json::value::RawValue;
 
 pub(crate) use self::scope::{ID_DENIED, NameFilter};
+pub(crate) use queen_api::raw_json::RawJson;
 pub(crate) use queen_api::series::parse_time_us;
 use queen_api::unknown::field_names;
 use queen_api::{ApiError, ErrorKind, JsonResponse, Request};
@@ -199,17 +198,6 @@ pub(crate) struct AsString<T>(pub T);
 impl<T: Display> Serialize for AsString<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&self.0)
-    }
-}
-
-/// Stored JSON text, embedded verbatim. Invalid JSON (a row edited by hand) becomes `null`.
-#[derive(Clone, JsonSchema)]
-#[schemars(inline, with = "serde_json::Value", bound = "", description = "")]
-pub(crate) struct RawJson<T = Bytes>(pub T);
-
-impl<T: AsRef<[u8]>> Serialize for RawJson<T> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serde_json::from_slice::<&RawValue>(self.0.as_ref()).ok().serialize(serializer)
     }
 }
 

@@ -207,7 +207,8 @@ pub(crate) fn ack_error_message(err: AckError) -> &'static str {
 }
 
 const BOUNDS: &str = "At most 10,000 acks. Only dead letters are loaded whole: up to 128 MiB, or one pop. \
-    Ids that are not under a lease share one search of at most 196,608 ids around their cursor.";
+    Ids that are not under a lease share one search of at most 196,608 ids around their cursor. \
+    Renewing a lease writes its cursors, of which it has at most 256.";
 
 pub const ONE: Doc = Doc::new(Tag::Durable, "Acknowledge a message")
     .bounds(BOUNDS)

@@ -53,11 +53,7 @@ pub(crate) fn required<T>(value: Option<T>, field: impl FnOnce() -> String) -> R
 }
 
 /// Returns the payload's text, or an error if it is nested too deeply for the SDKs to parse.
-pub(crate) fn check_nesting(
-    payload: &RawValue,
-    field: impl FnOnce() -> String,
-) -> Result<&str, ApiError> {
-    let text = payload.get();
+pub(crate) fn check_nesting(text: &str, field: impl FnOnce() -> String) -> Result<&str, ApiError> {
     if is_deeper_than(text, limits::NESTING_MAX) {
         let max = limits::NESTING_MAX;
         let text = format!("{} is nested deeper than {max} levels", field());

@@ -2,13 +2,13 @@
 //! read sees every state change whose commit has been reported to a client.
 
 use schemars::JsonSchema;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use serde_json::value::RawValue;
 use tokio_postgres::Row;
 
 use super::id;
-use crate::query::api::{ID_DENIED, NameFilter};
+use crate::query::api::{ID_DENIED, NameFilter, RawJson};
 use crate::query::{self, Query, QueryContext, QueryError, QueryResult};
 use crate::queue::api::validate::parse_id;
 use queen_api::openapi::{Doc, Tag};
@@ -42,7 +42,7 @@ struct StreamState<'a> {
 #[derive(Serialize, JsonSchema)]
 struct StreamStateRow<'a> {
     key: String,
-    value: &'a RawValue,
+    value: RawJson<&'a [u8]>,
     updated_at: Timestamp,
 }
 
@@ -87,14 +87,14 @@ fn encode_state_row(row: &Row, out: &mut Vec<u8>) -> QueryResult<()> {
     if row.try_get("is_over_limit")? || out.len() as i64 > STREAM_STATE_READ_BYTES_MAX {
         return Err(QueryError::TooLarge);
     }
+    let value = row.try_get("value")?;
+    serde_json::from_slice::<IgnoredAny>(value).map_err(|error| DbError::Statement {
+        reason: format!("invalid stored stream state: {error}"),
+        retryable: false,
+    })?;
     let element = StreamStateRow {
         key: String::from_utf8_lossy(row.try_get("key")?).into(),
-        value: serde_json::from_slice(row.try_get("value")?).map_err(|error| {
-            DbError::Statement {
-                reason: format!("invalid stored stream state: {error}"),
-                retryable: false,
-            }
-        })?,
+        value: RawJson(value),
         updated_at: Timestamp(row.try_get("updated_us")?),
     };
     if !out.ends_with(b"[") {

@@ -9,13 +9,14 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::{key_param, name, queue_param, schema, timer_key};
-use crate::query::api::{AsString, MicroTimestamp};
+use crate::query::api::{AsString, MicroTimestamp, RawJson};
 use crate::queue::api::validate::check_nesting;
 use crate::state::api::{Operation, TIMERS};
 use crate::types::{
     Command, DEFAULT_PARTITION, DecompressError, PayloadFormat, Schedule, TimerAction, TimerOp,
     TimerResult,
 };
+use queen_api::json::describe;
 use queen_api::openapi::{Batch, Doc, Tag};
 use queen_api::ttl::TTL;
 use queen_api::{ApiError, JsonResponse, Request, query_values};
@@ -206,8 +207,10 @@ fn decode_payload(
     if format.has_excess_blocks(&payload, message.len()) {
         return Err(too_many_blocks());
     }
-    let json = serde_json::from_slice(&message)
-        .map_err(|_| invalid("payload_not_json", "must decode to JSON text"))?;
+    let RawJson(json) = serde_json::from_slice(&message).map_err(|error| {
+        let problem = format!("must decode to JSON text: {}", describe(&error));
+        op.invalid("payload", "payload_not_json", &problem)
+    })?;
     check_nesting(json, || op.path("payload"))
         .map_err(|err| TIMERS.invalid("payload_not_json", err.message))?;
     Ok((payload, PayloadFormat { bytes: bytes as i32, ..format }))

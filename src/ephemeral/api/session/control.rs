@@ -1,21 +1,21 @@
 //! The JSON frames of a session: decodes those of the client, and encodes those of the broker.
 
 use std::borrow::Cow;
-use std::fmt;
 use std::sync::Arc;
 
 use bytes::BytesMut;
 use serde::Deserialize;
-use serde::de::{Deserializer, Error, IgnoredAny, SeqAccess, Visitor};
+use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-use super::{MalformedMessage, VERSION};
+use super::MalformedMessage;
 use crate::api::{members, queue_name};
 use crate::types::{Member, MemberKind, MemberRange};
 use queen_api::json::{describe, excerpt};
 use queen_api::write_json::{put, put_member, put_number};
 use queen_api::{ApiError, ErrorKind, Failure};
 use queen_types::{QueueName, RequestError, limits};
+use queen_wire::{UNSUPPORTED_VERSION, VERSION, split_control};
 
 pub const RECONNECT: &str = r#"{"op":"reconnect"}"#;
 
@@ -142,13 +142,17 @@ struct Head<'a> {
 /// The message is not a JSON object or array, or has too many frames.
 pub fn decode(message: &[u8]) -> Result<Vec<Frame>, MalformedMessage> {
     let text = str::from_utf8(message).map_err(|_| MalformedMessage)?;
-    let frames = if text.trim_ascii_start().starts_with('{') {
-        serde_json::from_str(text).map(|frame| vec![frame])
-    } else {
-        serde_json::from_str(text).map(|RawFrames(frames)| frames)
-    };
-    let frames = frames.map_err(|_| MalformedMessage)?;
-    Ok(frames.into_iter().map(|frame| decode_frame(frame.get())).collect())
+    Ok(split(text.trim_ascii()).ok_or(MalformedMessage)?.into_iter().map(decode_frame).collect())
+}
+
+/// Returns the text of each frame.
+fn split(message: &str) -> Option<Vec<&str>> {
+    if !message.starts_with('[') {
+        serde_json::from_str::<IgnoredAny>(message).ok()?;
+        return message.starts_with('{').then(|| vec![message]);
+    }
+    let frames = split_control(message).ok()?;
+    (frames.len() <= limits::SESSION_FRAMES_MAX).then(|| frames.collect())
 }
 
 fn decode_frame(text: &str) -> Frame {
@@ -173,7 +177,7 @@ fn decode_frame(text: &str) -> Frame {
 
 fn unsupported_version() -> ApiError {
     ApiError::new(
-        ErrorKind::Http { status: 400, code: "unsupported_version" },
+        ErrorKind::Http { status: 400, code: UNSUPPORTED_VERSION },
         format!(
             "this broker speaks version {VERSION} of the session protocol; use a client library of \
              the same release as the broker"
@@ -290,38 +294,6 @@ fn serve(id: u32, fields: ServeFields<'_>) -> Result<Serve, RequestError> {
         broadcast: broadcast.map(Arc::from),
         is_resumed: resumed == Some(true),
     })
-}
-
-/// An array of unparsed frames, which stops at the limit on their number.
-struct RawFrames<'a>(Vec<&'a RawValue>);
-
-impl<'a> Deserialize<'a> for RawFrames<'a> {
-    fn deserialize<D: Deserializer<'a>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_seq(RawFrames(Vec::new()))
-    }
-}
-
-impl<'a> Visitor<'a> for RawFrames<'a> {
-    type Value = RawFrames<'a>;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an array of frames")
-    }
-
-    fn visit_seq<A: SeqAccess<'a>>(mut self, mut array: A) -> Result<Self::Value, A::Error> {
-        while let Some(frame) = array.next_element()? {
-            if self.0.len() == limits::SESSION_FRAMES_MAX {
-                return Err(A::Error::custom("too many frames"));
-            }
-            self.0.push(frame);
-        }
-        Ok(self)
-    }
-
-    // The default error would copy the string.
-    fn visit_str<E: Error>(self, _: &str) -> Result<Self::Value, E> {
-        Err(E::custom("not an array"))
-    }
 }
 
 /// Appends a successful result that has no other fields.

@@ -4,35 +4,17 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use serde_json::value::RawValue;
 
 use super::MalformedMessage;
 use crate::api::queue_name;
 use crate::types::{Body, Call, CallKind, CallerEvent, NewCall, Outcome, QueueAddress};
 use queen_api::BodyBytes;
+use queen_api::json::describe;
 use queen_api::nesting::is_deeper_than;
+use queen_api::raw_json::RawJson;
 use queen_types::limits::{CALL_TIMEOUT_MS_MAX, NESTING_MAX, QUEUE_REQUEST_TIMEOUT_MS};
 use queen_types::{MonoTime, RequestError, TenantId};
-
-pub const HEADER_BYTES: usize = 24;
-
-const CALL: u8 = 1;
-const REPLY: u8 = 2;
-const ERROR: u8 = 3;
-const FAILURE: u8 = 4;
-const END: u8 = 5;
-const CANCEL: u8 = 6;
-const RECIPIENTS: u8 = 7;
-const CREDIT: u8 = 8;
-const PUBLISH: u8 = 9;
-const MESSAGE: u8 = 10;
-const GAP: u8 = 11;
-
-const JSON: u8 = 1;
-const WAIT: u8 = 2;
-const BROADCAST: u8 = 4;
-const PART: u8 = 8;
-const TTL: u8 = 16;
+use queen_wire::*;
 
 /// A frame from a client.
 #[derive(Debug)]
@@ -129,11 +111,13 @@ impl CallFrame<'_> {
     }
 }
 
-/// Checks that a published payload can be embedded in the response to an HTTP pop.
+/// Checks that a published payload is JSON that subscribers can decode.
 pub fn check_published(payload: &[u8]) -> Result<(), RequestError> {
-    let json: &RawValue = serde_json::from_slice(payload)
-        .map_err(|_| RequestError::bad_request("a published payload must be valid JSON"))?;
-    if is_deeper_than(json.get(), NESTING_MAX) {
+    let RawJson(json) = serde_json::from_slice(payload).map_err(|error| {
+        let problem = describe(&error);
+        RequestError::bad_request(format!("a published payload must be valid JSON: {problem}"))
+    })?;
+    if is_deeper_than(json, NESTING_MAX) {
         let text = format!("payload is nested deeper than {NESTING_MAX} levels");
         return Err(RequestError::bad_request(text));
     }
@@ -157,13 +141,10 @@ pub fn decode<'a>(
     rest: &mut &'a [u8],
 ) -> Result<Frame<'a>, MalformedMessage> {
     let (header, tail) = rest.split_first_chunk::<HEADER_BYTES>().ok_or(MalformedMessage)?;
-    let (words, _) = header.as_chunks::<4>();
-    let word = |index: usize| u32::from_le_bytes(words[index]);
-    let [kind, flags, name_low, name_high] = words[0];
-    let (id, member, value, headers_bytes) = (word(1), word(2), word(3), word(4));
-    let name_bytes = usize::from(u16::from_le_bytes([name_low, name_high]));
-    let (name, tail) = tail.split_at_checked(name_bytes).ok_or(MalformedMessage)?;
-    let body_bytes = headers_bytes as usize + word(5) as usize;
+    let (Header { kind, flags, id, member, value }, lengths) = Header::decode(header);
+    let Lengths { name_bytes, headers_bytes, payload_bytes } = lengths;
+    let (name, tail) = tail.split_at_checked(name_bytes.into()).ok_or(MalformedMessage)?;
+    let body_bytes = headers_bytes as usize + payload_bytes as usize;
     let (body, tail) = tail.split_at_checked(body_bytes).ok_or(MalformedMessage)?;
     *rest = tail;
 
@@ -202,67 +183,55 @@ pub struct Encoded<'a> {
     pub body: &'a Bytes,
 }
 
-/// The fields of a header that are not lengths.
-#[derive(Clone, Copy, Default)]
-struct Fields {
-    kind: u8,
-    flags: u8,
-    id: u32,
-    member: u32,
-    value: u32,
+#[inline]
+fn encode<'a>(header: Header, name: &'a str, body: &'a Body) -> Encoded<'a> {
+    let flags = header.flags | if body.is_json { JSON } else { 0 };
+    encode_parts(Header { flags, ..header }, name, &body.bytes, body.split().0.len())
 }
 
-impl Fields {
-    #[inline]
-    fn encode<'a>(self, name: &'a str, body: &'a Body) -> Encoded<'a> {
-        let flags = self.flags | if body.is_json { JSON } else { 0 };
-        Fields { flags, ..self }.encode_parts(name, &body.bytes, body.split().0.len())
-    }
+#[inline]
+fn encode_parts<'a>(
+    header: Header,
+    name: &'a str,
+    body: &'a Bytes,
+    headers_bytes: usize,
+) -> Encoded<'a> {
+    let name = &name.as_bytes()[..name.len().min(u16::MAX.into())];
+    let header = header.encode(Lengths {
+        name_bytes: name.len() as u16,
+        headers_bytes: headers_bytes as u32,
+        payload_bytes: (body.len() - headers_bytes) as u32,
+    });
+    Encoded { header, name, body }
+}
 
-    #[inline]
-    fn encode_parts<'a>(self, name: &'a str, body: &'a Bytes, headers_bytes: usize) -> Encoded<'a> {
-        let name = &name.as_bytes()[..name.len().min(u16::MAX.into())];
-        let [name_low, name_high] = (name.len() as u16).to_le_bytes();
-        let words = [
-            [self.kind, self.flags, name_low, name_high],
-            self.id.to_le_bytes(),
-            self.member.to_le_bytes(),
-            self.value.to_le_bytes(),
-            (headers_bytes as u32).to_le_bytes(),
-            ((body.len() - headers_bytes) as u32).to_le_bytes(),
-        ];
-        let header = words.as_flattened().try_into().expect("six words");
-        Encoded { header, name, body }
-    }
-
-    fn encode_empty(self) -> Encoded<'static> {
-        static EMPTY: Body = Body { bytes: Bytes::new(), headers_bytes: 0, is_json: false };
-        self.encode("", &EMPTY)
-    }
+fn encode_empty(header: Header) -> Encoded<'static> {
+    static EMPTY: Bytes = Bytes::new();
+    encode_parts(header, "", &EMPTY, 0)
 }
 
 /// Passes the frame for an event of the call `id` to `send`.
 #[inline]
 pub fn for_caller(id: u32, event: &CallerEvent, send: impl FnOnce(Encoded<'_>)) {
-    let fields = Fields { id, ..Fields::default() };
+    let header = Header { id, ..Header::default() };
     let (outcome, flags) = match event {
         CallerEvent::Outcome(outcome) => (outcome, 0),
         CallerEvent::Part(outcome) => (outcome, PART),
         &CallerEvent::Recipients(value) => {
-            return send(Fields { kind: RECIPIENTS, value, ..fields }.encode_empty());
+            return send(encode_empty(Header { kind: RECIPIENTS, value, ..header }));
         }
-        CallerEvent::End => return send(Fields { kind: END, ..fields }.encode_empty()),
+        CallerEvent::End => return send(encode_empty(Header { kind: END, ..header })),
     };
     match outcome {
-        Outcome::Reply(body) => send(Fields { kind: REPLY, flags, ..fields }.encode("", body)),
+        Outcome::Reply(body) => send(encode(Header { kind: REPLY, flags, ..header }, "", body)),
         Outcome::Error { code, body } => {
-            send(Fields { kind: ERROR, flags, ..fields }.encode(code, body))
+            send(encode(Header { kind: ERROR, flags, ..header }, code, body))
         }
         Outcome::Failure(failure) => {
             let mut json = BytesMut::new();
             failure.write_embedded(&mut json);
-            let fields = Fields { kind: FAILURE, flags, value: failure.status.into(), ..fields };
-            send(fields.encode(&failure.code, &Body::json(json)));
+            let header = Header { kind: FAILURE, flags, value: failure.status.into(), ..header };
+            send(encode(header, &failure.code, &Body::json(json)));
         }
     }
 }
@@ -271,27 +240,27 @@ pub fn for_caller(id: u32, event: &CallerEvent, send: impl FnOnce(Encoded<'_>)) 
 #[inline]
 pub fn call(member: u32, number: u32, call: &Call, now: MonoTime) -> Encoded<'_> {
     let flags = if call.kind == CallKind::Stream { PART } else { 0 };
-    let fields = Fields { kind: CALL, flags, id: number, member, value: call.remaining_ms(now) };
-    fields.encode(call.subject.as_deref().unwrap_or_default(), &call.body)
+    let header = Header { kind: CALL, flags, id: number, member, value: call.remaining_ms(now) };
+    encode(header, call.subject.as_deref().unwrap_or_default(), &call.body)
 }
 
 /// Encodes the cancellation of a call that the worker `member` holds.
 pub fn cancel(member: u32, number: u32) -> Encoded<'static> {
-    Fields { kind: CANCEL, id: number, member, ..Fields::default() }.encode_empty()
+    encode_empty(Header { kind: CANCEL, id: number, member, ..Header::default() })
 }
 
 /// Encodes the credit for a stream of the worker `member`.
 pub fn credit(member: u32, number: u32, bytes: u32) -> Encoded<'static> {
-    Fields { kind: CREDIT, id: number, member, value: bytes, flags: 0 }.encode_empty()
+    encode_empty(Header { kind: CREDIT, id: number, member, value: bytes, flags: 0 })
 }
 
 /// Encodes a message for the subscriber `member`.
 #[inline]
 pub fn message<'a>(member: u32, subject: Option<&'a str>, payload: &'a Bytes) -> Encoded<'a> {
-    let fields = Fields { kind: MESSAGE, flags: JSON, member, ..Fields::default() };
-    fields.encode_parts(subject.unwrap_or_default(), payload, 0)
+    let header = Header { kind: MESSAGE, flags: JSON, member, ..Header::default() };
+    encode_parts(header, subject.unwrap_or_default(), payload, 0)
 }
 
 pub fn gap(member: u32) -> Encoded<'static> {
-    Fields { kind: GAP, member, ..Fields::default() }.encode_empty()
+    encode_empty(Header { kind: GAP, member, ..Header::default() })
 }

@@ -6,9 +6,6 @@ pub mod data;
 
 use queen_api::openapi::{Doc, Tag};
 
-/// The version of the protocol, which a client names in `connect`.
-pub const VERSION: u64 = 2;
-
 pub const DOC: Doc = Doc {
     status: 101,
     note: "A WebSocket handshake. The session needs a write-only token, which may follow the handshake.",

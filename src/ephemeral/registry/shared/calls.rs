@@ -59,18 +59,6 @@ impl SharedQueue {
         })
     }
 
-    /// Counts the parked pops of subscribers, which wait only on the home shard.
-    pub(crate) fn count_subscriber_waiters(&self, change: i64) {
-        self.cold().subscriber_waiters.fetch_add(change as u64, Ordering::Relaxed);
-    }
-
-    /// The parked pops that are not those of subscribers. Exact on the home shard.
-    pub(crate) fn waiting_consumers(&self) -> u64 {
-        let subscribers =
-            self.cold.get().map(|cold| cold.subscriber_waiters.load(Ordering::Relaxed));
-        self.waiters().saturating_sub(subscribers.unwrap_or(0))
-    }
-
     /// Whether the consumer of an HTTP pop may be busy with its messages.
     pub(crate) fn has_busy_poller(&self, now: MonoTime) -> bool {
         now.as_us() < self.busy_until_us.load(Ordering::Relaxed)
@@ -84,7 +72,7 @@ impl SharedQueue {
     /// The time from which a queue without workers has no live consumer, or `NEVER` while a pop
     /// waits.
     pub(crate) fn consumers_live_until(&self) -> MonoTime {
-        if self.waiting_consumers() > 0 {
+        if self.waiters() > 0 {
             return MonoTime::NEVER;
         }
         let cold = self.cold.get();

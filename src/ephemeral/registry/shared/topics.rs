@@ -7,8 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 
 use super::{HAS_DESTINATIONS, SharedQueue};
-use crate::types::{Destination, EffectiveOptions, Publication};
+use crate::registry::RegistryConfig;
+use crate::types::{Destination, EffectiveOptions, Publication, TopicMessages};
 use queen_metrics::TopicTraffic;
+use queen_types::lower_limit;
 
 /// See [`TopicTraffic`]. Any shard of the queue counts the published messages.
 #[derive(Debug, Default)]
@@ -65,20 +67,29 @@ impl SharedQueue {
         }
     }
 
-    /// Wraps messages of this queue for its destinations. `ttl_ms` has the TTL of each, by index.
+    /// Counts messages that go to the destinations.
+    pub(crate) fn count_published(&self, published: u64) {
+        self.add_topic_traffic(TopicTraffic { published, ..TopicTraffic::default() });
+    }
+
+    /// Wraps messages of this queue for its destinations.
     pub(crate) fn publication(
         &self,
+        config: &RegistryConfig,
         options: &EffectiveOptions,
-        payloads: Vec<Bytes>,
-        ttl_ms: impl Fn(usize) -> Option<u64>,
+        TopicMessages { payloads, ttls_ms, subject }: TopicMessages,
     ) -> Publication {
+        let ttl_ms = |index| {
+            let own = ttls_ms.get(index).and_then(|&ttl_ms| config.clamp_ttl(ttl_ms));
+            lower_limit(options.ttl_ms, own)
+        };
         let sizes = payloads.iter().map(Bytes::len);
         Publication {
             tenant: self.tenant.id().as_u128(),
             generation: self.generation,
             max_length: options.max_length,
             max_bytes: options.max_bytes,
-            subject: None,
+            subject,
             messages: sizes
                 .clone()
                 .enumerate()

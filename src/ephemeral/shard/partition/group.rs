@@ -12,14 +12,6 @@ const LEASE_BYTES: usize = 96;
 const REDELIVERY_BYTES: usize = 24;
 const TABLE_BYTES: usize = 240;
 
-/// What a ring must know about a group of its queue in order to add it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum GroupKind {
-    Ordinary,
-    Subscriber,
-    Deleted,
-}
-
 #[derive(Debug)]
 pub(crate) struct Group {
     /// Every message below this sequence number has been delivered at least once, or removed.
@@ -38,8 +30,6 @@ pub(crate) struct Group {
     pub(crate) ready: bool,
     /// Whether the ring is counted by `SharedGroup::begin_use`.
     pub(crate) in_use: bool,
-    /// See `ring::gaps`.
-    pub(crate) is_subscriber: bool,
     /// The value of [`Group::lease_bytes`] that is currently counted in the shard's overhead.
     pub(crate) charged_bytes: u32,
 }
@@ -55,7 +45,6 @@ impl Group {
             waiters: BTreeSet::new(),
             ready: false,
             in_use: false,
-            is_subscriber: false,
             charged_bytes: 0,
         }
     }
@@ -76,6 +65,12 @@ impl Group {
     pub(crate) fn lease_count(&self) -> usize {
         let leases = self.leases.as_ref();
         leases.map_or(0, |leases| leases.len())
+    }
+
+    /// The sequence numbers of the messages that are leased or await redelivery.
+    pub(crate) fn held(&self) -> impl Iterator<Item = u64> {
+        let leased = self.leases.iter().flat_map(|leases| leases.sequences());
+        leased.chain(self.redeliveries.keys().copied())
     }
 
     /// Estimates the memory that acknowledging all deliveries would make available again.
@@ -107,11 +102,9 @@ impl Group {
     }
 
     /// Discards leases and redeliveries and moves the cursor to `tail`. Keeps `skipped` and
-    /// waiters, and the cursor of a subscriber, which must notice what it has missed.
+    /// waiters.
     pub(crate) fn reset(&mut self, tail: u64, garbage: &mut Garbage) {
-        if !self.is_subscriber {
-            self.cursor = self.cursor.max(tail);
-        }
+        self.cursor = self.cursor.max(tail);
         self.unread = 0;
         if let Some(leases) = self.leases.take() {
             leases.discard(garbage);

@@ -16,17 +16,15 @@ mod garbage;
 mod group;
 mod leases;
 mod operation;
-mod published;
 mod ring;
 mod segmented;
 mod slots;
 mod ttl_index;
 
 pub(super) use self::garbage::Garbage;
-pub(super) use self::group::{Group, GroupKind};
+pub(super) use self::group::Group;
 pub(super) use self::operation::{
     Changes, Progress, ResponseSize, RingOptions, TakeLimits, TakeParams,
 };
-pub(super) use self::published::MessageTotal;
 pub(super) use self::ring::{Ring, RingCheckpoint};
 pub(super) use self::slots::{LingerTotal, SlotState};

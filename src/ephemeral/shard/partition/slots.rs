@@ -16,7 +16,6 @@ use bytes::Bytes;
 
 use super::garbage::Garbage;
 use super::operation::Progress;
-use super::published::{MessageTotal, Published};
 use super::segmented::SegmentedDeque;
 use super::ttl_index::{BLOCK_SLOTS, TtlIndex, block_start};
 use crate::types::MessageTtl;
@@ -60,8 +59,6 @@ pub(crate) enum SlotState {
     Live {
         /// Number of groups that have consumed the message.
         consumed_by: u16,
-        /// It never lingers, and a publish may evict it.
-        is_published: bool,
     },
     /// Consumed by all groups and kept for late ones. Counts towards no quota.
     Lingering,
@@ -78,10 +75,6 @@ impl Slot {
 
     fn live(&self) -> bool {
         matches!(self.state, SlotState::Live { .. })
-    }
-
-    pub(crate) fn is_published(&self) -> bool {
-        matches!(self.state, SlotState::Live { is_published: true, .. })
     }
 }
 
@@ -113,8 +106,6 @@ pub(crate) struct Slots {
     live_from: u64,
     /// Allocated for the first message that has its own TTL.
     ttl_index: Option<Box<TtlIndex>>,
-    /// Allocated for the first published message.
-    pub(crate) published: Option<Box<Published>>,
 }
 
 impl Slots {
@@ -131,7 +122,6 @@ impl Slots {
             stored_from: base,
             live_from: base,
             ttl_index: None,
-            published: None,
         }
     }
 
@@ -196,7 +186,7 @@ impl Slots {
             payload,
             pushed,
             ttl: MessageTtl::NONE,
-            state: SlotState::Live { consumed_by: 0, is_published: false },
+            state: SlotState::Live { consumed_by: 0 },
         });
         sequence
     }
@@ -209,21 +199,6 @@ impl Slots {
             let deadline = ttl.deadline(slot.pushed, None);
             self.ttl_index.get_or_insert_default().insert(sequence, deadline);
         }
-    }
-
-    /// Marks a live message as published.
-    pub(crate) fn set_published(&mut self, sequence: u64) {
-        let slot = self.get_mut(sequence).expect("a stored message");
-        let SlotState::Live { is_published, .. } = &mut slot.state else {
-            unreachable!("{sequence} is not live");
-        };
-        *is_published = true;
-        let bytes = slot.payload.len() as u64;
-        self.published.get_or_insert_default().add(sequence, bytes);
-    }
-
-    pub(crate) fn is_published(&self, sequence: u64) -> bool {
-        self.get(sequence).is_some_and(Slot::is_published)
     }
 
     /// See [`TtlIndex::first`].
@@ -345,9 +320,6 @@ impl Slots {
         }
         let slot = self.get_mut(sequence).expect("a live message");
         assert!(slot.live());
-        if slot.is_published() {
-            return (self.free_live(sequence), false);
-        }
         slot.state = SlotState::Lingering;
         let bytes = slot.payload.len() as u64;
         let cost = slot.linger_cost();
@@ -362,14 +334,10 @@ impl Slots {
     pub(crate) fn free_live(&mut self, sequence: u64) -> u64 {
         let slot = self.get_mut(sequence).expect("a live message");
         assert!(slot.live());
-        let is_published = slot.is_published();
         slot.state = SlotState::Empty;
         let bytes = std::mem::take(&mut slot.payload).len() as u64;
         let ttl = slot.ttl;
         self.unindex(sequence, ttl);
-        if is_published && let Some(published) = &mut self.published {
-            published.remove(MessageTotal { messages: 1, bytes });
-        }
         self.live -= 1;
         self.live_bytes -= bytes;
         if sequence < self.head {
@@ -422,7 +390,7 @@ impl Slots {
             index.split_gap(sequence);
         }
         let bytes = payload.len() as u64;
-        let state = SlotState::Live { consumed_by, is_published: false };
+        let state = SlotState::Live { consumed_by };
         let slot = Slot { payload, pushed, ttl: MessageTtl::NONE, state };
         match sequence.checked_sub(self.head) {
             Some(index) => {
@@ -514,12 +482,7 @@ impl Slots {
     pub(crate) fn clear(&mut self, garbage: &mut Garbage) -> (u64, u64) {
         let cleared = (self.live, self.live_bytes);
         let tail = self.tail();
-        let Slots { mut array, overflow, published, .. } =
-            std::mem::replace(self, Slots::new(tail));
-        if let Some(mut published) = published {
-            published.remove(published.live);
-            self.published = Some(published);
-        }
+        let Slots { mut array, overflow, .. } = std::mem::replace(self, Slots::new(tail));
         garbage.add(overflow.len(), overflow.into_iter());
         garbage.add(array.len(), std::iter::from_fn(move || array.pop_front()));
         cleared
@@ -574,13 +537,6 @@ impl Slots {
         assert!(
             self.overflow.values().all(Slot::live),
             "overflow contains a message that is not live"
-        );
-        let published = self.published.as_ref().map(|published| published.live).unwrap_or_default();
-        let sizes =
-            || slots().filter(|slot| slot.is_published()).map(|slot| slot.payload.len() as u64);
-        assert_eq!(
-            published,
-            MessageTotal { messages: sizes().count() as u64, bytes: sizes().sum() }
         );
         let with_ttl = slots().filter(|slot| slot.stored() && slot.ttl != MessageTtl::NONE);
         assert_eq!(with_ttl.count(), self.ttl_index.as_deref().map_or(0, TtlIndex::count));

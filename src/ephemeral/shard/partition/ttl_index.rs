@@ -17,7 +17,7 @@ pub(super) fn block_start(sequence: u64) -> u64 {
 #[derive(Debug)]
 struct Block {
     /// One bit per indexed message.
-    members: u64,
+    slots: u64,
     /// A lower bound on their deadlines.
     earliest: MonoTime,
 }
@@ -35,8 +35,8 @@ impl TtlIndex {
     pub(super) fn insert(&mut self, sequence: u64, deadline: MonoTime) {
         let start = block_start(sequence);
         let block =
-            self.blocks.entry(start).or_insert(Block { members: 0, earliest: MonoTime::NEVER });
-        block.members |= 1 << (sequence - start);
+            self.blocks.entry(start).or_insert(Block { slots: 0, earliest: MonoTime::NEVER });
+        block.slots |= 1 << (sequence - start);
         if deadline < block.earliest {
             self.set_earliest(start, deadline);
         }
@@ -46,8 +46,8 @@ impl TtlIndex {
     pub(super) fn remove(&mut self, sequence: u64) -> bool {
         let start = block_start(sequence);
         let block = self.blocks.get_mut(&start).expect("message is indexed");
-        block.members &= !(1 << (sequence - start));
-        if block.members != 0 {
+        block.slots &= !(1 << (sequence - start));
+        if block.slots != 0 {
             return false;
         }
         self.by_deadline.remove(&(block.earliest, start));
@@ -105,7 +105,7 @@ impl TtlIndex {
     /// Counts the indexed messages. Used by tests.
     pub(super) fn count(&self) -> usize {
         assert_eq!(self.blocks.len(), self.by_deadline.len());
-        self.blocks.values().map(|block| block.members.count_ones() as usize).sum()
+        self.blocks.values().map(|block| block.slots.count_ones() as usize).sum()
     }
 }
 

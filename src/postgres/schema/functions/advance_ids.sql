@@ -3,7 +3,7 @@
 --
 -- The new position depends only on the time, so it also increases if an older backup is restored
 -- later. It grows by 100,000 per second from 2025, and stops short of the log group's 2^47 ids.
-CREATE FUNCTION queen.advance_ids() RETURNS void
+CREATE OR REPLACE FUNCTION queen.advance_ids() RETURNS void
 LANGUAGE plpgsql VOLATILE AS $$
 DECLARE
   elapsed_us bigint := queen.unix_us(clock_timestamp()) - queen.unix_us('2025-01-01 00:00+00');

@@ -2,7 +2,7 @@
 --
 -- This function and the catalog triggers are SECURITY DEFINER, so an operator needs privileges only
 -- on the table being edited.
-CREATE FUNCTION queen.advance_revision() RETURNS bigint
+CREATE OR REPLACE FUNCTION queen.advance_revision() RETURNS bigint
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
   current_revision bigint := nullif(current_setting('queen.revision_of_transaction', true), '');

@@ -1,5 +1,5 @@
 -- Trigger on ephemeral_queue: leaves tombstones so that brokers see the deletions.
-CREATE FUNCTION queen.after_queue_delete() RETURNS trigger
+CREATE OR REPLACE FUNCTION queen.after_queue_delete() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
   INSERT INTO queen.ephemeral_queue_removed

@@ -9,7 +9,7 @@
 --
 -- This can run beside the engine, because no batch depends on the deleted rows: the last segment and
 -- the dedup window are kept, and a group that seeks backwards reads whatever remains.
-CREATE FUNCTION queen.apply_retention(
+CREATE OR REPLACE FUNCTION queen.apply_retention(
   INOUT at_queue bigint, INOUT at_partition text, rows_max integer, partitions_max integer,
   queue_ids bigint[] DEFAULT NULL,
   OUT removed integer, OUT is_over boolean, OUT partition_ids bigint[], OUT offsets bigint[],

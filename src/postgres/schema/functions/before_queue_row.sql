@@ -1,5 +1,5 @@
 -- Row trigger on ephemeral_queue: stamps the revision, and leaves a tombstone if the key changes.
-CREATE FUNCTION queen.before_queue_row() RETURNS trigger
+CREATE OR REPLACE FUNCTION queen.before_queue_row() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
   NEW.revision := queen.advance_revision();

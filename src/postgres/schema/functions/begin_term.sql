@@ -2,7 +2,7 @@
 --
 -- Once this has committed, no write of an earlier term can commit, and everything that did is on
 -- the synchronous standbys.
-CREATE FUNCTION queen.begin_term(candidate text) RETURNS TABLE (term bigint)
+CREATE OR REPLACE FUNCTION queen.begin_term(candidate text) RETURNS TABLE (term bigint)
 LANGUAGE plpgsql VOLATILE AS $$
 DECLARE
   attempts integer := 0;

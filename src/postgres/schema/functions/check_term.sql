@@ -3,7 +3,7 @@
 -- The shared lock lasts until the commit is visible, including its wait for synchronous standbys.
 -- queen.begin_term takes the lock exclusively, so no term can start between this check and that
 -- commit. In a volatile function the query takes its snapshot after the lock is granted.
-CREATE FUNCTION queen.check_term(expected bigint) RETURNS void
+CREATE OR REPLACE FUNCTION queen.check_term(expected bigint) RETURNS void
 LANGUAGE plpgsql VOLATILE AS $$
 DECLARE
   -- An assignment is cheaper than PERFORM, which starts an executor.

@@ -1,6 +1,6 @@
 -- The fence for a transaction that may write nothing. Such a transaction would not wait for the
 -- synchronous standbys, and so would succeed on a primary that has been replaced.
-CREATE FUNCTION queen.confirm_term(expected bigint) RETURNS void
+CREATE OR REPLACE FUNCTION queen.confirm_term(expected bigint) RETURNS void
 LANGUAGE plpgsql VOLATILE AS $$
 BEGIN
   PERFORM queen.check_term(expected);

@@ -1,6 +1,6 @@
 -- Returns the offset of the first message accepted at or after since_us, or the tail of the
 -- partition if there is none.
-CREATE FUNCTION queen.durable_offset_at(target_partition bigint, since_us bigint) RETURNS bigint
+CREATE OR REPLACE FUNCTION queen.durable_offset_at(target_partition bigint, since_us bigint) RETURNS bigint
 LANGUAGE plpgsql STABLE AS $$
 DECLARE
   low bigint;

@@ -4,7 +4,7 @@
 -- One call resumes after (at_queue, at_partition), scans up to partitions_max partitions and returns
 -- as many as the engine can remove by writing rows_max rows (at least one), with their end offsets.
 -- Consumers miss nothing: they have consumed everything, and read a re-created partition from 0.
-CREATE FUNCTION queen.find_idle_partitions(
+CREATE OR REPLACE FUNCTION queen.find_idle_partitions(
   INOUT at_queue bigint, INOUT at_partition text, idle_us bigint, rows_max integer, partitions_max integer,
   OUT partition_ids bigint[], OUT offsets bigint[], OUT is_over boolean
 )

@@ -1,5 +1,5 @@
 -- Returns the number of log groups. The first call creates the requested number.
-CREATE FUNCTION queen.init_log_groups(requested integer) RETURNS integer
+CREATE OR REPLACE FUNCTION queen.init_log_groups(requested integer) RETURNS integer
 LANGUAGE plpgsql VOLATILE AS $$
 BEGIN
   IF NOT EXISTS (SELECT FROM queen.log_groups) THEN

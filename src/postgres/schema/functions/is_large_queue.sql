@@ -1,6 +1,6 @@
 -- Returns whether a queue has too many partitions and cursors to be examined during a request. Each
 -- partition costs two segment lookups and one cursor per group. Reads at most 50,001 partitions.
-CREATE FUNCTION queen.is_large_queue(target_queue bigint, queue_tenant uuid, queue_name text) RETURNS boolean
+CREATE OR REPLACE FUNCTION queen.is_large_queue(target_queue bigint, queue_tenant uuid, queue_name text) RETURNS boolean
 LANGUAGE sql STABLE AS $$
   SELECT EXISTS (
     SELECT FROM queen.durable_partition WHERE queue_id = target_queue

@@ -2,7 +2,7 @@
 -- consumed it, there has been no activity since since_us, and no dead letter, trace or
 -- stream state refers to it.
 -- Without groups, all its messages must have expired.
-CREATE FUNCTION queen.is_partition_idle(
+CREATE OR REPLACE FUNCTION queen.is_partition_idle(
   target_partition bigint, queue_tenant uuid, queue_name text, expired_before bigint, since_us bigint
 ) RETURNS boolean
 LANGUAGE plpgsql VOLATILE AS $$

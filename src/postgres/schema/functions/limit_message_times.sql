@@ -1,6 +1,6 @@
 -- Limits the creation time of each message in a segment to max_us. A message starts with a 4-byte
 -- length, 1 byte of flags and that time, all little-endian.
-CREATE FUNCTION queen.limit_message_times(segment bytea, max_us bigint) RETURNS bytea
+CREATE OR REPLACE FUNCTION queen.limit_message_times(segment bytea, max_us bigint) RETURNS bytea
 LANGUAGE plpgsql IMMUTABLE AS $$
 DECLARE
   -- The copy is fetched from the TOAST table only once.

@@ -2,7 +2,7 @@
 -- reads queue by queue, each oldest first, and starts with the queue that has the oldest dead letter.
 --
 -- With an equality instead of BETWEEN, the planner could scan the primary key of all tenants.
-CREATE FUNCTION queen.matching_dead_letters(
+CREATE OR REPLACE FUNCTION queen.matching_dead_letters(
   target_tenant uuid, target_queue text, target_group text, target_partition text,
   from_us bigint, to_us bigint, rows_max integer
 ) RETURNS SETOF bigint

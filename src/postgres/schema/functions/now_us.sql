@@ -1,6 +1,6 @@
 -- Engine time, with which stored times must be compared. The leader passes it to its transactions.
 -- Elsewhere it is the last checkpoint, which a running leader stores at least once a second.
-CREATE FUNCTION queen.now_us() RETURNS bigint
+CREATE OR REPLACE FUNCTION queen.now_us() RETURNS bigint
 LANGUAGE plpgsql STABLE AS $$
 BEGIN
   RETURN coalesce(

@@ -1,5 +1,5 @@
 -- Returns the age at which fully consumed messages are deleted, or NULL for never.
-CREATE FUNCTION queen.retention_age_us(options jsonb) RETURNS bigint
+CREATE OR REPLACE FUNCTION queen.retention_age_us(options jsonb) RETURNS bigint
 LANGUAGE sql IMMUTABLE AS $$
   SELECT 1000000 * least(
     CASE WHEN (options->>'retention_enabled')::boolean THEN nullif((options->>'retention_s')::bigint, 0) END,

@@ -2,7 +2,7 @@
 --
 -- Deadlines move back by the same amount, so they keep their remaining time. Past events that are
 -- dated in the future become the present, which preserves their order and never increases an age.
-CREATE FUNCTION queen.rewind_time() RETURNS interval
+CREATE OR REPLACE FUNCTION queen.rewind_time() RETURNS interval
 LANGUAGE plpgsql VOLATILE AS $$
 DECLARE
   now_us bigint := queen.unix_us(clock_timestamp());

@@ -4,7 +4,7 @@
 --
 -- durable_leftover is scanned once per call. Rescanning it for each entry would revisit the rows
 -- just deleted: 50 ms per 1,000 rows instead of 12.
-CREATE FUNCTION queen.sweep_leftovers(rows_max integer) RETURNS integer
+CREATE OR REPLACE FUNCTION queen.sweep_leftovers(rows_max integer) RETURNS integer
 LANGUAGE plpgsql AS $$
 DECLARE
   leftover record;

@@ -18,27 +18,28 @@ use super::execute::Execution;
 use super::handler::RequestHandler;
 use super::links::Links;
 use super::offload;
-use crate::core::{Delivery, Outcome, Response};
-use crate::routing::router::{Call, POST, Route};
+use crate::core::{Delivery, Response, Submission};
+use crate::routing::router::{Intent, POST, Route};
 use crate::routing::routes::SPOOL_REPLAY_PATH;
-use queen_api::{ApiError, BodyBytes, ErrorKind, Request};
+use queen_api::{ApiError, BodyBytes, ErrorEnvelope, ErrorKind, Request};
 use queen_auth::Principal;
 use queen_cluster::{
     Cluster, Decoded, Host, LeaderClient, LeaderError, LinkEvent, PeerRequest, PeerResponse,
     Preparation, RequestKind, Role, SpoolState,
 };
+use queen_durable::api::DurableContext;
 use queen_durable::types::Command;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::Command as EphemeralCommand;
 use queen_ephemeral::types::LinkId;
-use queen_net::{Connections, Service};
+use queen_net::{Connections, HttpService};
 use queen_types::{BufferBudgets, LogGroup, RequestError, RequestId, TenantId, TimerLimits};
 
 const PEER_OVERLOADED: RequestError =
     RequestError::Overloaded { text: "too much data is in transit between brokers; retry shortly" };
 
 /// The contents of a [`Decoded`].
-pub(crate) type DecodedPayload = Result<(TenantId, Call<'static>), ApiError>;
+pub(crate) type DecodedPayload = Result<(TenantId, Intent<'static>), ApiError>;
 
 /// A durable request or a query, encoded for the leader.
 pub(crate) struct LeaderRequest {
@@ -49,10 +50,10 @@ pub(crate) struct LeaderRequest {
 
 impl LeaderRequest {
     #[inline(never)]
-    pub(crate) fn new(route: &Route, request: &Request<'_>, call: Call<'_>) -> LeaderRequest {
-        let kind = match &call {
-            Call::Durable(Command::Pop(pop), _) if pop.wait_ms.is_some() => RequestKind::LongPoll,
-            Call::Durable(command, _) if command.pushes() => {
+    pub(crate) fn new(route: &Route, request: &Request<'_>, intent: Intent<'_>) -> LeaderRequest {
+        let kind = match &intent {
+            Intent::Durable(Command::Pop(pop), _) if pop.wait_ms.is_some() => RequestKind::LongPoll,
+            Intent::Durable(command, _) if command.pushes() => {
                 RequestKind::Push(command.pushed_partitions(request.tenant))
             }
             _ => RequestKind::Other,
@@ -60,15 +61,15 @@ impl LeaderRequest {
         LeaderRequest {
             kind,
             payload: payload::encode(route.methods, request),
-            decoded: keep_if_expensive(request, call),
+            decoded: keep_if_expensive(request, intent),
         }
     }
 }
 
-/// Keeps a `call` that was expensive to decode, in case it is executed on this broker after all.
-fn keep_if_expensive(request: &Request<'_>, call: Call<'_>) -> Decoded {
+/// Keeps an `intent` that was expensive to decode, in case it is executed on this broker after all.
+fn keep_if_expensive(request: &Request<'_>, intent: Intent<'_>) -> Decoded {
     offload::is_expensive(request.raw_path, request.body.text)
-        .then(|| Box::new(DecodedPayload::Ok((request.tenant, call.into_owned()))) as _)
+        .then(|| Box::new(DecodedPayload::Ok((request.tenant, intent.into_owned()))) as _)
 }
 
 impl RequestHandler {
@@ -83,18 +84,18 @@ impl RequestHandler {
         tenant: TenantId,
         request: LeaderRequest,
         request_id: RequestId,
-    ) -> Outcome<Response<'static>> {
+    ) -> Submission<Response<'static>> {
         let LeaderRequest { kind, payload, decoded } = request;
         let is_long_poll = kind == RequestKind::LongPoll;
         self.leader_client(tenant).submit(request_id, kind, payload, decoded);
         self.event_loop.record_activity();
         if !is_long_poll {
-            return Outcome::Pending;
+            return Submission::Pending;
         }
         if self.connections.is_stopping() {
             self.end_leader_long_polls();
         }
-        Outcome::Parked
+        Submission::Parked
     }
 
     pub(crate) fn end_leader_long_polls(&self) {
@@ -112,11 +113,11 @@ impl RequestHandler {
         &self,
         request: &Request<'_>,
         request_id: RequestId,
-    ) -> Outcome<Response<'static>> {
+    ) -> Submission<Response<'static>> {
         let Some(handshake) = request.head.and_then(|head| self.cluster.authenticate(head)) else {
             let kind = ErrorKind::Http { status: 403, code: "forbidden" };
             let message = "this route is reserved for the brokers of this cluster";
-            return Outcome::error(ApiError::new(kind, message));
+            return Submission::error(ApiError::new(kind, message));
         };
         // The peer may have joined since the last heartbeat.
         self.cluster.refresh();
@@ -124,20 +125,20 @@ impl RequestHandler {
             Ok(socket) => self.inbound.accept(socket, handshake),
             Err(err) => tracing::warn!("failed to accept a peer link: {err}"),
         }
-        Outcome::Pending
+        Submission::Pending
     }
 
     /// Whether a request that was routed to this broker belongs on another one by now.
-    fn is_misrouted(&self, tenant: TenantId, call: &Call<'_>, request_id: RequestId) -> bool {
-        let is_reply = matches!(call, Call::Ephemeral(EphemeralCommand::Reply(_)));
+    fn is_misrouted(&self, tenant: TenantId, intent: &Intent<'_>, request_id: RequestId) -> bool {
+        let is_reply = matches!(intent, Intent::Ephemeral(EphemeralCommand::Reply(_)));
         if request_id.is_forwarded() && self.connections.is_stopping() && !is_reply {
             return true;
         }
-        if let Call::Durable(..) | Call::Query(..) = call {
+        if let Intent::Durable(..) | Intent::Query(..) = intent {
             let role = self.cluster.role(self.cluster.log_groups.of(tenant));
             return request_id.is_forwarded() && role != Role::Leader;
         }
-        let has_moved = self.needs_relay(tenant, call, request_id);
+        let has_moved = self.needs_relay(tenant, intent, request_id);
         if has_moved {
             self.cluster.refresh();
         }
@@ -145,14 +146,30 @@ impl RequestHandler {
     }
 }
 
+/// The envelope that the leader would use, unless the request is too large to decode again.
+fn error_envelope(route: &Route, request: &Request<'_>) -> ErrorEnvelope {
+    if !offload::is_expensive(request.raw_path, request.body.text)
+        && let Ok(Intent::Durable(command, _)) = route.decode(request, |_| Ok(()))
+        && let envelope = DurableContext::of(&command).envelope()
+        && envelope.permanent() == route.envelope
+    {
+        return envelope;
+    }
+    route.envelope
+}
+
 /// Shortens a long poll by the time that it has already waited on another broker.
-fn deduct_wait(call: &mut Call<'_>, waited_ms: u32) {
-    let wait_ms = match call {
-        Call::Ephemeral(EphemeralCommand::Pop(pop)) => &mut pop.wait_ms,
-        Call::Durable(Command::Pop(pop), _) => &mut pop.wait_ms,
-        _ => return,
-    };
-    *wait_ms = wait_ms.and_then(|ms| ms.checked_sub(waited_ms.into()));
+fn deduct_wait(intent: &mut Intent<'_>, waited_ms: u32) {
+    match intent {
+        Intent::Ephemeral(EphemeralCommand::Pop(pop)) => {
+            pop.wait_ms = pop.wait_ms.and_then(|ms| ms.checked_sub(waited_ms.into()));
+        }
+        // It remains a long poll, whose errors have a different status.
+        Intent::Durable(Command::Pop(pop), _) => {
+            pop.wait_ms = pop.wait_ms.map(|ms| ms.saturating_sub(waited_ms.into()));
+        }
+        _ => {}
+    }
 }
 
 /// One core's request handler, as the cluster's links see it.
@@ -168,20 +185,20 @@ impl Host for ClusterHost {
     fn execute(&self, request_id: RequestId, request: &PeerRequest, decoded: Decoded) {
         let handler = self.handler();
         let responder = handler.responder();
-        let call = match decoded {
-            Some(call) => *call.downcast::<DecodedPayload>().expect("created by this module"),
+        let intent = match decoded {
+            Some(intent) => *intent.downcast::<DecodedPayload>().expect("created by this module"),
             None => decode(&handler.registry, handler.router.timer_limits, &request.payload),
         };
-        let (tenant, mut call) = match call {
-            Ok(call) => call,
+        let (tenant, mut intent) = match intent {
+            Ok(intent) => intent,
             Err(err) => return responder.send(request_id, Response::Error(err)),
         };
-        if handler.is_misrouted(tenant, &call, request_id) {
+        if handler.is_misrouted(tenant, &intent, request_id) {
             return responder.reject_misrouted(request_id);
         }
-        deduct_wait(&mut call, request.waited_ms);
+        deduct_wait(&mut intent, request.waited_ms);
         let execution = Execution { handler, request_id, tenant };
-        if let Outcome::Ready(response) = execution.start(call) {
+        if let Submission::Ready(response) = execution.start(intent) {
             responder.send(request_id, response);
         }
     }
@@ -192,8 +209,8 @@ impl Host for ClusterHost {
         let connections = self.0.clone();
         let payload = request.payload.clone();
         Some(Box::pin(async move {
-            let call = connections.service().decode_forwarded_off_core(payload).await;
-            Some(Box::new(call) as _)
+            let intent = connections.service().decode_forwarded_off_core(payload).await;
+            Some(Box::new(intent) as _)
         }))
     }
 
@@ -227,8 +244,8 @@ impl Host for ClusterHost {
                 outcome_unknown: true,
             },
         });
-        if let Some((route, _)) = payload::decode(payload) {
-            err = err.with_envelope(route.envelope);
+        if let Some((route, request)) = payload::decode(payload) {
+            err = err.with_envelope(error_envelope(route, &request));
         }
         self.handler().responder().send(request_id, Response::Error(err));
     }
@@ -275,16 +292,16 @@ pub(crate) fn decode<'a>(
     registry: &QueueRegistry,
     timer_limits: TimerLimits,
     payload: &'a [u8],
-) -> Result<(TenantId, Call<'a>), ApiError> {
+) -> Result<(TenantId, Intent<'a>), ApiError> {
     let (route, request) = payload::decode(payload).ok_or_else(unsupported)?;
     let request = Request { timer_limits, ..request };
     match route.decode(&request, |tenant| registry.admits(tenant))? {
-        call @ (Call::Ephemeral(_)
-        | Call::Listing(_)
-        | Call::Activity(_)
-        | Call::Connections(_)
-        | Call::Durable(..)
-        | Call::Query(..)) => Ok((request.tenant, call)),
+        intent @ (Intent::Ephemeral(_)
+        | Intent::Listing(_)
+        | Intent::Activity(_)
+        | Intent::Connections(_)
+        | Intent::Durable(..)
+        | Intent::Query(..)) => Ok((request.tenant, intent)),
         _ => Err(unsupported()),
     }
 }

@@ -13,12 +13,11 @@ use hashbrown::HashMap;
 
 use super::{ClusterHost, keep_if_expensive, payload};
 use crate::core::{Response, ShardCore};
+use crate::monitoring::activity::ActivityRequest;
+use crate::monitoring::connections::ConnectionsRequest;
 use crate::request::handler::RequestHandler;
-use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use crate::request::respond::{Responder, UnsentDelivery};
-use crate::routing::router::{Call, Route};
-use crate::system::monitoring::activity::ActivityRequest;
-use crate::system::monitoring::connections::ConnectionsRequest;
+use crate::routing::router::{Intent, Route};
 use queen_api::{BodyBytes, Request};
 use queen_cluster::{
     Decoded, Host, OwnerError, OwnerHost, OwnerRequest, PeerRequest, RemoteDelivery, Target,
@@ -30,8 +29,9 @@ use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::{Command, Pop, Popped};
 use queen_http::EncodedResponse;
 use queen_runtime as runtime;
+use queen_types::limits::INLINE_BODY_BYTES_MAX;
 use queen_types::{
-    MemberNumber, MonoTime, Origin, Placement, PlacementKey, RequestError, RequestId, TenantId,
+    BrokerNumber, MonoTime, Origin, Placement, PlacementKey, RequestError, RequestId, TenantId,
 };
 
 /// A FIN that arrives more than this long after the start of a long poll counts as a disconnect. It
@@ -97,8 +97,8 @@ enum Destination<'a> {
 impl<'a> RelayRequest<'a> {
     /// Encodes an ephemeral command for the owner of its queue.
     #[inline(never)]
-    pub(crate) fn for_owner(route: &Route, request: &Request<'_>, call: Call<'a>) -> Self {
-        let Call::Ephemeral(command) = &call else {
+    pub(crate) fn for_owner(route: &Route, request: &Request<'_>, intent: Intent<'a>) -> Self {
+        let Intent::Ephemeral(command) = &intent else {
             unreachable!("only ephemeral commands have owners");
         };
         let owner = |queue| Target::Owner(PlacementKey::new(request.tenant, queue));
@@ -108,7 +108,7 @@ impl<'a> RelayRequest<'a> {
                 Command::Pop(pop) => pop.wait_ms.map(|_| pop.clone()),
                 _ => None,
             },
-            decoded: keep_if_expensive(request, call),
+            decoded: keep_if_expensive(request, intent),
         };
         RelayRequest { payload: payload::encode(route.methods, request), destination }
     }
@@ -128,14 +128,14 @@ impl<'a> RelayRequest<'a> {
         handler: &RequestHandler,
         route: &Route,
         request: &Request<'_>,
-        call: Call<'_>,
+        intent: Intent<'_>,
     ) -> Self {
         let placement = handler.registry.placement();
-        let peer_ids = placement.peers().map(|member| handler.cluster.member_id(member));
+        let peer_ids = placement.peers().map(|broker| handler.cluster.broker_id(broker));
         let brokers = peer_ids.chain([handler.cluster.incarnation.clone()]).collect();
-        let merge = match call {
-            Call::Activity(activity) => Merge::Activity(activity, brokers),
-            Call::Connections(connections) => Merge::Connections(connections, brokers),
+        let merge = match intent {
+            Intent::Activity(activity) => Merge::Activity(activity, brokers),
+            Intent::Connections(connections) => Merge::Connections(connections, brokers),
             _ => unreachable!("not a request to an activity route"),
         };
         RelayRequest::for_all_brokers(&placement, route, request, merge)
@@ -147,7 +147,7 @@ impl<'a> RelayRequest<'a> {
         request: &Request<'_>,
         merge: Merge,
     ) -> Self {
-        let targets = placement.peers().map(Target::Member).chain([Target::Local]).collect();
+        let targets = placement.peers().map(Target::Broker).chain([Target::Local]).collect();
         let principal = request.principal.clone();
         let without_body = Request { body: BodyBytes::borrowed(b""), principal, ..*request };
         RelayRequest {
@@ -161,14 +161,14 @@ impl<'a> RelayRequest<'a> {
     }
 }
 
-/// Whether the call names an ephemeral queue of another broker.
+/// Whether the request names an ephemeral queue of another broker.
 pub(crate) fn has_remote_queue(
     registry: &QueueRegistry,
     tenant: TenantId,
-    call: &Call<'_>,
+    intent: &Intent<'_>,
 ) -> bool {
     let is_remote = |queue| !registry.owns(tenant, queue);
-    matches!(call, Call::Ephemeral(command) if command.queue().is_some_and(is_remote))
+    matches!(intent, Intent::Ephemeral(command) if command.queue().is_some_and(is_remote))
 }
 
 impl Relays {
@@ -251,17 +251,17 @@ impl RequestHandler {
         self.registry.has_peers() || self.owner_client.has_waiting() || self.inbound.has_links()
     }
 
-    /// Whether an ephemeral call cannot run on this broker right away.
+    /// Whether an ephemeral request cannot run on this broker right away.
     #[inline(never)]
     pub(crate) fn needs_relay(
         &self,
         tenant: TenantId,
-        call: &Call<'_>,
+        intent: &Intent<'_>,
         request_id: RequestId,
     ) -> bool {
-        let involves_peer = match call {
-            Call::Ephemeral(_) => has_remote_queue(&self.registry, tenant, call),
-            Call::Listing(_) => request_id.origin() == Origin::Connection,
+        let involves_peer = match intent {
+            Intent::Ephemeral(_) => has_remote_queue(&self.registry, tenant, intent),
+            Intent::Listing(_) => request_id.origin() == Origin::Connection,
             _ => return false,
         };
         involves_peer || self.owner_client.must_wait(request_id, None, runtime::now())
@@ -285,7 +285,7 @@ impl RequestHandler {
             Destination::Owner { target, decoded, long_poll: pop } => {
                 let long_poll = pop.as_ref().map(|pop| LongPoll {
                     received_at: now,
-                    empty: self.event_loop.core().shard().empty_pop(tenant, pop),
+                    empty: self.event_loop.core().shard().empty_pop(tenant, pop.queue.as_str()),
                 });
                 let id = self.relays.borrow_mut().insert(request_id, Parts::Single(long_poll));
                 let part = OwnerRequest {
@@ -429,7 +429,7 @@ impl RequestHandler {
 }
 
 impl OwnerHost for ClusterHost {
-    fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber> {
+    fn remote_owner(&self, key: PlacementKey) -> Option<BrokerNumber> {
         self.handler().registry.placement().remote_owner(key)
     }
 

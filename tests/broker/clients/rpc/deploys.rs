@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use super::scatter_gather::{self, complete, gather};
 use super::*;
-use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
+use crate::catalog::fixtures::broker_on;
 use crate::support::broker::free_port;
 use crate::support::data_dir::suspend;
 use crate::support::poll::sleep;
 use crate::support::queue::name_with_owners;
-use crate::support::{Client, Database, eventually};
+use crate::support::{Client, Cluster, eventually};
 
 const CALL_TIMEOUT_MS: u64 = 20_000;
 /// Calls in progress per library client. There are several for each handler, so requests queue up.
@@ -26,14 +26,8 @@ const CALLS_PER_CLIENT: usize = 8;
 const HANDLERS_PER_QUEUE: usize = 2;
 
 /// With this drain timeout, a broker that waits for more than its calls fails the test.
-pub(super) fn start_cluster(database: &Database) -> [Broker; 3] {
-    let brokers = [(); 3].map(|()| {
-        let broker = broker_on(database).set("QUEEN_DRAIN_TIMEOUT_MS", "1h").start();
-        wait_until_connected(&broker);
-        broker
-    });
-    brokers.iter().for_each(|broker| broker.wait_for_members(3));
-    brokers
+pub(super) fn start_cluster() -> Cluster<3> {
+    Cluster::start_with(BrokerBuilder::any().set("QUEEN_DRAIN_TIMEOUT_MS", "1h"))
 }
 
 /// HAProxy, with the shipped configuration.
@@ -164,8 +158,7 @@ fn try_call(address: SocketAddr, body: &Value) -> Option<Result<Value, String>> 
 
 #[test]
 fn deploys_lose_no_calls() {
-    let database = database();
-    let mut brokers = start_cluster(&database);
+    let Cluster { mut brokers, database } = start_cluster();
     let direct = brokers.each_ref().map(Broker::address);
     let proxy = Proxy::start_if_requested(&direct);
     let addresses = proxy.as_ref().map_or(direct.to_vec(), |proxy| vec![proxy.address]);
@@ -220,8 +213,8 @@ fn connect_from(language: Language, brokers: &[Broker; 3], first: usize) -> Driv
 
 #[test]
 fn stopping_broker_waits_for_long_calls() {
-    let database = database();
-    let brokers = start_cluster(&database);
+    let cluster = start_cluster();
+    let brokers = cluster.brokers;
     let mut calls = Vec::new();
     let mut clients = LANGUAGES.map(|it| [0, 1].map(|first| connect_from(it, &brokers, first)));
     for (language, pair) in clients.iter_mut().enumerate() {
@@ -246,8 +239,8 @@ fn stopping_broker_waits_for_long_calls() {
 
 #[test]
 fn broadcasts_reach_all_workers_throughout_a_rolling_restart() {
-    let database = database();
-    let mut brokers = start_cluster(&database);
+    let cluster = start_cluster();
+    let mut brokers = cluster.brokers;
     let owners = [(1, 5), (2, 6), (3, 4), (4, 1), (5, 2), (6, 3)];
     let queues = owners.map(|(owner, fallback)| name_with_owners(owner, fallback, 6));
     let labels = ["a", "b", "c", "d", "e", "f"];
@@ -294,8 +287,8 @@ fn serve_queues_of(owner: i64, broker: &Broker) -> [(Driver, Queue); 3] {
 
 #[test]
 fn killed_worker_is_reported_through_other_brokers() {
-    let database = database();
-    let [first, second, _owner] = &start_cluster(&database);
+    let cluster = start_cluster();
+    let [first, second, _owner] = &cluster.brokers;
     each_language(|language| {
         let queue = first.queue_named(&name_with_owners(3, 1, 3));
         let (mut caller, mut worker) = (connect(language, first), connect(language, second));
@@ -309,8 +302,8 @@ fn killed_worker_is_reported_through_other_brokers() {
 
 #[test]
 fn calls_to_a_failed_owner_say_whether_they_may_have_run() {
-    let database = database();
-    let [first, killed, frozen] = start_cluster(&database);
+    let cluster = start_cluster();
+    let [first, killed, frozen] = cluster.brokers;
     let job = |queue: &Queue, number: u64| request(queue, json!({"job": number}));
 
     let mut clients = serve_queues_of(2, &first);

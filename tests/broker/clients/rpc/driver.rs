@@ -15,6 +15,7 @@
 use std::collections::HashMap;
 use std::future::pending;
 use std::io::{self, BufRead, BufReader, Write};
+use std::path::PathBuf;
 use std::process::{self, Child, Stdio};
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -43,6 +44,21 @@ pub(super) enum Language {
     Rust,
     Python,
     Node,
+}
+
+impl Language {
+    /// `None` for Rust, and if the interpreter or the library is missing.
+    pub(super) fn interpreter(self) -> Option<PathBuf> {
+        match self {
+            Language::Rust => None,
+            Language::Python => python(),
+            Language::Node => node(),
+        }
+    }
+
+    pub(super) fn is_available(&self) -> bool {
+        matches!(self, Language::Rust) || self.interpreter().is_some()
+    }
 }
 
 /// A value, or an error's code and message.
@@ -146,10 +162,11 @@ impl Driver {
             });
             Backend::Process(child)
         };
-        let backend = match language {
-            Language::Python => spawn(python(), "rpc/driver.py"),
-            Language::Node => spawn(node(), "rpc/driver.mjs"),
-            Language::Rust => {
+        let backend = match (language, language.interpreter()) {
+            (Language::Python, Some(python)) => spawn(python, "rpc/driver.py"),
+            (Language::Node, Some(node)) => spawn(node, "rpc/driver.mjs"),
+            // Rust also takes the place of a missing language, in tests that combine them.
+            _ => {
                 let (input, lines) = unbounded_channel();
                 thread::spawn(move || run_rust(&options, lines, &sender));
                 Backend::Thread(input)

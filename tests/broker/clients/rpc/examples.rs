@@ -1,17 +1,9 @@
 //! Runs the examples of each library.
-#![allow(dead_code, clippy::print_stdout, reason = "standalone programs")]
 
-#[path = "../../../../clients/rust/examples/cache_invalidation.rs"]
-mod cache_invalidation;
-#[path = "../../../../clients/rust/examples/presence.rs"]
-mod presence;
-#[path = "../../../../clients/rust/examples/request_reply.rs"]
-mod request_reply;
-
+use std::path::Path;
 use std::process::Command;
 
 use super::{Language, each_language};
-use crate::clients::scripts::{node, python};
 use crate::support::BrokerBuilder;
 
 const EXAMPLES: [(&str, &str); 3] = [
@@ -20,20 +12,16 @@ const EXAMPLES: [(&str, &str); 3] = [
     ("cache_invalidation", "cached: coffee"),
 ];
 
-#[tokio::main]
-async fn run(language: Language, name: &str, url: &str) -> String {
-    let (interpreter, script) = match (language, name) {
-        (Language::Python, _) => (python(), format!("clients/python/examples/{name}.py")),
-        (Language::Node, _) => (node(), format!("clients/javascript/examples/{name}.js")),
-        (Language::Rust, "request_reply") => return request_reply::run(url).await.unwrap(),
-        (Language::Rust, "presence") => return presence::run(url).await.unwrap(),
-        (Language::Rust, _) => return cache_invalidation::run(url).await.unwrap(),
+fn run(language: Language, name: &str, url: &str) -> String {
+    let script = match language {
+        Language::Python => Some(format!("clients/python/examples/{name}.py")),
+        Language::Node => Some(format!("clients/javascript/examples/{name}.js")),
+        Language::Rust => None,
     };
-    let output = Command::new(interpreter)
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .args([&script, url])
-        .output()
-        .unwrap();
+    let built = Path::new(env!("CARGO_BIN_EXE_queen")).with_file_name("examples").join(name);
+    let mut command = language.interpreter().map_or_else(|| Command::new(built), Command::new);
+    command.current_dir(env!("CARGO_MANIFEST_DIR")).args(script).arg(url);
+    let output = command.output().expect("`cargo test --no-run` builds the Rust examples");
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
 }

@@ -5,7 +5,7 @@ use crate::support::broker::free_port;
 use crate::support::queue::name_with_owners;
 use crate::support::tls::Certificate;
 use crate::support::token::{SECRET, bearer};
-use crate::support::{Server, eventually};
+use crate::support::{Cluster, eventually};
 
 #[test]
 fn request_without_a_responder_fails_unless_it_waits() {
@@ -115,14 +115,8 @@ fn killed_broker_fails_sent_calls_without_resending_them() {
 
 #[test]
 fn frozen_owner_delays_only_calls_to_its_own_queues() {
-    let database = Server::start().database();
-    let builder = BrokerBuilder::any().set("QUEEN_DURABLE", "on");
-    let builder = builder.set("DATABASE_URL", database.url());
-    let first = builder.clone().start();
-    first.wait_for_members(1);
-    let second = builder.start();
-    first.wait_for_members(2);
-    second.wait_for_members(2);
+    let cluster = Cluster::start();
+    let [first, second] = cluster.brokers;
     let mut clients = LANGUAGES.map(|language| {
         let mut client = connect(language, &first);
         let [local, remote] = [name_with_owners(1, 2, 2), name_with_owners(2, 1, 2)];

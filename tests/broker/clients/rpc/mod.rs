@@ -29,7 +29,8 @@ use crate::support::{Broker, BrokerBuilder, Queue, Setup, eventually_within, sha
 use driver::{Command, DEADLINE, Driver, LANGUAGES, Language, command};
 
 fn each_language(test: impl Fn(Language) + Sync) {
-    in_parallel(&LANGUAGES, |&language| test(language));
+    let languages = Vec::from_iter(LANGUAGES.into_iter().filter(Language::is_available));
+    in_parallel(&languages, |&language| test(language));
 }
 
 fn broker() -> Arc<Broker> {
@@ -157,12 +158,13 @@ fn every_requester_works_with_every_responder() {
 
 #[test]
 fn published_sdk_can_respond() {
+    let Some(python) = python() else { return };
     let broker = broker();
     let queue = broker.queue("sdk");
     let mut clients = LANGUAGES.map(|language| connect(language, &broker));
     let tags = [0, 1, 2].map(|index| clients[index].start(request(&queue, index)));
     wait_for_pending(&queue, 3);
-    let responder = std::process::Command::new(python())
+    let responder = std::process::Command::new(python)
         .arg(script_dir().join("rpc/sdk_responder.py"))
         .args([&broker.url(), &queue.name, "3"])
         .status();
@@ -321,8 +323,9 @@ fn concurrent_requests_keep_their_own_ttl() {
 
 #[test]
 fn javascript_library_passes_its_own_checks() {
+    let Some(node) = node() else { return };
     let broker = broker();
-    let checks = std::process::Command::new(node())
+    let checks = std::process::Command::new(node)
         .arg(script_dir().join("rpc/javascript_checks.mjs"))
         .args([&broker.url(), &broker.queue("echo").name])
         .status();
@@ -331,8 +334,9 @@ fn javascript_library_passes_its_own_checks() {
 
 #[test]
 fn python_library_passes_its_own_checks() {
+    let Some(python) = python() else { return };
     let broker = broker();
-    let checks = std::process::Command::new(python())
+    let checks = std::process::Command::new(python)
         .arg(script_dir().join("rpc/python_checks.py"))
         .args([&broker.url(), &broker.queue("echo").name])
         .status();

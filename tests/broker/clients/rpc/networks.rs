@@ -72,8 +72,9 @@ fn sessions_use_the_proxy_of_their_scheme() {
             connect_with(&plain, &plain.url(), None, &variables);
         }
         // `queen reply` also sends an HTTP request.
+        let least = LANGUAGES.into_iter().filter(Language::is_available).count() + 1;
         let tunnels = targets.try_iter().count();
-        assert!(if is_used { tunnels >= 4 } else { tunnels == 0 }, "{variables:?}: {tunnels}");
+        assert!(if is_used { tunnels >= least } else { tunnels == 0 }, "{variables:?}: {tunnels}");
     }
 }
 
@@ -179,7 +180,8 @@ fn odd_label_hides_no_other_member() {
 
 #[test]
 fn python_applications_pass_their_tests() {
-    let status = std::process::Command::new(python())
+    let Some(python) = python() else { return };
+    let status = std::process::Command::new(python)
         .args(["-m", "pytest", "--quiet", "-p", "no:cacheprovider"])
         .args(["clients/python/examples/testing", "tests/clients/rpc/test_sync_client.py"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))

@@ -1,22 +1,19 @@
 //! Calls and topics while one broker, or every broker, has no database.
 
 use super::*;
-use crate::catalog::fixtures::{broker_on, database, wait_until_connected};
-use crate::support::Database;
 use crate::support::link::Link;
 use crate::support::queue::name_with_owners;
+use crate::support::{Cluster, Database};
 
-/// Returns members 1 and 2, each with its link to the database.
-fn start_pair(database: &Database) -> [(Broker, Arc<Link>); 2] {
-    let pair = [(); 2].map(|()| {
-        let link = Link::start();
-        link.set_target(database.server().port());
-        let broker = broker_on(database).set("DATABASE_URL", database.proxy_url(link.port)).start();
-        wait_until_connected(&broker);
-        (broker, link)
+/// Returns two brokers, and the link of each to the database.
+fn start() -> (Cluster<2>, [Arc<Link>; 2]) {
+    let (database, links) = (Database::create(), [Link::start(), Link::start()]);
+    let urls = links.each_ref().map(|link| {
+        link.set_target(database.port());
+        database.proxy_url(link.port)
     });
-    pair.iter().for_each(|(broker, _)| broker.wait_for_members(2));
-    pair
+    let start = |index, builder: BrokerBuilder| builder.set("DATABASE_URL", &urls[index]).start();
+    (Cluster::start_on(database, start), links)
 }
 
 fn connect_to(language: Language, brokers: &[&Broker]) -> Driver {
@@ -30,8 +27,7 @@ fn readiness(broker: &Broker) -> (u16, Value) {
 
 #[test]
 fn clients_leave_an_evicted_broker_and_calls_through_it_succeed() {
-    let database = database();
-    let [(member, _), (evicted, link)] = &start_pair(&database);
+    let (Cluster { brokers: [member, evicted], .. }, [_, link]) = &start();
     let queues = [(1, 2), (2, 1)].map(|(owner, next)| name_with_owners(owner, next, 2));
     let mut worker = connect(Language::Rust, member);
     queues.iter().for_each(|queue| _ = worker.run("serve", queue, 4));
@@ -68,8 +64,7 @@ fn clients_leave_an_evicted_broker_and_calls_through_it_succeed() {
 
 #[test]
 fn broker_that_restarts_during_an_outage_is_used_only_if_there_is_no_other() {
-    let database = database();
-    let [(member, first_link), (stopped, second_link)] = &start_pair(&database);
+    let (Cluster { brokers: [member, stopped], .. }, [first_link, second_link]) = &start();
     let service = name_with_owners(1, 2, 2);
     let mut worker = connect(Language::Rust, member);
     worker.run("serve", &service, 4);

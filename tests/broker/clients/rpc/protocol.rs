@@ -189,12 +189,10 @@ fn stalled_topic_does_not_delay_publishes_to_another() {
 
 #[test]
 fn broker_of_another_version_is_reported() {
-    let errors = [
-        ("unsupported_version", "this broker speaks version 3; use the same release"),
-        ("ephemeral_bad_request", "the frame is not valid: unknown field `version`"),
-    ];
+    let (code, error) =
+        ("unsupported_version", "this broker speaks version 3; use the same release");
     each_fake(|fake, client| {
-        for ((code, error), op) in errors.into_iter().zip(["request", "serve"]) {
+        for op in ["request", "serve"] {
             let tag = client.start(command(op, "q", 1));
             let (mut session, connect) = fake.accept_socket();
             session.send(json!({"op": "result", "id": connect["id"], "status": 400,

@@ -2,7 +2,6 @@
 
 use super::fake_broker::{PART, each_fake};
 use super::*;
-use crate::catalog::fixtures::database;
 use crate::clients::cli::Shell;
 use crate::support::queue::name_with_owners;
 
@@ -28,7 +27,8 @@ fn serve(
 /// Runs `test` with a caller, and a worker in the same language.
 fn each_pair(slots: u32, test: impl Fn(Language, &mut Driver, Driver, &str) + Sync) {
     let broker = broker();
-    in_parallel(&WORKERS, |&kind| {
+    let workers = Vec::from_iter(WORKERS.into_iter().filter(|kind| kind.0.is_available()));
+    in_parallel(&workers, |&kind| {
         let queue = broker.queue("stream");
         let worker = serve(&broker, &queue.name, kind, slots);
         test(kind.0, &mut connect(kind.0, &broker), worker, &queue.name);
@@ -47,8 +47,7 @@ fn parts(count: usize, padding: usize, error: Option<&str>) -> Value {
 
 #[test]
 fn every_caller_streams_from_every_worker_through_other_brokers() {
-    let database = database();
-    let [callers, _, workers] = &deploys::start_cluster(&database);
+    let [callers, _, workers] = &deploys::start_cluster().brokers;
     let services = WORKERS.map(|kind| {
         let queue = name_with_owners(2, 3, 3);
         (serve(workers, &queue, kind, 4), queue)

@@ -29,7 +29,11 @@ struct Deployment {
 
 impl Deployment {
     fn start(key: &str) -> Deployment {
-        let (database, data_dir) = (Server::start().database(), DataDir::empty());
+        Deployment::start_on(Database::create(), key)
+    }
+
+    fn start_on(database: Database, key: &str) -> Deployment {
+        let data_dir = DataDir::empty();
         let env = Deployment {
             broker: builder(&database, &data_dir, key).start(),
             database,
@@ -345,7 +349,7 @@ fn cleared_encryption_flag_is_detected() {
 
 #[test]
 fn spool_is_encrypted_and_waits_for_its_key() {
-    let mut env = Deployment::start(KEY);
+    let mut env = Deployment::start_on(Server::start().database(), KEY);
     env.configure(json!({"encryptionEnabled": true}));
     env.push("a");
     env.database.server().stop_immediately();

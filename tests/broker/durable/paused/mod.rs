@@ -11,7 +11,7 @@ use std::thread;
 use serde_json::{Value, json};
 
 use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
-use crate::support::{Broker, Client, Database, PgProxy, Response, Server, eventually_within};
+use crate::support::{Broker, Client, Database, PgProxy, Response, eventually_within};
 
 /// A commit is Bind, Execute and Sync, followed by a response of four messages.
 const COMMIT_STEPS: Range<u64> = 0..7;
@@ -34,7 +34,7 @@ struct Pair {
 
 impl Node {
     fn start(database: &Database) -> Node {
-        let proxy = PgProxy::to(database.server().port());
+        let proxy = PgProxy::to(database.port());
         let broker = durable_broker(database)
             .set("DATABASE_URL", database.proxy_url(proxy.port()))
             // The tests run retention themselves.
@@ -56,7 +56,7 @@ impl Node {
 
 impl Pair {
     fn start() -> Pair {
-        let database = Server::start().database();
+        let database = Database::create();
         Pair { leader: Node::start(&database), follower: Node::start(&database), database }
     }
 
@@ -174,7 +174,7 @@ fn ack(client: &mut Client, messages: &[Value], status: &str) -> Option<bool> {
 fn outcome(response: &Response, is_success: impl FnOnce(Value) -> bool) -> Option<bool> {
     match response.status {
         204 => Some(false),
-        503 => (response.json()["code"] != "outcome_unknown").then_some(false),
+        429 | 503 => (response.json()["code"] != "outcome_unknown").then_some(false),
         _ => Some(is_success(response.expect(200))),
     }
 }

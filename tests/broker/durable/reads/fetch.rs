@@ -3,6 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use queen_types::limits::FETCH_WAIT_MS_MAX;
 use serde_json::{Value, json};
 
 use crate::durable::fixture::Queue;
@@ -64,7 +65,7 @@ fn waiting_fetch_does_not_block_queries() {
     queue.push("p", &[1]);
     let entry = json!({"queue": queue.name, "partition": "p", "offset": 1});
     let started = Instant::now();
-    let body = json!({"entries": [entry], "maxWaitMs": 20_000});
+    let body = json!({"entries": [entry], "maxWaitMs": FETCH_WAIT_MS_MAX});
     thread::scope(|scope| {
         let waiting = scope.spawn(|| queue.post("fetch", &body).expect(200));
         let empty = json!({"entries": [entry], "maxWaitMs": 300});
@@ -76,15 +77,14 @@ fn waiting_fetch_does_not_block_queries() {
         let response = waiting.join().expect("the fetch succeeds");
         assert_eq!(offsets(&response["entries"][0]), [1]);
     });
-    assert!(started.elapsed() < Duration::from_secs(20));
     let unknown = json!({"queue": queue.name, "partition": "unknown", "offset": 0});
-    let body = json!({"entries": [entry, unknown], "maxWaitMs": 20_000});
+    let body = json!({"entries": [entry, unknown], "maxWaitMs": FETCH_WAIT_MS_MAX});
     queue.post("fetch", &body).expect(200);
-    let body = json!({"entries": [entry], "maxWaitMs": 20_000, "minBytes": 0});
+    let body = json!({"entries": [entry], "maxWaitMs": FETCH_WAIT_MS_MAX, "minBytes": 0});
     queue.post("fetch", &body).expect(200);
     assert!(
-        started.elapsed() < Duration::from_secs(20),
-        "an entry error or minBytes=0 ends the wait immediately"
+        started.elapsed() < Duration::from_millis(FETCH_WAIT_MS_MAX),
+        "a message, an entry error and minBytes=0 each end the wait"
     );
 }
 

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::support::{BrokerBuilder, Server, eventually};
+use crate::support::{BrokerBuilder, Database, Server, eventually};
 
 #[test]
 fn reads_recover_after_outage() {
@@ -26,7 +26,7 @@ fn reads_recover_after_outage() {
 
 #[test]
 fn waiting_fetch_ends_on_shutdown() {
-    let database = Server::start().database();
+    let database = Database::create();
     let plan = BrokerBuilder::any().set("QUEEN_DURABLE", "on");
     let broker = plan.set("DATABASE_URL", database.url()).start();
     let push = json!({"items": [{"queue": "q", "partition": "p", "payload": 1}]});

@@ -5,9 +5,7 @@ use std::thread;
 use serde_json::json;
 
 use crate::durable::fixture::{WAIT_TIMEOUT, wait_until_connected};
-use crate::support::{
-    Broker, BrokerBuilder, Client, Database, Server, eventually, eventually_within,
-};
+use crate::support::{Broker, BrokerBuilder, Client, Database, eventually, eventually_within};
 
 /// A dedicated broker whose queue `q` has one message in each partition.
 struct Fixture {
@@ -17,7 +15,7 @@ struct Fixture {
 
 impl Fixture {
     fn with_partitions(partitions: usize) -> Fixture {
-        let database = Server::start().database();
+        let database = Database::create();
         // Retention must not run: `slow_total` assumes that only its own query waits for the lock.
         let broker = BrokerBuilder::any()
             .set("QUEEN_DURABLE", "on")
@@ -56,6 +54,7 @@ impl Fixture {
             let total = scope.spawn(|| self.total());
             eventually_within(WAIT_TIMEOUT, "the query waits for the lock", || {
                 let sql = "SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' \
+                           AND datname = current_database() \
                            AND clock_timestamp() - query_start > '260 ms'";
                 !observer.query(sql, &[]).unwrap().is_empty()
             });
@@ -127,6 +126,8 @@ fn fetch_that_cannot_wait_is_told_to_retry_later() {
     response.assert_error(429, "overloaded");
     assert_eq!(response.header("retry-after"), Some("1"));
     client.post("/api/v1/fetch", &body(0)).expect(200);
+    let series = r#"queen_budget_fill_ratio{budget="waiting_fetches"}"#;
+    eventually("the limit shows as full", || fixture.broker.sample(series) == 1.0);
 }
 
 #[test]
@@ -134,7 +135,8 @@ fn idle_connection_loss_is_transparent() {
     let fixture = Fixture::with_partitions(1);
     assert_eq!(fixture.total(), 1);
     // Only query workers finish their transactions with END.
-    let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query = 'END'";
+    let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+               WHERE query = 'END' AND datname = current_database()";
     assert_eq!(fixture.database.client().query(sql, &[]).unwrap().len(), 1);
     for _ in 0..10 {
         assert_eq!(fixture.total(), 1);

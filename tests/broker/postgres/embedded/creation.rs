@@ -4,7 +4,6 @@ use std::fs;
 use std::ops::ControlFlow;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use queen_postgres::{EmbeddedError, Progress, Started, Stopped};
 use rustix::process::{Pid, getpgid};
@@ -116,17 +115,17 @@ fn recovers_from_kill_during_initdb() {
 fn initdb_can_be_cancelled() {
     let data_dir = DataDir::empty();
     let mut cluster = data_dir.open();
-    let mut cancelled_at = None;
+    let mut bootstrap_reports = 0;
     let err = cluster.start(&mut |progress| match progress {
         Progress::Initdb(text) if text.contains("bootstrap") => {
-            cancelled_at = Some(Instant::now());
+            bootstrap_reports += 1;
             ControlFlow::Break(())
         }
         _ => ControlFlow::Continue(()),
     });
     assert!(matches!(err, Err(EmbeddedError::Cancelled)), "{err:?}");
-    let cancelled_at = cancelled_at.expect("bootstrap step was reported");
-    assert!(cancelled_at.elapsed() < Duration::from_secs(5));
+    // The next step is "post-bootstrap initialization".
+    assert_eq!(bootstrap_reports, 1);
     assert_eq!(data_dir.unfinished(), Vec::<std::path::PathBuf>::new());
     assert!(!data_dir.cluster().exists());
     assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::NotRunning);

@@ -6,9 +6,6 @@ use queen_postgres::{EmbeddedConfig, EmbeddedPostgres, Stopped};
 
 use crate::support::data_dir::{DataDir, STOP_TIMEOUT, connect, show, start};
 
-/// The end of the file as version 0.2.0 wrote it on a large host.
-const OLD_LINES: &str = "# larger values did not improve throughput.\nshared_buffers = 512MB\n";
-
 #[test]
 fn shared_buffers_follow_the_total_unless_overridden() {
     let data_dir = DataDir::with_cluster();
@@ -24,9 +21,6 @@ fn shared_buffers_follow_the_total_unless_overridden() {
     };
     let path = data_dir.cluster().join("postgresql.conf");
     let read = || fs::read_to_string(&path).unwrap();
-    let text = read();
-    let others = text.split_inclusive('\n').filter(|line| !line.contains("queen-memory.conf"));
-    fs::write(&path, String::from_iter(others) + OLD_LINES).unwrap();
     assert_eq!(buffers(256, ""), "16MB");
     assert_eq!(buffers(512, ""), "32MB");
 

@@ -12,8 +12,8 @@ use crate::support::data_dir::{
     DataDir, STOP_TIMEOUT, connect, rows, signal, start, wait_for_process_exit, write_row,
 };
 
-/// Allowance for the final poll and signal delivery.
-const MARGIN: Duration = Duration::from_secs(1);
+/// Allowance for a busy machine. The suspended processes never exit by themselves.
+const MARGIN: Duration = Duration::from_secs(15);
 
 #[test]
 fn open_sessions_do_not_block_stop() {

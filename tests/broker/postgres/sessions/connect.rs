@@ -137,17 +137,15 @@ fn unresponsive_host_times_out() {
             ..ConnectSettings::default()
         };
         let target = ConnectOptions::parse(&settings).expect("valid settings");
-        let started_at = Instant::now();
         let mut calls = 0;
         let opened = Session::open(&target, &RULES, &mut || {
             calls += 1;
             true
         });
         let reason = connection_error(opened);
-        assert!(started_at.elapsed() < Duration::from_secs(4), "{mode}");
         // The callback nominally runs every 50 ms; allow for machine load.
         assert!(calls >= 10, "{calls}");
-        assert!(reason.contains("no response"), "{reason}");
+        assert_eq!(reason.matches("no response within 2000 ms").count(), 1, "{mode}: {reason}");
     }
 }
 

@@ -1,14 +1,14 @@
 //! Connections through PgBouncer.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::os::unix::process::CommandExt;
+use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command};
 use std::time::Duration;
 
 use queen_postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Session};
 
 use super::server::{RULES, Server};
+use crate::support::data_dir::is_root;
 use crate::support::poll::eventually_within;
 
 struct Pooler(Child, std::path::PathBuf);
@@ -22,6 +22,9 @@ impl Drop for Pooler {
 
 #[test]
 fn transaction_pooling_is_rejected_and_no_setting_leaks() {
+    if crate::support::is_missing("pgbouncer") {
+        return;
+    }
     let database = Server::shared().database();
     let user = database.value("SELECT current_user");
     let dir = std::env::temp_dir().join(format!("queen-pooler-{}", std::process::id()));
@@ -42,12 +45,14 @@ fn transaction_pooling_is_rejected_and_no_setting_leaks() {
     );
     fs::write(dir.join("pgbouncer.ini"), config).unwrap();
     let mut command = Command::new("pgbouncer");
-    command
-        .env("PATH", std::env::var("PATH").unwrap() + ":/usr/sbin")
-        .arg("-q")
-        .arg(dir.join("pgbouncer.ini"));
-    // PgBouncer does not run as root.
-    command.uid(fs::metadata(&sockets).unwrap().uid());
+    command.env("PATH", std::env::var("PATH").unwrap() + ":/usr/sbin");
+    // PgBouncer does not run as root. It changes the user itself, because another user may have no
+    // access to the program that tests/all.sh has found.
+    if is_root() {
+        let owner = Command::new("stat").arg("--printf=%U").arg(&sockets).output().unwrap();
+        command.arg("-u").arg(String::from_utf8(owner.stdout).unwrap());
+    }
+    command.arg("-q").arg(dir.join("pgbouncer.ini"));
     let _pooler = Pooler(command.spawn().expect("tests/all.sh installs PgBouncer"), dir.clone());
     eventually_within(Duration::from_secs(20), "PgBouncer listens", || {
         dir.join(".s.PGSQL.6432").exists()

@@ -1,9 +1,8 @@
 //! Schema creation and migration, and rejection of databases with a different schema.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::process::Command;
-use std::{fs, thread};
+use std::thread;
 
 use queen_postgres::{DbError, Schema, Session};
 
@@ -132,22 +131,35 @@ fn dump(database: &Database) -> BTreeMap<String, String> {
     objects
 }
 
+const SCHEMA_0_3_0: &str = include_str!("../../durable/schema_0_3_0.sql");
+
+#[test]
+fn database_from_before_0_3_0_is_left_untouched() {
+    let database = Server::shared().database();
+    database.run(SCHEMA_0_3_0);
+    database.run("DELETE FROM queen.schema_version WHERE version > 8");
+    let reason = assert_rejected(&database);
+    assert!(reason.contains("run queen 0.3.0 on it first"), "{reason}");
+}
+
+#[test]
+fn upgrade_replaces_the_functions() {
+    let database = Server::shared().database();
+    database.run(&SCHEMA_0_3_0.replace("FROM moment) * 1000000", "FROM moment) * 7"));
+    let one_second = || database.value("SELECT queen.unix_us(to_timestamp(1))");
+    assert_eq!(one_second(), "7");
+    upgrade(&database, &["-- Changes only a function."]).expect("migrate");
+    assert_eq!(one_second(), "1000000");
+}
+
 #[test]
 fn current_definitions_match_the_migrations() {
     let server = Server::shared();
     let migrated = server.database();
-    // With an existing schema, the first migration adds no comment to it.
-    migrated.run("CREATE SCHEMA queen");
+    migrated.run(SCHEMA_0_3_0);
     migrated.try_open().expect("migrate");
-
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/postgres/schema");
-    let functions = fs::read_dir(dir.join("functions")).unwrap().map(|entry| entry.unwrap().path());
-    let mut script = "CREATE SCHEMA queen; SET check_function_bodies = off;\n".to_owned();
-    for path in functions.chain([dir.join("tables.sql")]) {
-        script += &fs::read_to_string(path).unwrap();
-    }
     let defined = server.database();
-    defined.run(&script);
+    defined.try_open().expect("create");
 
     let (migrated, defined) = (dump(&migrated), dump(&defined));
     assert!(migrated.keys().any(|name| name.contains("begin_term")), "{migrated:?}");
@@ -159,7 +171,7 @@ fn current_definitions_match_the_migrations() {
             differences += &format!("\n{name}\nmigrations:\n{expected}definitions:\n{found}");
         }
     }
-    assert!(differences.is_empty(), "update tables.sql or functions/ in {dir:?}:\n{differences}");
+    assert!(differences.is_empty(), "a migration is missing or incomplete:\n{differences}");
 }
 
 const ADD_COLUMN: &str = "ALTER TABLE queen.switch ADD runs integer DEFAULT 0 -- no final newline";

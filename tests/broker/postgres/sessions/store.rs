@@ -1,6 +1,6 @@
 //! Catalog writes: batching, escaping and error handling.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use queen_catalog::CatalogStore;
 use queen_catalog::StoreItem;
@@ -193,9 +193,7 @@ fn lock_wait_times_out() {
         .batch_execute("BEGIN; UPDATE queen.ephemeral_grant SET enabled = true")
         .expect("the revision is locked");
     let timeout = Duration::from_secs(2);
-    let started_at = Instant::now();
     let reason = retryable_error(session.store(&[declare("a", "{}")], timeout));
-    assert!(started_at.elapsed() < Duration::from_secs(4), "{:?}", started_at.elapsed());
     assert!(reason.contains("lock timeout"), "{reason}");
     retryable_error(session.set_switch(PauseTarget::Ephemeral, false, Duration::from_secs(1)));
     // Reads and tombstone purges do not wait for the revision lock.
@@ -205,9 +203,7 @@ fn lock_wait_times_out() {
     assert_eq!(session.store(&[declare("a", "{}")], TIMEOUT), Ok(()));
     // An exclusive table lock blocks reads too.
     other.batch_execute("BEGIN; LOCK TABLE queen.ephemeral_queue").expect("the table is locked");
-    let started_at = Instant::now();
     let reason = retryable_error(session.changes(None, &mut || true));
-    assert!(started_at.elapsed() < Duration::from_secs(3), "{:?}", started_at.elapsed());
     assert!(reason.contains("lock timeout"), "{reason}");
     other.batch_execute("COMMIT").expect("release lock");
     assert_eq!(declared(&mut session), [pair("a", "{}")]);

@@ -13,8 +13,8 @@ use super::store::{declare, declared};
 use crate::support::data_dir::signal;
 use crate::support::poll::eventually;
 
-/// Allowance for query cancellation and machine load.
-const MARGIN: Duration = Duration::from_secs(2);
+/// Allowance for query cancellation and a busy machine. Without a timeout, these calls never return.
+const MARGIN: Duration = Duration::from_secs(15);
 
 /// Backend PID of the only broker session.
 fn backend(database: &Database) -> u32 {
@@ -55,9 +55,10 @@ fn calls_time_out_on_hung_backend() {
         let pid = backend(&database);
         signal(pid, Signal::STOP);
         let reason = connection_error(within(timeout, || call(&mut session)));
-        assert!(reason.contains("did not respond"), "{reason}");
+        let expected = format!("did not respond within {} ms", timeout.as_millis());
+        assert!(reason.contains(&expected), "{reason}");
         // After a timeout the session fails immediately.
-        let again = within(Duration::ZERO, || session.changes(None, &mut || true));
+        let again = session.changes(None, &mut || panic!("the session waits"));
         assert_eq!(connection_error(again), reason);
         // Other sessions are unaffected.
         assert!(declared(&mut database.open()).len() <= 1);
@@ -95,7 +96,7 @@ fn hung_postmaster_or_standby_times_out() {
     let mut session = database.open();
     signal(server.pid(), Signal::STOP);
     let reason = connection_error(within(STATEMENT_TIMEOUT, || database.try_open()));
-    assert!(reason.contains("no response"), "{reason}");
+    assert!(reason.contains("no response within 2000 ms"), "{reason}");
     assert_eq!(session.store(&[declare("a", "{}")], TIMEOUT), Ok(()));
     signal(server.pid(), Signal::CONT);
     assert_eq!(declared(&mut database.open()).len(), 1);

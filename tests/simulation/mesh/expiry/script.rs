@@ -90,7 +90,6 @@ impl Script {
                 batch: 3,
                 wait_ms: number(2),
                 since: None,
-                subscriber: None,
                 auto_ack: words[0] == "pop",
             }),
             "ack" | "nack" => {
@@ -157,7 +156,7 @@ impl Script {
         let (payloads, ttls_ms) = messages.unzip();
         let (queue, partition) =
             (QueueName::new(QUEUE).unwrap(), PartitionName::new(self.partition).unwrap());
-        let push = Push { queue, partition, payloads, ttls_ms, is_publish: false, publisher: None };
+        let push = Push { queue, partition, payloads, ttls_ms };
         let reply = self.call(Command::Push(push));
         self.describe(reply)
     }

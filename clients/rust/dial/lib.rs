@@ -1,0 +1,4 @@
+//! The rules by which the broker, its command line and the Rust library connect to a server.
+
+pub mod proxy_rules;
+pub mod trust;

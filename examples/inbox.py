@@ -1,0 +1,46 @@
+"""Request/reply with the published SDK: each request names a new queue, its inbox, for the reply.
+
+    pip install queen-mq
+    python examples/inbox.py [URL]
+
+The broker removes empty inboxes. A reply that arrives after its requester has given up stays, so
+create this policy once for each installation (see "Inboxes" in docs/ephemeral-queues.md):
+
+    curl -X PUT localhost:6632/api/v1/policies/inboxes \\
+        -d '{"pattern": "^inbox[.]", "class": "ephemeral", "definition": {"expires": 3000}}'
+"""
+
+import asyncio
+import sys
+import uuid
+
+from queen import Queen
+
+REQUESTS = f"add-{uuid.uuid4().hex[:8]}"
+
+
+async def respond(ephemeral):
+    while True:
+        popped = await ephemeral.pop(REQUESTS, group="workers", wait=True, commit_on_delivery=True)
+        for message in popped["messages"]:
+            request = message["payload"]
+            await ephemeral.push(request["replyTo"], [{"payload": sum(request["numbers"])}])
+
+
+async def request(ephemeral, numbers, timeout_ms=10_000):
+    inbox = f"inbox.{uuid.uuid4()}"
+    await ephemeral.push(REQUESTS, [{"payload": {"replyTo": inbox, "numbers": numbers}}])
+    popped = await ephemeral.pop(inbox, wait=True, timeout=timeout_ms, commit_on_delivery=True)
+    if not popped["messages"]:
+        raise TimeoutError(f"no reply within {timeout_ms} ms")
+    return popped["messages"][0]["payload"]
+
+
+async def main(url="http://127.0.0.1:6632"):
+    async with Queen(url) as queen:
+        responder = asyncio.create_task(respond(queen.ephemeral))
+        print("2 + 3 =", await request(queen.ephemeral, [2, 3]))
+        responder.cancel()
+
+
+asyncio.run(main(*sys.argv[1:]))

@@ -1,0 +1,301 @@
+//! Builds the mesh, the channels between every pair of cores, and implements each core's sending
+//! and receiving side. A frame is one message on a channel.
+
+use std::collections::VecDeque;
+use std::mem::take;
+
+use rtrb::{Consumer, Producer, PushError, RingBuffer};
+
+use super::sleep::SleepState;
+use queen_types::cores_of;
+use queen_types::limits::CORES_MAX;
+
+/// Capacity kept by an emptied overflow queue, so that one stall does not pin its peak memory.
+const OVERFLOW_RETAINED_FRAMES: usize = 64;
+
+// Channel kinds, used as array indices.
+const REQUESTS: usize = 0;
+const REPLIES: usize = 1;
+
+/// The sending side of one channel.
+#[derive(Debug)]
+struct Outbound<T> {
+    producer: Producer<T>,
+    /// Frames that did not fit in the channel, oldest first.
+    overflow: VecDeque<T>,
+}
+
+/// One core's channels to and from all other cores.
+///
+/// After sending, flushing or receiving, the owner must call [`Self::take_wakeups`] and wake those
+/// cores before it yields.
+#[derive(Debug)]
+pub struct MeshEndpoint<T> {
+    core: u16,
+    sleep_state: SleepState,
+    /// Indexed by kind, then receiver. A core's channel to itself is an unused placeholder.
+    outbound: [Vec<Outbound<T>>; 2],
+    /// Indexed by kind, then sender.
+    inbound: [Vec<Consumer<T>>; 2],
+    /// Round-robin position for [`Self::receive`].
+    next_sender: u16,
+    /// Bitmask of the cores whose channels may have frames. Idle channels are never scanned.
+    senders: u64,
+    /// See [`Self::take_changed`].
+    changed: u64,
+    /// Bitmask of the cores sent to since the last [`Self::take_wakeups`].
+    pushed: u64,
+    /// Per channel kind, bitmask of the cores received from since the last [`Self::take_wakeups`].
+    popped: [u64; 2],
+    /// Total frames sent to all cores.
+    sent: u64,
+    /// Cumulative frame counts per core.
+    sent_to: Vec<u64>,
+    received_from: Vec<u64>,
+}
+
+/// Creates one endpoint per core, in core order. Capacities are in frames per channel.
+///
+/// # Panics
+/// If `cores` is not in `1..=64` or a capacity is 0.
+pub fn mesh<T>(cores: u16, request_slots: usize, reply_slots: usize) -> Vec<MeshEndpoint<T>> {
+    assert!((1..=CORES_MAX).contains(&cores), "invalid core count {cores}");
+    assert!(request_slots > 0 && reply_slots > 0, "channel capacity must be positive");
+    let sleep_states = SleepState::for_cores(cores);
+    let mut endpoints: Vec<MeshEndpoint<T>> = (0..cores)
+        .zip(sleep_states)
+        .map(|(core, sleep_state)| MeshEndpoint::new(core, cores, sleep_state))
+        .collect();
+    for (kind, slots) in [(REQUESTS, request_slots), (REPLIES, reply_slots)] {
+        for from in 0..endpoints.len() {
+            for to in 0..endpoints.len() {
+                let (producer, consumer) = RingBuffer::new(if from == to { 0 } else { slots });
+                let overflow = VecDeque::new();
+                endpoints[from].outbound[kind].push(Outbound { producer, overflow });
+                endpoints[to].inbound[kind].push(consumer);
+            }
+        }
+    }
+    endpoints
+}
+
+impl<T> MeshEndpoint<T> {
+    /// Creates the endpoint of a single-core mesh.
+    pub fn single_core() -> Self {
+        mesh(1, 1, 1).pop().expect("one core")
+    }
+
+    fn new(core: u16, cores: u16, sleep_state: SleepState) -> Self {
+        MeshEndpoint {
+            core,
+            sleep_state,
+            outbound: Default::default(),
+            inbound: Default::default(),
+            next_sender: 0,
+            senders: 0,
+            changed: 0,
+            pushed: 0,
+            popped: [0; 2],
+            sent: 0,
+            sent_to: vec![0; usize::from(cores)],
+            received_from: vec![0; usize::from(cores)],
+        }
+    }
+
+    pub fn core(&self) -> u16 {
+        self.core
+    }
+
+    pub fn cores(&self) -> u16 {
+        // There are at most `CORES_MAX`.
+        self.outbound[REQUESTS].len() as u16
+    }
+
+    /// Sends on the request channel to another core.
+    ///
+    /// # Errors
+    /// Returns the frame if the channel is full or its overflow queue is not empty.
+    pub fn try_send(&mut self, to: u16, frame: T) -> Result<(), T> {
+        self.try_push(REQUESTS, to, frame)
+    }
+
+    fn try_push(&mut self, kind: usize, to: u16, frame: T) -> Result<(), T> {
+        assert!(to != self.core, "core {to} sends to itself");
+        let Outbound { producer, overflow } = &mut self.outbound[kind][usize::from(to)];
+        if !overflow.is_empty() {
+            return Err(frame);
+        }
+        producer.push(frame).map_err(|PushError::Full(frame)| frame)?;
+        self.pushed |= 1 << to;
+        self.sleep_state.announce(to);
+        self.count_sent(usize::from(to));
+        Ok(())
+    }
+
+    /// Whether [`Self::try_send`] would succeed. A `true` result stays valid until this core sends.
+    pub fn has_capacity(&self, to: u16) -> bool {
+        assert!(to != self.core, "core {to} has no channel to itself");
+        let Outbound { producer, overflow } = &self.outbound[REQUESTS][usize::from(to)];
+        overflow.is_empty() && !producer.is_full()
+    }
+
+    /// Bitmask of the cores whose request channels have overflowed.
+    #[inline]
+    pub fn congested(&self) -> u64 {
+        self.sleep_state.blocked(REQUESTS)
+    }
+
+    /// Sends on the request channel to another core, or appends to its overflow queue if it is
+    /// full. The caller must bound that queue by limiting its in-flight work.
+    pub fn send(&mut self, to: u16, frame: T) {
+        self.push(REQUESTS, to, frame);
+    }
+
+    /// Like [`Self::send`], on the reply channel.
+    pub fn reply(&mut self, to: u16, frame: T) {
+        self.push(REPLIES, to, frame);
+    }
+
+    fn push(&mut self, kind: usize, to: u16, frame: T) {
+        let Err(frame) = self.try_push(kind, to, frame) else {
+            return;
+        };
+        let to = usize::from(to);
+        self.outbound[kind][to].overflow.push_back(frame);
+        self.count_sent(to);
+        self.sleep_state.mark_blocked(kind, to);
+        self.flush_channel(kind, to);
+    }
+
+    fn count_sent(&mut self, to: usize) {
+        self.sent += 1;
+        self.sent_to[to] += 1;
+        self.changed |= 1 << to;
+    }
+
+    /// Moves overflow frames into channels that have space. Call once per loop iteration.
+    pub fn flush(&mut self) {
+        for kind in [REQUESTS, REPLIES] {
+            for to in cores_of(self.sleep_state.blocked(kind)) {
+                self.flush_channel(kind, usize::from(to));
+            }
+        }
+    }
+
+    fn flush_channel(&mut self, kind: usize, to: usize) {
+        let Outbound { producer, overflow } = &mut self.outbound[kind][to];
+        while let Some(frame) = overflow.pop_front() {
+            if let Err(PushError::Full(frame)) = producer.push(frame) {
+                overflow.push_front(frame);
+                return;
+            }
+            self.pushed |= 1 << to;
+            self.sleep_state.announce(to as u16);
+        }
+        overflow.shrink_to(OVERFLOW_RETAINED_FRAMES);
+        self.sleep_state.clear_blocked(kind, to);
+    }
+
+    /// Returns the next frame and its sender, visiting senders round-robin.
+    pub fn receive(&mut self) -> Option<(u16, T)> {
+        self.senders |= self.sleep_state.take_senders();
+        while self.senders != 0 {
+            let later = self.senders & (u64::MAX << self.next_sender);
+            let from = if later == 0 { self.senders } else { later }.trailing_zeros() as u16;
+            if let Some(frame) = self.receive_from(from) {
+                self.next_sender = (from + 1) % CORES_MAX;
+                return Some((from, frame));
+            }
+            self.senders &= !(1 << from);
+        }
+        None
+    }
+
+    /// Returns the next frame from one sender. Replies take priority over requests.
+    pub fn receive_from(&mut self, from: u16) -> Option<T> {
+        for kind in [REPLIES, REQUESTS] {
+            if let Ok(frame) = self.inbound[kind][usize::from(from)].pop() {
+                self.popped[kind] |= 1 << from;
+                self.changed |= 1 << from;
+                self.received_from[usize::from(from)] += 1;
+                return Some(frame);
+            }
+        }
+        None
+    }
+
+    /// Returns a bitmask of sleeping cores that now have a frame to receive or space to flush into.
+    /// Each sleeper is reported to only one endpoint, so the caller must wake it.
+    #[must_use = "the returned cores must be woken"]
+    pub fn take_wakeups(&mut self) -> u64 {
+        self.sleep_state.claim_wakeups(take(&mut self.pushed), take(&mut self.popped))
+    }
+
+    /// Marks this core as sleeping, unless it can receive or flush a frame or has wake-ups to take.
+    /// After `true`, wait for a wake-up or a timeout and then call [`Self::wake`].
+    #[must_use = "a core that has work must not wait"]
+    pub fn try_sleep(&mut self) -> bool {
+        self.sleep_state.mark_sleeping();
+        self.senders |= self.sleep_state.take_senders();
+        let idle = !self.has_work();
+        if !idle {
+            self.sleep_state.wake();
+        }
+        idle
+    }
+
+    fn has_work(&self) -> bool {
+        let has_space =
+            |kind: usize, to: u16| !self.outbound[kind][usize::from(to)].producer.is_full();
+        let can_flush =
+            |kind: usize| cores_of(self.sleep_state.blocked(kind)).any(|to| has_space(kind, to));
+        let wakeups = self.pushed != 0 || self.popped != [0; 2];
+        wakeups
+            || can_flush(REQUESTS)
+            || can_flush(REPLIES)
+            || cores_of(self.senders).any(|from| self.queued(from) > 0)
+    }
+
+    /// Marks this core as awake, so that other cores skip the wake-up system call.
+    pub fn wake(&mut self) {
+        self.sleep_state.wake();
+    }
+
+    /// Number of frames ready to be received from `from`.
+    pub fn queued(&self, from: u16) -> usize {
+        self.inbound.iter().map(|consumers| consumers[usize::from(from)].slots()).sum()
+    }
+
+    /// Number of frames in this endpoint's overflow queues.
+    pub fn overflow_len(&self) -> usize {
+        let len = |kind: usize| -> usize {
+            cores_of(self.sleep_state.blocked(kind))
+                .map(|to| self.outbound[kind][usize::from(to)].overflow.len())
+                .sum()
+        };
+        len(REQUESTS) + len(REPLIES)
+    }
+
+    /// Returns the bitmask of the cores whose frame counts have changed since the last call.
+    pub fn take_changed(&mut self) -> u64 {
+        take(&mut self.changed)
+    }
+
+    /// Total frames sent to `to`, including overflow.
+    pub fn sent_to(&self, to: u16) -> u64 {
+        self.sent_to[usize::from(to)]
+    }
+
+    /// Total frames received from `from`.
+    pub fn received_from(&self, from: u16) -> u64 {
+        self.received_from[usize::from(from)]
+    }
+
+    /// Total frames sent to all cores, including overflow.
+    pub fn sent(&self) -> u64 {
+        self.sent
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,147 @@
+//! A service's view of its queue: the options, the traffic counters, and the capacity that waiting
+//! calls use.
+
+use std::sync::Arc;
+
+use crate::registry::{OverheadCharge, QueueRegistry, SharedQueue};
+use crate::types::{Call, EffectiveOptions};
+use queen_types::{MonoTime, RequestError};
+
+/// The estimated memory of a waiting call, apart from its body.
+const WAITING_CALL_BYTES: usize = 448;
+
+#[derive(Debug)]
+pub(crate) struct AttachedQueue {
+    pub(crate) shared: Arc<SharedQueue>,
+    options: EffectiveOptions,
+    options_version: u32,
+    has_calls: bool,
+    /// Counts that have not been added to the queue's totals yet.
+    pub(crate) traffic: Traffic,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Traffic {
+    pub(crate) accepted: u64,
+    pub(crate) rejected: u64,
+    pub(crate) started: u64,
+    pub(crate) wait_us: u64,
+}
+
+impl AttachedQueue {
+    pub(crate) fn new(shared: Arc<SharedQueue>) -> AttachedQueue {
+        let options_version = shared.configuration_version();
+        let options = shared.configuration().effective;
+        AttachedQueue {
+            shared,
+            options,
+            options_version,
+            has_calls: false,
+            traffic: Traffic::default(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn options(&mut self) -> &EffectiveOptions {
+        let version = self.shared.configuration_version();
+        if version != self.options_version {
+            self.options_version = version;
+            self.options = self.shared.configuration().effective;
+        }
+        &self.options
+    }
+
+    /// Tells pops whether calls are waiting. Returns `true` if some are, and so are pops.
+    #[inline]
+    pub(crate) fn set_has_calls(&mut self, has_calls: bool) -> bool {
+        if std::mem::replace(&mut self.has_calls, has_calls) != has_calls {
+            self.shared.set_has_calls(has_calls);
+        }
+        has_calls && self.shared.waiters() > 0
+    }
+
+    /// Rejects a call that could never wait, so that its fate does not depend on the load.
+    #[inline]
+    pub(crate) fn check_size(&mut self, call: &Call) -> Result<(), RequestError> {
+        let requested = call.body.bytes.len() as u64;
+        let limit = self.options().max_bytes;
+        if requested <= limit {
+            return Ok(());
+        }
+        let queue = Arc::clone(self.shared.name());
+        Err(RequestError::PushTooLarge { queue, option: "maxBytes", limit, requested })
+    }
+
+    /// Reserves the capacity for a waiting call. The parts of a broadcast share one `payload`.
+    pub(crate) fn reserve(
+        &mut self,
+        registry: &Arc<QueueRegistry>,
+        call: &Call,
+        payload: &mut Option<Arc<ReservedBytes>>,
+    ) -> Result<Reservation, RequestError> {
+        let options = *self.options();
+        let shared = &self.shared;
+        let bytes = if payload.is_some() { 0 } else { call.body.bytes.len() as u64 };
+        registry.overhead().check_push()?;
+        let overhead = OverheadCharge::storage(Arc::clone(shared.tenant()), WAITING_CALL_BYTES)?;
+        registry.check_bytes(shared.tenant(), bytes)?;
+        match shared.reserve(1, bytes, &options) {
+            Ok(true) => {}
+            Ok(false) => return Err(shared.full_error(&options, shared.bytes() + bytes)),
+            Err(_) => return Err(RequestError::OwnerMoved),
+        }
+        if let Err(err) = registry.reserve_bytes(shared.tenant(), bytes) {
+            shared.release(1, bytes);
+            return Err(err);
+        }
+        shared.count_waiting_calls(1, bytes as i64);
+        let payload = payload.get_or_insert_with(|| {
+            let (registry, queue) = (Arc::clone(registry), Arc::clone(shared));
+            Arc::new(ReservedBytes { registry, queue, bytes })
+        });
+        Ok(Reservation { payload: Arc::clone(payload), _overhead: overhead })
+    }
+
+    pub(crate) fn publish_traffic(&mut self, now: MonoTime) {
+        let Traffic { accepted, rejected, started, wait_us } = std::mem::take(&mut self.traffic);
+        if accepted > 0 {
+            self.shared.touch(now);
+        }
+        self.shared.shared_traffic().add_pushed(accepted);
+        self.shared.shared_traffic().add_popped(started, wait_us);
+        if rejected > 0 {
+            self.shared.add_rejected(rejected);
+        }
+    }
+}
+
+/// Counts a waiting call towards its queue's length until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    payload: Arc<ReservedBytes>,
+    _overhead: OverheadCharge,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.payload.queue.count_waiting_calls(-1, 0);
+        self.payload.queue.release(1, 0);
+    }
+}
+
+/// Counts a call's body towards the byte limits of its queue, its tenant and the broker.
+#[derive(Debug)]
+pub(crate) struct ReservedBytes {
+    registry: Arc<QueueRegistry>,
+    queue: Arc<SharedQueue>,
+    bytes: u64,
+}
+
+impl Drop for ReservedBytes {
+    fn drop(&mut self) {
+        self.queue.count_waiting_calls(0, -(self.bytes as i64));
+        self.queue.release(0, self.bytes);
+        self.queue.tenant().budget().release(self.bytes);
+        self.registry.broker().release(self.bytes);
+    }
+}

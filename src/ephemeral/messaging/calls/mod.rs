@@ -1,0 +1,17 @@
+//! Calls, from a caller to a worker and back.
+//!
+//! | Role | Modules |
+//! |---|---|
+//! | Caller's shard | `callers` |
+//! | Home shard | `service`, `pool`, `capacity`, `unserved` |
+//! | Worker's shard | `workers` |
+//! | Several | `census`, `window` |
+
+pub(super) mod callers;
+mod capacity;
+pub(super) mod census;
+mod pool;
+pub(super) mod service;
+pub(super) mod unserved;
+mod window;
+pub(super) mod workers;

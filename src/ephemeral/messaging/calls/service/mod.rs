@@ -1,0 +1,672 @@
+//! The workers of one queue, and its waiting and running calls.
+//!
+//! The ordinary workers form one [`Pool`]. Each broadcast worker has a pool of its own, and a
+//! broadcast adds a *job* to each of those. Any other call is a single job.
+//!
+//! ```text
+//! submit -> waiting -> running -> finished
+//!              ^          |
+//!              +----------+  returned, because nothing was written to the worker
+//! ```
+
+mod broadcasts;
+mod registration;
+mod reports;
+mod shares;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hashbrown::hash_map::{Entry, HashMap};
+use slab::Slab;
+
+use self::broadcasts::Broadcasts;
+pub(crate) use self::reports::outcome_of;
+use self::shares::UserShares;
+use super::capacity::{AttachedQueue, ReservedBytes};
+use super::pool::{Candidate, Pool, TimeLimit, Waiting, elapsed_us};
+use crate::messaging::bus::Bus;
+use crate::messaging::message::{
+    BroadcastPart, Departure, HandlerResult, JobId, MemberAddress, Message, ToCaller, ToMember,
+};
+use crate::messaging::scan_timer::ScanTimer;
+use crate::registry::{CONSUMER_GRACE_MS, OverheadCharge, SharedQueue};
+use crate::types::{
+    Call, CallId, CallKind, Member, MemberChange, MemberId, Outcome, Policy, RecentCalls,
+    ServiceLoad, ShardRoute, WorkerTotals,
+};
+use queen_metrics::CallOutcome;
+use queen_types::{MonoTime, RequestError};
+
+/// A service reports to the monitoring at most this often.
+pub(crate) const REPORT_INTERVAL_MS: u64 = 500;
+
+const RETAINED_JOBS: usize = 128;
+
+/// Visiting a waiting call costs as much as this many entries of a flat table.
+const SCAN_COST: usize = 4;
+
+const EVICTED: RequestError = RequestError::CallDropped { cause: "newer calls filled its queue" };
+const EXPIRED: RequestError = RequestError::CallDropped { cause: "its queue's TTL passed" };
+
+/// The secret of a broadcast worker, or `None` for the ordinary workers.
+type PoolKey = Option<Arc<str>>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Service {
+    /// `None` once the queue has moved. The running calls stay until they end.
+    pub(crate) queue: Option<AttachedQueue>,
+    /// A worker stays here until it has left and its jobs have ended.
+    workers: Slab<Worker>,
+    /// The keys of the registered workers.
+    members: BTreeMap<MemberId, usize>,
+    pools: Pools,
+    jobs: HashMap<JobId, Job>,
+    shares: UserShares,
+    /// When [`Self::fail_overdue`] is next needed.
+    pub(crate) timer: ScanTimer,
+    /// Orders the arrivals of jobs, and the turns of workers.
+    sequence: u64,
+    /// The arrivals and departures of workers that have not been announced yet.
+    pub(crate) member_changes: Vec<MemberChange>,
+    calls: RecentCalls,
+    reported_load: ServiceLoad,
+}
+
+#[derive(Debug, Default)]
+struct Pools {
+    ordinary: Pool,
+    /// The jobs that exceed the share of their end user. Nothing starts from here.
+    deferred: Pool,
+    broadcasts: Broadcasts,
+}
+
+#[derive(Debug)]
+struct Worker {
+    member: Arc<Member>,
+    route: ShardRoute,
+    address: MemberAddress,
+    pool: PoolKey,
+    slots: u32,
+    /// The jobs that this service has given to it.
+    jobs: u32,
+    /// The slots that other calls occupy.
+    busy: u32,
+    turn: u64,
+    totals: WorkerTotals,
+    /// It has left at its own request, so it is not missing from a broadcast.
+    has_resigned: bool,
+    /// `None` once it has left.
+    charge: Option<OverheadCharge>,
+}
+
+#[derive(Debug)]
+struct Job {
+    caller: ShardRoute,
+    caller_shard: u16,
+    arrival: u64,
+    arrived_at: MonoTime,
+    deadline: MonoTime,
+    /// The time until it started.
+    wait_us: u32,
+    /// Set if it has started after a long wait.
+    limit: Option<TimeLimit>,
+    end_user: Option<Arc<str>>,
+    state: JobState,
+}
+
+#[derive(Debug)]
+enum JobState {
+    Deferred,
+    Waiting(PoolKey),
+    Running { worker: usize, is_cancelled: bool },
+}
+
+/// Whether a call fails while its queue has no live consumer.
+fn needs_consumer(call: &Call) -> bool {
+    call.kind.is_for_one_worker() && !call.waits_for_responder
+}
+
+impl Pools {
+    #[inline]
+    fn get(&mut self, key: &PoolKey) -> Option<&mut Pool> {
+        match key {
+            None => Some(&mut self.ordinary),
+            Some(secret) => self.broadcasts.pools.get_mut(secret),
+        }
+    }
+
+    fn all(&mut self) -> impl Iterator<Item = &mut Pool> {
+        self.broadcasts.pools.values_mut().chain([&mut self.ordinary, &mut self.deferred])
+    }
+}
+
+impl Worker {
+    #[inline]
+    fn candidate(&self, key: usize) -> Option<Candidate> {
+        let running = self.jobs + self.busy;
+        let is_free = running < self.slots && self.charge.is_some();
+        is_free.then_some(Candidate { running, turn: self.turn, worker: key })
+    }
+
+    fn tell(&self, bus: &mut Bus, message: ToMember) {
+        bus.send(self.route, Message::Member(self.address, message));
+    }
+}
+
+impl Service {
+    #[cold]
+    pub(crate) fn new(queue: &Arc<SharedQueue>) -> Box<Service> {
+        Box::new(Service {
+            queue: Some(AttachedQueue::new(Arc::clone(queue))),
+            ..Service::default()
+        })
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.workers.is_empty() && self.jobs.is_empty() && self.pools.broadcasts.is_empty()
+    }
+
+    /// Whether a caller may still wait for one of the jobs.
+    pub(crate) fn has_calls(&self) -> bool {
+        let is_cancelled =
+            |job: &Job| matches!(job.state, JobState::Running { is_cancelled: true, .. });
+        !self.jobs.values().all(is_cancelled)
+    }
+
+    /// Frees the memory that a burst has left.
+    pub(crate) fn shrink(&mut self) {
+        self.jobs.shrink_to(RETAINED_JOBS.max(2 * self.jobs.len()));
+        self.pools.broadcasts.shrink();
+        self.shares.shrink();
+    }
+
+    /// Whether a call waits that an HTTP pop could take.
+    pub(crate) fn has_calls_to_pop(&self) -> bool {
+        !self.pools.ordinary.waiting.is_empty()
+    }
+
+    /// The workers in the order of their ids, from `first` on.
+    pub(crate) fn members(&self, first: MemberId) -> impl Iterator<Item = &Arc<Member>> {
+        self.members.range(first..).map(|(_, &key)| &self.workers[key].member)
+    }
+
+    /// Makes this the service of `shared`, which replaces a deleted queue if there was one.
+    pub(crate) fn attach(&mut self, shared: Arc<SharedQueue>) {
+        shared.count_workers(self.members.len() as i64);
+        self.queue = Some(AttachedQueue::new(shared));
+    }
+
+    /// Accepts a call, or tells its caller why not. The service must have a queue.
+    #[inline]
+    pub(crate) fn submit(
+        &mut self,
+        bus: &mut Bus,
+        now: MonoTime,
+        from: ShardRoute,
+        call: Arc<Call>,
+    ) {
+        let Call { id, origin, .. } = *call;
+        let result = self.admit(bus, now, &call).and_then(|()| match call.kind {
+            CallKind::Broadcast => self.broadcast(bus, now, from, call),
+            _ => {
+                let job = self.new_job(now, from, &call);
+                if job.end_user.as_ref().is_some_and(|user| !self.shares.has_room(user)) {
+                    return self.defer(bus, now, job, call);
+                }
+                self.place(bus, now, job, None, (call, 0), &mut None)
+            }
+        });
+        let traffic = &mut self.queue.as_mut().expect("attached by the caller").traffic;
+        match result {
+            Ok(()) => traffic.accepted += 1,
+            Err(err) => {
+                traffic.rejected += u64::from(outcome_of(&err) == Some(CallOutcome::Rejected));
+                self.count_failure(now, &err);
+                bus.reject(from, origin.shard, id, err);
+            }
+        }
+    }
+
+    #[inline]
+    fn admit(&mut self, bus: &Bus, now: MonoTime, call: &Call) -> Result<(), RequestError> {
+        if needs_consumer(call) && self.live_until(bus) <= now {
+            return Err(RequestError::NoResponders { queue: Arc::clone(&call.queue.name) });
+        }
+        self.queue.as_mut().expect("attached by the caller").check_size(call)
+    }
+
+    /// The time from which the queue has no live consumer.
+    #[inline]
+    fn live_until(&self, bus: &Bus) -> MonoTime {
+        if self.pools.ordinary.workers > 0 {
+            return MonoTime::NEVER;
+        }
+        let own = self.queue.as_ref().map(|queue| queue.shared.consumers_live_until());
+        bus.registry.consumers_expected_until().max(own.unwrap_or(MonoTime::ZERO))
+    }
+
+    #[inline]
+    fn new_job(&mut self, now: MonoTime, caller: ShardRoute, call: &Call) -> Job {
+        self.sequence += 1;
+        Job {
+            caller,
+            caller_shard: call.origin.shard,
+            arrival: self.sequence,
+            arrived_at: now,
+            deadline: call.deadline,
+            wait_us: 0,
+            limit: None,
+            end_user: call.is_end_user.then(|| call.subject.clone()).flatten(),
+            state: JobState::Waiting(None),
+        }
+    }
+
+    #[inline]
+    fn add_job(&mut self, id: JobId, job: Job) {
+        if let Some(user) = &job.end_user {
+            self.shares.add(user, matches!(job.state, JobState::Deferred).then_some(job.arrival));
+        }
+        self.jobs.insert(id, job);
+    }
+
+    #[inline(always)]
+    fn take_job(&mut self, id: JobId) -> Option<Job> {
+        let job = self.jobs.remove(&id)?;
+        if let Some(user) = &job.end_user {
+            self.shares.remove(user, job.arrival);
+        }
+        Some(job)
+    }
+
+    /// Starts a job on a worker of the pool, or lets it wait.
+    #[inline]
+    fn place(
+        &mut self,
+        bus: &mut Bus,
+        now: MonoTime,
+        mut job: Job,
+        pool_key: PoolKey,
+        (call, part): (Arc<Call>, u32),
+        payload: &mut Option<Arc<ReservedBytes>>,
+    ) -> Result<(), RequestError> {
+        let id = JobId { call: call.id, part };
+        if self.jobs.contains_key(&id) {
+            return Ok(());
+        }
+        let Some(pool) = self.pools.get(&pool_key) else {
+            return Err(RequestError::WorkerLost);
+        };
+        if let Some(worker) = pool.take_worker() {
+            job.state = JobState::Running { worker, is_cancelled: false };
+            self.add_job(id, job);
+            self.calls.stats.wait.record(0);
+            self.assign(bus, worker, call, part);
+            return Ok(());
+        }
+        let reservation = loop {
+            let queue = self.queue.as_mut().ok_or(RequestError::OwnerMoved)?;
+            let may_evict = queue.options().policy == Policy::DropOldest;
+            match queue.reserve(&bus.registry, &call, payload) {
+                Err(RequestError::QueueFull { .. })
+                    if may_evict && self.evict(bus, now, &pool_key) => {}
+                result => break result?,
+            }
+        };
+        let limit = TimeLimit::new(now, call.deadline);
+        let is_absent = pool_key.as_ref().and_then(|it| self.pools.broadcasts.absent.get(it));
+        self.timer.add_deadline(
+            is_absent.map_or(limit.late_at, |it| it.expected_until.min(limit.late_at)),
+        );
+        let waiting = Waiting { call, part, limit, _reservation: reservation };
+        self.pools.get(&pool_key).expect("found above").add_call(job.arrival, waiting);
+        job.state = JobState::Waiting(pool_key);
+        self.add_job(id, job);
+        Ok(())
+    }
+
+    /// Fails the oldest waiting job of a pool. Returns `false` if it has none.
+    fn evict(&mut self, bus: &mut Bus, now: MonoTime, pool: &PoolKey) -> bool {
+        let oldest = self.pools.get(pool).and_then(|pool| pool.waiting.pop_first());
+        let Some((_, waiting)) = oldest else {
+            return false;
+        };
+        self.fail(bus, now, waiting.job(), EVICTED);
+        true
+    }
+
+    /// Sends a call to a worker that has been taken from its pool.
+    #[inline]
+    fn assign(&mut self, bus: &mut Bus, key: usize, call: Arc<Call>, part: u32) {
+        self.sequence += 1;
+        let worker = &mut self.workers[key];
+        worker.jobs += 1;
+        worker.turn = self.sequence;
+        let pool = self.pools.get(&worker.pool).expect("a candidate has a pool");
+        pool.update(None, worker.candidate(key));
+        worker.tell(bus, ToMember::Assign { call, part });
+        if let Some(queue) = &mut self.queue {
+            queue.traffic.started += 1;
+        }
+    }
+
+    /// Changes the occupancy of a worker, and starts the waiting jobs that then find a slot.
+    #[inline]
+    fn update_worker(
+        &mut self,
+        bus: &mut Bus,
+        now: MonoTime,
+        key: usize,
+        change: impl FnOnce(&mut Worker),
+    ) {
+        let worker = &mut self.workers[key];
+        let before = worker.candidate(key);
+        change(worker);
+        let pool = self.pools.get(&worker.pool);
+        let has_waiting = pool.is_some_and(|pool| {
+            pool.update(before, worker.candidate(key));
+            !pool.waiting.is_empty()
+        });
+        if worker.charge.is_none() && worker.jobs == 0 {
+            self.workers.remove(key);
+        } else if has_waiting {
+            let pool = worker.pool.clone();
+            self.start_waiting(bus, now, &pool);
+        }
+    }
+
+    fn start_waiting(&mut self, bus: &mut Bus, now: MonoTime, pool_key: &PoolKey) {
+        while self.pools.get(pool_key).is_some_and(|pool| pool.has_free_slot())
+            && let Some(waiting) = self.next_waiting(bus, now, pool_key)
+        {
+            let worker =
+                self.pools.get(pool_key).and_then(Pool::take_worker).expect("checked above");
+            let job = self.jobs.get_mut(&waiting.job()).expect("a waiting call has a job");
+            job.state = JobState::Running { worker, is_cancelled: false };
+            job.wait_us = elapsed_us(job.arrived_at, now);
+            job.limit = Some(waiting.limit).filter(|limit| limit.is_long_wait(now));
+            self.assign(bus, worker, waiting.call, waiting.part);
+        }
+    }
+
+    /// Takes the job of a pool that starts next, and fails those that may no longer start.
+    fn next_waiting(&mut self, bus: &mut Bus, now: MonoTime, pool: &PoolKey) -> Option<Waiting> {
+        loop {
+            let waiting = self.pools.get(pool)?.take_call(now)?;
+            let queue = self.queue.as_mut().expect("only a service with a queue has waiting calls");
+            if waiting.start_by(queue.options().ttl_ms) > now {
+                queue.traffic.wait_us += waiting.limit.waited_us(now);
+                self.calls.stats.wait.record(elapsed_us(waiting.limit.since, now));
+                return Some(waiting);
+            }
+            self.expire(bus, now, &waiting);
+        }
+    }
+
+    fn expire(&mut self, bus: &mut Bus, now: MonoTime, waiting: &Waiting) {
+        if waiting.call.deadline <= now {
+            // The caller's shard reports the timeout.
+            self.calls.count(now, CallOutcome::Timeout, None);
+            self.remove_job(waiting.job());
+        } else {
+            self.fail(bus, now, waiting.job(), EXPIRED);
+        }
+    }
+
+    /// Takes waiting calls for an HTTP pop, up to a total size. Returns `None` if the first is
+    /// larger than that.
+    pub(crate) fn pop(
+        &mut self,
+        bus: &mut Bus,
+        now: MonoTime,
+        count: usize,
+        mut bytes: usize,
+    ) -> Option<Vec<(Arc<Call>, ShardRoute)>> {
+        let mut calls = Vec::new();
+        while calls.len() < count
+            && let Some(waiting) = self.next_waiting(bus, now, &None)
+        {
+            let Some(rest) = bytes.checked_sub(waiting.call.envelope_bytes()) else {
+                let arrival = self.jobs[&waiting.job()].arrival;
+                self.pools.ordinary.waiting.insert(arrival, waiting);
+                return (!calls.is_empty()).then_some(calls);
+            };
+            bytes = rest;
+            let job = self.remove_job(waiting.job()).expect("a waiting call has a job");
+            calls.push((waiting.call, job.caller));
+            self.calls.count(now, CallOutcome::Popped, None);
+            self.queue.as_mut().expect("it had a waiting call").traffic.started += 1;
+        }
+        Some(calls)
+    }
+
+    /// Removes a job that is in no pool.
+    #[inline]
+    fn remove_job(&mut self, id: JobId) -> Option<Job> {
+        let job = self.take_job(id)?;
+        self.pools.broadcasts.end_part(id.call);
+        Some(job)
+    }
+
+    /// Removes a job that is in no pool, and tells its caller why.
+    fn fail(&mut self, bus: &mut Bus, now: MonoTime, id: JobId, err: RequestError) {
+        if matches!(self.jobs.get(&id), Some(Job { state: JobState::Deferred, .. })) {
+            // One end user has exceeded its share, which says nothing about the service.
+            self.calls.count(now, CallOutcome::Rejected, None);
+        } else {
+            self.count_failure(now, &err);
+        }
+        self.end_job(bus, id, ToCaller::Part(id.part, Outcome::failure(err)));
+    }
+
+    fn end_job(&mut self, bus: &mut Bus, id: JobId, event: ToCaller) {
+        if let Some(job) = self.remove_job(id) {
+            bus.tell_caller(job.caller, job.caller_shard, id.call, event);
+        }
+    }
+
+    /// Removes a running job. Returns it with the key of its worker, whose slot is still taken.
+    #[inline]
+    fn take_running(&mut self, id: JobId) -> Option<(Job, usize)> {
+        let Entry::Occupied(entry) = self.jobs.entry(id) else {
+            return None;
+        };
+        let JobState::Running { worker, .. } = entry.get().state else {
+            return None;
+        };
+        let job = entry.remove();
+        if let Some(user) = &job.end_user {
+            self.shares.remove(user, job.arrival);
+        }
+        Some((job, worker))
+    }
+
+    /// Frees the slot of a job whose handler has ended.
+    #[inline]
+    pub(crate) fn finish(
+        &mut self,
+        bus: &mut Bus,
+        now: MonoTime,
+        id: JobId,
+        undelivered: Option<Outcome>,
+        result: HandlerResult,
+    ) {
+        let Some((job, worker)) = self.take_running(id) else {
+            return;
+        };
+        self.pools.broadcasts.end_part(id.call);
+        self.count_finished(now, &job, worker, result);
+        if let Some(limit) = job.limit.filter(|limit| limit.late_at <= now)
+            && let Some(pool) = self.pools.get(&self.workers[worker].pool)
+        {
+            pool.on_overload(now, limit);
+        }
+        if let Some(outcome) = undelivered {
+            bus.tell_caller(
+                job.caller,
+                job.caller_shard,
+                id.call,
+                ToCaller::Part(id.part, outcome),
+            );
+        }
+        self.update_worker(bus, now, worker, |worker| worker.jobs -= 1);
+    }
+
+    /// Passes a part or the end of a stream on. All of a stream takes this way, so it stays in order.
+    pub(crate) fn relay(&self, bus: &mut Bus, call: CallId, part: Option<Outcome>) {
+        if let Some(job) = self.jobs.get(&JobId { call, part: 0 }) {
+            bus.tell_caller(job.caller, job.caller_shard, call, ToCaller::Stream(part));
+        }
+    }
+
+    /// Passes the credit for a stream on to its worker.
+    pub(crate) fn relay_credit(&self, bus: &mut Bus, call: CallId, bytes: u32) {
+        let job = JobId { call, part: 0 };
+        if let Some(&Job { state: JobState::Running { worker, .. }, .. }) = self.jobs.get(&job) {
+            self.workers[worker].tell(bus, ToMember::Credit { job, bytes });
+        }
+    }
+
+    /// Finds another worker for a call that did not reach its first one.
+    pub(crate) fn take_back(&mut self, bus: &mut Bus, now: MonoTime, call: Arc<Call>, part: u32) {
+        let id = JobId { call: call.id, part };
+        let Some((job, worker)) = self.take_running(id) else {
+            return;
+        };
+        let Worker { ref pool, has_resigned, .. } = self.workers[worker];
+        let pool = pool.clone();
+        self.update_worker(bus, now, worker, |worker| worker.jobs -= 1);
+        let Job { caller, caller_shard, .. } = job;
+        let event = match pool {
+            _ if matches!(job.state, JobState::Running { is_cancelled: true, .. }) => None,
+            Some(_) if has_resigned && self.pools.get(&pool).is_none() => {
+                Some(ToCaller::Skipped(part))
+            }
+            Some(secret) if self.queue.is_none() => {
+                Some(ToCaller::Moved(BroadcastPart { call, part, secret }))
+            }
+            pool => match self.place(bus, now, job, pool, (call, part), &mut None) {
+                Ok(()) => return,
+                Err(err) => {
+                    self.count_failure(now, &err);
+                    Some(ToCaller::Part(part, Outcome::failure(err)))
+                }
+            },
+        };
+        self.pools.broadcasts.end_part(id.call);
+        event.into_iter().for_each(|event| bus.tell_caller(caller, caller_shard, id.call, event));
+    }
+
+    /// Withdraws the waiting jobs of a call, and tells the workers of its running ones.
+    pub(crate) fn cancel(&mut self, bus: &mut Bus, now: MonoTime, call: CallId) {
+        for part in 0..self.pools.broadcasts.cancel(call) {
+            self.cancel_job(bus, now, JobId { call, part });
+        }
+    }
+
+    fn cancel_job(&mut self, bus: &mut Bus, now: MonoTime, id: JobId) {
+        let Some(job) = self.jobs.get_mut(&id) else {
+            return;
+        };
+        let outcome = job.or_timeout(now, CallOutcome::Cancelled);
+        let pool = match &mut job.state {
+            JobState::Running { is_cancelled: true, .. } => return,
+            &mut JobState::Running { worker, ref mut is_cancelled } => {
+                *is_cancelled = true;
+                self.workers[worker].tell(bus, ToMember::Cancel(id));
+                return self.count_at_worker(now, worker, outcome, None);
+            }
+            JobState::Deferred => &mut self.pools.deferred,
+            JobState::Waiting(pool) => self.pools.get(pool).expect("a waiting job has a pool"),
+        };
+        pool.waiting.remove(&job.arrival);
+        self.remove_job(id);
+        self.calls.count(now, outcome, None);
+    }
+
+    /// Fails the waiting calls. After a move, those that are part of a broadcast can continue.
+    pub(crate) fn fail_waiting(&mut self, bus: &mut Bus, now: MonoTime, err: &RequestError) {
+        self.pools.broadcasts.fail_held(bus, err);
+        let waiting = self.pools.all().flat_map(|pool| std::mem::take(&mut pool.waiting));
+        for waiting in Vec::from_iter(waiting.map(|(_, waiting)| waiting)) {
+            let id = waiting.job();
+            let event = match (&self.jobs[&id].state, err) {
+                (JobState::Waiting(Some(secret)), RequestError::OwnerMoved) => {
+                    let secret = Arc::clone(secret);
+                    ToCaller::Moved(BroadcastPart { call: waiting.call, part: id.part, secret })
+                }
+                _ => ToCaller::Part(id.part, Outcome::failure(err.clone())),
+            };
+            self.count_failure(now, err);
+            self.end_job(bus, id, event);
+        }
+    }
+
+    /// Gives the queue up: fails the waiting calls and ends the registrations, all with `err`.
+    pub(crate) fn detach(&mut self, bus: &mut Bus, now: MonoTime, err: &RequestError) {
+        self.fail_waiting(bus, now, err);
+        while let Some((_, &key)) = self.members.first_key_value() {
+            self.remove_worker(bus, now, key, Departure::Moved, Some(err.clone()));
+        }
+        self.pools.broadcasts.pools.clear();
+        self.pools.broadcasts.absent.clear();
+        self.queue = None;
+    }
+
+    /// Fails the waiting calls that have expired, have no live consumer or must be shed, and sets
+    /// [`Self::timer`].
+    pub(crate) fn fail_overdue(&mut self, bus: &mut Bus, now: MonoTime) {
+        self.timer.restart(now, SCAN_COST * self.jobs.len());
+        self.tick_broadcasts(bus, now);
+        let live_until = self.live_until(bus);
+        let Some(queue) = &mut self.queue else {
+            return;
+        };
+        let ttl_ms = queue.options().ttl_ms;
+        let name = Arc::clone(queue.shared.name());
+        let has_pollers = queue.shared.has_busy_poller(now);
+        let mut overdue = Vec::new();
+        // Deferred jobs are shed like those that wait for the same workers.
+        self.pools.deferred.workers = self.pools.ordinary.workers;
+        for pool in self.pools.all() {
+            let has_workers = pool.workers > 0;
+            let shed_at = |waiting: &Waiting| {
+                let is_served =
+                    has_workers || (has_pollers && waiting.call.kind.is_for_one_worker());
+                if is_served { waiting.limit.late_at } else { MonoTime::NEVER }
+            };
+            let is_overdue = |_: &u64, waiting: &mut Waiting| {
+                let mut end = waiting.start_by(ttl_ms).min(shed_at(waiting));
+                if needs_consumer(&waiting.call) && !has_workers {
+                    // An HTTP pop that is waiting now can end at any time.
+                    end = end.min(live_until).min(now.after_ms(CONSUMER_GRACE_MS));
+                }
+                self.timer.add_deadline(if end > now { end } else { MonoTime::NEVER });
+                end <= now
+            };
+            for (_, waiting) in Vec::from_iter(pool.waiting.extract_if(.., is_overdue)) {
+                let is_shed = shed_at(&waiting) <= now;
+                if is_shed {
+                    pool.on_overload(now, waiting.limit);
+                }
+                overdue.push((waiting, is_shed));
+            }
+        }
+        for (waiting, is_shed) in overdue {
+            if !is_shed && waiting.start_by(ttl_ms) <= now {
+                self.expire(bus, now, &waiting);
+                continue;
+            }
+            if is_shed {
+                self.calls.stats.wait.record(elapsed_us(waiting.limit.since, now));
+            }
+            let queue = Arc::clone(&name);
+            let err = if is_shed {
+                RequestError::ServiceOverloaded { queue }
+            } else {
+                RequestError::NoResponders { queue }
+            };
+            self.fail(bus, now, waiting.job(), err);
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Counts the outcomes of a service's calls, and reports them with its current load.
+
+use std::sync::Arc;
+
+use super::{Job, JobState, Service};
+use crate::messaging::calls::pool::TimeLimit;
+use crate::messaging::message::HandlerResult;
+use crate::types::{QueueAddress, ServiceLoad, ServiceReport, WorkerReport};
+use queen_metrics::CallOutcome;
+use queen_types::{MonoTime, RequestError};
+
+/// The outcome of a call that fails with `err`, or `None` if its caller sends it again.
+pub(crate) fn outcome_of(err: &RequestError) -> Option<CallOutcome> {
+    match err {
+        RequestError::OwnerMoved => None,
+        RequestError::NoResponders { .. } => Some(CallOutcome::NoResponders),
+        RequestError::ServiceOverloaded { .. } => Some(CallOutcome::Overloaded),
+        RequestError::WorkerLost => Some(CallOutcome::WorkerLost),
+        _ => Some(CallOutcome::Rejected),
+    }
+}
+
+impl Job {
+    /// The outcome of a call that is given up without a reply. The timers of the libraries race with
+    /// the broker's, so one that is nearly out of time counts as a timeout.
+    pub(super) fn or_timeout(&self, now: MonoTime, outcome: CallOutcome) -> CallOutcome {
+        let is_late = TimeLimit::new(self.arrived_at, self.deadline).late_at <= now;
+        if is_late { CallOutcome::Timeout } else { outcome }
+    }
+}
+
+impl Service {
+    pub(super) fn count_failure(&mut self, now: MonoTime, err: &RequestError) {
+        outcome_of(err).into_iter().for_each(|outcome| self.calls.count(now, outcome, None));
+    }
+
+    /// Counts the outcome of a job that has reached a worker.
+    #[inline]
+    pub(super) fn count_at_worker(
+        &mut self,
+        now: MonoTime,
+        worker: usize,
+        outcome: CallOutcome,
+        code: Option<Box<str>>,
+    ) {
+        let totals = &mut self.workers[worker].totals;
+        totals.calls += 1;
+        totals.failures += u64::from(outcome.is_failure());
+        self.calls.count(now, outcome, code);
+    }
+
+    /// Counts a job whose worker no longer has it.
+    #[inline]
+    pub(super) fn count_finished(
+        &mut self,
+        now: MonoTime,
+        job: &Job,
+        worker: usize,
+        result: HandlerResult,
+    ) {
+        let HandlerResult { outcome, code, handler_us } = result;
+        if let Some(handler_us) = handler_us {
+            self.calls.stats.handler.record(handler_us);
+            self.calls.stats.duration.record(handler_us.saturating_add(job.wait_us));
+            let totals = &mut self.workers[worker].totals;
+            totals.handlers += 1;
+            totals.handler_us += u64::from(handler_us);
+        }
+        match (outcome, &job.state) {
+            // It was counted then.
+            (_, JobState::Running { is_cancelled: true, .. }) => {}
+            (CallOutcome::WorkerLost, _) => {
+                self.count_at_worker(now, worker, job.or_timeout(now, outcome), None)
+            }
+            _ => self.count_at_worker(now, worker, outcome, code),
+        }
+    }
+
+    /// Whether the next report can differ from the last, even if no message arrives.
+    pub(crate) fn has_jobs(&self) -> bool {
+        !self.jobs.is_empty()
+    }
+
+    /// Takes the calls since the last report. Returns `None` if there is no news.
+    pub(crate) fn report(
+        &mut self,
+        now: MonoTime,
+        address: &QueueAddress,
+    ) -> Option<ServiceReport> {
+        let mut load = ServiceLoad::default();
+        let workers = self.members.values().map(|&key| &self.workers[key]);
+        let workers = Vec::from_iter(workers.map(|worker| {
+            load.workers += 1;
+            load.slots += u64::from(worker.slots);
+            load.running += u64::from(worker.busy);
+            let (member, running) = (Arc::clone(&worker.member), worker.jobs + worker.busy);
+            WorkerReport { member, slots: worker.slots, running, totals: worker.totals }
+        }));
+        for job in self.jobs.values() {
+            let is_late = now.since(job.arrived_at) >= job.deadline.since(now);
+            let is_running = matches!(job.state, JobState::Running { .. });
+            load.running += u64::from(is_running);
+            load.waiting += u64::from(!is_running);
+            load.late_running += u64::from(is_late && is_running);
+            load.late_waiting += u64::from(is_late && matches!(job.state, JobState::Waiting(_)));
+        }
+        let was_idle = std::mem::replace(&mut self.reported_load, load) == ServiceLoad::default();
+        if was_idle && load == ServiceLoad::default() && self.calls.stats.outcomes.total() == 0 {
+            return None;
+        }
+        Some(ServiceReport {
+            tenant: address.tenant,
+            name: Arc::clone(&address.name),
+            calls: std::mem::take(&mut self.calls),
+            state: Some((load, workers)),
+        })
+    }
+}

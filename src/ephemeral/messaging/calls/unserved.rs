@@ -1,0 +1,50 @@
+//! Counts the calls that are rejected before they reach a service, mostly because their queue does
+//! not exist. Callers choose these names freely, so only a few are kept apart.
+
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use super::service::{REPORT_INTERVAL_MS, outcome_of};
+use crate::registry::QueueRegistry;
+use crate::types::{OTHER_SERVICES, QueueAddress, RecentCalls, ServiceReport};
+use queen_types::{MonoTime, RequestError, TenantId};
+
+/// Per tenant and report.
+const NAMES_MAX: usize = 64;
+
+#[derive(Debug, Default)]
+pub(crate) struct Unserved {
+    calls: HashMap<TenantId, HashMap<Arc<str>, RecentCalls>>,
+    report_at: Option<MonoTime>,
+}
+
+impl Unserved {
+    #[cold]
+    pub(crate) fn count(&mut self, now: MonoTime, queue: &QueueAddress, err: &RequestError) {
+        let Some(outcome) = outcome_of(err) else {
+            return;
+        };
+        let names = self.calls.entry(queue.tenant).or_default();
+        let has_room = names.len() < NAMES_MAX || names.contains_key(&queue.name);
+        let name = if has_room { &queue.name } else { OTHER_SERVICES };
+        names.entry_ref(name).or_default().count(now, outcome, None);
+        self.report_at.get_or_insert(now.after_ms(REPORT_INTERVAL_MS));
+    }
+
+    #[inline]
+    pub(crate) fn due_at(&self) -> MonoTime {
+        self.report_at.unwrap_or(MonoTime::NEVER)
+    }
+
+    pub(crate) fn tick(&mut self, now: MonoTime, registry: &QueueRegistry) {
+        if self.report_at.take_if(|at| *at <= now).is_none() {
+            return;
+        }
+        for (tenant, names) in std::mem::take(&mut self.calls) {
+            for (name, calls) in names {
+                registry.report_service(ServiceReport { tenant, name, calls, state: None });
+            }
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Estimates a shard's memory other than payloads, and publishes it to the registry's `Overhead`.
+//!
+//! Operations on rings and queues record the changes, and `Shard::finish_event` publishes them. The
+//! registry then rejects requests that need more memory than is left. With tenancy, each change is
+//! also charged to its tenant, at once.
+
+use super::Shard;
+use super::event::Event;
+use super::keys::QueueId;
+use super::partition::{Group, ResponseSize, Ring, TakeParams};
+use super::queue::{LocalQueue, QueueGroup};
+use crate::registry::{CURSOR_BYTES, OverheadCharge, SharedQueue};
+use queen_types::{RESPONSE_BUDGET_FULL, RequestError, TenantId};
+
+/// Smaller changes are not published, so a steady workload writes no shared cache line.
+const PUBLISH_BYTES: i64 = 16 * 1024;
+
+/// A ring (partition), its first slots, and its entries in the partition maps and deadline queue.
+const RING_BYTES: i64 = size_of::<Ring>() as i64 + 256;
+
+/// A parked pop, and its entries in the wait list, the tables and the deadline queue.
+pub(super) const WAITER_BYTES: i64 = 256;
+
+const _: () = assert!(size_of::<Group>() as i64 + 16 <= CURSOR_BYTES);
+
+/// Changes that the registry has not seen yet, in bytes.
+#[derive(Debug)]
+pub(super) struct UnpublishedOverhead {
+    storage: i64,
+    leases: i64,
+    pub(super) has_tenancy: bool,
+    /// Zero with tenancy, where the registry charges the cursors.
+    cursor_bytes: i64,
+}
+
+impl LocalQueue {
+    pub(super) fn overhead_bytes(&self) -> i64 {
+        (size_of::<LocalQueue>() + self.groups.len() * size_of::<QueueGroup>()) as i64
+            + self.traffic.charged_bytes
+    }
+}
+
+impl UnpublishedOverhead {
+    pub(super) fn new(has_tenancy: bool) -> UnpublishedOverhead {
+        let cursor_bytes = if has_tenancy { 0 } else { CURSOR_BYTES };
+        UnpublishedOverhead { storage: 0, leases: 0, has_tenancy, cursor_bytes }
+    }
+
+    #[inline]
+    pub(super) fn add_storage(&mut self, queue: &SharedQueue, bytes: i64) {
+        self.storage += bytes;
+        if self.has_tenancy {
+            queue.tenant().overhead().add_own_storage(bytes);
+        }
+    }
+
+    #[inline]
+    pub(super) fn add_leases(&mut self, queue: &SharedQueue, bytes: i64) {
+        self.leases += bytes;
+        if self.has_tenancy {
+            queue.tenant().overhead().add_own_leases(bytes);
+        }
+    }
+
+    #[inline]
+    pub(super) fn add_waiter(&self, queue: &SharedQueue, bytes: i64) {
+        if self.has_tenancy {
+            queue.tenant().overhead().add_waiting(bytes);
+        }
+    }
+
+    /// Re-estimates a ring's memory, and records the difference from the previous estimate.
+    #[inline]
+    pub(super) fn update_ring(&mut self, queue: &SharedQueue, ring: &mut Ring) {
+        // The first cursor is stored inline.
+        let cursors = ring.groups.len().saturating_sub(1) as i64;
+        let variable = ring.partition.len() + ring.slots.overhead_bytes();
+        let bytes = RING_BYTES + cursors * self.cursor_bytes + variable as i64;
+        self.add_storage(queue, bytes - std::mem::replace(&mut ring.charged_bytes, bytes));
+    }
+
+    #[inline]
+    pub(super) fn update_leases(&mut self, queue: &SharedQueue, group: &mut Group) {
+        let bytes = u32::try_from(group.lease_bytes()).unwrap_or(u32::MAX);
+        let before = std::mem::replace(&mut group.charged_bytes, bytes);
+        self.add_leases(queue, i64::from(bytes) - i64::from(before));
+    }
+
+    pub(super) fn remove_ring(&mut self, queue: &SharedQueue, ring: &Ring) {
+        self.add_storage(queue, -ring.charged_bytes);
+        let leases: i64 = ring.groups.iter().map(|group| i64::from(group.charged_bytes)).sum();
+        self.add_leases(queue, -leases);
+    }
+}
+
+impl Shard {
+    #[inline]
+    pub(super) fn publish_overhead(&mut self) {
+        if self.overhead.storage.abs() + self.overhead.leases.abs() >= PUBLISH_BYTES {
+            self.registry.overhead().add_storage(std::mem::take(&mut self.overhead.storage));
+            self.registry.overhead().add_leases(std::mem::take(&mut self.overhead.leases));
+        }
+    }
+
+    /// Charges a tenant for a request that waits. Without tenancy, it charges nothing.
+    ///
+    /// # Errors
+    /// [`RequestError::Overloaded`] if the tenant has too many such requests.
+    pub fn charge_waiting(
+        &mut self,
+        tenant: TenantId,
+        bytes: usize,
+    ) -> Result<Option<OverheadCharge>, RequestError> {
+        if !self.overhead.has_tenancy {
+            return Ok(None);
+        }
+        OverheadCharge::waiting(self.tenants.get(&self.registry, tenant)?, bytes).map(Some)
+    }
+
+    #[inline]
+    fn check_leases(&self, queue: QueueId) -> Result<(), RequestError> {
+        self.registry.overhead().check_leases()?;
+        if self.overhead.has_tenancy {
+            self.queues[queue].shared.tenant().overhead().check_leases()?;
+        }
+        Ok(())
+    }
+
+    /// Leaves no room in the response if no more messages may be leased. A check on arrival is not
+    /// enough, because one push can fill the parked pops of thousands of groups.
+    #[inline]
+    pub(super) fn limit_leases(&self, event: &mut Event<'_>, queue: QueueId, take: TakeParams) {
+        if !take.auto_ack && self.check_leases(queue).is_err() {
+            event.response_size = ResponseSize::new(0);
+        }
+    }
+
+    /// The error for a pop that had no room for its first message.
+    #[cold]
+    pub(super) fn no_room_error(&self, queue: QueueId, auto_ack: bool) -> RequestError {
+        self.check_leases(queue).err().filter(|_| !auto_ack).unwrap_or(RESPONSE_BUDGET_FULL)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,157 @@
+//! Adds consumer groups to a ring (partition) and removes them.
+//!
+//! The shard calls these methods when it creates a ring or brings it up to date with its queue.
+//! [`Ring::refresh`] does the recounting.
+//!
+//! Removing a group does not scan the messages, so their `consumed_by` counts may still include it.
+//! They are recounted incrementally, or earlier if a count suggests that every group has consumed
+//! the message.
+
+use super::{Changes, Garbage, Progress, Ring, RingOptions};
+use crate::shard::partition::group::Group;
+use crate::shard::per_group::PerGroup;
+use crate::types::GroupId;
+use queen_types::lower_limit;
+
+/// Checking this many groups costs one step, the unit of work that equals freeing one message.
+const GROUPS_PER_STEP: usize = 16;
+
+/// A ring's groups, arranged so that a recount need not visit each of them for every message.
+/// Pops and pushes wait for a recount, and each deletion of a group starts one.
+#[derive(Default)]
+struct GroupIndex {
+    /// The sorted cursors of the groups that need no message below their cursor.
+    cursors: Vec<u64>,
+    /// The groups that have leases or redeliveries.
+    unsettled: Vec<GroupId>,
+}
+
+impl GroupIndex {
+    fn new(groups: &PerGroup<Group>) -> GroupIndex {
+        let mut index = GroupIndex::default();
+        for (id, group) in groups.entries().filter(|(_, group)| !group.is_vacant()) {
+            if group.lease_count() == 0 && group.redeliveries.is_empty() {
+                index.cursors.push(group.cursor);
+            } else {
+                index.unsettled.push(id);
+            }
+        }
+        index.cursors.sort_unstable();
+        index
+    }
+
+    fn count_needing(&self, groups: &PerGroup<Group>, sequence: u64) -> u16 {
+        let unread = self.cursors.partition_point(|&cursor| cursor <= sequence);
+        let unsettled = self.unsettled.iter().filter(|&&id| groups[id].needs(sequence));
+        (unread + unsettled.count()) as u16
+    }
+}
+
+impl Ring {
+    /// Appends the queue's groups that the ring does not have yet.
+    pub(crate) fn sync_groups(&mut self, deletions: impl ExactSizeIterator<Item = bool>) {
+        self.groups.reserve(deletions.len() - self.groups.len());
+        for is_deleted in deletions.skip(self.groups.len()) {
+            let id = self.groups.push(Group::vacant());
+            if !is_deleted {
+                self.add_group(id);
+            }
+        }
+    }
+
+    /// Starts a group in a vacant entry, at the oldest stored message.
+    pub(crate) fn add_group(&mut self, id: GroupId) {
+        let cursor = self.slots.oldest_stored().unwrap_or(self.slots.tail());
+        *self.group(id) = Group::new(cursor, self.slots.live());
+        self.group_count += 1;
+    }
+
+    /// Retires the newest `count` messages if there is no group, because subscribers have them.
+    pub(crate) fn retire_unclaimed(
+        &mut self,
+        count: u32,
+        options: RingOptions,
+        changes: &mut Changes,
+    ) {
+        if self.group_count == 0 {
+            let tail = self.slots.tail();
+            (tail - u64::from(count)..tail)
+                .for_each(|sequence| self.retire(sequence, options, changes));
+        }
+    }
+
+    /// Discards a group's cursor and leases. It must have no waiters.
+    pub(crate) fn remove_group(&mut self, group: GroupId, garbage: &mut Garbage) {
+        let mut removed = std::mem::replace(self.group(group), Group::vacant());
+        assert!(!removed.is_vacant() && removed.waiters.is_empty());
+        self.group_count -= 1;
+        removed.reset(0, garbage);
+        let expiring = self.expiring.keys().next().copied();
+        if let Some(oldest) = lower_limit(self.slots.oldest_live(), expiring) {
+            self.recount = oldest..self.slots.tail();
+        }
+    }
+
+    /// Corrects the counts of the messages in `Ring::recount`.
+    pub(super) fn recount_messages(
+        &mut self,
+        options: RingOptions,
+        steps: &mut usize,
+        changes: &mut Changes,
+    ) -> Progress {
+        if self.recount.is_empty() {
+            return Progress::Finished;
+        }
+        if *steps == 0 {
+            return Progress::OutOfSteps;
+        }
+        let index = GroupIndex::new(&self.groups);
+        let message_steps = index.unsettled.len().div_ceil(GROUPS_PER_STEP).max(1);
+        // At least one message is recounted, however few steps remain.
+        *steps = steps.saturating_sub(self.groups.len() / GROUPS_PER_STEP).max(1);
+        while !self.recount.is_empty() {
+            if *steps == 0 {
+                return Progress::OutOfSteps;
+            }
+            *steps = steps.saturating_sub(message_steps);
+            let from = self.recount.start;
+            let expiring = self.expiring.range(from..).next().map(|(&sequence, _)| sequence);
+            let end = expiring.unwrap_or(self.recount.end);
+            let sequence = self.slots.first_stored_in(from..end).unwrap_or(end);
+            self.recount.start = sequence + 1;
+            self.recount_leases(&index, sequence, changes);
+            let consumed_by = self.group_count - index.count_needing(&self.groups, sequence);
+            self.set_consumed(sequence, consumed_by, options, changes);
+        }
+        Progress::Finished
+    }
+
+    fn recount_leases(&mut self, index: &GroupIndex, sequence: u64, changes: &mut Changes) {
+        if let Some(expiring) = self.expiring.get_mut(&sequence) {
+            let leases = index.unsettled.iter().filter_map(|&id| self.groups[id].lease(sequence));
+            expiring.leases = leases.count() as u32;
+            if expiring.leases == 0 {
+                self.finish_expiring(sequence, changes);
+            }
+        }
+    }
+
+    /// Corrects a message's `consumed_by`, and retires it if every group has consumed it. A ring
+    /// without groups keeps its messages for the next group.
+    pub(super) fn set_consumed(
+        &mut self,
+        sequence: u64,
+        consumed_by: u16,
+        options: RingOptions,
+        changes: &mut Changes,
+    ) {
+        let is_live = self.slots.set_consumed(sequence, consumed_by);
+        if is_live && consumed_by == self.group_count && self.group_count > 0 {
+            self.retire(sequence, options, changes);
+        }
+    }
+
+    pub(super) fn count_consumed(&self, sequence: u64) -> u16 {
+        self.group_count - self.groups.iter().filter(|group| group.needs(sequence)).count() as u16
+    }
+}

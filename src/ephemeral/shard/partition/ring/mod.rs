@@ -1,0 +1,696 @@
+//! A *ring* is one partition: its messages and the delivery state of each consumer group.
+//!
+//! For each group a message is unread, leased, awaiting redelivery or consumed. An ack, an
+//! `autoAck` delivery or reaching the retry limit consumes it. A nack or lease expiry schedules a
+//! redelivery. A message is *live* until all groups have consumed it. It is then *retired*: it
+//! stops counting towards quotas, but may *linger* briefly for groups that register late.
+//!
+//! A ring does not update quotas or wake waiters. It records such side effects in [`Changes`],
+//! which `Shard::with_ring` applies. A `steps` argument is the work that an operation may still do,
+//! in units of about one freed message.
+
+mod groups;
+mod ttl;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::dropped::Dropped;
+use super::garbage::Garbage;
+use super::group::Group;
+use super::leases::Lease;
+use super::operation::{Changes, Progress, RingOptions, TakeLimits, TakeParams};
+use super::slots::{LingerTotal, Slot, SlotState, Slots};
+use crate::shard::keys::QueueId;
+use crate::shard::per_group::PerGroup;
+use crate::types::{AckOutcome, AckStatus, Delivered, GroupId};
+use queen_types::MonoTime;
+
+/// Removing a message updates every group. It costs one extra step per this many groups.
+const GROUPS_PER_REMOVAL_STEP: usize = 128;
+
+/// A message that reached its TTL while leased. Its payload is freed, but the leases can still be
+/// acknowledged. See `docs/ttl.md`.
+#[derive(Debug)]
+struct Expiring {
+    leases: u32,
+    /// At least one group did not consume it, so it counts as dropped when the last lease ends.
+    missed: bool,
+    /// It was already lingering, so an unacknowledged lease does not count as a drop.
+    lingered: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Ring {
+    pub(crate) partition: Arc<str>,
+    pub(crate) queue: QueueId,
+    /// Distinguishes rings that reuse a slab key.
+    pub(crate) serial: u32,
+    /// The last `LocalQueue::version` that was applied.
+    pub(crate) version: u64,
+    /// The overhead charged for the ring, excluding leases.
+    pub(crate) charged_bytes: i64,
+    pub(crate) slots: Slots,
+    pub(crate) groups: PerGroup<Group>,
+    /// Number of groups, excluding the placeholders of deleted ones.
+    group_count: u16,
+    /// Messages whose `consumed_by` or [`Expiring::leases`] may include deleted groups.
+    recount: Range<u64>,
+    /// From this sequence number on, every message that awaits redelivery is live.
+    live_redeliveries_from: u64,
+    /// Messages pushed before this time have expired under an earlier queue TTL.
+    expired_before: MonoTime,
+    /// The time of the ring's entry in `LocalQueue::by_expiry`, or `NEVER`.
+    pub(crate) indexed_expiry: MonoTime,
+    expiring: BTreeMap<u64, Expiring>,
+    dropped: Dropped,
+    /// Number of deliveries so far. The source of [`Lease::delivery`].
+    deliveries: u64,
+    /// A lower bound on the earliest lease deadline.
+    next_lease_end: MonoTime,
+    /// The tail at the last reset. Requeues of earlier messages are ignored.
+    reset_below: u64,
+    /// When a request last used the ring.
+    pub(crate) touched: MonoTime,
+    /// The time of the ring's current entry in the deadline queue.
+    pub(crate) armed: Option<MonoTime>,
+    /// The time of the ring's entry in `LocalQueue::by_age`, or `NEVER`.
+    pub(crate) indexed_age: MonoTime,
+}
+
+/// The counters needed to restore an empty ring after hibernation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RingCheckpoint {
+    tail: u64,
+    deliveries: u64,
+    reset_below: u64,
+}
+
+impl Ring {
+    pub(crate) fn new(partition: Arc<str>, queue: QueueId, serial: u32, base: u64) -> Ring {
+        Ring {
+            partition,
+            queue,
+            serial,
+            slots: Slots::new(base),
+            version: 0,
+            charged_bytes: 0,
+            groups: PerGroup::new(),
+            group_count: 0,
+            recount: 0..0,
+            live_redeliveries_from: 0,
+            expired_before: MonoTime::ZERO,
+            indexed_expiry: MonoTime::NEVER,
+            expiring: BTreeMap::new(),
+            dropped: Dropped::default(),
+            deliveries: 0,
+            next_lease_end: MonoTime::NEVER,
+            reset_below: base,
+            touched: MonoTime::ZERO,
+            armed: None,
+            indexed_age: MonoTime::NEVER,
+        }
+    }
+
+    /// Restores a hibernated ring. The caller recreates its groups with `sync_groups`.
+    pub(crate) fn from_checkpoint(
+        partition: Arc<str>,
+        queue: QueueId,
+        serial: u32,
+        checkpoint: RingCheckpoint,
+    ) -> Ring {
+        Ring {
+            deliveries: checkpoint.deliveries,
+            reset_below: checkpoint.reset_below,
+            ..Ring::new(partition, queue, serial, checkpoint.tail)
+        }
+    }
+
+    /// Returns a checkpoint if the ring has no other state to preserve.
+    pub(crate) fn checkpoint(&self) -> Option<RingCheckpoint> {
+        let tail = self.slots.tail();
+        let is_drained = self.slots.capacity() == 0
+            && self.slots.live() == 0
+            && self.expiring.is_empty()
+            && self.dropped.is_empty()
+            && self.groups.iter().all(|group| group.is_drained_at(tail));
+        is_drained.then_some(RingCheckpoint {
+            tail,
+            deliveries: self.deliveries,
+            reset_below: self.reset_below,
+        })
+    }
+
+    fn group(&mut self, group: GroupId) -> &mut Group {
+        &mut self.groups[group]
+    }
+
+    /// The cost of expiring or evicting one message.
+    pub(crate) fn removal_steps(&self) -> usize {
+        1 + self.groups.len() / GROUPS_PER_REMOVAL_STEP
+    }
+
+    pub(crate) fn push(&mut self, payloads: Vec<Bytes>, pushed: MonoTime) {
+        let count = payloads.len() as u64;
+        self.slots.reserve(payloads.len());
+        for payload in payloads {
+            self.slots.push(payload, pushed);
+        }
+        for group in self.groups.iter_mut().filter(|group| !group.is_vacant()) {
+            group.unread += count;
+        }
+    }
+
+    /// Whether `group` may have messages to take. Expired messages can cause a false positive.
+    #[inline]
+    pub(crate) fn has_available(&self, group: GroupId) -> bool {
+        let group = &self.groups[group];
+        // `unread` omits lingering messages, which only a scan finds.
+        group.unread > 0
+            || !group.redeliveries.is_empty()
+            || self.slots.next_stored(group.cursor).is_some()
+    }
+
+    /// Counts the messages available to `group`, up to `limit`.
+    pub(crate) fn available(&self, group: GroupId, limit: usize) -> usize {
+        let group = &self.groups[group];
+        // A lingering message may have been freed while awaiting redelivery.
+        let pending = group.redeliveries.keys();
+        let stored = pending.filter(|&&sequence| self.slots.get(sequence).is_some());
+        let mut count = stored.take(limit).count();
+        // `unread` omits only lingering messages, so most calls need no scan.
+        if self.slots.lingering().messages == 0 || group.cursor + group.unread == self.slots.tail()
+        {
+            return limit.min(count + group.unread as usize);
+        }
+        let mut from = group.cursor;
+        while count < limit
+            && let Some(sequence) = self.slots.next_stored(from)
+        {
+            count += 1;
+            from = sequence + 1;
+        }
+        count
+    }
+
+    /// Expires overdue leases and messages.
+    pub(crate) fn refresh(
+        &mut self,
+        now: MonoTime,
+        ring_options: RingOptions,
+        steps: &mut usize,
+        changes: &mut Changes,
+    ) -> Progress {
+        if self.next_lease_end <= now
+            && self.expire_leases(now, ring_options, steps, changes) == Progress::OutOfSteps
+        {
+            return Progress::OutOfSteps;
+        }
+        if self.recount_messages(ring_options, steps, changes) == Progress::OutOfSteps {
+            return Progress::OutOfSteps;
+        }
+        self.expire_messages(now, ring_options, steps, changes)
+    }
+
+    fn expire_leases(
+        &mut self,
+        now: MonoTime,
+        ring_options: RingOptions,
+        steps: &mut usize,
+        changes: &mut Changes,
+    ) -> Progress {
+        let mut next = MonoTime::NEVER;
+        for id in self.groups.ids() {
+            while let Some((deadline, sequence)) = self.group(id).next_lease_end() {
+                if deadline > now {
+                    next = next.min(deadline);
+                    break;
+                }
+                if *steps == 0 {
+                    return Progress::OutOfSteps;
+                }
+                *steps = steps.saturating_sub(self.removal_steps());
+                self.end_lease(now, ring_options, id, sequence, changes);
+            }
+        }
+        self.next_lease_end = next;
+        Progress::Finished
+    }
+
+    /// Ends a lease after a nack or a timeout, and schedules a redelivery if one is allowed.
+    fn end_lease(
+        &mut self,
+        now: MonoTime,
+        ring_options: RingOptions,
+        group: GroupId,
+        sequence: u64,
+        changes: &mut Changes,
+    ) -> AckOutcome {
+        // The TTL takes precedence over the retry limit.
+        let slot = self.slots.get(sequence);
+        let is_expired = slot.is_some_and(|slot| self.is_expired(now, ring_options, slot));
+        if is_expired && self.removal_steps() == 1 {
+            self.expire(sequence, changes);
+        }
+        let lease = self.group(group).remove_lease(sequence).expect("lease exists");
+        if self.expiring.contains_key(&sequence) {
+            self.end_expiring_lease(group, sequence, true, changes);
+            return AckOutcome::Acked;
+        }
+        if self.slots.get(sequence).is_none() {
+            // The message was lingering and has been freed, so it cannot be redelivered.
+            return AckOutcome::Unknown;
+        }
+        if is_expired {
+            // Removal visits every group, so it is left to `refresh` or `take`, which count
+            // steps. Neither delivers the message.
+            self.schedule_redelivery(group, sequence, lease.attempts, changes);
+            return AckOutcome::Acked;
+        }
+        if lease.attempts >= ring_options.retry_limit {
+            changes.dropped.retry += 1;
+            self.mark_consumed(sequence, ring_options, changes);
+            return AckOutcome::Acked;
+        }
+        self.schedule_redelivery(group, sequence, lease.attempts, changes);
+        AckOutcome::Redelivered
+    }
+
+    fn schedule_redelivery(
+        &mut self,
+        group: GroupId,
+        sequence: u64,
+        attempts: u32,
+        changes: &mut Changes,
+    ) {
+        let before = self.group(group).redeliveries.insert(sequence, attempts);
+        assert!(before.is_none(), "{sequence} is pending twice");
+        if !self.slots.is_live(sequence) {
+            self.live_redeliveries_from = self.live_redeliveries_from.max(sequence + 1);
+        }
+        if changes.redelivered.last() != Some(&group) {
+            changes.redelivered.push(group);
+        }
+    }
+
+    fn end_expiring_lease(
+        &mut self,
+        group: GroupId,
+        sequence: u64,
+        missed: bool,
+        changes: &mut Changes,
+    ) {
+        let expiring = self.expiring.get_mut(&sequence).expect("an expiring message");
+        expiring.leases -= 1;
+        if missed && !expiring.lingered {
+            expiring.missed = true;
+            self.groups[group].skipped += 1;
+        }
+        if expiring.leases == 0 {
+            self.finish_expiring(sequence, changes);
+        }
+    }
+
+    fn finish_expiring(&mut self, sequence: u64, changes: &mut Changes) {
+        if self.expiring.remove(&sequence).is_some_and(|expiring| expiring.missed) {
+            self.record_drop(sequence);
+            changes.dropped.ttl += 1;
+        }
+    }
+
+    /// Removes a message at its TTL. Groups that have it unread or awaiting redelivery count it as
+    /// skipped now. Groups with a lease do so only if the lease ends without an ack.
+    fn expire(&mut self, sequence: u64, changes: &mut Changes) {
+        let slot = self.slots.get(sequence).expect("message is stored");
+        let lingered = slot.state == SlotState::Lingering;
+        let mut leases = 0;
+        let mut missed = self.group_count == 0 && !lingered;
+        for group in self.groups.iter_mut() {
+            if group.lease(sequence).is_some() {
+                leases += 1;
+            } else if lingered {
+                group.redeliveries.remove(&sequence);
+            } else if group.cursor <= sequence {
+                group.unread -= 1;
+                group.skipped += 1;
+                missed = true;
+            } else if group.redeliveries.remove(&sequence).is_some() {
+                group.skipped += 1;
+                missed = true;
+            }
+        }
+        self.free_expired(sequence, leases, missed, changes);
+    }
+
+    /// The part of [`Ring::expire`] that follows the update of the groups.
+    fn free_expired(&mut self, sequence: u64, leases: u32, missed: bool, changes: &mut Changes) {
+        let lingered = !self.slots.is_live(sequence);
+        if lingered {
+            self.slots.free_lingering(sequence);
+        } else {
+            changes.released += 1;
+            changes.released_bytes += self.slots.free_live(sequence);
+        }
+        if leases > 0 {
+            self.expiring.insert(sequence, Expiring { leases, missed, lingered });
+        } else if missed && !lingered {
+            self.record_drop(sequence);
+            changes.dropped.ttl += 1;
+        }
+    }
+
+    /// Records a drop in case another group later requeues the message.
+    fn record_drop(&mut self, sequence: u64) {
+        if self.groups.len() > 1 {
+            self.dropped.record(sequence);
+        }
+    }
+
+    /// Records that one more group has consumed a message, and retires it after the last group.
+    fn mark_consumed(&mut self, sequence: u64, ring_options: RingOptions, changes: &mut Changes) {
+        let Some(consumed_by) = self.slots.add_consumed(sequence) else {
+            return;
+        };
+        if consumed_by < self.group_count {
+            return;
+        }
+        if self.recount.contains(&sequence) {
+            self.set_consumed(sequence, self.count_consumed(sequence), ring_options, changes);
+            return;
+        }
+        assert_eq!(consumed_by, self.group_count);
+        self.retire(sequence, ring_options, changes);
+    }
+
+    fn retire(&mut self, sequence: u64, ring_options: RingOptions, changes: &mut Changes) {
+        let may_linger = ring_options.linger;
+        let (bytes, lingers) = self.slots.retire(sequence, may_linger);
+        changes.released += 1;
+        changes.released_bytes += bytes;
+        if lingers {
+            changes.lingered.push(sequence);
+        }
+    }
+
+    /// Appends messages to `delivered` until the batch is full: redeliveries first, then unread
+    /// messages. Messages past their TTL are expired instead, until `steps` run out.
+    pub(crate) fn take(
+        &mut self,
+        now: MonoTime,
+        ring_options: RingOptions,
+        take: TakeParams,
+        TakeLimits { steps, size }: &mut TakeLimits,
+        delivered: &mut Vec<Delivered>,
+        changes: &mut Changes,
+    ) {
+        while *steps > 0 && delivered.len() < take.batch {
+            let group = self.group(take.group);
+            let cursor = group.cursor;
+            // The attempt count is 0 if the message's only delivery was requeued.
+            let pending = group.redeliveries.pop_first();
+            let Some(sequence) =
+                pending.map(|(sequence, _)| sequence).or_else(|| self.slots.next_stored(cursor))
+            else {
+                break;
+            };
+            let Some(slot) = self.slots.get(sequence) else {
+                continue;
+            };
+            if self.is_expired(now, ring_options, slot) {
+                *steps = steps.saturating_sub(self.removal_steps());
+                self.group(take.group).redeliveries.extend(pending);
+                self.expire(sequence, changes);
+                continue;
+            }
+            if !size.try_add(Delivered::response_bytes(&self.partition, &slot.payload)) {
+                self.group(take.group).redeliveries.extend(pending);
+                break;
+            }
+            let Slot { pushed, ttl, .. } = *slot;
+            let payload = slot.payload.clone();
+            let live = slot.state != SlotState::Lingering;
+            self.deliveries += 1;
+            let delivery = self.deliveries;
+            let attempts = pending.map_or(0, |(_, attempts)| attempts) + 1;
+            let group = self.group(take.group);
+            if pending.is_none() {
+                group.cursor = sequence + 1;
+                group.unread -= u64::from(live);
+            }
+            delivered.push(Delivered {
+                partition: Arc::clone(&self.partition),
+                sequence,
+                attempts,
+                delivery,
+                pushed,
+                ttl,
+                expires_at: self.deadline(ring_options, pushed, ttl),
+                payload,
+            });
+            if take.auto_ack {
+                self.mark_consumed(sequence, ring_options, changes);
+            } else {
+                let deadline = now.after_ms(ring_options.lease_ms);
+                self.next_lease_end = self.next_lease_end.min(deadline);
+                self.group(take.group).add_lease(sequence, Lease { deadline, attempts, delivery });
+            }
+        }
+    }
+
+    /// Applies an ack or nack. Returns `Unknown` if the lease does not exist or has expired.
+    pub(crate) fn settle(
+        &mut self,
+        now: MonoTime,
+        ring_options: RingOptions,
+        group: GroupId,
+        sequence: u64,
+        status: AckStatus,
+        changes: &mut Changes,
+    ) -> AckOutcome {
+        let Some(lease) = self.group(group).lease(sequence) else {
+            return AckOutcome::Unknown;
+        };
+        if lease.deadline <= now {
+            self.end_lease(now, ring_options, group, sequence, changes);
+            return AckOutcome::Unknown;
+        }
+        if status == AckStatus::Retry {
+            return self.end_lease(now, ring_options, group, sequence, changes);
+        }
+        self.group(group).remove_lease(sequence);
+        if self.expiring.contains_key(&sequence) {
+            self.end_expiring_lease(group, sequence, false, changes);
+        } else {
+            self.mark_consumed(sequence, ring_options, changes);
+        }
+        AckOutcome::Acked
+    }
+
+    /// Requeues an undelivered leased message without consuming an attempt. Does nothing if that
+    /// lease has already ended.
+    pub(crate) fn requeue_leased(
+        &mut self,
+        group: GroupId,
+        message: &Delivered,
+        changes: &mut Changes,
+    ) {
+        let lease = self.group(group).lease(message.sequence);
+        if lease.is_none_or(|lease| lease.delivery != message.delivery) {
+            return;
+        }
+        self.group(group).remove_lease(message.sequence);
+        if self.expiring.contains_key(&message.sequence) {
+            self.end_expiring_lease(group, message.sequence, true, changes);
+        } else if self.slots.get(message.sequence).is_some() {
+            self.schedule_redelivery(group, message.sequence, message.attempts - 1, changes);
+        }
+    }
+
+    /// Requeues an undelivered `autoAck` message if other groups have kept it live. Returns whether
+    /// it did.
+    pub(crate) fn requeue_live(
+        &mut self,
+        group: GroupId,
+        message: &Delivered,
+        changes: &mut Changes,
+    ) -> bool {
+        if !self.slots.is_live(message.sequence) {
+            return false;
+        }
+        self.slots.undo_consumed(message.sequence);
+        self.schedule_redelivery(group, message.sequence, message.attempts - 1, changes);
+        true
+    }
+
+    /// Returns `true` and counts a skip if an undelivered `autoAck` message has since been evicted
+    /// or expired. It stays dropped regardless of the current limits, and the drop is counted only
+    /// once.
+    pub(crate) fn skip_if_dropped(&mut self, group: GroupId, sequence: u64) -> bool {
+        if let Some(expiring) = self.expiring.get_mut(&sequence) {
+            expiring.missed = true;
+        } else if !self.dropped.contains(sequence) {
+            return false;
+        }
+        self.group(group).skipped += 1;
+        true
+    }
+
+    /// Whether to ignore a requeue, because the ring was reset or the group has the message
+    /// outstanding.
+    pub(crate) fn is_stale_requeue(&self, group: GroupId, sequence: u64) -> bool {
+        sequence < self.reset_below || self.groups[group].needs(sequence)
+    }
+
+    /// Reinserts an undelivered `autoAck` message. The caller must have reserved capacity for it.
+    pub(crate) fn revive(&mut self, group: GroupId, message: Delivered, changes: &mut Changes) {
+        let sequence = message.sequence;
+        let mut consumed_by = 0;
+        for (id, other) in self.groups.entries_mut() {
+            if id == group || !other.needs(sequence) {
+                consumed_by += u16::from(id != group && !other.is_vacant());
+            } else if other.cursor <= sequence {
+                other.unread += 1;
+                // This group may have registered and parked while the message was absent.
+                changes.redelivered.push(id);
+            }
+        }
+        self.slots.revive(sequence, message.payload, message.pushed, consumed_by);
+        self.slots.set_ttl(sequence, message.ttl);
+        self.schedule_redelivery(group, sequence, message.attempts - 1, changes);
+    }
+
+    /// Records an undelivered message that could not be reinserted. The drop is recorded even with
+    /// a single group, because a late group may take the lingering copy and requeue it too.
+    pub(crate) fn record_lost(&mut self, group: GroupId, sequence: u64) {
+        self.group(group).skipped += 1;
+        self.dropped.record(sequence);
+    }
+
+    /// Evicts the oldest live message and returns its size. Its leases and redeliveries are
+    /// cancelled, and groups that had not read it count it as skipped.
+    pub(crate) fn evict_oldest(&mut self, changes: &mut Changes) -> Option<u64> {
+        let sequence = self.slots.oldest_live()?;
+        for group in self.groups.iter_mut() {
+            if group.remove_lease(sequence).is_some()
+                || group.redeliveries.remove(&sequence).is_some()
+            {
+                continue;
+            }
+            if group.cursor <= sequence {
+                group.unread -= 1;
+                group.skipped += 1;
+            }
+        }
+        let bytes = self.slots.free_live(sequence);
+        self.record_drop(sequence);
+        changes.released += 1;
+        changes.released_bytes += bytes;
+        changes.dropped.bounds += 1;
+        Some(bytes)
+    }
+
+    /// Returns the push time of the oldest live message.
+    #[inline]
+    pub(crate) fn oldest_pushed(&mut self) -> Option<MonoTime> {
+        let sequence = self.slots.oldest_live()?;
+        self.slots.get(sequence).map(|slot| slot.pushed)
+    }
+
+    /// Removes all messages. Their quota is released, but they do not count as dropped.
+    pub(crate) fn reset(&mut self, changes: &mut Changes, garbage: &mut Garbage) {
+        let (messages, bytes) = self.slots.clear(garbage);
+        changes.released += messages;
+        changes.released_bytes += bytes;
+        let tail = self.slots.tail();
+        self.reset_below = tail;
+        garbage.add(self.expiring.len(), std::mem::take(&mut self.expiring).into_iter());
+        self.next_lease_end = MonoTime::NEVER;
+        for group in self.groups.iter_mut() {
+            group.reset(tail, garbage);
+        }
+    }
+
+    pub(crate) fn next_lease_end(&self) -> MonoTime {
+        self.next_lease_end
+    }
+
+    pub(crate) fn lingering(&self) -> LingerTotal {
+        self.slots.lingering()
+    }
+
+    /// The lingering messages that a late group has received and not yet consumed.
+    pub(crate) fn held_lingering(&self) -> u64 {
+        if self.lingering().messages == 0 {
+            return 0;
+        }
+        let is_lingering = |sequence: &u64| {
+            self.slots.get(*sequence).is_some_and(|slot| slot.state == SlotState::Lingering)
+        };
+        let held = self.groups.iter().flat_map(Group::held).filter(is_lingering);
+        held.collect::<BTreeSet<u64>>().len() as u64
+    }
+
+    /// Whether the ring has no live messages, leases, waiters or holes, and can be collected.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.slots.live() == 0
+            && self.expiring.is_empty()
+            && self.groups.iter().all(|group| group.lease_count() == 0 && group.waiters.is_empty())
+    }
+
+    pub(crate) fn can_shrink(&self) -> bool {
+        self.lingering().messages > 0 || (self.slots.live() == 0 && self.slots.capacity() > 0)
+    }
+
+    /// Frees lingering messages and spare capacity.
+    pub(crate) fn shrink(&mut self, steps: &mut usize) -> Progress {
+        if self.slots.free_all_lingering(steps) == Progress::OutOfSteps {
+            return Progress::OutOfSteps;
+        }
+        self.slots.shrink();
+        self.groups.iter_mut().for_each(Group::shrink);
+        Progress::Finished
+    }
+
+    /// A group's backlog: live messages that are unread or awaiting redelivery.
+    pub(crate) fn pending(&self, group: GroupId) -> u64 {
+        let group = &self.groups[group];
+        let uncertain = group.redeliveries.range(..self.live_redeliveries_from);
+        let retired = uncertain.filter(|&(&sequence, _)| !self.slots.is_live(sequence));
+        group.unread + (group.redeliveries.len() - retired.count()) as u64
+    }
+
+    /// Verifies the counters against a full scan. Used by tests.
+    pub(crate) fn check(&self) {
+        self.slots.check();
+        for (id, group) in self.groups.entries() {
+            let mut unread = 0;
+            let mut from = group.cursor;
+            while let Some(sequence) = self.slots.next_stored(from) {
+                let slot = self.slots.get(sequence).expect("message is stored");
+                unread += u64::from(slot.state != SlotState::Lingering);
+                from = sequence + 1;
+            }
+            assert_eq!(group.unread, unread, "unread of {id:?}");
+            for &sequence in group.redeliveries.keys() {
+                assert!(group.lease(sequence).is_none() && sequence < group.cursor);
+                assert!(sequence < self.live_redeliveries_from || self.slots.is_live(sequence));
+            }
+        }
+        let mut from = 0;
+        while let Some(sequence) = self.slots.next_stored(from) {
+            if let SlotState::Live { consumed_by, .. } =
+                self.slots.get(sequence).expect("stored").state
+            {
+                let done = self.count_consumed(sequence);
+                if !self.recount.contains(&sequence) {
+                    assert_eq!(consumed_by, done, "consumers of {sequence}");
+                    assert!(done < self.group_count || self.group_count == 0);
+                }
+            }
+            from = sequence + 1;
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Tests of the early collection of queues, on two shards with the smallest limit on overhead.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::registry::{Pressure, QueueRegistry, RegistryConfig};
+use crate::routing;
+use crate::shard::{Effect, Shard, ShardSettings};
+use crate::types::{Command, Configure, Grant, Incarnation, Pop, Push, Reply};
+use queen_types::{
+    DEFAULT_PARTITION, GroupName, MonoTime, PartitionName, QUEUE_MODE_GROUP, QueueName,
+    RequestError, RequestId, TenantId,
+};
+
+/// Several times as many inboxes as fit.
+const REQUESTS: usize = 20_000;
+
+struct Test {
+    shards: [Shard; 2],
+    registry: Arc<QueueRegistry>,
+    tenant: TenantId,
+    now: MonoTime,
+    inboxes: usize,
+}
+
+fn name(text: &str) -> QueueName<'_> {
+    QueueName::new(text).unwrap()
+}
+
+impl Test {
+    fn new(has_tenancy: bool) -> Test {
+        let config = RegistryConfig {
+            broker_bytes: 8 << 20,
+            queue_bytes: 8 << 20,
+            queue_length: 100_000,
+            shards: 2,
+            ..crate::registry::tests::config()
+        };
+        let registry = Arc::new(QueueRegistry::new(config).with_tenancy(has_tenancy));
+        let shards = [0, 1].map(|shard| {
+            let settings = ShardSettings {
+                incarnation: Incarnation(1),
+                shard,
+                shards: 2,
+                ttl_tick_ms: 100,
+                linger_ms: 60_000,
+                implicit_idle_ms: 300_000,
+            };
+            Shard::new(settings, Arc::clone(&registry))
+        });
+        Test { shards, registry, tenant: TenantId::DEFAULT, now: MonoTime::ZERO, inboxes: 0 }
+    }
+
+    fn owner(&self, queue: &str) -> u16 {
+        routing::owner(self.tenant, queue, DEFAULT_PARTITION, 2)
+    }
+
+    /// Runs a command, and then the work that is due on both shards. Each takes 50 µs.
+    fn call(&mut self, queue: &str, mut command: Command<'_>) -> Result<(), RequestError> {
+        self.now = MonoTime::from_us(self.now.as_us() + 50);
+        let (now, owner) = (self.now, self.owner(queue));
+        let request_id = RequestId { request: now.as_us(), ..RequestId::part(0, 0) };
+        let mut effects = Vec::new();
+        self.shards[usize::from(owner)].apply(
+            now,
+            request_id,
+            self.tenant,
+            &mut command,
+            &mut effects,
+        );
+        let mut result = Ok(());
+        loop {
+            let is_due = |shard: &&mut Shard| shard.next_deadline().is_some_and(|at| at <= now);
+            match effects.pop() {
+                Some(Effect::Reply { reply: Reply::Rejected(err), .. }) => result = Err(err),
+                Some(Effect::Send { shard: to, message }) => {
+                    self.shards[usize::from(to)].on_message(now, 1 - to, message, &mut effects)
+                }
+                Some(_) => {}
+                None => match self.shards.iter_mut().find(is_due) {
+                    Some(shard) => shard.run_due(now, &mut effects),
+                    None => return result,
+                },
+            }
+        }
+    }
+
+    fn push(&mut self, queue: &str, count: usize) -> Result<(), RequestError> {
+        let push = Push {
+            queue: name(queue),
+            partition: PartitionName::new(DEFAULT_PARTITION).unwrap(),
+            payloads: vec![Bytes::from_static(b"1"); count],
+            ttls_ms: Vec::new(),
+        };
+        self.call(queue, Command::Push(push))
+    }
+
+    fn pop(&mut self, queue: &str, group: &str, wait_ms: Option<u64>, auto_ack: bool) {
+        let pop = Pop {
+            queue: name(queue),
+            partition: None,
+            group: GroupName::new(group).unwrap(),
+            batch: 1,
+            wait_ms,
+            since: None,
+            auto_ack,
+        };
+        self.call(queue, Command::Pop(pop)).unwrap();
+    }
+
+    /// Waits for a reply in each of `count` new inboxes, and receives it.
+    fn request(&mut self, count: usize) {
+        for _ in 0..count {
+            let inbox = format!("inbox.{}", self.inboxes);
+            self.pop(&inbox, QUEUE_MODE_GROUP, Some(1_000), true);
+            self.push(&inbox, 1).unwrap_or_else(|err| panic!("{inbox}: {err}"));
+            self.inboxes += 1;
+        }
+    }
+
+    fn exists(&self, queue: &str) -> bool {
+        self.registry.peek(self.tenant, queue).is_some()
+    }
+}
+
+#[test]
+fn oldest_inboxes_make_room_only_under_pressure() {
+    for has_tenancy in [false, true] {
+        let mut test = Test::new(has_tenancy);
+        test.request(500);
+        assert_eq!(test.registry.queue_count(), 500);
+        test.request(REQUESTS);
+        let kept = Vec::from_iter((0..test.inboxes).map(|it| test.exists(&format!("inbox.{it}"))));
+        assert!(!kept[..REQUESTS / 2].contains(&true) && !kept[REQUESTS + 400..].contains(&false));
+        test.shards.iter().for_each(Shard::check);
+    }
+}
+
+#[test]
+fn queues_in_use_are_kept() {
+    let mut test = Test::new(false);
+    let options = Default::default();
+    let configure =
+        Configure { queue: name("declared"), options, options_as_sent: "{}".into(), stored: false };
+    test.call("declared", Command::Configure(configure)).unwrap();
+    test.push("unread", 1).unwrap();
+    test.push("leased", 1).unwrap();
+    test.pop("leased", QUEUE_MODE_GROUP, None, false);
+    test.pop("polled", QUEUE_MODE_GROUP, Some(60_000), true);
+    test.pop("named", "workers", None, true);
+    // Its worker has been polling for 20 s, and is now busy.
+    for _ in 0..2 {
+        test.pop("busy", QUEUE_MODE_GROUP, None, true);
+        test.now = test.now.after_ms(20_000);
+    }
+    test.pop("busy", QUEUE_MODE_GROUP, None, true);
+    test.request(REQUESTS);
+    for queue in ["declared", "unread", "leased", "polled", "named", "busy"] {
+        assert!(test.exists(queue), "{queue}");
+    }
+}
+
+#[test]
+fn inboxes_of_all_shards_give_way_to_messages() {
+    let capacity = |inboxes| {
+        let mut test = Test::new(false);
+        test.request(inboxes);
+        // The inboxes hibernate, and their shards have no more work.
+        test.now = test.now.after_ms(61_000);
+        let pushes =
+            (0..).take_while(|it| test.push(&format!("q{}", it / 100), 10).is_ok()).count();
+        assert!((0..inboxes).all(|it| !test.exists(&format!("inbox.{it}"))));
+        pushes
+    };
+    assert!(capacity(REQUESTS) * 100 >= capacity(0) * 99);
+}
+
+#[test]
+fn tenant_at_its_grant_collects_only_its_own_queues() {
+    let mut test = Test::new(true);
+    let small = TenantId::from_u128(2);
+    let grant = Grant {
+        enabled: true,
+        max_bytes: Some(4_096),
+        max_queues: None,
+        messages_per_second: None,
+    };
+    test.registry.set_grants(vec![(small, grant)]);
+    test.request(300);
+    test.tenant = small;
+    test.request(REQUESTS);
+    test.tenant = TenantId::DEFAULT;
+    assert!((0..300).all(|it| test.exists(&format!("inbox.{it}"))));
+}
+
+#[test]
+fn inboxes_of_an_idle_tenant_give_way_to_another() {
+    let capacity = |inboxes| {
+        let mut test = Test::new(true);
+        test.request(inboxes);
+        test.tenant = TenantId::from_u128(2);
+        (0..).take_while(|it| test.push(&format!("q{}", it / 100), 10).is_ok()).count()
+    };
+    assert!(capacity(REQUESTS) * 100 >= capacity(0) * 90);
+}
+
+#[test]
+fn queue_is_collected_once_its_named_group_is_deleted() {
+    let mut test = Test::new(false);
+    test.pop("q", "g", None, true);
+    let group = GroupName::new("g").unwrap();
+    test.call("q", Command::DeleteGroup { queue: name("q"), group }).unwrap();
+    test.request(REQUESTS);
+    assert!(!test.exists("q"));
+}
+
+#[test]
+fn queues_in_use_are_rarely_examined_and_do_not_delay_the_others() {
+    let mut test = Test::new(false);
+    while test.registry.overhead().pressure() != Some(Pressure::Severe) {
+        test.push(&format!("late.{}", test.registry.queue_count()), 1).unwrap();
+    }
+    let reclaimer = &mut test.shards[0].reclaimer;
+    let mut steps = 0;
+    for ms in 1_000..2_000 {
+        let now = test.now.after_ms(ms);
+        reclaimer.search(now);
+        while reclaimer.has_work() {
+            assert!(reclaimer.step(now).is_none());
+            steps += 1;
+        }
+    }
+    assert!(steps < 30_000, "{steps} steps in a second");
+    test.now = test.now.after_ms(2_000);
+    test.request(REQUESTS);
+}

@@ -1,0 +1,204 @@
+//! Counts the traffic of each queue, for [`SharedQueue::traffic`].
+//!
+//! Commands update plain counters in the shard's `LocalQueue`. `Shard::run_due` adds those that have
+//! changed to the shared totals a little later, so an idle queue causes no work.
+//!
+//! [`SharedQueue::traffic`]: crate::registry::SharedQueue::traffic
+
+use std::collections::VecDeque;
+
+use super::Shard;
+use super::keys::QueueId;
+use super::name_index::QueueKey;
+use super::partition::TakeParams;
+use super::pollers::Pollers;
+use super::queue::LocalQueue;
+use crate::registry::CONSUMER_GRACE_MS;
+use crate::types::Delivered;
+use queen_types::{MonoTime, RequestError, RequestId, TenantId};
+
+/// Short compared to the sampling interval, so that rates computed from the totals are steady.
+const PUBLISH_DELAY_MS: u64 = 100;
+
+/// The number of queues whose counts one event may publish.
+const PUBLISH_QUEUES_MAX: usize = 512;
+
+/// The counts of one queue that this shard has not published yet, and its pollers.
+#[derive(Debug, Default)]
+pub(super) struct LocalTraffic {
+    pub(super) pushed: u64,
+    pub(super) rejected: u64,
+    popped: u64,
+    wait_us: u64,
+    pub(super) pollers: Pollers,
+    /// The memory of `pollers` that is counted in the shard's overhead.
+    pub(super) charged_bytes: i64,
+    is_changed: bool,
+}
+
+/// The queues that have counts to publish.
+#[derive(Debug, Default)]
+pub(super) struct ChangedQueues {
+    /// May include queues that have since been removed or have hibernated.
+    keys: VecDeque<QueueId>,
+    /// The number of queues with [`LocalTraffic::is_changed`].
+    count: usize,
+    pub(super) publish_at: Option<MonoTime>,
+}
+
+impl ChangedQueues {
+    fn insert(&mut self, now: MonoTime, key: QueueId) {
+        self.keys.push_back(key);
+        self.count += 1;
+        self.publish_at.get_or_insert(now.after_ms(PUBLISH_DELAY_MS));
+    }
+
+    fn remove_one(&mut self) {
+        self.count -= 1;
+        if self.count == 0 {
+            self.keys.clear();
+            self.keys.shrink_to(PUBLISH_QUEUES_MAX);
+            self.publish_at = None;
+        }
+    }
+
+    /// Returns a queue's counters for an update, and schedules their publication.
+    #[inline]
+    fn update<'a>(
+        &mut self,
+        now: MonoTime,
+        key: QueueId,
+        queue: &'a mut LocalQueue,
+    ) -> &'a mut LocalTraffic {
+        if !std::mem::replace(&mut queue.traffic.is_changed, true) {
+            self.insert(now, key);
+        }
+        &mut queue.traffic
+    }
+}
+
+impl Shard {
+    #[inline]
+    pub(super) fn traffic_mut(&mut self, now: MonoTime, key: QueueId) -> &mut LocalTraffic {
+        self.changed_queues.update(now, key, &mut self.queues[key])
+    }
+
+    /// Counts delivered messages. The wait of the middle one stands for all.
+    #[inline]
+    pub(super) fn count_popped(&mut self, now: MonoTime, key: QueueId, messages: &[Delivered]) {
+        let Some(sample) = messages.get(messages.len() / 2) else {
+            return;
+        };
+        let count = messages.len() as u64;
+        let wait_us = now.as_us().saturating_sub(sample.pushed.as_us());
+        self.statistics.popped += count;
+        let traffic = self.traffic_mut(now, key);
+        traffic.popped += count;
+        traffic.wait_us = traffic.wait_us.wrapping_add(wait_us.wrapping_mul(count));
+    }
+
+    /// Counts the consumer of a finished pop as live. One that has received messages to
+    /// acknowledge is live until their lease ends.
+    #[inline]
+    pub(super) fn record_poller(
+        &mut self,
+        now: MonoTime,
+        key: QueueId,
+        request_id: RequestId,
+        take: TakeParams,
+        has_messages: bool,
+    ) {
+        let queue = &mut self.queues[key];
+        let lease_ms = if has_messages && !take.auto_ack { queue.options.lease_ms } else { 0 };
+        let end = now.after_ms(lease_ms.max(CONSUMER_GRACE_MS));
+        let traffic = self.changed_queues.update(now, key, queue);
+        traffic.pollers.set_live(request_id.connection_key(), end);
+    }
+
+    /// Keeps a poller live when its pop is no longer parked.
+    pub(super) fn record_end_of_wait(
+        &mut self,
+        now: MonoTime,
+        key: QueueId,
+        request_id: RequestId,
+    ) {
+        let pollers = &mut self.traffic_mut(now, key).pollers;
+        let was_published = pollers.has_recent_wait(now);
+        pollers.end_wait(now, request_id.connection_key());
+        // The queue would otherwise appear to have lost a consumer until the next publication.
+        if !was_published {
+            self.publish_traffic(now, key);
+        }
+    }
+
+    /// Counts the messages of a failed push as rejected, if the queue exists.
+    #[cold]
+    pub fn count_rejected(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        name: &str,
+        messages: u64,
+        err: &RequestError,
+    ) {
+        // The push will be sent to the new owner.
+        if matches!(err, RequestError::OwnerMoved) {
+            return;
+        }
+        match self.find_name(tenant, name) {
+            Some(QueueKey::Active(key)) => self.traffic_mut(now, key).rejected += messages,
+            Some(QueueKey::Hibernated(key)) => self.hibernated[key].shared.add_rejected(messages),
+            None => {
+                if let Some(shared) = self.registry.peek(tenant, name) {
+                    shared.add_rejected(messages);
+                }
+            }
+        }
+    }
+
+    pub(super) fn publish_due_traffic(&mut self, now: MonoTime) {
+        if self.changed_queues.publish_at.is_none_or(|at| at > now) {
+            return;
+        }
+        for _ in 0..PUBLISH_QUEUES_MAX {
+            let Some(key) = self.changed_queues.keys.pop_front() else {
+                return;
+            };
+            if self.queues.get(key).is_some() {
+                self.publish_traffic(now, key);
+            }
+        }
+    }
+
+    /// Adds a queue's counts to its totals.
+    pub(super) fn publish_traffic(&mut self, now: MonoTime, key: QueueId) {
+        let LocalQueue { shared, traffic, .. } = &mut self.queues[key];
+        if !std::mem::take(&mut traffic.is_changed) {
+            return;
+        }
+        self.changed_queues.remove_one();
+        let totals = shared.shared_traffic();
+        totals.add_pushed(std::mem::take(&mut traffic.pushed));
+        let wait_us = std::mem::take(&mut traffic.wait_us);
+        totals.add_popped(std::mem::take(&mut traffic.popped), wait_us);
+        if traffic.rejected > 0 {
+            shared.add_rejected(std::mem::take(&mut traffic.rejected));
+        }
+        if let Some(pollers) = traffic.pollers.count(now, self.settings.shard) {
+            totals.set_pollers(now, pollers);
+        }
+        let bytes = traffic.pollers.overhead_bytes();
+        let before = std::mem::replace(&mut traffic.charged_bytes, bytes);
+        self.overhead.add_storage(shared, bytes - before);
+    }
+
+    /// Cancels the publication for a queue that has been deleted.
+    pub(super) fn discard_traffic(&mut self, queue: &LocalQueue) {
+        if queue.traffic.is_changed {
+            self.changed_queues.remove_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

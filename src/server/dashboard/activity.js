@@ -1,0 +1,167 @@
+// Rates, consumers and history of queues, from a snapshot that the broker takes every few seconds.
+// Services and topics use the same tables.
+
+import { html, useState } from "./vendor/preact.js";
+import { get, url, usePolling, withQuery } from "./api.js";
+import { Charts, chartDuration, rateChart } from "./chart.js";
+import { Pending, duration } from "./components.js";
+
+const PAGE_ROWS = 50;
+const BUSIEST_ROWS = 5;
+/** The broker returns only this many queues in each order. */
+const ROWS_MAX = 1000;
+const NO_QUEUES = "No queues yet. Push a message to create one.";
+const FILL_WARNING = 0.75;
+const FILL_CRITICAL = 0.9;
+
+const rounded = (value) => Number(value.toFixed(value < 10 ? 1 : 0));
+
+/** Zeros are muted, so that other values stand out. */
+export const number = (value, tone) =>
+  value == null ? null : html`<span class=${rounded(value) ? tone : "muted"}>${rounded(value).toLocaleString()}</span>`;
+
+/** Shows a counter of `row`, and its recent rate. */
+export function totalAndRate(row, field, tone) {
+  const perSecond = row[`${field}PerSecond`];
+  return html`${number(row[field], tone)} ${perSecond > 0 && html`<small class=${tone}>${rounded(perSecond).toLocaleString()}/s</small>`}`;
+}
+
+export function Bar({ share, title, children }) {
+  const tone = (share >= FILL_CRITICAL && "critical") || (share >= FILL_WARNING && "warning") || "";
+  return html`<span class="fill ${tone}" title=${title}>
+    <span class="bar"><span style=${{ width: `${100 * share}%` }} /></span><span>${children}</span>
+  </span>`;
+}
+
+function Fill({ fill, maxLength, maxBytes }) {
+  if (fill == null) return html`<span class="muted" title="No limit">–</span>`;
+  const limits = [
+    maxLength && `${maxLength.toLocaleString()} messages`,
+    maxBytes && `${maxBytes.toLocaleString()} bytes`,
+  ];
+  return html`<${Bar} share=${fill} title="Limit: ${limits.filter(Boolean).join(", ")}">${Math.min(Math.round(100 * fill), 100)}%<//>`;
+}
+
+export const Unreachable = ({ brokers }) =>
+  html`<div class="stack">${brokers.length > 0 && html`<p class="card" role="alert">The data of unreachable brokers is missing: ${brokers.join(", ")}</p>`}</div>`;
+
+/** `sort` is the order that a click on the heading selects, and `only` the class that has the value. */
+const COLUMNS = [
+  { heading: "Depth", sort: "depth", cell: (row) => number(row.depth) },
+  { heading: "Lag", sort: "lag", cell: (row) => number(row.lag) },
+  { heading: "In/s", sort: "rate", cell: (row) => number(row.pushedPerSecond) },
+  { heading: "Out/s", sort: "rate", cell: (row) => number(row.poppedPerSecond) },
+  { heading: "Rejected/s", cell: (row) => number(row.rejectedPerSecond, "bad") },
+  { heading: "Dropped/s", only: "ephemeral", cell: (row) => number(row.droppedPerSecond, "warning") },
+  { heading: "Consumers", sort: "consumers", cell: (row) => number(row.consumers) },
+  { heading: "Dead letters", sort: "deadLetters", only: "durable", cell: (row) => number(row.deadLetters, "bad") },
+  { heading: "Wait", only: "ephemeral", cell: (row) => duration(row.waitMs) },
+  { heading: "Fill", sort: "fill", cell: (row) => row.queue && html`<${Fill} ...${row} />` },
+];
+
+/** Without `section`, the table shows both classes. */
+const queueTable = (section) => ({
+  heading: "Queue",
+  name: (row) =>
+    html`<a href=${url`#/${row.class}/${row.queue}`} title=${row.queue}>${row.queue}</a> ${!section && html`<small class="muted">${row.class}</small>`}`,
+  columns: COLUMNS.filter(({ only }) => !only || only === (section ?? "durable")),
+});
+
+/** `heading` and `name` describe the first column. Without `onSort`, the order is fixed. */
+export function ActivityTable({ heading, name, columns, rows, inboxes, sort, onSort }) {
+  const header = (column) => {
+    const direction = column.sort === "name" ? "ascending" : "descending";
+    return html`<th class=${column.cell && "number"} aria-sort=${sort && column.sort === sort ? direction : null}>
+      ${onSort && column.sort ? html`<button onClick=${() => onSort(column.sort)}>${column.heading}</button>` : column.heading}
+    </th>`;
+  };
+  const cells = (row) => columns.map(({ cell }) => html`<td class="number">${cell(row)}</td>`);
+  return html`<div class="card"><table class="queues">
+    <thead><tr>${[{ heading, sort: "name" }, ...columns].map(header)}</tr></thead>
+    <tbody>
+      ${inboxes?.count > 0 && html`<tr class="inboxes"><td title="Reply queues. Search to list them.">Inboxes (${inboxes.count.toLocaleString()})</td>${cells(inboxes)}</tr>`}
+      ${rows.map((row) => html`<tr key="${row.class}/${row.queue ?? row.service}"><td>${name(row)}</td>${cells(row)}</tr>`)}
+    </tbody>
+  </table></div>`;
+}
+
+const loadQueues = (query) => get(withQuery("activity/queues", query));
+
+/** Until the first snapshot is complete, a response may lack durable queues. */
+const isLoading = (data, field) => !data?.sampledAt && !data?.[field].length;
+
+export function BusiestQueues() {
+  const { data, error } = usePolling(() => loadQueues({ limit: BUSIEST_ROWS }));
+  if (isLoading(data, "queues")) return html`<${Pending} error=${error} />`;
+  if (!data.queues.length) return html`<p class="card empty">${NO_QUEUES}</p>`;
+  return html`<${ActivityTable} ...${queueTable()} rows=${data.queues} />`;
+}
+
+export const QueueList = ({
+  section,
+  search,
+}) => html`<${ActivityList} id=${section} search=${search} field="queues" table=${queueTable(section)}
+  load=${(query) => loadQueues({ class: section, ...query })} empty=${NO_QUEUES} />`;
+
+/** Sorts and pages the array `field` of `load`'s result. `table` has the columns of an `ActivityTable`. */
+export function ActivityList({ id, search, load, field, table, empty }) {
+  // The order is kept for the return from a row's page.
+  const [sort, setSort] = useState(sessionStorage[`sort-${id}`] ?? "rate");
+  const [offset, setOffset] = useState(0);
+  const { data, error } = usePolling(() => load({ sort, search, offset, limit: PAGE_ROWS }), [sort, offset]);
+  if (isLoading(data, field)) return html`<${Pending} error=${error} />`;
+  function onSort(order) {
+    sessionStorage[`sort-${id}`] = order;
+    setSort(order);
+    setOffset(0);
+  }
+  const { [field]: rows, total, unreachable } = data;
+  const inboxes = !search && id === "ephemeral" ? data.inboxes : null;
+  const end = offset + PAGE_ROWS;
+  return html`<div class="stack">
+    <${Unreachable} brokers=${unreachable} />
+    ${total || inboxes?.count ? html`<${ActivityTable} ...${{ ...table, rows, inboxes, sort, onSort }} />` : html`<p class="card empty">${search ? "No matching names." : empty}</p>`}
+    <div class="toolbar end">
+      <span class="muted">
+        ${rows.length > 0 && `${offset + 1}–${(offset + rows.length).toLocaleString()} of ${total.toLocaleString()}. `}
+        ${end >= ROWS_MAX && total > end && "Search or sort to see the others. "}
+        ${data.sampledAt ? `Sampled at ${new Date(data.sampledAt).toLocaleTimeString()}` : "Loading…"}
+      </span>
+      ${
+        (offset > 0 || total > end) &&
+        html`<button disabled=${!offset} onClick=${() => setOffset(offset - PAGE_ROWS)}>Previous</button>
+        <button disabled=${end >= Math.min(total, ROWS_MAX)} onClick=${() => setOffset(end)}>Next</button>`
+      }
+    </div>
+  </div>`;
+}
+
+/** Returns one queue with its history, or null if the queue is newer than the snapshot. */
+export const loadActivity = async (section, queue) => (await loadQueues({ class: section, queue })).queues[0] ?? null;
+
+export function activityStats(row) {
+  if (!row) return {};
+  return {
+    ...(row.fill != null && { Fill: html`<${Fill} ...${row} />` }),
+    Consumers: row.consumers,
+    "In/s": rounded(row.pushedPerSecond),
+    "Out/s": rounded(row.poppedPerSecond),
+    Rejected: totalAndRate(row, "rejected", "bad"),
+    Dropped: totalAndRate(row, "dropped", "warning"),
+    ...(row.waitMs != null && { "Mean wait": duration(row.waitMs) }),
+  };
+}
+
+export function History({ activity: { data, error } }) {
+  if (data === undefined) return html`<${Pending} error=${error} />`;
+  const points = data?.history ?? [];
+  if (points.length < 2) return html`<p class="card empty">No recent history.</p>`;
+  const wait = { series: { mean: (point) => point.waitMs }, format: chartDuration };
+  const charts = {
+    "Messages/s": rateChart(["pushed", "popped", "rejected", "dropped"]),
+    Depth: { series: { depth: (point) => point.depth } },
+    Consumers: { series: { consumers: (point) => point.consumers } },
+    ...(points.some((point) => point.waitMs != null) && { "Wait for a consumer": wait }),
+  };
+  return html`<${Charts} charts=${charts} points=${points} />`;
+}

@@ -1,0 +1,103 @@
+// Replays and deletes many dead letters, and reports how many were handled.
+
+import { html } from "./vendor/preact.js";
+import { call, get, url, withQuery } from "./api.js";
+import { Action, counted } from "./components.js";
+
+const letters = (count) => counted(count, "dead letter");
+
+export const REPLAY = {
+  verb: "Replay",
+  past: "Replayed",
+  effect: "Every group of their queues will receive the messages again.",
+  rowNote: "A message that is selected for several groups is replayed once for each.",
+  one: (row) => call("POST", url`dlq/${row.id}/replay`, {}),
+  async matching(filter) {
+    const body = Object.fromEntries(Object.entries(filter).filter(([, value]) => value));
+    const { replayed, duplicates, more } = await call("POST", "dlq/replay", body);
+    return { count: replayed, duplicates, more };
+  },
+};
+
+export const DELETE = {
+  verb: "Delete",
+  past: "Deleted",
+  destructive: true,
+  effect: "This cannot be undone.",
+  rowNote: "Other groups' dead letters of the same messages are deleted too.",
+  one: (row) => call("DELETE", url`messages/${row.partitionId}/${row.transactionId}`),
+  async matching(filter) {
+    const { deleted, more } = await call("DELETE", withQuery("dlq", filter));
+    return { count: deleted, more };
+  },
+};
+
+async function runSelected(operation, rows, { onProgress, signal }) {
+  let done = 0;
+  let gone = 0;
+  const errors = [];
+  for (const [index, row] of rows.entries()) {
+    if (signal.aborted) break;
+    onProgress(index, rows.length);
+    try {
+      await operation.one(row);
+      done += 1;
+    } catch (error) {
+      if (error.status === 404) gone += 1;
+      else errors.push(error.message);
+    }
+  }
+  const warnings = [
+    gone && `${gone} had already been replayed or deleted.`,
+    errors.length && `${errors.length} failed: ${errors[0]}`,
+  ];
+  return { summary: `${operation.past} ${done} of ${letters(rows.length)}.`, warnings: warnings.filter(Boolean) };
+}
+
+async function runMatching(operation, filter, total, { onProgress, signal }) {
+  let done = 0;
+  let duplicates = 0;
+  const warnings = [];
+  try {
+    while (!signal.aborted) {
+      onProgress(done, total);
+      const step = await operation.matching(filter);
+      done += step.count;
+      duplicates += step.duplicates ?? 0;
+      if (!step.more || !step.count) break;
+    }
+  } catch (error) {
+    warnings.push(`Stopped by an error: ${error.message}`);
+    // Without a response, the last request may have been committed.
+    if (!error.status) warnings.push("The count may be too low.");
+  }
+  const left = await get(withQuery("dlq", { ...filter, limit: 1 })).catch(() => ({}));
+  if (left.total) warnings.push(`Still stored: ${letters(left.total)}.`);
+  const repeated = duplicates
+    ? ` ${duplicates.toLocaleString()} of them were duplicates, which were not appended again.`
+    : "";
+  return { summary: `${operation.past} ${done.toLocaleString()} of ${letters(total)}.${repeated}`, warnings };
+}
+
+export const SelectedAction = ({ operation, rows }) => html`<${Action} label=${`${operation.verb} selected`}
+  destructive=${operation.destructive} run=${(_, control) => runSelected(operation, rows, control)}>
+  <p>${operation.verb} <b>${letters(rows.length)}</b>? ${operation.effect}</p>
+  <p class="muted">${operation.rowNote}</p>
+<//>`;
+
+export function MatchingAction({ operation, filter }) {
+  async function prepare() {
+    const { messages, total } = await get(withQuery("dlq", { ...filter, limit: 50 }));
+    if (!total) throw new Error("No dead letters match.");
+    // Excludes later failures. Otherwise a replay would never end while a worker rejects its messages.
+    const newestMs = Math.max(...messages.map((row) => Date.parse(row.failedAt)));
+    const bounded = { ...filter, to: new Date(newestMs + 1).toISOString() };
+    const scope = filter.queue ? html`<b>${filter.queue}</b>` : html`<b>all queues</b>`;
+    return {
+      run: (_, control) => runMatching(operation, bounded, total, control),
+      children: html`<p>${operation.verb} <b>${letters(total)}</b> that match the filters, in ${scope}? ${operation.effect}</p>
+        <p class="muted">Messages that fail from now on are not included.</p>`,
+    };
+  }
+  return html`<${Action} label=${`${operation.verb} all`} destructive=${operation.destructive} prepare=${prepare} />`;
+}

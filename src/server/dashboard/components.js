@@ -1,0 +1,223 @@
+// Shared components. Preact inserts all values as text, so names and payloads cannot inject markup.
+
+import { html, useEffect, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
+import { emit, usePolling } from "./api.js";
+
+const PAGE_ROWS = 50;
+const PREVIEW_CHARS = 48;
+const PAYLOAD_CHARS_MAX = 100_000;
+
+const format = (value) => (typeof value === "number" ? value.toLocaleString() : (value ?? "–"));
+
+/** Keeps a name on one line. Text with spaces wraps between its words. */
+const cell = (value) =>
+  typeof value === "string" && !value.includes(" ")
+    ? html`<span class="name" title=${value}>${value}</span>`
+    : format(value);
+
+export const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
+
+/** The warnings of a response, or of the items of a push response. */
+export const warningsOf = (response) => [response].flat().flatMap((item) => item?.warnings ?? item?.warning ?? []);
+
+export const time = (iso) => iso && html`<time title=${iso}>${new Date(iso).toLocaleString()}</time>`;
+
+/** Returns a function that shows a value in the largest of `units` that fits, or else in the last, with at least `digits` significant digits. */
+const withUnit =
+  (units) =>
+  (value, digits = 2) => {
+    if (value == null) return null;
+    const [unit, size] = Object.entries(units).find(([, size]) => value >= size) ?? Object.entries(units).at(-1);
+    const amount = Math.max(value, 0) / size;
+    return `${amount < 10 ** digits ? Number(amount.toPrecision(digits)) : Math.round(amount)} ${unit}`;
+  };
+
+/** Formats milliseconds. */
+export const duration = withUnit({ d: 86_400_000, h: 3_600_000, min: 60_000, s: 1000, ms: 1 });
+
+export const bytes = withUnit({ GiB: 2 ** 30, MiB: 2 ** 20, KiB: 2 ** 10, B: 1 });
+
+export const ago = (iso) => iso && html`<time title=${iso}>${duration(Date.now() - Date.parse(iso))} ago</time>`;
+
+export const Header = ({ title, children }) => html`<header class="toolbar"><h1>${title}</h1>${children}</header>`;
+
+export const Stats = ({ values }) => html`<dl class="stats">
+  ${Object.entries(values).map(([name, value]) => html`<div class="card"><dt>${name}</dt><dd>${format(value)}</dd></div>`)}
+</dl>`;
+
+/** `links` maps labels to locations. */
+export const Links = ({ label, links, current }) => html`<nav aria-label=${label}>
+  ${Object.entries(links).map(([name, href]) => html`<a href=${href} aria-current=${name === current ? "page" : null}>${name}</a>`)}
+</nav>`;
+
+/** Shows the error or progress of a `usePolling` result that has no data. */
+export function Pending({ error }) {
+  if (!error) return html`<p class="card empty">Loading…</p>`;
+  const needsSession = [401, 403].includes(error.status) || error.message.includes("tenant");
+  return html`<div class="card toolbar"><span role="alert">${error.message}</span>${needsSession && html`<${SignIn} label="Sign in" />`}</div>`;
+}
+
+/** A checkbox that adds `rows` to `selection.rows`, a map by id, or removes them. */
+function Selector({ rows, selection, label }) {
+  const checked = rows.every((row) => selection.rows.has(row.id));
+  function toggle() {
+    const next = new Map(selection.rows);
+    for (const row of rows) {
+      if (checked) next.delete(row.id);
+      else next.set(row.id, row);
+    }
+    selection.set(next);
+  }
+  return html`<input type="checkbox" aria-label=${label} checked=${checked} onChange=${toggle} />`;
+}
+
+/** `columns` maps each heading to a field name, or to a function of the row. Numbers, and the headings in `numeric`, are aligned to the right. */
+export function Table({ rows, columns, numeric = [], actions, empty, selection }) {
+  if (!rows.length) return html`<p class="card empty">${empty}</p>`;
+  const cells = rows.map((row) => Object.values(columns).map((column) => (column.call ? column(row) : row[column])));
+  const align = (index) =>
+    typeof cells[0][index] === "number" || numeric.includes(Object.keys(columns)[index]) ? "number" : null;
+  return html`<div class="card"><table class="rows">
+    <thead><tr>
+      ${selection && html`<th class="select"><${Selector} rows=${rows} selection=${selection} label="Select this page" /></th>`}
+      ${Object.keys(columns).map((heading, index) => html`<th class=${align(index)}>${heading}</th>`)}
+      ${actions && html`<th class="number">Actions</th>`}
+    </tr></thead>
+    <tbody>${rows.map(
+      (row, number) => html`<tr key=${row.id ?? row.key ?? number}>
+      ${selection && html`<td class="select"><${Selector} rows=${[row]} selection=${selection} label="Select" /></td>`}
+      ${cells[number].map((value, index) => html`<td class=${align(index)} data-label=${Object.keys(columns)[index]}>${cell(value)}</td>`)}
+      ${actions && html`<td class="actions"><div class="toolbar end">${actions(row)}</div></td>`}
+    </tr>`,
+    )}</tbody>
+  </table></div>`;
+}
+
+/**
+ * A table that shows one page of the array `field` of `load`'s result. It passes `load` a `limit`,
+ * and `after` or, with `byOffset`, an `offset`. Give it a new `key` to return to the first page.
+ * `above` renders a toolbar from the result.
+ */
+export function Listing({ load, field, byOffset, above, ...table }) {
+  const [cursors, setCursors] = useState([]);
+  const cursor = cursors.at(-1);
+  const { data, error } = usePolling(
+    () => load({ limit: PAGE_ROWS, [byOffset ? "offset" : "after"]: cursor }),
+    [cursor],
+  );
+  const rows = field ? data?.[field] : data;
+  // A bare array does not say where the next page starts.
+  const next = field ? (data?.nextAfter ?? data?.nextOffset) : rows?.length === PAGE_ROWS && (cursor ?? 0) + PAGE_ROWS;
+  // The elements keep the order: this Preact version misplaces siblings that appear in a fragment.
+  return html`<div class="stack">
+    <div class="stack">${data && above?.(data)}</div>
+    ${data ? html`<${Table} rows=${rows} ...${table} />` : html`<${Pending} error=${error} />`}
+    ${
+      (next || cursor) &&
+      html`<div class="toolbar end">
+      <span class="muted">Page ${cursors.length + 1}</span>
+      <button disabled=${!cursor} onClick=${() => setCursors(cursors.slice(0, -1))}>Previous</button>
+      <button disabled=${!next} onClick=${() => next !== cursor && setCursors([...cursors, next])}>Next</button>
+    </div>`
+    }
+  </div>`;
+}
+
+/** Returns the text of a search box once typing pauses, and the box. */
+export function useSearch(label, attributes) {
+  const [typed, setTyped] = useState(attributes?.defaultValue ?? "");
+  const [text, setText] = useState(typed);
+  useEffect(() => {
+    const timer = setTimeout(() => setText(typed), 200);
+    return () => clearTimeout(timer);
+  }, [typed]);
+  return [
+    text,
+    html`<input type="search" aria-label=${label} placeholder=${label} ...${attributes} onInput=${(event) => setTyped(event.target.value)} />`,
+  ];
+}
+
+export function Payload({ value = null }) {
+  const [open, setOpen] = useState(false);
+  const clip = (text, length) => (text.length > length ? `${text.slice(0, length)}…` : text);
+  const text = JSON.stringify(value);
+  if (text.length <= PREVIEW_CHARS) return html`<code>${text}</code>`;
+  return html`<details onToggle=${(event) => setOpen(event.target.open)}>
+    <summary><code>${clip(text, PREVIEW_CHARS)}</code></summary>
+    ${open && html`<pre>${clip(JSON.stringify(value, null, 2), PAYLOAD_CHARS_MAX)}</pre>`}
+  </details>`;
+}
+
+/**
+ * A button that opens a form, whose fields `run` receives. The dialog belongs to the page, so a
+ * refresh of the table behind it cannot change the row that it acts on.
+ *
+ * `prepare`, if given, loads the `run` and `children` when the dialog opens. `run` also receives
+ * `onProgress(done, total)` and a `signal` to stop. If its result has a `summary` or warnings, the
+ * dialog stays open to show them. Otherwise it closes, and the page shows the result's `toast`.
+ */
+export const Action = (action) =>
+  html`<button class=${action.destructive ? "bad" : null} onClick=${() => emit("action-open", action)}>${action.label}</button>`;
+
+export function Dialog({ label, confirm = label, destructive, wide, prepare, onClose, ...given }) {
+  const dialog = useRef();
+  const stop = useRef();
+  const [{ run, children }, setContent] = useState(given);
+  const [{ busy, progress, error, outcome }, setState] = useState({});
+  useLayoutEffect(() => {
+    dialog.current.showModal();
+    prepare?.().then(setContent, (error) => setState({ error }));
+    return () => stop.current?.abort();
+  }, []);
+  async function submit(event) {
+    event.preventDefault();
+    setState({ busy: true });
+    stop.current = new AbortController();
+    const onProgress = (value, max) => setState({ busy: true, progress: { value, max } });
+    try {
+      const result = await run(Object.fromEntries(new FormData(event.target)), {
+        onProgress,
+        signal: stop.current.signal,
+      });
+      const warnings = warningsOf(result);
+      const summary = result?.summary ?? result?.toast ?? `${label}: done`;
+      if (dialog.current && (result?.summary || warnings.length)) {
+        setState({ outcome: { summary, warnings } });
+        emit("action-done");
+      } else {
+        dialog.current?.close();
+        emit("action-done", [summary, ...warnings].join(" "));
+      }
+    } catch (error) {
+      setState({ error });
+    }
+  }
+  const report =
+    outcome &&
+    html`<div class="outcome" role="status">
+    <p>${outcome.summary}</p>${outcome.warnings.map((warning) => html`<p class="notice">${warning}</p>`)}
+  </div>`;
+  return html`<dialog ref=${dialog} class=${wide && !outcome ? "wide" : null} aria-label=${label} onClose=${onClose}><form onSubmit=${submit}>
+    <h2>${label}</h2>
+    ${report ?? children}
+    ${!run && !error && html`<p class="muted">Loading…</p>`}
+    <footer>
+      ${progress && html`<label>${format(progress.value)} of ${format(progress.max)}<progress ...${progress} /></label>`}
+      ${error && html`<p role="alert">${error.message}</p>`}
+      <div class="toolbar end">
+        ${progress && html`<button type="button" onClick=${() => stop.current.abort()}>Stop</button>`}
+        <button type="button" onClick=${() => dialog.current.close()}>Close</button>
+        ${run && !outcome && html`<button type="submit" class=${destructive ? "bad" : null} disabled=${busy}>${confirm}</button>`}
+      </div>
+    </footer>
+  </form></dialog>`;
+}
+
+export const SignIn = ({ label }) => html`<${Action} label=${label} run=${({ token, tenant }) => {
+  Object.assign(sessionStorage, { token: token.trim(), tenant: tenant.trim() });
+  emit("session-change");
+}}>
+  <label>Token<input name="token" type="password" pattern="[ -~]*" title="ASCII characters only" autocomplete="off" defaultValue=${sessionStorage.token} /></label>
+  <label>Tenant<input name="tenant" placeholder="UUID" pattern="[ -~]*" title="ASCII characters only" defaultValue=${sessionStorage.tenant} /></label>
+  <p class="muted">Leave a field empty if the broker does not use it. Clear both to sign out.</p>
+<//>`;

@@ -1,0 +1,111 @@
+// The listing and pages of the consumer groups of durable queues.
+
+import { html } from "./vendor/preact.js";
+import { call, get, url, usePolling, withQuery } from "./api.js";
+import { Action, Header, Listing, Payload, Pending, Stats, ago, duration, time } from "./components.js";
+
+/** Worst first. */
+const STATES = {
+  Stuck: {
+    tone: "critical",
+    meaning: "Messages are delivered but not acknowledged. Fix the worker, or seek past the blocking message.",
+  },
+  Idle: {
+    tone: "warning",
+    meaning: "Messages are pending, but no worker pops them. Start a worker, or delete the group if it is unused.",
+  },
+  Lagging: {
+    tone: "warning",
+    meaning: "The group is making progress, but its oldest pending message is old. Add workers.",
+  },
+  Stable: { tone: "good", meaning: "The group has no lag, or is making progress." },
+};
+
+const state = (row) =>
+  html`<span class="badge ${STATES[row.state]?.tone}" title=${STATES[row.state]?.meaning}>${row.state}</span>`;
+const rank = (row) => Object.keys(STATES).indexOf(row.state);
+const worstFirst = (rows) => rows.sort((a, b) => rank(a) - rank(b) || b.totalLag - a.totalLag);
+const queueLink = (row) => html`<a href=${url`#/durable/${row.queueName}/Groups`}>${row.queueName}</a>`;
+const whileLagging = (row, seconds) => (row.totalLag > 0 ? (seconds ? duration(seconds * 1000) : "< 1 s") : null);
+
+function Seek({ queueName, name }) {
+  const run = ({ position, at }) => {
+    if (position === "time" && !at) throw new Error("Choose a time.");
+    const target = { start: { offset: 0 }, end: { toEnd: true }, time: { timestamp: new Date(at) } };
+    return call("POST", url`consumer-groups/${name}/queues/${queueName}/seek`, target[position]);
+  };
+  return html`<${Action} label="Seek" destructive run=${run}>
+    <p>The group <b>${name}</b> will skip or repeat messages, and lose its leases.</p>
+    <label>Position<select name="position">
+      <option value="start">Oldest message</option><option value="end">After the newest message</option><option value="time">The time below</option>
+    </select></label>
+    <label>Local time<input name="at" type="datetime-local" step="1" /></label>
+  <//>`;
+}
+
+function Delete({ queueName, name }) {
+  async function run() {
+    await call("DELETE", url`consumer-groups/${name}/queues/${queueName}`);
+    if (location.hash.startsWith("#/groups/")) location.hash = "#/groups";
+  }
+  return html`<${Action} label="Delete" destructive run=${run}>
+    <p>The group <b>${name}</b> will lose its position in <b>${queueName}</b>, and will no longer delay retention.</p>
+    <p class="muted">Stop its workers first, because a pop creates the group again.</p>
+  <//>`;
+}
+
+/** Moves the cursor of the blocked partition only. */
+function Skip({ queueName, name, blocking }) {
+  const path = url`consumer-groups/${name}/queues/${queueName}/partitions/${blocking.partition}/seek`;
+  return html`<${Action} label="Skip message" destructive run=${() => call("POST", path, { offset: blocking.offset + 1 })}>
+    <p>The group <b>${name}</b> will not process <b>${blocking.transactionId}</b>, and continues with the next message of
+      the partition <b>${blocking.partition}</b>.</p>
+  <//>`;
+}
+
+export const Groups = ({ queue }) => html`<${Listing} byOffset
+  load=${(page) => get(withQuery("consumer-groups", { queue, ...page })).then(worstFirst)}
+  columns=${{
+    Group: (row) => html`<a href=${url`#/groups/${row.name}/${row.queueName}`}>${row.name}</a>`,
+    ...(!queue && { Queue: queueLink }),
+    State: state,
+    Lag: "totalLag",
+    Leases: "members",
+    "Oldest pending": (row) => whileLagging(row, row.maxTimeLag),
+    "Last ack": (row) => time(row.lastAckAt),
+  }}
+  actions=${(row) => html`<${Seek} ...${row} /><${Delete} ...${row} />`}
+  empty="No consumer groups. A group is created by its first pop." />`;
+
+function Blocking({ group }) {
+  const { blocking } = group;
+  const fields = {
+    Attempts: blocking.attempts.toLocaleString(),
+    "Last error": blocking.lastError ? html`<span class="bad">${blocking.lastError}</span>` : "None reported",
+    "Leased until": time(blocking.leasedUntil) ?? "Not leased",
+    Created: time(blocking.createdAt),
+    Partition: blocking.partition,
+    Offset: blocking.offset,
+    "Transaction id": blocking.transactionId,
+    Payload: "data" in blocking ? html`<${Payload} value=${blocking.data} />` : "unavailable",
+  };
+  return html`<div class="toolbar"><h2>${group.state === "Stuck" ? "Blocking message" : "Oldest pending message"}</h2><${Skip} ...${group} /></div>
+    <dl class="card fields">${Object.entries(fields).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
+}
+
+export function Group({ name, tab: queue }) {
+  const { data, error } = usePolling(() => get(url`consumer-groups/${name}/queues/${queue}`), [queue]);
+  if (!data) return html`<${Header} title=${name} /><${Pending} error=${error} />`;
+  const stats = {
+    State: state(data),
+    Lag: data.totalLag,
+    "Oldest pending": whileLagging(data, data.maxTimeLag),
+    "No progress for": whileLagging(data, data.noProgressSeconds),
+    "Last ack": ago(data.lastAckAt),
+    Leases: data.members,
+  };
+  return html`<${Header} title=${html`${name} <span class="muted">on</span> ${queueLink(data)}`}><${Seek} ...${data} /><${Delete} ...${data} /><//>
+    <${Stats} values=${stats} />
+    <p class="card">${STATES[data.state]?.meaning}</p>
+    <section class="stack">${data.blocking && html`<${Blocking} group=${data} />`}</section>`;
+}

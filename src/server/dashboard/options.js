@@ -1,0 +1,221 @@
+// The actions that configure and purge a queue. The form omits options that have no effect.
+
+import { html } from "./vendor/preact.js";
+import { call, get, url } from "./api.js";
+import { Action, counted, warningsOf } from "./components.js";
+import { BYTES, COUNT, Field, MILLISECONDS, SECONDS, TTL_MS_MAX, formatAmount, readField } from "./fields.js";
+
+const SECONDS_MAX = TTL_MS_MAX / 1000;
+const WHEN_FULL = { reject: "Reject pushes", dropOldest: "Drop the oldest messages" };
+
+const seconds = (name, label, rest) => ({ name, label, units: SECONDS, max: SECONDS_MAX, ...rest });
+const milliseconds = (name, label, rest) => ({ name, label, units: MILLISECONDS, max: TTL_MS_MAX, ...rest });
+const count = (name, label, rest) => ({ name, label, units: COUNT, ...rest });
+
+const TTL = milliseconds("ttlMs", "Message TTL", { empty: "Not set", hint: "Also applies to stored messages." });
+const QUEUE_EXPIRY = milliseconds("queueExpiresMs", "Delete the queue if unused for", { empty: "Not set", min: 1 });
+
+/** `write` returns the options that set a value, if they are not just `{[name]: value}`. */
+const DURABLE_FIELDS = {
+  Limits: [
+    count("maxSize", "Maximum length", { empty: "Unlimited", hint: "Messages that some group has not consumed." }),
+    { name: "overflow", label: "At the maximum length", choices: WHEN_FULL },
+  ],
+  Delivery: [
+    seconds("leaseTime", "Lease", { empty: "Default: 5 min", min: 1 }),
+    count("retryLimit", "Retries after a failure", { empty: "Default: 3", max: 1_000_000 }),
+    milliseconds("retryDelay", "Pause after a failure", {
+      empty: "Growing, or 1 s",
+      max: MILLISECONDS.days,
+      hint: "An unset pause grows with each retry, and is reported as 1 s. Enter 0 for none.",
+    }),
+    count("maxDeliveries", "Maximum deliveries", {
+      empty: "Unlimited",
+      max: 1_000_000,
+      hint: "Includes expired leases.",
+    }),
+    {
+      name: "deadLetterQueue",
+      label: "After the last retry",
+      choices: { true: "Keep a dead letter", false: "Skip the message" },
+      write: (value) => ({ deadLetterQueue: value === "true", dlqAfterMaxRetries: value === "true" }),
+    },
+    seconds("delayedProcessing", "Delivery delay", { empty: "None" }),
+  ],
+  Expiry: [
+    { ...TTL, write: (ttlMs) => ({ ttlMs, maxWaitTimeSeconds: null }) },
+    seconds("retentionSeconds", "Keep consumed messages for", {
+      empty: "Forever",
+      min: 1,
+      write: (value) => ({
+        retentionEnabled: value !== null,
+        retentionSeconds: value,
+        completedRetentionSeconds: null,
+      }),
+    }),
+    {
+      name: "onExpired",
+      label: "When a message expires",
+      choices: { dlq: "Keep a dead letter", drop: "Drop it", forward: "Forward it" },
+      write: (_, values) => expiryAction(values),
+    },
+    { name: "expiredQueue", label: "Forward to queue", write: (_, values) => expiryAction(values) },
+    QUEUE_EXPIRY,
+  ],
+  Batching: [
+    seconds("windowBuffer", "Collect messages for", { empty: "Off" }),
+    milliseconds("minPopWaitTime", "Wait for a full batch for", { empty: "Off", max: 60_000 }),
+  ],
+  Other: [
+    seconds("dedupWindowSeconds", "Deduplication window", { empty: "Default: 1 h", hint: "0 turns it off." }),
+    {
+      name: "encryptionEnabled",
+      label: "Encrypt new payloads",
+      choices: { false: "No", true: "Yes" },
+      write: (value) => ({ encryptionEnabled: value === "true" }),
+    },
+    { name: "namespace", label: "Namespace" },
+    { name: "task", label: "Task" },
+  ],
+};
+
+const EPHEMERAL_FIELDS = {
+  Limits: [
+    count("maxLength", "Maximum length", {
+      empty: "The broker's limit",
+      min: 1,
+      hint: "Messages, up to the broker's limit.",
+    }),
+    {
+      name: "maxBytes",
+      label: "Maximum size",
+      units: BYTES,
+      empty: "The broker's limit",
+      min: 1,
+      hint: "Payloads, up to the broker's limit.",
+    },
+    { name: "policy", label: "When full", choices: WHEN_FULL },
+  ],
+  Delivery: [
+    seconds("leaseSeconds", "Lease", { empty: "Default", min: 1, max: SECONDS.days }),
+    count("retryLimit", "Maximum deliveries", { empty: "Default", max: 1000 }),
+  ],
+  Expiry: [
+    TTL,
+    QUEUE_EXPIRY,
+    milliseconds("groupExpiresMs", "Delete a group if unused for", { empty: "Default", min: 1 }),
+  ],
+  Batching: [
+    milliseconds("windowMs", "Collect messages for", { empty: "Off", max: 60_000 }),
+    count("windowCount", "Or until this many are ready", { empty: "Off", max: 10_000 }),
+  ],
+};
+
+/** The broker accepts these two options only together. */
+const expiryAction = ({ onExpired, expiredQueue }) => ({ onExpired, ...(onExpired === "forward" && { expiredQueue }) });
+
+async function loadDurable(queue) {
+  const { options, namespace, task } = await get(url`resources/queues/${queue}?limit=1`);
+  const retentions = [options.retentionSeconds, options.completedRetentionSeconds].filter(Boolean);
+  const zeroIsOff = ["maxSize", "maxDeliveries", "delayedProcessing", "windowBuffer", "minPopWaitTime"];
+  const values = {
+    ...options,
+    ...Object.fromEntries(zeroIsOff.map((name) => [name, options[name] || null])),
+    retryDelay: options.retryDelay === 1000 ? null : options.retryDelay,
+    retentionSeconds: options.retentionEnabled && retentions.length ? Math.min(...retentions) : null,
+    deadLetterQueue: String(options.deadLetterQueue || options.dlqAfterMaxRetries),
+    encryptionEnabled: String(options.encryptionEnabled),
+    expiredQueue: options.expiredQueue ?? "",
+    namespace: namespace ?? "",
+    task: task ?? "",
+  };
+  return { values, effective: values };
+}
+
+async function saveDurable(queue, options) {
+  const response = await call("POST", "configure", { queue, options });
+  return { response, effective: response.options };
+}
+
+const flattenWindow = ({ windowBuffer, ...options }) => ({
+  ...options,
+  windowMs: windowBuffer?.ms || null,
+  windowCount: windowBuffer?.count || null,
+});
+
+async function loadEphemeral(queue) {
+  const [row] = (await get(url`ephemeral/queues?limit=1&prefix=${queue}`)).queues;
+  if (row?.queue !== queue) throw new Error("The queue does not exist, or was removed while idle.");
+  return {
+    // Saving the effective options would copy defaults and policies into the queue.
+    values: flattenWindow(row.declaredOptions ?? { policy: row.options.policy }),
+    effective: flattenWindow(row.options),
+    note: !row.declaredOptions && "Saving declares this queue, so it is no longer removed automatically while idle.",
+  };
+}
+
+/** The route replaces all options, so the changes are applied to the latest declaration. */
+async function saveEphemeral(queue, changes) {
+  const { values } = await loadEphemeral(queue);
+  const { windowMs, windowCount, ...options } = { ...values, ...changes };
+  const windowBuffer = { ms: windowMs, count: windowCount };
+  const response = await call("POST", "ephemeral/configure", { queue, options: { ...options, windowBuffer } });
+  return { response, effective: response.effective };
+}
+
+const CLASSES = {
+  durable: {
+    groups: DURABLE_FIELDS,
+    load: loadDurable,
+    save: saveDurable,
+    purge: async (queue) => (await call("POST", url`resources/queues/${queue}/purge`)).purged,
+  },
+  ephemeral: {
+    groups: EPHEMERAL_FIELDS,
+    load: loadEphemeral,
+    save: saveEphemeral,
+    purge: async (queue) => (await call("POST", "ephemeral/reset", { queue })).dropped,
+  },
+};
+
+/** Names the changes that a lower value overrides. */
+const overridden = (changes, effective) =>
+  [TTL, QUEUE_EXPIRY]
+    .filter(({ name }) => name in changes && effective[name] != null && effective[name] < (changes[name] ?? Infinity))
+    .map(
+      ({ name, label, units }) =>
+        `${label}: a policy or the broker limits this to ${formatAmount(effective[name], units)}.`,
+    );
+
+async function optionsForm(section, queue) {
+  const { groups, load, save } = CLASSES[section];
+  const { values: before, effective, note } = await load(queue);
+  const fields = Object.values(groups).flat();
+  async function run(form) {
+    const values = Object.fromEntries(fields.map((field) => [field.name, readField(field, form)]));
+    const changes = {};
+    for (const { name, write } of fields) {
+      if (values[name] === (before[name] ?? null)) continue;
+      Object.assign(changes, write ? write(values[name], values) : { [name]: values[name] });
+    }
+    if (!Object.keys(changes).length) return { toast: "Nothing was changed" };
+    const saved = await save(queue, changes);
+    return { warnings: [...warningsOf(saved.response), ...overridden(changes, saved.effective)] };
+  }
+  const children = html`<p class="muted">The options of <b>${queue}</b>. Only the fields that you change are saved. ${note}</p>
+    ${Object.entries(groups).map(
+      ([legend, members]) => html`<fieldset><legend>${legend}</legend>
+      ${members.map((field) => html`<${Field} field=${field} value=${before[field.name]} effective=${effective[field.name]} />`)}
+    </fieldset>`,
+    )}`;
+  return { run, children };
+}
+
+export const Configure = ({ section, queue }) =>
+  html`<${Action} label="Configure" confirm="Save" wide prepare=${() => optionsForm(section, queue)} />`;
+
+export const Purge = ({ section, queue }) => html`<${Action} label="Purge" destructive
+  run=${async () => ({ toast: `Purged ${counted(await CLASSES[section].purge(queue), "message")}` })}>
+  <p>All messages of <b>${queue}</b> will be discarded, for every group. The queue keeps its options.</p>
+  ${section === "durable" && html`<p class="muted">Dead letters and timers are kept. Purged messages stay on disk until retention deletes them.</p>`}
+<//>`;

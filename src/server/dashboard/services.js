@@ -1,0 +1,201 @@
+// The calls of services: outcomes, latency and workers, for the whole cluster.
+
+import { html, useState } from "./vendor/preact.js";
+import { ActivityList, ActivityTable, Bar, Unreachable, number } from "./activity.js";
+import { get, url, usePolling, withQuery } from "./api.js";
+import { ProblemsOf } from "./attention.js";
+import { Charts, percentileChart, rateChart, useRange } from "./chart.js";
+import { Header, Payload, Pending, Stats, Table, ago, duration, useSearch } from "./components.js";
+
+const BUSIEST_ROWS = 5;
+const WORKER_ROWS = 10;
+/** The shares of failures from which the broker reports a service. */
+const FAILURES_WARNING = 0.05;
+const FAILURES_CRITICAL = 0.5;
+/** A worker is marked if its handlers take this many times as long as those of the median worker, plus the margin. */
+const SLOW_WORKER_FACTOR = 2;
+const SLOW_WORKER_MARGIN_MS = 1;
+
+const OUTCOMES = {
+  ok: { meaning: "The handler returned a reply" },
+  application_error: { meaning: "The handler returned an error on purpose" },
+  handler_error: { tone: "bad", meaning: "The handler threw an exception" },
+  timeout: { tone: "bad", meaning: "The call ran out of time" },
+  worker_lost: { tone: "bad", meaning: "The worker disconnected during the call" },
+  overloaded: { tone: "bad", meaning: "No slot became free in time" },
+  no_responders: { tone: "bad", meaning: "The service had no worker" },
+  rejected: { tone: "bad", meaning: "The queue was full, paused or reset" },
+  cancelled: { meaning: "The caller cancelled the call or left" },
+  popped: { meaning: "An HTTP worker took the call, so its result is unknown" },
+};
+const HTTP_WORKERS =
+  "The broker cannot see the results, handler times or slots of workers that pop over HTTP, and does not list them.";
+
+const CALL_CHARTS = { "Calls/s": rateChart(["calls", "failures"]), "Call latency": percentileChart("durationMs") };
+
+const loadServices = (query) => get(withQuery("activity/services", query));
+const unknown = () => html`<small class="muted" title=${HTTP_WORKERS}>unknown</small>`;
+const hasOnlyHttpWorkers = (row) => !row.workers && row.outcomesPerSecond?.popped > 0;
+const unlessHttp = (row, value) => (hasOnlyHttpWorkers(row) ? unknown() : value);
+
+/** The share of recent calls that have not failed. It is rounded down, so that 100% means no failures. */
+function success({ callsPerSecond, failuresPerSecond }) {
+  if (!callsPerSecond) return null;
+  const failed = failuresPerSecond / callsPerSecond;
+  const tone = (failed >= FAILURES_CRITICAL && "critical") || (failed >= FAILURES_WARNING && "warning") || "good";
+  return html`<span class=${tone}>${Math.floor(1000 * (1 - failed)) / 10}%</span>`;
+}
+
+const slotUsage = ({ running, slots }) =>
+  slots > 0 ? html`<${Bar} share=${running / slots}>${running.toLocaleString()}/${slots.toLocaleString()}<//>` : null;
+
+const errorCode = (error) =>
+  error &&
+  html`<span class="clipped ${OUTCOMES[error.outcome]?.tone}" title="${error.code ?? error.outcome}, ${new Date(error.timestamp).toLocaleString()}">${error.code ?? error.outcome}</span>`;
+
+const TABLE = {
+  heading: "Service",
+  name: (row) => html`<a href=${url`#/services/${row.service}`} title=${row.service}>${row.service}</a>`,
+  columns: [
+    { heading: "Calls/s", sort: "rate", cell: (row) => number(row.callsPerSecond) },
+    { heading: "Failures/s", sort: "failures", cell: (row) => number(row.failuresPerSecond, "bad") },
+    { heading: "Success", cell: (row) => unlessHttp(row, success(row)) },
+    { heading: "p50", cell: (row) => duration(row.durationMs?.p50) },
+    { heading: "p99", sort: "latency", cell: (row) => duration(row.durationMs?.p99) },
+    { heading: "Waiting", cell: (row) => number(row.waiting) },
+    {
+      heading: "Workers",
+      cell: (row) =>
+        unlessHttp(row, html`<span class=${row.workers ? null : "bad"}>${row.workers.toLocaleString()}</span>`),
+    },
+    { heading: "Slots in use", cell: slotUsage },
+    { heading: "Last error", cell: (row) => errorCode(row.lastError) },
+  ],
+};
+
+/** Polls the busiest services, or only `service`, with the history of `range`. */
+export const useCalls = (range, service) =>
+  usePolling(
+    async () => ({ ...(await loadServices({ service, limit: BUSIEST_ROWS, interval: range.interval })), range }),
+    [range],
+  );
+
+export const callStats = (row) => ({
+  "Calls/s": number(row.callsPerSecond),
+  "Failures/s": number(row.failuresPerSecond, "bad"),
+  Success: unlessHttp(row, success(row)),
+  "Latency p50": unlessHttp(row, duration(row.durationMs?.p50)),
+  "Latency p99": unlessHttp(row, duration(row.durationMs?.p99)),
+});
+
+/** Adds the buckets without calls, which the broker leaves out. The newest may only be incomplete, and are not added. */
+function withIdleBuckets({ history, range, sampledAt }) {
+  const byTime = new Map(history.map((point) => [Date.parse(point.timestamp), point]));
+  const times = [...byTime.keys()];
+  const endMs = Math.max(times.at(-1), Date.parse(sampledAt) - 2 * range.stepMs);
+  const points = [];
+  for (let ms = times[0]; ms <= endMs; ms += range.stepMs) {
+    points.push(byTime.get(ms) ?? { timestamp: new Date(ms).toISOString(), callsPerSecond: 0, failuresPerSecond: 0 });
+  }
+  return points;
+}
+
+export function CallCharts({ data }) {
+  if (!data.history?.length) return html`<p class="card empty">No history of calls in this time range.</p>`;
+  return html`<${Charts} charts=${CALL_CHARTS} points=${withIdleBuckets(data)} range=${data.range} end=${data.sampledAt} />`;
+}
+
+export const ServiceTable = ({ rows }) => html`<${ActivityTable} ...${TABLE} rows=${rows} />`;
+
+export function Services() {
+  const [text, search] = useSearch("Search by name");
+  return html`<${Header} title="Services">${search}<//>
+    <${ActivityList} key=${text} id="services" search=${text} load=${loadServices} field="services" table=${TABLE}
+      empty="No services yet. A service appears with its first worker or call." />`;
+}
+
+function Outcomes({ service }) {
+  const rows = Object.keys(service.outcomes).filter((outcome) => service.outcomes[outcome] > 0);
+  const columns = {
+    Outcome: (outcome) =>
+      html`<span class=${OUTCOMES[outcome]?.tone}>${outcome}</span><small class="muted block">${OUTCOMES[outcome]?.meaning}</small>`,
+    "Calls/s": (outcome) => number(service.outcomesPerSecond[outcome], OUTCOMES[outcome]?.tone),
+    Total: (outcome) => service.outcomes[outcome],
+  };
+  return html`<${Table} rows=${rows} columns=${columns} numeric=${["Calls/s"]} empty="No calls have ended yet." />`;
+}
+
+function Latency({ service }) {
+  const rows = [
+    { name: "Wait", meaning: "Until a worker takes the call", values: service.waitMs },
+    { name: "Handler", meaning: "From then until the handler ends", values: service.handlerMs },
+    { name: "Total", meaning: "Both, for calls whose handler has ended", values: service.durationMs },
+  ];
+  const percentiles = ["p50", "p90", "p99"];
+  const columns = {
+    Time: (row) => html`${row.name}<small class="muted block">${row.meaning}</small>`,
+    ...Object.fromEntries(percentiles.map((name) => [name, (row) => duration(row.values?.[name])])),
+  };
+  return html`<${Table} rows=${rows} columns=${columns} numeric=${percentiles} />`;
+}
+
+function Workers({ service }) {
+  const [shown, setShown] = useState(WORKER_ROWS);
+  if (hasOnlyHttpWorkers(service)) return html`<section class="stack" />`;
+  const rows = service.workerList;
+  const means = rows.flatMap((row) => row.handlerMeanMs ?? []).sort((a, b) => a - b);
+  const slowMs = SLOW_WORKER_FACTOR * means[(means.length - 1) >> 1] + SLOW_WORKER_MARGIN_MS;
+  // `client` is an address, or a name with the address in parentheses.
+  const address = (client) => client.match(/\(([^()]*)\)$/)?.[1] ?? client;
+  const numbers = {
+    "Calls/s": (row) => number(row.callsPerSecond),
+    Success: success,
+    Failures: (row) => number(row.failures, "bad"),
+    "Mean handler time": (row) =>
+      html`<span class=${row.handlerMeanMs > slowMs ? "warning" : null}>${duration(row.handlerMeanMs) ?? "–"}</span>`,
+    "Slots in use": slotUsage,
+  };
+  const columns = {
+    Worker: (row) =>
+      row.client
+        ? html`<span><a class="name" title=${row.client} href=${url`#/connections/${address(row.client)}`}>${row.client}</a></span>`
+        : row.id,
+    ...(rows.some((row) => row.label != null) && {
+      Label: (row) => (row.label == null ? null : html`<${Payload} value=${row.label} />`),
+    }),
+    ...(rows.some((row) => row.subject) && { Subject: "subject" }),
+    ...numbers,
+  };
+  return html`<section class="stack">
+    <h2>Workers (${service.workers.toLocaleString()})</h2>
+    <${Table} rows=${rows.slice(0, shown)} columns=${columns} numeric=${Object.keys(numbers)} empty="No worker is connected on a session." />
+    ${rows.length > shown && html`<button onClick=${() => setShown(Infinity)}>Show ${rows.length - shown} more</button>`}
+  </section>`;
+}
+
+export function Service({ name }) {
+  const [range, rangeControl] = useRange();
+  const { data, error } = useCalls(range, name);
+  const service = data?.services[0];
+  if (!service) {
+    const missing = data && new Error("The service has no workers and no recent calls.");
+    return html`<${Header} title=${name} /><${Pending} error=${error ?? missing} />`;
+  }
+  const { lastError } = service;
+  const slots = `${service.running.toLocaleString()}/${service.slots.toLocaleString()}`;
+  const stats = { ...callStats(service), "Slots in use": unlessHttp(service, slots), Waiting: service.waiting };
+  return html`<${Header} title=${name}>${rangeControl}<//>
+    <${Unreachable} brokers=${data.unreachable} />
+    <${ProblemsOf} name=${name} />
+    <${Stats} values=${stats} />
+    <div class="stack">${service.outcomes.popped > 0 && html`<p class="notice">${HTTP_WORKERS}</p>`}</div>
+    <${Workers} service=${service} />
+    <div class="columns">
+      <section class="stack">
+        <h2>Outcomes</h2><${Outcomes} service=${service} />
+        ${lastError && html`<span class="muted">Last error: ${errorCode(lastError)}, ${ago(lastError.timestamp)}</span>`}
+      </section>
+      <section class="stack"><h2>Latency</h2><${Latency} service=${service} /></section>
+    </div>
+    <section class="stack"><h2>History</h2><${CallCharts} data=${data} /></section>`;
+}

@@ -1,0 +1,178 @@
+//! `GET /api/v1/activity/attention`: ranks and merges the problems that `rules` finds.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{ActivityPart, ActivityRequest, QueueClass, Report, Snapshot, earliest, rules};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, Request};
+use queen_metrics::lock;
+
+const DEFAULT_PER_KIND: usize = 3;
+const PER_KIND_MAX: usize = 100;
+
+// The variants of both enums are declared worst first.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+#[schemars(rename = "AttentionKind")]
+pub(super) enum Kind {
+    Degraded,
+    UnreachableBroker,
+    Paused,
+    FullBudget,
+    NoWorkers,
+    FailingService,
+    ServiceTimeouts,
+    OverloadedService,
+    StuckGroup,
+    FullQueue,
+    RejectedPushes,
+    LostMessages,
+    FullDedupCache,
+    Spooled,
+    MissingSample,
+    LateTimers,
+    LaggingGroup,
+    DeadLetters,
+    NoConsumers,
+}
+
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Severity {
+    Critical,
+    Warning,
+}
+
+/// Orders problems, worst first. The last field is a size, such as the number of messages.
+pub(super) type Rank = (Severity, Kind, Reverse<u64>);
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "AttentionItem")]
+pub(super) struct Item {
+    pub(super) kind: Kind,
+    pub(super) severity: Severity,
+    pub(super) class: Option<QueueClass>,
+    pub(super) queue: Option<String>,
+    pub(super) group: Option<String>,
+    pub(super) cause: String,
+    pub(super) remedy: String,
+    /// On the last item of a kind, the number of further items that were left out. Otherwise 0.
+    pub(super) more: u64,
+}
+
+impl Item {
+    /// Creates an item that concerns no queue.
+    pub(super) fn new(kind: Kind, severity: Severity, cause: String, remedy: &str) -> Item {
+        let remedy = remedy.to_owned();
+        Item { kind, severity, class: None, queue: None, group: None, cause, remedy, more: 0 }
+    }
+
+    fn ranked(self) -> (Rank, Item) {
+        ((self.severity, self.kind, Reverse(0)), self)
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct AttentionList {
+    /// The time of the oldest values. Null if some queues have yet to be sampled; ask again.
+    sampled_at: Option<Timestamp>,
+    /// Worst first.
+    items: Vec<Item>,
+}
+
+/// The worst items of one broker.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Part {
+    sampled_at: Option<Timestamp>,
+    items: Vec<(Rank, Item)>,
+    omitted: BTreeMap<Kind, u64>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct Params {
+    /// The number of items of each kind. 3 by default.
+    #[schemars(range(min = 1, max = 100))]
+    per_kind: Option<u32>,
+}
+
+pub(crate) fn decode(request: &Request<'_>) -> Result<ActivityRequest, ApiError> {
+    let params: Params = request.query()?;
+    let per_kind = params.per_kind.map_or(DEFAULT_PER_KIND, |count| count as usize);
+    if !(1..=PER_KIND_MAX).contains(&per_kind) {
+        return Err(ApiError::bad_request("perKind must be between 1 and 100"));
+    }
+    Ok(ActivityRequest::new(request, Report::Attention { per_kind }))
+}
+
+/// Keeps the first `per_kind` entries of each kind, and adds the others to `omitted`.
+fn truncate<T>(entries: &mut Vec<(Rank, T)>, per_kind: usize, omitted: &mut BTreeMap<Kind, u64>) {
+    let mut counts = BTreeMap::<Kind, usize>::new();
+    entries.retain(|&((_, kind, _), _)| {
+        let count = counts.entry(kind).or_default();
+        *count += 1;
+        *omitted.entry(kind).or_default() += u64::from(*count > per_kind);
+        *count <= per_kind
+    });
+}
+
+pub(super) fn part(
+    part: &ActivityPart,
+    snapshot: &Snapshot,
+    per_kind: usize,
+    mut broker_items: Vec<Item>,
+) -> Part {
+    let is_degraded = broker_items.iter().any(|item| item.kind == Kind::Degraded);
+    if snapshot.has_storage_failed() && !is_degraded {
+        broker_items.push(rules::sampling_failed());
+    }
+    let services = lock(&part.monitor.services).problems(part.tenant, &part.registry);
+    let findings = rules::findings(snapshot, &services, part.tenant).into_iter();
+    let visible = findings.filter(|finding| part.request.reveals(finding.class, finding.queue));
+    let mut findings = Vec::from_iter(visible.map(|finding| (finding.rank(), finding)));
+    findings.sort_by_key(|(rank, finding)| (*rank, finding.queue));
+    let mut omitted = BTreeMap::new();
+    truncate(&mut findings, per_kind, &mut omitted);
+    let queue_items = findings.into_iter().map(|(rank, finding)| (rank, finding.item()));
+    let items = broker_items.into_iter().map(Item::ranked).chain(queue_items).collect();
+    Part { sampled_at: snapshot.sampled_at(true), items, omitted }
+}
+
+pub(super) fn merge(per_kind: usize, parts: Vec<Part>, unreachable: &[String]) -> AttentionList {
+    let sampled_at = earliest(parts.iter().map(|part| part.sampled_at));
+    let mut items = Vec::from_iter(unreachable.iter().map(|id| rules::unreachable(id).ranked()));
+    let mut omitted = BTreeMap::<Kind, u64>::new();
+    for part in parts {
+        items.extend(part.items);
+        for (kind, count) in part.omitted {
+            *omitted.entry(kind).or_default() += count;
+        }
+    }
+    items.sort();
+    // Every broker reports what concerns the whole cluster, such as a pause.
+    items.dedup();
+    truncate(&mut items, per_kind, &mut omitted);
+    let mut items = Vec::from_iter(items.into_iter().map(|(_, item)| item));
+    for item in items.iter_mut().rev() {
+        item.more = omitted.remove(&item.kind).unwrap_or(0);
+    }
+    AttentionList { sampled_at, items }
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::System, "List what needs attention")
+    .query::<Params>()
+    .returns::<AttentionList>()
+    .bounds(
+        "Each broker examines a snapshot of the tenant's queues on an offload thread, and returns \
+         at most 100 items per kind. A tenant may have 64 activity requests in progress.",
+    );

@@ -1,0 +1,297 @@
+//! `GET /api/v1/activity/queues` and `/topics`: search and sort the queues of a snapshot.
+
+use std::cmp::Ordering;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::paging::Paging;
+use super::queue::{ActivityPoint, PassTime, QueueActivity, QueueClass, Rates};
+use super::{ActivityPart, ActivityRequest, Report, Snapshot, earliest};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, Request};
+
+#[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(inline)]
+enum Sort {
+    Depth,
+    Lag,
+    #[default]
+    Rate,
+    Consumers,
+    DeadLetters,
+    Fill,
+    Subscribers,
+    Lost,
+    Name,
+}
+
+/// Selects the queues to list.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Selection {
+    /// Both classes if absent.
+    pub(super) class: Option<QueueClass>,
+    /// Descending, except for `name`. The default is `rate`: messages pushed and popped.
+    sort: Option<Sort>,
+    /// Only names that contain this, ignoring case.
+    search: Option<String>,
+    /// Only this queue, with its history.
+    queue: Option<String>,
+    /// 50 by default. `offset` and `limit` may add up to 1,000.
+    #[schemars(range(min = 1, max = 1_000))]
+    limit: Option<u32>,
+    #[schemars(range(max = 999))]
+    offset: Option<u32>,
+    #[serde(skip)]
+    paging: Paging,
+    #[serde(skip)]
+    is_for_topics: bool,
+}
+
+pub(crate) fn decode(request: &Request<'_>) -> Result<ActivityRequest, ApiError> {
+    Ok(ActivityRequest::new(request, Report::Queues(selection(request)?)))
+}
+
+pub(crate) fn decode_topics(request: &Request<'_>) -> Result<ActivityRequest, ApiError> {
+    let class = Some(QueueClass::Ephemeral);
+    let selection = Selection { class, is_for_topics: true, ..selection(request)? };
+    Ok(ActivityRequest::new(request, Report::Queues(selection)))
+}
+
+fn selection(request: &Request<'_>) -> Result<Selection, ApiError> {
+    let mut selection: Selection = request.query()?;
+    selection.search = selection.search.filter(|text| !text.is_empty());
+    selection.search = selection.search.map(|text| text.to_lowercase());
+    selection.paging = Paging::new(selection.offset, selection.limit)?;
+    Ok(selection)
+}
+
+/// The values by which a queue is sorted.
+struct SortKey<'a> {
+    value: f64,
+    depth: u64,
+    name: &'a str,
+    class: QueueClass,
+}
+
+impl SortKey<'_> {
+    fn compare(&self, other: &SortKey<'_>) -> Ordering {
+        let descending = other.value.total_cmp(&self.value).then(other.depth.cmp(&self.depth));
+        descending.then_with(|| (self.name, self.class).cmp(&(other.name, other.class)))
+    }
+}
+
+impl Selection {
+    fn matches(&self, queue: &QueueActivity) -> bool {
+        match (&self.queue, &self.search) {
+            _ if self.is_for_topics && !queue.traffic.is_topic() => false,
+            (Some(name), _) => *queue.name == **name,
+            (None, Some(text)) => queue.name.to_lowercase().contains(text),
+            (None, None) => self.is_for_topics || !queue.is_inbox,
+        }
+    }
+
+    fn key<'a>(&self, name: &'a str, values: &QueueValues) -> SortKey<'a> {
+        let key = SortKey { value: 0.0, depth: values.depth, name, class: values.class };
+        let value = match self.sort.unwrap_or_default() {
+            Sort::Depth => values.depth as f64,
+            Sort::Lag => values.lag as f64,
+            Sort::Rate => values.rates.pushed_per_second + values.rates.popped_per_second,
+            Sort::Consumers => values.consumers as f64,
+            Sort::DeadLetters => values.dead_letters as f64,
+            Sort::Fill => values.fill.unwrap_or(-1.0),
+            Sort::Subscribers => values.subscribers as f64,
+            Sort::Lost => values.rates.lost_per_second,
+            Sort::Name => return SortKey { depth: 0, ..key },
+        };
+        SortKey { value, ..key }
+    }
+}
+
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ActivityList {
+    /// The time of the oldest values. Null if some queues have yet to be sampled; ask again.
+    sampled_at: Option<Timestamp>,
+    /// The number of matching queues.
+    total: u64,
+    /// The brokers whose queues are missing.
+    unreachable: Vec<String>,
+    inboxes: InboxSummary,
+    queues: Vec<ActivityRow>,
+}
+
+/// The reply queues, which are listed only with `search` or `queue`.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct InboxSummary {
+    count: u64,
+    depth: u64,
+    pushed_per_second: f64,
+    popped_per_second: f64,
+    consumers: u64,
+}
+
+impl InboxSummary {
+    fn of(inbox: &QueueValues) -> InboxSummary {
+        InboxSummary {
+            count: 1,
+            depth: inbox.depth,
+            pushed_per_second: inbox.rates.pushed_per_second,
+            popped_per_second: inbox.rates.popped_per_second,
+            consumers: inbox.consumers,
+        }
+    }
+
+    fn add(&mut self, other: &InboxSummary) {
+        let sum = |left: f64, right: f64| ((left + right) * 1e3).round() / 1e3;
+        self.count += other.count;
+        self.depth += other.depth;
+        self.pushed_per_second = sum(self.pushed_per_second, other.pushed_per_second);
+        self.popped_per_second = sum(self.popped_per_second, other.popped_per_second);
+        self.consumers += other.consumers;
+    }
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+struct ActivityRow {
+    queue: String,
+    #[serde(flatten)]
+    values: QueueValues,
+    /// Oldest first. Only with the parameter `queue`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    history: Option<Vec<ActivityPoint>>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct QueueValues {
+    class: QueueClass,
+    depth: u64,
+    /// Messages that the slowest group has not consumed.
+    lag: u64,
+    /// The age of the oldest of those. Only for a durable queue.
+    oldest_age_ms: Option<u64>,
+    dead_letters: u64,
+    consumers: u64,
+    /// The consumers that subscribe on a session.
+    subscribers: u64,
+    /// Only for an ephemeral queue.
+    bytes: Option<u64>,
+    /// The fuller of length and bytes, as a fraction of the queue's limit.
+    fill: Option<f64>,
+    max_length: Option<u64>,
+    max_bytes: Option<u64>,
+    #[serde(flatten)]
+    rates: Rates,
+    /// This and the following totals restart when the queue moves to another broker.
+    pushed: u64,
+    popped: u64,
+    rejected: u64,
+    dropped: u64,
+    published: u64,
+    delivered: u64,
+    gaps: u64,
+    lost: u64,
+}
+
+impl QueueValues {
+    fn new(class: QueueClass, queue: &QueueActivity, time: &PassTime) -> QueueValues {
+        let backlog = queue.backlog.unwrap_or_default();
+        let has_age = class == QueueClass::Durable && backlog.lag > 0;
+        QueueValues {
+            class,
+            depth: backlog.depth,
+            lag: backlog.lag,
+            oldest_age_ms: has_age.then_some(backlog.oldest_age.as_millis() as u64),
+            dead_letters: backlog.dead_letters,
+            consumers: queue.traffic.consumers,
+            subscribers: queue.traffic.subscribers,
+            bytes: queue.bytes.map(|(used, _)| used),
+            fill: queue.fill(),
+            max_length: queue.max_length(),
+            max_bytes: queue.bytes.map(|(_, limit)| limit),
+            rates: queue.rates(time),
+            pushed: queue.traffic.pushed,
+            popped: queue.traffic.popped,
+            rejected: queue.traffic.rejected,
+            dropped: queue.traffic.dropped,
+            published: queue.traffic.topic.published,
+            delivered: queue.traffic.topic.delivered,
+            gaps: queue.traffic.topic.gaps,
+            lost: queue.traffic.topic.lost,
+        }
+    }
+}
+
+/// Returns this broker's rows up to the end of the page, in any order.
+pub(super) fn part(
+    part: &ActivityPart,
+    snapshot: &Snapshot,
+    selection: &Selection,
+) -> ActivityList {
+    let time = &snapshot.time;
+    let mut inboxes = InboxSummary::default();
+    let mut found = Vec::new();
+    let is_selected = |class: &QueueClass| selection.class.is_none_or(|only| only == *class);
+    for class in QueueClass::ALL.into_iter().filter(is_selected) {
+        for queue in snapshot.queues(part.tenant, class) {
+            if queue.backlog.is_none() || !part.request.reveals(class, &queue.name) {
+                continue;
+            }
+            if queue.is_inbox {
+                inboxes.add(&InboxSummary::of(&QueueValues::new(class, queue, time)));
+            }
+            if selection.matches(queue) {
+                let values = QueueValues::new(class, queue, time);
+                found.push((selection.key(&queue.name, &values), queue));
+            }
+        }
+    }
+    let total = found.len() as u64;
+    selection.paging.keep_to_end(&mut found, |left, right| left.0.compare(&right.0));
+    let mut queues = Vec::new();
+    for (key, queue) in found {
+        let history = selection.queue.as_ref().map(|name| {
+            part.monitor.demand.record_opened((part.tenant, key.class, name.clone()));
+            queue.history(time)
+        });
+        let values = QueueValues::new(key.class, queue, time);
+        queues.push(ActivityRow { queue: key.name.to_owned(), values, history });
+    }
+    let sampled_at = snapshot.sampled_at(part.request.includes_durable());
+    ActivityList { sampled_at, total, unreachable: Vec::new(), inboxes, queues }
+}
+
+pub(super) fn merge(
+    selection: &Selection,
+    parts: Vec<ActivityList>,
+    unreachable: Vec<String>,
+) -> ActivityList {
+    let sampled_at = earliest(parts.iter().map(|part| part.sampled_at));
+    let mut list = ActivityList { sampled_at, unreachable, ..ActivityList::default() };
+    for part in parts {
+        list.total += part.total;
+        list.inboxes.add(&part.inboxes);
+        list.queues.extend(part.queues);
+    }
+    selection.paging.keep_page(&mut list.queues, |left, right| {
+        let left = selection.key(&left.queue, &left.values);
+        left.compare(&selection.key(&right.queue, &right.values))
+    });
+    list
+}
+
+const BOUNDS: &str = "Each broker searches a snapshot of the tenant's queues on an offload thread, and \
+    returns at most 1,000. A tenant may have 64 activity requests in progress.";
+
+pub(crate) const DOC: Doc = Doc::new(Tag::System, "List queues by activity")
+    .query::<Selection>()
+    .returns::<ActivityList>()
+    .bounds(BOUNDS);
+pub(crate) const TOPICS: Doc = Doc::new(Tag::System, "List the queues that have subscribers")
+    .query::<Selection>()
+    .returns::<ActivityList>()
+    .bounds(BOUNDS);

@@ -1,0 +1,386 @@
+//! The attention rules and their texts. docs/monitoring.md lists them for users.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::attention::{Item, Kind, Rank, Severity};
+use super::queue::QueueActivity;
+use super::services::rules::ServiceProblem;
+use super::{QueueClass, Snapshot};
+use crate::monitoring::backlog::FULL;
+use crate::monitoring::budgets::{self, BudgetUsage};
+use crate::monitoring::{BrokerView, health};
+use queen_durable::stats::sampler::{GroupState, TroubledGroup};
+use queen_types::{PauseTarget, QUEUE_MODE_GROUP, TenantId};
+
+/// A backlog with fewer messages may wait [`SMALL_BACKLOG_FACTOR`] times as long for a consumer.
+const SMALL_BACKLOG: u64 = 10;
+const SMALL_BACKLOG_FACTOR: u32 = 10;
+/// Timers are late after this fraction of the stall time, but never before [`TIMER_DELAY_MIN`].
+const TIMER_DELAY_DIVISOR: u32 = 6;
+const TIMER_DELAY_MIN: Duration = Duration::from_secs(2);
+
+/// A budget rejects requests before it is completely used, because the next one does not fit.
+const EXHAUSTED: f64 = 0.98;
+
+/// A problem of one queue. Its text is written only if it is among the worst.
+pub(super) struct Finding<'a> {
+    pub(super) class: QueueClass,
+    pub(super) queue: &'a str,
+    group: Option<&'a str>,
+    problem: Problem,
+}
+
+#[derive(Clone, Copy)]
+enum Problem {
+    Service(ServiceProblem),
+    LostMessages { per_second: u64 },
+    Stuck { lag: u64, duration: Duration, attempts: u64 },
+    Full { fill: f64, messages: u64, rejected: u64 },
+    Rejected { messages: u64, has_consumers: bool },
+    FullDedupCache { pushed_per_second: u64 },
+    MissingSample,
+    LateTimers(Duration),
+    Lagging { lag: u64, age: Duration },
+    DeadLetters { new: u64, total: u64 },
+    NoConsumers { messages: u64, duration: Duration },
+}
+
+impl Problem {
+    fn no_consumers(messages: u64, duration: Duration, stall: Duration) -> Option<Problem> {
+        let factor = if messages < SMALL_BACKLOG { SMALL_BACKLOG_FACTOR } else { 1 };
+        let is_overdue = messages > 0 && duration >= stall.saturating_mul(factor);
+        is_overdue.then_some(Problem::NoConsumers { messages, duration })
+    }
+}
+
+/// Applies the rules to the queues of a tenant, and adds the problems of its `services`.
+pub(super) fn findings<'a>(
+    snapshot: &'a Snapshot,
+    services: &'a BTreeMap<Arc<str>, ServiceProblem>,
+    tenant: TenantId,
+) -> Vec<Finding<'a>> {
+    let mut findings = Vec::from_iter(services.iter().map(|(queue, &problem)| Finding {
+        class: QueueClass::Ephemeral,
+        queue,
+        group: None,
+        problem: Problem::Service(problem),
+    }));
+    let durable = snapshot.durable(tenant);
+    let class = QueueClass::Durable;
+    let delay_max = (snapshot.stall / TIMER_DELAY_DIVISOR).max(TIMER_DELAY_MIN);
+    for (queue, delay) in durable.into_iter().flat_map(|durable| &durable.late_timers) {
+        let problem = Problem::LateTimers(*delay);
+        findings.extend((*delay >= delay_max).then_some(Finding {
+            class,
+            queue,
+            group: None,
+            problem,
+        }));
+    }
+    for group in durable.into_iter().flat_map(|durable| durable.groups.values().flatten()) {
+        let finding =
+            |problem| Finding { class, queue: &group.queue, group: Some(&group.group), problem };
+        findings.extend(group_problem(group, snapshot.stall).map(finding));
+    }
+    for class in QueueClass::ALL {
+        for queue in snapshot.queues(tenant, class) {
+            let has_group_finding = class == QueueClass::Durable
+                && durable.is_some_and(|durable| !durable.groups_of(&queue.name).is_empty());
+            let has_service_finding =
+                class == QueueClass::Ephemeral && services.contains_key(&queue.name);
+            let capacity = capacity_problem(queue, snapshot).filter(|_| !has_service_finding);
+            // The line of a full queue, a group or a service already reports the backlog.
+            let is_reported = has_group_finding
+                || has_service_finding
+                || matches!(capacity, Some(Problem::Full { .. }));
+            let consumers = consumer_problem(class, queue, snapshot).filter(|_| !is_reported);
+            let problems = [
+                capacity,
+                consumers,
+                sample_problem(queue),
+                dead_letter_problem(queue),
+                loss_problem(queue, snapshot),
+                dedup_problem(queue, snapshot),
+            ];
+            let problems = problems.into_iter().flatten();
+            let queue = &*queue.name;
+            findings.extend(problems.map(|problem| Finding { class, queue, group: None, problem }));
+        }
+    }
+    findings
+}
+
+fn group_problem(group: &TroubledGroup, stall: Duration) -> Option<Problem> {
+    let TroubledGroup { lag, no_progress: duration, attempts, .. } = *group;
+    match group.state {
+        GroupState::Stuck => Some(Problem::Stuck { lag, duration, attempts }),
+        GroupState::Lagging => Some(Problem::Lagging { lag, age: group.oldest_age }),
+        GroupState::Idle => Problem::no_consumers(lag, duration, stall),
+        GroupState::Stable => None,
+    }
+}
+
+fn capacity_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Problem> {
+    let messages = queue.backlog?.lag;
+    let rejected = queue.recent_rejections(snapshot.time.now);
+    // A queue with a limit of one message is full whenever it is in use.
+    let is_full = |fill: &f64| *fill >= FULL && (messages > 1 || rejected > 0);
+    if let Some(fill) = queue.rejecting_fill.filter(is_full) {
+        return Some(Problem::Full { fill, messages, rejected });
+    }
+    let has_consumers = queue.traffic.consumers > queue.traffic.subscribers;
+    (rejected > 0).then_some(Problem::Rejected { messages: rejected, has_consumers })
+}
+
+fn consumer_problem(
+    class: QueueClass,
+    queue: &QueueActivity,
+    snapshot: &Snapshot,
+) -> Option<Problem> {
+    let now = snapshot.time.now;
+    if class == QueueClass::Ephemeral {
+        let duration = now - queue.unconsumed_since?;
+        return Problem::no_consumers(queue.unconsumed, duration, snapshot.stall);
+    }
+    let backlog = queue.backlog.filter(|backlog| !backlog.is_missing)?;
+    if queue.traffic.consumers > 0 || backlog.has_leases || backlog.drops_oldest {
+        return None;
+    }
+    let since_pop = queue.popped_at().map_or(Duration::MAX, |time| now - time);
+    let available = backlog.oldest_age.saturating_sub(Duration::from_secs(backlog.delay_s.into()));
+    Problem::no_consumers(backlog.lag, available.min(since_pop), snapshot.stall)
+}
+
+fn loss_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Problem> {
+    let per_second = queue.rates(&snapshot.time).lost_per_second as u64;
+    (per_second > 0).then_some(Problem::LostMessages { per_second })
+}
+
+fn dedup_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Problem> {
+    queue.has_recent_dedup_miss(snapshot.time.now).then(|| Problem::FullDedupCache {
+        pushed_per_second: queue.rates(&snapshot.time).pushed_per_second as u64,
+    })
+}
+
+fn sample_problem(queue: &QueueActivity) -> Option<Problem> {
+    queue.backlog?.is_missing.then_some(Problem::MissingSample)
+}
+
+fn dead_letter_problem(queue: &QueueActivity) -> Option<Problem> {
+    let backlog = queue.backlog?;
+    let new = backlog.new_dead_letters;
+    (new > 0).then_some(Problem::DeadLetters { new, total: backlog.dead_letters })
+}
+
+impl Finding<'_> {
+    pub(super) fn rank(&self) -> Rank {
+        use Severity::{Critical, Warning};
+        let (severity, kind, size) = match self.problem {
+            Problem::Service(problem) => return problem.rank(),
+            Problem::LostMessages { per_second } => (Warning, Kind::LostMessages, per_second),
+            // This may be a long job, and it holds up few messages.
+            Problem::Stuck { lag, attempts: ..=1, .. } if lag < SMALL_BACKLOG => {
+                (Warning, Kind::StuckGroup, lag)
+            }
+            Problem::Stuck { lag, .. } => (Critical, Kind::StuckGroup, lag),
+            Problem::Full { fill, messages, rejected } if rejected > 0 || fill >= 1.0 => {
+                (Critical, Kind::FullQueue, messages + rejected)
+            }
+            Problem::Full { messages, .. } => (Warning, Kind::FullQueue, messages),
+            Problem::Rejected { messages, .. } => (Warning, Kind::RejectedPushes, messages),
+            Problem::FullDedupCache { pushed_per_second } => {
+                (Warning, Kind::FullDedupCache, pushed_per_second)
+            }
+            Problem::MissingSample => (Warning, Kind::MissingSample, 0),
+            Problem::LateTimers(delay) => (Warning, Kind::LateTimers, delay.as_secs()),
+            Problem::Lagging { lag, .. } => (Warning, Kind::LaggingGroup, lag),
+            Problem::DeadLetters { new, .. } => (Warning, Kind::DeadLetters, new),
+            Problem::NoConsumers { messages, .. } => (Warning, Kind::NoConsumers, messages),
+        };
+        (severity, kind, Reverse(size))
+    }
+
+    pub(super) fn item(&self) -> Item {
+        let (severity, kind, _) = self.rank();
+        Item {
+            class: Some(self.class),
+            queue: Some(self.queue.to_owned()),
+            group: self.group.map(str::to_owned),
+            ..Item::new(kind, severity, self.cause(), self.remedy())
+        }
+    }
+
+    fn cause(&self) -> String {
+        let group = match self.group {
+            None | Some(QUEUE_MODE_GROUP) => "The default group".to_owned(),
+            Some(name) => format!("Group {name}"),
+        };
+        match self.problem {
+            Problem::Service(problem) => problem.cause(),
+            Problem::LostMessages { per_second } => {
+                format!(
+                    "Subscribers miss {} per second, because they read too slowly.",
+                    counted(per_second, "message")
+                )
+            }
+            Problem::Stuck { lag, duration, attempts } => {
+                let retries = format!(" The blocking message was delivered {attempts} times.");
+                let retries = if attempts > 1 { &retries[..] } else { "" };
+                let duration = rounded(duration);
+                format!("{group} has made no progress for {duration}; {}.{retries}", waiting(lag))
+            }
+            Problem::Full { fill, messages, rejected } => {
+                let messages = counted(messages, "message");
+                let full = format!("The queue is {:.0}% full with {messages}", fill * 100.0);
+                match rejected {
+                    0 => format!("{full}."),
+                    _ => format!("{full}, and recently rejected {}.", with_commas(rejected)),
+                }
+            }
+            Problem::Rejected { messages, has_consumers } => {
+                let consumers = if has_consumers { "" } else { ", and has no consumer" };
+                let messages = counted(messages, "message");
+                format!("The queue recently rejected {messages}{consumers}.")
+            }
+            Problem::FullDedupCache { .. } => {
+                "The dedup cache is full, so pushes search PostgreSQL and are slow.".to_owned()
+            }
+            Problem::MissingSample => {
+                "The queue's counts are incomplete or outdated, so its problems may not be shown."
+                    .to_owned()
+            }
+            Problem::LateTimers(delay) => format!("Timers are {} late.", rounded(delay)),
+            Problem::Lagging { lag, age } => {
+                format!("{group} is {} behind; {}.", rounded(age), waiting(lag))
+            }
+            Problem::DeadLetters { new, total } => {
+                let new = counted(new, "new dead letter");
+                format!("{new} in the last 15 min; {} in all.", with_commas(total))
+            }
+            Problem::NoConsumers { messages, duration } => {
+                let subject = if self.group.is_some() { &group[..] } else { "The queue" };
+                let duration = rounded(duration);
+                format!("{subject} has had no consumer for {duration}; {}.", waiting(messages))
+            }
+        }
+    }
+
+    fn remedy(&self) -> &'static str {
+        match self.problem {
+            Problem::Service(problem) => problem.remedy(),
+            Problem::LostMessages { .. } => {
+                "Make the slow subscribers faster, or publish less. A higher maxLength, maxBytes or TTL \
+                 helps only with bursts."
+            }
+            Problem::Stuck { attempts: ..=1, .. } => {
+                "Inspect the blocking message and its worker. If jobs take this long, raise \
+                 the lease time."
+            }
+            Problem::Stuck { .. } => {
+                "Inspect the blocking message, then fix the worker or seek past it."
+            }
+            Problem::Full { .. } => "Add consumers, raise the queue's limit, or purge it.",
+            Problem::Rejected { .. } => {
+                "Start or add consumers, or raise the limit that the producers' error names."
+            }
+            Problem::FullDedupCache { .. } => {
+                "Lower dedupWindowSeconds on the busiest queues, or raise QUEEN_DEDUP_CACHE_BYTES."
+            }
+            Problem::MissingSample => {
+                "Counting a queue with many partitions can take a few minutes. If this persists, \
+                 check the leader's log."
+            }
+            Problem::LateTimers(_) => {
+                "Check that timer firing is not paused, and that the queue is not full."
+            }
+            Problem::Lagging { .. } => "Add consumers, or make them faster.",
+            Problem::DeadLetters { .. } => {
+                "Read their errors, fix the cause, then replay or delete them."
+            }
+            Problem::NoConsumers { .. } if self.group.is_some() => {
+                "Start a consumer, or delete the group if it is no longer used."
+            }
+            Problem::NoConsumers { .. } => {
+                "Start a consumer, or purge the queue if it is no longer used."
+            }
+        }
+    }
+}
+
+/// The problems of the broker itself. The spool holds the messages of all tenants and queues, so
+/// their number is given only if `shows_counts`.
+pub(super) fn broker_items(broker: &BrokerView<'_>, shows_counts: bool) -> Vec<Item> {
+    let mut items = Vec::new();
+    let id = &broker.cluster.incarnation;
+    if let Some(reason) = health::degraded_reason(broker) {
+        let cause = format!("Broker {id} is degraded: {reason}.");
+        let remedy = "Check PostgreSQL, the network and the broker's log.";
+        items.push(Item::new(Kind::Degraded, Severity::Critical, cause, remedy));
+    }
+    let paused = Vec::from_iter(broker.paused().into_iter().map(PauseTarget::switch_name));
+    if !paused.is_empty() {
+        let cause = format!("Paused for all tenants: {}.", paused.join(", "));
+        let remedy = "Resume in the dashboard or with `queen resume` when the maintenance is over.";
+        items.push(Item::new(Kind::Paused, Severity::Critical, cause, remedy));
+    }
+    for BudgetUsage { name, fill, remedy } in budgets::usage(broker) {
+        if fill >= FULL {
+            let (percent, name) = ((100.0 * fill).min(100.0), name.replace('_', " "));
+            let cause = format!("Broker {id} has used {percent:.0}% of its limit on {name}.");
+            let severity = if fill >= EXHAUSTED { Severity::Critical } else { Severity::Warning };
+            items.push(Item::new(Kind::FullBudget, severity, cause, remedy));
+        }
+    }
+    let mut add_spool = |owner: String, messages: u64, remedy: &str| {
+        let count = if shows_counts { counted(messages, "message") } else { "messages".into() };
+        let cause = format!("The spool of {owner} holds {count} that consumers cannot see yet.");
+        if messages > 0 {
+            items.push(Item::new(Kind::Spooled, Severity::Warning, cause, remedy));
+        }
+    };
+    let remedy = "They are replayed once PostgreSQL is available and pushes are not paused.";
+    add_spool(format!("broker {id}"), broker.status.spooled().0, remedy);
+    for departed in broker.cluster.departed() {
+        let remedy = "Start a broker with that spool directory.";
+        add_spool(format!("departed broker {}", departed.id), departed.buffered, remedy);
+    }
+    items
+}
+
+pub(super) fn unreachable(broker_id: &str) -> Item {
+    let cause = format!("Broker {broker_id} does not respond, so its queues are not shown.");
+    let remedy = "Check that broker and the network; GET /api/v1/cluster has its address.";
+    Item::new(Kind::UnreachableBroker, Severity::Critical, cause, remedy)
+}
+
+pub(super) fn sampling_failed() -> Item {
+    let cause = "The durable queues could not be read, so their problems are not shown.".to_owned();
+    Item::new(Kind::Degraded, Severity::Warning, cause, "Check PostgreSQL and the leader's log.")
+}
+
+pub(super) fn with_commas(number: u64) -> String {
+    match number {
+        ..1_000 => number.to_string(),
+        _ => format!("{},{:03}", with_commas(number / 1_000), number % 1_000),
+    }
+}
+
+pub(super) fn counted(count: u64, noun: &str) -> String {
+    format!("{} {noun}{}", with_commas(count), if count == 1 { "" } else { "s" })
+}
+
+fn waiting(messages: u64) -> String {
+    format!("{} {}", counted(messages, "message"), if messages == 1 { "waits" } else { "wait" })
+}
+
+fn rounded(duration: Duration) -> String {
+    match duration.as_secs() {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}

@@ -1,0 +1,322 @@
+//! The thread that takes the [`Snapshot`], and from it the per-queue values for Prometheus.
+//!
+//! It reads only memory, and adds the latest result of the database thread in `backlog`, so a slow
+//! query never delays it. It also runs while nobody watches, less often and for a bounded number of
+//! queues, because rates and waiting times need earlier samples.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::queue::{PassTime, QueueActivity, QueueClass};
+use crate::Status;
+use crate::monitoring::backlog::{
+    DurableTenant, INTERVAL_MIN, OTHER_QUEUES, PAUSE_MAX, QueueSeries, Sample, StorageSample,
+    TopQueues,
+};
+use crate::monitoring::demand::QueueId;
+use crate::monitoring::{Monitor, Sources};
+use queen_api::timestamp::Timestamp;
+use queen_ephemeral::registry::QueueRegistry;
+use queen_metrics::{QueueTraffic, unix_now_us};
+use queen_types::TenantId;
+
+/// The least time between two points of a history, and the interval while nobody watches.
+const STEP: Duration = Duration::from_secs(5);
+/// While the activity is not viewed, a tenant keeps this many queues of each [`Category`].
+const UNVIEWED_QUEUES_MAX: usize = 2_000;
+const HISTORIES_MAX: usize = 2_000;
+const TENANT_HISTORIES_MAX: usize = 250;
+/// Requests stop waiting for the database thread's first pass after this time.
+const STORAGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// An implicit (undeclared) queue needs this many messages to get its own series. Otherwise every
+/// temporary queue would create one.
+const IMPLICIT_MESSAGES_MIN: u64 = 100;
+const PAGE_QUEUES: usize = 1_024;
+
+/// The queues of one tenant and class.
+#[derive(Debug, Default)]
+struct QueueList {
+    /// Sorted by name.
+    queues: Vec<QueueActivity>,
+    /// Whether queues with traffic were left out.
+    is_truncated: bool,
+}
+
+/// The queues that this broker owns or leads, at one time.
+#[derive(Debug)]
+pub(crate) struct Snapshot {
+    pub(super) time: PassTime,
+    pub(super) stall: Duration,
+    step_started: Instant,
+    /// `None` if the activity was not viewed, in which case `lists` is incomplete.
+    viewed_since: Option<Instant>,
+    lists: HashMap<(TenantId, QueueClass), QueueList>,
+    is_leader: bool,
+    /// `None` unless `is_leader`.
+    storage: Option<Arc<StorageSample>>,
+}
+
+impl Default for Snapshot {
+    fn default() -> Snapshot {
+        let now = Instant::now();
+        Snapshot {
+            time: PassTime { now, unix_us: 0, ended_step: None, rate_period: Duration::ZERO },
+            stall: Duration::ZERO,
+            step_started: now,
+            viewed_since: None,
+            lists: HashMap::new(),
+            is_leader: false,
+            storage: None,
+        }
+    }
+}
+
+impl Snapshot {
+    /// The time of the oldest values, or `None` if some have yet to be sampled.
+    pub(super) fn sampled_at(&self, includes_durable: bool) -> Option<Timestamp> {
+        self.viewed_since?;
+        if includes_durable && self.is_leader {
+            return Some(Timestamp(self.storage.as_ref()?.time_us));
+        }
+        Some(Timestamp(self.time.unix_us))
+    }
+
+    pub(super) fn is_storage_overdue(&self) -> bool {
+        self.viewed_since.is_some_and(|since| since.elapsed() > STORAGE_TIMEOUT)
+    }
+
+    pub(super) fn has_storage_failed(&self) -> bool {
+        self.storage.as_ref().is_some_and(|storage| storage.tenants.is_none())
+    }
+
+    pub(super) fn queues(&self, tenant: TenantId, class: QueueClass) -> &[QueueActivity] {
+        self.lists.get(&(tenant, class)).map_or(&[], |list| &list.queues)
+    }
+
+    pub(super) fn durable(&self, tenant: TenantId) -> Option<&DurableTenant> {
+        self.lists.get(&(tenant, QueueClass::Durable))?;
+        self.storage.as_ref()?.tenants.as_ref()?.get(&tenant)
+    }
+
+    /// Returns the snapshot that follows this one, still without queues.
+    fn next(
+        &self,
+        monitor: &Monitor,
+        sources: &Sources,
+        storage: Option<Arc<StorageSample>>,
+    ) -> Snapshot {
+        let now = Instant::now();
+        let step = now - self.step_started;
+        let ended_step = (step >= STEP).then_some(step);
+        let rate_period = ended_step.unwrap_or(self.time.rate_period + (now - self.time.now));
+        let is_leader = sources.status.engines.iter().any(|engine| engine.term().is_some());
+        Snapshot {
+            time: PassTime { now, unix_us: unix_now_us(), ended_step, rate_period },
+            stall: sources.stall,
+            step_started: ended_step.map_or(self.step_started, |_| now),
+            viewed_since: monitor.demand.is_viewed().then(|| self.viewed_since.unwrap_or(now)),
+            lists: HashMap::new(),
+            is_leader,
+            storage: storage.filter(|_| is_leader),
+        }
+    }
+}
+
+/// Each has its own limit, so that inboxes or busy queues cannot displace a queue with a problem.
+enum Category {
+    Suspect,
+    Inbox,
+    Ordinary,
+}
+
+impl Category {
+    /// Returns `None` if there is nothing to remember about the queue.
+    fn of(queue: &QueueActivity) -> Option<Category> {
+        if queue.traffic.rejected + queue.traffic.topic.lost > 0 || queue.unconsumed_since.is_some()
+        {
+            Some(Category::Suspect)
+        } else if queue.traffic == QueueTraffic::default() {
+            None
+        } else if queue.is_inbox {
+            Some(Category::Inbox)
+        } else {
+            Some(Category::Ordinary)
+        }
+    }
+}
+
+/// A snapshot that is being taken.
+struct Pass<'a> {
+    previous: &'a Snapshot,
+    snapshot: Snapshot,
+    /// The queues that get a history regardless of the limits.
+    opened: Vec<QueueId>,
+    histories: usize,
+    /// Indexed by [`QueueClass`].
+    series: &'a mut [TopQueues; 2],
+}
+
+impl Pass<'_> {
+    /// Adds the queues of one tenant and class, which must be sorted by name.
+    fn add(
+        &mut self,
+        tenant: TenantId,
+        class: QueueClass,
+        queues: impl Iterator<Item = QueueActivity>,
+        durable: Option<&DurableTenant>,
+    ) {
+        let time = self.snapshot.time;
+        let was_truncated =
+            self.previous.lists.get(&(tenant, class)).is_some_and(|list| list.is_truncated);
+        let mut earlier = self.previous.queues(tenant, class).iter().peekable();
+        let opened = self.opened.iter().filter(|id| id.0 == tenant && id.1 == class);
+        let opened = BTreeSet::from_iter(opened.map(|(.., name)| name.as_str()));
+        let histories_max = HISTORIES_MAX.min(self.histories + TENANT_HISTORIES_MAX);
+        let mut list = QueueList::default();
+        let mut counts = [0; 3];
+        for mut queue in queues {
+            while earlier.next_if(|other| other.name < queue.name).is_some() {}
+            let previous = earlier.next_if(|other| other.name == queue.name);
+            // The traffic of a queue that may have been left out is of unknown age.
+            let baseline = if was_truncated { queue.traffic } else { QueueTraffic::default() };
+            let increase = queue.follow(previous, baseline, &time);
+            let is_opened = opened.contains(&*queue.name);
+            if is_opened && self.snapshot.viewed_since.is_some() {
+                queue.activate(queue.traffic, time.now);
+            }
+            if let Some(step) = time.ended_step {
+                let has_room = self.histories < histories_max && !queue.is_inbox;
+                self.histories += usize::from(has_room && queue.is_active());
+                queue.end_step(step, time.unix_us, has_room || is_opened);
+            }
+            let series = QueueSeries {
+                backlog: queue.backlog.unwrap_or_default(),
+                traffic: queue.traffic,
+                fill: queue.rejecting_fill,
+                stuck_groups: durable.map_or(0, |durable| durable.stuck_groups(&queue.name)),
+            };
+            self.series[class as usize].add(tenant, series_name(&queue), series, increase);
+            if self.snapshot.viewed_since.is_none() {
+                let Some(category) = Category::of(&queue) else { continue };
+                let count = &mut counts[category as usize];
+                *count += 1;
+                if *count > UNVIEWED_QUEUES_MAX {
+                    list.is_truncated = true;
+                    continue;
+                }
+            }
+            list.queues.push(queue);
+        }
+        self.snapshot.lists.insert((tenant, class), list);
+    }
+
+    fn add_ephemeral(&mut self, registry: &QueueRegistry) {
+        let mut tenants = registry.tenant_ids();
+        // The same queues must get a history in every pass.
+        tenants.sort_unstable();
+        for tenant in tenants {
+            let first = registry.page(tenant, None, "", PAGE_QUEUES);
+            let pages = std::iter::successors(Some(first), |(page, has_more)| {
+                let last = page.last().filter(|_| *has_more)?;
+                Some(registry.page(tenant, Some(last.name()), "", PAGE_QUEUES))
+            });
+            let queues = pages.flat_map(|(page, _)| page);
+            let owned = queues.filter(|queue| registry.owns(tenant, queue.name()));
+            let queues = owned.map(|queue| QueueActivity::ephemeral(&queue));
+            self.add(tenant, QueueClass::Ephemeral, queues, None);
+        }
+    }
+
+    fn add_durable(&mut self, status: &Status) {
+        let storage = self.snapshot.storage.clone();
+        let stored = storage.as_ref().and_then(|storage| storage.tenants.as_ref());
+        let mut tenants = BTreeMap::<TenantId, BTreeMap<Arc<str>, QueueTraffic>>::new();
+        for engine in &status.engines {
+            engine.visit_traffic(|tenant, name, traffic| {
+                tenants.entry(tenant).or_default().insert(name.into(), traffic);
+            });
+        }
+        for &tenant in stored.into_iter().flat_map(HashMap::keys) {
+            tenants.entry(tenant).or_default();
+        }
+        for (tenant, mut traffic) in tenants {
+            if status.engines[status.log_groups().of(tenant)].term().is_none() {
+                continue;
+            }
+            let durable = stored.and_then(|stored| stored.get(&tenant));
+            let backlogs = durable.into_iter().flat_map(|durable| &durable.queues);
+            let mut queues = Vec::from_iter(backlogs.map(|(name, backlog)| {
+                let traffic = traffic.remove(name).unwrap_or_default();
+                QueueActivity::durable(Arc::clone(name), Some(*backlog), traffic)
+            }));
+            for (name, mut totals) in traffic {
+                if stored.is_some() {
+                    // The engine counts the leases of a deleted queue until they would have ended.
+                    totals.consumers = 0;
+                }
+                queues.push(QueueActivity::durable(name, None, totals));
+            }
+            queues.sort_by(|left, right| left.name.cmp(&right.name));
+            self.add(tenant, QueueClass::Durable, queues.into_iter(), durable);
+        }
+    }
+}
+
+/// The queue's `queue` label in Prometheus.
+fn series_name(queue: &QueueActivity) -> &str {
+    let Some(backlog) = queue.backlog.filter(|backlog| !backlog.is_missing) else {
+        return OTHER_QUEUES;
+    };
+    let traffic = queue.traffic;
+    let is_busy =
+        traffic.pushed >= IMPLICIT_MESSAGES_MIN || traffic.rejected + traffic.topic.lost > 0;
+    let is_named =
+        queue.is_declared || backlog.depth >= IMPLICIT_MESSAGES_MIN || (is_busy && !queue.is_inbox);
+    if is_named { &queue.name } else { OTHER_QUEUES }
+}
+
+fn prometheus_sample(storage: &StorageSample, series: &[TopQueues; 2], missing: u64) -> Sample {
+    let [durable, ephemeral] = series.clone();
+    Sample {
+        ephemeral: Some(ephemeral),
+        durable: Some(durable).filter(|_| storage.tenants.is_some()),
+        missing,
+        timer_lag: storage.timer_lag,
+        oldest_transaction: storage.oldest_transaction,
+        database_bytes: storage.database_bytes,
+        disks: storage.disks.clone(),
+    }
+}
+
+pub(crate) fn run(monitor: &Monitor, sources: &Sources) {
+    let mut series = <[TopQueues; 2]>::default();
+    loop {
+        let previous = monitor.activity.load_full();
+        // Read once, so that the gauges agree with the queues.
+        let storage = monitor.storage.load_full();
+        series = series.each_ref().map(TopQueues::next);
+        let mut pass = Pass {
+            previous: &previous,
+            snapshot: previous.next(monitor, sources, storage.clone()),
+            opened: monitor.demand.opened(),
+            histories: 0,
+            series: &mut series,
+        };
+        let started = pass.snapshot.time.now;
+        pass.add_durable(&sources.status);
+        pass.add_ephemeral(&sources.registry);
+        let missing = pass.snapshot.storage.as_deref().map_or(0, StorageSample::missing);
+        monitor.activity.store(Arc::new(pass.snapshot));
+        drop(previous);
+        let mut pause = started.elapsed() * monitor.demand.pause_factor();
+        let mut sample = Sample::default();
+        if monitor.demand.is_scraped_or_viewed() {
+            sample = prometheus_sample(&storage.unwrap_or_default(), &series, missing);
+        } else {
+            pause = pause.max(STEP.min(sources.stall));
+        }
+        monitor.backlog.store(Arc::new(sample));
+        monitor.demand.activity_wakeup.wait(pause.clamp(INTERVAL_MIN, PAUSE_MAX));
+    }
+}

@@ -1,0 +1,348 @@
+//! `GET /api/v1/activity/services`: searches and sorts the services, and adds up their calls.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::value::{Value, to_raw_value};
+
+use super::ServiceTable;
+use super::service::{CallHistory, ServiceActivity};
+use crate::monitoring::activity::paging::Paging;
+use crate::monitoring::activity::{ActivityPart, ActivityRequest, QueueClass, Report, earliest};
+use queen_api::nesting::is_deeper_than;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, Request};
+use queen_metrics::{CallOutcome, CallStats, Durations, Interval, Percentiles, per_second};
+use queen_types::limits::NESTING_MAX;
+
+const WORKERS_MAX: usize = 200;
+
+#[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(inline)]
+enum Sort {
+    #[default]
+    Rate,
+    Failures,
+    Latency,
+    Name,
+}
+
+/// Selects the services to list.
+#[derive(Deserialize, JsonSchema)]
+#[schemars(rename = "ServiceSelection")]
+pub(in crate::monitoring::activity) struct Selection {
+    /// Descending, except for `name`. The default is `rate`. `latency` is the p99 of `durationMs`.
+    sort: Option<Sort>,
+    /// Only names that contain this, ignoring case.
+    search: Option<String>,
+    /// Only this service, with its workers.
+    service: Option<String>,
+    /// Adds the history of `service`, or else of all services unless the token has a scope.
+    interval: Option<Interval>,
+    /// 50 by default. `offset` and `limit` may add up to 1,000.
+    #[schemars(range(min = 1, max = 1_000))]
+    limit: Option<u32>,
+    #[schemars(range(max = 999))]
+    offset: Option<u32>,
+    #[serde(skip)]
+    paging: Paging,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(in crate::monitoring::activity) struct ServiceList {
+    sampled_at: Option<Timestamp>,
+    /// The number of matching services.
+    total: u64,
+    /// The brokers whose services are missing.
+    unreachable: Vec<String>,
+    /// Of all services that the token may see.
+    totals: CallRates,
+    /// Oldest first, without the buckets that have no calls. A percentile is the highest of the brokers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    history: Option<Vec<CallPoint>>,
+    services: Vec<ServiceRow>,
+}
+
+/// One broker's rows up to the end of the page, and the durations behind its totals.
+pub(in crate::monitoring::activity) type Part = (ServiceList, Durations);
+
+#[derive(Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct CallRates {
+    calls_per_second: f64,
+    /// All outcomes but `ok`, `application_error`, `cancelled` and `popped`.
+    failures_per_second: f64,
+    /// The waiting and handler time of the calls whose handler has ended.
+    duration_ms: Option<Percentiles>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+struct CallPoint {
+    timestamp: Timestamp,
+    #[serde(flatten)]
+    rates: CallRates,
+}
+
+/// Rates and percentiles cover the last 10 to 20 seconds.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct ServiceRow {
+    /// `*` combines the services beyond the limits.
+    service: String,
+    /// Only workers on sessions have slots and running calls.
+    workers: u64,
+    slots: u64,
+    running: u64,
+    waiting: u64,
+    #[serde(flatten)]
+    rates: CallRates,
+    #[schemars(with = "BTreeMap<String, f64>")]
+    outcomes_per_second: BTreeMap<CallOutcome, f64>,
+    /// These totals restart when the queue moves to another broker.
+    #[schemars(with = "BTreeMap<String, u64>")]
+    outcomes: BTreeMap<CallOutcome, u64>,
+    wait_ms: Option<Percentiles>,
+    handler_ms: Option<Percentiles>,
+    last_error: Option<LastError>,
+    /// Only with the parameter `service`. At most 200, by failures and then by handler time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    worker_list: Option<Vec<WorkerRow>>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[schemars(inline)]
+struct LastError {
+    outcome: CallOutcome,
+    /// The code of an application error, or else the outcome.
+    code: String,
+    timestamp: Timestamp,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct WorkerRow {
+    id: String,
+    /// The name and address of its client.
+    client: Option<String>,
+    label: Option<Value>,
+    subject: Option<String>,
+    slots: u32,
+    running: u32,
+    calls_per_second: f64,
+    failures_per_second: f64,
+    calls: u64,
+    failures: u64,
+    handler_mean_ms: Option<f64>,
+}
+
+pub(crate) fn decode(request: &Request<'_>) -> Result<ActivityRequest, ApiError> {
+    let mut selection: Selection = request.query()?;
+    selection.search = selection.search.map(|text| text.to_lowercase());
+    selection.paging = Paging::new(selection.offset, selection.limit)?;
+    Ok(ActivityRequest::new(request, Report::Services(selection)))
+}
+
+impl CallRates {
+    fn new(calls: &CallStats, period_us: i64) -> CallRates {
+        CallRates {
+            calls_per_second: per_second(calls.outcomes.total(), period_us),
+            failures_per_second: per_second(calls.outcomes.failures(), period_us),
+            duration_ms: calls.duration.percentiles(),
+        }
+    }
+
+    fn add(&mut self, other: CallRates) {
+        let sum = |left: f64, right: f64| ((left + right) * 1e3).round() / 1e3;
+        self.calls_per_second = sum(self.calls_per_second, other.calls_per_second);
+        self.failures_per_second = sum(self.failures_per_second, other.failures_per_second);
+        self.duration_ms =
+            self.duration_ms.into_iter().chain(other.duration_ms).reduce(|left, right| {
+                Percentiles {
+                    p50: left.p50.max(right.p50),
+                    p90: left.p90.max(right.p90),
+                    p99: left.p99.max(right.p99),
+                }
+            });
+    }
+}
+
+impl ServiceRow {
+    fn new(
+        name: &str,
+        service: &ServiceActivity,
+        recent: &CallStats,
+        period_us: i64,
+    ) -> ServiceRow {
+        let rates =
+            recent.outcomes.iter().map(|(outcome, count)| (outcome, per_second(count, period_us)));
+        ServiceRow {
+            service: name.to_owned(),
+            workers: service.load.workers,
+            slots: service.load.slots,
+            running: service.load.running,
+            waiting: service.load.waiting,
+            rates: CallRates::new(recent, period_us),
+            outcomes_per_second: rates.collect(),
+            outcomes: service.totals.iter().collect(),
+            wait_ms: recent.wait.percentiles(),
+            handler_ms: recent.handler.percentiles(),
+            last_error: service.last_error.as_ref().map(|error| LastError {
+                outcome: error.outcome,
+                code: error.code.as_deref().unwrap_or(error.outcome.name()).to_owned(),
+                timestamp: Timestamp(error.at.to_unix_us()),
+            }),
+            worker_list: None,
+        }
+    }
+}
+
+/// Returns `None` for a label that would make the whole listing unreadable for the broker that
+/// merges it. A `Value` sorts its keys, which can move a reserved key to the front.
+fn decode_label(label: &str) -> Option<Value> {
+    let value = serde_json::from_str(label).ok()?;
+    (!is_deeper_than(label, NESTING_MAX) && to_raw_value(&value).is_ok()).then_some(value)
+}
+
+fn worker_rows(service: &ServiceActivity, period_us: i64) -> Vec<WorkerRow> {
+    let mut workers = Vec::from_iter(service.workers.iter().map(|it| (it, service.recent_of(it))));
+    workers.sort_by_key(|(_, it)| {
+        std::cmp::Reverse((it.failures, it.handler_us.checked_div(it.handlers)))
+    });
+    let rows = workers.into_iter().take(WORKERS_MAX).map(|(worker, recent)| WorkerRow {
+        id: worker.member.id.to_string(),
+        client: worker.member.client.as_deref().map(str::to_owned),
+        label: worker.member.label.as_deref().and_then(decode_label),
+        subject: worker.member.subject.as_deref().map(str::to_owned),
+        slots: worker.slots,
+        running: worker.running,
+        calls_per_second: per_second(recent.calls, period_us),
+        failures_per_second: per_second(recent.failures, period_us),
+        calls: worker.totals.calls,
+        failures: worker.totals.failures,
+        handler_mean_ms: recent.handler_us.checked_div(recent.handlers).map(|us| us as f64 / 1e3),
+    });
+    rows.collect()
+}
+
+fn points(history: Option<&CallHistory>, interval: Interval, now_us: i64) -> Vec<CallPoint> {
+    let buckets = history.into_iter().flat_map(|history| history.points(interval, now_us));
+    Vec::from_iter(buckets.map(|(start_us, length_us, bucket)| CallPoint {
+        timestamp: Timestamp(start_us),
+        rates: CallRates {
+            calls_per_second: per_second(bucket.calls, length_us),
+            failures_per_second: per_second(bucket.failures, length_us),
+            duration_ms: bucket.duration_ms,
+        },
+    }))
+}
+
+impl Selection {
+    fn matches(&self, name: &str) -> bool {
+        match (&self.service, &self.search) {
+            (Some(only), _) => name == only,
+            (None, text) => text.as_ref().is_none_or(|text| name.to_lowercase().contains(text)),
+        }
+    }
+
+    fn compare(&self, left: &ServiceRow, right: &ServiceRow) -> Ordering {
+        let value = |row: &ServiceRow| match self.sort.unwrap_or_default() {
+            Sort::Rate => row.rates.calls_per_second,
+            Sort::Failures => row.rates.failures_per_second,
+            Sort::Latency => row.rates.duration_ms.map_or(-1.0, |duration| duration.p99),
+            Sort::Name => 0.0,
+        };
+        let mut order = value(right).total_cmp(&value(left));
+        if matches!(self.sort, Some(Sort::Failures)) {
+            // Most services have no failures.
+            order =
+                order.then(right.rates.calls_per_second.total_cmp(&left.rates.calls_per_second));
+        }
+        order.then_with(|| left.service.cmp(&right.service))
+    }
+}
+
+pub(in crate::monitoring::activity) fn part(
+    part: &ActivityPart,
+    table: &ServiceTable,
+    selection: &Selection,
+) -> Part {
+    let now_us = table.time_us;
+    let is_visible = |name: &str| part.request.reveals(QueueClass::Ephemeral, name);
+    let (mut totals, mut durations, mut services) =
+        (CallRates::default(), Durations::default(), Vec::new());
+    for (name, service) in
+        table.owned(part.tenant, &part.registry).filter(|(name, _)| is_visible(name))
+    {
+        let (recent, period_us) = (service.recent(), service.recent_us(now_us));
+        totals.add(CallRates::new(&recent, period_us));
+        durations += &recent.duration;
+        if selection.matches(name) {
+            let worker_list = selection.service.as_ref().map(|_| worker_rows(service, period_us));
+            services.push(ServiceRow {
+                worker_list,
+                ..ServiceRow::new(name, service, &recent, period_us)
+            });
+        }
+    }
+    let total = services.len() as u64;
+    selection.paging.keep_to_end(&mut services, |left, right| selection.compare(left, right));
+    // A service that has moved still has its earlier history here.
+    let tenant = table.tenants.get(&part.tenant);
+    let history = selection.interval.and_then(|interval| {
+        let history = match &selection.service {
+            Some(name) if is_visible(name) => {
+                tenant.and_then(|it| it.by_name.get(&**name)?.history.as_deref())
+            }
+            None if part.request.scope.is_none() => tenant.and_then(|it| it.history.as_deref()),
+            _ => return None,
+        };
+        Some(points(history, interval, now_us))
+    });
+    let sampled_at = Some(Timestamp(now_us));
+    (
+        ServiceList { sampled_at, total, unreachable: Vec::new(), totals, history, services },
+        durations,
+    )
+}
+
+pub(in crate::monitoring::activity) fn merge(
+    selection: &Selection,
+    parts: Vec<Part>,
+    unreachable: Vec<String>,
+) -> ServiceList {
+    let sampled_at = earliest(parts.iter().map(|(part, _)| part.sampled_at));
+    let (mut total, mut totals, mut durations) = (0, CallRates::default(), Durations::default());
+    let mut history = None::<BTreeMap<Timestamp, CallRates>>;
+    let mut services = Vec::new();
+    for (part, part_durations) in parts {
+        total += part.total;
+        totals.add(part.totals);
+        durations += &part_durations;
+        if let Some(points) = part.history {
+            let history = history.get_or_insert_default();
+            points
+                .into_iter()
+                .for_each(|it| history.entry(it.timestamp).or_default().add(it.rates));
+        }
+        services.extend(part.services);
+    }
+    totals.duration_ms = durations.percentiles();
+    selection.paging.keep_page(&mut services, |left, right| selection.compare(left, right));
+    let history = history.map(|it| {
+        it.into_iter().map(|(timestamp, rates)| CallPoint { timestamp, rates }).collect()
+    });
+    ServiceList { sampled_at, total, unreachable, totals, history, services }
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::System, "List services by activity")
+    .query::<Selection>()
+    .returns::<ServiceList>()
+    .bounds(
+        "Each broker examines at most 2,000 services of the tenant on an offload thread, and returns \
+         at most 1,000. A tenant may have 64 activity requests in progress.",
+    );

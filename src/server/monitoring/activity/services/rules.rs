@@ -1,0 +1,205 @@
+//! The attention rules for services, and their texts. docs/monitoring.md lists them for users.
+
+use std::cmp::Reverse;
+
+use super::service::ServiceActivity;
+use crate::monitoring::activity::attention::{Kind, Rank, Severity};
+use crate::monitoring::activity::rules::{counted, with_commas};
+use queen_metrics::CallOutcome::{
+    self, ApplicationError, HandlerError, NoResponders, Ok, Overloaded, Popped, Timeout, WorkerLost,
+};
+use queen_metrics::OutcomeCounts;
+
+/// Fewer calls than this are no problem.
+const CALLS_MIN: u64 = 3;
+const WARNING_PERCENT: u64 = 5;
+const CRITICAL_PERCENT: u64 = 50;
+
+/// The worst problem of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::monitoring) struct ServiceProblem {
+    cause: Cause,
+    /// The calls that have failed, or else those that are about to.
+    calls: u64,
+    /// The number of all calls of the same period, if they have failed.
+    total: Option<u64>,
+    slots: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    NoWorkers,
+    HandlerErrors,
+    LostWorkers,
+    /// No handler ends in time.
+    Hanging,
+    Timeouts,
+    Overload,
+}
+
+fn sum(counts: &OutcomeCounts, outcomes: &[CallOutcome]) -> u64 {
+    outcomes.iter().map(|&outcome| counts[outcome]).sum()
+}
+
+impl ServiceProblem {
+    pub(super) fn of(service: &ServiceActivity) -> Option<ServiceProblem> {
+        let load = service.load;
+        let (recent, minute) = service.outcomes();
+        let recent = if recent.total() >= CALLS_MIN { recent } else { minute };
+        let has_ended = |counts| sum(counts, &[Ok, ApplicationError, HandlerError]) > 0;
+        // Calls that wait for hung handlers are shed, and those that wait for a worker time out.
+        let causes: &[(Cause, &[CallOutcome])] = if load.workers == 0 && recent[Popped] == 0 {
+            &[(Cause::NoWorkers, &[NoResponders, Timeout, Overloaded, WorkerLost])]
+        } else if !has_ended(&recent)
+            && (load.late_running > 0 || recent[Timeout] > 0)
+            && recent[WorkerLost] == 0
+        {
+            &[(Cause::Hanging, &[Timeout, Overloaded])]
+        } else {
+            &[
+                (Cause::HandlerErrors, &[HandlerError]),
+                (Cause::LostWorkers, &[WorkerLost]),
+                (Cause::Timeouts, &[Timeout]),
+                (Cause::Overload, &[Overloaded]),
+            ]
+        };
+        let problem =
+            |cause, calls, total| ServiceProblem { cause, calls, total, slots: load.slots };
+        let frequent = causes.iter().filter(|(_, outcomes)| sum(&minute, outcomes) >= CALLS_MIN);
+        let worst = frequent
+            .map(|&(cause, outcomes)| (cause, sum(&recent, outcomes)))
+            .max_by_key(|&(_, calls)| calls);
+        if let Some((cause, calls)) =
+            worst.filter(|(_, calls)| calls * 100 >= recent.total() * WARNING_PERCENT)
+        {
+            return Some(problem(cause, calls, Some(recent.total())));
+        }
+        if load.late_running >= CALLS_MIN && !has_ended(&minute) {
+            return Some(problem(Cause::Hanging, load.late_running, None));
+        }
+        let cause =
+            if causes[0].0 == Cause::NoWorkers { Cause::NoWorkers } else { Cause::Overload };
+        (load.late_waiting >= CALLS_MIN).then(|| problem(cause, load.late_waiting, None))
+    }
+
+    pub(in crate::monitoring::activity) fn rank(&self) -> Rank {
+        let kind = match self.cause {
+            Cause::NoWorkers => Kind::NoWorkers,
+            Cause::HandlerErrors | Cause::LostWorkers => Kind::FailingService,
+            Cause::Hanging | Cause::Timeouts => Kind::ServiceTimeouts,
+            Cause::Overload => Kind::OverloadedService,
+        };
+        let is_critical =
+            self.total.is_some_and(|total| self.calls * 100 >= total * CRITICAL_PERCENT);
+        (
+            if is_critical { Severity::Critical } else { Severity::Warning },
+            kind,
+            Reverse(self.calls),
+        )
+    }
+
+    pub(in crate::monitoring::activity) fn cause(&self) -> String {
+        let calls = match self.total {
+            Some(total) => {
+                format!("{} of {} failed", with_commas(self.calls), counted(total, "recent call"))
+            }
+            None => format!("{} have used over half of their time", counted(self.calls, "call")),
+        };
+        let reason = match (self.cause, self.slots) {
+            (Cause::NoWorkers, _) => "the service has no worker",
+            (Cause::HandlerErrors, _) => "their handlers threw an error",
+            (Cause::LostWorkers, _) => "their workers disconnected",
+            (Cause::Hanging, _) => "no handler finishes",
+            (Cause::Timeouts, _) => "their handlers took too long",
+            (Cause::Overload, 0) => "the HTTP workers are busy",
+            (Cause::Overload, 1) => "the only slot is busy",
+            (Cause::Overload, slots) => &format!("all {} slots are busy", with_commas(slots)),
+        };
+        format!("{calls}, because {reason}.")
+    }
+
+    pub(in crate::monitoring::activity) fn remedy(&self) -> &'static str {
+        match self.cause {
+            Cause::NoWorkers => "Start a worker, or check the name that the callers use.",
+            Cause::HandlerErrors => {
+                "Read the workers' logs. The service's list of workers shows whether one host fails."
+            }
+            Cause::LostWorkers => {
+                "Check whether the workers crash, freeze or lose their connection."
+            }
+            Cause::Hanging => {
+                "Check what the handlers are waiting for, and restart the workers if they are stuck."
+            }
+            Cause::Timeouts => {
+                "Make the handlers faster, or raise the callers' timeout. The service's list of \
+                 workers shows whether one host is slow."
+            }
+            Cause::Overload => "Add workers or slots, or make fewer calls.",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use queen_metrics::CallOutcome::{Cancelled, Rejected};
+
+    use super::super::tests::report;
+    use super::*;
+
+    fn cause(service: &ServiceActivity) -> Option<(Cause, Severity)> {
+        ServiceProblem::of(service).map(|problem| (problem.cause, problem.rank().0))
+    }
+
+    #[test]
+    fn most_frequent_failure_names_the_cause() {
+        use Severity::{Critical, Warning};
+        for (workers, outcomes, expected) in [
+            (1, &[(Ok, 1), (ApplicationError, 99), (Cancelled, 99), (Rejected, 99)][..], None),
+            (1, &[(HandlerError, 2)], None),
+            (1, &[(Ok, 96), (HandlerError, 4)], None),
+            (1, &[(Ok, 95), (HandlerError, 5)], Some((Cause::HandlerErrors, Warning))),
+            (1, &[(Ok, 50), (HandlerError, 50)], Some((Cause::HandlerErrors, Critical))),
+            (1, &[(WorkerLost, 3), (Timeout, 1)], Some((Cause::LostWorkers, Critical))),
+            (1, &[(Timeout, 1), (Overloaded, 99)], Some((Cause::Hanging, Critical))),
+            (1, &[(Ok, 1), (Timeout, 9), (Overloaded, 90)], Some((Cause::Overload, Critical))),
+            (1, &[(Ok, 90), (Timeout, 10)], Some((Cause::Timeouts, Warning))),
+            (0, &[(NoResponders, 2), (Timeout, 1)], Some((Cause::NoWorkers, Critical))),
+            (0, &[(Popped, 9), (Overloaded, 3)], Some((Cause::Overload, Warning))),
+            (1, &[(NoResponders, 99)], None),
+        ] {
+            let mut service = ServiceActivity::new(0);
+            service.add(0, report("s", workers, outcomes));
+            assert_eq!(cause(&service), expected, "{outcomes:?}");
+        }
+    }
+
+    #[test]
+    fn rare_calls_are_judged_over_a_minute_and_frequent_ones_recover_sooner() {
+        let mut services = [(); 2].map(|()| ServiceActivity::new(0));
+        services[1].add(0, report("s", 1, &[(HandlerError, 1_000)]));
+        let mut causes = Vec::new();
+        for step in 0..12 {
+            let now_us = step * 10_000_000;
+            services.iter_mut().for_each(|service| assert!(service.advance(now_us)));
+            services[0]
+                .add(now_us, report("s", 1, &[(HandlerError, [0, 2, 4].contains(&step).into())]));
+            services[1].add(now_us, report("s", 1, &[(Ok, 100)]));
+            causes.push(services.each_ref().map(|service| cause(service).is_some()));
+        }
+        let steps = |index: usize| Vec::from_iter((0..12).filter(|&step| causes[step][index]));
+        assert_eq!([steps(0), steps(1)], [[4, 5], [0, 1]]);
+    }
+
+    #[test]
+    fn calls_that_are_about_to_time_out_give_a_warning() {
+        let mut service = ServiceActivity::new(0);
+        service.add(0, report("s", 1, &[]));
+        (service.load.late_running, service.load.late_waiting) = (3, 3);
+        assert_eq!(cause(&service), Some((Cause::Hanging, Severity::Warning)));
+        service.add(0, report("s", 1, &[(Ok, 1)]));
+        service.load.late_running = 3;
+        assert_eq!(cause(&service), None, "slow handlers that finish are no problem");
+        service.load.late_waiting = 3;
+        assert_eq!(cause(&service), Some((Cause::Overload, Severity::Warning)));
+    }
+}

@@ -1,0 +1,89 @@
+//! The health, metrics and activity routes, and the threads that sample values for them.
+//!
+//! The routes read only memory, so they are fast and also respond while PostgreSQL is unavailable.
+
+pub(crate) mod activity;
+mod backlog;
+mod budgets;
+pub(crate) mod connections;
+mod demand;
+pub(crate) mod health;
+pub(crate) mod history;
+pub(crate) mod prometheus;
+pub(crate) mod summary;
+mod view;
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+
+use crate::{Status, pinning};
+use queen_durable::query::QueryHandle;
+use queen_durable::status::SharedCounts;
+use queen_ephemeral::registry::QueueRegistry;
+use queen_metrics::unix_now_us;
+use queen_metrics::{History, Interval, MetricsRegistry};
+use queen_types::TenantId;
+pub(crate) use view::{BrokerView, FIXED_REPORT, LocalResponse};
+
+/// The parts of the broker that the threads sample.
+#[derive(Clone)]
+pub(crate) struct Sources {
+    pub(crate) metrics: MetricsRegistry,
+    pub(crate) registry: Arc<QueueRegistry>,
+    pub(crate) status: Arc<Status>,
+    pub(crate) queries: Option<QueryHandle>,
+    /// The directories whose disk space is reported, each with its label.
+    pub(crate) directories: Vec<(&'static str, PathBuf)>,
+    /// `QUEEN_STALL_MS`.
+    pub(crate) stall: Duration,
+}
+
+/// The sampled values, shared by all cores.
+#[derive(Debug, Default)]
+pub(crate) struct Monitor {
+    history: Mutex<History<history::BrokerLoad>>,
+    backlog: ArcSwap<backlog::Sample>,
+    /// `None` while nobody needs it, and until the first pass has ended.
+    storage: ArcSwapOption<backlog::StorageSample>,
+    activity: ArcSwap<activity::Snapshot>,
+    /// Cores do not take this lock.
+    services: Mutex<activity::services::ServiceTable>,
+    service_series: ArcSwap<activity::services::ServiceSeries>,
+    demand: demand::Demand,
+    /// The activity requests in progress.
+    activity_requests: SharedCounts<TenantId>,
+    health_log: health::HealthLog,
+}
+
+impl Monitor {
+    /// Starts the threads on `cpus`. They only read, so they run until the process exits.
+    pub(crate) fn start(sources: &Sources, cpus: &[usize]) -> io::Result<Arc<Monitor>> {
+        let monitor = Arc::new(Monitor::default());
+        let spawn = |name, run: fn(&Monitor, &Sources)| {
+            let monitor = Arc::clone(&monitor);
+            let sources = sources.clone();
+            pinning::spawn_pinned(name, cpus, move || run(&monitor, &sources))
+        };
+        spawn("history", sample_each_second)?;
+        spawn("backlog", backlog::run)?;
+        spawn("large-queues", backlog::run_large_queues)?;
+        spawn("activity", activity::run)?;
+        Ok(monitor)
+    }
+}
+
+/// Samples at the start of each second, so that no sample straddles two buckets of a history.
+fn sample_each_second(monitor: &Monitor, sources: &Sources) {
+    let mut sample_load = history::sampler(monitor, sources);
+    let mut sample_services = activity::services::sampler(monitor, sources);
+    let second_us = Interval::Second.width_us();
+    loop {
+        std::thread::sleep(Duration::from_micros((second_us - unix_now_us() % second_us) as u64));
+        sample_load();
+        sample_services();
+    }
+}

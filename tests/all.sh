@@ -1,31 +1,31 @@
 #!/usr/bin/env bash
-# Runs the correctness tests, after installing what they need (Debian or Ubuntu). Needs root or sudo
-# only to install missing system packages.
-# Clippy, benchmark smoke runs, the glommio build and long fault runs are in tests/extended.sh.
+# Tests every feature, after installing what the tests need (Debian or Ubuntu). If something cannot be
+# installed, the script runs the other tests and lists what it has skipped.
+# The tests in tests/slow.txt, the other setups of the broker, and clippy are left to tests/extended.sh.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/support/steps.sh
+install_test_programs
 
-cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt
-require_programs curl python3 node:nodejs npm pgbouncer
-compgen -G '/usr/lib/*/libnss_wrapper.so' >/dev/null || apt_install libnss-wrapper
-python3 -c 'import venv, ensurepip' 2>/dev/null || apt_install python3-venv
-venv=$PWD/tests/clients/.venv
-if ! "$venv/bin/python" -c 'import queen' 2>/dev/null; then
-  say "installing the Python SDK"
-  python3 -m venv "$venv"
-  "$venv/bin/python" -m pip install --quiet --disable-pip-version-check queen-mq==2.6.0
+if cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt; then
+  step "formatting" cargo fmt --all --check
+else
+  skip "the formatting check" "rustfmt could not be installed"
 fi
-say "installing the client libraries"
-"$venv/bin/python" -m pip install --quiet --disable-pip-version-check --editable clients/python \
-  gunicorn==27.0.1 pytest==9.2.0 opentelemetry-sdk==1.45.2 # For the examples.
-(cd clients/javascript && npm install --loglevel=error --no-package-lock --no-audit --no-fund)
-export QUEEN_TEST_PYTHON=${QUEEN_TEST_PYTHON:-$venv/bin/python}
-export QUEEN_TEST_NODE=${QUEEN_TEST_NODE:-node}
-
-cargo_test=(cargo test --workspace --no-fail-fast --locked)
-step "formatting" cargo fmt --all --check
 required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
-step "tests" "${cargo_test[@]}"
-step "live tests of the Rust SDK" env QUEEN_BROKER=target/debug/queen bash tests/clients/rust-live.sh
+
+export QUEEN_TEST_QUICK=${matrix_tests[*]}
+mapfile -t skip_slow < <(printf -- '--skip=%s\n' "${slow_tests[@]}")
+unit_tests=("${cargo_test[@]}" --lib --test simulation --test http_conformance --test tidy -- "${skip_slow[@]}")
+
+if is_missing postgresql || is_missing curl || ! command -v python3 >/dev/null; then
+  skip "the live tests of the Rust SDK" "they need PostgreSQL, curl and python3"
+  step "unit tests and simulations" "${unit_tests[@]}"
+else
+  # The live tests mostly wait, but some fail if they have to wait for a CPU.
+  fork_step "live tests of the Rust SDK" env QUEEN_BROKER="$debug_broker" bash tests/clients/rust-live.sh
+  step "unit tests and simulations" chrt --idle 0 "${unit_tests[@]}"
+  join_step
+fi
+is_missing postgresql || step "black-box tests" "${cargo_test[@]}" --test broker -- "${skip_slow[@]}"
 summarize

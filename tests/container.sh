@@ -6,9 +6,9 @@
 # Needs root on Debian, but no container engine or registry. It takes minutes, so CI does not run it.
 # The base image is cached in target/container; DEBIAN_MIRROR overrides the host's mirror.
 set -euo pipefail
-executable=$(realpath -m "${1:-$(dirname "${BASH_SOURCE[0]}")/../target/release/queen}")
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
-source tuning/prerequisites.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../tuning/prerequisites.sh"
+executable=$(realpath -m "${1:-$target_dir/release/queen}")
+cd "$checkout"
 
 if [ ! -x "$executable" ] || [ "$(id -u)" -ne 0 ]; then
   say "usage: sudo tests/container.sh [EXECUTABLE]    (default: target/release/queen)"
@@ -16,7 +16,7 @@ if [ ! -x "$executable" ] || [ "$(id -u)" -ne 0 ]; then
 fi
 require_programs buildah debootstrap curl jq pgrep:procps
 
-cache=$PWD/target/container
+cache=$target_dir/container
 mkdir -p "$cache"
 dir=$(mktemp -d "$cache/run.XXXXXX")
 buildah=(buildah --root "$dir/storage" --runroot "$dir/run" --storage-driver vfs)

@@ -170,11 +170,15 @@ def loads(clients, body_bytes):
         return repeat(32, durable_push("small", 2, min(large // 40, 10_000)))
 
     def ephemeral():
-        pushes = (ephemeral_push(f"e{n}", 500_000, 2) if n % 2 else ephemeral_push(f"e{n}", 50, 2000) for n in range(96))
+        pushes = (
+            ephemeral_push(f"e{n}", 500_000, 2) if n % 2 else ephemeral_push(f"e{n}", 50, 2000) for n in range(96)
+        )
         return [clients.repeat(push) for push in pushes]
 
     def pops():
-        paths = [f"/api/v1/pop/queue/{queue}?subscriptionMode=all&batch=50&consumerGroup=" for queue in ["large", "medium"]]
+        paths = [
+            f"/api/v1/pop/queue/{queue}?subscriptionMode=all&batch=50&consumerGroup=" for queue in ["large", "medium"]
+        ]
         paths += [f"/api/v1/ephemeral/pop?queue=e{n}&batch=1000&group=" for n in range(2)]
         pipelines = (b"".join(request(f"{paths[n % 4]}{n}-{k}") for k in range(4)) for n in range(200))
         return [clients.never_read(pipeline) for pipeline in pipelines]
@@ -221,7 +225,9 @@ async def overload(group, pid, port, body_bytes, seconds, names):
             task.cancel()
         await asyncio.wait(tasks)
         total, sockets, broker = (peak // MIB for peak in peaks)
-        print(f"{name}: {total} MiB (broker {broker}), and {sockets} MiB of sockets; {dict(clients.outcomes)}", flush=True)
+        print(
+            f"{name}: {total} MiB (broker {broker}), and {sockets} MiB of sockets; {dict(clients.outcomes)}", flush=True
+        )
         clients.outcomes.clear()
         assert group.kills() == 0, "the kernel killed a process"
     task = asyncio.create_task(clients.repeat(durable_push("afterwards", 100)))

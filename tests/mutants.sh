@@ -22,13 +22,12 @@ command -v cargo-mutants >/dev/null ||
 # Patterns for the names of mutants. They omit the code that handles sockets, which only the
 # black-box tests reach.
 readonly messaging=src/ephemeral/messaging
-readonly calls="$messaging/(callers|census|message|mod|registrar|router|services|window|workers\
-|service/broadcasts|service/registration)\.rs|src/ephemeral/(api/envelope|api/events|types/call)\.rs"
-readonly topics="$messaging/(dropped|fan_out|log|publishes|subscribers|topic|turns)\.rs\
-|src/ephemeral/shard/published\.rs"
-readonly overload="$messaging/(capacity|pool|scan_timer|service/mod)\.rs"
-readonly end_users="$messaging/service/shares\.rs|src/server/request/session/end_users\.rs\
-|src/types/user_limits\.rs|src/auth/(access|scope)\.rs|src/auth/token\.rs.*(Principal::|session)"
+readonly calls="$messaging/(home|message|mod|registrar|bus|calls/(callers|census|window|workers\
+|service/broadcasts|service/registration))\.rs|src/ephemeral/(api/envelope|api/events|types/call)\.rs"
+readonly topics="$messaging/topics/"
+readonly overload="$messaging/(calls/(capacity|pool|service/mod)|scan_timer)\.rs"
+readonly end_users="$messaging/calls/service/shares\.rs|src/server/session/end_users\.rs\
+|src/types/user_limits\.rs|src/auth/(access|scope)\.rs|src/auth/token/mod\.rs.*(Principal::|session)"
 
 all=$(cargo mutants --list --colors never --package queen-auth --package queen-ephemeral \
   --package queen-server --package queen-types)

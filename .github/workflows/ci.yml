@@ -5,6 +5,9 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
+    inputs:
+      is-release:
+        type: boolean
 
 permissions:
   contents: read
@@ -28,3 +31,7 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: bash .ci/run
+      - run: bash tests/release.sh
+        if: inputs.is-release
+        env:
+          CARGO_INCREMENTAL: 0

@@ -15,6 +15,8 @@ defaults:
 jobs:
   ci:
     uses: ./.github/workflows/ci.yml
+    with:
+      is-release: true
 
   artifacts:
     strategy:

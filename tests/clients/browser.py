@@ -137,7 +137,7 @@ def chat_example():
     settings |= {"QUEEN_SPIN_US": "0", "QUEEN_LOG": "error"}
     command = ["node", CHAT / "backend.js", f"http://127.0.0.1:{port}", backend_port, str(TOKEN_LIFETIME_S)]
     with (
-        running([os.environ.get("QUEEN_TEST_BROKER", "target/debug/queen")], env=env | settings),
+        running([os.environ["QUEEN_TEST_BROKER"]], env=env | settings),
         running(command, env=env, stdout=subprocess.PIPE) as backend,
     ):
         assert select([backend.stdout], [], [], 60)[0], "the backend has not started"

@@ -10,4 +10,4 @@ require_programs node:nodejs npm
 export QUEEN_CORS_ORIGINS=http://app.example QUEEN_TENANCY_HEADER=on QUEEN_EPHEMERAL_REQUIRE_GRANT=off
 export JWT_ENABLED=true JWT_SECRET=a-secret-for-the-browser-test-only
 source tests/support/broker.sh
-"$venv/bin/python" tests/clients/browser.py "$url" "$(target/debug/queen token admin)"
+"$venv/bin/python" tests/clients/browser.py "$url" "$("$QUEEN_TEST_BROKER" token admin)"

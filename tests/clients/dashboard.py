@@ -71,7 +71,12 @@ def see_value(name, pattern):
 
 
 def problem(label):
-    return page.get_by_label("Needs attention").get_by_role("listitem").filter(has=page.get_by_text(label, exact=True)).first
+    return (
+        page.get_by_label("Needs attention")
+        .get_by_role("listitem")
+        .filter(has=page.get_by_text(label, exact=True))
+        .first
+    )
 
 
 def row(text):
@@ -184,7 +189,12 @@ def check_keys_and_timers():
 
 def check_problems_are_on_the_first_screen():
     visit("", "Needs attention")
-    queues = {"Stuck group": "orders", "Full queue": "telemetry", "Dead letters": "payments", "No consumers": "exports."}
+    queues = {
+        "Stuck group": "orders",
+        "Full queue": "telemetry",
+        "Dead letters": "payments",
+        "No consumers": "exports.",
+    }
     for label, queue in queues.items():
         expect(problem(label)).to_contain_text(queue)
     for label in queues:

@@ -11,4 +11,4 @@ export QUEEN_TENANCY_HEADER=on JWT_ENABLED=true JWT_SECRET=a-secret-for-the-dash
 export QUEEN_EPHEMERAL_MAX_BYTES=$((512 << 20))
 export QUEEN_STALL_MS=2000
 source tests/support/broker.sh
-"$venv/bin/python" -B tests/clients/dashboard.py "$url" target/debug/queen target/dashboard
+"$venv/bin/python" -B tests/clients/dashboard.py "$url" "$QUEEN_TEST_BROKER" "$target_dir/dashboard"

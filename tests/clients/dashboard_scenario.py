@@ -34,7 +34,9 @@ class Client:
         self.headers = headers
 
     def __call__(self, path, body=None, status=None):
-        self.connection.request("POST" if body else "GET", f"/api/v1/{path}", body and json.dumps(body).encode(), self.headers)
+        self.connection.request(
+            "POST" if body else "GET", f"/api/v1/{path}", body and json.dumps(body).encode(), self.headers
+        )
         response = self.connection.getresponse()
         text = response.read()
         assert response.status < 300 or response.status == status, (path, text)
@@ -44,7 +46,9 @@ class Client:
         """Pipelines an ephemeral push for each body. Their responses must fit in the socket buffers."""
         head = "POST /api/v1/ephemeral/push HTTP/1.1\r\nhost: queen\r\n"
         head += "".join(f"{name}: {value}\r\n" for name, value in self.headers.items())
-        self.connection.send("".join(f"{head}content-length: {len(body)}\r\n\r\n{body}" for body in map(json.dumps, bodies)).encode())
+        self.connection.send(
+            "".join(f"{head}content-length: {len(body)}\r\n\r\n{body}" for body in map(json.dumps, bodies)).encode()
+        )
         with self.connection.sock.makefile("rb") as responses:
             for _ in bodies:
                 status = responses.readline()

@@ -15,7 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, contextmanager, suppress
 from threading import Event
 
-from dashboard_scenario import POLL_MS, Client as HttpClient
+from dashboard_scenario import POLL_MS
+from dashboard_scenario import Client as HttpClient
 from queen_rpc import ApplicationError, Client, QueenError
 
 # The label of each one's item in the attention list.
@@ -26,7 +27,15 @@ PROBLEMS = {
     "shipping": "No workers",
     "audit": "Lost messages",
 }
-CALLS_PER_SECOND = {"quotes": 60, "accounts": 20, "legacy": 5, "checkout": 10, "inventory": 5, "thumbnails": 20, "shipping": 5}
+CALLS_PER_SECOND = {
+    "quotes": 60,
+    "accounts": 20,
+    "legacy": 5,
+    "checkout": 10,
+    "inventory": 5,
+    "thumbnails": 20,
+    "shipping": 5,
+}
 PUBLISHES_PER_SECOND = {"prices": 20, "audit": 400}
 TICKS_PER_SECOND = 5
 CALL_TIMEOUT_S = 3
@@ -52,7 +61,10 @@ def serve_over_http(api, stopped):
     while not stopped.is_set():
         for request in api(f"ephemeral/pop?queue=legacy&batch=20&autoAck=true&wait=true&timeout={POLL_MS}")["messages"]:
             envelope = request["payload"]
-            api("ephemeral/push", {"queue": envelope["replyTo"], "messages": [{"payload": {"id": envelope["id"], "data": 0}}]})
+            api(
+                "ephemeral/push",
+                {"queue": envelope["replyTo"], "messages": [{"payload": {"id": envelope["id"], "data": 0}}]},
+            )
 
 
 async def call(client, service, number):

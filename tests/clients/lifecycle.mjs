@@ -7,7 +7,10 @@ import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 
 const url = process.argv[2];
-const sent = [{ user: "a", typing: true }, { user: "b \u00e9", n: null }];
+const sent = [
+  { user: "a", typing: true },
+  { user: "b \u00e9", n: null },
+];
 
 async function call(method, path, body, expected) {
   const response = await fetch(url + path, {
@@ -22,12 +25,10 @@ async function call(method, path, body, expected) {
   return JSON.parse(text);
 }
 
-const post = (verb, body, expected = 200) =>
-  call("POST", `/api/v1/ephemeral/${verb}`, body, expected);
+const post = (verb, body, expected = 200) => call("POST", `/api/v1/ephemeral/${verb}`, body, expected);
 
 // URLSearchParams writes a space as a plus sign, as JavaScript clients do.
-const pop = (keys) =>
-  call("GET", `/api/v1/ephemeral/pop?${new URLSearchParams(keys)}`, undefined, 200);
+const pop = (keys) => call("GET", `/api/v1/ephemeral/pop?${new URLSearchParams(keys)}`, undefined, 200);
 
 const payloads = (response) => response.messages.map((message) => message.payload);
 const outcomes = (response) => response.results.map((result) => result.outcome);
@@ -57,7 +58,12 @@ async function lifecycle(queue) {
 
   for (const group of ["widget", "audit"]) {
     const got = await pop({
-      queue, partition: "room-7", batch: 10, wait: true, timeout: 2000, group,
+      queue,
+      partition: "room-7",
+      batch: 10,
+      wait: true,
+      timeout: 2000,
+      group,
     });
     assert.deepEqual(payloads(got), sent, group);
     const acks = got.messages.map(({ id }) => ({ id, status: "completed" }));

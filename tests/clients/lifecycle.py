@@ -43,9 +43,7 @@ async def lifecycle(queen, queue):
     assert depth["pending"] == 2, depth
 
     for group in ("widget", "audit"):
-        got = await ephemeral.pop(
-            queue, partition="room-7", batch=10, wait=True, timeout=2000, group=group
-        )
+        got = await ephemeral.pop(queue, partition="room-7", batch=10, wait=True, timeout=2000, group=group)
         assert payloads(got) == SENT, (group, got)
         acked = await ephemeral.ack(queue, got["messages"], group=group)
         assert outcomes(acked) == ["acked", "acked"], acked
@@ -71,9 +69,7 @@ async def lifecycle(queen, queue):
 
 async def request_reply(queen, inbox):
     ephemeral = queen.ephemeral
-    waiting = asyncio.create_task(
-        ephemeral.pop(inbox, wait=True, timeout=10000, commit_on_delivery=True)
-    )
+    waiting = asyncio.create_task(ephemeral.pop(inbox, wait=True, timeout=10000, commit_on_delivery=True))
     await asyncio.sleep(0.05)
     await ephemeral.push(inbox, [{"reply": 42}])
     got = await waiting

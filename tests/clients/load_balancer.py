@@ -1,6 +1,6 @@
 """Tests a load balancer configuration of tuning/ against a local cluster.
 
-    bash tuning/cluster.sh --proxy nginx -- python3 tests/clients/load_balancer.py
+bash tuning/cluster.sh --proxy nginx -- python3 tests/clients/load_balancer.py
 """
 
 import base64

@@ -18,7 +18,7 @@ source tuning/prerequisites.sh
 
 suites=("$@")
 [ ${#suites[@]} -gt 0 ] || suites=(core semantics coverage admin docs reads kv_timers locks streams)
-sources=$PWD/target/clients/rust-live
+sources=$target_dir/clients/rust-live
 # Needs 200 consecutive acks within 6 s, so it runs before the others, and commits must be fast.
 timed_test=concurrent_consumers_never_deliver_the_same_message_twice
 work=$(mktemp -d -p "$(fast_temp_dir)")
@@ -111,7 +111,7 @@ run_suites() {
 binary=${QUEEN_BROKER:-}
 if [ -z "$binary${QUEEN_LIVE_URL:-}" ]; then
   cargo build --locked --bin queen
-  binary=${CARGO_TARGET_DIR:-target}/debug/queen
+  binary=$target_dir/debug/queen
 fi
 extract_suites
 tests=$(build_suites)

@@ -107,7 +107,11 @@ for (let queue = 0; queue < QUEUES; queue++) {
   follow(await client.subscribe(`topic.${queue}`, { onGap }), queue);
   lanes.push(publish(queue));
 }
-for (const [operation, count] of [[call, 16], [large, 1], [stream, 2]]) {
+for (const [operation, count] of [
+  [call, 16],
+  [large, 1],
+  [stream, 2],
+]) {
   for (let lane = 0; lane < count; lane++) lanes.push(makeCalls(operation, lane));
 }
 await Promise.all(lanes);

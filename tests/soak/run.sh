@@ -21,21 +21,20 @@ while [ $# -gt 0 ]; do
   shift 2
 done
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 
 require_rust
 require_postgresql
 require_programs python3 node:nodejs npm
 if [ -z "$broker" ]; then
   cargo build --release --locked --bin queen
-  broker=$target/release/queen
+  broker=$target_dir/release/queen
 fi
 CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_DEV_DEBUG=false \
-  cargo build --locked -p queen-soak --target-dir "$target/soak"
-python=${QUEEN_TEST_PYTHON:-$target/soak/venv/bin/python}
+  cargo build --locked -p queen-soak --target-dir "$target_dir/soak"
+python=${QUEEN_TEST_PYTHON:-$target_dir/soak/venv/bin/python}
 if [ -z "${QUEEN_TEST_PYTHON:-}" ]; then
-  python3 -c 'import venv, ensurepip' 2>/dev/null || apt_install python3-venv
-  python3 -m venv "$target/soak/venv"
+  require_venv
+  python3 -m venv "$target_dir/soak/venv"
   "$python" -m pip install --quiet --disable-pip-version-check --editable clients/python
 fi
 (cd clients/javascript && npm install --loglevel=error --no-package-lock --no-audit --no-fund)
@@ -67,4 +66,4 @@ say "running for $minutes minutes in $dir"
 env -u DATABASE_URL -u QUEEN_ADVERTISE_ADDR no_proxy=127.0.0.1 PYTHONPATH="$PWD/clients/python" \
   PG_HOST="$dir/postgresql" PG_PORT=5432 PG_USER=queen PG_DATABASE=postgres \
   "$python" -B tests/soak/soak.py --dir "$dir" --broker "$broker" --port "$port" --minutes "$minutes" \
-  --rust-client "$target/soak/debug/soak-client" --node "${QUEEN_TEST_NODE:-node}"
+  --rust-client "$target_dir/soak/debug/soak-client" --node "${QUEEN_TEST_NODE:-node}"

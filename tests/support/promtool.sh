@@ -5,7 +5,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 source tuning/prerequisites.sh
 
 require_programs jq
-tools=$PWD/target/promtool
+tools=$target_dir/promtool
 PATH=$PATH:$tools/usr/bin
 mkdir -p "$tools"
 if ! command -v promtool >/dev/null; then

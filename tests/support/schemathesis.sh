@@ -5,8 +5,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 source tuning/prerequisites.sh
 
 require_programs curl python3
-python3 -c 'import venv, ensurepip' 2>/dev/null || apt_install python3-venv
-venv=$PWD/target/schemathesis
+require_venv
+venv=$target_dir/schemathesis
 [ -d "$venv" ] || python3 -m venv "$venv"
 # Both versions determine the requests that a seed produces.
 "$venv/bin/python" -m pip install --quiet --disable-pip-version-check schemathesis==4.32.5 hypothesis==6.177.3

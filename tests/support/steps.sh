@@ -5,6 +5,7 @@ source tuning/prerequisites.sh
 
 log=$(mktemp)
 failed_steps=()
+skips=()
 durations=()
 forked_names=()
 forked_pids=()
@@ -18,7 +19,65 @@ export no_proxy=127.0.0.1,localhost${no_proxy:+,$no_proxy}
 export NO_PROXY=$no_proxy
 
 require_rust
-require_postgresql
+cargo_test=(cargo test --workspace --no-fail-fast --locked)
+debug_broker=$target_dir/debug/queen
+mapfile -t slow_tests < <(sed '/^#/d; /^$/d' tests/slow.txt)
+# tests/all.sh runs these modules with one driver and shard count, and tests/extended.sh with each.
+matrix_tests=(ephemeral:: server:: sessions::{frames,subscriptions}:: clients::{buffered_push,lifecycle,request_reply,scripts}::)
+
+# skip WHAT REASON: lists it in the summary. In CI, the script also fails.
+skip() {
+  say "skipping $1: $2"
+  skips+=("$1: $2")
+}
+
+# The tests that need a program in this list return at once; see `is_missing` in lib.rs.
+export QUEEN_TEST_MISSING=
+
+is_missing() {
+  [[ "$QUEEN_TEST_MISSING " == *" $1 "* ]]
+}
+
+# try_install NAME TESTS COMMAND...: skips these tests if the command fails.
+try_install() {
+  "${@:3}" && return 0
+  QUEEN_TEST_MISSING+=" $1"
+  skip "$2" "$1 could not be installed"
+}
+
+install_nss_wrapper() {
+  compgen -G '/usr/lib*/libnss_wrapper.so' >/dev/null || compgen -G '/usr/lib/*/libnss_wrapper.so' >/dev/null ||
+    apt_install libnss-wrapper
+}
+
+# The published SDK, our library, and what its examples need.
+install_python_packages() {
+  local venv=$PWD/tests/clients/.venv
+  require_venv || return 1
+  say "installing the Python packages"
+  { [ -x "$venv/bin/pip" ] || python3 -m venv "$venv"; } &&
+    "$venv/bin/python" -m pip install --quiet --disable-pip-version-check queen-mq==2.6.0 --editable clients/python \
+      gunicorn==27.0.1 pytest==9.2.0 opentelemetry-sdk==1.45.2
+}
+
+install_node_packages() {
+  require_programs node:nodejs npm || return 1
+  say "installing the JavaScript packages"
+  (cd clients/javascript && npm install --loglevel=error --no-package-lock --no-audit --no-fund)
+}
+
+install_test_programs() {
+  try_install postgresql "the black-box tests" require_postgresql
+  try_install curl "the examples for curl, and the reloading of certificates" require_programs curl
+  try_install pgbouncer "the test of connection poolers" require_programs pgbouncer
+  try_install python "the Python SDK, library and examples" install_python_packages
+  try_install node "the JavaScript library and examples" install_node_packages
+  if [ "$(id -u)" -eq 0 ]; then
+    try_install nss_wrapper "the test of a user without a name" install_nss_wrapper
+  else
+    skip "the tests that mount a file system or change the user" "they need root"
+  fi
+}
 
 # step NAME COMMAND...: a failure is recorded, and later steps still run.
 step() {
@@ -55,7 +114,7 @@ required_step() {
   [ ${#failed_steps[@]} -eq "$failures" ] || summarize || exit 1
 }
 
-# Prints the totals. Succeeds only if tests ran and every step passed.
+# Prints the totals. Succeeds only if tests ran, every step passed and, in CI, nothing was skipped.
 summarize() {
   local name passed failed
   say "duration of each step:"
@@ -64,6 +123,8 @@ summarize() {
     say "some tests could not run on this machine:"
     grep -o 'NOTE: .*' "$log" | sort -u
   fi
+  for name in "${skips[@]}"; do say "SKIPPED: $name"; done
+  if [ -n "${CI:-}" ] && [ ${#skips[@]} -gt 0 ]; then failed_steps+=("CI must not skip tests"); fi
   for name in "${failed_steps[@]}"; do say "FAILED: $name"; done
   read -r passed failed < <(awk '/^test result:/ { p += $4; f += $6 } END { print p + 0, f + 0 }' "$log")
   say "finished in $SECONDS s"

@@ -199,9 +199,7 @@ class Driver:
         self.service = await self.client.serve(queue, handler, concurrency, **options)
         self.consumers[queue] = self.service
 
-    async def execute(
-        self, op, queue, data, timeoutMs, headers, waitForResponder, label, **serve_options
-    ):
+    async def execute(self, op, queue, data, timeoutMs, headers, waitForResponder, label, **serve_options):
         timeout = timeoutMs / 1000
         match op:
             case "request" | "requestInteger":

@@ -53,7 +53,9 @@ async function withScriptedBroker(options, respond, check) {
   const onError = (error) => errors.push(error);
   const client = new Client(`http://127.0.0.1:${server.address().port}`, { ...options, onError });
   const sent = (op) => frames.filter((frame) => frame.op === op);
-  const disconnect = () => server.clients.forEach((socket) => socket.terminate());
+  const disconnect = () => {
+    for (const socket of server.clients) socket.terminate();
+  };
   await check({ client, errors, sent, disconnect });
   await client.close();
   server.close();
@@ -102,8 +104,7 @@ const checks = {
     await client.serve(queue, echo);
     const bytes = Buffer.alloc(300_000);
     const lengths = Array(50).fill([9, 40_000, 70_000, 300_000]).flat();
-    const call = (length, index) =>
-      client.request(queue, bytes.fill(index).subarray(0, length), LONG);
+    const call = (length, index) => client.request(queue, bytes.fill(index).subarray(0, length), LONG);
     for (const [index, reply] of (await Promise.all(lengths.map(call))).entries()) {
       assert(reply.equals(Buffer.alloc(lengths[index], index)), `reply ${index}`);
     }
@@ -288,7 +289,10 @@ const checks = {
       const startedAt = performance.now();
       await client.subscribe("q");
       assert(performance.now() - startedAt > 400);
-      assert.deepEqual(errors.map((error) => [error.code, error.cause]), [["unavailable", cause]]);
+      assert.deepEqual(
+        errors.map((error) => [error.code, error.cause]),
+        [["unavailable", cause]],
+      );
     });
   },
 

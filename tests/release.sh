@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# Runs the checks that only a release needs: the packages, Schemathesis, every comparison with NATS and
+# Redis at a tiny size, and the tests on glommio.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+source tests/support/steps.sh
+require_postgresql
+require_programs git python3
+glommio=(--features queen-broker/glommio)
+
+required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
+step "release artifacts" bash tests/package.sh
+step "Schemathesis" bash tests/support/schemathesis.sh
+step "comparison with NATS and Redis" bash bench/compare/run.sh --tiny --broker "$debug_broker" \
+  --data-dir "$(fast_temp_dir)" --out "$target_dir/bench-smoke"
+
+# This replaces the debug broker.
+step "building with glommio" "${cargo_test[@]}" "${glommio[@]}" --test broker --test http_conformance --no-run
+if [ "$(ulimit -l)" = unlimited ] || [ "$(ulimit -l)" -ge 512 ]; then
+  step "tests on glommio" env QUEEN_TEST_IO=glommio "${cargo_test[@]}" "${glommio[@]}" --test broker -- \
+    network:: ephemeral:: server:: sessions:: --skip cluster:: --skip postgres::
+  step "HTTP conformance with glommio" "${cargo_test[@]}" "${glommio[@]}" --test http_conformance
+else
+  skip "the tests on glommio" "it needs 512 KiB of lockable memory (ulimit -l)"
+fi
+summarize

@@ -11,13 +11,24 @@ import signal
 import sys
 import tempfile
 import time
+from itertools import count
 from pathlib import Path
 from statistics import median
 from subprocess import check_output, run
 
 import report
 from report import PARTS, ROOT, describe_ratio, number
-from systems import Pgmq, RunError, build, find_redis, install_pgmq, peer_systems, prepare_clients, queen_systems
+from systems import (
+    TARGET,
+    Pgmq,
+    RunError,
+    build,
+    find_redis,
+    install_pgmq,
+    peer_systems,
+    prepare_clients,
+    queen_systems,
+)
 from workloads import WORKLOADS, Round
 
 BASELINE = "baseline"
@@ -109,15 +120,21 @@ def describe_setup(options, systems):
     return {
         "queen": check_output([options.broker, "--version"], text=True).strip(),
         "commit": commit,
+        "profile": options.broker.parent.name,
         "machine": f"{kind} with {os.cpu_count()} CPUs ({model[1] if model else platform.machine()})",
         "nats": systems["nats"].version(),
         "redis": systems["redis"].version(),
     }
 
 
-def save(options, part, results):
-    text = json.dumps(results).replace('{"', '\n{"').replace(" \n", "\n").strip()
-    report.write(options.out / f"bench/results/{part}.json", text + "\n")
+def next_results_path(out, setup):
+    """Each run has a file of its own, so that no run replaces a less favourable one."""
+    paths = (out / f"bench/results/{setup['queen'].split()[-1]}/{number}.json" for number in count(1))
+    return next(path for path in paths if not path.exists())
+
+
+def save(path, results):
+    report.write(path, json.dumps(results).replace('{"', '\n{"').replace(" \n", "\n").strip() + "\n")
 
 
 def parse_options():
@@ -138,7 +155,11 @@ def parse_options():
     add("--redis-server", type=os.path.abspath, help="Redis or Valkey")
     add("--data-dir", type=path, default="/var/tmp", help="for durable data; must be on a disk")
     add("--prepare", action="store_true", help="only build and install")
-    add("--out", type=path, help="default: this repository, or nowhere with --rows, --tiny or --baseline")
+    add(
+        "--out",
+        type=path,
+        help="where the results are added; default: this repository, or nowhere with --rows, --tiny or --baseline",
+    )
     options = parser.parse_args()
     options.rounds = options.rounds or (1 if options.tiny else 10)
     options.duration_s = options.duration_s or (0.2 if options.tiny else 1)
@@ -157,7 +178,7 @@ def parse_options():
 def prepare_systems(options):
     """Returns this checkout's systems and the peers, and the systems of the baseline, each by name."""
     languages = {workload.language for workloads in options.workloads.values() for workload in workloads}
-    options.broker = options.broker or build(ROOT, "queen", "--locked")
+    options.broker = options.broker or build(ROOT, TARGET, "queen", "--locked")
     clients = prepare_clients(ROOT, languages, options.rust_clients, options.tiny)
     systems = queen_systems(options.broker, clients, options.data_dir)
     systems |= peer_systems(options.nats_server, options.redis_server or find_redis(), clients, options.data_dir)
@@ -166,7 +187,7 @@ def prepare_systems(options):
         systems["pgmq"] = Pgmq(options.broker, clients, options.data_dir)
     if not options.baseline:
         return systems, None
-    broker = options.baseline_broker or build(options.baseline, "queen", "--locked")
+    broker = options.baseline_broker or build(options.baseline, options.baseline / "target", "queen", "--locked")
     clients = prepare_clients(options.baseline, languages, options.baseline_rust_clients, options.tiny)
     return systems, queen_systems(broker, clients, options.data_dir)
 
@@ -181,6 +202,8 @@ def main():
     if options.prepare:
         return
     setup = describe_setup(options, systems)
+    results = {"setup": setup, "parts": {}}
+    path = options.out and next_results_path(options.out, setup)
     started_s = time.monotonic()
     failed = []
     for part in options.workloads:
@@ -192,8 +215,9 @@ def main():
             print(error, file=sys.stderr)
             failed.append(part)
             continue
-        if options.out:
-            save(options, part, {"setup": setup, **describe_part(options, part, systems), "rows": rows})
+        if path:
+            results["parts"][part] = describe_part(options, part, systems) | {"rows": rows}
+            save(path, results)
     print(f"==> {time.monotonic() - started_s:.0f} s: done")
     if failed:
         sys.exit(f"some measurements failed; repeat them with --parts {' '.join(failed)}")

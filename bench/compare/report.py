@@ -1,8 +1,12 @@
-"""Generates the charts and tables of the README and docs/benchmarks.md from bench/results."""
+"""Generates the charts and tables of the README and docs/benchmarks.md from bench/results.
+
+They show the newest version. Each row comes from the run that is least favourable to queen, and so does each end of
+its range.
+"""
 
 import json
+import math
 import re
-import sys
 from html import escape
 from pathlib import Path
 
@@ -25,11 +29,13 @@ BYTES_PER_UNIT = {"bytes": 1, "RSS, KiB": 2**10, "RSS, MiB": 2**20}
 # The README's name for a row, and patterns for its workload, metric and peer.
 README_ROWS = {
     "One caller, median latency": ("Rust, 1 caller$", "p50", ""),
-    "64 callers": ("Rust, 64 callers", "/s", ""),
+    "64 callers on one connection": ("Rust, 64 callers", "/s", ""),
+    "64 callers on 64 connections": ("Rust, 64 connections", "/s", ""),
     "64 KiB payloads": ("Rust, 64 KiB", "/s", ""),
-    "Uneven handlers, p99 latency": ("uneven", "p99", ""),
+    "Uneven handlers, p99 latency": ("uneven handlers, defaults", "p99", ""),
     "Burst over 4 workers": ("burst", "", ""),
-    "Goodput at twice the capacity": ("overload", "", ""),
+    "Goodput at twice the capacity, defaults": ("overload.*defaults", "", ""),
+    "Goodput at twice the capacity, tuned": ("overload.*tuned", "", ""),
     "Durable push, 1 client": ("^push, 1 client", "", "pgmq"),
     "Durable push, 64 clients": ("^push, 64 clients", "", ""),
     "Fan-out to 100 subscribers": ("Fan-out", "/s", "Redis"),
@@ -51,6 +57,29 @@ def number(value, significant_digits=3):
 
 def is_higher_better(row):
     return row["metric"].endswith(("/s", "%"))
+
+
+def advantage(row):
+    """Orders the results of one row from the least to the most favourable for queen."""
+    ratio = row["ratio"][0] if row["ratio"] else row["queen"] / row["other"] if row["other"] else math.inf
+    return (ratio, row["queen"]) if is_higher_better(row) else (-ratio, -row["queen"])
+
+
+def least_favourable(results):
+    """Combines the results of one row in several runs."""
+    row = dict(min(results, key=advantage))
+    if row["ratio"]:
+        ratios = zip(*(result["ratio"] for result in results if result["ratio"]))
+        row["ratio"] = list(map(min if is_higher_better(row) else max, ratios))
+    return row
+
+
+def verdict(row):
+    """A range that includes 1, as it is printed, is level."""
+    leads = [round(ratio, 2) - 1 for ratio in row["ratio"]] if row["ratio"] else [row["queen"] - row["other"]]
+    if min(leads) <= 0 <= max(leads):
+        return "level"
+    return "ahead" if (leads[0] > 0) == is_higher_better(row) else "behind"
 
 
 def title(workload):
@@ -102,19 +131,18 @@ def markdown(header, lines, text_columns):
 
 
 def comparison_table(rows, versions):
-    """Has a column per server and the ratio to the best peer, and shows the best value of each line in bold."""
+    """Has a column per server and the ratio to the best peer, and shows a clear winner in bold."""
     servers = [key for key in ("nats", "redis") if any(system(row) == key for row in rows)]
     is_timed = rows[0]["metric"] in MEASURES
     lines = []
     previous = None
     for peers in group(rows, "workload", "metric"):
-        best_of = max if is_higher_better(peers[0]) else min
-        rival = best_of(peers, key=lambda row: row["other"])
-        best = quantity(rival, best_of(rival["queen"], rival["other"]))
+        rival = min(peers, key=advantage)
+        best = {"ahead": rival["queen"], "behind": rival["other"]}.get(verdict(rival))
 
-        def cell(value, variant=""):
+        def cell(value, variant="", rival=rival, best=best):
             shown = quantity(rival, value)
-            shown = f"**{shown}**" if shown == best else shown
+            shown = f"**{shown}**" if value == best else shown
             return f"{shown} ({variant})" if variant else shown
 
         name = title(rival["workload"]) if rival["workload"] != previous else ""
@@ -147,16 +175,13 @@ def durable_table(rows):
 
 
 def readme_table(rows, versions):
-    ahead = []
-    behind = []
+    tables = {"ahead": [], "level": [], "behind": []}
     for label, patterns in README_ROWS.items():
         for row in select(rows, *patterns):
             peer = row["peer"] if re.match("JetStream|pgmq", row["peer"]) else versions[system(row)].split()[0]
-            lead = row["ratio"][0] - 1 if row["ratio"] else row["queen"] - row["other"]
-            is_ahead = lead > 0 if is_higher_better(row) else lead < 0
-            (ahead if is_ahead else behind).append([label, *pair(row, peer)])
-    tables = {"Where queen is ahead": ahead, "Where queen is behind": behind}
-    return [markdown([name, "queen", "Compared with", "Ratio"], lines, 1) for name, lines in tables.items() if lines]
+            tables[verdict(row)].append([label, *pair(row, peer)])
+    columns = ["queen", "Compared with", "Ratio"]
+    return [markdown([f"Where queen is {name}", *columns], lines, 1) for name, lines in tables.items() if lines]
 
 
 def text(x, y, content, anchor="start", fill=TEXT, weight="normal"):
@@ -182,16 +207,18 @@ def bar_chart(heading, caption, panels, versions):
                 text(136 + width, y, quantity(row, value)),
             ]
         y += 30
-    return "\n".join([
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" viewBox="0 0 {WIDTH} {y - 12}"'
-        ' font-family="sans-serif" font-size="13">',
-        f"<title>{escape(heading)}</title>",
-        '<rect width="100%" height="100%" fill="white"/>',
-        text(16, 24, heading, weight="bold"),
-        text(16, 44, caption, fill=MUTED),
-        *elements,
-        "</svg>\n",
-    ])
+    return "\n".join(
+        [
+            f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" viewBox="0 0 {WIDTH} {y - 12}"'
+            ' font-family="sans-serif" font-size="13">',
+            f"<title>{escape(heading)}</title>",
+            '<rect width="100%" height="100%" fill="white"/>',
+            text(16, 24, heading, weight="bold"),
+            text(16, 44, caption, fill=MUTED),
+            *elements,
+            "</svg>\n",
+        ]
+    )
 
 
 def uneven_chart(rows, versions):
@@ -208,15 +235,13 @@ def clients_chart(rows, versions):
 
 
 def describe_rounds(results):
-    if results["rounds"] == 1:
-        return f"One round of {results['duration_s']:g} s."
-    return f"Medians of {results['rounds']} rounds of {results['duration_s']:g} s."
+    return f"Each run has {results['rounds']} rounds of {results['duration_s']} s."
 
 
 def durable_blocks(results, versions):
     blocks = [
         f"{results['postgres']}, {results['pgmq']} and {versions['nats']}, on {results['file_system']},"
-        f" where a small write and its `fsync` take {number(results['fsync_us'])} µs. {describe_rounds(results)}",
+        f" where a small write and its `fsync` take {results['fsync_us']} µs. {describe_rounds(results)}",
         durable_table(results["rows"]),
     ]
     if not select(results["rows"], peer="with fsync"):
@@ -253,24 +278,47 @@ def update_page(out, page, sections):
     write(out / page, content)
 
 
+def merge(conditions):
+    """Describes each field of several runs in one text, which lists the values that differ."""
+    values = {}
+    for fields in conditions:
+        for key, value in fields.items():
+            if key != "rows":
+                values.setdefault(key, {})[value if isinstance(value, str) else number(value)] = None
+    return {key: " or ".join(texts) for key, texts in values.items()}
+
+
+def load(out):
+    """Returns the runs of the newest version, and their combined results by part."""
+    newest = max((out / "bench/results").iterdir(), key=lambda path: list(map(int, re.findall(r"\d+", path.name))))
+    runs = [json.loads(path.read_text()) for path in sorted(newest.iterdir())]
+    parts = {}
+    for part in PARTS:
+        # The most complete run determines the order of the rows.
+        measured = sorted((run["parts"][part] for run in runs if part in run["parts"]), key=lambda it: -len(it["rows"]))
+        if rows := [row for results in measured for row in results["rows"]]:
+            combined = map(least_favourable, group(rows, "workload", "metric", "peer"))
+            parts[part] = merge(measured) | {"rows": list(combined)}
+    return runs, parts
+
+
 def generate(out):
-    paths = {part: out / f"bench/results/{part}.json" for part in PARTS}
-    parts = {part: json.loads(path.read_text()) for part, path in paths.items() if path.exists()}
-    setups = [results["setup"] for results in parts.values()]
-    if not setups or any(setup != setups[0] for setup in setups) or (out == ROOT and len(parts) < len(PARTS)):
-        sys.exit("the pages need all parts, from one commit and machine; run bench/compare/run.sh without --parts")
-    setup = setups[0]
+    runs, parts = load(out)
+    if out == ROOT and len(parts) < len(PARTS):
+        raise SystemExit("the pages need all parts; run bench/compare/run.sh without --parts")
+    setup = merge(run["setup"] for run in runs)
     rows = [row for results in parts.values() for row in results["rows"]]
-    write(out / "docs/charts/uneven-handlers.svg", uneven_chart(select(rows, "uneven"), setup))
+    write(out / "docs/charts/uneven-handlers.svg", uneven_chart(select(rows, "uneven handlers, defaults"), setup))
     write(out / "docs/charts/clients.svg", clients_chart(rows, setup))
     conditions = (
-        f"Measured with {setup['queen']} (commit `{setup['commit']}`) on {setup['machine']},"
+        f"Measured with {setup['queen']} in [{len(runs)} runs](RESULTS) on {setup['machine']},"
         f" over loopback, against {setup['nats']} and {setup['redis']}."
     )
-    sections = benchmark_sections(parts, rows, setup) | {"setup": [conditions]}
+    sections = benchmark_sections(parts, rows, setup) | {"setup": [conditions.replace("RESULTS", "../bench/results")]}
     update_page(out, "docs/benchmarks.md", sections)
     chart = "![Latency of short calls when some calls are slow](docs/charts/uneven-handlers.svg)"
-    update_page(out, "README.md", {"uneven": [chart], "summary": [*readme_table(rows, setup), conditions]})
+    summary = [*readme_table(rows, setup), conditions.replace("RESULTS", "bench/results")]
+    update_page(out, "README.md", {"uneven": [chart], "summary": summary})
 
 
 if __name__ == "__main__":

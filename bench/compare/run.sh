@@ -9,5 +9,5 @@ require_postgresql
 require_programs python3 node:nodejs npm
 [[ "$*" == *--nats-server* ]] || require_programs nats-server
 [[ "$*" == *--redis-server* ]] || require_programs redis-check-rdb:redis-tools
-python3 -c 'import venv, ensurepip' 2>/dev/null || apt_install python3-venv
+require_venv
 QUEEN_PG_BIN=$(postgresql_bin_dir) PATH=$PATH:/usr/sbin exec python3 "$here/main.py" "$@"

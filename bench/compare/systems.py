@@ -17,11 +17,12 @@ from urllib.parse import quote
 from report import ROOT
 
 CLIENTS = ROOT / "bench/compare/clients"
+TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 HOST = "127.0.0.1"
 NATS_PY = "2.17.0"
 # The Python client of pgmq, which includes its SQL.
 PGMQ_PY = "1.1.4"
-PGMQ = ROOT / "target/pgmq"
+PGMQ = TARGET / "pgmq"
 PGMQ_SQL = PGMQ / "pgmq/sql"
 NATS_LIBRARIES = {
     "Rust": "async-nats " + re.search(r'async-nats = .*?"=(.+?)"', (CLIENTS / "Cargo.toml").read_text())[1],
@@ -48,8 +49,8 @@ class RunError(Exception):
     """A server or client failed."""
 
 
-def build(workspace, binary, *flags, profile="dist"):
-    target = workspace / "target"
+def build(workspace, target, binary, *flags, profile="release"):
+    """The default profile is that of run.sh."""
     check_call(["cargo", "build", "--profile", profile, "--bin", binary, "--target-dir", target, *flags], cwd=workspace)
     return target / ("debug" if profile == "dev" else profile) / binary
 
@@ -58,7 +59,7 @@ def find_redis():
     if path := shutil.which("valkey-server") or shutil.which("redis-server"):
         return path
     # Debian's redis-tools has the server under another name, and it starts no system service.
-    link = ROOT / "target/redis-server"
+    link = TARGET / "redis-server"
     link.parent.mkdir(exist_ok=True)
     link.unlink(missing_ok=True)
     link.symlink_to(shutil.which("redis-check-rdb") or sys.exit("pass --redis-server"))
@@ -104,7 +105,8 @@ def prepare_clients(checkout, languages, rust_clients, is_tiny):
         # Another version of the library can have other dependencies.
         flags = ["--locked"] if is_own else []
         profile = "dev" if is_tiny else "release"
-        commands["Rust"] = [rust_clients or build(directory, "queen-rpc-bench", *flags, profile=profile)]
+        target = (TARGET if is_own else checkout / "target") / "bench-clients"
+        commands["Rust"] = [rust_clients or build(directory, target, "queen-rpc-bench", *flags, profile=profile)]
     if "Python" in languages:
         venv = directory / ".venv"
         library = checkout / "clients/python"
@@ -288,7 +290,10 @@ class Nats:
     def start(self):
         port = free_port()
         env = {"GOMAXPROCS": str(len(self.cpus))}
-        with self._command() as command, listening(self.scheme, port, self.cpus, [*command, "--port", port], env) as server:
+        with (
+            self._command() as command,
+            listening(self.scheme, port, self.cpus, [*command, "--port", port], env) as server,
+        ):
             yield server
 
     def version(self):

@@ -129,19 +129,24 @@ def request_reply(role, count, handler="echo", workers=1, **parameters):
     return measure
 
 
-def overload(factor):
+def uneven(settings):
+    measure = request_reply("short-calls", 100, handler="uneven", workers=8, settings=settings)
+    return calls(f"uneven handlers, {settings}", measure, [P50, P90, P99], duration_factor=2)
+
+
+def overload(factor, settings):
     """Offers a multiple of the capacity of 4 workers that take 20 ms, with a timeout of 1 s."""
     workers, capacity_per_s = 4, 200
 
     def measure(run):
         # In arrival order, replies are in time for the first factor / (factor - 1) seconds.
         warmup = {} if run.is_tiny else {"warmup_s": factor / (factor - 1) + 0.5}
-        with run.system.start() as server, run.waiting("constant", server.url(), workers):
+        with run.system.start() as server, run.waiting("constant", server.url(), workers, settings=settings):
             with run.client("overload", server.url(), int(factor * capacity_per_s), **warmup) as client:
                 successes = len(run.read_latencies(client)[0])
         return {CAPACITY: 100 * successes / run.duration_s / capacity_per_s}
 
-    return calls(f"overload at {factor:g} times capacity", measure, [CAPACITY])
+    return calls(f"overload at {factor:g} times capacity, {settings}", measure, [CAPACITY])
 
 
 def fan_out(run):
@@ -179,7 +184,10 @@ def shared_topics(run):
     connections, topics = run.scaled(500), run.scaled(100)
 
     def resident_kib(count):
-        with run.system.start() as server, run.waiting("many-topics", server.pub_sub_url(), count, connections=connections):
+        with (
+            run.system.start() as server,
+            run.waiting("many-topics", server.pub_sub_url(), count, connections=connections),
+        ):
             return server.stable_resident_kib(3 * run.duration_s)
 
     return {BYTES: (resident_kib(2 * topics) - resident_kib(topics)) * 1024 / (connections * topics)}
@@ -230,7 +238,9 @@ def idle_queues(run):
 
 def calls(name, measure, metrics, language="Rust", **options):
     """Compares our library with that of NATS."""
-    return Workload(f"{language}, {name}", measure, metrics, {NATS_LIBRARIES[language]: "nats"}, language=language, **options)
+    return Workload(
+        f"{language}, {name}", measure, metrics, {NATS_LIBRARIES[language]: "nats"}, language=language, **options
+    )
 
 
 def closed_loops(language):
@@ -264,24 +274,26 @@ def memory(name, measure, metric, peers=None, **options):
 
 
 BOTH_PEERS = {"NATS": "nats", "Redis": "redis"}
-# Each part is saved as one file in bench/results, and has one table on the benchmarks page.
+# Each part has one table on the benchmarks page.
 WORKLOADS = {
     "load": [
-        calls(
-            "uneven handlers, short calls",
-            request_reply("short-calls", 100, handler="uneven", workers=8),
-            [P50, P90, P99],
-            duration_factor=2,
-        ),
+        uneven("defaults"),
+        uneven("tuned"),
         calls(
             "burst of 64 calls",
             request_reply("bursts", 64, handler="compute", workers=4),
             [P50],
             shares_cpus=True,
         ),
-        overload(2),
+        overload(2, "defaults"),
+        overload(2, "tuned"),
     ],
-    "clients": [*closed_loops("Rust"), *closed_loops("Python"), *closed_loops("JavaScript")],
+    "clients": [
+        *closed_loops("Rust"),
+        calls("64 connections", request_reply("closed-loop", 64, connections=64), [RATE, CPU]),
+        *closed_loops("Python"),
+        *closed_loops("JavaScript"),
+    ],
     "payloads": [
         byte_payloads("Rust", "4 KiB", 4 << 10, 64),
         byte_payloads("Rust", "64 KiB", 64 << 10, 16),

@@ -31,7 +31,9 @@ class Broker:
         self._directory = directory
         self._profile = profile
         log = directory / "log"
-        listening = self._poll("start", lambda: re.search(r"is listening .*127\.0\.0\.1:(\d+)\s", log.read_text()), 0.05)
+        listening = self._poll(
+            "start", lambda: re.search(r"is listening .*127\.0\.0\.1:(\d+)\s", log.read_text()), 0.05
+        )
         self.port = int(listening[1])
         self._shard_stat = self._poll("start its shard", self._find_shard, 0.05)
 

@@ -120,7 +120,9 @@ class Session(Connection):
             message = self._read_message()
             start = 0
             while start < len(message):
-                kind, _, name_bytes, number, member, _, headers_bytes, payload_bytes = HEADER.unpack_from(message, start)
+                kind, _, name_bytes, number, member, _, headers_bytes, payload_bytes = HEADER.unpack_from(
+                    message, start
+                )
                 start += HEADER.size + name_bytes + headers_bytes + payload_bytes
                 frames.append((kind, number, member, message[start - payload_bytes : start]))
         assert len(frames) == count, frames

@@ -53,7 +53,9 @@ def main():
         advice = "  lower the budget" if change < -TOLERANCE else ""
         print(f"{name:<28}{instructions:>13,.0f}{budget[name]:>10,}{change:>+9.1%}{advice}", flush=True)
         if change > TOLERANCE:
-            failures.append(f"{name} takes {instructions:,.0f} instructions, {change:.1%} over its budget of {budget[name]:,}")
+            failures.append(
+                f"{name} takes {instructions:,.0f} instructions, {change:.1%} over its budget of {budget[name]:,}"
+            )
     if platform.machine() != "x86_64":
         print("NOTE: the instruction budget was not enforced, because it is for x86-64")
     elif failures:

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use durable::Cycle;
 use fan_out::Deliveries;
 use queue_client::Pop;
-use request_reply::Handler;
+use request_reply::{Handler, Settings};
 use schedule::Window;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -36,8 +36,10 @@ struct Job {
     messages: usize,
     /// If set, calls have this many bytes instead of JSON.
     payload_bytes: Option<usize>,
-    /// For `many-topics`. The default is one.
+    /// For `many-topics` and `closed-loop`. The default is one.
     connections: Option<u32>,
+    #[serde(default)]
+    settings: Settings,
 }
 
 /// About 256 bytes of JSON.
@@ -100,11 +102,11 @@ async fn main() -> Result<()> {
     };
     match job.role.as_str() {
         "echo" if job.payload_bytes.is_some() => request_reply::echo_bytes(url).await,
-        "echo" => request_reply::serve(url, count, Handler::Echo).await,
-        "uneven" => request_reply::serve(url, count, Handler::Uneven).await,
-        "constant" => request_reply::serve(url, count, Handler::Constant).await,
+        "echo" => request_reply::serve(&job, Handler::Echo).await,
+        "uneven" => request_reply::serve(&job, Handler::Uneven).await,
+        "constant" => request_reply::serve(&job, Handler::Constant).await,
         "compute" => request_reply::serve_on_threads(url, count).await,
-        "closed-loop" => request_reply::closed_loop(url, count, window, job.payload_bytes).await,
+        "closed-loop" => request_reply::closed_loop(&job, window).await,
         "bursts" => request_reply::bursts(url, count, window).await,
         "open-loop" => request_reply::open_loop(url, count, window, Handler::Echo).await,
         "short-calls" => request_reply::open_loop(url, count, window, Handler::Uneven).await,

@@ -16,8 +16,7 @@ const client = isNats ? await connect({ servers: url, noAsyncTraces: true }) : n
 
 async function echo() {
   if (isNats) {
-    const callback = (_error, request) =>
-      request.respond(data ? request.data : JSON.stringify(request.json()));
+    const callback = (_error, request) => request.respond(data ? request.data : JSON.stringify(request.json()));
     client.subscribe(QUEUE, { queue: "workers", callback });
     await client.flush();
   } else {

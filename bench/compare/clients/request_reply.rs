@@ -3,33 +3,47 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use queen_rpc::{Client, Options, Service};
+use queen_rpc::{Client, Options, ServeOptions, Service};
 use rustix::time::{ClockId, clock_gettime};
-use tokio::sync::oneshot;
+use serde::Deserialize;
+use tokio::sync::{Mutex, oneshot};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::schedule::{Arrivals, Window, now};
-use crate::{Payload, Result, finish, report, spawn_or_exit};
+use crate::{Job, Payload, Result, finish, report, spawn_or_exit};
 
 const QUEUE: &str = "service.0";
 /// The default of async-nats.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(1);
+/// What a worker that takes 20 ms per call can finish well within [`OVERLOAD_TIMEOUT`].
+const TUNED_SUBSCRIPTION_CAPACITY: usize = 16;
+
+/// How a worker that can run only one call at a time is configured.
+#[derive(Clone, Copy, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Settings {
+    #[default]
+    Defaults,
+    /// It has one slot, or a short subscription buffer in async-nats.
+    Tuned,
+}
 
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Handler {
     /// Replies at once. Each worker has its own queue.
     Echo,
     /// Takes 500 ms for every 50th call and 2 ms for the others. The workers share one queue, and
-    /// have one slot each.
+    /// each runs one call at a time.
     Uneven,
-    /// Takes 20 ms. The workers share one queue, and have one slot each.
+    /// Takes 20 ms. The workers share one queue, and each runs one call at a time.
     Constant,
-    /// Computes for 10 ms. The workers share one queue, and have 64 slots each.
+    /// Computes for 10 ms. The workers share one queue.
     Compute,
 }
 
@@ -38,13 +52,20 @@ impl Handler {
         self == Handler::Uneven && number.is_multiple_of(50)
     }
 
-    async fn run(self, payload: Payload) -> Payload {
+    /// `resource` stands for what limits a worker, such as its database connection.
+    async fn run(self, payload: Payload, resource: &Arc<Mutex<()>>) -> Payload {
         if self == Handler::Uneven {
+            let _in_use = resource.lock().await;
             let work_ms = if self.is_long(payload.number) { 500 } else { 2 };
             tokio::time::sleep(Duration::from_millis(work_ms)).await;
         } else if self == Handler::Constant {
+            let in_use = Arc::clone(resource).lock_owned().await;
             // Tokio's timers round up to a millisecond, which would lower the capacity.
-            let _ = spawn_blocking(|| std::thread::sleep(Duration::from_millis(20))).await;
+            let work = spawn_blocking(|| {
+                std::thread::sleep(Duration::from_millis(20));
+                drop(in_use);
+            });
+            let _ = work.await;
         } else if self == Handler::Compute {
             let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).ok();
             let end = cpu_time().map(|start| start + Duration::from_millis(10));
@@ -54,10 +75,10 @@ impl Handler {
     }
 }
 
-pub(crate) async fn serve(url: &str, workers: u32, handler: Handler) -> Result<()> {
+pub(crate) async fn serve(job: &Job, handler: Handler) -> Result<()> {
     let mut services = Vec::new();
-    for worker in 0..workers {
-        services.push(start_worker(url, worker, handler).await?);
+    for worker in 0..job.count {
+        services.push(start_worker(&job.url, worker, handler, job.settings).await?);
     }
     finish("ready").await
 }
@@ -70,7 +91,7 @@ pub(crate) async fn serve_on_threads(url: &str, workers: u32) -> Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::spawn(move || {
             runtime.block_on(async {
-                match start_worker(&url, worker, Handler::Compute).await {
+                match start_worker(&url, worker, Handler::Compute, Settings::Defaults).await {
                     Ok(_service) => {
                         let _ = started.send(Ok(()));
                         pending().await
@@ -84,26 +105,32 @@ pub(crate) async fn serve_on_threads(url: &str, workers: u32) -> Result<()> {
     finish("ready").await
 }
 
-async fn start_worker(url: &str, worker: u32, handler: Handler) -> Result<Option<Service>> {
-    let (queue, slots) = match handler {
-        Handler::Echo => (format!("service.{worker}"), 64),
-        Handler::Uneven | Handler::Constant => (QUEUE.to_owned(), 1),
-        Handler::Compute => (QUEUE.to_owned(), 64),
-    };
-    match Connection::open(url).await? {
-        Connection::Queen(client) => {
-            let run = move |payload| async move { Ok::<_, Infallible>(handler.run(payload).await) };
-            Ok(Some(client.serve(&queue, run, slots).await?))
+async fn start_worker(
+    url: &str,
+    worker: u32,
+    handler: Handler,
+    settings: Settings,
+) -> Result<Option<Service>> {
+    let queue = format!("service.{}", if handler == Handler::Echo { worker } else { 0 });
+    let resource: &Arc<Mutex<()>> = Box::leak(Box::default());
+    let run = move |payload| handler.run(payload, resource);
+    if url.starts_with("nats:") {
+        let mut options = async_nats::ConnectOptions::new();
+        if settings == Settings::Tuned {
+            options = options.subscription_capacity(TUNED_SUBSCRIPTION_CAPACITY);
         }
-        Connection::Nats(client) => serve_nats(client, queue, handler).await.map(|()| None),
+        return serve_nats(options.connect(url).await?, queue, run).await.map(|()| None);
     }
+    let options = if settings == Settings::Tuned { 1.into() } else { ServeOptions::default() };
+    let run = move |payload| async move { Ok::<_, Infallible>(run(payload).await) };
+    Ok(Some(Client::new(&[url], Options::default())?.serve(&queue, run, options).await?))
 }
 
 pub(crate) async fn echo_bytes(url: &str) -> Result<()> {
     match Connection::open(url).await? {
         Connection::Queen(client) => {
             let echo = |payload: queen_rpc::Payload| async { Ok::<_, Infallible>(payload) };
-            let _service = client.serve(QUEUE, echo, 64).await?;
+            let _service = client.serve(QUEUE, echo, ServeOptions::default()).await?;
             finish("ready").await
         }
         Connection::Nats(client) => {
@@ -121,13 +148,17 @@ pub(crate) async fn echo_bytes(url: &str) -> Result<()> {
 }
 
 /// Handles one request at a time. For an echo, that is faster than a task per request.
-async fn serve_nats(client: async_nats::Client, subject: String, handler: Handler) -> Result<()> {
+async fn serve_nats<F: Future<Output = Payload> + Send>(
+    client: async_nats::Client,
+    subject: String,
+    run: impl Fn(Payload) -> F + Send + 'static,
+) -> Result<()> {
     let mut requests = client.queue_subscribe(subject, "workers".into()).await?;
     client.flush().await?;
     tokio::spawn(async move {
         while let Some(request) = requests.next().await {
             let payload = serde_json::from_slice(&request.payload).expect("a payload");
-            let reply = handler.run(payload).await.encode();
+            let reply = run(payload).await.encode();
             let inbox = request.reply.expect("an inbox");
             client.publish(inbox, reply.into()).await.expect("the reply is sent");
         }
@@ -234,21 +265,21 @@ async fn call_repeatedly(
     Ok(latencies)
 }
 
-pub(crate) async fn closed_loop(
-    url: &str,
-    callers: u32,
-    window: Window,
-    payload_bytes: Option<usize>,
-) -> Result<()> {
-    let connection = Connection::open(url).await?;
-    Caller::new(connection.clone(), payload_bytes).call(1).await?;
+pub(crate) async fn closed_loop(job: &Job, window: Window) -> Result<()> {
+    let mut connections = Vec::new();
+    for _ in 0..job.connections.unwrap_or(1) {
+        let connection = Connection::open(&job.url).await?;
+        Caller::new(connection.clone(), job.payload_bytes).call(1).await?;
+        connections.push(connection);
+    }
     let measured = window.begin();
-    let caller = |_| {
-        let (caller, measured) = (Caller::new(connection.clone(), payload_bytes), measured.clone());
+    let caller = |index| {
+        let connection = connections[index as usize % connections.len()].clone();
+        let (caller, measured) = (Caller::new(connection, job.payload_bytes), measured.clone());
         async move { call_repeatedly(&mut [caller], measured).await }
     };
     let mut latencies = Vec::new();
-    for result in JoinSet::from_iter((0..callers).map(caller)).join_all().await {
+    for result in JoinSet::from_iter((0..job.count).map(caller)).join_all().await {
         latencies.extend(result?);
     }
     report(&latencies).await

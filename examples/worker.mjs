@@ -99,8 +99,9 @@ async function extendLease(message, job) {
 /** Reports the outcome. With the `leaseId`, a resent ack cannot affect another delivery. */
 async function ack({ transactionId, partitionId, leaseId, consumerGroup }, outcome) {
   const body = { transactionId, partitionId, leaseId, consumerGroup, ...outcome };
+  // The lease outlasts an outage, so only a worker that is stopping gives up.
   const deadline = performance.now() + 1000 * LEASE_SECONDS;
-  const results = await sendWithRetries("ack", body, () => performance.now() < deadline);
+  const results = await sendWithRetries("ack", body, () => !stopping || performance.now() < deadline);
   // A rejected ack has status 200 too.
   if (!results?.[0].success) {
     console.log(`${transactionId}: the ack was not confirmed, so the job may run again`);

@@ -119,8 +119,9 @@ def ack(message, outcome):
     """Reports the outcome. With the `leaseId`, a resent ack cannot affect another delivery."""
     fields = ["transactionId", "partitionId", "leaseId", "consumerGroup"]
     body = {field: message[field] for field in fields} | outcome
+    # The lease outlasts an outage, so only a worker that is stopping gives up.
     deadline = time.monotonic() + LEASE_SECONDS
-    results = send_with_retries("ack", body, lambda: time.monotonic() < deadline)
+    results = send_with_retries("ack", body, lambda: not stopping.is_set() or time.monotonic() < deadline)
     name = message["transactionId"]
     # A rejected ack has status 200 too.
     if not results or not results[0]["success"]:

@@ -1,5 +1,5 @@
-//! Keeps leases alive across slow or failing commits, an outage or a failover, during which their
-//! workers could neither ack nor extend them.
+//! Keeps leases alive across slow or failing commits, an outage, a freeze or a failover, during
+//! which their workers could neither ack nor extend them.
 
 use std::ops::Range;
 
@@ -27,7 +27,7 @@ pub(crate) struct Stall {
 }
 
 impl Stall {
-    /// Records the time that a batch took, or the time between two terms.
+    /// Records the time that a batch took, or the time between two batches or terms.
     pub(crate) fn record(&mut self, period: Range<i64>) {
         let start_us = self.failing_since_us.unwrap_or(period.start);
         let grace_us = (period.end - start_us).min(GRACE_US_MAX);
@@ -53,13 +53,14 @@ impl Stall {
         self.failing_since_us = None;
     }
 
-    /// A lease that was live when the stall began outlasts it by the stall's length, or by its own
-    /// duration if that is shorter.
+    /// A lease that was live during the stall outlasts it by the stall's length. A worker that backs
+    /// off exponentially has tried again by then.
     pub(crate) fn deadline_us(&self, lease_until_us: i64, lease_s: i32) -> i64 {
-        if lease_until_us <= self.start_us {
+        let lease_from_us = lease_until_us - i64::from(lease_s) * 1_000_000;
+        if lease_until_us <= self.start_us || self.end_us <= lease_from_us {
             return lease_until_us;
         }
-        lease_until_us.max(self.end_us + self.grace_us.min(i64::from(lease_s) * 1_000_000))
+        lease_until_us.max(self.end_us + self.grace_us)
     }
 
     pub(super) fn prolong(&self, mut state: CursorState) -> CursorState {

@@ -13,7 +13,7 @@ use super::{EngineConfig, EngineRequest};
 use crate::cache::Stall;
 use crate::clock::{CLOCK_CHECKPOINT_US, EngineClock};
 use crate::retention::worker::RetentionWorker;
-use crate::state::admission::Admission;
+use crate::state::admission::StateLimiter;
 use crate::status::{EngineStatus, Pauses};
 use crate::storage::{CommitTimeout, Storage, Term, TermStart};
 use crate::types::Command;
@@ -30,7 +30,7 @@ pub(super) struct Leader {
     workers: Workers,
     retention: RetentionWorker,
     tickers: [Ticker; 5],
-    admission: Admission,
+    admission: StateLimiter,
     clock: EngineClock,
     /// Engine time as stored in the database.
     checkpoint_us: i64,
@@ -43,13 +43,15 @@ impl Leader {
         let term = Arc::new(term);
         let mut scheduler = Scheduler::new(config.settings.clone(), start.next_id);
         scheduler.cache.stall = stall;
-        scheduler.cache.stall.record(start.previous_us..start.clock.now_us());
+        if start.previous_us > 0 {
+            scheduler.cache.stall.record(start.previous_us..start.clock.now_us());
+        }
         Leader {
             scheduler,
             retention: RetentionWorker::spawn(config.retention, term.clone()),
             workers: Workers::new(term, config.settings.has_tenancy),
             tickers: Ticker::all(&config.settings),
-            admission: Admission::new(config.settings.state),
+            admission: StateLimiter::new(config.settings.state),
             clock: start.clock,
             checkpoint_us: 0,
             idle_commit_us: start.clock.now_us() + IDLE_COMMIT_US,
@@ -120,6 +122,10 @@ impl Leader {
         keep_waiting: &mut dyn FnMut() -> bool,
     ) -> Result<bool, DbError> {
         let now_us = self.now_us();
+        // The idle commit is long overdue if the process was frozen.
+        if now_us > self.idle_commit_us + IDLE_COMMIT_US {
+            self.scheduler.cache.stall.record(self.idle_commit_us - IDLE_COMMIT_US..now_us);
+        }
         for ticker in &mut self.tickers {
             ticker.start(&mut self.scheduler, now_us);
         }

@@ -240,9 +240,17 @@ impl Planner<'_> {
             Ok(AckItem { offset, status, lease, error: ack.error.as_deref() })
         }))?;
         let time = AckTime { sent_us: self.sent_us, now_us: self.now_us };
-        let mut settled = settle(&state, self.options(cursor.partition.queue), time, &items);
-        if splits && settled.released {
-            settled.state.isolated_end = state.batch_end;
+        let options = self.options(cursor.partition.queue);
+        let mut settled = settle(&state, options, time, &items);
+        let after = &mut settled.state;
+        let mut failures =
+            items.iter().filter(|it| matches!(it.status, AckStatus::Failed | AckStatus::Retry));
+        let fails_only_next = failures.next().is_some_and(|it| it.offset == Some(after.committed))
+            && failures.next().is_none();
+        if settled.released && splits {
+            after.isolated_end = state.batch_end;
+        } else if settled.released && fails_only_next && options.max_deliveries > 0 {
+            after.isolated_end = after.isolated_end.max(after.committed + 1);
         }
         Ok(settled)
     }

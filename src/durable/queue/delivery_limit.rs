@@ -1,7 +1,8 @@
 //! `maxDeliveries`: dead-letters a message that is delivered repeatedly and never settled.
 //!
 //! An expired lease does not show which of its messages stopped the worker. They are therefore
-//! delivered again one at a time, and only a message that was leased alone is dead-lettered.
+//! delivered again one at a time, and only a message that was leased alone is dead-lettered. An
+//! ack that fails a single message does show it, so only that one is delivered alone.
 //!
 //! `pop` calls [`Planner::apply_delivery_limit`] before it reads a partition. The dead letter commits
 //! with the batch.
@@ -59,10 +60,12 @@ impl Planner<'_> {
     pub(super) fn isolated_end(&self, cursor: CursorRef, omits_batch: bool) -> i64 {
         let limit = self.options(cursor.partition.queue).max_deliveries as i32;
         let state = self.cache.cursor(cursor);
+        let is_near_limit = state.attempts >= (limit - 1).max(1);
+        let is_isolated = state.committed < state.isolated_end;
         match limit {
             0 if omits_batch => state.isolated_end,
             0 => 0,
-            _ if state.lease_id.is_some() || state.attempts >= (limit - 1).max(1) => {
+            _ if state.lease_id.is_some() || (is_near_limit && !is_isolated) => {
                 state.isolated_end.max(state.batch_end)
             }
             _ => state.isolated_end,

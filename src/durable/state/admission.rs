@@ -10,15 +10,15 @@ use queen_types::{Bucket, MonoTime, RateLimit, RequestError, StateLimits, Tenant
 /// Beyond this many buckets, the least recently used one is reset.
 const BUCKETS_MAX: usize = 65_536;
 
-pub(crate) struct Admission {
+pub(crate) struct StateLimiter {
     limits: StateLimits,
     /// Token buckets, keyed by tenant and by whether the bucket is for writes.
     buckets: LruCache<(TenantId, bool), Bucket>,
 }
 
-impl Admission {
-    pub(crate) fn new(limits: StateLimits) -> Admission {
-        Admission { limits, buckets: LruCache::new(BUCKETS_MAX) }
+impl StateLimiter {
+    pub(crate) fn new(limits: StateLimits) -> StateLimiter {
+        StateLimiter { limits, buckets: LruCache::new(BUCKETS_MAX) }
     }
 
     /// A request costs one token, however many operations it has.

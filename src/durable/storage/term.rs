@@ -26,7 +26,7 @@ pub struct TermStart {
     /// The next id for a queue, partition or group.
     pub next_id: i64,
     pub clock: EngineClock,
-    /// The last engine time that an earlier term has stored.
+    /// The last engine time that an earlier term has stored, or 0.
     pub previous_us: i64,
 }
 

@@ -312,6 +312,17 @@ fn lease_outlasts_successive_outages() {
 }
 
 #[test]
+fn lease_outlasts_a_frozen_broker() {
+    let env = Deployment::start_on(Database::create());
+    env.push("a");
+    let pop = format!("/api/v1/pop/queue/{}?leaseSeconds=3", env.queue);
+    env.broker.plain_client().get(&pop).expect(200);
+    env.broker.while_stopped(|| sleep(Duration::from_secs(5)));
+    wait_until_connected(&env.broker);
+    assert_eq!(env.broker.plain_client().get(&pop).status, 204);
+}
+
+#[test]
 fn pop_maintenance_applies_to_all_brokers() {
     let (env, data_dir) = (Deployment::start_on(Server::start().database()), DataDir::empty());
     let other = broker(&env.database, &data_dir);

@@ -3,13 +3,15 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::clients::scripts::{node, python};
-use crate::durable::fixture::{Fixture, WAIT_TIMEOUT};
-use crate::support::{Broker, eventually_within};
+use crate::durable::fixture::{Fixture, WAIT_TIMEOUT, durable_broker, wait_until_connected};
+use crate::support::poll::sleep;
+use crate::support::{Broker, Server, eventually_within};
 
 const LEASE_SECONDS: &str = "3";
 /// Longer than the lease, so the job completes only if the worker extends it.
@@ -106,6 +108,23 @@ fn workers_retry_extend_leases_and_stop_after_the_current_job() {
             "stopped",
         ];
         assert_eq!(events, expected, "{output}");
+    }
+}
+
+#[test]
+fn workers_ack_after_an_outage_that_is_longer_than_their_lease() {
+    let database = Server::start().database();
+    let broker = &durable_broker(&database).start();
+    wait_until_connected(broker);
+    let pythons = python().map(|python| (python, "worker.py"));
+    for (interpreter, name) in pythons.into_iter().chain(node().map(|node| (node, "worker.mjs"))) {
+        let worker = Worker::start(&interpreter, name, broker);
+        worker.wait_for("long: started");
+        database.server().stop_immediately();
+        sleep(Duration::from_secs(9));
+        database.server().restart();
+        worker.wait_for("next: completed");
+        assert_eq!(worker.output().matches("long: started").count(), 1, "{}", worker.output());
     }
 }
 

@@ -302,6 +302,15 @@ fn delivery_limit_spares_the_rest_of_a_batch() {
 }
 
 #[test]
+fn failure_of_one_message_costs_the_rest_of_its_batch_no_delivery() {
+    run(&[
+        "deliveries 2, push a b c, pop = a b c, fail, pop = a, ack, pop = b c, fail, pop = b, ack, pop = c",
+        "deliveries 2, push a b c, pop = a b c, fail, restart, pop = a, fail, wait 1000, pop = b c, \
+         dlq = a@g:delivery_limit",
+    ]);
+}
+
+#[test]
 fn million_messages_cost_nothing_until_due_and_then_expire_in_steps() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.configure(|options| {

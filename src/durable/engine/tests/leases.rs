@@ -80,6 +80,21 @@ fn lease_outlasts_a_stall() {
     });
 }
 
+/// The SDKs back off, so their next ack can be as far away as the stall was long.
+#[test]
+fn short_lease_outlasts_a_stall_by_as_much() {
+    warm_and_cold(|engine| {
+        let short = |target| Pop { lease_s: Some(5), ..pop(target) };
+        engine.push("p/a r/b");
+        let message = engine.pop(short("q/p")).remove(0);
+        stall(engine);
+        assert_eq!(engine.pop(short("q/r")), ["b"]);
+        engine.advance(30_000);
+        assert_eq!(engine.pop(pop("q/r")), ["b"], "a later lease is not prolonged");
+        assert_eq!(engine.ack(message.ack()).error, None);
+    });
+}
+
 #[test]
 fn lease_outlasts_a_second_stall_during_its_grace() {
     warm_and_cold(|engine| {
@@ -115,7 +130,7 @@ fn abandoned_lease_ends_despite_stalls() {
         engine.pop(short.clone());
         stall(engine);
         let waiting = engine.park(short);
-        engine.advance(5_000);
+        engine.advance(60_000);
         assert_eq!(messages(engine.reply(waiting).unwrap()), ["a"]);
 
         engine.commit_us = |_| 3_000_000;

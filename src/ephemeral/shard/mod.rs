@@ -366,7 +366,10 @@ impl Shard {
             return Some(MonoTime::ZERO);
         }
         let deadline = self.deadlines.next().map(|at| at.max(self.paused_until));
-        deadline.into_iter().chain(self.changed_queues.publish_at).min()
+        [deadline, self.changed_queues.publish_at, self.reclaimer.repeat_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Identifies this process.

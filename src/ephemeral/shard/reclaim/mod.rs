@@ -4,7 +4,8 @@
 //! time would let them use up the overhead limit. Well before that limit, every shard therefore
 //! collects the unused queues that it has created, oldest first, until the [`Pressure`] has ended.
 //!
-//! Commands call [`Shard::reclaim`] before they use more memory. `Shard::run_due` continues its work.
+//! Commands call [`Shard::reclaim`] before they use more memory. `Shard::run_due` continues its work,
+//! and repeats it while the pressure lasts, because queues also become empty when their messages expire.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,6 +21,9 @@ const STEPS_MAX: usize = 512;
 
 /// The minimum time between two searches for tenants under pressure, which all shards take part in.
 const SEARCH_INTERVAL_MS: u64 = 2;
+
+/// The time until a search is repeated that has not ended the pressure.
+const REPEAT_MS: u64 = 1_000;
 
 /// A search is followed by a further pause of 1 ms for this many tenants.
 const TENANTS_PER_PAUSE_MS: u64 = 500;
@@ -40,6 +44,7 @@ pub(super) struct Reclaimer {
     /// The tenants whose queues are being examined.
     turns: VecDeque<TenantId>,
     next_search_at: MonoTime,
+    pub(super) repeat_at: Option<MonoTime>,
 }
 
 #[derive(Debug, Default)]
@@ -93,6 +98,7 @@ impl Reclaimer {
         if now < self.next_search_at {
             return false;
         }
+        self.repeat_at = None;
         self.next_search_at =
             now.after_ms(SEARCH_INTERVAL_MS + self.tenants.len() as u64 / TENANTS_PER_PAUSE_MS);
         for (&tenant, candidates) in &mut self.tenants {
@@ -111,7 +117,11 @@ impl Reclaimer {
         let Candidates { queues, schedule, has_turn } = candidates;
         let &(_, generation) = schedule.first().expect("not empty");
         let Candidate { queue, created, due } = queues.get_mut(&generation).expect("scheduled");
-        let Some(pressure) = queue.tenant().overhead().pressure().filter(|_| *due <= now) else {
+        let pressure = queue.tenant().overhead().pressure();
+        if pressure.is_some() {
+            self.repeat_at = Some(now.after_ms(REPEAT_MS));
+        }
+        let Some(pressure) = pressure.filter(|_| *due <= now) else {
             *has_turn = false;
             return None;
         };
@@ -159,6 +169,9 @@ impl Shard {
     }
 
     pub(super) fn continue_reclaiming(&mut self, event: &mut Event<'_>) {
+        if self.reclaimer.repeat_at.take_if(|at| *at <= event.now).is_some() {
+            self.reclaimer.search(event.now);
+        }
         for _ in 0..STEPS_MAX {
             if !self.reclaimer.has_work() {
                 return;

@@ -28,6 +28,15 @@ fn name(text: &str) -> QueueName<'_> {
     QueueName::new(text).unwrap()
 }
 
+fn messages(queue: &str, count: usize) -> Push<'_> {
+    Push {
+        queue: name(queue),
+        partition: PartitionName::new(DEFAULT_PARTITION).unwrap(),
+        payloads: vec![Bytes::from_static(b"1"); count],
+        ttls_ms: Vec::new(),
+    }
+}
+
 impl Test {
     fn new(has_tenancy: bool) -> Test {
         let config = RegistryConfig {
@@ -69,6 +78,12 @@ impl Test {
             &mut command,
             &mut effects,
         );
+        self.run(effects)
+    }
+
+    /// Applies the effects of a shard, and runs the work that is due.
+    fn run(&mut self, mut effects: Vec<Effect>) -> Result<(), RequestError> {
+        let now = self.now;
         let mut result = Ok(());
         loop {
             let is_due = |shard: &&mut Shard| shard.next_deadline().is_some_and(|at| at <= now);
@@ -87,13 +102,7 @@ impl Test {
     }
 
     fn push(&mut self, queue: &str, count: usize) -> Result<(), RequestError> {
-        let push = Push {
-            queue: name(queue),
-            partition: PartitionName::new(DEFAULT_PARTITION).unwrap(),
-            payloads: vec![Bytes::from_static(b"1"); count],
-            ttls_ms: Vec::new(),
-        };
-        self.call(queue, Command::Push(push))
+        self.call(queue, Command::Push(messages(queue, count)))
     }
 
     fn pop(&mut self, queue: &str, group: &str, wait_ms: Option<u64>, auto_ack: bool) {
@@ -213,6 +222,23 @@ fn queue_is_collected_once_its_named_group_is_deleted() {
     test.call("q", Command::DeleteGroup { queue: name("q"), group }).unwrap();
     test.request(REQUESTS);
     assert!(!test.exists("q"));
+}
+
+#[test]
+fn inboxes_whose_replies_expire_are_collected_without_a_command() {
+    let mut test = Test::new(false);
+    for number in 0.. {
+        let inbox = format!("late.{number}");
+        let push = Push { ttls_ms: vec![Some(10_000)], ..messages(&inbox, 1) };
+        if test.call(&inbox, Command::Push(push)).is_err() {
+            break;
+        }
+    }
+    for _ in 0..1_500 {
+        test.now = test.now.after_ms(10);
+        test.run(Vec::new()).unwrap();
+    }
+    assert_eq!(test.registry.overhead().pressure(), None);
 }
 
 #[test]

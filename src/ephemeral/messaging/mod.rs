@@ -91,11 +91,7 @@ impl Messaging {
     /// Starts a call, unless `caller` already has one. Returns whether it did.
     #[inline]
     pub fn call(&mut self, now: MonoTime, caller: Caller, call: NewCall) -> bool {
-        let is_new = self.callers.find(caller).is_none();
-        if is_new {
-            self.callers.start(&mut self.bus, now, caller, call);
-        }
-        is_new
+        self.callers.start(&mut self.bus, now, caller, call)
     }
 
     /// Ends a call, if it is in progress. No event follows.

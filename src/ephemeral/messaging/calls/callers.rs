@@ -6,7 +6,7 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use slab::Slab;
 
-use super::window::Window;
+use super::window::StreamWindow;
 use crate::messaging::bus::{Bus, Caller, Output};
 use crate::messaging::message::{BroadcastPart, Message, ToCaller, ToHome};
 use crate::messaging::scan_timer::ScanTimer;
@@ -50,7 +50,7 @@ struct Pending {
     deadline: MonoTime,
     progress: Progress,
     /// Used only by a stream.
-    window: Window,
+    window: StreamWindow,
 }
 
 #[derive(Debug)]
@@ -128,12 +128,30 @@ impl Callers {
         self.calls.iter().any(|(_, pending)| pending.homes().any(|home| home == route))
     }
 
-    /// Starts a call. `caller` must have no other.
+    /// Starts a call, unless `caller` already has one. Returns whether it did.
     #[inline]
-    pub(crate) fn start(&mut self, bus: &mut Bus, now: MonoTime, caller: Caller, new: NewCall) {
+    pub(crate) fn start(
+        &mut self,
+        bus: &mut Bus,
+        now: MonoTime,
+        caller: Caller,
+        new: NewCall,
+    ) -> bool {
+        let id = CallId::new(self.calls.vacant_key() as u32);
+        let is_new = match session_key(caller) {
+            Ok((session, key)) => {
+                if self.by_session.len() <= session {
+                    self.by_session.resize_with(session + 1, HashMap::new);
+                }
+                self.by_session[session].try_insert(key, id).is_ok()
+            }
+            Err(request_id) => self.by_request.try_insert(request_id, id).is_ok(),
+        };
+        if !is_new {
+            return false;
+        }
         let NewCall { queue, kind, waits_for_responder, timeout_ms, subject, is_end_user, body } =
             new;
-        let id = CallId::new(self.calls.vacant_key() as u32);
         let deadline = now.after_ms(timeout_ms.into());
         let call = Arc::new(Call {
             id,
@@ -146,23 +164,14 @@ impl Callers {
             is_end_user,
             body,
         });
-        let progress = match session_key(caller) {
-            Err(request_id) => {
-                self.by_request.insert(request_id, id);
+        let progress = match (caller, kind) {
+            (Caller::Http(_), _) => {
                 let call = Arc::clone(&call);
                 let retry = Retry { call, at: MonoTime::NEVER, backoff_ms: BACKOFF_MS_MIN };
                 Progress::Http(Box::new(retry))
             }
-            Ok((session, key)) => {
-                if self.by_session.len() <= session {
-                    self.by_session.resize_with(session + 1, HashMap::new);
-                }
-                self.by_session[session].insert(key, id);
-                match kind {
-                    CallKind::Broadcast => Progress::Broadcast(Box::default()),
-                    _ => Progress::Single,
-                }
-            }
+            (_, CallKind::Broadcast) => Progress::Broadcast(Box::default()),
+            _ => Progress::Single,
         };
         self.calls.insert(Pending {
             id,
@@ -173,10 +182,11 @@ impl Callers {
             timeout_ms,
             deadline,
             progress,
-            window: Window::default(),
+            window: StreamWindow::default(),
         });
         self.timer.add(now, deadline);
         self.send(bus, now, call);
+        true
     }
 
     #[inline]

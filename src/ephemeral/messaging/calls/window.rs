@@ -7,14 +7,14 @@ const CREDIT_BYTES_MIN: u32 = STREAM_WINDOW_BYTES / 4;
 
 /// The shards of a stream's worker and of its caller each have one.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Window {
+pub(super) struct StreamWindow {
     /// The size of the parts for which there has been no credit.
     used_bytes: u64,
     /// Credit that has not been passed on.
     freed_bytes: u32,
 }
 
-impl Window {
+impl StreamWindow {
     /// Counts a part with a body of `bytes`. Returns `false` if the window was already full.
     pub(super) fn add_part(&mut self, bytes: usize) -> bool {
         let has_room = self.used_bytes < STREAM_WINDOW_BYTES.into();
@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn window_admits_a_part_of_any_size_until_it_is_full() {
-        let mut window = Window::default();
+        let mut window = StreamWindow::default();
         assert!(window.add_part(1) && window.add_part(10 << 20));
         assert_eq!(window.add_credit(1), None);
         assert_eq!(window.add_credit(u32::MAX), Some(1 + (10 << 20) + 2 * STREAM_PART_BYTES));

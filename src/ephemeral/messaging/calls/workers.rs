@@ -11,7 +11,7 @@ use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
 use super::pool::elapsed_us;
-use super::window::Window;
+use super::window::StreamWindow;
 use crate::messaging::bus::{Bus, MemberEvent, Output};
 use crate::messaging::message::{
     Departure, HandlerResult, JobId, MemberAddress, Message, Register, Registration, SessionMember,
@@ -108,7 +108,7 @@ struct Held {
     deadline: MonoTime,
     is_cancelled: bool,
     /// Set for a stream, all of which passes through the service.
-    window: Option<Window>,
+    window: Option<StreamWindow>,
 }
 
 impl Workers {
@@ -326,7 +326,7 @@ impl Workers {
             (ToMember::Assign { call, part }, _) if is_current => {
                 let job = JobId { call: call.id, part };
                 let Call { origin, deadline, kind, .. } = *call;
-                let window = (kind == CallKind::Stream).then(Window::default);
+                let window = (kind == CallKind::Stream).then(StreamWindow::default);
                 let held = Held {
                     job,
                     origin,

@@ -4,6 +4,7 @@
 //! and `sessions` send the load, and `report` merges and prints the measurements.
 
 mod delay;
+mod measurements;
 mod push_pop;
 mod report;
 mod sessions;
@@ -19,7 +20,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use self::delay::HandlerDelay;
-use self::report::Measurements;
+use self::measurements::Measurements;
 use self::worker::{Run, Worker};
 use super::args::{duration, payload_bytes};
 use super::client::Client;

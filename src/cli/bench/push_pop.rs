@@ -5,7 +5,7 @@ use std::time::Instant;
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::TIMEOUT;
-use super::report::Failure;
+use super::measurements::Failure;
 use super::worker::{Worker, sleep_towards};
 use crate::client::Client;
 use crate::{CliError, CliResult};

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::report::Failure;
+use super::measurements::Failure;
 use super::worker::{Worker, sleep_towards};
 use super::{BenchArgs, TIMEOUT, Workload};
 use crate::args::Options;

@@ -8,7 +8,7 @@ use std::{fs, thread};
 use indicatif::{HumanCount, ProgressBar};
 
 use super::BenchArgs;
-use super::report::Measurements;
+use super::measurements::Measurements;
 use crate::output;
 use crate::signals::Signals;
 

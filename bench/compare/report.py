@@ -67,7 +67,7 @@ def advantage(row):
 
 def least_favourable(results):
     """Combines the results of one row in several runs."""
-    row = dict(min(results, key=advantage))
+    row = min(results, key=advantage) | {"by_run": {result["run"]: result for result in results}}
     if row["ratio"]:
         ratios = zip(*(result["ratio"] for result in results if result["ratio"]))
         row["ratio"] = list(map(min if is_higher_better(row) else max, ratios))
@@ -138,6 +138,8 @@ def comparison_table(rows, versions):
     previous = None
     for peers in group(rows, "workload", "metric"):
         rival = min(peers, key=advantage)
+        # A line shows one run, or its values could not be compared.
+        peers = [row["by_run"].get(rival["run"], row) for row in peers]
         best = {"ahead": rival["queen"], "behind": rival["other"]}.get(verdict(rival))
 
         def cell(value, variant="", rival=rival, best=best):
@@ -296,7 +298,7 @@ def load(out):
     for part in PARTS:
         # The most complete run determines the order of the rows.
         measured = sorted((run["parts"][part] for run in runs if part in run["parts"]), key=lambda it: -len(it["rows"]))
-        if rows := [row for results in measured for row in results["rows"]]:
+        if rows := [row | {"run": run} for run, results in enumerate(measured) for row in results["rows"]]:
             combined = map(least_favourable, group(rows, "workload", "metric", "peer"))
             parts[part] = merge(measured) | {"rows": list(combined)}
     return runs, parts

@@ -1,9 +1,9 @@
 //! Failure detection from heartbeat counters.
 //!
-//! Every broker increments a counter in the database with each heartbeat. A member has failed if
+//! Every broker increments a counter in the database with each heartbeat. A broker has failed if
 //! this broker has seen its counter unchanged for a full timeout. Only the local monotonic clock is
 //! used, so steps of the database clock have no effect. If this broker's own heartbeats are
-//! interrupted, the observation restarts, because the other members may have been interrupted too.
+//! interrupted, the observation restarts, because the other brokers may have been interrupted too.
 //! They get additional time to reconnect, until their counters advance again.
 
 use std::collections::HashMap;
@@ -63,7 +63,7 @@ mod tests {
 
     const RECONNECT_CYCLE: Duration = Duration::from_secs(8);
 
-    /// Observes a live member and one that freezes at `frozen_at`, at the given seconds. Returns
+    /// Observes a live broker and one that freezes at `frozen_at`, at the given seconds. Returns
     /// when the latter fails.
     fn detection_time(frozen_at: u64, mut seconds: impl Iterator<Item = u64>) -> Option<u64> {
         let mut detector = FailureDetector::default();

@@ -88,7 +88,7 @@ pub(super) enum Frame {
     Stopping,
     /// The sender is about to exit: send no more requests, and close after the last response.
     GoAway,
-    /// Asks for the receiver's view of the members and leaders.
+    /// Asks for the receiver's view of the brokers and leaders.
     GetView,
     /// The response to [`Frame::GetView`], as JSON.
     View(Bytes),

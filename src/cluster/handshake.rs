@@ -38,7 +38,7 @@ pub const PEER_PATH: &str = "/internal/v1/peer";
 pub(super) const TLS_PREFIX: &str = "https://";
 
 const HEADER: &str = "x-queen-peer";
-/// The dialer's member number, which selects its share of the response budget.
+/// The number of the dialing broker, which selects its share of the response budget.
 const BROKER_HEADER: &str = "x-queen-member";
 const PROTOCOL: &str = "queen-peer/2";
 const SWITCHING_PROTOCOLS: &[u8] =

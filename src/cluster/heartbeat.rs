@@ -1,5 +1,5 @@
-//! The heartbeat thread: joins the cluster, evicts failed members and takes over as leader. Each
-//! heartbeat updates this broker's row in PostgreSQL and reads the view, which lists the members
+//! The heartbeat thread: joins the cluster, evicts failed brokers and takes over as leader. Each
+//! heartbeat updates this broker's row in PostgreSQL and reads the view, which lists the brokers
 //! and the leader of each log group (a set of tenants).
 //!
 //! | The leader | Detected by | Replaced after |
@@ -31,7 +31,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// The interval for a healthy broker without peers, which has no failures to detect.
 const LONE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a member without a database connection gets to prove that it is running.
+/// How long a broker without a database connection gets to prove that it is running.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How often a broker without a database connection asks a peer for its view.
@@ -51,7 +51,7 @@ pub struct HeartbeatConfig {
     /// Receives the assignment of ephemeral queues to brokers, before the shard cores see the new
     /// view.
     pub on_placement: Box<dyn Fn(Placement) + Send>,
-    /// Called when every member has adopted the current placement, with the previous one for which
+    /// Called when every broker has adopted the current placement, with the previous one for which
     /// that was so. The shard cores are woken afterwards.
     pub on_settled: Box<dyn Fn(Placement) + Send>,
 }
@@ -206,7 +206,7 @@ impl Heartbeat {
             backlogs.map(|backlog| SpoolReport { broker: broker.clone(), backlog }).collect();
     }
 
-    /// Stores new spool reports, and reads those of the former members.
+    /// Stores new spool reports, and reads those of the former brokers.
     fn sync_spools(&mut self, store: &mut ClusterStore, has_departed: bool) -> Result<(), DbError> {
         self.spool_reporter.store(store, &self.state.spool_reports)?;
         self.state.departed = if has_departed { store.departed()? } else { Vec::new() };
@@ -416,7 +416,7 @@ impl Heartbeat {
     }
 }
 
-/// Returns the members that have lost their database connection and whose process is certainly
+/// Returns the brokers that have lost their database connection and whose process is certainly
 /// gone. One that is merely slow keeps its ephemeral queues until the failure timeout.
 fn crashed_brokers(Snapshot { view, disconnected, .. }: &Snapshot) -> Vec<String> {
     let deadline = Instant::now() + PROBE_TIMEOUT;

@@ -1,7 +1,7 @@
 //! Brokers that share a database: membership, leader election and request forwarding.
 //!
 //! The `heartbeat` thread maintains this broker's row in PostgreSQL (`store`), watches the other
-//! rows (`detector`) and publishes a `view`: the current members and leaders. Each log group, a set
+//! rows (`detector`) and publishes a `view`: the current brokers and leaders. Each log group, a set
 //! of tenants, has one leader for its durable requests. The election only decides where requests
 //! go. Safety comes from the durable engine, which checks its term (a fencing token) in every
 //! transaction.

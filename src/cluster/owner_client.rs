@@ -5,7 +5,7 @@
 //! the new owner if the queue moves meanwhile. Later requests of the same connection for the same
 //! owner wait behind it.
 //!
-//! A member that is stopping owns no queues. Its link stays open for its reply addresses.
+//! A broker that is stopping owns no queues. Its link stays open for its reply addresses.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -37,7 +37,7 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// A long poll is overdue this long after its deadline.
 const OVERDUE_GRACE_MS: u64 = 400;
-/// If a core has not run for this long, the other members may have evicted this broker.
+/// If a core has not run for this long, the other brokers may have evicted this broker.
 const PAUSE_MS: u64 = 3_000;
 /// How long a core waits for a current view after a pause longer than [`PAUSE_MS`].
 const REFRESH_TIMEOUT_MS: u64 = 1_000;
@@ -92,7 +92,7 @@ pub struct OwnerRequest {
     pub is_safe_to_cancel: bool,
 }
 
-/// A member as seen from this core.
+/// A broker as seen from this core.
 #[derive(Serialize, JsonSchema)]
 pub struct BrokerStatus {
     pub id: String,
@@ -278,7 +278,7 @@ impl OwnerClient {
         }
     }
 
-    /// The members in the order in which they joined.
+    /// The brokers in the order in which they joined.
     pub fn brokers(&self) -> Vec<BrokerStatus> {
         let Some(view) = self.cluster.state().view.clone() else {
             return Vec::new();
@@ -319,12 +319,12 @@ impl OwnerClient {
         }
     }
 
-    /// Returns the link to `member`, if the request may use it now.
+    /// Returns the link to `broker`, if the request may use it now.
     fn link_for(&self, request: &OwnerRequest, broker: BrokerNumber) -> Option<Rc<Outbound>> {
         let link = self.link(broker)?;
         let is_reply = matches!(request.target, Target::Owner(key) if key.is_reply_address());
         if !is_reply && !link.accepts_requests() {
-            // The member is stopping, and the view does not show that yet.
+            // The broker is stopping, and the view does not show that yet.
             self.cluster.refresh();
             return None;
         }
@@ -375,7 +375,7 @@ impl OwnerClient {
         Some(link)
     }
 
-    /// Retires the links to former members and connects to new ones.
+    /// Retires the links to former brokers and connects to new ones.
     fn follow_view(self: &Rc<Self>) {
         let Some(view) = self.cluster.state().view.clone() else {
             return;
@@ -400,7 +400,7 @@ impl OwnerClient {
         self.retry_waiting();
     }
 
-    /// Runs until the member has left.
+    /// Runs until the broker has left.
     async fn stay_connected(self: Rc<Self>, broker: BrokerInfo, view: Arc<View>) {
         while self.connections.borrow().contains_key(&broker.number) {
             let result =

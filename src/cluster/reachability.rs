@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-/// Time for the peers to learn of a new member and connect to it, or to reconnect.
+/// Time for the peers to learn of a new broker and connect to it, or to reconnect.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 #[derive(Default)]

@@ -1,10 +1,10 @@
-//! Detects when a placement of the ephemeral queues has *settled*: every member has adopted it.
+//! Detects when a placement of the ephemeral queues has *settled*: every broker has adopted it.
 //! Until then, a queue that has moved may have two owners.
 
 use queen_types::{BrokerNumber, Placement};
 
 /// Identifies a placement among all those of a cluster, because owners are only removed between two
-/// joins. The view's version cannot: it stays the same when a member begins to stop.
+/// joins. The view's version cannot: it stays the same when a broker begins to stop.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct PlacementId {
     pub(super) joins: BrokerNumber,
@@ -25,14 +25,14 @@ pub(super) struct Settlement {
 
 impl Settlement {
     pub(super) fn on_adopted(&mut self, placement: &Placement) {
-        // If there are other members, they owned every queue before this broker joined.
+        // If there are other brokers, they owned every queue before this broker joined.
         self.settled.get_or_insert_with(|| Placement {
             local: placement.local.filter(|_| !placement.has_other_brokers()),
             ..placement.clone()
         });
     }
 
-    /// Compares this broker's placement with those of the other members. If it has just settled,
+    /// Compares this broker's placement with those of the other brokers. If it has just settled,
     /// returns the previous settled placement.
     pub(super) fn observe(
         &mut self,

@@ -23,7 +23,7 @@ pub(super) struct SpoolReport {
     pub(super) backlog: SpoolBacklog,
 }
 
-/// A former member whose spool has not been replayed.
+/// A former broker whose spool has not been replayed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct DepartedBroker {
     pub id: String,

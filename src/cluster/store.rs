@@ -1,5 +1,5 @@
 //! The heartbeat thread's database connection, which reads and changes the view: the cluster's
-//! members and leaders.
+//! brokers and leaders.
 //!
 //! Every operation is a single autocommit statement, so a frozen broker holds no lock. View changes
 //! commit without waiting for the disk or the standbys, and so lock the shared rows only briefly.
@@ -48,15 +48,15 @@ pub(super) struct Report {
 /// The membership tables as read by one heartbeat.
 pub(super) struct Snapshot {
     pub(super) view: View,
-    /// The heartbeat counter of each other member.
+    /// The heartbeat counter of each other broker.
     pub(super) counters: Vec<(String, i64)>,
-    /// The placement that each other member has adopted.
+    /// The placement that each other broker has adopted.
     pub(super) adopted: Vec<Option<PlacementId>>,
     /// The latest report of each log group's leader.
     pub(super) leaders: BTreeMap<LogGroup, Report>,
-    /// The members whose last heartbeat came from a connection that no longer exists.
+    /// The brokers whose last heartbeat came from a connection that no longer exists.
     pub(super) disconnected: Vec<BrokerInfo>,
-    /// Whether a former member has left a spool report.
+    /// Whether a former broker has left a spool report.
     pub(super) has_departed: bool,
 }
 
@@ -102,7 +102,7 @@ impl ClusterStore {
         Ok(ClusterStore { session, cluster, exiting })
     }
 
-    /// Returns `None` if this broker is not a member.
+    /// Returns `None` if this broker is not a member of the cluster.
     pub(super) fn heartbeat(
         &mut self,
         report: &Report,
@@ -200,7 +200,7 @@ impl ClusterStore {
         self.query(|all| &all.elect, &[&me, &view.version, &(log_group as i32)]).map(drop)
     }
 
-    /// Removes members, unless `view` is out of date.
+    /// Removes brokers, unless `view` is out of date.
     pub(super) fn evict(&mut self, view: &View, incarnations: &[String]) -> Result<(), DbError> {
         self.query(|all| &all.remove, &[&incarnations, &view.version]).map(drop)
     }
@@ -223,7 +223,7 @@ impl ClusterStore {
         .map(drop)
     }
 
-    /// Lists the former members whose spools have not been replayed. The statement is not prepared
+    /// Lists the former brokers whose spools have not been replayed. The statement is not prepared
     /// in advance, so that a lock on the replay positions cannot keep a broker from joining.
     pub(super) fn departed(&mut self) -> Result<Vec<DepartedBroker>, DbError> {
         let keep_waiting = &mut || keep_waiting(&self.cluster, &self.exiting);

@@ -1,4 +1,4 @@
-//! The cluster state that the heartbeat thread publishes to the other threads: the members, the
+//! The cluster state that the heartbeat thread publishes to the other threads: the brokers, the
 //! leader of each log group (a set of tenants) and this broker's roles.
 
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ pub(super) struct BrokerInfo {
     pub(super) number: BrokerNumber,
 }
 
-/// The members and the leaders at one point in time.
+/// The brokers and the leaders at one point in time.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct View {
     /// Incremented by every join, departure and election.
@@ -60,7 +60,7 @@ pub enum Role {
     Unknown,
 }
 
-/// Whether this broker is a member, according to the latest view that it knows.
+/// Whether this broker is a member of the cluster, according to the latest view that it knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinState {
     /// It has not reached the database yet, and serves all queues by itself.
@@ -179,7 +179,7 @@ impl Cluster {
         ))
     }
 
-    /// The id of a member, or its number if it has left.
+    /// The id of a broker, or its number if it has left.
     pub fn broker_id(&self, number: BrokerNumber) -> String {
         let state = self.state();
         let mut brokers = state.view.iter().flat_map(|view| &view.brokers);
@@ -187,7 +187,7 @@ impl Cluster {
         broker.map_or_else(|| number.to_string(), |broker| broker.incarnation.clone())
     }
 
-    /// The former members whose spools have not been replayed, as of the latest heartbeat.
+    /// The former brokers whose spools have not been replayed, as of the latest heartbeat.
     pub fn departed(&self) -> Vec<DepartedBroker> {
         self.state().departed.clone()
     }

@@ -22,12 +22,12 @@ pub struct QueueTraffic {
     pub wait_us: u64,
     /// Consumers that are subscribed, waiting or working on messages now. Not a running total.
     pub consumers: u64,
-    /// The subscribers of sessions among them, which take neither calls nor a backlog.
+    /// The subscribers among them, which take neither calls nor a backlog.
     pub subscribers: u64,
     pub topic: TopicTraffic,
 }
 
-/// The part of a queue's totals that concerns the subscribers of sessions.
+/// The part of a queue's totals that concerns the subscribers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TopicTraffic {
     /// Messages accepted while there were subscribers.

@@ -79,11 +79,11 @@ pub enum AcceptError {
 #[derive(Debug)]
 pub struct TlsStream {
     plain: Stream,
-    session: Rc<RefCell<Session>>,
+    session: Rc<RefCell<TlsState>>,
 }
 
 #[derive(Debug)]
-struct Session {
+struct TlsState {
     connection: Connection,
     /// Ciphertext, of which rustls has taken the first `consumed` bytes.
     input: BytesMut,
@@ -95,7 +95,7 @@ struct Session {
 
 impl TlsStream {
     pub(super) fn new(plain: Stream, connection: Connection) -> TlsStream {
-        let session = Session {
+        let session = TlsState {
             connection,
             input: BytesMut::new(),
             consumed: 0,
@@ -222,7 +222,7 @@ impl TlsStream {
     }
 }
 
-impl Session {
+impl TlsState {
     /// Processes ciphertext until plaintext or `close_notify` is available. Returns `false` if the
     /// input runs out first.
     fn decrypt(&mut self) -> io::Result<bool> {

@@ -1,5 +1,5 @@
-//! Assigns ephemeral queues to brokers by rendezvous hashing: the member with the highest score for
-//! a queue owns it. A join or a departure therefore moves only the queues that this member wins.
+//! Assigns ephemeral queues to brokers by rendezvous hashing: the broker with the highest score for
+//! a queue owns it. A broker that joins or leaves therefore moves only the queues that it wins.
 //!
 //! The hash functions are part of the peer protocol.
 
@@ -44,16 +44,16 @@ fn mix(value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-/// One broker's view of the members that can own queues. By default it owns every queue.
+/// One broker's view of the brokers that can own queues. By default it owns every queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// The members that are not stopping.
+    /// The brokers that are not stopping.
     pub owners: Vec<BrokerNumber>,
     /// This broker, once it has joined.
     pub local: Option<BrokerNumber>,
-    /// The latest member to join. It may have left again.
+    /// The latest broker to join. It may have left again.
     pub last_joined: BrokerNumber,
-    /// All members, including those that are stopping, and the incarnations of their processes.
+    /// All brokers, including those that are stopping, and the incarnations of their processes.
     #[serde(default)]
     pub incarnations: Vec<(BrokerNumber, u64)>,
 }
@@ -64,13 +64,13 @@ impl Placement {
         self.owners.iter().copied().filter(|&broker| Some(broker) != self.local)
     }
 
-    /// Whether there is another member. One that is stopping still has its reply addresses.
+    /// Whether there is another broker. One that is stopping still has its reply addresses.
     pub fn has_other_brokers(&self) -> bool {
         let mut brokers = self.incarnations.iter();
         self.peers().next().is_some() || brokers.any(|(broker, _)| Some(*broker) != self.local)
     }
 
-    /// Returns the member that owns the queue, or `None` if that is this broker.
+    /// Returns the broker that owns the queue, or `None` if that is this broker.
     pub fn remote_owner(&self, key: PlacementKey) -> Option<BrokerNumber> {
         let owner = match key.address {
             None => self.owners.iter().copied().max_by_key(|&broker| key.score(broker)),
@@ -79,7 +79,7 @@ impl Placement {
         owner.filter(|_| owner != self.local)
     }
 
-    /// Returns the member that has issued a reply address, unless it has left.
+    /// Returns the broker that has issued a reply address, unless it has left.
     fn broker_with(&self, address: ReplyAddress) -> Option<BrokerNumber> {
         let mut brokers = self.incarnations.iter();
         let known = brokers.find(|(_, incarnation)| *incarnation == address.incarnation);
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn reply_address_ends_only_when_its_broker_has_left() {
-        // Member 2 is stopping, and member 3 has left.
+        // Broker 2 is stopping, and broker 3 has left.
         let placement = Placement { incarnations: vec![(1, 0xa), (2, 0xb)], ..view(&[1], 1, 3) };
         assert!(placement.has_other_brokers());
         for (fields, owner) in [

@@ -5,7 +5,7 @@ use std::fmt;
 use super::BrokerNumber;
 
 /// A name that takes the place of a queue in a push, and leads to the one client that it was issued
-/// to. Its text is `_reply.<incarnation>.<member>.<shard>.<secret>`.
+/// to. Its text is `_reply.<incarnation>.<broker>.<shard>.<secret>`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplyAddress {
     /// Identifies the broker's process.

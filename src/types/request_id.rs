@@ -2,7 +2,7 @@
 
 use super::BrokerNumber;
 
-/// Identifies another broker in the buffer budgets. Brokers whose member numbers differ by a
+/// Identifies another broker in the buffer budgets. Brokers whose numbers differ by a
 /// multiple of [`Self::COUNT`] have the same slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerSlot(u8);

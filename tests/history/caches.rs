@@ -144,7 +144,7 @@ impl Injector<'_> {
             Fault::FreezeUntilEvicted => {
                 nodes[victim].broker.while_stopped(|| {
                     eventually_within(RECOVERY_TIMEOUT, "the broker is evicted", || {
-                        nodes[(victim + 1) % BROKERS].broker.members().len() < BROKERS
+                        nodes[(victim + 1) % BROKERS].broker.cluster_brokers().len() < BROKERS
                     });
                     sleep_up_to(&mut self.rng, 1_000);
                 });
@@ -173,7 +173,7 @@ impl Injector<'_> {
     }
 
     fn wait_for_rejoin(&self, broker: usize, moving_since: Duration, absent_since: Duration) {
-        self.cluster.wait_for_members();
+        self.cluster.wait_for_brokers();
         sleep(ADOPTION_MARGIN);
         let now = self.workload.now();
         let caches = &mut self.workload.history().caches;

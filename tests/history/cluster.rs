@@ -33,7 +33,7 @@ impl ReplicatedCluster {
         let nodes = std::array::from_fn(|_| Node::start(&primary));
         let cluster = ReplicatedCluster { nodes, primary, standby };
         cluster.wait_until_drained();
-        cluster.wait_for_members();
+        cluster.wait_for_brokers();
         cluster
     }
 
@@ -62,10 +62,10 @@ impl ReplicatedCluster {
     }
 
     /// Waits until each broker lists the same members, and reaches all of them.
-    pub(crate) fn wait_for_members(&self) {
+    pub(crate) fn wait_for_brokers(&self) {
         eventually_within(RECOVERY_TIMEOUT, "the brokers agree on the members", || {
             let lists = self.nodes.each_ref().map(|node| {
-                let members = node.broker.members();
+                let members = node.broker.cluster_brokers();
                 let reachable = members.iter().filter(|member| member["reachable"] == true);
                 BTreeSet::from_iter(reachable.map(|member| member["id"].to_string()))
             });

@@ -134,7 +134,7 @@ impl Injector<'_> {
 
     fn lose_database(&mut self, victim: usize) {
         // A broker that has not joined is not ready either.
-        self.cluster.wait_for_members();
+        self.cluster.wait_for_brokers();
         let node = &self.cluster.nodes[victim];
         node.to_database.set_blocked(true);
         node.to_database.cut();
@@ -146,7 +146,7 @@ impl Injector<'_> {
     }
 
     fn restart_during_outage(&mut self, victim: usize) {
-        self.cluster.wait_for_members();
+        self.cluster.wait_for_brokers();
         self.cluster.disconnect_database();
         let node = &mut self.cluster.nodes[victim];
         node.kill();

@@ -285,7 +285,7 @@ pub struct Broker {
 }
 
 impl Broker {
-    pub fn members(&self) -> Vec<serde_json::Value> {
+    pub fn cluster_brokers(&self) -> Vec<serde_json::Value> {
         let mut client = self.plain_client();
         if self.builder.settings.contains_key("JWT_SECRET") {
             client = client.with_header("authorization", &bearer("admin", "root"));
@@ -294,9 +294,9 @@ impl Broker {
     }
 
     #[track_caller]
-    pub fn wait_for_members(&self, count: usize) {
+    pub fn wait_for_brokers(&self, count: usize) {
         super::eventually_within(Duration::from_secs(60), "all members are reachable", || {
-            let members = self.members();
+            let members = self.cluster_brokers();
             members.len() == count && members.iter().all(|member| member["reachable"] == true)
         });
     }

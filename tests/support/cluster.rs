@@ -33,7 +33,7 @@ impl<const COUNT: usize> Cluster<COUNT> {
         let brokers = std::array::from_fn(|index| {
             let broker = start(index, BrokerBuilder::any().on_database(&database));
             // This fixes the member number before the next broker starts.
-            broker.wait_for_members(index + 1);
+            broker.wait_for_brokers(index + 1);
             broker
         });
         brokers.iter().for_each(Self::wait_until_formed);
@@ -41,7 +41,7 @@ impl<const COUNT: usize> Cluster<COUNT> {
     }
 
     fn wait_until_formed(broker: &Broker) {
-        broker.wait_for_members(COUNT);
+        broker.wait_for_brokers(COUNT);
         let settled = format!("all members have adopted the placement members={COUNT}");
         eventually("the placement has settled", || broker.output().contains(&settled));
         eventually("the broker is connected", || {

@@ -1,4 +1,4 @@
-//! `GET /api/v1/cluster`: the members, as seen from this broker.
+//! `GET /api/v1/cluster`: the brokers, as seen from this broker.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -12,7 +12,7 @@ use queen_cluster::{BrokerStatus, DepartedBroker};
 struct ClusterBrokers {
     /// Oldest first. Empty without a database.
     members: Vec<BrokerStatus>,
-    /// Former members whose spools have not been replayed.
+    /// Former brokers whose spools have not been replayed.
     departed: Vec<DepartedBroker>,
 }
 

@@ -90,7 +90,7 @@ fn running_calls_outlast_a_move_to_a_new_broker() {
     eventually("the third broker has joined", || {
         services.iter_mut().chain([&mut cancelled, &mut lost]).for_each(Busy::keep_open);
         third.is_healthy()
-            && [first, second, &third].iter().all(|broker| broker.members().len() == 3)
+            && [first, second, &third].iter().all(|broker| broker.cluster_brokers().len() == 3)
     });
     for busy in &mut services {
         busy.assert_waiting_call_moved();
@@ -125,7 +125,7 @@ fn running_calls_outlast_their_killed_owner() {
     cluster.brokers[1].kill();
     eventually("the owner is evicted", || {
         services.iter_mut().for_each(Busy::keep_open);
-        [0, 2].iter().all(|&index| cluster.brokers[index].members().len() == 2)
+        [0, 2].iter().all(|&index| cluster.brokers[index].cluster_brokers().len() == 2)
     });
     for busy in &mut services {
         busy.assert_continues();
@@ -177,7 +177,7 @@ fn stopping_broker_finishes_the_calls_of_its_callers_and_workers() {
     let mut services = placements.map(|at| Busy::start(Service::at(&cluster, at)));
     stopping.send_sigterm();
     eventually("the queues have moved", || {
-        cluster.brokers.iter().all(|broker| broker.members()[0]["stopping"] == true)
+        cluster.brokers.iter().all(|broker| broker.cluster_brokers()[0]["stopping"] == true)
     });
     for (busy, [_, owner, _]) in services.iter_mut().zip(placements) {
         busy.worker.send_data([busy.held.echo()]);
@@ -291,7 +291,9 @@ fn stopping_broker_accepts_peer_links_and_pushed_replies() {
     };
     service.callers.send_sigterm();
     caller.next("reconnect");
-    eventually("the queues have moved", || service.workers.members()[1]["stopping"] == true);
+    eventually("the queues have moved", || {
+        service.workers.cluster_brokers()[1]["stopping"] == true
+    });
     assert_eq!(reply(&requests[0]), 201);
     assert_eq!(caller.reply(ids[0]), 0);
     link.cut();

@@ -56,7 +56,7 @@ fn changes_apply_at_once_and_reach_other_brokers() {
 
     let second = builder.start();
     wait_until_connected(&second);
-    broker.wait_for_members(2);
+    broker.wait_for_brokers(2);
     assert_eq!(list(&second, "").expect(200), json!({"grants": [unlimited]}));
     put(&second, &id, &json!({"enabled": false})).expect(200);
     eventually_within(WAIT_TIMEOUT, "the first broker rejects the tenant", || {

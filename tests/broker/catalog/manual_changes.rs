@@ -64,7 +64,7 @@ fn catalog_reloads_after_restore_from_backup() {
     wait_until_unlisted(&lost);
     declare(&lost, json!({"maxLength": 9}));
     let next = broker_on(&database).start();
-    broker.wait_for_members(2);
+    broker.wait_for_brokers(2);
     assert!(has_option(&next.queue_named(&kept.name), "maxLength", 7));
     assert!(has_option(&next.queue_named(&lost.name), "maxLength", 9));
 }
@@ -88,7 +88,7 @@ fn dropped_schema_is_recreated() {
     wait_until_connected(&broker);
     wait_until_stored(&queue, &json!({"maxLength": 8}));
     let next = broker_on(&database).start();
-    broker.wait_for_members(2);
+    broker.wait_for_brokers(2);
     assert!(has_option(&next.queue_named(&queue.name), "maxLength", 8));
 }
 

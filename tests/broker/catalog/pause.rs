@@ -57,7 +57,7 @@ fn pause_is_shared_and_survives_restart() {
     second.kill();
     let (first, second) = (first.restart(), second.restart());
     for broker in [&first, &second] {
-        broker.wait_for_members(2);
+        broker.wait_for_brokers(2);
         assert_eq!(push_status(broker), 503);
         assert_eq!(get(broker), pause_state(false, true));
     }

@@ -36,7 +36,7 @@ fn assert_only_declaration_survives(end: RestartKind) {
     let name = queue.name.clone();
 
     let next = scenario.end();
-    next.wait_for_members(1);
+    next.wait_for_brokers(1);
     let queue = next.queue_named(&name);
     if end == RestartKind::Failover {
         // The standby may not have polled the latest declaration yet.
@@ -88,7 +88,7 @@ fn implicit_queues_never_survive() {
         queue.push(&numbers(0..3));
         let name = queue.name.clone();
         let next = scenario.end();
-        next.wait_for_members(1);
+        next.wait_for_brokers(1);
         let queue = next.queue_named(&name);
         assert_eq!(listed(&queue), Vec::<Value>::new());
         queue.try_depth("").assert_error(404, "ephemeral_queue_not_found");

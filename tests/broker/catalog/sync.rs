@@ -79,7 +79,7 @@ fn next_owner_has_the_latest_declarations() {
     eventually_within(WAIT_TIMEOUT, "the deletion arrives", || !is_copied(&removed));
 
     cluster.brokers[0].terminate();
-    cluster.brokers[1].wait_for_members(1);
+    cluster.brokers[1].wait_for_brokers(1);
     wait_for_option(&changed, "maxLength", 8);
     wait_until_unlisted(&removed);
 }

@@ -44,7 +44,7 @@ fn every_verb_reaches_the_owner() {
     assert_eq!((remote.reset(), remote.delete()), (2, (true, true)));
     assert!(pair.leader.sample("queen_ephemeral_forwarded_total") >= 7.0);
     assert_eq!(pair.follower.sample("queen_ephemeral_forwarded_total"), 0.0);
-    let members = pair.follower.members();
+    let members = pair.follower.cluster_brokers();
     assert_eq!((&members[0]["leads"], &members[1]["self"]), (&json!([0]), &json!(true)));
 }
 
@@ -157,7 +157,7 @@ fn queue_that_moves_right_after_configure_keeps_its_options() {
     remote.configure(json!({"maxLength": 1}));
     pair.follower.send_sigterm();
     eventually_within(WAIT_TIMEOUT, "the queue has moved", || {
-        pair.leader.members().get(1).is_none_or(|member| member["stopping"] == true)
+        pair.leader.cluster_brokers().get(1).is_none_or(|member| member["stopping"] == true)
     });
     remote.push(&numbers(0..1));
     remote.try_push(None, &numbers(1..2)).assert_error(429, "queue_full");
@@ -203,8 +203,8 @@ fn moved_queue_starts_empty_and_stays_empty_when_it_returns() {
     });
     let mut parked = moved.park(pair.follower.client(), "group=g&partition=other");
     let check = |members| {
-        pair.leader.wait_for_members(members);
-        pair.follower.wait_for_members(members);
+        pair.leader.wait_for_brokers(members);
+        pair.follower.wait_for_brokers(members);
         assert_eq!(moved.settle_one(Some("g"), &old.id, "completed"), "stale");
         assert_eq!(moved.pop("group=late"), []);
         moved.push(&numbers(0..2));
@@ -247,11 +247,11 @@ fn frozen_owner_blocks_nothing_and_forgets_its_messages() {
     send_push(&mut producer, &push_body(&remote, 1));
     local.push(&numbers(2..3));
     assert_eq!(remote.pop("partition=none&wait=true&timeout=100"), []);
-    assert_eq!(pair.leader.members().len(), 2, "the long poll ended before the eviction");
+    assert_eq!(pair.leader.cluster_brokers().len(), 2, "the long poll ended before the eviction");
     let response = producer.read();
     response.assert_error(503, "ephemeral_forward_failed");
     assert_eq!(response.json().get("reason"), None);
-    pair.leader.wait_for_members(1);
+    pair.leader.wait_for_brokers(1);
     assert_eq!(remote.pop(""), [], "the push was not resent");
     at_owner.send("GET", &remote.pop_target("partition=p"), None);
     signal(pair.follower.pid(), Signal::CONT);
@@ -299,7 +299,9 @@ fn unreachable_owner_delays_only_its_own_requests() {
     let (pair, ..) = start();
     let _third = pair.plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1").start();
     for broker in [&pair.leader, &pair.follower] {
-        eventually_within(WAIT_TIMEOUT, "the third has joined", || broker.members().len() == 3);
+        eventually_within(WAIT_TIMEOUT, "the third has joined", || {
+            broker.cluster_brokers().len() == 3
+        });
     }
     let [local, remote, unreachable] = [(1, 2), (2, 1), (3, 1)]
         .map(|(owner, fallback)| pair.leader.queue_named(&name_with_owners(owner, fallback, 3)));
@@ -322,11 +324,11 @@ fn broker_without_a_database_learns_of_its_eviction_from_peers() {
         "follower",
     );
     let queue = third.queue_named(&name_with_owners(3, 1, 3));
-    pair.leader.wait_for_members(3);
+    pair.leader.wait_for_brokers(3);
     queue.push(&numbers(0..1));
     drop(proxy);
-    pair.leader.wait_for_members(2);
-    third.wait_for_members(2);
+    pair.leader.wait_for_brokers(2);
+    third.wait_for_brokers(2);
     pair.leader.queue_named(&queue.name).push(&numbers(1..2));
     assert_eq!(queue.pop_payloads(""), [1]);
 }

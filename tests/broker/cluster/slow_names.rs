@@ -48,12 +48,12 @@ fn peer_is_reached_by_any_name_that_works() {
         let address = format!("{}:{}", names[index], ports[index]);
         let builder = with_resolver(&database).set("QUEEN_ADVERTISE_ADDR", address);
         let broker = builder.start_on(ports[index]).unwrap();
-        broker.wait_for_members(index + 1);
+        broker.wait_for_brokers(index + 1);
         broker
     });
     for (broker, name) in brokers.iter().zip([name_with_owners(2, 1, 2), name_with_owners(1, 2, 2)])
     {
-        broker.wait_for_members(2);
+        broker.wait_for_brokers(2);
         let queue = broker.queue_named(&name);
         eventually("the owner responds", || queue.try_push(None, &[json!(1)]).status == 201);
     }

@@ -44,8 +44,8 @@ fn brokers_form_one_cluster_while_a_log_is_not_read() {
     let names = (0..12).map(|number| format!("QUEEN_{number}{}", "X".repeat(100_000)));
     let first = start_as(&names.fold(stalled, |plan, name| plan.set(&name, 1)), "leader");
     let second = start_as(&plan, "follower");
-    first.wait_for_members(2);
-    second.wait_for_members(2);
+    first.wait_for_brokers(2);
+    second.wait_for_brokers(2);
     for name in (0..8).map(|number| number.to_string()) {
         first.queue_named(&name).push(&[json!(1)]);
         assert_eq!(second.queue_named(&name).pop_payloads(""), [1]);

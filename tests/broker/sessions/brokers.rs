@@ -66,7 +66,7 @@ fn subscription_follows_its_queue() {
     let check = |session: &mut Session, members| {
         eventually("the brokers agree on the members", || {
             session.ping();
-            [first, second].iter().all(|broker| broker.members().len() == members)
+            [first, second].iter().all(|broker| broker.cluster_brokers().len() == members)
         });
         for (queue, subscription) in queues.iter().zip(subscriptions) {
             assert_resumes(session, subscription, queue);
@@ -111,7 +111,7 @@ fn stopping_broker_gives_up_its_queues_before_its_sessions_end() {
     let subscription = staying.subscribe(&remote.name, credit(9));
     second.send_sigterm();
     leaving.next("reconnect");
-    eventually("the queues have moved", || first.members()[1]["stopping"] == true);
+    eventually("the queues have moved", || first.cluster_brokers()[1]["stopping"] == true);
     assert_resumes(&mut staying, subscription, remote);
     leaving.ping();
     drop(leaving);

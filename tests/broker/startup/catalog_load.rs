@@ -92,7 +92,7 @@ fn concurrent_brokers_start_on_empty_database() {
         let brokers = starts.into_iter().map(|start| start.join());
         brokers.map(|broker| broker.expect("successful start")).collect()
     });
-    brokers.iter().for_each(|broker| broker.wait_for_members(4));
+    brokers.iter().for_each(|broker| broker.wait_for_brokers(4));
     let first = brokers[0].queue("together");
     declare(&first, json!({"maxLength": 7}));
     for broker in &brokers {

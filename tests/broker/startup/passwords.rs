@@ -70,7 +70,7 @@ fn successful_login_does_not_leak_password() {
         [with_url(&database, &user, PASSWORD), with_pg_variables(&database, &user, PASSWORD)];
     for builder in builders {
         let broker = with_trace_logging(builder).start();
-        broker.wait_for_members(1);
+        broker.wait_for_brokers(1);
         wait_until_connected(&broker);
         declare(&broker.queue("secret"), json!({}));
         assert_no_leak(&broker);

@@ -41,14 +41,14 @@ fn gap_follows_a_publish_to_the_old_owner() {
     let link = Link::start();
     link.set_target(database.port());
     let old_owner = start(database.proxy_url(link.port));
-    old_owner.wait_for_members(1);
+    old_owner.wait_for_brokers(1);
     let moved = name_with_owners(2, 1, 2);
     let kept = name_with_owners(1, 2, 2);
     let (mut on_kept, kept_subscription) = subscribe(&old_owner, &kept);
 
     link.set_blocked(true);
     let new_owner = start(database.url());
-    eventually_within(WAIT_TIMEOUT, "the broker joins", || new_owner.members().len() == 2);
+    eventually_within(WAIT_TIMEOUT, "the broker joins", || new_owner.cluster_brokers().len() == 2);
     let (mut on_moved, moved_subscription) = subscribe(&new_owner, &moved);
     publish(&old_owner, &moved, "missed");
     publish(&new_owner, &moved, "received");
@@ -73,7 +73,7 @@ fn subscribers_of_an_evicted_broker_receive_a_gap_when_it_rejoins() {
     let subscribers = queues.each_ref().map(|queue| subscribe(&frozen, queue));
 
     suspend(frozen.pid());
-    other.wait_for_members(1);
+    other.wait_for_brokers(1);
     for queue in &queues {
         publish(&other, queue, "missed");
     }

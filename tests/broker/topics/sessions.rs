@@ -290,9 +290,9 @@ fn move_is_a_gap() {
         }
     };
     let second = join(&database);
-    [&first, &second].iter().for_each(|broker| broker.wait_for_members(2));
+    [&first, &second].iter().for_each(|broker| broker.wait_for_brokers(2));
     assert_gap_and_resumption("joined");
     second.terminate();
-    first.wait_for_members(1);
+    first.wait_for_brokers(1);
     assert_gap_and_resumption("left");
 }

@@ -128,7 +128,7 @@ fn watcher_follows_a_move_and_the_loss_of_a_broker() {
     watcher.wait_for(&[0]);
 
     let second = join(&database);
-    [&first, &second].iter().for_each(|broker| broker.wait_for_members(2));
+    [&first, &second].iter().for_each(|broker| broker.wait_for_brokers(2));
     staying.ping();
     let _lost = subscriber(&second, queue, 1);
     watcher.wait_for(&[0, 1]);
@@ -138,7 +138,7 @@ fn watcher_follows_a_move_and_the_loss_of_a_broker() {
     eventually("the broker is evicted", || {
         staying.ping();
         watcher.session.ping();
-        first.members().len() == 1
+        first.cluster_brokers().len() == 1
     });
     watcher.wait_for(&[0]);
     let _late = subscriber(&first, queue, 2);

@@ -20,7 +20,7 @@ use queen_types::{BrokerNumber, MonoTime, Placement};
 /// How often a shard checks whether its workers have been confirmed.
 const POLL_MS: u64 = 10;
 
-/// A broker that is not a member yet counts for this long after its report.
+/// A broker that is not a member of the cluster yet counts for this long after its report.
 const NEWCOMER_MS: u64 = 30_000;
 
 /// Orders the placements of a cluster, in which owners are only removed between two joins.
@@ -61,14 +61,14 @@ pub(crate) struct Census {
 /// Sends the reports of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct Reporter {
-    /// The last report to each member, and the route that it took.
+    /// The last report to each broker, and the route that it took.
     sent: HashMap<BrokerNumber, (PlacementId, ShardRoute)>,
     /// When to send the reports that are missing.
     pub(crate) due_at: MonoTime,
 }
 
 impl Reporter {
-    /// Reports to the members that have confirmed this shard's workers. Must be repeated when a link
+    /// Reports to the brokers that have confirmed this shard's workers. Must be repeated when a link
     /// has opened or the placement has changed.
     pub(crate) fn report(&mut self, bus: &mut Bus, now: MonoTime, workers: &Workers) {
         let placement = Arc::clone(&bus.registry.placement());
@@ -157,7 +157,7 @@ impl Census {
 mod tests {
     use super::*;
 
-    /// Lets every member report, and returns whether the placement then counts as complete.
+    /// Lets every broker report, and returns whether the placement then counts as complete.
     fn adopt(
         census: &mut Census,
         ms: u64,

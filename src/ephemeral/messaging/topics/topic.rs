@@ -26,13 +26,13 @@ const CHANGES_MAX: usize = 1_000;
 #[derive(Debug, Default)]
 pub(crate) struct Topic {
     /// At most two for each shard of the cluster, so they are searched.
-    logs: Slab<Registration>,
+    logs: Slab<OpenLog>,
     /// Boxed, because most topics have few subscribers, and a node has room for eleven.
-    subscribers: BTreeMap<MemberId, Box<Subscriber>>,
+    subscribers: BTreeMap<MemberId, Box<ListedSubscriber>>,
 }
 
 #[derive(Debug)]
-struct Registration {
+struct OpenLog {
     destination: Destination,
     stream: Stream,
     subscribers: usize,
@@ -40,7 +40,7 @@ struct Registration {
 }
 
 #[derive(Debug)]
-struct Subscriber {
+struct ListedSubscriber {
     member: Arc<Member>,
     log: usize,
     _charge: OverheadCharge,
@@ -82,12 +82,7 @@ impl Topic {
         let response = match OverheadCharge::subscription(Arc::clone(queue.tenant()), LOG_BYTES) {
             Ok(charge) => {
                 self.logs.reserve_exact(1);
-                self.logs.insert(Registration {
-                    destination,
-                    stream,
-                    subscribers: 0,
-                    _charge: charge,
-                });
+                self.logs.insert(OpenLog { destination, stream, subscribers: 0, _charge: charge });
                 self.attach(queue);
                 ToLog::Opened { generation: queue.generation() }
             }
@@ -116,7 +111,7 @@ impl Topic {
                 Ok(charge) => {
                     self.logs[log].subscribers += 1;
                     let subscriber =
-                        Subscriber { member: Arc::clone(&member), log, _charge: charge };
+                        ListedSubscriber { member: Arc::clone(&member), log, _charge: charge };
                     match self.subscribers.insert(id, Box::new(subscriber)) {
                         Some(replaced) => self.logs[replaced.log].subscribers -= 1,
                         None => changes.push(MemberChange::Joined(member)),

@@ -18,13 +18,13 @@ pub(crate) type SubscriberKey = (u32, u32);
 #[derive(Debug, Default)]
 pub(crate) struct Turns {
     /// By slot.
-    sessions: Vec<Option<Box<Session>>>,
+    sessions: Vec<Option<Box<SessionTurn>>>,
     /// Some of these may have ended.
     queue: FairQueue<TenantId, u32>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Session {
+pub(crate) struct SessionTurn {
     tenant: TenantId,
     /// By the id that the client has chosen.
     pub(crate) subscribers: HashMap<u32, SubscriberKey>,
@@ -44,21 +44,21 @@ enum Turn {
 
 impl Turns {
     #[inline]
-    pub(crate) fn get(&self, slot: u32) -> Option<&Session> {
+    pub(crate) fn get(&self, slot: u32) -> Option<&SessionTurn> {
         self.sessions.get(slot as usize)?.as_deref()
     }
 
     #[inline]
-    pub(crate) fn get_mut(&mut self, slot: u32) -> Option<&mut Session> {
+    pub(crate) fn get_mut(&mut self, slot: u32) -> Option<&mut SessionTurn> {
         self.sessions.get_mut(slot as usize)?.as_deref_mut()
     }
 
-    pub(crate) fn get_or_add(&mut self, slot: u32, tenant: TenantId) -> &mut Session {
+    pub(crate) fn get_or_add(&mut self, slot: u32, tenant: TenantId) -> &mut SessionTurn {
         if self.sessions.len() <= slot as usize {
             self.sessions.resize_with(slot as usize + 1, || None);
         }
         self.sessions[slot as usize].get_or_insert_with(|| {
-            Box::new(Session {
+            Box::new(SessionTurn {
                 tenant,
                 subscribers: HashMap::new(),
                 ready: VecDeque::new(),

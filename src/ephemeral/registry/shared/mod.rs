@@ -180,7 +180,7 @@ struct ColdFields {
     dropped_ttl: AtomicU64,
     dropped_retry: AtomicU64,
     rejected: AtomicU64,
-    /// The subscribers of sessions, on all brokers.
+    /// The subscribers, on all brokers.
     subscribers: AtomicU64,
     destinations: ArcSwap<Vec<Destination>>,
     topic: topics::TopicCounters,

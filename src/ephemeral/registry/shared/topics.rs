@@ -1,4 +1,4 @@
-//! The part of a queue's shared state that concerns the subscribers of sessions. Only the queue's
+//! The part of a queue's shared state that concerns the subscribers. Only the queue's
 //! home shard changes it.
 
 use std::sync::Arc;

@@ -19,7 +19,7 @@ use queen_types::Placement;
 /// After this long the broker starts serving without a role.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// How long a change of the cluster's members or leaders waits for the catalog to poll the
+/// How long a change of the cluster's brokers or leaders waits for the catalog to poll the
 /// database.
 const CATALOG_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -54,7 +54,7 @@ pub(super) struct Rates {
     dropped_per_second: f64,
     /// The mean time from push to delivery, in an ephemeral queue. Null without deliveries.
     wait_ms: Option<f64>,
-    /// This and the following rates concern the subscribers of sessions.
+    /// This and the following rates concern the subscribers.
     published_per_second: f64,
     delivered_per_second: f64,
     gaps_per_second: f64,

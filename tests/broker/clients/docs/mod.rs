@@ -125,7 +125,7 @@ fn examples_print_the_documented_output() {
             broker.plain_client().get("/health").json()["status"] == "healthy"
         });
         eventually("the broker is listed as the leader", || {
-            broker.members().iter().any(|member| member["leads"][0] == 0)
+            broker.cluster_brokers().iter().any(|member| member["leads"][0] == 0)
         });
         let mut variables = String::new();
         for example in examples {

@@ -317,7 +317,7 @@ fn calls_to_a_failed_owner_say_whether_they_may_have_run() {
         tags
     });
     killed.kill();
-    eventually("the owner is evicted", || first.members().len() == 2);
+    eventually("the owner is evicted", || first.cluster_brokers().len() == 2);
     for ((client, queue), tags) in clients.iter_mut().zip(&before) {
         client.run("release", "", ());
         assert_eq!(client.wait(tags[0]), "block");

@@ -38,7 +38,9 @@ fn clients_leave_an_evicted_broker_and_calls_through_it_succeed() {
     }
 
     link.set_blocked(true);
-    eventually_within(DEADLINE, "it knows of its eviction", || evicted.members().len() == 1);
+    eventually_within(DEADLINE, "it knows of its eviction", || {
+        evicted.cluster_brokers().len() == 1
+    });
     for client in &mut staying {
         queues.iter().for_each(|queue| assert_eq!(client.run("request", queue, 1), 1));
     }

@@ -1,6 +1,6 @@
 //! The statistics of the services whose queues this broker owns.
 //!
-//! Shards report the calls of each service. Once per second, [`run`] adds the reports to a
+//! Shards report the calls of each service. Once per second, `sampler` adds the reports to a
 //! [`ServiceTable`], from which `listing` and `rules` read, and takes the [`ServiceSeries`] for Prometheus.
 
 pub(crate) mod listing;

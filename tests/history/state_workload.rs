@@ -207,7 +207,7 @@ pub(crate) fn finish(session: &mut Session<'_>) {
     state.stored = stored;
 }
 
-/// Passes batches to `process` until the queue stays empty for longer than a lease.
+/// Passes batches to `process` until the queue is consumed, and stays so for longer than a lease.
 pub(crate) fn drain(
     session: &mut Session<'_>,
     queue: &str,
@@ -218,7 +218,7 @@ pub(crate) fn drain(
     eventually_within(RECOVERY_TIMEOUT, &format!("all {queue} are processed"), || {
         let leases_expired = last_activity.elapsed() > LEASE * 3 / 2;
         match pop(session, queue, &format!("batch={batch}&wait=true&timeout=300")).as_deref() {
-            Some([]) => return leases_expired,
+            Some([]) => return leases_expired && session.is_consumed(queue),
             Some(messages) => process(session, messages),
             None => {}
         }

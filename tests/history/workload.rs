@@ -149,16 +149,14 @@ impl Workload {
 
     /// Consumes the remaining messages and reads the logs. The spools must have drained.
     pub(crate) fn finish(self) -> History {
-        sleep(LEASE);
         let mut session = Session::new(&self, 0, Rng::with_seed(0));
         for queue in QUEUES {
-            let mut last_activity = Instant::now();
-            while last_activity.elapsed() < LEASE {
-                if let Some(lease) = session.pop(queue, "batch=500&wait=true&timeout=500") {
+            eventually_within(2 * RECOVERY_TIMEOUT, &format!("{queue} is consumed"), || {
+                while let Some(lease) = session.pop(queue, "batch=500&wait=true&timeout=500") {
                     session.ack(&lease);
-                    last_activity = Instant::now();
                 }
-            }
+                session.is_consumed(queue)
+            });
         }
         ephemeral_workload::finish(&mut session);
         call_workload::finish(&mut session);
@@ -307,6 +305,13 @@ impl<'a> Session<'a> {
         let mut history = self.workload.history();
         history.partition(&lease.partition).deliveries[lease.delivery].ack =
             Some(Ack { call, succeeded });
+    }
+
+    /// An empty pop does not show this, because an outage prolongs the abandoned leases.
+    pub(crate) fn is_consumed(&mut self, queue: &str) -> bool {
+        let path = format!("resources/queues/{queue}/depth?group=g");
+        let (_, depth) = self.request(self.broker, &path, None);
+        matches!(depth, Outcome::Success(depth) if depth["pending"] == 0)
     }
 
     /// Uses fetch, which reads from PostgreSQL instead of the leader's cache.

@@ -1,7 +1,7 @@
 // Shared k6 options, and request helpers that validate each response.
 import exec from "k6/execution";
 import http from "k6/http";
-import { check } from "k6";
+import { check, sleep } from "k6";
 import { Counter } from "k6/metrics";
 
 const BROKER_URL = (__ENV.QUEEN_URL || "http://127.0.0.1:6632").replace(/\/+$/, "");
@@ -77,15 +77,22 @@ function deleteQueue(queue) {
   return http.del(`${BASE}/queue/${queue}`, null, { headers: HEADERS, tags: { name: "delete" } });
 }
 
+function deleteQueues() {
+  for (const { queue } of get("queues").queues.filter(({ queue }) => queue.startsWith(run.prefix))) {
+    expect("the queue is deleted", deleteQueue(queue).status === 200);
+  }
+}
+
 // Calls `finalChecks`, then deletes the queues of the run even if it has failed.
 export function endRun(prepared, finalChecks = () => {}) {
   joinRun(prepared);
   try {
     finalChecks();
   } finally {
-    for (const { queue } of get("queues").queues.filter(({ queue }) => queue.startsWith(run.prefix))) {
-      expect("the queue is deleted", deleteQueue(queue).status === 200);
-    }
+    deleteQueues();
+    // After an interrupt, the broker may have run an aborted request late, which creates its queue again.
+    sleep(0.2);
+    deleteQueues();
   }
 }
 

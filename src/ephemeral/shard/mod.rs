@@ -366,10 +366,8 @@ impl Shard {
             return Some(MonoTime::ZERO);
         }
         let deadline = self.deadlines.next().map(|at| at.max(self.paused_until));
-        [deadline, self.changed_queues.publish_at, self.reclaimer.repeat_at]
-            .into_iter()
-            .flatten()
-            .min()
+        let others = self.changed_queues.publish_at.into_iter().chain(self.reclaimer.repeat_at);
+        deadline.into_iter().chain(others).min()
     }
 
     /// Identifies this process.

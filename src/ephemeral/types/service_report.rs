@@ -50,6 +50,10 @@ pub struct ServiceLoad {
 pub struct WorkerReport {
     pub member: Arc<Member>,
     pub slots: u32,
+    /// Fewer than `slots` while the worker is limited, because it could not finish more calls in time.
+    pub usable_slots: u32,
+    /// Whether other workers are preferred, because its recent calls have failed or timed out.
+    pub is_avoided: bool,
     pub running: u32,
     pub totals: WorkerTotals,
 }

@@ -40,7 +40,7 @@ pub(super) struct CallRecord {
     pub(super) runs: Vec<Option<usize>>,
     /// The text of its failure, if any.
     pub(super) error: String,
-    /// `reply`, `end`, `cancelled` or the code of a failure, and when it arrived.
+    /// `reply`, `error`, `end`, `cancelled` or the code of a failure, and when it arrived.
     pub(super) outcome: Option<(String, MonoTime)>,
     /// Likewise for each part of a broadcast or stream.
     pub(super) parts: Vec<String>,
@@ -452,7 +452,7 @@ impl Clients {
             Outcome::Failure(failure) => failure.code.into_owned(),
             outcome => {
                 assert_eq!(outcome.body().map(index_in), Some(index));
-                "reply".to_owned()
+                if matches!(outcome, Outcome::Reply(_)) { "reply" } else { "error" }.to_owned()
             }
         };
         match event {

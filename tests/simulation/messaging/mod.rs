@@ -1,7 +1,7 @@
 //! Calls and topics on several brokers with several shards each.
 //!
 //! `cluster` delivers the messages in a random order, moves queues and breaks links. `calls` runs
-//! random clients on it and checks what they observe, and `scenarios`, `overload` and `broadcasts` have fixed cases. `topics`
+//! random clients on it and checks what they observe, and `scenarios`, `workloads` and `broadcasts` have fixed cases. `topics`
 //! does both with the clients of `audience`. `sessions` sends encoded frames through sessions.
 
 mod audience;
@@ -9,10 +9,11 @@ mod broadcasts;
 mod calls;
 mod clients;
 mod cluster;
-mod overload;
+
 mod scenarios;
 mod sessions;
 mod topics;
+mod workloads;
 
 use crate::{FAILURES_MAX, default_seeds, env_number};
 

@@ -3,15 +3,17 @@
 //! | Role | Modules |
 //! |---|---|
 //! | Caller's shard | `callers` |
-//! | Home shard | `service`, `pool`, `capacity`, `unserved` |
+//! | Home shard | `service`, `pool`, `error_history`, `slot_limit`, `capacity`, `unserved` |
 //! | Worker's shard | `workers` |
 //! | Several | `census`, `window` |
 
 pub(super) mod callers;
 mod capacity;
 pub(super) mod census;
+mod error_history;
 mod pool;
 pub(super) mod service;
+mod slot_limit;
 pub(super) mod unserved;
 mod window;
 pub(super) mod workers;

@@ -2,10 +2,11 @@
 //!
 //! # Overload
 //!
-//! Calls start in order of arrival. With more calls than the workers can finish, each would start
-//! just before its deadline and none would succeed. The pool therefore starts the newest call first
-//! once waiting has done harm: a call could not start in time and was *shed*, or it ran out of time
-//! after a wait (adaptive LIFO; Maurer, "Fail at Scale", ACM Queue, 2015).
+//! The call with the earliest deadline starts first, so a patient burst delays no other caller. With
+//! more calls than the workers can finish, each would start just before its deadline and none would
+//! succeed. The pool therefore starts the newest call first once waiting has done harm: a call could
+//! not start in time and was *shed*, or its caller gave up after a wait (adaptive LIFO; Maurer, "Fail
+//! at Scale", ACM Queue, 2015).
 //!
 //! This needs no estimate of the handlers' speed. A call is shed only when its own time is nearly
 //! over, so a burst that can finish in time does.
@@ -35,7 +36,8 @@ pub(super) fn elapsed_us(since: MonoTime, now: MonoTime) -> u32 {
 /// A worker with a free slot. The smallest one gets the next call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Candidate {
-    pub(super) running: u32,
+    /// Its running calls, and the penalty for its recent failures.
+    pub(super) load: u32,
     /// When the worker last got a call, as a count. It makes ties rotate.
     pub(super) turn: u64,
     /// The worker's key in its service.
@@ -66,8 +68,8 @@ impl TimeLimit {
         now.since(self.since).as_micros() as u64
     }
 
-    pub(super) fn is_long_wait(self, now: MonoTime) -> bool {
-        self.waited_us(now) > self.length_us() / LONG_WAIT_DIVISOR
+    pub(super) fn is_long(self, wait_us: u32) -> bool {
+        u64::from(wait_us) > self.length_us() / LONG_WAIT_DIVISOR
     }
 }
 
@@ -98,7 +100,9 @@ pub(super) struct Pool {
     pub(super) workers: usize,
     candidates: BTreeSet<Candidate>,
     /// By order of arrival.
-    pub(super) waiting: BTreeMap<u64, Waiting>,
+    waiting: BTreeMap<u64, Waiting>,
+    /// The deadline and the arrival of each waiting call.
+    deadlines: BTreeSet<(MonoTime, u64)>,
     overloaded_until: MonoTime,
 }
 
@@ -128,17 +132,51 @@ impl Pool {
         if self.waiting.is_empty() {
             self.overloaded_until = MonoTime::ZERO;
         }
+        self.deadlines.insert((waiting.call.deadline, arrival));
         self.waiting.insert(arrival, waiting);
+    }
+
+    #[inline]
+    pub(super) fn has_calls(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    pub(super) fn has_long_wait(&self, now: MonoTime) -> bool {
+        let next = self.deadlines.first().map(|(_, arrival)| self.waiting[arrival].limit);
+        next.is_some_and(|limit| limit.is_long(elapsed_us(limit.since, now)))
+    }
+
+    pub(super) fn remove_call(&mut self, arrival: u64) -> Option<Waiting> {
+        let waiting = self.waiting.remove(&arrival)?;
+        self.deadlines.remove(&(waiting.call.deadline, arrival));
+        Some(waiting)
+    }
+
+    pub(super) fn take_oldest(&mut self) -> Option<Waiting> {
+        self.remove_call(*self.waiting.first_key_value()?.0)
+    }
+
+    /// Takes the calls that `is_taken` selects, in order of arrival.
+    pub(super) fn take_calls(
+        &mut self,
+        mut is_taken: impl FnMut(&Waiting) -> bool,
+    ) -> Vec<Waiting> {
+        let taken = self.waiting.extract_if(.., |_, waiting| is_taken(waiting));
+        Vec::from_iter(taken.map(|(arrival, waiting)| {
+            self.deadlines.remove(&(waiting.call.deadline, arrival));
+            waiting
+        }))
     }
 
     /// Takes the call that starts next.
     pub(super) fn take_call(&mut self, now: MonoTime) -> Option<Waiting> {
-        let is_overloaded = now < self.overloaded_until;
-        let next = if is_overloaded { self.waiting.pop_last() } else { self.waiting.pop_first() };
-        next.map(|(_, waiting)| waiting)
+        if now < self.overloaded_until {
+            return self.remove_call(*self.waiting.last_key_value()?.0);
+        }
+        self.waiting.remove(&self.deadlines.pop_first()?.1)
     }
 
-    /// Records that a call was shed, or was late after a long wait.
+    /// Records that a call was shed, or was given up after a long wait.
     ///
     /// The overload lasts for half of that call's time. Callers that each wait for their reply keep
     /// a backlog without overloading the workers, and their oldest calls then still start in time.
@@ -159,7 +197,7 @@ mod tests {
     #[test]
     fn wait_is_long_after_a_tenth_of_the_time() {
         let limit = TimeLimit { since: at(0), late_at: at(1_000) };
-        assert_eq!([100, 101].map(|ms| limit.is_long_wait(at(ms))), [false, true]);
+        assert_eq!([100_000, 100_001].map(|wait_us| limit.is_long(wait_us)), [false, true]);
     }
 
     #[test]

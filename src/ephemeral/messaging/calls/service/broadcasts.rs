@@ -227,8 +227,8 @@ impl Service {
     ) {
         let wait_ms = match departure {
             Departure::Requested => {
-                let pool = self.pools.broadcasts.pools.remove(&secret).unwrap_or_default();
-                for id in pool.waiting.values().map(Waiting::job) {
+                let mut pool = self.pools.broadcasts.pools.remove(&secret).unwrap_or_default();
+                for id in pool.take_calls(|_| true).iter().map(Waiting::job) {
                     self.end_job(bus, id, ToCaller::Skipped(id.part));
                 }
                 return;
@@ -246,8 +246,8 @@ impl Service {
         absent.retain(|secret, absence| {
             let is_kept = now < absence.forgotten_at;
             if absence.expected_until <= now {
-                let waiting = pools.get_mut(secret).map(|pool| std::mem::take(&mut pool.waiting));
-                lost.extend(waiting.iter().flat_map(|waiting| waiting.values()).map(Waiting::job));
+                let waiting = pools.get_mut(secret).map(|pool| pool.take_calls(|_| true));
+                lost.extend(waiting.iter().flatten().map(Waiting::job));
             } else {
                 self.timer.add_deadline(absence.expected_until);
             }

@@ -12,6 +12,7 @@
 mod broadcasts;
 mod registration;
 mod reports;
+mod restraints;
 mod shares;
 
 use std::collections::BTreeMap;
@@ -24,7 +25,9 @@ use self::broadcasts::Broadcasts;
 pub(crate) use self::reports::outcome_of;
 use self::shares::UserShares;
 use super::capacity::{AttachedQueue, ReservedBytes};
+use super::error_history::{ErrorHistory, Peers};
 use super::pool::{Candidate, Pool, TimeLimit, Waiting, elapsed_us};
+use super::slot_limit::SlotLimit;
 use crate::messaging::bus::Bus;
 use crate::messaging::message::{
     BroadcastPart, Departure, HandlerResult, JobId, MemberAddress, Message, ToCaller, ToMember,
@@ -63,6 +66,10 @@ pub(crate) struct Service {
     pools: Pools,
     jobs: HashMap<JobId, Job>,
     shares: UserShares,
+    /// As of the last review of the workers.
+    peers: Peers,
+    /// Whether a worker has recent failures or a limit, and so needs reviews.
+    has_restraints: bool,
     /// When [`Self::fail_overdue`] is next needed.
     pub(crate) timer: ScanTimer,
     /// Orders the arrivals of jobs, and the turns of workers.
@@ -93,6 +100,8 @@ struct Worker {
     /// The slots that other calls occupy.
     busy: u32,
     turn: u64,
+    errors: ErrorHistory,
+    limit: SlotLimit,
     totals: WorkerTotals,
     /// It has left at its own request, so it is not missing from a broadcast.
     has_resigned: bool,
@@ -100,7 +109,7 @@ struct Worker {
     charge: Option<OverheadCharge>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Job {
     caller: ShardRoute,
     caller_shard: u16,
@@ -109,13 +118,14 @@ struct Job {
     deadline: MonoTime,
     /// The time until it started.
     wait_us: u32,
-    /// Set if it has started after a long wait.
-    limit: Option<TimeLimit>,
+    /// The calls of its worker when it started, including itself.
+    running_at_start: u32,
+    is_stream: bool,
     end_user: Option<Arc<str>>,
     state: JobState,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum JobState {
     Deferred,
     Waiting(PoolKey),
@@ -145,8 +155,9 @@ impl Worker {
     #[inline]
     fn candidate(&self, key: usize) -> Option<Candidate> {
         let running = self.jobs + self.busy;
-        let is_free = running < self.slots && self.charge.is_some();
-        is_free.then_some(Candidate { running, turn: self.turn, worker: key })
+        let is_free = running < self.usable_slots() && self.charge.is_some();
+        let load = running + self.errors.penalty;
+        is_free.then_some(Candidate { load, turn: self.turn, worker: key })
     }
 
     fn tell(&self, bus: &mut Bus, message: ToMember) {
@@ -183,7 +194,7 @@ impl Service {
 
     /// Whether a call waits that an HTTP pop could take.
     pub(crate) fn has_calls_to_pop(&self) -> bool {
-        !self.pools.ordinary.waiting.is_empty()
+        self.pools.ordinary.has_calls()
     }
 
     /// The workers in the order of their ids, from `first` on.
@@ -256,7 +267,8 @@ impl Service {
             arrived_at: now,
             deadline: call.deadline,
             wait_us: 0,
-            limit: None,
+            running_at_start: 0,
+            is_stream: call.kind == CallKind::Stream,
             end_user: call.is_end_user.then(|| call.subject.clone()).flatten(),
             state: JobState::Waiting(None),
         }
@@ -299,9 +311,9 @@ impl Service {
         };
         if let Some(worker) = pool.take_worker() {
             job.state = JobState::Running { worker, is_cancelled: false };
+            job.running_at_start = self.assign(bus, worker, call, part);
             self.add_job(id, job);
             self.calls.stats.wait.record(0);
-            self.assign(bus, worker, call, part);
             return Ok(());
         }
         let reservation = loop {
@@ -327,17 +339,16 @@ impl Service {
 
     /// Fails the oldest waiting job of a pool. Returns `false` if it has none.
     fn evict(&mut self, bus: &mut Bus, now: MonoTime, pool: &PoolKey) -> bool {
-        let oldest = self.pools.get(pool).and_then(|pool| pool.waiting.pop_first());
-        let Some((_, waiting)) = oldest else {
+        let Some(waiting) = self.pools.get(pool).and_then(Pool::take_oldest) else {
             return false;
         };
         self.fail(bus, now, waiting.job(), EVICTED);
         true
     }
 
-    /// Sends a call to a worker that has been taken from its pool.
+    /// Sends a call to a worker that has been taken from its pool. Returns its running calls.
     #[inline]
-    fn assign(&mut self, bus: &mut Bus, key: usize, call: Arc<Call>, part: u32) {
+    fn assign(&mut self, bus: &mut Bus, key: usize, call: Arc<Call>, part: u32) -> u32 {
         self.sequence += 1;
         let worker = &mut self.workers[key];
         worker.jobs += 1;
@@ -348,6 +359,7 @@ impl Service {
         if let Some(queue) = &mut self.queue {
             queue.traffic.started += 1;
         }
+        worker.jobs + worker.busy
     }
 
     /// Changes the occupancy of a worker, and starts the waiting jobs that then find a slot.
@@ -365,7 +377,7 @@ impl Service {
         let pool = self.pools.get(&worker.pool);
         let has_waiting = pool.is_some_and(|pool| {
             pool.update(before, worker.candidate(key));
-            !pool.waiting.is_empty()
+            pool.has_calls()
         });
         if worker.charge.is_none() && worker.jobs == 0 {
             self.workers.remove(key);
@@ -381,11 +393,12 @@ impl Service {
         {
             let worker =
                 self.pools.get(pool_key).and_then(Pool::take_worker).expect("checked above");
-            let job = self.jobs.get_mut(&waiting.job()).expect("a waiting call has a job");
+            let id = waiting.job();
+            let running = self.assign(bus, worker, waiting.call, waiting.part);
+            let job = self.jobs.get_mut(&id).expect("a waiting call has a job");
             job.state = JobState::Running { worker, is_cancelled: false };
             job.wait_us = elapsed_us(job.arrived_at, now);
-            job.limit = Some(waiting.limit).filter(|limit| limit.is_long_wait(now));
-            self.assign(bus, worker, waiting.call, waiting.part);
+            job.running_at_start = running;
         }
     }
 
@@ -428,7 +441,7 @@ impl Service {
         {
             let Some(rest) = bytes.checked_sub(waiting.call.envelope_bytes()) else {
                 let arrival = self.jobs[&waiting.job()].arrival;
-                self.pools.ordinary.waiting.insert(arrival, waiting);
+                self.pools.ordinary.add_call(arrival, waiting);
                 return (!calls.is_empty()).then_some(calls);
             };
             bytes = rest;
@@ -495,12 +508,17 @@ impl Service {
             return;
         };
         self.pools.broadcasts.end_part(id.call);
-        self.count_finished(now, &job, worker, result);
-        if let Some(limit) = job.limit.filter(|limit| limit.late_at <= now)
-            && let Some(pool) = self.pools.get(&self.workers[worker].pool)
-        {
-            pool.on_overload(now, limit);
+        let mut reply_us = None;
+        match result.outcome {
+            _ if matches!(job.state, JobState::Running { is_cancelled: true, .. }) => {}
+            CallOutcome::Ok | CallOutcome::ApplicationError => reply_us = result.handler_us,
+            CallOutcome::HandlerError => self.on_failure(bus, now, worker),
+            outcome if job.or_timeout(now, outcome) == CallOutcome::Timeout => {
+                self.on_given_up(bus, now, job.clone(), worker);
+            }
+            _ => {}
         }
+        self.count_finished(now, &job, worker, result);
         if let Some(outcome) = undelivered {
             bus.tell_caller(
                 job.caller,
@@ -509,7 +527,10 @@ impl Service {
                 ToCaller::Part(id.part, outcome),
             );
         }
-        self.update_worker(bus, now, worker, |worker| worker.jobs -= 1);
+        self.update_worker(bus, now, worker, |worker| {
+            reply_us.into_iter().for_each(|time_us| worker.on_reply(&job, time_us));
+            worker.jobs -= 1;
+        });
     }
 
     /// Passes a part or the end of a stream on. All of a stream takes this way, so it stays in order.
@@ -574,12 +595,15 @@ impl Service {
             &mut JobState::Running { worker, ref mut is_cancelled } => {
                 *is_cancelled = true;
                 self.workers[worker].tell(bus, ToMember::Cancel(id));
-                return self.count_at_worker(now, worker, outcome, None);
+                let job = job.clone();
+                self.count_at_worker(now, worker, outcome, None);
+                return self.on_given_up(bus, now, job, worker);
             }
             JobState::Deferred => &mut self.pools.deferred,
             JobState::Waiting(pool) => self.pools.get(pool).expect("a waiting job has a pool"),
         };
-        pool.waiting.remove(&job.arrival);
+        pool.remove_call(job.arrival);
+        pool.on_overload(now, TimeLimit { since: job.arrived_at, late_at: now });
         self.remove_job(id);
         self.calls.count(now, outcome, None);
     }
@@ -587,8 +611,8 @@ impl Service {
     /// Fails the waiting calls. After a move, those that are part of a broadcast can continue.
     pub(crate) fn fail_waiting(&mut self, bus: &mut Bus, now: MonoTime, err: &RequestError) {
         self.pools.broadcasts.fail_held(bus, err);
-        let waiting = self.pools.all().flat_map(|pool| std::mem::take(&mut pool.waiting));
-        for waiting in Vec::from_iter(waiting.map(|(_, waiting)| waiting)) {
+        let waiting = self.pools.all().flat_map(|pool| pool.take_calls(|_| true));
+        for waiting in Vec::from_iter(waiting) {
             let id = waiting.job();
             let event = match (&self.jobs[&id].state, err) {
                 (JobState::Waiting(Some(secret)), RequestError::OwnerMoved) => {
@@ -616,7 +640,8 @@ impl Service {
     /// Fails the waiting calls that have expired, have no live consumer or must be shed, and sets
     /// [`Self::timer`].
     pub(crate) fn fail_overdue(&mut self, bus: &mut Bus, now: MonoTime) {
-        self.timer.restart(now, SCAN_COST * self.jobs.len());
+        self.timer.restart(now, SCAN_COST * (self.jobs.len() + self.workers.len()));
+        self.review_workers(bus, now);
         self.tick_broadcasts(bus, now);
         let live_until = self.live_until(bus);
         let Some(queue) = &mut self.queue else {
@@ -635,7 +660,7 @@ impl Service {
                     has_workers || (has_pollers && waiting.call.kind.is_for_one_worker());
                 if is_served { waiting.limit.late_at } else { MonoTime::NEVER }
             };
-            let is_overdue = |_: &u64, waiting: &mut Waiting| {
+            let is_overdue = |waiting: &Waiting| {
                 let mut end = waiting.start_by(ttl_ms).min(shed_at(waiting));
                 if needs_consumer(&waiting.call) && !has_workers {
                     // An HTTP pop that is waiting now can end at any time.
@@ -644,7 +669,7 @@ impl Service {
                 self.timer.add_deadline(if end > now { end } else { MonoTime::NEVER });
                 end <= now
             };
-            for (_, waiting) in Vec::from_iter(pool.waiting.extract_if(.., is_overdue)) {
+            for waiting in pool.take_calls(is_overdue) {
                 let is_shed = shed_at(&waiting) <= now;
                 if is_shed {
                     pool.on_overload(now, waiting.limit);

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use super::{Job, JobState, Service, Worker};
 use crate::messaging::bus::Bus;
+use crate::messaging::calls::error_history::ErrorHistory;
+use crate::messaging::calls::slot_limit::SlotLimit;
 use crate::messaging::message::{Departure, HandlerResult, Register, Registration, ToMember};
 use crate::registry::{CONSUMER_GRACE_MS, OverheadCharge};
 use crate::types::{MemberChange, Outcome, ShardRoute, WorkerTotals};
@@ -67,6 +69,8 @@ impl Service {
             jobs: 0,
             busy,
             turn: 0,
+            errors: ErrorHistory::new(self.peers),
+            limit: SlotLimit::default(),
             totals: WorkerTotals::default(),
             has_resigned: false,
             charge: None,

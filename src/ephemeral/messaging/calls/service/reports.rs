@@ -94,7 +94,14 @@ impl Service {
             load.slots += u64::from(worker.slots);
             load.running += u64::from(worker.busy);
             let (member, running) = (Arc::clone(&worker.member), worker.jobs + worker.busy);
-            WorkerReport { member, slots: worker.slots, running, totals: worker.totals }
+            WorkerReport {
+                member,
+                slots: worker.slots,
+                usable_slots: worker.limit.slots_max().unwrap_or(u32::MAX).min(worker.slots),
+                is_avoided: worker.errors.is_avoided(self.peers),
+                running,
+                totals: worker.totals,
+            }
         }));
         for job in self.jobs.values() {
             let is_late = now.since(job.arrived_at) >= job.deadline.since(now);

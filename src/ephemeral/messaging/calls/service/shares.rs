@@ -120,7 +120,7 @@ impl Service {
     #[cold]
     fn resume_ready(&mut self, bus: &mut Bus, now: MonoTime) {
         while let Some(arrival) = self.shares.take_ready() {
-            let waiting = self.pools.deferred.waiting.remove(&arrival).expect("it was deferred");
+            let waiting = self.pools.deferred.remove_call(arrival).expect("it was deferred");
             let job = self.jobs.get_mut(&waiting.job()).expect("a waiting call has a job");
             self.sequence += 1;
             job.arrival = self.sequence;

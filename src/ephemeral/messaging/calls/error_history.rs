@@ -1,0 +1,165 @@
+//! Keeps calls away from a worker that fails them.
+//!
+//! A worker that fails at once is always the least busy, so it would get most calls. Two rules
+//! prevent that:
+//!
+//! - Its recent failures rank as running calls (Beyer et al., "Site Reliability Engineering",
+//!   chapter 20). This only changes the order of the workers, so it costs no capacity.
+//! - If it fails far more often than the best worker, calls wait for the others instead. It gets one
+//!   *trial* call after each pause, until one succeeds. Bad input and the outage of a dependency
+//!   affect all workers alike, so they pause none.
+
+use queen_types::MonoTime;
+
+/// The [`FailureRate`] is a moving average over about this many calls.
+const CALLS: u32 = 8;
+
+/// The weight of the latest call in a [`FailureRate`].
+const ONE_CALL: u32 = 32;
+
+/// The excess over the best worker from which a worker is paused: two thirds of all calls.
+const OUTLIER_EXCESS: u32 = CALLS * ONE_CALL * 2 / 3;
+
+/// How long a failure affects the rank, and the longest pause.
+const PENALTY_MS: u64 = 10_000;
+
+/// The longest pause while the other workers leave calls waiting for long.
+const SHORT_PAUSE_MS: u64 = 1_000;
+
+/// A pause is this many times as long as the worker has been failing. A series of failures that is
+/// due to chance thus costs little, however short the handlers are.
+const PAUSE_FACTOR: u64 = 4;
+
+/// From 0 to `CALLS * ONE_CALL`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FailureRate(u32);
+
+/// What a worker is compared with.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Peers {
+    pub(super) best: FailureRate,
+    /// A call has waited for long.
+    pub(super) are_behind: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ErrorHistory {
+    pub(super) rate: FailureRate,
+    last_failure_at: MonoTime,
+    /// The first failure since the last success.
+    failing_since: Option<MonoTime>,
+    /// Counts as running calls in the worker's rank.
+    pub(super) penalty: u32,
+    /// 0 during a pause, and 1 for a trial.
+    pub(super) slots_max: Option<u32>,
+}
+
+impl ErrorHistory {
+    /// A new worker is taken to be as good as the best, so that it makes no other an outlier.
+    pub(super) fn new(peers: Peers) -> ErrorHistory {
+        ErrorHistory { rate: peers.best, ..ErrorHistory::default() }
+    }
+
+    #[inline]
+    pub(super) fn on_success(&mut self) {
+        if self.rate.0 > 0 {
+            self.rate.0 -= self.rate.0.div_ceil(CALLS);
+            self.penalty = self.penalty.min(self.failures());
+            self.failing_since = None;
+            self.slots_max = None;
+        }
+    }
+
+    /// Must be followed by [`Self::review`].
+    pub(super) fn on_failure(&mut self, now: MonoTime) {
+        self.rate.0 = self.rate.0 - self.rate.0 / CALLS + ONE_CALL;
+        self.last_failure_at = now;
+        self.failing_since.get_or_insert(now);
+    }
+
+    fn failures(&self) -> u32 {
+        (self.rate.0 + ONE_CALL / 2) / ONE_CALL
+    }
+
+    /// Whether the worker's last call has failed, and it gets fewer calls than others.
+    pub(super) fn is_avoided(&self, peers: Peers) -> bool {
+        let is_behind = self.penalty > 0 && self.rate.0 >= peers.best.0 + ONE_CALL;
+        self.slots_max.is_some() || (is_behind && self.failing_since.is_some())
+    }
+
+    /// Updates the penalty and the slots. Returns when time alone will next change them.
+    pub(super) fn review(&mut self, now: MonoTime, peers: Peers, is_busy: bool) -> MonoTime {
+        let after_failure = |ms| self.last_failure_at.after_ms(ms);
+        let penalty_end = after_failure(PENALTY_MS);
+        self.penalty = if now < penalty_end { self.failures() } else { 0 };
+        self.slots_max = None;
+        if let Some(since) = self.failing_since
+            && self.rate.0 > peers.best.0 + OUTLIER_EXCESS
+        {
+            let pause_ms =
+                PAUSE_FACTOR * (self.last_failure_at.since(since).as_millis() as u64 + 1);
+            let pause_end = after_failure(pause_ms).min(if peers.are_behind {
+                after_failure(SHORT_PAUSE_MS)
+            } else {
+                penalty_end
+            });
+            if now < pause_end {
+                self.slots_max = Some(0);
+                return pause_end;
+            }
+            // The end of a long trial, such as a stream, is not awaited.
+            self.slots_max = (!is_busy || now < after_failure(2 * PENALTY_MS)).then_some(1);
+        }
+        if self.penalty > 0 { penalty_end } else { MonoTime::NEVER }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> MonoTime {
+        MonoTime::ZERO.after_ms(ms)
+    }
+
+    /// Fails a call each second, up to 20 s.
+    fn broken() -> ErrorHistory {
+        let mut history = ErrorHistory::default();
+        (1..=20).for_each(|s| history.on_failure(at(s * 1_000)));
+        history
+    }
+
+    #[test]
+    fn one_failure_only_lowers_the_rank_for_a_while() {
+        let mut history = ErrorHistory::default();
+        history.on_failure(at(0));
+        assert_eq!(history.review(at(0), Peers::default(), false), at(PENALTY_MS));
+        assert_eq!((history.penalty, history.slots_max), (1, None));
+        assert_eq!(history.review(at(PENALTY_MS), Peers::default(), false), MonoTime::NEVER);
+        assert_eq!(history.penalty, 0);
+    }
+
+    #[test]
+    fn outlier_is_paused_and_then_tried_until_a_call_succeeds() {
+        let (mut history, peers) = (broken(), Peers::default());
+        let mut slots_at = |ms, peers, is_busy| {
+            history.review(at(ms), peers, is_busy);
+            history.slots_max
+        };
+        assert_eq!(slots_at(29_999, peers, false), Some(0));
+        assert_eq!(slots_at(21_000, Peers { are_behind: true, ..peers }, false), Some(1));
+        assert_eq!(slots_at(30_000, peers, true), Some(1));
+        assert_eq!(slots_at(40_000, peers, true), None);
+        assert_eq!(slots_at(40_000, peers, false), Some(1));
+        history.on_success();
+        assert!(!history.is_avoided(peers));
+    }
+
+    #[test]
+    fn worker_is_not_avoided_if_the_best_fails_too() {
+        let mut history = broken();
+        let peers = Peers { best: history.rate, are_behind: false };
+        history.review(at(20_000), peers, false);
+        assert!(!history.is_avoided(peers));
+    }
+}

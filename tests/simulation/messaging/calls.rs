@@ -159,6 +159,8 @@ fn check_outcomes(clients: &Clients) {
 /// Every worker that has not left is registered, and gets as many calls as it has slots.
 fn check_slots_are_free(clients: &mut Clients) {
     clients.has_end_users = false;
+    // Workers whose calls have timed out are avoided or limited for a while.
+    clients.wait(25_000);
     clients.workers.iter_mut().for_each(|worker| worker.reads_at_once = true);
     let node = clients.cluster.random_node();
     let is_serving = |worker: &&WorkerRecord| !worker.has_ended && !worker.is_closed;
@@ -172,6 +174,7 @@ fn check_slots_are_free(clients: &mut Clients) {
             clients.settle();
         }
     }
+    clients.wait(200);
     for worker in clients.workers.iter().filter(is_serving) {
         assert!(worker.has_started && worker.running.len() == worker.slots as usize, "{worker:?}");
     }

@@ -12,7 +12,7 @@ use crate::types::{MemberChange, Outcome, ShardRoute, WorkerTotals};
 use queen_types::{MonoTime, RequestError, limits};
 
 /// The estimated memory of a worker in its service, apart from its label.
-const WORKER_BYTES: usize = 448;
+const WORKER_BYTES: usize = 544;
 
 impl Service {
     /// Adds a worker. The service must have a queue.

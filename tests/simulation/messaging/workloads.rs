@@ -199,6 +199,11 @@ fn bad_workers() -> Vec<Workload> {
             &[Share { from_s: 5, min: 0.1 }],
         ),
     ]);
+    let recovering_at = |s| Worker { failing: 2..s, resource: Resource::Cpu, ..worker(10) };
+    let in_turn = &[recovering_at(12), recovering_at(13), recovering_at(13)];
+    let served =
+        [Failures { caller: 0, from_s: 15, max: 0.0 }, Latency { from_s: 15, max_ms: 300 }];
+    rows.push(row("all fail, and recover in turn", 20, in_turn, &[steady(110, 5_000)], &served));
     for (count, slots, handler_ms) in [(10, 1, 200), (2, 16, 200), (2, 1, 5)] {
         let name = format!("{count} workers with {slots} slots");
         let worker = &with_slots(slots, handler_ms);

@@ -26,7 +26,7 @@ const PENALTY_MS: u64 = 10_000;
 /// The longest pause while the other workers leave calls waiting for long.
 const SHORT_PAUSE_MS: u64 = 1_000;
 
-/// A pause is this many times as long as the worker has been failing. A series of failures that is
+/// A pause is this many times as long as the worker has been an outlier. A series of failures that is
 /// due to chance thus costs little, however short the handlers are.
 const PAUSE_FACTOR: u64 = 4;
 
@@ -46,7 +46,7 @@ pub(super) struct Peers {
 pub(super) struct ErrorHistory {
     pub(super) rate: FailureRate,
     last_failure_at: MonoTime,
-    /// The first failure since the last success.
+    /// Set if the last call has failed. It is the first failure as an outlier, or else the latest.
     failing_since: Option<MonoTime>,
     /// Counts as running calls in the worker's rank.
     pub(super) penalty: u32,
@@ -93,9 +93,10 @@ impl ErrorHistory {
         let penalty_end = after_failure(PENALTY_MS);
         self.penalty = if now < penalty_end { self.failures() } else { 0 };
         self.slots_max = None;
-        if let Some(since) = self.failing_since
-            && self.rate.0 > peers.best.0 + OUTLIER_EXCESS
-        {
+        if self.rate.0 <= peers.best.0 + OUTLIER_EXCESS {
+            // An outage of all workers does not prolong the pauses of those that recover last.
+            self.failing_since = self.failing_since.and(Some(self.last_failure_at));
+        } else if let Some(since) = self.failing_since {
             let pause_ms =
                 PAUSE_FACTOR * (self.last_failure_at.since(since).as_millis() as u64 + 1);
             let pause_end = after_failure(pause_ms).min(if peers.are_behind {

@@ -513,7 +513,7 @@ impl Service {
             _ if matches!(job.state, JobState::Running { is_cancelled: true, .. }) => {}
             CallOutcome::Ok | CallOutcome::ApplicationError => reply_us = result.handler_us,
             CallOutcome::HandlerError => self.on_failure(bus, now, worker),
-            outcome if job.or_timeout(now, outcome) == CallOutcome::Timeout => {
+            _ if job.is_late(now) => {
                 self.on_given_up(bus, now, job.clone(), worker);
             }
             _ => {}

@@ -24,8 +24,11 @@ impl Job {
     /// The outcome of a call that is given up without a reply. The timers of the libraries race with
     /// the broker's, so one that is nearly out of time counts as a timeout.
     pub(super) fn or_timeout(&self, now: MonoTime, outcome: CallOutcome) -> CallOutcome {
-        let is_late = TimeLimit::new(self.arrived_at, self.deadline).late_at <= now;
-        if is_late { CallOutcome::Timeout } else { outcome }
+        if self.is_late(now) { CallOutcome::Timeout } else { outcome }
+    }
+
+    pub(super) fn is_late(&self, now: MonoTime) -> bool {
+        TimeLimit::new(self.arrived_at, self.deadline).late_at <= now
     }
 }
 

@@ -35,8 +35,9 @@ impl Service {
         let limit = TimeLimit { since: job.arrived_at, late_at: now };
         let time_us = elapsed_us(job.arrived_at, now).saturating_sub(job.wait_us);
         // Readers often stop a stream on purpose.
+        let is_stopped = job.is_stream && !job.is_late(now);
         let has_waited =
-            if job.is_stream { job.wait_us > time_us } else { limit.is_long(job.wait_us) };
+            if is_stopped { job.wait_us > time_us } else { limit.is_long(job.wait_us) };
         if has_waited {
             let pool = self.pools.get(&self.workers[key].pool);
             pool.into_iter().for_each(|pool| pool.on_overload(now, limit));

@@ -25,6 +25,8 @@ const SLEEPING_FILES: &[&str] = &[
     "src/cli/backup.rs",
     // Limits the time that a command takes to clean up after a signal.
     "src/cli/signals.rs",
+    // The main thread polls for the end of the calls from before a stop signal.
+    "src/server/lifecycle/drain.rs",
     // Waits for the first election during startup.
     "src/server/lifecycle/startup/cluster.rs",
     // A thread that samples metrics periodically.

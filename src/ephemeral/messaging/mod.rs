@@ -555,6 +555,15 @@ impl Messaging {
         }
     }
 
+    /// The calls that this shard's clients wait for.
+    pub fn pending_calls(&self) -> Vec<CallId> {
+        self.callers.ids()
+    }
+
+    pub fn is_pending(&self, call: CallId) -> bool {
+        self.callers.contains(call)
+    }
+
     /// Whether a caller waits for a call of one of this shard's services.
     pub fn has_running_calls(&self) -> bool {
         self.home.has_calls()

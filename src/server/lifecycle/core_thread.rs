@@ -26,7 +26,7 @@ pub(crate) struct CoreParts {
     pub(crate) pin: Option<usize>,
     /// This core's `SO_REUSEPORT` listener.
     pub(crate) socket: TcpListener,
-    /// Becomes readable or is closed when shutdown begins.
+    /// Becomes readable or is closed at the stop signal.
     pub(crate) stop: UnixStream,
     pub(crate) settings: Settings,
     pub(crate) budgets: BufferBudgets,

@@ -1,5 +1,9 @@
 //! The order in which a shard core shuts down. `core_thread` calls this.
 //!
+//! A broker without peers has no successor for its clients, so it first serves as usual until the
+//! calls from before the signal have ended. Shutdown begins only then, and the calls that are running
+//! at that time have the rest of the drain timeout.
+//!
 //! A call outlives its request: the reply may come from any broker, including one that joins
 //! meanwhile. The listener and the peer links therefore stay open until the calls of all cores have
 //! ended. By then the heartbeat thread has given the queues to the other brokers.
@@ -8,6 +12,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 use std::time::Duration;
 
 use crate::request::handler::RequestHandler;
@@ -23,6 +28,7 @@ const LINKS_LIMIT: Duration = Duration::from_millis(limits::SHUTDOWN_MS_MAX - 2_
 pub(crate) struct Drain {
     timeout_ms: u64,
     shutdown: Arc<ShutdownToken>,
+    earlier_calls_ended: Barrier,
     calls_ended: Barrier,
     connections_closed: Barrier,
     input_ended: Barrier,
@@ -35,6 +41,7 @@ impl Drain {
         Drain {
             timeout_ms,
             shutdown,
+            earlier_calls_ended: barrier(),
             calls_ended: barrier(),
             connections_closed: barrier(),
             input_ended: barrier(),
@@ -42,19 +49,37 @@ impl Drain {
         }
     }
 
-    /// Shuts down one core. Returns when no other core needs its shard.
+    /// Blocks the main thread while the broker should keep serving after the signal.
+    pub(crate) fn wait_for_earlier_calls(&self, has_peers: impl Fn() -> bool) {
+        // The margin lets the last calls finish even if an earlier one does not.
+        let deadline = runtime::now().after_ms(self.timeout_ms - self.margin_ms());
+        while !self.earlier_calls_ended.is_open() && !has_peers() && runtime::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn margin_ms(&self) -> u64 {
+        limits::DRAIN_IDLE_MS.min(self.timeout_ms / 2)
+    }
+
+    /// Call this at the signal. Shuts down one core once the [`ShutdownToken`] is cancelled, and
+    /// returns when no other core needs its shard.
     pub(crate) async fn run(&self, handler: &RequestHandler) {
-        let RequestHandler { connections, sessions, calls, inbound, owner_client, .. } = handler;
+        let RequestHandler {
+            connections, sessions, calls, inbound, owner_client, event_loop, ..
+        } = handler;
         let calls_end = runtime::now().after_ms(self.timeout_ms);
+        self.serve_until_shutdown(handler).await;
 
         connections.begin_stop();
         calls.stop(runtime::now().after_ms(self.timeout_ms / 2));
         sessions.stop(calls_end);
         inbound.stop();
         handler.end_long_polls();
-        let has_calls = || handler.has_running_calls() || sessions.have_calls();
-        let has_earlier_calls = || calls.has_calls_from_before_stop() || has_calls();
-        self.wait_for_clients(calls_end, has_earlier_calls, || sessions.is_empty()).await;
+        let has_calls =
+            || event_loop.core().messaging_ref().has_running_calls() || sessions.have_calls();
+        let has_accepted_calls = || calls.has_calls_from_before_stop() || has_calls();
+        self.wait_for_clients(calls_end, has_accepted_calls, || sessions.is_empty()).await;
         self.calls_ended.wait(calls_end).await;
 
         // The HTTP calls that have arrived meanwhile still receive replies over the existing links.
@@ -74,6 +99,16 @@ impl Drain {
         let time_left_ms = self.shutdown.remaining(LINKS_LIMIT).as_millis() as u64;
         owner_client.close(runtime::now().after_ms(time_left_ms)).await;
         self.links_closed.wait(MonoTime::NEVER).await;
+    }
+
+    async fn serve_until_shutdown(&self, handler: &RequestHandler) {
+        let earlier_calls = handler.event_loop.core().messaging_ref().pending_calls();
+        for call in earlier_calls {
+            let has_ended = || !handler.event_loop.core().messaging_ref().is_pending(call);
+            wait_until(MonoTime::NEVER, || has_ended() || self.shutdown.is_cancelled()).await;
+        }
+        self.earlier_calls_ended.arrive();
+        wait_until(MonoTime::NEVER, || self.shutdown.is_cancelled()).await;
     }
 
     /// Waits until no call is left, and the clients have either left or had their time for that.
@@ -102,9 +137,17 @@ struct Barrier {
 }
 
 impl Barrier {
-    async fn wait(&self, deadline: MonoTime) {
+    fn arrive(&self) {
         self.missing.fetch_sub(1, Ordering::SeqCst);
-        wait_until(deadline, || self.missing.load(Ordering::SeqCst) == 0).await;
+    }
+
+    fn is_open(&self) -> bool {
+        self.missing.load(Ordering::SeqCst) == 0
+    }
+
+    async fn wait(&self, deadline: MonoTime) {
+        self.arrive();
+        wait_until(deadline, || self.is_open()).await;
     }
 }
 

@@ -75,8 +75,8 @@ pub(crate) struct DrainGuard {
 }
 
 impl DrainGuard {
-    /// Arms the watchdog: the process exits after `limit`, as `shutdown` extends it, or on the next
-    /// signal.
+    /// Arms the watchdog: the process exits `limit` after `shutdown` is cancelled, plus its
+    /// extensions, or on the next signal.
     pub(crate) fn start(
         mut signals: StopSignals,
         shutdown: Arc<ShutdownToken>,

@@ -59,7 +59,7 @@ impl EventLoop {
     }
 
     /// Borrows the core for reading. Changes go through [`RequestHandler::with_core`].
-    pub(super) fn core(&self) -> Ref<'_, ShardCore> {
+    pub(crate) fn core(&self) -> Ref<'_, ShardCore> {
         self.core.borrow()
     }
 

@@ -186,11 +186,6 @@ impl RequestHandler {
         self.end_relayed_long_polls();
     }
 
-    /// Whether a caller waits for a call of one of this core's services.
-    pub(crate) fn has_running_calls(&self) -> bool {
-        self.event_loop.core().messaging_ref().has_running_calls()
-    }
-
     /// Routes and starts a request. Sets `tag` to the metrics tag for an immediate response.
     #[inline(always)]
     fn dispatch(

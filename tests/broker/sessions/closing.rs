@@ -186,15 +186,30 @@ fn call_that_races_with_the_reset_of_its_worker_goes_to_another() {
 }
 
 #[test]
-fn stopping_broker_asks_to_reconnect_and_still_delivers_replies() {
+fn lone_broker_serves_until_its_earlier_calls_end_and_then_finishes_the_running_ones() {
     each_driver(|builder| {
-        let broker = builder.start();
-        let mut caller = broker.session();
-        let mut worker = broker.session();
+        let broker = builder.set("QUEEN_DRAIN_TIMEOUT_MS", "1h").start();
+        let [mut early_caller, mut early_worker] = [(); 2].map(|()| broker.session());
+        early_worker.serve("early", json!({}));
+        let early_id = early_caller.call(Frame::call("early", 0));
+        let early_call = early_worker.next_call();
+        broker.send_sigterm();
+        eventually("the signal has arrived", || broker.output().contains("stopping"));
+
+        broker.client().get("/readyz").expect(200);
+        let [mut caller, mut worker] = [(); 2].map(|()| broker.session());
         let member = worker.serve("q", json!({}));
+        let mut http_caller = broker.plain_client();
+        let body = json!({"queue": "q", "payload": 0, "timeoutMs": 300_000}).to_string();
+        http_caller.send("POST", "/api/v1/ephemeral/request", Some(body.as_bytes()));
+        worker.echo();
+        http_caller.read().expect(200);
         let ids = caller.call_all([1, 2].map(|payload| Frame::call("q", payload)));
         let running = worker.next_call();
-        broker.send_sigterm();
+
+        early_worker.send_data([early_call.echo()]);
+        assert_eq!(early_caller.reply(early_id), 0);
+        drop((early_caller, early_worker, http_caller));
         caller.next("reconnect");
         worker.next("reconnect");
         // There is no other broker.

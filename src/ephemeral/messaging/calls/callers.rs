@@ -115,7 +115,11 @@ impl Callers {
         ids
     }
 
-    fn contains(&self, id: CallId) -> bool {
+    pub(crate) fn ids(&self) -> Vec<CallId> {
+        self.calls.iter().map(|(_, pending)| pending.id).collect()
+    }
+
+    pub(crate) fn contains(&self, id: CallId) -> bool {
         self.calls.get(id.key()).is_some_and(|pending| pending.id == id)
     }
 

@@ -81,7 +81,7 @@ pub fn serve(config: &Config) -> Result<(), Fatal> {
     };
     let result = match ready {
         Ok(true) => serve_clients(config, shared, signals, threads.is_some()),
-        Ok(false) => begin_shutdown(signals, shared.shutdown),
+        Ok(false) => start_watchdog(signals, &shared.shutdown),
         Err(fatal) => Err(fatal),
     };
     // Runs on errors too, so that embedded PostgreSQL is not left running.
@@ -112,7 +112,10 @@ fn serve_clients(
     let (stop_sender, stop) =
         UnixStream::pair().map_err(os_error("creating the shutdown socket"))?;
     let shutdown = Arc::clone(&shared.shutdown);
-    let parts = core_parts(config, shared, sockets, &stop);
+    let registry = Arc::clone(&shared.registry);
+    let cores = config.server.shards.into();
+    let drain = Arc::new(Drain::new(cores, config.server.drain_timeout_ms, Arc::clone(&shutdown)));
+    let parts = core_parts(config, shared, sockets, &stop, &drain);
     let (exit_sender, exits) = mpsc::channel();
     let (start_sender, starts) = mpsc::channel();
     for part in parts.map_err(os_error("preparing the shard threads"))? {
@@ -133,24 +136,28 @@ fn serve_clients(
         let err = supervisor.join().expect("the supervisor panicked");
         return Err(shard_error(err.expect("only an error cancels the wait")));
     };
+    // Closing the socket pair tells every shard about the signal.
+    drop((stop_sender, stop));
     announce::stopping(signal);
-    let guard = begin_shutdown(signals, shutdown)?;
+    let guard = start_watchdog(signals, &shutdown)?;
+    drain.wait_for_earlier_calls(|| registry.placement().peers().next().is_some());
     if let Some(heartbeat) = &heartbeat {
         heartbeat.resign();
     }
-    // Closing the socket pair makes every shard start draining.
-    drop((stop_sender, stop));
+    // The shards start draining. The database threads stop their background work, reject new
+    // queries and end long polls, but still deliver replies.
+    shutdown.cancel();
     match supervisor.join().expect("the supervisor panicked") {
         Some(err) => Err(shard_error(err)),
         None => Ok(guard),
     }
 }
 
-/// Arms the shutdown watchdog. The database threads stop their background work, reject new queries
-/// and end long polls, but still deliver replies.
-fn begin_shutdown(signals: StopSignals, shutdown: Arc<ShutdownToken>) -> Result<DrainGuard, Fatal> {
-    shutdown.cancel();
-    DrainGuard::start(signals, shutdown, Duration::from_millis(limits::SHUTDOWN_MS_MAX))
+fn start_watchdog(
+    signals: StopSignals,
+    shutdown: &Arc<ShutdownToken>,
+) -> Result<DrainGuard, Fatal> {
+    DrainGuard::start(signals, Arc::clone(shutdown), Duration::from_millis(limits::SHUTDOWN_MS_MAX))
         .map_err(os_error("starting the shutdown watchdog"))
 }
 
@@ -349,13 +356,12 @@ fn core_parts(
     shared: Shared,
     sockets: Vec<TcpListener>,
     stop: &UnixStream,
+    drain: &Arc<Drain>,
 ) -> io::Result<Vec<CoreParts>> {
     let shards = config.server.shards;
     let (metrics, monitor) = start_monitor(config, &shared)?;
     let count = ConnectionCount::new();
     let sessions = Arc::new(SharedSessionState::new(config.user_limits));
-    let drain =
-        Arc::new(Drain::new(shards.into(), config.server.drain_timeout_ms, shared.shutdown));
     shared.serving.store(true, Ordering::SeqCst);
     let cores = shared.mesh_endpoints.into_iter().zip(sockets).zip(shared.wake_sockets);
     let parts = cores.map(|((mesh, socket), wake_socket)| {
@@ -409,7 +415,7 @@ fn core_parts(
                 has_fixed_port: config.server.port != 0,
             },
             wake_socket,
-            drain: Arc::clone(&drain),
+            drain: Arc::clone(drain),
         })
     });
     parts.collect()

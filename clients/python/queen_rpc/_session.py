@@ -230,6 +230,7 @@ class Session(WSListener):
                 case "ended":
                     if member := self.members.get(frame["member"]):
                         member.end(error_of(frame))
+                        member.leave()
                 case "reconnect":
                     self.retire("the broker is stopping or has been evicted")
         self.close_if_drained()

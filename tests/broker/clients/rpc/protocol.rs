@@ -8,6 +8,7 @@ use tungstenite::protocol::frame::coding::{Data, OpCode};
 
 use super::fake_broker::*;
 use super::*;
+use crate::support::session::with;
 
 #[test]
 fn calls_share_messages_within_the_limits() {
@@ -442,6 +443,20 @@ fn calls_in_progress_finish_on_a_stopping_broker() {
             if frame["op"] == "unserve" {
                 session.confirm(&frame);
             }
+        }
+    });
+}
+
+#[test]
+fn idle_worker_leaves_a_stopping_broker_that_has_ended_it() {
+    each_fake(|fake, client| {
+        let (mut session, serve) = FakeSession::start_service(fake, client);
+        session.send(json!({"op": "reconnect"}));
+        let (member, code) = (&serve["id"], "ephemeral_unavailable");
+        let error = json!({"status": 503, "code": code, "error": "stopping"});
+        session.send(with(json!({"op": "ended", "member": member}), error));
+        while let Some(frame) = session.receive() {
+            session.confirm(&frame);
         }
     });
 }

@@ -11,7 +11,7 @@ import { StreamRequest } from "./streams.js";
 
 export { ApplicationError, GapError, QueenError } from "./errors.js";
 
-const CLOSE_TIMEOUT_MS = 30_000;
+const CLOSE_TIMEOUT_MS = 70_000;
 
 const ofType = (type) => ({ expected: `a ${type}`, accepts: (value) => typeof value === type });
 const STRING = ofType("string");

@@ -96,7 +96,7 @@ export interface MemberWatch<Label = unknown> extends AsyncIterableIterator<Memb
 }
 
 export interface CloseOptions {
-  /** How long to wait for handlers before their signals are aborted. Default: 30000. */
+  /** How long to wait for handlers before their signals are aborted. Default: 70000. */
   timeoutMs?: number;
 }
 

@@ -21,8 +21,8 @@ x-broker: &broker
   # `cpus` with a different `cpuset` for each broker, and set QUEEN_PIN=auto.
   cpus: 2
   mem_limit: 1g
-  # QUEEN_DRAIN_TIMEOUT_MS (25 s) plus 10 s.
-  stop_grace_period: 35s
+  # QUEEN_DRAIN_TIMEOUT_MS (70 s) plus 10 s.
+  stop_grace_period: 80s
   restart: unless-stopped
   healthcheck:
     test: [CMD, curl, --fail, --silent, --noproxy, "*", "http://127.0.0.1:6632/readyz"]

@@ -57,8 +57,8 @@ spec:
       # Service links, such as PG_PORT=tcp://..., collide with the names of settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
-      # The preStop hook (5 s), QUEEN_DRAIN_TIMEOUT_MS (25 s), and 10 s to exit.
-      terminationGracePeriodSeconds: 40
+      # The preStop hook (5 s), QUEEN_DRAIN_TIMEOUT_MS (70 s), and 10 s to exit.
+      terminationGracePeriodSeconds: 85
       securityContext:
         runAsNonRoot: true
         fsGroup: 6632
@@ -91,7 +91,6 @@ spec:
             # "[$(POD_IP)]:6632", and set QUEEN_BIND_ADDR to "::".
             - {name: QUEEN_ADVERTISE_ADDR, value: "$(POD_IP):6632"}
             - {name: QUEEN_PIN, value: auto}
-            - {name: QUEEN_DRAIN_TIMEOUT_MS, value: 25s}
           # With whole CPUs and equal requests and limits, the kubelet's static CPU policy gives the
           # pod its own CPUs, and the broker pins its threads to them. On shared CPUs, it sees the
           # quota and does not pin. The memory budgets derive from the memory limit.

@@ -338,7 +338,7 @@ pub(super) mod tests {
         assert_eq!(config.server.max_body_bytes, 64 * 1024 * 1024);
         assert_eq!(config.server.head_timeout_ms, 10_000);
         assert_eq!(config.server.idle_timeout_ms, 75_000);
-        assert_eq!(config.server.drain_timeout_ms, 25_000);
+        assert_eq!(config.server.drain_timeout_ms, 70_000);
         assert_eq!(config.server.max_connections, 65_536);
         assert_eq!(config.ephemeral.max_bytes, 256 * 1024 * 1024);
         assert_eq!(config.ephemeral.queue_max_bytes, 16 * 1024 * 1024);

@@ -127,7 +127,7 @@ pub(super) struct ServerArgs {
     #[arg(value_parser = quantity(Unit::Milliseconds, 1, 86_400_000))]
     pub idle_timeout_ms: u64,
     /// How long a stopping broker waits for the calls in progress. Give it 10 s more to exit.
-    #[arg(long, env = "QUEEN_DRAIN_TIMEOUT_MS", default_value = "25000")]
+    #[arg(long, env = "QUEEN_DRAIN_TIMEOUT_MS", default_value = "70000")]
     #[arg(value_parser = quantity(Unit::Milliseconds, 1, 3_600_000))]
     pub drain_timeout_ms: u64,
     /// Maximum number of connections, lowered to fit the open-file limit; further connections

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use queen_types::limits::{LISTEN_BACKLOG, SHARDS_MAX, SHUTDOWN_MS_MAX};
+use queen_types::limits::{DRAIN_IDLE_MS, LISTEN_BACKLOG, SHARDS_MAX, SHUTDOWN_MS_MAX};
 
 const LEVELS: [&str; 5] = ["ok", "note", "warn", "bad", "unknown"];
 
@@ -78,13 +78,43 @@ fn number(text: &str, name: &str) -> u64 {
     value(text, name).parse().expect("a number")
 }
 
+/// The number that follows the first `prefix` in a file of the project.
+fn number_after(path: &str, prefix: &str) -> u64 {
+    let text = fs::read_to_string(project_root().join(path)).unwrap().replace("_000", "000");
+    let (_, rest) = text.split_once(prefix).unwrap_or_else(|| panic!("no {prefix} in {path}"));
+    rest.split(|it: char| !it.is_ascii_digit()).next().unwrap().parse().unwrap()
+}
+
+#[test]
+fn default_stop_timeouts_cover_the_default_stream_timeout() {
+    let stream_ms = number_after("src/ephemeral/api/request.rs", "STREAM_TIMEOUT_MS: u64 = ");
+    let drain_ms = number_after("docs/configuration.md", "`QUEEN_DRAIN_TIMEOUT_MS` | `");
+    // A stopping broker starts streams until the first tick of a session after this time.
+    assert!(drain_ms >= stream_ms + DRAIN_IDLE_MS + 1_000);
+    let [stream_s, drain_s] = [stream_ms / 1_000, drain_ms / 1_000];
+    let exit_s = drain_s + SHUTDOWN_MS_MAX / 1_000;
+    let pre_stop_s = number_after("packaging/kubernetes/queen.yaml", "[sleep, \"");
+    for (path, prefix, expected) in [
+        ("clients/javascript/streams.js", "DEFAULT_TIMEOUT_MS = ", stream_ms),
+        ("clients/python/queen_rpc/_streams.py", "STREAM_TIMEOUT_S = ", stream_s),
+        ("clients/javascript/client.js", "CLOSE_TIMEOUT_MS = ", drain_ms),
+        ("clients/python/queen_rpc/_members.py", "CLOSE_TIMEOUT_S = ", drain_s),
+        ("clients/rust/src/service.rs", "CLOSE_TIMEOUT: Duration = Duration::from_secs(", drain_s),
+        ("packaging/debian/queen.env", "QUEEN_DRAIN_TIMEOUT_MS=", drain_ms),
+        ("tuning/queen.service", "TimeoutStopSec=", exit_s),
+        ("packaging/Dockerfile", "--stop-timeout ", exit_s),
+        ("packaging/compose/single.yaml", "stop_grace_period: ", exit_s),
+        ("packaging/compose/cluster.yaml", "stop_grace_period: ", exit_s),
+        ("packaging/kubernetes/queen.yaml", "GracePeriodSeconds: ", pre_stop_s + exit_s),
+        ("docs/deployment.md", "TimeoutStopSec=", exit_s),
+    ] {
+        assert_eq!(number_after(path, prefix), expected, "{path}");
+    }
+}
+
 #[test]
 fn limits_match_the_broker() {
     let unit = text("queen.service");
-    let reference = include_str!("../../docs/configuration.md");
-    let (_, row) = reference.split_once("| `QUEEN_DRAIN_TIMEOUT_MS` | `").unwrap();
-    let drain_ms: u64 = row.split_once('`').unwrap().0.parse().unwrap();
-    assert!(number(&unit, "TimeoutStopSec") * 1_000 >= drain_ms + SHUTDOWN_MS_MAX);
     assert!(number(&unit, "LimitNOFILE") > 65_536 + 128);
     assert_eq!(value(&unit, "KillMode"), "mixed");
     let backlog = u64::from(LISTEN_BACKLOG);

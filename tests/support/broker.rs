@@ -26,8 +26,8 @@ use super::token::bearer;
 
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The documented upper limit on graceful shutdown, with the default drain timeout. Without calls,
-/// the broker itself fails after 10 s.
+/// Shorter than the default drain timeout, which no test waits for. Without calls, the broker itself
+/// fails after 10 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Another process can bind a port between `free_port` and the broker's startup.

@@ -29,7 +29,7 @@ from ._protocol import (
     encode_body,
 )
 from ._service import RequestContext, Service, is_in_handler_of
-from ._streams import StreamRequest
+from ._streams import STREAM_TIMEOUT_S, StreamRequest
 from ._sync import Listener, SyncClient, SyncMemberWatch, SyncService, SyncSubscription
 from ._transport import select_proxy
 
@@ -157,7 +157,7 @@ class Client:
         self,
         queue: str,
         payload: Any,
-        timeout: float = 60,
+        timeout: float = STREAM_TIMEOUT_S,
         *,
         headers: Mapping[str, str] | None = None,
         wait_for_responder: bool = False,

@@ -28,7 +28,7 @@ from ._protocol import (
 )
 from ._timers import Backoff
 
-CLOSE_TIMEOUT_S = 30
+CLOSE_TIMEOUT_S = 70
 BUFFER_MESSAGES = 512
 # A subscriber gives credit for this many messages at a time.
 CREDIT_STEP = 128

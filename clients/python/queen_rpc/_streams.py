@@ -20,6 +20,7 @@ from ._protocol import (
     fail,
 )
 
+STREAM_TIMEOUT_S = 60
 WINDOW_BYTES = 256 * 1024
 PART_BYTES = 256
 CREDIT_BYTES_MIN = WINDOW_BYTES // 4

@@ -14,6 +14,7 @@ import queen_rpc
 from ._loop_thread import END, FORKED, LoopThread, next_item
 from ._members import CLOSE_TIMEOUT_S
 from ._protocol import GapError, QueenError, log
+from ._streams import STREAM_TIMEOUT_S
 from ._timers import BACKOFF_MAX_S
 
 open_clients = set()
@@ -60,7 +61,7 @@ class SyncClient:
         return self._loop.run(self._client.request_with_headers(queue, payload, timeout, **options))
 
     def request_stream(
-        self, queue: str, payload: Any, timeout: float = 60, **options: Any
+        self, queue: str, payload: Any, timeout: float = STREAM_TIMEOUT_S, **options: Any
     ) -> Generator[Any, None, None]:
         """See `Client.request_stream`."""
         return self._loop.iterate(self._client.request_stream(queue, payload, timeout, **options))

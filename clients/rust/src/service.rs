@@ -17,7 +17,7 @@ use crate::stream::PartSender;
 use crate::worker::{Handler, Running, Worker};
 use crate::{Client, DURATION_MAX, Decode, Encode, Error, HandlerError, Headers, Request};
 
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// The settings of a service. A `usize` converts into one with that concurrency.
 #[derive(Clone, Debug)]
@@ -57,7 +57,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// Like [`Service::close_within`], with a limit of 30 s.
+    /// Like [`Service::close_within`], with a limit of 70 s.
     pub async fn close(self) {
         self.close_within(CLOSE_TIMEOUT).await;
     }

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use crate::request::calls::StopDeadlines;
 use crate::request::handler::RequestHandler;
 use queen_runtime as runtime;
 use queen_types::{MonoTime, ShutdownToken, limits};
@@ -69,10 +70,11 @@ impl Drain {
             connections, sessions, calls, inbound, owner_client, event_loop, ..
         } = handler;
         let calls_end = runtime::now().after_ms(self.timeout_ms);
+        let any_call = runtime::now().after_ms(self.margin_ms());
         self.serve_until_shutdown(handler).await;
 
         connections.begin_stop();
-        calls.stop(runtime::now().after_ms(self.timeout_ms / 2));
+        calls.stop(StopDeadlines { any_call, drain: calls_end });
         sessions.stop(calls_end);
         inbound.stop();
         handler.end_long_polls();

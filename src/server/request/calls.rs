@@ -29,8 +29,23 @@ const CALL_BYTES: usize = 768;
 #[derive(Default)]
 pub(crate) struct HttpCalls {
     waiting: RefCell<HashMap<RequestId, Waiting>>,
-    /// Until when calls may start, once the broker is stopping.
-    stop_deadline: Cell<Option<MonoTime>>,
+    stop: Cell<Option<StopDeadlines>>,
+}
+
+/// Decides which calls a stopping broker still starts.
+#[derive(Clone, Copy)]
+pub(crate) struct StopDeadlines {
+    /// Any call may start until then, because load balancers keep sending requests until the
+    /// broker's health check has failed.
+    pub(crate) any_call: MonoTime,
+    /// A later call must time out by then, so that it is never cut short.
+    pub(crate) drain: MonoTime,
+}
+
+impl StopDeadlines {
+    fn admits(self, now: MonoTime, timeout_ms: u32) -> bool {
+        now <= self.any_call || now.after_ms(timeout_ms.into()) <= self.drain
+    }
 }
 
 struct Waiting {
@@ -52,8 +67,8 @@ impl HttpCalls {
         request_id: RequestId,
         call: NewCall,
     ) -> Result<(), RequestError> {
-        let stop_deadline = self.stop_deadline.get();
-        if stop_deadline.is_some_and(|end| end < runtime::now()) {
+        let stop = self.stop.get();
+        if stop.is_some_and(|stop| !stop.admits(runtime::now(), call.timeout_ms)) {
             return Err(STOPPING);
         }
         let tenant = call.queue.tenant;
@@ -62,7 +77,7 @@ impl HttpCalls {
             core.charge_call(now, &call.queue)?;
             let waiting = Waiting {
                 tenant,
-                is_from_before_stop: stop_deadline.is_none(),
+                is_from_before_stop: stop.is_none(),
                 is_stream: call.kind == CallKind::Stream,
                 events: None,
                 _overhead: core.charge_waiting(tenant, CALL_BYTES)?,
@@ -142,10 +157,8 @@ impl HttpCalls {
         }
     }
 
-    /// Limits the time in which calls may still start, for shutdown. Load balancers keep sending
-    /// requests until the broker's health check has failed.
-    pub(crate) fn stop(&self, deadline: MonoTime) {
-        self.stop_deadline.set(Some(deadline));
+    pub(crate) fn stop(&self, deadlines: StopDeadlines) {
+        self.stop.set(Some(deadlines));
     }
 
     pub(crate) fn is_empty(&self) -> bool {

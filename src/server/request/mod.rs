@@ -13,7 +13,7 @@
 
 mod activity;
 mod busy_poll;
-mod calls;
+pub(crate) mod calls;
 pub(super) mod event_loop;
 mod event_stream;
 mod execute;

@@ -195,8 +195,8 @@ fn stopping_broker_finishes_the_calls_of_its_callers_and_workers() {
 
 #[test]
 fn stopping_broker_waits_only_for_the_calls_of_sessions_that_ignore_reconnect() {
-    let endless_drain = BrokerBuilder::any().set("QUEEN_DRAIN_TIMEOUT_MS", "1h");
-    let cluster = Cluster::<2>::start_with(endless_drain).connected();
+    let long_drain = BrokerBuilder::any().set("QUEEN_DRAIN_TIMEOUT_MS", "4m");
+    let cluster = Cluster::<2>::start_with(long_drain).connected();
     let stopping = &cluster.brokers[0];
     let mut busy = Busy::start(Service::at(&cluster, [2, 2, 1]));
     let mut cancelled = Busy::start(Service::at(&cluster, [2, 2, 1]));
@@ -217,11 +217,16 @@ fn stopping_broker_waits_only_for_the_calls_of_sessions_that_ignore_reconnect() 
     assert_eq!([idle.end(), cancelled.worker.end()], [End::Closed(1001); 2]);
     assert_eq!(busy.worker.next("ended")["member"], WORKER);
     sleep(Duration::from_secs(2));
+    let mut too_long = service.http_call(json!({"payload": 0}));
+    too_long.read().assert_error(503, "ephemeral_unavailable");
+    let mut short = service.http_call(json!({"payload": "short", "timeoutMs": 60_000}));
     busy.worker.send_data([busy.held.echo()]);
     assert_eq!(busy.caller.reply(busy.running), "running");
     assert_eq!(busy.worker.end(), End::Closed(1001));
     worker.send_data([held.echo()]);
     assert_eq!(http_caller.read().expect(200)["payload"], "late");
+    worker.echo();
+    assert_eq!(short.read().expect(200)["payload"], "short");
     assert_eq!(stopping.wait_for_exit().code(), Some(0), "{}", stopping.output());
 }
 

@@ -194,6 +194,24 @@ fn stopping_broker_finishes_the_calls_of_its_callers_and_workers() {
 }
 
 #[test]
+fn stopping_lone_broker_hands_over_to_a_peer_that_joins() {
+    let database = Database::create();
+    let first = broker_on(&database).set("QUEEN_DRAIN_TIMEOUT_MS", "1h").start();
+    let mut busy = Busy::start(Service::new(&first, &first, &name_with_owners(1, 2, 2)));
+    first.send_sigterm();
+    let _second = broker_on(&database).spawn();
+    eventually("the first broker is no longer ready", || {
+        busy.keep_open();
+        first.plain_client().get("/readyz").status == 503
+    });
+    busy.assert_waiting_call_moved();
+    busy.worker.send_data([busy.held.echo()]);
+    assert_eq!(busy.caller.reply(busy.running), "running");
+    drop(busy);
+    assert_eq!(first.wait_for_exit().code(), Some(0), "{}", first.output());
+}
+
+#[test]
 fn stopping_broker_waits_only_for_the_calls_of_sessions_that_ignore_reconnect() {
     let long_drain = BrokerBuilder::any().set("QUEEN_DRAIN_TIMEOUT_MS", "4m");
     let cluster = Cluster::<2>::start_with(long_drain).connected();

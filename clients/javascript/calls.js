@@ -1,16 +1,19 @@
-// The requests, publishes and listings in progress: their slots, deadlines and cancellation.
+// The requests, publishes and listings in progress: their deadlines, retries and cancellation.
 
 import { QueenError, TRANSIENT_CODES, brokerError, closedError } from "./errors.js";
 import { BROADCAST, CALL, CANCEL, EMPTY_BODY, END, ERROR, FAILURE, JSON_FLAG } from "./frames.js";
 import { PART, PUBLISH, RECIPIENTS, REPLY, TTL, WAIT } from "./frames.js";
 import { decodeOutcome, encodeBody, snapshot, toJson } from "./payloads.js";
 import { platform } from "./platform.js";
-import { Deadlines, clampMs } from "./timers.js";
+import { Backoff, Deadlines, clampMs } from "./timers.js";
 
 // A browser does not show the progress of a page, so it must arrive soon even on a slow link.
 const membersPerPage = () => (platform.isBrowser ? 50 : 1000);
 // The broker rounds expiry times down to 100 ms.
 const TTL_MARGIN_MS = 100;
+const RESUBMIT_DELAY_MAX_MS = 250;
+// A session with at most this many calls is not the cause of `overloaded`.
+const FEW_CALLS = 64;
 
 const isOutcome = ({ type }) => type === REPLY || type === ERROR || type === FAILURE;
 
@@ -34,7 +37,7 @@ export class Call {
     this.id = 0;
     /** The last rejection, after which the call was submitted again. */
     this.rejection = this.backoff = null;
-    this.calls = this.slots = this.resolve = this.reject = this.onAbort = null;
+    this.calls = this.resolve = this.reject = this.onAbort = null;
   }
 
   isWanted(now) {
@@ -79,9 +82,25 @@ export class Call {
     if (!TRANSIENT_CODES.has(error.code) || !this.canRetry()) {
       return this.fail(error.code === "timeout" ? this.timeoutError() : error);
     }
+    const callsMax = error.code === "overloaded" ? Math.max(this.session.callCount / 2, FEW_CALLS) : Infinity;
     this.detach();
     this.rejection = error.message;
-    this.calls.connection.resubmit(this);
+    this.resubmit(callsMax, (performance.now() + this.deadline) / 2);
+  }
+
+  /**
+   * Backs off, and continues to until `latest` while the session has more than `callsMax` calls. A
+   * large batch would otherwise keep its queue full, which shuts out other callers.
+   */
+  resubmit(callsMax, latest) {
+    const { connection } = this.calls;
+    this.backoff ??= new Backoff();
+    setTimeout(() => {
+      const now = performance.now();
+      if (!this.isWanted(now)) return;
+      if (now < latest && connection.session?.callCount > callsMax) this.resubmit(callsMax, latest);
+      else connection.submit(this);
+    }, this.backoff.nextMs(RESUBMIT_DELAY_MAX_MS));
   }
 
   canRetry() {
@@ -95,8 +114,7 @@ export class Call {
 
 export class MembersPage extends Call {
   constructor(queue, after, options) {
-    // With another name, it does not wait for the slots of slow requests.
-    super(`${queue}/members`, { op: "members", queue, after, limit: membersPerPage() }, options);
+    super(queue, { op: "members", queue, after, limit: membersPerPage() }, options);
   }
 
   write(session) {
@@ -169,37 +187,25 @@ export class Broadcast extends Call {
   }
 }
 
-/** Runs up to `maxPending` calls at once for each queue. */
+/** Their number is not limited, because the broker cannot shed or reorder calls that wait in a client. */
 export class Calls {
   #all = new Deadlines((call) => call.fail(this.#timeoutError(call)));
-  /** For each queue that has calls, the number of slots `taken` and the set of `waiting` calls. */
-  #slots = new Map();
   #isClosed = false;
-  #maxPending;
 
-  constructor(connection, maxPending) {
+  constructor(connection) {
     this.connection = connection;
-    this.#maxPending = maxPending;
   }
 
   start(call, resolve, reject) {
     if (this.#isClosed) throw closedError();
-    const { signal, queue } = call;
+    const { signal } = call;
     signal?.throwIfAborted();
     signal?.addEventListener("abort", (call.onAbort = () => abort(call, signal.reason)));
-    let slots = this.#slots.get(queue);
-    if (!slots) this.#slots.set(queue, (slots = { taken: 0, waiting: null }));
     call.calls = this;
-    call.slots = slots;
     call.resolve = resolve;
     call.reject = reject;
     this.#all.add(call);
-    if (slots.taken < this.#maxPending) {
-      slots.taken++;
-      this.connection.submit(call);
-    } else {
-      (slots.waiting ??= new Set()).add(call);
-    }
+    this.connection.submit(call);
   }
 
   /** Starts a `Broadcast` or a `StreamRequest`, and yields its outcomes. */
@@ -228,27 +234,17 @@ export class Calls {
   /** Closing the sessions then cancels all sent calls at once. */
   close() {
     this.#isClosed = true;
-    for (const call of [...this.#all.items].reverse()) call.fail(closedError());
+    for (const call of [...this.#all.items]) call.fail(closedError());
   }
 
   remove(call) {
-    if (!this.#all.delete(call)) return;
-    const { signal, slots } = call;
-    signal?.removeEventListener("abort", call.onAbort);
-    if (!slots.waiting?.size) {
-      if (!--slots.taken) this.#slots.delete(call.queue);
-    } else if (!slots.waiting.delete(call)) {
-      const [next] = slots.waiting;
-      slots.waiting.delete(next);
-      this.connection.submit(next);
-    }
+    if (this.#all.delete(call)) call.signal?.removeEventListener("abort", call.onAbort);
   }
 
   /** A broker that has the call ends it at the same time, so it needs no `cancel`. */
   #timeoutError(call) {
     if (call.session) return call.timeoutError();
-    const delay = call.rejection ?? this.connection.lastError?.message ?? "timed out";
-    const reason = call.slots.waiting?.has(call) ? "too many pending calls" : delay;
+    const reason = call.rejection ?? this.connection.lastError?.message ?? "timed out";
     return new QueenError("unavailable", `not executed: ${reason}`);
   }
 }

@@ -33,7 +33,6 @@ const CLIENT_OPTIONS = {
   name: STRING,
   tls: OBJECT,
   shuffleUrls: BOOLEAN,
-  maxPending: COUNT,
   onError: FUNCTION,
   onConnected: FUNCTION,
   onDisconnected: FUNCTION,
@@ -83,7 +82,7 @@ export class Client {
   constructor(urls = "http://127.0.0.1:6632", options = {}) {
     checkOptions(options, CLIENT_OPTIONS);
     this.#connection = new Connection(urls, options, (error) => this.#calls.failUnsent(error));
-    this.#calls = new Calls(this.#connection, options.maxPending ?? 1024);
+    this.#calls = new Calls(this.#connection);
   }
 
   setToken(token) {

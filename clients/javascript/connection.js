@@ -6,7 +6,6 @@ import { Session } from "./session.js";
 import { Backoff, within } from "./timers.js";
 import { TokenSource } from "./tokens.js";
 
-const RESUBMIT_DELAY_MAX_MS = 250;
 const CLOSE_STEP_TIMEOUT_MS = 3000;
 // The limit for opening a session starts short, so that the next broker is tried soon.
 const CONNECT_TIMEOUT_MIN_MS = 2000;
@@ -102,12 +101,6 @@ export class Connection {
     if (this.session) return this.session.submit(call);
     this.#backlog.push(call);
     this.#connectIfNeeded();
-  }
-
-  /** Submits a call again that was not executed. */
-  resubmit(call) {
-    call.backoff ??= new Backoff();
-    setTimeout(() => this.submit(call), call.backoff.nextMs(RESUBMIT_DELAY_MAX_MS));
   }
 
   add(consumer) {

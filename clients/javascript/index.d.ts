@@ -13,8 +13,6 @@ export interface ClientOptions {
   tls?: object;
   /** Tries the URLs in a random order, so that clients spread over the brokers. Default: true. */
   shuffleUrls?: boolean;
-  /** Requests and publishes in progress per queue; further ones wait. Default: 1024. */
-  maxPending?: number;
   /**
    * Receives background errors, such as a lost connection, or a failed handler with its error as
    * `cause`. Default: `console.error`, which also receives what these callbacks throw.

@@ -9,6 +9,10 @@ const VERSION = 2;
 const LIBRARY = { library: "queen-javascript", libraryVersion: "0.3.0" };
 // A short batch lets the broker work on it while the client prepares the next.
 const BATCH_FRAMES = 32;
+// Calls stay in the outbox while the socket buffers more than this. There they can still be withdrawn.
+const BUFFERED_BYTES_MAX = 1024 * 1024;
+// A browser has no event for the progress of writing.
+const BUFFER_POLL_MS = 1;
 // V8 stores larger integers less efficiently.
 const ID_MAX = 2 ** 30 - 1;
 
@@ -52,6 +56,7 @@ export class Session {
   #proxy;
   #socket;
   #timer;
+  #bufferTimer = null;
   #isConnected = false;
   #isFlushScheduled = false;
   #isRetired = false;
@@ -108,6 +113,10 @@ export class Session {
 
   get acceptsWork() {
     return this.isOpen && !this.#isRetired;
+  }
+
+  get callCount() {
+    return this.#pending.size + this.#outbox.length;
   }
 
   /** Sends a control frame after all earlier frames, and resolves to its result. */
@@ -203,13 +212,22 @@ export class Session {
   #flush() {
     if (!this.isOpen) return;
     if (this.#outbox.length) this.#probeAfterPause();
-    // A call that fails here can pass its slot to another.
-    while (this.#outbox.length && !this.#probe) {
-      const [calls, now] = [this.#outbox, performance.now()];
-      this.#outbox = [];
-      for (const call of calls) if (call.isWanted(now)) this.#writeCall(call, now);
-    }
+    if (this.#outbox.length && !this.#probe && !this.#bufferTimer) this.#writeCalls();
     this.#sendData();
+  }
+
+  #writeCalls() {
+    const now = performance.now();
+    let count = 0;
+    for (; count < this.#outbox.length && this.#socket.bufferedAmount <= BUFFERED_BYTES_MAX; count++) {
+      if (this.#outbox[count].isWanted(now)) this.#writeCall(this.#outbox[count], now);
+    }
+    this.#outbox.splice(0, count);
+    if (!this.#outbox.length) return;
+    this.#bufferTimer = setTimeout(() => {
+      this.#bufferTimer = null;
+      this.#scheduleFlush();
+    }, BUFFER_POLL_MS);
   }
 
   #writeCall(call, now) {
@@ -284,6 +302,7 @@ export class Session {
     if (++this.#silentTicks >= SILENCE_TICKS) return this.abort("timed out");
     if (this.#isInUse()) this.#idleTicks = 0;
     else if (++this.#idleTicks === IDLE_TICKS) this.retire();
+    this.#outbox = this.#outbox.filter((call) => call.isWanted(performance.now()));
     this.#probeAfterPause();
     this.#runningAt = Date.now();
     this.#pingIfDue();

@@ -63,8 +63,7 @@ class Client:
     """A client of one broker or cluster.
 
     It connects on demand, separately in each event loop and each forked process, so it can be
-    created at import time. At most `max_pending` requests and publishes are in progress for each
-    queue; further ones wait. `tls` applies to https URLs. `on_connected(url)` and
+    created at import time. `tls` applies to https URLs. `on_connected(url)` and
     `on_disconnected(reason)` may be async. The URLs are tried in a random order, so that clients
     spread over the brokers, unless `shuffle_urls` is false. `name`, of at most 128 bytes,
     identifies the client to operators in the list of connections.
@@ -79,12 +78,9 @@ class Client:
         name: str | None = None,
         tls: SSLContext | None = None,
         shuffle_urls: bool = True,
-        max_pending: int = 1024,
         on_connected: Callable[[str], Any] | None = None,
         on_disconnected: Callable[[str], Any] | None = None,
     ):
-        if max_pending < 1:
-            raise ValueError("max_pending must be at least 1")
         parsed = [urlsplit(url) for url in ([urls] if isinstance(urls, str) else urls)]
         if not parsed or any(
             url.scheme not in ("http", "https") or not url.hostname or url.port == 0 for url in parsed
@@ -97,7 +93,6 @@ class Client:
             tenant=tenant,
             name=name,
             tls=tls,
-            max_pending=max_pending,
             shuffle_urls=shuffle_urls,
             proxies={url: select_proxy(url) for url in parsed},
             on_connected=on_connected,

@@ -1,13 +1,12 @@
-"""Requests, publishes and listings, from the wait for a slot to the result or the timeout.
+"""Requests, publishes and listings, from their start to the result or the timeout.
 
-A call is in `Caller.waiting` until it has a slot, in `Connection.outbox` until a session can take
-it, and then in `Session.calls` until the broker has ended it. After a transient rejection, it is
-submitted again. It can be running only while its `session` is set.
+A call is in `Connection.outbox` until a session can take it, and then in `Session.calls` until the
+broker has ended it. After a transient rejection, it is submitted again. It can be running only
+while its `session` is set.
 """
 
 from asyncio import Future, Queue
-from collections import OrderedDict
-from math import ceil
+from math import ceil, inf
 from time import monotonic
 
 from ._protocol import (
@@ -37,12 +36,14 @@ TTL_MARGIN_MS = 100
 OUTCOMES = REPLY, ERROR, FAILURE
 # The operation was not executed, and the cause is expected to pass.
 TRANSIENT_CODES = {"owner_moved", "overloaded", "rate_limited", "ephemeral_forward_failed", "ephemeral_unavailable"}
+# A session with at most this many calls is not the cause of `overloaded`.
+FEW_CALLS = 64
 
 
 class Call:
     """A request. `queue` and `body` are encoded already, so the payload may change."""
 
-    __slots__ = ("queue", "body", "timeout", "session", "rejection", "rejections")
+    __slots__ = ("queue", "body", "timeout", "session", "rejection", "backoffs")
     __slots__ += ("caller", "id", "deadline", "result", "reply_headers")
 
     def __init__(self, queue, body, timeout):
@@ -50,7 +51,7 @@ class Call:
         self.body = body
         self.timeout = clamp(timeout)
         self.session = self.rejection = None
-        self.rejections = 0
+        self.backoffs = 0
 
     def send(self, session, timeout):
         self.id = next(session.ids)
@@ -96,10 +97,25 @@ class Call:
     def on_failure(self, error):
         if error.code not in TRANSIENT_CODES or not self.can_retry():
             return self.finish(self.timeout_error() if error.code == "timeout" else error)
+        calls_max = max(len(self.session.calls) // 2, FEW_CALLS) if error.code == "overloaded" else inf
         self.detach()
         self.rejection = error
-        self.rejections += 1
-        self.result.get_loop().call_later(backoff_s(self.rejections), self.caller.resubmit, self)
+        self.back_off(calls_max, (monotonic() + self.deadline) / 2)
+
+    def back_off(self, calls_max, latest):
+        self.backoffs += 1
+        self.result.get_loop().call_later(backoff_s(self.backoffs), self.resubmit, calls_max, latest)
+
+    def resubmit(self, calls_max, latest):
+        """Waits until `latest` while the session has more than `calls_max` calls. A large batch would
+        otherwise keep its queue full, which shuts out other callers."""
+        connection, now = self.caller.connection, monotonic()
+        if self.result.done() or now >= self.deadline:
+            return
+        if now < latest and connection.session and len(connection.session.calls) > calls_max:
+            self.back_off(calls_max, latest)
+        else:
+            connection.submit(self, self.deadline - now)
 
     def can_retry(self):
         return True
@@ -166,8 +182,7 @@ class MembersPage(Call):
 
     def __init__(self, queue, after, timeout):
         frame = {"op": "members", "queue": queue, "limit": MEMBERS_PER_PAGE, "after": after}
-        # With another name, it does not wait for the slots of slow requests.
-        super().__init__(queue + "/members", frame, timeout)
+        super().__init__(queue, frame, timeout)
 
     def write(self, session, _timeout):
         session.send_control(self.body | {"id": self.id})
@@ -176,14 +191,12 @@ class MembersPage(Call):
 
 
 class Caller:
-    """Runs up to `max_pending` calls at once for each queue."""
+    """The calls in progress and their deadlines. Their number is not limited, because the broker
+    cannot shed or reorder calls that wait in a client."""
 
     def __init__(self, connection):
         self.connection = connection
-        self.max_pending = connection.settings.max_pending
-        self.calls = {}  # An ordered set, including the calls that wait for a slot.
-        self.slots_taken = {}  # By queue. Never zero.
-        self.waiting = {}  # By queue, an ordered set that is never empty.
+        self.calls = {}  # An ordered set.
         self.timer = DeadlineTimer(self.calls, self.expire)
 
     def start(self, call):
@@ -191,12 +204,8 @@ class Caller:
         call.deadline = monotonic() + call.timeout
         call.result = Future(loop=self.connection.loop)
         self.calls[call] = None
-        if (taken := self.slots_taken.get(call.queue, 0)) < self.max_pending:
-            self.slots_taken[call.queue] = taken + 1
-            if call.timeout:
-                self.connection.submit(call, call.timeout, len(self.calls) == 1)
-        else:
-            self.waiting.setdefault(call.queue, OrderedDict())[call] = None
+        if call.timeout:
+            self.connection.submit(call, call.timeout, len(self.calls) == 1)
         if call.deadline < self.timer.earliest:
             self.timer.set(call.deadline)
 
@@ -206,28 +215,10 @@ class Caller:
             call.cancel()
         elif self.connection.outbox:
             self.connection.outbox.pop(call, None)
-        queue = call.queue
-        if waiting := self.waiting.get(queue):
-            if call in waiting:
-                del waiting[call]
-            else:
-                self.resubmit(waiting.popitem(last=False)[0])
-            if not waiting:
-                del self.waiting[queue]
-        elif (taken := self.slots_taken[queue]) > 1:
-            self.slots_taken[queue] = taken - 1
-        else:
-            del self.slots_taken[queue]
-
-    def resubmit(self, call):
-        if not call.result.done() and (timeout := call.deadline - monotonic()) > 0:
-            self.connection.submit(call, timeout)
 
     def expire(self, call):
         if call.session:
             error = call.timeout_error()
-        elif call in self.waiting.get(call.queue, ()):
-            error = QueenError("unavailable", "not sent: too many pending calls")
         else:
             cause = self.connection.last_error or call.rejection
             error = QueenError("unavailable", f"not sent: {cause.message if cause else 'timeout'}")

@@ -8,14 +8,13 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::data::{BROADCAST, END, FAILURE, Frame, RECIPIENTS};
-use crate::limit::Permit;
 use crate::session::{Call, CancelGuard, Session, Waiter};
 use crate::{Client, Decode, Encode, Error, Request, RequestOptions};
 
 /// The replies to [`Client::request_many`]. Drop it to cancel the call.
 pub struct Replies {
     /// `None` once the call has ended.
-    call: Option<(Accepted, Permit)>,
+    call: Option<Accepted>,
     recipients: usize,
     received: usize,
     deadline: Instant,
@@ -62,7 +61,7 @@ impl Replies {
     /// as [`Error::Handler`] or [`Error::WorkerLost`], takes the place of one worker's reply.
     pub async fn next<R: Decode>(&mut self) -> Option<Result<R, Error>> {
         let end = loop {
-            let frame = match self.call.as_mut()?.0.next().await {
+            let frame = match self.call.as_mut()?.next().await {
                 Ok(frame) => frame,
                 Err(error) => break Some(error),
             };
@@ -111,9 +110,8 @@ impl Client {
         }
         let call = Call { flags: BROADCAST, ..options.into_call(queue, payload)? };
         let deadline = call.deadline;
-        let permit = self.limit.acquire(queue, deadline).await?;
         let accepted =
             self.connector.retry(deadline, |session| Accepted::start(session, &call)).await?;
-        Ok(Replies { call: Some((accepted, permit)), recipients: 0, received: 0, deadline })
+        Ok(Replies { call: Some(accepted), recipients: 0, received: 0, deadline })
     }
 }

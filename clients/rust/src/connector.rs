@@ -120,12 +120,27 @@ impl Connector {
                 Err(Error::Unavailable(latest)) => reason = Some(latest),
                 outcome => return outcome,
             }
-            sleep_until(backoff.next_attempt().min(deadline)).await;
+            self.back_off(&mut backoff, deadline).await;
             if Instant::now() >= deadline {
                 break;
             }
         }
         Err(Error::Unavailable(reason.unwrap_or_else(|| "cannot connect in time".to_owned())))
+    }
+
+    /// After `overloaded`, this also waits for the session's other calls, for up to half of the time
+    /// left. A large batch would otherwise keep its queue full, which shuts out other callers.
+    async fn back_off(&self, backoff: &mut Backoff, deadline: Instant) {
+        let session = || self.state().session.clone();
+        let calls_max = session().and_then(|session| session.0.state().retry_calls_max);
+        let latest = deadline - (deadline - Instant::now()) / 2;
+        loop {
+            sleep_until(backoff.next_attempt().min(deadline)).await;
+            let calls = session().map_or(0, |session| session.call_count());
+            if calls_max.is_none_or(|calls_max| calls <= calls_max) || Instant::now() >= latest {
+                return;
+            }
+        }
     }
 
     /// Returns the current session, or the result of the next attempt to open one.

@@ -11,7 +11,6 @@ mod data;
 mod error;
 mod heartbeat;
 mod json;
-mod limit;
 mod members;
 mod outbox;
 mod payload;
@@ -35,7 +34,6 @@ pub use broadcast::Replies;
 use connector::Connector;
 use data::Content;
 pub use error::{Error, HandlerError};
-use limit::QueueLimit;
 pub use members::{Member, MemberEvent, MemberKind, MemberWatch};
 pub use payload::{Decode, Encode, Headers, Message, Payload, Reply, Request};
 pub use service::{ServeOptions, Service};
@@ -64,8 +62,6 @@ pub struct Options {
     pub ca_pem: Option<Vec<u8>>,
     /// Tries the URLs in a random order, so that clients spread over the brokers. Default: true.
     pub shuffle_urls: bool,
-    /// Calls and publishes in progress per queue; further ones wait. Default: 1024.
-    pub max_pending: usize,
     /// Time limit for the broker to accept a published message. Default: 5 s.
     pub publish_timeout: Duration,
     /// Called when a session has opened.
@@ -82,7 +78,6 @@ impl Default for Options {
             name: None,
             ca_pem: None,
             shuffle_urls: true,
-            max_pending: 1024,
             publish_timeout: Duration::from_secs(5),
             on_connected: None,
             on_disconnected: None,
@@ -132,7 +127,6 @@ impl RequestOptions {
 #[derive(Clone)]
 pub struct Client {
     connector: Arc<Connector>,
-    limit: Arc<QueueLimit>,
 }
 
 impl Client {
@@ -141,11 +135,10 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] for an invalid URL, option or proxy variable.
     pub fn new(urls: &[impl AsRef<str>], options: Options) -> Result<Client, Error> {
-        if urls.is_empty() || options.max_pending == 0 {
-            return Err(Error::invalid("expected at least one URL, and a positive max_pending"));
+        if urls.is_empty() {
+            return Err(Error::invalid("expected at least one URL"));
         }
-        let limit = QueueLimit::new(options.max_pending);
-        Ok(Client { connector: Arc::new(Connector::new(urls, options)?), limit })
+        Ok(Client { connector: Arc::new(Connector::new(urls, options)?) })
     }
 
     /// Replaces the bearer token, including that of running services and subscriptions.
@@ -196,7 +189,6 @@ impl Client {
     }
 
     async fn execute(&self, call: &Call) -> Result<Content, Error> {
-        let _permit = self.limit.acquire(&call.content.name, call.deadline).await?;
         self.connector.retry(call.deadline, |session| session.call(call)).await
     }
 }

@@ -23,6 +23,9 @@ use crate::{DURATION_MAX, Error};
 /// For control frames. A broker needs up to 5 s to report a frozen peer.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A session with at most this many calls is not the cause of `overloaded`.
+const FEW_CALLS: usize = 64;
+
 /// Receives a member's frames. Runs on the connection's task, without the session's lock.
 type Deliver = Arc<dyn Fn(Frame) + Send + Sync>;
 
@@ -90,6 +93,8 @@ pub(crate) struct State {
     pub(crate) windows: HashMap<(u32, u32), Arc<Window>>,
     /// No deadline in `pending` is earlier, so one timer serves all calls.
     next_expiry: Option<Instant>,
+    /// Set if the latest failure was `overloaded`. Retries then wait until there are this few calls.
+    pub(crate) retry_calls_max: Option<usize>,
     is_retired: bool,
     pub(crate) is_closed: bool,
     pub(crate) is_dropped: bool,
@@ -164,6 +169,10 @@ impl Session {
         self.0.submit(&mut state, id, frame, call.deadline, waiter)?;
         drop(state);
         Ok(CancelGuard { session: self, id: Some(id), is_call: true })
+    }
+
+    pub(crate) fn call_count(&self) -> usize {
+        self.0.state().pending.len()
     }
 
     /// Queues a control frame at once, and returns a future of its result.
@@ -317,6 +326,10 @@ impl Shared {
             return;
         }
         let Some(pending) = state.pending.remove(&frame.header.id) else { return };
+        if frame.header.kind == FAILURE {
+            let is_overloaded = frame.content.name == "overloaded";
+            state.retry_calls_max = is_overloaded.then(|| FEW_CALLS.max(state.pending.len() / 2));
+        }
         drop(state);
         pending.waiter.end(Ok(frame));
     }

@@ -14,7 +14,6 @@ use tokio::time::Instant;
 
 use crate::broadcast::Accepted;
 use crate::data::{Content, END, Header, PART, REPLY};
-use crate::limit::Permit;
 use crate::session::Session;
 use crate::{Client, Decode, Encode, Error, Request, RequestOptions};
 
@@ -33,7 +32,7 @@ fn window_bytes(part: &Content) -> usize {
 #[must_use = "dropping it cancels the call"]
 pub struct Parts<R> {
     /// `None` once the call has ended.
-    call: Option<(Accepted, Permit)>,
+    call: Option<Accepted>,
     /// The size of the consumed parts for which no credit has been sent.
     consumed_bytes: usize,
     deadline: Instant,
@@ -55,7 +54,7 @@ impl<R: Decode> Stream for Parts<R> {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        let Some((call, _)) = &mut this.call else { return Poll::Ready(None) };
+        let Some(call) = &mut this.call else { return Poll::Ready(None) };
         let frame = match ready!(call.poll_next(context)) {
             Ok(frame) if frame.header.kind != END => frame,
             end => {
@@ -94,11 +93,9 @@ impl Client {
         let mut call = options.into().into_call(queue, payload)?;
         call.flags |= PART;
         let deadline = call.deadline;
-        let permit = self.limit.acquire(queue, deadline).await?;
         let accepted =
             self.connector.retry(deadline, |session| Accepted::start(session, &call)).await?;
-        let call = Some((accepted, permit));
-        Ok(Parts { call, consumed_bytes: 0, deadline, part_type: PhantomData })
+        Ok(Parts { call: Some(accepted), consumed_bytes: 0, deadline, part_type: PhantomData })
     }
 }
 

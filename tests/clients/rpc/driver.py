@@ -59,12 +59,11 @@ def to_outcome(value):
 
 
 class Driver:
-    def __init__(self, urls, ca=None, maxPending=1024, shuffleUrls=False, **options):
+    def __init__(self, urls, ca=None, shuffleUrls=False, **options):
         self.client = Client(
             urls,
             tls=ca and ssl.create_default_context(cadata=ca),
             shuffle_urls=shuffleUrls,
-            max_pending=maxPending,
             on_connected=failing_callback("connected"),
             on_disconnected=failing_callback("disconnected"),
             **options,

@@ -138,6 +138,18 @@ const checks = {
     await close();
   },
 
+  async callsWaitOutsideTheBufferOfAFullSocket() {
+    const payload = new Uint8Array(500_000);
+    const request = (client) => client.request("q", payload, { timeoutMs: 1000 }).catch(({ code }) => code);
+    const start = (client) => Promise.all(Array.from({ length: 200 }, () => request(client)));
+    const { started, socket, send, close } = await withFakeBroker(start);
+    await once(socket, "message");
+    send({ op: "result", id: 1, status: 200, maxMessageBytes: 1_000_000 });
+    socket.pause();
+    assert.equal((await started).at(-1), "unavailable");
+    await close();
+  },
+
   async valuesArriveIntactOrAreRefused(client, queue) {
     await client.serve(queue, echo);
     const cycle = [];
@@ -325,7 +337,7 @@ const checks = {
   },
 
   async invalidOptionsAreRejected(client, queue) {
-    assert.throws(() => new Client(url, { maxpending: 1 }), /unknown option "maxpending"/);
+    assert.throws(() => new Client(url, { shuffleurls: true }), /unknown option "shuffleurls"/);
     for (const call of [
       () => client.request(queue, 1, { timeout: 1 }),
       () => client.request(queue, 1, 1000),

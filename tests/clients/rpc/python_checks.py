@@ -54,8 +54,8 @@ def proxy_is_selected_as_by_curl():
                     check.assertEqual(select_proxy(urlsplit(url)), expected, (url, variables))
 
 
-async def invalid_timeout_takes_no_slot(url, queue):
-    async with Client(url, max_pending=1) as client:
+async def invalid_timeout_is_rejected(url, queue):
+    async with Client(url) as client:
         with check.assertRaises(TypeError):
             await client.request(queue, 1, timeout=None)
         check.assertEqual(await client.request(queue, 2, timeout=60), 2)
@@ -82,7 +82,7 @@ async def timeout_outlasts_other_calls(url, queue):
 async def work_per_call_does_not_grow_with_the_backlog(url, queue):
     async def function_calls_per_request(count):
         events = itertools.count()
-        async with Client(url, max_pending=500) as client:
+        async with Client(url) as client:
             sys.setprofile(lambda *_: next(events))
             await asyncio.gather(*(client.request(queue, n, timeout=60) for n in range(count)))
             sys.setprofile(None)
@@ -93,7 +93,7 @@ async def work_per_call_does_not_grow_with_the_backlog(url, queue):
 
 
 async def misspelled_options_and_inexact_values_are_rejected(url, queue):
-    check.assertRaises(TypeError, Client, url, max_pendign=1)
+    check.assertRaises(TypeError, Client, url, shufle_urls=True)
     async with Client(url) as client:
         check.assertRaises(TypeError, client.request, queue, 1, timeuot=1)
         check.assertRaises(TypeError, client.serve, queue, print, concurency=1)
@@ -191,14 +191,13 @@ async def cancellation_affects_only_its_own_handler(url, queue):
 
 
 async def finished_calls_leave_no_state(url, queue):
-    async with Client(url, max_pending=1) as client:
+    async with Client(url) as client:
         names = [f"{queue}.unserved{number % 3}" for number in range(9)]
         calls = [client.request(name, 0, 0.05, wait_for_responder=True) for name in names]
         calls += [client.request(queue, number, 60) for number in range(3)]
         await asyncio.gather(*calls, return_exceptions=True)
         connection = client._connection()
-        caller = connection.caller
-        for state in caller.calls, caller.slots_taken, caller.waiting, connection.session.calls:
+        for state in connection.caller.calls, connection.session.calls:
             check.assertEqual(state, {})
 
 
@@ -376,13 +375,13 @@ async def cancelled_subscribe_leaves_no_member(url, queue):
             await asyncio.sleep(0.01)
 
 
-async def abandoned_request_many_frees_its_slot(url, queue):
+async def abandoned_request_many_ends(url, queue):
     released = asyncio.Event()
 
     async def slow_handler(_payload):
         await released.wait()
 
-    async with Client(url, max_pending=1) as client:
+    async with Client(url) as client:
         await client.serve(name := f"{queue}.many", lambda _: "fast", broadcast=True)
         await client.serve(name, slow_handler, broadcast=True)
         async for _ in client.request_many(name, None, timeout=600):
@@ -393,12 +392,13 @@ async def abandoned_request_many_frees_its_slot(url, queue):
         await asyncio.sleep(0)
         reading.cancel()
 
-        # An iterator that is kept but not read holds its slot only until the last reply.
+        # An iterator that is kept but not read still gets all replies.
         replies = client.request_many(name, None, timeout=600)
         check.assertEqual(await anext(replies), "fast")
         released.set()
         check.assertEqual(len([reply async for reply in client.request_many(name, None, 60)]), 2)
         check.assertEqual([reply async for reply in replies], [None])
+        check.assertEqual(client._connection().caller.calls, {})
 
 
 def client_works_in_several_event_loops(url, queue):
@@ -481,7 +481,7 @@ async def main(url, queue):
         ]
         proxy_is_selected_as_by_curl()
         await dataclasses_and_times_are_sent_without_loss(url, queue)
-        await invalid_timeout_takes_no_slot(url, queue)
+        await invalid_timeout_is_rejected(url, queue)
         await client_survives_an_unexpected_exception(url, queue)
         await timeout_outlasts_other_calls(url, queue)
         await misspelled_options_and_inexact_values_are_rejected(url, queue)
@@ -500,7 +500,7 @@ async def main(url, queue):
             on_gap_runs_in_order_and_its_errors_reach_the_reader,
             interrupted_on_gap_runs_again,
             cancelled_subscribe_leaves_no_member,
-            abandoned_request_many_frees_its_slot,
+            abandoned_request_many_ends,
         ):
             await asyncio.wait_for(function(url, queue), 120)
         for process in children:

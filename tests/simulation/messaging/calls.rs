@@ -16,14 +16,13 @@ const QUEUES: [&str; 3] = ["quotes", "stock", "mail"];
 const STEPS: usize = 400;
 
 /// The failures which promise that no handler has run.
-const NOT_RUN: [&str; 8] = [
+const NOT_RUN: [&str; 7] = [
     "service_overloaded",
     "recipients_unknown",
     "no_responders",
     "owner_moved",
     "ephemeral_forward_failed",
     "overloaded",
-    "queue_full",
     "call_dropped",
 ];
 

@@ -4,11 +4,16 @@
 use std::sync::Arc;
 
 use crate::registry::{OverheadCharge, QueueRegistry, SharedQueue};
-use crate::types::{Call, EffectiveOptions};
+use crate::types::{Call, EffectiveOptions, Policy};
 use queen_types::{MonoTime, RequestError};
 
 /// The estimated memory of a waiting call, apart from its body.
 const WAITING_CALL_BYTES: usize = 448;
+
+const TOO_MANY_WAITING: RequestError = RequestError::Overloaded {
+    text: "too many calls are waiting in the queue (QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH or \
+           QUEEN_EPHEMERAL_QUEUE_MAX_BYTES); retry shortly",
+};
 
 #[derive(Debug)]
 pub(crate) struct AttachedQueue {
@@ -87,6 +92,7 @@ impl AttachedQueue {
         registry.check_bytes(shared.tenant(), bytes)?;
         match shared.reserve(1, bytes, &options) {
             Ok(true) => {}
+            Ok(false) if has_default_capacity(registry, &options) => return Err(TOO_MANY_WAITING),
             Ok(false) => return Err(shared.full_error(&options, shared.bytes() + bytes)),
             Err(_) => return Err(RequestError::OwnerMoved),
         }
@@ -113,6 +119,15 @@ impl AttachedQueue {
             self.shared.add_rejected(rejected);
         }
     }
+}
+
+/// The default limits only protect the broker's memory, so a call beyond them is sent again. A limit
+/// that was chosen for the queue makes it fail.
+fn has_default_capacity(registry: &QueueRegistry, options: &EffectiveOptions) -> bool {
+    let config = registry.config();
+    options.max_length == config.queue_length
+        && options.max_bytes == config.queue_bytes
+        && options.policy != Policy::DropOldest
 }
 
 /// Counts a waiting call towards its queue's length until this is dropped.

@@ -340,7 +340,6 @@ async fn run_rust(
         name: settings["name"].as_str().map(Into::into),
         ca_pem: settings["ca"].as_str().map(Into::into),
         shuffle_urls: settings["shuffleUrls"] == true,
-        max_pending: settings["maxPending"].as_u64().unwrap_or(1024) as usize,
         publish_timeout: DEADLINE,
         on_connected: events.callback("connected"),
         on_disconnected: events.callback("disconnected"),

@@ -253,57 +253,42 @@ fn slow_handlers_use_only_their_own_slots_and_finish_on_close() {
     });
 }
 
+/// The backlog is that of 500 calls per second after 3 s.
 #[test]
-fn calls_wait_for_a_slot_and_cancellation_frees_it() {
-    each_client(json!({"maxPending": 1}), |client, queue| {
-        let first = client.start(request(queue, 1));
-        let abandoned = take(queue);
-        assert_eq!(client.call(request(queue, 2).timeout_ms(50)), "unavailable");
-        let tags = client.start_all([request(queue, 3), request(queue, 4)]);
-        client.run("cancel", "", tags[0]);
-        client.run("cancel", "", first);
-        reply(&abandoned);
-        reply(&take(queue));
-        assert_eq!(client.wait(tags[1]), 4);
-    });
-}
-
-#[test]
-fn hung_service_does_not_delay_calls_to_another() {
-    each_client(json!({"maxPending": 2}), |client, hung| {
-        let healthy = broker().queue("healthy");
-        client.run("serve", &healthy.name, 1);
-        client.start_all((0..4).map(|number| request(hung, number)));
-        wait_for_pending(hung, 2);
-        run_all(client, (0..4).map(|number| request(&healthy, number)));
-        assert_eq!(hung.depth()["pending"], 2);
-    });
-}
-
-/// The backlog is that of 500 calls per second after 3 s, and exceeds the default `max_pending`.
-#[test]
-fn backlog_at_a_hung_worker_does_not_delay_calls_to_another() {
+fn backlog_waits_at_the_broker_and_does_not_delay_calls_to_another_service() {
     each_client(json!({}), |client, hung| {
         let healthy = broker().queue("healthy");
         client.run("serve", &healthy.name, 1);
         client.run("serve", &hung.name, 1);
         // In bursts that do not fill the channels between the shards.
-        for pending in (99..1_000).step_by(100) {
+        for pending in (99..1_500).step_by(100) {
             client.start_all((0..100).map(|_| request(hung, "hang")));
             wait_for_pending(hung, pending);
         }
-        client.start_all((0..500).map(|_| request(hung, "hang")));
-        wait_for_pending(hung, 1_023);
         run_all(client, (0..4).map(|number| request(&healthy, number)));
-        assert_eq!(hung.depth()["pending"], 1_023);
+        assert_eq!(hung.depth()["pending"], 1_499);
     });
 }
 
 #[test]
-fn payload_is_encoded_before_the_call_waits_for_a_slot() {
-    each_client(json!({"maxPending": 1}), |client, queue| {
-        client.run("serve", &queue.name, 1);
+fn batch_that_exceeds_the_default_capacity_of_a_queue_succeeds() {
+    let broker = BrokerBuilder::any().set("QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH", 100).start();
+    each_language(|language| {
+        let (mut client, queue) = (connect(language, &broker), broker.queue("batch"));
+        let tags = client.start_all((0..300).map(|number| request(&queue, number)));
+        wait_for_pending(&queue, 100);
+        client.run("serve", &queue.name, 8);
+        for (number, tag) in tags.into_iter().enumerate() {
+            assert_eq!(client.wait(tag), number);
+        }
+    });
+}
+
+#[test]
+fn payload_is_encoded_before_the_call_waits_for_a_session() {
+    each_client(json!({}), |client, queue| {
         let tags = client.start_all((0..3).map(|number| request(queue, [number])));
+        client.run("serve", &queue.name, 1);
         for (number, tag) in tags.into_iter().enumerate() {
             assert_eq!(client.wait(tag), json!([number]));
         }

@@ -14,7 +14,7 @@ use crate::support::session::with;
 fn calls_share_messages_within_the_limits() {
     each_language(|language| {
         let fake = FakeBroker::start();
-        let options = json!({"urls": [fake.url], "maxPending": 2000, "tenant": "acme"});
+        let options = json!({"urls": [fake.url], "tenant": "acme"});
         let mut client = Driver::new(language, options);
         // The last ten need several messages together.
         let lengths = (0..1210).map(|index| if index < 1200 { 1 } else { MAX_MESSAGE_BYTES / 3 });
@@ -174,17 +174,20 @@ fn cancelled_call_keeps_its_id_and_its_late_reply_is_ignored() {
 }
 
 #[test]
-fn stalled_topic_does_not_delay_publishes_to_another() {
-    each_language(|language| {
-        let fake = FakeBroker::start();
-        let mut client = Driver::new(language, json!({"urls": [fake.url], "maxPending": 1}));
-        let tags = client.start_all([1, 2].map(|number| command("publish", "stalled", number)));
+fn overloaded_call_is_resubmitted_when_half_of_the_others_have_ended() {
+    each_fake(|fake, client| {
+        let tags = client.start_all((0..200).map(|number| command("request", "q", number)));
         let (mut session, _) = fake.accept();
-        let stalled = session.expect("publish");
-        client.start(command("publish", "other", 3));
-        assert_eq!(session.expect("publish")["payload"], 3);
-        session.confirm(&stalled);
-        client.outcome(tags[0]).unwrap();
+        let calls = Vec::from_iter(tags.iter().map(|_| session.expect("call")));
+        session.fail(&calls[199], 429, "overloaded");
+        // This outlasts the first backoff.
+        client.call(command("request", "q", "new").timeout_ms(200));
+        client.start(command("publish", "other", ()));
+        let frames = std::iter::from_fn(|| session.receive());
+        let mut earlier = frames.take_while(|frame| frame["op"] != "publish");
+        assert!(earlier.all(|frame| frame["payload"] != calls[199]["payload"]));
+        calls[..110].iter().for_each(|call| session.echo(call));
+        assert_eq!(session.expect("call")["payload"], calls[199]["payload"]);
     });
 }
 

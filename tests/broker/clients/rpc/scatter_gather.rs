@@ -104,8 +104,8 @@ fn timeout_counts_the_missing_replies() {
 }
 
 #[test]
-fn replies_arrive_before_the_call_ends_and_abandoning_it_frees_its_slot() {
-    each_client(json!({"maxPending": 1}), |client, queue| {
+fn replies_arrive_before_the_call_ends_and_abandoning_it_cancels_the_handlers() {
+    each_client(json!({}), |client, queue| {
         serve(client, queue, "hang");
         serve(client, queue, "a");
         for _ in 0..2 {

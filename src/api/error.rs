@@ -355,7 +355,7 @@ fn status_and_code_of(err: &RequestError) -> (u16, &'static str) {
         RequestError::RecipientsUnknown => (503, "recipients_unknown"),
         RequestError::WorkerLost => (502, "worker_lost"),
         RequestError::CallTimeout { .. } => (504, "timeout"),
-        RequestError::ReplyDropped => (502, "reply_dropped"),
+        RequestError::ReplyDropped { .. } => (502, "reply_dropped"),
         RequestError::UnexpectedPart => (502, "invalid_reply"),
         RequestError::StoppedDuringCall
         | RequestError::StreamInterrupted

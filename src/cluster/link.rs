@@ -42,6 +42,9 @@ const SATURATED_BYTES: usize = 320 << 20;
 /// Unsent bytes above which the link closes. Responses to admitted requests cannot be rejected.
 const UNSENT_BYTES_MAX: usize = 512 << 20;
 
+/// A link is slow if a large frame has waited for this long, which is the default timeout of a call.
+const SLOW_MS: u64 = 5_000;
+
 pub(super) struct Link {
     /// A [`Stream`] runs one operation at a time, so each direction has its own descriptor.
     reader: Stream,
@@ -51,6 +54,8 @@ pub(super) struct Link {
     credits: RefCell<Credits>,
     /// The peer's share of this counts the unsent requests on the links of all cores to it.
     requests: BufferBudget,
+    /// Counts the unsent replies to calls.
+    responses: BufferBudget,
     peer: PeerSlot,
     wake_writer: Notify,
     /// Time since the last input. It is advanced per ping rather than by the clock, so a pause of
@@ -75,8 +80,9 @@ impl Link {
             writer: stream,
             queue: RefCell::default(),
             backlog: Backlog::new(budgets.link_bytes, budgets.link_bytes_max),
-            credits: RefCell::new(Credits::new(budgets.responses, peer)),
+            credits: RefCell::new(Credits::new(budgets.responses.clone(), peer)),
             requests: budgets.requests,
+            responses: budgets.responses,
             peer,
             wake_writer: Notify::new(),
             silence: Cell::default(),
@@ -102,12 +108,12 @@ impl Link {
 
     /// Queues a frame that may overtake larger ones.
     pub(super) fn send(&self, frame: &Frame) {
-        self.enqueue(None, None, frame);
+        self.enqueue(None, None, frame, Charge::NONE);
     }
 
     /// Like [`Self::send`], for the outcome of a tenant's request.
     pub(super) fn respond(&self, tenant: Option<TenantId>, frame: &Frame) {
-        self.enqueue(None, tenant, frame);
+        self.enqueue(None, tenant, frame, Charge::NONE);
     }
 
     /// Arranges the credit for a received frame, if it needs one.
@@ -122,20 +128,28 @@ impl Link {
 
     /// Queues a frame behind all earlier frames for the same client connection.
     pub(super) fn send_ordered(&self, connection: u32, tenant: Option<TenantId>, frame: &Frame) {
-        self.enqueue(Some(connection), tenant, frame);
+        let charge = self.requests.for_tenant(tenant).share(self.peer).charge(frame.body().len());
+        self.enqueue(Some(connection), tenant, frame, charge);
     }
 
-    fn enqueue(&self, connection: Option<u32>, tenant: Option<TenantId>, frame: &Frame) {
+    /// Like [`Self::send_ordered`], for the reply to a call.
+    pub(super) fn send_reply(&self, connection: u32, tenant: Option<TenantId>, frame: &Frame) {
+        let charge =
+            self.responses.for_tenant(tenant).charge_for(Some(self.peer), frame.body().len());
+        self.enqueue(Some(connection), tenant, frame, charge);
+    }
+
+    fn enqueue(
+        &self,
+        connection: Option<u32>,
+        tenant: Option<TenantId>,
+        frame: &Frame,
+        charge: Charge,
+    ) {
         let mut queue = self.queue.borrow_mut();
         if queue.bytes() > UNSENT_BYTES_MAX || self.backlog.is_overdrawn() {
             self.close("the peer reads too slowly");
         }
-        let charge = match frame {
-            Frame::Request { .. } | Frame::Message { .. } => {
-                self.requests.for_tenant(tenant).share(self.peer).charge(frame.body().len())
-            }
-            _ => Charge::NONE,
-        };
         queue.push(connection, tenant, frame, charge);
         self.backlog.set(queue.unbudgeted_bytes());
         self.credits.borrow_mut().on_send(frame, tenant);
@@ -144,10 +158,42 @@ impl Link {
 
     /// Whether to reject a request that would add a frame of `bytes`.
     pub(super) fn is_congested(&self, tenant: Option<TenantId>, bytes: usize) -> bool {
+        self.is_lane_full(tenant, bytes)
+            || !self.requests.for_tenant(tenant).share(self.peer).allows(bytes)
+    }
+
+    fn is_lane_full(&self, tenant: Option<TenantId>, bytes: usize) -> bool {
         let queue = self.queue.borrow();
         queue.is_congested(tenant, bytes)
             || self.backlog.free_bytes().is_some_and(|free| queue.exceeds_share(tenant, free))
-            || !self.requests.for_tenant(tenant).share(self.peer).allows(bytes)
+    }
+
+    /// A refused reply is lost, so replies may overdraw the response budget, like those for the
+    /// broker's own clients. A slow link gets only the peer's share, which leaves room for others.
+    pub(super) fn has_room_for_reply(
+        &self,
+        tenant: Option<TenantId>,
+        bytes: usize,
+        now: MonoTime,
+    ) -> bool {
+        let (queue, budget) = (self.queue.borrow(), self.responses.for_tenant(tenant));
+        let is_full = if bytes > CHUNK_BYTES {
+            queue.bytes() > SATURATED_BYTES
+        } else {
+            self.is_lane_full(tenant, bytes)
+        };
+        let exceeds_share = queue.is_slow(now) && !budget.share(self.peer).allows(bytes);
+        !(is_full || exceeds_share || budget.is_overdrawn_by(bytes))
+    }
+
+    /// Whether the source of a reply should pause, because that is unsent and memory is getting
+    /// short. This ends within [`SLOW_MS`].
+    pub(super) fn has_backpressure(&self, connection: u32, now: MonoTime) -> bool {
+        !self.responses.share(self.peer).has_spare_room()
+            && self.is_open()
+            && !self.is_stalled(now)
+            && !self.queue.borrow().is_slow(now)
+            && self.is_sending(connection)
     }
 
     /// Whether a large frame for this client connection has not been written completely.
@@ -293,6 +339,7 @@ struct BulkFrame {
     connection: Option<u32>,
     tenant: Option<TenantId>,
     lease_id: Option<Uuid>,
+    queued_at: MonoTime,
     /// The size of the frame if no budget counts it, otherwise 0.
     unbudgeted_bytes: usize,
     _charge: Charge,
@@ -317,6 +364,10 @@ impl SendQueue {
     fn exceeds_share(&self, tenant: Option<TenantId>, free_bytes: usize) -> bool {
         let lanes = [&self.small_bytes, &self.bulk_bytes];
         lanes.iter().any(|lane| !lane.fits(tenant, 1, lane.total() + free_bytes))
+    }
+
+    fn is_slow(&self, now: MonoTime) -> bool {
+        self.bulk.front().is_some_and(|frame| frame.queued_at.after_ms(SLOW_MS) < now)
     }
 
     fn has_bulk(&self, connection: u32) -> bool {
@@ -348,6 +399,7 @@ impl SendQueue {
                 connection,
                 tenant,
                 lease_id,
+                queued_at: runtime::now(),
                 unbudgeted_bytes,
                 _charge: charge,
             });

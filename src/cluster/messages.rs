@@ -57,6 +57,26 @@ impl MessageLink {
         self.link.is_congested(tenant, bytes)
     }
 
+    /// Like [`Self::send`], for the reply to a call, which counts towards the response budget.
+    pub fn send_reply(&self, order_key: u32, tenant: Option<TenantId>, fields: Bytes, body: Bytes) {
+        self.link.send_reply(order_key, tenant, &Frame::Message { fields, body });
+    }
+
+    /// Takes the place of [`Self::is_congested`] for a reply.
+    pub fn has_room_for_reply(
+        &self,
+        tenant: Option<TenantId>,
+        bytes: usize,
+        now: MonoTime,
+    ) -> bool {
+        self.link.has_room_for_reply(tenant, bytes, now)
+    }
+
+    /// Whether the worker that has sent the reply with this key should pause.
+    pub fn has_backpressure(&self, order_key: u32, now: MonoTime) -> bool {
+        self.link.has_backpressure(order_key, now)
+    }
+
     /// Whether the peer has missed a ping.
     pub fn is_stalled(&self, now: MonoTime) -> bool {
         self.link.is_stalled(now)

@@ -84,11 +84,8 @@ pub enum RequestError {
          the timeout"
     )]
     CallTimeout { timeout_ms: u32 },
-    #[error(
-        "the handler has run, but its reply was dropped because too much data is waiting for the \
-         caller; read replies promptly, or make fewer calls at once"
-    )]
-    ReplyDropped,
+    #[error("the handler has run, but its reply was dropped because {cause}")]
+    ReplyDropped { cause: &'static str },
     #[error("the broker stopped before the reply arrived; the handler may have run")]
     StoppedDuringCall,
     #[error("the link to the queue's broker failed; the message may have been published")]

@@ -21,7 +21,7 @@ pub enum Error {
     /// The worker or its broker ended after the call was sent to it. The handler may have run.
     #[error("the worker was lost during the call")]
     WorkerLost,
-    /// The handler has run, but this client has not read its earlier replies, or the broker had no
+    /// The handler has run, but this client has not read its earlier replies, or a broker had no
     /// memory for the reply.
     #[error("the broker dropped the reply")]
     ReplyDropped,

@@ -285,6 +285,16 @@ impl Message {
         }
     }
 
+    /// Whether the message carries a reply, or a part of one, which cannot be sent again.
+    pub fn has_reply(&self) -> bool {
+        let has_outcome = matches!(
+            self,
+            Message::Home(_, ToHome::Finished { .. } | ToHome::Stream { .. })
+                | Message::Caller { event: ToCaller::Part(..) | ToCaller::Stream(_), .. }
+        );
+        has_outcome && self.body().is_some()
+    }
+
     /// The size of the payloads, headers and labels in the message.
     pub fn body_bytes(&self) -> usize {
         match self {

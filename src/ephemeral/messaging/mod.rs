@@ -74,6 +74,10 @@ const STEPS_MAX: usize = 8_192;
 
 const LINK_CONGESTED: RequestError =
     RequestError::Overloaded { text: "too much data is in transit between brokers; retry shortly" };
+const LINK_TOO_SLOW: RequestError = RequestError::ReplyDropped {
+    cause: "a link between brokers could not keep up with the replies; check the network between \
+            them, or raise QUEEN_RESPONSE_BUFFER_BYTES",
+};
 
 /// One shard's part in all calls and topics.
 #[derive(Debug)]
@@ -390,7 +394,7 @@ impl Messaging {
             }
             other => {
                 if let Some(outcome) = other.outcome_mut().filter(|it| it.body().is_some()) {
-                    *outcome = Outcome::failure(RequestError::ReplyDropped);
+                    *outcome = Outcome::failure(LINK_TOO_SLOW);
                 }
                 return Some(message);
             }

@@ -10,7 +10,7 @@ use super::event_stream::EventStream;
 use super::handler::RequestHandler;
 use super::respond::UnsentDelivery;
 use crate::core::Delivery;
-use crate::session::STOPPING;
+use crate::session::{NO_MEMORY_FOR_REPLY, STOPPING};
 use queen_ephemeral::api::envelope::{self, InvalidCall};
 use queen_ephemeral::api::events;
 use queen_ephemeral::api::request::write_response;
@@ -103,7 +103,7 @@ impl HttpCalls {
         };
         let mut bytes = outcome.body().map_or(0, |body| body.bytes.len());
         if handler.connections.budgets().responses.for_tenant(tenant).is_overdrawn_by(bytes) {
-            outcome = Outcome::failure(RequestError::ReplyDropped);
+            outcome = Outcome::failure(NO_MEMORY_FOR_REPLY);
             bytes = 0;
         }
         if is_stream && (events.is_some() || matches!(outcome, Outcome::Reply(_))) {
@@ -141,7 +141,7 @@ impl HttpCalls {
         if !is_end && budget.is_overdrawn_by(bytes) {
             drop(waiting);
             handler.with_messaging(|messaging, _| messaging.cancel(Caller::Http(request_id)));
-            return self.respond(handler, request_id, Outcome::failure(RequestError::ReplyDropped));
+            return self.respond(handler, request_id, Outcome::failure(NO_MEMORY_FOR_REPLY));
         }
         let events = events.get_or_insert_with(|| EventStream::start(handler, request_id, tenant));
         events.push(handler, event);

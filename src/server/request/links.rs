@@ -1,6 +1,7 @@
 //! Connects a core's `Messaging` to its peer links.
 
 use std::cell::{Cell, RefCell};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -11,11 +12,23 @@ use queen_ephemeral::messaging::{Message, Peer};
 use queen_ephemeral::types::LinkId;
 use queen_runtime as runtime;
 
+const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 /// The open links of one core.
 #[derive(Default)]
 pub(crate) struct Links {
     by_id: RefCell<HashMap<LinkId, Link>>,
     is_stopped: Cell<bool>,
+    /// The latest reply that has met backpressure.
+    delayed_reply: Cell<Option<DelayedReply>>,
+}
+
+/// A large reply on a link that is falling behind. Its worker's session is not read meanwhile, so
+/// further replies wait in the worker instead of being dropped here.
+#[derive(Clone, Copy)]
+struct DelayedReply {
+    link: LinkId,
+    order_key: u32,
 }
 
 struct Link {
@@ -92,7 +105,13 @@ impl Links {
             return;
         };
         let tenant = message.tenant().filter(|_| handler.router.tenancy);
-        if sender.is_congested(tenant, message.body_bytes()) {
+        let (now, bytes) = (runtime::now(), message.body_bytes());
+        let is_congested = if message.has_reply() {
+            !sender.has_room_for_reply(tenant, bytes, now)
+        } else {
+            sender.is_congested(tenant, bytes)
+        };
+        if is_congested {
             match handler.with_messaging(|messaging, _| messaging.on_congested(link, message)) {
                 Some(remainder) => message = remainder,
                 None => return,
@@ -101,8 +120,31 @@ impl Links {
         if matches!(message, Message::Call(_)) {
             handler.counters.forwarded.add(1);
         }
-        let order_key = message.order_key();
-        let (fields, body) = message.encode(runtime::now());
-        sender.send(order_key, tenant, fields, body);
+        let (order_key, has_reply) = (message.order_key(), message.has_reply());
+        let (fields, body) = message.encode(now);
+        if !has_reply {
+            return sender.send(order_key, tenant, fields, body);
+        }
+        sender.send_reply(order_key, tenant, fields, body);
+        if sender.has_backpressure(order_key, now) {
+            self.delayed_reply.set(Some(DelayedReply { link, order_key }));
+        }
+    }
+
+    pub(super) fn forget_delayed_reply(&self) {
+        self.delayed_reply.take();
+    }
+
+    /// Waits for a [`DelayedReply`] since [`Self::forget_delayed_reply`], if there was one. This
+    /// polls, because other cores can free space in the budget.
+    pub(super) async fn wait_for_delayed_reply(&self, on_wait: impl Fn()) {
+        let Some(DelayedReply { link, order_key }) = self.delayed_reply.take() else {
+            return;
+        };
+        let is_delayed = |link: &Link| link.sender.has_backpressure(order_key, runtime::now());
+        while self.by_id.borrow().get(&link).is_some_and(is_delayed) {
+            on_wait();
+            runtime::sleep(BACKPRESSURE_POLL_INTERVAL).await;
+        }
     }
 }

@@ -10,7 +10,7 @@ use queen_api::{ApiError, BodyBytes};
 use queen_ephemeral::api::session::data::{self, CallFrame, Frame};
 use queen_ephemeral::messaging::{Caller, MemberEvent, UnsentCall};
 use queen_ephemeral::types::{Call, CallerEvent, Outcome};
-use queen_types::limits::INLINE_BODY_BYTES_MAX;
+use queen_types::limits::{INLINE_BODY_BYTES_MAX, SESSION_UNSENT_BYTES_MAX};
 use queen_types::{MonoTime, RequestError};
 
 /// The part of a message that is executed before its results are sent. Those then fit into one write
@@ -26,6 +26,14 @@ const DUPLICATE_ID: CloseReason =
 const WORKER_BACKLOGGED: RequestError = RequestError::Overloaded {
     text: "too many calls are waiting to be read by the worker, or too many responses by all \
            clients (QUEEN_RESPONSE_BUFFER_BYTES); retry shortly",
+};
+
+const CALLER_BACKLOGGED: RequestError = RequestError::ReplyDropped {
+    cause: "too many earlier replies are still waiting to be sent to this caller; make fewer calls \
+            at once",
+};
+pub(crate) const NO_MEMORY_FOR_REPLY: RequestError = RequestError::ReplyDropped {
+    cause: "the broker has no memory left for unsent responses (QUEEN_RESPONSE_BUFFER_BYTES)",
 };
 
 /// Why [`Session::execute_data`] has returned.
@@ -145,7 +153,7 @@ impl<S: FrameSink> Session<S> {
         let mut is_failure = false;
         if let CallerEvent::Outcome(outcome) | CallerEvent::Part(outcome) = &mut event {
             if outcome.body().is_some_and(|body| !self.accept_reply(now, body.bytes.len())) {
-                *outcome = Outcome::failure(RequestError::ReplyDropped);
+                *outcome = Outcome::failure(self.dropped_reply_error());
             }
             if let Outcome::Failure(failure) = outcome {
                 self.counters.sessions.errors.increment(failure.status);
@@ -170,6 +178,15 @@ impl<S: FrameSink> Session<S> {
             quota.charge_reply(now, bytes);
         }
         self.sink.has_room_for_reply(bytes) && self.count_output().is_ok()
+    }
+
+    #[cold]
+    fn dropped_reply_error(&mut self) -> RequestError {
+        if self.sink.unsent_bytes() > SESSION_UNSENT_BYTES_MAX || self.count_output().is_err() {
+            CALLER_BACKLOGGED
+        } else {
+            NO_MEMORY_FOR_REPLY
+        }
     }
 
     /// Sends the frame for an event of the client's worker or subscriber `id`.

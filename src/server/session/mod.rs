@@ -22,6 +22,7 @@ use hashbrown::HashMap;
 use crate::core::ShardCore;
 pub use admission::Admission;
 pub use client::Client;
+pub(crate) use data::NO_MEMORY_FOR_REPLY;
 pub use data::Pause;
 pub use end_users::EndUsers;
 use queen_api::write_json::put;

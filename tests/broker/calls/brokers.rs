@@ -10,6 +10,7 @@ use crate::support::Database;
 use crate::support::data_dir::{signal, suspend};
 use crate::support::link::Link;
 use crate::support::poll::sleep;
+use crate::support::session::raw_frame;
 
 /// A worker with one slot and a running call, and a waiting call of the same caller.
 struct Busy<'a> {
@@ -325,4 +326,64 @@ fn stopping_broker_accepts_peer_links_and_pushed_replies() {
     drop(caller);
     assert_eq!(service.callers.wait_for_exit().code(), Some(0), "{}", service.callers.output());
     eventually("replies for the departed broker are discarded", || reply(&requests[0]) == 201);
+}
+
+/// The second broker has buffer budgets of 8 MiB.
+fn with_small_budgets<const COUNT: usize>(behind_link: usize) -> (Cluster<COUNT>, Arc<Link>) {
+    let link = Link::start();
+    let cluster = Cluster::start_on(Database::create(), |index, mut builder| {
+        if index == 1 {
+            builder = builder.set("QUEEN_REQUEST_BUFFER_BYTES", 8 * MIB);
+            builder = builder.set("QUEEN_RESPONSE_BUFFER_BYTES", 8 * MIB);
+        }
+        if index == behind_link { builder.start_behind(&link) } else { builder.start() }
+    });
+    (cluster.connected(), link)
+}
+
+fn send_large_reply(worker: &mut Session, call: &Frame, flags: u8) {
+    let reply = call.answer(REPLY).with_bytes(vec![0; MIB]).with_flags(flags);
+    worker.send_raw(&raw_frame(0x82, reply.encode()));
+}
+
+#[test]
+fn worker_pauses_while_its_replies_exceed_the_rate_of_a_link() {
+    const CALLS: usize = 40;
+    let (cluster, link) = with_small_budgets::<2>(0);
+    let service = Service::at(&cluster, [1, 2, 2]);
+    let mut worker = service.worker(CALLS as u32);
+    let mut caller = service.caller();
+    let ids = caller.call_all(service.calls(CALLS));
+    let calls = next_calls(&mut worker, CALLS);
+    link.set_rates(Some(30 * MIB), None);
+    std::thread::scope(|scope| {
+        scope.spawn(|| calls.iter().for_each(|call| send_large_reply(&mut worker, call, 0)));
+        ids.iter().for_each(|&id| assert_eq!(caller.outcome(id).name, ""));
+    });
+    wait_until_released(service.workers);
+}
+
+/// The owner cannot pause a worker on another broker.
+#[test]
+fn relayed_parts_are_dropped_only_beyond_twice_the_response_budget() {
+    const CALLS: usize = 40;
+    let (cluster, link) = with_small_budgets::<3>(1);
+    let service = Service::at(&cluster, [1, 2, 3]);
+    let mut worker = service.worker(CALLS as u32);
+    let mut caller = service.caller();
+    let ids = caller.call_all(service.calls(CALLS).map(|call| call.with_flags(PART)));
+    let calls = next_calls(&mut worker, CALLS);
+    link.set_rates(None, Some(MIB / 4));
+    for call in &calls {
+        caller.send_pong();
+        send_large_reply(&mut worker, call, PART);
+    }
+    service.sync(&mut worker);
+    wait_until_released(service.workers);
+    link.set_rates(None, None);
+    let (parts, dropped): (Vec<_>, _) =
+        ids.into_iter().map(|id| caller.outcome(id)).partition(|frame| frame.kind == REPLY);
+    assert!((10..CALLS).contains(&parts.len()), "{}", parts.len());
+    let error = dropped[0].expect_failure(502, "reply_dropped");
+    assert!(error["error"].as_str().unwrap().contains("link between brokers"), "{error}");
 }

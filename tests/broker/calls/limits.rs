@@ -91,7 +91,9 @@ fn unread_replies_are_limited_to_64_mib() {
         ids.into_iter().map(|id| caller.outcome(id)).partition(|frame| frame.kind == REPLY);
     // The socket buffers take some more.
     assert!((31..CALLS).contains(&replies.len()), "{}", replies.len());
-    dropped.iter().for_each(|failure| _ = failure.expect_failure(502, "reply_dropped"));
+    for error in dropped.iter().map(|failure| failure.expect_failure(502, "reply_dropped")) {
+        assert!(error["error"].as_str().unwrap().contains("this caller"), "{error}");
+    }
     service.assert_serves(&mut caller, &mut worker);
     wait_until_released(&broker);
 }

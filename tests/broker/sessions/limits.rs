@@ -276,7 +276,11 @@ fn response_budget_drops_replies_and_delays_subscriptions() {
         let id = session.call(Frame::call("service", 1));
         let call = session.next_call();
         session.send_data([call.echo().with_bytes(vec![0; 2 * MIB])]);
-        session.outcome(id).expect_failure(502, "reply_dropped");
+        let error = session.outcome(id).expect_failure(502, "reply_dropped");
+        assert!(
+            error["error"].as_str().unwrap().contains("QUEEN_RESPONSE_BUFFER_BYTES"),
+            "{error}"
+        );
         assert!(broker.sample(r#"queen_buffer_bytes{budget="responses"}"#) < 13.0 * MIB as f64);
 
         let subscription = session.subscribe("q", credit(1));

@@ -55,6 +55,10 @@ async fn read(driver: Rc<SessionDriver>, mut credentials: Option<Credentials>) {
             Ok(message) => message,
             Err(end) => break end,
         };
+        let is_large = message.charge.bytes() > 0;
+        if is_large {
+            driver.handler().links.forget_delayed_reply();
+        }
         let result = if message.payload.is_text {
             // Boxed, to keep the task of an idle session small.
             Box::pin(execute_control(&driver, &mut credentials, message)).await
@@ -63,6 +67,9 @@ async fn read(driver: Rc<SessionDriver>, mut credentials: Option<Credentials>) {
         };
         if let Err(reason) = result {
             break ReadEnd::Failed(reason);
+        }
+        if is_large {
+            Box::pin(wait_for_link(&driver)).await;
         }
     };
     driver.input(|session, core, _| match end {
@@ -129,6 +136,11 @@ async fn execute_data(driver: &SessionDriver, message: Message) -> Result<(), Cl
         }
         runtime::yield_now().await;
     }
+}
+
+/// Pauses a worker whose reply is on a link that is falling behind.
+async fn wait_for_link(driver: &SessionDriver) {
+    driver.handler().links.wait_for_delayed_reply(|| driver.socket.excuse_silence()).await;
 }
 
 async fn broadcast(driver: &SessionDriver, frame: CallFrame<'_>) -> Result<(), CloseReason> {

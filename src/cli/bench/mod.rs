@@ -70,7 +70,7 @@ pub(super) struct BenchArgs {
     #[arg(long, default_value = "100", value_parser = count(10_000))]
     batch: usize,
     /// For request and fan-out: the most messages in progress per connection
-    #[arg(long, default_value = "16", value_parser = count(1024))]
+    #[arg(long, default_value = "16", value_parser = count(65_536))]
     in_flight: usize,
     /// For request: workers per queue, each on another connection
     #[arg(long, default_value = "1", value_parser = count(1024))]

@@ -9,7 +9,7 @@ use crate::core::ShardCore;
 use queen_api::{ApiError, BodyBytes};
 use queen_ephemeral::api::session::data::{self, CallFrame, Frame};
 use queen_ephemeral::messaging::{Caller, MemberEvent, UnsentCall};
-use queen_ephemeral::types::{Call, CallerEvent, Outcome};
+use queen_ephemeral::types::{Body, Call, CallerEvent, Outcome};
 use queen_types::limits::{INLINE_BODY_BYTES_MAX, SESSION_UNSENT_BYTES_MAX};
 use queen_types::{MonoTime, RequestError};
 
@@ -35,6 +35,10 @@ const CALLER_BACKLOGGED: RequestError = RequestError::ReplyDropped {
 pub(crate) const NO_MEMORY_FOR_REPLY: RequestError = RequestError::ReplyDropped {
     cause: "the broker has no memory left for unsent responses (QUEEN_RESPONSE_BUFFER_BYTES)",
 };
+
+/// Replaces the body of an unexpected error for an end user. The text of an exception can contain
+/// paths, queries or the data of other users.
+const HIDDEN_ERROR: &str = r#"{"error":"the handler failed"}"#;
 
 /// Why [`Session::execute_data`] has returned.
 pub enum Pause<'a> {
@@ -152,6 +156,12 @@ impl<S: FrameSink> Session<S> {
     pub fn tell_caller(&mut self, now: MonoTime, id: u32, mut event: CallerEvent) {
         let mut is_failure = false;
         if let CallerEvent::Outcome(outcome) | CallerEvent::Part(outcome) = &mut event {
+            if let Outcome::Error { code, body } = outcome
+                && code.is_empty()
+                && self.admission.as_ref().is_some_and(|admission| admission.quota.is_some())
+            {
+                *body = Body::json(HIDDEN_ERROR);
+            }
             if outcome.body().is_some_and(|body| !self.accept_reply(now, body.bytes.len())) {
                 *outcome = Outcome::failure(self.dropped_reply_error());
             }

@@ -2,7 +2,7 @@
 
 use super::access::{assert_rejected, renew, token, with_auth};
 use super::*;
-use crate::support::session::calls::{BROADCAST, FAILURE, PART, REPLY};
+use crate::support::session::calls::{BROADCAST, ERROR, FAILURE, PART, REPLY};
 use crate::support::token::bearer;
 use crate::support::{shared, unique};
 
@@ -73,6 +73,46 @@ fn role_permits_only_calls_publishes_subscriptions_and_members() {
     session.expect_error(403, "forbidden", renew(&user_token("other")));
     session.expect_error(403, "forbidden", renew(&token(json!({"sub": "renewing"}))));
     backend(&broker).expect_error(403, "forbidden", renew(&user_token("renewing")));
+}
+
+#[test]
+fn only_application_errors_reach_an_end_user_intact() {
+    let broker = shared(without_rate());
+    let [served, popped] = ["served", "popped"].map(unique);
+    let mut worker = backend(&broker);
+    worker.serve(&served, json!({}));
+    let details = json!({"error": "/srv/app.py", "data": 1});
+    let hidden = json!({"error": "the handler failed"});
+    let mut callers = [user(&broker, "erring"), backend(&broker)];
+    for (index, code, expected) in [(0, "", &hidden), (0, "sold_out", &details), (1, "", &details)]
+    {
+        let caller = &mut callers[index];
+        let mut errors = Vec::new();
+        for flags in [0, PART] {
+            let id = caller.call(Frame::call(&served, 1).with_flags(flags));
+            let call = worker.next_call();
+            if flags == PART {
+                worker.send_data([call.reply(1).with_flags(PART)]);
+                caller.outcome(id);
+            }
+            let error = Frame { name: code.to_owned(), ..call.answer(ERROR) };
+            worker.send_data([error.with_json(details.clone())]);
+            errors.push(caller.outcome(id));
+        }
+        let id = caller.call(Frame::call(&popped, 1).with_flags(WAIT));
+        let request = queue(&broker, &popped).pop_one("wait=true&timeout=25000").payload;
+        let reply = with(json!({"id": request["id"], "code": code}), details.clone());
+        queue(&broker, request["replyTo"].as_str().unwrap()).push(&[reply]);
+        errors.push(caller.outcome(id));
+        for error in errors {
+            assert_eq!((error.kind, &*error.name, &error.json()), (ERROR, code, expected));
+        }
+    }
+    // The HTTP route hides nothing, so it must remain closed to end users.
+    let header = format!("Bearer {}", user_token("erring"));
+    let request = json!({"queue": served, "payload": 1}).to_string();
+    let http = broker.queue_named(&served).with_header("authorization", &header);
+    http.post_raw("/api/v1/ephemeral/request", request.as_bytes()).expect(403);
 }
 
 #[test]

@@ -257,7 +257,7 @@ def check_only_the_problems_are_named():
         expect(problem(label)).to_be_in_viewport(ratio=1)
     see_value("Calls/s", "^[1-9]")
     see_value("Failures/s", "^[1-9]")
-    see_value("Latency p99", r"\d m?s$")
+    expect(page.locator("main")).not_to_contain_text(re.compile("Latency p99|Call latency"))
     page.screenshot(path=f"{SCREENSHOT_DIR}/overview-services.png")
 
 
@@ -271,6 +271,7 @@ def check_service_pages():
     visit("services/legacy", "pop over HTTP")
     see_value("Success", "unknown")
     visit("services/quotes", "Outcomes")
+    see_value("Latency p99", r"\d m?s$")
     slow_workers = page.locator("tr:has([data-label='Mean handler time'] .warning)")
     expect(slow_workers).to_have_text([re.compile(SLOW_HOST)])
     expect(chart("Call latency")).to_contain_text(re.compile(r"p99\s*[\d.]+ m?s"))

@@ -31,7 +31,8 @@ const OUTCOMES = {
 const HTTP_WORKERS =
   "The broker cannot see the results, handler times or slots of workers that pop over HTTP, and does not list them.";
 
-const CALL_CHARTS = { "Calls/s": rateChart(["calls", "failures"]), "Call latency": percentileChart("durationMs") };
+const RATE_CHARTS = { "Calls/s": rateChart(["calls", "failures"]) };
+const SERVICE_CHARTS = { ...RATE_CHARTS, "Call latency": percentileChart("durationMs") };
 
 const loadServices = (query) => get(withQuery("activity/services", query));
 const unknown = () => html`<small class="muted" title=${HTTP_WORKERS}>unknown</small>`;
@@ -84,8 +85,6 @@ export const callStats = (row) => ({
   "Calls/s": number(row.callsPerSecond),
   "Failures/s": number(row.failuresPerSecond, "bad"),
   Success: unlessHttp(row, success(row)),
-  "Latency p50": unlessHttp(row, duration(row.durationMs?.p50)),
-  "Latency p99": unlessHttp(row, duration(row.durationMs?.p99)),
 });
 
 /** Adds the buckets without calls, which the broker leaves out. The newest may only be incomplete, and are not added. */
@@ -100,9 +99,9 @@ function withIdleBuckets({ history, range, sampledAt }) {
   return points;
 }
 
-export function CallCharts({ data }) {
+export function CallCharts({ data, charts = RATE_CHARTS }) {
   if (!data.history?.length) return html`<p class="card empty">No history of calls in this time range.</p>`;
-  return html`<${Charts} charts=${CALL_CHARTS} points=${withIdleBuckets(data)} range=${data.range} end=${data.sampledAt} />`;
+  return html`<${Charts} charts=${charts} points=${withIdleBuckets(data)} range=${data.range} end=${data.sampledAt} />`;
 }
 
 export const ServiceTable = ({ rows }) => html`<${ActivityTable} ...${TABLE} rows=${rows} />`;
@@ -183,7 +182,13 @@ export function Service({ name }) {
   }
   const { lastError } = service;
   const slots = `${service.running.toLocaleString()}/${service.slots.toLocaleString()}`;
-  const stats = { ...callStats(service), "Slots in use": unlessHttp(service, slots), Waiting: service.waiting };
+  const stats = {
+    ...callStats(service),
+    "Latency p50": unlessHttp(service, duration(service.durationMs?.p50)),
+    "Latency p99": unlessHttp(service, duration(service.durationMs?.p99)),
+    "Slots in use": unlessHttp(service, slots),
+    Waiting: service.waiting,
+  };
   return html`<${Header} title=${name}>${rangeControl}<//>
     <${Unreachable} brokers=${data.unreachable} />
     <${ProblemsOf} name=${name} />
@@ -197,5 +202,5 @@ export function Service({ name }) {
       </section>
       <section class="stack"><h2>Latency</h2><${Latency} service=${service} /></section>
     </div>
-    <section class="stack"><h2>History</h2><${CallCharts} data=${data} /></section>`;
+    <section class="stack"><h2>History</h2><${CallCharts} data=${data} charts=${SERVICE_CHARTS} /></section>`;
 }

@@ -69,6 +69,7 @@ fn each_call_is_counted_once_by_its_outcome() {
         "overloaded": 1, "no_responders": 0, "rejected": 0, "cancelled": 1, "popped": 0});
     let list = row(&tenant, "s", json!({"outcomes": outcomes, "workers": 0, "workerList": []}));
     assert!(list["history"][0]["failuresPerSecond"].is_number(), "{list}");
+    assert!(list["history"][0]["durationMs"].is_object(), "{list}");
     let queue = poll(&tenant, "queues?queue=s", |list| list["queues"][0]["pushed"] == 8);
     assert_eq!(queue["queues"][0]["rejected"], 0);
     assert_eq!(Tenant::new().get("activity/services")["total"], 0);

@@ -15,7 +15,7 @@ use queen_api::nesting::is_deeper_than;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, Request};
-use queen_metrics::{CallOutcome, CallStats, Durations, Interval, Percentiles, per_second};
+use queen_metrics::{CallOutcome, CallStats, Interval, Percentiles, per_second};
 use queen_types::limits::NESTING_MAX;
 
 const WORKERS_MAX: usize = 200;
@@ -62,14 +62,11 @@ pub(in crate::monitoring::activity) struct ServiceList {
     unreachable: Vec<String>,
     /// Of all services that the token may see.
     totals: CallRates,
-    /// Oldest first, without the buckets that have no calls. A percentile is the highest of the brokers.
+    /// Oldest first, without the buckets that have no calls.
     #[serde(skip_serializing_if = "Option::is_none")]
     history: Option<Vec<CallPoint>>,
     services: Vec<ServiceRow>,
 }
-
-/// One broker's rows up to the end of the page, and the durations behind its totals.
-pub(in crate::monitoring::activity) type Part = (ServiceList, Durations);
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -77,15 +74,16 @@ struct CallRates {
     calls_per_second: f64,
     /// All outcomes but `ok`, `application_error`, `cancelled` and `popped`.
     failures_per_second: f64,
-    /// The waiting and handler time of the calls whose handler has ended.
-    duration_ms: Option<Percentiles>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 struct CallPoint {
     timestamp: Timestamp,
     #[serde(flatten)]
     rates: CallRates,
+    /// Only with the parameter `service`.
+    duration_ms: Option<Percentiles>,
 }
 
 /// Rates and percentiles cover the last 10 to 20 seconds.
@@ -108,6 +106,8 @@ struct ServiceRow {
     outcomes: BTreeMap<CallOutcome, u64>,
     wait_ms: Option<Percentiles>,
     handler_ms: Option<Percentiles>,
+    /// The waiting and handler time of the calls whose handler has ended.
+    duration_ms: Option<Percentiles>,
     last_error: Option<LastError>,
     /// Only with the parameter `service`. At most 200, by failures and then by handler time.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -152,7 +152,6 @@ impl CallRates {
         CallRates {
             calls_per_second: per_second(calls.outcomes.total(), period_us),
             failures_per_second: per_second(calls.outcomes.failures(), period_us),
-            duration_ms: calls.duration.percentiles(),
         }
     }
 
@@ -160,14 +159,6 @@ impl CallRates {
         let sum = |left: f64, right: f64| ((left + right) * 1e3).round() / 1e3;
         self.calls_per_second = sum(self.calls_per_second, other.calls_per_second);
         self.failures_per_second = sum(self.failures_per_second, other.failures_per_second);
-        self.duration_ms =
-            self.duration_ms.into_iter().chain(other.duration_ms).reduce(|left, right| {
-                Percentiles {
-                    p50: left.p50.max(right.p50),
-                    p90: left.p90.max(right.p90),
-                    p99: left.p99.max(right.p99),
-                }
-            });
     }
 }
 
@@ -191,6 +182,7 @@ impl ServiceRow {
             outcomes: service.totals.iter().collect(),
             wait_ms: recent.wait.percentiles(),
             handler_ms: recent.handler.percentiles(),
+            duration_ms: recent.duration.percentiles(),
             last_error: service.last_error.as_ref().map(|error| LastError {
                 outcome: error.outcome,
                 code: error.code.as_deref().unwrap_or(error.outcome.name()).to_owned(),
@@ -236,8 +228,8 @@ fn points(history: Option<&CallHistory>, interval: Interval, now_us: i64) -> Vec
         rates: CallRates {
             calls_per_second: per_second(bucket.calls, length_us),
             failures_per_second: per_second(bucket.failures, length_us),
-            duration_ms: bucket.duration_ms,
         },
+        duration_ms: bucket.duration_ms,
     }))
 }
 
@@ -253,7 +245,7 @@ impl Selection {
         let value = |row: &ServiceRow| match self.sort.unwrap_or_default() {
             Sort::Rate => row.rates.calls_per_second,
             Sort::Failures => row.rates.failures_per_second,
-            Sort::Latency => row.rates.duration_ms.map_or(-1.0, |duration| duration.p99),
+            Sort::Latency => row.duration_ms.map_or(-1.0, |duration| duration.p99),
             Sort::Name => 0.0,
         };
         let mut order = value(right).total_cmp(&value(left));
@@ -270,17 +262,15 @@ pub(in crate::monitoring::activity) fn part(
     part: &ActivityPart,
     table: &ServiceTable,
     selection: &Selection,
-) -> Part {
+) -> ServiceList {
     let now_us = table.time_us;
     let is_visible = |name: &str| part.request.reveals(QueueClass::Ephemeral, name);
-    let (mut totals, mut durations, mut services) =
-        (CallRates::default(), Durations::default(), Vec::new());
+    let (mut totals, mut services) = (CallRates::default(), Vec::new());
     for (name, service) in
         table.owned(part.tenant, &part.registry).filter(|(name, _)| is_visible(name))
     {
         let (recent, period_us) = (service.recent(), service.recent_us(now_us));
         totals.add(CallRates::new(&recent, period_us));
-        durations += &recent.duration;
         if selection.matches(name) {
             let worker_list = selection.service.as_ref().map(|_| worker_rows(service, period_us));
             services.push(ServiceRow {
@@ -304,38 +294,32 @@ pub(in crate::monitoring::activity) fn part(
         Some(points(history, interval, now_us))
     });
     let sampled_at = Some(Timestamp(now_us));
-    (
-        ServiceList { sampled_at, total, unreachable: Vec::new(), totals, history, services },
-        durations,
-    )
+    ServiceList { sampled_at, total, unreachable: Vec::new(), totals, history, services }
 }
 
 pub(in crate::monitoring::activity) fn merge(
     selection: &Selection,
-    parts: Vec<Part>,
+    parts: Vec<ServiceList>,
     unreachable: Vec<String>,
 ) -> ServiceList {
-    let sampled_at = earliest(parts.iter().map(|(part, _)| part.sampled_at));
-    let (mut total, mut totals, mut durations) = (0, CallRates::default(), Durations::default());
-    let mut history = None::<BTreeMap<Timestamp, CallRates>>;
+    let sampled_at = earliest(parts.iter().map(|part| part.sampled_at));
+    let (mut total, mut totals) = (0, CallRates::default());
+    let mut history = None::<BTreeMap<Timestamp, CallPoint>>;
     let mut services = Vec::new();
-    for (part, part_durations) in parts {
+    for part in parts {
         total += part.total;
         totals.add(part.totals);
-        durations += &part_durations;
         if let Some(points) = part.history {
             let history = history.get_or_insert_default();
-            points
-                .into_iter()
-                .for_each(|it| history.entry(it.timestamp).or_default().add(it.rates));
+            for point in points {
+                let sum = history.entry(point.timestamp);
+                sum.and_modify(|sum| sum.rates.add(point.rates)).or_insert(point);
+            }
         }
         services.extend(part.services);
     }
-    totals.duration_ms = durations.percentiles();
     selection.paging.keep_page(&mut services, |left, right| selection.compare(left, right));
-    let history = history.map(|it| {
-        it.into_iter().map(|(timestamp, rates)| CallPoint { timestamp, rates }).collect()
-    });
+    let history = history.map(|points| points.into_values().collect());
     ServiceList { sampled_at, total, unreachable, totals, history, services }
 }
 

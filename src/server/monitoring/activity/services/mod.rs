@@ -16,7 +16,7 @@ use std::sync::Arc;
 use crate::monitoring::{Monitor, Sources};
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::{OTHER_SERVICES, ServiceReport};
-use queen_metrics::{lock, unix_now_us};
+use queen_metrics::{Durations, lock, unix_now_us};
 use queen_types::TenantId;
 use rules::ServiceProblem;
 use service::{CallHistory, ServiceActivity};
@@ -97,10 +97,10 @@ impl ServiceTable {
             self.histories += 1;
             tenant.histories += 1;
         }
-        tenant
-            .history
-            .iter_mut()
-            .for_each(|history| history.add(self.time_us, &report.calls.stats));
+        if let Some(history) = &mut tenant.history {
+            // The durations of different services are not comparable.
+            history.add(self.time_us, &report.calls.stats.outcomes, &Durations::default());
+        }
         service.add(self.time_us, report);
     }
 

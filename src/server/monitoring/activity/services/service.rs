@@ -66,7 +66,9 @@ impl ServiceActivity {
         self.active_at_us = now_us;
         self.totals += report.calls.stats.outcomes;
         self.current.calls += &report.calls.stats;
-        self.history.iter_mut().for_each(|history| history.add(now_us, &report.calls.stats));
+        if let Some(history) = &mut self.history {
+            history.add(now_us, &report.calls.stats.outcomes, &report.calls.stats.duration);
+        }
         self.last_error = report.calls.last_error.or(self.last_error.take());
         if let Some(state) = report.state {
             (self.load, self.workers) = state;
@@ -138,8 +140,8 @@ pub(super) struct CallHistory {
 }
 
 impl CallHistory {
-    pub(super) fn add(&mut self, now_us: i64, calls: &CallStats) {
-        if calls.outcomes.total() == 0 {
+    pub(super) fn add(&mut self, now_us: i64, outcomes: &OutcomeCounts, duration: &Durations) {
+        if outcomes.total() == 0 {
             return;
         }
         self.range_us.get_or_insert((now_us, now_us)).1 = now_us;
@@ -148,9 +150,9 @@ impl CallHistory {
             if bucket.calls == 0 {
                 *durations = Durations::default();
             }
-            *durations += &calls.duration;
-            bucket.calls += calls.outcomes.total();
-            bucket.failures += calls.outcomes.failures();
+            *durations += duration;
+            bucket.calls += outcomes.total();
+            bucket.failures += outcomes.failures();
             bucket.duration_ms = durations.percentiles();
         }
     }

@@ -25,13 +25,16 @@ pub enum CallOutcome {
     NoResponders,
     /// It has not run because of a limit, a pause, a reset or a deletion.
     Rejected,
+    /// The caller has cancelled it, or has left, before any reply.
     Cancelled,
+    /// The caller has stopped reading a stream after its first part.
+    StreamCancelled,
     /// An HTTP worker has taken it. The rest is unknown.
     Popped,
 }
 
 impl CallOutcome {
-    pub const ALL: [CallOutcome; 10] = {
+    pub const ALL: [CallOutcome; 11] = {
         use CallOutcome::*;
         [
             Ok,
@@ -43,6 +46,7 @@ impl CallOutcome {
             NoResponders,
             Rejected,
             Cancelled,
+            StreamCancelled,
             Popped,
         ]
     };
@@ -58,15 +62,16 @@ impl CallOutcome {
             CallOutcome::NoResponders => "no_responders",
             CallOutcome::Rejected => "rejected",
             CallOutcome::Cancelled => "cancelled",
+            CallOutcome::StreamCancelled => "stream_cancelled",
             CallOutcome::Popped => "popped",
         }
     }
 
-    /// Whether the service has failed its caller.
+    /// Whether the service has failed its caller. A cancellation is neither a failure nor a success.
     #[inline]
     pub fn is_failure(self) -> bool {
-        use CallOutcome::{ApplicationError, Cancelled, Ok, Popped};
-        !matches!(self, Ok | ApplicationError | Cancelled | Popped)
+        use CallOutcome::{ApplicationError, Cancelled, Ok, Popped, StreamCancelled};
+        !matches!(self, Ok | ApplicationError | Cancelled | StreamCancelled | Popped)
     }
 }
 
@@ -83,8 +88,44 @@ impl OutcomeCounts {
         self.0.iter().sum()
     }
 
-    pub fn failures(&self) -> u64 {
-        self.iter().filter(|(outcome, _)| outcome.is_failure()).map(|(_, count)| count).sum()
+    pub fn tally(&self) -> CallTally {
+        let mut tally = CallTally::default();
+        self.iter().for_each(|(outcome, count)| tally.add(outcome, count));
+        tally
+    }
+}
+
+/// A number of calls, and its parts by the class of their outcome. Cancelled streams are in no part.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CallTally {
+    pub calls: u64,
+    pub successes: u64,
+    pub failures: u64,
+    pub cancelled: u64,
+}
+
+impl CallTally {
+    #[inline]
+    pub fn add(&mut self, outcome: CallOutcome, count: u64) {
+        self.calls += count;
+        match outcome {
+            CallOutcome::Ok | CallOutcome::ApplicationError | CallOutcome::Popped => {
+                self.successes += count;
+            }
+            CallOutcome::Cancelled => self.cancelled += count,
+            CallOutcome::StreamCancelled => {}
+            _ => self.failures += count,
+        }
+    }
+
+    /// The calls since `start`, which is an earlier value of this tally.
+    pub fn since(self, start: CallTally) -> CallTally {
+        CallTally {
+            calls: self.calls.saturating_sub(start.calls),
+            successes: self.successes.saturating_sub(start.successes),
+            failures: self.failures.saturating_sub(start.failures),
+            cancelled: self.cancelled.saturating_sub(start.cancelled),
+        }
     }
 }
 

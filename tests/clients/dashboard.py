@@ -253,8 +253,7 @@ def check_only_the_problems_are_named():
     expect(names.filter(has_text=re.compile("|".join(PROBLEMS)))).to_have_count(len(PROBLEMS), timeout=DETECTION_MS)
     assert sorted(names.all_inner_texts()) == sorted(PROBLEMS)
     for name, label in PROBLEMS.items():
-        expect(problem(label)).to_contain_text(name)
-        expect(problem(label)).to_be_in_viewport(ratio=1)
+        expect(problem(label).filter(has_text=name)).to_be_in_viewport(ratio=1)
     see_value("Calls/s", "^[1-9]")
     see_value("Failures/s", "^[1-9]")
     expect(page.locator("main")).not_to_contain_text(re.compile("Latency p99|Call latency"))
@@ -267,6 +266,7 @@ def check_service_pages():
     expect(row("handler_error")).to_be_visible()
     visit("services", "quotes")
     expect(row("accounts")).to_contain_text(re.compile("100%.*unknown_account"))
+    expect(row("warehouse")).to_contain_text(re.compile(r"(?<!10)0%"))
     sort_by("Service", "accounts")
     visit("services/legacy", "pop over HTTP")
     see_value("Success", "unknown")

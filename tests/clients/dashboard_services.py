@@ -4,6 +4,7 @@ PROBLEMS lists the ones that fail. The others must not be reported:
 
 - `quotes` is busy, and one of its three workers is slower than the others.
 - `accounts` returns an application error for every other call.
+- The callers of `chat` stop reading each stream after its first part.
 - `legacy` has a worker that pops over HTTP.
 - Both subscribers of the topic `prices` keep up.
 """
@@ -12,7 +13,7 @@ import asyncio
 import logging
 import random
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
 from threading import Event
 
 from dashboard_scenario import POLL_MS
@@ -23,6 +24,7 @@ from queen_rpc import ApplicationError, Client, QueenError
 PROBLEMS = {
     "checkout": "Failing service",
     "inventory": "Timeouts",
+    "warehouse": "Timeouts",
     "thumbnails": "Overloaded",
     "shipping": "No workers",
     "audit": "Lost messages",
@@ -30,6 +32,7 @@ PROBLEMS = {
 CALLS_PER_SECOND = {
     "quotes": 60,
     "accounts": 20,
+    "chat": 5,
     "legacy": 5,
     "checkout": 10,
     "inventory": 5,
@@ -57,6 +60,12 @@ def find_account(number):
     return ApplicationError("unknown_account", "no such account") if number % 2 else number
 
 
+async def chat(_):
+    while True:
+        yield "word"
+        await asyncio.sleep(0.1)
+
+
 def serve_over_http(api, stopped):
     while not stopped.is_set():
         for request in api(f"ephemeral/pop?queue=legacy&batch=20&autoAck=true&wait=true&timeout={POLL_MS}")["messages"]:
@@ -69,6 +78,10 @@ def serve_over_http(api, stopped):
 
 async def call(client, service, number):
     with suppress(QueenError):
+        if service == "chat":
+            async with aclosing(client.request_stream(service, number)) as parts:
+                await anext(parts)
+            return
         # The HTTP worker is absent between its pops.
         await client.request(service, number, CALL_TIMEOUT_S, wait_for_responder=service == "legacy")
 
@@ -98,7 +111,10 @@ async def run(url, credentials, stopped):
         backend = connect("backend")
         await backend.serve("accounts", find_account)
         await backend.serve("checkout", throw)
-        await backend.serve("inventory", replies_after(3600))
+        await backend.serve("chat", chat)
+        # The calls to `warehouse` are cancelled when those to `inventory` time out.
+        await backend.serve("inventory", lambda number: backend.request("warehouse", number, 60))
+        await backend.serve("warehouse", replies_after(3600))
         await backend.serve("thumbnails", replies_after(0.2), 1)
         for name in ["ticker-1", "ticker-2"]:
             spawn(read(await connect(name).subscribe("prices", on_gap=lambda: None)))

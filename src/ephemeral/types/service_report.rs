@@ -4,7 +4,7 @@ use std::ops::AddAssign;
 use std::sync::Arc;
 
 use super::Member;
-use queen_metrics::{CallOutcome, CallStats};
+use queen_metrics::{CallOutcome, CallStats, CallTally};
 use queen_types::{MonoTime, TenantId};
 
 /// The name under which services beyond a limit are combined.
@@ -41,7 +41,7 @@ pub struct ServiceLoad {
     pub slots: u64,
     pub running: u64,
     pub waiting: u64,
-    /// The running and the waiting calls that have used half of their time.
+    /// The running and the waiting calls that have used half of their time without any reply.
     pub late_running: u64,
     pub late_waiting: u64,
 }
@@ -61,8 +61,7 @@ pub struct WorkerReport {
 /// Running totals since a worker has registered.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WorkerTotals {
-    pub calls: u64,
-    pub failures: u64,
+    pub tally: CallTally,
     /// The handlers that have ended, and the sum of their times.
     pub handlers: u64,
     pub handler_us: u64,

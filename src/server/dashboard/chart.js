@@ -10,6 +10,7 @@ const FAILURE_COLORS = {
   failures: "#ef4444",
   lost: "#ef4444",
   rejected: "#ef4444",
+  cancelled: "#f59e0b",
   dropped: "#f59e0b",
   gaps: "#f59e0b",
 };

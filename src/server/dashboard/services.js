@@ -9,7 +9,7 @@ import { Header, Payload, Pending, Stats, Table, ago, duration, useSearch } from
 
 const BUSIEST_ROWS = 5;
 const WORKER_ROWS = 10;
-/** The shares of failures from which the broker reports a service. */
+/** The shares of failed and cancelled calls from which a success rate is marked. */
 const FAILURES_WARNING = 0.05;
 const FAILURES_CRITICAL = 0.5;
 /** A worker is marked if its handlers take this many times as long as those of the median worker, plus the margin. */
@@ -25,13 +25,14 @@ const OUTCOMES = {
   overloaded: { tone: "bad", meaning: "No slot became free in time" },
   no_responders: { tone: "bad", meaning: "The service had no worker" },
   rejected: { tone: "bad", meaning: "The queue was full, paused or reset" },
-  cancelled: { meaning: "The caller cancelled the call or left" },
+  cancelled: { tone: "warning", meaning: "The caller cancelled the call or left before any reply" },
+  stream_cancelled: { meaning: "The caller stopped reading a stream" },
   popped: { meaning: "An HTTP worker took the call, so its result is unknown" },
 };
 const HTTP_WORKERS =
   "The broker cannot see the results, handler times or slots of workers that pop over HTTP, and does not list them.";
 
-const RATE_CHARTS = { "Calls/s": rateChart(["calls", "failures"]) };
+const RATE_CHARTS = { "Calls/s": rateChart(["calls", "failures", "cancelled"]) };
 const SERVICE_CHARTS = { ...RATE_CHARTS, "Call latency": percentileChart("durationMs") };
 
 const loadServices = (query) => get(withQuery("activity/services", query));
@@ -39,12 +40,13 @@ const unknown = () => html`<small class="muted" title=${HTTP_WORKERS}>unknown</s
 const hasOnlyHttpWorkers = (row) => !row.workers && row.outcomesPerSecond?.popped > 0;
 const unlessHttp = (row, value) => (hasOnlyHttpWorkers(row) ? unknown() : value);
 
-/** The share of recent calls that have not failed. It is rounded down, so that 100% means no failures. */
-function success({ callsPerSecond, failuresPerSecond }) {
-  if (!callsPerSecond) return null;
-  const failed = failuresPerSecond / callsPerSecond;
+/** The share of recent calls that have succeeded, apart from cancelled streams. It is rounded down, so that 100% means all. */
+function success({ successesPerSecond, failuresPerSecond, cancelledPerSecond }) {
+  const total = successesPerSecond + failuresPerSecond + cancelledPerSecond;
+  if (!total) return null;
+  const failed = 1 - successesPerSecond / total;
   const tone = (failed >= FAILURES_CRITICAL && "critical") || (failed >= FAILURES_WARNING && "warning") || "good";
-  return html`<span class=${tone}>${Math.floor(1000 * (1 - failed)) / 10}%</span>`;
+  return html`<span class=${tone}>${Math.floor(1000 * (successesPerSecond / total)) / 10}%</span>`;
 }
 
 const slotUsage = ({ running, slots }) =>
@@ -84,6 +86,7 @@ export const useCalls = (range, service) =>
 export const callStats = (row) => ({
   "Calls/s": number(row.callsPerSecond),
   "Failures/s": number(row.failuresPerSecond, "bad"),
+  "Cancelled/s": number(row.cancelledPerSecond, "warning"),
   Success: unlessHttp(row, success(row)),
 });
 
@@ -92,9 +95,10 @@ function withIdleBuckets({ history, range, sampledAt }) {
   const byTime = new Map(history.map((point) => [Date.parse(point.timestamp), point]));
   const times = [...byTime.keys()];
   const endMs = Math.max(times.at(-1), Date.parse(sampledAt) - 2 * range.stepMs);
+  const idle = { callsPerSecond: 0, failuresPerSecond: 0, cancelledPerSecond: 0 };
   const points = [];
   for (let ms = times[0]; ms <= endMs; ms += range.stepMs) {
-    points.push(byTime.get(ms) ?? { timestamp: new Date(ms).toISOString(), callsPerSecond: 0, failuresPerSecond: 0 });
+    points.push(byTime.get(ms) ?? { timestamp: new Date(ms).toISOString(), ...idle });
   }
   return points;
 }
@@ -184,7 +188,6 @@ export function Service({ name }) {
   const slots = `${service.running.toLocaleString()}/${service.slots.toLocaleString()}`;
   const stats = {
     ...callStats(service),
-    "Latency p50": unlessHttp(service, duration(service.durationMs?.p50)),
     "Latency p99": unlessHttp(service, duration(service.durationMs?.p99)),
     "Slots in use": unlessHttp(service, slots),
     Waiting: service.waiting,

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{column, poll};
-use crate::support::session::calls::{END, ERROR, Frame, PART, REPLY, WAIT};
+use crate::support::session::calls::{END, ERROR, FAILURE, Frame, PART, REPLY, WAIT};
 use crate::support::token::{SECRET, bearer, bearer_with};
 use crate::support::{Client, Session, eventually};
 use crate::tenant::{Tenant, has_fields, start};
@@ -73,6 +73,43 @@ fn each_call_is_counted_once_by_its_outcome() {
     let queue = poll(&tenant, "queues?queue=s", |list| list["queues"][0]["pushed"] == 8);
     assert_eq!(queue["queues"][0]["rejected"], 0);
     assert_eq!(Tenant::new().get("activity/services")["total"], 0);
+}
+
+#[test]
+fn cancellations_name_a_hung_service_but_not_one_whose_streams_are_not_read() {
+    let tenant = Tenant::new();
+    let [mut caller, mut worker] = sessions(&tenant);
+    for name in ["chat", "hangs"] {
+        worker.serve(name, json!({}));
+    }
+    for (name, flags) in [("chat", PART), ("hangs", 0), ("hangs", PART)].repeat(3) {
+        let id = caller.call(Frame::call(name, 1).with_flags(flags));
+        let call = worker.next_call();
+        if name == "chat" {
+            worker.send_data([call.reply(1).with_flags(PART)]);
+            caller.outcome(id);
+        }
+        caller.send_data([Frame::cancel(id)]);
+        worker.expect_cancel(&call);
+        worker.send_data([call.answer(FAILURE)]);
+    }
+    // This caller neither reads nor cancels, so the full window pauses the handler.
+    caller.call(Frame::call("chat", 1).with_flags(PART).with_timeout_ms(3_000));
+    let call = worker.next_call();
+    worker.send_data([call.answer(REPLY).with_flags(PART).with_bytes(vec![0; 256 << 10])]);
+
+    let outcomes = json!({"stream_cancelled": 4, "cancelled": 0, "timeout": 0});
+    row(&tenant, "chat", json!({"outcomes": outcomes, "cancelledPerSecond": 0.0}));
+    let list = row(&tenant, "hangs", json!({"outcomes": {"cancelled": 6}}));
+    for rates in [&list["totals"], &list["services"][0]["workerList"][0], &list["history"][0]] {
+        assert!(rates["cancelledPerSecond"].is_number(), "{list}");
+        assert_eq!(rates["successesPerSecond"], 0.0, "{list}");
+    }
+    let items = tenant.get("activity/attention")["items"].take();
+    assert_eq!(
+        [column(&items, "queue"), column(&items, "kind")],
+        [["hangs"], ["service_timeouts"]]
+    );
 }
 
 #[test]

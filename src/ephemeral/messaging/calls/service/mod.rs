@@ -39,6 +39,7 @@ use crate::types::{
     ServiceLoad, ShardRoute, WorkerTotals,
 };
 use queen_metrics::CallOutcome;
+use queen_types::limits::STREAM_PART_BYTES;
 use queen_types::{MonoTime, RequestError};
 
 /// A service reports to the monitoring at most this often.
@@ -122,6 +123,8 @@ struct Job {
     running_at_start: u32,
     is_stream: bool,
     end_user: Option<Arc<str>>,
+    /// The part of a stream's window that is in use. `None` before its first part.
+    unread_bytes: Option<u32>,
     state: JobState,
 }
 
@@ -270,6 +273,7 @@ impl Service {
             running_at_start: 0,
             is_stream: call.kind == CallKind::Stream,
             end_user: call.is_end_user.then(|| call.subject.clone()).flatten(),
+            unread_bytes: None,
             state: JobState::Waiting(None),
         }
     }
@@ -534,17 +538,22 @@ impl Service {
     }
 
     /// Passes a part or the end of a stream on. All of a stream takes this way, so it stays in order.
-    pub(crate) fn relay(&self, bus: &mut Bus, call: CallId, part: Option<Outcome>) {
-        if let Some(job) = self.jobs.get(&JobId { call, part: 0 }) {
+    pub(crate) fn relay(&mut self, bus: &mut Bus, call: CallId, part: Option<Outcome>) {
+        if let Some(job) = self.jobs.get_mut(&JobId { call, part: 0 }) {
+            let bytes = part.as_ref().and_then(Outcome::body).map_or(0, |body| body.bytes.len());
+            *job.unread_bytes.get_or_insert(0) += STREAM_PART_BYTES + bytes as u32;
             bus.tell_caller(job.caller, job.caller_shard, call, ToCaller::Stream(part));
         }
     }
 
     /// Passes the credit for a stream on to its worker.
-    pub(crate) fn relay_credit(&self, bus: &mut Bus, call: CallId, bytes: u32) {
+    pub(crate) fn relay_credit(&mut self, bus: &mut Bus, call: CallId, bytes: u32) {
         let job = JobId { call, part: 0 };
-        if let Some(&Job { state: JobState::Running { worker, .. }, .. }) = self.jobs.get(&job) {
-            self.workers[worker].tell(bus, ToMember::Credit { job, bytes });
+        if let Some(Job { state: JobState::Running { worker, .. }, unread_bytes, .. }) =
+            self.jobs.get_mut(&job)
+        {
+            *unread_bytes = unread_bytes.map(|unread| unread.saturating_sub(bytes));
+            self.workers[*worker].tell(bus, ToMember::Credit { job, bytes });
         }
     }
 

@@ -7,6 +7,7 @@ use crate::messaging::calls::pool::TimeLimit;
 use crate::messaging::message::HandlerResult;
 use crate::types::{QueueAddress, ServiceLoad, ServiceReport, WorkerReport};
 use queen_metrics::CallOutcome;
+use queen_types::limits::STREAM_WINDOW_BYTES;
 use queen_types::{MonoTime, RequestError};
 
 /// The outcome of a call that fails with `err`, or `None` if its caller sends it again.
@@ -22,9 +23,16 @@ pub(crate) fn outcome_of(err: &RequestError) -> Option<CallOutcome> {
 
 impl Job {
     /// The outcome of a call that is given up without a reply. The timers of the libraries race with
-    /// the broker's, so one that is nearly out of time counts as a timeout.
+    /// the broker's, so one that is nearly out of time counts as a timeout, unless it is a stream
+    /// whose caller does not read.
     pub(super) fn or_timeout(&self, now: MonoTime, outcome: CallOutcome) -> CallOutcome {
-        if self.is_late(now) { CallOutcome::Timeout } else { outcome }
+        let is_late = self.is_late(now) || outcome == CallOutcome::Timeout;
+        match self.unread_bytes {
+            Some(STREAM_WINDOW_BYTES..) if is_late => CallOutcome::StreamCancelled,
+            _ if is_late => CallOutcome::Timeout,
+            Some(_) if outcome == CallOutcome::Cancelled => CallOutcome::StreamCancelled,
+            _ => outcome,
+        }
     }
 
     pub(super) fn is_late(&self, now: MonoTime) -> bool {
@@ -46,9 +54,7 @@ impl Service {
         outcome: CallOutcome,
         code: Option<Box<str>>,
     ) {
-        let totals = &mut self.workers[worker].totals;
-        totals.calls += 1;
-        totals.failures += u64::from(outcome.is_failure());
+        self.workers[worker].totals.tally.add(outcome, 1);
         self.calls.count(now, outcome, code);
     }
 
@@ -72,7 +78,7 @@ impl Service {
         match (outcome, &job.state) {
             // It was counted then.
             (_, JobState::Running { is_cancelled: true, .. }) => {}
-            (CallOutcome::WorkerLost, _) => {
+            (CallOutcome::WorkerLost | CallOutcome::Timeout, _) => {
                 self.count_at_worker(now, worker, job.or_timeout(now, outcome), None)
             }
             _ => self.count_at_worker(now, worker, outcome, code),
@@ -111,7 +117,7 @@ impl Service {
             let is_running = matches!(job.state, JobState::Running { .. });
             load.running += u64::from(is_running);
             load.waiting += u64::from(!is_running);
-            load.late_running += u64::from(is_late && is_running);
+            load.late_running += u64::from(is_late && is_running && job.unread_bytes.is_none());
             load.late_waiting += u64::from(is_late && matches!(job.state, JobState::Waiting(_)));
         }
         let was_idle = std::mem::replace(&mut self.reported_load, load) == ServiceLoad::default();

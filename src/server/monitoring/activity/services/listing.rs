@@ -15,7 +15,7 @@ use queen_api::nesting::is_deeper_than;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, Request};
-use queen_metrics::{CallOutcome, CallStats, Interval, Percentiles, per_second};
+use queen_metrics::{CallOutcome, CallStats, CallTally, Interval, Percentiles, per_second};
 use queen_types::limits::NESTING_MAX;
 
 const WORKERS_MAX: usize = 200;
@@ -72,8 +72,12 @@ pub(in crate::monitoring::activity) struct ServiceList {
 #[serde(rename_all = "camelCase")]
 struct CallRates {
     calls_per_second: f64,
-    /// All outcomes but `ok`, `application_error`, `cancelled` and `popped`.
+    /// The outcomes `ok`, `application_error` and `popped`.
+    successes_per_second: f64,
+    /// All other outcomes but `cancelled` and `stream_cancelled`.
     failures_per_second: f64,
+    /// The outcome `cancelled`.
+    cancelled_per_second: f64,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -109,7 +113,7 @@ struct ServiceRow {
     /// The waiting and handler time of the calls whose handler has ended.
     duration_ms: Option<Percentiles>,
     last_error: Option<LastError>,
-    /// Only with the parameter `service`. At most 200, by failures and then by handler time.
+    /// Only with the parameter `service`. At most 200, by failures, cancellations and handler time.
     #[serde(skip_serializing_if = "Option::is_none")]
     worker_list: Option<Vec<WorkerRow>>,
 }
@@ -133,8 +137,8 @@ struct WorkerRow {
     subject: Option<String>,
     slots: u32,
     running: u32,
-    calls_per_second: f64,
-    failures_per_second: f64,
+    #[serde(flatten)]
+    rates: CallRates,
     calls: u64,
     failures: u64,
     handler_mean_ms: Option<f64>,
@@ -148,17 +152,21 @@ pub(crate) fn decode(request: &Request<'_>) -> Result<ActivityRequest, ApiError>
 }
 
 impl CallRates {
-    fn new(calls: &CallStats, period_us: i64) -> CallRates {
+    fn new(tally: CallTally, period_us: i64) -> CallRates {
         CallRates {
-            calls_per_second: per_second(calls.outcomes.total(), period_us),
-            failures_per_second: per_second(calls.outcomes.failures(), period_us),
+            calls_per_second: per_second(tally.calls, period_us),
+            successes_per_second: per_second(tally.successes, period_us),
+            failures_per_second: per_second(tally.failures, period_us),
+            cancelled_per_second: per_second(tally.cancelled, period_us),
         }
     }
 
     fn add(&mut self, other: CallRates) {
         let sum = |left: f64, right: f64| ((left + right) * 1e3).round() / 1e3;
         self.calls_per_second = sum(self.calls_per_second, other.calls_per_second);
+        self.successes_per_second = sum(self.successes_per_second, other.successes_per_second);
         self.failures_per_second = sum(self.failures_per_second, other.failures_per_second);
+        self.cancelled_per_second = sum(self.cancelled_per_second, other.cancelled_per_second);
     }
 }
 
@@ -177,7 +185,7 @@ impl ServiceRow {
             slots: service.load.slots,
             running: service.load.running,
             waiting: service.load.waiting,
-            rates: CallRates::new(recent, period_us),
+            rates: CallRates::new(recent.outcomes.tally(), period_us),
             outcomes_per_second: rates.collect(),
             outcomes: service.totals.iter().collect(),
             wait_ms: recent.wait.percentiles(),
@@ -203,7 +211,11 @@ fn decode_label(label: &str) -> Option<Value> {
 fn worker_rows(service: &ServiceActivity, period_us: i64) -> Vec<WorkerRow> {
     let mut workers = Vec::from_iter(service.workers.iter().map(|it| (it, service.recent_of(it))));
     workers.sort_by_key(|(_, it)| {
-        std::cmp::Reverse((it.failures, it.handler_us.checked_div(it.handlers)))
+        std::cmp::Reverse((
+            it.tally.failures,
+            it.tally.cancelled,
+            it.handler_us.checked_div(it.handlers),
+        ))
     });
     let rows = workers.into_iter().take(WORKERS_MAX).map(|(worker, recent)| WorkerRow {
         id: worker.member.id.to_string(),
@@ -212,10 +224,9 @@ fn worker_rows(service: &ServiceActivity, period_us: i64) -> Vec<WorkerRow> {
         subject: worker.member.subject.as_deref().map(str::to_owned),
         slots: worker.slots,
         running: worker.running,
-        calls_per_second: per_second(recent.calls, period_us),
-        failures_per_second: per_second(recent.failures, period_us),
-        calls: worker.totals.calls,
-        failures: worker.totals.failures,
+        rates: CallRates::new(recent.tally, period_us),
+        calls: worker.totals.tally.calls,
+        failures: worker.totals.tally.failures,
         handler_mean_ms: recent.handler_us.checked_div(recent.handlers).map(|us| us as f64 / 1e3),
     });
     rows.collect()
@@ -225,10 +236,7 @@ fn points(history: Option<&CallHistory>, interval: Interval, now_us: i64) -> Vec
     let buckets = history.into_iter().flat_map(|history| history.points(interval, now_us));
     Vec::from_iter(buckets.map(|(start_us, length_us, bucket)| CallPoint {
         timestamp: Timestamp(start_us),
-        rates: CallRates {
-            calls_per_second: per_second(bucket.calls, length_us),
-            failures_per_second: per_second(bucket.failures, length_us),
-        },
+        rates: CallRates::new(bucket.tally, length_us),
         duration_ms: bucket.duration_ms,
     }))
 }
@@ -251,8 +259,9 @@ impl Selection {
         let mut order = value(right).total_cmp(&value(left));
         if matches!(self.sort, Some(Sort::Failures)) {
             // Most services have no failures.
-            order =
-                order.then(right.rates.calls_per_second.total_cmp(&left.rates.calls_per_second));
+            let (left, right) = (left.rates, right.rates);
+            order = order.then(right.cancelled_per_second.total_cmp(&left.cancelled_per_second));
+            order = order.then(right.calls_per_second.total_cmp(&left.calls_per_second));
         }
         order.then_with(|| left.service.cmp(&right.service))
     }
@@ -270,7 +279,7 @@ pub(in crate::monitoring::activity) fn part(
         table.owned(part.tenant, &part.registry).filter(|(name, _)| is_visible(name))
     {
         let (recent, period_us) = (service.recent(), service.recent_us(now_us));
-        totals.add(CallRates::new(&recent, period_us));
+        totals.add(CallRates::new(recent.outcomes.tally(), period_us));
         if selection.matches(name) {
             let worker_list = selection.service.as_ref().map(|_| worker_rows(service, period_us));
             services.push(ServiceRow {

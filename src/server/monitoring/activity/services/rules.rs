@@ -6,7 +6,8 @@ use super::service::ServiceActivity;
 use crate::monitoring::activity::attention::{Kind, Rank, Severity};
 use crate::monitoring::activity::rules::{counted, with_commas};
 use queen_metrics::CallOutcome::{
-    self, ApplicationError, HandlerError, NoResponders, Ok, Overloaded, Popped, Timeout, WorkerLost,
+    self, ApplicationError, Cancelled, HandlerError, NoResponders, Ok, Overloaded, Popped,
+    StreamCancelled, Timeout, WorkerLost,
 };
 use queen_metrics::OutcomeCounts;
 
@@ -14,14 +15,20 @@ use queen_metrics::OutcomeCounts;
 const CALLS_MIN: u64 = 3;
 const WARNING_PERCENT: u64 = 5;
 const CRITICAL_PERCENT: u64 = 50;
+/// Callers also cancel calls that they no longer need. While other calls succeed, cancellations
+/// are therefore a problem only from this number and share.
+const CANCELLED_MIN: u64 = 10;
+const CANCELLED_PERCENT: u64 = 60;
+/// The share that applies while calls wait for a slot.
+const CANCELLED_PERCENT_WHILE_BUSY: u64 = 25;
 
 /// The worst problem of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::monitoring) struct ServiceProblem {
     cause: Cause,
-    /// The calls that have failed, or else those that are about to.
+    /// The calls that have failed or were cancelled, or else those that are about to.
     calls: u64,
-    /// The number of all calls of the same period, if they have failed.
+    /// The number of all calls of the same period, if they have ended.
     total: Option<u64>,
     slots: u64,
 }
@@ -34,6 +41,8 @@ enum Cause {
     /// No handler ends in time.
     Hanging,
     Timeouts,
+    /// Some handlers end in time, but most calls are cancelled.
+    Cancellations,
     Overload,
 }
 
@@ -46,15 +55,24 @@ impl ServiceProblem {
         let load = service.load;
         let (recent, minute) = service.outcomes();
         let recent = if recent.total() >= CALLS_MIN { recent } else { minute };
-        let has_ended = |counts| sum(counts, &[Ok, ApplicationError, HandlerError]) > 0;
+        let has_ended =
+            |counts| sum(counts, &[Ok, ApplicationError, HandlerError, StreamCancelled]) > 0;
+        let is_idle = |counts| !has_ended(counts) && counts[Popped] == 0;
+        // Callers with a timer of their own cancel instead of timing out.
+        let have_callers_given_up = (recent[Cancelled] > 0 && is_idle(&minute))
+            || (recent[Cancelled] >= CANCELLED_MIN && is_idle(&recent));
         // Calls that wait for hung handlers are shed, and those that wait for a worker time out.
         let causes: &[(Cause, &[CallOutcome])] = if load.workers == 0 && recent[Popped] == 0 {
-            &[(Cause::NoWorkers, &[NoResponders, Timeout, Overloaded, WorkerLost])]
+            if have_callers_given_up {
+                &[(Cause::NoWorkers, &[NoResponders, Timeout, Overloaded, WorkerLost, Cancelled])]
+            } else {
+                &[(Cause::NoWorkers, &[NoResponders, Timeout, Overloaded, WorkerLost])]
+            }
         } else if !has_ended(&recent)
-            && (load.late_running > 0 || recent[Timeout] > 0)
+            && (load.late_running > 0 || recent[Timeout] > 0 || have_callers_given_up)
             && recent[WorkerLost] == 0
         {
-            &[(Cause::Hanging, &[Timeout, Overloaded])]
+            &[(Cause::Hanging, &[Timeout, Overloaded, Cancelled])]
         } else {
             &[
                 (Cause::HandlerErrors, &[HandlerError]),
@@ -74,6 +92,14 @@ impl ServiceProblem {
         {
             return Some(problem(cause, calls, Some(recent.total())));
         }
+        let (cause, percent) = match load.waiting {
+            0 => (Cause::Cancellations, CANCELLED_PERCENT),
+            _ => (Cause::Overload, CANCELLED_PERCENT_WHILE_BUSY),
+        };
+        if recent[Cancelled] >= CANCELLED_MIN && recent[Cancelled] * 100 >= recent.total() * percent
+        {
+            return Some(problem(cause, recent[Cancelled], Some(recent.total())));
+        }
         if load.late_running >= CALLS_MIN && !has_ended(&minute) {
             return Some(problem(Cause::Hanging, load.late_running, None));
         }
@@ -86,11 +112,11 @@ impl ServiceProblem {
         let kind = match self.cause {
             Cause::NoWorkers => Kind::NoWorkers,
             Cause::HandlerErrors | Cause::LostWorkers => Kind::FailingService,
-            Cause::Hanging | Cause::Timeouts => Kind::ServiceTimeouts,
+            Cause::Hanging | Cause::Timeouts | Cause::Cancellations => Kind::ServiceTimeouts,
             Cause::Overload => Kind::OverloadedService,
         };
-        let is_critical =
-            self.total.is_some_and(|total| self.calls * 100 >= total * CRITICAL_PERCENT);
+        let is_critical = self.cause != Cause::Cancellations
+            && self.total.is_some_and(|total| self.calls * 100 >= total * CRITICAL_PERCENT);
         (
             if is_critical { Severity::Critical } else { Severity::Warning },
             kind,
@@ -101,7 +127,9 @@ impl ServiceProblem {
     pub(in crate::monitoring::activity) fn cause(&self) -> String {
         let calls = match self.total {
             Some(total) => {
-                format!("{} of {} failed", with_commas(self.calls), counted(total, "recent call"))
+                let verb =
+                    if self.cause == Cause::HandlerErrors { "failed" } else { "got no reply" };
+                format!("{} of {} {verb}", with_commas(self.calls), counted(total, "recent call"))
             }
             None => format!("{} have used over half of their time", counted(self.calls, "call")),
         };
@@ -111,6 +139,7 @@ impl ServiceProblem {
             (Cause::LostWorkers, _) => "their workers disconnected",
             (Cause::Hanging, _) => "no handler finishes",
             (Cause::Timeouts, _) => "their handlers took too long",
+            (Cause::Cancellations, _) => "their callers cancelled them",
             (Cause::Overload, 0) => "the HTTP workers are busy",
             (Cause::Overload, 1) => "the only slot is busy",
             (Cause::Overload, slots) => &format!("all {} slots are busy", with_commas(slots)),
@@ -130,7 +159,7 @@ impl ServiceProblem {
             Cause::Hanging => {
                 "Check what the handlers are waiting for, and restart the workers if they are stuck."
             }
-            Cause::Timeouts => {
+            Cause::Timeouts | Cause::Cancellations => {
                 "Make the handlers faster, or raise the callers' timeout. The service's list of \
                  workers shows whether one host is slow."
             }
@@ -141,7 +170,7 @@ impl ServiceProblem {
 
 #[cfg(test)]
 mod tests {
-    use queen_metrics::CallOutcome::{Cancelled, Rejected};
+    use queen_metrics::CallOutcome::Rejected;
 
     use super::super::tests::report;
     use super::*;
@@ -166,6 +195,15 @@ mod tests {
             (0, &[(NoResponders, 2), (Timeout, 1)], Some((Cause::NoWorkers, Critical))),
             (0, &[(Popped, 9), (Overloaded, 3)], Some((Cause::Overload, Warning))),
             (1, &[(NoResponders, 99)], None),
+            (1, &[(Cancelled, 2)], None),
+            (1, &[(Cancelled, 3)], Some((Cause::Hanging, Critical))),
+            (0, &[(Cancelled, 3)], Some((Cause::NoWorkers, Critical))),
+            (1, &[(Ok, 1), (Cancelled, 9)], None),
+            (1, &[(Ok, 50), (Cancelled, 50)], None),
+            (0, &[(Ok, 50), (Cancelled, 50)], None),
+            (0, &[(Popped, 50), (Cancelled, 50)], None),
+            (1, &[(Ok, 5), (Cancelled, 95)], Some((Cause::Cancellations, Warning))),
+            (1, &[(StreamCancelled, 90), (Cancelled, 10)], None),
         ] {
             let mut service = ServiceActivity::new(0);
             service.add(0, report("s", workers, outcomes));
@@ -188,6 +226,17 @@ mod tests {
         }
         let steps = |index: usize| Vec::from_iter((0..12).filter(|&step| causes[step][index]));
         assert_eq!([steps(0), steps(1)], [[4, 5], [0, 1]]);
+    }
+
+    #[test]
+    fn cancellations_count_sooner_once_replies_stop_or_calls_wait() {
+        let mut service = ServiceActivity::new(0);
+        service.add(0, report("s", 1, &[(Ok, 70), (Cancelled, 30)]));
+        service.load.waiting = 1;
+        assert_eq!(cause(&service), Some((Cause::Overload, Severity::Warning)));
+        assert!(service.advance(10_000_000) && service.advance(20_000_000));
+        service.add(20_000_000, report("s", 1, &[(Cancelled, 10)]));
+        assert_eq!(cause(&service), Some((Cause::Hanging, Severity::Critical)));
     }
 
     #[test]

@@ -6,7 +6,8 @@ use queen_ephemeral::types::{
     CallError, MemberId, ServiceLoad, ServiceReport, WorkerReport, WorkerTotals,
 };
 use queen_metrics::{
-    CallOutcome, CallStats, Durations, History, Interval, OutcomeCounts, Percentiles, Window,
+    CallOutcome, CallStats, CallTally, Durations, History, Interval, OutcomeCounts, Percentiles,
+    Window,
 };
 
 /// Rates and percentiles cover the current step and the one before it.
@@ -113,10 +114,11 @@ impl ServiceActivity {
     pub(super) fn recent_of(&self, worker: &WorkerReport) -> WorkerTotals {
         // The totals restart if the worker registers again.
         let start = self.previous.workers.get(&worker.member.id).copied();
-        let start = start.filter(|start| start.calls <= worker.totals.calls).unwrap_or_default();
+        let start = start
+            .filter(|start| start.tally.calls <= worker.totals.tally.calls)
+            .unwrap_or_default();
         WorkerTotals {
-            calls: worker.totals.calls - start.calls,
-            failures: worker.totals.failures.saturating_sub(start.failures),
+            tally: worker.totals.tally.since(start.tally),
             handlers: worker.totals.handlers.saturating_sub(start.handlers),
             handler_us: worker.totals.handler_us.saturating_sub(start.handler_us),
         }
@@ -125,8 +127,7 @@ impl ServiceActivity {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CallBucket {
-    pub(super) calls: u64,
-    pub(super) failures: u64,
+    pub(super) tally: CallTally,
     pub(super) duration_ms: Option<Percentiles>,
 }
 
@@ -147,12 +148,11 @@ impl CallHistory {
         self.range_us.get_or_insert((now_us, now_us)).1 = now_us;
         for (interval, durations) in Interval::ALL.into_iter().zip(&mut self.durations) {
             let bucket = self.buckets.current(interval, now_us);
-            if bucket.calls == 0 {
+            if bucket.tally.calls == 0 {
                 *durations = Durations::default();
             }
             *durations += duration;
-            bucket.calls += outcomes.total();
-            bucket.failures += outcomes.failures();
+            outcomes.iter().for_each(|(outcome, count)| bucket.tally.add(outcome, count));
             bucket.duration_ms = durations.percentiles();
         }
     }

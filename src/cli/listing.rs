@@ -31,7 +31,7 @@ pub(super) const SERVICES: Layout = Layout {
         ("SLOTS", "", slots),
         ("WAIT P99", "/waitMs/p99", milliseconds),
         ("HANDLER P99", "/handlerMs/p99", milliseconds),
-        ("LAST ERROR", "/lastError", error_code),
+        ("LAST ERROR", "/lastError/code", text),
         ("WAITING", "/waiting", text),
     ],
 };
@@ -193,12 +193,6 @@ pub(super) fn milliseconds(value: &Value) -> String {
 /// The slots of a service or worker that are in use, and their total.
 pub(super) fn slots(row: &Value) -> String {
     format!("{}/{}", text(&row["running"]), text(&row["slots"]))
-}
-
-/// The code of a service's `lastError`, or its outcome if it has none.
-pub(super) fn error_code(error: &Value) -> String {
-    let code = &error["code"];
-    text(if code.is_null() || code == "" { &error["outcome"] } else { code })
 }
 
 #[cfg(test)]

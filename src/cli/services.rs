@@ -39,7 +39,8 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
         ("Calls", outcomes(service)),
         ("Waiting time", percentiles(&service["waitMs"])),
         ("Handler time", percentiles(&service["handlerMs"])),
-        ("Last error", last_error(&service["lastError"])),
+        ("Last error", with_time(&service["lastError"], "code")),
+        ("Last handler error", with_time(&service["lastHandlerError"], "message")),
     ])?;
     let workers = Listing { layout: &WORKERS, sort: "", response: service.clone() };
     match workers.rows().len() {
@@ -64,9 +65,9 @@ fn percentiles(times_ms: &Value) -> String {
     ["p50", "p90", "p99"].map(|key| format!("{key} {}", milliseconds(&times_ms[key]))).join(", ")
 }
 
-fn last_error(error: &Value) -> String {
+fn with_time(error: &Value, field: &str) -> String {
     if error.is_null() {
         return String::new();
     }
-    format!("{} at {}", listing::error_code(error), text(&error["timestamp"]))
+    format!("{} at {}", text(&error[field]), text(&error["timestamp"]))
 }

@@ -14,7 +14,7 @@ from urllib.request import Request, urlopen
 
 from dashboard_forms import FormChecks
 from dashboard_scenario import CLIENTS, SERVICE_WORKERS, WORKER_ERROR, Client, scenario
-from dashboard_services import PROBLEMS, SLOW_HOST, services
+from dashboard_services import HANDLER_ERROR, PROBLEMS, SLOW_HOST, services
 from playwright.sync_api import expect, sync_playwright
 
 URL, QUEEN, SCREENSHOT_DIR = sys.argv[1:]
@@ -264,6 +264,7 @@ def check_service_pages():
     problem("Failing service").get_by_role("link").click()
     see_value("Success", "^0%$")
     expect(row("handler_error")).to_be_visible()
+    visit("services/checkout", HANDLER_ERROR)
     visit("services", "quotes")
     expect(row("accounts")).to_contain_text(re.compile("100%.*unknown_account"))
     expect(row("warehouse")).to_contain_text(re.compile(r"(?<!10)0%"))

@@ -43,6 +43,7 @@ PUBLISHES_PER_SECOND = {"prices": 20, "audit": 400}
 TICKS_PER_SECOND = 5
 CALL_TIMEOUT_S = 3
 SLOW_HOST = "web-3"
+HANDLER_ERROR = "the table <b>carts</b> is missing"
 
 
 def replies_after(seconds):
@@ -53,7 +54,7 @@ def replies_after(seconds):
 
 
 def throw(_):
-    raise RuntimeError("the database is down")
+    raise RuntimeError(HANDLER_ERROR)
 
 
 def find_account(number):

@@ -15,7 +15,7 @@ groups:
         expr: max by (job, tenant, service, severity) (queen_service_problems{kind="failing_service"}) > 0
         annotations:
           summary: "The handlers of {{ $labels.service }} throw errors, or its workers disconnect during calls."
-          description: "`queen services` with its name shows which workers fail. Read their logs, and restart or roll them back."
+          description: "`queen services` with its name shows the last error and which workers fail. Read their logs, and restart or roll them back."
 
       - alert: QueenServiceTimeouts
         expr: max by (job, tenant, service, severity) (queen_service_problems{kind="service_timeouts"}) > 0

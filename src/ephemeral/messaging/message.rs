@@ -81,8 +81,8 @@ pub enum ToHome {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct HandlerResult {
     pub(super) outcome: CallOutcome,
-    /// The start of the code of an application error.
-    pub(super) code: Option<Box<str>>,
+    /// The start of the code of an application error, or of the message of an unexpected one.
+    pub(super) detail: Option<Box<str>>,
     /// `None` if the end of the handler was not seen.
     pub(super) handler_us: Option<u32>,
 }
@@ -92,11 +92,11 @@ impl HandlerResult {
     #[inline]
     pub(super) fn new(outcome: Option<&Outcome>, handler_us: Option<u32>) -> HandlerResult {
         const CODE_BYTES_MAX: usize = 64;
-        let (outcome, code) = match outcome {
+        let (outcome, detail) = match outcome {
             None => (CallOutcome::Timeout, None),
             Some(Outcome::Reply(_)) => (CallOutcome::Ok, None),
-            Some(Outcome::Error { code, .. }) if code.is_empty() => {
-                (CallOutcome::HandlerError, None)
+            Some(Outcome::Error { code, body }) if code.is_empty() => {
+                (CallOutcome::HandlerError, Some(error_message(body)))
             }
             Some(Outcome::Error { code, .. }) => {
                 let code = &code[..code.floor_char_boundary(CODE_BYTES_MAX)];
@@ -108,8 +108,28 @@ impl HandlerResult {
                 _ => (CallOutcome::HandlerError, None),
             },
         };
-        HandlerResult { outcome, code, handler_us }
+        HandlerResult { outcome, detail, handler_us }
     }
+}
+
+/// Returns the start of a handler's error message, or of its payload if that is large or malformed.
+#[cold]
+fn error_message(body: &Body) -> Box<str> {
+    const PARSED_BYTES_MAX: usize = 16 * 1024;
+    const MESSAGE_BYTES_MAX: usize = 512;
+
+    #[derive(Deserialize)]
+    struct Payload {
+        error: String,
+    }
+
+    let payload = body.split().1;
+    let start = |bytes: usize| &payload[..payload.len().min(bytes)];
+    let message = match serde_json::from_slice(start(PARSED_BYTES_MAX)) {
+        Ok(Payload { error }) => error,
+        Err(_) => String::from_utf8_lossy(start(MESSAGE_BYTES_MAX)).into_owned(),
+    };
+    message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)].into()
 }
 
 /// From a log to its queue's home shard.

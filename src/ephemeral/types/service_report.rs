@@ -24,6 +24,8 @@ pub struct ServiceReport {
 pub struct RecentCalls {
     pub stats: CallStats,
     pub last_error: Option<CallError>,
+    /// The message of the last unexpected error of a handler, and its time.
+    pub last_handler_error: Option<(Box<str>, MonoTime)>,
 }
 
 #[derive(Clone, Debug)]
@@ -68,12 +70,21 @@ pub struct WorkerTotals {
 }
 
 impl RecentCalls {
+    /// `detail` is the code of an application error, or the message of an unexpected one.
     #[inline]
-    pub(crate) fn count(&mut self, now: MonoTime, outcome: CallOutcome, code: Option<Box<str>>) {
+    pub(crate) fn count(&mut self, now: MonoTime, outcome: CallOutcome, detail: Option<Box<str>>) {
         self.stats.outcomes[outcome] += 1;
-        if outcome.is_failure() || code.is_some() {
-            self.last_error = Some(CallError { outcome, code, at: now });
+        if outcome.is_failure() || detail.is_some() {
+            self.record_error(now, outcome, detail);
         }
+    }
+
+    #[cold]
+    fn record_error(&mut self, now: MonoTime, outcome: CallOutcome, mut detail: Option<Box<str>>) {
+        if let Some(message) = detail.take_if(|_| outcome == CallOutcome::HandlerError) {
+            self.last_handler_error = Some((message, now));
+        }
+        self.last_error = Some(CallError { outcome, code: detail, at: now });
     }
 }
 

@@ -128,6 +128,9 @@ function Outcomes({ service }) {
   return html`<${Table} rows=${rows} columns=${columns} numeric=${["Calls/s"]} empty="No calls have ended yet." />`;
 }
 
+const HandlerError = ({ message, timestamp }) =>
+  html`<h2>Last handler error <small class="muted">${ago(timestamp)}</small></h2><pre class="card">${message}</pre>`;
+
 function Latency({ service }) {
   const rows = [
     { name: "Wait", meaning: "Until a worker takes the call", values: service.waitMs },
@@ -184,7 +187,7 @@ export function Service({ name }) {
     const missing = data && new Error("The service has no workers and no recent calls.");
     return html`<${Header} title=${name} /><${Pending} error=${error ?? missing} />`;
   }
-  const { lastError } = service;
+  const { lastError, lastHandlerError } = service;
   const slots = `${service.running.toLocaleString()}/${service.slots.toLocaleString()}`;
   const stats = {
     ...callStats(service),
@@ -197,6 +200,7 @@ export function Service({ name }) {
     <${ProblemsOf} name=${name} />
     <${Stats} values=${stats} />
     <div class="stack">${service.outcomes.popped > 0 && html`<p class="notice">${HTTP_WORKERS}</p>`}</div>
+    <section class="stack">${lastHandlerError && html`<${HandlerError} ...${lastHandlerError} />`}</section>
     <${Workers} service=${service} />
     <div class="columns">
       <section class="stack">

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use super::{column, poll};
 use crate::support::session::calls::{END, ERROR, FAILURE, Frame, PART, REPLY, WAIT};
 use crate::support::token::{SECRET, bearer, bearer_with};
-use crate::support::{Client, Session, eventually};
-use crate::tenant::{Tenant, has_fields, start};
+use crate::support::{Client, Database, Session, eventually};
+use crate::tenant::{Tenant, has_fields, start, start_cluster};
 
 /// Returns a session on each of the two brokers.
 fn sessions(tenant: &Tenant) -> [Session; 2] {
@@ -39,6 +39,10 @@ fn each_call_is_counted_once_by_its_outcome() {
     }
     let last_error = json!({"outcome": "application_error", "code": "sold_out"});
     row(&tenant, "s", json!({"lastError": last_error, "workers": 1, "slots": 1, "running": 0}));
+    // Each broker returns the message, although only one owns the queue.
+    for _ in 0..2 {
+        row(&tenant, "s", json!({"lastHandlerError": {"message": "no"}}));
+    }
 
     caller.call(Frame::call("s", 1).with_flags(PART));
     let stream = worker.next_call();
@@ -186,6 +190,41 @@ fn attention_names_exactly_the_services_and_topics_that_fail() {
         &json!({"subscribers": 1, "delivered": 0, "gaps": 1})
     ));
     assert!(has_fields(&topics["queues"][1], &json!({"lost": 0, "gaps": 0})));
+}
+
+#[test]
+fn only_admins_see_the_start_of_the_last_handler_error() {
+    let settings =
+        [("JWT_ENABLED", "on"), ("JWT_SECRET", SECRET), ("JWT_TRUST_TENANT_HEADER", "on")];
+    let cluster = start_cluster(Database::create(), &settings);
+    let admin = Tenant { token: Some(bearer("admin", "root")), ..Tenant::on(&cluster.brokers[0]) };
+    let client =
+        cluster.brokers[1].plain_client().with_header("authorization", &bearer("admin", "root"));
+    let mut session = Session::connect(client, json!({"tenant": admin.id}));
+    session.serve("s", json!({}));
+    for (payload, message) in [
+        (json!({"error": "€".repeat(200)}).to_string(), "€".repeat(170)),
+        ("secret".repeat(10_000), "secret".repeat(85) + "se"),
+    ] {
+        session.call(Frame::call("s", 1));
+        let error = session.next_call().answer(ERROR).with_bytes(payload);
+        session.send_data([error]);
+        row(&admin, "s", json!({"lastHandlerError": {"message": message}}));
+    }
+    let scoped =
+        |action: &str| json!({"role": "admin", "queen_scope": {"ephemeral": {action: ["s"]}}});
+    for (claims, is_shown) in [
+        (json!({"role": "read-write"}), false),
+        (scoped("consume"), false),
+        (scoped("manage"), true),
+    ] {
+        for broker in &cluster.brokers {
+            let token = Some(bearer_with(claims.clone()));
+            let reader = Tenant { id: admin.id.clone(), token, ..Tenant::on(broker) };
+            let list = row(&reader, "s", json!({"lastError": {"code": "handler_error"}}));
+            assert_eq!(list.to_string().contains("secret"), is_shown, "{claims}");
+        }
+    }
 }
 
 #[test]

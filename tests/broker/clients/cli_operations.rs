@@ -121,7 +121,7 @@ fn failing_service_and_lossy_topic_are_found() {
     let mut text = String::new();
     eventually("both problems are listed", || {
         let id = session.call(Frame::call("quotes", 1));
-        let error = session.next_call().answer(ERROR).with_json(json!({"error": "bug"}));
+        let error = session.next_call().answer(ERROR).with_json(json!({"error": "a\x1b[2Jbug"}));
         session.send_data([error]);
         session.outcome(id);
         session.publish_all("prices", 0..10);
@@ -148,6 +148,7 @@ fn failing_service_and_lossy_topic_are_found() {
     shell.run(&[
         ("services", 0, "idle"),
         ("services quotes", 0, "handler_error ("),
+        ("services quotes", 0, "a [2Jbug at "),
         ("services quotes", 0, "host-a"),
         ("services quotes --json", 0, "workerList"),
         ("services quots", 3, "no workers or recent calls"),

@@ -52,10 +52,10 @@ impl Service {
         now: MonoTime,
         worker: usize,
         outcome: CallOutcome,
-        code: Option<Box<str>>,
+        detail: Option<Box<str>>,
     ) {
         self.workers[worker].totals.tally.add(outcome, 1);
-        self.calls.count(now, outcome, code);
+        self.calls.count(now, outcome, detail);
     }
 
     /// Counts a job whose worker no longer has it.
@@ -67,7 +67,7 @@ impl Service {
         worker: usize,
         result: HandlerResult,
     ) {
-        let HandlerResult { outcome, code, handler_us } = result;
+        let HandlerResult { outcome, detail, handler_us } = result;
         if let Some(handler_us) = handler_us {
             self.calls.stats.handler.record(handler_us);
             self.calls.stats.duration.record(handler_us.saturating_add(job.wait_us));
@@ -81,7 +81,7 @@ impl Service {
             (CallOutcome::WorkerLost | CallOutcome::Timeout, _) => {
                 self.count_at_worker(now, worker, job.or_timeout(now, outcome), None)
             }
-            _ => self.count_at_worker(now, worker, outcome, code),
+            _ => self.count_at_worker(now, worker, outcome, detail),
         }
     }
 

@@ -15,6 +15,7 @@ use queen_api::nesting::is_deeper_than;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, Request};
+use queen_auth::{Access, Action, Class};
 use queen_metrics::{CallOutcome, CallStats, CallTally, Interval, Percentiles, per_second};
 use queen_types::limits::NESTING_MAX;
 
@@ -50,6 +51,9 @@ pub(in crate::monitoring::activity) struct Selection {
     offset: Option<u32>,
     #[serde(skip)]
     paging: Paging,
+    /// The token may read the error messages of `service`, which can contain any of its data.
+    #[serde(skip)]
+    shows_messages: bool,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -113,6 +117,9 @@ struct ServiceRow {
     /// The waiting and handler time of the calls whose handler has ended.
     duration_ms: Option<Percentiles>,
     last_error: Option<LastError>,
+    /// Only with the parameter `service`, and for an admin that may `manage` its queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_handler_error: Option<LastHandlerError>,
     /// Only with the parameter `service`. At most 200, by failures, cancellations and handler time.
     #[serde(skip_serializing_if = "Option::is_none")]
     worker_list: Option<Vec<WorkerRow>>,
@@ -124,6 +131,14 @@ struct LastError {
     outcome: CallOutcome,
     /// The code of an application error, or else the outcome.
     code: String,
+    timestamp: Timestamp,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[schemars(inline)]
+struct LastHandlerError {
+    /// At most 512 bytes. It can contain text from callers, so escape it.
+    message: String,
     timestamp: Timestamp,
 }
 
@@ -148,6 +163,10 @@ pub(crate) fn decode(request: &Request<'_>) -> Result<ActivityRequest, ApiError>
     let mut selection: Selection = request.query()?;
     selection.search = selection.search.map(|text| text.to_lowercase());
     selection.paging = Paging::new(selection.offset, selection.limit)?;
+    selection.shows_messages = selection.service.as_ref().is_some_and(|name| {
+        request.principal.level() == Access::Admin
+            && request.principal.permit(Class::Ephemeral, Action::Manage, name).is_ok()
+    });
     Ok(ActivityRequest::new(request, Report::Services(selection)))
 }
 
@@ -196,6 +215,7 @@ impl ServiceRow {
                 code: error.code.as_deref().unwrap_or(error.outcome.name()).to_owned(),
                 timestamp: Timestamp(error.at.to_unix_us()),
             }),
+            last_handler_error: None,
             worker_list: None,
         }
     }
@@ -282,7 +302,12 @@ pub(in crate::monitoring::activity) fn part(
         totals.add(CallRates::new(recent.outcomes.tally(), period_us));
         if selection.matches(name) {
             let worker_list = selection.service.as_ref().map(|_| worker_rows(service, period_us));
+            let error = service.last_handler_error.as_ref().filter(|_| selection.shows_messages);
             services.push(ServiceRow {
+                last_handler_error: error.map(|(message, at)| LastHandlerError {
+                    message: message.to_string(),
+                    timestamp: Timestamp(at.to_unix_us()),
+                }),
                 worker_list,
                 ..ServiceRow::new(name, service, &recent, period_us)
             });

@@ -151,7 +151,8 @@ impl ServiceProblem {
         match self.cause {
             Cause::NoWorkers => "Start a worker, or check the name that the callers use.",
             Cause::HandlerErrors => {
-                "Read the workers' logs. The service's list of workers shows whether one host fails."
+                "Read the service's last handler error, or the workers' logs. Its list of workers shows \
+                 whether one host fails."
             }
             Cause::LostWorkers => {
                 "Check whether the workers crash, freeze or lose their connection."

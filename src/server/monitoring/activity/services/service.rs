@@ -9,6 +9,7 @@ use queen_metrics::{
     CallOutcome, CallStats, CallTally, Durations, History, Interval, OutcomeCounts, Percentiles,
     Window,
 };
+use queen_types::MonoTime;
 
 /// Rates and percentiles cover the current step and the one before it.
 const STEP_US: i64 = 10_000_000;
@@ -23,6 +24,7 @@ pub(super) struct ServiceActivity {
     pub(super) workers: Vec<WorkerReport>,
     pub(super) totals: OutcomeCounts,
     pub(super) last_error: Option<CallError>,
+    pub(super) last_handler_error: Option<(Box<str>, MonoTime)>,
     /// It has had a worker, on a session or over HTTP.
     pub(super) was_served: bool,
     pub(super) history: Option<Box<CallHistory>>,
@@ -53,6 +55,7 @@ impl ServiceActivity {
             workers: Vec::new(),
             totals: OutcomeCounts::default(),
             last_error: None,
+            last_handler_error: None,
             was_served: false,
             history: None,
             active_at_us: now_us,
@@ -71,6 +74,8 @@ impl ServiceActivity {
             history.add(now_us, &report.calls.stats.outcomes, &report.calls.stats.duration);
         }
         self.last_error = report.calls.last_error.or(self.last_error.take());
+        self.last_handler_error =
+            report.calls.last_handler_error.or(self.last_handler_error.take());
         if let Some(state) = report.state {
             (self.load, self.workers) = state;
         }

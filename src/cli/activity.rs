@@ -124,7 +124,7 @@ pub(super) fn service(client: &Client, name: &str) -> CliResult<Listing> {
     list(client, &SERVICES, "name", format!("activity/services?service={}", escape(name)), None)
 }
 
-fn topics(client: &Client, search: Option<&str>, limit: u16) -> CliResult<Listing> {
+pub(super) fn topics(client: &Client, search: Option<&str>, limit: u16) -> CliResult<Listing> {
     let mut topics =
         list(client, &TOPICS, "rate", format!("activity/topics?limit={limit}"), search)?;
     // The rows include the inboxes, so their summary would repeat them.

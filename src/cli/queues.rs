@@ -1,6 +1,6 @@
 //! The commands that list, show, configure and purge queues, and show a consumer group.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use clap::Args;
 use serde_json::value::to_raw_value;
@@ -76,7 +76,8 @@ pub(super) fn list(client: &Client, args: &ListArgs) -> CliResult {
     Ok(())
 }
 
-/// Lists every queue with its current counts. The table adds the traffic of the busiest ones.
+/// Lists every queue with its current counts. The table adds the traffic of the busiest ones, and
+/// leaves out those that are only a service or topic.
 fn list_all(client: &Client, prefix: Option<&str>) -> CliResult {
     let (route, name, columns) = if client.options.ephemeral {
         ("ephemeral/queues?limit=1000&", "queue", EPHEMERAL_COLUMNS)
@@ -94,10 +95,21 @@ fn list_all(client: &Client, prefix: Option<&str>) -> CliResult {
     let busiest = activity::queues(client, &selection);
     let traffic: HashMap<&Value, &Value> =
         busiest.iter().flat_map(Listing::rows).map(|row| (&row["queue"], row)).collect();
+    let others = client
+        .options
+        .ephemeral
+        .then(|| [activity::services, activity::topics].map(|read| read(client, prefix, ROWS_MAX)));
+    let others = others.iter().flatten().flatten().flat_map(Listing::rows);
+    let names = others.map(|row| row.get("service").unwrap_or(&row["queue"]));
+    let hidden: HashSet<&Value> = names.filter(|name| !traffic.contains_key(name)).collect();
     client.list_pages("queues", columns, |after| {
         let after = after.map(|after| format!("&after={}", escape(after))).unwrap_or_default();
         let mut page: Value = client.get(&format!("{path}{after}"))?;
-        for queue in page.get_mut("queues").and_then(Value::as_array_mut).into_iter().flatten() {
+        let Some(queues) = page.get_mut("queues").and_then(Value::as_array_mut) else {
+            return Ok(to_raw_value(&page)?);
+        };
+        queues.retain(|queue| queue["partitions"] != 0 || !hidden.contains(&queue[name]));
+        for queue in queues {
             if let Some(row) = traffic.get(&queue[name]).copied() {
                 queue["traffic"] = json!({
                     "in": decimal(&row["pushedPerSecond"]),

@@ -289,6 +289,7 @@ def check_topic_pages():
     visit("", "Needs attention")
     problem("Lost messages").get_by_role("link").click()
     see_value("Lost", "^[1-9]")
+    visit("ephemeral", "No queues yet")
     visit("topics", "prices")
     sort_by("Lost/s", "audit")
     sort_by("Subscribers", "prices")

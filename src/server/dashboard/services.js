@@ -195,7 +195,9 @@ export function Service({ name }) {
     "Slots in use": unlessHttp(service, slots),
     Waiting: service.waiting,
   };
-  return html`<${Header} title=${name}>${rangeControl}<//>
+  return html`<${Header} title=${name}>
+      <a class="button" href=${url`#/ephemeral/${name}`}>Queue and limits</a>${rangeControl}
+    <//>
     <${Unreachable} brokers=${data.unreachable} />
     <${ProblemsOf} name=${name} />
     <${Stats} values=${stats} />

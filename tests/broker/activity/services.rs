@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{column, poll};
+use super::{column, poll, push_ephemeral};
 use crate::support::session::calls::{END, ERROR, FAILURE, Frame, PART, REPLY, WAIT};
 use crate::support::token::{SECRET, bearer, bearer_with};
 use crate::support::{Client, Database, Session, eventually};
@@ -126,6 +126,32 @@ fn call_for_a_pop_has_only_a_waiting_time() {
     assert!(
         list["services"][0]["waitMs"].is_object() && list["totals"]["failuresPerSecond"] == 0.0
     );
+}
+
+#[test]
+fn service_or_topic_is_listed_as_a_queue_only_with_messages_or_groups() {
+    let tenant = Tenant::new();
+    let [mut session, _] = sessions(&tenant);
+    tenant.post("ephemeral/configure", json!({"queue": "declared", "options": {}})).expect(201);
+    for name in ["service", "service.grouped", "service.pushed"] {
+        session.serve(name, json!({}));
+    }
+    for name in ["inbox.topic", "topic", "topic.popped"] {
+        session.subscribe(name, json!({}));
+    }
+    push_ephemeral(&tenant, "service.pushed", 1);
+    tenant.get("ephemeral/pop?queue=service.grouped&group=audit");
+    tenant.get("ephemeral/pop?queue=topic.popped");
+    session.call(Frame::call("service.http", 1).with_flags(WAIT));
+    tenant.get("ephemeral/pop?queue=service.http&wait=true");
+    for name in ["service", "service.http", "topic", "inbox.topic"] {
+        poll(&tenant, &format!("queues?queue={name}"), |list| list["total"] == 1);
+    }
+    let expected = ["declared", "service.grouped", "service.pushed", "topic.popped"];
+    let list =
+        poll(&tenant, "queues?sort=name", |list| column(&list["queues"], "queue") == expected);
+    assert_eq!(list["inboxes"]["count"], 0);
+    assert_eq!(tenant.get("ephemeral/queues")["count"], 8);
 }
 
 #[test]

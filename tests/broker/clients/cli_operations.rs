@@ -135,7 +135,8 @@ fn failing_service_and_lossy_topic_are_found() {
     let top = wait_for(&shell, "top", " 1/4 ");
     let rows = Vec::from_iter(top.lines().filter_map(|line| line.strip_prefix(' ')));
     let first_cells = Vec::from_iter(rows.iter().map(|row| row.split(' ').next().unwrap()));
-    assert_eq!(first_cells[..6], ["SERVICE", "quotes", "idle", "TOPIC", "prices", "QUEUE"]);
+    assert_eq!(first_cells, ["SERVICE", "quotes", "idle", "TOPIC", "prices", "QUEUE"]);
+    assert_eq!(shell.run(&[("queue list -e", 0, "QUEUE")]).trim().lines().count(), 1);
     // A field that the broker does not send would be shown as a dash.
     assert!(rows[1].contains("handler_error") && !rows[1].contains(" -"), "{top}");
     assert!(!rows[4].contains(" -"), "{top}");

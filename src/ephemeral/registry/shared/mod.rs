@@ -445,6 +445,14 @@ impl SharedQueue {
             && self.groups.is_unnamed()
     }
 
+    /// Whether the queue has pushed messages, or a group that may wait for some. The default group
+    /// does not count unless the queue is a topic, because HTTP workers take calls in it.
+    pub fn is_used_for_messages(&self) -> bool {
+        self.partitions() > 0
+            || !self.groups.is_unnamed()
+            || (self.group_count() > 0 && self.traffic().is_topic())
+    }
+
     /// Marks the queue dead if it has no messages, waiters or service. Returns whether it did.
     pub(super) fn mark_dead_if_unused(&self) -> bool {
         self.state.compare_exchange(0, DEAD, Ordering::AcqRel, Ordering::Acquire).is_ok()

@@ -11,6 +11,7 @@ use super::{ActivityPart, ActivityRequest, Report, Snapshot, earliest};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, Request};
+use queen_metrics::lock;
 
 #[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -37,7 +38,7 @@ pub(super) struct Selection {
     sort: Option<Sort>,
     /// Only names that contain this, ignoring case.
     search: Option<String>,
-    /// Only this queue, with its history.
+    /// Only this queue, with its history. It may be the queue of a service or topic.
     queue: Option<String>,
     /// 50 by default. `offset` and `limit` may add up to 1,000.
     #[schemars(range(min = 1, max = 1_000))]
@@ -236,9 +237,16 @@ pub(super) fn part(
     let mut inboxes = InboxSummary::default();
     let mut found = Vec::new();
     let is_selected = |class: &QueueClass| selection.class.is_none_or(|only| only == *class);
+    let is_service = |name: &str| lock(&part.monitor.services).contains(part.tenant, name);
+    let is_listed_elsewhere = |queue: &QueueActivity| {
+        queue.is_without_messages && (queue.traffic.is_topic() || is_service(&queue.name))
+    };
     for class in QueueClass::ALL.into_iter().filter(is_selected) {
         for queue in snapshot.queues(part.tenant, class) {
             if queue.backlog.is_none() || !part.request.reveals(class, &queue.name) {
+                continue;
+            }
+            if !selection.is_for_topics && selection.queue.is_none() && is_listed_elsewhere(queue) {
                 continue;
             }
             if queue.is_inbox {
@@ -288,6 +296,9 @@ const BOUNDS: &str = "Each broker searches a snapshot of the tenant's queues on 
     returns at most 1,000. A tenant may have 64 activity requests in progress.";
 
 pub(crate) const DOC: Doc = Doc::new(Tag::System, "List queues by activity")
+    .note(
+        "Services and topics are left out, unless their queue also has pushed messages or groups.",
+    )
     .query::<Selection>()
     .returns::<ActivityList>()
     .bounds(BOUNDS);

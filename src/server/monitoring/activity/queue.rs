@@ -132,6 +132,8 @@ pub(super) struct QueueActivity {
     pub(super) unconsumed_since: Option<Instant>,
     pub(super) is_inbox: bool,
     pub(super) is_declared: bool,
+    /// An ephemeral queue that has no use apart from any calls and publishes.
+    pub(super) is_without_messages: bool,
     recent: Option<Box<Recent>>,
 }
 
@@ -193,6 +195,7 @@ impl QueueActivity {
             unconsumed: if needs_consumer { depth } else { 0 },
             is_inbox,
             is_declared,
+            is_without_messages: !queue.is_used_for_messages(),
             ..QueueActivity::default()
         }
     }

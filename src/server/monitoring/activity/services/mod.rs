@@ -56,6 +56,10 @@ impl ServiceTable {
         services.filter(move |(name, _)| &***name == OTHER_SERVICES || registry.owns(tenant, name))
     }
 
+    pub(super) fn contains(&self, tenant: TenantId, name: &str) -> bool {
+        self.tenants.get(&tenant).is_some_and(|services| services.by_name.contains_key(name))
+    }
+
     /// The services of a tenant that need attention.
     pub(super) fn problems(
         &self,

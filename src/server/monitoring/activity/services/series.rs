@@ -57,9 +57,7 @@ impl ServiceSeries {
 
     /// Takes the current values from `table`, and drops the services that it has forgotten.
     pub(super) fn follow(&mut self, table: &ServiceTable, registry: &QueueRegistry) {
-        self.named.retain(|(tenant, name), _| {
-            table.tenants.get(tenant).is_some_and(|it| it.by_name.contains_key(name))
-        });
+        self.named.retain(|(tenant, name), _| table.contains(*tenant, name));
         for values in self.named.values_mut().chain([&mut self.others, &mut self.total]) {
             values.load = ServiceLoad::default();
             values.problems.clear();

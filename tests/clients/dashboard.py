@@ -285,6 +285,19 @@ def check_service_pages():
     expect(row(SLOW_HOST)).to_contain_text(re.compile("queen-python.*quotes"))
 
 
+def check_worker_states():
+    def change_workers(route):
+        body = route.fetch().json()
+        [first, second, _] = body["services"][0]["workerList"]
+        first["avoided"], second["usableSlots"] = True, 4
+        route.fulfill(json=body)
+
+    page.route("**/activity/services?*service=quotes*", change_workers)
+    visit("services/quotes", "Gets fewer calls")
+    expect(row("Limited")).to_contain_text("/4 of 16")
+    page.unroute_all(behavior="wait")
+
+
 def check_topic_pages():
     visit("", "Needs attention")
     problem("Lost messages").get_by_role("link").click()
@@ -320,6 +333,7 @@ def check_services():
     with services(URL, headers(SERVICES_TENANT), token=TOKEN, tenant=SERVICES_TENANT):
         check_only_the_problems_are_named()
         check_service_pages()
+        check_worker_states()
         check_topic_pages()
         check_only_the_problems_are_named()
         check_disconnect()

@@ -41,6 +41,9 @@ pub struct CallError {
 pub struct ServiceLoad {
     pub workers: u64,
     pub slots: u64,
+    /// See [`WorkerReport`].
+    pub avoided_workers: u64,
+    pub usable_slots: u64,
     pub running: u64,
     pub waiting: u64,
     /// The running and the waiting calls that have used half of their time without any reply.
@@ -92,6 +95,8 @@ impl AddAssign for ServiceLoad {
     fn add_assign(&mut self, other: ServiceLoad) {
         self.workers += other.workers;
         self.slots += other.slots;
+        self.avoided_workers += other.avoided_workers;
+        self.usable_slots += other.usable_slots;
         self.running += other.running;
         self.waiting += other.waiting;
         self.late_running += other.late_running;

@@ -29,6 +29,8 @@ const OUTCOMES = {
   stream_cancelled: { meaning: "The caller stopped reading a stream" },
   popped: { meaning: "An HTTP worker took the call, so its result is unknown" },
 };
+const AVOIDED = "Gets fewer calls, because its recent calls failed or timed out";
+const LIMITED = "Calls ran out of time when more ran at once";
 const HTTP_WORKERS =
   "The broker cannot see the results, handler times or slots of workers that pop over HTTP, and does not list them.";
 
@@ -49,8 +51,16 @@ function success({ successesPerSecond, failuresPerSecond, cancelledPerSecond }) 
   return html`<span class=${tone}>${Math.floor(1000 * (successesPerSecond / total)) / 10}%</span>`;
 }
 
-const slotUsage = ({ running, slots }) =>
-  slots > 0 ? html`<${Bar} share=${running / slots}>${running.toLocaleString()}/${slots.toLocaleString()}<//>` : null;
+const slotCount = ({ running, slots, usableSlots }) =>
+  html`${running.toLocaleString()}/${usableSlots.toLocaleString()}${usableSlots < slots && html` <small class="warning" title=${LIMITED}>of ${slots.toLocaleString()}</small>`}`;
+const slotUsage = (row) =>
+  row.slots > 0 ? html`<${Bar} share=${Math.min(row.running / row.usableSlots, 1)}>${slotCount(row)}<//>` : null;
+
+function workerState({ avoided, slots, usableSlots }) {
+  if (avoided) return html`<span><span class="bad">Avoided</span><small class="muted block">${AVOIDED}</small></span>`;
+  if (usableSlots >= slots) return null;
+  return html`<span><span class="warning">Limited</span><small class="muted block">${LIMITED}</small></span>`;
+}
 
 const errorCode = (error) =>
   error &&
@@ -166,6 +176,7 @@ function Workers({ service }) {
       row.client
         ? html`<span><a class="name" title=${row.client} href=${url`#/connections/${address(row.client)}`}>${row.client}</a></span>`
         : row.id,
+    ...(rows.some(workerState) && { State: workerState }),
     ...(rows.some((row) => row.label != null) && {
       Label: (row) => (row.label == null ? null : html`<${Payload} value=${row.label} />`),
     }),
@@ -188,11 +199,10 @@ export function Service({ name }) {
     return html`<${Header} title=${name} /><${Pending} error=${error ?? missing} />`;
   }
   const { lastError, lastHandlerError } = service;
-  const slots = `${service.running.toLocaleString()}/${service.slots.toLocaleString()}`;
   const stats = {
     ...callStats(service),
     "Latency p99": unlessHttp(service, duration(service.durationMs?.p99)),
-    "Slots in use": unlessHttp(service, slots),
+    "Slots in use": unlessHttp(service, slotCount(service)),
     Waiting: service.waiting,
   };
   return html`<${Header} title=${name}>

@@ -345,6 +345,12 @@ fn services(out: &mut Exposition, series: &ServiceSeries, naming: QueueLabels) {
     fill(family, |service| service.calls.handler.distribution().into());
     fill(out.gauge("queen_service_workers", "Workers on sessions"), |it| it.load.workers.into());
     fill(out.gauge("queen_service_slots", "Slots of those workers"), |it| it.load.slots.into());
+    fill(out.gauge("queen_service_avoided_workers", "Workers avoided after failures"), |it| {
+        it.load.avoided_workers.into()
+    });
+    fill(out.gauge("queen_service_usable_slots", "Slots within the workers' limits"), |it| {
+        it.load.usable_slots.into()
+    });
     fill(out.gauge("queen_service_running_calls", "Slots in use"), |it| it.load.running.into());
     fill(out.gauge("queen_service_waiting_calls", "Calls without a slot"), |it| {
         it.load.waiting.into()

@@ -62,7 +62,7 @@ fn each_call_is_counted_once_by_its_outcome() {
     row(&tenant, "s", json!({"running": 1, "waiting": 1}));
     worker.echo();
     worker.next_call();
-    let totals = json!({"label": "host", "calls": 6, "failures": 2, "running": 1});
+    let totals = json!({"label": "host", "calls": 6, "failures": 2, "running": 1, "avoided": false, "usableSlots": 1});
     let list = row(&tenant, "s", json!({"waiting": 0, "workerList": [totals]}));
     let service = &list["services"][0];
     assert!(service["handlerMs"]["p99"].as_f64().unwrap() > 1_500.0, "{service}");
@@ -114,6 +114,39 @@ fn cancellations_name_a_hung_service_but_not_one_whose_streams_are_not_read() {
         [column(&items, "queue"), column(&items, "kind")],
         [["hangs"], ["service_timeouts"]]
     );
+}
+
+#[test]
+fn avoided_worker_is_listed_first_and_needs_attention() {
+    let tenant = Tenant::new();
+    let [mut caller, mut worker] = sessions(&tenant);
+    let broken = worker.serve("s", json!({"label": "broken"}));
+    for _ in 0..3 {
+        let id = caller.call(Frame::call("s", 1));
+        let call = worker.next_call();
+        worker.send_data([error(&call, "")]);
+        caller.outcome(id);
+    }
+    worker.serve("s", json!({"label": "good", "slots": 9}));
+    let mut answer = |calls: usize| {
+        let ids = caller.call_all(vec![Frame::call("s", 1); calls]);
+        for _ in &ids {
+            let call = worker.next_call();
+            worker.send_data([if call.member == broken { error(&call, "") } else { call.echo() }]);
+        }
+        ids.into_iter().for_each(|id| _ = caller.outcome(id));
+    };
+    poll(&tenant, "attention", |list| {
+        answer(100);
+        list["items"][0]["cause"].to_string().contains("avoids 1 of 2 workers")
+    });
+    let workers =
+        json!([{"label": "broken", "avoided": true}, {"label": "good", "avoided": false}]);
+    let expected = json!({"avoidedWorkers": 1, "workerList": workers});
+    poll(&tenant, "services?service=s", |list| {
+        answer(100);
+        has_fields(&list["services"][0], &expected)
+    });
 }
 
 #[test]

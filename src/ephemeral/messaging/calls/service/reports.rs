@@ -112,6 +112,10 @@ impl Service {
                 totals: worker.totals,
             }
         }));
+        for worker in &workers {
+            load.avoided_workers += u64::from(worker.is_avoided);
+            load.usable_slots += u64::from(worker.usable_slots);
+        }
         for job in self.jobs.values() {
             let is_late = now.since(job.arrived_at) >= job.deadline.since(now);
             let is_running = matches!(job.state, JobState::Running { .. });

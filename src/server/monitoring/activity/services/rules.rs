@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use super::service::ServiceActivity;
 use crate::monitoring::activity::attention::{Kind, Rank, Severity};
 use crate::monitoring::activity::rules::{counted, with_commas};
+use queen_ephemeral::types::{ServiceLoad, WorkerReport};
 use queen_metrics::CallOutcome::{
     self, ApplicationError, Cancelled, HandlerError, NoResponders, Ok, Overloaded, Popped,
     StreamCancelled, Timeout, WorkerLost,
@@ -30,7 +31,7 @@ pub(in crate::monitoring) struct ServiceProblem {
     calls: u64,
     /// The number of all calls of the same period, if they have ended.
     total: Option<u64>,
-    slots: u64,
+    load: ServiceLoad,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +39,8 @@ enum Cause {
     NoWorkers,
     HandlerErrors,
     LostWorkers,
+    /// Few calls fail, but only because the broker avoids some workers.
+    AvoidedWorkers,
     /// No handler ends in time.
     Hanging,
     Timeouts,
@@ -81,8 +84,7 @@ impl ServiceProblem {
                 (Cause::Overload, &[Overloaded]),
             ]
         };
-        let problem =
-            |cause, calls, total| ServiceProblem { cause, calls, total, slots: load.slots };
+        let problem = |cause, calls, total| ServiceProblem { cause, calls, total, load };
         let frequent = causes.iter().filter(|(_, outcomes)| sum(&minute, outcomes) >= CALLS_MIN);
         let worst = frequent
             .map(|&(cause, outcomes)| (cause, sum(&recent, outcomes)))
@@ -105,13 +107,23 @@ impl ServiceProblem {
         }
         let cause =
             if causes[0].0 == Cause::NoWorkers { Cause::NoWorkers } else { Cause::Overload };
-        (load.late_waiting >= CALLS_MIN).then(|| problem(cause, load.late_waiting, None))
+        if load.late_waiting >= CALLS_MIN {
+            return Some(problem(cause, load.late_waiting, None));
+        }
+        // A single failure is enough for a worker to be avoided briefly.
+        let is_broken =
+            |it: &WorkerReport| it.is_avoided && service.recent_of(it).tally.successes == 0;
+        let failures = sum(&minute, &[HandlerError, Timeout, Cancelled]);
+        (failures >= CALLS_MIN && service.workers.iter().any(is_broken))
+            .then(|| problem(Cause::AvoidedWorkers, failures, None))
     }
 
     pub(in crate::monitoring::activity) fn rank(&self) -> Rank {
         let kind = match self.cause {
             Cause::NoWorkers => Kind::NoWorkers,
-            Cause::HandlerErrors | Cause::LostWorkers => Kind::FailingService,
+            Cause::HandlerErrors | Cause::LostWorkers | Cause::AvoidedWorkers => {
+                Kind::FailingService
+            }
             Cause::Hanging | Cause::Timeouts | Cause::Cancellations => Kind::ServiceTimeouts,
             Cause::Overload => Kind::OverloadedService,
         };
@@ -125,7 +137,15 @@ impl ServiceProblem {
     }
 
     pub(in crate::monitoring::activity) fn cause(&self) -> String {
-        let calls = match self.total {
+        let ServiceLoad { workers, avoided_workers, slots, usable_slots, .. } = self.load;
+        let subject = match self.total {
+            _ if self.cause == Cause::AvoidedWorkers => {
+                format!(
+                    "The broker avoids {} of {}",
+                    with_commas(avoided_workers),
+                    counted(workers, "worker")
+                )
+            }
             Some(total) => {
                 let verb =
                     if self.cause == Cause::HandlerErrors { "failed" } else { "got no reply" };
@@ -133,24 +153,30 @@ impl ServiceProblem {
             }
             None => format!("{} have used over half of their time", counted(self.calls, "call")),
         };
-        let reason = match (self.cause, self.slots) {
+        let reason = match (self.cause, slots) {
             (Cause::NoWorkers, _) => "the service has no worker",
             (Cause::HandlerErrors, _) => "their handlers threw an error",
+            (Cause::AvoidedWorkers, _) => "their recent calls failed or timed out",
             (Cause::LostWorkers, _) => "their workers disconnected",
             (Cause::Hanging, _) => "no handler finishes",
             (Cause::Timeouts, _) => "their handlers took too long",
             (Cause::Cancellations, _) => "their callers cancelled them",
+            (Cause::Overload, _) if usable_slots < slots => &format!(
+                "the workers are busy, and are limited to {} of {} after timeouts",
+                with_commas(usable_slots),
+                counted(slots, "slot")
+            ),
             (Cause::Overload, 0) => "the HTTP workers are busy",
             (Cause::Overload, 1) => "the only slot is busy",
             (Cause::Overload, slots) => &format!("all {} slots are busy", with_commas(slots)),
         };
-        format!("{calls}, because {reason}.")
+        format!("{subject}, because {reason}.")
     }
 
     pub(in crate::monitoring::activity) fn remedy(&self) -> &'static str {
         match self.cause {
             Cause::NoWorkers => "Start a worker, or check the name that the callers use.",
-            Cause::HandlerErrors => {
+            Cause::HandlerErrors | Cause::AvoidedWorkers => {
                 "Read the service's last handler error, or the workers' logs. Its list of workers shows \
                  whether one host fails."
             }
@@ -163,6 +189,9 @@ impl ServiceProblem {
             Cause::Timeouts | Cause::Cancellations => {
                 "Make the handlers faster, or raise the callers' timeout. The service's list of \
                  workers shows whether one host is slow."
+            }
+            Cause::Overload if self.load.usable_slots < self.load.slots => {
+                "Add workers, make the handlers faster, or make fewer calls."
             }
             Cause::Overload => "Add workers or slots, or make fewer calls.",
         }
@@ -238,6 +267,18 @@ mod tests {
         assert!(service.advance(10_000_000) && service.advance(20_000_000));
         service.add(20_000_000, report("s", 1, &[(Cancelled, 10)]));
         assert_eq!(cause(&service), Some((Cause::Hanging, Severity::Critical)));
+    }
+
+    #[test]
+    fn overload_names_the_limit_of_the_workers() {
+        let text = |outcome| {
+            let mut service = ServiceActivity::new(0);
+            service.add(0, report("s", 10, &[(Ok, 90), (outcome, 10)]));
+            service.load = ServiceLoad { slots: 640, usable_slots: 40, ..service.load };
+            ServiceProblem::of(&service).map(|problem| problem.cause())
+        };
+        assert!(text(Overloaded).unwrap().contains("limited to 40 of 640 slots"));
+        assert_eq!(text(Ok), None, "a limit that costs no calls is no problem");
     }
 
     #[test]

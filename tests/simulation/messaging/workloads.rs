@@ -284,7 +284,8 @@ fn excess_slots() -> Vec<Workload> {
         [(&pooled, 40.0), (&uneven, 40.0), (&threads, 33.3), (&blocking, 33.3)]
     {
         let name = format!("{:?}, exponential: {}", worker.resource, worker.is_exponential);
-        let (workers, goodput) = (&[worker.clone()], &[Goodput { capacity_per_s, min: 0.8 }]);
+        let (workers, goodput) =
+            (std::slice::from_ref(worker), &[Goodput { capacity_per_s, min: 0.8 }]);
         let timed = steady(2 * capacity_per_s as u64, 1_000);
         let cancelling = Caller { timeout_ms: 5_000, gives_up_ms: Some(1_000), ..timed.clone() };
         // Calls that end together wait for long between the batches.
@@ -293,7 +294,13 @@ fn excess_slots() -> Vec<Workload> {
         let light = Caller { seconds: 0..1, ..steady(5, 1_000) };
         let step = Caller { seconds: 1..40, ..caller(Arrivals::ClosedLoop(100), 1_000) };
         rows.extend([
-            row(format!("twice the capacity, {name}"), 40, workers, &[timed.clone()], goodput),
+            row(
+                format!("twice the capacity, {name}"),
+                40,
+                workers,
+                std::slice::from_ref(&timed),
+                goodput,
+            ),
             row(format!("callers cancel, {name}"), 40, workers, &[cancelling], goodput),
             row(
                 format!("patient bystander, {name}"),
@@ -306,6 +313,15 @@ fn excess_slots() -> Vec<Workload> {
             row(format!("sudden load, {name}"), 40, workers, &[light, step], goodput),
         ]);
     }
+    let goodput = [Goodput { capacity_per_s: 120.0, min: 0.8 }];
+    rows.push(row("three workers", 30, &vec![pooled; 3], &[steady(240, 1_000)], &goodput));
+    rows
+}
+
+/// Calls are late for reasons that a limit cannot remove.
+fn false_alarms() -> Vec<Workload> {
+    let pooled = Worker { resource: Resource::Pool(4), ..worker(100) };
+    let mut rows = Vec::new();
     let recovered = &[Failures { caller: 0, from_s: 17, max: 0.0 }];
     for (worker, per_s) in [(pooled, 30), (worker(100), 400), (worker(600), 70), (worker(800), 50)]
     {
@@ -319,9 +335,6 @@ fn excess_slots() -> Vec<Workload> {
             recovered,
         ));
     }
-    let healthy = Worker { resource: Resource::Pool(4), ..worker(100) };
-    let goodput = [Goodput { capacity_per_s: 120.0, min: 0.8 }];
-    rows.push(row("three workers", 30, &vec![healthy; 3], &[steady(240, 1_000)], &goodput));
     // A dependency becomes slow for all calls alike. A quarter of them time out, with or without a limit.
     let slowed =
         |ms, per_s| Caller { handler_ms: Some(ms), seconds: 3..40, ..steady(per_s, 1_000) };
@@ -610,7 +623,7 @@ fn check(workloads: &[Workload]) {
         for &requirement in &workload.requirements {
             let (value, is_met) = run.measure(requirement);
             let line = format!("{}: {value:.3} for {requirement:?}", workload.name);
-            println!("{line}");
+            eprintln!("{line}");
             misses.extend((!is_met).then_some(line));
         }
     }
@@ -628,8 +641,13 @@ fn most_of_the_capacity_succeeds_under_overload() {
 }
 
 #[test]
-fn worker_with_too_many_slots_is_limited_without_losing_capacity() {
+fn worker_with_too_many_slots_is_limited() {
     check(&excess_slots());
+}
+
+#[test]
+fn outages_and_impatient_callers_cost_no_capacity() {
+    check(&false_alarms());
 }
 
 #[test]

@@ -42,7 +42,7 @@ pub(super) const WORKERS: Layout = Layout {
     columns: &[
         ("WORKER", "/id", text),
         ("CLIENT", "/client", text),
-        ("STATE", "", worker_state),
+        ("STATE", "/avoided", worker_state),
         ("CALLS/S", "/callsPerSecond", decimal),
         ("FAILED/S", "/failuresPerSecond", decimal),
         ("CANCELLED/S", "/cancelledPerSecond", decimal),
@@ -191,40 +191,18 @@ pub(super) fn milliseconds(value: &Value) -> String {
     }
 }
 
-/// The slots of a service or worker that are in use, those that are usable, and any higher total.
+/// The slots of a service or worker that are in use, and their total.
 pub(super) fn slots(row: &Value) -> String {
-    let total = if is_limited(row) { format!(" of {}", row["slots"]) } else { String::new() };
-    format!("{}/{}{total}", text(&row["running"]), text(&row["usableSlots"]))
+    format!("{}/{}", text(&row["running"]), text(&row["slots"]))
 }
 
-fn is_limited(row: &Value) -> bool {
-    row["usableSlots"] != row["slots"]
-}
-
-fn worker_state(row: &Value) -> String {
-    let state = match (row["avoided"] == true, is_limited(row)) {
-        (true, _) => "avoided after failures",
-        (false, true) => "limited after timeouts",
-        (false, false) => "normal",
-    };
-    state.to_owned()
+fn worker_state(is_avoided: &Value) -> String {
+    if *is_avoided == true { "avoided after failures" } else { "normal" }.to_owned()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn worker_shows_why_it_gets_fewer_calls() {
-        for (avoided, usable, expected) in [
-            (false, 64, ["normal", "1/64"]),
-            (false, 4, ["limited after timeouts", "1/4 of 64"]),
-            (true, 64, ["avoided after failures", "1/64"]),
-        ] {
-            let row = serde_json::json!({"avoided": avoided, "running": 1, "slots": 64, "usableSlots": usable});
-            assert_eq!([worker_state(&row), slots(&row)], expected);
-        }
-    }
 
     #[test]
     fn durations_have_a_unit() {

@@ -69,5 +69,5 @@ fn with_time(error: &Value, field: &str) -> String {
     if error.is_null() {
         return String::new();
     }
-    format!("{} at {}", text(&error[field]), text(&error["timestamp"]))
+    format!("{}: {}", text(&error["timestamp"]), text(&error[field]))
 }

@@ -25,9 +25,9 @@ pub enum CallOutcome {
     NoResponders,
     /// It has not run because of a limit, a pause, a reset or a deletion.
     Rejected,
-    /// The caller has cancelled it, or has left, before any reply.
+    /// The caller has cancelled it, or has left, before any reply or while its stream was stalled.
     Cancelled,
-    /// The caller has stopped reading a stream after its first part.
+    /// The caller has stopped reading a stream that was not stalled.
     StreamCancelled,
     /// An HTTP worker has taken it. The rest is unknown.
     Popped,
@@ -154,6 +154,8 @@ impl AddAssign for OutcomeCounts {
 #[derive(Clone, Debug, Default)]
 pub struct CallStats {
     pub outcomes: OutcomeCounts,
+    /// The part of [`CallOutcome::Cancelled`] that ended too soon to be a sign of a hung handler.
+    pub early_cancellations: u64,
     /// From the arrival of a call until it went to a worker or a pop, or was shed.
     pub wait: Durations,
     /// From then until its handler ended.
@@ -165,6 +167,7 @@ pub struct CallStats {
 impl AddAssign<&CallStats> for CallStats {
     fn add_assign(&mut self, other: &CallStats) {
         self.outcomes += other.outcomes;
+        self.early_cancellations += other.early_cancellations;
         self.wait += &other.wait;
         self.handler += &other.handler;
         self.duration += &other.duration;

@@ -288,13 +288,11 @@ def check_service_pages():
 def check_worker_states():
     def change_workers(route):
         body = route.fetch().json()
-        [first, second, _] = body["services"][0]["workerList"]
-        first["avoided"], second["usableSlots"] = True, 4
+        body["services"][0]["workerList"][0]["avoided"] = True
         route.fulfill(json=body)
 
     page.route("**/activity/services?*service=quotes*", change_workers)
     visit("services/quotes", "Gets fewer calls")
-    expect(row("Limited")).to_contain_text("/4 of 16")
     page.unroute_all(behavior="wait")
 
 

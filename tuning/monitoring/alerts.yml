@@ -21,7 +21,7 @@ groups:
         expr: max by (job, tenant, service, severity) (queen_service_problems{kind="service_timeouts"}) > 0
         annotations:
           summary: "The handlers of {{ $labels.service }} hang, or are too slow for the callers' timeout."
-          description: "`queen services` with its name shows which workers are slow. Check what they wait for, or raise the timeout."
+          description: "`queen services` with its name shows which workers are slow. Check what they wait for, lower their concurrency to what they can really run at once, or raise the timeout."
 
       - alert: QueenServiceOverloaded
         expr: max by (job, tenant, service, severity) (queen_service_problems{kind="overloaded_service"}) > 0

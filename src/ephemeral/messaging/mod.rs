@@ -46,7 +46,7 @@ use std::sync::Arc;
 
 pub use bus::{Batch, Caller, MemberEvent, Output, Peer};
 use bus::{Bus, Input};
-use calls::callers::Callers;
+use calls::callers::{CallLimit, Callers};
 use calls::census::Reporter;
 use calls::workers::Workers;
 pub use calls::workers::{NewWorker, UnsentCall};
@@ -559,13 +559,16 @@ impl Messaging {
         }
     }
 
-    /// The calls that this shard's clients wait for.
-    pub fn pending_calls(&self) -> Vec<CallId> {
-        self.callers.ids()
+    /// The timeout in milliseconds and the deadline of each call for which a client of this shard
+    /// waits for a worker.
+    pub fn call_timeouts(&self) -> impl Iterator<Item = (u64, MonoTime)> {
+        self.callers.timeouts()
     }
 
-    pub fn is_pending(&self, call: CallId) -> bool {
-        self.callers.contains(call)
+    /// From now on, rejects the calls that would time out after `deadline`, unless their timeout is
+    /// at most `short_timeout_ms`. The error is one that the libraries retry.
+    pub fn limit_calls(&mut self, deadline: MonoTime, short_timeout_ms: u64) {
+        self.callers.limit = Some(CallLimit { short_timeout_ms, deadline });
     }
 
     /// Whether a caller waits for a call of one of this shard's services.

@@ -43,7 +43,6 @@ pub struct ServiceLoad {
     pub slots: u64,
     /// See [`WorkerReport`].
     pub avoided_workers: u64,
-    pub usable_slots: u64,
     pub running: u64,
     pub waiting: u64,
     /// The running and the waiting calls that have used half of their time without any reply.
@@ -55,8 +54,6 @@ pub struct ServiceLoad {
 pub struct WorkerReport {
     pub member: Arc<Member>,
     pub slots: u32,
-    /// Fewer than `slots` while the worker is limited, because it could not finish more calls in time.
-    pub usable_slots: u32,
     /// Whether other workers are preferred, because its recent calls have failed or timed out.
     pub is_avoided: bool,
     pub running: u32,
@@ -96,7 +93,6 @@ impl AddAssign for ServiceLoad {
         self.workers += other.workers;
         self.slots += other.slots;
         self.avoided_workers += other.avoided_workers;
-        self.usable_slots += other.usable_slots;
         self.running += other.running;
         self.waiting += other.waiting;
         self.late_running += other.late_running;

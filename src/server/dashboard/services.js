@@ -30,7 +30,6 @@ const OUTCOMES = {
   popped: { meaning: "An HTTP worker took the call, so its result is unknown" },
 };
 const AVOIDED = "Gets fewer calls, because its recent calls failed or timed out";
-const LIMITED = "Calls ran out of time when more ran at once";
 const HTTP_WORKERS =
   "The broker cannot see the results, handler times or slots of workers that pop over HTTP, and does not list them.";
 
@@ -51,16 +50,11 @@ function success({ successesPerSecond, failuresPerSecond, cancelledPerSecond }) 
   return html`<span class=${tone}>${Math.floor(1000 * (successesPerSecond / total)) / 10}%</span>`;
 }
 
-const slotCount = ({ running, slots, usableSlots }) =>
-  html`${running.toLocaleString()}/${usableSlots.toLocaleString()}${usableSlots < slots && html` <small class="warning" title=${LIMITED}>of ${slots.toLocaleString()}</small>`}`;
-const slotUsage = (row) =>
-  row.slots > 0 ? html`<${Bar} share=${Math.min(row.running / row.usableSlots, 1)}>${slotCount(row)}<//>` : null;
+const slotCount = ({ running, slots }) => `${running.toLocaleString()}/${slots.toLocaleString()}`;
+const slotUsage = (row) => (row.slots > 0 ? html`<${Bar} share=${row.running / row.slots}>${slotCount(row)}<//>` : null);
 
-function workerState({ avoided, slots, usableSlots }) {
-  if (avoided) return html`<span><span class="bad">Avoided</span><small class="muted block">${AVOIDED}</small></span>`;
-  if (usableSlots >= slots) return null;
-  return html`<span><span class="warning">Limited</span><small class="muted block">${LIMITED}</small></span>`;
-}
+const workerState = ({ avoided }) =>
+  avoided ? html`<span><span class="bad">Avoided</span><small class="muted block">${AVOIDED}</small></span>` : null;
 
 const errorCode = (error) =>
   error &&

@@ -1,8 +1,10 @@
 //! The order in which a shard core shuts down. `core_thread` calls this.
 //!
-//! A broker without peers has no successor for its clients, so it first serves as usual until the
-//! calls from before the signal have ended. Shutdown begins only then, and the calls that are running
-//! at that time have the rest of the drain timeout.
+//! A broker without peers has no successor for its clients, so it first keeps serving until only
+//! short calls from after the signal are left. Shutdown begins then, and pauses service for at most
+//! the timeout of those. Meanwhile, it starts a long call only if that times out no later than a call
+//! from before the signal, and within the drain timeout. New calls therefore are never cut short, and
+//! cannot postpone the exit indefinitely.
 //!
 //! A call outlives its request: the reply may come from any broker, including one that joins
 //! meanwhile. The listener and the peer links therefore stay open until the calls of all cores have
@@ -10,8 +12,8 @@
 //!
 //! Only calls get the whole drain timeout. Clients without one get [`limits::DRAIN_IDLE_MS`].
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Once};
 use std::thread;
 use std::time::Duration;
 
@@ -29,7 +31,12 @@ const LINKS_LIMIT: Duration = Duration::from_millis(limits::SHUTDOWN_MS_MAX - 2_
 pub(crate) struct Drain {
     timeout_ms: u64,
     shutdown: Arc<ShutdownToken>,
-    earlier_calls_ended: Barrier,
+    /// The latest deadline of a call from before the signal. Final once `signal_seen` is open.
+    last_deadline_us: AtomicU64,
+    /// By core, whether it has a call for which a broker without peers keeps serving.
+    keeps_serving: Vec<AtomicBool>,
+    wait_logged: Once,
+    signal_seen: Barrier,
     calls_ended: Barrier,
     connections_closed: Barrier,
     input_ended: Barrier,
@@ -42,7 +49,10 @@ impl Drain {
         Drain {
             timeout_ms,
             shutdown,
-            earlier_calls_ended: barrier(),
+            last_deadline_us: AtomicU64::new(0),
+            keeps_serving: (0..cores).map(|_| AtomicBool::new(true)).collect(),
+            wait_logged: Once::new(),
+            signal_seen: barrier(),
             calls_ended: barrier(),
             connections_closed: barrier(),
             input_ended: barrier(),
@@ -52,13 +62,19 @@ impl Drain {
 
     /// Blocks the main thread while the broker should keep serving after the signal.
     pub(crate) fn wait_for_earlier_calls(&self, has_peers: impl Fn() -> bool) {
-        // The margin lets the last calls finish even if an earlier one does not.
-        let deadline = runtime::now().after_ms(self.timeout_ms - self.margin_ms());
-        while !self.earlier_calls_ended.is_open() && !has_peers() && runtime::now() < deadline {
+        let deadline = self.serving_end(runtime::now());
+        let keeps_serving = || self.keeps_serving.iter().any(|core| core.load(Ordering::SeqCst));
+        while keeps_serving() && !has_peers() && runtime::now() < deadline {
             thread::sleep(POLL_INTERVAL);
         }
     }
 
+    /// The margin lets the last short calls finish even if an earlier call does not.
+    fn serving_end(&self, signal: MonoTime) -> MonoTime {
+        signal.after_ms(self.timeout_ms - self.margin_ms())
+    }
+
+    /// The longest timeout of a short call.
     fn margin_ms(&self) -> u64 {
         limits::DRAIN_IDLE_MS.min(self.timeout_ms / 2)
     }
@@ -104,13 +120,42 @@ impl Drain {
     }
 
     async fn serve_until_shutdown(&self, handler: &RequestHandler) {
-        let earlier_calls = handler.event_loop.core().messaging_ref().pending_calls();
-        for call in earlier_calls {
-            let has_ended = || !handler.event_loop.core().messaging_ref().is_pending(call);
-            wait_until(MonoTime::NEVER, || has_ended() || self.shutdown.is_cancelled()).await;
+        let core = || handler.event_loop.core();
+        let signal = runtime::now();
+        for (_, deadline) in core().messaging_ref().call_timeouts() {
+            self.last_deadline_us.fetch_max(deadline.as_us(), Ordering::SeqCst);
         }
-        self.earlier_calls_ended.arrive();
-        wait_until(MonoTime::NEVER, || self.shutdown.is_cancelled()).await;
+        self.signal_seen.arrive();
+        let is_cancelled = || self.shutdown.is_cancelled();
+        wait_until(MonoTime::NEVER, || self.signal_seen.is_open() || is_cancelled()).await;
+
+        let last_deadline = MonoTime::from_us(self.last_deadline_us.load(Ordering::SeqCst));
+        if core().registry().placement().peers().next().is_none() {
+            let deadline = last_deadline.min(self.serving_end(signal));
+            handler
+                .with_messaging(|messaging, _| messaging.limit_calls(deadline, self.margin_ms()));
+        }
+        if last_deadline > signal || handler.sessions.have_calls() {
+            self.log_wait();
+        }
+
+        let is_long_or_earlier = |(timeout_ms, deadline)| {
+            timeout_ms > self.margin_ms() || deadline <= signal.after_ms(timeout_ms)
+        };
+        while !is_cancelled() {
+            let keeps_serving = core().messaging_ref().call_timeouts().any(is_long_or_earlier);
+            self.keeps_serving[usize::from(handler.core_id)].store(keeps_serving, Ordering::SeqCst);
+            runtime::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn log_wait(&self) {
+        self.wait_logged.call_once(|| {
+            tracing::info!(
+                "waiting up to {:?} for the calls in progress; send the signal again to exit at once",
+                Duration::from_millis(self.timeout_ms)
+            );
+        });
     }
 
     /// Waits until no call is left, and the clients have either left or had their time for that.

@@ -348,9 +348,6 @@ fn services(out: &mut Exposition, series: &ServiceSeries, naming: QueueLabels) {
     fill(out.gauge("queen_service_avoided_workers", "Workers avoided after failures"), |it| {
         it.load.avoided_workers.into()
     });
-    fill(out.gauge("queen_service_usable_slots", "Slots within the workers' limits"), |it| {
-        it.load.usable_slots.into()
-    });
     fill(out.gauge("queen_service_running_calls", "Slots in use"), |it| it.load.running.into());
     fill(out.gauge("queen_service_waiting_calls", "Calls without a slot"), |it| {
         it.load.waiting.into()

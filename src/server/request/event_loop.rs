@@ -102,7 +102,7 @@ impl RequestHandler {
 
     /// Like [`Self::with_core`], for an input of the core's [`Messaging`].
     #[inline]
-    pub(super) fn with_messaging<T>(&self, input: impl FnOnce(&mut Messaging, MonoTime) -> T) -> T {
+    pub(crate) fn with_messaging<T>(&self, input: impl FnOnce(&mut Messaging, MonoTime) -> T) -> T {
         self.with_core(|core, now| input(core.messaging(), now))
     }
 

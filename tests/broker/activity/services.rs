@@ -1,5 +1,7 @@
 //! The statistics of services and topics, with callers and workers on different brokers.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use super::{column, poll, push_ephemeral};
@@ -62,7 +64,8 @@ fn each_call_is_counted_once_by_its_outcome() {
     row(&tenant, "s", json!({"running": 1, "waiting": 1}));
     worker.echo();
     worker.next_call();
-    let totals = json!({"label": "host", "calls": 6, "failures": 2, "running": 1, "avoided": false, "usableSlots": 1});
+    let totals =
+        json!({"label": "host", "calls": 6, "failures": 2, "running": 1, "avoided": false});
     let list = row(&tenant, "s", json!({"waiting": 0, "workerList": [totals]}));
     let service = &list["services"][0];
     assert!(service["handlerMs"]["p99"].as_f64().unwrap() > 1_500.0, "{service}");
@@ -80,17 +83,33 @@ fn each_call_is_counted_once_by_its_outcome() {
 }
 
 #[test]
-fn cancellations_name_a_hung_service_but_not_one_whose_streams_are_not_read() {
+fn cancellations_name_only_the_services_that_hang() {
     let tenant = Tenant::new();
     let [mut caller, mut worker] = sessions(&tenant);
-    for name in ["chat", "hangs"] {
-        worker.serve(name, json!({}));
+    for name in ["chat", "closed", "hangs", "stalls"] {
+        worker.serve(name, json!({"slots": 9}));
     }
-    for (name, flags) in [("chat", PART), ("hangs", 0), ("hangs", PART)].repeat(3) {
+    for _ in 0..3 {
+        let id = caller.call(Frame::call("closed", 1));
+        let call = worker.next_call();
+        caller.send_data([Frame::cancel(id)]);
+        worker.expect_cancel(&call);
+    }
+    let mut calls = Vec::new();
+    for (name, flags) in [("chat", PART), ("hangs", 0), ("hangs", PART), ("stalls", PART)].repeat(3)
+    {
         let id = caller.call(Frame::call(name, 1).with_flags(flags));
         let call = worker.next_call();
-        if name == "chat" {
+        if name != "hangs" {
             worker.send_data([call.reply(1).with_flags(PART)]);
+            caller.outcome(id);
+        }
+        calls.push((name, id, call));
+    }
+    std::thread::sleep(Duration::from_millis(800));
+    for (name, id, call) in calls {
+        if name == "chat" {
+            worker.send_data([call.reply(2).with_flags(PART)]);
             caller.outcome(id);
         }
         caller.send_data([Frame::cancel(id)]);
@@ -104,6 +123,9 @@ fn cancellations_name_a_hung_service_but_not_one_whose_streams_are_not_read() {
 
     let outcomes = json!({"stream_cancelled": 4, "cancelled": 0, "timeout": 0});
     row(&tenant, "chat", json!({"outcomes": outcomes, "cancelledPerSecond": 0.0}));
+    for name in ["closed", "stalls"] {
+        row(&tenant, name, json!({"outcomes": {"cancelled": 3}}));
+    }
     let list = row(&tenant, "hangs", json!({"outcomes": {"cancelled": 6}}));
     for rates in [&list["totals"], &list["services"][0]["workerList"][0], &list["history"][0]] {
         assert!(rates["cancelledPerSecond"].is_number(), "{list}");
@@ -112,7 +134,7 @@ fn cancellations_name_a_hung_service_but_not_one_whose_streams_are_not_read() {
     let items = tenant.get("activity/attention")["items"].take();
     assert_eq!(
         [column(&items, "queue"), column(&items, "kind")],
-        [["hangs"], ["service_timeouts"]]
+        [["hangs", "stalls"], ["service_timeouts"; 2]]
     );
 }
 
@@ -166,6 +188,8 @@ fn service_or_topic_is_listed_as_a_queue_only_with_messages_or_groups() {
     let tenant = Tenant::new();
     let [mut session, _] = sessions(&tenant);
     tenant.post("ephemeral/configure", json!({"queue": "declared", "options": {}})).expect(201);
+    session.request(Frame::call("declared", 1).with_timeout_ms(100));
+    row(&tenant, "declared", json!({"workers": 0}));
     for name in ["service", "service.grouped", "service.pushed"] {
         session.serve(name, json!({}));
     }

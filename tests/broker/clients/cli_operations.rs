@@ -149,11 +149,15 @@ fn failing_service_and_lossy_topic_are_found() {
     shell.run(&[
         ("services", 0, "idle"),
         ("services quotes", 0, "handler_error ("),
-        ("services quotes", 0, "a [2Jbug at "),
+        ("services quotes", 0, "Z: a [2Jbug"),
         ("services quotes", 0, "host-a"),
         ("services quotes --json", 0, "workerList"),
         ("services quots", 3, "no workers or recent calls"),
+        ("queue configure -e jobs maxLength=5", 0, ""),
     ]);
+    session.request(Frame::call("jobs", 1).with_timeout_ms(100));
+    wait_for(&shell, "services", "jobs");
+    shell.run(&[("queue list -e", 0, "jobs")]);
 }
 
 #[test]

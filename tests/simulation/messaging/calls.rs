@@ -158,7 +158,7 @@ fn check_outcomes(clients: &Clients) {
 /// Every worker that has not left is registered, and gets as many calls as it has slots.
 fn check_slots_are_free(clients: &mut Clients) {
     clients.has_end_users = false;
-    // Workers whose calls have timed out are avoided or limited for a while.
+    // Workers whose calls have timed out are avoided for a while.
     clients.wait(25_000);
     clients.workers.iter_mut().for_each(|worker| worker.reads_at_once = true);
     let node = clients.cluster.random_node();

@@ -1,6 +1,6 @@
 //! A table of workloads for one service: overload, bursts, uneven handlers and bad workers.
 //!
-//! The rules for ranking, limiting and shedding interact, so each workload runs against all of them.
+//! The rules for ranking, pausing, ordering and shedding interact, so each workload runs against all of them.
 //! Pass `--nocapture` to see the measured values.
 
 use std::collections::VecDeque;
@@ -15,18 +15,6 @@ use super::cluster::{Cluster, Node, Shape};
 const NODE: Node = Node { broker: 0, shard: 0 };
 const QUEUE: &str = "quotes";
 
-/// What the handlers of a worker share.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Resource {
-    Nothing,
-    /// This many handlers make progress, in the order of their start.
-    Pool(usize),
-    /// Threads on one CPU.
-    Cpu,
-    /// Handlers block an event loop, which reads calls and writes replies only between batches.
-    EventLoop,
-}
-
 #[derive(Clone, Debug)]
 struct Worker {
     slots: u32,
@@ -34,29 +22,32 @@ struct Worker {
     is_exponential: bool,
     /// Whether a handler ends when it is cancelled.
     is_cancellable: bool,
-    resource: Resource,
+    /// Whether the handlers share one CPU.
+    shares_cpu: bool,
     /// During these seconds, `failing_percent` of the handlers fail at once with `error_code`.
     failing: Range<u64>,
     failing_percent: u64,
     error_code: &'static str,
     /// During these seconds, no handler makes progress.
     hung: Range<u64>,
+    /// Must not be earlier than that of the previous worker.
+    joins_at_s: u64,
 }
 
 const ALWAYS: Range<u64> = 0..u64::MAX;
 
-/// Has the default slots of the libraries.
 fn worker(handler_ms: u64) -> Worker {
     Worker {
         slots: 64,
         handler_ms,
         is_exponential: false,
         is_cancellable: true,
-        resource: Resource::Nothing,
+        shares_cpu: false,
         failing: 0..0,
         failing_percent: 100,
         error_code: "",
         hung: 0..0,
+        joins_at_s: 0,
     }
 }
 
@@ -82,10 +73,19 @@ struct Caller {
     gives_up_ms: Option<u64>,
     /// Replaces the worker's time for its calls.
     handler_ms: Option<u64>,
+    /// Its calls fail at once on any worker.
+    is_bad_input: bool,
 }
 
 fn caller(arrivals: Arrivals, timeout_ms: u32) -> Caller {
-    Caller { arrivals, seconds: ALWAYS, timeout_ms, gives_up_ms: None, handler_ms: None }
+    Caller {
+        arrivals,
+        seconds: ALWAYS,
+        timeout_ms,
+        gives_up_ms: None,
+        handler_ms: None,
+        is_bad_input: false,
+    }
 }
 
 fn steady(per_s: u64, timeout_ms: u32) -> Caller {
@@ -199,32 +199,6 @@ fn bad_workers() -> Vec<Workload> {
             &[Share { from_s: 5, min: 0.1 }],
         ),
     ]);
-    let recovering_at = |s| Worker { failing: 2..s, resource: Resource::Cpu, ..worker(10) };
-    let in_turn = &[recovering_at(12), recovering_at(13), recovering_at(13)];
-    let served =
-        [Failures { caller: 0, from_s: 15, max: 0.0 }, Latency { from_s: 15, max_ms: 300 }];
-    rows.push(row("all fail, and recover in turn", 20, in_turn, &[steady(110, 5_000)], &served));
-    for (count, slots, handler_ms) in [(10, 1, 200), (2, 16, 200), (2, 1, 5)] {
-        let name = format!("{count} workers with {slots} slots");
-        let worker = &with_slots(slots, handler_ms);
-        let (capacity, seconds) = (count * slots as usize, 3 + handler_ms / 20);
-        let capacity_per_s = capacity as f64 * 1e3 / handler_ms as f64;
-        let calls = &[caller(Arrivals::ClosedLoop(4 * capacity + 40), 5_000)];
-        for failing_percent in [10, 50, 90] {
-            let workers = &vec![Worker { failing_percent, ..broken(worker) }; count];
-            let name = format!("{failing_percent}% bad input, {name}");
-            rows.push(row(name, seconds, workers, calls, &[Goodput { capacity_per_s, min: 0.95 }]));
-        }
-        let workers = &vec![Worker { failing: 2..12, ..worker.clone() }; count];
-        let calls = &[steady((0.8 * capacity_per_s) as u64, 1_000)];
-        rows.push(row(
-            format!("all fail, {name}"),
-            15,
-            workers,
-            calls,
-            &[Failures { caller: 0, from_s: 12, max: 0.0 }],
-        ));
-    }
     rows
 }
 
@@ -274,113 +248,55 @@ fn overloads() -> Vec<Workload> {
     rows
 }
 
-fn excess_slots() -> Vec<Workload> {
-    let pooled = Worker { resource: Resource::Pool(4), ..worker(100) };
-    let threads = Worker { resource: Resource::Cpu, is_cancellable: false, ..worker(30) };
-    let blocking = Worker { resource: Resource::EventLoop, ..threads.clone() };
-    let uneven = Worker { is_exponential: true, ..pooled.clone() };
+/// Calls fail or time out for reasons that are not the fault of one worker.
+fn shared_faults() -> Vec<Workload> {
     let mut rows = Vec::new();
-    for (worker, capacity_per_s) in
-        [(&pooled, 40.0), (&uneven, 40.0), (&threads, 33.3), (&blocking, 33.3)]
-    {
-        let name = format!("{:?}, exponential: {}", worker.resource, worker.is_exponential);
-        let (workers, goodput) =
-            (std::slice::from_ref(worker), &[Goodput { capacity_per_s, min: 0.8 }]);
-        let timed = steady(2 * capacity_per_s as u64, 1_000);
-        let cancelling = Caller { timeout_ms: 5_000, gives_up_ms: Some(1_000), ..timed.clone() };
-        // Calls that end together wait for long between the batches.
-        let (slight, most) =
-            (steady((1.2 * capacity_per_s) as u64, 1_000), Goodput { capacity_per_s, min: 0.6 });
-        let light = Caller { seconds: 0..1, ..steady(5, 1_000) };
-        let step = Caller { seconds: 1..40, ..caller(Arrivals::ClosedLoop(100), 1_000) };
-        rows.extend([
-            row(
-                format!("twice the capacity, {name}"),
-                40,
-                workers,
-                std::slice::from_ref(&timed),
-                goodput,
-            ),
-            row(format!("callers cancel, {name}"), 40, workers, &[cancelling], goodput),
-            row(
-                format!("patient bystander, {name}"),
-                40,
-                workers,
-                &[timed, steady(1, 30_000)],
-                goodput,
-            ),
-            row(format!("slight overload, {name}"), 40, workers, &[slight], &[most]),
-            row(format!("sudden load, {name}"), 40, workers, &[light, step], goodput),
-        ]);
+    let recovering_at = |s| Worker { failing: 2..s, shares_cpu: true, ..worker(10) };
+    let in_turn = &[recovering_at(12), recovering_at(13), recovering_at(13)];
+    let served =
+        [Failures { caller: 0, from_s: 15, max: 0.0 }, Latency { from_s: 15, max_ms: 300 }];
+    rows.push(row("all fail, and recover in turn", 20, in_turn, &[steady(110, 5_000)], &served));
+    for (count, slots, handler_ms) in [(10, 1, 200), (2, 16, 200), (2, 1, 5)] {
+        let name = format!("{count} workers with {slots} slots");
+        let worker = &with_slots(slots, handler_ms);
+        let (capacity, seconds) = (count * slots as usize, 3 + handler_ms / 20);
+        let capacity_per_s = capacity as f64 * 1e3 / handler_ms as f64;
+        let calls = &[caller(Arrivals::ClosedLoop(4 * capacity + 40), 5_000)];
+        for failing_percent in [10, 50, 90] {
+            let workers =
+                &vec![Worker { failing: ALWAYS, failing_percent, ..worker.clone() }; count];
+            let name = format!("{failing_percent}% bad input, {name}");
+            rows.push(row(name, seconds, workers, calls, &[Goodput { capacity_per_s, min: 0.95 }]));
+        }
+        let workers = &vec![Worker { failing: 2..12, ..worker.clone() }; count];
+        let calls = &[steady((0.8 * capacity_per_s) as u64, 1_000)];
+        rows.push(row(
+            format!("all fail, {name}"),
+            15,
+            workers,
+            calls,
+            &[Failures { caller: 0, from_s: 12, max: 0.0 }],
+        ));
     }
-    let goodput = [Goodput { capacity_per_s: 120.0, min: 0.8 }];
-    rows.push(row("three workers", 30, &vec![pooled; 3], &[steady(240, 1_000)], &goodput));
-    rows
-}
 
-/// Calls are late for reasons that a limit cannot remove.
-fn false_alarms() -> Vec<Workload> {
-    let pooled = Worker { resource: Resource::Pool(4), ..worker(100) };
-    let mut rows = Vec::new();
-    let recovered = &[Failures { caller: 0, from_s: 17, max: 0.0 }];
-    for (worker, per_s) in [(pooled, 30), (worker(100), 400), (worker(600), 70), (worker(800), 50)]
-    {
-        let name = format!("outage, {:?} with {} ms", worker.resource, worker.handler_ms);
-        let cached = Caller { handler_ms: Some(1), seconds: 2..25, ..steady(2, 1_000) };
-        rows.push(row(
-            name,
-            25,
-            &[Worker { hung: 5..15, ..worker }],
-            &[steady(per_s, 1_000), cached],
-            recovered,
-        ));
-    }
-    // A dependency becomes slow for all calls alike. A quarter of them time out, with or without a limit.
-    let slowed =
-        |ms, per_s| Caller { handler_ms: Some(ms), seconds: 3..40, ..steady(per_s, 1_000) };
-    let before = Caller { seconds: 0..3, ..steady(60, 1_000) };
-    for ms in [550, 750, 900] {
-        let callers = &[slowed(ms, 40), slowed(1_200, 14), before.clone()];
-        let requirements = [
-            Failures { caller: 0, from_s: 0, max: 0.1 },
-            Failures { caller: 0, from_s: 20, max: 0.01 },
-        ];
-        rows.push(row(
-            format!("handlers slow down to {ms} ms"),
-            40,
-            &[worker(100)],
-            callers,
-            &requirements,
-        ));
-    }
-    let slow = Caller { handler_ms: Some(3_000), ..steady(100, 120) };
-    let hedging = Caller { gives_up_ms: Some(150), ..steady(100, 5_000) };
-    let exponential = Worker { is_exponential: true, ..worker(100) };
-    let (patient, bursts) = (steady(200, 1_000), [burst(10, 0, 3_000), burst(40, 5, 3_000)]);
-    rows.extend([
-        row(
-            "impatient caller",
-            10,
-            &[worker(100)],
-            &[patient.clone(), steady(300, 50)],
-            &[NO_LOSS],
-        ),
-        row("impatient caller with slow calls", 10, &[worker(100)], &[patient, slow], &[NO_LOSS]),
-        row(
-            "impatient caller, uneven handlers",
-            10,
-            &[exponential],
-            &[steady(200, 5_000), hedging],
-            &[NO_LOSS],
-        ),
-        row(
-            "impatient caller, rare bursts",
-            8,
-            &[worker(2_000)],
-            &[bursts[1].clone(), bursts[0].clone(), steady(20, 500)],
-            &[NO_LOSS],
-        ),
-    ]);
+    let busy = Caller { handler_ms: Some(12_000), ..burst(4, 0, 60_000) };
+    let good = Caller { seconds: 1..12, ..steady(20, 5_000) };
+    let bad = Caller { is_bad_input: true, ..burst(300, 3, 5_000) };
+    let workers = &[with_slots(4, 50), Worker { joins_at_s: 1, ..with_slots(4, 50) }];
+    rows.push(row(
+        "bad input for the only free worker",
+        12,
+        workers,
+        &[good, busy, bad],
+        &[NO_LOSS],
+    ));
+
+    let recovered = &[Failures { caller: 0, from_s: 12, max: 0.0 }];
+    let hung = &vec![Worker { hung: 3..10, ..with_slots(16, 600) }; 3];
+    rows.push(row("all hang", 16, hung, &[steady(50, 1_000)], recovered));
+    let impatient = Caller { handler_ms: Some(2_000), gives_up_ms: Some(300), ..steady(40, 5_000) };
+    let uneven = &vec![Worker { is_exponential: true, ..with_slots(16, 300) }; 2];
+    rows.push(row("impatient caller", 20, uneven, &[steady(40, 5_000), impatient], &[NO_LOSS]));
     rows
 }
 
@@ -391,7 +307,11 @@ fn bursts() -> Vec<Workload> {
     let paused = &[Worker { hung: 0..2, ..workers[0].clone() }];
     let neither = [NO_LOSS, Failures { caller: 1, from_s: 0, max: 0.0 }];
     let in_order = &[NO_LOSS, InOrder { from_s: 0 }];
+    let backlog = caller(Arrivals::ClosedLoop(100), 5_000);
+    let long = Caller { handler_ms: Some(10_000), ..burst(3, 2, 60_000) };
+    let promptly = [neither[0], neither[1], Latency { from_s: 0, max_ms: 12_000 }];
     vec![
+        row("long timeout beside a backlog", 20, &[worker(1_000)], &[backlog, long], &promptly),
         row("burst that can finish in time", 1, workers, &[burst(188, 0, 1_000)], in_order),
         row(
             "one very slow call",
@@ -411,7 +331,7 @@ fn bursts() -> Vec<Workload> {
             "patient burst",
             20,
             &[with_slots(8, 50)],
-            &[steady(20, 1_000), burst(2_000, 1, 60_000)],
+            &[steady(80, 1_000), burst(2_000, 1, 60_000)],
             &neither,
         ),
     ]
@@ -451,10 +371,7 @@ struct Run<'a> {
 impl Run<'_> {
     /// Sends the calls of a workload, and waits for their outcomes.
     fn complete(workload: &Workload) -> Run<'_> {
-        let mut clients = Clients::new(Cluster::new(1, Shape::new(1, 1)));
-        for worker in &workload.workers {
-            clients.serve(NODE, QUEUE, worker.slots, 0, None);
-        }
+        let clients = Clients::new(Cluster::new(1, Shape::new(1, 1)));
         let mut run = Run {
             workload,
             start: clients.cluster.now,
@@ -468,11 +385,14 @@ impl Run<'_> {
             if ms >= workload.seconds * 1_000 && run.open.iter().all(VecDeque::is_empty) {
                 break;
             }
+            for worker in workload.workers.iter().filter(|it| it.joins_at_s * 1_000 == ms) {
+                run.clients.serve(NODE, QUEUE, worker.slots, 0, None);
+            }
             (0..workload.callers.len()).for_each(|caller| run.step_caller(caller, ms));
-            (0..workload.workers.len()).for_each(|worker| run.start_handlers(worker, ms));
+            (0..run.clients.workers.len()).for_each(|worker| run.start_handlers(worker, ms));
             run.clients.cluster.advance(1);
             run.clients.observe();
-            (0..workload.workers.len()).for_each(|worker| run.run_handlers(worker, ms));
+            (0..run.clients.workers.len()).for_each(|worker| run.run_handlers(worker, ms));
         }
         run
     }
@@ -509,9 +429,6 @@ impl Run<'_> {
     /// Failures take no time, so the calls that replace them start in the same step.
     fn start_handlers(&mut self, index: usize, ms: u64) {
         let worker = &self.workload.workers[index];
-        if worker.resource == Resource::EventLoop && !self.processes[index].handlers.is_empty() {
-            return;
-        }
         loop {
             let (process, clients) = (&mut self.processes[index], &mut self.clients);
             let mut new = clients.workers[index].running.range(process.last_number + 1..);
@@ -521,7 +438,9 @@ impl Run<'_> {
             process.last_number = number;
             self.started.push(running.call);
             let random = &mut clients.cluster.random;
-            if worker.failing.contains(&(ms / 1_000)) && random.chance(worker.failing_percent) {
+            let caller = &self.workload.callers[self.sent[running.call].caller];
+            let is_failing = worker.failing.contains(&(ms / 1_000));
+            if caller.is_bad_input || (is_failing && random.chance(worker.failing_percent)) {
                 let body = Body::json(running.call.to_string());
                 let error = Some(Outcome::Error { code: worker.error_code.into(), body });
                 clients.workers[index].running.remove(&number);
@@ -531,7 +450,6 @@ impl Run<'_> {
                 clients.observe();
                 continue;
             }
-            let caller = &self.workload.callers[self.sent[running.call].caller];
             let uniform = random.between(1, 10_000) as f64 / 1e4;
             let factor = if worker.is_exponential { -uniform.ln() } else { 1.0 };
             let remaining_ms = caller.handler_ms.unwrap_or(worker.handler_ms) as f64 * factor;
@@ -541,16 +459,12 @@ impl Run<'_> {
 
     /// Lets the handlers of a worker run for a millisecond.
     fn run_handlers(&mut self, index: usize, ms: u64) {
-        let Worker { resource, is_cancellable, ref hung, .. } = self.workload.workers[index];
+        let Worker { shares_cpu, is_cancellable, ref hung, .. } = self.workload.workers[index];
         let handlers = &mut self.processes[index].handlers;
-        let (count, progress_ms) = match resource {
-            _ if hung.contains(&(ms / 1_000)) => (0, 0.0),
-            Resource::Nothing => (handlers.len(), 1.0),
-            Resource::Pool(size) => (size, 1.0),
-            // The handlers of a batch have the same length, so they end together.
-            Resource::Cpu | Resource::EventLoop => (handlers.len(), 1.0 / handlers.len() as f64),
-        };
-        handlers.iter_mut().take(count).for_each(|handler| handler.remaining_ms -= progress_ms);
+        let progress_ms = if shares_cpu { 1.0 / handlers.len() as f64 } else { 1.0 };
+        if !hung.contains(&(ms / 1_000)) {
+            handlers.iter_mut().for_each(|handler| handler.remaining_ms -= progress_ms);
+        }
         let running = &self.clients.workers[index].running;
         let has_ended = |handler: &mut Handler| {
             handler.remaining_ms <= 0.0 || (is_cancellable && running[&handler.number].is_cancelled)
@@ -641,13 +555,8 @@ fn most_of_the_capacity_succeeds_under_overload() {
 }
 
 #[test]
-fn worker_with_too_many_slots_is_limited() {
-    check(&excess_slots());
-}
-
-#[test]
-fn outages_and_impatient_callers_cost_no_capacity() {
-    check(&false_alarms());
+fn faults_of_all_workers_cost_no_capacity() {
+    check(&shared_faults());
 }
 
 #[test]

@@ -25,6 +25,9 @@ const RETAINED_ENTRIES: usize = 256;
 
 const SHARD_OVERLOADED: RequestError =
     RequestError::Overloaded { text: "the queue's shard is overloaded; retry shortly" };
+const TOO_LONG_FOR_STOP: RequestError = RequestError::Unavailable {
+    text: "this broker is stopping before the call's timeout; retry when it has restarted",
+};
 
 #[derive(Debug, Default)]
 pub(crate) struct Callers {
@@ -36,6 +39,16 @@ pub(crate) struct Callers {
     pub(crate) timer: ScanTimer,
     /// The broker is stopping, and its queues have nowhere to go.
     pub(crate) has_no_owner: bool,
+    pub(crate) limit: Option<CallLimit>,
+}
+
+/// The calls that a broker without peers still starts after the stop signal.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CallLimit {
+    /// A call with at most this timeout is always started.
+    pub(crate) short_timeout_ms: u64,
+    /// A longer one must time out by then.
+    pub(crate) deadline: MonoTime,
 }
 
 #[derive(Debug)]
@@ -115,8 +128,9 @@ impl Callers {
         ids
     }
 
-    pub(crate) fn ids(&self) -> Vec<CallId> {
-        self.calls.iter().map(|(_, pending)| pending.id).collect()
+    pub(crate) fn timeouts(&self) -> impl Iterator<Item = (u64, MonoTime)> {
+        let calls = self.calls.iter().filter(|(_, pending)| pending.kind.is_for_worker());
+        calls.map(|(_, pending)| (pending.timeout_ms.into(), pending.deadline))
     }
 
     pub(crate) fn contains(&self, id: CallId) -> bool {
@@ -188,6 +202,14 @@ impl Callers {
             progress,
             window: StreamWindow::default(),
         });
+        if let Some(limit) = self.limit
+            && kind.is_for_worker()
+            && u64::from(timeout_ms) > limit.short_timeout_ms
+            && deadline > limit.deadline
+        {
+            self.abort(bus, id, TOO_LONG_FOR_STOP);
+            return true;
+        }
         self.timer.add(now, deadline);
         self.send(bus, now, call);
         true

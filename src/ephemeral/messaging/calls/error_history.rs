@@ -34,17 +34,30 @@ const PAUSE_FACTOR: u64 = 4;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FailureRate(u32);
 
-/// What a worker is compared with.
+/// The state of all workers, with which each one is compared.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Peers {
-    pub(super) best: FailureRate,
-    /// A call has waited for long.
-    pub(super) are_behind: bool,
+pub(super) struct Comparison {
+    best: FailureRate,
+    has_long_wait: bool,
+}
+
+impl Comparison {
+    /// `long_wait_since` is the arrival of a call that has waited for long. A worker that has been
+    /// occupied since then is no alternative, and may not have met the bad input yet.
+    pub(super) fn new<'a>(
+        workers: impl Iterator<Item = &'a ErrorHistory>,
+        long_wait_since: Option<MonoTime>,
+    ) -> Comparison {
+        let active = workers.filter(|it| long_wait_since.is_none_or(|at| at <= it.last_reply_at));
+        let best = active.map(|it| it.rate).min().unwrap_or(FailureRate(CALLS * ONE_CALL));
+        Comparison { best, has_long_wait: long_wait_since.is_some() }
+    }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct ErrorHistory {
     pub(super) rate: FailureRate,
+    pub(super) last_reply_at: MonoTime,
     last_failure_at: MonoTime,
     /// Set if the last call has failed. It is the first failure as an outlier, or else the latest.
     failing_since: Option<MonoTime>,
@@ -56,12 +69,14 @@ pub(super) struct ErrorHistory {
 
 impl ErrorHistory {
     /// A new worker is taken to be as good as the best, so that it makes no other an outlier.
-    pub(super) fn new(peers: Peers) -> ErrorHistory {
-        ErrorHistory { rate: peers.best, ..ErrorHistory::default() }
+    pub(super) fn new(all: Comparison) -> ErrorHistory {
+        ErrorHistory { rate: all.best, ..ErrorHistory::default() }
     }
 
+    /// Counts a reply or an application error.
     #[inline]
-    pub(super) fn on_success(&mut self) {
+    pub(super) fn on_reply(&mut self, now: MonoTime) {
+        self.last_reply_at = now;
         if self.rate.0 > 0 {
             self.rate.0 -= self.rate.0.div_ceil(CALLS);
             self.penalty = self.penalty.min(self.failures());
@@ -82,24 +97,24 @@ impl ErrorHistory {
     }
 
     /// Whether the worker's last call has failed, and it gets fewer calls than others.
-    pub(super) fn is_avoided(&self, peers: Peers) -> bool {
-        let is_behind = self.penalty > 0 && self.rate.0 >= peers.best.0 + ONE_CALL;
-        self.slots_max.is_some() || (is_behind && self.failing_since.is_some())
+    pub(super) fn is_avoided(&self, all: Comparison) -> bool {
+        let is_worse = self.penalty > 0 && self.rate.0 >= all.best.0 + ONE_CALL;
+        self.slots_max.is_some() || (is_worse && self.failing_since.is_some())
     }
 
     /// Updates the penalty and the slots. Returns when time alone will next change them.
-    pub(super) fn review(&mut self, now: MonoTime, peers: Peers, is_busy: bool) -> MonoTime {
+    pub(super) fn review(&mut self, now: MonoTime, all: Comparison, is_busy: bool) -> MonoTime {
         let after_failure = |ms| self.last_failure_at.after_ms(ms);
         let penalty_end = after_failure(PENALTY_MS);
         self.penalty = if now < penalty_end { self.failures() } else { 0 };
         self.slots_max = None;
-        if self.rate.0 <= peers.best.0 + OUTLIER_EXCESS {
+        if self.rate.0 <= all.best.0 + OUTLIER_EXCESS {
             // An outage of all workers does not prolong the pauses of those that recover last.
             self.failing_since = self.failing_since.and(Some(self.last_failure_at));
         } else if let Some(since) = self.failing_since {
             let pause_ms =
                 PAUSE_FACTOR * (self.last_failure_at.since(since).as_millis() as u64 + 1);
-            let pause_end = after_failure(pause_ms).min(if peers.are_behind {
+            let pause_end = after_failure(pause_ms).min(if all.has_long_wait {
                 after_failure(SHORT_PAUSE_MS)
             } else {
                 penalty_end
@@ -134,33 +149,36 @@ mod tests {
     fn one_failure_only_lowers_the_rank_for_a_while() {
         let mut history = ErrorHistory::default();
         history.on_failure(at(0));
-        assert_eq!(history.review(at(0), Peers::default(), false), at(PENALTY_MS));
+        assert_eq!(history.review(at(0), Comparison::default(), false), at(PENALTY_MS));
         assert_eq!((history.penalty, history.slots_max), (1, None));
-        assert_eq!(history.review(at(PENALTY_MS), Peers::default(), false), MonoTime::NEVER);
+        assert_eq!(history.review(at(PENALTY_MS), Comparison::default(), false), MonoTime::NEVER);
         assert_eq!(history.penalty, 0);
     }
 
     #[test]
     fn outlier_is_paused_and_then_tried_until_a_call_succeeds() {
-        let (mut history, peers) = (broken(), Peers::default());
-        let mut slots_at = |ms, peers, is_busy| {
-            history.review(at(ms), peers, is_busy);
+        let (mut history, all) = (broken(), Comparison::default());
+        let mut slots_at = |ms, all, is_busy| {
+            history.review(at(ms), all, is_busy);
             history.slots_max
         };
-        assert_eq!(slots_at(29_999, peers, false), Some(0));
-        assert_eq!(slots_at(21_000, Peers { are_behind: true, ..peers }, false), Some(1));
-        assert_eq!(slots_at(30_000, peers, true), Some(1));
-        assert_eq!(slots_at(40_000, peers, true), None);
-        assert_eq!(slots_at(40_000, peers, false), Some(1));
-        history.on_success();
-        assert!(!history.is_avoided(peers));
+        assert_eq!(slots_at(29_999, all, false), Some(0));
+        assert_eq!(slots_at(21_000, Comparison { has_long_wait: true, ..all }, false), Some(1));
+        assert_eq!(slots_at(30_000, all, true), Some(1));
+        assert_eq!(slots_at(40_000, all, true), None);
+        assert_eq!(slots_at(40_000, all, false), Some(1));
+        history.on_reply(at(40_000));
+        assert!(!history.is_avoided(all));
     }
 
     #[test]
-    fn worker_is_not_avoided_if_the_best_fails_too() {
+    fn worker_is_not_avoided_if_the_others_fail_too_or_are_occupied() {
         let mut history = broken();
-        let peers = Peers { best: history.rate, are_behind: false };
-        history.review(at(20_000), peers, false);
-        assert!(!history.is_avoided(peers));
+        let failing = Comparison::new([&broken()].into_iter(), None);
+        let occupied = Comparison::new([&ErrorHistory::default()].into_iter(), Some(at(19_000)));
+        for all in [failing, occupied] {
+            history.review(at(20_000), all, false);
+            assert!(!history.is_avoided(all));
+        }
     }
 }

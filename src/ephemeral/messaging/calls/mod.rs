@@ -3,7 +3,7 @@
 //! | Role | Modules |
 //! |---|---|
 //! | Caller's shard | `callers` |
-//! | Home shard | `service`, `pool`, `error_history`, `slot_limit`, `capacity`, `unserved` |
+//! | Home shard | `service`, `pool`, `error_history`, `capacity`, `unserved` |
 //! | Worker's shard | `workers` |
 //! | Several | `census`, `window` |
 
@@ -13,7 +13,6 @@ pub(super) mod census;
 mod error_history;
 mod pool;
 pub(super) mod service;
-mod slot_limit;
 pub(super) mod unserved;
 mod window;
 pub(super) mod workers;

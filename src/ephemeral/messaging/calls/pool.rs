@@ -2,8 +2,11 @@
 //!
 //! # Overload
 //!
-//! The call with the earliest deadline starts first, so a patient burst delays no other caller. With
-//! more calls than the workers can finish, each would start just before its deadline and none would
+//! The call with the earliest deadline starts first, so a patient burst delays no other caller. The
+//! oldest call gets a share of the starts, because a steady backlog would otherwise make a long timeout
+//! a long wait.
+//!
+//! With more calls than the workers can finish, each would start just before its deadline and none would
 //! succeed. The pool therefore starts the newest call first once waiting has done harm: a call could
 //! not start in time and was *shed*, or its caller gave up after a wait (adaptive LIFO; Maurer, "Fail
 //! at Scale", ACM Queue, 2015).
@@ -26,6 +29,13 @@ const MARGIN_US_MAX: u64 = 250_000;
 
 /// A call that has waited for a smaller fraction of its time is late only because it is slow.
 const LONG_WAIT_DIVISOR: u64 = 10;
+
+/// Outside an overload, one in this many starts goes to the oldest call.
+const OLDEST_CALL_INTERVAL: u8 = 4;
+
+pub(super) fn is_long_wait(wait_us: u64, total_us: u64) -> bool {
+    wait_us > total_us / LONG_WAIT_DIVISOR
+}
 
 /// Saturates after 71 minutes.
 #[inline]
@@ -67,10 +77,6 @@ impl TimeLimit {
     pub(super) fn waited_us(self, now: MonoTime) -> u64 {
         now.since(self.since).as_micros() as u64
     }
-
-    pub(super) fn is_long(self, wait_us: u32) -> bool {
-        u64::from(wait_us) > self.length_us() / LONG_WAIT_DIVISOR
-    }
 }
 
 #[derive(Debug)]
@@ -103,6 +109,7 @@ pub(super) struct Pool {
     waiting: BTreeMap<u64, Waiting>,
     /// The deadline and the arrival of each waiting call.
     deadlines: BTreeSet<(MonoTime, u64)>,
+    starts: u8,
     overloaded_until: MonoTime,
 }
 
@@ -141,9 +148,10 @@ impl Pool {
         !self.waiting.is_empty()
     }
 
-    pub(super) fn has_long_wait(&self, now: MonoTime) -> bool {
-        let next = self.deadlines.first().map(|(_, arrival)| self.waiting[arrival].limit);
-        next.is_some_and(|limit| limit.is_long(elapsed_us(limit.since, now)))
+    /// The arrival time of the most urgent call, if it has waited for long.
+    pub(super) fn long_wait_since(&self, now: MonoTime) -> Option<MonoTime> {
+        let limit = self.waiting[&self.deadlines.first()?.1].limit;
+        is_long_wait(limit.waited_us(now), limit.length_us()).then_some(limit.since)
     }
 
     pub(super) fn remove_call(&mut self, arrival: u64) -> Option<Waiting> {
@@ -173,6 +181,10 @@ impl Pool {
         if now < self.overloaded_until {
             return self.remove_call(*self.waiting.last_key_value()?.0);
         }
+        self.starts = (self.starts + 1) % OLDEST_CALL_INTERVAL;
+        if self.starts == 0 {
+            return self.take_oldest();
+        }
         self.waiting.remove(&self.deadlines.pop_first()?.1)
     }
 
@@ -180,8 +192,8 @@ impl Pool {
     ///
     /// The overload lasts for half of that call's time. Callers that each wait for their reply keep
     /// a backlog without overloading the workers, and their oldest calls then still start in time.
-    pub(super) fn on_overload(&mut self, now: MonoTime, limit: TimeLimit) {
-        let end = MonoTime::from_us(now.as_us() + limit.length_us() / 2);
+    pub(super) fn on_overload(&mut self, now: MonoTime, arrived_at: MonoTime) {
+        let end = MonoTime::from_us(now.as_us() + u64::from(elapsed_us(arrived_at, now)) / 2);
         self.overloaded_until = self.overloaded_until.max(end);
     }
 }
@@ -196,14 +208,13 @@ mod tests {
 
     #[test]
     fn wait_is_long_after_a_tenth_of_the_time() {
-        let limit = TimeLimit { since: at(0), late_at: at(1_000) };
-        assert_eq!([100_000, 100_001].map(|wait_us| limit.is_long(wait_us)), [false, true]);
+        assert_eq!([100, 101].map(|wait_us| is_long_wait(wait_us, 1_000)), [false, true]);
     }
 
     #[test]
     fn overload_lasts_for_half_of_the_time_of_a_call() {
         let mut pool = Pool::default();
-        pool.on_overload(at(1_000), TimeLimit { since: at(0), late_at: at(1_000) });
+        pool.on_overload(at(1_000), at(0));
         assert_eq!(pool.overloaded_until, at(1_500));
     }
 }

@@ -523,8 +523,8 @@ impl Home {
             ToHome::Finished { job, undelivered, result } => {
                 service.finish(bus, now, job, undelivered.map(|outcome| *outcome), result);
             }
-            ToHome::Stream { call, part } => service.relay(bus, call, part),
-            ToHome::Credit { call, bytes } => service.relay_credit(bus, call, bytes),
+            ToHome::Stream { call, part } => service.relay(bus, now, call, part),
+            ToHome::Credit { call, bytes } => service.relay_credit(bus, now, call, bytes),
             ToHome::Cancel(call) => service.cancel(bus, now, call),
             ToHome::Returned { call, part } => service.take_back(bus, now, call, part),
             ToHome::Register(register) => {

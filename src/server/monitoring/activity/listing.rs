@@ -237,9 +237,9 @@ pub(super) fn part(
     let mut inboxes = InboxSummary::default();
     let mut found = Vec::new();
     let is_selected = |class: &QueueClass| selection.class.is_none_or(|only| only == *class);
-    let is_service = |name: &str| lock(&part.monitor.services).contains(part.tenant, name);
+    let was_served = |name: &str| lock(&part.monitor.services).was_served(part.tenant, name);
     let is_listed_elsewhere = |queue: &QueueActivity| {
-        queue.is_without_messages && (queue.traffic.is_topic() || is_service(&queue.name))
+        queue.is_without_messages_or_groups && (queue.traffic.is_topic() || was_served(&queue.name))
     };
     for class in QueueClass::ALL.into_iter().filter(is_selected) {
         for queue in snapshot.queues(part.tenant, class) {

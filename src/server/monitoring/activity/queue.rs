@@ -133,7 +133,7 @@ pub(super) struct QueueActivity {
     pub(super) is_inbox: bool,
     pub(super) is_declared: bool,
     /// An ephemeral queue that has no use apart from any calls and publishes.
-    pub(super) is_without_messages: bool,
+    pub(super) is_without_messages_or_groups: bool,
     recent: Option<Box<Recent>>,
 }
 
@@ -195,7 +195,7 @@ impl QueueActivity {
             unconsumed: if needs_consumer { depth } else { 0 },
             is_inbox,
             is_declared,
-            is_without_messages: !queue.is_used_for_messages(),
+            is_without_messages_or_groups: !queue.is_used_for_messages(),
             ..QueueActivity::default()
         }
     }

@@ -301,7 +301,8 @@ fn concurrent_requests_keep_their_own_ttl() {
         client.start_all([7_200_000, 200_000].map(|ms| request(queue, ms).timeout_ms(ms)));
         wait_for_pending(queue, 2);
         let popped = queue.get(&queue.pop_target("batch=2")).json();
-        let [long, short] = [0, 1].map(|index| popped["messages"][index]["expiresAt"].as_str());
+        // The earlier deadline comes first.
+        let [short, long] = [0, 1].map(|index| popped["messages"][index]["expiresAt"].as_str());
         assert!(long.unwrap() > short.unwrap(), "{popped}");
     });
 }

@@ -10,9 +10,9 @@
 //! ```
 
 mod broadcasts;
+mod failures;
 mod registration;
 mod reports;
-mod restraints;
 mod shares;
 
 use std::collections::BTreeMap;
@@ -22,12 +22,12 @@ use hashbrown::hash_map::{Entry, HashMap};
 use slab::Slab;
 
 use self::broadcasts::Broadcasts;
+use self::reports::StreamProgress;
 pub(crate) use self::reports::outcome_of;
 use self::shares::UserShares;
 use super::capacity::{AttachedQueue, ReservedBytes};
-use super::error_history::{ErrorHistory, Peers};
+use super::error_history::{Comparison, ErrorHistory};
 use super::pool::{Candidate, Pool, TimeLimit, Waiting, elapsed_us};
-use super::slot_limit::SlotLimit;
 use crate::messaging::bus::Bus;
 use crate::messaging::message::{
     BroadcastPart, Departure, HandlerResult, JobId, MemberAddress, Message, ToCaller, ToMember,
@@ -68,9 +68,9 @@ pub(crate) struct Service {
     jobs: HashMap<JobId, Job>,
     shares: UserShares,
     /// As of the last review of the workers.
-    peers: Peers,
-    /// Whether a worker has recent failures or a limit, and so needs reviews.
-    has_restraints: bool,
+    comparison: Comparison,
+    /// Whether a worker has recent failures, so that the workers need reviews.
+    has_recent_failures: bool,
     /// When [`Self::fail_overdue`] is next needed.
     pub(crate) timer: ScanTimer,
     /// Orders the arrivals of jobs, and the turns of workers.
@@ -102,7 +102,6 @@ struct Worker {
     busy: u32,
     turn: u64,
     errors: ErrorHistory,
-    limit: SlotLimit,
     totals: WorkerTotals,
     /// It has left at its own request, so it is not missing from a broadcast.
     has_resigned: bool,
@@ -119,12 +118,9 @@ struct Job {
     deadline: MonoTime,
     /// The time until it started.
     wait_us: u32,
-    /// The calls of its worker when it started, including itself.
-    running_at_start: u32,
-    is_stream: bool,
     end_user: Option<Arc<str>>,
-    /// The part of a stream's window that is in use. `None` before its first part.
-    unread_bytes: Option<u32>,
+    /// `None` before the first part of a stream.
+    stream: Option<StreamProgress>,
     state: JobState,
 }
 
@@ -158,7 +154,8 @@ impl Worker {
     #[inline]
     fn candidate(&self, key: usize) -> Option<Candidate> {
         let running = self.jobs + self.busy;
-        let is_free = running < self.usable_slots() && self.charge.is_some();
+        let slots = self.errors.slots_max.unwrap_or(self.slots);
+        let is_free = running < slots && self.charge.is_some();
         let load = running + self.errors.penalty;
         is_free.then_some(Candidate { load, turn: self.turn, worker: key })
     }
@@ -270,10 +267,8 @@ impl Service {
             arrived_at: now,
             deadline: call.deadline,
             wait_us: 0,
-            running_at_start: 0,
-            is_stream: call.kind == CallKind::Stream,
             end_user: call.is_end_user.then(|| call.subject.clone()).flatten(),
-            unread_bytes: None,
+            stream: None,
             state: JobState::Waiting(None),
         }
     }
@@ -315,9 +310,9 @@ impl Service {
         };
         if let Some(worker) = pool.take_worker() {
             job.state = JobState::Running { worker, is_cancelled: false };
-            job.running_at_start = self.assign(bus, worker, call, part);
             self.add_job(id, job);
             self.calls.stats.wait.record(0);
+            self.assign(bus, worker, call, part);
             return Ok(());
         }
         let reservation = loop {
@@ -350,9 +345,9 @@ impl Service {
         true
     }
 
-    /// Sends a call to a worker that has been taken from its pool. Returns its running calls.
+    /// Sends a call to a worker that has been taken from its pool.
     #[inline]
-    fn assign(&mut self, bus: &mut Bus, key: usize, call: Arc<Call>, part: u32) -> u32 {
+    fn assign(&mut self, bus: &mut Bus, key: usize, call: Arc<Call>, part: u32) {
         self.sequence += 1;
         let worker = &mut self.workers[key];
         worker.jobs += 1;
@@ -363,7 +358,6 @@ impl Service {
         if let Some(queue) = &mut self.queue {
             queue.traffic.started += 1;
         }
-        worker.jobs + worker.busy
     }
 
     /// Changes the occupancy of a worker, and starts the waiting jobs that then find a slot.
@@ -397,12 +391,10 @@ impl Service {
         {
             let worker =
                 self.pools.get(pool_key).and_then(Pool::take_worker).expect("checked above");
-            let id = waiting.job();
-            let running = self.assign(bus, worker, waiting.call, waiting.part);
-            let job = self.jobs.get_mut(&id).expect("a waiting call has a job");
+            let job = self.jobs.get_mut(&waiting.job()).expect("a waiting call has a job");
             job.state = JobState::Running { worker, is_cancelled: false };
             job.wait_us = elapsed_us(job.arrived_at, now);
-            job.running_at_start = running;
+            self.assign(bus, worker, waiting.call, waiting.part);
         }
     }
 
@@ -512,14 +504,12 @@ impl Service {
             return;
         };
         self.pools.broadcasts.end_part(id.call);
-        let mut reply_us = None;
+        let mut has_replied = false;
         match result.outcome {
             _ if matches!(job.state, JobState::Running { is_cancelled: true, .. }) => {}
-            CallOutcome::Ok | CallOutcome::ApplicationError => reply_us = result.handler_us,
+            CallOutcome::Ok | CallOutcome::ApplicationError => has_replied = true,
             CallOutcome::HandlerError => self.on_failure(bus, now, worker),
-            _ if job.is_late(now) => {
-                self.on_given_up(bus, now, job.clone(), worker);
-            }
+            _ if job.is_late(now) => self.on_given_up(bus, now, job.clone(), worker),
             _ => {}
         }
         self.count_finished(now, &job, worker, result);
@@ -532,28 +522,36 @@ impl Service {
             );
         }
         self.update_worker(bus, now, worker, |worker| {
-            reply_us.into_iter().for_each(|time_us| worker.on_reply(&job, time_us));
             worker.jobs -= 1;
+            if has_replied {
+                worker.errors.on_reply(now);
+            }
         });
     }
 
     /// Passes a part or the end of a stream on. All of a stream takes this way, so it stays in order.
-    pub(crate) fn relay(&mut self, bus: &mut Bus, call: CallId, part: Option<Outcome>) {
+    pub(crate) fn relay(
+        &mut self,
+        bus: &mut Bus,
+        now: MonoTime,
+        call: CallId,
+        part: Option<Outcome>,
+    ) {
         if let Some(job) = self.jobs.get_mut(&JobId { call, part: 0 }) {
             let bytes = part.as_ref().and_then(Outcome::body).map_or(0, |body| body.bytes.len());
-            *job.unread_bytes.get_or_insert(0) += STREAM_PART_BYTES + bytes as u32;
+            job.on_part(now, STREAM_PART_BYTES + bytes as u32);
             bus.tell_caller(job.caller, job.caller_shard, call, ToCaller::Stream(part));
         }
     }
 
     /// Passes the credit for a stream on to its worker.
-    pub(crate) fn relay_credit(&mut self, bus: &mut Bus, call: CallId, bytes: u32) {
-        let job = JobId { call, part: 0 };
-        if let Some(Job { state: JobState::Running { worker, .. }, unread_bytes, .. }) =
-            self.jobs.get_mut(&job)
+    pub(crate) fn relay_credit(&mut self, bus: &mut Bus, now: MonoTime, call: CallId, bytes: u32) {
+        let id = JobId { call, part: 0 };
+        if let Some(job) = self.jobs.get_mut(&id)
+            && let JobState::Running { worker, .. } = job.state
         {
-            *unread_bytes = unread_bytes.map(|unread| unread.saturating_sub(bytes));
-            self.workers[*worker].tell(bus, ToMember::Credit { job, bytes });
+            job.on_credit(now, bytes);
+            self.workers[worker].tell(bus, ToMember::Credit { job: id, bytes });
         }
     }
 
@@ -599,6 +597,7 @@ impl Service {
             return;
         };
         let outcome = job.or_timeout(now, CallOutcome::Cancelled);
+        self.calls.stats.early_cancellations += u64::from(job.is_early_cancellation(now, outcome));
         let pool = match &mut job.state {
             JobState::Running { is_cancelled: true, .. } => return,
             &mut JobState::Running { worker, ref mut is_cancelled } => {
@@ -612,7 +611,7 @@ impl Service {
             JobState::Waiting(pool) => self.pools.get(pool).expect("a waiting job has a pool"),
         };
         pool.remove_call(job.arrival);
-        pool.on_overload(now, TimeLimit { since: job.arrived_at, late_at: now });
+        pool.on_overload(now, job.arrived_at);
         self.remove_job(id);
         self.calls.count(now, outcome, None);
     }
@@ -681,7 +680,7 @@ impl Service {
             for waiting in pool.take_calls(is_overdue) {
                 let is_shed = shed_at(&waiting) <= now;
                 if is_shed {
-                    pool.on_overload(now, waiting.limit);
+                    pool.on_overload(now, waiting.limit.since);
                 }
                 overdue.push((waiting, is_shed));
             }

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use super::{Job, JobState, Service, Worker};
 use crate::messaging::bus::Bus;
 use crate::messaging::calls::error_history::ErrorHistory;
-use crate::messaging::calls::slot_limit::SlotLimit;
 use crate::messaging::message::{Departure, HandlerResult, Register, Registration, ToMember};
 use crate::registry::{CONSUMER_GRACE_MS, OverheadCharge};
 use crate::types::{MemberChange, Outcome, ShardRoute, WorkerTotals};
 use queen_types::{MonoTime, RequestError, limits};
 
 /// The estimated memory of a worker in its service, apart from its label.
-const WORKER_BYTES: usize = 544;
+const WORKER_BYTES: usize = 512;
 
 impl Service {
     /// Adds a worker. The service must have a queue.
@@ -69,8 +68,7 @@ impl Service {
             jobs: 0,
             busy,
             turn: 0,
-            errors: ErrorHistory::new(self.peers),
-            limit: SlotLimit::default(),
+            errors: ErrorHistory::new(self.comparison),
             totals: WorkerTotals::default(),
             has_resigned: false,
             charge: None,

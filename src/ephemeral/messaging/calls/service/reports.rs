@@ -3,12 +3,37 @@
 use std::sync::Arc;
 
 use super::{Job, JobState, Service};
-use crate::messaging::calls::pool::TimeLimit;
+use crate::messaging::calls::pool::{TimeLimit, elapsed_us};
 use crate::messaging::message::HandlerResult;
 use crate::types::{QueueAddress, ServiceLoad, ServiceReport, WorkerReport};
 use queen_metrics::CallOutcome;
 use queen_types::limits::STREAM_WINDOW_BYTES;
 use queen_types::{MonoTime, RequestError};
+
+/// A shorter wait for a handler is no sign that it hangs. This is below 1 s, a common limit of
+/// callers that have a timer of their own.
+const HANG_US_MIN: u32 = 750_000;
+
+/// The state of a stream after its first part.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct StreamProgress {
+    /// The part of the window that is in use.
+    unread_bytes: u32,
+    /// The age of the call at its last part, or when its full window last got credit.
+    active_at_us: u32,
+}
+
+impl StreamProgress {
+    fn is_window_full(self) -> bool {
+        self.unread_bytes >= STREAM_WINDOW_BYTES
+    }
+
+    /// Whether the handler could send, but has not for over half of the call's age.
+    fn is_stalled(self, age_us: u32) -> bool {
+        let silence_us = age_us.saturating_sub(self.active_at_us);
+        !self.is_window_full() && silence_us > HANG_US_MIN.max(age_us / 2)
+    }
+}
 
 /// The outcome of a call that fails with `err`, or `None` if its caller sends it again.
 pub(crate) fn outcome_of(err: &RequestError) -> Option<CallOutcome> {
@@ -22,14 +47,37 @@ pub(crate) fn outcome_of(err: &RequestError) -> Option<CallOutcome> {
 }
 
 impl Job {
+    pub(super) fn on_part(&mut self, now: MonoTime, bytes: u32) {
+        let stream = self.stream.get_or_insert_default();
+        stream.unread_bytes += bytes;
+        stream.active_at_us = elapsed_us(self.arrived_at, now);
+    }
+
+    pub(super) fn on_credit(&mut self, now: MonoTime, bytes: u32) {
+        if let Some(stream) = &mut self.stream {
+            if stream.is_window_full() {
+                stream.active_at_us = elapsed_us(self.arrived_at, now);
+            }
+            stream.unread_bytes = stream.unread_bytes.saturating_sub(bytes);
+        }
+    }
+
+    /// Whether a cancellation with this outcome is the job's first, and is no sign of a hung handler.
+    pub(super) fn is_early_cancellation(&self, now: MonoTime, outcome: CallOutcome) -> bool {
+        outcome == CallOutcome::Cancelled
+            && elapsed_us(self.arrived_at, now) < HANG_US_MIN
+            && !matches!(self.state, JobState::Running { is_cancelled: true, .. })
+    }
+
     /// The outcome of a call that is given up without a reply. The timers of the libraries race with
     /// the broker's, so one that is nearly out of time counts as a timeout, unless it is a stream
     /// whose caller does not read.
     pub(super) fn or_timeout(&self, now: MonoTime, outcome: CallOutcome) -> CallOutcome {
         let is_late = self.is_late(now) || outcome == CallOutcome::Timeout;
-        match self.unread_bytes {
-            Some(STREAM_WINDOW_BYTES..) if is_late => CallOutcome::StreamCancelled,
+        match self.stream {
+            Some(stream) if is_late && stream.is_window_full() => CallOutcome::StreamCancelled,
             _ if is_late => CallOutcome::Timeout,
+            Some(stream) if stream.is_stalled(elapsed_us(self.arrived_at, now)) => outcome,
             Some(_) if outcome == CallOutcome::Cancelled => CallOutcome::StreamCancelled,
             _ => outcome,
         }
@@ -99,29 +147,20 @@ impl Service {
         let mut load = ServiceLoad::default();
         let workers = self.members.values().map(|&key| &self.workers[key]);
         let workers = Vec::from_iter(workers.map(|worker| {
+            let is_avoided = worker.errors.is_avoided(self.comparison);
             load.workers += 1;
+            load.avoided_workers += u64::from(is_avoided);
             load.slots += u64::from(worker.slots);
             load.running += u64::from(worker.busy);
             let (member, running) = (Arc::clone(&worker.member), worker.jobs + worker.busy);
-            WorkerReport {
-                member,
-                slots: worker.slots,
-                usable_slots: worker.limit.slots_max().unwrap_or(u32::MAX).min(worker.slots),
-                is_avoided: worker.errors.is_avoided(self.peers),
-                running,
-                totals: worker.totals,
-            }
+            WorkerReport { member, slots: worker.slots, is_avoided, running, totals: worker.totals }
         }));
-        for worker in &workers {
-            load.avoided_workers += u64::from(worker.is_avoided);
-            load.usable_slots += u64::from(worker.usable_slots);
-        }
         for job in self.jobs.values() {
             let is_late = now.since(job.arrived_at) >= job.deadline.since(now);
             let is_running = matches!(job.state, JobState::Running { .. });
             load.running += u64::from(is_running);
             load.waiting += u64::from(!is_running);
-            load.late_running += u64::from(is_late && is_running && job.unread_bytes.is_none());
+            load.late_running += u64::from(is_late && is_running && job.stream.is_none());
             load.late_waiting += u64::from(is_late && matches!(job.state, JobState::Waiting(_)));
         }
         let was_idle = std::mem::replace(&mut self.reported_load, load) == ServiceLoad::default();
@@ -134,5 +173,23 @@ impl Service {
             calls: std::mem::take(&mut self.calls),
             state: Some((load, workers)),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stream_is_stalled_after_a_long_silence_with_room_in_its_window() {
+        for (unread_bytes, active_at_us, age_us, expected) in [
+            (0, 1_000, 1_000_000, true),
+            (0, 1_000, 50_000, false),
+            (0, 6_000_000, 10_000_000, false),
+            (STREAM_WINDOW_BYTES, 1_000, 1_000_000, false),
+        ] {
+            let stream = StreamProgress { unread_bytes, active_at_us };
+            assert_eq!(stream.is_stalled(age_us), expected, "{stream:?} at {age_us}");
+        }
     }
 }

@@ -103,9 +103,7 @@ struct ServiceRow {
     /// Only workers on sessions have slots and running calls.
     workers: u64,
     slots: u64,
-    /// These two are sums over the workers.
     avoided_workers: u64,
-    usable_slots: u64,
     running: u64,
     waiting: u64,
     #[serde(flatten)]
@@ -123,8 +121,8 @@ struct ServiceRow {
     /// Only with the parameter `service`, and for an admin that may `manage` its queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     last_handler_error: Option<LastHandlerError>,
-    /// Only with the parameter `service`. At most 200: avoided and limited workers first, and then
-    /// by failures, cancellations and handler time.
+    /// Only with the parameter `service`. At most 200: avoided workers first, and then by failures,
+    /// cancellations and handler time.
     #[serde(skip_serializing_if = "Option::is_none")]
     worker_list: Option<Vec<WorkerRow>>,
 }
@@ -158,9 +156,6 @@ struct WorkerRow {
     /// while those of other workers succeeded.
     avoided: bool,
     slots: u32,
-    /// Fewer than `slots` while the broker limits it, because its calls ran out of time when it ran
-    /// more at once.
-    usable_slots: u32,
     running: u32,
     #[serde(flatten)]
     rates: CallRates,
@@ -213,7 +208,6 @@ impl ServiceRow {
             workers: service.load.workers,
             slots: service.load.slots,
             avoided_workers: service.load.avoided_workers,
-            usable_slots: service.load.usable_slots,
             running: service.load.running,
             waiting: service.load.waiting,
             rates: CallRates::new(recent.outcomes.tally(), period_us),
@@ -243,9 +237,8 @@ fn decode_label(label: &str) -> Option<Value> {
 fn worker_rows(service: &ServiceActivity, period_us: i64) -> Vec<WorkerRow> {
     let mut workers = Vec::from_iter(service.workers.iter().map(|it| (it, service.recent_of(it))));
     workers.sort_by_key(|(worker, it)| {
-        let state = (worker.is_avoided, worker.usable_slots < worker.slots);
         std::cmp::Reverse((
-            state,
+            worker.is_avoided,
             it.tally.failures,
             it.tally.cancelled,
             it.handler_us.checked_div(it.handlers),
@@ -258,7 +251,6 @@ fn worker_rows(service: &ServiceActivity, period_us: i64) -> Vec<WorkerRow> {
         subject: worker.member.subject.as_deref().map(str::to_owned),
         avoided: worker.is_avoided,
         slots: worker.slots,
-        usable_slots: worker.usable_slots,
         running: worker.running,
         rates: CallRates::new(recent.tally, period_us),
         calls: worker.totals.tally.calls,

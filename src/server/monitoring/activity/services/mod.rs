@@ -56,7 +56,12 @@ impl ServiceTable {
         services.filter(move |(name, _)| &***name == OTHER_SERVICES || registry.owns(tenant, name))
     }
 
-    pub(super) fn contains(&self, tenant: TenantId, name: &str) -> bool {
+    pub(super) fn was_served(&self, tenant: TenantId, name: &str) -> bool {
+        let service = self.tenants.get(&tenant).and_then(|services| services.by_name.get(name));
+        service.is_some_and(|service| service.was_served)
+    }
+
+    fn contains(&self, tenant: TenantId, name: &str) -> bool {
         self.tenants.get(&tenant).is_some_and(|services| services.by_name.contains_key(name))
     }
 

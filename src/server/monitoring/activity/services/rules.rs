@@ -57,13 +57,15 @@ impl ServiceProblem {
     pub(super) fn of(service: &ServiceActivity) -> Option<ServiceProblem> {
         let load = service.load;
         let (recent, minute) = service.outcomes();
+        let early = service.early_cancellations();
+        let (cancelled, all_calls) = (recent[Cancelled] + early, recent.total() + early);
         let recent = if recent.total() >= CALLS_MIN { recent } else { minute };
         let has_ended =
             |counts| sum(counts, &[Ok, ApplicationError, HandlerError, StreamCancelled]) > 0;
-        let is_idle = |counts| !has_ended(counts) && counts[Popped] == 0;
+        let is_unanswered = |counts| !has_ended(counts) && counts[Popped] == 0;
         // Callers with a timer of their own cancel instead of timing out.
-        let have_callers_given_up = (recent[Cancelled] > 0 && is_idle(&minute))
-            || (recent[Cancelled] >= CANCELLED_MIN && is_idle(&recent));
+        let have_callers_given_up = (recent[Cancelled] > 0 && is_unanswered(&minute))
+            || (recent[Cancelled] >= CANCELLED_MIN && is_unanswered(&recent));
         // Calls that wait for hung handlers are shed, and those that wait for a worker time out.
         let causes: &[(Cause, &[CallOutcome])] = if load.workers == 0 && recent[Popped] == 0 {
             if have_callers_given_up {
@@ -98,9 +100,8 @@ impl ServiceProblem {
             0 => (Cause::Cancellations, CANCELLED_PERCENT),
             _ => (Cause::Overload, CANCELLED_PERCENT_WHILE_BUSY),
         };
-        if recent[Cancelled] >= CANCELLED_MIN && recent[Cancelled] * 100 >= recent.total() * percent
-        {
-            return Some(problem(cause, recent[Cancelled], Some(recent.total())));
+        if cancelled >= CANCELLED_MIN && cancelled * 100 >= all_calls * percent {
+            return Some(problem(cause, cancelled, Some(all_calls)));
         }
         if load.late_running >= CALLS_MIN && !has_ended(&minute) {
             return Some(problem(Cause::Hanging, load.late_running, None));
@@ -137,7 +138,7 @@ impl ServiceProblem {
     }
 
     pub(in crate::monitoring::activity) fn cause(&self) -> String {
-        let ServiceLoad { workers, avoided_workers, slots, usable_slots, .. } = self.load;
+        let ServiceLoad { workers, avoided_workers, slots, .. } = self.load;
         let subject = match self.total {
             _ if self.cause == Cause::AvoidedWorkers => {
                 format!(
@@ -156,16 +157,11 @@ impl ServiceProblem {
         let reason = match (self.cause, slots) {
             (Cause::NoWorkers, _) => "the service has no worker",
             (Cause::HandlerErrors, _) => "their handlers threw an error",
-            (Cause::AvoidedWorkers, _) => "their recent calls failed or timed out",
+            (Cause::AvoidedWorkers, _) => "of recent errors or timeouts",
             (Cause::LostWorkers, _) => "their workers disconnected",
             (Cause::Hanging, _) => "no handler finishes",
             (Cause::Timeouts, _) => "their handlers took too long",
             (Cause::Cancellations, _) => "their callers cancelled them",
-            (Cause::Overload, _) if usable_slots < slots => &format!(
-                "the workers are busy, and are limited to {} of {} after timeouts",
-                with_commas(usable_slots),
-                counted(slots, "slot")
-            ),
             (Cause::Overload, 0) => "the HTTP workers are busy",
             (Cause::Overload, 1) => "the only slot is busy",
             (Cause::Overload, slots) => &format!("all {} slots are busy", with_commas(slots)),
@@ -184,16 +180,18 @@ impl ServiceProblem {
                 "Check whether the workers crash, freeze or lose their connection."
             }
             Cause::Hanging => {
-                "Check what the handlers are waiting for, and restart the workers if they are stuck."
+                "Check what the handlers are waiting for, and restart the workers if they are stuck. \
+                 If they are only busy, lower their concurrency to what they can really run at once."
             }
             Cause::Timeouts | Cause::Cancellations => {
-                "Make the handlers faster, or raise the callers' timeout. The service's list of \
-                 workers shows whether one host is slow."
+                "Lower the workers' concurrency to what the handlers can really run at once, make \
+                 them faster, or raise the callers' timeout. The service's list of workers shows \
+                 whether one host is slow."
             }
-            Cause::Overload if self.load.usable_slots < self.load.slots => {
-                "Add workers, make the handlers faster, or make fewer calls."
+            Cause::Overload => {
+                "Add workers or slots, or make fewer calls. If calls also time out, lower the \
+                 workers' concurrency to what the handlers can really run at once."
             }
-            Cause::Overload => "Add workers or slots, or make fewer calls.",
         }
     }
 }
@@ -270,15 +268,21 @@ mod tests {
     }
 
     #[test]
-    fn overload_names_the_limit_of_the_workers() {
-        let text = |outcome| {
+    fn early_cancellations_are_no_sign_of_hanging() {
+        for (cancelled, early, expected) in [
+            (3, 3, None),
+            (9, 7, None),
+            (9, 6, Some((Cause::Hanging, Severity::Critical))),
+            (10, 10, Some((Cause::Cancellations, Severity::Warning))),
+        ] {
+            let mut report = report("s", 1, &[(Cancelled, cancelled)]);
+            report.calls.stats.early_cancellations = early;
             let mut service = ServiceActivity::new(0);
-            service.add(0, report("s", 10, &[(Ok, 90), (outcome, 10)]));
-            service.load = ServiceLoad { slots: 640, usable_slots: 40, ..service.load };
-            ServiceProblem::of(&service).map(|problem| problem.cause())
-        };
-        assert!(text(Overloaded).unwrap().contains("limited to 40 of 640 slots"));
-        assert_eq!(text(Ok), None, "a limit that costs no calls is no problem");
+            service.add(0, report);
+            assert_eq!(cause(&service), expected, "{early} of {cancelled}");
+            assert!(service.advance(10_000_000) && service.advance(20_000_000));
+            assert_eq!(cause(&service), expected.filter(|it| it.0 == Cause::Hanging));
+        }
     }
 
     #[test]

@@ -42,6 +42,14 @@ struct Step {
     workers: BTreeMap<MemberId, WorkerTotals>,
 }
 
+impl Step {
+    fn outcomes(&self) -> OutcomeCounts {
+        let mut outcomes = self.calls.outcomes;
+        outcomes[CallOutcome::Cancelled] -= self.calls.early_cancellations;
+        outcomes
+    }
+}
+
 pub(super) fn is_served(report: &ServiceReport) -> bool {
     report.state.as_ref().is_some_and(|(load, _)| load.workers > 0)
         || report.calls.stats.outcomes[CallOutcome::Popped] > 0
@@ -88,7 +96,7 @@ impl ServiceActivity {
             let next = Step { start_us: now_us, calls: CallStats::default(), workers };
             let ended =
                 std::mem::replace(&mut self.previous, std::mem::replace(&mut self.current, next));
-            self.earlier.push_front(ended.calls.outcomes);
+            self.earlier.push_front(ended.outcomes());
             self.earlier.truncate(EARLIER_STEPS);
         }
         self.load != ServiceLoad::default() || now_us - self.active_at_us < RETENTION_US
@@ -106,13 +114,19 @@ impl ServiceActivity {
         calls
     }
 
-    /// The outcomes of [`Self::recent`], and those of the last 50 to 60 s.
+    /// The outcomes of [`Self::recent`], and those of the last 50 to 60 s, both without the
+    /// early cancellations.
     pub(super) fn outcomes(&self) -> (OutcomeCounts, OutcomeCounts) {
-        let mut recent = self.previous.calls.outcomes;
-        recent += self.current.calls.outcomes;
+        let mut recent = self.previous.outcomes();
+        recent += self.current.outcomes();
         let mut minute = recent;
         self.earlier.iter().for_each(|&step| minute += step);
         (recent, minute)
+    }
+
+    /// Those of [`Self::recent`].
+    pub(super) fn early_cancellations(&self) -> u64 {
+        self.previous.calls.early_cancellations + self.current.calls.early_cancellations
     }
 
     /// A worker's part of [`Self::recent`].

@@ -1,0 +1,60 @@
+//! Handles the calls that get no reply, and applies each ordinary worker's
+//! [`ErrorHistory`](crate::messaging::calls::error_history).
+
+use super::{Job, Service, Worker};
+use crate::messaging::bus::Bus;
+use crate::messaging::calls::error_history::{Comparison, FailureRate};
+use crate::messaging::calls::pool::{elapsed_us, is_long_wait};
+use queen_types::MonoTime;
+
+impl Service {
+    /// Handles a running job whose caller has cancelled it or timed out.
+    #[cold]
+    pub(super) fn on_given_up(&mut self, bus: &mut Bus, now: MonoTime, job: Job, key: usize) {
+        let (wait_us, total_us) = (job.wait_us, elapsed_us(job.arrived_at, now));
+        let has_sent_parts = job.stream.is_some();
+        // Readers often stop a stream on purpose.
+        let has_waited = if has_sent_parts && !job.is_late(now) {
+            wait_us > total_us / 2
+        } else {
+            is_long_wait(wait_us.into(), total_us.into())
+        };
+        let Worker { pool, errors, .. } = &self.workers[key];
+        if has_waited {
+            self.pools.get(pool).into_iter().for_each(|it| it.on_overload(now, job.arrived_at));
+        } else if !has_sent_parts && errors.last_reply_at <= job.arrived_at {
+            // If it has answered other calls meanwhile, this one is slow or its caller is impatient.
+            self.on_failure(bus, now, key);
+        }
+    }
+
+    /// Counts a failure against a worker that still has the job.
+    #[cold]
+    pub(super) fn on_failure(&mut self, bus: &mut Bus, now: MonoTime, key: usize) {
+        if self.workers[key].pool.is_none() {
+            self.workers[key].errors.on_failure(now);
+            self.review_worker(bus, now, key);
+        }
+    }
+
+    /// Compares the workers again, and ends the penalties and pauses whose time is over.
+    pub(super) fn review_workers(&mut self, bus: &mut Bus, now: MonoTime) {
+        if !std::mem::take(&mut self.has_recent_failures) {
+            return;
+        }
+        let is_ordinary = |&key: &usize| self.workers[key].pool.is_none();
+        let keys = Vec::from_iter(self.members.values().copied().filter(is_ordinary));
+        let histories = keys.iter().map(|&key| &self.workers[key].errors);
+        self.comparison = Comparison::new(histories, self.pools.ordinary.long_wait_since(now));
+        keys.into_iter().for_each(|key| self.review_worker(bus, now, key));
+    }
+
+    fn review_worker(&mut self, bus: &mut Bus, now: MonoTime, key: usize) {
+        let (comparison, mut due_at) = (self.comparison, MonoTime::NEVER);
+        self.update_worker(bus, now, key, |Worker { errors, jobs, .. }| {
+            due_at = errors.review(now, comparison, *jobs > 0);
+        });
+        self.timer.add_deadline(due_at);
+        self.has_recent_failures |= self.workers[key].errors.rate != FailureRate::default();
+    }
+}

@@ -12,6 +12,10 @@ import { StreamRequest } from "./streams.js";
 export { ApplicationError, GapError, QueenError } from "./errors.js";
 
 const CLOSE_TIMEOUT_MS = 70_000;
+const CONCURRENCY_REQUIRED =
+  "the option concurrency is required: set it to the number of handlers that can really run at once " +
+  "(such as the size of a database pool, or 1 for CPU-bound work), " +
+  "so that further calls wait at the broker, where they can be shed";
 
 const ofType = (type) => ({ expected: `a ${type}`, accepts: (value) => typeof value === type });
 const STRING = ofType("string");
@@ -135,6 +139,7 @@ export class Client {
   async serve(queue, handler, options = {}) {
     check("the handler", handler, FUNCTION);
     checkOptions(options, SERVE_OPTIONS);
+    if (!options.concurrency) throw new TypeError(CONCURRENCY_REQUIRED);
     const service = new Service(this.#connection, queue, handler, options);
     const close = await this.#start(service, options.signal);
     return { close: (options) => closeWith(close, [service], options) };

@@ -46,8 +46,11 @@ export interface StartOptions {
 }
 
 export interface ServeOptions extends StartOptions {
-  /** Default: 64. */
-  concurrency?: number;
+  /**
+   * The number of handlers that can really run at once, such as the size of a database pool, or 1
+   * for CPU-bound work. Further calls wait at the broker, where they can be shed.
+   */
+  concurrency: number;
   /** Receives every `requestMany`, and no plain requests. */
   broadcast?: boolean;
   /**
@@ -215,7 +218,7 @@ export class Client {
   serve<T = unknown>(
     queue: string,
     handler: (payload: T, context: RequestContext) => unknown,
-    options?: ServeOptions,
+    options: ServeOptions,
   ): Promise<Service>;
   /** Resolves once the subscriber is registered, so it receives every later message or a gap. */
   subscribe<T = unknown>(

@@ -133,7 +133,7 @@ export class Service extends Consumer {
   #abandonAfterMs;
 
   constructor(connection, queue, handler, { concurrency, broadcast, label, abandonAfterMs }) {
-    const slots = Math.min(concurrency ?? 64, SLOTS_MAX);
+    const slots = Math.min(concurrency, SLOTS_MAX);
     const secret = broadcast ? randomId() : undefined;
     super(connection, { op: "serve", queue, slots, broadcast: secret }, label);
     this.#handler = handler;

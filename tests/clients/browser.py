@@ -48,7 +48,7 @@ CANCEL = """async () => {
     signal.onabort = () => cancelled.resolve([signal.reason.code, headers.trace]);
     controller.abort();
     return cancelled.promise;
-  });
+  }, { concurrency: 64 });
   const options = { timeoutMs: 600_000, signal: controller.signal, headers: { trace: "é" } };
   return [await client.request("cancelled", null, options).catch((error) => error.name), ...(await cancelled.promise)];
 }"""
@@ -58,7 +58,7 @@ CLOSE_IN_HANDLER = """async () => {
     await new Promise((resolve) => setTimeout(resolve));
     await service.close();
     return "closed";
-  });
+  }, { concurrency: 64 });
   return client.request("once", null, { timeoutMs: 60_000 });
 }"""
 
@@ -81,12 +81,12 @@ MISBEHAVE = """async () => {
   await client.subscribe("room:lobby", { label: { subject: "eve" } });
   await client.publish("room:lobby", { subject: "ada", payload: "forged" });
   await client.publish("room:lobby", "I am ada");
-  const attempts = [client.serve("room:lobby", () => {}), client.subscribe("greeter")];
+  const attempts = [client.serve("room:lobby", () => {}, { concurrency: 64 }), client.subscribe("greeter")];
   return Promise.all(attempts.map((attempt) => attempt.then(() => "accepted", (error) => error.code)));
 }"""
 
 LABELS = "client.members('news', { timeoutMs: 60_000 }).then((all) => all.map(({ label }) => label))"
-SERVE_ERROR = "client.serve('refused', () => {}).then(() => 'accepted', (error) => error.code)"
+SERVE_ERROR = "client.serve('refused', () => {}, { concurrency: 64 }).then(() => 'accepted', (error) => error.code)"
 REQUEST_ERROR = "client.request('refused', null, { timeoutMs: 1000 }).catch((error) => error.code)"
 
 

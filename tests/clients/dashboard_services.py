@@ -108,15 +108,15 @@ async def run(url, credentials, stopped):
             return client
 
         for host, seconds in {"web-1": 0.004, "web-2": 0.004, SLOW_HOST: 0.3}.items():
-            await connect(host).serve("quotes", replies_after(seconds), 16)
+            await connect(host).serve("quotes", replies_after(seconds), concurrency=16)
         backend = connect("backend")
-        await backend.serve("accounts", find_account)
-        await backend.serve("checkout", throw)
-        await backend.serve("chat", chat)
+        await backend.serve("accounts", find_account, concurrency=64)
+        await backend.serve("checkout", throw, concurrency=64)
+        await backend.serve("chat", chat, concurrency=64)
         # The calls to `warehouse` are cancelled when those to `inventory` time out.
-        await backend.serve("inventory", lambda number: backend.request("warehouse", number, 60))
-        await backend.serve("warehouse", replies_after(3600))
-        await backend.serve("thumbnails", replies_after(0.2), 1)
+        await backend.serve("inventory", lambda number: backend.request("warehouse", number, 60), concurrency=64)
+        await backend.serve("warehouse", replies_after(3600), concurrency=64)
+        await backend.serve("thumbnails", replies_after(0.2), concurrency=1)
         for name in ["ticker-1", "ticker-2"]:
             spawn(read(await connect(name).subscribe("prices", on_gap=lambda: None)))
         unread = await connect("archiver").subscribe("audit")

@@ -123,9 +123,9 @@ async def main():
     background = [asyncio.create_task(flush_periodically())]
     lanes = []
     for queue in range(QUEUES):
-        await client.serve(f"call.{queue}", echo, 16)
-        await client.serve(f"large.{queue}", echo_bytes, 2)
-        await client.serve(f"stream.{queue}", parts, 2)
+        await client.serve(f"call.{queue}", echo, concurrency=16)
+        await client.serve(f"large.{queue}", echo_bytes, concurrency=2)
+        await client.serve(f"stream.{queue}", parts, concurrency=2)
         on_gap = lambda topic=queue: events.append(["gap", topic])
         subscription = await client.subscribe(f"topic.{queue}", on_gap=on_gap)
         background.append(asyncio.create_task(follow(subscription, queue)))

@@ -20,7 +20,7 @@ async function echo() {
     client.subscribe(QUEUE, { queue: "workers", callback });
     await client.flush();
   } else {
-    await client.serve(QUEUE, (payload) => payload);
+    await client.serve(QUEUE, (payload) => payload, { concurrency: 64 });
   }
   return "ready";
 }

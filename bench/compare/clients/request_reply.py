@@ -27,7 +27,7 @@ async def echo(url, is_json):
         async def handler(payload):
             return payload
 
-        await client.serve(QUEUE, handler)
+        await client.serve(QUEUE, handler, concurrency=64)
     await finish("ready")
 
 

@@ -3,6 +3,6 @@
 import { Client } from "queen-rpc";
 
 const client = new Client(process.argv[2]);
-await client.serve("sum", ([a, b]) => a + b, { concurrency: 16 });
+await client.serve("sum", ([a, b]) => a + b, { concurrency: 1 });
 console.log(`2 + 3 = ${await client.request("sum", [2, 3], { timeoutMs: 30_000 })}`);
 await client.close();

@@ -203,14 +203,18 @@ class Client:
         self,
         queue: str,
         handler: Callable[..., Any],
-        concurrency: int = 64,
         *,
+        concurrency: int | None = None,
         broadcast: bool = False,
         label: Any = None,
         blocking: bool = False,
         abandon_after: float = 60,
     ) -> Service:
         """Replies to each request with `handler(payload)` or `handler(payload, context)`.
+
+        `concurrency` is required: the number of handlers that can really run at once, such as the
+        size of a database pool, or 1 for CPU-bound work. Further calls wait at the broker, where
+        they can be shed.
 
         The handler may be async and must not block. With `blocking`, it is a plain function that
         runs in a thread. An exception is logged, and its text is returned to the caller.
@@ -224,6 +228,12 @@ class Client:
         `label` is a JSON value of up to 1,024 bytes, which `members` lists.
         Waits while no broker is reachable; use `asyncio.wait_for` to limit that.
         """
+        if concurrency is None:  # Python's own error for a missing argument would not say how to choose it.
+            raise TypeError(
+                "concurrency is required: set it to the number of handlers that can really run at once "
+                "(such as the size of a database pool, or 1 for CPU-bound work), "
+                "so that further calls wait at the broker, where they can be shed"
+            )
         if concurrency < 1:
             raise ValueError("concurrency must be at least 1")
         service = Service(

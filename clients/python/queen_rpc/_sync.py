@@ -78,11 +78,13 @@ class SyncClient:
         """See `Client.members`."""
         return self._loop.run(self._client.members(queue, timeout))
 
-    def serve(self, queue: str, handler: Callable[..., Any], concurrency: int = 64, **options: Any) -> "SyncService":
-        """See `Client.serve`. A plain function runs in a thread, so it may block."""
+    def serve(
+        self, queue: str, handler: Callable[..., Any], *, concurrency: int | None = None, **options: Any
+    ) -> "SyncService":
+        """See `Client.serve`; `concurrency` is required. A plain function runs in a thread, so it may block."""
         is_async = iscoroutinefunction(handler) or isasyncgenfunction(handler)
         options.setdefault("blocking", not is_async)
-        service = self._loop.run(self._client.serve(queue, handler, concurrency, **options))
+        service = self._loop.run(self._client.serve(queue, handler, concurrency=concurrency, **options))
         return SyncService(self._loop, service)
 
     def subscribe(self, queue: str, *, on_gap: Callable[[], Any] | None = None, **options: Any) -> "SyncSubscription":

@@ -195,7 +195,7 @@ class Driver:
         options = {"broadcast": broadcast, "label": label, "blocking": blocking}
         if abandonAfterMs is not None:
             options["abandon_after"] = abandonAfterMs / 1000
-        self.service = await self.client.serve(queue, handler, concurrency, **options)
+        self.service = await self.client.serve(queue, handler, concurrency=concurrency, **options)
         self.consumers[queue] = self.service
 
     async def execute(self, op, queue, data, timeoutMs, headers, waitForResponder, label, **serve_options):
@@ -218,7 +218,7 @@ class Driver:
             case "serveStream":
                 blocking = serve_options["blocking"]
                 handler = self.generate_blocking if blocking else self.generate
-                await self.client.serve(queue, handler, data, blocking=blocking)
+                await self.client.serve(queue, handler, concurrency=data, blocking=blocking)
             case "serve" | "serveBroadcast":
                 await self.serve(queue, data, op == "serveBroadcast", label, **serve_options)
             case "subscribe" | "subscribeWithSubject":

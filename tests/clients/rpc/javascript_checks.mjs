@@ -86,7 +86,7 @@ const checks = {
   },
 
   async buffersAndTheirViewsAreBytes(client, queue) {
-    await client.serve(queue, echo);
+    await client.serve(queue, echo, { concurrency: 64 });
     const { buffer } = Uint8Array.of(0, 1, 254, 255);
     for (const [payload, bytes] of [
       [buffer, [0, 1, 254, 255]],
@@ -101,7 +101,7 @@ const checks = {
 
   /** These fill the socket, which then holds messages while further ones are written. */
   async bytesAreCopiedAtTheCallAndArriveIntact(client, queue) {
-    await client.serve(queue, echo);
+    await client.serve(queue, echo, { concurrency: 64 });
     const bytes = Buffer.alloc(300_000);
     const lengths = Array(50).fill([9, 40_000, 70_000, 300_000]).flat();
     const call = (length, index) => client.request(queue, bytes.fill(index).subarray(0, length), LONG);
@@ -112,7 +112,7 @@ const checks = {
 
   async callThatIsAbortedBeforeItIsWrittenIsWithdrawn(client, queue) {
     const received = [];
-    await client.serve(queue, (number) => received.push(number));
+    await client.serve(queue, (number) => received.push(number), { concurrency: 64 });
     const controller = new AbortController();
     const aborted = client.request(queue, 1, { signal: controller.signal });
     controller.abort();
@@ -151,7 +151,7 @@ const checks = {
   },
 
   async valuesArriveIntactOrAreRefused(client, queue) {
-    await client.serve(queue, echo);
+    await client.serve(queue, echo, { concurrency: 64 });
     const cycle = [];
     cycle.push(cycle);
     const objects = [new Map(), new Set(), new Date(), new Error(), cycle, [Buffer.of(1)]];
@@ -324,7 +324,7 @@ const checks = {
   },
 
   async broadcastYieldsErrorsAsValuesAndEndsWithItsSignal(client, queue) {
-    const options = { broadcast: true };
+    const options = { concurrency: 64, broadcast: true };
     await client.serve(queue, () => new ApplicationError("sold_out", "no tea"), options);
     const slow = await client.serve(queue, (_, { signal }) => once(signal, "abort"), options);
     const controller = new AbortController();
@@ -334,6 +334,17 @@ const checks = {
     controller.abort();
     await assert.rejects(second, { name: "AbortError" });
     await slow.close({ timeoutMs: 0 });
+  },
+
+  async serveRequiresConcurrency(client, queue) {
+    const error = { name: "TypeError", message: /concurrency is required: set it to the number of handlers/ };
+    for (const options of [undefined, {}, { concurrency: null }, { broadcast: true }]) {
+      await assert.rejects(client.serve(queue, echo, options), error);
+    }
+    async function* stream() {
+      yield 1;
+    }
+    await assert.rejects(client.serve(queue, stream), error);
   },
 
   async invalidOptionsAreRejected(client, queue) {
@@ -357,7 +368,7 @@ const checks = {
   },
 
   async applicationErrorCanBeReturned(client, queue, errors) {
-    await client.serve(queue, (data) => new ApplicationError("sold_out", "no tea", data ?? NaN));
+    await client.serve(queue, (data) => new ApplicationError("sold_out", "no tea", data ?? NaN), { concurrency: 64 });
     const expected = { code: "handler_error", handlerCode: "sold_out", message: "no tea", data: 0 };
     await assert.rejects(client.request(queue, 0, LONG), expected);
     assert.deepEqual(errors, []);
@@ -374,7 +385,7 @@ const checks = {
       await worker.close();
       return "closed";
     }
-    const service = await worker.serve(queue, closeAtDepth);
+    const service = await worker.serve(queue, closeAtDepth, { concurrency: 64 });
     assert.equal(await client.request(queue, 20, LONG), "closed");
   },
 
@@ -384,17 +395,19 @@ const checks = {
       let onStart;
       let hasEnded = false;
       const started = new Promise((resolve) => (onStart = resolve));
-      const other = await worker.serve(`${queue}.other`, async () => {
+      const waitForRelease = async () => {
         await new Promise(onStart);
         hasEnded = true;
-      });
+      };
+      const other = await worker.serve(`${queue}.other`, waitForRelease, { concurrency: 64 });
       const call = client.request(`${queue}.other`, 1, LONG);
       const release = await started;
-      const closer = await client.serve(queue, async () => {
+      const releaseAndClose = async () => {
         setTimeout(release, 50);
         await closeOther(other);
         return hasEnded;
-      });
+      };
+      const closer = await client.serve(queue, releaseAndClose, { concurrency: 64 });
       assert.equal(await client.request(queue, 1, LONG), true);
       await call;
       await closer.close();
@@ -402,17 +415,18 @@ const checks = {
   },
 
   async nullTimeoutIsTheDefault(client, queue) {
-    await client.serve(queue, echo);
+    await client.serve(queue, echo, { concurrency: 64 });
     assert.equal(await client.request(queue, 1, { timeoutMs: null }), 1);
   },
 
   async closeWaitsForHandlersUntilItsLimit(client, queue) {
     let onStart;
     const started = new Promise((resolve) => (onStart = resolve));
-    const service = await client.serve(queue, (_, { signal }) => {
+    const waitForAbort = (_, { signal }) => {
       onStart(signal);
       return once(signal, "abort");
-    });
+    };
+    const service = await client.serve(queue, waitForAbort, { concurrency: 64 });
     const failed = assert.rejects(client.request(queue, 1, LONG), { code: "worker_lost" });
     const signal = await started;
     await service.close({ timeoutMs: 50 });
@@ -424,7 +438,7 @@ const checks = {
     const client = new Client("http://127.0.0.1:1", { onError() {} });
     const signal = AbortSignal.timeout(50);
     const closed = assert.rejects(client.subscribe("news"), { code: "closed" });
-    await assert.rejects(client.serve("echo", echo, { signal }), { name: "TimeoutError" });
+    await assert.rejects(client.serve("echo", echo, { concurrency: 64, signal }), { name: "TimeoutError" });
     await client.close();
     await closed;
   },

@@ -106,6 +106,17 @@ async def misspelled_options_and_inexact_values_are_rejected(url, queue):
             check.assertEqual(await client.request(queue, value, timeout=60), value)
 
 
+async def serve_requires_concurrency(url, queue):
+    def stream(_):
+        yield 1
+
+    async with Client(url) as client:
+        for handler, options in (print, {}), (print, {"broadcast": True}), (stream, {}):
+            with check.assertRaisesRegex(TypeError, "concurrency is required: set it to the number of handlers"):
+                await client.serve(queue, handler, **options)
+        check.assertRaises(TypeError, client.serve, queue, print, 1)
+
+
 async def only_a_required_second_parameter_receives_the_context(url, queue):
     def with_context(_payload, context):
         return context.headers["a"]
@@ -117,7 +128,7 @@ async def only_a_required_second_parameter_receives_the_context(url, queue):
     handlers = [(with_context, "b"), (injecting, "injected"), (lambda _, n=7: n, 7), (max, 2)]
     async with Client(url) as client:
         for index, (handler, expected) in enumerate(handlers):
-            await client.serve(name := f"{queue}.signature{index}", handler)
+            await client.serve(name := f"{queue}.signature{index}", handler, concurrency=64)
             check.assertEqual(await client.request(name, [1, 2], 60, headers={"a": "b"}), expected)
 
 
@@ -129,14 +140,14 @@ async def handler_errors_are_logged_once(url, queue):
         raise [KeyError("missing"), UnprintableError, asyncio.CancelledError][index]
 
     async with Client(url) as client:
-        await client.serve(name := f"{queue}.failing", failing_handler)
+        await client.serve(name := f"{queue}.failing", failing_handler, concurrency=64)
         for index, text in enumerate(["KeyError", "UnprintableError", "CancelledError"]):
             with check.assertLogs("queen_rpc") as logs, check.assertRaisesRegex(QueenError, text):
                 await client.request(name, index, timeout=60)
             check.assertEqual(len(logs.output), 1)
             check.assertIn("in failing_handler", logs.output[0])
 
-        await client.serve(name := f"{queue}.returning", lambda _: ApplicationError("a", "b", [1]))
+        await client.serve(name := f"{queue}.returning", lambda _: ApplicationError("a", "b", [1]), concurrency=64)
         with check.assertRaises(QueenError) as raised:
             await client.request(name, None, timeout=60)
         check.assertEqual((raised.exception.handler_code, raised.exception.data), ("a", [1]))
@@ -155,9 +166,9 @@ async def blocking_handlers_each_have_a_thread(url, queue):
 
     async with Client(url) as client:
         with check.assertRaisesRegex(TypeError, "plain function"):
-            await client.serve(queue, asyncio.sleep, blocking=True)
+            await client.serve(queue, asyncio.sleep, concurrency=64, blocking=True)
         variable.set("serve")
-        await client.serve(name := f"{queue}.threads", handler, count, blocking=True)
+        await client.serve(name := f"{queue}.threads", handler, concurrency=count, blocking=True)
         calls = (client.request(name, None, timeout=60) for _ in range(count))
         check.assertEqual(await asyncio.gather(*calls), ["serve"] * count)
         with check.assertLogs("queen_rpc"), check.assertRaisesRegex(QueenError, "StopIteration"):
@@ -178,7 +189,7 @@ async def cancellation_affects_only_its_own_handler(url, queue):
         return number
 
     async with Client(url) as client:
-        await client.serve(name := f"{queue}.siblings", handler)
+        await client.serve(name := f"{queue}.siblings", handler, concurrency=64)
         calls = [asyncio.create_task(client.request(name, n, timeout=60)) for n in range(20)]
         for _ in range(10):
             await started.get()
@@ -257,7 +268,7 @@ async def handlers_can_close_the_client(url, queue):
             await asyncio.gather(responder.close(timeout=120))
             return payload
 
-        await responder.serve(name := f"{queue}.closing", handler)
+        await responder.serve(name := f"{queue}.closing", handler, concurrency=64)
         replies = asyncio.gather(*(client.request(name, n, timeout=60) for n in range(2)))
         check.assertEqual(await replies, [0, 1])
 
@@ -276,7 +287,7 @@ async def handlers_see_only_the_context_variables_of_serve(url, queue):
         for _ in range(2):
             check.assertEqual(await client.request(name, None, timeout=60), "serve")
         # Requests that arrive together can share a task.
-        await client.serve(name := f"{queue}.shared", handler)
+        await client.serve(name := f"{queue}.shared", handler, concurrency=64)
         calls = (client.request(name, None, timeout=60) for _ in range(50))
         check.assertEqual(await asyncio.gather(*calls), ["serve"] * 50)
 
@@ -382,8 +393,8 @@ async def abandoned_request_many_ends(url, queue):
         await released.wait()
 
     async with Client(url) as client:
-        await client.serve(name := f"{queue}.many", lambda _: "fast", broadcast=True)
-        await client.serve(name, slow_handler, broadcast=True)
+        await client.serve(name := f"{queue}.many", lambda _: "fast", concurrency=64, broadcast=True)
+        await client.serve(name, slow_handler, concurrency=64, broadcast=True)
         async for _ in client.request_many(name, None, timeout=600):
             break
         replies = client.request_many(name, None, timeout=600)
@@ -445,7 +456,7 @@ def blocked_event_loop_loses_nothing(url, queue):
     async def block():
         disconnects = []
         async with Client(url, on_disconnected=disconnects.append) as client:
-            await client.serve(name := f"{queue}.blocking", time.sleep)
+            await client.serve(name := f"{queue}.blocking", time.sleep, concurrency=64)
             calls = [client.request(name, seconds, timeout=60) for seconds in (7, 0)]
             check.assertEqual(await asyncio.gather(*calls), [None, None])
             check.assertEqual(disconnects, [])
@@ -485,6 +496,7 @@ async def main(url, queue):
         await client_survives_an_unexpected_exception(url, queue)
         await timeout_outlasts_other_calls(url, queue)
         await misspelled_options_and_inexact_values_are_rejected(url, queue)
+        await serve_requires_concurrency(url, queue)
         await only_a_required_second_parameter_receives_the_context(url, queue)
         await handler_errors_are_logged_once(url, queue)
         await blocking_handlers_each_have_a_thread(url, queue)

@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -42,6 +43,13 @@ def test_has_every_operation_of_client():
     assert {name for name in vars(Client) if not name.startswith("_")} <= set(vars(SyncClient))
 
 
+def test_serve_requires_concurrency(client):
+    with pytest.raises(TypeError, match="concurrency is required: set it to the number of handlers"):
+        client.serve("q", print)
+    with pytest.raises(TypeError, match="positional"):
+        client.serve("q", print, 1)
+
+
 def test_threads_share_one_session_and_handlers_may_block(queen_url):
     sessions, barrier = [], threading.Barrier(8)
 
@@ -54,7 +62,7 @@ def test_threads_share_one_session_and_handlers_may_block(queen_url):
 
     with SyncClient(queen_url, on_connected=sessions.append) as client:
         with ThreadPoolExecutor(8) as threads:
-            list(threads.map(client.serve, ["double", "outer"], [double, handler]))
+            list(threads.map(partial(client.serve, concurrency=64), ["double", "outer"], [double, handler]))
             replies = threads.map(lambda number: client.request("outer", number, LONG), range(32))
             assert list(replies) == list(range(0, 64, 2))
     assert len(sessions) == 1
@@ -69,7 +77,7 @@ def test_leaving_a_stream_ends_its_generator(client):
         finally:
             ended.set()
 
-    client.serve("q", count)
+    client.serve("q", count, concurrency=64)
     for number in client.request_stream("q", 10**12, 10 * LONG):
         if number == 2:
             break
@@ -78,16 +86,16 @@ def test_leaving_a_stream_ends_its_generator(client):
 
 
 def test_errors_and_headers_reach_the_caller(client):
-    client.serve("q", lambda _, context: context.reply_headers.update(context.headers))
+    client.serve("q", lambda _, context: context.reply_headers.update(context.headers), concurrency=64)
     assert client.request_with_headers("q", 1, LONG, headers={"a": "b"}) == (None, {"a": "b"})
-    client.serve("failing", lambda _: ApplicationError("sold_out", "no tea"))
+    client.serve("failing", lambda _: ApplicationError("sold_out", "no tea"), concurrency=64)
     with pytest.raises(QueenError, match="no tea"):
         client.request("failing", 1, LONG)
 
     async def deadlocking(_):
         return client.request("q", 1, LONG)
 
-    client.serve("deadlocking", deadlocking)
+    client.serve("deadlocking", deadlocking, concurrency=64)
     with pytest.raises(QueenError, match="cannot use its SyncClient"):
         client.request("deadlocking", 1, LONG)
 
@@ -100,8 +108,8 @@ def test_leaving_or_interrupting_a_call_cancels_its_handler(client):
         eventually(lambda: context.cancelled)
         cancelled.release()
 
-    client.serve("many", hang, broadcast=True)
-    client.serve("many", lambda _: started.acquire(timeout=LONG), broadcast=True)
+    client.serve("many", hang, concurrency=64, broadcast=True)
+    client.serve("many", lambda _: started.acquire(timeout=LONG), concurrency=64, broadcast=True)
     for reply in client.request_many("many", None, 600):
         assert reply is True
         break
@@ -112,7 +120,7 @@ def test_leaving_or_interrupting_a_call_cancels_its_handler(client):
         hang(*arguments)
 
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    client.serve("one", lambda payload, context: interrupt(payload, context))
+    client.serve("one", lambda payload, context: interrupt(payload, context), concurrency=64)
     with pytest.raises(KeyboardInterrupt):
         client.request("one", None, 600)
     assert cancelled.acquire(timeout=LONG)
@@ -162,7 +170,7 @@ def test_close_ends_waiting_calls_and_the_thread(client):
 
 def test_handler_can_close_its_client(client, queen_url):
     worker = SyncClient(queen_url)
-    worker.serve("stop", lambda _: worker.close() or "stopped")
+    worker.serve("stop", lambda _: worker.close() or "stopped", concurrency=64)
     assert client.request("stop", None, LONG) == "stopped"
     eventually(lambda: not worker._loop.thread.is_alive())
 
@@ -178,7 +186,7 @@ def test_inherited_subscription_fails_loudly_and_stays_in_the_parent(client, cap
             inherited.close()
 
     subscription = client.subscribe("news")
-    service = client.serve("pid", lambda _: os.getpid())
+    service = client.serve("pid", lambda _: os.getpid(), concurrency=64)
     process = multiprocessing.get_context("fork").Process(target=child, daemon=True)
     process.start()
     process.join(LONG)
@@ -202,7 +210,7 @@ def test_every_gunicorn_worker_calls_and_listens(client, queen_url, preload):
         list(threads.map(get, range(16)))
         return list(events.values()) == [expected] * 2
 
-    client.serve("echo", lambda payload: payload)
+    client.serve("echo", lambda payload: payload, concurrency=64)
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(8) as threads:
         options = ["--workers=2", "--threads=4", f"--bind=fd://{listener.fileno()}", *preload]
         server = subprocess.Popen(

@@ -32,7 +32,7 @@ function userToken(user) {
 
 const claims = { role: "read-write", queen_scope: { ephemeral: { consume: ["greeter"] } } };
 const client = new Client(brokerUrl, { token: () => sign(claims) });
-await client.serve("greeter", (_payload, { subject }) => `Hello, ${subject}!`);
+await client.serve("greeter", (_payload, { subject }) => `Hello, ${subject}!`, { concurrency: 1 });
 
 // Each user has a secret link. An application would use its own login and session cookie.
 const usersByKey = new Map(["ada", "bob"].map((user) => [randomUUID(), user]));

@@ -3,7 +3,7 @@ from queen_rpc import QueenError
 
 
 def test_quote(client):
-    client.serve("quotes", lambda order: 3 * order["count"])
+    client.serve("quotes", lambda order: 3 * order["count"], concurrency=1)
     assert client.request("quotes", {"count": 2}) == 6
 
 

@@ -182,10 +182,11 @@ impl Pool {
             return self.remove_call(*self.waiting.last_key_value()?.0);
         }
         self.starts = (self.starts + 1) % OLDEST_CALL_INTERVAL;
-        if self.starts == 0 {
-            return self.take_oldest();
-        }
-        self.waiting.remove(&self.deadlines.pop_first()?.1)
+        let (&oldest, Waiting { limit, .. }) = self.waiting.first_key_value()?;
+        let &(deadline, urgent) = self.deadlines.first()?;
+        // Calls with the same timeout stay in order, although their deadlines vary a little in transit.
+        let overtakes = self.starts > 0 && deadline < limit.late_at;
+        self.remove_call(if overtakes { urgent } else { oldest })
     }
 
     /// Records that a call was shed, or was given up after a long wait.

@@ -228,6 +228,10 @@ impl Link {
     pub(super) fn take_unsent_leases(&self) -> impl Iterator<Item = Uuid> + use<> {
         let queue = self.queue.take();
         self.backlog.set(0);
+        if !queue.bulk.is_empty() {
+            let (frames, reason) = (queue.bulk.len(), self.close_reason.borrow().clone());
+            tracing::warn!(frames, reason, "a peer link has closed with unsent large frames");
+        }
         let bulk = queue.bulk.into_iter().filter_map(|frame| frame.lease_id);
         bulk.chain(queue.small_leases)
     }

@@ -86,14 +86,19 @@ fn use_sessions(broker: &Broker) -> Session {
 }
 
 /// Returns a session whose service has failed calls, a running call and a waiting one.
+/// Another of its services has an avoided worker.
 fn use_service(broker: &Broker) -> Session {
     let mut session = Session::connect(broker.plain_client(), json!({}));
-    session.serve("service", json!({}));
-    session.call_all(vec![Frame::call("service", 1); 7]);
-    for _ in 0..5 {
+    let fail = |session: &mut Session| {
         let error = session.next_call().answer(ERROR).with_json(json!({"error": "bug"}));
         session.send_data([error]);
-    }
+    };
+    (0..2).for_each(|_| _ = session.serve("pair", json!({})));
+    session.call(Frame::call("pair", 1));
+    fail(&mut session);
+    session.serve("service", json!({}));
+    session.call_all(vec![Frame::call("service", 1); 7]);
+    (0..5).for_each(|_| fail(&mut session));
     session
 }
 

@@ -1,8 +1,10 @@
 //! Close codes, timeouts, disconnects and shutdown.
 
 use std::thread;
+use std::time::Duration;
 
 use super::*;
+use crate::support::poll::sleep;
 use crate::support::queue::numbers;
 use crate::support::session::calls::RECIPIENTS;
 
@@ -185,6 +187,68 @@ fn call_that_races_with_the_reset_of_its_worker_goes_to_another() {
     });
 }
 
+const WAIT_LOG: &str = "send the signal again";
+
+/// Returns a stopping broker, and the caller, the worker and the call that it waits for.
+fn stop_during_call(drain_timeout: &str, timeout_ms: u32) -> (Broker, Session, Session, Frame) {
+    let builder = BrokerBuilder::new(Setup::with_shards(2));
+    let broker = builder.set("QUEEN_DRAIN_TIMEOUT_MS", drain_timeout).start();
+    let [mut caller, mut worker] = [(); 2].map(|()| broker.session());
+    worker.serve("q", json!({"slots": 2}));
+    caller.call(Frame::call("q", 0).with_timeout_ms(timeout_ms));
+    let call = worker.next_call();
+    broker.send_sigterm();
+    // Every core has seen the signal by then.
+    eventually("the wait is logged", || broker.output().contains(WAIT_LOG));
+    (broker, caller, worker, call)
+}
+
+#[test]
+fn lone_broker_rejects_calls_that_outlast_its_earlier_calls_or_its_drain() {
+    for (drain_timeout, timeout_ms) in [("1h", 120_000), ("2m", 600_000)] {
+        let (broker, mut caller, mut worker, _) = stop_during_call(drain_timeout, timeout_ms);
+        let mut client = broker.plain_client();
+        // Another core may set its limit just after the log entry.
+        eventually("a session's long call is rejected", || {
+            let call = Frame::call("unserved", 0).with_timeout_ms(121_000);
+            caller.request(call).name == "ephemeral_unavailable"
+        });
+        eventually("a long HTTP call is rejected", || {
+            let body = json!({"queue": "unserved", "payload": 0, "timeoutMs": 121_000}).to_string();
+            client.send("POST", "/api/v1/ephemeral/request", Some(body.as_bytes()));
+            client.read().json()["code"] == "ephemeral_unavailable"
+        });
+        let id = caller.call(Frame::call("q", 1).with_timeout_ms(60_000));
+        worker.echo();
+        assert_eq!(caller.reply(id), 1);
+    }
+}
+
+#[test]
+fn lone_broker_serves_until_a_later_long_call_ends() {
+    let (broker, mut caller, mut worker, earlier) = stop_during_call("1h", 600_000);
+    let id = caller.call(Frame::call("q", 1).with_timeout_ms(300_000));
+    let later = worker.next_call();
+    worker.send_data([earlier.echo()]);
+    sleep(Duration::from_millis(200));
+    broker.client().get("/readyz").expect(200);
+
+    worker.send_data([later.echo()]);
+    assert_eq!(caller.reply(id), 1);
+    drop((caller, worker));
+    assert_eq!(broker.wait_for_exit().code(), Some(0), "{}", broker.output());
+}
+
+#[test]
+fn stopping_broker_logs_its_wait_only_if_it_has_calls() {
+    let (busy, _caller, _worker, _) = stop_during_call("1m", 600_000);
+    assert!(busy.output().contains("waiting up to 60s"), "{}", busy.output());
+
+    let idle = BrokerBuilder::any().start();
+    idle.terminate();
+    assert!(!idle.output().contains(WAIT_LOG), "{}", idle.output());
+}
+
 #[test]
 fn lone_broker_serves_until_its_earlier_calls_end_and_then_finishes_the_running_ones() {
     each_driver(|builder| {
@@ -194,7 +258,7 @@ fn lone_broker_serves_until_its_earlier_calls_end_and_then_finishes_the_running_
         let early_id = early_caller.call(Frame::call("early", 0));
         let early_call = early_worker.next_call();
         broker.send_sigterm();
-        eventually("the signal has arrived", || broker.output().contains("stopping"));
+        eventually("the wait is logged", || broker.output().contains(WAIT_LOG));
 
         broker.client().get("/readyz").expect(200);
         let [mut caller, mut worker] = [(); 2].map(|()| broker.session());
@@ -204,7 +268,8 @@ fn lone_broker_serves_until_its_earlier_calls_end_and_then_finishes_the_running_
         http_caller.send("POST", "/api/v1/ephemeral/request", Some(body.as_bytes()));
         worker.echo();
         http_caller.read().expect(200);
-        let ids = caller.call_all([1, 2].map(|payload| Frame::call("q", payload)));
+        let ids =
+            caller.call_all([1, 2].map(|payload| Frame::call("q", payload).with_timeout_ms(5_000)));
         let running = worker.next_call();
 
         early_worker.send_data([early_call.echo()]);

@@ -136,9 +136,9 @@ fn serve_clients(
         let err = supervisor.join().expect("the supervisor panicked");
         return Err(shard_error(err.expect("only an error cancels the wait")));
     };
+    announce::stopping(signal);
     // Closing the socket pair tells every shard about the signal.
     drop((stop_sender, stop));
-    announce::stopping(signal);
     let guard = start_watchdog(signals, &shutdown)?;
     drain.wait_for_earlier_calls(|| registry.placement().peers().next().is_some());
     if let Some(heartbeat) = &heartbeat {

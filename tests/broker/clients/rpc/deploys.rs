@@ -238,6 +238,31 @@ fn stopping_broker_waits_for_long_calls() {
 }
 
 #[test]
+fn long_call_that_a_lone_broker_rejects_runs_on_the_next() {
+    each_language(|language| {
+        let builder = BrokerBuilder::new(Setup::with_shards(1));
+        let broker = builder.set("QUEEN_DRAIN_TIMEOUT_MS", "1h").start();
+        let queue = broker.queue("service");
+        let mut client = connect(language, &broker);
+        client.run("serve", &queue.name, 2);
+        let earlier = client.start(request(&queue, "block").timeout_ms(60_000));
+        // Calls start in order.
+        assert_eq!(client.call(request(&queue, 1)), 1);
+        broker.send_sigterm();
+        eventually("the broker waits", || broker.output().contains("waiting up to"));
+
+        let long = client.start(request(&queue, json!({"job": 1})).timeout_ms(120_000));
+        assert_eq!(client.call(request(&queue, "short").timeout_ms(5_000)), "short");
+        client.run("release", "", ());
+        assert_eq!(client.wait(earlier), "block");
+        assert_eq!(broker.wait_for_exit().code(), Some(0), "{}", broker.output());
+        assert_eq!(jobs(&mut client), [0; 0]);
+        let _next = broker.restart();
+        assert_eq!(client.wait(long), json!({"job": 1}));
+    });
+}
+
+#[test]
 fn broadcasts_reach_all_workers_throughout_a_rolling_restart() {
     let cluster = start_cluster();
     let mut brokers = cluster.brokers;

@@ -51,7 +51,8 @@ function success({ successesPerSecond, failuresPerSecond, cancelledPerSecond }) 
 }
 
 const slotCount = ({ running, slots }) => `${running.toLocaleString()}/${slots.toLocaleString()}`;
-const slotUsage = (row) => (row.slots > 0 ? html`<${Bar} share=${row.running / row.slots}>${slotCount(row)}<//>` : null);
+const slotUsage = (row) =>
+  row.slots > 0 ? html`<${Bar} share=${row.running / row.slots}>${slotCount(row)}<//>` : null;
 
 const workerState = ({ avoided }) =>
   avoided ? html`<span><span class="bad">Avoided</span><small class="muted block">${AVOIDED}</small></span>` : null;

@@ -106,7 +106,7 @@ fn cancellations_name_only_the_services_that_hang() {
         }
         calls.push((name, id, call));
     }
-    std::thread::sleep(Duration::from_millis(800));
+    crate::support::poll::sleep(Duration::from_millis(800));
     for (name, id, call) in calls {
         if name == "chat" {
             worker.send_data([call.reply(2).with_flags(PART)]);

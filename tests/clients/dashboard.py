@@ -70,11 +70,11 @@ def see_value(name, pattern):
     expect(page.locator(f"dt:text-is('{name}') + dd")).to_have_text(re.compile(pattern))
 
 
-def problem(label):
+def problem(label, name=""):
     return (
         page.get_by_label("Needs attention")
         .get_by_role("listitem")
-        .filter(has=page.get_by_text(label, exact=True))
+        .filter(has=page.get_by_text(label, exact=True), has_text=name)
         .first
     )
 
@@ -253,7 +253,7 @@ def check_only_the_problems_are_named():
     expect(names.filter(has_text=re.compile("|".join(PROBLEMS)))).to_have_count(len(PROBLEMS), timeout=DETECTION_MS)
     assert sorted(names.all_inner_texts()) == sorted(PROBLEMS)
     for name, label in PROBLEMS.items():
-        expect(problem(label).filter(has_text=name)).to_be_in_viewport(ratio=1)
+        expect(problem(label, name)).to_be_in_viewport(ratio=1)
     see_value("Calls/s", "^[1-9]")
     see_value("Failures/s", "^[1-9]")
     expect(page.locator("main")).not_to_contain_text(re.compile("Latency p99|Call latency"))

@@ -166,14 +166,17 @@ fn check_slots_are_free(clients: &mut Clients) {
     let serving = Vec::from_iter(
         clients.workers.iter().filter(is_serving).map(|it| (it.queue, it.slots, it.is_broadcast)),
     );
-    for (queue, slots, is_broadcast) in serving {
-        for _ in 0..slots {
-            let kind = if is_broadcast { CallKind::Broadcast } else { CallKind::Single };
-            clients.call(node, queue, kind, 1_000, 1);
-            clients.settle();
+    // The second round replaces the calls that a short queue has rejected while trial calls were running.
+    for _ in 0..2 {
+        for &(queue, slots, is_broadcast) in &serving {
+            for _ in 0..slots {
+                let kind = if is_broadcast { CallKind::Broadcast } else { CallKind::Single };
+                clients.call(node, queue, kind, 1_000, 1);
+                clients.settle();
+            }
         }
+        clients.wait(200);
     }
-    clients.wait(200);
     for worker in clients.workers.iter().filter(is_serving) {
         assert!(worker.has_started && worker.running.len() == worker.slots as usize, "{worker:?}");
     }

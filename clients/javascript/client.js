@@ -6,11 +6,13 @@ import { Connection } from "./connection.js";
 import { Subscription } from "./consumers.js";
 import { closedError } from "./errors.js";
 import { MemberWatch, toMember } from "./members.js";
+import { platform } from "./platform.js";
 import { Service, isInHandlerOf } from "./service.js";
 import { StreamRequest } from "./streams.js";
 
 export { ApplicationError, GapError, QueenError } from "./errors.js";
 
+const DEFAULT_URL = "http://127.0.0.1:6632";
 const CLOSE_TIMEOUT_MS = 70_000;
 const CONCURRENCY_REQUIRED =
   "the option concurrency is required: set it to the number of handlers that can really run at once " +
@@ -41,6 +43,7 @@ const CLIENT_OPTIONS = {
   onConnected: FUNCTION,
   onDisconnected: FUNCTION,
 };
+const CLOSE_OPTIONS = { timeoutMs: DURATION };
 const CALL_OPTIONS = { timeoutMs: DURATION, signal: OBJECT };
 const BROADCAST_OPTIONS = { ...CALL_OPTIONS, headers: OBJECT };
 const REQUEST_OPTIONS = { ...BROADCAST_OPTIONS, waitForResponder: BOOLEAN };
@@ -69,9 +72,17 @@ function checkOptions(options, known) {
   }
 }
 
+/** Returns the URLs and options of a client that has no URL in code. */
+function fromEnvironment(options) {
+  const urls = (platform.variable("QUEEN_URL") ?? DEFAULT_URL).split(",").filter((url) => url.trim());
+  const token = options.token ?? platform.variable("QUEEN_TOKEN");
+  const tenant = options.tenant ?? platform.variable("QUEEN_TENANT");
+  return [urls, { ...options, token, tenant }];
+}
+
 /** Turns `close(timeoutMs)` into a public method. A handler cannot wait for its own end. */
 async function closeWith(close, consumers, options = {}) {
-  checkOptions(options, { timeoutMs: DURATION });
+  checkOptions(options, CLOSE_OPTIONS);
   const closed = close(options.timeoutMs ?? CLOSE_TIMEOUT_MS);
   if (!isInHandlerOf(consumers)) await closed;
 }
@@ -82,9 +93,13 @@ export class Client {
   /** Includes those that are closing. */
   #consumers = new Set();
   #isClosing = false;
+  #onClosed;
+  #closed = new Promise((resolve) => (this.#onClosed = resolve));
 
-  constructor(urls = "http://127.0.0.1:6632", options = {}) {
+  constructor(urls, options = {}) {
+    if (urls?.constructor === Object) [urls, options] = [undefined, urls];
     checkOptions(options, CLIENT_OPTIONS);
+    if (urls === undefined) [urls, options] = fromEnvironment(options);
     this.#connection = new Connection(urls, options, (error) => this.#calls.failUnsent(error));
     this.#calls = new Calls(this.#connection);
   }
@@ -157,6 +172,13 @@ export class Client {
     return Object.defineProperty(iterator, "members", { get: () => [...watch.members.values()] });
   }
 
+  async run(options = {}) {
+    checkOptions(options, CLOSE_OPTIONS);
+    const restoreSignals = platform.onStopSignal(() => this.close(options));
+    await this.#closed;
+    restoreSignals();
+  }
+
   close(options) {
     return closeWith((timeoutMs) => this.#close(timeoutMs), this.#consumers, options);
   }
@@ -206,5 +228,6 @@ export class Client {
     await Promise.all([...this.#consumers].map((consumer) => consumer.close(timeoutMs)));
     this.#calls.close();
     await this.#connection.close();
+    this.#onClosed();
   }
 }

@@ -173,7 +173,13 @@ export class ApplicationError extends Error {
  * bytes or an unsafe integer.
  */
 export class Client {
-  constructor(urls?: string | string[], options?: ClientOptions);
+  /**
+   * Uses `QUEEN_URL` (a comma-separated list; default `http://127.0.0.1:6632`), and `QUEEN_TOKEN`
+   * and `QUEEN_TENANT` unless `options` has them. Empty variables count as unset, as do all in a browser.
+   */
+  constructor(options?: ClientOptions);
+  /** Ignores those three variables, unless `urls` is undefined. */
+  constructor(urls: string | string[] | undefined, options?: ClientOptions);
   /** Replaces the bearer token, including that of running services and subscriptions. */
   setToken(token: string): void;
   /** Returns the reply of one responder, whose handler runs at most once. */
@@ -226,6 +232,12 @@ export class Client {
     options: SubscribeOptions & { withSubject: true },
   ): Promise<Subscription<Message<T>>>;
   subscribe<T = unknown>(queue: string, options?: SubscribeOptions): Promise<Subscription<T>>;
+  /**
+   * Waits for SIGTERM or SIGINT, and then closes the client with `options`. Resolves once the client
+   * is closed, also by `close`, which is the only way in a browser. A second signal ends the process
+   * at once. No other method listens for signals, and this one only until it resolves.
+   */
+  run(options?: CloseOptions): Promise<void>;
   /** Closes the services and subscriptions, then fails the remaining calls with `closed`. */
   close(options?: CloseOptions): Promise<void>;
 }

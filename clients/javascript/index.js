@@ -1,6 +1,7 @@
 // The entry point for Node.js. Browsers import client.js.
 
 import { randomBytes } from "node:crypto";
+import { constants } from "node:os";
 import { json } from "node:stream/consumers";
 import WebSocket from "ws";
 import { platform } from "./platform.js";
@@ -32,6 +33,24 @@ class Socket extends WebSocket {
   }
 }
 
+function onStopSignal(stop) {
+  const names = ["SIGTERM", "SIGINT"];
+  let isStopping = false;
+  function listener(name) {
+    // Raising the signal again would not end process 1 of a container, or one with other listeners.
+    if (isStopping) process.exit(128 + constants.signals[name]);
+    isStopping = true;
+    stop();
+  }
+  for (const name of names) process.on(name, listener);
+  // Signal listeners do not keep Node.js running.
+  const timer = setInterval(() => {}, 2 ** 30);
+  return () => {
+    clearInterval(timer);
+    for (const name of names) process.off(name, listener);
+  };
+}
+
 const readValidText = platform.readText;
 
 Object.assign(platform, {
@@ -48,4 +67,6 @@ Object.assign(platform, {
   },
   readBytes: (buffer, start, end) => buffer.subarray(start, end),
   defer: process.nextTick,
+  variable: (name) => process.env[name] || undefined,
+  onStopSignal,
 });

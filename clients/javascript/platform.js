@@ -21,6 +21,10 @@ export const platform = {
   readBytes: (bytes, start, end) => bytes.slice(start, end),
   /** Runs `callback` after the promise callbacks that are ready, and before any I/O. */
   defer: (callback) => queueMicrotask(callback),
+  /** Returns the value of an environment variable, unless it is empty. */
+  variable: () => undefined,
+  /** Calls `stop` at SIGTERM or SIGINT, and keeps the process running. Returns a function that undoes both. */
+  onStopSignal: () => () => {},
 };
 
 /** Returns 128 random bits in hexadecimal. */

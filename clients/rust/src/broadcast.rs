@@ -8,8 +8,9 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::data::{BROADCAST, END, FAILURE, Frame, RECIPIENTS};
+use crate::parent::unless_cancelled;
 use crate::session::{Call, CancelGuard, Session, Waiter};
-use crate::{Client, Decode, Encode, Error, Request, RequestOptions};
+use crate::{Client, Decode, Encode, Error, REQUEST_TIMEOUT, Request, RequestOptions};
 
 /// The replies to [`Client::request_many`]. Drop it to cancel the call.
 pub struct Replies {
@@ -28,7 +29,13 @@ pub(crate) struct Accepted {
 }
 
 impl Accepted {
-    pub(crate) async fn start(session: Arc<Session>, call: &Call) -> Result<Accepted, Error> {
+    pub(crate) async fn start(client: &Client, call: &Call) -> Result<Accepted, Error> {
+        let attempts =
+            client.connector.retry(call.deadline, |session| Accepted::attempt(session, call));
+        unless_cancelled(call.cancellation.clone(), attempts).await
+    }
+
+    async fn attempt(session: Arc<Session>, call: &Call) -> Result<Accepted, Error> {
         let (sender, frames) = mpsc::unbounded_channel();
         let guard = session.submit_call(call, Waiter::Parts(sender))?;
         let mut call = Accepted { first: None, frames, guard };
@@ -108,10 +115,9 @@ impl Client {
         if options.wait_for_responder {
             return Err(Error::invalid("request_many does not support wait_for_responder"));
         }
-        let call = Call { flags: BROADCAST, ..options.into_call(queue, payload)? };
+        let call = Call { flags: BROADCAST, ..options.into_call(queue, payload, REQUEST_TIMEOUT)? };
         let deadline = call.deadline;
-        let accepted =
-            self.connector.retry(deadline, |session| Accepted::start(session, &call)).await?;
+        let accepted = Accepted::start(self, &call).await?;
         Ok(Replies { call: Some(accepted), recipients: 0, received: 0, deadline })
     }
 }

@@ -200,6 +200,9 @@ impl Connection {
             }
             self.shared.state().heartbeat.tick();
             self.shared.has_output.notify_one();
+            if let Some(connector) = self.connector.upgrade() {
+                connector.refresh_token_if_due();
+            }
         }
     }
 

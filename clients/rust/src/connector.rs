@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use crate::connection::Opened;
 use crate::outbox::Outgoing;
 use crate::session::Session;
+use crate::tokens::Renewal;
 use crate::transport::{Broker, Credentials, without_credentials};
 use crate::{Callback, Error, Options, connection};
 use queen_wire::UNSUPPORTED_VERSION;
@@ -30,6 +31,7 @@ pub(crate) struct Connector {
     pub(crate) options: Options,
     /// In the order in which they are tried, each with its position in the application's list.
     brokers: Vec<(usize, Broker)>,
+    renewal: Option<tokio::sync::Mutex<Renewal>>,
     state: Mutex<State>,
 }
 
@@ -74,7 +76,9 @@ impl Connector {
         if options.shuffle_urls {
             brokers.shuffle(&mut rand::rng());
         }
-        Ok(Connector { options, brokers, state: Mutex::new(State { token, ..State::default() }) })
+        let renewal = options.token_source.take().map(|source| Renewal::new(source).into());
+        let state = Mutex::new(State { token, ..State::default() });
+        Ok(Connector { options, brokers, renewal, state })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -93,6 +97,27 @@ impl Connector {
             renew(&session, token);
         }
         Ok(())
+    }
+
+    /// If the token source fails, the previous token may still be valid.
+    async fn refresh_token(&self) -> Result<(), Error> {
+        let Some(renewal) = &self.renewal else { return Ok(()) };
+        let token = renewal.lock().await.token().await;
+        let current = self.state().token.clone();
+        match token {
+            Ok(token) if current.as_ref() == Some(&token) => Ok(()),
+            Ok(token) => self.set_token(&token),
+            Err(error) => {
+                tracing::warn!(error, "cannot get a token");
+                current.map(drop).ok_or(Error::Unavailable(format!("cannot get a token: {error}")))
+            }
+        }
+    }
+
+    pub(crate) fn refresh_token_if_due(self: Arc<Self>) {
+        if self.renewal.as_ref().is_some_and(|it| it.try_lock().is_ok_and(|it| it.is_due())) {
+            tokio::spawn(async move { self.refresh_token().await });
+        }
     }
 
     /// Repeats an operation until it is executed, fails permanently or reaches its deadline.
@@ -168,6 +193,7 @@ impl Connector {
     /// first in the list, so that clients with the same list meet there.
     async fn connect(self: Arc<Self>, start: Instant) -> Connected {
         sleep_until(start).await;
+        self.refresh_token().await?;
         let mut reason = String::new();
         let mut mismatch = None;
         let mut detached = BTreeMap::new();
@@ -193,11 +219,16 @@ impl Connector {
                     mismatch.insert(error).to_string()
                 }
                 Ok(Err(error)) if error.code() == "user_limit_exceeded" => return Err(error),
-                // A rejection does not apply to a token that was set in the meantime.
-                Ok(Err(error @ Error::Rejected { status: 400..=403, .. }))
-                    if self.state().token == credentials.token =>
-                {
-                    return Err(error);
+                Ok(Err(error @ Error::Rejected { status: 400..=403, .. })) => {
+                    if let Some(renewal) = &self.renewal {
+                        renewal.lock().await.on_rejected();
+                    }
+                    self.refresh_token().await?;
+                    // A rejection does not apply to a token that was set in the meantime.
+                    if self.state().token == credentials.token {
+                        return Err(error);
+                    }
+                    error.to_string()
                 }
                 Ok(Err(Error::Unavailable(error))) => error,
                 Ok(Err(error)) => error.to_string(),

@@ -6,7 +6,8 @@ use serde_json::Value;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The handler returned this error, panicked or could not decode the request.
+    /// The handler returned this error or panicked. If the code is `invalid_payload`, the worker
+    /// could not decode the request, and no handler has run.
     #[error("the handler failed: {}", .0.message)]
     Handler(HandlerError),
     /// The message was sent and may have been processed.
@@ -32,6 +33,9 @@ pub enum Error {
     /// The connection failed after the message was sent, so it may have been processed.
     #[error("outcome unknown: {0}")]
     OutcomeUnknown(String),
+    /// The blocking handler that made this call has been cancelled. The call may have run.
+    #[error("the calling handler was cancelled")]
+    Cancelled,
     /// No broker accepted the message before the timeout, so it is safe to retry.
     #[error("not executed: {0}")]
     Unavailable(String),
@@ -60,6 +64,7 @@ impl Error {
             Error::ReplyDropped => "reply_dropped",
             Error::ServiceOverloaded => "service_overloaded",
             Error::OutcomeUnknown(_) => "outcome_unknown",
+            Error::Cancelled => "cancelled",
             Error::Unavailable(_) => "unavailable",
             Error::Rejected { code, .. } => code,
             Error::Invalid(_) => "invalid",
@@ -104,6 +109,11 @@ impl HandlerError {
     /// Creates an application error.
     pub fn new(code: impl Into<String>, message: impl Into<String>, data: Value) -> HandlerError {
         HandlerError { code: Some(code.into()), message: message.into(), data }
+    }
+
+    /// The caller is at fault, so this has a code and does not count against the worker.
+    pub(crate) fn invalid_payload(error: Error) -> HandlerError {
+        HandlerError::new("invalid_payload", error.to_string(), Value::Null)
     }
 }
 

@@ -13,17 +13,22 @@ mod heartbeat;
 mod json;
 mod members;
 mod outbox;
+mod parent;
 mod payload;
 mod proxy;
 mod registration;
 mod service;
 mod session;
+#[cfg(unix)]
+mod signals;
 mod stream;
 mod subscription;
+mod tokens;
 mod transport;
 mod websocket;
 mod worker;
 
+use std::env;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,12 +40,17 @@ use connector::Connector;
 use data::Content;
 pub use error::{Error, HandlerError};
 pub use members::{Member, MemberEvent, MemberKind, MemberWatch};
+use parent::{Parent, unless_cancelled};
 pub use payload::{Decode, Encode, Headers, Message, Payload, Reply, Request};
+use service::Services;
 pub use service::{ServeOptions, Service};
 use session::Call;
 pub use stream::Parts;
 pub use subscription::{Event, Subscription};
+pub use tokens::TokenSource;
 
+const DEFAULT_URL: &str = "http://127.0.0.1:6632";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer timeouts and TTLs are clamped.
 const DURATION_MAX: Duration = Duration::from_secs(86_400);
 /// The broker rounds expiry times down to 100 ms.
@@ -54,6 +64,8 @@ pub type Callback = Arc<dyn Fn() + Send + Sync>;
 pub struct Options {
     /// A bearer token.
     pub token: Option<String>,
+    /// Provides the bearer tokens instead, so that each is replaced before it expires.
+    pub token_source: Option<TokenSource>,
     /// The tenant, as in the `x-queen-tenant` header.
     pub tenant: Option<String>,
     /// Identifies this client to operators, in the list of connections. At most 128 bytes.
@@ -74,6 +86,7 @@ impl Default for Options {
     fn default() -> Options {
         Options {
             token: None,
+            token_source: None,
             tenant: None,
             name: None,
             ca_pem: None,
@@ -86,10 +99,11 @@ impl Default for Options {
 }
 
 /// The settings of one request. A `Duration` converts into one with that timeout.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct RequestOptions {
-    /// Includes waiting to connect and send. Default: 5 s.
-    pub timeout: Duration,
+    /// Includes waiting to connect and send. Default: in a handler, the time that is left of its own
+    /// call; elsewhere, also in a task that a handler spawns, 5 s, or 60 s for a stream.
+    pub timeout: Option<Duration>,
     /// Passed to the handler in [`Request::headers`].
     pub headers: Headers,
     /// Waits for a responder to start, instead of failing with `no_responders`.
@@ -98,19 +112,21 @@ pub struct RequestOptions {
 
 impl From<Duration> for RequestOptions {
     fn from(timeout: Duration) -> RequestOptions {
-        RequestOptions { timeout, headers: Headers::new(), wait_for_responder: false }
-    }
-}
-
-impl Default for RequestOptions {
-    fn default() -> RequestOptions {
-        Duration::from_secs(5).into()
+        RequestOptions { timeout: Some(timeout), ..RequestOptions::default() }
     }
 }
 
 impl RequestOptions {
-    fn into_call(self, queue: &str, payload: impl Encode) -> Result<Call, Error> {
-        let deadline = Instant::now() + self.timeout.min(DURATION_MAX);
+    fn into_call(
+        self,
+        queue: &str,
+        payload: impl Encode,
+        default_timeout: Duration,
+    ) -> Result<Call, Error> {
+        let deadline = match self.timeout {
+            Some(timeout) => Instant::now() + timeout.min(DURATION_MAX),
+            None => Parent::deadline().unwrap_or_else(|| Instant::now() + default_timeout),
+        };
         let content = Content { name: queue.to_owned(), ..payload.encode(&self.headers)? };
         let flags = if self.wait_for_responder { data::WAIT } else { 0 };
         Ok(Call {
@@ -119,6 +135,7 @@ impl RequestOptions {
             content: content.into(),
             deadline,
             expires_at: deadline,
+            cancellation: Parent::cancellation(self.timeout.is_some()),
         })
     }
 }
@@ -127,10 +144,26 @@ impl RequestOptions {
 #[derive(Clone)]
 pub struct Client {
     connector: Arc<Connector>,
+    services: Arc<Services>,
 }
 
 impl Client {
-    /// Creates a client that connects on demand.
+    /// Creates a client of `QUEEN_URL`, which is one URL or a comma-separated list, or else of
+    /// `http://127.0.0.1:6632`. `QUEEN_TOKEN` and `QUEEN_TENANT` apply unless `options` set them.
+    ///
+    /// # Errors
+    /// As for [`Client::new`].
+    pub fn from_env(mut options: Options) -> Result<Client, Error> {
+        let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
+        if options.token.is_none() && options.token_source.is_none() {
+            options.token = variable("QUEEN_TOKEN");
+        }
+        options.tenant = options.tenant.or_else(|| variable("QUEEN_TENANT"));
+        let urls = variable("QUEEN_URL").unwrap_or_else(|| DEFAULT_URL.to_owned());
+        Client::new(&Vec::from_iter(urls.split(',').map(str::trim)), options)
+    }
+
+    /// Creates a client that connects on demand. It takes no credentials from the environment.
     ///
     /// # Errors
     /// [`Error::Invalid`] for an invalid URL, option or proxy variable.
@@ -138,7 +171,7 @@ impl Client {
         if urls.is_empty() {
             return Err(Error::invalid("expected at least one URL"));
         }
-        Ok(Client { connector: Arc::new(Connector::new(urls, options)?) })
+        Ok(Client { connector: Arc::new(Connector::new(urls, options)?), services: Arc::default() })
     }
 
     /// Replaces the bearer token, including that of running services and subscriptions.
@@ -160,7 +193,7 @@ impl Client {
         payload: impl Encode,
         options: impl Into<RequestOptions>,
     ) -> Result<R, Error> {
-        let call = options.into().into_call(queue, payload)?;
+        let call = options.into().into_call(queue, payload, REQUEST_TIMEOUT)?;
         R::decode(Request::new(self.execute(&call).await?, call.deadline)?)
     }
 
@@ -184,11 +217,13 @@ impl Client {
             content: content.into(),
             deadline: now + self.connector.options.publish_timeout.min(DURATION_MAX),
             expires_at: now + ttl.min(DURATION_MAX) + TTL_MARGIN,
+            cancellation: None,
         };
         self.execute(&call).await.map(drop)
     }
 
     async fn execute(&self, call: &Call) -> Result<Content, Error> {
-        self.connector.retry(call.deadline, |session| session.call(call)).await
+        let attempts = self.connector.retry(call.deadline, |session| session.call(call));
+        unless_cancelled(call.cancellation.clone(), attempts).await
     }
 }

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::value::RawValue;
 use tokio::time::Instant;
 
 use crate::data::Content;
+use crate::parent::Cancellation;
 use crate::{Error, json};
 
 /// Metadata of a request or reply, such as a trace context.
@@ -37,14 +36,14 @@ pub struct Request<T> {
     /// The subject of the caller's token, which the broker has verified.
     pub subject: Option<String>,
     /// Only a blocking handler has one.
-    pub(crate) cancellation: Option<Arc<AtomicBool>>,
+    pub(crate) cancellation: Option<Cancellation>,
 }
 
 impl<T> Request<T> {
     /// Whether the call of a [blocking handler](crate::Client::serve_blocking) has been cancelled,
     /// so that its result will be discarded. An asynchronous handler is dropped instead.
     pub fn is_cancelled(&self) -> bool {
-        self.cancellation.as_ref().is_some_and(|is_cancelled| is_cancelled.load(Relaxed))
+        self.cancellation.as_ref().is_some_and(Cancellation::is_cancelled)
     }
 }
 

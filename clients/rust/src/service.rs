@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_core::Stream;
@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::data::Content;
+use crate::parent::Parent;
 use crate::registration::Registration;
 use crate::stream::PartSender;
 use crate::worker::{Handler, Running, Worker};
@@ -48,10 +49,12 @@ impl Default for ServeOptions {
 
 /// A running worker. Dropping it closes it in the background.
 #[must_use = "the service stops when it is dropped"]
-pub struct Service {
+pub struct Service(Arc<Shared>);
+
+struct Shared {
     worker: Arc<Worker>,
     /// `None` once it is closing.
-    registration: Option<Registration>,
+    registration: Mutex<Option<Registration>>,
     /// The service can be dropped on a thread that has no runtime.
     runtime: Handle,
 }
@@ -67,24 +70,48 @@ impl Service {
     /// [`Error::WorkerLost`].
     ///
     /// In one of the service's own handlers it returns at once, and closes in the background.
-    pub async fn close_within(mut self, limit: Duration) {
-        if let Some(closing) = self.start_closing(limit)
-            && !self.worker.is_in_handler()
+    pub async fn close_within(self, limit: Duration) {
+        if let Some(closing) = self.0.start_closing(limit)
+            && !Parent::belongs_to(&self.0.worker)
         {
             let _ = closing.await;
         }
     }
+}
 
-    fn start_closing(&mut self, limit: Duration) -> Option<JoinHandle<()>> {
+impl Shared {
+    fn start_closing(&self, limit: Duration) -> Option<JoinHandle<()>> {
         let deadline = Instant::now() + limit.min(DURATION_MAX);
-        let registration = self.registration.take()?;
+        let registration = self.registration.lock().expect("not poisoned").take()?;
         Some(self.runtime.spawn(Arc::clone(&self.worker).close(registration, deadline)))
     }
 }
 
 impl Drop for Service {
     fn drop(&mut self) {
-        self.start_closing(CLOSE_TIMEOUT);
+        self.0.start_closing(CLOSE_TIMEOUT);
+    }
+}
+
+/// The services of a client, for [`Client::run`].
+#[derive(Default)]
+pub(crate) struct Services(Mutex<Vec<Weak<Shared>>>);
+
+impl Services {
+    fn add(&self, service: Shared) -> Service {
+        let service = Arc::new(service);
+        let mut services = self.0.lock().expect("not poisoned");
+        services.retain(|service| service.strong_count() > 0);
+        services.push(Arc::downgrade(&service));
+        Service(service)
+    }
+
+    pub(crate) async fn close(&self) {
+        let services = self.0.lock().expect("not poisoned").clone();
+        let closing = services.iter().filter_map(|it| it.upgrade()?.start_closing(CLOSE_TIMEOUT));
+        for closing in Vec::from_iter(closing) {
+            let _ = closing.await;
+        }
     }
 }
 
@@ -117,7 +144,7 @@ impl Client {
         let start = move |request: Request<Content>| -> Running {
             let handler = Arc::clone(&handler);
             Box::pin(async move {
-                let argument = T::decode(request)?;
+                let argument = decode(request)?;
                 encode(handler(argument).await)
             })
         };
@@ -141,7 +168,7 @@ impl Client {
         R: Encode,
         E: Into<HandlerError>,
     {
-        let run = move |request| encode(handler(T::decode(request)?));
+        let run = move |request| encode(handler(decode(request)?));
         self.start_service(queue, Handler::Blocking(Arc::new(run)), options.into()).await
     }
 
@@ -166,7 +193,7 @@ impl Client {
         let start = move |request: Request<Content>, sender: PartSender| -> Running {
             let handler = Arc::clone(&handler);
             Box::pin(async move {
-                let argument = T::decode(request)?;
+                let argument = decode(request)?;
                 let mut stream = pin!(handler(argument));
                 while let Some(part) = poll_fn(|context| {
                     stream.as_mut().poll_next(context).map(|item| item.map(encode))
@@ -193,8 +220,13 @@ impl Client {
         let worker = Arc::new(Worker::new(queue, handler, options));
         let connector = Arc::clone(&self.connector);
         let registration = Registration::start(connector, Arc::clone(&worker)).await?;
-        Ok(Service { worker, registration: Some(registration), runtime: Handle::current() })
+        let registration = Mutex::new(Some(registration));
+        Ok(self.services.add(Shared { worker, registration, runtime: Handle::current() }))
     }
+}
+
+fn decode<T: Decode>(request: Request<Content>) -> Result<T, HandlerError> {
+    T::decode(request).map_err(HandlerError::invalid_payload)
 }
 
 fn encode(result: Result<impl Encode, impl Into<HandlerError>>) -> Result<Content, HandlerError> {

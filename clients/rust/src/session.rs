@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::data::{CALL, CANCEL, CREDIT, Content, FAILURE, Frame, Header};
 use crate::heartbeat::Heartbeat;
 use crate::outbox::{Outbox, Outgoing};
+use crate::parent::Cancellation;
 use crate::stream::Window;
 use crate::{DURATION_MAX, Error};
 
@@ -146,6 +147,8 @@ pub(crate) struct Call {
     pub(crate) deadline: Instant,
     /// When the broker may drop it: the deadline of a call, or the end of a message's TTL.
     pub(crate) expires_at: Instant,
+    /// That of the blocking handler which makes the call.
+    pub(crate) cancellation: Option<Cancellation>,
 }
 
 impl Session {

@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_core::Stream;
 use tokio::sync::Notify;
@@ -17,6 +18,7 @@ use crate::data::{Content, END, Header, PART, REPLY};
 use crate::session::Session;
 use crate::{Client, Decode, Encode, Error, Request, RequestOptions};
 
+const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 /// See "Streams" in docs/sessions.md.
 const WINDOW_BYTES: usize = 256 * 1024;
 const PART_BYTES: usize = 256;
@@ -90,11 +92,10 @@ impl Client {
         payload: impl Encode,
         options: impl Into<RequestOptions>,
     ) -> Result<Parts<R>, Error> {
-        let mut call = options.into().into_call(queue, payload)?;
+        let mut call = options.into().into_call(queue, payload, STREAM_TIMEOUT)?;
         call.flags |= PART;
         let deadline = call.deadline;
-        let accepted =
-            self.connector.retry(deadline, |session| Accepted::start(session, &call)).await?;
+        let accepted = Accepted::start(self, &call).await?;
         Ok(Parts { call: Some(accepted), consumed_bytes: 0, deadline, part_type: PhantomData })
     }
 }

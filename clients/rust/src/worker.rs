@@ -3,11 +3,9 @@
 //! Each call is a [`Job`]. The broker limits the jobs of one membership. Those of earlier
 //! memberships are *inherited*: the broker learns of them as `busy`, and of their end as `credit`.
 
-use std::cell::Cell;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
-use std::ptr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
@@ -19,6 +17,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::data::{CALL, Content, END, ERROR, FAILURE, Frame, Header, PART, REPLY};
+use crate::parent::{Cancellation, Parent};
 use crate::registration::{Consumer, Membership, Registration};
 use crate::session::Session;
 use crate::stream::PartSender;
@@ -30,11 +29,6 @@ const SLOTS_MAX: usize = 65_536;
 const INLINE_POLL_MAX: Duration = Duration::from_micros(200);
 /// How long closing may exceed its time limit to send the last answers.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-
-thread_local! {
-    /// The worker whose handler this thread is running.
-    static RUNNING_WORKER: Cell<*const Worker> = const { Cell::new(ptr::null()) };
-}
 
 /// A reply, or the reason why there is none.
 type Handled = Result<Content, HandlerError>;
@@ -97,11 +91,6 @@ impl Worker {
         self.state.lock().expect("not poisoned")
     }
 
-    /// Whether the caller is one of this worker's handlers.
-    pub(crate) fn is_in_handler(&self) -> bool {
-        ptr::eq(RUNNING_WORKER.get(), self)
-    }
-
     /// Ends the registration at once. The future finishes the jobs, or cancels them at `deadline`.
     pub(crate) fn close(
         self: Arc<Self>,
@@ -140,26 +129,18 @@ impl Worker {
 
     /// Runs code of the application, and turns a panic into an error. The panic hook has already
     /// printed its location.
-    fn enter<T>(&self, action: impl FnOnce() -> T) -> Result<T, HandlerError> {
-        let outer = RUNNING_WORKER.replace(self);
-        let result = catch_unwind(AssertUnwindSafe(action));
-        RUNNING_WORKER.set(outer);
-        result.map_err(|panic| {
+    fn enter<T>(
+        &self,
+        deadline: Instant,
+        cancellation: Option<Cancellation>,
+        action: impl FnOnce() -> T,
+    ) -> Result<T, HandlerError> {
+        let parent = Parent { worker: self, deadline, cancellation };
+        parent.scope(|| catch_unwind(AssertUnwindSafe(action))).map_err(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
             format!("the handler panicked: {text}").into()
         })
-    }
-
-    fn poll(&self, running: &mut Running, context: &mut Context<'_>) -> Poll<Handled> {
-        self.enter(|| running.as_mut().poll(context))
-            .unwrap_or_else(|error| Poll::Ready(Err(error)))
-    }
-
-    fn poll_first(&self, running: &mut Running, now: Instant) -> Poll<Handled> {
-        let poll = self.poll(running, &mut Context::from_waker(Waker::noop()));
-        self.is_slow.store(now.elapsed() > INLINE_POLL_MAX, Relaxed);
-        poll
     }
 }
 
@@ -188,7 +169,10 @@ impl Consumer for Worker {
         state.inherited_jobs += usize::from(attempt != state.attempt);
         drop(state);
         let (worker, session) = (Arc::clone(self), Arc::clone(session));
-        Job { worker, session, attempt, call: header, slot: None, handled: None }.start(content);
+        let now = Instant::now();
+        let deadline = now + Duration::from_millis(header.value.into());
+        Job { worker, session, attempt, call: header, deadline, slot: None, handled: None }
+            .start(content, now);
     }
 }
 
@@ -198,6 +182,7 @@ struct Job {
     session: Arc<Session>,
     attempt: u64,
     call: Header,
+    deadline: Instant,
     slot: Option<OwnedSemaphorePermit>,
     /// Stays `None` if the handler is cancelled.
     handled: Option<Handled>,
@@ -211,13 +196,11 @@ enum Work {
 }
 
 impl Job {
-    fn start(mut self, content: Content) {
-        let now = Instant::now();
-        let deadline = now + Duration::from_millis(self.call.value.into());
-        let request = match Request::new(content, deadline) {
+    fn start(mut self, content: Content, now: Instant) {
+        let request = match Request::new(content, self.deadline) {
             Ok(request) => request,
             Err(error) => {
-                self.handled = Some(Err(error.into()));
+                self.handled = Some(Err(HandlerError::invalid_payload(error)));
                 return;
             }
         };
@@ -241,7 +224,7 @@ impl Job {
             // Many handlers finish without waiting, and need no task.
             Handler::Async(start) => {
                 let mut running = start(request);
-                if let Poll::Ready(handled) = worker.poll_first(&mut running, now) {
+                if let Poll::Ready(handled) = self.poll_first(&mut running, now) {
                     self.handled = Some(handled);
                     return;
                 }
@@ -276,12 +259,23 @@ impl Job {
                 return run_blocking(worker, run, request, cancelled).await;
             }
             Work::Started(running) => running,
-            Work::Unstarted(mut running) => match worker.poll_first(&mut running, Instant::now()) {
+            Work::Unstarted(mut running) => match self.poll_first(&mut running, Instant::now()) {
                 Poll::Ready(handled) => return Some(handled),
                 Poll::Pending => running,
             },
         };
-        unless(cancelled, poll_fn(|context| worker.poll(&mut running, context))).await
+        unless(cancelled, poll_fn(|context| self.poll(&mut running, context))).await
+    }
+
+    fn poll(&self, running: &mut Running, context: &mut Context<'_>) -> Poll<Handled> {
+        let poll = self.worker.enter(self.deadline, None, || running.as_mut().poll(context));
+        poll.unwrap_or_else(|error| Poll::Ready(Err(error)))
+    }
+
+    fn poll_first(&self, running: &mut Running, now: Instant) -> Poll<Handled> {
+        let poll = self.poll(running, &mut Context::from_waker(Waker::noop()));
+        self.worker.is_slow.store(now.elapsed() > INLINE_POLL_MAX, Relaxed);
+        poll
     }
 
     fn answer(&self, handled: Option<Handled>) {
@@ -336,14 +330,17 @@ async fn run_blocking(
     mut request: Request<Content>,
     cancelled: impl Future<Output = ()>,
 ) -> Option<Handled> {
-    let flag = CancelOnDrop(Arc::default());
-    request.cancellation = Some(Arc::clone(&flag.0));
+    // Dropping the sender also tells the handler that the runtime, which waits for it, is stopping.
+    let (is_needed, receiver) = watch::channel(());
+    request.cancellation = Some(Cancellation(receiver));
     let owner = Arc::clone(worker);
-    let mut thread = spawn_blocking(move || owner.enter(|| run(request)).flatten());
+    let mut thread = spawn_blocking(move || {
+        owner.enter(request.deadline, request.cancellation.clone(), || run(request)).flatten()
+    });
     if let Some(joined) = unless(cancelled, &mut thread).await {
         return joined.ok();
     }
-    drop(flag);
+    drop(is_needed);
     // This has an effect only while the function waits for a thread.
     thread.abort();
     let limit = worker.options.abandon_after;
@@ -357,17 +354,11 @@ async fn run_blocking(
     None
 }
 
-/// Also tells a blocking handler that the runtime, which waits for it, is shutting down.
-struct CancelOnDrop(Arc<AtomicBool>);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.store(true, Relaxed);
-    }
-}
-
 /// Returns `None` if `cancelled` completes first.
-async fn unless<T>(cancelled: impl Future, future: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn unless<T>(
+    cancelled: impl Future,
+    future: impl Future<Output = T>,
+) -> Option<T> {
     tokio::select! {
         biased;
         _ = cancelled => None,

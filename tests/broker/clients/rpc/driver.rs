@@ -336,6 +336,7 @@ async fn run_rust(
     let _logger = tracing::subscriber::set_default(logger);
     let options = Options {
         token: settings["token"].as_str().map(Into::into),
+        token_source: None,
         tenant: settings["tenant"].as_str().map(Into::into),
         name: settings["name"].as_str().map(Into::into),
         ca_pem: settings["ca"].as_str().map(Into::into),
@@ -605,7 +606,7 @@ async fn use_watch(watch: &mut MemberWatch, op: &str) -> Result<Value, Error> {
 
 fn options_of(command: &Command) -> RequestOptions {
     RequestOptions {
-        timeout: Duration::from_millis(command.timeout_ms),
+        timeout: Some(Duration::from_millis(command.timeout_ms)),
         headers: command.headers.clone().unwrap_or_default(),
         wait_for_responder: command.wait_for_responder,
     }

@@ -23,14 +23,51 @@ export function requestBody(payload, { headers, waitForResponder }) {
   return body;
 }
 
+/** The deadline and cancellation of a handler, which the requests that it makes inherit. */
+export class HandlerScope {
+  hasEnded = false;
+  /** Why the handler was cancelled, if it was. */
+  #reason = null;
+  #calls = null;
+  #deadline;
+
+  constructor(timeoutMs) {
+    this.#deadline = performance.now() + timeoutMs;
+  }
+
+  /** Completes the options of a request. Throws after a cancellation, unless they have a timeout. */
+  static inherit(options) {
+    const scope = platform.currentScope();
+    if (!scope || scope.hasEnded) return options;
+    const { timeoutMs = null, signal, headers, waitForResponder } = options;
+    if (scope.#reason && timeoutMs === null) throw scope.#reason;
+    const remainingMs = scope.#deadline - performance.now();
+    return { timeoutMs: timeoutMs ?? remainingMs, signal, headers, waitForResponder, scope: signal ? null : scope };
+  }
+
+  add(call) {
+    (this.#calls ??= new Set()).add(call);
+  }
+
+  delete(call) {
+    this.#calls.delete(call);
+  }
+
+  cancel(reason) {
+    this.#reason = reason;
+    for (const call of this.#calls ?? []) abort(call, reason);
+  }
+}
+
 /** A request, unless a subclass writes another frame. */
 export class Call {
-  constructor(queue, body, { timeoutMs, signal }, returnsHeaders = false) {
+  constructor(queue, body, { timeoutMs, signal, scope = null }, returnsHeaders = false) {
     this.queue = queue;
     this.body = body;
     this.returnsHeaders = returnsHeaders;
     this.deadline = performance.now() + clampMs(timeoutMs ?? 5000);
     this.signal = signal;
+    this.scope = scope;
     this.index = -1;
     /** Set while a broker has the call. Otherwise it is certainly not running. */
     this.session = null;
@@ -201,6 +238,7 @@ export class Calls {
     const { signal } = call;
     signal?.throwIfAborted();
     signal?.addEventListener("abort", (call.onAbort = () => abort(call, signal.reason)));
+    call.scope?.add(call);
     call.calls = this;
     call.resolve = resolve;
     call.reject = reject;
@@ -238,7 +276,9 @@ export class Calls {
   }
 
   remove(call) {
-    if (this.#all.delete(call)) call.signal?.removeEventListener("abort", call.onAbort);
+    if (!this.#all.delete(call)) return;
+    call.signal?.removeEventListener("abort", call.onAbort);
+    call.scope?.delete(call);
   }
 
   /** A broker that has the call ends it at the same time, so it needs no `cancel`. */

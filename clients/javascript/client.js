@@ -1,7 +1,7 @@
 // Request/reply and publish/subscribe on queen's ephemeral queues. index.d.ts documents the API.
 // This is the entry point for browsers, so it and its imports use no module of Node.js or npm.
 
-import { Broadcast, Call, Calls, MembersPage, Publish, requestBody } from "./calls.js";
+import { Broadcast, Call, Calls, HandlerScope, MembersPage, Publish, requestBody } from "./calls.js";
 import { Connection } from "./connection.js";
 import { Subscription } from "./consumers.js";
 import { closedError } from "./errors.js";
@@ -119,14 +119,14 @@ export class Client {
   async *requestStream(queue, payload, options = {}) {
     check("the queue", queue, STRING);
     checkOptions(options, REQUEST_OPTIONS);
-    const call = new StreamRequest(queue, payload, options);
+    const call = new StreamRequest(queue, payload, HandlerScope.inherit(options));
     for await (const part of this.#calls.gather(call)) yield call.consume(part);
   }
 
   async *requestMany(queue, payload, options = {}) {
     check("the queue", queue, STRING);
     checkOptions(options, BROADCAST_OPTIONS);
-    yield* this.#calls.gather(new Broadcast(queue, payload, options));
+    yield* this.#calls.gather(new Broadcast(queue, payload, HandlerScope.inherit(options)));
   }
 
   async members(queue, options = {}) {
@@ -187,7 +187,7 @@ export class Client {
     return new Promise((resolve, reject) => {
       check("the queue", queue, STRING);
       checkOptions(options, REQUEST_OPTIONS);
-      const call = new Call(queue, requestBody(payload, options), options, returnsHeaders);
+      const call = new Call(queue, requestBody(payload, options), HandlerScope.inherit(options), returnsHeaders);
       this.#calls.start(call, resolve, reject);
     });
   }
@@ -203,14 +203,18 @@ export class Client {
     return iterator;
   }
 
-  /** Waits for the consumer's first registration, and returns a function that closes it. */
+  /** Waits for the consumer's first registration, and returns a function that closes it, as `signal` does. */
   async #start(consumer, signal) {
     check("the queue", consumer.fields.queue, STRING);
     if (this.#isClosing) throw closedError();
     signal?.throwIfAborted();
     const close = (ms) => consumer.close(ms).finally(() => this.#consumers.delete(consumer));
-    const onAbort = () => consumer.starting?.reject(signal.reason);
+    function onAbort() {
+      consumer.abort(signal.reason);
+      close(CLOSE_TIMEOUT_MS);
+    }
     signal?.addEventListener("abort", onAbort);
+    consumer.onStopped = () => signal?.removeEventListener("abort", onAbort);
     this.#consumers.add(consumer);
     try {
       await consumer.start();
@@ -218,8 +222,6 @@ export class Client {
     } catch (error) {
       close(CLOSE_TIMEOUT_MS);
       throw error;
-    } finally {
-      signal?.removeEventListener("abort", onAbort);
     }
   }
 

@@ -31,7 +31,7 @@ function toBroker(text, position) {
 
 /** Runs a user's callback later, so that it cannot interrupt the library, and logs its failure. */
 function notify(callback, argument) {
-  if (callback) Promise.resolve(argument).then(callback).catch(console.error);
+  if (callback) platform.isolate(() => Promise.resolve(argument).then(callback).catch(console.error));
 }
 
 export class Connection {
@@ -134,7 +134,9 @@ export class Connection {
     if (this.session || this.#attempt || this.#isClosed) return;
     this.#backlog = this.#backlog.filter((call) => call.isWanted(performance.now()));
     if (!this.#backlog.length && !this.consumers.size) return;
-    this.#attempt = this.#connect().then(() => {
+    // The socket and timers of a session would otherwise keep the context of the first caller.
+    const attempt = platform.isolate(() => this.#connect());
+    this.#attempt = attempt.then(() => {
       this.#attempt = null;
       this.#connectIfNeeded();
     });

@@ -55,6 +55,7 @@ export class Consumer {
   member = null;
   /** The session of the last member that has joined. */
   lastSession = null;
+  onStopped = null;
   /** Includes those that stay on a stopping broker until another has joined. */
   #members = new Set();
   #backoff = new Backoff();
@@ -77,8 +78,14 @@ export class Consumer {
     });
   }
 
+  /** Precedes `close` if the application's signal is the cause. */
+  abort(reason) {
+    this.starting?.reject(reason);
+  }
+
   /** Resolves after the last call or message. */
   stop() {
+    this.onStopped?.();
     this.starting?.reject(closedError());
     this.connection.consumers.delete(this);
     this.detach();
@@ -228,6 +235,14 @@ export class Feed extends Consumer {
   /** Resolves when something has been received, or the feed has ended. */
   changed() {
     return new Promise((resolve) => (this.#wakeReader = resolve));
+  }
+
+  /** Ends the iteration at once, without the messages that have been received. */
+  abort(reason) {
+    super.abort(reason);
+    this.#received.length = 0;
+    this.hasEnded = true;
+    this.#wake();
   }
 
   async close(timeoutMs) {

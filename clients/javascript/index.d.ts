@@ -31,6 +31,16 @@ export interface CallOptions {
   signal?: AbortSignal;
 }
 
+/**
+ * In Node.js, a request that is made while a handler runs, on any client, inherits from that handler:
+ *
+ * - Without `timeoutMs`, it gets the handler's remaining time, and fails at once if the handler has
+ *   been cancelled.
+ * - Without `signal`, it is cancelled with the handler, and rejects with the reason of its signal.
+ *
+ * The end of a handler cancels nothing, and later requests inherit nothing. In a browser, pass the
+ * context's `signal` and `timeoutMs: deadline - Date.now()` instead.
+ */
 export interface RequestOptions extends CallOptions {
   /** Metadata for the handler, such as a trace context. */
   headers?: Record<string, string>;
@@ -39,7 +49,10 @@ export interface RequestOptions extends CallOptions {
 }
 
 export interface StartOptions {
-  /** Ends the wait for a broker, which rejects with the signal's reason. No effect afterwards. */
+  /**
+   * Closes the service, subscription or watch. A service finishes its calls, and an iteration ends
+   * without further items. A wait for a broker rejects with the signal's reason.
+   */
   signal?: AbortSignal;
   /** Shown by `members`. A JSON value of up to 1,024 bytes. */
   label?: unknown;
@@ -139,12 +152,12 @@ export interface Subscription<T> extends AsyncIterableIterator<T> {
 export class QueenError extends Error {
   /**
    * `handler_error`, `invalid_reply`, `timeout`, `outcome_unknown`, `unavailable`, `closed`, `gap`,
-   * or a broker's code such as `no_responders`, `worker_lost` or `user_limit_exceeded`.
+   * `cancelled`, or a broker's code such as `no_responders`, `worker_lost` or `user_limit_exceeded`.
    */
   readonly code: string;
   /** The HTTP status of a broker error. */
   readonly status?: number;
-  /** The `code` of the handler's `ApplicationError`. */
+  /** The `code` of the handler's `ApplicationError`, or `invalid_payload` if the worker cannot decode the request. */
   readonly handlerCode?: string;
   /** The `data` of the handler's `ApplicationError`. */
   readonly data?: unknown;
@@ -168,9 +181,12 @@ export class ApplicationError extends Error {
  * A client of one broker or cluster, which connects on demand.
  *
  * Payloads are JSON values. A whole request or reply can also be bytes: an `ArrayBuffer` or a view
- * of one, which arrives as a `Uint8Array` (in Node.js, a `Buffer`). Unknown options are a
- * `TypeError`, and so are values that JSON would change, such as `NaN`, a `Date`, a `Map`, nested
- * bytes or an unsafe integer.
+ * of one, which arrives as a `Uint8Array` (in Node.js, a `Buffer`). An object with `toJSON` is
+ * sent as its result, so a `Date` arrives as an ISO 8601 string. Unknown options are a `TypeError`,
+ * and so are values that JSON would change, such as `NaN`, an invalid `Date`, a `Map`, nested bytes
+ * or an unsafe integer.
+ *
+ * Handlers and the callbacks of `ClientOptions` start with no `AsyncLocalStorage` store of the application.
  */
 export class Client {
   /**

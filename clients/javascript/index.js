@@ -1,5 +1,6 @@
 // The entry point for Node.js. Browsers import client.js.
 
+import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
 import { randomBytes } from "node:crypto";
 import { constants } from "node:os";
 import { json } from "node:stream/consumers";
@@ -51,6 +52,22 @@ function onStopSignal(stop) {
   };
 }
 
+/** Before Node.js 24, this slows down promises, but only once the first handler has run. */
+const scopes = new AsyncLocalStorage();
+
+// This module may be imported on demand, during a request. Node.js has no function that returns an
+// empty context, so this clears the stores that the resource has captured.
+const emptyContext = new AsyncResource("queen");
+for (const key of Object.getOwnPropertySymbols(emptyContext)) {
+  if (["kResourceStore", "context_frame"].includes(key.description)) emptyContext[key] = undefined;
+}
+
+function isolate(callback, scope) {
+  const run = scope ? () => scopes.run(scope, callback) : callback;
+  // With a shared resource, `enterWith` in one callback would affect later ones.
+  return emptyContext.runInAsyncScope(() => new AsyncResource("queen").runInAsyncScope(run));
+}
+
 const readValidText = platform.readText;
 
 Object.assign(platform, {
@@ -69,4 +86,6 @@ Object.assign(platform, {
   defer: process.nextTick,
   variable: (name) => process.env[name] || undefined,
   onStopSignal,
+  isolate,
+  currentScope: () => scopes.getStore(),
 });

@@ -32,7 +32,7 @@ export class MemberWatch extends Feed {
     while (!this.hasEnded) {
       try {
         const value = await (this.#isStale ? this.#list() : this.#follow(this.take()));
-        if (value) return { value, done: false };
+        if (value && !this.hasEnded) return { value, done: false };
       } catch (error) {
         this.#isStale = true;
         // The connection reports its own errors.

@@ -12,7 +12,16 @@ const typeName = (value) => typeTag.call(value).slice("[object ".length, -1);
 const isRecord = (value) => value?.constructor === Object || typeName(value) === "Object";
 const isHeaders = (value) => isRecord(value) && Object.values(value).every((text) => typeof text === "string");
 
+/** Applies `toJSON` as `JSON.stringify` does, except to a `Buffer`, which would not arrive as bytes. */
+function converted(value) {
+  if (typeof value?.toJSON !== "function" || ArrayBuffer.isView(value)) return value;
+  const result = value.toJSON();
+  if (result === null && typeName(value) === "Date") throw new TypeError("JSON would change an invalid Date to null");
+  return result;
+}
+
 function checkSent(value) {
+  if (typeof value === "object" || typeof value === "bigint") value = converted(value);
   if (typeof value === "string" || typeof value === "boolean" || value === null) return;
   if (typeof value === "number") {
     const size = Math.abs(value);
@@ -22,8 +31,6 @@ function checkSent(value) {
     for (const item of value) checkSent(item);
   } else if (!isRecord(value)) {
     throw new TypeError(`JSON would change a value of type ${typeName(value)}; convert it first`);
-  } else if (typeof value.toJSON === "function") {
-    checkSent(value.toJSON());
   } else {
     for (const key in value) {
       if (value[key] !== undefined && hasOwn.call(value, key)) checkSent(value[key]);

@@ -25,6 +25,10 @@ export const platform = {
   variable: () => undefined,
   /** Calls `stop` at SIGTERM or SIGINT, and keeps the process running. Returns a function that undoes both. */
   onStopSignal: () => () => {},
+  /** Calls `callback` outside the asynchronous context of the caller, and in `scope` if there is one. */
+  isolate: (callback, _scope) => callback(),
+  /** Returns the `HandlerScope` of the running code. A browser cannot track it across an `await`. */
+  currentScope: () => undefined,
 };
 
 /** Returns 128 random bits in hexadecimal. */

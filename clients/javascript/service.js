@@ -1,5 +1,6 @@
 // Runs a handler for each call, within one limit for all of a service's sessions.
 
+import { HandlerScope } from "./calls.js";
 import { Consumer, SessionMember } from "./consumers.js";
 import { ApplicationError, QueenError, closedError } from "./errors.js";
 import { CALL, CANCEL, CREDIT, EMPTY_BODY, END, ERROR, FAILURE, REPLY } from "./frames.js";
@@ -14,8 +15,8 @@ let lastServiceNumber = 0;
 
 /**
  * Whether this runs in a handler of one of `consumers`, or in a function that such a handler awaits.
- * V8 includes awaiting functions in stack traces at no cost per request, whereas
- * `AsyncLocalStorage` slows down every promise.
+ * V8 includes awaiting functions in stack traces. `currentScope` would also match work that the
+ * handler does not await, and is not available in browsers.
  */
 export function isInHandlerOf(consumers) {
   const limit = Error.stackTraceLimit;
@@ -39,12 +40,22 @@ function describe(error) {
 
 const errorBody = (message, data) => encodeBody({ error: String(message), data });
 
+/** A request that cannot be decoded is the caller's error, and no failure of the worker. */
+function decodeRequest(decode, frame) {
+  try {
+    return decode(frame);
+  } catch (error) {
+    throw new ApplicationError("invalid_payload", `cannot decode the request: ${error.message}`);
+  }
+}
+
 /** A call that a worker has received. */
 class Job {
   constructor(worker, frame) {
     this.worker = worker;
     this.frame = frame;
     this.deadline = Date.now() + frame.value;
+    this.scope = new HandlerScope(frame.value);
     /** Not negative while the job has a slot. */
     this.index = -1;
     this.isCancelled = false;
@@ -58,7 +69,7 @@ class RequestContext {
   constructor(job) {
     this.deadline = job.deadline;
     this.subject = job.frame.name() || undefined;
-    this.headers = decodeHeaders(job.frame);
+    this.headers = decodeRequest(decodeHeaders, job.frame);
     this.#job = job;
   }
 
@@ -152,8 +163,12 @@ export class Service extends Consumer {
 
   add(job) {
     if (this.#isClosed) this.#finish(job);
-    else if (this.#hasFreeSlot() && !this.#waiting.size) this.runQueenHandler(job);
+    else if (this.#hasFreeSlot() && !this.#waiting.size) this.#run(job);
     else this.#waiting.add(job);
+  }
+
+  #run(job) {
+    platform.isolate(() => this.runQueenHandler(job), job.scope);
   }
 
   /** `isInHandlerOf` looks for this name, which minifiers keep because it is public. */
@@ -161,7 +176,7 @@ export class Service extends Consumer {
     this.#running.add(job);
     const handler = this.#handler;
     try {
-      let result = handler(decodePayload(job.frame), new RequestContext(job));
+      let result = handler(decodeRequest(decodePayload, job.frame), new RequestContext(job));
       if (typeof result?.then === "function") result = await result;
       if (result instanceof ApplicationError) throw result;
       if (isStream(result)) {
@@ -173,6 +188,8 @@ export class Service extends Consumer {
     } catch (error) {
       // A handler that was cancelled usually throws its signal's reason.
       if (!job.isCancelled) return this.#onFailure(job, error);
+    } finally {
+      job.scope.hasEnded = true;
     }
     clearTimeout(job.abandonTimer);
     if (job.index >= 0) this.#finish(job);
@@ -185,7 +202,8 @@ export class Service extends Consumer {
     job.abandonTimer = setTimeout(() => this.#abandon(job), this.#abandonAfterMs);
     job.abandonTimer.unref?.();
     job.sender?.addCredit(0);
-    (job.controller ??= new AbortController()).abort(reason);
+    job.scope.cancel(reason);
+    platform.isolate(() => (job.controller ??= new AbortController()).abort(reason));
   }
 
   async close(timeoutMs) {
@@ -238,7 +256,7 @@ export class Service extends Consumer {
     for (const job of this.#waiting) {
       if (!this.#hasFreeSlot()) break;
       this.#waiting.delete(job);
-      this.runQueenHandler(job);
+      this.#run(job);
     }
   }
 }

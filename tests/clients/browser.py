@@ -53,6 +53,13 @@ CANCEL = """async () => {
   return [await client.request("cancelled", null, options).catch((error) => error.name), ...(await cancelled.promise)];
 }"""
 
+ABORT_SUBSCRIPTION = """async () => {
+  const controller = new AbortController();
+  const next = (await client.subscribe("aborted", { signal: controller.signal })).next();
+  controller.abort();
+  return [await next, await client.request("echo", new Date(0), { timeoutMs: 60_000 })];
+}"""
+
 CLOSE_IN_HANDLER = """async () => {
   const service = await client.serve("once", async () => {
     await new Promise((resolve) => setTimeout(resolve));
@@ -162,12 +169,13 @@ def check_allowed_origin():
     assert page.evaluate(REQUEST_REPLY)
     assert page.evaluate(BYTES)
     assert page.evaluate(CANCEL) == ["AbortError", "cancelled", "é"]
+    assert page.evaluate(ABORT_SUBSCRIPTION) == [{"done": True}, "1970-01-01T00:00:00.000Z"]
     assert page.evaluate(CLOSE_IN_HANDLER) == "closed"
     assert page.evaluate(SUBSCRIBE) == {"title": "hello"}
     assert page.evaluate(LABELS) == ["ada"]
     page.evaluate("subscription.close()")
     assert page.evaluate("subscription.next()") == {"done": True}
-    page.evaluate("client.close()")
+    page.evaluate("Promise.all([client.run(), new client.constructor().close(), client.close()])")
 
 
 def check_guide_quotes_the_example():

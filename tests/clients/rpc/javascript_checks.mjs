@@ -1,7 +1,9 @@
 // Checks behavior that is specific to the JavaScript library. Arguments: URL QUEUE.
 
 import assert from "node:assert/strict";
-import { on, once } from "node:events";
+import { AsyncLocalStorage } from "node:async_hooks";
+import { spawn } from "node:child_process";
+import { getEventListeners, on, once } from "node:events";
 import { createRequire } from "node:module";
 import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import { CANCEL, readFrames } from "../../../clients/javascript/frames.js";
@@ -51,12 +53,13 @@ async function withScriptedBroker(options, respond, check) {
     }),
   );
   const onError = (error) => errors.push(error);
-  const client = new Client(`http://127.0.0.1:${server.address().port}`, { ...options, onError });
+  const address = `http://127.0.0.1:${server.address().port}`;
+  const client = new Client(address, { ...options, onError });
   const sent = (op) => frames.filter((frame) => frame.op === op);
   const disconnect = () => {
     for (const socket of server.clients) socket.terminate();
   };
-  await check({ client, errors, sent, disconnect });
+  await check({ client, errors, sent, disconnect, address });
   await client.close();
   server.close();
 }
@@ -65,6 +68,56 @@ async function until(condition) {
   while (!condition()) await sleep(5);
 }
 
+/** Runs `code` as a module, in which `library` is the URL to import. `exited` has its code and signal. */
+function startProcess(code, variables) {
+  const library = new URL("../../../clients/javascript/index.js", import.meta.url);
+  const script = `const library = ${JSON.stringify(library)}; ${code}`;
+  const options = { env: { QUEEN_URL: url, ...variables }, stdio: ["pipe", "pipe", "inherit"], timeout: 120_000 };
+  const child = spawn(process.execPath, ["--input-type=module", "--eval", script], options);
+  const state = { child, output: "", exited: once(child, "close") };
+  child.stdout.on("data", (text) => (state.output += text));
+  return state;
+}
+
+/** Starts a worker, and a call whose handler waits for input. Sends `signal` and waits for the drain. */
+async function signalBusyWorker(client, queue, signal) {
+  const worker = startProcess(`
+    const { Client } = await import(library);
+    const listeners = () => process.listenerCount("SIGTERM") + process.listenerCount("SIGINT");
+    const [client, idle] = [new Client(), new Client()];
+    const handler = () => new Promise((done) => {
+      process.stdin.once("data", () => done("finished"));
+      console.log("started");
+    });
+    await client.serve(${JSON.stringify(queue)}, handler, { concurrency: 1 });
+    console.log(listeners());
+    await Promise.all([client.run(), idle.run().then(() => console.log("draining"))]);
+    console.log(listeners());`);
+  await until(() => worker.output);
+  const reply = client.request(queue, 1, LONG).catch(({ code }) => code);
+  await until(() => worker.output.includes("started"));
+  worker.child.kill(signal);
+  await until(() => worker.output.includes("draining"));
+  return { worker, reply };
+}
+
+/** Serves `queue` with handlers that run until they are cancelled or released. Returns them by payload. */
+async function serveHeld(client, queue) {
+  const held = {};
+  const hold = (name, { signal }) =>
+    new Promise((release) => (held[name] = { signal, release: (signal.onabort = release) }));
+  await client.serve(queue, hold, { concurrency: 64 });
+  return held;
+}
+
+async function collect(items) {
+  const all = [];
+  for await (const item of items) all.push(item);
+  return all;
+}
+
+const remainingMs = (_, { deadline }) => deadline - Date.now();
+const HOUR = { timeoutMs: 3_600_000 };
 const accept = () => ({});
 const USER_LIMIT = { status: 429, code: "user_limit_exceeded", error: "too many" };
 const UNAUTHORIZED = { status: 401, code: "unauthorized", error: "invalid token" };
@@ -154,7 +207,8 @@ const checks = {
     await client.serve(queue, echo, { concurrency: 64 });
     const cycle = [];
     cycle.push(cycle);
-    const objects = [new Map(), new Set(), new Date(), new Error(), cycle, [Buffer.of(1)]];
+    const objects = [new Map(), new Set(), new Date(NaN), new Error(), cycle, [Buffer.of(1)]];
+    objects.push({ toJSON: () => NaN }, { toJSON: () => new Date() });
     for (const value of [...objects, NaN, -Infinity, 2 ** 53, 1n, [undefined], echo, Symbol()]) {
       await assert.rejects(client.request(queue, value), TypeError);
       await assert.rejects(client.publish(queue, { value }), TypeError);
@@ -164,6 +218,225 @@ const checks = {
     assert.deepEqual(await client.request(queue, intact, LONG), intact);
     const converted = { absent: undefined, custom: { toJSON: () => 1 } };
     assert.deepEqual(await client.request(queue, converted, LONG), { custom: 1 });
+  },
+
+  async objectsWithToJsonAreConverted(client, queue) {
+    const decimal = { [Symbol.toStringTag]: "Decimal", toJSON: () => "0.10" };
+    const values = [new Date(0), { decimal }, new URL("http://a/")];
+    const expected = ["1970-01-01T00:00:00.000Z", { decimal: "0.10" }, "http://a/"];
+    await client.serve(queue, (received) => [received, values], { concurrency: 1 });
+    assert.deepEqual(await client.request(queue, values, LONG), [expected, expected]);
+  },
+
+  async undecodablePayloadIsTheCallersError(client, queue, errors) {
+    await client.serve(queue, (text) => JSON.parse(text), { concurrency: 1 });
+    const body = `{"queue":"${queue}","payload":[9007199254740993],"timeoutMs":60000}`;
+    const response = await fetch(`${url}/api/v1/ephemeral/request`, { method: "POST", body });
+    assert.match(await response.text(), /^(?=.*"invalid_payload").*too large for JavaScript/);
+    assert.deepEqual(errors, []);
+    await assert.rejects(client.request(queue, "{", LONG), ({ handlerCode }) => !handlerCode);
+    assert.equal(errors.length, 1);
+  },
+
+  async runDrainsAtASignalAndRestoresTheListeners(client, queue) {
+    for (const signal of ["SIGTERM", "SIGINT"]) {
+      const { worker, reply } = await signalBusyWorker(client, queue, signal);
+      worker.child.stdin.end("release");
+      assert.equal(await reply, "finished");
+      assert.deepEqual(await worker.exited, [0, null]);
+      assert.equal(worker.output, "0\nstarted\ndraining\n0\n");
+    }
+  },
+
+  async secondSignalEndsTheProcess(client, queue) {
+    const { worker, reply } = await signalBusyWorker(client, queue, "SIGTERM");
+    worker.child.kill("SIGINT");
+    assert.deepEqual(await worker.exited, [130, null]);
+    assert.equal(await reply, "worker_lost");
+  },
+
+  async runKeepsTheProcessAliveUntilTheClientIsClosed() {
+    const { exited } = startProcess(`
+      const client = new (await import(library)).Client();
+      setTimeout(() => client.close(), 50).unref();
+      await client.run();
+      await client.run();`);
+    assert.deepEqual(await exited, [0, null]);
+  },
+
+  async environmentAppliesOnlyWithoutAUrl() {
+    await withScriptedBroker({}, accept, async ({ sent, address }) => {
+      const { env } = process;
+      const variables = { QUEEN_URL: `http://127.0.0.1:1, ${address}`, QUEEN_TOKEN: "a", QUEEN_TENANT: "b" };
+      for (const [overrides, parameters, expected] of [
+        [{}, [], ["a", "b"]],
+        [{}, [{ token: () => "c" }], ["c", "b"]],
+        [{}, [undefined, { tenant: "d" }], ["a", "d"]],
+        [{ QUEEN_TOKEN: "", QUEEN_TENANT: "" }, [], [undefined, undefined]],
+        [{ QUEEN_URL: "invalid" }, [address], [undefined, undefined]],
+      ]) {
+        process.env = { ...variables, ...overrides };
+        const client = new Client(...parameters);
+        await client.members("q", LONG);
+        const { token, tenant } = sent("connect").at(-1);
+        assert.deepEqual([token, tenant], expected);
+        await client.close();
+      }
+      process.env = { QUEEN_URL: "" };
+      await new Client().close();
+      process.env = env;
+    });
+  },
+
+  async requestsInheritTheDeadlineOfTheirHandler(client, queue) {
+    const [other, inner] = [new Client(url), `${queue}.inner`];
+    await client.serve(inner, remainingMs, { concurrency: 64 });
+    await client.serve(inner, remainingMs, { concurrency: 64, broadcast: true });
+    async function* handler() {
+      yield await other.request(inner, 1);
+      await sleep(1);
+      yield (await other.requestWithHeaders(inner, 1)).payload;
+      yield* other.requestStream(inner, 1);
+      yield* other.requestMany(inner, 1);
+      yield await other.request(inner, 1, LONG);
+      yield await other.request(inner, 1, { timeoutMs: 7_200_000 });
+    }
+    await client.serve(queue, handler, { concurrency: 1 });
+    const halfHours = (await collect(client.requestStream(queue, 1, HOUR))).map((ms) => Math.round(ms / 1_800_000));
+    assert.deepEqual(halfHours, [2, 2, 2, 2, 0, 4]);
+    await other.close();
+  },
+
+  async requestsAreCancelledWithTheirHandler(client, queue) {
+    const inner = `${queue}.inner`;
+    const held = await serveHeld(client, inner);
+    const call = (name, options) => client.request(inner, name, options).catch(({ code }) => code);
+    let outcomes;
+    async function handler() {
+      const independent = call("independent", { signal: new AbortController().signal });
+      const stream = collect(client.requestStream(inner, "stream")).catch(({ code }) => code);
+      const cancelled = await Promise.all([call("plain"), call("timed", LONG), stream]);
+      await client.publish(`${queue}.log`, 1);
+      outcomes = [...cancelled, await call("late"), await call("cleanup", LONG), await independent];
+    }
+    await client.serve(queue, handler, { concurrency: 1 });
+    const controller = new AbortController();
+    client.request(queue, 1, { ...HOUR, signal: controller.signal }).catch(() => {});
+    await until(() => Object.keys(held).length === 4);
+    controller.abort();
+    await until(() => held.cleanup && [held.plain, held.timed, held.stream].every(({ signal }) => signal.aborted));
+    for (const { release } of [held.cleanup, held.independent]) release("done");
+    await until(() => outcomes);
+    assert.deepEqual(outcomes, [...Array(4).fill("cancelled"), "done", "done"]);
+  },
+
+  async workThatOutlivesItsHandlerIsNotAffected(client, queue) {
+    const held = await serveHeld(client, `${queue}.held`);
+    await client.serve(`${queue}.inner`, remainingMs, { concurrency: 1 });
+    let running, later;
+    function handler() {
+      running = client.request(`${queue}.held`, "running");
+      later = running.then(() => client.request(`${queue}.inner`, 1));
+    }
+    await client.serve(queue, handler, { concurrency: 1 });
+    await client.request(queue, 1, HOUR);
+    await until(() => held.running);
+    held.running.release("done");
+    assert.equal(await running, "done");
+    assert((await later) <= 5001);
+  },
+
+  async callbacksInheritNothingFromTheHandlerThatConnects(client, queue) {
+    await client.serve(`${queue}.inner`, remainingMs, { concurrency: 1 });
+    async function handler() {
+      let probe;
+      const other = new Client(url, { onConnected: () => (probe = client.request(`${queue}.inner`, 1)) });
+      await other.members(queue, LONG);
+      await other.close();
+      return await probe;
+    }
+    await client.serve(queue, handler, { concurrency: 1 });
+    assert((await client.request(queue, 1, HOUR)) <= 5001);
+  },
+
+  async handlersStartWithAnEmptyContext(_client, queue) {
+    const { exited } = startProcess(`
+      const storage = new (await import("node:async_hooks")).AsyncLocalStorage();
+      await storage.run("request", async () => {
+        const client = new (await import(library)).Client();
+        const queue = ${JSON.stringify(queue)};
+        function handler() {
+          if (storage.getStore()) throw new Error("leaked: " + storage.getStore());
+          storage.enterWith("handler");
+        }
+        await client.serve(queue, handler, { concurrency: 8 });
+        await Promise.all([1, 2, 3].map((number) => client.request(queue, number, { timeoutMs: 60_000 })));
+        await client.close();
+      });`);
+    assert.deepEqual(await exited, [0, null]);
+  },
+
+  async callbacksAndReconnectsStartWithAnEmptyContext() {
+    const [storage, stores] = [new AsyncLocalStorage(), []];
+    const record = () => String(stores.push(storage.getStore()));
+    const options = { token: record, onConnected: record, onDisconnected: record };
+    await withScriptedBroker(options, accept, async ({ client, disconnect }) => {
+      const subscription = await storage.run("request", () => client.subscribe("q"));
+      disconnect();
+      await assert.rejects(subscription.next(), GapError);
+    });
+    assert.deepEqual(stores, Array(4).fill(undefined));
+  },
+
+  async signalClosesASubscriptionWatchOrService(client, queue) {
+    const controller = new AbortController();
+    const { signal } = controller;
+    const [unread, witness] = [await client.subscribe(queue, { signal }), await client.subscribe(queue)];
+    await client.publish(queue, 1, LONG);
+    await witness.next();
+    await witness.close();
+    const watch = await client.watchMembers(queue, { signal });
+    await watch.next();
+    const reads = [watch.next(), (await client.subscribe(`${queue}.quiet`, { signal })).next()];
+    const held = await serveHeld(client, `${queue}.held`);
+    await client.serve(`${queue}.served`, () => client.request(`${queue}.held`, "call"), { concurrency: 1, signal });
+    const reply = client.request(`${queue}.served`, 1, LONG);
+    await until(() => held.call);
+    controller.abort();
+    assert.deepEqual(await Promise.all([...reads, unread.next()]), Array(3).fill({ done: true }));
+    for (const name of [queue, `${queue}.served`]) while ((await client.members(name, LONG)).length) await sleep(5);
+    held.call.release("drained");
+    assert.equal(await reply, "drained");
+  },
+
+  async signalClosesASubscriptionAtAnyStepOfItsStart() {
+    let onSubscribe;
+    const respond = ({ op }) => void (op === "subscribe" && onSubscribe());
+    await withScriptedBroker({}, respond, async ({ client, sent }) => {
+      for (let turns = 0; turns < 8; turns++) {
+        const controller = new AbortController();
+        onSubscribe = async () => {
+          for (let turn = 0; turn < turns; turn++) await setImmediate();
+          controller.abort();
+        };
+        await client
+          .subscribe("q", { signal: controller.signal })
+          .catch(({ name }) => assert.equal(name, "AbortError"));
+        await until(() => sent("unsubscribe").length > turns);
+      }
+    });
+  },
+
+  async longLivedSignalKeepsNoListeners(client, queue) {
+    const { signal } = new AbortController();
+    await client.serve(queue, echo, { concurrency: 1, signal });
+    await collect(client.requestStream(queue, 1, { ...LONG, signal }));
+    await (await client.subscribe(queue, { signal })).close();
+    await (await client.watchMembers(queue, { signal })).return();
+    await assert.rejects(client.subscribe("", { signal }));
+    assert.equal(getEventListeners(signal, "abort").length, 1);
+    await client.close();
+    assert.equal(getEventListeners(signal, "abort").length, 0);
   },
 
   async numbersThatWouldChangeAreReportedAsAGap(client, queue, errors) {
@@ -309,7 +582,7 @@ const checks = {
   },
 
   async labelThatWouldChangeIsRefusedOrHidden(client, queue, errors) {
-    await assert.rejects(client.subscribe(queue, { label: { since: new Date() } }), TypeError);
+    await assert.rejects(client.subscribe(queue, { label: { since: new Map() } }), TypeError);
     const socket = new (load("ws"))(`${url.replace("http", "ws")}/api/v1/ephemeral/session`);
     await once(socket, "open");
     socket.send('{"op":"connect","version":2}');

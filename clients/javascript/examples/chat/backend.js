@@ -65,3 +65,5 @@ const server = createServer(async (request, response) => {
 server.listen(port, "127.0.0.1", () => {
   for (const [key, user] of usersByKey) console.log(`${user}: ${origin}/?key=${key}`);
 });
+await client.run();
+server.close().closeAllConnections();

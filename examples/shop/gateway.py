@@ -1,0 +1,144 @@
+"""The web backend. It serves the page, issues its tokens, caches the stock and accepts orders."""
+
+import asyncio
+import os
+import secrets
+import time
+from contextlib import asynccontextmanager, suppress
+from typing import Annotated
+from uuid import UUID
+
+import httpx
+import jwt
+from common import PRODUCTS, api
+from fastapi import Depends, FastAPI, Header, HTTPException, Request
+from fastapi.responses import JSONResponse
+from fastapi.staticfiles import StaticFiles
+from queen_rpc import Client, QueenError
+from starlette.middleware.sessions import SessionMiddleware
+
+CACHE_MAX_AGE_S = 30
+cache = {}
+
+
+def sign(subject, role, scope):
+    now = int(time.time())
+    claims = {"sub": subject, "role": role, "queen_scope": scope, "iat": now, "exp": now + 600}
+    return jwt.encode(claims, os.environ["JWT_SECRET"])
+
+
+def own_token():
+    ephemeral = {"produce": ["quotes", "shop"], "consume": ["stock.changed"]}
+    scope = {"ephemeral": ephemeral, "durable": {"produce": ["orders"]}, "kv": {"consume": ["orders", "reserved"]}}
+    return sign("gateway", "read-write", scope)
+
+
+client = Client(token=own_token)
+
+
+async def read(**operation):
+    return (await api(own_token(), "kv", {"operations": [operation]}))["results"][0]
+
+
+async def invalidate():
+    cache.clear()
+    # Pages reload only now, because they could otherwise get the old entry.
+    with suppress(QueenError):
+        await client.publish("shop", "stock changed")
+
+
+@asynccontextmanager
+async def lifespan(_app):
+    async def follow(changes):
+        async for _change in changes:
+            await invalidate()
+
+    async with client:
+        following = asyncio.create_task(follow(await client.subscribe("stock.changed", on_gap=invalidate)))
+        yield
+    await following
+
+
+app = FastAPI(lifespan=lifespan)
+app.add_middleware(
+    SessionMiddleware, secret_key=os.environ["SESSION_SECRET"], session_cookie="shop", same_site="strict"
+)
+
+
+async def current_user(request: Request):
+    """Each browser is a guest with a signed cookie. Replace this with your login."""
+    if "user" not in request.session:
+        request.session["user"] = f"guest-{secrets.token_hex(6)}"
+    return request.session["user"]
+
+
+User = Annotated[str, Depends(current_user)]
+
+
+@app.exception_handler(QueenError)
+@app.exception_handler(httpx.HTTPError)
+async def failed_call(_request, error):
+    """Only an application error is meant for the user. Other messages can contain internal details."""
+    if getattr(error, "handler_code", None):
+        return JSONResponse({"detail": error.message}, 422)
+    print(f"gateway: {error!r}", flush=True)
+    return JSONResponse({"detail": "The shop is unavailable. Please try again."}, 503)
+
+
+@app.post("/api/session")
+async def session(user: User):
+    scope = {"ephemeral": {"produce": ["advice"], "consume": ["shop", "user:{sub}"]}}
+    return {"user": user, "broker": os.environ["QUEEN_URL"], "token": sign(user, "end-user", scope)}
+
+
+async def load_products():
+    rows = (await read(op="getMany", ns="reserved", keys=list(PRODUCTS)))["rows"]
+    reserved = {row["key"]: row["value"] for row in rows}
+    return {item: tea | {"stock": tea["stock"] - reserved.get(item, 0)} for item, tea in PRODUCTS.items()}
+
+
+@app.get("/api/products")
+async def products():
+    """Caches the load instead of its result, so that an invalidation during the load is not lost."""
+    load, expires = cache.get("products", (None, 0))
+    # The maximum age covers a writer that crashes before it publishes.
+    cached = time.monotonic() < expires and not (load.done() and load.exception())
+    if not cached:
+        load = asyncio.create_task(load_products())
+        cache["products"] = load, time.monotonic() + CACHE_MAX_AGE_S
+    return {"cached": cached, "products": await asyncio.shield(load)}
+
+
+@app.post("/api/quote")
+async def quote(cart: dict):
+    return await client.request("quotes", cart, timeout=5)
+
+
+async def push(order_key, event, **fields):
+    """The broker drops a repeated `transactionId` of a partition, so the page can safely retry."""
+    item = {"queue": "orders", "partition": order_key, "transactionId": event, "payload": {"event": event, **fields}}
+    await api(own_token(), "push", {"items": [item]})
+
+
+@app.post("/api/orders", status_code=202)
+async def place(cart: dict, user: User, idempotency_key: Annotated[UUID, Header()]):
+    # The price comes from the service, never from the page.
+    order = await quote(cart) | {"id": str(idempotency_key), "user": user, "placed": time.time()}
+    await push(f"{user}:{idempotency_key}", "place", order=order)
+
+
+@app.post("/api/orders/{order_id}/pay", status_code=202)
+async def pay(order_id: UUID, user: User):
+    if not (await read(op="get", ns="orders", key=f"{user}:{order_id}"))["found"]:
+        raise HTTPException(404, "There is no such order.")
+    await push(f"{user}:{order_id}", "pay")
+
+
+@app.get("/api/orders")
+async def orders(user: User):
+    rows = (await read(op="getPrefix", ns="orders", prefix=f"{user}:", limit=1000))["rows"]
+    return sorted((row["value"] for row in rows), key=lambda order: -order["placed"])
+
+
+app.mount("/queen-rpc", StaticFiles(directory="node_modules/queen-rpc"))
+app.mount("/", StaticFiles(directory="page", html=True))

@@ -1,0 +1,16 @@
+// A plain HTTP server that does not know about the broker. `queen reply shipping --http URL` makes it a worker.
+
+import { createServer } from "node:http";
+import { json } from "node:stream/consumers";
+import { setTimeout } from "node:timers/promises";
+
+const rates = new Map(Object.entries({ DE: 390, JP: 900, US: 750 }));
+
+const server = createServer(async (request, response) => {
+  const parcel = await json(request).catch(() => null);
+  const cents = rates.get(parcel?.country);
+  await setTimeout(50); // Stands for a request to a carrier.
+  response.writeHead(cents ? 200 : 422, { "content-type": "application/json" });
+  response.end(JSON.stringify(cents ? { cents } : { message: "We do not ship there." }));
+});
+server.listen(0, "127.0.0.1", () => console.log(`http://127.0.0.1:${server.address().port}/`));

@@ -231,7 +231,9 @@ export class Service extends Consumer {
     }
     const message = describe(cause);
     const text = `the handler of "${this.fields.queue}" failed: ${message}`;
-    this.connection.report(new QueenError("handler_error", text, { cause }));
+    // A request with the inherited deadline can time out just before the handler is cancelled.
+    const hasTimedOut = Date.now() >= job.deadline && cause instanceof QueenError;
+    if (!hasTimedOut) this.connection.report(new QueenError("handler_error", text, { cause }));
     this.#finish(job, ERROR, "", errorBody(message));
   }
 

@@ -1,4 +1,4 @@
-// Evicts a changed key from every cache. Usage: node cache_invalidation.js [URL]
+// Evicts a changed key from every cache. Usage: node cache_invalidation.js
 
 import { setTimeout } from "node:timers/promises";
 import { Client } from "queen-rpc";
@@ -25,7 +25,7 @@ async function evict(changes) {
   for await (const key of changes) cache.delete(key);
 }
 
-const client = new Client(process.argv[2]);
+const client = new Client();
 // Subscribe before filling the cache. At a gap, any key may have changed.
 const changes = await client.subscribe("prices.changed", { onGap: () => cache.clear() });
 const evicting = evict(changes);

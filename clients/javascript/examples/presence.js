@@ -1,8 +1,8 @@
-// Shows who is in a room. chat/page.js does the same in a browser. Usage: node presence.js [URL]
+// Shows who is in a room. chat/page.js does the same in a browser. Usage: node presence.js
 
 import { Client } from "queen-rpc";
 
-const client = new Client(process.argv[2]);
+const client = new Client();
 
 // Other clients choose the labels, so a name can be missing.
 const name = ({ label }) => (typeof label?.name === "string" ? label.name : "anonymous");

@@ -1,8 +1,8 @@
-// Calls a service. Usage: node request_reply.js [URL]
+// Calls a service. Usage: node request_reply.js
 
 import { Client } from "queen-rpc";
 
-const client = new Client(process.argv[2]);
+const client = new Client();
 await client.serve("sum", ([a, b]) => a + b, { concurrency: 1 });
 console.log(`2 + 3 = ${await client.request("sum", [2, 3], { timeoutMs: 30_000 })}`);
 await client.close();

@@ -7,7 +7,7 @@ import { getEventListeners, on, once } from "node:events";
 import { createRequire } from "node:module";
 import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import { CANCEL, readFrames } from "../../../clients/javascript/frames.js";
-import { ApplicationError, Client, GapError } from "../../../clients/javascript/index.js";
+import { ApplicationError, Client, GapError, QueenError } from "../../../clients/javascript/index.js";
 import { selectProxy } from "../../../clients/javascript/proxy.js";
 
 const load = createRequire(new URL("../../../clients/javascript/", import.meta.url));
@@ -328,6 +328,19 @@ const checks = {
     for (const { release } of [held.cleanup, held.independent]) release("done");
     await until(() => outcomes);
     assert.deepEqual(outcomes, [...Array(4).fill("cancelled"), "done", "done"]);
+  },
+
+  /** The handler blocks, so that its request fails before the broker's cancellation arrives. */
+  async inheritedTimeoutIsNotReported(client, queue, errors) {
+    let hasRun = false;
+    function handler(_, { deadline }) {
+      hasRun = true;
+      while (Date.now() <= deadline);
+      throw new QueenError("timeout", "no response");
+    }
+    await client.serve(queue, handler, { concurrency: 1 });
+    for (let timeoutMs = 50; !hasRun; timeoutMs *= 2) await assert.rejects(client.request(queue, 1, { timeoutMs }));
+    assert.deepEqual(errors, []);
   },
 
   async workThatOutlivesItsHandlerIsNotAffected(client, queue) {

@@ -20,7 +20,7 @@ fn run(language: Language, name: &str, url: &str) -> String {
     };
     let built = Path::new(env!("CARGO_BIN_EXE_queen")).with_file_name("examples").join(name);
     let mut command = language.interpreter().map_or_else(|| Command::new(built), Command::new);
-    command.current_dir(env!("CARGO_MANIFEST_DIR")).args(script).arg(url);
+    command.current_dir(env!("CARGO_MANIFEST_DIR")).args(script).arg(url).env("QUEEN_URL", url);
     let output = command.output().expect("`cargo test --no-run` builds the Rust examples");
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()

@@ -43,7 +43,7 @@ pub use members::{Member, MemberEvent, MemberKind, MemberWatch};
 use parent::{Parent, unless_cancelled};
 pub use payload::{Decode, Encode, Headers, Message, Payload, Reply, Request};
 use service::Services;
-pub use service::{ServeOptions, Service};
+pub use service::{Response, ServeOptions, Service};
 use session::Call;
 pub use stream::Parts;
 pub use subscription::{Event, Subscription};

@@ -47,6 +47,14 @@ impl Default for ServeOptions {
     }
 }
 
+/// The result of a handler of [`Client::serve_mixed`].
+pub enum Response<R, S> {
+    /// One reply, which [`Client::request_stream`] receives as a single part.
+    Reply(R),
+    /// A stream of parts.
+    Stream(S),
+}
+
 /// A running worker. Dropping it closes it in the background.
 #[must_use = "the service stops when it is dropped"]
 pub struct Service(Arc<Shared>);
@@ -190,19 +198,50 @@ impl Client {
         S: Stream<Item = Result<R, E>> + Send,
     {
         let handler = Arc::new(handler);
-        let start = move |request: Request<Content>, sender: PartSender| -> Running {
+        let start = move |request: Request<Content>, sender: Option<PartSender>| -> Running {
+            let handler = Arc::clone(&handler);
+            Box::pin(async move {
+                let sender = sender.ok_or_else(stream_required)?;
+                let argument = decode(request)?;
+                send_parts(handler(argument), sender).await
+            })
+        };
+        self.start_service(queue, Handler::Stream(Box::new(start)), options.into()).await
+    }
+
+    /// Like [`Client::serve`], for a handler that chooses between one reply and a
+    /// [stream](Client::serve_stream) for each call.
+    ///
+    /// If it returns a stream to a plain request, the stream is dropped, and the call fails with
+    /// the [`HandlerError`] code `stream_required`.
+    pub async fn serve_mixed<T, R, E, S, F>(
+        &self,
+        queue: &str,
+        handler: impl Fn(T) -> F + Send + Sync + 'static,
+        options: impl Into<ServeOptions>,
+    ) -> Result<Service, Error>
+    where
+        T: Decode + Send,
+        R: Encode + Send,
+        E: Into<HandlerError>,
+        S: Stream<Item = Result<R, E>> + Send,
+        F: Future<Output = Result<Response<R, S>, E>> + Send,
+    {
+        let handler = Arc::new(handler);
+        let start = move |request: Request<Content>, sender: Option<PartSender>| -> Running {
             let handler = Arc::clone(&handler);
             Box::pin(async move {
                 let argument = decode(request)?;
-                let mut stream = pin!(handler(argument));
-                while let Some(part) = poll_fn(|context| {
-                    stream.as_mut().poll_next(context).map(|item| item.map(encode))
-                })
-                .await
-                {
-                    sender.send(part?).await.map_err(|error| format!("reply rejected: {error}"))?;
+                let response = handler(argument).await.map_err(Into::<HandlerError>::into)?;
+                match (response, sender) {
+                    (Response::Reply(reply), None) => Ok(reply.encode(&Headers::new())?),
+                    (Response::Reply(reply), Some(sender)) => {
+                        send_part(reply.encode(&Headers::new())?, &sender).await?;
+                        Ok(Content::default())
+                    }
+                    (Response::Stream(_), None) => Err(stream_required()),
+                    (Response::Stream(parts), Some(sender)) => send_parts(parts, sender).await,
                 }
-                Ok(Content::default())
             })
         };
         self.start_service(queue, Handler::Stream(Box::new(start)), options.into()).await
@@ -223,6 +262,28 @@ impl Client {
         let registration = Mutex::new(Some(registration));
         Ok(self.services.add(Shared { worker, registration, runtime: Handle::current() }))
     }
+}
+
+fn stream_required() -> HandlerError {
+    let message = "the handler streams its reply; request it as a stream";
+    HandlerError::new("stream_required", message, Value::Null)
+}
+
+async fn send_parts(
+    parts: impl Stream<Item = Result<impl Encode, impl Into<HandlerError>>>,
+    sender: PartSender,
+) -> Result<Content, HandlerError> {
+    let mut parts = pin!(parts);
+    while let Some(part) =
+        poll_fn(|context| parts.as_mut().poll_next(context).map(|item| item.map(encode))).await
+    {
+        send_part(part?, &sender).await?;
+    }
+    Ok(Content::default())
+}
+
+async fn send_part(part: Content, sender: &PartSender) -> Result<(), String> {
+    sender.send(part).await.map_err(|error| format!("reply rejected: {error}"))
 }
 
 fn decode<T: Decode>(request: Request<Content>) -> Result<T, HandlerError> {

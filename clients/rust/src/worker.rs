@@ -39,8 +39,8 @@ pub(crate) enum Handler {
     /// The function only creates the future, and runs no code of the application.
     Async(Box<dyn Fn(Request<Content>) -> Running + Send + Sync>),
     Blocking(Arc<BlockingFn>),
-    /// Like `Async`. The future sends the parts, and its reply is empty.
-    Stream(Box<dyn Fn(Request<Content>, PartSender) -> Running + Send + Sync>),
+    /// Like `Async`. If the caller accepts parts, the future sends them, and its reply is empty.
+    Stream(Box<dyn Fn(Request<Content>, Option<PartSender>) -> Running + Send + Sync>),
 }
 
 pub(crate) struct Worker {
@@ -208,16 +208,10 @@ impl Job {
         self.slot = Arc::clone(&worker.slots).try_acquire_owned().ok();
         let work = match &worker.handler {
             Handler::Blocking(run) => Work::Blocking(Arc::clone(run), request),
-            Handler::Stream(_) if self.call.flags & PART == 0 => {
-                let message = "the handler streams its reply; request it as a stream";
-                self.handled =
-                    Some(Err(HandlerError::new("stream_required", message, Value::Null)));
-                return;
+            Handler::Stream(start) => {
+                let sender = || PartSender::new(Arc::clone(&self.session), self.call);
+                Work::Unstarted(start(request, self.is_stream().then(sender)))
             }
-            Handler::Stream(start) => Work::Unstarted(start(
-                request,
-                PartSender::new(Arc::clone(&self.session), self.call),
-            )),
             Handler::Async(start) if self.slot.is_none() || worker.is_slow.load(Relaxed) => {
                 Work::Unstarted(start(request))
             }
@@ -278,12 +272,16 @@ impl Job {
         poll
     }
 
+    fn is_stream(&self) -> bool {
+        matches!(self.worker.handler, Handler::Stream(_)) && self.call.flags & PART != 0
+    }
+
     fn answer(&self, handled: Option<Handled>) {
         let answer = |kind, content| self.session.0.answer(self.call, kind, content);
         let queue = &self.worker.queue;
         let answered = match handled {
             None => answer(FAILURE, Content::default()),
-            Some(Ok(end)) if matches!(self.worker.handler, Handler::Stream(_)) => answer(END, end),
+            Some(Ok(end)) if self.is_stream() => answer(END, end),
             Some(Ok(reply)) => answer(REPLY, reply),
             Some(Err(error)) => {
                 if error.code.is_none() {

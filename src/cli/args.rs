@@ -271,6 +271,13 @@ pub(super) struct ReplyArgs {
     /// Exit after this many requests
     #[arg(long, short = 'n')]
     pub count: Option<usize>,
+    /// Forward each request to this URL as a POST, and reply with the response
+    #[arg(long, value_name = "URL", value_parser = super::bridge::url)]
+    #[arg(conflicts_with_all = ["payload", "count"])]
+    pub http: Option<hyper::Uri>,
+    /// With --http, the number of requests that the server can handle at once
+    #[arg(long, value_name = "N", requires = "http", conflicts_with_all = ["payload", "count"])]
+    pub slots: Option<std::num::NonZeroU16>,
 }
 
 pub(super) fn json(text: &str) -> Result<Box<RawValue>, String> {

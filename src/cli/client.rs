@@ -168,6 +168,14 @@ impl Client {
     ) -> CliResult {
         // The library would wait for an unreachable broker.
         self.get::<Json>("/livez")?;
+        self.with_library(command)
+    }
+
+    /// Like [`Self::with_session`], but the broker need not be reachable yet.
+    pub(super) fn with_library(
+        &self,
+        command: impl AsyncFnOnce(&queen_rpc::Client) -> CliResult,
+    ) -> CliResult {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let session = queen_rpc::Client::new(&[&self.options.url], self.options.library_options())?;
         runtime.block_on(command(&session))

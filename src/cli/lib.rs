@@ -8,6 +8,7 @@ mod args;
 mod backup;
 mod backup_tools;
 mod bench;
+mod bridge;
 mod client;
 mod command;
 mod connections;

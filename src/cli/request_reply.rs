@@ -9,9 +9,12 @@ use tokio::sync::{mpsc, oneshot};
 use super::args::{ReplyArgs, RequestArgs};
 use super::client::{Client, broker_error, register};
 use super::messages::{Message, field};
-use super::{CliError, CliResult, output};
+use super::{CliError, CliResult, bridge, output};
 
 const INCOMPLETE: &str = "the reply is incomplete";
+const SLOTS_REQUIRED: &str = "--http needs --slots: the number of requests that the server can \
+    really handle at once, such as its threads, its database connections, or its cores for \
+    CPU-bound work. A higher number defeats overload protection";
 
 /// Prints the payload of the reply, or of each part as it arrives. A binary one is a base64 string.
 pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
@@ -47,14 +50,34 @@ pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
     Err(CliError::Unavailable(format!("the connection has closed ({INCOMPLETE})")))
 }
 
-/// Prints the payload of each call as `request` prints a reply, and then replies to it.
 pub(super) fn reply(client: &Client, args: &ReplyArgs) -> CliResult {
+    if let Some(url) = &args.http {
+        let slots = args.slots.ok_or_else(|| CliError::Usage(SLOTS_REQUIRED.to_owned()))?;
+        return client.with_library(async |session| {
+            until_drained(session, bridge::serve(session, &args.queue, url, slots.get().into()))
+                .await
+        });
+    }
     if args.count == Some(0) {
         return Ok(());
     }
-    client.with_session(async |session| serve(session, args).await)
+    client.with_session(async |session| until_drained(session, serve(session, args)).await)
 }
 
+/// Runs `worker` until it ends, or until its calls have finished after SIGTERM or SIGINT.
+async fn until_drained(
+    client: &queen_rpc::Client,
+    worker: impl Future<Output = CliResult>,
+) -> CliResult {
+    tokio::select! {
+        // Catches the signals before the worker registers.
+        biased;
+        result = client.run() => Ok(result?),
+        result = worker => result,
+    }
+}
+
+/// Prints the payload of each call as `request` prints a reply, and then replies to it.
 async fn serve(client: &queen_rpc::Client, args: &ReplyArgs) -> CliResult {
     let (sender, mut calls) = mpsc::unbounded_channel();
     let handler = move |payload: Payload| {

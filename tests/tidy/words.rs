@@ -5,7 +5,8 @@ use crate::source::{files, rust_files};
 
 const VAGUE: [&str; 6] = ["util", "utils", "helper", "helpers", "manager", "misc"];
 /// Names that dependencies define.
-const FOREIGN: [&str; 3] = ["futures_util", "key_utils", "KeyUtils"];
+const FOREIGN: [&str; 5] =
+    ["futures_util", "http_body_util", "hyper_util", "key_utils", "KeyUtils"];
 
 /// The parts of a snake or camel case name, in lower case.
 fn parts(name: &str) -> Vec<String> {

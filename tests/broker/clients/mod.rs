@@ -10,6 +10,7 @@ mod cli_options;
 mod cli_versions;
 mod connections;
 mod docs;
+mod http_bridge;
 mod lifecycle;
 mod request_reply;
 mod rpc;

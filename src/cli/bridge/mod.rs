@@ -1,0 +1,73 @@
+//! `queen reply --http`: a worker that forwards each call to an HTTP server, its *target*.
+//!
+//! `request` and `response` translate a call and its reply, and `target` owns the connections.
+//! docs/http-bridge.md describes the behaviour.
+
+mod request;
+mod response;
+mod target;
+
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+
+use hyper::Uri;
+use queen_rpc::{Client, Payload, Request};
+use tracing::{info, warn};
+
+use self::target::Target;
+use super::CliResult;
+
+/// Parses the value of `--http`.
+pub(super) fn url(text: &str) -> Result<Uri, &'static str> {
+    const EXPECTED: &str = "expected a URL such as http://127.0.0.1:8000/quote";
+    let url: Uri = text.parse().map_err(|_| EXPECTED)?;
+    let (Some("http" | "https"), Some(authority)) = (url.scheme_str(), url.authority()) else {
+        return Err(EXPECTED);
+    };
+    if authority.as_str().contains('@') {
+        return Err("a user name or password in the URL is not supported");
+    }
+    // `Uri` treats an invalid port as a missing one.
+    let is_port_valid = authority.port().is_some() || authority.as_str() == authority.host();
+    if authority.host().is_empty() || !is_port_valid {
+        return Err(EXPECTED);
+    }
+    Ok(url)
+}
+
+/// Serves `queue` whenever the target is up. Returns only with an error.
+pub(super) async fn serve(client: &Client, queue: &str, url: &Uri, slots: usize) -> CliResult {
+    let target = Arc::new(Target::new(url.clone(), slots)?);
+    tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).with_target(false).init();
+    let handler = {
+        let target = Arc::clone(&target);
+        move |call: Request<Payload>| {
+            let target = Arc::clone(&target);
+            async move {
+                let deadline = call.deadline;
+                let request = request::from_call(call, target.url())?;
+                let (response, exchange) = target.send(request, deadline).await?;
+                response::into_reply(response, exchange).await
+            }
+        }
+    };
+    if let Err(error) = target.probe().await {
+        warn!(queue, %error, "the target is down; not serving");
+        target.wait_until_up().await;
+    }
+    loop {
+        let mut down = pin!(target.wait_until_down());
+        let error = tokio::select! {
+            service = client.serve_mixed(queue, handler.clone(), slots) => {
+                // Dropping the service lets its calls finish.
+                let _service = service?;
+                info!(queue, slots, "the target is up; serving");
+                down.await
+            }
+            error = &mut down => error,
+        };
+        warn!(queue, %error, "the target is down; not serving");
+        target.wait_until_up().await;
+    }
+}

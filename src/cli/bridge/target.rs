@@ -1,0 +1,236 @@
+//! The connections to the HTTP server, and the detection of its outages.
+
+use std::error::Error;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use http_body_util::Full;
+use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper::{Response, Uri};
+use hyper_util::rt::TokioIo;
+use queen_rpc::HandlerError;
+use queen_tls::{TrustedCertificates, client_builder};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::TlsConnector;
+
+use super::request::HttpRequest;
+use crate::{CliError, CliResult};
+
+/// A request fails if the server closes its idle connection at the same moment, and it cannot be
+/// repeated, because it may have run. This limit is below those of servers, such as gunicorn's 2 s.
+const IDLE_MAX: Duration = Duration::from_millis(800);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// Each of these probes costs the target a handshake.
+const TLS_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// A dying process, or a port forwarder without its server, accepts a connection and closes it.
+const PROBE_DURATION: Duration = Duration::from_millis(50);
+/// The longest that a call waits for the target to restart.
+const RESTART_WAIT_MAX: Duration = Duration::from_secs(10);
+
+pub(super) struct Target {
+    url: Uri,
+    tls: Option<TlsConnector>,
+    slot_count: usize,
+    /// Also counts the calls of a service that is still draining after an outage.
+    slots: Arc<Semaphore>,
+    /// Each with the end of its last response; the newest is last.
+    idle: Mutex<Vec<(Connection, Instant)>>,
+    /// Notified when a connection has failed, or the target has closed an idle one.
+    probe_needed: Notify,
+}
+
+/// Dropping it closes the socket.
+struct Connection {
+    sender: SendRequest<Full<Bytes>>,
+    task: JoinHandle<()>,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// A request in progress. Dropping it cancels the request by closing its connection.
+pub(super) struct Exchange {
+    target: Arc<Target>,
+    connection: Connection,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl Exchange {
+    /// Call it once the whole response has been read.
+    pub(super) fn keep_connection(self) {
+        if !self.connection.sender.is_closed() {
+            self.target.idle().push((self.connection, Instant::now()));
+        }
+    }
+
+    /// Records and describes a failure of the connection.
+    pub(super) fn failure(&self, error: &hyper::Error) -> String {
+        self.target.probe_needed.notify_one();
+        let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
+        format!("no complete response from the target: {error}{cause}")
+    }
+}
+
+impl Target {
+    pub(super) fn new(url: Uri, slot_count: usize) -> CliResult<Target> {
+        let mut tls = None;
+        if url.scheme_str() == Some("https") {
+            let trusted = TrustedCertificates::new(rustls_native_certs::load_native_certs().certs);
+            let missing = || CliError::Usage("no trusted certificates; check SSL_CERT_FILE".into());
+            let config = client_builder(trusted.ok_or_else(missing)?).with_no_client_auth();
+            tls = Some(Arc::new(config).into());
+        }
+        let slots = Arc::new(Semaphore::new(slot_count));
+        let (idle, probe_needed) = Default::default();
+        Ok(Target { url, tls, slot_count, slots, idle, probe_needed })
+    }
+
+    pub(super) fn url(&self) -> &Uri {
+        &self.url
+    }
+
+    /// Also closes the connections that have expired.
+    fn idle(&self) -> MutexGuard<'_, Vec<(Connection, Instant)>> {
+        let mut idle = self.idle.lock().expect("not poisoned");
+        let now = Instant::now();
+        let expired = idle.partition_point(|(_, since)| now - *since >= IDLE_MAX);
+        idle.drain(..expired);
+        idle
+    }
+
+    /// Sends `request` at most once, and returns when the head of the response has arrived.
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        mut request: HttpRequest,
+        deadline: Instant,
+    ) -> Result<(Response<Incoming>, Exchange), HandlerError> {
+        let mut slot = Arc::clone(&self.slots).acquire_owned().await?;
+        loop {
+            let reusable = {
+                let mut idle = self.idle();
+                let index = idle.iter().rposition(|(connection, _)| connection.sender.is_ready());
+                index.map(|index| idle.remove(index).0)
+            };
+            let is_reused = reusable.is_some();
+            let connection = match reusable {
+                Some(connection) => connection,
+                None => self.connect_for_call(deadline).await?,
+            };
+            let mut exchange = Exchange { target: Arc::clone(self), connection, _slot: slot };
+            let left_ms = (deadline - Instant::now()).as_millis().max(1) as u64;
+            request.headers_mut().insert("queen-timeout-ms", left_ms.into());
+            let mut error = match exchange.connection.sender.try_send_request(request).await {
+                Ok(response) => return Ok((response, exchange)),
+                Err(error) => error,
+            };
+            // The request is returned only if none of it was written.
+            let unsent = error.take_message().filter(|_| is_reused);
+            let failure = exchange.failure(&error.into_error());
+            request = unsent.ok_or(failure)?;
+            slot = exchange._slot;
+        }
+    }
+
+    /// A worker cannot return a call to the broker, so one that arrives just as the target stops
+    /// waits for a restart. It keeps half of its time, to run or to be retried by its caller.
+    async fn connect_for_call(self: &Arc<Self>, deadline: Instant) -> Result<Connection, String> {
+        let start = Instant::now();
+        let limit = RESTART_WAIT_MAX.min((deadline - start) / 2);
+        loop {
+            let error = match self.connect().await {
+                Ok(connection) => return Ok(connection),
+                Err(error) => error,
+            };
+            self.probe_needed.notify_one();
+            if start.elapsed() + PROBE_INTERVAL > limit {
+                return Err(format!("the target is down, and did not get the call: {error}"));
+            }
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    async fn connect(self: &Arc<Self>) -> io::Result<Connection> {
+        let host = self.url.host().unwrap_or_default().trim_matches(['[', ']']);
+        let port = self.url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
+        let connecting = async {
+            let socket = TcpStream::connect((host, port)).await?;
+            // Repeated attempts on an unused local port eventually connect a socket to itself.
+            if socket.local_addr()? == socket.peer_addr()? {
+                return Err(io::ErrorKind::ConnectionRefused.into());
+            }
+            socket.set_nodelay(true)?;
+            let Some(tls) = &self.tls else { return self.start_http(socket).await };
+            let name = host.to_owned().try_into().map_err(io::Error::other)?;
+            self.start_http(tls.connect(name, socket).await?).await
+        };
+        timeout(CONNECT_TIMEOUT, connecting).await?
+    }
+
+    async fn start_http(
+        self: &Arc<Self>,
+        socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) -> io::Result<Connection> {
+        let handshake =
+            http1::Builder::new().title_case_headers(true).handshake(TokioIo::new(socket));
+        let (sender, driver) = handshake.await.map_err(io::Error::other)?;
+        let target = Arc::clone(self);
+        let task = tokio::spawn(async move {
+            // An error also reaches the request that it affects.
+            let _ = driver.await;
+            let mut idle = target.idle();
+            if idle.extract_if(.., |(connection, _)| connection.sender.is_closed()).count() > 0 {
+                target.probe_needed.notify_one();
+            }
+        });
+        Ok(Connection { sender, task })
+    }
+
+    /// Checks that the target accepts a connection and keeps it open. Sends no request.
+    pub(super) async fn probe(self: &Arc<Self>) -> io::Result<()> {
+        let mut connection = self.connect().await?;
+        match timeout(PROBE_DURATION, &mut connection.task).await {
+            Ok(_) => Err(io::Error::other("it closed a new connection")),
+            Err(_) => Ok(()),
+        }
+    }
+
+    fn probe_interval(&self) -> Duration {
+        if self.tls.is_some() { TLS_PROBE_INTERVAL } else { PROBE_INTERVAL }
+    }
+
+    pub(super) async fn wait_until_up(self: &Arc<Self>) {
+        while self.probe().await.is_err() {
+            sleep(self.probe_interval()).await;
+        }
+    }
+
+    /// An open connection reports an outage by closing, so periodic probes are needed only without
+    /// one. That also suits a server that handles one connection at a time: probes would fill its
+    /// backlog while it is busy, and a connection kept open to watch it would block it.
+    pub(super) async fn wait_until_down(self: &Arc<Self>) -> io::Error {
+        loop {
+            let result = match timeout(self.probe_interval(), self.probe_needed.notified()).await {
+                Ok(()) => self.probe().await,
+                Err(_) if self.is_unused() => self.connect().await.map(drop),
+                Err(_) => Ok(()),
+            };
+            if let Err(error) = result {
+                return error;
+            }
+        }
+    }
+
+    fn is_unused(&self) -> bool {
+        self.idle().is_empty() && self.slots.available_permits() == self.slot_count
+    }
+}

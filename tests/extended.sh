@@ -51,9 +51,11 @@ join_step
 
 step "dashboard" bash tests/clients/dashboard.sh
 step "JavaScript library in Chromium" bash tests/clients/browser.sh
+fork_step "shop example" bash tests/clients/shop.sh
 step "installing wrk and k6" bash loadtest/run.sh --install
 step "wrk and k6 scripts" "${cargo_test[@]}" --test scripts
 step "microbenchmarks" "${cargo_test[@]}" --bench micro
+join_step
 
 port=26632
 cluster=(env TMPDIR="$(fast_temp_dir)" bash tuning/cluster.sh --broker "$debug_broker" --port "$port")

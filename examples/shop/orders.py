@@ -18,11 +18,14 @@ HOLD_MS = 1000 * int(os.getenv("SHOP_HOLD_S", "20"))
 TRANSITIONS = {("new", "place"): "held", ("held", "pay"): "paid", ("held", "timeout"): "expired"}
 
 
+def ack(message):
+    return {field: message[field] for field in ("transactionId", "partitionId", "leaseId", "consumerGroup")}
+
+
 async def commit(message, order=None):
     """Acks the message, and stores the order with the effects of its new state."""
     key = message["partition"]
-    ack = {field: message[field] for field in ("transactionId", "partitionId", "leaseId", "consumerGroup")}
-    step = {"operations": [{"type": "ack", **ack}], "kv": [], "timers": []}
+    step = {"operations": [{"type": "ack", **ack(message)}], "kv": [], "timers": []}
     if order:
         step["kv"].append({"op": "put", "ns": "orders", "key": key, "value": order, "ttlSeconds": 86400})
         reserve = {"op": "incr", "ns": "reserved", "key": order["item"], "forever": True, "required": True}
@@ -61,7 +64,11 @@ async def main():
         try:
             popped = await api(TOKEN, "pop/queue/orders", batch=1, leaseSeconds=10, wait="true", timeout=1000)
             for message in popped["messages"] if popped else []:
-                await handle(message)
+                try:
+                    await handle(message)
+                except (LookupError, TypeError) as error:
+                    # A malformed event is retried, and then becomes a dead letter.
+                    await api(TOKEN, "ack", ack(message) | {"status": "failed", "error": repr(error)})
         except httpx.HTTPError as error:
             # An event that was not acked is delivered again when its lease ends.
             print(f"orders: {error!r}", flush=True)

@@ -57,7 +57,7 @@ const showOrders = view(
 function orderRow({ id, item, count, total, state }) {
   const pay = element("button", "Pay");
   pay.onclick = () => api("POST", `orders/${id}/pay`);
-  return row(`${count} × ${item}`, money(total), state, ...(state === "held" ? [pay] : []));
+  return row(`${count} × ${item}`, money(total), state, state === "held" ? pay : "");
 }
 
 // The key stays the same until the order is accepted or the cart changes, so a retry cannot order twice.

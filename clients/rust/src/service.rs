@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_core::Stream;
 use serde_json::Value;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -65,6 +66,7 @@ struct Shared {
     registration: Mutex<Option<Registration>>,
     /// The service can be dropped on a thread that has no runtime.
     runtime: Handle,
+    closing: watch::Sender<()>,
 }
 
 impl Service {
@@ -91,7 +93,12 @@ impl Shared {
     fn start_closing(&self, limit: Duration) -> Option<JoinHandle<()>> {
         let deadline = Instant::now() + limit.min(DURATION_MAX);
         let registration = self.registration.lock().expect("not poisoned").take()?;
-        Some(self.runtime.spawn(Arc::clone(&self.worker).close(registration, deadline)))
+        let closed = Arc::clone(&self.worker).close(registration, deadline);
+        let receiver = self.closing.subscribe();
+        Some(self.runtime.spawn(async move {
+            closed.await;
+            drop(receiver);
+        }))
     }
 }
 
@@ -103,22 +110,32 @@ impl Drop for Service {
 
 /// The services of a client, for [`Client::run`].
 #[derive(Default)]
-pub(crate) struct Services(Mutex<Vec<Weak<Shared>>>);
+pub(crate) struct Services {
+    all: Mutex<Vec<Weak<Shared>>>,
+    /// Has a receiver for each service that is closing, even if it has been dropped.
+    closing: watch::Sender<()>,
+}
 
 impl Services {
     fn add(&self, service: Shared) -> Service {
         let service = Arc::new(service);
-        let mut services = self.0.lock().expect("not poisoned");
+        let mut services = self.all.lock().expect("not poisoned");
         services.retain(|service| service.strong_count() > 0);
         services.push(Arc::downgrade(&service));
         Service(service)
     }
 
+    /// Also closes the services that start meanwhile.
     pub(crate) async fn close(&self) {
-        let services = self.0.lock().expect("not poisoned").clone();
-        let closing = services.iter().filter_map(|it| it.upgrade()?.start_closing(CLOSE_TIMEOUT));
-        for closing in Vec::from_iter(closing) {
-            let _ = closing.await;
+        loop {
+            let services = self.all.lock().expect("not poisoned").clone();
+            for service in services.iter().filter_map(Weak::upgrade) {
+                service.start_closing(CLOSE_TIMEOUT);
+            }
+            if self.closing.is_closed() {
+                return;
+            }
+            self.closing.closed().await;
         }
     }
 }
@@ -260,7 +277,8 @@ impl Client {
         let connector = Arc::clone(&self.connector);
         let registration = Registration::start(connector, Arc::clone(&worker)).await?;
         let registration = Mutex::new(Some(registration));
-        Ok(self.services.add(Shared { worker, registration, runtime: Handle::current() }))
+        let (runtime, closing) = (Handle::current(), self.services.closing.clone());
+        Ok(self.services.add(Shared { worker, registration, runtime, closing }))
     }
 }
 

@@ -29,6 +29,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// Each of these probes costs the target a handshake.
 const TLS_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// Open connections report most outages by closing, and frequent probes would fill the backlog of
+/// a busy server. But Node.js stops listening, and then serves its open connections for ever.
+const BUSY_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A dying process, or a port forwarder without its server, accepts a connection and closes it.
 const PROBE_DURATION: Duration = Duration::from_millis(50);
 /// The longest that a call waits for the target to restart.
@@ -210,23 +213,31 @@ impl Target {
 
     pub(super) async fn wait_until_up(self: &Arc<Self>) {
         while self.probe().await.is_err() {
+            // A stopping server may be waiting for them to close.
+            self.idle().clear();
             sleep(self.probe_interval()).await;
         }
     }
 
-    /// An open connection reports an outage by closing, so periodic probes are needed only without
-    /// one. That also suits a server that handles one connection at a time: probes would fill its
-    /// backlog while it is busy, and a connection kept open to watch it would block it.
+    /// Keeps no connection open just to watch the target, because that would block a server that
+    /// handles one connection at a time.
     pub(super) async fn wait_until_down(self: &Arc<Self>) -> io::Error {
+        let mut probed_at = Instant::now();
         loop {
             let result = match timeout(self.probe_interval(), self.probe_needed.notified()).await {
                 Ok(()) => self.probe().await,
                 Err(_) if self.is_unused() => self.connect().await.map(drop),
-                Err(_) => Ok(()),
+                Err(_) if probed_at.elapsed() < BUSY_PROBE_INTERVAL => continue,
+                // A busy server may be slow to accept.
+                Err(_) => match timeout(self.probe_interval(), self.connect()).await {
+                    Ok(Err(error)) => Err(error),
+                    _ => Ok(()),
+                },
             };
             if let Err(error) = result {
                 return error;
             }
+            probed_at = Instant::now();
         }
     }
 

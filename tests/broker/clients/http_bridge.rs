@@ -1,6 +1,6 @@
 //! `queen reply --http`, in front of a server whose responses the tests write byte by byte.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr};
 use std::process::Child;
 use std::sync::{Arc, mpsc};
@@ -50,7 +50,8 @@ impl Received {
 
     fn wait_until_closed(&self) {
         self.socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        assert_eq!((&self.socket).read(&mut [0]).unwrap(), 0);
+        let result = (&self.socket).read(&mut [0]).map_err(|error| error.kind());
+        assert!(matches!(result, Ok(0) | Err(ErrorKind::ConnectionReset)), "{result:?}");
     }
 }
 
@@ -363,12 +364,23 @@ fn serves_only_while_the_target_is_up() {
     }
 }
 
+/// Node.js stops this way, and exits only when its last connection has closed.
+#[test]
+fn target_that_stops_listening_is_down_despite_open_connections() {
+    let mut fixture = Fixture::new();
+    let (call, request) = fixture.call();
+    fixture.stop_target();
+    fixture.wait_for_workers(0);
+    request.respond(OK, "1");
+    fixture.reply(call);
+    request.wait_until_closed();
+}
+
 #[test]
 fn calls_survive_a_graceful_restart_of_the_target() {
     let mut fixture = Fixture::new();
     let (running, first) = fixture.call();
-    // Lets a probe end. While a call is running, only the next call finds the target down.
-    poll::sleep(Duration::from_millis(100));
+    // Probes are rare while a call is running, so the next call finds the target down.
     fixture.stop_target();
     let waiting = fixture.start_call(Payload::Bytes(Vec::new()), &[]);
     fixture.wait_for_workers(0);
@@ -395,6 +407,22 @@ fn signal_drains_and_exits_with_success() {
         signal(plain.id(), stop);
         assert!(plain.wait().unwrap().success());
     }
+}
+
+#[test]
+fn signal_drains_the_calls_of_a_target_that_is_stopping() {
+    let mut fixture = Fixture::new();
+    let [(running, first), (failing, second)] = [fixture.call(), fixture.call()];
+    fixture.stop_target();
+    second.close();
+    fixture.error(failing);
+    fixture.wait_for_workers(0);
+    signal(fixture.bridge.id(), Signal::TERM);
+    // Gives the bridge time to exit too early.
+    poll::sleep(Duration::from_millis(300));
+    first.respond(OK, "1");
+    assert_eq!(describe(&fixture.reply(running).payload), "1");
+    assert!(fixture.bridge.wait().unwrap().success());
 }
 
 #[test]

@@ -111,7 +111,10 @@ async def products():
 
 @app.post("/api/quote")
 async def quote(cart: dict):
-    return await client.request("quotes", cart, timeout=5)
+    try:
+        return await client.request("quotes", cart, timeout=5)
+    except (TypeError, ValueError) as error:  # The library cannot send NaN or a very large integer.
+        raise HTTPException(422, "The cart is invalid.") from error
 
 
 async def push(order_key, event, **fields):

@@ -122,7 +122,7 @@ def stock(page, name):
 def quotes_include_shipping(page, shop):
     page.get_by_label("Ship to").select_option("JP")
     expect(page.locator("#total")).to_have_text("€13.50 with shipping")
-    for field, value, problem in [("count", -1, "count"), ("item", "coffee", "do not sell")]:
+    for field, value, problem in [("count", -1, "count"), ("count", 2**70, "cart"), ("item", "coffee", "do not sell")]:
         response = page.request.post(f"{shop.url}api/quote", data=CART | {field: value})
         assert response.status == 422 and problem in response.json()["detail"], response.text()
 

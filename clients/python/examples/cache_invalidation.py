@@ -32,7 +32,7 @@ async def evict(changes):
         cache.pop(key, None)
 
 
-async def main(url="http://127.0.0.1:6632"):
+async def main(url=None):
     async with Client(url) as client:
         # Subscribe before filling the cache. At a gap, any key may have changed.
         changes = await client.subscribe("prices.changed", on_gap=cache.clear)

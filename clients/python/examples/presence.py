@@ -11,7 +11,7 @@ def name(member):
     return str(member.label.get("name")) if isinstance(member.label, dict) else "anonymous"
 
 
-async def main(url="http://127.0.0.1:6632"):
+async def main(url=None):
     async with Client(url) as client:
         # A subscriber is a member until it closes or its connection fails. It needs no heartbeat.
         ada = await client.subscribe("room.7", label={"name": "ada"})

@@ -6,7 +6,7 @@ import sys
 from queen_rpc import Client
 
 
-async def main(url="http://127.0.0.1:6632"):
+async def main(url=None):
     async with Client(url) as client:
         await client.serve("sum", sum, concurrency=1)
         print("2 + 3 =", await client.request("sum", [2, 3], timeout=30))

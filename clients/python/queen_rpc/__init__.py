@@ -1,12 +1,14 @@
 """Request/reply and publish/subscribe on queen's ephemeral queues.
 
-Payloads are JSON values, which may contain dataclasses, enums, UUIDs, dates and times; requests and
-replies may also be bytes. Other values raise TypeError or ValueError. Durations are in seconds, and
-failed calls raise QueenError. See docs/request-reply.md.
+Payloads are JSON values, which may contain dataclasses, enums, UUIDs, dates, times, decimals,
+Pydantic models, and NumPy numbers and arrays; requests and replies may also be bytes. Other values
+raise TypeError or ValueError. Durations are in seconds, and failed calls raise QueenError.
+See docs/request-reply.md.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
+import os
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from ssl import SSLContext, create_default_context
 from time import monotonic
@@ -29,7 +31,8 @@ from ._protocol import (
     encode_body,
 )
 from ._service import RequestContext, Service, is_in_handler_of
-from ._streams import STREAM_TIMEOUT_S, StreamRequest
+from ._signals import stop_signals
+from ._streams import StreamRequest
 from ._sync import Listener, SyncClient, SyncMemberWatch, SyncService, SyncSubscription
 from ._transport import select_proxy
 
@@ -67,13 +70,19 @@ class Client:
     `on_disconnected(reason)` may be async. The URLs are tried in a random order, so that clients
     spread over the brokers, unless `shuffle_urls` is false. `name`, of at most 128 bytes,
     identifies the client to operators in the list of connections.
+
+    Without `urls`, it uses QUEEN_URL (a list separated by commas, or http://127.0.0.1:6632), and
+    QUEEN_TOKEN and QUEEN_TENANT as defaults. With `urls`, it ignores all three.
+
+    `token` may be a function, which is called to connect and at half of each token's lifetime.
+    Unless it is async, it runs in a thread.
     """
 
     def __init__(
         self,
-        urls: str | Sequence[str] = "http://127.0.0.1:6632",
+        urls: str | Sequence[str] | None = None,
         *,
-        token: str | None = None,
+        token: str | Callable[[], str | Awaitable[str]] | None = None,
         tenant: str | None = None,
         name: str | None = None,
         tls: SSLContext | None = None,
@@ -81,6 +90,10 @@ class Client:
         on_connected: Callable[[str], Any] | None = None,
         on_disconnected: Callable[[str], Any] | None = None,
     ):
+        if urls is None:
+            urls = os.getenv("QUEEN_URL", "").replace(",", " ").split() or "http://127.0.0.1:6632"
+            token = (os.getenv("QUEEN_TOKEN") or None) if token is None else token
+            tenant = (os.getenv("QUEEN_TENANT") or None) if tenant is None else tenant
         parsed = [urlsplit(url) for url in ([urls] if isinstance(urls, str) else urls)]
         if not parsed or any(
             url.scheme not in ("http", "https") or not url.hostname or url.port == 0 for url in parsed
@@ -90,6 +103,7 @@ class Client:
             tls = create_default_context()
         self._settings = SimpleNamespace(
             urls=parsed,
+            get_token=token if callable(token) else None,
             tenant=tenant,
             name=name,
             tls=tls,
@@ -99,7 +113,7 @@ class Client:
             on_disconnected=on_disconnected,
         )
         self._connections = {}  # By event loop.
-        self.set_token(token)
+        self.set_token(None if callable(token) else token)
 
     def set_token(self, token: str) -> None:
         """Replaces the bearer token, including that of running services and subscriptions."""
@@ -117,7 +131,7 @@ class Client:
         self,
         queue: str,
         payload: Any,
-        timeout: float = 5,
+        timeout: float | None = None,
         *,
         headers: Mapping[str, str] | None = None,
         wait_for_responder: bool = False,
@@ -126,6 +140,10 @@ class Client:
 
         Cancelling the task withdraws the request, or cancels its handler.
         Fails with "no_responders" if the queue has no consumer, unless `wait_for_responder` is set.
+
+        The default timeout is 5 s. While a handler runs, it is that handler's remaining time, and
+        the call fails with "cancelled" if the handler is cancelled. After that, only a call with
+        its own timeout can start. The same applies to `request_stream` and `request_many`.
         """
         body = encode_body(payload, headers, WAIT if wait_for_responder else 0)
         return self._execute(Call(queue, body, timeout))
@@ -134,7 +152,7 @@ class Client:
         self,
         queue: str,
         payload: Any,
-        timeout: float = 5,
+        timeout: float | None = None,
         *,
         headers: Mapping[str, str] | None = None,
         wait_for_responder: bool = False,
@@ -152,7 +170,7 @@ class Client:
         self,
         queue: str,
         payload: Any,
-        timeout: float = STREAM_TIMEOUT_S,
+        timeout: float | None = None,
         *,
         headers: Mapping[str, str] | None = None,
         wait_for_responder: bool = False,
@@ -160,7 +178,7 @@ class Client:
         """Yields the parts of one generator handler in order, or the reply of any other handler.
 
         The request is sent when iteration starts, and leaving the loop cancels it. `timeout` is for
-        the whole stream. If that is cut short, QueenError follows the parts that have arrived.
+        the whole stream (60 s). If that is cut short, QueenError follows the parts that have arrived.
         The handler pauses while 256 KiB of its parts are unread.
         """
         body = encode_body(payload, headers, PART | (WAIT if wait_for_responder else 0))
@@ -170,7 +188,7 @@ class Client:
         self,
         queue: str,
         payload: Any,
-        timeout: float = 5,
+        timeout: float | None = None,
         *,
         headers: Mapping[str, str] | None = None,
     ) -> AsyncGenerator[Any, None]:
@@ -219,6 +237,9 @@ class Client:
         The handler may be async and must not block. With `blocking`, it is a plain function that
         runs in a thread. An exception is logged, and its text is returned to the caller.
         A handler that is a generator yields the parts of a reply to `request_stream`.
+
+        If the annotation of the payload is or contains a Pydantic model, the handler receives the
+        validated value. An invalid payload fails with the handler's code "invalid_payload".
 
         A handler is cancelled when its caller cancels, leaves or times out, or the session is lost.
         That cancels its task; a blocking handler can only check `context.cancelled`. It keeps its
@@ -285,6 +306,18 @@ class Client:
             if not (after := page["next"]):
                 return members
 
+    async def run(self) -> None:
+        """Waits until SIGTERM or SIGINT, or until the client is closed, and returns once it has closed.
+
+        A second signal ends the process at once. The previous signal handlers are restored afterwards.
+        Outside the main thread, signals arrive only while a client also runs in the main thread.
+        """
+        loop = asyncio.get_running_loop()
+        connection = self._connections.get(loop) or self._connection()
+        with stop_signals.calling(lambda: loop.call_soon_threadsafe(connection.should_close.set)):
+            await connection.should_close.wait()
+            await (asyncio.shield(connection.closing) if connection.closing else self.close())
+
     async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
         """Closes the services and subscriptions, then fails the remaining calls with "closed".
 
@@ -311,7 +344,7 @@ class Client:
             for other in self._connections.copy():
                 if other.is_closed():
                     self._connections.pop(other, None)
-            connection = self._connections[loop] = Connection(self._settings)
+            connection = self._connections[loop] = Connection(self._settings, self.set_token)
         if connection.closed_error:
             raise QueenError(*connection.closed_error.args)
         return connection

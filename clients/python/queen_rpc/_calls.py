@@ -6,6 +6,8 @@ while its `session` is set.
 """
 
 from asyncio import Future, Queue
+from contextlib import suppress
+from contextvars import ContextVar
 from math import ceil, inf
 from time import monotonic
 
@@ -30,6 +32,7 @@ from ._protocol import (
 )
 from ._timers import DeadlineTimer, backoff_s
 
+TIMEOUT_S = 5
 MEMBERS_PER_PAGE = 1000
 # The broker rounds expiry times down to 100 ms.
 TTL_MARGIN_MS = 100
@@ -38,20 +41,51 @@ OUTCOMES = REPLY, ERROR, FAILURE
 TRANSIENT_CODES = {"owner_moved", "overloaded", "rate_limited", "ephemeral_forward_failed", "ephemeral_unavailable"}
 # A session with at most this many calls is not the cause of `overloaded`.
 FEW_CALLS = 64
+CANCELLED = QueenError("cancelled", "the handler that made this call was cancelled")
+
+# The request whose handler is running, or has started this task.
+current_request = ContextVar("current_request", default=None)
+
+
+def effective_timeout(timeout, default):
+    """Returns the time that a call would have if it started now."""
+    if timeout is None:
+        parent = current_request.get()
+        timeout = parent.deadline - monotonic() if parent and parent._calls is not None else default
+    return clamp(timeout)
 
 
 class Call:
     """A request. `queue` and `body` are encoded already, so the payload may change."""
 
     __slots__ = ("queue", "body", "timeout", "session", "rejection", "backoffs")
-    __slots__ += ("caller", "id", "deadline", "result", "reply_headers")
+    __slots__ += ("caller", "id", "deadline", "result", "reply_headers", "siblings")
+    DEFAULT_TIMEOUT_S = TIMEOUT_S
+    INHERITS = True  # The deadline and the cancellation of the handler that makes it.
 
     def __init__(self, queue, body, timeout):
         self.queue = str.encode(queue)
         self.body = body
-        self.timeout = clamp(timeout)
-        self.session = self.rejection = None
+        self.timeout = None if timeout is None else clamp(timeout)
+        self.session = self.rejection = self.siblings = None
         self.backoffs = 0
+
+    def inherit(self, parent):
+        """`parent` can belong to another thread, so this registers the call before it checks `cancelled`."""
+        is_cleanup = parent.cancelled and self.timeout is not None
+        if (siblings := parent._calls) is None or is_cleanup:
+            return
+        self.siblings = siblings
+        siblings[self] = None
+        if self.timeout is None:
+            self.timeout = clamp(parent.deadline - monotonic())
+            if parent.cancelled:
+                self.timeout = 0
+                fail(self.result, CANCELLED)
+
+    def on_parent_cancelled(self):
+        with suppress(RuntimeError):  # The loop is closed.
+            self.result.get_loop().call_soon_threadsafe(fail, self.result, CANCELLED)
 
     def send(self, session, timeout):
         self.id = next(session.ids)
@@ -126,9 +160,10 @@ class Call:
 
 class Publish(Call):
     __slots__ = ("ttl",)
+    INHERITS = False
 
     def __init__(self, queue, payload, timeout, ttl):
-        super().__init__(queue, (JSON | TTL, b"", encode(payload)), timeout)
+        super().__init__(queue, (JSON | TTL, b"", encode(payload)), clamp(timeout))
         self.ttl = clamp(ttl)
 
     def write(self, session, timeout):
@@ -179,6 +214,7 @@ class BroadcastRequest(Call):
 
 class MembersPage(Call):
     __slots__ = ()
+    INHERITS = False
 
     def __init__(self, queue, after, timeout):
         frame = {"op": "members", "queue": queue, "limit": MEMBERS_PER_PAGE, "after": after}
@@ -201,8 +237,12 @@ class Caller:
 
     def start(self, call):
         call.caller = self
-        call.deadline = monotonic() + call.timeout
         call.result = Future(loop=self.connection.loop)
+        if (parent := current_request.get()) and call.INHERITS:
+            call.inherit(parent)
+        if call.timeout is None:
+            call.timeout = call.DEFAULT_TIMEOUT_S
+        call.deadline = monotonic() + call.timeout
         self.calls[call] = None
         if call.timeout:
             self.connection.submit(call, call.timeout, len(self.calls) == 1)
@@ -211,6 +251,8 @@ class Caller:
 
     def remove(self, call):
         del self.calls[call]
+        if call.siblings:
+            del call.siblings[call]
         if call.session:
             call.cancel()
         elif self.connection.outbox:

@@ -10,10 +10,11 @@ from random import SystemRandom
 from time import monotonic
 from weakref import WeakSet
 
-from ._calls import Caller
+from ._calls import Caller, current_request
 from ._protocol import QueenError, fail, is_user_limit, log
 from ._session import Session
 from ._timers import Backoff, wait_while
+from ._tokens import TokenSource
 
 # The limit for opening a session starts short, so that the next broker is tried soon.
 CONNECT_TIMEOUT_MIN_S = 3
@@ -26,6 +27,7 @@ all_connections = WeakSet()
 
 def release_inherited_connections():
     """Keeps a forked process from using its parent's sessions, or holding them open."""
+    current_request.set(None)  # The handler that has forked ends only in the parent.
     for connection in all_connections:
         connection.closed_error = QueenError("closed", "use a new event loop after a fork")
         for session in connection.sessions:
@@ -37,7 +39,7 @@ if hasattr(os, "register_at_fork"):
 
 
 class Connection:
-    def __init__(self, settings):
+    def __init__(self, settings, set_token):
         self.settings = settings
         self.loop = asyncio.get_running_loop()
         self.urls = list(settings.urls)
@@ -49,6 +51,8 @@ class Connection:
         self.last_error = self.closed_error = self.closing = None
         self.is_session_needed = asyncio.Event()
         self.attempt_ended = asyncio.Event()
+        self.should_close = asyncio.Event()
+        self.tokens = settings.get_token and TokenSource(settings.get_token, set_token)
 
         self.caller = Caller(self)
         self.outbox = OrderedDict()  # An ordered set of the calls that wait for a session.
@@ -100,6 +104,7 @@ class Connection:
     async def run(self):
         """Opens sessions. `close` cancels this task, and so does the end of `asyncio.run`."""
         backoff = Backoff()
+        renewing = self.tokens and self.loop.create_task(self.tokens.keep_fresh(self.has_open_session))
         with suppress(asyncio.CancelledError):
             while not self.closed_error:
                 await self.is_session_needed.wait()
@@ -109,9 +114,14 @@ class Connection:
                 self.attempt_ended.set()
                 self.attempt_ended.clear()
                 self.flush()
+        if renewing:
+            renewing.cancel()
         self.fail_calls()
         for session in self.sessions:
             session.abort("the client is closed")
+
+    def has_open_session(self):
+        return any(session.is_open for session in self.sessions)
 
     async def try_each_broker(self):
         mismatch, opened = None, []
@@ -143,6 +153,10 @@ class Connection:
 
     async def open_session(self, timeout):
         """Returns a session or an error: the broker's rejection of `connect`, or "unavailable"."""
+        if self.tokens:
+            await self.tokens.refresh()
+            if self.tokens.error:
+                return None, self.tokens.error
         session = Session(self, self.urls[0])
         self.sessions = [old for old in self.sessions if not old.is_closed] + [session]
         started = monotonic()
@@ -156,6 +170,9 @@ class Connection:
                 return None, error
             if isinstance(error, QueenError) and error.status in (400, 401, 403):
                 is_current = session.token == self.settings.token
+                if self.tokens and is_current and error.status == 401:
+                    self.tokens.on_rejected()
+                    is_current = not self.tokens.is_due()
                 return (None, error) if is_current else await self.open_session(timeout)
             if isinstance(error, asyncio.TimeoutError):
                 self.connect_duration_s = timeout
@@ -164,6 +181,8 @@ class Connection:
                 message += f", through the proxy {session.proxy.rpartition('@')[2]}"
             return None, QueenError("unavailable", message)
         self.connect_duration_s = monotonic() - started
+        if self.tokens:
+            self.tokens.on_accepted()
         return session, None
 
     def use_best(self, opened):
@@ -198,13 +217,17 @@ class Connection:
                 log.exception("a connection callback failed")
 
         if callback:
-            self.callback_tasks.add(task := self.loop.create_task(run_callback()))
+            self.callback_tasks.add(task := Context().run(self.loop.create_task, run_callback()))
             task.add_done_callback(self.callback_tasks.discard)
 
     def renew_token(self):
         def report(result):
             if error := result.exception():
                 log.warning("cannot renew the token: %s", error)
+                if self.tokens and error.status:
+                    self.tokens.on_rejected()
+            elif self.tokens:
+                self.tokens.on_accepted()
 
         token = self.settings.token
         for session in self.sessions:
@@ -221,6 +244,7 @@ class Connection:
             fail(call.result, CLOSED)
 
     async def close(self, deadline):
+        self.should_close.set()
         while self.consumers:
             await asyncio.wait([consumer._stop(deadline) for consumer in self.consumers])
         self.fail_calls()

@@ -1,50 +1,100 @@
 """An event loop in a background thread, on which other threads run coroutines."""
 
 import asyncio
+import concurrent.futures
+import os
+import sys
 import threading
-from concurrent.futures import CancelledError, Future
 from contextlib import suppress
+from contextvars import Context
+from time import monotonic
 
 from ._connection import CLOSED
-from ._protocol import QueenError
+from ._hosts import check_uwsgi, confine_loop_to_greenlet
+from ._protocol import QueenError, log
 
 FORKED = QueenError("closed", "this belongs to the parent process; open it again after a fork")
+STALLED = QueenError("timeout", "the client's thread did not respond in time; a handler may be blocking it")
 END = object()
+# The time that the loop has to report a timeout itself, because its error says more.
+REPORT_DELAY_S = 0.1
 
 
 class LoopThread:
-    """Starts with its first coroutine."""
+    """Starts with its first coroutine. A wait with a timeout does not depend on that thread."""
 
     def __init__(self):
         self.lock = threading.RLock()  # A signal handler may use the client.
-        self.loop = self.thread = self.error = None
+        self.loop = self.thread = self.error = self.pid = None
 
     def submit(self, coroutine):
         """Returns a future of the result. It is cancelled if the loop stops first."""
-        if not self.error:  # After a fork, a thread of the parent may hold the lock.
-            with self.lock:
-                if not self.error:
-                    return asyncio.run_coroutine_threadsafe(coroutine, self.loop or self.start())
-        coroutine.close()
-        raise QueenError(*self.error.args)
-
-    def run(self, coroutine):
-        """Returns the result. An interruption, such as KeyboardInterrupt, cancels the coroutine."""
-        if threading.current_thread() is self.thread:
+        try:
+            if self.pid and self.pid != os.getpid():  # Native code can fork without Python's hooks.
+                self.error = FORKED
+            elif sys.is_finalizing():  # Other threads no longer run.
+                self.error = CLOSED
+            if not self.error:  # After a fork, a thread of the parent may hold the lock.
+                with self.lock:
+                    if not self.error:
+                        return asyncio.run_coroutine_threadsafe(coroutine, self.loop or self.start())
+            raise QueenError(*self.error.args)
+        except Exception:
             coroutine.close()
-            raise RuntimeError("an async handler or connection callback cannot use its SyncClient")
-        future = self.submit(coroutine)
-        try:
-            return future.result()
-        except CancelledError:
-            raise QueenError(*CLOSED.args) from None
-        finally:
-            future.cancel()
+            raise
 
-    def iterate(self, iterator):
-        """Yields the items of an asynchronous generator, and closes it when the caller leaves."""
+    def check_thread(self):
+        if threading.current_thread() is self.thread:
+            raise RuntimeError("an async handler or connection callback cannot use its SyncClient")
+
+    def wait(self, future, timeout):
+        """Returns whether the future is done. Raises "closed" if the loop has cancelled it."""
         try:
-            while (item := self.run(next_item(iterator))) is not END:
+            future.exception(None if timeout is None else min(max(timeout, 0) + REPORT_DELAY_S, threading.TIMEOUT_MAX))
+        except concurrent.futures.TimeoutError:
+            return False
+        except concurrent.futures.CancelledError:
+            raise QueenError(*CLOSED.args) from None
+        return True
+
+    def run(self, coroutine, timeout=None):
+        """Returns the result. The timeout, or an interruption such as KeyboardInterrupt, cancels the coroutine."""
+        is_wanted, has_started = True, False
+
+        async def run_if_wanted():
+            nonlocal has_started
+            has_started = True
+            if is_wanted:
+                return await coroutine
+            coroutine.close()
+
+        try:
+            self.check_thread()
+            future = self.submit(run_if_wanted())
+        except Exception:
+            coroutine.close()
+            raise
+        try:
+            if self.wait(future, timeout):
+                return future.result()
+            raise QueenError(*STALLED.args)
+        finally:
+            is_wanted = False
+            if has_started:  # Otherwise the task could take its first step, and send, before it is cancelled.
+                future.cancel()
+
+    def run_close(self, coroutine, timeout):
+        """The coroutine continues after the timeout. Does nothing if the loop has stopped."""
+        with suppress(QueenError):
+            future = self.submit(coroutine)
+            if threading.current_thread() is not self.thread and self.wait(future, timeout):
+                future.result()
+
+    def iterate(self, iterator, get_timeout):
+        """Yields the items of an asynchronous generator, and closes it when the caller leaves."""
+        deadline = monotonic() + get_timeout()
+        try:
+            while (item := self.run(next_item(iterator), deadline - monotonic())) is not END:
                 yield item
         finally:
             # Does not wait, because the garbage collector can run this in any thread.
@@ -52,22 +102,56 @@ class LoopThread:
                 self.submit(close_generator(iterator))
 
     def start(self):
-        async def run_until_stopped():
-            self.stopped = asyncio.Event()
-            started.set_result(asyncio.get_running_loop())
-            await self.stopped.wait()
-
-        started = Future()
-        self.thread = threading.Thread(target=lambda: asyncio.run(run_until_stopped()), name="queen_rpc", daemon=True)
-        self.thread.start()
-        self.loop = started.result()
+        check_uwsgi()
+        self.loop, self.pid = asyncio.new_event_loop(), os.getpid()
+        try:
+            self.thread = threading.Thread(target=Context().run, args=[self.run_loop], name="queen_rpc", daemon=True)
+            self.thread.start()
+        except RuntimeError:
+            self.loop.close()
+            self.loop = None
+            raise
         return self.loop
+
+    def run_loop(self):
+        confine_loop_to_greenlet()
+        while not self.error:
+            try:
+                self.loop.run_forever()
+            except (KeyboardInterrupt, SystemExit):
+                log.exception("a task or callback tried to end the client's thread")
+        if self.error is FORKED:  # `threading` has forgotten this greenlet, and would fail at its end.
+            self.never = threading.Event()
+            self.never.wait()
+        self.loop.run_until_complete(cancel_other_tasks())
+        self.loop.run_until_complete(self.loop.shutdown_asyncgens())
+        self.loop.close()
 
     def stop(self):
         """Runs in the loop. Coroutines that have been submitted start first, and are cancelled."""
         with self.lock:
             self.error = CLOSED
-            self.loop.call_soon(self.stopped.set)
+            self.loop.call_soon(self.loop.stop)
+
+    def stop_if_unused(self):
+        if not self.loop:
+            with self.lock:
+                if not self.loop:
+                    self.error = CLOSED
+        return not self.loop
+
+    def abandon(self):
+        """Runs in a forked process. A thread that is a greenlet still exists there."""
+        self.error = FORKED
+        if self.loop:
+            self.loop.stop()
+
+
+async def cancel_other_tasks():
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def next_item(iterator):
@@ -75,4 +159,6 @@ async def next_item(iterator):
 
 
 async def close_generator(generator):
+    while generator.ag_running:  # A read is being cancelled.
+        await asyncio.sleep(0)
     await generator.aclose()

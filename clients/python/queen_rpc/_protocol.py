@@ -5,6 +5,8 @@ A *body* is the tuple `(flags, headers, payload)` of a data frame, with both par
 
 import json
 import logging
+import sys
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from datetime import date, time
 from decimal import Context, Decimal
@@ -40,8 +42,8 @@ class QueenError(Exception):
     """A failed call.
 
     `code` is "handler_error", "invalid_reply", "timeout", "outcome_unknown", "unavailable",
-    "closed" or a code of the broker, such as "no_responders" or "worker_lost", in which case
-    `status` is its HTTP status.
+    "closed", "cancelled" or a code of the broker, such as "no_responders" or "worker_lost",
+    in which case `status` is its HTTP status.
     `handler_code` and `data` are those of the handler's ApplicationError.
     `missing` is the number of replies that `request_many` lacked at its timeout, if that is known.
     """
@@ -107,15 +109,39 @@ def convert(value):
         return value.value
     if isinstance(value, UUID):
         return str(value)
+    if isinstance(value, Decimal) and value.is_finite():
+        return str(value)
+    # Aliases are the names that a model expects when it is validated.
+    if hasattr(type(value), "model_dump"):
+        return value.model_dump(mode="json", by_alias=True)
+    if hasattr(type(value), "parse_obj"):  # Pydantic 1.
+        return value.dict(by_alias=True)
+    numpy = sys.modules.get("numpy")
+    # `tolist` would turn some times into integers.
+    if numpy and isinstance(value, (numpy.ndarray, numpy.generic)) and value.dtype.kind not in "mM":
+        return value.tolist()
     raise TypeError
+
+
+def expose_floats(value):
+    """Like `convert`, but keeps the NaN that Pydantic's JSON form can replace with null."""
+    if hasattr(type(value), "model_dump"):
+        return value.model_dump()
+    with suppress(TypeError):
+        return list(value) if isinstance(value, (set, frozenset)) else convert(value)
 
 
 def encode(value):
     """Raises TypeError or ValueError for a value that JSON cannot represent."""
     text = dumps(value, convert, PASSTHROUGH)
     # orjson writes infinity and NaN as null. The comparison is faster than the standard encoder.
-    if text.find(b"null") >= 0 and orjson.loads(text) != value:
-        json.dumps(value, allow_nan=False, default=convert)
+    if text.find(b"null") >= 0:
+        try:
+            if orjson.loads(text) == value:
+                return text
+        except (TypeError, ValueError):  # NumPy compares each element.
+            pass
+        json.dumps(value, allow_nan=False, skipkeys=True, default=expose_floats)
     return text
 
 

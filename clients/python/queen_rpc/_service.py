@@ -1,16 +1,19 @@
 """Runs a handler for each call, within one limit for all of a service's sessions."""
 
 import asyncio
+import threading
 from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import ContextVar, copy_context
-from inspect import isasyncgenfunction, isawaitable, iscoroutinefunction, signature
+from contextvars import copy_context
+from inspect import isasyncgenfunction, isawaitable, iscoroutinefunction
 from sys import maxsize
 from time import monotonic
 from types import CoroutineType
 from uuid import uuid4
 
+from ._calls import current_request
+from ._handler import Handler, call_in_thread
 from ._members import CLOSE_TIMEOUT_S, Consumer, SessionMember
 from ._protocol import (
     CALL,
@@ -20,13 +23,10 @@ from ._protocol import (
     END,
     ERROR,
     FAILURE,
-    JSON,
     REPLY,
     ApplicationError,
     QueenError,
     clamp,
-    decode,
-    decode_headers,
     encode_body,
     error_body,
     log,
@@ -39,26 +39,15 @@ SLOTS_MAX = 65_536
 NO_RESULT = FAILURE, b"", EMPTY_BODY
 END_OF_STREAM = END, b"", EMPTY_BODY
 
-current_request = ContextVar("current_request", default=None)
-
 
 def is_in_handler_of(services):
     request = current_request.get()
     return any(request in service._running for service in services if isinstance(service, Service))
 
 
-def takes_context(handler):
-    def accepts(count, **options):
-        try:
-            return bool(signature(handler, **options).bind(*range(count)))
-        except (TypeError, ValueError):  # Some built-in functions have no signature.
-            return False
-
-    # A decorator may supply the second argument itself.
-    return accepts(2) and accepts(2, follow_wrapped=False) and not accepts(1)
-
-
 def describe(error):
+    if not isinstance(error, Exception):
+        return repr(error)
     with suppress(Exception):
         # The text of a KeyError is only the key.
         if text := repr(error) if isinstance(error, KeyError) else str(error):
@@ -66,18 +55,22 @@ def describe(error):
     return type(error).__name__
 
 
-def call_in_thread(handler, arguments):
-    try:
-        return handler(*arguments)
-    except StopIteration as error:  # A future cannot hold it, and would never complete.
-        raise RuntimeError("the handler raised StopIteration") from error
+def is_cancellation(error):
+    """A call that has inherited the deadline can time out as the handler is cancelled."""
+    is_inherited = isinstance(error, QueenError) and error.code in ("cancelled", "timeout")
+    return is_inherited or isinstance(error, asyncio.CancelledError)
+
+
+def ends_process(error):
+    """In another thread, these would end only the event loop, and leave a process that serves nothing."""
+    return isinstance(error, (KeyboardInterrupt, SystemExit)) and threading.current_thread() is threading.main_thread()
 
 
 class RequestContext:
     """The second argument of a handler that has two required parameters."""
 
     __slots__ = ("deadline", "subject", "headers", "reply_headers", "cancelled")
-    __slots__ += ("_worker", "_id", "_body", "_task", "_abandon_timer")
+    __slots__ += ("_worker", "_id", "_body", "_task", "_abandon_timer", "_calls")
 
     deadline: float
     """The `time.monotonic()` at which the caller stops waiting and the handler is cancelled."""
@@ -97,6 +90,7 @@ class RequestContext:
         self._worker = worker
         self._id = id
         self._body = body
+        self._calls = {}  # The set of the handler's calls in progress, or None once it has ended.
 
 
 class Worker(SessionMember):
@@ -154,8 +148,7 @@ class Service(Consumer):
     def __init__(self, connection, queue, handler, concurrency, *, broadcast, label, blocking, abandon_after):
         if blocking and (iscoroutinefunction(handler) or isasyncgenfunction(handler)):
             raise TypeError("a blocking handler must be a plain function or generator")
-        self._takes_context = takes_context(handler)
-        self._handler = handler
+        self._call_handler = Handler(handler).call
         self._concurrency = min(concurrency, SLOTS_MAX)
         self._abandon_after = clamp(abandon_after)
         fields = {"op": "serve", "queue": queue, "slots": self._concurrency}
@@ -233,18 +226,14 @@ class Service(Consumer):
 
     async def _respond(self, request):
         try:
-            flags, headers, payload = request._body
-            request.headers = decode_headers(headers) if headers else {}
-            payload = decode(payload) if flags & JSON else payload
-            arguments = (payload, request) if self._takes_context else (payload,)
             try:
                 if self._threads:
                     run = self._connection.loop.run_in_executor
-                    result = await run(self._threads, copy_context().run, call_in_thread, self._handler, arguments)
+                    result = await run(self._threads, copy_context().run, call_in_thread, self._call_handler, request)
                 else:
-                    result = self._handler(*arguments)
-                    if type(result) is CoroutineType or isawaitable(result):
-                        result = await result
+                    result = self._call_handler(request)
+                if type(result) is CoroutineType or isawaitable(result):
+                    result = await result
                 if type(result) in GENERATOR_TYPES:
                     await request._worker.stream(request, result, self._threads)
                     result = END_OF_STREAM
@@ -259,14 +248,15 @@ class Service(Consumer):
                 outcome = ERROR, str(result.code).encode(), body
             else:
                 outcome = REPLY, b"", encode_body(result, request.reply_headers)
-        except (GeneratorExit, KeyboardInterrupt, SystemExit):
-            raise
         except BaseException as error:
-            if request.cancelled and isinstance(error, asyncio.CancelledError):
+            if isinstance(error, GeneratorExit) or ends_process(error):
+                raise
+            if request.cancelled and is_cancellation(error):
                 outcome = NO_RESULT
             else:
                 log.exception("the handler of %r failed", self._fields["queue"])
                 outcome = ERROR, b"", error_body(describe(error))
+        request._calls = None
         if request.cancelled:
             request._abandon_timer.cancel()
         if request in self._running:
@@ -278,6 +268,8 @@ class Service(Consumer):
             self._complete(request, NO_RESULT)
         elif not request.cancelled:
             request.cancelled = True
+            for call in request._calls.copy():
+                call.on_parent_cancelled()
             loop = self._connection.loop
             request._abandon_timer = loop.call_later(self._abandon_after, self._abandon, request)
             if not self._threads:

@@ -7,6 +7,7 @@ from contextvars import copy_context
 from types import AsyncGeneratorType, GeneratorType
 
 from ._calls import Call
+from ._handler import call_in_thread
 from ._protocol import (
     CREDIT,
     EMPTY_BODY,
@@ -36,6 +37,7 @@ class StreamRequest(Call):
     """Its `result` is set at the end of the stream, whether or not the application has read it."""
 
     __slots__ = ("bodies", "has_parts")
+    DEFAULT_TIMEOUT_S = STREAM_TIMEOUT_S
 
     def __init__(self, queue, body, timeout):
         super().__init__(queue, body, timeout)
@@ -123,7 +125,7 @@ class PartSender:
         elif threads:
             loop = asyncio.get_running_loop()
             run = copy_context().run
-            await loop.run_in_executor(threads, run, self.run_in_thread, generator, loop)
+            await loop.run_in_executor(threads, run, call_in_thread, self.run_in_thread, generator, loop)
         else:
             with closing(raise_returned_error(generator)) as parts:
                 for part in parts:

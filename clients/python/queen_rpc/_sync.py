@@ -1,19 +1,22 @@
 """A blocking interface to Client, for threads and forking servers."""
 
+import _thread
 import asyncio
 import os
-import threading
+import time
+from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from inspect import isasyncgenfunction, iscoroutinefunction
-from time import sleep
 from typing import Any
 
 import queen_rpc
 
+from ._calls import TIMEOUT_S, effective_timeout
 from ._loop_thread import END, FORKED, LoopThread, next_item
 from ._members import CLOSE_TIMEOUT_S
 from ._protocol import GapError, QueenError, log
+from ._signals import stop_signals
 from ._streams import STREAM_TIMEOUT_S
 from ._timers import BACKOFF_MAX_S
 
@@ -31,6 +34,12 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=restart_clients)
 
 
+def countdown(timeout):
+    """Returns a function that gives the rest of a timeout, which may be None."""
+    started = time.monotonic()
+    return lambda: None if timeout is None else timeout - (time.monotonic() - started)
+
+
 class SyncClient:
     """A Client whose methods block. It has the same arguments, results and errors.
 
@@ -39,9 +48,10 @@ class SyncClient:
     watches stay in the parent, and raise "closed" in the child.
 
     Connection callbacks and async handlers run in the client's own thread, and must not use it.
+    A method with a timeout returns within 0.1 s of it, even if that thread is blocked.
     """
 
-    def __init__(self, urls: str | Sequence[str] = "http://127.0.0.1:6632", **options: Any):
+    def __init__(self, urls: str | Sequence[str] | None = None, **options: Any):
         self._client = queen_rpc.Client(urls, **options)
         self._loop = LoopThread()
         self._listeners = set()
@@ -52,31 +62,39 @@ class SyncClient:
         """See `Client.set_token`."""
         self._client.set_token(token)
 
-    def request(self, queue: str, payload: Any, timeout: float = 5, **options: Any) -> Any:
+    def request(self, queue: str, payload: Any, timeout: float | None = None, **options: Any) -> Any:
         """See `Client.request`."""
-        return self._loop.run(self._client.request(queue, payload, timeout, **options))
+        reply = self._client.request(queue, payload, timeout, **options)
+        return self._loop.run(reply, effective_timeout(timeout, TIMEOUT_S))
 
-    def request_with_headers(self, queue: str, payload: Any, timeout: float = 5, **options: Any) -> "queen_rpc.Reply":
+    def request_with_headers(
+        self, queue: str, payload: Any, timeout: float | None = None, **options: Any
+    ) -> "queen_rpc.Reply":
         """See `Client.request_with_headers`."""
-        return self._loop.run(self._client.request_with_headers(queue, payload, timeout, **options))
+        reply = self._client.request_with_headers(queue, payload, timeout, **options)
+        return self._loop.run(reply, effective_timeout(timeout, TIMEOUT_S))
 
     def request_stream(
-        self, queue: str, payload: Any, timeout: float = STREAM_TIMEOUT_S, **options: Any
+        self, queue: str, payload: Any, timeout: float | None = None, **options: Any
     ) -> Generator[Any, None, None]:
         """See `Client.request_stream`."""
-        return self._loop.iterate(self._client.request_stream(queue, payload, timeout, **options))
+        parts = self._client.request_stream(queue, payload, timeout, **options)
+        return self._loop.iterate(parts, lambda: effective_timeout(timeout, STREAM_TIMEOUT_S))
 
-    def request_many(self, queue: str, payload: Any, timeout: float = 5, **options: Any) -> Generator[Any, None, None]:
+    def request_many(
+        self, queue: str, payload: Any, timeout: float | None = None, **options: Any
+    ) -> Generator[Any, None, None]:
         """See `Client.request_many`."""
-        return self._loop.iterate(self._client.request_many(queue, payload, timeout, **options))
+        replies = self._client.request_many(queue, payload, timeout, **options)
+        return self._loop.iterate(replies, lambda: effective_timeout(timeout, TIMEOUT_S))
 
     def publish(self, queue: str, payload: Any, ttl: float = 60, timeout: float = 5) -> None:
         """See `Client.publish`."""
-        self._loop.run(self._client.publish(queue, payload, ttl, timeout))
+        self._loop.run(self._client.publish(queue, payload, ttl, timeout), timeout)
 
     def members(self, queue: str, timeout: float = 5) -> "list[queen_rpc.Member]":
         """See `Client.members`."""
-        return self._loop.run(self._client.members(queue, timeout))
+        return self._loop.run(self._client.members(queue, timeout), timeout)
 
     def serve(
         self, queue: str, handler: Callable[..., Any], *, concurrency: int | None = None, **options: Any
@@ -111,6 +129,13 @@ class SyncClient:
         """See `Client.watch_members`."""
         return SyncMemberWatch(self, queue, self._loop.run(self._client.watch_members(queue)))
 
+    def run(self) -> None:
+        """See `Client.run`."""
+        with stop_signals.handled():
+            with suppress(QueenError):  # It is closed already.
+                self._loop.run(self._client.run())
+            self.close()
+
     def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
         """See `Client.close`. Affects only this process, and those that it forks later."""
 
@@ -121,8 +146,8 @@ class SyncClient:
             closing.add_done_callback(lambda _: self._loop.stop())
 
         open_clients.discard(self)
-        with suppress(QueenError):  # It is closed already.
-            self._loop.run(close_and_stop())
+        if not self._loop.stop_if_unused():
+            self._loop.run_close(close_and_stop(), timeout)
 
     def __enter__(self) -> "SyncClient":
         return self
@@ -131,7 +156,7 @@ class SyncClient:
         self.close()
 
     def _restart(self):
-        self._loop.error = FORKED
+        self._loop.abandon()
         inherited_loops.append(self._loop)
         self._loop = LoopThread()
         # The threads that were reading them do not exist in this process.
@@ -151,8 +176,7 @@ class SyncService:
 
     def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
         """See `Service.close`. Does nothing in a forked process."""
-        with suppress(QueenError):
-            self._loop.run(self._service.close(timeout))
+        self._loop.run_close(self._service.close(timeout), timeout)
 
 
 class Feed:
@@ -163,6 +187,7 @@ class Feed:
         self._feeds = client._feeds
         self._queue = queue
         self._source = source
+        self._late_reads = deque()  # Cancelling a read that the loop has not ended could lose its item.
         self._feeds.add(self)
 
     def __iter__(self):
@@ -173,12 +198,9 @@ class Feed:
 
     def next(self, timeout: float | None = None) -> Any:
         """Returns the next item. Raises TimeoutError if none arrives within `timeout` seconds."""
-
-        async def read():
-            return await asyncio.wait_for(next_item(self._source), timeout)
-
+        self._loop.check_thread()
         try:
-            item = self._loop.run(read())
+            item = self._read(timeout)
         except asyncio.TimeoutError:
             raise TimeoutError(f"nothing has arrived from {self._queue!r}") from None
         except QueenError as error:
@@ -189,11 +211,30 @@ class Feed:
             raise StopIteration
         return item
 
+    def _read(self, timeout):
+        async def read():
+            return await asyncio.wait_for(next_item(self._source), timeout)
+
+        time_left = countdown(timeout)
+        while True:
+            try:
+                future, is_late = self._late_reads.popleft(), True
+            except IndexError:
+                future, is_late = self._loop.submit(read()), False
+            try:
+                if not self._loop.wait(future, time_left()):
+                    self._late_reads.append(future)
+                    raise asyncio.TimeoutError
+            except KeyboardInterrupt:
+                future.cancel()
+                raise
+            if not (is_late and isinstance(future.exception(), asyncio.TimeoutError)):
+                return future.result()
+
     def close(self) -> None:
         """Stops receiving. Does nothing in a forked process."""
         self._feeds.discard(self)
-        with suppress(QueenError):
-            self._loop.run(self._source.close())
+        self._loop.run_close(self._source.close(), CLOSE_TIMEOUT_S)
 
     def __enter__(self):
         return self
@@ -211,9 +252,10 @@ class SyncSubscription(Feed):
 
     def next(self, timeout: float | None = None) -> Any:
         """Returns the next payload. Raises TimeoutError if nothing arrives for `timeout` seconds."""
+        time_left = countdown(timeout)
         while True:
             try:
-                return super().next(timeout)
+                return super().next(time_left())
             except GapError:
                 if self._on_gap is None:
                     raise
@@ -256,7 +298,8 @@ class Listener:
 
     def _start(self, subscription):
         self._subscription = subscription
-        threading.Thread(target=self._run, name="queen_rpc listener", daemon=True).start()
+        # `Thread.start` waits. Under gevent, other greenlets would then run between a fork and its exec.
+        _thread.start_new_thread(self._run, ())
 
     def _run(self):
         if not self._subscription:
@@ -264,7 +307,7 @@ class Listener:
         for message in self._subscription or ():
             try:
                 self._on_message(message)
-            except Exception:
+            except BaseException:
                 log.exception("on_message of %r failed", self._queue)
                 self._report_gap()
 
@@ -274,12 +317,12 @@ class Listener:
                 self._subscription = self._subscribe()
             except QueenError as error:
                 log.warning("%r: %s; retrying", self._queue, error)
-                sleep(BACKOFF_MAX_S)
+                time.sleep(BACKOFF_MAX_S)
             else:
                 return self._report_gap() if self in self._client._listeners else self.close()
 
     def _report_gap(self):
         try:
             self._on_gap()
-        except Exception:
+        except BaseException:
             log.exception("on_gap of %r failed", self._queue)

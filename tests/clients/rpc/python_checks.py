@@ -57,7 +57,7 @@ def proxy_is_selected_as_by_curl():
 async def invalid_timeout_is_rejected(url, queue):
     async with Client(url) as client:
         with check.assertRaises(TypeError):
-            await client.request(queue, 1, timeout=None)
+            await client.request(queue, 1, timeout="1")
         check.assertEqual(await client.request(queue, 2, timeout=60), 2)
 
 

@@ -1,19 +1,15 @@
 """Tests SyncClient, with the fixtures of docs/testing.md."""
 
-import json
 import multiprocessing
 import os
 import queue
 import runpy
 import signal
-import socket
-import subprocess
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -192,38 +188,3 @@ def test_inherited_subscription_fails_loudly_and_stays_in_the_parent(client, cap
     process.join(LONG)
     assert process.exitcode == 0
     assert subscription.next(LONG) == client.request("pid", None, LONG) == os.getpid()
-
-
-@pytest.mark.parametrize("preload", [[], ["--preload"]])
-def test_every_gunicorn_worker_calls_and_listens(client, queen_url, preload):
-    events = {}
-
-    def get(number):
-        connection = HTTPConnection(*listener.getsockname(), timeout=LONG)
-        connection.request("GET", f"/?{number}")
-        response = json.load(connection.getresponse())
-        connection.close()
-        assert response["reply"] == str(number)
-        events[response["pid"]] = response["events"]
-
-    def both_workers_have(expected):
-        list(threads.map(get, range(16)))
-        return list(events.values()) == [expected] * 2
-
-    client.serve("echo", lambda payload: payload, concurrency=64)
-    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(8) as threads:
-        options = ["--workers=2", "--threads=4", f"--bind=fd://{listener.fileno()}", *preload]
-        server = subprocess.Popen(
-            [sys.executable, "-m", "gunicorn", *options, "wsgi_app"],
-            cwd=Path(__file__).parent,
-            env=os.environ | {"QUEEN_URL": queen_url},
-            pass_fds=[listener.fileno()],
-        )
-        try:
-            start = ["gap"] if preload else []
-            eventually(lambda: both_workers_have(start))
-            client.publish("prices", 7)
-            eventually(lambda: both_workers_have([*start, 7]))
-        finally:
-            server.terminate()
-            server.wait(LONG)

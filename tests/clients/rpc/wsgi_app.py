@@ -1,11 +1,11 @@
-"""A web application for gunicorn, whose cache is updated through the topic "prices"."""
+"""A web application whose cache is updated through the topic "prices"."""
 
 import json
 import os
 
 from queen_rpc import SyncClient
 
-client = SyncClient(os.environ["QUEEN_URL"])
+client = SyncClient()
 events = []
 client.listen("prices", events.append, on_gap=lambda: events.append("gap"))
 client.publish("started", os.getpid(), timeout=60)

@@ -178,14 +178,28 @@ fn odd_label_hides_no_other_member() {
     }
 }
 
-#[test]
-fn python_applications_pass_their_tests() {
+fn pytest(paths: &[&str]) {
     let Some(python) = python() else { return };
     let status = std::process::Command::new(python)
         .args(["-m", "pytest", "--quiet", "-p", "no:cacheprovider"])
-        .args(["clients/python/examples/testing", "tests/clients/rpc/test_sync_client.py"])
+        .args(paths)
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .env("QUEEN_BROKER", env!("CARGO_BIN_EXE_queen"))
         .status();
     assert!(status.unwrap().success());
+}
+
+#[test]
+fn python_applications_pass_their_tests() {
+    pytest(&["clients/python/examples/testing", "tests/clients/rpc/test_sync_client.py"]);
+}
+
+#[test]
+fn python_defaults_suit_a_production_worker() {
+    pytest(&["tests/clients/rpc/test_defaults.py"]);
+}
+
+#[test]
+fn python_web_servers_call_and_listen() {
+    pytest(&["tests/clients/rpc/test_servers.py"]);
 }

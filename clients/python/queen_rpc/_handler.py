@@ -1,0 +1,101 @@
+"""Calls a handler with the arguments that its signature asks for."""
+
+import inspect
+import sys
+from functools import partial
+from types import SimpleNamespace
+from typing import get_args, get_type_hints
+
+from ._protocol import JSON, ApplicationError, decode, decode_headers, log
+
+PROBLEMS_MAX = 5
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    # By default, this fails for an annotation that cannot be resolved.
+    signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+else:
+    signature = inspect.signature
+
+
+def takes_context(handler):
+    def accepts(count, **options):
+        try:
+            return bool(signature(handler, **options).bind(*range(count)))
+        except (TypeError, ValueError):  # Some built-in functions have no signature.
+            return False
+
+    # A decorator may supply the second argument itself.
+    return accepts(2) and accepts(2, follow_wrapped=False) and not accepts(1)
+
+
+def namespace_of(handler):
+    """Returns the names that the annotations of a handler can use."""
+    handler = inspect.unwrap(handler)
+    if isinstance(handler, partial):
+        return namespace_of(handler.func)
+    if inspect.ismethod(handler):
+        owner = handler.__self__ if isinstance(handler.__self__, type) else type(handler.__self__)
+        return namespace_of(handler.__func__) | dict(inspect.getmembers(owner, inspect.isclass))
+    if inspect.isfunction(handler):
+        return handler.__globals__
+    return namespace_of(handler.__call__) if inspect.ismethod(handler.__call__) else {}
+
+
+def payload_type(handler):
+    """Resolves only the first annotation, because others may be imported only for type checkers."""
+    try:
+        parameters = signature(handler)
+        annotation = parameters.parameters[next(iter(parameters.bind_partial(None).arguments))].annotation
+    except (TypeError, ValueError):
+        return None
+    try:
+        holder = SimpleNamespace(__annotations__={"payload": annotation})
+        return get_type_hints(holder, namespace_of(handler), {}, include_extras=True)["payload"]
+    except Exception as error:
+        if "pydantic" in sys.modules:
+            log.warning("the payload of %r is not validated: cannot resolve its annotation: %s", handler, error)
+
+
+def has_model(annotation):
+    return hasattr(annotation, "__pydantic_validator__") or any(map(has_model, get_args(annotation)))
+
+
+def describe_invalid(error):
+    """Omits the input, which Pydantic's own text quotes."""
+    if not hasattr(error, "errors"):
+        return str(error)
+    problems = error.errors()[:PROBLEMS_MAX]
+    return "; ".join(f"{'.'.join(map(str, it['loc'])) or 'payload'}: {it['msg']}" for it in problems)
+
+
+class Handler:
+    def __init__(self, function):
+        self.function = function
+        self.takes_context = takes_context(function)
+        self.from_json, self.from_bytes = decode, bytes
+        annotation = payload_type(function)
+        if has_model(annotation):
+            adapter = sys.modules["pydantic"].TypeAdapter(annotation)
+            self.from_json, self.from_bytes = adapter.validate_json, adapter.validate_python
+        elif parse := getattr(annotation, "parse_obj", None):  # Pydantic 1.
+            self.from_json, self.from_bytes = lambda text: parse(decode(text)), parse
+
+    def call(self, request):
+        """For a blocking handler, this runs in its thread, because a validator may block too."""
+        flags, headers, payload = request._body
+        try:
+            request.headers = decode_headers(headers) if headers else {}
+            payload = self.from_json(payload) if flags & JSON else self.from_bytes(payload)
+        except (ValueError, RecursionError) as error:
+            return ApplicationError("invalid_payload", f"invalid payload: {describe_invalid(error)}")
+        return self.function(payload, request) if self.takes_context else self.function(payload)
+
+
+def call_in_thread(function, *arguments):
+    try:
+        return function(*arguments)
+    # A future cannot hold the first, and the others would end the task or its event loop.
+    except (StopIteration, GeneratorExit, KeyboardInterrupt, SystemExit) as error:
+        raise RuntimeError(f"the handler raised {error!r}") from error

@@ -1,0 +1,73 @@
+"""SIGTERM and SIGINT, for all the clients of a process that are in `run`."""
+
+import os
+import signal
+from contextlib import contextmanager, suppress
+
+from ._protocol import log
+
+
+class StopSignals:
+    def __init__(self):
+        self.callbacks = set()
+        self.previous_handlers = {}
+        self.users = 0  # Of the handlers. Python lets only the main thread install them.
+        self.is_received = False
+
+    @contextmanager
+    def handled(self):
+        """Installs the handlers for the duration, if this is the main thread."""
+        try:
+            for number in signal.SIGTERM, signal.SIGINT:
+                self.previous_handlers.setdefault(number, signal.signal(number, self.on_signal))
+            count = 1
+        except ValueError:
+            count = 0
+            if not self.users:
+                log.warning("run() receives signals only while a client also runs in the main thread")
+        self.users += count
+        try:
+            yield
+        finally:
+            if count:
+                self.users -= 1
+                if not self.users:
+                    self.restore()
+
+    @contextmanager
+    def calling(self, callback):
+        """Calls `callback` at the first signal, possibly twice and in another thread."""
+        self.callbacks.add(callback)
+        try:
+            with self.handled():
+                if self.is_received:
+                    callback()
+                yield
+        finally:
+            self.callbacks.discard(callback)
+
+    def on_signal(self, number, _frame):
+        if self.is_received:
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+            os._exit(128 + number)  # The first process of a container has no default action.
+        self.is_received = True
+        for callback in list(self.callbacks):
+            with suppress(RuntimeError):  # Its event loop is closed.
+                callback()
+
+    def restore(self):
+        while self.previous_handlers:
+            number, handler = self.previous_handlers.popitem()
+            signal.signal(number, signal.SIG_DFL if handler is None else handler)
+        self.is_received = False
+
+    def reset_after_fork(self):
+        """A process that a handler forks must still end at SIGTERM."""
+        self.restore()
+        self.__init__()
+
+
+stop_signals = StopSignals()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=stop_signals.reset_after_fork)

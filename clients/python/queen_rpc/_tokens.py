@@ -1,0 +1,99 @@
+"""Decides when to ask the application for a token.
+
+Times are those of the wall clock, because the monotonic one stops while the machine is suspended.
+"""
+
+import asyncio
+import random
+from base64 import urlsafe_b64decode
+from concurrent.futures import Future
+from inspect import isawaitable, iscoroutinefunction
+from threading import Thread
+from time import time
+
+import orjson
+
+from ._protocol import QueenError, log
+
+FUNCTION_TIMEOUT_S = 10
+RETRY_DELAY_MIN_S = 1
+RETRY_DELAY_MAX_S = 15
+UNKNOWN_LIFETIME_S = 60
+CHECK_INTERVAL_S = 1
+
+
+def lifetime_s(token):
+    """The time between `iat` and `exp` corrects for a local clock that is wrong."""
+    try:
+        claims = orjson.loads(urlsafe_b64decode(token.split(".")[1] + "=="))
+        estimates = claims["exp"] - time(), claims["exp"] - claims.get("iat", claims["exp"])
+        return min(seconds for seconds in estimates if seconds > 0)
+    except (LookupError, TypeError, ValueError):
+        return UNKNOWN_LIFETIME_S
+
+
+async def call_without_blocking(function):
+    """Uses no executor, because the process waits for their threads when it exits."""
+
+    def run():
+        if future.set_running_or_notify_cancel():
+            try:
+                future.set_result(function())
+            except BaseException as error:
+                future.set_exception(RuntimeError(repr(error)))
+
+    if iscoroutinefunction(function):
+        return await function()
+    future = Future()
+    Thread(target=run, name="queen_rpc token", daemon=True).start()
+    result = await asyncio.wrap_future(future)
+    return await result if isawaitable(result) else result
+
+
+class TokenSource:
+    def __init__(self, function, on_token):
+        self.function = function
+        self.on_token = on_token
+        self.error = None  # Why the last call of the function has failed, if it has.
+        self.due_at = 0
+        self.attempts = 0  # Calls of the function since a broker last accepted a token.
+        self.lock = asyncio.Lock()
+
+    def is_due(self):
+        return time() >= self.due_at
+
+    async def refresh(self):
+        """Returns when the function, if it is due or running, has ended."""
+        async with self.lock:
+            if not self.is_due():
+                return
+            self.attempts += 1
+            try:
+                token = await asyncio.wait_for(call_without_blocking(self.function), FUNCTION_TIMEOUT_S)
+                if not (token and isinstance(token, str)):
+                    raise TypeError("the function must return a string")
+                self.on_token(token)
+                self.due_at, self.error = time() + lifetime_s(token) / 2, None
+            except Exception as error:
+                self.due_at = time() + self.retry_delay_s()
+                self.error = QueenError("unavailable", f"cannot get a token: {error!r}")
+
+    async def keep_fresh(self, has_session):
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S if self.is_due() else min(self.due_at - time(), CHECK_INTERVAL_S))
+            if self.is_due() and has_session():
+                await self.refresh()
+                if self.error:
+                    log.warning("%s", self.error)
+
+    def on_accepted(self):
+        self.attempts = 0
+
+    def on_rejected(self):
+        """A token that has been accepted before is replaced at once, and a new one after a delay."""
+        self.due_at = min(self.due_at, time() + self.retry_delay_s())
+
+    def retry_delay_s(self):
+        if not self.attempts:
+            return 0
+        return min(RETRY_DELAY_MIN_S * 2 ** min(self.attempts - 1, 10), RETRY_DELAY_MAX_S) * random.uniform(0.5, 1)

@@ -1,0 +1,416 @@
+"""Tests signals, the environment, tokens, inherited deadlines, payload types and blocked threads."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextvars
+import functools
+import hmac
+import json
+import os
+import queue
+import signal
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import date
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any
+
+import numpy
+import pydantic
+import pydantic.v1
+import pytest
+from queen_rpc import Client, QueenError, SyncClient
+from test_sync_client import LONG, ROOT, eventually, fixtures
+
+if TYPE_CHECKING:
+    from queen_rpc import RequestContext
+
+queen_url, client = fixtures["queen_url"], fixtures["client"]
+
+WORKER = """
+import asyncio, multiprocessing, signal, sys, time
+from queen_rpc import Client, SyncClient
+
+def handler(_):
+    while signal.getsignal(signal.SIGINT) is print:
+        time.sleep(0.01)
+    child = multiprocessing.get_context("fork").Process(target=lambda: (print(flush=True), time.sleep(600)))
+    child.start()
+    sys.stdin.readline()
+    child.terminate()
+    child.join()
+    print("ended", flush=True)
+    return sys.stdin.readline()
+
+async def main():
+    clients = Client(), Client()
+    await clients[1].serve("q", handler, concurrency=1, blocking=True)
+    await asyncio.gather(*(client.run() for client in clients))
+
+signal.signal(signal.SIGTERM, signal.SIG_DFL)
+signal.signal(signal.SIGINT, print)
+if sys.argv[1] == "async":
+    asyncio.run(main())
+else:
+    client = SyncClient()
+    client.serve("q", handler, concurrency=1)
+    client.run()
+assert (signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)) == (signal.SIG_DFL, print)
+"""
+
+
+@pytest.mark.parametrize("kind", ["async", "sync"])
+@pytest.mark.parametrize("signals", [[signal.SIGTERM], [signal.SIGINT], [signal.SIGINT, signal.SIGTERM]])
+def test_run_drains_at_a_signal_and_ends_at_a_second(client, queen_url, kind, signals):
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+    command = [sys.executable, "-Wignore", "-c", WORKER, kind]
+    with ThreadPoolExecutor() as threads, subprocess.Popen(command, env=environment(queen_url), **pipes) as worker:
+        try:
+            reply = threads.submit(client.request, "q", None, LONG, wait_for_responder=True)
+            worker.stdout.readline()
+            worker.stdin.write(b"\n")
+            assert worker.stdout.readline() == b"ended\n"  # A forked process still ends at SIGTERM.
+            worker.send_signal(signals[0])
+            eventually(lambda: not client.members("q"))
+            if signals[1:]:
+                worker.send_signal(signals[1])
+                assert worker.wait(LONG) == -signals[1]
+            else:
+                worker.stdin.write(b"done\n")
+                assert (reply.result(), worker.wait(LONG)) == ("done\n", 0)
+        finally:
+            worker.kill()
+
+
+def environment(url):
+    return os.environ | {"QUEEN_URL": url}
+
+
+def test_worker_example_serves(client, queen_url):
+    command = [sys.executable, ROOT / "clients/python/examples/worker.py"]
+    with subprocess.Popen(command, env=environment(queen_url)) as worker:
+        try:
+            assert client.request("greet", "Ada", LONG, wait_for_responder=True) == "Hello, Ada!"
+        finally:
+            worker.kill()
+
+
+def test_run_returns_when_the_client_is_closed(client):
+    client.serve("stop", lambda _: client.close(), concurrency=1)
+    with ThreadPoolExecutor() as threads:
+        reply = threads.submit(client.request, "stop", None, LONG)
+        client.run()
+        assert reply.result() is None
+    client.run()
+
+
+def test_environment_applies_only_without_a_url(monkeypatch):
+    def settings(*urls, **options):
+        it = SyncClient(*urls, **options)._client._settings
+        return [url.netloc for url in it.urls], it.token, it.tenant
+
+    for name, value in ("URL", "http://a, http://b"), ("TOKEN", "secret"), ("TENANT", "shop"):
+        monkeypatch.setenv(f"QUEEN_{name}", value)
+    assert settings() == (["a", "b"], "secret", "shop")
+    assert settings(token="own", tenant="other") == (["a", "b"], "own", "other")
+    assert settings("http://a") == (["a"], None, None)
+    for name in "URL", "TOKEN", "TENANT":
+        monkeypatch.setenv(f"QUEEN_{name}", "")
+    assert settings() == (["127.0.0.1:6632"], None, None)
+
+
+SECRET = "0123456789abcdef" * 2
+
+
+@pytest.fixture
+def secured_url(tmp_path):
+    ready = tmp_path / "ready"
+    settings = {"PORT": "0", "QUEEN_DURABLE": "off", "QUEEN_READY_FILE": str(ready), "QUEEN_SHARDS": "1"}
+    settings |= {"QUEEN_PIN": "off", "JWT_ENABLED": "on", "JWT_SECRET": SECRET, "PATH": os.environ["PATH"]}
+    with subprocess.Popen([os.getenv("QUEEN_BROKER", "queen")], env=settings) as broker:
+        try:
+            eventually(lambda: ready.exists() and ready.read_text())
+            yield ready.read_text().strip()
+        finally:
+            broker.kill()
+
+
+def make_token(lifetime_s):
+    """The library takes the lifetime from `iat`, so a slow machine does not let the token expire."""
+    encode = lambda data: base64.urlsafe_b64encode(data).rstrip(b"=")
+    expiry = int(time.time()) + 600
+    claims = {"sub": "ada", "role": "admin", "exp": expiry, "iat": expiry - lifetime_s}
+    text = b".".join(encode(json.dumps(part).encode()) for part in ({"alg": "HS256"}, claims))
+    return (text + b"." + encode(hmac.digest(SECRET.encode(), text, "sha256"))).decode()
+
+
+def test_token_function_is_retried_and_renewed_without_blocking(secured_url):
+    tokens, waiting = queue.Queue(), threading.Semaphore(0)
+
+    def get_token():
+        waiting.release()
+        return tokens.get(timeout=LONG) or sys.exit("no token")
+
+    with SyncClient(secured_url, token=get_token) as client:
+        for token in None, make_token(1):
+            tokens.put(token)
+        client.serve("q", lambda _, context: context.subject, concurrency=1)
+        assert all(waiting.acquire(timeout=LONG) for _ in range(3))
+        assert client.request("q", None, LONG) == "ada"
+        tokens.put(renewed := make_token(600))
+        (connection,) = client._client._connections.values()
+        eventually(lambda: connection.session.token == renewed)
+
+
+def test_rejected_token_of_an_async_function_is_replaced(secured_url):
+    tokens = [make_token(600), make_token(600) + "x"]
+
+    async def get_token():
+        return tokens.pop()
+
+    with SyncClient(secured_url, token=get_token) as client:
+        with pytest.raises(QueenError) as raised:
+            client.members("q", LONG)
+        assert raised.value.status == 401
+        eventually(lambda: not code_of(client.members, "q"))
+
+
+def code_of(function, *arguments, **options):
+    try:
+        function(*arguments, **options)
+    except QueenError as error:
+        return error.code
+
+
+def time_left(_, context):
+    return context.deadline - time.monotonic()
+
+
+def test_calls_inherit_the_deadline_until_the_handler_ends(client, queen_url):
+    contexts = []
+
+    def blocking(_):
+        contexts.append(contextvars.copy_context())
+        yield client.request("left", None)
+        yield client.request_with_headers("left", None).payload
+        yield from client.request_stream("left", None)
+        yield from client.request_many("all", None)
+        yield client.request("left", None, 2000)
+
+    async def plain(_):
+        async with Client(queen_url) as other:
+            return await asyncio.create_task(other.request("left", None))
+
+    client.serve("left", time_left, concurrency=1)
+    client.serve("all", time_left, concurrency=1, broadcast=True)
+    client.serve("blocking", blocking, concurrency=1)
+    client.serve("plain", plain, concurrency=1)
+    *inherited, own = client.request("plain", None, 1000), *client.request_stream("blocking", None, 1000)
+    assert len(inherited) == 5 and all(500 < seconds < 1001 for seconds in inherited) and own > 1500
+    assert contexts[0].run(client.request, "left", None) < 6
+
+
+def test_calls_are_cancelled_with_their_handler(client, queen_url, caplog):
+    events = queue.Queue()
+
+    async def inner(_):
+        events.put("started")
+        try:
+            await asyncio.sleep(600)
+        finally:
+            events.put("cancelled")
+
+    def outer(_):
+        yield
+        codes = [code_of(other.request, "inner", None, 600), code_of(other.request, "left", None)]
+        codes += code_of(other.request, "left", None, LONG), code_of(other.publish, "news", None, timeout=LONG)
+        events.put(codes)
+        other.request("left", None)
+
+    client.serve("inner", inner, concurrency=1)
+    client.serve("left", time_left, concurrency=1)
+    service = client.serve("outer", outer, concurrency=1)
+    with SyncClient(queen_url) as other:
+        for _ in client.request_stream("outer", None, 600):
+            assert events.get(timeout=LONG) == "started"
+            break
+        ended = [events.get(timeout=LONG) for _ in range(2)]
+        service.close()
+    assert "cancelled" in ended and ["cancelled", "cancelled", None, None] in ended
+    assert not caplog.records
+
+
+def test_end_of_a_handler_cancels_nothing(queen_url):
+    async def main():
+        async def outer(_):
+            tasks.append(asyncio.create_task(client.request("inner", None)))
+            await started.wait()
+
+        async def inner(_):
+            started.set()
+            return await released.wait()
+
+        tasks, started, released = [], asyncio.Event(), asyncio.Event()
+        async with Client(queen_url) as client:
+            await client.serve("inner", inner, concurrency=1)
+            await client.serve("outer", outer, concurrency=1)
+            await client.request("outer", None, LONG)
+            released.set()
+            assert await tasks[0]
+
+    asyncio.run(main())
+
+
+class Order(pydantic.BaseModel, strict=True):
+    count: int = pydantic.Field(alias="n")
+    day: date | None = None
+    extra: Any = None
+
+
+class OldOrder(pydantic.v1.BaseModel):
+    count: int
+
+
+def test_decimals_models_and_numpy_values_are_sent(client):
+    values = [
+        (Decimal("0.10000000000000000000000000000010"), "0.10000000000000000000000000000010"),
+        (Order(n=1, day=date(2026, 1, 2), extra={1}), {"n": 1, "day": "2026-01-02", "extra": [1]}),
+        (OldOrder(count=1), {"count": 1}),
+        ([numpy.int64(1), numpy.float32(0.5), numpy.float64(2), numpy.bool_(True)], [1, 0.5, 2, True]),
+        ({"a": None, "b": numpy.eye(2)[::-1]}, {"a": None, "b": [[0, 1], [1, 0]]}),
+        (numpy.array([None, 1]), [None, 1]),
+    ]
+    client.serve("q", lambda index: values[index][0], concurrency=1)
+    for index, (_, expected) in enumerate(values):
+        assert client.request("q", index, LONG) == expected
+    nan = float("nan")
+    floats = [numpy.float32(nan), numpy.array([nan]), [numpy.array([1, nan])], Order(n=1, extra=nan)]
+    for value in *floats, Decimal("NaN"), Decimal("Infinity"), numpy.datetime64(1, "ns"), Order:
+        with pytest.raises((TypeError, ValueError)):
+            client.request("q", value)
+
+
+def test_annotated_parameter_receives_the_model(client):
+    def plain(order: Order, context: RequestContext):
+        return repr(order)
+
+    def with_prefix(prefix: RequestContext, order: Order | None):
+        return repr(order)
+
+    async def parts(orders: list[Order]):
+        yield repr(orders[0])
+
+    def old(order: OldOrder):
+        return order.count
+
+    class Shop:
+        def method(self, order: Order):
+            return repr(order)
+
+        async def __call__(self, order: Order):
+            return repr(order)
+
+    decorated = functools.wraps(plain)(lambda *arguments: plain(*arguments))
+    order = Order(n=1, day=date(2026, 1, 2))
+    for index, handler in enumerate(
+        [plain, decorated, functools.partial(with_prefix, 1), Shop().method, Shop(), parts]
+    ):
+        client.serve(f"q{index}", handler, concurrency=1)
+        assert list(client.request_stream(f"q{index}", [order] if handler is parts else order)) == [repr(order)]
+    client.serve("old", old, concurrency=1)
+    assert client.request("old", {"count": "2"}, LONG) == 2
+
+
+def test_invalid_payload_is_the_error_of_the_caller(client, caplog):
+    def handler(order: Order):
+        Order.model_validate({})
+
+    client.serve("q", handler, concurrency=1)
+    for payload, problem in ({"n": "secret"}, "n: Input should be a valid integer"), (b"", "payload: Input should"):
+        with pytest.raises(QueenError, match=problem) as raised:
+            client.request("q", payload, LONG)
+        assert raised.value.handler_code == "invalid_payload" and "secret" not in raised.value.message
+    assert not caplog.records
+    with pytest.raises(QueenError) as raised:
+        client.request("q", {"n": 1}, LONG)
+    assert raised.value.handler_code is None and caplog.records
+
+
+@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt])
+def test_exit_fails_only_its_call(client, queen_url, error):
+    def blocking(_):
+        raise error
+
+    def generator(_):
+        yield blocking(_)
+
+    async def on_loop(_):
+        asyncio.get_running_loop().call_soon(blocking, None)
+        raise error
+
+    async def with_async_client():
+        async with Client(queen_url) as other:
+            for handler in blocking, generator:
+                await other.serve(name := f"async.{handler.__name__}", handler, concurrency=1, blocking=True)
+                with pytest.raises(QueenError, match=error.__name__):
+                    await anext(other.request_stream(name, None))
+
+    for handler in blocking, generator, on_loop:
+        client.serve(handler.__name__, handler, concurrency=1)
+        for _ in range(2):
+            with pytest.raises(QueenError, match=error.__name__):
+                list(client.request_stream(handler.__name__, None))
+    asyncio.run(with_async_client())
+
+    gaps = queue.Queue()
+    client.listen("news", blocking, on_gap=lambda: blocking(gaps.put("gap")))
+    for _ in range(2):
+        client.publish("news", None, timeout=LONG)
+        assert gaps.get(timeout=LONG)
+
+
+def test_context_of_the_first_call_reaches_no_handler_or_callback(queen_url):
+    user, seen = contextvars.ContextVar("user", default=None), queue.Queue()
+    record = lambda *_: seen.put(user.get())
+
+    def first_call():
+        user.set("ada")
+        client.listen("news", record, on_gap=record)
+
+    async def lose_session():
+        user.set("bob")
+        client._client._connection().session.abort("lost")
+
+    with SyncClient(queen_url, token=lambda: record() or "x", on_connected=record, on_disconnected=record) as client:
+        contextvars.Context().run(first_call)
+        client.serve("q", record, concurrency=1)
+        client.request("q", None, LONG)
+        client._loop.run(lose_session())
+        assert [seen.get(timeout=LONG) for _ in range(6)] == [None] * 6
+
+
+def test_calls_end_at_their_timeout_while_the_thread_is_blocked(client):
+    subscription, service = client.subscribe("news"), client.serve("q", print, concurrency=1)
+    blocked, released = threading.Event(), threading.Event()
+    client._loop.loop.call_soon_threadsafe(lambda: blocked.set() or released.wait(LONG))
+    blocked.wait(LONG)
+    for call in (
+        lambda: client.request("q", 1, 0.01),
+        lambda: client.request_with_headers("q", 1, 0.01),
+        lambda: list(client.request_stream("q", 1, 0.01)),
+        lambda: list(client.request_many("q", 1, 0.01)),
+        lambda: client.publish("news", "late", timeout=0.01),
+        lambda: client.members("q", 0.01),
+    ):
+        assert code_of(call) == "timeout"
+    with pytest.raises(TimeoutError):
+        subscription.next(0.01)
+    service.close(0.01)
+    released.set()
+    client.publish("news", "first", timeout=LONG)
+    assert subscription.next(LONG) == "first"

@@ -29,7 +29,10 @@ async def open_socket(url):
     if as_address(url.host):
         return None
     loop = asyncio.get_running_loop()
-    addresses = await loop.getaddrinfo(url.host, url.port, type=socket.SOCK_STREAM)
+    try:
+        addresses = await loop.getaddrinfo(url.host, url.port, type=socket.SOCK_STREAM)
+    except RuntimeError:  # Executors take no work once the main thread has ended, as in `atexit`.
+        addresses = socket.getaddrinfo(url.host, url.port, type=socket.SOCK_STREAM)
     return await start_connection(addresses, happy_eyeballs_delay=ADDRESS_DELAY_S)
 
 

@@ -25,7 +25,7 @@ import pydantic
 import pydantic.v1
 import pytest
 from queen_rpc import Client, QueenError, SyncClient
-from test_sync_client import LONG, ROOT, eventually, fixtures
+from test_sync_client import LONG, eventually, fixtures
 
 if TYPE_CHECKING:
     from queen_rpc import RequestContext
@@ -91,13 +91,12 @@ def environment(url):
     return os.environ | {"QUEEN_URL": url}
 
 
-def test_worker_example_serves(client, queen_url):
-    command = [sys.executable, ROOT / "clients/python/examples/worker.py"]
-    with subprocess.Popen(command, env=environment(queen_url)) as worker:
-        try:
-            assert client.request("greet", "Ada", LONG, wait_for_responder=True) == "Hello, Ada!"
-        finally:
-            worker.kill()
+def test_client_connects_while_the_interpreter_exits(client, queen_url):
+    news = client.subscribe("news")
+    program = "import atexit, queen_rpc; atexit.register(queen_rpc.SyncClient().publish, 'news', 1)"
+    program += "; import concurrent.futures.thread"
+    subprocess.run([sys.executable, "-c", program], env=environment(queen_url.replace("127.0.0.1", "localhost")))
+    assert news.next(LONG) == 1
 
 
 def test_run_returns_when_the_client_is_closed(client):

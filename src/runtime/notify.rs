@@ -2,7 +2,9 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
+use std::pin::pin;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 /// Single-threaded, single-waiter notification. A notification is stored until it is consumed, and
 /// repeated notifications coalesce.
@@ -42,6 +44,16 @@ impl Notify {
     /// Waits for a notification and consumes it.
     pub async fn notified(&self) {
         poll_fn(|context| self.poll_notified(context)).await;
+    }
+
+    /// Like [`Notify::notified`], but returns false if `timeout` passes first.
+    pub async fn notified_within(&self, timeout: Duration) -> bool {
+        let mut timer = pin!(crate::sleep(timeout));
+        poll_fn(|context| match self.poll_notified(context) {
+            Poll::Ready(()) => Poll::Ready(true),
+            Poll::Pending => timer.as_mut().poll(context).map(|()| false),
+        })
+        .await
     }
 }
 

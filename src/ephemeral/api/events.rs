@@ -52,9 +52,13 @@ pub struct Chunk {
 }
 
 /// Encodes events, up to the first that ends the stream. An invalid part does so too.
+/// Without events, the chunk is a comment, which clients ignore.
 pub fn encode(events: &[CallerEvent], style: ResponseStyle) -> Chunk {
     let mut chunk = Chunk::default();
     write_chunk(&mut chunk.bytes, style, |out| {
+        if events.is_empty() {
+            put(out, ": keep-alive\n\n");
+        }
         chunk.is_last = events.iter().any(|event| {
             write_event(event, out).unwrap_or_else(|problem| {
                 put_event("error", out, |out| invalid_reply(problem).write_embedded(out));

@@ -119,8 +119,10 @@ pub fn write_response(outcome: &Outcome, style: ResponseStyle, out: &mut BytesMu
                 put(out, "}");
             })
         }),
-        Outcome::Error { code, body } => HandlerError::new(code, body)
-            .map(|error| write_json_response(502, style, out, |out| error.put(out))),
+        Outcome::Error { code, body } => HandlerError::new(code, body).map(|error| {
+            let status = if error.code == "invalid_payload" { 400 } else { 502 };
+            write_json_response(status, style, out, |out| error.put(out))
+        }),
         Outcome::Failure(failure) => return failure.write(style, out),
     };
     written.unwrap_or_else(|problem| invalid_reply(problem).write(style, out))
@@ -165,8 +167,8 @@ impl<'a> HandlerError<'a> {
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Call a service and wait for the reply")
     .note(
         "Fails with 503 `no_responders`, 504 `timeout`, 502 `worker_lost`, or 502 `handler_error`, which adds the \
-         handler's `handlerCode` and `data` if it has set them. With `Accept: text/event-stream`, the \
-         reply is streamed as Server-Sent Events: one for each part, and then `end` or `error`.",
+         handler's `handlerCode` and `data` if it has set them. That status is 400 if the `handlerCode` is \
+         `invalid_payload`. With `Accept: text/event-stream`, the reply is streamed as Server-Sent Events: one for each part, and then `end` or `error`.",
     )
     .bounds(
         "One message, with the limits of a push, and a wait of at most 300 s. The request \

@@ -51,8 +51,7 @@ impl StopDeadlines {
 struct Waiting {
     tenant: TenantId,
     is_from_before_stop: bool,
-    is_stream: bool,
-    /// Set by the first part. Until then, an error is an ordinary response with its own status.
+    /// Set if the caller has asked for a stream.
     events: Option<EventStream>,
     /// The body is kept in case the call must be repeated.
     _body_charge: Charge,
@@ -71,16 +70,15 @@ impl HttpCalls {
         if stop.is_some_and(|stop| !stop.admits(runtime::now(), call.timeout_ms)) {
             return Err(STOPPING);
         }
-        let tenant = call.queue.tenant;
+        let (tenant, is_stream) = (call.queue.tenant, call.kind == CallKind::Stream);
         let requests = handler.connections.budgets().requests.for_tenant(tenant);
         handler.with_core(|core, now| {
             core.charge_call(now, &call.queue)?;
             let waiting = Waiting {
                 tenant,
                 is_from_before_stop: stop.is_none(),
-                is_stream: call.kind == CallKind::Stream,
-                events: None,
                 _overhead: core.charge_waiting(tenant, CALL_BYTES)?,
+                events: is_stream.then(|| EventStream::new(handler, request_id, tenant)),
                 _body_charge: requests.charge(call.body.bytes.len()),
             };
             self.waiting.borrow_mut().insert(request_id, waiting);
@@ -96,8 +94,7 @@ impl HttpCalls {
         request_id: RequestId,
         mut outcome: Outcome,
     ) {
-        let Some(Waiting { tenant, is_stream, events, .. }) =
-            self.waiting.borrow_mut().remove(&request_id)
+        let Some(Waiting { tenant, events, .. }) = self.waiting.borrow_mut().remove(&request_id)
         else {
             return;
         };
@@ -106,8 +103,9 @@ impl HttpCalls {
             outcome = Outcome::failure(NO_MEMORY_FOR_REPLY);
             bytes = 0;
         }
-        if is_stream && (events.is_some() || matches!(outcome, Outcome::Reply(_))) {
-            let events = events.unwrap_or_else(|| EventStream::start(handler, request_id, tenant));
+        if let Some(events) = events
+            && (events.has_started() || matches!(outcome, Outcome::Reply(_)))
+        {
             return events.push(handler, CallerEvent::Outcome(outcome));
         }
         if bytes <= INLINE_BODY_BYTES_MAX {
@@ -131,19 +129,18 @@ impl HttpCalls {
         event: CallerEvent,
     ) {
         let mut waiting = self.waiting.borrow_mut();
-        let Some(&mut Waiting { tenant, ref mut events, .. }) = waiting.get_mut(&request_id) else {
+        let Some(&Waiting { tenant, events: Some(ref events), .. }) = waiting.get(&request_id)
+        else {
             return;
         };
         let is_end = matches!(event, CallerEvent::End);
-        let bytes =
-            events.as_ref().map_or(0, EventStream::queued_bytes) + events::window_bytes(&event);
+        let bytes = events.queued_bytes() + events::window_bytes(&event);
         let budget = handler.connections.budgets().responses.for_tenant(tenant);
         if !is_end && budget.is_overdrawn_by(bytes) {
             drop(waiting);
             handler.with_messaging(|messaging, _| messaging.cancel(Caller::Http(request_id)));
             return self.respond(handler, request_id, Outcome::failure(NO_MEMORY_FOR_REPLY));
         }
-        let events = events.get_or_insert_with(|| EventStream::start(handler, request_id, tenant));
         events.push(handler, event);
         if is_end {
             waiting.remove(&request_id);

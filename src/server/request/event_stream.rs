@@ -2,8 +2,8 @@
 //! then gives credit for them, so a client that does not read pauses the worker.
 
 use std::cell::{Cell, RefCell};
-use std::mem;
 use std::rc::Rc;
+use std::time::Duration;
 
 use super::handler::RequestHandler;
 use queen_ephemeral::api::events;
@@ -13,12 +13,17 @@ use queen_runtime::{self as runtime, Notify};
 use queen_types::limits::INLINE_BODY_BYTES_MAX;
 use queen_types::{Charge, RequestId, TenantId};
 
-/// A response that has started. Dropping it ends its task after the queued events.
+/// A quiet stream gets a comment this often, so that proxies do not close it as idle.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A response that starts with its first event or comment. Dropping it ends its task after the
+/// queued events.
 pub(super) struct EventStream(Rc<Shared>);
 
 struct Shared {
     tenant: TenantId,
     queued: RefCell<Batch>,
+    has_started: Cell<bool>,
     is_dropped: Cell<bool>,
     changed: Notify,
 }
@@ -32,10 +37,11 @@ struct Batch {
 }
 
 impl EventStream {
-    pub(super) fn start(handler: &RequestHandler, request_id: RequestId, tenant: TenantId) -> Self {
+    pub(super) fn new(handler: &RequestHandler, request_id: RequestId, tenant: TenantId) -> Self {
         let shared = Rc::new(Shared {
             tenant,
             queued: RefCell::default(),
+            has_started: Cell::new(false),
             is_dropped: Cell::new(false),
             changed: Notify::new(),
         });
@@ -45,6 +51,11 @@ impl EventStream {
             shared.write(connections.service(), request_id).await;
         });
         stream
+    }
+
+    /// Until then, an error is an ordinary response with its own status.
+    pub(super) fn has_started(&self) -> bool {
+        self.0.has_started.get()
     }
 
     pub(super) fn queued_bytes(&self) -> usize {
@@ -57,6 +68,7 @@ impl EventStream {
         queued.bytes += events::window_bytes(&event);
         queued.charge = budget.charge(queued.bytes);
         queued.events.push(event);
+        self.0.has_started.set(true);
         self.0.changed.notify();
     }
 }
@@ -71,9 +83,11 @@ impl Drop for EventStream {
 impl Shared {
     /// Returns `None` if the client has left, in which case its connection has cancelled the call.
     async fn write(&self, handler: &RequestHandler, request_id: RequestId) -> Option<()> {
+        self.wait_for_events().await?;
+        self.has_started.set(true);
         let response = handler.connections.start_chunked(request_id, events::write_head).await?;
         loop {
-            let Batch { events, bytes, charge } = self.next_batch().await?;
+            let Batch { events, bytes, charge } = self.queued.take();
             let style = response.style;
             let encode = move || events::encode(&events, style);
             let chunk = if bytes <= INLINE_BODY_BYTES_MAX {
@@ -91,19 +105,25 @@ impl Shared {
                 return Some(());
             }
             response.send(chunk.bytes).await?;
-            let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-            handler
-                .with_messaging(|messaging, _| messaging.consume(Caller::Http(request_id), bytes));
+            if bytes > 0 {
+                let (caller, bytes) =
+                    (Caller::Http(request_id), bytes.try_into().unwrap_or(u32::MAX));
+                handler.with_messaging(|messaging, _| messaging.consume(caller, bytes));
+            }
+            self.wait_for_events().await?;
         }
     }
 
-    async fn next_batch(&self) -> Option<Batch> {
+    /// Also returns when a comment is due. Returns `None` if no event can follow.
+    async fn wait_for_events(&self) -> Option<()> {
         while self.queued.borrow().events.is_empty() {
             if self.is_dropped.get() {
                 return None;
             }
-            self.changed.notified().await;
+            if !self.changed.notified_within(KEEP_ALIVE_INTERVAL).await {
+                break;
+            }
         }
-        Some(mem::take(&mut *self.queued.borrow_mut()))
+        Some(())
     }
 }

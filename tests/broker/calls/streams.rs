@@ -136,6 +136,23 @@ fn events_arrive_before_the_stream_ends(service: &Service<'_>) {
     worker.expect_cancel(&call);
 }
 
+#[test]
+fn comments_keep_quiet_event_streams_open() {
+    let broker = crate::support::shared(BrokerBuilder::new(crate::support::Setup::with_shards(2)));
+    let service = Service::on(&broker);
+    let mut worker = service.worker(2);
+    let (mut unstarted, first) = (request_events(&service), worker.next_call());
+    let (mut started, second) = (request_events(&service), worker.next_call());
+    worker.send_data([part(&second, 1)]);
+    for client in [&unstarted, &started] {
+        wait_for_text(client, ": keep-alive\n\n");
+    }
+    worker.send_data([first.answer(ERROR).with_json(json!({"error": "late"})), second.answer(END)]);
+    let text = |client: &mut Client| client.read().text().replace(": keep-alive\n\n", "");
+    assert!(text(&mut unstarted).starts_with("event: error\ndata: {\"error\":\"late\""));
+    assert_eq!(text(&mut started), "data: {\"payload\":1}\n\nevent: end\ndata: {}\n\n");
+}
+
 fn events_end_with_end_or_error(service: &Service<'_>) {
     let mut worker = service.worker(1);
     let mut client = service.callers.plain_client();
@@ -167,6 +184,8 @@ fn events_end_with_end_or_error(service: &Service<'_>) {
     let expected = json!({"error": "no tea", "code": "handler_error", "handlerCode": "sold_out"});
     respond(&mut client, &|call| vec![error(call)]);
     assert_eq!(client.read().expect(502), expected);
+    respond(&mut client, &|call| vec![Frame { name: "invalid_payload".into(), ..error(call) }]);
+    assert_eq!(client.read().expect(400)["handlerCode"], "invalid_payload");
     respond(&mut client, &|call| vec![part(call, 1), error(call)]);
     assert_eq!(error_after_one_part(&mut client), expected);
 

@@ -11,6 +11,7 @@ mod members;
 mod networks;
 mod outages;
 mod protocol;
+mod rust_defaults;
 mod scatter_gather;
 mod scopes;
 mod slots;

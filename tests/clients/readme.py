@@ -5,9 +5,13 @@ Usage: readme.py README BROKER_URL
 Examples follow the rules of tests/broker/clients/docs.rs, but use the installed libraries.
 """
 
+import atexit
+import json
+import os
 import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 # The file to write, and the command that runs it.
@@ -20,7 +24,7 @@ RUNNERS = {
 
 
 def examples(page):
-    """Yields language, code and output. Shell examples share variables, so they form one script."""
+    """Yields language, code and output. A worker has no output. Shell examples form one script."""
     blocks = iter(re.findall(r"```(\w*)\n(.*?)```", page, re.DOTALL))
     script = script_output = ""
     for language, code in blocks:
@@ -28,7 +32,7 @@ def examples(page):
             script += code
             script_output += next(blocks)[1]
         elif language in ("js", "python", "rust"):
-            yield language, code, next(blocks)[1]
+            yield language, code, None if "client.run()" in code else next(blocks)[1]
     if script:
         yield "sh", script, script_output
 
@@ -38,13 +42,28 @@ def output_matches(expected, actual):
     return re.fullmatch(".*".join(map(re.escape, parts)), "".join(actual.split()))
 
 
+def start_worker(command, url, queue):
+    worker = subprocess.Popen(command)
+    atexit.register(worker.wait)
+    atexit.register(worker.terminate)
+    members = ["curl", "-s", f"{url}/api/v1/ephemeral/queues/{queue}/members"]
+    while not json.loads(subprocess.check_output(members)).get("members"):
+        if worker.poll() is not None:
+            sys.exit(f"the worker of {queue} has ended")
+        time.sleep(0.2)
+
+
 def main(readme, url):
     found = list(examples(Path(readme).read_text(encoding="utf-8")))
     if not found:
         sys.exit(f"{readme} has no example")
+    os.environ["QUEEN_URL"] = url
     for language, code, expected in found:
         file, command = RUNNERS[language]
         Path(file).write_text(code.replace("http://127.0.0.1:6632", url), encoding="utf-8")
+        if expected is None:
+            start_worker(command, url, re.search(r'serve\("(.*?)"', code)[1])
+            continue
         actual = subprocess.check_output(command, text=True, timeout=900)
         if not output_matches(expected, actual):
             sys.exit(f"{readme}:\n{code}expected:\n{expected}actual:\n{actual}")

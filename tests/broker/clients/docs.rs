@@ -3,15 +3,17 @@
 //! An example is a `js`, `python` or `rust` block, or an `sh` block that calls `curl`. The `text`
 //! block after it is the expected output, in which `...` matches anything and whitespace is ignored.
 //! Each page gets a new broker and database, and its shell examples share their variables.
-
-#[allow(dead_code, unreachable_pub, clippy::print_stdout, reason = "a standalone program")]
-mod rust_example;
+//! An example that calls `client.run()` is a worker. It has no output, and serves the rest of its page.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use rustix::process::Signal;
+
+use crate::clients::cli::Tail;
 use crate::clients::scripts::{node, python};
+use crate::support::data_dir::signal;
 use crate::support::{Broker, BrokerBuilder, Database, eventually};
 
 const DOCUMENTED_URL: &str = "http://127.0.0.1:6632";
@@ -23,13 +25,14 @@ const JS_PRELUDE: &str = concat!(
     "const load = createRequire(process.argv[1]);",
     "globalThis.WebSocket ??= load('ws');",
     "globalThis.crypto ??= load('node:crypto').webcrypto;",
-    "setTimeout(() => process.exit(1), 60_000).unref();\n",
+    "setTimeout(() => process.exit(1), 300_000).unref();\n",
 );
 
 struct Example<'a> {
     language: &'a str,
     code: &'a str,
-    output: &'a str,
+    /// `None` for a worker.
+    output: Option<&'a str>,
 }
 
 fn examples(page: &str) -> Vec<Example<'_>> {
@@ -38,11 +41,14 @@ fn examples(page: &str) -> Vec<Example<'_>> {
     let mut examples = Vec::new();
     while let Some((language, code)) = blocks.next() {
         let calls_curl = language == "sh" && code.contains("curl ");
-        if ["js", "python", "rust"].contains(&language) || calls_curl {
+        let is_program = ["js", "python", "rust"].contains(&language);
+        if is_program && code.contains("client.run()") {
+            examples.push(Example { language, code, output: None });
+        } else if is_program || calls_curl {
             let Some(("text", output)) = blocks.next() else {
                 panic!("this example needs a `text` block with its output:\n{code}");
             };
-            examples.push(Example { language, code, output });
+            examples.push(Example { language, code, output: Some(output) });
         }
     }
     examples
@@ -62,48 +68,69 @@ fn output_matches(expected: &str, actual: &str) -> bool {
     rest.is_some_and(|rest| rest.ends_with(last))
 }
 
-/// Returns the example's output, or `None` if a program is missing. `variables` is a script that
-/// restores the shell's variables.
-fn run(example: &Example<'_>, broker: &Broker, variables: &mut String) -> Option<String> {
+/// Returns `None` if a program is missing. `variables` is a script that restores the shell's
+/// variables.
+fn command(example: &Example<'_>, broker: &Broker, variables: &str) -> Option<Command> {
     let code = example.code.replace(DOCUMENTED_URL, &broker.url());
-    Some(match example.language {
+    let mut command;
+    match example.language {
         "rust" => {
-            assert_eq!(example.code, include_str!("rust_example.rs"));
-            let runtime = tokio::runtime::Runtime::new().unwrap();
-            runtime.block_on(rust_example::round_trip(&broker.url())).unwrap().to_string()
+            assert_eq!(example.code, include_str!("../../../clients/rust/examples/worker.rs"));
+            let queen = Path::new(env!("CARGO_BIN_EXE_queen"));
+            command = Command::new(queen.with_file_name("examples").join("worker"));
         }
-        "python" => interpret(&python()?, &["-c", &code]),
+        "python" => {
+            command = Command::new(python()?);
+            command.args(["-c", &code]);
+        }
         "js" => {
             let url = broker.url().replacen("http", "ws", 1);
             let library = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/javascript/index.js");
             let code = code.replace("from \"queen-rpc\"", &format!("from {library:?}"));
             let script = JS_PRELUDE.to_owned() + &code.replace(DOCUMENTED_SESSION_URL, &url);
             let package = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/javascript/package.json");
-            interpret(&node()?, &["--input-type=module", "--eval", &script, package])
+            command = Command::new(node()?);
+            command.args(["--input-type=module", "--eval", &script, package]);
         }
         _ if crate::support::is_missing("curl") => return None,
         _ => {
-            let queen = concat!("queen() { '", env!("CARGO_BIN_EXE_queen"), "' \"$@\"; }");
+            // With a shell function, `kill` would reach only the subshell of a background job.
+            let queen = concat!("hash -p '", env!("CARGO_BIN_EXE_queen"), "' queen");
             let script =
-                format!("{queen}\nset -aeuo pipefail\n{variables}{code}printf '\\0'; export -p");
-            let stdout = interpret(Path::new("bash"), &["-c", &script]);
-            let (output, exports) = stdout.split_once('\0').expect("the script ran to its end");
-            *variables = exports.to_owned();
-            output.to_owned()
+                format!("set -aeuo pipefail\n{variables}{queen}\n{code}printf '\\0'; export -p");
+            command = Command::new("bash");
+            command.args(["-c", &script]);
         }
-    })
+    }
+    // Keeps proxy settings from affecting the examples.
+    command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    command.env("QUEEN_URL", broker.url());
+    Some(command)
 }
 
-fn interpret(interpreter: &Path, arguments: &[&str]) -> String {
-    let output = Command::new(interpreter)
-        .args(arguments)
-        // Keeps proxy settings from affecting the examples.
-        .env_clear()
-        .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
-        .output()
-        .expect("`bash tests/all.sh` installs the interpreters");
-    assert!(output.status.success(), "{}\n{output:?}", arguments.join(" "));
-    String::from_utf8(output.stdout).unwrap()
+fn run(mut command: Command, variables: &mut String) -> String {
+    let output = command.output().expect("`bash tests/all.sh` installs the interpreters");
+    assert!(output.status.success(), "{command:?}\n{output:?}");
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let Some((output, exports)) = stdout.split_once('\0') else { return stdout };
+    *variables = exports.to_owned();
+    output.to_owned()
+}
+
+/// Returns once the worker has started all of its services.
+fn start_worker(mut command: Command, code: &str, broker: &Broker) -> Tail {
+    let queues = code.split("serve(\"").skip(1).map(|rest| rest.split_once('"').unwrap().0);
+    let queues = Vec::from_iter(queues);
+    let count_members = |queue: &str| {
+        let response =
+            broker.plain_client().get(&format!("/api/v1/ephemeral/queues/{queue}/members"));
+        response.json()["members"].as_array().map_or(0, Vec::len)
+    };
+    let before = count_members(queues[0]);
+    assert!(queues.iter().all(|queue| *queue == queues[0]), "one queue per worker:\n{code}");
+    let worker = Tail(command.spawn().expect("`cargo test --no-run` builds the Rust examples"));
+    eventually(code, || count_members(queues[0]) == before + queues.len());
+    worker
 }
 
 #[test]
@@ -127,14 +154,24 @@ fn examples_print_the_documented_output() {
         eventually("the broker is listed as the leader", || {
             broker.cluster_brokers().iter().any(|member| member["leads"][0] == 0)
         });
-        let mut variables = String::new();
+        let (mut variables, mut workers) = (String::new(), Vec::new());
         for example in examples {
             count += 1;
-            let Some(actual) = run(&example, &broker, &mut variables) else { continue };
+            // Later examples may need a worker that cannot run.
+            let Some(command) = command(&example, &broker, &variables) else { break };
             let Example { code, output, .. } = example;
+            let Some(output) = output else {
+                workers.push((start_worker(command, code, &broker), code));
+                continue;
+            };
+            let actual = run(command, &mut variables);
             if !output_matches(output, &actual) {
                 failures.push(format!("{path:?}:\n{code}expected:\n{output}actual:\n{actual}"));
             }
+        }
+        for (mut worker, code) in workers {
+            signal(worker.0.id(), Signal::TERM);
+            assert!(worker.0.wait().unwrap().success(), "{path:?} does not drain:\n{code}");
         }
     }
     assert!(count > 0, "no examples found");

@@ -1,8 +1,10 @@
 //! The options and arguments of the client commands, and the parsers of their values.
 
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use hyper::Uri;
 use queen_config::{Unit, parse_duration};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -272,12 +274,29 @@ pub(super) struct ReplyArgs {
     #[arg(long, short = 'n')]
     pub count: Option<usize>,
     /// Forward each request to this URL as a POST, and reply with the response
-    #[arg(long, value_name = "URL", value_parser = super::bridge::url)]
+    #[arg(long, value_name = "URL", value_parser = http_url)]
     #[arg(conflicts_with_all = ["payload", "count"])]
-    pub http: Option<hyper::Uri>,
+    pub http: Option<Uri>,
     /// With --http, the number of requests that the server can handle at once
     #[arg(long, value_name = "N", requires = "http", conflicts_with_all = ["payload", "count"])]
-    pub slots: Option<std::num::NonZeroU16>,
+    pub slots: Option<NonZeroU16>,
+}
+
+fn http_url(text: &str) -> Result<Uri, &'static str> {
+    const EXPECTED: &str = "expected a URL such as http://127.0.0.1:8000/quote";
+    let url: Uri = text.parse().map_err(|_| EXPECTED)?;
+    let (Some("http" | "https"), Some(authority)) = (url.scheme_str(), url.authority()) else {
+        return Err(EXPECTED);
+    };
+    if authority.as_str().contains('@') {
+        return Err("a user name or password in the URL is not supported");
+    }
+    // `Uri` treats an invalid port as a missing one.
+    let is_port_valid = authority.port().is_some() || authority.as_str() == authority.host();
+    if authority.host().is_empty() || !is_port_valid {
+        return Err(EXPECTED);
+    }
+    Ok(url)
 }
 
 pub(super) fn json(text: &str) -> Result<Box<RawValue>, String> {

@@ -41,7 +41,7 @@ const CLI_LAYERS: &[&str] = &[
     "admin backup bench connections cpus pop request_reply services status token top",
     "queues messages lookup",
     "activity",
-    "client listing",
+    "bridge client listing",
     "output",
     "args backup_tools json signals",
     "CliError CliResult with_host",

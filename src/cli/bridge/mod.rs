@@ -18,24 +18,6 @@ use tracing::{info, warn};
 use self::target::Target;
 use super::CliResult;
 
-/// Parses the value of `--http`.
-pub(super) fn url(text: &str) -> Result<Uri, &'static str> {
-    const EXPECTED: &str = "expected a URL such as http://127.0.0.1:8000/quote";
-    let url: Uri = text.parse().map_err(|_| EXPECTED)?;
-    let (Some("http" | "https"), Some(authority)) = (url.scheme_str(), url.authority()) else {
-        return Err(EXPECTED);
-    };
-    if authority.as_str().contains('@') {
-        return Err("a user name or password in the URL is not supported");
-    }
-    // `Uri` treats an invalid port as a missing one.
-    let is_port_valid = authority.port().is_some() || authority.as_str() == authority.host();
-    if authority.host().is_empty() || !is_port_valid {
-        return Err(EXPECTED);
-    }
-    Ok(url)
-}
-
 /// Serves `queue` whenever the target is up. Returns only with an error.
 pub(super) async fn serve(client: &Client, queue: &str, url: &Uri, slots: usize) -> CliResult {
     let target = Arc::new(Target::new(url.clone(), slots)?);

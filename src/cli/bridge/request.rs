@@ -60,10 +60,8 @@ const RESERVED: &[&str] = &[
 /// Whether `name` is in `list`, or begins with an entry and a hyphen. Any punctuation counts as a
 /// hyphen, because CGI, WSGI and PHP map `a-b`, `a_b` and `a.b` to the same variable.
 pub(super) fn is_listed(name: &str, list: &[&str]) -> bool {
-    let normalize = |byte: u8| match byte.is_ascii_alphanumeric() {
-        true => byte.to_ascii_lowercase(),
-        false => b'-',
-    };
+    let normalize =
+        |byte: u8| if byte.is_ascii_alphanumeric() { byte.to_ascii_lowercase() } else { b'-' };
     list.iter().any(|entry| {
         let start = name.bytes().map(normalize).chain([b'-']).take(entry.len() + 1);
         start.eq(entry.bytes().chain([b'-']))

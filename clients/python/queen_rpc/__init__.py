@@ -142,8 +142,9 @@ class Client:
         Fails with "no_responders" if the queue has no consumer, unless `wait_for_responder` is set.
 
         The default timeout is 5 s. While a handler runs, it is that handler's remaining time, and
-        the call fails with "cancelled" if the handler is cancelled. After that, only a call with
-        its own timeout can start. The same applies to `request_stream` and `request_many`.
+        the call fails with "cancelled" if the handler is cancelled. A call with its own timeout
+        can still start after that, or be shielded. The same applies to `request_stream` and
+        `request_many`.
         """
         body = encode_body(payload, headers, WAIT if wait_for_responder else 0)
         return self._execute(Call(queue, body, timeout))

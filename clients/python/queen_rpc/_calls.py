@@ -72,8 +72,9 @@ class Call:
 
     def inherit(self, parent):
         """`parent` can belong to another thread, so this registers the call before it checks `cancelled`."""
-        is_cleanup = parent.cancelled and self.timeout is not None
-        if (siblings := parent._calls) is None or is_cleanup:
+        # An async handler cancels the calls that it awaits by itself, and may shield others.
+        is_independent = self.timeout is not None and (parent.cancelled or not parent._worker.consumer._threads)
+        if (siblings := parent._calls) is None or is_independent:
             return
         self.siblings = siblings
         siblings[self] = None

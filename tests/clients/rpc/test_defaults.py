@@ -265,6 +265,30 @@ def test_end_of_a_handler_cancels_nothing(queen_url):
     asyncio.run(main())
 
 
+def test_shielded_call_with_a_timeout_outlives_its_cancelled_handler(queen_url):
+    async def main():
+        async def outer(_):
+            tasks.append(asyncio.create_task(client.request("inner", None, LONG)))
+            try:
+                await asyncio.shield(tasks[0])
+            finally:
+                released.set()
+
+        async def inner(_):
+            call.cancel()
+            return await released.wait()
+
+        tasks, released = [], asyncio.Event()
+        async with Client(queen_url) as client:
+            await client.serve("inner", inner, concurrency=1)
+            await client.serve("outer", outer, concurrency=1)
+            call = asyncio.create_task(client.request("outer", None, LONG))
+            await released.wait()
+            assert await tasks[0]
+
+    asyncio.run(main())
+
+
 class Order(pydantic.BaseModel, strict=True):
     count: int = pydantic.Field(alias="n")
     day: date | None = None

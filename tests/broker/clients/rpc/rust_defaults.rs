@@ -125,7 +125,9 @@ async fn cancelling_a_blocking_handler_cancels_its_calls_but_allows_cleanup() {
     let handler = move |()| {
         let call = |hangs, options| runtime.block_on(caller.request::<()>(&inner, hangs, options));
         let default = RequestOptions::default;
-        sender.send([call(true, default()), call(false, default()), call(false, DEADLINE.into())])
+        let outcomes =
+            [call(true, default()), call(false, default()), call(false, DEADLINE.into())];
+        sender.send(outcomes).or(Err("the test has ended"))
     };
     let _outer = client.serve_blocking(&outer, handler, 1).await.unwrap();
     tokio::select! {

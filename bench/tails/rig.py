@@ -1,0 +1,115 @@
+"""Starts a broker and `queen bench`, so that only the shard can delay a call."""
+
+import json
+import os
+import signal
+import tempfile
+import time
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from subprocess import DEVNULL, PIPE, check_call, run
+
+from systems import HOST, RunError, Server, one_cpu_per_core, process
+
+CORES = one_cpu_per_core()
+SHARD_CPU, CALLER_CPU = CORES[-1], CORES[0]
+# For the background load, the broker's other threads and PostgreSQL.
+OTHER_CPUS = CORES[1:-1][:4] or [CALLER_CPU]
+HAS_REAL_TIME = run(["chrt", "--fifo", "1", "true"], stderr=DEVNULL).returncode == 0
+# Either way the caller preempts the background load. Only the first also preempts PostgreSQL.
+CALLER_PRIORITY = ["chrt", "--fifo", "1"] if HAS_REAL_TIME else []
+BACKGROUND_PRIORITY = [] if HAS_REAL_TIME else ["chrt", "--idle", "0"]
+TIMEOUT_S = 60
+
+
+def wait_until(child, action, condition):
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while not condition():
+        if child.poll() is not None or time.monotonic() > deadline_s:
+            raise RunError(f"did not {action}: {' '.join(child.args)}\n{child.stderr.read() if child.stderr else ''}")
+        time.sleep(0.02)
+
+
+def report(child):
+    """Waits for `queen bench`, and returns its first row. Only errors fail, not a rate that was missed."""
+    output, errors = child.communicate()
+    row = json.loads(output.splitlines()[0]) if output else None
+    if not row or row["errors"]:
+        raise RunError(f"{' '.join(child.args)}\n{errors}")
+    return row
+
+
+def interrupt(child):
+    child.send_signal(signal.SIGINT)
+    return report(child)
+
+
+@dataclass
+class Broker:
+    """A running broker, and the executable that sends it load."""
+
+    server: Server
+    generator: Path
+    certificate: Path
+
+    def shard_threads(self):
+        for thread in Path(f"/proc/{self.server.pid}/task").iterdir():
+            # A thread can exit after it has been listed.
+            with suppress(OSError):
+                if (thread / "comm").read_text().startswith("shard-"):
+                    yield thread
+
+    def shard_cpu_s(self):
+        return sum(int((thread / "schedstat").read_text().split()[0]) for thread in self.shard_threads()) / 1e9
+
+    def _bench(self, cpus, priority, arguments):
+        command = [*priority, self.generator, "bench", *arguments.split(), "--json", "--url", self.server.url()]
+        env = {"PATH": os.environ["PATH"], "SSL_CERT_FILE": str(self.certificate)}
+        return process(cpus, command, env=env, stdout=PIPE, stderr=PIPE)
+
+    def measure(self, arguments, is_urgent=True):
+        """An unthrottled load must not be urgent, because the kernel pauses real-time threads that never sleep."""
+        with self._bench([CALLER_CPU], CALLER_PRIORITY if is_urgent else [], arguments) as child:
+            return report(child)
+
+    @contextmanager
+    def background(self, arguments, connections):
+        """Yields `queen bench` once it has that many files open. Asking the broker would disturb it."""
+        with self._bench(OTHER_CPUS, BACKGROUND_PRIORITY, arguments) as child:
+            wait_until(child, "connect", lambda: len(os.listdir(f"/proc/{child.pid}/fd")) > connections)
+            yield child
+
+
+def create_certificate(directory):
+    command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key.pem -out cert.pem -subj /CN=queen"
+    extensions = f" -addext subjectAltName=IP:{HOST} -addext basicConstraints=critical,CA:FALSE"
+    check_call((command + extensions).split(), cwd=directory, stderr=DEVNULL)
+
+
+@contextmanager
+def start_broker(program, generator, settings):
+    """Paths in `settings` are relative to a temporary directory, which has cert.pem and key.pem."""
+    with tempfile.TemporaryDirectory() as directory:
+        # Under root, PostgreSQL runs as another user.
+        os.chmod(directory, 0o711)
+        if "QUEEN_TLS_CERT" in settings:
+            create_certificate(directory)
+        ready = Path(directory, "ready")
+        cpus = list(dict.fromkeys([SHARD_CPU, *OTHER_CPUS]))
+        env = {name: value for name, value in os.environ.items() if name == "PATH" or name.startswith("QUEEN_")}
+        env |= {"PORT": "0", "QUEEN_BIND_ADDR": HOST, "QUEEN_READY_FILE": str(ready), "QUEEN_LOG": "error"}
+        env |= {"QUEEN_DURABLE": "off", "QUEEN_DATA_DIR": f"{directory}/data"}
+        env |= {"QUEEN_SHARDS": "1", "QUEEN_PIN": ",".join(map(str, cpus))} | settings
+        is_pinned = env["QUEEN_PIN"] != "off"
+        with process(cpus if is_pinned else OTHER_CPUS, [program], env=env, cwd=directory) as child:
+            wait_until(child, "start", lambda: ready.exists() and ready.read_text())
+            scheme, _, port = ready.read_text().strip().split(":")
+            broker = Broker(Server(scheme, int(port), child.pid), generator, Path(directory, "cert.pem"))
+            if env["QUEEN_DURABLE"] == "on":
+                wait_until(child, "open its database", lambda: broker.server.get("/readyz")[0] == 200)
+            if not is_pinned:
+                wait_until(child, "start", lambda: len([*broker.shard_threads()]) == int(env["QUEEN_SHARDS"]))
+                for thread in broker.shard_threads():
+                    os.sched_setaffinity(int(thread.name), [SHARD_CPU])
+            yield broker

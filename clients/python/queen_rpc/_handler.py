@@ -2,6 +2,7 @@
 
 import inspect
 import sys
+from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import get_args, get_type_hints
@@ -58,8 +59,14 @@ def payload_type(handler):
             log.warning("the payload of %r is not validated: cannot resolve its annotation: %s", handler, error)
 
 
-def has_model(annotation):
-    return hasattr(annotation, "__pydantic_validator__") or any(map(has_model, get_args(annotation)))
+def has_model(annotation, outer=()):
+    if annotation in outer:  # A type alias can be recursive.
+        return False
+    inner = list(get_args(annotation))
+    for name in "__value__", "__supertype__":  # Of a type alias, and of a NewType.
+        with suppress(AttributeError, NameError):
+            inner.append(getattr(annotation, name))
+    return hasattr(annotation, "__pydantic_validator__") or any(has_model(it, (*outer, annotation)) for it in inner)
 
 
 def describe_invalid(error):

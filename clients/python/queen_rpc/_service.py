@@ -56,7 +56,6 @@ def describe(error):
 
 
 def is_cancellation(error):
-    """A call that has inherited the deadline can time out as the handler is cancelled."""
     is_inherited = isinstance(error, QueenError) and error.code in ("cancelled", "timeout")
     return is_inherited or isinstance(error, asyncio.CancelledError)
 
@@ -254,7 +253,9 @@ class Service(Consumer):
             if request.cancelled and is_cancellation(error):
                 outcome = NO_RESULT
             else:
-                log.exception("the handler of %r failed", self._fields["queue"])
+                # A call with the inherited deadline can time out just before the handler is cancelled.
+                if not (isinstance(error, QueenError) and monotonic() >= request.deadline):
+                    log.exception("the handler of %r failed", self._fields["queue"])
                 outcome = ERROR, b"", error_body(describe(error))
         request._calls = None
         if request.cancelled:

@@ -69,7 +69,11 @@ class TokenSource:
                 return
             self.attempts += 1
             try:
-                token = await asyncio.wait_for(call_without_blocking(self.function), FUNCTION_TIMEOUT_S)
+                # `gather` returns the function's own CancelledError, which would otherwise close the client.
+                calling = asyncio.gather(call_without_blocking(self.function), return_exceptions=True)
+                (token,) = await asyncio.wait_for(calling, FUNCTION_TIMEOUT_S)
+                if isinstance(token, BaseException):
+                    raise token if isinstance(token, Exception) else RuntimeError(repr(token))
                 if not (token and isinstance(token, str)):
                     raise TypeError("the function must return a string")
                 self.on_token(token)

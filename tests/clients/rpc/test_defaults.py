@@ -18,7 +18,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NewType
 
 import numpy
 import pydantic
@@ -26,6 +26,7 @@ import pydantic.v1
 import pytest
 from queen_rpc import Client, QueenError, SyncClient
 from test_sync_client import LONG, eventually, fixtures
+from typing_extensions import TypeAliasType
 
 if TYPE_CHECKING:
     from queen_rpc import RequestContext
@@ -179,6 +180,17 @@ def test_rejected_token_of_an_async_function_is_replaced(secured_url):
         eventually(lambda: not code_of(client.members, "q"))
 
 
+def test_cancelled_token_function_is_retried(secured_url):
+    async def get_token():
+        if errors:
+            raise errors.pop()
+        return make_token(600)
+
+    errors = [asyncio.CancelledError()]
+    with SyncClient(secured_url, token=get_token) as client:
+        assert client.members("q", LONG) == []
+
+
 def code_of(function, *arguments, **options):
     try:
         function(*arguments, **options)
@@ -241,6 +253,22 @@ def test_calls_are_cancelled_with_their_handler(client, queen_url, caplog):
         ended = [events.get(timeout=LONG) for _ in range(2)]
         service.close()
     assert "cancelled" in ended and ["cancelled", "cancelled", None, None] in ended
+    assert not caplog.records
+
+
+def test_inherited_timeout_is_not_logged(queen_url, caplog):
+    """The handler blocks the loop, so that it fails before the broker's cancellation arrives."""
+
+    async def handler(_, context):
+        runs.append(context)
+        time.sleep(max(context.deadline - time.monotonic(), 0))
+        raise QueenError("unavailable", "not sent: timeout")
+
+    runs, timeout = [], 0.05
+    with SyncClient(queen_url) as worker, SyncClient(queen_url) as caller:
+        worker.serve("late", handler, concurrency=1)
+        while not runs:
+            assert code_of(caller.request, "late", None, timeout := 2 * timeout)
     assert not caplog.records
 
 
@@ -347,6 +375,16 @@ def test_annotated_parameter_receives_the_model(client):
         assert list(client.request_stream(f"q{index}", [order] if handler is parts else order)) == [repr(order)]
     client.serve("old", old, concurrency=1)
     assert client.request("old", {"count": "2"}, LONG) == 2
+
+
+def test_alias_of_a_model_is_validated(client):
+    def handler(order):
+        return order.count
+
+    for index, alias in enumerate([TypeAliasType("Alias", Order | None), NewType("Alias", Order)]):
+        handler.__annotations__["order"] = alias
+        client.serve(f"alias{index}", handler, concurrency=1)
+        assert client.request(f"alias{index}", {"n": 1}, LONG) == 1
 
 
 def test_invalid_payload_is_the_error_of_the_caller(client, caplog):

@@ -5,6 +5,7 @@
 
 mod request;
 mod response;
+mod socket;
 mod target;
 
 use std::io;

@@ -9,6 +9,7 @@ use hyper::StatusCode;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::HeaderMap;
 use queen_rpc::{HandlerError, Headers, Payload, Reply, Response};
+use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use sse_core::{SseDecoder, SseEvent};
 
@@ -19,6 +20,7 @@ use super::target::Exchange;
 const BODY_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(64 << 20).unwrap();
 const ERROR_BODY_BYTES_MAX: usize = 64 << 10;
 const ERROR_MESSAGE_CHARS_MAX: usize = 1_000;
+const ERROR_MESSAGE_FIELDS: [&str; 3] = ["message", "detail", "error"];
 
 type Handled<T> = Result<T, HandlerError>;
 
@@ -67,14 +69,17 @@ pub(super) async fn into_reply(
 }
 
 fn status_error(status: StatusCode, body: &[u8]) -> HandlerError {
-    let text = String::from_utf8_lossy(body);
+    let data: Value = serde_json::from_slice(body).unwrap_or_default();
+    let field = ERROR_MESSAGE_FIELDS.iter().find_map(|name| {
+        data[name].as_str().filter(|text| status.is_client_error() && !text.is_empty())
+    });
+    let text = String::from_utf8_lossy(field.map_or(body, str::as_bytes));
     let text = format!("{:.ERROR_MESSAGE_CHARS_MAX$}", text.trim());
     if !status.is_client_error() {
         let separator = if text.is_empty() { "" } else { ": " };
         return format!("the target responded with {status}{separator}{text}").into();
     }
     let message = if text.is_empty() { status.to_string() } else { text };
-    let data = serde_json::from_slice(body).unwrap_or_default();
     HandlerError::new(format!("http_{}", status.as_u16()), message, data)
 }
 

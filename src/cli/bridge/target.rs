@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::request::HttpRequest;
+use super::socket::Socket;
 use crate::{CliError, CliResult};
 
 /// A request fails if the server closes its idle connection at the same moment, and it cannot be
@@ -172,6 +173,7 @@ impl Target {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
             socket.set_nodelay(true)?;
+            let socket = Socket::new(socket);
             let Some(tls) = &self.tls else { return self.start_http(socket).await };
             let name = host.to_owned().try_into().map_err(io::Error::other)?;
             self.start_http(tls.connect(name, socket).await?).await

@@ -63,6 +63,9 @@ fn read_requests(socket: &Socket, requests: &mpsc::Sender<Received>) -> Option<(
             reader.read_line(&mut head).ok().filter(|&bytes| bytes > 0)?;
         }
         let mut request = Received { head, body: Vec::new(), socket: socket.try_clone().ok()? };
+        if request.header("Leave-Unread").is_some() {
+            return requests.send(request).ok();
+        }
         request.body.resize(request.header("Content-Length")?.parse().ok()?, 0);
         reader.read_exact(&mut request.body).ok()?;
         requests.send(request).ok()?;
@@ -278,6 +281,41 @@ fn only_a_client_error_is_an_application_error() {
     request.write("HTTP/1.0 200 OK\r\n\r\n");
     while (&request.socket).write_all(&vec![0; 1 << 20]).is_ok() {}
     assert!(fixture.error(call).message.contains("exceeds"));
+}
+
+#[test]
+fn client_error_takes_its_message_from_a_json_body() {
+    let fixture = Fixture::new();
+    for data in [
+        json!({"error": "Bad Request", "message": "no tea"}),
+        json!({"error": "Bad Request", "message": "", "detail": "no tea"}),
+        json!({"detail": [1], "error": "no tea"}),
+    ] {
+        let (call, request) = fixture.call();
+        request.respond("400 Bad Request", &data.to_string());
+        assert_eq!(fixture.error(call), HandlerError::new("http_400", "no tea", data));
+    }
+}
+
+#[test]
+fn response_to_an_unread_request_is_not_lost() {
+    let fixture = Fixture::new();
+    for (response, code, message) in [
+        ("HTTP/1.1 413 No\r\nContent-Length: 9\r\n\r\ntoo large", Some("http_413"), "too large"),
+        ("HTTP/1.0 200 OK\r\n\r\ncut sho", None, "no complete response"),
+        ("", None, "no complete response"),
+    ] {
+        // More than the sockets can buffer.
+        let call = fixture.start_call(Payload::Bytes(vec![0; 6 << 20]), &[("leave-unread", "1")]);
+        let request = fixture.receive();
+        // The bridge finds the response and the reset at the same time.
+        signal(fixture.bridge.id(), Signal::STOP);
+        request.write(response);
+        drop(request);
+        signal(fixture.bridge.id(), Signal::CONT);
+        let error = fixture.error(call);
+        assert!(error.code.as_deref() == code && error.message.contains(message), "{error:?}");
+    }
 }
 
 #[test]

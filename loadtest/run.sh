@@ -12,6 +12,7 @@ tools=$target/load-tools
 tool="" scenario="" broker="" url="" token=${QUEEN_TOKEN:-} install=no is_tiny=no
 connections="" threads="" duration_s=""
 log_dir="" broker_pid="" load_pid="" broker_cpus="" load_cpus="" load_cpu_count=$(nproc)
+services=() worker_pids=()
 
 print_help() {
   cat <<'END'
@@ -25,17 +26,20 @@ Broker:
   --url URL           use this running broker instead of starting one
   --token TOKEN       its read-write token; prefer QUEEN_TOKEN, because other users can see flags
   --broker PATH       executable to start (default: build it with the release profile)
+  --tenant UUID       the tenant, as with QUEEN_TENANT
 
 Load:
   --connections N     default: 16 per shard and at least 64; for k6, 4 per shard and at least 16
   --threads N         default: one for each CPU of the load tool
   --duration SECONDS  default: 10
-  --queues N          default: 32 per shard; k6 uses that many partitions instead
+  --queues N          default: 32 per shard; k6 uses that many partitions instead.
+                      For request_route, the services (default: one for every 4 connections)
   --tiny              smoke run: changes the defaults to 4 connections and 1 second
 
 Without --url, a temporary broker runs without a database and inherits the environment
 (QUEEN_SHARDS, QUEEN_IO, ...). `queen cpus` gives it and the load tool separate physical cores,
 unless QUEEN_PIN is set. With --url, the load tool uses all available CPUs.
+request_route starts a `queen reply` process per connection, so it uses --broker even with --url.
 For k6 to accept a self-signed certificate, set K6_INSECURE_SKIP_TLS_VERIFY=true.
 
 Exit status: 0 success, 1 failure, 2 invalid arguments, 128 + n terminated by signal n.
@@ -56,6 +60,10 @@ script_path() {
     wrk) printf 'loadtest/wrk/%s.lua' "$scenario" ;;
     k6) printf 'loadtest/k6/%s.js' "$scenario" ;;
   esac
+}
+
+needs_workers() {
+  [ "$scenario" = request_route ]
 }
 
 # The first line of each script is its description.
@@ -100,6 +108,11 @@ read_arguments() {
         token=$2
         shift
         ;;
+      --tenant)
+        [ -n "${2:-}" ] || usage "--tenant needs a UUID"
+        export QUEEN_TENANT=$2
+        shift
+        ;;
       --connections)
         require_count "$@"
         connections=$2
@@ -141,7 +154,7 @@ read_arguments() {
   [[ $tool == wrk || $tool == k6 ]] || usage "unknown tool '$tool' (expected wrk or k6)"
   [[ $scenario =~ ^[a-z0-9_]+$ && -f $(script_path) ]] || usage "unknown $tool scenario '$scenario'"
   [ -z "$broker" ] || [[ -f $broker && -x $broker ]] || usage "$broker is not an executable file"
-  [ -z "$broker" ] || [ -z "$url" ] || usage "--broker cannot be combined with --url"
+  [ -z "$broker" ] || [ -z "$url" ] || needs_workers || usage "--broker cannot be combined with --url"
   if [ "$is_tiny" = yes ]; then
     connections=${connections:-4}
     duration_s=${duration_s:-1}
@@ -273,8 +286,7 @@ stop_broker() {
   if grep -q ' WARN ' "$log_dir/broker.log"; then grep ' WARN ' "$log_dir/broker.log" >&2; fi
 }
 
-# The kernel assigns connections to shards by a hash, so it takes many per shard to reach them all.
-# The scripts choose the number of queues in the same way.
+# It takes many connections per shard to keep them all busy.
 choose_load() {
   local shards per_shard=16
   shards=$(fetch /metrics/prometheus | grep -c '^queen_core_requests_total{') ||
@@ -285,11 +297,52 @@ choose_load() {
     usage "--threads ($threads) cannot exceed --connections ($connections)"
   fi
   if [ -z "$threads" ]; then
-    # request_route needs two connections in each wrk thread.
-    threads=$((load_cpu_count < connections / 2 ? load_cpu_count : connections / 2))
-    if [ "$threads" -eq 0 ]; then threads=1; fi
+    threads=$((load_cpu_count < connections ? load_cpu_count : connections))
   fi
   echo "load: $url, shards: $shards, connections: $connections, threads: $threads, duration: $duration_s s"
+}
+
+# client ARGUMENT...: execs a command of the broker's executable, on the CPUs of the load.
+client() {
+  export QUEEN_URL=$url QUEEN_TOKEN=$token
+  [ -n "$token" ] || unset QUEEN_TOKEN
+  on_cpus "$load_cpus" "$broker" "$@"
+}
+
+# `queen reply` echoes one call at a time, so there is a worker for each connection.
+start_workers() {
+  local count=${LOAD_QUEUES:-$(((connections + 3) / 4))} prefix=$tool-$RANDOM$RANDOM index service members
+  local each=$(((connections + count - 1) / count))
+  # Reports a wrong token or tenant once, instead of from every worker.
+  (client members "$prefix-0") >/dev/null || fail "the workers cannot use $url"
+  for ((index = 0; index < count; index++)); do services+=("$prefix-$index"); done
+  for ((index = 0; index < count * each; index++)); do
+    client reply "${services[index % count]}" </dev/null >/dev/null &
+    worker_pids+=($!)
+  done
+  for service in "${services[@]}"; do
+    local deadline=$((SECONDS + start_timeout_s))
+    until members=$(client members "$service" --json) && [ "$(grep -c worker <<<"$members")" -eq "$each" ]; do
+      [ "$SECONDS" -lt "$deadline" ] || fail "the workers of $service did not start within $start_timeout_s s"
+      sleep 0.05
+    done
+  done
+  export LOAD_SERVICES=${services[*]}
+  echo "services: $count, workers of each: $each"
+}
+
+# Fails if a queue could not be deleted.
+stop_workers() {
+  local pid service names=("${services[@]}")
+  services=()
+  # `queen reply` would wait for a broker that has stopped. The shell must not report each kill.
+  for pid in "${worker_pids[@]}"; do
+    if kill -KILL "$pid"; then wait "$pid" || continue; fi
+  done 2>/dev/null
+  worker_pids=()
+  for service in "${names[@]}"; do
+    (client queue delete --ephemeral --yes "$service") >/dev/null || return 1
+  done
 }
 
 # On SIGINT both tools stop, and the script deletes its queues. A second SIGINT would prevent that,
@@ -315,11 +368,13 @@ run_load() {
   local status=0
   choose_load
   ulimit -n "$(ulimit -Hn)"
+  if needs_workers; then start_workers; fi
   ("run_$tool") </dev/null 2>&1 &
   load_pid=$!
   wait "$load_pid" || status=$?
   load_pid=""
   [ "$status" -eq 0 ] || fail "$tool exited with status $status"
+  stop_workers || fail "the services could not be deleted"
 }
 
 clean_up() {
@@ -329,6 +384,7 @@ clean_up() {
   trap '' INT TERM HUP
   # Keep the original exit status regardless of how the children exit.
   if [ -n "$load_pid" ]; then terminate INT "$load_pid" || load_pid=""; fi
+  stop_workers || echo "run.sh: the services could not be deleted" >&2
   if [ -n "$broker_pid" ]; then terminate TERM "$broker_pid" || broker_pid=""; fi
   if [ "$status" -ne 0 ] && [ -f "$log_dir/broker.log" ]; then
     echo "--- the broker's log" >&2
@@ -356,6 +412,7 @@ log_dir=$(mktemp -d)
 command -v curl >/dev/null || fail "curl is missing: install it with your package manager"
 install_tools "$tool"
 if [ -n "$url" ]; then
+  if needs_workers; then build_broker; fi
   run_load
 else
   build_broker

@@ -1,18 +1,36 @@
-// request/reply with one HTTP call, answered with pops and pushes
-import { endRun, load, prepareRun } from "./shared/wire.js";
-import { prepareRequestReply, requestReplyRoles } from "./shared/request_reply.js";
+// calls over HTTP, one request each, to workers on sessions
+import exec from "k6/execution";
+import { Counter, Trend } from "k6/metrics";
+import { CONNECTIONS, SECONDS, callService, expect, finished, load, prepareRun, role } from "./shared/wire.js";
 
 export { rejectFlags as default } from "./shared/wire.js";
-export { requestByCall, respondToCalls } from "./shared/request_reply.js";
 
-export const options = load(requestReplyRoles("requestByCall", "respondToCalls"));
+const SERVICES = (__ENV.LOAD_SERVICES || "").split(/[, ]+/).filter(Boolean);
+const TEXT = "x".repeat(200);
+const ROUND_TRIP = new Trend("round_trip", true);
+const REPLIES = new Counter("replies");
+
+export const options = load({ callers: role("call", CONNECTIONS) });
 
 export function setup() {
-  const run = prepareRun();
-  prepareRequestReply();
-  return run;
+  if (SERVICES.length === 0) {
+    exec.test.abort("set LOAD_SERVICES to the names of echo services, or use loadtest/run.sh");
+  }
+  prepareRun();
 }
 
-export function teardown(run) {
-  endRun(run);
+export function call() {
+  const user = exec.vu.idInTest;
+  const end = Date.now() + SECONDS * 1000;
+  for (let n = 0; n === 0 || Date.now() < end; n += 1) {
+    const request = `${user}-${n}-${TEXT}`;
+    const sent = Date.now();
+    const reply = callService(SERVICES[(user + n) % SERVICES.length], request);
+    ROUND_TRIP.add(Date.now() - sent);
+    if (!expect("reply matches request", reply === request)) {
+      throw new Error(`request ${request}, reply ${JSON.stringify(reply)}`);
+    }
+    REPLIES.add(1);
+  }
+  finished();
 }

@@ -1,4 +1,4 @@
--- request/reply with one HTTP call, answered with a pop and a push
+-- calls over HTTP, one request each, to workers on sessions
 
 -- wrk would ignore a load error and request the URL itself.
 local directory = debug.getinfo(1, "S").source:match("^@(.-)[^/]*$")
@@ -12,44 +12,20 @@ local wire = scenario.wire
 
 local expected_reply = '{"payload":' .. wire.payload .. "}"
 
-local next_call, next_pop
--- A thread's connections both call and respond, so it needs at least two. Every call is followed
--- by a pop on the same queue.
-local is_pop_due = false
--- Reply pushes still to send.
-local replies = {}
+local next_call
 
 scenario.define({
   kinds = { "reply" },
-  note = "each reply takes three requests, and each thread needs at least two connections",
+  calls_services = true,
   init = function()
     next_call = scenario.cycle(wire.request)
-    next_pop = scenario.cycle(function(queue)
-      return wire.pop(queue, "&autoAck=true")
-    end)
   end,
 })
 
-request = scenario.requests(function()
-  if #replies > 0 then
-    return table.remove(replies)
-  elseif is_pop_due then
-    is_pop_due = false
-    return next_pop()
-  end
-  is_pop_due = true
+function request()
   return next_call()
-end)
+end
 
 function response(status, _, body)
-  if status == 200 and body == expected_reply then
-    checks.count("reply")
-    return
-  end
-  local data, id, address = body:match('"data":("x+").-"id":("[^"]+").-"replyTo":"([^"]+)"')
-  if status == 200 and address then
-    table.insert(replies, wire.push(address, '{"id":' .. id .. ',"data":' .. data .. "}"))
-  elseif wire.classify(status, body) ~= "push" then
-    checks.fail("call, pop or reply", status, body)
-  end
+  checks.record(status == 200 and body == expected_reply and "reply", "call", status, body)
 end

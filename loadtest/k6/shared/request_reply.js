@@ -8,7 +8,6 @@ import {
   POLL_TIMEOUT_MS,
   SECONDS,
   ack,
-  callService,
   expect,
   finished,
   joinRun,
@@ -53,13 +52,15 @@ export function prepareRequestReply() {
   }
 }
 
-// Sends requests for the duration of the run. `send` makes one request and returns the replies.
-function requestWith(send) {
+// Pushes each request, and polls its own inbox for the reply.
+export function requestByPushAndPop(run) {
+  joinRun(run);
   const inbox = queueName(`inbox-${exec.vu.idInTest}`);
   const end = Date.now() + SECONDS * 1000;
   for (let n = 0; n === 0 || Date.now() < end; n += 1) {
     const sent = Date.now();
-    const replies = send(inbox, { replyTo: inbox, n, text: TEXT });
+    push(queueName(REQUESTS), [{ replyTo: inbox, n, text: TEXT }], partitionFor(n));
+    const replies = pop(inbox, { wait: true, timeout: POLL_TIMEOUT_MS, autoAck: true });
     ROUND_TRIP.add(Date.now() - sent);
     const isExpected = replies.length === 1 && replies[0].payload.square === n * n;
     if (!expect("reply matches request", isExpected)) {
@@ -71,15 +72,6 @@ function requestWith(send) {
   finished();
 }
 
-// Pushes each request, and polls its own inbox for the reply.
-export function requestByPushAndPop(run) {
-  joinRun(run);
-  requestWith((inbox, request) => {
-    push(queueName(REQUESTS), [request], partitionFor(request.n));
-    return pop(inbox, { wait: true, timeout: POLL_TIMEOUT_MS, autoAck: true });
-  });
-}
-
 // Calls have no partition, so each responder has a queue of its own to spread them over the shards.
 function serviceOf(responder) {
   return queueName(`service-${responder}`);
@@ -89,23 +81,10 @@ function serviceFor(n) {
   return serviceOf((exec.vu.idInTest + n) % RESPONDERS);
 }
 
-// Makes one call, for which the broker supplies the reply address.
-export function requestByCall(run) {
-  joinRun(run);
-  requestWith((_, { n, text }) => [{ payload: callService(serviceFor(n), { n, text }) }]);
-}
-
-// The broker wraps the payload of a call in an envelope (docs/request-reply.md).
-function replyToCall({ payload: { id, replyTo: address, data } }) {
-  return { queue: address, payload: { id, data: { square: data.n * data.n } } };
-}
-
-function replyTo({ payload }) {
-  return { queue: payload.replyTo, payload: { square: payload.n * payload.n } };
-}
-
 // Pops a batch, pushes each reply and acks the batch, until all requesters have finished.
-function respondWith(queue, buildReply) {
+export function respondByPushAndPop(run) {
+  joinRun(run);
+  const queue = queueName(REQUESTS);
   const responder = exec.scenario.iterationInTest;
   const deadline = Date.now() + RUN_TIMEOUT_MS;
   let done = 0;
@@ -114,7 +93,7 @@ function respondWith(queue, buildReply) {
     if (batch.length === 0) {
       done += countDone(responder);
     } else {
-      for (const reply of batch.map(buildReply)) push(reply.queue, [reply.payload]);
+      for (const { payload } of batch) push(payload.replyTo, [{ square: payload.n * payload.n }]);
       ack(queue, GROUP, batch);
     }
     if (Date.now() > deadline) {
@@ -123,16 +102,6 @@ function respondWith(queue, buildReply) {
     }
   }
   finished();
-}
-
-export function respondToCalls(run) {
-  joinRun(run);
-  respondWith(serviceOf(exec.scenario.iterationInTest), replyToCall);
-}
-
-export function respondByPushAndPop(run) {
-  joinRun(run);
-  respondWith(queueName(REQUESTS), replyTo);
 }
 
 // Makes one call at a time. Its last calls tell each responder that it has finished.

@@ -166,9 +166,9 @@ export function push(queue, payloads, partition = null) {
   expect("all messages are stored", response.pushed === payloads.length);
 }
 
-// Returns the payload of the reply. Waits for a responder, because one may still be starting.
+// Returns the payload of the reply.
 export function callService(queue, payload) {
-  return post("request", { queue, payload, timeoutMs: POLL_TIMEOUT_MS, waitForResponder: true }, 200).payload;
+  return post("request", { queue, payload, timeoutMs: POLL_TIMEOUT_MS }, 200).payload;
 }
 
 // Returns the popped messages. `parameters` become the query string.

@@ -40,19 +40,29 @@ end
 
 local function queue_names()
   local names = {}
-  for index = 1, queue_count do
-    names[index] = queue_prefix .. index
+  for name in queue_list:gmatch("[^, ]+") do
+    table.insert(names, name)
   end
   return names
 end
 
-local function prepare_broker(queue_options)
-  queue_prefix = random_prefix()
-  queue_count = choose_queue_count()
+local function prepare_queues(queue_options)
+  local prefix, names = random_prefix(), {}
+  for index = 1, choose_queue_count() do
+    names[index] = prefix .. index
+  end
+  queue_list = table.concat(names, ",")
   -- Deleting a queue that does not exist checks the token and changes nothing.
-  broker.delete({ queue_prefix .. "probe" })
+  broker.delete({ prefix .. "probe" })
   if queue_options then
-    broker.configure(queue_names(), queue_options)
+    broker.configure(names, queue_options)
+  end
+end
+
+local function find_services()
+  queue_list = os.getenv("LOAD_SERVICES") or ""
+  if #queue_names() == 0 then
+    error("set LOAD_SERVICES to the names of echo services, or use loadtest/run.sh", 0)
   end
 end
 
@@ -63,7 +73,7 @@ function scenario.cycle(build)
   for index, queue in ipairs(queue_names()) do
     items[index] = build(queue)
   end
-  local position = thread_number * queues_per_shard
+  local position = thread_number * (queues_per_shard + 1)
   return function()
     position = position % #items + 1
     return items[position]
@@ -86,17 +96,17 @@ function scenario.requests(next_request)
 end
 
 -- `definition` has these fields:
+--   calls_services whether the queues are those of LOAD_SERVICES, which are not deleted (optional)
 --   init           called once in each thread, before its first request
 --   kinds          the kinds of valid response, each of which must occur
 --   queue_options  JSON options for the queues (optional)
 --   note           printed before the totals (optional)
 function scenario.define(definition)
   function setup(thread)
-    if not queue_prefix then
-      call_or_exit(prepare_broker, definition.queue_options)
+    if not queue_list then
+      call_or_exit(definition.calls_services and find_services or prepare_queues, definition.queue_options)
     end
-    thread:set("queue_prefix", queue_prefix)
-    thread:set("queue_count", queue_count)
+    thread:set("queue_list", queue_list)
     checks.register(thread)
   end
 
@@ -109,7 +119,9 @@ function scenario.define(definition)
       io.write(definition.note, "\n")
     end
     local is_ok = checks.report(summary, definition.kinds)
-    call_or_exit(broker.delete, queue_names())
+    if not definition.calls_services then
+      call_or_exit(broker.delete, queue_names())
+    end
     if not is_ok then
       os.exit(1)
     end

@@ -37,14 +37,13 @@ local function post(verb, body)
   return wrk.format("POST", wire.base .. "/" .. verb, post_headers, body)
 end
 
-function wire.push(queue, payload)
+function wire.push(queue)
   local body = '{"queue":"%s","messages":[{"payload":%s}]}'
-  return post("push", string.format(body, queue, payload or wire.payload))
+  return post("push", string.format(body, queue, wire.payload))
 end
 
--- Waits for a responder, because the call is sent before the pop that receives it.
 function wire.request(queue)
-  local body = '{"queue":"%s","timeoutMs":20000,"waitForResponder":true,"payload":%s}'
+  local body = '{"queue":"%s","timeoutMs":20000,"payload":%s}'
   return post("request", string.format(body, queue, wire.payload))
 end
 

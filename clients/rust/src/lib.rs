@@ -160,7 +160,8 @@ impl Client {
         }
         options.tenant = options.tenant.or_else(|| variable("QUEEN_TENANT"));
         let urls = variable("QUEEN_URL").unwrap_or_else(|| DEFAULT_URL.to_owned());
-        Client::new(&Vec::from_iter(urls.split(',').map(str::trim)), options)
+        let urls = urls.split(',').map(str::trim).filter(|url| !url.is_empty());
+        Client::new(&Vec::from_iter(urls), options)
     }
 
     /// Creates a client that connects on demand. It takes no credentials from the environment.

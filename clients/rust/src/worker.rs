@@ -284,7 +284,8 @@ impl Job {
             Some(Ok(end)) if self.is_stream() => answer(END, end),
             Some(Ok(reply)) => answer(REPLY, reply),
             Some(Err(error)) => {
-                if error.code.is_none() {
+                // A call that has inherited the deadline can time out before the cancellation arrives.
+                if error.code.is_none() && Instant::now() < self.deadline {
                     tracing::error!(queue, error = error.message, "a handler failed");
                 }
                 answer(ERROR, Content::error(error))

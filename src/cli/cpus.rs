@@ -18,6 +18,11 @@ pub(super) struct CpusArgs {
 
 pub(super) fn run(args: &CpusArgs) -> CliResult {
     let divide = if args.all { CpuDivision::broker_alone } else { CpuDivision::with_load };
-    let division = with_host(|host| divide(host, args.shards))?;
-    output::line(division.map_err(CliError::Usage)?)
+    with_host(|host| {
+        let division = divide(host, args.shards).map_err(CliError::Usage)?;
+        if let Some(warning) = division.isolation_warning(host) {
+            output::warn(warning);
+        }
+        output::line(division)
+    })?
 }

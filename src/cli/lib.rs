@@ -179,6 +179,7 @@ fn with_host<T>(action: impl FnOnce(&Host<'_>) -> T) -> CliResult<T> {
     Ok(action(&Host {
         cgroup: config::CgroupLimits::detect(),
         usable_cpus: &usable_cpus,
+        cpuset: &server::cpuset,
         read_file: &config::read_system_file,
         has_postgres: &startup::has_postgres,
     }))

@@ -149,14 +149,20 @@ impl Inbound {
         })
     }
 
-    /// Completes the handshake on `socket` and serves the peer in a new task.
-    pub fn accept(self: &Rc<Self>, socket: Stream, handshake: Handshake) {
+    /// Completes the handshake on `socket` and serves the peer in a new task, which keeps `guard`.
+    pub fn accept(
+        self: &Rc<Self>,
+        socket: Stream,
+        handshake: Handshake,
+        guard: impl Sized + 'static,
+    ) {
         let inbound = Rc::clone(self);
         self.accepted.update(|count| count + 1);
         runtime::spawn(async move {
             if let Err(error) = inbound.serve(socket, handshake).await {
                 tracing::debug!(%error, "peer handshake failed");
             }
+            drop(guard);
             inbound.accepted.update(|count| count - 1);
         });
     }

@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn cpu_defaults_follow_the_quota() {
-        for (cpus, flags, expected) in [
+        for (cpus, flags, (shards, pin, limit_us)) in [
             (16, &[][..], (12, Some(4), 2_000)),
             (4, &[], (3, None, 0)),
             (0, &[], (1, None, 0)),
@@ -107,8 +107,8 @@ mod tests {
         ] {
             let server = load(cpus, flags).server;
             assert_eq!(
-                (server.shards, server.pins[0], server.spin_us),
-                expected,
+                (server.shards, server.pins[0], server.spin),
+                (shards, pin, crate::Spin::Adaptive { limit_us }),
                 "{cpus} {flags:?}"
             );
         }

@@ -65,6 +65,11 @@ impl CpuDivision {
         Ok(CpuDivision { shards, engine, broker: cpus_of(broker), load: cpus_of(load) })
     }
 
+    /// Names the isolated CPUs of `host` that this division leaves idle, and the remedy.
+    pub fn isolation_warning(&self, host: &Host<'_>) -> Option<String> {
+        pinning::isolation_warning(&pinning::union(&self.broker, &self.load), host)
+    }
+
     fn on_one_core(topology: &Topology) -> CpuDivision {
         let cpus = &topology.cores[0].cpus;
         let load = if cpus.len() > 1 { cpus[1..].to_vec() } else { cpus.clone() };

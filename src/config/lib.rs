@@ -79,8 +79,7 @@ pub struct ServerConfig {
     pub engine_cpus: Vec<usize>,
     /// Explanation of the CPU assignment, for the startup log.
     pub pinning: String,
-    /// The longest busy-poll time after an event; 0 disables busy polling.
-    pub spin_us: u64,
+    pub spin: Spin,
     /// Maximum size of a request body, excluding chunked-encoding framing.
     pub max_body_bytes: usize,
     pub request_buffer_bytes: usize,
@@ -95,6 +94,20 @@ pub struct ServerConfig {
     pub drain_timeout_ms: u64,
     /// Total for all shards.
     pub max_connections: usize,
+}
+
+/// When a shard without work busy-polls instead of sleeping.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Spin {
+    /// For at most `limit_us` after an event, depending on traffic and on contention for the CPU.
+    Adaptive {
+        limit_us: u64,
+    },
+    Always,
+}
+
+impl Spin {
+    const NEVER: Spin = Spin::Adaptive { limit_us: 0 };
 }
 
 /// The requested I/O driver.

@@ -10,13 +10,13 @@ use super::settings::{CpuArgs, Settings};
 use super::topology::{ReadFile, Topology};
 use super::{
     CgroupLimits, Config, DatabaseChoice, EphemeralConfig, IoChoice, MemoryTotal, ServerConfig,
-    TenancyConfig, help,
+    Spin, TenancyConfig, help,
 };
 use queen_tls::CertificateFiles;
 
 /// Default of `QUEEN_SPIN_US` when shards are pinned. It covers 1,000 requests/s from a client
 /// whose timer has a resolution of 1 ms.
-const SPIN_US_PINNED: u64 = 2_000;
+const SPIN_PINNED: Spin = Spin::Adaptive { limit_us: 2_000 };
 
 /// Why [`Config::load`] returned no configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +32,8 @@ pub enum ConfigError {
 pub struct Host<'a> {
     /// The process's affinity mask: non-empty and ascending.
     pub usable_cpus: &'a [usize],
+    /// Returns the online CPUs of the cgroup's cpuset, to which a thread can extend that mask.
+    pub cpuset: &'a dyn Fn() -> Vec<usize>,
     pub cgroup: CgroupLimits,
     /// The source of the CPU topology.
     pub read_file: ReadFile<'a>,
@@ -46,6 +48,7 @@ impl Default for Host<'_> {
         Host {
             cgroup: CgroupLimits::default(),
             usable_cpus: &[0],
+            cpuset: &Vec::new,
             read_file: &|_| None,
             has_postgres: &|_| Ok(false),
         }
@@ -55,6 +58,17 @@ impl Default for Host<'_> {
 impl Host<'_> {
     pub(super) fn topology(&self) -> Topology {
         Topology::read(self.usable_cpus, self.read_file)
+    }
+
+    /// The CPUs to which a thread can be pinned, ascending.
+    pub(super) fn allowed_cpus(&self) -> Vec<usize> {
+        pinning::union(self.usable_cpus, &(self.cpuset)())
+    }
+
+    /// Reads a list such as `online` or `isolated` from `/sys/devices/system/cpu`.
+    pub(super) fn cpus_that_are(&self, state: &str) -> Vec<usize> {
+        let text = (self.read_file)(&format!("/sys/devices/system/cpu/{state}"));
+        text.and_then(|text| pinning::parse_cpu_list(&text)).unwrap_or_default()
     }
 
     /// The CPU quota, if it is below the number of usable CPUs. Those CPUs are then shared with
@@ -131,6 +145,7 @@ impl Loader {
         memory: MemoryTotal,
     ) -> ServerConfig {
         let Settings { server, cpu, .. } = settings;
+        let host = &Host { usable_cpus: &cpu.pin.usable_cpus(host), ..*host };
         let plan = self.pin_plan(cpu, host, embedded, memory);
         if !server.bind_addr.to_canonical().is_loopback() && !settings.jwt.jwt_enabled {
             self.warnings.push(format!("QUEEN_BIND_ADDR is {} without authentication, so anyone who can reach the port has \
@@ -152,7 +167,7 @@ impl Loader {
             allowed_hosts: allowed_hosts(settings),
             io: self.io(&cpu.io),
             shards: plan.pins.len() as u16,
-            spin_us: self.spin_us(cpu, &plan.pins, host),
+            spin: self.spin(cpu, &plan, host),
             pins: plan.pins,
             engine_cpus: plan.engine_cpus,
             pinning: plan.summary,
@@ -186,17 +201,21 @@ impl Loader {
         }
     }
 
-    /// Returns the busy-poll limit in microseconds, or 0 if busy polling would starve another
-    /// thread.
-    fn spin_us(&mut self, args: &CpuArgs, pins: &[Option<usize>], host: &Host<'_>) -> u64 {
-        let pinned = pins.iter().all(Option::is_some);
+    /// Disables adaptive busy polling if it would starve another thread.
+    fn spin(&mut self, args: &CpuArgs, plan: &PinPlan, host: &Host<'_>) -> Spin {
+        let pinned = plan.pins.iter().all(Option::is_some);
+        let has_spare_cpu = plan.pins.len() < host.usable_cpus.len();
         match args.spin_us {
-            None if pinned && host.cpu_quota().is_none() => SPIN_US_PINNED,
-            None => 0,
-            Some(us) if us == 0 || pinned || pins.len() < host.usable_cpus.len() => us,
+            None if pinned && host.cpu_quota().is_none() => SPIN_PINNED,
+            None => Spin::NEVER,
+            Some(Spin::Always) => {
+                self.warnings.extend(pinning::polling_warning(plan, host.cpu_quota()));
+                Spin::Always
+            }
+            Some(spin) if spin == Spin::NEVER || pinned || has_spare_cpu => spin,
             Some(_) => {
                 self.warn_ignored("there are more threads than CPUs", &["QUEEN_SPIN_US"]);
-                0
+                Spin::NEVER
             }
         }
     }
@@ -208,7 +227,6 @@ impl Loader {
         embedded: bool,
         memory: MemoryTotal,
     ) -> PinPlan {
-        let usable_cpus = host.usable_cpus;
         let quota = host.cpu_quota();
         let topology = host.topology();
         let shards = match args.shards {
@@ -216,25 +234,28 @@ impl Loader {
             // The value was invalid; avoid follow-up errors based on the default.
             None if self.is_set("QUEEN_SHARDS") => None,
             None => {
-                Some(pinning::default_shards(&topology, quota, embedded).min(memory.shards_max()))
+                let shards = pinning::default_shards(&topology, quota, embedded);
+                Some(shards.min(memory.shards_max()).min(args.pin.shards_max()))
             }
         };
-        let errors = pinning::validate(&args.pin, shards, usable_cpus);
+        let errors = pinning::validate(&args.pin, shards, host);
         for error in &errors {
             self.errors.push(format!("{} {error}", self.source("QUEEN_PIN")));
         }
-        match shards {
+        let plan = match shards {
             Some(shards) if args.pin == Pin::Auto && quota.is_some() => {
                 PinPlan::unpinned(shards.into(), "the cgroup CPU quota is below the CPU count")
             }
             Some(shards) if errors.is_empty() => {
-                let plan = pinning::plan(&args.pin, shards, &topology, embedded);
-                self.warnings.extend(pinning::shared_core_warning(&plan, &topology));
-                plan
+                pinning::plan(&args.pin, shards, &topology, embedded)
             }
             // Placeholder: loading fails anyway.
             _ => pinning::plan(&Pin::Off, 1, &topology, embedded),
-        }
+        };
+        self.warnings.extend(pinning::shared_core_warning(&plan, &topology));
+        let used = Vec::from_iter(plan.pins.iter().flatten().chain(&plan.engine_cpus).copied());
+        self.warnings.extend(pinning::isolation_warning(&used, host));
+        plan
     }
 
     fn ephemeral(&mut self, settings: &Settings, database: &DatabaseChoice) -> EphemeralConfig {
@@ -467,30 +488,50 @@ pub(super) mod tests {
         assert_eq!(as_many_as_cpus.shards, 4);
         assert_eq!(as_many_as_cpus.pins, [None; 4]);
         assert_eq!(server(&["--pin", "off"]).pins, [None; 3]);
+        assert_eq!(server(&["--pin", "0"]).pins, [Some(0)]);
         assert_eq!(server(&["--shards", "2", "--pin", "5,0-1"]).pins, [Some(5), Some(0)]);
     }
 
     #[test]
     fn spinning_requires_enough_cpus() {
-        let spin = |arguments: &[&str]| load(arguments, &[]).unwrap().server.spin_us;
-        assert_eq!(spin(&[]), SPIN_US_PINNED);
-        assert_eq!(spin(&["--pin", "off"]), 0);
-        assert_eq!(spin(&["--spin-us", "0"]), 0);
-        assert_eq!(spin(&["--spin-us", "70", "--pin", "off"]), 70);
-        assert_eq!(spin(&["--spin-us", "70", "--shards", "4", "--pin", "0-2,5"]), 70);
+        let spin = |arguments: &[&str]| load(arguments, &[]).unwrap().server.spin;
+        let explicit = Spin::Adaptive { limit_us: 70 };
+        assert_eq!(spin(&[]), SPIN_PINNED);
+        assert_eq!(spin(&["--pin", "off"]), Spin::NEVER);
+        assert_eq!(spin(&["--spin-us", "0"]), Spin::NEVER);
+        assert_eq!(spin(&["--spin-us", "70", "--pin", "off"]), explicit);
+        assert_eq!(spin(&["--spin-us", "70", "--shards", "4", "--pin", "0-2,5"]), explicit);
         let oversubscribed = load(&["--spin-us", "70", "--shards", "4"], &[]).unwrap();
-        assert_eq!(oversubscribed.server.spin_us, 0);
+        assert_eq!(oversubscribed.server.spin, Spin::NEVER);
         assert!(oversubscribed.warnings[0].ends_with("QUEEN_SPIN_US is ignored"));
     }
 
     #[test]
+    fn constant_polling_warns_about_shared_cpus() {
+        for (flags, quota, problem) in [
+            (&[][..], None, None),
+            (&["--pin=off"], None, Some("the shards are not pinned")),
+            (&["--shards=5"], None, Some("the shards are not pinned")),
+            (&["--shards=4", "--pin=0-3"], None, Some("the shards leave no CPU")),
+            (&["--pin=1"], Some(2), Some("the cgroup CPU quota")),
+        ] {
+            let cgroup = CgroupLimits { cpus: quota, memory_bytes: None };
+            let host = Host { usable_cpus: &[0, 1, 2, 3], cgroup, ..Host::default() };
+            let config = load_on(&host, flags, &[("QUEEN_SPIN_US", "always")]).unwrap();
+            assert_eq!(config.server.spin, Spin::Always);
+            assert_eq!(config.warnings.len(), problem.iter().len(), "{flags:?}");
+            assert!(problem.is_none_or(|text| config.warnings[0].contains(text)), "{flags:?}");
+        }
+    }
+
+    #[test]
     fn single_cpu_polls_unless_it_has_a_quota() {
-        for (quota, pin, spin_us) in [(None, Some(3), SPIN_US_PINNED), (Some(0), None, 0)] {
+        for (quota, pin, spin) in [(None, Some(3), SPIN_PINNED), (Some(0), None, Spin::NEVER)] {
             let cgroup = CgroupLimits { cpus: quota, memory_bytes: None };
             let host = Host { usable_cpus: &[3], cgroup, ..Host::default() };
             let server = Config::load(["queen"], |_| None, &host).unwrap().server;
             assert_eq!(server.pins, [pin]);
-            assert_eq!(server.spin_us, spin_us);
+            assert_eq!(server.spin, spin);
         }
     }
 
@@ -507,7 +548,6 @@ pub(super) mod tests {
             ),
             ("2", "1,1", &["QUEEN_PIN lists CPU 1 more", "QUEEN_PIN lists 1 CPU for 2 shards"]),
             ("many", "7", &["QUEEN_SHARDS must be", "QUEEN_PIN lists unavailable CPU 7"]),
-            ("", "0", &["QUEEN_PIN lists 1 CPU for 3 shards"]),
         ] {
             let found = errors(&[], &[("QUEEN_SHARDS", shards), ("QUEEN_PIN", pin)]);
             assert_eq!(found.len(), expected.len(), "{found:?}");

@@ -1,9 +1,15 @@
 //! Chooses the number of shards (event loop threads), and assigns CPUs to them and to the engine
-//! (the thread that runs durable queues). Makes no system calls.
+//! (the thread that runs durable queues). Learns about the machine only from a [`Host`].
+
+use std::collections::BTreeSet;
 
 use queen_types::limits::SHARDS_MAX;
 
+use super::Host;
 use super::topology::{Core, Topology, cpus_of};
+
+const CPUSET_REMEDY: &str =
+    "extend the cgroup's cpuset (systemd's AllowedCPUs=, Docker's --cpuset-cpus)";
 
 /// The value of `QUEEN_PIN`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +32,28 @@ impl Pin {
         }
         parse_cpu_list(text).map(Pin::List)
     }
+
+    /// Returns the affinity mask and the listed CPUs that the cpuset allows. A list overrides the
+    /// mask, because by default that excludes isolated CPUs.
+    pub(super) fn usable_cpus(&self, host: &Host<'_>) -> Vec<usize> {
+        let Pin::List(listed) = self else {
+            return host.usable_cpus.to_vec();
+        };
+        let is_usable = |cpu: &usize| host.usable_cpus.contains(cpu) || listed.contains(cpu);
+        host.allowed_cpus().into_iter().filter(is_usable).collect()
+    }
+
+    pub(super) fn shards_max(&self) -> u16 {
+        match self {
+            Pin::List(cpus) => u16::try_from(cpus.len()).unwrap_or(SHARDS_MAX),
+            Pin::Auto | Pin::Off => SHARDS_MAX,
+        }
+    }
+}
+
+/// Returns the CPUs that are in either list, ascending.
+pub(super) fn union(first: &[usize], second: &[usize]) -> Vec<usize> {
+    BTreeSet::from_iter(first.iter().chain(second).copied()).into_iter().collect()
 }
 
 /// Parses a list such as `0,2-5`, the format of `QUEEN_PIN` and of sysfs.
@@ -157,6 +185,51 @@ pub(super) fn shared_core_warning(plan: &PinPlan, topology: &Topology) -> Option
     })
 }
 
+/// Returns a warning if shards that never sleep would take CPU time from other threads.
+pub(super) fn polling_warning(plan: &PinPlan, quota: Option<usize>) -> Option<String> {
+    let (problem, remedy) = if quota.is_some() {
+        ("polling uses up the cgroup CPU quota", "remove the quota")
+    } else if plan.pins.contains(&None) {
+        ("the shards are not pinned and may share CPUs", "give each its own CPU in QUEEN_PIN")
+    } else if plan.engine_cpus.is_empty() {
+        ("the shards leave no CPU for the other threads", "lower QUEEN_SHARDS")
+    } else {
+        return None;
+    };
+    Some(format!(
+        "QUEEN_SPIN_US is always, but {problem}, which raises latency; {remedy}, or unset \
+         QUEEN_SPIN_US"
+    ))
+}
+
+/// Returns a warning if there are cores that `isolcpus` has isolated and no CPU in `used` belongs
+/// to. The scheduler never moves a thread there.
+pub(super) fn isolation_warning(used: &[usize], host: &Host<'_>) -> Option<String> {
+    let isolated = host.cpus_that_are("isolated");
+    if isolated.is_empty() {
+        return None;
+    }
+    let topology = Topology::read(&union(&isolated, used), host.read_file);
+    let is_unused = |core: &&Core| !core.cpus.iter().any(|cpu| used.contains(cpu));
+    let unused = cpus_of(topology.cores.iter().filter(is_unused));
+    if unused.is_empty() {
+        return None;
+    }
+    let is_isolated = |cpu: &usize| isolated.contains(cpu);
+    let first_threads = topology.cores.iter().map(|core| core.cpus[0]).filter(is_isolated);
+    let mut shards = Vec::from_iter(first_threads.take(SHARDS_MAX.into()));
+    shards.sort_unstable();
+    let allowed = host.allowed_cpus();
+    let is_allowed = shards.iter().all(|cpu| allowed.contains(cpu));
+    Some(format!(
+        "isolated CPU {} will stay idle; to run shards there, {}set QUEEN_SHARDS={} and QUEEN_PIN={}",
+        cpu_list(&unused),
+        if is_allowed { String::new() } else { format!("{CPUSET_REMEDY}, and ") },
+        shards.len(),
+        cpu_list(&shards),
+    ))
+}
+
 /// Assigns CPUs to the shards and the engine. `pin` must pass [`validate`].
 pub(super) fn plan(pin: &Pin, shards: u16, topology: &Topology, embedded: bool) -> PinPlan {
     let shards = usize::from(shards);
@@ -190,7 +263,7 @@ pub(super) fn plan(pin: &Pin, shards: u16, topology: &Topology, embedded: bool) 
 
 /// Returns the errors in a CPU list, each to be prefixed with the setting's name. The length is
 /// checked only if `shards` is known.
-pub(super) fn validate(pin: &Pin, shards: Option<u16>, usable_cpus: &[usize]) -> Vec<String> {
+pub(super) fn validate(pin: &Pin, shards: Option<u16>, host: &Host<'_>) -> Vec<String> {
     let Pin::List(cpus) = pin else {
         return Vec::new();
     };
@@ -201,11 +274,20 @@ pub(super) fn validate(pin: &Pin, shards: Option<u16>, usable_cpus: &[usize]) ->
     repeated.dedup();
     sorted.dedup();
     let distinct = sorted.len();
-    sorted.retain(|cpu| !usable_cpus.contains(cpu));
-    let usable = cpu_list(usable_cpus);
+    let allowed = host.allowed_cpus();
+    let online = host.cpus_that_are("online");
+    sorted.retain(|cpu| !allowed.contains(cpu));
+    let (forbidden, absent): (Vec<_>, Vec<_>) = sorted.iter().partition(|cpu| online.contains(cpu));
+    let usable = cpu_list(&allowed);
     let mut errors = Vec::new();
-    if !sorted.is_empty() {
-        errors.push(format!("lists unavailable CPU {}; usable CPUs: {usable}", cpu_list(&sorted)));
+    if !forbidden.is_empty() {
+        errors.push(format!(
+            "lists CPU {}, but the cpuset allows only {usable}; {CPUSET_REMEDY}, or change the list",
+            cpu_list(&forbidden)
+        ));
+    }
+    if !absent.is_empty() {
+        errors.push(format!("lists unavailable CPU {}; usable CPUs: {usable}", cpu_list(&absent)));
     }
     if !repeated.is_empty() {
         errors.push(format!(
@@ -247,6 +329,10 @@ mod tests {
 
     fn plan(pin: &Pin, shards: u16, usable_cpus: &[usize]) -> PinPlan {
         super::plan(pin, shards, &Topology::read(usable_cpus, &|_| None), false)
+    }
+
+    fn validate(pin: &Pin, shards: Option<u16>, usable_cpus: &[usize]) -> Vec<String> {
+        super::validate(pin, shards, &Host { usable_cpus, ..Host::default() })
     }
 
     fn list(cpus: &[usize]) -> Pin {

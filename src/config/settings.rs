@@ -10,6 +10,7 @@ use clap::builder::ValueParser;
 use clap::{Args, Parser};
 use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 
+use super::Spin;
 use super::jwt::ALGORITHMS;
 use super::memory::{TOTAL_BYTES_MAX, TOTAL_BYTES_MIN};
 use super::pinning::Pin;
@@ -150,7 +151,7 @@ pub(super) struct CpuArgs {
     pub io: String,
     /// Number of shard threads. Defaults to the usable physical cores of one socket, minus those
     /// reserved for the engine, PostgreSQL and the system. A cgroup CPU quota or a small
-    /// `QUEEN_MEMORY_BYTES` lowers the count.
+    /// `QUEEN_MEMORY_BYTES` lowers the count, and so does a shorter list in `QUEEN_PIN`.
     #[arg(long, env = "QUEEN_SHARDS")]
     #[arg(value_parser = integer(1, limits::SHARDS_MAX.into()))]
     pub shards: Option<u64>,
@@ -161,9 +162,9 @@ pub(super) struct CpuArgs {
     pub pin: Pin,
     /// The longest time that a shard busy-polls after an event before it sleeps. The actual time
     /// adapts to the traffic. Defaults to 2000 for pinned shards without a cgroup CPU quota,
-    /// otherwise 0.
-    #[arg(long, env = "QUEEN_SPIN_US", value_parser = quantity(Unit::Microseconds, 0, 100_000))]
-    pub spin_us: Option<u64>,
+    /// otherwise 0. With `always`, shards never sleep, and each uses a whole CPU.
+    #[arg(long, env = "QUEEN_SPIN_US", value_parser = spin)]
+    pub spin_us: Option<Spin>,
 }
 
 #[derive(Args)]
@@ -541,6 +542,14 @@ fn is_name(text: &str, also_allowed: &str) -> bool {
 
 fn pin(text: &str) -> Result<Pin, &'static str> {
     Pin::parse(text).ok_or("auto, off, or a list of CPUs such as 0,2-5")
+}
+
+fn spin(text: &str) -> Result<Spin, &'static str> {
+    match Unit::Microseconds.parse(text) {
+        Some(limit_us @ ..=100_000) => Ok(Spin::Adaptive { limit_us }),
+        _ if text.eq_ignore_ascii_case("always") => Ok(Spin::Always),
+        _ => Err("0 to 100ms (in whole microseconds), or always"),
+    }
 }
 
 fn encryption_key(text: &str) -> Result<EncryptionKey, &'static str> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::load::tests::load_on;
 use crate::pinning::{cpu_list, parse_cpu_list};
-use crate::{CgroupLimits, Config, CpuDivision, Host};
+use crate::{CgroupLimits, Config, ConfigError, CpuDivision, Host};
 
 const SMT_8: &str = include_str!("topologies/8-smt.csv");
 const NO_SMT_8: &str = include_str!("topologies/8-no-smt.csv");
@@ -22,6 +22,7 @@ const ALL: [&str; 9] =
 struct Machine {
     core_of_cpu: Vec<usize>,
     usable_cpus: Vec<usize>,
+    cpuset: Vec<usize>,
     quota: Option<usize>,
     files: BTreeMap<String, String>,
 }
@@ -46,8 +47,10 @@ impl Machine {
         }
         let nodes = BTreeSet::from_iter(rows.iter().map(|row| row[3]));
         add("node/online".to_owned(), cpu_list(&Vec::from_iter(nodes)));
+        let cpus = Vec::from_iter(0..rows.len());
+        add("cpu/online".to_owned(), cpu_list(&cpus));
         let core_of_cpu = rows.iter().map(|row| row[1]).collect();
-        Machine { core_of_cpu, usable_cpus: (0..rows.len()).collect(), quota: None, files }
+        Machine { core_of_cpu, usable_cpus: cpus.clone(), cpuset: cpus, quota: None, files }
     }
 
     fn file(mut self, path: &str, text: &str) -> Machine {
@@ -60,9 +63,17 @@ impl Machine {
         self
     }
 
+    /// As seen from a shell after a boot with `isolcpus`.
+    fn isolate(mut self, cpus: &str) -> Machine {
+        let isolated = parse_cpu_list(cpus).unwrap();
+        self.usable_cpus.retain(|cpu| !isolated.contains(cpu));
+        self.file("/sys/devices/system/cpu/isolated", cpus)
+    }
+
     fn with_host<T>(&self, action: impl FnOnce(&Host<'_>) -> T) -> T {
         action(&Host {
             usable_cpus: &self.usable_cpus,
+            cpuset: &|| self.cpuset.clone(),
             cgroup: CgroupLimits { cpus: self.quota, memory_bytes: None },
             read_file: &|path| self.files.get(path).cloned(),
             has_postgres: &|_| Ok(true),
@@ -162,6 +173,52 @@ fn affinity_mask_and_quota_limit_the_cores() {
         let machine = Machine { quota: Some(quota), ..Machine::new(SMT_64) };
         assert_eq!(machine.load(&[]).server.pins, vec![None; shards]);
     }
+}
+
+#[test]
+fn list_reaches_isolated_cpus() {
+    for (lscpu, isolated, flags, expected) in [
+        (NO_SMT_8, "3-7", &["--pin=3-7,1-2", "--shards=5"][..], "3-7 / 1-2"),
+        (NO_SMT_8, "3-7", &["--pin=3-7,1-2"], "3-7 / 1-2"),
+        (NO_SMT_8, "3-7", &["--pin=3-7", "--durable=off"], "3-7 / 0-2"),
+        (NO_SMT_8, "2-7", &["--pin=2-7,1", "--durable=off"], "2-7 / 1"),
+        (SMT_64, "8-31,40-63", &["--pin=8-31,4-7"], "8-31 / 4-7"),
+    ] {
+        let machine = Machine::new(lscpu).isolate(isolated);
+        assert_eq!(machine.layout(flags), expected, "{flags:?}");
+        assert_eq!(machine.load(flags).warnings, [""; 0], "{flags:?}");
+    }
+}
+
+#[test]
+fn warns_about_idle_isolated_cpus() {
+    let machine = Machine::new(NO_SMT_8).isolate("3-7");
+    let remedy = "will stay idle; to run shards there, set QUEEN_SHARDS=5 and QUEEN_PIN=3-7";
+    for (flags, idle) in [(&[][..], "3-7"), (&["--pin=off"], "3-7"), (&["--pin=3-4"], "5-7")] {
+        assert_eq!(machine.load(flags).warnings, [format!("isolated CPU {idle} {remedy}")]);
+    }
+    for divide in [CpuDivision::broker_alone, CpuDivision::with_load] {
+        let warning = machine.with_host(|host| divide(host, None).unwrap().isolation_warning(host));
+        assert_eq!(warning, Some(format!("isolated CPU 3-7 {remedy}")));
+    }
+    assert_eq!(machine.mask("0-7").load(&[]).warnings, [""; 0]);
+    let warnings = Machine::new(SMT_8).isolate("2-3,6-7").load(&[]).warnings;
+    assert!(warnings[0].ends_with("QUEEN_SHARDS=2 and QUEEN_PIN=2-3"), "{warnings:?}");
+}
+
+#[test]
+fn cpuset_limits_the_list() {
+    let machine = Machine { cpuset: vec![0, 1, 2], ..Machine::new(NO_SMT_8).isolate("3-7") };
+    assert!(machine.load(&[]).warnings[0].contains("extend the cgroup's cpuset"));
+    let errors = [
+        "--pin lists CPU 3-7, but the cpuset allows only 0-2; extend the cgroup's cpuset \
+         (systemd's AllowedCPUs=, Docker's --cpuset-cpus), or change the list",
+        "--pin lists unavailable CPU 8; usable CPUs: 0-2",
+    ];
+    assert_eq!(
+        machine.with_host(|host| load_on(host, &["--pin=3-8,1-2"], &[])),
+        Err(ConfigError::Invalid(errors.map(String::from).into()))
+    );
 }
 
 #[test]

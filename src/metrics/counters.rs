@@ -88,6 +88,8 @@ pub struct CoreCounters {
     pub iterations: LocalCounter,
     /// Kernel id of the core's thread, or 0 before it starts.
     thread: AtomicU64,
+    /// Times that another thread woke the core to process frames.
+    pub wakeups: LocalCounter,
     /// Frames sent to other cores.
     pub frames_sent: LocalCounter,
     /// Outgoing frames waiting because a channel is full.

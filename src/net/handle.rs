@@ -4,8 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::task::Waker;
 
 use super::ConnectionCharge;
+use super::balancer::Permit;
 use super::deadline::{ConnectionKey, Deadline, TimeoutKind};
-use super::listener::Permit;
 use super::outbox::Outbox;
 use queen_runtime::{Notify, Stream};
 use queen_types::{BufferBudget, MonoTime, RequestId};

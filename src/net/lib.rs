@@ -1,10 +1,12 @@
 //! Per-core HTTP server: accepts connections, reads requests and writes responses in request order.
 //!
 //! Requests are handled by an [`HttpService`]; this crate knows nothing about queues or other cores.
-//! `listener` accepts sockets, `registry` tracks the connections of a core, and `connection` is the
-//! task that serves one socket using `input`, `body` and `outbox`. `deadline` implements timeouts.
+//! `listener` accepts sockets, `balancer` spreads them over the cores, `registry` tracks the
+//! connections of a core, and `connection` is the task that serves one socket using `input`, `body`
+//! and `outbox`. `deadline` implements timeouts.
 //! [`websocket`] serves a connection that has been upgraded.
 
+mod balancer;
 mod body;
 mod budget;
 mod chunked_response;
@@ -21,6 +23,7 @@ mod service;
 mod staged_close;
 pub mod websocket;
 
+pub use balancer::{Balancer, ConnectionCount, Counted};
 pub use budget::{ConnectionBudget, ConnectionCharge};
 pub use chunked_response::ChunkedResponse;
 pub use connection::parse_again;

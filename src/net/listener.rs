@@ -1,21 +1,24 @@
-//! Binds the listening sockets, runs the per-core accept loop and enforces the connection limit.
+//! Binds the listening sockets and runs the per-core accept loop.
 
+use std::cell::Cell;
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::unix::net::UnixStream;
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
 use super::HttpService;
+use super::balancer::{Admitted, Assignment, Balancer};
 use super::port_holder::{self, PortHolder};
 use super::registry::Connections;
 use super::staged_close::close_in_stages;
 use queen_http::{ParseError, ResponseStyle};
-use queen_runtime::{self as runtime, Listener, Stream};
+use queen_runtime::{self as runtime, Listener, Stream, WakeReceiver};
 use queen_tls::ServerTls;
 use queen_types::limits;
 
@@ -28,8 +31,8 @@ const CONCURRENT_REJECTIONS_MAX: usize = 256;
 /// Delay after accept(2) fails for lack of descriptors or memory.
 const ACCEPT_BACKOFF_MS: u64 = 20;
 
-/// Connections accepted before yielding to other tasks.
-const ACCEPT_BATCH_MAX: usize = 64;
+/// Connections that a task accepts, or receives from other cores, before it yields.
+const ACCEPT_BATCH_MAX: usize = 16;
 
 /// Idle time before the first TCP keepalive probe.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(15);
@@ -117,65 +120,48 @@ fn listen_error(address: SocketAddr, source: io::Error) -> ListenError {
     ListenError::Other { address, source }
 }
 
-/// Number of open connections, shared by all cores.
-#[derive(Clone, Debug, Default)]
-pub struct ConnectionCount(Arc<AtomicUsize>);
-
-impl ConnectionCount {
-    pub fn new() -> ConnectionCount {
-        ConnectionCount::default()
-    }
-
-    pub fn get(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
-    }
-
-    /// Reserves a connection slot, or returns `None` if `maximum` connections are open.
-    pub fn acquire(&self, maximum: usize) -> Option<Permit> {
-        let added = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |open| {
-            (open < maximum).then_some(open + 1)
-        });
-        added.ok().map(|_| Permit(Arc::clone(&self.0)))
-    }
-}
-
-/// A slot under the connection limit, released on drop.
-#[derive(Debug)]
-pub struct Permit(Arc<AtomicUsize>);
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// Spawns this core's accept loop. After [`Connections::stop`] it empties the accept queue and
-/// exits. Call at most once per registry.
+/// Spawns the tasks that accept this core's connections and receive those from other cores. After
+/// [`Connections::stop`] they empty their queues and exit. Call at most once per registry.
 ///
 /// # Errors
-/// The socket cannot be registered with the runtime.
+/// A socket cannot be registered with the runtime.
 pub fn listen<S: HttpService>(
     socket: TcpListener,
     connections: &Connections<S>,
-    count: &ConnectionCount,
+    (balancer, inbox_socket): (Balancer, UnixStream),
     tls: Option<Arc<ServerTls>>,
 ) -> io::Result<()> {
     let listener = Listener::from_std(socket)?;
-    let acceptor = Acceptor { connections: connections.clone(), count: count.clone(), tls };
-    connections.core.add_aux_tasks(1);
+    let inbox_signal = WakeReceiver::new(inbox_socket)?;
+    let acceptor = Rc::new(Acceptor {
+        connections: connections.clone(),
+        balancer,
+        tls,
+        handled: Cell::new(0),
+    });
+    let receiver = Rc::clone(&acceptor);
+    connections.core.add_aux_tasks(2);
     runtime::spawn(async move {
         acceptor.accept_until_stop(&listener).await;
-        acceptor.drain(&listener).await;
+        acceptor.balancer.close_inbox();
+        // An error ends the attempt to empty the accept queue.
+        let _ = acceptor.accept_queued(&listener).await;
         listener.close();
         acceptor.connections.core.add_aux_tasks(-1);
+    });
+    runtime::spawn(async move {
+        receiver.receive_until_stop(&inbox_signal).await;
+        receiver.connections.core.add_aux_tasks(-1);
     });
     Ok(())
 }
 
 struct Acceptor<S: HttpService> {
     connections: Connections<S>,
-    count: ConnectionCount,
+    balancer: Balancer,
     tls: Option<Arc<ServerTls>>,
+    /// The connections in the current batch.
+    handled: Cell<usize>,
 }
 
 impl<S: HttpService> Acceptor<S> {
@@ -193,7 +179,7 @@ impl<S: HttpService> Acceptor<S> {
                 .await
             };
             let result = match readable {
-                Ok(()) => self.accept_batch(listener).await.map(|_| ()),
+                Ok(()) => self.accept_queued(listener).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = &result {
@@ -208,35 +194,56 @@ impl<S: HttpService> Acceptor<S> {
         }
     }
 
-    /// Empties the accept queue, stopping at the first error.
-    async fn drain(&self, listener: &Listener) {
-        while let Ok(true) = self.accept_batch(listener).await {}
-    }
-
-    /// Accepts one batch of connections. Returns whether more may be queued.
-    async fn accept_batch(&self, listener: &Listener) -> io::Result<bool> {
-        for _ in 0..ACCEPT_BATCH_MAX {
+    async fn accept_queued(&self, listener: &Listener) -> io::Result<()> {
+        loop {
             match listener.accept() {
                 Ok(Some(socket)) => self.admit(socket),
-                Ok(None) => return Ok(false),
+                Ok(None) => return Ok(()),
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => return Err(error),
             }
+            self.yield_after_batch().await;
         }
-        runtime::yield_now().await;
-        Ok(true)
+    }
+
+    async fn receive_until_stop(&self, inbox_signal: &WakeReceiver) {
+        loop {
+            match self.balancer.receive() {
+                Poll::Ready(Some(connection)) => {
+                    self.serve(connection);
+                    self.yield_after_batch().await;
+                }
+                Poll::Ready(None) => return,
+                Poll::Pending => _ = inbox_signal.wait().await.expect("inbox socket failed"),
+            }
+        }
+    }
+
+    async fn yield_after_batch(&self) {
+        self.handled.set((self.handled.get() + 1) % ACCEPT_BATCH_MAX);
+        if self.handled.get() == 0 {
+            runtime::yield_now().await;
+        }
     }
 
     fn admit(&self, socket: TcpStream) {
+        let settings = self.connections.settings();
         // Fails only if the connection is already dead, which the first read reports.
-        let _ = set_options(&socket, self.connections.settings().socket_buffer_bytes);
-        let Ok(stream) = self.stream(socket) else {
-            return;
-        };
-        let maximum = self.connections.settings().max_connections;
-        match self.count.acquire(maximum) {
-            Some(permit) => self.connections.serve(stream, permit),
-            None => self.reject_over_limit(stream),
+        let _ = set_options(&socket, settings.socket_buffer_bytes);
+        match self.balancer.assign(socket, settings.max_connections) {
+            Assignment::Local(connection) => self.serve(connection),
+            Assignment::Remote => {}
+            Assignment::OverLimit(socket) => {
+                if let Ok(stream) = self.stream(socket) {
+                    self.reject_over_limit(stream);
+                }
+            }
+        }
+    }
+
+    fn serve(&self, Admitted { socket, permit }: Admitted) {
+        if let Ok(stream) = self.stream(socket) {
+            self.connections.serve(stream, permit);
         }
     }
 
@@ -263,8 +270,8 @@ impl<S: HttpService> Acceptor<S> {
                 ResponseStyle::CLOSING,
                 &mut bytes,
             );
-            let stream = std::rc::Rc::new(stream);
-            let weak = std::rc::Rc::downgrade(&stream);
+            let stream = Rc::new(stream);
+            let weak = Rc::downgrade(&stream);
             runtime::spawn(async move {
                 runtime::sleep(Duration::from_millis(limits::STAGED_CLOSE_MS)).await;
                 if let Some(stream) = weak.upgrade() {
@@ -316,16 +323,6 @@ fn set_options(socket: &TcpStream, buffer_bytes: Option<u32>) -> io::Result<()> 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn permits_are_limited_and_released() {
-        let count = ConnectionCount::new();
-        let first = count.acquire(1).unwrap();
-        assert!(count.acquire(1).is_none());
-        assert_eq!(count.get(), 1);
-        drop(first);
-        assert_eq!(count.get(), 0);
-    }
 
     #[test]
     fn probe_names_the_port_holder() {

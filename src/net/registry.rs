@@ -13,11 +13,11 @@ use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 use slab::Slab;
 
+use super::balancer::{Counted, Permit};
 use super::connection;
 use super::deadline::{ConnectionKey, Deadlines, TimeoutKind};
 use super::handle::{ConnectionHandle, WaitReason};
 use super::input::BufferPool;
-use super::listener::Permit;
 use super::websocket::WebSocket;
 use super::{ConnectionBudget, HttpService, Settings};
 use queen_http::{FieldSlots, ResponseStyle};
@@ -153,7 +153,7 @@ impl<S: HttpService> Connections<S> {
     }
 
     /// Registers a socket and spawns its task, which holds `permit` until the connection closes.
-    pub fn serve(&self, stream: Stream, permit: Permit) {
+    pub(super) fn serve(&self, stream: Stream, permit: Permit) {
         let handle = self.core.register(stream, permit);
         runtime::spawn(connection::run(Rc::clone(&self.core), handle));
     }
@@ -226,14 +226,20 @@ impl<S: HttpService> Connections<S> {
     }
 
     /// Takes over the socket of a pending request for another protocol. The HTTP connection ends
-    /// without a response, and any further input it has read is discarded.
+    /// without a response, and any further input it has read is discarded. The socket no longer
+    /// counts towards the connection limit, but does towards the core's load while the guard lives.
     ///
     /// # Errors
     /// The connection has closed, or its descriptor cannot be duplicated.
-    pub fn upgrade(&self, request_id: RequestId) -> io::Result<Stream> {
+    pub fn upgrade(&self, request_id: RequestId) -> io::Result<(Stream, Option<Counted>)> {
+        let (stream, permit) = self.hand_over(request_id)?;
+        Ok((stream, permit.map(|permit| permit.load)))
+    }
+
+    fn hand_over(&self, request_id: RequestId) -> io::Result<(Stream, Option<Permit>)> {
         let handle = self.handle_for(request_id).ok_or(io::ErrorKind::NotConnected)?;
         self.drop_request(request_id);
-        handle.stream.hand_over()
+        Ok((handle.stream.hand_over()?, handle.permit.take()))
     }
 
     /// Like [`Self::upgrade`], for a WebSocket that starts by sending `response`. It still counts
@@ -243,8 +249,7 @@ impl<S: HttpService> Connections<S> {
         request_id: RequestId,
         response: Bytes,
     ) -> io::Result<WebSocket<D>> {
-        let stream = self.upgrade(request_id)?;
-        let permit = self.handle_for(request_id).and_then(|handle| handle.permit.take());
+        let (stream, permit) = self.hand_over(request_id)?;
         let budgets = self.core.budgets.clone();
         let connection_budget = self.core.connection_budget.clone();
         Ok(WebSocket::new(stream, permit, response, self.core.settings, budgets, connection_budget))

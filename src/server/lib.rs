@@ -33,5 +33,5 @@ pub mod testing;
 pub use core::engine_handle::EngineHandle;
 pub use core::{Completion, Response, ShardCore, Submission};
 pub use lifecycle::{fatal, startup};
-pub use pinning::usable_cpus;
+pub use pinning::{cpuset, usable_cpus};
 pub use status::Status;

@@ -18,6 +18,17 @@ pub fn usable_cpus() -> io::Result<Vec<usize>> {
     Ok(cpus)
 }
 
+/// Returns the online CPUs of the cgroup's cpuset, or none if affinity cannot be changed.
+///
+/// The kernel reduces a requested mask to those CPUs, so a temporary thread requests all of them.
+pub fn cpuset() -> Vec<usize> {
+    let probe = thread::Builder::new().spawn(|| {
+        pin_current_thread(&Vec::from_iter(0..CpuSet::MAX_CPU))?;
+        usable_cpus()
+    });
+    probe.and_then(|probe| probe.join().expect("a panic aborts the process")).unwrap_or_default()
+}
+
 /// Restricts the calling thread to `cpus`. Threads and processes that it spawns inherit this.
 ///
 /// # Errors

@@ -1,5 +1,5 @@
-//! A connection pool keyed by the broker core that serves each connection. The kernel chooses the
-//! core, so the pool opens connections until it gets the right one, identifying each through the
+//! A connection pool keyed by the broker core that serves each connection. A client cannot choose
+//! the core, so the pool opens connections until it gets the right one, identifying each through the
 //! per-core request counters.
 
 use std::net::SocketAddr;

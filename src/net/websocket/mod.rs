@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tungstenite::protocol::frame::coding::Control;
 
-use super::listener::Permit;
+use super::balancer::Permit;
 use super::pace::Pace;
 use super::{ConnectionBudget, Settings};
 use outbox::Outbox;

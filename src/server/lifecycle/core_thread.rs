@@ -13,8 +13,8 @@ use crate::request::event_loop::{run_mesh, run_timer};
 use crate::request::handler::{HandlerParts, RequestHandler};
 use crate::request::offload::OffloadThreads;
 use crate::status::Database;
-use queen_net::listener::{ConnectionCount, listen};
-use queen_net::{Connections, Settings};
+use queen_net::listener::listen;
+use queen_net::{Balancer, Connections, Settings};
 use queen_runtime::{self as runtime, IoChoice, RuntimeError, WakeReceiver};
 use queen_tls::ServerTls;
 use queen_types::BufferBudgets;
@@ -31,8 +31,8 @@ pub(crate) struct CoreParts {
     pub(crate) settings: Settings,
     pub(crate) budgets: BufferBudgets,
     pub(crate) tls: Option<Arc<ServerTls>>,
-    /// Counts the connections of all cores.
-    pub(crate) count: ConnectionCount,
+    /// This core's part of [`Balancer::for_cores`].
+    pub(crate) balancer: (Balancer, UnixStream),
     pub(crate) handler: HandlerParts,
     /// Other threads write to this socket to wake the core.
     pub(crate) wake_socket: UnixStream,
@@ -86,7 +86,7 @@ async fn serve(
         settings,
         budgets,
         tls,
-        count,
+        balancer,
         handler,
         wake_socket,
         drain,
@@ -96,7 +96,7 @@ async fn serve(
     let connections = Connections::new(handler.core_id, settings, budgets, |connections| {
         RequestHandler::new(handler, offload, connections)
     });
-    listen(socket, &connections, &count, tls)?;
+    listen(socket, &connections, balancer, tls)?;
     if connections.service().status.get().database != Database::Off {
         connections
             .service()

@@ -413,6 +413,8 @@ fn cores(out: &mut Exposition, metrics: &MetricsRegistry) {
     fill(family, |core| core.iterations.get());
     let family = out.counter("queen_core_hops", "Frames sent to other cores");
     fill(family, |core| core.frames_sent.get());
+    let family = out.counter("queen_core_wakeups", "Wake-ups by frames from other threads");
+    fill(family, |core| core.wakeups.get());
     let family = out.gauge("queen_core_connections", "Open connections");
     fill(family, |core| core.connections.get());
     let family = out.gauge("queen_core_connection_buffer_bytes", "Usage of the connection budget");

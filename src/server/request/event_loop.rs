@@ -10,6 +10,7 @@ use super::busy_poll::BusyPoll;
 use super::handler::RequestHandler;
 use crate::core::ShardCore;
 use crate::notifiers::CoreNotifiers;
+use queen_config::Spin;
 use queen_ephemeral::messaging::{Caller, Messaging, Output};
 use queen_ephemeral::types::CallerEvent;
 use queen_metrics::CoreCounters;
@@ -34,6 +35,8 @@ pub(crate) struct EventLoop {
     notifiers: CoreNotifiers,
     /// The longest time that the core busy-polls after an event. 0 disables this.
     spin_us: u64,
+    /// The core never sleeps, so it does not need the time of its events, and `spin_us` is 0.
+    always_spins: bool,
     /// Set by an event, and cleared when [`run_mesh`] has recorded its time.
     has_new_event: Cell<bool>,
     /// Wakes [`run_mesh`], so that it resumes busy-polling after local activity.
@@ -45,12 +48,16 @@ pub(crate) struct EventLoop {
 }
 
 impl EventLoop {
-    pub(super) fn new(core: ShardCore, notifiers: CoreNotifiers, spin_us: u64) -> EventLoop {
+    pub(super) fn new(core: ShardCore, notifiers: CoreNotifiers, spin: Spin) -> EventLoop {
         EventLoop {
             core: RefCell::new(core),
             is_flushing: Cell::new(false),
             notifiers,
-            spin_us,
+            spin_us: match spin {
+                Spin::Adaptive { limit_us } => limit_us,
+                Spin::Always => 0,
+            },
+            always_spins: spin == Spin::Always,
             has_new_event: Cell::new(false),
             activity: Notify::new(),
             timer_deadline: Cell::new(MonoTime::NEVER),
@@ -78,7 +85,10 @@ impl EventLoop {
 
     /// Whether the core, which has no frames to process, should poll instead of sleeping.
     fn should_spin(&self, busy_poll: &mut BusyPoll) -> bool {
-        self.spin_us > 0 && busy_poll.should_poll(runtime::now(), self.has_new_event.take())
+        if self.spin_us == 0 {
+            return self.always_spins;
+        }
+        busy_poll.should_poll(runtime::now(), self.has_new_event.take())
     }
 
     /// Ready after local activity. Never ready if busy-polling is disabled.
@@ -225,6 +235,7 @@ pub(crate) async fn run_mesh(handler: &RequestHandler, receiver: WakeReceiver) {
             });
             if let Some(result) = woken.await {
                 assert!(result.is_ok_and(|count| count > 0), "wake socket failed");
+                handler.counters.wakeups.add(1);
                 wakeup.set(receiver.wait());
             }
             event_loop.core.borrow_mut().wake();

@@ -61,8 +61,7 @@ pub(crate) struct HandlerParts {
     /// The timeout of long polls that do not specify one.
     pub(crate) pop_default_timeout_ms: u64,
     pub(crate) timer_limits: TimerLimits,
-    /// The longest time that the core busy-polls after an event. 0 disables this.
-    pub(crate) spin_us: u64,
+    pub(crate) spin: queen_config::Spin,
     /// Without a fixed port, the workers of a previous run cannot reconnect.
     pub(crate) has_fixed_port: bool,
 }
@@ -116,7 +115,7 @@ impl RequestHandler {
         let host = || Rc::new(ClusterHost(connections.clone()));
         RequestHandler {
             engine: parts.core.engine().cloned(),
-            event_loop: EventLoop::new(parts.core, parts.notifiers, parts.spin_us),
+            event_loop: EventLoop::new(parts.core, parts.notifiers, parts.spin),
             registry: parts.registry,
             status: parts.status,
             leader_clients: Vec::from_iter(

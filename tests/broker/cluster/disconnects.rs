@@ -16,7 +16,7 @@ const SHARDS: u16 = 2;
 struct Forwarding {
     /// Connected to the owner.
     queue: Queue,
-    /// One per shard. The kernel chooses the shard that serves a peer link, so a request must
+    /// One per shard. Either shard may serve a peer link, so a request must
     /// involve both to be sure of a deferred reply.
     partitions: Vec<String>,
     pair: Pair,

@@ -34,6 +34,17 @@ fn time_wait_does_not_block_restart() {
     eventually_within(timeout, "the port is bound", || listener::bind(address, 16).is_ok());
 }
 
+#[test]
+fn burst_of_connections_is_accepted_in_batches() {
+    on_each_driver(SETTINGS, |server| {
+        let mut clients = Vec::new();
+        // The first connection blocks the core on the log's lock, so the others stay queued.
+        server.log.update(|_| clients.resize_with(100, || server.client()));
+        server.wait_until("all are accepted", |events| events.open == clients.len());
+        assert!(server.log.get().consecutive_changes_max <= 16);
+    });
+}
+
 fn during_shutdown(server: &Server, check: impl FnOnce()) {
     server.begin_stop();
     check();

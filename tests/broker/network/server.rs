@@ -7,8 +7,7 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use queen_net::listener::{self, ConnectionCount};
-use queen_net::{Connections, Settings};
+use queen_net::{Balancer, Connections, Settings, listener};
 use queen_runtime::{self as runtime, IoChoice, RuntimeError, WakeReceiver};
 
 use super::client::Client;
@@ -79,8 +78,9 @@ impl Server {
                 let connections = Connections::new(0, settings, Default::default(), |registry| {
                     TestService::new(registry, core_log.clone())
                 });
-                let count = ConnectionCount::new();
-                listener::listen(socket, &connections, &count, None).unwrap();
+                let balancer = Balancer::for_cores(1).unwrap().remove(0);
+                let count = balancer.0.total();
+                listener::listen(socket, &connections, balancer, None).unwrap();
                 let control = WakeReceiver::new(control_peer).unwrap();
                 ready.send(Ok(())).unwrap();
                 // A byte requests a snapshot of the log; EOF starts shutdown.

@@ -40,6 +40,9 @@ pub(crate) struct Events {
     /// Chunks produced since another task last ran.
     pub(crate) consecutive_chunks: usize,
     pub(crate) consecutive_chunks_max: usize,
+    /// Connections opened or closed since another task last ran.
+    pub(crate) consecutive_changes: usize,
+    pub(crate) consecutive_changes_max: usize,
 }
 
 impl Log {
@@ -269,6 +272,16 @@ impl HttpService for TestService {
         let chunk_bytes = stream_state.chunk_bytes;
         http::write_chunk(out, stream_state.style, |out| out.put_bytes(b'#', chunk_bytes));
         true
+    }
+
+    fn connections_changed(&self, _open: usize, _accepted: u64) {
+        self.log.update(|events| {
+            events.consecutive_changes += 1;
+            events.consecutive_changes_max =
+                events.consecutive_changes_max.max(events.consecutive_changes);
+        });
+        let log = self.log.clone();
+        runtime::spawn(async move { log.update(|events| events.consecutive_changes = 0) });
     }
 
     fn cancel(&self, request_id: RequestId) {

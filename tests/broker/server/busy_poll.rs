@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::ephemeral::UNTIL_WOKEN;
 use crate::support::data_dir::{signal, suspend};
 use crate::support::poll::sleep;
+use crate::support::session::calls::Frame;
 use crate::support::setup::in_parallel;
 use crate::support::{Broker, BrokerBuilder, Setup, eventually};
 
@@ -61,6 +62,37 @@ fn spinning_core_serves_timers_and_other_cores() {
         assert_eq!(queue.pop_one(&format!("group=g&{UNTIL_WOKEN}")).attempts, 2);
         broker.terminate();
     });
+}
+
+/// Makes calls between two shards, and returns the wake-ups since the broker started.
+fn wakeups_after_calls(broker: &Broker) -> f64 {
+    let (mut worker, mut caller) = (broker.session(), broker.session());
+    worker.serve("service", json!({}));
+    for number in 0..10 {
+        let id = caller.call(Frame::call("service", number));
+        worker.echo();
+        assert_eq!(caller.reply(id), number);
+    }
+    let total = |family| {
+        [0, 1].map(|core| broker.sample(&format!("{family}{{core=\"{core}\"}}"))).iter().sum()
+    };
+    assert!(total("queen_core_hops_total") >= 20.0);
+    total("queen_core_wakeups_total")
+}
+
+#[test]
+fn constant_polling_needs_no_wakeups() {
+    // One broker at a time, because each keeps two CPUs busy.
+    for setup in Setup::each_driver_with(2) {
+        let sleeping = BrokerBuilder::new(setup).set("QUEEN_SPIN_US", 0).start();
+        assert!(wakeups_after_calls(&sleeping) > 0.0);
+
+        let broker = BrokerBuilder::new(setup).set("QUEEN_SPIN_US", "always").start();
+        // Only a timer ends this pop, and meanwhile the shards have no events.
+        assert!(broker.queue("idle").pop_payloads("wait=true&timeout=200").is_empty());
+        assert_eq!(wakeups_after_calls(&broker), 0.0);
+        broker.terminate();
+    }
 }
 
 /// Repeats `step` until the shards use less than a quarter of a CPU over one period.

@@ -1,6 +1,7 @@
 //! The broker process without a database: authentication, TLS, HTTP handling, metrics and signals.
 
 mod auth;
+mod balancing;
 mod browsers;
 mod buffers;
 mod busy_poll;

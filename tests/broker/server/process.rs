@@ -153,8 +153,7 @@ fn usable_cpus() -> Vec<usize> {
 
 #[test]
 fn pinning_to_unavailable_cpu_is_rejected() {
-    let usable = usable_cpus();
-    let unusable = (0..).find(|cpu| !usable.contains(cpu)).expect("unavailable CPU");
+    let unusable = CpuSet::MAX_CPU;
     let failure = BrokerBuilder::any()
         .set("QUEEN_SHARDS", 1)
         .set("QUEEN_PIN", unusable)
@@ -198,6 +197,16 @@ fn pinning_sets_thread_affinity() {
             unpinned.output().contains("shards and engine are not pinned")
         });
     }
+}
+
+#[test]
+fn pin_list_overrides_the_inherited_affinity() {
+    let [inherited, .., listed] = usable_cpus()[..] else { return };
+    let (inherited, listed) = (inherited.to_string(), listed.to_string());
+    let builder = BrokerBuilder::new(Setup::with_shards(1)).set("QUEEN_PIN", &listed);
+    let broker = builder.wrapped_in(&["taskset", "-c", &inherited]).start();
+    assert_eq!(allowed_cpus(&broker, "shard-0"), Some(listed));
+    assert_eq!(allowed_cpus(&broker, "queen"), Some(inherited));
 }
 
 #[test]

@@ -38,8 +38,8 @@ use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
 use queen_ephemeral::shard::{Shard, ShardSettings};
 use queen_ephemeral::types::Incarnation;
 use queen_metrics::{self as metrics, MetricsRegistry};
-use queen_net::Settings;
-use queen_net::listener::{self, ConnectionCount, ListenError};
+use queen_net::listener::{self, ListenError};
+use queen_net::{Balancer, Settings};
 use queen_postgres::ActiveEndpoint;
 use queen_runtime::{IoChoice, Notifier, RuntimeError};
 use queen_tls::ServerTls;
@@ -360,11 +360,11 @@ fn core_parts(
 ) -> io::Result<Vec<CoreParts>> {
     let shards = config.server.shards;
     let (metrics, monitor) = start_monitor(config, &shared)?;
-    let count = ConnectionCount::new();
+    let listeners = sockets.into_iter().zip(Balancer::for_cores(shards)?);
     let sessions = Arc::new(SharedSessionState::new(config.user_limits));
     shared.serving.store(true, Ordering::SeqCst);
-    let cores = shared.mesh_endpoints.into_iter().zip(sockets).zip(shared.wake_sockets);
-    let parts = cores.map(|((mesh, socket), wake_socket)| {
+    let cores = shared.mesh_endpoints.into_iter().zip(listeners).zip(shared.wake_sockets);
+    let parts = cores.map(|((mesh, (socket, balancer)), wake_socket)| {
         let number = mesh.core();
         let settings = ShardSettings {
             incarnation: shared.incarnation,
@@ -391,7 +391,7 @@ fn core_parts(
             settings: connection_settings(config),
             budgets: shared.budgets.clone(),
             tls: shared.tls.clone(),
-            count: count.clone(),
+            balancer,
             handler: HandlerParts {
                 core: match &shared.engine_handle {
                     Some(handle) => core.with_engine(handle.clone()),
@@ -411,7 +411,7 @@ fn core_parts(
                 origins: origin_policy(config),
                 pop_default_timeout_ms: config.ephemeral.pop_default_timeout_ms,
                 timer_limits: config.durable.timer_limits,
-                spin_us: config.server.spin_us,
+                spin: config.server.spin,
                 has_fixed_port: config.server.port != 0,
             },
             wake_socket,

@@ -122,7 +122,7 @@ impl RequestHandler {
         // The peer may have joined since the last heartbeat.
         self.cluster.refresh();
         match self.connections.upgrade(request_id) {
-            Ok(socket) => self.inbound.accept(socket, handshake),
+            Ok((socket, load)) => self.inbound.accept(socket, handshake, load),
             Err(err) => tracing::warn!("failed to accept a peer link: {err}"),
         }
         Submission::Pending

@@ -1,0 +1,243 @@
+//! Enforces the connection limit, and assigns each new connection to the core that has the fewest.
+//!
+//! The kernel chooses a core's listener by a hash, which is uneven for a small number of
+//! connections. The accepting core therefore passes the socket on, before reading from it, if
+//! another core has fewer connections. A connection never moves after that.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::TcpStream;
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
+
+use queen_runtime::Notifier;
+
+/// Connections that may wait for one core. This keeps a stalled core with few connections from
+/// attracting all new ones.
+const INBOX_CONNECTIONS_MAX: usize = 64;
+
+/// A number of open connections.
+#[derive(Clone, Debug, Default)]
+pub struct ConnectionCount(Arc<AtomicUsize>);
+
+impl ConnectionCount {
+    pub fn get(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Counts one more connection, or returns `None` if `maximum` are open.
+    fn acquire(&self, maximum: usize) -> Option<Counted> {
+        let added = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |open| {
+            (open < maximum).then_some(open + 1)
+        });
+        added.ok().map(|_| Counted(self.clone()))
+    }
+
+    fn add(&self) -> Counted {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        Counted(self.clone())
+    }
+}
+
+/// Keeps a connection in a [`ConnectionCount`] until dropped.
+#[derive(Debug)]
+pub struct Counted(ConnectionCount);
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Counts a connection towards the limit and towards its core's load, until dropped.
+#[derive(Debug)]
+pub(super) struct Permit {
+    _limit: Counted,
+    pub(super) load: Counted,
+}
+
+/// A connection that is within the limit and has not been read from.
+#[derive(Debug)]
+pub(super) struct Admitted {
+    pub(super) socket: TcpStream,
+    pub(super) permit: Permit,
+}
+
+pub(super) enum Assignment {
+    Local(Admitted),
+    /// The connection is in another core's inbox.
+    Remote,
+    OverLimit(TcpStream),
+}
+
+#[derive(Debug, Default)]
+struct Inbox {
+    connections: VecDeque<Admitted>,
+    is_closed: bool,
+}
+
+#[derive(Debug)]
+struct Core {
+    /// Includes sessions, inbound peer links and the connections in the inbox.
+    load: ConnectionCount,
+    inbox: Mutex<Inbox>,
+    notifier: Notifier,
+}
+
+impl Core {
+    fn inbox(&self) -> MutexGuard<'_, Inbox> {
+        self.inbox.lock().expect("a panic aborts the process")
+    }
+
+    /// Returns the connection if the inbox is closed or full.
+    fn send(&self, connection: Admitted) -> Result<(), Admitted> {
+        let mut inbox = self.inbox();
+        let waiting = inbox.connections.len();
+        if inbox.is_closed || waiting == INBOX_CONNECTIONS_MAX {
+            return Err(connection);
+        }
+        inbox.connections.push_back(connection);
+        drop(inbox);
+        if waiting == 0 {
+            self.notifier.wake();
+        }
+        Ok(())
+    }
+}
+
+/// One core's handle to the connection counts and inboxes of all cores.
+#[derive(Debug)]
+pub struct Balancer {
+    own: usize,
+    cores: Arc<[Core]>,
+    total: ConnectionCount,
+}
+
+impl Balancer {
+    /// Returns the handle of each core, with the socket that signals a change of its inbox.
+    ///
+    /// # Errors
+    /// A socket pair cannot be created.
+    pub fn for_cores(count: u16) -> io::Result<Vec<(Balancer, UnixStream)>> {
+        let pairs: io::Result<Vec<_>> = (0..count).map(|_| Notifier::pair()).collect();
+        let (notifiers, sockets): (Vec<_>, Vec<_>) = pairs?.into_iter().unzip();
+        let core = |notifier| Core { load: Default::default(), inbox: Mutex::default(), notifier };
+        let cores: Arc<[Core]> = notifiers.into_iter().map(core).collect();
+        let total = ConnectionCount::default();
+        let handle = |own| Balancer { own, cores: Arc::clone(&cores), total: total.clone() };
+        Ok((0..cores.len()).map(handle).zip(sockets).collect())
+    }
+
+    /// The connections of all cores that count towards the limit.
+    pub fn total(&self) -> ConnectionCount {
+        self.total.clone()
+    }
+
+    /// Chooses the core for a connection that this core has accepted.
+    pub(super) fn assign(&self, socket: TcpStream, max_connections: usize) -> Assignment {
+        let Some(limit) = self.total.acquire(max_connections) else {
+            return Assignment::OverLimit(socket);
+        };
+        let (target, load) = self.reserve_least_loaded();
+        let connection = Admitted { socket, permit: Permit { _limit: limit, load } };
+        if target == self.own {
+            return Assignment::Local(connection);
+        }
+        let Err(mut connection) = self.cores[target].send(connection) else {
+            return Assignment::Remote;
+        };
+        connection.permit.load = self.cores[self.own].load.add();
+        Assignment::Local(connection)
+    }
+
+    /// Prefers this core in a tie, which saves a wake-up, and then the cores that follow it.
+    fn reserve_least_loaded(&self) -> (usize, Counted) {
+        loop {
+            let candidates = (self.own..self.cores.len()).chain(0..self.own);
+            let loads = candidates.map(|core| (core, self.cores[core].load.get()));
+            let (core, open) = loads.min_by_key(|(_, open)| *open).expect("there is a core");
+            // Fails if another core has chosen the same one meanwhile.
+            if let Some(load) = self.cores[core].load.acquire(open + 1) {
+                return (core, load);
+            }
+        }
+    }
+
+    /// Takes the next connection from this core's inbox, or `None` once that is closed and empty.
+    /// After `Pending`, the socket from [`Self::for_cores`] signals the next change.
+    pub(super) fn receive(&self) -> Poll<Option<Admitted>> {
+        let mut inbox = self.cores[self.own].inbox();
+        match inbox.connections.pop_front() {
+            None if !inbox.is_closed => Poll::Pending,
+            connection => Poll::Ready(connection),
+        }
+    }
+
+    /// Makes the other cores keep the connections that they would pass to this one.
+    pub(super) fn close_inbox(&self) {
+        self.cores[self.own].inbox().is_closed = true;
+        self.cores[self.own].notifier.wake();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::OwnedFd;
+
+    use super::*;
+
+    fn balancers<const COUNT: usize>() -> [Balancer; COUNT] {
+        let mut pairs = Balancer::for_cores(COUNT as u16).unwrap().into_iter();
+        [(); COUNT].map(|()| pairs.next().unwrap().0)
+    }
+
+    fn assign(balancer: &Balancer, max_connections: usize) -> Assignment {
+        let socket = OwnedFd::from(UnixStream::pair().unwrap().0);
+        balancer.assign(socket.into(), max_connections)
+    }
+
+    fn loads(balancer: &Balancer) -> Vec<usize> {
+        balancer.cores.iter().map(|core| core.load.get()).collect()
+    }
+
+    #[test]
+    fn tie_stays_on_the_accepting_core() {
+        let [_, second, third] = &balancers();
+        for _ in 0..3 {
+            assert!(matches!(assign(second, 9), Assignment::Local(_)));
+        }
+        let _open = [assign(second, 9), assign(second, 9)];
+        assert_eq!(loads(second), [0, 1, 1]);
+        assert!(matches!(third.receive(), Poll::Ready(Some(_))));
+        assert_eq!(loads(second), [0, 1, 0]);
+    }
+
+    #[test]
+    fn limit_includes_the_inboxes() {
+        let [first, second] = &balancers();
+        let _open = [assign(first, 2), assign(first, 2)];
+        assert!(matches!(assign(second, 2), Assignment::OverLimit(_)));
+        drop(second.receive());
+        assert!(matches!(assign(second, 2), Assignment::Local(_)));
+    }
+
+    #[test]
+    fn stalled_core_gets_a_limited_number() {
+        let [first, _] = &balancers();
+        let _open = Vec::from_iter((0..3 * INBOX_CONNECTIONS_MAX).map(|_| assign(first, 999)));
+        assert_eq!(loads(first), [2 * INBOX_CONNECTIONS_MAX, INBOX_CONNECTIONS_MAX]);
+    }
+
+    #[test]
+    fn stopping_core_empties_its_inbox_and_gets_no_more() {
+        let [first, second] = &balancers();
+        let _before = [assign(first, 9), assign(first, 9)];
+        second.close_inbox();
+        let _after = [assign(first, 9), assign(first, 9)];
+        assert_eq!(loads(first), [3, 1]);
+        assert!(matches!(second.receive(), Poll::Ready(Some(_))));
+        assert!(matches!(second.receive(), Poll::Ready(None)));
+    }
+}

@@ -2,10 +2,12 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-use queen_test_support::BrokerBuilder;
+use rustix::process::{Pid, Signal, kill_process};
+
+use queen_test_support::{BrokerBuilder, eventually};
 
 use crate::{
     broker_with_authentication, every_scenario, launcher_command, queue_count, read_write_token,
@@ -51,8 +53,10 @@ fn assert_fails(command: &mut Command, message: &str) {
 #[track_caller]
 fn assert_scripts_pass(tool: &str) {
     let broker = broker_with_authentication(2);
-    for (_, name) in every_scenario().iter().filter(|(other, _)| *other == tool) {
-        let mut command = tool_command(tool, &script_path(tool, name), &broker.url());
+    // `request_route` needs the workers that the launcher starts.
+    let is_selected = |(other, name): &(&str, String)| *other == tool && name != "request_route";
+    for (_, name) in every_scenario().into_iter().filter(is_selected) {
+        let mut command = tool_command(tool, &script_path(tool, &name), &broker.url());
         let (stdout, _) = run(command.env("QUEEN_TOKEN", read_write_token()), 0);
         let evidence = if tool == "wrk" { "\nresult: ok\n" } else { "roles_finished" };
         assert!(stdout.contains(evidence), "{name}: {stdout}");
@@ -85,6 +89,32 @@ fn missing_token_wrong_url_and_stopped_broker_fail() {
     broker.kill();
     assert_fails(&mut wrk(&url), "unable to connect");
     assert_fails(&mut k6(&url), "no queen broker");
+}
+
+#[test]
+fn wrong_reply_and_unnamed_services_fail() {
+    let broker = BrokerBuilder::any().start();
+    let url = broker.url();
+    let queen = |arguments: &[&str]| {
+        let mut command = timed_command(env!("CARGO_BIN_EXE_queen"));
+        command.args(arguments).args(["--url", &url]);
+        command
+    };
+    let mut worker = queen(&["reply", "constant", "\"wrong\""]);
+    let mut worker = worker.stdout(Stdio::null()).spawn().expect("spawn worker");
+    eventually("the worker starts", || {
+        run(&mut queen(&["members", "constant", "--json"]), 0).0.contains("worker")
+    });
+    for tool in ["wrk", "k6"] {
+        for (services, evidence) in [("constant", "wrong"), ("", "set LOAD_SERVICES")] {
+            let mut command = tool_command(tool, &script_path(tool, "request_route"), &url);
+            let output = command.env("LOAD_SERVICES", services).output().expect("spawn timeout");
+            let text = <[String; 2]>::from(text(&output)).concat();
+            assert!(!output.status.success() && text.contains(evidence), "{command:?}:\n{text}");
+        }
+    }
+    kill_process(Pid::from_child(&worker), Signal::TERM).expect("send signal");
+    worker.wait().expect("wait for worker");
 }
 
 #[test]

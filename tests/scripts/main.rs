@@ -1,7 +1,8 @@
 //! Tests `loadtest/run.sh`: its options, error handling and cleanup. `direct` runs every wrk and k6
-//! script without it.
+//! script without it, and `measurements` runs the shard sweep and the tail latency benchmark.
 
 mod direct;
+mod measurements;
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -132,6 +133,29 @@ fn running_broker_is_loaded_on_every_shard() {
 }
 
 #[test]
+fn workers_are_started_with_the_token_and_tenant() {
+    const TENANT: &str = "11111111-1111-4111-8111-111111111111";
+    let broker = BrokerBuilder::new(Setup::with_shards(2))
+        .set("JWT_ENABLED", "on")
+        .set("JWT_SECRET", token::SECRET)
+        .set("JWT_TRUST_TENANT_HEADER", "on")
+        .set("QUEEN_TENANCY_HEADER", "on")
+        .start();
+    let arguments = ["--tiny", "--queues", "2", "--url", &broker.url(), "--tenant", TENANT];
+    let (_, stderr) = run(&mut scenario("wrk", "request_route", &arguments), 1);
+    assert!(stderr.contains("the workers cannot use"), "{stderr}");
+    for tool in ["wrk", "k6"] {
+        let mut command = scenario(tool, "request_route", &arguments);
+        let (stdout, _) = run(command.args(["--token", &read_write_token()]), 0);
+        assert!(stdout.contains("services: 2, workers of each: 2\n"), "{stdout}");
+    }
+    let authorization = token::bearer("read-write", "test");
+    let client = broker.plain_client().with_header("Authorization", &authorization);
+    let mut client = client.with_header("x-queen-tenant", TENANT);
+    assert_eq!(client.get("/api/v1/ephemeral/queues").expect(200)["count"], 0);
+}
+
+#[test]
 fn help_lists_options() {
     let (stdout, _) = run(&mut launcher_command(&["--help"]), 0);
     for option in ["--url", "--token", "--connections", "--threads", "--duration", "--queues"] {
@@ -254,10 +278,11 @@ fn interrupt_stops_temporary_broker() {
 fn interrupt_deletes_queues() {
     let broker = BrokerBuilder::any().start();
     // k6 creates one queue during setup, so more of them show that the load has begun.
-    for (tool, name) in [("wrk", "pop"), ("k6", "request_reply")] {
-        let child = spawn_launcher(&[tool, name, "--url", &broker.url()]);
+    let calls = ["wrk", "request_route", "--queues", "5", "--broker", env!("CARGO_BIN_EXE_queen")];
+    for arguments in [&["wrk", "pop"][..], &["k6", "request_reply"], &calls] {
+        let child = spawn_launcher(&[arguments, &["--url", &broker.url()]].concat());
         eventually_within(Duration::from_secs(200), "the load begins", || queue_count(&broker) > 4);
         interrupt(child, Signal::INT);
-        assert_eq!(queue_count(&broker), 0, "{tool}");
+        assert_eq!(queue_count(&broker), 0, "{arguments:?}");
     }
 }

@@ -218,7 +218,7 @@ pub const WINDOW_COUNT_MAX: u64 = 10_000;
 pub const EXPIRE_STEP_MAX: usize = 4_096;
 
 /// Deadlines that a shard processes before it yields to requests.
-pub const DUE_STEP_MAX: usize = 512;
+pub const DUE_STEP_MAX: usize = 128;
 
 /// Queues per storage class that have their own Prometheus series.
 pub const QUEUE_SERIES_MAX: usize = 200;

@@ -24,7 +24,7 @@ use queen_http::{
 };
 use queen_types::{RequestError, TenantId};
 
-const PAGE_ROWS: u64 = 256;
+const PAGE_ROWS: u64 = 64;
 /// The assumed upper bound on the JSON size of one queue.
 const ROW_BYTES_MAX: usize = 2_048;
 
@@ -207,7 +207,7 @@ impl ListWriter {
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "List ephemeral queues")
     .bounds(
-        "Reads only the tenant's queues, and streams them 256 at a time as the client reads. In \
+        "Reads only the tenant's queues, and streams them 64 at a time as the client reads. In \
          a cluster, each broker examines at most 2,000 queues per request.",
     )
     .query::<Params>()
@@ -223,7 +223,7 @@ mod tests {
         let style = ResponseStyle::CLOSING;
         let out = &mut BytesMut::new();
         let listing = Listing::begin(TenantId::DEFAULT, request, style, out);
-        for (bytes_max, rows) in [(usize::MAX, 256), (queen_types::limits::UNBUDGETED_BYTES, 8)] {
+        for (bytes_max, rows) in [(usize::MAX, 64), (queen_types::limits::UNBUDGETED_BYTES, 8)] {
             assert_eq!(listing.next_page(bytes_max).limit, rows);
         }
     }

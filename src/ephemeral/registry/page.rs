@@ -6,9 +6,32 @@ use std::sync::Arc;
 
 use super::key::{Key, QueueByName};
 use super::{QueueRegistry, STRIPES, SharedQueue, lock};
+use crate::types::{ListQueues, QueuePage, QueueRow};
 use queen_types::TenantId;
 
 impl QueueRegistry {
+    /// Returns one page of the queue listing.
+    pub fn listing_page(&self, tenant: TenantId, list: &ListQueues<'_>) -> QueuePage {
+        let after = list.after.as_deref();
+        let (queues, more) = self.page(tenant, after, &list.prefix, list.limit as usize);
+        let row = |shared: &Arc<SharedQueue>| {
+            let configuration = shared.configuration();
+            QueueRow {
+                queue: Arc::clone(shared.name()),
+                tier: configuration.tier,
+                depth: shared.length(),
+                bytes: shared.bytes(),
+                partitions: shared.partitions(),
+                groups: shared.group_count() as u64,
+                drops: shared.drops(),
+                options: configuration.effective,
+                declared: configuration.declared.as_deref().copied(),
+            }
+        };
+        let rows = queues.iter().map(row).collect();
+        QueuePage { rows, more, broker_bytes: self.broker().used() }
+    }
+
     /// Returns up to `limit` queues that match `prefix` and sort after `after`, in name order, and
     /// whether more follow.
     ///

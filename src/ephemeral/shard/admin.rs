@@ -16,10 +16,8 @@ use super::partition::Progress;
 use super::queue::options_of;
 use super::waiters::{RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::registry::{SharedGroup, SharedQueue};
-use crate::types::{
-    Configure, Depth, ListQueues, QueueEvent, QueuePage, QueueRow, Reply, ShardOp, Tier,
-};
+use crate::registry::SharedGroup;
+use crate::types::{Configure, Depth, QueueEvent, Reply, ShardOp, Tier};
 use queen_types::limits;
 use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId};
 
@@ -250,28 +248,6 @@ impl Shard {
         } else {
             self.wake_selected(event, selector);
         }
-    }
-
-    /// Returns one page of the queue listing.
-    pub fn page(&self, tenant: TenantId, list: &ListQueues<'_>) -> QueuePage {
-        let after = list.after.as_deref();
-        let (queues, more) = self.registry.page(tenant, after, &list.prefix, list.limit as usize);
-        let row = |shared: &Arc<SharedQueue>| {
-            let configuration = shared.configuration();
-            QueueRow {
-                queue: Arc::clone(shared.name()),
-                tier: configuration.tier,
-                depth: shared.length(),
-                bytes: shared.bytes(),
-                partitions: shared.partitions(),
-                groups: shared.group_count() as u64,
-                drops: shared.drops(),
-                options: configuration.effective,
-                declared: configuration.declared.as_deref().copied(),
-            }
-        };
-        let rows = queues.iter().map(row).collect();
-        QueuePage { rows, more, broker_bytes: self.registry.broker().used() }
     }
 
     /// Reports a queue's backlog. Does not count as activity for idle collection.

@@ -39,6 +39,13 @@ const BUCKET_BITS: u32 = 16;
 /// Number of stale entries that is always tolerated before compacting.
 const STALE_SLACK: usize = 1_024;
 
+/// The entries that one event examines for staleness, apart from the rest of a bucket.
+pub(super) const STALE_STEP_MAX: usize = 1_024;
+
+/// A heap of this size that spans several buckets is divided into them, because it is compacted as a
+/// whole.
+const NEAR_MAX: usize = 2_048;
+
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
     /// Min-heap of the entries in buckets before `later_from`.
@@ -47,6 +54,8 @@ pub(super) struct Deadlines {
     /// The other entries, unsorted, by bucket.
     later: BTreeMap<u64, Vec<Entry>>,
     count: usize,
+    /// The bucket from which compaction continues. 0 stands for the heap.
+    compact_from: u64,
 }
 
 fn bucket_of(at: MonoTime) -> u64 {
@@ -62,6 +71,9 @@ impl Deadlines {
         let bucket = bucket_of(at);
         if bucket < self.later_from {
             self.near.push(Reverse((at, kind)));
+            if self.near.len() >= NEAR_MAX && bucket + 1 < self.later_from {
+                self.divide_near();
+            }
         } else {
             self.later.entry(bucket).or_default().push((at, kind));
         }
@@ -74,6 +86,14 @@ impl Deadlines {
             self.load_next_bucket();
         }
         self.near.peek().map(|&Reverse(entry)| entry)
+    }
+
+    #[cold]
+    fn divide_near(&mut self) {
+        for Reverse(entry) in self.near.drain() {
+            self.later.entry(bucket_of(entry.0)).or_default().push(entry);
+        }
+        self.load_next_bucket();
     }
 
     #[cold]
@@ -99,22 +119,35 @@ impl Deadlines {
         self.count > 2 * current + STALE_SLACK
     }
 
-    /// Removes stale entries, and the duplicates left by re-arming for the same time.
-    pub(super) fn retain(&mut self, is_current: impl Fn(&Entry) -> bool) {
-        let compact = |entries: &mut Vec<Entry>| {
+    /// Removes stale entries, and the duplicates left by re-arming for the same time, from the next
+    /// few buckets.
+    pub(super) fn compact(&mut self, is_current: impl Fn(&Entry) -> bool) {
+        let mut compact = |entries: &mut Vec<Entry>| {
+            let before = entries.len();
             entries.retain(&is_current);
             entries.sort_unstable();
             entries.dedup();
             entries.shrink_to(2 * entries.len());
+            self.count -= before - entries.len();
+            before
         };
-        let mut near = self.near.drain().map(|Reverse(entry)| entry).collect();
-        compact(&mut near);
-        self.near = near.into_iter().map(Reverse).collect();
-        self.later.retain(|_, entries| {
-            compact(entries);
-            !entries.is_empty()
-        });
-        self.count = self.near.len() + self.later.values().map(Vec::len).sum::<usize>();
+        let mut examined = 0;
+        if self.compact_from == 0 {
+            let mut near = self.near.drain().map(|Reverse(entry)| entry).collect();
+            examined += compact(&mut near);
+            self.near = near.into_iter().map(Reverse).collect();
+        }
+        while let Some((&bucket, entries)) = self.later.range_mut(self.compact_from..).next() {
+            examined += compact(entries);
+            if entries.is_empty() {
+                self.later.remove(&bucket);
+            }
+            self.compact_from = bucket + 1;
+            if examined >= STALE_STEP_MAX {
+                return;
+            }
+        }
+        self.compact_from = 0;
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Entry> {
@@ -153,24 +186,31 @@ mod tests {
     }
 
     #[test]
-    fn retain_drops_stale_entries() {
+    fn stale_entries_are_dropped_in_steps() {
         let mut deadlines = Deadlines::default();
+        // The heap starts to cover all times before this one.
+        deadlines.insert(MonoTime::from_us(3_600_000_000), DeadlineKind::Wake(0));
+        deadlines.first();
         for number in 0..10_000 {
             let (at, kind) = entry(number * 1_000, number);
             deadlines.insert(at, kind);
         }
         assert!(deadlines.is_mostly_stale(4_000) && !deadlines.is_mostly_stale(5_000));
-        deadlines.first();
-        deadlines.retain(
-            |(_, kind)| matches!(kind, DeadlineKind::BlockedPush(number) if number % 100 == 0),
-        );
+        let examined = std::cell::Cell::new(0);
+        for _ in 0..20 {
+            deadlines.compact(|(_, kind)| {
+                examined.set(examined.get() + 1);
+                matches!(kind, DeadlineKind::BlockedPush(number) if number % 100 == 0)
+            });
+            assert!(examined.take() < 2 * STALE_STEP_MAX);
+        }
         assert_eq!((deadlines.count, deadlines.iter().count()), (100, 100));
         assert_eq!(deadlines.pop_due(MonoTime::NEVER), Some(entry(0, 0)));
         assert_eq!(deadlines.pop_due(MonoTime::NEVER), Some(entry(100_000, 100)));
     }
 
     #[test]
-    fn retain_drops_duplicates() {
+    fn duplicates_are_dropped() {
         let mut deadlines = Deadlines::default();
         for (at, kind) in [entry(0, 0), entry(3_600_000_000, 1)] {
             for _ in 0..1_000 {
@@ -178,7 +218,7 @@ mod tests {
             }
         }
         deadlines.first();
-        deadlines.retain(|_| true);
+        deadlines.compact(|_| true);
         assert!(!deadlines.is_mostly_stale(0));
         let left: Vec<Entry> = std::iter::from_fn(|| deadlines.pop_due(MonoTime::NEVER)).collect();
         assert_eq!(left, [entry(0, 0), entry(3_600_000_000, 1)]);

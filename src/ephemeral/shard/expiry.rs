@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use super::deadlines::{DeadlineKind, Entry};
+use super::deadlines::{DeadlineKind, Entry, STALE_STEP_MAX};
 use super::event::Event;
 use super::keys::{QueueId, RingId, RingRef};
 use super::partition::{Progress, Ring};
@@ -33,7 +33,6 @@ impl Shard {
         self.continue_reclaiming(event);
         self.publish_due_traffic(now);
         self.garbage.free(limits::EXPIRE_STEP_MAX);
-        self.drop_stale_deadlines();
         self.run_deadlines_if_due(event);
         self.finish_event(event);
     }
@@ -55,9 +54,11 @@ impl Shard {
             return;
         }
         let mut steps = limits::EXPIRE_STEP_MAX;
+        let mut stale_max = STALE_STEP_MAX;
         for _ in 0..limits::DUE_STEP_MAX {
-            // The first entry is never stale: `drop_stale_deadlines` runs after each event and
-            // iteration.
+            if !self.drop_stale_deadlines(&mut stale_max) {
+                return;
+            }
             let Some((_, kind)) = self.deadlines.pop_due(event.now) else {
                 return;
             };
@@ -91,7 +92,6 @@ impl Shard {
                     }
                 }
             }
-            self.drop_stale_deadlines();
             if event.pop_steps == 0 {
                 // The command that follows in this event must not be interrupted as well.
                 event.refill_pop_steps();
@@ -253,26 +253,33 @@ impl Shard {
         armed == Some(at)
     }
 
-    /// Removes stale entries from the front, and compacts the queue if they dominate it.
-    pub(super) fn drop_stale_deadlines(&mut self) {
-        if self.has_stale_deadlines() {
-            let mut deadlines = std::mem::take(&mut self.deadlines);
-            deadlines.retain(|entry| self.is_current(entry));
-            self.deadlines = deadlines;
-        }
+    /// Removes up to `stale_max` stale entries from the front, and subtracts their number. Returns
+    /// `false` if the first entry is still stale.
+    #[inline]
+    pub(super) fn drop_stale_deadlines(&mut self, stale_max: &mut usize) -> bool {
         while let Some(first) = self.deadlines.first()
             && !self.is_current(&first)
         {
+            if *stale_max == 0 {
+                return false;
+            }
+            *stale_max -= 1;
             self.deadlines.pop_due(first.0);
         }
+        true
     }
 
-    /// Whether stale and duplicate entries are certain to be the majority.
-    pub(super) fn has_stale_deadlines(&self) -> bool {
+    /// Continues compaction while stale and duplicate entries are certain to be the majority.
+    #[inline]
+    pub(super) fn compact_deadlines(&mut self) {
         let tables = self.rings.len() + self.queues.len() + self.hibernated.len();
         let max_current =
             tables + 2 * self.waiters.len() + self.blocked.len() + self.unused.timers.len();
-        self.deadlines.is_mostly_stale(max_current)
+        if self.deadlines.is_mostly_stale(max_current) {
+            let mut deadlines = std::mem::take(&mut self.deadlines);
+            deadlines.compact(|entry| self.is_current(entry));
+            self.deadlines = deadlines;
+        }
     }
 
     /// Collects an idle implicit queue, or hibernates a queue that has no local ring.

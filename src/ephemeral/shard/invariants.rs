@@ -108,6 +108,5 @@ impl Shard {
         let current = self.deadlines.iter().filter(|entry| self.is_current(entry));
         let current: BTreeSet<&Entry> = current.collect();
         assert_eq!(armed, current.len(), "armed deadline has no entry");
-        assert!(!self.has_stale_deadlines(), "too many stale deadlines");
     }
 }

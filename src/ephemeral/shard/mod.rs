@@ -37,7 +37,7 @@
 //! | Time, effects and budgets | `event` |
 //! | One partition | `partition` |
 //! | Queue state | `queue`, `partition_map`, `lifecycle`, `hibernate` |
-//! | Keys and collections | `keys`, `chunked_slab`, `per_group`, `name_index`, `ring_index`, `tenants` |
+//! | Keys and collections | `keys`, `chunked_slab`, `per_group`, `split_table`, `name_index`, `ring_index`, `tenants` |
 //! | Push | `push`, `capacity`, `overhead`, `blocked_pushes`, `immediate` |
 //! | Pop and ack | `pop`, `cross_shard_pop`, `settle`, `response_size` |
 //! | Long polls | `long_poll`, `waiters`, `window` |
@@ -78,6 +78,7 @@ mod response_size;
 mod ring_index;
 mod services;
 mod settle;
+mod split_table;
 mod sweep;
 mod tenants;
 mod traffic;
@@ -91,7 +92,7 @@ use std::sync::Arc;
 
 use self::blocked_pushes::BlockedPushes;
 use self::chunked_slab::ChunkedSlab;
-use self::deadlines::Deadlines;
+use self::deadlines::{Deadlines, STALE_STEP_MAX};
 pub use self::event::Effect;
 use self::event::Event;
 use self::hibernate::HibernatedQueue;
@@ -277,7 +278,9 @@ impl Shard {
             Command::DeleteGroup { queue, group } => {
                 Ok(self.delete_group(event, request_id, tenant, queue.as_str(), group.as_str()))
             }
-            Command::Queues(list) => Ok(Some(Reply::Queues(self.page(tenant, list)))),
+            Command::Queues(list) => {
+                Ok(Some(Reply::Queues(self.registry.listing_page(tenant, list))))
+            }
             &mut Command::Members(ListMembers { ref queue, range }) => {
                 let queue = Arc::new(QueueAddress::new(tenant, queue.as_str()));
                 event.tell_service(QueueEvent::Members { request_id, queue, range });
@@ -349,7 +352,8 @@ impl Shard {
     /// Discards stale deadlines and notifies other shards. Must run at the end of every event.
     fn finish_event(&mut self, event: &mut Event<'_>) {
         self.publish_overhead();
-        self.drop_stale_deadlines();
+        self.compact_deadlines();
+        self.drop_stale_deadlines(&mut { STALE_STEP_MAX });
         if self.settings.shards > 1 {
             self.publish_window_counts(event.effects);
             self.send_ready_notifications(event);

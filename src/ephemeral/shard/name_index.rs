@@ -3,9 +3,10 @@
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
-use hashbrown::{DefaultHashBuilder, Equivalent, HashTable};
+use hashbrown::{DefaultHashBuilder, Equivalent};
 
 use super::keys::{HibernatedId, QueueId, SlabKey};
+use super::split_table::SplitTable;
 use crate::registry::SharedQueue;
 use queen_types::TenantId;
 
@@ -59,7 +60,7 @@ impl PackedKey {
 /// Entries take 8 bytes because they omit the name; lookups read it from the [`SharedQueue`].
 #[derive(Debug, Default)]
 pub(super) struct NameIndex {
-    entries: HashTable<NameEntry>,
+    entries: SplitTable<NameEntry>,
     hasher: DefaultHashBuilder,
 }
 
@@ -71,9 +72,6 @@ struct NameEntry {
 }
 
 const _: () = assert!(size_of::<NameEntry>() == 8);
-
-/// Tables up to this capacity are never shrunk.
-const SHRINK_THRESHOLD: usize = 1_024;
 
 /// Expands a stored hash to the 64 bits that the table needs (Fibonacci hashing).
 fn spread(hash: u32) -> u64 {
@@ -126,19 +124,14 @@ impl NameIndex {
     /// Adds a queue. Its name must not be in the index.
     pub(super) fn insert(&mut self, shared: &SharedQueue, key: QueueKey) {
         let entry = self.entry(shared, key);
-        self.entries.insert_unique(entry.spread_hash(), entry, NameEntry::spread_hash);
+        self.entries.insert(entry, NameEntry::spread_hash);
     }
 
     pub(super) fn remove(&mut self, shared: &SharedQueue, key: QueueKey) {
         let entry = self.entry(shared, key);
-        let found = self.entries.find_entry(entry.spread_hash(), |candidate| *candidate == entry);
-        found.expect("queue is indexed").remove();
-        if self.entries.len() * 8 < self.entries.capacity()
-            && self.entries.capacity() > SHRINK_THRESHOLD
-        {
-            let capacity = self.entries.len() * 2;
-            self.entries.shrink_to(capacity, NameEntry::spread_hash);
-        }
+        let matches = |candidate: &NameEntry| *candidate == entry;
+        let removed = self.entries.remove(entry.spread_hash(), matches, NameEntry::spread_hash);
+        removed.expect("queue is indexed");
     }
 
     /// Updates a queue's key when it hibernates or is restored.

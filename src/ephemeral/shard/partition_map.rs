@@ -2,12 +2,14 @@
 //! their messages. The common single-partition case needs no hash table.
 
 use std::collections::BTreeMap;
+use std::hash::BuildHasher;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use hashbrown::HashMap;
+use hashbrown::DefaultHashBuilder;
 
 use super::keys::RingId;
+use super::split_table::SplitTable;
 
 #[derive(Debug, Default)]
 pub(super) enum PartitionMap {
@@ -18,12 +20,32 @@ pub(super) enum PartitionMap {
     Many(Box<Maps>),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Maps {
-    hashed: HashMap<Arc<str>, RingId>,
+    hashed: SplitTable<(Arc<str>, RingId)>,
+    hasher: DefaultHashBuilder,
     /// The same entries in name order, so that an incremental scan (see `sweep`) can resume while
     /// partitions are added and removed.
     sorted: BTreeMap<Arc<str>, RingId>,
+}
+
+impl Maps {
+    fn get(&self, partition: &str) -> Option<RingId> {
+        let found = self.hashed.find(self.hasher.hash_one(partition), |it| &*it.0 == partition);
+        found.map(|&(_, ring)| ring)
+    }
+
+    fn insert(&mut self, partition: Arc<str>, ring: RingId) {
+        let before = self.sorted.insert(Arc::clone(&partition), ring);
+        assert!(before.is_none(), "duplicate partition");
+        self.hashed.insert((partition, ring), |it| self.hasher.hash_one(&*it.0));
+    }
+
+    fn remove(&mut self, partition: &str) {
+        self.sorted.remove(partition);
+        let hash = |name: &str| self.hasher.hash_one(name);
+        self.hashed.remove(hash(partition), |it| &*it.0 == partition, |it| hash(&it.0));
+    }
 }
 
 impl PartitionMap {
@@ -39,7 +61,7 @@ impl PartitionMap {
         match self {
             PartitionMap::None => None,
             PartitionMap::One(name, ring) => (&**name == partition).then_some(*ring),
-            PartitionMap::Many(rings) => rings.hashed.get(partition).copied(),
+            PartitionMap::Many(rings) => rings.get(partition),
         }
     }
 
@@ -59,17 +81,13 @@ impl PartitionMap {
         *self = match std::mem::take(self) {
             PartitionMap::None => PartitionMap::One(partition, ring),
             PartitionMap::One(first, first_ring) => {
-                assert!(first != partition, "duplicate partition");
-                let entries = [(first, first_ring), (partition, ring)];
-                PartitionMap::Many(Box::new(Maps {
-                    hashed: entries.clone().into(),
-                    sorted: entries.into(),
-                }))
+                let mut rings = Box::<Maps>::default();
+                rings.insert(first, first_ring);
+                rings.insert(partition, ring);
+                PartitionMap::Many(rings)
             }
             PartitionMap::Many(mut rings) => {
-                rings.sorted.insert(Arc::clone(&partition), ring);
-                let before = rings.hashed.insert(partition, ring);
-                assert!(before.is_none(), "duplicate partition");
+                rings.insert(partition, ring);
                 PartitionMap::Many(rings)
             }
         };
@@ -78,13 +96,9 @@ impl PartitionMap {
     pub(super) fn remove(&mut self, partition: &str) {
         match self {
             PartitionMap::Many(rings) => {
-                rings.sorted.remove(partition);
-                let rings = &mut rings.hashed;
                 rings.remove(partition);
-                if rings.is_empty() {
+                if rings.sorted.is_empty() {
                     *self = PartitionMap::None;
-                } else if rings.len() * 8 < rings.capacity() {
-                    rings.shrink_to(rings.len() * 2);
                 }
             }
             PartitionMap::One(name, _) if &**name == partition => *self = PartitionMap::None,

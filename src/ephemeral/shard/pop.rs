@@ -11,13 +11,15 @@ use super::keys::{QueueId, RingId, WaiterId};
 use super::overhead::WAITER_BYTES;
 use super::partition::{Progress, TakeLimits, TakeParams};
 use super::queue::LocalQueue;
-use super::sweep::RING_STEPS;
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::CURSOR_BYTES;
 use crate::types::{CallPop, Delivered, GroupId, Pop, Popped, QueueEvent, Reply};
 use queen_types::limits;
 use queen_types::{Charge, RequestError, RequestId, TenantId};
+
+/// The cost of a ring that has nothing to deliver, in the unit of [`limits::EXPIRE_STEP_MAX`].
+const RING_STEPS: usize = 8;
 
 enum PopAttempt {
     Done(Reply),

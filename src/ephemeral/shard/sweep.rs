@@ -20,7 +20,7 @@ use crate::types::{ShardOp, ShardOpResult};
 use queen_types::{MonoTime, limits};
 
 /// The cost of visiting a ring, in the unit of [`limits::EXPIRE_STEP_MAX`].
-pub(super) const RING_STEPS: usize = 8;
+const RING_STEPS: usize = 32;
 
 /// Messages that can be freed in bulk for the cost of one step.
 const MESSAGES_PER_STEP: usize = 16;
@@ -319,6 +319,12 @@ mod tests {
             Effect::Reply { reply, .. } => Some(reply),
             Effect::Send { .. } | Effect::Queue(_) => None,
         }
+    }
+
+    #[test]
+    fn slice_visits_at_most_128_partitions() {
+        let mut shard = measuring_shard();
+        assert!((2..3_000 / 128).all(|_| run_one_slice(&mut shard, 0).is_none()));
     }
 
     #[test]

@@ -229,6 +229,17 @@ fn expiry_work_per_iteration_is_limited() {
     fixture.shard.check();
 }
 
+#[test]
+fn leases_expire_in_small_steps() {
+    let mut fixture = TestShard::new();
+    let (lease_ms, retry_limit) = (Some(1_000), Some(1));
+    fixture.configure(0, QueueOptions { lease_ms, retry_limit, ..QueueOptions::default() });
+    fixture.push(0, "p", 3_000);
+    while popped(fixture.pop(0, pop_of("g"))) > 0 {}
+    fixture.run_due(2_000);
+    assert_eq!(fixture.shard.statistics().dropped.retry, 1_024);
+}
+
 /// Idle timers outlived deleted queues, so short-lived inboxes accumulated them.
 #[test]
 fn deleted_queue_leaves_no_timer() {
@@ -431,9 +442,9 @@ fn reply_channel_overflow_is_flushed() {
 /// of memory.
 #[test]
 fn depth_reports_share_the_response_budget() {
-    let (mut shard, budget) = (TestShard::new(), BufferBudget::new(256 << 10));
+    let (mut shard, budget) = (TestShard::new(), BufferBudget::new(128 << 10));
     shard.shard = shard.shard.with_response_budget(budget.clone());
-    for number in 0..200 {
+    for number in 0..100 {
         shard.push(0, &format!("{number:0500}"), 1);
     }
     let mut depth = || {

@@ -17,7 +17,7 @@ use crate::types::ShardMessage;
 use queen_types::{MonoTime, TenantId};
 
 /// The queues that one event examines at most.
-const STEPS_MAX: usize = 512;
+const STEPS_MAX: usize = 128;
 
 /// The minimum time between two searches for tenants under pressure, which all shards take part in.
 const SEARCH_INTERVAL_MS: u64 = 2;

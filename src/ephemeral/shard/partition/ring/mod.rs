@@ -32,6 +32,9 @@ use queen_types::MonoTime;
 /// Removing a message updates every group. It costs one extra step per this many groups.
 const GROUPS_PER_REMOVAL_STEP: usize = 128;
 
+/// The cost of ending a lease, in addition to that of removing its message.
+const LEASE_STEPS: usize = 3;
+
 /// A message that reached its TTL while leased. Its payload is freed, but the leases can still be
 /// acknowledged. See `docs/ttl.md`.
 #[derive(Debug)]
@@ -232,7 +235,7 @@ impl Ring {
                 if *steps == 0 {
                     return Progress::OutOfSteps;
                 }
-                *steps = steps.saturating_sub(self.removal_steps());
+                *steps = steps.saturating_sub(LEASE_STEPS + self.removal_steps());
                 self.end_lease(now, ring_options, id, sequence, changes);
             }
         }

@@ -9,7 +9,6 @@ mod tasks;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use slab::Slab;
 
@@ -31,7 +30,9 @@ use sink::SocketSink;
 
 /// Each session is checked once per second, in one of this many slices.
 const TICK_SLICES: usize = 10;
-const SLICE_INTERVAL: Duration = Duration::from_millis(100);
+const SLICE_INTERVAL_MS: u64 = 100;
+/// A slice yields after this many sessions, because a check can cause a write.
+const TICK_STEP_SESSIONS: usize = 32;
 
 /// The sessions of one core.
 pub(crate) struct Sessions {
@@ -189,14 +190,19 @@ impl Sessions {
     /// Runs while there are sessions.
     async fn tick(&self, connections: &Connections<RequestHandler>) {
         let core = connections.service().core_id;
+        let mut started = runtime::now();
         for slice in (0..TICK_SLICES).cycle() {
-            runtime::sleep(SLICE_INTERVAL).await;
+            runtime::sleep_until(started.after_ms(SLICE_INTERVAL_MS)).await;
+            started = runtime::now();
             if self.all.borrow().is_empty() {
                 break;
             }
             let slots = (slice..self.all.borrow().capacity()).step_by(TICK_SLICES);
-            for driver in slots.filter_map(|slot| self.get(slot)) {
+            for (count, driver) in (1..).zip(slots.filter_map(|slot| self.get(slot))) {
                 driver.tick();
+                if count % TICK_STEP_SESSIONS == 0 {
+                    runtime::yield_now().await;
+                }
             }
             for scan in self.shared.directory.take_scans(core) {
                 runtime::spawn(scan.run(connections.clone()));

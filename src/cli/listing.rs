@@ -182,10 +182,11 @@ pub(super) fn percent(fraction: &Value) -> String {
     fraction.as_f64().map_or("-".to_owned(), |fraction| format!("{:.0}%", fraction * 100.0))
 }
 
-/// Formats a number of milliseconds with a unit, such as `12ms` or `2.9s`.
+/// Formats a number of milliseconds with a unit, such as `58µs`, `12ms` or `2.9s`.
 pub(super) fn milliseconds(value: &Value) -> String {
     match value.as_f64() {
         None => "-".to_owned(),
+        Some(ms) if ms > 0.0 && ms < 0.9995 => format!("{:.0}µs", ms * 1_000.0),
         Some(ms) if ms < 999.5 => decimal(value) + "ms",
         Some(ms) => decimal(&Value::from(ms / 1_000.0)) + "s",
     }
@@ -206,7 +207,8 @@ mod tests {
 
     #[test]
     fn durations_have_a_unit() {
-        for (ms, expected) in [(0.42, "0.4ms"), (12.3, "12ms"), (999.7, "1.0s"), (2_940.0, "2.9s")]
+        for (ms, expected) in
+            [(0.058, "58µs"), (1.42, "1.4ms"), (12.3, "12ms"), (999.7, "1.0s"), (2_940.0, "2.9s")]
         {
             assert_eq!(milliseconds(&Value::from(ms)), expected);
         }

@@ -36,23 +36,12 @@ impl LocalCounter {
     }
 }
 
-#[derive(Debug)]
-struct PerCore([LocalCounter; CORES_MAX]);
-
-impl Default for PerCore {
-    fn default() -> PerCore {
-        PerCore(std::array::from_fn(|_| LocalCounter::default()))
-    }
-}
-
 /// The counters of one core, aligned to prevent false sharing. Those for messages, long polls,
 /// queues and groups cover ephemeral queues only.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct CoreCounters {
-    core: usize,
-    cores: usize,
-    /// Requests received.
+    /// HTTP requests received.
     pub requests: LocalCounter,
     /// Responses with a 4xx or 5xx status.
     pub rejected: LocalCounter,
@@ -60,7 +49,7 @@ pub struct CoreCounters {
     pub sessions: SessionCounters,
     /// Connections accepted.
     pub accepted: LocalCounter,
-    /// Currently open connections.
+    /// Currently open HTTP connections.
     pub connections: LocalCounter,
     /// The usage of the core's connection budget, which owns the number.
     pub connection_buffer_bytes: OnceLock<Arc<AtomicUsize>>,
@@ -94,10 +83,6 @@ pub struct CoreCounters {
     pub frames_sent: LocalCounter,
     /// Outgoing frames waiting because a channel is full.
     pub overflow_frames: LocalCounter,
-    /// Frame counts per core. Stored inline so that they share no cache line with another core's
-    /// counters.
-    sent_to: PerCore,
-    received_from: PerCore,
 }
 
 impl CoreCounters {
@@ -105,9 +90,14 @@ impl CoreCounters {
         self.connection_buffer_bytes.get().map_or(0, |bytes| bytes.load(Ordering::Relaxed) as u64)
     }
 
-    fn new(core: usize, cores: usize) -> CoreCounters {
-        assert!(core < cores);
-        CoreCounters { core, cores, ..CoreCounters::default() }
+    /// HTTP requests and session operations.
+    pub fn received_requests(&self) -> u64 {
+        self.requests.get() + self.sessions.operations.get()
+    }
+
+    /// HTTP connections and sessions.
+    pub fn open_connections(&self) -> u64 {
+        self.connections.get() + self.sessions.open.get()
     }
 
     /// Attributes the calling thread's CPU time to this core.
@@ -122,34 +112,10 @@ impl CoreCounters {
             thread => thread_cpu_time(thread),
         }
     }
-
-    /// Total frames, requests and replies, sent to core `to`.
-    pub fn sent_to(&self, to: usize) -> &LocalCounter {
-        self.check_other(to);
-        &self.sent_to.0[to]
-    }
-
-    /// Total frames received from core `from`.
-    pub fn received_from(&self, from: usize) -> &LocalCounter {
-        self.check_other(from);
-        &self.received_from.0[from]
-    }
-
-    fn check_other(&self, other: usize) {
-        assert!(other < self.cores, "core {other} of {}", self.cores);
-        assert_ne!(other, self.core, "a core has no channel to itself");
-    }
-
-    /// Frames sent to `to` that it has not received. Each side counts separately, so the backlog of
-    /// a stalled core remains visible.
-    pub fn queued_for(&self, to: &CoreCounters) -> u64 {
-        // Read the receive count first, so that it does not run ahead of the send count.
-        let received = to.received_from(self.core).get();
-        self.sent_to(to.core).get().saturating_sub(received)
-    }
 }
 
-/// A snapshot of [`CoreCounters`], summed over all cores.
+/// A snapshot of [`CoreCounters`], summed over all cores. Requests, rejections and connections
+/// include those of sessions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     pub requests: u64,
@@ -180,8 +146,10 @@ impl MetricsRegistry {
     pub fn new(cores: usize) -> MetricsRegistry {
         assert!(cores > 0, "a broker has at least one core");
         assert!(cores <= CORES_MAX, "{cores} cores");
-        let counters = |core| Arc::new(CoreCounters::new(core, cores));
-        MetricsRegistry { cores: (0..cores).map(counters).collect(), started: Instant::now() }
+        MetricsRegistry {
+            cores: (0..cores).map(|_| Arc::default()).collect(),
+            started: Instant::now(),
+        }
     }
 
     pub fn core(&self, core: usize) -> &Arc<CoreCounters> {
@@ -200,10 +168,11 @@ impl MetricsRegistry {
     pub fn totals(&self) -> Totals {
         let mut totals = Totals::default();
         for core in &self.cores {
-            totals.requests += core.requests.get();
+            totals.requests += core.received_requests();
             totals.rejected += core.rejected.get();
+            totals.rejected += core.sessions.errors.counts().map(|(_, count)| count).sum::<u64>();
             totals.accepted += core.accepted.get();
-            totals.connections += core.connections.get();
+            totals.connections += core.open_connections();
             totals.parked += core.parked.get();
             totals.pushed += core.pushed.get();
             totals.popped += core.popped.get();
@@ -244,18 +213,6 @@ mod tests {
     }
 
     #[test]
-    fn backlog_is_sent_minus_received() {
-        let metrics = MetricsRegistry::new(3);
-        let sender = metrics.core(0);
-        let receiver = metrics.core(2);
-        sender.sent_to(2).set(7);
-        assert_eq!(sender.queued_for(receiver), 7);
-        receiver.received_from(0).set(5);
-        assert_eq!(sender.queued_for(receiver), 2);
-        assert_eq!(receiver.queued_for(sender), 0);
-    }
-
-    #[test]
     fn cpu_time_follows_the_registered_thread() {
         let metrics = MetricsRegistry::new(2);
         assert_eq!(metrics.core(0).cpu_time(), Duration::ZERO);
@@ -266,11 +223,5 @@ mod tests {
             assert!(Instant::now() < deadline, "CPU time did not advance");
         }
         assert_eq!(metrics.core(1).cpu_time(), Duration::ZERO);
-    }
-
-    #[test]
-    #[should_panic(expected = "no channel to itself")]
-    fn channel_to_self_panics() {
-        MetricsRegistry::new(2).core(1).sent_to(1);
     }
 }

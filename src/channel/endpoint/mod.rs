@@ -41,17 +41,12 @@ pub struct MeshEndpoint<T> {
     next_sender: u16,
     /// Bitmask of the cores whose channels may have frames. Idle channels are never scanned.
     senders: u64,
-    /// See [`Self::take_changed`].
-    changed: u64,
     /// Bitmask of the cores sent to since the last [`Self::take_wakeups`].
     pushed: u64,
     /// Per channel kind, bitmask of the cores received from since the last [`Self::take_wakeups`].
     popped: [u64; 2],
     /// Total frames sent to all cores.
     sent: u64,
-    /// Cumulative frame counts per core.
-    sent_to: Vec<u64>,
-    received_from: Vec<u64>,
 }
 
 /// Creates one endpoint per core, in core order. Capacities are in frames per channel.
@@ -64,7 +59,7 @@ pub fn mesh<T>(cores: u16, request_slots: usize, reply_slots: usize) -> Vec<Mesh
     let sleep_states = SleepState::for_cores(cores);
     let mut endpoints: Vec<MeshEndpoint<T>> = (0..cores)
         .zip(sleep_states)
-        .map(|(core, sleep_state)| MeshEndpoint::new(core, cores, sleep_state))
+        .map(|(core, sleep_state)| MeshEndpoint::new(core, sleep_state))
         .collect();
     for (kind, slots) in [(REQUESTS, request_slots), (REPLIES, reply_slots)] {
         for from in 0..endpoints.len() {
@@ -85,7 +80,7 @@ impl<T> MeshEndpoint<T> {
         mesh(1, 1, 1).pop().expect("one core")
     }
 
-    fn new(core: u16, cores: u16, sleep_state: SleepState) -> Self {
+    fn new(core: u16, sleep_state: SleepState) -> Self {
         MeshEndpoint {
             core,
             sleep_state,
@@ -93,12 +88,9 @@ impl<T> MeshEndpoint<T> {
             inbound: Default::default(),
             next_sender: 0,
             senders: 0,
-            changed: 0,
             pushed: 0,
             popped: [0; 2],
             sent: 0,
-            sent_to: vec![0; usize::from(cores)],
-            received_from: vec![0; usize::from(cores)],
         }
     }
 
@@ -128,7 +120,7 @@ impl<T> MeshEndpoint<T> {
         producer.push(frame).map_err(|PushError::Full(frame)| frame)?;
         self.pushed |= 1 << to;
         self.sleep_state.announce(to);
-        self.count_sent(usize::from(to));
+        self.sent += 1;
         Ok(())
     }
 
@@ -162,15 +154,9 @@ impl<T> MeshEndpoint<T> {
         };
         let to = usize::from(to);
         self.outbound[kind][to].overflow.push_back(frame);
-        self.count_sent(to);
+        self.sent += 1;
         self.sleep_state.mark_blocked(kind, to);
         self.flush_channel(kind, to);
-    }
-
-    fn count_sent(&mut self, to: usize) {
-        self.sent += 1;
-        self.sent_to[to] += 1;
-        self.changed |= 1 << to;
     }
 
     /// Moves overflow frames into channels that have space. Call once per loop iteration.
@@ -216,8 +202,6 @@ impl<T> MeshEndpoint<T> {
         for kind in [REPLIES, REQUESTS] {
             if let Ok(frame) = self.inbound[kind][usize::from(from)].pop() {
                 self.popped[kind] |= 1 << from;
-                self.changed |= 1 << from;
-                self.received_from[usize::from(from)] += 1;
                 return Some(frame);
             }
         }
@@ -274,21 +258,6 @@ impl<T> MeshEndpoint<T> {
                 .sum()
         };
         len(REQUESTS) + len(REPLIES)
-    }
-
-    /// Returns the bitmask of the cores whose frame counts have changed since the last call.
-    pub fn take_changed(&mut self) -> u64 {
-        take(&mut self.changed)
-    }
-
-    /// Total frames sent to `to`, including overflow.
-    pub fn sent_to(&self, to: u16) -> u64 {
-        self.sent_to[usize::from(to)]
-    }
-
-    /// Total frames received from `from`.
-    pub fn received_from(&self, from: u16) -> u64 {
-        self.received_from[usize::from(from)]
     }
 
     /// Total frames sent to all cores, including overflow.

@@ -104,7 +104,7 @@ impl HandlerResult {
             }
             Some(Outcome::Failure(failure)) => match &*failure.code {
                 "worker_lost" => (CallOutcome::WorkerLost, None),
-                "overloaded" => (CallOutcome::Overloaded, None),
+                "overloaded" => (CallOutcome::Overloaded, Some("overloaded".into())),
                 _ => (CallOutcome::HandlerError, None),
             },
         };

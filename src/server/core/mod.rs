@@ -140,10 +140,6 @@ impl ShardCore {
         self.mesh.wake();
     }
 
-    pub fn shards(&self) -> u16 {
-        self.shards
-    }
-
     pub fn mesh(&self) -> &MeshEndpoint<Frame> {
         &self.mesh
     }

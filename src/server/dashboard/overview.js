@@ -33,7 +33,7 @@ function BrokerCharts({ range }) {
   const charts = {
     "Ephemeral messages/s": rateChart(VERBS, "ephemeral"),
     "Durable messages/s": rateChart(VERBS, "durable"),
-    "HTTP requests/s": rateChart(["requests", "errors"]),
+    "Requests/s": rateChart(["requests", "errors"]),
     "HTTP latency": percentileChart("latencyMs"),
     "Core load": { series: Object.fromEntries(cores), format: (percent) => `${Number(percent.toPrecision(3))}%` },
     // In MiB, so that the ticks are round numbers.

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::monitoring::BrokerView;
+use crate::monitoring::BrokerState;
 use queen_types::limits::{CURSORS_MAX, DURABLE_LONG_POLLS_MAX, QUEUES_MAX};
 
 pub(super) struct BudgetUsage {
@@ -19,10 +19,11 @@ const DELETE_QUEUES: &str = "Delete unused queues and groups, or give them an ex
 const FEWER_CONSUMERS: &str = "Use fewer consumers.";
 const CHECK_DATABASE: &str = "Check the latency of PostgreSQL, or send fewer requests at once.";
 
-pub(super) fn usage(broker: &BrokerView<'_>) -> Vec<BudgetUsage> {
-    let BrokerView { status, registry, metrics, budgets, network, engine, queries, .. } = broker;
+pub(super) fn usage(broker: &BrokerState) -> Vec<BudgetUsage> {
+    let BrokerState { status, registry, metrics, budgets, network, engine, queries, .. } = broker;
+    let (engine, queries) = (engine.as_ref(), queries.as_ref());
     let cores = || metrics.cores().iter();
-    let connections: u64 = cores().map(|core| core.connections.get()).sum();
+    let connections: u64 = cores().map(|core| core.open_connections()).sum();
     let core_buffer_bytes = cores().map(|core| core.connection_buffer_bytes()).max();
     let long_polls = status.engines.iter().map(|engine| engine.waiting()).max();
     // New requests may use half of the limit.

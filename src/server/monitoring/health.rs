@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::{BrokerView, FIXED_REPORT};
+use super::{BrokerState, BrokerView, FIXED_REPORT};
 use crate::status::{Database, State, Status};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::unknown::{first_unknown_key, unknown_name};
@@ -47,7 +47,7 @@ struct Health<'a> {
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Each thread that is watched, and whether it has stopped running.
-pub(super) fn threads(broker: &BrokerView<'_>) -> [(&'static str, bool); 3] {
+pub(super) fn threads(broker: &BrokerState) -> [(&'static str, bool); 3] {
     [
         ("heartbeat", broker.cluster.is_heartbeat_stalled()),
         ("catalog", broker.status.catalog.pulse.silence() > STALL_TIMEOUT),
@@ -214,7 +214,7 @@ struct MaintenanceStatus {
 
 /// `GET /api/v1/system/ephemeral`.
 pub(crate) fn ephemeral_status(broker: &BrokerView<'_>) -> JsonResponse {
-    ephemeral_response(!broker.registry.paused(), broker.status)
+    ephemeral_response(!broker.registry.paused(), &broker.status)
 }
 
 pub(crate) fn ephemeral_response(enabled: bool, status: &Status) -> JsonResponse {
@@ -226,7 +226,7 @@ pub(crate) fn ephemeral_response(enabled: bool, status: &Status) -> JsonResponse
 
 /// `GET /api/v1/system/maintenance` and `GET /api/v1/system/maintenance/pop`.
 pub(crate) fn maintenance_status(broker: &BrokerView<'_>) -> JsonResponse {
-    maintenance_response(broker.status)
+    maintenance_response(&broker.status)
 }
 
 pub(crate) fn maintenance_response(status: &Status) -> JsonResponse {
@@ -276,7 +276,7 @@ struct KvTimersSwitches {
 
 /// `GET /api/v1/system/kv-timers`.
 pub(crate) fn kv_timers_status(broker: &BrokerView<'_>) -> JsonResponse {
-    kv_timers_response(broker.status)
+    kv_timers_response(&broker.status)
 }
 
 pub(crate) fn kv_timers_response(status: &Status) -> JsonResponse {

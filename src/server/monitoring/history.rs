@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{Monitor, Sources};
-use crate::monitoring::{BrokerView, LocalResponse};
+use crate::monitoring::{BrokerState, LocalResponse};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::series::{Point, SeriesHeader, SeriesParams, parse_window};
 use queen_api::timestamp::Timestamp;
@@ -20,8 +20,9 @@ use queen_metrics::{
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct BrokerLoad {
+    /// HTTP requests and session operations.
     requests_per_second: f64,
-    /// Responses with a 4xx or 5xx status.
+    /// Responses with a 4xx or 5xx status, and session errors.
     errors_per_second: f64,
     ephemeral: MessageRates,
     /// Counted by the leader.
@@ -152,7 +153,7 @@ struct Replica<'a> {
 
 /// `GET /api/v1/analytics/system-metrics`. The series cover all tenants.
 pub(crate) fn system_metrics(
-    broker: &BrokerView<'_>,
+    broker: &BrokerState,
     request: &Request<'_>,
 ) -> Result<LocalResponse, ApiError> {
     if request.principal.tenant().is_some() {

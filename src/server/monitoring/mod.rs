@@ -1,6 +1,7 @@
 //! The health, metrics and activity routes, and the threads that sample values for them.
 //!
-//! The routes read only memory, so they are fast and also respond while PostgreSQL is unavailable.
+//! The routes read only memory, so they also respond while PostgreSQL is unavailable. Health is reported
+//! on the core; metrics and activity are rendered on its offload threads.
 
 pub(crate) mod activity;
 mod backlog;
@@ -27,7 +28,7 @@ use queen_ephemeral::registry::QueueRegistry;
 use queen_metrics::unix_now_us;
 use queen_metrics::{History, Interval, MetricsRegistry};
 use queen_types::TenantId;
-pub(crate) use view::{BrokerView, FIXED_REPORT, LocalResponse};
+pub(crate) use view::{BrokerState, BrokerView, FIXED_REPORT, LocalResponse, ReportPermit};
 
 /// The parts of the broker that the threads sample.
 #[derive(Clone)]
@@ -56,6 +57,8 @@ pub(crate) struct Monitor {
     demand: demand::Demand,
     /// The activity requests in progress.
     activity_requests: SharedCounts<TenantId>,
+    /// See [`ReportPermit`].
+    reports: SharedCounts<Option<TenantId>>,
     health_log: health::HealthLog,
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::activity::services::{ServiceSeries, ServiceValues};
 use super::backlog::{OTHER_QUEUES, QueueSeries, Sample, TopQueues};
-use crate::monitoring::{BrokerView, LocalResponse, health};
+use crate::monitoring::{BrokerState, LocalResponse, health};
 use crate::status::{Database, Status};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, Request};
@@ -29,30 +29,27 @@ enum QueueLabels {
 }
 
 /// `GET /metrics/prometheus`. It needs no token, so it names queues only if anyone can list them.
-pub(crate) fn public(broker: &BrokerView<'_>, _: &Request<'_>) -> Result<LocalResponse, ApiError> {
+pub(crate) fn public(broker: &BrokerState, _: &Request<'_>) -> Result<LocalResponse, ApiError> {
     let is_open = !broker.has_tenancy && !broker.has_authentication;
     Ok(render(broker, if is_open { QueueLabels::Queue } else { QueueLabels::Hidden }))
 }
 
 /// `GET /api/v1/system/metrics`: like [`public`], but always names tenants and queues.
-pub(crate) fn detailed(
-    broker: &BrokerView<'_>,
-    _: &Request<'_>,
-) -> Result<LocalResponse, ApiError> {
+pub(crate) fn detailed(broker: &BrokerState, _: &Request<'_>) -> Result<LocalResponse, ApiError> {
     let tenancy = broker.has_tenancy;
     Ok(render(broker, if tenancy { QueueLabels::TenantAndQueue } else { QueueLabels::Queue }))
 }
 
-fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
+fn render(broker: &BrokerState, naming: QueueLabels) -> LocalResponse {
     broker.monitor.demand.record_scrape();
     let mut out = Exposition::default();
     let totals = broker.metrics.totals();
     requests(&mut out, broker, &totals);
-    sessions(&mut out, broker.metrics);
+    sessions(&mut out, &broker.metrics);
     long_polls(&mut out, broker, &totals, naming);
     ephemeral(&mut out, broker, &totals);
-    expiry(&mut out, &totals, broker.status);
-    durable(&mut out, broker.status);
+    expiry(&mut out, &totals, &broker.status);
+    durable(&mut out, &broker.status);
     out.gauge("queen_departed_spooled", "Messages in the spools of former members")
         .value(broker.cluster.departed().iter().map(|former| former.buffered).sum::<u64>());
     pauses(&mut out, &broker.paused());
@@ -62,26 +59,26 @@ fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
     }
     out.counter("queen_log_dropped_lines", "Log lines that could not be written")
         .value(dropped_log_lines());
-    engines(&mut out, broker.status);
-    clocks(&mut out, broker.status);
+    engines(&mut out, &broker.status);
+    clocks(&mut out, &broker.status);
     backlog(&mut out, &broker.monitor.backlog.load(), naming);
     services(&mut out, &broker.monitor.service_series.load(), naming);
     topics(&mut out, broker.monitor.backlog.load().ephemeral.as_ref(), naming);
     disks(&mut out, &broker.monitor.backlog.load());
-    cores(&mut out, broker.metrics);
-    buffers(&mut out, broker.budgets);
+    cores(&mut out, &broker.metrics);
+    buffers(&mut out, &broker.budgets);
     let family = out.gauge("queen_budget_fill_ratio", "Usage of a limit that all clients share");
     for budget in super::budgets::usage(broker) {
         family.series(&[("budget", &budget.name)], Value::Ratio(budget.fill));
     }
-    process(&mut out, broker.metrics, &totals);
+    process(&mut out, &broker.metrics, &totals);
     LocalResponse { content_type: OPENMETRICS, body: out.into_text().into() }
 }
 
-fn requests(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals) {
-    let metrics = broker.metrics;
-    out.counter("queen_requests", "HTTP requests received").value(totals.requests);
-    out.counter("queen_requests_rejected", "Responses with a 4xx or 5xx status")
+fn requests(out: &mut Exposition, broker: &BrokerState, totals: &Totals) {
+    let metrics = &broker.metrics;
+    out.counter("queen_requests", "HTTP requests and session operations").value(totals.requests);
+    out.counter("queen_requests_rejected", "Error responses and session errors")
         .value(totals.rejected);
     let routes = (broker.route_labels)().into_iter();
     let routes = routes.chain([(RequestTag::UNMATCHED.route, "other", "other")]);
@@ -142,7 +139,7 @@ fn add_codes(family: &mut Family, label: &'static str, counts: impl Iterator<Ite
     }
 }
 
-fn long_polls(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals, naming: QueueLabels) {
+fn long_polls(out: &mut Exposition, broker: &BrokerState, totals: &Totals, naming: QueueLabels) {
     let family = out.gauge("queen_parked_long_polls", "Long polls waiting for a message");
     let mut others = totals.parked;
     if naming == QueueLabels::Queue {
@@ -158,8 +155,8 @@ fn long_polls(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals, na
     family.series(&[("queue", &OTHER_QUEUES)], broker.status.waiting());
 }
 
-fn ephemeral(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals) {
-    let registry = broker.registry;
+fn ephemeral(out: &mut Exposition, broker: &BrokerState, totals: &Totals) {
+    let registry = &broker.registry;
     out.counter("queen_ephemeral_messages", "Messages by operation")
         .series(&[("verb", &"pushed")], totals.pushed)
         .series(&[("verb", &"popped")], totals.popped)
@@ -407,16 +404,16 @@ fn cores(out: &mut Exposition, metrics: &MetricsRegistry) {
             family.series(&[("core", &number)], read(core));
         }
     };
-    let family = out.counter("queen_core_requests", "HTTP requests received");
-    fill(family, |core| core.requests.get());
+    let family = out.counter("queen_core_requests", "HTTP requests and session operations");
+    fill(family, CoreCounters::received_requests);
     let family = out.counter("queen_core_iterations", "Event-loop iterations");
     fill(family, |core| core.iterations.get());
     let family = out.counter("queen_core_hops", "Frames sent to other cores");
     fill(family, |core| core.frames_sent.get());
     let family = out.counter("queen_core_wakeups", "Wake-ups by frames from other threads");
     fill(family, |core| core.wakeups.get());
-    let family = out.gauge("queen_core_connections", "Open connections");
-    fill(family, |core| core.connections.get());
+    let family = out.gauge("queen_core_connections", "Open connections, including sessions");
+    fill(family, CoreCounters::open_connections);
     let family = out.gauge("queen_core_connection_buffer_bytes", "Usage of the connection budget");
     fill(family, CoreCounters::connection_buffer_bytes);
     let family = out.gauge("queen_core_parked_long_polls", "Waiting long polls");
@@ -431,12 +428,6 @@ fn cores(out: &mut Exposition, metrics: &MetricsRegistry) {
     for (number, core) in cores() {
         family.series(&[("core", &number)], core.cpu_time());
     }
-    let family = out.gauge("queen_core_channel_frames", "Frames sent but not yet received");
-    for (number, core) in cores() {
-        for (from, sender) in cores().filter(|(from, _)| *from != number) {
-            family.series(&[("core", &number), ("from", &from)], sender.queued_for(core));
-        }
-    }
 }
 
 fn buffers(out: &mut Exposition, budgets: &BufferBudgets) {
@@ -449,7 +440,8 @@ fn buffers(out: &mut Exposition, budgets: &BufferBudgets) {
 fn process(out: &mut Exposition, metrics: &MetricsRegistry, totals: &Totals) {
     let process = ProcessStats::read();
     out.counter("queen_connections_accepted", "Connections accepted").value(totals.accepted);
-    out.gauge("queen_connections", "Open connections").value(totals.connections);
+    out.gauge("queen_connections", "Open connections, including sessions")
+        .value(totals.connections);
     out.gauge("queen_uptime_seconds", "Time since startup").value(metrics.uptime().as_secs());
     out.gauge("process_resident_memory_bytes", "Resident memory").value(process.resident_bytes);
     out.counter("process_cpu_seconds", "User and system CPU time")

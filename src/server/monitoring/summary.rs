@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::prometheus;
-use crate::monitoring::{BrokerView, LocalResponse};
+use crate::monitoring::{BrokerState, LocalResponse};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::write_json::thousandths;
 use queen_api::{ApiError, JsonResponse, Request};
@@ -57,7 +57,7 @@ struct CpuMetrics {
 
 /// Returns the summary, or Prometheus text if `Accept` lists a text format and not JSON.
 pub(crate) fn metrics(
-    broker: &BrokerView<'_>,
+    broker: &BrokerState,
     request: &Request<'_>,
 ) -> Result<LocalResponse, ApiError> {
     let accepts = |media_type: &str| {
@@ -72,7 +72,7 @@ pub(crate) fn metrics(
     Ok(LocalResponse::json(summary(broker).body))
 }
 
-fn summary(broker: &BrokerView<'_>) -> JsonResponse {
+fn summary(broker: &BrokerState) -> JsonResponse {
     let totals = broker.metrics.totals();
     let process = ProcessStats::read();
     let database = broker.status.totals().messages;
@@ -94,7 +94,7 @@ fn summary(broker: &BrokerView<'_>) -> JsonResponse {
             user: (process.cpu_user_s * 1e6) as u64,
             system: (process.cpu_system_s * 1e6) as u64,
         },
-        database: broker.queries.map(QueryHandle::usage).unwrap_or_default(),
+        database: broker.queries.as_ref().map(QueryHandle::usage).unwrap_or_default(),
     })
 }
 

@@ -1,6 +1,8 @@
 //! The input and the output of the routes about the broker itself.
 
+use std::ops::Deref;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -11,35 +13,55 @@ use queen_cluster::{Cluster, LeaderClient, OwnerClient};
 use queen_durable::query::QueryHandle;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_metrics::MetricsRegistry;
-use queen_types::{BufferBudgets, PauseTarget};
+use queen_types::{BufferBudgets, PauseTarget, RequestError, TenantId};
 
 /// The `Doc::bounds` of a route that reports a few values.
 pub(crate) const FIXED_REPORT: &str = "Reads a fixed number of values from memory.";
 
-/// What these routes may read of the broker, as seen from the core that serves the request.
-pub(crate) struct BrokerView<'a> {
-    pub(crate) status: &'a Status,
-    pub(crate) registry: &'a QueueRegistry,
-    pub(crate) cluster: &'a Cluster,
-    /// This core's links to the leaders, by log group.
-    pub(crate) leader_clients: &'a [Rc<LeaderClient>],
-    /// This core's links to the other brokers.
-    pub(crate) owner_client: &'a OwnerClient,
+/// Per tenant and broker. Each uses two file descriptors while it waits.
+const REPORTS_MAX: usize = 64;
+
+const TOO_MANY_REPORTS: RequestError = RequestError::Overloaded {
+    text: "too many requests for metrics or listings are in progress (limit 64); retry shortly",
+};
+
+/// The state of the broker that these routes can read on any thread.
+pub(crate) struct BrokerState {
+    pub(crate) status: Arc<Status>,
+    pub(crate) registry: Arc<QueueRegistry>,
+    pub(crate) cluster: Arc<Cluster>,
     /// `None` without a database.
-    pub(crate) queries: Option<&'a QueryHandle>,
-    pub(crate) engine: Option<&'a EngineHandle>,
-    pub(crate) metrics: &'a MetricsRegistry,
-    pub(crate) monitor: &'a Monitor,
-    pub(crate) budgets: &'a BufferBudgets,
-    pub(crate) network: &'a queen_net::Settings,
+    pub(crate) queries: Option<QueryHandle>,
+    pub(crate) engine: Option<EngineHandle>,
+    pub(crate) metrics: MetricsRegistry,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) budgets: BufferBudgets,
+    pub(crate) network: queen_net::Settings,
     /// Returns the index, method and pattern of each route.
     pub(crate) route_labels: fn() -> Vec<(u8, &'static str, &'static str)>,
-    pub(crate) is_stopping: bool,
     pub(crate) has_tenancy: bool,
     pub(crate) has_authentication: bool,
 }
 
-impl BrokerView<'_> {
+/// Adds the state that only the core that serves the request can read.
+pub(crate) struct BrokerView<'a> {
+    pub(crate) state: &'a BrokerState,
+    /// This core's links to the leaders, by log group.
+    pub(crate) leader_clients: &'a [Rc<LeaderClient>],
+    /// This core's links to the other brokers.
+    pub(crate) owner_client: &'a OwnerClient,
+    pub(crate) is_stopping: bool,
+}
+
+impl Deref for BrokerView<'_> {
+    type Target = BrokerState;
+
+    fn deref(&self) -> &BrokerState {
+        self.state
+    }
+}
+
+impl BrokerState {
     /// The pause switches that are set.
     pub(crate) fn paused(&self) -> Vec<PauseTarget> {
         let durable = self.status.durable.pauses();
@@ -55,6 +77,32 @@ impl BrokerView<'_> {
     }
 }
 
+/// Counts a report that waits for an offload thread or is being rendered.
+pub(crate) struct ReportPermit {
+    monitor: Arc<Monitor>,
+    tenant: Option<TenantId>,
+}
+
+impl ReportPermit {
+    /// `tenant` is `None` on a route that needs no token.
+    pub(crate) fn acquire(
+        monitor: &Arc<Monitor>,
+        tenant: Option<TenantId>,
+    ) -> Result<ReportPermit, RequestError> {
+        if monitor.reports.count(&tenant) >= REPORTS_MAX {
+            return Err(TOO_MANY_REPORTS);
+        }
+        monitor.reports.add(tenant, 1);
+        Ok(ReportPermit { monitor: Arc::clone(monitor), tenant })
+    }
+}
+
+impl Drop for ReportPermit {
+    fn drop(&mut self) {
+        self.monitor.reports.add(self.tenant, -1);
+    }
+}
+
 /// A 200 response.
 pub(crate) struct LocalResponse {
     pub(crate) content_type: &'static str,
@@ -64,5 +112,21 @@ pub(crate) struct LocalResponse {
 impl LocalResponse {
     pub(crate) fn json(body: Bytes) -> LocalResponse {
         LocalResponse { content_type: JSON, body }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn anonymous_reports_are_limited_apart_from_those_of_tenants() {
+        let monitor = Arc::default();
+        let acquire = |tenant| ReportPermit::acquire(&monitor, tenant).ok();
+        let permits = Vec::from_iter((0..=REPORTS_MAX).filter_map(|_| acquire(None)));
+        assert_eq!(permits.len(), REPORTS_MAX);
+        assert!(acquire(Some(TenantId::DEFAULT)).is_some());
+        drop(permits);
+        assert!(acquire(None).is_some());
     }
 }

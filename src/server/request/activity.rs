@@ -23,14 +23,8 @@ pub(super) fn start(
     tenant: TenantId,
     request: ActivityRequest,
 ) -> Submission<Response<'static>> {
-    let monitor = Arc::clone(&handler.monitor);
-    let part = match ActivityPart::begin(
-        monitor,
-        Arc::clone(&handler.registry),
-        &handler.view(),
-        tenant,
-        request,
-    ) {
+    let broker = Arc::clone(&handler.broker);
+    let part = match ActivityPart::begin(broker, &handler.view(), tenant, request) {
         Ok(part) => part,
         Err(err) => return Submission::error(err),
     };

@@ -15,7 +15,7 @@ use queen_ephemeral::messaging::{Caller, Messaging, Output};
 use queen_ephemeral::types::CallerEvent;
 use queen_metrics::CoreCounters;
 use queen_runtime::{self as runtime, Notify, WakeReceiver};
-use queen_types::{MonoTime, cores_of};
+use queen_types::MonoTime;
 
 /// Frames that a core processes before it yields to its own connections.
 const FRAMES_STEP_MAX: usize = 256;
@@ -142,7 +142,7 @@ fn flush(handler: &RequestHandler) {
 
     let mut core = event_loop.core.borrow_mut();
     event_loop.notifiers.wake(core.flush());
-    publish_counters(&mut core, &handler.counters);
+    publish_counters(&core, &handler.counters);
     if core.messaging_ref().has_turns() {
         handler.sessions.has_turns.notify();
     }
@@ -191,7 +191,7 @@ fn run_messaging(handler: &RequestHandler) {
 }
 
 /// Copies the core's statistics into the atomics that the metrics routes read.
-fn publish_counters(core: &mut ShardCore, counters: &CoreCounters) {
+fn publish_counters(core: &ShardCore, counters: &CoreCounters) {
     let totals = core.statistics();
     counters.iterations.add(1);
     counters.pushed.set(totals.pushed);
@@ -203,15 +203,9 @@ fn publish_counters(core: &mut ShardCore, counters: &CoreCounters) {
     counters.queues_expired.set(totals.queues_expired);
     counters.groups_expired.set(totals.groups_expired);
     counters.parked.set(core.parked() as u64);
-    let shards = core.shards();
-    let mesh = core.mesh_mut();
+    let mesh = core.mesh();
     counters.frames_sent.set(mesh.sent());
     counters.overflow_frames.set(mesh.overflow_len() as u64);
-    for other in cores_of(mesh.take_changed()).filter(|&other| other < shards) {
-        let index = usize::from(other);
-        counters.sent_to(index).set(mesh.sent_to(other));
-        counters.received_from(index).set(mesh.received_from(other));
-    }
 }
 
 /// Processes frames from other threads. When idle it sleeps, unless [`BusyPoll`] expects another

@@ -1,6 +1,8 @@
 //! Starts a decoded request on this broker. `handler` calls this for clients, and `forwarding` for
 //! other brokers. Both pass the outcome to `respond`.
 
+use std::sync::Arc;
+
 use super::activity;
 use super::forwarding::unsupported;
 use super::handler::RequestHandler;
@@ -8,7 +10,7 @@ use super::sessions::SessionDirectory;
 use crate::core::durable::no_database;
 use crate::core::frame::WorkerReply;
 use crate::core::{Response, ShardCore, Submission};
-use crate::monitoring::health;
+use crate::monitoring::{ReportPermit, health};
 use crate::routing::router::Intent;
 use queen_api::{ApiError, ErrorEnvelope};
 use queen_durable::api::DurableContext;
@@ -32,7 +34,7 @@ impl Execution<'_> {
             Intent::Ephemeral(command) => handler
                 .with_core(|core, now| core.submit(now, request_id, tenant, command))
                 .map(Response::Ephemeral),
-            Intent::Listing(listing) => self.list_owned(&listing),
+            Intent::Listing(listing) => self.list_owned(listing),
             Intent::Activity(request) => activity::start(handler, request_id, tenant, *request),
             Intent::Connections(request) => {
                 SessionDirectory::start(handler, request_id, tenant, request)
@@ -64,15 +66,23 @@ impl Execution<'_> {
         }
     }
 
-    /// Returns this broker's part of a listing that spans the cluster.
-    fn list_owned(self, request: &ListRequest) -> Submission<Response<'static>> {
-        let core = self.handler.event_loop.core();
-        let page = scope::read_page(request.scope.as_deref(), &parts::scan(request), |list| {
-            core.shard().page(self.tenant, list)
+    /// Computes this broker's part of a listing that spans the cluster, on an offload thread.
+    fn list_owned(self, request: ListRequest) -> Submission<Response<'static>> {
+        let Execution { handler, request_id, tenant } = self;
+        let permit = match ReportPermit::acquire(&handler.broker.monitor, Some(tenant)) {
+            Ok(permit) => permit,
+            Err(err) => return Submission::error(err),
+        };
+        let registry = Arc::clone(&handler.registry);
+        handler.responder().send_off_core(request_id, 0, 0, move || {
+            let _permit = permit;
+            let page = scope::read_page(request.scope.as_deref(), &parts::scan(&request), |list| {
+                registry.listing_page(tenant, list)
+            });
+            let is_owned = |queue: &str| registry.owns(tenant, queue);
+            (parts::listing_part(page, request.limit, is_owned).encode(), None)
         });
-        let is_owned = |queue: &str| self.handler.registry.owns(self.tenant, queue);
-        let part = parts::listing_part(page, request.limit, is_owned);
-        Submission::Ready(Response::Json(part))
+        Submission::Pending
     }
 
     fn query(

@@ -19,8 +19,7 @@ use super::sessions::{Sessions, SharedSessionState};
 use super::streamed::{self, Streamed};
 use super::verification::VerificationQueue;
 use crate::core::{ShardCore, Submission};
-use crate::monitoring::BrokerView;
-use crate::monitoring::Monitor;
+use crate::monitoring::{BrokerState, BrokerView, Monitor};
 use crate::notifiers::CoreNotifiers;
 use crate::routing::router::{self, Intent, Route, Routed, Router, rejected_tag};
 use crate::{EngineHandle, Status};
@@ -85,8 +84,7 @@ pub(crate) struct RequestHandler {
     /// `None` without a database.
     pub(super) engine: Option<EngineHandle>,
     pub(crate) connections: Connections<RequestHandler>,
-    metrics: MetricsRegistry,
-    pub(super) monitor: Arc<Monitor>,
+    pub(super) broker: Arc<BrokerState>,
     pub(crate) counters: Arc<CoreCounters>,
     recorder: RequestRecorder,
     /// The metrics tag of the request being dispatched, used if its response is deferred.
@@ -113,6 +111,20 @@ impl RequestHandler {
         let counters = Arc::clone(parts.metrics.core(usize::from(parts.core_id)));
         counters.connection_buffer_bytes.get_or_init(|| connections.connection_budget().gauge());
         let host = || Rc::new(ClusterHost(connections.clone()));
+        let broker = Arc::new(BrokerState {
+            status: Arc::clone(&parts.status),
+            registry: Arc::clone(&parts.registry),
+            cluster: Arc::clone(&parts.cluster),
+            queries: parts.queries.clone(),
+            engine: parts.core.engine().cloned(),
+            metrics: parts.metrics,
+            monitor: parts.monitor,
+            budgets: connections.budgets().clone(),
+            network: *connections.settings(),
+            route_labels: router::labels,
+            has_tenancy: parts.tenancy,
+            has_authentication: parts.tokens.is_some(),
+        });
         RequestHandler {
             engine: parts.core.engine().cloned(),
             event_loop: EventLoop::new(parts.core, parts.notifiers, parts.spin),
@@ -130,14 +142,10 @@ impl RequestHandler {
             cluster: parts.cluster,
             queries: parts.queries,
             connections: connections.clone(),
+            recorder: RequestRecorder::new(Arc::clone(&counters), runtime::now),
             counters,
-            recorder: RequestRecorder::new(
-                Arc::clone(parts.metrics.core(usize::from(parts.core_id))),
-                runtime::now,
-            ),
             deferred_tag: Cell::new(RequestTag::UNMATCHED),
-            monitor: parts.monitor,
-            metrics: parts.metrics,
+            broker,
             verifications: VerificationQueue::default(),
             sessions: Sessions::new(parts.sessions),
             calls: HttpCalls::default(),
@@ -160,21 +168,10 @@ impl RequestHandler {
 
     pub(super) fn view(&self) -> BrokerView<'_> {
         BrokerView {
-            status: &self.status,
-            registry: &self.registry,
-            cluster: &self.cluster,
+            state: &self.broker,
             leader_clients: &self.leader_clients,
             owner_client: &self.owner_client,
-            queries: self.queries.as_ref(),
-            engine: self.engine.as_ref(),
-            metrics: &self.metrics,
-            monitor: &self.monitor,
-            budgets: self.connections.budgets(),
-            network: self.connections.settings(),
-            route_labels: router::labels,
             is_stopping: self.connections.is_stopping(),
-            has_tenancy: self.router.tenancy,
-            has_authentication: self.router.authenticator.is_some(),
         }
     }
 
@@ -223,6 +220,11 @@ impl RequestHandler {
             None => route.decode(&request, |tenant| self.registry.admits(tenant)),
             Some(prepared) => match *prepared.downcast().expect("returned by `decode`") {
                 Prepared::Local(intent) => intent,
+                Prepared::Report(response) => {
+                    let tenant = route.access.is_some().then_some(request.tenant);
+                    let budget = self.connections.connection_budget();
+                    return streamed::begin_report(response, budget, tenant, style, out);
+                }
                 Prepared::Leader(for_leader) => {
                     let outcome = self.forward(request.tenant, for_leader, request_id);
                     return self.responder().write(request_id, outcome, style, out);
@@ -291,16 +293,8 @@ impl RequestHandler {
                 return Disposition::Streaming(has_more.then_some(listing));
             }
             Ok(Intent::Asset(asset)) => return streamed::begin_asset(asset, style, out),
-            Ok(Intent::Local(report)) => match report(&self.view(), request) {
-                Ok(response) => {
-                    // Without authentication, any other route could exhaust the response budget.
-                    let is_public = route.access.is_none() && self.router.authenticator.is_some();
-                    let budget = self.connections.connection_budget();
-                    let tenant = route.access.is_some().then_some(tenant);
-                    return streamed::begin_local(response, is_public, budget, tenant, style, out);
-                }
-                Err(err) => Submission::error(err),
-            },
+            // Its token has become valid since `is_expensive`, for example with a new key set.
+            Ok(Intent::Local(_)) => Submission::error(offload::NOT_RENDERED),
             Ok(intent) => Execution { handler: self, request_id, tenant }.start(intent),
         };
         self.responder().write(request_id, outcome, style, out)
@@ -318,6 +312,7 @@ impl HttpService for RequestHandler {
     #[inline]
     fn is_expensive(&self, head: &Head<'_>, body: &[u8]) -> bool {
         offload::is_expensive(head.path, body)
+            || (router::is_report(head.path) && offload::reaches_handler(&self.router, head))
     }
 
     fn decode(
@@ -382,7 +377,7 @@ impl HttpService for RequestHandler {
         let budget = self.connections.budgets().responses.for_tenant(listing.tenant);
         let next = listing.next_page(budget.allowed_bytes());
         let page = scope::read_page(listing.scope(), &next, |list| {
-            self.event_loop.core().shard().page(listing.tenant, list)
+            self.registry.listing_page(listing.tenant, list)
         });
         listing.write_page(&page, out)
     }

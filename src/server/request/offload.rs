@@ -1,5 +1,6 @@
 //! A core's offload threads, which keep expensive work from delaying its other connections.
 //! `handler` and `forwarding` decode large requests on them, and `respond` encodes large responses.
+//! Metrics are rendered there in place of decoding, so the connection waits and its order is kept.
 
 use std::io;
 use std::sync::Arc;
@@ -10,9 +11,10 @@ use memchr::memmem;
 
 use super::forwarding::{self, DecodedPayload, LeaderRequest, RelayRequest, has_remote_queue};
 use super::handler::RequestHandler;
-use crate::routing::router::{Intent, Routed};
+use crate::monitoring::{LocalResponse, ReportPermit};
+use crate::routing::router::{self, Intent, Routed, Router};
 use queen_api::{ApiError, BodyBytes, Request};
-use queen_http::{FieldSlots, Framing};
+use queen_http::{FieldSlots, Framing, Head};
 use queen_net::{Decoded, parse_again};
 use queen_runtime::OffloadThread;
 use queen_types::RequestError;
@@ -27,6 +29,9 @@ const SHORT_JOB_BYTES_MAX: usize = 4 << 20;
 const CANCELLED: RequestError = RequestError::Overloaded {
     text: "the request was not executed; keep the connection open until the response arrives",
 };
+
+pub(super) const NOT_RENDERED: RequestError =
+    RequestError::Overloaded { text: "the signing keys have just changed; retry shortly" };
 
 /// Two threads, so that a short job never waits for a long one.
 #[derive(Debug)]
@@ -55,6 +60,8 @@ pub(crate) enum Prepared {
     Owner(RelayRequest<'static>),
     /// Encoded for the leader.
     Leader(LeaderRequest),
+    /// The response of a `Handler::Local` route.
+    Report(LocalResponse),
 }
 
 fn shorten(mut err: ApiError) -> ApiError {
@@ -72,6 +79,12 @@ pub(crate) fn is_expensive(path: &[u8], body: &[u8]) -> bool {
     // A policy's pattern is compiled for validation.
     let has_pattern = !body.is_empty() && path.starts_with(b"/api/v1/policies/");
     body.len() > INLINE_BODY_BYTES_MAX || has_pattern || (has_timers && may_be_compressed())
+}
+
+/// Other requests for a report are rejected on the core, which keeps their connection open.
+#[cold]
+pub(super) fn reaches_handler(router: &Router, head: &Head<'_>) -> bool {
+    matches!(router.route(head, BodyBytes::borrowed(b"")), Ok(Routed::Matched(..)))
 }
 
 /// Such a request is executed even if its client has left, so that finished work is not repeated.
@@ -94,12 +107,21 @@ impl RequestHandler {
                 Ok(Routed::Matched(route, request)) => (route, request.tenant, request.principal),
                 _ => return None,
             };
-        let registry = Arc::clone(&self.registry);
+        // On a public route, anyone can name any tenant.
+        let known_tenant = route.access.is_some().then_some(tenant);
+        let broker = Arc::clone(&self.broker);
+        let permit = router::is_report(route.pattern.as_bytes())
+            .then(|| ReportPermit::acquire(&broker.monitor, known_tenant));
+        let permit = match permit.transpose() {
+            Ok(permit) => permit,
+            Err(err) => return Some(Box::new(Prepared::Local(Err(err.into())))),
+        };
         let pop_default_timeout_ms = self.router.pop_default_timeout_ms;
         let timer_limits = self.router.timer_limits;
         let is_follower = self.leader_client(tenant).is_active();
         let thread = self.offload.for_bytes(body.len());
         let decode = move || {
+            let (registry, _permit) = (&broker.registry, permit);
             if has_left.load(Ordering::Relaxed) && !may_contain_acks(route.pattern) {
                 return Prepared::Local(Err(CANCELLED.into()));
             }
@@ -120,16 +142,20 @@ impl RequestHandler {
                 head: Some(&head),
             };
             match route.decode(&request, |tenant| registry.admits(tenant)).map(Intent::into_owned) {
-                Ok(intent) if has_remote_queue(&registry, tenant, &intent) => {
+                Ok(intent) if has_remote_queue(registry, tenant, &intent) => {
                     Prepared::Owner(RelayRequest::for_owner(route, &request, intent))
                 }
                 Ok(intent @ (Intent::Durable(..) | Intent::Query(..))) if is_follower => {
                     Prepared::Leader(LeaderRequest::new(route, &request, intent))
                 }
+                Ok(Intent::Local(render)) => match render(&broker, &request) {
+                    Ok(response) => Prepared::Report(response),
+                    Err(err) => Prepared::Local(Err(err)),
+                },
                 intent => Prepared::Local(intent.map_err(shorten)),
             }
         };
-        Some(Box::new(thread.run(Some(tenant), decode).await))
+        Some(Box::new(thread.run(known_tenant, decode).await))
     }
 
     /// Decodes a request from another broker on an offload thread.

@@ -7,7 +7,7 @@ use crate::dashboard::{self, Asset};
 use crate::monitoring::LocalResponse;
 use queen_api::ApiError;
 use queen_ephemeral::api::listing::Listing;
-use queen_http::{ResponseHead, ResponseStyle, insert_header, write_head, write_response};
+use queen_http::{ResponseHead, ResponseStyle, insert_header, write_head};
 use queen_net::{ConnectionBudget, ConnectionCharge, Disposition};
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{RequestError, TenantId};
@@ -34,38 +34,31 @@ pub(crate) enum Streamed {
 /// Starts the response with a file of the dashboard.
 pub(super) fn begin_asset(asset: &Asset, style: ResponseStyle, out: &mut BytesMut) -> Handled {
     let start = out.len();
-    let outcome = begin_public(asset.content_type, asset.content.into(), None, style, out);
+    let outcome = begin_body(asset.content_type, asset.content.into(), None, style, out);
     insert_header(out, start, dashboard::HEADERS);
     outcome
 }
 
-/// Starts the response of a `Handler::Local` route. Only a public one is written in pieces.
-pub(super) fn begin_local(
+/// Starts the response of a `Handler::Local` route. `tenant` is `None` if it needs no token.
+pub(super) fn begin_report(
     response: LocalResponse,
-    is_public: bool,
     budget: &ConnectionBudget,
     tenant: Option<TenantId>,
     style: ResponseStyle,
     out: &mut BytesMut,
 ) -> Handled {
-    let needs_memory =
-        response.body.len() > PIECE_BYTES && (response.body.is_unique() || !is_public);
+    let needs_memory = response.body.len() > PIECE_BYTES && response.body.is_unique();
     if needs_memory && budget.is_full(tenant) {
         ApiError::from(NO_ROOM_FOR_REPORT).write(style, out);
         return Disposition::Responded(None);
     }
-    if is_public {
-        let charge = needs_memory.then(|| budget.charge(tenant, response.body.len()));
-        return begin_public(response.content_type, response.body, charge, style, out);
-    }
-    let head = ResponseHead::new(200, response.content_type, style);
-    write_response(out, &head, |out| out.extend_from_slice(&response.body));
-    Disposition::Responded(None)
+    let charge = needs_memory.then(|| budget.charge(tenant, response.body.len()));
+    begin_body(response.content_type, response.body, charge, style, out)
 }
 
-/// Starts a 200 response for a route that needs no token. It is written in pieces, so that
+/// Starts a 200 response. It is written in pieces, so that it does not delay other connections and
 /// anonymous clients cannot exhaust the response budget.
-fn begin_public(
+fn begin_body(
     content_type: &'static str,
     mut body: Bytes,
     charge: Option<ConnectionCharge>,

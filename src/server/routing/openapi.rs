@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::router::Route;
 use super::routes::ROUTES;
-use crate::monitoring::{BrokerView, LocalResponse};
+use crate::monitoring::{BrokerState, LocalResponse};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, ErrorBody, JSON, Request};
 use queen_auth::TENANT_HEADER;
@@ -19,7 +19,7 @@ pub(crate) const DOC: Doc = Doc::new(Tag::System, "Get the OpenAPI document")
     .returns::<Value>()
     .bounds("The document is generated once, and all responses share it.");
 
-pub(crate) fn get(_: &BrokerView<'_>, _: &Request<'_>) -> Result<LocalResponse, ApiError> {
+pub(crate) fn get(_: &BrokerState, _: &Request<'_>) -> Result<LocalResponse, ApiError> {
     static BODY: LazyLock<Bytes> = LazyLock::new(|| document().to_string().into());
     Ok(LocalResponse::json(BODY.clone()))
 }

@@ -61,7 +61,8 @@ fn each_call_is_counted_once_by_its_outcome() {
         .request(Frame::call("s", 1).with_timeout_ms(1_000))
         .expect_failure(429, "service_overloaded");
     caller.call(Frame::call("s", 1));
-    row(&tenant, "s", json!({"running": 1, "waiting": 1}));
+    let last_error = json!({"outcome": "overloaded", "code": "service_overloaded"});
+    row(&tenant, "s", json!({"running": 1, "waiting": 1, "lastError": last_error}));
     worker.echo();
     worker.next_call();
     let totals =

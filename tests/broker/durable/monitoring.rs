@@ -17,9 +17,9 @@ use crate::support::{
 /// On a busy machine, the backlog sampler pauses for up to two minutes.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Two constants, and two gauges that are above zero for too short a time to be scraped reliably.
+/// Two constants, and a gauge that is above zero for too short a time to be scraped reliably.
 /// The others are tested in `activity::attention`, `bounded::partitions` and `cluster::stalls`.
-const NOT_DRIVEN: [&str; 9] = [
+const NOT_DRIVEN: [&str; 8] = [
     "queen_dedup_cache_misses",
     "queen_queue_samples_missing",
     "queen_queue_sample_age_seconds",
@@ -27,7 +27,6 @@ const NOT_DRIVEN: [&str; 9] = [
     "queen_log_dropped_lines",
     "queen_ephemeral_limit_bytes",
     "queen_disk_size_bytes",
-    "queen_core_channel_frames",
     "queen_core_channel_overflow_frames",
 ];
 

@@ -15,11 +15,10 @@ use crate::support::{Broker, Client, Response, encode, eventually_within};
 const WIDE_PARTITIONS: usize = 3_000;
 
 /// The highest value that each sample of a gauge may have after the cleanup.
-const IDLE_GAUGES: [(&str, f64); 12] = [
+const IDLE_GAUGES: [(&str, f64); 11] = [
     ("queen_buffer_bytes", 0.0),
     // The scrape itself.
     ("queen_connections", 1.0),
-    ("queen_core_channel_frames", 0.0),
     ("queen_core_channel_overflow_frames", 0.0),
     ("queen_core_parked_long_polls", 0.0),
     ("queen_durable_spooled", 0.0),

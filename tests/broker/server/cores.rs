@@ -276,13 +276,6 @@ fn assert_parked_and_busy(fixture: &Fixture, (queue, owner): (&str, usize), star
     // Allow for broker startup, which precedes `started`.
     let age = started.elapsed().as_secs_f64() + 30.0;
     assert!((0.0..age).contains(&busy(0)) && (0.0..age).contains(&busy(1)));
-    eventually("the cross-core channels are empty", || {
-        let channels = [(0, 1), (1, 0)].map(|(core, from)| {
-            let name = format!("queen_core_channel_frames{{core=\"{core}\",from=\"{from}\"}}");
-            fixture.broker.sample(&name)
-        });
-        channels == [0.0, 0.0]
-    });
     for core in 0..2 {
         assert_eq!(fixture.metric("queen_core_channel_overflow_frames", core), 0);
         assert!(fixture.metric("queen_core_connections", core) >= 1);

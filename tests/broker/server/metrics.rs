@@ -1,10 +1,12 @@
 //! `/health`, `/metrics` and `/metrics/prometheus`.
 
+use std::fs;
+
 use serde_json::json;
 
 use crate::support::queue::numbers;
 use crate::support::session::calls::Frame;
-use crate::support::{BrokerBuilder, Session, each_builder, each_setup, eventually};
+use crate::support::{Broker, BrokerBuilder, Session, each_builder, each_setup, eventually};
 
 #[test]
 fn all_families_are_exported_at_startup() {
@@ -264,6 +266,14 @@ fn session_traffic_is_counted() {
         (r#"queen_ephemeral_messages_total{verb="pushed"}"#, 2),
         (r#"queen_ephemeral_messages_total{verb="popped"}"#, 2),
     ]);
+    let text = broker.metrics();
+    assert_eq!(sum(&text, "queen_requests_rejected_total"), 2.0);
+    // The handshake has no counted response.
+    let requests = sum(&text, "queen_http_responses_total") + 8.0 + 1.0;
+    assert_eq!(sum(&text, "queen_requests_total"), requests);
+    assert_eq!(sum(&text, "queen_core_requests_total"), requests);
+    let bucket = r#"queen_service_wait_seconds_bucket{le="0.00001",service="*"}"#;
+    assert!(text.contains(bucket), "{text}");
     session.send(json!("not a frame"));
     session.end();
     drop(session);
@@ -272,4 +282,53 @@ fn session_traffic_is_counted() {
         ("queen_session_subscriptions", 0),
         (r#"queen_sessions_closed_total{code="1007"}"#, 1),
     ]);
+}
+
+#[test]
+fn sessions_count_as_connections() {
+    let broker = BrokerBuilder::any().set("QUEEN_SHARDS", 2).start();
+    let _sessions = [(); 5].map(|()| Session::connect(broker.plain_client(), json!({})));
+    eventually("the sessions and the scrape are counted", || {
+        let text = broker.metrics();
+        ["queen_connections", "queen_core_connections"].map(|name| sum(&text, name)) == [6.0; 2]
+    });
+}
+
+#[test]
+fn series_grow_linearly_with_shards() {
+    let [one, two, four] = [1, 2, 4].map(|shards| {
+        let text = BrokerBuilder::any().set("QUEEN_SHARDS", shards).start().metrics();
+        text.lines().filter(|line| line.starts_with("queen_core_")).count()
+    });
+    assert_eq!(four - two, 2 * (two - one));
+}
+
+/// How often the short-job offload thread of shard 0 has gone to sleep.
+fn offload_sleeps(broker: &Broker) -> u64 {
+    let threads = fs::read_dir(format!("/proc/{}/task", broker.pid())).unwrap().flatten();
+    let mut statuses = threads.filter_map(|it| fs::read_to_string(it.path().join("status")).ok());
+    let status = statuses.find(|status| status.contains("offload-0-s")).unwrap_or_default();
+    let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+    count.map_or(0, |count| count.trim().parse().unwrap())
+}
+
+#[test]
+fn reports_are_rendered_off_the_shard() {
+    let broker = BrokerBuilder::any().set("QUEEN_SHARDS", 1).start();
+    let mut client = broker.plain_client();
+    for path in [
+        "/metrics",
+        "/metrics/prometheus",
+        "/api/v1/system/metrics",
+        "/api/v1/analytics/system-metrics",
+        "/openapi.json",
+    ] {
+        let before = offload_sleeps(&broker);
+        eventually(path, || client.get(path).status == 200 && offload_sleeps(&broker) > before + 3);
+    }
+    let before = offload_sleeps(&broker);
+    for path in ["/health", "/livez", "/readyz"].repeat(10) {
+        client.get(path).expect(200);
+    }
+    assert!(offload_sleeps(&broker) < before + 5, "probes must not wait for scrapes");
 }

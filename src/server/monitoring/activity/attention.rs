@@ -136,7 +136,7 @@ pub(super) fn part(
     if snapshot.has_storage_failed() && !is_degraded {
         broker_items.push(rules::sampling_failed());
     }
-    let services = lock(&part.monitor.services).problems(part.tenant, &part.registry);
+    let services = lock(&part.broker.monitor.services).problems(part.tenant, &part.broker.registry);
     let findings = rules::findings(snapshot, &services, part.tenant).into_iter();
     let visible = findings.filter(|finding| part.request.reveals(finding.class, finding.queue));
     let mut findings = Vec::from_iter(visible.map(|finding| (finding.rank(), finding)));

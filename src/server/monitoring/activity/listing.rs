@@ -237,7 +237,7 @@ pub(super) fn part(
     let mut inboxes = InboxSummary::default();
     let mut found = Vec::new();
     let is_selected = |class: &QueueClass| selection.class.is_none_or(|only| only == *class);
-    let was_served = |name: &str| lock(&part.monitor.services).was_served(part.tenant, name);
+    let was_served = |name: &str| lock(&part.broker.monitor.services).was_served(part.tenant, name);
     let is_listed_elsewhere = |queue: &QueueActivity| {
         queue.is_without_messages_or_groups && (queue.traffic.is_topic() || was_served(&queue.name))
     };
@@ -263,7 +263,7 @@ pub(super) fn part(
     let mut queues = Vec::new();
     for (key, queue) in found {
         let history = selection.queue.as_ref().map(|name| {
-            part.monitor.demand.record_opened((part.tenant, key.class, name.clone()));
+            part.broker.monitor.demand.record_opened((part.tenant, key.class, name.clone()));
             queue.history(time)
         });
         let values = QueueValues::new(key.class, queue, time);

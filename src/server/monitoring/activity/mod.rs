@@ -19,12 +19,10 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 
-use super::Monitor;
-use crate::monitoring::BrokerView;
+use crate::monitoring::{BrokerState, BrokerView, health};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
 use queen_auth::Scope;
-use queen_ephemeral::registry::QueueRegistry;
 use queen_http::EncodedResponse;
 use queen_metrics::lock;
 use queen_types::{RequestError, TenantId};
@@ -108,12 +106,11 @@ fn earliest(times: impl Iterator<Item = Option<Timestamp>>) -> Option<Timestamp>
 
 /// This broker's share of a request in progress.
 pub(crate) struct ActivityPart {
-    monitor: Arc<Monitor>,
-    registry: Arc<QueueRegistry>,
+    broker: Arc<BrokerState>,
     tenant: TenantId,
     request: ActivityRequest,
-    /// The problems of the broker itself, which only a core can read.
-    broker_items: Vec<attention::Item>,
+    /// Only a core can read this.
+    degraded_reason: Option<String>,
 }
 
 impl ActivityPart {
@@ -122,12 +119,12 @@ impl ActivityPart {
     /// # Errors
     /// 429 if the tenant has too many requests in progress.
     pub(crate) fn begin(
-        monitor: Arc<Monitor>,
-        registry: Arc<QueueRegistry>,
-        broker: &BrokerView<'_>,
+        broker: Arc<BrokerState>,
+        view: &BrokerView<'_>,
         tenant: TenantId,
         request: ActivityRequest,
     ) -> Result<ActivityPart, ApiError> {
+        let monitor = &broker.monitor;
         if monitor.activity_requests.count(&tenant) >= REQUESTS_MAX {
             return Err(TOO_MANY_REQUESTS.into());
         }
@@ -135,42 +132,40 @@ impl ActivityPart {
         if !matches!(request.report, Report::Services(_)) {
             monitor.demand.record_view();
         }
-        let broker_items = match &request.report {
-            Report::Queues(_) | Report::Services(_) => Vec::new(),
-            Report::Attention { .. } => {
-                let shows_counts = !broker.has_tenancy && request.scope.is_none();
-                rules::broker_items(broker, shows_counts)
-            }
-        };
-        Ok(ActivityPart { monitor, registry, tenant, request, broker_items })
+        let is_attention = matches!(request.report, Report::Attention { .. });
+        let degraded_reason = is_attention.then(|| health::degraded_reason(view)).flatten();
+        Ok(ActivityPart { broker, tenant, request, degraded_reason })
     }
 
     /// Whether the samplers have only just been woken, and have not delivered yet.
     pub(crate) fn should_wait(&self) -> bool {
-        let snapshot = self.monitor.activity.load();
+        let snapshot = self.broker.monitor.activity.load();
         !matches!(self.request.report, Report::Services(_))
             && snapshot.sampled_at(self.request.includes_durable()).is_none()
             && !snapshot.is_storage_overdue()
     }
 
     pub(crate) fn queue_count(&self) -> usize {
-        let snapshot = self.monitor.activity.load();
+        let snapshot = self.broker.monitor.activity.load();
         QueueClass::ALL.iter().map(|&class| snapshot.queues(self.tenant, class).len()).sum()
     }
 
     /// Takes time in proportion to [`Self::queue_count`].
-    pub(crate) fn compute(mut self) -> JsonResponse {
-        let snapshot = self.monitor.activity.load_full();
-        let broker_items = std::mem::take(&mut self.broker_items);
+    pub(crate) fn compute(self) -> JsonResponse {
+        let snapshot = self.broker.monitor.activity.load_full();
         match &self.request.report {
             Report::Queues(selection) => {
                 JsonResponse::ok(&listing::part(&self, &snapshot, selection))
             }
             Report::Services(selection) => {
-                let part = services::listing::part(&self, &lock(&self.monitor.services), selection);
+                let part =
+                    services::listing::part(&self, &lock(&self.broker.monitor.services), selection);
                 JsonResponse::ok(&part)
             }
             Report::Attention { per_kind } => {
+                let shows_counts = !self.broker.has_tenancy && self.request.scope.is_none();
+                let reason = self.degraded_reason.as_deref();
+                let broker_items = rules::broker_items(&self.broker, reason, shows_counts);
                 JsonResponse::ok(&attention::part(&self, &snapshot, *per_kind, broker_items))
             }
         }
@@ -179,6 +174,6 @@ impl ActivityPart {
 
 impl Drop for ActivityPart {
     fn drop(&mut self) {
-        self.monitor.activity_requests.add(self.tenant, -1);
+        self.broker.monitor.activity_requests.add(self.tenant, -1);
     }
 }

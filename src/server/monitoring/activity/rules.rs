@@ -9,9 +9,9 @@ use super::attention::{Item, Kind, Rank, Severity};
 use super::queue::QueueActivity;
 use super::services::rules::ServiceProblem;
 use super::{QueueClass, Snapshot};
+use crate::monitoring::BrokerState;
 use crate::monitoring::backlog::FULL;
 use crate::monitoring::budgets::{self, BudgetUsage};
-use crate::monitoring::{BrokerView, health};
 use queen_durable::stats::sampler::{GroupState, TroubledGroup};
 use queen_types::{PauseTarget, QUEUE_MODE_GROUP, TenantId};
 
@@ -312,10 +312,14 @@ impl Finding<'_> {
 
 /// The problems of the broker itself. The spool holds the messages of all tenants and queues, so
 /// their number is given only if `shows_counts`.
-pub(super) fn broker_items(broker: &BrokerView<'_>, shows_counts: bool) -> Vec<Item> {
+pub(super) fn broker_items(
+    broker: &BrokerState,
+    degraded_reason: Option<&str>,
+    shows_counts: bool,
+) -> Vec<Item> {
     let mut items = Vec::new();
     let id = &broker.cluster.incarnation;
-    if let Some(reason) = health::degraded_reason(broker) {
+    if let Some(reason) = degraded_reason {
         let cause = format!("Broker {id} is degraded: {reason}.");
         let remedy = "Check PostgreSQL, the network and the broker's log.";
         items.push(Item::new(Kind::Degraded, Severity::Critical, cause, remedy));

@@ -11,7 +11,7 @@ use crate::dashboard::{self, Asset};
 use crate::monitoring::activity::ActivityRequest;
 use crate::monitoring::connections::ConnectionsRequest;
 use crate::monitoring::health;
-use crate::monitoring::{BrokerView, LocalResponse};
+use crate::monitoring::{BrokerState, BrokerView, LocalResponse};
 use queen_api::openapi::Doc;
 use queen_api::{ApiError, BodyBytes, ErrorEnvelope, ErrorKind, JsonResponse, Request};
 use queen_auth::{
@@ -85,7 +85,7 @@ pub(crate) enum Handler {
     Grants(fn(&Request<'_>) -> Result<GrantOp, ApiError>),
     /// Reports this broker's own state, from the connection's core.
     System(fn(&BrokerView<'_>) -> JsonResponse),
-    /// Like `System`, for a route that reads its request or does not respond with JSON.
+    /// Like `System`, but rendered on an offload thread. Its path must be in [`is_report`].
     Local(LocalHandler),
     /// Pauses or resumes the target for all tenants.
     Pause(PauseTarget),
@@ -101,7 +101,7 @@ pub(crate) enum Handler {
 
 type QueryHandler = fn(&Request<'_>) -> Result<Box<dyn Query>, ApiError>;
 
-type LocalHandler = fn(&BrokerView<'_>, &Request<'_>) -> Result<LocalResponse, ApiError>;
+type LocalHandler = fn(&BrokerState, &Request<'_>) -> Result<LocalResponse, ApiError>;
 
 /// A decoded request, ready to execute.
 pub(crate) enum Intent<'a> {
@@ -372,6 +372,20 @@ fn segments_match(pattern: &[u8], path: &[u8]) -> bool {
 #[inline]
 fn find(method: Method, path: &[u8]) -> Option<&'static Route> {
     ROUTES.iter().find(|route| route.methods & bit(method) != 0 && route.matches(path))
+}
+
+/// Whether `path` is that of a [`Handler::Local`] route. Every request passes this test, so it does
+/// not search the route table.
+#[inline]
+pub(crate) fn is_report(path: &[u8]) -> bool {
+    matches!(
+        path,
+        b"/metrics"
+            | b"/metrics/prometheus"
+            | b"/api/v1/system/metrics"
+            | b"/api/v1/analytics/system-metrics"
+            | b"/openapi.json"
+    )
 }
 
 /// The index, method and pattern of each route, with which the metrics label it.

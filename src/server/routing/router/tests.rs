@@ -281,3 +281,11 @@ fn only_marked_routes_decode_large_bodies() {
     assert!(is_too_large("POST /api/v1/configure"));
     assert!(!is_too_large("POST /api/v1/push"));
 }
+
+#[test]
+fn reports_are_recognized_by_their_paths() {
+    for route in ROUTES {
+        let is_local = matches!(route.handler, Handler::Local(_));
+        assert_eq!(is_report(route.pattern.as_bytes()), is_local, "{}", route.pattern);
+    }
+}

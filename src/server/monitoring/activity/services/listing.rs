@@ -131,7 +131,7 @@ struct ServiceRow {
 #[schemars(inline)]
 struct LastError {
     outcome: CallOutcome,
-    /// The code of an application error, or else the outcome.
+    /// The code of an application error or of an overload, or else the outcome.
     code: String,
     timestamp: Timestamp,
 }
@@ -218,7 +218,11 @@ impl ServiceRow {
             duration_ms: recent.duration.percentiles(),
             last_error: service.last_error.as_ref().map(|error| LastError {
                 outcome: error.outcome,
-                code: error.code.as_deref().unwrap_or(error.outcome.name()).to_owned(),
+                code: match (&error.code, error.outcome) {
+                    (Some(code), _) => code.to_string(),
+                    (None, CallOutcome::Overloaded) => "service_overloaded".to_owned(),
+                    (None, outcome) => outcome.name().to_owned(),
+                },
                 timestamp: Timestamp(error.at.to_unix_us()),
             }),
             last_handler_error: None,
@@ -304,7 +308,7 @@ pub(in crate::monitoring::activity) fn part(
     let is_visible = |name: &str| part.request.reveals(QueueClass::Ephemeral, name);
     let (mut totals, mut services) = (CallRates::default(), Vec::new());
     for (name, service) in
-        table.owned(part.tenant, &part.registry).filter(|(name, _)| is_visible(name))
+        table.owned(part.tenant, &part.broker.registry).filter(|(name, _)| is_visible(name))
     {
         let (recent, period_us) = (service.recent(), service.recent_us(now_us));
         totals.add(CallRates::new(recent.outcomes.tally(), period_us));

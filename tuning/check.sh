@@ -16,7 +16,7 @@
 # Exit status: 0, 1 if a finding is bad, or 2 for invalid arguments.
 set -euo pipefail
 
-# As in src/types/limits.rs (LISTEN_BACKLOG), src/config/open_files.rs (RESERVED_FILES).
+# As in src/types/limits.rs (LISTEN_BACKLOG), src/config/open_files.rs (for one shard).
 readonly backlog=4096 reserved_files=128
 # Separates the shallow C-states of current processors from the deep ones.
 readonly idle_exit_us_max=10

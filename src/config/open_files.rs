@@ -4,9 +4,10 @@
 use super::Config;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Descriptors reserved for standard streams, listeners, io_uring, notifiers, signals and
-/// connections that are being rejected.
-const RESERVED_FILES: u64 = 128;
+/// Descriptors reserved for standard streams, signals and connections that are being rejected.
+const RESERVED_FILES: u64 = 112;
+/// For a shard's listener, I/O driver and notifiers.
+const SHARD_FILES: u64 = 16;
 
 /// Tries to raise the soft open-file limit to the hard limit. Returns the resulting soft limit, or
 /// `u64::MAX` if unlimited.
@@ -24,7 +25,7 @@ impl Config {
     /// Lowers `max_connections`, with a warning, if it needs more than `open_files` descriptors.
     pub fn fit_open_files(&mut self, open_files: u64) {
         let requested = self.server.max_connections;
-        let allowed = connections_allowed(requested, open_files);
+        let allowed = connections_allowed(requested, open_files, self.server.shards);
         if allowed < requested {
             self.server.max_connections = allowed;
             self.warnings.push(format!(
@@ -35,9 +36,10 @@ impl Config {
     }
 }
 
-fn connections_allowed(requested: usize, open_files: u64) -> usize {
+fn connections_allowed(requested: usize, open_files: u64, shards: u16) -> usize {
     assert!(requested > 0);
-    let available = open_files.saturating_sub(RESERVED_FILES).max(1);
+    let available =
+        open_files.saturating_sub(RESERVED_FILES + SHARD_FILES * u64::from(shards)).max(1);
     requested.min(usize::try_from(available).unwrap_or(usize::MAX))
 }
 
@@ -47,11 +49,13 @@ mod tests {
 
     #[test]
     fn reserves_descriptors() {
-        assert_eq!(connections_allowed(65_536, 1_024), 896);
-        assert_eq!(connections_allowed(500, 1_024), 500);
-        assert_eq!(connections_allowed(500, 10), 1);
-        assert_eq!(connections_allowed(65_536, u64::MAX), 65_536);
+        assert_eq!(connections_allowed(65_536, 1_024, 1), 896);
+        assert_eq!(connections_allowed(65_536, 1_024, 32), 400);
+        assert_eq!(connections_allowed(500, 1_024, 1), 500);
+        assert_eq!(connections_allowed(500, 10, 1), 1);
+        assert_eq!(connections_allowed(65_536, u64::MAX, 1), 65_536);
         let mut config = Config::default();
+        config.server.shards = 1;
         config.fit_open_files(100_000);
         assert!(config.warnings.is_empty());
         config.fit_open_files(1_024);

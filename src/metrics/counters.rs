@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use super::process::thread_cpu_time;
-use super::{RequestStats, SessionCounters};
+use super::{LocalHistogram, RequestStats, SessionCounters};
 use queen_types::limits;
 
 const CORES_MAX: usize = limits::CORES_MAX as usize;
@@ -75,6 +75,8 @@ pub struct CoreCounters {
     pub dropped_retry: LocalCounter,
     /// Event-loop iterations.
     pub iterations: LocalCounter,
+    /// The time for which the core has run tasks without returning to the kernel for I/O.
+    pub turns_us: LocalHistogram,
     /// Kernel id of the core's thread, or 0 before it starts.
     thread: AtomicU64,
     /// Times that another thread woke the core to process frames.

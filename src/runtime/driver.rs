@@ -12,6 +12,7 @@ use monoio::{IoUringDriver, LegacyDriver, Runtime, RuntimeBuilder};
 
 #[cfg(feature = "glommio")]
 use super::glommio;
+use super::turn_length::Measured;
 use super::{poll_io, yield_now};
 
 thread_local! {
@@ -201,6 +202,7 @@ pub(super) fn probe_operations(flags: &io_uring::Builder) -> io::Result<()> {
 
 /// Spawns a detached task on this thread.
 pub fn spawn(task: impl Future<Output = ()> + 'static) {
+    let task = Measured { task };
     match current() {
         Driver::Uring | Driver::Epoll => {
             monoio::spawn(task);

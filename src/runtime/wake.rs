@@ -1,9 +1,14 @@
 //! Cross-thread wake-ups over a Unix socket pair.
 
+use std::cell::Cell;
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
+use bytes::BytesMut;
+
+use super::Stream;
 use super::readiness::Readiness;
 
 /// Wakes the thread that owns the matching [`WakeReceiver`]. Can be cloned and used from any
@@ -78,6 +83,32 @@ impl WakeReceiver {
                 result => return result,
             }
         }
+    }
+}
+
+/// Like [`WakeReceiver`], for a task that never stops waiting. On io_uring, a wake-up then needs no
+/// system call to read it.
+pub struct WakeReader {
+    stream: Stream,
+    buffer: Cell<BytesMut>,
+}
+
+impl WakeReader {
+    /// # Errors
+    /// The socket cannot be registered with this thread's runtime.
+    pub fn new(socket: UnixStream) -> io::Result<WakeReader> {
+        // The socket type is irrelevant for reading.
+        let stream = Stream::from_std(OwnedFd::from(socket).into())?;
+        Ok(WakeReader { stream, buffer: Cell::new(BytesMut::with_capacity(64)) })
+    }
+
+    /// Waits for a wake-up. Returns `false` if the sender has closed or reading has failed. Not
+    /// cancel-safe.
+    pub async fn wait(&self) -> bool {
+        let (result, mut buffer) = self.stream.read(self.buffer.take(), usize::MAX).await;
+        buffer.clear();
+        self.buffer.set(buffer);
+        result.map_or_else(|error| error.kind() == ErrorKind::Interrupted, |count| count > 0)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::request::offload::OffloadThreads;
 use crate::status::Database;
 use queen_net::listener::listen;
 use queen_net::{Balancer, Connections, Settings};
-use queen_runtime::{self as runtime, IoChoice, RuntimeError, WakeReceiver};
+use queen_runtime::{self as runtime, IoChoice, RuntimeError, WakeReader, WakeReceiver};
 use queen_tls::ServerTls;
 use queen_types::BufferBudgets;
 
@@ -92,7 +92,7 @@ async fn serve(
         drain,
     } = parts;
     let stop = WakeReceiver::new(stop)?;
-    let wake_socket = WakeReceiver::new(wake_socket)?;
+    let wake_socket = WakeReader::new(wake_socket)?;
     let connections = Connections::new(handler.core_id, settings, budgets, |connections| {
         RequestHandler::new(handler, offload, connections)
     });
@@ -117,7 +117,9 @@ async fn serve(
     // The receiver waits for the channel to close, and is gone only if startup has failed.
     let _ = started.send(());
     drop(started);
-    stop.wait().await?;
+    let turns_us = &connections.service().counters.turns_us;
+    let stopped = async move { stop.wait().await };
+    runtime::measure_turns(stopped, |length_us| turns_us.record(length_us, 1)).await;
     drain.run(connections.service()).await;
     Ok(())
 }

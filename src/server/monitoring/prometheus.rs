@@ -424,6 +424,11 @@ fn cores(out: &mut Exposition, metrics: &MetricsRegistry) {
     );
     fill(family, |core| core.overflow_frames.get());
 
+    let family = out.histogram("queen_core_turn_seconds", "Time between two polls for I/O");
+    for (number, core) in cores() {
+        family
+            .series(&[("core", &number)], Distribution::of_durations([&core.turns_us].into_iter()));
+    }
     let family = out.counter("queen_core_busy_seconds", "CPU time of the core's thread");
     for (number, core) in cores() {
         family.series(&[("core", &number)], core.cpu_time());

@@ -14,7 +14,7 @@ use queen_config::Spin;
 use queen_ephemeral::messaging::{Caller, Messaging, Output};
 use queen_ephemeral::types::CallerEvent;
 use queen_metrics::CoreCounters;
-use queen_runtime::{self as runtime, Notify, WakeReceiver};
+use queen_runtime::{self as runtime, Notify, WakeReader};
 use queen_types::MonoTime;
 
 /// Frames that a core processes before it yields to its own connections.
@@ -210,7 +210,7 @@ fn publish_counters(core: &ShardCore, counters: &CoreCounters) {
 
 /// Processes frames from other threads. When idle it sleeps, unless [`BusyPoll`] expects another
 /// event soon.
-pub(crate) async fn run_mesh(handler: &RequestHandler, receiver: WakeReceiver) {
+pub(crate) async fn run_mesh(handler: &RequestHandler, receiver: WakeReader) {
     let event_loop = &handler.event_loop;
     let try_sleep = || event_loop.core.borrow_mut().try_sleep();
     // Reused across iterations, so the pending kernel read is not cancelled and resubmitted.
@@ -227,8 +227,8 @@ pub(crate) async fn run_mesh(handler: &RequestHandler, receiver: WakeReceiver) {
                 // Local activity also ends the sleep, to resume busy-polling.
                 Poll::Pending => event_loop.poll_activity(context).map(|()| None),
             });
-            if let Some(result) = woken.await {
-                assert!(result.is_ok_and(|count| count > 0), "wake socket failed");
+            if let Some(is_open) = woken.await {
+                assert!(is_open, "wake socket failed");
                 handler.counters.wakeups.add(1);
                 wakeup.set(receiver.wait());
             }

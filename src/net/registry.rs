@@ -37,6 +37,9 @@ const CANCELLED_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) type HandleOf<S> =
     ConnectionHandle<<S as HttpService>::Delivery, <S as HttpService>::StreamState>;
 
+/// Closing a socket takes about as long as two writes.
+const CLOSES_PER_TURN: u8 = 8;
+
 /// The connections of one core and their service. Clones share the same registry.
 pub struct Connections<S: HttpService> {
     pub(super) core: Rc<Shared<S>>,
@@ -63,6 +66,8 @@ pub(super) struct Shared<S: HttpService> {
     pub(super) pool: BufferPool,
     /// Limits TLS handshakes to one step per event-loop iteration.
     pub(super) handshakes: TurnQueue,
+    /// See [`Connections::wait_to_close`].
+    pub(super) closes: TurnQueue,
     stopped_at: Cell<Option<MonoTime>>,
     /// See [`Connections::limit_writes`].
     writes_end: Cell<MonoTime>,
@@ -108,6 +113,7 @@ impl<S: HttpService> Connections<S> {
             slots: RefCell::new(FieldSlots::new()),
             pool: BufferPool::default(),
             handshakes: TurnQueue::default(),
+            closes: TurnQueue::with_tasks_per_turn(CLOSES_PER_TURN),
             stopped_at: Cell::new(None),
             writes_end: Cell::new(MonoTime::NEVER),
             is_listening: Cell::new(true),
@@ -150,6 +156,12 @@ impl<S: HttpService> Connections<S> {
     /// The tenant from the connection's latest [`Self::set_tenant`].
     pub fn tenant(&self, request_id: RequestId) -> Option<TenantId> {
         self.handle_for(request_id)?.charge.tenant()
+    }
+
+    /// Paces the closing of sockets, so that a mass disconnect does not delay other clients. Not
+    /// cancel-safe.
+    pub async fn wait_to_close(&self) {
+        self.core.closes.take_turn().await;
     }
 
     /// Registers a socket and spawns its task, which holds `permit` until the connection closes.

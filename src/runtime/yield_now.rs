@@ -14,7 +14,7 @@ use std::task::{Poll, Waker};
 
 use super::driver::spawn;
 use super::notify::Notify;
-use super::wake::WakeReceiver;
+use super::wake::WakeReader;
 
 thread_local! {
     static STATE: RefCell<Option<Rc<YieldState>>> = const { RefCell::new(None) };
@@ -26,6 +26,8 @@ struct YieldState {
     /// Incremented each time the waiters are woken.
     count: Cell<u64>,
     waiters: RefCell<Vec<Waker>>,
+    /// Notified when the kernel has been polled.
+    is_due: Notify,
     /// Notified when the background task exits.
     ended: Notify,
 }
@@ -35,23 +37,31 @@ struct YieldState {
 pub(super) fn start() -> io::Result<()> {
     let (sender, socket) = UnixStream::pair()?;
     sender.set_nonblocking(true)?;
-    let receiver = WakeReceiver::new(socket)?;
+    let receiver = WakeReader::new(socket)?;
     let state = Rc::new(YieldState {
         sender,
         count: Cell::new(0),
         waiters: RefCell::default(),
+        is_due: Notify::new(),
         ended: Notify::new(),
     });
     STATE.set(Some(Rc::clone(&state)));
+    let resumer = Rc::clone(&state);
     spawn(async move {
-        while receiver.wait().await.is_ok_and(|count| count > 0) {
-            state.count.set(state.count.get() + 1);
-            for waiter in state.waiters.take() {
-                waiter.wake();
-            }
+        while receiver.wait().await {
+            state.is_due.notify();
         }
         drop(receiver);
         state.ended.notify();
+    });
+    // With this second task, the waiters also follow the tasks that new input wakes indirectly, such
+    // as the one that writes a call to its worker.
+    spawn(async move {
+        loop {
+            resumer.is_due.notified().await;
+            resumer.count.set(resumer.count.get() + 1);
+            resumer.waiters.borrow_mut().drain(..).for_each(Waker::wake);
+        }
     });
     Ok(())
 }

@@ -17,6 +17,7 @@ pub mod restart;
 pub mod server;
 pub mod session;
 pub mod setup;
+mod threads;
 pub mod tls;
 pub mod token;
 

@@ -44,8 +44,8 @@ const TLS_REQUIRED: ParseError = ParseError {
 pub(super) async fn run<S: HttpService>(core: Rc<Shared<S>>, handle: Rc<HandleOf<S>>) {
     let mut task = ConnectionTask {
         largest_request_bytes: 0,
-        core,
-        handle,
+        core: Rc::clone(&core),
+        handle: Rc::clone(&handle),
         input: Input::default(),
         scan: HeadScan::default(),
         head_started_at: None,
@@ -61,12 +61,13 @@ pub(super) async fn run<S: HttpService>(core: Rc<Shared<S>>, handle: Rc<HandleOf
         discarded_bytes: 0,
         immediate_reads: 0,
     };
-    if task.handle.stream.tls().is_some() && Box::pin(task.accept_tls()).await.is_err() {
-        return;
-    }
-    if task.serve().await.is_ok() {
+    let is_established = handle.stream.tls().is_none() || Box::pin(task.accept_tls()).await.is_ok();
+    if is_established && task.serve().await.is_ok() {
         task.close().await;
     }
+    // Its requests are cancelled at once. The socket closes with `handle`.
+    drop(task);
+    core.closes.take_turn().await;
 }
 
 /// Connection state private to the task. `Drop` requeues the messages of unsent responses and

@@ -5,7 +5,6 @@ use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 
 use nix::sys::ptrace;
-use nix::unistd::Pid;
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
 
 use super::*;
@@ -68,25 +67,12 @@ fn fatal_error_does_not_wait_for_the_log() {
     read_until(&mut pipe, "invalid configuration");
 }
 
-/// Stops the broker's thread with this name, until the test's thread detaches from it.
-fn stop_thread(broker: &Broker, name: &str) -> Pid {
-    let tasks = fs::read_dir(format!("/proc/{}/task", broker.pid())).unwrap().flatten();
-    let mut tasks =
-        tasks.map(|task| (fs::read_to_string(task.path().join("comm")), task.file_name()));
-    let (_, id) =
-        tasks.find(|(comm, _)| comm.as_ref().is_ok_and(|it| it.trim() == name)).expect(name);
-    let thread = Pid::from_raw(id.to_str().unwrap().parse().unwrap());
-    ptrace::seize(thread, ptrace::Options::empty()).unwrap();
-    ptrace::interrupt(thread).unwrap();
-    thread
-}
-
 #[test]
 fn health_names_a_stalled_thread() {
     crate::support::setup::in_parallel(&["heartbeat", "catalog", "engine"], |&name| {
         let database = Database::create();
         let broker = start_as(&BrokerBuilder::any().on_database(&database), "leader");
-        let thread = stop_thread(&broker, name);
+        let thread = broker.stop_thread(name);
         wait_for_health(&broker, "status", "degraded");
         let health = health(&broker);
         assert!(

@@ -11,5 +11,6 @@ mod large_requests;
 mod methods;
 mod metrics;
 mod process;
+mod tails;
 mod tls;
 mod without_database;

@@ -18,8 +18,9 @@ use queen_types::limits::UNBUDGETED_BYTES;
 const TURN_BYTES: usize = 32 * 1024;
 const SHORT_TURN_BYTES: usize = 2 * 1024;
 
-/// The task yields after this much work. A write counts as [`WRITE_BYTES`].
-const STEP_BYTES: usize = 1024 * 1024;
+/// The task yields after this much work. A write counts as [`WRITE_BYTES`], so a step has at most 12.
+/// A call waits for part of a step each time that it reaches a shard, which is up to five times.
+const STEP_BYTES: usize = 12 * WRITE_BYTES;
 const WRITE_BYTES: usize = 8 * 1024;
 
 /// The response budget is polled, because other cores can free space in it.

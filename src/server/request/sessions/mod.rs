@@ -32,7 +32,7 @@ use sink::SocketSink;
 const TICK_SLICES: usize = 10;
 const SLICE_INTERVAL_MS: u64 = 100;
 /// A slice yields after this many sessions, because a check can cause a write.
-const TICK_STEP_SESSIONS: usize = 32;
+const TICK_STEP_SESSIONS: usize = 12;
 
 /// The sessions of one core.
 pub(crate) struct Sessions {

@@ -72,6 +72,7 @@ async fn read(driver: Rc<SessionDriver>, mut credentials: Option<Credentials>) {
             Box::pin(wait_for_link(&driver)).await;
         }
     };
+    Box::pin(driver.connections.wait_to_close()).await;
     driver.input(|session, core, _| match end {
         ReadEnd::Closed => session.abandon(core, CloseReason::NORMAL, Departure::Requested),
         ReadEnd::Left => session.abandon(core, CloseReason::NORMAL, Departure::Closed),
@@ -255,7 +256,10 @@ async fn write(driver: Rc<SessionDriver>) {
     let socket = &driver.socket;
     let mut work_bytes = 0;
     while let Ok(written_bytes) = socket.write_next().await {
-        driver.session.borrow_mut().count_calls(&driver.handler().event_loop.core());
+        // Otherwise the next iteration does this.
+        if written_bytes == 0 || socket.unsent_bytes() > 0 {
+            driver.session.borrow_mut().count_calls(&driver.handler().event_loop.core());
+        }
         if driver.unfinished_turn.count(written_bytes) {
             driver.handler().with_messaging(|messaging, now| messaging.end_turn(now, driver.slot));
         }

@@ -15,6 +15,8 @@ use queen_types::cores_of;
 struct CoreFlags {
     /// Set by the owner. Cleared by the owner, or by the core that is about to wake it.
     sleeping: AtomicBool,
+    /// The owner needs a wake-up even for a quiet frame. Written only by the owner.
+    is_eager: AtomicBool,
     /// Bitmask of the cores that have sent frames since the owner last looked.
     senders: AtomicU64,
     /// Per channel kind, bitmask of the receivers with overflow frames. Written only by the owner.
@@ -47,6 +49,27 @@ impl SleepState {
 
     pub(super) fn wake(&self) {
         self.own().sleeping.store(false, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_sleeping(&self) -> bool {
+        self.own().sleeping.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the core has just become eager. Later loads then observe all quiet frames
+    /// whose senders missed the flag.
+    pub(super) fn set_eager(&self, is_eager: bool) -> bool {
+        if self.own().is_eager.load(Ordering::Relaxed) == is_eager {
+            return false;
+        }
+        self.own().is_eager.store(is_eager, Ordering::Relaxed);
+        fence(Ordering::SeqCst);
+        is_eager
+    }
+
+    /// Must follow [`Self::announce`].
+    pub(super) fn is_eager(&self, core: u16) -> bool {
+        fence(Ordering::SeqCst);
+        self.flags[usize::from(core)].is_eager.load(Ordering::Relaxed)
     }
 
     /// Tells `to` to look at its channels from this core.

@@ -13,6 +13,9 @@ use queen_types::limits::CORES_MAX;
 /// Capacity kept by an emptied overflow queue, so that one stall does not pin its peak memory.
 const OVERFLOW_RETAINED_FRAMES: usize = 64;
 
+/// The frames that a sleeping core may leave in a channel, so that it stays almost empty.
+const QUIET_FRAMES_MAX: usize = 16;
+
 // Channel kinds, used as array indices.
 const REQUESTS: usize = 0;
 const REPLIES: usize = 1;
@@ -141,6 +144,33 @@ impl<T> MeshEndpoint<T> {
     /// full. The caller must bound that queue by limiting its in-flight work.
     pub fn send(&mut self, to: u16, frame: T) {
         self.push(REQUESTS, to, frame);
+    }
+
+    /// Like [`Self::send`], but wakes the receiver only if it is [eager](Self::set_eager), or has left
+    /// several frames unread.
+    pub fn send_quietly(&mut self, to: u16, frame: T) {
+        let pushed = self.pushed;
+        self.send(to, frame);
+        let producer = &self.outbound[REQUESTS][usize::from(to)].producer;
+        let (free, capacity) = (producer.slots(), producer.buffer().capacity());
+        if free > 0 && capacity - free < QUIET_FRAMES_MAX && !self.sleep_state.is_eager(to) {
+            self.pushed = pushed;
+        }
+    }
+
+    /// Sets whether quiet frames wake this core. Those that have already arrived then do so too.
+    #[inline]
+    pub fn set_eager(&mut self, is_eager: bool) {
+        if self.sleep_state.set_eager(is_eager) && self.has_unnoticed_frames() {
+            self.pushed |= 1 << self.core;
+        }
+    }
+
+    /// Whether frames may have arrived that have not woken this core.
+    #[inline]
+    pub fn has_unnoticed_frames(&mut self) -> bool {
+        self.senders |= self.sleep_state.take_senders();
+        self.senders != 0 && self.sleep_state.is_sleeping()
     }
 
     /// Like [`Self::send`], on the reply channel.

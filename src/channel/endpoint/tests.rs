@@ -31,6 +31,29 @@ fn single_core_mesh_is_idle() {
 }
 
 #[test]
+fn quiet_frames_wake_only_an_eager_or_backlogged_core() {
+    let (mut left, mut right) = pair(64, 1);
+    let mut send = || {
+        left.send_quietly(1, (REQUESTS, 0));
+        left.take_wakeups()
+    };
+    let sleep = |right: &mut MeshEndpoint<Frame>| {
+        received(right);
+        assert!(right.take_wakeups() == 0 && right.try_sleep());
+    };
+    sleep(&mut right);
+    assert_eq!(std::iter::repeat_with(&mut send).position(|woken| woken != 0), Some(15));
+
+    sleep(&mut right);
+    assert_eq!(send(), 0);
+    assert!(right.has_unnoticed_frames());
+    right.set_eager(true);
+    assert_eq!(right.take_wakeups(), 0b10, "the earlier frame wakes it");
+    sleep(&mut right);
+    assert_eq!(send(), 0b10);
+}
+
+#[test]
 fn try_send_fails_when_full_or_overflowing() {
     let (mut left, mut right) = pair(2, 1);
     for number in 0..2 {

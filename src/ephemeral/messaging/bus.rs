@@ -43,6 +43,15 @@ pub struct Batch {
     /// A batch is larger than [`UNBUDGETED_BYTES`] only if its one message is.
     pub(super) bytes: usize,
     pub(super) charge: Charge,
+    /// The number of inputs that are [marked as quiet](Bus::mark_quiet).
+    quiet_inputs: usize,
+}
+
+impl Batch {
+    /// Whether it only frees slots, which matters only once a call needs one.
+    pub fn is_quiet(&self) -> bool {
+        self.quiet_inputs == self.inputs.len()
+    }
 }
 
 /// The client that waits for a call.
@@ -213,6 +222,16 @@ impl Bus {
             self.inbox.push_back(Input::Message { from: route, message });
         } else {
             self.send_away(route, message);
+        }
+    }
+
+    /// Records that the latest message for `route` need not wake its shard, and may overtake others.
+    #[inline]
+    pub(super) fn mark_quiet(&mut self, route: ShardRoute) {
+        if let ShardRoute::Core(core) = route
+            && core != self.core
+        {
+            self.open_batches[usize::from(core)].quiet_inputs += 1;
         }
     }
 

@@ -430,7 +430,19 @@ impl Messaging {
 
     /// Accepts the messages of another core.
     pub fn receive(&mut self, batch: Batch) {
-        self.bus.inbox.extend(batch.inputs);
+        if batch.is_quiet() {
+            // The slots were freed before the calls in the inbox need them.
+            batch.inputs.into_iter().rev().for_each(|input| self.bus.inbox.push_front(input));
+        } else {
+            self.bus.inbox.extend(batch.inputs);
+        }
+    }
+
+    /// Whether a call may be waiting for a slot, so that [quiet](Batch::is_quiet) batches must wake
+    /// this core too.
+    #[inline]
+    pub fn awaits_slots(&self, now: MonoTime) -> bool {
+        now < self.home.awaits_slots_until
     }
 
     /// Accepts an event from this core's shard.

@@ -43,13 +43,19 @@ impl ShardCore {
 
     /// Handles a bounded number of inputs. The caller must then take the outputs and completions.
     pub fn run_messaging(&mut self, now: MonoTime) {
+        while self.mesh.has_unnoticed_frames() && self.receive_next(now) {}
         self.messaging.run(now, &mut self.shard, &mut self.effects);
         if !self.effects.is_empty() {
             self.dispatch_effects(None);
             self.retry_missed(now);
         }
         while let Some((core, batch)) = self.messaging.next_batch(&self.shard) {
-            self.mesh.send(core, Frame::Batch(Box::new(batch)));
+            if batch.is_quiet() {
+                self.mesh.send_quietly(core, Frame::Batch(Box::new(batch)));
+            } else {
+                self.mesh.send(core, Frame::Batch(Box::new(batch)));
+            }
         }
+        self.mesh.set_eager(self.stopping || self.messaging.awaits_slots(now));
     }
 }

@@ -101,8 +101,13 @@ impl ShardCore {
 
     /// Processes expired deadlines.
     pub fn tick(&mut self, now: MonoTime) {
+        if self.mesh.has_unnoticed_frames() {
+            // Otherwise a service would report finished calls as running.
+            self.run_messaging(now);
+        }
         self.run(|shard, effects| shard.run_due(now, effects));
         self.messaging.tick(now, &mut self.shard, &mut self.effects);
+        self.mesh.set_eager(self.stopping || self.messaging.awaits_slots(now));
         self.dispatch_effects(None);
         self.retry_missed(now);
         if self.notifications.next_deadline().is_some_and(|at| at <= now) {

@@ -22,6 +22,7 @@ use crate::messaging::scan_timer::ScanTimer;
 use crate::registry::OverheadCharge;
 use crate::types::{Body, Call, CallKind, CallOrigin, Member, Outcome, QueueAddress, ShardRoute};
 use queen_api::Failure;
+use queen_metrics::CallOutcome;
 use queen_types::{BrokerNumber, MonoTime, Placement, RequestError};
 
 /// The estimated memory of a worker on its shard, apart from its label and names.
@@ -570,6 +571,7 @@ impl Worker {
         let Held { job, origin, home, .. } = *held;
         let result = HandlerResult::new(outcome.as_ref(), handler_us);
         let mut undelivered = None;
+        let is_routine = result.outcome == CallOutcome::Ok && self.broadcast.is_none();
         // The caller may wait even for a cancelled call, if only its link to the service has failed.
         if let Some(outcome) = outcome {
             match bus.to_caller(origin).filter(|_| held.window.is_none()) {
@@ -584,8 +586,12 @@ impl Worker {
                 None => undelivered = Some(Box::new(outcome)),
             }
         }
+        let is_quiet = is_routine && undelivered.is_none();
         let finished = ToHome::Finished { job, undelivered, result };
         bus.send(home, Message::Home(Arc::clone(&self.membership.queue), finished));
+        if is_quiet {
+            bus.mark_quiet(home);
+        }
     }
 
     /// Frees slots that the current registration has reported as busy.

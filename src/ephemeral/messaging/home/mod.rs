@@ -28,6 +28,8 @@ use queen_types::{Charge, MonoTime, RESPONSE_BUDGET_FULL, RequestError, RequestI
 
 /// How long after a change a service publishes its counts and checks its waiting calls.
 const TICK_MS: u64 = 100;
+/// Exceeds the time between the ticks of a service that has calls.
+const AWAITS_SLOTS_MS: u64 = 2 * REPORT_INTERVAL_MS;
 
 /// The estimated size of a member in a response, apart from its label and subject.
 const MEMBER_ROW_BYTES: usize = 96;
@@ -55,6 +57,8 @@ pub(super) struct Home {
     ticks: BTreeSet<(MonoTime, usize)>,
     /// The broker is stopping, so it gives up all queues.
     is_stopped: bool,
+    /// Extended whenever a service is found to have waiting calls.
+    pub(super) awaits_slots_until: MonoTime,
     pub(super) totals: CallTotals,
     unserved: Unserved,
 }
@@ -646,6 +650,9 @@ impl Home {
                 }
             }
             due_at = due_at.min(service.timer.due_at());
+            if service.awaits_slots() {
+                self.awaits_slots_until = context.now.after_ms(AWAITS_SLOTS_MS);
+            }
             let has_calls = service.has_calls_to_pop();
             // The flag is set before the waiters are read, and a pop parks before it reads the flag.
             if service.queue.as_mut().is_some_and(|queue| queue.set_has_calls(has_calls)) {
@@ -697,6 +704,9 @@ impl Home {
             };
             let entry = &mut self.entries[key];
             let next = entry.tick(context.bus, context.now, &mut self.totals);
+            if entry.service.as_ref().is_some_and(|service| service.awaits_slots()) {
+                self.awaits_slots_until = context.now.after_ms(AWAITS_SLOTS_MS);
+            }
             if entry.service.is_none() && entry.topic.is_empty() {
                 self.remove(context, key);
             } else {

@@ -197,6 +197,12 @@ impl Service {
         self.pools.ordinary.has_calls()
     }
 
+    /// Whether a call would start if an ordinary worker finished one.
+    #[inline]
+    pub(crate) fn awaits_slots(&self) -> bool {
+        self.pools.ordinary.has_calls() || self.pools.deferred.has_calls()
+    }
+
     /// The workers in the order of their ids, from `first` on.
     pub(crate) fn members(&self, first: MemberId) -> impl Iterator<Item = &Arc<Member>> {
         self.members.range(first..).map(|(_, &key)| &self.workers[key].member)

@@ -1,4 +1,4 @@
-"""Runs a broker under callgrind, and counts the instructions of its shard."""
+"""Runs a broker under callgrind, and counts the instructions of its shards."""
 
 import os
 import re
@@ -12,7 +12,6 @@ TIMEOUT_S = 120
 ENVIRONMENT = {
     "PORT": "0",
     "QUEEN_DURABLE": "off",
-    "QUEEN_SHARDS": "1",
     "QUEEN_PIN": "off",
     "QUEEN_IO": "epoll",
     "QUEEN_SPIN_US": "0",
@@ -24,9 +23,10 @@ ENVIRONMENT = {
 
 
 class Broker:
-    """A running broker with one shard."""
+    """A running broker."""
 
-    def __init__(self, process, directory, profile):
+    def __init__(self, process, directory, profile, shards):
+        self.shards = shards
         self._process = process
         self._directory = directory
         self._profile = profile
@@ -35,15 +35,16 @@ class Broker:
             "start", lambda: re.search(r"is listening .*127\.0\.0\.1:(\d+)\s", log.read_text()), 0.05
         )
         self.port = int(listening[1])
-        self._shard_stat = self._poll("start its shard", self._find_shard, 0.05)
+        self._shard_stats = self._poll("start its shards", self._find_shards, 0.05)
 
-    def _find_shard(self):
+    def _find_shards(self):
+        stats = []
         for stat in Path(f"/proc/{self._process.pid}/task").glob("*/stat"):
             # A thread can exit after it has been listed.
             with suppress(OSError):
-                if "(shard-0)" in stat.read_text():
-                    return stat
-        return None
+                if "(shard-" in stat.read_text():
+                    stats.append(stat)
+        return len(stats) == self.shards and [os.open(stat, os.O_RDONLY) for stat in stats]
 
     def _poll(self, action, condition, interval_s):
         deadline_s = time.monotonic() + TIMEOUT_S
@@ -55,8 +56,8 @@ class Broker:
 
     def wait_until_idle(self):
         """Clients call this before each write. Otherwise the count would depend on how often their
-        bytes arrive before the shard has gone to sleep."""
-        self._poll("become idle", lambda: "(shard-0) S " in self._shard_stat.read_text(), 0)
+        bytes arrive before a shard has gone to sleep."""
+        self._poll("become idle", lambda: all(b") S " in os.pread(stat, 64, 0) for stat in self._shard_stats), 0)
 
     def _callgrind(self, command):
         self.wait_until_idle()
@@ -64,19 +65,19 @@ class Broker:
         check_call(vgdb, stdout=DEVNULL, stderr=DEVNULL, timeout=TIMEOUT_S)
 
     def count(self, operation, times=2000):
-        """Returns the mean instructions of `operation()`, after a warm-up of half as many calls."""
+        """Returns the mean instructions of `operation()` on all shards, after a warm-up of half as many calls."""
         for _ in range(times // 2):
             operation()
         self._callgrind("zero")
         for _ in range(times):
             operation()
         self._callgrind("dump")
-        # There is a file per thread, and the shard is the busiest.
-        shard = max(self._directory.glob("out.1-*"), key=total_instructions)
+        # There is a file per thread, and the shards are the busiest.
+        shards = sorted(self._directory.glob("out.1-*"), key=total_instructions)[-self.shards :]
         self._profile.parent.mkdir(parents=True, exist_ok=True)
         # callgrind_annotate would charge everything to the calls that began before `zero`.
-        self._profile.write_text(shard.read_text().replace("\ncalls=0 ", "\ncalls=1 "))
-        return total_instructions(shard) / times
+        self._profile.write_text(shards[-1].read_text().replace("\ncalls=0 ", "\ncalls=1 "))
+        return sum(map(total_instructions, shards)) / times
 
 
 def total_instructions(profile):
@@ -84,14 +85,14 @@ def total_instructions(profile):
 
 
 @contextmanager
-def counted_broker(program, profile):
-    """Yields a `Broker` for one count, which saves the shard's callgrind profile as `profile`."""
+def counted_broker(program, profile, shards):
+    """Yields a `Broker` for one count, which saves the busiest shard's callgrind profile as `profile`."""
     with tempfile.TemporaryDirectory() as directory, open(f"{directory}/log", "w") as log:
         command = ["valgrind", "--quiet", "--tool=callgrind", "--separate-threads=yes"]
         command += [f"--callgrind-out-file={directory}/out", f"--vgdb-prefix={directory}/vgdb", program.resolve()]
-        environment = ENVIRONMENT | {"PATH": os.environ["PATH"]}
+        environment = ENVIRONMENT | {"PATH": os.environ["PATH"], "QUEEN_SHARDS": str(shards)}
         with Popen(command, env=environment, stdin=DEVNULL, stdout=log, stderr=log) as process:
             try:
-                yield Broker(process, Path(directory), profile)
+                yield Broker(process, Path(directory), profile, shards)
             finally:
                 process.kill()

@@ -1,4 +1,4 @@
-"""Blocking clients for HTTP and sessions. Each write waits until the shard is idle."""
+"""Blocking clients for HTTP and sessions. Each write waits until the shards are idle."""
 
 import json
 import socket
@@ -29,6 +29,9 @@ class Connection:
         self._socket = socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._input = self._socket.makefile("rb")
+
+    def fileno(self):
+        return self._socket.fileno()
 
     def _write(self, data):
         self._broker.wait_until_idle()
@@ -101,6 +104,14 @@ class Session(Connection):
                 assert kind in (self.TEXT, self.BINARY), (kind, body)
                 return body
             self._write_message(self.PONG, body)
+
+    def has_frames(self):
+        """Whether the readable socket has more than a ping, which this answers."""
+        if self._socket.recv(1, socket.MSG_PEEK)[0] != self.PING:
+            return True
+        self._socket.recv(2)
+        self._write_message(self.PONG, b"")
+        return False
 
     def _execute(self, frame):
         self._write_message(self.TEXT, encode([frame]))

@@ -47,7 +47,8 @@ def main():
     failures = []
     print(f"{'Operation':<28}{'Instructions':>13}{'Budget':>10}{'Change':>9}")
     for name in names:
-        with counted_broker(program, TARGET / f"instructions/{name}.callgrind") as broker:
+        shards = 8 if name.endswith("_8_shards") else 1
+        with counted_broker(program, TARGET / f"instructions/{name}.callgrind", shards) as broker:
             instructions = OPERATIONS[name](broker)
         change = instructions / budget[name] - 1
         advice = "  lower the budget" if change < -TOLERANCE else ""

@@ -1,5 +1,8 @@
 """The rows of budget.txt. Each function gets a new broker, and returns instructions per operation."""
 
+from itertools import cycle
+from select import select
+
 from clients import Http, Session, encode
 
 # 256 bytes as JSON.
@@ -9,10 +12,10 @@ RECORDS = [{"id": number, "name": "item"} for number in range(1000, 1157)]
 
 
 def http_push(broker):
-    """Pushes one message to a full `dropOldest` queue, so it includes freeing one."""
-    client = Http(broker)
-    client.call(201, "configure", {"queue": "jobs", "options": {"maxLength": 10, "policy": "dropOldest"}})
-    return broker.count(lambda: client.call(201, "push", {"queue": "jobs", "messages": [{"payload": PAYLOAD}]}))
+    """Pushes one message to a full `dropOldest` queue, so it includes freeing one. Each shard has a client."""
+    clients = cycle([Http(broker) for _ in range(broker.shards)])
+    next(clients).call(201, "configure", {"queue": "jobs", "options": {"maxLength": 10, "policy": "dropOldest"}})
+    return broker.count(lambda: next(clients).call(201, "push", {"queue": "jobs", "messages": [{"payload": PAYLOAD}]}))
 
 
 def http_pop(broker):
@@ -57,6 +60,27 @@ def session_calls(broker, payload, batch):
     return broker.count(call, times=2000 if batch == 1 else 200) / batch
 
 
+def calls_across_shards(broker):
+    """Makes one call at a time to one service, for every pair of a caller's and a worker's shard."""
+    workers = [Session(broker) for _ in range(broker.shards)]
+    callers = [Session(broker) for _ in workers]
+    for worker in workers:
+        worker.serve("echo", slots=64)
+    # Idle workers take turns.
+    turns = cycle([caller for caller in callers for _ in workers])
+    payload = encode(PAYLOAD)
+
+    def call():
+        caller = next(turns)
+        caller.call("echo", payload, 1)
+        while not (worker := select(workers, [], [])[0][0]).has_frames():
+            pass
+        worker.echo()
+        caller.receive_replies(payload, 1)
+
+    return broker.count(call, times=1024)
+
+
 def deliveries(broker, batch):
     """Publishes `batch` messages at a time to 100 sessions, and counts per message and subscriber."""
     publisher = Session(broker)
@@ -80,6 +104,8 @@ OPERATIONS = {
     "call": lambda broker: session_calls(broker, PAYLOAD, batch=1),
     "call_batched": lambda broker: session_calls(broker, PAYLOAD, batch=32),
     "call_batched_4k": lambda broker: session_calls(broker, RECORDS, batch=32),
+    "http_push_8_shards": http_push,
+    "call_8_shards": calls_across_shards,
     "delivery": lambda broker: deliveries(broker, batch=1),
     "delivery_batched": lambda broker: deliveries(broker, batch=32),
 }

@@ -1,6 +1,6 @@
 //! A log that nobody reads, threads that stop running, and heartbeats that fail.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 

@@ -74,7 +74,7 @@ pub(super) struct Shared<S: HttpService> {
     pub(super) is_listening: Cell<bool>,
     /// Wakes the acceptor when it must close the listener.
     pub(super) stop_signal: Notify,
-    /// Running tasks that have no registered connection: the acceptor and 503 rejections.
+    /// Running tasks that have no registered connection: the acceptor, 503 rejections and closes.
     pub(super) aux_tasks: Cell<usize>,
     /// Notified when the last connection or auxiliary task ends.
     drained: Notify,

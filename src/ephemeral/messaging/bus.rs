@@ -7,7 +7,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use super::calls::census::{Census, Report};
-use super::message::{Message, SessionMember, ToCaller, ToLog};
+use super::message::{Message, SessionMember, ToCaller, ToHome, ToLog};
 use super::topics::dropped::Dropped;
 use crate::registry::QueueRegistry;
 use crate::types::{
@@ -20,6 +20,8 @@ use queen_types::{BrokerNumber, Charge, MonoTime, RequestError, RequestId, cores
 
 /// The estimated memory of a message in a batch, apart from its body.
 const MESSAGE_BYTES: usize = 192;
+/// A longer inbox means that the core is busy, so no batch has waited for long.
+const OVERTAKEN_INPUTS_MAX: usize = 64;
 
 /// An input of a shard's [`Messaging`](super::Messaging).
 #[derive(Debug)]
@@ -225,7 +227,7 @@ impl Bus {
         }
     }
 
-    /// Records that the latest message for `route` need not wake its shard, and may overtake others.
+    /// Records that the latest message for `route` need not wake its shard.
     #[inline]
     pub(super) fn mark_quiet(&mut self, route: ShardRoute) {
         if let ShardRoute::Core(core) = route
@@ -339,6 +341,23 @@ impl Bus {
         batch.bytes += MESSAGE_BYTES + bytes;
         batch.inputs.push(input);
         self.open_cores |= 1 << core;
+    }
+
+    /// A quiet batch may have waited since before the calls that have woken this core, so it goes
+    /// ahead of those. It must not overtake anything else, such as the departure of its worker.
+    pub(super) fn receive(&mut self, batch: Batch) {
+        let may_overtake = |input: &Input| {
+            let Input::Message { message, .. } = input else { return false };
+            matches!(message, Message::Call(_) | Message::Home(_, ToHome::Finished { .. }))
+        };
+        if batch.is_quiet()
+            && self.inbox.len() <= OVERTAKEN_INPUTS_MAX
+            && self.inbox.iter().all(may_overtake)
+        {
+            batch.inputs.into_iter().rev().for_each(|input| self.inbox.push_front(input));
+        } else {
+            self.inbox.extend(batch.inputs);
+        }
     }
 
     pub(super) fn has_batches(&self) -> bool {

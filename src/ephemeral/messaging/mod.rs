@@ -430,12 +430,7 @@ impl Messaging {
 
     /// Accepts the messages of another core.
     pub fn receive(&mut self, batch: Batch) {
-        if batch.is_quiet() {
-            // The slots were freed before the calls in the inbox need them.
-            batch.inputs.into_iter().rev().for_each(|input| self.bus.inbox.push_front(input));
-        } else {
-            self.bus.inbox.extend(batch.inputs);
-        }
+        self.bus.receive(batch);
     }
 
     /// Whether a call may be waiting for a slot, so that [quiet](Batch::is_quiet) batches must wake

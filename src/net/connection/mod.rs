@@ -65,9 +65,12 @@ pub(super) async fn run<S: HttpService>(core: Rc<Shared<S>>, handle: Rc<HandleOf
     if is_established && task.serve().await.is_ok() {
         task.close().await;
     }
-    // Its requests are cancelled at once. The socket closes with `handle`.
+    // The requests are cancelled at once, and only the socket waits for its turn.
+    core.add_aux_tasks(1);
     drop(task);
     core.closes.take_turn().await;
+    drop(handle);
+    core.add_aux_tasks(-1);
 }
 
 /// Connection state private to the task. `Drop` requeues the messages of unsent responses and

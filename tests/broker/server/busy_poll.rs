@@ -81,34 +81,6 @@ fn wakeups_after_calls(broker: &Broker) -> f64 {
 }
 
 #[test]
-fn finished_call_wakes_its_home_shard_only_if_a_call_waits() {
-    const CALLS: usize = 200;
-    let broker = BrokerBuilder::new(Setup::with_shards(2)).set("QUEEN_SPIN_US", 0).start();
-    let wakeups = |core| broker.sample(&format!("queen_core_wakeups_total{{core=\"{core}\"}}"));
-    // One session is both caller and worker, so the other shard is woken only as a service's home.
-    let mut session = broker.session();
-    let names = Vec::from_iter((0..16).map(|number| format!("service-{number}")));
-    let mut call_all = |name: &str, batch: usize| {
-        let worker = session.serve(name, json!({"slots": 1}));
-        let before = [wakeups(0), wakeups(1)];
-        for _ in 0..CALLS / batch {
-            // A waiting call would be shed if only the service's ticks noticed the free slot.
-            let calls = (0..batch).map(|number| Frame::call(name, number).with_timeout_ms(15_000));
-            let ids = session.call_all(calls);
-            (0..batch).for_each(|_| _ = session.echo());
-            ids.into_iter().for_each(|id| _ = session.reply(id));
-        }
-        session.unserve(worker);
-        (wakeups(0) - before[0]).max(wakeups(1) - before[1])
-    };
-    let counts = names.iter().map(|name| (name, call_all(name, 1)));
-    let (remote, count) =
-        counts.into_iter().find(|(_, count)| *count > 10.0).expect("a remote home");
-    assert!(count < 1.1 * CALLS as f64, "{count} wake-ups");
-    call_all(remote, CALLS);
-}
-
-#[test]
 fn constant_polling_needs_no_wakeups() {
     // One broker at a time, because each keeps two CPUs busy.
     for setup in Setup::each_driver_with(2) {

@@ -13,4 +13,5 @@ mod metrics;
 mod process;
 mod tails;
 mod tls;
+mod wakeups;
 mod without_database;

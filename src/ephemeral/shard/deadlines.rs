@@ -51,6 +51,8 @@ pub(super) struct Deadlines {
     /// Min-heap of the entries in buckets before `later_from`.
     near: BinaryHeap<Reverse<Entry>>,
     later_from: u64,
+    /// The size of the heap when it was last built. Dividing it must not cost more than the insertions since.
+    loaded: usize,
     /// The other entries, unsorted, by bucket.
     later: BTreeMap<u64, Vec<Entry>>,
     count: usize,
@@ -71,7 +73,7 @@ impl Deadlines {
         let bucket = bucket_of(at);
         if bucket < self.later_from {
             self.near.push(Reverse((at, kind)));
-            if self.near.len() >= NEAR_MAX && bucket + 1 < self.later_from {
+            if self.near.len() >= NEAR_MAX.max(2 * self.loaded) && bucket + 1 < self.later_from {
                 self.divide_near();
             }
         } else {
@@ -100,6 +102,7 @@ impl Deadlines {
     fn load_next_bucket(&mut self) {
         let (bucket, entries) = self.later.pop_first().expect("entries are counted");
         self.later_from = bucket + 1;
+        self.loaded = entries.len();
         self.near = entries.into_iter().map(Reverse).collect();
     }
 

@@ -19,7 +19,7 @@ use queen_types::limits;
 use queen_types::{Charge, RequestError, RequestId, TenantId};
 
 /// The cost of a ring that has nothing to deliver, in the unit of [`limits::EXPIRE_STEP_MAX`].
-const RING_STEPS: usize = 8;
+const EMPTY_RING_STEPS: usize = 8;
 
 enum PopAttempt {
     Done(Reply),
@@ -318,7 +318,7 @@ impl Shard {
                 let before = delivered.len();
                 self.take_from_ring(event, ring, take, delivered);
                 if delivered.len() == before {
-                    event.spend_pop_steps(RING_STEPS);
+                    event.spend_pop_steps(EMPTY_RING_STEPS);
                 }
             }
             self.rings[ring].groups[group].ready = false;

@@ -20,7 +20,7 @@ use crate::types::{ShardOp, ShardOpResult};
 use queen_types::{MonoTime, limits};
 
 /// The cost of visiting a ring, in the unit of [`limits::EXPIRE_STEP_MAX`].
-const RING_STEPS: usize = 32;
+const RING_VISIT_STEPS: usize = 32;
 
 /// Messages that can be freed in bulk for the cost of one step.
 const MESSAGES_PER_STEP: usize = 16;
@@ -84,7 +84,7 @@ impl Shard {
     pub(super) fn fits_one_slice(&self, queue: QueueId) -> bool {
         let local = &self.queues[queue];
         let rings = local.partitions.len();
-        let steps = rings * (RING_STEPS + local.groups.len())
+        let steps = rings * (RING_VISIT_STEPS + local.groups.len())
             + local.shared.length() as usize / MESSAGES_PER_STEP;
         !local.is_sweeping && (rings <= 1 || steps <= limits::EXPIRE_STEP_MAX)
     }
@@ -208,7 +208,7 @@ impl Shard {
         while steps > 0 {
             let local = &self.queues[queue];
             let (partition, ring) = local.partitions.next_after(after.as_deref())?;
-            let cost = RING_STEPS
+            let cost = RING_VISIT_STEPS
                 + local.groups.len()
                 + self.rings[ring].slots.capacity() / MESSAGES_PER_STEP;
             match task {

@@ -1,6 +1,5 @@
 //! Binds the listening sockets and runs the per-core accept loop.
 
-use std::cell::Cell;
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
@@ -30,9 +29,6 @@ const CONCURRENT_REJECTIONS_MAX: usize = 256;
 
 /// Delay after accept(2) fails for lack of descriptors or memory.
 const ACCEPT_BACKOFF_MS: u64 = 20;
-
-/// Connections that a task accepts, or receives from other cores, before it yields.
-const ACCEPT_BATCH_MAX: usize = 16;
 
 /// Idle time before the first TCP keepalive probe.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(15);
@@ -133,12 +129,7 @@ pub fn listen<S: HttpService>(
 ) -> io::Result<()> {
     let listener = Listener::from_std(socket)?;
     let inbox_signal = WakeReceiver::new(inbox_socket)?;
-    let acceptor = Rc::new(Acceptor {
-        connections: connections.clone(),
-        balancer,
-        tls,
-        handled: Cell::new(0),
-    });
+    let acceptor = Rc::new(Acceptor { connections: connections.clone(), balancer, tls });
     let receiver = Rc::clone(&acceptor);
     connections.core.add_aux_tasks(2);
     runtime::spawn(async move {
@@ -160,8 +151,6 @@ struct Acceptor<S: HttpService> {
     connections: Connections<S>,
     balancer: Balancer,
     tls: Option<Arc<ServerTls>>,
-    /// The connections in the current batch.
-    handled: Cell<usize>,
 }
 
 impl<S: HttpService> Acceptor<S> {
@@ -202,7 +191,7 @@ impl<S: HttpService> Acceptor<S> {
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => return Err(error),
             }
-            self.yield_after_batch().await;
+            self.connections.take_socket_turn().await;
         }
     }
 
@@ -211,18 +200,11 @@ impl<S: HttpService> Acceptor<S> {
             match self.balancer.receive() {
                 Poll::Ready(Some(connection)) => {
                     self.serve(connection);
-                    self.yield_after_batch().await;
+                    self.connections.take_socket_turn().await;
                 }
                 Poll::Ready(None) => return,
                 Poll::Pending => _ = inbox_signal.wait().await.expect("inbox socket failed"),
             }
-        }
-    }
-
-    async fn yield_after_batch(&self) {
-        self.handled.set((self.handled.get() + 1) % ACCEPT_BATCH_MAX);
-        if self.handled.get() == 0 {
-            runtime::yield_now().await;
         }
     }
 

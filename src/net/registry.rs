@@ -37,8 +37,8 @@ const CANCELLED_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) type HandleOf<S> =
     ConnectionHandle<<S as HttpService>::Delivery, <S as HttpService>::StreamState>;
 
-/// Closing a socket takes about as long as two writes.
-const CLOSES_PER_TURN: u8 = 8;
+/// Accepting or closing a socket takes about as long as two writes.
+const SOCKETS_PER_TURN: u8 = 8;
 
 /// The connections of one core and their service. Clones share the same registry.
 pub struct Connections<S: HttpService> {
@@ -66,8 +66,8 @@ pub(super) struct Shared<S: HttpService> {
     pub(super) pool: BufferPool,
     /// Limits TLS handshakes to one step per event-loop iteration.
     pub(super) handshakes: TurnQueue,
-    /// See [`Connections::wait_to_close`].
-    pub(super) closes: TurnQueue,
+    /// See [`Connections::take_socket_turn`].
+    pub(super) socket_turns: TurnQueue,
     stopped_at: Cell<Option<MonoTime>>,
     /// See [`Connections::limit_writes`].
     writes_end: Cell<MonoTime>,
@@ -113,7 +113,7 @@ impl<S: HttpService> Connections<S> {
             slots: RefCell::new(FieldSlots::new()),
             pool: BufferPool::default(),
             handshakes: TurnQueue::default(),
-            closes: TurnQueue::with_tasks_per_turn(CLOSES_PER_TURN),
+            socket_turns: TurnQueue::with_tasks_per_turn(SOCKETS_PER_TURN),
             stopped_at: Cell::new(None),
             writes_end: Cell::new(MonoTime::NEVER),
             is_listening: Cell::new(true),
@@ -158,10 +158,10 @@ impl<S: HttpService> Connections<S> {
         self.handle_for(request_id)?.charge.tenant()
     }
 
-    /// Paces the closing of sockets, so that a mass disconnect does not delay other clients. Not
-    /// cancel-safe.
-    pub async fn wait_to_close(&self) {
-        self.core.closes.take_turn().await;
+    /// Paces the accepting and closing of sockets, so that a burst of either does not delay other
+    /// clients. Both use one queue, so accepting cannot outrun closing. Not cancel-safe.
+    pub async fn take_socket_turn(&self) {
+        self.core.socket_turns.take_turn().await;
     }
 
     /// Registers a socket and spawns its task, which holds `permit` until the connection closes.

@@ -2,7 +2,8 @@
 //! the end of the current turn.
 //!
 //! The runtime has no hook for this. However, it polls its main future only after the ready tasks, so
-//! the first task of a turn wakes that future, which then sees the turn's end.
+//! the first task of a turn wakes that future, which then sees the turn's end. It also does so after
+//! twice as many tasks as were ready at first, so a long chain of tasks counts as several turns.
 
 use std::cell::Cell;
 use std::future::poll_fn;

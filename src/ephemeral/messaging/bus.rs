@@ -344,7 +344,8 @@ impl Bus {
     }
 
     /// A quiet batch may have waited since before the calls that have woken this core, so it goes
-    /// ahead of those. It must not overtake anything else, such as the departure of its worker.
+    /// ahead of those. It may also overtake the ends of other calls, but not the departure of its
+    /// worker.
     pub(super) fn receive(&mut self, batch: Batch) {
         let may_overtake = |input: &Input| {
             let Input::Message { message, .. } = input else { return false };

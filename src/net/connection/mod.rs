@@ -68,7 +68,7 @@ pub(super) async fn run<S: HttpService>(core: Rc<Shared<S>>, handle: Rc<HandleOf
     // The requests are cancelled at once, and only the socket waits for its turn.
     core.add_aux_tasks(1);
     drop(task);
-    core.closes.take_turn().await;
+    core.socket_turns.take_turn().await;
     drop(handle);
     core.add_aux_tasks(-1);
 }

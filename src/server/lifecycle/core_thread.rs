@@ -118,7 +118,7 @@ async fn serve(
     let _ = started.send(());
     drop(started);
     let turns_us = &connections.service().counters.turns_us;
-    let stopped = async move { stop.wait().await };
+    let stopped = async move { stop.wait().await.expect("stop socket failed") };
     runtime::measure_turns(stopped, |length_us| turns_us.record(length_us, 1)).await;
     drain.run(connections.service()).await;
     Ok(())

@@ -117,7 +117,7 @@ impl RequestHandler {
     }
 
     /// Like [`Self::with_messaging`], for periodic work, which must not keep the core polling.
-    pub(super) fn with_messaging_quietly(&self, input: impl FnOnce(&mut Messaging, MonoTime)) {
+    pub(super) fn with_messaging_periodically(&self, input: impl FnOnce(&mut Messaging, MonoTime)) {
         input(self.event_loop.core.borrow_mut().messaging(), runtime::now());
         flush(self);
     }

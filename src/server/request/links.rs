@@ -73,7 +73,7 @@ impl Links {
 
     /// Reports the state of the links that this core has opened.
     fn update_peers(&self, handler: &RequestHandler) {
-        handler.with_messaging_quietly(|messaging, now| {
+        handler.with_messaging_periodically(|messaging, now| {
             let placement = handler.registry.placement();
             for (&link, Link { sender, is_retired }) in self.by_id.borrow().iter() {
                 let mut brokers = placement.incarnations.iter();

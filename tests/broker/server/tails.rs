@@ -2,6 +2,7 @@
 //! at a time.
 
 use std::fs;
+use std::net::Shutdown;
 
 use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, waitpid};
@@ -82,6 +83,25 @@ fn call_waits_behind_at_most_64_writes_of_a_fan_out() {
         shard.call();
         // On several shards, a call reaches a shard five times instead of twice.
         assert!(writes() * 5 / 2 <= 64, "{} writes", writes());
+    });
+}
+
+#[test]
+fn accepting_does_not_outrun_closing() {
+    in_parallel(&Setup::each_driver_with(1), |&setup| {
+        let broker = BrokerBuilder::new(setup).set("QUEEN_MAX_CONNECTIONS", 100).start();
+        let mut clients = Vec::new();
+        broker.while_stopped(|| {
+            clients.resize_with(2 * OTHERS, || {
+                let mut client = broker.plain_client();
+                client.send("GET", "/livez", None);
+                client.stream().shutdown(Shutdown::Write).unwrap();
+                client
+            });
+        });
+        for mut client in clients {
+            client.read().expect(200);
+        }
     });
 }
 

@@ -72,7 +72,10 @@ async fn read(driver: Rc<SessionDriver>, mut credentials: Option<Credentials>) {
             Box::pin(wait_for_link(&driver)).await;
         }
     };
-    Box::pin(driver.connections.wait_to_close()).await;
+    // A worker would meanwhile get calls that it cannot answer.
+    if driver.handler().event_loop.core().messaging_ref().workers_of(driver.slot).next().is_none() {
+        Box::pin(driver.connections.take_socket_turn()).await;
+    }
     driver.input(|session, core, _| match end {
         ReadEnd::Closed => session.abandon(core, CloseReason::NORMAL, Departure::Requested),
         ReadEnd::Left => session.abandon(core, CloseReason::NORMAL, Departure::Closed),

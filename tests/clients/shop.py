@@ -220,6 +220,8 @@ def interrupt_stops_everything(shop, workers):
 
 
 def main(screenshot):
+    # A background job ignores SIGINT, and the shop's scripts would inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     expect.set_options(timeout=1000 * TIMEOUT_S)
     with ExitStack() as cleanup:
         shop = Shop(cleanup)

@@ -1,10 +1,12 @@
 //! The defaults of the Rust library. The scripts in `tests/clients/rpc` test those of the others.
 
+use std::pin::pin;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 use std::{env, future};
 
+use futures_util::FutureExt;
 use queen_auth::{Algorithm, sign_token};
 use queen_rpc::{Client, Error, HandlerError, Options, Request, RequestOptions, TokenSource};
 use rustix::process::Signal;
@@ -38,8 +40,10 @@ async fn run_worker(queue: &str) {
         async move { caller.request::<Value>(&queue, (), RequestOptions::default()).await }
     };
     // The signal handlers must be in place before the first call.
-    let (ended, service) = tokio::join!(biased; client.run(), client.serve(queue, handler, 1));
-    assert!(ended.is_ok() && service.is_ok());
+    let mut run = pin!(client.run());
+    assert!(run.as_mut().now_or_never().is_none());
+    let _service = client.serve(queue, handler, 1).await.unwrap();
+    run.await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

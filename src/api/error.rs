@@ -328,6 +328,7 @@ fn status_and_code_of(err: &RequestError) -> (u16, &'static str) {
         RequestError::UserLimitExceeded { limit, .. } => {
             (if limit == UserLimit::MessageBytes { 413 } else { 429 }, "user_limit_exceeded")
         }
+        RequestError::UserShareExceeded { .. } => (429, "user_limit_exceeded"),
         RequestError::StateQuotaExceeded { code, .. }
         | RequestError::StatePaused { code, in_transaction: true } => (403, code),
         RequestError::StatePaused { code, .. } => (503, code),
@@ -400,6 +401,7 @@ impl ErrorKind {
                 RequestError::UserLimitExceeded { limit, .. } => {
                     (limit != UserLimit::MessageBytes).then_some(1)
                 }
+                RequestError::UserShareExceeded { .. } => Some(1),
                 // The protocol puts the header on every ephemeral `queue_full`, even a permanent
                 // one.
                 RequestError::PushTooLarge { option, .. } => (option != "maxSize").then_some(1),

@@ -28,27 +28,35 @@ pub(super) fn line(text: impl Display) -> CliResult {
 
 /// Prints JSON text on one line, without decoding it.
 pub(super) fn json_line(json: &RawValue) -> CliResult {
-    line(json.get().replace(['\n', '\r'], " "))
+    line(escape(&json.get().replace(['\n', '\r'], " ")))
 }
 
-/// Prints a value as JSON on one line. Unlike `serde_json`, it also escapes DEL and the C1 control
-/// characters, which a queue's name may contain.
 pub(super) fn json_value(value: &Value) -> CliResult {
-    let mut escaped = String::new();
-    for char in value.to_string().chars() {
-        if char.is_control() {
+    line(escape(&value.to_string()))
+}
+
+/// Whether a character can start an escape sequence, end a line or reverse the text after it.
+fn affects_layout(char: char) -> bool {
+    char.is_control() || matches!(char, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Escapes the characters that JSON permits in a string although they affect the layout.
+fn escape(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for char in json.chars() {
+        if char > ' ' && affects_layout(char) {
             escaped += &format!("\\u{:04x}", u32::from(char));
         } else {
             escaped.push(char);
         }
     }
-    line(escaped)
+    escaped
 }
 
-/// Replaces control characters with spaces, so that stored text cannot inject terminal escape
-/// sequences.
+/// Replaces the characters that affect the layout with spaces, so that stored text cannot change
+/// how other text appears.
 pub(super) fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
+    text.replace(affects_layout, " ")
 }
 
 /// Prints rows as JSON lines when they are added, or as one table at the end.

@@ -125,11 +125,7 @@ impl Loader {
                 max_tenants: settings.tenancy.kv_max_tenants as usize,
             },
             jwt: self.jwt(&settings.jwt, settings.tenancy.tenancy_header),
-            user_limits: queen_types::UserLimits {
-                sessions: settings.jwt.user_max_sessions,
-                message_bytes: settings.jwt.user_max_message_bytes,
-                operations_per_s: settings.jwt.user_rate,
-            },
+            user_limits: crate::memory::user_limits(settings),
             durable,
             log_filter: settings.logging.log.clone(),
             log_json: settings.logging.log_json,

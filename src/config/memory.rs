@@ -7,6 +7,7 @@ use super::Config;
 use super::parse::Loader;
 use super::settings::Settings;
 use queen_types::limits::{ENGINE_ITEM_BYTES_MAX, LINKS_BYTES_MAX, READ_BYTES_MAX, SHARDS_MAX};
+use queen_types::{UserLimits, UserTotals};
 
 const MIB: u64 = 1 << 20;
 
@@ -89,7 +90,35 @@ impl Loader {
     }
 }
 
+pub(super) fn user_limits(Settings { jwt, server, .. }: &Settings) -> UserLimits {
+    let message_bytes = jwt.user_max_message_bytes;
+    UserLimits {
+        sessions: jwt.user_max_sessions,
+        message_bytes,
+        operations_per_s: jwt.user_rate,
+        unsent_bytes: (server.response_buffer_bytes / 8).clamp(message_bytes, 128 * message_bytes),
+    }
+}
+
 impl Config {
+    /// The part of each budget that all end users together may use.
+    ///
+    /// Their part of a buffer budget is below half, at which the large messages of subscribers start
+    /// to wait. The minimums leave room for the largest message of a user, also with tenancy.
+    pub fn user_totals(&self) -> UserTotals {
+        let Config { server, ephemeral, user_limits, .. } = self;
+        let three_eighths = |bytes: u64| bytes / 8 * 3;
+        let batch_bytes = user_limits.batch_bytes();
+        UserTotals {
+            sessions: (3 * server.max_connections as u64 / 4).max(1),
+            subscription_bytes: three_eighths(ephemeral.max_bytes.max(8 * MIB)),
+            call_bytes: (ephemeral.max_bytes / 4).max(2 * batch_bytes),
+            input_bytes: three_eighths(server.request_buffer_bytes as u64).max(3 * batch_bytes),
+            output_bytes: three_eighths(server.response_buffer_bytes as u64),
+            has_tenancy: self.tenancy.header,
+        }
+    }
+
     /// Describes the total and the budgets in effect, for the startup log.
     pub fn memory_summary(&self) -> String {
         let Config { server, ephemeral, durable, .. } = self;
@@ -104,6 +133,7 @@ impl Config {
             ("connection_buffer", server.connection_buffer_bytes as u64),
             ("body", server.max_body_bytes as u64),
             ("pop", durable.pop_max_bytes as u64),
+            ("user_unread", self.user_limits.unsent_bytes),
         ];
         format!(
             "total={} {} connections={}",
@@ -133,7 +163,7 @@ mod tests {
             small.memory_summary(),
             "total=256MiB ephemeral=8MiB ephemeral_queue=4MiB durable_cache=8MiB dedup_cache=4MiB \
              request_buffer=4MiB response_buffer=4MiB connection_buffer=4MiB body=2MiB pop=1MiB \
-             connections=512"
+             user_unread=0.5MiB connections=512"
         );
         assert_eq!(small.server.shards, 1);
         assert_eq!(load(64 << 30, &["--memory-bytes=256MiB"]), small);
@@ -146,6 +176,20 @@ mod tests {
         assert_eq!(unlimited.memory.bytes, None);
         assert_eq!(Config { memory: unlimited.memory, ..load(17 << 30, &[]) }, unlimited);
         assert_eq!(unlimited.memory.socket_buffer_bytes(), None);
+    }
+
+    #[test]
+    fn limits_of_end_users_follow_the_budgets() {
+        let limits = |total, flags: &[&str]| {
+            let config = load(total * MIB, flags);
+            let totals = config.user_totals();
+            (config.user_limits.unsent_bytes >> 10, totals.output_bytes >> 10, totals.sessions)
+        };
+        assert_eq!(limits(256, &[]), (512, 1_536, 384));
+        assert_eq!(limits(512, &[]), (1_536, 4_608, 1_152));
+        assert_eq!(limits(2_048, &[]), (7_680, 23_040, 5_760));
+        let flags = ["--response-buffer-bytes=128MiB", "--max-connections=4000"];
+        assert_eq!(limits(256, &flags), (8_192, 49_152, 3_000));
     }
 
     #[test]

@@ -443,12 +443,13 @@ pub(super) struct JwtArgs {
     #[arg(value_parser = integer(1, 65_536))]
     pub user_max_sessions: u64,
     /// Largest call or published message of an end user. 128 times as much may wait to be read by
-    /// that user.
+    /// that user, up to an eighth of `QUEEN_RESPONSE_BUFFER_BYTES`.
     #[arg(long, env = "QUEEN_USER_MAX_MESSAGE_BYTES", default_value = "65536")]
     #[arg(value_parser = quantity(Unit::Bytes, 1 << 12, 1 << 28))]
     pub user_max_message_bytes: u64,
     /// Calls, publishes, subscriptions and member lists per second for each end user on one broker.
-    /// Every 4 KiB of a message count as one more.
+    /// Every 4 KiB of a message count as one more. Reading pauses while a user sends more frames
+    /// per second than twice this plus `QUEEN_USER_MAX_SESSIONS`.
     #[arg(long, env = "QUEEN_USER_RATE", default_value = "50")]
     #[arg(value_parser = integer(1, 1_000_000))]
     pub user_rate: u64,

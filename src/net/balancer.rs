@@ -1,4 +1,4 @@
-//! Enforces the connection limit, and assigns each new connection to the core that has the fewest.
+//! Counts the open connections, and assigns each new one to the core that has the fewest.
 //!
 //! The kernel chooses a core's listener by a hash, which is uneven for a small number of
 //! connections. The accepting core therefore passes the socket on, before reading from it, if
@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 
+use super::limit::SharedLimit;
 use queen_runtime::Notifier;
 
 /// Connections that may wait for one core. This keeps a stalled core with few connections from
@@ -28,7 +29,7 @@ impl ConnectionCount {
     }
 
     /// Counts one more connection, or returns `None` if `maximum` are open.
-    fn acquire(&self, maximum: usize) -> Option<Counted> {
+    pub(super) fn acquire(&self, maximum: usize) -> Option<Counted> {
         let added = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |open| {
             (open < maximum).then_some(open + 1)
         });
@@ -51,22 +52,22 @@ impl Drop for Counted {
     }
 }
 
-/// Counts a connection towards the limit and towards its core's load, until dropped.
+/// Counts a connection towards the total and towards its core's load, until dropped.
 #[derive(Debug)]
 pub(super) struct Permit {
-    _limit: Counted,
+    _total: Counted,
     pub(super) load: Counted,
 }
 
 /// A connection that is within the limit and has not been read from.
 #[derive(Debug)]
-pub(super) struct Admitted {
+pub(super) struct Accepted {
     pub(super) socket: TcpStream,
     pub(super) permit: Permit,
 }
 
 pub(super) enum Assignment {
-    Local(Admitted),
+    Local(Accepted),
     /// The connection is in another core's inbox.
     Remote,
     OverLimit(TcpStream),
@@ -74,7 +75,7 @@ pub(super) enum Assignment {
 
 #[derive(Debug, Default)]
 struct Inbox {
-    connections: VecDeque<Admitted>,
+    connections: VecDeque<Accepted>,
     is_closed: bool,
 }
 
@@ -92,7 +93,7 @@ impl Core {
     }
 
     /// Returns the connection if the inbox is closed or full.
-    fn send(&self, connection: Admitted) -> Result<(), Admitted> {
+    fn send(&self, connection: Accepted) -> Result<(), Accepted> {
         let mut inbox = self.inbox();
         let waiting = inbox.connections.len();
         if inbox.is_closed || waiting == INBOX_CONNECTIONS_MAX {
@@ -110,9 +111,10 @@ impl Core {
 /// One core's handle to the connection counts and inboxes of all cores.
 #[derive(Debug)]
 pub struct Balancer {
-    own: usize,
+    pub(super) own: usize,
     cores: Arc<[Core]>,
     total: ConnectionCount,
+    pub(super) limit: Arc<SharedLimit>,
 }
 
 impl Balancer {
@@ -126,22 +128,33 @@ impl Balancer {
         let core = |notifier| Core { load: Default::default(), inbox: Mutex::default(), notifier };
         let cores: Arc<[Core]> = notifiers.into_iter().map(core).collect();
         let total = ConnectionCount::default();
-        let handle = |own| Balancer { own, cores: Arc::clone(&cores), total: total.clone() };
+        let limit = Arc::new(SharedLimit::new(cores.len()));
+        let handle = |own| Balancer {
+            own,
+            cores: Arc::clone(&cores),
+            total: total.clone(),
+            limit: Arc::clone(&limit),
+        };
         Ok((0..cores.len()).map(handle).zip(sockets).collect())
     }
 
-    /// The connections of all cores that count towards the limit.
+    /// The admitted connections of all cores.
+    pub fn admitted(&self) -> ConnectionCount {
+        self.limit.admitted.clone()
+    }
+
+    /// The admitted and anonymous connections of all cores.
     pub fn total(&self) -> ConnectionCount {
         self.total.clone()
     }
 
     /// Chooses the core for a connection that this core has accepted.
     pub(super) fn assign(&self, socket: TcpStream, max_connections: usize) -> Assignment {
-        let Some(limit) = self.total.acquire(max_connections) else {
+        let Some(total) = self.total.acquire(max_connections) else {
             return Assignment::OverLimit(socket);
         };
         let (target, load) = self.reserve_least_loaded();
-        let connection = Admitted { socket, permit: Permit { _limit: limit, load } };
+        let connection = Accepted { socket, permit: Permit { _total: total, load } };
         if target == self.own {
             return Assignment::Local(connection);
         }
@@ -167,7 +180,7 @@ impl Balancer {
 
     /// Takes the next connection from this core's inbox, or `None` once that is closed and empty.
     /// After `Pending`, the socket from [`Self::for_cores`] signals the next change.
-    pub(super) fn receive(&self) -> Poll<Option<Admitted>> {
+    pub(super) fn receive(&self) -> Poll<Option<Accepted>> {
         let mut inbox = self.cores[self.own].inbox();
         match inbox.connections.pop_front() {
             None if !inbox.is_closed => Poll::Pending,
@@ -178,7 +191,12 @@ impl Balancer {
     /// Makes the other cores keep the connections that they would pass to this one.
     pub(super) fn close_inbox(&self) {
         self.cores[self.own].inbox().is_closed = true;
-        self.cores[self.own].notifier.wake();
+        self.wake(self.own);
+    }
+
+    /// Signals the socket that [`Self::for_cores`] has returned for `core`.
+    pub(super) fn wake(&self, core: usize) {
+        self.cores[core].notifier.wake();
     }
 }
 

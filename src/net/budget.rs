@@ -5,8 +5,9 @@
 //! A connection needs none of it to run one ordinary request at a time. A client that uses the
 //! budget up therefore slows others down, but does not make their requests fail.
 //!
-//! With tenancy, each limit also applies once a tenant has its fair share of it. Clients whose
-//! tenant is not known, `None`, have one small share between them.
+//! Clients whose tenant is not known, `None`, have one small share between them. Without tenancy,
+//! those are the anonymous connections, and the others may use all of the rest. With tenancy, each
+//! limit also applies once a tenant has its fair share of it.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -29,6 +30,8 @@ struct Usage {
     quarter_bytes: usize,
     /// Only this core writes it.
     used_bytes: Arc<AtomicUsize>,
+    /// The part of `used_bytes` that has no tenant.
+    anonymous_bytes: Cell<usize>,
     /// `None` without tenancy.
     shares: Option<RefCell<Shares>>,
 }
@@ -39,6 +42,7 @@ impl ConnectionBudget {
         ConnectionBudget(Rc::new(Usage {
             quarter_bytes: limit_bytes / 4,
             used_bytes: Arc::default(),
+            anonymous_bytes: Cell::new(0),
             shares: has_tenancy.then(|| RefCell::new(shares)),
         }))
     }
@@ -69,12 +73,20 @@ impl ConnectionBudget {
     #[inline]
     fn has_room(&self, tenant: Option<TenantId>, limit_bytes: usize) -> bool {
         let used_bytes = self.0.used_bytes.load(Relaxed);
+        // Below the smallest share, the tenant need not be looked up.
+        used_bytes < limit_bytes / ANONYMOUS_DIVISOR
+            || self.has_share(tenant, used_bytes, limit_bytes)
+    }
+
+    fn has_share(&self, tenant: Option<TenantId>, used_bytes: usize, limit_bytes: usize) -> bool {
+        let anonymous_bytes = self.0.anonymous_bytes.get();
+        let share_bytes = limit_bytes / ANONYMOUS_DIVISOR;
+        if tenant.is_none() && anonymous_bytes >= share_bytes {
+            return false;
+        }
         match &self.0.shares {
-            // Below the smallest share, the tenant need not be looked up.
-            Some(shares) if used_bytes >= limit_bytes / ANONYMOUS_DIVISOR => {
-                shares.borrow().has_room(tenant, limit_bytes)
-            }
-            _ => used_bytes < limit_bytes,
+            Some(shares) => shares.borrow().has_room(tenant, limit_bytes),
+            None => used_bytes - anonymous_bytes.saturating_sub(share_bytes) < limit_bytes,
         }
     }
 
@@ -100,8 +112,7 @@ struct Shares {
 impl Shares {
     fn has_room(&self, tenant: Option<TenantId>, limit_bytes: usize) -> bool {
         let held_bytes = self.held_bytes.held(tenant);
-        (tenant.is_some() || held_bytes < limit_bytes / ANONYMOUS_DIVISOR)
-            && fits_fair_share(held_bytes as u64, 1, self.counted_bytes as u64, limit_bytes as u64)
+        fits_fair_share(held_bytes as u64, 1, self.counted_bytes as u64, limit_bytes as u64)
     }
 
     fn replace(&mut self, tenant: Option<TenantId>, previous_bytes: usize, bytes: usize) {
@@ -132,8 +143,11 @@ impl ConnectionCharge {
         if previous_bytes == bytes {
             return;
         }
-        let Usage { used_bytes, shares, .. } = &*self.budget.0;
+        let Usage { used_bytes, anonymous_bytes, shares, .. } = &*self.budget.0;
         used_bytes.store(used_bytes.load(Relaxed) - previous_bytes + bytes, Relaxed);
+        if self.tenant.get().is_none() {
+            anonymous_bytes.update(|total| total - previous_bytes + bytes);
+        }
         if let Some(shares) = shares {
             shares.borrow_mut().replace(self.tenant.get(), previous_bytes, bytes);
         }
@@ -162,6 +176,21 @@ impl Drop for ConnectionCharge {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn without_tenancy_admitted_clients_get_all_but_the_anonymous_share() {
+        let admitted = Some(TenantId::DEFAULT);
+        let budget = ConnectionBudget::new(8_000, false);
+        let anonymous = budget.charge(None, 1_000);
+        assert!(budget.is_full(None));
+        anonymous.set(20_000);
+        let charge = budget.charge(admitted, 6_999);
+        assert!(!budget.is_full(admitted));
+        charge.set(7_000);
+        assert!(budget.is_full(admitted));
+        drop(anonymous);
+        assert!(!budget.is_full(admitted) && !budget.is_full(None));
+    }
 
     #[test]
     fn one_tenant_and_anonymous_clients_leave_room_for_others() {

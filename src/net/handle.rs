@@ -6,6 +6,7 @@ use std::task::Waker;
 use super::ConnectionCharge;
 use super::balancer::Permit;
 use super::deadline::{ConnectionKey, Deadline, TimeoutKind};
+use super::limit::{Evict, LimitEntry};
 use super::outbox::Outbox;
 use queen_runtime::{Notify, Stream};
 use queen_types::{BufferBudget, MonoTime, RequestId};
@@ -42,6 +43,9 @@ pub(super) struct ConnectionHandle<D, S> {
     pub(super) stream: Stream,
     /// Taken if the connection becomes a WebSocket.
     pub(super) permit: RefCell<Option<Permit>>,
+    /// Taken with `permit`, or when the task ends.
+    pub(super) limit_entry: RefCell<Option<LimitEntry>>,
+    pub(super) is_admitted: Cell<bool>,
     /// Must not be borrowed across a call into the service, which may respond re-entrantly.
     pub(super) outbox: RefCell<Outbox<D, S>>,
     /// Wakes the task from [`WaitReason::Response`].
@@ -75,6 +79,8 @@ impl<D: crate::Delivery, S> ConnectionHandle<D, S> {
             accepted_at,
             stream,
             permit: RefCell::new(Some(permit)),
+            limit_entry: RefCell::new(None),
+            is_admitted: Cell::new(false),
             outbox: RefCell::new(Outbox::new(responses)),
             wake: Notify::new(),
             flush_waiters: RefCell::default(),
@@ -117,5 +123,14 @@ impl<D: crate::Delivery, S> ConnectionHandle<D, S> {
                 self.stream.shutdown_both();
             }
         }
+    }
+}
+
+impl<D: crate::Delivery, S> Evict for ConnectionHandle<D, S> {
+    fn evict(&self) {
+        self.outbox.borrow_mut().seal();
+        self.stream.reset_on_close();
+        self.stream.shutdown_both();
+        self.wake.notify();
     }
 }

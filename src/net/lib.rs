@@ -1,9 +1,9 @@
 //! Per-core HTTP server: accepts connections, reads requests and writes responses in request order.
 //!
 //! Requests are handled by an [`HttpService`]; this crate knows nothing about queues or other cores.
-//! `listener` accepts sockets, `balancer` spreads them over the cores, `registry` tracks the
-//! connections of a core, and `connection` is the task that serves one socket using `input`, `body`
-//! and `outbox`. `deadline` implements timeouts.
+//! `listener` accepts sockets, `balancer` spreads them over the cores, `limit` decides which may stay,
+//! `registry` tracks the connections of a core, and `connection` is the task that serves one socket
+//! using `input`, `body` and `outbox`. `deadline` implements timeouts.
 //! [`websocket`] serves a connection that has been upgraded.
 
 mod balancer;
@@ -14,6 +14,7 @@ mod connection;
 mod deadline;
 mod handle;
 mod input;
+mod limit;
 pub mod listener;
 mod outbox;
 mod pace;
@@ -27,9 +28,12 @@ pub use balancer::{Balancer, ConnectionCount, Counted};
 pub use budget::{ConnectionBudget, ConnectionCharge};
 pub use chunked_response::ChunkedResponse;
 pub use connection::parse_again;
+pub use limit::{EVICTION_GRACE_MS, TOO_MANY_CONNECTIONS};
 pub use port_holder::PortHolder;
 pub use registry::Connections;
-pub use service::{Body, Decoded, Deferral, Delivery, Disposition, HttpService, Request};
+pub use service::{
+    Admission, Body, Decoded, Deferral, Delivery, Disposition, HttpService, Request,
+};
 
 /// Configurable connection limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +47,7 @@ pub struct Settings {
     pub head_timeout_ms: u64,
     /// How long a connection stays open without a request.
     pub idle_timeout_ms: u64,
-    /// Process-wide connection limit. Further connections receive 503.
+    /// Process-wide limit on admitted connections; see [`Admission`].
     pub max_connections: usize,
     /// Limits the kernel's unread and unsent data of each connection.
     pub socket_buffer_bytes: Option<u32>,

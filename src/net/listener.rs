@@ -12,20 +12,18 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
 use super::HttpService;
-use super::balancer::{Admitted, Assignment, Balancer};
+use super::balancer::{Accepted, Assignment, Balancer};
+use super::limit::{ConnectionLimit, RESERVED_CONNECTIONS};
 use super::port_holder::{self, PortHolder};
 use super::registry::Connections;
-use super::staged_close::close_in_stages;
-use queen_http::{ParseError, ResponseStyle};
 use queen_runtime::{self as runtime, Listener, Stream, WakeReceiver};
 use queen_tls::ServerTls;
-use queen_types::limits;
 
 /// How long startup waits for a port that is in use but has no visible owner.
 const PORT_RELEASE_MS: u64 = 2_000;
 
-/// Per-core limit on 503 responses in progress. Further excess connections are just closed.
-const CONCURRENT_REJECTIONS_MAX: usize = 256;
+/// Interval between attempts to assign a connection while evictions are making room for it.
+const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Delay after accept(2) fails for lack of descriptors or memory.
 const ACCEPT_BACKOFF_MS: u64 = 20;
@@ -37,12 +35,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// `TCP_USER_TIMEOUT`: how long data or keepalive probes may remain unacknowledged.
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
-
-const TOO_MANY_CONNECTIONS: ParseError = ParseError {
-    status: 503,
-    code: "too_many_connections",
-    text: "connection limit reached; retry later",
-};
 
 /// Failure to bind or listen.
 #[derive(Debug, thiserror::Error)]
@@ -129,12 +121,13 @@ pub fn listen<S: HttpService>(
 ) -> io::Result<()> {
     let listener = Listener::from_std(socket)?;
     let inbox_signal = WakeReceiver::new(inbox_socket)?;
-    let acceptor = Rc::new(Acceptor { connections: connections.clone(), balancer, tls });
+    let limit = ConnectionLimit::new(balancer, connections.settings().max_connections);
+    let acceptor = Rc::new(Acceptor { connections: connections.clone(), limit, tls });
     let receiver = Rc::clone(&acceptor);
     connections.core.add_aux_tasks(2);
     runtime::spawn(async move {
         acceptor.accept_until_stop(&listener).await;
-        acceptor.balancer.close_inbox();
+        acceptor.limit.balancer.close_inbox();
         // An error ends the attempt to empty the accept queue.
         let _ = acceptor.accept_queued(&listener).await;
         listener.close();
@@ -149,7 +142,7 @@ pub fn listen<S: HttpService>(
 
 struct Acceptor<S: HttpService> {
     connections: Connections<S>,
-    balancer: Balancer,
+    limit: Rc<ConnectionLimit>,
     tls: Option<Arc<ServerTls>>,
 }
 
@@ -186,7 +179,11 @@ impl<S: HttpService> Acceptor<S> {
     async fn accept_queued(&self, listener: &Listener) -> io::Result<()> {
         loop {
             match listener.accept() {
-                Ok(Some(socket)) => self.admit(socket),
+                Ok(Some(socket)) => {
+                    if !self.assign(socket).await {
+                        return Ok(());
+                    }
+                }
                 Ok(None) => return Ok(()),
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => return Err(error),
@@ -197,7 +194,8 @@ impl<S: HttpService> Acceptor<S> {
 
     async fn receive_until_stop(&self, inbox_signal: &WakeReceiver) {
         loop {
-            match self.balancer.receive() {
+            self.evict_requested().await;
+            match self.limit.balancer.receive() {
                 Poll::Ready(Some(connection)) => {
                     self.serve(connection);
                     self.connections.take_socket_turn().await;
@@ -208,24 +206,47 @@ impl<S: HttpService> Acceptor<S> {
         }
     }
 
-    fn admit(&self, socket: TcpStream) {
-        let settings = self.connections.settings();
-        // Fails only if the connection is already dead, which the first read reports.
-        let _ = set_options(&socket, settings.socket_buffer_bytes);
-        match self.balancer.assign(socket, settings.max_connections) {
-            Assignment::Local(connection) => self.serve(connection),
-            Assignment::Remote => {}
-            Assignment::OverLimit(socket) => {
-                if let Ok(stream) = self.stream(socket) {
-                    self.reject_over_limit(stream);
-                }
+    async fn evict_requested(&self) {
+        let Some((cutoff, count)) = self.limit.take_request() else {
+            return;
+        };
+        // Otherwise a flood could evict connections faster than their handshakes get a turn.
+        self.connections.core.handshakes.take_turn().await;
+        for _ in 0..count {
+            if !self.limit.evict_oldest(runtime::now(), cutoff) {
+                return;
             }
+            self.connections.take_socket_turn().await;
         }
     }
 
-    fn serve(&self, Admitted { socket, permit }: Admitted) {
+    /// Waits for room, and passes the connection to a core. Returns `false` if there is no room and
+    /// the listener is closing.
+    async fn assign(&self, mut socket: TcpStream) -> bool {
+        let settings = self.connections.settings();
+        // Fails only if the connection is already dead, which the first read reports.
+        let _ = set_options(&socket, settings.socket_buffer_bytes);
+        let open_max = settings.max_connections + RESERVED_CONNECTIONS;
+        loop {
+            socket = match self.limit.balancer.assign(socket, open_max) {
+                Assignment::Local(connection) => {
+                    self.serve(connection);
+                    return true;
+                }
+                Assignment::Remote => return true,
+                Assignment::OverLimit(socket) => socket,
+            };
+            if !self.connections.core.is_listening.get() {
+                return false;
+            }
+            self.limit.request_evictions(runtime::now());
+            runtime::sleep(ROOM_POLL_INTERVAL).await;
+        }
+    }
+
+    fn serve(&self, Accepted { socket, permit }: Accepted) {
         if let Ok(stream) = self.stream(socket) {
-            self.connections.serve(stream, permit);
+            self.connections.serve(stream, permit, Rc::clone(&self.limit));
         }
     }
 
@@ -235,44 +256,6 @@ impl<S: HttpService> Acceptor<S> {
             Some(tls) => stream.with_tls(tls.session()?.into()),
             None => stream,
         })
-    }
-
-    /// Responds with 503, or just closes the socket if too many rejections are in progress.
-    fn reject_over_limit(&self, stream: Stream) {
-        let core = &self.connections.core;
-        if core.aux_tasks.get() > CONCURRENT_REJECTIONS_MAX {
-            return;
-        }
-        core.add_aux_tasks(1);
-        let connections = self.connections.clone();
-        runtime::spawn(async move {
-            let mut bytes = bytes::BytesMut::new();
-            connections.service().write_error(
-                &TOO_MANY_CONNECTIONS,
-                ResponseStyle::CLOSING,
-                &mut bytes,
-            );
-            let stream = Rc::new(stream);
-            let weak = Rc::downgrade(&stream);
-            runtime::spawn(async move {
-                runtime::sleep(Duration::from_millis(limits::STAGED_CLOSE_MS)).await;
-                if let Some(stream) = weak.upgrade() {
-                    stream.shutdown_both();
-                }
-            });
-            let is_established = match stream.tls() {
-                Some(tls) => tls.accept(&connections.core.handshakes).await.is_ok(),
-                None => true,
-            };
-            if is_established && stream.write_all(bytes).await.0.is_ok() {
-                let started = runtime::now();
-                let end = started.after_ms(limits::STAGED_CLOSE_MS);
-                let buffer = connections.core.pool.take();
-                let buffer = close_in_stages(&stream, buffer, || runtime::now() >= end).await;
-                connections.core.pool.put(buffer);
-            }
-            connections.core.add_aux_tasks(-1);
-        });
     }
 }
 

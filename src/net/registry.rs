@@ -18,6 +18,7 @@ use super::connection;
 use super::deadline::{ConnectionKey, Deadlines, TimeoutKind};
 use super::handle::{ConnectionHandle, WaitReason};
 use super::input::BufferPool;
+use super::limit::{ConnectionLimit, Evict, LimitEntry};
 use super::websocket::WebSocket;
 use super::{ConnectionBudget, HttpService, Settings};
 use queen_http::{FieldSlots, ResponseStyle};
@@ -30,6 +31,9 @@ const DRAIN_FIRST_REQUEST_MS: u64 = 250;
 
 /// How long the client of the last call has to read its response during shutdown.
 const DRAIN_LAST_RESPONSE_MS: u64 = 1_500;
+
+/// How long a write to an anonymous connection may stall during shutdown.
+const DRAIN_ANONYMOUS_WRITE_MS: u64 = 500;
 
 /// How long the body of a cancelled request stays charged to the budget if no response arrives.
 const CANCELLED_BODY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,7 +78,7 @@ pub(super) struct Shared<S: HttpService> {
     pub(super) is_listening: Cell<bool>,
     /// Wakes the acceptor when it must close the listener.
     pub(super) stop_signal: Notify,
-    /// Running tasks that have no registered connection: the acceptor, 503 rejections and closes.
+    /// Running tasks that have no registered connection: the acceptor and closes.
     pub(super) aux_tasks: Cell<usize>,
     /// Notified when the last connection or auxiliary task ends.
     drained: Notify,
@@ -165,9 +169,18 @@ impl<S: HttpService> Connections<S> {
     }
 
     /// Registers a socket and spawns its task, which holds `permit` until the connection closes.
-    pub(super) fn serve(&self, stream: Stream, permit: Permit) {
+    pub(super) fn serve(&self, stream: Stream, permit: Permit, limit: Rc<ConnectionLimit>) {
         let handle = self.core.register(stream, permit);
+        let entry = LimitEntry::new(limit);
+        entry.start_grace(handle.accepted_at, Rc::<HandleOf<S>>::downgrade(&handle));
+        handle.limit_entry.replace(Some(entry));
         runtime::spawn(connection::run(Rc::clone(&self.core), handle));
+    }
+
+    /// Closes the connection of a request at once, unless it is admitted. Returns whether it did.
+    pub fn evict(&self, request_id: RequestId) -> bool {
+        let anonymous = self.handle_for(request_id).filter(|handle| !handle.is_admitted.get());
+        anonymous.inspect(|handle| handle.evict()).is_some()
     }
 
     /// Completes a parked or pending request.
@@ -244,27 +257,37 @@ impl<S: HttpService> Connections<S> {
     /// # Errors
     /// The connection has closed, or its descriptor cannot be duplicated.
     pub fn upgrade(&self, request_id: RequestId) -> io::Result<(Stream, Option<Counted>)> {
-        let (stream, permit) = self.hand_over(request_id)?;
+        let (stream, permit, _) = self.hand_over(request_id)?;
         Ok((stream, permit.map(|permit| permit.load)))
     }
 
-    fn hand_over(&self, request_id: RequestId) -> io::Result<(Stream, Option<Permit>)> {
+    fn hand_over(&self, request_id: RequestId) -> io::Result<(Stream, Option<Permit>, LimitEntry)> {
         let handle = self.handle_for(request_id).ok_or(io::ErrorKind::NotConnected)?;
         self.drop_request(request_id);
-        Ok((handle.stream.hand_over()?, handle.permit.take()))
+        let stream = handle.stream.hand_over()?;
+        let entry = handle.limit_entry.take().ok_or(io::ErrorKind::NotConnected)?;
+        Ok((stream, handle.permit.take(), entry))
     }
 
     /// Like [`Self::upgrade`], for a WebSocket that starts by sending `response`. It still counts
     /// towards the connection limit.
-    pub fn upgrade_to_websocket<D>(
+    pub fn upgrade_to_websocket<D: 'static>(
         &self,
         request_id: RequestId,
         response: Bytes,
-    ) -> io::Result<WebSocket<D>> {
-        let (stream, permit) = self.hand_over(request_id)?;
+    ) -> io::Result<Rc<WebSocket<D>>> {
+        let (stream, permit, entry) = self.hand_over(request_id)?;
         let budgets = self.core.budgets.clone();
         let connection_budget = self.core.connection_budget.clone();
-        Ok(WebSocket::new(stream, permit, response, self.core.settings, budgets, connection_budget))
+        Ok(WebSocket::new(
+            stream,
+            permit,
+            entry,
+            response,
+            self.core.settings,
+            budgets,
+            connection_budget,
+        ))
     }
 
     pub(super) fn handle_for(&self, request_id: RequestId) -> Option<Rc<HandleOf<S>>> {
@@ -308,6 +331,7 @@ impl<S: HttpService> Connections<S> {
         self.core.writes_end.set(end);
         for (_, handle) in self.core.handles.borrow().iter() {
             if handle.waiting.get() == WaitReason::Writing {
+                let end = self.core.write_deadline(handle, now);
                 self.core.set_deadline(handle, TimeoutKind::Write, end);
             }
         }
@@ -444,6 +468,9 @@ impl<S: HttpService> Shared<S> {
                 if !partial {
                     handle.outbox.borrow_mut().seal();
                 }
+                if handle.waiting.get() == WaitReason::Writing && !handle.is_admitted.get() {
+                    self.set_deadline(handle, TimeoutKind::Write, self.write_deadline(handle, now));
+                }
                 handle.wake.notify();
             }
             WaitReason::Handshake => {
@@ -464,8 +491,10 @@ impl<S: HttpService> Shared<S> {
     }
 
     /// The time at which a write fails if it makes no progress after `now`.
-    pub(super) fn write_deadline(&self, now: MonoTime) -> MonoTime {
-        now.after_ms(limits::WRITE_STALL_MS).min(self.writes_end.get())
+    pub(super) fn write_deadline(&self, handle: &HandleOf<S>, now: MonoTime) -> MonoTime {
+        let is_brief = !handle.is_admitted.get() && self.is_stopping();
+        let stall_ms = if is_brief { DRAIN_ANONYMOUS_WRITE_MS } else { limits::WRITE_STALL_MS };
+        now.after_ms(stall_ms).min(self.writes_end.get())
     }
 
     /// Replaces the connection's deadline, starting the timer task if necessary.

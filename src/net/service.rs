@@ -28,8 +28,13 @@ pub trait HttpService: 'static {
 
     /// Lets the service postpone a request as soon as its head is known. The connection waits for
     /// the returned future, and then continues with the request without asking again.
-    fn defer(&self, _head: &http::Head<'_>) -> Option<Deferral> {
+    fn defer(&self, _head: &http::Head<'_>, _is_admitted: bool) -> Option<Deferral> {
         None
+    }
+
+    /// Called after [`Self::defer`] for each request of a connection that is still anonymous.
+    fn admission(&self, _head: &http::Head<'_>) -> Admission {
+        Admission::Required
     }
 
     /// Whether a complete request should pass through [`Self::decode`] before [`Self::call`].
@@ -100,6 +105,18 @@ pub trait HttpService: 'static {
 
     /// Appends the response for a protocol or connection-level error to `out`.
     fn write_error(&self, err: &http::ParseError, style: http::ResponseStyle, out: &mut BytesMut);
+}
+
+/// Whether a request admits its connection. An admitted connection counts towards the connection
+/// limit until it closes. An anonymous one can be evicted at that limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// The request is served, and the connection stays anonymous.
+    Anonymous,
+    /// The request is served, and the connection is admitted if the limit allows it.
+    Optional,
+    /// The connection is admitted, or closed with 503.
+    Required,
 }
 
 /// Result of [`HttpService::defer`]. Once polled, it is run to completion.

@@ -54,6 +54,8 @@ pub enum RequestError {
     RateLimited { retry_after_s: u64 },
     #[error("the user has reached the limit of {value} {}", .limit.text())]
     UserLimitExceeded { limit: UserLimit, value: u64 },
+    #[error("the user has reached its share of the broker's {resource}; retry later")]
+    UserShareExceeded { resource: &'static str },
     /// A broker-wide limit on ephemeral memory, queues or tenants has been reached.
     #[error("{text}")]
     Unavailable { text: &'static str },

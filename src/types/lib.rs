@@ -29,6 +29,7 @@ mod state_limits;
 mod tenant;
 mod time;
 mod ttl;
+mod user_account;
 mod user_limits;
 
 pub use buffer_budget::{BufferBudget, BufferBudgets, Charge, RESPONSE_BUDGET_FULL, TenantBudget};
@@ -60,4 +61,5 @@ pub use state_limits::{StateLimits, TimerLimits};
 pub use tenant::TenantId;
 pub use time::MonoTime;
 pub use ttl::{DEADLINE_RESOLUTION_MS, deadline_ms, lower_limit};
+pub use user_account::{UserAccount, UserCharge, UserResource, UserTotals, UserUsage};
 pub use user_limits::{UserLimit, UserLimits};

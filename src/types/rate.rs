@@ -4,6 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::MonoTime;
 
+/// The longest time for which [`Bucket::overdraw`] leaves a bucket empty.
+const DEBT_US_MAX: u64 = 60_000_000;
+
 /// Rate and burst of a token bucket, in messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RateLimit {
@@ -11,6 +14,12 @@ pub struct RateLimit {
     pub per_second: u64,
     /// Bucket capacity, at least 1.
     pub burst: u64,
+}
+
+impl RateLimit {
+    fn burst_us(self) -> u64 {
+        self.burst * 1_000_000 / self.per_second
+    }
 }
 
 /// A token bucket stored as the time at which it will be full (generic cell rate algorithm).
@@ -32,8 +41,14 @@ impl Bucket {
 
     /// Takes tokens that have already been used, even if that leaves a debt.
     pub fn overdraw(&self, limit: RateLimit, messages: u64, now: MonoTime) {
-        self.full_at_us.fetch_max(now.as_us(), Ordering::Relaxed);
-        self.full_at_us.fetch_add(messages * 1_000_000 / limit.per_second, Ordering::Relaxed);
+        let cost_us = messages * 1_000_000 / limit.per_second;
+        let latest_us = now.as_us() + limit.burst_us() + DEBT_US_MAX;
+        let charged = |at_us: u64| Some(latest_us.min(at_us.max(now.as_us()) + cost_us));
+        _ = self.full_at_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charged);
+    }
+
+    pub fn has_debt(&self, limit: RateLimit, now: MonoTime) -> bool {
+        self.full_at_us.load(Ordering::Relaxed) > now.as_us() + limit.burst_us()
     }
 
     /// Takes `messages` tokens, capped at the burst size. On failure, returns the seconds to wait.

@@ -9,6 +9,8 @@ pub struct UserLimits {
     /// The size of the headers and the payload of one call or publish.
     pub message_bytes: u64,
     pub operations_per_s: u64,
+    /// The unread output above which replies are dropped.
+    pub unsent_bytes: u64,
 }
 
 /// One of the limits of an end user.
@@ -29,7 +31,7 @@ impl UserLimits {
             UserLimit::Sessions => self.sessions,
             UserLimit::Subscriptions => 8 * self.sessions,
             UserLimit::Calls => 4 * self.sessions,
-            UserLimit::UnsentBytes => 128 * self.message_bytes,
+            UserLimit::UnsentBytes => self.unsent_bytes,
             UserLimit::MessageBytes => self.message_bytes,
             UserLimit::Rate => self.operations_per_s,
         }
@@ -39,6 +41,20 @@ impl UserLimits {
     pub fn rate(&self) -> RateLimit {
         let burst = (4 * self.operations_per_s).max(self.get(UserLimit::Subscriptions));
         RateLimit { per_second: self.operations_per_s, burst }
+    }
+
+    /// The frames that are read, including those that are rejected. It has room for a cancel after
+    /// each operation and for heartbeats, and a user somewhat above [`Self::rate`] gets its errors
+    /// without a pause.
+    pub fn frame_rate(&self) -> RateLimit {
+        let RateLimit { per_second, burst } = self.rate();
+        RateLimit { per_second: 2 * per_second + self.sessions, burst: 4 * burst }
+    }
+
+    /// The limit on a WebSocket message. It has room for a batch of frames, and for a frame that is
+    /// somewhat too large, which then gets an error instead of ending the session.
+    pub fn batch_bytes(&self) -> u64 {
+        4 * self.message_bytes
     }
 
     pub fn exceeded(&self, limit: UserLimit) -> RequestError {
@@ -59,8 +75,8 @@ impl UserLimit {
                  to end"
             }
             UserLimit::UnsentBytes => {
-                "unread bytes (128 times QUEEN_USER_MAX_MESSAGE_BYTES); read replies and messages \
-                 promptly"
+                "unread bytes (128 times QUEEN_USER_MAX_MESSAGE_BYTES, or an eighth of \
+                 QUEEN_RESPONSE_BUFFER_BYTES); read replies and messages promptly"
             }
             UserLimit::MessageBytes => {
                 "bytes per message (QUEEN_USER_MAX_MESSAGE_BYTES); send a smaller one"

@@ -110,8 +110,9 @@ groups:
           summary: "The database is larger than 50 GiB; check its free disk space, retention and consumer lag."
 
       # A call that gets 502 or 504 has failed in its service, perhaps with an application error.
+      # Any client can cause 501 and 505, with an unknown method or HTTP version.
       - alert: QueenServerErrors
-        expr: sum by (job, instance) (rate(queen_http_responses_total{status=~"5.."}[5m])
+        expr: sum by (job, instance) (rate(queen_http_responses_total{status=~"5..", status!~"501|505"}[5m])
           unless queen_http_responses_total{route="/api/v1/ephemeral/request", status=~"502|504"})
           / sum by (job, instance) (rate(queen_http_responses_total[5m])) > 0.01
         for: 5m

@@ -56,6 +56,8 @@ tests:
       - {series: 'queen_database_size_bytes', values: 9000000x30}
       - {series: 'queen_departed_spooled', values: 0x30}
       - {series: 'queen_http_responses_total{status="503"}', values: 0x30}
+      - {series: 'queen_http_responses_total{status="501"}', values: 0+9x30}
+      - {series: 'queen_http_responses_total{status="505"}', values: 0+9x30}
       - {series: 'queen_http_request_duration_seconds_bucket{le="1.0"}', values: 0x30}
       - {series: 'queen_http_request_duration_seconds_bucket{le="+Inf"}', values: 0x30}
       - {series: 'queen_engine_commit_duration_seconds_bucket{le="1.0"}', values: 0x30}

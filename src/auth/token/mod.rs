@@ -344,6 +344,13 @@ impl Authenticator {
         self.cache().contains_key(token)
     }
 
+    /// The principal of the request's token, if that is valid and has a role other than `end-user`.
+    pub fn trusted_principal(&self, head: &Head<'_>) -> Option<Principal> {
+        let token = bearer_token(head).ok()?;
+        let principal = self.authorize_token(token, Access::EndUser, SystemTime::now()).ok()?;
+        (principal.level != Access::EndUser).then_some(principal)
+    }
+
     /// Like [`Self::authorize`], for the token of a session. An end user does not need `needed`.
     pub fn authorize_session(
         &self,

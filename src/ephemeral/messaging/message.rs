@@ -135,7 +135,10 @@ fn error_message(body: &Body) -> Box<str> {
 /// From a log to its queue's home shard.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToTopic {
-    Open(Stream),
+    Open {
+        stream: Stream,
+        is_for_end_users: bool,
+    },
     /// Lists subscribers as members. Each has its key in the log.
     Join(Vec<(u32, Arc<Member>)>),
     Leave(MemberId),

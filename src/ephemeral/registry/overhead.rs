@@ -148,6 +148,11 @@ impl Overhead {
         self.check_storage(self.limit / 16 * 3)
     }
 
+    /// Fails before [`Self::check_subscription`] does, but only under [`Pressure::Moderate`].
+    pub(super) fn check_end_user(&self) -> Result<(), RequestError> {
+        self.check_storage(self.limit / 16 * 5)
+    }
+
     /// Fails if leases and redeliveries use more than half of the limit.
     pub(crate) fn check_leases(&self) -> Result<(), RequestError> {
         if self.leases.load(Ordering::Relaxed) <= self.limit / 2 {

@@ -149,6 +149,16 @@ impl TenantOverhead {
         self.check_storage((bytes + load(&self.storage) / 8) as i64)
     }
 
+    /// Fails unless an end user may add a subscription or a queue. That is before
+    /// [`OverheadCharge::subscription`] fails for trusted programs.
+    pub(crate) fn check_end_user(&self) -> Result<(), RequestError> {
+        let resource =
+            "memory for subscriptions and queues (QUEEN_EPHEMERAL_MAX_BYTES, or maxBytes)";
+        self.check_storage(load(&self.storage) as i64 / 2)
+            .and_then(|()| self.broker.check_end_user())
+            .map_err(|_| RequestError::UserShareExceeded { resource })
+    }
+
     /// The pressure on the limits of the tenant or the broker, whichever is higher.
     pub(crate) fn pressure(&self) -> Option<Pressure> {
         let held = load(&self.storage) as i64;

@@ -42,6 +42,12 @@ pub struct Call {
 }
 
 impl Call {
+    /// The subject of the caller, if that is an end user.
+    #[inline]
+    pub(crate) fn end_user(&self) -> Option<&Arc<str>> {
+        self.subject.as_ref().filter(|_| self.is_end_user)
+    }
+
     /// The name to which an HTTP worker pushes its reply.
     pub(crate) fn reply_address(&self) -> ReplyAddress {
         let CallOrigin { incarnation, broker, shard } = self.origin;

@@ -14,6 +14,7 @@ mod request;
 mod service_report;
 mod shard_message;
 mod topic;
+mod user_failures;
 
 pub use address::{LinkId, QueueAddress, ShardRoute};
 pub(crate) use address::{partition_hash, shard_of};
@@ -41,3 +42,4 @@ pub use service_report::{
 pub(crate) use shard_message::{CrossShardPop, EvictRequest, ShardOp, ShardOpResult};
 pub use shard_message::{QueueRef, ShardMessage};
 pub use topic::{Destination, LogAddress, Publication, Stream, TopicMessages};
+pub use user_failures::UserFailures;

@@ -3,7 +3,7 @@
 use std::ops::AddAssign;
 use std::sync::Arc;
 
-use super::Member;
+use super::{Member, UserFailures};
 use queen_metrics::{CallOutcome, CallStats, CallTally};
 use queen_types::{MonoTime, TenantId};
 
@@ -23,6 +23,9 @@ pub struct ServiceReport {
 #[derive(Debug, Default)]
 pub struct RecentCalls {
     pub stats: CallStats,
+    pub user_failures: UserFailures,
+    /// Only end users have called this name, so they may have made it up.
+    pub is_only_from_users: bool,
     pub last_error: Option<CallError>,
     /// The message of the last unexpected error of a handler, and its time.
     pub last_handler_error: Option<(Box<str>, MonoTime)>,
@@ -45,7 +48,10 @@ pub struct ServiceLoad {
     pub avoided_workers: u64,
     pub running: u64,
     pub waiting: u64,
-    /// The running and the waiting calls that have used half of their time without any reply.
+    /// The part of `waiting` that exceeds the shares of end users.
+    pub deferred: u64,
+    /// The running and the waiting calls that have used half of their time without any reply. Each
+    /// counts an end user once.
     pub late_running: u64,
     pub late_waiting: u64,
 }
@@ -72,15 +78,40 @@ pub struct WorkerTotals {
 impl RecentCalls {
     /// `detail` is the code of an application error, or the message of an unexpected one.
     #[inline]
-    pub(crate) fn count(&mut self, now: MonoTime, outcome: CallOutcome, detail: Option<Box<str>>) {
+    pub(crate) fn count(
+        &mut self,
+        now: MonoTime,
+        outcome: CallOutcome,
+        detail: Option<Box<str>>,
+        end_user: Option<&Arc<str>>,
+    ) {
         self.stats.outcomes[outcome] += 1;
         if outcome.is_failure() || detail.is_some() {
-            self.record_error(now, outcome, detail);
+            self.record_error(now, outcome, detail, end_user);
+        }
+    }
+
+    /// Must accompany the count of a [`CallOutcome::Cancelled`].
+    pub(crate) fn classify_cancellation(&mut self, is_early: bool, end_user: Option<&Arc<str>>) {
+        self.stats.early_cancellations += u64::from(is_early);
+        match end_user {
+            Some(_) if is_early => self.user_failures.early_cancellations += 1,
+            Some(subject) => self.user_failures.count(subject, CallOutcome::Cancelled),
+            None => {}
         }
     }
 
     #[cold]
-    fn record_error(&mut self, now: MonoTime, outcome: CallOutcome, mut detail: Option<Box<str>>) {
+    fn record_error(
+        &mut self,
+        now: MonoTime,
+        outcome: CallOutcome,
+        mut detail: Option<Box<str>>,
+        end_user: Option<&Arc<str>>,
+    ) {
+        if let Some(subject) = end_user.filter(|_| outcome.is_failure()) {
+            self.user_failures.count(subject, outcome);
+        }
         if let Some(message) = detail.take_if(|_| outcome == CallOutcome::HandlerError) {
             self.last_handler_error = Some((message, now));
         }
@@ -95,6 +126,7 @@ impl AddAssign for ServiceLoad {
         self.avoided_workers += other.avoided_workers;
         self.running += other.running;
         self.waiting += other.waiting;
+        self.deferred += other.deferred;
         self.late_running += other.late_running;
         self.late_waiting += other.late_waiting;
     }

@@ -1,6 +1,7 @@
 //! The task that serves one connection. Each iteration reads once, dispatches every complete
 //! request, and sends all ready responses in a single write.
 
+mod admission;
 mod hangup;
 mod large_body;
 mod memory;
@@ -199,7 +200,11 @@ impl<S: HttpService> ConnectionTask<S> {
     async fn wait_for<T>(&self, event: impl Future<Output = T>) -> T {
         self.handle.waiting.set(WaitReason::Response);
         self.handle.deadline.clear();
+        let paused = self.pause_grace();
         let output = event.await;
+        if let (Some(paused), Some(entry)) = (paused, &*self.handle.limit_entry.borrow()) {
+            entry.resume_grace(runtime::now(), paused);
+        }
         self.handle.waiting.set(WaitReason::Reading);
         output
     }
@@ -267,11 +272,16 @@ impl<S: HttpService> ConnectionTask<S> {
             ParsedHead::Bad(err) => return self.reject(&err, ResponseStyle::CLOSING),
             ParsedHead::Complete { head, length } => (head, length),
         };
+        let is_admitted = self.handle.is_admitted.get();
         if !std::mem::take(&mut self.was_deferred)
-            && let Some(deferral) = self.core.service().defer(&head)
+            && let Some(deferral) = self.core.service().defer(&head, is_admitted)
         {
             self.deferral = Some(deferral);
             return Dispatch::Incomplete;
+        }
+        if !is_admitted && let Err(outcome) = self.admit(&head) {
+            self.deferral = outcome.retry;
+            return outcome.dispatch;
         }
         let max_body_bytes = self.core.settings.max_body_bytes;
         let body_bytes = match head.framing {
@@ -322,7 +332,7 @@ impl<S: HttpService> ConnectionTask<S> {
     fn call(&self, head: &Head<'_>, body: Body<'_>, decoded: Decoded, is_last: bool) {
         let mut style = ResponseStyle::of(head);
         let closing = self.core.is_stopping() || self.handle.expired.get().is_some();
-        style.keep_alive &= !(closing && is_last);
+        style.keep_alive &= !(closing && (is_last || !self.handle.is_admitted.get()));
         let mut buffer = {
             let mut outbox = self.handle.outbox.borrow_mut();
             if !style.keep_alive {
@@ -417,7 +427,7 @@ impl<S: HttpService> ConnectionTask<S> {
         let mut pace =
             Pace::start(now, limits::WRITE_STALL_MS, self.core.settings.min_transfer_bytes_per_s);
         loop {
-            let end = self.core.write_deadline(now).min(pace.deadline);
+            let end = self.core.write_deadline(&self.handle, now).min(pace.deadline);
             self.core.set_deadline(&self.handle, TimeoutKind::Write, end);
             let (result, returned) = self.handle.stream.write(bytes, sent).await;
             bytes = returned;
@@ -691,6 +701,7 @@ pub fn parse_again<'a>(bytes: &'a [u8], slots: &'a mut FieldSlots) -> Head<'a> {
 impl<S: HttpService> Drop for ConnectionTask<S> {
     fn drop(&mut self) {
         self.core.unregister(self.handle.key);
+        self.handle.limit_entry.take();
         self.handle.wake_flush_waiters();
         self.input.discard();
         self.input.release(&self.core.pool);

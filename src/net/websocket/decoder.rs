@@ -44,6 +44,8 @@ pub struct Decoder {
     /// A message has started, and its last fragment is incomplete.
     is_in_message: bool,
     fragment: Option<Fragment>,
+    /// The frames that have not completed a message, since [`Self::take_extra_frames`].
+    extra_frames: u32,
 }
 
 /// A data frame whose header has been read.
@@ -117,6 +119,11 @@ impl Decoder {
         self.is_in_message
     }
 
+    /// Returns the number of control frames and non-final fragments since the last call.
+    pub fn take_extra_frames(&mut self) -> u32 {
+        std::mem::take(&mut self.extra_frames)
+    }
+
     fn read_header(
         &mut self,
         input: &mut BytesMut,
@@ -145,6 +152,7 @@ impl Decoder {
                 let mut payload = input[header_bytes..][..length].to_vec();
                 input.advance(header_bytes + length);
                 unmask(&mut payload, mask);
+                self.extra_frames = self.extra_frames.saturating_add(1);
                 return control_event(kind, payload).map(Some);
             }
         };
@@ -196,6 +204,7 @@ impl Decoder {
             return Some(Event::NeedsInput);
         }
         if !fragment.is_final {
+            self.extra_frames = self.extra_frames.saturating_add(1);
             return None;
         }
         self.is_in_message = false;

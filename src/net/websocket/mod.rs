@@ -4,24 +4,31 @@
 //! core can queue output. The owner calls [`WebSocket::tick`] once per second for pings and timeouts.
 
 pub mod decoder;
+mod end_user;
 pub mod handshake;
 mod outbox;
 mod reader;
 
 pub use reader::{Message, ReadEnd, Reader};
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tungstenite::protocol::frame::coding::Control;
 
 use super::balancer::Permit;
+use super::limit::{Evict, LimitEntry, TOO_MANY_CONNECTIONS};
 use super::pace::Pace;
 use super::{ConnectionBudget, Settings};
+use end_user::EndUser;
 use outbox::Outbox;
+use queen_http::ParseError;
 use queen_runtime::{self as runtime, Notify, Stream};
 use queen_types::{BufferBudget, BufferBudgets, TenantId, limits};
 
@@ -62,6 +69,8 @@ impl CloseReason {
         code: 1013,
         text: "too many large transfers are in progress (QUEEN_REQUEST_BUFFER_BYTES); retry shortly",
     };
+    const ANONYMOUS_INPUT: CloseReason =
+        CloseReason { code: 1008, text: "too much input before a successful connect frame" };
     const TOO_SLOW: CloseReason = CloseReason { code: 1008, text: "a message arrived too slowly" };
     const UNRESPONSIVE: CloseReason =
         CloseReason { code: 1008, text: "the client does not answer pings or read its messages" };
@@ -75,6 +84,7 @@ pub struct WebSocket<D> {
     requests: RefCell<BufferBudget>,
     connection_budget: ConnectionBudget,
     tenant: Cell<Option<TenantId>>,
+    end_user: OnceCell<Box<EndUser>>,
     outbox: RefCell<Outbox<D>>,
     /// Wakes the writing task.
     pub output: Notify,
@@ -82,6 +92,7 @@ pub struct WebSocket<D> {
     progress: Notify,
     /// The size of the responses to the client's input since it last caught up with the output.
     response_bytes: Cell<usize>,
+    response_bytes_max: Cell<usize>,
     silent_ticks: Cell<u8>,
     /// The ticks since the last write or silence.
     receiving_ticks: Cell<u8>,
@@ -92,36 +103,74 @@ pub struct WebSocket<D> {
     /// Set while output is waiting.
     write_pace: Cell<Option<Pace>>,
     _permit: Option<Permit>,
+    limit_entry: LimitEntry,
+}
+
+impl<D> Evict for WebSocket<D> {
+    fn evict(&self) {
+        self.stream.reset_on_close();
+        self.stream.shutdown_both();
+    }
 }
 
 impl<D> WebSocket<D> {
     pub(super) fn new(
         stream: Stream,
         permit: Option<Permit>,
+        limit_entry: LimitEntry,
         response: Bytes,
         settings: Settings,
         budgets: BufferBudgets,
         connection_budget: ConnectionBudget,
-    ) -> WebSocket<D> {
+    ) -> Rc<WebSocket<D>>
+    where
+        D: 'static,
+    {
         let mut outbox = Outbox::new(budgets.responses);
         outbox.push_raw(response);
-        WebSocket {
+        let socket = Rc::new(WebSocket {
             stream,
             settings,
             requests: RefCell::new(budgets.requests),
             connection_budget,
             tenant: Cell::new(None),
+            end_user: OnceCell::new(),
             outbox: RefCell::new(outbox),
             output: Notify::new(),
             progress: Notify::new(),
             response_bytes: Cell::new(0),
+            response_bytes_max: Cell::new(limits::PIPELINE_RESPONSE_BYTES_MAX),
             silent_ticks: Cell::new(0),
             receiving_ticks: Cell::new(0),
             closing_ticks: Cell::new(None),
             read_pace: Cell::new(None),
             write_pace: Cell::new(None),
             _permit: permit,
+            limit_entry,
+        });
+        socket.limit_entry.start_grace(runtime::now(), Rc::<Self>::downgrade(&socket));
+        socket
+    }
+
+    /// Awaits the turn to verify a token. An anonymous connection is not evicted meanwhile.
+    pub async fn wait_for_verification(&self, turn: crate::Deferral) {
+        let paused = self.limit_entry.pause_grace(runtime::now());
+        turn.await;
+        if let Some(paused) = paused {
+            self.limit_entry.resume_grace(runtime::now(), paused);
         }
+    }
+
+    /// Admits the connection, if its handshake has not; see [`Admission`](crate::Admission).
+    ///
+    /// # Errors
+    /// The connection limit is reached.
+    pub fn admit(&self) -> Result<(), &'static ParseError> {
+        if self.limit_entry.try_admit() {
+            return Ok(());
+        }
+        self.limit_entry.log_rejection(runtime::now());
+        Err(&TOO_MANY_CONNECTIONS)
     }
 
     /// `None` if the connection has been reset.
@@ -221,7 +270,7 @@ impl<D> WebSocket<D> {
         let response_bytes = self.response_bytes.get();
         response_bytes > limits::UNBUDGETED_BYTES
             && !self.is_closing()
-            && (response_bytes > limits::PIPELINE_RESPONSE_BYTES_MAX
+            && (response_bytes > self.response_bytes_max.get()
                 || !self.outbox.borrow().budget().allows(response_bytes))
     }
 
@@ -295,8 +344,7 @@ impl<D> WebSocket<D> {
             pace.record(runtime::now(), count);
             self.write_pace.set(Some(pace));
         }
-        if self.response_bytes.get() > 0 && !self.is_backlogged(limits::PIPELINE_RESPONSE_BYTES_MAX)
-        {
+        if self.response_bytes.get() > 0 && !self.is_backlogged(self.response_bytes_max.get()) {
             self.response_bytes.set(0);
             self.progress.notify();
         }
@@ -308,7 +356,7 @@ impl<D> WebSocket<D> {
         let start = || Pace::start(runtime::now(), limits::WRITE_STALL_MS, rate);
         self.write_pace.set(Some(self.write_pace.get().unwrap_or_else(start)));
         let ticks_before = self.silent_ticks.get();
-        let result = self.stream.send(&piece.bytes[..piece.bytes.len().min(WRITE_BYTES_MAX)]).await;
+        let result = self.send(&piece.bytes[..piece.bytes.len().min(WRITE_BYTES_MAX)]).await;
         if let Ok(count) = result {
             piece.advance(count);
             // A write that had to wait shows that the client is reading, although a ping is still
@@ -319,6 +367,18 @@ impl<D> WebSocket<D> {
         }
         self.outbox.borrow_mut().put_back(piece);
         result
+    }
+
+    async fn send(&self, bytes: &[u8]) -> io::Result<usize> {
+        let mut send = pin!(self.stream.send(bytes));
+        poll_fn(|context| {
+            let poll = send.as_mut().poll(context);
+            if poll.is_pending() {
+                self.reset_if_overdrawn();
+            }
+            poll
+        })
+        .await
     }
 
     /// Removes the messages of which nothing has been written, and returns their deliveries.

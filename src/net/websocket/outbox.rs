@@ -51,6 +51,7 @@ pub(super) struct Outbox<D> {
     buffer_charge: Charge,
     /// The size of the piece that has been taken. The socket is then full, so new output will wait.
     taken_bytes: usize,
+    taken_charged_bytes: usize,
     /// Large binary frames are split into messages of [`PIECE_BYTES`].
     pub(super) is_for_browser: bool,
     budget: BufferBudget,
@@ -72,7 +73,7 @@ pub(super) struct Piece<D> {
     deliveries: Vec<D>,
     /// A message starts here that does not continue a frame, and none of it has been written.
     is_start: bool,
-    _charge: Charge,
+    charge: Charge,
 }
 
 impl<D> Piece<D> {
@@ -93,6 +94,7 @@ impl<D> Outbox<D> {
             buffer_deliveries: Vec::new(),
             buffer_charge: Charge::NONE,
             taken_bytes: 0,
+            taken_charged_bytes: 0,
             is_for_browser: false,
             budget,
         }
@@ -110,6 +112,12 @@ impl<D> Outbox<D> {
     /// Like [`Self::unsent_bytes`], including the piece that has been taken.
     pub(super) fn held_bytes(&self) -> usize {
         self.unsent_bytes() + self.taken_bytes
+    }
+
+    /// The bytes that count against the budget. A piece counts in full until its last byte is written.
+    pub(super) fn charged_bytes(&self) -> usize {
+        let pieces: usize = self.pieces.iter().map(|piece| piece.charge.bytes()).sum();
+        pieces + self.taken_charged_bytes + self.buffer_charge.bytes()
     }
 
     pub(super) fn set_tenant(&mut self, tenant: TenantId) {
@@ -300,11 +308,13 @@ impl<D> Outbox<D> {
         let piece = self.pieces.pop_front()?;
         self.piece_bytes -= piece.bytes.len();
         self.taken_bytes = piece.bytes.len();
+        self.taken_charged_bytes = piece.charge.bytes();
         Some(piece)
     }
 
     pub(super) fn put_back(&mut self, piece: Piece<D>) {
         self.taken_bytes = 0;
+        self.taken_charged_bytes = 0;
         if !piece.bytes.is_empty() {
             self.piece_bytes += piece.bytes.len();
             self.pieces.push_front(piece);
@@ -362,7 +372,7 @@ impl<D> Outbox<D> {
     fn push_piece(&mut self, bytes: Bytes, is_start: bool, deliveries: Vec<D>) {
         self.piece_bytes += bytes.len();
         let charge = self.budget.charge(bytes.len());
-        self.pieces.push_back(Piece { bytes, deliveries, is_start, _charge: charge });
+        self.pieces.push_back(Piece { bytes, deliveries, is_start, charge });
     }
 }
 

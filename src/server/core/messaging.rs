@@ -5,7 +5,7 @@ use super::ShardCore;
 use super::frame::Frame;
 use queen_ephemeral::messaging::Messaging;
 use queen_ephemeral::registry::QueueRegistry;
-use queen_ephemeral::types::QueueAddress;
+use queen_ephemeral::types::NewCall;
 use queen_types::{MonoTime, RequestError};
 
 impl ShardCore {
@@ -35,10 +35,17 @@ impl ShardCore {
     pub(crate) fn charge_call(
         &mut self,
         now: MonoTime,
-        queue: &QueueAddress,
+        call: &NewCall,
     ) -> Result<(), RequestError> {
+        let queue = &call.queue;
         let result = self.shard.charge(now, queue.tenant, 1);
-        result.inspect_err(|err| self.shard.count_rejected(now, queue.tenant, &queue.name, 1, err))
+        // An end user must not be able to get a queue reported.
+        if let Err(err) = &result
+            && !call.is_end_user
+        {
+            self.shard.count_rejected(now, queue.tenant, &queue.name, 1, err);
+        }
+        result
     }
 
     /// Handles a bounded number of inputs. The caller must then take the outputs and completions.

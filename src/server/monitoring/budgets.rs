@@ -23,7 +23,6 @@ pub(super) fn usage(broker: &BrokerState) -> Vec<BudgetUsage> {
     let BrokerState { status, registry, metrics, budgets, network, engine, queries, .. } = broker;
     let (engine, queries) = (engine.as_ref(), queries.as_ref());
     let cores = || metrics.cores().iter();
-    let connections: u64 = cores().map(|core| core.open_connections()).sum();
     let core_buffer_bytes = cores().map(|core| core.connection_buffer_bytes()).max();
     let long_polls = status.engines.iter().map(|engine| engine.waiting()).max();
     // New requests may use half of the limit.
@@ -67,7 +66,8 @@ pub(super) fn usage(broker: &BrokerState) -> Vec<BudgetUsage> {
         ),
         (
             "connections",
-            connections as f64 / network.max_connections as f64,
+            // Anonymous connections do not count, because they are evicted to make room.
+            broker.admitted_connections.get() as f64 / network.max_connections as f64,
             "Close unused connections, or raise QUEEN_MAX_CONNECTIONS.",
         ),
         (

@@ -37,6 +37,7 @@ pub(crate) struct BrokerState {
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) budgets: BufferBudgets,
     pub(crate) network: queen_net::Settings,
+    pub(crate) admitted_connections: queen_net::ConnectionCount,
     /// Returns the index, method and pattern of each route.
     pub(crate) route_labels: fn() -> Vec<(u8, &'static str, &'static str)>,
     pub(crate) has_tenancy: bool,
@@ -84,7 +85,7 @@ pub(crate) struct ReportPermit {
 }
 
 impl ReportPermit {
-    /// `tenant` is `None` on a route that needs no token.
+    /// `tenant` is `None` for an anonymous client.
     pub(crate) fn acquire(
         monitor: &Arc<Monitor>,
         tenant: Option<TenantId>,

@@ -73,7 +73,7 @@ impl HttpCalls {
         let (tenant, is_stream) = (call.queue.tenant, call.kind == CallKind::Stream);
         let requests = handler.connections.budgets().requests.for_tenant(tenant);
         handler.with_core(|core, now| {
-            core.charge_call(now, &call.queue)?;
+            core.charge_call(now, &call)?;
             let waiting = Waiting {
                 tenant,
                 is_from_before_stop: stop.is_none(),

@@ -168,7 +168,7 @@ fn run_messaging(handler: &RequestHandler) {
                     handler.sessions.with(session, |session| session.tell_caller(now, id, event));
                 }
                 Output::Caller(Caller::Control { session, id }, event) => {
-                    handler.sessions.with(session, |session| session.send_members(id, event));
+                    handler.sessions.with(session, |session| session.send_members(now, id, event));
                 }
                 Output::Member(member, event) => {
                     handler.sessions.with(member.session, |session| {

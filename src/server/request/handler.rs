@@ -16,7 +16,7 @@ use super::links::Links;
 use super::offload::{self, OffloadThreads, Prepared};
 use super::respond::{Responder, UnsentDelivery};
 use super::sessions::{Sessions, SharedSessionState};
-use super::streamed::{self, Streamed};
+use super::streamed::{self, AnonymousReports, Streamed};
 use super::verification::VerificationQueue;
 use crate::core::{ShardCore, Submission};
 use crate::monitoring::{BrokerState, BrokerView, Monitor};
@@ -32,7 +32,10 @@ use queen_ephemeral::api::scope;
 use queen_ephemeral::registry::{CONSUMER_GRACE_MS, QueueRegistry};
 use queen_http::{Head, ParseError, ResponseHead, ResponseStyle, write_response};
 use queen_metrics::{CoreCounters, MetricsRegistry, RequestRecorder};
-use queen_net::{Body, Connections, Decoded, Deferral, Disposition, HttpService, Request};
+use queen_net::{
+    Admission, Body, ConnectionCount, Connections, Decoded, Deferral, Disposition, HttpService,
+    Request,
+};
 use queen_runtime::{self as runtime, TurnQueue};
 use queen_types::{RequestId, RequestTag, TenantId, TimerLimits};
 
@@ -48,6 +51,7 @@ pub(crate) struct HandlerParts {
     pub(crate) queries: Option<QueryHandle>,
     pub(crate) metrics: MetricsRegistry,
     pub(crate) monitor: Arc<Monitor>,
+    pub(crate) admitted_connections: ConnectionCount,
     /// This core's number, from 0.
     pub(crate) core_id: u16,
     pub(crate) notifiers: CoreNotifiers,
@@ -91,6 +95,7 @@ pub(crate) struct RequestHandler {
     deferred_tag: Cell<RequestTag>,
     pub(crate) router: Router,
     pub(super) verifications: VerificationQueue,
+    pub(super) anonymous_reports: AnonymousReports,
     pub(crate) sessions: Sessions,
     pub(crate) calls: HttpCalls,
     pub(crate) links: Links,
@@ -121,6 +126,7 @@ impl RequestHandler {
             monitor: parts.monitor,
             budgets: connections.budgets().clone(),
             network: *connections.settings(),
+            admitted_connections: parts.admitted_connections,
             route_labels: router::labels,
             has_tenancy: parts.tenancy,
             has_authentication: parts.tokens.is_some(),
@@ -146,6 +152,7 @@ impl RequestHandler {
             counters,
             deferred_tag: Cell::new(RequestTag::UNMATCHED),
             broker,
+            anonymous_reports: AnonymousReports::default(),
             verifications: VerificationQueue::default(),
             sessions: Sessions::new(parts.sessions),
             calls: HttpCalls::default(),
@@ -220,10 +227,8 @@ impl RequestHandler {
             None => route.decode(&request, |tenant| self.registry.admits(tenant)),
             Some(prepared) => match *prepared.downcast().expect("returned by `decode`") {
                 Prepared::Local(intent) => intent,
-                Prepared::Report(response) => {
-                    let tenant = route.access.is_some().then_some(request.tenant);
-                    let budget = self.connections.connection_budget();
-                    return streamed::begin_report(response, budget, tenant, style, out);
+                Prepared::Report(response, tenant) => {
+                    return streamed::begin_report(self, request_id, response, tenant, style, out);
                 }
                 Prepared::Leader(for_leader) => {
                     let outcome = self.forward(request.tenant, for_leader, request_id);
@@ -305,8 +310,12 @@ impl HttpService for RequestHandler {
     type Delivery = UnsentDelivery;
     type StreamState = Streamed;
 
-    fn defer(&self, head: &Head<'_>) -> Option<Deferral> {
-        self.verifications.defer(&self.router, head)
+    fn defer(&self, head: &Head<'_>, is_admitted: bool) -> Option<Deferral> {
+        self.verifications.defer(&self.router, head, is_admitted)
+    }
+
+    fn admission(&self, head: &Head<'_>) -> Admission {
+        self.router.admission(head)
     }
 
     #[inline]

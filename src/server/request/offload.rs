@@ -17,8 +17,8 @@ use queen_api::{ApiError, BodyBytes, Request};
 use queen_http::{FieldSlots, Framing, Head};
 use queen_net::{Decoded, parse_again};
 use queen_runtime::OffloadThread;
-use queen_types::RequestError;
 use queen_types::limits::INLINE_BODY_BYTES_MAX;
+use queen_types::{RequestError, TenantId};
 
 /// Error messages are truncated to this size, because they can quote the input.
 const ERROR_BYTES_MAX: usize = 4_096;
@@ -60,8 +60,8 @@ pub(crate) enum Prepared {
     Owner(RelayRequest<'static>),
     /// Encoded for the leader.
     Leader(LeaderRequest),
-    /// The response of a `Handler::Local` route.
-    Report(LocalResponse),
+    /// The response of a `Handler::Local` route, and the tenant whose share it uses.
+    Report(LocalResponse, Option<TenantId>),
 }
 
 fn shorten(mut err: ApiError) -> ApiError {
@@ -107,8 +107,10 @@ impl RequestHandler {
                 Ok(Routed::Matched(route, request)) => (route, request.tenant, request.principal),
                 _ => return None,
             };
-        // On a public route, anyone can name any tenant.
-        let known_tenant = route.access.is_some().then_some(tenant);
+        let known_tenant = match route.access {
+            Some(_) => Some(tenant),
+            None => self.router.public_tenant(&parse_again(&head, &mut slots)),
+        };
         let broker = Arc::clone(&self.broker);
         let permit = router::is_report(route.pattern.as_bytes())
             .then(|| ReportPermit::acquire(&broker.monitor, known_tenant));
@@ -149,7 +151,7 @@ impl RequestHandler {
                     Prepared::Leader(LeaderRequest::new(route, &request, intent))
                 }
                 Ok(Intent::Local(render)) => match render(&broker, &request) {
-                    Ok(response) => Prepared::Report(response),
+                    Ok(response) => Prepared::Report(response, known_tenant),
                     Err(err) => Prepared::Local(Err(err)),
                 },
                 intent => Prepared::Local(intent.map_err(shorten)),

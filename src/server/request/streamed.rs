@@ -1,16 +1,21 @@
 //! Responses that are written piece by piece, as fast as the client reads them.
 
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::{Rc, Weak};
+
 use bytes::{Bytes, BytesMut};
 
-use super::handler::Handled;
+use super::handler::{Handled, RequestHandler};
 use crate::dashboard::{self, Asset};
 use crate::monitoring::LocalResponse;
 use queen_api::ApiError;
 use queen_ephemeral::api::listing::Listing;
 use queen_http::{ResponseHead, ResponseStyle, insert_header, write_head};
-use queen_net::{ConnectionBudget, ConnectionCharge, Disposition};
+use queen_net::{ConnectionCharge, Connections, Disposition, EVICTION_GRACE_MS};
+use queen_runtime as runtime;
 use queen_types::limits::UNBUDGETED_BYTES;
-use queen_types::{RequestError, TenantId};
+use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 /// Size of a piece. Together with the HTTP head, it is small enough to be exempt from the response
 /// budget, the limit on the memory of unsent responses.
@@ -27,7 +32,7 @@ pub(crate) enum Streamed {
     Body {
         body: Bytes,
         /// `None` if all clients share the body.
-        _charge: Option<ConnectionCharge>,
+        _charge: Option<Rc<ConnectionCharge>>,
     },
 }
 
@@ -39,21 +44,59 @@ pub(super) fn begin_asset(asset: &Asset, style: ResponseStyle, out: &mut BytesMu
     outcome
 }
 
-/// Starts the response of a `Handler::Local` route. `tenant` is `None` if it needs no token.
+/// The unfinished reports of one core that use the anonymous share, oldest first.
+#[derive(Default)]
+pub(super) struct AnonymousReports(RefCell<VecDeque<AnonymousReport>>);
+
+struct AnonymousReport {
+    request_id: RequestId,
+    started_at: MonoTime,
+    charge: Weak<ConnectionCharge>,
+}
+
+impl AnonymousReports {
+    fn add(&self, request_id: RequestId, charge: &Rc<ConnectionCharge>) {
+        let mut reports = self.0.borrow_mut();
+        reports.retain(|report| report.charge.strong_count() > 0);
+        let charge = Rc::downgrade(charge);
+        reports.push_back(AnonymousReport { request_id, started_at: runtime::now(), charge });
+    }
+
+    /// Closes the connection of the oldest report whose grace period is over, if there is one.
+    fn evict_oldest(&self, connections: &Connections<RequestHandler>) -> bool {
+        let now = runtime::now();
+        let is_old =
+            |report: &mut AnonymousReport| report.started_at.after_ms(EVICTION_GRACE_MS) <= now;
+        let mut reports = self.0.borrow_mut();
+        std::iter::from_fn(|| reports.pop_front_if(is_old))
+            .any(|report| report.charge.strong_count() > 0 && connections.evict(report.request_id))
+    }
+}
+
+/// Starts the response of a `Handler::Local` route. `tenant` is `None` for an anonymous client.
 pub(super) fn begin_report(
+    handler: &RequestHandler,
+    request_id: RequestId,
     response: LocalResponse,
-    budget: &ConnectionBudget,
     tenant: Option<TenantId>,
     style: ResponseStyle,
     out: &mut BytesMut,
 ) -> Handled {
-    let needs_memory = response.body.len() > PIECE_BYTES && response.body.is_unique();
-    if needs_memory && budget.is_full(tenant) {
+    let RequestHandler { connections, anonymous_reports, .. } = handler;
+    if response.body.len() <= PIECE_BYTES || !response.body.is_unique() {
+        return begin_body(response.content_type, response.body, None, style, out);
+    }
+    let budget = connections.connection_budget();
+    if budget.is_full(tenant) && (tenant.is_some() || !anonymous_reports.evict_oldest(connections))
+    {
         ApiError::from(NO_ROOM_FOR_REPORT).write(style, out);
         return Disposition::Responded(None);
     }
-    let charge = needs_memory.then(|| budget.charge(tenant, response.body.len()));
-    begin_body(response.content_type, response.body, charge, style, out)
+    let charge = Rc::new(budget.charge(tenant, response.body.len()));
+    if tenant.is_none() {
+        anonymous_reports.add(request_id, &charge);
+    }
+    begin_body(response.content_type, response.body, Some(charge), style, out)
 }
 
 /// Starts a 200 response. It is written in pieces, so that it does not delay other connections and
@@ -61,7 +104,7 @@ pub(super) fn begin_report(
 fn begin_body(
     content_type: &'static str,
     mut body: Bytes,
-    charge: Option<ConnectionCharge>,
+    charge: Option<Rc<ConnectionCharge>>,
     mut style: ResponseStyle,
     out: &mut BytesMut,
 ) -> Handled {

@@ -1,8 +1,11 @@
-//! Paces the requests that have no cached token, if authentication is enabled.
+//! Paces anonymous requests and those that have no cached token, if authentication is enabled.
 //!
 //! Anyone can make a core verify a signature or render the metrics, which costs as much as a
 //! hundred requests. Such requests are therefore queued. Clients with a cached token share each
-//! event-loop iteration with at most one verification and one request without a token.
+//! event-loop iteration with at most one verification and one anonymous request.
+//!
+//! A connection writes its output before it waits. An anonymous one therefore has only one small
+//! response at a time, and uses none of the response budget.
 
 use std::time::Duration;
 
@@ -21,18 +24,28 @@ const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct VerificationQueue {
     /// Requests whose token must be verified.
     turns: TurnQueue,
-    /// Requests without a token. They are queued separately, so that they do not delay new tokens.
+    /// Requests without a usable token. They are queued separately, so that they do not delay new tokens.
     anonymous_turns: TurnQueue,
 }
 
 impl VerificationQueue {
     /// Returns a future that completes when the request may run, or `None` if it can run at once.
-    pub(crate) fn defer(&self, router: &Router, head: &Head<'_>) -> Option<Deferral> {
+    pub(crate) fn defer(
+        &self,
+        router: &Router,
+        head: &Head<'_>,
+        is_admitted: bool,
+    ) -> Option<Deferral> {
         let authenticator = router.authenticator.as_ref()?;
         match authenticator.token_state(head) {
-            TokenState::Cached => None,
+            // The cache also has expired tokens, and those of end users.
+            TokenState::Cached
+                if is_admitted || authenticator.trusted_principal(head).is_some() =>
+            {
+                None
+            }
             TokenState::Missing if router.skips_authentication(head) => None,
-            TokenState::Missing => {
+            TokenState::Cached | TokenState::Missing => {
                 let queue = self.anonymous_turns.clone();
                 Some(Box::pin(async move { queue.take_turn().await }))
             }

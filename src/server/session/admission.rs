@@ -23,7 +23,7 @@ pub struct Admission {
     pub(crate) principal: Principal,
     pub(crate) client: Box<Client>,
     /// Set for an end user.
-    pub(super) quota: Option<Box<UserQuota>>,
+    pub(crate) quota: Option<Box<UserQuota>>,
     /// The queue of the last call, which `principal` permits.
     last_queue: Option<Arc<QueueAddress>>,
 }
@@ -40,7 +40,7 @@ impl Admission {
     /// Admits a client whose token has been verified.
     ///
     /// # Errors
-    /// It is an end user that has too many sessions.
+    /// It is an end user that has too many sessions, or is over its rate.
     pub fn new(
         now: MonoTime,
         users: &EndUsers,
@@ -93,6 +93,7 @@ impl Admission {
                 Arc::clone(self.last_queue.insert(Arc::new(queue)))
             }
         };
+        let id = frame.id;
         let mut call = frame.validate(queue, self.principal.subject().cloned())?;
         if self.quota.is_some() {
             if call.kind == CallKind::Broadcast {
@@ -102,6 +103,9 @@ impl Admission {
             call.timeout_ms = call.timeout_ms.min(USER_CALL_TIMEOUT_MS_MAX);
         }
         self.check_load(registry, now, load, call.body.bytes.len())?;
+        if let Some(quota) = &mut self.quota {
+            quota.hold_call(id, call.body.bytes.len())?;
+        }
         Ok(call)
     }
 

@@ -54,6 +54,7 @@ impl<S: FrameSink> Session<S> {
                 self.close(core, NOT_CONNECTED);
             }
         }
+        _ = self.count_output();
     }
 
     fn connected(&mut self) -> Result<&mut Admission, ApiError> {
@@ -85,8 +86,13 @@ impl<S: FrameSink> Session<S> {
                 let admission = self.connected()?;
                 let queue = admission.subscriber(core.registry(), now, members, queue.as_str())?;
                 let member = member.map(|member| Member { subject, ..member });
-                let subscriber = NewSubscriber { queue, member, credit };
-                core.messaging().subscribe(now, self.member(id), subscriber)?;
+                let is_end_user = admission.quota.is_some();
+                self.subscribe(
+                    core,
+                    now,
+                    id,
+                    NewSubscriber { queue, member, credit, is_end_user },
+                )?;
             }
             Operation::End { member } if self.leaving.contains_key(&member) => {
                 let text = format!("member {member} is already ending; wait for that result");
@@ -112,6 +118,29 @@ impl<S: FrameSink> Session<S> {
         Ok(())
     }
 
+    fn subscribe(
+        &mut self,
+        core: &mut ShardCore,
+        now: MonoTime,
+        id: u32,
+        new: NewSubscriber,
+    ) -> Result<(), RequestError> {
+        let held = self.quota().map_or(Ok(()), |quota| {
+            quota.hold_subscription(id, new.estimated_bytes(core.registry()))
+        });
+        let result = held.and_then(|()| core.messaging().subscribe(now, self.member(id), new));
+        result.inspect_err(|_| {
+            self.release_subscription(id);
+            self.count_members(core);
+        })
+    }
+
+    fn release_subscription(&mut self, id: u32) {
+        if let Some(quota) = self.quota() {
+            quota.release_subscription(id);
+        }
+    }
+
     fn check_new_member(&self, core: &ShardCore, id: u32) -> Result<(), RequestError> {
         if self.phase != Phase::Open {
             return Err(STOPPING);
@@ -130,6 +159,7 @@ impl<S: FrameSink> Session<S> {
         is_starting: bool,
         error: Option<Box<Failure>>,
     ) {
+        self.release_subscription(id);
         let request = self.leaving.remove(&id);
         match error {
             Some(error) if is_starting => self.send_failure(Some(id), &error),
@@ -171,13 +201,17 @@ impl<S: FrameSink> Session<S> {
 
     /// Sends the result of `members`.
     #[cold]
-    pub fn send_members(&mut self, id: u32, event: CallerEvent) {
+    pub fn send_members(&mut self, now: MonoTime, id: u32, event: CallerEvent) {
+        if let (Some(quota), CallerEvent::Outcome(Outcome::Reply(page))) = (self.quota(), &event) {
+            quota.charge_page(now, page.bytes.len());
+        }
         if let Err(err) = self.count_output() {
             return self.send_failure(Some(id), &err.into());
         }
         match event {
             CallerEvent::Outcome(Outcome::Reply(page))
-                if self.sink.has_room_for(page.bytes.len()) =>
+                if self.sink.has_room_for(page.bytes.len())
+                    && self.sink.has_room_for_reply(page.bytes.len()) =>
             {
                 self.sink.send_control(|out| {
                     control::result(Some(id), 200, out, |out| out.put(page.bytes))
@@ -188,6 +222,7 @@ impl<S: FrameSink> Session<S> {
             }
             _ => self.send_failure(Some(id), &queen_types::RESPONSE_BUDGET_FULL.into()),
         }
+        _ = self.count_output();
     }
 
     pub(super) fn send_success(&mut self, id: Option<u32>) {

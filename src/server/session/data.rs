@@ -17,6 +17,8 @@ use queen_types::{MonoTime, RequestError};
 /// without another copy, and the memory of their bodies is reused.
 const STEP_FRAMES: usize = 256;
 const STEP_BYTES: usize = 32 * 1024;
+/// An end user's rate and unread responses are checked between steps.
+const USER_STEP_FRAMES: usize = 16;
 
 const MALFORMED: CloseReason =
     CloseReason { code: 1007, text: "a data frame is cut short or has an unknown type" };
@@ -59,12 +61,11 @@ impl<S: FrameSink> Session<S> {
         message: BodyBytes<'a>,
         rest: &mut &'a [u8],
     ) -> Result<Pause<'a>, CloseReason> {
-        if self.admission().is_none() {
-            return Err(NOT_CONNECTED);
-        }
-        let (mut frames, mut pause) = (0, Pause::EndOfStep);
+        let is_end_user = self.admission().ok_or(NOT_CONNECTED)?.quota.is_some();
+        let frames_max = if is_end_user { USER_STEP_FRAMES } else { STEP_FRAMES };
+        let (mut frames, mut credits, mut pause) = (0, 0, Pause::EndOfStep);
         let rest_bytes_min = rest.len().saturating_sub(STEP_BYTES);
-        while frames < STEP_FRAMES && rest.len() > rest_bytes_min {
+        while frames < frames_max && rest.len() > rest_bytes_min {
             frames += 1;
             match data::decode(message, rest).map_err(|_| MALFORMED)? {
                 Frame::Call(frame) if frame.is_broadcast() => {
@@ -87,17 +88,25 @@ impl<S: FrameSink> Session<S> {
                     core.messaging().stream(now, self.member(member), number, part);
                 }
                 Frame::Consumed { id, bytes } => {
+                    credits += 1;
                     core.messaging().consume(Caller::Session { session: self.slot, id }, bytes);
                 }
                 Frame::Cancel { id } => {
                     core.messaging().cancel(Caller::Session { session: self.slot, id });
+                    if let Some(quota) = self.quota() {
+                        quota.release_call(id);
+                    }
                 }
                 Frame::Credit { member, credit } => {
+                    credits += 1;
                     core.messaging().add_credit(now, self.member(member), credit);
                 }
             }
         }
         self.counters.sessions.operations.add(frames as u64);
+        if let Some(quota) = self.quota() {
+            quota.charge_frames(now, frames.max(1) as u32, credits);
+        }
         self.count_calls(core);
         Ok(pause)
     }
@@ -132,7 +141,7 @@ impl<S: FrameSink> Session<S> {
         let admission = self.admission.as_mut().ok_or(NOT_CONNECTED)?;
         let admitted = check.map_err(ApiError::from).and_then(|()| {
             let call = admission.call(core.registry(), now, load, frame)?;
-            core.charge_call(now, &call.queue)?;
+            core.charge_call(now, &call)?;
             Ok(call)
         });
         match admitted {
@@ -155,6 +164,12 @@ impl<S: FrameSink> Session<S> {
     #[inline]
     pub fn tell_caller(&mut self, now: MonoTime, id: u32, mut event: CallerEvent) {
         let mut is_failure = false;
+        if let Some(quota) = self.quota() {
+            match event {
+                CallerEvent::Part(_) => quota.count_deliveries(1),
+                _ => quota.release_call(id),
+            }
+        }
         if let CallerEvent::Outcome(outcome) | CallerEvent::Part(outcome) = &mut event {
             if let Outcome::Error { code, body } = outcome
                 && code.is_empty()

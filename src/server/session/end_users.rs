@@ -6,13 +6,28 @@ use std::sync::{Arc, Mutex};
 use hashbrown::HashMap;
 
 use queen_metrics::lock;
-use queen_types::{Bucket, MonoTime, RequestError, TenantId, UserLimit, UserLimits};
+use queen_types::{
+    Bucket, MonoTime, RequestError, TenantId, UserAccount, UserCharge, UserLimit, UserLimits,
+    UserResource, UserTotals, UserUsage,
+};
 
 /// A message counts towards the rate once, and once more for each multiple of this size.
 const OPERATION_BYTES: u64 = 4 * 1024;
 
 /// Each multiple of this size in a reply counts towards the rate too.
 const REPLY_OPERATION_BYTES: usize = 64 * 1024;
+
+/// Likewise for a page of members, which the broker has to encode.
+const PAGE_OPERATION_BYTES: usize = 16 * 1024;
+
+/// A new session counts as this many frames.
+const CONNECT_FRAMES: u64 = 8;
+
+/// The free credit frames that a session can save up.
+const FREE_CREDITS_MAX: u32 = 16_384;
+
+/// The estimated memory of a call apart from its body, including a queue that it may create.
+const CALL_BYTES: usize = 2 * 1024;
 
 /// The limits before [`UserLimit::MessageBytes`] have a counter.
 const COUNTERS: usize = UserLimit::MessageBytes as usize;
@@ -21,35 +36,67 @@ const COUNTERS: usize = UserLimit::MessageBytes as usize;
 #[derive(Debug)]
 pub struct EndUsers {
     limits: UserLimits,
+    totals: UserTotals,
+    usage: Arc<UserUsage>,
     accounts: Mutex<Accounts>,
 }
 
 #[derive(Debug, Default)]
 struct Accounts {
     by_subject: HashMap<(TenantId, Arc<str>), Arc<Account>>,
+    by_tenant: HashMap<TenantId, Arc<UserUsage>>,
     /// The number of accounts at which the unused ones are next removed.
     prune_at: usize,
 }
 
-/// It outlives the user's sessions until its bucket is full, so reconnecting gains nothing.
-#[derive(Debug, Default)]
+/// It outlives the user's sessions until its buckets are full, so reconnecting gains nothing.
+#[derive(Debug)]
 struct Account {
     /// By [`UserLimit`].
     used: [AtomicU64; COUNTERS],
     rate: Bucket,
+    share: Arc<UserAccount>,
+}
+
+/// The memory of a session's calls or subscriptions, by their ids.
+#[derive(Debug)]
+struct Holdings {
+    bytes: HashMap<u32, u64>,
+    charge: UserCharge,
+}
+
+impl Holdings {
+    fn new(share: &Arc<UserAccount>, resource: UserResource) -> Holdings {
+        Holdings { bytes: HashMap::new(), charge: UserCharge::new(share, resource) }
+    }
+
+    fn add(&mut self, id: u32, bytes: usize) -> Result<(), RequestError> {
+        self.charge.try_add(bytes as u64)?;
+        *self.bytes.entry(id).or_default() += bytes as u64;
+        Ok(())
+    }
+
+    fn remove(&mut self, id: u32) {
+        self.charge.set(self.charge.amount() - self.bytes.remove(&id).unwrap_or(0));
+    }
 }
 
 /// One session's part of its user's account, which is returned when this is dropped.
 #[derive(Debug)]
-pub(super) struct UserQuota {
+pub(crate) struct UserQuota {
     limits: UserLimits,
     account: Arc<Account>,
     held: [u64; COUNTERS],
+    session: UserCharge,
+    calls: Holdings,
+    subscriptions: Holdings,
+    /// The deliveries that no credit frame has followed yet.
+    free_credits: u32,
 }
 
 impl EndUsers {
-    pub fn new(limits: UserLimits) -> EndUsers {
-        EndUsers { limits, accounts: Mutex::default() }
+    pub fn new(limits: UserLimits, totals: UserTotals) -> EndUsers {
+        EndUsers { limits, totals, usage: Arc::default(), accounts: Mutex::default() }
     }
 
     /// Adds a session to the account of a user.
@@ -59,23 +106,74 @@ impl EndUsers {
         tenant: TenantId,
         subject: &Arc<str>,
     ) -> Result<UserQuota, RequestError> {
-        let Accounts { by_subject, prune_at } = &mut *lock(&self.accounts);
+        let Accounts { by_subject, by_tenant, prune_at } = &mut *lock(&self.accounts);
         if by_subject.len() >= *prune_at {
-            by_subject.retain(|_, it| Arc::strong_count(it) > 1 || !it.rate.is_full(now));
+            by_subject.retain(|_, it| {
+                Arc::strong_count(it) > 1 || !it.rate.is_full(now) || !it.share.has_recovered(now)
+            });
+            by_tenant.retain(|_, usage| Arc::strong_count(usage) > 1);
             *prune_at = 2 * by_subject.len();
         }
-        let account = Arc::clone(by_subject.entry((tenant, Arc::clone(subject))).or_default());
-        let mut quota = UserQuota { limits: self.limits, account, held: Default::default() };
+        let account = by_subject.entry((tenant, Arc::clone(subject))).or_insert_with(|| {
+            let (tenant, all) = (by_tenant.entry(tenant).or_default().clone(), self.usage.clone());
+            let share = UserAccount::new(self.totals, self.limits.frame_rate(), tenant, all).into();
+            Arc::new(Account { used: Default::default(), rate: Bucket::default(), share })
+        });
+        let share = &account.share;
+        if share.is_over_rate(now) {
+            return Err(self.limits.exceeded(UserLimit::Rate));
+        }
+        share.charge_frames(now, CONNECT_FRAMES);
+        let mut quota = UserQuota {
+            limits: self.limits,
+            account: Arc::clone(account),
+            held: Default::default(),
+            session: UserCharge::new(share, UserResource::Sessions),
+            calls: Holdings::new(share, UserResource::Calls),
+            subscriptions: Holdings::new(share, UserResource::Subscriptions),
+            free_credits: 0,
+        };
         quota.grow(UserLimit::Sessions, 1)?;
+        quota.session.try_add(1)?;
         Ok(quota)
     }
 }
 
 impl UserQuota {
-    /// The limit on a WebSocket message. It has room for a batch of frames, and for a frame that is
-    /// somewhat too large, which then gets an error instead of ending the session.
+    pub(crate) fn share(&self) -> &Arc<UserAccount> {
+        &self.account.share
+    }
+
     pub(super) fn batch_bytes_max(&self) -> u64 {
-        4 * self.limits.message_bytes
+        self.limits.batch_bytes()
+    }
+
+    pub(super) fn hold_call(&mut self, id: u32, body_bytes: usize) -> Result<(), RequestError> {
+        self.calls.add(id, CALL_BYTES + body_bytes)
+    }
+
+    pub(super) fn release_call(&mut self, id: u32) {
+        self.calls.remove(id);
+    }
+
+    pub(super) fn hold_subscription(&mut self, id: u32, bytes: usize) -> Result<(), RequestError> {
+        self.subscriptions.add(id, bytes)
+    }
+
+    pub(super) fn release_subscription(&mut self, id: u32) {
+        self.subscriptions.remove(id);
+    }
+
+    /// Counts messages for subscribers and parts of streams. Each makes one credit frame free.
+    pub(super) fn count_deliveries(&mut self, count: u32) {
+        self.free_credits = FREE_CREDITS_MAX.min(self.free_credits + count);
+    }
+
+    /// Counts data frames that have been read, of which `credits` are credit frames.
+    pub(super) fn charge_frames(&mut self, now: MonoTime, frames: u32, credits: u32) {
+        let free = credits.min(self.free_credits);
+        self.free_credits -= free;
+        self.share().charge_frames(now, (frames - free).into());
     }
 
     /// Records how much this session holds, and returns the user's total.
@@ -131,6 +229,10 @@ impl UserQuota {
         self.account.rate.overdraw(self.limits.rate(), (bytes / REPLY_OPERATION_BYTES) as u64, now);
     }
 
+    pub(super) fn charge_page(&self, now: MonoTime, bytes: usize) {
+        self.account.rate.overdraw(self.limits.rate(), (bytes / PAGE_OPERATION_BYTES) as u64, now);
+    }
+
     fn charge(&self, now: MonoTime, operations: u64) -> Result<(), RequestError> {
         let charged = self.account.rate.charge(self.limits.rate(), operations, now);
         charged.map_err(|_| self.limits.exceeded(UserLimit::Rate))
@@ -149,8 +251,16 @@ impl Drop for UserQuota {
 mod tests {
     use super::*;
 
-    const LIMITS: UserLimits =
-        UserLimits { sessions: 2, message_bytes: 1 << 20, operations_per_s: 10 };
+    const LIMITS: UserLimits = UserLimits {
+        sessions: 2,
+        message_bytes: 1 << 20,
+        operations_per_s: 10,
+        unsent_bytes: 128 << 20,
+    };
+
+    fn end_users(limits: UserLimits) -> EndUsers {
+        EndUsers::new(limits, UserTotals::UNLIMITED)
+    }
 
     fn connect(users: &EndUsers, at_ms: u64, subject: &str) -> Result<UserQuota, RequestError> {
         users.connect(MonoTime::ZERO.after_ms(at_ms), TenantId::DEFAULT, &subject.into())
@@ -158,7 +268,7 @@ mod tests {
 
     #[test]
     fn sessions_of_one_user_share_its_limits() {
-        let users = EndUsers::new(LIMITS);
+        let users = end_users(LIMITS);
         let [mut first, mut second, mut other] =
             ["a", "a", "b"].map(|it| connect(&users, 0, it).unwrap());
         assert_eq!(connect(&users, 0, "a").unwrap_err(), LIMITS.exceeded(UserLimit::Sessions));
@@ -174,8 +284,26 @@ mod tests {
     }
 
     #[test]
+    fn credit_is_free_only_after_deliveries() {
+        let mut quota = connect(&end_users(LIMITS), 0, "a").unwrap();
+        quota.count_deliveries(5_000);
+        quota.charge_frames(MonoTime::ZERO, 5_000, 5_000);
+        assert!(!quota.share().is_over_rate(MonoTime::ZERO));
+        quota.charge_frames(MonoTime::ZERO, 200, 200);
+        assert!(quota.share().is_over_rate(MonoTime::ZERO));
+    }
+
+    #[test]
+    fn new_sessions_count_towards_the_rate() {
+        let users = end_users(LIMITS);
+        assert_eq!((0..1_000).filter(|_| connect(&users, 0, "a").is_ok()).count(), 21);
+        assert_eq!(connect(&users, 0, "a").unwrap_err(), LIMITS.exceeded(UserLimit::Rate));
+        assert!(connect(&users, 0, "b").is_ok() && connect(&users, 1_000, "a").is_ok());
+    }
+
+    #[test]
     fn large_reply_delays_further_calls() {
-        let mut quota = connect(&EndUsers::new(LIMITS), 0, "a").unwrap();
+        let mut quota = connect(&end_users(LIMITS), 0, "a").unwrap();
         quota.charge_reply(MonoTime::ZERO, 100 * REPLY_OPERATION_BYTES);
         let is_admitted = |at_ms| quota.admit_call(MonoTime::ZERO.after_ms(at_ms), 0, 0).is_ok();
         assert_eq!([6_000, 6_100].map(is_admitted), [false, true]);
@@ -183,7 +311,7 @@ mod tests {
 
     #[test]
     fn account_is_kept_until_its_rate_has_recovered() {
-        let users = EndUsers::new(LIMITS);
+        let users = end_users(LIMITS);
         let publish = |at_ms, bytes| {
             connect(&users, at_ms, "a")?.admit_call(MonoTime::ZERO.after_ms(at_ms), 0, bytes)
         };
@@ -191,13 +319,13 @@ mod tests {
         (0..9).for_each(|number| drop(connect(&users, 0, &number.to_string())));
         assert_eq!(publish(0, 0), Err(LIMITS.exceeded(UserLimit::Rate)));
         assert_eq!(publish(100, 0), Ok(()));
-        (0..9).for_each(|number| drop(connect(&users, 5_000, &number.to_string())));
-        assert!(lock(&users.accounts).by_subject.len() <= 2);
+        (9..29).for_each(|number| drop(connect(&users, 5_000, &number.to_string())));
+        assert_eq!(lock(&users.accounts).by_subject.len(), 20);
     }
 
     #[test]
     fn rejected_subscription_takes_no_place() {
-        let users = EndUsers::new(LIMITS);
+        let users = end_users(LIMITS);
         let [mut first, mut second] = ["a", "a"].map(|it| connect(&users, 0, it).unwrap());
         assert_eq!(first.admit_subscription(MonoTime::ZERO, 15), Ok(()));
         let denial = second.admit_subscription(MonoTime::ZERO, 0).unwrap_err();
@@ -209,7 +337,7 @@ mod tests {
     #[test]
     fn message_size_is_limited_and_counts_towards_the_rate() {
         let limits = UserLimits { message_bytes: 3 * 4096, ..LIMITS };
-        let mut quota = connect(&EndUsers::new(limits), 0, "a").unwrap();
+        let mut quota = connect(&end_users(limits), 0, "a").unwrap();
         let mut publish = |bytes| quota.admit_call(MonoTime::ZERO, 0, bytes);
         assert_eq!(publish(3 * 4096 + 1), Err(limits.exceeded(UserLimit::MessageBytes)));
         // The burst is 40 operations, and each of these counts as four.

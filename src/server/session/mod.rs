@@ -25,6 +25,7 @@ pub use client::Client;
 pub(crate) use data::NO_MEMORY_FOR_REPLY;
 pub use data::Pause;
 pub use end_users::EndUsers;
+use end_users::UserQuota;
 use queen_api::write_json::put;
 use queen_ephemeral::api::session::control::RECONNECT;
 use queen_ephemeral::api::session::data::Encoded;
@@ -70,6 +71,9 @@ pub trait FrameSink {
 
     /// Allows somewhat more than [`Self::has_room_for`], because a refused reply is lost.
     fn has_room_for_reply(&self, bytes: usize) -> bool;
+
+    /// Charges the unsent output to an end user's share of the response budget.
+    fn charge_user_output(&self);
 
     /// Whether there is memory for this many calls in progress.
     fn has_room_for_calls(&self, calls: usize) -> bool;
@@ -218,6 +222,7 @@ impl<S: FrameSink> Session<S> {
         if let Some(Admission { quota: Some(quota), .. }) = &mut self.admission {
             quota.set(UserLimit::Calls, calls);
             quota.set(UserLimit::UnsentBytes, self.sink.unsent_bytes());
+            self.sink.charge_user_output();
         }
         calls
     }
@@ -230,10 +235,23 @@ impl<S: FrameSink> Session<S> {
     pub(crate) fn count_output(&mut self) -> Result<(), RequestError> {
         match &mut self.admission {
             Some(Admission { quota: Some(quota), .. }) => {
+                self.sink.charge_user_output();
                 quota.check_output(self.sink.unsent_bytes())
             }
             _ => Ok(()),
         }
+    }
+
+    /// Counts messages for subscribers, which an end user may answer with credit at no cost.
+    pub(crate) fn count_deliveries(&mut self, messages: u32) {
+        if let Some(quota) = self.quota() {
+            quota.count_deliveries(messages);
+        }
+    }
+
+    #[inline]
+    fn quota(&mut self) -> Option<&mut UserQuota> {
+        self.admission.as_mut()?.quota.as_deref_mut()
     }
 
     fn count_members(&mut self, core: &ShardCore) {

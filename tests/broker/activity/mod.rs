@@ -2,6 +2,7 @@
 
 mod attention;
 mod connections;
+mod end_users;
 mod queues;
 mod services;
 

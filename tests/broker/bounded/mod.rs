@@ -1,5 +1,6 @@
 //! No request can exhaust the broker, and no tenant can take all of a shared resource.
 
+mod anonymous;
 mod connections;
 mod engine;
 mod ephemeral;

@@ -255,7 +255,7 @@ fn connection_limit_returns_503() {
         let mut kept = Vec::new();
         crate::support::eventually("the connection limit is reached", || {
             let mut client = broker.plain_client();
-            client.send("GET", "/health", None);
+            client.send("GET", "/api/v1/ephemeral/queues", None);
             match client.try_read() {
                 Ok(response) if response.status == 503 => true,
                 Ok(_) => {
@@ -266,10 +266,11 @@ fn connection_limit_returns_503() {
             }
         });
         assert!(kept.len() <= 16, "{} connections", kept.len());
+        broker.plain_client().get("/livez").expect(200);
         kept.clear();
         crate::support::eventually("connections are accepted again", || {
             let mut client = broker.plain_client();
-            client.send("GET", "/health", None);
+            client.send("GET", "/api/v1/ephemeral/queues", None);
             client.try_read().is_ok_and(|response| response.status == 200)
         });
     });

@@ -122,7 +122,8 @@ fn connection_limit_is_reported_over_tls() {
         let mut clients = Vec::new();
         eventually_within(TIMEOUT, "a connection gets 503", || {
             let mut client = broker.plain_client();
-            let sent = client.try_send_raw(&client.request_bytes("GET", "/health", None));
+            let sent =
+                client.try_send_raw(&client.request_bytes("GET", "/api/v1/ephemeral/queues", None));
             let response = sent.and_then(|()| client.try_read());
             clients.push(client);
             response.is_ok_and(|response| response.status == 503)

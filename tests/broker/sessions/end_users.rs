@@ -8,25 +8,25 @@ use crate::support::{shared, unique};
 
 const DENIED: &str = "user_limit_exceeded";
 
-fn user_token(subject: &str) -> String {
+pub(super) fn user_token(subject: &str) -> String {
     let scope = json!({"ephemeral": {"produce": ["*"], "consume": ["*"], "manage": ["*"]}});
     token(json!({"role": "end-user", "sub": subject, "queen_scope": scope}))
 }
 
-fn user(broker: &Broker, subject: &str) -> Session {
+pub(super) fn user(broker: &Broker, subject: &str) -> Session {
     Session::connect(broker.plain_client(), json!({"token": user_token(subject)}))
 }
 
-fn backend(broker: &Broker) -> Session {
+pub(super) fn backend(broker: &Broker) -> Session {
     Session::connect(broker.plain_client(), json!({"token": token(json!({}))}))
 }
 
-fn queue(broker: &Broker, name: &str) -> Queue {
+pub(super) fn queue(broker: &Broker, name: &str) -> Queue {
     broker.queue_named(name).with_header("authorization", &bearer("admin", "root"))
 }
 
 /// A broker on which the rate limit does not hide the others.
-fn without_rate() -> BrokerBuilder {
+pub(super) fn without_rate() -> BrokerBuilder {
     with_auth().set("QUEEN_USER_RATE", 1_000_000)
 }
 
@@ -259,7 +259,7 @@ fn queues_of_a_user_end_with_its_session() {
 
 #[test]
 fn other_users_work_during_an_attack_by_every_means() {
-    let broker = without_rate().set("QUEEN_RESPONSE_BUFFER_BYTES", 64 * MIB).start();
+    let broker = without_rate().set("QUEEN_RESPONSE_BUFFER_BYTES", 96 * MIB).start();
     let before = broker.resident_bytes();
     let mut worker = backend(&broker);
     worker.serve("files", json!({"slots": 64}));

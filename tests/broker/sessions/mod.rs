@@ -5,6 +5,7 @@ mod brokers;
 mod closing;
 mod end_users;
 mod frames;
+mod hostile_users;
 mod limits;
 mod subscriptions;
 

@@ -183,8 +183,12 @@ impl Audience {
             ..Default::default()
         });
         let (node, client) = self.member(index);
-        let new =
-            NewSubscriber { queue: Arc::new(QueueAddress::new(TENANT, queue)), member, credit };
+        let new = NewSubscriber {
+            queue: Arc::new(QueueAddress::new(TENANT, queue)),
+            member,
+            credit,
+            is_end_user: false,
+        };
         self.cluster.with(node, |messaging, now| messaging.subscribe(now, client, new)).unwrap();
         self.observe();
         index

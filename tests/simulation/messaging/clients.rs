@@ -91,6 +91,8 @@ pub(super) struct Clients {
     pub(super) lost_pops_percent: u64,
     /// Two thirds of the calls for one worker come from two end users.
     pub(super) has_end_users: bool,
+    /// The end user that makes the next calls.
+    pub(super) end_user: Option<Arc<str>>,
     /// New workers say that they have served before.
     pub(super) has_lost_sessions: bool,
     last_request: u64,
@@ -116,6 +118,7 @@ impl Clients {
             workers: Vec::new(),
             lost_pops_percent: 0,
             has_end_users: false,
+            end_user: None,
             has_lost_sessions: false,
             last_request: 0,
         }
@@ -158,6 +161,8 @@ impl Clients {
         let is_end_user =
             self.has_end_users && kind != CallKind::Broadcast && !index.is_multiple_of(3);
         let subject = is_end_user.then(|| (index % 3).to_string().into());
+        let subject = subject.or_else(|| self.end_user.clone());
+        let is_end_user = subject.is_some();
         (
             caller,
             NewCall {

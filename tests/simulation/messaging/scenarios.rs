@@ -404,3 +404,64 @@ fn calls_are_counted_and_timed() {
     let handler_ms = reports.iter().find_map(|it| it.calls.stats.handler.percentiles()).unwrap();
     assert!((400.0..=500.0).contains(&handler_ms.p50), "{handler_ms:?}");
 }
+
+fn call_as(clients: &mut Clients, user: usize, kind: CallKind, count: usize) {
+    clients.end_user = Some(user.to_string().into());
+    clients.call(FIRST, QUEUE, kind, 300_000, count);
+    clients.end_user = None;
+    clients.settle();
+}
+
+#[test]
+fn stream_of_an_end_user_ends_after_30_s_without_credit() {
+    on_each_shape(|clients| {
+        let worker = serve(clients, 8, None);
+        (0..3).for_each(|user| call_as(clients, user, CallKind::Stream, 1));
+        clients.call(FIRST, QUEUE, CallKind::Stream, 300_000, 1);
+        clients.settle();
+        clients.send_parts(worker);
+        clients.wait(29_000);
+        assert_eq!(clients.count(""), 4);
+        // The second gives too little for its worker to continue.
+        for (call, bytes) in [(1, 1), (2, 96 * 1024)] {
+            let caller = clients.calls[call].caller;
+            clients.cluster.with(FIRST, |messaging, _| messaging.consume(caller, bytes));
+        }
+        clients.wait(4_000);
+        let codes = Vec::from_iter(clients.calls.iter().map(|call| call.code()));
+        assert_eq!(codes, ["reply_dropped", "reply_dropped", "", ""]);
+        assert!(clients.calls[0].error.contains("no credit for 30 s"));
+        let running = clients.workers[worker].running.values();
+        assert_eq!(Vec::from_iter(running.map(|it| it.is_cancelled)), [true, true, false, false]);
+    });
+}
+
+#[test]
+fn end_users_leave_slots_to_other_users_and_to_trusted_callers() {
+    on_each_shape(|clients| {
+        serve(clients, 64, None);
+        (0..2).for_each(|user| call_as(clients, user, CallKind::Single, 40));
+        assert_eq!(running(clients), [49]);
+        (2..50).for_each(|user| call_as(clients, user, CallKind::Single, 2));
+        assert_eq!(running(clients), [56]);
+        call(clients, 8);
+        assert_eq!(running(clients), [64]);
+    });
+}
+
+#[test]
+fn end_users_leave_room_among_the_waiting_calls() {
+    for policy in [Policy::Reject, Policy::DropOldest] {
+        on_each_shape(|clients| {
+            let options = QueueOptions { max_length: Some(16), policy, ..QueueOptions::default() };
+            configure(clients, options);
+            serve(clients, 1, None);
+            call(clients, 1);
+            call_as(clients, 0, CallKind::Single, 20);
+            assert_eq!(clients.count(""), 1 + 8);
+            (1..20).for_each(|user| call_as(clients, user, CallKind::Single, 1));
+            call(clients, 4);
+            assert_eq!((clients.count(""), clients.count("overloaded")), (1 + 16, 27));
+        });
+    }
+}

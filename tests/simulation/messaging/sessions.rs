@@ -12,15 +12,19 @@ use queen_ephemeral::api::session::data::Encoded;
 use queen_ephemeral::messaging::{Caller, Departure, Output, UnsentCall};
 use queen_server::ShardCore;
 use queen_server::session::{Admission, Client, CloseReason, EndUsers, FrameSink, Session};
-use queen_types::{MonoTime, TenantId, UserLimit, UserLimits};
+use queen_types::{MonoTime, TenantId, UserLimit, UserLimits, UserTotals};
 use queen_wire::{CALL, FAILURE, Header, Lengths, REPLY, WAIT};
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, Event, Node, Shape};
 use super::run_seeds;
 
-const LIMITS: UserLimits =
-    UserLimits { sessions: 2, message_bytes: 1_024, operations_per_s: 1_000 };
+const LIMITS: UserLimits = UserLimits {
+    sessions: 2,
+    message_bytes: 1_024,
+    operations_per_s: 1_000,
+    unsent_bytes: 128 * 1_024,
+};
 /// Longer than an idle session survives a shutdown, and shorter than [`DRAIN_MS`].
 const TIMEOUT_MS: u32 = 8_000;
 const DRAIN_MS: u64 = 20_000;
@@ -71,6 +75,8 @@ impl FrameSink for Socket {
     fn has_room_for_reply(&self, _: usize) -> bool {
         !self.is_full
     }
+
+    fn charge_user_output(&self) {}
 
     fn has_room_for_calls(&self, _: usize) -> bool {
         true
@@ -328,7 +334,7 @@ fn sessions_keep_their_promises_until_shutdown() {
         let cluster = Cluster::new(seed, Shape::new(1 + seed as usize % 2, 2));
         let mut world = World {
             cluster,
-            users: EndUsers::new(LIMITS),
+            users: EndUsers::new(LIMITS, UserTotals::UNLIMITED),
             peers: Vec::new(),
             last_id: 0,
             handled: BTreeSet::new(),

@@ -75,6 +75,8 @@ struct Caller {
     handler_ms: Option<u64>,
     /// Its calls fail at once on any worker.
     is_bad_input: bool,
+    /// Its calls come from this many end users in turn, or from a trusted program if this is 0.
+    users: usize,
 }
 
 fn caller(arrivals: Arrivals, timeout_ms: u32) -> Caller {
@@ -85,6 +87,7 @@ fn caller(arrivals: Arrivals, timeout_ms: u32) -> Caller {
         gives_up_ms: None,
         handler_ms: None,
         is_bad_input: false,
+        users: 0,
     }
 }
 
@@ -114,6 +117,10 @@ enum Requirement {
     Share {
         from_s: u64,
         min: f64,
+    },
+    /// The first of two workers gets about half of the calls.
+    Balanced {
+        from_s: u64,
     },
     Latency {
         from_s: u64,
@@ -184,6 +191,13 @@ fn bad_workers() -> Vec<Workload> {
         row("seven broken", 30, &ten(7, broken(usual), usual), calls, &few),
         row("one fails half of its calls", 30, &ten(1, flaky, usual), calls, &few),
         row("one hangs", 30, &ten(1, hung, usual), &[steady(20, 1_000)], &few),
+        row(
+            "one hangs, short timeout",
+            10,
+            &ten(1, Worker { hung: ALWAYS, ..worker(10) }, &worker(10)),
+            &[steady(50, 100)],
+            &few,
+        ),
         row(
             "one broken, in a burst",
             1,
@@ -337,6 +351,42 @@ fn bursts() -> Vec<Workload> {
     ]
 }
 
+/// One caller fails by its own fault, and another follows it.
+fn bad_callers() -> Vec<Workload> {
+    let first = Caller { seconds: 0..2, ..steady(100, 5_000) };
+    let next = Caller { seconds: 3..8, ..steady(20, 5_000) };
+    let callers = [
+        ("impatient", Caller { timeout_ms: 3, ..first.clone() }),
+        ("cancelling", Caller { gives_up_ms: Some(3), ..first.clone() }),
+        ("user with bad input", Caller { users: 1, is_bad_input: true, ..first.clone() }),
+        (
+            "user with slow input",
+            Caller { users: 1, timeout_ms: 800, handler_ms: Some(900), ..first },
+        ),
+    ];
+    let workers = &[worker(5), worker(5)];
+    let balanced = &[Balanced { from_s: 3 }];
+    Vec::from(callers.map(|(name, first)| row(name, 8, workers, &[first, next.clone()], balanced)))
+}
+
+fn end_users() -> Vec<Workload> {
+    let users = |users, caller| Caller { users, ..caller };
+    let workers = &[with_slots(8, 50)];
+    let goodput = Goodput { capacity_per_s: 140.0, min: 0.9 };
+    let flood = users(50, Caller { handler_ms: Some(200), ..steady(100, 3_000) });
+    let hasty = users(1, Caller { gives_up_ms: Some(100), ..steady(50, 5_000) });
+    let backlog = caller(Arrivals::ClosedLoop(100), 1_000);
+    let broken = Worker { failing: ALWAYS, ..worker(50) };
+    let few = Failures { caller: 0, from_s: 0, max: 0.02 };
+    vec![
+        row("overload by users", 6, workers, &[users(997, steady(420, 1_000))], &[goodput]),
+        row("trusted beside a flood", 6, workers, &[steady(10, 300), flood.clone()], &[NO_LOSS]),
+        row("user beside a flood", 6, workers, &[users(97, steady(2, 10_000)), flood], &[NO_LOSS]),
+        row("user gives up behind a backlog", 6, workers, &[backlog, hasty], &[NO_LOSS]),
+        row("one broken", 6, &ten(1, broken, &worker(50)), &[users(7, steady(100, 1_000))], &[few]),
+    ]
+}
+
 struct Handler {
     number: u32,
     remaining_ms: f64,
@@ -398,7 +448,7 @@ impl Run<'_> {
     }
 
     fn step_caller(&mut self, index: usize, ms: u64) {
-        let Caller { arrivals, ref seconds, timeout_ms, gives_up_ms, .. } =
+        let Caller { arrivals, ref seconds, timeout_ms, gives_up_ms, users, .. } =
             self.workload.callers[index];
         let (open, now) = (&mut self.open[index], self.clients.cluster.now);
         while let Some(&call) = open.front() {
@@ -420,6 +470,8 @@ impl Run<'_> {
             }
         };
         if count > 0 {
+            let user = self.sent.len().checked_rem(users);
+            self.clients.end_user = user.map(|user| format!("{index}.{user}").into());
             open.extend(self.sent.len()..self.sent.len() + count);
             self.sent.extend((0..count).map(|_| Sent { caller: index, at: now }));
             self.clients.call(NODE, QUEUE, CallKind::Single, timeout_ms, count);
@@ -508,6 +560,10 @@ impl Run<'_> {
                 let value = share(self.calls_from(from_s).map(|(_, call)| call.runs == [Some(0)]));
                 (value, value >= min)
             }
+            Balanced { from_s } => {
+                let (value, _) = self.measure(Share { from_s, min: 0.0 });
+                (value, (0.4..0.6).contains(&value))
+            }
             Latency { from_s, max_ms } => {
                 let times =
                     self.calls_from(from_s).map(|(sent, call)| ended_at(call).since(sent.at));
@@ -562,4 +618,14 @@ fn faults_of_all_workers_cost_no_capacity() {
 #[test]
 fn bursts_lose_no_calls() {
     check(&bursts());
+}
+
+#[test]
+fn one_caller_cannot_get_a_healthy_worker_avoided() {
+    check(&bad_callers());
+}
+
+#[test]
+fn end_users_share_a_service_with_others() {
+    check(&end_users());
 }

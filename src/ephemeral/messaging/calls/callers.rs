@@ -20,6 +20,12 @@ const BACKOFF_MS_MIN: u64 = 4;
 const BACKOFF_MS_MAX: u64 = 128;
 const MOVED_PART_DELAY_MS: u64 = 20;
 
+/// How long an end user may keep the handler of a stream waiting for credit.
+const USER_CREDIT_TIMEOUT_MS: u64 = 30_000;
+const NO_CREDIT: RequestError = RequestError::ReplyDropped {
+    cause: "the caller has given no credit for 30 s; read at least 64 KiB of the stream in that time",
+};
+
 /// Tables up to this capacity are never shrunk.
 const RETAINED_ENTRIES: usize = 256;
 
@@ -64,6 +70,9 @@ struct Pending {
     progress: Progress,
     /// Used only by a stream.
     window: StreamWindow,
+    is_end_user: bool,
+    /// Set by the first scan after an end user's stream has paused its worker.
+    credit_due_at: MonoTime,
 }
 
 #[derive(Debug)]
@@ -201,6 +210,8 @@ impl Callers {
             deadline,
             progress,
             window: StreamWindow::default(),
+            is_end_user,
+            credit_due_at: MonoTime::NEVER,
         });
         if let Some(limit) = self.limit
             && kind.is_for_worker()
@@ -239,9 +250,11 @@ impl Callers {
 
     pub(crate) fn consume(&mut self, bus: &mut Bus, caller: Caller, bytes: u32) {
         if let Some(call) = self.find(caller)
-            && let Pending { home: Some(home), queue, window, .. } = &mut self.calls[call.key()]
+            && let Pending { home: Some(home), queue, window, credit_due_at, .. } =
+                &mut self.calls[call.key()]
             && let Some(bytes) = window.add_credit(bytes)
         {
+            *credit_due_at = MonoTime::NEVER;
             bus.send(*home, Message::Home(Arc::clone(queue), ToHome::Credit { call, bytes }));
         }
     }
@@ -342,8 +355,20 @@ impl Callers {
         let mut repeated = Vec::new();
         for (_, pending) in &mut self.calls {
             if pending.deadline <= now {
-                overdue.push((pending.id, pending.timeout_ms));
+                overdue.push((
+                    pending.id,
+                    RequestError::CallTimeout { timeout_ms: pending.timeout_ms },
+                ));
                 continue;
+            }
+            if pending.is_end_user && pending.window.pauses_worker() {
+                pending.credit_due_at =
+                    pending.credit_due_at.min(now.after_ms(USER_CREDIT_TIMEOUT_MS));
+                if pending.credit_due_at <= now {
+                    overdue.push((pending.id, NO_CREDIT));
+                    continue;
+                }
+                self.timer.add(now, pending.credit_due_at);
             }
             self.timer.add(now, pending.deadline);
             if let Progress::Broadcast(parts) = &mut pending.progress
@@ -360,8 +385,8 @@ impl Callers {
                 self.timer.add(now, retry.at);
             }
         }
-        for (id, timeout_ms) in overdue {
-            self.abort(bus, id, RequestError::CallTimeout { timeout_ms });
+        for (id, err) in overdue {
+            self.abort(bus, id, err);
         }
         for call in repeated {
             self.send(bus, now, call);

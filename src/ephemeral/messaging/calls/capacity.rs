@@ -15,6 +15,21 @@ const TOO_MANY_WAITING: RequestError = RequestError::Overloaded {
            QUEEN_EPHEMERAL_QUEUE_MAX_BYTES); retry shortly",
 };
 
+const TOO_MANY_FOR_USERS: RequestError = RequestError::Overloaded {
+    text: "too many calls are waiting, and the remaining capacity is reserved for other callers; \
+           retry shortly",
+};
+
+/// The part of each limit on waiting calls that the call of an end user must leave free. The value
+/// is the ratio of the used part to the free one.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Headroom {
+    /// For the further calls of a user that is already waiting, so that other users find room.
+    Half = 1,
+    /// For trusted callers. It also keeps the usage below the level at which it is reported.
+    Quarter = 3,
+}
+
 #[derive(Debug)]
 pub(crate) struct AttachedQueue {
     pub(crate) shared: Arc<SharedQueue>,
@@ -28,6 +43,8 @@ pub(crate) struct AttachedQueue {
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
     pub(crate) accepted: u64,
+    /// A part of `accepted`.
+    pub(crate) from_users: u64,
     pub(crate) rejected: u64,
     pub(crate) started: u64,
     pub(crate) wait_us: u64,
@@ -77,6 +94,26 @@ impl AttachedQueue {
         Err(RequestError::PushTooLarge { queue, option: "maxBytes", limit, requested })
     }
 
+    /// Checks the limits of the queue, its tenant and the broker for the call of an end user.
+    #[cold]
+    pub(super) fn check_headroom(
+        &mut self,
+        registry: &QueueRegistry,
+        call: &Call,
+        headroom: Headroom,
+    ) -> Result<(), RequestError> {
+        let options = *self.options();
+        let (shared, bytes) = (&self.shared, call.body.bytes.len() as u64);
+        let free = |used: u64| used.div_ceil(headroom as u64);
+        let fits = shared.length() + free(shared.length()) < options.max_length
+            && shared.bytes() + free(shared.bytes()) + bytes <= options.max_bytes
+            && registry
+                .check_bytes(shared.tenant(), free(shared.tenant().budget().used()) + bytes)
+                .is_ok()
+            && registry.overhead().storage_fill() * (1.0 + 1.0 / f64::from(headroom as u8)) < 1.0;
+        if fits { Ok(()) } else { Err(TOO_MANY_FOR_USERS) }
+    }
+
     /// Reserves the capacity for a waiting call. The parts of a broadcast share one `payload`.
     pub(crate) fn reserve(
         &mut self,
@@ -84,6 +121,10 @@ impl AttachedQueue {
         call: &Call,
         payload: &mut Option<Arc<ReservedBytes>>,
     ) -> Result<Reservation, RequestError> {
+        let is_end_user = call.is_end_user;
+        if is_end_user {
+            self.check_headroom(registry, call, Headroom::Quarter)?;
+        }
         let options = *self.options();
         let shared = &self.shared;
         let bytes = if payload.is_some() { 0 } else { call.body.bytes.len() as u64 };
@@ -101,17 +142,24 @@ impl AttachedQueue {
             return Err(err);
         }
         shared.count_waiting_calls(1, bytes as i64);
+        if is_end_user {
+            shared.count_waiting_user_calls(1);
+        }
         let payload = payload.get_or_insert_with(|| {
             let (registry, queue) = (Arc::clone(registry), Arc::clone(shared));
             Arc::new(ReservedBytes { registry, queue, bytes })
         });
-        Ok(Reservation { payload: Arc::clone(payload), _overhead: overhead })
+        Ok(Reservation { payload: Arc::clone(payload), is_end_user, _overhead: overhead })
     }
 
     pub(crate) fn publish_traffic(&mut self, now: MonoTime) {
-        let Traffic { accepted, rejected, started, wait_us } = std::mem::take(&mut self.traffic);
+        let Traffic { accepted, from_users, rejected, started, wait_us } =
+            std::mem::take(&mut self.traffic);
         if accepted > 0 {
             self.shared.touch(now);
+        }
+        if from_users > 0 {
+            self.shared.count_user_pushes(from_users);
         }
         self.shared.shared_traffic().add_pushed(accepted);
         self.shared.shared_traffic().add_popped(started, wait_us);
@@ -134,11 +182,15 @@ fn has_default_capacity(registry: &QueueRegistry, options: &EffectiveOptions) ->
 #[derive(Debug)]
 pub(crate) struct Reservation {
     payload: Arc<ReservedBytes>,
+    is_end_user: bool,
     _overhead: OverheadCharge,
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
+        if self.is_end_user {
+            self.payload.queue.count_waiting_user_calls(-1);
+        }
         self.payload.queue.count_waiting_calls(-1, 0);
         self.payload.queue.release(1, 0);
     }

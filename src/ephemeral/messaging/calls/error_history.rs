@@ -9,6 +9,8 @@
 //!   *trial* call after each pause, until one succeeds. Bad input and the outage of a dependency
 //!   affect all workers alike, so they pause none.
 
+use std::sync::Arc;
+
 use queen_types::MonoTime;
 
 /// The [`FailureRate`] is a moving average over about this many calls.
@@ -59,6 +61,8 @@ pub(super) struct ErrorHistory {
     pub(super) rate: FailureRate,
     pub(super) last_reply_at: MonoTime,
     last_failure_at: MonoTime,
+    /// The last end user whose call has failed, and when.
+    failed_user: Option<(Arc<str>, MonoTime)>,
     /// Set if the last call has failed. It is the first failure as an outlier, or else the latest.
     failing_since: Option<MonoTime>,
     /// Counts as running calls in the worker's rank.
@@ -83,6 +87,13 @@ impl ErrorHistory {
             self.failing_since = None;
             self.slots_max = None;
         }
+    }
+
+    /// Records that the call of an end user has failed, and returns whether that counts. A user can
+    /// make its own calls fail, so it counts only if another's has failed since the last reply.
+    pub(super) fn confirm(&mut self, now: MonoTime, user: &Arc<str>) -> bool {
+        let previous = self.failed_user.replace((Arc::clone(user), now));
+        previous.is_some_and(|(other, at)| other != *user && self.last_reply_at <= at)
     }
 
     /// Must be followed by [`Self::review`].

@@ -30,6 +30,9 @@ const MARGIN_US_MAX: u64 = 250_000;
 /// A call that has waited for a smaller fraction of its time is late only because it is slow.
 const LONG_WAIT_DIVISOR: u64 = 10;
 
+/// In an overload, a deferred call that has used this fraction of its time lets others go first.
+const STALE_DIVISOR: u64 = 4;
+
 /// Outside an overload, one in this many starts goes to the oldest call.
 const OLDEST_CALL_INTERVAL: u8 = 4;
 
@@ -152,6 +155,12 @@ impl Pool {
     pub(super) fn long_wait_since(&self, now: MonoTime) -> Option<MonoTime> {
         let limit = self.waiting[&self.deadlines.first()?.1].limit;
         is_long_wait(limit.waited_us(now), limit.length_us()).then_some(limit.since)
+    }
+
+    /// Whether a newer call should start before this one.
+    pub(super) fn is_stale(&self, now: MonoTime, arrival: u64) -> bool {
+        let limit = self.waiting[&arrival].limit;
+        now < self.overloaded_until && limit.waited_us(now) > limit.length_us() / STALE_DIVISOR
     }
 
     pub(super) fn remove_call(&mut self, arrival: u64) -> Option<Waiting> {

@@ -7,10 +7,10 @@ use hashbrown::HashMap;
 
 use super::service::{REPORT_INTERVAL_MS, outcome_of};
 use crate::registry::QueueRegistry;
-use crate::types::{OTHER_SERVICES, QueueAddress, RecentCalls, ServiceReport};
+use crate::types::{Call, OTHER_SERVICES, RecentCalls, ServiceReport};
 use queen_types::{MonoTime, RequestError, TenantId};
 
-/// Per tenant and report.
+/// Per tenant and report. End users may add names only to the first half.
 const NAMES_MAX: usize = 64;
 
 #[derive(Debug, Default)]
@@ -21,14 +21,19 @@ pub(crate) struct Unserved {
 
 impl Unserved {
     #[cold]
-    pub(crate) fn count(&mut self, now: MonoTime, queue: &QueueAddress, err: &RequestError) {
+    pub(crate) fn count(&mut self, now: MonoTime, call: &Call, err: &RequestError) {
         let Some(outcome) = outcome_of(err) else {
             return;
         };
+        let queue = &call.queue;
         let names = self.calls.entry(queue.tenant).or_default();
-        let has_room = names.len() < NAMES_MAX || names.contains_key(&queue.name);
+        let names_max = if call.is_end_user { NAMES_MAX / 2 } else { NAMES_MAX };
+        let has_room = names.len() < names_max || names.contains_key(&queue.name);
         let name = if has_room { &queue.name } else { OTHER_SERVICES };
-        names.entry_ref(name).or_default().count(now, outcome, None);
+        let new = || RecentCalls { is_only_from_users: true, ..RecentCalls::default() };
+        let calls = names.entry_ref(name).or_insert_with(new);
+        calls.is_only_from_users &= call.is_end_user;
+        calls.count(now, outcome, None, call.end_user());
         self.report_at.get_or_insert(now.after_ms(REPORT_INTERVAL_MS));
     }
 

@@ -22,6 +22,11 @@ impl StreamWindow {
         has_room
     }
 
+    /// Whether the worker must wait for credit.
+    pub(super) fn pauses_worker(&self) -> bool {
+        self.used_bytes + u64::from(self.freed_bytes) >= STREAM_WINDOW_BYTES.into()
+    }
+
     /// Counts credit, which cannot exceed the parts so far. Returns the credit to pass on, if any.
     pub(super) fn add_credit(&mut self, bytes: u32) -> Option<u32> {
         let bytes = self.used_bytes.min(bytes.into());

@@ -260,11 +260,31 @@ impl Home {
         &mut self,
         context: &mut Context<'_>,
         address: &Arc<QueueAddress>,
+        is_for_end_users: bool,
     ) -> Result<Option<usize>, RequestError> {
         if let Some(key) = self.attached(context, address, |_| false)? {
             return Ok(Some(key));
         }
+        if is_for_end_users {
+            context.bus.registry.tenant(address.tenant)?.check_user_queue()?;
+        }
         OverheadCharge::subscription(context.bus.registry.tenant(address.tenant)?, 0)?;
+        self.attached(context, address, |_| true)
+    }
+
+    /// Like [`Self::attached`], but leaves queues for trusted programs to create.
+    #[inline(never)]
+    fn attached_for_user(
+        &mut self,
+        context: &mut Context<'_>,
+        address: &Arc<QueueAddress>,
+        creates: impl FnOnce(&mut Context<'_>) -> bool,
+    ) -> Result<Option<usize>, RequestError> {
+        let key = self.attached(context, address, |_| false)?;
+        if key.is_some() || !creates(context) {
+            return Ok(key);
+        }
+        context.bus.registry.tenant(address.tenant)?.check_user_queue()?;
         self.attached(context, address, |_| true)
     }
 
@@ -351,6 +371,8 @@ impl Home {
         };
         let found = if context.bus.registry.paused() {
             Err(RequestError::Paused)
+        } else if call.kind.is_for_worker() && call.is_end_user {
+            self.attached_for_user(context, &call.queue, may_wait)
         } else if call.kind.is_for_worker() {
             self.attached(context, &call.queue, may_wait)
         } else if self.is_stopped {
@@ -367,7 +389,7 @@ impl Home {
             Err(err) => err,
         };
         if call.kind.is_for_worker() {
-            self.unserved.count(context.now, &call.queue, &err);
+            self.unserved.count(context.now, &call, &err);
         }
         context.bus.reject(from, call.origin.shard, call.id, err);
     }
@@ -396,7 +418,7 @@ impl Home {
                     ttls_ms: Vec::from_iter(ttl_ms.map(|ttl_ms| Some(ttl_ms.into()))),
                     subject: call.subject.clone(),
                 };
-                match self.publish(context, &call.queue, messages) {
+                match self.publish_as(context, &call.queue, messages, call.is_end_user) {
                     Ok(()) => ToCaller::Part(0, Outcome::Reply(Body::default())),
                     Err(err) => ToCaller::Rejected(Box::new(err.into())),
                 }
@@ -423,6 +445,16 @@ impl Home {
         address: &QueueAddress,
         messages: TopicMessages,
     ) -> Result<(), RequestError> {
+        self.publish_as(context, address, messages, false)
+    }
+
+    fn publish_as(
+        &mut self,
+        context: &mut Context<'_>,
+        address: &QueueAddress,
+        messages: TopicMessages,
+        is_end_user: bool,
+    ) -> Result<(), RequestError> {
         let QueueAddress { tenant, name, .. } = address;
         if context.bus.registry.has_moved(*tenant, name) {
             return Err(RequestError::OwnerMoved);
@@ -437,7 +469,14 @@ impl Home {
             return registry.implicit_options().check_fits_empty(name, count, bytes);
         };
         let options = queue.configuration().effective;
-        options.check_fits_empty(name, count, bytes).inspect_err(|_| queue.add_rejected(count))?;
+        let result = options.check_fits_empty(name, count, bytes);
+        if result.is_err() && !is_end_user {
+            queue.add_rejected(count);
+        }
+        result?;
+        if is_end_user {
+            queue.count_user_pushes(count);
+        }
         queue.shared_traffic().add_pushed(count);
         if queue.has_destinations() {
             self.totals.accepted += count;
@@ -458,10 +497,12 @@ impl Home {
         message: ToTopic,
     ) {
         let key = match message {
-            ToTopic::Open(_) => self.attached_topic(context, address).unwrap_or_else(|err| {
-                context.bus.tell_log(log, ToLog::Ended(Box::new(err.into())));
-                None
-            }),
+            ToTopic::Open { is_for_end_users, .. } => {
+                self.attached_topic(context, address, is_for_end_users).unwrap_or_else(|err| {
+                    context.bus.tell_log(log, ToLog::Ended(Box::new(err.into())));
+                    None
+                })
+            }
             _ => self.find(address),
         };
         let Some(key) = key else {
@@ -472,7 +513,7 @@ impl Home {
         };
         let Context { now, ref mut bus, .. } = *context;
         match message {
-            ToTopic::Open(stream) => topic.open(bus, queue, log, stream),
+            ToTopic::Open { stream, .. } => topic.open(bus, queue, log, stream),
             ToTopic::Join(members) => topic.join(bus, queue, log, members),
             ToTopic::Leave(id) => topic.leave(bus, queue, log, id),
             ToTopic::Report { deliveries, gaps, lost } => {

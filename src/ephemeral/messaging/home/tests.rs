@@ -42,7 +42,10 @@ fn refused_subscription_creates_no_queue() {
         registry.overhead().add_storage(100_000);
     }
     let address = Arc::new(QueueAddress::new(TenantId::DEFAULT, "q"));
-    let open = ToHome::Topic(LogAddress { key: 0, serial: 1 }, ToTopic::Open(Stream::Messages));
+    let open = ToHome::Topic(
+        LogAddress { key: 0, serial: 1 },
+        ToTopic::Open { stream: Stream::Messages, is_for_end_users: false },
+    );
     in_context(&registry, |context| {
         Home::default().on_message(context, ShardRoute::Core(0), &address, open);
         let Some(Input::Message { message, .. }) = context.bus.inbox.pop_front() else {

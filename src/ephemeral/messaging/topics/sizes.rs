@@ -41,10 +41,22 @@ impl TopicSizes {
 
     /// Takes `bytes` from the largest topics of a tenant, as far as it has that many. Returns those
     /// topics, with the size that each may keep. This visits all topics, so ask for many bytes.
-    pub(super) fn plan_eviction(&self, tenant: TenantId, mut bytes: u64) -> Vec<(u32, u64)> {
+    ///
+    /// If the topics of end users have most of the tenant's bytes, they come first, however small.
+    pub(super) fn plan_eviction(
+        &self,
+        tenant: TenantId,
+        mut bytes: u64,
+        is_for_end_users: impl Fn(u32) -> bool,
+    ) -> Vec<(u32, u64)> {
         let own = self.topics.iter().filter(|(_, (owner, _))| *owner == tenant);
         let mut topics = Vec::from_iter(own.map(|(&topic, &(_, size))| (topic, size)));
-        topics.sort_by_key(|&(_, size)| Reverse(size));
+        let mut totals = [0, 0];
+        for &(topic, size) in &topics {
+            totals[usize::from(is_for_end_users(topic))] += size;
+        }
+        let is_first = |topic| totals[1] > totals[0] && is_for_end_users(topic);
+        topics.sort_by_key(|&(topic, size)| Reverse((is_first(topic), size)));
         let shrink = |(topic, size): (u32, u64)| {
             let taken = bytes.min(size);
             bytes -= taken;
@@ -66,9 +78,19 @@ mod tests {
             sizes.set(topic, tenant, bytes);
         }
         assert_eq!(sizes.largest_tenant(), Some(many));
-        assert_eq!(sizes.plan_eviction(many, 45), [(3, 0), (2, 15)]);
+        assert_eq!(sizes.plan_eviction(many, 45, |_| false), [(3, 0), (2, 15)]);
         sizes.set(3, many, 0);
         assert_eq!((sizes.total(), sizes.largest_tenant()), (70, Some(few)));
-        assert_eq!(sizes.plan_eviction(few, 10), [(1, 40)]);
+        assert_eq!(sizes.plan_eviction(few, 10, |_| false), [(1, 40)]);
+    }
+
+    #[test]
+    fn small_topics_of_end_users_shrink_first_if_they_have_most_bytes() {
+        let mut sizes = TopicSizes::default();
+        for (topic, bytes) in [(1, 50), (2, 30), (3, 25)] {
+            sizes.set(topic, TenantId::DEFAULT, bytes);
+        }
+        assert_eq!(sizes.plan_eviction(TenantId::DEFAULT, 40, |it| it > 1), [(2, 0), (3, 15)]);
+        assert_eq!(sizes.plan_eviction(TenantId::DEFAULT, 40, |it| it > 2), [(1, 10)]);
     }
 }

@@ -1,5 +1,6 @@
 //! The subscribers of one shard's sessions. Those of one topic share a log, which is registered
-//! with the queue's home shard, and so receives each message once.
+//! with the queue's home shard, and so receives each message once. End users have a log of their own,
+//! whose losses are not reported, because any user can cause them.
 //!
 //! ```text
 //! subscriber's shard                     home shard
@@ -24,7 +25,7 @@ use crate::messaging::bus::{Bus, MemberEvent, Output};
 use crate::messaging::message::{SessionMember, ToHome, ToLog, ToTopic};
 use crate::messaging::registrar::{Membership, Registrar};
 use crate::messaging::scan_timer::ScanTimer;
-use crate::registry::OverheadCharge;
+use crate::registry::{OverheadCharge, QueueRegistry};
 use crate::types::{LogAddress, Member, MemberId, Publication, QueueAddress, ShardRoute, Stream};
 use queen_api::Failure;
 use queen_types::{MonoTime, RequestError, TenantId};
@@ -56,12 +57,24 @@ pub struct NewSubscriber {
     /// `None` to watch the queue's members, instead of receiving its messages.
     pub member: Option<Member>,
     pub credit: u32,
+    pub is_end_user: bool,
+}
+
+impl NewSubscriber {
+    /// The overhead that it adds on its own shard and on the queue's home shard.
+    pub fn estimated_bytes(&self, registry: &QueueRegistry) -> usize {
+        let QueueAddress { tenant, name, .. } = &*self.queue;
+        let is_new_topic = registry.peek(*tenant, name).is_none();
+        let topic_bytes = if is_new_topic { 2 * (TOPIC_BYTES + name.len()) } else { 0 };
+        topic_bytes + 2 * (SUBSCRIBER_BYTES + self.member.as_ref().map_or(0, Member::text_bytes))
+    }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Subscribers {
     topics: Slab<LocalTopic>,
-    keys: HashMap<(TenantId, Arc<str>, Stream), u32>,
+    /// The last field is [`LocalTopic::is_for_end_users`].
+    keys: HashMap<(TenantId, Arc<str>, Stream, bool), u32>,
     pub(crate) turns: Turns,
     registrar: Registrar<u32>,
     sizes: TopicSizes,
@@ -81,6 +94,7 @@ struct LocalTopic {
     /// The log's entry in [`Subscribers::sizes`].
     counted_bytes: u64,
     is_unreported: bool,
+    is_for_end_users: bool,
     _charge: OverheadCharge,
 }
 
@@ -93,6 +107,7 @@ impl LocalTopic {
         let deliveries = std::mem::take(&mut self.fan_out.deliveries);
         let gaps = std::mem::take(&mut self.fan_out.gaps);
         let lost = std::mem::take(&mut self.fan_out.lost);
+        let lost = if self.is_for_end_users { 0 } else { lost };
         if std::mem::take(&mut self.is_unreported) && self.stream == Stream::Messages {
             self.tell_home(bus, key, ToTopic::Report { deliveries, gaps, lost });
         }
@@ -146,13 +161,16 @@ impl Subscribers {
         bus: &mut Bus,
         now: MonoTime,
         client: SessionMember,
-        NewSubscriber { queue, member, credit }: NewSubscriber,
+        NewSubscriber { queue, member, credit, is_end_user }: NewSubscriber,
     ) -> Result<(), RequestError> {
         let tenant = queue.tenant;
+        if is_end_user {
+            bus.registry.tenant(tenant)?.overhead().check_end_user()?;
+        }
         let stream = if member.is_some() { Stream::Messages } else { Stream::Members };
         let bytes = SUBSCRIBER_BYTES + member.as_ref().map_or(0, Member::text_bytes);
         let charge = OverheadCharge::subscription(bus.registry.tenant(tenant)?, bytes)?;
-        let name = (tenant, Arc::clone(&queue.name), stream);
+        let name = (tenant, Arc::clone(&queue.name), stream, is_end_user);
         let topic = match self.keys.get(&name) {
             Some(&topic) => topic,
             None => {
@@ -167,6 +185,7 @@ impl Subscribers {
                     fan_out: FanOut::default(),
                     counted_bytes: 0,
                     is_unreported: false,
+                    is_for_end_users: is_end_user,
                 }) as u32;
                 self.keys.insert(name, topic);
                 self.open(bus, now, topic);
@@ -222,7 +241,12 @@ impl Subscribers {
             topic.report(bus, topic_key);
             topic.tell_home(bus, topic_key, ToTopic::Close);
             let queue = &topic.membership.queue;
-            self.keys.remove(&(queue.tenant, Arc::clone(&queue.name), topic.stream));
+            self.keys.remove(&(
+                queue.tenant,
+                Arc::clone(&queue.name),
+                topic.stream,
+                topic.is_for_end_users,
+            ));
             self.topics.remove(topic_key as usize);
             if self.topics.is_empty() {
                 self.topics = Slab::new();
@@ -277,7 +301,8 @@ impl Subscribers {
             && topic.membership.current.is_none()
             && self.registrar.begin(bus, now, key, &mut topic.membership).is_some()
         {
-            topic.tell_home(bus, key, ToTopic::Open(topic.stream));
+            let LocalTopic { stream, is_for_end_users, .. } = *topic;
+            topic.tell_home(bus, key, ToTopic::Open { stream, is_for_end_users });
         }
     }
 
@@ -468,7 +493,10 @@ impl Subscribers {
         while self.sizes.total() > bytes
             && let Some(tenant) = self.sizes.largest_tenant()
         {
-            for (key, kept_bytes) in self.sizes.plan_eviction(tenant, self.sizes.total() - bytes) {
+            let is_for_end_users = |key| self.topics[key as usize].is_for_end_users;
+            let plan =
+                self.sizes.plan_eviction(tenant, self.sizes.total() - bytes, is_for_end_users);
+            for (key, kept_bytes) in plan {
                 let is_full = |log: &Log| log.bytes() > kept_bytes;
                 self.change(key, |fan_out, wake| fan_out.evict_while(is_full, wake));
             }

@@ -25,7 +25,7 @@ const CHANGES_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Topic {
-    /// At most two for each shard of the cluster, so they are searched.
+    /// At most four for each shard of the cluster, so they are searched.
     logs: Slab<OpenLog>,
     /// Boxed, because most topics have few subscribers, and a node has room for eleven.
     subscribers: BTreeMap<MemberId, Box<ListedSubscriber>>,

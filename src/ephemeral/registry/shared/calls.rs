@@ -51,6 +51,24 @@ impl SharedQueue {
         self.cold().waiting_call_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
+    pub(crate) fn count_waiting_user_calls(&self, calls: i64) {
+        self.cold().waiting_user_calls.fetch_add(calls as u64, Ordering::Relaxed);
+    }
+
+    /// The part of [`Self::length`] that is calls of end users.
+    pub fn waiting_user_calls(&self) -> u64 {
+        self.cold.get().map_or(0, |cold| cold.waiting_user_calls.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn count_user_pushes(&self, messages: u64) {
+        self.cold().user_pushes.fetch_add(messages, Ordering::Relaxed);
+    }
+
+    /// The part of the pushed messages that is calls and publishes of end users.
+    pub fn user_pushes(&self) -> u64 {
+        self.cold.get().map_or(0, |cold| cold.user_pushes.load(Ordering::Relaxed))
+    }
+
     /// The parts of [`Self::length`] and [`Self::bytes`] that are waiting calls.
     pub(crate) fn waiting_calls(&self) -> (u64, u64) {
         self.cold.get().map_or((0, 0), |cold| {

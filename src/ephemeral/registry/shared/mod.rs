@@ -106,6 +106,14 @@ impl SharedTenant {
         &self.queues
     }
 
+    /// Fails unless an end user may create a queue. The last quarter is for trusted programs.
+    pub(crate) fn check_user_queue(&self) -> Result<(), RequestError> {
+        if self.queues.fill() >= 0.75 {
+            return Err(RequestError::UserShareExceeded { resource: "queues (maxQueues)" });
+        }
+        self.overhead().check_end_user()
+    }
+
     pub(crate) fn overhead(&self) -> &TenantOverhead {
         &self.overhead
     }
@@ -196,6 +204,8 @@ struct ColdFields {
     workers: AtomicU64,
     waiting_calls: AtomicU64,
     waiting_call_bytes: AtomicU64,
+    waiting_user_calls: AtomicU64,
+    user_pushes: AtomicU64,
 }
 
 fn times_per_shard(shards: u16) -> Box<[AtomicU64]> {

@@ -361,7 +361,7 @@ fn core_parts(
     let shards = config.server.shards;
     let (metrics, monitor) = start_monitor(config, &shared)?;
     let listeners = sockets.into_iter().zip(Balancer::for_cores(shards)?);
-    let sessions = Arc::new(SharedSessionState::new(config.user_limits));
+    let sessions = Arc::new(SharedSessionState::new(config.user_limits, config.user_totals()));
     shared.serving.store(true, Ordering::SeqCst);
     let cores = shared.mesh_endpoints.into_iter().zip(listeners).zip(shared.wake_sockets);
     let parts = cores.map(|((mesh, (socket, balancer)), wake_socket)| {
@@ -391,8 +391,8 @@ fn core_parts(
             settings: connection_settings(config),
             budgets: shared.budgets.clone(),
             tls: shared.tls.clone(),
-            balancer,
             handler: HandlerParts {
+                admitted_connections: balancer.0.admitted(),
                 core: match &shared.engine_handle {
                     Some(handle) => core.with_engine(handle.clone()),
                     None => core,
@@ -414,6 +414,7 @@ fn core_parts(
                 spin: config.server.spin,
                 has_fixed_port: config.server.port != 0,
             },
+            balancer,
             wake_socket,
             drain: Arc::clone(drain),
         })

@@ -130,6 +130,8 @@ pub(super) struct QueueActivity {
     pub(super) unconsumed: u64,
     /// Since when there have been such messages, and no consumer.
     pub(super) unconsumed_since: Option<Instant>,
+    /// Only the calls and publishes of end users have used it, so they may have made its name up.
+    pub(super) is_only_from_users: bool,
     pub(super) is_inbox: bool,
     pub(super) is_declared: bool,
     /// An ephemeral queue that has no use apart from any calls and publishes.
@@ -180,6 +182,11 @@ impl QueueActivity {
         // Messages that expire, in a queue that nobody has ever read, are a cache.
         let is_cache = options.ttl_ms.is_some() && traffic.popped == 0;
         let needs_consumer = rejects && !is_inbox && !is_cache;
+        // The rules for services cover these.
+        let unconsumed = depth.saturating_sub(queue.waiting_user_calls());
+        let is_only_from_users = !is_declared
+            && traffic.pushed <= queue.user_pushes()
+            && traffic.consumers == traffic.subscribers;
         QueueActivity {
             name: Arc::clone(queue.name()),
             // A message is stored until the slowest group has consumed it.
@@ -192,7 +199,8 @@ impl QueueActivity {
             traffic,
             bytes: Some((queue.bytes(), options.max_bytes)),
             rejecting_fill: rejects.then_some(fill),
-            unconsumed: if needs_consumer { depth } else { 0 },
+            unconsumed: if needs_consumer { unconsumed } else { 0 },
+            is_only_from_users,
             is_inbox,
             is_declared,
             is_without_messages_or_groups: !queue.is_used_for_messages(),

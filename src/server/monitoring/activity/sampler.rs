@@ -194,6 +194,7 @@ impl Pass<'_> {
                 backlog: queue.backlog.unwrap_or_default(),
                 traffic: queue.traffic,
                 fill: queue.rejecting_fill,
+                is_only_from_users: queue.is_only_from_users,
                 stuck_groups: durable.map_or(0, |durable| durable.stuck_groups(&queue.name)),
             };
             self.series[class as usize].add(tenant, series_name(&queue), series, increase);

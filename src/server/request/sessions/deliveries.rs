@@ -45,6 +45,7 @@ impl UnfinishedTurn {
 struct Turn<'a> {
     driver: &'a SessionDriver,
     bytes: usize,
+    messages: u32,
     /// The next message is large, and the response budget or an end user has no room for it.
     lacks_memory: bool,
 }
@@ -60,8 +61,10 @@ impl Turn<'_> {
 impl Sink for Turn<'_> {
     #[inline]
     fn is_full(&self) -> bool {
+        let socket = &self.driver.socket;
         self.bytes >= TURN_BYTES
-            || (self.bytes >= SHORT_TURN_BYTES && !self.driver.socket.has_spare_room())
+            || (self.bytes >= SHORT_TURN_BYTES
+                && !(socket.has_spare_room() && socket.fits_user_share(2 * TURN_BYTES)))
     }
 
     #[inline]
@@ -71,11 +74,13 @@ impl Sink for Turn<'_> {
         }
         if payload.len() > UNBUDGETED_BYTES
             && !(self.driver.socket.has_spare_room()
+                && self.driver.socket.user_has_room_for(payload.len())
                 && self.driver.session.borrow_mut().count_output().is_ok())
         {
             self.lacks_memory = true;
             return false;
         }
+        self.messages += 1;
         self.send(data::message(id, subject.as_deref(), payload));
         true
     }
@@ -109,9 +114,12 @@ impl Sessions {
         {
             let driver @ SessionDriver { socket, unfinished_turn, session, .. } =
                 &*all[slot as usize];
-            let mut turn = Turn { driver, bytes: 0, lacks_memory: false };
+            let mut turn = Turn { driver, bytes: 0, messages: 0, lacks_memory: false };
             messaging.deliver(now, slot, &mut turn);
             work_bytes += WRITE_BYTES + turn.bytes;
+            if socket.end_user().is_some() {
+                session.borrow_mut().count_deliveries(turn.messages);
+            }
             if !socket.try_flush() {
                 unfinished_turn.0.set(Some(socket.unsent_bytes()));
                 socket.output.notify();

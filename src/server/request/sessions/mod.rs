@@ -25,7 +25,7 @@ use queen_ephemeral::messaging::{Departure, UnsentCall};
 use queen_net::Connections;
 use queen_net::websocket::{WebSocket, handshake};
 use queen_runtime::{self as runtime, Notify, TurnQueue};
-use queen_types::{MonoTime, RequestError, RequestId, UserLimits};
+use queen_types::{MonoTime, RequestError, RequestId, UserLimits, UserTotals};
 use sink::SocketSink;
 
 /// Each session is checked once per second, in one of this many slices.
@@ -58,9 +58,9 @@ pub(crate) struct SharedSessionState {
 }
 
 impl SharedSessionState {
-    pub(crate) fn new(limits: UserLimits) -> SharedSessionState {
+    pub(crate) fn new(limits: UserLimits, totals: UserTotals) -> SharedSessionState {
         SharedSessionState {
-            end_users: EndUsers::new(limits),
+            end_users: EndUsers::new(limits, totals),
             directory: SessionDirectory::default(),
         }
     }
@@ -116,7 +116,7 @@ impl Sessions {
             return Err(RequestError::bad_request(text).into());
         }
         let socket = match connections.upgrade_to_websocket(request_id, response) {
-            Ok(socket) => Rc::new(socket),
+            Ok(socket) => socket,
             Err(err) => {
                 tracing::warn!("failed to open a session: {err}");
                 return Ok(());

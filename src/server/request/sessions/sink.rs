@@ -57,6 +57,11 @@ impl FrameSink for SocketSink {
     #[inline]
     fn has_room_for_reply(&self, bytes: usize) -> bool {
         self.socket.can_hold(bytes, SESSION_UNSENT_BYTES_MAX)
+            && self.socket.user_has_room_for(bytes)
+    }
+
+    fn charge_user_output(&self) {
+        self.socket.charge_user_output();
     }
 
     #[inline]

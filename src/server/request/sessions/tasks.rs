@@ -25,6 +25,9 @@ const STEP_FRAMES: usize = 64;
 const TURN_BYTES: usize = 256 * 1024;
 const STEP_BYTES: usize = 1024;
 
+/// The verification of a renewed token counts as this many frames of an end user.
+const RENEW_FRAMES: u64 = 8;
+
 const MALFORMED: CloseReason = CloseReason {
     code: 1007,
     text: "a text message must be a JSON frame, or an array of up to 1000",
@@ -100,6 +103,29 @@ async fn wait_for_core(driver: &SessionDriver) {
     }
 }
 
+#[inline]
+fn must_wait(SessionDriver { socket, .. }: &SessionDriver) -> bool {
+    socket.has_unread_responses() || socket.is_over_rate()
+}
+
+/// Waits until the client has read its responses and is within its rate, while `decoded_bytes` of
+/// its input are held. Returns `false` if the connection has ended.
+async fn wait_for_client(
+    SessionDriver { socket, .. }: &SessionDriver,
+    decoded_bytes: usize,
+) -> Result<bool, CloseReason> {
+    let _charge = socket.hold_user_input(decoded_bytes)?;
+    let is_trusted = socket.end_user().is_none();
+    socket.wait_until_caught_up(if is_trusted { decoded_bytes } else { 0 }).await?;
+    Ok(socket.wait_for_rate().await)
+}
+
+fn charge_frames(driver: &SessionDriver, frames: u64) {
+    if let Some(account) = driver.socket.end_user() {
+        account.charge_frames(runtime::now(), frames);
+    }
+}
+
 /// Waits before a frame that may visit thousands of members.
 async fn wait_for_expensive_turn(driver: &SessionDriver) {
     driver.handler().sessions.expensive_turns.take_turn().await;
@@ -123,8 +149,8 @@ async fn execute_data(driver: &SessionDriver, message: Message) -> Result<(), Cl
     let mut rest = body.text;
     driver.check_token();
     loop {
-        if driver.socket.has_unread_responses() {
-            Box::pin(driver.socket.wait_until_caught_up(0)).await?;
+        if must_wait(driver) && !Box::pin(wait_for_client(driver, 0)).await? {
+            return Ok(());
         }
         wait_for_core(driver).await;
         if driver.socket.is_closing() {
@@ -171,17 +197,20 @@ async fn execute_control(
         offload(driver, text.len(), move || decode(&text)).await
     };
     let frames = frames.map_err(|_| MALFORMED)?;
+    charge_frames(driver, frames.is_empty().into());
     driver.check_token();
     let decoded_bytes = frames.len() * size_of::<Frame>();
     for (number, frame) in (1..).zip(frames) {
-        if driver.socket.has_unread_responses() {
-            driver.socket.wait_until_caught_up(decoded_bytes).await?;
+        if must_wait(driver) && !wait_for_client(driver, decoded_bytes).await? {
+            break;
         }
+        let is_renewal = matches!(frame.operation, Ok(Operation::Renew { .. }));
+        charge_frames(driver, if is_renewal { RENEW_FRAMES } else { 1 });
         if let Ok(Operation::Connect { token: Some(token), .. } | Operation::Renew { token }) =
             &frame.operation
             && let Some(turn) = handler.verifications.defer_token(&handler.router, token.as_bytes())
         {
-            turn.await;
+            driver.socket.wait_for_verification(turn).await;
         }
         if matches!(frame.operation, Ok(Operation::Members { .. } | Operation::Renew { .. })) {
             wait_for_expensive_turn(driver).await;
@@ -235,10 +264,14 @@ fn connect(
     let client = Client::new(now, driver.socket.peer_address(), names);
     let admission =
         Admission::new(now, &handler.sessions.shared.end_users, tenant, principal, client)?;
+    driver.socket.admit()?;
     let is_detached = handler.cluster.join_state() != JoinState::Joined
         && handler.status.get().database != Database::Off;
     driver.token.replace(token);
     driver.socket.set_tenant(tenant);
+    if let Some(quota) = &admission.quota {
+        driver.socket.set_end_user(quota.share());
+    }
     driver.input(|session, _, _| {
         session.sink.calls.set_tenant(tenant);
         session.connect(id, admission, driver.connections.settings().max_body_bytes, is_detached);

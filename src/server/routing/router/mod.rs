@@ -28,6 +28,7 @@ use queen_ephemeral::api::push;
 use queen_ephemeral::api::request;
 use queen_ephemeral::types::{Command, NewCall};
 use queen_http::{Head, Method, ParseError};
+use queen_net::Admission;
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{PauseTarget, RequestError, RequestTag, TenantId, TimerLimits};
 
@@ -514,6 +515,33 @@ impl Router {
         let is_skipped = |authenticator: &Authenticator| authenticator.skips(head.path);
         self.authenticator.as_ref().is_some_and(is_skipped)
             && find(head.method, head.path).is_some_and(|route| route.access.is_some())
+    }
+
+    /// Whether the request admits its connection. An end user's is admitted by its `connect` frame.
+    pub(crate) fn admission(&self, head: &Head<'_>) -> Admission {
+        let is_public = find(head.method, head.path).is_some_and(|route| {
+            route.access.is_none() && !matches!(route.handler, Handler::Session)
+        });
+        let is_trusted = match &self.authenticator {
+            None => !is_public,
+            Some(auth) => self.skips_authentication(head) || auth.trusted_principal(head).is_some(),
+        };
+        if !is_trusted {
+            Admission::Anonymous
+        } else if is_public || is_report(head.path) {
+            Admission::Optional
+        } else {
+            Admission::Required
+        }
+    }
+
+    /// The tenant whose shares a request to a public route uses, or `None` for the anonymous share.
+    /// The tenant header does not count, because anyone can send it.
+    pub(crate) fn public_tenant(&self, head: &Head<'_>) -> Option<TenantId> {
+        match &self.authenticator {
+            None => (!self.tenancy).then_some(TenantId::DEFAULT),
+            Some(auth) => Some(auth.trusted_principal(head)?.tenant().unwrap_or(TenantId::DEFAULT)),
+        }
     }
 
     fn authorize(&self, head: &Head<'_>, access: Option<Access>) -> Result<Principal, AuthError> {

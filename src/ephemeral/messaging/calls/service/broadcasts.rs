@@ -211,7 +211,7 @@ impl Service {
         started.unfinished += 1;
         let job = self.new_job(now, caller, &call);
         if let Err(err) = self.place(bus, now, job, Some(secret), (call, part), payload) {
-            self.count_failure(now, &err);
+            self.count_failure(now, &err, None);
             bus.tell_caller(caller, origin.shard, id, ToCaller::Part(part, Outcome::failure(err)));
             self.pools.broadcasts.end_part(id);
         }
@@ -267,7 +267,7 @@ impl Service {
             {
                 drop(reservation);
                 if let Err(err) = self.start_broadcast(bus, now, caller, &call) {
-                    self.count_failure(now, &err);
+                    self.count_failure(now, &err, None);
                     bus.reject(caller, call.origin.shard, id, err);
                 }
             }

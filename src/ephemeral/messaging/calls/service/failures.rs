@@ -1,13 +1,32 @@
 //! Handles the calls that get no reply, and applies each ordinary worker's
 //! [`ErrorHistory`](crate::messaging::calls::error_history).
 
+use super::reports::HANG_US_MIN;
 use super::{Job, Service, Worker};
 use crate::messaging::bus::Bus;
 use crate::messaging::calls::error_history::{Comparison, FailureRate};
 use crate::messaging::calls::pool::{elapsed_us, is_long_wait};
 use queen_types::MonoTime;
 
+/// The time of the slowest reply decays over about this many replies.
+const REPLIES: u32 = 16;
+
+/// Allows for the jitter of the network and of the scheduler.
+const JITTER_US: u32 = 25_000;
+
 impl Service {
+    #[inline]
+    pub(super) fn count_reply_time(&mut self, handler_us: u32) {
+        let slowest_us = self.slowest_reply_us.unwrap_or(0);
+        self.slowest_reply_us = Some(handler_us.max(slowest_us - slowest_us / REPLIES));
+    }
+
+    /// Whether a healthy worker would have replied within `handler_us`.
+    fn is_reply_overdue(&self, handler_us: u32) -> bool {
+        handler_us >= HANG_US_MIN
+            || self.slowest_reply_us.is_some_and(|us| handler_us > us.saturating_add(JITTER_US))
+    }
+
     /// Handles a running job whose caller has cancelled it or timed out.
     #[cold]
     pub(super) fn on_given_up(&mut self, bus: &mut Bus, now: MonoTime, job: Job, key: usize) {
@@ -21,18 +40,22 @@ impl Service {
         };
         let Worker { pool, errors, .. } = &self.workers[key];
         if has_waited {
-            self.pools.get(pool).into_iter().for_each(|it| it.on_overload(now, job.arrived_at));
-        } else if !has_sent_parts && errors.last_reply_at <= job.arrived_at {
-            // If it has answered other calls meanwhile, this one is slow or its caller is impatient.
-            self.on_failure(bus, now, key);
+            self.pools.on_overload(now, &job, pool);
+        } else if !has_sent_parts
+            // If it has answered other calls meanwhile, only this one is slow.
+            && errors.last_reply_at <= job.arrived_at
+            && self.is_reply_overdue(total_us.saturating_sub(wait_us))
+        {
+            self.on_failure(bus, now, &job, key);
         }
     }
 
     /// Counts a failure against a worker that still has the job.
     #[cold]
-    pub(super) fn on_failure(&mut self, bus: &mut Bus, now: MonoTime, key: usize) {
-        if self.workers[key].pool.is_none() {
-            self.workers[key].errors.on_failure(now);
+    pub(super) fn on_failure(&mut self, bus: &mut Bus, now: MonoTime, job: &Job, key: usize) {
+        let Worker { pool, errors, .. } = &mut self.workers[key];
+        if pool.is_none() && job.end_user.as_ref().is_none_or(|user| errors.confirm(now, user)) {
+            errors.on_failure(now);
             self.review_worker(bus, now, key);
         }
     }

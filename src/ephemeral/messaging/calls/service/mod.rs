@@ -71,6 +71,8 @@ pub(crate) struct Service {
     comparison: Comparison,
     /// Whether a worker has recent failures, so that the workers need reviews.
     has_recent_failures: bool,
+    /// The longest handler time of the recent replies, or `None` before the first.
+    slowest_reply_us: Option<u32>,
     /// When [`Self::fail_overdue`] is next needed.
     pub(crate) timer: ScanTimer,
     /// Orders the arrivals of jobs, and the turns of workers.
@@ -84,7 +86,7 @@ pub(crate) struct Service {
 #[derive(Debug, Default)]
 struct Pools {
     ordinary: Pool,
-    /// The jobs that exceed the share of their end user. Nothing starts from here.
+    /// The jobs that exceed the shares of end users. Nothing starts from here.
     deferred: Pool,
     broadcasts: Broadcasts,
 }
@@ -145,8 +147,26 @@ impl Pools {
         }
     }
 
+    /// See [`Pool::on_overload`]. End users choose their timeouts, so their jobs do not change the
+    /// order for trusted callers, unless the workers only pop.
+    fn on_overload(&mut self, now: MonoTime, job: &Job, key: &PoolKey) {
+        let is_limited = job.end_user.is_some() && self.ordinary.workers > 0;
+        if is_limited || matches!(job.state, JobState::Deferred) {
+            self.deferred.on_overload(now, job.arrived_at);
+        } else if let Some(pool) = self.get(key) {
+            pool.on_overload(now, job.arrived_at);
+        }
+    }
+
     fn all(&mut self) -> impl Iterator<Item = &mut Pool> {
         self.broadcasts.pools.values_mut().chain([&mut self.ordinary, &mut self.deferred])
+    }
+}
+
+impl Job {
+    /// The pool of a job that has not started.
+    fn pool(&self) -> &PoolKey {
+        if let JobState::Waiting(key) = &self.state { key } else { &None }
     }
 }
 
@@ -223,12 +243,16 @@ impl Service {
         from: ShardRoute,
         call: Arc<Call>,
     ) {
-        let Call { id, origin, .. } = *call;
+        let Call { id, origin, is_end_user, .. } = *call;
+        let end_user = call.end_user().cloned();
+        if !is_end_user {
+            self.shares.trusted_call_at = Some(now);
+        }
         let result = self.admit(bus, now, &call).and_then(|()| match call.kind {
             CallKind::Broadcast => self.broadcast(bus, now, from, call),
             _ => {
                 let job = self.new_job(now, from, &call);
-                if job.end_user.as_ref().is_some_and(|user| !self.shares.has_room(user)) {
+                if end_user.as_ref().is_some_and(|user| !self.shares.has_room(now, user)) {
                     return self.defer(bus, now, job, call);
                 }
                 self.place(bus, now, job, None, (call, 0), &mut None)
@@ -236,10 +260,14 @@ impl Service {
         });
         let traffic = &mut self.queue.as_mut().expect("attached by the caller").traffic;
         match result {
-            Ok(()) => traffic.accepted += 1,
+            Ok(()) => {
+                traffic.accepted += 1;
+                traffic.from_users += u64::from(is_end_user);
+            }
             Err(err) => {
-                traffic.rejected += u64::from(outcome_of(&err) == Some(CallOutcome::Rejected));
-                self.count_failure(now, &err);
+                let is_rejected = outcome_of(&err) == Some(CallOutcome::Rejected);
+                traffic.rejected += u64::from(is_rejected && !is_end_user);
+                self.count_failure(now, &err, end_user.as_ref());
                 bus.reject(from, origin.shard, id, err);
             }
         }
@@ -273,7 +301,7 @@ impl Service {
             arrived_at: now,
             deadline: call.deadline,
             wait_us: 0,
-            end_user: call.is_end_user.then(|| call.subject.clone()).flatten(),
+            end_user: call.end_user().cloned(),
             stream: None,
             state: JobState::Waiting(None),
         }
@@ -421,7 +449,7 @@ impl Service {
     fn expire(&mut self, bus: &mut Bus, now: MonoTime, waiting: &Waiting) {
         if waiting.call.deadline <= now {
             // The caller's shard reports the timeout.
-            self.calls.count(now, CallOutcome::Timeout, None);
+            self.calls.count(now, CallOutcome::Timeout, None, waiting.call.end_user());
             self.remove_job(waiting.job());
         } else {
             self.fail(bus, now, waiting.job(), EXPIRED);
@@ -449,7 +477,7 @@ impl Service {
             bytes = rest;
             let job = self.remove_job(waiting.job()).expect("a waiting call has a job");
             calls.push((waiting.call, job.caller));
-            self.calls.count(now, CallOutcome::Popped, None);
+            self.calls.count(now, CallOutcome::Popped, None, None);
             self.queue.as_mut().expect("it had a waiting call").traffic.started += 1;
         }
         Some(calls)
@@ -465,11 +493,15 @@ impl Service {
 
     /// Removes a job that is in no pool, and tells its caller why.
     fn fail(&mut self, bus: &mut Bus, now: MonoTime, id: JobId, err: RequestError) {
-        if matches!(self.jobs.get(&id), Some(Job { state: JobState::Deferred, .. })) {
+        let job = self.jobs.get(&id);
+        let end_user = job.and_then(|job| job.end_user.clone());
+        if matches!(job, Some(Job { state: JobState::Deferred, .. }))
+            && end_user.as_ref().is_some_and(|user| self.shares.has_used_share(user))
+        {
             // One end user has exceeded its share, which says nothing about the service.
-            self.calls.count(now, CallOutcome::Rejected, None);
+            self.calls.count(now, CallOutcome::Rejected, None, end_user.as_ref());
         } else {
-            self.count_failure(now, &err);
+            self.count_failure(now, &err, end_user.as_ref());
         }
         self.end_job(bus, id, ToCaller::Part(id.part, Outcome::failure(err)));
     }
@@ -514,9 +546,12 @@ impl Service {
         match result.outcome {
             _ if matches!(job.state, JobState::Running { is_cancelled: true, .. }) => {}
             CallOutcome::Ok | CallOutcome::ApplicationError => has_replied = true,
-            CallOutcome::HandlerError => self.on_failure(bus, now, worker),
+            CallOutcome::HandlerError => self.on_failure(bus, now, &job, worker),
             _ if job.is_late(now) => self.on_given_up(bus, now, job.clone(), worker),
             _ => {}
+        }
+        if has_replied && let Some(handler_us) = result.handler_us {
+            self.count_reply_time(handler_us);
         }
         self.count_finished(now, &job, worker, result);
         if let Some(outcome) = undelivered {
@@ -571,6 +606,7 @@ impl Service {
         let pool = pool.clone();
         self.update_worker(bus, now, worker, |worker| worker.jobs -= 1);
         let Job { caller, caller_shard, .. } = job;
+        let end_user = job.end_user.clone();
         let event = match pool {
             _ if matches!(job.state, JobState::Running { is_cancelled: true, .. }) => None,
             Some(_) if has_resigned && self.pools.get(&pool).is_none() => {
@@ -582,7 +618,7 @@ impl Service {
             pool => match self.place(bus, now, job, pool, (call, part), &mut None) {
                 Ok(()) => return,
                 Err(err) => {
-                    self.count_failure(now, &err);
+                    self.count_failure(now, &err, end_user.as_ref());
                     Some(ToCaller::Part(part, Outcome::failure(err)))
                 }
             },
@@ -603,23 +639,27 @@ impl Service {
             return;
         };
         let outcome = job.or_timeout(now, CallOutcome::Cancelled);
-        self.calls.stats.early_cancellations += u64::from(job.is_early_cancellation(now, outcome));
+        if matches!(job.state, JobState::Running { is_cancelled: true, .. }) {
+            return;
+        }
+        if outcome == CallOutcome::Cancelled {
+            self.calls.classify_cancellation(job.is_early(now), job.end_user.as_ref());
+        }
         let pool = match &mut job.state {
-            JobState::Running { is_cancelled: true, .. } => return,
             &mut JobState::Running { worker, ref mut is_cancelled } => {
                 *is_cancelled = true;
                 self.workers[worker].tell(bus, ToMember::Cancel(id));
                 let job = job.clone();
-                self.count_at_worker(now, worker, outcome, None);
+                self.count_at_worker(now, &job, worker, outcome, None);
                 return self.on_given_up(bus, now, job, worker);
             }
             JobState::Deferred => &mut self.pools.deferred,
             JobState::Waiting(pool) => self.pools.get(pool).expect("a waiting job has a pool"),
         };
         pool.remove_call(job.arrival);
-        pool.on_overload(now, job.arrived_at);
+        self.pools.on_overload(now, job, job.pool());
+        self.calls.count(now, outcome, None, job.end_user.as_ref());
         self.remove_job(id);
-        self.calls.count(now, outcome, None);
     }
 
     /// Fails the waiting calls. After a move, those that are part of a broadcast can continue.
@@ -628,6 +668,7 @@ impl Service {
         let waiting = self.pools.all().flat_map(|pool| pool.take_calls(|_| true));
         for waiting in Vec::from_iter(waiting) {
             let id = waiting.job();
+            self.count_failure(now, err, waiting.call.end_user());
             let event = match (&self.jobs[&id].state, err) {
                 (JobState::Waiting(Some(secret)), RequestError::OwnerMoved) => {
                     let secret = Arc::clone(secret);
@@ -635,7 +676,6 @@ impl Service {
                 }
                 _ => ToCaller::Part(id.part, Outcome::failure(err.clone())),
             };
-            self.count_failure(now, err);
             self.end_job(bus, id, event);
         }
     }
@@ -685,9 +725,6 @@ impl Service {
             };
             for waiting in pool.take_calls(is_overdue) {
                 let is_shed = shed_at(&waiting) <= now;
-                if is_shed {
-                    pool.on_overload(now, waiting.limit.since);
-                }
                 overdue.push((waiting, is_shed));
             }
         }
@@ -697,6 +734,8 @@ impl Service {
                 continue;
             }
             if is_shed {
+                let job = &self.jobs[&waiting.job()];
+                self.pools.on_overload(now, job, job.pool());
                 self.calls.stats.wait.record(elapsed_us(waiting.limit.since, now));
             }
             let queue = Arc::clone(&name);

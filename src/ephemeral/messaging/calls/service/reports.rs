@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use hashbrown::HashSet;
+
 use super::{Job, JobState, Service};
 use crate::messaging::calls::pool::{TimeLimit, elapsed_us};
 use crate::messaging::message::HandlerResult;
@@ -12,7 +14,7 @@ use queen_types::{MonoTime, RequestError};
 
 /// A shorter wait for a handler is no sign that it hangs. This is below 1 s, a common limit of
 /// callers that have a timer of their own.
-const HANG_US_MIN: u32 = 750_000;
+pub(super) const HANG_US_MIN: u32 = 750_000;
 
 /// The state of a stream after its first part.
 #[derive(Clone, Copy, Debug, Default)]
@@ -62,11 +64,9 @@ impl Job {
         }
     }
 
-    /// Whether a cancellation with this outcome is the job's first, and is no sign of a hung handler.
-    pub(super) fn is_early_cancellation(&self, now: MonoTime, outcome: CallOutcome) -> bool {
-        outcome == CallOutcome::Cancelled
-            && elapsed_us(self.arrived_at, now) < HANG_US_MIN
-            && !matches!(self.state, JobState::Running { is_cancelled: true, .. })
+    /// Whether a cancellation now is no sign of a hung handler.
+    pub(super) fn is_early(&self, now: MonoTime) -> bool {
+        elapsed_us(self.arrived_at, now) < HANG_US_MIN
     }
 
     /// The outcome of a call that is given up without a reply. The timers of the libraries race with
@@ -89,8 +89,15 @@ impl Job {
 }
 
 impl Service {
-    pub(super) fn count_failure(&mut self, now: MonoTime, err: &RequestError) {
-        outcome_of(err).into_iter().for_each(|outcome| self.calls.count(now, outcome, None));
+    pub(super) fn count_failure(
+        &mut self,
+        now: MonoTime,
+        err: &RequestError,
+        end_user: Option<&Arc<str>>,
+    ) {
+        if let Some(outcome) = outcome_of(err) {
+            self.calls.count(now, outcome, None, end_user);
+        }
     }
 
     /// Counts the outcome of a job that has reached a worker.
@@ -98,12 +105,13 @@ impl Service {
     pub(super) fn count_at_worker(
         &mut self,
         now: MonoTime,
+        job: &Job,
         worker: usize,
         outcome: CallOutcome,
         detail: Option<Box<str>>,
     ) {
         self.workers[worker].totals.tally.add(outcome, 1);
-        self.calls.count(now, outcome, detail);
+        self.calls.count(now, outcome, detail, job.end_user.as_ref());
     }
 
     /// Counts a job whose worker no longer has it.
@@ -127,9 +135,9 @@ impl Service {
             // It was counted then.
             (_, JobState::Running { is_cancelled: true, .. }) => {}
             (CallOutcome::WorkerLost | CallOutcome::Timeout, _) => {
-                self.count_at_worker(now, worker, job.or_timeout(now, outcome), None)
+                self.count_at_worker(now, job, worker, job.or_timeout(now, outcome), None)
             }
-            _ => self.count_at_worker(now, worker, outcome, detail),
+            _ => self.count_at_worker(now, job, worker, outcome, detail),
         }
     }
 
@@ -155,18 +163,29 @@ impl Service {
             let (member, running) = (Arc::clone(&worker.member), worker.jobs + worker.busy);
             WorkerReport { member, slots: worker.slots, is_avoided, running, totals: worker.totals }
         }));
+        let mut late_users = HashSet::new();
         for job in self.jobs.values() {
-            let is_late = now.since(job.arrived_at) >= job.deadline.since(now);
             let is_running = matches!(job.state, JobState::Running { .. });
             load.running += u64::from(is_running);
             load.waiting += u64::from(!is_running);
-            load.late_running += u64::from(is_late && is_running && job.stream.is_none());
-            load.late_waiting += u64::from(is_late && matches!(job.state, JobState::Waiting(_)));
+            load.deferred += u64::from(matches!(job.state, JobState::Deferred));
+            let is_late =
+                now.since(job.arrived_at) >= job.deadline.since(now) && job.stream.is_none();
+            let counts = |user| {
+                let exceeds_share =
+                    matches!(job.state, JobState::Deferred) && self.shares.has_used_share(user);
+                !exceeds_share && late_users.insert((user, is_running))
+            };
+            if is_late && job.end_user.as_deref().is_none_or(counts) {
+                load.late_running += u64::from(is_running);
+                load.late_waiting += u64::from(!is_running);
+            }
         }
         let was_idle = std::mem::replace(&mut self.reported_load, load) == ServiceLoad::default();
         if was_idle && load == ServiceLoad::default() && self.calls.stats.outcomes.total() == 0 {
             return None;
         }
+        self.calls.is_only_from_users = self.shares.trusted_call_at.is_none();
         Some(ServiceReport {
             tenant: address.tenant,
             name: Arc::clone(&address.name),

@@ -23,7 +23,8 @@ use service::{CallHistory, ServiceActivity};
 
 const SERVICES_MAX: usize = 10_000;
 const TENANT_SERVICES_MAX: usize = 2_000;
-/// Any caller can make up such names, so they must not displace the others.
+/// Any caller can make up such names, so they must not displace the others. End users may add
+/// names only to the first half.
 const TENANT_UNSERVED_MAX: usize = 200;
 const HISTORIES_MAX: usize = 500;
 const TENANT_HISTORIES_MAX: usize = 100;
@@ -85,9 +86,10 @@ impl ServiceTable {
         });
         let is_served = service::is_served(&report);
         if !tenant.by_name.contains_key(&report.name) {
+            let divisor = if report.calls.is_only_from_users { 2 } else { 1 };
             let has_room = self.services < SERVICES_MAX
                 && tenant.by_name.len() < TENANT_SERVICES_MAX
-                && (is_served || tenant.unserved < TENANT_UNSERVED_MAX);
+                && (is_served || tenant.unserved < TENANT_UNSERVED_MAX / divisor);
             if has_room {
                 self.services += 1;
                 tenant.unserved += usize::from(!is_served);

@@ -96,7 +96,7 @@ impl ServiceProblem {
         {
             return Some(problem(cause, calls, Some(recent.total())));
         }
-        let (cause, percent) = match load.waiting {
+        let (cause, percent) = match load.waiting - load.deferred {
             0 => (Cause::Cancellations, CANCELLED_PERCENT),
             _ => (Cause::Overload, CANCELLED_PERCENT_WHILE_BUSY),
         };

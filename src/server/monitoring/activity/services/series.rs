@@ -13,7 +13,8 @@ use queen_metrics::CallStats;
 use queen_types::TenantId;
 use queen_types::limits::QUEUE_SERIES_MAX;
 
-/// Names that nobody serves get a series only while fewer than this many have one.
+/// Names that nobody serves get a series only while fewer than this many have one. If only end
+/// users call them, they also need a problem.
 const UNSERVED_SERIES_MAX: usize = QUEUE_SERIES_MAX / 2;
 
 #[derive(Clone, Debug, Default)]
@@ -46,8 +47,12 @@ impl ServiceSeries {
     pub(super) fn count(&mut self, report: &ServiceReport) {
         let key = (report.tenant, Arc::clone(&report.name));
         let is_served = super::service::is_served(report);
-        let has_room =
-            self.named.len() < if is_served { QUEUE_SERIES_MAX } else { UNSERVED_SERIES_MAX };
+        let series_max = match (is_served, report.calls.is_only_from_users) {
+            (true, _) => QUEUE_SERIES_MAX,
+            (false, false) => UNSERVED_SERIES_MAX,
+            (false, true) => 0,
+        };
+        let has_room = self.named.len() < series_max;
         let is_named =
             &*report.name != OTHER_SERVICES && (has_room || self.named.contains_key(&key));
         let values = if is_named { self.named.entry(key).or_default() } else { &mut self.others };
@@ -64,9 +69,15 @@ impl ServiceSeries {
         }
         for &tenant in table.tenants.keys() {
             for (name, service) in table.owned(tenant, registry) {
-                let own =
-                    self.named.get_mut(&(tenant, Arc::clone(name))).unwrap_or(&mut self.others);
+                let key = (tenant, Arc::clone(name));
                 let rank = ServiceProblem::of(service).map(|problem| problem.rank());
+                if rank.is_some()
+                    && &**name != OTHER_SERVICES
+                    && self.named.len() < UNSERVED_SERIES_MAX
+                {
+                    self.named.entry(key.clone()).or_default();
+                }
+                let own = self.named.get_mut(&key).unwrap_or(&mut self.others);
                 for values in [own, &mut self.total] {
                     values.load += service.load;
                     if let Some((severity, kind, _)) = rank {

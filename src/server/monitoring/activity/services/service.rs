@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use queen_ephemeral::types::{
-    CallError, MemberId, ServiceLoad, ServiceReport, WorkerReport, WorkerTotals,
+    CallError, MemberId, ServiceLoad, ServiceReport, UserFailures, WorkerReport, WorkerTotals,
 };
 use queen_metrics::{
     CallOutcome, CallStats, CallTally, Durations, History, Interval, OutcomeCounts, Percentiles,
@@ -31,13 +31,14 @@ pub(super) struct ServiceActivity {
     active_at_us: i64,
     previous: Step,
     current: Step,
-    earlier: VecDeque<OutcomeCounts>,
+    earlier: VecDeque<(OutcomeCounts, UserFailures)>,
 }
 
 #[derive(Debug, Default)]
 struct Step {
     start_us: i64,
     calls: CallStats,
+    user_failures: UserFailures,
     /// The totals of the workers at its start.
     workers: BTreeMap<MemberId, WorkerTotals>,
 }
@@ -78,6 +79,7 @@ impl ServiceActivity {
         self.active_at_us = now_us;
         self.totals += report.calls.stats.outcomes;
         self.current.calls += &report.calls.stats;
+        self.current.user_failures += &report.calls.user_failures;
         if let Some(history) = &mut self.history {
             history.add(now_us, &report.calls.stats.outcomes, &report.calls.stats.duration);
         }
@@ -93,10 +95,10 @@ impl ServiceActivity {
     pub(super) fn advance(&mut self, now_us: i64) -> bool {
         if now_us - self.current.start_us >= STEP_US {
             let workers = self.workers.iter().map(|it| (it.member.id, it.totals)).collect();
-            let next = Step { start_us: now_us, calls: CallStats::default(), workers };
+            let next = Step { start_us: now_us, workers, ..Step::default() };
             let ended =
                 std::mem::replace(&mut self.previous, std::mem::replace(&mut self.current, next));
-            self.earlier.push_front(ended.outcomes());
+            self.earlier.push_front((ended.outcomes(), ended.user_failures));
             self.earlier.truncate(EARLIER_STEPS);
         }
         self.load != ServiceLoad::default() || now_us - self.active_at_us < RETENTION_US
@@ -115,18 +117,25 @@ impl ServiceActivity {
     }
 
     /// The outcomes of [`Self::recent`], and those of the last 50 to 60 s, both without the
-    /// early cancellations.
+    /// early cancellations and the failures that [single end users](UserFailures) have caused.
     pub(super) fn outcomes(&self) -> (OutcomeCounts, OutcomeCounts) {
-        let mut recent = self.previous.outcomes();
-        recent += self.current.outcomes();
-        let mut minute = recent;
-        self.earlier.iter().for_each(|&step| minute += step);
-        (recent, minute)
+        let (mut outcomes, mut users) =
+            (self.previous.outcomes(), self.previous.user_failures.clone());
+        outcomes += self.current.outcomes();
+        users += &self.current.user_failures;
+        let recent = users.discount(outcomes);
+        for (earlier, earlier_users) in &self.earlier {
+            outcomes += *earlier;
+            users += earlier_users;
+        }
+        (recent, users.discount(outcomes))
     }
 
-    /// Those of [`Self::recent`].
+    /// Those of [`Self::recent`], without those of end users.
     pub(super) fn early_cancellations(&self) -> u64 {
-        self.previous.calls.early_cancellations + self.current.calls.early_cancellations
+        let count =
+            |step: &Step| step.calls.early_cancellations - step.user_failures.early_cancellations;
+        count(&self.previous) + count(&self.current)
     }
 
     /// A worker's part of [`Self::recent`].

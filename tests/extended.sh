@@ -71,7 +71,10 @@ step "simulations" chrt --idle 0 "${cargo_test[@]}" --test simulation
 join_step
 
 join_step
+fork_step "hostile clients in 256 MiB" tests/clients/.venv/bin/python -B tests/hostile/check.py \
+  "$target_dir/release/queen" --memory-mib 256 --tls off --seconds 2
 is_missing postgresql || step "slow tests and all setups, on the release broker" test_release_broker
+join_step
 # Nothing else may run, because load raises the counts by up to 3%.
 step "instruction budget" bash bench/instructions/run.sh
 summarize

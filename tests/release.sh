@@ -1,16 +1,19 @@
 #!/usr/bin/env bash
-# Runs the checks that only a release needs: the packages, Schemathesis, every comparison with NATS and
-# Redis at a tiny size, and the tests on glommio.
+# Runs the checks that only a release needs: the packages, Schemathesis, hostile clients, every comparison
+# with NATS and Redis at a tiny size, and the tests on glommio.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/support/steps.sh
 require_postgresql
-require_programs git python3
+require_programs git python3 openssl
+install_python_packages
 glommio=(--features queen-broker/glommio)
 
 required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
 step "release artifacts" bash tests/package.sh
 step "Schemathesis" bash tests/support/schemathesis.sh
+required_step "release build" cargo build --release --locked --bin queen
+step "hostile clients" tests/clients/.venv/bin/python -B tests/hostile/check.py "$target_dir/release/queen" --seconds 5
 step "comparison with NATS and Redis" bash bench/compare/run.sh --tiny --broker "$debug_broker" \
   --data-dir "$(fast_temp_dir)" --out "$target_dir/bench-smoke"
 

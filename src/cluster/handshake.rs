@@ -17,7 +17,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
-use std::sync::mpsc;
+use std::sync::{Once, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -40,9 +40,9 @@ pub(super) const TLS_PREFIX: &str = "https://";
 const HEADER: &str = "x-queen-peer";
 /// The number of the dialing broker, which selects its share of the response budget.
 const BROKER_HEADER: &str = "x-queen-member";
-const PROTOCOL: &str = "queen-peer/2";
+const PROTOCOL: &str = "queen-peer/3";
 const SWITCHING_PROTOCOLS: &[u8] =
-    b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: queen-peer/2\r\n\r\n";
+    b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: queen-peer/3\r\n\r\n";
 
 const NONCE_BYTES: usize = 16;
 const MAC_BYTES: usize = 32;
@@ -70,10 +70,16 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    fn new(secret: &Secret, listener: &str, dialer: BrokerNumber, nonce: &[u8]) -> Handshake {
+    fn new(
+        secret: &Secret,
+        protocol: &str,
+        listener: &str,
+        dialer: BrokerNumber,
+        nonce: &[u8],
+    ) -> Handshake {
         Handshake {
             key: hmac::Key::new(hmac::HMAC_SHA256, &secret.0),
-            transcript: [format!(" {PROTOCOL} {listener} ").as_bytes(), nonce].concat(),
+            transcript: [format!(" {protocol} {listener} ").as_bytes(), nonce].concat(),
             dialer: PeerSlot::of(dialer),
         }
     }
@@ -98,8 +104,21 @@ impl Handshake {
         let (nonce, mac) = hello.split_at_checked(NONCE_BYTES)?;
         let dialer =
             head.field(BROKER_HEADER).and_then(|text| str::from_utf8(text).ok()?.parse().ok());
-        let handshake = Handshake::new(secret, incarnation, dialer.unwrap_or_default(), nonce);
+        let protocol = head.field("upgrade").map_or(Ok(PROTOCOL), str::from_utf8).ok()?;
+        let handshake =
+            Handshake::new(secret, protocol, incarnation, dialer.unwrap_or_default(), nonce);
         handshake.verify("hello", mac).ok()?;
+        if protocol != PROTOCOL {
+            // The peer retries for as long as it runs.
+            static LOGGED: Once = Once::new();
+            LOGGED.call_once(|| {
+                tracing::error!(
+                    "rejecting links from a broker that uses the protocol {protocol}, because this \
+                     one uses {PROTOCOL}. Stop all brokers, and start them with the same release"
+                );
+            });
+            return None;
+        }
         Some(handshake)
     }
 
@@ -152,7 +171,7 @@ fn upgrade(
 
     let nonce = random::<NONCE_BYTES>();
     let broker = view.placement.local.unwrap_or_default();
-    let mut handshake = Handshake::new(&view.secret, &peer.incarnation, broker, &nonce);
+    let mut handshake = Handshake::new(&view.secret, PROTOCOL, &peer.incarnation, broker, &nonce);
     let hello = [&nonce, handshake.sign("hello").as_ref()].concat();
     let hello: String = hello.iter().map(|byte| format!("{byte:02x}")).collect();
     let request = format!(
@@ -162,7 +181,10 @@ fn upgrade(
     stream.write_all(request.as_bytes())?;
 
     if read::<{ SWITCHING_PROTOCOLS.len() }>(&mut stream)? != SWITCHING_PROTOCOLS {
-        return Err(io::Error::other("the process at that address rejected the handshake"));
+        return Err(io::Error::other(
+            "the process at that address rejected the handshake; it may have restarted, or run an \
+             incompatible release",
+        ));
     }
     handshake.transcript.extend(read::<NONCE_BYTES>(&mut stream)?);
     handshake.transcript.extend(stream.channel_binding()?.iter().flatten());

@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Read};
 use ring::hmac;
 
 use super::*;
+use crate::support::eventually;
 
 const PEER_PATH: &str = "/internal/v1/peer";
 const NONCE: [u8; 16] = [0; 16];
@@ -20,6 +21,7 @@ struct Dialer<'a> {
     broker: &'a Broker,
     incarnation: String,
     secret: Vec<u8>,
+    protocol: &'static str,
 }
 
 impl<'a> Dialer<'a> {
@@ -27,11 +29,11 @@ impl<'a> Dialer<'a> {
         let query =
             "SELECT incarnation, secret FROM queen.broker, queen.cluster WHERE address = $1";
         let row = database.client().query_one(query, &[&broker.address().to_string()]).unwrap();
-        Dialer { broker, incarnation: row.get(0), secret: row.get(1) }
+        Dialer { broker, incarnation: row.get(0), secret: row.get(1), protocol: "queen-peer/3" }
     }
 
     fn mac(&self, step: &str, challenge: &[u8]) -> Vec<u8> {
-        let prefix = format!("{step} queen-peer/2 {} ", self.incarnation);
+        let prefix = format!("{step} {} {} ", self.protocol, self.incarnation);
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.secret);
         hmac::sign(&key, &[prefix.as_bytes(), &NONCE, challenge].concat()).as_ref().to_vec()
     }
@@ -39,7 +41,8 @@ impl<'a> Dialer<'a> {
     fn send_hello(&self) -> Client {
         let hello = NONCE.into_iter().chain(self.mac("hello", &[]));
         let hello: String = hello.map(|byte| format!("{byte:02x}")).collect();
-        let mut client = self.broker.plain_client().with_header("x-queen-peer", &hello);
+        let client = self.broker.plain_client().with_header("upgrade", self.protocol);
+        let mut client = client.with_header("x-queen-peer", &hello);
         client.send("GET", PEER_PATH, None);
         client
     }
@@ -100,6 +103,18 @@ fn peers_without_the_secret_are_rejected() {
     let (mut replay, _) = valid().challenge();
     replay.send_raw(&[recorded, request(b"")].concat());
     assert_eq!(next_tag(&replay), None);
+}
+
+#[test]
+fn peer_with_another_protocol_version_is_rejected_and_logged() {
+    let pair = Pair::start();
+    let old = || Dialer { protocol: "queen-peer/2", ..Dialer::new(&pair.leader, &pair.database) };
+    let stranger = Dialer { protocol: "queen-peer/1", secret: vec![0; 32], ..old() };
+    for dialer in [stranger, old()] {
+        dialer.send_hello().read().expect(403);
+    }
+    let error = "uses the protocol queen-peer/2, because this one uses queen-peer/3";
+    eventually("the versions are logged", || pair.leader.output().contains(error));
 }
 
 #[test]

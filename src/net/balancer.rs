@@ -143,7 +143,8 @@ impl Balancer {
         self.limit.admitted.clone()
     }
 
-    /// The admitted and anonymous connections of all cores.
+    /// The admitted and anonymous connections of all cores, for the tests of other crates.
+    #[doc(hidden)]
     pub fn total(&self) -> ConnectionCount {
         self.total.clone()
     }

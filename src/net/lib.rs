@@ -32,7 +32,7 @@ pub use limit::{EVICTION_GRACE_MS, TOO_MANY_CONNECTIONS};
 pub use port_holder::PortHolder;
 pub use registry::Connections;
 pub use service::{
-    Admission, Body, Decoded, Deferral, Delivery, Disposition, HttpService, Request,
+    AdmissionPolicy, Body, Decoded, Deferral, Delivery, Disposition, HttpService, Request,
 };
 
 /// Configurable connection limits.
@@ -47,7 +47,7 @@ pub struct Settings {
     pub head_timeout_ms: u64,
     /// How long a connection stays open without a request.
     pub idle_timeout_ms: u64,
-    /// Process-wide limit on admitted connections; see [`Admission`].
+    /// Process-wide limit on admitted connections; see [`AdmissionPolicy`].
     pub max_connections: usize,
     /// Limits the kernel's unread and unsent data of each connection.
     pub socket_buffer_bytes: Option<u32>,

@@ -33,8 +33,8 @@ pub trait HttpService: 'static {
     }
 
     /// Called after [`Self::defer`] for each request of a connection that is still anonymous.
-    fn admission(&self, _head: &http::Head<'_>) -> Admission {
-        Admission::Required
+    fn admission_policy(&self, _head: &http::Head<'_>) -> AdmissionPolicy {
+        AdmissionPolicy::Required
     }
 
     /// Whether a complete request should pass through [`Self::decode`] before [`Self::call`].
@@ -110,7 +110,7 @@ pub trait HttpService: 'static {
 /// Whether a request admits its connection. An admitted connection counts towards the connection
 /// limit until it closes. An anonymous one can be evicted at that limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Admission {
+pub enum AdmissionPolicy {
     /// The request is served, and the connection stays anonymous.
     Anonymous,
     /// The request is served, and the connection is admitted if the limit allows it.

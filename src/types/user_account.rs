@@ -36,6 +36,8 @@ pub struct UserTotals {
 }
 
 impl UserTotals {
+    /// For the tests of other crates.
+    #[doc(hidden)]
     pub const UNLIMITED: UserTotals = UserTotals {
         sessions: u64::MAX,
         subscription_bytes: u64::MAX,
@@ -125,15 +127,15 @@ impl UserAccount {
     /// Whether the user may take `wanted` more. One user gets a fair share, and the last third is
     /// for users that hold little, so that many greedy ones still leave room for a newcomer.
     pub fn fits(&self, resource: UserResource, wanted: u64) -> bool {
-        let (held, (free, used)) = (self.held(resource), self.free_and_used(resource));
-        let reserve = free.saturating_add(used) / 3;
-        fits_fair_share(held, wanted, 0, free)
-            && (free - wanted >= reserve || held + wanted <= free.div_ceil(RESERVE_DIVISOR))
+        let (free, used) = self.free_and_used(resource);
+        fits_with_reserve(self.held(resource), wanted, free, used)
     }
 
-    /// Like [`Self::fits`], with an error that names the resource.
-    pub fn check(&self, resource: UserResource, wanted: u64) -> Result<(), RequestError> {
-        if self.fits(resource, wanted) { Ok(()) } else { Err(resource.exhausted()) }
+    /// Whether [`Self::fits`] is true while no user holds anything.
+    pub fn can_ever_fit(&self, resource: UserResource, wanted: u64) -> bool {
+        let total = self.totals.get(resource);
+        let free = if self.totals.has_tenancy { total.div_ceil(2) } else { total };
+        fits_with_reserve(0, wanted, free, 0)
     }
 
     /// Whether the users of the tenant have reached their limit.
@@ -159,6 +161,12 @@ impl UserAccount {
     pub fn has_recovered(&self, now: MonoTime) -> bool {
         self.input.is_full(now)
     }
+}
+
+fn fits_with_reserve(held: u64, wanted: u64, free: u64, used: u64) -> bool {
+    let reserve = free.saturating_add(used) / 3;
+    fits_fair_share(held, wanted, 0, free)
+        && (free - wanted >= reserve || held + wanted <= free.div_ceil(RESERVE_DIVISOR))
 }
 
 /// An amount that counts for a user until this is dropped.
@@ -190,9 +198,11 @@ impl UserCharge {
         }
     }
 
-    /// Adds to the amount, if [`UserAccount::check`] allows it.
+    /// Adds to the amount, if [`UserAccount::fits`] allows it. The error names the resource.
     pub fn try_add(&mut self, amount: u64) -> Result<(), RequestError> {
-        self.account.check(self.resource, amount)?;
+        if !self.account.fits(self.resource, amount) {
+            return Err(self.resource.exhausted());
+        }
         self.set(self.amount + amount);
         Ok(())
     }
@@ -237,6 +247,17 @@ mod tests {
         let _users = Vec::from_iter((0..500).map(|_| take(totals, [&greedy, &all], 16)));
         assert_eq!(all.get(UserResource::Sessions), 200);
         assert_eq!(take(totals, [&other, &all], 16).amount(), 16);
+    }
+
+    #[test]
+    fn largest_amount_depends_on_tenancy_but_not_on_other_users() {
+        for (has_tenancy, largest) in [(false, 200), (true, 100)] {
+            let totals = UserTotals { sessions: 300, has_tenancy, ..UserTotals::UNLIMITED };
+            let (tenant, all) = Default::default();
+            let user = take(totals, [&tenant, &all], 50);
+            let can_ever_fit = |wanted| user.account.can_ever_fit(UserResource::Sessions, wanted);
+            assert_eq!([largest, largest + 1].map(can_ever_fit), [true, false]);
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{ConnectionTask, Dispatch};
 use crate::limit::{PausedGrace, TOO_MANY_CONNECTIONS};
-use crate::{Admission, Deferral, HttpService};
+use crate::{AdmissionPolicy, Deferral, HttpService};
 use queen_http::{Head, ResponseStyle};
 use queen_runtime as runtime;
 use queen_types::TenantId;
@@ -32,10 +32,10 @@ impl<S: HttpService> ConnectionTask<S> {
     /// Succeeds if the request may be dispatched, whether or not the connection is then admitted.
     #[cold]
     pub(super) fn admit(&self, head: &Head<'_>) -> Result<(), NotAdmitted> {
-        let admission = self.core.service().admission(head);
+        let policy = self.core.service().admission_policy(head);
         let entry = self.handle.limit_entry.borrow();
         // There is no entry after an upgrade.
-        let Some(entry) = entry.as_ref().filter(|_| admission != Admission::Anonymous) else {
+        let Some(entry) = entry.as_ref().filter(|_| policy != AdmissionPolicy::Anonymous) else {
             return Ok(());
         };
         if entry.try_admit() {
@@ -43,7 +43,7 @@ impl<S: HttpService> ConnectionTask<S> {
             if !self.core.budgets.requests.has_tenancy() {
                 self.handle.charge.set_tenant(TenantId::DEFAULT);
             }
-        } else if admission == Admission::Required {
+        } else if policy == AdmissionPolicy::Required {
             let now = runtime::now();
             if now < self.handle.accepted_at.after_ms(WAIT_MS) {
                 let retry: Deferral = Box::pin(runtime::sleep(POLL_INTERVAL));

@@ -93,17 +93,25 @@ impl<D> WebSocket<D> {
     /// Like [`Self::fits_user_share`], but a client that keeps up with its output may exceed that
     /// share. Users that do not read thus cannot keep small replies from those that do.
     #[inline]
-    pub fn user_has_room_for(&self, bytes: usize) -> bool {
-        self.end_user().is_none_or(|account| self.has_room_in(account, bytes))
+    pub fn fits_user_share_or_overdraft(&self, bytes: usize) -> bool {
+        self.end_user().is_none_or(|account| {
+            self.fits_overdraft(account, bytes) || self.fits_user_share(bytes)
+        })
     }
 
     #[cold]
-    fn has_room_in(&self, account: &UserAccount, bytes: usize) -> bool {
+    fn fits_overdraft(&self, account: &UserAccount, bytes: usize) -> bool {
         let outbox = self.outbox.borrow();
         let is_small = account.held(UserResource::Output) + bytes as u64 <= OVERDRAFT_BYTES;
-        outbox.unsent_bytes() + bytes <= UNBUDGETED_BYTES
-            || (is_small && !outbox.is_blocked())
-            || account.fits(UserResource::Output, bytes as u64)
+        outbox.unsent_bytes() + bytes <= UNBUDGETED_BYTES || (is_small && !outbox.is_blocked())
+    }
+
+    /// Whether this is an end user that has no room for `bytes` even while no user has any output.
+    pub fn is_too_large_for_user(&self, bytes: usize) -> bool {
+        bytes as u64 > OVERDRAFT_BYTES
+            && self
+                .end_user()
+                .is_some_and(|it| !it.can_ever_fit(UserResource::Output, bytes as u64))
     }
 
     /// Updates an end user's charge, after output has been queued or written.

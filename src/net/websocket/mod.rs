@@ -161,7 +161,7 @@ impl<D> WebSocket<D> {
         }
     }
 
-    /// Admits the connection, if its handshake has not; see [`Admission`](crate::Admission).
+    /// Admits the connection, if its handshake has not; see [`AdmissionPolicy`](crate::AdmissionPolicy).
     ///
     /// # Errors
     /// The connection limit is reached.

@@ -33,8 +33,8 @@ use queen_ephemeral::registry::{CONSUMER_GRACE_MS, QueueRegistry};
 use queen_http::{Head, ParseError, ResponseHead, ResponseStyle, write_response};
 use queen_metrics::{CoreCounters, MetricsRegistry, RequestRecorder};
 use queen_net::{
-    Admission, Body, ConnectionCount, Connections, Decoded, Deferral, Disposition, HttpService,
-    Request,
+    AdmissionPolicy, Body, ConnectionCount, Connections, Decoded, Deferral, Disposition,
+    HttpService, Request,
 };
 use queen_runtime::{self as runtime, TurnQueue};
 use queen_types::{RequestId, RequestTag, TenantId, TimerLimits};
@@ -314,8 +314,8 @@ impl HttpService for RequestHandler {
         self.verifications.defer(&self.router, head, is_admitted)
     }
 
-    fn admission(&self, head: &Head<'_>) -> Admission {
-        self.router.admission(head)
+    fn admission_policy(&self, head: &Head<'_>) -> AdmissionPolicy {
+        self.router.admission_policy(head)
     }
 
     #[inline]

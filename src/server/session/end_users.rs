@@ -55,7 +55,7 @@ struct Account {
     /// By [`UserLimit`].
     used: [AtomicU64; COUNTERS],
     rate: Bucket,
-    share: Arc<UserAccount>,
+    resources: Arc<UserAccount>,
 }
 
 /// The memory of a session's calls or subscriptions, by their ids.
@@ -66,8 +66,8 @@ struct Holdings {
 }
 
 impl Holdings {
-    fn new(share: &Arc<UserAccount>, resource: UserResource) -> Holdings {
-        Holdings { bytes: HashMap::new(), charge: UserCharge::new(share, resource) }
+    fn new(resources: &Arc<UserAccount>, resource: UserResource) -> Holdings {
+        Holdings { bytes: HashMap::new(), charge: UserCharge::new(resources, resource) }
     }
 
     fn add(&mut self, id: u32, bytes: usize) -> Result<(), RequestError> {
@@ -109,28 +109,31 @@ impl EndUsers {
         let Accounts { by_subject, by_tenant, prune_at } = &mut *lock(&self.accounts);
         if by_subject.len() >= *prune_at {
             by_subject.retain(|_, it| {
-                Arc::strong_count(it) > 1 || !it.rate.is_full(now) || !it.share.has_recovered(now)
+                Arc::strong_count(it) > 1
+                    || !it.rate.is_full(now)
+                    || !it.resources.has_recovered(now)
             });
             by_tenant.retain(|_, usage| Arc::strong_count(usage) > 1);
             *prune_at = 2 * by_subject.len();
         }
         let account = by_subject.entry((tenant, Arc::clone(subject))).or_insert_with(|| {
             let (tenant, all) = (by_tenant.entry(tenant).or_default().clone(), self.usage.clone());
-            let share = UserAccount::new(self.totals, self.limits.frame_rate(), tenant, all).into();
-            Arc::new(Account { used: Default::default(), rate: Bucket::default(), share })
+            let resources =
+                UserAccount::new(self.totals, self.limits.frame_rate(), tenant, all).into();
+            Arc::new(Account { used: Default::default(), rate: Bucket::default(), resources })
         });
-        let share = &account.share;
-        if share.is_over_rate(now) {
+        let resources = &account.resources;
+        if resources.is_over_rate(now) {
             return Err(self.limits.exceeded(UserLimit::Rate));
         }
-        share.charge_frames(now, CONNECT_FRAMES);
+        resources.charge_frames(now, CONNECT_FRAMES);
         let mut quota = UserQuota {
             limits: self.limits,
             account: Arc::clone(account),
             held: Default::default(),
-            session: UserCharge::new(share, UserResource::Sessions),
-            calls: Holdings::new(share, UserResource::Calls),
-            subscriptions: Holdings::new(share, UserResource::Subscriptions),
+            session: UserCharge::new(resources, UserResource::Sessions),
+            calls: Holdings::new(resources, UserResource::Calls),
+            subscriptions: Holdings::new(resources, UserResource::Subscriptions),
             free_credits: 0,
         };
         quota.grow(UserLimit::Sessions, 1)?;
@@ -140,8 +143,8 @@ impl EndUsers {
 }
 
 impl UserQuota {
-    pub(crate) fn share(&self) -> &Arc<UserAccount> {
-        &self.account.share
+    pub(crate) fn resources(&self) -> &Arc<UserAccount> {
+        &self.account.resources
     }
 
     pub(super) fn batch_bytes_max(&self) -> u64 {
@@ -173,7 +176,7 @@ impl UserQuota {
     pub(super) fn charge_frames(&mut self, now: MonoTime, frames: u32, credits: u32) {
         let free = credits.min(self.free_credits);
         self.free_credits -= free;
-        self.share().charge_frames(now, (frames - free).into());
+        self.resources().charge_frames(now, (frames - free).into());
     }
 
     /// Records how much this session holds, and returns the user's total.
@@ -288,9 +291,9 @@ mod tests {
         let mut quota = connect(&end_users(LIMITS), 0, "a").unwrap();
         quota.count_deliveries(5_000);
         quota.charge_frames(MonoTime::ZERO, 5_000, 5_000);
-        assert!(!quota.share().is_over_rate(MonoTime::ZERO));
+        assert!(!quota.resources().is_over_rate(MonoTime::ZERO));
         quota.charge_frames(MonoTime::ZERO, 200, 200);
-        assert!(quota.share().is_over_rate(MonoTime::ZERO));
+        assert!(quota.resources().is_over_rate(MonoTime::ZERO));
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! End users that flood the broker or hold its memory leave room for trusted programs and other users.
 
-use super::access::{renew, with_auth};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use super::access::{renew, token, with_auth};
 use super::end_users::{backend, queue, user, user_token, without_rate};
 use super::*;
 use crate::support::Database;
@@ -70,6 +72,35 @@ fn every_kind_of_input_pauses_a_user_that_is_over_its_rate() {
     drop(observer);
     broker.send_sigterm();
     sessions[0].next("reconnect");
+}
+
+#[test]
+fn token_that_expires_during_a_pause_ends_the_session() {
+    let broker = with_auth().set("QUEEN_USER_RATE", 1).start();
+    let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 4;
+    let claims = json!({"role": "end-user", "sub": "mallory", "queen_scope": {}, "exp": expiry});
+    let mut session = Session::connect(broker.plain_client(), json!({"token": token(claims)}));
+    // At this rate, the broker would read these for over a minute.
+    session.send_raw(&raw_frame(0x8a, "").repeat(2_000));
+    assert_eq!(session.end(), End::Closed(1008));
+    assert!(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() >= expiry);
+    eventually("the session is removed", || broker.sample("queen_sessions") == 0.0);
+}
+
+#[test]
+fn message_that_is_too_large_for_a_user_becomes_a_gap() {
+    // With a small total, the next publish would evict the message from the log.
+    let broker = without_rate().set("QUEEN_RESPONSE_BUFFER_BYTES", 4 * MIB).start();
+    let [mut page, mut program] = [user(&broker, "ada"), backend(&broker)];
+    let [limited, trusted] = [&mut page, &mut program].map(|it| it.subscribe("room", credit(2)));
+    let mut publisher = backend(&broker);
+    let [too_large, large] = [3 * MIB / 2, MIB / 2].map(|bytes| json!("x".repeat(bytes)));
+    publisher.publish("room", too_large.clone());
+    assert!(program.next_message(trusted).json() == too_large);
+    publisher.publish("room", large.clone());
+    publisher.publish("room", 1);
+    page.expect_gap(limited);
+    assert!(page.payloads(limited, 2) == [large, json!(1)]);
 }
 
 #[test]

@@ -20,14 +20,23 @@ const TOO_MANY_FOR_USERS: RequestError = RequestError::Overloaded {
            retry shortly",
 };
 
-/// The part of each limit on waiting calls that the call of an end user must leave free. The value
-/// is the ratio of the used part to the free one.
+/// The part of each limit on waiting calls that the call of an end user must leave free.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Headroom {
     /// For the further calls of a user that is already waiting, so that other users find room.
-    Half = 1,
+    Half,
     /// For trusted callers. It also keeps the usage below the level at which it is reported.
-    Quarter = 3,
+    Quarter,
+}
+
+impl Headroom {
+    /// The highest ratio of the used part of a limit to the free part.
+    fn used_per_free(self) -> u8 {
+        match self {
+            Headroom::Half => 1,
+            Headroom::Quarter => 3,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -104,13 +113,14 @@ impl AttachedQueue {
     ) -> Result<(), RequestError> {
         let options = *self.options();
         let (shared, bytes) = (&self.shared, call.body.bytes.len() as u64);
-        let free = |used: u64| used.div_ceil(headroom as u64);
+        let ratio = headroom.used_per_free();
+        let free = |used: u64| used.div_ceil(ratio.into());
         let fits = shared.length() + free(shared.length()) < options.max_length
             && shared.bytes() + free(shared.bytes()) + bytes <= options.max_bytes
             && registry
                 .check_bytes(shared.tenant(), free(shared.tenant().budget().used()) + bytes)
                 .is_ok()
-            && registry.overhead().storage_fill() * (1.0 + 1.0 / f64::from(headroom as u8)) < 1.0;
+            && registry.overhead().storage_fill() * (1.0 + 1.0 / f64::from(ratio)) < 1.0;
         if fits { Ok(()) } else { Err(TOO_MANY_FOR_USERS) }
     }
 

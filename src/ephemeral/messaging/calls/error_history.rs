@@ -91,7 +91,7 @@ impl ErrorHistory {
 
     /// Records that the call of an end user has failed, and returns whether that counts. A user can
     /// make its own calls fail, so it counts only if another's has failed since the last reply.
-    pub(super) fn confirm(&mut self, now: MonoTime, user: &Arc<str>) -> bool {
+    pub(super) fn record_user_failure(&mut self, now: MonoTime, user: &Arc<str>) -> bool {
         let previous = self.failed_user.replace((Arc::clone(user), now));
         previous.is_some_and(|(other, at)| other != *user && self.last_reply_at <= at)
     }

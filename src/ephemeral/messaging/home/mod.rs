@@ -254,37 +254,23 @@ impl Home {
         self.attach(context, address, known, creates)
     }
 
-    /// Like [`Self::attached`], but creates the queue only if a subscription fits. The queues of a
-    /// burst of refused ones would take the memory that is left for pushes.
-    fn attached_topic(
-        &mut self,
-        context: &mut Context<'_>,
-        address: &Arc<QueueAddress>,
-        is_for_end_users: bool,
-    ) -> Result<Option<usize>, RequestError> {
-        if let Some(key) = self.attached(context, address, |_| false)? {
-            return Ok(Some(key));
-        }
-        if is_for_end_users {
-            context.bus.registry.tenant(address.tenant)?.check_user_queue()?;
-        }
-        OverheadCharge::subscription(context.bus.registry.tenant(address.tenant)?, 0)?;
-        self.attached(context, address, |_| true)
-    }
-
-    /// Like [`Self::attached`], but leaves queues for trusted programs to create.
+    /// Like [`Self::attached`], but calls `creates` only if the queue does not exist, and leaves
+    /// the last queues of a tenant for trusted programs to create.
     #[inline(never)]
-    fn attached_for_user(
+    fn attached_within_limits(
         &mut self,
         context: &mut Context<'_>,
         address: &Arc<QueueAddress>,
-        creates: impl FnOnce(&mut Context<'_>) -> bool,
+        is_end_user: bool,
+        creates: impl FnOnce(&mut Context<'_>) -> Result<bool, RequestError>,
     ) -> Result<Option<usize>, RequestError> {
         let key = self.attached(context, address, |_| false)?;
-        if key.is_some() || !creates(context) {
+        if key.is_some() || !creates(context)? {
             return Ok(key);
         }
-        context.bus.registry.tenant(address.tenant)?.check_user_queue()?;
+        if is_end_user {
+            context.bus.registry.tenant(address.tenant)?.check_user_queue()?;
+        }
         self.attached(context, address, |_| true)
     }
 
@@ -372,7 +358,7 @@ impl Home {
         let found = if context.bus.registry.paused() {
             Err(RequestError::Paused)
         } else if call.kind.is_for_worker() && call.is_end_user {
-            self.attached_for_user(context, &call.queue, may_wait)
+            self.attached_within_limits(context, &call.queue, true, |context| Ok(may_wait(context)))
         } else if call.kind.is_for_worker() {
             self.attached(context, &call.queue, may_wait)
         } else if self.is_stopped {
@@ -498,7 +484,13 @@ impl Home {
     ) {
         let key = match message {
             ToTopic::Open { is_for_end_users, .. } => {
-                self.attached_topic(context, address, is_for_end_users).unwrap_or_else(|err| {
+                // The queues of a burst of refused subscriptions would take the memory for pushes.
+                let fits = |context: &mut Context<'_>| {
+                    OverheadCharge::subscription(context.bus.registry.tenant(address.tenant)?, 0)?;
+                    Ok(true)
+                };
+                let found = self.attached_within_limits(context, address, is_for_end_users, fits);
+                found.unwrap_or_else(|err| {
                     context.bus.tell_log(log, ToLog::Ended(Box::new(err.into())));
                     None
                 })

@@ -25,6 +25,11 @@ pub trait Sink {
     /// Returns `false` if there is no room for the message now.
     fn send_message(&mut self, id: u32, message: &Published) -> bool;
 
+    /// Whether there will never be room for a message. The subscriber then gets a gap instead.
+    fn is_too_large(&self, _message: &Published) -> bool {
+        false
+    }
+
     fn send_gap(&mut self, id: u32);
 }
 
@@ -213,7 +218,13 @@ impl FanOut {
                 break false;
             };
             if !sink.send_message(id, message) {
-                break true;
+                if !sink.is_too_large(message) {
+                    break true;
+                }
+                has_missed = true;
+                self.lost += 1;
+                position += 1;
+                continue;
             }
             self.deliveries += 1;
             ends_with_gap = false;

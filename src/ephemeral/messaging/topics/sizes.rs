@@ -51,11 +51,15 @@ impl TopicSizes {
     ) -> Vec<(u32, u64)> {
         let own = self.topics.iter().filter(|(_, (owner, _))| *owner == tenant);
         let mut topics = Vec::from_iter(own.map(|(&topic, &(_, size))| (topic, size)));
-        let mut totals = [0, 0];
+        let (mut user_bytes, mut trusted_bytes) = (0, 0);
         for &(topic, size) in &topics {
-            totals[usize::from(is_for_end_users(topic))] += size;
+            if is_for_end_users(topic) {
+                user_bytes += size;
+            } else {
+                trusted_bytes += size;
+            }
         }
-        let is_first = |topic| totals[1] > totals[0] && is_for_end_users(topic);
+        let is_first = |topic| user_bytes > trusted_bytes && is_for_end_users(topic);
         topics.sort_by_key(|&(topic, size)| Reverse((is_first(topic), size)));
         let shrink = |(topic, size): (u32, u64)| {
             let taken = bytes.min(size);

@@ -68,21 +68,26 @@ impl Sink for Turn<'_> {
     }
 
     #[inline]
-    fn send_message(&mut self, id: u32, Published { payload, subject, .. }: &Published) -> bool {
+    fn send_message(&mut self, id: u32, message: &Published) -> bool {
+        let Published { payload, subject, .. } = message;
         if self.is_full() {
             return false;
         }
         if payload.len() > UNBUDGETED_BYTES
             && !(self.driver.socket.has_spare_room()
-                && self.driver.socket.user_has_room_for(payload.len())
+                && self.driver.socket.fits_user_share_or_overdraft(payload.len())
                 && self.driver.session.borrow_mut().count_output().is_ok())
         {
-            self.lacks_memory = true;
+            self.lacks_memory |= !self.is_too_large(message);
             return false;
         }
         self.messages += 1;
         self.send(data::message(id, subject.as_deref(), payload));
         true
+    }
+
+    fn is_too_large(&self, message: &Published) -> bool {
+        self.driver.socket.is_too_large_for_user(message.payload.len())
     }
 
     fn send_gap(&mut self, id: u32) {
@@ -117,13 +122,15 @@ impl Sessions {
             let mut turn = Turn { driver, bytes: 0, messages: 0, lacks_memory: false };
             messaging.deliver(now, slot, &mut turn);
             work_bytes += WRITE_BYTES + turn.bytes;
+            let is_flushed = socket.try_flush();
             if socket.end_user().is_some() {
-                session.borrow_mut().count_deliveries(turn.messages);
+                let mut session = session.borrow_mut();
+                session.count_deliveries(turn.messages);
+                _ = session.count_output();
             }
-            if !socket.try_flush() {
+            if !is_flushed {
                 unfinished_turn.0.set(Some(socket.unsent_bytes()));
                 socket.output.notify();
-                _ = session.borrow_mut().count_output();
             } else if turn.lacks_memory {
                 postponed.push(slot);
             } else {

@@ -57,7 +57,7 @@ impl FrameSink for SocketSink {
     #[inline]
     fn has_room_for_reply(&self, bytes: usize) -> bool {
         self.socket.can_hold(bytes, SESSION_UNSENT_BYTES_MAX)
-            && self.socket.user_has_room_for(bytes)
+            && self.socket.fits_user_share_or_overdraft(bytes)
     }
 
     fn charge_user_output(&self) {

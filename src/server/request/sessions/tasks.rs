@@ -270,7 +270,7 @@ fn connect(
     driver.token.replace(token);
     driver.socket.set_tenant(tenant);
     if let Some(quota) = &admission.quota {
-        driver.socket.set_end_user(quota.share());
+        driver.socket.set_end_user(quota.resources());
     }
     driver.input(|session, _, _| {
         session.sink.calls.set_tenant(tenant);

@@ -28,7 +28,7 @@ use queen_ephemeral::api::push;
 use queen_ephemeral::api::request;
 use queen_ephemeral::types::{Command, NewCall};
 use queen_http::{Head, Method, ParseError};
-use queen_net::Admission;
+use queen_net::AdmissionPolicy;
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{PauseTarget, RequestError, RequestTag, TenantId, TimerLimits};
 
@@ -518,7 +518,7 @@ impl Router {
     }
 
     /// Whether the request admits its connection. An end user's is admitted by its `connect` frame.
-    pub(crate) fn admission(&self, head: &Head<'_>) -> Admission {
+    pub(crate) fn admission_policy(&self, head: &Head<'_>) -> AdmissionPolicy {
         let is_public = find(head.method, head.path).is_some_and(|route| {
             route.access.is_none() && !matches!(route.handler, Handler::Session)
         });
@@ -527,11 +527,11 @@ impl Router {
             Some(auth) => self.skips_authentication(head) || auth.trusted_principal(head).is_some(),
         };
         if !is_trusted {
-            Admission::Anonymous
+            AdmissionPolicy::Anonymous
         } else if is_public || is_report(head.path) {
-            Admission::Optional
+            AdmissionPolicy::Optional
         } else {
-            Admission::Required
+            AdmissionPolicy::Required
         }
     }
 

@@ -54,7 +54,9 @@ impl Service {
     #[cold]
     pub(super) fn on_failure(&mut self, bus: &mut Bus, now: MonoTime, job: &Job, key: usize) {
         let Worker { pool, errors, .. } = &mut self.workers[key];
-        if pool.is_none() && job.end_user.as_ref().is_none_or(|user| errors.confirm(now, user)) {
+        if pool.is_none()
+            && job.end_user.as_ref().is_none_or(|user| errors.record_user_failure(now, user))
+        {
             errors.on_failure(now);
             self.review_worker(bus, now, key);
         }

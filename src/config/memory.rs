@@ -96,15 +96,15 @@ pub(super) fn user_limits(Settings { jwt, server, .. }: &Settings) -> UserLimits
         sessions: jwt.user_max_sessions,
         message_bytes,
         operations_per_s: jwt.user_rate,
-        unsent_bytes: (server.response_buffer_bytes / 8).clamp(message_bytes, 128 * message_bytes),
+        unsent_bytes: (server.response_buffer_bytes / 3).clamp(message_bytes, 128 * message_bytes),
     }
 }
 
 impl Config {
     /// The part of each budget that all end users together may use.
     ///
-    /// Their part of a buffer budget is below half, at which the large messages of subscribers start
-    /// to wait. The minimums leave room for the largest message of a user, also with tenancy.
+    /// Unsent output may reach twice the response budget, and they get half of that. The minimums
+    /// leave room for the largest message of a user, also with tenancy.
     pub fn user_totals(&self) -> UserTotals {
         let Config { server, ephemeral, user_limits, .. } = self;
         let three_eighths = |bytes: u64| bytes / 8 * 3;
@@ -114,7 +114,7 @@ impl Config {
             subscription_bytes: three_eighths(ephemeral.max_bytes.max(8 * MIB)),
             call_bytes: (ephemeral.max_bytes / 4).max(2 * batch_bytes),
             input_bytes: three_eighths(server.request_buffer_bytes as u64).max(3 * batch_bytes),
-            output_bytes: three_eighths(server.response_buffer_bytes as u64),
+            output_bytes: server.response_buffer_bytes as u64,
             has_tenancy: self.tenancy.header,
         }
     }
@@ -163,7 +163,7 @@ mod tests {
             small.memory_summary(),
             "total=256MiB ephemeral=8MiB ephemeral_queue=4MiB durable_cache=8MiB dedup_cache=4MiB \
              request_buffer=4MiB response_buffer=4MiB connection_buffer=4MiB body=2MiB pop=1MiB \
-             user_unread=0.5MiB connections=512"
+             user_unread=1.3MiB connections=512"
         );
         assert_eq!(small.server.shards, 1);
         assert_eq!(load(64 << 30, &["--memory-bytes=256MiB"]), small);
@@ -185,11 +185,11 @@ mod tests {
             let totals = config.user_totals();
             (config.user_limits.unsent_bytes >> 10, totals.output_bytes >> 10, totals.sessions)
         };
-        assert_eq!(limits(256, &[]), (512, 1_536, 384));
-        assert_eq!(limits(512, &[]), (1_536, 4_608, 1_152));
-        assert_eq!(limits(2_048, &[]), (7_680, 23_040, 5_760));
+        assert_eq!(limits(256, &[]), (1_365, 4_096, 384));
+        assert_eq!(limits(512, &[]), (4_096, 12_288, 1_152));
+        assert_eq!(limits(2_048, &[]), (8_192, 61_440, 5_760));
         let flags = ["--response-buffer-bytes=128MiB", "--max-connections=4000"];
-        assert_eq!(limits(256, &flags), (8_192, 49_152, 3_000));
+        assert_eq!(limits(256, &flags), (8_192, 131_072, 3_000));
     }
 
     #[test]

@@ -443,7 +443,7 @@ pub(super) struct JwtArgs {
     #[arg(value_parser = integer(1, 65_536))]
     pub user_max_sessions: u64,
     /// Largest call or published message of an end user. 128 times as much may wait to be read by
-    /// that user, up to an eighth of `QUEEN_RESPONSE_BUFFER_BYTES`.
+    /// that user, up to a third of `QUEEN_RESPONSE_BUFFER_BYTES`.
     #[arg(long, env = "QUEEN_USER_MAX_MESSAGE_BYTES", default_value = "65536")]
     #[arg(value_parser = quantity(Unit::Bytes, 1 << 12, 1 << 28))]
     pub user_max_message_bytes: u64,

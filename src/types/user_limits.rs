@@ -75,7 +75,7 @@ impl UserLimit {
                  to end"
             }
             UserLimit::UnsentBytes => {
-                "unread bytes (128 times QUEEN_USER_MAX_MESSAGE_BYTES, or an eighth of \
+                "unread bytes (128 times QUEEN_USER_MAX_MESSAGE_BYTES, or a third of \
                  QUEEN_RESPONSE_BUFFER_BYTES); read replies and messages promptly"
             }
             UserLimit::MessageBytes => {

@@ -33,6 +33,7 @@ impl<D> WebSocket<D> {
                 is_overdrawn: Cell::new(false),
             })
         });
+        self.outbox.borrow_mut().set_end_user();
         self.response_bytes_max.set(UNBUDGETED_BYTES);
     }
 

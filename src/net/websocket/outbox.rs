@@ -124,6 +124,10 @@ impl<D> Outbox<D> {
         self.budget.set_tenant(tenant);
     }
 
+    pub(super) fn set_end_user(&mut self) {
+        self.budget.set_end_user();
+    }
+
     pub(super) fn budget(&self) -> &BufferBudget {
         &self.budget
     }

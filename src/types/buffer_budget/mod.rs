@@ -11,6 +11,9 @@
 //! by at most one buffer through [`BufferBudget::try_charge`], and by one per thread otherwise.
 //!
 //! With tenancy, a part also counts as full for a tenant that has its fair share of it.
+//!
+//! The output of end users has a limit of its own, [`UserTotals`](crate::UserTotals). It takes
+//! nothing from these parts, and counts only towards [`BufferBudget::is_overdrawn`].
 
 mod peer_shares;
 mod pool;
@@ -57,6 +60,7 @@ pub struct BufferBudget<P = Arc<Pools>> {
     pools: P,
     /// The tenant whose share limits and counts the buffers, in addition to the whole budget.
     tenant: Option<TenantSlot>,
+    is_for_end_user: bool,
 }
 
 /// The part of a [`BufferBudget`] that one tenant may use.
@@ -69,6 +73,8 @@ pub struct Pools {
     medium: Arc<Pool>,
     /// The other three quarters, for buffers of any size.
     general: Arc<Pool>,
+    /// Only counts. It is not a part of the limit.
+    end_users: Arc<Pool>,
     /// A smaller budget for the traffic of each other broker, indexed by `PeerSlot`.
     peer_shares: Vec<Pools>,
     has_tenancy: bool,
@@ -79,6 +85,7 @@ impl Pools {
         Pools {
             medium: Pool::new(limit_bytes / 4),
             general: Pool::new(limit_bytes / 4 * 3),
+            end_users: Pool::new(usize::MAX),
             peer_shares: Vec::new(),
             has_tenancy,
         }
@@ -100,7 +107,7 @@ impl BufferBudget {
     pub fn with_tenancy(limit_bytes: usize, has_tenancy: bool) -> BufferBudget {
         let peer_shares = peer_shares::of(limit_bytes, has_tenancy);
         let pools = Pools { peer_shares, ..Pools::new(limit_bytes, has_tenancy) };
-        BufferBudget { pools: Arc::new(pools), tenant: None }
+        BufferBudget { pools: Arc::new(pools), tenant: None, is_for_end_user: false }
     }
 
     pub fn has_tenancy(&self) -> bool {
@@ -111,6 +118,11 @@ impl BufferBudget {
     pub fn set_tenant(&mut self, tenant: TenantId) {
         self.tenant = self.for_tenant(tenant).tenant;
     }
+
+    /// Makes this clone count its buffers as those of end users.
+    pub fn set_end_user(&mut self) {
+        self.is_for_end_user = true;
+    }
 }
 
 impl<P: Deref<Target = Pools>> BufferBudget<P> {
@@ -118,11 +130,16 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
     #[inline]
     pub fn for_tenant(&self, tenant: impl Into<Option<TenantId>>) -> TenantBudget<'_> {
         let tenant = tenant.into().filter(|_| self.pools.has_tenancy);
-        BufferBudget { pools: &*self.pools, tenant: tenant.map(TenantSlot::of) }
+        let tenant = tenant.map(TenantSlot::of);
+        BufferBudget { pools: &*self.pools, tenant, is_for_end_user: false }
     }
 
-    /// The total for all tenants.
+    /// The total for all tenants, including end users.
     pub fn used_bytes(&self) -> usize {
+        self.trusted_bytes() + self.pools.end_users.used_bytes()
+    }
+
+    fn trusted_bytes(&self) -> usize {
         self.pools.medium.used_bytes() + self.pools.general.used_bytes()
     }
 
@@ -153,7 +170,7 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
     /// others, and a tenant's leave half of the rest to the other tenants.
     pub fn has_spare_room(&self) -> bool {
         let limit = self.pools.medium.limit + self.pools.general.limit;
-        self.used_bytes() <= limit / 2 && self.held_bytes() <= limit / 4
+        self.trusted_bytes() <= limit / 2 && self.held_bytes() <= limit / 4
     }
 
     /// The largest buffer that is currently allowed.
@@ -207,11 +224,12 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
 
     /// Counts a buffer. Also returns whether its pool was below the limit.
     fn add(&self, bytes: usize) -> (Charge, bool) {
-        let Pools { medium, general, .. } = &*self.pools;
+        let Pools { medium, general, end_users, .. } = &*self.pools;
         let tenant = self.tenant;
         let is_medium =
             bytes <= MEDIUM_BUFFER_BYTES && (medium.has_room(tenant) || !general.has_room(tenant));
-        let pool = if is_medium { medium } else { general };
+        let part = if is_medium { medium } else { general };
+        let pool = if self.is_for_end_user { end_users } else { part };
         let had_room = pool.add(tenant, bytes) < pool.limit;
         let entry = Entry { pool: Arc::clone(pool), tenant, bytes, peer_share: Charge::NONE };
         (Charge { entry: Some(Box::new(entry)) }, had_room)

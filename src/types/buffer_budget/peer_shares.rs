@@ -17,7 +17,8 @@ pub(super) fn of(limit_bytes: usize, has_tenancy: bool) -> Vec<Pools> {
 impl<P: Deref<Target = Pools>> BufferBudget<P> {
     /// A peer's share, for the same tenant. Charging it directly leaves the whole budget unchanged.
     pub fn share(&self, peer: PeerSlot) -> TenantBudget<'_> {
-        BufferBudget { pools: &self.pools.peer_shares[peer.index()], tenant: self.tenant }
+        let pools = &self.pools.peer_shares[peer.index()];
+        BufferBudget { pools, tenant: self.tenant, is_for_end_user: false }
     }
 
     /// Like [`Self::allowed_bytes`], within the share of `peer` if there is one.
@@ -47,10 +48,10 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
         if self.allows(bytes) {
             return true;
         }
-        let mut used_bytes = self.used_bytes();
+        let mut used_bytes = self.trusted_bytes();
         let mut held_bytes = self.held_bytes();
         for pools in &self.pools.peer_shares {
-            let share = BufferBudget { pools, tenant: self.tenant };
+            let share = BufferBudget { pools, tenant: self.tenant, is_for_end_user: false };
             used_bytes = used_bytes.saturating_sub(share.used_bytes());
             held_bytes = held_bytes.saturating_sub(share.held_bytes());
         }

@@ -259,7 +259,7 @@ fn queues_of_a_user_end_with_its_session() {
 
 #[test]
 fn other_users_work_during_an_attack_by_every_means() {
-    let broker = without_rate().set("QUEEN_RESPONSE_BUFFER_BYTES", 96 * MIB).start();
+    let broker = without_rate().set("QUEEN_RESPONSE_BUFFER_BYTES", 64 * MIB).start();
     let before = broker.resident_bytes();
     let mut worker = backend(&broker);
     worker.serve("files", json!({"slots": 64}));

@@ -94,7 +94,7 @@ fn message_that_is_too_large_for_a_user_becomes_a_gap() {
     let [mut page, mut program] = [user(&broker, "ada"), backend(&broker)];
     let [limited, trusted] = [&mut page, &mut program].map(|it| it.subscribe("room", credit(2)));
     let mut publisher = backend(&broker);
-    let [too_large, large] = [3 * MIB / 2, MIB / 2].map(|bytes| json!("x".repeat(bytes)));
+    let [too_large, large] = [3 * MIB, MIB / 2].map(|bytes| json!("x".repeat(bytes)));
     publisher.publish("room", too_large.clone());
     assert!(program.next_message(trusted).json() == too_large);
     publisher.publish("room", large.clone());
@@ -141,6 +141,24 @@ fn unread_replies_of_many_users_do_not_make_other_replies_fail() {
         assert_served(&mut user(&broker, "ada"), &mut worker, 1, 30_000);
         assert_served(&mut backend(&broker), &mut worker, MIB, MIB);
     });
+}
+
+#[test]
+fn users_on_slow_links_receive_their_replies() {
+    let broker = small_broker().start();
+    let mut worker = backend(&broker);
+    worker.serve("files", json!({"slots": 1_000}));
+    // Each user reads only after all replies have been sent.
+    let mut users = Vec::from_iter((0..4).map(|number| user(&broker, &number.to_string())));
+    let ids = Vec::from_iter(users.iter_mut().map(|it| it.call(Frame::call("files", 1))));
+    for call in Vec::from_iter(ids.iter().map(|_| worker.next_call())) {
+        worker.send_data([call.answer(REPLY).with_bytes(vec![b'x'; 650_000])]);
+    }
+    worker.ping();
+    assert_served(&mut backend(&broker), &mut worker, 1, MIB);
+    for (user, id) in users.iter_mut().zip(ids) {
+        assert_eq!(user.outcome(id).kind, REPLY);
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@
     python examples/inbox.py [URL]
 
 The broker removes empty inboxes. A reply that arrives after its requester has given up stays, so
-create this policy once for each installation (see "Inboxes" in docs/ephemeral-queues.md):
+create this policy once for each installation (see "Inboxes" in docs/guides/ephemeral-queues.md):
 
     curl -X PUT localhost:6632/api/v1/policies/inboxes \\
         -d '{"pattern": "^inbox[.]", "class": "ephemeral", "definition": {"expires": 3000}}'

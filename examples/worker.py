@@ -3,7 +3,7 @@
     python3 examples/worker.py [URL [QUEUE [LEASE_SECONDS]]]
 
 Replace `handle` with your job, and run more processes to work on more partitions at once.
-SIGTERM or Ctrl-C stops the worker after its current job. See docs/durable-queues.md.
+SIGTERM or Ctrl-C stops the worker after its current job. See docs/guides/durable-queues.md.
 """
 
 import http.client

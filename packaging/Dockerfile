@@ -1,7 +1,7 @@
 # Build from the repository root: docker build -f packaging/Dockerfile -t queen .
 # To use the executable DIR/queen instead of compiling, add: --build-context binary=DIR
 # Run with --stop-timeout 80, because a stopping broker waits up to 70 s for calls.
-# docs/deployment.md states what has been tested.
+# docs/operations/deployment.md states what has been tested.
 
 FROM rust:1-bookworm AS binary
 WORKDIR /src

@@ -60,7 +60,7 @@ build_tarball() {
   cp -r CHANGELOG.md LICENSE README.md docs tuning "$dir"
   cat >"$dir/INSTALL.txt" <<END
 queen $version needs Linux on $(uname -m) with glibc $glibc or later.
-Run ./queen, or copy it to a directory on your PATH. See docs/deployment.md for more.
+Run ./queen, or copy it to a directory on your PATH. See docs/operations/deployment.md for more.
 END
   tar --create --gzip --file "$out/$tarball.tar.gz" --directory "$stage" \
     --sort=name --owner=0 --group=0 --numeric-owner --mode=u=rwX,go=rX "$tarball"

@@ -38,7 +38,7 @@ jobs:
         run: |
           glibc=$(tar -xzOf "dist/queen-${GITHUB_REF_NAME#v}-linux-$(uname -m).tar.gz" --wildcards '*/INSTALL.txt' |
             grep -o 'glibc [0-9.]* or later')
-          grep -F "$glibc" docs/deployment.md
+          grep -F "$glibc" docs/operations/deployment.md
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.architecture }}

@@ -1,4 +1,4 @@
-"""Generates the charts and tables of the README and docs/benchmarks.md from bench/results.
+"""Generates the charts and tables of the README and docs/reference/benchmarks.md from bench/results.
 
 They show the newest version. Each row comes from the run that is least favourable to queen, and so does each end of
 its range.
@@ -262,9 +262,9 @@ def benchmark_sections(parts, rows, versions):
         if part == "clients":
             libraries = ", ".join(dict.fromkeys(row["peer"] for row in results["rows"]))
             sections[part][0] += f" The NATS clients are {libraries}; {results['runtimes']}."
-            sections[part].append("![Round trips per second](charts/clients.svg)")
+            sections[part].append("![Round trips per second](../charts/clients.svg)")
         if part == "load":
-            sections[part].append("![Latency of short calls](charts/uneven-handlers.svg)")
+            sections[part].append("![Latency of short calls](../charts/uneven-handlers.svg)")
     if sizes := [row for row in rows if row["metric"] in BYTES_PER_UNIT]:
         sections["memory"] = [comparison_table(sizes, versions)]
     return sections
@@ -316,8 +316,8 @@ def generate(out):
         f"Measured with {setup['queen']} in [{len(runs)} runs](RESULTS) on {setup['machine']},"
         f" over loopback, against {setup['nats']} and {setup['redis']}."
     )
-    sections = benchmark_sections(parts, rows, setup) | {"setup": [conditions.replace("RESULTS", "../bench/results")]}
-    update_page(out, "docs/benchmarks.md", sections)
+    sections = benchmark_sections(parts, rows, setup) | {"setup": [conditions.replace("RESULTS", "../../bench/results")]}
+    update_page(out, "docs/reference/benchmarks.md", sections)
     chart = "![Latency of short calls when some calls are slow](docs/charts/uneven-handlers.svg)"
     summary = [*readme_table(rows, setup), conditions.replace("RESULTS", "bench/results")]
     update_page(out, "README.md", {"uneven": [chart], "summary": summary})

@@ -29,7 +29,7 @@ CAPACITY = "capacity used, %"
 BYTES = "bytes"
 MEMORY = "RSS, KiB"
 TOTAL_MEMORY = "RSS, MiB"
-# Per pass of batch pushes or pops. docs/benchmarks.md states it.
+# Per pass of batch pushes or pops. docs/reference/benchmarks.md states it.
 BULK_MESSAGES = 100_000
 # Limits the wait for a client, beyond the duration of its round.
 TIMEOUT_S = 120

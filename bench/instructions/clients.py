@@ -70,7 +70,7 @@ class Http(Connection):
 
 
 class Session(Connection):
-    """Sends the same frames as the libraries; see docs/sessions.md."""
+    """Sends the same frames as the libraries; see docs/reference/sessions.md."""
 
     TEXT, BINARY, PING, PONG = 0x81, 0x82, 0x89, 0x8A
     MASK = b"\x01\x02\x03\x04"

@@ -1,4 +1,4 @@
-// Reads and writes data frames. See "Data frames" in docs/sessions.md.
+// Reads and writes data frames. See "Data frames" in docs/reference/sessions.md.
 
 import { tooLargeError } from "./errors.js";
 import { platform } from "./platform.js";

@@ -1,4 +1,4 @@
-// One WebSocket to one broker. docs/sessions.md specifies the protocol.
+// One WebSocket to one broker. docs/reference/sessions.md specifies the protocol.
 
 import { QueenError, brokerError, tooLargeError } from "./errors.js";
 import { CANCEL, FrameJoiner, FrameWriter, readFrames } from "./frames.js";

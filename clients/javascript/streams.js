@@ -1,4 +1,4 @@
-// Streamed replies, and their flow control. See "Streams" in docs/sessions.md.
+// Streamed replies, and their flow control. See "Streams" in docs/reference/sessions.md.
 
 import { Call, requestBody } from "./calls.js";
 import { ApplicationError, QueenError } from "./errors.js";

@@ -2,7 +2,7 @@
 #
 #   POSTGRES_PASSWORD=... docker compose -f packaging/compose/cluster.yaml up --wait
 #
-# Enable authentication (docs/security.md) before you publish the ports more widely.
+# Enable authentication (docs/operations/security.md) before you publish the ports more widely.
 name: queen-cluster
 
 x-environment: &environment

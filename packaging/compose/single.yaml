@@ -2,7 +2,7 @@
 #
 #   docker compose -f packaging/compose/single.yaml up --wait
 #
-# Enable authentication (docs/security.md) before you publish the port more widely.
+# Enable authentication (docs/operations/security.md) before you publish the port more widely.
 name: queen
 
 services:

@@ -1,4 +1,4 @@
-//! Permissions by name, from a token's optional `queen_scope` claim (docs/security.md#scopes).
+//! Permissions by name, from a token's optional `queen_scope` claim (docs/operations/security.md#scopes).
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -42,7 +42,7 @@ use queen_config::{self as config, Config, ConfigError, Host};
 use queen_server::fatal::{self, Fatal};
 use queen_server::{self as server, startup};
 
-/// Why a command failed. `docs/cli.md` lists the exit codes.
+/// Why a command failed. `docs/reference/cli.md` lists the exit codes.
 #[derive(Debug, thiserror::Error)]
 enum CliError {
     /// The operation failed for a reason that no other variant covers.

@@ -1,4 +1,4 @@
-//! Derives the user-facing command line, and the tables in `docs/configuration.md`, from
+//! Derives the user-facing command line, and the tables in `docs/reference/configuration.md`, from
 //! [`Settings`].
 
 use clap::builder::ValueParser;
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn configuration_docs_are_current() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
         let page = fs::read_to_string(path).unwrap();
         let (intro, rest) = page.split_once("-->\n").expect("start marker");
         let (_, notes) = rest.split_once("<!--").expect("end marker");

@@ -39,7 +39,7 @@ use std::path::PathBuf;
 
 use queen_tls::CertificateFiles;
 
-/// The validated, immutable configuration. See `docs/configuration.md` for each setting.
+/// The validated, immutable configuration. See `docs/reference/configuration.md` for each setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     pub server: ServerConfig,

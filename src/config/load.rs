@@ -145,7 +145,7 @@ impl Loader {
         let plan = self.pin_plan(cpu, host, embedded, memory);
         if !server.bind_addr.to_canonical().is_loopback() && !settings.jwt.jwt_enabled {
             self.warnings.push(format!("QUEEN_BIND_ADDR is {} without authentication, so anyone who can reach the port has \
-                 full access; set JWT_ENABLED (see docs/security.md)", server.bind_addr));
+                 full access; set JWT_ENABLED (see docs/operations/security.md)", server.bind_addr));
         }
         if server.tls_cert.is_some() != server.tls_key.is_some() {
             self.errors.push("QUEEN_TLS_CERT and QUEEN_TLS_KEY must be set together".into());

@@ -56,7 +56,7 @@ impl Config {
             let advice = match closest(&name).or_else(|| closest(name.strip_prefix("QUEEN_")?)) {
                 Some(setting) if name.contains('_') => format!("did you mean {setting}?"),
                 _ if name.starts_with("QUEEN_") || name.starts_with("JWT_") => {
-                    "see docs/configuration.md".to_owned()
+                    "see docs/reference/configuration.md".to_owned()
                 }
                 _ => continue,
             };

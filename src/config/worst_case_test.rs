@@ -1,4 +1,4 @@
-//! Evaluates the table of the worst-case memory in `docs/security.md` with the default settings.
+//! Evaluates the table of the worst-case memory in `docs/operations/security.md` with the default settings.
 
 use std::fs;
 
@@ -50,7 +50,10 @@ fn evaluate(words: &mut std::str::SplitWhitespace<'_>) -> u64 {
 
 #[test]
 fn documented_worst_case_follows_from_the_defaults() {
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/security.md"));
+    let page = fs::read_to_string(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/operations/security.md"
+    ));
     let page = page.unwrap();
     let (_, section) = page.split_once("### Worst case").unwrap();
     let rows = section.lines().skip_while(|line| !line.starts_with("|--")).skip(1);

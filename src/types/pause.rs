@@ -1,4 +1,4 @@
-//! The operations that an operator can pause (see docs/operations.md).
+//! The operations that an operator can pause (see docs/operations/runbook.md).
 
 /// A pause switch. It applies to all tenants and to all brokers that share the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,4 +1,4 @@
-//! The TTL arithmetic of both storage classes (see docs/ttl.md).
+//! The TTL arithmetic of both storage classes (see docs/guides/ttl.md).
 
 /// Deadlines are rounded down to a multiple of this.
 pub const DEADLINE_RESOLUTION_MS: u64 = 100;

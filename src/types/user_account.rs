@@ -1,5 +1,5 @@
 //! The part of a broker that all end users together may use, and each user's account with it
-//! (docs/security.md#end-users).
+//! (docs/operations/security.md#end-users).
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

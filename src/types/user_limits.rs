@@ -1,4 +1,4 @@
-//! The limits of each end user on one broker (docs/security.md#end-users).
+//! The limits of each end user on one broker (docs/operations/security.md#end-users).
 
 use super::{RateLimit, RequestError};
 

@@ -88,7 +88,7 @@ fn number_after(path: &str, prefix: &str) -> u64 {
 #[test]
 fn default_stop_timeouts_cover_the_default_stream_timeout() {
     let stream_ms = number_after("src/ephemeral/api/request.rs", "STREAM_TIMEOUT_MS: u64 = ");
-    let drain_ms = number_after("docs/configuration.md", "`QUEEN_DRAIN_TIMEOUT_MS` | `");
+    let drain_ms = number_after("docs/reference/configuration.md", "`QUEEN_DRAIN_TIMEOUT_MS` | `");
     // A stopping broker starts streams until the first tick of a session after this time.
     assert!(drain_ms >= stream_ms + DRAIN_IDLE_MS + 1_000);
     let [stream_s, drain_s] = [stream_ms / 1_000, drain_ms / 1_000];
@@ -106,7 +106,7 @@ fn default_stop_timeouts_cover_the_default_stream_timeout() {
         ("packaging/compose/single.yaml", "stop_grace_period: ", exit_s),
         ("packaging/compose/cluster.yaml", "stop_grace_period: ", exit_s),
         ("packaging/kubernetes/queen.yaml", "GracePeriodSeconds: ", pre_stop_s + exit_s),
-        ("docs/deployment.md", "TimeoutStopSec=", exit_s),
+        ("docs/operations/deployment.md", "TimeoutStopSec=", exit_s),
     ] {
         assert_eq!(number_after(path, prefix), expected, "{path}");
     }

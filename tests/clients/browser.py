@@ -4,7 +4,7 @@ Usage: browser.py URL TOKEN
 
 The pages are on http://app.example, which the broker allows, and on http://other.example.
 Both are insecure origins, which lack parts of the Web Crypto API.
-The example of docs/browsers.md runs on localhost, with a broker of its own.
+The example of docs/guides/browsers.md runs on localhost, with a broker of its own.
 """
 
 import os
@@ -180,7 +180,7 @@ def check_allowed_origin():
 
 def check_guide_quotes_the_example():
     sources = [path.read_text() for path in CHAT.iterdir()]
-    blocks = re.findall(r"```javascript\n(.*?)```", Path("docs/browsers.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```javascript\n(.*?)```", Path("docs/guides/browsers.md").read_text(), re.DOTALL)
     assert blocks
     for block in blocks:
         assert any(block in source for source in sources), block

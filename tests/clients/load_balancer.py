@@ -60,7 +60,7 @@ def eventually(condition):
 
 
 class Session:
-    """A WebSocket client that is just sufficient for docs/sessions.md."""
+    """A WebSocket client that is just sufficient for docs/reference/sessions.md."""
 
     TEXT, BINARY, PING, PONG = 1, 2, 9, 10
     CALL, REPLY = 1, 2

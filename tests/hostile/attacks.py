@@ -39,7 +39,7 @@ def sign(**claims):
 
 
 def user_token(subject):
-    """The scope of docs/browsers.md, with the private queues open to both actions."""
+    """The scope of docs/guides/browsers.md, with the private queues open to both actions."""
     own = "user:{sub}:*"
     scope = {"produce": ["blob", "slow", "stream", "room:lobby", own], "consume": ["room:lobby", own]}
     return sign(sub=subject, role="end-user", queen_scope={"ephemeral": scope})

@@ -1,4 +1,4 @@
-//! Checks the dependencies between crates against the code map in `docs/architecture.md`.
+//! Checks the dependencies between crates against the code map in `docs/internals/architecture.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,7 +68,7 @@ fn all_dependencies<'a>(lock: &'a str, package: &str) -> BTreeSet<&'a str> {
 
 #[test]
 fn manifests_follow_the_code_map() {
-    let page = read_text("docs/architecture.md");
+    let page = read_text("docs/internals/architecture.md");
     let rows = code_map(&page);
     let mut violations = Vec::new();
     for file in files() {
@@ -90,7 +90,7 @@ fn manifests_follow_the_code_map() {
             }
         }
     }
-    assert_none("dependencies that docs/architecture.md does not allow", &violations);
+    assert_none("dependencies that docs/internals/architecture.md does not allow", &violations);
 }
 
 #[test]

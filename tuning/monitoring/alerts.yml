@@ -1,4 +1,4 @@
-# Prometheus alert rules for one cluster per job. See docs/monitoring.md.
+# Prometheus alert rules for one cluster per job. See docs/operations/monitoring.md.
 groups:
   # The broker applies the thresholds for services and sets `severity`, so these need no `for`.
   # Scrape every 5 s to get them within 30 s.
@@ -78,7 +78,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The {{ $labels.clock }} clock differs from that of {{ $labels.instance }}; see Clocks in docs/operations.md."
+          summary: "The {{ $labels.clock }} clock differs from that of {{ $labels.instance }}; see Clocks in docs/operations/runbook.md."
 
       - alert: QueenSpoolNotDraining
         expr: queen_durable_spooled > 0

@@ -19,7 +19,7 @@ const WEBSOCKET_TEXT: u8 = 0x81;
 const WEBSOCKET_BINARY: u8 = 0x82;
 const WEBSOCKET_PING: u8 = 0x89;
 const WEBSOCKET_PONG: u8 = 0x8a;
-/// The data frames of docs/sessions.md.
+/// The data frames of docs/reference/sessions.md.
 const HEADER_BYTES: usize = 24;
 const REPLY: u8 = 2;
 const CREDIT: u8 = 8;

@@ -3,7 +3,7 @@
 Payloads are JSON values, which may contain dataclasses, enums, UUIDs, dates, times, decimals,
 Pydantic models, and NumPy numbers and arrays; requests and replies may also be bytes. Other values
 raise TypeError or ValueError. Durations are in seconds, and failed calls raise QueenError.
-See docs/request-reply.md.
+See docs/guides/request-reply.md.
 """
 
 import asyncio

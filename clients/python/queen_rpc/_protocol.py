@@ -1,4 +1,4 @@
-"""Errors, payloads and data frames. docs/sessions.md specifies the protocol.
+"""Errors, payloads and data frames. docs/reference/sessions.md specifies the protocol.
 
 A *body* is the tuple `(flags, headers, payload)` of a data frame, with both parts encoded.
 """

@@ -1,4 +1,4 @@
-//! The JSON frames of docs/sessions.md.
+//! The JSON frames of docs/reference/sessions.md.
 
 use serde::Deserialize;
 

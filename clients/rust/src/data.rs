@@ -1,4 +1,4 @@
-//! The binary frames of docs/sessions.md.
+//! The binary frames of docs/reference/sessions.md.
 
 use std::io;
 

@@ -1,6 +1,6 @@
 //! Request/reply and publish/subscribe on queen's ephemeral queues.
 //!
-//! Start with [`Client`]. docs/request-reply.md describes the guarantees, and docs/sessions.md
+//! Start with [`Client`]. docs/guides/request-reply.md describes the guarantees, and docs/reference/sessions.md
 //! the protocol.
 
 mod broadcast;

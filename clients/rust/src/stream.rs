@@ -19,7 +19,7 @@ use crate::session::Session;
 use crate::{Client, Decode, Encode, Error, Request, RequestOptions};
 
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
-/// See "Streams" in docs/sessions.md.
+/// See "Streams" in docs/reference/sessions.md.
 const WINDOW_BYTES: usize = 256 * 1024;
 const PART_BYTES: usize = 256;
 const CREDIT_BYTES_MIN: usize = WINDOW_BYTES / 4;

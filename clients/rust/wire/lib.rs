@@ -1,4 +1,4 @@
-//! The frames of a session, for the broker and the Rust library. `docs/sessions.md` specifies them.
+//! The frames of a session, for the broker and the Rust library. `docs/reference/sessions.md` specifies them.
 //!
 //! A text message has control frames, which are JSON. A binary message has data frames, each of which
 //! is a [`Header`] followed by a name, headers and a payload.

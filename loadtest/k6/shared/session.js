@@ -1,4 +1,4 @@
-// A client for sessions (docs/sessions.md) that validates each result.
+// A client for sessions (docs/reference/sessions.md) that validates each result.
 import ws from "k6/ws";
 import { BASE, HEADERS, expect } from "./wire.js";
 

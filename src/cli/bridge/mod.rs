@@ -1,7 +1,7 @@
 //! `queen reply --http`: a worker that forwards each call to an HTTP server, its *target*.
 //!
 //! `request` and `response` translate a call and its reply, and `target` owns the connections.
-//! docs/http-bridge.md describes the behaviour.
+//! docs/guides/http-bridge.md describes the behaviour.
 
 mod request;
 mod response;

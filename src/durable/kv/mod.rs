@@ -1,4 +1,4 @@
-//! The key-value store: versioned JSON values with a lifetime. See `docs/kv.md`.
+//! The key-value store: versioned JSON values with a lifetime. See `docs/guides/kv.md`.
 
 pub mod api;
 mod cleanup;

@@ -1,4 +1,4 @@
-//! Checks durable commands against the scope of their token (docs/security.md#scopes).
+//! Checks durable commands against the scope of their token (docs/operations/security.md#scopes).
 //!
 //! [`authorize`] checks the names in a command when it is decoded, before it can be forwarded or
 //! spooled. [`ids`] checks the queues that only the leader can find. Neither runs for a token without

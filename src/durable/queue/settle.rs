@@ -1,4 +1,4 @@
-//! The ack rules, as pure functions on a cursor (see `docs/durable-queues.md`).
+//! The ack rules, as pure functions on a cursor (see `docs/guides/durable-queues.md`).
 //!
 //! A cursor is a consumer group's position in a partition. Messages before it are *settled*: the
 //! group does not receive them again. The position is a single offset, so acks are cumulative:

@@ -1,7 +1,7 @@
 //! The engine's access to PostgreSQL: bulk reads for the cache, and the commit of each batch.
 //!
 //! Every write checks the leader's *term*, a number that grows with each change of leader, so a
-//! replaced leader cannot commit. See "The fence" in `docs/architecture.md`. `postgres/schema/` has
+//! replaced leader cannot commit. See "The fence" in `docs/internals/architecture.md`. `postgres/schema/` has
 //! the tables and functions.
 //!
 //! [`Storage`] is one connection. The engine commits a [`WriteSet`] on it, and workers use it

@@ -1,4 +1,4 @@
-//! Commands and replies of stream processing (see `docs/streams.md`).
+//! Commands and replies of stream processing (see `docs/guides/streams.md`).
 //!
 //! A stream query runs in a client, the runner, which pops from a source queue and commits its
 //! results as a [`Cycle`]. An id is `None` if the client sent text that is not a valid id.

@@ -1,4 +1,4 @@
-//! A streamed reply as Server-Sent Events (HTML Standard, section 9.2). docs/request-reply.md
+//! A streamed reply as Server-Sent Events (HTML Standard, section 9.2). docs/guides/request-reply.md
 //! specifies them.
 
 use bytes::BytesMut;

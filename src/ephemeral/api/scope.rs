@@ -1,4 +1,4 @@
-//! Applies a token's scope (docs/security.md#scopes) to decoded commands and to the queue listing.
+//! Applies a token's scope (docs/operations/security.md#scopes) to decoded commands and to the queue listing.
 
 use std::borrow::Cow;
 

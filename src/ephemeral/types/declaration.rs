@@ -12,7 +12,7 @@ pub struct Declaration {
     pub options: String,
 }
 
-/// Per-tenant access and quotas, set by the operator. See `docs/ephemeral-queues.md`.
+/// Per-tenant access and quotas, set by the operator. See `docs/guides/ephemeral-queues.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
     /// Whether the tenant may use ephemeral queues.

@@ -65,7 +65,7 @@ pub enum EmbeddedError {
     #[error(
         "{} was created by PostgreSQL {required}, but only {found} was found; install PostgreSQL \
          {required} or point QUEEN_PG_BIN at it, which a major upgrade also needs (see \
-         docs/postgresql.md)",
+         docs/operations/postgresql.md)",
         .cluster.display()
     )]
     VersionMismatch { cluster: PathBuf, required: String, found: String },

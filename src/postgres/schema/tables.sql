@@ -1,5 +1,5 @@
 -- The current tables, indexes and triggers of the `queen` schema. Its functions are in functions/.
--- New databases are created from these files. Any change also needs a migration (docs/contributing.md).
+-- New databases are created from these files. Any change also needs a migration (docs/internals/contributing.md).
 --
 -- Columns ending in `_us` are microseconds since the Unix epoch in engine time; see queen.now_us.
 -- They are bigint because they are only compared and added to.

@@ -1,4 +1,4 @@
-//! Renders the Prometheus metrics. A new metric also needs a row in `docs/monitoring.md` and a step
+//! Renders the Prometheus metrics. A new metric also needs a row in `docs/operations/monitoring.md` and a step
 //! in the test `every_metric_moves`.
 
 use std::collections::BTreeMap;

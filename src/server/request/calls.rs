@@ -1,4 +1,4 @@
-//! Calls with HTTP on either side (docs/request-reply.md): the clients of
+//! Calls with HTTP on either side (docs/guides/request-reply.md): the clients of
 //! `POST /api/v1/ephemeral/request`, and pops that take calls. To its connection, a call is a parked
 //! request.
 

@@ -1,4 +1,4 @@
-//! Checks a decoded request against its token's scope (docs/security.md#scopes).
+//! Checks a decoded request against its token's scope (docs/operations/security.md#scopes).
 
 use super::router::{Intent, Route};
 use queen_auth::{Access, Action, Class, Scope, ScopeDenied};

@@ -1,4 +1,4 @@
-//! The protocol state of a session: calls and topics over a WebSocket (docs/sessions.md).
+//! The protocol state of a session: calls and topics over a WebSocket (docs/reference/sessions.md).
 //!
 //! ```text
 //! frames, time, verified tokens --> Session --> Messaging

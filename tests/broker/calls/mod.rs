@@ -1,4 +1,4 @@
-//! Calls, with the raw frames of `docs/sessions.md`.
+//! Calls, with the raw frames of `docs/reference/sessions.md`.
 
 mod broadcasts;
 mod brokers;

@@ -1,5 +1,5 @@
 //! Which ephemeral state survives a restart, crash, deploy or failover. See
-//! `docs/ephemeral-queues.md`.
+//! `docs/guides/ephemeral-queues.md`.
 
 use serde_json::{Value, json};
 

@@ -63,7 +63,7 @@ SET transaction_timeout = 0;
     assert_eq!(target.client().query("SELECT FROM queen.t", &[]).unwrap().len(), 1);
 }
 
-/// Follows "Major upgrades" in docs/postgresql.md, from the oldest installed version to the newest
+/// Follows "Major upgrades" in docs/operations/postgresql.md, from the oldest installed version to the newest
 /// or to the one in `QUEEN_TEST_NEW_PG_BIN`.
 #[test]
 fn major_upgrade_keeps_data() {

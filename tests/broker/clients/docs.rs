@@ -136,7 +136,8 @@ fn start_worker(mut command: Command, code: &str, broker: &Broker) -> Tail {
 #[test]
 fn examples_print_the_documented_output() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let docs = fs::read_dir(root.join("docs")).unwrap();
+    let sections = ["guides", "operations", "reference", "internals"];
+    let docs = sections.iter().flat_map(|it| fs::read_dir(root.join("docs").join(it)).unwrap());
     let paths = docs.map(|entry| entry.unwrap().path()).chain([root.join("README.md")]);
     let (mut count, mut failures) = (0, Vec::new());
     for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == "md")) {

@@ -233,7 +233,7 @@ fn documentation_alerts_and_dashboard_match_the_metrics() {
     let name = Regex::new(r"\b((?:queen|process)_\w+?)(?:_total|_bucket|_count|_sum)?\b").unwrap();
     let names_in =
         |text| BTreeSet::from_iter(name.captures_iter(text).map(|found| found[1].to_owned()));
-    let documented = names_in(include_str!("../../../docs/monitoring.md"));
+    let documented = names_in(include_str!("../../../docs/operations/monitoring.md"));
     assert_eq!(documented.symmetric_difference(&exported).next(), None);
     for text in [
         include_str!("../../../tuning/monitoring/alerts.yml"),

@@ -146,7 +146,7 @@ fn every_route_is_described_under_a_unique_name() {
 #[test]
 fn api_reference_is_current() {
     let expected = reference::render(&Document::fetch(&BrokerBuilder::any().start()));
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/api-reference.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/api-reference.md");
     if std::env::var("UPDATE_DOCS").is_ok_and(|value| value == "1") {
         std::fs::write(path, &expected).unwrap();
     }

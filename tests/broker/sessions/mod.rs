@@ -1,4 +1,4 @@
-//! The session protocol, as specified in `docs/sessions.md`. The module `calls` covers its calls.
+//! The session protocol, as specified in `docs/reference/sessions.md`. The module `calls` covers its calls.
 
 mod access;
 mod brokers;

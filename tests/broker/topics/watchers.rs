@@ -14,7 +14,7 @@ scenarios! {
     watcher_that_falls_behind_gets_a_gap,
 }
 
-/// Keeps a list of members in the way that `docs/sessions.md` describes.
+/// Keeps a list of members in the way that `docs/reference/sessions.md` describes.
 struct Watcher<'a> {
     session: Session,
     id: u32,

@@ -1,4 +1,4 @@
-"""Tests SyncClient, with the fixtures of docs/testing.md."""
+"""Tests SyncClient, with the fixtures of docs/guides/testing.md."""
 
 import multiprocessing
 import os
@@ -30,7 +30,7 @@ def eventually(condition):
 
 
 def test_guide_shows_the_tested_files():
-    guide = (ROOT / "docs/testing.md").read_text()
+    guide = (ROOT / "docs/guides/testing.md").read_text()
     for name in "conftest.py", "test_quotes.py":
         assert (EXAMPLE / name).read_text() in guide
 

@@ -1,4 +1,4 @@
-//! The data frames of docs/sessions.md, and the methods with which tests call and serve. The
+//! The data frames of docs/reference/sessions.md, and the methods with which tests call and serve. The
 //! encoding shares no code with the broker's.
 
 use std::fmt;

@@ -1,4 +1,4 @@
-// The backend of docs/browsers.md: it serves the page, issues tokens and runs a service.
+// The backend of docs/guides/browsers.md: it serves the page, issues tokens and runs a service.
 // Usage: JWT_SECRET=... node backend.js [URL] [PORT] [TOKEN_LIFETIME_S]
 
 import { createHmac, randomUUID } from "node:crypto";

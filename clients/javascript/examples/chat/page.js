@@ -1,4 +1,4 @@
-// The page of docs/browsers.md. backend.js serves it.
+// The page of docs/guides/browsers.md. backend.js serves it.
 
 import { Client } from "queen-rpc";
 import { brokerUrl } from "/config.js";

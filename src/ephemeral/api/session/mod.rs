@@ -1,4 +1,4 @@
-//! The frames of a session, as docs/sessions.md specifies them. [`control`] frames are JSON, and
+//! The frames of a session, as docs/reference/sessions.md specifies them. [`control`] frames are JSON, and
 //! [`data`] frames are binary.
 
 pub mod control;

@@ -1,4 +1,4 @@
-//! The attention rules for services, and their texts. docs/monitoring.md lists them for users.
+//! The attention rules for services, and their texts. docs/operations/monitoring.md lists them for users.
 
 use std::cmp::Reverse;
 

@@ -1,4 +1,4 @@
-# Publishes a GitHub release and a container image for a tag such as v0.3.0.
+# Publishes a GitHub release and a container image for a tag such as v0.4.0.
 name: Release
 
 on:

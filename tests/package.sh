@@ -27,8 +27,9 @@ broker=
 trap 'stop_broker; rm -rf "$dir" "$installed"' EXIT
 trap 'say "failed at line $LINENO: $BASH_COMMAND"' ERR
 
-# start_broker EXECUTABLE: starts it on new data, and sets `url`.
+# start_broker EXECUTABLE: starts it on new data, and sets `url` and `executable`.
 start_broker() {
+  executable=$(realpath "$1")
   rm -rf "$dir/data"
   : >"$dir/log"
   env -i PATH="$PATH" PORT=0 QUEEN_PIN=off QUEEN_PG_BIN="$(postgresql_bin_dir)" QUEEN_DATA_DIR="$dir/data" \
@@ -57,7 +58,7 @@ enter_clean_directory() {
 }
 
 run_examples() {
-  python3 "$checkout/tests/clients/readme.py" "$1" "$url"
+  python3 "$checkout/tests/clients/readme.py" "$1" "$url" "$executable"
 }
 
 if [ -z "$dist" ]; then
@@ -145,7 +146,7 @@ systemd-analyze verify --recursive-errors=no ./queen.service
 # `queen backup` cannot reach a socket in the unit's private /tmp.
 grep -qx RuntimeDirectory=queen queen.service
 
-package/usr/bin/queen --help >help
+package/usr/bin/queen help settings >help
 sed -n 's/^#\([A-Z_]*\)=.*/\1/p' package/etc/queen/queen.env | while read -r setting; do
   grep -qw "$setting" help
 done

@@ -1,4 +1,4 @@
-// The errors of the library. See "Errors" in docs/guides/request-reply.md.
+// The errors of the library. See "Errors" in docs/reference/calls.md.
 
 /** The operation was not executed, for a reason that will pass. */
 export const TRANSIENT_CODES = new Set([

@@ -1,6 +1,6 @@
 """Runs the examples of a README in the current directory, and compares their output.
 
-Usage: readme.py README BROKER_URL
+Usage: readme.py README BROKER_URL BROKER_EXECUTABLE
 
 Examples follow the rules of tests/broker/clients/docs.rs, but use the installed libraries.
 """
@@ -21,6 +21,8 @@ RUNNERS = {
     "rust": ("src/main.rs", ["cargo", "run", "--quiet"]),
     "sh": ("example.sh", ["bash", "-euo", "pipefail", "example.sh"]),
 }
+# A background job would keep the script's output open.
+STOP_JOBS = "trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n"
 
 
 def examples(page):
@@ -34,7 +36,7 @@ def examples(page):
         elif language in ("js", "python", "rust"):
             yield language, code, None if "client.run()" in code else next(blocks)[1]
     if script:
-        yield "sh", script, script_output
+        yield "sh", STOP_JOBS + script, script_output
 
 
 def output_matches(expected, actual):
@@ -53,14 +55,15 @@ def start_worker(command, url, queue):
         time.sleep(0.2)
 
 
-def main(readme, url):
+def main(readme, url, executable):
     found = list(examples(Path(readme).read_text(encoding="utf-8")))
     if not found:
         sys.exit(f"{readme} has no example")
     os.environ["QUEEN_URL"] = url
     for language, code, expected in found:
         file, command = RUNNERS[language]
-        Path(file).write_text(code.replace("http://127.0.0.1:6632", url), encoding="utf-8")
+        source = code.replace("http://127.0.0.1:6632", url).replace("target/release/queen", executable)
+        Path(file).write_text(source, encoding="utf-8")
         if expected is None:
             start_worker(command, url, re.search(r'serve\("(.*?)"', code)[1])
             continue

@@ -4,6 +4,7 @@
 //! block after it is the expected output, in which `...` matches anything and whitespace is ignored.
 //! Each page gets a new broker and database, and its shell examples share their variables.
 //! An example that calls `client.run()` is a worker. It has no output, and serves the rest of its page.
+//! The background jobs of a shell example end with it.
 
 use std::fs;
 use std::path::Path;
@@ -27,6 +28,9 @@ const JS_PRELUDE: &str = concat!(
     "globalThis.crypto ??= load('node:crypto').webcrypto;",
     "setTimeout(() => process.exit(1), 300_000).unref();\n",
 );
+
+/// A background job would keep the example's output open. It may exit before it is signalled.
+const STOP_JOBS: &str = "trap 'kill $(jobs -p) 2>/dev/null || true' EXIT";
 
 struct Example<'a> {
     language: &'a str,
@@ -96,8 +100,9 @@ fn command(example: &Example<'_>, broker: &Broker, variables: &str) -> Option<Co
         _ => {
             // With a shell function, `kill` would reach only the subshell of a background job.
             let queen = concat!("hash -p '", env!("CARGO_BIN_EXE_queen"), "' queen");
-            let script =
-                format!("set -aeuo pipefail\n{variables}{queen}\n{code}printf '\\0'; export -p");
+            let code = code.replace("target/release/queen ", "queen ");
+            let prelude = format!("set -aeuo pipefail\n{STOP_JOBS}\n{variables}{queen}");
+            let script = format!("{prelude}\n{code}printf '\\0'; export -p");
             command = Command::new("bash");
             command.args(["-c", &script]);
         }

@@ -1,7 +1,8 @@
 //! Keeps the README and `docs/` in step with the code.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
 
 use crate::assert_none;
 use crate::source::{File, files, project_root, read_text};
@@ -12,6 +13,32 @@ fn pages_and_sources() -> (Vec<File>, Vec<File>) {
 
 fn identifiers(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric() && c != '_')
+}
+
+/// The target of each link within the repository, from its root, and the link's anchor.
+fn local_links(page: &File) -> impl Iterator<Item = (PathBuf, Option<&str>)> {
+    let links = page.text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+    links.filter(|link| !link.contains("://")).map(|link| {
+        let (name, anchor) = link.split_once('#').map_or((link, None), |it| (it.0, Some(it.1)));
+        let path = Path::new(&page.path);
+        (if name.is_empty() { path.to_owned() } else { path.with_file_name(name) }, anchor)
+    })
+}
+
+/// The anchors that GitHub gives to the headings of a page. It numbers repeated ones.
+fn anchors(page: &str) -> BTreeSet<String> {
+    let prose = page.split("```").step_by(2).flat_map(str::lines);
+    let mut anchors = BTreeSet::new();
+    for heading in prose.filter(|line| line.starts_with('#')) {
+        let mut name = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        name.retain(|c| c.is_alphanumeric() || "-_".contains(c));
+        let (mut anchor, mut repeats) = (name.clone(), 0);
+        while !anchors.insert(anchor) {
+            repeats += 1;
+            anchor = format!("{name}-{repeats}");
+        }
+    }
+    anchors
 }
 
 #[test]
@@ -45,9 +72,7 @@ fn links_and_references_resolve() {
     let (pages, sources) = pages_and_sources();
     let mut targets = Vec::new();
     for page in &pages {
-        let links = page.text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
-        let local = links.filter(|link| !link.contains("://"));
-        targets.extend(local.map(|link| (page, Path::new(&page.path).with_file_name(link))));
+        targets.extend(local_links(page).map(|(target, _)| (page, target)));
     }
     for file in &sources {
         let words = file.text.split(|c: char| !c.is_alphanumeric() && !"/-.".contains(c));
@@ -59,4 +84,35 @@ fn links_and_references_resolve() {
     let broken =
         targets.iter().map(|(file, target)| format!("{}: {}", file.path, target.display()));
     assert_none("broken links", &Vec::from_iter(broken));
+}
+
+#[test]
+fn anchors_of_links_exist() {
+    let mut broken = Vec::new();
+    for page in pages_and_sources().0 {
+        for (target, anchor) in local_links(&page) {
+            let Some(anchor) = anchor else { continue };
+            let text = fs::read_to_string(project_root().join(&target)).unwrap_or_default();
+            if !anchors(&text).contains(anchor) {
+                broken.push(format!("{}: {}#{anchor}", page.path, target.display()));
+            }
+        }
+    }
+    assert_none("links to missing headings", &broken);
+}
+
+#[test]
+fn index_lists_every_page() {
+    let index = read_text("docs/README.md");
+    let pages = pages_and_sources().0;
+    let names = pages.iter().filter_map(|page| page.path.strip_prefix("docs/"));
+    let missing =
+        names.filter(|name| *name != "README.md" && !index.contains(&format!("]({name})")));
+    assert_none("missing from docs/README.md", &Vec::from_iter(missing.map(str::to_owned)));
+}
+
+#[test]
+fn headings_become_anchors() {
+    let page = "# Choosing `max_size`, again\n```sh\n# comment\n```\n## Limits\n### Limits\n";
+    assert_eq!(Vec::from_iter(anchors(page)), ["choosing-max_size-again", "limits", "limits-1"]);
 }

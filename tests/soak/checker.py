@@ -11,7 +11,8 @@ import time
 
 import orjson
 
-CALL_KINDS = ["call", "large", "stream"]
+CALL_KINDS = ["call", "large", "stream", "cancel"]
+OTHER_KINDS = ["ran", "broken", "hung", "inbox", "publish", "message", "gap", "pushed", "popped", "acked", "retry"]
 NOT_RUN = {"no_responders", "service_overloaded", "unavailable"}
 MAY_HAVE_RUN = {"worker_lost", "timeout", "outcome_unknown"}
 # The clients' timeout is 10 s. The rest is for scheduling on a saturated machine.
@@ -21,6 +22,9 @@ RECOVERY_S = 8
 # The time in which a message or its gap must arrive.
 DELIVERY_S = 25
 STALL_S = 45
+# A broken worker may get this share of each window of calls. If it is not avoided, it gets most.
+BROKEN_SHARE_MAX = 0.2
+BROKEN_WINDOW_CALLS = 250
 
 
 def split(id):
@@ -55,6 +59,8 @@ class Checker:
         self.totals = collections.Counter()  # By kind and language.
         self.errors = collections.Counter()  # By kind, code and the kill that explains them.
         self.killed_at = {"broker": float("-inf"), "client": float("-inf")}
+        self.moved_at = float("-inf")  # When a broker has last joined or left. Infinite meanwhile.
+        self.broken_windows = collections.defaultdict(list)  # Client -> whether each call failed.
         self.progress = {}  # Running client -> lane -> time of its last success.
         self.ran, self.not_run = RecentSet(500_000), RecentSet(500_000)
         self.published = {}  # Series -> its topic, last accepted N, and the time of that.
@@ -63,7 +69,7 @@ class Checker:
         self.pushed, self.popped = {}, {}  # Series -> highest N.
         self.acked = {}  # Series -> highest N, and the time of its ack.
         self.handlers = {kind: functools.partial(self.on_call, kind) for kind in CALL_KINDS}
-        for kind in ["ran", "publish", "message", "gap", "pushed", "popped", "acked", "retry"]:
+        for kind in OTHER_KINDS:
             self.handlers[kind] = getattr(self, f"on_{kind}")
 
     def read(self):
@@ -93,6 +99,9 @@ class Checker:
                     self.violation(f"{client}: no progress in {lane} for {STALL_S} s")
                     lanes[lane] = self.now
 
+    def has_progressed_since(self, at):
+        return all(last > at for lanes in self.progress.values() for last in lanes.values())
+
     def on_call(self, kind, client, lane, id, outcome, duration_ms):
         if duration_ms > DURATION_MAX_MS:
             self.violation(f"{kind} {id} ended with {outcome} after {duration_ms} ms")
@@ -118,6 +127,38 @@ class Checker:
         if id in self.ran or id in self.not_run:
             self.violation(f"{client} ran {id}, which has already run or was reported as not run")
         self.ran.add(id)
+
+    def on_broken(self, client, lane, id, outcome, duration_ms):
+        """A call to a service with a healthy worker, and one that fails every call at once."""
+        has_failed = outcome == "handler_error"
+        if has_failed:
+            self.totals["broken: failed", language(client)] += 1
+        else:
+            self.on_call("broken", client, lane, id, outcome, duration_ms)
+        # After a move, the broken worker may be the only one until the other has registered again.
+        if self.now < self.moved_at + RECOVERY_S:
+            return
+        window = self.broken_windows[client]
+        window.append(has_failed)
+        if len(window) == BROKEN_WINDOW_CALLS:
+            self.totals["broken: windows checked", language(client)] += 1
+            if sum(window) > BROKEN_SHARE_MAX * len(window):
+                self.violation(f"the broken worker of {client} got {sum(window)} of {len(window)} calls")
+            window.clear()
+
+    def on_hung(self, client):
+        """A handler that only a cancellation ends. The next `cancel` call needs its slot."""
+        self.succeed(client, "hung", 0)
+
+    def on_inbox(self, client, lane, id, outcome, duration_ms):
+        if outcome == "ok":
+            return self.succeed(client, "inbox", lane)
+        # A queue that moves loses its messages.
+        has_moved = self.now - duration_ms / 1000 < self.moved_at + RECOVERY_S
+        cause = "broker change" if has_moved else "no broker change"
+        self.errors["inbox", outcome, cause] += 1
+        if not has_moved or not outcome.startswith(("no reply", "disconnected", "503")):
+            self.violation(f"inbox {id} ended with {outcome} after {cause}")
 
     def on_publish(self, client, topic, id, outcome, duration_ms):
         self.on_call("publish", client, topic, id, outcome, duration_ms)

@@ -43,7 +43,10 @@ BROKER_ENV = {
 }
 # One lane of each kind. The checker learns of the others when they first succeed.
 LIBRARY_LANES = [(kind, 0) for kind in ["handler", "call", "large", "stream", "publish", "message"]]
-JOB_LANES = [("pushed", 0), ("popped", 0)]
+OTHER_LANES = {
+    "http": [("pushed", 0), ("popped", 0)],
+    "patterns": [("broken", 0), ("hung", 0), ("cancel", 0), ("inbox", 0)],
+}
 
 Sample = collections.namedtuple("Sample", "at_s rss_mib descriptors")
 
@@ -59,6 +62,7 @@ class Soak:
             "python": [sys.executable, HERE / "client.py"],
             "javascript": [options.node, HERE / "client.mjs"],
             "http": [sys.executable, HERE / "jobs.py"],
+            "patterns": [sys.executable, HERE / "patterns.py"],
         }
         self.start, self.duration_s = time.monotonic(), 60 * options.minutes
         self.history = open(self.dir / "history", "ab")
@@ -112,7 +116,7 @@ class Soak:
         return name
 
     def start_watched_client(self, language):
-        lanes = JOB_LANES if language == "http" else LIBRARY_LANES
+        lanes = OTHER_LANES.get(language, LIBRARY_LANES)
         self.checker.progress[self.start_client(language)] = dict.fromkeys(lanes, time.monotonic())
 
     def wait_for_exit(self, name, process):
@@ -168,6 +172,7 @@ class Soak:
             index = random.choice([1, 2])
             self.faults[f"broker {action}", str(index)] += 1
             self.say(f"{action} broker {index}")
+            self.checker.moved_at = float("inf")
             if action == "kill":
                 self.kill("broker", self.brokers.pop(index))
             else:
@@ -175,6 +180,7 @@ class Soak:
             yield random.choice([0, 2, 8])
             self.say(f"start broker {index}")
             yield from self.start_broker(index)
+            self.checker.moved_at = time.monotonic()
 
     def sample(self):
         while True:
@@ -192,7 +198,7 @@ class Soak:
             counts = collections.Counter()
             for (kind, _), count in (self.checker.totals - before).items():
                 counts[kind] += count
-            kinds = ["call", "large", "stream", "publish", "message", "pushed"]
+            kinds = ["call", "large", "stream", "publish", "message", "pushed", "inbox"]
             rates = ", ".join(f"{kind} {counts[kind] / 30:.0f}" for kind in kinds)
             usage = ", ".join(f"{it[-1].rss_mib:.0f}/{it[-1].descriptors}" for it in self.samples.values())
             self.say(f"per second: {rates}; MiB/descriptors: {usage}; load {os.getloadavg()[0]:.1f}")
@@ -214,6 +220,7 @@ class Soak:
     def start_all(self):
         for index in range(3):
             yield from self.start_broker(index)
+        self.checker.moved_at = time.monotonic()
         yield 2
         # Small enough for a subscriber to fall behind.
         self.request(0, "/api/v1/ephemeral/configure", b'{"queue":"topic.0","options":{"maxLength":100}}')
@@ -221,6 +228,10 @@ class Soak:
             self.start_watched_client(language)
 
     def stop_all(self):
+        # Each lane must still work after the last fault, or is reported as stalled.
+        end = time.monotonic()
+        while not self.checker.has_progressed_since(end):
+            yield 0.2
         yield from self.stop_clients(list(self.clients))
         self.start_client("http", "drain")
         deadline = time.monotonic() + DRAIN_TIMEOUT_S

@@ -1,0 +1,188 @@
+"""The soak test's client for a broken worker, callers that cancel, and an inbox per request.
+
+usage: patterns.py NAME URL...; closing its standard input stops it.
+
+Each pattern has a queue that only this process uses, so the faults of other clients explain no error.
+"""
+
+import asyncio
+import collections
+import itertools
+import json
+import logging
+import os
+import random
+import re
+import sys
+import time
+from functools import partial
+
+from queen_rpc import Client, QueenError
+
+SLOTS = 4
+TIMEOUT_S = 10
+# Longer than TIMEOUT_S, so that only the cancellation frees a slot in time.
+CANCELLED_TIMEOUT_S = 60
+INBOX_TIMEOUT_MS = 5000
+# For each broker. Inboxes must be created faster than their idle time removes them.
+INBOX_LANES = 16
+TENANT = "00000000-0000-0000-0000-000000000001"
+
+name, *urls = sys.argv[1:]
+stopping = asyncio.Event()
+barriers = collections.defaultdict(lambda: (asyncio.Event(), []))
+
+
+def record(*event):
+    os.write(1, f"\n{json.dumps([name, [event]])}\n".encode())
+
+
+class HttpError(Exception):
+    def __init__(self, code):
+        self.code = code
+
+
+class Connection:
+    """A minimal HTTP client for the ephemeral routes. It repeats no request, and closes when cancelled."""
+
+    def __init__(self, url):
+        self.address, self.streams = url.removeprefix("http://").split(":"), None
+
+    async def send(self, path, body=None):
+        method, data = ("POST", json.dumps(body)) if body else ("GET", "")
+        headers = f"host: soak\r\nx-queen-tenant: {TENANT}\r\ncontent-length: {len(data)}"
+        streams, self.streams = self.streams, None
+        try:
+            reader, writer = streams = streams or await asyncio.open_connection(*self.address)
+            writer.write(f"{method} /api/v1/ephemeral/{path} HTTP/1.1\r\n{headers}\r\n\r\n{data}".encode())
+            head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
+            length = re.search(r"content-length: *(\d+)", head)
+            content = json.loads(await reader.readexactly(int(length[1]) if length else 0) or "{}")
+            self.streams = streams
+        except (OSError, EOFError):
+            raise HttpError("disconnected") from None
+        finally:
+            if streams and not self.streams:
+                streams[1].close()
+        if (status := int(head.split()[1])) >= 300:
+            raise HttpError(f"{status} {content.get('code')}")
+        return content
+
+    async def push(self, queue, payload):
+        await self.send("push", {"queue": queue, "messages": [{"payload": payload}]})
+
+    async def pop(self, query):
+        popped = await self.send(f"pop?{query}&wait=true&autoAck=true")
+        return [message["payload"] for message in popped.get("messages", [])]
+
+
+async def repeat(kind, lane, operation):
+    """Records the outcome that `operation` returns, or the code of its error."""
+    for n in itertools.count():
+        if stopping.is_set():
+            return
+        id, start = f"{name}/{kind}{lane}/{n}", time.monotonic()
+        try:
+            outcome = await operation(id)
+        except (QueenError, HttpError) as error:
+            outcome = error.code
+        record(kind, lane, id, outcome, int(1000 * (time.monotonic() - start)))
+        if outcome not in ["ok", "handler_error"]:
+            await asyncio.sleep(0.2)
+
+
+class BrokenWorkerError(Exception):
+    pass
+
+
+async def fail(id):
+    raise BrokenWorkerError
+
+
+async def echo(id):
+    """Takes longer than `fail`, whose worker is thus the least busy."""
+    await asyncio.sleep(0.01)
+    return id
+
+
+async def call_beside_broken_worker(caller, id):
+    return "ok" if await caller.request(f"broken.{name}", id, TIMEOUT_S) == id else "corrupt"
+
+
+async def hang_or_meet(id):
+    """Hangs without an id. Otherwise, replies once a call with that id runs in each slot."""
+    if id is None:
+        record("hung")
+        await asyncio.Event().wait()
+    is_complete, arrivals = barriers[id]
+    arrivals.append(id)
+    if len(arrivals) == SLOTS:
+        is_complete.set()
+        del barriers[id]
+    await is_complete.wait()
+    return id
+
+
+async def hang_over_http(queue):
+    body = {"queue": queue, "payload": None, "timeoutMs": 1000 * CANCELLED_TIMEOUT_S}
+    await Connection(random.choice(urls)).send("request", body)
+
+
+async def cancel_then_use_all_slots(caller, id):
+    """Cancels calls that are unsent, waiting or running, on a session and over HTTP."""
+    queue = f"cancel.{name}"
+    calls = [caller.request(queue, None, CANCELLED_TIMEOUT_S) for _ in range(SLOTS)]
+    calls += [hang_over_http(queue) for _ in range(SLOTS // 2)]
+    cancelled = [asyncio.wait_for(call, random.uniform(0.001, 0.3)) for call in calls]
+    await asyncio.gather(*cancelled, return_exceptions=True)
+    calls = [caller.request(queue, id, TIMEOUT_S) for _ in range(SLOTS)]
+    for reply in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(reply, Exception):
+            raise reply
+        if reply != id:
+            return "corrupt"
+    return "ok"
+
+
+async def respond(connection):
+    while True:
+        try:
+            for request in await connection.pop(f"queue=requests.{name}&group=workers&batch=2&timeout=1000"):
+                await connection.push(request["replyTo"], {"echo": request})
+        except HttpError as error:
+            record("inbox", "responder", name, error.code, 0)
+            await asyncio.sleep(0.2)
+
+
+async def request_with_inbox(connection, id):
+    """Follows examples/inbox.py, and never deletes an inbox."""
+    request = {"replyTo": f"inbox.{id.replace('/', '.')}"}
+    await connection.push(f"requests.{name}", request)
+    replies = await connection.pop(f"queue={request['replyTo']}&batch=2&timeout={INBOX_TIMEOUT_MS}")
+    if not replies:
+        return "no reply"
+    return "ok" if replies == [{"echo": request}] else "corrupt"
+
+
+async def main():
+    # The soak test takes any other traceback in a log for a bug.
+    is_unexpected = lambda entry: not entry.exc_info or entry.exc_info[0] is not BrokenWorkerError
+    logging.getLogger("queen_rpc").addFilter(is_unexpected)
+    caller, healthy, broken = clients = [Client(urls, tenant=TENANT) for _ in range(3)]
+    await healthy.serve(f"broken.{name}", echo, concurrency=4 * SLOTS)
+    await broken.serve(f"broken.{name}", fail, concurrency=4 * SLOTS)
+    await healthy.serve(f"cancel.{name}", hang_or_meet, concurrency=SLOTS)
+    lanes = [repeat("broken", lane, partial(call_beside_broken_worker, caller)) for lane in range(2 * SLOTS)]
+    lanes.append(repeat("cancel", 0, partial(cancel_then_use_all_slots, caller)))
+    responders = []
+    # A lane keeps its broker, so that the number of descriptors stays level.
+    for lane, url in enumerate(INBOX_LANES * urls):
+        lanes.append(repeat("inbox", lane, partial(request_with_inbox, Connection(url))))
+        responders.append(asyncio.create_task(respond(Connection(url))))
+    asyncio.get_running_loop().add_reader(0, stopping.set)
+    await asyncio.gather(*lanes)
+    for client in clients:
+        await client.close()
+
+
+asyncio.run(main())

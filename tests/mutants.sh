@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Tests a seeded sample of the mutants of cargo-mutants in the code for calls, topics, overload and
-# end users, and prints those that no test catches. Installs cargo-mutants under target/ unless it
-# is on PATH. It changes the sources in place, so do not edit them while it runs.
+# Tests a seeded sample of the mutants of cargo-mutants in the code for dispatch, admission and
+# retries, and prints those that no test catches. Installs cargo-mutants under target/ unless it is
+# on PATH. It changes the sources in place, so do not edit them while it runs.
 #
-#   bash tests/mutants.sh [SEED [MUTANTS_PER_AREA]]
-#   bash tests/mutants.sh --list [SEED [MUTANTS_PER_AREA]]   # only prints the sample
+#   bash tests/mutants.sh [--list] [SEED [MUTANTS_PER_AREA]]
+#
+# The default sample is sized for an hour on two cores. `--list` only prints it.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -13,49 +14,83 @@ if [ "${1:-}" = --list ]; then
   is_listing=true
   shift
 fi
-readonly seed=${1:-1} per_area=${2:-52} version=27.1.0
+readonly seed=${1:-1} per_area=${2:-15} version=27.1.0
 output=$(realpath -m "${CARGO_TARGET_DIR:-target}/mutants")
 PATH=$PATH:$output/bin
 command -v cargo-mutants >/dev/null ||
   cargo install --debug --locked --root "$output" --version "$version" cargo-mutants
 
-# Patterns for the names of mutants. They omit the code that handles sockets, which only the
-# black-box tests reach.
-readonly messaging=src/ephemeral/messaging
-readonly calls="$messaging/(home|message|mod|registrar|bus|calls/(callers|census|window|workers\
-|service/broadcasts|service/registration))\.rs|src/ephemeral/(api/envelope|api/events|types/call)\.rs"
-readonly topics="$messaging/topics/"
-readonly overload="$messaging/(calls/(capacity|pool|service/mod)|scan_timer)\.rs"
-readonly end_users="$messaging/calls/service/shares\.rs|src/server/session/end_users\.rs\
-|src/types/user_limits\.rs|src/auth/(access|scope)\.rs|src/auth/token/mod\.rs.*(Principal::|session)"
+# Each area is a pattern for the names of mutants: files, or functions of a file. It omits the code
+# that only the black-box tests reach.
+readonly calls=src/ephemeral/messaging/calls
+readonly ranking="$calls/(error_history|service/failures)\.rs\
+|$calls/(pool|service/mod)\.rs.*::(take_worker|has_free_slot|update|candidate|assign|update_worker)\b"
+readonly overload="$calls/pool\.rs.*(is_long_wait|TimeLimit::|::(start_by|add_call|long_wait_since|is_stale|take_call|on_overload)\b)\
+|$calls/service/mod\.rs.*::(on_overload|admit|place|start_waiting|next_waiting|expire|cancel_job|fail_overdue)\b"
+readonly shares="$calls/service/shares\.rs|$calls/capacity\.rs.*(Headroom::|::check_headroom)\
+|src/ephemeral/types/user_failures\.rs.*::(count|counts_of|discount)\b"
+readonly accounts="src/types/user_account\.rs.*(fits_with_reserve|UserCharge\
+|::(free_and_used|fits|can_ever_fit|charge_input|charge_frames|is_over_rate)\b)"
+readonly quotas="src/server/session/end_users\.rs.*::(connect|count_deliveries|charge_frames|set|grow\
+|check_output|admit_subscription|admit_call|charge_reply|charge|drop)\b"
+readonly retries="src/durable/queue/(delivery_limit\.rs|ack\.rs.*::settle_cursor\b\
+|settle\.rs.*(replace|in) (fail|backoff_ms|advance|dead_letter)\b)"
 
-all=$(cargo mutants --list --colors never --package queen-auth --package queen-ephemeral \
-  --package queen-server --package queen-types)
-sample=$(for area in "$calls" "$topics" "$overload" "$end_users"; do
-  grep -E "^($area)" <<<"$all" | while read -r name; do
-    echo "$(sha256sum <<<"$seed $name" | cut -c -16) $name"
-  done | LC_ALL=C sort | sed -n "1,${per_area}s/^[^ ]* //p"
-done)
-if $is_listing; then
-  echo "$sample"
-  exit
-fi
-mapfile -t filters < <(sed 's/[][\\.*+?(){}|^$]/\\&/g; s/.*/--re=^&$/' <<<"$sample")
-# `--re` does not filter the mutants that delete a field, so limit those to the sample's files.
-mapfile -t -O "${#filters[@]}" filters < <(sed 's/:.*//; s/^/--file=/' <<<"$sample" | sort -u)
-
-# Exit codes 2 and 3 report missed mutants and timeouts.
-run_mutants() {
-  cargo mutants --workspace --in-place --output "$output" --timeout 120 "${filters[@]}" \
-    --cargo-arg=--config=profile.dev.package.queen-ephemeral.opt-level=0 "$@" || [[ $? == [23] ]]
+# Prints the sample of each area of a package. Values that cargo-mutants guesses for a type rarely
+# compile, and `shrink` only frees memory.
+sample() {
+  local all area name
+  all=$(cargo mutants --list --colors never --package "$1" --exclude-re 'Default::default\(\)|with Plan::|::shrink\b')
+  for area in "${@:2}"; do
+    grep -E "^($area)" <<<"$all" | while read -r name; do
+      echo "$(sha256sum <<<"$seed $name" | cut -c -16) $name"
+    done | LC_ALL=C sort | sed -n "1,${per_area}s/^[^ ]* //p"
+  done
 }
 
-mkdir -p "$output"
+# Tests the mutants of one package, so that each rebuilds only that and the tests that use it.
+#   test_package PACKAGE AREA... -- [CARGO_ARGUMENT...] -- TEST_ARGUMENT...
+test_package() {
+  local package=$1 areas=() cargo_args=() names filters
+  shift
+  while [ "$1" != -- ]; do areas+=("$1") && shift; done
+  shift
+  while [ "$1" != -- ]; do cargo_args+=("--cargo-arg=$1") && shift; done
+  shift
+  names=$(sample "$package" "${areas[@]}")
+  mapfile -t filters < <(sed 's/[][\\.*+?(){}|^$]/\\&/g; s/.*/--re=^&$/' <<<"$names")
+  # `--re` does not filter the mutants that delete a field, so limit those to the sample's files.
+  mapfile -t -O "${#filters[@]}" filters < <(sed 's/:.*//; s/^/--file=/' <<<"$names" | sort -u)
+  if $is_listing; then
+    cargo mutants --list --colors never --package "$package" "${filters[@]}"
+    return
+  fi
+  echo "Testing the mutants of $package, after $((SECONDS / 60)) minutes"
+  mkdir -p "$output/$package"
+  # Exit codes 2 and 3 report missed mutants and timeouts.
+  cargo mutants --package "$package" "${filters[@]}" --in-place --output "$output/$package" \
+    --no-shuffle --caught --unviable --timeout-multiplier 3 --minimum-test-timeout 10 \
+    --cargo-arg=--locked --cargo-arg=--lib "${cargo_args[@]}" \
+    -- -- -Zunstable-options --fail-fast "$@" || [[ $? == [23] ]]
+  survivors+=("$output/$package/mutants.out/missed.txt")
+}
+
+survivors=()
 export CARGO_PROFILE_DEV_DEBUG=false RUST_BACKTRACE=0
-export QUEEN_SIM_SEEDS=${QUEEN_SIM_SEEDS:-20} QUEEN_SIM_MESH_SEEDS=${QUEEN_SIM_MESH_SEEDS:-20}
-export QUEEN_SIM_MESSAGING_SEEDS=${QUEEN_SIM_MESSAGING_SEEDS:-60}
-# The unit tests of the mutated crate, and then the slower tests for the mutants that are left.
-run_mutants
-run_mutants --iterate --test-package queen-server,queen-simulation
-echo "Survivors:"
-cat "$output/mutants.out/missed.txt"
+export QUEEN_SIM_MESSAGING_SEEDS=${QUEEN_SIM_MESSAGING_SEEDS:-20}
+# A mutant can allocate without end. `--fail-fast` is unstable, and only the tests may see the variable
+# that allows it, because it also changes what build scripts do.
+host=$(rustc --print host-tuple | tr 'a-z-' 'A-Z_')
+export "CARGO_TARGET_${host}_RUNNER=prlimit --data=$((2 << 30)) env RUSTC_BOOTSTRAP=1"
+
+test_package queen-types "$accounts" -- -- user_account::
+test_package queen-durable "$retries" -- -- queue::settle:: engine::tests::{acks,expiry}:: \
+  --skip transaction_rolls_back --skip million_messages --skip expired_backlog --skip expiry_scan_leaves
+test_package queen-server "$quotas" -- -- session::end_users::
+test_package queen-ephemeral "$ranking" "$overload" "$shares" -- --package=queen-simulation --test=simulation \
+  -- messaging:: user_failures:: --skip messaging::topics::
+
+if ! $is_listing; then
+  echo "Survivors, after $((SECONDS / 60)) minutes:"
+  cat "${survivors[@]}"
+fi

@@ -1,4 +1,4 @@
-"""Compares queen with NATS, Redis and pgmq, saves the results, and updates the charts and tables."""
+"""Compares queen with NATS, Redis, pgmq and gRPC, saves the results, and updates the charts and tables."""
 
 import argparse
 import json
@@ -20,9 +20,12 @@ import report
 from report import PARTS, ROOT, describe_ratio, number
 from systems import (
     TARGET,
+    TLS,
+    TONIC,
     Pgmq,
     RunError,
     build,
+    create_certificate,
     find_redis,
     install_pgmq,
     peer_systems,
@@ -99,6 +102,8 @@ def describe_part(options, part, systems):
     if part == "clients":
         node = version_number("node", "--version")
         conditions["runtimes"] = f"Python {platform.python_version()}, Node.js {node}"
+    if part == "grpc":
+        conditions["tonic"] = TONIC
     if part == "durable":
         postgres = version_number(f"{os.environ['QUEEN_PG_BIN']}/postgres", "--version")
         conditions["file_system"] = check_output(["df", "--output=fstype", options.data_dir], text=True).split()[-1]
@@ -182,6 +187,9 @@ def prepare_systems(options):
     clients = prepare_clients(ROOT, languages, options.rust_clients, options.tiny)
     systems = queen_systems(options.broker, clients, options.data_dir)
     systems |= peer_systems(options.nats_server, options.redis_server or find_redis(), clients, options.data_dir)
+    if "tls" in options.workloads:
+        TLS.mkdir(parents=True, exist_ok=True)
+        create_certificate(TLS)
     if "durable" in options.workloads:
         install_pgmq()
         systems["pgmq"] = Pgmq(options.broker, clients, options.data_dir)

@@ -11,7 +11,7 @@ from html import escape
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PARTS = ["load", "clients", "payloads", "polling", "topics", "queues", "durable", "memory"]
+PARTS = "load isolation clients payloads tls polling relay grpc topics queues durable memory".split()
 WIDTH = 720
 QUEEN, NATS, REDIS, TEXT, MUTED = "#6f42c1", "#2a9d8f", "#e07b39", "#24292f", "#656d76"
 # The metrics that the tables show, with their names.
@@ -22,17 +22,21 @@ MEASURES = {
     "deliveries/s": "Deliveries",
     "messages/s": "Messages",
     "capacity used, %": "Goodput",
+    "calls that succeed, %": "Calls that succeed",
     "server CPU per round trip, us": "Server CPU per call",
     "server CPU per delivery, us": "Server CPU per delivery",
 }
 BYTES_PER_UNIT = {"bytes": 1, "RSS, KiB": 2**10, "RSS, MiB": 2**20}
 # The README's name for a row, and patterns for its workload, metric and peer.
 README_ROWS = {
-    "One caller, median latency": ("Rust, 1 caller$", "p50", ""),
+    "One caller, median latency": ("(Rust|direct call), 1 caller$", "p50", ""),
     "64 callers on one connection": ("Rust, 64 callers", "/s", ""),
     "64 callers on 64 connections": ("Rust, 64 connections", "/s", ""),
+    "TLS, 64 callers": ("TLS, 64 callers", "/s", ""),
     "64 KiB payloads": ("Rust, 64 KiB", "/s", ""),
     "Uneven handlers, p99 latency": ("uneven handlers, defaults", "p99", ""),
+    "One broken worker, successes": ("broken worker", "", ""),
+    "Calls beside fan-out, p99": ("beside fan-out", "p99", ""),
     "Burst over 4 workers": ("burst", "", ""),
     "Goodput at twice the capacity, defaults": ("overload.*defaults", "", ""),
     "Goodput at twice the capacity, tuned": ("overload.*tuned", "", ""),
@@ -103,7 +107,8 @@ def quantity(row, value):
     if row["metric"].endswith("/s"):
         return f"{number(value)}/s"
     if row["metric"].endswith("%"):
-        return f"{value:.0f}%"
+        # A few failures must not be rounded to 100%.
+        return f"{number(value)}%"
     if row["metric"] not in BYTES_PER_UNIT:
         return f"{number(value)} µs" if value < 1000 else f"{number(value / 1000)} ms"
     size = value * BYTES_PER_UNIT[row["metric"]]
@@ -176,12 +181,31 @@ def durable_table(rows):
     return markdown(["Workload", "queen", "Compared with", "Ratio"], lines, 1)
 
 
+def reference_table(rows):
+    """Has a line per peer, because these are not brokers, and a ratio to the best of them would hide the other."""
+    lines = []
+    for workload in group(rows, "workload"):
+        for peers in group(workload, "metric"):
+            for row in peers:
+                name = title(row["workload"]) if row is workload[0] else ""
+                lines.append([name, MEASURES[row["metric"]] if row is peers[0] else "", *pair(row, row["peer"])])
+    return markdown(["Workload", "Measure", "queen", "Compared with", "Ratio"], lines, 2)
+
+
+def readme_peer(row, versions):
+    if row["peer"].startswith("gRPC"):
+        return "gRPC"
+    return row["peer"] if re.match("JetStream|pgmq", row["peer"]) else versions[system(row)].split()[0]
+
+
 def readme_table(rows, versions):
     tables = {"ahead": [], "level": [], "behind": []}
     for label, patterns in README_ROWS.items():
-        for row in select(rows, *patterns):
-            peer = row["peer"] if re.match("JetStream|pgmq", row["peer"]) else versions[system(row)].split()[0]
-            tables[verdict(row)].append([label, *pair(row, peer)])
+        selected = [row | {"peer": readme_peer(row, versions)} for row in select(rows, *patterns)]
+        # gRPC has a row for each placement.
+        for variants in group(selected, "peer"):
+            row = least_favourable(variants)
+            tables[verdict(row)].append([label, *pair(row, row["peer"])])
     columns = ["queen", "Compared with", "Ratio"]
     return [markdown([f"Where queen is {name}", *columns], lines, 1) for name, lines in tables.items() if lines]
 
@@ -236,8 +260,20 @@ def clients_chart(rows, versions):
     return bar_chart(heading, "One connection for all callers, and one echo worker.", panels, versions)
 
 
+def plural(count, noun):
+    return f"{count} {noun}" if str(count) == "1" else f"{count} {noun}s"
+
+
 def describe_rounds(results):
-    return f"Each run has {results['rounds']} rounds of {results['duration_s']} s."
+    return f"{plural(results['runs'], 'run')} of {plural(results['rounds'], 'round')} of {results['duration_s']} s."
+
+
+def describe_wakeups(rows):
+    """Compares the two relays within each run, because the rows of the table can come from different runs."""
+    (blocking,), (polling,) = (select(rows, metric="p50", peer=peer) for peer in ("blocking", "polling"))
+    differences = (row["other"] - polling["by_run"][run]["other"] for run, row in blocking["by_run"].items())
+    shown = " or ".join(dict.fromkeys(f"{difference:+.0f}" for difference in differences))
+    return f"Blocking instead of busy polling changes the relay's median latency by {shown} µs."
 
 
 def durable_blocks(results, versions):
@@ -257,6 +293,12 @@ def benchmark_sections(parts, rows, versions):
     for part, results in parts.items():
         if part == "durable":
             sections[part] = durable_blocks(results, versions)
+        elif part == "relay":
+            caption = f"{describe_rounds(results)} {describe_wakeups(results['rows'])}"
+            sections[part] = [caption, reference_table(results["rows"])]
+        elif part == "grpc":
+            caption = f"{describe_rounds(results)} The gRPC library is {results['tonic']}."
+            sections[part] = [caption, reference_table(results["rows"])]
         elif timed := [row for row in results["rows"] if row["metric"] in MEASURES]:
             sections[part] = [describe_rounds(results), comparison_table(timed, versions)]
         if part == "clients":
@@ -300,7 +342,7 @@ def load(out):
         measured = sorted((run["parts"][part] for run in runs if part in run["parts"]), key=lambda it: -len(it["rows"]))
         if rows := [row | {"run": run} for run, results in enumerate(measured) for row in results["rows"]]:
             combined = map(least_favourable, group(rows, "workload", "metric", "peer"))
-            parts[part] = merge(measured) | {"rows": list(combined)}
+            parts[part] = merge(measured) | {"runs": len(measured), "rows": list(combined)}
     return runs, parts
 
 
@@ -313,10 +355,11 @@ def generate(out):
     write(out / "docs/charts/uneven-handlers.svg", uneven_chart(select(rows, "uneven handlers, defaults"), setup))
     write(out / "docs/charts/clients.svg", clients_chart(rows, setup))
     conditions = (
-        f"Measured with {setup['queen']} in [{len(runs)} runs](RESULTS) on {setup['machine']},"
+        f"Measured with {setup['queen']} in [{plural(len(runs), 'run')}](RESULTS) on {setup['machine']},"
         f" over loopback, against {setup['nats']} and {setup['redis']}."
     )
-    sections = benchmark_sections(parts, rows, setup) | {"setup": [conditions.replace("RESULTS", "../../bench/results")]}
+    sections = benchmark_sections(parts, rows, setup)
+    sections["setup"] = [conditions.replace("RESULTS", "../../bench/results")]
     update_page(out, "docs/reference/benchmarks.md", sections)
     chart = "![Latency of short calls when some calls are slow](docs/charts/uneven-handlers.svg)"
     summary = [*readme_table(rows, setup), conditions.replace("RESULTS", "bench/results")]

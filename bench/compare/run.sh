@@ -6,7 +6,7 @@ source "$here/../../tuning/prerequisites.sh"
 
 require_rust
 require_postgresql
-require_programs python3 node:nodejs npm
+require_programs python3 node:nodejs npm openssl
 [[ "$*" == *--nats-server* ]] || require_programs nats-server
 [[ "$*" == *--redis-server* ]] || require_programs redis-check-rdb:redis-tools
 require_venv

@@ -1,5 +1,6 @@
 """Builds, installs and starts the servers and clients that workloads.py measures."""
 
+import json
 import os
 import re
 import shutil
@@ -24,11 +25,14 @@ NATS_PY = "2.17.0"
 PGMQ_PY = "1.1.4"
 PGMQ = TARGET / "pgmq"
 PGMQ_SQL = PGMQ / "pgmq/sql"
+# Has cert.pem and key.pem.
+TLS = TARGET / "bench-tls"
 NATS_LIBRARIES = {
     "Rust": "async-nats " + re.search(r'async-nats = .*?"=(.+?)"', (CLIENTS / "Cargo.toml").read_text())[1],
     "Python": f"nats-py {NATS_PY}",
     "JavaScript": "nats.js " + re.search(r'transport-node": "(.+?)"', (CLIENTS / "package.json").read_text())[1],
 }
+TONIC = "tonic " + re.search(r'^tonic = .*?"=(.+?)"', (CLIENTS / "Cargo.toml").read_text(), re.M)[1]
 ALL_CPUS = sorted(os.sched_getaffinity(0))
 
 
@@ -82,6 +86,12 @@ def install_pgmq():
     # Only the SQL is used, so the version of Python does not matter.
     pip += ["--ignore-requires-python", "--no-compile", "--target", PGMQ, f"pgmq=={PGMQ_PY}"]
     install(PGMQ, PGMQ_PY, [sys.executable, "-m", "venv", venv], pip)
+
+
+def create_certificate(directory):
+    command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key.pem -out cert.pem -subj /CN=queen"
+    extensions = f" -addext subjectAltName=IP:{HOST} -addext basicConstraints=critical,CA:FALSE"
+    check_call((command + extensions).split(), cwd=directory, stderr=DEVNULL)
 
 
 def check_bufferutil(library):
@@ -163,8 +173,12 @@ class Server:
             return response.status, response.read().decode()
 
     def cpu_ns(self):
-        threads = Path(f"/proc/{self.pid}/task").glob("*/schedstat")
-        return sum(int(path.read_text().split()[0]) for path in threads)
+        total_ns = 0
+        for thread in Path(f"/proc/{self.pid}/task").iterdir():
+            # A thread can exit after it has been listed.
+            with suppress(OSError):
+                total_ns += int((thread / "schedstat").read_text().split()[0])
+        return total_ns
 
     def resident_kib(self):
         return int(re.search(r"Rss: +(\d+)", Path(f"/proc/{self.pid}/smaps_rollup").read_text())[1])
@@ -216,13 +230,14 @@ class Queen:
     program: str
     clients: dict
     settings: dict = field(default_factory=dict)
+    scheme: str = "http"
 
     def start(self, shards=1):
         port = free_port()
         env = {"PORT": str(port), "QUEEN_BIND_ADDR": HOST, "QUEEN_DURABLE": "off"}
         # Only the shard is pinned. The other threads are idle.
         env |= {"QUEEN_SHARDS": str(shards), "QUEEN_PIN": str(CPUS[0]) if shards == 1 else "off"}
-        return listening("http", port, CPUS, [self.program], env | self.settings)
+        return listening(self.scheme, port, CPUS, [self.program], env | self.settings)
 
 
 @dataclass
@@ -317,11 +332,28 @@ class Redis:
         return check_output([self.program, "--version"], text=True).split(" sha=")[0].replace("server v=", "")
 
 
+@dataclass
+class Reference:
+    """A relay or a gRPC worker, which is a role of the Rust clients."""
+
+    clients: dict
+    scheme: str
+    role: str
+    cpu: int = CPUS[0]
+
+    def start(self):
+        port = free_port()
+        job = {"role": self.role, "url": f"{self.scheme}://{HOST}:{port}", "count": 1, "warmup_s": 0, "duration_s": 0}
+        return listening(self.scheme, port, [self.cpu], [*self.clients["Rust"], json.dumps(job)], {})
+
+
 def queen_systems(broker, clients, data_dir):
+    tls = {"QUEEN_TLS_CERT": str(TLS / "cert.pem"), "QUEEN_TLS_KEY": str(TLS / "key.pem")}
     limits = ("MAX_BYTES", "QUEUE_MAX_BYTES", "QUEUE_MAX_LENGTH")
     return {
         "queen": Queen(broker, clients),
         "queen-no-spin": Queen(broker, clients, {"QUEEN_SPIN_US": "0"}),
+        "queen-tls": Queen(broker, clients, tls, "https"),
         "queen-no-linger": Queen(broker, clients, {"QUEEN_EPHEMERAL_LINGER_S": "0"}),
         "queen-large": Queen(broker, clients, {f"QUEEN_EPHEMERAL_{limit}": str(1 << 31) for limit in limits}),
         "queen-durable": DurableQueen(broker, clients, data_dir),
@@ -334,11 +366,17 @@ def peer_systems(nats_server, redis_server, clients, data_dir):
     in_memory = replace(nats, scheme="jetstream-memory", configuration='jetstream { store_dir: "DIRECTORY" }')
     in_files = replace(in_memory, scheme="jetstream-file", cpus=tuple(ALL_CPUS))
     with_fsync = replace(in_files, configuration='jetstream { store_dir: "DIRECTORY", sync_interval: always }')
+    tls = f'tls {{ cert_file: "{TLS}/cert.pem", key_file: "{TLS}/key.pem" }}'
     systems = {
         "nats": nats,
+        "nats-tls": replace(nats, scheme="tls", configuration=tls),
         "jetstream-memory": in_memory,
         "jetstream-file": in_files,
         "redis": Redis(redis_server, clients),
         "redis-stream": Redis(redis_server, clients, "redis-stream"),
+        "blocking-relay": Reference(clients, "relay", "blocking-relay"),
+        "polling-relay": Reference(clients, "relay", "polling-relay"),
+        "grpc-one-core": Reference(clients, "grpc", "grpc", CPUS[-1]),
+        "grpc-two-cores": Reference(clients, "grpc", "grpc"),
     }
     return systems | ({"jetstream-fsync": with_fsync} if with_fsync.is_supported() else {})

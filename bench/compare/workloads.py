@@ -3,17 +3,20 @@
 Each program in clients/ takes one JSON object with `role`, `url`, `count`, `warmup_s`, `duration_s`
 and any further parameters of the role, and runs until it is killed. A role that only waits for
 messages prints "ready". One that measures latency prints "start" after the warm-up, and then a JSON
-array of latencies in ns. One that transfers batches prints messages per second.
+array of latencies in ns. One that transfers batches prints messages per second, and one
+that counts successes prints their percentage.
 """
 
 import json
+import os
 import signal
-from contextlib import contextmanager
+import time
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from subprocess import PIPE
 from typing import Callable
 
-from systems import ALL_CPUS, CPUS, NATS_LIBRARIES, RunError, process
+from systems import ALL_CPUS, CPUS, NATS_LIBRARIES, TLS, RunError, process
 
 PERCENTILES = (50, 90, 99)
 RATE = "round trips/s"
@@ -26,6 +29,8 @@ DELIVERY_CPU = "server CPU per delivery, us"
 MESSAGES = "messages/s"
 FRAMES = "frames between cores per round trip"
 CAPACITY = "capacity used, %"
+SUCCESSES = "calls that succeed, %"
+BACKGROUND = "background deliveries/s"
 BYTES = "bytes"
 MEMORY = "RSS, KiB"
 TOTAL_MEMORY = "RSS, MiB"
@@ -71,7 +76,9 @@ class Round:
         warmup_s = self.duration_s * (1 if language == "JavaScript" else 0.1)
         job = {"role": role, "url": url, "count": count, "warmup_s": warmup_s, "duration_s": self.duration_s}
         command = [*self.system.clients[language], json.dumps(job | parameters)]
-        return process(ALL_CPUS if self.workload.shares_cpus else CPUS[-1:], command, stdout=PIPE)
+        # Both Rust libraries trust the certificates in this file.
+        env = os.environ | {"SSL_CERT_FILE": str(TLS / "cert.pem")} if url.startswith(("https:", "tls:")) else None
+        return process(ALL_CPUS if self.workload.shares_cpus else CPUS[-1:], command, env=env, stdout=PIPE)
 
     def read_line(self, client):
         def expire(_signal, _frame):
@@ -120,18 +127,17 @@ def percentiles(latencies):
 
 def request_reply(role, count, handler="echo", workers=1, **parameters):
     def measure(run):
-        with run.system.start() as server, run.waiting(handler, server.url(), workers, **parameters):
+        with (
+            run.system.start() as server,
+            # With gRPC, the server is the worker.
+            nullcontext() if server.scheme == "grpc" else run.waiting(handler, server.url(), workers, **parameters),
+        ):
             # Unoptimized clients cannot keep up with a high fixed rate.
             callers = run.scaled(count) if role in ("open-loop", "bursts") else count
             latencies, cpu_ns = run.load(role, server.url(), callers, server.cpu_ns, **parameters)
         return percentiles(latencies) | {RATE: len(latencies) / run.duration_s, CPU: cpu_ns / 1000}
 
     return measure
-
-
-def uneven(settings):
-    measure = request_reply("short-calls", 100, handler="uneven", workers=8, settings=settings)
-    return calls(f"uneven handlers, {settings}", measure, [P50, P90, P99], duration_factor=2)
 
 
 def overload(factor, settings):
@@ -147,6 +153,34 @@ def overload(factor, settings):
         return {CAPACITY: 100 * successes / run.duration_s / capacity_per_s}
 
     return calls(f"overload at {factor:g} times capacity, {settings}", measure, [CAPACITY])
+
+
+def broken_worker(run):
+    with (
+        run.system.start() as server,
+        run.waiting("one-broken", server.url(), 8),
+        run.client("count-successes", server.url(), 500) as client,
+    ):
+        return {SUCCESSES: float(run.read_line(client))}
+
+
+def calls_beside_fan_out(run):
+    subscribers = run.scaled(1000)
+    with (
+        run.system.start() as server,
+        run.waiting("echo", server.url(), 1),
+        run.client("steady-fan-out", server.pub_sub_url(), subscribers) as background,
+    ):
+        run.read_line(background)
+        started_s = time.monotonic()
+        # The caller and the worker preempt the subscribers, so that it is the server that delays calls.
+        os.sched_setscheduler(background.pid, os.SCHED_IDLE, os.sched_param(0))
+        latencies, _ = run.load("open-loop", server.url(), run.scaled(1000), server.cpu_ns)
+        if background.poll() is not None:
+            raise RunError(f"the client failed: {' '.join(background.args)}")
+        background.terminate()
+        elapsed_s = time.monotonic() - started_s
+        return percentiles(latencies) | {BACKGROUND: len(background.stdout.readlines()) * subscribers / elapsed_s}
 
 
 def fan_out(run):
@@ -236,10 +270,10 @@ def idle_queues(run):
             return bytes_per_item(run, server, "use-queues", run.scaled(count))
 
 
-def calls(name, measure, metrics, language="Rust", **options):
+def calls(name, measure, metrics, language="Rust", nats="nats", **options):
     """Compares our library with that of NATS."""
     return Workload(
-        f"{language}, {name}", measure, metrics, {NATS_LIBRARIES[language]: "nats"}, language=language, **options
+        f"{language}, {name}", measure, metrics, {NATS_LIBRARIES[language]: nats}, language=language, **options
     )
 
 
@@ -253,6 +287,16 @@ def closed_loops(language):
 def byte_payloads(language, size, payload_bytes, callers):
     measure = request_reply("closed-loop", callers, payload_bytes=payload_bytes)
     return calls(f"{size}, {callers} callers", measure, [RATE, CPU], language)
+
+
+def tls(name, callers, metrics):
+    return calls(f"TLS, {name}", request_reply("closed-loop", callers), metrics, nats="nats-tls", queen="queen-tls")
+
+
+def grpc(name, callers, metrics):
+    """One core avoids waking another, and two can work in parallel. Either can be faster."""
+    peers = {"gRPC on one core": "grpc-one-core", "gRPC on two cores": "grpc-two-cores"}
+    return Workload(f"direct call, {name}", request_reply("closed-loop", callers), metrics, peers)
 
 
 def stored(name, measure, peers):
@@ -277,8 +321,12 @@ BOTH_PEERS = {"NATS": "nats", "Redis": "redis"}
 # Each part has one table on the benchmarks page.
 WORKLOADS = {
     "load": [
-        uneven("defaults"),
-        uneven("tuned"),
+        calls(
+            "uneven handlers, defaults",
+            request_reply("short-calls", 100, handler="uneven", workers=8),
+            [P50, P90, P99],
+            duration_factor=2,
+        ),
         calls(
             "burst of 64 calls",
             request_reply("bursts", 64, handler="compute", workers=4),
@@ -288,9 +336,14 @@ WORKLOADS = {
         overload(2, "defaults"),
         overload(2, "tuned"),
     ],
+    "isolation": [
+        calls("one broken worker of 8", broken_worker, [SUCCESSES]),
+        # The last metric is not published. It shows whether both servers had the same load.
+        calls("1,000 calls/s beside fan-out", calls_beside_fan_out, [P50, P99, BACKGROUND]),
+    ],
     "clients": [
         *closed_loops("Rust"),
-        calls("64 connections", request_reply("closed-loop", 64, connections=64), [RATE, CPU]),
+        calls("64 connections", request_reply("closed-loop", 64, connections=64), [RATE, P50, P99, CPU]),
         *closed_loops("Python"),
         *closed_loops("JavaScript"),
     ],
@@ -299,10 +352,26 @@ WORKLOADS = {
         byte_payloads("Rust", "64 KiB", 64 << 10, 16),
         byte_payloads("Rust", "1 MiB", 1 << 20, 4),
     ],
+    "tls": [
+        tls("1 caller", 1, [P50, P99, CPU]),
+        tls("64 callers", 64, [RATE, CPU]),
+    ],
     "polling": [
         calls("1 caller, no busy polling", request_reply("closed-loop", 1), [P50, P99, CPU], queen="queen-no-spin"),
         *polling("1,000 calls/s", request_reply("open-loop", 1000)),
-        *polling("20,000 calls/s", request_reply("open-loop", 20_000)),
+        calls("20,000 calls/s", request_reply("open-loop", 20_000), [P50, P99, CPU]),
+    ],
+    "relay": [
+        Workload(
+            "relay, 1 caller",
+            request_reply("closed-loop", 1),
+            [P50, P99],
+            {"Relay, busy polling": "polling-relay", "Relay, blocking": "blocking-relay"},
+        ),
+    ],
+    "grpc": [
+        grpc("1 caller", 1, [P50, P99]),
+        grpc("64 callers", 64, [RATE, P99]),
     ],
     "topics": [
         Workload("Fan-out to 100 subscribers", fan_out, [DELIVERIES, P50, P99, DELIVERY_CPU], BOTH_PEERS),

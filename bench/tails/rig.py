@@ -8,9 +8,9 @@ import time
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from subprocess import DEVNULL, PIPE, check_call, run
+from subprocess import DEVNULL, PIPE, run
 
-from systems import HOST, RunError, Server, one_cpu_per_core, process
+from systems import HOST, RunError, Server, create_certificate, one_cpu_per_core, process
 
 CORES = one_cpu_per_core()
 SHARD_CPU, CALLER_CPU = CORES[-1], CORES[0]
@@ -79,12 +79,6 @@ class Broker:
         with self._bench(OTHER_CPUS, BACKGROUND_PRIORITY, arguments) as child:
             wait_until(child, "connect", lambda: len(os.listdir(f"/proc/{child.pid}/fd")) > connections)
             yield child
-
-
-def create_certificate(directory):
-    command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key.pem -out cert.pem -subj /CN=queen"
-    extensions = f" -addext subjectAltName=IP:{HOST} -addext basicConstraints=critical,CA:FALSE"
-    check_call((command + extensions).split(), cwd=directory, stderr=DEVNULL)
 
 
 @contextmanager

@@ -5,10 +5,12 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use crate::pub_sub::{Connection, Event};
-use crate::schedule::{Window, now};
+use crate::schedule::{Arrivals, Window, now};
 use crate::{Payload, Result, finish, report, spawn_or_exit};
 
 const TOPIC: &str = "events";
+/// docs/reference/benchmarks.md states it.
+const STEADY_PUBLISHES_PER_S: u32 = 20;
 
 /// The deliveries of each message whose latency is reported.
 #[derive(Clone, Copy, PartialEq)]
@@ -32,16 +34,13 @@ async fn receive(
     Ok(())
 }
 
-/// Publishes each message when all subscribers have the previous one, so no server can batch.
-/// Each subscriber has its own connection.
-pub(crate) async fn publish(
+/// Each subscriber has its own connection. Returns the arrival times of their messages.
+async fn start_subscribers(
     url: &str,
-    subscribers: u32,
-    window: Window,
-    reported: Deliveries,
-) -> Result<()> {
-    let (sender, mut arrivals) = mpsc::unbounded_channel();
-    for _ in 0..subscribers {
+    count: u32,
+) -> Result<mpsc::UnboundedReceiver<Result<Duration>>> {
+    let (sender, arrivals) = mpsc::unbounded_channel();
+    for _ in 0..count {
         let subscriber = Connection::subscribe(url, TOPIC).await?;
         let sender = sender.clone();
         tokio::spawn(async move {
@@ -50,6 +49,17 @@ pub(crate) async fn publish(
             }
         });
     }
+    Ok(arrivals)
+}
+
+/// Publishes each message when all subscribers have the previous one, so no server can batch.
+pub(crate) async fn publish(
+    url: &str,
+    subscribers: u32,
+    window: Window,
+    reported: Deliveries,
+) -> Result<()> {
+    let mut arrivals = start_subscribers(url, subscribers).await?;
     let mut publisher = Connection::open(url).await?;
     // While a task is ready, Tokio polls the sockets without sleeping. Otherwise a server would pay
     // for waking this thread, and the faster that it reads, the more often.
@@ -67,13 +77,29 @@ pub(crate) async fn publish(
         }
         publisher.publish(TOPIC, &Payload::new(number)).await?;
         for count in 1..=subscribers {
-            let arrival = arrivals.recv().await.expect("this function has a sender")?;
+            let arrival = arrivals.recv().await.ok_or("there are no subscribers")??;
             if sent >= measured.start && (reported == Deliveries::All || count == subscribers) {
                 latencies.push(arrival - sent);
             }
         }
     }
     report(&latencies).await
+}
+
+/// Publishes at a fixed rate, and prints a line whenever all subscribers have a message.
+pub(crate) async fn publish_steadily(url: &str, subscribers: u32) -> Result<()> {
+    let mut arrivals = start_subscribers(url, subscribers).await?;
+    let mut publisher = Connection::open(url).await?;
+    let mut schedule = Arrivals::new(STEADY_PUBLISHES_PER_S)?;
+    for number in 0.. {
+        publisher.publish(TOPIC, &Payload::new(number)).await?;
+        for _ in 0..subscribers {
+            arrivals.recv().await.ok_or("there are no subscribers")??;
+        }
+        println!("delivered");
+        schedule.next().await?;
+    }
+    Ok(())
 }
 
 /// Opens connections that each subscribe to the same topics, and only answer pings.

@@ -2,9 +2,11 @@
 
 mod durable;
 mod fan_out;
+mod grpc;
 mod pub_sub;
 mod queue_client;
 mod queues;
+mod relay;
 mod request_reply;
 mod schedule;
 
@@ -16,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use durable::Cycle;
 use fan_out::Deliveries;
 use queue_client::Pop;
+use relay::Wait;
 use request_reply::{Handler, Settings};
 use schedule::Window;
 
@@ -42,10 +45,12 @@ struct Job {
     settings: Settings,
 }
 
-/// About 256 bytes of JSON.
-#[derive(Serialize, Deserialize)]
+/// About 256 bytes of JSON. gRPC encodes it with Protocol Buffers instead.
+#[derive(Serialize, Deserialize, prost::Message)]
 struct Payload {
+    #[prost(uint64, tag = "1")]
     number: u64,
+    #[prost(string, tag = "2")]
     text: String,
 }
 
@@ -95,25 +100,33 @@ fn spawn_or_exit(task: impl Future<Output = Result<()>> + Send + 'static) {
 async fn main() -> Result<()> {
     let job: Job = serde_json::from_str(&std::env::args().nth(1).ok_or("expected a job as JSON")?)?;
     let url = &job.url;
+    let (scheme, address) = url.split_once("://").ok_or("expected a URL")?;
     let count = job.count;
     let window = Window {
         warmup: Duration::from_secs_f64(job.warmup_s),
         duration: Duration::from_secs_f64(job.duration_s),
     };
     match job.role.as_str() {
+        "grpc" => grpc::serve(address).await,
+        "blocking-relay" => relay::run(address, Wait::Blocking).await,
+        "polling-relay" => relay::run(address, Wait::BusyPolling).await,
+        "echo" if scheme == "relay" => relay::echo(address).await,
         "echo" if job.payload_bytes.is_some() => request_reply::echo_bytes(url).await,
         "echo" => request_reply::serve(&job, Handler::Echo).await,
         "uneven" => request_reply::serve(&job, Handler::Uneven).await,
         "constant" => request_reply::serve(&job, Handler::Constant).await,
+        "one-broken" => request_reply::serve_with_one_broken(url, count).await,
         "compute" => request_reply::serve_on_threads(url, count).await,
         "closed-loop" => request_reply::closed_loop(&job, window).await,
         "bursts" => request_reply::bursts(url, count, window).await,
         "open-loop" => request_reply::open_loop(url, count, window, Handler::Echo).await,
         "short-calls" => request_reply::open_loop(url, count, window, Handler::Uneven).await,
         "overload" => request_reply::open_loop(url, count, window, Handler::Constant).await,
+        "count-successes" => request_reply::count_successes(url, count, window.duration).await,
         "take-turns" => request_reply::take_turns(url, count, window).await,
         "fan-out" => fan_out::publish(url, count, window, Deliveries::All).await,
         "last-delivery" => fan_out::publish(url, count, window, Deliveries::Last).await,
+        "steady-fan-out" => fan_out::publish_steadily(url, count).await,
         "many-topics" => fan_out::subscribe_to_many(url, job.connections.unwrap_or(1), count).await,
         "idle" => fan_out::idle(url, count).await,
         "fill" => queues::batches(&job, window, None).await,

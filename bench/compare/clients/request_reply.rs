@@ -12,10 +12,10 @@ use queen_rpc::{Client, Options, ServeOptions, Service};
 use rustix::time::{ClockId, clock_gettime};
 use serde::Deserialize;
 use tokio::sync::{Mutex, oneshot};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::{JoinError, JoinSet, spawn_blocking};
 
 use crate::schedule::{Arrivals, Window, now};
-use crate::{Job, Payload, Result, finish, report, spawn_or_exit};
+use crate::{Job, Payload, Result, finish, grpc, relay, report, spawn_or_exit};
 
 const QUEUE: &str = "service.0";
 /// The default of async-nats.
@@ -43,6 +43,8 @@ pub(crate) enum Handler {
     Uneven,
     /// Takes 20 ms. The workers share one queue, and each runs one call at a time.
     Constant,
+    /// Takes 2 ms. The workers share one queue.
+    Short,
     /// Computes for 10 ms. The workers share one queue.
     Compute,
 }
@@ -66,6 +68,8 @@ impl Handler {
                 drop(in_use);
             });
             let _ = work.await;
+        } else if self == Handler::Short {
+            tokio::time::sleep(Duration::from_millis(2)).await;
         } else if self == Handler::Compute {
             let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).ok();
             let end = cpu_time().map(|start| start + Duration::from_millis(10));
@@ -79,6 +83,32 @@ pub(crate) async fn serve(job: &Job, handler: Handler) -> Result<()> {
     let mut services = Vec::new();
     for worker in 0..job.count {
         services.push(start_worker(&job.url, worker, handler, job.settings).await?);
+    }
+    finish("ready").await
+}
+
+/// The first worker fails every call at once, and the others are [`Handler::Short`].
+pub(crate) async fn serve_with_one_broken(url: &str, workers: u32) -> Result<()> {
+    const ERROR: &str = "the database is unreachable";
+    let mut services = Vec::new();
+    match Connection::open(url).await? {
+        Connection::Queen(client) => {
+            let fail = |_: Payload| async { Err::<Payload, _>(ERROR) };
+            services.push(Some(client.serve(QUEUE, fail, ServeOptions::default()).await?));
+        }
+        Connection::Nats(client) => {
+            let mut requests = client.queue_subscribe(QUEUE, "workers".into()).await?;
+            client.flush().await?;
+            spawn_or_exit(async move {
+                while let Some(request) = requests.next().await {
+                    client.publish(request.reply.ok_or("no inbox")?, ERROR.into()).await?;
+                }
+                Ok(())
+            });
+        }
+    }
+    for worker in 1..workers {
+        services.push(start_worker(url, worker, Handler::Short, Settings::Defaults).await?);
     }
     finish("ready").await
 }
@@ -105,6 +135,10 @@ pub(crate) async fn serve_on_threads(url: &str, workers: u32) -> Result<()> {
     finish("ready").await
 }
 
+fn is_nats(url: &str) -> bool {
+    url.starts_with("nats:") || url.starts_with("tls:")
+}
+
 async fn start_worker(
     url: &str,
     worker: u32,
@@ -114,7 +148,7 @@ async fn start_worker(
     let queue = format!("service.{}", if handler == Handler::Echo { worker } else { 0 });
     let resource: &Arc<Mutex<()>> = Box::leak(Box::default());
     let run = move |payload| handler.run(payload, resource);
-    if url.starts_with("nats:") {
+    if is_nats(url) {
         let mut options = async_nats::ConnectOptions::new();
         if settings == Settings::Tuned {
             options = options.subscription_capacity(TUNED_SUBSCRIPTION_CAPACITY);
@@ -174,7 +208,7 @@ enum Connection {
 
 impl Connection {
     async fn open(url: &str) -> Result<Connection> {
-        if url.starts_with("nats:") {
+        if is_nats(url) {
             return Ok(Connection::Nats(async_nats::connect(url).await?));
         }
         Ok(Connection::Queen(Client::new(&[url], Options::default())?))
@@ -211,6 +245,8 @@ enum Caller {
     /// Sends each reply as the next request.
     QueenBytes(Client, Vec<u8>),
     NatsBytes(async_nats::Client, Bytes),
+    Grpc(grpc::Client),
+    Relay(relay::Client),
 }
 
 impl Caller {
@@ -225,6 +261,8 @@ impl Caller {
     async fn call(&mut self, number: u64) -> Result<()> {
         let (sent_bytes, received_bytes) = match self {
             Caller::Json(connection, queue) => return connection.call(queue, number).await,
+            Caller::Grpc(client) => return client.call(number).await,
+            Caller::Relay(client) => return client.call(number).await,
             Caller::QueenBytes(client, data) => {
                 let sent_bytes = data.len();
                 let request = queen_rpc::Payload::Bytes(std::mem::take(data));
@@ -265,21 +303,34 @@ async fn call_repeatedly(
     Ok(latencies)
 }
 
-pub(crate) async fn closed_loop(job: &Job, window: Window) -> Result<()> {
+async fn open_callers(job: &Job) -> Result<Vec<Caller>> {
+    if let Some(address) = job.url.strip_prefix("relay://") {
+        return Ok(vec![Caller::Relay(relay::Client::open(address).await?)]);
+    }
+    if let Some(address) = job.url.strip_prefix("grpc://") {
+        let mut client = grpc::Client::open(address).await?;
+        client.call(1).await?;
+        return Ok(Vec::from_iter((0..job.count).map(|_| Caller::Grpc(client.clone()))));
+    }
     let mut connections = Vec::new();
     for _ in 0..job.connections.unwrap_or(1) {
         let connection = Connection::open(&job.url).await?;
         Caller::new(connection.clone(), job.payload_bytes).call(1).await?;
         connections.push(connection);
     }
+    let connections = connections.into_iter().cycle().take(job.count as usize);
+    Ok(Vec::from_iter(connections.map(|connection| Caller::new(connection, job.payload_bytes))))
+}
+
+pub(crate) async fn closed_loop(job: &Job, window: Window) -> Result<()> {
+    let callers = open_callers(job).await?;
     let measured = window.begin();
-    let caller = |index| {
-        let connection = connections[index as usize % connections.len()].clone();
-        let (caller, measured) = (Caller::new(connection, job.payload_bytes), measured.clone());
+    let run = |caller| {
+        let measured = measured.clone();
         async move { call_repeatedly(&mut [caller], measured).await }
     };
     let mut latencies = Vec::new();
-    for result in JoinSet::from_iter((0..job.count).map(caller)).join_all().await {
+    for result in JoinSet::from_iter(callers.into_iter().map(run)).join_all().await {
         latencies.extend(result?);
     }
     report(&latencies).await
@@ -316,6 +367,22 @@ pub(crate) async fn take_turns(url: &str, clients: u32, window: Window) -> Resul
     report(&call_repeatedly(&mut callers, window.begin()).await?).await
 }
 
+/// Prints the percentage of calls that succeed. Without a warm-up, it includes the failures from
+/// which a server learns to avoid a worker.
+pub(crate) async fn count_successes(url: &str, rate_per_s: u32, duration: Duration) -> Result<()> {
+    let connection = Connection::open(url).await?;
+    let total = (f64::from(rate_per_s) * duration.as_secs_f64()).ceil();
+    let mut arrivals = Arrivals::new(rate_per_s)?;
+    let mut calls = JoinSet::new();
+    for number in 0..total as u64 {
+        arrivals.next().await?;
+        let connection = connection.clone();
+        calls.spawn(async move { connection.call(QUEUE, number).await });
+    }
+    let successes = calls.join_all().await.iter().flatten().count();
+    finish(&(100.0 * successes as f64 / total).to_string()).await
+}
+
 /// Starts each call when it is due, and counts its latency from then. Leaves out long calls, and
 /// those that fail because the [`Handler::Constant`] workers are overloaded.
 pub(crate) async fn open_loop(
@@ -350,8 +417,14 @@ pub(crate) async fn open_loop(
         }
     }
     drop(arrivals);
-    for result in calls.join_all().await {
-        latencies.extend(result?);
+    if handler == Handler::Constant {
+        // The calls in progress can no longer count, so their timeouts are not waited for.
+        calls.abort_all();
+    }
+    while let Some(result) = calls.join_next().await {
+        if !result.as_ref().is_err_and(JoinError::is_cancelled) {
+            latencies.extend(result??);
+        }
     }
     report(&latencies).await
 }

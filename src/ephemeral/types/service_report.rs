@@ -17,6 +17,8 @@ pub struct ServiceReport {
     pub calls: RecentCalls,
     /// `None` if the queue does not exist.
     pub state: Option<(ServiceLoad, Vec<WorkerReport>)>,
+    /// Whether the service's latest queue was declared. It may have been deleted since.
+    pub is_declared: bool,
 }
 
 /// The calls since the previous report.

@@ -48,7 +48,13 @@ impl Unserved {
         }
         for (tenant, names) in std::mem::take(&mut self.calls) {
             for (name, calls) in names {
-                registry.report_service(ServiceReport { tenant, name, calls, state: None });
+                registry.report_service(ServiceReport {
+                    tenant,
+                    name,
+                    calls,
+                    state: None,
+                    is_declared: false,
+                });
             }
         }
     }

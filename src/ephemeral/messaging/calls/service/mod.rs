@@ -36,7 +36,7 @@ use crate::messaging::scan_timer::ScanTimer;
 use crate::registry::{CONSUMER_GRACE_MS, OverheadCharge, SharedQueue};
 use crate::types::{
     Call, CallId, CallKind, Member, MemberChange, MemberId, Outcome, Policy, RecentCalls,
-    ServiceLoad, ShardRoute, WorkerTotals,
+    ServiceLoad, ShardRoute, Tier, WorkerTotals,
 };
 use queen_metrics::CallOutcome;
 use queen_types::limits::STREAM_PART_BYTES;
@@ -81,6 +81,8 @@ pub(crate) struct Service {
     pub(crate) member_changes: Vec<MemberChange>,
     calls: RecentCalls,
     reported_load: ServiceLoad,
+    /// For the last report, which may follow the deletion of the queue.
+    is_declared: bool,
 }
 
 #[derive(Debug, Default)]
@@ -190,6 +192,7 @@ impl Service {
     pub(crate) fn new(queue: &Arc<SharedQueue>) -> Box<Service> {
         Box::new(Service {
             queue: Some(AttachedQueue::new(Arc::clone(queue))),
+            is_declared: queue.configuration().tier == Tier::Declared,
             ..Service::default()
         })
     }

@@ -7,7 +7,7 @@ use hashbrown::HashSet;
 use super::{Job, JobState, Service};
 use crate::messaging::calls::pool::{TimeLimit, elapsed_us};
 use crate::messaging::message::HandlerResult;
-use crate::types::{QueueAddress, ServiceLoad, ServiceReport, WorkerReport};
+use crate::types::{QueueAddress, ServiceLoad, ServiceReport, Tier, WorkerReport};
 use queen_metrics::CallOutcome;
 use queen_types::limits::STREAM_WINDOW_BYTES;
 use queen_types::{MonoTime, RequestError};
@@ -186,11 +186,15 @@ impl Service {
             return None;
         }
         self.calls.is_only_from_users = self.shares.trusted_call_at.is_none();
+        if let Some(queue) = &self.queue {
+            self.is_declared = queue.shared.configuration().tier == Tier::Declared;
+        }
         Some(ServiceReport {
             tenant: address.tenant,
             name: Arc::clone(&address.name),
             calls: std::mem::take(&mut self.calls),
             state: Some((load, workers)),
+            is_declared: self.is_declared,
         })
     }
 }

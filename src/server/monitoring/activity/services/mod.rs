@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use crate::monitoring::{Monitor, Sources};
 use queen_ephemeral::registry::QueueRegistry;
-use queen_ephemeral::types::{OTHER_SERVICES, ServiceReport};
+use queen_ephemeral::types::{OTHER_SERVICES, ServiceLoad, ServiceReport};
 use queen_metrics::{Durations, lock, unix_now_us};
 use queen_types::TenantId;
 use rules::ServiceProblem;
@@ -47,14 +47,27 @@ struct TenantServices {
 }
 
 impl ServiceTable {
-    /// The services of a tenant, without those that have moved to another broker.
+    /// The services of a tenant, without those that were deleted or have moved to another broker.
     fn owned(
         &self,
         tenant: TenantId,
         registry: &QueueRegistry,
     ) -> impl Iterator<Item = (&Arc<str>, &ServiceActivity)> {
         let services = self.tenants.get(&tenant).into_iter().flat_map(|it| &it.by_name);
-        services.filter(move |(name, _)| &***name == OTHER_SERVICES || registry.owns(tenant, name))
+        services.filter(move |(name, service)| {
+            &***name == OTHER_SERVICES
+                || (registry.owns(tenant, name) && !is_deleted(tenant, name, service, registry))
+        })
+    }
+
+    /// A service that still has workers continues with a new queue, so it is kept.
+    fn forget_deleted(&mut self, registry: &QueueRegistry) {
+        for (&tenant, services) in &mut self.tenants {
+            services.by_name.retain(|name, service| {
+                service.load != ServiceLoad::default()
+                    || !is_deleted(tenant, name, service, registry)
+            });
+        }
     }
 
     pub(super) fn was_served(&self, tenant: TenantId, name: &str) -> bool {
@@ -95,6 +108,7 @@ impl ServiceTable {
                 tenant.unserved += usize::from(!is_served);
             } else {
                 (report.name, report.state) = (OTHER_SERVICES.into(), None);
+                report.is_declared = false;
             }
         }
         let service = tenant.by_name.entry(Arc::clone(&report.name));
@@ -131,6 +145,16 @@ impl ServiceTable {
     }
 }
 
+/// An undeclared queue also disappears when it is idle, which must not hide a lack of workers.
+fn is_deleted(
+    tenant: TenantId,
+    name: &str,
+    service: &ServiceActivity,
+    registry: &QueueRegistry,
+) -> bool {
+    service.is_declared && registry.peek(tenant, name).is_none() && registry.owns(tenant, name)
+}
+
 pub(crate) fn sampler(monitor: &Monitor, sources: &Sources) -> impl FnMut() {
     let mut series = ServiceSeries::default();
     lock(&monitor.services).advance(unix_now_us());
@@ -141,6 +165,7 @@ pub(crate) fn sampler(monitor: &Monitor, sources: &Sources) -> impl FnMut() {
             series.count(&report);
             table.add(report);
         }
+        table.forget_deleted(&sources.registry);
         table.advance(unix_now_us());
         series.follow(&table, &sources.registry);
         drop(table);
@@ -150,7 +175,7 @@ pub(crate) fn sampler(monitor: &Monitor, sources: &Sources) -> impl FnMut() {
 
 #[cfg(test)]
 mod tests {
-    use queen_ephemeral::types::{RecentCalls, ServiceLoad};
+    use queen_ephemeral::types::RecentCalls;
     use queen_metrics::CallOutcome;
 
     use super::*;
@@ -163,7 +188,13 @@ mod tests {
         let mut calls = RecentCalls::default();
         outcomes.iter().for_each(|&(outcome, count)| calls.stats.outcomes[outcome] = count);
         let state = Some((ServiceLoad { workers, ..ServiceLoad::default() }, Vec::new()));
-        ServiceReport { tenant: TenantId::DEFAULT, name: name.into(), calls, state }
+        ServiceReport {
+            tenant: TenantId::DEFAULT,
+            name: name.into(),
+            calls,
+            state,
+            is_declared: false,
+        }
     }
 
     #[test]

@@ -27,6 +27,8 @@ pub(super) struct ServiceActivity {
     pub(super) last_handler_error: Option<(Box<str>, MonoTime)>,
     /// It has had a worker, on a session or over HTTP.
     pub(super) was_served: bool,
+    /// See [`ServiceReport::is_declared`].
+    pub(super) is_declared: bool,
     pub(super) history: Option<Box<CallHistory>>,
     active_at_us: i64,
     previous: Step,
@@ -66,6 +68,7 @@ impl ServiceActivity {
             last_error: None,
             last_handler_error: None,
             was_served: false,
+            is_declared: false,
             history: None,
             active_at_us: now_us,
             previous: step(),
@@ -76,6 +79,7 @@ impl ServiceActivity {
 
     pub(super) fn add(&mut self, now_us: i64, report: ServiceReport) {
         self.was_served |= is_served(&report);
+        self.is_declared = report.is_declared;
         self.active_at_us = now_us;
         self.totals += report.calls.stats.outcomes;
         self.current.calls += &report.calls.stats;

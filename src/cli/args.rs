@@ -216,9 +216,26 @@ pub(super) struct PushArgs {
     /// The partition, within which messages keep their order
     #[arg(long, short, default_value = "Default")]
     pub partition: String,
-    /// Send the messages to an ephemeral queue's current subscribers, instead of storing them
-    #[arg(long)]
-    pub publish: bool,
+}
+
+#[derive(Args)]
+pub(super) struct PublishArgs {
+    /// Name of the topic
+    #[arg(value_name = "TOPIC")]
+    pub queue: String,
+    /// The message, as JSON; if omitted, each line of standard input is one
+    #[arg(value_parser = json)]
+    pub payload: Option<Box<RawValue>>,
+}
+
+#[derive(Args)]
+pub(super) struct SubscribeArgs {
+    /// Name of the topic
+    #[arg(value_name = "TOPIC")]
+    pub queue: String,
+    /// Exit after this many messages
+    #[arg(long, short = 'n')]
+    pub count: Option<usize>,
 }
 
 #[derive(Args)]
@@ -250,7 +267,8 @@ pub(super) struct TailArgs {
 
 #[derive(Args)]
 pub(super) struct RequestArgs {
-    /// Name of the queue
+    /// Name of the service
+    #[arg(value_name = "SERVICE")]
     pub queue: String,
     /// The request, as JSON
     #[arg(value_parser = json)]
@@ -258,14 +276,21 @@ pub(super) struct RequestArgs {
     /// How long to wait for the whole reply
     #[arg(long, default_value = "5s", value_parser = duration)]
     pub timeout: Duration,
-    /// Wait until the timeout if the queue has no responder
+    /// Wait until the timeout if the service has no worker
     #[arg(long)]
     pub wait: bool,
+    /// A header for the handler; may be repeated
+    #[arg(long = "header", short = 'H', value_name = "NAME: VALUE", value_parser = header)]
+    pub headers: Vec<(String, String)>,
+    /// Print an object with the reply's headers and payload
+    #[arg(long, short)]
+    pub include: bool,
 }
 
 #[derive(Args)]
 pub(super) struct ReplyArgs {
-    /// Name of the queue
+    /// Name of the service
+    #[arg(value_name = "SERVICE")]
     pub queue: String,
     /// The reply; each request is echoed if omitted
     #[arg(value_parser = json)]
@@ -280,6 +305,12 @@ pub(super) struct ReplyArgs {
     /// With --http, the number of requests that the server can handle at once
     #[arg(long, value_name = "N", requires = "http", conflicts_with_all = ["payload", "count"])]
     pub slots: Option<NonZeroU16>,
+}
+
+fn header(text: &str) -> Result<(String, String), &'static str> {
+    let header = text.split_once(':').filter(|(name, _)| !name.trim().is_empty());
+    let (name, value) = header.ok_or("expected 'name: value'")?;
+    Ok((name.trim().to_owned(), value.trim().to_owned()))
 }
 
 fn http_url(text: &str) -> Result<Uri, &'static str> {

@@ -6,8 +6,8 @@ use clap::{Parser, Subcommand};
 
 use super::admin::QueueCommand;
 use super::args::{
-    DlqCommand, GrantCommand, GroupCommand, KvCommand, Options, PolicyCommand, PopArgs, PushArgs,
-    ReplyArgs, RequestArgs, TailArgs, TimerCommand,
+    DlqCommand, GrantCommand, GroupCommand, KvCommand, Options, PolicyCommand, PopArgs,
+    PublishArgs, PushArgs, ReplyArgs, RequestArgs, SubscribeArgs, TailArgs, TimerCommand,
 };
 use super::bench::BenchArgs;
 use super::connections::ConnectionsCommand;
@@ -16,7 +16,7 @@ use super::status::Switch;
 use super::token::TokenArgs;
 use super::top::TopArgs;
 
-/// Client commands. Without one, `queen` runs the broker; `queen --help` lists its settings.
+/// Client commands. Without one, `queen` runs the broker.
 #[derive(Parser)]
 #[command(name = "queen", version)]
 pub(super) struct Cli {
@@ -58,6 +58,10 @@ pub(super) enum Command {
     Pop(PopArgs),
     /// Print new messages without taking them from consumer groups
     Tail(TailArgs),
+    /// Send one payload, or each line of standard input, to a topic's current subscribers
+    Publish(PublishArgs),
+    /// Print the messages of a topic as they arrive
+    Subscribe(SubscribeArgs),
     /// List the subscribers and workers of an ephemeral queue
     Members {
         /// Name of the ephemeral queue
@@ -68,9 +72,9 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<ConnectionsCommand>,
     },
-    /// Send a request to an ephemeral queue and print the reply
+    /// Call a service and print the reply
     Request(RequestArgs),
-    /// Reply to the requests on an ephemeral queue
+    /// Serve calls with a fixed reply, or forward them to an HTTP server
     Reply(ReplyArgs),
     /// List, move and delete consumer groups
     #[command(subcommand)]
@@ -92,7 +96,7 @@ pub(super) enum Command {
     Grant(GrantCommand),
     /// Sign a token with JWT_SECRET
     Token(TokenArgs),
-    /// Measure push/pop, request/reply or fan-out on temporary queues
+    /// Measure calls, fan-out or push/pop on temporary queues
     Bench(BenchArgs),
     /// Dump the database of DATABASE_URL or QUEEN_DATA_DIR to a new file
     Backup {

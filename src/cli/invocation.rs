@@ -13,18 +13,44 @@ const SELECTING_OPTIONS: [&str; 4] = ["url", "token", "tenant", "ephemeral"];
 /// Common options that cause only a warning if they have no effect.
 const INTERACTION_OPTIONS: [&str; 2] = ["json", "yes"];
 /// Commands that use ephemeral queues with or without `--ephemeral`.
-const EPHEMERAL_COMMANDS: [&str; 3] = ["members", "request", "reply"];
+const EPHEMERAL_COMMANDS: [&str; 5] = ["members", "request", "reply", "publish", "subscribe"];
 
-const OVERVIEW_TEMPLATE: &str = "\
-Usage: queen [SETTINGS]  Run the broker; `queen --help` lists the settings
-       queen COMMAND     Use a broker; `queen COMMAND -h` lists the arguments
+const COMMANDS_HELP: &str = "\
+Usage: queen [SETTINGS]  Run the broker
+       queen COMMAND     Use the broker at --url or QUEEN_URL (default http://127.0.0.1:6632)
 
-{subcommands}";
+Calls:
+  request                Call a service and print the reply
+  reply                  Serve calls with a fixed reply, or forward them to an HTTP server
+  services               List the services with their calls, failures and latency
+  bench                  Measure the rate and latency of calls, topics or queues
 
-/// The text of `queen -h`.
+Topics:
+  publish, subscribe     Send messages to the current subscribers, or print them
+  members                List the subscribers of a topic or the workers of a service
+
+Queues and state:
+  push, pop, tail        Store messages, consume them, or watch without consuming
+  queue, group, dlq      Manage queues, consumer groups and dead letters
+  kv, timer              Manage keys and scheduled messages
+
+Operations:
+  status, top            Show health, traffic and what needs attention, once or live
+  connections            List or close the sessions of clients
+  pause, resume          Stop and restart traffic
+  token, grant, policy   Sign tokens; manage tenants' quotas and queue policies
+  backup, restore        Copy the database to or from a file
+  cpus, completions      Print a CPU layout for load tests, or a shell completion script
+";
+
+/// The text of `queen --help`.
 pub(super) fn overview() -> String {
-    let command = Cli::command().disable_help_subcommand(true);
-    command.help_template(OVERVIEW_TEMPLATE).render_help().to_string()
+    let settings = queen_config::COMMON_SETTINGS.iter();
+    let settings = String::from_iter(settings.map(|(name, text)| format!("  {name:23}{text}\n")));
+    format!(
+        "{COMMANDS_HELP}\nCommon settings, as variables or as flags such as --port and --bind-addr:\n\
+         {settings}\n`queen help COMMAND` lists a command's arguments, and `queen help settings` all settings."
+    )
 }
 
 /// Whether a common option has an effect on a command such as `queue delete`.
@@ -67,7 +93,7 @@ fn hide_inapplicable_options(command: Command, path: &str) -> Command {
 
 /// Parses and checks the command line. For `--help` or a syntax error, prints the text and exits.
 pub(super) fn parse() -> CliResult<Cli> {
-    let mut definition = Cli::command();
+    let mut definition = Cli::command().override_help(overview());
     // Copies the common options to each command.
     definition.build();
     let matches = hide_inapplicable_options(definition, "").get_matches();
@@ -154,10 +180,15 @@ mod tests {
     #[test]
     fn overview_lists_every_command_on_one_screen() {
         let text = overview();
-        assert!(text.lines().count() <= 30, "{text}");
-        assert!(text.lines().all(|line| line.len() <= 80), "{text}");
-        for command in Cli::command().get_subcommands() {
-            assert!(text.contains(&format!("\n  {} ", command.get_name())), "{text}");
-        }
+        assert!(text.lines().count() <= 40, "{text}");
+        assert!(text.lines().all(|line| line.len() <= 100), "{text}");
+        let rows = COMMANDS_HELP.lines().skip(2).filter_map(|line| line.strip_prefix("  "));
+        let mut listed =
+            Vec::from_iter(rows.flat_map(|row| row.split("  ").next().unwrap().split(", ")));
+        let definition = Cli::command();
+        let mut defined = Vec::from_iter(definition.get_subcommands().map(Command::get_name));
+        listed.sort_unstable();
+        defined.sort_unstable();
+        assert_eq!(listed, defined);
     }
 }

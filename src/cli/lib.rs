@@ -92,9 +92,14 @@ type CliResult<T = ()> = Result<T, CliError>;
 /// Runs the broker or a client command. On failure, exits with the error's exit code.
 pub fn main() {
     fatal::abort_on_panic();
-    let Err(error) =
-        (if is_client_invocation() { invocation::parse().and_then(run) } else { serve() })
-    else {
+    let result = if env::args_os().skip(1).eq(["help", "settings"]) {
+        output::line(config::settings_help().trim_end())
+    } else if is_client_invocation() {
+        invocation::parse().and_then(run)
+    } else {
+        serve()
+    };
+    let Err(error) = result else {
         return;
     };
     let code = match &error {
@@ -126,8 +131,8 @@ fn is_client_invocation() -> bool {
 }
 
 fn serve() -> CliResult {
-    if env::args_os().any(|argument| argument == "-h") {
-        return output::line(invocation::overview().trim_end());
+    if env::args_os().any(|argument| argument == "-h" || argument == "--help") {
+        return output::line(invocation::overview());
     }
     let mut config = load_config(env::args_os())?;
     config.fit_open_files(config::raise_open_files_limit());
@@ -155,6 +160,10 @@ fn run(Cli { options, command }: Cli) -> CliResult {
         Command::Push(args) => Signals::defer(|signals| messages::push(client, &args, signals)),
         Command::Pop(args) => Signals::defer(|signals| pop::run(client, &args, signals)),
         Command::Tail(args) => messages::tail(client, &args),
+        Command::Publish(args) => {
+            Signals::defer(|signals| messages::publish(client, &args, signals))
+        }
+        Command::Subscribe(args) => messages::subscribe(client, &args.queue, args.count),
         Command::Members { queue } => admin::members(client, &queue),
         Command::Connections { command } => connections::run(client, command),
         Command::Request(args) => request_reply::request(client, &args),
@@ -185,14 +194,14 @@ fn with_host<T>(action: impl FnOnce(&Host<'_>) -> T) -> CliResult<T> {
     }))
 }
 
-/// Loads the broker's configuration. For `--help` or `--version`, prints the text and exits.
+/// Loads the broker's configuration. For `--version`, prints the text and exits.
 fn load_config(arguments: impl Iterator<Item = OsString>) -> CliResult<Config> {
     match with_host(|host| Config::load(arguments, |name| env::var_os(name), host))? {
         Ok(mut config) => {
             config.warn_about_unknown_variables(env::vars_os());
             Ok(config)
         }
-        Err(ConfigError::Help(text)) => {
+        Err(ConfigError::Version(text)) => {
             io::stdout().write_all(text.as_bytes())?;
             process::exit(0)
         }

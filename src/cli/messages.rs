@@ -1,6 +1,5 @@
-//! The `push` and `tail` commands. Payloads pass through as text, so numbers and key order
-//! are preserved. `run` in the crate root calls them, and `pop` and `bench` share their `Client`
-//! methods.
+//! The `push`, `publish`, `tail` and `subscribe` commands. Payloads pass through as text, so numbers
+//! and key order are preserved. `pop` and `bench` share their `Client` methods.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -14,7 +13,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::args::{self, PushArgs, TailArgs};
+use super::args::{self, PublishArgs, PushArgs, TailArgs};
 use super::client::{Client, escape, register};
 use super::json::elements;
 use super::signals::Signals;
@@ -35,6 +34,14 @@ pub(super) struct Popped {
     pub messages: Vec<Message>,
 }
 
+/// Where a message goes within its queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Destination<'a> {
+    Partition(&'a str),
+    /// The current subscribers of an ephemeral queue. The message is not stored.
+    Subscribers,
+}
+
 pub(super) fn field<'a>(message: &'a Message, name: &str) -> &'a RawValue {
     message.get(name).map_or(RawValue::NULL, |value| value)
 }
@@ -44,23 +51,27 @@ impl Client {
     pub(super) fn push(
         &self,
         queue: &str,
-        partition: &str,
+        destination: Destination<'_>,
         payloads: &[Box<RawValue>],
-        publish: bool,
     ) -> CliResult<usize> {
-        let target = format!(r#""queue":{},"partition":{},"#, json!(queue), json!(partition));
+        let target = match destination {
+            Destination::Partition(name) => {
+                format!(r#""queue":{},"partition":{},"#, json!(queue), json!(name))
+            }
+            Destination::Subscribers => format!(r#""queue":{},"publish":true,"#, json!(queue)),
+        };
         let items = |prefix: &str| {
             Vec::from_iter(
                 payloads.iter().map(|payload| format!(r#"{{{prefix}"payload":{payload}}}"#)),
             )
             .join(",")
         };
-        let response: CliResult<Value> = if self.options.ephemeral {
-            let mode = if publish { r#""publish":true,"# } else { "" };
-            self.post("ephemeral/push", format!(r#"{{{target}{mode}"messages":[{}]}}"#, items("")))
-        } else {
-            self.post("push", format!(r#"{{"items":[{}]}}"#, items(&target)))
-        };
+        let response: CliResult<Value> =
+            if self.options.ephemeral || destination == Destination::Subscribers {
+                self.post("ephemeral/push", format!(r#"{{{target}"messages":[{}]}}"#, items("")))
+            } else {
+                self.post("push", format!(r#"{{"items":[{}]}}"#, items(&target)))
+            };
         Ok(elements(&response?).iter().filter(|result| result["status"] == "buffered").count())
     }
 
@@ -134,24 +145,35 @@ impl Client {
 }
 
 pub(super) fn push(client: &Client, args: &PushArgs, signals: &Signals) -> CliResult {
-    if args.publish && !client.options.ephemeral {
-        return Err(CliError::Usage("--publish needs an ephemeral queue; add -e".to_owned()));
-    }
+    let destination = Destination::Partition(&args.partition);
+    send_input(client, &args.queue, destination, args.payload.as_slice(), signals)
+}
+
+pub(super) fn publish(client: &Client, args: &PublishArgs, signals: &Signals) -> CliResult {
+    send_input(client, &args.queue, Destination::Subscribers, args.payload.as_slice(), signals)
+}
+
+/// Sends `payloads` or, if there are none, the lines of standard input.
+fn send_input(
+    client: &Client,
+    queue: &str,
+    destination: Destination<'_>,
+    payloads: &[Box<RawValue>],
+    signals: &Signals,
+) -> CliResult {
     let progress = output::progress("{spinner} {human_pos} messages, {per_sec}", 0);
     let spooled = Cell::new(0);
     let send = |batch: &[Box<RawValue>]| -> CliResult {
         signals.check()?;
-        let count = client.push(&args.queue, &args.partition, batch, args.publish)?;
+        let count = client.push(queue, destination, batch)?;
         spooled.set(spooled.get() + count as u64);
         progress.inc(batch.len() as u64);
         Ok(())
     };
-    let result = match args.payload.as_slice() {
-        [] => read_batches(Input(signals), send),
-        payload => send(payload),
-    };
+    let result =
+        if payloads.is_empty() { read_batches(Input(signals), send) } else { send(payloads) };
     // After an error, the count shows where to resume.
-    let pushed = progress.position();
+    let sent = progress.position();
     drop(progress);
     if spooled.get() > 0 {
         let messages = output::count(spooled.get(), "message");
@@ -159,8 +181,9 @@ pub(super) fn push(client: &Client, args: &PushArgs, signals: &Signals) -> CliRe
             "warning: the broker spooled {messages}, which consumers cannot see yet; see `queen status`"
         ));
     }
-    let sentence = format!("Pushed {} to {}.", output::count(pushed, "message"), args.queue);
-    result.and(output::result(&client.options, &json!({"pushed": pushed}), &sentence))
+    let verb = if destination == Destination::Subscribers { "Published" } else { "Pushed" };
+    let sentence = format!("{verb} {} to {queue}.", output::count(sent, "message"));
+    result.and(output::result(&client.options, &json!({verb.to_lowercase(): sent}), &sentence))
 }
 
 /// Standard input, whose reads fail after a signal.
@@ -199,9 +222,8 @@ fn read_batches(input: Input<'_>, send: impl Fn(&[Box<RawValue>]) -> CliResult) 
 }
 
 pub(super) fn tail(client: &Client, args: &TailArgs) -> CliResult {
-    let left = args.count.unwrap_or(usize::MAX);
     if !client.options.ephemeral {
-        return tail_durable(client, args, left);
+        return tail_durable(client, args, args.count.unwrap_or(usize::MAX));
     }
     if args.from_start {
         return Err(CliError::Usage(
@@ -209,12 +231,17 @@ pub(super) fn tail(client: &Client, args: &TailArgs) -> CliResult {
                 .to_owned(),
         ));
     }
-    client.with_session(async |session| tail_ephemeral(client, session, &args.queue, left).await)
+    subscribe(client, &args.queue, args.count)
+}
+
+pub(super) fn subscribe(client: &Client, queue: &str, count: Option<usize>) -> CliResult {
+    let left = count.unwrap_or(usize::MAX);
+    client.with_session(async |session| print_subscription(client, session, queue, left).await)
 }
 
 /// Prints up to `left` new messages of an ephemeral queue. Once it has subscribed, it waits for an
 /// unavailable broker, and reports that time as a gap.
-async fn tail_ephemeral(
+async fn print_subscription(
     client: &Client,
     session: &queen_rpc::Client,
     queue: &str,

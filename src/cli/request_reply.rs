@@ -1,9 +1,12 @@
 //! The `request` and `reply` commands: request/reply over ephemeral queues.
 //! `request` uses the HTTP route, and `reply` is a worker on the Rust library.
 
+use std::collections::BTreeMap;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
 use queen_rpc::Payload;
 use serde_json::json;
+use serde_json::value::RawValue;
 use tokio::sync::{mpsc, oneshot};
 
 use super::args::{ReplyArgs, RequestArgs};
@@ -18,8 +21,19 @@ const SLOTS_REQUIRED: &str = "--http needs --slots: the number of requests that 
 
 /// Prints the payload of the reply, or of each part as it arrives. A binary one is a base64 string.
 pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
+    let mut headers = BTreeMap::<&str, String>::new();
+    for (name, value) in &args.headers {
+        // As in HTTP, the values of a repeated name form a list.
+        let append = |list: &mut String| *list += &format!(", {value}");
+        headers.entry(name).and_modify(append).or_insert_with(|| value.clone());
+    }
+    let headers = if headers.is_empty() {
+        String::new()
+    } else {
+        format!(r#","headers":{}"#, json!(headers))
+    };
     let body = format!(
-        r#"{{"queue":{},"payload":{},"timeoutMs":{},"waitForResponder":{}}}"#,
+        r#"{{"queue":{},"payload":{},"timeoutMs":{},"waitForResponder":{}{headers}}}"#,
         json!(args.queue),
         args.payload,
         args.timeout.as_millis(),
@@ -38,6 +52,9 @@ pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
             Some(("event", name)) => is_error = name == "error",
             Some(("data", error)) if is_error => {
                 return Err(broker_error(CliError::Unavailable, error, INCOMPLETE));
+            }
+            Some(("data", part)) if args.include => {
+                output::json_line(serde_json::from_str::<&RawValue>(part)?)?
             }
             Some(("data", part)) => {
                 let part: Message = serde_json::from_str(part)?;

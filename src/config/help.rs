@@ -1,5 +1,5 @@
-//! Derives the user-facing command line, and the tables in `docs/reference/configuration.md`, from
-//! [`Settings`].
+//! Derives the broker's command line, its help and the tables in `docs/reference/configuration.md`
+//! from [`Settings`].
 
 use clap::builder::ValueParser;
 use clap::{Arg, Command, CommandFactory};
@@ -7,13 +7,33 @@ use clap::{Arg, Command, CommandFactory};
 use super::parse::{env_names, is_secret, validate};
 use super::settings::Settings;
 
+/// The settings in `queen --help` and at the top of the settings page, with a summary of each.
+pub const COMMON_SETTINGS: [(&str, &str); 10] = [
+    ("PORT", "Port to listen on (default 6632)"),
+    ("QUEEN_BIND_ADDR", "Address to listen on (default 127.0.0.1); 0.0.0.0 for all interfaces"),
+    ("QUEEN_MEMORY_BYTES", "Memory to use, such as 2GiB (default: the cgroup's limit)"),
+    ("QUEEN_DURABLE", "Set to off to run without PostgreSQL and durable queues"),
+    ("QUEEN_DATA_DIR", "Directory of embedded PostgreSQL (default ./queen-data, except for root)"),
+    ("DATABASE_URL", "An external PostgreSQL server to use instead; has no flag"),
+    ("JWT_ENABLED", "Set to on to require a token"),
+    ("JWT_SECRET", "The secret that signs tokens; has no flag"),
+    ("QUEEN_TLS_CERT", "PEM file with a certificate chain; turns on TLS"),
+    ("QUEEN_TLS_KEY", "PEM file with its private key"),
+];
+
+/// The text of `queen help settings`.
+pub fn settings_help() -> String {
+    command().render_help().to_string()
+}
+
 /// Builds the command line. It has no flags for secrets and accepts any string as a value, leaving
 /// validation to [`Loader`](super::parse::Loader).
 pub(super) fn command() -> Command {
     let mut command = Command::new("queen")
         .version(env!("CARGO_PKG_VERSION"))
-        .about("HTTP/JSON message broker with ephemeral queues in RAM and durable queues in PostgreSQL")
-        .override_usage("queen [OPTIONS]    run the broker\n       queen <COMMAND>    use a broker; `queen -h` lists the commands")
+        .about("The broker's settings. Each is a variable and a flag, which takes precedence.")
+        .override_usage("queen [SETTINGS]")
+        .disable_help_flag(true)
         .next_line_help(true);
     let mut secrets = "Sizes and durations may have a unit, such as 1GiB or 30s.\n\n\
         Secrets (environment only, because other users can see flags):"
@@ -57,7 +77,10 @@ mod tests {
     use super::*;
 
     fn markdown_tables() -> String {
-        let mut tables = String::new();
+        let mut tables = "\n## Common settings\n\n| Variable | Purpose |\n|---|---|\n".to_owned();
+        for (name, summary) in COMMON_SETTINGS {
+            tables += &format!("| `{name}` | {summary}. |\n");
+        }
         let mut heading = None;
         let command = Settings::command();
         for arg in command.get_arguments() {
@@ -77,6 +100,18 @@ mod tests {
             );
         }
         tables
+    }
+
+    #[test]
+    fn common_settings_exist_and_state_their_real_defaults() {
+        let command = Settings::command();
+        for (name, summary) in COMMON_SETTINGS {
+            let arg = command.get_arguments().find(|arg| env_names(arg)[0] == name).expect(name);
+            assert_eq!(is_secret(arg), summary.ends_with("has no flag"), "{name}");
+            if let ([default], true) = (arg.get_default_values(), summary.contains("(default")) {
+                assert!(summary.contains(&format!("(default {})", default.display())), "{name}");
+            }
+        }
     }
 
     #[test]

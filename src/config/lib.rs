@@ -26,6 +26,7 @@ mod worst_case_test;
 pub use cgroup::CgroupLimits;
 pub use cpu_division::CpuDivision;
 pub use database::{DatabaseChoice, DurableConfig};
+pub use help::{COMMON_SETTINGS, settings_help};
 pub use jwt::{JwtConfig, JwtKeys};
 pub use load::{ConfigError, Host};
 pub use memory::MemoryTotal;

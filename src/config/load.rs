@@ -21,8 +21,8 @@ const SPIN_PINNED: Spin = Spin::Adaptive { limit_us: 2_000 };
 /// Why [`Config::load`] returned no configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConfigError {
-    /// The output of `--help` or `--version`. The caller prints it and exits successfully.
-    Help(String),
+    /// The output of `--version`. The caller prints it and exits successfully.
+    Version(String),
     /// One message per problem.
     Invalid(Vec<String>),
 }
@@ -93,7 +93,7 @@ impl Config {
                 let text = text.trim_start_matches("error: ").trim_end();
                 ConfigError::Invalid(vec![text.to_owned()])
             } else {
-                ConfigError::Help(error.to_string())
+                ConfigError::Version(error.to_string())
             }
         })?;
         let mut loader = Loader::default();
@@ -622,9 +622,7 @@ pub(super) mod tests {
 
     #[test]
     fn help_and_version() {
-        let Err(ConfigError::Help(help)) = load(&["--help"], &[]) else {
-            panic!("expected help output")
-        };
+        let help = help::settings_help();
         for name in setting_names() {
             assert!(help.contains(&name), "{name}");
         }
@@ -635,7 +633,7 @@ pub(super) mod tests {
             assert!(after.contains(&format!("\n  {name}\n")), "{after}");
         }
         assert!(!flags.contains("--database-url") && !flags.contains("--pg-password"));
-        let Err(ConfigError::Help(version)) = load(&["--version"], &[]) else {
+        let Err(ConfigError::Version(version)) = load(&["--version"], &[]) else {
             panic!("expected version output")
         };
         assert_eq!(version, format!("queen {}\n", env!("CARGO_PKG_VERSION")));

@@ -1,4 +1,5 @@
-//! The clap definition of every setting. The doc comments become `--help` and `docs/reference/configuration.md`.
+//! The clap definition of every setting. The doc comments become `queen help settings` and
+//! `docs/reference/configuration.md`.
 //!
 //! `hide = true` marks a secret, which is read only from the environment and never printed. A value
 //! parser's error describes the accepted values and completes the sentence "NAME must be ...".

@@ -35,18 +35,18 @@ const CONNECTIONS_PER_THREAD: usize = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Workload {
-    /// Push, pop and ack batches over HTTP
-    PushPop,
     /// Call an echo service over sessions
     Request,
     /// Publish over sessions, and wait until all subscribers have each message
     FanOut,
+    /// Push, pop and ack batches over HTTP
+    PushPop,
 }
 
 #[derive(Args)]
 pub(super) struct BenchArgs {
     /// What to measure
-    #[arg(value_enum, default_value = "push-pop")]
+    #[arg(value_enum, default_value = "request")]
     workload: Workload,
     /// How long to send
     #[arg(long, short, default_value = "10s", value_parser = bounded_duration)]

@@ -8,6 +8,7 @@ use super::TIMEOUT;
 use super::measurements::Failure;
 use super::worker::{Worker, sleep_towards};
 use crate::client::Client;
+use crate::messages::Destination;
 use crate::{CliError, CliResult};
 
 const GROUP: &str = "bench";
@@ -43,7 +44,7 @@ fn transfer_batch(
         sleep_towards(due);
     }
     let started = if args.rate.is_some() { due } else { Instant::now() };
-    client.push(queue, "Default", &batch, false)?;
+    client.push(queue, Destination::Partition("Default"), &batch)?;
     worker.measurements.latencies_us[0] += started.elapsed().as_micros() as u64;
     let mut expected = &batch[..];
     while !expected.is_empty() {

@@ -29,10 +29,23 @@ pub(super) async fn run(
     queues: &[String],
 ) -> CliResult {
     let mut consumers = Consumers { tasks: JoinSet::new(), stop: watch::Sender::new(()) };
+    let result = measure(options, worker, queues, &mut consumers).await;
+    // A worker or a subscription that outlived its queue would create it again.
+    consumers.stop.send_replace(());
+    let _ = timeout(TIMEOUT, consumers.tasks.join_all()).await;
+    result
+}
+
+async fn measure(
+    options: &Options,
+    worker: &mut Worker<'_>,
+    queues: &[String],
+    consumers: &mut Consumers,
+) -> CliResult {
     let mut senders = Vec::new();
     for queues in queues.chunks(worker.run.args.queues) {
         worker.run.signals.check()?;
-        let sender = Sender::connect(options, worker.run.args, queues, &mut consumers);
+        let sender = Sender::connect(options, worker.run.args, queues, consumers);
         let sender = timeout(TIMEOUT, sender).await.map_err(|_| CliError::no_session())?;
         senders.push(Arc::new(sender?));
     }
@@ -42,9 +55,6 @@ pub(super) async fn run(
     worker.start();
     send_all(worker, &senders).await;
     worker.stop();
-    // A subscription that outlived its queue would create it again.
-    consumers.stop.send_replace(());
-    let _ = timeout(TIMEOUT, consumers.tasks.join_all()).await;
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use std::{backtrace, fmt, panic, process, thread};
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
     #[error(
-        "invalid configuration:\n  - {}\nrun `queen --help` for all settings and their values",
+        "invalid configuration:\n  - {}\nrun `queen help settings` for all settings and their values",
         .errors.join("\n  - ")
     )]
     Configuration { errors: Vec<String> },

@@ -12,6 +12,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::data_dir::{DataDir, signal};
+use crate::support::session::calls::Frame;
 use crate::support::token::{SECRET, bearer};
 use crate::support::{Broker, BrokerBuilder, Database, eventually};
 
@@ -115,12 +116,12 @@ fn messages_round_trip_in_both_classes() {
     }
 }
 
-/// A running `tail` of the ephemeral queue `q`. It never ends by itself, so dropping it kills it.
+/// A running `subscribe` to the topic `q`. It never ends by itself, so dropping it kills it.
 pub(super) struct Tail(pub Child);
 
 impl Tail {
     pub(super) fn start(broker: &Broker) -> Tail {
-        let tail = Tail(Shell::at(broker).spawn("tail q -e"));
+        let tail = Tail(Shell::at(broker).spawn("subscribe q"));
         let members =
             || broker.plain_client().get("/api/v1/ephemeral/queues/q/members").expect(200);
         eventually("tail has subscribed", || members()["members"] != json!([]));
@@ -145,16 +146,13 @@ pub(super) fn read_line(pipe: &mut Option<impl Read>) -> String {
 }
 
 #[test]
-fn ephemeral_tail_leaves_the_backlog_and_no_group() {
+fn subscribe_leaves_the_backlog_and_no_group() {
     let broker = BrokerBuilder::any().start();
     let shell = Shell::at(&broker);
-    shell.run(&[
-        ("push q --publish 0", 2, "add -e"),
-        ("push q -e --publish 0", 0, "Pushed"),
-        ("push q -e < 1\n2", 0, ""),
-    ]);
+    shell.run(&[("publish q 0", 0, "Published 1 message to q."), ("push q -e < 1\n2", 0, "")]);
     let mut tail = Tail::start(&broker);
-    shell.run(&[("push q -e --publish 3", 0, "")]);
+    shell.run(&[("publish q --json < 5\n3", 0, r#"{"published":2}"#)]);
+    assert_eq!(read_line(&mut tail.0.stdout), "5");
     assert_eq!(read_line(&mut tail.0.stdout), "3");
     shell.run(&[("push q -e 4", 0, "")]);
     assert_eq!(read_line(&mut tail.0.stdout), "4");
@@ -165,15 +163,46 @@ fn ephemeral_tail_leaves_the_backlog_and_no_group() {
 }
 
 #[test]
-fn ephemeral_tail_reports_gaps_and_outlasts_a_restart() {
+fn subscribe_reports_gaps_and_outlasts_a_restart() {
     let broker = BrokerBuilder::any().start();
     let shell = Shell::at(&broker);
     let mut tail = Tail::start(&broker);
     broker.kill();
     let _restarted = broker.restart();
     assert_eq!(read_line(&mut tail.0.stderr), "queen: gap: messages may be missing here");
-    shell.run(&[("push q -e --publish 1", 0, "")]);
+    shell.run(&[("publish q 1", 0, "")]);
     assert_eq!(read_line(&mut tail.0.stdout), "1");
+}
+
+#[test]
+fn subscribe_and_ephemeral_tail_end_after_a_count() {
+    let broker = BrokerBuilder::any().start();
+    let shell = Shell::at(&broker);
+    for command in ["subscribe q -n 1", "tail q -e -n 1"] {
+        let mut subscriber = Tail(shell.spawn(command));
+        eventually(command, || {
+            shell.run(&[("publish q 7", 0, "")]);
+            subscriber.0.try_wait().unwrap().is_some_and(|status| status.success())
+        });
+        assert_eq!(read_line(&mut subscriber.0.stdout), "7");
+    }
+}
+
+#[test]
+fn request_sends_and_prints_headers() {
+    let broker = BrokerBuilder::any().start();
+    let shell = Shell::at(&broker);
+    let mut worker = broker.session();
+    worker.serve("s", json!({}));
+    let request = shell.spawn("request s 1 -i --timeout 60s -H a:\t1 -H b:http://x --header a:2");
+    let call = worker.next_call();
+    worker.send_data([Frame { headers: call.headers.clone(), ..call.echo() }]);
+    let reply: Value = serde_json::from_slice(&request.wait_with_output().unwrap().stdout).unwrap();
+    assert_eq!(reply, json!({"payload": 1, "headers": {"a": "1, 2", "b": "http://x"}}));
+    shell.run(&[
+        ("request s 1 -H a", 2, "'name: value'"),
+        ("request s 1 -H :a", 2, "'name: value'"),
+    ]);
 }
 
 #[test]
@@ -233,8 +262,8 @@ fn admin_commands() {
         ("pop t --wait 60s", 0, "42"),
         ("timer list t", 0, "later"),
         ("timer cancel t later", 0, "Cancelled the timer later of t."),
-        ("bench -d 1ms -c 2 --queues 1", 0, "P99"),
-        ("bench -d 1ms -c 2 --queues 1 -e --json", 0, "messagesPerSecond"),
+        ("bench push-pop -d 1ms -c 2 --queues 1", 0, "P99"),
+        ("bench push-pop -d 1ms -c 2 --queues 1 -e --json", 0, "messagesPerSecond"),
         ("completions bash", 0, "dlq"),
         ("cpus --shards 1", 0, "load_threads="),
         ("cpus --all --shards 1", 0, "shard_count=1"),

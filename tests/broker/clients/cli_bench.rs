@@ -13,6 +13,31 @@ fn queues(broker: &Broker) -> Value {
     broker.plain_client().get("/api/v1/ephemeral/queues").json()["queues"].clone()
 }
 
+fn services(broker: &Broker) -> Value {
+    broker.plain_client().get("/api/v1/activity/services").json()["services"].clone()
+}
+
+#[test]
+fn default_workload_is_calls_and_leaves_no_service_or_warning() {
+    let broker = BrokerBuilder::any().start();
+    let shell = Shell::at(&broker);
+    // These calls time out, which needs attention while the run lasts.
+    let bench = shell.spawn("bench -d 1h -c 1 --queues 1 --handler-delay 50ms --timeout 10ms");
+    let attention =
+        || broker.plain_client().get("/api/v1/activity/attention").json()["items"].clone();
+    eventually("the service is listed", || {
+        services(&broker) != json!([]) && attention() != json!([])
+    });
+    signal(bench.id(), Signal::TERM);
+    bench.wait_with_output().unwrap();
+    assert_eq!(
+        [queues(&broker), services(&broker), attention()],
+        [json!([]), json!([]), json!([])]
+    );
+    eventually("the series are gone", || !broker.metrics().contains("bench-"));
+    assert_eq!(services(&broker), json!([]));
+}
+
 #[test]
 fn each_workload_reports_latencies_and_deletes_its_queues() {
     let broker = BrokerBuilder::any().start();
@@ -32,7 +57,7 @@ fn a_fixed_rate_limits_the_load_and_fails_if_it_is_not_reached() {
     Shell::at(&broker).run(&[
         ("bench request -d 500ms -t 2 -c 2 --rate 4", 0, "2 messages in"),
         ("bench request -d 20ms -c 1 --rate 1000000000", 1, "the rate was not reached"),
-        ("bench -e -d 1h --rate 1", 2, "raise --rate"),
+        ("bench push-pop -e -d 1h --rate 1", 2, "raise --rate"),
     ]);
 }
 

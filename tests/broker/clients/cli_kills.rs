@@ -66,7 +66,7 @@ fn interrupted_push_prints_its_count() {
 #[test]
 fn queues_of_a_killed_bench_have_an_expiry() {
     let broker = BrokerBuilder::any().start();
-    let mut bench = Shell::at(&broker).spawn("bench -e -d 1h -c 1 --queues 1 --batch 1");
+    let mut bench = Shell::at(&broker).spawn("bench push-pop -e -d 1h -c 1 --queues 1 --batch 1");
     let first_queue = || -> Value {
         broker.plain_client().get("/api/v1/ephemeral/queues").json()["queues"][0].clone()
     };

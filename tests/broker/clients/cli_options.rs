@@ -6,11 +6,19 @@ use crate::support::{BrokerBuilder, Database};
 const TENANT: &str = "6f0c1c1e-8d2b-4a57-9c3e-2f4b7a1d5e90";
 
 #[test]
-fn short_help_lists_commands_and_applicable_options() {
+fn help_lists_commands_and_applicable_options() {
     let shell = Shell(Vec::new());
-    assert!(!shell.run(&[("-h", 0, "\n  backup ")]).contains("--port"));
+    let overview = shell.run(&[("--help", 0, "Calls:\n  request ")]);
+    for command in ["-h", "help", "--port 1 --help", "--json --help"] {
+        assert_eq!(shell.run(&[(command, 0, "")]), overview, "{command}");
+    }
     assert!(!shell.run(&[("backup -h", 0, "The file to create")]).contains("--url"));
-    shell.run(&[("pop -h", 0, "--url"), ("--help", 0, "--port")]);
+    shell.run(&[
+        ("pop -h", 0, "--url"),
+        ("help request", 0, "--header"),
+        ("help settings", 0, "--max-body-bytes"),
+        ("--prot 1", 78, "`queen help settings`"),
+    ]);
 }
 
 #[test]

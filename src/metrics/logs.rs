@@ -1,4 +1,4 @@
-//! Logging setup: one text or JSON line per event on stderr.
+//! Logging setup: one text or JSON record per event on stderr.
 //!
 //! Only one thread writes to stderr, because that blocks when its reader stalls. The others queue their
 //! lines, or drop them if the queue is full. `tracing-appender` does the same, but limits lines instead

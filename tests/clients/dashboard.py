@@ -4,10 +4,13 @@ Usage: dashboard.py URL QUEEN_BINARY SCREENSHOT_DIR
 """
 
 import json
+import os
+import pathlib
 import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from urllib.parse import quote
 from urllib.request import Request, urlopen
@@ -370,6 +373,26 @@ def check_overview():
     expect(page.locator("main")).to_contain_text("healthy", timeout=30_000)
 
 
+def check_first_call():
+    """The empty overview of a broker without authentication shows commands that work."""
+    with tempfile.TemporaryDirectory() as directory:
+        ready = pathlib.Path(directory, "url")
+        path = {"PATH": f"{pathlib.Path(QUEEN).parent}:{os.defpath}"}
+        flags = ["--port=0", "--durable=off", "--shards=1", "--pin=off", "--log=error", f"--ready-file={ready}"]
+        broker = subprocess.Popen([QUEEN, *flags], env=path)
+        try:
+            while broker.poll() is None and not (ready.exists() and ready.read_text()):
+                page.wait_for_timeout(50)
+            page.goto(ready.read_text().strip())
+            see("Make a first call")
+            page.screenshot(path=f"{SCREENSHOT_DIR}/overview-empty.png")
+            script = page.locator("main pre").inner_text() + "\nkill $!"
+            assert '{"payload":"Hello!"}' in subprocess.check_output(script, shell=True, env=path, text=True)
+            expect(page.locator("main")).not_to_contain_text("Make a first call")
+        finally:
+            broker.kill()
+
+
 with sync_playwright() as playwright:
     page = playwright.chromium.launch(executable_path=shutil.which("chromium")).new_page()
     page.set_default_timeout(TIMEOUT_MS)
@@ -388,6 +411,7 @@ with sync_playwright() as playwright:
         check_services()
         check_many_queues()
         check_overview()
+        check_first_call()
     except Exception:
         print(errors, page.inner_text("body"))
         raise

@@ -6,7 +6,7 @@ import { get, usePolling } from "./api.js";
 import { Attention, brokersPage, useAttention } from "./attention.js";
 import { Charts, percentileChart, rateChart, useRange } from "./chart.js";
 import { Header, Pending, Stats, Table, bytes } from "./components.js";
-import { CallCharts, ServiceTable, callStats, useCalls } from "./services.js";
+import { CallCharts, FirstCall, ServiceTable, callStats, useCalls } from "./services.js";
 
 /** The route does not wait for the database, so a slow response means that the broker hangs. */
 const HEALTH_TIMEOUT_MS = 5000;
@@ -92,6 +92,7 @@ export function Overview() {
     showStatus &&
     html`<a class="badge ${STATUS_TONES[health.status] ?? "critical"}" href=${brokersPage()}>Broker ${health.status}</a>`;
   return html`<${Header} title="Overview">${status}${rangeControl}<//>
+    <section class="stack">${calls?.total === 0 && html`<${FirstCall} />`}</section>
     <section class="stack">${calls && html`<${Stats} values=${callStats(calls.totals)} />`}</section>
     <section class="stack"><h2>Needs attention</h2><${Attention} ...${attention} /></section>
     <section class="stack">${calls?.history?.length > 0 && html`<${CallCharts} data=${calls} />`}</section>

@@ -7,6 +7,7 @@ import { ProblemsOf } from "./attention.js";
 import { Charts, percentileChart, rateChart, useRange } from "./chart.js";
 import { Header, Payload, Pending, Stats, Table, ago, duration, useSearch } from "./components.js";
 
+const DEFAULT_URL = "http://127.0.0.1:6632";
 const BUSIEST_ROWS = 5;
 const WORKER_ROWS = 10;
 /** The shares of failed and cancelled calls from which a success rate is marked. */
@@ -114,6 +115,20 @@ export function CallCharts({ data, charts = RATE_CHARTS }) {
 }
 
 export const ServiceTable = ({ rows }) => html`<${ActivityTable} ...${TABLE} rows=${rows} />`;
+
+/** The commands that the startup log and the README show. They have no token or tenant. */
+export function FirstCall() {
+  if (sessionStorage.token || sessionStorage.tenant) return null;
+  const base = new URL(".", location).href.slice(0, -1);
+  const quote = (word) => (/^[\w/:.-]+$/.test(word) ? word : `'${word.replaceAll("'", "%27")}'`);
+  const commands = [
+    `queen reply greet '"Hello!"'${base === DEFAULT_URL ? "" : ` --url ${quote(base)}`} &`,
+    `curl -s ${quote(`${base}/api/v1/ephemeral/request`)} -d '{"queue":"greet","payload":"Ada","waitForResponder":true}'`,
+  ];
+  return html`<h2>Make a first call</h2>
+    <pre class="card">${commands.join("\n")}</pre>
+    <p class="muted">After <code>./run.sh</code>, the program is <code>target/release/queen</code>.</p>`;
+}
 
 export function Services() {
   const [text, search] = useSearch("Search by name");

@@ -1,6 +1,7 @@
 //! The probes, the notifications to systemd and the startup log.
 
 use std::os::unix::net::UnixDatagram;
+use std::process::Command;
 
 use crate::catalog::fixtures::{WAIT_TIMEOUT, broker_on, embedded_broker, wait_until_disconnected};
 use crate::support::data_dir::DataDir;
@@ -62,4 +63,33 @@ fn startup_is_reported_to_systemd_and_briefly_to_the_log() {
 
     broker.terminate();
     assert_eq!(receive(), "STOPPING=1\n");
+}
+
+#[test]
+fn log_ends_with_commands_that_make_a_call() {
+    let broker = BrokerBuilder::any().set("QUEEN_LOG_JSON", "on").start();
+    let mut message = String::new();
+    eventually_within(WAIT_TIMEOUT, "the commands are logged", || {
+        let last = serde_json::from_str(broker.output().lines().last().unwrap_or_default());
+        let last: serde_json::Value = last.unwrap_or_default();
+        message = last["message"].as_str().unwrap_or_default().to_owned();
+        message.contains("first call")
+    });
+    if crate::support::is_missing("curl") {
+        return;
+    }
+    let script = format!("{}\nkill $!", message.split_once('\n').unwrap().1);
+    let output = Command::new("sh").args(["-c", &script]).env_clear().output().unwrap();
+    assert!(output.stdout.ends_with(br#"{"payload":"Hello!"}"#), "{output:?}");
+}
+
+#[test]
+fn log_has_no_commands_that_would_be_rejected() {
+    let with_tokens = BrokerBuilder::any().set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET);
+    for builder in [with_tokens, BrokerBuilder::any().set("QUEEN_TENANCY_HEADER", "on")] {
+        let broker = builder.start();
+        broker.terminate();
+        eventually_within(WAIT_TIMEOUT, "the log ends", || broker.output().contains("stopped"));
+        assert!(!broker.output().contains("first call"));
+    }
 }

@@ -1,12 +1,16 @@
 //! Reports startup and shutdown to the log, to systemd and in `QUEEN_READY_FILE`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::{fs, io};
+use std::path::Path;
+use std::{env, fs, io};
 
 use sd_notify::NotifyState;
 
 use crate::lifecycle::shutdown::StopSignal;
 use queen_config::Config;
+
+/// The broker that client commands use without `--url`.
+const DEFAULT_URL: &str = "http://127.0.0.1:6632";
 
 /// Call this once every shard accepts connections on `address`.
 pub(super) fn ready(config: &Config, address: SocketAddr) -> io::Result<()> {
@@ -15,6 +19,11 @@ pub(super) fn ready(config: &Config, address: SocketAddr) -> io::Result<()> {
         fs::write(path, format!("{}\n", dashboard.trim_end_matches('/')))?;
     }
     tracing::info!(%address, version = env!("CARGO_PKG_VERSION"), %dashboard, "queen is listening");
+    // Otherwise the commands would need a token, a tenant or a trusted certificate.
+    if config.jwt.is_none() && !config.tenancy.header && config.server.tls.is_none() {
+        let commands = first_call(&program(), dashboard.trim_end_matches('/'));
+        tracing::info!("to make a first call, run this in another terminal:\n{commands}");
+    }
     notify_systemd(&[NotifyState::Ready, NotifyState::Status(&dashboard)]);
     Ok(())
 }
@@ -31,6 +40,32 @@ fn notify_systemd(states: &[NotifyState<'_>]) {
     }
 }
 
+/// Shell commands that start a worker and call it. The README and the dashboard show the same.
+fn first_call(program: &str, url: &str) -> String {
+    let option = if url == DEFAULT_URL { String::new() } else { format!(" --url {}", quote(url)) };
+    let route = quote(&format!("{url}/api/v1/ephemeral/request"));
+    let body = r#"{"queue":"greet","payload":"Ada","waitForResponder":true}"#;
+    format!(
+        "  {} reply greet '\"Hello!\"'{option} &\n  curl -s {route} -d '{body}'",
+        quote(program)
+    )
+}
+
+/// The path of this executable, or only its name if that finds it in `PATH`.
+fn program() -> String {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let in_path = env::split_paths(&path).find_map(|dir| dir.join("queen").canonicalize().ok());
+    let own = env::current_exe().ok().filter(|own| Some(own) != in_path.as_ref());
+    own.as_deref().and_then(Path::to_str).unwrap_or("queen").to_owned()
+}
+
+/// Quotes a word for a POSIX shell, if it needs that.
+fn quote(word: &str) -> String {
+    let is_plain =
+        word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/:._-".contains(&byte));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
 /// Browsers refuse wildcard addresses, so those become the loopback address.
 fn dashboard_url(mut address: SocketAddr, has_tls: bool) -> String {
     match address.ip() {
@@ -45,6 +80,19 @@ fn dashboard_url(mut address: SocketAddr, has_tls: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn first_call_names_only_another_url_and_quotes_special_characters() {
+        assert!(
+            first_call("queen", DEFAULT_URL).starts_with("  queen reply greet '\"Hello!\"' &\n")
+        );
+        let commands = first_call("/Ada's files/queen", "http://[::1]:1");
+        let worker = r#"'/Ada'\''s files/queen' reply greet '"Hello!"' --url 'http://[::1]:1' &"#;
+        assert!(
+            commands.contains(worker) && commands.contains("-s 'http://[::1]:1/"),
+            "{commands}"
+        );
+    }
 
     #[test]
     fn dashboard_url_has_no_wildcard() {

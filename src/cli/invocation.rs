@@ -86,8 +86,13 @@ fn hide_inapplicable_options(command: Command, path: &str) -> Command {
         });
     }
     command.mut_args(|arg| {
-        let is_inapplicable = arg.is_global_set() && !applies(arg.get_id().as_str(), path);
-        if is_inapplicable { arg.hide(true) } else { arg }
+        let option = arg.get_id().as_str();
+        let is_implied = option == "ephemeral" && EPHEMERAL_COMMANDS.contains(&path);
+        if arg.is_global_set() && (is_implied || !applies(option, path)) {
+            arg.hide(true)
+        } else {
+            arg
+        }
     })
 }
 

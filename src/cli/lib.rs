@@ -92,7 +92,7 @@ type CliResult<T = ()> = Result<T, CliError>;
 /// Runs the broker or a client command. On failure, exits with the error's exit code.
 pub fn main() {
     fatal::abort_on_panic();
-    let result = if env::args_os().skip(1).eq(["help", "settings"]) {
+    let result = if env::args_os().skip(1).take(2).eq(["help", "settings"]) {
         output::line(config::settings_help().trim_end())
     } else if is_client_invocation() {
         invocation::parse().and_then(run)

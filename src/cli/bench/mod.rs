@@ -66,9 +66,9 @@ pub(super) struct BenchArgs {
     /// Size of a payload, such as 1KiB
     #[arg(long, default_value = "256", value_parser = payload_bytes)]
     payload_bytes: u16,
-    /// For push-pop: messages per request
-    #[arg(long, default_value = "100", value_parser = count(10_000))]
-    batch: usize,
+    /// For push-pop: messages per request [default: 100]
+    #[arg(long, value_parser = count(10_000))]
+    batch: Option<usize>,
     /// For request and fan-out: the most messages in progress per connection
     #[arg(long, default_value = "16", value_parser = count(65_536))]
     in_flight: usize,
@@ -99,7 +99,7 @@ fn bounded_duration(text: &str) -> Result<Duration, &'static str> {
 
 impl BenchArgs {
     fn messages_per_operation(&self) -> usize {
-        if self.workload == Workload::PushPop { self.batch } else { 1 }
+        if self.workload == Workload::PushPop { self.batch.unwrap_or(100) } else { 1 }
     }
 
     /// The time between two operations of the whole run, at a fixed rate.
@@ -118,6 +118,9 @@ pub(super) fn run(client: &Client, args: &BenchArgs, signals: &Signals) -> CliRe
     let threads = args.threads.unwrap_or(thread::available_parallelism()?.get());
     let connections = args.connections.unwrap_or(threads * CONNECTIONS_PER_THREAD);
     let is_push_pop = args.workload == Workload::PushPop;
+    if args.batch.is_some() && !is_push_pop {
+        return Err(CliError::Usage("--batch applies only to `queen bench push-pop`".to_owned()));
+    }
     let threads = if is_push_pop { connections } else { threads.min(connections) };
     // The other workloads have subscriptions, which keep their queues from expiring.
     let idle_s = args.interval_s().unwrap_or(0.0) * (connections * args.queues) as f64;

@@ -37,7 +37,7 @@ fn transfer_batch(
     due: Instant,
 ) -> CliResult {
     let args = worker.run.args;
-    let sequences = (worker.measurements.messages..).take(args.batch);
+    let sequences = (worker.measurements.messages..).take(args.messages_per_operation());
     let payloads = sequences.map(|sequence| to_raw_value(&args.payload(sequence)));
     let batch: Vec<Box<RawValue>> = payloads.collect::<Result<_, _>>()?;
     while worker.is_early(due) {

@@ -13,9 +13,11 @@ fn help_lists_commands_and_applicable_options() {
         assert_eq!(shell.run(&[(command, 0, "")]), overview, "{command}");
     }
     assert!(!shell.run(&[("backup -h", 0, "The file to create")]).contains("--url"));
+    assert!(!shell.run(&[("publish -h", 0, "--url")]).contains("--ephemeral"));
     shell.run(&[
         ("pop -h", 0, "--url"),
         ("help request", 0, "--header"),
+        ("help settings -h", 0, "--max-body-bytes"),
         ("help settings", 0, "--max-body-bytes"),
         ("--prot 1", 78, "`queen help settings`"),
     ]);
@@ -28,6 +30,7 @@ fn options_without_effect_are_reported() {
         ("backup file --url http://other", 2, "--url has no effect on `queen backup`"),
         ("--token t restore file", 2, "--token has no effect"),
         (&format!("grant list --tenant {TENANT}"), 2, "--tenant has no effect"),
+        ("bench --batch 10", 2, "only to `queen bench push-pop`"),
         ("status -e", 2, "--ephemeral has no effect"),
         ("completions bash --json", 0, "--json has no effect"),
         ("completions bash -y", 0, "--yes has no effect"),

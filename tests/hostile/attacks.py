@@ -12,6 +12,7 @@ import hmac
 import itertools
 import json
 import os
+import socket
 import ssl
 import sys
 import time
@@ -176,7 +177,9 @@ async def unconnected_sessions(client):
 
 @anonymous(lambda _limit: 600)
 async def unread_public_routes(client):
-    await client.hold((get("/metrics/prometheus") * 8 + get("/openapi.json")) * 20, reads=False)
+    client.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    path = "/openapi.json" if next(ids) % 10 == 0 else "/metrics/prometheus"
+    await client.hold(get(path) * 200, reads=False)
 
 
 @anonymous(lambda _limit: ACCOUNTS)

@@ -59,7 +59,8 @@ class Bystanders:
     async def trusted_calls(self):
         async with Client(self.url, token=PROGRAM) as client:
             assert len(await client.request("blob", "x" * 500_000, TIMEOUT_S)) == 500_000
-            assert await client.request("slow", None, TIMEOUT_S) == "done"
+            calls = (client.request("slow", None, TIMEOUT_S) for _ in range(64))
+            assert await asyncio.gather(*calls) == ["done"] * 64
             assert len([part async for part in client.request_stream("stream", 3, TIMEOUT_S)]) == 3
 
     async def trusted_queue(self):

@@ -44,6 +44,7 @@ fn calls_keep_their_promises() {
             }
         }
         check_streams_continue(&mut clients);
+        check_handlers_have_callers(&mut clients);
         finish_calls(&mut clients);
         codes.extend(clients.calls.iter().map(|call| call.code().to_owned()));
         check_outcomes(&clients);
@@ -127,6 +128,17 @@ fn check_streams_continue(clients: &mut Clients) {
         let call = &clients.calls[running.call];
         let has_failed = call.outcome.is_some() || call.parts.iter().any(|code| code != "part");
         assert!(has_failed || running.used_bytes < STREAM_WINDOW_BYTES, "it is stuck: {call:?}");
+    }
+}
+
+/// The end of a call cancels its handlers, even if their link to the queue's owner has failed.
+fn check_handlers_have_callers(clients: &mut Clients) {
+    (0..clients.calls.len()).step_by(2).for_each(|call| clients.cancel(call));
+    let has_ended = Vec::from_iter(clients.calls.iter().map(|call| call.outcome.is_some()));
+    clients.wait(1_200);
+    for running in clients.workers.iter().flat_map(|worker| worker.running.values()) {
+        let call = &clients.calls[running.call];
+        assert!(running.is_cancelled || !has_ended[running.call], "it still runs: {call:?}");
     }
 }
 

@@ -315,6 +315,25 @@ impl Cluster {
         }
     }
 
+    /// Closes all links of a broker, and removes it from the placement of the others.
+    pub(super) fn kill(&mut self, broker: usize) {
+        for link in self.links.iter_mut().filter(|it| it.ends.iter().any(|it| it.broker == broker))
+        {
+            link.is_broken = true;
+            link.in_transit = Default::default();
+        }
+        while self.notice_break() {}
+        let number = self.numbers[broker];
+        for node in self.nodes().into_iter().filter(|node| node.broker != broker) {
+            let registry = &self.brokers[node.broker].registry;
+            let mut placement = Placement::clone(&registry.placement());
+            placement.owners.retain(|&owner| owner != number);
+            placement.incarnations.retain(|&(other, _)| other != number);
+            registry.set_placement(placement);
+            while self.with_core(node, ShardCore::process_moves) {}
+        }
+    }
+
     /// Tells one end of a broken link. Returns `false` if all know.
     pub(super) fn notice_break(&mut self) -> bool {
         let Some(link) = self.links.iter_mut().find(|link| link.is_broken) else {

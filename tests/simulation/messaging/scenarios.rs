@@ -173,6 +173,32 @@ fn handler_is_cancelled_at_its_deadline() {
 }
 
 #[test]
+fn handler_outlives_the_owner_of_its_queue_only_while_its_caller_waits() {
+    let clients = &mut Clients::new(Cluster::new(0, Shape::new(3, 2)));
+    let brokers = &clients.cluster.brokers;
+    let owner = brokers.iter().position(|broker| broker.registry.owns(TENANT, QUEUE)).unwrap();
+    let node = |offset, shard| Node { broker: (owner + offset) % 3, shard };
+    let worker = clients.serve(node(1, 0), QUEUE, 8, 0, None);
+    for caller in [node(0, 0), node(1, 0), node(1, 1), node(2, 1), node(2, 0)] {
+        clients.settle();
+        clients.call(caller, QUEUE, CallKind::Single, 60_000, 1);
+    }
+    clients.settle();
+    let cancelled = |clients: &mut Clients| {
+        clients.wait(1_200);
+        let running = clients.workers[worker].running.values();
+        Vec::from_iter(running.filter(|it| it.is_cancelled).map(|it| it.call))
+    };
+    clients.cluster.kill(owner);
+    assert_eq!(cancelled(clients), [0]);
+    (1..4).for_each(|call| clients.cancel(call));
+    assert_eq!(cancelled(clients), [0, 1, 2, 3]);
+    clients.finish_all(worker);
+    clients.settle();
+    assert_eq!(clients.calls[4].code(), "reply");
+}
+
+#[test]
 fn worker_counts_as_live_for_five_seconds_after_it_has_left() {
     on_each_shape(|clients| {
         call(clients, 1);

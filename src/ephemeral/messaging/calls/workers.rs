@@ -108,6 +108,8 @@ struct Held {
     started_at: MonoTime,
     deadline: MonoTime,
     is_cancelled: bool,
+    /// The route to the service has failed, so no cancellation arrives unless this shard asks.
+    is_orphan: bool,
     /// Set for a stream, all of which passes through the service.
     window: Option<StreamWindow>,
 }
@@ -336,6 +338,7 @@ impl Workers {
                     started_at: now,
                     deadline,
                     is_cancelled: false,
+                    is_orphan: false,
                     window,
                 };
                 let number = self.by_session[member.session as usize].hold(member.id, held);
@@ -466,12 +469,14 @@ impl Workers {
     pub(crate) fn on_link_closed(&mut self, bus: &mut Bus, now: MonoTime, route: ShardRoute) {
         for (session, workers) in (0..).zip(&mut self.by_session) {
             for (&id, worker) in &mut workers.by_id {
-                let is_cut = |held: &Held| held.home == route && held.window.is_some();
-                let mut streams =
-                    Vec::from_iter(worker.held.iter_mut().filter(|(_, it)| is_cut(it)));
-                streams.sort_unstable_by_key(|&(&number, _)| number);
-                for (&number, held) in streams {
-                    held.cancel(bus, SessionMember { session, id }, number);
+                let mut cut =
+                    Vec::from_iter(worker.held.iter_mut().filter(|(_, it)| it.home == route));
+                cut.sort_unstable_by_key(|&(&number, _)| number);
+                for (&number, held) in cut {
+                    held.is_orphan = true;
+                    if held.window.is_some() {
+                        held.cancel(bus, SessionMember { session, id }, number);
+                    }
                 }
             }
         }
@@ -501,8 +506,8 @@ impl Workers {
         }
     }
 
-    /// Repeats registrations, and cancels the calls whose deadline has passed. The service does that
-    /// too, but its broker may have failed.
+    /// Repeats registrations, and cancels the calls whose deadline has passed or whose caller has
+    /// left. The service does that too, but its broker may have failed.
     pub(crate) fn tick(&mut self, bus: &mut Bus, now: MonoTime) {
         if self.registrar.retry_at <= now {
             self.register_delayed(bus, now);
@@ -512,18 +517,21 @@ impl Workers {
         }
         for (session, workers) in (0..).zip(&mut self.by_session) {
             for (&id, worker) in &mut workers.by_id {
-                let mut overdue = Vec::new();
+                let member = SessionMember { session, id };
+                let mut due = Vec::new();
                 for (&number, held) in &mut worker.held {
                     let is_overdue = held.deadline <= now;
                     self.timer.add(now, if is_overdue { MonoTime::NEVER } else { held.deadline });
-                    if is_overdue && !held.is_cancelled {
-                        overdue.push((number, held));
+                    if (is_overdue || held.is_orphan) && !held.is_cancelled {
+                        due.push((number, held));
                     }
                 }
                 // The order of a hash table would differ between runs of the simulation.
-                overdue.sort_unstable_by_key(|&(number, _)| number);
-                for (number, held) in overdue {
-                    held.cancel(bus, SessionMember { session, id }, number);
+                due.sort_unstable_by_key(|&(number, _)| number);
+                for (number, held) in due {
+                    if held.deadline <= now || !held.probe_caller(bus, member) {
+                        held.cancel(bus, member, number);
+                    }
                 }
                 worker.held.shrink_to(2 * worker.held.len());
                 worker.numbers.shrink_to(2 * worker.held.len());
@@ -603,6 +611,18 @@ impl Worker {
 }
 
 impl Held {
+    /// Asks whether the caller still waits. Returns `false` if its broker has left the cluster.
+    fn probe_caller(&self, bus: &mut Bus, member: SessionMember) -> bool {
+        let Held { job, origin, serial, .. } = *self;
+        let Some(route) = bus.to_caller(origin) else {
+            let placement = bus.registry.placement();
+            return placement.incarnations.iter().any(|&(_, it)| it == origin.incarnation);
+        };
+        let probe = ToCaller::Probe(MemberAddress { member, serial }, job.part);
+        bus.tell_caller(route, origin.shard, job.call, probe);
+        true
+    }
+
     fn cancel(&mut self, bus: &mut Bus, member: SessionMember, number: u32) {
         if !std::mem::replace(&mut self.is_cancelled, true) {
             bus.emit(Output::Member(member, MemberEvent::Cancel(number)));

@@ -88,6 +88,11 @@ impl Broadcasts {
         self.started.get(&call).map_or(1, |started| started.parts)
     }
 
+    /// Withdraws the held broadcasts whose cancellation could no longer arrive.
+    pub(super) fn on_link_closed(&mut self, route: ShardRoute) {
+        self.held.retain(|_, held| held.caller != route);
+    }
+
     /// Counts a job that has ended, if it belongs to a broadcast.
     #[inline]
     pub(super) fn end_part(&mut self, call: CallId) {

@@ -151,6 +151,7 @@ impl Service {
 
     /// Ends what depends on a link: its workers, their jobs, and the jobs of its callers.
     pub(crate) fn on_link_closed(&mut self, bus: &mut Bus, now: MonoTime, route: ShardRoute) {
+        self.pools.broadcasts.on_link_closed(route);
         let registered = self.members.values().copied();
         for key in Vec::from_iter(registered.filter(|&key| self.workers[key].route == route)) {
             self.remove_worker(bus, now, key, Departure::Closed, None);

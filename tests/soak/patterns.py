@@ -65,7 +65,7 @@ class Connection:
             if streams and not self.streams:
                 streams[1].close()
         if (status := int(head.split()[1])) >= 300:
-            raise HttpError(f"{status} {content.get('code')}")
+            raise HttpError(f"{status} {content.get('code')}" + (f": {content['error']}" if status == 429 else ""))
         return content
 
     async def push(self, queue, payload):

@@ -48,6 +48,8 @@ pub struct MeshEndpoint<T> {
     pushed: u64,
     /// Per channel kind, bitmask of the cores received from since the last [`Self::take_wakeups`].
     popped: [u64; 2],
+    /// Bitmask of the cores that may be [crowded](Self::crowded).
+    crowded: u64,
     /// Total frames sent to all cores.
     sent: u64,
 }
@@ -77,6 +79,10 @@ pub fn mesh<T>(cores: u16, request_slots: usize, reply_slots: usize) -> Vec<Mesh
     endpoints
 }
 
+fn is_crowded<T>(producer: &Producer<T>, free_slots: usize) -> bool {
+    free_slots <= producer.buffer().capacity() / 4
+}
+
 impl<T> MeshEndpoint<T> {
     /// Creates the endpoint of a single-core mesh.
     pub fn single_core() -> Self {
@@ -93,6 +99,7 @@ impl<T> MeshEndpoint<T> {
             senders: 0,
             pushed: 0,
             popped: [0; 2],
+            crowded: 0,
             sent: 0,
         }
     }
@@ -121,6 +128,9 @@ impl<T> MeshEndpoint<T> {
             return Err(frame);
         }
         producer.push(frame).map_err(|PushError::Full(frame)| frame)?;
+        if kind == REQUESTS && is_crowded(producer, producer.cached_slots()) {
+            self.crowded |= 1 << to;
+        }
         self.pushed |= 1 << to;
         self.sleep_state.announce(to);
         self.sent += 1;
@@ -138,6 +148,18 @@ impl<T> MeshEndpoint<T> {
     #[inline]
     pub fn congested(&self) -> u64 {
         self.sleep_state.blocked(REQUESTS)
+    }
+
+    /// Bitmask of the cores whose request channels are at least three quarters full.
+    #[inline]
+    pub fn crowded(&mut self) -> u64 {
+        for to in cores_of(self.crowded) {
+            let Outbound { producer, overflow } = &self.outbound[REQUESTS][usize::from(to)];
+            if overflow.is_empty() && !is_crowded(producer, producer.slots()) {
+                self.crowded &= !(1 << to);
+            }
+        }
+        self.crowded
     }
 
     /// Sends on the request channel to another core, or appends to its overflow queue if it is

@@ -54,6 +54,19 @@ fn quiet_frames_wake_only_an_eager_or_backlogged_core() {
 }
 
 #[test]
+fn channel_is_crowded_while_three_quarters_are_unread() {
+    let (mut left, mut right) = pair(8, 1);
+    for unread in 0..10 {
+        assert_eq!(left.crowded(), if unread < 6 { 0 } else { 0b10 });
+        left.send(1, (REQUESTS, unread));
+    }
+    received(&mut right);
+    assert_eq!(left.crowded(), 0b10, "the overflow remains");
+    left.flush();
+    assert_eq!(left.crowded(), 0);
+}
+
+#[test]
 fn try_send_fails_when_full_or_overflowing() {
     let (mut left, mut right) = pair(2, 1);
     for number in 0..2 {

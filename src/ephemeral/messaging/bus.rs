@@ -130,6 +130,8 @@ pub(crate) struct Bus {
     full_batches: VecDeque<(u16, Batch)>,
     /// Bitmask of the cores whose channels are full.
     pub(super) congested_cores: u64,
+    /// Bitmask of the cores whose channels are nearly full.
+    pub(super) crowded_cores: u64,
     pub(super) dropped: Dropped,
     /// The messages and events so far, which measures the work of a turn.
     pub(super) steps: usize,
@@ -151,6 +153,7 @@ impl Bus {
             open_cores: 0,
             full_batches: VecDeque::new(),
             congested_cores: 0,
+            crowded_cores: 0,
             dropped: Dropped::default(),
             steps: 0,
         }
@@ -249,8 +252,8 @@ impl Bus {
         }
     }
 
-    /// Sends messages to each log once, unless the channel to it is full. Other cores get nothing if
-    /// there is no memory for the backlog, which `is_overdrawn` says.
+    /// Sends messages to each log once, unless the channel to it is nearly full. Other cores get
+    /// nothing if there is no memory for the backlog, which `is_overdrawn` says.
     pub(super) fn publish(
         &mut self,
         logs: &[Destination],
@@ -259,7 +262,7 @@ impl Bus {
     ) {
         for &destination in logs {
             let (ShardRoute::Core(core) | ShardRoute::Link { core, .. }) = destination.route;
-            if core != self.core && (is_overdrawn || self.is_congested(ShardRoute::Core(core))) {
+            if core != self.core && (is_overdrawn || self.crowded_cores & (1 << core) != 0) {
                 self.dropped.add(destination);
             } else {
                 let follows_gap = self.dropped.take(destination);

@@ -522,6 +522,13 @@ impl Messaging {
         self.bus.congested_cores = cores;
     }
 
+    /// Sets the bitmask of the cores whose channels are nearly full. They get no messages of topics,
+    /// which leaves the rest for calls and requests.
+    #[inline]
+    pub fn set_crowded_cores(&mut self, cores: u64) {
+        self.bus.crowded_cores = cores;
+    }
+
     #[inline]
     pub fn next_output(&mut self) -> Option<Output> {
         self.bus.next_output()

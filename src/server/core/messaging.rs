@@ -51,6 +51,7 @@ impl ShardCore {
     /// Handles a bounded number of inputs. The caller must then take the outputs and completions.
     pub fn run_messaging(&mut self, now: MonoTime) {
         while self.mesh.has_unnoticed_frames() && self.receive_next(now) {}
+        self.messaging.set_crowded_cores(self.mesh.crowded());
         self.messaging.run(now, &mut self.shard, &mut self.effects);
         if !self.effects.is_empty() {
             self.dispatch_effects(None);

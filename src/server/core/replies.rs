@@ -40,7 +40,10 @@ impl ShardCore {
                     let frame = Frame::Reply(Box::new(ReplyFrame { request_id, reply }));
                     self.mesh.reply(request_id.core, frame);
                 }
-                Effect::Queue(event) => self.messaging.on_queue_event(event, &self.shard),
+                Effect::Queue(event) => {
+                    self.messaging.set_crowded_cores(self.mesh.crowded());
+                    self.messaging.on_queue_event(event, &self.shard);
+                }
                 Effect::Send { shard, message } => self.send_message(shard, message),
             }
         }

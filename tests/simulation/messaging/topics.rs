@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use queen_ephemeral::routing;
 use queen_ephemeral::types::{Command, Pop};
 use queen_types::{GroupName, QueueName};
 
 use super::audience::{Audience, SubscriberRecord};
+use super::clients::TENANT;
 use super::cluster::{BROKER_BYTES, Cluster, Node, Shape};
 use super::run_seeds;
 use crate::random::Random;
@@ -234,8 +236,7 @@ fn publish_costs_one_frame_per_shard_however_many_subscribers_it_has() {
 #[test]
 fn publish_costs_one_message_per_shard_of_another_broker() {
     let mut audience = with_subscribers(Shape::new(2, 3), 30, AMPLE);
-    let broker =
-        usize::from(!audience.cluster.brokers[0].registry.owns(super::clients::TENANT, "news"));
+    let broker = usize::from(!audience.cluster.brokers[0].registry.owns(TENANT, "news"));
     let before = audience.cluster.link_messages;
     audience.publish(Node { broker, shard: 0 }, "news", 256, None);
     assert_eq!(audience.settle(), 6 * 30);
@@ -261,6 +262,31 @@ fn subscribers_without_credit_cost_one_gap_and_no_further_work() {
     audience.settle();
     let received = audience.subscribers[0].received.iter().map(|&(message, _)| message);
     assert_eq!(Vec::from_iter(received), [None, None, Some(96), Some(97)]);
+}
+
+#[test]
+fn messages_for_a_stalled_shard_leave_room_for_other_requests() {
+    let publishers: [fn(&mut Audience, Node); 2] = [
+        |audience, node| audience.publish(node, "news", 0, None),
+        |audience, node| audience.push(node, "news", Some("Default")),
+    ];
+    let home_of = |queue| usize::from(routing::owner(TENANT, queue, "Default", 2));
+    let home = Node { broker: 0, shard: home_of("news") };
+    let other_queue = MANY_QUEUES.into_iter().find(|queue| home_of(queue) != home.shard).unwrap();
+    for publish in publishers {
+        let mut audience = with_subscribers(Shape::new(1, 2), 1, AMPLE);
+        // Until the cluster settles, the other shard receives nothing.
+        (0..2_000).for_each(|_| publish(&mut audience, home));
+        audience.publish(home, other_queue, 0, None);
+        audience.push(home, other_queue, Some("Default"));
+        audience.settle();
+        assert!(audience.messages.iter().all(|message| message.accepted_at.is_some()));
+
+        publish(&mut audience, home);
+        audience.settle();
+        let stalled = &audience.subscribers[1 - home.shard];
+        assert_eq!((stalled.gaps(), stalled.messages().last()), (1, Some(&2_002)));
+    }
 }
 
 #[test]

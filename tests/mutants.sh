@@ -84,7 +84,7 @@ host=$(rustc --print host-tuple | tr 'a-z-' 'A-Z_')
 export "CARGO_TARGET_${host}_RUNNER=prlimit --data=$((2 << 30)) env RUSTC_BOOTSTRAP=1"
 
 test_package queen-types "$accounts" -- -- user_account::
-test_package queen-durable "$retries" -- -- queue::settle:: engine::tests::{acks,expiry}:: \
+test_package queen-durable "$retries" -- -- queue::settle:: engine::tests::{acks,expiry,leases}:: \
   --skip transaction_rolls_back --skip million_messages --skip expired_backlog --skip expiry_scan_leaves
 test_package queen-server "$quotas" -- -- session::end_users::
 test_package queen-ephemeral "$ranking" "$overload" "$shares" -- --package=queen-simulation --test=simulation \

@@ -290,7 +290,7 @@ mod tests {
     fn credit_is_free_only_after_deliveries() {
         let mut quota = connect(&end_users(LIMITS), 0, "a").unwrap();
         quota.count_deliveries(5_000);
-        quota.charge_frames(MonoTime::ZERO, 5_000, 5_000);
+        (0..2).for_each(|_| quota.charge_frames(MonoTime::ZERO, 2_500, 2_500));
         assert!(!quota.resources().is_over_rate(MonoTime::ZERO));
         quota.charge_frames(MonoTime::ZERO, 200, 200);
         assert!(quota.resources().is_over_rate(MonoTime::ZERO));
@@ -324,6 +324,20 @@ mod tests {
         assert_eq!(publish(100, 0), Ok(()));
         (9..29).for_each(|number| drop(connect(&users, 5_000, &number.to_string())));
         assert_eq!(lock(&users.accounts).by_subject.len(), 20);
+    }
+
+    #[test]
+    fn only_idle_accounts_and_tenants_are_forgotten() {
+        let users = end_users(LIMITS);
+        let _sessions = ["a", "a"].map(|it| connect(&users, 0, it).unwrap());
+        let [idle, late] = [7, 8].map(TenantId::from_u128);
+        drop(users.connect(MonoTime::ZERO, idle, &"a".into()));
+        for number in 0..9 {
+            drop(users.connect(MonoTime::ZERO.after_ms(60_000), late, &number.to_string().into()));
+        }
+        let is_known = |tenant| lock(&users.accounts).by_tenant.contains_key(&tenant);
+        assert_eq!([TenantId::DEFAULT, idle].map(is_known), [true, false]);
+        assert_eq!(connect(&users, 60_000, "a").unwrap_err(), LIMITS.exceeded(UserLimit::Sessions));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use queen_ephemeral::messaging::Departure;
 use queen_ephemeral::types::{CallKind, Command, Configure, Policy, QueueOptions};
+use queen_metrics::CallOutcome;
 use queen_types::QueueName;
 
 use super::clients::{Clients, TENANT, member_of};
@@ -490,4 +491,29 @@ fn end_users_leave_room_among_the_waiting_calls() {
             assert_eq!((clients.count(""), clients.count("overloaded")), (1 + 16, 27));
         });
     }
+}
+
+#[test]
+fn pop_takes_the_newest_calls_of_end_users_in_an_overload() {
+    let clients = &mut on_one_shard();
+    clients.pop(FIRST, QUEUE, None, None);
+    (0..5).for_each(|user| call_as(clients, user, CallKind::Single, 1));
+    clients.wait(1_000);
+    clients.cancel(0);
+    clients.pop(FIRST, QUEUE, None, None);
+    let codes = Vec::from_iter(clients.calls.iter().map(|call| call.code()));
+    assert_eq!(codes, ["cancelled", "", "", "reply", "reply"]);
+}
+
+#[test]
+fn call_beyond_the_share_of_its_user_does_not_count_as_overload() {
+    let clients = &mut on_one_shard();
+    serve(clients, 2, None);
+    clients.end_user = Some("ada".into());
+    clients.call(FIRST, QUEUE, CallKind::Single, 1_000, 2);
+    clients.wait(2_000);
+    assert_eq!(clients.calls[1].code(), "service_overloaded");
+    let reports = clients.cluster.brokers[0].registry.take_service_reports();
+    let count = |outcome| reports.iter().map(|it| it.calls.stats.outcomes[outcome]).sum::<u64>();
+    assert_eq!([CallOutcome::Overloaded, CallOutcome::Rejected].map(count), [0, 1]);
 }

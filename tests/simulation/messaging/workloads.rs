@@ -380,6 +380,13 @@ fn end_users() -> Vec<Workload> {
     let few = Failures { caller: 0, from_s: 0, max: 0.02 };
     vec![
         row("overload by users", 6, workers, &[users(997, steady(420, 1_000))], &[goodput]),
+        row(
+            "overload by users, slow handlers",
+            12,
+            &[with_slots(8, 200)],
+            &[users(997, steady(120, 1_000))],
+            &[Goodput { capacity_per_s: 35.0, min: 0.85 }],
+        ),
         row("trusted beside a flood", 6, workers, &[steady(10, 300), flood.clone()], &[NO_LOSS]),
         row("user beside a flood", 6, workers, &[users(97, steady(2, 10_000)), flood], &[NO_LOSS]),
         row("user gives up behind a backlog", 6, workers, &[backlog, hasty], &[NO_LOSS]),

@@ -227,3 +227,19 @@ fn bad_message_of_a_batch_is_found_by_bisection() {
         assert!(sizes.len() <= 10 && engine.store.dead_letters.len() == 1, "{bad}: {sizes:?}");
     }
 }
+
+#[test]
+fn batch_is_split_only_for_its_last_delivery() {
+    for (max_deliveries, expected) in [(0, [4, 4, 4]), (3, [4, 4, 1])] {
+        let mut engine = Harness::new(AMPLE_BYTES);
+        engine.configure(|options| options.max_deliveries = Set(max_deliveries));
+        engine.push("a b c d");
+        let sizes = expected.map(|_| {
+            let batch = engine.pop(pop("q"));
+            let acks = batch.iter().map(|it| Ack { status: AckStatus::Retry, ..it.ack() });
+            engine.call(Command::Ack(acks.collect())).unwrap();
+            batch.len()
+        });
+        assert_eq!(sizes, expected);
+    }
+}

@@ -222,3 +222,38 @@ impl Drop for ReservedBytes {
         self.registry.broker().release(self.bytes);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::tests::registry;
+    use crate::types::{Body, CallId, CallKind, CallOrigin, QueueAddress};
+    use queen_types::TenantId;
+
+    #[test]
+    fn end_users_leave_a_part_of_the_overhead_limit() {
+        let registry = &registry();
+        let tenant = registry.tenant(TenantId::DEFAULT).unwrap();
+        let mut queue = AttachedQueue::new(registry.find_or_create(0, &tenant, "q").unwrap());
+        let call = &Call {
+            id: CallId::new(0),
+            origin: CallOrigin { incarnation: 1, broker: 0, shard: 0 },
+            queue: Arc::new(QueueAddress::new(TenantId::DEFAULT, "q")),
+            kind: CallKind::Single,
+            waits_for_responder: true,
+            deadline: MonoTime::NEVER,
+            subject: None,
+            is_end_user: true,
+            body: Body::default(),
+        };
+        let mut charges = Vec::new();
+        for (fill, expected) in [(0.45, [true, true]), (0.7, [false, true]), (0.8, [false, false])]
+        {
+            while registry.overhead().storage_fill() < fill {
+                charges.push(OverheadCharge::storage(Arc::clone(&tenant), 1_024).unwrap());
+            }
+            let fits = |headroom| queue.check_headroom(registry, call, headroom).is_ok();
+            assert_eq!([Headroom::Half, Headroom::Quarter].map(fits), expected, "{fill}");
+        }
+    }
+}

@@ -167,6 +167,33 @@ mod tests {
     }
 
     #[test]
+    fn penalty_of_one_failure_lasts_for_a_few_replies() {
+        let mut history = ErrorHistory::default();
+        history.on_failure(at(0));
+        history.review(at(0), Comparison::default(), false);
+        let penalties = [(); 6].map(|()| {
+            history.on_reply(at(1));
+            history.penalty
+        });
+        assert_eq!(penalties, [1, 1, 1, 1, 0, 0]);
+    }
+
+    #[test]
+    fn worker_is_avoided_if_it_has_failed_clearly_more_than_the_best() {
+        let failed = |count| {
+            let mut history = ErrorHistory::default();
+            (0..count).for_each(|_| history.on_failure(at(0)));
+            history
+        };
+        let all = Comparison::new([&failed(1)].into_iter(), None);
+        let are_avoided = [1, 3].map(failed).map(|mut history| {
+            history.review(at(0), all, false);
+            history.is_avoided(all)
+        });
+        assert_eq!(are_avoided, [false, true]);
+    }
+
+    #[test]
     fn outlier_is_paused_and_then_tried_until_a_call_succeeds() {
         let (mut history, all) = (broken(), Comparison::default());
         let mut slots_at = |ms, all, is_busy| {

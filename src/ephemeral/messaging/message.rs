@@ -210,9 +210,9 @@ pub enum ToCaller {
     Returned(Arc<Call>),
     /// The queue has moved before this part could start.
     Moved(BroadcastPart),
-    /// The worker of this part has lost the service that would pass a cancellation on. If the call
-    /// has ended, the response is [`ToMember::Cancel`].
-    Probe(MemberAddress, u32),
+    /// Asks whether the caller still waits, after the worker's link to the queue's owner has closed.
+    /// If the call has ended, the response is [`ToMember::Cancel`].
+    Probe { worker: MemberAddress, part: u32 },
 }
 
 /// The job of a broadcast for the worker with this secret.

@@ -23,7 +23,7 @@
 //!
 //! - A call is written to at most one worker, or to each broadcast worker at most once.
 //! - A call that is not cancelled has exactly one outcome.
-//! - The end of a call cancels its handlers, within a second even if the queue's owner has failed.
+//! - The end of a call cancels its handlers, even after the link to the queue's owner has closed.
 //! - A worker never holds more calls than it has slots, also across moves of its queue.
 //! - A call is rejected with a temporary error only if no worker has received it.
 //! - A broadcast ends without an error only if it has reached every broadcast worker.
@@ -484,7 +484,7 @@ impl Messaging {
                     Message::Log(address, message) => {
                         self.subscribers.on_message(context.bus, now, address, message);
                     }
-                    Message::Caller { call, event: ToCaller::Probe(worker, part), .. }
+                    Message::Caller { call, event: ToCaller::Probe { worker, part }, .. }
                         if !self.callers.contains(call) =>
                     {
                         let cancel = ToMember::Cancel(JobId { call, part });

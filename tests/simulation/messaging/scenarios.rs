@@ -496,6 +496,7 @@ fn end_users_leave_room_among_the_waiting_calls() {
 #[test]
 fn pop_takes_the_newest_calls_of_end_users_in_an_overload() {
     let clients = &mut on_one_shard();
+    // The first pop only makes the queue count as served. The second takes two calls.
     clients.pop(FIRST, QUEUE, None, None);
     (0..5).for_each(|user| call_as(clients, user, CallKind::Single, 1));
     clients.wait(1_000);

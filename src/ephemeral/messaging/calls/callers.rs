@@ -273,7 +273,7 @@ impl Callers {
         };
         match (event, &mut pending.progress) {
             (ToCaller::Rejected(failure), _) => self.reject(bus, now, id, failure),
-            (ToCaller::Probe(..), _) => {}
+            (ToCaller::Probe { .. }, _) => {}
             (ToCaller::Returned(call), _) => self.send(bus, now, call),
             (ToCaller::Stream(Some(part)), _) => {
                 pending.window.add_part(part.body().map_or(0, |body| body.bytes.len()));

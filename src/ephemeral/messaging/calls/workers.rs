@@ -28,6 +28,9 @@ use queen_types::{BrokerNumber, MonoTime, Placement, RequestError};
 /// The estimated memory of a worker on its shard, apart from its label and names.
 const WORKER_BYTES: usize = 512;
 
+/// The time between two rounds of [`ToCaller::Probe`].
+const PROBE_INTERVAL_MS: u64 = 1_000;
+
 /// A worker as a client has requested it.
 #[derive(Debug)]
 pub struct NewWorker {
@@ -56,6 +59,8 @@ pub(crate) struct Workers {
     by_session: Vec<SessionWorkers>,
     pub(crate) registrar: Registrar<SessionMember>,
     pub(crate) timer: ScanTimer,
+    /// When the callers of orphans are next probed.
+    probe_at: MonoTime,
     /// The number of workers and of their calls.
     entries: usize,
 }
@@ -515,6 +520,10 @@ impl Workers {
         if !self.timer.begin_scan(now, self.entries + self.by_session.len()) {
             return;
         }
+        let is_probing = self.probe_at <= now;
+        if is_probing {
+            self.probe_at = now.after_ms(PROBE_INTERVAL_MS);
+        }
         for (session, workers) in (0..).zip(&mut self.by_session) {
             for (&id, worker) in &mut workers.by_id {
                 let member = SessionMember { session, id };
@@ -522,7 +531,10 @@ impl Workers {
                 for (&number, held) in &mut worker.held {
                     let is_overdue = held.deadline <= now;
                     self.timer.add(now, if is_overdue { MonoTime::NEVER } else { held.deadline });
-                    if (is_overdue || held.is_orphan) && !held.is_cancelled {
+                    if held.is_orphan {
+                        self.timer.add_deadline(self.probe_at);
+                    }
+                    if (is_overdue || (held.is_orphan && is_probing)) && !held.is_cancelled {
                         due.push((number, held));
                     }
                 }
@@ -611,14 +623,15 @@ impl Worker {
 }
 
 impl Held {
-    /// Asks whether the caller still waits. Returns `false` if its broker has left the cluster.
+    /// Asks whether the caller still waits. Returns `false` if the caller's broker has left the
+    /// cluster.
     fn probe_caller(&self, bus: &mut Bus, member: SessionMember) -> bool {
         let Held { job, origin, serial, .. } = *self;
         let Some(route) = bus.to_caller(origin) else {
             let placement = bus.registry.placement();
             return placement.incarnations.iter().any(|&(_, it)| it == origin.incarnation);
         };
-        let probe = ToCaller::Probe(MemberAddress { member, serial }, job.part);
+        let probe = ToCaller::Probe { worker: MemberAddress { member, serial }, part: job.part };
         bus.tell_caller(route, origin.shard, job.call, probe);
         true
     }
@@ -637,6 +650,7 @@ fn return_call(bus: &mut Bus, home: ShardRoute, call: Arc<Call>, part: u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::messaging::bus::Input;
     use crate::registry::tests::registry;
     use crate::types::{CallId, MemberKind};
     use queen_types::TenantId;
@@ -699,6 +713,20 @@ mod tests {
         let (workers, bus) = &mut holding(&[(CallKind::Single, 0)], 1_000);
         workers.tick(bus, MonoTime::ZERO.after_ms(2_000));
         assert_eq!(cancelled(bus), [1]);
+    }
+
+    #[test]
+    fn caller_of_an_orphan_is_probed_once_a_second_however_often_the_calls_are_searched() {
+        let (workers, bus) = &mut holding(&[(CallKind::Single, 1)], 60_000);
+        workers.on_link_closed(bus, MonoTime::ZERO, ShardRoute::Core(1));
+        for now in (0..300).map(|step| MonoTime::ZERO.after_ms(10 * step)) {
+            workers.timer.add(now, now);
+            workers.tick(bus, now);
+        }
+        let is_probe = |input: &&Input| {
+            matches!(input, Input::Message { message: Message::Caller { .. }, .. })
+        };
+        assert_eq!(bus.inbox.iter().filter(is_probe).count(), 3);
     }
 
     #[test]

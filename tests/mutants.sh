@@ -5,7 +5,7 @@
 #
 #   bash tests/mutants.sh [--list] [SEED [MUTANTS_PER_AREA]]
 #
-# The default sample is sized for an hour on two cores. `--list` only prints it.
+# The default sample takes about 25 minutes on two cores. `--list` only prints it.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 

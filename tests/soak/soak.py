@@ -23,8 +23,8 @@ SAMPLE_INTERVAL_S = 5
 TENANT = "00000000-0000-0000-0000-000000000001"
 EXIT_TIMEOUT_S = 45
 DRAIN_TIMEOUT_S = 60
-# A shorter run ends before the caches have filled.
-LEVEL_MINUTES_MIN = 10
+# In a shorter run, the middle third starts while the caches fill and the inboxes accumulate.
+LEVEL_MINUTES_MIN = 30
 # The growth that is allowed from the middle third of the run to the last.
 RSS_RATIO_MAX = 1.08
 NEW_DESCRIPTORS_MAX = 10

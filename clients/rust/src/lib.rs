@@ -1,7 +1,29 @@
 //! Request/reply and publish/subscribe on queen's ephemeral queues.
 //!
-//! Start with [`Client`]. docs/guides/request-reply.md describes the guarantees, and docs/reference/sessions.md
-//! the protocol.
+//! A [`Client`] keeps one session with a broker, over which it can both serve and call:
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use queen_rpc::{Client, Error, Options};
+//!
+//! #[tokio::main(flavor = "current_thread")]
+//! async fn main() -> Result<(), Error> {
+//!     let client = Client::new(&["http://127.0.0.1:6632"], Options::default())?;
+//!
+//!     // Runs up to 16 handlers at once.
+//!     let add = |(a, b): (i64, i64)| async move { a.checked_add(b).ok_or("overflow") };
+//!     let service = client.serve("sum", add, 16).await?;
+//!
+//!     let sum: i64 = client.request("sum", (2, 3), Duration::from_secs(5)).await?;
+//!     assert_eq!(sum, 5);
+//!     service.close().await;
+//!     Ok(())
+//! }
+//! ```
+//!
+//! In the broker's repository, `docs/guides/request-reply.md` describes the guarantees, and
+//! `docs/reference/sessions.md` the protocol.
 
 mod broadcast;
 mod connection;

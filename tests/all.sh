@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests every feature, after installing what the tests need (Debian or Ubuntu). If something cannot be
 # installed, the script runs the other tests and lists what it has skipped.
-# The tests in tests/slow.txt, the other setups of the broker, and clippy are left to tests/extended.sh.
+# The slow tests, the other setups of the broker, and clippy are left to tests/extended.sh.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/support/steps.sh
@@ -15,8 +15,11 @@ fi
 required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
 
 export QUEEN_TEST_QUICK=${matrix_tests[*]}
-mapfile -t skip_slow < <(printf -- '--skip=%s\n' "${slow_tests[@]}")
-unit_tests=("${cargo_test[@]}" --lib --test simulation --test http_conformance --test tidy -- "${skip_slow[@]}")
+unit_tests=(env -u QUEEN_TEST_FULL "${cargo_test[@]}" --lib --test simulation --test http_conformance --test tidy)
+
+test_with_other_programs() {
+  ignored_tests --test broker | grep -v ' slow' | run_tests --test broker
+}
 
 if is_missing postgresql || is_missing curl || ! command -v python3 >/dev/null; then
   skip "the live tests of the Rust SDK" "they need PostgreSQL, curl and python3"
@@ -27,5 +30,9 @@ else
   step "unit tests and simulations" chrt --idle 0 "${unit_tests[@]}"
   join_step
 fi
-is_missing postgresql || step "black-box tests" "${cargo_test[@]}" --test broker -- "${skip_slow[@]}"
+if ! is_missing postgresql; then
+  # Plain `cargo test` runs these, so one that starts an interpreter must fail here too.
+  step "black-box tests" env QUEEN_TEST_{PYTHON,NODE}=/this-test-needs-an-ignore-attribute "${cargo_test[@]}" --test broker
+  step "black-box tests with other programs" test_with_other_programs
+fi
 summarize

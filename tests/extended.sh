@@ -24,10 +24,8 @@ check_shared_features() {
 
 # Runs the black-box tests that tests/all.sh skips, or runs with only one setup.
 test_release_broker() {
-  local names
-  names=$("${cargo_test[@]}" --quiet --test broker -- --list | sed -n 's/: test$//p' |
-    grep -f <(printf '%s\n' "${slow_tests[@]}" "${matrix_tests[@]/#/^}") | grep -v '^random_api::') || return 1
-  QUEEN_TEST_BROKER=$target_dir/release/queen xargs "${cargo_test[@]}" --test broker -- --exact <<<"$names"
+  { ignored_tests --test broker | grep ' slow' && tests_in_modules "${matrix_tests[*]}" --test broker; } |
+    grep -v '^random_api::' | QUEEN_TEST_BROKER=$target_dir/release/queen run_tests --test broker
 }
 
 required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
@@ -37,11 +35,13 @@ fork_step "release build" chrt --idle 0 cargo build --release --locked --bin que
 step "clippy" cargo clippy --workspace --all-targets --test scripts --locked -- -D warnings
 step "same dependency features with glommio" check_shared_features
 step "clippy with glommio" cargo clippy --workspace --locked "${glommio[@]}" --lib --test broker -- -D warnings
+step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
+step "examples in doc comments" "${cargo_test[@]}" --doc
 
 # These use the debug broker, which checks for overflow.
 step "repeated kills" env QUEEN_TEST_KILLS=50 "${cargo_test[@]}" --test broker durable::kills
 step "cluster history" "${cargo_test[@]}" --test history -- --nocapture
-fork_step "random API requests" env QUEEN_RANDOM_API_SECONDS=60 "${cargo_test[@]}" --test broker random_api
+fork_step "random API requests" env QUEEN_RANDOM_API_SECONDS=60 "${cargo_test[@]}" --test broker random_api -- --ignored
 step "overload in 256 MiB" python3 tests/memory_limit.py "$debug_broker" 256 3
 step "dependencies" bash tests/dependencies.sh
 step "Python and JavaScript lint" bash tests/lint.sh
@@ -63,10 +63,10 @@ for proxy in haproxy nginx; do
   step "cluster behind $proxy" "${cluster[@]}" --proxy "$proxy" -- python3 tests/clients/load_balancer.py
 done
 step "deploys through HAProxy" env QUEEN_TEST_HAPROXY="$(PATH=$PATH:/usr/sbin command -v haproxy)" \
-  "${cargo_test[@]}" --test broker deploys_lose_no_calls
+  "${cargo_test[@]}" --test broker deploys_lose_no_calls -- --ignored
 step "k6 through HAProxy" "${cluster[@]}" -- bash loadtest/run.sh k6 request_reply --tiny --url "http://127.0.0.1:$port"
 fork_step "Rust SDK through HAProxy" "${cluster[@]}" -- env QUEEN_LIVE_URL="http://127.0.0.1:$port" bash tests/clients/rust-live.sh
-step "slow unit tests" chrt --idle 0 "${cargo_test[@]}" --lib -- "${slow_tests[@]}"
+step "slow unit tests" chrt --idle 0 "${cargo_test[@]}" --lib -- --ignored
 step "simulations" chrt --idle 0 "${cargo_test[@]}" --test simulation
 join_step
 

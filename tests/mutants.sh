@@ -76,7 +76,7 @@ test_package() {
 }
 
 survivors=()
-export CARGO_PROFILE_DEV_DEBUG=false RUST_BACKTRACE=0
+export QUEEN_TEST_FULL=1 CARGO_PROFILE_DEV_DEBUG=false RUST_BACKTRACE=0
 export QUEEN_SIM_MESSAGING_SEEDS=${QUEEN_SIM_MESSAGING_SEEDS:-20}
 # A mutant can allocate without end. `--fail-fast` is unstable, and only the tests may see the variable
 # that allows it, because it also changes what build scripts do.
@@ -85,7 +85,7 @@ export "CARGO_TARGET_${host}_RUNNER=prlimit --data=$((2 << 30)) env RUSTC_BOOTST
 
 test_package queen-types "$accounts" -- -- user_account::
 test_package queen-durable "$retries" -- -- queue::settle:: engine::tests::{acks,expiry,leases}:: \
-  --skip transaction_rolls_back --skip million_messages --skip expired_backlog --skip expiry_scan_leaves
+  --skip transaction_rolls_back --skip expiry_scan_leaves
 test_package queen-server "$quotas" -- -- session::end_users::
 test_package queen-ephemeral "$ranking" "$overload" "$shares" -- --package=queen-simulation --test=simulation \
   -- messaging:: user_failures:: --skip messaging::topics::

@@ -6,8 +6,13 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/support/steps.sh
 require_postgresql
 require_programs git python3 openssl
-install_python_packages
+install_test_programs
 glommio=(--features queen-broker/glommio)
+
+test_on_glommio() {
+  tests_in_modules '.*(network|ephemeral|server|sessions)::' "${glommio[@]}" --test broker |
+    grep -vE 'cluster::|postgres::' | QUEEN_TEST_IO=glommio run_tests "${glommio[@]}" --test broker
+}
 
 required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
 step "release artifacts" bash tests/package.sh
@@ -20,8 +25,7 @@ step "comparison with NATS and Redis" bash bench/compare/run.sh --tiny --broker 
 # This replaces the debug broker.
 step "building with glommio" "${cargo_test[@]}" "${glommio[@]}" --test broker --test http_conformance --no-run
 if [ "$(ulimit -l)" = unlimited ] || [ "$(ulimit -l)" -ge 512 ]; then
-  step "tests on glommio" env QUEEN_TEST_IO=glommio "${cargo_test[@]}" "${glommio[@]}" --test broker -- \
-    network:: ephemeral:: server:: sessions:: --skip cluster:: --skip postgres::
+  step "tests on glommio" test_on_glommio
   step "HTTP conformance with glommio" "${cargo_test[@]}" "${glommio[@]}" --test http_conformance
 else
   skip "the tests on glommio" "it needs 512 KiB of lockable memory (ulimit -l)"

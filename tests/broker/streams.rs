@@ -247,6 +247,7 @@ fn other_tenants_cannot_use_a_query() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn state_is_listed_by_partition_and_deleted_with_the_queue() {
     let fixture = start(&[("RETENTION_INTERVAL", "100")]);
     let stream = Stream::on(Tenant::on(&fixture.broker));

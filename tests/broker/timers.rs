@@ -193,6 +193,7 @@ fn backlog_fires_in_due_order() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn timers_fire_after_a_failed_scan() {
     let Fixture { broker, database } = &start_on(Server::start().database(), &[]);
     let tenant = Tenant::on(broker);

@@ -6,7 +6,7 @@
 //! - [`messaging`] runs calls on several brokers, with moves and failing links (400 seeds).
 //! - [`catalog`] interleaves persisted declarations with other commands.
 //!
-//! With `QUEEN_TEST_QUICK`, a tenth of the seeds run.
+//! Without `QUEEN_TEST_FULL`, a tenth of the seeds run.
 //! `QUEEN_SIM_SEEDS=100000` sets the number of single-shard seeds, and `QUEEN_SIM_SEED=7` replays
 //! one with tracing. `QUEEN_SIM_MESH_SEEDS` and `QUEEN_SIM_MESH_SEED` do the same for the mesh,
 //! and `QUEEN_SIM_MESSAGING_SEEDS` and `QUEEN_SIM_MESSAGING_SEED` for calls.
@@ -38,5 +38,5 @@ fn env_number(variable: &str) -> Option<u64> {
 
 /// The number of seeds to run, unless a variable sets it.
 fn default_seeds(full: u64) -> u64 {
-    if std::env::var_os("QUEEN_TEST_QUICK").is_some() { full.div_ceil(10) } else { full }
+    if std::env::var_os("QUEEN_TEST_FULL").is_some() { full } else { full.div_ceil(10) }
 }

@@ -12,7 +12,9 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use rustix::process::{
+    Pid, Resource, Rlimit, Signal, WaitOptions, getrlimit, kill_process, setrlimit, waitpid,
+};
 
 use super::client::Client;
 use super::cores::CorePool;
@@ -41,6 +43,17 @@ pub const EXIT_DRIVER_UNAVAILABLE: i32 = 72;
 fn binary() -> PathBuf {
     std::env::var_os("QUEEN_TEST_BROKER")
         .map_or_else(|| super::profile_dir().join("queen"), PathBuf::from)
+}
+
+/// Some tests open thousands of connections, and the usual soft limit is 1,024 files.
+fn raise_file_limit() {
+    const WANTED: u64 = 16_384;
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = maximum.map_or(WANTED, |maximum| maximum.min(WANTED));
+    if current.is_some_and(|current| current < wanted) {
+        let raised = Rlimit { current: Some(wanted), maximum };
+        setrlimit(Resource::Nofile, raised).expect("raise the limit of open files");
+    }
 }
 
 /// Environment variables and user account for a broker process.
@@ -168,6 +181,7 @@ impl BrokerBuilder {
 
     /// Uses `dir` as the data directory unless `QUEEN_DATA_DIR` is set.
     fn spawn_in(&self, port: u16, dir: Arc<TempDataDir>) -> Broker {
+        raise_file_limit();
         super::tls::register(port, self.settings.contains_key("QUEEN_TLS_CERT"));
         let mut command = match &self.account {
             None if self.wrapper.is_empty() => Command::new(binary()),

@@ -107,13 +107,13 @@ impl DataDir {
         copy(&template(), &self.cluster());
     }
 
-    /// Mounts a tmpfs of `size` on the data directory. Returns false if mounting is not permitted.
-    pub fn mount(&mut self, size: &str) -> bool {
+    /// Mounts a tmpfs of `size` on the data directory.
+    pub fn mount(&mut self, size: &str) {
         fs::create_dir_all(&self.data).expect("access directory");
         let options = format!("size={size},mode=755");
         let arguments = ["-t", "tmpfs", "-o", &options, "queen-test"];
         self.is_mounted = run("mount", &arguments, &self.data);
-        self.is_mounted
+        assert!(self.is_mounted, "this test needs permission to mount a tmpfs");
     }
 
     pub fn resize(&self, size: &str) {

@@ -37,9 +37,3 @@ fn profile_dir() -> std::path::PathBuf {
     let test = std::env::current_exe().expect("test binary path");
     test.ancestors().nth(2).expect("Cargo runs tests from PROFILE/deps").to_owned()
 }
-
-/// Whether `tests/all.sh` could not install `program`. It reports the tests that need it as skipped.
-pub fn is_missing(program: &str) -> bool {
-    let missing = std::env::var("QUEEN_TEST_MISSING").unwrap_or_default();
-    missing.split(' ').any(|name| name == program)
-}

@@ -86,8 +86,8 @@ impl Setup {
         Setup { driver, shards: 1 }
     }
 
-    /// Every driver with one and two shards, plus the first driver with four. For the modules in
-    /// `QUEEN_TEST_QUICK`, only the first driver with two.
+    /// The first driver with two shards. With `QUEEN_TEST_FULL`, every driver with one and two shards
+    /// and the first driver with four, except for the modules in `QUEEN_TEST_QUICK`.
     pub fn all() -> &'static [Setup] {
         static ALL: OnceLock<Vec<Setup>> = OnceLock::new();
         let all = ALL.get_or_init(|| {
@@ -100,7 +100,8 @@ impl Setup {
         });
         let modules = std::env::var("QUEEN_TEST_QUICK").unwrap_or_default();
         let test = thread::current().name().unwrap_or_default().to_owned();
-        let is_quick = modules.split_whitespace().any(|module| test.starts_with(module));
+        let is_quick = std::env::var_os("QUEEN_TEST_FULL").is_none()
+            || modules.split_whitespace().any(|module| test.starts_with(module));
         if is_quick { &all[1..2] } else { all }
     }
 

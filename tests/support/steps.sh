@@ -21,7 +21,7 @@ export NO_PROXY=$no_proxy
 require_rust
 cargo_test=(cargo test --workspace --no-fail-fast --locked)
 debug_broker=$target_dir/debug/queen
-mapfile -t slow_tests < <(sed '/^#/d; /^$/d' tests/slow.txt)
+export QUEEN_TEST_FULL=1
 # tests/all.sh runs these modules with one driver and shard count, and tests/extended.sh with each.
 matrix_tests=(ephemeral:: server:: sessions::{frames,subscriptions}:: clients::{buffered_push,lifecycle,request_reply,scripts}::)
 
@@ -31,18 +31,50 @@ skip() {
   skips+=("$1: $2")
 }
 
-# The tests that need a program in this list return at once; see `is_missing` in lib.rs.
-export QUEEN_TEST_MISSING=
+# The requirements that this machine lacks, by their names in `#[ignore = "needs ..."]`.
+missing=()
 
 is_missing() {
-  [[ "$QUEEN_TEST_MISSING " == *" $1 "* ]]
+  [[ " ${missing[*]} " == *" $1 "* ]]
 }
 
-# try_install NAME TESTS COMMAND...: skips these tests if the command fails.
-try_install() {
+# provide NAME TESTS COMMAND...: installs or checks a requirement, and skips its tests if that fails.
+provide() {
   "${@:3}" && return 0
-  QUEEN_TEST_MISSING+=" $1"
-  skip "$2" "$1 could not be installed"
+  missing+=("$1")
+  skip "$2" "the requirement \`$1\` is not met"
+}
+
+# ignored_tests CARGO_ARGUMENT...: prints `NAME REASON` for each ignored test that can run on this machine.
+ignored_tests() {
+  local names excluded=("child process" "${missing[@]}")
+  names=$("${cargo_test[@]}" --quiet "$@" -- --list --ignored | sed -n 's/: test$//p') && [ -n "$names" ] || return 1
+  # The listing has no reasons. The harness prints them when it is asked to run these tests, and does not.
+  xargs "${cargo_test[@]}" "$@" -- --exact --color=never <<<"$names" 2>/dev/null |
+    sed -n 's/^test \([^ ]*\) .* ignored, /\1 /p' | grep -vE " ($(IFS='|' && echo "${excluded[*]}"))(,|$)"
+}
+
+# run_tests CARGO_ARGUMENT...: runs the test whose name begins each line of the input, even if it is ignored.
+run_tests() {
+  local names
+  names=$(cut -d ' ' -f 1) && [ -n "$names" ] || return 1
+  xargs "${cargo_test[@]}" "$@" -- --exact --include-ignored <<<"$names"
+}
+
+# tests_in_modules MODULES CARGO_ARGUMENT...: prints each test of these modules that can run on this machine.
+tests_in_modules() {
+  local list=("${cargo_test[@]}" --quiet "${@:2}" -- --list)
+  {
+    "${list[@]}" | grep -vxFf <("${list[@]}" --ignored) | sed -n 's/: test$//p' && ignored_tests "${@:2}"
+  } | grep -E "^(${1// /|})"
+}
+
+can_mount() {
+  unshare --mount mount -t tmpfs queen-test /tmp 2>/dev/null
+}
+
+has_postgresql_before_17() {
+  "$(postgresql_bin_dir)/postgres" --version | grep -qE '\) 1[0-6]\.'
 }
 
 install_nss_wrapper() {
@@ -68,16 +100,17 @@ install_node_packages() {
 }
 
 install_test_programs() {
-  try_install postgresql "the black-box tests" require_postgresql
-  try_install curl "the examples for curl, and the reloading of certificates" require_programs curl
-  try_install pgbouncer "the test of connection poolers" require_programs pgbouncer
-  try_install python "the Python SDK, library and examples" install_python_packages
-  try_install node "the JavaScript library and examples" install_node_packages
-  if [ "$(id -u)" -eq 0 ]; then
-    try_install nss_wrapper "the test of a user without a name" install_nss_wrapper
-  else
-    skip "the tests that mount a file system or change the user" "they need root"
-  fi
+  provide postgresql "the black-box tests" require_postgresql
+  provide curl "the examples for curl, and the reloading of certificates" require_programs curl
+  provide pgbouncer "the test of connection poolers" require_programs pgbouncer
+  provide python "the Python SDK, library and examples" install_python_packages
+  provide node "the JavaScript library and examples" install_node_packages
+  provide root "the tests that change the user" test "$(id -u)" -eq 0
+  is_missing root || provide nss_wrapper "the test of a user without a name" install_nss_wrapper
+  provide mount "the tests of a full disk" can_mount
+  provide unshare "the test that hides PostgreSQL" unshare --map-root-user --mount true
+  provide two_cpus "a test of pinning" test "$(nproc)" -ge 2
+  provide postgresql_before_17 "a restore with newer tools" has_postgresql_before_17
 }
 
 # step NAME COMMAND...: a failure is recorded, and later steps still run.

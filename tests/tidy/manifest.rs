@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::assert_none;
-use crate::source::{files, project_root, read_text};
+use crate::source::{files, project_root, read_text, rust_files};
 
 /// The entries of the repository root, apart from dotfiles and generated directories.
 const ROOT_ENTRIES: &[&str] = &[
@@ -96,17 +96,28 @@ fn every_suite_and_bench_is_in_the_manifest() {
     assert_none("a suite or bench that never runs", &violations);
 }
 
-/// A renamed test would silently return to `tests/all.sh`.
+/// The scripts select an ignored test by its reason, and only in the suites that are checked here.
 #[test]
-fn every_slow_test_exists() {
-    let sources = Vec::from_iter(files().into_iter().filter(|file| file.path.ends_with(".rs")));
-    let exists = |name: &str| {
-        let last = name.trim_end_matches(':').rsplit(':').next().expect("a name");
-        let definitions = [format!("fn {last}("), format!("mod {last};")];
-        sources.iter().any(|file| definitions.iter().any(|text| file.text.contains(text)))
+fn scripts_run_every_ignored_test() {
+    let steps = read_text("tests/support/steps.sh");
+    let is_provided = |name: &str| steps.contains(&format!(" provide {name} "));
+    let is_selected = |path: &str, reason: &str| {
+        if !path.starts_with("tests/broker/") {
+            return path.starts_with("src/") && reason == "slow";
+        }
+        match reason.trim_start_matches("slow; ").strip_prefix("needs ") {
+            Some(names) => names.split(", ").all(is_provided),
+            None => ["slow", "child process"].contains(&reason),
+        }
     };
-    let list = read_text("tests/slow.txt");
-    let names = list.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let missing = Vec::from_iter(names.filter(|name| !exists(name)).map(str::to_owned));
-    assert_none("not found, but listed in tests/slow.txt", &missing);
+    let mut violations = Vec::new();
+    for file in rust_files() {
+        for rest in file.text.lines().filter_map(|line| line.trim().strip_prefix("#[ignore")) {
+            let reason = rest.split('"').nth(1).unwrap_or_default();
+            if !is_selected(&file.path, reason) {
+                violations.push(format!("{}: {reason:?}", file.path));
+            }
+        }
+    }
+    assert_none("no script runs an ignored test; see docs/internals/contributing.md", &violations);
 }

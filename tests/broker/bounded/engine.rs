@@ -3,6 +3,7 @@
 use crate::tenant::*;
 
 #[test]
+#[ignore = "slow"]
 fn acks_of_large_messages_need_little_memory() {
     const MESSAGES: usize = 16;
     let mut fixture = start(&[]);
@@ -31,6 +32,7 @@ fn acks_of_large_messages_need_little_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invented_leases_do_not_multiply_the_rows_read() {
     const PARTITIONS: usize = 200;
     let fixture = start_on(Server::start().database(), &[]);

@@ -70,6 +70,7 @@ fn partitions_and_groups_leave_room_for_other_tenants() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_leave_room_for_other_tenants() {
     for frame_for in
         [subscribe_frame, |queue: &str| json!({"op": "serve", "queue": queue, "slots": 1})]

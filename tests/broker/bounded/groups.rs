@@ -3,6 +3,7 @@
 use crate::tenant::*;
 
 #[test]
+#[ignore = "slow"]
 fn full_queue_rejects_only_new_groups() {
     let mut fixture = start(&[]);
     let mut tenant = Tenant::on(&fixture.broker);
@@ -41,6 +42,7 @@ fn full_queue_rejects_only_new_groups() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pop_by_label_reads_every_page_of_queues() {
     let mut fixture = start(&[]);
     let mut tenant = Tenant::on(&fixture.broker);
@@ -72,6 +74,7 @@ fn pop_by_label_reads_every_page_of_queues() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn request_loads_a_limited_number_of_groups() {
     let mut fixture = start(&[]);
     let mut tenant = Tenant::on(&fixture.broker);

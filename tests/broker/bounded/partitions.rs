@@ -71,6 +71,7 @@ fn wait_for_metric(fixture: &Fixture, pattern: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_sample_has_the_figures_of_all_partitions() {
     let (fixture, tenant) = with_large_queue();
     wait_for_sample(&tenant);
@@ -103,6 +104,7 @@ fn a_sample_has_the_figures_of_all_partitions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn other_queues_do_not_wait_for_a_large_one() {
     let (fixture, tenant) = with_large_queue();
     // Any statement that examines partition `p1900` now fails.
@@ -136,6 +138,7 @@ fn assert_only_missing(fixture: &Fixture, tenant: &Tenant, queue: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_unreadable_queue_hides_no_other() {
     let fixture = start(&[]);
     let tenant = Tenant::on(&fixture.broker);
@@ -149,6 +152,7 @@ fn an_unreadable_queue_hides_no_other() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_page_of_cursors_does_not_read_them_all() {
     let fixture = start_on(Server::start().database(), &[]);
     let tenant = Tenant::on(&fixture.broker);
@@ -194,6 +198,7 @@ fn push_two(tenant: &Tenant, queue: &str, retention_s: u32) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn retention_does_not_reread_an_idle_queue() {
     let mut fixture = start_on(Server::start().database(), &[("RETENTION_INTERVAL", "1000000")]);
     let mut tenant = Tenant::on(&fixture.broker);
@@ -211,6 +216,7 @@ fn retention_does_not_reread_an_idle_queue() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn retention_follows_every_change() {
     let mut fixture = start(RETENTION);
     let mut tenant = Tenant::on(&fixture.broker);

@@ -66,6 +66,7 @@ fn a_large_result_is_not_loaded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn totals_cover_more_queues_than_fit_in_a_result() {
     let fixture = start(&[]);
     let tenant = Tenant::on(&fixture.broker);

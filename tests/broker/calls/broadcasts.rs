@@ -3,6 +3,7 @@
 use super::*;
 
 scenarios! {
+    #[ignore = "slow"]
     each_broadcast_worker_has_an_outcome,
     broadcasts_and_single_calls_have_their_own_workers,
     sessions_with_the_same_secret_count_as_one_worker,

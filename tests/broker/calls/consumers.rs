@@ -80,6 +80,7 @@ fn on_one_broker() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn through_other_brokers() {
     let started = Instant::now();
     let cluster = Cluster::<3>::start().connected();

@@ -28,8 +28,9 @@ const MIB: usize = 1 << 20;
 const WORKER: u32 = 1;
 
 /// Defines a test for each function that takes a [`Service`], and one that runs them all in a cluster.
+/// Attributes apply to the latter.
 macro_rules! scenarios {
-    ($($name:ident,)*) => {
+    ($(#[$attribute:meta])* $($name:ident,)*) => {
         mod one_broker {
             $(#[test]
             fn $name() {
@@ -38,6 +39,7 @@ macro_rules! scenarios {
         }
 
         #[test]
+        $(#[$attribute])*
         fn through_other_brokers() {
             run_in_cluster(&[$((stringify!($name), $name)),*]);
         }

@@ -96,6 +96,7 @@ fn payloads_cross_tls_connections_and_links() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn largest_message_crosses_three_brokers() {
     let cluster = Cluster::<3>::start_with(
         BrokerBuilder::any().set("QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", 64 * MIB),

@@ -4,6 +4,7 @@ use super::*;
 use crate::support::token::{SECRET, bearer, bearer_with};
 
 scenarios! {
+    #[ignore = "slow"]
     burst_is_spread_evenly,
     idle_workers_take_turns,
     frozen_worker_gets_few_calls,

@@ -54,6 +54,7 @@ fn assert_converged(cluster: &Cluster<2>, name: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrent_declarations_converge() {
     let cluster = shared_cluster();
     let [on_first, _] = queues(&cluster, "contended");
@@ -65,6 +66,7 @@ fn concurrent_declarations_converge() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrent_declarations_and_deletes_converge() {
     let cluster = shared_cluster();
     let [on_first, _] = queues(&cluster, "churned");
@@ -84,6 +86,7 @@ fn concurrent_declarations_and_deletes_converge() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_declaration_is_never_reverted() {
     let cluster = shared_cluster();
     let [on_first, on_second] = queues(&cluster, "monotonic");
@@ -100,6 +103,7 @@ fn acknowledged_declaration_is_never_reverted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrently_declared_queues_are_all_stored() {
     let cluster = shared_cluster();
     let [on_first, _] = queues(&cluster, "many");

@@ -86,6 +86,7 @@ fn assert_persisted(broker: &Broker, database: &Database, acknowledged: &Acknowl
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_declarations_survive_kill() {
     use Failure::{
         AsyncCommitServerKilled, BrokerKilled, BrokerStopped, ServerKilled, ServerStopped,

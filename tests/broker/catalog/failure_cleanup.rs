@@ -102,6 +102,7 @@ fn excess_stored_tenants_do_not_block_startup() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn write_times_out_when_backend_hangs() {
     let database = Server::start().database();
     let broker = broker_on(&database).start();
@@ -162,6 +163,7 @@ fn resource_counts(broker: &Broker) -> (usize, usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reconnects_leak_no_descriptors_or_threads() {
     let database = Database::create();
     // Disable retention, which could open another session between the two counts.

@@ -112,6 +112,7 @@ fn hung_sessions_are_replaced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn recovers_from_any_single_hung_session() {
     let fixture = Fixture::on(Server::start().database());
     for index in 0..fixture.database.sessions().len() {

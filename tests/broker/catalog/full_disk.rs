@@ -9,7 +9,7 @@ use crate::catalog::fixtures::{
     wait_until_connected, wait_until_degraded, wait_until_stored,
 };
 use crate::catalog::traffic::with_traffic;
-use crate::support::data_dir::{DataDir, note};
+use crate::support::data_dir::DataDir;
 use crate::support::poll::eventually_within;
 use crate::support::{Broker, Server};
 
@@ -31,12 +31,10 @@ fn declare_until_full(broker: &Broker) {
 }
 
 #[test]
+#[ignore = "needs mount"]
 fn reports_full_disk_and_recovers() {
     let mut data_dir = DataDir::empty();
-    if !data_dir.mount("160m") {
-        note("skipped the external server disk-full test: cannot mount tmpfs");
-        return;
-    }
+    data_dir.mount("160m");
     data_dir.copy_template_cluster();
     let server = Server::start_in(data_dir, &[]);
     let database = server.database();

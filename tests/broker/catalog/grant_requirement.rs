@@ -22,6 +22,7 @@ fn queue_of(broker: &Broker, tenant: &str) -> Queue {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unloaded_grants_return_503() {
     let database = Server::start().database();
     let builder = broker_on(&database).set(TENANCY, true);

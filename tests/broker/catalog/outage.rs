@@ -94,6 +94,7 @@ fn external_changes_apply_after_reconnect() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn outage_does_not_block_shutdown() {
     let database = Server::start().database();
     let broker = broker_on(&database).start();

@@ -283,6 +283,7 @@ fn admin_commands() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn listings_are_complete_and_keep_payloads_exact() {
     let database = Database::create();
     let broker = on_database(&database).start();

@@ -25,6 +25,7 @@ fn fake_tools(dir: &Path, version: u32, script: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tools_suit_an_external_server() {
     let (source, target) = (Database::create(), Database::create());
     Shell::at(&on_database(&source).start()).run(&[("push q 7", 0, "")]);
@@ -40,11 +41,9 @@ fn tools_suit_an_external_server() {
 }
 
 #[test]
+#[ignore = "slow; needs postgresql_before_17"]
 fn newer_tools_restore_to_an_older_server() {
-    let version = installations()[0].version();
-    if version >= 17 {
-        return note("skipped a restore to a server without transaction_timeout");
-    }
+    assert!(installations()[0].version() < 17, "the server must not know transaction_timeout");
     let target = Database::create();
     let scratch = DataDir::empty();
     let script = r#"case $0 in *psql) exec "$real" "$@" ;; esac
@@ -66,6 +65,7 @@ SET transaction_timeout = 0;
 /// Follows "Major upgrades" in docs/operations/postgresql.md, from the oldest installed version to the newest
 /// or to the one in `QUEEN_TEST_NEW_PG_BIN`.
 #[test]
+#[ignore = "slow"]
 fn major_upgrade_keeps_data() {
     let mut found = installations();
     found.sort_by_key(|installation| installation.version());

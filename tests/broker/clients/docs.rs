@@ -72,9 +72,8 @@ fn output_matches(expected: &str, actual: &str) -> bool {
     rest.is_some_and(|rest| rest.ends_with(last))
 }
 
-/// Returns `None` if a program is missing. `variables` is a script that restores the shell's
-/// variables.
-fn command(example: &Example<'_>, broker: &Broker, variables: &str) -> Option<Command> {
+/// `variables` is a script that restores the shell's variables.
+fn command(example: &Example<'_>, broker: &Broker, variables: &str) -> Command {
     let code = example.code.replace(DOCUMENTED_URL, &broker.url());
     let mut command;
     match example.language {
@@ -84,7 +83,7 @@ fn command(example: &Example<'_>, broker: &Broker, variables: &str) -> Option<Co
             command = Command::new(queen.with_file_name("examples").join("worker"));
         }
         "python" => {
-            command = Command::new(python()?);
+            command = Command::new(python());
             command.args(["-c", &code]);
         }
         "js" => {
@@ -93,10 +92,9 @@ fn command(example: &Example<'_>, broker: &Broker, variables: &str) -> Option<Co
             let code = code.replace("from \"queen-rpc\"", &format!("from {library:?}"));
             let script = JS_PRELUDE.to_owned() + &code.replace(DOCUMENTED_SESSION_URL, &url);
             let package = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/javascript/package.json");
-            command = Command::new(node()?);
+            command = Command::new(node());
             command.args(["--input-type=module", "--eval", &script, package]);
         }
-        _ if crate::support::is_missing("curl") => return None,
         _ => {
             // With a shell function, `kill` would reach only the subshell of a background job.
             let queen = concat!("hash -p '", env!("CARGO_BIN_EXE_queen"), "' queen");
@@ -110,7 +108,7 @@ fn command(example: &Example<'_>, broker: &Broker, variables: &str) -> Option<Co
     // Keeps proxy settings from affecting the examples.
     command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
     command.env("QUEEN_URL", broker.url());
-    Some(command)
+    command
 }
 
 fn run(mut command: Command, variables: &mut String) -> String {
@@ -139,6 +137,7 @@ fn start_worker(mut command: Command, code: &str, broker: &Broker) -> Tail {
 }
 
 #[test]
+#[ignore = "needs curl, python, node"]
 fn examples_print_the_documented_output() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let sections = ["guides", "operations", "reference", "internals"];
@@ -163,8 +162,7 @@ fn examples_print_the_documented_output() {
         let (mut variables, mut workers) = (String::new(), Vec::new());
         for example in examples {
             count += 1;
-            // Later examples may need a worker that cannot run.
-            let Some(command) = command(&example, &broker, &variables) else { break };
+            let command = command(&example, &broker, &variables);
             let Example { code, output, .. } = example;
             let Some(output) = output else {
                 workers.push((start_worker(command, code, &broker), code));

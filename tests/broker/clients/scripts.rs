@@ -5,27 +5,23 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::brokers;
-use crate::support::is_missing;
 
 pub(crate) fn script_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients")
 }
 
-/// Defaults to the virtual environment created by the test scripts. `None` if that has failed.
-pub(crate) fn python() -> Option<PathBuf> {
+/// Defaults to the virtual environment created by the test scripts.
+pub(crate) fn python() -> PathBuf {
     let path = env::var_os("QUEEN_TEST_PYTHON").map(PathBuf::from);
-    (!is_missing("python")).then(|| path.unwrap_or_else(|| script_dir().join(".venv/bin/python")))
+    path.unwrap_or_else(|| script_dir().join(".venv/bin/python"))
 }
 
-/// `None` if the test scripts could not install Node.js or the library's dependencies.
-pub(crate) fn node() -> Option<PathBuf> {
-    let path = env::var_os("QUEEN_TEST_NODE").unwrap_or_else(|| "node".into());
-    (!is_missing("node")).then(|| path.into())
+pub(crate) fn node() -> PathBuf {
+    env::var_os("QUEEN_TEST_NODE").unwrap_or_else(|| "node".into()).into()
 }
 
 /// Runs a script against each broker setup and asserts that it succeeds.
-fn run(interpreter: Option<PathBuf>, variable: &str, script: &str) {
-    let Some(interpreter) = interpreter else { return };
+fn run(interpreter: PathBuf, variable: &str, script: &str) {
     for broker in brokers() {
         let output = Command::new(&interpreter)
             .arg(script_dir().join(script))
@@ -50,11 +46,13 @@ fn run(interpreter: Option<PathBuf>, variable: &str, script: &str) {
 }
 
 #[test]
+#[ignore = "needs python"]
 fn python_queue_lifecycle() {
     run(python(), "QUEEN_TEST_PYTHON", "lifecycle.py");
 }
 
 #[test]
+#[ignore = "needs node"]
 fn node_queue_lifecycle() {
     run(node(), "QUEEN_TEST_NODE", "lifecycle.mjs");
 }

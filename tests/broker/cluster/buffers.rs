@@ -68,6 +68,7 @@ fn assert_nothing_lost(mut readers: Vec<Client>, mut client: Client) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unread_responses_are_bounded_and_lose_nothing() {
     for is_forwarded in [false, true] {
         let pair =

@@ -98,6 +98,7 @@ fn lease_survives_kill_of_the_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn frozen_leader_is_replaced_and_fenced() {
     const GROUP_POP: &str = "/api/v1/pop/queue/q?consumerGroup=g&subscriptionMode=new";
     let pair = Pair::start();

@@ -75,6 +75,7 @@ fn pipelined_pushes_keep_their_order_across_a_handover() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrent_pushes_at_both_brokers_are_never_rejected() {
     let pair = Pair::start();
     fill_partitions(&mut pair.leader.plain_client(), 0..100_000);

@@ -51,6 +51,7 @@ fn replay_slowly(pair: &Pair, link: &Link, broker: &Broker, count: usize, bytes:
 }
 
 #[test]
+#[ignore = "slow"]
 fn replay_takes_small_steps_on_a_slow_link() {
     let (pair, link) = start();
     replay_slowly(&pair, &link, &pair.leader, 400, 10_000);
@@ -61,12 +62,14 @@ fn replay_takes_small_steps_on_a_slow_link() {
 
 /// Its commit takes longer than the time after which a stalled leader is replaced.
 #[test]
+#[ignore = "slow"]
 fn follower_replays_a_huge_message_without_a_failover() {
     let (pair, link) = start();
     replay_slowly(&pair, &link, &pair.follower, 1, 6 * BYTES_PER_S);
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_push_commits_on_a_slow_link() {
     let (pair, link) = start();
     let terms = terms_started(&pair);
@@ -77,6 +80,7 @@ fn large_push_commits_on_a_slow_link() {
 
 /// The commit exceeds the socket buffers, so TCP cannot deliver it while the link is blocked.
 #[test]
+#[ignore = "slow"]
 fn large_commit_survives_a_pause_in_reading() {
     let (pair, link) = start();
     pair.follower.terminate();
@@ -93,6 +97,7 @@ fn large_commit_survives_a_pause_in_reading() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_commit_times_out_if_the_database_stops_responding() {
     let (pair, link) = start();
     assert_eq!(push(&pair.leader, 1), "queued");
@@ -119,6 +124,7 @@ fn delay(database: &Database, event: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn timeout_grows_until_a_slow_commit_succeeds() {
     let pair = Pair::start();
     delay(&pair.database, "INSERT ON queen.durable_segment");
@@ -128,6 +134,7 @@ fn timeout_grows_until_a_slow_commit_succeeds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn timeout_grows_until_a_slow_term_starts() {
     let pair = Pair::start();
     delay(&pair.database, "UPDATE ON queen.term");
@@ -139,6 +146,7 @@ fn timeout_grows_until_a_slow_term_starts() {
 
 /// A step of the replay needs all of these queues at once, and each deletion invalidates one.
 #[test]
+#[ignore = "slow"]
 fn continuous_admin_writes_do_not_starve_a_replay() {
     let pair = Pair::start();
     let queues = ["a", "b", "c", "d", "e", "f"];

@@ -19,6 +19,7 @@ fn with_resolver(database: &Database) -> BrokerBuilder {
 }
 
 #[test]
+#[ignore = "slow"]
 fn database_is_reached_by_any_name_that_works() {
     let server = Server::start();
     let _first = FullListener::bind(server.port());
@@ -39,6 +40,7 @@ fn database_is_reached_by_any_name_that_works() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn peer_is_reached_by_any_name_that_works() {
     let database = Database::create();
     let ports = [free_port(), free_port()];
@@ -60,6 +62,7 @@ fn peer_is_reached_by_any_name_that_works() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn key_set_is_fetched_by_any_name_that_works() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();

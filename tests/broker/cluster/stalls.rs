@@ -68,6 +68,7 @@ fn fatal_error_does_not_wait_for_the_log() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn health_names_a_stalled_thread() {
     crate::support::setup::in_parallel(&["heartbeat", "catalog", "engine"], |&name| {
         let database = Database::create();

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::durable::fixture::{
     WAIT_TIMEOUT, durable_broker, wait_until_connected, wait_until_drained,
 };
-use crate::support::data_dir::{DataDir, note};
+use crate::support::data_dir::DataDir;
 use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within};
 
 fn reports_full_disk(broker: &Broker) -> bool {
@@ -28,11 +28,10 @@ fn wait_for_checkpoints(database: &Database, count: usize) {
 }
 
 #[test]
+#[ignore = "slow; needs mount"]
 fn health_is_degraded_until_there_is_space() {
     let mut data_dir = DataDir::empty();
-    if !data_dir.mount("160m") {
-        return note("skipped the durable disk-full test: cannot mount tmpfs");
-    }
+    data_dir.mount("160m");
     data_dir.copy_template_cluster();
     let server = Server::start_in(data_dir, &[]);
     let database = server.database();

@@ -4,7 +4,6 @@
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
 use queen_postgres::find_installations;
@@ -14,7 +13,7 @@ use serde_json::{Value, json};
 use crate::durable::fixture::{
     WAIT_TIMEOUT, durable_broker, wait_until_connected, wait_until_disconnected, wait_until_drained,
 };
-use crate::support::data_dir::{DataDir, note};
+use crate::support::data_dir::DataDir;
 use crate::support::poll::sleep;
 use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within, unique};
 
@@ -94,6 +93,7 @@ impl Deployment {
 }
 
 #[test]
+#[ignore = "needs unshare"]
 fn missing_postgres_binaries_degrade_health() {
     // Hide every installation in a private mount namespace.
     let mut script = String::new();
@@ -102,10 +102,6 @@ fn missing_postgres_binaries_degrade_health() {
     }
     script += "exec \"$0\"";
     let wrapper = ["unshare", "--map-root-user", "--mount", "sh", "-c", &script];
-    let trial = Command::new(wrapper[0]).args(&wrapper[1..]).arg("true").output();
-    if !trial.is_ok_and(|output| output.status.success()) {
-        return note("missing PostgreSQL binaries were not tested: no user namespaces");
-    }
     let health = |durable: &str| {
         let broker =
             BrokerBuilder::any().wrapped_in(&wrapper).set("QUEEN_DURABLE", durable).start();
@@ -230,6 +226,7 @@ fn drained_spool_works_with_another_database() {
 
 /// The spool needs several replay steps, and the first must not discard the remaining entries.
 #[test]
+#[ignore = "slow"]
 fn long_spool_is_fully_replayed_after_restart() {
     let mut env = Deployment::start_on(Server::start().database());
     env.stop_with_drained_spool();
@@ -394,6 +391,7 @@ fn rejected_spool_entry_is_dead_lettered() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn consumers_are_served_while_a_spool_is_replayed() {
     let mut env = Deployment::start_on(Database::create());
     set_maintenance(&env.broker, PUSH_MAINTENANCE, true);
@@ -438,6 +436,7 @@ fn full_spool_rejects_new_pushes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn message_over_the_default_body_limit_is_replayed() {
     let env = Deployment::start_on(Database::create());
     let data_dir = DataDir::empty();

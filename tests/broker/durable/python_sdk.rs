@@ -31,8 +31,9 @@ fn run(python: &Path, program: &str, broker: &Broker) -> String {
 }
 
 #[test]
+#[ignore = "needs python"]
 fn python_sdk_works() {
-    let Some(python) = python() else { return };
+    let python = python();
     for shards in [1, 2] {
         let database = Database::create();
         let broker = durable_broker(&database).set("QUEEN_SHARDS", shards).start();
@@ -44,22 +45,25 @@ fn python_sdk_works() {
 }
 
 #[test]
+#[ignore = "needs python"]
 fn jobs_work_with_the_default_options() {
-    let Some(python) = python() else { return };
+    let python = python();
     assert!(run(&python, "tests/clients/jobs.py", &Fixture::shared().broker).ends_with("ok\n"));
 }
 
 #[test]
+#[ignore = "needs python"]
 fn booking_example_works() {
-    let Some(python) = python() else { return };
+    let python = python();
     let output = run(&python, "examples/booking.py", &Fixture::shared().broker);
     let expected = "ada: held\nada: confirmed\nbob: held\nbob: expired\nbob: refunded\n";
     assert!(output.contains(expected), "{output}");
 }
 
 #[test]
+#[ignore = "needs python"]
 fn ephemeral_examples_work() {
-    let Some(python) = python() else { return };
+    let python = python();
     let broker = &Fixture::shared().broker;
     let expected = "popped: [11, 12]\nacked: ['acked', 'acked']\ndropped: 1\ndeleted: True\n";
     let output = run(&python, "examples/ephemeral.py", broker);
@@ -68,8 +72,9 @@ fn ephemeral_examples_work() {
 }
 
 #[test]
+#[ignore = "needs python"]
 fn consumers_resume_after_a_pause_and_an_outage() {
-    let Some(python) = python() else { return };
+    let python = python();
     let database = Server::start().database();
     let cluster = Cluster::<2>::start_on(database, |_, builder| builder.start()).connected();
     let (leader, server) = (&cluster.brokers[0], cluster.database.server());
@@ -110,8 +115,9 @@ fn consumers_resume_after_a_pause_and_an_outage() {
 }
 
 #[test]
+#[ignore = "slow; needs python"]
 fn streams_are_exact_across_kills() {
-    let Some(python) = python() else { return };
+    let python = python();
     let Fixture { broker: leader, database } = Fixture::start();
     let follower = durable_broker(&database).start();
     let mut client = follower.plain_client();

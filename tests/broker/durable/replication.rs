@@ -9,6 +9,7 @@ use crate::support::{Server, eventually_within};
 const POP: &str = "/api/v1/pop/queue/q?batch=10&autoAck=true";
 
 #[test]
+#[ignore = "slow"]
 fn unreplicated_message_is_not_reported_as_duplicate() {
     let primary = Server::start().database();
     let standby = primary.start_standby();
@@ -51,6 +52,7 @@ fn unreplicated_message_is_not_reported_as_duplicate() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stopped_standby_degrades_an_idle_broker() {
     let primary = Server::start().database();
     let standby = primary.start_standby();

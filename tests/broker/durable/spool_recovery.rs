@@ -147,6 +147,7 @@ fn copy_whose_position_was_deleted_is_set_aside() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_spool_is_counted_at_once_and_loaded_in_bounded_memory() {
     let (database, data_dir, broker) = deploy();
     let idle_bytes = broker.resident_bytes();

@@ -177,6 +177,7 @@ fn conflation_delivers_the_newest_live_message() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_limits_reach_every_cold_partition() {
     let mut fixture = start(&[]);
     let mut tenant = Tenant::on(&fixture.broker);
@@ -320,6 +321,7 @@ fn new_leader_continues_expiry() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn queue_does_not_expire_while_a_lease_outlasts_a_restart() {
     let mut fixture = start(&[]);
     let mut tenant = Tenant::on(&fixture.broker);

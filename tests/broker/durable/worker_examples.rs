@@ -65,6 +65,7 @@ impl Drop for Worker {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn workers_retry_extend_leases_and_stop_after_the_current_job() {
     let fixture = Fixture::start();
     let broker = &fixture.broker;
@@ -73,9 +74,10 @@ fn workers_retry_extend_leases_and_stop_after_the_current_job() {
         broker.plain_client().post("/api/v1/system/maintenance/pop", &body).expect(200);
     };
     pause_pops(true);
-    let mut workers = Vec::new();
-    workers.extend(python().map(|python| Worker::start(&python, "worker.py", broker)));
-    workers.extend(node().map(|node| Worker::start(&node, "worker.mjs", broker)));
+    let mut workers = [
+        Worker::start(&python(), "worker.py", broker),
+        Worker::start(&node(), "worker.mjs", broker),
+    ];
     for worker in &workers {
         worker.wait_for("retrying: 429");
     }
@@ -112,12 +114,12 @@ fn workers_retry_extend_leases_and_stop_after_the_current_job() {
 }
 
 #[test]
+#[ignore = "slow; needs python, node"]
 fn workers_ack_after_an_outage_that_is_longer_than_their_lease() {
     let database = Server::start().database();
     let broker = &durable_broker(&database).start();
     wait_until_connected(broker);
-    let pythons = python().map(|python| (python, "worker.py"));
-    for (interpreter, name) in pythons.into_iter().chain(node().map(|node| (node, "worker.mjs"))) {
+    for (interpreter, name) in [(python(), "worker.py"), (node(), "worker.mjs")] {
         let worker = Worker::start(&interpreter, name, broker);
         worker.wait_for("long: started");
         database.server().stop_immediately();

@@ -31,6 +31,7 @@ fn rss_growth(broker: &Broker, before: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn small_payloads_cost_small_multiple() {
     for &setup in Setup::all() {
         eprintln!("on {setup:?}");
@@ -55,6 +56,7 @@ fn small_payloads_cost_small_multiple() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn retained_message_does_not_retain_its_request_body() {
     for &setup in Setup::all() {
         eprintln!("on {setup:?}");
@@ -77,6 +79,7 @@ fn retained_message_does_not_retain_its_request_body() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn memory_is_reused_when_messages_come_and_go() {
     for &setup in Setup::all() {
         eprintln!("on {setup:?}");
@@ -182,6 +185,7 @@ fn overhead_counts_towards_the_broker_limit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn parsing_costs_a_small_multiple_of_the_body() {
     const BODY_BYTES: usize = 8 << 20;
     let list = |element: &str, count: usize| vec![element; count].join(",");

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
 use crate::ephemeral::UNTIL_WOKEN;
@@ -10,16 +9,6 @@ use crate::support::queue::payloads;
 use crate::support::{Broker, BrokerBuilder, Message, Queue, Setup, encode, eventually_within};
 
 const INBOXES: usize = 2_000;
-
-/// The test needs one socket per inbox.
-fn raise_file_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    let wanted = limit.maximum.map_or(8_192, |maximum| maximum.min(8_192));
-    if limit.current.is_some_and(|current| current < wanted) {
-        let raised = Rlimit { current: Some(wanted), maximum: limit.maximum };
-        setrlimit(Resource::Nofile, raised).expect("the limit of open files can be raised");
-    }
-}
 
 fn respond(broker: &Broker, requests: &Queue, count: usize) {
     let mut client = broker.client();
@@ -41,7 +30,6 @@ fn respond(broker: &Broker, requests: &Queue, count: usize) {
 
 #[test]
 fn concurrent_inboxes_are_served_and_collected() {
-    raise_file_limit();
     for &setup in Setup::all() {
         let broker = BrokerBuilder::new(setup).set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1).start();
         let requests = broker.queue("requests");

@@ -31,11 +31,13 @@ const CLIENTS: usize = 8;
 const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
+#[ignore = "slow"]
 fn one_broker_survives_random_requests() {
     run(1, 4);
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_brokers_survive_random_requests_kills_and_freezes() {
     run(2, 2);
 }

@@ -200,8 +200,9 @@ fn pinning_sets_thread_affinity() {
 }
 
 #[test]
+#[ignore = "needs two_cpus"]
 fn pin_list_overrides_the_inherited_affinity() {
-    let [inherited, .., listed] = usable_cpus()[..] else { return };
+    let [inherited, .., listed] = usable_cpus()[..] else { panic!("this test needs two CPUs") };
     let (inherited, listed) = (inherited.to_string(), listed.to_string());
     let builder = BrokerBuilder::new(Setup::with_shards(1)).set("QUEEN_PIN", &listed);
     let broker = builder.wrapped_in(&["taskset", "-c", &inherited]).start();

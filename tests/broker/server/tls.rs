@@ -132,10 +132,8 @@ fn connection_limit_is_reported_over_tls() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn sighup_installs_only_a_valid_certificate() {
-    if crate::support::is_missing("curl") {
-        return;
-    }
     let [active, old, new] = [(); 3].map(|()| Certificate::new());
     fs::copy(&active.files.chain, &old.files.chain).unwrap();
     let broker = BrokerBuilder::any().with_tls(&active).start();

@@ -149,6 +149,7 @@ fn subscriber_that_stops_reading_leaves_messages_in_the_log() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn client_that_reads_no_results_is_not_read_either() {
     let pings = json!(vec![json!({"op": "ping", "id": u32::MAX}); 100]);
     let inputs = [

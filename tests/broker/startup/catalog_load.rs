@@ -171,6 +171,7 @@ fn starts_degraded_when_database_hangs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn starts_degraded_when_schema_creation_is_blocked() {
     let database = Database::create();
     let mut other_session = database.client();

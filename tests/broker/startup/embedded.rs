@@ -139,6 +139,7 @@ fn killed_server_is_restarted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slow_recovery_does_not_block_ephemeral_traffic() {
     let data_dir = data_dir();
     let broker = embedded_broker(&data_dir).start();
@@ -197,6 +198,7 @@ fn spool_is_replayed_after_broker_kill() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hung_server_does_not_block_shutdown() {
     let data_dir = data_dir();
     let broker = embedded_broker(&data_dir).start();

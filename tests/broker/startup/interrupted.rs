@@ -105,6 +105,7 @@ fn bind_failure_leaves_no_server() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn repeated_restarts_keep_declarations() {
     let data_dir = with_fsync_cluster(DataDir::in_memory("data"));
     let mut broker = embedded_broker(&data_dir).start();

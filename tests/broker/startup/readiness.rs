@@ -66,6 +66,7 @@ fn startup_is_reported_to_systemd_and_briefly_to_the_log() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn log_ends_with_commands_that_make_a_call() {
     let broker = BrokerBuilder::any().set("QUEEN_LOG_JSON", "on").start();
     let mut message = String::new();
@@ -75,9 +76,6 @@ fn log_ends_with_commands_that_make_a_call() {
         message = last["message"].as_str().unwrap_or_default().to_owned();
         message.contains("first call")
     });
-    if crate::support::is_missing("curl") {
-        return;
-    }
     let script = format!("{}\nkill $!", message.split_once('\n').unwrap().1);
     let output = Command::new("sh").args(["-c", &script]).env_clear().output().unwrap();
     assert!(output.stdout.ends_with(br#"{"payload":"Hello!"}"#), "{output:?}");

@@ -12,7 +12,7 @@ use crate::catalog::fixtures::{
 };
 use crate::support::Database;
 use crate::support::broker::free_port;
-use crate::support::data_dir::{DataDir, installations, is_alive, is_root, note, write_script};
+use crate::support::data_dir::{DataDir, installations, is_alive, is_root, write_script};
 
 /// The conventional overflow UID, present on all Linux systems.
 const USER_ID: u32 = 65_534;
@@ -29,11 +29,9 @@ fn chown_recursive(path: &Path) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn runs_embedded_postgres() {
-    if !is_root() {
-        note("skipped the unprivileged broker tests: requires root");
-        return;
-    }
+    assert!(is_root(), "this test needs root");
     let data_dir = with_fsync_cluster(DataDir::in_memory("data"));
     chown_recursive(data_dir.data());
     let binary_dir = DataDir::empty();
@@ -54,14 +52,9 @@ fn runs_embedded_postgres() {
 }
 
 #[test]
+#[ignore = "needs root, nss_wrapper"]
 fn user_without_a_name_needs_only_nss_wrapper() {
-    if crate::support::is_missing("nss_wrapper") {
-        return;
-    }
-    if !is_root() {
-        note("skipped the unprivileged broker tests: requires root");
-        return;
-    }
+    assert!(is_root(), "this test needs root");
     let data_dir = DataDir::in_memory("data");
     fs::create_dir_all(data_dir.data()).expect("create directory");
     chown(data_dir.data(), Some(UNNAMED_USER_ID), None).expect("chown");
@@ -86,11 +79,9 @@ fn user_without_a_name_needs_only_nss_wrapper() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn connects_to_external_server() {
-    if !is_root() {
-        note("skipped the unprivileged broker tests: requires root");
-        return;
-    }
+    assert!(is_root(), "this test needs root");
     let data_dir = DataDir::empty();
     let database = Database::create();
     let builder = broker_on(&database).set("DATABASE_URL", database.socket_url());

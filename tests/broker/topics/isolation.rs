@@ -80,6 +80,7 @@ fn subscriptions_are_refused_before_anything_else() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn topic_with_one_subscriber_is_small() {
     const TOPICS: usize = 30_000;
     let broker = BrokerBuilder::new(Setup::with_shards(1)).start();

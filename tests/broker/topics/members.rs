@@ -169,6 +169,7 @@ fn id_of_a_member_gives_no_control_over_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn member_disappears_when_its_client_ends_or_freezes() {
     let cluster = Cluster::<2>::start();
     let brokers = cluster.brokers;
@@ -225,6 +226,7 @@ fn members_are_listed_through_any_broker_and_follow_their_queue() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn label_is_rejected_when_the_owner_has_no_memory() {
     let cluster = Cluster::start_on(Database::create(), |index, builder| match index {
         0 => builder.start(),

@@ -27,6 +27,7 @@ fn beside_bystander(engine: &mut Harness, command: Command) -> Reply {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unknown_acks_share_one_search_near_the_cursor() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.fill(LARGE, |n| n.to_string());
@@ -44,6 +45,7 @@ fn unknown_acks_share_one_search_near_the_cursor() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cold_dedup_is_exact_within_any_budget() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.fill(LARGE, |n| n.to_string());
@@ -62,6 +64,7 @@ fn cold_dedup_is_exact_within_any_budget() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn spool_replay_cost_is_independent_of_the_partition() {
     for dedup_window_s in [0, 3_600] {
         let mut engine = Harness::new(AMPLE_BYTES);
@@ -84,6 +87,7 @@ fn spool_replay_cost_is_independent_of_the_partition() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replay_of_a_lost_commit_reads_only_the_end_of_the_partition() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.fill(LARGE, |n| n.to_string());
@@ -101,6 +105,7 @@ fn replay_of_a_lost_commit_reads_only_the_end_of_the_partition() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn spool_step_is_stored_once() {
     warm_and_cold(|engine| {
         engine.configure(|options| {
@@ -116,6 +121,7 @@ fn spool_step_is_stored_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pops_are_capped_in_bytes() {
     for partitions in [1, 20] {
         let mut engine = Harness::new(0);
@@ -151,6 +157,7 @@ fn reject(message: &Message) -> Ack {
 }
 
 #[test]
+#[ignore = "slow"]
 fn acks_and_duplicates_do_not_read_large_payloads() {
     let (mut engine, leased) = lease_large_messages(100);
     let Ok(Reply::Acked(outcomes)) =
@@ -164,6 +171,7 @@ fn acks_and_duplicates_do_not_read_large_payloads() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn excess_dead_letters_are_not_loaded() {
     let (mut engine, leased) = lease_large_messages(100);
     let result = engine.call(Command::Ack(leased.iter().map(reject).collect()));
@@ -173,6 +181,7 @@ fn excess_dead_letters_are_not_loaded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn blocked_requests_pin_a_bounded_amount() {
     let (mut engine, leased) = lease_large_messages(30);
     engine.settings.cache.metadata_bytes = AMPLE_BYTES;
@@ -200,6 +209,7 @@ fn blocked_requests_pin_a_bounded_amount() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn repeated_required_lease_is_checked_once() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.fill(100, |n| format!("{n}/x"));
@@ -213,6 +223,7 @@ fn repeated_required_lease_is_checked_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scope_adds_no_work_for_invented_leases() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.push("a");
@@ -235,6 +246,7 @@ fn scope_adds_no_work_for_invented_leases() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn push_to_many_partitions_visits_each_waiting_group_once() {
     let mut waiters = Waiters::default();
     for group in 0..100 {
@@ -252,6 +264,7 @@ fn push_to_many_partitions_visits_each_waiting_group_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn round_trips_do_not_grow_with_cold_partitions() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.fill(1_000, |n| format!("{n}/old"));
@@ -267,6 +280,7 @@ fn round_trips_do_not_grow_with_cold_partitions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn wide_queue_works_within_the_cache_budget() {
     const BUDGET_BYTES: usize = 512 << 10;
     let mut engine = Harness::new(BUDGET_BYTES);
@@ -280,6 +294,7 @@ fn wide_queue_works_within_the_cache_budget() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_state_adds_no_work() {
     let work_beside = |idle: usize| {
         let mut engine = Harness::new(AMPLE_BYTES);
@@ -317,6 +332,7 @@ fn with_idle_groups() -> Harness {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cursors_of_idle_groups_are_not_read() {
     let mut engine = with_idle_groups();
     engine.restart();
@@ -332,6 +348,7 @@ fn cursors_of_idle_groups_are_not_read() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cursors_of_a_limited_queue_are_read_in_bounded_steps() {
     let mut engine = with_idle_groups();
     engine.configure(|options| options.max_size = Set(201));
@@ -354,6 +371,7 @@ fn cursors_of_a_limited_queue_are_read_in_bounded_steps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ready_sets_survive_unrelated_changes() {
     let mut engine = Harness::new(AMPLE_BYTES);
     let cursors = |group: &str, partition: Option<&str>| Scope::Cursors {
@@ -395,6 +413,7 @@ fn ready_sets_survive_unrelated_changes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pop_takes_new_messages_before_the_scan_ends() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.fill(5_000, |n| format!("{n}/old"));
@@ -406,6 +425,7 @@ fn pop_takes_new_messages_before_the_scan_ends() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn long_poll_expires_messages_in_bounded_steps() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.configure(|options| options.max_wait_s = Set(60));
@@ -421,6 +441,7 @@ fn long_poll_expires_messages_in_bounded_steps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn segments_fit_in_a_database_page() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.fill(1_000, |n| n.to_string());
@@ -429,6 +450,7 @@ fn segments_fit_in_a_database_page() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn delayed_partitions_beyond_the_exact_deadlines_are_delivered() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.configure(|options| options.delay_s = Set(10));

@@ -20,6 +20,7 @@ fn restarted(dedup_bytes: usize) -> Harness {
 }
 
 #[test]
+#[ignore = "slow"]
 fn generated_ids_read_no_hashes_and_are_deduplicated_when_sent_again() {
     let commands: [fn(PushItem) -> Command; 3] = [
         |item| Command::Push(vec![item]),

@@ -311,6 +311,7 @@ fn failure_of_one_message_costs_the_rest_of_its_batch_no_delivery() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn million_messages_cost_nothing_until_due_and_then_expire_in_steps() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.configure(|options| {
@@ -343,6 +344,7 @@ fn fill_expired(engine: &mut Harness, count: usize, partitions: usize, live: &st
 }
 
 #[test]
+#[ignore = "slow"]
 fn pop_leaves_a_long_expired_backlog_to_the_expiry_scan() {
     for partitions in [1, 2_000] {
         warm_and_cold(|engine| {

@@ -289,6 +289,7 @@ fn locked_queue_does_not_block_its_namespace() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn missing_queue_survives_pops_of_many_partition_names() {
     let mut engine = Harness::new(AMPLE_BYTES);
     for index in 0..33_000 {

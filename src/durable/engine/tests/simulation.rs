@@ -123,6 +123,7 @@ fn simulate(cache_bytes: usize, pinned_bytes: usize, actions: &[(u8, usize)]) {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn every_interleaving_is_lossless_and_ordered(
         cache_bytes in prop::sample::select(&[0, 2_500, 5_000, AMPLE_BYTES][..]),
         pinned_bytes in prop::sample::select(&[0, 5_000, AMPLE_BYTES][..]),

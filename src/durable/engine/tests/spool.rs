@@ -19,6 +19,7 @@ fn replay_accepted(from: u64, accepted: &[(&str, i64)]) -> Command {
 }
 
 #[test]
+#[ignore = "slow"]
 fn dedup_window_is_measured_from_acceptance() {
     warm_and_cold(|engine| {
         engine.push("retried reused");

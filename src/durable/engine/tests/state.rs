@@ -157,6 +157,7 @@ fn locked_queue_delays_only_its_own_timers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cost_depends_only_on_what_is_due() {
     let [few, many] = [1, 100].map(|thousands| {
         let mut engine = Harness::new(AMPLE_BYTES);

@@ -23,6 +23,7 @@ fn assert_all_calls_end(give_up: impl Fn(&mut Option<Driver>, Vec<u64>) + Sync) 
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn cancelling_withdraws_waiting_calls_and_cancels_running_ones() {
     assert_all_calls_end(|caller, tags| {
         run_all(caller.as_mut().unwrap(), tags.iter().map(|tag| command("cancel", "", tag)));
@@ -30,11 +31,13 @@ fn cancelling_withdraws_waiting_calls_and_cancels_running_ones() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn closing_the_client_ends_its_calls() {
     assert_all_calls_end(|caller, _| _ = caller.as_mut().unwrap().run("closeClient", "", ()));
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn killing_the_caller_ends_its_calls() {
     assert_all_calls_end(|caller, _| *caller = None);
 }

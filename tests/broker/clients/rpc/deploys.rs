@@ -157,6 +157,7 @@ fn try_call(address: SocketAddr, body: &Value) -> Option<Result<Value, String>> 
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn deploys_lose_no_calls() {
     let Cluster { mut brokers, database } = start_cluster();
     let direct = brokers.each_ref().map(Broker::address);
@@ -212,6 +213,7 @@ fn connect_from(language: Language, brokers: &[Broker; 3], first: usize) -> Driv
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn stopping_broker_waits_for_long_calls() {
     let cluster = start_cluster();
     let brokers = cluster.brokers;
@@ -238,6 +240,7 @@ fn stopping_broker_waits_for_long_calls() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn long_call_that_a_lone_broker_rejects_runs_on_the_next() {
     each_language(|language| {
         let builder = BrokerBuilder::new(Setup::with_shards(1));
@@ -263,6 +266,7 @@ fn long_call_that_a_lone_broker_rejects_runs_on_the_next() {
 }
 
 #[test]
+#[ignore = "slow; needs python, node"]
 fn broadcasts_reach_all_workers_throughout_a_rolling_restart() {
     let cluster = start_cluster();
     let mut brokers = cluster.brokers;
@@ -311,6 +315,7 @@ fn serve_queues_of(owner: i64, broker: &Broker) -> [(Driver, Queue); 3] {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn killed_worker_is_reported_through_other_brokers() {
     let cluster = start_cluster();
     let [first, second, _owner] = &cluster.brokers;
@@ -326,6 +331,7 @@ fn killed_worker_is_reported_through_other_brokers() {
 }
 
 #[test]
+#[ignore = "slow; needs python, node"]
 fn calls_to_a_failed_owner_say_whether_they_may_have_run() {
     let cluster = start_cluster();
     let [first, killed, frozen] = cluster.brokers;

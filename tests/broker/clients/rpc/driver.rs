@@ -47,17 +47,13 @@ pub(super) enum Language {
 }
 
 impl Language {
-    /// `None` for Rust, and if the interpreter or the library is missing.
+    /// `None` for Rust.
     pub(super) fn interpreter(self) -> Option<PathBuf> {
         match self {
             Language::Rust => None,
-            Language::Python => python(),
-            Language::Node => node(),
+            Language::Python => Some(python()),
+            Language::Node => Some(node()),
         }
-    }
-
-    pub(super) fn is_available(&self) -> bool {
-        matches!(self, Language::Rust) || self.interpreter().is_some()
     }
 }
 
@@ -162,11 +158,10 @@ impl Driver {
             });
             Backend::Process(child)
         };
-        let backend = match (language, language.interpreter()) {
-            (Language::Python, Some(python)) => spawn(python, "rpc/driver.py"),
-            (Language::Node, Some(node)) => spawn(node, "rpc/driver.mjs"),
-            // Rust also takes the place of a missing language, in tests that combine them.
-            _ => {
+        let backend = match language {
+            Language::Python => spawn(python(), "rpc/driver.py"),
+            Language::Node => spawn(node(), "rpc/driver.mjs"),
+            Language::Rust => {
                 let (input, lines) = unbounded_channel();
                 thread::spawn(move || run_rust(&options, lines, &sender));
                 Backend::Thread(input)

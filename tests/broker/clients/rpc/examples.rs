@@ -27,6 +27,7 @@ fn run(language: Language, name: &str, url: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn examples_print_the_expected_output() {
     each_language(|language| {
         let broker = BrokerBuilder::any().start();

@@ -8,6 +8,7 @@ use crate::support::token::{SECRET, bearer};
 use crate::support::{Cluster, eventually};
 
 #[test]
+#[ignore = "needs python, node"]
 fn request_without_a_responder_fails_unless_it_waits() {
     each_client(json!({}), |client, queue| {
         let waiting = client.start(request(queue, 1));
@@ -18,6 +19,7 @@ fn request_without_a_responder_fails_unless_it_waits() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn service_waits_for_its_broker_and_reports_the_connection_state() {
     let port = free_port();
     let mut clients = LANGUAGES.map(|language| {
@@ -49,6 +51,7 @@ fn service_waits_for_its_broker_and_reports_the_connection_state() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn rejection_affects_only_its_own_call() {
     each_client(json!({}), |client, queue| {
         queue.configure(json!({"maxLength": 2}));
@@ -65,6 +68,7 @@ fn rejection_affects_only_its_own_call() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn killed_worker_fails_its_running_call_and_not_the_waiting_one() {
     let broker = broker();
     each_language(|language| {
@@ -81,6 +85,7 @@ fn killed_worker_fails_its_running_call_and_not_the_waiting_one() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn killed_broker_fails_sent_calls_without_resending_them() {
     each_language(|language| {
         // With io_uring, sockets can briefly outlive a killed process.
@@ -114,6 +119,7 @@ fn killed_broker_fails_sent_calls_without_resending_them() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn frozen_owner_delays_only_calls_to_its_own_queues() {
     let cluster = Cluster::start();
     let [first, second] = cluster.brokers;
@@ -144,6 +150,7 @@ fn token(role: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn token_is_renewed_without_ending_the_session() {
     let broker = broker_with_authentication();
     each_language(|language| {
@@ -159,6 +166,7 @@ fn token_is_renewed_without_ending_the_session() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn token_is_sent_and_can_be_replaced() {
     let broker = broker_with_authentication();
     each_language(|language| {
@@ -174,6 +182,7 @@ fn token_is_sent_and_can_be_replaced() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn handler_sees_the_verified_subject_of_its_caller() {
     let broker = broker_with_authentication();
     let client_of = |language, subject| {
@@ -193,6 +202,7 @@ fn handler_sees_the_verified_subject_of_its_caller() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn tls_requires_a_trusted_certificate() {
     let (trusted, unrelated) = (Certificate::new(), Certificate::new());
     let broker = BrokerBuilder::any().with_tls(&trusted).start();

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "needs python, node"]
 fn handler_is_cancelled_at_the_deadline_and_frees_its_slot() {
     each_client(json!({}), |client, queue| {
         client.run("serve", &queue.name, 1);
@@ -19,6 +20,7 @@ fn handler_is_cancelled_at_the_deadline_and_frees_its_slot() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn closing_cancels_handlers_at_its_time_limit() {
     each_client(json!({}), |client, queue| {
         client.run("serve", &queue.name, 1);
@@ -32,6 +34,7 @@ fn closing_cancels_handlers_at_its_time_limit() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn handler_can_close_its_own_service() {
     each_client(json!({}), |client, queue| {
         client.run("serve", &queue.name, 1);
@@ -43,6 +46,7 @@ fn handler_can_close_its_own_service() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn unexpected_errors_are_logged_and_application_errors_are_not() {
     each_client(json!({}), |client, queue| {
         client.run("serve", &queue.name, 1);

@@ -69,6 +69,7 @@ fn list(session: &mut FakeSession, client: &mut Driver, rows: &[String]) -> Valu
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn members_are_listed_with_their_labels_until_they_close() {
     each_client(json!({}), |client, queue| {
         assert_eq!(members(client, &broker().queue("absent").name), json!([]));
@@ -93,6 +94,7 @@ fn members_are_listed_with_their_labels_until_they_close() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn members_include_every_page() {
     let broker = broker();
     let queue = broker.queue("crowd");
@@ -105,6 +107,7 @@ fn members_include_every_page() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn watch_yields_the_list_and_then_each_change() {
     each_client(json!({}), |client, queue| {
         let name = &queue.name;
@@ -128,6 +131,7 @@ fn watch_yields_the_list_and_then_each_change() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn watch_skips_the_changes_that_its_list_includes() {
     each_fake(|fake, client| {
         let (mut session, watch) = start_watch(fake, client);
@@ -140,6 +144,7 @@ fn watch_skips_the_changes_that_its_list_includes() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn watch_lists_again_wherever_changes_may_be_missing() {
     each_fake(|fake, client| {
         let (mut session, watch) = start_watch(fake, client);
@@ -169,6 +174,7 @@ fn watch_lists_again_wherever_changes_may_be_missing() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn undecodable_label_affects_only_itself() {
     each_fake(|fake, client| {
         let (mut session, watch) = start_watch(fake, client);

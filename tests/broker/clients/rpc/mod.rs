@@ -30,8 +30,7 @@ use crate::support::{Broker, BrokerBuilder, Queue, Setup, eventually_within, sha
 use driver::{Command, DEADLINE, Driver, LANGUAGES, Language, command};
 
 fn each_language(test: impl Fn(Language) + Sync) {
-    let languages = Vec::from_iter(LANGUAGES.into_iter().filter(Language::is_available));
-    in_parallel(&languages, |&language| test(language));
+    in_parallel(&LANGUAGES, |&language| test(language));
 }
 
 fn broker() -> Arc<Broker> {
@@ -119,6 +118,7 @@ fn wait_for_pending(queue: &Queue, count: u64) {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn every_requester_works_with_every_responder() {
     let broker = broker();
     let responders = LANGUAGES.map(|language| {
@@ -158,8 +158,9 @@ fn every_requester_works_with_every_responder() {
 }
 
 #[test]
+#[ignore = "needs python"]
 fn published_sdk_can_respond() {
-    let Some(python) = python() else { return };
+    let python = python();
     let broker = broker();
     let queue = broker.queue("sdk");
     let mut clients = LANGUAGES.map(|language| connect(language, &broker));
@@ -176,6 +177,7 @@ fn published_sdk_can_respond() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn concurrent_calls_get_their_own_replies_in_any_order() {
     each_client(json!({}), |client, queue| {
         let mut tags = Vec::new();
@@ -192,6 +194,7 @@ fn concurrent_calls_get_their_own_replies_in_any_order() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn replies_are_private() {
     each_client(json!({}), |client, queue| {
         let tags = client.start_all([request(queue, 1), request(queue, 2)]);
@@ -216,6 +219,7 @@ fn replies_are_private() {
 }
 
 #[test]
+#[ignore = "slow; needs python, node"]
 fn busy_caller_receives_all_large_replies() {
     let broker = broker();
     let data = "x".repeat(1_000_000);
@@ -237,6 +241,7 @@ fn busy_caller_receives_all_large_replies() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn slow_handlers_use_only_their_own_slots_and_finish_on_close() {
     each_client(json!({}), |client, queue| {
         let first = client.start(request(queue, "block"));
@@ -256,6 +261,7 @@ fn slow_handlers_use_only_their_own_slots_and_finish_on_close() {
 
 /// The backlog is that of 500 calls per second after 3 s.
 #[test]
+#[ignore = "needs python, node"]
 fn backlog_waits_at_the_broker_and_does_not_delay_calls_to_another_service() {
     each_client(json!({}), |client, hung| {
         let healthy = broker().queue("healthy");
@@ -272,6 +278,7 @@ fn backlog_waits_at_the_broker_and_does_not_delay_calls_to_another_service() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn batch_that_exceeds_the_default_capacity_of_a_queue_succeeds() {
     let broker = BrokerBuilder::any().set("QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH", 100).start();
     each_language(|language| {
@@ -286,6 +293,7 @@ fn batch_that_exceeds_the_default_capacity_of_a_queue_succeeds() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn payload_is_encoded_before_the_call_waits_for_a_session() {
     each_client(json!({}), |client, queue| {
         let tags = client.start_all((0..3).map(|number| request(queue, [number])));
@@ -297,6 +305,7 @@ fn payload_is_encoded_before_the_call_waits_for_a_session() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn concurrent_requests_keep_their_own_ttl() {
     each_client(json!({}), |client, queue| {
         client.start_all([7_200_000, 200_000].map(|ms| request(queue, ms).timeout_ms(ms)));
@@ -309,8 +318,9 @@ fn concurrent_requests_keep_their_own_ttl() {
 }
 
 #[test]
+#[ignore = "needs node"]
 fn javascript_library_passes_its_own_checks() {
-    let Some(node) = node() else { return };
+    let node = node();
     let broker = broker();
     let checks = std::process::Command::new(node)
         .arg(script_dir().join("rpc/javascript_checks.mjs"))
@@ -320,8 +330,9 @@ fn javascript_library_passes_its_own_checks() {
 }
 
 #[test]
+#[ignore = "needs python"]
 fn python_library_passes_its_own_checks() {
-    let Some(python) = python() else { return };
+    let python = python();
     let broker = broker();
     let checks = std::process::Command::new(python)
         .arg(script_dir().join("rpc/python_checks.py"))
@@ -331,6 +342,7 @@ fn python_library_passes_its_own_checks() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn unread_requests_expire() {
     each_client(json!({}), |client, queue| {
         // On a busy machine, a call can time out before it is sent.
@@ -342,6 +354,7 @@ fn unread_requests_expire() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn tail_on_a_service_changes_nothing() {
     let broker = BrokerBuilder::any().start();
     let queue = broker.queue_named("q");

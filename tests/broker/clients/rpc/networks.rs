@@ -41,11 +41,13 @@ fn connect_by_name(broker: &Broker, name: &str) {
 }
 
 #[test]
+#[ignore = "slow; needs python, node"]
 fn slow_name_lookup_only_delays_the_session() {
     connect_by_name(&broker(), &slow_name(3_200));
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn next_address_is_tried_if_the_first_drops_packets() {
     let broker = broker();
     let _first = FullListener::bind(broker.address().port());
@@ -53,6 +55,7 @@ fn next_address_is_tried_if_the_first_drops_packets() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn sessions_use_the_proxy_of_their_scheme() {
     let (address, targets) = proxy(Some("proxy-authorization: Basic YWRhOnBAc3M="));
     let proxy = format!("ada:p%40ss@{address}");
@@ -72,13 +75,14 @@ fn sessions_use_the_proxy_of_their_scheme() {
             connect_with(&plain, &plain.url(), None, &variables);
         }
         // `queen reply` also sends an HTTP request.
-        let least = LANGUAGES.into_iter().filter(Language::is_available).count() + 1;
+        let least = LANGUAGES.len() + 1;
         let tunnels = targets.try_iter().count();
         assert!(if is_used { tunnels >= least } else { tunnels == 0 }, "{variables:?}: {tunnels}");
     }
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn clients_spread_over_their_urls() {
     let broker = broker();
     each_language(|language| {
@@ -95,6 +99,7 @@ fn clients_spread_over_their_urls() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn call_after_a_pause_is_sent_only_in_a_session_that_is_still_open() {
     in_parallel(&[true, false], |&is_closed| {
         each_fake(|fake, client| {
@@ -118,6 +123,7 @@ fn call_after_a_pause_is_sent_only_in_a_session_that_is_still_open() {
 
 /// The message fits into the buffers of the link, and takes longer than either side waits for a ping.
 #[test]
+#[ignore = "slow; needs python, node"]
 fn session_outlasts_a_slow_transfer_in_either_direction() {
     const RATE: Option<usize> = Some(16_000);
     let payload = &"x".repeat(220_000);
@@ -156,6 +162,7 @@ fn session_outlasts_a_slow_transfer_in_either_direction() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn odd_label_hides_no_other_member() {
     let broker = broker();
     let queue = broker.queue("labels");
@@ -179,7 +186,7 @@ fn odd_label_hides_no_other_member() {
 }
 
 fn pytest(paths: &[&str]) {
-    let Some(python) = python() else { return };
+    let python = python();
     let status = std::process::Command::new(python)
         .args(["-m", "pytest", "--quiet", "-p", "no:cacheprovider"])
         .args(paths)
@@ -190,16 +197,19 @@ fn pytest(paths: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs python"]
 fn python_applications_pass_their_tests() {
     pytest(&["clients/python/examples/testing", "tests/clients/rpc/test_sync_client.py"]);
 }
 
 #[test]
+#[ignore = "needs python"]
 fn python_defaults_suit_a_production_worker() {
     pytest(&["tests/clients/rpc/test_defaults.py"]);
 }
 
 #[test]
+#[ignore = "slow; needs python"]
 fn python_web_servers_call_and_listen() {
     pytest(&["tests/clients/rpc/test_servers.py"]);
 }

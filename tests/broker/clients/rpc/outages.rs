@@ -26,6 +26,7 @@ fn readiness(broker: &Broker) -> (u16, Value) {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn clients_leave_an_evicted_broker_and_calls_through_it_succeed() {
     let (Cluster { brokers: [member, evicted], .. }, [_, link]) = &start();
     let queues = [(1, 2), (2, 1)].map(|(owner, next)| name_with_owners(owner, next, 2));
@@ -65,6 +66,7 @@ fn clients_leave_an_evicted_broker_and_calls_through_it_succeed() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn broker_that_restarts_during_an_outage_is_used_only_if_there_is_no_other() {
     let (Cluster { brokers: [member, stopped], .. }, [first_link, second_link]) = &start();
     let service = name_with_owners(1, 2, 2);

@@ -11,6 +11,7 @@ use super::*;
 use crate::support::session::with;
 
 #[test]
+#[ignore = "needs python, node"]
 fn calls_share_messages_within_the_limits() {
     each_language(|language| {
         let fake = FakeBroker::start();
@@ -36,6 +37,7 @@ fn calls_share_messages_within_the_limits() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn worker_ignores_unknown_frames_and_registers_again_when_ended() {
     each_fake(|fake, client| {
         let (mut session, serve) = FakeSession::start_service(fake, client);
@@ -52,6 +54,7 @@ fn worker_ignores_unknown_frames_and_registers_again_when_ended() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn limit_holds_while_a_worker_moves_to_another_broker() {
     each_fake(|fake, client| {
         let (mut old, first) = FakeSession::start_service(fake, client);
@@ -84,6 +87,7 @@ fn limit_holds_while_a_worker_moves_to_another_broker() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn token_is_also_renewed_in_a_session_that_only_finishes_its_calls() {
     each_fake(|fake, client| {
         let (mut old, serve) = FakeSession::start_service(fake, client);
@@ -97,6 +101,7 @@ fn token_is_also_renewed_in_a_session_that_only_finishes_its_calls() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn undecodable_frame_fails_only_its_own_call() {
     let faults = [
         json!({"raw": "{"}),
@@ -125,6 +130,7 @@ fn undecodable_frame_fails_only_its_own_call() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn oversized_reply_becomes_an_error() {
     each_fake(|fake, client| {
         let (mut session, serve) = FakeSession::start_service(fake, client);
@@ -135,6 +141,7 @@ fn oversized_reply_becomes_an_error() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn fragmented_message_is_joined_and_a_ping_inside_it_is_answered() {
     each_fake(|fake, client| {
         let data = "0123456789".repeat(15_000);
@@ -158,6 +165,7 @@ fn fragmented_message_is_joined_and_a_ping_inside_it_is_answered() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn cancelled_call_keeps_its_id_and_its_late_reply_is_ignored() {
     each_fake(|fake, client| {
         let cancelled = client.start(command("request", "q", 1));
@@ -174,6 +182,7 @@ fn cancelled_call_keeps_its_id_and_its_late_reply_is_ignored() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn overloaded_call_is_resubmitted_when_half_of_the_others_have_ended() {
     each_fake(|fake, client| {
         let tags = client.start_all((0..200).map(|number| command("request", "q", number)));
@@ -192,6 +201,7 @@ fn overloaded_call_is_resubmitted_when_half_of_the_others_have_ended() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn broker_of_another_version_is_reported() {
     let (code, error) =
         ("unsupported_version", "this broker speaks version 3; use the same release");
@@ -209,6 +219,7 @@ fn broker_of_another_version_is_reported() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn adjacent_gaps_merge_and_closing_keeps_the_last_deliveries() {
     each_language(|language| {
         let fake = FakeBroker::start();
@@ -236,6 +247,7 @@ fn adjacent_gaps_merge_and_closing_keeps_the_last_deliveries() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn gap_separates_the_messages_of_two_sessions() {
     each_language(|language| {
         let fake = FakeBroker::start();
@@ -271,6 +283,7 @@ fn gap_separates_the_messages_of_two_sessions() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn broadcast_is_resubmitted_only_if_it_was_rejected_as_a_whole() {
     each_fake(|fake, client| {
         let tag = client.start(command("requestMany", "q", 1).headers(json!({"a": "b"})));
@@ -305,6 +318,7 @@ fn broadcast_is_resubmitted_only_if_it_was_rejected_as_a_whole() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn only_calls_and_publishes_that_were_not_executed_are_resubmitted() {
     each_fake(|fake, client| {
         let tag = client.start(command("request", "q", 1));
@@ -344,6 +358,7 @@ fn only_calls_and_publishes_that_were_not_executed_are_resubmitted() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn worker_reports_that_it_resumes_only_if_its_session_has_ended() {
     each_fake(|fake, client| {
         let (lost, _) = FakeSession::start_service(fake, client);
@@ -371,6 +386,7 @@ fn worker_reports_that_it_resumes_only_if_its_session_has_ended() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn undecodable_messages_are_reported_and_return_their_credit() {
     each_fake(|fake, client| {
         let (mut session, subscribe) = FakeSession::start_subscriber(fake, client);
@@ -388,6 +404,7 @@ fn undecodable_messages_are_reported_and_return_their_credit() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn request_returned_by_a_stopping_broker_is_resubmitted_to_the_next() {
     let broker = broker();
     each_language(|language| {
@@ -404,6 +421,7 @@ fn request_returned_by_a_stopping_broker_is_resubmitted_to_the_next() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn deadline_of_a_handler_is_the_time_that_its_call_has_left() {
     each_fake(|fake, client| {
         let (mut session, serve) = FakeSession::start_service(fake, client);
@@ -414,6 +432,7 @@ fn deadline_of_a_handler_is_the_time_that_its_call_has_left() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn closing_does_not_wait_for_a_broker_that_ignores_it() {
     each_language(|language| {
         let fake = FakeBroker::start();
@@ -425,6 +444,7 @@ fn closing_does_not_wait_for_a_broker_that_ignores_it() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn calls_in_progress_finish_on_a_stopping_broker() {
     let broker = broker();
     each_language(|language| {
@@ -451,6 +471,7 @@ fn calls_in_progress_finish_on_a_stopping_broker() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn idle_worker_leaves_a_stopping_broker_that_has_ended_it() {
     each_fake(|fake, client| {
         let (mut session, serve) = FakeSession::start_service(fake, client);
@@ -465,6 +486,7 @@ fn idle_worker_leaves_a_stopping_broker_that_has_ended_it() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn call_is_sent_to_the_first_broker_that_opens_a_session() {
     let broker = broker();
     each_language(|language| {
@@ -483,6 +505,7 @@ fn call_is_sent_to_the_first_broker_that_opens_a_session() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn broker_of_another_version_is_skipped() {
     let broker = broker();
     each_language(|language| {
@@ -513,16 +536,19 @@ fn assert_fails_over(fault: impl Fn(&mut FakeSession) + Sync) {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn frozen_broker_is_abandoned() {
     assert_fails_over(|_| {});
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn malformed_message_ends_the_session() {
     assert_fails_over(|session| session.socket.send(Message::text("<html>")).unwrap());
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn truncated_frame_ends_the_session() {
     let frame = encode(&json!({"op": "reply", "id": 1, "payload": "cut short"}));
     assert_fails_over(|session| {
@@ -531,11 +557,13 @@ fn truncated_frame_ends_the_session() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn closed_session_fails_sent_calls() {
     assert_fails_over(|session| session.socket.close(None).unwrap());
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn client_is_listed_by_name_and_reconnects_when_an_admin_closes_it() {
     let broker = broker();
     each_language(|language| {

@@ -23,6 +23,7 @@ pub(super) fn complete(replies: Value) -> Value {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn call_ends_at_the_last_reply_even_if_a_handler_fails() {
     let broker = broker();
     let queue = broker.queue("workers");
@@ -41,6 +42,7 @@ fn call_ends_at_the_last_reply_even_if_a_handler_fails() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn killed_worker_is_an_error_among_the_replies() {
     each_client(json!({}), |client, queue| {
         let mut killed = connect(Language::Rust, &broker());
@@ -57,6 +59,7 @@ fn killed_worker_is_an_error_among_the_replies() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn closed_worker_is_not_waited_for() {
     each_client(json!({}), |client, queue| {
         let mut caller = connect(Language::Rust, &broker());
@@ -74,6 +77,7 @@ fn closed_worker_is_not_waited_for() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn calls_in_progress_end_at_the_last_reply_when_a_worker_closes() {
     each_client(json!({}), |client, queue| {
         let mut caller = connect(Language::Rust, &broker());
@@ -90,6 +94,7 @@ fn calls_in_progress_end_at_the_last_reply_when_a_worker_closes() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn timeout_counts_the_missing_replies() {
     each_client(json!({}), |client, queue| {
         for label in ["a", "hang", "b"] {
@@ -104,6 +109,7 @@ fn timeout_counts_the_missing_replies() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn replies_arrive_before_the_call_ends_and_abandoning_it_cancels_the_handlers() {
     each_client(json!({}), |client, queue| {
         serve(client, queue, "hang");
@@ -119,6 +125,7 @@ fn replies_arrive_before_the_call_ends_and_abandoning_it_cancels_the_handlers() 
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn only_broadcast_workers_count_and_reply() {
     each_client(json!({}), |client, queue| {
         let mut other = connect(Language::Rust, &broker());

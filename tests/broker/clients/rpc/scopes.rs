@@ -26,6 +26,7 @@ fn wait_for_reports(client: &mut Driver, text: &str) {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn caller_needs_only_produce_and_worker_only_consume() {
     let broker = shared(with_authentication());
     each_language(|language| {
@@ -53,6 +54,7 @@ fn caller_needs_only_produce_and_worker_only_consume() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn messages_and_members_carry_the_verified_subject() {
     let broker = shared(with_authentication());
     each_language(|language| {
@@ -74,6 +76,7 @@ fn messages_and_members_carry_the_verified_subject() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn service_reports_a_narrower_token_and_resumes_with_a_wider_one() {
     // With io_uring, sockets can briefly outlive a killed process.
     let broker = with_authentication().set("QUEEN_IO", "epoll").start();

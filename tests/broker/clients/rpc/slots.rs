@@ -25,6 +25,7 @@ fn cancel_stubborn_call(client: &mut Driver, queue: &Queue) {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn burst_is_spread_evenly_over_idle_workers() {
     let broker = broker();
     each_language(|language| {
@@ -44,6 +45,7 @@ fn burst_is_spread_evenly_over_idle_workers() {
 }
 
 #[test]
+#[ignore = "needs python"]
 fn blocking_handlers_run_concurrently_and_do_not_stop_the_client() {
     let broker = broker();
     in_parallel(&[Language::Rust, Language::Python], |&language| {
@@ -62,6 +64,7 @@ fn blocking_handlers_run_concurrently_and_do_not_stop_the_client() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn cancelled_handler_keeps_its_slot_until_it_ends() {
     each_stubborn_worker(|language, queue, serve| {
         let mut client = connect(language, &broker());
@@ -79,6 +82,7 @@ fn cancelled_handler_keeps_its_slot_until_it_ends() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn handler_that_outlasts_its_cancellation_is_logged_and_abandoned() {
     each_stubborn_worker(|language, queue, serve| {
         let mut client = connect(language, &broker());
@@ -95,6 +99,7 @@ fn handler_that_outlasts_its_cancellation_is_logged_and_abandoned() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn limit_holds_across_a_reconnect() {
     each_stubborn_worker(|language, queue, serve| {
         let link = Link::start();

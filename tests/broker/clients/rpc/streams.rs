@@ -46,6 +46,7 @@ fn parts(count: usize, padding: usize, error: Option<&str>) -> Value {
 }
 
 #[test]
+#[ignore = "slow; needs python, node"]
 fn every_caller_streams_from_every_worker_through_other_brokers() {
     let [callers, _, workers] = &deploys::start_cluster().brokers;
     let services = WORKERS.map(|kind| {
@@ -69,6 +70,7 @@ fn every_caller_streams_from_every_worker_through_other_brokers() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn plain_reply_is_one_part_and_a_plain_request_cannot_stream() {
     each_pair(1, |_, caller, mut worker, queue| {
         let error = caller.call(command("request", queue, json!({"count": 1})));
@@ -87,6 +89,7 @@ fn plain_reply_is_one_part_and_a_plain_request_cannot_stream() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn slow_caller_pauses_only_its_own_handler() {
     each_pair(2, |language, caller, mut worker, queue| {
         // Sixteen of these parts fill the window.
@@ -103,6 +106,7 @@ fn slow_caller_pauses_only_its_own_handler() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn leaving_the_loop_ends_the_generator_and_then_frees_its_slot() {
     each_pair(1, |language, caller, mut worker, queue| {
         // The first generator is cancelled while it waits, and the second while it is paused.
@@ -127,6 +131,7 @@ fn leaving_the_loop_ends_the_generator_and_then_frees_its_slot() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn stream_that_is_cut_short_ends_in_an_error() {
     each_pair(2, |_, caller, mut worker, queue| {
         let plan = json!({"count": 1, "then": "hang"});
@@ -141,6 +146,7 @@ fn stream_that_is_cut_short_ends_in_an_error() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn stream_is_repeated_only_before_its_first_part_and_ends_at_a_lost_one() {
     each_fake(|fake, client| {
         let failure = |call: &Value, code: &str, flags: u8| {

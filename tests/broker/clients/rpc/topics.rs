@@ -24,6 +24,7 @@ fn count_members(client: &mut Driver, queue: &Queue) -> usize {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn subscribers_receive_in_order_until_they_close() {
     each_client(json!({}), |client, queue| {
         let mut other = connect(Language::Rust, &broker());
@@ -42,6 +43,7 @@ fn subscribers_receive_in_order_until_they_close() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn absent_and_killed_subscribers_do_not_fill_a_topic() {
     each_client(json!({}), |client, queue| {
         queue.configure(json!({"maxLength": 100}));
@@ -60,6 +62,7 @@ fn absent_and_killed_subscribers_do_not_fill_a_topic() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn subscriber_that_falls_behind_gets_a_gap_wherever_messages_are_missing() {
     each_client(json!({}), |client, queue| {
         queue.configure(json!({"maxLength": 10}));
@@ -82,6 +85,7 @@ fn subscriber_that_falls_behind_gets_a_gap_wherever_messages_are_missing() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn new_subscriber_receives_only_later_messages() {
     each_client(json!({}), |client, queue| {
         let mut first = connect(Language::Rust, &broker());
@@ -95,6 +99,7 @@ fn new_subscriber_receives_only_later_messages() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn closed_subscription_can_be_drained() {
     each_language(|language| {
         let broker = BrokerBuilder::any().start();
@@ -115,6 +120,7 @@ fn closed_subscription_can_be_drained() {
 }
 
 #[test]
+#[ignore = "slow; needs python, node"]
 fn ten_thousand_subscriptions_resume_with_a_gap_after_a_reconnect() {
     let names = Vec::from_iter((0..10_000).map(|number| format!("topic.{number}")));
     let for_all = |op| names.iter().map(move |name| command(op, name, name));

@@ -11,6 +11,7 @@ use super::*;
 const LARGE_INTEGER: &str = "18446744073709551617";
 
 #[test]
+#[ignore = "needs python, node"]
 fn bytes_and_headers_use_the_documented_envelope() {
     each_client(json!({}), |client, queue| {
         let tag =
@@ -26,6 +27,7 @@ fn bytes_and_headers_use_the_documented_envelope() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn numbers_that_json_lacks_are_rejected() {
     each_client(json!({}), |client, queue| {
         assert_eq!(client.call(request(queue, "$nan")), "invalid");
@@ -35,6 +37,7 @@ fn numbers_that_json_lacks_are_rejected() {
 }
 
 #[test]
+#[ignore = "needs python, node"]
 fn large_integer_is_never_rounded() {
     each_client(json!({}), |client, queue| {
         let tag = client.start(command("requestInteger", &queue.name, ()).wait_for_responder());
@@ -79,6 +82,7 @@ async fn typed_rust_handlers_reject_only_numbers_that_would_change() {
 
 /// A broker of version 0.3.0 accepts such a label.
 #[test]
+#[ignore = "needs python, node"]
 fn label_with_the_key_that_serde_json_reserves_does_not_end_the_session() {
     fake_broker::each_fake(|fake, client| {
         let tag = client.start(command("countMembers", "q", ()));

@@ -19,6 +19,7 @@ fn at_each_step(mut case: impl FnMut(&mut Pair, &str, u64) -> bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_one_pop_gets_the_lease() {
     at_each_step(|pair, queue, step| {
         let (old, new) = pair.take_over_during(
@@ -43,6 +44,7 @@ fn only_one_pop_gets_the_lease() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn either_ack_or_nack_takes_effect() {
     at_each_step(|pair, queue, step| {
         let leased = pop(&mut pair.client(), queue, WORKERS);
@@ -77,6 +79,7 @@ fn transaction(client: &mut Client, leased: &[Value], id: &str) -> Option<bool> 
 }
 
 #[test]
+#[ignore = "slow"]
 fn transaction_is_atomic_against_a_duplicate_push() {
     at_each_step(|pair, queue, step| {
         let leased = pop(&mut pair.client(), queue, WORKERS);
@@ -96,6 +99,7 @@ fn transaction_is_atomic_against_a_duplicate_push() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transaction_is_atomic_against_a_nack() {
     at_each_step(|pair, queue, step| {
         let leased = pop(&mut pair.client(), queue, WORKERS);

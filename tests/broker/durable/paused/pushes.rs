@@ -69,16 +69,19 @@ fn push_to_existing_queue(end_pause: EndPause) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn resumed_push_is_stored_once() {
     push_to_existing_queue(PgProxy::resume);
 }
 
 #[test]
+#[ignore = "slow"]
 fn disconnected_push_is_stored_once() {
     push_to_existing_queue(PgProxy::cut);
 }
 
 #[test]
+#[ignore = "slow"]
 fn push_that_creates_its_queue_is_stored_once() {
     let mut pair = Pair::start();
     for step in COMMIT_STEPS {
@@ -87,6 +90,7 @@ fn push_that_creates_its_queue_is_stored_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn disconnected_push_is_stored_once_without_dedup_or_takeover() {
     let pair = Pair::start();
     pair.configure("q", json!({"dedupWindowSeconds": 0}));

@@ -3,16 +3,14 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::support::data_dir::{DataDir, STOP_TIMEOUT, note, rows, start, try_start, write_row};
+use crate::support::data_dir::{DataDir, STOP_TIMEOUT, rows, start, try_start, write_row};
 use queen_postgres::{EmbeddedError, Started, Stopped};
 
 #[test]
+#[ignore = "needs mount"]
 fn reports_full_disk_and_recovers() {
     let mut data_dir = DataDir::empty();
-    if !data_dir.mount("24m") {
-        note("skipped the embedded server disk-full test: cannot mount tmpfs");
-        return;
-    }
+    data_dir.mount("24m");
     let mut cluster = data_dir.open();
     let err = try_start(&mut cluster).expect_err("disk should be full");
     assert!(matches!(err, EmbeddedError::DiskFull { .. }), "{err:?}");

@@ -30,6 +30,7 @@ impl Owner {
         let binary = std::env::current_exe().expect("test binary path");
         let mut child = Command::new(binary)
             .args([
+                "--ignored",
                 "--exact",
                 "postgres::embedded::owner::child_main",
                 "--nocapture",
@@ -99,8 +100,9 @@ impl Drop for Owner {
     }
 }
 
-/// Entry point of the child process, selected by name in [`Owner::spawn`]. A no-op in a normal run.
+/// Entry point of the child process, selected by name in [`Owner::spawn`].
 #[test]
+#[ignore = "child process"]
 fn child_main() {
     let Some(data) = std::env::var_os(DATA_DIR_VARIABLE) else {
         return;

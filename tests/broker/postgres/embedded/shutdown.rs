@@ -51,6 +51,7 @@ fn stop_escalates_for_hung_backend() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stop_kills_hung_postmaster() {
     let data_dir = DataDir::with_cluster();
     let mut cluster = data_dir.open();

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use queen_postgres::{EmbeddedConfig, EmbeddedError, EmbeddedPostgres, find_installations};
 
-use crate::support::data_dir::{DataDir, installations, is_root, note, start, try_start};
+use crate::support::data_dir::{DataDir, installations, is_root, start, try_start};
 
 fn open_error(config: EmbeddedConfig) -> EmbeddedError {
     match EmbeddedPostgres::open(config) {
@@ -94,11 +94,9 @@ fn invalid_pg_bin_is_reported() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn inaccessible_parent_directory_is_reported() {
-    if !is_root() {
-        note("skipped the inaccessible directory test: requires root");
-        return;
-    }
+    assert!(is_root(), "this test needs root");
     let data_dir = DataDir::named("closed/data");
     let closed = data_dir.root().join("closed");
     fs::create_dir(&closed).expect("access directory");
@@ -117,11 +115,9 @@ fn inaccessible_parent_directory_is_reported() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn root_owned_cluster_is_rejected() {
-    if !is_root() {
-        note("skipped the root-owned cluster test: requires root");
-        return;
-    }
+    assert!(is_root(), "this test needs root");
     let data_dir = DataDir::with_cluster();
     chown(data_dir.cluster(), Some(0), Some(0)).expect("chown");
     let err = open_error(data_dir.config());
@@ -130,11 +126,9 @@ fn root_owned_cluster_is_rejected() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn root_runs_server_as_cluster_owner() {
-    if !is_root() {
-        note("skipped the cluster owner test: requires root");
-        return;
-    }
+    assert!(is_root(), "this test needs root");
     let data_dir = DataDir::with_cluster();
     let status = std::process::Command::new("chown")
         .args(["-R", "65534:65534"])

@@ -1,28 +1,19 @@
-//! When run as root, repeats the embedded server tests as an unprivileged user.
+//! Repeats the embedded server tests as an unprivileged user.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use crate::support::data_dir::{DataDir, TEMPLATE_VARIABLE, copy, is_root, note};
+use crate::support::data_dir::{DataDir, TEMPLATE_VARIABLE, copy, is_root};
 
 /// The conventional overflow UID, present on all Linux systems.
 const USER_ID: u32 = 65_534;
 
-/// Set in the child process to prevent recursion.
-const CHILD_VARIABLE: &str = "QUEEN_TEST_CLUSTER_USER";
-
 #[test]
+#[ignore = "slow; needs root"]
 fn suite_passes_as_unprivileged_user() {
-    if std::env::var_os(CHILD_VARIABLE).is_some() {
-        assert!(!is_root());
-        return;
-    }
-    if !is_root() {
-        note("skipped the unprivileged embedded server tests: requires root");
-        return;
-    }
+    assert!(is_root(), "this test needs root");
     let data_dir = DataDir::empty();
     // The user may not have access to Cargo's target directory.
     let binary = data_dir.root().join("tests");
@@ -33,7 +24,6 @@ fn suite_passes_as_unprivileged_user() {
     chown(&template_dir, Some(USER_ID), Some(USER_ID)).expect("chown");
     let output = Command::new(&binary)
         .arg("postgres::embedded::")
-        .env(CHILD_VARIABLE, "1")
         .env(TEMPLATE_VARIABLE, &template_dir)
         .env("TMPDIR", "/tmp")
         .current_dir("/")

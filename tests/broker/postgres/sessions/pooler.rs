@@ -21,10 +21,8 @@ impl Drop for Pooler {
 }
 
 #[test]
+#[ignore = "needs pgbouncer"]
 fn transaction_pooling_is_rejected_and_no_setting_leaks() {
-    if crate::support::is_missing("pgbouncer") {
-        return;
-    }
     let database = Server::shared().database();
     let user = database.value("SELECT current_user");
     let dir = std::env::temp_dir().join(format!("queen-pooler-{}", std::process::id()));

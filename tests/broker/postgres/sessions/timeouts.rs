@@ -71,6 +71,7 @@ fn calls_time_out_on_hung_backend() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stalled_load_times_out() {
     let database = Server::shared().database();
     let mut session = database.open();

@@ -56,6 +56,7 @@ fn engine_time_continues_after_the_server_clock_is_set_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nothing_succeeds_without_the_standby() {
     let (mut fixture, ids) = Fixture::on(Server::dedicated().database(), 2);
     let [mut cancelled, mut reader] = [(); 2].map(|()| fixture.worker().unwrap());

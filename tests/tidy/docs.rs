@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::assert_none;
 use crate::source::{File, files, project_root, read_text};
 
-fn pages_and_sources() -> (Vec<File>, Vec<File>) {
+fn pages_and_sources() -> (Vec<&'static File>, Vec<&'static File>) {
     files().into_iter().partition(|file| file.path.ends_with(".md"))
 }
 

@@ -199,7 +199,7 @@ fn only_api_modules_use_the_protocol_crates() {
 
 #[test]
 fn catalog_uses_only_the_shared_state_of_ephemeral() {
-    for file in rust_files().iter().filter(|file| file.path.starts_with("src/catalog/")) {
+    for file in rust_files().into_iter().filter(|file| file.path.starts_with("src/catalog/")) {
         for path in file.code().split("queen_ephemeral::").skip(1) {
             assert!(path.starts_with("types") || path.starts_with("registry"), "{}", file.path);
         }

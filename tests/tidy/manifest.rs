@@ -90,7 +90,7 @@ fn every_suite_and_bench_is_in_the_manifest() {
     };
     let violations: Vec<String> = files()
         .into_iter()
-        .map(|file| file.path)
+        .map(|file| file.path.clone())
         .filter(|path| is_target(path) && !is_listed(path))
         .collect();
     assert_none("a suite or bench that never runs", &violations);

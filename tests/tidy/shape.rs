@@ -46,7 +46,7 @@ fn no_file_is_too_long() {
         let lines = file.text.lines().count();
         (lines > FILE_LINES_MAX).then(|| format!("{}: {lines} lines", file.path))
     };
-    let violations: Vec<String> = rust_files().iter().filter_map(long).collect();
+    let violations: Vec<String> = rust_files().into_iter().filter_map(long).collect();
     assert_none("a file has more than 800 lines", &violations);
 }
 
@@ -96,7 +96,7 @@ fn body_end(code: &str) -> Option<usize> {
 fn no_function_is_too_long() {
     let mut violations = Vec::new();
     for file in rust_files() {
-        for (name, line, lines) in functions(&file.code()) {
+        for (name, line, lines) in functions(file.code()) {
             if lines > FUNCTION_LINES_MAX {
                 violations.push(format!("{}:{line}: {name} has {lines} lines", file.path));
             }
@@ -112,7 +112,7 @@ fn occurrences(word: &str, allowed: &[&str]) -> Vec<String> {
     };
     let mut violations = Vec::new();
     for file in rust_files() {
-        if allowed.contains(&file.path.as_str()) {
+        if allowed.contains(&file.path.as_str()) || !file.code().contains(word) {
             continue;
         }
         for (number, line) in file.code().lines().enumerate() {
@@ -143,7 +143,7 @@ fn code_does_not_sleep() {
 #[test]
 fn statements_are_plain() {
     let mut violations = Vec::new();
-    for file in rust_files().iter().filter(|file| file.path.starts_with("src/")) {
+    for file in rust_files().into_iter().filter(|file| file.path.starts_with("src/")) {
         for (number, line) in file.code().lines().enumerate() {
             if line.trim_start().starts_with("true =>") || line.contains("return drop(") {
                 violations.push(format!("{}:{}", file.path, number + 1));
@@ -179,7 +179,7 @@ fn source_files_have_module_docs() {
         is_source && !file.text.starts_with("//! ")
     };
     let violations: Vec<String> =
-        rust_files().iter().filter(undocumented).map(|file| file.path.clone()).collect();
+        rust_files().into_iter().filter(undocumented).map(|file| file.path.clone()).collect();
     assert_none("a file does not begin with //!", &violations);
 }
 
@@ -191,7 +191,8 @@ fn module_files_follow_one_convention() {
         let folder = format!("{}/", file.path.trim_end_matches(".rs"));
         file.code().contains("#[path") || files.iter().any(|other| other.path.starts_with(&folder))
     };
-    let violations = Vec::from_iter(files.iter().filter(deviates).map(|file| file.path.clone()));
+    let violations =
+        Vec::from_iter(files.iter().copied().filter(deviates).map(|file| file.path.clone()));
     assert_none("a file has #[path], or should be a mod.rs", &violations);
 }
 

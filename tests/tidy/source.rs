@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::{LazyLock, OnceLock};
 
 const GENERATED_DIRS: [&str; 6] =
     [".git", "target", "queen-data", ".venv", "node_modules", "__pycache__"];
@@ -12,6 +13,7 @@ pub(crate) struct File {
     pub(crate) path: String,
     /// Empty for a binary file.
     pub(crate) text: String,
+    code: OnceLock<String>,
 }
 
 impl File {
@@ -20,8 +22,8 @@ impl File {
     }
 
     /// The source without comments and literals.
-    pub(crate) fn code(&self) -> String {
-        code_of(&self.text)
+    pub(crate) fn code(&self) -> &str {
+        self.code.get_or_init(|| code_of(&self.text))
     }
 }
 
@@ -35,7 +37,12 @@ pub(crate) fn read_text(path: &str) -> String {
 }
 
 /// All files that are not generated, sorted by path.
-pub(crate) fn files() -> Vec<File> {
+pub(crate) fn files() -> Vec<&'static File> {
+    static FILES: LazyLock<Vec<File>> = LazyLock::new(read_files);
+    FILES.iter().collect()
+}
+
+fn read_files() -> Vec<File> {
     let mut files = Vec::new();
     let mut dirs = vec![project_root().to_path_buf()];
     while let Some(dir) = dirs.pop() {
@@ -54,8 +61,8 @@ pub(crate) fn files() -> Vec<File> {
     files
 }
 
-pub(crate) fn rust_files() -> Vec<File> {
-    files().into_iter().filter(File::is_rust).collect()
+pub(crate) fn rust_files() -> Vec<&'static File> {
+    files().into_iter().filter(|file| file.is_rust()).collect()
 }
 
 fn read(path: &PathBuf) -> File {
@@ -63,6 +70,7 @@ fn read(path: &PathBuf) -> File {
     File {
         path: relative.to_str().expect("names are UTF-8").to_owned(),
         text: fs::read_to_string(path).unwrap_or_default(),
+        code: OnceLock::new(),
     }
 }
 

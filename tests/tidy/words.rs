@@ -33,7 +33,8 @@ fn no_file_has_a_vague_name() {
     let vague = |path: &String| {
         path.split('/').any(|part| is_vague(part.split('.').next().unwrap_or(part)))
     };
-    let violations: Vec<String> = files().into_iter().map(|file| file.path).filter(vague).collect();
+    let violations: Vec<String> =
+        files().into_iter().map(|file| file.path.clone()).filter(vague).collect();
     assert_none("vague file names", &violations);
 }
 

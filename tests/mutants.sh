@@ -76,7 +76,7 @@ test_package() {
 }
 
 survivors=()
-export QUEEN_TEST_FULL=1 CARGO_PROFILE_DEV_DEBUG=false RUST_BACKTRACE=0
+export QUEEN_TEST_FULL=1 RUST_BACKTRACE=0
 export QUEEN_SIM_MESSAGING_SEEDS=${QUEEN_SIM_MESSAGING_SEEDS:-20}
 # A mutant can allocate without end. `--fail-fast` is unstable, and only the tests may see the variable
 # that allows it, because it also changes what build scripts do.

@@ -27,25 +27,19 @@ MEASURES = {
     "server CPU per delivery, us": "Server CPU per delivery",
 }
 BYTES_PER_UNIT = {"bytes": 1, "RSS, KiB": 2**10, "RSS, MiB": 2**20}
-# The README's name for a row, and patterns for its workload, metric and peer.
+# The README's name for a row, and patterns for its workload, metric and peer. Of several peers, it shows the best.
 README_ROWS = {
-    "One caller, median latency": ("(Rust|direct call), 1 caller$", "p50", ""),
-    "64 callers on one connection": ("Rust, 64 callers", "/s", ""),
-    "64 callers on 64 connections": ("Rust, 64 connections", "/s", ""),
-    "TLS, 64 callers": ("TLS, 64 callers", "/s", ""),
-    "64 KiB payloads": ("Rust, 64 KiB", "/s", ""),
-    "Uneven handlers, p99 latency": ("uneven handlers, defaults", "p99", ""),
-    "One broken worker, successes": ("broken worker", "", ""),
-    "Calls beside fan-out, p99": ("beside fan-out", "p99", ""),
-    "Burst over 4 workers": ("burst", "", ""),
-    "Goodput at twice the capacity, defaults": ("overload.*defaults", "", ""),
-    "Goodput at twice the capacity, tuned": ("overload.*tuned", "", ""),
-    "Durable push, 1 client": ("^push, 1 client", "", "pgmq"),
-    "Durable push, 64 clients": ("^push, 64 clients", "", ""),
-    "Fan-out to 100 subscribers": ("Fan-out", "/s", "Redis"),
+    "Ephemeral push, batches of 100": ("^push, batches of 100", "/s", ""),
+    "Ephemeral pop and ack, batches of 100": (r"^pop 100 \+ ack", "/s", ""),
+    "Ephemeral pop without acks, batches of 100": ("^pop 100 without acks", "/s", ""),
+    "Request/reply by push and pop": ("plain push and pop", "/s", ""),
+    "Calls, 64 callers": ("Rust, 64 callers", "/s", ""),
+    "Calls, 1 caller, median latency": ("Rust, 1 caller$", "p50", ""),
     "CPU per call at 1,000/s": ("1,000 calls/s$", "CPU", ""),
-    "CPU per call, no busy polling": ("1,000 calls/s, no", "CPU", ""),
-    "Memory, 10,000 subscriptions": ("10,000 subscriptions", "", "NATS"),
+    "Fan-out to 100 subscribers": ("Fan-out", "/s", ""),
+    "Memory, 10,000 subscriptions": ("10,000 subscriptions", "", ""),
+    "Durable push, 64 clients": ("^push, 64 clients", "", "pgmq|with fsync"),
+    "Durable push, 1 client": ("^push, 1 client", "", "pgmq|with fsync"),
 }
 UNEVEN = "8 workers, one call at a time each, 100 calls/s. Calls take 2 ms, but every 50th takes 500 ms."
 
@@ -193,21 +187,16 @@ def reference_table(rows):
 
 
 def readme_peer(row, versions):
-    if row["peer"].startswith("gRPC"):
-        return "gRPC"
     return row["peer"] if re.match("JetStream|pgmq", row["peer"]) else versions[system(row)].split()[0]
 
 
 def readme_table(rows, versions):
-    tables = {"ahead": [], "level": [], "behind": []}
+    lines = []
     for label, patterns in README_ROWS.items():
-        selected = [row | {"peer": readme_peer(row, versions)} for row in select(rows, *patterns)]
-        # gRPC has a row for each placement.
-        for variants in group(selected, "peer"):
-            row = least_favourable(variants)
-            tables[verdict(row)].append([label, *pair(row, row["peer"])])
-    columns = ["queen", "Compared with", "Ratio"]
-    return [markdown([f"Where queen is {name}", *columns], lines, 1) for name, lines in tables.items() if lines]
+        if peers := select(rows, *patterns):
+            rival = min(peers, key=advantage)
+            lines.append([label, verdict(rival), *pair(rival, readme_peer(rival, versions))])
+    return markdown(["Workload", "Result", "queen", "Compared with", "Ratio"], lines, 2)
 
 
 def text(x, y, content, anchor="start", fill=TEXT, weight="normal"):
@@ -361,9 +350,8 @@ def generate(out):
     sections = benchmark_sections(parts, rows, setup)
     sections["setup"] = [conditions.replace("RESULTS", "../../bench/results")]
     update_page(out, "docs/reference/benchmarks.md", sections)
-    chart = "![Latency of short calls when some calls are slow](docs/charts/uneven-handlers.svg)"
-    summary = [*readme_table(rows, setup), conditions.replace("RESULTS", "bench/results")]
-    update_page(out, "README.md", {"uneven": [chart], "summary": summary})
+    summary = [readme_table(rows, setup), conditions.replace("RESULTS", "bench/results")]
+    update_page(out, "README.md", {"summary": summary})
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Installs missing tools, and returns the `PATH` that has both.
-fn tool_path() -> &'static str {
+pub(crate) fn tool_path() -> &'static str {
     static PATH: OnceLock<String> = OnceLock::new();
     PATH.get_or_init(|| {
         run(&mut launcher_command(&["--install"]), 0);

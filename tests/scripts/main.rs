@@ -1,8 +1,10 @@
 //! Tests `loadtest/run.sh`: its options, error handling and cleanup. `direct` runs every wrk and k6
 //! script without it, and `measurements` runs the shard sweep and the tail latency benchmark.
+//! `quick_start` runs the commands of the README.
 
 mod direct;
 mod measurements;
+mod quick_start;
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

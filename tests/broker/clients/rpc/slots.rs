@@ -9,7 +9,6 @@ fn each_stubborn_worker(test: impl Fn(Language, &Queue, Command) + Sync) {
     use Language::{Node, Python, Rust};
     let broker = broker();
     let workers = [(Rust, true), (Python, true), (Python, false), (Node, false)];
-    let workers = Vec::from_iter(workers.into_iter().filter(|kind| kind.0.is_available()));
     in_parallel(&workers, |&(language, is_blocking)| {
         let queue = broker.queue("stubborn");
         test(language, &queue, command("serve", &queue.name, 1).blocking(is_blocking));

@@ -27,8 +27,7 @@ fn serve(
 /// Runs `test` with a caller, and a worker in the same language.
 fn each_pair(slots: u32, test: impl Fn(Language, &mut Driver, Driver, &str) + Sync) {
     let broker = broker();
-    let workers = Vec::from_iter(WORKERS.into_iter().filter(|kind| kind.0.is_available()));
-    in_parallel(&workers, |&kind| {
+    in_parallel(&WORKERS, |&kind| {
         let queue = broker.queue("stream");
         let worker = serve(&broker, &queue.name, kind, slots);
         test(kind.0, &mut connect(kind.0, &broker), worker, &queue.name);

@@ -85,7 +85,7 @@ install_prerequisites() {
     .venv/bin/python -m pip install --quiet --disable-pip-version-check -r requirements.txt
     say "installing the JavaScript packages into examples/shop/node_modules"
     rm -rf node_modules/queen-rpc
-    npm install --install-links --loglevel=error --no-package-lock --no-audit --no-fund
+    npm install --loglevel=error --no-package-lock --no-audit --no-fund
     touch .venv/installed
   fi
   if [ -z "${SHOP_BROKER:-}" ]; then

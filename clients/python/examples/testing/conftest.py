@@ -20,7 +20,8 @@ def queen_url():
             assert url, "the broker did not start"
             yield url
         finally:
-            broker.kill()
+            # Unlike kill(), this lets the broker stop its embedded PostgreSQL server.
+            broker.terminate()
 
 
 @pytest.fixture

@@ -4,10 +4,11 @@
     python examples/booking.py [URL]
 
 Each booking has a partition for its events, a key for its state and a timer for its deadline.
-A partition is leased to one worker at a time, so any number of workers can run `handle`.
+A partition is leased to one worker at a time, so any number of workers can run `work`.
 """
 
 import asyncio
+import signal
 import sys
 import uuid
 
@@ -27,11 +28,14 @@ TRANSITIONS = {
 }
 
 
+async def read_state(queen, booking):
+    return (await queen.kv.get(BOOKINGS, booking)).get("value", "new")
+
+
 async def handle(queen, message):
     """Applies one event. If the worker crashes before the commit, the event is redelivered."""
     booking = message["partition"]
-    row = await queen.kv.get(BOOKINGS, booking)
-    state = TRANSITIONS.get((row.get("value", "new"), message["data"]["event"]))
+    state = TRANSITIONS.get((await read_state(queen, booking), message["data"]["event"]))
 
     step = queen.transaction().ack(message)
     if state:
@@ -45,32 +49,44 @@ async def handle(queen, message):
     await step.commit()
     if state:
         print(f"{booking}: {state}")
-    return state
 
 
-async def send(queen, booking, *events):
-    await queen.queue(BOOKINGS).partition(booking).push([{"data": {"event": e}} for e in events])
-
-
-async def work_until(queen, state):
-    reached = asyncio.Event()
+async def work(queen, stopping):
+    """Handles events until `stopping` is set, and then finishes the current one."""
 
     async def on_message(message):
-        if await handle(queen, message) == state:
-            reached.set()
+        try:
+            await handle(queen, message)
+        except Exception as error:
+            # The event is retried and then dead-lettered, which unblocks its partition.
+            print(f"{message['partition']}: {error!r}", file=sys.stderr)
+            await queen.ack(message, "failed", {"error": repr(error)})
 
+    # An idle worker stops when its long poll ends.
+    events = queen.queue(BOOKINGS).batch(1).auto_ack(False).timeout_millis(1000)
     # `consume` raises an error such as an expired token. `pop` would return no messages instead.
-    await queen.queue(BOOKINGS).batch(1).auto_ack(False).consume(on_message, signal=reached)
+    await events.consume(on_message, signal=stopping)
+
+
+async def simulate_customers(queen, stopping):
+    steps = [("ada", ["reserve", "pay"], "confirmed"), ("bob", ["reserve"], "expired"), ("bob", ["pay"], "refunded")]
+    for booking, events, outcome in steps:
+        await queen.queue(BOOKINGS).partition(booking).push([{"data": {"event": e}} for e in events])
+        while await read_state(queen, booking) != outcome:
+            if stopping.is_set():
+                return
+            await asyncio.sleep(0.05)
+    stopping.set()
 
 
 async def main(url="http://127.0.0.1:6632"):
     async with Queen(url) as queen:
-        await send(queen, "ada", "reserve", "pay")
-        await work_until(queen, "confirmed")
-        await send(queen, "bob", "reserve")
-        await work_until(queen, "expired")
-        await send(queen, "bob", "pay")
-        await work_until(queen, "refunded")
+        # Install these after Queen(), whose own handlers exit at once.
+        stopping = asyncio.Event()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+        customers = asyncio.wait_for(simulate_customers(queen, stopping), 60)
+        await asyncio.gather(work(queen, stopping), customers)
 
 
-asyncio.run(asyncio.wait_for(main(*sys.argv[1:]), 60))
+asyncio.run(main(*sys.argv[1:]))

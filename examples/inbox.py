@@ -11,6 +11,7 @@ create this policy once for each installation (see "Inboxes" in docs/guides/ephe
 """
 
 import asyncio
+import signal
 import sys
 import uuid
 
@@ -19,12 +20,16 @@ from queen import Queen
 REQUESTS = f"add-{uuid.uuid4().hex[:8]}"
 
 
-async def respond(ephemeral):
-    while True:
-        popped = await ephemeral.pop(REQUESTS, group="workers", wait=True, commit_on_delivery=True)
+async def respond(ephemeral, stopping):
+    while not stopping.is_set():
+        popped = await ephemeral.pop(REQUESTS, group="workers", wait=True, timeout=1000, commit_on_delivery=True)
         for message in popped["messages"]:
             request = message["payload"]
-            await ephemeral.push(request["replyTo"], [{"payload": sum(request["numbers"])}])
+            try:
+                await ephemeral.push(request["replyTo"], [{"payload": sum(request["numbers"])}])
+            except Exception as error:
+                # Only this request fails, with a timeout.
+                print(f"cannot reply: {error!r}", file=sys.stderr)
 
 
 async def request(ephemeral, numbers, timeout_ms=10_000):
@@ -38,9 +43,14 @@ async def request(ephemeral, numbers, timeout_ms=10_000):
 
 async def main(url="http://127.0.0.1:6632"):
     async with Queen(url) as queen:
-        responder = asyncio.create_task(respond(queen.ephemeral))
+        # Install these after Queen(), whose own handlers exit at once.
+        stopping = asyncio.Event()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+        responder = asyncio.create_task(respond(queen.ephemeral, stopping))
         print("2 + 3 =", await request(queen.ephemeral, [2, 3]))
-        responder.cancel()
+        stopping.set()
+        await responder
 
 
 asyncio.run(main(*sys.argv[1:]))

@@ -50,10 +50,16 @@ async def handle(message):
     if result.get("reason") == "kv_precondition":
         result = await commit(message, order | {"state": "sold out"})
     if not result["success"]:
-        print(f"orders: rolled back: {result['reason']}", flush=True)
-    elif state:
+        raise RuntimeError(f"rolled back: {result['reason']}")
+    if state:
         for topic in ("stock.changed", f"user:{order['user']}"):
             await api(TOKEN, "ephemeral/push", {"queue": topic, "publish": True, "messages": [{"payload": None}]})
+
+
+def is_temporary(error):
+    if isinstance(error, httpx.HTTPStatusError):
+        return error.response.status_code == 429 or error.response.is_server_error
+    return isinstance(error, httpx.TransportError)
 
 
 async def main():
@@ -66,8 +72,11 @@ async def main():
             for message in popped["messages"] if popped else []:
                 try:
                     await handle(message)
-                except (LookupError, TypeError) as error:
-                    # A malformed event is retried, and then becomes a dead letter.
+                except Exception as error:
+                    if is_temporary(error):
+                        raise
+                    # The event is retried and then dead-lettered, which unblocks its partition.
+                    print(f"orders: {error!r}", flush=True)
                     await api(TOKEN, "ack", ack(message) | {"status": "failed", "error": repr(error)})
         except httpx.HTTPError as error:
             # An event that was not acked is delivered again when its lease ends.

@@ -6,11 +6,21 @@ import { setTimeout } from "node:timers/promises";
 
 const rates = new Map(Object.entries({ DE: 390, JP: 900, US: 750 }));
 
-const server = createServer(async (request, response) => {
+async function quote(request, response) {
   const parcel = await json(request).catch(() => null);
   const cents = rates.get(parcel?.country);
   await setTimeout(50); // Stands for a request to a carrier.
   response.writeHead(cents ? 200 : 422, { "content-type": "application/json" });
   response.end(JSON.stringify(cents ? { cents } : { message: "We do not ship there." }));
+}
+
+const server = createServer((request, response) => {
+  // An unhandled rejection would end the process.
+  quote(request, response).catch((error) => {
+    console.error(error);
+    response.statusCode = 500;
+    response.end();
+  });
 });
+process.once("SIGTERM", () => server.close());
 server.listen(0, "127.0.0.1", () => console.log(`http://127.0.0.1:${server.address().port}/`));

@@ -29,7 +29,9 @@ async def price(key):
 
 async def evict(changes):
     async for key in changes:
-        cache.pop(key, None)
+        # An exception would end this task, and leave the cache stale.
+        if isinstance(key, str):
+            cache.pop(key, None)
 
 
 async def main(url=None):

@@ -136,9 +136,29 @@ fn start_worker(mut command: Command, code: &str, broker: &Broker) -> Tail {
     worker
 }
 
-#[test]
-#[ignore = "needs curl, python, node"]
-fn examples_print_the_documented_output() {
+/// Returns a description of each example whose output differs from the documented one.
+fn run_page(path: &Path, examples: &[Example<'_>], broker: &Broker) -> Vec<String> {
+    let (mut variables, mut workers, mut failures) = (String::new(), Vec::new(), Vec::new());
+    for example in examples {
+        let command = command(example, broker, &variables);
+        let Example { code, output, .. } = example;
+        let Some(output) = output else {
+            workers.push((start_worker(command, code, broker), code));
+            continue;
+        };
+        let actual = run(command, &mut variables);
+        if !output_matches(output, &actual) {
+            failures.push(format!("{path:?}:\n{code}expected:\n{output}actual:\n{actual}"));
+        }
+    }
+    for (mut worker, code) in workers {
+        signal(worker.0.id(), Signal::TERM);
+        assert!(worker.0.wait().unwrap().success(), "{path:?} does not drain:\n{code}");
+    }
+    failures
+}
+
+fn check_pages(runs_per_broker: usize) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let sections = ["guides", "operations", "reference", "internals"];
     let docs = sections.iter().flat_map(|it| fs::read_dir(root.join("docs").join(it)).unwrap());
@@ -159,27 +179,25 @@ fn examples_print_the_documented_output() {
         eventually("the broker is listed as the leader", || {
             broker.cluster_brokers().iter().any(|member| member["leads"][0] == 0)
         });
-        let (mut variables, mut workers) = (String::new(), Vec::new());
-        for example in examples {
-            count += 1;
-            let command = command(&example, &broker, &variables);
-            let Example { code, output, .. } = example;
-            let Some(output) = output else {
-                workers.push((start_worker(command, code, &broker), code));
-                continue;
-            };
-            let actual = run(command, &mut variables);
-            if !output_matches(output, &actual) {
-                failures.push(format!("{path:?}:\n{code}expected:\n{output}actual:\n{actual}"));
-            }
-        }
-        for (mut worker, code) in workers {
-            signal(worker.0.id(), Signal::TERM);
-            assert!(worker.0.wait().unwrap().success(), "{path:?} does not drain:\n{code}");
+        count += examples.len();
+        for _ in 0..runs_per_broker {
+            failures.extend(run_page(&path, &examples, &broker));
         }
     }
     assert!(count > 0, "no examples found");
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+}
+
+#[test]
+#[ignore = "needs curl, python, node"]
+fn examples_print_the_documented_output() {
+    check_pages(1);
+}
+
+#[test]
+#[ignore = "slow; needs curl, python, node"]
+fn examples_can_run_twice() {
+    check_pages(2);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::clients::scripts::python;
+use crate::clients::scripts::{python, script_dir};
 use crate::durable::fixture::{
     Fixture, WAIT_TIMEOUT, durable_broker, wait_until_connected, wait_until_disconnected,
 };
@@ -69,6 +69,19 @@ fn ephemeral_examples_work() {
     let output = run(&python, "examples/ephemeral.py", broker);
     assert!(output.contains(expected), "{output}");
     assert!(run(&python, "examples/inbox.py", broker).contains("2 + 3 = 5\n"));
+}
+
+#[test]
+#[ignore = "slow; needs python, node"]
+fn examples_install_drain_and_survive_errors() {
+    let fixture = Fixture::start();
+    let status = Command::new(python())
+        .args(["-m", "pytest", "--quiet", "-p", "no:cacheprovider"])
+        .arg(script_dir().join("test_examples.py"))
+        .env("QUEEN_URL", fixture.broker.url())
+        .env("QUEEN_BROKER", env!("CARGO_BIN_EXE_queen"))
+        .status();
+    assert!(status.unwrap().success());
 }
 
 #[test]

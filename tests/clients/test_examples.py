@@ -1,0 +1,198 @@
+"""Tests the documented programs: their installation, SIGTERM, and a handler that raises.
+
+QUEEN_URL is a broker with an empty database, and QUEEN_BROKER is its executable.
+"""
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import uuid
+from contextlib import ExitStack
+from pathlib import Path
+
+import httpx
+import pytest
+
+ROOT = Path(__file__).parents[2]
+URL = os.environ["QUEEN_URL"]
+PYTHON = [sys.executable, "-Buc"]
+NODE = [os.getenv("QUEEN_TEST_NODE", "node"), "--input-type=module", "--eval"]
+TIMEOUT_S = 30
+# Inserted into a handler, so that the signal arrives while it runs.
+SIGTERM = "import os; os.kill(os.getpid(), 15); await asyncio.sleep(0.2)"
+UNIQUE = "{uuid.uuid4().hex[:8]}"
+api = httpx.Client(base_url=f"{URL}/api/v1", timeout=TIMEOUT_S, trust_env=False)
+
+
+def source(path, edits, containing=""):
+    """Returns a program, or a code block of a page, with the keys of `edits` replaced by their values."""
+    code = (ROOT / path).read_text()
+    if path.endswith(".md"):
+        [code] = [it for it in re.findall(r"```(?:python|js)\n(.*?)```", code, re.DOTALL) if containing in it]
+    for old, new in edits.items():
+        assert old in code, f"{path} does not contain {old}"
+        code = code.replace(old, new)
+    return code.replace("127.0.0.1:6632", URL.removeprefix("http://"))
+
+
+def run(code):
+    return subprocess.check_output([*PYTHON, code], text=True, timeout=TIMEOUT_S)
+
+
+@pytest.fixture
+def start():
+    with ExitStack() as cleanup:
+
+        def start(*command, **options):
+            process = cleanup.enter_context(subprocess.Popen(command, text=True, **options))
+            cleanup.callback(process.kill)
+            return process
+
+        yield start
+
+
+@pytest.fixture
+def name():
+    return uuid.uuid4().hex
+
+
+def wait_until(condition, process):
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        assert process.poll() is None, "the program has exited"
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def stop(process):
+    process.terminate()
+    assert process.wait(TIMEOUT_S) == 0
+
+
+def push(queue, partition, *payloads):
+    """Also lowers `retryLimit`, because only the first retry has no delay."""
+    api.post("configure", json={"queue": queue, "options": {"retryLimit": 1}}).raise_for_status()
+    items = [{"queue": queue, "partition": partition, "payload": payload} for payload in payloads]
+    api.post("push", json={"items": items}).raise_for_status()
+
+
+def dead_letters(queue):
+    return [letter["data"] for letter in api.get("dlq", params={"queue": queue}).json()["messages"]]
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    """A copy without node_modules, in which a link to the library does not find its dependencies."""
+    for path in "clients/javascript", "examples/shop":
+        shutil.copytree(ROOT / path, tmp_path / path, ignore=shutil.ignore_patterns("node_modules", ".venv"))
+    return tmp_path
+
+
+def import_after_another_install(install, directory):
+    settings = {"npm_config_prefer_offline": "true", "npm_config_audit": "false"}
+    script = f"mkdir other && (cd other && npm init -y) && {install} && npm install ./other"
+    subprocess.check_call(script, shell=True, cwd=directory, env=os.environ | settings)
+    subprocess.check_call([*NODE, "import 'queen-rpc'"], cwd=directory)
+
+
+@pytest.mark.parametrize("page", ["docs/guides/getting-started.md", "clients/javascript/README.md"])
+def test_library_survives_another_npm_install(page, checkout, tmp_path_factory):
+    [install] = re.findall(r"`(npm [^`]*CHECKOUT[^`]*)`", (ROOT / page).read_text())
+    project = tmp_path_factory.mktemp("project")
+    (project / "package.json").write_text("{}")
+    import_after_another_install(install.replace("CHECKOUT", str(checkout)), project)
+
+
+def test_shop_survives_another_npm_install(checkout):
+    [install] = re.findall(r"npm install .*", (ROOT / "examples/shop/run.sh").read_text())
+    import_after_another_install(install, checkout / "examples/shop")
+
+
+def test_sdk_worker_finishes_its_jobs_at_sigterm(name):
+    edits = {'"videos"': repr(name), ".limit(1)": "", "for n in range(3)": "for n in [0]"}
+    output = run(source("docs/guides/durable-queues.md", edits | {"await asyncio.sleep(3)": SIGTERM}))
+    assert "rendered 0 1" in output
+    assert api.get(f"resources/queues/{name}/depth").json()["pending"] == 0
+
+
+def test_booking_dead_letters_a_bad_event(name):
+    push(f"bookings-{name}", "ada", "bad")
+    output = run(source("examples/booking.py", {UNIQUE: name}))
+    assert "ada: confirmed" in output and "bob: refunded" in output
+    assert dead_letters(f"bookings-{name}") == ["bad"]
+
+
+def test_booking_finishes_its_event_at_sigterm():
+    output = run(source("examples/booking.py", {"await step.commit()": f"{SIGTERM}; await step.commit()"}))
+    assert "ada: held" in output and "confirmed" not in output
+
+
+def test_inbox_responder_survives_bad_requests(name):
+    messages = [{"payload": None}, {"payload": {"replyTo": name, "numbers": "bad"}}]
+    api.get("ephemeral/pop", params={"queue": f"add-{name}", "group": "workers"}).raise_for_status()
+    api.post("ephemeral/push", json={"queue": f"add-{name}", "messages": messages}).raise_for_status()
+    assert "2 + 3 = 5" in run(source("examples/inbox.py", {UNIQUE: name}))
+
+
+def test_inbox_responder_replies_at_sigterm():
+    line = 'request = message["payload"]'
+    assert "2 + 3 = 5" in run(source("examples/inbox.py", {line: f"{line}; {SIGTERM}"}))
+
+
+@pytest.mark.parametrize("path", ["docs/guides/topics.md", "clients/python/examples/cache_invalidation.py"])
+def test_cache_is_invalidated_after_a_bad_key(path):
+    line = 'await client.publish("prices.changed", "tea")'
+    run(source(path, {line: f'await client.publish("prices.changed", []); {line}'}, containing=line))
+
+
+def test_stream_skips_bad_messages():
+    assert "first minute: 12" in run(source("docs/guides/streams.md", {"sales = [": 'sales = [{"at": 0}, "bad", '}))
+
+
+def test_session_worker_reports_an_error():
+    code = source("docs/reference/sessions.md", {"payload: [2, 3]": "payload: null"})
+    command = [*NODE, f"import WebSocket from 'ws';{code}"]
+    output = subprocess.check_output(command, cwd=ROOT / "clients/javascript", text=True, timeout=TIMEOUT_S)
+    assert output.startswith('failed: {"error":')
+
+
+def test_shop_dead_letters_bad_events(start):
+    def place(**fields):
+        return {"event": "place", "order": {"item": "assam", "count": 1, "user": "ada"} | fields}
+
+    # An exception, a response with status 400, and a rollback.
+    bad = ["bad", place(count="one"), place(note="x" * 70_000)]
+    push("orders", "ada:1", *bad, place())
+    worker = start(sys.executable, "-B", ROOT / "examples/shop/orders.py", env=os.environ | {"QUEEN_TOKEN": "unused"})
+    wait_until(lambda: api.get("kv/orders/ada:1").json()["found"], worker)
+    assert len(dead_letters("orders")) == len(bad)
+    stop(worker)
+
+
+@pytest.mark.parametrize(
+    ("statement", "status"), [("throw new Error()", 500), ("process.kill(process.pid, 'SIGTERM')", 200)]
+)
+def test_shipping_server_responds(start, statement, status):
+    code = source("examples/shop/shipping.js", {"await setTimeout": f"{statement}; await setTimeout"})
+    url = start(*NODE, code, stdout=subprocess.PIPE).stdout.readline().strip()
+    assert api.post(url, json={"country": "DE"}).status_code == status
+
+
+def test_fixture_stops_postgresql():
+    with tempfile.TemporaryDirectory() as directory:
+        # Under root, embedded PostgreSQL runs as another user.
+        os.chmod(directory, 0o701)
+        edits = {'"QUEEN_DURABLE": "off"': f'"QUEEN_DATA_DIR": "{directory}"', "@pytest.fixture": ""}
+        fixtures = {}
+        exec(source("clients/python/examples/testing/conftest.py", edits), fixtures)
+        for url in fixtures["queen_url"]():
+            api.get(f"{url}/api/v1/kv/carts/ada").raise_for_status()
+            [pid_file] = Path(directory).rglob("postmaster.pid")
+        if pid_file.exists():
+            os.kill(int(pid_file.read_text().split()[0]), signal.SIGQUIT)
+            pytest.fail("PostgreSQL is still running")

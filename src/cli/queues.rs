@@ -101,9 +101,7 @@ fn list_all(client: &Client, prefix: Option<&str>) -> CliResult {
         .then(|| [activity::services, activity::topics].map(|read| read(client, prefix, ROWS_MAX)));
     let others = others.iter().flatten().flatten().flat_map(Listing::rows);
     // A mistaken call is enough for a name to be listed as a service.
-    let is_unserved = |row: &Value| {
-        row["workers"] == 0 && row["outcomes"]["ok"] == 0 && row["outcomes"]["popped"] == 0
-    };
+    let is_unserved = |row: &Value| row["workers"] == 0 && row["outcomes"]["ok"] == 0;
     let others = others.filter(|row| !is_unserved(row));
     let names = others.map(|row| row.get("service").unwrap_or(&row["queue"]));
     let hidden: HashSet<&Value> = names.filter(|name| !traffic.contains_key(name)).collect();

@@ -40,9 +40,9 @@ pub(super) const TLS_PREFIX: &str = "https://";
 const HEADER: &str = "x-queen-peer";
 /// The number of the dialing broker, which selects its share of the response budget.
 const BROKER_HEADER: &str = "x-queen-member";
-const PROTOCOL: &str = "queen-peer/3";
+const PROTOCOL: &str = "queen-peer/4";
 const SWITCHING_PROTOCOLS: &[u8] =
-    b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: queen-peer/3\r\n\r\n";
+    b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: queen-peer/4\r\n\r\n";
 
 const NONCE_BYTES: usize = 16;
 const MAC_BYTES: usize = 32;

@@ -202,7 +202,7 @@ impl Inbound {
         self.complete(request_id, |id| Frame::Rejected { id });
     }
 
-    /// Asks the peers to send only requests for reply addresses. The host must reject the others.
+    /// Asks the peers to send no more requests. The host must reject those that still arrive.
     pub fn stop(&self) {
         self.announce(Frame::Stopping);
     }

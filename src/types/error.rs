@@ -62,8 +62,9 @@ pub enum RequestError {
     #[error("the queue is moving to another broker and nothing has changed; retry the request")]
     OwnerMoved,
     #[error(
-        "no worker is serving queue {queue:?}, so the call was not executed; check the \
-         name, or set waitForResponder"
+        "no worker is serving {queue:?}, so the call was not executed; check the name, or set \
+         waitForResponder. A pop never receives a call: serve it with a library or the HTTP bridge \
+         (queen reply --http), or push the request and pop its reply from an inbox"
     )]
     NoResponders { queue: Arc<str> },
     /// A waiting call was removed from its queue.

@@ -5,27 +5,19 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::BytesMut;
-use serde::Deserialize;
-use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
+use serde::de::{Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::put_expires_at;
-use crate::types::{Body, CALL_ID_PREFIX, Call, CallId, PoppedCalls, Push, ReplyPush, ShardRoute};
-use queen_api::json::Text;
+use crate::types::Body;
 use queen_api::nesting::is_deeper_than;
 use queen_api::raw_json::RawJson;
-use queen_api::timestamp::put_timestamp;
-use queen_api::write_json::{put, put_member, put_text};
-use queen_api::write_json_response;
-use queen_http::EncodedResponse;
+use queen_api::write_json::put;
 use queen_types::limits::NESTING_MAX;
-use queen_types::{MonoTime, ReplyAddress, RequestError};
 
-/// The payload and the headers of a call or a reply, as an HTTP client has sent them.
+/// The payload and the headers of a call, as an HTTP client has sent them.
 pub(super) struct Content<'a> {
     pub(super) json: Option<RawJson<&'a str>>,
     pub(super) base64: Option<Cow<'a, str>>,
@@ -77,12 +69,11 @@ impl<'a> CheckedBody<'a> {
         Ok(CheckedBody { headers, json, payload })
     }
 
-    /// Appends an object without its closing brace. A JSON payload gets the name `json_key`.
-    pub(super) fn begin_object(&self, json_key: &str, out: &mut BytesMut) {
+    /// Appends an object without its closing brace.
+    pub(super) fn begin_object(&self, out: &mut BytesMut) {
         if let Some(json) = self.json {
-            for part in ["{\"", json_key, "\":", json] {
-                put(out, part);
-            }
+            put(out, "{\"payload\":");
+            put(out, json);
         } else {
             put(out, "{\"bytes\":\"");
             let start = out.len();
@@ -111,111 +102,6 @@ pub(super) fn put_optional(out: &mut BytesMut, prefix: &str, value: Option<&str>
         put(out, prefix);
         put(out, value);
     }
-}
-
-/// A popped call that cannot be written as JSON.
-#[derive(Debug)]
-pub struct InvalidCall {
-    pub call: Arc<Call>,
-    pub caller: ShardRoute,
-    pub error: RequestError,
-}
-
-/// Encodes the response to a pop that has taken calls. Removes the invalid ones, and returns them.
-pub fn encode_calls(
-    popped: &mut PoppedCalls,
-    now: MonoTime,
-) -> (EncodedResponse, Vec<InvalidCall>) {
-    let mut invalid = Vec::new();
-    let bytes = popped.calls.iter().map(|(call, _)| call.envelope_bytes()).sum();
-    let write_body = |out: &mut BytesMut| {
-        put(out, "{\"queue\":");
-        put_text(out, &popped.queue.name);
-        put(out, ",\"messages\":[");
-        let mut separator = "";
-        popped.calls.retain(|(call, caller)| match CheckedBody::new(&call.body) {
-            Ok(body) => {
-                put(out, std::mem::replace(&mut separator, ","));
-                write_message(call, &body, now, out);
-                true
-            }
-            Err(problem) => {
-                let text =
-                    format!("the call cannot be passed to an HTTP worker, because {problem}");
-                let error = RequestError::bad_request(text);
-                invalid.push(InvalidCall { call: Arc::clone(call), caller: *caller, error });
-                false
-            }
-        });
-        put(out, "]}");
-    };
-    let write = |style, out: &mut BytesMut| write_json_response(200, style, out, write_body);
-    (EncodedResponse::new(bytes, write), invalid)
-}
-
-fn write_message(call: &Call, body: &CheckedBody<'_>, now: MonoTime, out: &mut BytesMut) {
-    let id = envelope_id(call.id);
-    put(out, &format!(r#"{{"id":"{CALL_ID_PREFIX}{id}","partition":"Default","createdAt":"#));
-    put_timestamp(out, now.to_unix_us());
-    put_expires_at(out, call.deadline);
-    put(out, ",\"attempts\":1");
-    // Outside the payload, where a plain push cannot forge it.
-    if let Some(subject) = &call.subject {
-        put(out, ",\"subject\":");
-        put_text(out, subject);
-    }
-    put(out, ",\"payload\":");
-    body.begin_object("data", out);
-    put_member(out, "timeoutMs", call.remaining_ms(now).into());
-    put(out, &format!(r#","id":"{id}","replyTo":"{}"}}}}"#, call.reply_address()));
-}
-
-fn envelope_id(id: CallId) -> String {
-    format!("{:032x}", id.secret())
-}
-
-/// Unknown fields are ignored, and `null` counts as absent.
-#[derive(Deserialize)]
-struct ReplyEnvelope<'a> {
-    #[serde(borrow)]
-    id: Cow<'a, str>,
-    #[serde(borrow)]
-    data: Option<RawJson<&'a str>>,
-    bytes: Option<&'a RawValue>,
-    headers: Option<&'a RawValue>,
-    error: Option<&'a RawValue>,
-    code: Option<&'a RawValue>,
-}
-
-/// Reads the messages of a push to a reply address.
-#[inline(never)]
-pub(super) fn reply_push(push: Push<'_>, address: ReplyAddress) -> ReplyPush<'_> {
-    let id = envelope_id(CallId::of(address));
-    let reply = push.payloads.iter().find_map(|message| read_reply(message, &id));
-    let name = push.queue.as_str().to_owned().into();
-    ReplyPush { name, address, count: push.payloads.len() as u32, reply }
-}
-
-/// Returns the body of a valid reply to the call `id`, and the code if it is an error.
-fn read_reply(message: &[u8], id: &str) -> Option<(Body, Option<Box<str>>)> {
-    // A derived struct would also accept an array.
-    let text = str::from_utf8(message).ok().filter(|text| text.starts_with('{'))?;
-    let reply: ReplyEnvelope<'_> = serde_json::from_str(text).ok()?;
-    if reply.id != id || !reply.error.is_none_or(is_string) {
-        return None;
-    }
-    let text_of = |raw| Text("a field").deserialize(raw);
-    let code = reply.code.map(text_of).transpose().ok()?;
-    let base64 = reply.bytes.map(text_of).transpose().ok()?;
-    let body = Content { json: reply.data, base64, headers: reply.headers }.into_body().ok()?;
-    let Some(error) = reply.error else {
-        return Some((body, None));
-    };
-    let mut details = BytesMut::new();
-    put_optional(&mut details, "{\"error\":", Some(error.get()));
-    put_optional(&mut details, ",\"data\":", reply.data.map(|data| data.0));
-    put(&mut details, "}");
-    Some((Body::json(details), Some(code.unwrap_or_default().into())))
 }
 
 pub(super) fn is_string(json: &RawValue) -> bool {

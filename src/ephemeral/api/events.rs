@@ -96,7 +96,7 @@ fn write_event(event: &CallerEvent, out: &mut BytesMut) -> Result<bool, &'static
 fn put_part(body: &Body, out: &mut BytesMut) -> Result<(), &'static str> {
     let body = CheckedBody::new(body)?;
     put_data(out, |out| {
-        body.begin_object("payload", out);
+        body.begin_object(out);
         put(out, "}");
     });
     Ok(())

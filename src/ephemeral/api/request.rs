@@ -92,7 +92,7 @@ pub fn decode(request: &Request<'_>) -> Result<NewCall, RequestError> {
     if fields.payload.is_none() && base64.is_none() {
         return Err(RequestError::bad_request("payload or bytes is required"));
     }
-    // The envelope for an HTTP worker adds a level.
+    // The same limit as for a reply, so that a worker can echo the payload.
     if fields.payload.is_some_and(|payload| is_deeper_than(payload.0, NESTING_MAX - 1)) {
         let text = format!("payload is nested deeper than {} levels", NESTING_MAX - 1);
         return Err(RequestError::bad_request(text));
@@ -115,7 +115,7 @@ pub fn write_response(outcome: &Outcome, style: ResponseStyle, out: &mut BytesMu
     let written = match outcome {
         Outcome::Reply(body) => CheckedBody::new(body).map(|body| {
             write_json_response(200, style, out, |out| {
-                body.begin_object("payload", out);
+                body.begin_object(out);
                 put(out, "}");
             })
         }),

@@ -162,9 +162,7 @@ impl Bus {
     /// Identifies this shard to the workers of its calls.
     #[inline]
     pub(super) fn origin(&self) -> CallOrigin {
-        let has_peers = self.registry.has_peers();
-        let broker = has_peers.then(|| self.registry.placement().local).flatten().unwrap_or(0);
-        CallOrigin { incarnation: self.incarnation, broker, shard: self.core }
+        CallOrigin { incarnation: self.incarnation, shard: self.core }
     }
 
     /// Returns the broker that owns a queue, or `None` for this one.

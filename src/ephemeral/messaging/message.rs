@@ -206,8 +206,6 @@ pub enum ToCaller {
     Recipients(u32),
     /// The worker of this part has left in an orderly way before it received the broadcast.
     Skipped(u32),
-    /// An HTTP pop took the call, but nothing of its response was written.
-    Returned(Arc<Call>),
     /// The queue has moved before this part could start.
     Moved(BroadcastPart),
     /// Asks whether the caller still waits, after the worker's link to the queue's owner has closed.
@@ -235,7 +233,7 @@ impl Hash for JobId {
     /// One word is enough, because the upper half of a call's id is random.
     #[inline]
     fn hash<H: Hasher>(&self, state: &mut H) {
-        state.write_u64((self.call.secret() >> 64) as u64 ^ u64::from(self.part));
+        state.write_u64(self.call.random_bits() ^ u64::from(self.part));
     }
 }
 
@@ -299,8 +297,9 @@ impl Message {
             | Message::Home(_, ToHome::Returned { call, .. })
             | Message::Member(_, ToMember::Assign { call, .. })
             | Message::Home(_, ToHome::Part(BroadcastPart { call, .. }))
-            | Message::Caller { event: ToCaller::Moved(BroadcastPart { call, .. }), .. }
-            | Message::Caller { event: ToCaller::Returned(call), .. } => Some(&call.body),
+            | Message::Caller { event: ToCaller::Moved(BroadcastPart { call, .. }), .. } => {
+                Some(&call.body)
+            }
             Message::Home(_, ToHome::Finished { undelivered, .. }) => undelivered.as_ref()?.body(),
             Message::Home(_, ToHome::Stream { part: Some(outcome), .. })
             | Message::Caller {
@@ -368,8 +367,9 @@ impl Message {
             | Message::Home(_, ToHome::Returned { call, .. })
             | Message::Member(_, ToMember::Assign { call, .. })
             | Message::Home(_, ToHome::Part(BroadcastPart { call, .. }))
-            | Message::Caller { event: ToCaller::Moved(BroadcastPart { call, .. }), .. }
-            | Message::Caller { event: ToCaller::Returned(call), .. } => Some(call),
+            | Message::Caller { event: ToCaller::Moved(BroadcastPart { call, .. }), .. } => {
+                Some(call)
+            }
             _ => None,
         }
     }

@@ -63,11 +63,11 @@ use topics::subscribers::Subscribers;
 use crate::registry::QueueRegistry;
 use crate::shard::{Effect, Shard};
 use crate::types::{
-    Body, Call, CallId, Destination, Incarnation, LinkId, NewCall, Outcome, Pushed, QueueAddress,
-    QueueEvent, Reply, ReplyPush, ShardRoute,
+    Body, Destination, Incarnation, LinkId, NewCall, Outcome, Pushed, QueueAddress, QueueEvent,
+    Reply, ShardRoute,
 };
 use queen_api::Failure;
-use queen_types::{BrokerNumber, MonoTime, RequestError, TenantId};
+use queen_types::{BrokerNumber, MonoTime, RequestError};
 
 /// The messages and events that one call of [`Messaging::run`] produces before it stops. A single
 /// broadcast can exceed it.
@@ -280,41 +280,6 @@ impl Messaging {
     /// The estimated memory of this shard's logs.
     pub fn log_bytes(&self) -> u64 {
         self.subscribers.log_bytes()
-    }
-}
-
-/// HTTP workers.
-impl Messaging {
-    /// Ends a call of this shard with the reply that an HTTP worker has pushed.
-    pub fn push_reply(
-        &mut self,
-        now: MonoTime,
-        tenant: TenantId,
-        push: &mut ReplyPush<'_>,
-    ) -> Reply {
-        let id = CallId::of(push.address);
-        let mut discarded = push.count;
-        if self.callers.belongs_to(id, tenant) {
-            discarded = 0;
-            if let Some((body, error_code)) = push.reply.take() {
-                let outcome = match error_code {
-                    Some(code) => Outcome::Error { code, body },
-                    None => Outcome::Reply(body),
-                };
-                self.callers.on_event(&mut self.bus, now, id, ToCaller::Part(0, outcome));
-            }
-        }
-        Reply::Pushed(Pushed { discarded, ..Pushed::without_ttl(push.count) })
-    }
-
-    /// Lets a popped call start again, because nothing of the pop's response was written.
-    pub fn return_call(&mut self, call: Arc<Call>, caller: ShardRoute) {
-        self.bus.tell_caller(caller, call.origin.shard, call.id, ToCaller::Returned(call));
-    }
-
-    /// Fails a popped call that cannot be written into the pop's response.
-    pub fn fail_call(&mut self, call: &Call, caller: ShardRoute, err: RequestError) {
-        self.bus.reject(caller, call.origin.shard, call.id, err);
     }
 }
 
@@ -610,15 +575,6 @@ impl Messaging {
 
 fn on_queue_event(home: &mut Home, context: &mut Context<'_>, event: QueueEvent) {
     match event {
-        QueueEvent::Pop(pop) => home.on_pop(context, pop),
-        QueueEvent::Parked(queue) => home.on_parked(context, &queue),
-        QueueEvent::HasCalls(queue) => {
-            if let Some(pop) = context.shard.release_consumer(context.now, &queue, context.effects)
-            {
-                let shard = queue.home(context.bus.shards);
-                context.bus.post(shard, Input::Queue(Box::new(QueueEvent::Pop(pop))));
-            }
-        }
         QueueEvent::Reset(queue) => home.on_reset(context, &queue),
         QueueEvent::Removed(queue) => home.on_removed(context, &queue),
         QueueEvent::Members { request_id, queue, range } => {

@@ -83,7 +83,7 @@ impl Shard {
         let waiter = self.waiters.remove(waiter_id)?;
         self.touch_group(now, waiter.selector.queue, waiter.selector.group);
         let queue = &mut self.queues[waiter.selector.queue];
-        queue.record_pop(now);
+        queue.shared.touch(now);
         queue.shared.remove_waiter();
         self.overhead.add_waiter(&queue.shared, -WAITER_BYTES);
         let was_listed = match waiter.selector.ring {

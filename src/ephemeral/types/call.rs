@@ -1,6 +1,5 @@
 //! A call to a service, and its outcomes.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::QueueAddress;
 use queen_api::Failure;
-use queen_types::{BrokerNumber, Charge, MonoTime, ReplyAddress};
+use queen_types::MonoTime;
 
 /// A call as a client has sent it.
 #[derive(Debug)]
@@ -48,20 +47,6 @@ impl Call {
         self.subject.as_ref().filter(|_| self.is_end_user)
     }
 
-    /// The name to which an HTTP worker pushes its reply.
-    pub(crate) fn reply_address(&self) -> ReplyAddress {
-        let CallOrigin { incarnation, broker, shard } = self.origin;
-        ReplyAddress { incarnation, broker, shard, secret: self.id.secret() }
-    }
-
-    /// Estimates the call's share of the response to an HTTP pop, which has bytes as base64.
-    pub(crate) fn envelope_bytes(&self) -> usize {
-        const FIXED_BYTES: usize = 384;
-        FIXED_BYTES
-            + self.body.bytes.len() / 3 * 4
-            + self.subject.as_ref().map_or(0, |text| text.len())
-    }
-
     /// The time until the deadline, rounded up so that a worker never gives up before the caller.
     pub fn remaining_ms(&self, now: MonoTime) -> u32 {
         let remaining_us = self.deadline.as_us().saturating_sub(now.as_us());
@@ -93,8 +78,7 @@ impl CallKind {
     }
 }
 
-/// Identifies a call in the whole cluster. It cannot be guessed, so it also serves as the secret of
-/// the call's reply address.
+/// Identifies a call in the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CallId(u64, u64);
 
@@ -110,21 +94,16 @@ impl CallId {
         self.1 as u32 as usize
     }
 
-    pub(crate) fn secret(self) -> u128 {
-        (u128::from(self.0) << 64) | u128::from(self.1)
-    }
-
-    pub(crate) fn of(address: ReplyAddress) -> CallId {
-        CallId((address.secret >> 64) as u64, address.secret as u64)
+    pub(crate) fn random_bits(self) -> u64 {
+        self.0
     }
 }
 
 /// The shard on which a caller waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallOrigin {
-    /// See [`ReplyAddress`] for the fields.
+    /// Identifies the broker's process.
     pub(crate) incarnation: u64,
-    pub(crate) broker: BrokerNumber,
     pub(crate) shard: u16,
 }
 
@@ -196,47 +175,4 @@ pub enum CallerEvent {
     Recipients(u32),
     /// The broadcast or stream has ended, with all its parts.
     End,
-}
-
-/// A push to a reply address, with which an HTTP worker answers a call.
-#[derive(Clone, Debug)]
-pub struct ReplyPush<'a> {
-    /// The text of `address`.
-    pub(crate) name: Cow<'a, str>,
-    pub address: ReplyAddress,
-    /// The number of pushed messages.
-    pub count: u32,
-    /// The first of them that is a valid reply to the call: its body, and the code of an error.
-    pub(crate) reply: Option<(Body, Option<Box<str>>)>,
-}
-
-/// The calls that an HTTP pop has taken from a service.
-#[derive(Debug)]
-pub struct PoppedCalls {
-    pub queue: Arc<QueueAddress>,
-    /// Each call, with the route to its caller's shard.
-    pub calls: Vec<(Arc<Call>, super::ShardRoute)>,
-    /// Counts the calls against the response budget until they are encoded.
-    pub charge: Charge,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn size_in_a_pop_covers_base64_and_the_subject() {
-        let call = Call {
-            id: CallId::new(0),
-            origin: CallOrigin { incarnation: 1, broker: Default::default(), shard: 0 },
-            queue: Arc::new(QueueAddress::new(queen_types::TenantId::DEFAULT, "q")),
-            kind: CallKind::Single,
-            waits_for_responder: false,
-            deadline: MonoTime::NEVER,
-            subject: Some("a".repeat(500).into()),
-            is_end_user: false,
-            body: Body::json(vec![b'1'; 30_000]),
-        };
-        assert!((40_500..41_000).contains(&call.envelope_bytes()));
-    }
 }

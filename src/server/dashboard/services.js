@@ -28,19 +28,13 @@ const OUTCOMES = {
   rejected: { tone: "bad", meaning: "The queue was full, paused or reset" },
   cancelled: { tone: "warning", meaning: "The caller cancelled the call or left before any reply" },
   stream_cancelled: { meaning: "The caller stopped reading a stream" },
-  popped: { meaning: "An HTTP worker took the call, so its result is unknown" },
 };
 const AVOIDED = "Gets fewer calls, because its recent calls failed or timed out";
-const HTTP_WORKERS =
-  "The broker cannot see the results, handler times or slots of workers that pop over HTTP, and does not list them.";
 
 const RATE_CHARTS = { "Calls/s": rateChart(["calls", "failures", "cancelled"]) };
 const SERVICE_CHARTS = { ...RATE_CHARTS, "Call latency": percentileChart("durationMs") };
 
 const loadServices = (query) => get(withQuery("activity/services", query));
-const unknown = () => html`<small class="muted" title=${HTTP_WORKERS}>unknown</small>`;
-const hasOnlyHttpWorkers = (row) => !row.workers && row.outcomesPerSecond?.popped > 0;
-const unlessHttp = (row, value) => (hasOnlyHttpWorkers(row) ? unknown() : value);
 
 /** The share of recent calls that have succeeded, apart from cancelled streams. It is rounded down, so that 100% means all. */
 function success({ successesPerSecond, failuresPerSecond, cancelledPerSecond }) {
@@ -68,14 +62,13 @@ const TABLE = {
   columns: [
     { heading: "Calls/s", sort: "rate", cell: (row) => number(row.callsPerSecond) },
     { heading: "Failures/s", sort: "failures", cell: (row) => number(row.failuresPerSecond, "bad") },
-    { heading: "Success", cell: (row) => unlessHttp(row, success(row)) },
+    { heading: "Success", cell: (row) => success(row) },
     { heading: "p50", cell: (row) => duration(row.durationMs?.p50) },
     { heading: "p99", sort: "latency", cell: (row) => duration(row.durationMs?.p99) },
     { heading: "Waiting", cell: (row) => number(row.waiting) },
     {
       heading: "Workers",
-      cell: (row) =>
-        unlessHttp(row, html`<span class=${row.workers ? null : "bad"}>${row.workers.toLocaleString()}</span>`),
+      cell: (row) => html`<span class=${row.workers ? null : "bad"}>${row.workers.toLocaleString()}</span>`,
     },
     { heading: "Slots in use", cell: slotUsage },
     { heading: "Last error", cell: (row) => errorCode(row.lastError) },
@@ -93,7 +86,7 @@ export const callStats = (row) => ({
   "Calls/s": number(row.callsPerSecond),
   "Failures/s": number(row.failuresPerSecond, "bad"),
   "Cancelled/s": number(row.cancelledPerSecond, "warning"),
-  Success: unlessHttp(row, success(row)),
+  Success: success(row),
 });
 
 /** Adds the buckets without calls, which the broker leaves out. The newest may only be incomplete, and are not added. */
@@ -167,7 +160,6 @@ function Latency({ service }) {
 
 function Workers({ service }) {
   const [shown, setShown] = useState(WORKER_ROWS);
-  if (hasOnlyHttpWorkers(service)) return html`<section class="stack" />`;
   const rows = service.workerList;
   const means = rows.flatMap((row) => row.handlerMeanMs ?? []).sort((a, b) => a - b);
   const slowMs = SLOW_WORKER_FACTOR * means[(means.length - 1) >> 1] + SLOW_WORKER_MARGIN_MS;
@@ -211,8 +203,8 @@ export function Service({ name }) {
   const { lastError, lastHandlerError } = service;
   const stats = {
     ...callStats(service),
-    "Latency p99": unlessHttp(service, duration(service.durationMs?.p99)),
-    "Slots in use": unlessHttp(service, slotCount(service)),
+    "Latency p99": duration(service.durationMs?.p99),
+    "Slots in use": slotCount(service),
     Waiting: service.waiting,
   };
   return html`<${Header} title=${name}>
@@ -221,7 +213,6 @@ export function Service({ name }) {
     <${Unreachable} brokers=${data.unreachable} />
     <${ProblemsOf} name=${name} />
     <${Stats} values=${stats} />
-    <div class="stack">${service.outcomes.popped > 0 && html`<p class="notice">${HTTP_WORKERS}</p>`}</div>
     <section class="stack">${lastHandlerError && html`<${HandlerError} ...${lastHandlerError} />`}</section>
     <${Workers} service=${service} />
     <div class="columns">

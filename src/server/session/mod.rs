@@ -142,7 +142,7 @@ impl<S: FrameSink> Session<S> {
     /// Applies deadlines and changed grants. Call this about once per second.
     ///
     /// An evicted broker still forwards calls, but no owner waits for its broadcast workers after a
-    /// move, and the replies of HTTP workers do not reach it. Its clients are asked to leave.
+    /// move. Its clients are asked to leave.
     pub fn tick(&mut self, core: &mut ShardCore, now: MonoTime, is_evicted: bool) {
         self.count_members(core);
         self.count_calls(core);

@@ -23,7 +23,7 @@ pub(crate) fn live(_: &BrokerView<'_>) -> JsonResponse {
 /// `GET /readyz`. 503 until the catalog (stored declarations and settings) has been loaded once,
 /// which halts a rollout with wrong database settings. A later outage affects all brokers, which
 /// must stay in the load balancer's rotation to buffer pushes on disk. A broker that alone has lost
-/// the database is evicted, and the replies of HTTP workers then no longer reach it.
+/// the database is evicted, and its peers then no longer wait for its broadcast workers.
 pub(crate) fn ready(broker: &BrokerView<'_>) -> JsonResponse {
     let (http_status, status) = if broker.is_stopping {
         (503, "stopping")

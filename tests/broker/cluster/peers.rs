@@ -29,7 +29,7 @@ impl<'a> Dialer<'a> {
         let query =
             "SELECT incarnation, secret FROM queen.broker, queen.cluster WHERE address = $1";
         let row = database.client().query_one(query, &[&broker.address().to_string()]).unwrap();
-        Dialer { broker, incarnation: row.get(0), secret: row.get(1), protocol: "queen-peer/3" }
+        Dialer { broker, incarnation: row.get(0), secret: row.get(1), protocol: "queen-peer/4" }
     }
 
     fn mac(&self, step: &str, challenge: &[u8]) -> Vec<u8> {
@@ -113,7 +113,7 @@ fn peer_with_another_protocol_version_is_rejected_and_logged() {
     for dialer in [stranger, old()] {
         dialer.send_hello().read().expect(403);
     }
-    let error = "uses the protocol queen-peer/2, because this one uses queen-peer/3";
+    let error = "uses the protocol queen-peer/2, because this one uses queen-peer/4";
     eventually("the versions are logged", || pair.leader.output().contains(error));
 }
 

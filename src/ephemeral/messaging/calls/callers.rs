@@ -14,7 +14,7 @@ use crate::types::{
     Call, CallId, CallKind, CallerEvent, NewCall, Outcome, QueueAddress, ShardRoute,
 };
 use queen_api::Failure;
-use queen_types::{MonoTime, RequestError, RequestId, TenantId};
+use queen_types::{MonoTime, RequestError, RequestId};
 
 const BACKOFF_MS_MIN: u64 = 4;
 const BACKOFF_MS_MAX: u64 = 128;
@@ -146,10 +146,6 @@ impl Callers {
         self.calls.get(id.key()).is_some_and(|pending| pending.id == id)
     }
 
-    pub(crate) fn belongs_to(&self, id: CallId, tenant: TenantId) -> bool {
-        self.contains(id) && self.calls[id.key()].queue.tenant == tenant
-    }
-
     /// Whether a call has left on this route and not ended.
     pub(crate) fn uses(&self, route: ShardRoute) -> bool {
         self.calls.iter().any(|(_, pending)| pending.homes().any(|home| home == route))
@@ -274,7 +270,6 @@ impl Callers {
         match (event, &mut pending.progress) {
             (ToCaller::Rejected(failure), _) => self.reject(bus, now, id, failure),
             (ToCaller::Probe { .. }, _) => {}
-            (ToCaller::Returned(call), _) => self.send(bus, now, call),
             (ToCaller::Stream(Some(part)), _) => {
                 pending.window.add_part(part.body().map_or(0, |body| body.bytes.len()));
                 bus.emit(Output::Caller(pending.caller, CallerEvent::Part(part)));

@@ -44,7 +44,6 @@ pub(crate) struct AttachedQueue {
     pub(crate) shared: Arc<SharedQueue>,
     options: EffectiveOptions,
     options_version: u32,
-    has_calls: bool,
     /// Counts that have not been added to the queue's totals yet.
     pub(crate) traffic: Traffic,
 }
@@ -63,13 +62,7 @@ impl AttachedQueue {
     pub(crate) fn new(shared: Arc<SharedQueue>) -> AttachedQueue {
         let options_version = shared.configuration_version();
         let options = shared.configuration().effective;
-        AttachedQueue {
-            shared,
-            options,
-            options_version,
-            has_calls: false,
-            traffic: Traffic::default(),
-        }
+        AttachedQueue { shared, options, options_version, traffic: Traffic::default() }
     }
 
     #[inline]
@@ -80,15 +73,6 @@ impl AttachedQueue {
             self.options = self.shared.configuration().effective;
         }
         &self.options
-    }
-
-    /// Tells pops whether calls are waiting. Returns `true` if some are, and so are pops.
-    #[inline]
-    pub(crate) fn set_has_calls(&mut self, has_calls: bool) -> bool {
-        if std::mem::replace(&mut self.has_calls, has_calls) != has_calls {
-            self.shared.set_has_calls(has_calls);
-        }
-        has_calls && self.shared.waiters() > 0
     }
 
     /// Rejects a call that could never wait, so that its fate does not depend on the load.
@@ -237,7 +221,7 @@ mod tests {
         let mut queue = AttachedQueue::new(registry.find_or_create(0, &tenant, "q").unwrap());
         let call = &Call {
             id: CallId::new(0),
-            origin: CallOrigin { incarnation: 1, broker: 0, shard: 0 },
+            origin: CallOrigin { incarnation: 1, shard: 0 },
             queue: Arc::new(QueueAddress::new(TenantId::DEFAULT, "q")),
             kind: CallKind::Single,
             waits_for_responder: true,

@@ -1,5 +1,5 @@
 //! The services and topics of the queues whose home is one shard. This connects them to their queues: it
-//! creates and removes them, follows moves, resets and deletions, and offers calls to HTTP pops.
+//! creates and removes them, and follows moves, resets and deletions.
 
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use hashbrown::{DefaultHashBuilder, HashTable};
 use slab::Slab;
 
-use super::bus::{Bus, Input};
+use super::bus::Bus;
 use super::calls::service::{REPORT_INTERVAL_MS, Service};
 use super::calls::unserved::Unserved;
 use super::message::{
@@ -19,12 +19,12 @@ use crate::api::members;
 use crate::registry::{OverheadCharge, SharedQueue};
 use crate::shard::{Effect, Shard};
 use crate::types::{
-    Body, Call, CallKind, CallPop, Destination, Member, MemberId, MemberPage, MemberRange, Outcome,
-    PoppedCalls, QueueAddress, QueueEvent, Reply, ShardRoute, TopicMessages,
+    Body, Call, CallKind, Destination, Member, MemberId, MemberPage, MemberRange, Outcome,
+    QueueAddress, Reply, ShardRoute, TopicMessages,
 };
 use queen_metrics::TopicTraffic;
 use queen_types::limits::DUE_STEP_MAX;
-use queen_types::{Charge, MonoTime, RESPONSE_BUDGET_FULL, RequestError, RequestId, cores_of};
+use queen_types::{Charge, MonoTime, RequestError, RequestId};
 
 /// How long after a change a service publishes its counts and checks its waiting calls.
 const TICK_MS: u64 = 100;
@@ -68,7 +68,7 @@ pub(super) struct Home {
 pub struct CallTotals {
     /// Calls, and published messages that had subscribers.
     pub accepted: u64,
-    /// The calls that have gone to a worker or a pop, and the deliveries to subscribers.
+    /// The calls that have gone to a worker, and the deliveries to subscribers.
     pub started: u64,
 }
 
@@ -138,9 +138,7 @@ impl Entry {
         service.fail_overdue(bus, now);
         service.resume_deferred(bus, now);
         let mut next = service.timer.due_at();
-        let has_calls = service.has_calls_to_pop();
         if let Some(queue) = &mut service.queue {
-            queue.set_has_calls(has_calls);
             totals.accepted += queue.traffic.accepted;
             totals.started += queue.traffic.started;
             queue.publish_traffic(now);
@@ -194,7 +192,11 @@ impl Home {
         }
         members.sort_unstable_by_key(|member| member.id);
         let queue = Arc::clone(&address.name);
-        let mut page = MemberPage { queue, rows: Vec::new(), next: None, charge: Charge::NONE };
+        let service = self.find(address).and_then(|key| self.entries[key].service.as_ref());
+        let queue_of_service = service.and_then(|service| service.queue.as_ref());
+        let waiting_calls = queue_of_service.map_or(0, |queue| queue.shared.waiting_calls().0);
+        let mut page =
+            MemberPage { queue, waiting_calls, rows: Vec::new(), next: None, charge: Charge::NONE };
         let mut bytes = 0;
         for member in members {
             let row_bytes = MEMBER_ROW_BYTES + member.text_bytes();
@@ -597,45 +599,6 @@ impl Home {
         }
     }
 
-    /// Offers the waiting calls to the parked pops.
-    pub(super) fn on_parked(&mut self, context: &mut Context<'_>, address: &QueueAddress) {
-        if let Some(key) = self.find(address) {
-            self.after_change(context, key);
-        }
-    }
-
-    /// Responds to an HTTP pop with waiting calls. It is empty if others have taken them meanwhile.
-    pub(super) fn on_pop(&mut self, context: &mut Context<'_>, pop: CallPop) {
-        let key = self.find(&pop.queue);
-        self.respond(context, key, pop);
-        if let Some(key) = key {
-            self.after_change(context, key);
-        }
-    }
-
-    fn respond(
-        &mut self,
-        context: &mut Context<'_>,
-        key: Option<usize>,
-        CallPop { request_id, queue, batch }: CallPop,
-    ) {
-        let budget = context.shard.responses().for_tenant(queue.tenant);
-        let bytes_max = budget.allowed_bytes_for(request_id.peer());
-        let service = key.and_then(|key| self.entries[key].service.as_mut());
-        let calls = service.map_or(Some(Vec::new()), |service| {
-            let calls = service.pop(context.bus, context.now, batch as usize, bytes_max);
-            // Not earlier, or one end user could fill the batch.
-            service.resume_deferred(context.bus, context.now);
-            calls
-        });
-        let reply = calls.map_or(Reply::Rejected(RESPONSE_BUDGET_FULL), |calls| {
-            let bytes = calls.iter().map(|(call, _)| call.envelope_bytes()).sum();
-            let charge = budget.charge_for(request_id.peer(), bytes);
-            Reply::PoppedCalls(Box::new(PoppedCalls { queue, calls, charge }))
-        });
-        context.effects.push(Effect::Reply { request_id, reply });
-    }
-
     /// Applies `change` to every entry.
     fn for_each(&mut self, context: &mut Context<'_>, change: impl Fn(&mut Entry, &mut Bus)) {
         for key in Vec::from_iter(self.entries.iter().map(|(key, _)| key)) {
@@ -668,7 +631,7 @@ impl Home {
         self.for_each(context, |entry, bus| entry.detach(bus, now, &RequestError::OwnerMoved));
     }
 
-    /// Announces workers, offers waiting calls to HTTP pops, and schedules the entry's next tick.
+    /// Announces workers, and schedules the entry's next tick.
     #[inline]
     fn after_change(&mut self, context: &mut Context<'_>, key: usize) {
         let entry = &mut self.entries[key];
@@ -686,37 +649,9 @@ impl Home {
             if service.awaits_slots() {
                 self.awaits_slots_until = context.now.after_ms(AWAITS_SLOTS_MS);
             }
-            let has_calls = service.has_calls_to_pop();
-            // The flag is set before the waiters are read, and a pop parks before it reads the flag.
-            if service.queue.as_mut().is_some_and(|queue| queue.set_has_calls(has_calls)) {
-                self.offer_calls(context, key);
-                due_at = due_at.min(self.entries[key].service().timer.due_at());
-            }
         }
         if tick_at > due_at {
             self.schedule(key, due_at);
-        }
-    }
-
-    #[cold]
-    fn offer_calls(&mut self, context: &mut Context<'_>, key: usize) {
-        let address = Arc::clone(&self.entries[key].address);
-        while self.entries[key].service().has_calls_to_pop()
-            && let Some(pop) =
-                context.shard.release_consumer(context.now, &address, context.effects)
-        {
-            self.respond(context, Some(key), pop);
-        }
-        let service = self.entries[key].service();
-        let has_calls = service.has_calls_to_pop();
-        if let Some(queue) = &mut service.queue
-            && queue.set_has_calls(has_calls)
-        {
-            // The pops that are left name partitions of other shards.
-            for core in cores_of(queue.shared.shards() & !(1 << context.bus.core)) {
-                let event = QueueEvent::HasCalls(Arc::clone(&address));
-                context.bus.post(core, Input::Queue(Box::new(event)));
-            }
         }
     }
 

@@ -85,7 +85,7 @@ pub(crate) struct RelayRequest<'a> {
 }
 
 enum Destination<'a> {
-    /// The broker that owns a queue or a reply address.
+    /// The broker that owns a queue.
     Owner {
         target: Target,
         decoded: Decoded,

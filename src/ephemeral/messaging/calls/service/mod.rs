@@ -33,7 +33,7 @@ use crate::messaging::message::{
     BroadcastPart, Departure, HandlerResult, JobId, MemberAddress, Message, ToCaller, ToMember,
 };
 use crate::messaging::scan_timer::ScanTimer;
-use crate::registry::{CONSUMER_GRACE_MS, OverheadCharge, SharedQueue};
+use crate::registry::{OverheadCharge, SharedQueue};
 use crate::types::{
     Call, CallId, CallKind, Member, MemberChange, MemberId, Outcome, Policy, RecentCalls,
     ServiceLoad, ShardRoute, Tier, WorkerTotals,
@@ -150,10 +150,9 @@ impl Pools {
     }
 
     /// See [`Pool::on_overload`]. End users choose their timeouts, so their jobs do not change the
-    /// order for trusted callers, unless the workers only pop.
+    /// order for trusted callers.
     fn on_overload(&mut self, now: MonoTime, job: &Job, key: &PoolKey) {
-        let is_limited = job.end_user.is_some() && self.ordinary.workers > 0;
-        if is_limited || matches!(job.state, JobState::Deferred) {
+        if job.end_user.is_some() {
             self.deferred.on_overload(now, job.arrived_at);
         } else if let Some(pool) = self.get(key) {
             pool.on_overload(now, job.arrived_at);
@@ -213,11 +212,6 @@ impl Service {
         self.jobs.shrink_to(RETAINED_JOBS.max(2 * self.jobs.len()));
         self.pools.broadcasts.shrink();
         self.shares.shrink();
-    }
-
-    /// Whether a call waits that an HTTP pop could take.
-    pub(crate) fn has_calls_to_pop(&self) -> bool {
-        self.pools.ordinary.has_calls()
     }
 
     /// Whether a call would start if an ordinary worker finished one.
@@ -459,33 +453,6 @@ impl Service {
         }
     }
 
-    /// Takes waiting calls for an HTTP pop, up to a total size. Returns `None` if the first is
-    /// larger than that.
-    pub(crate) fn pop(
-        &mut self,
-        bus: &mut Bus,
-        now: MonoTime,
-        count: usize,
-        mut bytes: usize,
-    ) -> Option<Vec<(Arc<Call>, ShardRoute)>> {
-        let mut calls = Vec::new();
-        while calls.len() < count
-            && let Some(waiting) = self.next_waiting(bus, now, &None)
-        {
-            let Some(rest) = bytes.checked_sub(waiting.call.envelope_bytes()) else {
-                let arrival = self.jobs[&waiting.job()].arrival;
-                self.pools.ordinary.add_call(arrival, waiting);
-                return (!calls.is_empty()).then_some(calls);
-            };
-            bytes = rest;
-            let job = self.remove_job(waiting.job()).expect("a waiting call has a job");
-            calls.push((waiting.call, job.caller));
-            self.calls.count(now, CallOutcome::Popped, None, None);
-            self.queue.as_mut().expect("it had a waiting call").traffic.started += 1;
-        }
-        Some(calls)
-    }
-
     /// Removes a job that is in no pool.
     #[inline]
     fn remove_job(&mut self, id: JobId) -> Option<Job> {
@@ -706,22 +673,18 @@ impl Service {
         };
         let ttl_ms = queue.options().ttl_ms;
         let name = Arc::clone(queue.shared.name());
-        let has_pollers = queue.shared.has_busy_poller(now);
         let mut overdue = Vec::new();
         // Deferred jobs are shed like those that wait for the same workers.
         self.pools.deferred.workers = self.pools.ordinary.workers;
         for pool in self.pools.all() {
             let has_workers = pool.workers > 0;
             let shed_at = |waiting: &Waiting| {
-                let is_served =
-                    has_workers || (has_pollers && waiting.call.kind.is_for_one_worker());
-                if is_served { waiting.limit.late_at } else { MonoTime::NEVER }
+                if has_workers { waiting.limit.late_at } else { MonoTime::NEVER }
             };
             let is_overdue = |waiting: &Waiting| {
                 let mut end = waiting.start_by(ttl_ms).min(shed_at(waiting));
                 if needs_consumer(&waiting.call) && !has_workers {
-                    // An HTTP pop that is waiting now can end at any time.
-                    end = end.min(live_until).min(now.after_ms(CONSUMER_GRACE_MS));
+                    end = end.min(live_until);
                 }
                 self.timer.add_deadline(if end > now { end } else { MonoTime::NEVER });
                 end <= now

@@ -65,7 +65,7 @@ impl UserShares {
     fn fits(&self, now: MonoTime, jobs: u64) -> bool {
         let slots = self.slots - self.reserved_slots(now);
         let jobs_max = if jobs == 0 { slots } else { slots - slots / 8 };
-        // The capacity of HTTP workers is unknown.
+        // Without workers, each user may have one job waiting for the first.
         jobs < self.share() && (self.jobs < jobs_max || self.slots == 0)
     }
 

@@ -5,11 +5,11 @@ use std::sync::{Arc, Weak};
 
 use hashbrown::HashMap;
 
-use crate::registry::{PushRate, QueueRegistry, SharedTenant};
+use super::{PushRate, QueueRegistry, SharedTenant};
 use queen_types::{MonoTime, RequestError, TenantId};
 
 #[derive(Debug, Default)]
-pub(super) struct TenantCache {
+pub(crate) struct TenantCache {
     entries: HashMap<TenantId, CachedTenant>,
 }
 
@@ -21,11 +21,11 @@ struct CachedTenant {
 
 impl TenantCache {
     /// Returns a tenant that this shard has seen, and that is still registered.
-    pub(super) fn find(&self, tenant: TenantId) -> Option<Arc<SharedTenant>> {
+    pub(crate) fn find(&self, tenant: TenantId) -> Option<Arc<SharedTenant>> {
         self.entries.get(&tenant)?.shared.upgrade()
     }
 
-    pub(super) fn get(
+    pub(crate) fn get(
         &mut self,
         registry: &QueueRegistry,
         tenant: TenantId,
@@ -43,7 +43,7 @@ impl TenantCache {
         Ok(shared)
     }
 
-    pub(super) fn charge(
+    pub(crate) fn charge(
         &mut self,
         registry: &QueueRegistry,
         tenant: TenantId,

@@ -9,7 +9,7 @@ use hashbrown::HashMap;
 use super::calls::census::{Census, Report};
 use super::message::{Message, SessionMember, ToCaller, ToHome, ToLog};
 use super::topics::dropped::Dropped;
-use crate::registry::QueueRegistry;
+use crate::registry::{QueueRegistry, TenantCache};
 use crate::types::{
     Call, CallId, CallOrigin, CallerEvent, Destination, LinkId, Publication, QueueAddress,
     QueueEvent, ShardRoute,
@@ -120,6 +120,7 @@ pub(crate) struct Bus {
     pub(super) incarnation: u64,
     pub(super) census: Census,
     pub(super) registry: Arc<QueueRegistry>,
+    pub(super) tenants: TenantCache,
     pub(super) peers: HashMap<BrokerNumber, Peer>,
     pub(super) inbox: VecDeque<Input>,
     pub(super) outputs: VecDeque<Output>,
@@ -146,6 +147,7 @@ impl Bus {
             incarnation,
             census: Census::default(),
             registry,
+            tenants: TenantCache::default(),
             peers: HashMap::new(),
             inbox: VecDeque::new(),
             outputs: VecDeque::new(),

@@ -93,6 +93,26 @@ pub struct Messaging {
 
 /// The frames of clients.
 impl Messaging {
+    /// Charges a call or a publish to its tenant's rate limit.
+    #[inline]
+    pub fn charge_rate(
+        &mut self,
+        now: MonoTime,
+        queue: &QueueAddress,
+        is_end_user: bool,
+    ) -> Result<(), RequestError> {
+        let Bus { registry, tenants, .. } = &mut self.bus;
+        let result = tenants.charge(registry, queue.tenant, 1, now);
+        // An end user must not be able to get a queue reported.
+        if result.is_err()
+            && !is_end_user
+            && let Some(queue) = registry.peek(queue.tenant, &queue.name)
+        {
+            queue.add_rejected(1);
+        }
+        result
+    }
+
     /// Starts a call, unless `caller` already has one. Returns whether it did.
     #[inline]
     pub fn call(&mut self, now: MonoTime, caller: Caller, call: NewCall) -> bool {
@@ -392,6 +412,11 @@ impl Messaging {
             subscribers: Subscribers::default(),
             reporter: Reporter::default(),
         }
+    }
+
+    #[inline]
+    pub fn registry(&self) -> &QueueRegistry {
+        &self.bus.registry
     }
 
     /// Accepts the messages of another core.

@@ -130,7 +130,7 @@ impl Drain {
         wait_until(MonoTime::NEVER, || self.signal_seen.is_open() || is_cancelled()).await;
 
         let last_deadline = MonoTime::from_us(self.last_deadline_us.load(Ordering::SeqCst));
-        if core().registry().placement().peers().next().is_none() {
+        if handler.registry.placement().peers().next().is_none() {
             let deadline = last_deadline.min(self.serving_end(signal));
             handler
                 .with_messaging(|messaging, _| messaging.limit_calls(deadline, self.margin_ms()));

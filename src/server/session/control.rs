@@ -3,11 +3,10 @@
 use bytes::BufMut;
 
 use super::{Admission, FrameSink, NOT_CONNECTED, Phase, STOPPING, Session};
-use crate::core::ShardCore;
 use queen_api::{ApiError, Failure};
 use queen_auth::Principal;
 use queen_ephemeral::api::session::control::{self, Frame, Operation, Serve};
-use queen_ephemeral::messaging::{Caller, NewSubscriber, NewWorker};
+use queen_ephemeral::messaging::{Caller, Messaging, NewSubscriber, NewWorker};
 use queen_ephemeral::types::{Body, CallKind, CallerEvent, Member, MemberRange, NewCall, Outcome};
 use queen_types::{MonoTime, RequestError, limits};
 
@@ -29,29 +28,39 @@ impl<S: FrameSink> Session<S> {
     }
 
     /// Executes a `renew` whose token the driver has verified. Returns whether that replaces the old one.
-    pub fn renew(&mut self, core: &mut ShardCore, id: Option<u32>, principal: Principal) -> bool {
-        let queues = core.messaging_ref().members_of(self.slot).map(|(_, queue)| &*queue.name);
+    pub fn renew(
+        &mut self,
+        messaging: &mut Messaging,
+        id: Option<u32>,
+        principal: Principal,
+    ) -> bool {
+        let queues = messaging.members_of(self.slot).map(|(_, queue)| &*queue.name);
         let result = self.connected().and_then(|admission| admission.renew(principal, queues));
         let is_renewed = result.is_ok();
         if is_renewed {
             self.send_success(id);
         }
-        self.finish(core, id, result);
+        self.finish(messaging, id, result);
         is_renewed
     }
 
     /// Executes any other frame, or reports its error.
-    pub fn execute(&mut self, core: &mut ShardCore, now: MonoTime, Frame { id, operation }: Frame) {
-        let result = operation.and_then(|operation| self.run(core, now, id, operation));
-        self.finish(core, id, result);
+    pub fn execute(
+        &mut self,
+        messaging: &mut Messaging,
+        now: MonoTime,
+        Frame { id, operation }: Frame,
+    ) {
+        let result = operation.and_then(|operation| self.run(messaging, now, id, operation));
+        self.finish(messaging, id, result);
     }
 
-    fn finish(&mut self, core: &mut ShardCore, id: Option<u32>, result: Result<(), ApiError>) {
+    fn finish(&mut self, messaging: &mut Messaging, id: Option<u32>, result: Result<(), ApiError>) {
         self.counters.sessions.operations.add(1);
         if let Err(err) = result {
             self.send_failure(id, &err.into());
             if self.admission.is_none() {
-                self.close(core, NOT_CONNECTED);
+                self.close(messaging, NOT_CONNECTED);
             }
         }
         _ = self.count_output();
@@ -64,31 +73,32 @@ impl<S: FrameSink> Session<S> {
 
     fn run(
         &mut self,
-        core: &mut ShardCore,
+        messaging: &mut Messaging,
         now: MonoTime,
         id: Option<u32>,
         operation: Operation,
     ) -> Result<(), ApiError> {
         let subject = self.connected()?.principal.subject().cloned();
-        let members = core.messaging().member_count(self.slot);
+        let members = messaging.member_count(self.slot);
         match operation {
             Operation::Serve(Serve { id, queue, member, slots, busy, broadcast, is_resumed }) => {
-                self.check_new_member(core, id)?;
+                self.check_new_member(messaging, id)?;
                 let admission = self.connected()?;
-                let queue = admission.worker(core.registry(), now, members, queue.as_str())?;
+                let queue = admission.worker(messaging.registry(), now, members, queue.as_str())?;
                 let client = Some(admission.client.description().into());
                 let member = Member { client, subject, ..member };
                 let worker = NewWorker { queue, member, slots, busy, broadcast, is_resumed };
-                core.messaging().serve(now, self.member(id), worker)?;
+                messaging.serve(now, self.member(id), worker)?;
             }
             Operation::Subscribe { id, queue, member, credit } => {
-                self.check_new_member(core, id)?;
+                self.check_new_member(messaging, id)?;
                 let admission = self.connected()?;
-                let queue = admission.subscriber(core.registry(), now, members, queue.as_str())?;
+                let queue =
+                    admission.subscriber(messaging.registry(), now, members, queue.as_str())?;
                 let member = member.map(|member| Member { subject, ..member });
                 let is_end_user = admission.quota.is_some();
                 self.subscribe(
-                    core,
+                    messaging,
                     now,
                     id,
                     NewSubscriber { queue, member, credit, is_end_user },
@@ -99,7 +109,7 @@ impl<S: FrameSink> Session<S> {
                 return Err(RequestError::bad_request(text).into());
             }
             Operation::End { member } => {
-                if core.messaging().end_member(self.member(member)) {
+                if messaging.end_member(self.member(member)) {
                     self.leaving.insert(member, id);
                 } else {
                     self.send_success(id);
@@ -107,7 +117,7 @@ impl<S: FrameSink> Session<S> {
             }
             Operation::Members { queue, range } => {
                 let id = id.ok_or(RequestError::bad_request("members needs an id"))?;
-                self.list_members(core, now, id, queue.as_str(), range)?;
+                self.list_members(messaging, now, id, queue.as_str(), range)?;
             }
             Operation::Connect { .. } => {
                 return Err(RequestError::bad_request("the session is already connected").into());
@@ -120,18 +130,18 @@ impl<S: FrameSink> Session<S> {
 
     fn subscribe(
         &mut self,
-        core: &mut ShardCore,
+        messaging: &mut Messaging,
         now: MonoTime,
         id: u32,
         new: NewSubscriber,
     ) -> Result<(), RequestError> {
         let held = self.quota().map_or(Ok(()), |quota| {
-            quota.hold_subscription(id, new.estimated_bytes(core.registry()))
+            quota.hold_subscription(id, new.estimated_bytes(messaging.registry()))
         });
-        let result = held.and_then(|()| core.messaging().subscribe(now, self.member(id), new));
+        let result = held.and_then(|()| messaging.subscribe(now, self.member(id), new));
         result.inspect_err(|_| {
             self.release_subscription(id);
-            self.count_members(core);
+            self.count_members(messaging);
         })
     }
 
@@ -141,11 +151,11 @@ impl<S: FrameSink> Session<S> {
         }
     }
 
-    fn check_new_member(&self, core: &ShardCore, id: u32) -> Result<(), RequestError> {
+    fn check_new_member(&self, messaging: &Messaging, id: u32) -> Result<(), RequestError> {
         if self.phase != Phase::Open {
             return Err(STOPPING);
         }
-        if core.messaging_ref().has_member(self.member(id)) {
+        if messaging.has_member(self.member(id)) {
             let text = format!("member {id} already exists; use another id");
             return Err(RequestError::bad_request(text));
         }
@@ -175,15 +185,15 @@ impl<S: FrameSink> Session<S> {
 
     fn list_members(
         &mut self,
-        core: &mut ShardCore,
+        messaging: &mut Messaging,
         now: MonoTime,
         id: u32,
         queue: &str,
         range: MemberRange,
     ) -> Result<(), ApiError> {
-        let load = self.call_load(core);
+        let load = self.call_load(messaging);
         let request = NewCall {
-            queue: self.connected()?.listing(core.registry(), now, load, queue)?,
+            queue: self.connected()?.listing(messaging.registry(), now, load, queue)?,
             kind: CallKind::Members(range),
             waits_for_responder: false,
             timeout_ms: limits::QUEUE_REQUEST_TIMEOUT_MS,
@@ -191,11 +201,11 @@ impl<S: FrameSink> Session<S> {
             is_end_user: false,
             body: Body::default(),
         };
-        if !core.messaging().call(now, Caller::Control { session: self.slot, id }, request) {
+        if !messaging.call(now, Caller::Control { session: self.slot, id }, request) {
             let text = format!("a request for members with id {id} is in progress; use another id");
             return Err(RequestError::bad_request(text).into());
         }
-        self.count_calls(core);
+        self.count_calls(messaging);
         Ok(())
     }
 

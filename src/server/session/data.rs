@@ -5,10 +5,9 @@ use std::sync::Arc;
 
 use super::admission::CallLoad;
 use super::{Admission, CloseReason, FrameSink, NOT_CONNECTED, Session};
-use crate::core::ShardCore;
 use queen_api::{ApiError, BodyBytes};
 use queen_ephemeral::api::session::data::{self, CallFrame, Frame};
-use queen_ephemeral::messaging::{Caller, MemberEvent, UnsentCall};
+use queen_ephemeral::messaging::{Caller, MemberEvent, Messaging, UnsentCall};
 use queen_ephemeral::types::{Body, Call, CallerEvent, Outcome};
 use queen_types::limits::{INLINE_BODY_BYTES_MAX, SESSION_UNSENT_BYTES_MAX};
 use queen_types::{MonoTime, RequestError};
@@ -56,7 +55,7 @@ impl<S: FrameSink> Session<S> {
     /// A frame in the result is left to [`Self::execute_checked`].
     pub fn execute_data<'a>(
         &mut self,
-        core: &mut ShardCore,
+        messaging: &mut Messaging,
         now: MonoTime,
         message: BodyBytes<'a>,
         rest: &mut &'a [u8],
@@ -79,27 +78,27 @@ impl<S: FrameSink> Session<S> {
                         break;
                     }
                     let check = published.map_or(Ok(()), data::check_published);
-                    self.start_call(core, now, frame, check)?;
+                    self.start_call(messaging, now, frame, check)?;
                 }
                 Frame::Answer { member, number, outcome } => {
-                    core.messaging().answer(now, self.member(member), number, outcome);
+                    messaging.answer(now, self.member(member), number, outcome);
                 }
                 Frame::Stream { member, number, part } => {
-                    core.messaging().stream(now, self.member(member), number, part);
+                    messaging.stream(now, self.member(member), number, part);
                 }
                 Frame::Consumed { id, bytes } => {
                     credits += 1;
-                    core.messaging().consume(Caller::Session { session: self.slot, id }, bytes);
+                    messaging.consume(Caller::Session { session: self.slot, id }, bytes);
                 }
                 Frame::Cancel { id } => {
-                    core.messaging().cancel(Caller::Session { session: self.slot, id });
+                    messaging.cancel(Caller::Session { session: self.slot, id });
                     if let Some(quota) = self.quota() {
                         quota.release_call(id);
                     }
                 }
                 Frame::Credit { member, credit } => {
                     credits += 1;
-                    core.messaging().add_credit(now, self.member(member), credit);
+                    messaging.add_credit(now, self.member(member), credit);
                 }
             }
         }
@@ -107,7 +106,7 @@ impl<S: FrameSink> Session<S> {
         if let Some(quota) = self.quota() {
             quota.charge_frames(now, frames.max(1) as u32, credits);
         }
-        self.count_calls(core);
+        self.count_calls(messaging);
         Ok(pause)
     }
 
@@ -115,14 +114,14 @@ impl<S: FrameSink> Session<S> {
     /// [`data::check_published`] for the payload of a publish.
     pub fn execute_checked(
         &mut self,
-        core: &mut ShardCore,
+        messaging: &mut Messaging,
         now: MonoTime,
         frame: CallFrame<'_>,
         check: Result<(), RequestError>,
     ) -> Result<(), CloseReason> {
         if !self.is_closed() {
-            self.start_call(core, now, frame, check)?;
-            self.count_calls(core);
+            self.start_call(messaging, now, frame, check)?;
+            self.count_calls(messaging);
         }
         Ok(())
     }
@@ -130,23 +129,23 @@ impl<S: FrameSink> Session<S> {
     #[inline(always)]
     fn start_call(
         &mut self,
-        core: &mut ShardCore,
+        messaging: &mut Messaging,
         now: MonoTime,
         frame: CallFrame<'_>,
         check: Result<(), RequestError>,
     ) -> Result<(), CloseReason> {
         let id = frame.id;
         let caller = Caller::Session { session: self.slot, id };
-        let load = self.call_load(core);
+        let load = self.call_load(messaging);
         let admission = self.admission.as_mut().ok_or(NOT_CONNECTED)?;
         let admitted = check.map_err(ApiError::from).and_then(|()| {
-            let call = admission.call(core.registry(), now, load, frame)?;
-            core.charge_call(now, &call)?;
+            let call = admission.call(messaging.registry(), now, load, frame)?;
+            messaging.charge_rate(now, &call.queue, call.is_end_user)?;
             Ok(call)
         });
         match admitted {
-            Ok(call) => core.messaging().call(now, caller, call).then_some(()).ok_or(DUPLICATE_ID),
-            Err(_) if core.messaging().has_call(caller) => Err(DUPLICATE_ID),
+            Ok(call) => messaging.call(now, caller, call).then_some(()).ok_or(DUPLICATE_ID),
+            Err(_) if messaging.has_call(caller) => Err(DUPLICATE_ID),
             Err(err) => {
                 self.tell_caller(now, id, CallerEvent::Outcome(Outcome::failure(err)));
                 Ok(())
@@ -155,8 +154,8 @@ impl<S: FrameSink> Session<S> {
     }
 
     #[inline]
-    pub(super) fn call_load(&self, core: &ShardCore) -> CallLoad {
-        let calls = core.call_count(self.slot);
+    pub(super) fn call_load(&self, messaging: &Messaging) -> CallLoad {
+        let calls = messaging.call_count(self.slot);
         CallLoad { calls, has_room: self.sink.has_room_for_calls(calls + 1) }
     }
 
@@ -218,20 +217,20 @@ impl<S: FrameSink> Session<S> {
     #[inline]
     pub fn tell_member(
         &mut self,
-        core: &mut ShardCore,
+        messaging: &mut Messaging,
         now: MonoTime,
         id: u32,
         event: MemberEvent,
     ) {
         match event {
-            MemberEvent::Call(number, call) => self.send_call(core, now, id, number, call),
+            MemberEvent::Call(number, call) => self.send_call(messaging, now, id, number, call),
             MemberEvent::Cancel(number) => self.sink.send_data(data::cancel(id, number), None),
             MemberEvent::Credit { number, bytes } => {
                 self.sink.send_data(data::credit(id, number, bytes), None)
             }
             MemberEvent::Started => self.send_success(Some(id)),
             MemberEvent::Ended { is_starting, error } => {
-                self.count_members(core);
+                self.count_members(messaging);
                 self.on_member_ended(id, is_starting, error);
             }
         }
@@ -240,19 +239,19 @@ impl<S: FrameSink> Session<S> {
     #[inline]
     fn send_call(
         &mut self,
-        core: &mut ShardCore,
+        messaging: &mut Messaging,
         now: MonoTime,
         worker: u32,
         number: u32,
         call: Arc<Call>,
     ) {
-        let calls = self.count_calls(core);
+        let calls = self.count_calls(messaging);
         if self.sink.has_room_for(call.body.bytes.len()) && self.sink.has_room_for_calls(calls) {
             let unsent = UnsentCall { worker, number, call: Arc::clone(&call) };
             self.sink.send_data(data::call(worker, number, &call, now), Some(unsent));
         } else {
             let outcome = Some(Outcome::failure(WORKER_BACKLOGGED));
-            core.messaging().answer(now, self.member(worker), number, outcome);
+            messaging.answer(now, self.member(worker), number, outcome);
         }
     }
 }

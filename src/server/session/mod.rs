@@ -19,7 +19,6 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use hashbrown::HashMap;
 
-use crate::core::ShardCore;
 pub use admission::Admission;
 pub use client::Client;
 pub(crate) use data::NO_MEMORY_FOR_REPLY;
@@ -29,10 +28,9 @@ use end_users::UserQuota;
 use queen_api::write_json::put;
 use queen_ephemeral::api::session::control::RECONNECT;
 use queen_ephemeral::api::session::data::Encoded;
-use queen_ephemeral::messaging::{Departure, SessionMember, UnsentCall};
+use queen_ephemeral::messaging::{Departure, Messaging, SessionMember, UnsentCall};
 use queen_metrics::CoreCounters;
-pub use queen_net::websocket::CloseReason;
-use queen_types::{MonoTime, RequestError, UserLimit, limits};
+use queen_types::{CloseReason, MonoTime, RequestError, UserLimit, limits};
 
 const CONNECT_TIMEOUT_MS: u64 = 5_000;
 
@@ -143,21 +141,24 @@ impl<S: FrameSink> Session<S> {
     ///
     /// An evicted broker still forwards calls, but no owner waits for its broadcast workers after a
     /// move. Its clients are asked to leave.
-    pub fn tick(&mut self, core: &mut ShardCore, now: MonoTime, is_evicted: bool) {
-        self.count_members(core);
-        self.count_calls(core);
-        if let Some(Err(err)) = self.admission().map(|it| core.registry().admits_member(it.tenant))
+    pub fn tick(&mut self, messaging: &mut Messaging, now: MonoTime, is_evicted: bool) {
+        self.count_members(messaging);
+        self.count_calls(messaging);
+        if let Some(Err(err)) =
+            self.admission().map(|it| messaging.registry().admits_member(it.tenant))
         {
-            self.expel_members(core, err);
+            self.expel_members(messaging, err);
         }
         match self.phase {
-            Phase::Connecting { deadline } if deadline <= now => self.close(core, NOT_CONNECTED),
+            Phase::Connecting { deadline } if deadline <= now => {
+                self.close(messaging, NOT_CONNECTED)
+            }
             Phase::Open if is_evicted && self.reconnect_at <= now => self.ask_to_reconnect(),
             Phase::Stopping { idle_deadline, deadline } if idle_deadline.min(deadline) <= now => {
-                if now < deadline && core.messaging().is_session_busy(self.slot) {
-                    self.expel_members(core, STOPPING);
+                if now < deadline && messaging.is_session_busy(self.slot) {
+                    self.expel_members(messaging, STOPPING);
                 } else {
-                    self.close(core, GOING_AWAY);
+                    self.close(messaging, GOING_AWAY);
                 }
             }
             _ => {}
@@ -165,43 +166,48 @@ impl<S: FrameSink> Session<S> {
     }
 
     /// Asks the client to reconnect, for shutdown. Its calls may last until `deadline`.
-    pub fn stop(&mut self, core: &mut ShardCore, now: MonoTime, deadline: MonoTime) {
+    pub fn stop(&mut self, messaging: &mut Messaging, now: MonoTime, deadline: MonoTime) {
         if self.admission().is_none() {
-            return self.close(core, GOING_AWAY);
+            return self.close(messaging, GOING_AWAY);
         }
         self.phase =
             Phase::Stopping { idle_deadline: now.after_ms(limits::DRAIN_IDLE_MS), deadline };
         self.ask_to_reconnect();
-        if core.registry().placement().peers().next().is_none() {
-            self.expel_members(core, STOPPING);
+        if messaging.registry().placement().peers().next().is_none() {
+            self.expel_members(messaging, STOPPING);
         }
     }
 
     /// Ends the session, because its token has expired or the token's key has been removed.
-    pub fn on_token_invalid(&mut self, core: &mut ShardCore) {
-        self.close(core, TOKEN_INVALID);
+    pub fn on_token_invalid(&mut self, messaging: &mut Messaging) {
+        self.close(messaging, TOKEN_INVALID);
     }
 
     /// Ends the session after the output that is already queued.
-    pub fn close(&mut self, core: &mut ShardCore, reason: CloseReason) {
+    pub fn close(&mut self, messaging: &mut Messaging, reason: CloseReason) {
         if !self.is_closed() {
-            self.end(core, reason, Departure::Closed, Vec::new());
+            self.end(messaging, reason, Departure::Closed, Vec::new());
         }
     }
 
     /// Ends the session of a client that no longer processes output. The calls that have not been
     /// written to it go to other workers.
-    pub fn abandon(&mut self, core: &mut ShardCore, reason: CloseReason, departure: Departure) {
+    pub fn abandon(
+        &mut self,
+        messaging: &mut Messaging,
+        reason: CloseReason,
+        departure: Departure,
+    ) {
         // An earlier close frame must not be discarded.
         if !self.is_closed() {
             let unsent = self.sink.discard();
-            self.end(core, reason, departure, unsent);
+            self.end(messaging, reason, departure, unsent);
         }
     }
 
     fn end(
         &mut self,
-        core: &mut ShardCore,
+        messaging: &mut Messaging,
         reason: CloseReason,
         departure: Departure,
         unsent: Vec<UnsentCall>,
@@ -209,15 +215,15 @@ impl<S: FrameSink> Session<S> {
         self.phase = Phase::Closed;
         self.sink.close(reason);
         self.counters.sessions.closed.increment(reason.code);
-        core.messaging().close_session(self.slot, departure, unsent);
-        self.count_calls(core);
-        self.count_members(core);
+        messaging.close_session(self.slot, departure, unsent);
+        self.count_calls(messaging);
+        self.count_members(messaging);
     }
 
     /// Updates the charges for the calls in progress and the unsent output. Returns the calls.
     #[inline]
-    pub fn count_calls(&mut self, core: &ShardCore) -> usize {
-        let calls = core.call_count(self.slot);
+    pub fn count_calls(&mut self, messaging: &Messaging) -> usize {
+        let calls = messaging.call_count(self.slot);
         self.sink.set_calls(calls);
         if let Some(Admission { quota: Some(quota), .. }) = &mut self.admission {
             quota.set(UserLimit::Calls, calls);
@@ -254,8 +260,8 @@ impl<S: FrameSink> Session<S> {
         self.admission.as_mut()?.quota.as_deref_mut()
     }
 
-    fn count_members(&mut self, core: &ShardCore) {
-        let count = core.messaging_ref().member_count(self.slot);
+    fn count_members(&mut self, messaging: &Messaging) {
+        let count = messaging.member_count(self.slot);
         let counted = std::mem::replace(&mut self.counted_members, count as u64);
         let gauge = &self.counters.sessions.subscriptions;
         gauge.set(gauge.get() + count as u64 - counted);
@@ -270,8 +276,8 @@ impl<S: FrameSink> Session<S> {
         }
     }
 
-    fn expel_members(&self, core: &mut ShardCore, err: RequestError) {
-        core.messaging().expel_members(self.slot, &err.into());
+    fn expel_members(&self, messaging: &mut Messaging, err: RequestError) {
+        messaging.expel_members(self.slot, &err.into());
     }
 
     fn member(&self, id: u32) -> SessionMember {

@@ -22,7 +22,7 @@ command -v cargo-mutants >/dev/null ||
 
 # Each area is a pattern for the names of mutants: files, or functions of a file. It omits the code
 # that only the black-box tests reach.
-readonly calls=src/ephemeral/messaging/calls
+readonly calls=src/messaging/calls
 readonly ranking="$calls/(error_history|service/failures)\.rs\
 |$calls/(pool|service/mod)\.rs.*::(take_worker|has_free_slot|update|candidate|assign|update_worker)\b"
 readonly overload="$calls/pool\.rs.*(is_long_wait|TimeLimit::|::(start_by|add_call|long_wait_since|is_stale|take_call|on_overload)\b)\
@@ -31,7 +31,7 @@ readonly shares="$calls/service/shares\.rs|$calls/capacity\.rs.*(Headroom::|::ch
 |src/ephemeral/types/user_failures\.rs.*::(count|counts_of|discount)\b"
 readonly accounts="src/types/user_account\.rs.*(fits_with_reserve|UserCharge\
 |::(free_and_used|fits|can_ever_fit|charge_input|charge_frames|is_over_rate)\b)"
-readonly quotas="src/server/session/end_users\.rs.*::(connect|count_deliveries|charge_frames|set|grow\
+readonly quotas="src/messaging/session/end_users\.rs.*::(connect|count_deliveries|charge_frames|set|grow\
 |check_output|admit_subscription|admit_call|charge_reply|charge|drop)\b"
 readonly retries="src/durable/queue/(delivery_limit\.rs|ack\.rs.*::settle_cursor\b\
 |settle\.rs.*(replace|in) (fail|backoff_ms|advance|dead_letter)\b)"

@@ -9,7 +9,7 @@ use super::{PushRate, QueueRegistry, SharedTenant};
 use queen_types::{MonoTime, RequestError, TenantId};
 
 #[derive(Debug, Default)]
-pub(crate) struct TenantCache {
+pub struct TenantCache {
     entries: HashMap<TenantId, CachedTenant>,
 }
 
@@ -21,11 +21,11 @@ struct CachedTenant {
 
 impl TenantCache {
     /// Returns a tenant that this shard has seen, and that is still registered.
-    pub(crate) fn find(&self, tenant: TenantId) -> Option<Arc<SharedTenant>> {
+    pub fn find(&self, tenant: TenantId) -> Option<Arc<SharedTenant>> {
         self.entries.get(&tenant)?.shared.upgrade()
     }
 
-    pub(crate) fn get(
+    pub fn get(
         &mut self,
         registry: &QueueRegistry,
         tenant: TenantId,
@@ -43,7 +43,7 @@ impl TenantCache {
         Ok(shared)
     }
 
-    pub(crate) fn charge(
+    pub fn charge(
         &mut self,
         registry: &QueueRegistry,
         tenant: TenantId,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::activity;
 use super::forwarding::unsupported;
 use super::handler::RequestHandler;
-use super::sessions::SessionDirectory;
+use super::session_driver::SessionDirectory;
 use crate::core::durable::no_database;
 use crate::core::frame::WorkerReply;
 use crate::core::{Response, ShardCore, Submission};

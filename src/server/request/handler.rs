@@ -15,7 +15,7 @@ use super::forwarding::{ClusterHost, LeaderRequest, RelayRequest, Relays};
 use super::links::Links;
 use super::offload::{self, OffloadThreads, Prepared};
 use super::respond::{Responder, UnsentDelivery};
-use super::sessions::{Sessions, SharedSessionState};
+use super::session_driver::{Sessions, SharedSessionState};
 use super::streamed::{self, AnonymousReports, Streamed};
 use super::verification::VerificationQueue;
 use crate::core::{ShardCore, Submission};

@@ -7,7 +7,7 @@
 //!
 //! `handler` routes and decodes a client's request, and passes it to `forwarding` if another broker
 //! must run it. `execute` starts it on this broker. Its result, whether immediate or picked up later
-//! by `event_loop`, leaves through `respond`. `sessions` does the work of `handler` for the frames of a
+//! by `event_loop`, leaves through `respond`. `session_driver` does the work of `handler` for the frames of a
 //! WebSocket, and `calls` for calls over HTTP, with `event_stream` for streamed replies.
 //! `links` carries the messages of calls between brokers.
 
@@ -22,6 +22,6 @@ pub(super) mod handler;
 mod links;
 pub(super) mod offload;
 pub(super) mod respond;
-pub(super) mod sessions;
+pub(super) mod session_driver;
 mod streamed;
 mod verification;

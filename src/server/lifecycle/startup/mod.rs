@@ -26,7 +26,7 @@ use crate::core::frame::Frame;
 use crate::monitoring::{Monitor, Sources};
 use crate::notifiers::CoreNotifiers;
 use crate::request::handler::HandlerParts;
-use crate::request::sessions::SharedSessionState;
+use crate::request::session_driver::SharedSessionState;
 use crate::{EngineHandle, ShardCore, Status};
 use queen_auth::{KeyStore, OriginPolicy, TokenVerifier};
 use queen_channel::{self as channel, MeshEndpoint};
@@ -43,8 +43,7 @@ use queen_net::{Balancer, Settings};
 use queen_postgres::ActiveEndpoint;
 use queen_runtime::{IoChoice, Notifier, RuntimeError};
 use queen_tls::ServerTls;
-use queen_types::limits;
-use queen_types::{BufferBudget, BufferBudgets, RateLimit, ShutdownToken};
+use queen_types::{BufferBudget, BufferBudgets, RateLimit, ShutdownToken, limits};
 
 /// Runs the broker until it has shut down gracefully.
 ///

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use queen_api::Failure;
-use queen_ephemeral::types::{MemberRange, QueueAddress};
+use queen_ephemeral::types::QueueAddress;
 use queen_types::MonoTime;
 
 /// A call as a client has sent it.
@@ -62,20 +62,6 @@ pub enum CallKind {
     Stream,
     /// For every broadcast worker.
     Broadcast,
-    /// For the queue itself, which publishes the payload. That has been validated.
-    Publish { ttl_ms: Option<u32> },
-    /// For the queue itself, which replies with a page of its members.
-    Members(MemberRange),
-}
-
-impl CallKind {
-    pub(crate) fn is_for_worker(self) -> bool {
-        self.is_for_one_worker() || self == CallKind::Broadcast
-    }
-
-    pub(crate) fn is_for_one_worker(self) -> bool {
-        matches!(self, CallKind::Single | CallKind::Stream)
-    }
 }
 
 /// Identifies a call in the whole cluster.

@@ -292,6 +292,10 @@ impl RequestHandler {
                 let started = self.calls.start(self, request_id, *intent);
                 started.map_or_else(Submission::error, |()| Submission::Parked)
             }
+            Ok(Intent::Members(list)) => {
+                self.calls.list_members(self, request_id, list);
+                Submission::Pending
+            }
             Ok(Intent::Listing(listing)) => {
                 let mut listing = Streamed::Listing(Listing::begin(tenant, listing, style, out));
                 let has_more = !style.head_only && self.write_next_chunk(&mut listing, out);

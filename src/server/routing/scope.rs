@@ -10,6 +10,7 @@ pub(super) fn check(scope: &Scope, route: &Route, intent: &Intent<'_>) -> Result
         Intent::RequestReply(intent) => {
             scope.permit(Class::Ephemeral, Action::Produce, &intent.queue.name)
         }
+        Intent::Members(list) => scope.permit(Class::Ephemeral, Action::Consume, &list.queue.name),
         // These carry the scope, because they filter by it or must first resolve ids to names.
         Intent::Listing(_)
         | Intent::Activity(_)

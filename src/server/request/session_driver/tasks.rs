@@ -10,7 +10,7 @@ use queen_auth::Principal;
 use queen_cluster::JoinState;
 use queen_messaging::Departure;
 use queen_messaging::api::session::control::{ClientNames, Frame, Operation, decode};
-use queen_messaging::api::session::data::{CallFrame, check_published};
+use queen_messaging::api::session::data::{CallFrame, PublishFrame, check_published};
 use queen_messaging::session::{Admission, Client, Pause};
 use queen_net::websocket::decoder::Payload;
 use queen_net::websocket::{CloseReason, Message, ReadEnd, Reader};
@@ -177,13 +177,21 @@ async fn wait_for_link(driver: &SessionDriver) {
 
 async fn broadcast(driver: &SessionDriver, frame: CallFrame<'_>) -> Result<(), CloseReason> {
     wait_for_expensive_turn(driver).await;
-    driver.input(|session, messaging, now| session.execute_checked(messaging, now, frame, Ok(())))
+    driver.input(|session, messaging, now| {
+        session.call(messaging, now, frame)?;
+        session.count_calls(messaging);
+        Ok(())
+    })
 }
 
-async fn publish_large(driver: &SessionDriver, frame: CallFrame<'_>) -> Result<(), CloseReason> {
-    let payload = frame.published().cloned().unwrap_or_default();
+async fn publish_large(driver: &SessionDriver, frame: PublishFrame<'_>) -> Result<(), CloseReason> {
+    let payload = frame.body.bytes.clone();
     let check = offload(driver, payload.len(), move || check_published(&payload)).await;
-    driver.input(|session, messaging, now| session.execute_checked(messaging, now, frame, check))
+    driver.input(|session, messaging, now| {
+        session.publish(messaging, now, frame, check)?;
+        session.count_calls(messaging);
+        Ok(())
+    })
 }
 
 async fn execute_control(

@@ -129,6 +129,7 @@ pub struct EphemeralConfig {
     /// Limit on the total payload size of all queues; at least 1.
     pub max_bytes: u64,
     pub queue_max_bytes: u64,
+    pub messaging_max_bytes: u64,
     pub queue_max_length: u64,
     pub lease_ms: u64,
     pub retry_limit: u32,

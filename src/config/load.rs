@@ -271,6 +271,7 @@ impl Loader {
         EphemeralConfig {
             max_bytes,
             queue_max_bytes,
+            messaging_max_bytes: args.messaging_max_bytes,
             queue_max_length: args.ephemeral_queue_max_length,
             lease_ms: args.ephemeral_lease_s * 1_000,
             retry_limit: args.ephemeral_retry_limit as u32,

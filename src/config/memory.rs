@@ -74,6 +74,7 @@ impl Loader {
         for (name, value, divisor) in [
             ("QUEEN_EPHEMERAL_MAX_BYTES", &mut ephemeral.ephemeral_max_bytes, 16),
             ("QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", &mut ephemeral.ephemeral_queue_max_bytes, 32),
+            ("QUEEN_MESSAGING_MAX_BYTES", &mut ephemeral.messaging_max_bytes, 8),
             ("QUEEN_DURABLE_CACHE_BYTES", &mut durable.durable_cache_bytes, 16),
             ("QUEEN_DEDUP_CACHE_BYTES", &mut durable.dedup_cache_bytes, 32),
             ("QUEEN_REQUEST_BUFFER_BYTES", &mut server.request_buffer_bytes, 32),
@@ -111,8 +112,8 @@ impl Config {
         let batch_bytes = user_limits.batch_bytes();
         UserTotals {
             sessions: (3 * server.max_connections as u64 / 4).max(1),
-            subscription_bytes: three_eighths(ephemeral.max_bytes.max(8 * MIB)),
-            call_bytes: (ephemeral.max_bytes / 4).max(2 * batch_bytes),
+            subscription_bytes: three_eighths(ephemeral.messaging_max_bytes / 2),
+            call_bytes: (ephemeral.messaging_max_bytes / 8).max(2 * batch_bytes),
             input_bytes: three_eighths(server.request_buffer_bytes as u64).max(3 * batch_bytes),
             output_bytes: server.response_buffer_bytes as u64,
             has_tenancy: self.tenancy.header,
@@ -126,6 +127,7 @@ impl Config {
         let budgets = [
             ("ephemeral", ephemeral.max_bytes),
             ("ephemeral_queue", ephemeral.queue_max_bytes),
+            ("messaging", ephemeral.messaging_max_bytes),
             ("durable_cache", durable.cache_bytes as u64),
             ("dedup_cache", durable.dedup_cache_bytes as u64),
             ("request_buffer", server.request_buffer_bytes as u64),

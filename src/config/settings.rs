@@ -174,6 +174,10 @@ pub(super) struct EphemeralArgs {
     #[arg(long, env = "QUEEN_EPHEMERAL_MAX_BYTES", default_value = "268435456")]
     #[arg(value_parser = quantity(Unit::Bytes, 0, QUOTA_MAX))]
     pub ephemeral_max_bytes: u64,
+    /// Limit on the memory of calls and topics: half for workers and subscribers, and a quarter each for waiting calls and undelivered messages.
+    #[arg(long, env = "QUEEN_MESSAGING_MAX_BYTES", default_value = "268435456")]
+    #[arg(value_parser = quantity(Unit::Bytes, 1 << 20, QUOTA_MAX))]
+    pub messaging_max_bytes: u64,
     /// Default and maximum for the total payload size of one queue.
     #[arg(long, env = "QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", default_value = "16777216")]
     #[arg(value_parser = quantity(Unit::Bytes, 1, QUOTA_MAX))]

@@ -51,6 +51,11 @@ impl TopicTraffic {
 }
 
 impl QueueTraffic {
+    /// How busy a queue or topic has been. A push that has subscribers also counts as published.
+    pub fn messages(&self) -> u64 {
+        self.pushed.max(self.topic.published)
+    }
+
     /// Whether the queue has or has had subscribers on sessions.
     pub fn is_topic(&self) -> bool {
         self.subscribers > 0 || self.topic != TopicTraffic::default()

@@ -17,9 +17,9 @@ use super::queue::options_of;
 use super::waiters::{RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::SharedGroup;
-use crate::types::{Configure, Depth, QueueEvent, Reply, ShardOp, Tier};
-use queen_types::limits;
-use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId};
+use crate::shard::QueueEvent;
+use crate::types::{Configure, Depth, Reply, ShardOp, Tier};
+use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, limits};
 
 impl Shard {
     /// Declares a queue or replaces its options, keeping its messages.
@@ -112,9 +112,9 @@ impl Shard {
         let shared = Arc::clone(&self.queues[queue].shared);
         shared.touch(event.now);
         if shared.is_attached() {
-            event.tell_service(QueueEvent::Reset(self.queues[queue].address()));
+            event.notify(QueueEvent::Reset(self.queues[queue].queue_ref()));
         }
-        let dropped = self.reset_rings(event.now, queue) + shared.waiting_calls().0;
+        let dropped = self.reset_rings(event.now, queue);
         let reply = Reply::Reset { dropped };
         self.broadcast_op(event, request_id, &shared, &ShardOp::Reset, reply)
     }
@@ -263,9 +263,8 @@ impl Shard {
             return Err(RequestError::QueueNotFound { queue: name.into() });
         };
         let charge = self.reserve_depth(request_id.peer(), queue)?;
-        let mut depth = Depth { charge, ..self.local_depth(event, queue, group_filter) };
+        let depth = Depth { charge, ..self.local_depth(event, queue, group_filter) };
         let shared = Arc::clone(&self.queues[queue].shared);
-        depth.pending += shared.waiting_calls().0;
         let op = ShardOp::Depth { group: group_filter.map(Arc::from), cancel_at: Arc::default() };
         let reply = Reply::Depth(Box::new(depth));
         Ok(self.broadcast_op(event, request_id, &shared, &op, reply))

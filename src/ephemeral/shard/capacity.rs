@@ -190,15 +190,12 @@ impl Shard {
     ) -> Result<(), RequestError> {
         let shared = &self.queues[queue].shared;
         let options = self.options(queue);
-        let (kept, kept_bytes) = match options.policy {
-            Policy::DropOldest => shared.waiting_calls(),
-            Policy::Reject => return Err(shared.full_error(options, shared.bytes() + needed.bytes)),
-        };
-        let bytes = kept_bytes + needed.bytes;
-        if bytes > options.max_bytes || kept + needed.messages > options.max_length {
-            return Err(shared.full_error(options, bytes));
+        match options.policy {
+            Policy::DropOldest => {
+                options.check_fits_empty(shared.name(), needed.messages, needed.bytes)
+            }
+            Policy::Reject => Err(shared.full_error(options, shared.bytes() + needed.bytes)),
         }
-        Ok(())
     }
 
     /// Releases any tenant and broker bytes reserved for a rejected push.

@@ -3,10 +3,15 @@
 //! Each entry point of `Shard` creates an [`Event`], passes it down, and ends it with
 //! `Shard::finish_event`. A function that takes only the time emits no effects and uses no budget.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
+
 use super::partition::ResponseSize;
-use crate::types::{QueueEvent, Reply, ShardMessage};
+use crate::registry::SharedQueue;
+use crate::types::{Publish, QueueRef, Reply, ShardMessage};
 use queen_types::limits::EXPIRE_STEP_MAX;
-use queen_types::{MonoTime, RequestId};
+use queen_types::{MonoTime, RequestId, TenantId};
 
 /// An action for the event loop to perform on behalf of the shard.
 #[derive(Debug)]
@@ -16,8 +21,21 @@ pub enum Effect {
     Reply { request_id: RequestId, reply: Reply },
     /// Send a message to another shard.
     Send { shard: u16, message: ShardMessage },
-    /// Pass an event to [`Messaging::on_queue_event`](crate::messaging::Messaging::on_queue_event).
+    /// Pass an event to the layer that holds the [attachments](super::Shard::attach).
     Queue(Box<QueueEvent>),
+}
+
+/// All but `Pushed` occur on the queue's home shard.
+#[derive(Debug)]
+pub enum QueueEvent {
+    /// An attached queue has been reset.
+    Reset(QueueRef),
+    /// An attached queue has been deleted, or has moved.
+    Removed(QueueRef),
+    /// This shard has stored a [`Push`](crate::types::Push) to a queue that forwards them.
+    Pushed { queue: Arc<SharedQueue>, payloads: Vec<Bytes>, ttls_ms: Vec<Option<u64>> },
+    /// A push that must not be stored. The receiver replies with an [`Effect::Reply`].
+    Publish { request_id: RequestId, tenant: TenantId, publish: Publish<'static> },
 }
 
 /// The time of an event, the effects that it has produced, and its remaining budgets.
@@ -49,7 +67,7 @@ impl<'a> Event<'a> {
     }
 
     #[cold]
-    pub(super) fn tell_service(&mut self, event: QueueEvent) {
+    pub(super) fn notify(&mut self, event: QueueEvent) {
         self.effects.push(Effect::Queue(Box::new(event)));
     }
 

@@ -55,11 +55,7 @@ impl Shard {
             if single_shard {
                 let length: u64 = rings().map(|ring| ring.slots.live()).sum();
                 let bytes: u64 = rings().map(|ring| ring.slots.live_bytes()).sum();
-                let (calls, call_bytes) = queue.shared.waiting_calls();
-                assert_eq!(
-                    (length + calls, bytes + call_bytes),
-                    (queue.shared.length(), queue.shared.bytes())
-                );
+                assert_eq!((length, bytes), (queue.shared.length(), queue.shared.bytes()));
                 assert!(!queue.shared.is_dead(), "dead queue is still cached");
             }
         }
@@ -67,7 +63,7 @@ impl Shard {
             let shared = &hibernated.shared;
             assert!(self.names.has(shared, QueueKey::Hibernated(key)));
             if single_shard {
-                assert_eq!((shared.length(), shared.bytes()), shared.waiting_calls());
+                assert_eq!((shared.length(), shared.bytes()), (0, 0));
                 assert_eq!(shared.waiters(), 0);
                 assert!(!shared.is_dead(), "dead queue is still cached");
             }

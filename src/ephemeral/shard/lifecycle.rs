@@ -16,9 +16,9 @@ use super::partition::{Changes, Ring, RingOptions, SlotState};
 use super::queue::LocalQueue;
 use crate::registry::{CURSOR_BYTES, DropCause, QueueRegistry, SharedQueue};
 use crate::routing;
-use crate::types::{DropCounts, GroupId, QueueEvent, QueueRef};
-use queen_types::limits;
-use queen_types::{DEFAULT_PARTITION, MonoTime, RequestError, TenantId};
+use crate::shard::QueueEvent;
+use crate::types::{DropCounts, GroupId, QueueRef};
+use queen_types::{DEFAULT_PARTITION, MonoTime, RequestError, TenantId, limits};
 
 /// The result of [`Shard::with_ring`].
 pub(super) struct RingOutcome<R> {
@@ -106,13 +106,25 @@ impl Shard {
         (self.queues[key].shared.generation() == queue.generation).then_some(key)
     }
 
+    /// Like `find_queue`, but ignores a placeholder, which may have no rings or groups.
+    #[inline]
+    pub(super) fn find_promoted_queue(
+        &mut self,
+        event: &mut Event<'_>,
+        tenant: TenantId,
+        name: &str,
+    ) -> Option<QueueId> {
+        self.find_queue(event, tenant, name)
+            .filter(|&key| !self.queues[key].shared.is_placeholder())
+    }
+
     pub(super) fn find_or_create_queue(
         &mut self,
         event: &mut Event<'_>,
         tenant: TenantId,
         name: &str,
     ) -> Result<QueueId, RequestError> {
-        if let Some(key) = self.find_queue(event, tenant, name) {
+        if let Some(key) = self.find_promoted_queue(event, tenant, name) {
             return Ok(key);
         }
         let shared_tenant = self.tenants.get(&self.registry, tenant)?;
@@ -122,9 +134,20 @@ impl Shard {
         if self.settings.implicit_idle_ms > 0 {
             self.reclaimer.insert(event.now, &shared);
         }
+        // A placeholder already has local state.
+        Ok(self
+            .find_local_queue(event, tenant, name)
+            .unwrap_or_else(|| self.add_new_queue(event, shared)))
+    }
+
+    pub(super) fn add_new_queue(
+        &mut self,
+        event: &mut Event<'_>,
+        shared: Arc<SharedQueue>,
+    ) -> QueueId {
         let key = self.add_queue(shared, true);
         self.watch_new_queue(event, key);
-        Ok(key)
+        key
     }
 
     /// `collects` makes this shard responsible for removing the queue once it is idle.
@@ -152,7 +175,7 @@ impl Shard {
         let shared = Arc::clone(&self.queues[key].shared);
         assert!(shared.is_dead());
         if shared.is_attached() && self.queues[key].home == self.settings.shard {
-            event.tell_service(QueueEvent::Removed(self.queues[key].address()));
+            event.notify(QueueEvent::Removed(self.queues[key].queue_ref()));
         }
         let parked = self.unpark_all(event.now, key);
 

@@ -1,4 +1,4 @@
-//! Estimates how many *pollers* a queue has on one shard: consumers that pop without a subscription.
+//! Estimates how many *pollers* a queue has on one shard: consumers that pop over HTTP.
 //!
 //! A poller has no identity, so each connection counts as one. Pops that are forwarded or pipelined
 //! share a connection, so the estimate is at least the number that have recently waited together.

@@ -10,10 +10,9 @@ use std::sync::Arc;
 use super::capacity::{CapacityRequest, ReserveOutcome};
 use super::event::Event;
 use super::keys::{QueueId, RingId};
-use super::queue::LocalQueue;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::registry::QueueRegistry;
-use crate::types::{MessageTtl, Push, Pushed, QueueEvent, Reply, TopicMessages};
+use crate::shard::QueueEvent;
+use crate::types::{MessageTtl, Push, Pushed, Reply};
 use queen_types::{
     DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit,
 };
@@ -120,7 +119,7 @@ impl Shard {
         needed: &mut CapacityRequest,
     ) -> Result<PushOutcome, RequestError> {
         let name = push.queue.as_str();
-        let known = self.find_queue(event, tenant, name);
+        let known = self.find_promoted_queue(event, tenant, name);
         self.check_fits_empty(known, name, needed.messages, needed.bytes)?;
         if !needed.budgets_reserved {
             self.registry.overhead().check_push()?;
@@ -187,9 +186,13 @@ impl Shard {
 
     fn store(&mut self, event: &mut Event<'_>, key: RingId, push: &mut Push<'_>) -> Pushed {
         let local = &self.queues[self.rings[key].queue];
-        let has_destinations = local.shared.has_destinations();
-        if has_destinations {
-            fan_out(event, &self.registry, local, push);
+        let forwards_pushes = local.shared.forwards_pushes();
+        if forwards_pushes {
+            event.notify(QueueEvent::Pushed {
+                queue: Arc::clone(&local.shared),
+                payloads: push.payloads.clone(),
+                ttls_ms: push.ttls_ms.clone(),
+            });
         }
         let payloads = std::mem::take(&mut push.payloads);
         let mut result = Pushed::without_ttl(payloads.len() as u32);
@@ -219,7 +222,7 @@ impl Shard {
         }
         self.highest_sequence = self.highest_sequence.max(ring.slots.tail());
         let groups = ring.groups.ids();
-        if has_destinations {
+        if forwards_pushes {
             let options = self.ring_options(queue);
             self.with_ring(key, |ring, changes| {
                 ring.retire_unclaimed(result.count, options, changes)
@@ -243,22 +246,4 @@ impl Shard {
         self.arm_ring(event.now, key);
         result
     }
-}
-
-/// Sends the messages of a push to the queue's subscribers.
-#[inline(never)]
-fn fan_out(
-    event: &mut Event<'_>,
-    registry: &QueueRegistry,
-    LocalQueue { shared, options, .. }: &LocalQueue,
-    push: &Push<'_>,
-) {
-    shared.count_published(push.payloads.len() as u64);
-    let messages = TopicMessages {
-        payloads: push.payloads.clone(),
-        ttls_ms: push.ttls_ms.clone(),
-        subject: None,
-    };
-    let publication = shared.publication(registry.config(), options, messages);
-    event.tell_service(QueueEvent::Pushed(shared.destinations(), Arc::new(publication)));
 }

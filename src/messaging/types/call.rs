@@ -28,7 +28,7 @@ pub struct Call {
     pub origin: CallOrigin,
     pub queue: Arc<QueueAddress>,
     pub kind: CallKind,
-    /// The call waits while its queue has no live consumer.
+    /// The call waits while its service has no worker.
     pub waits_for_responder: bool,
     /// On this broker's clock. Brokers send each other the time that is left.
     #[serde(skip)]

@@ -260,7 +260,12 @@ mod tests {
         let engine = endpoints.pop().unwrap();
         let mesh = endpoints.pop().unwrap();
         let shard = Shard::new(settings, Arc::clone(&registry));
-        Fixture { core: ShardCore::new(mesh, shard, registry).with_engine(handle), engine, inbox }
+        Fixture {
+            core: ShardCore::new(mesh, shard, SharedMessaging::new(&registry, 0))
+                .with_engine(handle),
+            engine,
+            inbox,
+        }
     }
 
     fn request_id(request: u64) -> RequestId {

@@ -131,7 +131,7 @@ impl QueueSeries {
 }
 
 /// Whether a queue is full, is stuck or has lost messages, whether trusted clients use it, its lag
-/// and dead letters, and its pushed messages.
+/// and dead letters, and its pushed or published messages.
 type Rank = Reverse<(bool, bool, u64, u64)>;
 
 /// The [`QUEUE_SERIES_MAX`] queues with the highest [`Rank`].
@@ -168,7 +168,8 @@ impl TopQueues {
         let is_troubled = queue.stuck_groups + queue.traffic.topic.lost > 0
             || queue.fill.is_some_and(|fill| fill >= FULL);
         let waiting = queue.backlog.lag + queue.backlog.dead_letters;
-        let rank = Reverse((is_troubled, !queue.is_only_from_users, waiting, queue.traffic.pushed));
+        let rank =
+            Reverse((is_troubled, !queue.is_only_from_users, waiting, queue.traffic.messages()));
         let is_outranked = self.named.len() == QUEUE_SERIES_MAX
             && self.named.last_key_value().is_some_and(|((last, ..), _)| *last <= rank);
         if name == OTHER_QUEUES || is_outranked {

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use crate::monitoring::BrokerState;
+use queen_messaging::Resource;
 use queen_types::limits::{CURSORS_MAX, DURABLE_LONG_POLLS_MAX, QUEUES_MAX};
 
 pub(super) struct BudgetUsage {
@@ -17,11 +18,14 @@ const FREE_QUEUES: &str = "Consume messages, give abandoned queues such as reply
     policy, or raise QUEEN_EPHEMERAL_MAX_BYTES.";
 const DELETE_QUEUES: &str = "Delete unused queues and groups, or give them an expires policy.";
 const FEWER_CONSUMERS: &str = "Use fewer consumers.";
+const FEWER_MEMBERS: &str = "Close unused subscriptions, or raise QUEEN_MESSAGING_MAX_BYTES.";
+const MORE_WORKERS: &str = "Add workers, or raise QUEEN_MESSAGING_MAX_BYTES.";
 const CHECK_DATABASE: &str = "Check the latency of PostgreSQL, or send fewer requests at once.";
 
 pub(super) fn usage(broker: &BrokerState) -> Vec<BudgetUsage> {
     let BrokerState { status, registry, metrics, budgets, network, engine, queries, .. } = broker;
     let (engine, queries) = (engine.as_ref(), queries.as_ref());
+    let messaging = broker.messaging.budget();
     let cores = || metrics.cores().iter();
     let core_buffer_bytes = cores().map(|core| core.connection_buffer_bytes()).max();
     let long_polls = status.engines.iter().map(|engine| engine.waiting()).max();
@@ -41,6 +45,8 @@ pub(super) fn usage(broker: &BrokerState) -> Vec<BudgetUsage> {
         ),
         ("ephemeral_queues", registry.queue_count() as f64 / QUEUES_MAX as f64, DELETE_QUEUES),
         ("ephemeral_cursors", registry.cursors() as f64 / CURSORS_MAX as f64, DELETE_QUEUES),
+        ("workers_and_subscribers", messaging.fill(Resource::MemberBytes), FEWER_MEMBERS),
+        ("waiting_calls", messaging.fill(Resource::CallBytes), MORE_WORKERS),
         (
             "durable_long_polls",
             long_polls.unwrap_or(0) as f64 / DURABLE_LONG_POLLS_MAX as f64,

@@ -25,8 +25,8 @@ use crate::{Status, pinning};
 use queen_durable::query::QueryHandle;
 use queen_durable::status::SharedCounts;
 use queen_ephemeral::registry::QueueRegistry;
-use queen_metrics::unix_now_us;
-use queen_metrics::{History, Interval, MetricsRegistry};
+use queen_messaging::SharedMessaging;
+use queen_metrics::{History, Interval, MetricsRegistry, unix_now_us};
 use queen_types::TenantId;
 pub(crate) use view::{BrokerState, BrokerView, FIXED_REPORT, LocalResponse, ReportPermit};
 
@@ -35,6 +35,7 @@ pub(crate) use view::{BrokerState, BrokerView, FIXED_REPORT, LocalResponse, Repo
 pub(crate) struct Sources {
     pub(crate) metrics: MetricsRegistry,
     pub(crate) registry: Arc<QueueRegistry>,
+    pub(crate) messaging: Arc<SharedMessaging>,
     pub(crate) status: Arc<Status>,
     pub(crate) queries: Option<QueryHandle>,
     /// The directories whose disk space is reported, each with its label.

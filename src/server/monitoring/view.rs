@@ -12,6 +12,7 @@ use queen_api::JSON;
 use queen_cluster::{Cluster, LeaderClient, OwnerClient};
 use queen_durable::query::QueryHandle;
 use queen_ephemeral::registry::QueueRegistry;
+use queen_messaging::SharedMessaging;
 use queen_metrics::MetricsRegistry;
 use queen_types::{BufferBudgets, PauseTarget, RequestError, TenantId};
 
@@ -29,6 +30,7 @@ const TOO_MANY_REPORTS: RequestError = RequestError::Overloaded {
 pub(crate) struct BrokerState {
     pub(crate) status: Arc<Status>,
     pub(crate) registry: Arc<QueueRegistry>,
+    pub(crate) messaging: Arc<SharedMessaging>,
     pub(crate) cluster: Arc<Cluster>,
     /// `None` without a database.
     pub(crate) queries: Option<QueryHandle>,

@@ -29,8 +29,9 @@ use queen_cluster::{Cluster, Inbound, LeaderClient, OwnerClient};
 use queen_durable::query::QueryHandle;
 use queen_ephemeral::api::listing::Listing;
 use queen_ephemeral::api::scope;
-use queen_ephemeral::registry::{CONSUMER_GRACE_MS, QueueRegistry};
+use queen_ephemeral::registry::QueueRegistry;
 use queen_http::{Head, ParseError, ResponseHead, ResponseStyle, write_response};
+use queen_messaging::{SharedMessaging, WORKER_GRACE_MS};
 use queen_metrics::{CoreCounters, MetricsRegistry, RequestRecorder};
 use queen_net::{
     AdmissionPolicy, Body, ConnectionCount, Connections, Decoded, Deferral, Disposition,
@@ -45,6 +46,7 @@ pub(super) type Handled = Disposition<UnsentDelivery, Streamed>;
 pub(crate) struct HandlerParts {
     pub(crate) core: ShardCore,
     pub(crate) registry: Arc<QueueRegistry>,
+    pub(crate) messaging: Arc<SharedMessaging>,
     pub(crate) status: Arc<Status>,
     pub(crate) cluster: Arc<Cluster>,
     /// `None` without a database.
@@ -111,7 +113,7 @@ impl RequestHandler {
         connections: &Connections<RequestHandler>,
     ) -> RequestHandler {
         if parts.has_fixed_port {
-            parts.registry.expect_consumers_until(runtime::now().after_ms(CONSUMER_GRACE_MS));
+            parts.messaging.expect_workers_until(runtime::now().after_ms(WORKER_GRACE_MS));
         }
         let counters = Arc::clone(parts.metrics.core(usize::from(parts.core_id)));
         counters.connection_buffer_bytes.get_or_init(|| connections.connection_budget().gauge());
@@ -122,6 +124,7 @@ impl RequestHandler {
             cluster: Arc::clone(&parts.cluster),
             queries: parts.queries.clone(),
             engine: parts.core.engine().cloned(),
+            messaging: parts.messaging,
             metrics: parts.metrics,
             monitor: parts.monitor,
             budgets: connections.budgets().clone(),

@@ -35,7 +35,8 @@ pub(super) struct UnpublishedOverhead {
 
 impl LocalQueue {
     pub(super) fn overhead_bytes(&self) -> i64 {
-        (size_of::<LocalQueue>() + self.groups.len() * size_of::<QueueGroup>()) as i64
+        let own_bytes = if self.was_placeholder { 0 } else { size_of::<LocalQueue>() };
+        (own_bytes + self.groups.len() * size_of::<QueueGroup>()) as i64
             + self.traffic.charged_bytes
     }
 }
@@ -106,7 +107,7 @@ impl Shard {
     ///
     /// # Errors
     /// [`RequestError::Overloaded`] if the tenant has too many such requests.
-    pub fn charge_waiting(
+    pub(super) fn charge_waiting(
         &mut self,
         tenant: TenantId,
         bytes: usize,

@@ -13,7 +13,7 @@ use crate::status::Database;
 use queen_cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread, Role};
 use queen_config::Config;
 use queen_durable::engine;
-use queen_ephemeral::registry::CONSUMER_GRACE_MS;
+use queen_messaging::WORKER_GRACE_MS;
 use queen_types::Placement;
 
 /// After this long the broker starts serving without a role.
@@ -45,20 +45,21 @@ pub(super) fn join(
             Role::Unknown => engine::Role::Unknown,
         });
     });
-    let registry = Arc::clone(&shared.registry);
+    let messaging = Arc::clone(&shared.messaging);
     let status = Arc::clone(&shared.status);
     let on_placement = Box::new(move |placement: Placement| {
+        let registry = messaging.registry();
         // The previous owner of a queue may have declared it since the last poll.
         if registry.has_peers() || placement.peers().next().is_some() {
             status.catalog.sync(CATALOG_SYNC_TIMEOUT);
         }
         if **registry.placement() != placement {
-            registry.expect_consumers_until(queen_runtime::now().after_ms(CONSUMER_GRACE_MS));
+            messaging.expect_workers_until(queen_runtime::now().after_ms(WORKER_GRACE_MS));
         }
         registry.set_placement(placement);
     });
-    let registry = Arc::clone(&shared.registry);
-    let on_settled = Box::new(move |previous| registry.report_gaps_since(&previous));
+    let messaging = Arc::clone(&shared.messaging);
+    let on_settled = Box::new(move |previous| messaging.report_gaps_since(&previous));
     let heartbeat = HeartbeatConfig {
         cluster: Arc::clone(&shared.cluster),
         endpoint: Arc::clone(&shared.endpoint),

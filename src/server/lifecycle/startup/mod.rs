@@ -37,6 +37,7 @@ use queen_durable::query::QueryHandle;
 use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
 use queen_ephemeral::shard::{Shard, ShardSettings};
 use queen_ephemeral::types::Incarnation;
+use queen_messaging::SharedMessaging;
 use queen_metrics::{self as metrics, MetricsRegistry};
 use queen_net::listener::{self, ListenError};
 use queen_net::{Balancer, Settings};
@@ -235,6 +236,7 @@ fn registry_config(config: &Config) -> RegistryConfig {
 /// State and channels that the threads share, created before any of them starts.
 struct Shared {
     registry: Arc<QueueRegistry>,
+    messaging: Arc<SharedMessaging>,
     /// A random id for this run of the broker.
     incarnation: Incarnation,
     cluster: Arc<Cluster>,
@@ -272,10 +274,11 @@ impl Shared {
         let (notifiers, wake_sockets): (Vec<_>, Vec<_>) = pairs?.into_iter().unzip();
         let incarnation = Incarnation::random();
         let budget = |limit_bytes| BufferBudget::with_tenancy(limit_bytes, config.tenancy.header);
+        let registry = QueueRegistry::new(registry_config(config));
+        let registry = Arc::new(registry.with_tenancy(config.tenancy.header));
         Ok(Shared {
-            registry: Arc::new(
-                QueueRegistry::new(registry_config(config)).with_tenancy(config.tenancy.header),
-            ),
+            messaging: SharedMessaging::new(&registry, config.ephemeral.messaging_max_bytes),
+            registry,
             incarnation,
             cluster: Arc::new(Cluster::new(format!("{:x}", incarnation.0), status.log_groups())),
             leaderships: Vec::from_iter(
@@ -328,6 +331,7 @@ fn start_monitor(config: &Config, shared: &Shared) -> io::Result<(MetricsRegistr
     let sources = Sources {
         metrics: MetricsRegistry::new(usize::from(config.server.shards)),
         registry: Arc::clone(&shared.registry),
+        messaging: Arc::clone(&shared.messaging),
         status: Arc::clone(&shared.status),
         queries: shared.queries.clone(),
         directories: database::directories(config),
@@ -376,7 +380,7 @@ fn core_parts(
         let registry = &shared.registry;
         let shard = Shard::new(settings, Arc::clone(registry))
             .with_response_budget(shared.budgets.responses.clone());
-        let core = ShardCore::new(mesh, shard, Arc::clone(registry));
+        let core = ShardCore::new(mesh, shard, Arc::clone(&shared.messaging));
         Ok(CoreParts {
             io: match config.server.io {
                 config::IoChoice::Auto => IoChoice::Auto,
@@ -397,6 +401,7 @@ fn core_parts(
                     None => core,
                 },
                 registry: Arc::clone(registry),
+                messaging: Arc::clone(&shared.messaging),
                 status: Arc::clone(&shared.status),
                 cluster: Arc::clone(&shared.cluster),
                 queries: shared.queries.clone(),

@@ -11,6 +11,7 @@ use queen_auth::Class;
 use queen_durable::stats::sampler::Backlog;
 use queen_ephemeral::registry::SharedQueue;
 use queen_ephemeral::types::{Policy, Tier};
+use queen_messaging::SharedTopic;
 use queen_metrics::{QueueTraffic, per_second};
 
 const HISTORY_POINTS_MAX: usize = 120;
@@ -130,7 +131,7 @@ pub(super) struct QueueActivity {
     pub(super) unconsumed: u64,
     /// Since when there have been such messages, and no consumer.
     pub(super) unconsumed_since: Option<Instant>,
-    /// Only the calls and publishes of end users have used it, so they may have made its name up.
+    /// No trusted client has sent it a message, so end users may have made its name up.
     pub(super) is_only_from_users: bool,
     pub(super) is_inbox: bool,
     pub(super) is_declared: bool,
@@ -174,7 +175,11 @@ impl QueueActivity {
         let is_declared = configuration.tier == Tier::Declared;
         let is_temporary = !is_declared || options.queue_expires_ms.is_some();
         let is_inbox = is_temporary && is_inbox_name(queue.name());
-        let traffic = queue.traffic();
+        let mut traffic = queue.traffic();
+        let topic = queue.find_extension::<SharedTopic>();
+        if let Some(topic) = topic {
+            topic.add_to(&mut traffic);
+        }
         let depth = queue.length();
         let rejects = options.policy == Policy::Reject;
         let fill =
@@ -182,10 +187,9 @@ impl QueueActivity {
         // Messages that expire, in a queue that nobody has ever read, are a cache.
         let is_cache = options.ttl_ms.is_some() && traffic.popped == 0;
         let needs_consumer = rejects && !is_inbox && !is_cache;
-        // The rules for services cover these.
-        let unconsumed = depth.saturating_sub(queue.waiting_user_calls());
         let is_only_from_users = !is_declared
-            && traffic.pushed <= queue.user_pushes()
+            && traffic.pushed == 0
+            && traffic.topic.published <= topic.map_or(0, SharedTopic::user_publishes)
             && traffic.consumers == traffic.subscribers;
         QueueActivity {
             name: Arc::clone(queue.name()),
@@ -199,7 +203,7 @@ impl QueueActivity {
             traffic,
             bytes: Some((queue.bytes(), options.max_bytes)),
             rejecting_fill: rejects.then_some(fill),
-            unconsumed: if needs_consumer { unconsumed } else { 0 },
+            unconsumed: if needs_consumer { depth } else { 0 },
             is_only_from_users,
             is_inbox,
             is_declared,
@@ -239,15 +243,16 @@ impl QueueActivity {
     ) -> QueueTraffic {
         let mut before = previous.map_or(baseline, |previous| previous.traffic);
         self.recent = previous.and_then(|previous| previous.recent.clone());
-        if self.traffic.pushed < before.pushed {
+        if self.traffic.pushed < before.pushed
+            || self.traffic.topic.published < before.topic.published
+        {
             // The queue was created again.
             before = QueueTraffic::default();
             self.recent = None;
         }
         let increase = increase(before, self.traffic);
-        // Deliveries to subscribers count as pops, but consume nothing.
         if self.unconsumed > 0
-            && (increase.popped == 0 || self.traffic.subscribers > 0)
+            && increase.popped == 0
             && self.traffic.consumers == self.traffic.subscribers
         {
             let since = previous.and_then(|previous| previous.unconsumed_since);
@@ -258,6 +263,8 @@ impl QueueActivity {
             + increase.rejected
             + increase.dropped
             + increase.dedup_misses
+            + increase.topic.published
+            + increase.topic.delivered
             + increase.topic.lost
             > 0
         {

@@ -131,7 +131,9 @@ fn capacity_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Proble
     if let Some(fill) = queue.rejecting_fill.filter(is_full) {
         return Some(Problem::Full { fill, messages, rejected });
     }
-    let has_consumers = queue.traffic.consumers > queue.traffic.subscribers;
+    // A service or topic needs no consumer.
+    let has_consumers =
+        queue.traffic.consumers > queue.traffic.subscribers || queue.is_without_messages_or_groups;
     (rejected > 0).then_some(Problem::Rejected { messages: rejected, has_consumers })
 }
 

@@ -271,7 +271,7 @@ fn series_name(queue: &QueueActivity) -> &str {
     };
     let traffic = queue.traffic;
     let is_busy =
-        traffic.pushed >= IMPLICIT_MESSAGES_MIN || traffic.rejected + traffic.topic.lost > 0;
+        traffic.messages() >= IMPLICIT_MESSAGES_MIN || traffic.rejected + traffic.topic.lost > 0;
     let is_named =
         queue.is_declared || backlog.depth >= IMPLICIT_MESSAGES_MIN || (is_busy && !queue.is_inbox);
     if is_named { &queue.name } else { OTHER_QUEUES }

@@ -159,7 +159,7 @@ pub(crate) fn sampler(monitor: &Monitor, sources: &Sources) -> impl FnMut() {
     let mut series = ServiceSeries::default();
     lock(&monitor.services).advance(unix_now_us());
     move || {
-        let reports = sources.registry.take_service_reports();
+        let reports = sources.messaging.take_service_reports();
         let mut table = lock(&monitor.services);
         for report in reports {
             series.count(&report);

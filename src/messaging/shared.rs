@@ -1,0 +1,107 @@
+//! The state that the shards of one broker share with each other and with its other threads.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use crate::budget::MessagingBudget;
+use queen_ephemeral::registry::{QueueRegistry, SharedQueue};
+use queen_ephemeral::types::ServiceReport;
+use queen_metrics::lock;
+use queen_types::{MonoTime, Placement};
+
+/// How long calls wait for a worker after the last has left, and after a start or a change of membership.
+pub const WORKER_GRACE_MS: u64 = 5_000;
+
+/// Further reports are dropped until the monitoring has taken these.
+const SERVICE_REPORTS_MAX: usize = 65_536;
+
+#[derive(Debug)]
+pub struct SharedMessaging {
+    registry: Arc<QueueRegistry>,
+    budget: MessagingBudget,
+    workers_expected_until_us: AtomicU64,
+    service_reports: Mutex<Vec<ServiceReport>>,
+    /// The topics whose subscribers must get a gap.
+    topic_gaps: Mutex<Vec<Arc<SharedQueue>>>,
+}
+
+impl SharedMessaging {
+    /// `limit_bytes` is `QUEEN_MESSAGING_MAX_BYTES`.
+    pub fn new(registry: &Arc<QueueRegistry>, limit_bytes: u64) -> Arc<SharedMessaging> {
+        Arc::new(SharedMessaging {
+            registry: Arc::clone(registry),
+            budget: MessagingBudget::new(limit_bytes, registry.has_tenancy()),
+            workers_expected_until_us: AtomicU64::new(0),
+            service_reports: Mutex::default(),
+            topic_gaps: Mutex::default(),
+        })
+    }
+
+    pub fn registry(&self) -> &Arc<QueueRegistry> {
+        &self.registry
+    }
+
+    pub fn budget(&self) -> &MessagingBudget {
+        &self.budget
+    }
+
+    /// Lets the calls of every service wait until `end`. Workers need time to arrive after a start or a
+    /// move, so call this before [`QueueRegistry::set_placement`].
+    pub fn expect_workers_until(&self, end: MonoTime) {
+        self.workers_expected_until_us.fetch_max(end.as_us(), Ordering::SeqCst);
+    }
+
+    pub(crate) fn workers_expected_until(&self) -> MonoTime {
+        MonoTime::from_us(self.workers_expected_until_us.load(Ordering::SeqCst))
+    }
+
+    pub(crate) fn report_service(&self, report: ServiceReport) {
+        let mut reports = lock(&self.service_reports);
+        if reports.len() < SERVICE_REPORTS_MAX {
+            reports.push(report);
+        }
+    }
+
+    /// Returns the reports since the last call, oldest first.
+    pub fn take_service_reports(&self) -> Vec<ServiceReport> {
+        std::mem::take(&mut lock(&self.service_reports))
+    }
+
+    /// Reports a gap for the topics that have had another owner in or since `previous`, which may have
+    /// accepted messages after the move. This must not run on a shard. The next
+    /// [`Messaging::follow_placement`](crate::Messaging::follow_placement) of any shard sends the gaps.
+    pub fn report_gaps_since(&self, previous: &Placement) {
+        self.registry.for_each_gained_since(previous, |queue| {
+            if queue.forwards_pushes() {
+                lock(&self.topic_gaps).push(Arc::clone(queue));
+            }
+        });
+    }
+
+    pub(crate) fn take_topic_gaps(&self) -> Vec<Arc<SharedQueue>> {
+        std::mem::take(&mut lock(&self.topic_gaps))
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use queen_ephemeral::registry::RegistryConfig;
+
+    pub(crate) fn shared() -> Arc<SharedMessaging> {
+        let registry = QueueRegistry::new(RegistryConfig {
+            broker_bytes: 1_000,
+            queue_bytes: 1 << 20,
+            queue_length: 10_000,
+            lease_ms: 30_000,
+            retry_limit: 5,
+            rate: None,
+            require_grant: false,
+            tenants: 2,
+            shards: 1,
+            group_expires_ms: None,
+            max_ttl_ms: None,
+        });
+        SharedMessaging::new(&Arc::new(registry), 1 << 20)
+    }
+}

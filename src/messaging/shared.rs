@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::budget::MessagingBudget;
+use crate::types::ServiceReport;
 use queen_ephemeral::registry::{QueueRegistry, SharedQueue};
-use queen_ephemeral::types::ServiceReport;
 use queen_metrics::lock;
 use queen_types::{MonoTime, Placement};
 

@@ -148,7 +148,7 @@ fn put_metadata(message: &Delivered, escaped_partition: &str, out: &mut BytesMut
 }
 
 /// Parses and clamps a decimal integer of any size. An empty value counts as absent.
-pub(super) fn clamped_param(
+pub fn clamped_param(
     key: &str,
     text: Option<&str>,
     range: RangeInclusive<u64>,

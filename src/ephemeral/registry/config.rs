@@ -31,7 +31,8 @@ pub struct RegistryConfig {
 }
 
 impl RegistryConfig {
-    pub(crate) fn clamp_ttl(&self, ttl_ms: Option<u64>) -> Option<u64> {
+    /// Limits a TTL to [`Self::max_ttl_ms`].
+    pub fn clamp_ttl(&self, ttl_ms: Option<u64>) -> Option<u64> {
         ttl_ms.map(|ms| ms.min(self.max_ttl_ms.unwrap_or(limits::TTL_MS_MAX)))
     }
 

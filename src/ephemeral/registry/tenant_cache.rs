@@ -21,10 +21,11 @@ struct CachedTenant {
 
 impl TenantCache {
     /// Returns a tenant that this shard has seen, and that is still registered.
-    pub fn find(&self, tenant: TenantId) -> Option<Arc<SharedTenant>> {
+    pub(crate) fn find(&self, tenant: TenantId) -> Option<Arc<SharedTenant>> {
         self.entries.get(&tenant)?.shared.upgrade()
     }
 
+    /// Like [`QueueRegistry::tenant`].
     pub fn get(
         &mut self,
         registry: &QueueRegistry,
@@ -43,6 +44,7 @@ impl TenantCache {
         Ok(shared)
     }
 
+    /// Charges `messages` to the tenant's rate limit, or fails with [`RequestError::RateLimited`].
     pub fn charge(
         &mut self,
         registry: &QueueRegistry,

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 
+use crate::types::Destination;
 use queen_ephemeral::registry::SharedQueue;
-use queen_ephemeral::types::Destination;
 use queen_metrics::{QueueTraffic, TopicTraffic};
 
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::QueueAddress;
 use queen_api::Failure;
-use queen_ephemeral::types::QueueAddress;
 use queen_types::MonoTime;
 
 /// A call as a client has sent it.

@@ -1,7 +1,21 @@
 //! Calls, published messages and members, with their addresses.
 
+mod address;
 mod call;
+mod member;
 mod request;
+mod service_report;
+mod topic;
+mod user_failures;
 
+pub use address::{LinkId, QueueAddress, ShardRoute};
 pub use call::{Body, Call, CallId, CallKind, CallOrigin, CallerEvent, NewCall, Outcome};
+pub use member::{
+    ListMembers, Member, MemberChange, MemberId, MemberKind, MemberPage, MemberRange,
+};
 pub use request::{Publish, QueueOperation, QueueRequest};
+pub use service_report::{
+    CallError, OTHER_SERVICES, RecentCalls, ServiceLoad, ServiceReport, WorkerReport, WorkerTotals,
+};
+pub use topic::{Destination, LogAddress, Publication, Stream, TopicMessages};
+pub use user_failures::UserFailures;

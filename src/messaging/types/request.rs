@@ -5,8 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::CallId;
-use queen_ephemeral::types::{MemberRange, QueueAddress};
+use super::{CallId, MemberRange, QueueAddress};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct QueueRequest {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use crate::monitoring::{Monitor, Sources};
 use queen_ephemeral::registry::QueueRegistry;
-use queen_ephemeral::types::{OTHER_SERVICES, ServiceLoad, ServiceReport};
+use queen_messaging::types::{OTHER_SERVICES, ServiceLoad, ServiceReport};
 use queen_metrics::{Durations, lock, unix_now_us};
 use queen_types::TenantId;
 use rules::ServiceProblem;
@@ -175,7 +175,7 @@ pub(crate) fn sampler(monitor: &Monitor, sources: &Sources) -> impl FnMut() {
 
 #[cfg(test)]
 mod tests {
-    use queen_ephemeral::types::RecentCalls;
+    use queen_messaging::types::RecentCalls;
     use queen_metrics::CallOutcome;
 
     use super::*;

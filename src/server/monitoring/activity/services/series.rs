@@ -8,7 +8,7 @@ use super::ServiceTable;
 use super::rules::ServiceProblem;
 use crate::monitoring::activity::attention::{Kind, Severity};
 use queen_ephemeral::registry::QueueRegistry;
-use queen_ephemeral::types::{OTHER_SERVICES, ServiceLoad, ServiceReport};
+use queen_messaging::types::{OTHER_SERVICES, ServiceLoad, ServiceReport};
 use queen_metrics::CallStats;
 use queen_types::TenantId;
 use queen_types::limits::QUEUE_SERIES_MAX;

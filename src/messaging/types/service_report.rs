@@ -80,7 +80,7 @@ pub struct WorkerTotals {
 impl RecentCalls {
     /// `detail` is the code of an application error, or the message of an unexpected one.
     #[inline]
-    pub fn count(
+    pub(crate) fn count(
         &mut self,
         now: MonoTime,
         outcome: CallOutcome,
@@ -94,7 +94,7 @@ impl RecentCalls {
     }
 
     /// Must accompany the count of a [`CallOutcome::Cancelled`].
-    pub fn classify_cancellation(&mut self, is_early: bool, end_user: Option<&Arc<str>>) {
+    pub(crate) fn classify_cancellation(&mut self, is_early: bool, end_user: Option<&Arc<str>>) {
         self.stats.early_cancellations += u64::from(is_early);
         match end_user {
             Some(_) if is_early => self.user_failures.early_cancellations += 1,

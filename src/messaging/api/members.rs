@@ -8,13 +8,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::pop::clamped_param;
-use super::{bad_request, queue_in_path};
 use crate::types::{
     ListMembers, Member, MemberChange, MemberId, MemberKind, MemberPage, MemberRange, QueueAddress,
 };
 use queen_api::Request;
 use queen_api::openapi::{Doc, Tag};
+use queen_ephemeral::api::pop::clamped_param;
+use queen_ephemeral::api::{bad_request, queue_in_path};
 use queen_types::RequestError;
 
 const LIMIT_DEFAULT: u64 = 100;
@@ -99,7 +99,7 @@ pub fn range(after: Option<&str>, limit: Option<u64>) -> Result<MemberRange, Req
     Ok(MemberRange { after, limit })
 }
 
-pub fn validate_label(label: Option<&RawValue>) -> Result<Option<Box<str>>, RequestError> {
+pub(crate) fn validate_label(label: Option<&RawValue>) -> Result<Option<Box<str>>, RequestError> {
     let bytes = label.map_or(0, |label| label.get().len());
     if bytes > LABEL_BYTES_MAX {
         return Err(RequestError::bad_request(format!(
@@ -109,11 +109,11 @@ pub fn validate_label(label: Option<&RawValue>) -> Result<Option<Box<str>>, Requ
     Ok(label.map(|label| label.get().into()))
 }
 
-pub fn encode_page(page: &MemberPage) -> Bytes {
+pub(crate) fn encode_page(page: &MemberPage) -> Bytes {
     serde_json::to_vec(&MembersResponse::new(page)).expect("members serialize to JSON").into()
 }
 
-pub fn encode_change(change: &MemberChange) -> Bytes {
+pub(crate) fn encode_change(change: &MemberChange) -> Bytes {
     let view = match change {
         MemberChange::Joined(member) => ChangeView::Joined(MemberView::new(member)),
         MemberChange::Left(id) => ChangeView::Left(id.to_string()),

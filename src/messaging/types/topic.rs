@@ -6,8 +6,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::ShardRoute;
-use crate::registry::{RegistryConfig, SharedQueue};
-use crate::types::EffectiveOptions;
+use queen_ephemeral::registry::{RegistryConfig, SharedQueue};
+use queen_ephemeral::types::EffectiveOptions;
 use queen_types::lower_limit;
 
 /// What a subscriber receives from its queue.
@@ -21,52 +21,52 @@ pub enum Stream {
 /// One registration of a shard's log with a queue, as that shard knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogAddress {
-    pub key: u32,
+    pub(crate) key: u32,
     /// Unique on the log's shard.
-    pub serial: u64,
+    pub(crate) serial: u64,
 }
 
 /// One registration of a log, as the queue's broker knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Destination {
-    pub route: ShardRoute,
-    pub log: LogAddress,
+    pub(crate) route: ShardRoute,
+    pub(crate) log: LogAddress,
 }
 
 /// Messages for subscribers, as a client has sent them.
 #[derive(Debug, Default)]
 pub struct TopicMessages {
     /// Valid JSON.
-    pub payloads: Vec<Bytes>,
-    /// See [`Push::ttls_ms`](super::Push::ttls_ms).
-    pub ttls_ms: Vec<Option<u64>>,
+    pub(crate) payloads: Vec<Bytes>,
+    /// See [`Push::ttls_ms`](queen_ephemeral::types::Push::ttls_ms).
+    pub(crate) ttls_ms: Vec<Option<u64>>,
     /// The subject of the publisher's token.
-    pub subject: Option<Arc<str>>,
+    pub(crate) subject: Option<Arc<str>>,
 }
 
 /// The messages of one accepted publish or push. All destinations share one copy.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Publication {
     /// See [`TenantId::as_u128`](queen_types::TenantId::as_u128).
-    pub tenant: u128,
+    pub(crate) tenant: u128,
     /// The queue's generation. Messages may have been lost before a new one.
-    pub generation: u64,
+    pub(crate) generation: u64,
     /// The queue's limits, which also apply to each log.
-    pub max_length: u64,
-    pub max_bytes: u64,
+    pub(crate) max_length: u64,
+    pub(crate) max_bytes: u64,
     /// The subject of the publisher's token.
-    pub subject: Option<Arc<str>>,
+    pub(crate) subject: Option<Arc<str>>,
     /// The size and the TTL in milliseconds of each message.
-    pub messages: Vec<(u32, Option<u64>)>,
+    pub(crate) messages: Vec<(u32, Option<u64>)>,
     /// Valid JSON, parallel to `messages`. Links carry these after the other fields.
     #[serde(skip)]
-    pub payloads: Vec<Bytes>,
-    pub payload_bytes: usize,
+    pub(crate) payloads: Vec<Bytes>,
+    pub(crate) payload_bytes: usize,
 }
 
 impl Publication {
     /// Wraps messages for the logs of `queue`.
-    pub fn new(
+    pub(crate) fn new(
         queue: &SharedQueue,
         config: &RegistryConfig,
         options: &EffectiveOptions,
@@ -91,7 +91,7 @@ impl Publication {
     }
 
     /// Returns all payloads in one buffer.
-    pub fn join_payloads(&self) -> Bytes {
+    pub(crate) fn join_payloads(&self) -> Bytes {
         match &self.payloads[..] {
             [payload] => payload.clone(),
             payloads => payloads.concat().into(),
@@ -99,7 +99,7 @@ impl Publication {
     }
 
     /// The inverse of [`Self::join_payloads`]. Returns `None` if the sizes do not match.
-    pub fn split_payloads(&mut self, mut joined: Bytes) -> Option<()> {
+    pub(crate) fn split_payloads(&mut self, mut joined: Bytes) -> Option<()> {
         self.payload_bytes = joined.len();
         for &(bytes, _) in &self.messages {
             let payload = joined.split_to(Some(bytes as usize).filter(|&it| it <= joined.len())?);

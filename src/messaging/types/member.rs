@@ -6,7 +6,7 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::types::QueueAddress;
+use super::QueueAddress;
 
 /// Identifies a member to other clients, and orders the listing. It is random, so it reveals
 /// nothing about the session, and it stays the same when the queue moves.
@@ -14,17 +14,17 @@ use crate::types::QueueAddress;
 pub struct MemberId(u64);
 
 impl MemberId {
-    pub const MIN: MemberId = MemberId(0);
+    pub(crate) const MIN: MemberId = MemberId(0);
 
-    pub fn parse(text: &str) -> Option<MemberId> {
+    pub(crate) fn parse(text: &str) -> Option<MemberId> {
         u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map(MemberId)
     }
 
-    pub fn low_bits(self) -> u32 {
+    pub(crate) fn low_bits(self) -> u32 {
         self.0 as u32
     }
 
-    pub fn successor(self) -> MemberId {
+    pub(crate) fn successor(self) -> MemberId {
         MemberId(self.0.saturating_add(1))
     }
 }
@@ -71,7 +71,7 @@ impl Member {
     }
 
     /// The size of the label, the subject and the client.
-    pub fn text_bytes(&self) -> usize {
+    pub(crate) fn text_bytes(&self) -> usize {
         let texts = [self.label.as_deref(), self.subject.as_deref(), self.client.as_deref()];
         texts.into_iter().flatten().map(str::len).sum()
     }
@@ -87,9 +87,9 @@ pub struct ListMembers {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRange {
     /// Exclusive lower bound on the id.
-    pub after: Option<MemberId>,
+    pub(crate) after: Option<MemberId>,
     /// Maximum number of rows, at least 1.
-    pub limit: u32,
+    pub(crate) limit: u32,
 }
 
 impl MemberRange {
@@ -104,9 +104,9 @@ impl MemberRange {
 pub struct MemberPage {
     pub queue: Arc<str>,
     pub waiting_calls: u64,
-    pub rows: Vec<Arc<Member>>,
+    pub(crate) rows: Vec<Arc<Member>>,
     /// The `after` of the next page, if there is one.
-    pub next: Option<MemberId>,
+    pub(crate) next: Option<MemberId>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use queen_ephemeral::routing::{partition_hash, shard_of};
 use queen_types::{PlacementKey, TenantId};
 
 /// The name of a queue, with the hashes that select its broker and its home shard.
@@ -12,7 +13,7 @@ use queen_types::{PlacementKey, TenantId};
 pub struct QueueAddress {
     pub tenant: TenantId,
     pub name: Arc<str>,
-    pub placement: PlacementKey,
+    pub(crate) placement: PlacementKey,
     home_hash: u64,
 }
 
@@ -29,13 +30,13 @@ impl QueueAddress {
     }
 
     /// Is the same for all messages about the queue.
-    pub fn order_key(&self) -> u32 {
+    pub(crate) fn order_key(&self) -> u32 {
         (self.home_hash >> 32) as u32
     }
 
     /// The queue's home shard on a broker with this many shards.
     #[inline]
-    pub fn home(&self, shards: u16) -> u16 {
+    pub(crate) fn home(&self, shards: u16) -> u16 {
         shard_of(self.home_hash, shards)
     }
 }
@@ -50,29 +51,6 @@ impl From<QueueAddress> for (u128, Arc<str>) {
     fn from(address: QueueAddress) -> (u128, Arc<str>) {
         (address.tenant.as_u128(), address.name)
     }
-}
-
-/// Hashes a partition's key with FNV-1a. The queue name is length-prefixed to distinguish
-/// `("ab", "c")` from `("a", "bc")`.
-#[inline]
-pub(crate) fn partition_hash(tenant: TenantId, queue: &str, partition: &str) -> u64 {
-    let mut hash = fnv(0xcbf2_9ce4_8422_2325, &tenant.as_u128().to_le_bytes());
-    hash = fnv(hash, &(queue.len() as u64).to_le_bytes());
-    hash = fnv(hash, queue.as_bytes());
-    hash = fnv(hash, partition.as_bytes());
-    (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
-}
-
-/// Reduces a hash to `0..shards` without a division.
-#[inline]
-pub(crate) fn shard_of(hash: u64, shards: u16) -> u16 {
-    ((u128::from(hash) * u128::from(shards)) >> 64) as u16
-}
-
-fn fnv(hash: u64, bytes: &[u8]) -> u64 {
-    bytes
-        .iter()
-        .fold(hash, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3))
 }
 
 /// Identifies a peer link on its core. The number is not reused.

@@ -26,13 +26,12 @@ const SERVER_LAYERS: &[&str] = &[
     "routing",
     "system dashboard",
     "monitoring",
-    "session",
     "core EngineHandle ShardCore",
     "status notifiers pinning Status",
 ];
 
 /// The layers of `ephemeral`, likewise.
-const EPHEMERAL_LAYERS: &[&str] = &["messaging", "shard", "api registry routing", "types"];
+const EPHEMERAL_LAYERS: &[&str] = &["shard", "api registry routing", "types"];
 
 /// The layers of `cli`, likewise.
 const CLI_LAYERS: &[&str] = &[
@@ -64,7 +63,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("durable::types", "durable::admin::AdminOp"),
     // Key types, and a collection indexed by one.
     ("ephemeral::shard::partition", "ephemeral::shard::keys"),
-    ("ephemeral::shard::partition", "ephemeral::shard::per_group"),
+    ("ephemeral::shard::partition", "ephemeral::shard::collections"),
 ];
 
 fn is_within(path: &str, module: &str) -> bool {

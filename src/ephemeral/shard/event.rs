@@ -39,45 +39,45 @@ pub enum QueueEvent {
 }
 
 /// The time of an event, the effects that it has produced, and its remaining budgets.
-pub(super) struct Event<'a> {
-    pub(super) now: MonoTime,
-    pub(super) effects: &'a mut Vec<Effect>,
+pub(crate) struct Event<'a> {
+    pub(crate) now: MonoTime,
+    pub(crate) effects: &'a mut Vec<Effect>,
     /// Steps that pops may still use to remove expired messages or wake waiters. At 0 a pop is
     /// *interrupted*: if it has found nothing yet, it continues in a later event.
-    pub(super) pop_steps: usize,
+    pub(crate) pop_steps: usize,
     /// Set for each pop by `Shard::begin_take`.
-    pub(super) response_size: ResponseSize,
+    pub(crate) response_size: ResponseSize,
 }
 
 impl<'a> Event<'a> {
     #[inline]
-    pub(super) fn new(now: MonoTime, effects: &'a mut Vec<Effect>) -> Event<'a> {
+    pub(crate) fn new(now: MonoTime, effects: &'a mut Vec<Effect>) -> Event<'a> {
         Event { now, effects, pop_steps: EXPIRE_STEP_MAX, response_size: ResponseSize::UNLIMITED }
     }
 
     // Always inlined, so that the large argument is built in place instead of being copied.
     #[inline(always)]
-    pub(super) fn reply(&mut self, request_id: RequestId, reply: Reply) {
+    pub(crate) fn reply(&mut self, request_id: RequestId, reply: Reply) {
         self.effects.push(Effect::Reply { request_id, reply });
     }
 
     #[inline(always)]
-    pub(super) fn send(&mut self, shard: u16, message: ShardMessage) {
+    pub(crate) fn send(&mut self, shard: u16, message: ShardMessage) {
         self.effects.push(Effect::Send { shard, message });
     }
 
     #[cold]
-    pub(super) fn notify(&mut self, event: QueueEvent) {
+    pub(crate) fn notify(&mut self, event: QueueEvent) {
         self.effects.push(Effect::Queue(Box::new(event)));
     }
 
     #[inline]
-    pub(super) fn spend_pop_steps(&mut self, steps: usize) {
+    pub(crate) fn spend_pop_steps(&mut self, steps: usize) {
         self.pop_steps = self.pop_steps.saturating_sub(steps);
     }
 
     #[inline]
-    pub(super) fn refill_pop_steps(&mut self) {
+    pub(crate) fn refill_pop_steps(&mut self) {
         self.pop_steps = EXPIRE_STEP_MAX;
     }
 }

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::Shard;
-use super::deadlines::Entry;
+use super::cleanup::deadlines::Entry;
 use super::keys::QueueId;
-use super::name_index::QueueKey;
 use super::partition::LingerTotal;
+use super::queue::name_index::QueueKey;
 use queen_types::MonoTime;
 
 impl Shard {

@@ -5,7 +5,7 @@ use queen_types::MonoTime;
 
 /// A key into a `ChunkedSlab`. Each slab has its own key type, and reuses the keys of removed
 /// entries.
-pub(super) trait SlabKey: Copy {
+pub(crate) trait SlabKey: Copy {
     fn from_raw(raw: u32) -> Self;
     fn raw(self) -> u32;
 }
@@ -47,9 +47,9 @@ slab_key! {
 
 /// A weak reference to a ring. Slab keys are reused, so `serial` detects stale references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct RingRef {
-    pub(super) key: RingId,
-    pub(super) serial: u32,
+pub(crate) struct RingRef {
+    pub(crate) key: RingId,
+    pub(crate) serial: u32,
 }
 
 /// Identifies a parked pop and orders it by (arrival time, serial). A pop that is resubmitted after
@@ -58,19 +58,19 @@ pub(super) struct RingRef {
 pub(crate) struct WaiterId(MonoTime, u64);
 
 impl WaiterId {
-    pub(super) fn new(since: MonoTime, serial: u64) -> WaiterId {
+    pub(crate) fn new(since: MonoTime, serial: u64) -> WaiterId {
         WaiterId(since, serial)
     }
 
-    pub(super) fn since(self) -> MonoTime {
+    pub(crate) fn since(self) -> MonoTime {
         self.0
     }
 
     /// Unique within the shard.
-    pub(super) fn serial(self) -> u64 {
+    pub(crate) fn serial(self) -> u64 {
         self.1
     }
 
     /// Sorts after every parked pop.
-    pub(super) const YOUNGEST: WaiterId = WaiterId(MonoTime::NEVER, u64::MAX);
+    pub(crate) const YOUNGEST: WaiterId = WaiterId(MonoTime::NEVER, u64::MAX);
 }

@@ -19,22 +19,22 @@ const PUBLISH_BYTES: i64 = 16 * 1024;
 const RING_BYTES: i64 = size_of::<Ring>() as i64 + 256;
 
 /// A parked pop, and its entries in the wait list, the tables and the deadline queue.
-pub(super) const WAITER_BYTES: i64 = 256;
+pub(crate) const WAITER_BYTES: i64 = 256;
 
 const _: () = assert!(size_of::<Group>() as i64 + 16 <= CURSOR_BYTES);
 
 /// Changes that the registry has not seen yet, in bytes.
 #[derive(Debug)]
-pub(super) struct UnpublishedOverhead {
+pub(crate) struct UnpublishedOverhead {
     storage: i64,
     leases: i64,
-    pub(super) has_tenancy: bool,
+    pub(crate) has_tenancy: bool,
     /// Zero with tenancy, where the registry charges the cursors.
     cursor_bytes: i64,
 }
 
 impl LocalQueue {
-    pub(super) fn overhead_bytes(&self) -> i64 {
+    pub(crate) fn overhead_bytes(&self) -> i64 {
         let own_bytes = if self.was_placeholder { 0 } else { size_of::<LocalQueue>() };
         (own_bytes + self.groups.len() * size_of::<QueueGroup>()) as i64
             + self.traffic.charged_bytes
@@ -42,13 +42,13 @@ impl LocalQueue {
 }
 
 impl UnpublishedOverhead {
-    pub(super) fn new(has_tenancy: bool) -> UnpublishedOverhead {
+    pub(crate) fn new(has_tenancy: bool) -> UnpublishedOverhead {
         let cursor_bytes = if has_tenancy { 0 } else { CURSOR_BYTES };
         UnpublishedOverhead { storage: 0, leases: 0, has_tenancy, cursor_bytes }
     }
 
     #[inline]
-    pub(super) fn add_storage(&mut self, queue: &SharedQueue, bytes: i64) {
+    pub(crate) fn add_storage(&mut self, queue: &SharedQueue, bytes: i64) {
         self.storage += bytes;
         if self.has_tenancy {
             queue.tenant().overhead().add_own_storage(bytes);
@@ -56,7 +56,7 @@ impl UnpublishedOverhead {
     }
 
     #[inline]
-    pub(super) fn add_leases(&mut self, queue: &SharedQueue, bytes: i64) {
+    pub(crate) fn add_leases(&mut self, queue: &SharedQueue, bytes: i64) {
         self.leases += bytes;
         if self.has_tenancy {
             queue.tenant().overhead().add_own_leases(bytes);
@@ -64,7 +64,7 @@ impl UnpublishedOverhead {
     }
 
     #[inline]
-    pub(super) fn add_waiter(&self, queue: &SharedQueue, bytes: i64) {
+    pub(crate) fn add_waiter(&self, queue: &SharedQueue, bytes: i64) {
         if self.has_tenancy {
             queue.tenant().overhead().add_waiting(bytes);
         }
@@ -72,7 +72,7 @@ impl UnpublishedOverhead {
 
     /// Re-estimates a ring's memory, and records the difference from the previous estimate.
     #[inline]
-    pub(super) fn update_ring(&mut self, queue: &SharedQueue, ring: &mut Ring) {
+    pub(crate) fn update_ring(&mut self, queue: &SharedQueue, ring: &mut Ring) {
         // The first cursor is stored inline.
         let cursors = ring.groups.len().saturating_sub(1) as i64;
         let variable = ring.partition.len() + ring.slots.overhead_bytes();
@@ -81,13 +81,13 @@ impl UnpublishedOverhead {
     }
 
     #[inline]
-    pub(super) fn update_leases(&mut self, queue: &SharedQueue, group: &mut Group) {
+    pub(crate) fn update_leases(&mut self, queue: &SharedQueue, group: &mut Group) {
         let bytes = u32::try_from(group.lease_bytes()).unwrap_or(u32::MAX);
         let before = std::mem::replace(&mut group.charged_bytes, bytes);
         self.add_leases(queue, i64::from(bytes) - i64::from(before));
     }
 
-    pub(super) fn remove_ring(&mut self, queue: &SharedQueue, ring: &Ring) {
+    pub(crate) fn remove_ring(&mut self, queue: &SharedQueue, ring: &Ring) {
         self.add_storage(queue, -ring.charged_bytes);
         let leases: i64 = ring.groups.iter().map(|group| i64::from(group.charged_bytes)).sum();
         self.add_leases(queue, -leases);
@@ -96,7 +96,7 @@ impl UnpublishedOverhead {
 
 impl Shard {
     #[inline]
-    pub(super) fn publish_overhead(&mut self) {
+    pub(crate) fn publish_overhead(&mut self) {
         if self.overhead.storage.abs() + self.overhead.leases.abs() >= PUBLISH_BYTES {
             self.registry.overhead().add_storage(std::mem::take(&mut self.overhead.storage));
             self.registry.overhead().add_leases(std::mem::take(&mut self.overhead.leases));
@@ -107,7 +107,7 @@ impl Shard {
     ///
     /// # Errors
     /// [`RequestError::Overloaded`] if the tenant has too many such requests.
-    pub(super) fn charge_waiting(
+    pub(crate) fn charge_waiting(
         &mut self,
         tenant: TenantId,
         bytes: usize,
@@ -130,7 +130,7 @@ impl Shard {
     /// Leaves no room in the response if no more messages may be leased. A check on arrival is not
     /// enough, because one push can fill the parked pops of thousands of groups.
     #[inline]
-    pub(super) fn limit_leases(&self, event: &mut Event<'_>, queue: QueueId, take: TakeParams) {
+    pub(crate) fn limit_leases(&self, event: &mut Event<'_>, queue: QueueId, take: TakeParams) {
         if !take.auto_ack && self.check_leases(queue).is_err() {
             event.response_size = ResponseSize::new(0);
         }
@@ -138,7 +138,7 @@ impl Shard {
 
     /// The error for a pop that had no room for its first message.
     #[cold]
-    pub(super) fn no_room_error(&self, queue: QueueId, auto_ack: bool) -> RequestError {
+    pub(crate) fn no_room_error(&self, queue: QueueId, auto_ack: bool) -> RequestError {
         self.check_leases(queue).err().filter(|_| !auto_ack).unwrap_or(RESPONSE_BUDGET_FULL)
     }
 }

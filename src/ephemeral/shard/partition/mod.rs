@@ -21,10 +21,10 @@ mod segmented;
 mod slots;
 mod ttl_index;
 
-pub(super) use self::garbage::Garbage;
-pub(super) use self::group::Group;
-pub(super) use self::operation::{
+pub(crate) use self::garbage::Garbage;
+pub(crate) use self::group::Group;
+pub(crate) use self::operation::{
     Changes, Progress, ResponseSize, RingOptions, TakeLimits, TakeParams,
 };
-pub(super) use self::ring::{Ring, RingCheckpoint};
-pub(super) use self::slots::{LingerTotal, SlotState};
+pub(crate) use self::ring::{Ring, RingCheckpoint};
+pub(crate) use self::slots::{LingerTotal, SlotState};

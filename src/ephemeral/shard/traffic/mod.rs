@@ -5,14 +5,16 @@
 //!
 //! [`SharedQueue::traffic`]: crate::registry::SharedQueue::traffic
 
+mod pollers;
+
 use std::collections::VecDeque;
 
+use self::pollers::Pollers;
 use super::Shard;
 use super::keys::QueueId;
-use super::name_index::QueueKey;
 use super::partition::TakeParams;
-use super::pollers::Pollers;
 use super::queue::LocalQueue;
+use super::queue::name_index::QueueKey;
 use crate::registry::CONSUMER_GRACE_MS;
 use crate::types::Delivered;
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
@@ -25,25 +27,25 @@ const PUBLISH_QUEUES_MAX: usize = 512;
 
 /// The counts of one queue that this shard has not published yet, and its pollers.
 #[derive(Debug, Default)]
-pub(super) struct LocalTraffic {
-    pub(super) pushed: u64,
-    pub(super) rejected: u64,
+pub(crate) struct LocalTraffic {
+    pub(crate) pushed: u64,
+    pub(crate) rejected: u64,
     popped: u64,
     wait_us: u64,
-    pub(super) pollers: Pollers,
+    pub(crate) pollers: Pollers,
     /// The memory of `pollers` that is counted in the shard's overhead.
-    pub(super) charged_bytes: i64,
+    pub(crate) charged_bytes: i64,
     is_changed: bool,
 }
 
 /// The queues that have counts to publish.
 #[derive(Debug, Default)]
-pub(super) struct ChangedQueues {
+pub(crate) struct ChangedQueues {
     /// May include queues that have since been removed or have hibernated.
     keys: VecDeque<QueueId>,
     /// The number of queues with [`LocalTraffic::is_changed`].
     count: usize,
-    pub(super) publish_at: Option<MonoTime>,
+    pub(crate) publish_at: Option<MonoTime>,
 }
 
 impl ChangedQueues {
@@ -79,13 +81,13 @@ impl ChangedQueues {
 
 impl Shard {
     #[inline]
-    pub(super) fn traffic_mut(&mut self, now: MonoTime, key: QueueId) -> &mut LocalTraffic {
+    pub(crate) fn traffic_mut(&mut self, now: MonoTime, key: QueueId) -> &mut LocalTraffic {
         self.changed_queues.update(now, key, &mut self.queues[key])
     }
 
     /// Counts delivered messages. The wait of the middle one stands for all.
     #[inline]
-    pub(super) fn count_popped(&mut self, now: MonoTime, key: QueueId, messages: &[Delivered]) {
+    pub(crate) fn count_popped(&mut self, now: MonoTime, key: QueueId, messages: &[Delivered]) {
         let Some(sample) = messages.get(messages.len() / 2) else {
             return;
         };
@@ -100,7 +102,7 @@ impl Shard {
     /// Counts the consumer of a finished pop as live. One that has received messages to
     /// acknowledge is live until their lease ends.
     #[inline]
-    pub(super) fn record_poller(
+    pub(crate) fn record_poller(
         &mut self,
         now: MonoTime,
         key: QueueId,
@@ -116,7 +118,7 @@ impl Shard {
     }
 
     /// Keeps a poller live when its pop is no longer parked.
-    pub(super) fn record_end_of_wait(
+    pub(crate) fn record_end_of_wait(
         &mut self,
         now: MonoTime,
         key: QueueId,
@@ -156,7 +158,7 @@ impl Shard {
         }
     }
 
-    pub(super) fn publish_due_traffic(&mut self, now: MonoTime) {
+    pub(crate) fn publish_due_traffic(&mut self, now: MonoTime) {
         if self.changed_queues.publish_at.is_none_or(|at| at > now) {
             return;
         }
@@ -171,7 +173,7 @@ impl Shard {
     }
 
     /// Adds a queue's counts to its totals.
-    pub(super) fn publish_traffic(&mut self, now: MonoTime, key: QueueId) {
+    pub(crate) fn publish_traffic(&mut self, now: MonoTime, key: QueueId) {
         let LocalQueue { shared, traffic, .. } = &mut self.queues[key];
         if !std::mem::take(&mut traffic.is_changed) {
             return;
@@ -193,7 +195,7 @@ impl Shard {
     }
 
     /// Cancels the publication for a queue that has been deleted.
-    pub(super) fn discard_traffic(&mut self, queue: &LocalQueue) {
+    pub(crate) fn discard_traffic(&mut self, queue: &LocalQueue) {
         if queue.traffic.is_changed {
             self.changed_queues.remove_one();
         }

@@ -8,8 +8,8 @@
 //! the message.
 
 use super::{Changes, Garbage, Progress, Ring, RingOptions};
+use crate::shard::collections::per_group::PerGroup;
 use crate::shard::partition::group::Group;
-use crate::shard::per_group::PerGroup;
 use crate::types::GroupId;
 use queen_types::lower_limit;
 

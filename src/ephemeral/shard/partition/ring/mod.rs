@@ -24,8 +24,8 @@ use super::group::Group;
 use super::leases::Lease;
 use super::operation::{Changes, Progress, RingOptions, TakeLimits, TakeParams};
 use super::slots::{LingerTotal, Slot, SlotState, Slots};
+use crate::shard::collections::per_group::PerGroup;
 use crate::shard::keys::QueueId;
-use crate::shard::per_group::PerGroup;
 use crate::types::{AckOutcome, AckStatus, Delivered, GroupId};
 use queen_types::MonoTime;
 

@@ -1,0 +1,93 @@
+//! Deletion of consumer groups. The registry marks a group as deleted, and may give its id to a
+//! new group. Each shard applies both changes at its next lookup of the queue.
+//!
+//! `Shard::apply` calls [`Shard::delete_group`], which replies through `whole_queue`.
+
+use std::sync::Arc;
+
+use crate::shard::Shard;
+use crate::shard::event::Event;
+use crate::shard::keys::QueueId;
+use crate::shard::queue::QueueGroup;
+use crate::types::{Popped, Reply, ShardOp};
+use queen_types::{RequestId, TenantId};
+
+impl Shard {
+    /// Deletes a group with its cursors and leases. Its parked pops return empty.
+    pub(crate) fn delete_group(
+        &mut self,
+        event: &mut Event<'_>,
+        request_id: RequestId,
+        tenant: TenantId,
+        queue: &str,
+        group: &str,
+    ) -> Option<Reply> {
+        let Some(queue) = self.find_queue(event, tenant, queue) else {
+            return Some(Reply::GroupDeleted { deleted: false });
+        };
+        let shared = Arc::clone(&self.queues[queue].shared);
+        let deleted = shared.delete_groups(|known| {
+            let matches = &**known.name() == group;
+            if matches {
+                shared.renew(known.last_use(event.now));
+            }
+            matches
+        }) > 0;
+        self.sync_replaced_groups(event, queue);
+        self.broadcast_op(
+            event,
+            request_id,
+            &shared,
+            &ShardOp::Configure,
+            Reply::GroupDeleted { deleted },
+        )
+    }
+
+    /// Returns the queue of a pop, unless the queue or the group has been deleted since.
+    pub(crate) fn find_group_of(
+        &mut self,
+        event: &mut Event<'_>,
+        popped: &Popped,
+    ) -> Option<QueueId> {
+        let queue = self.find_generation(event, &popped.queue_ref())?;
+        let group = &self.queues[queue].groups[popped.group];
+        (!group.is_deleted && group.shared.serial() == popped.group_serial).then_some(queue)
+    }
+
+    /// Applies group deletions and the reuse of their ids.
+    pub(crate) fn sync_replaced_groups(&mut self, event: &mut Event<'_>, queue: QueueId) {
+        let local = &mut self.queues[queue];
+        let replacements = local.shared.group_replacements();
+        if std::mem::replace(&mut local.group_replacements, replacements) == replacements {
+            return;
+        }
+        let version = local.version;
+        let current = local.shared.groups_since(0);
+        // Sorted by group, because thousands of groups can be deleted at once.
+        let with_group = |waiter_id| Some((self.waiters.get(waiter_id)?.selector.group, waiter_id));
+        let mut waiters = Vec::from_iter(self.waiters_of(queue).into_iter().filter_map(with_group));
+        waiters.sort_unstable();
+        for (id, shared) in self.queues[queue].groups.ids().zip(current) {
+            let old = &self.queues[queue].groups[id];
+            let new = QueueGroup::new(shared);
+            if Arc::ptr_eq(&old.shared, &new.shared) && old.is_deleted == new.is_deleted {
+                continue;
+            }
+            let first = waiters.partition_point(|&(group, _)| group < id);
+            for &(_, waiter_id) in waiters[first..].iter().take_while(|&&(group, _)| group == id) {
+                self.reply_empty(event, waiter_id);
+            }
+            self.queues[queue].replace_group(id, new);
+        }
+        for ring in self.rings_to_update_now(queue) {
+            self.sync_ring(ring);
+        }
+        for id in self.queues[queue].groups.ids() {
+            if self.queues[queue].groups[id].version > version {
+                self.prune_ready_list(queue, id);
+            }
+        }
+        self.mark_window_dirty(queue);
+        self.refresh_rings(event, queue);
+    }
+}

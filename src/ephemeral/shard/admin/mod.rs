@@ -1,0 +1,306 @@
+//! Administrative commands: configure, reset, delete, list and depth.
+//!
+//! `Shard::apply` calls these handlers. `lifecycle` also calls in, to apply new options and to move
+//! the waiters of a deleted queue.
+//!
+//! All but list start on the queue's home shard, which coordinates them, and return `None` if the
+//! reply has to wait for other shards (see `whole_queue`). If a queue has many rings
+//! (partitions), they are visited later by a `sweep`.
+
+mod depth;
+mod group_deletion;
+pub(super) mod sweep;
+pub(super) mod whole_queue;
+
+use std::sync::Arc;
+
+use self::depth::DepthScan;
+use super::event::Event;
+use super::keys::{QueueId, WaiterId};
+use super::long_poll::waiters::{RingSelector, Waiter};
+use super::partition::Progress;
+use super::queue::options_of;
+use super::{LOOKUP_ATTEMPTS_MAX, Shard};
+use crate::registry::SharedGroup;
+use crate::shard::QueueEvent;
+use crate::types::{Configure, Depth, Reply, ShardOp, Tier};
+use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, limits};
+
+impl Shard {
+    /// Declares a queue or replaces its options, keeping its messages.
+    pub(crate) fn configure(
+        &mut self,
+        event: &mut Event<'_>,
+        request_id: RequestId,
+        tenant: TenantId,
+        configure: &Configure<'_>,
+    ) -> Result<Option<Reply>, RequestError> {
+        let name = configure.queue.as_str();
+        // A persisted declaration must be applied even if the tenant is now over its queue quota.
+        let reservation =
+            configure.stored.then(|| self.registry.reserve_stored_queue(tenant, name));
+        let _reservation = reservation.transpose()?;
+        for _ in 0..LOOKUP_ATTEMPTS_MAX {
+            let queue = self.find_or_create_queue(event, tenant, name)?;
+            let shared = Arc::clone(&self.queues[queue].shared);
+            let declared = self.registry.declare(&shared, &configure.options);
+            let Some(effective) = declared else {
+                continue;
+            };
+            shared.renew(event.now);
+            self.reload_options(event, queue);
+            let reply = Reply::Configured { effective, durable: configure.stored };
+            return Ok(self.broadcast_op(event, request_id, &shared, &ShardOp::Configure, reply));
+        }
+        Err(Shard::REMOVED_REPEATEDLY)
+    }
+
+    /// Applies the registry's current options to the local rings, deadlines and open windows.
+    pub(crate) fn reload_options(&mut self, event: &mut Event<'_>, queue: QueueId) {
+        let local = &self.queues[queue];
+        let before = local.options;
+        let (version, after) = options_of(&local.shared);
+        if let Some(ttl_ms) = before.ttl_ms
+            && after.ttl_ms != before.ttl_ms
+        {
+            // Expire under the old TTL first, so that a longer TTL cannot revive messages.
+            let next_tick_us = event.now.ttl_deadline(DEADLINE_RESOLUTION_MS).as_us();
+            let cutoff =
+                MonoTime::from_us(next_tick_us.saturating_sub(ttl_ms * 1_000)).min(event.now);
+            let mut steps = limits::EXPIRE_STEP_MAX;
+            for ring in self.rings_to_update_now(queue) {
+                if self.refresh_ring_within(event, ring, &mut steps) == Progress::OutOfSteps {
+                    self.rings[ring].keep_expired(cutoff);
+                }
+            }
+            let local = &mut self.queues[queue];
+            if local.is_sweeping {
+                local.expired_before = local.expired_before.max(cutoff);
+            }
+        }
+        let local = &mut self.queues[queue];
+        local.config_version = version;
+        local.options = after;
+        local.version += 1;
+        if after.policy != before.policy {
+            local.by_age_version = local.version;
+        }
+        if after.ttl_ms != before.ttl_ms {
+            self.refresh_rings(event, queue);
+        }
+        for ring in self.rings_to_update_now(queue) {
+            self.sync_ring(ring);
+            self.publish_ring_use(event.now, ring);
+            self.arm_ring(event.now, ring);
+        }
+        self.update_unused_timer(event.now, queue);
+        self.publish_oldest(queue);
+        // Always republish: pops may have parked under intermediate options that this shard never
+        // saw.
+        self.republish_ready_bits(queue);
+        if after.window_buffer != before.window_buffer {
+            self.reopen_windows(event, queue);
+        }
+    }
+
+    /// Drops all messages, leases and redeliveries, and moves every cursor to the tail.
+    pub(crate) fn reset(
+        &mut self,
+        event: &mut Event<'_>,
+        request_id: RequestId,
+        tenant: TenantId,
+        name: &str,
+    ) -> Option<Reply> {
+        let Some(queue) = self.find_queue(event, tenant, name) else {
+            return Some(Reply::Reset { dropped: 0 });
+        };
+        let shared = Arc::clone(&self.queues[queue].shared);
+        shared.touch(event.now);
+        if shared.is_attached() {
+            event.notify(QueueEvent::Reset(self.queues[queue].queue_ref()));
+        }
+        let dropped = self.reset_rings(event.now, queue);
+        let reply = Reply::Reset { dropped };
+        self.broadcast_op(event, request_id, &shared, &ShardOp::Reset, reply)
+    }
+
+    /// Resets the queue's local rings and returns the number of messages dropped, or 0 if a sweep
+    /// will report it.
+    pub(crate) fn reset_rings(&mut self, now: MonoTime, queue: QueueId) -> u64 {
+        let local = &mut self.queues[queue];
+        local.version += 1;
+        local.reset_version = local.version;
+        local.by_age_version = local.version;
+        for ring in self.rings_to_update_now(queue) {
+            self.sync_ring(ring);
+            self.publish_ring_use(now, ring);
+            self.arm_ring(now, ring);
+        }
+        self.publish_oldest(queue);
+        self.mark_window_dirty(queue);
+        let local = &mut self.queues[queue];
+        if local.is_sweeping { 0 } else { std::mem::take(&mut local.reset_dropped) }
+    }
+
+    /// Deletes a queue. Its parked pops move to a new implicit queue with the same name.
+    pub(crate) fn delete(
+        &mut self,
+        event: &mut Event<'_>,
+        request_id: RequestId,
+        tenant: TenantId,
+        name: &str,
+    ) -> Option<Reply> {
+        let not_found = Reply::Deleted { deleted: false, declared: false };
+        let Some(queue) = self.find_queue(event, tenant, name) else {
+            return Some(not_found);
+        };
+        let shared = Arc::clone(&self.queues[queue].shared);
+        let declared = shared.configuration().tier == Tier::Declared;
+        let deleted = self.registry.delete(&shared);
+        self.discard_dead_queue(event, queue);
+        if !deleted {
+            // Another thread collected the queue, or replaced it because it moved.
+            return self.delete(event, request_id, tenant, name);
+        }
+        let reply = Reply::Deleted { deleted: true, declared };
+        self.broadcast_op(event, request_id, &shared, &ShardOp::Delete, reply)
+    }
+
+    /// Does a bounded amount of expiry on a queue's rings, and schedules the rest.
+    pub(crate) fn refresh_rings(&mut self, event: &mut Event<'_>, queue: QueueId) {
+        let mut steps = limits::EXPIRE_STEP_MAX;
+        for ring in self.rings_to_update_now(queue) {
+            self.refresh_ring_within(event, ring, &mut steps);
+            self.arm_ring(event.now, ring);
+        }
+    }
+
+    /// Returns all pops parked on a queue, oldest first.
+    pub(crate) fn waiters_of(&self, queue: QueueId) -> Vec<WaiterId> {
+        let local = &self.queues[queue];
+        if self.waiters.len() < local.partitions.len() * local.groups.len().max(1) {
+            return self.waiters.on_queue(queue);
+        }
+        let mut waiter_ids: Vec<WaiterId> =
+            local.groups.iter().flat_map(|group| group.waiters.iter().copied()).collect();
+        for ring in local.partitions.rings() {
+            let groups = &self.rings[ring].groups;
+            waiter_ids.extend(groups.iter().flat_map(|group| group.waiters.iter().copied()));
+        }
+        waiter_ids.sort_unstable();
+        waiter_ids
+    }
+
+    pub(crate) fn unpark_all(&mut self, now: MonoTime, queue: QueueId) -> Vec<DetachedWaiter> {
+        let waiter_ids = self.waiters_of(queue);
+        let mut parked = Vec::with_capacity(waiter_ids.len());
+        for waiter_id in waiter_ids {
+            let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
+            let group = Arc::clone(&self.queues[queue].groups[waiter.selector.group].shared);
+            let partition =
+                waiter.selector.ring.map(|ring| Arc::clone(&self.rings[ring].partition));
+            parked.push(DetachedWaiter { waiter_id, waiter, group, partition });
+        }
+        parked
+    }
+
+    /// Parks a pop of a deleted queue on a new queue with the same name, keeping its position and
+    /// deadline. If the queue has moved to another broker, the pop returns empty.
+    pub(crate) fn repark(
+        &mut self,
+        event: &mut Event<'_>,
+        tenant: TenantId,
+        name: &str,
+        parked: DetachedWaiter,
+    ) {
+        let DetachedWaiter { waiter_id, waiter, group, partition } = parked;
+        if !self.registry.owns(tenant, name) {
+            let reply = Reply::Popped(self.empty_pop(tenant, name));
+            event.reply(waiter.request_id, reply);
+            return;
+        }
+        let group = group.name();
+        let mut failure = Shard::REMOVED_REPEATEDLY;
+        for _ in 0..LOOKUP_ATTEMPTS_MAX {
+            let selector = match self.resolve(event, tenant, name, group, partition.as_deref()) {
+                Ok(selector) => selector,
+                Err(err) => {
+                    failure = err;
+                    break;
+                }
+            };
+            let waiter = Waiter { selector, wake_at: None, ..waiter };
+            if self.park(event.now, waiter_id, waiter).is_ok() {
+                self.wake_reparked(event, selector, waiter_id);
+                return;
+            }
+        }
+        let reply = Reply::Rejected(failure);
+        event.reply(waiter.request_id, reply);
+    }
+
+    /// Wakes a pop that was just re-parked: other cores may already have pushed to the new queue.
+    fn wake_reparked(
+        &mut self,
+        event: &mut Event<'_>,
+        selector: RingSelector,
+        waiter_id: WaiterId,
+    ) {
+        let windowed = self.queues[selector.queue].has_window();
+        let ready_mask = self.ready_remote_shards(selector);
+        if !windowed && ready_mask != 0 {
+            self.resume_across_shards(event, waiter_id, ready_mask, None);
+        } else {
+            self.wake_selected(event, selector);
+        }
+    }
+
+    /// Reports a queue's backlog. Does not count as activity for idle collection.
+    pub(crate) fn depth(
+        &mut self,
+        event: &mut Event<'_>,
+        request_id: RequestId,
+        tenant: TenantId,
+        name: &str,
+        group_filter: Option<&str>,
+    ) -> Result<Option<Reply>, RequestError> {
+        let Some(queue) = self.find_queue(event, tenant, name) else {
+            return Err(RequestError::QueueNotFound { queue: name.into() });
+        };
+        let charge = self.reserve_depth(request_id.peer(), queue)?;
+        let depth = Depth { charge, ..self.local_depth(event, queue, group_filter) };
+        let shared = Arc::clone(&self.queues[queue].shared);
+        let op = ShardOp::Depth { group: group_filter.map(Arc::from), cancel_at: Arc::default() };
+        let reply = Reply::Depth(Box::new(depth));
+        Ok(self.broadcast_op(event, request_id, &shared, &op, reply))
+    }
+
+    /// Returns the backlog of the local partitions together with the queue-wide counters. It is
+    /// empty if a sweep will measure it.
+    pub(crate) fn local_depth(
+        &mut self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        group_filter: Option<&str>,
+    ) -> Depth {
+        let mut scan = DepthScan::new(group_filter);
+        let mut steps = limits::EXPIRE_STEP_MAX;
+        for ring in self.rings_to_update_now(queue) {
+            self.refresh_ring_within(event, ring, &mut steps);
+        }
+        if !self.queues[queue].is_sweeping {
+            for ring in self.queues[queue].partitions.rings() {
+                scan.add(&self.queues[queue], &self.rings[ring]);
+            }
+        }
+        scan.finish(&self.queues[queue])
+    }
+}
+
+/// A waiter removed from a deleted queue, with the names needed to park it again.
+pub(crate) struct DetachedWaiter {
+    waiter_id: WaiterId,
+    waiter: Waiter,
+    group: Arc<SharedGroup>,
+    partition: Option<Arc<str>>,
+}

@@ -1,0 +1,318 @@
+//! Time-driven work: lease and TTL expiry, long-poll timeouts, and cleanup of idle rings
+//! (partitions) and queues.
+//!
+//! The event loop calls [`Shard::run_due`] at `Shard::next_deadline`. Commands and messages from
+//! other shards also process due deadlines first.
+//!
+//! A ring has a single deadline, the earliest of its pending events; to *arm* a ring is to schedule
+//! it. An idle ring first frees its buffers, then is compacted if possible (see `hibernate`), and
+//! is finally *collected* (removed).
+
+use std::sync::Arc;
+
+use super::deadlines::{DeadlineKind, Entry, STALE_STEP_MAX};
+use crate::shard::event::Event;
+use crate::shard::keys::{QueueId, RingId, RingRef};
+use crate::shard::partition::{Progress, Ring};
+use crate::shard::{Effect, Shard};
+use crate::types::Tier;
+use queen_types::{MonoTime, limits};
+
+/// The pause after expiry has reached the work limit of one event. Without it, every request would
+/// have to wait for that much expiry.
+pub(crate) const SLICE_INTERVAL_MS: u64 = 1;
+
+impl Shard {
+    /// Processes a bounded amount of due work. If more remains, [`Shard::next_deadline`] says when
+    /// to continue.
+    pub fn run_due(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
+        let event = &mut Event::new(now, effects);
+        self.continue_rematch(event);
+        self.continue_sweep(event);
+        self.continue_reclaiming(event);
+        self.publish_due_traffic(now);
+        self.garbage.free(limits::EXPIRE_STEP_MAX);
+        self.run_deadlines_if_due(event);
+        self.finish_event(event);
+    }
+
+    #[inline(always)]
+    pub(crate) fn run_deadlines_if_due(&mut self, event: &mut Event<'_>) {
+        if self.is_pause_pending || self.deadlines.first().is_some_and(|(at, _)| at <= event.now) {
+            self.run_deadlines(event);
+        }
+    }
+
+    #[inline(never)]
+    fn run_deadlines(&mut self, event: &mut Event<'_>) {
+        if self.is_pause_pending && event.now >= self.paused_until {
+            self.is_pause_pending = false;
+            self.paused_until = event.now.after_ms(SLICE_INTERVAL_MS);
+        }
+        if event.now < self.paused_until {
+            return;
+        }
+        let mut steps = limits::EXPIRE_STEP_MAX;
+        let mut stale_max = STALE_STEP_MAX;
+        for _ in 0..limits::DUE_STEP_MAX {
+            if !self.drop_stale_deadlines(&mut stale_max) {
+                return;
+            }
+            let Some((_, kind)) = self.deadlines.pop_due(event.now) else {
+                return;
+            };
+            match kind {
+                DeadlineKind::Wake(serial) => {
+                    if let Some(&(waiter_id, _)) = self.waiters.find_by_serial(serial) {
+                        self.on_wake_deadline(event, waiter_id);
+                    }
+                }
+                DeadlineKind::Timeout(serial) => {
+                    if let Some(&(waiter_id, _)) = self.waiters.find_by_serial(serial) {
+                        self.time_out(event, waiter_id);
+                    }
+                }
+                DeadlineKind::BlockedPush(token) => {
+                    if self.retry_blocked(event, token) == Progress::OutOfSteps {
+                        return;
+                    }
+                }
+                DeadlineKind::Unused(generation) => self.on_unused_deadline(event, generation),
+                DeadlineKind::Queue(key, _) => self.on_queue_deadline(event, key),
+                DeadlineKind::Hibernated(key, _) => {
+                    self.restore(event.now, key);
+                }
+                DeadlineKind::Ring(RingRef { key, .. }) => {
+                    self.rings[key].armed = None;
+                    if self.on_ring_deadline(event, key, &mut steps) == Progress::OutOfSteps {
+                        self.pause(event.now);
+                        self.set_ring_deadline(key, event.now.after_ms(SLICE_INTERVAL_MS));
+                        return;
+                    }
+                }
+            }
+            if event.pop_steps == 0 {
+                // The command that follows in this event must not be interrupted as well.
+                event.refill_pop_steps();
+                self.pause(event.now);
+                return;
+            }
+        }
+    }
+
+    fn pause(&mut self, now: MonoTime) {
+        self.paused_until = now.next_us();
+        self.is_pause_pending = true;
+    }
+
+    /// Each expired message or lease consumes one of `steps`.
+    fn on_ring_deadline(
+        &mut self,
+        event: &mut Event<'_>,
+        key: RingId,
+        steps: &mut usize,
+    ) -> Progress {
+        let before = *steps;
+        let progress = self.refresh_ring_within(event, key, steps);
+        self.expiry_steps += (before - *steps) as u64;
+        self.publish_ring_use(event.now, key);
+        if progress == Progress::OutOfSteps {
+            return Progress::OutOfSteps;
+        }
+        let ring = &self.rings[key];
+        let queue = ring.queue;
+        let idle_since = ring.touched;
+        if self.collection_at(idle_since) <= event.now && ring.is_idle() {
+            self.collect_ring(event.now, key);
+            return Progress::Finished;
+        }
+        if self.shrink_at(idle_since) <= event.now
+            && self.rings[key].can_shrink()
+            && self.with_ring(key, |ring, _| ring.shrink(steps)).value == Progress::OutOfSteps
+        {
+            return Progress::OutOfSteps;
+        }
+        if !self.hibernate(event.now, queue) {
+            self.arm_ring(event.now, key);
+        }
+        Progress::Finished
+    }
+
+    /// When a ring or implicit queue that was last used at `touched` may be collected.
+    pub(crate) fn collection_at(&self, touched: MonoTime) -> MonoTime {
+        match self.settings.implicit_idle_ms {
+            0 => MonoTime::NEVER,
+            idle_ms => touched.after_ms(idle_ms),
+        }
+    }
+
+    /// When an idle ring frees its lingering messages and spare slots. Applies even if lingering is
+    /// off.
+    pub(crate) fn shrink_at(&self, touched: MonoTime) -> MonoTime {
+        touched.after_ms(self.settings.linger_ms.max(1_000))
+    }
+
+    /// Ensures that the ring's deadline is no later than its shrink time.
+    pub(crate) fn arm_shrinking(&mut self, now: MonoTime, key: RingId) {
+        let armed = self.rings[key].armed;
+        if armed.is_none_or(|at| at > self.shrink_at(now)) {
+            self.arm_ring(now, key);
+        }
+    }
+
+    /// Schedules the ring's next deadline. An earlier deadline is kept, because one spurious
+    /// wake-up is cheaper than rescheduling on every lease.
+    pub(crate) fn arm_ring(&mut self, now: MonoTime, key: RingId) {
+        let ring = &self.rings[key];
+        let Ring { queue, touched, armed, .. } = *ring;
+        let can_shrink = ring.can_shrink();
+        let is_empty = ring.slots.live() == 0;
+        let ring_options = self.ring_options(queue);
+        let ring = &mut self.rings[key];
+        let mut at = ring.next_lease_end();
+        let expiry = ring.next_expiry(ring_options);
+        if expiry != ring.indexed_expiry {
+            self.index_by_expiry(key, expiry);
+        }
+        if expiry < at {
+            let rounded_us = expiry.as_us().next_multiple_of(self.settings.ttl_tick_ms * 1_000);
+            at = at.min(MonoTime::from_us(rounded_us).max(now));
+        }
+        if can_shrink {
+            at = at.min(self.shrink_at(touched));
+        } else if is_empty && self.can_hibernate(queue) {
+            at = at.min(self.hibernates_at(queue));
+        }
+        // If the ring was still in use at its collection time, check again after another idle
+        // period.
+        let collection = self.collection_at(touched);
+        at = at.min(if collection > now { collection } else { self.collection_at(now) });
+        let horizon = now.after_ms(86_400_000);
+        let at = at.min(horizon);
+        if armed.is_none_or(|armed| at < armed) {
+            self.set_ring_deadline(key, at);
+        }
+    }
+
+    /// Moves the ring's entry in `by_expiry`, and publishes the queue's earliest one.
+    pub(crate) fn index_by_expiry(&mut self, key: RingId, expiry: MonoTime) {
+        let ring = &mut self.rings[key];
+        let before = std::mem::replace(&mut ring.indexed_expiry, expiry);
+        if before == expiry {
+            return;
+        }
+        let queue = &mut self.queues[ring.queue];
+        queue.by_expiry.update(key, before, expiry);
+        if self.settings.shards > 1 {
+            let earliest = queue.by_expiry.first().map_or(MonoTime::NEVER, |(at, _)| at);
+            queue.shared.set_next_expiry(self.settings.shard, self.settings.shards, earliest);
+        }
+    }
+
+    /// Replaces the ring's deadline. The previous entry becomes stale.
+    fn set_ring_deadline(&mut self, key: RingId, at: MonoTime) {
+        let ring = &mut self.rings[key];
+        ring.armed = Some(at);
+        self.deadlines.insert(at, DeadlineKind::Ring(RingRef { key, serial: ring.serial }));
+    }
+
+    /// Whether the entry's target still exists and is armed for exactly this time.
+    #[inline]
+    pub(crate) fn is_current(&self, &(at, kind): &Entry) -> bool {
+        let armed = match kind {
+            DeadlineKind::Ring(RingRef { key, serial }) => {
+                let ring = self.rings.get(key);
+                ring.filter(|ring| ring.serial == serial).and_then(|ring| ring.armed)
+            }
+            DeadlineKind::Queue(key, generation) => {
+                let queue = self.queues.get(key);
+                queue
+                    .filter(|queue| queue.shared.generation() == generation)
+                    .and_then(|queue| queue.armed)
+            }
+            DeadlineKind::Hibernated(key, generation) => {
+                let hibernated = self.hibernated.get(key);
+                hibernated
+                    .filter(|hibernated| hibernated.shared.generation() == generation)
+                    .map(|hibernated| self.restores_at(hibernated))
+            }
+            DeadlineKind::Wake(serial) => {
+                let waiter = self.waiters.find_by_serial(serial);
+                waiter.and_then(|(_, waiter)| waiter.wake_at)
+            }
+            DeadlineKind::Timeout(serial) => {
+                let waiter = self.waiters.find_by_serial(serial);
+                waiter.map(|(_, waiter)| waiter.deadline)
+            }
+            DeadlineKind::Unused(generation) => {
+                self.unused.timers.get(&generation).map(|timer| timer.armed)
+            }
+            DeadlineKind::BlockedPush(token) => self.blocked.retry_at(token),
+        };
+        armed == Some(at)
+    }
+
+    /// Removes up to `stale_max` stale entries from the front, and subtracts their number. Returns
+    /// `false` if the first entry is still stale.
+    #[inline]
+    pub(crate) fn drop_stale_deadlines(&mut self, stale_max: &mut usize) -> bool {
+        while let Some(first) = self.deadlines.first()
+            && !self.is_current(&first)
+        {
+            if *stale_max == 0 {
+                return false;
+            }
+            *stale_max -= 1;
+            self.deadlines.pop_due(first.0);
+        }
+        true
+    }
+
+    /// Continues compaction while stale and duplicate entries are certain to be the majority.
+    #[inline]
+    pub(crate) fn compact_deadlines(&mut self) {
+        let tables = self.rings.len() + self.queues.len() + self.hibernated.len();
+        let max_current =
+            tables + 2 * self.waiters.len() + self.blocked.len() + self.unused.timers.len();
+        if self.deadlines.is_mostly_stale(max_current) {
+            let mut deadlines = std::mem::take(&mut self.deadlines);
+            deadlines.compact(|entry| self.is_current(entry));
+            self.deadlines = deadlines;
+        }
+    }
+
+    /// Collects an idle implicit queue, or hibernates a queue that has no local ring.
+    fn on_queue_deadline(&mut self, event: &mut Event<'_>, key: QueueId) {
+        let queue = &mut self.queues[key];
+        queue.armed = None;
+        if queue.shared.is_dead() {
+            // The removal notification is in flight and will clean up.
+            return;
+        }
+        // Declared queues are never collected.
+        queue.collects &= queue.shared.configuration().tier != Tier::Declared;
+        let collects = queue.collects;
+        let touched = queue.shared.touched();
+        let is_due = collects && self.collection_at(touched) <= event.now;
+        if is_due && self.remove_queue(event, key) {
+            return;
+        }
+        if self.queues[key].partitions.len() > 0 || !self.hibernate(event.now, key) {
+            self.arm_queue(if is_due { event.now } else { touched }, key);
+        }
+    }
+
+    /// Removes a queue from all shards if it has no messages and no waiters. Returns whether it
+    /// did.
+    pub(crate) fn remove_queue(&mut self, event: &mut Event<'_>, key: QueueId) -> bool {
+        let local = &self.queues[key];
+        let shared = Arc::clone(&local.shared);
+        let queue_ref = local.queue_ref();
+        if !self.registry.collect(&shared) {
+            return false;
+        }
+        self.drop_queue(key);
+        self.send_refresh(event, &queue_ref, shared.shards());
+        true
+    }
+}

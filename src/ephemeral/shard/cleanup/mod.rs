@@ -1,0 +1,7 @@
+//! Deadlines, and the removal of expired or unused messages, groups and queues.
+
+pub(super) mod deadlines;
+pub(super) mod expiry;
+pub(super) mod linger;
+pub(super) mod reclaim;
+pub(super) mod unused;

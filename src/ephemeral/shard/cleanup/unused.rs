@@ -1,0 +1,237 @@
+//! Expiry of unused queues (`queueExpiresMs`) and consumer groups (`groupExpiresMs`).
+//!
+//! `expiry` calls [`Shard::on_unused_deadline`], which deletes the unused groups or queue.
+//!
+//! A group is in use while it has a waiting pop or a lease, and a queue while any of its groups is.
+//! Shards publish this in `SharedGroup`, but only for queues with one of the two options. The home
+//! shard (see `routing`) keeps one timer per such queue. The timer reads only shared state, so it
+//! does not prevent hibernation (see `hibernate`).
+//!
+//! This module also applies changed policies, which can set `queueExpiresMs`, to existing queues.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::deadlines::DeadlineKind;
+use crate::registry::SharedQueue;
+use crate::routing;
+use crate::shard::event::Event;
+use crate::shard::keys::{QueueId, RingId};
+use crate::shard::queue::queue_ref;
+use crate::shard::{Effect, Shard};
+use crate::types::{GroupId, QueueRef, ShardMessage, Tier};
+use queen_types::{DEFAULT_PARTITION, MonoTime, RequestId, TenantId, cores_of};
+
+/// An expiry period, and the time before which idleness does not count.
+#[derive(Clone, Copy, Debug, Default)]
+struct Period {
+    ms: Option<u64>,
+    since: MonoTime,
+}
+
+impl Period {
+    fn update(&mut self, now: MonoTime, ms: Option<u64>) {
+        if self.ms != ms {
+            *self = Period { ms, since: now };
+        }
+    }
+
+    fn end(self, last_use: MonoTime) -> MonoTime {
+        self.ms.map_or(MonoTime::NEVER, |ms| last_use.max(self.since).after_ms(ms))
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct UnusedTimer {
+    shared: Arc<SharedQueue>,
+    queue: Period,
+    groups: Period,
+    /// The time of its current entry in the deadline queue.
+    pub(crate) armed: MonoTime,
+    /// `QueueRegistry::pause_changes` at the last deadline. A pause restarts the idle periods.
+    pause_changes: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Unused {
+    /// By queue generation.
+    pub(crate) timers: BTreeMap<u64, UnusedTimer>,
+    /// Whether declarations are stored in PostgreSQL; see [`Shard::use_catalog`].
+    has_catalog: bool,
+    /// Tenants whose queues are being matched with new policies, and the last name matched.
+    pub(crate) rematches: BTreeMap<TenantId, Option<Arc<str>>>,
+}
+
+impl Shard {
+    /// Reports expired declared queues to the registry, so that the catalog deletes their rows.
+    pub fn use_catalog(&mut self) {
+        self.unused.has_catalog = true;
+    }
+
+    /// Records a pop, or the end of one, on behalf of a group.
+    #[inline]
+    pub(crate) fn touch_group(&self, now: MonoTime, queue: QueueId, group: GroupId) {
+        let local = &self.queues[queue];
+        if local.options.expires_unused() {
+            local.groups[group].shared.touch(now);
+        }
+    }
+
+    /// Publishes whether a group has leases or parked pops on a ring, and charges the leases.
+    #[inline]
+    pub(crate) fn publish_use(&mut self, now: MonoTime, ring: RingId, group: GroupId) {
+        let ring = &mut self.rings[ring];
+        let local = &self.queues[ring.queue];
+        let state = &mut ring.groups[group];
+        self.overhead.update_leases(&local.shared, state);
+        let in_use = local.options.expires_unused()
+            && (state.lease_count() > 0 || !state.waiters.is_empty());
+        if std::mem::replace(&mut state.in_use, in_use) != in_use {
+            let shared = &local.groups[group].shared;
+            if in_use {
+                shared.begin_use();
+            } else {
+                shared.end_use(now);
+            }
+        }
+    }
+
+    pub(crate) fn publish_ring_use(&mut self, now: MonoTime, ring: RingId) {
+        for group in self.rings[ring].groups.ids() {
+            self.publish_use(now, ring, group);
+        }
+    }
+
+    /// Has the home shard start the timer of a new queue, if it needs one.
+    pub(crate) fn watch_new_queue(&mut self, event: &mut Event<'_>, queue: QueueId) {
+        let local = &self.queues[queue];
+        if local.home != self.settings.shard && local.options.expires_unused() {
+            let message = ShardMessage::Reload(local.queue_ref());
+            event.send(local.home, message);
+        }
+        self.update_unused_timer(event.now, queue);
+    }
+
+    /// Starts, changes or stops a queue's timer according to its options.
+    pub(crate) fn update_unused_timer(&mut self, now: MonoTime, queue: QueueId) {
+        let local = &self.queues[queue];
+        let generation = local.shared.generation();
+        if local.home != self.settings.shard || !local.options.expires_unused() {
+            self.unused.timers.remove(&generation);
+            return;
+        }
+        let timer = self.unused.timers.entry(generation).or_insert_with(|| UnusedTimer {
+            shared: Arc::clone(&local.shared),
+            queue: Period::default(),
+            groups: Period::default(),
+            armed: MonoTime::NEVER,
+            pause_changes: self.registry.pause_changes(),
+        });
+        timer.queue.update(now, local.options.queue_expires_ms);
+        timer.groups.update(now, local.options.group_expires_ms);
+        let at = timer.queue.end(now).min(timer.groups.end(now));
+        if at < timer.armed {
+            timer.armed = at;
+            self.deadlines.insert(at, DeadlineKind::Unused(generation));
+        }
+    }
+
+    pub(crate) fn stop_unused_timer(&mut self, generation: u64) {
+        self.unused.timers.remove(&generation);
+    }
+
+    /// Deletes the groups and the queue if they have been unused for long enough; re-arms the
+    /// timer.
+    pub(crate) fn on_unused_deadline(&mut self, event: &mut Event<'_>, generation: u64) {
+        let timer = self.unused.timers.get_mut(&generation).expect("timer is armed");
+        let shared = Arc::clone(&timer.shared);
+        let pause_changes = self.registry.pause_changes();
+        if std::mem::replace(&mut timer.pause_changes, pause_changes) != pause_changes
+            || self.registry.paused()
+            || shared.is_dead()
+            || !self.registry.owns(shared.tenant().id(), shared.name())
+        {
+            // Consumers could not reach the queue, so it may not be unused.
+            timer.queue.since = event.now;
+            timer.groups.since = event.now;
+        }
+        let mut last_use = shared.renewed();
+        let mut next = timer.groups.end(event.now);
+        let expired_groups = shared.delete_groups(|group| {
+            let used = group.last_use(event.now);
+            last_use = last_use.max(used);
+            let end = timer.groups.end(used);
+            if end > event.now {
+                next = next.min(end);
+            }
+            end <= event.now
+        });
+        timer.queue.since = timer.queue.since.max(last_use);
+        let is_in_use = shared.waiters() > 0 || shared.is_held_in_use();
+        let end = timer.queue.end(if is_in_use { event.now } else { last_use });
+        timer.armed = next.min(end).max(event.now.after_ms(self.settings.ttl_tick_ms));
+        if timer.armed == MonoTime::NEVER {
+            self.stop_unused_timer(generation);
+        } else {
+            self.deadlines.insert(timer.armed, DeadlineKind::Unused(generation));
+        }
+        let queue = queue_ref(&shared);
+        self.statistics.groups_expired += expired_groups;
+        if expired_groups > 0 {
+            self.send_refresh(event, &queue, shared.shards());
+            self.find_generation(event, &queue);
+        }
+        if end <= event.now {
+            // Unlike an explicit deletion, this does not wait for the catalog's commit, during
+            // which a consumer could return.
+            self.statistics.queues_expired += 1;
+            self.delete(event, RequestId::NONE, queue.tenant, &queue.name);
+            if self.unused.has_catalog && shared.configuration().tier == Tier::Declared {
+                self.registry.report_expired(queue);
+            }
+        }
+    }
+
+    /// Handles [`ShardMessage::Reload`].
+    pub(crate) fn on_reload(&mut self, event: &mut Event<'_>, queue: &QueueRef) {
+        if let Some(key) = self.find_generation(event, queue) {
+            self.update_unused_timer(event.now, key);
+        }
+    }
+
+    /// Applies changed policies to a tenant's queues: one page now, and the rest in
+    /// [`Shard::run_due`]. With a database the catalog thread does this instead.
+    pub fn rematch(&mut self, now: MonoTime, tenant: TenantId, effects: &mut Vec<Effect>) {
+        self.unused.rematches.insert(tenant, None);
+        self.run_due(now, effects);
+    }
+
+    pub(crate) fn continue_rematch(&mut self, event: &mut Event<'_>) {
+        let Some((tenant, after)) = self.unused.rematches.pop_first() else {
+            return;
+        };
+        let (changed, last) = self.registry.rematch_page(tenant, after.as_deref());
+        if last.is_some() {
+            self.unused.rematches.insert(tenant, last);
+        }
+        for (shard, queue) in changed
+            .iter()
+            .flat_map(|queue| reloads(queue, self.settings.shards))
+            .collect::<Vec<_>>()
+        {
+            if shard == self.settings.shard {
+                self.on_reload(event, &queue);
+            } else {
+                event.send(shard, ShardMessage::Reload(queue));
+            }
+        }
+    }
+}
+
+/// Returns the [`ShardMessage::Reload`]s to send, by shard, after the registry has changed a
+/// queue's options.
+pub fn reloads(shared: &SharedQueue, shards: u16) -> impl Iterator<Item = (u16, QueueRef)> {
+    let queue = queue_ref(shared);
+    let home = routing::owner(queue.tenant, &queue.name, DEFAULT_PARTITION, shards);
+    cores_of(shared.shards() | (1 << home)).map(move |shard| (shard, queue.clone()))
+}

@@ -1,0 +1,379 @@
+//! The pop command: resolves the queue, consumer group and ring (partition), then takes messages.
+//!
+//! `Shard::apply` calls [`Shard::pop`]. If there are no messages, the pop may be *parked* to wait
+//! for some (see `long_poll`). A *wildcard* pop names no partition, and may be sent to other shards
+//! (see `cross_shard_pop`).
+
+mod cross_shard_pop;
+mod response_size;
+mod settle;
+
+use std::sync::Arc;
+
+use super::event::Event;
+use super::keys::{QueueId, RingId, WaiterId};
+use super::long_poll::waiters::{Requester, RingSelector, Waiter};
+use super::overhead::WAITER_BYTES;
+use super::partition::{Progress, TakeLimits, TakeParams};
+use super::queue::LocalQueue;
+use super::{LOOKUP_ATTEMPTS_MAX, Shard};
+use crate::registry::CURSOR_BYTES;
+use crate::types::{Delivered, GroupId, Pop, Popped, Reply};
+use queen_types::limits;
+use queen_types::{Charge, RequestError, RequestId, TenantId};
+
+/// The cost of a ring that has nothing to deliver, in the unit of [`limits::EXPIRE_STEP_MAX`].
+const EMPTY_RING_STEPS: usize = 8;
+
+enum PopAttempt {
+    Done(Reply),
+    /// The pop was parked or sent to another shard.
+    Deferred,
+    /// The queue was removed before the pop could park; look up the name again.
+    QueueRemoved,
+}
+
+impl Shard {
+    /// Returns `None` if the reply is deferred because the pop was parked or sent to another shard.
+    pub(crate) fn pop(
+        &mut self,
+        event: &mut Event<'_>,
+        request_id: RequestId,
+        tenant: TenantId,
+        pop: &Pop<'_>,
+    ) -> Result<Option<Reply>, RequestError> {
+        if !pop.auto_ack {
+            self.registry.overhead().check_leases()?;
+        }
+        let partition = pop.partition.as_ref().map(|partition| partition.as_str());
+        let queue = pop.queue.as_str();
+        let group = pop.group.as_str();
+        for _ in 0..LOOKUP_ATTEMPTS_MAX {
+            let selector = self.resolve(event, tenant, queue, group, partition)?;
+            match self.pop_from(event, request_id, selector, pop) {
+                PopAttempt::Done(reply) => return Ok(Some(reply)),
+                PopAttempt::Deferred => return Ok(None),
+                PopAttempt::QueueRemoved => {}
+            }
+        }
+        Err(Shard::REMOVED_REPEATEDLY)
+    }
+
+    /// Takes messages, parks the pop, or sends it to another shard.
+    fn pop_from(
+        &mut self,
+        event: &mut Event<'_>,
+        request_id: RequestId,
+        selector: RingSelector,
+        pop: &Pop<'_>,
+    ) -> PopAttempt {
+        self.queues[selector.queue].shared.touch(event.now);
+        self.touch_group(event.now, selector.queue, selector.group);
+        if let Some(ring) = selector.ring {
+            self.refresh_ring(event, ring);
+        }
+        let take = TakeParams {
+            group: selector.group,
+            auto_ack: pop.auto_ack,
+            batch: pop.batch as usize,
+            peer: request_id.peer(),
+        };
+        if pop.batch == 0 {
+            return PopAttempt::Done(Reply::Popped(self.popped(selector, take, Vec::new())));
+        }
+        let wait_ms = pop.wait_ms.unwrap_or(0);
+        let windowed = pop.wait_ms.is_some() && self.queues[selector.queue].has_window();
+        if !windowed {
+            let ready_mask = self.ready_remote_shards(selector);
+            if ready_mask != 0 {
+                let requester = Requester { request_id, waits: wait_ms > 0, first: None };
+                let reply =
+                    self.start_cross_shard_pop(event, selector, take, ready_mask, requester);
+                return reply.map_or(PopAttempt::Deferred, PopAttempt::Done);
+            }
+            let messages = self.take(event, selector, take, None);
+            if messages.is_empty() && event.response_size.is_full {
+                let err = self.no_room_error(selector.queue, take.auto_ack);
+                return PopAttempt::Done(Reply::Rejected(err));
+            }
+            let is_over = wait_ms == 0 && (pop.batch == 0 || !self.is_interrupted(event, selector));
+            if is_over || !messages.is_empty() {
+                let has_messages = !messages.is_empty();
+                self.record_poller(event.now, selector.queue, request_id, take, has_messages);
+                return PopAttempt::Done(Reply::Popped(self.popped(selector, take, messages)));
+            }
+        }
+        self.park_pop(event, request_id, selector, pop, windowed)
+    }
+
+    fn park_pop(
+        &mut self,
+        event: &mut Event<'_>,
+        request_id: RequestId,
+        selector: RingSelector,
+        pop: &Pop<'_>,
+        windowed: bool,
+    ) -> PopAttempt {
+        let wait_ms = pop.wait_ms.unwrap_or(0);
+        if self.overhead.has_tenancy && wait_ms > 0 {
+            let overhead = self.queues[selector.queue].shared.tenant().overhead();
+            if let Err(err) = overhead.check_waiting(WAITER_BYTES) {
+                return PopAttempt::Done(Reply::Rejected(err));
+            }
+        }
+        let waiter = Waiter {
+            request_id,
+            selector,
+            batch: pop.batch,
+            auto_ack: pop.auto_ack,
+            waits: wait_ms > 0,
+            deadline: event.now.after_ms(wait_ms),
+            wake_at: None,
+        };
+        let waiter_id = self.waiters.next_id(pop.since.unwrap_or(event.now));
+        if self.park(event.now, waiter_id, waiter).is_err() {
+            return PopAttempt::QueueRemoved;
+        }
+        self.retry_if_interrupted(event, waiter_id);
+        if windowed {
+            self.wake_if_windowed(event, selector);
+            return PopAttempt::Deferred;
+        }
+        let ready_mask = self.ready_remote_shards(selector);
+        if ready_mask != 0 {
+            // Another shard became ready before it could observe this waiter, so it will not notify
+            // us.
+            self.resume_across_shards(event, waiter_id, ready_mask, None);
+        }
+        PopAttempt::Deferred
+    }
+
+    /// Whether a pop that has found nothing may have missed messages, and must continue later. That
+    /// is so if the event's steps ran out, or a sweep is still adding the pop's group to the rings.
+    pub(crate) fn is_interrupted(&self, event: &Event<'_>, selector: RingSelector) -> bool {
+        event.pop_steps == 0
+            || (selector.ring.is_none() && self.queues[selector.queue].is_joining(selector.group))
+    }
+
+    /// Resolves the queue, group and ring of a pop, creating any that are missing.
+    pub(crate) fn resolve(
+        &mut self,
+        event: &mut Event<'_>,
+        tenant: TenantId,
+        queue: &str,
+        group: &str,
+        partition: Option<&str>,
+    ) -> Result<RingSelector, RequestError> {
+        let existing = self.find_promoted_queue(event, tenant, queue);
+        let queue = match existing {
+            Some(queue) => queue,
+            None => self.find_or_create_queue(event, tenant, queue)?,
+        };
+        let selector = self.resolve_in_queue(event, queue, group, partition);
+        // A rejected pop must not leave a new queue behind.
+        if selector.is_err() && existing.is_none() {
+            self.remove_queue(event, queue);
+        }
+        selector
+    }
+
+    fn resolve_in_queue(
+        &mut self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        group: &str,
+        partition: Option<&str>,
+    ) -> Result<RingSelector, RequestError> {
+        let known = partition.and_then(|partition| self.find_ring(queue, partition));
+        if partition.is_some() && known.is_none() {
+            self.check_partition_fits(queue)?;
+        }
+        let group = self.register_group(event, queue, group)?;
+        let create =
+            |partition| known.unwrap_or_else(|| self.create_ring(event.now, queue, partition));
+        let ring = partition.map(create);
+        if let Some(ring) = ring {
+            self.sync_ring(ring);
+        }
+        Ok(RingSelector { queue, ring, group })
+    }
+
+    /// Returns the group's id, and creates the group if it is new.
+    fn register_group(
+        &mut self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        name: &str,
+    ) -> Result<GroupId, RequestError> {
+        let local = &self.queues[queue];
+        if let Some(group) = local.group(name) {
+            return Ok(group);
+        }
+        if !local.groups.iter().any(|group| group.is_deleted) {
+            self.check_cursors_fit(local, local.shared.partitions() as usize)?;
+        }
+        // The first group is always admitted, so that a full broker can be drained.
+        if local.groups.iter().any(|group| !group.is_deleted) {
+            let bytes = local.shared.partitions() as i64 * CURSOR_BYTES;
+            local.shared.tenant().overhead().check_storage(bytes)?;
+        }
+        local.shared.register_group(name)?;
+        if local.has_window() {
+            // The new group's window needs message counts from the other shards.
+            self.send_refresh(event, &local.queue_ref(), local.shared.shards());
+        }
+        self.sync_replaced_groups(event, queue);
+        self.sync_queue_groups(queue);
+        let local = &self.queues[queue];
+        let group = local.group(name).ok_or(RequestError::Overloaded {
+            text: "the group was deleted during the request; retry shortly",
+        })?;
+        local.groups[group].shared.touch(event.now);
+        Ok(group)
+    }
+
+    /// Takes up to one batch. A wildcard `waiter` skips rings on which an older pop is parked.
+    pub(crate) fn take(
+        &mut self,
+        event: &mut Event<'_>,
+        selector: RingSelector,
+        take: TakeParams,
+        waiter: Option<WaiterId>,
+    ) -> Vec<Delivered> {
+        let mut delivered = Vec::new();
+        self.begin_take(event, selector.queue, take, &delivered);
+        self.limit_leases(event, selector.queue, take);
+        match selector.ring {
+            Some(ring) => {
+                self.take_from_ring(event, ring, take, &mut delivered);
+                if self.settings.shards > 1 {
+                    // Clear a stale ready bit now, or it would cost a wildcard pop an extra hop.
+                    self.prune_ready_list(selector.queue, selector.group);
+                }
+            }
+            None => self.take_round_robin(event, selector.queue, take, waiter, &mut delivered),
+        }
+        self.count_popped(event.now, selector.queue, &delivered);
+        delivered
+    }
+
+    pub(crate) fn take_from_ring(
+        &mut self,
+        event: &mut Event<'_>,
+        ring: RingId,
+        take: TakeParams,
+        delivered: &mut Vec<Delivered>,
+    ) {
+        let ring_options = self.ring_options(self.rings[ring].queue);
+        let mut left = TakeLimits { steps: event.pop_steps, size: event.response_size };
+        self.with_ring(ring, |ring, changes| {
+            ring.touched = event.now;
+            ring.take(event.now, ring_options, take, &mut left, delivered, changes);
+        });
+        event.pop_steps = left.steps;
+        event.response_size = left.size;
+        self.publish_use(event.now, ring, take.group);
+        self.arm_ring(event.now, ring);
+    }
+
+    /// Fills the batch from the ready rings in order. A ring with messages left moves to the back
+    /// of the list, so that a busy partition cannot starve the others.
+    pub(crate) fn take_round_robin(
+        &mut self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        take: TakeParams,
+        waiter: Option<WaiterId>,
+        delivered: &mut Vec<Delivered>,
+    ) {
+        let group = take.group;
+        let visits = self.queues[queue].groups[group].ready.len();
+        for _ in 0..visits {
+            if take.is_filled_by(delivered.len())
+                || event.pop_steps == 0
+                || event.response_size.is_full
+            {
+                break;
+            }
+            let state = &mut self.queues[queue].groups[group];
+            let entry = state.ready.pop_front().expect("a visit per entry");
+            let Some(ring) = self.resolve_ring(entry) else {
+                let state = &mut self.queues[queue].groups[group];
+                state.stale = state.stale.saturating_sub(1);
+                continue;
+            };
+            if !self.has_older_waiter(ring, take.group, waiter) {
+                let before = delivered.len();
+                self.take_from_ring(event, ring, take, delivered);
+                if delivered.len() == before {
+                    event.spend_pop_steps(EMPTY_RING_STEPS);
+                }
+            }
+            self.rings[ring].groups[group].ready = false;
+            self.mark_ready(ring, take.group);
+        }
+        let state = &self.queues[queue].groups[group];
+        if state.ready.is_empty() {
+            self.clear_ready_bit(queue, take.group);
+        }
+    }
+
+    /// Builds an empty pop reply. The queue does not need to exist.
+    pub fn empty_pop(&self, tenant: TenantId, queue: &str) -> Popped {
+        Popped {
+            queue: Arc::from(queue),
+            tenant,
+            generation: 0,
+            group: GroupId::default(),
+            group_serial: 0,
+            incarnation: self.settings.incarnation,
+            auto_ack: false,
+            messages: Vec::new(),
+            charge: Charge::NONE,
+        }
+    }
+
+    /// Builds the reply for messages that have just been taken.
+    pub(crate) fn popped(
+        &self,
+        selector: RingSelector,
+        take: TakeParams,
+        messages: Vec<Delivered>,
+    ) -> Popped {
+        let LocalQueue { shared, groups, .. } = &self.queues[selector.queue];
+        let group = &groups[selector.group].shared;
+        Popped {
+            queue: Arc::clone(shared.name()),
+            tenant: shared.tenant().id(),
+            generation: shared.generation(),
+            group: selector.group,
+            group_serial: group.serial(),
+            incarnation: self.settings.incarnation.for_generation(shared.generation()),
+            auto_ack: take.auto_ack,
+            charge: self.charge_response(selector.queue, take.peer, &messages),
+            messages,
+        }
+    }
+
+    /// Expires a ring's overdue leases and messages, then offers the redeliveries to waiters.
+    pub(crate) fn refresh_ring(&mut self, event: &mut Event<'_>, ring: RingId) {
+        let mut steps = limits::EXPIRE_STEP_MAX;
+        self.refresh_ring_within(event, ring, &mut steps);
+    }
+
+    /// Like `refresh_ring`, with the caller's `steps`.
+    pub(crate) fn refresh_ring_within(
+        &mut self,
+        event: &mut Event<'_>,
+        ring: RingId,
+        steps: &mut usize,
+    ) -> Progress {
+        let ring_options = self.ring_options(self.rings[ring].queue);
+        let outcome = self
+            .with_ring(ring, |ring, changes| ring.refresh(event.now, ring_options, steps, changes));
+        for group in outcome.redelivered {
+            self.wake_waiters(event, ring, group);
+        }
+        outcome.value
+    }
+}

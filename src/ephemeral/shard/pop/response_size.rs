@@ -1,0 +1,99 @@
+//! Applies the response budget, which limits the memory of unsent responses, to pops and depth
+//! reports.
+//!
+//! A pop calls [`Shard::begin_take`] before it reads a ring. Its reply then holds a `Charge` until
+//! it has been sent.
+//!
+//! A pop is limited before it takes messages. Undoing it afterwards could lose `autoAck` messages,
+//! because their space in the queue may have been reused.
+
+use crate::shard::Shard;
+use crate::shard::event::Event;
+use crate::shard::keys::QueueId;
+use crate::shard::partition::{ResponseSize, TakeParams};
+use crate::types::{Delivered, Reply};
+use queen_types::{
+    BufferBudget, Charge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError, TenantBudget, TenantId,
+};
+
+/// Estimated size of a partition or group in a depth report, excluding its name.
+const DEPTH_ROW_BYTES: usize = 64;
+
+impl Shard {
+    pub fn with_response_budget(self, responses: BufferBudget) -> Shard {
+        Shard { responses, ..self }
+    }
+
+    pub fn responses(&self) -> &BufferBudget {
+        &self.responses
+    }
+
+    /// Sets [`Event::response_size`] for a pop that already has the messages in `taken`.
+    pub(crate) fn begin_take(
+        &self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        take: TakeParams,
+        taken: &[Delivered],
+    ) {
+        let taken_bytes = response_bytes(taken);
+        event.response_size = ResponseSize::new(
+            self.response_budget(queue).allowed_bytes_for(take.peer).saturating_sub(taken_bytes),
+        );
+    }
+
+    pub(crate) fn charge_response(
+        &self,
+        queue: QueueId,
+        peer: Option<PeerSlot>,
+        messages: &[Delivered],
+    ) -> Charge {
+        self.response_budget(queue).charge_for(peer, response_bytes(messages))
+    }
+
+    /// Charges the rows of a depth report before the shards collect them.
+    pub(crate) fn reserve_depth(
+        &self,
+        peer: Option<PeerSlot>,
+        queue: QueueId,
+    ) -> Result<Charge, RequestError> {
+        let local = &self.queues[queue];
+        let rows = local.shared.partitions() as usize + local.groups.len();
+        self.response_budget(queue)
+            .try_charge_for(peer, rows * DEPTH_ROW_BYTES)
+            .ok_or(RESPONSE_BUDGET_FULL)
+    }
+
+    /// Charges a complete depth report with its names, or rejects it. Other replies are unchanged.
+    pub(crate) fn fit_response_budget(
+        &self,
+        tenant: TenantId,
+        peer: Option<PeerSlot>,
+        reply: Reply,
+    ) -> Reply {
+        let Reply::Depth(mut depth) = reply else {
+            return reply;
+        };
+        let partitions = depth.partitions.iter().map(|row| &row.partition);
+        let names = partitions.chain(depth.groups.iter().map(|row| &row.group));
+        let bytes = names.map(|name| DEPTH_ROW_BYTES + name.len()).sum();
+        depth.charge = Charge::NONE;
+        let Some(charge) = self.responses.for_tenant(tenant).try_charge_for(peer, bytes) else {
+            return Reply::Rejected(RESPONSE_BUDGET_FULL);
+        };
+        depth.charge = charge;
+        Reply::Depth(depth)
+    }
+
+    #[inline]
+    fn response_budget(&self, queue: QueueId) -> TenantBudget<'_> {
+        self.responses.for_tenant(self.queues[queue].shared.tenant().id())
+    }
+}
+
+fn response_bytes(messages: &[Delivered]) -> usize {
+    messages
+        .iter()
+        .map(|message| Delivered::response_bytes(&message.partition, &message.payload))
+        .sum()
+}

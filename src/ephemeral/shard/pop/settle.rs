@@ -1,0 +1,182 @@
+//! Settles leases by applying acks and nacks, and requeues the messages of pop responses that could
+//! not be sent.
+//!
+//! `Shard::apply` calls [`Shard::ack`], and the event loop calls [`Shard::requeue`]. Both wake the
+//! waiters for messages that become available again.
+
+use crate::shard::event::Event;
+use crate::shard::keys::{QueueId, RingId};
+use crate::shard::partition::Ring;
+use crate::shard::queue::lifecycle::RingOutcome;
+use crate::shard::{Effect, Shard};
+use crate::types::{
+    Ack, AckItem, AckOutcome, AckStatus, Delivered, GroupId, MessageId, Popped, Reply,
+};
+use queen_types::{MonoTime, RequestError, RequestId, TenantId};
+
+impl Shard {
+    /// Returns one outcome per ack, in order. Never creates a queue, group or partition.
+    pub(crate) fn ack(
+        &mut self,
+        event: &mut Event<'_>,
+        request_id: RequestId,
+        tenant: TenantId,
+        ack: &Ack<'_>,
+    ) -> Result<Reply, RequestError> {
+        let queue = self.find_queue(event, tenant, ack.queue.as_str());
+        if let Some(queue) = queue {
+            self.queues[queue].shared.touch(event.now);
+            self.traffic_mut(event.now, queue)
+                .pollers
+                .end_work(event.now, request_id.connection_key());
+        }
+        let group = queue.and_then(|queue| self.queues[queue].group(ack.group.as_str()));
+        let generation = queue.map_or_else(
+            || self.registry.next_generation(),
+            |queue| self.queues[queue].shared.generation(),
+        );
+        let incarnation = self.settings.incarnation.for_generation(generation);
+        let mut outcomes = Vec::with_capacity(ack.acks.len());
+        for item in &ack.acks {
+            let outcome = match MessageId::parse(&item.id) {
+                None => AckOutcome::Unknown,
+                Some(id) if id.incarnation != incarnation => AckOutcome::Stale,
+                Some(id) => match (queue, group) {
+                    (Some(queue), Some(group)) => self.settle(event, queue, group, id, item),
+                    _ => AckOutcome::Unknown,
+                },
+            };
+            outcomes.push(outcome);
+        }
+        Ok(Reply::Acked(outcomes))
+    }
+
+    fn settle(
+        &mut self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        group: GroupId,
+        id: MessageId<'_>,
+        item: &AckItem<'_>,
+    ) -> AckOutcome {
+        let Some(ring) = self.find_ring(queue, id.partition) else {
+            return AckOutcome::Unknown;
+        };
+        if let Some(attempts) = item.attempts
+            && let Some(lease) = self.rings[ring].groups[group].lease(id.sequence)
+            && lease.attempts != attempts
+        {
+            return AckOutcome::Unknown;
+        }
+        let outcome = self.settle_lease(event, ring, group, id.sequence, item.status);
+        self.statistics.acked +=
+            u64::from(outcome == AckOutcome::Acked && item.status == AckStatus::Completed);
+        outcome
+    }
+
+    pub(crate) fn settle_lease(
+        &mut self,
+        event: &mut Event<'_>,
+        ring: RingId,
+        group: GroupId,
+        sequence: u64,
+        status: AckStatus,
+    ) -> AckOutcome {
+        let ring_options = self.ring_options(self.rings[ring].queue);
+        let RingOutcome { value: outcome, redelivered } = self.with_ring(ring, |ring, changes| {
+            ring.touched = event.now;
+            ring.settle(event.now, ring_options, group, sequence, status, changes)
+        });
+        self.publish_use(event.now, ring, group);
+        for group in redelivered {
+            self.wake_waiters(event, ring, group);
+        }
+        self.arm_shrinking(event.now, ring);
+        outcome
+    }
+
+    /// Requeues the messages of an undelivered pop reply and offers them to waiters.
+    ///
+    /// No delivery attempt is consumed. A message is skipped if its lease has already ended or its
+    /// queue has been deleted or reset.
+    pub fn requeue(&mut self, now: MonoTime, popped: Popped, effects: &mut Vec<Effect>) {
+        let event = &mut Event::new(now, effects);
+        self.requeue_messages(event, popped);
+        self.finish_event(event);
+    }
+
+    pub(crate) fn requeue_messages(&mut self, event: &mut Event<'_>, popped: Popped) {
+        let Some(queue) = self.find_group_of(event, &popped) else {
+            return;
+        };
+        for message in popped.messages {
+            let Some(ring) = self.find_ring(queue, &message.partition) else {
+                // The ring has been collected, so it had no live messages or waiters.
+                continue;
+            };
+            let redelivered = if popped.auto_ack {
+                self.requeue_auto_acked(event.now, ring, popped.group, message)
+            } else {
+                let requeue = |ring: &mut Ring, changes: &mut _| {
+                    ring.requeue_leased(popped.group, &message, changes);
+                };
+                self.with_ring(ring, requeue).redelivered
+            };
+            for group in redelivered {
+                self.wake_waiters(event, ring, group);
+            }
+            self.publish_use(event.now, ring, popped.group);
+            self.publish_oldest(queue);
+            self.arm_ring(event.now, ring);
+        }
+    }
+
+    /// Requeues an `autoAck` message. If its quota was already released it must be reserved again,
+    /// and the message is dropped if that fails. Returns the groups to wake.
+    fn requeue_auto_acked(
+        &mut self,
+        now: MonoTime,
+        key: RingId,
+        group: GroupId,
+        message: Delivered,
+    ) -> Vec<GroupId> {
+        let ring = &self.rings[key];
+        if ring.is_stale_requeue(group, message.sequence) {
+            return Vec::new();
+        }
+        let queue = ring.queue;
+        let RingOutcome { value: is_live, redelivered } =
+            self.with_ring(key, |ring, changes| ring.requeue_live(group, &message, changes));
+        if is_live {
+            return redelivered;
+        }
+        if self.rings[key].skip_if_dropped(group, message.sequence) {
+            return Vec::new();
+        }
+        let options = self.ring_options(queue);
+        let expired = self.rings[key].deadline(options, message.pushed, message.ttl) <= now;
+        if expired || !self.reserve_for_requeue(queue, &message) {
+            self.with_ring(key, |ring, changes| {
+                ring.record_lost(group, message.sequence);
+                changes.dropped.ttl += u64::from(expired);
+                changes.dropped.bounds += u64::from(!expired);
+            });
+            return Vec::new();
+        }
+        self.with_ring(key, |ring, changes| ring.revive(group, message, changes)).redelivered
+    }
+
+    fn reserve_for_requeue(&self, queue: QueueId, message: &Delivered) -> bool {
+        let bytes = message.payload.len() as u64;
+        let local = &self.queues[queue];
+        // A removed queue is treated as full.
+        if local.reserve(1, bytes) != Ok(true) {
+            return false;
+        }
+        let reserved = self.reserve_budgets(queue, bytes).is_ok();
+        if !reserved {
+            local.shared.release(1, bytes);
+        }
+        reserved
+    }
+}

@@ -1,0 +1,253 @@
+//! Pushes that are blocked until queue capacity has been freed.
+//!
+//! `push` blocks a push here. An `EvictDone` message or a deadline then calls
+//! [`Shard::retry_blocked`], which replies to it or blocks it again.
+//!
+//! A push blocks when its queue is full and the messages to evict or expire are on another shard,
+//! or are too many for one event. It is *postponed* if other pushes have used up the event's work
+//! limit (its *steps*). Later pushes to that queue on this shard wait behind it, which preserves
+//! their order. The number of blocked pushes is limited, and so are the time and the number of
+//! attempts without progress.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use super::capacity::CapacityRequest;
+use crate::registry::OverheadCharge;
+use crate::shard::Shard;
+use crate::shard::cleanup::deadlines::DeadlineKind;
+use crate::shard::cleanup::expiry::SLICE_INTERVAL_MS;
+use crate::shard::event::Event;
+use crate::shard::partition::Progress;
+use crate::shard::queue::name_index::{NameRef, QueueName};
+use crate::types::{Push, Reply};
+use queen_types::{MonoTime, RequestError, RequestId, TenantId, limits};
+
+/// Competing pushes can take the freed capacity, so retrying does not guarantee progress.
+const ATTEMPTS_MAX: u32 = 64;
+const RETRY_INTERVAL_MS: u64 = 20;
+/// Long enough to outlast a stalled thread. Timeouts should be rare, because messages may already
+/// have been evicted for the push.
+const TIMEOUT_MS: u64 = 1_250;
+
+/// The memory of a blocked push besides its payloads, with names of the greatest length.
+const PUSH_BYTES: usize = size_of::<BlockedPush>() + 2 * limits::NAME_BYTES_MAX;
+/// Likewise for each of its messages.
+const MESSAGE_BYTES: usize = 64;
+
+const _: () = assert!(RETRY_INTERVAL_MS < TIMEOUT_MS);
+
+#[derive(Debug)]
+struct BlockedPush {
+    request_id: RequestId,
+    push: Push<'static>,
+    needed: CapacityRequest,
+    /// The push is rejected after this time, unless [`BlockedQueue::extended_until`] is later.
+    deadline: MonoTime,
+    attempts: u32,
+    /// Held by the pushes that have waited behind another, and so have reserved no quota.
+    _charge: Option<OverheadCharge>,
+}
+
+/// The blocked pushes of one queue, in arrival order. Only the first has requested eviction.
+#[derive(Debug)]
+struct BlockedQueue {
+    tenant: TenantId,
+    name: Arc<str>,
+    pushes: VecDeque<BlockedPush>,
+    /// When to retry the first push if no reply arrives.
+    retry_at: MonoTime,
+    /// The last attempt was postponed. That wait does not count towards a timeout.
+    is_postponed: bool,
+    /// No push times out before this time.
+    extended_until: MonoTime,
+}
+
+/// All blocked pushes of a shard, by queue name and by *token*: a number that identifies a queue's
+/// blocked pushes in eviction requests and deadlines.
+#[derive(Debug, Default)]
+pub(crate) struct BlockedPushes {
+    queues: BTreeMap<u64, BlockedQueue>,
+    by_name: HashMap<QueueName, u64>,
+    last_token: u64,
+}
+
+impl BlockedPushes {
+    /// Number of queues with blocked pushes.
+    pub(crate) fn len(&self) -> usize {
+        self.queues.len()
+    }
+
+    /// Returns the queue's token if it has blocked pushes.
+    pub(crate) fn token(&self, tenant: TenantId, name: &str) -> Option<u64> {
+        if self.queues.is_empty() {
+            return None;
+        }
+        self.by_name.get(&NameRef(tenant, name)).copied()
+    }
+
+    pub(crate) fn retry_at(&self, token: u64) -> Option<MonoTime> {
+        self.queues.get(&token).map(|blocked| blocked.retry_at)
+    }
+
+    pub(crate) fn next_token(&mut self) -> u64 {
+        self.last_token += 1;
+        self.last_token
+    }
+}
+
+impl Shard {
+    /// Payload bytes that blocked pushes have reserved from their tenants. Used by the simulation.
+    pub fn waiting_bytes(&self) -> impl Iterator<Item = (TenantId, u64)> {
+        self.blocked.queues.values().flat_map(|blocked| {
+            let reserved = blocked.pushes.iter().map(|push| push.needed);
+            let reserved = reserved.filter(|needed| needed.budgets_reserved);
+            reserved.map(|needed| (blocked.tenant, needed.bytes))
+        })
+    }
+
+    /// Blocks a push to a queue that has no blocked pushes yet.
+    pub(crate) fn block_push(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        request_id: RequestId,
+        push: &mut Push<'_>,
+        needed: CapacityRequest,
+    ) {
+        let blocked = BlockedQueue {
+            tenant,
+            name: push.queue.as_str().into(),
+            pushes: VecDeque::from([blocked_push(now, request_id, push, needed, None)]),
+            retry_at: MonoTime::NEVER,
+            is_postponed: needed.is_postponed,
+            extended_until: now,
+        };
+        self.schedule_retry(retry_time(now, &needed), needed.token, blocked);
+    }
+
+    /// Appends a push to those already blocked. Fails if there are too many.
+    pub(crate) fn block_behind(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        token: u64,
+        request_id: RequestId,
+        push: &mut Push<'_>,
+    ) -> Result<(), RequestError> {
+        let needed = CapacityRequest::new(push, token);
+        let bytes = PUSH_BYTES + push.payloads.len() * MESSAGE_BYTES + needed.bytes as usize;
+        let charge = self.charge_waiting(tenant, bytes)?;
+        let blocked = self.blocked.queues.get_mut(&token).expect("a request is waiting");
+        let pushes_max = if blocked.is_postponed {
+            limits::POSTPONED_PUSHES_MAX
+        } else {
+            limits::BLOCKED_PUSHES_MAX
+        };
+        if blocked.pushes.len() >= pushes_max {
+            return Err(TOO_MANY_PUSHES);
+        }
+        blocked.pushes.push_back(blocked_push(now, request_id, push, needed, charge));
+        Ok(())
+    }
+
+    /// Stores the blocked pushes and arms their retry deadline. The deadline is needed when
+    /// concurrent pushes have reserved the capacity but not stored their messages: there is then no
+    /// shard to ask, so no reply will come.
+    fn schedule_retry(&mut self, retry_at: MonoTime, token: u64, mut blocked: BlockedQueue) {
+        blocked.retry_at = retry_at;
+        self.deadlines.insert(blocked.retry_at, DeadlineKind::BlockedPush(token));
+        let name = QueueName(blocked.tenant, Arc::clone(&blocked.name));
+        self.blocked.by_name.insert(name, token);
+        self.blocked.queues.insert(token, blocked);
+    }
+
+    /// Retries a queue's blocked pushes in order until one blocks again. If the step limit is
+    /// reached, the rest are rescheduled.
+    pub(crate) fn retry_blocked(&mut self, event: &mut Event<'_>, token: u64) -> Progress {
+        let Some(mut blocked) = self.blocked.queues.remove(&token) else {
+            return Progress::Finished;
+        };
+        let name = NameRef(blocked.tenant, &blocked.name);
+        self.blocked.by_name.remove(&name);
+        if blocked.is_postponed {
+            blocked.extended_until = event.now.after_ms(TIMEOUT_MS);
+        }
+        for _ in 0..limits::BLOCKED_STEP_MAX {
+            let Some(mut first) = blocked.pushes.pop_front() else {
+                return Progress::Finished;
+            };
+            let queue_length = first.needed.queue_length;
+            let deadline = first.deadline.max(blocked.extended_until);
+            let result = if first.attempts >= ATTEMPTS_MAX || deadline <= event.now {
+                Err(EVICTION_TIMEOUT)
+            } else {
+                self.try_push(event, blocked.tenant, &mut first.push, &mut first.needed)
+            };
+            let reply = match result {
+                Ok(Some(pushed)) => Reply::Pushed(pushed),
+                Err(err) => {
+                    self.release_budgets(blocked.tenant, first.needed);
+                    let messages = first.needed.messages;
+                    self.count_rejected(event.now, blocked.tenant, &blocked.name, messages, &err);
+                    Reply::Rejected(err)
+                }
+                Ok(None) => {
+                    let needed = first.needed;
+                    let is_retry = queue_length < u64::MAX;
+                    first.attempts += u32::from(!needed.is_postponed);
+                    if is_retry && needed.queue_length < queue_length {
+                        blocked.extended_until = event.now.after_ms(TIMEOUT_MS);
+                        first.attempts = 0;
+                    }
+                    blocked.is_postponed = needed.is_postponed;
+                    blocked.pushes.push_front(first);
+                    self.schedule_retry(retry_time(event.now, &needed), token, blocked);
+                    return Progress::Finished;
+                }
+            };
+            event.reply(first.request_id, reply);
+        }
+        if blocked.pushes.is_empty() {
+            return Progress::Finished;
+        }
+        self.schedule_retry(event.now, token, blocked);
+        Progress::OutOfSteps
+    }
+}
+
+const EVICTION_TIMEOUT: RequestError = RequestError::Overloaded {
+    text: "timed out evicting the queue's oldest messages; retry shortly",
+};
+
+const TOO_MANY_PUSHES: RequestError =
+    RequestError::Overloaded { text: "too many pushes are waiting for this queue; retry shortly" };
+
+fn retry_time(now: MonoTime, needed: &CapacityRequest) -> MonoTime {
+    now.after_ms(if needed.steps == 0 { SLICE_INTERVAL_MS } else { RETRY_INTERVAL_MS })
+}
+
+fn blocked_push(
+    now: MonoTime,
+    request_id: RequestId,
+    push: &mut Push<'_>,
+    needed: CapacityRequest,
+    charge: Option<OverheadCharge>,
+) -> BlockedPush {
+    let detached = Push {
+        queue: push.queue.clone(),
+        partition: push.partition.clone(),
+        payloads: std::mem::take(&mut push.payloads),
+        ttls_ms: std::mem::take(&mut push.ttls_ms),
+    };
+    BlockedPush {
+        request_id,
+        push: detached.into_owned(),
+        needed,
+        deadline: now.after_ms(TIMEOUT_MS),
+        attempts: 0,
+        _charge: charge,
+    }
+}

@@ -1,0 +1,102 @@
+//! Delivery of messages whose TTL is below the deadline resolution (100 ms), including a TTL of 0.
+//!
+//! `push` calls [`Shard::finish_arrival`] before it replies, and `Shard::on_message` passes the
+//! offer and its result here.
+//!
+//! Such a message goes to the long polls that are already parked, and expires in the same event if
+//! its deadline has passed. Wildcard pops (those that name no partition) may be parked on another
+//! shard. The message is then leased on their behalf and *offered* to that shard, which reports
+//! what it did with the lease.
+
+use std::sync::Arc;
+
+use crate::shard::Shard;
+use crate::shard::event::Event;
+use crate::shard::keys::RingId;
+use crate::shard::long_poll::waiters::RingSelector;
+use crate::shard::partition::TakeParams;
+use crate::types::{AckStatus, Delivered, Popped, Reply, ShardMessage};
+use queen_types::limits;
+
+impl Shard {
+    /// Completes a push of `count` messages to the ring in [`Shard::arriving`], whose local waiters
+    /// have been served. Offers the messages to the home shard, expires those that are due, and
+    /// returns the number that expired undelivered.
+    pub(crate) fn finish_arrival(
+        &mut self,
+        event: &mut Event<'_>,
+        ring: RingId,
+        count: u64,
+    ) -> u32 {
+        let queue = self.rings[ring].queue;
+        let home = self.queues[queue].home;
+        for group in self.rings[ring].groups.ids() {
+            let shared = &self.queues[queue].groups[group].shared;
+            if home == self.settings.shard || !shared.has_waiters() {
+                continue;
+            }
+            let take =
+                TakeParams { group, auto_ack: false, batch: limits::BATCH_ITEMS_MAX, peer: None };
+            let mut messages = Vec::new();
+            self.begin_take(event, queue, take, &messages);
+            self.take_from_ring(event, ring, take, &mut messages);
+            if !messages.is_empty() {
+                let selector = RingSelector { queue, ring: None, group };
+                let message = ShardMessage::Offer(self.popped(selector, take, messages));
+                event.send(home, message);
+            }
+        }
+        self.arriving = None;
+        let options = self.ring_options(queue);
+        self.with_ring(ring, |ring, changes| ring.expire_arrivals(count, options, changes)).value
+    }
+
+    /// Gives offered messages to the wildcard pops that were parked before they were pushed.
+    pub(crate) fn on_offer(&mut self, event: &mut Event<'_>, from: u16, mut offer: Popped) {
+        let mut consumed = Vec::new();
+        let queue = self.find_group_of(event, &offer);
+        let mut messages = std::mem::take(&mut offer.messages).into_iter();
+        while let Some(queue) = queue
+            && let Some(newest) = messages.as_slice().last()
+            && let Some(&oldest) = self.queues[queue].groups[offer.group].waiters.first()
+            && oldest.since() <= newest.pushed
+        {
+            let waiter = self.unpark(event.now, oldest).expect("waiter is parked");
+            let batch: Vec<Delivered> = messages.by_ref().take(waiter.batch as usize).collect();
+            if waiter.auto_ack {
+                consumed.extend(
+                    batch.iter().map(|message| (Arc::clone(&message.partition), message.sequence)),
+                );
+            }
+            self.count_popped(event.now, queue, &batch);
+            self.record_poller(event.now, queue, waiter.request_id, waiter.take_params(), true);
+            let reply = Reply::Popped(self.popped(waiter.selector, waiter.take_params(), batch));
+            event.reply(waiter.request_id, reply);
+        }
+        if let Some(queue) = queue {
+            // An open window of a served pop may have blocked younger ones.
+            self.wake_if_windowed(event, RingSelector { queue, ring: None, group: offer.group });
+        }
+        offer.messages = messages.collect();
+        if !consumed.is_empty() || !offer.messages.is_empty() {
+            let message = ShardMessage::OfferDone { consumed, unused: offer };
+            event.send(from, message);
+        }
+    }
+
+    /// Acknowledges the offered messages that `autoAck` pops took, and requeues the unused ones.
+    pub(crate) fn on_offer_done(
+        &mut self,
+        event: &mut Event<'_>,
+        consumed: &[(Arc<str>, u64)],
+        unused: Popped,
+    ) {
+        let queue = self.find_group_of(event, &unused);
+        for (partition, sequence) in consumed {
+            if let Some(ring) = queue.and_then(|queue| self.find_ring(queue, partition)) {
+                self.settle_lease(event, ring, unused.group, *sequence, AckStatus::Completed);
+            }
+        }
+        self.requeue_messages(event, unused);
+    }
+}

@@ -1,0 +1,253 @@
+//! The push command: reserves capacity, appends to the partition's ring and wakes waiting pops.
+//!
+//! `Shard::apply` calls [`Shard::push`] and replies with its result.
+//!
+//! The work of one event is limited, and counted in *steps*. A push that exceeds the limit, or has
+//! to wait for capacity, is retried later (see `blocked_pushes`).
+
+pub(super) mod blocked_pushes;
+mod capacity;
+mod immediate;
+
+use std::sync::Arc;
+
+use self::capacity::{CapacityRequest, ReserveOutcome};
+use super::event::Event;
+use super::keys::{QueueId, RingId};
+use super::{LOOKUP_ATTEMPTS_MAX, Shard};
+use crate::shard::QueueEvent;
+use crate::types::{MessageTtl, Push, Pushed, Reply};
+use queen_types::{
+    DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit,
+};
+
+/// The overhead of a stored message.
+const MESSAGE_BYTES: u64 = 88;
+
+/// Maximum steps per event for updating cursors, at one step per push and consumer group. Pushes
+/// beyond this limit wait for a later event.
+const CURSOR_STEPS_MAX: usize = 128 * 1024;
+/// The cost of creating a group's cursor in a new ring.
+const NEW_CURSOR_STEPS: usize = 8;
+/// Queues with up to this many groups are exempt from `CURSOR_STEPS_MAX`.
+const FEW_GROUPS: usize = 32;
+
+/// The steps used by the pushes of one event. An event is recognized by its timestamp.
+#[derive(Debug, Default)]
+pub(crate) struct PushSteps {
+    time: MonoTime,
+    cursors: usize,
+    /// Steps for expiry and eviction, beyond one for each pushed message.
+    pub(crate) extra_removals: usize,
+}
+
+impl PushSteps {
+    /// Returns the counters for the event at `now`, resetting them if it is a new one.
+    pub(crate) fn at(&mut self, now: MonoTime) -> &mut PushSteps {
+        if self.time != now {
+            *self = PushSteps { time: now, ..PushSteps::default() };
+        }
+        self
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PushOutcome {
+    Stored(Pushed),
+    /// Another shard must first free capacity, or the work is too much for this event.
+    Blocked,
+    /// The queue was removed concurrently; look up the name again.
+    QueueRemoved,
+}
+
+impl Shard {
+    /// Stores all messages of a push or none. Returns `None` if the push is blocked.
+    pub(crate) fn push(
+        &mut self,
+        event: &mut Event<'_>,
+        request_id: RequestId,
+        tenant: TenantId,
+        push: &mut Push<'_>,
+    ) -> Result<Option<Reply>, RequestError> {
+        if push.payloads.is_empty() {
+            return Ok(Some(Reply::Pushed(Pushed::without_ttl(0))));
+        }
+        // Do not overtake earlier pushes that are blocked.
+        if let Some(token) = self.blocked.token(tenant, push.queue.as_str()) {
+            if let Err(err) = self.block_behind(event.now, tenant, token, request_id, push) {
+                let messages = push.payloads.len() as u64;
+                self.count_rejected(event.now, tenant, push.queue.as_str(), messages, &err);
+                return Err(err);
+            }
+            return Ok(None);
+        }
+        let mut needed = CapacityRequest::new(push, self.blocked.next_token());
+        match self.try_push(event, tenant, push, &mut needed) {
+            Ok(Some(pushed)) => Ok(Some(Reply::Pushed(pushed))),
+            Ok(None) => {
+                self.block_push(event.now, tenant, request_id, push, needed);
+                Ok(None)
+            }
+            Err(err) => {
+                self.release_budgets(tenant, needed);
+                self.count_rejected(event.now, tenant, push.queue.as_str(), needed.messages, &err);
+                Err(err)
+            }
+        }
+    }
+
+    /// Attempts to store a push. Returns `None` if it must block. After an error or a timeout the
+    /// caller must call [`Shard::release_budgets`].
+    pub(crate) fn try_push(
+        &mut self,
+        event: &mut Event<'_>,
+        tenant: TenantId,
+        push: &mut Push<'_>,
+        needed: &mut CapacityRequest,
+    ) -> Result<Option<Pushed>, RequestError> {
+        for _ in 0..LOOKUP_ATTEMPTS_MAX {
+            match self.push_once(event, tenant, push, needed)? {
+                PushOutcome::Stored(pushed) => return Ok(Some(pushed)),
+                PushOutcome::Blocked => return Ok(None),
+                PushOutcome::QueueRemoved => {}
+            }
+        }
+        Err(Shard::REMOVED_REPEATEDLY)
+    }
+
+    fn push_once(
+        &mut self,
+        event: &mut Event<'_>,
+        tenant: TenantId,
+        push: &mut Push<'_>,
+        needed: &mut CapacityRequest,
+    ) -> Result<PushOutcome, RequestError> {
+        let name = push.queue.as_str();
+        let known = self.find_promoted_queue(event, tenant, name);
+        self.check_fits_empty(known, name, needed.messages, needed.bytes)?;
+        if !needed.budgets_reserved {
+            self.registry.overhead().check_push()?;
+            if self.overhead.has_tenancy
+                && let Some(queue) = known
+            {
+                let overhead = self.queues[queue].shared.tenant().overhead();
+                overhead.check_push(needed.messages * MESSAGE_BYTES)?;
+            }
+        }
+        let queue = match known {
+            Some(queue) => queue,
+            None => self.find_or_create_queue(event, tenant, name)?,
+        };
+        let ring = self.find_ring(queue, push.partition.as_str());
+        if !self.take_cursor_steps(event.now, queue, ring.is_none()) {
+            needed.steps = 0;
+            needed.is_postponed = true;
+            return Ok(PushOutcome::Blocked);
+        }
+        let fits = match ring {
+            Some(_) => Ok(()),
+            // The queue has moved since the push was routed. A move frees every ring.
+            None if self.registry.has_moved(tenant, name) => Err(RequestError::OwnerMoved),
+            // The tenant's defaults may have given a new queue lower limits.
+            None => self
+                .check_fits_empty(Some(queue), name, needed.messages, needed.bytes)
+                .and_then(|()| self.check_partition_fits(queue)),
+        };
+        let reserved = fits.and_then(|()| self.reserve(event, queue, needed));
+        match reserved {
+            Ok(ReserveOutcome::Reserved) => needed.budgets_reserved = false,
+            Ok(ReserveOutcome::Blocked) => {
+                needed.queue_length = needed.queue_length.min(self.queues[queue].shared.length());
+                return Ok(PushOutcome::Blocked);
+            }
+            Ok(ReserveOutcome::QueueRemoved) => return Ok(PushOutcome::QueueRemoved),
+            Err(err) => {
+                if known.is_none() {
+                    // A rejected push must not leave a new queue behind.
+                    self.remove_queue(event, queue);
+                }
+                return Err(err);
+            }
+        }
+        let ring =
+            ring.unwrap_or_else(|| self.create_ring(event.now, queue, push.partition.as_str()));
+        self.queues[queue].shared.touch(event.now);
+        self.traffic_mut(event.now, queue).pushed += needed.messages;
+        Ok(PushOutcome::Stored(self.store(event, ring, push)))
+    }
+
+    /// Returns `false` if earlier pushes of this event have used up the steps.
+    fn take_cursor_steps(&mut self, now: MonoTime, queue: QueueId, is_new_ring: bool) -> bool {
+        let groups = self.queues[queue].groups.len();
+        if groups <= FEW_GROUPS {
+            return true;
+        }
+        let steps = self.push_steps.at(now);
+        let used = steps.cursors;
+        steps.cursors += groups * if is_new_ring { NEW_CURSOR_STEPS } else { 1 };
+        used < CURSOR_STEPS_MAX
+    }
+
+    fn store(&mut self, event: &mut Event<'_>, key: RingId, push: &mut Push<'_>) -> Pushed {
+        let local = &self.queues[self.rings[key].queue];
+        let forwards_pushes = local.shared.forwards_pushes();
+        if forwards_pushes {
+            event.notify(QueueEvent::Pushed {
+                queue: Arc::clone(&local.shared),
+                payloads: push.payloads.clone(),
+                ttls_ms: push.ttls_ms.clone(),
+            });
+        }
+        let payloads = std::mem::take(&mut push.payloads);
+        let mut result = Pushed::without_ttl(payloads.len() as u32);
+        let pushed = event.now.max(self.last_push.next_us());
+        self.last_push = pushed;
+        // Free some discarded messages, so that producers cannot outpace the background cleanup.
+        self.garbage.free(2 * payloads.len());
+        self.statistics.pushed += payloads.len() as u64;
+        self.with_ring(key, |ring, _| {
+            ring.touched = event.now;
+            ring.push(payloads, pushed);
+        });
+        let ring = &mut self.rings[key];
+        let queue = ring.queue;
+        let mut lowest_ttl_ms = self.queues[queue].options.ttl_ms;
+        for (&ttl_ms, sequence) in
+            push.ttls_ms.iter().zip(ring.slots.tail() - u64::from(result.count)..)
+        {
+            let ttl_ms = self.registry.config().clamp_ttl(ttl_ms);
+            ring.slots.set_ttl(sequence, MessageTtl::new(pushed, ttl_ms));
+            lowest_ttl_ms = lower_limit(lowest_ttl_ms, ttl_ms);
+        }
+        if let Some(ttl_ms) = lowest_ttl_ms {
+            result.expires_at = pushed.ttl_deadline(ttl_ms);
+            self.arriving = (ttl_ms < DEADLINE_RESOLUTION_MS).then_some(key);
+            self.overhead.update_ring(&self.queues[queue].shared, ring);
+        }
+        self.highest_sequence = self.highest_sequence.max(ring.slots.tail());
+        let groups = ring.groups.ids();
+        if forwards_pushes {
+            let options = self.ring_options(queue);
+            self.with_ring(key, |ring, changes| {
+                ring.retire_unclaimed(result.count, options, changes)
+            });
+        }
+        if self.arriving.is_some() {
+            // An interrupted pop would miss these messages.
+            event.refill_pop_steps();
+        }
+        let has_waiters = self.queues[queue].shared.waiters() > 0;
+        for group in groups {
+            self.mark_ready(key, group);
+            if has_waiters {
+                self.wake_waiters(event, key, group);
+            }
+        }
+        if self.arriving.is_some() {
+            result.expired = self.finish_arrival(event, key, u64::from(result.count));
+        }
+        self.publish_oldest(queue);
+        self.arm_ring(event.now, key);
+        result
+    }
+}

@@ -1,0 +1,63 @@
+//! Lets a higher layer use the name and the options of a queue, without the memory of the queues.
+
+use std::sync::Arc;
+
+use crate::registry::{Attachment, SharedTenant};
+use crate::shard::event::Event;
+use crate::shard::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
+use queen_types::{MonoTime, RequestError};
+
+impl Shard {
+    /// Attaches to a queue, or to a new placeholder if there is none. No limit of the queues applies, so
+    /// the caller must charge about 1 KiB to a budget of its own. This must be the queue's home shard,
+    /// which then emits its [`QueueEvent`](crate::shard::QueueEvent)s.
+    ///
+    /// # Errors
+    /// The queue belongs to another broker, or is being deleted repeatedly.
+    pub fn attach(
+        &mut self,
+        now: MonoTime,
+        tenant: &Arc<SharedTenant>,
+        name: &str,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Attachment, RequestError> {
+        let event = &mut Event::new(now, effects);
+        let mut attach = || {
+            for _ in 0..LOOKUP_ATTEMPTS_MAX {
+                if self.registry.has_moved(tenant.id(), name) {
+                    return Err(RequestError::OwnerMoved);
+                }
+                let key = self.find_queue(event, tenant.id(), name).unwrap_or_else(|| {
+                    let shared =
+                        self.registry.find_or_placeholder(self.settings.shard, tenant, name);
+                    shared.touch(now);
+                    self.add_new_queue(event, shared)
+                });
+                // A move since the first check may have missed the queue that was just created.
+                if !self.registry.has_moved(tenant.id(), name)
+                    && let Some(attachment) = Attachment::new(&self.queues[key].shared)
+                {
+                    return Ok(attachment);
+                }
+            }
+            Err(Shard::REMOVED_REPEATEDLY)
+        };
+        let result = attach();
+        self.finish_event(event);
+        result
+    }
+
+    /// Ends an attachment. That removes a placeholder, and restarts the idle time of any other queue.
+    pub fn detach(&mut self, now: MonoTime, attachment: Attachment, effects: &mut Vec<Effect>) {
+        let queue = Arc::clone(&attachment);
+        queue.touch(now);
+        drop(attachment);
+        let event = &mut Event::new(now, effects);
+        if let Some(key) = self.find_local_queue(event, queue.tenant().id(), queue.name())
+            && self.queues[key].shared.is_placeholder()
+        {
+            self.remove_queue(event, key);
+        }
+        self.finish_event(event);
+    }
+}

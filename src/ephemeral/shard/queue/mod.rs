@@ -1,0 +1,270 @@
+//! A shard's local state for one queue: its rings (partitions), consumer groups and cached options.
+
+mod attachments;
+pub(super) mod hibernate;
+pub(super) mod lifecycle;
+pub(super) mod name_index;
+mod partition_map;
+mod ring_index;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use self::partition_map::PartitionMap;
+use self::ring_index::RingIndex;
+use super::collections::per_group::PerGroup;
+use super::keys::{RingId, RingRef, WaiterId};
+use super::partition::Ring;
+use super::traffic::LocalTraffic;
+use crate::registry::{QueueRemoved, SharedGroup, SharedQueue};
+use crate::types::{EffectiveOptions, GroupId, Policy, QueueRef};
+use queen_types::MonoTime;
+
+/// A consumer group's state across the local partitions, used by wildcard pops (those that name no
+/// partition).
+#[derive(Debug)]
+pub(crate) struct QueueGroup {
+    pub(crate) shared: Arc<SharedGroup>,
+    /// Whether this shard has applied the group's deletion.
+    pub(crate) is_deleted: bool,
+    /// The `LocalQueue::version` at which the group was added or deleted.
+    pub(crate) version: u64,
+    /// Rings that may have messages for the group, served round-robin. A ring is listed exactly
+    /// when its `Group::ready` flag is set. Entries of collected rings are removed lazily.
+    pub(crate) ready: VecDeque<RingRef>,
+    /// Number of entries in `ready` that refer to collected rings.
+    pub(crate) stale: u32,
+    /// Parked wildcard pops, oldest first. Empty except on the home shard.
+    pub(crate) waiters: BTreeSet<WaiterId>,
+    /// The shard at which the next wildcard pop starts.
+    pub(crate) next_shard: u16,
+}
+
+impl QueueGroup {
+    pub(crate) fn new(shared: Arc<SharedGroup>) -> QueueGroup {
+        QueueGroup {
+            is_deleted: shared.is_deleted(),
+            version: 0,
+            shared,
+            ready: VecDeque::new(),
+            stale: 0,
+            waiters: BTreeSet::new(),
+            next_shard: 0,
+        }
+    }
+
+    pub(crate) fn name(&self) -> &Arc<str> {
+        self.shared.name()
+    }
+}
+
+/// Up to this many entries of a ready list (`QueueGroup::ready`) are cheap to scan, so no attempt
+/// is made to avoid that.
+pub(crate) const SHORT_READY_LIST: usize = 64;
+
+/// Up to this many groups, lookup by name is a linear scan.
+const GROUP_INDEX_THRESHOLD: usize = 16;
+
+#[derive(Debug)]
+pub(crate) struct LocalQueue {
+    pub(crate) shared: Arc<SharedQueue>,
+    /// The shard on which wildcard pops park.
+    pub(crate) home: u16,
+    /// Cached copy of the shared options, as of `config_version`.
+    pub(crate) options: EffectiveOptions,
+    pub(crate) config_version: u32,
+    pub(crate) partitions: PartitionMap,
+    pub(crate) groups: PerGroup<QueueGroup>,
+    /// Maps names to ids. Built only above `GROUP_INDEX_THRESHOLD` groups.
+    group_index: Option<Box<HashMap<Arc<str>, GroupId>>>,
+    /// The last value of `SharedQueue::group_replacements` that was applied.
+    pub(crate) group_replacements: u32,
+    /// The rings that have messages with a deadline, by a lower bound on the earliest one.
+    pub(crate) by_expiry: RingIndex,
+    /// With `dropOldest`, the rings that have live messages, by the push time of the oldest one.
+    pub(crate) by_age: RingIndex,
+    /// The `version` of the last reset or overflow policy change. `by_age` is complete once all
+    /// rings have reached it.
+    pub(crate) by_age_version: u64,
+    /// The time of the queue's current entry in the deadline queue.
+    pub(crate) armed: Option<MonoTime>,
+    /// Whether this shard is responsible for collecting the queue when it is idle.
+    pub(crate) collects: bool,
+    /// Whether the queue is listed in `WindowCounts::dirty`.
+    pub(crate) window_dirty: bool,
+    /// Incremented by each change that applies to all rings; see `sweep`.
+    pub(crate) version: u64,
+    /// All rings have reached this version.
+    pub(crate) swept_version: u64,
+    /// The version of the last reset.
+    pub(crate) reset_version: u64,
+    /// Messages that resets have removed but not reported yet.
+    pub(crate) reset_dropped: u64,
+    /// Messages pushed before this time have expired under an earlier TTL.
+    pub(crate) expired_before: MonoTime,
+    /// Whether a sweep, which visits the rings over several events, is in progress.
+    pub(crate) is_sweeping: bool,
+    /// The queue has been removed, and remains only until a sweep has freed its rings.
+    pub(crate) is_dropped: bool,
+    /// Whether the queue was a placeholder when this was created. This is then not charged as overhead.
+    pub(crate) was_placeholder: bool,
+    pub(crate) traffic: LocalTraffic,
+}
+
+/// Returns a configuration version and options that are at least that recent.
+pub(crate) fn options_of(shared: &SharedQueue) -> (u32, EffectiveOptions) {
+    // Read the version first: a stale version causes a reload, whereas stale options would go
+    // unnoticed.
+    let version = shared.configuration_version();
+    (version, shared.configuration().effective)
+}
+
+pub(crate) fn queue_ref(shared: &SharedQueue) -> QueueRef {
+    QueueRef {
+        tenant: shared.tenant().id(),
+        name: Arc::clone(shared.name()),
+        generation: shared.generation(),
+    }
+}
+
+impl LocalQueue {
+    pub(crate) fn new(shared: Arc<SharedQueue>, home: u16) -> LocalQueue {
+        let (config_version, options) = options_of(&shared);
+        LocalQueue {
+            group_replacements: shared.group_replacements(),
+            was_placeholder: shared.is_placeholder(),
+            by_expiry: RingIndex::default(),
+            shared,
+            home,
+            options,
+            config_version,
+            partitions: PartitionMap::None,
+            groups: PerGroup::new(),
+            group_index: None,
+            by_age: RingIndex::default(),
+            by_age_version: 0,
+            armed: None,
+            collects: false,
+            window_dirty: false,
+            version: 0,
+            swept_version: 0,
+            reset_version: 0,
+            reset_dropped: 0,
+            expired_before: MonoTime::ZERO,
+            is_sweeping: false,
+            is_dropped: false,
+            traffic: LocalTraffic::default(),
+        }
+    }
+
+    pub(crate) fn queue_ref(&self) -> QueueRef {
+        queue_ref(&self.shared)
+    }
+
+    /// Whether the group is so new that some rings may not be on its ready list yet.
+    pub(crate) fn is_joining(&self, group: GroupId) -> bool {
+        self.groups[group].version > self.swept_version
+    }
+
+    /// Whether `by_age` covers all rings.
+    pub(crate) fn is_indexed_by_age(&self) -> bool {
+        self.by_age_version <= self.swept_version
+    }
+
+    /// Updates a ring's entry in `by_age`.
+    #[inline]
+    pub(crate) fn index_by_age(&mut self, key: RingId, ring: &mut Ring) {
+        let oldest = match self.options.policy {
+            Policy::DropOldest => ring.oldest_pushed().unwrap_or(MonoTime::NEVER),
+            Policy::Reject => MonoTime::NEVER,
+        };
+        let before = std::mem::replace(&mut ring.indexed_age, oldest);
+        if before != oldest {
+            self.by_age.update(key, before, oldest);
+        }
+    }
+
+    /// Returns the push time and ring of the oldest local message, if it is known.
+    pub(crate) fn oldest(&self) -> Option<(MonoTime, RingId)> {
+        self.by_age.first().filter(|_| self.is_indexed_by_age())
+    }
+
+    /// Reserves queue capacity; see [`SharedQueue::reserve`].
+    #[inline]
+    pub(crate) fn reserve(&self, messages: u64, bytes: u64) -> Result<bool, QueueRemoved> {
+        self.shared.reserve(messages, bytes, &self.options)
+    }
+
+    /// Whether this shard has applied all changes that other cores have made to the queue.
+    #[inline]
+    pub(crate) fn is_current(&self) -> bool {
+        !self.shared.is_dead()
+            && self.group_replacements == self.shared.group_replacements()
+            && !self.has_new_groups()
+            && self.config_version == self.shared.configuration_version()
+    }
+
+    /// Whether groups have been registered since the last [`LocalQueue::sync_groups`].
+    #[inline]
+    pub(crate) fn has_new_groups(&self) -> bool {
+        self.shared.group_version() as usize != self.groups.len()
+    }
+
+    /// Returns the ring keys in ascending order, which is also their order in memory.
+    pub(crate) fn rings(&self) -> Vec<RingId> {
+        let mut rings: Vec<RingId> = self.partitions.rings().collect();
+        rings.sort_unstable();
+        rings
+    }
+
+    /// Whether each group has been deleted, in the order of their ids.
+    pub(crate) fn group_deletions(&self) -> impl ExactSizeIterator<Item = bool> {
+        self.groups.iter().map(|group| group.is_deleted)
+    }
+
+    /// Returns the id of a group, if this shard has seen it.
+    pub(crate) fn group(&self, name: &str) -> Option<GroupId> {
+        if let Some(index) = &self.group_index {
+            return index.get(name).copied();
+        }
+        self.groups
+            .iter()
+            .position(|group| &**group.name() == name && !group.is_deleted)
+            .map(GroupId::from_index)
+    }
+
+    pub(crate) fn replace_group(&mut self, id: GroupId, group: QueueGroup) {
+        let old = &mut self.groups[id];
+        if let Some(index) = &mut self.group_index {
+            // The old name may already have been registered again with another id.
+            if index.get(old.name()) == Some(&id) {
+                index.remove(old.name());
+            }
+            if !group.is_deleted {
+                index.insert(Arc::clone(group.name()), id);
+            }
+        }
+        self.version += 1;
+        *old = QueueGroup { version: self.version, ..group };
+    }
+
+    /// Appends the groups registered since the last call.
+    pub(crate) fn sync_groups(&mut self) {
+        if !self.has_new_groups() {
+            return;
+        }
+        let indexed = self.group_index.as_ref().map_or(0, |_| self.groups.len());
+        for shared in self.shared.groups_since(self.groups.len() as u32) {
+            self.groups.push(QueueGroup { version: self.version, ..QueueGroup::new(shared) });
+        }
+        if self.groups.len() > GROUP_INDEX_THRESHOLD {
+            let index = self.group_index.get_or_insert_default();
+            let added = self.groups.entries().skip(indexed);
+            for (id, group) in added.filter(|(_, group)| !group.is_deleted) {
+                index.insert(Arc::clone(group.name()), id);
+            }
+        }
+    }
+}

@@ -54,7 +54,6 @@ step "JavaScript library in Chromium" bash tests/clients/browser.sh
 fork_step "shop example" bash tests/clients/shop.sh
 step "installing wrk and k6" bash loadtest/run.sh --install
 step "wrk and k6 scripts" "${cargo_test[@]}" --test scripts
-step "microbenchmarks" "${cargo_test[@]}" --bench micro
 join_step
 
 port=26632

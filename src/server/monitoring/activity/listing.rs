@@ -34,7 +34,8 @@ enum Sort {
 pub(super) struct Selection {
     /// Both classes if absent.
     pub(super) class: Option<QueueClass>,
-    /// Descending, except for `name`. The default is `rate`: messages pushed and popped.
+    /// Descending, except for `name`. The default is `rate`: messages pushed and popped, or for
+    /// topics, published and delivered.
     sort: Option<Sort>,
     /// Only names that contain this, ignoring case.
     search: Option<String>,
@@ -99,6 +100,9 @@ impl Selection {
         let value = match self.sort.unwrap_or_default() {
             Sort::Depth => values.depth as f64,
             Sort::Lag => values.lag as f64,
+            Sort::Rate if self.is_for_topics => {
+                values.rates.published_per_second + values.rates.delivered_per_second
+            }
             Sort::Rate => values.rates.pushed_per_second + values.rates.popped_per_second,
             Sort::Consumers => values.consumers as f64,
             Sort::DeadLetters => values.dead_letters as f64,

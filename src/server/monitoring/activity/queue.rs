@@ -56,8 +56,8 @@ pub(super) struct Rates {
     /// The mean time from push to delivery, in an ephemeral queue. Null without deliveries.
     wait_ms: Option<f64>,
     /// This and the following rates concern the subscribers.
-    published_per_second: f64,
-    delivered_per_second: f64,
+    pub(super) published_per_second: f64,
+    pub(super) delivered_per_second: f64,
     gaps_per_second: f64,
     /// Missed messages, once for each subscriber.
     pub(super) lost_per_second: f64,

@@ -76,7 +76,7 @@ pub(in crate::monitoring::activity) struct ServiceList {
 #[serde(rename_all = "camelCase")]
 struct CallRates {
     calls_per_second: f64,
-    /// The outcomes `ok`, `application_error` and `popped`.
+    /// The outcomes `ok` and `application_error`.
     successes_per_second: f64,
     /// All other outcomes but `cancelled` and `stream_cancelled`.
     failures_per_second: f64,

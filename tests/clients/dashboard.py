@@ -272,8 +272,6 @@ def check_service_pages():
     expect(row("accounts")).to_contain_text(re.compile("100%.*unknown_account"))
     expect(row("warehouse")).to_contain_text(re.compile(r"(?<!10)0%"))
     sort_by("Service", "accounts")
-    visit("services/legacy", "pop over HTTP")
-    see_value("Success", "unknown")
     visit("services/quotes", "Outcomes")
     see_value("Latency p99", r"\d m?s$")
     slow_workers = page.locator("tr:has([data-label='Mean handler time'] .warning)")

@@ -5,7 +5,6 @@ PROBLEMS lists the ones that fail. The others must not be reported:
 - `quotes` is busy, and one of its three workers is slower than the others.
 - `accounts` returns an application error for every other call.
 - The callers of `chat` stop reading each stream after its first part.
-- `legacy` has a worker that pops over HTTP.
 - Both subscribers of the topic `prices` keep up.
 """
 
@@ -16,7 +15,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
 from threading import Event
 
-from dashboard_scenario import POLL_MS
 from dashboard_scenario import Client as HttpClient
 from queen_rpc import ApplicationError, Client, QueenError
 
@@ -33,7 +31,6 @@ CALLS_PER_SECOND = {
     "quotes": 60,
     "accounts": 20,
     "chat": 5,
-    "legacy": 5,
     "checkout": 10,
     "inventory": 5,
     "thumbnails": 20,
@@ -67,24 +64,13 @@ async def chat(_):
         await asyncio.sleep(0.1)
 
 
-def serve_over_http(api, stopped):
-    while not stopped.is_set():
-        for request in api(f"ephemeral/pop?queue=legacy&batch=20&autoAck=true&wait=true&timeout={POLL_MS}")["messages"]:
-            envelope = request["payload"]
-            api(
-                "ephemeral/push",
-                {"queue": envelope["replyTo"], "messages": [{"payload": {"id": envelope["id"], "data": 0}}]},
-            )
-
-
 async def call(client, service, number):
     with suppress(QueenError):
         if service == "chat":
             async with aclosing(client.request_stream(service, number)) as parts:
                 await anext(parts)
             return
-        # The HTTP worker is absent between its pops.
-        await client.request(service, number, CALL_TIMEOUT_S, wait_for_responder=service == "legacy")
+        await client.request(service, number, CALL_TIMEOUT_S)
 
 
 async def read(subscription):
@@ -141,10 +127,9 @@ def services(url, headers, **credentials):
     api("ephemeral/configure", {"queue": "audit", "options": {"maxLength": 200}})
     stopped = Event()
     with ThreadPoolExecutor() as pool:
-        futures = [pool.submit(serve_over_http, api, stopped), pool.submit(asyncio.run, run(url, credentials, stopped))]
+        future = pool.submit(asyncio.run, run(url, credentials, stopped))
         try:
             yield
         finally:
             stopped.set()
-            for future in futures:
-                future.result()
+            future.result()

@@ -25,7 +25,7 @@ const OUTCOMES = {
   worker_lost: { tone: "bad", meaning: "The worker disconnected during the call" },
   overloaded: { tone: "bad", meaning: "No slot became free in time" },
   no_responders: { tone: "bad", meaning: "The service had no worker" },
-  rejected: { tone: "bad", meaning: "The queue was full, paused or reset" },
+  rejected: { tone: "bad", meaning: "Too many calls were waiting, or the service was paused or reset" },
   cancelled: { tone: "warning", meaning: "The caller cancelled the call or left before any reply" },
   stream_cancelled: { meaning: "The caller stopped reading a stream" },
 };

@@ -94,13 +94,14 @@ fn manifests_follow_the_code_map() {
 }
 
 #[test]
-fn ephemeral_needs_no_io_crate() {
+fn ephemeral_and_messaging_need_no_io_crate() {
     let lock = read_text("Cargo.lock");
     let of_server = all_dependencies(&lock, "queen-server");
-    let of_ephemeral = all_dependencies(&lock, "queen-ephemeral");
+    let of_messaging = all_dependencies(&lock, "queen-messaging");
+    assert!(of_messaging.contains("queen-ephemeral"));
     for name in IO_CRATES {
         assert!(of_server.contains(name), "remove {name} from IO_CRATES");
-        assert!(!of_ephemeral.contains(name), "queen-ephemeral depends on {name}");
+        assert!(!of_messaging.contains(name), "queen-messaging depends on {name}");
     }
 }
 

@@ -27,8 +27,8 @@ readonly ranking="$calls/(error_history|service/failures)\.rs\
 |$calls/(pool|service/mod)\.rs.*::(take_worker|has_free_slot|update|candidate|assign|update_worker)\b"
 readonly overload="$calls/pool\.rs.*(is_long_wait|TimeLimit::|::(start_by|add_call|long_wait_since|is_stale|take_call|on_overload)\b)\
 |$calls/service/mod\.rs.*::(on_overload|admit|place|start_waiting|next_waiting|expire|cancel_job|fail_overdue)\b"
-readonly shares="$calls/service/shares\.rs|$calls/capacity\.rs.*(Headroom::|::check_headroom)\
-|src/ephemeral/types/user_failures\.rs.*::(count|counts_of|discount)\b"
+readonly shares="$calls/service/shares\.rs|$calls/capacity\.rs.*::reserve_with|src/messaging/budget\.rs.*::(part_of|charge_leaving)\b\
+|src/messaging/types/user_failures\.rs.*::(count|counts_of|discount)\b"
 readonly accounts="src/types/user_account\.rs.*(fits_with_reserve|UserCharge\
 |::(free_and_used|fits|can_ever_fit|charge_input|charge_frames|is_over_rate)\b)"
 readonly quotas="src/messaging/session/end_users\.rs.*::(connect|count_deliveries|charge_frames|set|grow\
@@ -86,9 +86,8 @@ export "CARGO_TARGET_${host}_RUNNER=prlimit --data=$((2 << 30)) env RUSTC_BOOTST
 test_package queen-types "$accounts" -- -- user_account::
 test_package queen-durable "$retries" -- -- queue::settle:: engine::tests::{acks,expiry,leases}:: \
   --skip transaction_rolls_back --skip expiry_scan_leaves
-test_package queen-server "$quotas" -- -- session::end_users::
-test_package queen-ephemeral "$ranking" "$overload" "$shares" -- --package=queen-simulation --test=simulation \
-  -- messaging:: user_failures:: --skip messaging::topics::
+test_package queen-messaging "$ranking" "$overload" "$shares" "$quotas" -- --package=queen-simulation --test=simulation \
+  -- messaging:: budget:: calls:: end_users:: user_failures:: --skip messaging::topics::
 
 if ! $is_listing; then
   echo "Survivors, after $((SECONDS / 60)) minutes:"

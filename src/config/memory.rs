@@ -163,7 +163,7 @@ mod tests {
         let small = load(256 * MIB, &[]);
         assert_eq!(
             small.memory_summary(),
-            "total=256MiB ephemeral=8MiB ephemeral_queue=4MiB durable_cache=8MiB dedup_cache=4MiB \
+            "total=256MiB ephemeral=8MiB ephemeral_queue=4MiB messaging=16MiB durable_cache=8MiB dedup_cache=4MiB \
              request_buffer=4MiB response_buffer=4MiB connection_buffer=4MiB body=2MiB pop=1MiB \
              user_unread=1.3MiB connections=512"
         );

@@ -20,6 +20,7 @@ use queen_types::{DEFAULT_PARTITION, MonoTime, PartitionName, QueueName, Request
 
 use crate::random::Random;
 use crate::requests::{DeferredReply, next_reply, submit};
+use queen_messaging::SharedMessaging;
 
 const SHARDS: u16 = 3;
 const QUEUES: [&str; 4] = ["a", "b", "c", "d"];
@@ -73,7 +74,8 @@ impl Harness {
                 implicit_idle_ms: 0,
             };
             let shard = Shard::new(settings, Arc::clone(&registry));
-            ShardCore::new(port, shard, Arc::clone(&registry)).with_engine(handle.clone())
+            ShardCore::new(port, shard, SharedMessaging::new(&registry, 0))
+                .with_engine(handle.clone())
         };
         Harness {
             cores: endpoints.into_iter().map(core).collect(),

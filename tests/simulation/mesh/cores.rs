@@ -6,6 +6,7 @@ use queen_channel::mesh;
 use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
 use queen_ephemeral::shard::{Shard, ShardSettings};
 use queen_ephemeral::types::Incarnation;
+use queen_messaging::SharedMessaging;
 use queen_server::ShardCore;
 use queen_server::core::frame::Frame;
 use queen_types::MonoTime;
@@ -68,7 +69,7 @@ impl Mesh {
                 implicit_idle_ms: config.idle_ms,
             };
             let shard = Shard::new(settings, Arc::clone(&registry));
-            ShardCore::new(port, shard, Arc::clone(&registry))
+            ShardCore::new(port, shard, SharedMessaging::new(&registry, 0))
         };
         let cores: Vec<ShardCore> = endpoints.into_iter().map(core).collect();
         Mesh {

@@ -11,6 +11,7 @@ use super::clients::TENANT;
 use super::cluster::{BROKER_BYTES, Cluster, Node, Shape};
 use super::run_seeds;
 use crate::random::Random;
+use queen_messaging::SharedTopic;
 
 const QUEUES: [&str; 3] = ["news", "prices", "room"];
 const STEPS: usize = 400;
@@ -203,7 +204,7 @@ fn check_nothing_is_left(audience: &mut Audience) {
         for core in &mut broker.cores {
             assert_eq!((core.messaging().entries(), core.messaging().log_bytes()), (0, 0));
         }
-        assert_eq!((broker.registry.broker().used(), broker.registry.queue_count()), (0, 0));
+        broker.assert_memory_is_released();
     }
 }
 
@@ -359,7 +360,12 @@ fn subscribers_and_their_deliveries_are_counted() {
     let queues = Vec::from_iter(messaging.subscribers_of(1).map(|(_, queue)| &*queue.name));
     assert_eq!(queues, ["news"]);
     // The entries are the topic and its log.
-    assert_eq!((messaging.totals().started, messaging.entries()), (3, 2));
+    assert_eq!(messaging.entries(), 2);
+    let queue = messaging.registry().peek(TENANT, "news").unwrap();
+    let mut traffic = queue.traffic();
+    queue.find_extension::<SharedTopic>().unwrap().add_to(&mut traffic);
+    assert_eq!((traffic.topic.published, traffic.topic.delivered), (1, 3));
+    assert_eq!((traffic.pushed, traffic.popped), (0, 0));
 }
 
 #[test]

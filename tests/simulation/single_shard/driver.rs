@@ -20,6 +20,7 @@ use super::replies::Consumer;
 use super::settlement::AckTarget;
 use crate::ensure;
 use crate::requests::{DeferredReply, next_reply, submit};
+use queen_messaging::SharedMessaging;
 
 /// A pop reply that has been neither delivered nor requeued yet.
 #[derive(Debug)]
@@ -102,7 +103,11 @@ impl Simulation {
             tenants,
             trace: false,
             last_client: None,
-            core: ShardCore::new(MeshEndpoint::single_core(), shard, Arc::clone(&registry)),
+            core: ShardCore::new(
+                MeshEndpoint::single_core(),
+                shard,
+                SharedMessaging::new(&registry, 0),
+            ),
             registry,
             replies: VecDeque::new(),
             clients: 0,

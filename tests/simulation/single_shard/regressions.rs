@@ -13,6 +13,8 @@ use queen_ephemeral::types::{
 use queen_server::ShardCore;
 use queen_types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, TenantId};
 
+use queen_messaging::SharedMessaging;
+
 const INCARNATION: Incarnation = Incarnation(7);
 const LINGER_MS: u64 = 2_000;
 
@@ -47,7 +49,11 @@ impl Core {
         };
         let shard = Shard::new(settings, Arc::clone(&registry));
         Core {
-            core: ShardCore::new(MeshEndpoint::single_core(), shard, registry),
+            core: ShardCore::new(
+                MeshEndpoint::single_core(),
+                shard,
+                SharedMessaging::new(&registry, 0),
+            ),
             now: MonoTime::ZERO,
             clients: 0,
         }

@@ -9,6 +9,7 @@ Prints the responses to each load, and the peak of the memory that the kernel ca
 import asyncio
 import collections
 import contextlib
+import functools
 import json
 import os
 import re
@@ -22,6 +23,8 @@ import time
 from pathlib import Path
 from urllib.parse import urlparse
 from urllib.request import urlopen
+
+from hostile.attacks import CALL, PUBLISH, UPGRADE, WAIT, control, frame, ids, subscribe
 
 MIB = 1 << 20
 
@@ -135,6 +138,19 @@ class Clients:
                 self.outcomes["unread"] += 1
                 await asyncio.Future()
 
+    async def session(self, first, repeated):
+        """Sends the message `first`, and then those that `repeated` returns. Discards the input."""
+        while True:
+            with contextlib.suppress(OSError, EOFError):
+                async with self.connect() as (reader, writer):
+                    if await self.exchange(reader, writer, UPGRADE) == 101:
+                        await self.send(writer, control({"op": "connect", "id": 0, "version": 2}) + first)
+                        while await reader.read(MIB):
+                            await self.send(writer, repeated() + control({"op": "ping", "id": 0}))
+                            await asyncio.sleep(0.1)
+            self.outcomes["closed"] += 1
+            await asyncio.sleep(0.2)
+
     def open_many(self, data, count, sockets, stop):
         while len(sockets) < count and not stop.is_set():
             with contextlib.suppress(OSError):
@@ -192,17 +208,29 @@ def loads(clients, body_bytes):
         sizes = [min(large, 4 * MIB), 500_000]
         return sum((repeat(64, request("/api/v1/ephemeral/request", call | {"payload": text(n)})) for n in sizes), [])
 
+    def messaging():
+        """Fills the three parts of QUEEN_MESSAGING_MAX_BYTES. The subscribers give no credit."""
+        payload = json.dumps(text(12_000)).encode()
+
+        def frames(n):
+            data = [frame(CALL, f"service-{n}", payload, WAIT) + frame(PUBLISH, f"log-{n}", payload) for _ in range(4)]
+            workers = ({"op": "serve", "id": next(ids), "queue": text(16), "slots": 1} for _ in range(10))
+            return b"".join(data) + control(*workers) + subscribe((text(16) for _ in range(40)), 0)
+
+        return [clients.session(subscribe([f"log-{n}"], 0), functools.partial(frames, n)) for n in range(24)]
+
     def connections():
         unfinished = durable_push("unfinished", 16_000)[:-1]
         poll = request("/api/v1/ephemeral/pop?queue=empty&wait=true")
         count = min(10_000, resource.getrlimit(resource.RLIMIT_NOFILE)[0] - 1000)
         return [clients.hold_many(poll + unfinished, count)]
 
-    each = [durable, small_items, ephemeral, pops, reads, calls, connections]
+    each = [durable, small_items, ephemeral, messaging, pops, reads, calls, connections]
     return {
         "one_client": lambda: repeat(1, durable_push("medium", 1_000_000)),
         **{load.__name__: load for load in each},
-        "all": lambda: [client for load in each for client in load()],
+        # `overload` starts these two first, because the others would keep the sessions from connecting.
+        "all": lambda: [client for load in each if load not in (ephemeral, messaging) for client in load()],
     }
 
 
@@ -211,11 +239,28 @@ def resident_bytes(pid):
     return int(status.partition("RssAnon:")[2].partition("kB")[0] or 0) * 1024
 
 
+def wait_for_full_budgets(port):
+    deadline = time.monotonic() + 120
+    fills, full = {}, set()
+    while not (
+        full & {"ephemeral_payloads", "ephemeral_overhead"} and full >= {"workers_and_subscribers", "waiting_calls"}
+    ):
+        assert time.monotonic() < deadline, f"the budgets did not fill up: {fills}"
+        time.sleep(0.5)
+        with contextlib.suppress(OSError), urlopen(f"http://127.0.0.1:{port}/metrics/prometheus", timeout=10) as page:
+            fills = dict(re.findall(r'queen_budget_fill_ratio{budget="(\w+)"} (\S+)', page.read().decode()))
+            full = {budget for budget, fill in fills.items() if float(fill) >= 0.9}
+
+
 async def overload(group, pid, port, body_bytes, seconds, names):
     clients = Clients(port)
     available = loads(clients, body_bytes)
     for name in names or available:
-        tasks = [asyncio.create_task(client) for client in available[name]()]
+        tasks = []
+        if name == "all":
+            tasks += map(asyncio.create_task, available["ephemeral"]() + available["messaging"]())
+            await asyncio.to_thread(wait_for_full_budgets, port)
+        tasks += [asyncio.create_task(client) for client in available[name]()]
         peaks = (0, 0, 0)
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:

@@ -12,7 +12,7 @@ tools=$target/load-tools
 tool="" scenario="" broker="" url="" token=${QUEEN_TOKEN:-} install=no is_tiny=no
 connections="" threads="" duration_s=""
 log_dir="" broker_pid="" load_pid="" broker_cpus="" load_cpus="" load_cpu_count=$(nproc)
-services=() worker_pids=()
+worker_pids=()
 
 print_help() {
   cat <<'END'
@@ -312,7 +312,7 @@ client() {
 # `queen reply` echoes one call at a time, so there is a worker for each connection.
 start_workers() {
   local count=${LOAD_QUEUES:-$(((connections + 3) / 4))} prefix=$tool-$RANDOM$RANDOM index service members
-  local each=$(((connections + count - 1) / count))
+  local each=$(((connections + count - 1) / count)) services=()
   # Reports a wrong token or tenant once, instead of from every worker.
   (client members "$prefix-0") >/dev/null || fail "the workers cannot use $url"
   for ((index = 0; index < count; index++)); do services+=("$prefix-$index"); done
@@ -331,18 +331,14 @@ start_workers() {
   echo "services: $count, workers of each: $each"
 }
 
-# Fails if a queue could not be deleted.
+# The broker removes each service 5 s after its last worker.
 stop_workers() {
-  local pid service names=("${services[@]}")
-  services=()
+  local pid
   # `queen reply` would wait for a broker that has stopped. The shell must not report each kill.
   for pid in "${worker_pids[@]}"; do
     if kill -KILL "$pid"; then wait "$pid" || continue; fi
   done 2>/dev/null
   worker_pids=()
-  for service in "${names[@]}"; do
-    (client queue delete --ephemeral --yes "$service") >/dev/null || return 1
-  done
 }
 
 # On SIGINT both tools stop, and the script deletes its queues. A second SIGINT would prevent that,
@@ -374,7 +370,7 @@ run_load() {
   wait "$load_pid" || status=$?
   load_pid=""
   [ "$status" -eq 0 ] || fail "$tool exited with status $status"
-  stop_workers || fail "the services could not be deleted"
+  stop_workers
 }
 
 clean_up() {
@@ -384,7 +380,7 @@ clean_up() {
   trap '' INT TERM HUP
   # Keep the original exit status regardless of how the children exit.
   if [ -n "$load_pid" ]; then terminate INT "$load_pid" || load_pid=""; fi
-  stop_workers || echo "run.sh: the services could not be deleted" >&2
+  stop_workers
   if [ -n "$broker_pid" ]; then terminate TERM "$broker_pid" || broker_pid=""; fi
   if [ "$status" -ne 0 ] && [ -f "$log_dir/broker.log" ]; then
     echo "--- the broker's log" >&2

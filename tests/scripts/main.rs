@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use queen_test_support::{Broker, BrokerBuilder, Setup, eventually_within, token};
+use queen_test_support::{Broker, BrokerBuilder, Setup, eventually, eventually_within, token};
 
 /// A tiny run takes a few seconds, but may first have to install wrk or k6.
 const TIMEOUT_S: &str = "200";
@@ -154,7 +154,9 @@ fn workers_are_started_with_the_token_and_tenant() {
     let authorization = token::bearer("read-write", "test");
     let client = broker.plain_client().with_header("Authorization", &authorization);
     let mut client = client.with_header("x-queen-tenant", TENANT);
-    assert_eq!(client.get("/api/v1/ephemeral/queues").expect(200)["count"], 0);
+    eventually("the services disappear", || {
+        client.get("/api/v1/ephemeral/queues").expect(200)["count"] == 0
+    });
 }
 
 #[test]
@@ -285,6 +287,7 @@ fn interrupt_deletes_queues() {
         let child = spawn_launcher(&[arguments, &["--url", &broker.url()]].concat());
         eventually_within(Duration::from_secs(200), "the load begins", || queue_count(&broker) > 4);
         interrupt(child, Signal::INT);
-        assert_eq!(queue_count(&broker), 0, "{arguments:?}");
+        // A service outlasts its workers by 5 s.
+        eventually(&format!("{arguments:?} leaves no queue"), || queue_count(&broker) == 0);
     }
 }

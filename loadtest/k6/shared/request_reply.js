@@ -72,7 +72,7 @@ export function requestByPushAndPop(run) {
   finished();
 }
 
-// Calls have no partition, so each responder has a queue of its own to spread them over the shards.
+// Calls have no partition, so each responder has a service of its own to spread them over the shards.
 function serviceOf(responder) {
   return queueName(`service-${responder}`);
 }

@@ -483,6 +483,12 @@ impl Broker {
         metrics_sample(&self.metrics(), name)
     }
 
+    /// The used part of a limit, by its label in `queen_budget_fill_ratio`.
+    #[track_caller]
+    pub fn budget_fill(&self, budget: &str) -> f64 {
+        self.sample(&format!(r#"queen_budget_fill_ratio{{budget="{budget}"}}"#))
+    }
+
     /// Returns the body of `/metrics/prometheus`.
     #[track_caller]
     pub fn metrics(&self) -> String {

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::client::{Client, Response, encode};
 use super::cores::CorePool;
 use super::parked::ParkedPop;
+use super::session::Session;
 
 /// Appends a suffix that is unique within this process.
 pub fn unique(name: &str) -> String {
@@ -114,6 +115,14 @@ impl Queue {
         self
     }
 
+    fn connect(&self, core: usize) -> Client {
+        let client = self.cores.take(core);
+        match &self.header {
+            Some((name, value)) => client.with_header(name, value),
+            None => client,
+        }
+    }
+
     /// Rotates through the cores, starting with one that does not own the default partition, so
     /// that most requests cross cores.
     #[track_caller]
@@ -122,13 +131,7 @@ impl Queue {
         let number = self.requests.replace(self.requests.get() + 1);
         let core = (self.home + 1 + number % (count + 1)) % count;
         let client = self.clients.borrow_mut()[core].take();
-        let mut client = client.unwrap_or_else(|| {
-            let client = self.cores.take(core);
-            match &self.header {
-                Some((name, value)) => client.with_header(name, value),
-                None => client,
-            }
-        });
+        let mut client = client.unwrap_or_else(|| self.connect(core));
         let response = client.request(method, target, body);
         self.clients.borrow_mut()[core] = Some(client);
         response
@@ -310,6 +313,22 @@ impl Queue {
             return 0;
         }
         response.expect(200)["waiting"].as_u64().expect("count")
+    }
+
+    /// Returns a new session with a worker for the service of this name.
+    #[track_caller]
+    pub fn worker(&self, slots: u32) -> Session {
+        let core = (self.home + 1) % self.cores.count();
+        let mut session = Session::connect(self.connect(core), json!({}));
+        session.serve(&self.name, json!({"slots": slots}));
+        session
+    }
+
+    /// Number of calls that wait for a worker; `None` if the owner does not answer.
+    #[track_caller]
+    pub fn waiting_calls(&self) -> Option<u64> {
+        let target = format!("/api/v1/ephemeral/queues/{}/members?limit=1", encode(&self.name));
+        self.get(&target).json()["waitingCalls"].as_u64()
     }
 
     /// Returns this queue's entry in the queue listing.

@@ -129,13 +129,13 @@ fn subscribers_do_not_hide_a_queue_without_workers() {
     tenant.get("ephemeral/pop?queue=jobs&group=dead");
     let [_, subscriber] =
         ["service", "jobs"].map(|queue| session.subscribe(queue, json!({"credit": 1_000_000})));
-    session.call_all(vec![Frame::call("service", 1).with_flags(WAIT); 20]);
+    session.call_all(vec![Frame::call("service", 1).with_flags(WAIT).with_timeout_ms(2_000); 20]);
     poll(&tenant, "attention", |list| {
         push_ephemeral(&tenant, "jobs", 1);
         session.payloads(subscriber, 1);
         let mut lines = lines(list);
         lines.sort();
-        lines == ["no_consumers jobs", "no_consumers service"]
+        lines == ["no_consumers jobs", "no_workers service"]
     });
 }
 

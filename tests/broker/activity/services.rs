@@ -71,15 +71,15 @@ fn each_call_is_counted_once_by_its_outcome() {
     let service = &list["services"][0];
     assert!(service["handlerMs"]["p99"].as_f64().unwrap() > 1_500.0, "{service}");
     assert!(service["waitMs"]["p99"].as_f64().unwrap() > 10.0, "{service}");
+    let queue = poll(&tenant, "queues?queue=s", |list| list["total"] == 1);
+    assert_eq!(queue["queues"][0]["rejected"], 0);
     worker.reset();
 
     let outcomes = json!({"ok": 2, "application_error": 1, "handler_error": 1, "timeout": 1, "worker_lost": 1,
-        "overloaded": 1, "no_responders": 0, "rejected": 0, "cancelled": 1, "popped": 0});
+        "overloaded": 1, "no_responders": 0, "rejected": 0, "cancelled": 1});
     let list = row(&tenant, "s", json!({"outcomes": outcomes, "workers": 0, "workerList": []}));
     assert!(list["history"][0]["failuresPerSecond"].is_number(), "{list}");
     assert!(list["history"][0]["durationMs"].is_object(), "{list}");
-    let queue = poll(&tenant, "queues?queue=s", |list| list["queues"][0]["pushed"] == 8);
-    assert_eq!(queue["queues"][0]["rejected"], 0);
     assert_eq!(Tenant::new().get("activity/services")["total"], 0);
 }
 
@@ -173,15 +173,26 @@ fn avoided_worker_is_listed_first_and_needs_attention() {
 }
 
 #[test]
-fn call_for_a_pop_has_only_a_waiting_time() {
+fn counts_of_a_queue_exclude_calls_workers_and_publishes() {
     let tenant = Tenant::new();
-    let [mut caller, _] = sessions(&tenant);
-    caller.call(Frame::call("s", 1).with_flags(WAIT));
-    tenant.get("ephemeral/pop?queue=s&wait=true");
-    let list = row(&tenant, "s", json!({"outcomes": {"popped": 1}, "handlerMs": null, "slots": 0}));
-    assert!(
-        list["services"][0]["waitMs"].is_object() && list["totals"]["failuresPerSecond"] == 0.0
-    );
+    let [mut caller, mut worker] = sessions(&tenant);
+    push_ephemeral(&tenant, "s", 1);
+    let subscriber = worker.subscribe("s", json!({"credit": 1}));
+    caller.publish("s", 1);
+    worker.next_message(subscriber);
+    worker.serve("s", json!({}));
+    caller.call_all(vec![Frame::call("s", 1); 5]);
+    worker.echo();
+    row(&tenant, "s", json!({"running": 1, "waiting": 3}));
+    poll(&tenant, "topics", |list| list["queues"][0]["delivered"] == 1);
+
+    let list = poll(&tenant, "queues?queue=s", |list| list["total"] == 1);
+    // The subscriber is a consumer, because it also receives pushed messages.
+    let expected = json!({"depth": 1, "pushed": 1, "popped": 0, "consumers": 1});
+    assert!(has_fields(&list["queues"][0], &expected), "{list}");
+    assert_eq!(tenant.get("ephemeral/queues/s/depth")["pending"], 1);
+    assert_eq!(tenant.get("ephemeral/queues/s/members")["waitingCalls"], 3);
+    assert_eq!(tenant.post("ephemeral/reset", json!({"queue": "s"})).expect(200)["dropped"], 1);
 }
 
 #[test]
@@ -200,9 +211,10 @@ fn service_or_topic_is_listed_as_a_queue_only_with_messages_or_groups() {
     push_ephemeral(&tenant, "service.pushed", 1);
     tenant.get("ephemeral/pop?queue=service.grouped&group=audit");
     tenant.get("ephemeral/pop?queue=topic.popped");
-    session.call(Frame::call("service.http", 1).with_flags(WAIT));
-    tenant.get("ephemeral/pop?queue=service.http&wait=true");
-    for name in ["service", "service.http", "topic", "inbox.topic"] {
+    session.call(Frame::call("service.called", 1).with_flags(WAIT));
+    for name in ["service", "service.called", "topic", "inbox.topic"] {
+        // These names end with the session.
+        session.ping();
         poll(&tenant, &format!("queues?queue={name}"), |list| list["total"] == 1);
     }
     let expected = ["declared", "service.grouped", "service.pushed", "topic.popped"];

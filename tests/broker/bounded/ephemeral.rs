@@ -1,4 +1,4 @@
-//! One tenant cannot use up the memory of ephemeral queues.
+//! One tenant cannot use up the memory of ephemeral queues, or that of calls and topics.
 
 use serde_json::json;
 
@@ -14,7 +14,11 @@ const OTHER: &str = "aaaaaaaa-bbbb-4ccc-8ddd-eeeeeeeeeeee";
 const MIB: f64 = 1024.0 * 1024.0;
 
 fn with_tenants(builder: BrokerBuilder) -> Broker {
-    builder.set("QUEEN_TENANCY_HEADER", true).set("QUEEN_EPHEMERAL_MAX_BYTES", 8 << 20).start()
+    builder
+        .set("QUEEN_TENANCY_HEADER", true)
+        .set("QUEEN_EPHEMERAL_MAX_BYTES", 8 << 20)
+        .set("QUEEN_MESSAGING_MAX_BYTES", 8 << 20)
+        .start()
 }
 
 fn client_of(broker: &Broker, tenant: &str) -> Client {
@@ -80,20 +84,21 @@ fn members_leave_room_for_other_tenants() {
         let frame = || with(frame_for("q"), json!({"label": "l".repeat(1_000)}));
         let mut statuses = (0..5_000).map(|_| session.execute(frame())["status"].take());
         assert_eq!(statuses.find(|status| *status != 200), Some(json!(503)));
-        assert!(overhead_mib(&broker) < 4.0);
+        assert!(broker.budget_fill("workers_and_subscribers") < 0.6);
         assert_other_is_served(&broker);
     }
 }
 
 #[test]
 fn waiting_calls_leave_room_for_other_tenants() {
-    for (count, bytes) in [(9_000, 0), (8, 1 << 20)] {
+    for (count, bytes) in [(9_000, 0), (8, 1 << 18)] {
         let broker = with_tenants(BrokerBuilder::any());
         let mut session = Session::connect(client_of(&broker, GREEDY), json!({}));
         let call = Frame::call("q", 1).with_flags(WAIT).with_bytes(vec![0; bytes]);
         session.call_all(vec![call; count]);
-        session.try_take_data(|_| true).unwrap().expect_failure(503, "ephemeral_unavailable");
-        assert!(overhead_mib(&broker) < 4.0);
+        let error = session.try_take_data(|_| true).unwrap().expect_failure(429, "overloaded");
+        assert!(error["error"].to_string().contains("QUEEN_MESSAGING_MAX_BYTES"), "{error}");
+        assert!(broker.budget_fill("waiting_calls") < 0.6);
         assert_other_is_served(&broker);
     }
 }

@@ -71,14 +71,15 @@ fn broadcasts_and_single_calls_have_their_own_workers(service: &Service<'_>) {
     let [mut worker] = workers(service);
     let singles = caller.call_all(service.calls(2));
     let ids = caller.call_all(["a", "b"].map(|payload| broadcast(service, payload)));
-    service.wait_for_depth(2);
-    assert_eq!(service.queue.pop_one("batch=9").payload["data"], 1);
+    service.wait_for_backlog(2);
     for (id, payload) in ids.into_iter().zip(["a", "b"]) {
         worker.echo();
         assert_eq!(parts(&mut caller, id), [payload]);
     }
-    ordinary.echo();
-    assert_eq!(caller.reply(singles[0]), 0);
+    for (number, id) in singles.into_iter().enumerate() {
+        ordinary.echo();
+        assert_eq!(caller.reply(id), number);
+    }
     service.assert_idle(&mut ordinary);
     service.assert_idle(&mut worker);
 }
@@ -87,10 +88,10 @@ fn sessions_with_the_same_secret_count_as_one_worker(service: &Service<'_>) {
     let [mut old] = workers(service);
     let mut caller = service.caller();
     let ids = caller.call_all(["a", "b"].map(|payload| broadcast(service, payload)));
-    service.wait_for_depth(1);
+    service.wait_for_backlog(1);
     let mut new = service.worker_with(json!({"broadcast": "0", "busy": 1}));
     let last = caller.call(broadcast(service, "c"));
-    service.wait_for_depth(2);
+    service.wait_for_backlog(2);
     old.unserve(WORKER);
     old.echo();
     new.send_data([Frame::credit(WORKER, 1)]);
@@ -164,8 +165,7 @@ fn waiting_parts_share_their_payload_and_fail_alone(service: &Service<'_>) {
     let mut workers = workers::<3>(service);
     let mut caller = service.caller();
     let ids = caller.call_all(["a", "b"].map(|payload| broadcast(service, payload)));
-    service.wait_for_depth(2);
-    assert_eq!(service.queue.held(), (2, 3));
+    service.wait_for_backlog(2);
     for (worker, count) in workers.iter_mut().zip([2, 2, 1]) {
         (0..count).for_each(|_| _ = worker.echo());
     }

@@ -28,7 +28,7 @@ impl<'a> Busy<'a> {
         let mut caller = service.caller();
         let ids = caller.call_all(["running", "waiting"].map(|payload| service.call(payload)));
         let held = worker.next_call();
-        service.wait_for_depth(1);
+        service.wait_for_backlog(1);
         Busy { service, caller, worker, held, running: ids[0], waiting: ids[1] }
     }
 
@@ -151,7 +151,7 @@ fn killed_broker_ends_the_calls_of_its_callers_and_workers() {
     }
     for Busy { service, mut worker, held, .. } in without_caller {
         worker.expect_cancel(&held);
-        service.wait_for_depth(0);
+        service.wait_for_backlog(0);
     }
 }
 
@@ -303,29 +303,29 @@ fn reply_passes_the_owner_if_there_is_no_link_to_the_caller() {
 }
 
 #[test]
-fn stopping_broker_accepts_peer_links_and_pushed_replies() {
+fn stopping_broker_accepts_peer_links_and_replies() {
     let (cluster, link) = with_link::<2>(1);
     let service = Service::at(&cluster, [2, 1, 1]);
     let mut caller = service.caller();
     let ids = caller.call_all([0, 1].map(|payload| service.call(payload).with_flags(WAIT)));
-    let requests = [(); 2].map(|()| service.queue.pop_one("wait=true&timeout=25000").payload);
-    let reply = |request: &Value| {
-        let address = service.workers.queue_named(request["replyTo"].as_str().unwrap());
-        address.try_push(None, &[json!({"id": request["id"], "data": request["data"]})]).status
-    };
+    let mut worker = service.worker(2);
+    let calls = next_calls(&mut worker, 2);
     service.callers.send_sigterm();
     caller.next("reconnect");
     eventually("the queues have moved", || {
         service.workers.cluster_brokers()[1]["stopping"] == true
     });
-    assert_eq!(reply(&requests[0]), 201);
+    worker.send_data([calls[0].echo()]);
     assert_eq!(caller.reply(ids[0]), 0);
     link.cut();
-    eventually("a new link carries a reply", || reply(&requests[1]) == 201);
+    let before = link.response_bytes();
+    eventually("a new link is accepted", || {
+        link.response_bytes() > before && service.workers.cluster_brokers()[1]["reachable"] == true
+    });
+    worker.send_data([calls[1].echo()]);
     assert_eq!(caller.reply(ids[1]), 1);
     drop(caller);
     assert_eq!(service.callers.wait_for_exit().code(), Some(0), "{}", service.callers.output());
-    eventually("replies for the departed broker are discarded", || reply(&requests[0]) == 201);
 }
 
 /// The second broker has buffer budgets of 8 MiB.

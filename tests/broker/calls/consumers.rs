@@ -1,4 +1,4 @@
-//! Live consumers and `no_responders`. The cases of a test share its waits, which take seconds.
+//! When a call fails with `no_responders`. The cases of a test share its waits, which take seconds.
 
 use std::time::{Duration, Instant};
 
@@ -17,13 +17,13 @@ fn is_live(service: &Service<'_>, caller: &mut Session) -> bool {
 /// Waits for `no_responders`, and keeps the `others` connected meanwhile.
 #[track_caller]
 fn wait_until_dead(service: &Service<'_>, caller: &mut Session, others: &mut [Session]) {
-    eventually("the queue has no live consumer", || {
+    eventually("the service has no worker", || {
         others.iter_mut().for_each(Session::send_pong);
         !is_live(service, caller)
     });
 }
 
-fn calls_fail_without_a_live_consumer<'a>(started: Instant, new_service: impl Fn() -> Service<'a>) {
+fn calls_fail_without_a_worker<'a>(started: Instant, new_service: impl Fn() -> Service<'a>) {
     let [unused, typo, later, busy, closed, frozen, polled, parked, observed] =
         [(); 9].map(|()| new_service());
     let mut caller = unused.caller();
@@ -35,7 +35,6 @@ fn calls_fail_without_a_live_consumer<'a>(started: Instant, new_service: impl Fn
     let mut frozen_worker = frozen.worker(1);
     let held = caller.call(frozen.call(0));
     frozen_worker.next_call();
-    parked.queue.configure(json!({"leaseSeconds": 1}));
     let mut pop = parked.workers.plain_client();
     pop.send("GET", &parked.queue.pop_target("wait=true&timeout=100000"), None);
     busy.queue.configure(json!({"queueExpiresMs": 1_000}));
@@ -54,7 +53,9 @@ fn calls_fail_without_a_live_consumer<'a>(started: Instant, new_service: impl Fn
     assert!(closed_at.elapsed() >= GRACE);
     expect_failures(&mut caller, &backlog, 503, "no_responders");
 
-    assert!(!is_live(&typo, &mut caller) && !is_live(&observed, &mut caller));
+    for service in [&typo, &observed, &polled, &parked] {
+        assert!(!is_live(service, &mut caller), "{}", service.queue.name);
+    }
     assert_eq!(typo.queue.row(), None);
     // The broker closes the frozen worker's session after 11 s.
     others.iter_mut().for_each(Session::send_pong);
@@ -62,7 +63,7 @@ fn calls_fail_without_a_live_consumer<'a>(started: Instant, new_service: impl Fn
     let expired = new_service();
     expired.worker(1).close();
     wait_until_dead(&expired, &mut caller, &mut others);
-    for service in [&busy, &frozen, &polled, &parked] {
+    for service in [&busy, &frozen] {
         assert!(is_live(service, &mut caller), "{}", service.queue.depth());
     }
     for (service, id, payload) in [(&later, waits, "waits"), (&closed, also_waits, "also waits")] {
@@ -76,7 +77,7 @@ fn calls_fail_without_a_live_consumer<'a>(started: Instant, new_service: impl Fn
 fn on_one_broker() {
     let started = Instant::now();
     let broker = BrokerBuilder::any().set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1).start();
-    calls_fail_without_a_live_consumer(started, || Service::on(&broker));
+    calls_fail_without_a_worker(started, || Service::on(&broker));
 }
 
 #[test]
@@ -84,5 +85,5 @@ fn on_one_broker() {
 fn through_other_brokers() {
     let started = Instant::now();
     let cluster = Cluster::<3>::start().connected();
-    calls_fail_without_a_live_consumer(started, || Service::at(&cluster, [1, 2, 3]));
+    calls_fail_without_a_worker(started, || Service::at(&cluster, [1, 2, 3]));
 }

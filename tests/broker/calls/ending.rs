@@ -20,7 +20,7 @@ scenarios! {
 fn assert_withdrawn(service: &Service<'_>, mut worker: Session) {
     let running = worker.next_call();
     worker.expect_cancel(&running);
-    service.wait_for_depth(0);
+    service.wait_for_backlog(0);
     worker.send_data([running.answer(FAILURE)]);
     service.assert_serves(&mut service.caller(), &mut worker);
     worker.unserve(WORKER);
@@ -31,7 +31,7 @@ fn cancelled_calls_do_not_run(service: &Service<'_>) {
     let worker = service.worker(1);
     let mut caller = service.caller();
     let ids = caller.call_all(service.calls(200));
-    service.wait_for_depth(199);
+    service.wait_for_backlog(199);
     caller.send_data(ids.iter().chain(&ids).map(|&id| Frame::cancel(id)));
     assert_withdrawn(service, worker);
     caller.assert_idle();
@@ -42,7 +42,7 @@ fn calls_of_a_closed_session_do_not_run(service: &Service<'_>) {
         let worker = service.worker(1);
         let mut caller = service.caller();
         caller.call_all(service.calls(200));
-        service.wait_for_depth(199);
+        service.wait_for_backlog(199);
         leave(caller);
         assert_withdrawn(service, worker);
     }
@@ -52,7 +52,7 @@ fn calls_of_closed_http_connections_do_not_run(service: &Service<'_>) {
     for leave in [Client::reset, drop] {
         let worker = service.worker(1);
         let callers = [(); 20].map(|()| service.http_call(json!({"payload": 1})));
-        service.wait_for_depth(19);
+        service.wait_for_backlog(19);
         callers.into_iter().for_each(leave);
         assert_withdrawn(service, worker);
     }
@@ -64,9 +64,13 @@ fn cancellation_that_follows_its_call_at_once_leaves_nothing(service: &Service<'
     let mut caller = service.caller();
     let call = |id, bytes| Frame { id, ..service.call(0).with_bytes(vec![0; bytes]) };
     caller.send_data([call(1, MIB), Frame::cancel(1), call(2, 1), Frame::cancel(2), call(3, MIB)]);
-    eventually("only the last call waits", || service.queue.held() == (1, MIB as u64));
+    worker.send_pong();
+    service.queue.configure(json!({"maxBytes": 2 * MIB + 1}));
+    // The rejection of a further large call shows that the others have arrived.
+    caller.request(call(0, 2 * MIB + 2)).expect_failure(429, "queue_full");
+    service.wait_for_backlog(1);
     caller.send_data([Frame::cancel(3)]);
-    service.wait_for_depth(0);
+    service.wait_for_backlog(0);
 
     worker.send_data([Frame::credit(WORKER, 1)]);
     service.sync(&mut worker);
@@ -87,7 +91,7 @@ fn lost_worker_fails_its_calls_at_once(service: &Service<'_>) {
         let mut over_http = service.http_call(json!({"payload": 1}));
         next_calls(&mut worker, 2);
         let waiting = caller.call(service.call(2).with_flags(WAIT));
-        service.wait_for_depth(1);
+        service.wait_for_backlog(1);
         leave(worker);
         caller.outcome(running).expect_failure(502, "worker_lost");
         over_http.read().assert_error(502, "worker_lost");

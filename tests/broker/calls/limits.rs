@@ -41,7 +41,7 @@ fn session_has_a_limited_number_of_calls() {
     let mut caller = service.caller();
     let ids = caller.call_all(vec![service.call(0).with_flags(WAIT); MAX + 1]);
     caller.outcome(ids[MAX]).expect_failure(429, "overloaded");
-    service.wait_for_depth(MAX);
+    service.wait_for_backlog(MAX);
     caller.send_data([Frame::cancel(ids[0])]);
     caller.call(service.call(0).with_flags(WAIT));
     service.assert_idle(&mut caller);

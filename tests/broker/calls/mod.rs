@@ -6,6 +6,7 @@ mod consumers;
 mod ending;
 mod http;
 mod limits;
+mod memory;
 mod payloads;
 mod queues;
 mod streams;
@@ -110,9 +111,9 @@ impl<'a> Service<'a> {
 
     /// Waits until this many calls are waiting.
     #[track_caller]
-    fn wait_for_depth(&self, calls: usize) {
+    fn wait_for_backlog(&self, calls: usize) {
         let description = format!("{calls} calls are waiting");
-        eventually(&description, || self.queue.try_depth("").json()["pending"] == calls);
+        eventually(&description, || self.queue.waiting_calls() == Some(calls as u64));
     }
 
     /// Waits until the queue's shard has handled the earlier frames of `session`, and the session has
@@ -170,7 +171,7 @@ fn wait_until_released(broker: &Broker) {
     let gauges = [
         r#"queen_buffer_bytes{budget="requests"}"#,
         r#"queen_buffer_bytes{budget="responses"}"#,
-        "queen_ephemeral_bytes",
+        r#"queen_budget_fill_ratio{budget="waiting_calls"}"#,
     ];
     eventually("the memory is released", || gauges.iter().all(|name| broker.sample(name) == 0.0));
 }

@@ -68,14 +68,11 @@ fn payloads_of_any_size_cross_in_both_directions(service: &Service<'_>) {
 
 fn large_payloads_cross_between_http_and_sessions(service: &Service<'_>) {
     let text = "x".repeat(MIB / 2);
-    let mut caller = service.caller();
-    let id = caller.call(service.call(&*text).with_flags(WAIT));
-    let request = service.queue.pop_one("wait=true&timeout=25000").payload;
-    let address = service.workers.queue_named(request["replyTo"].as_str().unwrap());
-    address.push(&[json!({"id": request["id"], "data": request["data"]})]);
-    assert!(caller.reply(id) == text);
-
     let mut worker = service.worker(1);
+    let mut client = service.http_call(json!({"payload": text}));
+    assert!(worker.echo().json() == text);
+    assert!(client.read().expect(200)["payload"] == text);
+
     let mut client = service.http_call(json!({"bytes": text}));
     assert_eq!(worker.echo().payload.len(), text.len() / 4 * 3);
     assert!(client.read().expect(200)["bytes"] == text);

@@ -74,8 +74,7 @@ fn waiting_calls_start_in_order_as_slots_become_free(service: &Service<'_>) {
     let mut worker = service.worker(2);
     let mut caller = service.caller();
     let ids = caller.call_all(service.calls(6));
-    service.wait_for_depth(4);
-    eventually("the listing counts the calls", || service.queue.held() == (4, 4));
+    service.wait_for_backlog(4);
     let [first, second] = [(); 2].map(|()| worker.next_call());
     service.assert_idle(&mut worker);
 
@@ -92,7 +91,7 @@ fn waiting_calls_start_in_order_as_slots_become_free(service: &Service<'_>) {
 
     let mut late = service.worker(9);
     assert_eq!([(); 2].map(|()| late.next_call().json()), [4, 5]);
-    assert_eq!(service.queue.held(), (0, 0));
+    assert_eq!(service.queue.waiting_calls(), Some(0));
     worker.send_data([first.echo()]);
     assert_eq!(caller.reply(ids[0]), 0);
 }
@@ -114,7 +113,7 @@ fn slot_is_taken_until_the_handler_has_ended(service: &Service<'_>) {
         }
         worker.expect_cancel(&ignoring);
         let next = caller.call(service.call(1));
-        service.wait_for_depth(1);
+        service.wait_for_backlog(1);
         service.assert_idle(&mut worker);
         worker.send_data([ignoring.echo()]);
         worker.echo();
@@ -127,7 +126,7 @@ fn busy_slots_are_freed_by_credit(service: &Service<'_>) {
     let mut worker = service.worker_with(json!({"slots": 3, "busy": 4}));
     let mut caller = service.caller();
     caller.call_all(service.calls(9));
-    service.wait_for_depth(9);
+    service.wait_for_backlog(9);
     // The last credit exceeds the busy slots.
     for (credit, started) in [(1, 0), (1, 1), (u32::MAX, 2), (1, 0)] {
         worker.send_data([Frame::credit(WORKER, credit)]);
@@ -204,7 +203,7 @@ fn subscribers_and_plain_pushes_are_separate_from_calls(service: &Service<'_>) {
     observer.subscribe(&queue.name, json!({"credit": 0}));
     let mut caller = service.caller();
     let id = caller.call(service.call(0).with_flags(WAIT));
-    service.wait_for_depth(1);
+    service.wait_for_backlog(1);
 
     let mut worker = service.worker(1);
     worker.echo();

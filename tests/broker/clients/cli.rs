@@ -12,6 +12,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::data_dir::{DataDir, signal};
+use crate::support::session::calls::ERROR;
 use crate::support::session::calls::Frame;
 use crate::support::token::{SECRET, bearer};
 use crate::support::{Broker, BrokerBuilder, Database, eventually};
@@ -358,7 +359,7 @@ fn reply_takes_no_more_calls_than_its_count() {
     let (shell, queue) = (Shell::at(&broker), broker.queue_named("q"));
     let callers = [1, 2, 3].map(|number| {
         let caller = shell.spawn(&format!("request q {number} --wait --timeout 60s"));
-        eventually("the call waits", || queue.try_depth("").json()["pending"] == number);
+        eventually("the call waits", || queue.waiting_calls() == Some(number));
         caller
     });
     assert_eq!(shell.run(&[("reply q -n 2", 0, "")]), "1\n2\n");
@@ -403,9 +404,9 @@ fn token_can_be_limited_to_queues() {
 fn request_reports_a_failed_handler() {
     let broker = BrokerBuilder::any().start();
     let caller = Shell::at(&broker).spawn("request q 1 --wait --timeout 60s");
-    let request = broker.queue_named("q").pop_one("wait=true&timeout=25000").payload;
-    let address = broker.queue_named(request["replyTo"].as_str().unwrap());
-    address.push(&[json!({"id": request["id"], "error": "out of stock"})]);
+    let mut worker = broker.queue_named("q").worker(1);
+    let error = worker.next_call().answer(ERROR).with_json(json!({"error": "out of stock"}));
+    worker.send_data([error]);
     let output = caller.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8(output.stderr).unwrap().contains("out of stock"));

@@ -321,5 +321,3 @@ impl HttpService for TestService {
 
 /// The delivery of a response.
 pub(crate) struct BodyLength(usize);
-
-impl queen_net::Delivery for BodyLength {}

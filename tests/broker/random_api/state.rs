@@ -192,5 +192,9 @@ fn excessive_gauges(broker: &Broker) -> Vec<String> {
             }
         }
     }
+    for budget in ["waiting_calls", "workers_and_subscribers"] {
+        let fill = broker.budget_fill(budget);
+        excessive.extend((fill != 0.0).then(|| format!("{budget} {fill}")));
+    }
     excessive
 }

@@ -8,6 +8,7 @@ use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
 use queen_ephemeral::routing;
 use queen_ephemeral::shard::{Effect, Shard};
 use queen_ephemeral::types::{Command, Configure, Policy, Push, Pushed, QueueOptions, Reply};
+use queen_messaging::SharedMessaging;
 use queen_server::{ShardCore, Submission};
 use queen_types::limits;
 use queen_types::{
@@ -192,7 +193,7 @@ fn full_channel_does_not_affect_unrelated_queues() {
     let mut endpoints = channel::mesh(2, 1, 1).into_iter();
     let endpoint = endpoints.next().expect("mesh endpoint");
     let shard = shard_of_two(0, &registry);
-    let mut core = ShardCore::new(endpoint, shard, Arc::clone(&registry));
+    let mut core = ShardCore::new(endpoint, shard, SharedMessaging::new(&registry, 0));
     let mut requests = 0;
     let mut serve = |command| {
         requests += 1;

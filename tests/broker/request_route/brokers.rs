@@ -21,15 +21,14 @@ fn request_and_reply_cross_brokers() {
     let (cluster, queue) = start(Database::create());
     let [first, owner] = cluster.brokers;
     let mut client = first.client();
+    let mut session = owner.queue_named(&queue.name).worker(1);
     for bytes in [1, 400_000] {
         let payload = "x".repeat(bytes);
         send(&mut client, &queue, json!({"payload": payload}));
-        echo(&owner, &owner.queue_named(&queue.name));
+        session.echo();
         assert!(client.read().expect(200)["payload"] == payload);
     }
 
-    let mut session = owner.session();
-    session.serve(&queue.name, json!({}));
     send(&mut client, &queue, json!({"payload": 1, "waitForResponder": false}));
     let call = session.next_call();
     session.send_data([call.reply(2)]);
@@ -44,15 +43,15 @@ fn request_and_reply_cross_brokers() {
 fn queued_request_follows_its_queue_when_the_owner_stops() {
     let (cluster, queue) = start(Database::create());
     let [first, owner] = cluster.brokers;
-    let is_queued = || queue.try_depth("").json()["pending"] == 1;
+    let is_queued = || queue.waiting_calls() == Some(1);
     let mut client = first.client();
     send(&mut client, &queue, json!({"payload": 1}));
     eventually("the request is at its owner", is_queued);
     owner.terminate();
     eventually("the request is at the new owner", is_queued);
-    echo(&first, &queue);
+    echo(&queue);
     assert_eq!(client.read().expect(200)["payload"], 1);
-    assert_eq!(queue.pop(""), []);
+    assert_eq!(queue.waiting_calls(), Some(0));
 }
 
 #[test]
@@ -71,10 +70,10 @@ fn request_is_submitted_again_while_its_owner_is_unreachable() {
     response.assert_error(503, "ephemeral_forward_failed");
     assert_eq!(response.json()["reason"], "not_executed");
     database.server().resume();
-    eventually("the request is at the new owner", || queue.try_depth("").json()["pending"] == 1);
-    echo(&first, &queue);
+    eventually("the request is at the new owner", || queue.waiting_calls() == Some(1));
+    echo(&queue);
     assert_eq!(client.read().expect(200)["payload"], 1);
-    assert_eq!(queue.pop(""), []);
+    assert_eq!(queue.waiting_calls(), Some(0));
 }
 
 #[test]

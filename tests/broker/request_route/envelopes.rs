@@ -1,39 +1,27 @@
-//! The request that a responder receives, and the response that its reply becomes.
+//! The call that a worker receives, and the response that its reply becomes.
 
 use super::*;
 
 #[test]
-fn responder_on_http_receives_the_documented_envelope() {
+fn worker_receives_the_payload_headers_and_timeout() {
     each_setup(|broker| {
         let queue = broker.queue("service");
-        let mut seen = Vec::new();
+        let mut worker = queue.worker(1);
         for core in 0..broker.cores().count() {
             let mut client = broker.cores().take(core);
-            let fields = json!({"payload": [core], "headers": {"trace": "t"}});
-            send(&mut client, &queue, fields);
-            let popped = queue.get(&queue.pop_target("autoAck=true&wait=true")).expect(200);
-            let message = &popped["messages"][0];
-            assert!(message["expiresAt"].is_string(), "{message}");
-            let request = &message["payload"];
-            let expected = json!({
-                "id": request["id"].as_str(), "replyTo": request["replyTo"].as_str(),
-                "timeoutMs": request["timeoutMs"], "data": [core], "headers": {"trace": "t"},
-            });
-            assert_eq!(*request, expected);
-            assert!((200_000..=300_000).contains(&request["timeoutMs"].as_u64().unwrap()));
-            for unique in [&request["id"], &request["replyTo"]] {
-                assert!(!seen.contains(unique), "{unique} was used before");
-                seen.push(unique.clone());
-            }
-            reply(broker, request, json!({"data": "done"}));
+            send(&mut client, &queue, json!({"payload": [core], "headers": {"trace": "t"}}));
+            let call = worker.next_call();
+            assert_eq!(call.json(), json!([core]));
+            assert_eq!(call.headers, br#"{"trace":"t"}"#);
+            assert!((200_000..=300_000).contains(&call.value), "{call:?}");
+            worker.send_data([call.reply("done")]);
             assert_eq!(client.read().expect(200), json!({"payload": "done"}));
-            wait_until_ended(broker, request);
         }
     });
 }
 
 #[test]
-fn responder_on_a_session_exchanges_bytes() {
+fn worker_exchanges_bytes() {
     each_setup(|broker| {
         let queue = broker.queue("service");
         let mut session = broker.session();
@@ -51,20 +39,14 @@ fn responder_on_a_session_exchanges_bytes() {
 #[test]
 fn payloads_are_kept_byte_for_byte() {
     let broker = BrokerBuilder::any().start();
-    let queue = broker.queue_named("q");
+    let mut worker = broker.queue_named("q").worker(1);
     let mut client = broker.client();
     let payload = r#"[ 18446744073709551617, 1.0, "\u00e9" ]"#;
     let body = format!(r#"{{"queue":"q","waitForResponder":true,"payload":{payload}}}"#);
     client.send("POST", REQUEST, Some(body.as_bytes()));
-    let popped = queue.get(&queue.pop_target("wait=true"));
-    assert!(popped.text().contains(payload), "{}", popped.text());
-    let request = &popped.json()["messages"][0]["payload"];
-    assert!((1..=5_000).contains(&request["timeoutMs"].as_u64().unwrap()));
-    let push = format!(
-        r#"{{"queue":{},"messages":[{{"payload":{{"id":{},"data":{payload}}}}}]}}"#,
-        request["replyTo"], request["id"]
-    );
-    queue.post_raw("/api/v1/ephemeral/push", push.as_bytes()).expect(201);
+    let call = worker.echo();
+    assert_eq!(call.payload, payload.as_bytes());
+    assert!((1..=5_000).contains(&call.value), "{call:?}");
     assert_eq!(client.read().text(), format!(r#"{{"payload":{payload}}}"#));
 }
 
@@ -73,44 +55,24 @@ fn reply_determines_the_response() {
     let broker = BrokerBuilder::any().start();
     let queue = broker.queue("service");
     let mut client = broker.client();
-    for (fields, status, expected) in [
-        (json!({"unknown": 1, "error": null}), 200, json!({"payload": null})),
-        (json!({"error": "no"}), 502, json!({"error": "no", "code": "handler_error"})),
+    let mut worker = queue.worker(1);
+    send(&mut client, &queue, json!({"payload": null}));
+    worker.echo();
+    assert_eq!(client.read().expect(200), json!({"payload": null}));
+    for (code, error, details) in [
+        ("", json!({"error": "no", "unknown": 1}), json!({})),
         (
-            json!({"error": "no", "code": "owner_moved", "data": [1]}),
-            502,
-            json!({"error": "no", "code": "handler_error", "handlerCode": "owner_moved", "data": [1]}),
+            "owner_moved",
+            json!({"error": "no", "data": [1]}),
+            json!({"handlerCode": "owner_moved", "data": [1]}),
         ),
     ] {
         send(&mut client, &queue, json!({"payload": null}));
-        reply(&broker, &receive(&queue), fields);
-        assert_eq!(client.read().expect(status), expected);
+        let error = worker.next_call().answer(ERROR).with_json(error);
+        worker.send_data([Frame { name: code.into(), ..error }]);
+        let expected = with(json!({"error": "no", "code": "handler_error"}), details);
+        assert_eq!(client.read().expect(502), expected);
     }
-}
-
-#[test]
-fn first_valid_reply_wins() {
-    each_setup(|broker| {
-        let queue = broker.queue("service");
-        let mut client = broker.client();
-        send(&mut client, &queue, json!({"payload": 1}));
-        let request = receive(&queue);
-        let envelope = |fields| reply_envelope(&request, fields);
-        let address = address(broker, &request);
-        address.push(&[
-            json!("text"),
-            json!([request["id"], 0, null, null, null, null]),
-            json!({"data": 0}),
-            envelope(json!({"id": "another call", "data": 0})),
-            envelope(json!({"error": 0})),
-            envelope(json!({"error": "no", "code": 0})),
-            envelope(json!({"bytes": "not base64"})),
-            envelope(json!({"bytes": "AA==", "data": 0})),
-            envelope(json!({"headers": {"a": 0}})),
-        ]);
-        address.push(&[json!(0), envelope(json!({"data": 1})), envelope(json!({"data": 2}))]);
-        assert_eq!(client.read().expect(200), json!({"payload": 1}));
-    });
 }
 
 #[test]
@@ -123,8 +85,9 @@ fn pipelined_calls_wait_concurrently_and_respond_in_order() {
             send(&mut client, &queue, json!({"payload": payload}));
         }
         client.send("GET", "/health", None);
-        for request in payloads.each_ref().map(|_| receive(&queue)).iter().rev() {
-            reply(broker, request, json!({"data": request["data"]}));
+        let mut worker = queue.worker(3);
+        for call in [(); 3].map(|()| worker.next_call()).iter().rev() {
+            worker.send_data([call.echo()]);
         }
         for payload in &payloads {
             assert!(client.read().expect(200)["payload"] == *payload);
@@ -141,7 +104,7 @@ fn http_1_0_client_gets_its_reply_before_the_close() {
     let body = body(&queue, json!({"payload": 1})).to_string();
     let head = format!("POST {REQUEST} HTTP/1.0\r\ncontent-length: {}\r\n\r\n", body.len());
     client.send_raw((head + &body).as_bytes());
-    echo(&broker, &queue);
+    echo(&queue);
     assert_eq!(client.read().expect(200), json!({"payload": 1}));
     assert!(client.is_closed());
 }

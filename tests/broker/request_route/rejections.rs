@@ -18,7 +18,6 @@ fn invalid_body_names_the_problem() {
         (json!({"payload": 1, "timeoutMs": 300_001}), "timeoutMs must be"),
         (json!({"payload": 1, "timeoutMs": "1"}), "timeoutMs must be"),
         (json!({"payload": 1, "waitForResponder": 1}), "waitForResponder must be"),
-        (json!({"payload": 1, "queue": "_reply.x"}), "reply addresses"),
         (json!({"payload": 1, "replyTo": "q"}), "replyTo"),
         (json!({"payload": 1, "partition": "p"}), "partition"),
     ] {
@@ -30,11 +29,13 @@ fn invalid_body_names_the_problem() {
 }
 
 #[test]
-fn rejected_push_fails_the_call() {
+fn full_backlog_fails_the_call() {
     each_setup(|broker| {
         let queue = broker.queue("full");
         queue.configure(json!({"maxLength": 1}));
-        queue.push(&[json!(0)]);
+        let mut waiting = broker.client();
+        send(&mut waiting, &queue, json!({"payload": 0}));
+        eventually("a call waits", || queue.waiting_calls() == Some(1));
         for _ in 0..broker.cores().count() {
             let response = queue.post(REQUEST, &body(&queue, json!({"payload": 1})));
             response.assert_error(429, "queue_full");
@@ -55,17 +56,19 @@ fn rate_limit_and_pause_apply() {
 }
 
 #[test]
-fn only_the_tenant_of_a_call_can_reply() {
+fn call_reaches_only_the_workers_of_its_tenant() {
     let broker = BrokerBuilder::any().set("QUEEN_TENANCY_HEADER", "on").start();
     let owner = "00000000-0000-0000-0000-00000000000a";
     let intruder = "00000000-0000-0000-0000-00000000000b";
     let queue = broker.queue("service").with_header("x-queen-tenant", owner);
     let mut client = broker.client().with_header("x-queen-tenant", owner);
+    let mut other =
+        broker.queue_named(&queue.name).with_header("x-queen-tenant", intruder).worker(1);
     send(&mut client, &queue, json!({"payload": 1}));
-    let request = receive(&queue);
-    for tenant in [intruder, owner] {
-        let address = address(&broker, &request).with_header("x-queen-tenant", tenant);
-        address.push(&[reply_envelope(&request, json!({"data": tenant}))]);
-    }
+    let mut worker = queue.worker(1);
+    let call = worker.next_call();
+    other.send_data([call.reply(intruder)]);
+    other.assert_idle();
+    worker.send_data([call.reply(owner)]);
     assert_eq!(client.read().expect(200)["payload"], owner);
 }

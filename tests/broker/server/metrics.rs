@@ -263,8 +263,8 @@ fn session_traffic_is_counted() {
         ("queen_session_subscriptions", 2),
         ("queen_session_operations_total", 8),
         (r#"queen_session_errors_total{status="400"}"#, 2),
-        (r#"queen_ephemeral_messages_total{verb="pushed"}"#, 2),
-        (r#"queen_ephemeral_messages_total{verb="popped"}"#, 2),
+        (r#"queen_ephemeral_messages_total{verb="pushed"}"#, 0),
+        (r#"queen_ephemeral_messages_total{verb="popped"}"#, 0),
     ]);
     let text = broker.metrics();
     assert_eq!(sum(&text, "queen_requests_rejected_total"), 2.0);

@@ -78,7 +78,7 @@ fn role_permits_only_calls_publishes_subscriptions_and_members() {
 #[test]
 fn only_application_errors_reach_an_end_user_intact() {
     let broker = shared(without_rate());
-    let [served, popped] = ["served", "popped"].map(unique);
+    let served = unique("served");
     let mut worker = backend(&broker);
     worker.serve(&served, json!({}));
     let details = json!({"error": "/srv/app.py", "data": 1});
@@ -99,11 +99,6 @@ fn only_application_errors_reach_an_end_user_intact() {
             worker.send_data([error.with_json(details.clone())]);
             errors.push(caller.outcome(id));
         }
-        let id = caller.call(Frame::call(&popped, 1).with_flags(WAIT));
-        let request = queue(&broker, &popped).pop_one("wait=true&timeout=25000").payload;
-        let reply = with(json!({"id": request["id"], "code": code}), details.clone());
-        queue(&broker, request["replyTo"].as_str().unwrap()).push(&[reply]);
-        errors.push(caller.outcome(id));
         for error in errors {
             assert_eq!((error.kind, &*error.name, &error.json()), (ERROR, code, expected));
         }
@@ -189,7 +184,7 @@ fn user_gets_half_of_the_slots_even_if_it_cancels_its_calls() {
 }
 
 #[test]
-fn users_take_turns_at_a_worker_that_pops() {
+fn users_take_turns_at_a_worker_that_arrives_later() {
     let broker = shared(with_auth());
     let queue = queue(&broker, &unique("turns"));
     let call = || Frame::call(&queue.name, 1).with_flags(WAIT);
@@ -199,11 +194,9 @@ fn users_take_turns_at_a_worker_that_pops() {
         session.expect(200, json!({"op": "members", "queue": queue.name}));
         session
     });
-    for expected in [&["first", "second"][..], &["first", "second"], &["first"]] {
-        let popped = queue.get(&queue.pop_target("batch=9")).expect(200);
-        let calls = popped["messages"].as_array().unwrap();
-        assert_eq!(Vec::from_iter(calls.iter().map(|call| &call["subject"])), expected);
-    }
+    let mut worker = queue.worker(1);
+    let subjects = [(); 5].map(|()| worker.echo().name);
+    assert_eq!(subjects, ["first", "second", "first", "second", "first"]);
 }
 
 #[test]

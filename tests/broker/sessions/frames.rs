@@ -93,7 +93,8 @@ fn invalid_frames_get_400_and_change_nothing() {
         let taken = [session.subscribe(&other, json!({})), session.serve(&other, json!({}))];
         let watch = json!({"op": "watch", "queue": queue.name});
         let [subscribe, serve] = [subscribe_frame(&queue.name), serve_frame(&queue.name)];
-        let names = json!([{"queue": ""}, {"queue": 1}, {"queue": null}, {"queue": "x".repeat(600)}, {"queue": "_reply.x"}]);
+        let names =
+            json!([{"queue": ""}, {"queue": 1}, {"queue": null}, {"queue": "x".repeat(600)}]);
         let member_ids = json!([{"id": 0}, {"id": taken[0]}, {"id": taken[1]}]);
         let changes = [
             (&watch, json!([{"op": "push"}, {"op": "publish"}, {"op": null}, {"op": 1}])),
@@ -155,7 +156,6 @@ fn invalid_publish_fails_alone() {
             valid.clone().with_headers("{}"),
             valid.clone().with_flags(WAIT),
             Frame::publish("", 1),
-            Frame::publish("_reply.x", 1),
             Frame::publish(&"x".repeat(600), 1),
         ]);
         for id in ids {

@@ -59,7 +59,7 @@ fn pipelined_handshakes_open_one_session() {
 #[test]
 fn members_count_towards_the_memory_limit() {
     for frame_for in [subscribe_frame, serve_frame] {
-        let broker = BrokerBuilder::any().set("QUEEN_EPHEMERAL_MAX_BYTES", 8 << 20).start();
+        let broker = BrokerBuilder::any().set("QUEEN_MESSAGING_MAX_BYTES", 8 << 20).start();
         let frame = || with(frame_for(&"q".repeat(500)), json!({"label": "l".repeat(1_000)}));
         let mut greedy = broker.session();
         let mut results = (0..4_000).map(|_| greedy.execute(frame()));
@@ -101,6 +101,7 @@ fn members_are_limited_and_end_with_their_session() {
     eventually("the members have left", || {
         !has_members(&broker, "q0") && !has_members(&broker, "q1")
     });
+    eventually("their memory is released", || broker.budget_fill("workers_and_subscribers") == 0.0);
 }
 
 #[test]
@@ -121,7 +122,7 @@ fn credit_saturates() {
 fn subscriber_that_stops_reading_leaves_messages_in_the_log() {
     const COUNT: usize = 300;
     each_driver(|builder| {
-        let builder = builder.set("QUEEN_EPHEMERAL_MAX_BYTES", 512 * MIB);
+        let builder = builder.set("QUEEN_MESSAGING_MAX_BYTES", 512 * MIB);
         let broker = builder.set("QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", 64 * MIB).start();
         let mut stalled = broker.session();
         let subscription = stalled.subscribe("q", credit(0));
@@ -132,17 +133,22 @@ fn subscriber_that_stops_reading_leaves_messages_in_the_log() {
             bystander.expect_published([id as u32]);
         }
         stalled.add_credit(subscription, 1_000_000);
-        let delivered =
-            || broker.sample(r#"queen_ephemeral_messages_total{verb="popped"}"#) as usize;
-        eventually("delivery starts", || delivered() > 0);
+        let count = |field: &str| {
+            let topics = broker.plain_client().get("/api/v1/activity/topics").expect(200);
+            topics["queues"][0][field].as_u64().unwrap_or(0) as usize
+        };
+        eventually("delivery starts", || count("delivered") > 0);
         bystander.serve("service", json!({}));
         for number in 0..20 {
             let id = bystander.call(Frame::call("service", number));
             bystander.echo();
             assert_eq!(bystander.reply(id), number);
         }
+        stalled.send_pong();
+        bystander.publish("q", 1);
+        eventually("the counts are sampled again", || count("published") > COUNT);
         // The socket buffers take a few megabytes.
-        assert!(delivered() < COUNT / 2, "{} were delivered", delivered());
+        assert!(count("delivered") < COUNT / 2, "{} were delivered", count("delivered"));
         assert_eq!(stalled.payloads(subscription, COUNT).len(), COUNT);
         wait_until_released(&broker);
     });

@@ -54,5 +54,7 @@ fn has_members(broker: &Broker, queue: &str) -> bool {
 #[track_caller]
 fn wait_until_released(broker: &Broker) {
     let used = |budget| broker.sample(&format!(r#"queen_buffer_bytes{{budget="{budget}"}}"#));
-    eventually("the budgets are unused", || used("requests") + used("responses") == 0.0);
+    eventually("the budgets are unused", || {
+        used("requests") + used("responses") + broker.budget_fill("waiting_calls") == 0.0
+    });
 }

@@ -42,7 +42,9 @@ fn topic(number: usize) -> String {
 }
 
 fn small_broker() -> BrokerBuilder {
-    BrokerBuilder::new(Setup::with_shards(2)).set("QUEEN_EPHEMERAL_MAX_BYTES", 8 * MIB)
+    BrokerBuilder::new(Setup::with_shards(2))
+        .set("QUEEN_EPHEMERAL_MAX_BYTES", 8 * MIB)
+        .set("QUEEN_MESSAGING_MAX_BYTES", 8 * MIB)
 }
 
 #[test]

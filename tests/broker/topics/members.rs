@@ -95,7 +95,10 @@ fn members_are_listed_with_their_kind_and_label() {
     each_setup(|broker| {
         let queue = broker.queue("members");
         let page = broker.client().get(&path(&queue.name, "")).expect(200);
-        assert_eq!(page, json!({"queue": queue.name, "members": [], "next": null}));
+        assert_eq!(
+            page,
+            json!({"queue": queue.name, "waitingCalls": 0, "members": [], "next": null})
+        );
         queue.try_depth("").expect(404);
         queue.pop_payloads("group=http");
         assert_lists_each_kind(broker, &queue.name, &[broker]);
@@ -134,7 +137,6 @@ fn invalid_labels_and_cursors_are_rejected() {
         with(subscribe_frame("q"), json!({"member": "0000000000000001"})),
         json!({"op": "members", "queue": "q", "after": "x"}),
         json!({"op": "members", "queue": "q", "limit": -1}),
-        json!({"op": "members", "queue": "_reply.x"}),
         json!({"op": "members"}),
     ] {
         session.expect_error(400, "ephemeral_bad_request", frame);
@@ -230,7 +232,7 @@ fn members_are_listed_through_any_broker_and_follow_their_queue() {
 fn label_is_rejected_when_the_owner_has_no_memory() {
     let cluster = Cluster::start_on(Database::create(), |index, builder| match index {
         0 => builder.start(),
-        _ => builder.set("QUEEN_EPHEMERAL_MAX_BYTES", 8 << 20).start(),
+        _ => builder.set("QUEEN_MESSAGING_MAX_BYTES", 8 << 20).start(),
     });
     let [first, owner] = cluster.brokers;
     let queue = &name_with_owners(2, 1, 2);
@@ -241,7 +243,7 @@ fn label_is_rejected_when_the_owner_has_no_memory() {
         let mut results = (first_number..16_384).step_by(2).map(|it| session.execute(member(it)));
         let rejected = results.find(|result| result["status"] != 200).expect("a rejection");
         assert_eq!(rejected["status"], 503, "{rejected}");
-        assert!(rejected["error"].as_str().unwrap().contains("QUEEN_EPHEMERAL_MAX_BYTES"));
+        assert!(rejected["error"].as_str().unwrap().contains("QUEEN_MESSAGING_MAX_BYTES"));
         count += (rejected["id"].as_u64().unwrap() as usize - 1) / 2;
     }
     assert_eq!(members(&owner, queue).len(), count);

@@ -12,7 +12,7 @@ fn assert_all_calls_end(give_up: impl Fn(&mut Option<Driver>, Vec<u64>) + Sync) 
         let running = caller.start_all([(); 2].map(|()| request(&queue, "hang")));
         wait_for_events(&mut worker, "started", 2);
         let waiting = caller.start_all((0..200).map(|job| request(&queue, json!({"job": job}))));
-        wait_for_pending(&queue, 200);
+        wait_for_backlog(&queue, 200);
 
         let mut caller = Some(caller);
         give_up(&mut caller, [waiting, running].concat());

@@ -342,8 +342,7 @@ fn calls_to_a_failed_owner_say_whether_they_may_have_run() {
         let tags = client.start_all([request(queue, "block"), job(queue, 1).timeout_ms(5_000)]);
         eventually("one request runs and one waits", || {
             // The second request can only expire if the machine is very busy.
-            let depth = queue.depth();
-            client.has_finished(tags[1]) || (depth["pending"] == 1 && depth["waiting"] == 0)
+            client.has_finished(tags[1]) || queue.waiting_calls() == Some(1)
         });
         tags
     });

@@ -96,14 +96,14 @@ fn killed_broker_fails_sent_calls_without_resending_them() {
         client.run("serve", "echo", 1);
         client.run("subscribe", "events", ());
         let tag = client.start(request(&first, "lost"));
-        take(&first);
+        wait_for_backlog(&first, 1);
         brokers[0].kill();
         assert_eq!(client.wait(tag), "outcome_unknown");
         assert_eq!(client.call(command("request", "echo", 1).wait_for_responder()), 1);
         assert_eq!(client.call(command("next", "events", ())), "gap");
         client.run("publish", "events", 2);
         assert_eq!(client.run("next", "events", ()), 2);
-        assert!(second.pop("").is_empty());
+        assert_eq!(second.waiting_calls(), Some(0));
 
         brokers[1].kill();
         eventually_within(DEADLINE, "calls are no longer sent", || {
@@ -114,7 +114,7 @@ fn killed_broker_fails_sent_calls_without_resending_them() {
         client.run("cancel", "", cancelled);
         let restarted = brokers[0].restart();
         assert_eq!(client.wait(buffered), 3);
-        assert!(restarted.queue_named("jobs").pop("").is_empty());
+        assert_eq!(restarted.queue_named("jobs").waiting_calls(), Some(0));
     });
 }
 

@@ -40,8 +40,8 @@ fn handler_can_close_its_own_service() {
         client.run("serve", &queue.name, 1);
         assert_eq!(client.call(request(queue, "close")), "close");
         client.start(request(queue, "unanswered"));
-        wait_for_pending(queue, 1);
-        assert_eq!(take(queue)["data"], "unanswered");
+        wait_for_backlog(queue, 1);
+        assert_eq!(echo(queue), "unanswered");
     });
 }
 

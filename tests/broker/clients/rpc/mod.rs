@@ -25,6 +25,8 @@ use serde_json::{Value, json};
 
 use crate::clients::cli::{Tail, read_line};
 use crate::clients::scripts::{node, python, script_dir};
+use crate::support::session::calls::Frame;
+use crate::support::session::raw_frame;
 use crate::support::setup::in_parallel;
 use crate::support::{Broker, BrokerBuilder, Queue, Setup, eventually_within, shared};
 use driver::{Command, DEADLINE, Driver, LANGUAGES, Language, command};
@@ -85,35 +87,19 @@ fn run_all(client: &mut Driver, commands: impl IntoIterator<Item = Command>) {
     }
 }
 
+/// Answers the next call with its own payload, without using a library. Returns that payload.
 #[track_caller]
-fn take(queue: &Queue) -> Value {
-    let mut payloads = Vec::new();
-    eventually_within(DEADLINE, "a message arrives", || {
-        payloads = queue.pop_payloads("autoAck=true");
-        !payloads.is_empty()
-    });
-    payloads.remove(0)
-}
-
-fn inbox_of(envelope: &Value) -> Queue {
-    broker().queue_named(envelope["replyTo"].as_str().unwrap())
+fn echo(queue: &Queue) -> Value {
+    let mut worker = queue.worker(1);
+    let call = worker.echo();
+    worker.unserve(call.member);
+    call.json()
 }
 
 #[track_caller]
-fn push_raw(queue: &Queue, payload: &str) {
-    let body = format!(r#"{{"queue":{},"messages":[{{"payload":{payload}}}]}}"#, json!(queue.name));
-    queue.post_raw("/api/v1/ephemeral/push", body.as_bytes()).expect(201);
-}
-
-/// Echoes a request without using a library.
-fn reply(envelope: &Value) {
-    inbox_of(envelope).push(&[json!({"id": envelope["id"], "data": envelope["data"]})]);
-}
-
-#[track_caller]
-fn wait_for_pending(queue: &Queue, count: u64) {
-    eventually_within(DEADLINE, &format!("{count} are pending"), || {
-        queue.try_depth("").json()["pending"] == count
+fn wait_for_backlog(queue: &Queue, count: u64) {
+    eventually_within(DEADLINE, &format!("{count} calls are waiting"), || {
+        queue.waiting_calls() == Some(count)
     });
 }
 
@@ -158,63 +144,20 @@ fn every_requester_works_with_every_responder() {
 }
 
 #[test]
-#[ignore = "needs python"]
-fn published_sdk_can_respond() {
-    let python = python();
-    let broker = broker();
-    let queue = broker.queue("sdk");
-    let mut clients = LANGUAGES.map(|language| connect(language, &broker));
-    let tags = [0, 1, 2].map(|index| clients[index].start(request(&queue, index)));
-    wait_for_pending(&queue, 3);
-    let responder = std::process::Command::new(python)
-        .arg(script_dir().join("rpc/sdk_responder.py"))
-        .args([&broker.url(), &queue.name, "3"])
-        .status();
-    assert!(responder.unwrap().success());
-    for (index, client) in clients.iter_mut().enumerate() {
-        assert_eq!(client.wait(tags[index]), index);
-    }
-}
-
-#[test]
 #[ignore = "needs python, node"]
 fn concurrent_calls_get_their_own_replies_in_any_order() {
     each_client(json!({}), |client, queue| {
         let mut tags = Vec::new();
         for round in 1..=3 {
             tags.extend(client.start_all((0..50).map(|_| request(queue, round))));
-            wait_for_pending(queue, 50 * round);
+            wait_for_backlog(queue, 50 * round);
         }
-        let envelopes = Vec::from_iter(tags.iter().map(|_| take(queue)));
-        envelopes.iter().rev().for_each(reply);
+        let mut worker = queue.worker(150);
+        let calls = Vec::from_iter(tags.iter().map(|_| worker.next_call()));
+        calls.iter().rev().for_each(|call| worker.send_data([call.echo()]));
         for (index, tag) in tags.into_iter().enumerate() {
             assert_eq!(client.wait(tag), index / 50 + 1);
         }
-    });
-}
-
-#[test]
-#[ignore = "needs python, node"]
-fn replies_are_private() {
-    each_client(json!({}), |client, queue| {
-        let tags = client.start_all([request(queue, 1), request(queue, 2)]);
-        let envelopes = [take(queue), take(queue)];
-        let inbox = inbox_of(&envelopes[0]);
-        reply(&envelopes[0]);
-        assert_eq!(client.wait(tags[0]), 1);
-        assert_eq!(inbox.row(), None);
-        let popped = inbox.get(&inbox.pop_target("group=other"));
-        assert!((400..500).contains(&popped.status), "{}", popped.text());
-
-        // One id does not reveal the next.
-        let [used, pending] = envelopes.each_ref().map(|envelope| envelope["id"].as_str().unwrap());
-        let differences = used.chars().zip(pending.chars()).filter(|(a, b)| a != b).count();
-        assert!(differences >= 10, "{used} and {pending}");
-        for id in [json!(1), json!(2), json!("2"), json!(null), json!(used), json!(pending[1..])] {
-            inbox.push(&[json!({"id": id, "data": "forged"})]);
-        }
-        reply(&envelopes[1]);
-        assert_eq!(client.wait(tags[1]), 2);
     });
 }
 
@@ -228,11 +171,12 @@ fn busy_caller_receives_all_large_replies() {
         let mut client = connect(language, &broker);
         let queue = broker.queue("large");
         let tags = client.start_all((0..40).map(|_| request(&queue, ())));
-        let envelopes = Vec::from_iter(tags.iter().map(|_| take(&queue)));
+        let mut worker = queue.worker(40);
+        let calls = Vec::from_iter(tags.iter().map(|_| worker.next_call()));
         client.start(command("busy", "", 2000));
-        for envelope in envelopes {
-            let payload = format!(r#"{{"id":{},"data":"{data}"}}"#, envelope["id"]);
-            push_raw(&inbox_of(&envelope), &payload);
+        for call in calls {
+            let reply = Frame { payload: format!(r#""{data}""#).into(), ..call.echo() };
+            worker.send_raw(&raw_frame(0x82, reply.encode()));
         }
         for tag in tags {
             assert!(client.wait(tag) == data, "{language:?}");
@@ -245,17 +189,17 @@ fn busy_caller_receives_all_large_replies() {
 fn slow_handlers_use_only_their_own_slots_and_finish_on_close() {
     each_client(json!({}), |client, queue| {
         let first = client.start(request(queue, "block"));
-        wait_for_pending(queue, 1);
+        wait_for_backlog(queue, 1);
         client.run("serve", &queue.name, 2);
         for number in 0..20 {
             assert_eq!(client.call(request(queue, number)), number);
         }
         let second = client.start_all([request(queue, "block"), request(queue, "excess")])[0];
-        wait_for_pending(queue, 1);
+        wait_for_backlog(queue, 1);
         let tags = client.start_all(["close", "release"].map(|op| command(op, &queue.name, ())));
         client.outcome(tags[0]).unwrap();
         assert_eq!([client.wait(first), client.wait(second)], ["block"; 2]);
-        assert_eq!(take(queue)["data"], "excess");
+        assert_eq!(echo(queue), "excess");
     });
 }
 
@@ -270,10 +214,10 @@ fn backlog_waits_at_the_broker_and_does_not_delay_calls_to_another_service() {
         // In bursts that do not fill the channels between the shards.
         for pending in (99..1_500).step_by(100) {
             client.start_all((0..100).map(|_| request(hung, "hang")));
-            wait_for_pending(hung, pending);
+            wait_for_backlog(hung, pending);
         }
         run_all(client, (0..4).map(|number| request(&healthy, number)));
-        assert_eq!(hung.depth()["pending"], 1_499);
+        assert_eq!(hung.waiting_calls(), Some(1_499));
     });
 }
 
@@ -284,7 +228,7 @@ fn batch_that_exceeds_the_default_capacity_of_a_queue_succeeds() {
     each_language(|language| {
         let (mut client, queue) = (connect(language, &broker), broker.queue("batch"));
         let tags = client.start_all((0..300).map(|number| request(&queue, number)));
-        wait_for_pending(&queue, 100);
+        wait_for_backlog(&queue, 100);
         client.run("serve", &queue.name, 8);
         for (number, tag) in tags.into_iter().enumerate() {
             assert_eq!(client.wait(tag), number);
@@ -306,14 +250,16 @@ fn payload_is_encoded_before_the_call_waits_for_a_session() {
 
 #[test]
 #[ignore = "needs python, node"]
-fn concurrent_requests_keep_their_own_ttl() {
+fn concurrent_requests_keep_their_own_timeouts() {
     each_client(json!({}), |client, queue| {
         client.start_all([7_200_000, 200_000].map(|ms| request(queue, ms).timeout_ms(ms)));
-        wait_for_pending(queue, 2);
-        let popped = queue.get(&queue.pop_target("batch=2")).json();
+        wait_for_backlog(queue, 2);
+        let mut worker = queue.worker(2);
         // The earlier deadline comes first.
-        let [short, long] = [0, 1].map(|index| popped["messages"][index]["expiresAt"].as_str());
-        assert!(long.unwrap() > short.unwrap(), "{popped}");
+        for ms in [200_000, 7_200_000] {
+            let call = worker.next_call();
+            assert!(call.json() == ms && (ms / 2..=ms).contains(&call.value), "{call:?}");
+        }
     });
 }
 
@@ -349,7 +295,7 @@ fn unread_requests_expire() {
         eventually_within(DEADLINE, "a sent request times out", || {
             client.call(request(queue, 1).timeout_ms(200)) == "timeout"
         });
-        wait_for_pending(queue, 0);
+        wait_for_backlog(queue, 0);
     });
 }
 
@@ -367,7 +313,7 @@ fn tail_on_a_service_changes_nothing() {
     // Each call waits while there is no worker, as it would during a restart.
     for client in &mut clients {
         let tag = client.start(request(&queue, 1));
-        wait_for_pending(&queue, 1);
+        wait_for_backlog(&queue, 1);
         client.run("serve", "q", 1);
         assert_eq!(client.wait(tag), 1);
         client.run("close", "q", ());

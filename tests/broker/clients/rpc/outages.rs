@@ -45,16 +45,13 @@ fn clients_leave_an_evicted_broker_and_calls_through_it_succeed() {
     for client in &mut staying {
         queues.iter().for_each(|queue| assert_eq!(client.run("request", queue, 1), 1));
     }
-    // The reply of an HTTP worker reaches only members.
-    let polled = member.queue_named(&name_with_owners(1, 2, 2));
     for client in &mut moving {
         wait_for_events(client, "connected", 2);
-        let tag = client.start(request(&polled, 2));
-        let envelope = take(&polled);
-        let inbox = member.queue_named(envelope["replyTo"].as_str().unwrap());
-        inbox.push(&[json!({"id": envelope["id"], "data": 3})]);
-        assert_eq!(client.wait(tag), 3);
+        assert_eq!(client.run("request", &queues[0], 2), 2);
     }
+    eventually_within(DEADLINE, "they have joined the worker on the member", || {
+        member.sample("queen_sessions") as usize == 1 + moving.len()
+    });
     assert_eq!(readiness(evicted), (503, "evicted".into()));
     for client in &mut staying {
         wait_for_events(client, "connected", 2);

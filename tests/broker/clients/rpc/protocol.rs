@@ -415,7 +415,7 @@ fn request_returned_by_a_stopping_broker_is_resubmitted_to_the_next() {
         let call = session.expect("call");
         session.send(json!({"op": "reconnect"}));
         session.fail(&call, 503, "owner_moved");
-        reply(&take(&queue));
+        echo(&queue);
         assert_eq!(client.wait(tag), 1);
     });
 }
@@ -498,7 +498,7 @@ fn call_is_sent_to_the_first_broker_that_opens_a_session() {
             let mut stream = fake.accept_connection();
             assert!(stream.read(&mut [0; 4096]).unwrap() > 0);
             write!(stream, "HTTP/1.1 {status} No\r\ncontent-length: 6\r\n\r\n<html>").unwrap();
-            reply(&take(&queue));
+            echo(&queue);
             assert_eq!(client.wait(tag), 1);
         }
     });
@@ -531,7 +531,7 @@ fn assert_fails_over(fault: impl Fn(&mut FakeSession) + Sync) {
         fault(&mut session);
         assert_eq!(client.wait(tag), "outcome_unknown");
         client.start(request(&queue, 2));
-        assert_eq!(take(&queue)["data"], 2);
+        assert_eq!(echo(&queue), 2);
     });
 }
 

@@ -84,7 +84,7 @@ fn calls_in_progress_end_at_the_last_reply_when_a_worker_closes() {
         serve(&mut caller, queue, "a");
         run_all(client, [command("serveBroadcast", &queue.name, 1).label("block")]);
         let tags = caller.start_all([request_many(queue), request_many(queue)]);
-        wait_for_pending(queue, 1);
+        wait_for_backlog(queue, 1);
         let closing = client.start(command("close", &queue.name, ()));
         assert_eq!(caller.wait(tags[1]), complete(json!(["a"])));
         client.run("release", "", ());

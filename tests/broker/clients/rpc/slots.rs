@@ -73,7 +73,7 @@ fn cancelled_handler_keeps_its_slot_until_it_ends() {
             client.outcome(tag).unwrap_err();
         }
         let waiting = client.start(request(queue, 1));
-        wait_for_pending(queue, 1);
+        wait_for_backlog(queue, 1);
         assert_eq!(count_events(&mut client, "started"), 1, "{language:?}");
         client.run("release", "", ());
         assert_eq!(client.wait(waiting), 1);
@@ -120,7 +120,7 @@ fn limit_holds_across_a_reconnect() {
         });
         // It stays on the broker, where another worker could take it.
         let waiting = caller.start(request(queue, 1));
-        wait_for_pending(queue, 1);
+        wait_for_backlog(queue, 1);
         assert!(!caller.has_finished(waiting), "{language:?}");
         worker.run("release", "", ());
         assert_eq!(caller.wait(waiting), 1);

@@ -119,7 +119,7 @@ fn leaving_the_loop_ends_the_generator_and_then_frees_its_slot() {
         let next = caller.start(stream(queue, json!({"count": 1})));
         // Dropping a stream cannot wait.
         if !matches!(language, Language::Rust) {
-            wait_for_pending(&broker().queue_named(queue), 1);
+            wait_for_backlog(&broker().queue_named(queue), 1);
             assert!(!caller.has_finished(next));
         }
         worker.run("release", "", ());

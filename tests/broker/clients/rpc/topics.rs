@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use super::*;
-use crate::support::queue::metrics_sample;
 
 /// Publishes in small bursts. The tests share a broker, and while one of its shards is not scheduled,
 /// larger bursts would together fill the channel to it.
@@ -108,9 +107,8 @@ fn closed_subscription_can_be_drained() {
         publish(client, queue, 0..10);
         expect_numbers(client, queue, 0..1);
         eventually_within(DEADLINE, "all are delivered", || {
-            let metrics = broker.plain_client().get("/api/v1/system/metrics");
-            metrics_sample(&metrics.text(), r#"queen_ephemeral_messages_total{verb="popped"}"#)
-                == 10.0
+            let topics = broker.plain_client().get("/api/v1/activity/topics").expect(200);
+            topics["queues"][0]["delivered"] == 10
         });
         client.run("close", &queue.name, ());
         publish(client, queue, 10..11);

@@ -12,16 +12,15 @@ const LARGE_INTEGER: &str = "18446744073709551617";
 
 #[test]
 #[ignore = "needs python, node"]
-fn bytes_and_headers_use_the_documented_envelope() {
+fn bytes_and_headers_use_the_documented_frames() {
     each_client(json!({}), |client, queue| {
         let tag =
             client.start(request(queue, json!({"$bytes": [251, 255]})).headers(json!({"a": "1"})));
-        let envelope = take(queue);
-        assert_eq!(envelope["bytes"], "+/8=");
-        assert_eq!(envelope["headers"], json!({"a": "1"}));
-        assert_eq!(envelope.get("data"), None);
-        let reply = json!({"id": envelope["id"], "bytes": "AAE=", "headers": {"b": "2"}});
-        inbox_of(&envelope).push(&[reply]);
+        let mut worker = queue.worker(1);
+        let call = worker.next_call();
+        assert!(call.flags == 0 && call.payload == [251, 255], "{call:?}");
+        assert_eq!(serde_json::from_slice::<Value>(&call.headers).unwrap(), json!({"a": "1"}));
+        worker.send_data([call.echo().with_bytes([0, 1]).with_headers(r#"{"b":"2"}"#)]);
         assert_eq!(client.wait(tag), json!({"data": {"$bytes": [0, 1]}, "headers": {"b": "2"}}));
     });
 }
@@ -41,9 +40,10 @@ fn numbers_that_json_lacks_are_rejected() {
 fn large_integer_is_never_rounded() {
     each_client(json!({}), |client, queue| {
         let tag = client.start(command("requestInteger", &queue.name, ()).wait_for_responder());
-        let envelope = take(queue);
-        let id = &envelope["id"];
-        push_raw(&inbox_of(&envelope), &format!(r#"{{"id":{id},"data":{LARGE_INTEGER}}}"#));
+        let mut worker = queue.worker(1);
+        let call = worker.next_call();
+        worker.send_data([Frame { payload: LARGE_INTEGER.into(), ..call.reply(0) }]);
+        worker.unserve(call.member);
         let reply = client.wait(tag);
         assert!(reply == LARGE_INTEGER || reply == "invalid", "{reply}");
 

@@ -210,6 +210,7 @@ pub(crate) fn no_database(status: &Status) -> RequestError {
 #[cfg(test)]
 mod tests {
     use crossbeam_channel::Receiver;
+    use queen_messaging::SharedMessaging;
 
     use super::*;
     use crate::EngineHandle;

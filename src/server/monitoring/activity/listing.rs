@@ -243,7 +243,9 @@ pub(super) fn part(
     let is_selected = |class: &QueueClass| selection.class.is_none_or(|only| only == *class);
     let was_served = |name: &str| lock(&part.broker.monitor.services).was_served(part.tenant, name);
     let is_listed_elsewhere = |queue: &QueueActivity| {
-        queue.is_without_messages_or_groups && (queue.traffic.is_topic() || was_served(&queue.name))
+        let is_only_a_name = !queue.is_declared && queue.traffic.pushed == 0;
+        queue.is_without_messages_or_groups
+            && (is_only_a_name || queue.traffic.is_topic() || was_served(&queue.name))
     };
     for class in QueueClass::ALL.into_iter().filter(is_selected) {
         for queue in snapshot.queues(part.tenant, class) {

@@ -74,7 +74,7 @@ impl Loader {
         for (name, value, divisor) in [
             ("QUEEN_EPHEMERAL_MAX_BYTES", &mut ephemeral.ephemeral_max_bytes, 16),
             ("QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", &mut ephemeral.ephemeral_queue_max_bytes, 32),
-            ("QUEEN_MESSAGING_MAX_BYTES", &mut ephemeral.messaging_max_bytes, 8),
+            ("QUEEN_MESSAGING_MAX_BYTES", &mut ephemeral.messaging_max_bytes, 16),
             ("QUEEN_DURABLE_CACHE_BYTES", &mut durable.durable_cache_bytes, 16),
             ("QUEEN_DEDUP_CACHE_BYTES", &mut durable.dedup_cache_bytes, 32),
             ("QUEEN_REQUEST_BUFFER_BYTES", &mut server.request_buffer_bytes, 32),
@@ -163,7 +163,7 @@ mod tests {
         let small = load(256 * MIB, &[]);
         assert_eq!(
             small.memory_summary(),
-            "total=256MiB ephemeral=8MiB ephemeral_queue=4MiB messaging=16MiB durable_cache=8MiB dedup_cache=4MiB \
+            "total=256MiB ephemeral=8MiB ephemeral_queue=4MiB messaging=8MiB durable_cache=8MiB dedup_cache=4MiB \
              request_buffer=4MiB response_buffer=4MiB connection_buffer=4MiB body=2MiB pop=1MiB \
              user_unread=1.3MiB connections=512"
         );

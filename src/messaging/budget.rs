@@ -81,7 +81,12 @@ impl MessagingBudget {
 
     /// The usage, as a fraction of the level at which trusted clients begin to be refused.
     pub fn fill(&self, resource: Resource) -> f64 {
-        self.used(resource) as f64 / Priority::Subscriber.part_of(self.limit(resource)) as f64
+        let lowest = if resource == Resource::MemberBytes {
+            Priority::Subscriber
+        } else {
+            Priority::Highest
+        };
+        self.used(resource) as f64 / lowest.part_of(self.limit(resource)) as f64
     }
 
     /// The limit on the logs of all shards together.

@@ -61,8 +61,8 @@ export class HandlerScope {
 
 /** A request, unless a subclass writes another frame. */
 export class Call {
-  constructor(queue, body, { timeoutMs, signal, scope = null }, returnsHeaders = false) {
-    this.queue = queue;
+  constructor(name, body, { timeoutMs, signal, scope = null }, returnsHeaders = false) {
+    this.name = name;
     this.body = body;
     this.returnsHeaders = returnsHeaders;
     this.deadline = performance.now() + clampMs(timeoutMs ?? 5000);
@@ -87,7 +87,7 @@ export class Call {
   }
 
   write(session, now) {
-    session.writeData(CALL, this.id, 0, clampMs(this.deadline - now), this.queue, this.body);
+    session.writeData(CALL, this.id, 0, clampMs(this.deadline - now), this.name, this.body);
   }
 
   /** Ends the call while the broker may still have it. */
@@ -127,7 +127,7 @@ export class Call {
 
   /**
    * Backs off, and continues to until `latest` while the session has more than `callsMax` calls. A
-   * large batch would otherwise keep its queue full, which shuts out other callers.
+   * large batch would otherwise keep the service's backlog full, which shuts out other callers.
    */
   resubmit(callsMax, latest) {
     const { connection } = this.calls;
@@ -145,13 +145,13 @@ export class Call {
   }
 
   timeoutError() {
-    return new QueenError("timeout", `no response from "${this.queue}"`);
+    return new QueenError("timeout", `no response from "${this.name}"`);
   }
 }
 
 export class MembersPage extends Call {
-  constructor(queue, after, options) {
-    super(queue, { op: "members", queue, after, limit: membersPerPage() }, options);
+  constructor(name, after, options) {
+    super(name, { op: "members", queue: name, after, limit: membersPerPage() }, options);
   }
 
   write(session) {
@@ -169,14 +169,14 @@ export class MembersPage extends Call {
 }
 
 export class Publish extends Call {
-  constructor(queue, payload, options) {
-    super(queue, { flags: JSON_FLAG | TTL, headers: "", payload: toJson(payload) }, options);
+  constructor(topic, payload, options) {
+    super(topic, { flags: JSON_FLAG | TTL, headers: "", payload: toJson(payload) }, options);
     this.expiresAt = performance.now() + clampMs(options.ttlMs ?? 60_000);
   }
 
   write(session, now) {
     const ttlMs = clampMs(this.expiresAt - now) + TTL_MARGIN_MS;
-    session.writeData(PUBLISH, this.id, 0, ttlMs, this.queue, this.body);
+    session.writeData(PUBLISH, this.id, 0, ttlMs, this.name, this.body);
   }
 
   /** The reply is empty. */
@@ -193,8 +193,8 @@ export class Broadcast extends Call {
   recipients = null;
   wakeReader = null;
 
-  constructor(queue, payload, options) {
-    super(queue, requestBody(payload, options), options);
+  constructor(service, payload, options) {
+    super(service, requestBody(payload, options), options);
     this.body.flags |= BROADCAST;
   }
 
@@ -219,7 +219,7 @@ export class Broadcast extends Call {
   timeoutError() {
     if (this.recipients === null) return super.timeoutError();
     const missing = this.recipients - this.received;
-    const message = `no reply from ${missing} of ${this.recipients} workers of "${this.queue}"`;
+    const message = `no reply from ${missing} of ${this.recipients} workers of "${this.name}"`;
     return new QueenError("timeout", message, { missing });
   }
 }

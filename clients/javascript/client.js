@@ -1,4 +1,4 @@
-// Request/reply and publish/subscribe on queen's ephemeral queues. index.d.ts documents the API.
+// Request/reply and publish/subscribe with queen's services and topics. index.d.ts documents the API.
 // This is the entry point for browsers, so it and its imports use no module of Node.js or npm.
 
 import { Broadcast, Call, Calls, HandlerScope, MembersPage, Publish, requestBody } from "./calls.js";
@@ -108,34 +108,34 @@ export class Client {
     this.#connection.setToken(token);
   }
 
-  request(queue, payload, options = {}) {
-    return this.#request(queue, payload, options, false);
+  request(service, payload, options = {}) {
+    return this.#request(service, payload, options, false);
   }
 
-  requestWithHeaders(queue, payload, options = {}) {
-    return this.#request(queue, payload, options, true);
+  requestWithHeaders(service, payload, options = {}) {
+    return this.#request(service, payload, options, true);
   }
 
-  async *requestStream(queue, payload, options = {}) {
-    check("the queue", queue, STRING);
+  async *requestStream(service, payload, options = {}) {
+    check("the service", service, STRING);
     checkOptions(options, REQUEST_OPTIONS);
-    const call = new StreamRequest(queue, payload, HandlerScope.inherit(options));
+    const call = new StreamRequest(service, payload, HandlerScope.inherit(options));
     for await (const part of this.#calls.gather(call)) yield call.consume(part);
   }
 
-  async *requestMany(queue, payload, options = {}) {
-    check("the queue", queue, STRING);
+  async *requestMany(service, payload, options = {}) {
+    check("the service", service, STRING);
     checkOptions(options, BROADCAST_OPTIONS);
-    yield* this.#calls.gather(new Broadcast(queue, payload, HandlerScope.inherit(options)));
+    yield* this.#calls.gather(new Broadcast(service, payload, HandlerScope.inherit(options)));
   }
 
-  async members(queue, options = {}) {
-    check("the queue", queue, STRING);
+  async members(name, options = {}) {
+    check("the name", name, STRING);
     checkOptions(options, CALL_OPTIONS);
     const members = [];
     let after;
     do {
-      const call = new MembersPage(queue, after, options);
+      const call = new MembersPage(name, after, options);
       const page = await new Promise((...settle) => this.#calls.start(call, ...settle));
       for (const row of page.members) members.push(toMember(row, this.#connection));
       after = page.next;
@@ -143,31 +143,31 @@ export class Client {
     return members;
   }
 
-  publish(queue, payload, options = {}) {
+  publish(topic, payload, options = {}) {
     return new Promise((resolve, reject) => {
-      check("the queue", queue, STRING);
+      check("the topic", topic, STRING);
       checkOptions(options, PUBLISH_OPTIONS);
-      this.#calls.start(new Publish(queue, payload, options), resolve, reject);
+      this.#calls.start(new Publish(topic, payload, options), resolve, reject);
     });
   }
 
-  async serve(queue, handler, options = {}) {
+  async serve(service, handler, options = {}) {
     check("the handler", handler, FUNCTION);
     checkOptions(options, SERVE_OPTIONS);
     if (!options.concurrency) throw new TypeError(CONCURRENCY_REQUIRED);
-    const service = new Service(this.#connection, queue, handler, options);
-    const close = await this.#start(service, options.signal);
-    return { close: (options) => closeWith(close, [service], options) };
+    const worker = new Service(this.#connection, service, handler, options);
+    const close = await this.#start(worker, options.signal);
+    return { close: (options) => closeWith(close, [worker], options) };
   }
 
-  async subscribe(queue, options = {}) {
+  async subscribe(topic, options = {}) {
     checkOptions(options, SUBSCRIBE_OPTIONS);
-    return this.#iterate(new Subscription(this.#connection, queue, options), options.signal);
+    return this.#iterate(new Subscription(this.#connection, topic, options), options.signal);
   }
 
-  async watchMembers(queue, options = {}) {
+  async watchMembers(name, options = {}) {
     checkOptions(options, { signal: OBJECT });
-    const watch = new MemberWatch(this.#connection, queue, () => this.members(queue));
+    const watch = new MemberWatch(this.#connection, name, () => this.members(name));
     const iterator = await this.#iterate(watch, options.signal);
     return Object.defineProperty(iterator, "members", { get: () => [...watch.members.values()] });
   }
@@ -183,11 +183,11 @@ export class Client {
     return closeWith((timeoutMs) => this.#close(timeoutMs), this.#consumers, options);
   }
 
-  #request(queue, payload, options, returnsHeaders) {
+  #request(service, payload, options, returnsHeaders) {
     return new Promise((resolve, reject) => {
-      check("the queue", queue, STRING);
+      check("the service", service, STRING);
       checkOptions(options, REQUEST_OPTIONS);
-      const call = new Call(queue, requestBody(payload, options), HandlerScope.inherit(options), returnsHeaders);
+      const call = new Call(service, requestBody(payload, options), HandlerScope.inherit(options), returnsHeaders);
       this.#calls.start(call, resolve, reject);
     });
   }
@@ -205,7 +205,7 @@ export class Client {
 
   /** Waits for the consumer's first registration, and returns a function that closes it, as `signal` does. */
   async #start(consumer, signal) {
-    check("the queue", consumer.fields.queue, STRING);
+    check("the name", consumer.fields.queue, STRING);
     if (this.#isClosing) throw closedError();
     signal?.throwIfAborted();
     const close = (ms) => consumer.close(ms).finally(() => this.#consumers.delete(consumer));

@@ -256,9 +256,9 @@ export class Subscription extends Feed {
   #gapHandler;
   #withSubject;
 
-  constructor(connection, queue, { label, onGap, withSubject }) {
-    super(connection, { op: "subscribe", queue }, label);
-    this.#gapHandler = onGap ?? (() => Promise.reject(new GapError(queue)));
+  constructor(connection, topic, { label, onGap, withSubject }) {
+    super(connection, { op: "subscribe", queue: topic }, label);
+    this.#gapHandler = onGap ?? (() => Promise.reject(new GapError(topic)));
     this.#withSubject = withSubject;
   }
 

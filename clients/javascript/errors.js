@@ -17,8 +17,8 @@ export class QueenError extends Error {
 }
 
 export class GapError extends QueenError {
-  constructor(queue) {
-    const message = `messages of "${queue}" may be missing; pass onGap to subscribe, or catch this`;
+  constructor(topic) {
+    const message = `messages of "${topic}" may be missing; pass onGap to subscribe, or catch this`;
     super("gap", message, { name: "GapError" });
   }
 }

@@ -199,10 +199,10 @@ export class Client {
   /** Replaces the bearer token, including that of running services and subscriptions. */
   setToken(token: string): void;
   /** Returns the reply of one responder, whose handler runs at most once. */
-  request<T = unknown>(queue: string, payload: unknown, options?: RequestOptions): Promise<T>;
+  request<T = unknown>(service: string, payload: unknown, options?: RequestOptions): Promise<T>;
   /** Like `request`, and also returns the headers of the reply. */
   requestWithHeaders<T = unknown>(
-    queue: string,
+    service: string,
     payload: unknown,
     options?: RequestOptions,
   ): Promise<{ payload: T; headers: Record<string, string> }>;
@@ -212,7 +212,7 @@ export class Client {
    * while 256 KiB of its parts are unread. A stream that is cut short throws after the parts that
    * have arrived. `timeoutMs` is for the whole stream, and defaults to 60000.
    */
-  requestStream<T = unknown>(queue: string, payload: unknown, options?: RequestOptions): AsyncIterableIterator<T>;
+  requestStream<T = unknown>(service: string, payload: unknown, options?: RequestOptions): AsyncIterableIterator<T>;
   /**
    * Sends a request to all broadcast workers when the iteration starts, yields their replies as
    * they arrive, and ends after the last. Leaving the loop cancels the call. The failure of one
@@ -220,34 +220,34 @@ export class Client {
    * thrown.
    */
   requestMany<T = unknown>(
-    queue: string,
+    service: string,
     payload: unknown,
     options?: Omit<RequestOptions, "waitForResponder">,
   ): AsyncIterableIterator<T | QueenError>;
-  /** Lists the subscribers and workers of `queue`. `timeoutMs` applies to each page of 1,000. */
-  members<Label = unknown>(queue: string, options?: CallOptions): Promise<Member<Label>[]>;
+  /** Lists the subscribers and workers of a service or topic. `timeoutMs` applies to each page of 1,000. */
+  members<Label = unknown>(name: string, options?: CallOptions): Promise<Member<Label>[]>;
   /**
    * Yields the list of members, and then each join and leave. Yields the list again wherever
    * changes may have been missed, as after a reconnect. A watch is not itself a member.
    */
-  watchMembers<Label = unknown>(queue: string, options?: Pick<StartOptions, "signal">): Promise<MemberWatch<Label>>;
+  watchMembers<Label = unknown>(name: string, options?: Pick<StartOptions, "signal">): Promise<MemberWatch<Label>>;
   /** Resolves when the broker has the message for its subscribers. `ttlMs` defaults to 60000. */
-  publish(queue: string, payload: unknown, options?: CallOptions & { ttlMs?: number }): Promise<void>;
+  publish(topic: string, payload: unknown, options?: CallOptions & { ttlMs?: number }): Promise<void>;
   /**
-   * Waits for a broker, then serves `queue` in the background. A handler that is a generator, or
+   * Waits for a broker, then serves `service` in the background. A handler that is a generator, or
    * returns an asynchronous iterable, yields the parts of a reply to `requestStream`.
    */
   serve<T = unknown>(
-    queue: string,
+    service: string,
     handler: (payload: T, context: RequestContext) => unknown,
     options: ServeOptions,
   ): Promise<Service>;
   /** Resolves once the subscriber is registered, so it receives every later message or a gap. */
   subscribe<T = unknown>(
-    queue: string,
+    topic: string,
     options: SubscribeOptions & { withSubject: true },
   ): Promise<Subscription<Message<T>>>;
-  subscribe<T = unknown>(queue: string, options?: SubscribeOptions): Promise<Subscription<T>>;
+  subscribe<T = unknown>(topic: string, options?: SubscribeOptions): Promise<Subscription<T>>;
   /**
    * Waits for SIGTERM or SIGINT, and then closes the client with `options`. Resolves once the client
    * is closed, also by `close`, which is the only way in a browser. A second signal ends the process

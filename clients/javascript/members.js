@@ -1,4 +1,4 @@
-// The members of a queue, and their changes.
+// The members of a service or topic, and their changes.
 
 import { Feed } from "./consumers.js";
 import { GAP } from "./frames.js";
@@ -23,8 +23,8 @@ export class MemberWatch extends Feed {
   #backoff = new Backoff();
   #listMembers;
 
-  constructor(connection, queue, listMembers) {
-    super(connection, { op: "watch", queue });
+  constructor(connection, name, listMembers) {
+    super(connection, { op: "watch", queue: name });
     this.#listMembers = listMembers;
   }
 

@@ -143,10 +143,10 @@ export class Service extends Consumer {
   #handler;
   #abandonAfterMs;
 
-  constructor(connection, queue, handler, { concurrency, broadcast, label, abandonAfterMs }) {
+  constructor(connection, service, handler, { concurrency, broadcast, label, abandonAfterMs }) {
     const slots = Math.min(concurrency, SLOTS_MAX);
     const secret = broadcast ? randomId() : undefined;
-    super(connection, { op: "serve", queue, slots, broadcast: secret }, label);
+    super(connection, { op: "serve", queue: service, slots, broadcast: secret }, label);
     this.#handler = handler;
     this.#abandonAfterMs = clampMs(abandonAfterMs ?? 60_000);
     const name = `runQueenHandler_${++lastServiceNumber}`;

@@ -21,9 +21,9 @@ export class StreamRequest extends Call {
   #hasParts = false;
   #consumedBytes = 0;
 
-  constructor(queue, payload, options) {
+  constructor(service, payload, options) {
     const timeoutMs = options.timeoutMs ?? DEFAULT_TIMEOUT_MS;
-    super(queue, requestBody(payload, options), { ...options, timeoutMs });
+    super(service, requestBody(payload, options), { ...options, timeoutMs });
     this.body.flags |= PART;
   }
 
@@ -58,7 +58,7 @@ export class StreamRequest extends Call {
 
   timeoutError() {
     if (!this.#hasParts) return super.timeoutError();
-    return new QueenError("timeout", `the reply from "${this.queue}" did not end in time`);
+    return new QueenError("timeout", `the reply from "${this.name}" did not end in time`);
   }
 }
 

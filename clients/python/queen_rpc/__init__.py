@@ -1,4 +1,4 @@
-"""Request/reply and publish/subscribe on queen's ephemeral queues.
+"""Request/reply and publish/subscribe with queen's services and topics.
 
 Payloads are JSON values, which may contain dataclasses, enums, UUIDs, dates, times, decimals,
 Pydantic models, and NumPy numbers and arrays; requests and replies may also be bytes. Other values
@@ -129,7 +129,7 @@ class Client:
 
     def request(
         self,
-        queue: str,
+        service: str,
         payload: Any,
         timeout: float | None = None,
         *,
@@ -139,7 +139,7 @@ class Client:
         """Returns the reply of one handler, which runs at most once.
 
         Cancelling the task withdraws the request, or cancels its handler.
-        Fails with "no_responders" if the queue has no consumer, unless `wait_for_responder` is set.
+        Fails with "no_responders" if the service has no worker, unless `wait_for_responder` is set.
 
         The default timeout is 5 s. While a handler runs, it is that handler's remaining time, and
         the call fails with "cancelled" if the handler is cancelled. A call with its own timeout
@@ -147,11 +147,11 @@ class Client:
         `request_many`.
         """
         body = encode_body(payload, headers, WAIT if wait_for_responder else 0)
-        return self._execute(Call(queue, body, timeout))
+        return self._execute(Call(service, body, timeout))
 
     def request_with_headers(
         self,
-        queue: str,
+        service: str,
         payload: Any,
         timeout: float | None = None,
         *,
@@ -160,7 +160,7 @@ class Client:
     ) -> Coroutine[Any, Any, Reply]:
         """Like `request`, but also returns the headers of the reply."""
         body = encode_body(payload, headers, WAIT if wait_for_responder else 0)
-        call = Call(queue, body, timeout)
+        call = Call(service, body, timeout)
 
         async def execute():
             return Reply(await self._execute(call), call.reply_headers)
@@ -169,7 +169,7 @@ class Client:
 
     def request_stream(
         self,
-        queue: str,
+        service: str,
         payload: Any,
         timeout: float | None = None,
         *,
@@ -183,11 +183,11 @@ class Client:
         The handler pauses while 256 KiB of its parts are unread.
         """
         body = encode_body(payload, headers, PART | (WAIT if wait_for_responder else 0))
-        return StreamRequest(queue, body, timeout).parts(self._connection)
+        return StreamRequest(service, body, timeout).parts(self._connection)
 
     def request_many(
         self,
-        queue: str,
+        service: str,
         payload: Any,
         timeout: float | None = None,
         *,
@@ -199,7 +199,7 @@ class Client:
         The failure of one worker is yielded as a QueenError.
         Raises "no_responders" if there is no such worker, and "timeout" if replies are `missing`.
         """
-        call = BroadcastRequest(queue, encode_body(payload, headers, BROADCAST), timeout)
+        call = BroadcastRequest(service, encode_body(payload, headers, BROADCAST), timeout)
 
         async def replies():
             self._connection().caller.start(call)
@@ -214,13 +214,13 @@ class Client:
 
         return replies()
 
-    def publish(self, queue: str, payload: Any, ttl: float = 60, timeout: float = 5) -> Coroutine[Any, Any, None]:
+    def publish(self, topic: str, payload: Any, ttl: float = 60, timeout: float = 5) -> Coroutine[Any, Any, None]:
         """Sends a message to all subscribers, and returns when the broker has accepted it."""
-        return self._execute(Publish(queue, payload, timeout, ttl))
+        return self._execute(Publish(topic, payload, timeout, ttl))
 
     async def serve(
         self,
-        queue: str,
+        service: str,
         handler: Callable[..., Any],
         *,
         concurrency: int | None = None,
@@ -258,9 +258,9 @@ class Client:
             )
         if concurrency < 1:
             raise ValueError("concurrency must be at least 1")
-        service = Service(
+        worker = Service(
             self._connection(),
-            queue,
+            service,
             handler,
             concurrency,
             broadcast=broadcast,
@@ -268,11 +268,11 @@ class Client:
             blocking=blocking,
             abandon_after=abandon_after,
         )
-        return await service._start()
+        return await worker._start()
 
     async def subscribe(
         self,
-        queue: str,
+        topic: str,
         *,
         label: Any = None,
         on_gap: Callable[[], Any] | None = None,
@@ -284,25 +284,25 @@ class Client:
         Without `on_gap`, it raises GapError. `label` is as for `serve`.
         With `with_subject`, it yields each payload as a Message, which names the publisher.
         """
-        fields = {"op": "subscribe", "queue": queue}
+        fields = {"op": "subscribe", "queue": topic}
         return await Subscription(self._connection(), fields, label, on_gap, with_subject)._start()
 
-    async def watch_members(self, queue: str) -> MemberWatch:
+    async def watch_members(self, name: str) -> MemberWatch:
         """Returns a watch that yields the list of members, and then each join and leave.
 
         It yields the list again wherever changes may have been missed, as after a reconnect.
         Waits for a broker like `serve`. A watch is not itself a member.
         """
-        changes = Subscription(self._connection(), {"op": "watch", "queue": queue})
-        return MemberWatch(self, queue, await changes._start())
+        changes = Subscription(self._connection(), {"op": "watch", "queue": name})
+        return MemberWatch(self, name, await changes._start())
 
-    async def members(self, queue: str, timeout: float = 5) -> list[Member]:
-        """Returns the subscribers and workers that all clients have on the queue."""
+    async def members(self, name: str, timeout: float = 5) -> list[Member]:
+        """Returns the subscribers and workers that all clients have on the service or topic."""
         deadline = monotonic() + clamp(timeout)
         members = []
         after = None
         while True:
-            page = await self._execute(MembersPage(queue, after, deadline - monotonic()))
+            page = await self._execute(MembersPage(name, after, deadline - monotonic()))
             members += map(member_of, page["members"])
             if not (after := page["next"]):
                 return members

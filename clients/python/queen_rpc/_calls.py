@@ -56,15 +56,15 @@ def effective_timeout(timeout, default):
 
 
 class Call:
-    """A request. `queue` and `body` are encoded already, so the payload may change."""
+    """A request. `name` and `body` are encoded already, so the payload may change."""
 
-    __slots__ = ("queue", "body", "timeout", "session", "rejection", "backoffs")
+    __slots__ = ("name", "body", "timeout", "session", "rejection", "backoffs")
     __slots__ += ("caller", "id", "deadline", "result", "reply_headers", "siblings")
     DEFAULT_TIMEOUT_S = TIMEOUT_S
     INHERITS = True  # The deadline and the cancellation of the handler that makes it.
 
-    def __init__(self, queue, body, timeout):
-        self.queue = str.encode(queue)
+    def __init__(self, name, body, timeout):
+        self.name = str.encode(name)
         self.body = body
         self.timeout = None if timeout is None else clamp(timeout)
         self.session = self.rejection = self.siblings = None
@@ -99,7 +99,7 @@ class Call:
             session.calls[self.id] = self
 
     def write(self, session, timeout):
-        session.send_data(CALL, self.id, 0, ceil(timeout * 1000), self.queue, self.body)
+        session.send_data(CALL, self.id, 0, ceil(timeout * 1000), self.name, self.body)
 
     def cancel(self):
         # At the deadline, the broker ends the call itself and records a timeout.
@@ -143,7 +143,7 @@ class Call:
 
     def resubmit(self, calls_max, latest):
         """Waits until `latest` while the session has more than `calls_max` calls. A large batch would
-        otherwise keep its queue full, which shuts out other callers."""
+        otherwise keep the service's backlog full, which shuts out other callers."""
         connection, now = self.caller.connection, monotonic()
         if self.result.done() or now >= self.deadline:
             return
@@ -156,21 +156,21 @@ class Call:
         return True
 
     def timeout_error(self):
-        return QueenError("timeout", f"no response from {self.queue.decode()!r}")
+        return QueenError("timeout", f"no response from {self.name.decode()!r}")
 
 
 class Publish(Call):
     __slots__ = ("ttl",)
     INHERITS = False
 
-    def __init__(self, queue, payload, timeout, ttl):
-        super().__init__(queue, (JSON | TTL, b"", encode(payload)), clamp(timeout))
+    def __init__(self, topic, payload, timeout, ttl):
+        super().__init__(topic, (JSON | TTL, b"", encode(payload)), clamp(timeout))
         self.ttl = clamp(ttl)
 
     def write(self, session, timeout):
         waited_s = self.timeout - timeout
         ttl_ms = int(max(0, self.ttl - waited_s) * 1000) + TTL_MARGIN_MS
-        session.send_data(PUBLISH, self.id, 0, ttl_ms, self.queue, self.body)
+        session.send_data(PUBLISH, self.id, 0, ttl_ms, self.name, self.body)
 
     def finish(self, outcome):
         super().finish(outcome or None)  # The reply is empty.
@@ -181,8 +181,8 @@ class BroadcastRequest(Call):
 
     __slots__ = ("outcomes", "received", "recipients")
 
-    def __init__(self, queue, body, timeout):
-        super().__init__(queue, body, timeout)
+    def __init__(self, service, body, timeout):
+        super().__init__(service, body, timeout)
         self.outcomes = Queue()  # Results of `decode_outcome`, and then None.
         self.received = 0
         self.recipients = None  # Outcomes can precede the broker's count.
@@ -209,7 +209,7 @@ class BroadcastRequest(Call):
         if self.recipients is None:
             return super().timeout_error()
         missing = self.recipients - self.received
-        message = f"{missing} of {self.recipients} replies from {self.queue.decode()!r} are missing"
+        message = f"{missing} of {self.recipients} replies from {self.name.decode()!r} are missing"
         return QueenError("timeout", message, missing=missing)
 
 
@@ -217,9 +217,9 @@ class MembersPage(Call):
     __slots__ = ()
     INHERITS = False
 
-    def __init__(self, queue, after, timeout):
-        frame = {"op": "members", "queue": queue, "limit": MEMBERS_PER_PAGE, "after": after}
-        super().__init__(queue, frame, timeout)
+    def __init__(self, name, after, timeout):
+        frame = {"op": "members", "queue": name, "limit": MEMBERS_PER_PAGE, "after": after}
+        super().__init__(name, frame, timeout)
 
     def write(self, session, _timeout):
         session.send_control(self.body | {"id": self.id})

@@ -1,4 +1,4 @@
-"""The members of a queue, and their changes."""
+"""The members of a service or topic, and their changes."""
 
 import asyncio
 from typing import Any, Literal, NamedTuple
@@ -29,11 +29,11 @@ def member_of(row):
 
 
 class MemberWatch:
-    """An asynchronous iterator over the events of a queue's members, until it is closed."""
+    """An asynchronous iterator over the member events of a service or topic, until it is closed."""
 
-    def __init__(self, client, queue, changes):
+    def __init__(self, client, name, changes):
         self._client = client
-        self._queue = queue
+        self._name = name
         self._changes = changes
         self._members = {}  # By id.
         self._is_stale = True
@@ -58,7 +58,7 @@ class MemberWatch:
                     self._is_stale = True
                 except QueenError as error:
                     if error.status:  # The connection logs its own errors.
-                        log.warning("cannot list %r: %s; retrying", self._queue, error)
+                        log.warning("cannot list %r: %s; retrying", self._name, error)
         raise StopAsyncIteration
 
     async def close(self) -> None:
@@ -67,7 +67,7 @@ class MemberWatch:
 
     async def _list(self):
         await self._backoff.wait()
-        members = await self._client.members(self._queue)
+        members = await self._client.members(self._name)
         self._members = {member.id: member for member in members}
         self._is_stale = False
         return MemberEvent("list", members=members)

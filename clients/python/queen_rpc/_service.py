@@ -144,13 +144,13 @@ class Worker(SessionMember):
 class Service(Consumer):
     """A running responder."""
 
-    def __init__(self, connection, queue, handler, concurrency, *, broadcast, label, blocking, abandon_after):
+    def __init__(self, connection, name, handler, concurrency, *, broadcast, label, blocking, abandon_after):
         if blocking and (iscoroutinefunction(handler) or isasyncgenfunction(handler)):
             raise TypeError("a blocking handler must be a plain function or generator")
         self._call_handler = Handler(handler).call
         self._concurrency = min(concurrency, SLOTS_MAX)
         self._abandon_after = clamp(abandon_after)
-        fields = {"op": "serve", "queue": queue, "slots": self._concurrency}
+        fields = {"op": "serve", "queue": name, "slots": self._concurrency}
         if broadcast:
             fields["broadcast"] = uuid4().hex
         super().__init__(connection, fields, label)

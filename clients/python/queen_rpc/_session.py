@@ -135,7 +135,7 @@ class Session(WSListener):
             message = f"the message exceeds the broker's limit of {self.max_message_bytes} bytes"
             raise QueenError("body_too_large", message, 413)
         if name_bytes > NAME_BYTES_MAX:
-            raise QueenError("body_too_large", "the queue's name or error code is too long", 413)
+            raise QueenError("body_too_large", "the name or the error code is too long", 413)
         self.flush()
 
     def flush_soon(self):

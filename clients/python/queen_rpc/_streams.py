@@ -39,8 +39,8 @@ class StreamRequest(Call):
     __slots__ = ("bodies", "has_parts")
     DEFAULT_TIMEOUT_S = STREAM_TIMEOUT_S
 
-    def __init__(self, queue, body, timeout):
-        super().__init__(queue, body, timeout)
+    def __init__(self, service, body, timeout):
+        super().__init__(service, body, timeout)
         self.bodies = asyncio.Queue()  # Those of the parts, and then None.
         self.has_parts = False
 
@@ -69,7 +69,7 @@ class StreamRequest(Call):
     def timeout_error(self):
         if not self.has_parts:
             return super().timeout_error()
-        return QueenError("timeout", f"the reply from {self.queue.decode()!r} did not end in time")
+        return QueenError("timeout", f"the reply from {self.name.decode()!r} did not end in time")
 
     async def parts(self, get_connection):
         get_connection().caller.start(self)

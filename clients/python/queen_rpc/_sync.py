@@ -62,57 +62,57 @@ class SyncClient:
         """See `Client.set_token`."""
         self._client.set_token(token)
 
-    def request(self, queue: str, payload: Any, timeout: float | None = None, **options: Any) -> Any:
+    def request(self, service: str, payload: Any, timeout: float | None = None, **options: Any) -> Any:
         """See `Client.request`."""
-        reply = self._client.request(queue, payload, timeout, **options)
+        reply = self._client.request(service, payload, timeout, **options)
         return self._loop.run(reply, effective_timeout(timeout, TIMEOUT_S))
 
     def request_with_headers(
-        self, queue: str, payload: Any, timeout: float | None = None, **options: Any
+        self, service: str, payload: Any, timeout: float | None = None, **options: Any
     ) -> "queen_rpc.Reply":
         """See `Client.request_with_headers`."""
-        reply = self._client.request_with_headers(queue, payload, timeout, **options)
+        reply = self._client.request_with_headers(service, payload, timeout, **options)
         return self._loop.run(reply, effective_timeout(timeout, TIMEOUT_S))
 
     def request_stream(
-        self, queue: str, payload: Any, timeout: float | None = None, **options: Any
+        self, service: str, payload: Any, timeout: float | None = None, **options: Any
     ) -> Generator[Any, None, None]:
         """See `Client.request_stream`."""
-        parts = self._client.request_stream(queue, payload, timeout, **options)
+        parts = self._client.request_stream(service, payload, timeout, **options)
         return self._loop.iterate(parts, lambda: effective_timeout(timeout, STREAM_TIMEOUT_S))
 
     def request_many(
-        self, queue: str, payload: Any, timeout: float | None = None, **options: Any
+        self, service: str, payload: Any, timeout: float | None = None, **options: Any
     ) -> Generator[Any, None, None]:
         """See `Client.request_many`."""
-        replies = self._client.request_many(queue, payload, timeout, **options)
+        replies = self._client.request_many(service, payload, timeout, **options)
         return self._loop.iterate(replies, lambda: effective_timeout(timeout, TIMEOUT_S))
 
-    def publish(self, queue: str, payload: Any, ttl: float = 60, timeout: float = 5) -> None:
+    def publish(self, topic: str, payload: Any, ttl: float = 60, timeout: float = 5) -> None:
         """See `Client.publish`."""
-        self._loop.run(self._client.publish(queue, payload, ttl, timeout), timeout)
+        self._loop.run(self._client.publish(topic, payload, ttl, timeout), timeout)
 
-    def members(self, queue: str, timeout: float = 5) -> "list[queen_rpc.Member]":
+    def members(self, name: str, timeout: float = 5) -> "list[queen_rpc.Member]":
         """See `Client.members`."""
-        return self._loop.run(self._client.members(queue, timeout), timeout)
+        return self._loop.run(self._client.members(name, timeout), timeout)
 
     def serve(
-        self, queue: str, handler: Callable[..., Any], *, concurrency: int | None = None, **options: Any
+        self, service: str, handler: Callable[..., Any], *, concurrency: int | None = None, **options: Any
     ) -> "SyncService":
         """See `Client.serve`; `concurrency` is required. A plain function runs in a thread, so it may block."""
         is_async = iscoroutinefunction(handler) or isasyncgenfunction(handler)
         options.setdefault("blocking", not is_async)
-        service = self._loop.run(self._client.serve(queue, handler, concurrency=concurrency, **options))
-        return SyncService(self._loop, service)
+        worker = self._loop.run(self._client.serve(service, handler, concurrency=concurrency, **options))
+        return SyncService(self._loop, worker)
 
-    def subscribe(self, queue: str, *, on_gap: Callable[[], Any] | None = None, **options: Any) -> "SyncSubscription":
+    def subscribe(self, topic: str, *, on_gap: Callable[[], Any] | None = None, **options: Any) -> "SyncSubscription":
         """See `Client.subscribe`. `on_gap` runs in the thread that iterates."""
-        subscription = self._loop.run(self._client.subscribe(queue, **options))
-        return SyncSubscription(self, queue, subscription, on_gap)
+        subscription = self._loop.run(self._client.subscribe(topic, **options))
+        return SyncSubscription(self, topic, subscription, on_gap)
 
     def listen(
         self,
-        queue: str,
+        topic: str,
         on_message: Callable[[Any], Any],
         *,
         on_gap: Callable[[], Any],
@@ -123,11 +123,11 @@ class SyncClient:
         It continues in every forked process, after a gap. An exception in a callback is logged, and
         one in `on_message` counts as a gap. The options are those of `subscribe`.
         """
-        return Listener(self, queue, on_message, on_gap, options)
+        return Listener(self, topic, on_message, on_gap, options)
 
-    def watch_members(self, queue: str) -> "SyncMemberWatch":
+    def watch_members(self, name: str) -> "SyncMemberWatch":
         """See `Client.watch_members`."""
-        return SyncMemberWatch(self, queue, self._loop.run(self._client.watch_members(queue)))
+        return SyncMemberWatch(self, name, self._loop.run(self._client.watch_members(name)))
 
     def run(self) -> None:
         """See `Client.run`."""
@@ -160,8 +160,8 @@ class SyncClient:
         inherited_loops.append(self._loop)
         self._loop = LoopThread()
         # The threads that were reading them do not exist in this process.
-        for queue in {feed._queue for feed in self._feeds}:
-            log.warning("%r is not followed after a fork; subscribe again, or use listen", queue)
+        for name in {feed._name for feed in self._feeds}:
+            log.warning("%r is not followed after a fork; subscribe again, or use listen", name)
         self._feeds.clear()
         for listener in self._listeners:
             listener._start(None)
@@ -182,10 +182,10 @@ class SyncService:
 class Feed:
     """An iterator that ends when it or its client is closed, which any thread may do."""
 
-    def __init__(self, client, queue, source):
+    def __init__(self, client, name, source):
         self._loop = client._loop
         self._feeds = client._feeds
-        self._queue = queue
+        self._name = name
         self._source = source
         self._late_reads = deque()  # Cancelling a read that the loop has not ended could lose its item.
         self._feeds.add(self)
@@ -202,7 +202,7 @@ class Feed:
         try:
             item = self._read(timeout)
         except asyncio.TimeoutError:
-            raise TimeoutError(f"nothing has arrived from {self._queue!r}") from None
+            raise TimeoutError(f"nothing has arrived from {self._name!r}") from None
         except QueenError as error:
             if error.code != "closed" or self._loop.error is FORKED:
                 raise
@@ -246,8 +246,8 @@ class Feed:
 class SyncSubscription(Feed):
     """An iterator over published payloads. See `Subscription`."""
 
-    def __init__(self, client, queue, subscription, on_gap):
-        super().__init__(client, queue, subscription)
+    def __init__(self, client, topic, subscription, on_gap):
+        super().__init__(client, topic, subscription)
         self._on_gap = on_gap
 
     def next(self, timeout: float | None = None) -> Any:
@@ -263,7 +263,7 @@ class SyncSubscription(Feed):
 
 
 class SyncMemberWatch(Feed):
-    """An iterator over the events of a queue's members. See `MemberWatch`."""
+    """An iterator over the member events of a service or topic. See `MemberWatch`."""
 
     @property
     def members(self) -> "list[queen_rpc.Member]":
@@ -276,9 +276,9 @@ class SyncMemberWatch(Feed):
 class Listener:
     """A subscription that a thread of the library reads."""
 
-    def __init__(self, client, queue, on_message, on_gap, options):
+    def __init__(self, client, topic, on_message, on_gap, options):
         self._client = client
-        self._queue = queue
+        self._topic = topic
         self._on_message = on_message
         self._on_gap = on_gap
         self._options = options
@@ -292,7 +292,7 @@ class Listener:
             self._subscription.close()
 
     def _subscribe(self):
-        subscription = self._client.subscribe(self._queue, on_gap=self._report_gap, **self._options)
+        subscription = self._client.subscribe(self._topic, on_gap=self._report_gap, **self._options)
         self._client._feeds.discard(subscription)
         return subscription
 
@@ -308,7 +308,7 @@ class Listener:
             try:
                 self._on_message(message)
             except BaseException:
-                log.exception("on_message of %r failed", self._queue)
+                log.exception("on_message of %r failed", self._topic)
                 self._report_gap()
 
     def _resume(self):
@@ -316,7 +316,7 @@ class Listener:
             try:
                 self._subscription = self._subscribe()
             except QueenError as error:
-                log.warning("%r: %s; retrying", self._queue, error)
+                log.warning("%r: %s; retrying", self._topic, error)
                 time.sleep(BACKOFF_MAX_S)
             else:
                 return self._report_gap() if self in self._client._listeners else self.close()
@@ -325,4 +325,4 @@ class Listener:
         try:
             self._on_gap()
         except BaseException:
-            log.exception("on_gap of %r failed", self._queue)
+            log.exception("on_gap of %r failed", self._topic)

@@ -100,14 +100,14 @@ impl Replies {
 }
 
 impl Client {
-    /// Calls every [broadcast worker](crate::ServeOptions::broadcast) of `queue`, and returns when
+    /// Calls every [broadcast worker](crate::ServeOptions::broadcast) of `service`, and returns when
     /// the broker has accepted the call. `options` is a timeout or [`RequestOptions`].
     ///
     /// # Errors
     /// As for [`Client::request`]. Without such workers, the code is `no_responders`.
     pub async fn request_many(
         &self,
-        queue: &str,
+        service: &str,
         payload: impl Encode,
         options: impl Into<RequestOptions>,
     ) -> Result<Replies, Error> {
@@ -115,7 +115,8 @@ impl Client {
         if options.wait_for_responder {
             return Err(Error::invalid("request_many does not support wait_for_responder"));
         }
-        let call = Call { flags: BROADCAST, ..options.into_call(queue, payload, REQUEST_TIMEOUT)? };
+        let call =
+            Call { flags: BROADCAST, ..options.into_call(service, payload, REQUEST_TIMEOUT)? };
         let deadline = call.deadline;
         let accepted = Accepted::start(self, &call).await?;
         Ok(Replies { call: Some(accepted), recipients: 0, received: 0, deadline })

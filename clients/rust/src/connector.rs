@@ -154,7 +154,7 @@ impl Connector {
     }
 
     /// After `overloaded`, this also waits for the session's other calls, for up to half of the time
-    /// left. A large batch would otherwise keep its queue full, which shuts out other callers.
+    /// left. A large batch would otherwise keep the backlog full, which shuts out other callers.
     async fn back_off(&self, backoff: &mut Backoff, deadline: Instant) {
         let session = || self.state().session.clone();
         let calls_max = session().and_then(|session| session.0.state().retry_calls_max);

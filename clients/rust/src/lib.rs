@@ -1,4 +1,4 @@
-//! Request/reply and publish/subscribe on queen's ephemeral queues.
+//! Request/reply and publish/subscribe with queen's services and topics.
 //!
 //! A [`Client`] keeps one session with a broker, over which it can both serve and call:
 //!
@@ -141,7 +141,7 @@ impl From<Duration> for RequestOptions {
 impl RequestOptions {
     fn into_call(
         self,
-        queue: &str,
+        service: &str,
         payload: impl Encode,
         default_timeout: Duration,
     ) -> Result<Call, Error> {
@@ -149,7 +149,7 @@ impl RequestOptions {
             Some(timeout) => Instant::now() + timeout.min(DURATION_MAX),
             None => Parent::deadline().unwrap_or_else(|| Instant::now() + default_timeout),
         };
-        let content = Content { name: queue.to_owned(), ..payload.encode(&self.headers)? };
+        let content = Content { name: service.to_owned(), ..payload.encode(&self.headers)? };
         let flags = if self.wait_for_responder { data::WAIT } else { 0 };
         Ok(Call {
             kind: data::CALL,
@@ -212,11 +212,11 @@ impl Client {
     /// The [`Error`] variant tells whether the handler may have run.
     pub async fn request<R: Decode>(
         &self,
-        queue: &str,
+        service: &str,
         payload: impl Encode,
         options: impl Into<RequestOptions>,
     ) -> Result<R, Error> {
-        let call = options.into().into_call(queue, payload, REQUEST_TIMEOUT)?;
+        let call = options.into().into_call(service, payload, REQUEST_TIMEOUT)?;
         R::decode(Request::new(self.execute(&call).await?, call.deadline)?)
     }
 
@@ -228,12 +228,12 @@ impl Client {
     /// The [`Error`] variant tells whether the message may have been stored.
     pub async fn publish(
         &self,
-        queue: &str,
+        topic: &str,
         payload: impl Serialize,
         ttl: Duration,
     ) -> Result<(), Error> {
         let now = Instant::now();
-        let content = Content { name: queue.to_owned(), ..Content::json(json::encode(payload)?) };
+        let content = Content { name: topic.to_owned(), ..Content::json(json::encode(payload)?) };
         let call = Call {
             kind: data::PUBLISH,
             flags: data::TTL,

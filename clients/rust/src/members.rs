@@ -1,4 +1,4 @@
-//! Lists and watches the subscribers and workers of a queue.
+//! Lists and watches the subscribers and workers of a service or topic.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ const PAGE_MEMBERS: usize = 1000;
 /// Time limit for finding a broker that accepts the request for a page.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A subscription or service that a session has on a queue.
+/// A subscriber of a topic, or a worker of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[non_exhaustive]
 pub struct Member {
     /// Chosen by the broker. It changes when the member reconnects.
     pub id: String,
-    /// How it consumes the queue.
+    /// Whether it is a subscriber or a worker.
     pub kind: MemberKind,
     /// The label that it chose. It is `null` if it is absent or cannot be decoded intact.
     #[serde(default, deserialize_with = "decode_label")]
@@ -39,7 +39,7 @@ fn decode_label<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Value, D::
     Ok(label.ok().and_then(|label| json::decode(label.get()).ok()).unwrap_or_default())
 }
 
-/// How a [`Member`] consumes its queue.
+/// The role of a [`Member`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
@@ -77,10 +77,11 @@ enum Change {
     Left(String),
 }
 
-/// Follows the members of a queue, without being one. Dropping it closes it in the background.
+/// Follows the members of a service or topic, without being one. Dropping it closes it in the
+/// background.
 pub struct MemberWatch {
     client: Client,
-    queue: String,
+    name: String,
     changes: Subscription,
     members: BTreeMap<String, Member>,
     /// Set if the next event is a list. As a task, it survives the cancellation of `next`.
@@ -121,11 +122,11 @@ impl MemberWatch {
     }
 
     fn start_listing(&mut self) {
-        let (client, queue) = (self.client.clone(), self.queue.clone());
+        let (client, name) = (self.client.clone(), self.name.clone());
         let start = self.backoff.next_attempt();
         self.listing = Some(tokio::spawn(async move {
             sleep_until(start).await;
-            client.members(&queue).await
+            client.members(&name).await
         }));
     }
 
@@ -153,15 +154,15 @@ impl MemberWatch {
 }
 
 impl Client {
-    /// Returns a watch that yields the list of `queue`'s members, and then each join and leave.
+    /// Returns a watch that yields the list of `name`'s members, and then each join and leave.
     ///
     /// # Errors
     /// As for [`Client::serve`], which also waits for a broker in the same way.
-    pub async fn watch_members(&self, queue: &str) -> Result<MemberWatch, Error> {
+    pub async fn watch_members(&self, name: &str) -> Result<MemberWatch, Error> {
         let mut watch = MemberWatch {
             client: self.clone(),
-            queue: queue.to_owned(),
-            changes: Subscription::start(self, json!({"op": "watch", "queue": queue})).await?,
+            name: name.to_owned(),
+            changes: Subscription::start(self, json!({"op": "watch", "queue": name})).await?,
             members: BTreeMap::new(),
             listing: None,
             backoff: Backoff::default(),
@@ -170,13 +171,13 @@ impl Client {
         Ok(watch)
     }
 
-    /// Returns all members of `queue`. A queue that does not exist has none.
+    /// Returns all members of a service or topic. An unused name has none.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if no broker is reachable for 5 s. Every error is safe to retry.
-    pub async fn members(&self, queue: &str) -> Result<Vec<Member>, Error> {
+    pub async fn members(&self, name: &str) -> Result<Vec<Member>, Error> {
         let mut members = Vec::new();
-        let mut frame = json!({"op": "members", "queue": queue, "limit": PAGE_MEMBERS});
+        let mut frame = json!({"op": "members", "queue": name, "limit": PAGE_MEMBERS});
         loop {
             let attempt = |session: Arc<Session>| session.execute(frame.clone());
             let page = self.connector.retry(Instant::now() + RETRY_TIMEOUT, attempt).await?;

@@ -56,7 +56,7 @@ impl Outbox {
             return Err(Error::Rejected { status: 413, code: "body_too_large".into(), message });
         }
         if matches!(frame, Outgoing::Data(_, content) if content.name.len() > u16::MAX.into()) {
-            return Err(Error::invalid("the queue's name or the error code is too long"));
+            return Err(Error::invalid("the name or the error code is too long"));
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ pub(crate) trait Consumer: Send + Sync + 'static {
     /// Whether a membership on a stopping broker lasts until the next one has begun.
     const OVERLAPS: bool;
 
-    fn queue(&self) -> &str;
+    fn name(&self) -> &str;
 
     /// Passes its first frame to `send`. It holds its own lock meanwhile, so that the frame
     /// precedes any credit.
@@ -135,7 +135,7 @@ impl<C: Consumer> Task<C> {
             if let Some(error) = error
                 && last_error.as_ref() != Some(&error)
             {
-                tracing::warn!(%error, queue = self.consumer.queue(), "not registered; retrying");
+                tracing::warn!(%error, name = self.consumer.name(), "not registered; retrying");
                 last_error = Some(error);
             }
             end::<C>(self.current.take());

@@ -141,7 +141,7 @@ impl Services {
 }
 
 impl Client {
-    /// Replies to the calls on `queue`. `options` is the concurrency or [`ServeOptions`].
+    /// Replies to the calls to `service`. `options` is the concurrency or [`ServeOptions`].
     ///
     /// A handler takes the payload or a [`Request`], and returns a payload or a
     /// [`Reply`](crate::Reply). Its future is dropped when the caller cancels, leaves or times out,
@@ -151,11 +151,11 @@ impl Client {
     /// Waits while no broker is reachable; drop the future to give up.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if the broker rejects the queue's name, the credentials or the protocol
+    /// [`Error::Rejected`] if the broker rejects the service's name, the credentials or the protocol
     /// version. Once the service has started, failures are logged and retried.
     pub async fn serve<T, R, E, F>(
         &self,
-        queue: &str,
+        service: &str,
         handler: impl Fn(T) -> F + Send + Sync + 'static,
         options: impl Into<ServeOptions>,
     ) -> Result<Service, Error>
@@ -173,7 +173,7 @@ impl Client {
                 encode(handler(argument).await)
             })
         };
-        self.start_service(queue, Handler::Async(Box::new(start)), options.into()).await
+        self.start_service(service, Handler::Async(Box::new(start)), options.into()).await
     }
 
     /// Like [`Client::serve`], for a handler that blocks or computes for long. Each call runs on
@@ -184,7 +184,7 @@ impl Client {
     /// check [`Request::is_cancelled`].
     pub async fn serve_blocking<T, R, E>(
         &self,
-        queue: &str,
+        service: &str,
         handler: impl Fn(T) -> Result<R, E> + Send + Sync + 'static,
         options: impl Into<ServeOptions>,
     ) -> Result<Service, Error>
@@ -194,7 +194,7 @@ impl Client {
         E: Into<HandlerError>,
     {
         let run = move |request| encode(handler(decode(request)?));
-        self.start_service(queue, Handler::Blocking(Arc::new(run)), options.into()).await
+        self.start_service(service, Handler::Blocking(Arc::new(run)), options.into()).await
     }
 
     /// Like [`Client::serve`], for a handler that returns a stream. Each item is a part of the reply
@@ -204,7 +204,7 @@ impl Client {
     /// Any other request fails with the [`HandlerError`] code `stream_required`.
     pub async fn serve_stream<T, R, E, S>(
         &self,
-        queue: &str,
+        service: &str,
         handler: impl Fn(T) -> S + Send + Sync + 'static,
         options: impl Into<ServeOptions>,
     ) -> Result<Service, Error>
@@ -223,7 +223,7 @@ impl Client {
                 send_parts(handler(argument), sender).await
             })
         };
-        self.start_service(queue, Handler::Stream(Box::new(start)), options.into()).await
+        self.start_service(service, Handler::Stream(Box::new(start)), options.into()).await
     }
 
     /// Like [`Client::serve`], for a handler that chooses between one reply and a
@@ -233,7 +233,7 @@ impl Client {
     /// the [`HandlerError`] code `stream_required`.
     pub async fn serve_mixed<T, R, E, S, F>(
         &self,
-        queue: &str,
+        service: &str,
         handler: impl Fn(T) -> F + Send + Sync + 'static,
         options: impl Into<ServeOptions>,
     ) -> Result<Service, Error>
@@ -261,19 +261,19 @@ impl Client {
                 }
             })
         };
-        self.start_service(queue, Handler::Stream(Box::new(start)), options.into()).await
+        self.start_service(service, Handler::Stream(Box::new(start)), options.into()).await
     }
 
     async fn start_service(
         &self,
-        queue: &str,
+        service: &str,
         handler: Handler,
         options: ServeOptions,
     ) -> Result<Service, Error> {
         if options.concurrency == 0 {
             return Err(Error::invalid("concurrency must be at least 1"));
         }
-        let worker = Arc::new(Worker::new(queue, handler, options));
+        let worker = Arc::new(Worker::new(service, handler, options));
         let connector = Arc::clone(&self.connector);
         let registration = Registration::start(connector, Arc::clone(&worker)).await?;
         let registration = Mutex::new(Some(registration));

@@ -88,11 +88,11 @@ impl Client {
     /// As for [`Client::request`]. An error of the handler is an item of the stream.
     pub async fn request_stream<R: Decode>(
         &self,
-        queue: &str,
+        service: &str,
         payload: impl Encode,
         options: impl Into<RequestOptions>,
     ) -> Result<Parts<R>, Error> {
-        let mut call = options.into().into_call(queue, payload, STREAM_TIMEOUT)?;
+        let mut call = options.into().into_call(service, payload, STREAM_TIMEOUT)?;
         call.flags |= PART;
         let deadline = call.deadline;
         let accepted = Accepted::start(self, &call).await?;

@@ -1,4 +1,4 @@
-//! Subscribers, which receive every message of a queue, or a gap in its place.
+//! Subscribers, which receive every message of a topic, or a gap in its place.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -27,7 +27,7 @@ pub enum Event<T> {
     Gap,
 }
 
-/// A subscriber of a queue. Dropping it closes it in the background.
+/// A subscriber of a topic. Dropping it closes it in the background.
 pub struct Subscription {
     subscriber: Arc<Subscriber>,
     /// `None` once it is closed.
@@ -84,18 +84,18 @@ impl Client {
     ///
     /// # Errors
     /// As for [`Client::serve`], which also waits for a broker in the same way.
-    pub async fn subscribe(&self, queue: &str) -> Result<Subscription, Error> {
-        self.subscribe_with_label(queue, ()).await
+    pub async fn subscribe(&self, topic: &str) -> Result<Subscription, Error> {
+        self.subscribe_with_label(topic, ()).await
     }
 
     /// Like [`Client::subscribe`], with a label of up to 1,024 bytes for [`Client::members`].
     pub async fn subscribe_with_label(
         &self,
-        queue: &str,
+        topic: &str,
         label: impl Serialize,
     ) -> Result<Subscription, Error> {
         let label: Value = serde_json::from_slice(&json::encode(label)?).map_err(Error::invalid)?;
-        Subscription::start(self, json!({"op": "subscribe", "queue": queue, "label": label})).await
+        Subscription::start(self, json!({"op": "subscribe", "queue": topic, "label": label})).await
     }
 }
 
@@ -115,7 +115,7 @@ impl Consumer for Subscriber {
     const END_OP: &str = "unsubscribe";
     const OVERLAPS: bool = false;
 
-    fn queue(&self) -> &str {
+    fn name(&self) -> &str {
         self.frame["queue"].as_str().unwrap_or_default()
     }
 

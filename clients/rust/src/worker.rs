@@ -44,7 +44,7 @@ pub(crate) enum Handler {
 }
 
 pub(crate) struct Worker {
-    queue: String,
+    service: String,
     handler: Handler,
     options: ServeOptions,
     /// Identifies a broadcast worker across its sessions.
@@ -72,10 +72,10 @@ struct State {
 }
 
 impl Worker {
-    pub(crate) fn new(queue: &str, handler: Handler, mut options: ServeOptions) -> Worker {
+    pub(crate) fn new(service: &str, handler: Handler, mut options: ServeOptions) -> Worker {
         options.concurrency = options.concurrency.min(SLOTS_MAX);
         Worker {
-            queue: queue.to_owned(),
+            service: service.to_owned(),
             handler,
             secret: options.broadcast.then(|| format!("{:032x}", rand::random::<u128>())),
             slots: Arc::new(Semaphore::new(options.concurrency)),
@@ -148,8 +148,8 @@ impl Consumer for Worker {
     const END_OP: &str = "unserve";
     const OVERLAPS: bool = true;
 
-    fn queue(&self) -> &str {
-        &self.queue
+    fn name(&self) -> &str {
+        &self.service
     }
 
     fn register(&self, attempt: u64, send: impl FnOnce(Value) -> Option<Membership>) {
@@ -158,7 +158,7 @@ impl Consumer for Worker {
         state.attempt = attempt;
         state.inherited_jobs = state.jobs;
         state.busy = state.jobs.min(*concurrency);
-        state.membership = send(json!({"op": "serve", "queue": self.queue, "slots": concurrency,
+        state.membership = send(json!({"op": "serve", "queue": self.service, "slots": concurrency,
             "busy": state.busy, "broadcast": self.secret, "label": label}));
     }
 
@@ -278,7 +278,7 @@ impl Job {
 
     fn answer(&self, handled: Option<Handled>) {
         let answer = |kind, content| self.session.0.answer(self.call, kind, content);
-        let queue = &self.worker.queue;
+        let service = &self.worker.service;
         let answered = match handled {
             None => answer(FAILURE, Content::default()),
             Some(Ok(end)) if self.is_stream() => answer(END, end),
@@ -286,13 +286,13 @@ impl Job {
             Some(Err(error)) => {
                 // A call that has inherited the deadline can time out before the cancellation arrives.
                 if error.code.is_none() && Instant::now() < self.deadline {
-                    tracing::error!(queue, error = error.message, "a handler failed");
+                    tracing::error!(service, error = error.message, "a handler failed");
                 }
                 answer(ERROR, Content::error(error))
             }
         };
         if let Err(error) = answered {
-            tracing::warn!(%error, queue, "cannot reply");
+            tracing::warn!(%error, service, "cannot reply");
             let _ = answer(ERROR, Content::error(format!("reply rejected: {error}").into()));
         }
     }
@@ -344,9 +344,9 @@ async fn run_blocking(
     thread.abort();
     let limit = worker.options.abandon_after;
     if timeout(limit, thread).await.is_err() {
-        let queue = &worker.queue;
+        let service = &worker.service;
         tracing::error!(
-            queue,
+            service,
             "abandoned a handler that is running {limit:?} after its cancellation"
         );
     }

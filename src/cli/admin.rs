@@ -51,9 +51,9 @@ fn filter(name: &str, value: Option<String>) -> String {
     value.map(|value| format!("{name}={}", escape(&value))).unwrap_or_default()
 }
 
-pub(super) fn members(client: &Client, queue: &str) -> CliResult {
+pub(super) fn members(client: &Client, name: &str) -> CliResult {
     client.list(
-        &format!("ephemeral/queues/{}/members?limit={PAGE_ROWS}", escape(queue)),
+        &format!("ephemeral/queues/{}/members?limit={PAGE_ROWS}", escape(name)),
         "members",
         &[("ID", "/id"), ("KIND", "/kind"), ("SUBJECT", "/subject"), ("LABEL", "/label")],
     )

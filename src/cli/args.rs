@@ -221,8 +221,7 @@ pub(super) struct PushArgs {
 #[derive(Args)]
 pub(super) struct PublishArgs {
     /// Name of the topic
-    #[arg(value_name = "TOPIC")]
-    pub queue: String,
+    pub topic: String,
     /// The message, as JSON; if omitted, each line of standard input is one
     #[arg(value_parser = json)]
     pub payload: Option<Box<RawValue>>,
@@ -231,8 +230,7 @@ pub(super) struct PublishArgs {
 #[derive(Args)]
 pub(super) struct SubscribeArgs {
     /// Name of the topic
-    #[arg(value_name = "TOPIC")]
-    pub queue: String,
+    pub topic: String,
     /// Exit after this many messages
     #[arg(long, short = 'n')]
     pub count: Option<usize>,
@@ -268,8 +266,7 @@ pub(super) struct TailArgs {
 #[derive(Args)]
 pub(super) struct RequestArgs {
     /// Name of the service
-    #[arg(value_name = "SERVICE")]
-    pub queue: String,
+    pub service: String,
     /// The request, as JSON
     #[arg(value_parser = json)]
     pub payload: Box<RawValue>,
@@ -290,8 +287,7 @@ pub(super) struct RequestArgs {
 #[derive(Args)]
 pub(super) struct ReplyArgs {
     /// Name of the service
-    #[arg(value_name = "SERVICE")]
-    pub queue: String,
+    pub service: String,
     /// The reply; each request is echoed if omitted
     #[arg(value_parser = json)]
     pub payload: Option<Box<RawValue>>,

@@ -62,10 +62,10 @@ pub(super) enum Command {
     Publish(PublishArgs),
     /// Print the messages of a topic as they arrive
     Subscribe(SubscribeArgs),
-    /// List the subscribers and workers of an ephemeral queue
+    /// List the subscribers and workers of a service or topic
     Members {
-        /// Name of the ephemeral queue
-        queue: String,
+        /// Name of the service or topic
+        name: String,
     },
     /// List the sessions of clients, or close one
     Connections {
@@ -96,7 +96,7 @@ pub(super) enum Command {
     Grant(GrantCommand),
     /// Sign a token with JWT_SECRET
     Token(TokenArgs),
-    /// Measure calls, fan-out or push/pop on temporary queues
+    /// Measure calls, fan-out or push/pop on temporary services, topics or queues
     Bench(BenchArgs),
     /// Dump the database of DATABASE_URL or QUEEN_DATA_DIR to a new file
     Backup {

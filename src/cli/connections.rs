@@ -9,14 +9,14 @@ use super::json::elements;
 use super::output::{self, text};
 
 const PAGE_ROWS: usize = 1_000;
-/// A cell names this many queues.
+/// A cell names this many services or topics.
 const NAMES_MAX: usize = 3;
 
 #[derive(Subcommand)]
 pub(super) enum ConnectionsCommand {
     /// List the sessions on all brokers, oldest first
     List {
-        /// List only those with this in their address, subject, name, library or a queue
+        /// List only those with this in their address, subject, name, library, services or topics
         #[arg(long)]
         search: Option<String>,
     },
@@ -91,10 +91,10 @@ fn row(connection: &Value) -> Vec<String> {
     ]
 }
 
-fn names(queues: &Value) -> String {
-    let queues = elements(queues);
-    let shown = Vec::from_iter(queues.iter().take(NAMES_MAX).map(text)).join(", ");
-    match queues.len() {
+fn names(names: &Value) -> String {
+    let names = elements(names);
+    let shown = Vec::from_iter(names.iter().take(NAMES_MAX).map(text)).join(", ");
+    match names.len() {
         0 => text(&Value::Null),
         1..=NAMES_MAX => shown,
         _ => format!("{shown}, ..."),

@@ -12,7 +12,7 @@ use super::{CliError, CliResult, lookup, output};
 const SELECTING_OPTIONS: [&str; 4] = ["url", "token", "tenant", "ephemeral"];
 /// Common options that cause only a warning if they have no effect.
 const INTERACTION_OPTIONS: [&str; 2] = ["json", "yes"];
-/// Commands that use ephemeral queues with or without `--ephemeral`.
+/// Commands on services and topics, which are ephemeral with or without `--ephemeral`.
 const EPHEMERAL_COMMANDS: [&str; 5] = ["members", "request", "reply", "publish", "subscribe"];
 
 const COMMANDS_HELP: &str = "\
@@ -114,8 +114,14 @@ pub(super) fn parse() -> CliResult<Cli> {
     if applies("url", &command) && applies("tenant", &command) {
         lookup::require_tenancy(&cli.options)?;
     }
-    if let Ok(Some(queue)) = arguments.try_get_one::<String>("queue") {
-        warn_about_class(&command, &cli.options, queue);
+    let id = match command.as_str() {
+        "request" | "reply" => "service",
+        "publish" | "subscribe" => "topic",
+        "members" => "name",
+        _ => "queue",
+    };
+    if let Ok(Some(name)) = arguments.try_get_one::<String>(id) {
+        warn_about_class(&command, &cli.options, name);
     }
     Ok(cli)
 }
@@ -153,7 +159,7 @@ fn warn_about_class(command: &str, options: &Options, queue: &str) {
         return;
     }
     let hint = if is_always_ephemeral {
-        "a durable queue, but this command uses ephemeral ones"
+        "a durable queue, not a service or topic"
     } else if is_ephemeral {
         "a durable queue; to use it, remove -e"
     } else if applies("ephemeral", command) {

@@ -163,8 +163,8 @@ fn run(Cli { options, command }: Cli) -> CliResult {
         Command::Publish(args) => {
             Signals::defer(|signals| messages::publish(client, &args, signals))
         }
-        Command::Subscribe(args) => messages::subscribe(client, &args.queue, args.count),
-        Command::Members { queue } => admin::members(client, &queue),
+        Command::Subscribe(args) => messages::subscribe(client, &args.topic, args.count),
+        Command::Members { name } => admin::members(client, &name),
         Command::Connections { command } => connections::run(client, command),
         Command::Request(args) => request_reply::request(client, &args),
         Command::Reply(args) => request_reply::reply(client, &args),

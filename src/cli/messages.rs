@@ -38,7 +38,7 @@ pub(super) struct Popped {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Destination<'a> {
     Partition(&'a str),
-    /// The current subscribers of an ephemeral queue. The message is not stored.
+    /// The current subscribers of a topic. The message is not stored.
     Subscribers,
 }
 
@@ -150,7 +150,7 @@ pub(super) fn push(client: &Client, args: &PushArgs, signals: &Signals) -> CliRe
 }
 
 pub(super) fn publish(client: &Client, args: &PublishArgs, signals: &Signals) -> CliResult {
-    send_input(client, &args.queue, Destination::Subscribers, args.payload.as_slice(), signals)
+    send_input(client, &args.topic, Destination::Subscribers, args.payload.as_slice(), signals)
 }
 
 /// Sends `payloads` or, if there are none, the lines of standard input.
@@ -234,20 +234,20 @@ pub(super) fn tail(client: &Client, args: &TailArgs) -> CliResult {
     subscribe(client, &args.queue, args.count)
 }
 
-pub(super) fn subscribe(client: &Client, queue: &str, count: Option<usize>) -> CliResult {
+pub(super) fn subscribe(client: &Client, topic: &str, count: Option<usize>) -> CliResult {
     let left = count.unwrap_or(usize::MAX);
-    client.with_session(async |session| print_subscription(client, session, queue, left).await)
+    client.with_session(async |session| print_subscription(client, session, topic, left).await)
 }
 
-/// Prints up to `left` new messages of an ephemeral queue. Once it has subscribed, it waits for an
+/// Prints up to `left` new messages of a topic. Once it has subscribed, it waits for an
 /// unavailable broker, and reports that time as a gap.
 async fn print_subscription(
     client: &Client,
     session: &queen_rpc::Client,
-    queue: &str,
+    topic: &str,
     mut left: usize,
 ) -> CliResult {
-    let mut subscription = register(session.subscribe(queue)).await?;
+    let mut subscription = register(session.subscribe(topic)).await?;
     while left > 0
         && let Some(event) = subscription.next().await
     {

@@ -1,4 +1,4 @@
-//! The `request` and `reply` commands: request/reply over ephemeral queues.
+//! The `request` and `reply` commands: the caller and the worker of a service.
 //! `request` uses the HTTP route, and `reply` is a worker on the Rust library.
 
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
     };
     let body = format!(
         r#"{{"queue":{},"payload":{},"timeoutMs":{},"waitForResponder":{}{headers}}}"#,
-        json!(args.queue),
+        json!(args.service),
         args.payload,
         args.timeout.as_millis(),
         args.wait
@@ -71,7 +71,7 @@ pub(super) fn reply(client: &Client, args: &ReplyArgs) -> CliResult {
     if let Some(url) = &args.http {
         let slots = args.slots.ok_or_else(|| CliError::Usage(SLOTS_REQUIRED.to_owned()))?;
         return client.with_library(async |session| {
-            until_drained(session, bridge::serve(session, &args.queue, url, slots.get().into()))
+            until_drained(session, bridge::serve(session, &args.service, url, slots.get().into()))
                 .await
         });
     }
@@ -102,7 +102,7 @@ async fn serve(client: &queen_rpc::Client, args: &ReplyArgs) -> CliResult {
         let _ = sender.send((payload, caller));
         reply
     };
-    let service = register(client.serve(&args.queue, handler, 1)).await?;
+    let service = register(client.serve(&args.service, handler, 1)).await?;
     let mut left = args.count.unwrap_or(usize::MAX);
     while let Some((payload, caller)) = calls.recv().await {
         match &payload {

@@ -60,8 +60,9 @@ pub(super) struct BenchArgs {
     /// Threads; push-pop uses one per connection instead [default: one per CPU]
     #[arg(long, short, value_parser = count(1024))]
     threads: Option<usize>,
-    /// Queues per connection
-    #[arg(long, default_value = "4", value_parser = count(256))]
+    /// Services, topics or queues per connection
+    #[arg(long, visible_aliases = ["services", "topics"], value_name = "N")]
+    #[arg(default_value = "4", value_parser = count(256))]
     queues: usize,
     /// Size of a payload, such as 1KiB
     #[arg(long, default_value = "256", value_parser = payload_bytes)]
@@ -72,7 +73,7 @@ pub(super) struct BenchArgs {
     /// For request and fan-out: the most messages in progress per connection
     #[arg(long, default_value = "16", value_parser = count(65_536))]
     in_flight: usize,
-    /// For request: workers per queue, each on another connection
+    /// For request: workers per service, each on another connection
     #[arg(long, default_value = "1", value_parser = count(1024))]
     workers: usize,
     /// For request: the calls that a worker runs at once [default: --in-flight]
@@ -83,7 +84,7 @@ pub(super) struct BenchArgs {
     /// For request: the timeout of a call
     #[arg(long, default_value = "10s", value_parser = bounded_duration)]
     timeout: Duration,
-    /// For fan-out: subscribers per queue
+    /// For fan-out: subscribers per topic
     #[arg(long, default_value = "8", value_parser = count(1024))]
     subscribers: usize,
 }

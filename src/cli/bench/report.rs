@@ -78,6 +78,11 @@ pub(super) fn print(options: &Options, run: &Run<'_>, total: &Measurements) -> C
 }
 
 fn summary(run: &Run<'_>, total: &Measurements, errors: u64) -> String {
+    let noun = match run.args.workload {
+        Workload::Request => "service",
+        Workload::FanOut => "topic",
+        Workload::PushPop => "queue",
+    };
     let mut text = format!(
         "\n{} in {:.1} s, {}. {}, {}, {}",
         count(total.messages, "message"),
@@ -85,7 +90,7 @@ fn summary(run: &Run<'_>, total: &Measurements, errors: u64) -> String {
         count(errors, "error"),
         count(run.threads as u64, "thread"),
         count(run.connections as u64, "sending connection"),
-        count((run.connections * run.args.queues) as u64, "queue"),
+        count((run.connections * run.args.queues) as u64, noun),
     );
     if run.args.workload == Workload::FanOut {
         text += &format!(" with {} each", count(run.args.subscribers as u64, "subscriber"));

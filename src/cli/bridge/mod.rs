@@ -19,8 +19,8 @@ use tracing::{info, warn};
 use self::target::Target;
 use super::CliResult;
 
-/// Serves `queue` whenever the target is up. Returns only with an error.
-pub(super) async fn serve(client: &Client, queue: &str, url: &Uri, slots: usize) -> CliResult {
+/// Provides the service `name` whenever the target is up. Returns only with an error.
+pub(super) async fn serve(client: &Client, name: &str, url: &Uri, slots: usize) -> CliResult {
     let target = Arc::new(Target::new(url.clone(), slots)?);
     tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).with_target(false).init();
     let handler = {
@@ -36,21 +36,21 @@ pub(super) async fn serve(client: &Client, queue: &str, url: &Uri, slots: usize)
         }
     };
     if let Err(error) = target.probe().await {
-        warn!(queue, %error, "the target is down; not serving");
+        warn!(service = name, %error, "the target is down; not serving");
         target.wait_until_up().await;
     }
     loop {
         let mut down = pin!(target.wait_until_down());
         let error = tokio::select! {
-            service = client.serve_mixed(queue, handler.clone(), slots) => {
+            service = client.serve_mixed(name, handler.clone(), slots) => {
                 // Dropping the service lets its calls finish.
                 let _service = service?;
-                info!(queue, slots, "the target is up; serving");
+                info!(service = name, slots, "the target is up; serving");
                 down.await
             }
             error = &mut down => error,
         };
-        warn!(queue, %error, "the target is down; not serving");
+        warn!(service = name, %error, "the target is down; not serving");
         target.wait_until_up().await;
     }
 }

@@ -74,7 +74,7 @@ fn rejected_messages_fail_the_run() {
 #[test]
 fn overload_is_reported_by_code() {
     let broker = BrokerBuilder::any().start();
-    let service = "bench request -c 1 --queues 1 --workers 2 --slots 1";
+    let service = "bench request -c 1 --services 1 --workers 2 --slots 1";
     // A call that gets a slot keeps it until it times out.
     let load = "--handler-delay 1h --timeout 2s -d 500ms --rate 100";
     let output = Shell::at(&broker).run(&[(&format!("{service} {load} --json"), 1, "errors")]);
@@ -87,7 +87,7 @@ fn overload_is_reported_by_code() {
 #[test]
 fn a_signal_ends_the_run_and_deletes_its_queues() {
     let broker = BrokerBuilder::any().start();
-    let bench = Shell::at(&broker).spawn("bench fan-out -d 1h -c 1 --queues 1 --rate 1");
+    let bench = Shell::at(&broker).spawn("bench fan-out -d 1h -c 1 --topics 1 --rate 1");
     eventually("the queue exists", || queues(&broker) != json!([]));
     signal(bench.id(), Signal::TERM);
     assert!(!bench.wait_with_output().unwrap().status.success());

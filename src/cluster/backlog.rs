@@ -10,15 +10,15 @@ use queen_types::limits::LINK_BYTES;
 
 /// One link's part of the total. Its first [`LINK_BYTES`] are exempt, so a link that keeps up is
 /// not affected by slow ones, and does not write to the shared counter.
-pub(super) struct Backlog {
+pub(super) struct LinkCharge {
     total_bytes: Arc<AtomicUsize>,
     total_bytes_max: usize,
     excess_bytes: Cell<usize>,
 }
 
-impl Backlog {
-    pub(super) fn new(total_bytes: Arc<AtomicUsize>, total_bytes_max: usize) -> Backlog {
-        Backlog { total_bytes, total_bytes_max, excess_bytes: Cell::new(0) }
+impl LinkCharge {
+    pub(super) fn new(total_bytes: Arc<AtomicUsize>, total_bytes_max: usize) -> LinkCharge {
+        LinkCharge { total_bytes, total_bytes_max, excess_bytes: Cell::new(0) }
     }
 
     pub(super) fn set(&self, bytes: usize) {
@@ -43,7 +43,7 @@ impl Backlog {
     }
 }
 
-impl Drop for Backlog {
+impl Drop for LinkCharge {
     fn drop(&mut self) {
         self.set(0);
     }
@@ -58,7 +58,7 @@ mod tests {
     fn slow_links_share_one_limit_that_spares_other_links() {
         let total_bytes = Arc::new(AtomicUsize::new(0));
         let [first, second, healthy] =
-            [(); 3].map(|()| Backlog::new(Arc::clone(&total_bytes), LINKS_BYTES_MAX));
+            [(); 3].map(|()| LinkCharge::new(Arc::clone(&total_bytes), LINKS_BYTES_MAX));
         healthy.set(LINK_BYTES);
         first.set(LINK_BYTES + LINKS_BYTES_MAX / 2);
         second.set(LINK_BYTES + 1);

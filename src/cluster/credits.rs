@@ -14,14 +14,14 @@ use hashbrown::HashMap;
 
 use super::frame::Frame;
 use queen_types::limits::UNBUDGETED_BYTES;
-use queen_types::{BufferBudget, Charge, PeerSlot, TenantId};
+use queen_types::{BufferBudget, BufferCharge, PeerSlot, TenantId};
 
 /// The outstanding credits of one link, in both directions.
 pub(super) struct Credits {
     budget: BufferBudget,
     peer: PeerSlot,
     /// Budget charges for sent responses whose credit has not arrived, by request id.
-    awaited: HashMap<u64, Charge>,
+    awaited: HashMap<u64, BufferCharge>,
     /// Request ids, tenants and sizes of received responses whose credit has not been returned.
     owed: Vec<(u64, Option<TenantId>, usize)>,
 }

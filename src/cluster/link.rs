@@ -13,13 +13,13 @@ use bytes::buf::Chain;
 use bytes::{Buf, Bytes, BytesMut};
 use uuid::Uuid;
 
-use super::backlog::Backlog;
+use super::backlog::LinkCharge;
 use super::credits::Credits;
 use super::frame::{self, Decoder, Frame};
 use queen_runtime::{self as runtime, Notify, Stream};
 use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{
-    BufferBudget, BufferBudgets, Charge, MonoTime, PeerSlot, TenantId, TenantLedger,
+    BufferBudget, BufferBudgets, BufferCharge, MonoTime, PeerSlot, TenantId, TenantLedger,
 };
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ pub(super) struct Link {
     reader: Stream,
     writer: Stream,
     queue: RefCell<SendQueue>,
-    backlog: Backlog,
+    backlog: LinkCharge,
     credits: RefCell<Credits>,
     /// The peer's share of this counts the unsent requests on the links of all cores to it.
     requests: BufferBudget,
@@ -79,7 +79,7 @@ impl Link {
             reader: stream.try_clone()?,
             writer: stream,
             queue: RefCell::default(),
-            backlog: Backlog::new(budgets.link_bytes, budgets.link_bytes_max),
+            backlog: LinkCharge::new(budgets.link_bytes, budgets.link_bytes_max),
             credits: RefCell::new(Credits::new(budgets.responses.clone(), peer)),
             requests: budgets.requests,
             responses: budgets.responses,
@@ -108,12 +108,12 @@ impl Link {
 
     /// Queues a frame that may overtake larger ones.
     pub(super) fn send(&self, frame: &Frame) {
-        self.enqueue(None, None, frame, Charge::NONE);
+        self.enqueue(None, None, frame, BufferCharge::NONE);
     }
 
     /// Like [`Self::send`], for the outcome of a tenant's request.
     pub(super) fn respond(&self, tenant: Option<TenantId>, frame: &Frame) {
-        self.enqueue(None, tenant, frame, Charge::NONE);
+        self.enqueue(None, tenant, frame, BufferCharge::NONE);
     }
 
     /// Arranges the credit for a received frame, if it needs one.
@@ -123,7 +123,7 @@ impl Link {
 
     /// Queues a frame without waking the writer. It is written with the next frame or ping.
     pub(super) fn send_later(&self, frame: &Frame) {
-        self.queue.borrow_mut().push(None, None, frame, Charge::NONE);
+        self.queue.borrow_mut().push(None, None, frame, BufferCharge::NONE);
     }
 
     /// Queues a frame behind all earlier frames for the same client connection.
@@ -144,7 +144,7 @@ impl Link {
         connection: Option<u32>,
         tenant: Option<TenantId>,
         frame: &Frame,
-        charge: Charge,
+        charge: BufferCharge,
     ) {
         let mut queue = self.queue.borrow_mut();
         if queue.bytes() > UNSENT_BYTES_MAX || self.backlog.is_overdrawn() {
@@ -328,7 +328,7 @@ struct SendQueue {
     /// The leases of the responses in `small`, to release if the link closes first.
     small_leases: Vec<Uuid>,
     /// The budget charges of the requests in `small`.
-    small_charges: Vec<Charge>,
+    small_charges: Vec<BufferCharge>,
     /// Large frames, and small ones that must not overtake them.
     bulk: VecDeque<BulkFrame>,
     bulk_bytes: TenantLedger,
@@ -346,7 +346,7 @@ struct BulkFrame {
     queued_at: MonoTime,
     /// The size of the frame if no budget counts it, otherwise 0.
     unbudgeted_bytes: usize,
-    _charge: Charge,
+    _charge: BufferCharge,
 }
 
 impl SendQueue {
@@ -359,7 +359,7 @@ impl SendQueue {
         !lane.fits(tenant, 1, CONGESTED_BYTES) || self.bytes() > SATURATED_BYTES
     }
 
-    /// The bytes that count towards the [`Backlog`].
+    /// The bytes that count towards the [`LinkCharge`].
     fn unbudgeted_bytes(&self) -> usize {
         self.small.len() + self.writing_bytes + self.bulk_unbudgeted_bytes
     }
@@ -383,7 +383,7 @@ impl SendQueue {
         connection: Option<u32>,
         tenant: Option<TenantId>,
         frame: &Frame,
-        charge: Charge,
+        charge: BufferCharge,
     ) {
         let lease_id = match frame {
             Frame::Response { response, .. } => response.lease_id,
@@ -452,7 +452,7 @@ mod tests {
         let frame = Frame::Request { id: 1, request };
         let mut queue = SendQueue::default();
         for rejects_small in [false, false, false, false, true] {
-            queue.push(Some(1), None, &frame, Charge::NONE);
+            queue.push(Some(1), None, &frame, BufferCharge::NONE);
             assert!(queue.is_congested(None, CHUNK_BYTES + 1));
             assert_eq!(queue.is_congested(None, CHUNK_BYTES), rejects_small);
         }
@@ -467,7 +467,7 @@ mod tests {
             let frame = Frame::Request { id: 1, request };
             let mut queue = SendQueue::default();
             while !queue.is_congested(greedy, bytes) {
-                queue.push(None, greedy, &frame, Charge::NONE);
+                queue.push(None, greedy, &frame, BufferCharge::NONE);
             }
             assert!(!queue.is_congested(other, bytes));
             while queue.bytes() > 0 {
@@ -487,10 +487,10 @@ mod tests {
         let mut queue = SendQueue::default();
         let mut input = BytesMut::new();
         let mut output = BytesMut::new();
-        queue.push(Some(1), None, &large, Charge::NONE);
+        queue.push(Some(1), None, &large, BufferCharge::NONE);
         queue.next_write(&mut input);
-        queue.push(Some(1), None, &same, Charge::NONE);
-        queue.push(Some(2), None, &other, Charge::NONE);
+        queue.push(Some(1), None, &same, BufferCharge::NONE);
+        queue.push(Some(2), None, &other, BufferCharge::NONE);
         assert!(queue.unbudgeted_bytes() > queue.small.len());
         while queue.bytes() > 0 {
             queue.next_write(&mut output);

@@ -35,34 +35,34 @@ impl MemoryTotal {
     }
 
     /// Divides the memory that is not reserved. At most half of the total is reserved.
-    fn share(self, divisor: u64) -> u64 {
+    fn fraction(self, divisor: u64) -> u64 {
         self.bytes.map_or(u64::MAX, |bytes| (bytes - RESERVED_BYTES.min(bytes / 2)) / divisor)
     }
 
     /// The most shards by default. Each has buffers of its own, and its own arena in the allocator.
     pub(super) fn shards_max(self) -> u16 {
-        self.share(128 * MIB).clamp(1, SHARDS_MAX.into()) as u16
+        self.fraction(128 * MIB).clamp(1, SHARDS_MAX.into()) as u16
     }
 
     /// The limit on the decoded items of durable requests.
     pub fn item_bytes(self) -> usize {
-        self.share(32).min(ENGINE_ITEM_BYTES_MAX as u64) as usize
+        self.fraction(32).min(ENGINE_ITEM_BYTES_MAX as u64) as usize
     }
 
     /// The size of the payloads after which a fetch or listing ends.
     pub fn page_bytes(self) -> i64 {
-        self.share(256).min(READ_BYTES_MAX as u64) as i64
+        self.fraction(256).min(READ_BYTES_MAX as u64) as i64
     }
 
     /// The limit on the unsent small frames of all links to other brokers.
     pub fn link_bytes(self) -> usize {
-        self.share(8).min(LINKS_BYTES_MAX as u64) as usize
+        self.fraction(8).min(LINKS_BYTES_MAX as u64) as usize
     }
 
     /// The size of a connection's buffers in the kernel, or `None` to let them grow to several MiB.
     /// Version 2 of control groups counts them towards the limit.
     pub fn socket_buffer_bytes(self) -> Option<u32> {
-        let bytes = self.share(8_192).max(64 << 10);
+        let bytes = self.fraction(8_192).max(64 << 10);
         (bytes < MIB / 2).then_some(bytes as u32)
     }
 }
@@ -85,7 +85,7 @@ impl Loader {
             ("QUEEN_MAX_CONNECTIONS", &mut server.max_connections, 256 << 10),
         ] {
             if !self.is_set(name) {
-                *value = total.share(divisor).min(*value);
+                *value = total.fraction(divisor).min(*value);
             }
         }
     }

@@ -54,7 +54,7 @@ impl Drop for Counted {
 
 /// Counts a connection towards the total and towards its core's load, until dropped.
 #[derive(Debug)]
-pub(super) struct Permit {
+pub(super) struct SocketCharge {
     _total: Counted,
     pub(super) load: Counted,
 }
@@ -63,7 +63,7 @@ pub(super) struct Permit {
 #[derive(Debug)]
 pub(super) struct Accepted {
     pub(super) socket: TcpStream,
-    pub(super) permit: Permit,
+    pub(super) socket_charge: SocketCharge,
 }
 
 pub(super) enum Assignment {
@@ -155,14 +155,14 @@ impl Balancer {
             return Assignment::OverLimit(socket);
         };
         let (target, load) = self.reserve_least_loaded();
-        let connection = Accepted { socket, permit: Permit { _total: total, load } };
+        let connection = Accepted { socket, socket_charge: SocketCharge { _total: total, load } };
         if target == self.own {
             return Assignment::Local(connection);
         }
         let Err(mut connection) = self.cores[target].send(connection) else {
             return Assignment::Remote;
         };
-        connection.permit.load = self.cores[self.own].load.add();
+        connection.socket_charge.load = self.cores[self.own].load.add();
         Assignment::Local(connection)
     }
 

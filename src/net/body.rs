@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use super::input::Input;
 use queen_http::{ChunkedDecoder, ParseError};
 use queen_types::limits::{INPUT_GROWTH_FACTOR, MEDIUM_BUFFER_BYTES, UNBUDGETED_BYTES};
-use queen_types::{Charge, TenantBudget};
+use queen_types::{BufferCharge, TenantBudget};
 
 const INITIAL_CAPACITY: usize = 64 * 1024;
 /// Maximum size of one read. A socket can hold megabytes, and copying them at once would delay
@@ -26,7 +26,7 @@ pub(super) struct PendingBody {
     started: bool,
     /// The size that the body may reach with its current charge.
     admitted_bytes: usize,
-    charge: Charge,
+    charge: BufferCharge,
 }
 
 #[derive(Debug)]
@@ -59,7 +59,7 @@ impl PendingBody {
             framing,
             started: false,
             admitted_bytes: if is_large { 0 } else { UNBUDGETED_BYTES },
-            charge: Charge::NONE,
+            charge: BufferCharge::NONE,
         })
     }
 
@@ -151,7 +151,7 @@ impl PendingBody {
     }
 
     /// Returns the raw head, the completed body and its charge.
-    pub(super) fn into_parts(self) -> (Vec<u8>, Bytes, Charge) {
+    pub(super) fn into_parts(self) -> (Vec<u8>, Bytes, BufferCharge) {
         (self.head, self.bytes.freeze(), self.charge)
     }
 }

@@ -33,17 +33,18 @@ struct Usage {
     /// The part of `used_bytes` that has no tenant.
     anonymous_bytes: Cell<usize>,
     /// `None` without tenancy.
-    shares: Option<RefCell<Shares>>,
+    ledger: Option<RefCell<ConnectionLedger>>,
 }
 
 impl ConnectionBudget {
     pub(super) fn new(limit_bytes: usize, has_tenancy: bool) -> ConnectionBudget {
-        let shares = Shares { limit_bytes, held_bytes: TenantLedger::default(), counted_bytes: 0 };
+        let ledger =
+            ConnectionLedger { limit_bytes, held_bytes: TenantLedger::default(), counted_bytes: 0 };
         ConnectionBudget(Rc::new(Usage {
             quarter_bytes: limit_bytes / 4,
             used_bytes: Arc::default(),
             anonymous_bytes: Cell::new(0),
-            shares: has_tenancy.then(|| RefCell::new(shares)),
+            ledger: has_tenancy.then(|| RefCell::new(ledger)),
         }))
     }
 
@@ -84,8 +85,8 @@ impl ConnectionBudget {
         if tenant.is_none() && anonymous_bytes >= share_bytes {
             return false;
         }
-        match &self.0.shares {
-            Some(shares) => shares.borrow().has_room(tenant, limit_bytes),
+        match &self.0.ledger {
+            Some(ledger) => ledger.borrow().has_room(tenant, limit_bytes),
             None => used_bytes - anonymous_bytes.saturating_sub(share_bytes) < limit_bytes,
         }
     }
@@ -101,7 +102,7 @@ impl ConnectionBudget {
 
 /// The usage of each tenant that has any.
 #[derive(Debug)]
-struct Shares {
+struct ConnectionLedger {
     limit_bytes: usize,
     held_bytes: TenantLedger,
     /// The sum of `held_bytes`, each up to the largest possible share. The first request of a
@@ -109,7 +110,7 @@ struct Shares {
     counted_bytes: usize,
 }
 
-impl Shares {
+impl ConnectionLedger {
     fn has_room(&self, tenant: Option<TenantId>, limit_bytes: usize) -> bool {
         let held_bytes = self.held_bytes.held(tenant);
         fits_fair_share(held_bytes as u64, 1, self.counted_bytes as u64, limit_bytes as u64)
@@ -143,13 +144,13 @@ impl ConnectionCharge {
         if previous_bytes == bytes {
             return;
         }
-        let Usage { used_bytes, anonymous_bytes, shares, .. } = &*self.budget.0;
+        let Usage { used_bytes, anonymous_bytes, ledger, .. } = &*self.budget.0;
         used_bytes.store(used_bytes.load(Relaxed) - previous_bytes + bytes, Relaxed);
         if self.tenant.get().is_none() {
             anonymous_bytes.update(|total| total - previous_bytes + bytes);
         }
-        if let Some(shares) = shares {
-            shares.borrow_mut().replace(self.tenant.get(), previous_bytes, bytes);
+        if let Some(ledger) = ledger {
+            ledger.borrow_mut().replace(self.tenant.get(), previous_bytes, bytes);
         }
     }
 
@@ -203,7 +204,7 @@ mod tests {
         charges[1].set_tenant(greedy.unwrap());
         assert!(!budget.is_full(None));
         drop(charges);
-        let shares = budget.0.shares.as_ref().unwrap().borrow();
-        assert_eq!((shares.held_bytes.total(), shares.held_bytes.tenants()), (0, 0));
+        let ledger = budget.0.ledger.as_ref().unwrap().borrow();
+        assert_eq!((ledger.held_bytes.total(), ledger.held_bytes.tenants()), (0, 0));
     }
 }

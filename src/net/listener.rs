@@ -244,9 +244,9 @@ impl<S: HttpService> Acceptor<S> {
         }
     }
 
-    fn serve(&self, Accepted { socket, permit }: Accepted) {
+    fn serve(&self, Accepted { socket, socket_charge }: Accepted) {
         if let Ok(stream) = self.stream(socket) {
-            self.connections.serve(stream, permit, Rc::clone(&self.limit));
+            self.connections.serve(stream, socket_charge, Rc::clone(&self.limit));
         }
     }
 

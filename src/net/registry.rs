@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 use slab::Slab;
 
-use super::balancer::{Counted, Permit};
+use super::balancer::{Counted, SocketCharge};
 use super::connection;
 use super::deadline::{ConnectionKey, Deadlines, TimeoutKind};
 use super::handle::{ConnectionHandle, WaitReason};
@@ -24,7 +24,7 @@ use super::{ConnectionBudget, HttpService, Settings};
 use queen_http::{FieldSlots, ResponseStyle};
 use queen_runtime::{self as runtime, HangupWatcher, Notify, Stream, TurnQueue};
 use queen_types::limits;
-use queen_types::{BufferBudgets, Charge, MonoTime, RequestId, RequestTag, TenantId};
+use queen_types::{BufferBudgets, BufferCharge, MonoTime, RequestId, RequestTag, TenantId};
 
 /// How long shutdown waits for the first request of a new connection.
 const DRAIN_FIRST_REQUEST_MS: u64 = 250;
@@ -58,7 +58,7 @@ pub(super) struct Shared<S: HttpService> {
     pub(super) connection_budget: ConnectionBudget,
     /// The budget reserved for the large bodies of requests that another thread is serving. Those
     /// bodies stay in memory until the requests have been executed.
-    pub(super) body_charges: RefCell<HashMap<RequestId, Charge>>,
+    pub(super) body_charges: RefCell<HashMap<RequestId, BufferCharge>>,
     pub(super) handles: RefCell<Slab<Rc<HandleOf<S>>>>,
     next_generation: Cell<u64>,
     pub(super) deadlines: Deadlines,
@@ -168,9 +168,14 @@ impl<S: HttpService> Connections<S> {
         self.core.socket_turns.take_turn().await;
     }
 
-    /// Registers a socket and spawns its task, which holds `permit` until the connection closes.
-    pub(super) fn serve(&self, stream: Stream, permit: Permit, limit: Rc<ConnectionLimit>) {
-        let handle = self.core.register(stream, permit);
+    /// Registers a socket and spawns its task, which holds `socket_charge` until the connection closes.
+    pub(super) fn serve(
+        &self,
+        stream: Stream,
+        socket_charge: SocketCharge,
+        limit: Rc<ConnectionLimit>,
+    ) {
+        let handle = self.core.register(stream, socket_charge);
         let entry = LimitEntry::new(limit);
         entry.start_grace(handle.accepted_at, Rc::<HandleOf<S>>::downgrade(&handle));
         handle.limit_entry.replace(Some(entry));
@@ -257,16 +262,19 @@ impl<S: HttpService> Connections<S> {
     /// # Errors
     /// The connection has closed, or its descriptor cannot be duplicated.
     pub fn upgrade(&self, request_id: RequestId) -> io::Result<(Stream, Option<Counted>)> {
-        let (stream, permit, _) = self.hand_over(request_id)?;
-        Ok((stream, permit.map(|permit| permit.load)))
+        let (stream, socket_charge, _) = self.hand_over(request_id)?;
+        Ok((stream, socket_charge.map(|charge| charge.load)))
     }
 
-    fn hand_over(&self, request_id: RequestId) -> io::Result<(Stream, Option<Permit>, LimitEntry)> {
+    fn hand_over(
+        &self,
+        request_id: RequestId,
+    ) -> io::Result<(Stream, Option<SocketCharge>, LimitEntry)> {
         let handle = self.handle_for(request_id).ok_or(io::ErrorKind::NotConnected)?;
         self.drop_request(request_id);
         let stream = handle.stream.hand_over()?;
         let entry = handle.limit_entry.take().ok_or(io::ErrorKind::NotConnected)?;
-        Ok((stream, handle.permit.take(), entry))
+        Ok((stream, handle.socket_charge.take(), entry))
     }
 
     /// Like [`Self::upgrade`], for a WebSocket that starts by sending `response`. It still counts
@@ -276,12 +284,12 @@ impl<S: HttpService> Connections<S> {
         request_id: RequestId,
         response: Bytes,
     ) -> io::Result<Rc<WebSocket<D>>> {
-        let (stream, permit, entry) = self.hand_over(request_id)?;
+        let (stream, socket_charge, entry) = self.hand_over(request_id)?;
         let budgets = self.core.budgets.clone();
         let connection_budget = self.core.connection_budget.clone();
         Ok(WebSocket::new(
             stream,
-            permit,
+            socket_charge,
             entry,
             response,
             self.core.settings,
@@ -394,7 +402,7 @@ impl<S: HttpService> Shared<S> {
         }
     }
 
-    fn register(&self, stream: Stream, permit: Permit) -> Rc<HandleOf<S>> {
+    fn register(&self, stream: Stream, socket_charge: SocketCharge) -> Rc<HandleOf<S>> {
         let mut handles = self.handles.borrow_mut();
         let entry = handles.vacant_entry();
         let generation = self.next_generation.get();
@@ -406,7 +414,7 @@ impl<S: HttpService> Shared<S> {
             key,
             runtime::now(),
             stream,
-            permit,
+            socket_charge,
             self.budgets.responses.clone(),
             self.connection_budget.charge(None, 0),
         ));

@@ -13,16 +13,16 @@ use socket2::SockRef;
 use super::{Stream, TurnQueue};
 use queen_types::limits::TLS_LARGE_BUFFERS_BYTES;
 
-/// Size of a read or write without a [`BulkPermit`], and therefore the input buffer of an idle
+/// Size of a read or write without a [`BulkCharge`], and therefore the input buffer of an idle
 /// connection.
 const READ_BYTES: usize = 4 * 1024;
 
 /// Size of a write, and of reads during a large transfer.
 const BULK_BYTES: usize = 64 * 1024;
 
-/// Limits on the [`BulkPermit`]s of a thread. Idle connections can keep those for reads.
-const WRITE_PERMITS_MAX: usize = TLS_LARGE_BUFFERS_BYTES / BULK_BYTES;
-const READ_PERMITS_MAX: usize = WRITE_PERMITS_MAX / 3 * 2;
+/// Limits on the [`BulkCharge`]s of a thread. Idle connections can keep those for reads.
+const WRITE_CHARGES_MAX: usize = TLS_LARGE_BUFFERS_BYTES / BULK_BYTES;
+const READ_CHARGES_MAX: usize = WRITE_CHARGES_MAX / 3 * 2;
 
 /// The most ciphertext that may complete neither the handshake nor any plaintext. It exceeds the
 /// largest record. rustls alone would buffer handshake messages of 64 KiB, at any time.
@@ -37,31 +37,31 @@ pub type ChannelBinding = [u8; 32];
 const BINDING_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
 
 thread_local! {
-    static BULK_PERMITS: Cell<usize> = const { Cell::new(0) };
+    static BULK_CHARGES: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Allows one buffer of [`BULK_BYTES`]. Without it, a transfer continues in smaller steps.
 #[derive(Debug)]
-struct BulkPermit;
+struct BulkCharge;
 
-impl BulkPermit {
-    /// Returns a permit if `bytes` need one and fewer than `permits_max` are in use.
-    fn acquire(bytes: usize, permits_max: usize) -> Option<BulkPermit> {
-        if bytes < READ_BYTES || BULK_PERMITS.get() >= permits_max {
+impl BulkCharge {
+    /// Returns a charge if `bytes` need one and fewer than `charges_max` are in use.
+    fn acquire(bytes: usize, charges_max: usize) -> Option<BulkCharge> {
+        if bytes < READ_BYTES || BULK_CHARGES.get() >= charges_max {
             return None;
         }
-        BULK_PERMITS.set(BULK_PERMITS.get() + 1);
-        Some(BulkPermit)
+        BULK_CHARGES.set(BULK_CHARGES.get() + 1);
+        Some(BulkCharge)
     }
 
-    fn buffer_bytes(permit: Option<&BulkPermit>) -> usize {
-        if permit.is_some() { BULK_BYTES } else { READ_BYTES }
+    fn buffer_bytes(charge: Option<&BulkCharge>) -> usize {
+        if charge.is_some() { BULK_BYTES } else { READ_BYTES }
     }
 }
 
-impl Drop for BulkPermit {
+impl Drop for BulkCharge {
     fn drop(&mut self) {
-        BULK_PERMITS.set(BULK_PERMITS.get() - 1);
+        BULK_CHARGES.set(BULK_CHARGES.get() - 1);
     }
 }
 
@@ -88,7 +88,7 @@ struct TlsState {
     /// Ciphertext, of which rustls has taken the first `consumed` bytes.
     input: BytesMut,
     consumed: usize,
-    input_permit: Option<BulkPermit>,
+    input_charge: Option<BulkCharge>,
     /// The ciphertext that rustls has taken since the handshake ended or it last had plaintext.
     undecrypted_bytes: usize,
 }
@@ -99,7 +99,7 @@ impl TlsStream {
             connection,
             input: BytesMut::new(),
             consumed: 0,
-            input_permit: None,
+            input_charge: None,
             undecrypted_bytes: 0,
         };
         TlsStream { plain, session: Rc::new(RefCell::new(session)) }
@@ -164,14 +164,14 @@ impl TlsStream {
 
     /// Encrypts a prefix of `bytes`, and returns its length once the kernel has accepted all of it.
     pub(super) async fn write(&self, bytes: &[u8]) -> io::Result<usize> {
-        let (count, _permit) = self.encrypt(bytes)?;
+        let (count, _charge) = self.encrypt(bytes)?;
         self.flush(count).await?;
         Ok(count)
     }
 
     /// Like [`Self::write`], but a read may be in flight.
     pub(super) async fn send(&self, bytes: &[u8]) -> io::Result<usize> {
-        let (count, _permit) = self.encrypt(bytes)?;
+        let (count, _charge) = self.encrypt(bytes)?;
         let mut output = self.session.borrow_mut().take_output(count)?;
         while !output.is_empty() {
             let sent = self.plain.send_plain(&output).await?;
@@ -180,13 +180,13 @@ impl TlsStream {
         Ok(count)
     }
 
-    /// Encrypts a prefix of `bytes`, and returns its length. The permit must be held until the
+    /// Encrypts a prefix of `bytes`, and returns its length. The charge must be held until the
     /// ciphertext is sent.
-    fn encrypt(&self, bytes: &[u8]) -> io::Result<(usize, Option<BulkPermit>)> {
-        let permit = BulkPermit::acquire(bytes.len(), WRITE_PERMITS_MAX);
-        let end = bytes.len().min(BulkPermit::buffer_bytes(permit.as_ref()));
+    fn encrypt(&self, bytes: &[u8]) -> io::Result<(usize, Option<BulkCharge>)> {
+        let charge = BulkCharge::acquire(bytes.len(), WRITE_CHARGES_MAX);
+        let end = bytes.len().min(BulkCharge::buffer_bytes(charge.as_ref()));
         let count = self.session.borrow_mut().connection.writer().write(&bytes[..end])?;
-        Ok((count, permit))
+        Ok((count, charge))
     }
 
     pub(super) async fn readable(&self) -> io::Result<()> {
@@ -201,8 +201,8 @@ impl TlsStream {
     /// Replaces the consumed ciphertext with one read from the socket.
     async fn receive(&self) -> io::Result<usize> {
         let mut input = self.session.borrow_mut().take_input();
-        let permit = BulkPermit::acquire(input.len(), READ_PERMITS_MAX);
-        let capacity = BulkPermit::buffer_bytes(permit.as_ref());
+        let charge = BulkCharge::acquire(input.len(), READ_CHARGES_MAX);
+        let capacity = BulkCharge::buffer_bytes(charge.as_ref());
         input.clear();
         if input.capacity() != capacity {
             input = BytesMut::with_capacity(capacity);
@@ -210,7 +210,7 @@ impl TlsStream {
         let (result, input) = self.plain.read(input, capacity).await;
         let mut session = self.session.borrow_mut();
         session.input = input;
-        session.input_permit = permit;
+        session.input_charge = charge;
         // A clone of this stream may have received and consumed input meanwhile.
         session.consumed = 0;
         result
@@ -264,7 +264,7 @@ impl TlsState {
 
     fn take_input(&mut self) -> BytesMut {
         self.consumed = 0;
-        self.input_permit = None;
+        self.input_charge = None;
         mem::take(&mut self.input)
     }
 
@@ -339,13 +339,13 @@ mod tests {
     #[test]
     fn large_buffers_are_limited_per_thread() {
         let acquire_all =
-            |limit| Vec::from_iter(std::iter::from_fn(|| BulkPermit::acquire(BULK_BYTES, limit)));
-        let reads = acquire_all(READ_PERMITS_MAX);
-        let writes = acquire_all(WRITE_PERMITS_MAX);
+            |limit| Vec::from_iter(std::iter::from_fn(|| BulkCharge::acquire(BULK_BYTES, limit)));
+        let reads = acquire_all(READ_CHARGES_MAX);
+        let writes = acquire_all(WRITE_CHARGES_MAX);
         assert!(!writes.is_empty());
         assert_eq!((reads.len() + writes.len()) * BULK_BYTES, TLS_LARGE_BUFFERS_BYTES);
         drop((reads, writes));
-        assert_eq!(BULK_PERMITS.get(), 0);
+        assert_eq!(BULK_CHARGES.get(), 0);
     }
 
     /// A peer link that is requested behind an unfinished request shares its session with the HTTP

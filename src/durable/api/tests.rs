@@ -492,7 +492,7 @@ fn encodes_lock_results() {
         (op(LockAction::Release { slot: 1, token: 7 }), LockOutcome::Released),
         (op(LockAction::Get), LockOutcome::Holders(vec![permit()])),
     ];
-    let (_, body) = response(Reply::Locks(results, queen_types::Charge::NONE));
+    let (_, body) = response(Reply::Locks(results, queen_types::BufferCharge::NONE));
     let expected = json!([
         {
             "index": 0, "op": "acquire", "name": "l", "acquired": true, "slot": 1, "token": 7,

@@ -4,7 +4,7 @@ use hashbrown::{HashMap, HashSet};
 use hashlink::LinkedHashMap;
 use uuid::Uuid;
 
-use super::shares::{OWNER_OVERHEAD_BYTES, TenantShares};
+use super::ledger::{CacheLedger, OWNER_OVERHEAD_BYTES};
 use super::{DiscoveryKey, PartitionRef, QueueKey};
 use queen_types::TenantId;
 
@@ -51,7 +51,7 @@ struct Pool {
     entries: LinkedHashMap<CacheEntry, usize>,
     bytes: usize,
     limit_bytes: usize,
-    shares: TenantShares,
+    ledger: CacheLedger,
     /// Once this is zero, reserved entries are evicted too, so that the budget is always met.
     skips_left: usize,
 }
@@ -61,7 +61,7 @@ impl Pool {
     fn skip_reserved(&mut self) {
         while self.skips_left > 0
             && let Some((&entry, _)) = self.entries.front()
-            && self.shares.is_reserved(entry, self.limit_bytes)
+            && self.ledger.is_reserved(entry, self.limit_bytes)
         {
             self.skips_left -= 1;
             self.entries.to_back(&entry);
@@ -72,7 +72,7 @@ impl Pool {
 /// Decides which entries to evict.
 ///
 /// A blocked request pins the entries it has used so far. It therefore makes progress with each
-/// load, even if it alone needs more than the budget. `engine::shares` limits the pins.
+/// load, even if it alone needs more than the budget. `engine::budget` limits the pins.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     /// For metadata, segments and dedup indexes, in that order.
@@ -126,7 +126,7 @@ impl Usage {
         let old_bytes = pool.entries.replace(entry, bytes).unwrap_or(0);
         if old_bytes != bytes {
             pool.bytes = pool.bytes + bytes - old_bytes;
-            pool.shares.resize(entry, old_bytes, bytes);
+            pool.ledger.resize(entry, old_bytes, bytes);
         }
     }
 
@@ -135,7 +135,7 @@ impl Usage {
     pub(super) fn assign(&mut self, entry: CacheEntry, tenant: TenantId) {
         if self.has_tenancy {
             let pool = self.pool(entry);
-            pool.shares.assign(entry, tenant, pool.entries[&entry]);
+            pool.ledger.assign(entry, tenant, pool.entries[&entry]);
         }
     }
 
@@ -143,7 +143,7 @@ impl Usage {
         let pool = self.pool(entry);
         let bytes = pool.entries.remove(&entry).unwrap_or(0);
         pool.bytes -= bytes;
-        pool.shares.remove(entry, bytes);
+        pool.ledger.remove(entry, bytes);
     }
 
     /// Releases a request's pins and clears the list of touched entries. Called before each attempt

@@ -12,6 +12,7 @@
 //! about HTTP or ephemeral queues.
 
 mod batch_policy;
+mod budget;
 mod config;
 mod connect;
 mod disk;
@@ -27,7 +28,6 @@ mod responder;
 mod run_queue;
 mod scheduler;
 mod serve;
-mod shares;
 mod spool_replay;
 mod step_size;
 #[cfg(test)]
@@ -36,11 +36,11 @@ mod ticker;
 mod waiters;
 mod workers;
 
+pub use self::budget::InboxBudget;
+pub(crate) use self::budget::InboxCharge;
 pub use self::config::{DatabaseMode, EngineChannels, EngineConfig, StartupEvent};
 pub use self::event_loop::Engine;
 pub use self::leadership::{Leadership, Role};
 pub use self::request::EngineRequest;
-pub use self::shares::InboxLimits;
-pub(crate) use self::shares::Permit;
 pub use crate::cache::CacheLimits;
 pub use crate::queue::planner::DurableSettings;

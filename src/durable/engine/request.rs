@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::Permit;
+use super::InboxCharge;
 use crate::types::{Cancellation, Command};
 use queen_auth::Scope;
 use queen_types::{RequestId, TenantId};
@@ -21,9 +21,9 @@ pub struct EngineRequest {
     /// Start of the queue timeout, which includes time spent in the channel.
     pub sent_at: Instant,
     /// With tenancy, the request's place in the inbox. Held until its first attempt.
-    pub slot: Option<Box<Permit>>,
+    pub slot: Option<Box<InboxCharge>>,
     /// The memory of a large request's items.
-    pub memory: Option<Box<Permit>>,
+    pub memory: Option<Box<InboxCharge>>,
 }
 
 impl EngineRequest {

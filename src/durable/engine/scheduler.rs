@@ -17,10 +17,10 @@ use hashbrown::HashMap;
 use hashlink::{LinkedHashMap, LinkedHashSet};
 
 use super::EngineRequest;
+use super::budget::{EngineBudget, PinBudget};
 use super::dispatch::{self, Planned, delays_successors, order_keys};
 use super::pacer::ExpiryPacer;
 use super::run_queue::RunQueue;
-use super::shares::{PinBudget, Shares};
 use super::waiters::Waiters;
 use super::workers::{FinishedJob, Job, TaskJob};
 use crate::admin::Scope;
@@ -142,8 +142,8 @@ pub(super) struct Scheduler {
     last_ticket: Ticket,
     entries: HashMap<Ticket, Box<Entry>>,
     /// Counts the entries other than long polls.
-    request_shares: Shares,
-    pub(super) long_poll_shares: Shares,
+    request_budget: EngineBudget,
+    pub(super) long_poll_budget: EngineBudget,
     pub(super) pin_budget: PinBudget,
     /// Spurious entries are harmless.
     runnable: RunQueue,
@@ -167,8 +167,8 @@ impl Scheduler {
     pub(super) fn new(settings: DurableSettings, next_id: i64) -> Scheduler {
         let has_tenancy = settings.has_tenancy;
         Scheduler {
-            request_shares: Shares::new(BLOCKED_REQUESTS_MAX, has_tenancy),
-            long_poll_shares: Shares::new(DURABLE_LONG_POLLS_MAX, has_tenancy),
+            request_budget: EngineBudget::new(BLOCKED_REQUESTS_MAX, has_tenancy),
+            long_poll_budget: EngineBudget::new(DURABLE_LONG_POLLS_MAX, has_tenancy),
             pin_budget: PinBudget::new(
                 PinBudget::limit_bytes(settings.cache, settings.pop_max_bytes),
                 has_tenancy,
@@ -221,7 +221,7 @@ impl Scheduler {
                 return;
             }
             Command::Pop(pop)
-                if pop.wait_ms.is_some() && !self.long_poll_shares.fits(request.tenant, 1) =>
+                if pop.wait_ms.is_some() && !self.long_poll_budget.fits(request.tenant, 1) =>
             {
                 let outcome = RequestOutcome::Done(Some(Err(TOO_MANY_LONG_POLLS)));
                 return self.completed.push((request, outcome));
@@ -256,9 +256,9 @@ impl Scheduler {
         let tenant = entry.request.tenant;
         if entry.is_long_poll() {
             self.long_polls.insert(entry.request.request_id, entry.ticket);
-            self.long_poll_shares.add(tenant, 1);
+            self.long_poll_budget.add(tenant, 1);
         } else {
-            self.request_shares.add(tenant, 1);
+            self.request_budget.add(tenant, 1);
         }
         self.runnable.push(tenant, entry.ticket);
         self.entries.insert(entry.ticket, entry);
@@ -275,9 +275,9 @@ impl Scheduler {
         }
         if entry.is_long_poll() {
             self.long_polls.remove(&entry.request.request_id);
-            self.long_poll_shares.remove(entry.request.tenant, 1);
+            self.long_poll_budget.remove(entry.request.tenant, 1);
         } else {
-            self.request_shares.remove(entry.request.tenant, 1);
+            self.request_budget.remove(entry.request.tenant, 1);
         }
         if let Command::Pop(pop) = &*entry.request.command {
             self.cache.record_pop(entry.request.tenant, &pop.target);
@@ -451,10 +451,10 @@ impl Scheduler {
         let entry = self.entries.get_mut(&ticket).expect("it was just planned");
         let tenant = entry.request.tenant;
         let has_predecessor = needs.predecessor.is_some();
-        let shares = &self.request_shares;
+        let budget = &self.request_budget;
         // Requests that queue behind a slow one must leave capacity for other queues.
-        let is_overloaded = !shares.fits(tenant, 0)
-            || (has_predecessor && shares.held(tenant) > shares.share_max() / 2);
+        let is_overloaded = !budget.fits(tenant, 0)
+            || (has_predecessor && budget.held(tenant) > budget.share_max() / 2);
         let deadline_us = entry.wait_us.end + BLOCKED_TIMEOUT_US;
         let is_tick = matches!(*entry.request.command, Command::Due(_));
         if (is_overloaded && !is_tick) || now_us >= deadline_us {
@@ -544,7 +544,7 @@ impl Scheduler {
         loads.iter().for_each(|(tenant, _)| *counts.entry(*tenant).or_default() += 1);
         let mut by_owner: LinkedHashMap<Option<TenantId>, Vec<Load>> = LinkedHashMap::new();
         for (tenant, load) in loads {
-            let requests = self.request_shares.held(tenant) + self.long_poll_shares.held(tenant);
+            let requests = self.request_budget.held(tenant) + self.long_poll_budget.held(tenant);
             let is_busy = counts[&tenant].max(requests) > SHARED_JOB_LOADS_MAX;
             let owner = (is_busy || load.is_unbounded()).then_some(tenant);
             by_owner.entry(owner).or_insert_with(Vec::new).push(load);

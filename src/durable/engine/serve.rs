@@ -86,7 +86,7 @@ impl Engine {
         }
         let has_spool = self.responder.spooler.has_pending();
         // Tenants take turns only in the scheduler, so none may wait here behind another's backlog.
-        // `InboxLimits` then provides the backpressure.
+        // `InboxBudget` then provides the backpressure.
         let skips_queue = self.config.settings.has_tenancy && leader.scheduler.runnable() > 0;
         if pauses_loaded && (skips_queue || leader.scheduler.runnable() < RUNNABLE_MAX) {
             let spooled = &self.config.status.spooled_partitions;

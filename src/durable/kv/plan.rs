@@ -19,7 +19,7 @@ use crate::types::{
     KvWrite, PageRequest, Reply, parse_counter,
 };
 use queen_types::limits::KV_READ_BYTES_MAX;
-use queen_types::{Charge, RESPONSE_BUDGET_FULL, RequestError};
+use queen_types::{BufferCharge, RESPONSE_BUDGET_FULL, RequestError};
 
 /// Maximum number of uncached keys that a request's `getMany` operations load at a time. The sizes
 /// of their values are unknown, so this limits what is loaded beyond the read budget.
@@ -119,8 +119,12 @@ impl Planner<'_> {
             };
             let has_conflict =
                 matches!(&outcome, KvOutcome::Conditional(write) if write.conflict.is_some());
-            let result =
-                KvResult { name: op.name, key: op.key.clone(), outcome, charge: Charge::NONE };
+            let result = KvResult {
+                name: op.name,
+                key: op.key.clone(),
+                outcome,
+                charge: BufferCharge::NONE,
+            };
             if op.required && has_conflict {
                 return Ok(Err(Box::new(FailedPrecondition { index, result })));
             }

@@ -7,7 +7,7 @@ use tokio_postgres::Row;
 
 use super::{QueryError, QueryResult};
 use queen_types::limits::MEDIUM_BUFFER_BYTES;
-use queen_types::{Charge, TenantBudget};
+use queen_types::{BufferCharge, TenantBudget};
 
 /// The rows that a query may hold besides its largest one, which can be a message of any size.
 pub(super) const RESULT_BYTES_MAX: usize = 32 << 20;
@@ -21,7 +21,7 @@ pub(super) struct QueryMemory<'a> {
     largest_row_bytes: usize,
     /// The first MiB is free, so that ordinary reads succeed while the budget is full.
     covered_bytes: usize,
-    charges: Vec<Charge>,
+    charges: Vec<BufferCharge>,
 }
 
 impl QueryMemory<'_> {

@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use super::file::{FileName, SpoolFile, inspect, list};
 use super::format::{HEADER_BYTES, IntactEntry, header, intact_entries};
-use super::shares::{TenantShares, entry_sizes};
+use super::ledger::{SpoolLedger, entry_sizes};
 use crate::types::{SpoolEntry, SpoolReplayResult};
 use queen_types::limits::SPOOL_PAYLOAD_BYTES_MAX;
 use queen_types::{SpoolBacklog, TenantId};
@@ -75,7 +75,7 @@ pub(crate) struct Spool {
     /// Files that have been renamed and kept for the operator.
     set_aside: Vec<PathBuf>,
     /// `None` without tenancy.
-    shares: Option<TenantShares>,
+    ledger: Option<SpoolLedger>,
 }
 
 impl SpoolFile {
@@ -101,7 +101,7 @@ impl Spool {
             position: None,
             appended: 0,
             set_aside: [list(dir, DAMAGED_EXTENSION)?, list(dir, EXPIRED_EXTENSION)?].concat(),
-            shares: None,
+            ledger: None,
         };
         for mut file in inspect(dir)? {
             if file.entries() == 0 {
@@ -123,19 +123,19 @@ impl Spool {
     /// Limits each tenant to a share of the space. Call this before [`Self::scan`], which counts
     /// the existing entries.
     pub(crate) fn enable_shares(&mut self) {
-        self.shares = Some(TenantShares::default());
+        self.ledger = Some(SpoolLedger::default());
     }
 
     /// Returns the space of a file that has left `files` to its tenants.
     fn release_shares(&mut self, file: &SpoolFile) {
-        let Some(shares) = &mut self.shares else {
+        let Some(ledger) = &mut self.ledger else {
             return;
         };
         if self.files.is_empty() {
             // This also releases the entries that were damaged or could not be read.
-            *shares = TenantShares::default();
+            *ledger = SpoolLedger::default();
         } else if let Ok(text) = fs::read(&file.path) {
-            shares.subtract(entry_sizes(&text, file.name.first));
+            ledger.subtract(entry_sizes(&text, file.name.first));
         }
     }
 
@@ -249,8 +249,8 @@ impl Spool {
         if total_bytes > self.bytes_max {
             return Err(SpoolError::Full { bytes_max: self.bytes_max });
         }
-        if let Some(shares) = &self.shares
-            && let Some(tenant) = shares.find_exceeded(&sizes, self.bytes(), self.bytes_max)
+        if let Some(ledger) = &self.ledger
+            && let Some(tenant) = ledger.find_exceeded(&sizes, self.bytes(), self.bytes_max)
         {
             return Err(SpoolError::ShareFull { tenant });
         }
@@ -263,8 +263,8 @@ impl Spool {
             _ => self.create_file(next, &bytes)?,
         };
         self.writer = Some(writer);
-        if let Some(shares) = &mut self.shares {
-            shares.add(sizes);
+        if let Some(ledger) = &mut self.ledger {
+            ledger.add(sizes);
         }
         let file = self.files.back_mut().expect("writer has a file");
         file.bytes += bytes.len() as u64;
@@ -327,8 +327,8 @@ impl Spool {
         for file in &self.files {
             let first = file.name.first;
             let text = fs::read(&file.path)?;
-            if let Some(shares) = &mut self.shares {
-                shares.add(entry_sizes(&text, first));
+            if let Some(ledger) = &mut self.ledger {
+                ledger.add(entry_sizes(&text, first));
             }
             for intact in intact_entries(&text, first).take_while(|entry| entry.number < file.end) {
                 if let Some(entry) = SpoolEntry::read(intact.message) {

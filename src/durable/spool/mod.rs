@@ -6,16 +6,16 @@
 //!
 //! `spooler` decides what to write and replay, and `dedup` recognizes repeated pushes. `log` manages
 //! the files, `file` finds them, and `format` and `entry` define their contents. `api` carries a
-//! replay to the leader, where `plan` stores it. `shares` divides the space among tenants.
+//! replay to the leader, where `plan` stores it. `ledger` divides the space among tenants.
 
 pub mod api;
 mod dedup;
 mod entry;
 mod file;
 mod format;
+mod ledger;
 mod log;
 mod plan;
-mod shares;
 pub mod spooler;
 
 #[cfg(test)]

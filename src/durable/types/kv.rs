@@ -6,7 +6,7 @@ use rust_decimal::Decimal;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use queen_types::Charge;
+use queen_types::BufferCharge;
 
 /// The KV namespace that holds lock permits, under the keys `<name>#<slot>`.
 pub(crate) const LOCKS_NAMESPACE: &str = "queen-locks";
@@ -111,7 +111,7 @@ pub struct KvResult {
     pub(crate) outcome: KvOutcome,
     /// Reserves memory in the response budget. The first result of a request holds the reservation
     /// for all of its results.
-    pub(crate) charge: Charge,
+    pub(crate) charge: BufferCharge,
 }
 
 impl KvResult {

@@ -11,7 +11,7 @@ use super::{
     QueueOptions, QueueTtl, Record, ReplayOutcome, SpoolReplayResult, TimerResult, records_from,
 };
 use queen_api::JsonResponse;
-use queen_types::Charge;
+use queen_types::BufferCharge;
 
 /// The result of a [`Command`](super::Command).
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub enum Reply {
     Kv(Result<Vec<KvResult>, Box<FailedPrecondition>>),
     Timers(Vec<TimerResult>),
     /// The charge reserves memory for the results in the response budget until they are encoded.
-    Locks(Vec<(LockOp, LockOutcome)>, Charge),
+    Locks(Vec<(LockOp, LockOutcome)>, BufferCharge),
     Cycle(Box<CycleOutcome>),
     Claimed(ClaimOutcome),
     Replayed(Box<ReplayOutcome>),
@@ -92,7 +92,7 @@ pub struct Popped {
     /// examined.
     pub conflation: Option<bool>,
     /// Reserves memory for the messages in the response budget until they are encoded.
-    pub charge: Charge,
+    pub charge: BufferCharge,
 }
 
 /// The messages that a pop delivers from one partition.

@@ -16,7 +16,7 @@ use crate::body::PendingBody;
 use crate::{Body, Decoded, HttpService};
 use queen_http::{FieldSlots, Head, ParseError, ResponseStyle};
 use queen_runtime::{self as runtime, PeerState};
-use queen_types::Charge;
+use queen_types::BufferCharge;
 use queen_types::limits::HALF_CLOSE_GRACE_MS;
 
 /// Longest interval between checks of a full request budget. It is polled because other cores can
@@ -152,7 +152,7 @@ impl<S: HttpService> ConnectionTask<S> {
 
     /// Dispatches a request. If another thread serves it, its body stays charged to the
     /// budget until the response.
-    fn call_charged(&self, head: &Head<'_>, body: Bytes, charge: Charge, decoded: Decoded) {
+    fn call_charged(&self, head: &Head<'_>, body: Bytes, charge: BufferCharge, decoded: Decoded) {
         let request = self.handle.outbox.borrow().request_count();
         let request_id = self.handle.request_id(request);
         self.core.body_charges.borrow_mut().insert(request_id, charge);

@@ -14,7 +14,7 @@ use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
 use queen_types::limits::{SESSION_FRAMES_MAX, UNBUDGETED_BYTES};
-use queen_types::{BufferBudget, Charge, TenantId};
+use queen_types::{BufferBudget, BufferCharge, TenantId};
 
 /// The buffer becomes a piece at this size, which also completes its message. A larger message would
 /// keep a client on a slow link waiting for its first frame.
@@ -48,7 +48,7 @@ pub(super) struct Outbox<D> {
     open: Option<OpenMessage>,
     buffer_deliveries: Vec<D>,
     /// Reserved once the buffer is too large to be exempt.
-    buffer_charge: Charge,
+    buffer_charge: BufferCharge,
     /// The size of the piece that has been taken. The socket is then full, so new output will wait.
     taken_bytes: usize,
     taken_charged_bytes: usize,
@@ -73,7 +73,7 @@ pub(super) struct Piece<D> {
     deliveries: Vec<D>,
     /// A message starts here that does not continue a frame, and none of it has been written.
     is_start: bool,
-    charge: Charge,
+    charge: BufferCharge,
 }
 
 impl<D> Piece<D> {
@@ -92,7 +92,7 @@ impl<D> Outbox<D> {
             buffer: BytesMut::new(),
             open: None,
             buffer_deliveries: Vec::new(),
-            buffer_charge: Charge::NONE,
+            buffer_charge: BufferCharge::NONE,
             taken_bytes: 0,
             taken_charged_bytes: 0,
             is_for_browser: false,
@@ -369,7 +369,7 @@ impl<D> Outbox<D> {
 
     #[inline]
     fn release_buffer(&mut self) {
-        self.buffer_charge = Charge::NONE;
+        self.buffer_charge = BufferCharge::NONE;
         return_to_pool(std::mem::take(&mut self.buffer));
     }
 

@@ -13,7 +13,7 @@ use crate::ConnectionCharge;
 use crate::pace::Pace;
 use queen_runtime as runtime;
 use queen_types::limits::UNBUDGETED_BYTES;
-use queen_types::{Charge, UserAccount, UserCharge, UserResource};
+use queen_types::{BufferCharge, UserAccount, UserCharge, UserResource};
 
 /// The buffer of an idle session. It must hold a control frame.
 const READ_BYTES_MIN: usize = 1024;
@@ -33,7 +33,7 @@ const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Message {
     pub payload: Payload,
     /// Counts the message against the request budget.
-    pub charge: Charge,
+    pub charge: BufferCharge,
 }
 
 /// Why no further message will arrive.
@@ -52,7 +52,7 @@ pub enum ReadEnd {
 pub struct Reader {
     input: BytesMut,
     decoder: Decoder,
-    charge: Charge,
+    charge: BufferCharge,
     /// Counts an end user's large message, until the next one is requested.
     user_charge: Option<Box<UserCharge>>,
     /// Set while reads use a buffer of [`READ_BYTES_MAX`].

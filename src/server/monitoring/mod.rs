@@ -28,7 +28,7 @@ use queen_ephemeral::registry::QueueRegistry;
 use queen_messaging::SharedMessaging;
 use queen_metrics::{History, Interval, MetricsRegistry, unix_now_us};
 use queen_types::TenantId;
-pub(crate) use view::{BrokerState, BrokerView, FIXED_REPORT, LocalResponse, ReportPermit};
+pub(crate) use view::{BrokerState, BrokerView, FIXED_REPORT, LocalResponse, ReportCharge};
 
 /// The parts of the broker that the threads sample.
 #[derive(Clone)]
@@ -58,7 +58,7 @@ pub(crate) struct Monitor {
     demand: demand::Demand,
     /// The activity requests in progress.
     activity_requests: SharedCounts<TenantId>,
-    /// See [`ReportPermit`].
+    /// See [`ReportCharge`].
     reports: SharedCounts<Option<TenantId>>,
     health_log: health::HealthLog,
 }

@@ -81,26 +81,26 @@ impl BrokerState {
 }
 
 /// Counts a report that waits for an offload thread or is being rendered.
-pub(crate) struct ReportPermit {
+pub(crate) struct ReportCharge {
     monitor: Arc<Monitor>,
     tenant: Option<TenantId>,
 }
 
-impl ReportPermit {
+impl ReportCharge {
     /// `tenant` is `None` for an anonymous client.
     pub(crate) fn acquire(
         monitor: &Arc<Monitor>,
         tenant: Option<TenantId>,
-    ) -> Result<ReportPermit, RequestError> {
+    ) -> Result<ReportCharge, RequestError> {
         if monitor.reports.count(&tenant) >= REPORTS_MAX {
             return Err(TOO_MANY_REPORTS);
         }
         monitor.reports.add(tenant, 1);
-        Ok(ReportPermit { monitor: Arc::clone(monitor), tenant })
+        Ok(ReportCharge { monitor: Arc::clone(monitor), tenant })
     }
 }
 
-impl Drop for ReportPermit {
+impl Drop for ReportCharge {
     fn drop(&mut self) {
         self.monitor.reports.add(self.tenant, -1);
     }
@@ -125,11 +125,11 @@ mod tests {
     #[test]
     fn anonymous_reports_are_limited_apart_from_those_of_tenants() {
         let monitor = Arc::default();
-        let acquire = |tenant| ReportPermit::acquire(&monitor, tenant).ok();
-        let permits = Vec::from_iter((0..=REPORTS_MAX).filter_map(|_| acquire(None)));
-        assert_eq!(permits.len(), REPORTS_MAX);
+        let acquire = |tenant| ReportCharge::acquire(&monitor, tenant).ok();
+        let charges = Vec::from_iter((0..=REPORTS_MAX).filter_map(|_| acquire(None)));
+        assert_eq!(charges.len(), REPORTS_MAX);
         assert!(acquire(Some(TenantId::DEFAULT)).is_some());
-        drop(permits);
+        drop(charges);
         assert!(acquire(None).is_some());
     }
 }

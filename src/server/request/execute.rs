@@ -10,7 +10,7 @@ use super::session_driver::SessionDirectory;
 use crate::core::durable::no_database;
 use crate::core::frame::WorkerReply;
 use crate::core::{Response, ShardCore, Submission};
-use crate::monitoring::{ReportPermit, health};
+use crate::monitoring::{ReportCharge, health};
 use crate::routing::router::Intent;
 use queen_api::{ApiError, ErrorEnvelope};
 use queen_durable::api::DurableContext;
@@ -70,13 +70,13 @@ impl Execution<'_> {
     /// Computes this broker's part of a listing that spans the cluster, on an offload thread.
     fn list_owned(self, request: ListRequest) -> Submission<Response<'static>> {
         let Execution { handler, request_id, tenant } = self;
-        let permit = match ReportPermit::acquire(&handler.broker.monitor, Some(tenant)) {
-            Ok(permit) => permit,
+        let charge = match ReportCharge::acquire(&handler.broker.monitor, Some(tenant)) {
+            Ok(charge) => charge,
             Err(err) => return Submission::error(err),
         };
         let registry = Arc::clone(&handler.registry);
         handler.responder().send_off_core(request_id, 0, 0, move || {
-            let _permit = permit;
+            let _charge = charge;
             let page = scope::read_page(request.scope.as_deref(), &parts::scan(&request), |list| {
                 registry.listing_page(tenant, list)
             });

@@ -11,7 +11,7 @@ use memchr::memmem;
 
 use super::forwarding::{self, DecodedPayload, LeaderRequest, RelayRequest, has_remote_queue};
 use super::handler::RequestHandler;
-use crate::monitoring::{LocalResponse, ReportPermit};
+use crate::monitoring::{LocalResponse, ReportCharge};
 use crate::routing::router::{self, Intent, Routed, Router};
 use queen_api::{ApiError, BodyBytes, Request};
 use queen_http::{FieldSlots, Framing, Head};
@@ -112,10 +112,10 @@ impl RequestHandler {
             None => self.router.public_tenant(&parse_again(&head, &mut slots)),
         };
         let broker = Arc::clone(&self.broker);
-        let permit = router::is_report(route.pattern.as_bytes())
-            .then(|| ReportPermit::acquire(&broker.monitor, known_tenant));
-        let permit = match permit.transpose() {
-            Ok(permit) => permit,
+        let charge = router::is_report(route.pattern.as_bytes())
+            .then(|| ReportCharge::acquire(&broker.monitor, known_tenant));
+        let charge = match charge.transpose() {
+            Ok(charge) => charge,
             Err(err) => return Some(Box::new(Prepared::Local(Err(err.into())))),
         };
         let pop_default_timeout_ms = self.router.pop_default_timeout_ms;
@@ -123,7 +123,7 @@ impl RequestHandler {
         let is_follower = self.leader_client(tenant).is_active();
         let thread = self.offload.for_bytes(body.len());
         let decode = move || {
-            let (registry, _permit) = (&broker.registry, permit);
+            let (registry, _charge) = (&broker.registry, charge);
             if has_left.load(Ordering::Relaxed) && !may_contain_acks(route.pattern) {
                 return Prepared::Local(Err(CANCELLED.into()));
             }

@@ -191,9 +191,9 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
     }
 
     /// Counts a buffer if it is allowed.
-    pub fn try_charge(&self, bytes: usize) -> Option<Charge> {
+    pub fn try_charge(&self, bytes: usize) -> Option<BufferCharge> {
         if bytes <= UNBUDGETED_BYTES {
-            return Some(Charge::NONE);
+            return Some(BufferCharge::NONE);
         }
         // Another thread may fill the pool after the first check.
         let (charge, had_room) = self.allows(bytes).then(|| self.add(bytes))?;
@@ -204,7 +204,7 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
     ///
     /// Without spare room, it is raised to the input's `final_bytes`. Partial inputs could otherwise
     /// use up the budget, and wait for each other.
-    pub fn try_grow(&self, charge: &mut Charge, bytes: usize, final_bytes: usize) -> bool {
+    pub fn try_grow(&self, charge: &mut BufferCharge, bytes: usize, final_bytes: usize) -> bool {
         if bytes <= charge.bytes().max(UNBUDGETED_BYTES) {
             return true;
         }
@@ -218,12 +218,12 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
 
     /// Counts a buffer, even beyond the limit.
     #[inline]
-    pub fn charge(&self, bytes: usize) -> Charge {
-        if bytes <= UNBUDGETED_BYTES { Charge::NONE } else { self.add(bytes).0 }
+    pub fn charge(&self, bytes: usize) -> BufferCharge {
+        if bytes <= UNBUDGETED_BYTES { BufferCharge::NONE } else { self.add(bytes).0 }
     }
 
     /// Counts a buffer. Also returns whether its pool was below the limit.
-    fn add(&self, bytes: usize) -> (Charge, bool) {
+    fn add(&self, bytes: usize) -> (BufferCharge, bool) {
         let Pools { medium, general, end_users, .. } = &*self.pools;
         let tenant = self.tenant;
         let is_medium =
@@ -231,19 +231,19 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
         let part = if is_medium { medium } else { general };
         let pool = if self.is_for_end_user { end_users } else { part };
         let had_room = pool.add(tenant, bytes) < pool.limit;
-        let entry = Entry { pool: Arc::clone(pool), tenant, bytes, peer_share: Charge::NONE };
-        (Charge { entry: Some(Box::new(entry)) }, had_room)
+        let entry = Entry { pool: Arc::clone(pool), tenant, bytes, peer_share: BufferCharge::NONE };
+        (BufferCharge { entry: Some(Box::new(entry)) }, had_room)
     }
 }
 
 /// Bytes that count against a [`BufferBudget`] until this is dropped.
 #[derive(Debug, Default)]
-pub struct Charge {
+pub struct BufferCharge {
     entry: Option<Box<Entry>>,
 }
 
-impl Charge {
-    pub const NONE: Charge = Charge { entry: None };
+impl BufferCharge {
+    pub const NONE: BufferCharge = BufferCharge { entry: None };
 
     /// The size of the buffer, or 0 if it is too small to be counted.
     #[inline]
@@ -258,7 +258,7 @@ struct Entry {
     tenant: Option<TenantSlot>,
     bytes: usize,
     /// The same bytes, charged to another broker's share if the buffer is for that broker.
-    peer_share: Charge,
+    peer_share: BufferCharge,
 }
 
 impl Drop for Entry {
@@ -275,7 +275,7 @@ mod tests {
     fn inputs_that_grow_in_step_do_not_wait_for_each_other() {
         const FINAL_BYTES: usize = 8 << 20;
         let budget = BufferBudget::new(256 << 20);
-        let mut inputs = Vec::from_iter((0..200).map(|_| (Charge::NONE, UNBUDGETED_BYTES)));
+        let mut inputs = Vec::from_iter((0..200).map(|_| (BufferCharge::NONE, UNBUDGETED_BYTES)));
         while !inputs.is_empty() {
             let mut has_progress = false;
             for (charge, bytes) in &mut inputs {

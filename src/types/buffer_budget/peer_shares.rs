@@ -5,7 +5,7 @@
 use std::ops::Deref;
 
 use super::pool::is_below_share;
-use super::{BufferBudget, Charge, Pools, TenantBudget};
+use super::{BufferBudget, BufferCharge, Pools, TenantBudget};
 use crate::PeerSlot;
 use crate::limits::MEDIUM_BUFFER_BYTES;
 
@@ -30,7 +30,7 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
 
     /// Like [`Self::charge`], and also charges the share of `peer` if there is one.
     #[inline]
-    pub fn charge_for(&self, peer: Option<PeerSlot>, bytes: usize) -> Charge {
+    pub fn charge_for(&self, peer: Option<PeerSlot>, bytes: usize) -> BufferCharge {
         let mut charge = self.charge(bytes);
         if let (Some(entry), Some(peer)) = (&mut charge.entry, peer) {
             entry.peer_share = self.share(peer).charge(bytes);
@@ -39,7 +39,7 @@ impl<P: Deref<Target = Pools>> BufferBudget<P> {
     }
 
     /// Like [`Self::try_charge`], within the share of `peer` if there is one.
-    pub fn try_charge_for(&self, peer: Option<PeerSlot>, bytes: usize) -> Option<Charge> {
+    pub fn try_charge_for(&self, peer: Option<PeerSlot>, bytes: usize) -> Option<BufferCharge> {
         (bytes <= self.allowed_bytes_for(peer)).then(|| self.charge_for(peer, bytes))
     }
 

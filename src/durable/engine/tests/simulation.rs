@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::failures::{Lock, lock_queue, statement_error};
 use super::*;
 use crate::admin::Scope;
-use crate::engine::shares::PinBudget;
+use crate::engine::budget::PinBudget;
 
 #[derive(Default)]
 struct Model {

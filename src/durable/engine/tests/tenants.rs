@@ -3,8 +3,8 @@
 use super::failures::Lock;
 use super::*;
 use crate::admin::Scope;
-use crate::engine::InboxLimits;
-use crate::engine::shares::Shares;
+use crate::engine::InboxBudget;
+use crate::engine::budget::EngineBudget;
 use crate::storage::lease_id::{lease_scope, new_lease_id};
 
 const BUSY: TenantId = TenantId::from_u128(10);
@@ -74,7 +74,7 @@ fn blocked_requests_leave_room_for_other_tenants() {
 #[test]
 fn long_polls_leave_room_for_other_tenants() {
     let mut engine = with_tenancy();
-    engine.scheduler.long_poll_shares = Shares::new(8, true);
+    engine.scheduler.long_poll_budget = EngineBudget::new(8, true);
     let waiting = [(); 4].map(|()| engine.park(pop("empty")));
     let excess = engine.start(Command::Pop(Pop { wait_ms: Some(1_000), ..pop("empty") }));
     assert!(is_overloaded(&engine, excess));
@@ -96,7 +96,7 @@ fn inbox_leaves_room_for_other_tenants() {
     };
     // The slots limit small requests, and the memory limits large ones.
     for (acks, expected) in [(vec![], 2_048), (vec![ack], 31)] {
-        let limits = InboxLimits::new(1, true, 256 << 20);
+        let limits = InboxBudget::new(1, true, 256 << 20);
         let admit = |tenant| {
             limits.admit(0, EngineRequest::new(RequestId::NONE, tenant, Command::Ack(acks.clone())))
         };

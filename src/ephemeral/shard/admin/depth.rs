@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::shard::partition::Ring;
 use crate::shard::queue::LocalQueue;
 use crate::types::{Depth, GroupDepth, GroupId, PartitionDepth};
-use queen_types::{Charge, QUEUE_MODE_GROUP};
+use queen_types::{BufferCharge, QUEUE_MODE_GROUP};
 
 /// Accumulates a depth report, one ring at a time.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl DepthScan {
             waiting: shared.waiters(),
             groups,
             partitions,
-            charge: Charge::NONE,
+            charge: BufferCharge::NONE,
         }
     }
 }

@@ -20,7 +20,7 @@ use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::CURSOR_BYTES;
 use crate::types::{Delivered, GroupId, Pop, Popped, Reply};
 use queen_types::limits;
-use queen_types::{Charge, RequestError, RequestId, TenantId};
+use queen_types::{BufferCharge, RequestError, RequestId, TenantId};
 
 /// The cost of a ring that has nothing to deliver, in the unit of [`limits::EXPIRE_STEP_MAX`].
 const EMPTY_RING_STEPS: usize = 8;
@@ -329,7 +329,7 @@ impl Shard {
             incarnation: self.settings.incarnation,
             auto_ack: false,
             messages: Vec::new(),
-            charge: Charge::NONE,
+            charge: BufferCharge::NONE,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Applies the response budget, which limits the memory of unsent responses, to pops and depth
 //! reports.
 //!
-//! A pop calls [`Shard::begin_take`] before it reads a ring. Its reply then holds a `Charge` until
+//! A pop calls [`Shard::begin_take`] before it reads a ring. Its reply then holds a `BufferCharge` until
 //! it has been sent.
 //!
 //! A pop is limited before it takes messages. Undoing it afterwards could lose `autoAck` messages,
@@ -13,7 +13,8 @@ use crate::shard::keys::QueueId;
 use crate::shard::partition::{ResponseSize, TakeParams};
 use crate::types::{Delivered, Reply};
 use queen_types::{
-    BufferBudget, Charge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError, TenantBudget, TenantId,
+    BufferBudget, BufferCharge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError, TenantBudget,
+    TenantId,
 };
 
 /// Estimated size of a partition or group in a depth report, excluding its name.
@@ -47,7 +48,7 @@ impl Shard {
         queue: QueueId,
         peer: Option<PeerSlot>,
         messages: &[Delivered],
-    ) -> Charge {
+    ) -> BufferCharge {
         self.response_budget(queue).charge_for(peer, response_bytes(messages))
     }
 
@@ -56,7 +57,7 @@ impl Shard {
         &self,
         peer: Option<PeerSlot>,
         queue: QueueId,
-    ) -> Result<Charge, RequestError> {
+    ) -> Result<BufferCharge, RequestError> {
         let local = &self.queues[queue];
         let rows = local.shared.partitions() as usize + local.groups.len();
         self.response_budget(queue)
@@ -77,7 +78,7 @@ impl Shard {
         let partitions = depth.partitions.iter().map(|row| &row.partition);
         let names = partitions.chain(depth.groups.iter().map(|row| &row.group));
         let bytes = names.map(|name| DEPTH_ROW_BYTES + name.len()).sum();
-        depth.charge = Charge::NONE;
+        depth.charge = BufferCharge::NONE;
         let Some(charge) = self.responses.for_tenant(tenant).try_charge_for(peer, bytes) else {
             return Reply::Rejected(RESPONSE_BUDGET_FULL);
         };

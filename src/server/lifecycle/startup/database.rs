@@ -6,7 +6,7 @@ use std::sync::Arc;
 use queen_config::{Config, DatabaseChoice};
 
 use queen_durable::engine::{
-    CacheLimits, DatabaseMode, DurableSettings, EngineConfig, InboxLimits,
+    CacheLimits, DatabaseMode, DurableSettings, EngineConfig, InboxBudget,
 };
 use queen_durable::query::{QueryConfig, QueryPool};
 use queen_durable::retention::config::RetentionConfig;
@@ -65,7 +65,7 @@ pub(super) fn start(
     };
     let engines = engine_configs(config, shared, &database)?;
     let inbox_limits =
-        InboxLimits::new(engines.len(), config.tenancy.header, config.memory.item_bytes());
+        InboxBudget::new(engines.len(), config.tenancy.header, config.memory.item_bytes());
     let (senders, inboxes): (_, Vec<_>) =
         engines.iter().map(|_| crossbeam_channel::bounded(inbox_limits.capacity())).unzip();
     let (catalog, catalog_inbox) = crossbeam_channel::bounded(limits::ENGINE_REQUESTS_MAX);

@@ -11,11 +11,11 @@ use queen_types::{TenantId, TenantLedger, fits_fair_share};
 pub(super) type EntrySize = (TenantId, usize);
 
 #[derive(Debug, Default)]
-pub(super) struct TenantShares {
+pub(super) struct SpoolLedger {
     bytes: TenantLedger,
 }
 
-impl TenantShares {
+impl SpoolLedger {
     /// Returns the first tenant whose share is too small for its `entries`.
     pub(super) fn find_exceeded(
         &self,

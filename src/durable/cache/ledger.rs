@@ -10,17 +10,17 @@ use hashbrown::hash_map::Entry;
 use super::CacheEntry;
 use queen_types::{TenantId, TenantLedger};
 
-/// Approximate bytes that an entry occupies in [`TenantShares`].
+/// Approximate bytes that an entry occupies in [`CacheLedger`].
 pub(super) const OWNER_OVERHEAD_BYTES: usize = 96;
 
 /// Empty without tenancy.
 #[derive(Debug, Default)]
-pub(super) struct TenantShares {
+pub(super) struct CacheLedger {
     owners: HashMap<CacheEntry, TenantId>,
     bytes: TenantLedger,
 }
 
-impl TenantShares {
+impl CacheLedger {
     /// Counts an entry of `bytes` for a tenant, unless it already has an owner.
     pub(super) fn assign(&mut self, entry: CacheEntry, tenant: TenantId, bytes: usize) {
         if let Entry::Vacant(owner) = self.owners.entry(entry) {

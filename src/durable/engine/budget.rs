@@ -1,4 +1,4 @@
-//! Limits that the tenants of an engine share: slots in its inbox, memory for decoded requests, and
+//! Budgets that the tenants of an engine share: slots in its inbox, memory for decoded requests, and
 //! cache entries that blocked requests keep from being evicted.
 
 use std::sync::{Arc, Mutex};
@@ -13,15 +13,15 @@ use queen_types::{LogGroup, TenantId, TenantLedger};
 
 /// A limit and its use: per tenant with tenancy, and otherwise only in total.
 #[derive(Debug)]
-pub(super) struct Shares {
+pub(super) struct EngineBudget {
     ledger: TenantLedger,
     limit: usize,
     has_tenancy: bool,
 }
 
-impl Shares {
-    pub(super) fn new(limit: usize, has_tenancy: bool) -> Shares {
-        Shares { ledger: TenantLedger::default(), limit, has_tenancy }
+impl EngineBudget {
+    pub(super) fn new(limit: usize, has_tenancy: bool) -> EngineBudget {
+        EngineBudget { ledger: TenantLedger::default(), limit, has_tenancy }
     }
 
     pub(super) fn held(&self, tenant: TenantId) -> usize {
@@ -51,14 +51,14 @@ impl Shares {
 /// One request at a time is exempt, so that a request of any size finishes. Others that do not fit
 /// pin nothing, and load again what is evicted while they wait.
 pub(super) struct PinBudget {
-    bytes: Shares,
+    bytes: EngineBudget,
     charges: HashMap<Ticket, (TenantId, usize)>,
     exempt: Option<Ticket>,
 }
 
 impl PinBudget {
     pub(super) fn new(limit_bytes: usize, has_tenancy: bool) -> PinBudget {
-        let bytes = Shares::new(limit_bytes, has_tenancy);
+        let bytes = EngineBudget::new(limit_bytes, has_tenancy);
         PinBudget { bytes, charges: HashMap::new(), exempt: None }
     }
 
@@ -93,52 +93,52 @@ impl PinBudget {
     }
 }
 
-/// Part of a limit that threads share. Dropping it returns that part.
+/// An amount that counts against an [`InboxBudget`] until this is dropped.
 #[derive(Debug)]
-pub struct Permit {
-    shares: Arc<Mutex<Shares>>,
+pub struct InboxCharge {
+    budget: Arc<Mutex<EngineBudget>>,
     tenant: TenantId,
     amount: usize,
 }
 
-impl Permit {
+impl InboxCharge {
     fn acquire(
-        shares: &Arc<Mutex<Shares>>,
+        budget: &Arc<Mutex<EngineBudget>>,
         tenant: TenantId,
         amount: usize,
-    ) -> Option<Box<Permit>> {
-        let mut locked = lock(shares);
+    ) -> Option<Box<InboxCharge>> {
+        let mut locked = lock(budget);
         // A request that exceeds the limit runs alone, instead of being rejected forever.
         let amount = amount.min(locked.limit);
         locked.fits(tenant, amount).then(|| {
             locked.add(tenant, amount);
-            Box::new(Permit { shares: Arc::clone(shares), tenant, amount })
+            Box::new(InboxCharge { budget: Arc::clone(budget), tenant, amount })
         })
     }
 }
 
-impl Drop for Permit {
+impl Drop for InboxCharge {
     fn drop(&mut self) {
-        lock(&self.shares).remove(self.tenant, self.amount);
+        lock(&self.budget).remove(self.tenant, self.amount);
     }
 }
 
 /// Decides whether a client's request may enter an engine's inbox. Clones share the limits.
 #[derive(Clone, Debug)]
-pub struct InboxLimits {
+pub struct InboxBudget {
     /// By log group, the requests that have not been planned yet. Empty without tenancy, where the
     /// capacity of the inbox suffices.
-    slots: Vec<Arc<Mutex<Shares>>>,
-    item_bytes: Arc<Mutex<Shares>>,
+    slots: Vec<Arc<Mutex<EngineBudget>>>,
+    item_bytes: Arc<Mutex<EngineBudget>>,
 }
 
-impl InboxLimits {
-    pub fn new(log_groups: usize, has_tenancy: bool, item_bytes: usize) -> InboxLimits {
-        let shares = |limit| Arc::new(Mutex::new(Shares::new(limit, has_tenancy)));
+impl InboxBudget {
+    pub fn new(log_groups: usize, has_tenancy: bool, item_bytes: usize) -> InboxBudget {
+        let budget = |limit| Arc::new(Mutex::new(EngineBudget::new(limit, has_tenancy)));
         let slots = (0..log_groups).filter(|_| has_tenancy);
-        InboxLimits {
-            slots: slots.map(|_| shares(ENGINE_SHARED_REQUESTS_MAX)).collect(),
-            item_bytes: shares(item_bytes),
+        InboxBudget {
+            slots: slots.map(|_| budget(ENGINE_SHARED_REQUESTS_MAX)).collect(),
+            item_bytes: budget(item_bytes),
         }
     }
 
@@ -149,18 +149,18 @@ impl InboxLimits {
 
     /// The used part of the fullest limit, from 0 to 1.
     pub fn fill(&self) -> f64 {
-        let all = self.slots.iter().chain([&self.item_bytes]).map(|shares| lock(shares));
-        all.map(|shares| shares.ledger.total() as f64 / shares.limit as f64).fold(0.0, f64::max)
+        let all = self.slots.iter().chain([&self.item_bytes]).map(|budget| lock(budget));
+        all.map(|budget| budget.ledger.total() as f64 / budget.limit as f64).fold(0.0, f64::max)
     }
 
     /// Charges a request, or returns `None` if it exceeds a limit.
     pub fn admit(&self, log_group: LogGroup, mut request: EngineRequest) -> Option<EngineRequest> {
         if let Some(slots) = self.slots.get(log_group) {
-            request.slot = Some(Permit::acquire(slots, request.tenant, 1)?);
+            request.slot = Some(InboxCharge::acquire(slots, request.tenant, 1)?);
         }
         let bytes = request.command.item_bytes();
         if bytes > UNBUDGETED_BYTES {
-            request.memory = Some(Permit::acquire(&self.item_bytes, request.tenant, bytes)?);
+            request.memory = Some(InboxCharge::acquire(&self.item_bytes, request.tenant, bytes)?);
         }
         Some(request)
     }

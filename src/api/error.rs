@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::JSON;
-use super::ttl::FieldError;
 use super::write_json::put_json;
 use queen_auth::{AuthError, OriginError, ScopeDenied};
 use queen_http::{ParseError, ResponseHead, ResponseStyle, Written, write_response};
@@ -430,6 +429,50 @@ fn challenge(err: AuthError) -> &'static str {
         AuthError::MalformedHeader => r#"Bearer realm="queen", error="invalid_request""#,
         _ if err.is_forbidden() => r#"Bearer realm="queen", error="insufficient_scope""#,
         _ => r#"Bearer realm="queen", error="invalid_token""#,
+    }
+}
+
+/// An invalid field. It converts to a 400 response of either storage class.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FieldError {
+    /// Such as `ttl_negative`. Ephemeral routes return it as `reason`.
+    pub code: &'static str,
+    /// The JSON path, such as `items[1].ttlMs`.
+    pub field: String,
+    /// Follows the path in the message, as in "must not be negative".
+    pub problem: String,
+}
+
+impl FieldError {
+    pub fn new(code: &'static str, field: impl Into<String>, problem: impl Into<String>) -> Self {
+        FieldError { code, field: field.into(), problem: problem.into() }
+    }
+
+    /// Prepends the path of the enclosing object.
+    pub fn within(mut self, object: impl std::fmt::Display) -> FieldError {
+        self.field = format!("{object}.{}", self.field);
+        self
+    }
+
+    fn message(&self) -> String {
+        format!("{} {}", self.field, self.problem)
+    }
+}
+
+impl From<FieldError> for ApiError {
+    fn from(err: FieldError) -> ApiError {
+        let message = err.message();
+        ApiError::new(ErrorKind::Field(Box::new(err)), message)
+    }
+}
+
+impl From<FieldError> for RequestError {
+    fn from(err: FieldError) -> RequestError {
+        RequestError::BadRequest {
+            text: err.message(),
+            reason: Some(err.code),
+            field: Some(err.field),
+        }
     }
 }
 

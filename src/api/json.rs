@@ -12,15 +12,14 @@ use serde::de::{
 };
 use serde_json::value::RawValue;
 
-use super::BodyBytes;
 use super::raw_json::RESERVED_KEY;
 use super::unknown::unknown_name;
+use super::{BodyBytes, excerpt};
 use queen_types::RequestError;
 use queen_types::limits::BATCH_ITEMS_MAX;
 
 /// Error messages are truncated to this length because they can quote client input.
 const ERROR_CHARS_MAX: usize = 200;
-const EXCERPT_CHARS_MAX: usize = 64;
 
 /// A JSON object with a fixed set of keys. Other keys are rejected.
 pub trait Fields<'a>: Default {
@@ -55,14 +54,6 @@ fn parse_text<'a, F: Fields<'a>>(text: &'a str) -> Result<F, serde_json::Error> 
     let fields = Object(PhantomData).deserialize(&mut deserializer)?;
     deserializer.end()?;
     Ok(fields)
-}
-
-/// Truncates client input for quoting in an error message.
-pub fn excerpt(text: &str) -> String {
-    match text.char_indices().nth(EXCERPT_CHARS_MAX) {
-        None => text.to_owned(),
-        Some((end, _)) => format!("{}...", &text[..end]),
-    }
 }
 
 /// Formats an error, truncating long messages but keeping the line and column.

@@ -5,7 +5,9 @@
 //! through [`Request::json`] and [`JsonResponse::new`]. Push, pop and ack use the hand-written
 //! helpers in `json` and `write_json`, which avoid allocation.
 
+mod body;
 mod error;
+mod excerpt;
 pub mod json;
 pub mod nesting;
 pub mod openapi;
@@ -19,10 +21,11 @@ pub mod ttl;
 pub mod unknown;
 pub mod write_json;
 
+pub use body::BodyBytes;
 pub use error::{
-    ApiError, ErrorBody, ErrorEnvelope, ErrorKind, Failure, OperationError, ROLLED_BACK,
+    ApiError, ErrorBody, ErrorEnvelope, ErrorKind, Failure, FieldError, OperationError, ROLLED_BACK,
 };
-pub use request::{BodyBytes, Request};
-pub use request::{query_flag, query_values};
+pub use excerpt::excerpt;
+pub use request::{Request, query_flag, query_values};
 pub use response::JsonResponse;
 pub use response::{JSON, write_json_response};

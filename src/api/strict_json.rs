@@ -11,7 +11,8 @@ use std::marker::PhantomData;
 use serde::de::value::StrDeserializer;
 use serde::de::{Deserialize, DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
-use super::json::{NoString, Text, describe, excerpt};
+use super::excerpt;
+use super::json::{NoString, Text, describe};
 use super::nesting::is_deeper_than;
 use super::unknown::unknown_name;
 use queen_types::limits::{BATCH_ITEMS_MAX, NESTING_MAX};

@@ -3,54 +3,8 @@
 
 use serde_json::value::RawValue;
 
-use super::json::excerpt;
-use super::{ApiError, ErrorKind};
-use queen_types::RequestError;
+use super::{FieldError, excerpt};
 use queen_types::limits::TTL_MS_MAX;
-
-/// An invalid field. It converts to a 400 response of either storage class.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FieldError {
-    /// Such as `ttl_negative`. Ephemeral routes return it as `reason`.
-    pub code: &'static str,
-    /// The JSON path, such as `items[1].ttlMs`.
-    pub field: String,
-    /// Follows the path in the message, as in "must not be negative".
-    pub problem: String,
-}
-
-impl FieldError {
-    pub fn new(code: &'static str, field: impl Into<String>, problem: impl Into<String>) -> Self {
-        FieldError { code, field: field.into(), problem: problem.into() }
-    }
-
-    /// Prepends the path of the enclosing object.
-    pub fn within(mut self, object: impl std::fmt::Display) -> FieldError {
-        self.field = format!("{object}.{}", self.field);
-        self
-    }
-
-    fn message(&self) -> String {
-        format!("{} {}", self.field, self.problem)
-    }
-}
-
-impl From<FieldError> for ApiError {
-    fn from(err: FieldError) -> ApiError {
-        let message = err.message();
-        ApiError::new(ErrorKind::Field(Box::new(err)), message)
-    }
-}
-
-impl From<FieldError> for RequestError {
-    fn from(err: FieldError) -> RequestError {
-        RequestError::BadRequest {
-            text: err.message(),
-            reason: Some(err.code),
-            field: Some(err.field),
-        }
-    }
-}
 
 /// The two JSON keys of a duration field, and whether 0 is valid.
 #[derive(Clone, Copy, Debug)]

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::de::value::Error;
 use serde::de::{Deserialize, Deserializer, Error as _, IgnoredAny, MapAccess, Visitor};
 
-use super::json::excerpt;
+use super::excerpt;
 use queen_types::closest_name;
 
 /// Returns the error message for a `name` that is not in `known`. `noun` is, for example, "field".

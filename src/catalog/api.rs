@@ -9,11 +9,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::PolicyChange;
-use queen_api::json::excerpt;
 use queen_api::openapi::{Doc, Tag};
-use queen_api::ttl::{FieldError, QUEUE_EXPIRES, TTL};
+use queen_api::ttl::{QUEUE_EXPIRES, TTL};
 use queen_api::unknown::field_names;
-use queen_api::{ApiError, JsonResponse, Request};
+use queen_api::{ApiError, FieldError, JsonResponse, Request, excerpt};
 use queen_types::limits::{DURABLE_RETRY_LIMIT_MAX, DURABLE_SECONDS_MAX, RETRY_DELAY_MS_MAX};
 use queen_types::{
     DurableDefaults, NamePattern, PolicyClass, PolicyDefinition, QueueName, QueuePolicy,

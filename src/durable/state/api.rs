@@ -9,9 +9,9 @@ use std::ops::RangeInclusive;
 use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use queen_api::json::{NoString, excerpt};
+use queen_api::json::NoString;
 use queen_api::unknown::unknown_name;
-use queen_api::{ApiError, ErrorKind, Request};
+use queen_api::{ApiError, ErrorKind, Request, excerpt};
 
 const FIELDS_MAX: usize = 64;
 /// Longer arrays are cut to this length, which exceeds every limit that is checked afterwards.

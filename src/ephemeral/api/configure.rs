@@ -11,11 +11,11 @@ use serde_json::value::RawValue;
 use super::options::OptionsView;
 use super::{bad_request, queue_name, read_ttl};
 use crate::types::{Command, Configure, EffectiveOptions, Policy, QueueOptions, WindowBuffer};
-use queen_api::json::{excerpt, required};
+use queen_api::json::required;
 use queen_api::openapi::{Doc, Tag};
-use queen_api::ttl::{DurationField, FieldError, QUEUE_EXPIRES, Unsigned};
+use queen_api::ttl::{DurationField, QUEUE_EXPIRES, Unsigned};
 use queen_api::unknown::amqp_advice;
-use queen_api::{JsonResponse, Request, strict_json};
+use queen_api::{FieldError, JsonResponse, Request, excerpt, strict_json};
 use queen_types::RequestError;
 use queen_types::limits;
 

@@ -13,11 +13,10 @@ use serde_json::value::RawValue;
 
 use super::{OptionsView, validate};
 use crate::types::{Command, Configure, Configured, OnExpired, OptionChange, OptionChanges};
-use queen_api::json::excerpt;
 use queen_api::openapi::{Doc, Tag};
-use queen_api::ttl::{DurationField, FieldError, QUEUE_EXPIRES, TTL};
+use queen_api::ttl::{DurationField, QUEUE_EXPIRES, TTL};
 use queen_api::unknown::{field_names, first_unknown_key, unknown_name};
-use queen_api::{ApiError, ErrorKind, JsonResponse, Request, strict_json};
+use queen_api::{ApiError, ErrorKind, FieldError, JsonResponse, Request, excerpt, strict_json};
 use queen_auth::Access;
 use queen_types::limits::{self, DURABLE_SECONDS_MAX};
 

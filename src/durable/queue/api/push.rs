@@ -15,10 +15,10 @@ use crate::types::{Command, PushItem, PushOutcome, PushStatus, PushWarnings};
 use queen_api::json::{Fields, Items, NullableText, parse_body, store};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::raw_json::RawJson;
-use queen_api::ttl::{FieldError, TTL};
+use queen_api::ttl::TTL;
 use queen_api::unknown::unknown_name;
 use queen_api::write_json::{put, put_json, put_signed, put_text};
-use queen_api::{ApiError, BodyBytes, ErrorKind, Request};
+use queen_api::{ApiError, BodyBytes, ErrorKind, FieldError, Request};
 use queen_types::limits;
 
 /// Content type of the SDKs' opt-in binary push format, which this broker does not support.

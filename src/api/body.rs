@@ -1,0 +1,53 @@
+//! The body of a request, and the payloads that are taken from it.
+
+use bytes::Bytes;
+
+/// A request body with its transfer framing removed.
+#[derive(Clone, Copy, Debug)]
+pub struct BodyBytes<'a> {
+    pub text: &'a [u8],
+    owned: Option<&'a Bytes>,
+}
+
+impl<'a> BodyBytes<'a> {
+    /// Wraps a body in the connection's read buffer, which is reused after the request.
+    pub fn borrowed(text: &'a [u8]) -> BodyBytes<'a> {
+        BodyBytes { text, owned: None }
+    }
+
+    /// Wraps a body that has its own allocation, which a large payload can share.
+    pub fn owned(body: &'a Bytes) -> BodyBytes<'a> {
+        BodyBytes { text: body, owned: Some(body) }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.text.is_empty()
+    }
+
+    /// Returns the body as text, or an error message if it is empty or not UTF-8.
+    #[inline]
+    pub fn as_str(&self) -> Result<&'a str, String> {
+        if self.is_empty() {
+            return Err("a JSON body is required".to_owned());
+        }
+        std::str::from_utf8(self.text).map_err(|err| {
+            format!("the body is not UTF-8: bad byte at offset {}", err.valid_up_to())
+        })
+    }
+
+    /// Converts `payload`, a slice of this body, to owned bytes.
+    ///
+    /// The allocation is shared only if the payload fills at least half of it, so that a small
+    /// message never keeps a large buffer alive.
+    #[inline]
+    pub fn share_or_copy(&self, payload: impl AsRef<[u8]>) -> Bytes {
+        const SHARED_BYTES_MIN: usize = 4 * 1024;
+        let payload = payload.as_ref();
+        match self.owned {
+            Some(body) if payload.len() >= SHARED_BYTES_MIN && payload.len() >= body.len() / 2 => {
+                body.slice_ref(payload)
+            }
+            _ => Bytes::copy_from_slice(payload),
+        }
+    }
+}

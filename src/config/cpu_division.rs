@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::Host;
 use super::pinning::{self, Pin, cpu_list};
-use super::topology::{Topology, cpus_of};
+use super::topology::{Topology, cpus_of, union};
 
 /// The CPUs of a broker with embedded PostgreSQL, and of its load. Displays as shell assignments.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl CpuDivision {
 
     /// Names the isolated CPUs of `host` that this division leaves idle, and the remedy.
     pub fn isolation_warning(&self, host: &Host<'_>) -> Option<String> {
-        pinning::isolation_warning(&pinning::union(&self.broker, &self.load), host)
+        pinning::isolation_warning(&union(&self.broker, &self.load), host)
     }
 
     fn on_one_core(topology: &Topology) -> CpuDivision {

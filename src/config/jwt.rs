@@ -8,12 +8,6 @@ use super::secret::Secret;
 use super::settings::JwtArgs;
 use queen_auth::{Algorithm, AlgorithmFamily, DecodingKey, TokenSettings, parse_key};
 
-/// Accepted values of `JWT_ALGORITHM`.
-pub(super) const ALGORITHMS: [&str; 12] = [
-    "hs256", "hs384", "hs512", "rs256", "rs384", "rs512", "ps256", "ps384", "ps512", "es256",
-    "es384", "eddsa",
-];
-
 /// Settings that apply only when `JWT_ENABLED` is on.
 const JWT_SETTINGS: [&str; 16] = [
     "JWT_ALGORITHM",
@@ -233,7 +227,7 @@ mod tests {
 
     #[test]
     fn invalid_key_is_rejected_and_redacted() {
-        for algorithm_name in ALGORITHMS {
+        for algorithm_name in crate::settings::ALGORITHMS {
             let name =
                 if algorithm_name.starts_with("hs") { "JWT_SECRET" } else { "JWT_PUBLIC_KEY" };
             let environment = [("JWT_ENABLED", "1"), ("JWT_ALGORITHM", algorithm_name)];

@@ -5,7 +5,7 @@
 
 use super::Config;
 use super::parse::Loader;
-use super::settings::Settings;
+use super::settings::{Settings, TOTAL_BYTES_MAX, TOTAL_BYTES_MIN};
 use queen_types::limits::{ENGINE_ITEM_BYTES_MAX, LINKS_BYTES_MAX, READ_BYTES_MAX, SHARDS_MAX};
 use queen_types::{UserLimits, UserTotals};
 
@@ -13,12 +13,6 @@ const MIB: u64 = 1 << 20;
 
 /// Set aside for the program itself and the processes of embedded PostgreSQL.
 const RESERVED_BYTES: u64 = 128 * MIB;
-
-/// The smallest total that keeps the defaults within the valid ranges of their settings.
-pub(super) const TOTAL_BYTES_MIN: u64 = 64 * MIB;
-
-/// Version 1 of control groups reports the absence of a limit as a number above this.
-pub(super) const TOTAL_BYTES_MAX: u64 = 1 << 50;
 
 /// The memory of the broker and its embedded PostgreSQL, and the limits that follow from it but
 /// have no setting.

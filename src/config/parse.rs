@@ -6,12 +6,12 @@
 use std::collections::HashMap;
 use std::error::Error as _;
 use std::ffi::{OsStr, OsString};
+use std::net::SocketAddr;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 
 use super::settings::{ENV_ALIASES, Settings};
-use super::variables::{is_service_link, service_link_warning};
 
 /// Accumulates errors and warnings while the configuration is built.
 #[derive(Default)]
@@ -167,6 +167,23 @@ pub(super) fn group_names<Group: Args>() -> Vec<String> {
 /// Names of all environment variables that the broker reads, including aliases.
 pub(super) fn setting_names() -> Vec<String> {
     Settings::command().get_arguments().flat_map(env_names).map(str::to_owned).collect()
+}
+
+/// Whether this is the variable `SERVICE_PORT=tcp://ADDRESS:PORT`, which Kubernetes sets for every
+/// service in a pod's namespace.
+pub(super) fn is_service_link(name: &str, value: &OsStr) -> bool {
+    let url = value.to_str().and_then(|value| value.split_once("://"));
+    name.ends_with("_PORT")
+        && url.is_some_and(|(protocol, address)| {
+            ["tcp", "udp", "sctp"].contains(&protocol) && address.parse::<SocketAddr>().is_ok()
+        })
+}
+
+pub(super) fn service_link_warning(name: &str) -> String {
+    format!(
+        "{name} is a Kubernetes service link and is ignored; set `enableServiceLinks: false` in \
+         the pod's spec"
+    )
 }
 
 #[cfg(test)]

@@ -1,12 +1,10 @@
 //! Chooses the number of shards (event loop threads), and assigns CPUs to them and to the engine
 //! (the thread that runs durable queues). Learns about the machine only from a [`Host`].
 
-use std::collections::BTreeSet;
-
 use queen_types::limits::SHARDS_MAX;
 
 use super::Host;
-use super::topology::{Core, Topology, cpus_of};
+use super::topology::{Core, Topology, cpus_of, parse_cpu_list, union};
 
 const CPUSET_REMEDY: &str =
     "extend the cgroup's cpuset (systemd's AllowedCPUs=, Docker's --cpuset-cpus)";
@@ -49,34 +47,6 @@ impl Pin {
             Pin::Auto | Pin::Off => SHARDS_MAX,
         }
     }
-}
-
-/// Returns the CPUs that are in either list, ascending.
-pub(super) fn union(first: &[usize], second: &[usize]) -> Vec<usize> {
-    BTreeSet::from_iter(first.iter().chain(second).copied()).into_iter().collect()
-}
-
-/// Parses a list such as `0,2-5`, the format of `QUEEN_PIN` and of sysfs.
-pub(super) fn parse_cpu_list(text: &str) -> Option<Vec<usize>> {
-    let mut cpus = Vec::new();
-    for part in text.split(',') {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let first = cpu_number(first)?;
-        let last = cpu_number(last)?;
-        if first > last {
-            return None;
-        }
-        cpus.extend((first..=last).map(usize::from));
-    }
-    Some(cpus)
-}
-
-/// `u16` covers any real machine and limits the size of an expanded range.
-fn cpu_number(text: &str) -> Option<u16> {
-    let text = text.trim();
-    // `parse` alone would accept a leading plus sign.
-    let digits = text.bytes().all(|byte| byte.is_ascii_digit());
-    digits.then(|| text.parse().ok()).flatten()
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

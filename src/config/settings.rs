@@ -12,12 +12,22 @@ use clap::{Args, Parser};
 use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 
 use super::Spin;
-use super::jwt::ALGORITHMS;
-use super::memory::{TOTAL_BYTES_MAX, TOTAL_BYTES_MIN};
 use super::pinning::Pin;
 use super::secret::{EncryptionKey, Secret};
 use super::unit::Unit;
 use queen_types::limits;
+
+/// Accepted values of `JWT_ALGORITHM`.
+pub(super) const ALGORITHMS: [&str; 12] = [
+    "hs256", "hs384", "hs512", "rs256", "rs384", "rs512", "ps256", "ps384", "ps512", "es256",
+    "es384", "eddsa",
+];
+
+/// The smallest memory total that keeps the defaults within the valid ranges of their settings.
+pub(super) const TOTAL_BYTES_MIN: u64 = 64 << 20;
+
+/// Version 1 of control groups reports the absence of a limit as a number above this.
+pub(super) const TOTAL_BYTES_MAX: u64 = 1 << 50;
 
 /// Pairs of an environment variable and the alias that is read if it is unset.
 pub(super) const ENV_ALIASES: &[(&str, &str)] = &[

@@ -2,9 +2,7 @@
 //! The files are described in the kernel's `Documentation/ABI` and `admin-guide/cputopology`.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-
-use super::pinning::parse_cpu_list;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the contents of a file under `/sys` or `/proc`, or `None` if it cannot be read.
 pub type ReadFile<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -143,4 +141,32 @@ impl Sysfs<'_> {
         let interface = default.split('\t').next()?;
         self.0(&format!("/sys/class/net/{interface}/device/numa_node"))?.trim().parse().ok()
     }
+}
+
+/// Parses a list such as `0,2-5`, the format of `QUEEN_PIN` and of sysfs.
+pub(super) fn parse_cpu_list(text: &str) -> Option<Vec<usize>> {
+    let mut cpus = Vec::new();
+    for part in text.split(',') {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        let first = cpu_number(first)?;
+        let last = cpu_number(last)?;
+        if first > last {
+            return None;
+        }
+        cpus.extend((first..=last).map(usize::from));
+    }
+    Some(cpus)
+}
+
+/// `u16` covers any real machine and limits the size of an expanded range.
+fn cpu_number(text: &str) -> Option<u16> {
+    let text = text.trim();
+    // `parse` alone would accept a leading plus sign.
+    let digits = text.bytes().all(|byte| byte.is_ascii_digit());
+    digits.then(|| text.parse().ok()).flatten()
+}
+
+/// Returns the CPUs that are in either list, ascending.
+pub(super) fn union(first: &[usize], second: &[usize]) -> Vec<usize> {
+    BTreeSet::from_iter(first.iter().chain(second).copied()).into_iter().collect()
 }

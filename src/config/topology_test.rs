@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::load::tests::load_on;
-use crate::pinning::{cpu_list, parse_cpu_list};
+use crate::pinning::cpu_list;
+use crate::topology::parse_cpu_list;
 use crate::{CgroupLimits, Config, ConfigError, CpuDivision, Host};
 
 const SMT_8: &str = include_str!("topologies/8-smt.csv");

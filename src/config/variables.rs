@@ -1,33 +1,15 @@
 //! Warns about environment variables that look like settings but are not, such as misspellings. The
 //! entry point calls this after loading the configuration, and startup logs the warnings.
 
-use std::ffi::{OsStr, OsString};
-use std::net::SocketAddr;
+use std::ffi::OsString;
 
 use super::Config;
-use super::parse::setting_names;
+use super::parse::{is_service_link, service_link_warning, setting_names};
 use queen_types::closest_name;
 
 /// Prefixes that belong to clients and test scripts.
 const FOREIGN_PREFIXES: &[&str] =
     &["QUEEN_URL", "QUEEN_TOKEN", "QUEEN_TENANT", "QUEEN_SDK_", "QUEEN_BROKER", "QUEEN_TEST_"];
-
-/// Whether this is the variable `SERVICE_PORT=tcp://ADDRESS:PORT`, which Kubernetes sets for every
-/// service in a pod's namespace.
-pub(super) fn is_service_link(name: &str, value: &OsStr) -> bool {
-    let url = value.to_str().and_then(|value| value.split_once("://"));
-    name.ends_with("_PORT")
-        && url.is_some_and(|(protocol, address)| {
-            ["tcp", "udp", "sctp"].contains(&protocol) && address.parse::<SocketAddr>().is_ok()
-        })
-}
-
-pub(super) fn service_link_warning(name: &str) -> String {
-    format!(
-        "{name} is a Kubernetes service link and is ignored; set `enableServiceLinks: false` in \
-         the pod's spec"
-    )
-}
 
 impl Config {
     /// Adds a warning for each variable that has one of our prefixes or resembles a setting, but

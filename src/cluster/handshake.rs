@@ -23,9 +23,9 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use ring::hmac;
-use ring::rand::{self, SystemRandom};
 
-use super::view::{BrokerInfo, View};
+use super::secret::{Secret, random};
+use super::view::{BrokerInfo, Cluster, View};
 use queen_http::Head;
 use queen_runtime::{BlockingStream, Stream};
 use queen_tls as tls;
@@ -47,18 +47,12 @@ const SWITCHING_PROTOCOLS: &[u8] =
 const NONCE_BYTES: usize = 16;
 const MAC_BYTES: usize = 32;
 
-/// The key shared by all brokers of a database.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub(super) struct Secret(pub(super) Vec<u8>);
-
-impl Secret {
-    pub(super) fn generate() -> Secret {
-        Secret(random::<32>().to_vec())
+impl Cluster {
+    /// Checks a request for [`PEER_PATH`](super::PEER_PATH). Returns `None` unless it was signed
+    /// with the cluster secret for this incarnation.
+    pub fn authenticate(&self, head: &Head<'_>) -> Option<Handshake> {
+        Handshake::from_hello(&self.state().view.as_ref()?.secret, &self.incarnation, head)
     }
-}
-
-fn random<const N: usize>() -> [u8; N] {
-    rand::generate(&SystemRandom::new()).expect("the system provides random bytes").expose()
 }
 
 /// A handshake in progress.

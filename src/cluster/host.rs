@@ -1,11 +1,15 @@
 //! The [`Host`] trait, through which this crate executes and answers requests without knowing
 //! their contents.
 
+use std::io;
+use std::rc::Rc;
+
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::{LinkEvent, PeerRequest, PeerResponse};
-use queen_types::{BufferBudgets, LogGroup, RequestId, TenantId};
+use super::link::{CHUNK_BYTES, Link};
+use super::{LinkEvent, MessageLink, PeerRequest, PeerResponse, frame};
+use queen_types::{BrokerNumber, BufferBudgets, LogGroup, RequestId, TenantId};
 
 /// The callbacks through which forwarding uses the server on one core.
 pub trait Host {
@@ -81,4 +85,19 @@ pub enum LeaderError {
     Unavailable(String),
     /// Sent, but the link closed for the given reason before the response arrived.
     OutcomeUnknown(String),
+}
+
+/// Reports a new link to `host`, and returns its id.
+pub(super) fn open_link(link: &Rc<Link>, broker: Option<BrokerNumber>, host: &dyn Host) -> u32 {
+    let link = MessageLink::new(link, broker);
+    let id = link.id;
+    host.on_link_event(LinkEvent::Opened(link));
+    id
+}
+
+/// Passes a received message to `host`.
+pub(super) fn receive(host: &dyn Host, link: u32, fields: Bytes, body: Bytes) -> io::Result<()> {
+    // A small body would keep the whole read buffer alive.
+    let body = if body.len() <= CHUNK_BYTES { Bytes::copy_from_slice(&body) } else { body };
+    if host.on_message(link, &fields, body) { Ok(()) } else { Err(frame::protocol_error()) }
 }

@@ -16,9 +16,8 @@ use uuid::Uuid;
 
 use super::frame::{self, Frame, PeerRequest, PeerResponse};
 use super::link::{CHUNK_BYTES, Link};
-use super::messages::{self, LinkEvent, MessageLink};
 use super::view::PeerStatus;
-use super::{Cluster, Handshake, Host, LeaderError};
+use super::{Cluster, Handshake, Host, LeaderError, LinkEvent, host};
 use queen_runtime::{self as runtime, Stream};
 use queen_types::{RequestId, TenantId};
 
@@ -255,9 +254,9 @@ impl Inbound {
         }
 
         self.cluster.inbound_links.fetch_add(1, Ordering::Relaxed);
-        let id = MessageLink::open(&peer.link, None, &*self.host);
+        let id = host::open_link(&peer.link, None, &*self.host);
         let on_frame = |frame| match frame {
-            Frame::Message { fields, body } => messages::receive(&*self.host, id, fields, body),
+            Frame::Message { fields, body } => host::receive(&*self.host, id, fields, body),
             frame => self.on_frame(&peer, generation, frame),
         };
         let reason = peer.link.run(on_frame).await;

@@ -34,6 +34,7 @@ mod messages;
 mod outbound;
 mod owner_client;
 mod reachability;
+mod secret;
 mod settlement;
 mod spool_reports;
 mod store;
@@ -52,8 +53,7 @@ pub use leader_client::{LeaderClient, RequestKind};
 pub use messages::{LinkEvent, MessageLink};
 pub use outbound::RemoteDelivery;
 pub use owner_client::{BrokerStatus, OwnerClient, OwnerError, OwnerHost, OwnerRequest, Target};
-pub use spool_reports::DepartedBroker;
-pub use view::{Cluster, JoinState, Role};
+pub use view::{Cluster, DepartedBroker, JoinState, Role};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 

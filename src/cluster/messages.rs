@@ -1,17 +1,15 @@
-//! One-way messages on peer links, in either direction. Their contents are the [`Host`]'s concern.
+//! One-way messages on peer links, in either direction. Their contents are the `Host`'s concern.
 //!
 //! Nothing is acknowledged or repeated. The host is told when a link closes, and must assume that
 //! any message on it may have been lost.
 
 use std::cell::Cell;
-use std::io;
 use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::Host;
-use super::frame::{self, Frame};
-use super::link::{CHUNK_BYTES, Link};
+use super::frame::Frame;
+use super::link::Link;
 use queen_types::{BrokerNumber, MonoTime, TenantId};
 
 thread_local! {
@@ -31,7 +29,7 @@ pub struct MessageLink {
 /// What happens on the links of a core.
 pub enum LinkEvent {
     Opened(MessageLink),
-    /// The link closes once [`Host::uses_link`] is false, so it must not be used for anything new.
+    /// The link closes once `Host::uses_link` is false, so it must not be used for anything new.
     Retired(u32),
     Closed(u32),
     /// Occurs a few times per second while there are other brokers.
@@ -39,12 +37,10 @@ pub enum LinkEvent {
 }
 
 impl MessageLink {
-    /// Reports a new link to `host`, and returns its id.
-    pub(super) fn open(link: &Rc<Link>, broker: Option<BrokerNumber>, host: &dyn Host) -> u32 {
+    pub(super) fn new(link: &Rc<Link>, broker: Option<BrokerNumber>) -> MessageLink {
         let id = LAST_ID.get().wrapping_add(1);
         LAST_ID.set(id);
-        host.on_link_event(LinkEvent::Opened(MessageLink { id, broker, link: Rc::clone(link) }));
-        id
+        MessageLink { id, broker, link: Rc::clone(link) }
     }
 
     /// Queues a message. It may overtake large ones, unless they have the same `order_key`.
@@ -81,11 +77,4 @@ impl MessageLink {
     pub fn is_stalled(&self, now: MonoTime) -> bool {
         self.link.is_stalled(now)
     }
-}
-
-/// Passes a received message to `host`.
-pub(super) fn receive(host: &dyn Host, link: u32, fields: Bytes, body: Bytes) -> io::Result<()> {
-    // A small body would keep the whole read buffer alive.
-    let body = if body.len() <= CHUNK_BYTES { Bytes::copy_from_slice(&body) } else { body };
-    if host.on_message(link, &fields, body) { Ok(()) } else { Err(frame::protocol_error()) }
 }

@@ -7,30 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-
 use super::store::ClusterStore;
-use super::view::BrokerInfo;
+use super::view::SpoolReport;
 use queen_postgres::DbError;
-use queen_types::SpoolBacklog;
-
-/// A backlog, and the broker that has it on its disk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SpoolReport {
-    #[serde(rename = "member")]
-    pub(super) broker: BrokerInfo,
-    pub(super) backlog: SpoolBacklog,
-}
-
-/// A former broker whose spool has not been replayed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct DepartedBroker {
-    pub id: String,
-    pub address: String,
-    /// Messages in its spool, according to its last report.
-    pub buffered: u64,
-}
 
 /// Tracks which reports the database lacks.
 #[derive(Default)]

@@ -15,10 +15,9 @@ use tokio_postgres::{Row, Statement};
 use uuid::Uuid;
 
 use super::Cluster;
-use super::handshake::Secret;
+use super::secret::Secret;
 use super::settlement::PlacementId;
-use super::spool_reports::{DepartedBroker, SpoolReport};
-use super::view::{BrokerInfo, View};
+use super::view::{BrokerInfo, DepartedBroker, SpoolReport, View};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{ConnectOptions, DbError, ServerRules, Session};
 use queen_types::{LogGroup, Placement};

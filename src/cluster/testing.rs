@@ -3,7 +3,8 @@
 use bytes::BytesMut;
 
 use super::frame::Decoder;
-use super::handshake::{Handshake, Secret};
+use super::handshake::Handshake;
+use super::secret::Secret;
 use super::view::PeerStatus;
 use queen_http::Head;
 

@@ -9,14 +9,13 @@ use std::thread::Thread;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::detector::FAILURE_TIMEOUT;
-use super::handshake::{Handshake, Secret};
-use super::spool_reports::{DepartedBroker, SpoolReport};
-use queen_http::Head;
+use super::secret::Secret;
 use queen_runtime::{self as runtime, Notifier, WakeReceiver};
-use queen_types::{BrokerNumber, LogGroup, LogGroups, MonoTime, Placement, Pulse};
+use queen_types::{BrokerNumber, LogGroup, LogGroups, MonoTime, Placement, Pulse, SpoolBacklog};
 
 /// A broker that has joined the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +40,23 @@ pub(super) struct View {
     pub(super) placement: Placement,
     #[serde(skip)]
     pub(super) secret: Secret,
+}
+
+/// A backlog, and the broker that has it on its disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SpoolReport {
+    #[serde(rename = "member")]
+    pub(super) broker: BrokerInfo,
+    pub(super) backlog: SpoolBacklog,
+}
+
+/// A former broker whose spool has not been replayed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct DepartedBroker {
+    pub id: String,
+    pub address: String,
+    /// Messages in its spool, according to its last report.
+    pub buffered: u64,
 }
 
 /// The response to `GetView`: what a broker can tell a peer that has no database connection.
@@ -190,12 +206,6 @@ impl Cluster {
     /// The former brokers whose spools have not been replayed, as of the latest heartbeat.
     pub fn departed(&self) -> Vec<DepartedBroker> {
         self.state().departed.clone()
-    }
-
-    /// Checks a request for [`PEER_PATH`](super::PEER_PATH). Returns `None` unless it was signed
-    /// with the cluster secret for this incarnation.
-    pub fn authenticate(&self, head: &Head<'_>) -> Option<Handshake> {
-        Handshake::from_hello(&self.state().view.as_ref()?.secret, &self.incarnation, head)
     }
 
     /// Triggers a heartbeat now, because a peer seems to have a different view.

@@ -3,20 +3,18 @@
 //! A task that a handler spawns is polled outside it, and inherits nothing.
 
 use std::cell::RefCell;
-use std::ptr;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::Error;
-use crate::worker::{Worker, unless};
 
 thread_local! {
     static CURRENT: RefCell<Option<Parent>> = const { RefCell::new(None) };
 }
 
 pub(crate) struct Parent {
-    pub(crate) worker: *const Worker,
+    pub(crate) worker_id: usize,
     pub(crate) deadline: Instant,
     /// Only for a blocking handler, because an asynchronous one is dropped with its calls.
     pub(crate) cancellation: Option<Cancellation>,
@@ -41,8 +39,8 @@ impl Parent {
         result
     }
 
-    pub(crate) fn belongs_to(worker: &Worker) -> bool {
-        CURRENT.with_borrow(|parent| parent.as_ref().is_some_and(|it| ptr::eq(it.worker, worker)))
+    pub(crate) fn belongs_to(worker_id: usize) -> bool {
+        CURRENT.with_borrow(|parent| parent.as_ref().is_some_and(|it| it.worker_id == worker_id))
     }
 
     pub(crate) fn deadline() -> Option<Instant> {
@@ -64,5 +62,17 @@ pub(crate) async fn unless_cancelled<T>(
     match cancellation {
         None => call.await,
         Some(mut parent) => unless(parent.0.changed(), call).await.ok_or(Error::Cancelled)?,
+    }
+}
+
+/// Returns `None` if `cancelled` completes first.
+pub(crate) async fn unless<T>(
+    cancelled: impl Future,
+    future: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        _ = cancelled => None,
+        output = future => Some(output),
     }
 }

@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tungstenite::http::Uri;
 
 use crate::Error;
-use crate::transport::{Endpoint, Stream};
+use crate::endpoint::{Endpoint, Stream};
 use queen_dial::proxy_rules;
 
 const HEAD_BYTES_MAX: usize = 16 * 1024;

@@ -15,38 +15,12 @@ use tokio::time::Instant;
 use crate::data::Content;
 use crate::parent::Parent;
 use crate::registration::Registration;
+use crate::serve_options::ServeOptions;
 use crate::stream::PartSender;
 use crate::worker::{Handler, Running, Worker};
 use crate::{Client, DURATION_MAX, Decode, Encode, Error, HandlerError, Headers, Request};
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(70);
-
-/// The settings of a service. A `usize` converts into one with that concurrency.
-#[derive(Clone, Debug)]
-pub struct ServeOptions {
-    /// The number of handlers that may run at once, up to 65,536. Default: 64.
-    pub concurrency: usize,
-    /// Receives the calls of [`Client::request_many`] instead of those of [`Client::request`].
-    pub broadcast: bool,
-    /// Shown by [`Client::members`]. At most 1,024 bytes.
-    pub label: Value,
-    /// A [blocking handler](Client::serve_blocking) that is still running this long after its
-    /// cancellation is logged, and its slot is freed. Default: 60 s.
-    pub abandon_after: Duration,
-}
-
-impl From<usize> for ServeOptions {
-    fn from(concurrency: usize) -> ServeOptions {
-        let abandon_after = Duration::from_secs(60);
-        ServeOptions { concurrency, broadcast: false, label: Value::Null, abandon_after }
-    }
-}
-
-impl Default for ServeOptions {
-    fn default() -> ServeOptions {
-        64.into()
-    }
-}
 
 /// The result of a handler of [`Client::serve_mixed`].
 pub enum Response<R, S> {
@@ -82,7 +56,7 @@ impl Service {
     /// In one of the service's own handlers it returns at once, and closes in the background.
     pub async fn close_within(self, limit: Duration) {
         if let Some(closing) = self.0.start_closing(limit)
-            && !Parent::belongs_to(&self.0.worker)
+            && !Parent::belongs_to(self.0.worker.id())
         {
             let _ = closing.await;
         }

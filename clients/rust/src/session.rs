@@ -6,6 +6,7 @@
 //! closes it.
 
 use std::mem;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
@@ -18,7 +19,6 @@ use crate::data::{CALL, CANCEL, CREDIT, Content, FAILURE, Frame, Header};
 use crate::heartbeat::Heartbeat;
 use crate::outbox::{Outbox, Outgoing};
 use crate::parent::Cancellation;
-use crate::stream::Window;
 use crate::{DURATION_MAX, Error};
 
 /// For control frames. A broker needs up to 5 s to report a frozen peer.
@@ -424,5 +424,19 @@ impl State {
                 return id;
             }
         }
+    }
+}
+
+/// The size of a worker's parts for which there has been no credit.
+#[derive(Default)]
+pub(crate) struct Window {
+    pub(crate) used_bytes: AtomicUsize,
+    pub(crate) has_credit: Notify,
+}
+
+impl Window {
+    fn add_credit(&self, bytes: u32) {
+        self.used_bytes.fetch_sub(self.used_bytes.load(Relaxed).min(bytes as usize), Relaxed);
+        self.has_credit.notify_one();
     }
 }

@@ -5,17 +5,16 @@ use std::marker::PhantomData;
 use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_core::Stream;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::broadcast::Accepted;
 use crate::data::{Content, END, Header, PART, REPLY};
-use crate::session::Session;
+use crate::session::{Session, Window};
 use crate::{Client, Decode, Encode, Error, Request, RequestOptions};
 
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
@@ -97,20 +96,6 @@ impl Client {
         let deadline = call.deadline;
         let accepted = Accepted::start(self, &call).await?;
         Ok(Parts { call: Some(accepted), consumed_bytes: 0, deadline, part_type: PhantomData })
-    }
-}
-
-/// The size of a worker's parts for which there has been no credit.
-#[derive(Default)]
-pub(crate) struct Window {
-    used_bytes: AtomicUsize,
-    has_credit: Notify,
-}
-
-impl Window {
-    pub(crate) fn add_credit(&self, bytes: u32) {
-        self.used_bytes.fetch_sub(self.used_bytes.load(Relaxed).min(bytes as usize), Relaxed);
-        self.has_credit.notify_one();
     }
 }
 

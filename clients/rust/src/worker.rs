@@ -17,7 +17,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::data::{CALL, Content, END, ERROR, FAILURE, Frame, Header, PART, REPLY};
-use crate::parent::{Cancellation, Parent};
+use crate::parent::{Cancellation, Parent, unless};
 use crate::registration::{Consumer, Membership, Registration};
 use crate::session::Session;
 use crate::stream::PartSender;
@@ -87,6 +87,11 @@ impl Worker {
         }
     }
 
+    /// Unique among the workers that exist, which never move.
+    pub(crate) fn id(&self) -> usize {
+        std::ptr::from_ref(self).addr()
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("not poisoned")
     }
@@ -135,7 +140,7 @@ impl Worker {
         cancellation: Option<Cancellation>,
         action: impl FnOnce() -> T,
     ) -> Result<T, HandlerError> {
-        let parent = Parent { worker: self, deadline, cancellation };
+        let parent = Parent { worker_id: self.id(), deadline, cancellation };
         parent.scope(|| catch_unwind(AssertUnwindSafe(action))).map_err(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
@@ -351,16 +356,4 @@ async fn run_blocking(
         );
     }
     None
-}
-
-/// Returns `None` if `cancelled` completes first.
-pub(crate) async fn unless<T>(
-    cancelled: impl Future,
-    future: impl Future<Output = T>,
-) -> Option<T> {
-    tokio::select! {
-        biased;
-        _ = cancelled => None,
-        output = future => Some(output),
-    }
 }

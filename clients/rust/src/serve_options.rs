@@ -1,0 +1,33 @@
+//! The settings of a worker.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+/// The settings of a service. A `usize` converts into one with that concurrency.
+#[derive(Clone, Debug)]
+pub struct ServeOptions {
+    /// The number of handlers that may run at once, up to 65,536. Default: 64.
+    pub concurrency: usize,
+    /// Receives the calls of [`request_many`](crate::Client::request_many) instead of those of
+    /// [`request`](crate::Client::request).
+    pub broadcast: bool,
+    /// Shown by [`members`](crate::Client::members). At most 1,024 bytes.
+    pub label: Value,
+    /// A [blocking handler](crate::Client::serve_blocking) that is still running this long after its
+    /// cancellation is logged, and its slot is freed. Default: 60 s.
+    pub abandon_after: Duration,
+}
+
+impl From<usize> for ServeOptions {
+    fn from(concurrency: usize) -> ServeOptions {
+        let abandon_after = Duration::from_secs(60);
+        ServeOptions { concurrency, broadcast: false, label: Value::Null, abandon_after }
+    }
+}
+
+impl Default for ServeOptions {
+    fn default() -> ServeOptions {
+        64.into()
+    }
+}

@@ -68,6 +68,7 @@ fn read(client: &Client, path: &str) -> CliResult<Value> {
         if !response["sampledAt"].is_null() || Instant::now() >= deadline {
             return Ok(response);
         }
+        #[expect(clippy::disallowed_methods, reason = "polls for the first snapshot")]
         thread::sleep(FIRST_SNAPSHOT_POLL_INTERVAL);
     }
 }

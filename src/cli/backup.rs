@@ -284,6 +284,7 @@ impl Tool {
                 self.process.kill()?;
             }
             tick();
+            #[expect(clippy::disallowed_methods, reason = "polls a child process")]
             thread::sleep(POLL_INTERVAL);
         }
         if self.process.wait()?.success() {

@@ -310,6 +310,7 @@ fn tail_durable(client: &Client, args: &TailArgs, mut left: usize) -> CliResult 
                 }
             }
         }
+        #[expect(clippy::disallowed_methods, reason = "polls for changed partitions")]
         std::thread::sleep(TAIL_INTERVAL);
     }
     Ok(())

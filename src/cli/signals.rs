@@ -87,6 +87,7 @@ fn limit_cleanup(mut received: iterator::Signals, timeout: Duration) {
     };
     let deadline = Instant::now() + timeout;
     while Instant::now() < deadline && !received.pending().any(|signal| signal == SIGINT) {
+        #[expect(clippy::disallowed_methods, reason = "limits the time to clean up")]
         thread::sleep(Duration::from_millis(POLL_INTERVAL_MS.into()));
     }
     let _ = emulate_default_handler(first);

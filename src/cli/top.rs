@@ -201,6 +201,7 @@ fn refresh(client: &Client, args: &TopArgs) -> CliResult {
             Err(error) => wrap(&format!("Retrying: {error}"), size.width),
         });
         draw(&lines, size)?;
+        #[expect(clippy::disallowed_methods, reason = "refreshes the screen periodically")]
         thread::sleep(args.interval);
         snapshot = read();
     }

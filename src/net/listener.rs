@@ -69,6 +69,7 @@ pub fn probe(address: SocketAddr) -> Result<(), ListenError> {
         let result = socket(address, false).and_then(|socket| socket.bind(&address.into()));
         match result.map_err(|source| listen_error(address, source)) {
             Err(ListenError::InUse { holder: None, .. }) if Instant::now() < deadline => {
+                #[expect(clippy::disallowed_methods, reason = "polls for the port at startup")]
                 std::thread::sleep(Duration::from_millis(10));
             }
             result => return result,

@@ -1,5 +1,7 @@
 //! Polling with a deadline. All sleeps in the integration tests go through this module.
 
+#![expect(clippy::disallowed_methods, reason = "tests wait through this module")]
+
 use std::thread;
 use std::time::{Duration, Instant};
 

@@ -90,7 +90,7 @@ fn links_and_references_resolve() {
 fn anchors_of_links_exist() {
     let mut broken = Vec::new();
     for page in pages_and_sources().0 {
-        for (target, anchor) in local_links(&page) {
+        for (target, anchor) in local_links(page) {
             let Some(anchor) = anchor else { continue };
             let text = fs::read_to_string(project_root().join(&target)).unwrap_or_default();
             if !anchors(&text).contains(anchor) {

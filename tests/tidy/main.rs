@@ -1,4 +1,4 @@
-//! Repository lints: import rules, size limits, unsafe code and documentation.
+//! Repository lints: import rules, size limits and documentation.
 
 mod crates;
 mod docs;

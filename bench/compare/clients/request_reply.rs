@@ -64,6 +64,7 @@ impl Handler {
             let in_use = Arc::clone(resource).lock_owned().await;
             // Tokio's timers round up to a millisecond, which would lower the capacity.
             let work = spawn_blocking(|| {
+                #[expect(clippy::disallowed_methods, reason = "a handler of constant length")]
                 std::thread::sleep(Duration::from_millis(20));
                 drop(in_use);
             });

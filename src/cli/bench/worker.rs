@@ -154,6 +154,7 @@ impl<'a> Worker<'a> {
 
 /// Sleeps until `due`, but no longer than one tick.
 pub(super) fn sleep_towards(due: Instant) {
+    #[expect(clippy::disallowed_methods, reason = "sends at a fixed rate")]
     thread::sleep(due.saturating_duration_since(Instant::now()).min(TICK));
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn sleep_poll_interval() {
+    #[expect(clippy::disallowed_methods, reason = "polls a process that is not our child")]
     thread::sleep(POLL_INTERVAL);
 }
 

@@ -65,6 +65,7 @@ impl Drain {
         let deadline = self.serving_end(runtime::now());
         let keeps_serving = || self.keeps_serving.iter().any(|core| core.load(Ordering::SeqCst));
         while keeps_serving() && !has_peers() && runtime::now() < deadline {
+            #[expect(clippy::disallowed_methods, reason = "polls for the end of the calls")]
             thread::sleep(POLL_INTERVAL);
         }
     }

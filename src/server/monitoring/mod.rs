@@ -86,6 +86,7 @@ fn sample_each_second(monitor: &Monitor, sources: &Sources) {
     let mut sample_services = activity::services::sampler(monitor, sources);
     let second_us = Interval::Second.width_us();
     loop {
+        #[expect(clippy::disallowed_methods, reason = "samples periodically")]
         std::thread::sleep(Duration::from_micros((second_us - unix_now_us() % second_us) as u64));
         sample_load();
         sample_services();

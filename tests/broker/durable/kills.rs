@@ -68,10 +68,7 @@ impl Workload {
         if !client.is_reusable() {
             *connection = None;
         }
-        let value = match response.body.is_empty() {
-            true => Value::Null,
-            false => response.json(),
-        };
+        let value = if response.body.is_empty() { Value::Null } else { response.json() };
         self.responses.fetch_add(1, Ordering::SeqCst);
         Some((response.status, value))
     }

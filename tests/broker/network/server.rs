@@ -117,6 +117,7 @@ impl Server {
                 return;
             }
             assert!(Instant::now() < end, "timed out waiting until {description}: {events:?}");
+            #[expect(clippy::disallowed_methods, reason = "simulates a slow peer")]
             std::thread::sleep(Duration::from_millis(2));
         }
     }

@@ -115,6 +115,7 @@ fn body_at_the_minimum_rate_may_take_longer_than_the_timeout() {
         let (start, head_bytes) = (Instant::now(), request.len() - 12);
         client.send(&request[..head_bytes]);
         for byte in &request[head_bytes..] {
+            #[expect(clippy::disallowed_methods, reason = "simulates a slow peer")]
             std::thread::sleep(TIMEOUT / 8);
             client.send(&[*byte]);
         }
@@ -129,6 +130,7 @@ fn timeout_response_waits_for_parked_request() {
         let mut client = server.client();
         client.send(&[get("/park?a"), b"GET /ec".to_vec()].concat());
         server.wait_until("the request is parked", |events| events.parked == 1);
+        #[expect(clippy::disallowed_methods, reason = "simulates a slow peer")]
         std::thread::sleep(2 * TIMEOUT);
         let mut other = server.client();
         client.assert_silent();

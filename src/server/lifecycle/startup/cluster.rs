@@ -85,6 +85,7 @@ pub(super) fn join(
         })
     };
     while (heartbeat.is_joining() || awaits_term()) && Instant::now() < deadline {
+        #[expect(clippy::disallowed_methods, reason = "polls for the first election")]
         thread::sleep(JOIN_POLL_INTERVAL);
     }
     Ok(heartbeat)

@@ -42,9 +42,7 @@ pub(crate) fn into_popped(reply: Reply) -> Option<Popped> {
 }
 
 fn check_encoding(response: Response<'_>) -> Reply {
-    let is_streamed =
-        matches!(&response, Response::Admin(admin) if matches!(admin.1, Reply::Queues(_)));
-    if !is_streamed && !matches!(response, Response::Gone) {
+    if !matches!(response, Response::Gone) {
         let mut http = BytesMut::new();
         response.write(STYLE, &mut http);
         assert!(http.starts_with(b"HTTP/1.1 "), "{http:?}");

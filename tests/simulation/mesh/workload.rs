@@ -2,7 +2,7 @@
 //! delays.
 
 use queen_ephemeral::types::{
-    Ack, AckItem, AckStatus, Command, Configure, ListQueues, MessageId, Policy, Push, QueueOptions,
+    Ack, AckItem, AckStatus, Command, Configure, MessageId, Policy, Push, QueueOptions,
     WindowBuffer,
 };
 use queen_types::{
@@ -43,7 +43,6 @@ enum Action {
     Delete,
     DeleteGroup,
     Depth,
-    List,
     Disconnect,
     HalfClose,
     Pause,
@@ -56,7 +55,7 @@ enum Action {
     Windows,
 }
 
-const WEIGHTS: [(Action, u64); 19] = [
+const WEIGHTS: [(Action, u64); 18] = [
     (Action::Push, 260),
     (Action::Pop, 305),
     (Action::Ack, 165),
@@ -64,8 +63,7 @@ const WEIGHTS: [(Action, u64); 19] = [
     (Action::Reset, 8),
     (Action::Delete, 8),
     (Action::DeleteGroup, 6),
-    (Action::Depth, 20),
-    (Action::List, 4),
+    (Action::Depth, 24),
     (Action::Disconnect, 30),
     (Action::HalfClose, 15),
     (Action::Pause, 3),
@@ -571,10 +569,7 @@ impl Workload {
                 let group = self.random.chance(60).then_some(group);
                 (Kind::Depth, Command::Depth { queue: name, group })
             }
-            _ => {
-                let list = ListQueues { after: None, prefix: "".into(), limit: 2 };
-                (Kind::Queues, Command::Queues(list))
-            }
+            _ => unreachable!("not an admin command"),
         };
         if matches!(action, Action::Delete) {
             let with_pops = self.world.mesh.cores.iter();

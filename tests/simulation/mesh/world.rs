@@ -50,7 +50,6 @@ pub(crate) enum Kind {
     /// Names a group that no pop uses, because the history does not model new cursors.
     DeleteGroup,
     Depth,
-    Queues,
 }
 
 impl Kind {
@@ -83,7 +82,6 @@ impl Kind {
             Kind::Delete => "cancelled delete",
             Kind::DeleteGroup => "cancelled group deletion",
             Kind::Depth => "cancelled depth",
-            Kind::Queues => "cancelled listing",
         }
     }
 }
@@ -350,8 +348,7 @@ impl World {
                 self.queue_history(pending.tenant, pending.queue).reset += dropped;
             }
             (Kind::Delete, Reply::Deleted { .. })
-            | (Kind::DeleteGroup, Reply::GroupDeleted { deleted: false })
-            | (Kind::Queues, Reply::Queues(_)) => {}
+            | (Kind::DeleteGroup, Reply::GroupDeleted { deleted: false }) => {}
             (Kind::Depth, Reply::Depth(depth)) => {
                 self.depth = Some(*depth);
             }

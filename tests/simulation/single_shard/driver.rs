@@ -559,15 +559,9 @@ impl Simulation {
         tenant: TenantId,
         (after, prefix, limit): (Option<&str>, &str, u32),
     ) -> CheckResult {
-        let command = Command::Queues(ListQueues {
-            after: after.map(Into::into),
-            prefix: prefix.into(),
-            limit,
-        });
-        let (_, reply) = self.command(tenant, command)?;
-        let Some(Reply::Queues(page)) = reply else {
-            return Err(format!("list: {reply:?}"));
-        };
+        self.run_overdue()?;
+        let list = ListQueues { after: after.map(Into::into), prefix: prefix.into(), limit };
+        let page = self.registry.listing_page(tenant, &list);
         self.model.adopt_retry_drops(&self.registry)?;
         self.model.check_list(tenant, (after, prefix, limit as usize), &page)?;
         self.finish()

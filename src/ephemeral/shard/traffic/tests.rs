@@ -119,7 +119,7 @@ impl Test {
         let tenant = TenantId::DEFAULT;
         let shard = match routing::route(tenant, &command, SHARDS) {
             ShardTarget::Shard(shard) => shard,
-            ShardTarget::Any | ShardTarget::Split => owner(DEFAULT_PARTITION),
+            ShardTarget::Split => owner(DEFAULT_PARTITION),
         };
         self.run(shard, |shard, now, effects| shard.apply(now, id, tenant, &mut command, effects));
         id

@@ -101,9 +101,8 @@ impl<'a> RelayRequest<'a> {
         let Intent::Ephemeral(command) = &intent else {
             unreachable!("only ephemeral commands have owners");
         };
-        let owner = |queue| Target::Owner(PlacementKey::new(request.tenant, queue));
         let destination = Destination::Owner {
-            target: command.queue().map_or(Target::Local, owner),
+            target: Target::Owner(PlacementKey::new(request.tenant, command.queue())),
             long_poll: match command {
                 Command::Pop(pop) => pop.wait_ms.map(|_| pop.clone()),
                 _ => None,
@@ -167,8 +166,7 @@ pub(crate) fn has_remote_queue(
     tenant: TenantId,
     intent: &Intent<'_>,
 ) -> bool {
-    let is_remote = |queue| !registry.owns(tenant, queue);
-    matches!(intent, Intent::Ephemeral(command) if command.queue().is_some_and(is_remote))
+    matches!(intent, Intent::Ephemeral(command) if !registry.owns(tenant, command.queue()))
 }
 
 impl Relays {

@@ -166,12 +166,6 @@ impl Inbound {
         });
     }
 
-    /// Whether any broker has a link to any core of this one.
-    #[inline]
-    pub fn has_links(&self) -> bool {
-        self.cluster.inbound_links.load(Ordering::Relaxed) > 0
-    }
-
     /// The [`Host::tenant`] of an unfinished request.
     pub fn tenant(&self, request_id: RequestId) -> Option<TenantId> {
         let peer = Rc::clone(self.peers.borrow().get(&request_id.generation)?);

@@ -242,11 +242,10 @@ impl Merge {
 }
 
 impl RequestHandler {
-    /// A cheap test that rules out [`Self::needs_relay`] on a lone broker. A peer can have a link
-    /// before it is in the view, and replies to it must not be discarded.
+    /// A cheap test that rules out [`Self::needs_relay`] on a lone broker.
     #[inline(always)]
     pub(crate) fn may_relay(&self) -> bool {
-        self.registry.has_peers() || self.owner_client.has_waiting() || self.inbound.has_links()
+        self.registry.has_peers() || self.owner_client.has_waiting()
     }
 
     /// Whether an ephemeral request cannot run on this broker right away.

@@ -14,10 +14,6 @@ pub struct EncodedResponse {
 }
 
 impl EncodedResponse {
-    /// Stands for a request that gets no response, because its client has left.
-    pub const NOTHING: EncodedResponse =
-        EncodedResponse { written: Written::NOTHING, text: Bytes::new() };
-
     /// Keeps the one response that `write` appends, in a buffer of this initial capacity.
     pub fn new(
         capacity_bytes: usize,
@@ -108,7 +104,8 @@ mod tests {
 
     #[test]
     fn only_the_parts_of_a_response_are_accepted() {
-        for response in [encode(200), encode(204), EncodedResponse::NOTHING] {
+        for response in [encode(200), encode(204), EncodedResponse::new(0, |_, _| Written::NOTHING)]
+        {
             let (written, text) = response.parts();
             assert_eq!(EncodedResponse::from_parts(written, text.clone()), Some(response));
         }

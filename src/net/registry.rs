@@ -355,11 +355,6 @@ impl<S: HttpService> Connections<S> {
         self.core.handles.borrow().len()
     }
 
-    /// Number of connections accepted since startup.
-    pub fn accepted(&self) -> u64 {
-        self.core.next_generation.get()
-    }
-
     /// Whether all connections and the acceptor have finished.
     pub fn is_empty(&self) -> bool {
         self.count() == 0 && self.core.aux_tasks.get() == 0

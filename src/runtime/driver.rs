@@ -4,7 +4,6 @@ use std::cell::Cell;
 use std::fmt;
 use std::future::Future;
 use std::io;
-use std::str::FromStr;
 use std::time::Duration;
 
 use monoio::time::TimeDriver;
@@ -30,20 +29,6 @@ pub enum IoChoice {
     Epoll,
     /// Requires the `glommio` feature.
     Glommio,
-}
-
-impl FromStr for IoChoice {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<IoChoice, String> {
-        match text {
-            "auto" => Ok(IoChoice::Auto),
-            "uring" => Ok(IoChoice::Uring),
-            "epoll" => Ok(IoChoice::Epoll),
-            "glommio" => Ok(IoChoice::Glommio),
-            _ => Err(format!("{text:?} must be one of auto, uring, epoll, glommio")),
-        }
-    }
 }
 
 /// The driver in use on a thread.

@@ -52,10 +52,6 @@ macro_rules! name_type {
                 $name(Cow::Owned(self.0.into_owned()))
             }
 
-            pub fn borrowed(&self) -> $name<'_> {
-                $name(Cow::Borrowed(&self.0))
-            }
-
             pub fn as_str(&self) -> &str {
                 &self.0
             }

@@ -113,14 +113,6 @@ impl<T> MeshEndpoint<T> {
         self.outbound[REQUESTS].len() as u16
     }
 
-    /// Sends on the request channel to another core.
-    ///
-    /// # Errors
-    /// Returns the frame if the channel is full or its overflow queue is not empty.
-    pub fn try_send(&mut self, to: u16, frame: T) -> Result<(), T> {
-        self.try_push(REQUESTS, to, frame)
-    }
-
     fn try_push(&mut self, kind: usize, to: u16, frame: T) -> Result<(), T> {
         assert!(to != self.core, "core {to} sends to itself");
         let Outbound { producer, overflow } = &mut self.outbound[kind][usize::from(to)];
@@ -137,7 +129,7 @@ impl<T> MeshEndpoint<T> {
         Ok(())
     }
 
-    /// Whether [`Self::try_send`] would succeed. A `true` result stays valid until this core sends.
+    /// Whether [`Self::send`] would not overflow. A `true` result stays valid until this core sends.
     pub fn has_capacity(&self, to: u16) -> bool {
         assert!(to != self.core, "core {to} has no channel to itself");
         let Outbound { producer, overflow } = &self.outbound[REQUESTS][usize::from(to)];

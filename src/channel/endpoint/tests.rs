@@ -67,14 +67,14 @@ fn channel_is_crowded_while_three_quarters_are_unread() {
 }
 
 #[test]
-fn try_send_fails_when_full_or_overflowing() {
+fn try_push_fails_when_full_or_overflowing() {
     let (mut left, mut right) = pair(2, 1);
     for number in 0..2 {
         assert!(left.has_capacity(1));
-        left.try_send(1, (REQUESTS, number)).expect("channel has space");
+        left.try_push(REQUESTS, 1, (REQUESTS, number)).expect("channel has space");
     }
     assert!(!left.has_capacity(1));
-    let rejected = left.try_send(1, (REQUESTS, 9)).expect_err("channel is full");
+    let rejected = left.try_push(REQUESTS, 1, (REQUESTS, 9)).expect_err("channel is full");
     assert_eq!(rejected, (REQUESTS, 9));
     left.send(1, (REQUESTS, 2));
     assert_eq!((left.sent(), left.overflow_len(), right.queued(0)), (3, 1, 2));
@@ -82,7 +82,7 @@ fn try_send_fails_when_full_or_overflowing() {
     // The freed slot is reserved for the overflow frame.
     assert!(right.receive_from(0).is_some());
     assert!(!left.has_capacity(1));
-    assert!(left.try_send(1, (REQUESTS, 9)).is_err());
+    assert!(left.try_push(REQUESTS, 1, (REQUESTS, 9)).is_err());
     left.flush();
     assert_eq!(left.overflow_len(), 0);
     assert_eq!(received(&mut right), [(REQUESTS, 1), (REQUESTS, 2)]);
@@ -258,7 +258,7 @@ impl TestCore {
             self.endpoint.reply(to, frame);
         } else if self.below(2) == 0 {
             self.endpoint.send(to, frame);
-        } else if let Err(frame) = self.endpoint.try_send(to, frame) {
+        } else if let Err(frame) = self.endpoint.try_push(REQUESTS, to, frame) {
             self.endpoint.send(to, frame);
         }
     }

@@ -1,5 +1,6 @@
 //! Permissions by name, from a token's optional `queen_scope` claim (docs/operations/security.md#scopes).
 
+use queen_types::QueueClass;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -190,6 +191,15 @@ impl Scope {
             return Ok(());
         }
         Err(ScopeDenied { class, action, name: "*".into() })
+    }
+}
+
+impl From<QueueClass> for Class {
+    fn from(class: QueueClass) -> Class {
+        match class {
+            QueueClass::Durable => Class::Durable,
+            QueueClass::Ephemeral => Class::Ephemeral,
+        }
     }
 }
 

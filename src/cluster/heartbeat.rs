@@ -22,9 +22,9 @@ use super::settlement::{PlacementId, Settlement};
 use super::spool_reports::SpoolReporter;
 use super::store::{ClusterStore, Commit, Report, Snapshot};
 use super::view::{BrokerInfo, SpoolReport, State, View};
-use super::{Cluster, Role, blocking, handshake};
+use super::{Cluster, blocking, handshake};
 use queen_postgres::{ActiveEndpoint, ConnectOptions, DbError, ServerRules};
-use queen_types::{LogGroup, Placement, SpoolBacklog};
+use queen_types::{LogGroup, Placement, Role, SpoolBacklog};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 

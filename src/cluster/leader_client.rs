@@ -29,9 +29,9 @@ use uuid::Uuid;
 use super::link::CHUNK_BYTES;
 use super::outbound::{ForwardOutcome, Outbound};
 use super::view::State;
-use super::{Cluster, Decoded, Host, LeaderError, NO_LEADER, PeerRequest, Role, SpoolState};
+use super::{Cluster, Decoded, Host, LeaderError, NO_LEADER, PeerRequest, SpoolState};
 use queen_runtime::{self as runtime, Notify};
-use queen_types::{LogGroup, MonoTime, RequestId, TenantId, TenantLedger};
+use queen_types::{LogGroup, MonoTime, RequestId, Role, TenantId, TenantLedger};
 
 /// How long a request waits for a usable leader. Covers the election after a shutdown or a crash.
 const REROUTE_TIMEOUT: Duration = Duration::from_millis(1_500);

@@ -53,7 +53,7 @@ pub use leader_client::{LeaderClient, RequestKind};
 pub use messages::{LinkEvent, MessageLink};
 pub use outbound::RemoteDelivery;
 pub use owner_client::{BrokerStatus, OwnerClient, OwnerError, OwnerHost, OwnerRequest, Target};
-pub use view::{Cluster, DepartedBroker, JoinState, Role};
+pub use view::{Cluster, DepartedBroker, JoinState};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -15,7 +15,9 @@ use serde::{Deserialize, Serialize};
 use super::detector::FAILURE_TIMEOUT;
 use super::secret::Secret;
 use queen_runtime::{self as runtime, Notifier, WakeReceiver};
-use queen_types::{BrokerNumber, LogGroup, LogGroups, MonoTime, Placement, Pulse, SpoolBacklog};
+use queen_types::{
+    BrokerNumber, LogGroup, LogGroups, MonoTime, Placement, Pulse, Role, SpoolBacklog,
+};
 
 /// A broker that has joined the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,16 +66,6 @@ pub struct DepartedBroker {
 pub(super) struct PeerStatus {
     pub(super) view: Option<View>,
     pub(super) spool_reports: Vec<SpoolReport>,
-}
-
-/// This broker's role for the durable requests of one log group.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Role {
-    Leader,
-    Follower,
-    /// The broker has not joined the cluster yet.
-    #[default]
-    Unknown,
 }
 
 /// Whether this broker is a member of the cluster, according to the latest view that it knows.

@@ -41,6 +41,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use queen_tls::CertificateFiles;
+use queen_types::IoChoice;
 
 /// The validated, immutable configuration. See `docs/reference/configuration.md` for each setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,18 +112,6 @@ pub enum Spin {
 
 impl Spin {
     const NEVER: Spin = Spin::Adaptive { limit_us: 0 };
-}
-
-/// The requested I/O driver.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum IoChoice {
-    /// io_uring if available, otherwise epoll.
-    #[default]
-    Auto,
-    Uring,
-    Epoll,
-    /// Requires the `glommio` feature.
-    Glommio,
 }
 
 /// Limits and defaults for ephemeral queues.

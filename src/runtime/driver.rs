@@ -13,22 +13,10 @@ use monoio::{IoUringDriver, LegacyDriver, Runtime, RuntimeBuilder};
 use super::glommio;
 use super::turn_length::Measured;
 use super::{poll_io, yield_now};
+use queen_types::IoChoice;
 
 thread_local! {
     static CURRENT: Cell<Option<Driver>> = const { Cell::new(None) };
-}
-
-/// The configured driver preference (`QUEEN_IO`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum IoChoice {
-    /// io_uring if the kernel and container allow it, otherwise epoll.
-    #[default]
-    Auto,
-    /// io_uring, with no fallback.
-    Uring,
-    Epoll,
-    /// Requires the `glommio` feature.
-    Glommio,
 }
 
 /// The driver in use on a thread.

@@ -22,12 +22,13 @@ mod wake;
 mod yield_now;
 
 pub use clock::now;
-pub use driver::{Driver, DriverSelection, IoChoice, RuntimeError, run, spawn};
+pub use driver::{Driver, DriverSelection, RuntimeError, run, spawn};
 pub use hangup::HangupWatcher;
 pub use listener::Listener;
 pub use notify::Notify;
 pub use offload::OffloadThread;
 pub use poll_io::poll_io;
+pub use queen_types::IoChoice;
 pub use stream::{PeerState, Stream};
 pub use timer::{sleep, sleep_until};
 pub use tls::{AcceptError, BlockingStream, ChannelBinding, TlsStream};

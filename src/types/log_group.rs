@@ -44,3 +44,16 @@ const ID_BITS: u32 = 47;
 pub fn log_group_of_id(id: i64) -> LogGroup {
     (id >> ID_BITS) as usize
 }
+
+/// This broker's role for the durable requests of one log group.
+///
+/// The election only decides which broker tries to start a term; the fence in PostgreSQL decides
+/// whose writes commit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    Leader,
+    Follower,
+    /// The broker has not joined the cluster yet.
+    #[default]
+    Unknown,
+}

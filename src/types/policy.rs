@@ -9,10 +9,17 @@ use serde::{Deserialize, Serialize};
 use super::{NamePattern, TenantId};
 
 /// A storage class.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "lowercase")]
 pub enum QueueClass {
-    Ephemeral,
     Durable,
+    Ephemeral,
+}
+
+impl QueueClass {
+    pub const ALL: [QueueClass; 2] = [QueueClass::Durable, QueueClass::Ephemeral];
 }
 
 /// The storage classes to which a policy applies.

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::leader::Leader;
-use super::{DatabaseMode, Engine, Role, StartupEvent};
+use super::{DatabaseMode, Engine, StartupEvent};
 use crate::storage::{Storage, Term};
 use queen_postgres::{
     Backoff, ConnectOptions, DbError, EmbeddedConfig, EmbeddedError, EmbeddedPostgres,
     EndpointState, Progress, ServerRules, Session,
 };
+use queen_types::Role;
 use queen_types::limits::SHUTDOWN_MS_MAX;
 
 /// Part of the shutdown deadline reserved for exiting after the embedded server has stopped.

@@ -11,13 +11,13 @@ use super::leader::Leader;
 use super::request_queue::RequestQueue;
 use super::responder::Responder;
 use super::spool_replay::ReplayProgress;
-use super::{DatabaseMode, EngineChannels, EngineConfig, Role, StartupEvent};
+use super::{DatabaseMode, EngineChannels, EngineConfig, StartupEvent};
 use crate::cache::Stall;
 use crate::spool::spooler::Spooler;
 use crate::storage::{CommitTimeout, Storage};
 use crate::types::Reply;
 use queen_postgres::{Backoff, ConnectOptions, DbError, EmbeddedPostgres};
-use queen_types::{ReplySink, ShutdownToken};
+use queen_types::{ReplySink, Role, ShutdownToken};
 
 /// How often requests that cannot be served yet are checked again.
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -5,17 +5,7 @@ use std::sync::{Arc, Mutex};
 use crossbeam_channel::{Receiver, Sender, bounded};
 
 use queen_metrics::lock;
-use queen_types::Pulse;
-
-/// The result of the election. It only decides which broker tries to start a term; the fence in
-/// PostgreSQL decides whose writes commit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
-    Leader,
-    Follower,
-    /// No election result is known yet.
-    Unknown,
-}
+use queen_types::{Pulse, Role};
 
 /// This broker's role, which the election sets, and the time of the engine's last progress.
 #[derive(Debug)]

@@ -40,7 +40,7 @@ pub use self::budget::InboxBudget;
 pub(crate) use self::budget::InboxCharge;
 pub use self::config::{DatabaseMode, EngineChannels, EngineConfig, StartupEvent};
 pub use self::event_loop::Engine;
-pub use self::leadership::{Leadership, Role};
+pub use self::leadership::Leadership;
 pub use self::request::EngineRequest;
 pub use crate::cache::CacheLimits;
 pub use crate::queue::planner::DurableSettings;

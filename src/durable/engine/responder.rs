@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{EngineConfig, EngineRequest, Leadership, Role};
+use super::{EngineConfig, EngineRequest, Leadership};
 use crate::spool::spooler::{PushToSpool, Spooler};
 use crate::status::EngineStatus;
 use crate::types::{Command, Reply};
 use queen_postgres::DbError;
 use queen_types::limits::ENGINE_FLUSH_MS;
-use queen_types::{ReplySink, RequestError, RequestId};
+use queen_types::{ReplySink, RequestError, RequestId, Role};
 
 pub(super) struct Responder {
     replies: Box<dyn ReplySink<Reply>>,

@@ -12,11 +12,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 
+use super::Engine;
 use super::step_size::StepSize;
-use super::{Engine, Role};
 use crate::spool::SpoolError;
 use crate::spool::api::{decode_result, encode_replay};
 use crate::types::{Command, SpoolReplay, SpoolReplayResult};
+use queen_types::Role;
 use queen_types::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);

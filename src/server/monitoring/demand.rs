@@ -5,9 +5,8 @@ use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-use super::activity::QueueClass;
 use queen_metrics::lock;
-use queen_types::TenantId;
+use queen_types::{QueueClass, TenantId};
 
 /// How long a scrape counts as demand. Longer than any usual scrape interval.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(600);

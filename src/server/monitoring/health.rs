@@ -15,9 +15,8 @@ use crate::status::{Database, State, Status};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::unknown::{first_unknown_key, unknown_name};
 use queen_api::{ApiError, JsonResponse, Request};
-use queen_cluster::Role;
 use queen_metrics::lock;
-use queen_types::PauseTarget;
+use queen_types::{PauseTarget, Role};
 
 #[derive(Serialize, JsonSchema)]
 struct Health<'a> {

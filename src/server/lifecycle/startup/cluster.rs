@@ -10,11 +10,10 @@ use super::{Shared, os_error};
 use crate::lifecycle::fatal::Fatal;
 use crate::pinning;
 use crate::status::Database;
-use queen_cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread, Role};
+use queen_cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread};
 use queen_config::Config;
-use queen_durable::engine;
 use queen_messaging::WORKER_GRACE_MS;
-use queen_types::Placement;
+use queen_types::{Placement, Role};
 
 /// After this long the broker starts serving without a role.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,11 +38,7 @@ pub(super) fn join(
     });
     let leaderships = shared.leaderships.clone();
     let on_role_change = Box::new(move |log_group: usize, role| {
-        leaderships[log_group].set_role(match role {
-            Role::Leader => engine::Role::Leader,
-            Role::Follower => engine::Role::Follower,
-            Role::Unknown => engine::Role::Unknown,
-        });
+        leaderships[log_group].set_role(role);
     });
     let messaging = Arc::clone(&shared.messaging);
     let status = Arc::clone(&shared.status);

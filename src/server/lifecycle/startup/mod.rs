@@ -31,7 +31,7 @@ use crate::{EngineHandle, ShardCore, Status};
 use queen_auth::{KeyStore, OriginPolicy, TokenVerifier};
 use queen_channel::{self as channel, MeshEndpoint};
 use queen_cluster::Cluster;
-use queen_config::{self as config, Config, DatabaseChoice, JwtConfig, JwtKeys};
+use queen_config::{Config, DatabaseChoice, JwtConfig, JwtKeys};
 use queen_durable::engine::Leadership;
 use queen_durable::query::QueryHandle;
 use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
@@ -42,7 +42,7 @@ use queen_metrics::{self as metrics, MetricsRegistry};
 use queen_net::listener::{self, ListenError};
 use queen_net::{Balancer, Settings};
 use queen_postgres::ActiveEndpoint;
-use queen_runtime::{IoChoice, Notifier, RuntimeError};
+use queen_runtime::{Notifier, RuntimeError};
 use queen_tls::ServerTls;
 use queen_types::{BufferBudget, BufferBudgets, RateLimit, ShutdownToken, limits};
 
@@ -382,12 +382,7 @@ fn core_parts(
             .with_response_budget(shared.budgets.responses.clone());
         let core = ShardCore::new(mesh, shard, Arc::clone(&shared.messaging));
         Ok(CoreParts {
-            io: match config.server.io {
-                config::IoChoice::Auto => IoChoice::Auto,
-                config::IoChoice::Uring => IoChoice::Uring,
-                config::IoChoice::Epoll => IoChoice::Epoll,
-                config::IoChoice::Glommio => IoChoice::Glommio,
-            },
+            io: config.server.io,
             pin: config.server.pins[usize::from(number)],
             socket,
             stop: stop.try_clone()?,

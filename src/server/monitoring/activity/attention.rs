@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{ActivityPart, ActivityRequest, QueueClass, Report, Snapshot, earliest, rules};
+use super::{ActivityPart, ActivityRequest, Report, Snapshot, earliest, rules};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, Request};
 use queen_metrics::lock;
+use queen_types::QueueClass;
 
 const DEFAULT_PER_KIND: usize = 3;
 const PER_KIND_MAX: usize = 100;

@@ -6,12 +6,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::paging::Paging;
-use super::queue::{ActivityPoint, PassTime, QueueActivity, QueueClass, Rates};
+use super::queue::{ActivityPoint, PassTime, QueueActivity, Rates};
 use super::{ActivityPart, ActivityRequest, Report, Snapshot, earliest};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, Request};
 use queen_metrics::lock;
+use queen_types::QueueClass;
 
 #[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]

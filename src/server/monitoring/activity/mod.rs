@@ -12,7 +12,6 @@ mod rules;
 mod sampler;
 pub(crate) mod services;
 
-pub(super) use queue::QueueClass;
 pub(super) use sampler::{Snapshot, run};
 
 use std::sync::Arc;
@@ -25,7 +24,7 @@ use queen_api::{ApiError, JsonResponse, Request};
 use queen_auth::Scope;
 use queen_http::EncodedResponse;
 use queen_metrics::lock;
-use queen_types::{RequestError, TenantId};
+use queen_types::{QueueClass, RequestError, TenantId};
 
 /// Per tenant and broker. A part is computed even if its client has left.
 const REQUESTS_MAX: usize = 64;

@@ -7,7 +7,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use queen_api::timestamp::Timestamp;
-use queen_auth::Class;
 use queen_durable::stats::sampler::Backlog;
 use queen_ephemeral::registry::SharedQueue;
 use queen_ephemeral::types::{Policy, Tier};
@@ -21,29 +20,6 @@ const RECENT_PERIOD: Duration = Duration::from_secs(600);
 const REJECTION_PERIOD: Duration = Duration::from_secs(60);
 /// A miss of the dedup cache is reported for this long.
 const DEDUP_MISS_PERIOD: Duration = Duration::from_secs(60);
-
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
-)]
-#[serde(rename_all = "lowercase")]
-#[schemars(rename = "ActivityClass")]
-pub(crate) enum QueueClass {
-    Durable,
-    Ephemeral,
-}
-
-impl QueueClass {
-    pub(super) const ALL: [QueueClass; 2] = [QueueClass::Durable, QueueClass::Ephemeral];
-}
-
-impl From<QueueClass> for Class {
-    fn from(class: QueueClass) -> Class {
-        match class {
-            QueueClass::Durable => Class::Durable,
-            QueueClass::Ephemeral => Class::Ephemeral,
-        }
-    }
-}
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Snapshot;
 use super::attention::{Item, Kind, Rank, Severity};
 use super::queue::QueueActivity;
 use super::services::rules::ServiceProblem;
-use super::{QueueClass, Snapshot};
 use crate::monitoring::BrokerState;
 use crate::monitoring::backlog::FULL;
 use crate::monitoring::budgets::{self, BudgetUsage};
 use queen_durable::stats::sampler::{GroupState, TroubledGroup};
-use queen_types::{PauseTarget, QUEUE_MODE_GROUP, TenantId};
+use queen_types::{PauseTarget, QUEUE_MODE_GROUP, QueueClass, TenantId};
 
 /// A backlog with fewer messages may wait [`SMALL_BACKLOG_FACTOR`] times as long for a consumer.
 const SMALL_BACKLOG: u64 = 10;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::queue::{PassTime, QueueActivity, QueueClass};
+use super::queue::{PassTime, QueueActivity};
 use crate::Status;
 use crate::monitoring::backlog::{
     DurableTenant, INTERVAL_MIN, OTHER_QUEUES, PAUSE_MAX, QueueSeries, Sample, StorageSample,
@@ -19,7 +19,7 @@ use crate::monitoring::{Monitor, Sources};
 use queen_api::timestamp::Timestamp;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_metrics::{QueueTraffic, unix_now_us};
-use queen_types::TenantId;
+use queen_types::{QueueClass, TenantId};
 
 /// The least time between two points of a history, and the interval while nobody watches.
 const STEP: Duration = Duration::from_secs(5);

@@ -10,13 +10,14 @@ use serde_json::value::{Value, to_raw_value};
 use super::ServiceTable;
 use super::service::{CallHistory, ServiceActivity};
 use crate::monitoring::activity::paging::Paging;
-use crate::monitoring::activity::{ActivityPart, ActivityRequest, QueueClass, Report, earliest};
+use crate::monitoring::activity::{ActivityPart, ActivityRequest, Report, earliest};
 use queen_api::nesting::is_deeper_than;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, Request};
 use queen_auth::{Access, Action, Class};
 use queen_metrics::{CallOutcome, CallStats, CallTally, Interval, Percentiles, per_second};
+use queen_types::QueueClass;
 use queen_types::limits::NESTING_MAX;
 
 const WORKERS_MAX: usize = 200;

@@ -13,33 +13,14 @@ use queen_api::write_json::thousandths;
 pub(super) struct OptionsView {
     max_bytes: u64,
     max_length: u64,
-    policy: &'static str,
+    policy: Policy,
     ttl_seconds: Option<Number>,
     ttl_ms: Option<u64>,
     queue_expires_ms: Option<u64>,
     group_expires_ms: Option<u64>,
     lease_seconds: Number,
     retry_limit: u32,
-    window_buffer: WindowView,
-}
-
-#[derive(Serialize, JsonSchema)]
-struct WindowView {
-    ms: u64,
-    count: u64,
-}
-
-impl From<WindowBuffer> for WindowView {
-    fn from(WindowBuffer { ms, count }: WindowBuffer) -> WindowView {
-        WindowView { ms, count }
-    }
-}
-
-fn policy_name(policy: Policy) -> &'static str {
-    match policy {
-        Policy::Reject => "reject",
-        Policy::DropOldest => "dropOldest",
-    }
+    window_buffer: WindowBuffer,
 }
 
 /// Valid as the `options` of a `configure` request. Null selects the default.
@@ -49,13 +30,13 @@ fn policy_name(policy: Policy) -> &'static str {
 pub(super) struct DeclaredOptionsView {
     max_bytes: Option<u64>,
     max_length: Option<u64>,
-    policy: &'static str,
+    policy: Policy,
     ttl_ms: Option<u64>,
     queue_expires_ms: Option<u64>,
     group_expires_ms: Option<u64>,
     lease_seconds: Option<u64>,
     retry_limit: Option<u64>,
-    window_buffer: WindowView,
+    window_buffer: WindowBuffer,
 }
 
 impl From<&QueueOptions> for DeclaredOptionsView {
@@ -63,13 +44,13 @@ impl From<&QueueOptions> for DeclaredOptionsView {
         DeclaredOptionsView {
             max_bytes: options.max_bytes,
             max_length: options.max_length,
-            policy: policy_name(options.policy),
+            policy: options.policy,
             ttl_ms: options.ttl_ms,
             queue_expires_ms: options.queue_expires_ms,
             group_expires_ms: options.group_expires_ms,
             lease_seconds: options.lease_ms.map(|ms| ms / 1_000),
             retry_limit: options.retry_limit,
-            window_buffer: options.window_buffer.into(),
+            window_buffer: options.window_buffer,
         }
     }
 }
@@ -80,14 +61,14 @@ impl OptionsView {
         OptionsView {
             max_bytes: options.max_bytes,
             max_length: options.max_length,
-            policy: policy_name(options.policy),
+            policy: options.policy,
             ttl_seconds: options.ttl_ms.map(thousandths),
             ttl_ms: options.ttl_ms,
             queue_expires_ms: options.queue_expires_ms,
             group_expires_ms: options.group_expires_ms,
             lease_seconds: thousandths(options.lease_ms),
             retry_limit: options.retry_limit,
-            window_buffer: options.window_buffer.into(),
+            window_buffer: options.window_buffer,
         }
     }
 

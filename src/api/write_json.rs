@@ -39,11 +39,7 @@ fn add_escapes(text: &str) -> String {
     quoted[1..quoted.len() - 1].to_owned()
 }
 
-pub fn put_number(out: &mut BytesMut, value: u64) {
-    out.put_slice(itoa::Buffer::new().format(value).as_bytes());
-}
-
-pub fn put_signed(out: &mut BytesMut, value: i64) {
+pub fn put_number(out: &mut BytesMut, value: impl itoa::Integer) {
     out.put_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 

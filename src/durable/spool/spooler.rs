@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use hashbrown::HashMap;
 use uuid::Uuid;
@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::dedup::{DedupKey, RecentIds};
 use super::file::measure;
 use super::log::{LOCK_TIMEOUT_MS, Spool, SpoolError};
+use crate::clock::broker_now_us;
 use crate::status::{EngineStatus, SpooledPartitions};
 use crate::storage::cipher::{AssociatedData, PayloadCipher};
 use crate::types::{PushItem, PushOutcome, PushStatus, Reply};
@@ -220,7 +221,7 @@ impl Spooler {
     }
 
     fn write(&mut self, pushes: &[&PushToSpool]) -> Vec<Result<Reply, String>> {
-        let now_us = wall_us();
+        let now_us = broker_now_us();
         let mut unwritten = HashMap::new();
         let prepared: Vec<(Vec<SpoolEntry>, Reply)> =
             pushes.iter().map(|push| self.entries_of(push, now_us, &mut unwritten)).collect();
@@ -376,12 +377,6 @@ fn entry_of(push: &PushToSpool, item: &PushItem, now_us: i64) -> SpoolEntry {
         planned_offset: item.planned_offset,
         record: item.to_record(item.message_id, now_us),
     }
-}
-
-/// Local time in microseconds since the Unix epoch, used because the database clock is unavailable.
-fn wall_us() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| i64::try_from(since.as_micros()).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]

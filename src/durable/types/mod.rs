@@ -29,6 +29,7 @@ pub(crate) use kv::{
 pub(crate) use options::{OptionChange, OptionChanges};
 pub use options::{OwnOptions, QueueOptions};
 pub(crate) use queen_types::PayloadError;
+pub(crate) use queen_types::{DEFAULT_PARTITION, QUEUE_MODE_GROUP};
 pub(crate) use replay::{BulkReplay, ReplayOutcome, Replayed, replay_transaction_id};
 pub use replay::{DeadLetterFilter, MessageAddress, Replay};
 pub(crate) use reply::{
@@ -48,12 +49,6 @@ pub use timer::PayloadFormat;
 pub(crate) use timer::{DecompressError, Schedule, TimerAction, TimerOp, TimerResult};
 pub use ttl::DeadLetterReason;
 pub(crate) use ttl::{ExpiredCounts, ExpiryCutoff, Lifetime, OnExpired, QueueTtl};
-
-/// The partition used when a push does not specify one.
-pub(crate) const DEFAULT_PARTITION: &str = "Default";
-
-/// The consumer group used when a pop or ack does not specify one.
-pub(crate) const QUEUE_MODE_GROUP: &str = "__QUEUE_MODE__";
 
 /// A stream query's default consumer group is this prefix followed by the query name.
 pub(crate) const STREAM_GROUP_PREFIX: &str = "streams.";

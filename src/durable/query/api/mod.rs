@@ -109,10 +109,10 @@ pub(crate) struct PageQuery {
 pub(crate) struct OffsetQuery {
     /// The page size.
     #[schemars(with = "Option<u32>", range(min = 1))]
-    limit: Param,
+    pub(crate) limit: Param,
     /// Rows to skip.
     #[schemars(with = "Option<u32>")]
-    offset: Param,
+    pub(crate) offset: Param,
 }
 
 impl OffsetQuery {
@@ -173,7 +173,7 @@ pub(crate) struct NextPage {
 }
 
 /// The effective `limit` and `offset`, echoed in a response.
-#[derive(Clone, Copy, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
 pub(crate) struct Pagination {
     pub(crate) limit: i64,
     pub(crate) offset: i64,

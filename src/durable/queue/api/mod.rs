@@ -23,7 +23,7 @@ pub(crate) use self::options::OptionsView;
 use crate::types::MessageAddress;
 use queen_api::JsonResponse;
 use queen_api::timestamp::put_timestamp;
-use queen_api::write_json::{put, put_signed};
+use queen_api::write_json::{put, put_number};
 
 /// The 404 response of the admin routes that address a single message.
 pub(crate) fn message_not_found(address: &MessageAddress, detail: &str) -> JsonResponse {
@@ -61,7 +61,7 @@ pub(crate) fn put_objects<T>(
 
 fn put_index(out: &mut BytesMut, index: usize) {
     put(out, "\"index\":");
-    put_signed(out, index as i64);
+    put_number(out, index);
 }
 
 fn put_expiry(out: &mut BytesMut, expires_us: Option<i64>) {

@@ -14,7 +14,7 @@ use crate::types::{
 use queen_api::openapi::{Doc, Tag};
 use queen_api::query_values;
 use queen_api::timestamp::{parse_timestamp, put_timestamp};
-use queen_api::write_json::{put, put_member, put_signed, put_text};
+use queen_api::write_json::{put, put_member, put_number, put_text};
 use queen_api::{ApiError, Request, write_json_response};
 use queen_http::{ResponseStyle, Written};
 use queen_types::limits;
@@ -191,7 +191,7 @@ fn lease_seconds(text: Option<Cow<'_, str>>) -> Result<Option<u32>, ApiError> {
 }
 
 /// The upper limits of a pop, reported to clients that set `autopilot`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, schemars::JsonSchema)]
 pub struct Autopilot {
     pub(crate) partitions: u32,
     pub(crate) batch: u32,
@@ -235,7 +235,7 @@ fn put_popped(out: &mut BytesMut, popped: &Popped, autopilot: Option<Autopilot>)
     put(out, ",\"partition\":");
     put_text(out, &first.partition);
     put(out, ",\"partitionId\":\"");
-    put_signed(out, first.partition_id);
+    put_number(out, first.partition_id);
     put(out, "\"");
     put_lease(out, popped);
     put(out, ",\"messages\":[");
@@ -247,7 +247,7 @@ fn put_popped(out: &mut BytesMut, popped: &Popped, autopilot: Option<Autopilot>)
     put_member(out, "partitionsClaimed", popped.claims.len() as u64);
     if let Some(Autopilot { partitions, batch }) = autopilot {
         put(out, ",\"autopilot\":{\"partitions\":");
-        put_signed(out, i64::from(partitions));
+        put_number(out, partitions);
         put_member(out, "batch", u64::from(batch));
         put(out, "}");
     }
@@ -267,7 +267,7 @@ fn put_claim(out: &mut BytesMut, popped: &Popped, claim: &PartitionClaim, is_fir
     // These fields are the same for all messages of a claim, so encode them once.
     let mut suffix = BytesMut::new();
     put(&mut suffix, ",\"partitionId\":\"");
-    put_signed(&mut suffix, claim.partition_id);
+    put_number(&mut suffix, claim.partition_id);
     put(&mut suffix, "\",\"partition\":");
     put_text(&mut suffix, &claim.partition);
     if popped.queue.is_none() {
@@ -310,7 +310,7 @@ fn put_record(out: &mut BytesMut, record: &Record, offset: i64) {
     put(out, ",\"createdAt\":");
     put_timestamp(out, record.created_us);
     put(out, ",\"offset\":");
-    put_signed(out, offset);
+    put_number(out, offset);
 }
 
 fn put_utf8_lossy(out: &mut BytesMut, text: &[u8]) {

@@ -17,7 +17,7 @@ use queen_api::openapi::{Doc, Tag};
 use queen_api::raw_json::RawJson;
 use queen_api::ttl::TTL;
 use queen_api::unknown::unknown_name;
-use queen_api::write_json::{put, put_json, put_signed, put_text};
+use queen_api::write_json::{put, put_json, put_number, put_text};
 use queen_api::{ApiError, BodyBytes, ErrorKind, FieldError, Request};
 use queen_types::limits;
 
@@ -235,7 +235,7 @@ pub(crate) fn put_pushed(out: &mut BytesMut, index: usize, outcome: &PushOutcome
     put(out, status);
     if let Some(offset) = offset {
         put(out, ",\"offset\":");
-        put_signed(out, offset);
+        put_number(out, offset);
     }
     if outcome.warnings != PushWarnings::default() {
         put(out, ",\"warnings\":");

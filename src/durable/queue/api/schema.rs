@@ -70,15 +70,9 @@ pub(crate) struct PopResponse {
     consumer_group: Option<String>,
     messages: Vec<DeliveredMessage>,
     partitions_claimed: Option<u32>,
-    autopilot: Option<AutopilotValues>,
+    autopilot: Option<super::pop::Autopilot>,
     conflation: Option<bool>,
     conflation_conflict: Option<bool>,
-}
-
-#[derive(JsonSchema)]
-pub(crate) struct AutopilotValues {
-    partitions: u32,
-    batch: u32,
 }
 
 #[derive(JsonSchema)]

@@ -3,10 +3,12 @@
 
 use bytes::Bytes;
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio_postgres::Row;
 
-use crate::query::api::{AsString, ID_DENIED, NameFilter, RawJson, error_response};
+use crate::query::api::{
+    AsString, ID_DENIED, NameFilter, OffsetQuery, Pagination, RawJson, error_response,
+};
 use crate::query::{self, Query, QueryContext, QueryResult};
 use crate::queue::api::validate;
 use crate::storage::replace_nul;
@@ -20,7 +22,7 @@ use queen_types::limits::{
 
 /// `GET /api/v1/traces/names`: one page of trace names, most recently used first.
 pub fn trace_names(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
-    let page = Page::decode(request)?;
+    let page = pagination(request)?;
     let patterns = NameFilter::contents(request).patterns();
     Ok(query::boxed(move |context| {
         let tenant = context.tenant_uuid();
@@ -40,7 +42,7 @@ pub fn trace_names(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 /// `GET /api/v1/traces/by-name/{name}`: one page of traces with message payloads, newest first.
 pub fn traces_by_name(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let name = validate::path_name(request, "name")?;
-    let page = Page::decode(request)?;
+    let page = pagination(request)?;
     let patterns = NameFilter::contents(request).patterns();
     Ok(query::boxed(move |context| {
         let tenant = context.tenant_uuid();
@@ -93,51 +95,27 @@ pub fn traces_by_message(request: &Request<'_>) -> Result<Box<dyn Query>, ApiErr
     }))
 }
 
-/// Strings, because empty values count as absent and oversized numbers are clamped.
-#[derive(Deserialize, JsonSchema)]
-struct PageParams {
-    /// The page size.
-    #[schemars(with = "Option<u32>", range(min = 1))]
-    limit: Option<String>,
-    /// Rows to skip.
-    #[schemars(with = "Option<u32>")]
-    offset: Option<String>,
-}
-
-#[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
-struct Page {
-    limit: i64,
-    offset: i64,
-}
-
-impl Page {
-    fn decode(request: &Request<'_>) -> Result<Page, ApiError> {
-        let params: PageParams = request.query()?;
-        let number = |key, text: Option<String>, range| {
-            let text = text.filter(|text| !text.is_empty());
-            validate::clamped_param(key, text.map(Into::into), range)
-        };
-        let limit = number("limit", params.limit, 1..=TRACE_ROWS_MAX.into())?;
-        let offset = number("offset", params.offset, 0..=i64::MAX as u64)?;
-        Ok(Page {
-            limit: limit.unwrap_or(TRACE_ROWS_DEFAULT.into()) as i64,
-            offset: offset.unwrap_or(0) as i64,
-        })
-    }
+fn pagination(request: &Request<'_>) -> Result<Pagination, ApiError> {
+    let params: OffsetQuery = request.query()?;
+    let limit = params.limit.integer("limit", 1..=i64::MAX)?;
+    Ok(Pagination {
+        limit: limit.unwrap_or(TRACE_ROWS_DEFAULT.into()).min(TRACE_ROWS_MAX.into()),
+        offset: params.offset.integer("offset", 0..=i64::MAX)?.unwrap_or(0),
+    })
 }
 
 #[derive(Serialize, JsonSchema)]
 struct NamesResponse<'a> {
     trace_names: Vec<TraceName<'a>>,
     total: i64,
-    pagination: Page,
+    pagination: Pagination,
 }
 
 #[derive(Serialize, JsonSchema)]
 struct ByNameResponse<'a> {
     traces: Vec<Trace<'a>>,
     total: i64,
-    pagination: Page,
+    pagination: Pagination,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -222,13 +200,13 @@ fn message_payload(
 }
 
 pub const NAMES: Doc = Doc::new(Tag::Traces, "List trace names")
-    .query::<PageParams>()
+    .query::<OffsetQuery>()
     .returns::<NamesResponse<'_>>()
     .bounds(
         "Returns at most 1,000 names. Visits all named traces of the tenant, for at most 30 s.",
     );
 pub const BY_NAME: Doc = Doc::new(Tag::Traces, "List traces by name")
-    .query::<PageParams>()
+    .query::<OffsetQuery>()
     .returns::<ByNameResponse<'_>>()
     .bounds(
         "A page has at most 1,000 traces and 32 MiB, of which 16 MiB are segments with their \
@@ -251,11 +229,11 @@ mod tests {
             ("limit=7&offset=9", 7, 9),
             ("limit=99999999999999999999", TRACE_ROWS_MAX, 0),
         ] {
-            let page = with_request(query, "", Page::decode).unwrap();
+            let page = with_request(query, "", pagination).unwrap();
             assert_eq!((page.limit, page.offset), (limit.into(), offset), "{query}");
         }
         for query in ["limit=0", "limit=-1", "limit=x", "offset=-1", "offset=1.5"] {
-            assert_rejected(with_request(query, "", Page::decode), "whole number");
+            assert_rejected(with_request(query, "", pagination), "an integer");
         }
     }
 }

@@ -152,14 +152,8 @@ impl<S: HttpService> Acceptor<S> {
         let mut failing = false;
         while self.connections.core.is_listening.get() {
             let readable = {
-                let mut readable = pin!(listener.readable());
-                std::future::poll_fn(|context| {
-                    if self.connections.core.stop_signal.poll_notified(context).is_ready() {
-                        return Poll::Ready(Ok(()));
-                    }
-                    readable.as_mut().poll(context)
-                })
-                .await
+                let readable = pin!(listener.readable());
+                self.connections.core.stop_signal.unless_notified(readable).await.unwrap_or(Ok(()))
             };
             let result = match readable {
                 Ok(()) => self.accept_queued(listener).await,

@@ -2,11 +2,9 @@
 //! connections at shutdown.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::rc::Rc;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -540,13 +538,7 @@ async fn run_timer<S: HttpService>(core: Rc<Shared<S>>) {
             core.timer_running.set(false);
             return;
         }
-        let mut sleep = pin!(runtime::sleep_until(next));
-        poll_fn(|context| {
-            if core.deadlines.earlier().poll_notified(context).is_ready() {
-                return Poll::Ready(());
-            }
-            sleep.as_mut().poll(context)
-        })
-        .await;
+        let sleep = pin!(runtime::sleep_until(next));
+        core.deadlines.earlier().unless_notified(sleep).await;
     }
 }

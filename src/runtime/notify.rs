@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -48,12 +48,19 @@ impl Notify {
 
     /// Like [`Notify::notified`], but returns false if `timeout` passes first.
     pub async fn notified_within(&self, timeout: Duration) -> bool {
-        let mut timer = pin!(crate::sleep(timeout));
-        poll_fn(|context| match self.poll_notified(context) {
-            Poll::Ready(()) => Poll::Ready(true),
-            Poll::Pending => timer.as_mut().poll(context).map(|()| false),
+        self.unless_notified(pin!(crate::sleep(timeout))).await.is_none()
+    }
+
+    /// Waits for `future`, or returns `None` at a notification, which takes precedence.
+    #[inline]
+    pub fn unless_notified<F: Future>(
+        &self,
+        mut future: Pin<&mut F>,
+    ) -> impl Future<Output = Option<F::Output>> {
+        poll_fn(move |context| match self.poll_notified(context) {
+            Poll::Ready(()) => Poll::Ready(None),
+            Poll::Pending => future.as_mut().poll(context).map(Some),
         })
-        .await
     }
 }
 

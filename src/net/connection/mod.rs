@@ -10,7 +10,6 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::rc::Rc;
-use std::task::Poll;
 
 use bytes::BytesMut;
 
@@ -558,14 +557,13 @@ impl<S: HttpService> ConnectionTask<S> {
         }
         // After EOF the socket stays readable, so polling it would spin.
         let readable = if blocked_on == BlockedOn::Input && !self.half_closed {
-            let mut readable = pin!(self.handle.stream.readable());
-            poll_fn(|context| {
-                if self.handle.wake.poll_notified(context).is_ready() {
-                    return Poll::Ready(Ok(false));
-                }
-                readable.as_mut().poll(context).map_ok(|()| true)
-            })
-            .await
+            let readable = pin!(self.handle.stream.readable());
+            self.handle
+                .wake
+                .unless_notified(readable)
+                .await
+                .transpose()
+                .map(|ready| ready.is_some())
         } else {
             self.handle.wake.notified().await;
             Ok(false)

@@ -22,18 +22,23 @@ use queen_types::limits::{READ_ROWS_MAX, TOP_PARTITIONS_OFFSET_MAX};
 const TOP_PARTITIONS_LIMIT_DEFAULT: i64 = 610;
 
 #[derive(Serialize, JsonSchema)]
+struct SegmentCounts {
+    segments: i64,
+    messages: i64,
+}
+
+// The fields that a summary and a detail have in common.
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct QueueSummary<'a> {
+struct QueueFields<'a> {
     id: AsString<i64>,
     name: &'a str,
     namespace: &'a str,
     task: &'a str,
     created_at: Timestamp,
-    partitions: i64,
     /// An estimate, like the number of segments.
     retained_bytes: i64,
     segments: SegmentCounts,
-    messages: MessageCounts,
     expired: ExpiredCounts,
     waiting: usize,
     #[serde(flatten)]
@@ -41,27 +46,28 @@ struct QueueSummary<'a> {
 }
 
 #[derive(Serialize, JsonSchema)]
-struct SegmentCounts {
-    segments: i64,
-    messages: i64,
+struct QueueSummary<'a> {
+    #[serde(flatten)]
+    fields: QueueFields<'a>,
+    partitions: i64,
+    messages: MessageCounts,
 }
 
 impl<'a> From<&'a QueueStats> for QueueSummary<'a> {
     fn from(stats: &'a QueueStats) -> Self {
-        QueueSummary {
+        let fields = QueueFields {
             id: AsString(stats.id),
             name: &stats.name,
             namespace: &stats.namespace,
             task: &stats.task,
             created_at: Timestamp(stats.created_us),
-            partitions: stats.partitions,
             retained_bytes: stats.bytes,
             segments: SegmentCounts { segments: stats.segments, messages: stats.messages.total },
-            messages: stats.messages,
             expired: stats.expired,
             waiting: stats.waiting,
             sampling: stats.sampling,
-        }
+        };
+        QueueSummary { fields, partitions: stats.partitions, messages: stats.messages }
     }
 }
 
@@ -218,42 +224,20 @@ fn load_partitions(
 }
 
 #[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
 struct QueueDetail<'a> {
-    id: AsString<i64>,
+    #[serde(flatten)]
+    fields: QueueFields<'a>,
     #[serde(flatten)]
     page: PartitionPage,
-    name: &'a str,
-    namespace: &'a str,
-    task: &'a str,
-    created_at: Timestamp,
     options: OptionsView,
-    retained_bytes: i64,
-    segments: SegmentCounts,
-    expired: ExpiredCounts,
-    waiting: usize,
-    #[serde(flatten)]
-    sampling: Option<Sampling>,
 }
 
 /// `GET /api/v1/resources/queues/{queue}`: a queue with its options and partitions.
 pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     query_queue(request, Page::parse(request, READ_ROWS_MAX)?, None, |stats, page| {
-        let queue = QueueSummary::from(stats);
-        Ok(JsonResponse::ok(&QueueDetail {
-            id: queue.id,
-            page,
-            name: queue.name,
-            namespace: queue.namespace,
-            task: queue.task,
-            created_at: queue.created_at,
-            options: OptionsView::from(&stats.options),
-            retained_bytes: queue.retained_bytes,
-            segments: queue.segments,
-            expired: queue.expired,
-            waiting: queue.waiting,
-            sampling: queue.sampling,
-        }))
+        let fields = QueueSummary::from(stats).fields;
+        let options = OptionsView::from(&stats.options);
+        Ok(JsonResponse::ok(&QueueDetail { fields, page, options }))
     })
 }
 

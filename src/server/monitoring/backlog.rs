@@ -29,14 +29,11 @@ pub(super) const OTHER_QUEUES: &str = "*";
 #[derive(Debug, Default)]
 pub(super) struct Sample {
     pub(super) ephemeral: Option<TopQueues>,
-    /// Covers only the log groups (sets of tenants) that this broker leads, as does `timer_lag`.
+    /// Covers only the log groups (sets of tenants) that this broker leads, as does the timer lag.
     pub(super) durable: Option<TopQueues>,
     /// The durable queues without current figures, or 1 if none could be read.
     pub(super) missing: u64,
-    pub(super) timer_lag: Option<Duration>,
-    pub(super) oldest_transaction: Option<Duration>,
-    pub(super) database_bytes: Option<u64>,
-    pub(super) disks: Vec<DiskSpace>,
+    pub(super) storage: Arc<StorageSample>,
 }
 
 /// The result of one pass of this thread. Values that could not be read are `None`.

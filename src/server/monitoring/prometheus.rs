@@ -266,14 +266,14 @@ fn backlog(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
     traffic(out, sample, naming);
 
     let family = out.gauge("queen_timer_lag_seconds", "Delay of the earliest due timer");
-    if let Some(lag) = sample.timer_lag {
+    if let Some(lag) = sample.storage.timer_lag {
         family.value(lag);
     }
     let family = out.gauge(
         "queen_database_oldest_transaction_seconds",
         "Age of the oldest transaction that holds back VACUUM",
     );
-    if let Some(age) = sample.oldest_transaction {
+    if let Some(age) = sample.storage.oldest_transaction {
         family.value(age);
     }
 }
@@ -369,15 +369,15 @@ fn topics(out: &mut Exposition, queues: Option<&TopQueues>, naming: QueueLabels)
 
 fn disks(out: &mut Exposition, sample: &Sample) {
     let family = out.gauge("queen_database_size_bytes", "Size of the database, without the WAL");
-    if let Some(bytes) = sample.database_bytes {
+    if let Some(bytes) = sample.storage.database_bytes {
         family.value(bytes);
     }
     let family = out.gauge("queen_disk_free_bytes", "Free space of a directory's file system");
-    for disk in &sample.disks {
+    for disk in &sample.storage.disks {
         family.series(&[("directory", &disk.directory)], disk.free_bytes);
     }
     let family = out.gauge("queen_disk_size_bytes", "Size of a directory's file system");
-    for disk in &sample.disks {
+    for disk in &sample.storage.disks {
         family.series(&[("directory", &disk.directory)], disk.size_bytes);
     }
 }

@@ -277,16 +277,13 @@ fn series_name(queue: &QueueActivity) -> &str {
     if is_named { &queue.name } else { OTHER_QUEUES }
 }
 
-fn prometheus_sample(storage: &StorageSample, series: &[TopQueues; 2], missing: u64) -> Sample {
+fn prometheus_sample(storage: Arc<StorageSample>, series: &[TopQueues; 2], missing: u64) -> Sample {
     let [durable, ephemeral] = series.clone();
     Sample {
         ephemeral: Some(ephemeral),
         durable: Some(durable).filter(|_| storage.tenants.is_some()),
         missing,
-        timer_lag: storage.timer_lag,
-        oldest_transaction: storage.oldest_transaction,
-        database_bytes: storage.database_bytes,
-        disks: storage.disks.clone(),
+        storage,
     }
 }
 
@@ -313,7 +310,7 @@ pub(crate) fn run(monitor: &Monitor, sources: &Sources) {
         let mut pause = started.elapsed() * monitor.demand.pause_factor();
         let mut sample = Sample::default();
         if monitor.demand.is_scraped_or_viewed() {
-            sample = prometheus_sample(&storage.unwrap_or_default(), &series, missing);
+            sample = prometheus_sample(storage.unwrap_or_default(), &series, missing);
         } else {
             pause = pause.max(STEP.min(sources.stall));
         }

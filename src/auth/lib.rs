@@ -64,7 +64,7 @@ mod tests {
 
     fn tenant_of(fields: &str, tenancy: bool) -> Result<TenantId, TenantError> {
         let bytes = format!("GET / HTTP/1.1\r\nhost: a\r\n{fields}\r\n");
-        let mut slots = FieldSlots::new();
+        let mut slots = FieldSlots::default();
         match parse_head(bytes.as_bytes(), &mut HeadScan::default(), &mut slots) {
             ParsedHead::Complete { head, .. } => tenant(&head, tenancy),
             other => panic!("{other:?}"),

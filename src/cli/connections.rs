@@ -4,11 +4,10 @@ use clap::Subcommand;
 use serde_json::Value;
 
 use super::CliResult;
-use super::client::{Client, escape};
+use super::client::{Client, PAGE_ROWS, escape};
 use super::json::elements;
 use super::output::{self, text};
 
-const PAGE_ROWS: usize = 1_000;
 /// A cell names this many services or topics.
 const NAMES_MAX: usize = 3;
 

@@ -53,12 +53,6 @@ impl Config {
     }
 }
 
-impl Default for Config {
-    fn default() -> Config {
-        Config::load(["queen"], |_| None, &Host::default()).expect("the defaults are valid")
-    }
-}
-
 impl Loader {
     fn config(&mut self, settings: &Settings, host: &Host<'_>, memory: MemoryTotal) -> Config {
         let durable = self.durable(settings, host);
@@ -295,7 +289,7 @@ pub(super) mod tests {
 
     #[test]
     fn defaults() {
-        let config = Config::default();
+        let config = load_on(&Host::default(), &[], &[]).unwrap();
         assert_eq!(config.server.port, 6632);
         assert_eq!(config.server.bind_addr.to_string(), "127.0.0.1");
         assert_eq!(config.server.io, IoChoice::Auto);

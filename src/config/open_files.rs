@@ -54,7 +54,7 @@ mod tests {
         assert_eq!(connections_allowed(500, 1_024, 1), 500);
         assert_eq!(connections_allowed(500, 10, 1), 1);
         assert_eq!(connections_allowed(65_536, u64::MAX, 1), 65_536);
-        let mut config = Config::default();
+        let mut config = crate::load::tests::load_on(&crate::Host::default(), &[], &[]).unwrap();
         config.server.shards = 1;
         config.fit_open_files(100_000);
         assert!(config.warnings.is_empty());

@@ -65,7 +65,7 @@ mod tests {
             ("QUEEN_DB_SERVICE_PORT", "5432"),
             ("KUBERNETES_PORT", "tcp://10.96.0.1:443"),
         ];
-        let mut config = Config::default();
+        let mut config = crate::load::tests::load_on(&crate::Host::default(), &[], &[]).unwrap();
         let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
         config.warn_about_unknown_variables(variables);
         assert_eq!(config.warnings, ["QUEEN_PORT", "QUEEN_DB_PORT"].map(service_link_warning));

@@ -50,21 +50,9 @@ const _: () = assert!(limits::HEAD_BYTES_MAX <= u32::MAX as usize);
 /// Reusable storage for header offsets, so that [`super::parse_head`] does not allocate.
 pub struct FieldSlots(pub(super) [Slot; limits::HEAD_FIELDS_MAX]);
 
-impl FieldSlots {
-    pub fn new() -> FieldSlots {
-        FieldSlots([Slot::default(); limits::HEAD_FIELDS_MAX])
-    }
-}
-
 impl Default for FieldSlots {
     fn default() -> FieldSlots {
-        FieldSlots::new()
-    }
-}
-
-impl fmt::Debug for FieldSlots {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("FieldSlots").finish_non_exhaustive()
+        FieldSlots([Slot::default(); limits::HEAD_FIELDS_MAX])
     }
 }
 

@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn header_lookup_ignores_case() {
-        let mut slots = FieldSlots::new();
+        let mut slots = FieldSlots::default();
         let ParsedHead::Complete { head, length } =
             parse_head(HEAD, &mut HeadScan::default(), &mut slots)
         else {
@@ -339,7 +339,7 @@ mod tests {
 
     #[test]
     fn scan_resets_after_complete_head() {
-        let mut slots = FieldSlots::new();
+        let mut slots = FieldSlots::default();
         let mut scan = HeadScan::default();
         assert!(matches!(parse_head(&HEAD[..20], &mut scan, &mut slots), ParsedHead::Partial));
         assert_ne!(scan, HeadScan::default());
@@ -362,7 +362,7 @@ mod tests {
         ];
         for (text, expected) in lines {
             for piece in 1..=text.len() {
-                let mut slots = FieldSlots::new();
+                let mut slots = FieldSlots::default();
                 let mut scan = HeadScan::default();
                 let mut ends = (piece..text.len()).step_by(piece).chain([text.len()]);
                 let found = ends.find_map(|end| {
@@ -383,7 +383,7 @@ mod tests {
         for number in 0..120 {
             bytes.extend_from_slice(format!("X-{number}: {}\r\n", "v".repeat(400)).as_bytes());
         }
-        let mut slots = FieldSlots::new();
+        let mut slots = FieldSlots::default();
         let mut scan = HeadScan::default();
         let mut passes = 0;
         for length in 1..bytes.len() {

@@ -112,7 +112,7 @@ impl<S: HttpService> Connections<S> {
             deadlines: Deadlines::default(),
             timer_running: Cell::new(false),
             hangups: OnceCell::new(),
-            slots: RefCell::new(FieldSlots::new()),
+            slots: RefCell::new(FieldSlots::default()),
             pool: BufferPool::default(),
             handshakes: TurnQueue::default(),
             socket_turns: TurnQueue::with_tasks_per_turn(SOCKETS_PER_TURN),

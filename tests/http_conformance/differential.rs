@@ -194,7 +194,7 @@ fn check(input: &[u8]) -> Result<bool, TestCaseError> {
     let mut their_fields = [httparse::EMPTY_HEADER; 128];
     let mut theirs = httparse::Request::new(&mut their_fields);
     let their_outcome = theirs.parse(input);
-    let mut slots = FieldSlots::new();
+    let mut slots = FieldSlots::default();
     match parse_head(input, &mut HeadScan::default(), &mut slots) {
         ParsedHead::Complete { head, length } => {
             prop_assert_eq!(their_outcome, Ok(httparse::Status::Complete(length)));

@@ -53,7 +53,7 @@ fn authorize(
     elapsed_s: u64,
 ) -> Result<Principal, AuthError> {
     let bytes = format!("GET {path} HTTP/1.1\r\nhost: a\r\n{fields}\r\n");
-    let mut slots = FieldSlots::new();
+    let mut slots = FieldSlots::default();
     let now = UNIX_EPOCH + Duration::from_secs(NOW_S + elapsed_s);
     match parse_head(bytes.as_bytes(), &mut HeadScan::default(), &mut slots) {
         ParsedHead::Complete { head, .. } => auth.authorize_at(&head, needed, now),

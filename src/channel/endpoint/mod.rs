@@ -84,11 +84,6 @@ fn is_crowded<T>(producer: &Producer<T>, free_slots: usize) -> bool {
 }
 
 impl<T> MeshEndpoint<T> {
-    /// Creates the endpoint of a single-core mesh.
-    pub fn single_core() -> Self {
-        mesh(1, 1, 1).pop().expect("one core")
-    }
-
     fn new(core: u16, sleep_state: SleepState) -> Self {
         MeshEndpoint {
             core,

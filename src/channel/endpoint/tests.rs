@@ -24,7 +24,7 @@ fn received(endpoint: &mut MeshEndpoint<Frame>) -> Vec<(usize, u64)> {
 
 #[test]
 fn single_core_mesh_is_idle() {
-    let mut endpoint = MeshEndpoint::<Frame>::single_core();
+    let mut endpoint = mesh::<Frame>(1, 1, 1).remove(0);
     assert_eq!((endpoint.core(), endpoint.cores()), (0, 1));
     assert!(endpoint.receive().is_none() && endpoint.take_wakeups() == 0);
     assert!(endpoint.try_sleep());

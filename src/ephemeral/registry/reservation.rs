@@ -2,7 +2,6 @@
 //! catalog thread reserves a name before it commits a declaration, and creates the queue
 //! afterwards.
 
-use std::fmt;
 use std::sync::Arc;
 
 use super::key::{Key, QueueByName, QueueKey};
@@ -24,16 +23,6 @@ pub struct QueueReservation {
 impl Drop for QueueReservation {
     fn drop(&mut self) {
         self.registry.release_reservation(&self.tenant, &self.name);
-    }
-}
-
-impl fmt::Debug for QueueReservation {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter
-            .debug_struct("QueueReservation")
-            .field("tenant", &self.tenant.id())
-            .field("name", &self.name)
-            .finish()
     }
 }
 

@@ -11,7 +11,7 @@ use super::QueueAddress;
 /// Identifies a member to other clients, and orders the listing. It is random, so it reveals
 /// nothing about the session, and it stays the same when the queue moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct MemberId(u64);
+pub struct MemberId(pub u64);
 
 impl MemberId {
     pub(crate) const MIN: MemberId = MemberId(0);
@@ -26,12 +26,6 @@ impl MemberId {
 
     pub(crate) fn successor(self) -> MemberId {
         MemberId(self.0.saturating_add(1))
-    }
-}
-
-impl From<u64> for MemberId {
-    fn from(number: u64) -> MemberId {
-        MemberId(number)
     }
 }
 
@@ -87,16 +81,9 @@ pub struct ListMembers {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRange {
     /// Exclusive lower bound on the id.
-    pub(crate) after: Option<MemberId>,
+    pub after: Option<MemberId>,
     /// Maximum number of rows, at least 1.
-    pub(crate) limit: u32,
-}
-
-impl MemberRange {
-    /// The first page.
-    pub fn first(limit: u32) -> MemberRange {
-        MemberRange { after: None, limit }
-    }
+    pub limit: u32,
 }
 
 /// One page of a queue's members.

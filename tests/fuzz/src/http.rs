@@ -48,7 +48,7 @@ pub(crate) fn checks() -> Vec<Check> {
 
 /// Calls `read` with the head at the start of `data`, if there is one, and the bytes after it.
 pub(crate) fn with_head<T>(data: &[u8], read: impl FnOnce(&Head<'_>, &[u8]) -> T) -> Option<T> {
-    match parse_head(data, &mut HeadScan::default(), &mut FieldSlots::new()) {
+    match parse_head(data, &mut HeadScan::default(), &mut FieldSlots::default()) {
         ParsedHead::Complete { head, length } => Some(read(&head, &data[length..])),
         _ => None,
     }
@@ -70,7 +70,7 @@ enum Outcome {
 }
 
 fn parse(input: &[u8], scan: &mut HeadScan) -> Outcome {
-    let mut slots = FieldSlots::new();
+    let mut slots = FieldSlots::default();
     match parse_head(input, scan, &mut slots) {
         ParsedHead::Complete { head, length } => {
             check_complete(input, &head, length);

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use queen_channel::MeshEndpoint;
+use queen_channel::mesh;
 use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
 use queen_ephemeral::shard::{Shard, ShardSettings};
 use queen_ephemeral::types::{
@@ -104,7 +104,7 @@ impl Simulation {
             trace: false,
             last_client: None,
             core: ShardCore::new(
-                MeshEndpoint::single_core(),
+                mesh(1, 1, 1).remove(0),
                 shard,
                 SharedMessaging::new(&registry, 0),
             ),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use queen_channel::MeshEndpoint;
+use queen_channel::mesh;
 use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
 use queen_ephemeral::shard::{Shard, ShardSettings};
 use queen_ephemeral::types::{
@@ -50,7 +50,7 @@ impl Core {
         let shard = Shard::new(settings, Arc::clone(&registry));
         Core {
             core: ShardCore::new(
-                MeshEndpoint::single_core(),
+                mesh(1, 1, 1).remove(0),
                 shard,
                 SharedMessaging::new(&registry, 0),
             ),

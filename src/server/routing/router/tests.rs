@@ -24,7 +24,7 @@ fn routed<T>(
         timer_limits: queen_types::TimerLimits::MAX,
     };
     let bytes = format!("{line} HTTP/1.1\r\nhost: a\r\n\r\n");
-    let mut slots = FieldSlots::new();
+    let mut slots = FieldSlots::default();
     match parse_head(bytes.as_bytes(), &mut HeadScan::default(), &mut slots) {
         ParsedHead::Complete { head, .. } => check(router.route(&head, BodyBytes::borrowed(body))),
         other => panic!("{line}: {other:?}"),

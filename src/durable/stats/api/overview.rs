@@ -83,7 +83,7 @@ fn permit_rates(request: &Request<'_>) -> Result<(), ApiError> {
 }
 
 /// Totals over a set of queues.
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Default, Serialize, JsonSchema)]
 struct Totals {
     queues: usize,
     partitions: i64,
@@ -156,19 +156,15 @@ impl TenantStats {
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 struct Overview {
-    queues: usize,
-    partitions: i64,
+    #[serde(flatten)]
+    totals: Totals,
     namespaces: usize,
     tasks: usize,
-    messages: MessageCounts,
     lag: LagSummary,
     throughput: Throughput,
     timestamp: Timestamp,
     /// Whole seconds for which the statistics have been cached, or the age of the oldest sample.
     stats_age: u64,
-    /// Present while the partitions of a large queue are counted for the first time.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    partial: bool,
 }
 
 /// Lag of the slowest group per lagging partition, in seconds (`time`) and messages (`offset`).
@@ -202,11 +198,9 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         let seconds_window = Window::new(Interval::Second, None, None, unix_now_us());
         let (_, rates) = context.message_rates(seconds_window).pop().unwrap_or_default();
         Ok(JsonResponse::ok(&Overview {
-            queues: stats.totals.queues,
-            partitions: stats.totals.partitions,
+            totals: stats.totals,
             namespaces: stats.count_distinct(|queue| &queue.namespace),
             tasks: stats.count_distinct(|queue| &queue.task),
-            messages: stats.totals.messages,
             lag: LagSummary {
                 time: stats.lag_distribution(|queue| queue.time_lag_us, seconds),
                 offset: stats.lag_distribution(|queue| queue.offset_lag, |count| count as f64),
@@ -217,7 +211,6 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             },
             timestamp: Timestamp(stats.computed_us),
             stats_age: context.cache_age().as_secs(),
-            partial: stats.totals.partial,
         }))
     }))
 }
@@ -350,13 +343,9 @@ struct WorkerMetrics<'a> {
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 struct WorkerSummary {
-    queues: usize,
-    partitions: i64,
+    #[serde(flatten)]
+    totals: Totals,
     active_leases: i64,
-    messages: MessageCounts,
-    /// Present while the partitions of a large queue are counted for the first time.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    partial: bool,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -383,13 +372,7 @@ pub fn worker_metrics(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
         let time_series = series(context, window);
         Ok(JsonResponse::ok(&WorkerMetrics {
             header: SeriesHeader::new(window, time_series.len()),
-            summary: WorkerSummary {
-                queues: stats.totals.queues,
-                partitions: stats.totals.partitions,
-                active_leases: stats.totals.leases,
-                messages: stats.totals.messages,
-                partial: stats.totals.partial,
-            },
+            summary: WorkerSummary { totals: stats.totals, active_leases: stats.totals.leases },
             time_series,
             workers: workers(context),
             queues: queues.collect(),

@@ -10,8 +10,8 @@ use hashbrown::{DefaultHashBuilder, HashMap};
 use hashlink::LinkedHashMap;
 use uuid::Uuid;
 
+use crate::types::QueueName;
 use queen_metrics::{QueueTraffic, lock};
-use queen_types::TenantId;
 
 /// A reader locks one stripe at a time, so that it delays the engine only briefly.
 const STRIPES: usize = 32;
@@ -26,12 +26,6 @@ const RECENT_POP_US: i64 = 5_000_000;
 
 /// The namespace and task by which a pop selected queues.
 pub(crate) type Labels = (Arc<str>, Arc<str>);
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct MeteredQueue {
-    pub(crate) tenant: TenantId,
-    pub(crate) name: Arc<str>,
-}
 
 #[derive(Debug)]
 pub(crate) enum ConsumerEvent {
@@ -54,7 +48,7 @@ pub(crate) enum ConsumerEvent {
 /// The events of one queue in one batch.
 #[derive(Debug)]
 pub(crate) struct QueueEvents {
-    pub(crate) queue: MeteredQueue,
+    pub(crate) queue: QueueName,
     /// `None` if the queue does not exist.
     pub(crate) queue_id: Option<i64>,
     pub(crate) traffic: QueueTraffic,
@@ -117,7 +111,7 @@ impl Counts {
 /// One queue's counts at the time of a visit.
 #[derive(Debug)]
 pub(crate) struct QueueReading {
-    pub(crate) queue: MeteredQueue,
+    pub(crate) queue: QueueName,
     /// `consumers` is not set.
     pub(crate) traffic: QueueTraffic,
     pub(crate) leases: usize,
@@ -130,7 +124,7 @@ pub(crate) struct QueueReading {
 /// The counts of the recently used queues. Times are engine times.
 #[derive(Debug, Default)]
 pub(crate) struct QueueMeter {
-    stripes: [Mutex<LinkedHashMap<MeteredQueue, Counts>>; STRIPES],
+    stripes: [Mutex<LinkedHashMap<QueueName, Counts>>; STRIPES],
     hasher: DefaultHashBuilder,
 }
 

@@ -9,13 +9,13 @@ use uuid::{Builder, Uuid};
 
 use crate::cache::{Cache, PartitionRef, QueueKey};
 use crate::meter::Traffic;
-use crate::queue_meter::{MeteredQueue, QueueEvents};
+use crate::queue_meter::QueueEvents;
 use crate::storage::cipher::{AssociatedData, PayloadCipher};
 use crate::storage::{
     CheckSubject, ExpiryCheck, NewPartition, NewSegment, PartitionExpiry, Segment, SegmentContent,
     WriteSet, hash_of,
 };
-use crate::types::{QueueTtl, Record, SegmentWriter};
+use crate::types::{QueueName, QueueTtl, Record, SegmentWriter};
 
 use queen_metrics::QueueTraffic;
 use queen_types::TenantId;
@@ -81,7 +81,7 @@ impl PendingBatch {
         let events = self.queue_events.entry(queue).or_insert_with(|| {
             let cached = cache.queue(queue);
             QueueEvents {
-                queue: MeteredQueue { tenant: cached.tenant, name: cached.name.clone() },
+                queue: QueueName { tenant: cached.tenant, name: cached.name.clone() },
                 queue_id: None,
                 traffic: QueueTraffic::default(),
                 consumers: Vec::new(),

@@ -13,6 +13,7 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 use super::{ExpiredOffsets, ExpiryCheck, PartitionExpiry, StateKey, TenantUsage, Timer};
+pub use crate::types::QueueName;
 use crate::types::{
     DeadLetterReason, ExpiredCounts, KvRow, QueueOptions, StartPosition, StreamValue, is_intact,
     is_intact_plaintext,
@@ -84,12 +85,6 @@ impl WriteSet {
             + self.stream_state.len()
             + usize::from(self.next_id.or(self.clock_us).is_some())
     }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct QueueName {
-    pub tenant: TenantId,
-    pub name: Arc<str>,
 }
 
 impl QueueName {

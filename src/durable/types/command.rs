@@ -337,3 +337,10 @@ pub(crate) enum TransactionOp {
     Push(PushItem),
     Ack(Ack),
 }
+
+/// A queue of one tenant.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct QueueName {
+    pub tenant: TenantId,
+    pub name: Arc<str>,
+}

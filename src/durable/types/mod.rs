@@ -19,7 +19,7 @@ pub(crate) use command::{
     Ack, AckStatus, Configure, Extend, PushItem, PushWarnings, Transaction, TransactionOp,
     partition_hash, tenant_hash,
 };
-pub use command::{Command, Pop, PopTarget, StartPosition};
+pub use command::{Command, Pop, PopTarget, QueueName, StartPosition};
 pub use internal::{DueKind, RetentionStep, SpoolEntry, SpoolReplay};
 pub(crate) use internal::{DueStep, RetentionTarget, SpoolReplayResult};
 pub(crate) use kv::{

@@ -2,9 +2,8 @@
 
 use bytes::BytesMut;
 
-use super::queue::api::pop::Autopilot;
 use super::queue::api::{ack, configure, extend, pop, push, put_objects};
-use super::types::{Command, Reply, TransactionOp};
+use super::types::{Autopilot, Command, Reply, TransactionOp};
 use super::{dlq, kv, locks, streams, timers, transaction};
 use queen_api::write_json::put_json;
 use queen_api::{ApiError, ErrorEnvelope, write_json_response};

@@ -36,7 +36,7 @@ pub(crate) use reply::{
     AckError, AckOutcome, Configured, Extended, PartitionClaim, PushOutcome, PushStatus,
     RollbackReason, SegmentSlice, TransactionOpResult, TransactionOutcome,
 };
-pub use reply::{Popped, Reply};
+pub use reply::{Autopilot, Popped, Reply};
 pub(crate) use segment::{
     HEADER_BYTES, is_intact, is_intact_plaintext, records_from, segment_of_header,
 };

@@ -215,3 +215,10 @@ pub enum RollbackReason {
         transaction_id: Box<str>,
     },
 }
+
+/// The upper limits of a pop, reported to clients that set `autopilot`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, schemars::JsonSchema)]
+pub struct Autopilot {
+    pub(crate) partitions: u32,
+    pub(crate) batch: u32,
+}

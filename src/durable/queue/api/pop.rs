@@ -9,7 +9,8 @@ use bytes::{BufMut, BytesMut};
 use super::validate::{clamped_param, flag, group, name, path_name};
 use super::{put_expiry, put_uuid, schema};
 use crate::types::{
-    Command, PartitionClaim, Pop, PopTarget, Popped, QUEUE_MODE_GROUP, Record, StartPosition,
+    Autopilot, Command, PartitionClaim, Pop, PopTarget, Popped, QUEUE_MODE_GROUP, Record,
+    StartPosition,
 };
 use queen_api::openapi::{Doc, Tag};
 use queen_api::query_values;
@@ -188,13 +189,6 @@ fn lease_seconds(text: Option<Cow<'_, str>>) -> Result<Option<u32>, ApiError> {
             "leaseSeconds must be a whole number from 1 to {max}"
         ))),
     }
-}
-
-/// The upper limits of a pop, reported to clients that set `autopilot`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, schemars::JsonSchema)]
-pub struct Autopilot {
-    pub(crate) partitions: u32,
-    pub(crate) batch: u32,
 }
 
 /// An empty pop is a 204, unless the response must report the group's conflation.

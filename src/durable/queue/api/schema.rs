@@ -5,6 +5,7 @@
 use schemars::JsonSchema;
 use serde_json::Value;
 
+use crate::types::Autopilot;
 use queen_api::timestamp::Timestamp;
 
 #[derive(JsonSchema)]
@@ -70,7 +71,7 @@ pub(crate) struct PopResponse {
     consumer_group: Option<String>,
     messages: Vec<DeliveredMessage>,
     partitions_claimed: Option<u32>,
-    autopilot: Option<super::pop::Autopilot>,
+    autopilot: Option<Autopilot>,
     conflation: Option<bool>,
     conflation_conflict: Option<bool>,
 }

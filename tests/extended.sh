@@ -32,7 +32,7 @@ required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
 # Only the last steps need it, so it gets the CPU time that the others leave unused.
 fork_step "release build" chrt --idle 0 cargo build --release --locked --bin queen
 
-step "clippy" cargo clippy --workspace --all-targets --test scripts --locked -- -D warnings
+step "clippy" cargo clippy --workspace --all-targets --test history --test scripts --locked -- -D warnings
 step "same dependency features with glommio" check_shared_features
 step "clippy with glommio" cargo clippy --workspace --locked "${glommio[@]}" --lib --test broker -- -D warnings
 step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked

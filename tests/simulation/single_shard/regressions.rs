@@ -137,9 +137,9 @@ impl Core {
     /// Drains the deferred replies and returns their payloads.
     fn take_replies(&mut self) -> Vec<(RequestId, Vec<String>)> {
         self.core.shard().check();
-        let replies = std::iter::from_fn(|| self.core.next_completion());
-        let texts = replies.map(|completion| match completion.response.into_reply() {
-            Some(Reply::Popped(popped)) => (completion.request_id, texts(&popped)),
+        let replies = std::iter::from_fn(|| crate::requests::next_reply(&mut self.core));
+        let texts = replies.map(|completion| match completion.reply {
+            Reply::Popped(popped) => (completion.request_id, texts(&popped)),
             other => panic!("{other:?}"),
         });
         texts.collect()

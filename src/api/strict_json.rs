@@ -1,7 +1,7 @@
 //! Deserializes serde-derived request types, with stricter rules than `serde_json` applies.
 //!
 //! A derived struct also accepts a JSON array of its fields, so `[true]` would be a valid body for
-//! `{"enabled": bool}`. [`Strict`] disables that at every nesting level, and rejects unknown
+//! `{"enabled": bool}`. `Strict` disables that at every nesting level, and rejects unknown
 //! fields. It also limits the length of arrays, because a parsed element can be much larger than
 //! its text.
 

@@ -1,10 +1,8 @@
 //! Admin operations: infrequent writes that a database worker runs outside the engine's batches.
 //!
-//! To add one, write a handler that returns [`Command::admin`] and an [`AdminOp`] implementation in
+//! To add one, write a handler that returns `Command::admin` and an [`AdminOp`] implementation in
 //! the feature's `api` module, put the statement in its `sql` directory, and add the handler to the
 //! route table. `groups/api/subscription.rs` is a short example.
-//!
-//! [`Command::admin`]: super::types::Command::admin
 
 use std::fmt::Debug;
 use std::sync::Arc;

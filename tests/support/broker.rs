@@ -427,7 +427,7 @@ impl Broker {
         status.expect("exit status")
     }
 
-    /// Sends SIGTERM and asserts a clean exit within [`STOP_TIMEOUT`].
+    /// Sends SIGTERM and asserts a clean exit within `STOP_TIMEOUT`.
     #[track_caller]
     pub fn terminate(&self) {
         self.send_sigterm();

@@ -1,7 +1,7 @@
 //! Checks durable commands against the scope of their token (docs/operations/security.md#scopes).
 //!
 //! [`authorize`] checks the names in a command when it is decoded, before it can be forwarded or
-//! spooled. [`ids`] checks the queues that only the leader can find. Neither runs for a token without
+//! spooled. `ids` checks the queues that only the leader can find. Neither runs for a token without
 //! a scope, and both list every kind of command, so a new one does not compile without a decision.
 
 pub(crate) mod ids;

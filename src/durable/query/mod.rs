@@ -5,7 +5,7 @@
 //! neither the engine nor a shard. Queries take no leases and move no cursors.
 //!
 //! Every query is limited in memory and time, and is cancelled when its client leaves. A route
-//! needs no code for that, because [`QueryContext`] checks each statement and row.
+//! needs no code for that, because `QueryContext` checks each statement and row.
 
 pub(crate) mod api;
 mod cache;
@@ -62,7 +62,7 @@ impl From<tokio_postgres::Error> for QueryError {
     }
 }
 
-/// A validated read request. Most routes build one from a closure with [`boxed`].
+/// A validated read request. Most routes build one from a closure with `boxed`.
 pub trait Query: Send {
     /// Runs the query inside a read-only transaction, blocking the worker thread.
     fn run(&self, context: &mut QueryContext<'_>) -> QueryResult<QueryOutcome>;

@@ -3,7 +3,7 @@
 //!
 //! The body is the spool id, the replay positions before and after the entries and a byte for
 //! `needs_key`, followed by length-prefixed fields: the rejection reason (empty if none) and each
-//! entry. The response is a [`SpoolReplayResult`] as JSON.
+//! entry. The response is a `SpoolReplayResult` as JSON.
 
 use bytes::{Buf, BufMut, Bytes};
 use uuid::Uuid;

@@ -333,7 +333,7 @@ pub struct NewSegment {
     pub count: i32,
     /// Creation time of the last message.
     pub created_us: i64,
-    /// [`hash_of`] each transaction id, little-endian.
+    /// `hash_of` each transaction id, little-endian.
     pub hashes: Bytes,
     pub payload: Bytes,
 }

@@ -120,7 +120,7 @@ impl Command {
         }
     }
 
-    /// The [`partition_hash`] of each partition that the command's new messages go to.
+    /// The `partition_hash` of each partition that the command's new messages go to.
     pub fn pushed_partitions(&self, tenant: TenantId) -> Vec<u64> {
         let (items, operations): (&[PushItem], &[TransactionOp]) = match self {
             Command::Push(items) => (items, &[]),

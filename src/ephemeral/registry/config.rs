@@ -6,7 +6,7 @@ use queen_types::{RateLimit, limits};
 /// Limits and defaults of ephemeral queues, fixed at startup.
 #[derive(Clone, Copy, Debug)]
 pub struct RegistryConfig {
-    /// Maximum payload bytes across all queues. Also limits their [`Overhead`](super::Overhead).
+    /// Maximum payload bytes across all queues. Also limits their `Overhead`.
     pub broker_bytes: u64,
     /// Default and maximum of a queue's `maxBytes`.
     pub queue_bytes: u64,

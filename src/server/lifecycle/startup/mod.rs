@@ -49,7 +49,7 @@ use queen_types::{BufferBudget, BufferBudgets, RateLimit, ShutdownToken, limits}
 /// Runs the broker until it has shut down gracefully.
 ///
 /// # Errors
-/// Fails if startup or a shard thread fails. [`Fatal::exit_code`] gives the process's exit code.
+/// Fails if startup or a shard thread fails. `Fatal::exit_code` gives the process's exit code.
 pub fn serve(config: &Config) -> Result<(), Fatal> {
     metrics::init_logging(&config.log_filter, config.log_json)
         .map_err(|err| Fatal::Configuration { errors: vec![err] })?;

@@ -27,7 +27,7 @@ readonly ranking="$calls/(error_history|service/failures)\.rs\
 |$calls/(pool|service/mod)\.rs.*::(take_worker|has_free_slot|update|candidate|assign|update_worker)\b"
 readonly overload="$calls/pool\.rs.*(is_long_wait|TimeLimit::|::(start_by|add_call|long_wait_since|is_stale|take_call|on_overload)\b)\
 |$calls/service/mod\.rs.*::(on_overload|admit|place|start_waiting|next_waiting|expire|cancel_job|fail_overdue)\b"
-readonly shares="$calls/service/shares\.rs|$calls/capacity\.rs.*::reserve_with|src/messaging/budget\.rs.*::(part_of|charge_leaving)\b\
+readonly shares="$calls/service/shares\.rs|$calls/capacity\.rs.*::reserve|src/messaging/budget\.rs.*::(part_of|charge_leaving)\b\
 |src/messaging/types/user_failures\.rs.*::(count|counts_of|discount)\b"
 readonly accounts="src/types/user_account\.rs.*(fits_with_reserve|UserCharge\
 |::(free_and_used|fits|can_ever_fit|charge_input|charge_frames|is_over_rate)\b)"

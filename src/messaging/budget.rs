@@ -18,7 +18,7 @@ pub enum Resource {
     CallBytes,
     /// Those bodies alone, which only a grant's `maxBytes` limits.
     BodyBytes,
-    /// The services and topics that have no queue, which only a grant's `maxQueues` limits.
+    /// The services and topics, which only a grant's `maxQueues` limits.
     Names,
 }
 
@@ -29,8 +29,10 @@ pub(crate) enum Priority {
     BusyEndUser = 8,
     /// This also stays below the level at which the usage is reported.
     EndUser = 12,
+    /// A service that a call creates, to wait for a first worker.
+    UnservedCall = 13,
     Subscriber = 14,
-    /// HTTP callers, and the services that calls create while they wait for a first worker.
+    /// An HTTP caller, or a broadcast that continues after a move.
     Caller = 15,
     /// Workers, and the waiting calls of trusted clients.
     Highest = 16,
@@ -79,7 +81,7 @@ impl MessagingBudget {
         self.used[resource as usize].load(Ordering::Relaxed)
     }
 
-    /// The usage, as a fraction of the level at which trusted clients begin to be refused.
+    /// The usage, as a fraction of the level at which trusted subscribers or calls are refused.
     pub fn fill(&self, resource: Resource) -> f64 {
         let lowest = if resource == Resource::MemberBytes {
             Priority::Subscriber

@@ -173,10 +173,10 @@ fn modules_follow_the_import_rules() {
 fn only_api_modules_use_the_protocol_crates() {
     let mut violations = Vec::new();
     for file in rust_files() {
-        let is_feature = ["src/durable/", "src/ephemeral/", "src/catalog/"]
+        let is_feature = ["src/durable/", "src/ephemeral/", "src/messaging/", "src/catalog/"]
             .iter()
             .any(|folder| file.path.starts_with(folder));
-        let is_exempt = ["/api/", "/api.rs", "/permissions/", "/tests", "_test.rs"]
+        let is_exempt = ["/api/", "/api.rs", "/permissions/", "/session/", "/tests", "_test.rs"]
             .iter()
             .any(|part| file.path.contains(part));
         if !is_feature || is_exempt {

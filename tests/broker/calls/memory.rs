@@ -1,8 +1,8 @@
 //! Calls and topics have memory of their own: full queues do not affect them, nor the reverse.
 
 use super::*;
-use crate::support::Database;
 use crate::support::session::topics::subscribe_frame;
+use crate::support::{Database, Setup};
 
 const PUSH: &str = "/api/v1/ephemeral/push";
 const TENANT: &str = "00000000-0000-0000-0000-00000000000a";
@@ -129,6 +129,39 @@ fn full_messaging_budget_fails_no_queue_and_admits_a_worker() {
 }
 
 #[test]
+fn large_call_leaves_room_for_other_services() {
+    each_small_broker(|broker| {
+        let mut greedy = session(broker);
+        assert_unaffected_by(broker, |_| {
+            greedy.call(Frame::call("large", 0).with_flags(WAIT).with_bytes(vec![0; MIB - 1_000]));
+            greedy.expect(200, json!({"op": "members", "queue": "large"}));
+        });
+    });
+}
+
+#[test]
+fn calls_to_many_unserved_names_leave_room_for_subscribers() {
+    let broker =
+        &BrokerBuilder::new(Setup::with_shards(1)).set("QUEEN_MESSAGING_MAX_BYTES", MIB).start();
+    let mut greedy = session(broker);
+    let ids =
+        greedy.call_all((0..500).map(|it| Frame::call(&format!("s{it}"), 0).with_flags(WAIT)));
+    greedy.outcome(ids[499]).expect_failure(503, "ephemeral_unavailable");
+    session(broker).subscribe("topic", json!({}));
+}
+
+#[test]
+fn drop_oldest_evicts_calls_at_the_share_of_its_service() {
+    each_small_broker(|broker| {
+        queue(broker, "s").configure(json!({"policy": "dropOldest"}));
+        let mut caller = session(broker);
+        let call = Frame::call("s", 0).with_flags(WAIT).with_bytes(vec![0; 32_000]);
+        let ids = caller.call_all(vec![call; 20]);
+        caller.outcome(ids[0]).expect_failure(503, "call_dropped");
+    });
+}
+
+#[test]
 fn grant_applies_to_queues_and_to_services_separately() {
     const EXCEEDED: &str = "ephemeral_quota_exceeded";
     let database = Database::create();
@@ -156,6 +189,9 @@ fn grant_applies_to_queues_and_to_services_separately() {
         second.try_push(None, &payload).status == 201
     });
     second.try_push(None, &[json!(1)]).assert_error(403, EXCEEDED);
+
+    // A topic counts even if it has a queue. Otherwise the queue's deletion could end its subscribers.
+    session.expect_error(403, EXCEEDED, subscribe_frame("second"));
 
     session.send_data([Frame::cancel(ids[0])]);
     eventually("the name of the service no longer counts", || {

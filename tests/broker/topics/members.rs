@@ -1,7 +1,9 @@
 //! Labels, and the listing of a queue's members.
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::support::data_dir::signal;
 use crate::support::queue::name_with_owners;
 use crate::support::session::topics::subscribe_frame;
 use crate::support::session::with;
@@ -252,4 +254,13 @@ fn label_is_rejected_when_the_owner_has_no_memory() {
     for number in [0, 1] {
         eventually("the memory is free again", || other.execute(member(number))["status"] == 200);
     }
+}
+
+#[test]
+fn stopping_broker_without_peers_lists_members() {
+    let broker = BrokerBuilder::any().start();
+    let _session = broker.session();
+    signal(broker.pid(), Signal::TERM);
+    eventually("the broker is stopping", || broker.plain_client().get("/health").status == 503);
+    broker.plain_client().get("/api/v1/ephemeral/queues/s/members").expect(200);
 }

@@ -107,7 +107,7 @@ impl Config {
         UserTotals {
             sessions: (3 * server.max_connections as u64 / 4).max(1),
             subscription_bytes: three_eighths(ephemeral.messaging_max_bytes / 2),
-            call_bytes: (ephemeral.messaging_max_bytes / 8).max(2 * batch_bytes),
+            call_bytes: (ephemeral.messaging_max_bytes / 4).max(2 * batch_bytes),
             input_bytes: three_eighths(server.request_buffer_bytes as u64).max(3 * batch_bytes),
             output_bytes: server.response_buffer_bytes as u64,
             has_tenancy: self.tenancy.header,

@@ -87,7 +87,7 @@ fn number_after(path: &str, prefix: &str) -> u64 {
 
 #[test]
 fn default_stop_timeouts_cover_the_default_stream_timeout() {
-    let stream_ms = number_after("src/ephemeral/api/request.rs", "STREAM_TIMEOUT_MS: u64 = ");
+    let stream_ms = number_after("src/messaging/api/request.rs", "STREAM_TIMEOUT_MS: u64 = ");
     let drain_ms = number_after("docs/reference/configuration.md", "`QUEEN_DRAIN_TIMEOUT_MS` | `");
     // A stopping broker starts streams until the first tick of a session after this time.
     assert!(drain_ms >= stream_ms + DRAIN_IDLE_MS + 1_000);

@@ -186,7 +186,7 @@ fn counts_of_a_queue_exclude_calls_workers_and_publishes() {
     row(&tenant, "s", json!({"running": 1, "waiting": 3}));
     poll(&tenant, "topics", |list| list["queues"][0]["delivered"] == 1);
 
-    let list = poll(&tenant, "queues?queue=s", |list| list["total"] == 1);
+    let list = poll(&tenant, "queues?queue=s", |list| list["queues"][0]["pushed"] == 1);
     // The subscriber is a consumer, because it also receives pushed messages.
     let expected = json!({"depth": 1, "pushed": 1, "popped": 0, "consumers": 1});
     assert!(has_fields(&list["queues"][0], &expected), "{list}");

@@ -23,9 +23,16 @@ impl Shard {
             let queue = &self.queues[ring.queue];
             assert!(ring.groups.len() <= queue.groups.len());
             assert!(ring.armed.is_some(), "ring has no deadline");
-            for (id, group) in ring.groups.entries() {
-                let available = ring.has_available(id);
-                assert!(!available || group.ready, "ring with messages is not on the ready list");
+            for cursor in ring.groups.iter() {
+                let group = &queue.groups[cursor.id];
+                if ring.version >= group.version {
+                    assert!(group.holds_all() || (cursor.is_named() && !group.is_deleted()));
+                    let available = group.holds_all() && ring.has_available(cursor.id);
+                    assert!(
+                        !available || cursor.ready,
+                        "ring with messages is not listed as ready"
+                    );
+                }
             }
         }
         assert_eq!(lingering, self.linger.total());

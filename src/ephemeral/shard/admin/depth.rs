@@ -1,19 +1,19 @@
 //! Sums the backlog of a queue's rings (partitions) on this shard, for the depth command.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::shard::partition::Ring;
 use crate::shard::queue::LocalQueue;
 use crate::types::{Depth, GroupDepth, GroupId, PartitionDepth};
-use queen_types::{BufferCharge, QUEUE_MODE_GROUP};
+use queen_types::BufferCharge;
 
 /// Accumulates a depth report, one ring at a time.
 #[derive(Debug)]
 pub(crate) struct DepthScan {
     group_filter: Option<Box<str>>,
     partitions: Vec<PartitionDepth>,
-    /// By group index.
-    groups: Vec<GroupDepth>,
+    groups: BTreeMap<GroupId, GroupDepth>,
 }
 
 impl DepthScan {
@@ -21,27 +21,27 @@ impl DepthScan {
         DepthScan {
             group_filter: group_filter.map(Box::from),
             partitions: Vec::new(),
-            groups: Vec::new(),
+            groups: BTreeMap::new(),
         }
     }
 
     /// Adds a ring's backlog. `Shard::sync_ring` must have brought `ring` up to date with `queue`.
     pub(crate) fn add(&mut self, queue: &LocalQueue, ring: &Ring) {
-        for ((id, group), state) in queue.groups.entries().zip(ring.groups.iter()) {
-            let index = id.index();
-            let empty = || GroupDepth { group: Arc::clone(group.name()), pending: 0, skipped: 0 };
-            match self.groups.get_mut(index) {
-                None => self.groups.push(empty()),
-                // The id was reused during the scan.
-                Some(sum) if !Arc::ptr_eq(&sum.group, group.name()) => *sum = empty(),
-                Some(_) => {}
+        for cursor in ring.groups.iter() {
+            let name = queue.groups[cursor.id].name();
+            let empty = || GroupDepth { group: Arc::clone(name), pending: 0, skipped: 0 };
+            let sum = self.groups.entry(cursor.id).or_insert_with(empty);
+            // The id may have been reused during the scan.
+            if !Arc::ptr_eq(&sum.group, name) {
+                *sum = empty();
             }
-            self.groups[index].pending += ring.pending(id);
-            self.groups[index].skipped += state.skipped;
+            sum.pending += ring.pending(cursor);
+            sum.skipped += cursor.skipped;
         }
+        let pending_of = |group| ring.groups.find(group).map_or(0, |cursor| ring.pending(cursor));
         let pending = match self.group_filter.as_deref() {
             // An unknown group has every live message ahead of it.
-            Some(name) => queue.group(name).map_or(ring.slots.live(), |group| ring.pending(group)),
+            Some(name) => queue.group(name).map_or(ring.slots.live(), pending_of),
             None => largest_backlog(queue, ring),
         };
         self.partitions.push(PartitionDepth {
@@ -55,9 +55,8 @@ impl DepthScan {
     pub(crate) fn finish(self, queue: &LocalQueue) -> Depth {
         let shared = &queue.shared;
         let partitions = self.partitions;
-        let sums = self.groups.into_iter().zip(queue.groups.iter());
-        let mut groups: Vec<_> =
-            sums.filter_map(|(sum, group)| (!group.is_deleted).then_some(sum)).collect();
+        let sums = self.groups.into_iter().filter(|&(id, _)| !queue.groups[id].is_deleted());
+        let mut groups = Vec::from_iter(sums.map(|(_, sum)| sum));
         groups.sort_unstable_by(|left, right| left.group.cmp(&right.group));
         Depth {
             tier: shared.configuration().tier,
@@ -75,8 +74,7 @@ impl DepthScan {
 
 /// Returns the largest backlog of any named group, or the default group's if there is no other.
 fn largest_backlog(queue: &LocalQueue, ring: &Ring) -> u64 {
-    let is_named = |group: GroupId| &**queue.groups[group].name() != QUEUE_MODE_GROUP;
-    let groups = ring.groups.entries().filter(|(_, group)| !group.is_vacant());
-    let largest = groups.map(|(group, _)| (is_named(group), ring.pending(group))).max();
+    let is_named = |group: GroupId| !queue.groups[group].shared.is_default();
+    let largest = ring.groups.iter().map(|it| (is_named(it.id), ring.pending(it))).max();
     largest.map_or(ring.slots.live(), |(_, pending)| pending)
 }

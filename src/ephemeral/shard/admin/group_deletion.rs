@@ -3,13 +3,13 @@
 //!
 //! `Shard::apply` calls [`Shard::delete_group`], which replies through `whole_queue`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::shard::Shard;
 use crate::shard::event::Event;
-use crate::shard::keys::QueueId;
-use crate::shard::queue::QueueGroup;
-use crate::types::{Popped, Reply, ShardOp};
+use crate::shard::keys::{QueueId, WaiterId};
+use crate::types::{GroupId, Popped, Reply, ShardOp};
 use queen_types::{RequestId, TenantId};
 
 impl Shard {
@@ -51,10 +51,19 @@ impl Shard {
     ) -> Option<QueueId> {
         let queue = self.find_generation(event, &popped.queue_ref())?;
         let group = &self.queues[queue].groups[popped.group];
-        (!group.is_deleted && group.shared.serial() == popped.group_serial).then_some(queue)
+        (!group.is_deleted() && group.shared.serial() == popped.group_serial).then_some(queue)
     }
 
-    /// Applies group deletions and the reuse of their ids.
+    fn waiters_by_group(&self, queue: QueueId) -> BTreeMap<GroupId, Vec<WaiterId>> {
+        let mut by_group: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for waiter_id in self.waiters_of(queue) {
+            let waiter = self.waiters.get(waiter_id).expect("waiter is parked");
+            by_group.entry(waiter.selector.group).or_default().push(waiter_id);
+        }
+        by_group
+    }
+
+    /// Applies group deletions, the reuse of their ids, and changes of scope.
     pub(crate) fn sync_replaced_groups(&mut self, event: &mut Event<'_>, queue: QueueId) {
         let local = &mut self.queues[queue];
         let replacements = local.shared.group_replacements();
@@ -62,22 +71,22 @@ impl Shard {
             return;
         }
         let version = local.version;
-        let current = local.shared.groups_since(0);
-        // Sorted by group, because thousands of groups can be deleted at once.
-        let with_group = |waiter_id| Some((self.waiters.get(waiter_id)?.selector.group, waiter_id));
-        let mut waiters = Vec::from_iter(self.waiters_of(queue).into_iter().filter_map(with_group));
-        waiters.sort_unstable();
-        for (id, shared) in self.queues[queue].groups.ids().zip(current) {
+        // Listed only once, because thousands of groups can be deleted at once.
+        let mut waiters = None;
+        for (id, new) in local.changed_groups() {
             let old = &self.queues[queue].groups[id];
-            let new = QueueGroup::new(shared);
-            if Arc::ptr_eq(&old.shared, &new.shared) && old.is_deleted == new.is_deleted {
-                continue;
+            let mut ended = Vec::from_iter(old.waiters.iter().copied());
+            if !new.continues(old) && !old.is_deleted() && old.shared.is_in_use() {
+                let waiters = waiters.get_or_insert_with(|| self.waiters_by_group(queue));
+                ended = waiters.remove(&id).unwrap_or_default();
             }
-            let first = waiters.partition_point(|&(group, _)| group < id);
-            for &(_, waiter_id) in waiters[first..].iter().take_while(|&&(group, _)| group == id) {
+            for waiter_id in ended {
                 self.reply_empty(event, waiter_id);
             }
             self.queues[queue].replace_group(id, new);
+        }
+        if self.queues[queue].version == version {
+            return;
         }
         for ring in self.rings_to_update_now(queue) {
             self.sync_ring(ring);

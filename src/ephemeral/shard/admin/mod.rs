@@ -229,6 +229,9 @@ impl Shard {
                     break;
                 }
             };
+            if !waiter.auto_ack {
+                self.queues[selector.queue].groups[selector.group].shared.set_uses_acks();
+            }
             let waiter = Waiter { selector, wake_at: None, ..waiter };
             if self.park(event.now, waiter_id, waiter).is_ok() {
                 self.wake_reparked(event, selector, waiter_id);

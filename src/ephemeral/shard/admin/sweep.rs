@@ -139,20 +139,24 @@ impl Shard {
             ring.reset(&mut changes, &mut self.garbage);
         }
         let known = ring.groups.len();
-        for (id, group) in
-            local.groups.entries().take(known).filter(|(_, group)| seen < group.version)
-        {
-            if !ring.groups[id].is_vacant() {
-                self.overhead.add_leases(&local.shared, -i64::from(ring.groups[id].charged_bytes));
-                ring.remove_group(id, &mut self.garbage);
+        let touched = ring.touched;
+        ring.remove_groups(&mut self.garbage, |cursor| {
+            let group = &local.groups[cursor.id];
+            // A change of the group has emptied its ready list.
+            cursor.ready &= seen >= group.version;
+            let is_deleted = seen < group.deleted_version;
+            let is_released = !is_deleted && !cursor.is_named() && !group.holds_all();
+            if is_released && cursor.in_use {
+                group.shared.end_use(touched);
             }
-            if !group.is_deleted {
-                ring.add_group(id);
+            if is_deleted || is_released {
+                self.overhead.add_leases(&local.shared, -i64::from(cursor.charged_bytes));
             }
-        }
-        ring.sync_groups(local.group_deletions());
+            is_deleted || is_released
+        });
+        local.wildcard_groups.iter().for_each(|&group| ring.add_group(group));
         self.overhead.update_ring(&local.shared, ring);
-        self.registry.add_cursors(ring.groups.len() - known);
+        self.registry.update_cursors(known, ring.groups.len());
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
         local.index_by_age(key, ring);
         for group in ring.groups.ids() {
@@ -209,7 +213,7 @@ impl Shard {
             let local = &self.queues[queue];
             let (partition, ring) = local.partitions.next_after(after.as_deref())?;
             let cost = RING_VISIT_STEPS
-                + local.groups.len()
+                + self.rings[ring].groups.len().max(local.wildcard_groups.len())
                 + self.rings[ring].slots.capacity() / MESSAGES_PER_STEP;
             match task {
                 Task::Update(_) if local.is_dropped => self.free_ring(ring),

@@ -14,6 +14,7 @@ use super::deadlines::{DeadlineKind, Entry, STALE_STEP_MAX};
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId, RingRef};
 use crate::shard::partition::{Progress, Ring};
+use crate::shard::queue::LocalQueue;
 use crate::shard::{Effect, Shard};
 use crate::types::Tier;
 use queen_types::{MonoTime, limits};
@@ -21,6 +22,21 @@ use queen_types::{MonoTime, limits};
 /// The pause after expiry has reached the work limit of one event. Without it, every request would
 /// have to wait for that much expiry.
 pub(crate) const SLICE_INTERVAL_MS: u64 = 1;
+
+/// A group with more partitions than this probably uses each once, so its idle ones are collected.
+const KEPT_PARTITIONS_MAX: u32 = 4_096;
+
+/// Whether an idle ring must stay, because only its cursor says that a group that acks holds it.
+fn is_kept_for_acks(queue: &LocalQueue, ring: &Ring) -> bool {
+    ring.groups.iter().map(|cursor| &queue.groups[cursor.id]).any(|group| {
+        // Later messages wait for a group in any case if no other can consume them.
+        let is_alone = queue.groups.len() == 1 && group.shared.is_default();
+        group.shared.uses_acks()
+            && !group.holds_all()
+            && !is_alone
+            && group.shared.named_partitions() <= KEPT_PARTITIONS_MAX
+    })
+}
 
 impl Shard {
     /// Processes a bounded amount of due work. If more remains, [`Shard::next_deadline`] says when
@@ -123,8 +139,11 @@ impl Shard {
         let queue = ring.queue;
         let idle_since = ring.touched;
         if self.collection_at(idle_since) <= event.now && ring.is_idle() {
-            self.collect_ring(event.now, key);
-            return Progress::Finished;
+            if !is_kept_for_acks(&self.queues[queue], ring) {
+                self.collect_ring(event.now, key);
+                return Progress::Finished;
+            }
+            self.rings[key].touched = event.now;
         }
         if self.shrink_at(idle_since) <= event.now
             && self.rings[key].can_shrink()

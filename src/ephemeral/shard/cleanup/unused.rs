@@ -3,8 +3,8 @@
 //! `expiry` calls [`Shard::on_unused_deadline`], which deletes the unused groups or queue.
 //!
 //! A group is in use while it has a waiting pop or a lease, and a queue while any of its groups is.
-//! Shards publish this in `SharedGroup`, but only for queues with one of the two options. The home
-//! shard (see `routing`) keeps one timer per such queue. The timer reads only shared state, so it
+//! Shards publish this in `SharedGroup`. The home shard (see `routing`) keeps one timer per queue
+//! with one of the two options. The timer reads only shared state, so it
 //! does not prevent hibernation (see `hibernate`).
 //!
 //! This module also applies changed policies, which can set `queueExpiresMs`, to existing queues.
@@ -13,10 +13,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::deadlines::DeadlineKind;
-use crate::registry::SharedQueue;
+use crate::registry::{Hold, SharedQueue};
 use crate::routing;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
+use crate::shard::long_poll::waiters::RingSelector;
 use crate::shard::queue::queue_ref;
 use crate::shard::{Effect, Shard};
 use crate::types::{GroupId, QueueRef, ShardMessage, Tier};
@@ -70,10 +71,13 @@ impl Shard {
 
     /// Records a pop, or the end of one, on behalf of a group.
     #[inline]
-    pub(crate) fn touch_group(&self, now: MonoTime, queue: QueueId, group: GroupId) {
-        let local = &self.queues[queue];
-        if local.options.expires_unused() {
-            local.groups[group].shared.touch(now);
+    pub(crate) fn touch_group(&mut self, now: MonoTime, selector: RingSelector) {
+        let RingSelector { queue, ring, group } = selector;
+        self.queues[queue].groups[group].shared.touch(now, Hold::of(ring));
+        if let Some(ring) = ring {
+            let ring = &mut self.rings[ring];
+            ring.touched = now;
+            ring.groups[group].named_at = now;
         }
     }
 
@@ -84,14 +88,14 @@ impl Shard {
         let local = &self.queues[ring.queue];
         let state = &mut ring.groups[group];
         self.overhead.update_leases(&local.shared, state);
-        let in_use = local.options.expires_unused()
-            && (state.lease_count() > 0 || !state.waiters.is_empty());
+        let in_use = state.is_busy();
         if std::mem::replace(&mut state.in_use, in_use) != in_use {
             let shared = &local.groups[group].shared;
             if in_use {
                 shared.begin_use();
             } else {
                 shared.end_use(now);
+                state.named_at = state.named_at.max(now);
             }
         }
     }

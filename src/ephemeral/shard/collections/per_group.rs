@@ -21,10 +21,6 @@ impl<T> PerGroup<T> {
         self.0.len()
     }
 
-    pub(crate) fn reserve(&mut self, additional: usize) {
-        self.0.reserve(additional);
-    }
-
     pub(crate) fn push(&mut self, entry: T) -> GroupId {
         let group = GroupId::from_index(self.len());
         self.0.push(entry);

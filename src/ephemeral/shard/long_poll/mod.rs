@@ -84,17 +84,13 @@ impl Shard {
     /// period.
     pub(crate) fn unpark(&mut self, now: MonoTime, waiter_id: WaiterId) -> Option<Waiter> {
         let waiter = self.waiters.remove(waiter_id)?;
-        self.touch_group(now, waiter.selector.queue, waiter.selector.group);
+        self.touch_group(now, waiter.selector);
         let queue = &mut self.queues[waiter.selector.queue];
         queue.shared.touch(now);
         queue.shared.remove_waiter();
         self.overhead.add_waiter(&queue.shared, -WAITER_BYTES);
         let was_listed = match waiter.selector.ring {
-            Some(ring) => {
-                let ring = &mut self.rings[ring];
-                ring.touched = now;
-                ring.groups[waiter.selector.group].waiters.remove(&waiter_id)
-            }
+            Some(ring) => self.rings[ring].groups[waiter.selector.group].waiters.remove(&waiter_id),
             None => {
                 let group = &mut queue.groups[waiter.selector.group];
                 group.shared.remove_waiter();

@@ -151,7 +151,7 @@ impl Shard {
             }
         }
         // Messages on other shards may satisfy the new window.
-        for group in self.queues[queue].groups.ids() {
+        for group in self.queues[queue].wildcard_groups.clone() {
             self.wake_on_all_rings(event, queue, group);
         }
     }
@@ -190,7 +190,7 @@ impl Shard {
             if !local.has_window() {
                 continue;
             }
-            for group in self.queues[queue].groups.ids() {
+            for group in self.queues[queue].wildcard_groups.clone() {
                 let limit = limits::BATCH_ITEMS_MAX;
                 let count =
                     self.available_to_wildcard(queue, group, WaiterId::YOUNGEST, limit) as u32;

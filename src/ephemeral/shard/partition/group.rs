@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::garbage::Garbage;
 use super::leases::{Lease, Leases};
 use crate::shard::keys::WaiterId;
+use crate::types::GroupId;
 use queen_types::MonoTime;
 
 // Memory estimates for `Group::lease_bytes`, including spare capacity.
@@ -14,6 +15,9 @@ const TABLE_BYTES: usize = 240;
 
 #[derive(Debug)]
 pub(crate) struct Group {
+    pub(crate) id: GroupId,
+    /// The last use of the cursor, if a pop of the group has named the partition; otherwise `NEVER`.
+    pub(crate) named_at: MonoTime,
     /// Every message below this sequence number has been delivered at least once, or removed.
     pub(crate) cursor: u64,
     /// Live messages at or above the cursor.
@@ -35,8 +39,10 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    pub(crate) fn new(cursor: u64, unread: u64) -> Group {
+    pub(crate) fn new(id: GroupId, cursor: u64, unread: u64) -> Group {
         Group {
+            id,
+            named_at: MonoTime::NEVER,
             cursor,
             unread,
             skipped: 0,
@@ -49,13 +55,12 @@ impl Group {
         }
     }
 
-    /// Returns the placeholder for a deleted group. Its cursor is past every message.
-    pub(crate) fn vacant() -> Group {
-        Group::new(u64::MAX, 0)
+    pub(crate) fn is_named(&self) -> bool {
+        self.named_at != MonoTime::NEVER
     }
 
-    pub(crate) fn is_vacant(&self) -> bool {
-        self.cursor == u64::MAX
+    pub(crate) fn is_busy(&self) -> bool {
+        self.lease_count() > 0 || !self.waiters.is_empty()
     }
 
     pub(crate) fn lease(&self, sequence: u64) -> Option<Lease> {
@@ -120,7 +125,7 @@ impl Group {
         }
     }
 
-    /// Whether the state is equivalent to `Group::new(tail, 0)`, so that hibernation can discard
+    /// Whether the state is that of a new group at `tail`, so that hibernation can discard
     /// it.
     pub(crate) fn is_drained_at(&self, tail: u64) -> bool {
         // A cursor below the tail matters even in an empty ring: it would see a message that

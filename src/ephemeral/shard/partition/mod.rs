@@ -8,9 +8,10 @@
 //! |---|---|
 //! | Delivery, expiry and eviction | `ring`, `operation` |
 //! | Message storage | `slots`, `segmented`, `ttl_index` |
-//! | One consumer group | `group`, `leases` |
+//! | Consumer groups | `cursors`, `group`, `leases` |
 //! | Removed messages | `dropped`, `garbage` |
 
+mod cursors;
 mod dropped;
 mod garbage;
 mod group;

@@ -58,8 +58,12 @@ impl Shard {
     /// a window buffer, `publish_window_counts` maintains the bit instead.
     pub(crate) fn clear_ready_bit(&mut self, queue: QueueId, group: GroupId) {
         let local = &self.queues[queue];
-        if self.settings.shards > 1 && !local.has_window() && !local.is_joining(group) {
-            let state = &local.groups[group];
+        let state = &local.groups[group];
+        if self.settings.shards > 1
+            && state.holds_all()
+            && !local.has_window()
+            && !local.is_joining(group)
+        {
             state.shared.set_ready(self.settings.shard, false);
         }
     }
@@ -329,7 +333,7 @@ impl Shard {
         if self.queues[queue].has_window() {
             return;
         }
-        for group in self.queues[queue].groups.ids() {
+        for group in self.queues[queue].wildcard_groups.clone() {
             let state = &self.queues[queue].groups[group];
             let ready = !state.ready.is_empty() || self.queues[queue].is_joining(group);
             state.shared.set_ready(self.settings.shard, ready);

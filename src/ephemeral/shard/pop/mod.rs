@@ -14,10 +14,10 @@ use super::event::Event;
 use super::keys::{QueueId, RingId, WaiterId};
 use super::long_poll::waiters::{Requester, RingSelector, Waiter};
 use super::overhead::WAITER_BYTES;
-use super::partition::{Progress, TakeLimits, TakeParams};
+use super::partition::{Group, Progress, TakeLimits, TakeParams};
 use super::queue::LocalQueue;
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::registry::CURSOR_BYTES;
+use crate::registry::{CURSOR_BYTES, Hold};
 use crate::types::{Delivered, GroupId, Pop, Popped, Reply};
 use queen_types::limits;
 use queen_types::{BufferCharge, RequestError, RequestId, TenantId};
@@ -68,7 +68,10 @@ impl Shard {
         pop: &Pop<'_>,
     ) -> PopAttempt {
         self.queues[selector.queue].shared.touch(event.now);
-        self.touch_group(event.now, selector.queue, selector.group);
+        self.touch_group(event.now, selector);
+        if !pop.auto_ack {
+            self.queues[selector.queue].groups[selector.group].shared.set_uses_acks();
+        }
         if let Some(ring) = selector.ring {
             self.refresh_ring(event, ring);
         }
@@ -185,51 +188,66 @@ impl Shard {
         partition: Option<&str>,
     ) -> Result<RingSelector, RequestError> {
         let known = partition.and_then(|partition| self.find_ring(queue, partition));
+        let local = &self.queues[queue];
+        let has_hold = |&group: &GroupId| match known {
+            Some(ring) => self.rings[ring].groups.find(group).is_some_and(Group::is_named),
+            None => partition.is_none() && local.groups[group].holds_all(),
+        };
+        if let Some(group) = local.group(group).filter(has_hold) {
+            return Ok(RingSelector { queue, ring: known, group });
+        }
+
         if partition.is_some() && known.is_none() {
             self.check_partition_fits(queue)?;
         }
-        let group = self.register_group(event, queue, group)?;
+        let group = self.add_hold(event, queue, group, Hold::of(partition))?;
         let create =
             |partition| known.unwrap_or_else(|| self.create_ring(event.now, queue, partition));
         let ring = partition.map(create);
         if let Some(ring) = ring {
-            self.sync_ring(ring);
+            let added = self.with_ring(ring, |ring, _| {
+                let before = ring.groups.len();
+                ring.add_group(group);
+                ring.groups[group].named_at = event.now;
+                ring.groups.len() - before
+            });
+            self.registry.update_cursors(0, added.value);
         }
         Ok(RingSelector { queue, ring, group })
     }
 
-    /// Returns the group's id, and creates the group if it is new.
-    fn register_group(
+    /// Gives a group a hold that it does not have, and returns its id. Creates the group if it is new.
+    #[cold]
+    fn add_hold(
         &mut self,
         event: &mut Event<'_>,
         queue: QueueId,
         name: &str,
+        hold: Hold,
     ) -> Result<GroupId, RequestError> {
         let local = &self.queues[queue];
-        if let Some(group) = local.group(name) {
-            return Ok(group);
+        if !local.group(name).is_some_and(|group| local.groups[group].holds_all()) {
+            let cursors = if hold == Hold::All { local.shared.partitions() } else { 1 };
+            self.check_cursors_fit(local, cursors as usize)?;
+            // The first group is always admitted, so that a full broker can be drained.
+            if local.groups.iter().any(|group| !group.is_deleted() && &**group.name() != name) {
+                local.shared.tenant().overhead().check_storage(cursors as i64 * CURSOR_BYTES)?;
+            }
         }
-        if !local.groups.iter().any(|group| group.is_deleted) {
-            self.check_cursors_fit(local, local.shared.partitions() as usize)?;
-        }
-        // The first group is always admitted, so that a full broker can be drained.
-        if local.groups.iter().any(|group| !group.is_deleted) {
-            let bytes = local.shared.partitions() as i64 * CURSOR_BYTES;
-            local.shared.tenant().overhead().check_storage(bytes)?;
-        }
-        local.shared.register_group(name)?;
-        if local.has_window() {
-            // The new group's window needs message counts from the other shards.
+        let (id, shared) = local.shared.add_hold(event.now, name, hold)?;
+        if hold == Hold::All && local.has_window() {
+            // The group's window needs message counts from the other shards.
             self.send_refresh(event, &local.queue_ref(), local.shared.shards());
         }
         self.sync_replaced_groups(event, queue);
         self.sync_queue_groups(queue);
-        let local = &self.queues[queue];
-        let group = local.group(name).ok_or(RequestError::Overloaded {
-            text: "the group was deleted during the request; retry shortly",
-        })?;
-        local.groups[group].shared.touch(event.now);
-        Ok(group)
+        let group = &self.queues[queue].groups[id];
+        let has_hold = if hold == Hold::All { group.holds_all() } else { !group.is_deleted() };
+        (has_hold && Arc::ptr_eq(&group.shared, &shared)).then_some(id).ok_or(
+            RequestError::Overloaded {
+                text: "the group was deleted during the request; retry shortly",
+            },
+        )
     }
 
     /// Takes up to one batch. A wildcard `waiter` skips rings on which an older pop is parked.

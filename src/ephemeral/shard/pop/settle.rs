@@ -59,7 +59,7 @@ impl Shard {
         id: MessageId<'_>,
         item: &AckItem<'_>,
     ) -> AckOutcome {
-        let Some(ring) = self.find_ring(queue, id.partition) else {
+        let Some(ring) = self.find_ring_of(queue, id.partition, group) else {
             return AckOutcome::Unknown;
         };
         if let Some(attempts) = item.attempts
@@ -110,8 +110,8 @@ impl Shard {
             return;
         };
         for message in popped.messages {
-            let Some(ring) = self.find_ring(queue, &message.partition) else {
-                // The ring has been collected, so it had no live messages or waiters.
+            let Some(ring) = self.find_ring_of(queue, &message.partition, popped.group) else {
+                // The ring or the cursor has been removed because it was unused.
                 continue;
             };
             let redelivered = if popped.auto_ack {

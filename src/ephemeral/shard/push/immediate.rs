@@ -93,7 +93,9 @@ impl Shard {
     ) {
         let queue = self.find_group_of(event, &unused);
         for (partition, sequence) in consumed {
-            if let Some(ring) = queue.and_then(|queue| self.find_ring(queue, partition)) {
+            if let Some(ring) =
+                queue.and_then(|queue| self.find_ring_of(queue, partition, unused.group))
+            {
                 self.settle_lease(event, ring, unused.group, *sequence, AckStatus::Completed);
             }
         }

@@ -29,7 +29,7 @@ const MESSAGE_BYTES: u64 = 88;
 const CURSOR_STEPS_MAX: usize = 128 * 1024;
 /// The cost of creating a group's cursor in a new ring.
 const NEW_CURSOR_STEPS: usize = 8;
-/// Queues with up to this many groups are exempt from `CURSOR_STEPS_MAX`.
+/// Rings with up to this many groups are exempt from `CURSOR_STEPS_MAX`.
 const FEW_GROUPS: usize = 32;
 
 /// The steps used by the pushes of one event. An event is recognized by its timestamp.
@@ -139,7 +139,7 @@ impl Shard {
             None => self.find_or_create_queue(event, tenant, name)?,
         };
         let ring = self.find_ring(queue, push.partition.as_str());
-        if !self.take_cursor_steps(event.now, queue, ring.is_none()) {
+        if !self.take_cursor_steps(event.now, queue, ring) {
             needed.steps = 0;
             needed.is_postponed = true;
             return Ok(PushOutcome::Blocked);
@@ -177,14 +177,17 @@ impl Shard {
     }
 
     /// Returns `false` if earlier pushes of this event have used up the steps.
-    fn take_cursor_steps(&mut self, now: MonoTime, queue: QueueId, is_new_ring: bool) -> bool {
-        let groups = self.queues[queue].groups.len();
+    fn take_cursor_steps(&mut self, now: MonoTime, queue: QueueId, ring: Option<RingId>) -> bool {
+        let groups = match ring {
+            Some(ring) => self.rings[ring].groups.len(),
+            None => self.queues[queue].wildcard_groups.len(),
+        };
         if groups <= FEW_GROUPS {
             return true;
         }
         let steps = self.push_steps.at(now);
         let used = steps.cursors;
-        steps.cursors += groups * if is_new_ring { NEW_CURSOR_STEPS } else { 1 };
+        steps.cursors += groups * if ring.is_none() { NEW_CURSOR_STEPS } else { 1 };
         used < CURSOR_STEPS_MAX
     }
 

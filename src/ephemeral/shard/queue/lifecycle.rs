@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::LocalQueue;
 use super::name_index::QueueKey;
-use crate::registry::{CURSOR_BYTES, DropCause, QueueRegistry, SharedQueue};
+use crate::registry::{CURSOR_BYTES, DropCause, Hold, QueueRegistry, SharedQueue};
 use crate::routing;
 use crate::shard::cleanup::deadlines::DeadlineKind;
 use crate::shard::event::Event;
@@ -241,7 +241,7 @@ impl Shard {
         queue.shared.remove_partition();
         self.overhead.remove_ring(&queue.shared, &ring);
         assert_eq!(ring.slots.live(), 0, "dropped a ring with live messages");
-        self.registry.release_cursors(ring.groups.len());
+        self.registry.update_cursors(ring.groups.len(), 0);
         self.linger.account(&queue.shared, ring.lingering(), Default::default());
     }
 
@@ -250,8 +250,12 @@ impl Shard {
         let ring = &self.rings[key];
         assert!(ring.is_idle());
         let queue = &mut self.queues[ring.queue];
-        for (group, state) in queue.groups.iter_mut().zip(ring.groups.iter()) {
-            group.stale += u32::from(state.ready);
+        for cursor in ring.groups.iter() {
+            let group = &mut queue.groups[cursor.id];
+            group.stale += u32::from(cursor.ready);
+            if cursor.is_named() {
+                queue.shared.release_hold(now, &group.shared, Hold::Partition);
+            }
         }
         let queue = ring.queue;
         self.drop_ring(key);
@@ -265,7 +269,8 @@ impl Shard {
         let exists =
             |entry: &RingRef| rings.get(entry.key).is_some_and(|ring| ring.serial == entry.serial);
         let queue = &mut self.queues[queue];
-        for group in queue.groups.iter_mut() {
+        for &id in &queue.wildcard_groups {
+            let group = &mut queue.groups[id];
             if group.stale as usize * 2 > group.ready.len() {
                 group.ready.retain(exists);
                 group.stale = 0;
@@ -281,6 +286,17 @@ impl Shard {
         Some(key)
     }
 
+    /// Like `find_ring`, but only if the group has a cursor in the ring.
+    pub(crate) fn find_ring_of(
+        &mut self,
+        queue: QueueId,
+        partition: &str,
+        group: GroupId,
+    ) -> Option<RingId> {
+        self.find_ring(queue, partition)
+            .filter(|&ring| self.rings[ring].groups.find(group).is_some())
+    }
+
     pub(crate) fn check_partition_fits(&self, queue: QueueId) -> Result<(), RequestError> {
         let local = &self.queues[queue];
         if local.partitions.len() >= limits::PARTITIONS_MAX {
@@ -288,8 +304,9 @@ impl Shard {
                 text: "the queue has reached its partition limit; use fewer partitions",
             });
         }
-        local.shared.tenant().overhead().check_storage(local.groups.len() as i64 * CURSOR_BYTES)?;
-        self.check_cursors_fit(local, local.groups.len())
+        let cursors = local.wildcard_groups.len();
+        local.shared.tenant().overhead().check_storage(cursors as i64 * CURSOR_BYTES)?;
+        self.check_cursors_fit(local, cursors)
     }
 
     /// Fails if `added` more cursors would exceed the limit of the queue, tenant or broker.
@@ -298,11 +315,11 @@ impl Shard {
         queue: &LocalQueue,
         added: usize,
     ) -> Result<(), RequestError> {
-        let in_queue = queue.shared.partitions() as usize * queue.groups.len();
+        let in_queue = queue.shared.partitions() as usize * queue.wildcard_groups.len();
         if in_queue + added > limits::QUEUE_CURSORS_MAX {
             return Err(RequestError::QuotaExceeded {
                 text: "the queue has reached its cursor limit (partitions times consumer \
-                       groups); use fewer partitions or groups",
+                       groups that pop without one); use fewer partitions or groups",
             });
         }
         if self.registry.cursors() + added > limits::CURSORS_MAX {
@@ -330,8 +347,8 @@ impl Shard {
         };
         let base = self.highest_sequence + 1;
         let mut ring = Ring::new(Arc::clone(&partition), queue, serial, base);
-        ring.sync_groups(local.group_deletions());
-        self.registry.add_cursors(ring.groups.len());
+        local.wildcard_groups.iter().for_each(|&group| ring.add_group(group));
+        self.registry.update_cursors(0, ring.groups.len());
         ring.touched = now;
         ring.version = local.version;
         self.overhead.update_ring(&local.shared, &mut ring);
@@ -345,7 +362,10 @@ impl Shard {
     /// Adds the ring to the group's ready list if it has messages and is not listed yet.
     pub(crate) fn mark_ready(&mut self, key: RingId, group: GroupId) {
         let ring = &mut self.rings[key];
-        if ring.groups[group].ready || !ring.has_available(group) {
+        if ring.groups[group].ready
+            || !self.queues[ring.queue].groups[group].holds_all()
+            || !ring.has_available(group)
+        {
             return;
         }
         ring.groups[group].ready = true;
@@ -419,15 +439,22 @@ impl Shard {
     #[cold]
     fn add_new_groups(&mut self, key: QueueId) {
         let queue = &mut self.queues[key];
-        let known = queue.groups.len();
+        let known = queue.wildcard_groups.len();
         let bytes = queue.overhead_bytes();
-        queue.version += 1;
         queue.sync_groups();
         self.overhead.add_storage(&queue.shared, queue.overhead_bytes() - bytes);
+        let added = queue.wildcard_groups[known..].to_vec();
+        if added.is_empty() {
+            return;
+        }
+        queue.version += 1;
+        for &group in &added {
+            queue.groups[group].version = queue.version;
+        }
         for ring in self.rings_to_update_now(key) {
             self.sync_ring(ring);
         }
-        for group in self.queues[key].groups.ids().skip(known) {
+        for group in added {
             if self.queues[key].groups[group].ready.is_empty() {
                 self.clear_ready_bit(key, group);
             }

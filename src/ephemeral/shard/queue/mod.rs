@@ -11,6 +11,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use hashbrown::HashMap;
+use smallvec::SmallVec;
 
 use self::partition_map::PartitionMap;
 use self::ring_index::RingIndex;
@@ -18,7 +19,7 @@ use super::collections::per_group::PerGroup;
 use super::keys::{RingId, RingRef, WaiterId};
 use super::partition::Ring;
 use super::traffic::LocalTraffic;
-use crate::registry::{QueueRemoved, SharedGroup, SharedQueue};
+use crate::registry::{GroupScope, QueueRemoved, SharedGroup, SharedQueue};
 use crate::types::{EffectiveOptions, GroupId, Policy, QueueRef};
 use queen_types::MonoTime;
 
@@ -27,10 +28,12 @@ use queen_types::MonoTime;
 #[derive(Debug)]
 pub(crate) struct QueueGroup {
     pub(crate) shared: Arc<SharedGroup>,
-    /// Whether this shard has applied the group's deletion.
-    pub(crate) is_deleted: bool,
-    /// The `LocalQueue::version` at which the group was added or deleted.
+    /// The scope that this shard has applied.
+    pub(crate) scope: GroupScope,
+    /// The `LocalQueue::version` of the last change that rings have to apply.
     pub(crate) version: u64,
+    /// In a ring below this version, a cursor with the group's id belongs to a deleted group.
+    pub(crate) deleted_version: u64,
     /// Rings that may have messages for the group, served round-robin. A ring is listed exactly
     /// when its `Group::ready` flag is set. Entries of collected rings are removed lazily.
     pub(crate) ready: VecDeque<RingRef>,
@@ -45,8 +48,9 @@ pub(crate) struct QueueGroup {
 impl QueueGroup {
     pub(crate) fn new(shared: Arc<SharedGroup>) -> QueueGroup {
         QueueGroup {
-            is_deleted: shared.is_deleted(),
+            scope: shared.scope(),
             version: 0,
+            deleted_version: 0,
             shared,
             ready: VecDeque::new(),
             stale: 0,
@@ -57,6 +61,19 @@ impl QueueGroup {
 
     pub(crate) fn name(&self) -> &Arc<str> {
         self.shared.name()
+    }
+
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.scope == GroupScope::Deleted
+    }
+
+    pub(crate) fn holds_all(&self) -> bool {
+        self.scope == GroupScope::All
+    }
+
+    /// Whether this is a later state of the group `old`, which has not been deleted.
+    pub(crate) fn continues(&self, old: &QueueGroup) -> bool {
+        Arc::ptr_eq(&self.shared, &old.shared) && !self.is_deleted()
     }
 }
 
@@ -77,6 +94,8 @@ pub(crate) struct LocalQueue {
     pub(crate) config_version: u32,
     pub(crate) partitions: PartitionMap,
     pub(crate) groups: PerGroup<QueueGroup>,
+    /// The groups that hold all partitions, sorted. Only they have ready lists.
+    pub(crate) wildcard_groups: SmallVec<[GroupId; 8]>,
     /// Maps names to ids. Built only above `GROUP_INDEX_THRESHOLD` groups.
     group_index: Option<Box<HashMap<Arc<str>, GroupId>>>,
     /// The last value of `SharedQueue::group_replacements` that was applied.
@@ -142,6 +161,7 @@ impl LocalQueue {
             config_version,
             partitions: PartitionMap::None,
             groups: PerGroup::new(),
+            wildcard_groups: SmallVec::new(),
             group_index: None,
             by_age: RingIndex::default(),
             by_age_version: 0,
@@ -219,11 +239,6 @@ impl LocalQueue {
         rings
     }
 
-    /// Whether each group has been deleted, in the order of their ids.
-    pub(crate) fn group_deletions(&self) -> impl ExactSizeIterator<Item = bool> {
-        self.groups.iter().map(|group| group.is_deleted)
-    }
-
     /// Returns the id of a group, if this shard has seen it.
     pub(crate) fn group(&self, name: &str) -> Option<GroupId> {
         if let Some(index) = &self.group_index {
@@ -231,23 +246,45 @@ impl LocalQueue {
         }
         self.groups
             .iter()
-            .position(|group| &**group.name() == name && !group.is_deleted)
+            .position(|group| &**group.name() == name && !group.is_deleted())
             .map(GroupId::from_index)
     }
 
-    pub(crate) fn replace_group(&mut self, id: GroupId, group: QueueGroup) {
+    /// Returns the new state of the groups that have changed in the registry.
+    pub(crate) fn changed_groups(&self) -> Vec<(GroupId, QueueGroup)> {
+        let current = self.shared.lock_groups();
+        let pairs = self.groups.entries().zip(current.iter());
+        pairs
+            .filter(|((_, old), new)| !Arc::ptr_eq(&old.shared, new) || old.scope != new.scope())
+            .map(|((id, _), new)| (id, QueueGroup::new(Arc::clone(new))))
+            .collect()
+    }
+
+    pub(crate) fn replace_group(&mut self, id: GroupId, mut new: QueueGroup) {
         let old = &mut self.groups[id];
         if let Some(index) = &mut self.group_index {
             // The old name may already have been registered again with another id.
             if index.get(old.name()) == Some(&id) {
                 index.remove(old.name());
             }
-            if !group.is_deleted {
-                index.insert(Arc::clone(group.name()), id);
+            if !new.is_deleted() {
+                index.insert(Arc::clone(new.name()), id);
             }
         }
-        self.version += 1;
-        *old = QueueGroup { version: self.version, ..group };
+        match (self.wildcard_groups.binary_search(&id), new.holds_all()) {
+            (Ok(at), false) => _ = self.wildcard_groups.remove(at),
+            (Err(at), true) => self.wildcard_groups.insert(at, id),
+            _ => {}
+        }
+        // A group that comes and goes with its partition must not cost a visit to every ring.
+        let has_named_cursors = !old.is_deleted() && old.shared.named_partitions() > 0;
+        new.version = old.version;
+        if has_named_cursors || old.holds_all() || new.holds_all() {
+            self.version += 1;
+            new.version = self.version;
+        }
+        new.deleted_version = if new.continues(old) { old.deleted_version } else { new.version };
+        *old = new;
     }
 
     /// Appends the groups registered since the last call.
@@ -257,12 +294,15 @@ impl LocalQueue {
         }
         let indexed = self.group_index.as_ref().map_or(0, |_| self.groups.len());
         for shared in self.shared.groups_since(self.groups.len() as u32) {
-            self.groups.push(QueueGroup { version: self.version, ..QueueGroup::new(shared) });
+            let id = self.groups.push(QueueGroup::new(shared));
+            if self.groups[id].holds_all() {
+                self.wildcard_groups.push(id);
+            }
         }
         if self.groups.len() > GROUP_INDEX_THRESHOLD {
             let index = self.group_index.get_or_insert_default();
             let added = self.groups.entries().skip(indexed);
-            for (id, group) in added.filter(|(_, group)| !group.is_deleted) {
+            for (id, group) in added.filter(|(_, group)| !group.is_deleted()) {
                 index.insert(Arc::clone(group.name()), id);
             }
         }

@@ -8,7 +8,7 @@
 //! the message.
 
 use super::{Changes, Garbage, Progress, Ring, RingOptions};
-use crate::shard::collections::per_group::PerGroup;
+use crate::shard::partition::cursors::Cursors;
 use crate::shard::partition::group::Group;
 use crate::types::GroupId;
 use queen_types::lower_limit;
@@ -27,20 +27,20 @@ struct GroupIndex {
 }
 
 impl GroupIndex {
-    fn new(groups: &PerGroup<Group>) -> GroupIndex {
+    fn new(groups: &Cursors) -> GroupIndex {
         let mut index = GroupIndex::default();
-        for (id, group) in groups.entries().filter(|(_, group)| !group.is_vacant()) {
+        for group in groups.iter() {
             if group.lease_count() == 0 && group.redeliveries.is_empty() {
                 index.cursors.push(group.cursor);
             } else {
-                index.unsettled.push(id);
+                index.unsettled.push(group.id);
             }
         }
         index.cursors.sort_unstable();
         index
     }
 
-    fn count_needing(&self, groups: &PerGroup<Group>, sequence: u64) -> u16 {
+    fn count_needing(&self, groups: &Cursors, sequence: u64) -> u16 {
         let unread = self.cursors.partition_point(|&cursor| cursor <= sequence);
         let unsettled = self.unsettled.iter().filter(|&&id| groups[id].needs(sequence));
         (unread + unsettled.count()) as u16
@@ -48,22 +48,12 @@ impl GroupIndex {
 }
 
 impl Ring {
-    /// Appends the queue's groups that the ring does not have yet.
-    pub(crate) fn sync_groups(&mut self, deletions: impl ExactSizeIterator<Item = bool>) {
-        self.groups.reserve(deletions.len() - self.groups.len());
-        for is_deleted in deletions.skip(self.groups.len()) {
-            let id = self.groups.push(Group::vacant());
-            if !is_deleted {
-                self.add_group(id);
-            }
-        }
-    }
-
-    /// Starts a group in a vacant entry, at the oldest stored message.
+    /// Starts a group at the oldest stored message, unless it has a cursor.
     pub(crate) fn add_group(&mut self, id: GroupId) {
-        let cursor = self.slots.oldest_stored().unwrap_or(self.slots.tail());
-        *self.group(id) = Group::new(cursor, self.slots.live());
-        self.group_count += 1;
+        if self.groups.find(id).is_none() {
+            let cursor = self.slots.oldest_stored().unwrap_or(self.slots.tail());
+            self.groups.insert(Group::new(id, cursor, self.slots.live()));
+        }
     }
 
     /// Retires the newest `count` messages if there is no group, because subscribers have them.
@@ -73,19 +63,31 @@ impl Ring {
         options: RingOptions,
         changes: &mut Changes,
     ) {
-        if self.group_count == 0 {
+        if self.groups.is_empty() {
             let tail = self.slots.tail();
             (tail - u64::from(count)..tail)
                 .for_each(|sequence| self.retire(sequence, options, changes));
         }
     }
 
-    /// Discards a group's cursor and leases. It must have no waiters.
-    pub(crate) fn remove_group(&mut self, group: GroupId, garbage: &mut Garbage) {
-        let mut removed = std::mem::replace(self.group(group), Group::vacant());
-        assert!(!removed.is_vacant() && removed.waiters.is_empty());
-        self.group_count -= 1;
-        removed.reset(0, garbage);
+    /// Discards the cursors and leases of the selected groups, which must have no waiters.
+    pub(crate) fn remove_groups(
+        &mut self,
+        garbage: &mut Garbage,
+        mut should_remove: impl FnMut(&mut Group) -> bool,
+    ) {
+        let before = self.groups.len();
+        self.groups.retain(|group| {
+            let is_removed = should_remove(group);
+            if is_removed {
+                assert!(group.waiters.is_empty());
+                group.reset(0, garbage);
+            }
+            !is_removed
+        });
+        if self.groups.len() == before {
+            return;
+        }
         let expiring = self.expiring.keys().next().copied();
         if let Some(oldest) = lower_limit(self.slots.oldest_live(), expiring) {
             self.recount = oldest..self.slots.tail();
@@ -120,7 +122,7 @@ impl Ring {
             let sequence = self.slots.first_stored_in(from..end).unwrap_or(end);
             self.recount.start = sequence + 1;
             self.recount_leases(&index, sequence, changes);
-            let consumed_by = self.group_count - index.count_needing(&self.groups, sequence);
+            let consumed_by = self.group_count() - index.count_needing(&self.groups, sequence);
             self.set_consumed(sequence, consumed_by, options, changes);
         }
         Progress::Finished
@@ -146,12 +148,12 @@ impl Ring {
         changes: &mut Changes,
     ) {
         let is_live = self.slots.set_consumed(sequence, consumed_by);
-        if is_live && consumed_by == self.group_count && self.group_count > 0 {
+        if is_live && consumed_by == self.group_count() && self.group_count() > 0 {
             self.retire(sequence, options, changes);
         }
     }
 
     pub(super) fn count_consumed(&self, sequence: u64) -> u16 {
-        self.group_count - self.groups.iter().filter(|group| group.needs(sequence)).count() as u16
+        self.group_count() - self.groups.iter().filter(|group| group.needs(sequence)).count() as u16
     }
 }

@@ -18,13 +18,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::cursors::Cursors;
 use super::dropped::Dropped;
 use super::garbage::Garbage;
 use super::group::Group;
 use super::leases::Lease;
 use super::operation::{Changes, Progress, RingOptions, TakeLimits, TakeParams};
 use super::slots::{LingerTotal, Slot, SlotState, Slots};
-use crate::shard::collections::per_group::PerGroup;
 use crate::shard::keys::QueueId;
 use crate::types::{AckOutcome, AckStatus, Delivered, GroupId};
 use queen_types::MonoTime;
@@ -57,9 +57,7 @@ pub(crate) struct Ring {
     /// The overhead charged for the ring, excluding leases.
     pub(crate) charged_bytes: i64,
     pub(crate) slots: Slots,
-    pub(crate) groups: PerGroup<Group>,
-    /// Number of groups, excluding the placeholders of deleted ones.
-    group_count: u16,
+    pub(crate) groups: Cursors,
     /// Messages whose `consumed_by` or [`Expiring::leases`] may include deleted groups.
     recount: Range<u64>,
     /// From this sequence number on, every message that awaits redelivery is live.
@@ -101,8 +99,7 @@ impl Ring {
             slots: Slots::new(base),
             version: 0,
             charged_bytes: 0,
-            groups: PerGroup::new(),
-            group_count: 0,
+            groups: Cursors::default(),
             recount: 0..0,
             live_redeliveries_from: 0,
             expired_before: MonoTime::ZERO,
@@ -118,7 +115,7 @@ impl Ring {
         }
     }
 
-    /// Restores a hibernated ring. The caller recreates its groups with `sync_groups`.
+    /// Restores a hibernated ring. The caller recreates its groups.
     pub(crate) fn from_checkpoint(
         partition: Arc<str>,
         queue: QueueId,
@@ -147,6 +144,11 @@ impl Ring {
         })
     }
 
+    fn group_count(&self) -> u16 {
+        self.groups.len() as u16
+    }
+
+    #[inline(always)]
     fn group(&mut self, group: GroupId) -> &mut Group {
         &mut self.groups[group]
     }
@@ -162,7 +164,7 @@ impl Ring {
         for payload in payloads {
             self.slots.push(payload, pushed);
         }
-        for group in self.groups.iter_mut().filter(|group| !group.is_vacant()) {
+        for group in self.groups.iter_mut() {
             group.unread += count;
         }
     }
@@ -170,7 +172,9 @@ impl Ring {
     /// Whether `group` may have messages to take. Expired messages can cause a false positive.
     #[inline]
     pub(crate) fn has_available(&self, group: GroupId) -> bool {
-        let group = &self.groups[group];
+        let Some(group) = self.groups.find(group) else {
+            return false;
+        };
         // `unread` omits lingering messages, which only a scan finds.
         group.unread > 0
             || !group.redeliveries.is_empty()
@@ -330,7 +334,7 @@ impl Ring {
         let slot = self.slots.get(sequence).expect("message is stored");
         let lingered = slot.state == SlotState::Lingering;
         let mut leases = 0;
-        let mut missed = self.group_count == 0 && !lingered;
+        let mut missed = self.groups.is_empty() && !lingered;
         for group in self.groups.iter_mut() {
             if group.lease(sequence).is_some() {
                 leases += 1;
@@ -377,14 +381,14 @@ impl Ring {
         let Some(consumed_by) = self.slots.add_consumed(sequence) else {
             return;
         };
-        if consumed_by < self.group_count {
+        if consumed_by < self.group_count() {
             return;
         }
         if self.recount.contains(&sequence) {
             self.set_consumed(sequence, self.count_consumed(sequence), ring_options, changes);
             return;
         }
-        assert_eq!(consumed_by, self.group_count);
+        assert_eq!(consumed_by, self.group_count());
         self.retire(sequence, ring_options, changes);
     }
 
@@ -551,9 +555,10 @@ impl Ring {
     pub(crate) fn revive(&mut self, group: GroupId, message: Delivered, changes: &mut Changes) {
         let sequence = message.sequence;
         let mut consumed_by = 0;
-        for (id, other) in self.groups.entries_mut() {
+        for other in self.groups.iter_mut() {
+            let id = other.id;
             if id == group || !other.needs(sequence) {
-                consumed_by += u16::from(id != group && !other.is_vacant());
+                consumed_by += u16::from(id != group);
             } else if other.cursor <= sequence {
                 other.unread += 1;
                 // This group may have registered and parked while the message was absent.
@@ -640,7 +645,7 @@ impl Ring {
     pub(crate) fn is_idle(&self) -> bool {
         self.slots.live() == 0
             && self.expiring.is_empty()
-            && self.groups.iter().all(|group| group.lease_count() == 0 && group.waiters.is_empty())
+            && !self.groups.iter().any(Group::is_busy)
     }
 
     pub(crate) fn can_shrink(&self) -> bool {
@@ -658,8 +663,7 @@ impl Ring {
     }
 
     /// A group's backlog: live messages that are unread or awaiting redelivery.
-    pub(crate) fn pending(&self, group: GroupId) -> u64 {
-        let group = &self.groups[group];
+    pub(crate) fn pending(&self, group: &Group) -> u64 {
         let uncertain = group.redeliveries.range(..self.live_redeliveries_from);
         let retired = uncertain.filter(|&(&sequence, _)| !self.slots.is_live(sequence));
         group.unread + (group.redeliveries.len() - retired.count()) as u64
@@ -668,7 +672,7 @@ impl Ring {
     /// Verifies the counters against a full scan. Used by tests.
     pub(crate) fn check(&self) {
         self.slots.check();
-        for (id, group) in self.groups.entries() {
+        for group in self.groups.iter() {
             let mut unread = 0;
             let mut from = group.cursor;
             while let Some(sequence) = self.slots.next_stored(from) {
@@ -676,7 +680,7 @@ impl Ring {
                 unread += u64::from(slot.state != SlotState::Lingering);
                 from = sequence + 1;
             }
-            assert_eq!(group.unread, unread, "unread of {id:?}");
+            assert_eq!(group.unread, unread, "unread of {:?}", group.id);
             for &sequence in group.redeliveries.keys() {
                 assert!(group.lease(sequence).is_none() && sequence < group.cursor);
                 assert!(sequence < self.live_redeliveries_from || self.slots.is_live(sequence));
@@ -690,7 +694,7 @@ impl Ring {
                 let done = self.count_consumed(sequence);
                 if !self.recount.contains(&sequence) {
                     assert_eq!(consumed_by, done, "consumers of {sequence}");
-                    assert!(done < self.group_count || self.group_count == 0);
+                    assert!(done < self.group_count() || self.groups.is_empty());
                 }
             }
             from = sequence + 1;

@@ -111,7 +111,7 @@ impl Ring {
         let live = Vec::from_iter(due.iter().filter(|&&sequence| self.slots.is_live(sequence)));
         let mut leases = vec![0; due.len()];
         let mut slowest_cursor = None;
-        for group in self.groups.iter_mut().filter(|group| !group.is_vacant()) {
+        for group in self.groups.iter_mut() {
             slowest_cursor = Some(group.cursor.min(slowest_cursor.unwrap_or(u64::MAX)));
             if group.lease_count() > 0 {
                 let read = due.iter().take_while(|&&sequence| sequence < group.cursor);

@@ -16,7 +16,8 @@ use crate::registry::SharedQueue;
 use crate::shard::Shard;
 use crate::shard::cleanup::deadlines::DeadlineKind;
 use crate::shard::keys::{HibernatedId, QueueId};
-use crate::shard::partition::{Ring, RingCheckpoint};
+use crate::shard::partition::{Group, Ring, RingCheckpoint};
+use crate::types::GroupId;
 use queen_types::MonoTime;
 
 #[derive(Debug)]
@@ -27,6 +28,8 @@ pub(crate) struct HibernatedQueue {
     touched: MonoTime,
     /// The ring's cursor count, which remains charged to the registry.
     pub(crate) cursors: u32,
+    /// Whether the queue's first group has named the ring.
+    is_named: bool,
     /// See `LocalQueue::collects`.
     collects: bool,
 }
@@ -39,17 +42,30 @@ struct HibernatedRing {
 
 const _: () = assert!(size_of::<Option<HibernatedQueue>>() <= 64);
 
+/// The id of the queue's first group, unless that has been deleted.
+fn first_group(queue: &LocalQueue) -> Option<GroupId> {
+    let (id, group) = queue.groups.entries().next()?;
+    (group.shared.serial() == 0 && !group.is_deleted()).then_some(id)
+}
+
+/// Whether a [`HibernatedQueue`] can represent the ring and its cursors.
+fn can_restore(queue: &LocalQueue, ring: &Ring) -> bool {
+    let mut named = ring.groups.iter().filter(|cursor| cursor.is_named());
+    ring.checkpoint().is_some()
+        && named.all(|it| Some(it.id) == first_group(queue) && it.named_at == ring.touched)
+}
+
 impl Shard {
     /// Whether the queue's state allows hibernation, regardless of idle time.
     pub(crate) fn can_hibernate(&self, key: QueueId) -> bool {
         let queue = &self.queues[key];
         let is_drained = match queue.partitions.only() {
-            Some(ring) => self.rings[ring].checkpoint().is_some(),
+            Some(ring) => can_restore(queue, &self.rings[ring]),
             None => queue.partitions.len() == 0,
         };
         is_drained
             && !queue.is_sweeping
-            && queue.groups.iter().all(|group| group.waiters.is_empty())
+            && queue.wildcard_groups.iter().all(|&group| queue.groups[group].waiters.is_empty())
     }
 
     /// The earliest time to hibernate. An empty wildcard pop touches the queue but not the ring, so
@@ -107,6 +123,7 @@ impl Shard {
                 None => queue.shared.touched(),
             },
             cursors: ring.as_ref().map_or(0, |ring| ring.groups.len() as u32),
+            is_named: ring.as_ref().is_some_and(|ring| ring.groups.iter().any(Group::is_named)),
             collects: queue.collects,
             shared: queue.shared,
             ring: ring.map(|ring| HibernatedRing {
@@ -166,13 +183,16 @@ impl Shard {
                 Ring::from_checkpoint(Arc::clone(&partition), key, self.next_serial(), checkpoint);
             self.overhead.add_storage(&self.queues[key].shared, -(partition.len() as i64));
             ring.touched = hibernated.touched;
-            let ring = self.rings.insert(ring);
             let queue = &mut self.queues[key];
+            queue.wildcard_groups.iter().for_each(|&group| ring.add_group(group));
+            if let Some(group) = first_group(queue).filter(|_| hibernated.is_named) {
+                ring.add_group(group);
+                ring.groups[group].named_at = ring.touched;
+            }
+            self.overhead.update_ring(&queue.shared, &mut ring);
+            self.registry.update_cursors(hibernated.cursors as usize, ring.groups.len());
+            let ring = self.rings.insert(ring);
             queue.partitions.insert(partition, ring);
-            let groups = queue.groups.len();
-            self.rings[ring].sync_groups(queue.group_deletions());
-            self.overhead.update_ring(&queue.shared, &mut self.rings[ring]);
-            self.registry.add_cursors(groups - hibernated.cursors as usize);
             self.arm_ring(now, ring);
         }
         self.arm_queue(touched, key);

@@ -73,6 +73,7 @@ pub struct CoreCounters {
     pub forwarded: LocalCounter,
     /// Messages dropped at their retry limit, once per group.
     pub dropped_retry: LocalCounter,
+    pub dropped_abandoned: LocalCounter,
     /// Event-loop iterations.
     pub iterations: LocalCounter,
     /// The time for which the core has run tasks without returning to the kernel for I/O.
@@ -134,6 +135,7 @@ pub struct Totals {
     pub groups_expired: u64,
     pub forwarded: u64,
     pub dropped_retry: u64,
+    pub dropped_abandoned: u64,
 }
 
 /// The counters of all cores and the process start time.
@@ -185,6 +187,7 @@ impl MetricsRegistry {
             totals.groups_expired += core.groups_expired.get();
             totals.forwarded += core.forwarded.get();
             totals.dropped_retry += core.dropped_retry.get();
+            totals.dropped_abandoned += core.dropped_abandoned.get();
         }
         totals
     }

@@ -65,7 +65,7 @@ fn row(queue: &str) -> QueueRow {
         bytes: 2,
         partitions: 3,
         groups: 4,
-        drops: DropCounts { bounds: 5, ttl: 6, retry: 7 },
+        drops: DropCounts { bounds: 5, ttl: 6, retry: 7, abandoned: 0 },
         options: OPTIONS,
         declared: None,
     }
@@ -215,7 +215,7 @@ fn depth() {
             pending: 3,
             partitions_pending: 1,
             bytes: 12,
-            drops: DropCounts { bounds: 1, ttl: 2, retry: 3 },
+            drops: DropCounts { bounds: 1, ttl: 2, retry: 3, abandoned: 0 },
             waiting: 9,
             partitions: vec![
                 PartitionDepth { partition: Arc::from("a"), pending: 3, bytes: 12 },

@@ -62,6 +62,7 @@ const CLASSES = {
           ...(drops.bounds > 0 && { "Dropped: full": drops.bounds }),
           ...(drops.ttl > 0 && { "Dropped: TTL": drops.ttl }),
           ...(drops.retry > 0 && { "Dropped: retries": drops.retry }),
+          ...(drops.abandoned > 0 && { "Dropped: abandoned": drops.abandoned }),
         },
       };
     },

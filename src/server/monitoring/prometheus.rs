@@ -11,6 +11,7 @@ use crate::status::{Database, Status};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, Request};
 use queen_durable::clock::ClockStatus;
+use queen_ephemeral::registry::Removal;
 use queen_metrics::{
     CoreCounters, Distribution, Exposition, Family, MetricsRegistry, ProcessStats, QueueTraffic,
     Totals, Value, dropped_log_lines,
@@ -164,7 +165,11 @@ fn ephemeral(out: &mut Exposition, broker: &BrokerState, totals: &Totals) {
     out.counter("queen_ephemeral_dropped", "Messages dropped unconsumed")
         .series(&[("cause", &"bounds")], totals.dropped_bounds)
         .series(&[("cause", &"ttl")], totals.dropped_ttl)
-        .series(&[("cause", &"retry")], totals.dropped_retry);
+        .series(&[("cause", &"retry")], totals.dropped_retry)
+        .series(&[("cause", &"abandoned")], totals.dropped_abandoned);
+    out.counter("queen_ephemeral_abandoned", "Abandoned cursors and queues removed to make room")
+        .series(&[("kind", &"cursor")], registry.abandoned().total(Removal::Cursors))
+        .series(&[("kind", &"queue")], registry.abandoned().total(Removal::Queues));
     out.counter("queen_ephemeral_forwarded", "Requests forwarded to the owning broker")
         .value(totals.forwarded);
     out.counter("queen_ephemeral_wipes", "Partitions emptied because they moved to another broker")

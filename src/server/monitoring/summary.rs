@@ -86,7 +86,10 @@ fn summary(broker: &BrokerState) -> JsonResponse {
             pushed: totals.pushed + database.pushed,
             popped: totals.popped + database.popped,
             acked: totals.acked + database.settled,
-            dropped: totals.dropped_bounds + totals.dropped_ttl + totals.dropped_retry,
+            dropped: totals.dropped_bounds
+                + totals.dropped_ttl
+                + totals.dropped_retry
+                + totals.dropped_abandoned,
             held_bytes: broker.registry.broker().used(),
         },
         memory: MemoryMetrics { rss: process.resident_bytes },

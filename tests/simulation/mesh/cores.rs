@@ -45,7 +45,14 @@ pub(crate) struct Mesh {
 
 impl Mesh {
     pub(crate) fn new(config: MeshConfig) -> Mesh {
-        let registry = Arc::new(QueueRegistry::new(RegistryConfig {
+        Mesh::with_registry(config, |registry| registry)
+    }
+
+    pub(crate) fn with_registry(
+        config: MeshConfig,
+        adjust: impl FnOnce(QueueRegistry) -> QueueRegistry,
+    ) -> Mesh {
+        let registry = Arc::new(adjust(QueueRegistry::new(RegistryConfig {
             broker_bytes: config.broker_bytes,
             queue_bytes: config.queue_bytes,
             queue_length: config.queue_length,
@@ -57,7 +64,7 @@ impl Mesh {
             shards: config.cores,
             group_expires_ms: None,
             max_ttl_ms: None,
-        }));
+        })));
         let endpoints = mesh(config.cores, config.request_slots, config.reply_slots);
         let core = |port: queen_channel::MeshEndpoint<_>| {
             let settings = ShardSettings {

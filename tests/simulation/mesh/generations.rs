@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use queen_ephemeral::registry::{QueueRegistry, SharedQueue};
+use queen_ephemeral::registry::{GroupScope, QueueRegistry, SharedQueue};
 use queen_ephemeral::types::DropCounts;
 use queen_types::TenantId;
 
@@ -19,9 +19,9 @@ pub(crate) struct Generation {
     pub(crate) removed_step: Option<u64>,
     /// Number of messages in the queue when it was removed.
     pub(crate) lost: u64,
-    /// The step at which each group was registered.
-    registered: [Option<u64>; GROUPS.len()],
-    groups: u32,
+    pub(crate) was_registered: [bool; GROUPS.len()],
+    /// A step from which a group has held a partition, or all for `None`.
+    pub(crate) holds: BTreeMap<(usize, Option<&'static str>), u64>,
     length: u64,
 }
 
@@ -61,9 +61,11 @@ pub(crate) struct QueueTracker {
 }
 
 impl Generation {
-    /// Whether the group was registered before `step`.
-    pub(crate) fn had_group(&self, group: usize, step: u64) -> bool {
-        self.registered[group].is_some_and(|at| at < step)
+    /// Whether the group held the partition before `step`.
+    pub(crate) fn held(&self, group: usize, partition: &'static str, step: u64) -> bool {
+        [None, Some(partition)]
+            .iter()
+            .any(|&it| self.holds.get(&(group, it)).is_some_and(|&at| at < step))
     }
 }
 
@@ -128,8 +130,8 @@ impl QueueTracker {
                     created_step: step,
                     removed_step: None,
                     lost: 0,
-                    registered: Default::default(),
-                    groups: 0,
+                    was_registered: Default::default(),
+                    holds: BTreeMap::new(),
                     length: 0,
                 });
             }
@@ -141,14 +143,13 @@ impl QueueTracker {
                 lifetime.length,
                 history.length_max
             );
-            if shared.group_version() > lifetime.groups {
-                for group in shared.groups_since(lifetime.groups) {
-                    let at = GROUPS.iter().position(|known| *known == &**group.name());
-                    let at = at.ok_or_else(|| format!("unknown group: {group:?}"))?;
-                    ensure!(lifetime.registered[at].is_none(), "{group:?} twice");
-                    lifetime.registered[at] = Some(step);
+            for group in shared.groups_since(0) {
+                let at = GROUPS.iter().position(|known| *known == &**group.name());
+                let at = at.ok_or_else(|| format!("unknown group: {group:?}"))?;
+                lifetime.was_registered[at] = true;
+                if group.scope() == GroupScope::All {
+                    lifetime.holds.entry((at, None)).or_insert(step);
                 }
-                lifetime.groups = shared.group_version();
             }
         }
         let bytes = registry.broker().used();

@@ -86,8 +86,8 @@ pub(crate) struct History {
     pub(crate) messages: Vec<Message>,
     pub(crate) abandoned: AbandonedPops,
     by_id: BTreeMap<(PartitionKey, u64), usize>,
-    /// Maps (generation, the broker's group index) to an index into [`GROUPS`].
-    positions: BTreeMap<(u64, GroupId), usize>,
+    /// Maps (generation, the broker's group index and serial) to an index into [`GROUPS`].
+    positions: BTreeMap<(u64, GroupId, u32), usize>,
     unknown_acks: u64,
 }
 
@@ -163,7 +163,7 @@ impl History {
         popped: &Popped,
         (now, step): (MonoTime, u64),
     ) -> CheckResult {
-        let key = (popped.generation, popped.group);
+        let key = (popped.generation, popped.group, popped.group_serial);
         let known = *self.positions.entry(key).or_insert(origin.group);
         ensure!(known == origin.group, "{popped:?} for group {origin:?}");
         for msg in &popped.messages {

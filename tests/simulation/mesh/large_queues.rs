@@ -448,6 +448,7 @@ fn windowed_pops_do_not_visit_every_partition() {
         window_buffer: WindowBuffer { ms: 5, count: 100 },
         ..QueueOptions::default()
     }));
+    driver.call(Command::Pop(Pop { batch: 0, ..pop("a") }));
     // These partitions stay on the ready list, although they have been drained.
     for number in 0..PARTITIONS - 150 {
         driver.call(Command::Pop(Pop { partition: Some(partition(number)), ..pop("a") }));

@@ -11,6 +11,7 @@ mod generations;
 mod history;
 mod hops;
 mod large_queues;
+mod presence;
 mod quiescence;
 mod regressions;
 mod totals;

@@ -1,5 +1,6 @@
 //! Checks that apply at quiescence, when no frame is in flight, and at the end of a run.
 
+use queen_ephemeral::registry::GroupScope;
 use queen_ephemeral::types::{Command, Depth, Pop, WindowBuffer};
 use queen_types::{GroupName, PartitionName, QueueName};
 
@@ -136,7 +137,7 @@ impl World {
             "{name} counts {} waiters, expected {waiting}",
             shared.waiters()
         );
-        for group in shared.groups_since(0) {
+        for group in shared.groups_since(0).iter().filter(|it| it.scope() != GroupScope::Deleted) {
             let has_wildcard = of_queue()
                 .any(|(_, pop)| pop.partition.is_none() && GROUPS[pop.group] == &**group.name());
             ensure!(
@@ -386,15 +387,15 @@ impl World {
         let queue_history = &self.queues.names[&(push.location.tenant, push.location.queue)];
         let lifetime = self.generation_of(number);
         let known = |group: usize| {
-            lifetime.is_some_and(|lifetime| lifetime.had_group(group, push.issued_step))
+            lifetime.is_some_and(|lifetime| {
+                lifetime.held(group, push.location.partition, push.issued_step)
+            })
         };
         let delivered = message.seen.iter().any(|seen| seen.is_delivered());
         let (mut pairs, mut excused, mut leased) = (0, 0, false);
         for (group, seen) in message.seen.iter().enumerate() {
-            let ever = queue_history
-                .generations
-                .iter()
-                .any(|lifetime| lifetime.had_group(group, u64::MAX));
+            let ever =
+                queue_history.generations.iter().any(|lifetime| lifetime.was_registered[group]);
             missing.late |= ever && !known(group);
             let unseen = self.history.unseen_deliveries(number, group, 0);
             if known(group) && !seen.is_settled() {

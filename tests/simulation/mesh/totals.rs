@@ -18,7 +18,7 @@ impl World {
         for &(tenant, name) in self.queues.names.keys() {
             if let Some(shared) = self.mesh.registry.peek(tenant, name) {
                 bytes += shared.bytes();
-                cursors += shared.partitions() * u64::from(shared.group_version());
+                cursors += shared.cursors() as u64;
                 let sum = tenants.entry(tenant).or_default();
                 *sum = (sum.0 + shared.bytes(), shared.tenant().budget().used());
             }

@@ -410,7 +410,19 @@ impl World {
         pop: &PopParams,
         popped: Popped,
     ) -> CheckResult {
-        let now = self.mesh.now;
+        let (now, step) = (self.mesh.now, self.step);
+        // Otherwise the hold may end with its partition.
+        if pop.partition.is_some() && self.mesh.config.idle_ms == 0 && !self.stopping {
+            let generations = &mut self.queue_history(pending.tenant, pending.queue).generations;
+            for lifetime in
+                generations.iter_mut().filter(|it| it.shared.generation() == popped.generation)
+            {
+                // An empty reply may not come from a queue, and then has generation 0.
+                if popped.generation > 0 || !popped.messages.is_empty() {
+                    lifetime.holds.entry((pop.group, pop.partition)).or_insert(step);
+                }
+            }
+        }
         if popped.messages.is_empty() {
             let timed_out = pending.issued.after_ms(pop.wait_ms.unwrap_or(0)) <= now;
             ensure!(timed_out || self.stopping, "{pending:?} was completed empty too early");

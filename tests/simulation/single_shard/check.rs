@@ -7,7 +7,7 @@ use queen_ephemeral::shard::Statistics;
 use queen_ephemeral::types::{Depth, GroupDepth, PartitionDepth, QueuePage};
 use queen_types::{MonoTime, QUEUE_MODE_GROUP, TenantId};
 
-use super::model::{Model, Phase, Queue, Ring, State, Waiter};
+use super::model::{Group, Model, Phase, Queue, Ring, State, Waiter};
 use super::settlement::window_threshold;
 use crate::ensure;
 
@@ -122,13 +122,13 @@ impl Model {
             let actual = (
                 (shared.generation(), shared.configuration().tier),
                 (shared.length(), shared.bytes(), shared.waiters()),
-                (shared.partitions(), shared.group_version() as usize),
+                (shared.partitions(), shared.group_count()),
                 (shared.drops(), shared.configuration().effective),
             );
             let expected = (
                 (queue.generation.unwrap_or(0), queue.tier),
                 (queue.live(), queue.bytes(), waiting.count() as u64),
-                (queue.rings.len() as u64, queue.groups.len()),
+                (queue.rings.len() as u64, queue.live_groups().count()),
                 (queue.drops, queue.options),
             );
             ensure!(actual == expected, "{}: {actual:?}, expected {expected:?}", queue.name);
@@ -252,15 +252,13 @@ impl Model {
             })
             .collect();
         partitions.sort_by(|left, right| left.partition.cmp(&right.partition));
-        let of_group = |(group, name): (usize, &String)| GroupDepth {
-            group: name.as_str().into(),
+        let of_group = |group: usize| GroupDepth {
+            group: queue.groups[group].name.as_str().into(),
             pending: queue.rings.iter().map(|ring| ring.backlog(group)).sum(),
             skipped: queue.rings.iter().map(|ring| ring.skipped[group]).sum(),
         };
-        let mut groups: Vec<GroupDepth> = Vec::new();
-        if !queue.rings.is_empty() {
-            groups = queue.groups.iter().enumerate().map(of_group).collect();
-        }
+        let has_cursor = |&group: &usize| queue.rings.iter().any(|ring| ring.is_held[group]);
+        let mut groups = Vec::from_iter(queue.live_groups().filter(has_cursor).map(of_group));
         groups.sort_by(|left, right| left.group.cmp(&right.group));
         let waiting = self.waiters.iter().filter(|waiter| waiter.queue_id == queue.queue_id);
         let pending_sum: u64 = partitions.iter().map(|entry| entry.pending).sum();
@@ -310,7 +308,7 @@ impl Model {
             );
             let expected = (
                 (queue.tier, queue.live(), queue.bytes(), queue.drops),
-                (queue.rings.len() as u64, queue.groups.len() as u64, queue.options),
+                (queue.rings.len() as u64, queue.live_groups().count() as u64, queue.options),
             );
             ensure!(actual == expected, "row of {}: {actual:?}, expected {expected:?}", queue.name);
         }
@@ -321,7 +319,7 @@ impl Model {
     pub(crate) fn undecided(&self) -> Vec<(TenantId, String, String)> {
         let mut undecided = Vec::new();
         for queue in &self.queues {
-            for (group, name) in queue.groups.iter().enumerate() {
+            for (group, Group { name, .. }) in queue.groups.iter().enumerate() {
                 let mut messages = queue.rings.iter().flat_map(|ring| &ring.messages);
                 if messages.any(|msg| msg.is_live() && msg.states[group] == State::Maybe) {
                     undecided.push((queue.tenant, queue.name.clone(), name.clone()));
@@ -381,7 +379,9 @@ fn pending(queue: &Queue, ring: &Ring, group_filter: Option<&str>) -> u64 {
     }
     let backlogs = |named: bool| {
         let groups = queue.groups.iter().enumerate();
-        let matching = groups.filter(move |(_, name)| (*name != QUEUE_MODE_GROUP) == named);
+        let matching = groups.filter(move |&(at, group)| {
+            ring.is_held[at] && (group.name != QUEUE_MODE_GROUP) == named
+        });
         matching.map(|(group, _)| ring.backlog(group)).max()
     };
     backlogs(true).or_else(|| backlogs(false)).unwrap_or_else(|| ring.live())

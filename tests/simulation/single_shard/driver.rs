@@ -332,7 +332,11 @@ impl Simulation {
             {
                 self.model.push(tenant, queue, partition, payloads);
             }
-            (Err(rejected), Some(Reply::Rejected(err))) if rejected.matches(&err) => {}
+            (Err(rejected), Some(Reply::Rejected(err))) if rejected.matches(&err) => {
+                if let Some(queue) = self.model.find(tenant, queue) {
+                    self.model.queues[queue].touched = self.now;
+                }
+            }
             (expected, reply) => {
                 return Err(format!("a push: {reply:?}, expected {expected:?}"));
             }
@@ -360,7 +364,8 @@ impl Simulation {
         });
         let (request_id, reply) = self.command(params.tenant, command)?;
         let queue = self.model.find_or_create(params.tenant, &params.queue);
-        let group = self.model.register(queue, &params.group);
+        let group =
+            self.model.register(queue, &params.group, params.partition.as_deref(), params.auto_ack);
         let now = self.now;
         if let Some(partition) = &params.partition {
             let ring = self.model.find_or_create_ring(queue, partition);
@@ -621,7 +626,7 @@ impl Simulation {
         let group = self
             .model
             .find_by_id(queue_id)
-            .map(|queue| self.model.queues[queue].groups[popped.group.index()].clone());
+            .map(|queue| self.model.queues[queue].groups[popped.group.index()].name.clone());
         let Some(group) = group else {
             return Vec::new();
         };

@@ -33,6 +33,8 @@ pub(crate) struct Lease {
 /// A message's delivery state for one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
+    /// The group does not hold the partition.
+    Absent,
     Unread,
     /// Either `Unread` or `Done`. Resolved by querying the broker.
     Maybe,
@@ -85,6 +87,8 @@ pub(crate) struct Ring {
     pub(crate) floor: u64,
     /// Messages below this position were dropped by a reset.
     pub(crate) reset_below: u64,
+    /// Whether each group has a cursor here.
+    pub(crate) is_held: Vec<bool>,
     pub(crate) skipped: Vec<u64>,
     /// Time of the last push, pop or ack on this partition.
     pub(crate) touched: MonoTime,
@@ -92,6 +96,13 @@ pub(crate) struct Ring {
     pub(crate) busy: MonoTime,
     /// Per group: the partitions served while this one was ready and skipped, with counts.
     pub(crate) skipped_for: Vec<Vec<(String, u32)>>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Group {
+    pub(crate) name: String,
+    pub(crate) holds_all: bool,
+    pub(crate) uses_acks: bool,
 }
 
 #[derive(Debug)]
@@ -103,7 +114,7 @@ pub(crate) struct Queue {
     pub(crate) generation: Option<u64>,
     pub(crate) tier: Tier,
     pub(crate) options: EffectiveOptions,
-    pub(crate) groups: Vec<String>,
+    pub(crate) groups: Vec<Group>,
     pub(crate) rings: Vec<Ring>,
     pub(crate) drops: DropCounts,
     /// Retry drops that may or may not have occurred, depending on whether the message lingered.
@@ -274,7 +285,14 @@ impl Queue {
     }
 
     pub(crate) fn group(&self, name: &str) -> Option<usize> {
-        self.groups.iter().position(|group| group == name)
+        self.live_groups().find(|&group| self.groups[group].name == name)
+    }
+
+    /// A group exists while it holds something.
+    pub(crate) fn live_groups(&self) -> impl Iterator<Item = usize> {
+        (0..self.groups.len()).filter(|&group| {
+            self.groups[group].holds_all || self.rings.iter().any(|ring| ring.is_held[group])
+        })
     }
 
     pub(crate) fn ring(&mut self, partition: &str) -> Option<&mut Ring> {
@@ -289,8 +307,9 @@ impl Queue {
     pub(crate) fn retire(&mut self, lingers: bool) {
         for ring in &mut self.rings {
             for msg in &mut ring.messages {
-                let done = msg.states.iter().all(|state| *state == State::Done);
-                if msg.is_live() && done && !msg.states.is_empty() {
+                let done =
+                    msg.states.iter().all(|state| matches!(state, State::Done | State::Absent));
+                if msg.is_live() && done && msg.states.contains(&State::Done) {
                     msg.phase = if lingers { Phase::Consumed } else { Phase::Freed };
                 }
             }
@@ -385,21 +404,41 @@ impl Model {
         self.queues.len() - 1
     }
 
-    /// Returns the group's index. A new group starts with all stored messages unread.
-    pub(crate) fn register(&mut self, queue: usize, name: &str) -> usize {
-        let queue = &mut self.queues[queue];
-        if let Some(found) = queue.group(name) {
-            return found;
+    /// Returns the index of a pop's group. It starts in a partition with all stored messages unread.
+    pub(crate) fn register(
+        &mut self,
+        queue: usize,
+        name: &str,
+        partition: Option<&str>,
+        auto_ack: bool,
+    ) -> usize {
+        if let Some(partition) = partition {
+            self.find_or_create_ring(queue, partition);
         }
-        queue.groups.push(name.to_owned());
+        let queue = &mut self.queues[queue];
+        let group = queue.group(name).unwrap_or_else(|| {
+            let vacant = (0..).find(|&it| queue.live_groups().all(|live| live != it)).unwrap();
+            queue.groups.resize_with(queue.groups.len().max(vacant + 1), Group::default);
+            queue.groups[vacant] = Group { name: name.to_owned(), ..Group::default() };
+            vacant
+        });
+        queue.groups[group].holds_all |= partition.is_none();
+        queue.groups[group].uses_acks |= !auto_ack;
+        let groups = queue.groups.len();
         for ring in &mut queue.rings {
-            ring.skipped.push(0);
-            ring.skipped_for.push(Vec::new());
+            ring.is_held.resize(groups, false);
+            ring.skipped.resize(groups, 0);
+            ring.skipped_for.resize(groups, Vec::new());
+            let joins = !ring.is_held[group] && partition.is_none_or(|it| it == ring.partition);
+            ring.is_held[group] |= joins;
             for msg in &mut ring.messages {
-                msg.states.push(State::Unread);
+                msg.states.resize(groups, State::Absent);
+                if joins {
+                    msg.states[group] = State::Unread;
+                }
             }
         }
-        queue.groups.len() - 1
+        group
     }
 
     pub(crate) fn find_or_create_ring(&mut self, queue: usize, partition: &str) -> usize {
@@ -416,6 +455,7 @@ impl Model {
             base: None,
             floor,
             reset_below: 0,
+            is_held: queue.groups.iter().map(|group| group.holds_all).collect(),
             skipped: vec![0; queue.groups.len()],
             touched: now,
             busy: now,
@@ -479,7 +519,6 @@ impl Model {
         let at = self.find_or_create_ring(queue, partition);
         let now = self.now;
         let queue = &mut self.queues[queue];
-        let groups = queue.groups.len();
         queue.touched = now;
         queue.last_use = now;
         let ring = &mut queue.rings[at];
@@ -491,7 +530,11 @@ impl Model {
                 pushed: now,
                 phase: Phase::Live,
                 dropped: false,
-                states: vec![State::Unread; groups],
+                states: ring
+                    .is_held
+                    .iter()
+                    .map(|&is_held| if is_held { State::Unread } else { State::Absent })
+                    .collect(),
                 pins: 0,
                 last_delivery: 0,
             });
@@ -521,7 +564,7 @@ impl Model {
         for (state, skipped) in oldest.states.iter_mut().zip(skipped) {
             if *state == State::Unread {
                 *skipped += 1;
-            } else {
+            } else if *state != State::Absent {
                 *state = State::Done;
             }
         }
@@ -582,10 +625,9 @@ impl Model {
                 continue;
             }
             let queue = self.find_or_create(tenant, name);
-            let group = self.register(queue, &old.groups[self.waiters[at].group]);
-            if let Some(partition) = self.waiters[at].partition.clone() {
-                self.find_or_create_ring(queue, &partition);
-            }
+            let Waiter { group, partition, auto_ack, .. } = self.waiters[at].clone();
+            let group =
+                self.register(queue, &old.groups[group].name, partition.as_deref(), auto_ack);
             let waiter = &mut self.waiters[at];
             waiter.queue_id = self.queues[queue].queue_id;
             waiter.group = group;

@@ -247,7 +247,7 @@ fn filling_window_elsewhere_unblocks_younger_waiter() {
     let mut core = Core::new();
     core.configure(WINDOW);
     // Partition b comes before a in the round robin.
-    core.pop(Some("b"), "g", 1);
+    core.pop(None, "g", 1);
     core.push("b", &["0"]);
     assert_eq!(texts(&core.pop(Some("b"), "g", 1)), ["0"]);
     let older = core.park(None, 2);

@@ -65,7 +65,7 @@ impl Model {
             return vec![AckOutcome::Unknown];
         };
         let at = queue.rings.iter().position(|ring| ring.partition == *partition);
-        let Some(at) = at else {
+        let Some(at) = at.filter(|&at| queue.rings[at].is_held[group]) else {
             return vec![AckOutcome::Unknown];
         };
         let expected = queue.settle_lease((at, sequence, group), status, outcome);

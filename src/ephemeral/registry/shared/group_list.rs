@@ -124,12 +124,12 @@ impl SharedQueue {
         Ok(index)
     }
 
-    /// Releases a hold, and deletes the group if it was the last. After [`Hold::All`], the caller
-    /// must notify [`Self::shards`].
-    pub(crate) fn release_hold(&self, now: MonoTime, group: &SharedGroup, hold: Hold) {
+    /// Releases a hold, and deletes the group if it was the last. Returns the number of cursors that
+    /// end. After [`Hold::All`], the caller must notify [`Self::shards`].
+    pub(crate) fn release_hold(&self, now: MonoTime, group: &SharedGroup, hold: Hold) -> u64 {
         self.renew(group.last_use(now));
         let _groups = self.lock_groups();
-        self.change_group(group, |group| group.release_hold(hold));
+        self.change_group(group, |group| group.release_hold(hold)).unsigned_abs()
     }
 
     /// Deletes the groups for which `should_delete` is true, and returns their number. The caller
@@ -145,13 +145,16 @@ impl SharedQueue {
         deleted
     }
 
-    /// Charges and publishes a change of a listed group. The caller must hold the lock.
-    fn change_group(&self, group: &SharedGroup, change: impl FnOnce(&SharedGroup)) {
+    /// Charges and publishes a change of a listed group, and returns the change in its cursors.
+    /// The caller must hold the lock.
+    fn change_group(&self, group: &SharedGroup, change: impl FnOnce(&SharedGroup)) -> i64 {
         let (scope, cursors) = (group.scope(), group.cursors(self.partitions()));
         change(group);
-        self.tenant.overhead.add_cursors(group.cursors(self.partitions()) - cursors);
+        let added = group.cursors(self.partitions()) - cursors;
+        self.tenant.overhead.add_cursors(added);
         if group.scope() != scope {
             self.groups.replacements.fetch_add(1, Ordering::SeqCst);
         }
+        added
     }
 }

@@ -15,7 +15,7 @@ use crate::shard::Shard;
 use crate::shard::admin::depth::DepthScan;
 use crate::shard::event::Event;
 use crate::shard::keys::{QueueId, RingId};
-use crate::shard::partition::Changes;
+use crate::shard::partition::{Changes, CursorEnd};
 use crate::types::{ShardOp, ShardOpResult};
 use queen_types::{MonoTime, limits};
 
@@ -125,7 +125,7 @@ impl Shard {
     }
 
     #[cold]
-    fn apply_queue_changes(&mut self, key: RingId) {
+    pub(crate) fn apply_queue_changes(&mut self, key: RingId) {
         self.ring_visits += 1;
         let ring = &mut self.rings[key];
         let queue = ring.queue;
@@ -136,6 +136,9 @@ impl Shard {
         if seen < local.reset_version {
             local.reset_dropped += ring.slots.live() + ring.held_lingering();
             self.linger.account(&local.shared, ring.lingering(), Default::default());
+            if local.shared.was_abandoned() {
+                changes.dropped.abandoned += ring.slots.live();
+            }
             ring.reset(&mut changes, &mut self.garbage);
         }
         let known = ring.groups.len();
@@ -145,14 +148,15 @@ impl Shard {
             // A change of the group has emptied its ready list.
             cursor.ready &= seen >= group.version;
             let is_deleted = seen < group.deleted_version;
-            let is_released = !is_deleted && !cursor.is_named() && !group.holds_all();
-            if is_released && cursor.in_use {
+            if !is_deleted && (cursor.is_named() || group.holds_all()) {
+                return None;
+            }
+            if !is_deleted && cursor.in_use {
                 group.shared.end_use(touched);
             }
-            if is_deleted || is_released {
-                self.overhead.add_leases(&local.shared, -i64::from(cursor.charged_bytes));
-            }
-            is_deleted || is_released
+            self.overhead.add_leases(&local.shared, -i64::from(cursor.charged_bytes));
+            let is_abandoned = !is_deleted || group.shared.is_abandoned();
+            Some(if is_abandoned { CursorEnd::Abandoned } else { CursorEnd::GroupDeleted })
         });
         local.wildcard_groups.iter().for_each(|&group| ring.add_group(group));
         self.overhead.update_ring(&local.shared, ring);

@@ -46,6 +46,11 @@ impl Shard {
         self.continue_rematch(event);
         self.continue_sweep(event);
         self.continue_reclaiming(event);
+        if let Some(tenant) =
+            self.memory_check.unfinished.filter(|_| now >= self.memory_check.next_at)
+        {
+            self.free_memory(event, tenant, 0);
+        }
         self.publish_due_traffic(now);
         self.garbage.free(limits::EXPIRE_STEP_MAX);
         self.run_deadlines_if_due(event);
@@ -128,6 +133,13 @@ impl Shard {
         key: RingId,
         steps: &mut usize,
     ) -> Progress {
+        let Ring { queue, abandoned_at, .. } = self.rings[key];
+        let local = &self.queues[queue];
+        if abandoned_at <= event.now
+            && (abandoned_at <= local.shared.memory_short_at() || local.is_nearly_full())
+        {
+            self.remove_abandoned_cursors(event, key);
+        }
         let before = *steps;
         let progress = self.refresh_ring_within(event, key, steps);
         self.expiry_steps += (before - *steps) as u64;
@@ -136,7 +148,6 @@ impl Shard {
             return Progress::OutOfSteps;
         }
         let ring = &self.rings[key];
-        let queue = ring.queue;
         let idle_since = ring.touched;
         if self.collection_at(idle_since) <= event.now && ring.is_idle() {
             if !is_kept_for_acks(&self.queues[queue], ring) {
@@ -183,15 +194,22 @@ impl Shard {
     /// wake-up is cheaper than rescheduling on every lease.
     pub(crate) fn arm_ring(&mut self, now: MonoTime, key: RingId) {
         let ring = &self.rings[key];
-        let Ring { queue, touched, armed, .. } = *ring;
+        let Ring { queue, touched, armed, abandoned_at, .. } = *ring;
         let can_shrink = ring.can_shrink();
         let is_empty = ring.slots.live() == 0;
         let ring_options = self.ring_options(queue);
         let ring = &mut self.rings[key];
         let mut at = ring.next_lease_end();
         let expiry = ring.next_expiry(ring_options);
-        if expiry != ring.indexed_expiry {
-            self.index_by_expiry(key, expiry);
+        let mut can_free_at = expiry;
+        if abandoned_at > now || abandoned_at <= self.queues[queue].shared.memory_short_at() {
+            at = at.min(abandoned_at);
+        }
+        if abandoned_at <= now && !is_empty {
+            can_free_at = expiry.min(abandoned_at);
+        }
+        if can_free_at != ring.indexed_expiry {
+            self.index_by_expiry(key, can_free_at);
         }
         if expiry < at {
             let rounded_us = expiry.as_us().next_multiple_of(self.settings.ttl_tick_ms * 1_000);
@@ -315,6 +333,11 @@ impl Shard {
         let is_due = collects && self.collection_at(touched) <= event.now;
         if is_due && self.remove_queue(event, key) {
             return;
+        }
+        let shared = &self.queues[key].shared;
+        if is_due && shared.length() > 0 {
+            self.registry.abandoned().insert(self.collection_at(touched), shared);
+            self.memory_check.unfinished = Some(shared.tenant().id());
         }
         if self.queues[key].partitions.len() > 0 || !self.hibernate(event.now, key) {
             self.arm_queue(if is_due { event.now } else { touched }, key);

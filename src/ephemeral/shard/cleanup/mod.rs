@@ -1,5 +1,6 @@
 //! Deadlines, and the removal of expired or unused messages, groups and queues.
 
+pub(super) mod abandoned;
 pub(super) mod deadlines;
 pub(super) mod expiry;
 pub(super) mod linger;

@@ -292,14 +292,13 @@ impl Slots {
         }
     }
 
-    /// Sets a message's `consumed_by` count. Returns `false` if the message is not live.
-    pub(crate) fn set_consumed(&mut self, sequence: u64, count: u16) -> bool {
+    /// Sets a message's `consumed_by` count. Returns the previous one, or `None` if it is not live.
+    pub(crate) fn set_consumed(&mut self, sequence: u64, count: u16) -> Option<u16> {
         let Some(Slot { state: SlotState::Live { consumed_by, .. }, .. }) = self.get_mut(sequence)
         else {
-            return false;
+            return None;
         };
-        *consumed_by = count;
-        true
+        Some(std::mem::replace(consumed_by, count))
     }
 
     pub(crate) fn undo_consumed(&mut self, sequence: u64) {

@@ -172,7 +172,10 @@ impl Shard {
             Some(queue) => queue,
             None => self.find_or_create_queue(event, tenant, queue)?,
         };
-        let selector = self.resolve_in_queue(event, queue, group, partition);
+        let mut selector = self.resolve_in_queue(event, queue, group, partition);
+        if selector.is_err() && self.delete_abandoned_groups(event, queue) {
+            selector = self.resolve_in_queue(event, queue, group, partition);
+        }
         // A rejected pop must not leave a new queue behind.
         if selector.is_err() && existing.is_none() {
             self.remove_queue(event, queue);

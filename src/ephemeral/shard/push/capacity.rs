@@ -3,7 +3,8 @@
 //! `push` calls [`Shard::reserve`], and stores the messages if that succeeds.
 //!
 //! A push must fit the queue's `maxLength` and `maxBytes`, and the byte *budgets* of the tenant and
-//! the broker. A full queue first removes expired messages, then applies its overflow policy.
+//! the broker. A full queue first removes expired messages and abandoned cursors, then
+//! applies its overflow policy.
 //!
 //! `dropOldest` evicts in push order across all partitions. Each shard publishes the push time of
 //! its oldest message. If the oldest is on another shard, the push sends that shard an eviction
@@ -31,7 +32,8 @@ pub(crate) struct CapacityRequest {
     pub(crate) budgets_reserved: bool,
     /// Remaining work for the current attempt. Expiring or evicting a message costs at least 1.
     pub(crate) steps: usize,
-    /// The last attempt ran out of steps because other pushes of its event had used some.
+    /// The last attempt ran out of steps because other pushes of its event had used some, or
+    /// has to wait for abandoned queues to be freed.
     pub(crate) is_postponed: bool,
     /// The lowest length of the queue while the push was blocked. A decrease counts as progress,
     /// and extends the timeout.
@@ -49,6 +51,12 @@ impl CapacityRequest {
             is_postponed: false,
             queue_length: u64::MAX,
         }
+    }
+
+    /// Has the push retried soon, without counting the attempt.
+    pub(crate) fn postpone(&mut self) {
+        self.steps = 0;
+        self.is_postponed = true;
     }
 }
 
@@ -350,6 +358,9 @@ impl Shard {
             else {
                 return false;
             };
+            if self.rings[ring].abandoned_at <= event.now {
+                self.remove_abandoned_cursors(event, ring);
+            }
             *steps = match self.refresh_ring_within(event, ring, steps) {
                 Progress::Finished => steps.saturating_sub(1),
                 Progress::OutOfSteps => 0,

@@ -106,10 +106,17 @@ impl Shard {
         needed: &mut CapacityRequest,
     ) -> Result<Option<Pushed>, RequestError> {
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
-            match self.push_once(event, tenant, push, needed)? {
-                PushOutcome::Stored(pushed) => return Ok(Some(pushed)),
-                PushOutcome::Blocked => return Ok(None),
-                PushOutcome::QueueRemoved => {}
+            match self.push_once(event, tenant, push, needed) {
+                Ok(PushOutcome::Stored(pushed)) => return Ok(Some(pushed)),
+                Ok(PushOutcome::Blocked) => return Ok(None),
+                Ok(PushOutcome::QueueRemoved) => {}
+                Err(RequestError::Unavailable { .. } | RequestError::QuotaExceeded { .. })
+                    if self.free_memory(event, tenant, needed.bytes) =>
+                {
+                    needed.postpone();
+                    return Ok(None);
+                }
+                Err(err) => return Err(err),
             }
         }
         Err(Shard::REMOVED_REPEATEDLY)
@@ -124,6 +131,9 @@ impl Shard {
     ) -> Result<PushOutcome, RequestError> {
         let name = push.queue.as_str();
         let known = self.find_promoted_queue(event, tenant, name);
+        if let Some(queue) = known {
+            self.queues[queue].shared.touch(event.now);
+        }
         self.check_fits_empty(known, name, needed.messages, needed.bytes)?;
         if !needed.budgets_reserved {
             self.registry.overhead().check_push()?;
@@ -140,8 +150,7 @@ impl Shard {
         };
         let ring = self.find_ring(queue, push.partition.as_str());
         if !self.take_cursor_steps(event.now, queue, ring) {
-            needed.steps = 0;
-            needed.is_postponed = true;
+            needed.postpone();
             return Ok(PushOutcome::Blocked);
         }
         let fits = match ring {
@@ -171,7 +180,6 @@ impl Shard {
         }
         let ring =
             ring.unwrap_or_else(|| self.create_ring(event.now, queue, push.partition.as_str()));
-        self.queues[queue].shared.touch(event.now);
         self.traffic_mut(event.now, queue).pushed += needed.messages;
         Ok(PushOutcome::Stored(self.store(event, ring, push)))
     }

@@ -128,6 +128,11 @@ impl Shard {
         }
         let shared_tenant = self.tenants.get(&self.registry, tenant)?;
         let shard = self.settings.shard;
+        while shared_tenant.queues().used() == shared_tenant.max_queues()
+            && let Some(queue) = self.registry.free_oldest(event.now, Some(tenant))
+        {
+            self.refresh_everywhere(event, &queue);
+        }
         let shared = self.registry.find_or_create(shard, &shared_tenant, name)?;
         shared.touch(event.now);
         if self.settings.implicit_idle_ms > 0 {
@@ -355,6 +360,7 @@ impl Shard {
         let key = self.rings.insert(ring);
         local.partitions.insert(partition, key);
         local.shared.add_partition();
+        self.review_cursors(now, key);
         self.arm_ring(now, key);
         key
     }
@@ -509,9 +515,10 @@ impl Changes {
                 *total += std::mem::take(dropped);
             }
         };
-        let DropCounts { bounds, ttl, retry } = &mut self.dropped;
+        let DropCounts { bounds, ttl, retry, abandoned } = &mut self.dropped;
         count(DropCause::Bounds, bounds, &mut shard_drops.bounds);
         count(DropCause::Ttl, ttl, &mut shard_drops.ttl);
         count(DropCause::Retry, retry, &mut shard_drops.retry);
+        count(DropCause::Abandoned, abandoned, &mut shard_drops.abandoned);
     }
 }

@@ -100,7 +100,8 @@ pub(crate) struct LocalQueue {
     group_index: Option<Box<HashMap<Arc<str>, GroupId>>>,
     /// The last value of `SharedQueue::group_replacements` that was applied.
     pub(crate) group_replacements: u32,
-    /// The rings that have messages with a deadline, by a lower bound on the earliest one.
+    /// The rings in which a TTL or an abandoned cursor will let a push free messages, by a lower
+    /// bound on that time.
     pub(crate) by_expiry: RingIndex,
     /// With `dropOldest`, the rings that have live messages, by the push time of the oldest one.
     pub(crate) by_age: RingIndex,
@@ -209,6 +210,15 @@ impl LocalQueue {
     /// Returns the push time and ring of the oldest local message, if it is known.
     pub(crate) fn oldest(&self) -> Option<(MonoTime, RingId)> {
         self.by_age.first().filter(|_| self.is_indexed_by_age())
+    }
+
+    /// Whether more than three quarters of a limit are used at which pushes are rejected.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        let EffectiveOptions { policy, max_length, max_bytes, .. } = self.options;
+        let exceeds = |used: u64, limit: u64| used > limit - limit.div_ceil(4);
+        policy == Policy::Reject
+            && (exceeds(self.shared.length(), max_length)
+                || exceeds(self.shared.bytes(), max_bytes))
     }
 
     /// Reserves queue capacity; see [`SharedQueue::reserve`].

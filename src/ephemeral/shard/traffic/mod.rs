@@ -133,7 +133,7 @@ impl Shard {
         }
     }
 
-    /// Counts the messages of a failed push as rejected, if the queue exists.
+    /// Counts the messages of a failed push as rejected, and the push as use, if the queue exists.
     #[cold]
     pub fn count_rejected(
         &mut self,
@@ -148,10 +148,13 @@ impl Shard {
             return;
         }
         match self.find_name(tenant, name) {
-            Some(QueueKey::Active(key)) => self.traffic_mut(now, key).rejected += messages,
-            Some(QueueKey::Hibernated(key)) => self.hibernated[key].shared.add_rejected(messages),
-            None => {
+            Some(QueueKey::Active(key)) => {
+                self.queues[key].shared.touch(now);
+                self.traffic_mut(now, key).rejected += messages;
+            }
+            _ => {
                 if let Some(shared) = self.registry.peek(tenant, name) {
+                    shared.touch(now);
                     shared.add_rejected(messages);
                 }
             }

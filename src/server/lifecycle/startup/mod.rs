@@ -274,7 +274,8 @@ impl Shared {
         let (notifiers, wake_sockets): (Vec<_>, Vec<_>) = pairs?.into_iter().unzip();
         let incarnation = Incarnation::random();
         let budget = |limit_bytes| BufferBudget::with_tenancy(limit_bytes, config.tenancy.header);
-        let registry = QueueRegistry::new(registry_config(config));
+        let registry = QueueRegistry::new(registry_config(config))
+            .with_abandoned_after(config.ephemeral.implicit_idle_ms.unwrap_or(0));
         let registry = Arc::new(registry.with_tenancy(config.tenancy.header));
         Ok(Shared {
             messaging: SharedMessaging::new(&registry, config.ephemeral.messaging_max_bytes),

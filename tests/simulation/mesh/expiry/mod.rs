@@ -122,7 +122,8 @@ fn random_steps_answer_every_request_and_leak_nothing() {
     let steps: Vec<&str> =
         r#"push a; push b:0 c; push a:40 b:300 c:900; push a:0 b:0 c:0 d:0; reset;
         pop G; pop G 400; lease G; lease G 400; ack G a; nack G b; ack G c; delete G; woken;
-        jump 70; sleep 150; sleep 70000; configure {}; configure {"ttlMs":200,"maxLength":5};
+        jump 70; sleep 150; sleep 70000; sleep 240000; configure {}; configure {"maxLength":5};
+        configure {"ttlMs":200,"maxLength":5}; configure {"maxLength":5,"policy":"dropOldest"};
         configure {"groupExpiresMs":100,"queueExpiresMs":300,"maxLength":5,"policy":"dropOldest"};
         configure {"groupExpiresMs":300,"windowBuffer":{"ms":50}}"#
             .split(';')

@@ -36,8 +36,8 @@ pub(super) struct Script {
 
 impl Script {
     pub(super) fn new(cores: u16, partition: &'static str, wildcard: bool) -> Script {
-        let mut mesh =
-            Mesh::new(MeshConfig { cores, lease_ms: 1_000, idle_ms: 300_000, ..config() });
+        let config = MeshConfig { cores, lease_ms: 1_000, idle_ms: 300_000, ..config() };
+        let mut mesh = Mesh::with_registry(config, |it| it.with_abandoned_after(config.idle_ms));
         mesh.now = MonoTime::ZERO.after_ms(START_MS);
         // A core's first tick is due at once.
         mesh.cores.iter_mut().for_each(|core| core.tick(mesh.now));

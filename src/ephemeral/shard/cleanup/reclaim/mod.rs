@@ -128,7 +128,10 @@ impl Reclaimer {
         self.turns.push_back(tenant);
         // The interval doubles with the queue's age, so a new inbox is found soon after its reply.
         let age_ms = (now.as_us() - created.as_us()) / 1_000;
-        *due = now.after_ms(1 + age_ms.min(self.count / RECHECKS_PER_MS));
+        // Queues with unread messages can keep the pressure up for months.
+        let touched = queue.touched();
+        let idle_ms = now.as_us().saturating_sub(touched.as_us()) / 1_000;
+        *due = now.after_ms(1 + age_ms.min(self.count / RECHECKS_PER_MS).max(idle_ms / 4));
         schedule.pop_first();
         schedule.insert((*due, generation));
         if !queue.is_disposable() {
@@ -136,7 +139,6 @@ impl Reclaimer {
         }
         let queue = Arc::clone(queue);
         // A queue that has been in use for long is likely to be polled again.
-        let touched = queue.touched();
         let is_abandoned = now.since(touched) >= touched.since(*created)
             && queues.range(generation..).nth(NEWEST_KEPT).is_some();
         (is_abandoned || pressure == Pressure::Severe).then_some(queue)

@@ -10,6 +10,7 @@
 use super::{Changes, Garbage, Progress, Ring, RingOptions};
 use crate::shard::partition::cursors::Cursors;
 use crate::shard::partition::group::Group;
+use crate::shard::partition::operation::CursorEnd;
 use crate::types::GroupId;
 use queen_types::lower_limit;
 
@@ -74,16 +75,18 @@ impl Ring {
     pub(crate) fn remove_groups(
         &mut self,
         garbage: &mut Garbage,
-        mut should_remove: impl FnMut(&mut Group) -> bool,
+        mut select: impl FnMut(&mut Group) -> Option<CursorEnd>,
     ) {
         let before = self.groups.len();
+        self.is_recount_for_abandoned &= !self.recount.is_empty();
         self.groups.retain(|group| {
-            let is_removed = should_remove(group);
-            if is_removed {
-                assert!(group.waiters.is_empty());
-                group.reset(0, garbage);
-            }
-            !is_removed
+            let Some(end) = select(group) else {
+                return true;
+            };
+            assert!(group.waiters.is_empty());
+            group.reset(0, garbage);
+            self.is_recount_for_abandoned |= end == CursorEnd::Abandoned;
+            false
         });
         if self.groups.len() == before {
             return;
@@ -139,7 +142,7 @@ impl Ring {
     }
 
     /// Corrects a message's `consumed_by`, and retires it if every group has consumed it. A ring
-    /// without groups keeps its messages for the next group.
+    /// without groups keeps the messages that none of its last groups had consumed.
     pub(super) fn set_consumed(
         &mut self,
         sequence: u64,
@@ -147,8 +150,15 @@ impl Ring {
         options: RingOptions,
         changes: &mut Changes,
     ) {
-        let is_live = self.slots.set_consumed(sequence, consumed_by);
-        if is_live && consumed_by == self.group_count() && self.group_count() > 0 {
+        let Some(before) = self.slots.set_consumed(sequence, consumed_by) else {
+            return;
+        };
+        let is_done = match self.group_count() {
+            0 => before > 0,
+            groups => consumed_by == groups,
+        };
+        if is_done {
+            changes.dropped.abandoned += u64::from(self.is_recount_for_abandoned);
             self.retire(sequence, options, changes);
         }
     }

@@ -60,6 +60,10 @@ pub(crate) struct Ring {
     pub(crate) groups: Cursors,
     /// Messages whose `consumed_by` or [`Expiring::leases`] may include deleted groups.
     recount: Range<u64>,
+    /// Whether the recount follows the removal of an abandoned cursor.
+    is_recount_for_abandoned: bool,
+    /// A lower bound on the time from which a cursor is abandoned, as of the ring's last deadline.
+    pub(crate) abandoned_at: MonoTime,
     /// From this sequence number on, every message that awaits redelivery is live.
     live_redeliveries_from: u64,
     /// Messages pushed before this time have expired under an earlier queue TTL.
@@ -101,6 +105,8 @@ impl Ring {
             charged_bytes: 0,
             groups: Cursors::default(),
             recount: 0..0,
+            is_recount_for_abandoned: false,
+            abandoned_at: MonoTime::NEVER,
             live_redeliveries_from: 0,
             expired_before: MonoTime::ZERO,
             indexed_expiry: MonoTime::NEVER,

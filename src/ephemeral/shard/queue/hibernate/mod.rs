@@ -193,6 +193,7 @@ impl Shard {
             self.registry.update_cursors(hibernated.cursors as usize, ring.groups.len());
             let ring = self.rings.insert(ring);
             queue.partitions.insert(partition, ring);
+            self.review_cursors(now, ring);
             self.arm_ring(now, ring);
         }
         self.arm_queue(touched, key);

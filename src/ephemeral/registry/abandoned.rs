@@ -1,0 +1,186 @@
+//! Frees what clients have left behind, oldest first, before a tenant or the broker runs out of memory.
+//!
+//! Shards list a queue when it has an abandoned cursor, or is implicit and still has messages after
+//! the idle time. A listing is only a hint: the queue is examined when its turn comes. It is then
+//! deleted if that is allowed, and otherwise its shards remove its abandoned cursors.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+
+use super::{Pressure, QueueRegistry, SharedQueue, SharedTenant, lock};
+use queen_types::{MonoTime, TenantId, limits};
+
+/// A batch ends at this many queues or messages, or at this fraction of the payload bytes in use.
+const BATCH_QUEUES_MAX: usize = 32;
+const BATCH_MESSAGES_MAX: u64 = 1_000;
+const BATCH_BYTES_DIVISOR: u64 = 32;
+
+/// The longest wait for the shards to free a deleted queue, and the wait for them to remove cursors.
+const DELETION_WAIT_MS: u64 = 1_000;
+const CURSORS_WAIT_MS: u64 = 10;
+
+const LOG_INTERVAL_MS: u64 = 10_000;
+
+#[derive(Clone, Copy, Debug)]
+pub enum Removal {
+    Cursors,
+    Queues,
+}
+
+/// The queues with abandoned state, and the counts of its removals.
+#[derive(Debug, Default)]
+pub struct AbandonedQueues {
+    /// The time without use after which state is abandoned; 0 means never.
+    pub(crate) idle_ms: u64,
+    list: Mutex<List>,
+    /// The queues of the last batch, and its time. Their memory counts until shards have freed it,
+    /// so an early second batch would remove too much. It is locked before any stripe.
+    batch: Mutex<(Vec<Weak<SharedQueue>>, MonoTime)>,
+    /// This and `next_log_us` are indexed by [`Removal`].
+    totals: [AtomicU64; 2],
+    next_log_us: [AtomicU64; 2],
+}
+
+/// One tenant, or `None` for the whole broker.
+type Scope = Option<TenantId>;
+
+#[derive(Debug, Default)]
+struct List {
+    /// Each queue is listed for its tenant and for the broker, by its time and generation.
+    queues: BTreeMap<(Scope, MonoTime, u64), Arc<SharedQueue>>,
+    /// The time of each generation.
+    times: BTreeMap<u64, MonoTime>,
+}
+
+impl List {
+    fn remove(&mut self, queue: &SharedQueue) {
+        if let Some(since) = self.times.remove(&queue.generation()) {
+            for scope in [None, Some(queue.tenant().id())] {
+                self.queues.remove(&(scope, since, queue.generation()));
+            }
+        }
+    }
+
+    fn pop_oldest(&mut self, scope: Scope) -> Option<Arc<SharedQueue>> {
+        let mut listed = self.queues.range((scope, MonoTime::ZERO, 0)..(scope, MonoTime::NEVER, 0));
+        let queue = Arc::clone(listed.next()?.1);
+        self.remove(&queue);
+        Some(queue)
+    }
+}
+
+impl AbandonedQueues {
+    /// Lists a queue that has had abandoned state `since` some time, unless it has a later listing.
+    pub(crate) fn insert(&self, since: MonoTime, queue: &Arc<SharedQueue>) {
+        let mut list = lock(&self.list);
+        if self.idle_ms > 0
+            && !queue.is_dead()
+            && list.times.get(&queue.generation()) < Some(&since)
+        {
+            list.remove(queue);
+            list.times.insert(queue.generation(), since);
+            for scope in [None, Some(queue.tenant().id())] {
+                list.queues.insert((scope, since, queue.generation()), Arc::clone(queue));
+            }
+        }
+    }
+
+    pub(super) fn remove(&self, queue: &SharedQueue) {
+        lock(&self.list).remove(queue);
+    }
+
+    pub fn total(&self, removal: Removal) -> u64 {
+        self.totals[removal as usize].load(Ordering::Relaxed)
+    }
+
+    /// Counts removals, and logs them unless others of the kind were logged recently.
+    pub(crate) fn record(&self, now: MonoTime, removal: Removal, count: u64, queue: &SharedQueue) {
+        let total = self.totals[removal as usize].fetch_add(count, Ordering::Relaxed) + count;
+        let next_log_us = &self.next_log_us[removal as usize];
+        if count == 0 || now.as_us() < next_log_us.load(Ordering::Relaxed) {
+            return;
+        }
+        next_log_us.store(now.after_ms(LOG_INTERVAL_MS).as_us(), Ordering::Relaxed);
+        let text = match removal {
+            Removal::Cursors => "removed the abandoned cursors of consumer groups",
+            Removal::Queues => "deleted an abandoned implicit queue; declare a queue to keep it",
+        };
+        tracing::info!(tenant = %queue.tenant().id(), queue = ?queue.name(), total, "{text}");
+    }
+}
+
+impl QueueRegistry {
+    /// Allows the removal of cursors and queues that have been unused for `idle_ms`, unless that is 0.
+    #[must_use]
+    pub fn with_abandoned_after(mut self, idle_ms: u64) -> QueueRegistry {
+        self.abandoned.idle_ms = idle_ms;
+        self
+    }
+
+    pub fn abandoned(&self) -> &AbandonedQueues {
+        &self.abandoned
+    }
+
+    /// Returns the scope that uses more than three quarters of a limit or has no room for `bytes`,
+    /// and its payload bytes.
+    fn shortage(&self, tenant: &SharedTenant, bytes: u64) -> Option<(Scope, u64)> {
+        // No removal helps a push that can never fit.
+        let bytes = if bytes > tenant.max_bytes().min(self.broker.cap()) { 0 } else { bytes };
+        let used = self.broker.used();
+        if !self.broker.fits(bytes.max(used / 3))
+            || self.overhead.pressure() == Some(Pressure::Severe)
+            || self.cursors() > limits::CURSORS_MAX / 4 * 3
+        {
+            return Some((None, used));
+        }
+        let used = tenant.budget().used();
+        let is_short = self.check_bytes(tenant, bytes.max(used / 3)).is_err()
+            || tenant.overhead().pressure() == Some(Pressure::Severe);
+        is_short.then_some((Some(tenant.id()), used))
+    }
+
+    /// Removes a batch of abandoned state, unless shards are still freeing the last. Returns the
+    /// queues whose shards must be notified, or `None` if nothing needs to be or can be freed.
+    pub(crate) fn free_memory(
+        &self,
+        now: MonoTime,
+        tenant: &SharedTenant,
+        wanted_bytes: u64,
+    ) -> Option<Vec<Arc<SharedQueue>>> {
+        let (scope, used_bytes) = self.shortage(tenant, wanted_bytes)?;
+        let (last, last_at) = &mut *lock(&self.abandoned.batch);
+        let is_freeing = |queue: Arc<SharedQueue>| {
+            let wait_ms = if queue.is_dead() { DELETION_WAIT_MS } else { CURSORS_WAIT_MS };
+            queue.length() > 0 && now < last_at.after_ms(wait_ms)
+        };
+        let mut batch = Vec::new();
+        if last.iter().filter_map(Weak::upgrade).any(is_freeing) {
+            return Some(batch);
+        }
+        let (mut messages, mut bytes) = (0, 0);
+        while batch.len() < BATCH_QUEUES_MAX
+            && messages < BATCH_MESSAGES_MAX
+            && bytes <= used_bytes / BATCH_BYTES_DIVISOR
+            && let Some(queue) = self.free_oldest(now, scope)
+        {
+            messages += queue.length();
+            bytes += queue.bytes();
+            batch.push(queue);
+        }
+        (*last, *last_at) = (batch.iter().map(Arc::downgrade).collect(), now);
+        (!batch.is_empty()).then_some(batch)
+    }
+
+    /// Deletes the oldest listed queue, or has its abandoned cursors removed.
+    #[must_use = "the shards that use the queue must be notified"]
+    pub(crate) fn free_oldest(&self, now: MonoTime, scope: Scope) -> Option<Arc<SharedQueue>> {
+        let queue = lock(&self.abandoned.list).pop_oldest(scope)?;
+        if self.remove(&queue, |queue| queue.mark_dead_if_abandoned(now, self.abandoned.idle_ms)) {
+            self.abandoned.record(now, Removal::Queues, 1, &queue);
+        } else {
+            queue.set_memory_short_at(now);
+        }
+        Some(queue)
+    }
+}

@@ -1,0 +1,439 @@
+//! Presence, cache invalidation and progress over long periods, with clients that never return.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use queen_ephemeral::api::read_declaration;
+use queen_ephemeral::registry::Removal;
+use queen_ephemeral::types::{Command, Grant, Pop, Push, Reply};
+use queen_types::limits::GROUPS_MAX;
+use queen_types::{GroupName, PartitionName, QueueName, RequestError, RequestId, TenantId};
+
+use super::cores::{Mesh, MeshConfig};
+use super::hops::{TENANT, config};
+use crate::random::Random;
+use crate::requests::next_reply;
+
+const IDLE_MS: u64 = 300_000;
+const PRESENCE: &str = r#"{"maxLength":1000,"policy":"dropOldest","ttlSeconds":30}"#;
+
+/// A broker with 8 MiB, whose commands arrive on each shard in turn.
+struct Broker {
+    mesh: Mesh,
+    tenant: TenantId,
+    requests: u64,
+}
+
+fn brokers() -> impl Iterator<Item = Broker> {
+    [(1, false), (5, false), (3, true)]
+        .into_iter()
+        .map(|(cores, has_tenancy)| Broker::new(cores, has_tenancy, IDLE_MS))
+}
+
+/// A pop with `autoAck` that does not wait.
+fn pop<'a>(queue: &'a str, partition: Option<&'a str>, group: &'a str) -> Pop<'a> {
+    Pop {
+        queue: QueueName::new(queue).unwrap(),
+        partition: partition.map(|name| PartitionName::new(name).unwrap()),
+        group: GroupName::new(group).unwrap(),
+        batch: 10_000,
+        wait_ms: None,
+        since: None,
+        auto_ack: true,
+    }
+}
+
+fn lease<'a>(queue: &'a str, partition: Option<&'a str>, group: &'a str) -> Pop<'a> {
+    Pop { auto_ack: false, ..pop(queue, partition, group) }
+}
+
+fn small(count: usize) -> Vec<Bytes> {
+    vec![Bytes::from_static(b"1"); count]
+}
+
+fn large(bytes: usize) -> Vec<Bytes> {
+    vec![Bytes::from(vec![b'1'; bytes])]
+}
+
+impl Broker {
+    fn new(cores: u16, has_tenancy: bool, idle_ms: u64) -> Broker {
+        let config =
+            MeshConfig { cores, idle_ms, broker_bytes: 8 << 20, queue_length: 10_000, ..config() };
+        let mesh = Mesh::with_registry(config, |it| {
+            it.with_tenancy(has_tenancy).with_abandoned_after(idle_ms)
+        });
+        Broker { mesh, tenant: TENANT, requests: 0 }
+    }
+
+    fn settle(&mut self) {
+        self.mesh.cores.iter_mut().for_each(|core| _ = core.flush());
+        while self.mesh.frames_in_flight() > 0 {
+            for core in &mut self.mesh.cores {
+                core.receive_next(self.mesh.now);
+                core.flush();
+            }
+        }
+    }
+
+    fn sleep(&mut self, ms: u64) {
+        let until = self.mesh.now.after_ms(ms);
+        for _ in 0..1_000_000 {
+            self.settle();
+            let Some((core, at)) = self.mesh.next_due(until) else {
+                self.mesh.now = until;
+                return;
+            };
+            self.mesh.now = self.mesh.now.max(at);
+            self.mesh.cores[core].tick(self.mesh.now);
+        }
+        panic!("deadline livelock");
+    }
+
+    fn submit(&mut self, command: Command<'_>) -> (RequestId, Option<Reply>) {
+        self.requests += 1;
+        let core = self.requests as usize % self.mesh.len();
+        let id =
+            RequestId { core: core as u16, connection: 0, request: self.requests, generation: 0 };
+        (id, self.mesh.cores[core].command(self.mesh.now, id, self.tenant, command).reply())
+    }
+
+    fn call(&mut self, command: Command<'_>) -> Result<Reply, RequestError> {
+        let (id, mut reply) = self.submit(command);
+        for _ in 0..5_000 {
+            self.sleep(1);
+            let mut replies =
+                std::iter::from_fn(|| next_reply(&mut self.mesh.cores[usize::from(id.core)]));
+            match reply.take().or_else(|| Some(replies.find(|it| it.request_id == id)?.reply)) {
+                Some(Reply::Rejected(err)) => return Err(err),
+                Some(reply) => return Ok(reply),
+                None => {}
+            }
+        }
+        panic!("no reply");
+    }
+
+    fn configure(&mut self, queue: &str, options: &str) {
+        self.call(Command::Configure(read_declaration(queue, options).unwrap())).unwrap();
+    }
+
+    fn push(
+        &mut self,
+        queue: &str,
+        partition: &str,
+        payloads: Vec<Bytes>,
+    ) -> Result<(), RequestError> {
+        let (queue, partition) =
+            (QueueName::new(queue).unwrap(), PartitionName::new(partition).unwrap());
+        self.call(Command::Push(Push { queue, partition, payloads, ttls_ms: Vec::new() })).map(drop)
+    }
+
+    #[track_caller]
+    fn take(&mut self, pop: Pop<'_>) -> Vec<Bytes> {
+        match self.call(Command::Pop(pop)) {
+            Ok(Reply::Popped(popped)) => popped.messages.into_iter().map(|it| it.payload).collect(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Lets `ms` pass while the group `live` keeps reading partition `a` of queue `q`.
+    fn keep_reading(&mut self, ms: u64) {
+        for _ in 0..4 {
+            self.take(pop("q", Some("a"), "live"));
+            self.sleep(ms / 4);
+        }
+    }
+
+    /// Pushes three times the capacity of `q`, which the group `live` reads at once.
+    fn stream(&mut self, partition: &str) -> Result<(), RequestError> {
+        self.take(pop("q", Some(partition), "live"));
+        for _ in 0..30 {
+            self.push("q", partition, small(1_000))?;
+            assert_eq!(self.take(pop("q", Some(partition), "live")).len(), 1_000);
+        }
+        self.check();
+        Ok(())
+    }
+
+    fn length(&self, queue: &str) -> Option<u64> {
+        self.mesh.registry.peek(self.tenant, queue).map(|queue| queue.length())
+    }
+
+    fn removed(&self, removal: Removal) -> u64 {
+        self.mesh.registry.abandoned().total(removal)
+    }
+
+    fn dropped(&self) -> u64 {
+        self.mesh.cores.iter().map(|core| core.statistics().dropped.abandoned).sum()
+    }
+
+    fn check(&self) {
+        self.mesh.cores.iter().for_each(|core| core.shard().check());
+    }
+}
+
+#[test]
+fn subscriber_holds_only_its_own_room() {
+    for mut broker in brokers() {
+        broker.take(lease("q", Some("b"), "other"));
+        broker.stream("a").unwrap();
+    }
+}
+
+#[test]
+fn rooms_cost_nothing_for_the_groups_of_other_rooms() {
+    for mut broker in brokers() {
+        broker.configure("q", PRESENCE);
+        for number in 0..2_400 {
+            broker.take(pop("q", Some(&(number / 2).to_string()), &number.to_string()));
+        }
+        assert_eq!(broker.mesh.registry.cursors(), 2_400);
+        let visits: u64 = broker.mesh.cores.iter().map(|core| core.shard().ring_visits()).sum();
+        assert!(visits < 2_400 * 5, "{visits}");
+        broker.push("q", "7", small(1)).unwrap();
+        assert_eq!(["14", "15"].map(|group| broker.take(pop("q", Some("7"), group)).len()), [1, 1]);
+        assert_eq!(broker.length("q"), Some(0));
+
+        broker.sleep(IDLE_MS);
+        assert_eq!(broker.mesh.registry.peek(TENANT, "q").unwrap().group_count(), 0);
+    }
+}
+
+#[test]
+fn replaced_cache_gives_way_in_any_partition() {
+    for (held, pushed) in
+        [(None, "a"), (None, "new"), (Some("a"), "a"), (Some("a"), "b"), (Some("a"), "c")]
+    {
+        for mut broker in brokers() {
+            broker.take(pop("q", held, "old"));
+            broker.push("q", "a", small(7_000)).unwrap();
+            broker.keep_reading(IDLE_MS);
+            broker.push("q", pushed, small(5_000)).unwrap();
+            assert_eq!((broker.dropped(), broker.removed(Removal::Cursors)), (7_000, 1));
+            broker.stream(pushed).unwrap();
+        }
+    }
+}
+
+#[test]
+fn cursor_that_is_in_nobodys_way_stays() {
+    for mut broker in brokers() {
+        broker.take(pop("q", Some("a"), "away"));
+        broker.push("q", "a", small(100)).unwrap();
+        broker.keep_reading(3 * IDLE_MS);
+        assert_eq!(broker.take(pop("q", Some("a"), "away")).len(), 100);
+    }
+}
+
+#[test]
+fn visitor_that_changes_rooms_leaves_the_old_one() {
+    for first in [Some("a"), None] {
+        for mut broker in brokers() {
+            broker.take(pop("q", first, "visitor"));
+            for _ in 0..3 {
+                broker.take(pop("q", Some("b"), "visitor"));
+                broker.keep_reading(IDLE_MS / 2);
+            }
+            broker.push("q", "b", small(1)).unwrap();
+            broker.take(pop("q", Some("b"), "live"));
+            broker.stream("a").unwrap();
+            assert_eq!(broker.length("q"), Some(1));
+        }
+    }
+}
+
+#[test]
+fn group_that_acks_gives_way_only_where_loss_is_allowed() {
+    for (options, away_ms, gives_way) in [
+        ("{}", 3 * IDLE_MS, false),
+        (r#"{"ttlMs":600000}"#, 500_000, false),
+        (r#"{"ttlMs":600000}"#, 600_000, true),
+        (r#"{"ttlMs":30000}"#, 200_000, false),
+        (r#"{"policy":"dropOldest"}"#, IDLE_MS, true),
+    ] {
+        for partition in [Some("a"), None] {
+            for mut broker in brokers() {
+                broker.configure("q", options);
+                broker.take(lease("q", partition, "worker"));
+                broker.sleep(away_ms);
+                assert_eq!(broker.stream("a").is_ok(), gives_way, "{options} {away_ms}");
+                assert_eq!(broker.length("q"), Some(if gives_way { 0 } else { 10_000 }));
+            }
+        }
+    }
+}
+
+#[test]
+fn lease_and_parked_pop_count_as_use() {
+    for partition in [Some("a"), None] {
+        for mut broker in brokers() {
+            broker.configure("q", r#"{"ttlMs":10000,"leaseSeconds":500}"#);
+            broker.push("q", "a", small(1)).unwrap();
+            assert_eq!(broker.take(lease("q", partition, "worker")).len(), 1);
+            broker.sleep(20_000);
+            broker.submit(Command::Pop(Pop {
+                wait_ms: Some(480_000),
+                ..pop("q", partition, "parked")
+            }));
+            for _ in 0..2 {
+                broker.sleep(350_000);
+                assert!(broker.stream("a").is_err());
+                broker.take(Pop { batch: 1, ..pop("q", partition, "parked") });
+                assert_eq!(broker.removed(Removal::Cursors), 0);
+                broker.sleep(10_000);
+                for group in ["parked", "live"] {
+                    broker.submit(Command::Pop(Pop {
+                        wait_ms: Some(200_000),
+                        ..pop("q", partition, group)
+                    }));
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn only_unread_messages_outlast_the_last_cursor() {
+    for mut broker in brokers() {
+        broker.configure("q", "{}");
+        broker.take(pop("q", Some("a"), "first"));
+        broker.push("q", "a", small(6_000)).unwrap();
+        broker.take(pop("q", Some("a"), "second"));
+        broker.push("q", "a", small(10)).unwrap();
+        broker.sleep(IDLE_MS);
+        broker.push("q", "b", small(5_000)).unwrap();
+        assert_eq!(broker.length("q"), Some(5_010));
+    }
+}
+
+#[test]
+fn visitors_that_have_left_make_room_for_new_ones() {
+    for partition in [Some("a"), None] {
+        for mut broker in brokers().skip(1).take(1) {
+            broker.configure("q", PRESENCE);
+            broker.keep_reading(0);
+            (1..GROUPS_MAX).for_each(|it| _ = broker.take(pop("q", partition, &it.to_string())));
+            assert!(broker.call(Command::Pop(pop("q", Some("b"), "next"))).is_err());
+            broker.keep_reading(IDLE_MS);
+            broker.take(pop("q", Some("b"), "next"));
+            assert_eq!(broker.mesh.registry.cursors(), 2);
+        }
+    }
+}
+
+#[test]
+fn unread_queues_go_oldest_first() {
+    for (payloads, count) in [(small(1), 8_000), (small(100), 2_000), (large(100_000), 300)] {
+        for mut broker in brokers() {
+            broker.configure("declared", "{}");
+            broker.take(lease("acks", None, "workers"));
+            for queue in ["declared", "acks", "refused"] {
+                broker.push(queue, "a", small(1)).unwrap();
+            }
+            for number in 0..count {
+                broker.push(&number.to_string(), "a", payloads.clone()).unwrap();
+                if number % (count / 50) == 0 {
+                    broker.push("refused", "a", small(10_000)).unwrap_err();
+                    broker.sleep(IDLE_MS / 2);
+                }
+            }
+            let exists =
+                Vec::from_iter((0..count).map(|it| broker.length(&it.to_string()).is_some()));
+            let removed = exists.iter().filter(|&&it| !it).count();
+            assert!(exists.is_sorted() && removed > 0 && count - removed > count / 15, "{removed}");
+            assert_eq!(broker.removed(Removal::Queues), removed as u64);
+            assert_eq!(broker.dropped(), (removed * payloads.len()) as u64);
+            assert_eq!(["declared", "acks", "refused"].map(|it| broker.length(it)), [Some(1); 3]);
+            broker.check();
+        }
+    }
+}
+
+#[test]
+fn full_broker_recovers_unless_the_idle_time_is_zero() {
+    for idle_ms in [IDLE_MS, 0] {
+        let mut broker = Broker::new(5, false, idle_ms);
+        broker.take(pop("q", None, "old"));
+        (0..).find(|it: &u32| broker.push(&it.to_string(), "a", large(100_000)).is_err());
+        broker.keep_reading(IDLE_MS);
+        assert_eq!(broker.mesh.registry.broker().fill() <= 0.75, idle_ms > 0);
+        assert_eq!(broker.stream("a").is_ok(), idle_ms > 0);
+
+        let before = broker.removed(Removal::Queues);
+        broker.push("new", "a", large(9 << 20)).unwrap_err();
+        assert_eq!(broker.removed(Removal::Queues), before, "the push can never fit");
+        assert_eq!(broker.push("new", "a", large(7 << 20)).is_ok(), idle_ms > 0);
+    }
+}
+
+#[test]
+fn abandoned_cursor_gives_its_memory_to_other_queues() {
+    let mut broker = Broker::new(5, false, IDLE_MS);
+    broker.take(pop("q", None, "old"));
+    broker.push("q", "a", large(5 << 20)).unwrap();
+    broker.keep_reading(IDLE_MS);
+    broker.push("other", "a", large(5 << 20)).unwrap();
+    assert_eq!(broker.length("q"), Some(0));
+}
+
+#[test]
+fn tenant_at_its_grant_loses_only_its_own_queues() {
+    for (max_bytes, max_queues) in [(Some(10_000), None), (None, Some(5))] {
+        let mut broker = Broker::new(3, true, IDLE_MS);
+        broker.push("bystander", "a", small(1)).unwrap();
+        broker.tenant = TenantId::from_u128(99);
+        let grant = Grant { enabled: true, max_bytes, max_queues, messages_per_second: None };
+        broker.mesh.registry.set_grants(vec![(broker.tenant, grant)]);
+        for number in 0..30 {
+            broker.push(&number.to_string(), "a", large(1_000)).unwrap();
+            broker.sleep(IDLE_MS / 2);
+        }
+        assert_eq!(broker.length("25"), Some(1));
+        assert!(broker.mesh.registry.peek(TENANT, "bystander").is_some());
+    }
+}
+
+/// Every subscriber that returns within the idle time must get all messages since its last pop, once.
+#[test]
+fn subscribers_that_come_and_go_miss_nothing_and_leak_nothing() {
+    const ROOMS: [&str; 4] = ["a", "b", "c", "Default"];
+    let mut removed = 0;
+    for seed in 0..crate::default_seeds(300) {
+        let mut random = Random::new(seed);
+        let mut broker = Broker::new(random.between(1, 4) as u16, random.chance(30), IDLE_MS);
+        broker.configure("q", r#"{"maxLength":12}"#);
+        // The last pop of each group and room, and the messages pushed since.
+        let mut cursors = BTreeMap::<_, (_, BTreeSet<Bytes>)>::new();
+        for step in 0..400 {
+            let room = *random.pick(&ROOMS);
+            let payload = Bytes::from(format!("{room} {step}"));
+            if broker.push("q", room, vec![payload.clone()]).is_ok() {
+                let readers = cursors.iter_mut().filter(|((_, it), _)| *it == room);
+                readers.for_each(|(_, (_, unread))| _ = unread.insert(payload.clone()));
+            }
+            broker.sleep(*random.pick(&[0, 0, 0, 1_000, 20_000, 70_000, 200_000]));
+
+            let group = step / 40 + random.below(4);
+            let room = random.chance(85).then(|| *random.pick(&ROOMS));
+            let now = broker.mesh.now;
+            let received = broker.take(pop("q", room, &group.to_string()));
+            for room in ROOMS.into_iter().filter(|&it| room.is_none_or(|room| room == it)) {
+                if let Some((at, unread)) = cursors.insert((group, room), (now, BTreeSet::new()))
+                    && at.after_ms(IDLE_MS) > now
+                {
+                    let received = received.iter().filter(|it| it.starts_with(room.as_bytes()));
+                    assert_eq!(BTreeSet::from_iter(received.cloned()), unread, "seed {seed}");
+                }
+            }
+            broker.check();
+            let queue = broker.mesh.registry.peek(TENANT, "q").unwrap();
+            assert_eq!(queue.cursors() as usize, broker.mesh.registry.cursors(), "seed {seed}");
+        }
+        broker.sleep(IDLE_MS);
+        broker.take(pop("q", None, "last"));
+        assert_eq!(broker.push("q", "a", small(12)), Ok(()), "seed {seed}");
+        broker.call(Command::Delete(QueueName::new("q").unwrap())).unwrap();
+        assert_eq!(broker.mesh.registry.cursors(), 0, "seed {seed}");
+        removed += broker.removed(Removal::Cursors);
+    }
+    assert!(removed > 0);
+}

@@ -511,8 +511,12 @@ mod tests {
     fn client_errors_map_to_status_and_code() {
         let queue: Arc<str> = Arc::from("in\"box");
         let text = "x";
-        let full =
-            RequestError::QueueFull { queue: Arc::clone(&queue), option: "maxLength", limit: 2 };
+        let full = RequestError::QueueFull {
+            queue: Arc::clone(&queue),
+            option: "maxLength",
+            limit: 2,
+            backlog: None,
+        };
         let too_large = RequestError::PushTooLarge {
             queue: Arc::clone(&queue),
             option: "maxBytes",

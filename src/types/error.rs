@@ -3,11 +3,46 @@
 
 use std::sync::Arc;
 
-use super::{PayloadError, UserLimit};
+use super::{PayloadError, QUEUE_MODE_GROUP, UserLimit};
 use crate::limits::{
     ACK_DEAD_LETTER_BYTES_MAX, GROUPS_MAX, KV_READ_BYTES_MAX, LOCK_READ_PERMITS_MAX,
     LOCK_SLOTS_MAX, POLICIES_MAX, REQUEST_GROUPS_MAX,
 };
+
+/// The messages of an ephemeral partition, and the consumer group that keeps them there.
+#[derive(Debug, PartialEq, Eq)]
+pub struct PartitionBacklog {
+    pub partition: Arc<str>,
+    pub messages: u64,
+    /// The group that is furthest behind, or `None` if no group reads the partition.
+    pub group: Option<Arc<str>>,
+}
+
+impl PartitionBacklog {
+    pub fn cause(&self) -> String {
+        let reader = match self.group.as_deref() {
+            None => "no group reads it".to_owned(),
+            Some(QUEUE_MODE_GROUP) => "waits for the default group".to_owned(),
+            Some(group) => format!("waits for group {group:?}"),
+        };
+        format!(
+            "Partition {:?} holds {} of the messages, and {reader}.",
+            self.partition, self.messages
+        )
+    }
+
+    pub fn remedy(&self) -> &'static str {
+        match self.group {
+            None => {
+                "Start a consumer for the partition, give the messages a TTL, or purge the queue."
+            }
+            Some(_) => {
+                "Start or add consumers in that group. If it is no longer used, delete it, or set \
+                 groupExpiresMs on the queue or in a policy."
+            }
+        }
+    }
+}
 
 /// Why a request failed. `Display` is the message sent to the client.
 ///
@@ -26,14 +61,17 @@ pub enum RequestError {
     /// The push can succeed once messages have been consumed.
     #[error(
         "queue {queue:?} is full ({option} {limit}); retry after messages are consumed, or \
-         configure a larger {option}{}",
-        if *.option == "maxSize" { "" } else { " or policy dropOldest" }
+         configure a larger {option}{}{}",
+        if *.option == "maxSize" { "" } else { " or policy dropOldest" },
+        .backlog.as_ref().map(|it| format!(". {} {}", it.cause(), it.remedy())).unwrap_or_default()
     )]
     QueueFull {
         queue: Arc<str>,
         /// The exceeded queue option: `maxBytes`, `maxLength` or, for durable queues, `maxSize`.
         option: &'static str,
         limit: u64,
+        /// The largest backlog in an ephemeral queue, if it is known.
+        backlog: Option<Arc<PartitionBacklog>>,
     },
     /// The push would exceed the limit even in an empty queue. Nothing is evicted for it.
     #[error(

@@ -229,7 +229,7 @@ impl Planner<'_> {
             return Some(RequestError::PushTooLarge { queue, option, limit, requested });
         }
         (backlog + requested > limit && !cached.options().drop_oldest)
-            .then_some(RequestError::QueueFull { queue, option, limit })
+            .then_some(RequestError::QueueFull { queue, option, limit, backlog: None })
     }
 
     pub(crate) fn apply_pushes<'i>(

@@ -263,6 +263,25 @@ fn group_that_acks_gives_way_only_where_loss_is_allowed() {
 }
 
 #[test]
+fn full_queue_names_the_group_or_partition_on_any_shard() {
+    for mut broker in brokers() {
+        let assert_names = |broker: &mut Broker, expected: &str| {
+            broker.sleep(2_000);
+            for (attempt, partition) in ["b", "c", "d", "e"].into_iter().enumerate() {
+                let text = broker.push("q", partition, small(1)).unwrap_err().to_string();
+                assert!(attempt == 0 || text.contains(expected), "{text}");
+            }
+        };
+        broker.push("q", "a", small(9_999)).unwrap();
+        broker.push("q", "b", small(1)).unwrap();
+        assert_names(&mut broker, r#""a" holds 9999 of the messages, and no group reads it"#);
+        broker.take(Pop { batch: 1, ..lease("q", Some("a"), "slow") });
+        broker.take(pop("q", Some("a"), "fast"));
+        assert_names(&mut broker, r#"waits for group "slow""#);
+    }
+}
+
+#[test]
 fn lease_and_parked_pop_count_as_use() {
     for partition in [Some("a"), None] {
         for mut broker in brokers() {

@@ -72,11 +72,12 @@ impl Shard {
         AbandonRule::new(now, self.registry.abandoned().idle_ms, self.options(queue))
     }
 
-    /// Updates `Ring::abandoned_at`. The caller must arm the ring.
+    /// Updates `Ring::abandoned_at`, and reports the ring's backlog. The caller must arm the ring.
     pub(crate) fn review_cursors(&mut self, now: MonoTime, key: RingId) {
         let rule = self.abandon_rule(now, self.rings[key].queue);
         let ring = &mut self.rings[key];
         let queue = &self.queues[ring.queue];
+        queue.report_backlog(self.settings.shard, ring);
         let times = ring.groups.iter().map(|it| rule.abandoned_at(&queue.groups[it.id], it));
         ring.abandoned_at = times.min().unwrap_or(MonoTime::NEVER);
         if ring.abandoned_at <= now && ring.abandoned_at > queue.shared.memory_short_at() {

@@ -170,10 +170,16 @@ impl Shard {
                 return Ok(PushOutcome::Blocked);
             }
             Ok(ReserveOutcome::QueueRemoved) => return Ok(PushOutcome::QueueRemoved),
-            Err(err) => {
+            Err(mut err) => {
                 if known.is_none() {
                     // A rejected push must not leave a new queue behind.
                     self.remove_queue(event, queue);
+                } else if let RequestError::QueueFull { backlog, .. } = &mut err {
+                    let shared = Arc::clone(&self.queues[queue].shared);
+                    if shared.start_survey(event.now) {
+                        self.refresh_everywhere(event, &shared);
+                    }
+                    *backlog = shared.largest_backlog();
                 }
                 return Err(err);
             }

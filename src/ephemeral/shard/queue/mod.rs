@@ -21,7 +21,7 @@ use super::partition::Ring;
 use super::traffic::LocalTraffic;
 use crate::registry::{GroupScope, QueueRemoved, SharedGroup, SharedQueue};
 use crate::types::{EffectiveOptions, GroupId, Policy, QueueRef};
-use queen_types::MonoTime;
+use queen_types::{MonoTime, PartitionBacklog};
 
 /// A consumer group's state across the local partitions, used by wildcard pops (those that name no
 /// partition).
@@ -219,6 +219,20 @@ impl LocalQueue {
         policy == Policy::Reject
             && (exceeds(self.shared.length(), max_length)
                 || exceeds(self.shared.bytes(), max_bytes))
+    }
+
+    /// Reports the backlog of a ring, if the queue is or has been nearly full.
+    pub(crate) fn report_backlog(&self, shard: u16, ring: &Ring) {
+        if self.is_nearly_full() || self.shared.has_backlog_reports() {
+            let slowest =
+                ring.groups.iter().max_by_key(|it| ring.pending(it) + it.lease_count() as u64);
+            let backlog = PartitionBacklog {
+                partition: Arc::clone(&ring.partition),
+                messages: ring.slots.live(),
+                group: slowest.map(|cursor| Arc::clone(self.groups[cursor.id].name())),
+            };
+            self.shared.report_backlog(shard, backlog);
+        }
     }
 
     /// Reserves queue capacity; see [`SharedQueue::reserve`].

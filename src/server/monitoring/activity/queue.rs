@@ -12,6 +12,7 @@ use queen_ephemeral::registry::SharedQueue;
 use queen_ephemeral::types::{Policy, Tier};
 use queen_messaging::SharedTopic;
 use queen_metrics::{QueueTraffic, per_second};
+use queen_types::PartitionBacklog;
 
 const HISTORY_POINTS_MAX: usize = 120;
 /// A queue keeps its rates and history for this long after its last traffic.
@@ -103,6 +104,7 @@ pub(super) struct QueueActivity {
     pub(super) bytes: Option<(u64, u64)>,
     /// The fraction of the limit at which pushes are rejected. `None` if they never are.
     pub(super) rejecting_fill: Option<f64>,
+    pub(super) largest_backlog: Option<Arc<PartitionBacklog>>,
     /// The messages of an ephemeral queue that need a consumer, as opposed to retained ones.
     pub(super) unconsumed: u64,
     /// Since when there have been such messages, and no consumer.
@@ -179,6 +181,7 @@ impl QueueActivity {
             traffic,
             bytes: Some((queue.bytes(), options.max_bytes)),
             rejecting_fill: rejects.then_some(fill),
+            largest_backlog: queue.largest_backlog(),
             unconsumed: if needs_consumer { depth } else { 0 },
             is_only_from_users,
             is_inbox,

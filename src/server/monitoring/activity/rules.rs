@@ -13,7 +13,7 @@ use crate::monitoring::BrokerState;
 use crate::monitoring::backlog::FULL;
 use crate::monitoring::budgets::{self, BudgetUsage};
 use queen_durable::stats::sampler::{GroupState, TroubledGroup};
-use queen_types::{PauseTarget, QUEUE_MODE_GROUP, QueueClass, TenantId};
+use queen_types::{PartitionBacklog, PauseTarget, QUEUE_MODE_GROUP, QueueClass, TenantId};
 
 /// A backlog with fewer messages may wait [`SMALL_BACKLOG_FACTOR`] times as long for a consumer.
 const SMALL_BACKLOG: u64 = 10;
@@ -30,15 +30,15 @@ pub(super) struct Finding<'a> {
     pub(super) class: QueueClass,
     pub(super) queue: &'a str,
     group: Option<&'a str>,
-    problem: Problem,
+    problem: Problem<'a>,
 }
 
 #[derive(Clone, Copy)]
-enum Problem {
+enum Problem<'a> {
     Service(ServiceProblem),
     LostMessages { per_second: u64 },
     Stuck { lag: u64, duration: Duration, attempts: u64 },
-    Full { fill: f64, messages: u64, rejected: u64 },
+    Full { fill: f64, messages: u64, rejected: u64, largest: Option<&'a PartitionBacklog> },
     Rejected { messages: u64, has_consumers: bool },
     FullDedupCache { pushed_per_second: u64 },
     MissingSample,
@@ -48,8 +48,12 @@ enum Problem {
     NoConsumers { messages: u64, duration: Duration },
 }
 
-impl Problem {
-    fn no_consumers(messages: u64, duration: Duration, stall: Duration) -> Option<Problem> {
+impl Problem<'_> {
+    fn no_consumers(
+        messages: u64,
+        duration: Duration,
+        stall: Duration,
+    ) -> Option<Problem<'static>> {
         let factor = if messages < SMALL_BACKLOG { SMALL_BACKLOG_FACTOR } else { 1 };
         let is_overdue = messages > 0 && duration >= stall.saturating_mul(factor);
         is_overdue.then_some(Problem::NoConsumers { messages, duration })
@@ -113,7 +117,7 @@ pub(super) fn findings<'a>(
     findings
 }
 
-fn group_problem(group: &TroubledGroup, stall: Duration) -> Option<Problem> {
+fn group_problem(group: &TroubledGroup, stall: Duration) -> Option<Problem<'static>> {
     let TroubledGroup { lag, no_progress: duration, attempts, .. } = *group;
     match group.state {
         GroupState::Stuck => Some(Problem::Stuck { lag, duration, attempts }),
@@ -123,13 +127,14 @@ fn group_problem(group: &TroubledGroup, stall: Duration) -> Option<Problem> {
     }
 }
 
-fn capacity_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Problem> {
+fn capacity_problem<'a>(queue: &'a QueueActivity, snapshot: &Snapshot) -> Option<Problem<'a>> {
     let messages = queue.backlog?.lag;
     let rejected = queue.recent_rejections(snapshot.time.now);
     // A queue with a limit of one message is full whenever it is in use.
     let is_full = |fill: &f64| *fill >= FULL && (messages > 1 || rejected > 0);
     if let Some(fill) = queue.rejecting_fill.filter(is_full) {
-        return Some(Problem::Full { fill, messages, rejected });
+        let largest = queue.largest_backlog.as_deref();
+        return Some(Problem::Full { fill, messages, rejected, largest });
     }
     // A service or topic needs no consumer.
     let has_consumers =
@@ -141,7 +146,7 @@ fn consumer_problem(
     class: QueueClass,
     queue: &QueueActivity,
     snapshot: &Snapshot,
-) -> Option<Problem> {
+) -> Option<Problem<'static>> {
     let now = snapshot.time.now;
     if class == QueueClass::Ephemeral {
         let duration = now - queue.unconsumed_since?;
@@ -156,22 +161,22 @@ fn consumer_problem(
     Problem::no_consumers(backlog.lag, available.min(since_pop), snapshot.stall)
 }
 
-fn loss_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Problem> {
+fn loss_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Problem<'static>> {
     let per_second = queue.rates(&snapshot.time).lost_per_second as u64;
     (per_second > 0).then_some(Problem::LostMessages { per_second })
 }
 
-fn dedup_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Problem> {
+fn dedup_problem(queue: &QueueActivity, snapshot: &Snapshot) -> Option<Problem<'static>> {
     queue.has_recent_dedup_miss(snapshot.time.now).then(|| Problem::FullDedupCache {
         pushed_per_second: queue.rates(&snapshot.time).pushed_per_second as u64,
     })
 }
 
-fn sample_problem(queue: &QueueActivity) -> Option<Problem> {
+fn sample_problem(queue: &QueueActivity) -> Option<Problem<'static>> {
     queue.backlog?.is_missing.then_some(Problem::MissingSample)
 }
 
-fn dead_letter_problem(queue: &QueueActivity) -> Option<Problem> {
+fn dead_letter_problem(queue: &QueueActivity) -> Option<Problem<'static>> {
     let backlog = queue.backlog?;
     let new = backlog.new_dead_letters;
     (new > 0).then_some(Problem::DeadLetters { new, total: backlog.dead_letters })
@@ -188,7 +193,7 @@ impl Finding<'_> {
                 (Warning, Kind::StuckGroup, lag)
             }
             Problem::Stuck { lag, .. } => (Critical, Kind::StuckGroup, lag),
-            Problem::Full { fill, messages, rejected } if rejected > 0 || fill >= 1.0 => {
+            Problem::Full { fill, messages, rejected, .. } if rejected > 0 || fill >= 1.0 => {
                 (Critical, Kind::FullQueue, messages + rejected)
             }
             Problem::Full { messages, .. } => (Warning, Kind::FullQueue, messages),
@@ -234,12 +239,15 @@ impl Finding<'_> {
                 let duration = rounded(duration);
                 format!("{group} has made no progress for {duration}; {}.{retries}", waiting(lag))
             }
-            Problem::Full { fill, messages, rejected } => {
+            Problem::Full { fill, messages, rejected, largest } => {
                 let messages = counted(messages, "message");
                 let full = format!("The queue is {:.0}% full with {messages}", fill * 100.0);
+                let largest = largest.map(|it| format!(" {}", it.cause())).unwrap_or_default();
                 match rejected {
-                    0 => format!("{full}."),
-                    _ => format!("{full}, and recently rejected {}.", with_commas(rejected)),
+                    0 => format!("{full}.{largest}"),
+                    _ => {
+                        format!("{full}, and recently rejected {}.{largest}", with_commas(rejected))
+                    }
                 }
             }
             Problem::Rejected { messages, has_consumers } => {
@@ -284,6 +292,7 @@ impl Finding<'_> {
             Problem::Stuck { .. } => {
                 "Inspect the blocking message, then fix the worker or seek past it."
             }
+            Problem::Full { largest: Some(largest), .. } => largest.remedy(),
             Problem::Full { .. } => "Add consumers, raise the queue's limit, or purge it.",
             Problem::Rejected { .. } => {
                 "Start or add consumers, or raise the limit that the producers' error names."

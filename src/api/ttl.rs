@@ -24,6 +24,12 @@ pub const QUEUE_EXPIRES: DurationField = DurationField {
     zero_code: Some("queue_expires_too_small"),
 };
 
+pub const GROUP_EXPIRES: DurationField = DurationField {
+    ms: "groupExpiresMs",
+    seconds: "groupExpiresSeconds",
+    zero_code: Some("group_expires_too_small"),
+};
+
 impl DurationField {
     /// Returns the duration in milliseconds, or `None` if both keys are absent or null.
     ///

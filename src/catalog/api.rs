@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 
 use super::PolicyChange;
 use queen_api::openapi::{Doc, Tag};
-use queen_api::ttl::{QUEUE_EXPIRES, TTL};
+use queen_api::ttl::{GROUP_EXPIRES, QUEUE_EXPIRES, TTL};
 use queen_api::unknown::field_names;
 use queen_api::{ApiError, FieldError, JsonResponse, Request, excerpt};
 use queen_types::limits::{DURABLE_RETRY_LIMIT_MAX, DURABLE_SECONDS_MAX, RETRY_DELAY_MS_MAX};
@@ -90,8 +90,13 @@ pub fn put(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
     };
     if policy.class == PolicyClass::Ephemeral && !policy.definition.durable.is_empty() {
         return Err(ApiError::bad_request(
-            "only message-ttl and expires apply to ephemeral queues; remove the other options, or \
-             set class to durable or all",
+            "only message-ttl, expires and groupExpiresMs apply to ephemeral queues; remove the \
+             other options, or set class to durable or all",
+        ));
+    }
+    if policy.class == PolicyClass::Durable && policy.definition.group_expires_ms.is_some() {
+        return Err(ApiError::bad_request(
+            "groupExpiresMs applies only to ephemeral queues; set class to ephemeral or all",
         ));
     }
     Ok(PolicyRequest::Change(Box::new(PolicyChange::Put(policy))))
@@ -119,6 +124,9 @@ fn read_definition(fields: &BTreeMap<String, &RawValue>) -> Result<PolicyDefinit
         match key.as_str() {
             "message-ttl" => definition.message_ttl_ms = TTL.read_one(key, Some(raw), 1)?,
             "expires" => definition.expires_ms = QUEUE_EXPIRES.read_one(key, Some(raw), 1)?,
+            "groupExpiresMs" => {
+                definition.group_expires_ms = GROUP_EXPIRES.read_one(key, Some(raw), 1)?
+            }
             "leaseTime" => durable.lease_s = within(1..=DURABLE_SECONDS_MAX)?,
             "retryLimit" => durable.retry_limit = within(0..=DURABLE_RETRY_LIMIT_MAX)?,
             "retryDelay" => durable.retry_delay_ms = within(0..=RETRY_DELAY_MS_MAX)?,
@@ -127,7 +135,8 @@ fn read_definition(fields: &BTreeMap<String, &RawValue>) -> Result<PolicyDefinit
             "retentionSeconds" => durable.retention_s = within(0..=DURABLE_SECONDS_MAX)?,
             _ => {
                 let others = field_names::<DurableDefaults>().join(", ");
-                let problem = format!("is not an option; use message-ttl, expires, {others}");
+                let problem =
+                    format!("is not an option; use message-ttl, expires, groupExpiresMs, {others}");
                 return Err(FieldError::new("unknown_option", excerpt(key), problem));
             }
         }

@@ -67,6 +67,7 @@ impl PolicyChange {
                             &durable.max_deliveries.map(u32::cast_signed),
                             &durable.dedup_window_s.map(u32::cast_signed),
                             &durable.retention_s.map(u32::cast_signed),
+                            &policy.definition.group_expires_ms.map(u64::cast_signed),
                         ],
                     )
                     .await?
@@ -104,6 +105,7 @@ impl PolicyRow {
             definition: PolicyDefinition {
                 message_ttl_ms: limit_of(row, "message_ttl_ms")?,
                 expires_ms: limit_of(row, "expires_ms")?,
+                group_expires_ms: limit_of(row, "group_expires_ms")?,
                 durable: DurableDefaults {
                     lease_s: option("lease_s")?,
                     retry_limit: option("retry_limit")?,

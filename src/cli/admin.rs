@@ -253,6 +253,7 @@ pub(super) fn policy(client: &Client, command: PolicyCommand) -> CliResult {
                 ("PRIORITY", "/priority"),
                 ("TTL (MS)", "/definition/message-ttl"),
                 ("EXPIRES (MS)", "/definition/expires"),
+                ("GROUP EXPIRES (MS)", "/definition/groupExpiresMs"),
                 ("LEASE (S)", "/definition/leaseTime"),
                 ("RETRIES", "/definition/retryLimit"),
                 ("DELAY (MS)", "/definition/retryDelay"),

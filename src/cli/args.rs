@@ -164,7 +164,8 @@ pub(super) enum PolicyCommand {
         /// Regular expression for the names of the queues
         pattern: String,
         /// Defaults of durable queues: leaseTime, retryLimit, retryDelay, maxDeliveries,
-        /// dedupWindowSeconds and retentionSeconds. Times may have a unit, as in leaseTime=2m
+        /// dedupWindowSeconds and retentionSeconds. For ephemeral queues: groupExpiresMs.
+        /// Times may have a unit, as in leaseTime=2m
         #[arg(value_parser = assignment, value_name = "NAME=VALUE")]
         defaults: Vec<(String, Value)>,
         /// Lifetime of a message, such as 30s

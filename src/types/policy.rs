@@ -58,6 +58,9 @@ pub struct PolicyDefinition {
     pub message_ttl_ms: Option<u64>,
     #[serde(rename = "expires", skip_serializing_if = "Option::is_none")]
     pub expires_ms: Option<u64>,
+    /// For ephemeral queues.
+    #[serde(rename = "groupExpiresMs", skip_serializing_if = "Option::is_none")]
+    pub group_expires_ms: Option<u64>,
     #[serde(flatten)]
     pub durable: DurableDefaults,
 }
@@ -130,7 +133,10 @@ impl Policies {
     /// The definition of the policy that applies to a queue, which is empty if there is none.
     pub fn definition(&self, tenant: TenantId, class: QueueClass, queue: &str) -> PolicyDefinition {
         let policy = self.find(tenant, class, queue);
-        policy.map(|policy| policy.definition).unwrap_or_default()
+        let mut definition = policy.map(|policy| policy.definition).unwrap_or_default();
+        // A durable queue stores its definition without this, and would always seem outdated.
+        definition.group_expires_ms.take_if(|_| class == QueueClass::Durable);
+        definition
     }
 }
 

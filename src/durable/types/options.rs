@@ -197,6 +197,7 @@ impl QueueOptions {
         PolicyDefinition {
             message_ttl_ms: self.policy_ttl_ms,
             expires_ms: self.policy_expires_ms,
+            group_expires_ms: None,
             durable: self.policy_defaults,
         }
     }

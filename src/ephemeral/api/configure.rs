@@ -13,17 +13,11 @@ use super::{bad_request, queue_name, read_ttl};
 use crate::types::{Command, Configure, EffectiveOptions, Policy, QueueOptions, WindowBuffer};
 use queen_api::json::required;
 use queen_api::openapi::{Doc, Tag};
-use queen_api::ttl::{DurationField, QUEUE_EXPIRES, Unsigned};
+use queen_api::ttl::{GROUP_EXPIRES, QUEUE_EXPIRES, Unsigned};
 use queen_api::unknown::amqp_advice;
 use queen_api::{FieldError, JsonResponse, Request, excerpt, strict_json};
 use queen_types::RequestError;
 use queen_types::limits;
-
-const GROUP_EXPIRES: DurationField = DurationField {
-    ms: "groupExpiresMs",
-    seconds: "groupExpiresSeconds",
-    zero_code: Some("group_expires_too_small"),
-};
 
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "EphemeralConfigure")]
@@ -169,6 +163,7 @@ fn lowered_options(sent: &QueueOptions, effective: &EffectiveOptions) -> Vec<Str
     check("maxLength", sent.max_length, Some(effective.max_length), setting);
     check("ttlMs", sent.ttl_ms, effective.ttl_ms, "a policy or the broker's maximum TTL");
     check("queueExpiresMs", sent.queue_expires_ms, effective.queue_expires_ms, "a policy");
+    check("groupExpiresMs", sent.group_expires_ms, effective.group_expires_ms, "a policy");
     let fixed = "the broker's maximum";
     let lease_s = sent.lease_ms.map(|ms| ms / 1_000);
     check("leaseSeconds", lease_s, Some(effective.lease_ms / 1_000), fixed);

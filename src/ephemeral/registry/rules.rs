@@ -80,6 +80,7 @@ impl QueueRegistry {
         let mut options = declared.or(rules.defaults.get(&tenant)).copied().unwrap_or_default();
         options.ttl_ms = lower_limit(options.ttl_ms, policy.message_ttl_ms);
         options.queue_expires_ms = lower_limit(options.queue_expires_ms, policy.expires_ms);
+        options.group_expires_ms = lower_limit(options.group_expires_ms, policy.group_expires_ms);
         if declared.is_none() && options == QueueOptions::default() {
             return Arc::clone(&self.implicit);
         }

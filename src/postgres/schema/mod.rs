@@ -58,7 +58,7 @@ const BASELINE: [&str; 11] = [
 
 /// The scripts for the later versions, oldest first. Append only: databases record a fingerprint
 /// of each script, and are rejected if one differs.
-const MIGRATIONS: &[&str] = &[];
+const MIGRATIONS: &[&str] = &[include_str!("migrations/policy_group_expiry.sql")];
 
 /// PostgreSQL 12, as a `server_version_num`.
 const SERVER_VERSION_MIN: i32 = 120_000;

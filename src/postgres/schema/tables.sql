@@ -98,6 +98,7 @@ CREATE TABLE queen.policy (
   max_deliveries integer CHECK (max_deliveries BETWEEN 0 AND 1000000),
   dedup_window_s integer CHECK (dedup_window_s BETWEEN 0 AND 315360000),
   retention_s integer CHECK (retention_s BETWEEN 0 AND 315360000),
+  group_expires_ms bigint CHECK (group_expires_ms BETWEEN 1 AND 315360000000),
   PRIMARY KEY (tenant, name)
 );
 

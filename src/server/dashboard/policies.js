@@ -29,6 +29,7 @@ const FIELDS = [
   { name: "priority", label: "Priority", units: COUNT, min: -(2 ** 31), empty: "0" },
   { name: "message-ttl", label: "Message TTL", ...DURATION },
   { name: "expires", label: "Delete a queue if unused for", min: 1, ...DURATION },
+  { name: "groupExpiresMs", label: "Delete an ephemeral group if unused for", min: 1, ...DURATION },
   ...DURABLE_DEFAULTS,
 ];
 
@@ -82,6 +83,7 @@ const COLUMNS = {
   Priority: "priority",
   "Message TTL": limit("message-ttl"),
   "Queue expiry": limit("expires"),
+  "Group expiry": limit("groupExpiresMs"),
   "Durable defaults": durableDefaults,
 };
 

@@ -231,6 +231,7 @@ fn invalid_policies_are_rejected() {
         ("class", json!("quorum"), "bad_request"),
         ("name", json!("other"), "bad_request"),
         ("definition", json!({"expires": 0}), "queue_expires_too_small"),
+        ("definition", json!({"groupExpiresMs": 0}), "group_expires_too_small"),
         ("definition", json!({"message-ttl": -1}), "ttl_negative"),
         ("definition", json!({"message-ttl": "5"}), "ttl_not_integer"),
         ("definition", json!({"max-length": 5}), "unknown_option"),

@@ -12,9 +12,11 @@ import time
 import orjson
 
 CALL_KINDS = ["call", "large", "stream", "cancel"]
-OTHER_KINDS = ["ran", "broken", "hung", "inbox", "publish", "message", "gap", "pushed", "popped", "acked", "retry"]
+QUEUE_KINDS = ["inbox", "rooms", "presence", "caches", "visitors", "unread"]
+OTHER_KINDS = ["ran", "broken", "hung", "publish", "message", "gap", "pushed", "popped", "acked", "retry"]
 NOT_RUN = {"no_responders", "service_overloaded", "unavailable"}
 MAY_HAVE_RUN = {"worker_lost", "timeout", "outcome_unknown"}
+AFTER_MOVE = ("no reply", "not delivered", "disconnected", "503")
 # The clients' timeout is 10 s. The rest is for scheduling on a saturated machine.
 DURATION_MAX_MS = 12_000
 # A kill explains the errors of operations that start up to this much later.
@@ -69,6 +71,7 @@ class Checker:
         self.pushed, self.popped = {}, {}  # Series -> highest N.
         self.acked = {}  # Series -> highest N, and the time of its ack.
         self.handlers = {kind: functools.partial(self.on_call, kind) for kind in CALL_KINDS}
+        self.handlers |= {kind: functools.partial(self.on_queue, kind) for kind in QUEUE_KINDS}
         for kind in OTHER_KINDS:
             self.handlers[kind] = getattr(self, f"on_{kind}")
 
@@ -150,15 +153,15 @@ class Checker:
         """A handler that only a cancellation ends. The next `cancel` call needs its slot."""
         self.succeed(client, "hung", 0)
 
-    def on_inbox(self, client, lane, id, outcome, duration_ms):
+    def on_queue(self, kind, client, lane, id, outcome, duration_ms):
         if outcome == "ok":
-            return self.succeed(client, "inbox", lane)
+            return self.succeed(client, kind, lane)
         # A queue that moves loses its messages.
         has_moved = self.now - duration_ms / 1000 < self.moved_at + RECOVERY_S
         cause = "broker change" if has_moved else "no broker change"
-        self.errors["inbox", outcome, cause] += 1
-        if not has_moved or not outcome.startswith(("no reply", "disconnected", "503")):
-            self.violation(f"inbox {id} ended with {outcome} after {cause}")
+        self.errors[kind, outcome, cause] += 1
+        if not has_moved or "QUEEN_EPHEMERAL_MAX_BYTES" in outcome or not outcome.startswith(AFTER_MOVE):
+            self.violation(f"{kind} {id} ended with {outcome} after {cause}")
 
     def on_publish(self, client, topic, id, outcome, duration_ms):
         self.on_call("publish", client, topic, id, outcome, duration_ms)

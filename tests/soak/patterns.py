@@ -1,8 +1,9 @@
-"""The soak test's client for a broken worker, callers that cancel, and an inbox per request.
+"""The soak test's client for a broken worker, callers that cancel, inboxes, presence and caches.
 
 usage: patterns.py NAME URL...; closing its standard input stops it.
 
-Each pattern has a queue that only this process uses, so the faults of other clients explain no error.
+The faults of other clients explain no error: only the queues for presence and caches are shared with
+them, and those must outlast the groups that they leave behind.
 """
 
 import asyncio
@@ -65,7 +66,7 @@ class Connection:
             if streams and not self.streams:
                 streams[1].close()
         if (status := int(head.split()[1])) >= 300:
-            raise HttpError(f"{status} {content.get('code')}" + (f": {content['error']}" if status == 429 else ""))
+            raise HttpError(f"{status} {content.get('code')}: {content.get('error')}")
         return content
 
     async def push(self, queue, payload):
@@ -164,6 +165,51 @@ async def request_with_inbox(connection, id):
     return "ok" if replies == [{"echo": request}] else "corrupt"
 
 
+async def echo_in_room(connection, queue, room, query, id, copies=1):
+    """Pushes to a room, and expects the subscriber that pops with `query` to receive that."""
+    pop = f"pop?queue={queue}&{query}&autoAck=true"
+    await connection.send(pop)
+    await connection.send("push", {"queue": queue, "partition": str(room), "messages": copies * [{"payload": id}]})
+    await asyncio.sleep(0.05 if copies == 1 else 0.25)
+    while messages := (await connection.send(f"{pop}&batch=1000")).get("messages"):
+        if any(message["payload"] == id for message in messages):
+            return "ok"
+    return "not delivered"
+
+
+async def stay_in_room(connection, queue, id, rooms, copies):
+    room = random.randrange(rooms)
+    return await echo_in_room(connection, queue, room, f"partition={room}&group={name}.{room}", id, copies)
+
+
+async def visit_room(connection, queue, id):
+    room = random.randrange(32)
+    return await echo_in_room(connection, queue, room, f"partition={room}&group={id}", id)
+
+
+async def invalidate_cache(connection, queue, id):
+    """The cache is replaced under a new name every minute."""
+    return await echo_in_room(connection, queue, "Default", f"group={name}.{time.time() // 60}", id, copies=20)
+
+
+async def leave_unread(connection, queue, id):
+    """Leaves a progress queue and a late reply behind."""
+    suffix = id.replace("/", ".")
+    await connection.push(f"{queue}.{suffix}", 15_000 * "x")
+    await connection.push(f"inbox.{suffix}", id)
+    await asyncio.sleep(0.25)
+    return "ok"
+
+
+SHARED_PATTERNS = {
+    "rooms": partial(stay_in_room, rooms=2, copies=20),
+    "presence": partial(stay_in_room, rooms=1200, copies=1),
+    "caches": invalidate_cache,
+    "visitors": visit_room,
+    "unread": leave_unread,
+}
+
+
 async def main():
     # The soak test takes any other traceback in a log for a bug.
     is_unexpected = lambda entry: not entry.exc_info or entry.exc_info[0] is not BrokenWorkerError
@@ -174,6 +220,8 @@ async def main():
     await healthy.serve(f"cancel.{name}", hang_or_meet, concurrency=SLOTS)
     lanes = [repeat("broken", lane, partial(call_beside_broken_worker, caller)) for lane in range(2 * SLOTS)]
     lanes.append(repeat("cancel", 0, partial(cancel_then_use_all_slots, caller)))
+    for (kind, operation), (lane, url) in itertools.product(SHARED_PATTERNS.items(), enumerate(urls)):
+        lanes.append(repeat(kind, lane, partial(operation, Connection(url), f"{kind}.{lane}")))
     responders = []
     # A lane keeps its broker, so that the number of descriptors stays level.
     for lane, url in enumerate(INBOX_LANES * urls):

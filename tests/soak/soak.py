@@ -3,6 +3,7 @@
 import argparse
 import collections
 import itertools
+import json
 import os
 import random
 import re
@@ -14,7 +15,7 @@ import time
 import urllib.request
 from pathlib import Path
 
-from checker import Checker
+from checker import QUEUE_KINDS, Checker
 
 HERE = Path(__file__).parent
 CLIENT_FAULT_INTERVAL_S = 8
@@ -40,12 +41,15 @@ BROKER_ENV = {
     "QUEEN_EPHEMERAL_REQUIRE_GRANT": "off",
     # Fills in the first minutes, so that later growth is a leak.
     "QUEEN_DURABLE_CACHE_BYTES": str(24 << 20),
+    # Abandoned cursors and queues reach their limits several times in a run.
+    "QUEEN_EPHEMERAL_IMPLICIT_IDLE_S": "20",
+    "QUEEN_EPHEMERAL_MAX_BYTES": str(32 << 20),
 }
 # One lane of each kind. The checker learns of the others when they first succeed.
 LIBRARY_LANES = [(kind, 0) for kind in ["handler", "call", "large", "stream", "publish", "message"]]
 OTHER_LANES = {
     "http": [("pushed", 0), ("popped", 0)],
-    "patterns": [("broken", 0), ("hung", 0), ("cancel", 0), ("inbox", 0)],
+    "patterns": [(kind, 0) for kind in ["broken", "hung", "cancel", *QUEUE_KINDS]],
 }
 
 Sample = collections.namedtuple("Sample", "at_s rss_mib descriptors")
@@ -224,6 +228,10 @@ class Soak:
         yield 2
         # Small enough for a subscriber to fall behind.
         self.request(0, "/api/v1/ephemeral/configure", b'{"queue":"topic.0","options":{"maxLength":100}}')
+        presence = {"maxLength": 1000, "policy": "dropOldest", "ttlSeconds": 30}
+        for kind, lane in itertools.product(["presence", "visitors"], range(3)):
+            body = json.dumps({"queue": f"{kind}.{lane}", "options": presence})
+            self.request(0, "/api/v1/ephemeral/configure", body.encode())
         for language in 2 * list(self.commands):
             self.start_watched_client(language)
 
@@ -241,6 +249,9 @@ class Soak:
         if count := self.checker.unconsumed_jobs():
             self.violation(f"{count} acknowledged jobs were never consumed")
         yield from self.stop_clients(["drain"])
+        metrics = self.request(0, "/metrics/prometheus").decode()
+        for kind, count in re.findall(r'queen_ephemeral_abandoned_total\{kind="(\w+)"\} (\d+)', metrics):
+            self.checker.totals[f"abandoned {kind}s removed", "broker 0"] = int(count)
         for index in range(3):
             yield from self.stop_broker(index)
 

@@ -21,6 +21,7 @@ mod options;
 mod partitions;
 mod pause;
 mod payloads;
+mod presence;
 mod request_reply;
 mod tenancy;
 mod ttl;

@@ -25,7 +25,7 @@ pub const ACK_DEAD_LETTER_BYTES_MAX: usize = 128 << 20;
 /// Nesting depth of a JSON payload. The SDKs cannot parse deeper ones.
 pub const NESTING_MAX: usize = 120;
 
-/// Consumer groups per queue. Each adds a cursor (a read position) to every partition.
+/// Consumer groups per queue. Each adds a cursor (a read position) to the partitions that it reads.
 pub const GROUPS_MAX: usize = 4_096;
 
 /// Consumer groups that a durable request may keep in the cache while it waits for further data.
@@ -34,8 +34,8 @@ pub const REQUEST_GROUPS_MAX: usize = 64 * GROUPS_MAX;
 /// Partitions of an ephemeral queue per shard.
 pub const PARTITIONS_MAX: usize = 262_144;
 
-/// Cursors (groups times partitions) per ephemeral queue. The product of the two limits above would
-/// not fit in memory.
+/// Partitions times the groups that read all of them, per ephemeral queue. The product of the two
+/// limits above would not fit in memory.
 pub const QUEUE_CURSORS_MAX: usize = 1_048_576;
 
 /// Ephemeral cursors per broker: enough for one in every queue.

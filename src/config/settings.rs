@@ -336,7 +336,7 @@ pub(super) struct DurableArgs {
     #[arg(long, env = "RETENTION_BATCH_SIZE", default_value = "1000")]
     #[arg(value_parser = integer(1, limits::RETENTION_STEP_ROWS_MAX as u64))]
     pub retention_batch_size: u64,
-    /// Idle time after which a partition is deleted, once retention has left only its last segment;
+    /// Idle time after which a partition is deleted, once retention has removed all of its messages;
     /// 0 means never.
     #[arg(long, env = "PARTITION_CLEANUP_DAYS", default_value = "30")]
     #[arg(value_parser = quantity(Unit::Days, 0, 3_650))]

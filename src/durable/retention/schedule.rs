@@ -28,7 +28,7 @@ pub(crate) struct Changes {
 impl Changes {
     /// Records a committed batch. `cache` must still hold the partitions that it wrote to.
     pub(crate) fn record_batch(&mut self, writes: &WriteSet, cache: &Cache) {
-        // An append counts, because retention keeps the last segment.
+        // An append counts, because retention keeps the row of the last segment.
         let appended = writes.segments.iter().map(|segment| segment.partition_id);
         let moved = writes.cursors.keys().map(|&(_, partition_id)| partition_id);
         let queues = appended.chain(moved).filter_map(|partition_id| {

@@ -28,12 +28,12 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/count_live.sql"),
     include_str!("functions/durable_offset_at.sql"),
     include_str!("functions/find_idle_partitions.sql"),
+    include_str!("functions/first_offset.sql"),
     include_str!("functions/init_log_groups.sql"),
     include_str!("functions/is_large_queue.sql"),
     include_str!("functions/is_partition_idle.sql"),
     include_str!("functions/limit_message_times.sql"),
     include_str!("functions/log_group.sql"),
-    include_str!("functions/matching_dead_letters.sql"),
     include_str!("functions/now_us.sql"),
     include_str!("functions/retention_age_us.sql"),
     include_str!("functions/rewind_time.sql"),
@@ -58,7 +58,10 @@ const BASELINE: [&str; 11] = [
 
 /// The scripts for the later versions, oldest first. Append only: databases record a fingerprint
 /// of each script, and are rejected if one differs.
-const MIGRATIONS: &[&str] = &[include_str!("migrations/policy_group_expiry.sql")];
+const MIGRATIONS: &[&str] = &[
+    include_str!("migrations/policy_group_expiry.sql"),
+    include_str!("migrations/empty_segments.sql"),
+];
 
 /// PostgreSQL 12, as a `server_version_num`.
 const SERVER_VERSION_MIN: i32 = 120_000;

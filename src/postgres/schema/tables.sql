@@ -300,8 +300,8 @@ ALTER TABLE queen.durable_segment
   ALTER COLUMN payload SET STORAGE EXTERNAL;
 
 COMMENT ON TABLE queen.durable_segment IS
-  'Packed messages, one immutable row per partition and batch. Retention deletes from the oldest '
-  'end and keeps the last segment, which defines the tail offset.';
+  'Packed messages, one row per partition and batch. Retention deletes from the oldest end. The '
+  'last segment defines the tail offset, so only its hashes and payload are emptied.';
 COMMENT ON COLUMN queen.durable_segment.base_offset IS 'Offset of the first message.';
 COMMENT ON COLUMN queen.durable_segment.created_us IS
   'Acceptance time of the last message. Non-decreasing within a partition, to allow binary '

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::durable::fixture::{Queue, WAIT_TIMEOUT};
-use crate::support::{encode, eventually_within};
+use crate::durable::fixture::{Queue, WAIT_TIMEOUT, durable_broker, wait_until_connected};
+use crate::support::{Database, encode, eventually_within};
 
 /// Returns the sorted `(transaction id, error)` pairs in the queue's DLQ.
 fn dead_letters(queue: &Queue) -> Vec<(String, String)> {
@@ -91,15 +91,53 @@ fn retention_removes_only_consumed_messages() {
     let consumed = |message: &Value| message["transactionId"].as_str().unwrap().to_owned();
     let consumed: Vec<String> = first.iter().map(consumed).collect();
     let all = ["1", "2", "3", "4", "5", "6"];
-    // Retention always keeps a partition's last segment.
-    let kept: Vec<&str> = all
-        .into_iter()
-        .filter(|id| *id == "6" || !consumed.iter().any(|other| other == id))
-        .collect();
+    let kept: Vec<&str> =
+        all.into_iter().filter(|id| !consumed.iter().any(|other| other == id)).collect();
     eventually_within(WAIT_TIMEOUT, "consumed messages are removed", || listed(&queue) == kept);
     // Both new and existing groups continue with the retained messages.
     let retained: Vec<u64> = kept.iter().map(|id| id.parse().unwrap()).collect();
     assert_eq!(queue.pop_numbers("late"), retained);
     let remaining = queue.pop_numbers("slow");
     assert!(!remaining.is_empty() && remaining.iter().all(|number| retained.contains(number)));
+}
+
+#[test]
+fn last_push_is_removed_and_offsets_continue_after_a_restart() {
+    let database = Database::create();
+    for round in 0..2 {
+        let broker = durable_broker(&database).set("RETENTION_INTERVAL", 100).start();
+        wait_until_connected(&broker);
+        let get = |path: &str| broker.plain_client().get(&format!("/api/v1/{path}"));
+        let post = |path: &str, body| broker.plain_client().post(&format!("/api/v1/{path}"), &body);
+        let pop = |group: &str| {
+            get(&format!(
+                "pop/queue/q?consumerGroup={group}&subscriptionMode=all&batch=9&autoAck=true"
+            ))
+        };
+        let options =
+            json!({"retentionEnabled": true, "retentionSeconds": 1, "dedupWindowSeconds": 0});
+        post("configure", json!({"queue": "q", "options": options})).expect(200);
+        let groups = &["first", "late"][..=round];
+        groups.iter().for_each(|group| assert_eq!(pop(group).status, 204));
+
+        let item = json!({"queue": "q", "partition": "order", "payload": "secret"});
+        let pushed = post("push", json!({"items": [item, item]})).expect(201);
+        assert_eq!(pushed[0]["offset"], 2 * round);
+        for group in groups {
+            assert_eq!(pop(group).expect(200)["messages"].as_array().unwrap().len(), 2);
+        }
+        eventually_within(WAIT_TIMEOUT, "the payloads are removed", || {
+            let stored = "SELECT FROM queen.durable_segment WHERE payload <> ''";
+            database.client().query(stored, &[]).unwrap().is_empty()
+        });
+        assert_eq!(get("messages?queue=q").expect(200)["messages"], json!([]));
+        let entry = json!({"queue": "q", "partition": "order", "offset": 0});
+        let fetched = post("fetch", json!({"entries": [entry]})).expect(200);
+        assert_eq!(fetched["entries"][0]["logStartOffset"], 2 * round + 2, "{fetched}");
+        post("consumer-groups/first/queues/q/seek", json!({"timestamp": "2000-01-01T00:00:00Z"}))
+            .expect(200);
+        assert_eq!(pop("first").status, 204);
+        assert_eq!(get("dlq?queue=q").expect(200)["total"], 0);
+        broker.terminate();
+    }
 }

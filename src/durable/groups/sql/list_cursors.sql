@@ -51,11 +51,11 @@ LEFT JOIN LATERAL (
   ORDER BY segment.base_offset DESC LIMIT 1
 ) AS newest ON true
 LEFT JOIN LATERAL (
-  SELECT segment.base_offset FROM queen.durable_segment AS segment
+  SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment AS segment
   WHERE segment.partition_id = page.id ORDER BY segment.base_offset LIMIT 1
 ) AS oldest ON true
 CROSS JOIN LATERAL (
-  SELECT greatest(page.committed, page.expired_before, oldest.base_offset) AS pending_from
+  SELECT greatest(page.committed, page.expired_before, oldest.first_offset) AS pending_from
 ) AS backlog
 LEFT JOIN LATERAL (
   SELECT segment.created_us FROM queen.durable_segment AS segment

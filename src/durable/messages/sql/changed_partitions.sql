@@ -7,7 +7,7 @@ LEFT JOIN LATERAL (
   WHERE queue.tenant = $1::uuid AND queue.name = $2::text
 ) AS found ON true
 LEFT JOIN LATERAL (
-  SELECT stored.name, stored.id, oldest.base_offset AS first_offset, newest.next_offset AS next_offset,
+  SELECT stored.name, stored.id, oldest.first_offset, newest.next_offset AS next_offset,
          coalesce(newest.created_us, stored.created_us) AS written_us
   FROM queen.durable_partition AS stored
   LEFT JOIN LATERAL (
@@ -16,7 +16,7 @@ LEFT JOIN LATERAL (
     ORDER BY segment.base_offset DESC LIMIT 1
   ) AS newest ON true
   LEFT JOIN LATERAL (
-    SELECT segment.base_offset FROM queen.durable_segment AS segment
+    SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment AS segment
     WHERE segment.partition_id = stored.id ORDER BY segment.base_offset LIMIT 1
   ) AS oldest ON true
   WHERE stored.queue_id = found.id

@@ -12,7 +12,8 @@ WITH candidates AS MATERIALIZED (
   ) AS part
   CROSS JOIN LATERAL (
     SELECT segment.created_us FROM queen.durable_segment AS segment
-    WHERE segment.partition_id = part.id ORDER BY segment.base_offset DESC LIMIT 1
+    WHERE segment.partition_id = part.id AND octet_length(segment.payload) > 0
+    ORDER BY segment.base_offset DESC LIMIT 1
   ) AS newest
   WHERE queue.tenant = $1::uuid
     AND ($2::text IS NULL OR queue.name = $2::text)
@@ -41,6 +42,7 @@ FROM (
            octet_length(segment.payload)::bigint AS bytes
     FROM queen.durable_segment AS segment
     WHERE segment.partition_id = chosen.id AND segment.base_offset < chosen.end_offset
+      AND octet_length(segment.payload) > 0
     ORDER BY segment.base_offset DESC LIMIT $8::bigint
   ) AS recent
   WHERE recent.created_us >= $6::bigint

@@ -1,6 +1,6 @@
 -- Returns the offset range of each requested partition that exists, with its 1-based array index.
 -- $1 tenant, $2 queue names, $3 partition names
-SELECT requested.ordinal, part.id, oldest.base_offset AS first_offset, newest.next_offset AS next_offset
+SELECT requested.ordinal, part.id, oldest.first_offset, newest.next_offset AS next_offset
 FROM (
   SELECT unnest($2::text[]) AS queue, unnest($3::text[]) AS partition,
          generate_subscripts($2::text[], 1)::bigint AS ordinal
@@ -14,7 +14,7 @@ CROSS JOIN LATERAL (
   WHERE stored.queue_id = queue.id AND stored.name = requested.partition OFFSET 0
 ) AS part
 LEFT JOIN LATERAL (
-  SELECT segment.base_offset FROM queen.durable_segment AS segment
+  SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment AS segment
   WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
 ) AS oldest ON true
 LEFT JOIN LATERAL (

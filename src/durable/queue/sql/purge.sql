@@ -7,7 +7,8 @@ WITH owner AS (
   SELECT id FROM queen.durable_group WHERE tenant = $1 AND queue = $2
 ), target AS MATERIALIZED (
   SELECT part.id, newest.next_offset, queen.count_live(part.positions, part.holes, greatest(part.expired_before, (
-    SELECT base_offset FROM queen.durable_segment WHERE partition_id = part.id ORDER BY base_offset LIMIT 1
+    SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment
+    WHERE partition_id = part.id ORDER BY base_offset LIMIT 1
   ), (
     SELECT min(coalesce((
       SELECT committed FROM queen.durable_cursor WHERE group_id = groups.id AND partition_id = part.id

@@ -34,7 +34,7 @@ WITH clock AS MATERIALIZED (
   ) AS queue
 ), extents AS MATERIALIZED (
   SELECT queues.name AS queue, part.id, newest.next_offset, newest.base_offset AS newest_base,
-         newest.created_us AS newest_us, oldest.base_offset AS first_offset, part.expired_before, part.positions, part.holes
+         newest.created_us AS newest_us, oldest.first_offset, part.expired_before, part.positions, part.holes
   FROM queues
   CROSS JOIN LATERAL (
     SELECT stored.id, stored.expired_before, stored.positions, stored.holes
@@ -49,7 +49,7 @@ WITH clock AS MATERIALIZED (
     ORDER BY segment.base_offset DESC LIMIT 1
   ) AS newest ON true
   LEFT JOIN LATERAL (
-    SELECT segment.base_offset FROM queen.durable_segment AS segment
+    SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment AS segment
     WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
   ) AS oldest ON true
 ), cursors AS MATERIALIZED (

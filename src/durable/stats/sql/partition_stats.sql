@@ -3,7 +3,7 @@
 -- $1 tenant, $2 queue name, $3 group (NULL: the slowest), $4 queue id, $5 after name, $6 limit,
 -- $7 offset
 SELECT page.id, page.name, page.created_us,
-       coalesce(newest.next_offset - oldest.base_offset, 0) AS stored,
+       coalesce(newest.next_offset - oldest.first_offset, 0) AS stored,
        queen.count_live(page.positions, page.holes, backlog.pending_from, newest.next_offset) AS pending,
        coalesce(least(progress.processing, newest.next_offset - backlog.pending_from), 0) AS processing,
        progress.failed, oldest.oldest_us_le, newest.created_us AS newest_us,
@@ -27,7 +27,7 @@ LEFT JOIN LATERAL (
   ORDER BY segment.base_offset DESC LIMIT 1
 ) AS newest ON true
 LEFT JOIN LATERAL (
-  SELECT segment.base_offset, substring(segment.payload FROM 6 FOR 8) AS oldest_us_le
+  SELECT queen.first_offset(base_offset, count, payload), substring(segment.payload FROM 6 FOR 8) AS oldest_us_le
   FROM queen.durable_segment AS segment
   WHERE segment.partition_id = page.id ORDER BY segment.base_offset LIMIT 1
 ) AS oldest ON true
@@ -43,6 +43,6 @@ CROSS JOIN LATERAL (
   ) AS cursor ON true
 ) AS progress
 CROSS JOIN LATERAL (
-  SELECT least(greatest(progress.committed, page.expired_before, oldest.base_offset), newest.next_offset) AS pending_from
+  SELECT least(greatest(progress.committed, page.expired_before, oldest.first_offset), newest.next_offset) AS pending_from
 ) AS backlog
 ORDER BY page.name

@@ -67,7 +67,7 @@ WITH clock AS MATERIALIZED (
 ), extents AS MATERIALIZED (
   SELECT page.id AS queue_id, part.id, newest.next_offset, newest.base_offset AS newest_base,
          newest.created_us AS newest_us, newest.count AS newest_count, newest.bytes AS newest_bytes,
-         oldest.base_offset AS first_offset, part.expired_before, part.positions, part.holes
+         oldest.first_offset, part.expired_before, part.positions, part.holes
   FROM page
   CROSS JOIN LATERAL (
     SELECT stored.id, stored.expired_before, stored.positions, stored.holes
@@ -84,7 +84,7 @@ WITH clock AS MATERIALIZED (
     ORDER BY segment.base_offset DESC LIMIT 1
   ) AS newest ON true
   LEFT JOIN LATERAL (
-    SELECT segment.base_offset FROM queen.durable_segment AS segment
+    SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment AS segment
     WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
   ) AS oldest ON true
   LIMIT $12::bigint + 1

@@ -39,7 +39,7 @@ WITH clock AS MATERIALIZED (
   GROUP BY cur.partition_id
 ), extents AS MATERIALIZED (
   SELECT page.id AS queue_id, page.name AS queue, part.id, part.name, newest.next_offset,
-         oldest.base_offset AS first_offset, part.expired_before, part.positions, part.holes
+         oldest.first_offset, part.expired_before, part.positions, part.holes
   FROM page
   CROSS JOIN LATERAL (
     SELECT stored.id, stored.name, stored.expired_before, stored.positions, stored.holes
@@ -55,7 +55,7 @@ WITH clock AS MATERIALIZED (
     ORDER BY segment.base_offset DESC LIMIT 1
   ) AS newest ON true
   LEFT JOIN LATERAL (
-    SELECT segment.base_offset FROM queen.durable_segment AS segment
+    SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment AS segment
     WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
   ) AS oldest ON true
   LIMIT $5::bigint + 1

@@ -7,8 +7,9 @@
 -- when a consumed segment of the scanned partitions will be old enough. Nothing else in them can be
 -- deleted before the queue changes.
 --
--- This can run beside the engine, because no batch depends on the deleted rows: the last segment and
--- the dedup window are kept, and a group that seeks backwards reads whatever remains.
+-- This can run beside the engine, because no batch depends on the deleted rows: the dedup window is
+-- kept, and a group that seeks backwards reads whatever remains. The last segment records where the
+-- partition ends, so it is only emptied; see queen.first_offset.
 CREATE OR REPLACE FUNCTION queen.apply_retention(
   INOUT at_queue bigint, INOUT at_partition text, rows_max integer, partitions_max integer,
   queue_ids bigint[] DEFAULT NULL,
@@ -71,10 +72,12 @@ BEGIN
       WHERE group_row.tenant = queue_row.tenant AND group_row.queue = queue_row.name;
       consumed := coalesce(consumed, partition_row.expired_before, 0);
       LOOP
-        SELECT base_offset + count AS next_offset, created_us + queue_row.age_us AS due_us
+        SELECT base_offset, base_offset + count AS next_offset, created_us + queue_row.age_us AS due_us,
+          octet_length(payload) = 0 AS is_empty
         INTO oldest_row FROM queen.durable_segment
-        WHERE partition_id = partition_row.id AND base_offset < last_base ORDER BY base_offset LIMIT 1;
+        WHERE partition_id = partition_row.id AND base_offset <= last_base ORDER BY base_offset LIMIT 1;
         EXIT WHEN NOT FOUND OR oldest_row.next_offset > consumed;
+        EXIT WHEN oldest_row.base_offset = last_base AND oldest_row.is_empty;
         IF oldest_row.due_us >= now_us THEN
           IF due_queues[cardinality(due_queues)] IS DISTINCT FROM at_queue THEN
             due_queues := due_queues || at_queue;
@@ -85,15 +88,21 @@ BEGIN
         SELECT oldest.base_offset, oldest.base_offset + oldest.count AS next_offset INTO boundary
         FROM (
           SELECT base_offset, count, created_us FROM queen.durable_segment
-          WHERE partition_id = partition_row.id AND base_offset < last_base
+          WHERE partition_id = partition_row.id AND base_offset <= last_base
           ORDER BY base_offset LIMIT rows_max - removed
         ) AS oldest
         WHERE oldest.created_us < now_us - queue_row.age_us AND oldest.base_offset + oldest.count <= consumed
         ORDER BY oldest.base_offset DESC LIMIT 1;
         EXIT WHEN NOT FOUND;
-        DELETE FROM queen.durable_segment WHERE partition_id = partition_row.id AND base_offset <= boundary.base_offset;
+        DELETE FROM queen.durable_segment
+        WHERE partition_id = partition_row.id AND base_offset <= least(boundary.base_offset, last_base - 1);
         GET DIAGNOSTICS deleted = ROW_COUNT;
         removed := removed + deleted;
+        IF boundary.base_offset = last_base THEN
+          UPDATE queen.durable_segment SET hashes = '', payload = ''
+          WHERE partition_id = partition_row.id AND base_offset = last_base;
+          removed := removed + 1;
+        END IF;
         partition_ids := partition_ids || partition_row.id;
         offsets := offsets || boundary.next_offset;
         -- Leave at_partition unchanged, as this partition may have more to delete.

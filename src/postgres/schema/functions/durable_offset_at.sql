@@ -33,6 +33,9 @@ BEGIN
   END LOOP;
   SELECT base_offset, count, payload INTO STRICT probe FROM queen.durable_segment
   WHERE partition_id = target_partition AND base_offset = high;
+  IF octet_length(probe.payload) = 0 THEN
+    RETURN high + probe.count;
+  END IF;
   -- Record header, little-endian: length excluding itself (4 bytes), flags (1), timestamp (8).
   FOR record_index IN 0 .. probe.count - 2 LOOP
     EXIT WHEN position + 13 > octet_length(probe.payload);

@@ -1,4 +1,4 @@
--- Finds idle partitions in queues with retention. Retention keeps the last segment of each
+-- Finds idle partitions in queues with retention. Retention only empties the last segment of each
 -- partition, so short-lived partitions would otherwise accumulate.
 --
 -- One call resumes after (at_queue, at_partition), scans up to partitions_max partitions and returns

@@ -10,7 +10,8 @@ DECLARE
   newest record;
   consumers record;
 BEGIN
-  SELECT base_offset, base_offset + count AS next_offset, created_us INTO newest FROM queen.durable_segment
+  SELECT base_offset, base_offset + count AS next_offset, created_us, octet_length(payload) = 0 AS is_empty
+  INTO newest FROM queen.durable_segment
   WHERE partition_id = target_partition ORDER BY base_offset DESC LIMIT 1;
   IF NOT FOUND OR newest.created_us >= since_us THEN
     RETURN false;
@@ -28,13 +29,13 @@ BEGIN
     RETURN false;
   END IF;
   SELECT count(*) AS number, bool_and(coalesce((
-    SELECT cursor_row.committed >= newest.next_offset AND cursor_row.settled_us < since_us
+    SELECT (newest.is_empty OR cursor_row.committed >= newest.next_offset) AND cursor_row.settled_us < since_us
     FROM queen.durable_cursor AS cursor_row
     WHERE cursor_row.group_id = group_row.id AND cursor_row.partition_id = target_partition
-  ), false)) AS are_done
+  ), newest.is_empty)) AS are_done
   INTO consumers FROM queen.durable_group AS group_row
   WHERE group_row.tenant = queue_tenant AND group_row.queue = queue_name;
   RETURN CASE consumers.number
-    WHEN 0 THEN coalesce(newest.next_offset <= expired_before, false) ELSE consumers.are_done
+    WHEN 0 THEN newest.is_empty OR coalesce(newest.next_offset <= expired_before, false) ELSE consumers.are_done
   END;
 END $$;

@@ -21,5 +21,7 @@ BEGIN
     messages := array_append(messages, message);
     start := start + length(message);
   END LOOP;
-  RETURN (SELECT string_agg(part, ''::bytea ORDER BY n) FROM unnest(messages) WITH ORDINALITY AS parts (part, n));
+  RETURN (
+    SELECT coalesce(string_agg(part, ''::bytea ORDER BY n), '') FROM unnest(messages) WITH ORDINALITY AS parts (part, n)
+  );
 END $$;

@@ -7,7 +7,8 @@ SELECT coalesce(sum(queen.count_live(p.positions, p.holes, backlog.start, (
 FROM queen.durable_queue AS q, queen.durable_partition AS p
 CROSS JOIN LATERAL (
   SELECT greatest(p.expired_before, (
-    SELECT base_offset FROM queen.durable_segment WHERE partition_id = p.id ORDER BY base_offset LIMIT 1
+    SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment
+    WHERE partition_id = p.id ORDER BY base_offset LIMIT 1
   ), (
     SELECT min(coalesce((
       SELECT committed FROM queen.durable_cursor WHERE group_id = g.id AND partition_id = p.id

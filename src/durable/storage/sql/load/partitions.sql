@@ -2,7 +2,7 @@
 -- The cursors are omitted if the queue has more than $3 groups.
 -- A partition's first and last offsets are read from the two ends of the segment index.
 SELECT key.n, p.id, p.queue_id, p.name, p.expired_before, p.expired,
-  coalesce(oldest.base_offset, 0) AS first_offset,
+  coalesce(oldest.first_offset, 0) AS first_offset,
   coalesce(newest.base_offset + newest.count, 0) AS next_offset,
   coalesce(newest.created_us, 0) AS written_us,
   cardinality(groups.ids) > $3 AS omits_cursors, c.*
@@ -14,7 +14,7 @@ CROSS JOIN LATERAL (
   OFFSET 0
 ) AS p
 LEFT JOIN LATERAL (
-  SELECT base_offset FROM queen.durable_segment
+  SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment
   WHERE partition_id = p.id ORDER BY base_offset LIMIT 1
 ) AS oldest ON true
 LEFT JOIN LATERAL (

@@ -60,8 +60,8 @@ fn deletes_only_what_every_group_has_consumed() {
     let slow = fixture.register(QUEUE, "slow", StartPosition::All);
     fixture.set_cursor(slow, ids[0], cursor_at(3));
     fixture.set_cursor(slow, ids[1], cursor_at(8));
-    // The last segment stays, because it records where the partition ends.
-    assert_eq!(fixture.scan(ScanKind::Consumed), [(ids[0], 3), (ids[1], 7)]);
+    // The row of the last segment stays, because it records where the partition ends.
+    assert_eq!(fixture.scan(ScanKind::Consumed), [(ids[0], 3), (ids[1], 8)]);
     assert_eq!(fixture.base_offsets(ids[0], 0..8), [3, 4, 5, 6, 7]);
     assert_eq!(fixture.counts(), "1 3 14 5 0");
 }
@@ -82,14 +82,14 @@ fn keeps_recent_messages_and_the_dedup_window() {
     fixture.configure(|options| {
         (options.retention_s, options.completed_retention_s) = (100 * YEAR_S, 1)
     });
-    assert_eq!(fixture.scan(ScanKind::Consumed), [(ids[0], 7)]);
+    assert_eq!(fixture.scan(ScanKind::Consumed), [(ids[0], 8)]);
 }
 
 #[test]
 fn steps_are_bounded_in_rows_and_partitions() {
     let (mut fixture, _) = Fixture::aged(5);
     fixture.register(QUEUE, "g", StartPosition::New);
-    assert_eq!(fixture.round(ScanKind::Consumed, 3).len(), 35_usize.div_ceil(3));
+    assert_eq!(fixture.round(ScanKind::Consumed, 3).len(), 40_usize.div_ceil(3));
     assert_eq!(fixture.counts(), "1 5 5 5 0");
     // Removing a partition writes three rows.
     assert!(fixture.round(IDLE, 6).iter().map(Vec::len).eq([2, 2, 1]));
@@ -101,9 +101,9 @@ fn steps_are_bounded_in_rows_and_partitions() {
 fn partitions_in_use_are_not_idle() {
     let (mut fixture, ids) = Fixture::aged(6);
     let group = fixture.register(QUEUE, "g", StartPosition::New);
+    fixture.set_cursor(group, ids[0], cursor_at(7));
     fixture.scan(ScanKind::Consumed);
     assert_eq!(fixture.scan(ScanKind::Idle(Duration::from_secs(100 * u64::from(YEAR_S)))), []);
-    fixture.set_cursor(group, ids[0], cursor_at(7));
     fixture.commit(&WriteSet {
         dead_letters: vec![dead_letter(QUEUE_ID, ids[1], 0)],
         ..append(ids[2], 8, 1)
@@ -116,7 +116,7 @@ fn partitions_in_use_are_not_idle() {
     assert_eq!(fixture.scan(IDLE), []);
     fixture.configure(|_| {});
     fixture.register(QUEUE, "late", StartPosition::All);
-    assert_eq!(fixture.scan(IDLE), []);
+    assert_eq!(fixture.scan(IDLE), [(ids[5], 8)], "it has no message for the group");
 }
 
 #[test]

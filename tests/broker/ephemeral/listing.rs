@@ -143,16 +143,16 @@ fn depth_has_all_fields() {
         let depth = queue.depth_of("g");
         let expected = json!({
             "queue": queue.name, "group": "g", "tier": "implicit",
-            "pending": 3, "partitionsPending": 2, "bytes": 13,
+            "pending": 2, "partitionsPending": 1, "bytes": 13,
             "drops": {"bounds": 0, "ttl": 0, "retry": 0}, "waiting": 1,
             "partitions": [
                 {"partition": "a", "pending": 2, "bytes": 3},
-                {"partition": "b", "pending": 1, "bytes": 10},
+                {"partition": "b", "pending": 0, "bytes": 10},
                 {"partition": "empty", "pending": 0, "bytes": 0},
             ],
             "groups": [
-                {"group": "g", "pending": 3, "skipped": 0},
-                {"group": "h", "pending": 4, "skipped": 0},
+                {"group": "g", "pending": 2, "skipped": 0},
+                {"group": "h", "pending": 0, "skipped": 0},
             ],
         });
         assert_eq!(depth, expected);

@@ -8,6 +8,7 @@
 // The threads that the server starts, and the values that it exchanges with them.
 pub mod api;
 pub mod clock;
+pub mod disk_reserve;
 pub mod engine;
 pub mod meter;
 pub mod permissions;

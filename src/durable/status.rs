@@ -9,6 +9,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use hashbrown::HashMap;
 
 use super::clock::ClockStatus;
+use super::disk_reserve::DiskReserve;
 use super::meter::{Meter, Traffic};
 use crate::queue_meter::{QueueEvents, QueueMeter};
 use crate::types::tenant_hash;
@@ -156,7 +157,8 @@ pub struct EngineStatus {
     pub dedup_misses: LocalCounter,
     pub waiting_pops: Arc<WaitingPops>,
     pub spooled_partitions: Arc<SpooledPartitions>,
-    /// Shared by the engines of all log groups, as are `pauses_loaded` and `policies`.
+    /// Shared by the engines of all log groups, as are the next three fields.
+    pub disk_reserve: Arc<DiskReserve>,
     pauses: Arc<ArcSwap<Pauses>>,
     pauses_loaded: Arc<AtomicBool>,
     policies: Arc<ArcSwap<Policies>>,
@@ -178,6 +180,7 @@ impl EngineStatus {
             pauses: shared.pauses.clone(),
             pauses_loaded: shared.pauses_loaded.clone(),
             policies: shared.policies.clone(),
+            disk_reserve: Arc::clone(&shared.disk_reserve),
             ..EngineStatus::default()
         };
         log_groups.all().map(status).map(Arc::new).collect()

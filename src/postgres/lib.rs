@@ -25,8 +25,8 @@ pub use availability::{Backoff, EndpointState};
 pub use connection::CANCEL_TIMEOUT_MS;
 pub use embedded::{
     Address, ClientTools, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, Progress,
-    Started, Stopped, address_in, default_data_dir, find_client_tools, find_installations,
-    lacks_cluster, shared_buffers_mb,
+    Started, Stopped, Volume, VolumeSpace, address_in, default_data_dir, find_client_tools,
+    find_installations, lacks_cluster, shared_buffers_mb,
 };
 pub use error::DbError;
 pub use options::ConnectOptions;

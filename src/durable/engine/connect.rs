@@ -190,7 +190,8 @@ impl Engine {
     /// Starts the embedded server unless it is already running.
     fn start_embedded(&mut self, config: EmbeddedConfig) -> Result<ConnectOptions, EmbeddedError> {
         if self.embedded.is_none() {
-            self.embedded = Some(EmbeddedPostgres::open(config)?);
+            let server = self.embedded.insert(EmbeddedPostgres::open(config)?);
+            self.config.status.disk_reserve.watch(server.volume());
             self.responder.spooler.recover();
         }
         let server = self.embedded.as_mut().expect("opened above");

@@ -3,18 +3,26 @@
 //! A successful commit does not show that there is space again, because small ones fit in pages
 //! that are already allocated. The condition therefore ends only when a probe can write a new file.
 
+use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use super::EngineConfig;
+use crate::disk_reserve::DISK_FULL;
 use crate::storage::Storage;
-use queen_postgres::{ConnectionStatus, DbError};
+use queen_postgres::{ConnectionStatus, DbError, EmbeddedPostgres, Session};
 
 /// How long after the last failure the disk is probed.
 const PROBE_DELAY: Duration = Duration::from_secs(3);
+
+const RECOVERY_PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct DiskWatch {
     /// When a statement last failed for lack of space. `None` unless the disk counts as full.
     failed_at: Option<Instant>,
+    /// The thread that recovers space on the embedded server's disk.
+    recovery: Option<JoinHandle<()>>,
 }
 
 impl DiskWatch {
@@ -24,6 +32,33 @@ impl DiskWatch {
             let reason = format!("the database's disk is full; free or add space: {error}");
             connection.set_disk_full(Some(reason));
         }
+    }
+
+    /// Marks the embedded server's disk as full at its reserve, and tries to recover space before.
+    pub(super) fn check_reserve(&mut self, server: &EmbeddedPostgres, config: &EngineConfig) {
+        let reserve = Arc::clone(&config.status.disk_reserve);
+        if reserve.is_full() && self.failed_at.replace(Instant::now()).is_none() {
+            config.status.connection.set_disk_full(Some(DISK_FULL.to_owned()));
+        }
+        if !reserve.usage().is_some_and(|usage| usage.is_nearly_full() || usage.space.is_low())
+            || self.recovery.as_ref().is_some_and(|thread| !thread.is_finished())
+        {
+            return;
+        }
+        let (Some(options), rules) = (config.endpoint.get(), config.rules) else {
+            return;
+        };
+        server.write_settings();
+        let recover = move || {
+            let started = Instant::now();
+            let recovered = Session::open(&options, &rules, &mut || true)
+                .and_then(|session| reserve.recover_space(&mut Storage::new(session, 0)?));
+            if let Err(error) = recovered {
+                tracing::warn!("cannot recover disk space, will retry: {error}");
+            }
+            std::thread::sleep(RECOVERY_PAUSE + started.elapsed());
+        };
+        self.recovery = std::thread::Builder::new().name("vacuum".into()).spawn(recover).ok();
     }
 
     pub(super) fn is_probe_due(&self) -> bool {

@@ -172,6 +172,9 @@ impl Engine {
             self.ping();
         }
         self.report_clock_offset();
+        if let Some(embedded) = &self.embedded {
+            self.disk.check_reserve(embedded, &self.config);
+        }
         if self.disk.is_probe_due() {
             self.probe_disk();
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{EngineConfig, EngineRequest, Leadership};
+use crate::disk_reserve::DISK_FULL;
 use crate::spool::spooler::{PushToSpool, Spooler};
 use crate::status::EngineStatus;
 use crate::types::{Command, Reply};
@@ -53,7 +54,19 @@ impl Responder {
         {
             return self.send(request.request_id, Err(RequestError::NotLeader));
         }
+        if is_push && self.status.disk_reserve.is_full() {
+            return self.reject_for_disk(request.request_id);
+        }
         self.fail(request, reason.to_owned(), false);
+    }
+
+    /// Rejects a request for lack of space. A spool would use the reserve, at once or when it is replayed.
+    pub(super) fn reject_for_disk(&mut self, request_id: RequestId) {
+        let reason = DISK_FULL.to_owned();
+        self.send(
+            request_id,
+            Err(RequestError::DurableUnavailable { reason, outcome_unknown: false }),
+        );
     }
 
     /// Handles a request that may have been committed. A local push is spooled, and replay stores

@@ -73,7 +73,9 @@ impl Engine {
         };
         let pauses_loaded = self.config.status.pauses_loaded();
         let pauses = self.config.status.pauses();
-        leader.scheduler.fires_timers = pauses_loaded && !pauses.timer_firing && !pauses.pushes;
+        let disk = &self.config.status.disk_reserve;
+        leader.scheduler.fires_timers =
+            pauses_loaded && !pauses.timer_firing && !pauses.pushes && !disk.is_full();
         let cache = &mut leader.scheduler.cache;
         if pauses_loaded {
             cache.set_policies(self.config.status.policies());
@@ -90,7 +92,10 @@ impl Engine {
         let skips_queue = self.config.settings.has_tenancy && leader.scheduler.runnable() > 0;
         if pauses_loaded && (skips_queue || leader.scheduler.runnable() < RUNNABLE_MAX) {
             let spooled = &self.config.status.spooled_partitions;
-            let is_replaying = has_spool && !pauses.pushes && self.replay.retry_at.is_none();
+            let is_replaying = has_spool
+                && !pauses.pushes
+                && self.replay.retry_at.is_none()
+                && disk.admits_replay();
             let requests = if is_replaying {
                 self.queue.take_during_replay(spooled)
             } else if skips_queue {
@@ -99,7 +104,9 @@ impl Engine {
                 self.queue.take_batch()
             };
             for request in requests {
-                if pauses.pushes && request.command.pushes() {
+                if !disk.admit(request.command.stored_bytes()) {
+                    self.responder.reject_for_disk(request.request_id);
+                } else if pauses.pushes && request.command.pushes() {
                     self.responder.reject_or_spool(
                         request,
                         "durable pushes are paused by the operator; retry later",

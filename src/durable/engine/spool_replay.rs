@@ -75,7 +75,8 @@ impl Engine {
             && self.replay.retry_at.is_none_or(|at| at <= Instant::now())
             && (self.leader.is_some() || self.config.leadership.role() == Role::Follower)
             && self.config.status.pauses_loaded()
-            && !self.config.status.pauses().pushes;
+            && !self.config.status.pauses().pushes
+            && self.config.status.disk_reserve.admits_replay();
         if is_due && let Err(error) = self.start_replay_step() {
             self.finish_replay_step(Err(error.to_string()));
         }

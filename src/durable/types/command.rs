@@ -8,7 +8,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::{
-    Cycle, DueStep, KvOp, Lifetime, LockOp, OptionChanges, Record, Replay, RetentionStep,
+    Cycle, DueStep, KvAction, KvOp, Lifetime, LockOp, OptionChanges, Record, Replay, RetentionStep,
     SpoolReplay, StreamClaim, TimerOp,
 };
 use crate::admin::AdminOp;
@@ -111,29 +111,48 @@ impl Command {
 
     /// Whether the command appends messages.
     pub fn pushes(&self) -> bool {
-        let is_push = |operation: &TransactionOp| matches!(operation, TransactionOp::Push(_));
-        match self {
-            Command::Push(_) | Command::Replay(_) => true,
-            Command::Transaction(transaction) => transaction.operations.iter().any(is_push),
-            Command::Cycle(cycle) => cycle.transaction.operations.iter().any(is_push),
-            _ => false,
-        }
+        matches!(self, Command::Push(_) | Command::Replay(_))
+            || self.pushed_items().next().is_some()
     }
 
-    /// The `partition_hash` of each partition that the command's new messages go to.
-    pub fn pushed_partitions(&self, tenant: TenantId) -> Vec<u64> {
+    fn pushed_items(&self) -> impl Iterator<Item = &PushItem> {
         let (items, operations): (&[PushItem], &[TransactionOp]) = match self {
             Command::Push(items) => (items, &[]),
             Command::Transaction(transaction) => (&[], &transaction.operations),
             Command::Cycle(cycle) => (&[], &cycle.transaction.operations),
-            _ => return Vec::new(),
+            _ => (&[], &[]),
         };
         let in_transaction = operations.iter().filter_map(|operation| match operation {
             TransactionOp::Push(item) => Some(item),
             TransactionOp::Ack(_) => None,
         });
+        items.iter().chain(in_transaction)
+    }
+
+    /// Roughly the size of the messages, keys and timers that the command stores; 0 if it stores none.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        const ROW_BYTES: usize = 128;
+        let (kv, _, timers) = self.state_ops();
+        let messages = self.pushed_items().map(|item| item.payload.len());
+        let values = kv.iter().filter_map(|op| match &op.action {
+            KvAction::Put { value, .. } => Some(value.len()),
+            KvAction::Incr(_) => Some(0),
+            _ => None,
+        });
+        let timers = timers.iter().filter_map(|op| Some(op.schedule()?.payload.len()));
+        let replayed = matches!(self, Command::Replay(_)).then_some(0);
+        messages
+            .chain(values)
+            .chain(timers)
+            .chain(replayed)
+            .map(|bytes| (ROW_BYTES + bytes) as u64)
+            .sum()
+    }
+
+    /// The `partition_hash` of each partition that the command's new messages go to.
+    pub fn pushed_partitions(&self, tenant: TenantId) -> Vec<u64> {
         let mut previous = None;
-        (items.iter().chain(in_transaction))
+        (self.pushed_items())
             .map(|item| (&item.queue, &item.partition))
             .filter(|&names| previous.replace(names) != Some(names))
             .map(|(queue, partition)| partition_hash(tenant, queue, partition))

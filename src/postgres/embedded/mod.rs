@@ -21,6 +21,7 @@ mod server;
 mod server_log;
 mod settings;
 mod socket_dir;
+mod volume;
 
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ pub use postmaster::Stopped;
 pub use progress::Progress;
 pub use server::{Address, EmbeddedConfig, EmbeddedPostgres, Started, address_in};
 pub use settings::shared_buffers_mb;
+pub use volume::{Volume, VolumeSpace};
 
 /// How long to wait for the processes of a previous server to exit and release its files.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);

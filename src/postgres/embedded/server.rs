@@ -11,8 +11,8 @@ use super::postmaster::{Postmaster, StartupOutcome, clean_up_dead_server, kill_o
 use super::progress::StartupMonitor;
 use super::server_log::ServerLog;
 use super::{
-    CLEANUP_TIMEOUT, DATABASE, EmbeddedError, Installation, PORT, Progress, Stopped, USER, create,
-    settings, socket_dir,
+    CLEANUP_TIMEOUT, DATABASE, EmbeddedError, Installation, PORT, Progress, Stopped, USER, Volume,
+    create, settings, socket_dir,
 };
 
 const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -87,6 +87,7 @@ impl EmbeddedPostgres {
     /// If `config.installations` is empty.
     pub fn open(config: EmbeddedConfig) -> Result<EmbeddedPostgres, EmbeddedError> {
         assert!(!config.installations.is_empty(), "no PostgreSQL installation");
+        Volume::new(&config.data_dir).release_reserve_if_low();
         let dir = DataDir::open(&config.data_dir)?;
         let installation = choose_installation(dir.path(), &config.installations)?;
         let account = &dir.account;
@@ -185,10 +186,7 @@ impl EmbeddedPostgres {
         let cluster = self.dir.cluster();
         clean_up_dead_server(&self.dir)?;
         self.remove_socket_dir();
-        // The server can still start, for example if the operator has made its configuration a link.
-        if let Err(err) = settings::write_memory(&self.dir, self.memory_bytes) {
-            tracing::warn!(%err, "cannot update the memory settings; set shared_buffers in postgresql.conf");
-        }
+        self.write_settings();
         let (log, file) = ServerLog::open(&self.dir)?;
         let socket_dir = self.create_socket_dir()?;
         self.socket_dir = Some(socket_dir.clone());
@@ -218,6 +216,19 @@ impl EmbeddedPostgres {
             kill_orphans(&cluster, Duration::ZERO);
         }
         Ok(Some(err))
+    }
+
+    pub fn volume(&self) -> Volume {
+        Volume::new(self.dir.path())
+    }
+
+    /// Updates the settings that follow from the memory and the free disk space. A running server
+    /// applies the latter when it reloads its configuration.
+    pub fn write_settings(&self) {
+        // The server can still start, for example if the operator has made its configuration a link.
+        if let Err(err) = settings::write_sizes(&self.dir, self.memory_bytes) {
+            tracing::warn!(%err, "cannot update the settings; set shared_buffers and max_wal_size in postgresql.conf");
+        }
     }
 
     /// Returns `None` before the first start and after a stop.

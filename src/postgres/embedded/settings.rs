@@ -1,7 +1,7 @@
 //! The broker's settings for the server.
 //!
-//! Tuning is appended to `postgresql.conf` when a cluster is created. Memory settings are written
-//! to a file of their own at every start. `postgresql.conf` includes that file first, so that its
+//! Tuning is appended to `postgresql.conf` when a cluster is created. Memory and WAL sizes are
+//! written to a file of their own at every start. `postgresql.conf` includes that file first, so that its
 //! other lines and `ALTER SYSTEM` take precedence.
 
 use std::fs::{self, OpenOptions};
@@ -10,6 +10,7 @@ use std::path::Path;
 
 use super::data_dir::{DataDir, open_nofollow};
 use super::error::EmbeddedError;
+use super::volume::{Volume, VolumeSpace};
 
 const MEMORY_FILE: &str = "queen-memory.conf";
 
@@ -23,10 +24,12 @@ const TUNING: &str = "
 bgwriter_delay = 10ms
 bgwriter_lru_maxpages = 1000
 bgwriter_lru_multiplier = 4
-# Checkpoints flush all dirty pages and trigger full-page writes. The default of 1 GB lasts only
-# seconds under large pushes. A higher value costs disk space and crash recovery time.
-max_wal_size = 4GB
 ";
+
+/// The end of [`TUNING`] up to 0.4.0, which would override the size that follows from the volume.
+const FIXED_WAL_SIZE: &str = "crash recovery time.\nmax_wal_size = 4GB\n";
+/// Likewise for the lines of `initdb`.
+const INITDB_WAL_SIZES: &str = "\nmax_wal_size = 1GB\nmin_wal_size = 80MB\n";
 
 /// A push reads only the tail of its partition, and larger values did not improve throughput.
 const BUFFERS_MAX_MB: u64 = 512;
@@ -53,18 +56,24 @@ fn host_buffers_mb() -> u64 {
     ((memory_bytes >> 20) / 8).clamp(128, BUFFERS_MAX_MB)
 }
 
-/// Brings the memory settings up to date. Writes nothing if they already are.
-pub(super) fn write_memory(dir: &DataDir, total_bytes: Option<u64>) -> io::Result<()> {
+/// Brings the memory and WAL sizes up to date. Writes nothing if they already are.
+pub(super) fn write_sizes(dir: &DataDir, total_bytes: Option<u64>) -> io::Result<()> {
     let path = dir.cluster().join(MEMORY_FILE);
-    let settings = render_memory(total_bytes);
+    let settings = render_memory(total_bytes)
+        + &Volume::new(dir.path()).space().map(render_wal).unwrap_or_default();
     if read(&path).ok().as_ref() != Some(&settings) {
         replace(dir, &path, &settings)?;
     }
     let path = dir.cluster().join("postgresql.conf");
-    match with_include(&read(&path)?) {
-        Some(text) => replace(dir, &path, &text),
-        None => Ok(()),
-    }
+    let before = read(&path)?;
+    let text =
+        before.replace(FIXED_WAL_SIZE, "crash recovery time.\n").replace(INITDB_WAL_SIZES, "\n");
+    let text = with_include(&text).unwrap_or(text);
+    if text == before { Ok(()) } else { replace(dir, &path, &text) }
+}
+
+fn render_wal(space: VolumeSpace) -> String {
+    format!("max_wal_size = {}MB\n", space.max_wal_mb())
 }
 
 fn render_memory(total_bytes: Option<u64>) -> String {

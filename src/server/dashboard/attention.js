@@ -18,6 +18,7 @@ const PROBLEMS = {
   degraded: { label: "Degraded", page: brokersPage },
   unreachable_broker: { label: "Unreachable", page: brokersPage },
   paused: { label: "Paused", page: () => "#/switches" },
+  low_disk_space: { label: "Disk space", page: brokersPage },
   full_budget: { label: "Broker limit", page: brokersPage },
   no_workers: { label: "No workers", page: servicePage, list: serviceList },
   failing_service: { label: "Failing service", page: servicePage, list: serviceList },

@@ -8,7 +8,7 @@ use crate::durable::fixture::{
     WAIT_TIMEOUT, durable_broker, wait_until_connected, wait_until_drained,
 };
 use crate::support::data_dir::DataDir;
-use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within};
+use crate::support::{Broker, BrokerBuilder, Database, Response, Server, eventually_within};
 
 fn reports_full_disk(broker: &Broker) -> bool {
     let health = broker.plain_client().get("/health").json();
@@ -83,5 +83,80 @@ fn embedded_database_and_spool_report_their_space() {
         assert_eq!(size_bytes, (disk.f_blocks * disk.f_frsize) as f64);
         assert!((1.0..size_bytes).contains(&sample("queen_disk_free_bytes")));
     }
+    broker.terminate();
+}
+
+fn embedded_broker(data_dir: &DataDir) -> Broker {
+    let builder =
+        BrokerBuilder::any().set("QUEEN_DURABLE", "on").set("QUEEN_ALLOW_FSYNC_OFF", "on");
+    builder.set("RETENTION_INTERVAL", 100).set("QUEEN_DATA_DIR", data_dir.data().display()).start()
+}
+
+/// Pushes 1 MB to the queue `bulk`, and a message to `kept`, which keeps the table from shrinking.
+fn push_megabyte(broker: &Broker) -> Response {
+    let item = |queue, bytes| json!({"queue": queue, "payload": "x".repeat(bytes)});
+    let items = [item("bulk", 1_000_000), item("kept", 10_000)];
+    broker.plain_client().post("/api/v1/push", &json!({"items": items}))
+}
+
+fn delete_bulk(broker: &Broker) {
+    eventually_within(WAIT_TIMEOUT, "the queue is deleted", || {
+        broker.plain_client().delete("/api/v1/resources/queues/bulk").status == 200
+    });
+}
+
+#[test]
+#[ignore = "slow; needs mount"]
+fn deleting_a_queue_recovers_a_full_embedded_database() {
+    let mut data_dir = DataDir::empty();
+    data_dir.mount("250m");
+    data_dir.copy_template_cluster();
+    let mut broker = embedded_broker(&data_dir);
+    let mut accepted = 0;
+    for round in 0..3 {
+        wait_until_connected(&broker);
+        let (before, mut warned_at) = (accepted, None);
+        while !reports_full_disk(&broker) || accepted < before + 50 {
+            eventually_within(WAIT_TIMEOUT, "a push is accepted, or the disk is full", || {
+                let is_accepted = push_megabyte(&broker).status == 201;
+                accepted += usize::from(is_accepted);
+                is_accepted || (accepted >= before + 50 && reports_full_disk(&broker))
+            });
+            let items = broker.plain_client().get("/api/v1/activity/attention").json();
+            warned_at =
+                warned_at.or(items.to_string().contains("low_disk_space").then_some(accepted));
+        }
+        assert!(warned_at.is_some_and(|at| at + 10 < accepted), "{warned_at:?} of {accepted}");
+        if round == 1 {
+            broker.terminate();
+            broker = embedded_broker(&data_dir);
+        }
+        delete_bulk(&broker);
+    }
+    wait_until_drained(&broker);
+    let popped = broker.plain_client().get("/api/v1/pop/queue/kept?batch=1000").expect(200);
+    assert_eq!(popped["messages"].as_array().unwrap().len(), accepted);
+    broker.terminate();
+}
+
+#[test]
+#[ignore = "needs mount"]
+fn reserve_file_lets_the_database_start_on_a_disk_that_another_program_has_filled() {
+    let mut data_dir = DataDir::empty();
+    data_dir.mount("160m");
+    data_dir.copy_template_cluster();
+    let broker = embedded_broker(&data_dir);
+    wait_until_connected(&broker);
+    push_megabyte(&broker).expect(201);
+    broker.terminate();
+
+    let filler = data_dir.fill();
+    let broker = embedded_broker(&data_dir);
+    delete_bulk(&broker);
+    let error = push_megabyte(&broker).expect(503);
+    assert!(error["error"].to_string().contains("delete queues"), "{error}");
+    fs::remove_file(filler).unwrap();
+    eventually_within(WAIT_TIMEOUT, "a push is accepted", || push_megabyte(&broker).status == 201);
+    assert!(data_dir.data().join("reserve").exists());
     broker.terminate();
 }

@@ -27,6 +27,7 @@ pub(super) enum Kind {
     UnreachableBroker,
     Paused,
     FullBudget,
+    LowDiskSpace,
     NoWorkers,
     FailingService,
     ServiceTimeouts,

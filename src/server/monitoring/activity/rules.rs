@@ -349,6 +349,14 @@ pub(super) fn broker_items(
             items.push(Item::new(Kind::FullBudget, severity, cause, remedy));
         }
     }
+    let disk = broker.status.engines.first().and_then(|engine| engine.disk_reserve.usage());
+    if let Some(disk) = disk.filter(|disk| disk.is_nearly_full()) {
+        let [room, size] =
+            [disk.room_bytes(), disk.space.size_bytes].map(|it| with_commas(it >> 20));
+        let cause = format!("The database's disk has {room} of {size} MiB left for new data.");
+        let remedy = "Delete queues or dead letters, set a shorter retention, or add space.";
+        items.push(Item::new(Kind::LowDiskSpace, Severity::Warning, cause, remedy));
+    }
     let mut add_spool = |owner: String, messages: u64, remedy: &str| {
         let count = if shows_counts { counted(messages, "message") } else { "messages".into() };
         let cause = format!("The spool of {owner} holds {count} that consumers cannot see yet.");

@@ -45,7 +45,6 @@ fn cluster_is_created_and_survives_restart() {
         ("listen_addresses", ""),
         ("fsync", "on"),
         ("bgwriter_delay", "10ms"),
-        ("max_wal_size", "4GB"),
     ] {
         assert_eq!(show(&mut client, setting), value, "{setting}");
     }

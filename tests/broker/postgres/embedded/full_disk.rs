@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::support::data_dir::{DataDir, STOP_TIMEOUT, rows, start, try_start, write_row};
+use crate::support::data_dir::{DataDir, STOP_TIMEOUT, connect, rows, start, try_start, write_row};
 use queen_postgres::{EmbeddedError, Started, Stopped};
 
 #[test]
@@ -19,6 +19,8 @@ fn reports_full_disk_and_recovers() {
 
     data_dir.resize("120m");
     assert_eq!(start(&mut cluster), Started::Created);
+    let wal = connect(&cluster.address().unwrap()).query_one("SHOW max_wal_size", &[]).unwrap();
+    assert_eq!(wal.get::<_, &str>(0), "32MB");
     write_row(&cluster);
     // Stop cleanly so that the next start has to create files.
     assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);

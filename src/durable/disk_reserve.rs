@@ -1,0 +1,143 @@
+//! Keeps new data out of the last part of the embedded server's disk, so that data can still be deleted.
+//!
+//! PostgreSQL stops when it cannot write WAL, which deletions need too. Below the *reserve*, the
+//! engines therefore refuse requests that add data, and a thread vacuums and checkpoints. That returns
+//! space to the file system only from the end of a table. The rest is *reusable*, and admits new data
+//! as long as half of the reserve is free.
+
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwapOption;
+
+use crate::storage::Storage;
+use queen_metrics::lock;
+use queen_postgres::{DbError, Volume, VolumeSpace};
+
+pub(crate) const DISK_FULL: &str = "the database's disk is full apart from its reserve; delete queues \
+    or other data, or add space";
+
+const MEASURE_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Data is written to both the WAL and a table.
+const WRITE_AMPLIFICATION: u64 = 2;
+
+/// With less room than this the disk counts as full, so that the state does not keep changing.
+const ROOM_BYTES_MIN: u64 = 4 << 20;
+
+/// Shared by the engines of all log groups. With an external server, it admits everything.
+#[derive(Debug, Default)]
+pub struct DiskReserve {
+    volume: OnceLock<Volume>,
+    usage: Mutex<DiskUsage>,
+    published: ArcSwapOption<DiskUsage>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DiskUsage {
+    pub space: VolumeSpace,
+    reusable_bytes: u64,
+    measured_at: Option<Instant>,
+    /// The data that has been admitted since `measured_at`, in bytes on disk.
+    admitted_bytes: u64,
+}
+
+impl DiskUsage {
+    fn has_half_reserve(&self) -> bool {
+        self.space.free_bytes >= self.space.reserve_bytes() / 2
+    }
+
+    /// The space that new data may use.
+    pub fn room_bytes(&self) -> u64 {
+        let reusable_bytes = if self.has_half_reserve() { self.reusable_bytes } else { 0 };
+        self.space.free_bytes.saturating_sub(self.space.reserve_bytes()) + reusable_bytes
+    }
+
+    fn is_full(&self) -> bool {
+        self.room_bytes() < ROOM_BYTES_MIN
+    }
+
+    /// Whether to warn: a tenth of the disk is left, or a quarter of a small one.
+    pub fn is_nearly_full(&self) -> bool {
+        let size_bytes = self.space.size_bytes;
+        self.room_bytes() < (size_bytes / 4).min(1 << 30).max(size_bytes / 10)
+    }
+
+    fn admit(&mut self, bytes: u64) -> bool {
+        let disk_bytes = WRITE_AMPLIFICATION * bytes;
+        // A little of the reserve may be used, so that small requests fail only on a full disk.
+        if self.is_full() || self.admitted_bytes + disk_bytes > self.room_bytes() + ROOM_BYTES_MIN {
+            return false;
+        }
+        self.admitted_bytes += disk_bytes;
+        self.reusable_bytes = self.reusable_bytes.saturating_sub(bytes);
+        true
+    }
+}
+
+impl DiskReserve {
+    pub(crate) fn watch(&self, volume: Volume) {
+        let _ = self.volume.set(volume);
+    }
+
+    fn with_usage<T>(&self, read: impl FnOnce(&mut DiskUsage) -> T) -> Option<T> {
+        let volume = self.volume.get()?;
+        let mut usage = lock(&self.usage);
+        if usage.measured_at.is_none_or(|at| at.elapsed() >= MEASURE_INTERVAL) {
+            volume.update_reserve_file();
+            usage.space = volume.space()?;
+            usage.measured_at = Some(Instant::now());
+            usage.admitted_bytes = 0;
+            self.published.store(Some(Arc::new(*usage)));
+        }
+        Some(read(&mut usage))
+    }
+
+    /// The last measurement. Unlike the other methods, this never waits for the file system.
+    pub fn usage(&self) -> Option<DiskUsage> {
+        self.published.load().as_deref().copied()
+    }
+
+    /// Returns whether a request may store `bytes`.
+    pub(crate) fn admit(&self, bytes: u64) -> bool {
+        bytes == 0 || self.with_usage(|usage| usage.admit(bytes)).unwrap_or(true)
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.with_usage(|usage| usage.is_full()).unwrap_or(false)
+    }
+
+    /// A replay may use half of the reserve, because the spool often shares the disk, and is freed by it.
+    pub(crate) fn admits_replay(&self) -> bool {
+        self.with_usage(|usage| usage.has_half_reserve()).unwrap_or(true)
+    }
+
+    /// Measures the reusable space, after vacuuming if little is known. May take minutes.
+    pub(crate) fn recover_space(&self, storage: &mut Storage) -> Result<(), DbError> {
+        if self.usage().is_some_and(|it| it.room_bytes() < it.space.reserve_bytes() / 2) {
+            storage.vacuum()?;
+        }
+        let reusable_bytes = storage.reusable_bytes()?;
+        lock(&self.usage).reusable_bytes = reusable_bytes;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MB: u64 = 1 << 20;
+
+    #[test]
+    fn burst_stops_at_the_reserve_or_the_end_of_the_reusable_space() {
+        for (free_mb, reusable_mb, admitted_mb) in
+            [(180, 0, 52), (82, 0, 0), (60, 90, 31), (39, 90, 0)]
+        {
+            let space = VolumeSpace { size_bytes: 400 * MB, free_bytes: free_mb * MB };
+            let mut usage =
+                DiskUsage { space, reusable_bytes: reusable_mb * MB, ..DiskUsage::default() };
+            assert_eq!((0..400).filter(|_| usage.admit(MB)).count(), admitted_mb, "{free_mb}");
+        }
+    }
+}

@@ -112,10 +112,19 @@ impl DiskReserve {
         self.with_usage(|usage| usage.has_half_reserve()).unwrap_or(true)
     }
 
+    /// Whether deletions must take small steps, each followed by a checkpoint, for their WAL to fit.
+    pub(crate) fn limits_deletions(&self) -> bool {
+        self.with_usage(|it| it.space.free_bytes < 2 * it.space.reserve_bytes()).unwrap_or(false)
+    }
+
     /// Measures the reusable space, after vacuuming if little is known. May take minutes.
     pub(crate) fn recover_space(&self, storage: &mut Storage) -> Result<(), DbError> {
         if self.usage().is_some_and(|it| it.room_bytes() < it.space.reserve_bytes() / 2) {
-            storage.vacuum()?;
+            storage.checkpoint()?;
+            // Vacuuming writes WAL too. If it has to stop, the next attempt has less to do.
+            let free_bytes = || self.with_usage(|usage| usage.space.free_bytes).unwrap_or(0);
+            let before = free_bytes();
+            storage.vacuum(&mut || free_bytes() >= before / 2)?;
         }
         let reusable_bytes = storage.reusable_bytes()?;
         lock(&self.usage).reusable_bytes = reusable_bytes;

@@ -48,7 +48,11 @@ impl Leader {
         }
         Leader {
             scheduler,
-            retention: RetentionWorker::spawn(config.retention, term.clone()),
+            retention: RetentionWorker::spawn(
+                config.retention,
+                term.clone(),
+                Arc::clone(&config.status.disk_reserve),
+            ),
             workers: Workers::new(term, config.settings.has_tenancy),
             tickers: Ticker::all(&config.settings),
             admission: StateLimiter::new(config.settings.state),

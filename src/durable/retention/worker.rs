@@ -12,12 +12,15 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use super::config::RetentionConfig;
 use super::scan::{Scan, ScanKind};
 use super::schedule::{Changes, Schedule};
+use crate::disk_reserve::DiskReserve;
 use crate::storage::Term;
 use crate::types::RetentionStep;
 use queen_metrics::lock;
 
 const STEP_PAUSE: Duration = Duration::from_millis(20);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Such a step writes at most about 8 MB of WAL.
+const LOW_DISK_ROWS_MAX: i32 = 500;
 
 /// Handle of the retention thread. Dropping it ends the thread after its current step.
 pub(crate) struct RetentionWorker {
@@ -27,13 +30,19 @@ pub(crate) struct RetentionWorker {
 }
 
 impl RetentionWorker {
-    pub(crate) fn spawn(config: RetentionConfig, term: Arc<Term>) -> RetentionWorker {
+    pub(crate) fn spawn(
+        config: RetentionConfig,
+        term: Arc<Term>,
+        disk: Arc<DiskReserve>,
+    ) -> RetentionWorker {
         let (sender, mut results) = bounded(1);
         let (_stop, stopped) = bounded(0);
         let thread = std::thread::Builder::new().name("retention".into());
         let changes = Arc::<Mutex<Changes>>::default();
         let shared = Arc::clone(&changes);
-        if let Err(error) = thread.spawn(move || run(config, &term, &shared, &sender, &stopped)) {
+        if let Err(error) =
+            thread.spawn(move || run(config, &term, &disk, &shared, &sender, &stopped))
+        {
             tracing::error!("cannot start the retention thread: {error}");
             results = crossbeam_channel::never();
         }
@@ -49,6 +58,7 @@ impl RetentionWorker {
 fn run(
     config: RetentionConfig,
     term: &Term,
+    disk: &DiskReserve,
     changes: &Mutex<Changes>,
     results: &Sender<RetentionStep>,
     stopped: &Receiver<()>,
@@ -81,7 +91,13 @@ fn run(
                 // If the step fails, it is repeated with the same queues.
                 scan.is_complete = false;
             }
-            scan.step(store, config.rows_max)
+            if !disk.limits_deletions() {
+                return scan.step(store, config.rows_max);
+            }
+            if !scan.is_complete {
+                store.checkpoint()?;
+            }
+            scan.step(store, config.rows_max.min(LOW_DISK_ROWS_MAX))
         });
         scan.due.drain(..).for_each(|(queue_id, due_us)| schedule.set_due(queue_id, due_us));
         // Pausing for as long as the step took leaves half of the database's time to clients.

@@ -18,7 +18,7 @@ const STATEMENTS_MAX: usize = 512;
 pub(super) const LOAD_TIMEOUT_MS: u64 = 15_000;
 /// Timeout of a statement that may touch every partition of a queue.
 pub(crate) const TASK_TIMEOUT_MS: u64 = 300_000;
-const VACUUM_TIMEOUT_MS: u64 = 6 * 3_600_000;
+const VACUUM_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
 /// A PostgreSQL connection whose writes succeed only while its term is current.
 #[derive(Debug)]
@@ -119,11 +119,17 @@ impl Storage {
         })
     }
 
-    /// Frees the space of deleted rows and of old WAL. Needs a superuser, like the next method.
-    pub(crate) fn vacuum(&mut self) -> Result<(), DbError> {
-        let statements =
-            ["SELECT pg_reload_conf()", "VACUUM (TRUNCATE, SKIP_LOCKED)", "CHECKPOINT"];
-        statements.iter().try_for_each(|sql| self.query(sql, &[], VACUUM_TIMEOUT_MS).map(drop))
+    /// Lets the server reuse or delete old WAL. Needs a superuser, like the next two methods.
+    pub(crate) fn checkpoint(&mut self) -> Result<(), DbError> {
+        self.query("CHECKPOINT", &[], TASK_TIMEOUT_MS).map(drop)
+    }
+
+    /// Applies changed settings, and frees the space of deleted rows at the pace of autovacuum.
+    pub(crate) fn vacuum(&mut self, keep_going: &mut dyn FnMut() -> bool) -> Result<(), DbError> {
+        let settings = "SELECT pg_reload_conf(), set_config('vacuum_cost_delay', '2', false)";
+        self.query(settings, &[], TASK_TIMEOUT_MS)?;
+        self.query_while("VACUUM (TRUNCATE, SKIP_LOCKED)", &[], VACUUM_TIMEOUT, keep_going)
+            .map(drop)
     }
 
     /// Estimates the free space inside the tables.

@@ -26,6 +26,7 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/check_term.sql"),
     include_str!("functions/confirm_term.sql"),
     include_str!("functions/count_live.sql"),
+    include_str!("functions/deletion_cost.sql"),
     include_str!("functions/durable_offset_at.sql"),
     include_str!("functions/find_idle_partitions.sql"),
     include_str!("functions/first_offset.sql"),

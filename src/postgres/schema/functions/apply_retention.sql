@@ -1,7 +1,7 @@
 -- Deletes old segments that every group has consumed. One call resumes after (at_queue,
 -- at_partition), scans up to partitions_max partitions and deletes up to rows_max segments. Returns
 -- the next position, whether the scan is complete, and the new first offset of each trimmed
--- partition.
+-- partition. A large segment counts as several.
 --
 -- Unless queue_ids is NULL, only those queues are scanned. For each queue in due_queues, due_us is
 -- when a consumed segment of the scanned partitions will be old enough. Nothing else in them can be
@@ -26,7 +26,6 @@ DECLARE
   next_queue bigint;
   oldest_row record;
   boundary record;
-  deleted integer;
   scanned integer := 0;
 BEGIN
   removed := 0;
@@ -85,23 +84,24 @@ BEGIN
           due_us[cardinality(due_queues)] := least(due_us[cardinality(due_queues)], oldest_row.due_us);
           EXIT;
         END IF;
-        SELECT oldest.base_offset, oldest.base_offset + oldest.count AS next_offset INTO boundary
+        SELECT oldest.base_offset, oldest.base_offset + oldest.count AS next_offset, oldest.total_cost INTO boundary
         FROM (
-          SELECT base_offset, count, created_us FROM queen.durable_segment
+          SELECT base_offset, count, created_us, queen.deletion_cost(payload) AS cost,
+            sum(queen.deletion_cost(payload)) OVER (ORDER BY base_offset ROWS UNBOUNDED PRECEDING) AS total_cost
+          FROM queen.durable_segment
           WHERE partition_id = partition_row.id AND base_offset <= last_base
           ORDER BY base_offset LIMIT rows_max - removed
         ) AS oldest
         WHERE oldest.created_us < now_us - queue_row.age_us AND oldest.base_offset + oldest.count <= consumed
+          AND oldest.total_cost - oldest.cost < rows_max - removed
         ORDER BY oldest.base_offset DESC LIMIT 1;
         EXIT WHEN NOT FOUND;
         DELETE FROM queen.durable_segment
         WHERE partition_id = partition_row.id AND base_offset <= least(boundary.base_offset, last_base - 1);
-        GET DIAGNOSTICS deleted = ROW_COUNT;
-        removed := removed + deleted;
+        removed := removed + boundary.total_cost;
         IF boundary.base_offset = last_base THEN
           UPDATE queen.durable_segment SET hashes = '', payload = ''
           WHERE partition_id = partition_row.id AND base_offset = last_base;
-          removed := removed + 1;
         END IF;
         partition_ids := partition_ids || partition_row.id;
         offsets := offsets || boundary.next_offset;

@@ -1,6 +1,6 @@
 -- Deletes up to rows_max rows that belonged to deleted queues, partitions, groups and stream queries,
 -- and returns the count, or rows_max if it has added entries. A lower result means that no unlocked
--- work remains.
+-- work remains. A large segment counts as several rows.
 --
 -- durable_leftover is scanned once per call. Rescanning it for each entry would revisit the rows
 -- just deleted: 50 ms per 1,000 rows instead of 12.
@@ -9,6 +9,7 @@ LANGUAGE plpgsql AS $$
 DECLARE
   leftover record;
   removed integer;
+  last_base bigint;
   total integer := 0;
   has_added boolean := false;
 BEGIN
@@ -38,12 +39,14 @@ BEGIN
       ));
       GET DIAGNOSTICS removed = ROW_COUNT;
       total := total + removed;
-      DELETE FROM queen.durable_segment WHERE partition_id = leftover.id AND base_offset <= (
-        SELECT max(chunk.base_offset) FROM (
-          SELECT base_offset FROM queen.durable_segment WHERE partition_id = leftover.id
-          ORDER BY base_offset LIMIT rows_max - total
-        ) AS chunk
-      );
+      SELECT max(chunk.base_offset), total + coalesce(sum(chunk.cost - 1), 0) INTO last_base, total FROM (
+        SELECT *, sum(cost) OVER (ORDER BY base_offset) - cost AS earlier_cost FROM (
+          SELECT base_offset, queen.deletion_cost(payload) AS cost FROM queen.durable_segment
+          WHERE partition_id = leftover.id ORDER BY base_offset LIMIT rows_max - total
+        ) AS oldest
+      ) AS chunk
+      WHERE chunk.earlier_cost < rows_max - total;
+      DELETE FROM queen.durable_segment WHERE partition_id = leftover.id AND base_offset <= last_base;
     WHEN 'queue' THEN
       WITH deleted AS (
         DELETE FROM queen.durable_partition WHERE ctid = ANY (ARRAY(

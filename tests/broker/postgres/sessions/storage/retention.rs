@@ -98,6 +98,23 @@ fn steps_are_bounded_in_rows_and_partitions() {
 }
 
 #[test]
+fn steps_are_bounded_in_bytes() {
+    for kind in [ScanKind::Consumed, ScanKind::Leftovers] {
+        let (mut fixture, _) = Fixture::aged(1);
+        fixture.register(QUEUE, "g", StartPosition::New);
+        fixture
+            .database
+            .client()
+            .batch_execute("UPDATE queen.durable_segment SET payload = repeat('x', 200000)::bytea")
+            .unwrap();
+        if matches!(kind, ScanKind::Leftovers) {
+            delete_queue(&mut fixture.storage);
+        }
+        assert!((4..8).contains(&fixture.round(kind, 20).len()), "{kind:?}");
+    }
+}
+
+#[test]
 fn partitions_in_use_are_not_idle() {
     let (mut fixture, ids) = Fixture::aged(6);
     let group = fixture.register(QUEUE, "g", StartPosition::New);

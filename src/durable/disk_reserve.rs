@@ -2,8 +2,10 @@
 //!
 //! PostgreSQL stops when it cannot write WAL, which deletions need too. Below the *reserve*, the
 //! engines therefore refuse requests that add data, and a thread vacuums and checkpoints. That returns
-//! space to the file system only from the end of a table. The rest is *reusable*, and admits new data
-//! as long as half of the reserve is free.
+//! space to the file system only from the end of a table, or if a table is small enough to rewrite.
+//!
+//! The rest is *reusable*, and admits new data too. It may be in the wrong table for that data, though,
+//! so after each deletion the tables may grow by only a small part of the reserve.
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -36,7 +38,13 @@ pub struct DiskReserve {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DiskUsage {
     pub space: VolumeSpace,
+    /// Measured only while space is tight.
+    wal_bytes: u64,
     reusable_bytes: u64,
+    /// The lowest measurement of `reusable_bytes` since the last deletion.
+    reusable_bytes_min: u64,
+    /// Reusable space counts while the free space and the WAL add up to at least this.
+    reuse_floor_bytes: u64,
     measured_at: Option<Instant>,
     /// The data that has been admitted since `measured_at`, in bytes on disk.
     admitted_bytes: u64,
@@ -49,7 +57,9 @@ impl DiskUsage {
 
     /// The space that new data may use.
     pub fn room_bytes(&self) -> u64 {
-        let reusable_bytes = if self.has_half_reserve() { self.reusable_bytes } else { 0 };
+        let is_reused = self.space.free_bytes + self.wal_bytes >= self.reuse_floor_bytes;
+        let reusable_bytes =
+            if is_reused && self.has_half_reserve() { self.reusable_bytes } else { 0 };
         self.space.free_bytes.saturating_sub(self.space.reserve_bytes()) + reusable_bytes
     }
 
@@ -61,6 +71,20 @@ impl DiskUsage {
     pub fn is_nearly_full(&self) -> bool {
         let size_bytes = self.space.size_bytes;
         self.room_bytes() < (size_bytes / 4).min(1 << 30).max(size_bytes / 10)
+    }
+
+    fn is_tight(&self) -> bool {
+        self.space.free_bytes < 2 * self.space.reserve_bytes()
+    }
+
+    fn set_reusable(&mut self, bytes: u64) {
+        if !self.is_tight() || bytes > self.reusable_bytes_min + ROOM_BYTES_MIN {
+            let spare_bytes = self.space.free_bytes.saturating_sub(self.space.reserve_bytes() / 2);
+            self.reuse_floor_bytes = self.space.free_bytes + self.wal_bytes - spare_bytes / 8;
+            self.reusable_bytes_min = bytes;
+        }
+        self.reusable_bytes_min = self.reusable_bytes_min.min(bytes);
+        self.reusable_bytes = bytes;
     }
 
     fn admit(&mut self, bytes: u64) -> bool {
@@ -86,6 +110,7 @@ impl DiskReserve {
         if usage.measured_at.is_none_or(|at| at.elapsed() >= MEASURE_INTERVAL) {
             volume.update_reserve_file();
             usage.space = volume.space()?;
+            usage.wal_bytes = if usage.is_tight() { volume.wal_bytes() } else { 0 };
             usage.measured_at = Some(Instant::now());
             usage.admitted_bytes = 0;
             self.published.store(Some(Arc::new(*usage)));
@@ -114,20 +139,37 @@ impl DiskReserve {
 
     /// Whether deletions must take small steps, each followed by a checkpoint, for their WAL to fit.
     pub(crate) fn limits_deletions(&self) -> bool {
-        self.with_usage(|it| it.space.free_bytes < 2 * it.space.reserve_bytes()).unwrap_or(false)
+        self.with_usage(|usage| usage.is_tight()).unwrap_or(false)
     }
 
-    /// Measures the reusable space, after vacuuming if little is known. May take minutes.
+    /// Measures the reusable space, and frees what it can if there is little room. May take minutes.
     pub(crate) fn recover_space(&self, storage: &mut Storage) -> Result<(), DbError> {
-        if self.usage().is_some_and(|it| it.room_bytes() < it.space.reserve_bytes() / 2) {
+        let free_bytes = || self.with_usage(|usage| usage.space.free_bytes).unwrap_or(0);
+        let is_urgent =
+            self.usage().is_some_and(|it| it.room_bytes() < it.space.reserve_bytes() / 2);
+        if is_urgent {
             storage.checkpoint()?;
             // Vacuuming writes WAL too. If it has to stop, the next attempt has less to do.
-            let free_bytes = || self.with_usage(|usage| usage.space.free_bytes).unwrap_or(0);
-            let before = free_bytes();
-            storage.vacuum(&mut || free_bytes() >= before / 2)?;
+            let (free_bytes_min, mut has_space) = (free_bytes() / 2, true);
+            let vacuumed = storage.vacuum(&mut || {
+                has_space &= free_bytes() >= free_bytes_min;
+                has_space
+            });
+            if !has_space {
+                return Ok(());
+            }
+            vacuumed?;
         }
-        let reusable_bytes = storage.reusable_bytes()?;
-        lock(&self.usage).reusable_bytes = reusable_bytes;
+        let mut reusable_bytes = 0;
+        for table in storage.table_space()? {
+            let is_mostly_empty = table.reusable_bytes > table.live_bytes + ROOM_BYTES_MIN;
+            if is_urgent && is_mostly_empty && table.live_bytes < free_bytes() / 4 {
+                storage.rewrite(&table)?;
+            } else {
+                reusable_bytes += table.reusable_bytes;
+            }
+        }
+        self.with_usage(|usage| usage.set_reusable(reusable_bytes));
         Ok(())
     }
 }
@@ -137,6 +179,20 @@ mod tests {
     use super::*;
 
     const MB: u64 = 1 << 20;
+
+    #[test]
+    fn space_that_new_data_does_not_reuse_counts_only_until_the_tables_grow() {
+        let space = VolumeSpace { size_bytes: 400 * MB, free_bytes: 80 * MB };
+        let mut usage = DiskUsage { space, ..DiskUsage::default() };
+        for deletions in 1..=10 {
+            usage.set_reusable(deletions * 20 * MB);
+            assert!(!usage.is_full());
+            while !usage.is_full() {
+                usage.space.free_bytes -= MB;
+                usage.set_reusable(deletions * 20 * MB);
+            }
+        }
+    }
 
     #[test]
     fn burst_stops_at_the_reserve_or_the_end_of_the_reusable_space() {

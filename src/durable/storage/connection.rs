@@ -18,7 +18,6 @@ const STATEMENTS_MAX: usize = 512;
 pub(super) const LOAD_TIMEOUT_MS: u64 = 15_000;
 /// Timeout of a statement that may touch every partition of a queue.
 pub(crate) const TASK_TIMEOUT_MS: u64 = 300_000;
-const VACUUM_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
 /// A PostgreSQL connection whose writes succeed only while its term is current.
 #[derive(Debug)]
@@ -117,29 +116,6 @@ impl Storage {
         self.session.run(&timeout, &mut || true, async |connection, ()| {
             connection.client.batch_execute(include_str!("sql/probe_disk.sql")).await
         })
-    }
-
-    /// Lets the server reuse or delete old WAL. Needs a superuser, like the next two methods.
-    pub(crate) fn checkpoint(&mut self) -> Result<(), DbError> {
-        self.query("CHECKPOINT", &[], TASK_TIMEOUT_MS).map(drop)
-    }
-
-    /// Applies changed settings, and frees the space of deleted rows at the pace of autovacuum.
-    pub(crate) fn vacuum(&mut self, keep_going: &mut dyn FnMut() -> bool) -> Result<(), DbError> {
-        let settings = "SELECT pg_reload_conf(), set_config('vacuum_cost_delay', '2', false)";
-        self.query(settings, &[], TASK_TIMEOUT_MS)?;
-        self.query_while("VACUUM (TRUNCATE, SKIP_LOCKED)", &[], VACUUM_TIMEOUT, keep_going)
-            .map(drop)
-    }
-
-    /// Estimates the free space inside the tables.
-    pub(crate) fn reusable_bytes(&mut self) -> Result<u64, DbError> {
-        // Unlike the extension, this leaves nothing in the database or its backups.
-        let function = "CREATE FUNCTION pg_temp.free_bytes(regclass, bigint) RETURNS smallint \
-                        AS '$libdir/pg_freespacemap', 'pg_freespace' LANGUAGE c STRICT";
-        self.query(function, &[], TASK_TIMEOUT_MS)?;
-        let rows = self.query(include_str!("sql/reusable_bytes.sql"), &[], TASK_TIMEOUT_MS)?;
-        Ok(rows[0].try_get::<_, i64>(0)? as u64)
     }
 
     /// Runs a statement, which fails after `timeout_ms` without network activity.

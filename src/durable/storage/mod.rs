@@ -19,6 +19,7 @@ mod rows;
 mod state;
 mod store;
 mod term;
+mod vacuum;
 
 pub(crate) use self::commit::replace_nul;
 pub use self::commit_timeout::CommitTimeout;

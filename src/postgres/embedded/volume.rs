@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-use super::data_dir::open_nofollow;
+use super::data_dir::{CLUSTER_NAME, open_nofollow};
 
 const MB: u64 = 1 << 20;
 
@@ -66,6 +66,12 @@ impl Volume {
             size_bytes: bytes(disk.f_blocks.saturating_sub(disk.f_bfree) + disk.f_bavail),
             free_bytes: bytes(disk.f_bavail).saturating_add(self.reserved_bytes()),
         })
+    }
+
+    /// The size of the WAL files.
+    pub fn wal_bytes(&self) -> u64 {
+        let entries = fs::read_dir(self.dir.join(CLUSTER_NAME).join("pg_wal"));
+        entries.into_iter().flatten().flat_map(|entry| entry?.metadata()).map(|it| it.len()).sum()
     }
 
     /// Deletes the reserve file if space is low, and returns whether it is.

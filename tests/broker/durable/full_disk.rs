@@ -115,18 +115,28 @@ fn deleting_a_queue_recovers_a_full_embedded_database() {
     let mut accepted = 0;
     for round in 0..3 {
         wait_until_connected(&broker);
+        // From here on, too much stays for the table to be rewritten.
+        for _ in 0..if round == 1 { 30 } else { 0 } {
+            let push = json!({"items": [{"queue": "archive", "payload": "x".repeat(1_000_000)}]});
+            eventually_within(WAIT_TIMEOUT, "a push is accepted", || {
+                broker.plain_client().post("/api/v1/push", &push).status == 201
+            });
+        }
         let (before, mut warned_at) = (accepted, None);
-        while !reports_full_disk(&broker) || accepted < before + 50 {
+        while !reports_full_disk(&broker) || accepted < before + 30 {
             eventually_within(WAIT_TIMEOUT, "a push is accepted, or the disk is full", || {
                 let is_accepted = push_megabyte(&broker).status == 201;
                 accepted += usize::from(is_accepted);
-                is_accepted || (accepted >= before + 50 && reports_full_disk(&broker))
+                is_accepted || (accepted >= before + 30 && reports_full_disk(&broker))
             });
             let items = broker.plain_client().get("/api/v1/activity/attention").json();
             warned_at =
                 warned_at.or(items.to_string().contains("low_disk_space").then_some(accepted));
         }
-        assert!(warned_at.is_some_and(|at| at + 10 < accepted), "{warned_at:?} of {accepted}");
+        assert!(
+            round > 0 || warned_at.is_some_and(|at| at + 5 < accepted),
+            "{warned_at:?} of {accepted}"
+        );
         if round == 1 {
             broker.terminate();
             broker = embedded_broker(&data_dir);

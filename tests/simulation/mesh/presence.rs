@@ -385,6 +385,45 @@ fn full_broker_recovers_unless_the_idle_time_is_zero() {
 }
 
 #[test]
+fn queues_that_must_stay_do_not_delay_a_refusal() {
+    let mut broker = Broker::new(5, false, IDLE_MS);
+    for name in ["a", "b", "c", "d"] {
+        broker.take(lease(name, None, "workers"));
+        broker.push(name, name, large(2 << 20)).unwrap();
+    }
+    broker.sleep(IDLE_MS + 1_000);
+    let start = broker.mesh.now;
+    broker.push("other", "a", small(1)).unwrap_err();
+    assert!(broker.mesh.now < start.after_ms(100));
+}
+
+#[test]
+fn default_group_that_acks_keeps_its_idle_partition() {
+    let mut broker = Broker::new(1, false, IDLE_MS);
+    broker.configure("q", "{}");
+    broker.take(lease("q", Some("a"), queen_types::QUEUE_MODE_GROUP));
+    broker.sleep(3 * IDLE_MS);
+    assert!(broker.stream("a").is_err());
+}
+
+#[test]
+fn full_queue_blames_old_or_large_messages_rather_than_many() {
+    for (options, wait_ms) in [(r#"{"maxLength":7}"#, 60_000), (r#"{"maxBytes":403}"#, 0)] {
+        let mut broker = Broker::new(1, false, IDLE_MS);
+        broker.configure("q", options);
+        for partition in ["a", "b", "c", "d"] {
+            broker.take(lease("q", Some(partition), "stopped"));
+            broker.push("q", partition, large(100)).unwrap();
+        }
+        broker.sleep(wait_ms);
+        broker.take(pop("q", Some("e"), "healthy"));
+        broker.push("q", "e", small(3)).unwrap();
+        let text = broker.push("q", "e", small(1)).unwrap_err().to_string();
+        assert!(text.contains("stopped"), "{text}");
+    }
+}
+
+#[test]
 fn abandoned_cursor_gives_its_memory_to_other_queues() {
     let mut broker = Broker::new(5, false, IDLE_MS);
     broker.take(pop("q", None, "old"));

@@ -1,7 +1,7 @@
 //! Time in the model: TTL expiry, lease expiry and eligibility for idle collection.
 
 use queen_ephemeral::types::Tier;
-use queen_types::{MonoTime, QUEUE_MODE_GROUP};
+use queen_types::MonoTime;
 
 use super::model::{Message, Model, Phase, Queue, Ring, State};
 
@@ -109,11 +109,10 @@ impl Model {
         let watched = self.waiters.iter().any(|waiter| {
             waiter.queue_id == queue.queue_id && waiter.partition.as_ref() == Some(&ring.partition)
         });
-        let is_alone = queue.groups.len() == 1 && queue.groups[0].name == QUEUE_MODE_GROUP;
         let mut groups = queue.groups.iter().zip(&ring.is_held);
         let is_kept = groups.any(|(group, &holds)| holds && group.uses_acks && !group.holds_all);
         self.config.idle_ms > 0
-            && (is_alone || !is_kept)
+            && !is_kept
             && ring.is_empty()
             && !watched
             && ring.touched.after_ms(self.config.idle_ms) <= self.now

@@ -16,7 +16,8 @@ const PARTITIONS_PER_MS: u64 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Backlogs {
-    largest_by_shard: BTreeMap<u16, Arc<PartitionBacklog>>,
+    /// Each has a weight, which grows with its size and age.
+    largest_by_shard: BTreeMap<u16, (f64, Arc<PartitionBacklog>)>,
     next_survey_at: MonoTime,
 }
 
@@ -30,21 +31,22 @@ impl SharedQueue {
         self.backlogs().is_some()
     }
 
-    pub(crate) fn report_backlog(&self, shard: u16, backlog: PartitionBacklog) {
+    pub(crate) fn report_backlog(&self, shard: u16, weight: f64, backlog: PartitionBacklog) {
         let mut backlogs = lock(self.cold().backlogs.get_or_init(Box::default));
         let known = backlogs.largest_by_shard.get(&shard);
-        if known
-            .is_none_or(|it| it.partition == backlog.partition || it.messages < backlog.messages)
-        {
-            backlogs.largest_by_shard.insert(shard, Arc::new(backlog));
+        if known.is_none_or(|(other, it)| it.partition == backlog.partition || *other < weight) {
+            backlogs.largest_by_shard.insert(shard, (weight, Arc::new(backlog)));
         }
     }
 
     /// The largest backlog that shards have reported.
     pub fn largest_backlog(&self) -> Option<Arc<PartitionBacklog>> {
         let backlogs = lock(self.backlogs()?);
-        let largest = backlogs.largest_by_shard.values().max_by_key(|it| it.messages);
-        largest.filter(|it| it.messages > 0).cloned()
+        let largest = backlogs
+            .largest_by_shard
+            .values()
+            .max_by(|(left, _), (right, _)| left.total_cmp(right));
+        largest.map(|(_, it)| it).filter(|it| it.messages > 0).cloned()
     }
 
     /// Starts a survey unless there was one recently, and returns whether it did.

@@ -77,7 +77,7 @@ impl Shard {
         let rule = self.abandon_rule(now, self.rings[key].queue);
         let ring = &mut self.rings[key];
         let queue = &self.queues[ring.queue];
-        queue.report_backlog(self.settings.shard, ring);
+        queue.report_backlog(now, self.settings.shard, ring);
         let times = ring.groups.iter().map(|it| rule.abandoned_at(&queue.groups[it.id], it));
         ring.abandoned_at = times.min().unwrap_or(MonoTime::NEVER);
         if ring.abandoned_at <= now && ring.abandoned_at > queue.shared.memory_short_at() {

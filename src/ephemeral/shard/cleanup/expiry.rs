@@ -29,11 +29,8 @@ const KEPT_PARTITIONS_MAX: u32 = 4_096;
 /// Whether an idle ring must stay, because only its cursor says that a group that acks holds it.
 fn is_kept_for_acks(queue: &LocalQueue, ring: &Ring) -> bool {
     ring.groups.iter().map(|cursor| &queue.groups[cursor.id]).any(|group| {
-        // Later messages wait for a group in any case if no other can consume them.
-        let is_alone = queue.groups.len() == 1 && group.shared.is_default();
         group.shared.uses_acks()
             && !group.holds_all()
-            && !is_alone
             && group.shared.named_partitions() <= KEPT_PARTITIONS_MAX
     })
 }
@@ -335,7 +332,10 @@ impl Shard {
             return;
         }
         let shared = &self.queues[key].shared;
-        if is_due && shared.length() > 0 {
+        // Examining a listed queue can cause this deadline, which must not list it again at once.
+        let is_examined = self.collection_at(shared.memory_short_at()) > event.now
+            && shared.memory_short_at() >= self.collection_at(touched);
+        if is_due && !is_examined && shared.length() > 0 {
             self.registry.abandoned().insert(self.collection_at(touched), shared);
             self.memory_check.unfinished = Some(shared.tenant().id());
         }

@@ -38,6 +38,8 @@ pub(crate) struct CapacityRequest {
     /// The lowest length of the queue while the push was blocked. A decrease counts as progress,
     /// and extends the timeout.
     pub(crate) queue_length: u64,
+    /// How often the push has been postponed because memory was being freed.
+    pub(crate) memory_waits: u16,
 }
 
 impl CapacityRequest {
@@ -50,6 +52,7 @@ impl CapacityRequest {
             steps: 0,
             is_postponed: false,
             queue_length: u64::MAX,
+            memory_waits: 0,
         }
     }
 

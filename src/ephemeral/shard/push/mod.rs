@@ -32,6 +32,9 @@ const NEW_CURSOR_STEPS: usize = 8;
 /// Rings with up to this many groups are exempt from `CURSOR_STEPS_MAX`.
 const FEW_GROUPS: usize = 32;
 
+/// Limits the wait for abandoned state to be freed to about a second.
+const MEMORY_WAITS_MAX: u16 = 1_000;
+
 /// The steps used by the pushes of one event. An event is recognized by its timestamp.
 #[derive(Debug, Default)]
 pub(crate) struct PushSteps {
@@ -111,8 +114,10 @@ impl Shard {
                 Ok(PushOutcome::Blocked) => return Ok(None),
                 Ok(PushOutcome::QueueRemoved) => {}
                 Err(RequestError::Unavailable { .. } | RequestError::QuotaExceeded { .. })
-                    if self.free_memory(event, tenant, needed.bytes) =>
+                    if needed.memory_waits < MEMORY_WAITS_MAX
+                        && self.free_memory(event, tenant, needed.bytes) =>
                 {
+                    needed.memory_waits += 1;
                     needed.postpone();
                     return Ok(None);
                 }

@@ -222,7 +222,7 @@ impl LocalQueue {
     }
 
     /// Reports the backlog of a ring, if the queue is or has been nearly full.
-    pub(crate) fn report_backlog(&self, shard: u16, ring: &Ring) {
+    pub(crate) fn report_backlog(&self, now: MonoTime, shard: u16, ring: &mut Ring) {
         if self.is_nearly_full() || self.shared.has_backlog_reports() {
             let slowest =
                 ring.groups.iter().max_by_key(|it| ring.pending(it) + it.lease_count() as u64);
@@ -231,7 +231,13 @@ impl LocalQueue {
                 messages: ring.slots.live(),
                 group: slowest.map(|cursor| Arc::clone(self.groups[cursor.id].name())),
             };
-            self.shared.report_backlog(shard, backlog);
+            // A stopped group may have few messages in each partition, but they are old.
+            let age_s = ring
+                .oldest_pushed()
+                .map_or(0, |at| now.as_us().saturating_sub(at.as_us()) / 1_000_000);
+            let fill = (backlog.messages as f64 / self.options.max_length as f64)
+                .max(ring.slots.live_bytes() as f64 / self.options.max_bytes as f64);
+            self.shared.report_backlog(shard, fill * (1 + age_s) as f64, backlog);
         }
     }
 

@@ -31,6 +31,11 @@ pub trait AdminOp: Debug + Send + Sync {
         None
     }
 
+    /// Whether the operation is refused when the disk is full.
+    fn adds_data(&self) -> bool {
+        false
+    }
+
     /// Executes the operation and builds its response, which may be a 404.
     ///
     /// # Errors

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 
-use crate::storage::Storage;
+use crate::storage::{Storage, WriteSet};
 use queen_metrics::lock;
 use queen_postgres::{DbError, Volume, VolumeSpace};
 
@@ -128,6 +128,16 @@ impl DiskReserve {
         bytes == 0 || self.with_usage(|usage| usage.admit(bytes)).unwrap_or(true)
     }
 
+    /// Fails like a full disk if there is no room for the copies of messages that acks, pops and
+    /// expiry make, whose size is unknown on admission.
+    pub(crate) fn check_batch(&self, writes: &WriteSet) -> Result<(), DbError> {
+        let dead_bytes = writes.dead_letters.iter().map(|it| it.record.len() as u64).sum();
+        if self.admit(dead_bytes) && (writes.segments.is_empty() || self.admits_replay()) {
+            return Ok(());
+        }
+        Err(DbError::Statement { reason: DISK_FULL.to_owned(), retryable: true })
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         self.with_usage(|usage| usage.is_full()).unwrap_or(false)
     }
@@ -149,6 +159,9 @@ impl DiskReserve {
             self.usage().is_some_and(|it| it.room_bytes() < it.space.reserve_bytes() / 2);
         if is_urgent {
             storage.checkpoint()?;
+            if self.is_full() {
+                storage.close_deleted_wal()?;
+            }
             // Vacuuming writes WAL too. If it has to stop, the next attempt has less to do.
             let (free_bytes_min, mut has_space) = (free_bytes() / 2, true);
             let vacuumed = storage.vacuum(&mut || {

@@ -143,7 +143,10 @@ impl Leader {
                 (now_us - self.checkpoint_us >= CLOCK_CHECKPOINT_US).then(|| self.now_us());
             self.idle_commit_us = now_us + IDLE_COMMIT_US;
             let started = Instant::now();
-            committed = storage.commit_while(writes, timeout, keep_waiting);
+            committed = status
+                .disk_reserve
+                .check_batch(writes)
+                .and_then(|()| storage.commit_while(writes, timeout, keep_waiting));
             if let (Ok(()), Some(clock_us)) = (&committed, writes.clock_us) {
                 self.checkpoint_us = clock_us;
             }

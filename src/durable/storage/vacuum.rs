@@ -1,5 +1,6 @@
 //! The statements that recover space on the embedded server. They need a superuser.
 
+use std::fs;
 use std::time::Duration;
 
 use super::connection::{Storage, TASK_TIMEOUT_MS};
@@ -19,6 +20,20 @@ impl Storage {
     /// Lets the server reuse or delete old WAL.
     pub(crate) fn checkpoint(&mut self) -> Result<(), DbError> {
         self.query("CHECKPOINT", &[], TASK_TIMEOUT_MS).map(drop)
+    }
+
+    /// Ends the idle connections that keep a deleted WAL file open, and so keep its 16 MB in use.
+    pub(crate) fn close_deleted_wal(&mut self) -> Result<(), DbError> {
+        let idle = "SELECT pid FROM pg_stat_activity WHERE state = 'idle'";
+        for row in self.query(idle, &[], TASK_TIMEOUT_MS)? {
+            let pid: i32 = row.try_get("pid")?;
+            let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten();
+            let mut paths = descriptors.flat_map(|entry| fs::read_link(entry?.path()));
+            if paths.any(|path| path.iter().any(|part| part == "pg_wal") && !path.exists()) {
+                self.query("SELECT pg_terminate_backend($1)", &[&pid], TASK_TIMEOUT_MS)?;
+            }
+        }
+        Ok(())
     }
 
     /// Applies changed settings, and frees the space of deleted rows at the pace of autovacuum.

@@ -129,7 +129,7 @@ impl Command {
         items.iter().chain(in_transaction)
     }
 
-    /// Roughly the size of the messages, keys and timers that the command stores; 0 if it stores none.
+    /// Roughly the size of the data that the command stores; 0 if it stores none.
     pub(crate) fn stored_bytes(&self) -> u64 {
         const ROW_BYTES: usize = 128;
         let (kv, _, timers) = self.state_ops();
@@ -140,11 +140,16 @@ impl Command {
             _ => None,
         });
         let timers = timers.iter().filter_map(|op| Some(op.schedule()?.payload.len()));
-        let replayed = matches!(self, Command::Replay(_)).then_some(0);
+        let has_other_rows = match self {
+            Command::Replay(_) => true,
+            Command::Cycle(cycle) => cycle.state.iter().any(|(_, value)| value.is_some()),
+            Command::Admin(op) => op.adds_data(),
+            _ => false,
+        };
         messages
             .chain(values)
             .chain(timers)
-            .chain(replayed)
+            .chain(has_other_rows.then_some(0))
             .map(|bytes| (ROW_BYTES + bytes) as u64)
             .sum()
     }

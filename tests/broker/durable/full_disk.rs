@@ -163,6 +163,14 @@ fn reserve_file_lets_the_database_start_on_a_disk_that_another_program_has_fille
     let filler = data_dir.fill();
     let broker = embedded_broker(&data_dir);
     delete_bulk(&broker);
+    let popped = broker.plain_client().get("/api/v1/pop/queue/kept").expect(200);
+    let message = &popped["messages"][0];
+    let ack = |status| {
+        let body = json!({"transactionId": message["transactionId"], "partitionId": message["partitionId"], "status": status});
+        broker.plain_client().post("/api/v1/ack", &body).status
+    };
+    // A dead letter is a copy of its message.
+    assert_eq!(["dlq", "completed"].map(ack), [429, 200]);
     let error = push_megabyte(&broker).expect(503);
     assert!(error["error"].to_string().contains("delete queues"), "{error}");
     fs::remove_file(filler).unwrap();

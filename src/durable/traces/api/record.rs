@@ -117,6 +117,10 @@ impl RecordTrace {
 }
 
 impl AdminOp for RecordTrace {
+    fn adds_data(&self) -> bool {
+        true
+    }
+
     fn scope(&self) -> Scope {
         Scope::None
     }

@@ -23,6 +23,8 @@ pub(super) struct DiskWatch {
     failed_at: Option<Instant>,
     /// The thread that recovers space on the embedded server's disk.
     recovery: Option<JoinHandle<()>>,
+    /// When that thread was last found to have finished.
+    recovered_at: Option<Instant>,
 }
 
 impl DiskWatch {
@@ -40,8 +42,12 @@ impl DiskWatch {
         if reserve.is_full() && self.failed_at.replace(Instant::now()).is_none() {
             config.status.connection.set_disk_full(Some(DISK_FULL.to_owned()));
         }
+        if self.recovery.take_if(|thread| thread.is_finished()).is_some() {
+            self.recovered_at = Some(Instant::now());
+        }
         if !reserve.usage().is_some_and(|usage| usage.is_nearly_full() || usage.space.is_low())
-            || self.recovery.as_ref().is_some_and(|thread| !thread.is_finished())
+            || self.recovery.is_some()
+            || self.recovered_at.is_some_and(|at| at.elapsed() < RECOVERY_PAUSE)
         {
             return;
         }
@@ -50,13 +56,11 @@ impl DiskWatch {
         };
         server.write_settings();
         let recover = move || {
-            let started = Instant::now();
             let recovered = Session::open(&options, &rules, &mut || true)
                 .and_then(|session| reserve.recover_space(&mut Storage::new(session, 0)?));
             if let Err(error) = recovered {
                 tracing::warn!("cannot recover disk space, will retry: {error}");
             }
-            std::thread::sleep(RECOVERY_PAUSE + started.elapsed());
         };
         self.recovery = std::thread::Builder::new().name("vacuum".into()).spawn(recover).ok();
     }

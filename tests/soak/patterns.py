@@ -195,7 +195,7 @@ async def invalidate_cache(connection, queue, id):
 async def leave_unread(connection, queue, id):
     """Leaves a progress queue and a late reply behind."""
     suffix = id.replace("/", ".")
-    await connection.push(f"{queue}.{suffix}", 15_000 * "x")
+    await connection.push(f"{queue}.{suffix}", 25_000 * "x")
     await connection.push(f"inbox.{suffix}", id)
     await asyncio.sleep(0.25)
     return "ok"

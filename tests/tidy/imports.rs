@@ -14,7 +14,9 @@ const DURABLE_LAYERS: &[&str] = &[
     "state permissions",
     "queue",
     "cache query admin",
-    "storage status",
+    "status",
+    "disk_reserve",
+    "storage",
     "meter queue_meter clock",
     "types",
 ];

@@ -29,6 +29,8 @@ const FUNCTIONS: &str = concat!(
     include_str!("functions/deletion_cost.sql"),
     include_str!("functions/durable_offset_at.sql"),
     include_str!("functions/find_idle_partitions.sql"),
+    // The next function needs it.
+    include_str!("functions/is_emptied.sql"),
     include_str!("functions/first_offset.sql"),
     include_str!("functions/init_log_groups.sql"),
     include_str!("functions/is_large_queue.sql"),

@@ -7,7 +7,7 @@ SELECT part.name AS partition, segment.base_offset, segment.payload, cur.last_er
 FROM queen.durable_partition AS part
 CROSS JOIN LATERAL (
   SELECT stored.base_offset, stored.payload FROM queen.durable_segment AS stored
-  WHERE stored.partition_id = part.id AND stored.base_offset <= $3::bigint AND octet_length(stored.payload) > 0
+  WHERE stored.partition_id = part.id AND stored.base_offset <= $3::bigint AND NOT queen.is_emptied(stored.hashes, stored.payload)
   ORDER BY stored.base_offset DESC LIMIT 1
 ) AS segment
 LEFT JOIN LATERAL (

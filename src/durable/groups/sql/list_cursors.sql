@@ -51,7 +51,7 @@ LEFT JOIN LATERAL (
   ORDER BY segment.base_offset DESC LIMIT 1
 ) AS newest ON true
 LEFT JOIN LATERAL (
-  SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment AS segment
+  SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment AS segment
   WHERE segment.partition_id = page.id ORDER BY segment.base_offset LIMIT 1
 ) AS oldest ON true
 CROSS JOIN LATERAL (

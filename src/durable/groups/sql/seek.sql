@@ -14,7 +14,7 @@ WITH target AS MATERIALIZED (
              ORDER BY segment.base_offset DESC LIMIT 1
            ), 0),
            greatest($6::bigint, CASE WHEN $6::bigint IS NOT NULL THEN (
-             SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment AS segment
+             SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment AS segment
              WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
            ) END)
          ) END AS new_offset

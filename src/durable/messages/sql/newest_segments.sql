@@ -12,7 +12,7 @@ WITH candidates AS MATERIALIZED (
   ) AS part
   CROSS JOIN LATERAL (
     SELECT segment.created_us FROM queen.durable_segment AS segment
-    WHERE segment.partition_id = part.id AND octet_length(segment.payload) > 0
+    WHERE segment.partition_id = part.id AND NOT queen.is_emptied(segment.hashes, segment.payload)
     ORDER BY segment.base_offset DESC LIMIT 1
   ) AS newest
   WHERE queue.tenant = $1::uuid
@@ -42,7 +42,7 @@ FROM (
            octet_length(segment.payload)::bigint AS bytes
     FROM queen.durable_segment AS segment
     WHERE segment.partition_id = chosen.id AND segment.base_offset < chosen.end_offset
-      AND octet_length(segment.payload) > 0
+      AND NOT queen.is_emptied(segment.hashes, segment.payload)
     ORDER BY segment.base_offset DESC LIMIT $8::bigint
   ) AS recent
   WHERE recent.created_us >= $6::bigint

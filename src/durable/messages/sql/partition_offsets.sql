@@ -14,7 +14,7 @@ CROSS JOIN LATERAL (
   WHERE stored.queue_id = queue.id AND stored.name = requested.partition OFFSET 0
 ) AS part
 LEFT JOIN LATERAL (
-  SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment AS segment
+  SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment AS segment
   WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
 ) AS oldest ON true
 LEFT JOIN LATERAL (

@@ -8,6 +8,6 @@ FROM (
 CROSS JOIN LATERAL (
   SELECT segment.base_offset, segment.count, segment.payload FROM queen.durable_segment AS segment
   WHERE segment.partition_id = requested.partition_id AND segment.base_offset = requested.base_offset
-    AND octet_length(segment.payload) > 0 OFFSET 0
+    AND NOT queen.is_emptied(segment.hashes, segment.payload) OFFSET 0
 ) AS stored
 ORDER BY requested.ordinal

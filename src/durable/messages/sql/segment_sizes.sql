@@ -16,7 +16,7 @@ CROSS JOIN LATERAL (
         SELECT containing.base_offset FROM queen.durable_segment AS containing
         WHERE containing.partition_id = requested.partition_id AND containing.base_offset <= requested.first_offset
         ORDER BY containing.base_offset DESC LIMIT 1
-      ), 0) AND octet_length(stored.payload) > 0
+      ), 0) AND NOT queen.is_emptied(stored.hashes, stored.payload)
     ORDER BY stored.base_offset LIMIT $4::bigint
   ) AS next
 ) AS candidate

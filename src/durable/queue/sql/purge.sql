@@ -7,7 +7,7 @@ WITH owner AS (
   SELECT id FROM queen.durable_group WHERE tenant = $1 AND queue = $2
 ), target AS MATERIALIZED (
   SELECT part.id, newest.next_offset, queen.count_live(part.positions, part.holes, greatest(part.expired_before, (
-    SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment
+    SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment
     WHERE partition_id = part.id ORDER BY base_offset LIMIT 1
   ), (
     SELECT min(coalesce((

@@ -27,7 +27,7 @@ LEFT JOIN LATERAL (
   ORDER BY segment.base_offset DESC LIMIT 1
 ) AS newest ON true
 LEFT JOIN LATERAL (
-  SELECT queen.first_offset(base_offset, count, payload), substring(segment.payload FROM 6 FOR 8) AS oldest_us_le
+  SELECT queen.first_offset(base_offset, count, hashes, payload), substring(segment.payload FROM 6 FOR 8) AS oldest_us_le
   FROM queen.durable_segment AS segment
   WHERE segment.partition_id = page.id ORDER BY segment.base_offset LIMIT 1
 ) AS oldest ON true

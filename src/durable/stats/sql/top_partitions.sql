@@ -55,7 +55,7 @@ WITH clock AS MATERIALIZED (
     ORDER BY segment.base_offset DESC LIMIT 1
   ) AS newest ON true
   LEFT JOIN LATERAL (
-    SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment AS segment
+    SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment AS segment
     WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
   ) AS oldest ON true
   LIMIT $5::bigint + 1

@@ -34,7 +34,7 @@ FROM (
 LEFT JOIN LATERAL (
   SELECT segment.base_offset, segment.payload FROM queen.durable_segment AS segment
   WHERE segment.partition_id = page.partition_id AND segment.base_offset <= page.message_offset
-    AND octet_length(segment.payload) > 0
+    AND NOT queen.is_emptied(segment.hashes, segment.payload)
   ORDER BY segment.base_offset DESC LIMIT 1
 ) AS containing ON true
 ORDER BY page.id DESC

@@ -72,7 +72,7 @@ BEGIN
       consumed := coalesce(consumed, partition_row.expired_before, 0);
       LOOP
         SELECT base_offset, base_offset + count AS next_offset, created_us + queue_row.age_us AS due_us,
-          octet_length(payload) = 0 AS is_empty
+          queen.is_emptied(hashes, payload) AS is_empty
         INTO oldest_row FROM queen.durable_segment
         WHERE partition_id = partition_row.id AND base_offset <= last_base ORDER BY base_offset LIMIT 1;
         EXIT WHEN NOT FOUND OR oldest_row.next_offset > consumed;

@@ -31,9 +31,9 @@ BEGIN
       low := greatest(probe.base_offset + probe.count, middle + 1);
     END IF;
   END LOOP;
-  SELECT base_offset, count, payload INTO STRICT probe FROM queen.durable_segment
+  SELECT base_offset, count, hashes, payload INTO STRICT probe FROM queen.durable_segment
   WHERE partition_id = target_partition AND base_offset = high;
-  IF octet_length(probe.payload) = 0 THEN
+  IF queen.is_emptied(probe.hashes, probe.payload) THEN
     RETURN high + probe.count;
   END IF;
   -- Record header, little-endian: length excluding itself (4 bytes), flags (1), timestamp (8).

@@ -10,7 +10,7 @@ DECLARE
   newest record;
   consumers record;
 BEGIN
-  SELECT base_offset, base_offset + count AS next_offset, created_us, octet_length(payload) = 0 AS is_empty
+  SELECT base_offset, base_offset + count AS next_offset, created_us, queen.is_emptied(hashes, payload) AS is_empty
   INTO newest FROM queen.durable_segment
   WHERE partition_id = target_partition ORDER BY base_offset DESC LIMIT 1;
   IF NOT FOUND OR newest.created_us >= since_us THEN

@@ -7,7 +7,7 @@ SELECT coalesce(sum(queen.count_live(p.positions, p.holes, backlog.start, (
 FROM queen.durable_queue AS q, queen.durable_partition AS p
 CROSS JOIN LATERAL (
   SELECT greatest(p.expired_before, (
-    SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment
+    SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment
     WHERE partition_id = p.id ORDER BY base_offset LIMIT 1
   ), (
     SELECT min(coalesce((

@@ -5,7 +5,7 @@ CROSS JOIN LATERAL (
   SELECT CASE WHEN count(*) = $4::bigint THEN max(p.name) END AS continue_after,
     array_agg(p.id) FILTER (WHERE (
       SELECT base_offset + count FROM queen.durable_segment
-      WHERE partition_id = p.id AND octet_length(payload) > 0 ORDER BY base_offset DESC LIMIT 1
+      WHERE partition_id = p.id AND NOT queen.is_emptied(hashes, payload) ORDER BY base_offset DESC LIMIT 1
     ) > coalesce((
       SELECT committed FROM queen.durable_cursor WHERE group_id = key.group_id AND partition_id = p.id
     ), 0)) AS partition_ids

@@ -6,6 +6,6 @@ CROSS JOIN LATERAL (
   WHERE partition_id = key.id AND base_offset < key.stop AND base_offset >= coalesce((
     SELECT base_offset FROM queen.durable_segment
     WHERE partition_id = key.id AND base_offset <= key.start ORDER BY base_offset DESC LIMIT 1
-  ), 0) AND octet_length(payload) > 0
+  ), 0) AND NOT queen.is_emptied(hashes, payload)
   ORDER BY base_offset OFFSET 0
 ) AS s

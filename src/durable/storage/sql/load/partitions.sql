@@ -14,7 +14,7 @@ CROSS JOIN LATERAL (
   OFFSET 0
 ) AS p
 LEFT JOIN LATERAL (
-  SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment
+  SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment
   WHERE partition_id = p.id ORDER BY base_offset LIMIT 1
 ) AS oldest ON true
 LEFT JOIN LATERAL (

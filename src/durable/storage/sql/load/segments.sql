@@ -13,14 +13,14 @@ FROM (
   SELECT key.n, s.*, s.base_offset < key.required_end AND key.start < key.required_end AS is_required,
     -- If no segment starts at or before the range, retention has removed its beginning.
     CASE WHEN containing.base_offset IS NULL THEN (
-      SELECT queen.first_offset(base_offset, count, payload) FROM queen.durable_segment
+      SELECT queen.first_offset(base_offset, count, hashes, payload) FROM queen.durable_segment
       WHERE partition_id = key.id ORDER BY base_offset LIMIT 1
     ) END AS first_offset
   FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[])
     WITH ORDINALITY AS key (id, start, required_end, stop, n)
   LEFT JOIN LATERAL (
     SELECT base_offset FROM queen.durable_segment
-    WHERE partition_id = key.id AND base_offset <= key.start AND octet_length(payload) > 0
+    WHERE partition_id = key.id AND base_offset <= key.start AND NOT queen.is_emptied(hashes, payload)
     ORDER BY base_offset DESC LIMIT 1
   ) AS containing ON true
   LEFT JOIN LATERAL (
@@ -31,7 +31,7 @@ FROM (
         (count = 1 AND octet_length(payload) > $7::integer) IS TRUE AS is_truncated
       FROM queen.durable_segment
       WHERE partition_id = key.id AND base_offset >= coalesce(containing.base_offset, 0)
-        AND base_offset < key.stop AND base_offset + count > key.start AND octet_length(payload) > 0
+        AND base_offset < key.stop AND base_offset + count > key.start AND NOT queen.is_emptied(hashes, payload)
       ORDER BY base_offset OFFSET 0
     ) AS overlapping
   ) AS s ON true

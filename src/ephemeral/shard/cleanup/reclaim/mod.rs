@@ -131,7 +131,8 @@ impl Reclaimer {
         // Queues with unread messages can keep the pressure up for months.
         let touched = queue.touched();
         let idle_ms = now.as_us().saturating_sub(touched.as_us()) / 1_000;
-        *due = now.after_ms(1 + age_ms.min(self.count / RECHECKS_PER_MS).max(idle_ms / 4));
+        let backoff_ms = if queue.length() > 0 { idle_ms / 4 } else { 0 };
+        *due = now.after_ms(1 + age_ms.min(self.count / RECHECKS_PER_MS).max(backoff_ms));
         schedule.pop_first();
         schedule.insert((*due, generation));
         if !queue.is_disposable() {

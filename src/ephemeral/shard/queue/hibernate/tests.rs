@@ -474,8 +474,7 @@ fn group_added_during_hibernation_misses_nothing() {
     assert_eq!(first, ["1", "2"]);
     shards.advance_to(2_000);
     assert_eq!((shards.queues(0), shards.queues(1)), ((0, 1), (0, 1)));
-    let named = PopParams { partition: Some(HOME_PARTITION), ..late };
-    assert!(shards.pop(named).is_empty());
+    assert!(shards.pop(PopParams { batch: 0, ..late }).is_empty());
     assert_eq!(shards.queues(remote), (0, 1), "remote shard was not woken");
     shards.push(partition, "3");
     assert_eq!(shards.pop(ANY), ["3"]);
@@ -493,7 +492,6 @@ fn group_added_during_hibernation_misses_nothing() {
 #[test]
 fn group_behind_tail_receives_requeued_message() {
     let mut shards = Shards::new(2, 2_000);
-    let partition = shards.remote_partitions()[0];
     let home = shards.home();
     shards.push(HOME_PARTITION, "1");
     let request_id = shards.start_pop(ANY);
@@ -501,8 +499,7 @@ fn group_behind_tail_receives_requeued_message() {
     assert_eq!(texts(&lost), ["1"]);
     // Register a group whose cursor points at the lingering message, without consuming it.
     let late = PopParams { group: "late", ..ANY };
-    let named = PopParams { partition: Some(partition), ..late };
-    assert!(shards.pop(named).is_empty());
+    assert!(shards.pop(PopParams { batch: 0, ..late }).is_empty());
     shards.advance_to(10_000);
     assert_eq!(shards.queues(home), (1, 0), "the group is not at the tail");
     shards.with_shard(home, |shard, now, effects| shard.requeue(now, lost, effects));

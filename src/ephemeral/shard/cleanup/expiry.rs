@@ -151,7 +151,10 @@ impl Shard {
                 self.collect_ring(event.now, key);
                 return Progress::Finished;
             }
-            self.rings[key].touched = event.now;
+            // This starts another idle period, which must not extend the time that messages linger.
+            if !ring.can_shrink() {
+                self.rings[key].touched = event.now;
+            }
         }
         if self.shrink_at(idle_since) <= event.now
             && self.rings[key].can_shrink()

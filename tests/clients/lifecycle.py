@@ -56,7 +56,8 @@ async def lifecycle(queen, queue):
     assert again["messages"][0]["attempts"] == 2, again
 
     dropped = await ephemeral.reset(queue)
-    assert dropped["dropped"] == 2, dropped
+    # The group "audit" holds only room-7, so it keeps nothing here.
+    assert dropped["dropped"] == 1, dropped
     deleted = await ephemeral.delete(queue)
     assert deleted["deleted"] and deleted["declared"], deleted
     try:

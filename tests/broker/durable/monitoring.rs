@@ -19,7 +19,7 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Two constants, and a gauge that is above zero for too short a time to be scraped reliably.
 /// The others are tested in `activity::attention`, `bounded::partitions` and `cluster::stalls`.
-const NOT_DRIVEN: [&str; 8] = [
+const NOT_DRIVEN: [&str; 9] = [
     "queen_dedup_cache_misses",
     "queen_queue_samples_missing",
     "queen_queue_sample_age_seconds",
@@ -28,6 +28,8 @@ const NOT_DRIVEN: [&str; 8] = [
     "queen_ephemeral_limit_bytes",
     "queen_disk_size_bytes",
     "queen_core_channel_overflow_frames",
+    // Needs a short idle time; see `ephemeral::presence`.
+    "queen_ephemeral_abandoned",
 ];
 
 /// The sum of each metric family's samples.

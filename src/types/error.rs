@@ -228,6 +228,10 @@ pub enum RequestError {
 }
 
 impl RequestError {
+    pub const SHARD_OVERLOADED: RequestError = RequestError::Overloaded {
+        text: "a shard that this request needs has stalled or is far behind; retry shortly",
+    };
+
     /// Creates a [`RequestError::BadRequest`] without a reason or field.
     pub fn bad_request(text: impl Into<String>) -> RequestError {
         RequestError::BadRequest { text: text.into(), reason: None, field: None }

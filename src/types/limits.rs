@@ -230,13 +230,16 @@ pub const LISTEN_BACKLOG: u32 = 4_096;
 /// [`DRAIN_IDLE_MS`] extend it.
 pub const SHUTDOWN_MS_MAX: u64 = 10_000;
 
-/// Capacity of the request channel between two cores. Further requests get 429 `overloaded`.
+/// Capacity of the request channel between two cores. The sender buffers further requests.
 pub const REQUEST_CHANNEL_SLOTS: usize = 1_024;
 
 /// Capacity of the reply channel between two cores. The sender buffers further replies.
 pub const REPLY_CHANNEL_SLOTS: usize = 1_024;
 
-/// Pushes per queue and shard that may wait for eviction. Further ones are rejected, because no
+/// A shard counts as stalled once another one has waited this long for it without any progress.
+pub const SHARD_STALL_MS: u64 = 2_000;
+
+/// Pushes per queue and shard that may wait for expiry. Further ones are rejected, because no
 /// quota covers waiting pushes.
 pub const BLOCKED_PUSHES_MAX: usize = 1_024;
 

@@ -98,7 +98,8 @@ impl Shard {
 
     /// Every armed deadline must have an entry in the deadline queue.
     fn check_deadlines(&self) {
-        let mut armed = self.rings.len() + self.blocked.len() + self.unused.timers.len();
+        let mut armed =
+            self.rings.len() + self.blocked.len() + self.evictions.len() + self.unused.timers.len();
         let queues = self.queues.iter();
         armed += queues.filter(|(_, queue)| queue.armed.is_some()).count();
         let hibernated = self.hibernated.iter();

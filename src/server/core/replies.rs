@@ -53,7 +53,7 @@ impl ShardCore {
 
     fn send_message(&mut self, shard: u16, message: ShardMessage) {
         let is_reply =
-            matches!(message, ShardMessage::EvictDone { .. } | ShardMessage::OpDone { .. });
+            matches!(message, ShardMessage::ExpireDone { .. } | ShardMessage::OpDone { .. });
         let frame = Frame::Shard(Box::new(message));
         if is_reply {
             self.mesh.reply(shard, frame);

@@ -133,12 +133,17 @@ fn assert_exact(broker: &Broker, case: &Case) {
     let totals = Totals::default();
     let (stop, name) = (AtomicBool::new(false), queue.name.as_str());
     let allowed_errors: &[&str] = match case.options["policy"].as_str() {
-        Some("dropOldest") => &["overloaded"],
+        Some("dropOldest") => &[],
         _ => &["queue_full"],
     };
     thread::scope(|scope| {
         let (totals, stop) = (&totals, &stop);
-        let caps = (case.length_max, case.bytes_max);
+        // With `dropOldest`, the pushes that wait for their replies may exceed the limits.
+        let excess = if case.options["policy"] == "reject" { 0 } else { PRODUCERS * 5 };
+        let caps = (
+            case.length_max.saturating_add(excess),
+            case.bytes_max.saturating_add(excess * PAYLOAD_BYTES),
+        );
         let producers = spawn_clients(scope, (PRODUCERS, broker), move |number, client| {
             produce(client, (name, number), allowed_errors, totals);
         });
@@ -168,6 +173,7 @@ fn assert_accounting(queue: &Queue, case: &Case, totals: &Totals) {
     assert_eq!(bytes, held * PAYLOAD_BYTES);
     assert_eq!(queue.depth()["pending"], held);
     let limit = case.length_max.min(case.bytes_max / PAYLOAD_BYTES);
+    assert!(held <= limit);
     if !case.consumed {
         // All remaining capacity must be usable.
         while queue.held().0 < limit {

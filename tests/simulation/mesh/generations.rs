@@ -137,8 +137,9 @@ impl QueueTracker {
             }
             let lifetime = history.generations.last_mut().expect("just added");
             lifetime.length = shared.length();
+            // `large_queues` checks that an eviction ends within the limit.
             ensure!(
-                lifetime.length <= history.length_max,
+                history.evicts || lifetime.length <= history.length_max,
                 "{name} holds {} messages of {}",
                 lifetime.length,
                 history.length_max

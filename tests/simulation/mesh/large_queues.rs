@@ -221,8 +221,8 @@ impl Driver {
     }
 
     fn dropped(&self) -> u64 {
-        let dropped = self.mesh.cores[0].shard().statistics().dropped;
-        dropped.bounds + dropped.ttl
+        let dropped = self.mesh.cores.iter().map(|core| core.statistics().dropped);
+        dropped.map(|dropped| dropped.bounds + dropped.ttl).sum()
     }
 
     fn check(&self) {
@@ -295,6 +295,42 @@ fn one_push_evicts_a_large_queue_in_slices() {
         let pushes = [0, 0].map(|number| driver.submit(Command::Push(push(number))));
         assert!(pushes.into_iter().all(|push| matches!(driver.wait(push), Reply::Pushed(_))));
         assert_eq!(driver.drain("a"), 2);
+        driver.delete_frees_everything();
+    }
+}
+
+#[test]
+fn concurrent_pushes_evict_the_oldest_with_few_frames() {
+    const LENGTH: usize = 1_000;
+    for (cores, producers) in [(2, 64), (5, 64), (24, 64), (24, 800), (64, 200)] {
+        let mut driver = Driver::new(cores, 0);
+        let numbered = |number: usize| Push {
+            payloads: vec![number.to_string().into()],
+            ..push(number % 256)
+        };
+        let frames =
+            |driver: &Driver| driver.mesh.cores.iter().map(|it| it.mesh().sent()).sum::<u64>();
+        driver.call(drop_oldest(LENGTH));
+        for number in 0..LENGTH {
+            driver.mesh.now = driver.mesh.now.after_ms(1);
+            driver.call(Command::Push(numbered(number)));
+        }
+        driver.step();
+        let before = frames(&driver);
+        let pushes = driver.submit_pushes((LENGTH..LENGTH + producers).map(numbered));
+        driver.wait_until_stored(pushes);
+        assert_eq!(driver.dropped(), producers as u64);
+        let sent = frames(&driver) - before;
+        assert!(sent <= 3 * producers as u64, "{sent} frames on {cores} cores");
+
+        let mut kept = BTreeSet::new();
+        while let Reply::Popped(popped) = driver.call(Command::Pop(pop("a")))
+            && !popped.messages.is_empty()
+        {
+            kept.extend(popped.messages.into_iter().map(|message| message.payload));
+        }
+        let newest = (producers..LENGTH + producers).flat_map(|number| numbered(number).payloads);
+        assert_eq!(kept, newest.collect());
         driver.delete_frees_everything();
     }
 }

@@ -59,7 +59,7 @@ const REQUIRED_COVERAGE: [&str; 31] = [
     "remote eviction",
     "channel overflow",
     "eviction request",
-    "eviction reply",
+    "expiry reply",
     "windows closed",
 ];
 

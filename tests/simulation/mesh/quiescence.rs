@@ -47,6 +47,14 @@ impl World {
     /// closed.
     pub(crate) fn check_quiescent(&mut self, windows: bool) -> CheckResult {
         self.run_until_idle()?;
+        // A push that waits for memory needs both time and frames, and a sleep delivers no frames.
+        for _ in 0..BLOCKED_MS {
+            if !self.has_overdue_push() {
+                break;
+            }
+            self.sleep_ms(1)?;
+            self.run_until_idle()?;
+        }
         let step = self.step();
         for queue_history in self.queues.names.values_mut() {
             queue_history.abandoned_reset_step = queue_history.abandoned_reset_step.min(step);
@@ -65,6 +73,13 @@ impl World {
         }
         self.check_sums()?;
         self.check_statistics()
+    }
+
+    fn has_overdue_push(&self) -> bool {
+        let pushes = self.open.values().filter(|request| matches!(request.kind, Kind::Push(_)));
+        pushes
+            .filter_map(|push| push.quiesced_at)
+            .any(|at| at.after_ms(BLOCKED_MS) <= self.mesh.now)
     }
 
     fn parked(&self) -> usize {

@@ -23,15 +23,6 @@ impl World {
                 *sum = (sum.0 + shared.bytes(), shared.tenant().budget().used());
             }
         }
-        // A blocked push keeps its tenant and broker reservation.
-        for core in &self.mesh.cores {
-            for (tenant, waiting) in core.shard().waiting_bytes() {
-                bytes += waiting;
-                let shared = self.mesh.registry.tenant(tenant).expect("few tenants");
-                let sum = tenants.entry(tenant).or_default();
-                *sum = (sum.0 + waiting, shared.budget().used());
-            }
-        }
         let registry = &self.mesh.registry;
         let counted = (registry.broker().used(), registry.cursors() as u64);
         ensure!(

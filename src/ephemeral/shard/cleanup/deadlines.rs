@@ -27,6 +27,8 @@ pub(crate) enum DeadlineKind {
     Timeout(u64),
     /// Retry of blocked pushes, by token.
     BlockedPush(u64),
+    /// Continuation of an eviction, or a check of its progress, by queue generation.
+    Eviction(u64),
 }
 
 pub(crate) type Entry = (MonoTime, DeadlineKind);

@@ -95,6 +95,12 @@ impl Shard {
                         return;
                     }
                 }
+                DeadlineKind::Eviction(generation) => {
+                    self.on_eviction_deadline(event, generation);
+                    if self.push_steps.removals_left(event.now) == 0 {
+                        return self.pause(event.now);
+                    }
+                }
                 DeadlineKind::Unused(generation) => self.on_unused_deadline(event, generation),
                 DeadlineKind::Queue(key, _) => self.on_queue_deadline(event, key),
                 DeadlineKind::Hibernated(key, _) => {
@@ -285,6 +291,7 @@ impl Shard {
                 self.unused.timers.get(&generation).map(|timer| timer.armed)
             }
             DeadlineKind::BlockedPush(token) => self.blocked.retry_at(token),
+            DeadlineKind::Eviction(generation) => self.evictions.due_at(generation),
         };
         armed == Some(at)
     }
@@ -309,8 +316,8 @@ impl Shard {
     #[inline]
     pub(crate) fn compact_deadlines(&mut self) {
         let tables = self.rings.len() + self.queues.len() + self.hibernated.len();
-        let max_current =
-            tables + 2 * self.waiters.len() + self.blocked.len() + self.unused.timers.len();
+        let timers = self.blocked.len() + self.evictions.len() + self.unused.timers.len();
+        let max_current = tables + 2 * self.waiters.len() + timers;
         if self.deadlines.is_mostly_stale(max_current) {
             let mut deadlines = std::mem::take(&mut self.deadlines);
             deadlines.compact(|entry| self.is_current(entry));

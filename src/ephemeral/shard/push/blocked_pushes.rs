@@ -1,9 +1,9 @@
 //! Pushes that are blocked until queue capacity has been freed.
 //!
-//! `push` blocks a push here. An `EvictDone` message or a deadline then calls
+//! `push` blocks a push here. An `ExpireDone` message or a deadline then calls
 //! [`Shard::retry_blocked`], which replies to it or blocks it again.
 //!
-//! A push blocks when its queue is full and the messages to evict or expire are on another shard,
+//! A push blocks when it would be rejected but for expired messages that are on another shard,
 //! or are too many for one event. It is *postponed* if other pushes have used up the event's work
 //! limit (its *steps*). Later pushes to that queue on this shard wait behind it, which preserves
 //! their order. The number of blocked pushes is limited, and so are the time and the number of
@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
+use super::PushOutcome;
 use super::capacity::CapacityRequest;
 use crate::registry::OverheadCharge;
 use crate::shard::Shard;
@@ -28,8 +29,7 @@ use queen_types::{MonoTime, RequestError, RequestId, TenantId, limits};
 /// Competing pushes can take the freed capacity, so retrying does not guarantee progress.
 const ATTEMPTS_MAX: u32 = 64;
 const RETRY_INTERVAL_MS: u64 = 20;
-/// Long enough to outlast a stalled thread. Timeouts should be rare, because messages may already
-/// have been evicted for the push.
+/// Long enough to outlast a pause of another thread.
 const TIMEOUT_MS: u64 = 1_250;
 
 /// The memory of a blocked push besides its payloads, with names of the greatest length.
@@ -47,11 +47,11 @@ struct BlockedPush {
     /// The push is rejected after this time, unless [`BlockedQueue::extended_until`] is later.
     deadline: MonoTime,
     attempts: u32,
-    /// Held by the pushes that have waited behind another, and so have reserved no quota.
+    /// Held by the pushes that have waited behind another.
     _charge: Option<OverheadCharge>,
 }
 
-/// The blocked pushes of one queue, in arrival order. Only the first has requested eviction.
+/// The blocked pushes of one queue, in arrival order. Only the first has been attempted.
 #[derive(Debug)]
 struct BlockedQueue {
     tenant: TenantId,
@@ -66,7 +66,7 @@ struct BlockedQueue {
 }
 
 /// All blocked pushes of a shard, by queue name and by *token*: a number that identifies a queue's
-/// blocked pushes in eviction requests and deadlines.
+/// blocked pushes in `Expire` messages and deadlines.
 #[derive(Debug, Default)]
 pub(crate) struct BlockedPushes {
     queues: BTreeMap<u64, BlockedQueue>,
@@ -99,15 +99,6 @@ impl BlockedPushes {
 }
 
 impl Shard {
-    /// Payload bytes that blocked pushes have reserved from their tenants. Used by the simulation.
-    pub fn waiting_bytes(&self) -> impl Iterator<Item = (TenantId, u64)> {
-        self.blocked.queues.values().flat_map(|blocked| {
-            let reserved = blocked.pushes.iter().map(|push| push.needed);
-            let reserved = reserved.filter(|needed| needed.budgets_reserved);
-            reserved.map(|needed| (blocked.tenant, needed.bytes))
-        })
-    }
-
     /// Blocks a push to a queue that has no blocked pushes yet.
     pub(crate) fn block_push(
         &mut self,
@@ -153,9 +144,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Stores the blocked pushes and arms their retry deadline. The deadline is needed when
-    /// concurrent pushes have reserved the capacity but not stored their messages: there is then no
-    /// shard to ask, so no reply will come.
+    /// Stores the blocked pushes and arms their retry deadline.
     fn schedule_retry(&mut self, retry_at: MonoTime, token: u64, mut blocked: BlockedQueue) {
         blocked.retry_at = retry_at;
         self.deadlines.insert(blocked.retry_at, DeadlineKind::BlockedPush(token));
@@ -182,19 +171,25 @@ impl Shard {
             let queue_length = first.needed.queue_length;
             let deadline = first.deadline.max(blocked.extended_until);
             let result = if first.attempts >= ATTEMPTS_MAX || deadline <= event.now {
-                Err(EVICTION_TIMEOUT)
+                Err(EXPIRY_TIMEOUT)
             } else {
-                self.try_push(event, blocked.tenant, &mut first.push, &mut first.needed)
+                self.try_push(
+                    event,
+                    first.request_id,
+                    blocked.tenant,
+                    &mut first.push,
+                    &mut first.needed,
+                )
             };
             let reply = match result {
-                Ok(Some(pushed)) => Reply::Pushed(pushed),
+                Ok(PushOutcome::Stored(pushed)) => Reply::Pushed(pushed),
+                Ok(PushOutcome::AwaitsEviction) => continue,
                 Err(err) => {
-                    self.release_budgets(blocked.tenant, first.needed);
                     let messages = first.needed.messages;
                     self.count_rejected(event.now, blocked.tenant, &blocked.name, messages, &err);
                     Reply::Rejected(err)
                 }
-                Ok(None) => {
+                Ok(PushOutcome::Blocked) => {
                     let needed = first.needed;
                     let is_retry = queue_length < u64::MAX;
                     first.attempts += u32::from(!needed.is_postponed);
@@ -218,8 +213,8 @@ impl Shard {
     }
 }
 
-const EVICTION_TIMEOUT: RequestError = RequestError::Overloaded {
-    text: "timed out evicting the queue's oldest messages; retry shortly",
+const EXPIRY_TIMEOUT: RequestError = RequestError::Overloaded {
+    text: "timed out removing the queue's expired messages; retry shortly",
 };
 
 const TOO_MANY_PUSHES: RequestError =

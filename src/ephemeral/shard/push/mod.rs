@@ -7,16 +7,17 @@
 
 pub(super) mod blocked_pushes;
 mod capacity;
+pub(super) mod eviction;
 mod immediate;
 
 use std::sync::Arc;
 
-use self::capacity::{CapacityRequest, ReserveOutcome};
+use self::capacity::{CapacityRequest, EXTRA_REMOVAL_STEPS, ReserveOutcome};
 use super::event::Event;
 use super::keys::{QueueId, RingId};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::shard::QueueEvent;
-use crate::types::{MessageTtl, Push, Pushed, Reply};
+use crate::types::{MessageTtl, Push, Pushed, Reply, StoredPush};
 use queen_types::{
     DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit,
 };
@@ -32,8 +33,10 @@ const NEW_CURSOR_STEPS: usize = 8;
 /// Rings with up to this many groups are exempt from `CURSOR_STEPS_MAX`.
 const FEW_GROUPS: usize = 32;
 
-/// Limits the wait for abandoned state to be freed to about a second.
+/// Limits the wait for memory that is being freed to about a second.
 const MEMORY_WAITS_MAX: u16 = 1_000;
+/// Covers an eviction that ends just after a push has found a budget full.
+const RECENT_EVICTION_MS: u64 = 20;
 
 /// The steps used by the pushes of one event. An event is recognized by its timestamp.
 #[derive(Debug, Default)]
@@ -52,19 +55,23 @@ impl PushSteps {
         }
         self
     }
+
+    pub(crate) fn removals_left(&mut self, now: MonoTime) -> usize {
+        EXTRA_REMOVAL_STEPS - self.at(now).extra_removals
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PushOutcome {
     Stored(Pushed),
+    /// Stored beyond the limits of the queue. `eviction` sends the reply.
+    AwaitsEviction,
     /// Another shard must first free capacity, or the work is too much for this event.
     Blocked,
-    /// The queue was removed concurrently; look up the name again.
-    QueueRemoved,
 }
 
 impl Shard {
-    /// Stores all messages of a push or none. Returns `None` if the push is blocked.
+    /// Stores all messages of a push or none. Returns `None` if the reply is deferred.
     pub(crate) fn push(
         &mut self,
         event: &mut Event<'_>,
@@ -85,41 +92,40 @@ impl Shard {
             return Ok(None);
         }
         let mut needed = CapacityRequest::new(push, self.blocked.next_token());
-        match self.try_push(event, tenant, push, &mut needed) {
-            Ok(Some(pushed)) => Ok(Some(Reply::Pushed(pushed))),
-            Ok(None) => {
+        match self.try_push(event, request_id, tenant, push, &mut needed) {
+            Ok(PushOutcome::Stored(pushed)) => Ok(Some(Reply::Pushed(pushed))),
+            Ok(PushOutcome::AwaitsEviction) => Ok(None),
+            Ok(PushOutcome::Blocked) => {
                 self.block_push(event.now, tenant, request_id, push, needed);
                 Ok(None)
             }
             Err(err) => {
-                self.release_budgets(tenant, needed);
                 self.count_rejected(event.now, tenant, push.queue.as_str(), needed.messages, &err);
                 Err(err)
             }
         }
     }
 
-    /// Attempts to store a push. Returns `None` if it must block. After an error or a timeout the
-    /// caller must call [`Shard::release_budgets`].
-    pub(crate) fn try_push(
+    fn try_push(
         &mut self,
         event: &mut Event<'_>,
+        request_id: RequestId,
         tenant: TenantId,
         push: &mut Push<'_>,
         needed: &mut CapacityRequest,
-    ) -> Result<Option<Pushed>, RequestError> {
+    ) -> Result<PushOutcome, RequestError> {
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
-            match self.push_once(event, tenant, push, needed) {
-                Ok(PushOutcome::Stored(pushed)) => return Ok(Some(pushed)),
-                Ok(PushOutcome::Blocked) => return Ok(None),
-                Ok(PushOutcome::QueueRemoved) => {}
+            match self.push_once(event, request_id, tenant, push, needed) {
+                Ok(Some(outcome)) => return Ok(outcome),
+                Ok(None) => {}
                 Err(RequestError::Unavailable { .. } | RequestError::QuotaExceeded { .. })
                     if needed.memory_waits < MEMORY_WAITS_MAX
-                        && self.free_memory(event, tenant, needed.bytes) =>
+                        && (self.was_evicting(event, tenant, push.queue.as_str())
+                            || self.free_memory(event, tenant, needed.bytes)) =>
                 {
                     needed.memory_waits += 1;
                     needed.postpone();
-                    return Ok(None);
+                    return Ok(PushOutcome::Blocked);
                 }
                 Err(err) => return Err(err),
             }
@@ -127,27 +133,34 @@ impl Shard {
         Err(Shard::REMOVED_REPEATEDLY)
     }
 
+    /// Whether a budget may have been full only because the queue was beyond its limits.
+    fn was_evicting(&mut self, event: &mut Event<'_>, tenant: TenantId, name: &str) -> bool {
+        let queue = self.find_local_queue(event, tenant, name);
+        let overdraft = queue.and_then(|queue| self.queues[queue].shared.overdraft());
+        overdraft.is_some_and(|it| it.was_evicting(event.now, RECENT_EVICTION_MS))
+    }
+
+    /// Returns `None` if the queue was removed concurrently, and its name must be looked up again.
     fn push_once(
         &mut self,
         event: &mut Event<'_>,
+        request_id: RequestId,
         tenant: TenantId,
         push: &mut Push<'_>,
         needed: &mut CapacityRequest,
-    ) -> Result<PushOutcome, RequestError> {
+    ) -> Result<Option<PushOutcome>, RequestError> {
         let name = push.queue.as_str();
         let known = self.find_promoted_queue(event, tenant, name);
         if let Some(queue) = known {
             self.queues[queue].shared.touch(event.now);
         }
         self.check_fits_empty(known, name, needed.messages, needed.bytes)?;
-        if !needed.budgets_reserved {
-            self.registry.overhead().check_push()?;
-            if self.overhead.has_tenancy
-                && let Some(queue) = known
-            {
-                let overhead = self.queues[queue].shared.tenant().overhead();
-                overhead.check_push(needed.messages * MESSAGE_BYTES)?;
-            }
+        self.registry.overhead().check_push()?;
+        if self.overhead.has_tenancy
+            && let Some(queue) = known
+        {
+            let overhead = self.queues[queue].shared.tenant().overhead();
+            overhead.check_push(needed.messages * MESSAGE_BYTES)?;
         }
         let queue = match known {
             Some(queue) => queue,
@@ -156,7 +169,7 @@ impl Shard {
         let ring = self.find_ring(queue, push.partition.as_str());
         if !self.take_cursor_steps(event.now, queue, ring) {
             needed.postpone();
-            return Ok(PushOutcome::Blocked);
+            return Ok(Some(PushOutcome::Blocked));
         }
         let fits = match ring {
             Some(_) => Ok(()),
@@ -168,13 +181,14 @@ impl Shard {
                 .and_then(|()| self.check_partition_fits(queue)),
         };
         let reserved = fits.and_then(|()| self.reserve(event, queue, needed));
-        match reserved {
-            Ok(ReserveOutcome::Reserved) => needed.budgets_reserved = false,
+        let is_overdrawn = match reserved {
+            Ok(ReserveOutcome::Reserved) => false,
+            Ok(ReserveOutcome::Overdrawn) => true,
             Ok(ReserveOutcome::Blocked) => {
                 needed.queue_length = needed.queue_length.min(self.queues[queue].shared.length());
-                return Ok(PushOutcome::Blocked);
+                return Ok(Some(PushOutcome::Blocked));
             }
-            Ok(ReserveOutcome::QueueRemoved) => return Ok(PushOutcome::QueueRemoved),
+            Ok(ReserveOutcome::QueueRemoved) => return Ok(None),
             Err(mut err) => {
                 if known.is_none() {
                     // A rejected push must not leave a new queue behind.
@@ -188,11 +202,20 @@ impl Shard {
                 }
                 return Err(err);
             }
-        }
+        };
         let ring =
             ring.unwrap_or_else(|| self.create_ring(event.now, queue, push.partition.as_str()));
         self.traffic_mut(event.now, queue).pushed += needed.messages;
-        Ok(PushOutcome::Stored(self.store(event, ring, push)))
+        let pushed = self.store(event, ring, push);
+        if is_overdrawn {
+            self.await_eviction(
+                event,
+                queue,
+                StoredPush { request_id, pushed, bytes: needed.bytes },
+            );
+            return Ok(Some(PushOutcome::AwaitsEviction));
+        }
+        Ok(Some(PushOutcome::Stored(pushed)))
     }
 
     /// Returns `false` if earlier pushes of this event have used up the steps.

@@ -1,0 +1,187 @@
+//! Evicts from a full `dropOldest` queue, in push order across all partitions.
+//!
+//! Each shard publishes the push time of its oldest message. A push evicts for itself while the oldest
+//! of all is local. Otherwise it is stored beyond the queue's limits, and only its reply waits, in the
+//! queue's [`Overdraft`]. So no other push can take a place that was freed for it.
+//!
+//! One eviction serves all waiting pushes. Its *turn* passes to the shard with the oldest message,
+//! which evicts until another shard has an older one, and sends the replies that are due. That costs
+//! about one frame per push, whatever the number of shards and producers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::capacity::EXTRA_REMOVAL_STEPS;
+use crate::shard::Shard;
+use crate::shard::cleanup::deadlines::{DeadlineKind, Deadlines};
+use crate::shard::cleanup::expiry::SLICE_INTERVAL_MS;
+use crate::shard::event::Event;
+use crate::shard::keys::QueueId;
+use crate::shard::queue::lifecycle::RingOutcome;
+use crate::types::{Amount, EvictionTurn, Overdraft, Policy, Reply, ShardMessage, StoredPush};
+use queen_types::MonoTime;
+use queen_types::limits::SHARD_STALL_MS;
+
+/// The evictions that a shard has to continue, or to check for a stall, by queue generation.
+#[derive(Debug, Default)]
+pub(crate) struct EvictionTimers(BTreeMap<u64, Timer>);
+
+#[derive(Debug)]
+struct Timer {
+    at: MonoTime,
+    task: Task,
+}
+
+#[derive(Debug)]
+enum Task {
+    Continue(EvictionTurn),
+    Watch(Arc<Overdraft>),
+}
+
+impl EvictionTimers {
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn due_at(&self, generation: u64) -> Option<MonoTime> {
+        self.0.get(&generation).map(|timer| timer.at)
+    }
+
+    fn set(&mut self, deadlines: &mut Deadlines, at: MonoTime, task: Task) {
+        let (Task::Continue(EvictionTurn { overdraft, .. }) | Task::Watch(overdraft)) = &task;
+        deadlines.insert(at, DeadlineKind::Eviction(overdraft.queue.generation));
+        self.0.insert(overdraft.queue.generation, Timer { at, task });
+    }
+
+    /// Ensures that this shard notices if the one that has the turn stalls.
+    fn watch(&mut self, deadlines: &mut Deadlines, now: MonoTime, overdraft: &Arc<Overdraft>) {
+        if !self.0.contains_key(&overdraft.queue.generation) {
+            self.set(deadlines, now.after_ms(SHARD_STALL_MS), Task::Watch(Arc::clone(overdraft)));
+        }
+    }
+}
+
+fn reply(event: &mut Event<'_>, push: StoredPush) {
+    event.reply(push.request_id, Reply::Pushed(push.pushed));
+}
+
+impl Shard {
+    /// Defers the reply to a push that was stored beyond the queue's limits.
+    pub(super) fn await_eviction(
+        &mut self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        push: StoredPush,
+    ) {
+        let local = &self.queues[queue];
+        let overdraft = local.shared.overdraft_or_init(|| local.queue_ref());
+        self.evictions.watch(&mut self.deadlines, event.now, overdraft);
+        if overdraft.add(event.now, push) {
+            let turn = EvictionTurn { overdraft: Arc::clone(overdraft), searched: 0 };
+            self.take_eviction_turn(event, turn);
+        }
+    }
+
+    pub(crate) fn take_eviction_turn(&mut self, event: &mut Event<'_>, mut turn: EvictionTurn) {
+        let now = event.now;
+        let queue = self.find_generation(event, &turn.overdraft.queue);
+        let Some(queue) = queue.filter(|&it| self.options(it).policy == Policy::DropOldest) else {
+            turn.overdraft.end_turn(now, Amount::default, |push| reply(event, push));
+            return;
+        };
+        let mut steps = self.push_steps.removals_left(now);
+        let next_shard = self.remove_excess(event, queue, &mut turn.searched, &mut steps);
+        self.push_steps.extra_removals = EXTRA_REMOVAL_STEPS - steps;
+        self.publish_oldest(queue);
+        let excess = || self.queues[queue].shared.excess(self.options(queue));
+        if !turn.overdraft.end_turn(now, excess, |push| reply(event, push)) {
+            return;
+        }
+        if let Some(shard) = next_shard.or_else(|| self.shard_with_older(queue)) {
+            self.evictions.watch(&mut self.deadlines, now, &turn.overdraft);
+            event.send(shard, ShardMessage::Evict(turn));
+        } else {
+            // With nothing to evict, a sweep or another shard's push has yet to finish.
+            let can_evict = self.queues[queue].oldest().is_some();
+            let at = if can_evict { now.next_us() } else { now.after_ms(SLICE_INTERVAL_MS) };
+            self.evictions.set(&mut self.deadlines, at, Task::Continue(turn));
+        }
+    }
+
+    /// Removes local messages while the queue is beyond its limits. Expired ones go first, so if
+    /// another shard may have some, this evicts nothing and returns that shard.
+    fn remove_excess(
+        &mut self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        searched: &mut u64,
+        steps: &mut usize,
+    ) -> Option<u16> {
+        let shard = self.settings.shard;
+        self.expire_until_fits(event, queue, Amount::default(), steps);
+        if *steps > 0 {
+            *searched |= 1 << shard;
+        }
+        let remote = self.queues[queue].shared.expired_elsewhere(shard, event.now);
+        if remote.is_some_and(|remote| *searched & (1 << remote) == 0) {
+            return remote;
+        }
+        while !self.fits_queue(queue, Amount::default())
+            && self.evict_local(event.now, queue, steps)
+        {
+            *searched = 0;
+        }
+        None
+    }
+
+    pub(crate) fn on_eviction_deadline(&mut self, event: &mut Event<'_>, generation: u64) {
+        match self.evictions.0.remove(&generation).expect("the deadline is current").task {
+            Task::Continue(turn) => self.take_eviction_turn(event, turn),
+            Task::Watch(overdraft) => match overdraft.stalls_at() {
+                Some(at) if at > event.now => {
+                    self.evictions.set(&mut self.deadlines, at, Task::Watch(overdraft));
+                }
+                // These pushes are stored, so they have succeeded. Further ones are rejected.
+                Some(_) => overdraft.take_pushes().into_iter().for_each(|push| reply(event, push)),
+                None => {}
+            },
+        }
+    }
+
+    /// Evicts the queue's oldest message, if it is on this shard and steps remain.
+    pub(super) fn evict_local(&mut self, now: MonoTime, queue: QueueId, steps: &mut usize) -> bool {
+        let Some((_, ring)) = self.queues[queue].oldest() else {
+            return false;
+        };
+        if *steps == 0 || self.shard_with_older(queue).is_some() {
+            return false;
+        }
+        let RingOutcome { value: live, .. } = self.with_ring(ring, |ring, changes| {
+            *steps = steps.saturating_sub(ring.removal_steps());
+            ring.evict_oldest(changes);
+            ring.slots.live()
+        });
+        if live == 0 {
+            self.arm_shrinking(now, ring);
+        }
+        true
+    }
+
+    /// Returns the shard with the oldest message, if that is known to be another one.
+    fn shard_with_older(&self, queue: QueueId) -> Option<u16> {
+        let local = &self.queues[queue];
+        let (shard, pushed_at) = local.shared.oldest_elsewhere(self.settings.shard)?;
+        let is_older = local.oldest().is_none_or(|(oldest, _)| pushed_at < oldest);
+        // A sweep may yet find older messages here, or free those that a reset has dropped.
+        (is_older && local.is_indexed_by_age()).then_some(shard)
+    }
+
+    /// Publishes the push time of the oldest local message, if the queue tracks it.
+    pub(crate) fn publish_oldest(&mut self, queue: QueueId) {
+        let local = &self.queues[queue];
+        if local.shared.tracks_oldest() {
+            let oldest = local.oldest().map(|(pushed_at, _)| pushed_at);
+            local.shared.set_oldest(self.settings.shard, oldest);
+        }
+    }
+}

@@ -3,6 +3,8 @@
 
 use std::collections::VecDeque;
 use std::mem::take;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rtrb::{Consumer, Producer, PushError, RingBuffer};
 
@@ -24,8 +26,8 @@ const REPLIES: usize = 1;
 #[derive(Debug)]
 struct Outbound<T> {
     producer: Producer<T>,
-    /// Frames that did not fit in the channel, oldest first.
-    overflow: VecDeque<T>,
+    /// Frames that did not fit in the channel, oldest first, with their sizes in bytes.
+    overflow: VecDeque<(T, usize)>,
 }
 
 /// One core's channels to and from all other cores.
@@ -50,6 +52,11 @@ pub struct MeshEndpoint<T> {
     popped: [u64; 2],
     /// Bitmask of the cores that may be [crowded](Self::crowded).
     crowded: u64,
+    /// Bitmask of the cores that have made room for overflow frames since [`Self::take_progress`].
+    progress: u64,
+    frame_bytes: fn(&T) -> usize,
+    /// Shared by all endpoints.
+    overflow_bytes: Arc<AtomicUsize>,
     /// Total frames sent to all cores.
     sent: u64,
 }
@@ -62,9 +69,12 @@ pub fn mesh<T>(cores: u16, request_slots: usize, reply_slots: usize) -> Vec<Mesh
     assert!((1..=CORES_MAX).contains(&cores), "invalid core count {cores}");
     assert!(request_slots > 0 && reply_slots > 0, "channel capacity must be positive");
     let sleep_states = SleepState::for_cores(cores);
+    let overflow_bytes = Arc::default();
     let mut endpoints: Vec<MeshEndpoint<T>> = (0..cores)
         .zip(sleep_states)
-        .map(|(core, sleep_state)| MeshEndpoint::new(core, sleep_state))
+        .map(|(core, sleep_state)| {
+            MeshEndpoint::new(core, sleep_state, Arc::clone(&overflow_bytes))
+        })
         .collect();
     for (kind, slots) in [(REQUESTS, request_slots), (REPLIES, reply_slots)] {
         for from in 0..endpoints.len() {
@@ -84,7 +94,7 @@ fn is_crowded<T>(producer: &Producer<T>, free_slots: usize) -> bool {
 }
 
 impl<T> MeshEndpoint<T> {
-    fn new(core: u16, sleep_state: SleepState) -> Self {
+    fn new(core: u16, sleep_state: SleepState, overflow_bytes: Arc<AtomicUsize>) -> Self {
         MeshEndpoint {
             core,
             sleep_state,
@@ -95,8 +105,16 @@ impl<T> MeshEndpoint<T> {
             pushed: 0,
             popped: [0; 2],
             crowded: 0,
+            progress: 0,
+            frame_bytes: |_| 0,
+            overflow_bytes,
             sent: 0,
         }
+    }
+
+    /// Sets how this endpoint's frames count towards [`Self::overflow_bytes`].
+    pub fn with_frame_bytes(self, frame_bytes: fn(&T) -> usize) -> Self {
+        MeshEndpoint { frame_bytes, ..self }
     }
 
     pub fn core(&self) -> u16 {
@@ -192,7 +210,9 @@ impl<T> MeshEndpoint<T> {
             return;
         };
         let to = usize::from(to);
-        self.outbound[kind][to].overflow.push_back(frame);
+        let bytes = (self.frame_bytes)(&frame);
+        self.overflow_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.outbound[kind][to].overflow.push_back((frame, bytes));
         self.sent += 1;
         self.sleep_state.mark_blocked(kind, to);
         self.flush_channel(kind, to);
@@ -209,16 +229,39 @@ impl<T> MeshEndpoint<T> {
 
     fn flush_channel(&mut self, kind: usize, to: usize) {
         let Outbound { producer, overflow } = &mut self.outbound[kind][to];
-        while let Some(frame) = overflow.pop_front() {
+        while let Some((frame, bytes)) = overflow.pop_front() {
             if let Err(PushError::Full(frame)) = producer.push(frame) {
-                overflow.push_front(frame);
+                overflow.push_front((frame, bytes));
                 return;
             }
+            self.overflow_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            self.progress |= 1 << to;
             self.pushed |= 1 << to;
             self.sleep_state.announce(to as u16);
         }
         overflow.shrink_to(OVERFLOW_RETAINED_FRAMES);
         self.sleep_state.clear_blocked(kind, to);
+    }
+
+    /// Returns the bitmask of the cores that have made room for overflow frames since the last call.
+    pub fn take_progress(&mut self) -> u64 {
+        take(&mut self.progress)
+    }
+
+    /// The size of the frames in the overflow queues of all endpoints.
+    pub fn overflow_bytes(&self) -> usize {
+        self.overflow_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Drops the frames that wait for the request channel to `to`, except those to `keep`.
+    pub fn retain_overflow(&mut self, to: u16, mut keep: impl FnMut(&T) -> bool) {
+        self.outbound[REQUESTS][usize::from(to)].overflow.retain(|(frame, bytes)| {
+            let is_kept = keep(frame);
+            if !is_kept {
+                self.overflow_bytes.fetch_sub(*bytes, Ordering::Relaxed);
+            }
+            is_kept
+        });
     }
 
     /// Returns the next frame and its sender, visiting senders round-robin.

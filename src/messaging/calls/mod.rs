@@ -12,6 +12,7 @@ mod capacity;
 pub(super) mod census;
 mod error_history;
 mod pool;
+mod publish_window;
 pub(super) mod service;
 pub(super) mod unserved;
 mod window;

@@ -2,6 +2,7 @@
 //! they can run in parallel.
 
 mod accepted_input;
+mod backpressure;
 mod capacity;
 mod concurrency;
 mod delivery;

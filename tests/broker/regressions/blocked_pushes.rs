@@ -1,4 +1,4 @@
-//! Regressions in pushes blocked on remote eviction, and in handling of full cross-core channels.
+//! Regressions in pushes that wait for a remote eviction, and in handling of full cross-core channels.
 
 use std::sync::Arc;
 
@@ -25,8 +25,7 @@ struct ShardPair {
     shards: [Shard; 2],
     effects: [Vec<Effect>; 2],
     requests: u64,
-    /// The time at which messages are delivered.
-    delivery_time: MonoTime,
+    now: MonoTime,
 }
 
 impl ShardPair {
@@ -36,7 +35,7 @@ impl ShardPair {
             shards: [0, 1].map(|shard| shard_of_two(shard, &registry)),
             effects: Default::default(),
             requests: 0,
-            delivery_time: MonoTime::ZERO,
+            now: MonoTime::ZERO,
         }
     }
 
@@ -45,7 +44,7 @@ impl ShardPair {
         let request_id = request_id(shard, self.requests);
         let effects = &mut self.effects[shard];
         let tenant = TenantId::DEFAULT;
-        self.shards[shard].apply(MonoTime::ZERO, request_id, tenant, &mut command, effects);
+        self.shards[shard].apply(self.now, request_id, tenant, &mut command, effects);
     }
 
     /// Removes and returns a shard's pending replies, oldest first.
@@ -62,6 +61,18 @@ impl ShardPair {
         replies.into_iter().map(reply).collect()
     }
 
+    /// Removes all pending replies, which must be successes, and counts them.
+    fn stored(&mut self) -> usize {
+        let replies = Vec::from_iter([0, 1].into_iter().flat_map(|shard| self.replies(shard)));
+        assert!(replies.iter().all(|reply| matches!(reply, Reply::Pushed(_))), "{replies:?}");
+        replies.len()
+    }
+
+    fn run_due(&mut self, shard: usize, after_ms: u64) {
+        self.now = self.now.after_ms(after_ms);
+        self.shards[shard].run_due(self.now, &mut self.effects[shard]);
+    }
+
     /// Delivers pending messages between the shards.
     fn deliver(&mut self) {
         for from in [0, 1, 0, 1, 0, 1] {
@@ -72,12 +83,7 @@ impl ShardPair {
                     Effect::Send { shard, message } => {
                         let to = usize::from(shard);
                         let effects = &mut self.effects[to];
-                        self.shards[to].on_message(
-                            self.delivery_time,
-                            from as u16,
-                            message,
-                            effects,
-                        );
+                        self.shards[to].on_message(self.now, from as u16, message, effects);
                     }
                     reply => self.effects[from].push(reply),
                 }
@@ -123,12 +129,12 @@ fn full_queue(pair: &mut ShardPair, holder: usize) {
     pair.apply(holder, push(QUEUE, &partition_of(QUEUE, holder), "1"));
     pair.deliver();
     assert_eq!(pair.replies(0).len() + pair.replies(1).len(), 2);
+    pair.now = pair.now.after_ms(1);
 }
 
-/// A blocked push released its broker-wide reservation. Another push could take it, so the blocked
-/// push was rejected after a message had already been evicted for it.
+/// Messages beyond the queue's limit count towards the broker's, but only delay the queue's own pushes.
 #[test]
-fn blocked_push_keeps_its_reservation() {
+fn broker_limit_is_exact_during_an_eviction() {
     let mut pair =
         ShardPair::new(RegistryConfig { broker_bytes: 2, queue_bytes: 2, ..registry_config(2) });
     full_queue(&mut pair, 1);
@@ -140,49 +146,40 @@ fn blocked_push_keeps_its_reservation() {
         matches!(rejected, Some(Reply::Rejected(RequestError::Unavailable { .. }))),
         "{rejected:?}"
     );
+    pair.apply(0, push(QUEUE, &partition_of(QUEUE, 0), "4"));
+    assert_eq!(pair.stored(), 0);
     pair.deliver();
-    let stored = pair.replies(0).pop();
-    assert!(matches!(stored, Some(Reply::Pushed(Pushed { count: 1, .. }))), "{stored:?}");
+    pair.run_due(0, 1);
+    assert_eq!(pair.stored(), 2);
 }
 
-/// A short scheduling stall rejected a push after a message had been evicted for it.
 #[test]
-fn blocked_push_outlasts_a_stall() {
+fn any_number_of_pushes_may_wait_for_an_eviction() {
     let mut pair = ShardPair::new(registry_config(2));
     full_queue(&mut pair, 1);
-    pair.apply(0, push(QUEUE, &partition_of(QUEUE, 0), "2"));
-    pair.delivery_time = MonoTime::ZERO.after_ms(1_000);
+    for _ in 0..=limits::BLOCKED_PUSHES_MAX {
+        pair.apply(0, push(QUEUE, &partition_of(QUEUE, 0), "2"));
+    }
+    pair.run_due(0, limits::SHARD_STALL_MS - 1);
+    assert_eq!(pair.stored(), 0);
     pair.deliver();
-    let replies = pair.replies(0);
-    assert!(matches!(replies[..], [Reply::Pushed(_)]), "{replies:?}");
+    assert_eq!(pair.stored(), limits::BLOCKED_PUSHES_MAX + 1);
 }
 
-/// Blocked pushes moved from a bounded channel into an unbounded queue.
 #[test]
-fn blocked_pushes_are_limited() {
+fn stalled_eviction_answers_stored_pushes_and_rejects_further_ones() {
     let mut pair = ShardPair::new(registry_config(2));
     full_queue(&mut pair, 1);
-    let partition = partition_of(QUEUE, 0);
-    for _ in 0..limits::BLOCKED_PUSHES_MAX {
-        pair.apply(0, push(QUEUE, &partition, "2"));
-    }
-    assert!(pair.replies(0).is_empty());
-    pair.apply(0, push(QUEUE, &partition, "2"));
-    let rejected = pair.replies(0).pop();
-    assert!(
-        matches!(rejected, Some(Reply::Rejected(RequestError::Overloaded { .. }))),
-        "{rejected:?}"
-    );
-    // They resume in order, a limited number per step, each evicting its predecessor.
+    let push = || push(QUEUE, &partition_of(QUEUE, 0), "2");
+    pair.apply(0, push());
+    pair.run_due(0, limits::SHARD_STALL_MS);
+    assert_eq!(pair.stored(), 1);
+    pair.apply(0, push());
+    assert!(matches!(pair.replies(0)[..], [Reply::Rejected(RequestError::Overloaded { .. })]));
     pair.deliver();
-    let mut stored = pair.replies(0).len();
-    while let Some(next) = pair.shards[0].next_deadline().filter(|at| *at == MonoTime::ZERO) {
-        pair.shards[0].run_due(next, &mut pair.effects[0]);
-        let more = pair.replies(0).len();
-        assert!(more <= limits::BLOCKED_STEP_MAX, "{more} in one step");
-        stored += more;
-    }
-    assert_eq!(stored, limits::BLOCKED_PUSHES_MAX);
+    assert_eq!(pair.shards[1].statistics().dropped.bounds, 1);
+    pair.apply(0, push());
+    assert_eq!(pair.stored(), 1);
 }
 
 /// A full channel to any core rejected whole-queue commands, even for queues with no state on that
@@ -193,7 +190,8 @@ fn full_channel_does_not_affect_unrelated_queues() {
     let mut endpoints = channel::mesh(2, 1, 1).into_iter();
     let endpoint = endpoints.next().expect("mesh endpoint");
     let shard = shard_of_two(0, &registry);
-    let mut core = ShardCore::new(endpoint, shard, SharedMessaging::new(&registry, 0));
+    let mut core =
+        ShardCore::new(endpoint, shard, SharedMessaging::new(&registry, 0)).with_overflow_limit(1);
     let mut requests = 0;
     let mut serve = |command| {
         requests += 1;
@@ -204,7 +202,9 @@ fn full_channel_does_not_affect_unrelated_queues() {
     let local = names.find(|name| home_of(name) == 0).expect("valid name");
     let remote = names.find(|name| home_of(name) == 1).expect("valid name");
     let remote_push = || push(&remote, DEFAULT_PARTITION, "1");
-    assert!(matches!(serve(remote_push()), Submission::Pending));
+    for _ in 0..2 {
+        assert!(matches!(serve(remote_push()), Submission::Pending));
+    }
     let full = serve(remote_push()).reply();
     assert!(matches!(full, Some(Reply::Rejected(RequestError::Overloaded { .. }))), "{full:?}");
     assert!(matches!(

@@ -77,6 +77,7 @@ impl Mesh {
             };
             let shard = Shard::new(settings, Arc::clone(&registry));
             ShardCore::new(port, shard, SharedMessaging::new(&registry, 0))
+                .with_overflow_limit(config.request_slots * 4_096)
         };
         let cores: Vec<ShardCore> = endpoints.into_iter().map(core).collect();
         Mesh {

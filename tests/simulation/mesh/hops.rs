@@ -2,7 +2,7 @@
 
 use queen_ephemeral::routing;
 use queen_ephemeral::types::{Ack, AckItem, AckStatus, Command, MessageId, Push};
-use queen_types::limits::{REPLY_CHANNEL_SLOTS, REQUEST_CHANNEL_SLOTS};
+use queen_types::limits::{REPLY_CHANNEL_SLOTS, REQUEST_CHANNEL_SLOTS, SHARD_STALL_MS};
 use queen_types::{DEFAULT_PARTITION, GroupName, PartitionName, QueueName, TenantId};
 
 use super::cores::MeshConfig;
@@ -238,15 +238,17 @@ fn stalled_core_delays_only_its_partitions() {
     let (stalled_queue, healthy_queue) = (queue_on(stalled), queue_on(healthy));
     world.store(client_core, healthy_queue, DEFAULT_PARTITION);
     let before = rounds_until_complete(&mut world);
-    world.mesh.stall(stalled, 1_000);
-    // Fill the stalled core's channel. Further requests are rejected immediately.
-    for _ in 0..REQUEST_CHANNEL_SLOTS {
+    world.mesh.stall(stalled, SHARD_STALL_MS + 1_000);
+    // Fill the stalled core's channel. Further requests wait, until it counts as stalled.
+    for _ in 0..REQUEST_CHANNEL_SLOTS + 5 {
         world.store(client_core, stalled_queue, DEFAULT_PARTITION);
     }
+    world.sleep_ms(SHARD_STALL_MS - 100).expect("time passes");
+    assert_eq!(world.open.len(), REQUEST_CHANNEL_SLOTS + 5);
+    world.sleep_ms(300).expect("time passes");
     let waiting = world.open.len();
     assert_eq!(waiting, REQUEST_CHANNEL_SLOTS);
-    assert_eq!(world.coverage.get("overload rejection"), None);
-    for rejected in 1..10 {
+    for rejected in 6..10 {
         world.store(client_core, stalled_queue, DEFAULT_PARTITION);
         let rejections = world.coverage["overload rejection"];
         assert_eq!((rejections, world.open.len()), (rejected, waiting));

@@ -381,7 +381,11 @@ fn core_parts(
         let registry = &shared.registry;
         let shard = Shard::new(settings, Arc::clone(registry))
             .with_response_budget(shared.budgets.responses.clone());
-        let core = ShardCore::new(mesh, shard, Arc::clone(&shared.messaging));
+        // Connected clients are paused by these two budgets before they reach their sum.
+        let overflow_bytes =
+            config.server.connection_buffer_bytes + config.server.request_buffer_bytes;
+        let core = ShardCore::new(mesh, shard, Arc::clone(&shared.messaging))
+            .with_overflow_limit(overflow_bytes);
         Ok(CoreParts {
             io: config.server.io,
             pin: config.server.pins[usize::from(number)],

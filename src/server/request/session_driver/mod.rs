@@ -75,6 +75,8 @@ struct SessionDriver {
     /// `None` before `connect`, and if the session needs no token.
     token: RefCell<Option<SessionToken>>,
     unfinished_turn: UnfinishedTurn,
+    /// Notified when output has been written.
+    written: Notify,
     running_tasks: Cell<u8>,
 }
 
@@ -132,6 +134,7 @@ impl Sessions {
             session: RefCell::new(session),
             token: RefCell::default(),
             unfinished_turn: UnfinishedTurn::default(),
+            written: Notify::new(),
             running_tasks: Cell::new(0),
         });
         self.all.borrow_mut().insert(Rc::clone(&driver));

@@ -1,6 +1,7 @@
 //! The two tasks of a session. One reads and executes frames, and the other writes.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use super::SessionDriver;
 use super::credentials::{Credentials, SESSION_ACCESS};
@@ -27,6 +28,8 @@ const STEP_BYTES: usize = 1024;
 
 /// The verification of a renewed token counts as this many frames of an end user.
 const RENEW_FRAMES: u64 = 8;
+
+const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const MALFORMED: CloseReason = CloseReason {
     code: 1007,
@@ -160,6 +163,7 @@ async fn execute_data(driver: &SessionDriver, message: Message) -> Result<(), Cl
             session.execute_data(messaging, now, body, &mut rest)
         })? {
             Pause::EndOfStep => {}
+            Pause::Backpressure => Box::pin(wait_for_shard(driver)).await,
             Pause::Broadcast(frame) => Box::pin(broadcast(driver, frame)).await?,
             Pause::LargePublish(frame) => Box::pin(publish_large(driver, frame)).await?,
         }
@@ -168,6 +172,13 @@ async fn execute_data(driver: &SessionDriver, message: Message) -> Result<(), Cl
         }
         runtime::yield_now().await;
     }
+}
+
+/// Pauses until another shard may have caught up, which output such as a confirmation suggests. The
+/// client counts as active meanwhile, so it gets pings, and is not closed for missing their answers.
+async fn wait_for_shard(driver: &SessionDriver) {
+    driver.written.notified_within(BACKPRESSURE_POLL_INTERVAL).await;
+    driver.socket.excuse_silence();
 }
 
 /// Pauses a worker whose reply is on a link that is falling behind.
@@ -319,6 +330,7 @@ async fn write(driver: Rc<SessionDriver>) {
                 break;
             }
             work_bytes = 0;
+            driver.written.notify();
             socket.output.notified().await;
         } else if work_bytes >= TURN_BYTES {
             work_bytes = 0;

@@ -104,7 +104,10 @@ fn largest_message_crosses_three_brokers() {
     let mut caller = service.caller();
     let payload = pattern(64 * MIB - HEADER_BYTES - service.queue.name.len());
     let id = caller.call(service.call(0).with_bytes(&*payload));
-    worker.echo();
-    assert!(caller.outcome(id).payload == payload);
+    // The caller must answer pings while the payload is in transit.
+    std::thread::scope(|scope| {
+        scope.spawn(|| worker.echo());
+        assert!(caller.outcome(id).payload == payload);
+    });
     cluster.brokers.iter().for_each(wait_until_released);
 }

@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 
 use super::raw_json::RESERVED_KEY;
 use super::unknown::unknown_name;
-use super::{BodyBytes, excerpt};
+use super::{BodyBytes, excerpt, reader};
 use queen_types::RequestError;
 use queen_types::limits::BATCH_ITEMS_MAX;
 
@@ -46,9 +46,13 @@ pub fn parse_object<'a, F: Fields<'a>>(body: BodyBytes<'a>) -> Result<F, Request
 /// Parses a request body that consists of one object. The error is a message for the client.
 pub fn parse_body<'a, F: Fields<'a>>(body: BodyBytes<'a>) -> Result<F, String> {
     let text = body.as_str()?;
+    if let Some(fields) = reader::read(text, Object(PhantomData)) {
+        return Ok(fields);
+    }
     parse_text(text).map_err(|error| format!("the body is not valid: {}", describe(&error)))
 }
 
+#[cold]
 fn parse_text<'a, F: Fields<'a>>(text: &'a str) -> Result<F, serde_json::Error> {
     let mut deserializer = serde_json::Deserializer::from_str(text);
     let fields = Object(PhantomData).deserialize(&mut deserializer)?;

@@ -1,42 +1,17 @@
-//! Checks JSON nesting depth without parsing or recursion.
+//! Checks JSON nesting depth.
 
-/// Whether arrays and objects in `json` are nested more than `max` levels deep.
+use serde::de::IgnoredAny;
+
+use super::scan;
+
+/// Whether `json` is valid, and its arrays and objects are nested more than `max` levels deep.
 pub fn is_deeper_than(json: &str, max: usize) -> bool {
     let bytes = json.as_bytes();
     // Fast path: most payloads have fewer than `max` opening brackets in total.
     if bytes.len() <= max || memchr::memchr2_iter(b'[', b'{', bytes).take(max + 1).count() <= max {
         return false;
     }
-    let mut depth = 0_usize;
-    let mut offset = 0;
-    while let Some(byte) = bytes.get(offset) {
-        match byte {
-            b'[' | b'{' => {
-                depth += 1;
-                if depth > max {
-                    return true;
-                }
-            }
-            b']' | b'}' => depth = depth.saturating_sub(1),
-            b'"' => offset = string_end(bytes, offset),
-            _ => {}
-        }
-        offset += 1;
-    }
-    false
-}
-
-/// Returns the offset of the closing quote of the string that opens at `start`.
-fn string_end(bytes: &[u8], start: usize) -> usize {
-    let mut offset = start + 1;
-    while let Some(found) = memchr::memchr2(b'"', b'\\', bytes.get(offset..).unwrap_or_default()) {
-        offset += found;
-        if bytes[offset] == b'"' {
-            return offset;
-        }
-        offset += 2;
-    }
-    bytes.len()
+    scan::value(bytes, max).is_none() && serde_json::from_str::<IgnoredAny>(json).is_ok()
 }
 
 #[cfg(test)]

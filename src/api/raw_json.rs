@@ -1,10 +1,11 @@
 //! JSON text that is passed on without being decoded.
 //!
-//! [`RawJson`] uses the hook in `serde_json` that `RawValue` uses: a struct with the name
+//! Both types use the hook in `serde_json` that `RawValue` uses: a struct with the name
 //! [`RESERVED_KEY`]. `RawValue` itself scans its text twice, which costs a small push 9% more
 //! instructions. It also cannot hold that key, which version 0.3.0 stored.
 
 use std::fmt;
+use std::marker::PhantomData;
 
 use bytes::Bytes;
 use memchr::{memchr2, memmem};
@@ -12,6 +13,10 @@ use schemars::JsonSchema;
 use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 use serde_json::value::RawValue;
+
+use super::nesting::is_deeper_than;
+use super::reader;
+use queen_types::limits::NESTING_MAX;
 
 /// `serde_json` reads an object whose first key is this as something else, so such input is rejected.
 pub const RESERVED_KEY: &str = "$serde_json::private::RawValue";
@@ -32,14 +37,46 @@ impl<T: AsRef<[u8]>> Serialize for RawJson<T> {
     }
 }
 
-/// Accepts the same input as `RawValue`.
-impl<'de: 'a, 'a> Deserialize<'de> for RawJson<&'a str> {
+/// A JSON value in a request. Accepts the same input as `RawValue`.
+#[derive(Clone, Copy)]
+pub struct JsonPayload<'a> {
+    pub text: &'a str,
+    /// An upper bound of the nesting depth.
+    depth_max: usize,
+}
+
+impl<'a> JsonPayload<'a> {
+    /// Identifies this type to `reader`.
+    pub(crate) const NAME: &'static str = "JsonPayload";
+    /// The lowest limit of any route, so that no route has to scan a payload again.
+    pub(crate) const SCANNED_DEPTH_MAX: usize = NESTING_MAX - 1;
+
+    /// Parses a payload that is not part of a JSON body.
+    pub fn parse(json: &'a [u8]) -> serde_json::Result<Self> {
+        let scanned = str::from_utf8(json).ok().and_then(|text| reader::read(text, PhantomData));
+        scanned.map_or_else(|| serde_json::from_slice(json), Ok)
+    }
+
+    /// Whether arrays and objects are nested more than `max` levels deep.
+    #[inline]
+    pub fn is_deeper_than(self, max: usize) -> bool {
+        self.depth_max > max && is_deeper_than(self.text, max)
+    }
+}
+
+impl<'a> From<&'a RawValue> for JsonPayload<'a> {
+    fn from(raw: &'a RawValue) -> Self {
+        JsonPayload { text: raw.get(), depth_max: usize::MAX }
+    }
+}
+
+impl<'de: 'a, 'a> Deserialize<'de> for JsonPayload<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let json = deserializer.deserialize_newtype_struct(RESERVED_KEY, RawText)?;
-        if may_have_reserved_key(json.as_bytes()) {
-            serde_json::from_str::<&RawValue>(json).map_err(Error::custom)?;
+        let payload = deserializer.deserialize_newtype_struct(Self::NAME, RawText)?;
+        if may_have_reserved_key(payload.text.as_bytes()) {
+            serde_json::from_str::<&RawValue>(payload.text).map_err(Error::custom)?;
         }
-        Ok(RawJson(json))
+        Ok(payload)
     }
 }
 
@@ -54,15 +91,25 @@ fn may_have_reserved_key(json: &[u8]) -> bool {
 struct RawText;
 
 impl<'de> Visitor<'de> for RawText {
-    type Value = &'de str;
+    type Value = JsonPayload<'de>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("any JSON value")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<&'de str, A::Error> {
+    /// Called by `reader`, with the text that it has scanned.
+    fn visit_borrowed_str<E: Error>(self, text: &'de str) -> Result<Self::Value, E> {
+        Ok(JsonPayload { text, depth_max: JsonPayload::SCANNED_DEPTH_MAX })
+    }
+
+    /// Called by `serde_json`, which then passes the text to `visit_map`.
+    fn visit_newtype_struct<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
+        json.deserialize_newtype_struct(RESERVED_KEY, self)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         map.next_key::<IgnoredAny>()?;
-        map.next_value()
+        Ok(JsonPayload { text: map.next_value()?, depth_max: usize::MAX })
     }
 }
 
@@ -82,7 +129,7 @@ mod tests {
         ] {
             let expected = serde_json::from_str(&json).map(RawValue::get).ok();
             assert_eq!(
-                serde_json::from_str(&json).map(|RawJson(text)| text).ok(),
+                JsonPayload::parse(json.as_bytes()).map(|payload| payload.text).ok(),
                 expected,
                 "{json}"
             );

@@ -12,14 +12,13 @@ use serde::de::{Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use crate::types::Body;
-use queen_api::nesting::is_deeper_than;
-use queen_api::raw_json::RawJson;
+use queen_api::raw_json::JsonPayload;
 use queen_api::write_json::put;
 use queen_types::limits::NESTING_MAX;
 
 /// The payload and the headers of a call, as an HTTP client has sent them.
 pub(super) struct Content<'a> {
-    pub(super) json: Option<RawJson<&'a str>>,
+    pub(super) json: Option<JsonPayload<'a>>,
     pub(super) base64: Option<Cow<'a, str>>,
     pub(super) headers: Option<&'a RawValue>,
 }
@@ -33,7 +32,7 @@ impl Content<'_> {
         let headers_bytes = u32::try_from(headers.len()).map_err(|_| "headers is too long")?;
         let bytes = match (self.json, &self.base64) {
             (Some(_), Some(_)) => return Err("send either payload or bytes"),
-            (json, None) => [headers, json.map_or("null", |json| json.0).as_bytes()].concat(),
+            (json, None) => [headers, json.map_or("null", |json| json.text).as_bytes()].concat(),
             (None, Some(text)) => {
                 let mut bytes = headers.to_vec();
                 let decoded = BASE64_STANDARD.decode_vec(text.as_bytes(), &mut bytes);
@@ -88,13 +87,12 @@ impl<'a> CheckedBody<'a> {
 }
 
 pub(super) fn parse_payload(payload: &[u8]) -> Result<&str, &'static str> {
-    let RawJson(json) =
-        serde_json::from_slice(payload).map_err(|_| "its payload is not valid JSON")?;
+    let json = JsonPayload::parse(payload).map_err(|_| "its payload is not valid JSON")?;
     // The envelope adds a level.
-    if is_deeper_than(json, NESTING_MAX - 1) {
+    if json.is_deeper_than(NESTING_MAX - 1) {
         return Err("its payload is nested too deeply");
     }
-    Ok(json)
+    Ok(json.text)
 }
 
 pub(super) fn put_optional(out: &mut BytesMut, prefix: &str, value: Option<&str>) {

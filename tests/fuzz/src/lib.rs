@@ -8,6 +8,7 @@ mod formats;
 mod http;
 #[cfg(test)]
 mod inputs;
+mod json;
 mod peer;
 mod session;
 
@@ -33,10 +34,11 @@ impl Target {
         Target(match name {
             "http" => http::checks(),
             "api" => api::checks(),
+            "json" => json::checks(),
             "session" => session::checks(),
             "peer" => peer::checks(),
             "formats" => formats::checks(),
-            _ => panic!("unknown target {name}; use http, api, session, peer or formats"),
+            _ => panic!("unknown target {name}; use http, api, json, session, peer or formats"),
         })
     }
 
@@ -65,6 +67,11 @@ mod tests {
     #[test]
     fn api() {
         inputs::run("api", 50_000);
+    }
+
+    #[test]
+    fn json() {
+        inputs::run("json", 50_000);
     }
 
     #[test]

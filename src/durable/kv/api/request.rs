@@ -273,7 +273,7 @@ fn value(op: &Operation<'_>, namespace: &str) -> Result<Arc<str>, ApiError> {
         _ => KV_VALUE_BYTES_MAX,
     };
     let raw = op.raw("value").ok_or_else(|| op.invalid("value", "bad_request", "is required"))?;
-    let json = check_nesting(raw.get(), || op.path("value"))
+    let json = check_nesting(raw.into(), || op.path("value"))
         .map_err(|err| KV.invalid("bad_request", err.message))?;
     if json.len() <= max_bytes {
         return Ok(json.into());

@@ -14,7 +14,7 @@ use super::{new_id, put_expiry, put_index, put_uuid, schema};
 use crate::types::{Command, PushItem, PushOutcome, PushStatus, PushWarnings};
 use queen_api::json::{Fields, Items, NullableText, parse_body, store};
 use queen_api::openapi::{Doc, Tag};
-use queen_api::raw_json::RawJson;
+use queen_api::raw_json::JsonPayload;
 use queen_api::ttl::TTL;
 use queen_api::unknown::unknown_name;
 use queen_api::write_json::{put, put_json, put_number, put_text};
@@ -82,10 +82,11 @@ pub(crate) struct Item<'a> {
     partition: Option<Option<Cow<'a, str>>>,
     /// The deduplication key. Generated if absent.
     transaction_id: Option<Option<Cow<'a, str>>>,
-    payload: Option<RawJson<&'a str>>,
+    #[schemars(with = "Option<serde_json::Value>")]
+    payload: Option<JsonPayload<'a>>,
     /// Alias of `payload`, accepted only in transactions.
     #[schemars(skip)]
-    data: Option<RawJson<&'a str>>,
+    data: Option<JsonPayload<'a>>,
     /// A UUID. Stored only by transactions and stream cycles.
     #[schemars(with = "Option<String>")]
     trace_id: Option<&'a RawValue>,
@@ -182,9 +183,7 @@ impl<'a> Item<'a> {
         }
         let payload = match self.payload.or(self.data) {
             None => default_payload.into(),
-            Some(payload) => {
-                body.share_or_copy(check_nesting(payload.0, || field_path("payload"))?)
-            }
+            Some(payload) => body.share_or_copy(check_nesting(payload, || field_path("payload"))?),
         };
         let sent_trace_id = self.trace_id.filter(|trace_id| trace_id.get() != "null");
         let trace_id = sent_trace_id.and_then(|trace_id| {

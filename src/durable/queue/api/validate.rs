@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 
 use crate::query::api::invalid_name;
 use crate::types::{DEFAULT_PARTITION, MessageAddress, QUEUE_MODE_GROUP};
-use queen_api::nesting::is_deeper_than;
+use queen_api::raw_json::JsonPayload;
 use queen_api::{ApiError, Request, query_flag};
 use queen_types::QueueName;
 use queen_types::limits;
@@ -53,13 +53,16 @@ pub(crate) fn required<T>(value: Option<T>, field: impl FnOnce() -> String) -> R
 }
 
 /// Returns the payload's text, or an error if it is nested too deeply for the SDKs to parse.
-pub(crate) fn check_nesting(text: &str, field: impl FnOnce() -> String) -> Result<&str, ApiError> {
-    if is_deeper_than(text, limits::NESTING_MAX) {
+pub(crate) fn check_nesting(
+    payload: JsonPayload<'_>,
+    field: impl FnOnce() -> String,
+) -> Result<&str, ApiError> {
+    if payload.is_deeper_than(limits::NESTING_MAX) {
         let max = limits::NESTING_MAX;
         let text = format!("{} is nested deeper than {max} levels", field());
         return Err(ApiError::bad_request(text));
     }
-    Ok(text)
+    Ok(payload.text)
 }
 
 /// Reads a required partition id from a JSON string or number. Anything but a decimal id gives

@@ -129,7 +129,7 @@ impl StateOp<'_> {
             return invalid(&format!("key is longer than {STREAM_KEY_BYTES_MAX} bytes"));
         }
         let json = match self.kind.as_str() {
-            "upsert" => check_nesting(self.value.map_or("null", RawValue::get), || {
+            "upsert" => check_nesting(self.value.unwrap_or(RawValue::NULL).into(), || {
                 format!("state_ops[{index}].value")
             })?,
             "delete" => return Ok(None),

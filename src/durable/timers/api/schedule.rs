@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::{key_param, name, queue_param, schema, timer_key};
-use crate::query::api::{AsString, MicroTimestamp, RawJson};
+use crate::query::api::{AsString, MicroTimestamp};
 use crate::queue::api::validate::check_nesting;
 use crate::state::api::{Operation, TIMERS};
 use crate::types::{
@@ -18,6 +18,7 @@ use crate::types::{
 };
 use queen_api::json::describe;
 use queen_api::openapi::{Batch, Doc, Tag};
+use queen_api::raw_json::JsonPayload;
 use queen_api::ttl::TTL;
 use queen_api::{ApiError, JsonResponse, Request, query_values};
 use queen_auth::Access;
@@ -207,7 +208,7 @@ fn decode_payload(
     if format.has_excess_blocks(&payload, message.len()) {
         return Err(too_many_blocks());
     }
-    let RawJson(json) = serde_json::from_slice(&message).map_err(|error| {
+    let json = JsonPayload::parse(&message).map_err(|error| {
         let problem = format!("must decode to JSON text: {}", describe(&error));
         op.invalid("payload", "payload_not_json", &problem)
     })?;

@@ -40,7 +40,7 @@ struct TraceBody<'a> {
 
 fn decode(request: &Request<'_>) -> Result<RecordTrace, ApiError> {
     let body: TraceBody<'_> = request.json()?;
-    validate::check_nesting(body.data.get(), || "data".into())?;
+    validate::check_nesting(body.data.as_ref().into(), || "data".into())?;
     let raw_partition_id = body.partition_id.get().trim_matches('"');
     if raw_partition_id.len() > NAME_BYTES_MAX {
         let text = format!("partitionId must be at most {NAME_BYTES_MAX} bytes");

@@ -1,0 +1,112 @@
+//! Checks the syntax and the depth of JSON (RFC 8259) in one pass, without decoding it.
+//!
+//! Each function skips a prefix of its input, which must be UTF-8, and returns the rest. `None`
+//! means that the prefix is invalid or too deep.
+
+use std::hint::cold_path;
+
+/// Skips a value with at most `levels` levels of arrays and objects, which bounds the recursion.
+#[inline(always)]
+pub(crate) fn value(input: &[u8], levels: usize) -> Option<&[u8]> {
+    match whitespace(input) {
+        [b'"', rest @ ..] => string(rest),
+        [b'{', rest @ ..] => items::<b'}'>(rest, levels.checked_sub(1)?),
+        [b'[', rest @ ..] => items::<b']'>(rest, levels.checked_sub(1)?),
+        [b't', rest @ ..] => rest.strip_prefix(b"rue"),
+        [b'f', rest @ ..] => rest.strip_prefix(b"alse"),
+        [b'n', rest @ ..] => rest.strip_prefix(b"ull"),
+        [b'-', rest @ ..] | rest => number(rest),
+    }
+}
+
+/// Skips an array or an object after its opening bracket.
+fn items<const CLOSE: u8>(mut input: &[u8], levels: usize) -> Option<&[u8]> {
+    if let Some(rest) = token(input, CLOSE) {
+        return Some(rest);
+    }
+    loop {
+        if CLOSE == b'}' {
+            input = string(token(input, b'"')?)?;
+            input = token(input, b':')?;
+        }
+        input = value(input, levels)?;
+        match whitespace(input) {
+            [b',', rest @ ..] => input = rest,
+            rest => return rest.strip_prefix(&[CLOSE]),
+        }
+    }
+}
+
+/// Skips `byte` and any whitespace before it.
+#[inline]
+pub(crate) fn token(input: &[u8], byte: u8) -> Option<&[u8]> {
+    match input.split_first()? {
+        (first, rest) if *first == byte => Some(rest),
+        (..=b' ', _) => whitespace(input).strip_prefix(&[byte]),
+        _ => None,
+    }
+}
+
+#[inline]
+pub(crate) fn whitespace(mut input: &[u8]) -> &[u8] {
+    while let [b' ' | b'\t' | b'\n' | b'\r', rest @ ..] = input {
+        cold_path();
+        input = rest;
+    }
+    input
+}
+
+/// Skips a string after its opening quote. Like `RawValue`, it accepts unpaired surrogates.
+#[inline(always)]
+fn string(mut input: &[u8]) -> Option<&[u8]> {
+    loop {
+        input = match unescaped(input) {
+            [b'"', rest @ ..] => return Some(rest),
+            [b'\\', b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't', rest @ ..] => rest,
+            [b'\\', b'u', rest @ ..] if rest.get(..4)?.iter().all(u8::is_ascii_hexdigit) => {
+                &rest[4..]
+            }
+            _ => return None,
+        };
+    }
+}
+
+/// Skips to the first quote, backslash or control character.
+#[inline(always)]
+pub(crate) fn unescaped(mut input: &[u8]) -> &[u8] {
+    let repeat = |byte| u64::from_le_bytes([byte; 8]);
+    while let Some((chunk, rest)) = input.split_first_chunk() {
+        // Subtracting n from an ASCII byte sets its high bit if the byte is below n. The borrow only
+        // affects later bytes. XOR with 2 moves the quote to 0x20, next to the control characters.
+        let word = u64::from_le_bytes(*chunk);
+        let quotes_and_controls = (word ^ repeat(2)).wrapping_sub(repeat(0x21));
+        let backslashes = (word ^ repeat(b'\\')).wrapping_sub(repeat(1));
+        let found = (quotes_and_controls | backslashes) & !word & repeat(0x80);
+        if found != 0 {
+            return &input[found.trailing_zeros() as usize / 8..];
+        }
+        input = rest;
+    }
+    cold_path();
+    let end = input.iter().position(|byte| matches!(byte, b'"' | b'\\' | ..b' '));
+    &input[end.unwrap_or(input.len())..]
+}
+
+/// Skips a number after its sign.
+#[inline(always)]
+fn number(mut input: &[u8]) -> Option<&[u8]> {
+    input = input.strip_prefix(b"0").or_else(|| digits(input))?;
+    if let [b'.', rest @ ..] = input {
+        input = digits(rest)?;
+    }
+    match input {
+        [b'e' | b'E', b'+' | b'-', rest @ ..] | [b'e' | b'E', rest @ ..] => digits(rest),
+        _ => Some(input),
+    }
+}
+
+#[inline]
+fn digits(input: &[u8]) -> Option<&[u8]> {
+    let count = input.iter().position(|byte| !byte.is_ascii_digit()).unwrap_or(input.len());
+    (count > 0).then(|| &input[count..])
+}

@@ -1,0 +1,91 @@
+//! The scanner of payloads and the reader of request bodies, compared with `serde_json`.
+
+use std::marker::PhantomData;
+
+use queen_api::json::{Fields, Items, NullableText, Object, parse_body};
+use queen_api::raw_json::{JsonPayload, RESERVED_KEY};
+use queen_api::{BodyBytes, strict_json};
+use queen_types::limits::NESTING_MAX;
+use serde::de::{DeserializeSeed, MapAccess};
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use crate::Check;
+
+pub(crate) fn checks() -> Vec<Check> {
+    let nested = |depth: usize| format!("{}{{}}{}", "[".repeat(depth - 1), "]".repeat(depth - 1));
+    let payloads = [
+        r#" [{"id": 10, "name":"[é"}, -0.5e+3, 1E400, true, false, null, [], {}] "#.to_owned(),
+        r#""\ud800\u00e9 \"\\\/\b\f\n\r\t""#.to_owned(),
+        format!(r#"{{"{RESERVED_KEY}":"1"}}"#),
+        nested(NESTING_MAX - 1),
+        nested(NESTING_MAX),
+        nested(NESTING_MAX + 1),
+    ];
+    let bodies = payloads.each_ref().map(|payload| {
+        format!(
+            r#"{{"text":"é", "items":[{{"payload":{payload},"text":null}}, {{"text":"\n"}}],
+            "number":1,"raw":[2],"ignored":{{"a":[1.5,"b"]}}}}"#
+        )
+    });
+    vec![Check::new(payload, payloads), Check::new(body, bodies)]
+}
+
+fn payload(data: &[u8]) {
+    let payload = JsonPayload::parse(data).ok();
+    let expected = serde_json::from_slice(data).map(RawValue::get).ok();
+    assert_eq!(payload.map(|payload| payload.text), expected);
+    if let Some(payload) = payload {
+        let depth = depth(payload.text);
+        for max in [0, 1, 2, NESTING_MAX - 1, NESTING_MAX] {
+            assert_eq!(payload.is_deeper_than(max), depth > max);
+        }
+    }
+}
+
+fn depth(valid_json: &str) -> usize {
+    let json = valid_json.replace(r"\\", "").replace(r#"\""#, "");
+    let outside_strings = json.split('"').step_by(2).flat_map(str::bytes);
+    let (mut depth, mut deepest) = (0, 0);
+    for byte in outside_strings {
+        match byte {
+            b'[' | b'{' => depth += 1,
+            b']' | b'}' => depth -= 1,
+            _ => {}
+        }
+        deepest = deepest.max(depth);
+    }
+    deepest
+}
+
+/// The keys and values of a body with each kind of field that the routes have.
+#[derive(Debug, Default, PartialEq)]
+struct Body(Vec<(usize, Value)>);
+
+impl<'a> Fields<'a> for Body {
+    const NAME: &'static str = "a body";
+    const KEYS: &'static [&'static str] = &["text", "payload", "number", "raw", "items"];
+    const IGNORED: &'static [&'static str] = &["ignored"];
+
+    fn read<A: MapAccess<'a>>(&mut self, index: usize, map: &mut A) -> Result<(), A::Error> {
+        let key = Self::KEYS[index];
+        let value = match key {
+            "text" => json!(map.next_value_seed(NullableText(key))?),
+            "payload" => json!(map.next_value::<JsonPayload<'_>>()?.text),
+            "number" => json!(strict_json::next_value::<Option<u64>, _>(map)?),
+            "raw" => json!(map.next_value::<Option<&RawValue>>()?.map(RawValue::get)),
+            _ => json!(map.next_value_seed(Items { key, max: 3, finish: |Body(it)| Ok(it) })?),
+        };
+        self.0.push((index, value));
+        Ok(())
+    }
+}
+
+fn body(data: &[u8]) {
+    let expected = str::from_utf8(data).ok().and_then(|text| {
+        let mut json = serde_json::Deserializer::from_str(text);
+        let body = Object(PhantomData::<Body>).deserialize(&mut json).ok();
+        body.filter(|_| json.end().is_ok())
+    });
+    assert_eq!(parse_body(BodyBytes::borrowed(data)).ok(), expected);
+}

@@ -1,6 +1,7 @@
 """The rows of budget.txt. Each function gets a new broker, and returns instructions per operation."""
 
 from itertools import cycle
+from random import Random
 from select import select
 
 from clients import Http, Session, encode
@@ -11,11 +12,30 @@ PAYLOAD = {"number": 1234, "text": "x" * 231}
 RECORDS = [{"id": number, "name": "item"} for number in range(1000, 1157)]
 
 
-def http_push(broker):
-    """Pushes one message to a full `dropOldest` queue, so it includes freeing one. Each shard has a client."""
+def http_push(broker, payloads=(PAYLOAD,)):
+    """Pushes to a full `dropOldest` queue, and counts per message, including freeing one. Each shard has a client."""
     clients = cycle([Http(broker) for _ in range(broker.shards)])
-    next(clients).call(201, "configure", {"queue": "jobs", "options": {"maxLength": 10, "policy": "dropOldest"}})
-    return broker.count(lambda: next(clients).call(201, "push", {"queue": "jobs", "messages": [{"payload": PAYLOAD}]}))
+    options = {"maxLength": 10 * len(payloads), "policy": "dropOldest"}
+    next(clients).call(201, "configure", {"queue": "jobs", "options": options})
+    body = {"queue": "jobs", "messages": [{"payload": payload} for payload in payloads]}
+    times = 2000 if len(payloads) == 1 else 200
+    return broker.count(lambda: next(clients).call(201, "push", body), times) / len(payloads)
+
+
+def presence_push(broker):
+    """Pushes one message to a full `dropOldest` queue of 1,000 messages with 256 partitions. The
+    partitions are in a seeded order, and pushes do not overlap, so that the count repeats."""
+    clients = cycle([Http(broker) for _ in range(broker.shards)])
+    next(clients).call(201, "configure", {"queue": "presence", "options": {"maxLength": 1000, "policy": "dropOldest"}})
+    rooms = Random(0)
+
+    def push():
+        body = {"queue": "presence", "partition": f"room-{rooms.randrange(256)}", "messages": [{"payload": PAYLOAD}]}
+        next(clients).call(201, "push", body)
+
+    for _ in range(1000):
+        push()
+    return broker.count(push)
 
 
 def http_pop(broker):
@@ -99,12 +119,15 @@ def deliveries(broker, batch):
 
 OPERATIONS = {
     "http_push": http_push,
+    "http_push_4k": lambda broker: http_push(broker, [RECORDS]),
+    "http_push_batched": lambda broker: http_push(broker, RECORDS[:100]),
     "http_pop": http_pop,
     "http_request": http_request,
     "call": lambda broker: session_calls(broker, PAYLOAD, batch=1),
     "call_batched": lambda broker: session_calls(broker, PAYLOAD, batch=32),
     "call_batched_4k": lambda broker: session_calls(broker, RECORDS, batch=32),
     "http_push_8_shards": http_push,
+    "presence_8_shards": presence_push,
     "call_8_shards": calls_across_shards,
     "delivery": lambda broker: deliveries(broker, batch=1),
     "delivery_batched": lambda broker: deliveries(broker, batch=32),

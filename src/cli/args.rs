@@ -299,8 +299,8 @@ pub(super) struct ReplyArgs {
     #[arg(long, value_name = "URL", value_parser = http_url)]
     #[arg(conflicts_with_all = ["payload", "count"])]
     pub http: Option<Uri>,
-    /// With --http, the number of requests that the server can handle at once
-    #[arg(long, value_name = "N", requires = "http", conflicts_with_all = ["payload", "count"])]
+    /// Requests to accept at once [default: 1]; --http needs the number that its server can handle
+    #[arg(long, value_name = "N", conflicts_with = "count")]
     pub slots: Option<NonZeroU16>,
 }
 

@@ -102,7 +102,8 @@ async fn serve(client: &queen_rpc::Client, args: &ReplyArgs) -> CliResult {
         let _ = sender.send((payload, caller));
         reply
     };
-    let service = register(client.serve(&args.service, handler, 1)).await?;
+    let slots = args.slots.map_or(1, |slots| slots.get().into());
+    let service = register(client.serve(&args.service, handler, slots)).await?;
     let mut left = args.count.unwrap_or(usize::MAX);
     while let Some((payload, caller)) = calls.recv().await {
         match &payload {

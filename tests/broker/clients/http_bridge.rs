@@ -487,7 +487,7 @@ fn arguments_are_checked() {
     Shell(Vec::new()).run(&[
         ("reply q --http http://a", 2, "can really handle at once"),
         ("reply q --http http://a --slots 0", 2, "--slots"),
-        ("reply q --slots 1", 2, "--http"),
+        ("reply q --slots 2 --count 1", 2, "cannot be used"),
         ("reply q 1 --http http://a --slots 1", 2, "cannot be used"),
         ("reply q --http a:80 --slots 1", 2, "expected a URL"),
         ("reply q --http http://a:99999 --slots 1", 2, "expected a URL"),

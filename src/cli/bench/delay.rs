@@ -30,10 +30,11 @@ pub(super) struct HandlerDelay {
 }
 
 impl HandlerDelay {
-    /// `payload` is the call's sequence number.
+    /// `payload` is an array that starts with the call's sequence number.
     pub(super) fn is_slow(self, payload: &str) -> bool {
+        let sequence = payload.split(['[', ',']).nth(1).unwrap_or_default();
         self.distribution == Distribution::Uneven
-            && payload.parse().is_ok_and(|number: u64| number.is_multiple_of(SLOW_CALL_INTERVAL))
+            && sequence.parse().is_ok_and(|number: u64| number.is_multiple_of(SLOW_CALL_INTERVAL))
     }
 
     pub(super) fn of(self, payload: &str) -> Option<Duration> {
@@ -60,7 +61,7 @@ mod tests {
             (Distribution::Uneven, 5.98, 0.02),
         ] {
             let delay = HandlerDelay { handler_delay, distribution };
-            let delay_s = |number| delay.of(&format!("{number:030}")).unwrap().as_secs_f64();
+            let delay_s = |number| delay.of(&format!("[{number},1]")).unwrap().as_secs_f64();
             let delays_s = Vec::from_iter((0..10_000).map(delay_s));
             assert!((delays_s.iter().sum::<f64>() / 1e4 - mean_s).abs() < 0.05);
             let long = delays_s.iter().filter(|&&delay_s| delay_s > 2.0).count();

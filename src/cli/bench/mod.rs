@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, ValueEnum};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -108,10 +109,13 @@ impl BenchArgs {
         self.rate.map(|rate| self.messages_per_operation() as f64 / rate as f64)
     }
 
-    /// A string that is `payload_bytes` long as JSON, unless `sequence` needs more digits.
-    fn payload(&self, sequence: u64) -> String {
-        let digits = sequence.to_string();
-        "0".repeat(usize::from(self.payload_bytes).saturating_sub(digits.len() + 2)) + &digits
+    /// An array of `sequence`, records, and a string that pads it to `payload_bytes`.
+    fn payload(&self, sequence: u64) -> Box<RawValue> {
+        let record = r#"{"id":1000,"name":"Desk lamp","price":24.5,"tags":["office"]},"#;
+        let free = usize::from(self.payload_bytes).saturating_sub(sequence.to_string().len() + 5);
+        let records = record.repeat(free / record.len());
+        let padding = " ".repeat(free % record.len());
+        RawValue::from_string(format!(r#"[{sequence},{records}"{padding}"]"#)).expect("valid JSON")
     }
 }
 

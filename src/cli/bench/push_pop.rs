@@ -2,8 +2,6 @@
 
 use std::time::Instant;
 
-use serde_json::value::{RawValue, to_raw_value};
-
 use super::TIMEOUT;
 use super::measurements::Failure;
 use super::worker::{Worker, sleep_towards};
@@ -38,8 +36,7 @@ fn transfer_batch(
 ) -> CliResult {
     let args = worker.run.args;
     let sequences = (worker.measurements.messages..).take(args.messages_per_operation());
-    let payloads = sequences.map(|sequence| to_raw_value(&args.payload(sequence)));
-    let batch: Vec<Box<RawValue>> = payloads.collect::<Result<_, _>>()?;
+    let batch = Vec::from_iter(sequences.map(|sequence| args.payload(sequence)));
     while worker.is_early(due) {
         sleep_towards(due);
     }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use queen_rpc::{Client, Error, Event, Subscription};
+use serde_json::value::RawValue;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -72,7 +73,8 @@ async fn send_all(worker: &mut Worker<'_>, senders: &[Arc<Sender>]) {
         let index = free.pop_front().expect("the previous iteration waited for a free entry");
         let sender = Arc::clone(&senders[index]);
         let payload = args.payload(worker.measurements.operations);
-        let row = usize::from(args.workload == Workload::Request && args.delay.is_slow(&payload));
+        let row =
+            usize::from(args.workload == Workload::Request && args.delay.is_slow(payload.get()));
         let due = args.rate.map(|_| due);
         operations.spawn(async move {
             let started = due.unwrap_or_else(Instant::now);
@@ -122,10 +124,10 @@ impl Deliveries {
 
     async fn report(self, mut feed: Subscription, index: usize, mut stop: watch::Receiver<()>) {
         let receive = async {
-            while let Some(event) = feed.next::<String>().await {
+            while let Some(event) = feed.next::<Box<RawValue>>().await {
                 // After a gap or a damaged payload, the publisher times out.
                 if let Ok(Event::Message(payload)) = event
-                    && let Some(publisher) = self.lock().get(&payload)
+                    && let Some(publisher) = self.lock().get(payload.get())
                 {
                     let _ = publisher.send(index);
                 }
@@ -175,8 +177,8 @@ impl Sender {
         for _ in 0..workers {
             let responder = new_client()?;
             for queue in queues {
-                let echo = move |payload: String| async move {
-                    if let Some(delay) = delay.of(&payload) {
+                let echo = move |payload: Box<RawValue>| async move {
+                    if let Some(delay) = delay.of(payload.get()) {
                         sleep(delay).await;
                     }
                     Ok::<_, Error>(payload)
@@ -197,20 +199,21 @@ impl Sender {
         Ok(Sender { client, queues: queues.to_vec(), sent, call_timeout, subscribers, deliveries })
     }
 
-    async fn send(&self, payload: String) -> Result<(), Failure> {
+    async fn send(&self, payload: Box<RawValue>) -> Result<(), Failure> {
         let queue = &self.queues[self.sent.fetch_add(1, Relaxed) % self.queues.len()];
         if self.subscribers == 0 {
             return self.request(queue, &payload).await;
         }
         let (publisher, received) = mpsc::unbounded_channel();
-        self.deliveries.lock().insert(payload.clone(), publisher);
+        self.deliveries.lock().insert(payload.get().to_owned(), publisher);
         let result = self.publish(queue, &payload, received).await;
-        self.deliveries.lock().remove(&payload);
+        self.deliveries.lock().remove(payload.get());
         result
     }
 
-    async fn request(&self, queue: &str, payload: &str) -> Result<(), Failure> {
-        if self.client.request::<String>(queue, payload, self.call_timeout).await? != payload {
+    async fn request(&self, queue: &str, payload: &RawValue) -> Result<(), Failure> {
+        let reply: Box<RawValue> = self.client.request(queue, payload, self.call_timeout).await?;
+        if reply.get() != payload.get() {
             return Err(Failure::new("wrong_reply", "a reply differs from its request"));
         }
         Ok(())
@@ -219,7 +222,7 @@ impl Sender {
     async fn publish(
         &self,
         queue: &str,
-        payload: &str,
+        payload: &RawValue,
         mut received: mpsc::UnboundedReceiver<usize>,
     ) -> Result<(), Failure> {
         self.client.publish(queue, payload, TIMEOUT).await?;

@@ -25,7 +25,8 @@ export { rejectFlags as default } from "./shared/wire.js";
 export { requestByPushAndPop, respondByPushAndPop } from "./shared/request_reply.js";
 export { pushHeartbeats, receiveHeartbeats } from "./shared/presence.js";
 
-const WORKERS = Math.ceil(CONNECTIONS / 2);
+// The batches of all workers must fit in one queue, which holds 10,000 messages by default.
+const WORKERS = Math.min(Math.ceil(CONNECTIONS / 2), 256);
 const JOBS = "jobs";
 const GROUP = "workers";
 const BATCH = 10;

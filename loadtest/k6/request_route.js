@@ -1,12 +1,11 @@
 // calls over HTTP, one request each, to workers on sessions
 import exec from "k6/execution";
 import { Counter, Trend } from "k6/metrics";
-import { CONNECTIONS, SECONDS, callService, expect, finished, load, prepareRun, role } from "./shared/wire.js";
+import { CONNECTIONS, RECORDS, SECONDS, callService, expect, finished, load, prepareRun, role } from "./shared/wire.js";
 
 export { rejectFlags as default } from "./shared/wire.js";
 
 const SERVICES = (__ENV.LOAD_SERVICES || "").split(/[, ]+/).filter(Boolean);
-const TEXT = "x".repeat(200);
 const ROUND_TRIP = new Trend("round_trip", true);
 const REPLIES = new Counter("replies");
 
@@ -23,12 +22,12 @@ export function call() {
   const user = exec.vu.idInTest;
   const end = Date.now() + SECONDS * 1000;
   for (let n = 0; n === 0 || Date.now() < end; n += 1) {
-    const request = `${user}-${n}-${TEXT}`;
+    const request = { user, n, records: RECORDS };
     const sent = Date.now();
     const reply = callService(SERVICES[(user + n) % SERVICES.length], request);
     ROUND_TRIP.add(Date.now() - sent);
-    if (!expect("reply matches request", reply === request)) {
-      throw new Error(`request ${request}, reply ${JSON.stringify(reply)}`);
+    if (!expect("reply matches request", JSON.stringify(reply) === JSON.stringify(request))) {
+      throw new Error(`request ${JSON.stringify(request)}, reply ${JSON.stringify(reply)}`);
     }
     REPLIES.add(1);
   }

@@ -19,7 +19,9 @@ import {
 } from "./wire.js";
 
 const GROUPS = CONNECTIONS;
-const HEARTBEATS_PER_S = 100;
+// With thousands of groups, k6 could not receive 100 heartbeats/s in each before the run times out.
+const DELIVERIES_PER_S_MAX = 10000;
+const HEARTBEATS_PER_S = Math.min(100, Math.ceil(DELIVERIES_PER_S_MAX / GROUPS));
 const HEARTBEATS = SECONDS * HEARTBEATS_PER_S;
 const QUEUE = "presence";
 
@@ -39,7 +41,7 @@ function groupName(number) {
 
 // Register each group with a first pop, so that it receives all later messages.
 export function preparePresence() {
-  // The queue holds 100 s of heartbeats, so any dropped heartbeat is an error.
+  // The queue holds at least 100 s of heartbeats, so any dropped heartbeat is an error.
   configure(queueName(QUEUE), { policy: "dropOldest", maxLength: 10000, ttlSeconds: 600 });
   for (let number = 0; number < GROUPS; number += 1) {
     expect("queue starts empty", pop(queueName(QUEUE), { group: groupName(number) }).length === 0);

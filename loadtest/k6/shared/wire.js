@@ -18,8 +18,14 @@ const JSON_BODY = { headers: { ...HEADERS, "Content-Type": "application/json" } 
 const PARTITIONS_PER_SHARD = 32;
 const FINISHED = new Counter("roles_finished");
 
-// Long-poll timeout for an expected message. It only expires if something has failed.
-export const POLL_TIMEOUT_MS = 20000;
+// Brings a payload to about 256 bytes. The broker validates payloads, and one long string would understate that work.
+export const RECORDS = [1000, 1001, 1002].map((id) => ({
+  id,
+  name: "Desk lamp",
+  price: 24.5,
+  tags: ["office"],
+  inStock: true,
+}));
 
 function positiveInteger(name, fallback) {
   const text = __ENV[name];
@@ -31,6 +37,10 @@ function positiveInteger(name, fallback) {
 
 export const CONNECTIONS = positiveInteger("LOAD_CONNECTIONS", 16);
 export const SECONDS = positiveInteger("LOAD_DURATION_S", 10);
+
+// Long-poll timeout for an expected message. It only expires if something has failed. Thousands of
+// virtual users can saturate k6, which then takes seconds for each request.
+export const POLL_TIMEOUT_MS = CONNECTIONS > 1000 ? 60000 : 20000;
 
 // The result of `prepareRun`. Each virtual user has its own copy of this module.
 let run;
@@ -104,7 +114,8 @@ export function rejectFlags() {
 // A k6 scenario in which each virtual user calls the function `name` once. It runs its own
 // loop, so that it can finish its work cleanly.
 export function role(name, users) {
-  return { executor: "per-vu-iterations", exec: name, vus: users, iterations: 1, maxDuration: `${SECONDS + 60}s` };
+  const maxDuration = `${SECONDS * 1000 + 3 * POLL_TIMEOUT_MS}ms`;
+  return { executor: "per-vu-iterations", exec: name, vus: users, iterations: 1, maxDuration };
 }
 
 // Builds the k6 options. Finished users are counted because an exception alone does not fail k6.
@@ -138,7 +149,8 @@ function body(label, response, status) {
   if (!expect(`${label} returns ${status}`, response.status === status)) {
     throw new Error(`${label}: ${response.status} ${response.error} ${response.body}`);
   }
-  return response.json();
+  // Unlike `response.json()`, this keeps the order of keys.
+  return JSON.parse(response.body);
 }
 
 // The metrics are tagged without the queue, which differs in every run.

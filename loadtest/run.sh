@@ -6,11 +6,12 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 # Without a database the broker starts immediately. Its shutdown takes at most 10 s.
 readonly start_timeout_s=20 stop_timeout_s=15
+readonly slots_max=65535
 target=${CARGO_TARGET_DIR:-target}
 tools=$target/load-tools
 
 tool="" scenario="" broker="" url="" token=${QUEEN_TOKEN:-} install=no is_tiny=no
-connections="" threads="" duration_s=""
+shards="" connections="" threads="" duration_s=""
 log_dir="" broker_pid="" load_pid="" broker_cpus="" load_cpus="" load_cpu_count=$(nproc)
 worker_pids=()
 
@@ -33,13 +34,14 @@ Load:
   --threads N         default: one for each CPU of the load tool
   --duration SECONDS  default: 10
   --queues N          default: 32 per shard; k6 uses that many partitions instead.
-                      For request_route, the services (default: one for every 4 connections)
+                      For request_route, the services (default: 2 per shard and at least 4).
+                      For presence, the rooms (default: 256)
   --tiny              smoke run: changes the defaults to 4 connections and 1 second
 
 Without --url, a temporary broker runs without a database and inherits the environment
 (QUEEN_SHARDS, QUEEN_IO, ...). `queen cpus` gives it and the load tool separate physical cores,
 unless QUEEN_PIN is set. With --url, the load tool uses all available CPUs.
-request_route starts a `queen reply` process per connection, so it uses --broker even with --url.
+request_route starts `queen reply` workers, so it uses --broker even with --url.
 For k6 to accept a self-signed certificate, set K6_INSECURE_SKIP_TLS_VERIFY=true.
 
 Exit status: 0 success, 1 failure, 2 invalid arguments, 128 + n terminated by signal n.
@@ -288,7 +290,7 @@ stop_broker() {
 
 # It takes many connections per shard to keep them all busy.
 choose_load() {
-  local shards per_shard=16
+  local per_shard=16
   shards=$(fetch /metrics/prometheus | grep -c '^queen_core_requests_total{') ||
     fail "no queen broker at $url"
   if [ "$tool" = k6 ]; then per_shard=4; fi
@@ -309,26 +311,40 @@ client() {
   on_cpus "$load_cpus" "$broker" "$@"
 }
 
-# `queen reply` echoes one call at a time, so there is a worker for each connection.
-start_workers() {
-  local count=${LOAD_QUEUES:-$(((connections + 3) / 4))} prefix=$tool-$RANDOM$RANDOM index service members
-  local each=$(((connections + count - 1) / count)) services=()
-  # Reports a wrong token or tenant once, instead of from every worker.
-  (client members "$prefix-0") >/dev/null || fail "the workers cannot use $url"
-  for ((index = 0; index < count; index++)); do services+=("$prefix-$index"); done
-  for ((index = 0; index < count * each; index++)); do
-    client reply "${services[index % count]}" </dev/null >/dev/null &
-    worker_pids+=($!)
-  done
-  for service in "${services[@]}"; do
+# wait_for_workers COUNT SERVICE...
+wait_for_workers() {
+  local count=$1 service members
+  for service in "${@:2}"; do
     local deadline=$((SECONDS + start_timeout_s))
-    until members=$(client members "$service" --json) && [ "$(grep -c worker <<<"$members")" -eq "$each" ]; do
+    until members=$(client members "$service" --json) && [ "$(grep -c worker <<<"$members")" -eq "$count" ]; do
       [ "$SECONDS" -lt "$deadline" ] || fail "the workers of $service did not start within $start_timeout_s s"
       sleep 0.05
     done
   done
+}
+
+# Each service has a worker, or several if there are fewer services than threads. Their slots add
+# up to the connections, so that no call waits for one.
+start_workers() {
+  local count=${LOAD_QUEUES:-$((shards > 2 ? 2 * shards : 4))} prefix=$tool-$RANDOM$RANDOM index
+  local each=$(((threads + count - 1) / count)) services=()
+  local slots=$(((connections + each - 1) / each))
+  slots=$((slots < slots_max ? slots : slots_max))
+  # Reports a wrong token or tenant once, instead of from every worker.
+  client members "$prefix-0" >/dev/null &
+  wait $! || fail "the workers cannot use $url"
+  for ((index = 0; index < count; index++)); do services+=("$prefix-$index"); done
+  for ((index = 0; index < count * each; index++)); do
+    client reply "${services[index % count]}" --slots "$slots" </dev/null >/dev/null &
+    worker_pids+=($!)
+  done
+  # In the background, because bash can lose a SIGINT that arrives as a foreground command exits.
+  wait_for_workers "$each" "${services[@]}" &
+  load_pid=$!
+  wait "$load_pid"
+  load_pid=""
   export LOAD_SERVICES=${services[*]}
-  echo "services: $count, workers of each: $each"
+  echo "services: $count, workers of each: $each, slots per worker: $slots"
 }
 
 # The broker removes each service 5 s after its last worker.

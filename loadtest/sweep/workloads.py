@@ -35,7 +35,9 @@ def command(name, options, url, cpu_count):
         return [options.broker, "bench", "request", "--json", "--url", url, *arguments.split()], read_bench
     scenario = ["push"] if name == "pushes" else ["request_route", "--broker", options.broker]
     arguments = f"--connections {options.connections} --duration {options.duration}"
-    arguments += " --queues 1" if name == "one-service" else ""
+    if name != "pushes":
+        # Every shard count gets the same services.
+        arguments += f" --queues {1 if name == 'one-service' else 2 * max(*options.shards, 2)}"
     return ["bash", ROOT / "loadtest/run.sh", "wrk", *scenario, "--url", url, *arguments.split()], read_wrk
 
 

@@ -148,8 +148,8 @@ fn workers_are_started_with_the_token_and_tenant() {
     assert!(stderr.contains("the workers cannot use"), "{stderr}");
     for tool in ["wrk", "k6"] {
         let mut command = scenario(tool, "request_route", &arguments);
-        let (stdout, _) = run(command.args(["--token", &read_write_token()]), 0);
-        assert!(stdout.contains("services: 2, workers of each: 2\n"), "{stdout}");
+        let (stdout, _) = run(command.args(["--threads", "4", "--token", &read_write_token()]), 0);
+        assert!(stdout.contains("2, workers of each: 2, slots per worker: 2\n"), "{stdout}");
     }
     let authorization = token::bearer("read-write", "test");
     let client = broker.plain_client().with_header("Authorization", &authorization);
@@ -194,7 +194,7 @@ fn scenarios_are_listed_and_documented() {
 #[test]
 fn rejected_request_fails_run() {
     for (tool, name, limit, evidence) in [
-        ("wrk", "pipelined", "QUEEN_EPHEMERAL_MAX_BYTES", "503"),
+        ("wrk", "pipelined", "QUEEN_EPHEMERAL_MAX_BYTES", "\nrejected with 503 "),
         ("k6", "presence_fan_out", "QUEEN_EPHEMERAL_MAX_BYTES", "503"),
         ("k6", "request_reply_session", "QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", "queue_full"),
     ] {
@@ -281,7 +281,7 @@ fn interrupt_stops_temporary_broker() {
 #[test]
 fn interrupt_deletes_queues() {
     let broker = BrokerBuilder::any().start();
-    // k6 creates one queue during setup, so more of them show that the load has begun.
+    // k6 creates two queues during setup, so more of them show that the load has begun.
     let calls = ["wrk", "request_route", "--queues", "5", "--broker", env!("CARGO_BIN_EXE_queen")];
     for arguments in [&["wrk", "pop"][..], &["k6", "request_reply"], &calls] {
         let child = spawn_launcher(&[arguments, &["--url", &broker.url()]].concat());

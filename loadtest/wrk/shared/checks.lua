@@ -4,6 +4,7 @@ local checks = {}
 
 -- Global so that thread:get() can read them.
 counts = {}
+rejections = {}
 error_count = 0
 first_error = nil
 last_response_s = 0
@@ -29,6 +30,10 @@ end
 -- Records an invalid response.
 function checks.fail(text, status, body)
   error_count = error_count + 1
+  if status >= 400 then
+    local reason = status .. " " .. (body:match('"code":"([^"]+)"') or "unknown")
+    rejections[reason] = (rejections[reason] or 0) + 1
+  end
   if not first_error then
     first_error = string.format("%s: %s %s", text, tostring(status), tostring(body))
   end
@@ -43,21 +48,29 @@ function checks.record(kind, description, status, body)
   end
 end
 
+-- Adds up the threads' tables of counts with this global name.
+local function totals(name)
+  local sums = {}
+  for _, thread in ipairs(threads) do
+    for key, count in pairs(thread:get(name)) do
+      sums[key] = (sums[key] or 0) + count
+    end
+  end
+  return sums
+end
+
 -- Call from done(). Prints the totals, and returns whether every response was valid, each of
 -- `kinds` occurred, and responses arrived until the end.
 function checks.report(summary, kinds)
-  local errors, first, sums = 0, nil, {}
+  local errors, first, sums = 0, nil, totals("counts")
   local now_s = os.time()
   local silence_s = math.huge
   for _, thread in ipairs(threads) do
     silence_s = math.min(silence_s, now_s - thread:get("last_response_s"))
     errors = errors + thread:get("error_count")
     first = first or thread:get("first_error")
-    for kind, count in pairs(thread:get("counts")) do
-      sums[kind] = (sums[kind] or 0) + count
-    end
   end
-  for _, kind in ipairs({ "connect", "read", "write", "status", "timeout" }) do
+  for _, kind in ipairs({ "connect", "read", "write", "timeout" }) do
     local count = summary.errors[kind]
     if count > 0 then
       errors = errors + count
@@ -72,6 +85,9 @@ function checks.report(summary, kinds)
       first = first or ("no valid response: " .. kind)
     end
     io.write(string.format("%s: %d, %.0f/s\n", kind, count, count / seconds))
+  end
+  for reason, count in pairs(totals("rejections")) do
+    io.write(string.format("rejected with %s: %d\n", reason, count))
   end
   if errors == 0 and silence_s > silence_max_s then
     errors = 1

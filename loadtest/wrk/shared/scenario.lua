@@ -28,14 +28,21 @@ local function random_prefix()
   return prefix
 end
 
-local function choose_queue_count()
-  local shards = broker.count_shards()
-  local count = os.getenv("LOAD_QUEUES") or tostring(shards * queues_per_shard)
+-- Returns LOAD_QUEUES, or `default` if that is not set.
+function scenario.requested_count(default)
+  local count = os.getenv("LOAD_QUEUES") or tostring(default)
   if not count:find("^[1-9]%d*$") then
     error("LOAD_QUEUES must be a positive integer", 0)
   end
-  io.write(string.format("shards: %d, queues: %s\n", shards, count))
   return tonumber(count)
+end
+
+local function choose_queue_count(definition)
+  local shards = broker.count_shards()
+  local requested = scenario.requested_count(shards * queues_per_shard)
+  local count = definition.queue_count or requested
+  io.write(string.format("shards: %d, queues: %d\n", shards, count))
+  return count
 end
 
 local function queue_names()
@@ -46,16 +53,16 @@ local function queue_names()
   return names
 end
 
-local function prepare_queues(queue_options)
+local function prepare_queues(definition)
   local prefix, names = random_prefix(), {}
-  for index = 1, choose_queue_count() do
+  for index = 1, choose_queue_count(definition) do
     names[index] = prefix .. index
   end
   queue_list = table.concat(names, ",")
   -- Deleting a queue that does not exist checks the token and changes nothing.
   broker.delete({ prefix .. "probe" })
-  if queue_options then
-    broker.configure(names, queue_options)
+  if definition.queue_options then
+    broker.configure(names, definition.queue_options)
   end
 end
 
@@ -66,18 +73,23 @@ local function find_services()
   end
 end
 
--- Returns a function that returns `build(queue)` for each queue in turn. All threads use all
--- queues, but start at different ones. Call it from `init`.
-function scenario.cycle(build)
-  local items = {}
-  for index, queue in ipairs(queue_names()) do
-    items[index] = build(queue)
-  end
+-- Returns a function that returns each item in turn. Threads start at different ones. Call it
+-- from `init`.
+function scenario.rotate(items)
   local position = thread_number * (queues_per_shard + 1)
   return function()
     position = position % #items + 1
     return items[position]
   end
+end
+
+-- Like `rotate`, with the item `build(queue)` for each queue.
+function scenario.cycle(build)
+  local items = {}
+  for index, queue in ipairs(queue_names()) do
+    items[index] = build(queue)
+  end
+  return scenario.rotate(items)
 end
 
 -- Returns wrk's request() for a `next_request` that keeps track of what it has sent. wrk calls
@@ -97,21 +109,22 @@ end
 
 -- `definition` has these fields:
 --   calls_services whether the queues are those of LOAD_SERVICES, which are not deleted (optional)
---   init           called once in each thread, before its first request
+--   init           called with the queue names once in each thread, before its first request
 --   kinds          the kinds of valid response, each of which must occur
+--   queue_count    a fixed number of queues (optional)
 --   queue_options  JSON options for the queues (optional)
 --   note           printed before the totals (optional)
 function scenario.define(definition)
   function setup(thread)
     if not queue_list then
-      call_or_exit(definition.calls_services and find_services or prepare_queues, definition.queue_options)
+      call_or_exit(definition.calls_services and find_services or prepare_queues, definition)
     end
     thread:set("queue_list", queue_list)
     checks.register(thread)
   end
 
   function init()
-    call_or_exit(definition.init)
+    call_or_exit(definition.init, queue_names())
   end
 
   function done(summary)

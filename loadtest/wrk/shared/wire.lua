@@ -6,8 +6,10 @@ local wire = {}
 wire.root = wrk.path:gsub("/+$", "")
 wire.base = wire.root .. "/api/v1/ephemeral"
 
--- A 256-byte JSON string.
-wire.payload = '"' .. string.rep("x", 254) .. '"'
+-- About 256 bytes. The broker validates payloads, and one long string would understate that work.
+local record = '{"id":%d,"name":"Desk lamp","price":24.5,"tags":["office"],"inStock":true}'
+local records = { record:format(1000), record:format(1001), record:format(1002) }
+wire.payload = '{"number":0,"records":[' .. table.concat(records, ",") .. "]}"
 
 local function setting(name)
   local value = os.getenv(name)
@@ -37,9 +39,11 @@ local function post(verb, body)
   return wrk.format("POST", wire.base .. "/" .. verb, post_headers, body)
 end
 
-function wire.push(queue)
-  local body = '{"queue":"%s","messages":[{"payload":%s}]}'
-  return post("push", string.format(body, queue, wire.payload))
+-- `partition` is optional.
+function wire.push(queue, partition)
+  local field = partition and string.format('"partition":"%s",', partition) or ""
+  local body = '{"queue":"%s",%s"messages":[{"payload":%s}]}'
+  return post("push", string.format(body, queue, field, wire.payload))
 end
 
 function wire.request(queue)

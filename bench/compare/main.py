@@ -1,7 +1,8 @@
-"""Compares queen with NATS, Redis, pgmq and gRPC, saves the results, and updates the charts and tables."""
+"""Compares queen with NATS, Redis, pgmq, nginx and gRPC, saves the results, and updates the charts and tables."""
 
 import argparse
 import json
+import math
 import os
 import platform
 import re
@@ -22,10 +23,14 @@ from systems import (
     TARGET,
     TLS,
     TONIC,
+    Nats,
+    Nginx,
     Pgmq,
+    Redis,
     RunError,
     build,
     create_certificate,
+    find_nginx,
     find_redis,
     install_pgmq,
     peer_systems,
@@ -98,7 +103,10 @@ def fsync_us(directory):
 
 def describe_part(options, part, systems):
     """Returns the conditions that the part's caption states."""
-    conditions = {"rounds": options.rounds, "duration_s": options.duration_s}
+    conditions = {"rounds": options.rounds, "duration_s": options.duration_s, "payload": "records"}
+    if part == "http":
+        # wrk runs for whole seconds.
+        conditions |= {"nginx": systems["nginx"].version(), "duration_s": math.ceil(options.duration_s)}
     if part == "clients":
         node = version_number("node", "--version")
         conditions["runtimes"] = f"Python {platform.python_version()}, Node.js {node}"
@@ -122,14 +130,18 @@ def describe_setup(options, systems):
     cpuinfo = Path("/proc/cpuinfo").read_text()
     model = re.search(r"^model name\s*: (.+)", cpuinfo, re.M)
     kind = "a virtual machine" if " hypervisor" in cpuinfo else "a machine"
-    return {
+    setup = {
         "queen": check_output([options.broker, "--version"], text=True).strip(),
         "commit": commit,
         "profile": options.broker.parent.name,
         "machine": f"{kind} with {os.cpu_count()} CPUs ({model[1] if model else platform.machine()})",
-        "nats": systems["nats"].version(),
-        "redis": systems["redis"].version(),
     }
+    # The pages must not name the version of a server that was not measured.
+    peers = [systems.get(name) for part in options.workloads.values() for each in part for name in each.peers.values()]
+    for name, kind in {"nats": Nats, "redis": Redis}.items():
+        if any(isinstance(peer, kind) for peer in peers):
+            setup[name] = systems[name].version()
+    return setup
 
 
 def next_results_path(out, setup):
@@ -158,6 +170,7 @@ def parse_options():
         add(f"--{name}", type=path, help="default: build it")
     add("--nats-server", default="nats-server", type=shutil.which)
     add("--redis-server", type=os.path.abspath, help="Redis or Valkey")
+    add("--nginx", type=os.path.abspath)
     add("--data-dir", type=path, default="/var/tmp", help="for durable data; must be on a disk")
     add("--prepare", action="store_true", help="only build and install")
     add(
@@ -187,6 +200,8 @@ def prepare_systems(options):
     clients = prepare_clients(ROOT, languages, options.rust_clients, options.tiny)
     systems = queen_systems(options.broker, clients, options.data_dir)
     systems |= peer_systems(options.nats_server, options.redis_server or find_redis(), clients, options.data_dir)
+    if "http" in options.workloads:
+        systems["nginx"] = Nginx(options.nginx or find_nginx())
     if "tls" in options.workloads:
         TLS.mkdir(parents=True, exist_ok=True)
         create_certificate(TLS)

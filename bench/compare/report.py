@@ -11,7 +11,7 @@ from html import escape
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PARTS = "load isolation clients payloads tls polling relay grpc topics queues durable memory".split()
+PARTS = "load isolation clients payloads tls polling relay grpc topics queues cycles http durable memory".split()
 WIDTH = 720
 QUEEN, NATS, REDIS, TEXT, MUTED = "#6f42c1", "#2a9d8f", "#e07b39", "#24292f", "#656d76"
 # The metrics that the tables show, with their names.
@@ -21,6 +21,7 @@ MEASURES = {
     "round trips/s": "Round trips",
     "deliveries/s": "Deliveries",
     "messages/s": "Messages",
+    "requests/s": "Requests",
     "capacity used, %": "Goodput",
     "calls that succeed, %": "Calls that succeed",
     "server CPU per round trip, us": "Server CPU per call",
@@ -41,6 +42,7 @@ README_ROWS = {
     "Durable push, 64 clients": ("^push, 64 clients", "", "pgmq|with fsync"),
     "Durable push, 1 client": ("^push, 1 client", "", "pgmq|with fsync"),
 }
+STRING_PAYLOAD = "a payload that is mostly one long string, which is cheaper to parse than records"
 UNEVEN = "8 workers, one call at a time each, 100 calls/s. Calls take 2 ms, but every 50th takes 500 ms."
 
 
@@ -288,12 +290,19 @@ def benchmark_sections(parts, rows, versions):
         elif part == "grpc":
             caption = f"{describe_rounds(results)} The gRPC library is {results['tonic']}."
             sections[part] = [caption, reference_table(results["rows"])]
+        elif part == "http":
+            caption = f"{describe_rounds(results)} The other server is {results['nginx']}."
+            sections[part] = [caption, reference_table(results["rows"])]
         elif timed := [row for row in results["rows"] if row["metric"] in MEASURES]:
             sections[part] = [describe_rounds(results), comparison_table(timed, versions)]
         if part == "clients":
             libraries = ", ".join(dict.fromkeys(row["peer"] for row in results["rows"]))
             sections[part][0] += f" The NATS clients are {libraries}; {results['runtimes']}."
             sections[part].append("![Round trips per second](../charts/clients.svg)")
+        if part in sections and part != "payloads":
+            sections[part][0] += f" Payload: {results['payload']}."
+        if part in sections and len({each["commit"] for each in parts.values()}) > 1:
+            sections[part][0] += f" Commit {results['commit']}."
         if part == "load":
             sections[part].append("![Latency of short calls](../charts/uneven-handlers.svg)")
     if sizes := [row for row in rows if row["metric"] in BYTES_PER_UNIT]:
@@ -327,8 +336,15 @@ def load(out):
     runs = [json.loads(path.read_text()) for path in sorted(newest.iterdir())]
     parts = {}
     for part in PARTS:
+        measured = [
+            {"payload": "string", "commit": run["setup"]["commit"]} | run["parts"][part]
+            for run in runs
+            if part in run["parts"]
+        ]
+        # Runs with different payloads cannot be combined.
+        measured = [results for results in measured if results["payload"] == "records"] or measured
         # The most complete run determines the order of the rows.
-        measured = sorted((run["parts"][part] for run in runs if part in run["parts"]), key=lambda it: -len(it["rows"]))
+        measured.sort(key=lambda results: -len(results["rows"]))
         if rows := [row | {"run": run} for run, results in enumerate(measured) for row in results["rows"]]:
             combined = map(least_favourable, group(rows, "workload", "metric", "peer"))
             parts[part] = merge(measured) | {"runs": len(measured), "rows": list(combined)}
@@ -337,20 +353,31 @@ def load(out):
 
 def generate(out):
     runs, parts = load(out)
-    if out == ROOT and len(parts) < len(PARTS):
-        raise SystemExit("the pages need all parts; run bench/compare/run.sh without --parts")
+    if out == ROOT and (missing := [part for part in PARTS if part not in parts]):
+        raise SystemExit(f"the pages need all parts; run bench/compare/run.sh --parts {' '.join(missing)}")
     setup = merge(run["setup"] for run in runs)
     rows = [row for results in parts.values() for row in results["rows"]]
     write(out / "docs/charts/uneven-handlers.svg", uneven_chart(select(rows, "uneven handlers, defaults"), setup))
     write(out / "docs/charts/clients.svg", clients_chart(rows, setup))
-    conditions = (
-        f"Measured with {setup['queen']} in [{plural(len(runs), 'run')}](RESULTS) on {setup['machine']},"
-        f" over loopback, against {setup['nats']} and {setup['redis']}."
-    )
+    peers = " and ".join(setup[key] for key in ("nats", "redis") if key in setup) or "the references"
+
+    def conditions(run_count, link):
+        return (
+            f"Measured with {setup['queen']} in [{plural(run_count, 'run')}]({link}) on {setup['machine']},"
+            f" over loopback, against {peers}."
+        )
+
     sections = benchmark_sections(parts, rows, setup)
-    sections["setup"] = [conditions.replace("RESULTS", "../../bench/results")]
+    sections["setup"] = [conditions(len(runs), "../../bench/results")]
+    run_counts = [len(row["by_run"]) for patterns in README_ROWS.values() for row in select(rows, *patterns)]
+    summary = [readme_table(rows, setup), conditions(max(run_counts, default=0), "bench/results")]
+    string_rows = [row for results in parts.values() if results["payload"] == "string" for row in results["rows"]]
+    if string_rows:
+        sections["setup"].append(f"Tables marked *Payload: string* were measured with {STRING_PAYLOAD}.")
+    has_string = [bool(select(string_rows, *patterns)) for patterns in README_ROWS.values()]
+    if any(has_string):
+        summary[-1] += f" {'These' if all(has_string) else 'Some'} rows use {STRING_PAYLOAD}."
     update_page(out, "docs/reference/benchmarks.md", sections)
-    summary = [readme_table(rows, setup), conditions.replace("RESULTS", "bench/results")]
     update_page(out, "README.md", {"summary": summary})
 
 

@@ -6,7 +6,7 @@ source "$here/../../tuning/prerequisites.sh"
 
 require_rust
 require_postgresql
-require_programs python3 node:nodejs npm openssl
+require_programs python3 node:nodejs npm openssl wrk
 [[ "$*" == *--nats-server* ]] || require_programs nats-server
 [[ "$*" == *--redis-server* ]] || require_programs redis-check-rdb:redis-tools
 require_venv

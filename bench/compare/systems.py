@@ -70,6 +70,18 @@ def find_redis():
     return link
 
 
+def find_nginx():
+    if path := shutil.which("nginx"):
+        return path
+    # Installing the package would start a system service on port 80, so it is only unpacked.
+    directory = TARGET / "nginx"
+    program = directory / "usr/sbin/nginx"
+    if not program.exists():
+        directory.mkdir(parents=True, exist_ok=True)
+        run("apt-get download nginx && dpkg --extract nginx_*.deb .", shell=True, cwd=directory)
+    return program if program.exists() else sys.exit("install nginx, or pass --nginx")
+
+
 def install(directory, requirements, *commands, cwd=None):
     """Runs the commands that fill `directory`, unless they have run for these requirements."""
     stamp = directory / ".requirements"
@@ -167,8 +179,11 @@ class Server:
         return self.url().replace("http:", "ws:")
 
     def get(self, path):
+        return self.request("GET", path)
+
+    def request(self, method, path, body=None):
         connection = HTTPConnection(HOST, self.port, timeout=60)
-        connection.request("GET", path)
+        connection.request(method, path, body)
         with connection.getresponse() as response:
             return response.status, response.read().decode()
 
@@ -333,6 +348,49 @@ class Redis:
 
 
 @dataclass
+class Nginx:
+    """One process that discards each request's body, and returns that of a successful push."""
+
+    program: str
+
+    CONFIGURATION = """
+        daemon off;
+        master_process off;
+        pid nginx.pid;
+        error_log stderr;
+        events {}
+        http {
+            access_log off;
+            server_tokens off;
+            keepalive_requests 1000000000;
+            default_type application/json;
+            # Only root can create the default directories.
+            client_body_temp_path temp;
+            fastcgi_temp_path temp;
+            proxy_temp_path temp;
+            scgi_temp_path temp;
+            uwsgi_temp_path temp;
+            server {
+                listen ADDRESS;
+                return 200 '{"pushed":1,"expiresAt":null}';
+            }
+        }
+    """
+
+    @contextmanager
+    def start(self):
+        port = free_port()
+        with tempfile.TemporaryDirectory() as directory:
+            path = Path(directory, "nginx.conf")
+            path.write_text(self.CONFIGURATION.replace("ADDRESS", f"{HOST}:{port}"))
+            with listening("http", port, CPUS[:1], [self.program, "-p", directory, "-c", path], {}) as server:
+                yield server
+
+    def version(self):
+        return "nginx " + re.search(r"/(\S+)", run([self.program, "-v"], capture_output=True, text=True).stderr)[1]
+
+
+@dataclass
 class Reference:
     """A relay or a gRPC worker, which is a role of the Rust clients."""
 
@@ -374,6 +432,7 @@ def peer_systems(nats_server, redis_server, clients, data_dir):
         "jetstream-file": in_files,
         "redis": Redis(redis_server, clients),
         "redis-stream": Redis(redis_server, clients, "redis-stream"),
+        "redis-capped-stream": Redis(redis_server, clients, "redis-capped-stream"),
         "blocking-relay": Reference(clients, "relay", "blocking-relay"),
         "polling-relay": Reference(clients, "relay", "polling-relay"),
         "grpc-one-core": Reference(clients, "grpc", "grpc", CPUS[-1]),

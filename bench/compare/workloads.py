@@ -1,6 +1,6 @@
 """The workloads. To add one, write a function that measures a `Round`, and list it in `WORKLOADS`.
 
-Each program in clients/ takes one JSON object with `role`, `url`, `count`, `warmup_s`, `duration_s`
+Each client in Rust, Python or JavaScript takes one JSON object with `role`, `url`, `count`, `warmup_s`, `duration_s`
 and any further parameters of the role, and runs until it is killed. A role that only waits for
 messages prints "ready". One that measures latency prints "start" after the warm-up, and then a JSON
 array of latencies in ns. One that transfers batches prints messages per second, and one
@@ -8,7 +8,9 @@ that counts successes prints their percentage.
 """
 
 import json
+import math
 import os
+import re
 import signal
 import time
 from contextlib import contextmanager, nullcontext
@@ -16,7 +18,7 @@ from dataclasses import dataclass
 from subprocess import PIPE
 from typing import Callable
 
-from systems import ALL_CPUS, CPUS, NATS_LIBRARIES, TLS, RunError, process
+from systems import ALL_CPUS, CLIENTS, CPUS, NATS_LIBRARIES, TLS, RunError, process
 
 PERCENTILES = (50, 90, 99)
 RATE = "round trips/s"
@@ -27,6 +29,7 @@ CPU = "server CPU per round trip, us"
 DELIVERIES = "deliveries/s"
 DELIVERY_CPU = "server CPU per delivery, us"
 MESSAGES = "messages/s"
+REQUESTS = "requests/s"
 FRAMES = "frames between cores per round trip"
 CAPACITY = "capacity used, %"
 SUCCESSES = "calls that succeed, %"
@@ -36,6 +39,7 @@ MEMORY = "RSS, KiB"
 TOTAL_MEMORY = "RSS, MiB"
 # Per pass of batch pushes or pops. docs/reference/benchmarks.md states it.
 BULK_MESSAGES = 100_000
+RECORDS_IN_4_KIB = 53
 # Limits the wait for a client, beyond the duration of its round.
 TIMEOUT_S = 120
 
@@ -240,13 +244,27 @@ def delivery(run):
         return percentiles(run.load("deliver", server.url(), 64, server.cpu_ns)[0])
 
 
-def batches(role, connections, batch):
+def batches(role, connections, batch, records=None):
     def measure(run):
-        parameters = {"batch": batch, "messages": run.scaled(BULK_MESSAGES)}
+        parameters = {"batch": batch, "records": records, "messages": run.scaled(BULK_MESSAGES)}
         with run.system.start() as server, run.client(role, server.url(), connections, **parameters) as client:
             return {MESSAGES: float(run.read_line(client))}
 
     return measure
+
+
+def wrk_pushes(run):
+    queue = {"queue": "jobs", "options": {"maxLength": 1000, "policy": "dropOldest"}}
+    command = ["wrk", "--threads", 1, "--connections", 64, "--duration", math.ceil(run.duration_s)]
+    with run.system.start() as server:
+        status, body = server.request("POST", "/api/v1/ephemeral/configure", json.dumps(queue))
+        if status >= 300:
+            raise RunError(f"the queue could not be configured: {body}")
+        with process(CPUS[-1:], [*command, "--script", CLIENTS / "push.lua", server.url()], stdout=PIPE) as wrk:
+            output = wrk.stdout.read()
+    if not (rate := re.search(r"^errors: 0, rate: (\S+)", output, re.M)):
+        raise RunError(f"wrk failed:\n{output}")
+    return {REQUESTS: float(rate[1])}
 
 
 def bytes_per_item(run, server, role, count):
@@ -318,6 +336,8 @@ def memory(name, measure, metric, peers=None, **options):
 
 
 BOTH_PEERS = {"NATS": "nats", "Redis": "redis"}
+STREAMS = {"Redis stream": "redis-stream", "Redis capped stream": "redis-capped-stream"}
+LISTS = {"Redis list": "redis"}
 # Each part has one table on the benchmarks page.
 WORKLOADS = {
     "load": [
@@ -401,6 +421,19 @@ WORKLOADS = {
             batches("drain-auto-ack", 1, 100),
             {"JetStream": "jetstream-memory", "Redis LPOP": "redis"},
         ),
+    ],
+    "cycles": [
+        Workload("push, pop and ack, 64 connections", batches("push-pop-ack", 64, 1), [MESSAGES], STREAMS),
+        Workload(
+            "push, pop and ack, batches of 100, 8 connections", batches("push-pop-ack", 8, 100), [MESSAGES], STREAMS
+        ),
+        Workload(
+            "push and pop, 4 KiB, 64 connections", batches("push-pop", 64, 1, RECORDS_IN_4_KIB), [MESSAGES], LISTS
+        ),
+        Workload("push and pop, batches of 100, 8 connections", batches("push-pop", 8, 100), [MESSAGES], LISTS),
+    ],
+    "http": [
+        Workload("pushes by wrk, 64 connections", wrk_pushes, [REQUESTS], {"nginx": "nginx"}, language="Lua"),
     ],
     "durable": [
         durable("push, 1 client", batches("append", 1, 1)),

@@ -1,6 +1,6 @@
 //! The Rust clients of the benchmarks. ../workloads.py describes the argument and the output.
 
-mod durable;
+mod cycles;
 mod fan_out;
 mod grpc;
 mod pub_sub;
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use durable::Cycle;
+use cycles::Cycle;
 use fan_out::Deliveries;
 use queue_client::Pop;
 use relay::Wait;
@@ -39,36 +39,65 @@ struct Job {
     messages: usize,
     /// If set, calls have this many bytes instead of JSON.
     payload_bytes: Option<usize>,
+    /// Records per payload, for the roles that repeat a [`Cycle`].
+    records: Option<u32>,
     /// For `many-topics` and `closed-loop`. The default is one.
     connections: Option<u32>,
     #[serde(default)]
     settings: Settings,
 }
 
-/// About 256 bytes of JSON. gRPC encodes it with Protocol Buffers instead.
+/// About 256 bytes of JSON by default. gRPC encodes it with Protocol Buffers instead.
 #[derive(Serialize, Deserialize, prost::Message)]
 struct Payload {
     #[prost(uint64, tag = "1")]
     number: u64,
+    #[prost(message, repeated, tag = "2")]
+    records: Vec<Record>,
+}
+
+/// 76 bytes of JSON.
+#[derive(Serialize, Deserialize, prost::Message)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    #[prost(uint32, tag = "1")]
+    id: u32,
     #[prost(string, tag = "2")]
-    text: String,
+    name: String,
+    #[prost(double, tag = "3")]
+    price: f64,
+    #[prost(string, repeated, tag = "4")]
+    tags: Vec<String>,
+    #[prost(bool, tag = "5")]
+    in_stock: bool,
 }
 
 impl Payload {
-    const TEXT_BYTES: usize = 232;
+    const RECORDS: u32 = 3;
 
     fn new(number: u64) -> Payload {
-        Payload { number, text: "x".repeat(Payload::TEXT_BYTES) }
+        Payload::with_records(number, Payload::RECORDS)
+    }
+
+    fn with_records(number: u64, count: u32) -> Payload {
+        let record = |index| Record {
+            id: 1000 + index,
+            name: "Desk lamp".to_owned(),
+            price: 24.5,
+            tags: vec!["office".to_owned()],
+            in_stock: true,
+        };
+        Payload { number, records: (0..count).map(record).collect() }
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut json = Vec::with_capacity(2 * Payload::TEXT_BYTES);
+        let mut json = Vec::with_capacity(512);
         serde_json::to_writer(&mut json, self).expect("a payload is valid JSON");
         json
     }
 
     fn check(&self, number: u64) -> Result<()> {
-        if self.number != number || self.text.len() != Payload::TEXT_BYTES {
+        if self.number != number || self.records.len() != Payload::RECORDS as usize {
             return Err(format!("expected payload {number}, received {}", self.number).into());
         }
         Ok(())
@@ -132,8 +161,9 @@ async fn main() -> Result<()> {
         "fill" => queues::batches(&job, window, None).await,
         "drain" => queues::batches(&job, window, Some(Pop::Leased(job.batch))).await,
         "drain-auto-ack" => queues::batches(&job, window, Some(Pop::AutoAck(job.batch))).await,
-        "append" => durable::measure(&job, window, Cycle::Push).await,
-        "push-pop-ack" => durable::measure(&job, window, Cycle::PushPopAck).await,
+        "append" => cycles::measure(&job, window, Cycle::Push).await,
+        "push-pop" => cycles::measure(&job, window, Cycle::PushPop).await,
+        "push-pop-ack" => cycles::measure(&job, window, Cycle::PushPopAck).await,
         "pop-and-push" => queues::respond(url, count).await,
         "push-and-pop" => queues::request(url, count, window).await,
         "deliver" => queues::deliver(url, count, window).await,

@@ -21,7 +21,10 @@ enum Store {
     Ephemeral,
     Durable,
     RedisList,
-    RedisStream,
+    RedisStream {
+        /// Whether each push trims the stream to about the default length of an ephemeral queue.
+        is_capped: bool,
+    },
     /// A subject, which stores nothing.
     Nats,
     JetStream {
@@ -42,12 +45,12 @@ pub(crate) enum Pop {
 #[derive(Deserialize)]
 struct Popped<'a> {
     #[serde(borrow)]
-    messages: Vec<Message<'a>>,
+    messages: [Message<'a>; 1],
 }
 
 #[derive(Deserialize)]
 struct Message<'a> {
-    id: &'a str,
+    #[serde(borrow)]
     payload: &'a RawValue,
 }
 
@@ -64,6 +67,18 @@ struct DurableAck<'a> {
     transaction_id: &'a str,
     partition_id: &'a str,
     lease_id: &'a str,
+}
+
+/// Finds the ids in the response to an ephemeral pop. A JSON parser would also parse the payloads,
+/// which the clients of the other servers skip. No payload has an `id` that is a string.
+fn message_ids(body: &[u8]) -> Result<Vec<&str>> {
+    const PREFIX: &str = r#"{"id":""#;
+    let read_id = |position| {
+        let rest = &body[position + PREFIX.len()..];
+        let length = memchr::memchr(b'"', rest).ok_or("an id is cut short")?;
+        Ok(str::from_utf8(&rest[..length])?)
+    };
+    memmem::find_iter(body, PREFIX).map(read_id).collect()
 }
 
 pub(crate) struct QueueClient {
@@ -86,7 +101,8 @@ impl QueueClient {
             "http" => Store::Ephemeral,
             "durable" => Store::Durable,
             "redis" => Store::RedisList,
-            "redis-stream" => Store::RedisStream,
+            "redis-stream" => Store::RedisStream { is_capped: false },
+            "redis-capped-stream" => Store::RedisStream { is_capped: true },
             "nats" => Store::Nats,
             "jetstream-memory" => Store::JetStream { storage: "memory" },
             "jetstream-file" => Store::JetStream { storage: "file" },
@@ -137,7 +153,7 @@ impl QueueClient {
                 let stream = format!(r#"{{"name":"{queue}","storage":"{storage}"}}"#);
                 self.write_nats(&format!("$JS.API.STREAM.CREATE.{queue}"), &stream)?;
             }
-            Store::RedisList | Store::RedisStream | Store::Nats => return Ok(()),
+            Store::RedisList | Store::RedisStream { .. } | Store::Nats => return Ok(()),
         }
         self.confirm_last().await
     }
@@ -147,7 +163,7 @@ impl QueueClient {
             Store::Ephemeral => {
                 self.write_http("DELETE", &format!("ephemeral/queue/{queue}"), "")?
             }
-            Store::RedisList | Store::RedisStream => self.write_redis(&["DEL", queue])?,
+            Store::RedisList | Store::RedisStream { .. } => self.write_redis(&["DEL", queue])?,
             Store::JetStream { .. } => {
                 self.write_nats(&format!("$JS.API.STREAM.DELETE.{queue}"), "")?;
             }
@@ -156,10 +172,12 @@ impl QueueClient {
         self.confirm_last().await
     }
 
-    /// Prepares a stream for such pops. In Redis, it must have messages.
+    /// Prepares a stream for such pops.
     pub(crate) async fn create_group(&mut self, queue: &str, pop: Pop) -> Result<()> {
         match self.store {
-            Store::RedisStream => self.write_redis(&["XGROUP", "CREATE", queue, GROUP, "0"])?,
+            Store::RedisStream { .. } => {
+                self.write_redis(&["XGROUP", "CREATE", queue, GROUP, "0", "MKSTREAM"])?
+            }
             Store::JetStream { storage } => {
                 let acks = match pop {
                     Pop::Leased(_) => r#""explicit","max_ack_pending":-1"#,
@@ -188,7 +206,7 @@ impl QueueClient {
         self.confirm().await?;
         self.create_group(queue, Pop::Leased(1)).await?;
         self.pop(queue, Pop::Leased(1)).await?;
-        if self.store == Store::RedisStream {
+        if let Store::RedisStream { .. } = self.store {
             self.write_redis(&["XTRIM", queue, "MAXLEN", "0"])?;
         } else {
             self.write_nats(&format!("$JS.API.STREAM.PURGE.{queue}"), "")?;
@@ -217,9 +235,11 @@ impl QueueClient {
                 self.write_redis(&[vec!["RPUSH", queue], vec![payload; count]].concat())?;
                 self.unconfirmed.push((":", 1));
             }
-            Store::RedisStream => {
+            Store::RedisStream { is_capped } => {
+                let cap: &[&str] = if is_capped { &["MAXLEN", "~", "10000"] } else { &[] };
+                let command = [&["XADD", queue], cap, &["*", "d", payload]].concat();
                 for _ in 0..count {
-                    self.write_redis(&["XADD", queue, "*", "d", payload])?;
+                    self.write_redis(&command)?;
                     self.unconfirmed.push(("-", 1));
                 }
             }
@@ -247,7 +267,9 @@ impl QueueClient {
             (Store::RedisList, Pop::AutoAck(count)) => {
                 self.read_array(&["LPOP", queue, &count.to_string()], count).await?;
             }
-            (Store::RedisStream, Pop::Leased(count)) => self.pop_redis_stream(queue, count).await?,
+            (Store::RedisStream { .. }, Pop::Leased(count)) => {
+                self.pop_redis_stream(queue, count).await?
+            }
             (Store::Nats, Pop::Wait) => {
                 self.confirm().await?;
                 self.read_nats().await?;
@@ -269,20 +291,21 @@ impl QueueClient {
         self.write_http("GET", &format!("ephemeral/pop?queue={queue}&batch={count}{options}"), "")?;
         self.confirm().await?;
         self.read_http().await?;
-        let Popped { messages } = serde_json::from_slice(&self.body)?;
-        if messages.len() != count {
-            return Err(format!("popped {} of {count} messages", messages.len()).into());
+        if let Pop::Wait = pop {
+            let Popped { messages: [message] } = serde_json::from_slice(&self.body)?;
+            self.body = message.payload.get().into();
+            return Ok(());
         }
-        let last = messages[count - 1].payload.get().to_owned();
+        let ids = message_ids(&self.body)?;
+        if ids.len() != count {
+            return Err(format!("popped {} of {count} messages", ids.len()).into());
+        }
         if let Pop::Leased(_) = pop {
-            let ids = Vec::from_iter(messages.iter().map(|message| message.id));
             let acks = ids.join(r#""},{"id":""#);
             let body = format!(r#"{{"queue":"{queue}","acks":[{{"id":"{acks}"}}]}}"#);
             self.write_http("POST", "ephemeral/ack", &body)?;
             self.unconfirmed.push((r#""acked""#, count));
         }
-        self.body.clear();
-        self.body.extend(last.as_bytes());
         Ok(())
     }
 
@@ -348,7 +371,7 @@ impl QueueClient {
         for (text, count) in std::mem::take(&mut self.unconfirmed) {
             match self.store {
                 Store::Ephemeral | Store::Durable => self.read_http().await?,
-                Store::RedisList | Store::RedisStream => self.read_redis().await?,
+                Store::RedisList | Store::RedisStream { .. } => self.read_redis().await?,
                 Store::Nats | Store::JetStream { .. } => self.read_nats().await?,
             }
             let occurrences = |text: &str| memmem::find_iter(&self.body, text).count();

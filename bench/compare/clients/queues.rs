@@ -14,7 +14,7 @@ const DELIVERIES_PER_S: u32 = 2000;
 /// They take turns, so that a push does not wait for the response to the previous one.
 const PRODUCERS: u32 = 8;
 
-pub(crate) fn payload(number: u64) -> String {
+fn payload(number: u64) -> String {
     String::from_utf8(Payload::new(number).encode()).expect("JSON is UTF-8")
 }
 

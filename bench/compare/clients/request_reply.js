@@ -5,7 +5,13 @@ import { connect } from "@nats-io/transport-node";
 import { Client } from "queen-rpc";
 
 const QUEUE = "service.0";
-const TEXT = "x".repeat(232);
+const RECORDS = [1000, 1001, 1002].map((id) => ({
+  id,
+  name: "Desk lamp",
+  price: 24.5,
+  tags: ["office"],
+  inStock: true,
+}));
 const job = JSON.parse(process.argv[2]);
 const { role, url, count, warmup_s: warmupS, duration_s: durationS } = job;
 // The payload of every call, unless that is JSON.
@@ -42,9 +48,9 @@ async function closedLoop() {
     for (let number = 0; ; number++) {
       const sent = performance.now();
       if (sent >= end && latencies.length > 0) return;
-      const reply = await call(data ?? { number, text: TEXT });
+      const reply = await call(data ?? { number, records: RECORDS });
       if (data) assert(reply.length === data.length);
-      else assert(reply.number === number && reply.text.length === TEXT.length);
+      else assert(reply.number === number && reply.records.length === RECORDS.length);
       if (sent >= start) latencies.push(Math.round((performance.now() - sent) * 1e6));
     }
   }

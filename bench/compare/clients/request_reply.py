@@ -9,7 +9,7 @@ import orjson
 from queen_rpc import Client
 
 QUEUE = "service.0"
-TEXT = "x" * 232
+RECORDS = [{"id": 1000 + n, "name": "Desk lamp", "price": 24.5, "tags": ["office"], "inStock": True} for n in range(3)]
 
 
 async def echo(url, is_json):
@@ -56,7 +56,7 @@ async def closed_loop(url, callers, warmup_s, duration_s, data):
         number = 0
         while (sent := perf_counter_ns()) < end or not latencies:
             number += 1
-            payload = data or {"number": number, "text": TEXT}
+            payload = data or {"number": number, "records": RECORDS}
             reply = await call(payload)
             assert len(reply) == len(data) if data else reply == payload
             if sent >= start:

@@ -1,4 +1,5 @@
-//! Durable queues: queen and JetStream through [`QueueClient`], and pgmq through prepared statements.
+//! Clients that repeat a push, or a whole delivery, and wait for each response. pgmq uses prepared
+//! statements, and the other servers use [`QueueClient`].
 
 use std::time::Duration;
 
@@ -6,15 +7,17 @@ use tokio::task::JoinSet;
 use tokio_postgres::{NoTls, Statement};
 
 use crate::queue_client::{Pop, QueueClient};
-use crate::queues::{QUEUE, payload};
+use crate::queues::QUEUE;
 use crate::schedule::{Window, now};
-use crate::{Job, Result, finish, spawn_or_exit};
+use crate::{Job, Payload, Result, finish, spawn_or_exit};
 
 /// The work that a client repeats.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Cycle {
     Push,
-    /// Needs a single client, because a lease covers a whole partition of queen.
+    /// The pop needs no ack. Not for durable queues.
+    PushPop,
+    /// A durable queue needs a single client, because a lease covers a whole partition of queen.
     PushPopAck,
 }
 
@@ -93,11 +96,13 @@ impl Client {
         };
         client.push(QUEUE, payload, batch)?;
         client.confirm().await?;
-        if cycle == Cycle::PushPopAck {
-            client.pop(QUEUE, Pop::Leased(batch)).await?;
-            client.confirm().await?;
-        }
-        Ok(())
+        let pop = match cycle {
+            Cycle::Push => return Ok(()),
+            Cycle::PushPop => Pop::AutoAck(batch),
+            Cycle::PushPopAck => Pop::Leased(batch),
+        };
+        client.pop(QUEUE, pop).await?;
+        client.confirm().await
     }
 }
 
@@ -105,12 +110,14 @@ impl Client {
 async fn repeat(
     clients: &mut Vec<Client>,
     cycle: Cycle,
-    batch: usize,
+    job: &Job,
     duration: Duration,
 ) -> Result<f64> {
+    let batch = job.batch;
+    let records = job.records.unwrap_or(Payload::RECORDS);
     let start = now();
     let run = |mut client: Client| async move {
-        let payload = payload(0);
+        let payload = serde_json::to_string(&Payload::with_records(0, records))?;
         let mut messages = 0;
         while messages == 0 || now() < start + duration {
             client.run(cycle, &payload, batch).await?;
@@ -134,6 +141,6 @@ pub(crate) async fn measure(job: &Job, window: Window, cycle: Cycle) -> Result<(
         clients.push(Client::open(&job.url).await?);
     }
     clients[0].create_queue(cycle, job.batch).await?;
-    repeat(&mut clients, cycle, job.batch, window.warmup).await?;
-    finish(&repeat(&mut clients, cycle, job.batch, window.duration).await?.to_string()).await
+    repeat(&mut clients, cycle, job, window.warmup).await?;
+    finish(&repeat(&mut clients, cycle, job, window.duration).await?.to_string()).await
 }

@@ -243,10 +243,6 @@ pub const SHARD_STALL_MS: u64 = 2_000;
 /// quota covers waiting pushes.
 pub const BLOCKED_PUSHES_MAX: usize = 1_024;
 
-/// Replaces `BLOCKED_PUSHES_MAX` while the pushes wait only because the shard has reached its limit
-/// of work per event.
-pub const POSTPONED_PUSHES_MAX: usize = 16 * 1_024;
-
 /// Blocked pushes that a shard retries before it yields to requests.
 pub const BLOCKED_STEP_MAX: usize = 64;
 

@@ -8,11 +8,41 @@ use super::{Pushed, QueueRef};
 use queen_types::limits::SHARD_STALL_MS;
 use queen_types::{MonoTime, RequestId};
 
+/// After a pause of the whole process, the shard that has the turn gets this long to resume.
+const RESUME_MS: u64 = 200;
+
 /// A number of messages, and their payload bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Amount {
     pub(crate) messages: u64,
     pub(crate) bytes: u64,
+}
+
+impl Amount {
+    fn add(&mut self, push: StoredPush) {
+        self.messages += u64::from(push.pushed.count);
+        self.bytes += push.bytes;
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Phase {
+    #[default]
+    Idle,
+    /// A shard has the turn to evict, or is about to receive it.
+    Evicting,
+    Overdue {
+        stalls_at: MonoTime,
+    },
+    Stalled,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct EvictionStatus {
+    pub(crate) phase: Phase,
+    /// The pushes since this time would fill the queue by themselves, so any shard may evict older
+    /// messages. That keeps the queue within a few times its limits, however many pushes wait.
+    pub(crate) superseded_before: MonoTime,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -36,8 +66,9 @@ struct State {
     pushes: VecDeque<StoredPush>,
     /// The sum of `pushes`.
     total: Amount,
-    /// A shard has the turn to evict, or is about to receive it.
-    is_evicting: bool,
+    status: EvictionStatus,
+    /// The start and the sum of the pushes that will next advance `superseded_before`.
+    recent: Option<(MonoTime, Amount)>,
     /// When the eviction started, or a shard last had a turn.
     progress_at: MonoTime,
 }
@@ -52,20 +83,26 @@ impl Overdraft {
     }
 
     /// Returns `true` if no eviction was in progress, so that the caller has the first turn.
-    pub(crate) fn add(&self, now: MonoTime, push: StoredPush) -> bool {
+    pub(crate) fn add(&self, now: MonoTime, push: StoredPush, limits: Amount) -> bool {
         let mut state = self.lock();
         state.pushes.push_back(push);
-        state.total.messages += u64::from(push.pushed.count);
-        state.total.bytes += push.bytes;
-        if state.is_evicting {
+        state.total.add(push);
+        let (since, mut recent) = state.recent.take().unwrap_or((now, Amount::default()));
+        recent.add(push);
+        if recent.messages >= limits.messages || recent.bytes >= limits.bytes {
+            state.status.superseded_before = since;
+        } else {
+            state.recent = Some((since, recent));
+        }
+        if state.status.phase != Phase::Idle {
             return false;
         }
-        state.is_evicting = true;
+        state.status.phase = Phase::Evicting;
         state.progress_at = now;
         true
     }
 
-    /// Passes on each push after which the queue would be within its limits, but for later pushes.
+    /// Replies to each push once later pushes account for all of the excess.
     /// Returns whether the eviction must continue.
     ///
     /// `excess` is how far the queue is beyond its limits. It is read under the lock, so that it
@@ -90,30 +127,52 @@ impl Overdraft {
             state.total = later;
             reply(first);
         }
+        state.status.phase = Phase::Evicting;
         if excess == Amount::default() {
             *state = State::default();
         }
         state.progress_at = now;
-        state.is_evicting
+        state.status.phase == Phase::Evicting
     }
 
-    /// Takes all pushes, although the eviction has not finished.
-    pub(crate) fn take_pushes(&self) -> VecDeque<StoredPush> {
+    /// Checks whether the shard that has the turn has stalled. If so, replies to all pushes, which are
+    /// stored after all. Returns when to check again.
+    pub(crate) fn check_progress(
+        &self,
+        now: MonoTime,
+        reply: impl FnMut(StoredPush),
+    ) -> Option<MonoTime> {
         let mut state = self.lock();
-        state.total = Amount::default();
-        std::mem::take(&mut state.pushes)
+        let overdue_at = state.progress_at.after_ms(SHARD_STALL_MS);
+        match state.status.phase {
+            Phase::Idle => None,
+            Phase::Evicting if now < overdue_at => Some(overdue_at),
+            Phase::Evicting => {
+                let stalls_at = now.after_ms(RESUME_MS);
+                state.status.phase = Phase::Overdue { stalls_at };
+                Some(stalls_at)
+            }
+            Phase::Overdue { stalls_at } if now < stalls_at => Some(stalls_at),
+            Phase::Overdue { .. } | Phase::Stalled => {
+                state.status.phase = Phase::Stalled;
+                state.total = Amount::default();
+                state.pushes.drain(..).for_each(reply);
+                None
+            }
+        }
     }
 
-    /// When the shard that has the turn counts as stalled. `None` if no eviction is in progress.
-    pub(crate) fn stalls_at(&self) -> Option<MonoTime> {
-        let state = self.lock();
-        state.is_evicting.then(|| state.progress_at.after_ms(SHARD_STALL_MS))
+    pub(crate) fn status(&self) -> EvictionStatus {
+        self.lock().status
     }
 
     /// Whether an eviction has been in progress within the last `ms`, and has not stalled.
     pub(crate) fn was_evicting(&self, now: MonoTime, ms: u64) -> bool {
         let state = self.lock();
-        now < state.progress_at.after_ms(if state.is_evicting { SHARD_STALL_MS } else { ms })
+        match state.status.phase {
+            Phase::Idle => now < state.progress_at.after_ms(ms),
+            phase => phase != Phase::Stalled,
+        }
     }
 }
 
@@ -128,8 +187,11 @@ mod tests {
         let overdraft = Overdraft::new(queue);
         let add = |count| {
             let pushed = Pushed::without_ttl(count);
-            overdraft
-                .add(MonoTime::ZERO, StoredPush { request_id: RequestId::NONE, pushed, bytes: 10 })
+            overdraft.add(
+                MonoTime::ZERO,
+                StoredPush { request_id: RequestId::NONE, pushed, bytes: 10 },
+                Amount::default(),
+            )
         };
         let end_turn = |messages, bytes| {
             let mut counts = Vec::new();

@@ -52,8 +52,11 @@ impl ShardCore {
     }
 
     fn send_message(&mut self, shard: u16, message: ShardMessage) {
-        let is_reply =
-            matches!(message, ShardMessage::ExpireDone { .. } | ShardMessage::OpDone { .. });
+        // A queue has only one `Evict`, and many replies wait for it.
+        let is_reply = matches!(
+            message,
+            ShardMessage::Evict(_) | ShardMessage::ExpireDone { .. } | ShardMessage::OpDone { .. }
+        );
         let frame = Frame::Shard(Box::new(message));
         if is_reply {
             self.mesh.reply(shard, frame);

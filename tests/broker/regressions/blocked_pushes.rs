@@ -166,6 +166,32 @@ fn any_number_of_pushes_may_wait_for_an_eviction() {
     assert_eq!(pair.stored(), limits::BLOCKED_PUSHES_MAX + 1);
 }
 
+/// Clients that do not wait for their responses could fill the broker's budget through one small queue.
+#[test]
+fn queue_stays_small_while_an_eviction_is_behind() {
+    let mut pair = ShardPair::new(registry_config(2));
+    full_queue(&mut pair, 1);
+    for _ in 0..100 {
+        pair.run_due(0, 1);
+        pair.apply(0, push(QUEUE, &partition_of(QUEUE, 0), "2"));
+    }
+    assert_eq!(pair.shards[0].statistics().dropped.bounds, 98);
+    pair.deliver();
+    assert_eq!(pair.stored(), 100);
+}
+
+#[test]
+fn eviction_that_is_behind_leaves_memory_for_other_queues() {
+    let mut pair =
+        ShardPair::new(RegistryConfig { broker_bytes: 4, queue_bytes: 4, ..registry_config(2) });
+    full_queue(&mut pair, 1);
+    for _ in 0..10 {
+        pair.apply(0, push(QUEUE, &partition_of(QUEUE, 0), "2"));
+    }
+    pair.apply(0, push("other", &partition_of("other", 0), "3"));
+    assert_eq!(pair.stored(), 1);
+}
+
 #[test]
 fn stalled_eviction_answers_stored_pushes_and_rejects_further_ones() {
     let mut pair = ShardPair::new(registry_config(2));
@@ -173,6 +199,8 @@ fn stalled_eviction_answers_stored_pushes_and_rejects_further_ones() {
     let push = || push(QUEUE, &partition_of(QUEUE, 0), "2");
     pair.apply(0, push());
     pair.run_due(0, limits::SHARD_STALL_MS);
+    assert_eq!(pair.stored(), 0, "the whole process may have been paused");
+    pair.run_due(0, 200);
     assert_eq!(pair.stored(), 1);
     pair.apply(0, push());
     assert!(matches!(pair.replies(0)[..], [Reply::Rejected(RequestError::Overloaded { .. })]));

@@ -6,7 +6,7 @@
 //! A push blocks when it would be rejected but for expired messages that are on another shard,
 //! or are too many for one event. It is *postponed* if other pushes have used up the event's work
 //! limit (its *steps*). Later pushes to that queue on this shard wait behind it, which preserves
-//! their order. The number of blocked pushes is limited, and so are the time and the number of
+//! their order. The memory of blocked pushes is limited, and so are the time and the number of
 //! attempts without progress.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -36,6 +36,9 @@ const TIMEOUT_MS: u64 = 1_250;
 const PUSH_BYTES: usize = size_of::<BlockedPush>() + 2 * limits::NAME_BYTES_MAX;
 /// Likewise for each of its messages.
 const MESSAGE_BYTES: usize = 64;
+
+/// The blocked pushes of all shards may take twice the broker's payload budget, and this much on each.
+const SHARD_BYTES_MIN: u64 = 16 << 20;
 
 const _: () = assert!(RETRY_INTERVAL_MS < TIMEOUT_MS);
 
@@ -72,6 +75,8 @@ pub(crate) struct BlockedPushes {
     queues: BTreeMap<u64, BlockedQueue>,
     by_name: HashMap<QueueName, u64>,
     last_token: u64,
+    /// The sum of [`memory_bytes`].
+    bytes: usize,
 }
 
 impl BlockedPushes {
@@ -108,6 +113,7 @@ impl Shard {
         push: &mut Push<'_>,
         needed: CapacityRequest,
     ) {
+        self.blocked.bytes += memory_bytes(&needed);
         let blocked = BlockedQueue {
             tenant,
             name: push.queue.as_str().into(),
@@ -129,17 +135,15 @@ impl Shard {
         push: &mut Push<'_>,
     ) -> Result<(), RequestError> {
         let needed = CapacityRequest::new(push, token);
-        let bytes = PUSH_BYTES + push.payloads.len() * MESSAGE_BYTES + needed.bytes as usize;
-        let charge = self.charge_waiting(tenant, bytes)?;
+        let charge = self.charge_waiting(tenant, memory_bytes(&needed))?;
+        let share_bytes = 2 * self.registry.config().broker_bytes / u64::from(self.settings.shards);
         let blocked = self.blocked.queues.get_mut(&token).expect("a request is waiting");
-        let pushes_max = if blocked.is_postponed {
-            limits::POSTPONED_PUSHES_MAX
-        } else {
-            limits::BLOCKED_PUSHES_MAX
-        };
-        if blocked.pushes.len() >= pushes_max {
+        if self.blocked.bytes as u64 >= share_bytes.max(SHARD_BYTES_MIN)
+            || (!blocked.is_postponed && blocked.pushes.len() >= limits::BLOCKED_PUSHES_MAX)
+        {
             return Err(TOO_MANY_PUSHES);
         }
+        self.blocked.bytes += memory_bytes(&needed);
         blocked.pushes.push_back(blocked_push(now, request_id, push, needed, charge));
         Ok(())
     }
@@ -181,6 +185,9 @@ impl Shard {
                     &mut first.needed,
                 )
             };
+            if !matches!(result, Ok(PushOutcome::Blocked)) {
+                self.blocked.bytes -= memory_bytes(&first.needed);
+            }
             let reply = match result {
                 Ok(PushOutcome::Stored(pushed)) => Reply::Pushed(pushed),
                 Ok(PushOutcome::AwaitsEviction) => continue,
@@ -219,6 +226,10 @@ const EXPIRY_TIMEOUT: RequestError = RequestError::Overloaded {
 
 const TOO_MANY_PUSHES: RequestError =
     RequestError::Overloaded { text: "too many pushes are waiting for this queue; retry shortly" };
+
+fn memory_bytes(needed: &CapacityRequest) -> usize {
+    PUSH_BYTES + needed.messages as usize * MESSAGE_BYTES + needed.bytes as usize
+}
 
 fn retry_time(now: MonoTime, needed: &CapacityRequest) -> MonoTime {
     now.after_ms(if needed.steps == 0 { SLICE_INTERVAL_MS } else { RETRY_INTERVAL_MS })

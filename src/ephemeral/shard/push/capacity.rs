@@ -12,7 +12,7 @@ use crate::shard::Shard;
 use crate::shard::event::Event;
 use crate::shard::keys::QueueId;
 use crate::shard::partition::Progress;
-use crate::types::{Amount, EffectiveOptions, ExpireRequest, Policy, Push, ShardMessage};
+use crate::types::{Amount, EffectiveOptions, ExpireRequest, Phase, Policy, Push, ShardMessage};
 use queen_types::RequestError;
 use queen_types::limits::EXPIRE_STEP_MAX;
 
@@ -158,17 +158,26 @@ impl Shard {
     ) -> Result<ReserveOutcome, RequestError> {
         self.expire_until_fits(event, queue, needed.amount(), &mut needed.steps);
         let shared = &self.queues[queue].shared;
-        if shared.overdraft().and_then(|it| it.stalls_at()).is_some_and(|at| at <= event.now) {
-            return Err(RequestError::SHARD_OVERLOADED);
+        let status = shared.overdraft().map(|overdraft| overdraft.status()).unwrap_or_default();
+        match status.phase {
+            Phase::Idle => {}
+            Phase::Stalled => return Err(RequestError::SHARD_OVERLOADED),
+            // The excess leaves as much of each budget to other queues as it takes.
+            _ => {
+                let excess_bytes = shared.excess(self.options(queue)).bytes + needed.bytes;
+                self.check_budgets(queue, needed.bytes + excess_bytes)?;
+            }
         }
         self.reserve_budgets(queue, needed.bytes)?;
         let may_evict = shared.expired_elsewhere(self.settings.shard, event.now).is_none();
-        loop {
-            match self.reserve_in_queue(queue, needed) {
-                Ok(true) => return Ok(ReserveOutcome::Reserved),
-                Ok(false) if may_evict && self.evict_local(event.now, queue, &mut needed.steps) => {
-                }
-                Ok(false) | Err(QueueRemoved) => break,
+        while let Ok(is_reserved) = self.reserve_in_queue(queue, needed) {
+            if is_reserved {
+                return Ok(ReserveOutcome::Reserved);
+            }
+            if !may_evict
+                || !self.evict_local(event.now, queue, status.superseded_before, &mut needed.steps)
+            {
+                break;
             }
         }
         let shared = &self.queues[queue].shared;

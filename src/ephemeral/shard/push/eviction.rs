@@ -2,11 +2,11 @@
 //!
 //! Each shard publishes the push time of its oldest message. A push evicts for itself while the oldest
 //! of all is local. Otherwise it is stored beyond the queue's limits, and only its reply waits, in the
-//! queue's [`Overdraft`]. So no other push can take a place that was freed for it.
+//! queue's [`Overdraft`]. It is never retried.
 //!
 //! One eviction serves all waiting pushes. Its *turn* passes to the shard with the oldest message,
 //! which evicts until another shard has an older one, and sends the replies that are due. That costs
-//! about one frame per push, whatever the number of shards and producers.
+//! at most about one frame per evicted push, whatever the number of shards and producers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,7 +76,8 @@ impl Shard {
         let local = &self.queues[queue];
         let overdraft = local.shared.overdraft_or_init(|| local.queue_ref());
         self.evictions.watch(&mut self.deadlines, event.now, overdraft);
-        if overdraft.add(event.now, push) {
+        let limits = Amount { messages: local.options.max_length, bytes: local.options.max_bytes };
+        if overdraft.add(event.now, push, limits) {
             let turn = EvictionTurn { overdraft: Arc::clone(overdraft), searched: 0 };
             self.take_eviction_turn(event, turn);
         }
@@ -90,7 +91,7 @@ impl Shard {
             return;
         };
         let mut steps = self.push_steps.removals_left(now);
-        let next_shard = self.remove_excess(event, queue, &mut turn.searched, &mut steps);
+        let next_shard = self.remove_excess(event, queue, &mut turn, &mut steps);
         self.push_steps.extra_removals = EXTRA_REMOVAL_STEPS - steps;
         self.publish_oldest(queue);
         let excess = || self.queues[queue].shared.excess(self.options(queue));
@@ -114,7 +115,7 @@ impl Shard {
         &mut self,
         event: &mut Event<'_>,
         queue: QueueId,
-        searched: &mut u64,
+        EvictionTurn { overdraft, searched }: &mut EvictionTurn,
         steps: &mut usize,
     ) -> Option<u16> {
         let shard = self.settings.shard;
@@ -126,8 +127,9 @@ impl Shard {
         if remote.is_some_and(|remote| *searched & (1 << remote) == 0) {
             return remote;
         }
+        let superseded_before = overdraft.status().superseded_before;
         while !self.fits_queue(queue, Amount::default())
-            && self.evict_local(event.now, queue, steps)
+            && self.evict_local(event.now, queue, superseded_before, steps)
         {
             *searched = 0;
         }
@@ -137,23 +139,27 @@ impl Shard {
     pub(crate) fn on_eviction_deadline(&mut self, event: &mut Event<'_>, generation: u64) {
         match self.evictions.0.remove(&generation).expect("the deadline is current").task {
             Task::Continue(turn) => self.take_eviction_turn(event, turn),
-            Task::Watch(overdraft) => match overdraft.stalls_at() {
-                Some(at) if at > event.now => {
+            Task::Watch(overdraft) => {
+                if let Some(at) = overdraft.check_progress(event.now, |push| reply(event, push)) {
                     self.evictions.set(&mut self.deadlines, at, Task::Watch(overdraft));
                 }
-                // These pushes are stored, so they have succeeded. Further ones are rejected.
-                Some(_) => overdraft.take_pushes().into_iter().for_each(|push| reply(event, push)),
-                None => {}
-            },
+            }
         }
     }
 
-    /// Evicts the queue's oldest message, if it is on this shard and steps remain.
-    pub(super) fn evict_local(&mut self, now: MonoTime, queue: QueueId, steps: &mut usize) -> bool {
-        let Some((_, ring)) = self.queues[queue].oldest() else {
+    /// Evicts the oldest local message, if it is the oldest of the queue or superseded, and steps remain.
+    pub(super) fn evict_local(
+        &mut self,
+        now: MonoTime,
+        queue: QueueId,
+        superseded_before: MonoTime,
+        steps: &mut usize,
+    ) -> bool {
+        let Some((pushed_at, ring)) = self.queues[queue].oldest() else {
             return false;
         };
-        if *steps == 0 || self.shard_with_older(queue).is_some() {
+        if *steps == 0 || (pushed_at >= superseded_before && self.shard_with_older(queue).is_some())
+        {
             return false;
         }
         let RingOutcome { value: live, .. } = self.with_ring(ring, |ring, changes| {
@@ -181,6 +187,8 @@ impl Shard {
         let local = &self.queues[queue];
         if local.shared.tracks_oldest() {
             let oldest = local.oldest().map(|(pushed_at, _)| pushed_at);
+            // During a sweep, this shard may have older messages than any other.
+            let oldest = if local.is_indexed_by_age() { oldest } else { Some(MonoTime::ZERO) };
             local.shared.set_oldest(self.settings.shard, oldest);
         }
     }

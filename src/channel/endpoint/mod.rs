@@ -253,15 +253,12 @@ impl<T> MeshEndpoint<T> {
         self.overflow_bytes.load(Ordering::Relaxed)
     }
 
-    /// Drops the frames that wait for the request channel to `to`, except those to `keep`.
-    pub fn retain_overflow(&mut self, to: u16, mut keep: impl FnMut(&T) -> bool) {
-        self.outbound[REQUESTS][usize::from(to)].overflow.retain(|(frame, bytes)| {
-            let is_kept = keep(frame);
-            if !is_kept {
-                self.overflow_bytes.fetch_sub(*bytes, Ordering::Relaxed);
-            }
-            is_kept
-        });
+    /// Takes back the frames that wait for the request channel to `to`.
+    pub fn take_overflow(&mut self, to: u16) -> Vec<T> {
+        let overflow = take(&mut self.outbound[REQUESTS][usize::from(to)].overflow);
+        let bytes = overflow.iter().map(|(_, bytes)| bytes).sum();
+        self.overflow_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        overflow.into_iter().map(|(frame, _)| frame).collect()
     }
 
     /// Returns the next frame and its sender, visiting senders round-robin.

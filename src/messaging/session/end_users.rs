@@ -202,6 +202,12 @@ impl UserQuota {
         if has_room { Ok(()) } else { Err(self.limits.exceeded(limit)) }
     }
 
+    /// Whether the user's sessions have less than half of their limit of calls in progress.
+    pub(super) fn has_spare_calls(&self) -> bool {
+        let calls = self.account.used[UserLimit::Calls as usize].load(Ordering::Relaxed);
+        calls < self.limits.get(UserLimit::Calls) / 2
+    }
+
     /// Admits one more subscription to a session that has `subscriptions`.
     pub(super) fn admit_subscription(
         &mut self,

@@ -106,7 +106,7 @@ mod tests {
         other.send(0, 50);
         other.send(0, 50);
         assert_eq!((state(&sender), state(&receiver)), ((0b10, 0b10), (0, 0)));
-        other.retain_overflow(0, |_| false);
+        other.take_overflow(0);
         receiver.receive();
         sender.flush();
         assert_eq!((state(&sender), sender.overflow_bytes()), ((0, 0), 1));
@@ -127,7 +127,7 @@ mod tests {
             let expected = if check > STALL_CHECKS { 0b100 } else { 0 };
             assert_eq!(backpressure.check(MonoTime::ZERO, &mut sender), expected);
         }
-        sender.retain_overflow(2, |_| false);
+        sender.take_overflow(2);
         assert_eq!(backpressure.check(MonoTime::ZERO, &mut sender), 0b100);
         stalled.receive();
         assert_eq!(backpressure.check(MonoTime::ZERO, &mut sender), 0);

@@ -93,10 +93,17 @@ fn stalled_shard_fails_only_the_requests_for_it() {
     let mut clients = clients_of_shard_0(&broker, 2);
     let mut session = Session::connect(clients.pop().unwrap(), json!({}));
     let client = &mut clients[0];
+    // A pop without a partition starts on shard 0, and must fetch this message from shard 1.
+    let spread = broker.queue_named(&queue_on(0));
+    let is_remote = |name: &String| routing::owner(TenantId::DEFAULT, &spread.name, name, 2) == 1;
+    spread.push_to(&(0..).map(|number| format!("p{number}")).find(is_remote).unwrap(), &[json!(1)]);
     with_full_channel(&broker, |bystander| {
         client.send("POST", PUSH, Some(push_to(1).to_string().as_bytes()));
         bystander.post(PUSH, &push_to(0)).expect(201);
         client.read().assert_error(429, "overloaded");
+        let mut pops =
+            std::iter::repeat_with(|| client.get(&spread.pop_target("batch=10"))).take(2);
+        assert!(pops.any(|response| response.status == 429));
         session.request(Frame::publish(&queue_on(1), 1)).expect_failure(429, "overloaded");
         session.publish(&queue_on(0), 1);
     });

@@ -35,7 +35,7 @@ impl TokenVerifier {
         let mut validation = Validation::new(settings.algorithm);
         // Verified tokens are cached, so expiry is checked per request in `principal_at`.
         validation.validate_exp = false;
-        validation.validate_aud = settings.audience.is_some();
+        // Without an audience of our own, any `aud` is rejected (RFC 7519 section 4.1.3).
         if let Some(audience) = &settings.audience {
             validation.set_audience(&[audience]);
             validation.required_spec_claims.insert("aud".to_owned());
@@ -217,7 +217,7 @@ pub enum AuthError {
     MalformedHeader,
     #[error("token exceeds {} bytes", limits::TOKEN_BYTES_MAX)]
     TooLong,
-    #[error("token is not a well-formed JWT, or lacks a required claim (exp, iss or aud)")]
+    #[error("token is not a well-formed JWT, or lacks the claim exp")]
     Malformed,
     #[error(
         "token claim {0} is missing or invalid; exp and nbf must be Unix times in seconds, \
@@ -229,9 +229,12 @@ pub enum AuthError {
     WrongAlgorithm,
     #[error("token signature does not match the configured key")]
     Signature,
-    #[error("token claim iss does not match the configured issuer")]
+    #[error("token claim iss is missing or does not match JWT_ISSUER")]
     WrongIssuer,
-    #[error("token claim aud does not match the configured audience")]
+    #[error(
+        "token claim aud does not match JWT_AUDIENCE; use a token that was issued for this broker, \
+         and set JWT_AUDIENCE to its audience"
+    )]
     WrongAudience,
     #[error("token has expired; request a new one")]
     Expired,
@@ -288,6 +291,13 @@ impl From<Error> for AuthError {
             }
             ErrorKind::InvalidIssuer => AuthError::WrongIssuer,
             ErrorKind::InvalidAudience => AuthError::WrongAudience,
+            ErrorKind::MissingRequiredClaim(name) | ErrorKind::InvalidClaimFormat(name) => {
+                match name.as_str() {
+                    "iss" => AuthError::WrongIssuer,
+                    "aud" => AuthError::WrongAudience,
+                    _ => AuthError::Malformed,
+                }
+            }
             // Key errors cannot occur here: keys are validated when they are loaded.
             _ => AuthError::Malformed,
         }

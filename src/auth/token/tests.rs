@@ -228,12 +228,12 @@ fn issuer_and_audience_must_match() {
     assert_eq!(err(wrong_issuer), Some(AuthError::WrongIssuer));
     let wrong_audience = json!({"iss": "us", "aud": "x"});
     assert_eq!(err(wrong_audience), Some(AuthError::WrongAudience));
-    for claims in [json!({"iss": "us"}), json!({"aud": "queen"}), json!({"iss": 5, "aud": "queen"})]
-    {
-        assert_eq!(err(claims.clone()), Some(AuthError::Malformed), "{claims}");
+    assert_eq!(err(json!({"iss": "us"})), Some(AuthError::WrongAudience));
+    for claims in [json!({"aud": "queen"}), json!({"iss": 5, "aud": "queen"})] {
+        assert_eq!(err(claims.clone()), Some(AuthError::WrongIssuer), "{claims}");
     }
-    // Both claims are ignored unless configured.
-    let token = signed(&json!({"exp": NOW_S + 60, "aud": "x", "iss": "y"}));
+    // The issuer is ignored unless it is configured.
+    let token = signed(&json!({"exp": NOW_S + 60, "iss": "y"}));
     assert!(check(&self::auth(), &token, Access::Authenticated, 0).is_ok());
 }
 

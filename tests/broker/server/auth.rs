@@ -197,3 +197,16 @@ fn tenant_claim_settings() {
         assert_eq!(statuses, expected, "tenancy {tenancy}, trust {trust}");
     }
 }
+
+#[test]
+fn token_with_an_audience_is_rejected_unless_one_is_configured() {
+    each_with_auth(|broker| {
+        for audience in [json!("billing"), json!(["billing", "shop"]), json!(["billing", 5])] {
+            let token = bearer_with(json!({"role": "admin", "aud": audience}));
+            let mut client = broker.client().with_header("authorization", &token);
+            let response = client.get("/api/v1/system/ephemeral");
+            response.assert_error(401, "unauthorized");
+            assert!(response.text().contains("JWT_AUDIENCE"), "{response:?}");
+        }
+    });
+}

@@ -88,7 +88,7 @@ pub(super) struct ServerArgs {
     /// wildcard, the local address that routes to the database.
     #[arg(long, env = "QUEEN_ADVERTISE_ADDR", value_parser = host_and_port)]
     pub advertise_addr: Option<String>,
-    /// PEM file with the certificate chain. If set, the port accepts only TLS. SIGHUP reloads it.
+    /// PEM file with the certificate chain. If set, the port accepts only TLS. Reloaded when it changes.
     #[arg(long, env = "QUEEN_TLS_CERT")]
     pub tls_cert: Option<PathBuf>,
     /// PEM file with the certificate's private key.
@@ -428,7 +428,7 @@ pub(super) struct JwtArgs {
     /// Required `iss` claim; not checked by default.
     #[arg(long, env = "JWT_ISSUER")]
     pub jwt_issuer: Option<String>,
-    /// Required `aud` claim; not checked by default.
+    /// Required `aud` claim. If it is not set, tokens that have this claim are rejected.
     #[arg(long, env = "JWT_AUDIENCE")]
     pub jwt_audience: Option<String>,
     /// Tolerance for the `exp` and `nbf` claims, in seconds.

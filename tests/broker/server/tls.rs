@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 
 use crate::support::broker::free_port;
@@ -152,6 +154,29 @@ fn sighup_installs_only_a_valid_certificate() {
     reload("reloaded the TLS certificate");
     assert!(curl_accepts(&broker, &new, "1.3") && curl_accepts(&broker, &new, "1.2"));
     established.get("/health").expect(200);
+}
+
+fn serves(broker: &Broker, chain: &[u8]) -> bool {
+    let mut session = queen_tls::unverified_session(broker.address().ip()).unwrap();
+    session.complete_io(&mut TcpStream::connect(broker.address()).unwrap()).unwrap();
+    session.peer_certificates().unwrap()[0] == CertificateDer::from_pem_slice(chain).unwrap()
+}
+
+#[test]
+fn renewed_files_are_served_without_a_signal_once_they_match() {
+    let [active, new] = [(); 2].map(|()| Certificate::new());
+    let [old_chain, new_chain] = [&active, &new].map(|it| fs::read(&it.files.chain).unwrap());
+    let broker = BrokerBuilder::any().with_tls(&active).start();
+
+    fs::write(&active.files.chain, &new_chain).unwrap();
+    let message = "keeping the previous TLS certificate";
+    eventually_within(TIMEOUT, message, || broker.output().contains(message));
+    assert!(serves(&broker, &old_chain));
+
+    fs::remove_file(&active.files.key).unwrap();
+    std::os::unix::fs::symlink(&new.files.key, &active.files.key).unwrap();
+    eventually_within(TIMEOUT, "the files are reloaded", || broker.output().contains("reloaded"));
+    assert!(serves(&broker, &new_chain));
 }
 
 #[test]

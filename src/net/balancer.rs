@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -57,6 +57,8 @@ impl Drop for Counted {
 pub(super) struct SocketCharge {
     _total: Counted,
     pub(super) load: Counted,
+    /// Kept from accept(2), because the socket no longer reports it after a reset.
+    pub(super) peer: SocketAddr,
 }
 
 /// A connection that is within the limit and has not been read from.
@@ -150,12 +152,18 @@ impl Balancer {
     }
 
     /// Chooses the core for a connection that this core has accepted.
-    pub(super) fn assign(&self, socket: TcpStream, max_connections: usize) -> Assignment {
-        let Some(total) = self.total.acquire(max_connections) else {
+    pub(super) fn assign(
+        &self,
+        socket: TcpStream,
+        peer: SocketAddr,
+        open_max: usize,
+    ) -> Assignment {
+        let Some(total) = self.total.acquire(open_max) else {
             return Assignment::OverLimit(socket);
         };
         let (target, load) = self.reserve_least_loaded();
-        let connection = Accepted { socket, socket_charge: SocketCharge { _total: total, load } };
+        let socket_charge = SocketCharge { _total: total, load, peer };
+        let connection = Accepted { socket, socket_charge };
         if target == self.own {
             return Assignment::Local(connection);
         }
@@ -214,7 +222,7 @@ mod tests {
 
     fn assign(balancer: &Balancer, max_connections: usize) -> Assignment {
         let socket = OwnedFd::from(UnixStream::pair().unwrap().0);
-        balancer.assign(socket.into(), max_connections)
+        balancer.assign(socket.into(), ([127, 0, 0, 1], 1).into(), max_connections)
     }
 
     fn loads(balancer: &Balancer) -> Vec<usize> {

@@ -31,7 +31,7 @@ impl<S: HttpService> Connections<S> {
         let (style, tag) = handle.outbox.borrow().pending(request_id.request)?;
         let mut head = BytesMut::new();
         write_head(style, &mut head);
-        self.service().on_deferred_response(tag, &head);
+        self.service().on_deferred_response(request_id, tag, &head);
         handle.outbox.borrow_mut().push_partial(head);
         handle.wake.notify();
         Some(ChunkedResponse { connections: self, request_id, style })

@@ -174,8 +174,8 @@ impl<S: HttpService> Acceptor<S> {
     async fn accept_queued(&self, listener: &Listener) -> io::Result<()> {
         loop {
             match listener.accept() {
-                Ok(Some(socket)) => {
-                    if !self.assign(socket).await {
+                Ok(Some((socket, peer))) => {
+                    if !self.assign(socket, peer).await {
                         return Ok(());
                     }
                 }
@@ -217,13 +217,13 @@ impl<S: HttpService> Acceptor<S> {
 
     /// Waits for room, and passes the connection to a core. Returns `false` if there is no room and
     /// the listener is closing.
-    async fn assign(&self, mut socket: TcpStream) -> bool {
+    async fn assign(&self, mut socket: TcpStream, peer: SocketAddr) -> bool {
         let settings = self.connections.settings();
         // Fails only if the connection is already dead, which the first read reports.
         let _ = set_options(&socket, settings.socket_buffer_bytes);
         let open_max = settings.max_connections + RESERVED_CONNECTIONS;
         loop {
-            socket = match self.limit.balancer.assign(socket, open_max) {
+            socket = match self.limit.balancer.assign(socket, peer, open_max) {
                 Assignment::Local(connection) => {
                     self.serve(connection);
                     return true;

@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::io;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -160,6 +161,11 @@ impl<S: HttpService> Connections<S> {
         self.handle_for(request_id)?.charge.tenant()
     }
 
+    /// The address of a request's client, until its connection is closed or upgraded.
+    pub fn peer_address(&self, request_id: RequestId) -> Option<SocketAddr> {
+        Some(self.handle_for(request_id)?.socket_charge.borrow().as_ref()?.peer)
+    }
+
     /// Paces the accepting and closing of sockets, so that a burst of either does not delay other
     /// clients. Both use one queue, so accepting cannot outrun closing. Not cancel-safe.
     pub async fn take_socket_turn(&self) {
@@ -218,7 +224,7 @@ impl<S: HttpService> Connections<S> {
         let start = buffer.bytes.len();
         let delivery = write(buffer.style, &mut buffer.bytes);
         if let Some(tag) = handle.outbox.borrow_mut().tag(request_id.request) {
-            self.service().on_deferred_response(*tag, &buffer.bytes[start..]);
+            self.service().on_deferred_response(request_id, *tag, &buffer.bytes[start..]);
         }
         handle.outbox.borrow_mut().end_response(buffer, delivery);
         handle.wake.notify();

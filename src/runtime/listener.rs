@@ -1,7 +1,7 @@
 //! A listening TCP socket registered with the runtime.
 
 use std::io;
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use socket2::SockRef;
 
@@ -31,9 +31,9 @@ impl Listener {
     }
 
     /// Accepts a queued connection without blocking. Returns `None` if the queue is empty.
-    pub fn accept(&self) -> io::Result<Option<TcpStream>> {
+    pub fn accept(&self) -> io::Result<Option<(TcpStream, SocketAddr)>> {
         match self.socket.accept() {
-            Ok((stream, _)) => Ok(Some(stream)),
+            Ok(accepted) => Ok(Some(accepted)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
             Err(error) => Err(error),
         }

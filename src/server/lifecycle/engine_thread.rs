@@ -204,7 +204,7 @@ impl ShardCores {
             return;
         }
         self.registry.set_paused(!enabled);
-        tracing::info!(enabled, "ephemeral pause switch changed");
+        tracing::debug!(enabled, "ephemeral pause switch changed");
         if !enabled && self.serving.load(Ordering::SeqCst) {
             for shard in 0..self.registry.config().shards {
                 self.sender.mesh().send(shard, Frame::Pause);

@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::{Bytes, BytesMut};
 
+use super::audit::AuditLog;
 use super::calls::HttpCalls;
 use super::event_loop::EventLoop;
 use super::execute::Execution;
@@ -93,6 +94,7 @@ pub(crate) struct RequestHandler {
     pub(super) broker: Arc<BrokerState>,
     pub(crate) counters: Arc<CoreCounters>,
     recorder: RequestRecorder,
+    pub(super) audit: AuditLog,
     /// The metrics tag of the request being dispatched, used if its response is deferred.
     deferred_tag: Cell<RequestTag>,
     pub(crate) router: Router,
@@ -153,6 +155,7 @@ impl RequestHandler {
             connections: connections.clone(),
             recorder: RequestRecorder::new(Arc::clone(&counters), runtime::now),
             counters,
+            audit: AuditLog::default(),
             deferred_tag: Cell::new(RequestTag::UNMATCHED),
             broker,
             anonymous_reports: AnonymousReports::default(),
@@ -223,6 +226,10 @@ impl RequestHandler {
         // On a public route, anyone can name any tenant.
         if self.router.tenancy && route.access.is_some() {
             self.connections.set_tenant(request_id, request.tenant);
+        }
+        if route.is_audited {
+            let address = self.connections.peer_address(request_id);
+            self.audit.begin(request_id, route, &request, address);
         }
         *tag = self.recorder.begin(route.index());
         self.deferred_tag.set(*tag);
@@ -347,12 +354,16 @@ impl HttpService for RequestHandler {
         let outcome = self.dispatch(request, request_id, &mut tag, out);
         match &out[start..] {
             [] => self.connections.set_tag(request_id, self.deferred_tag.get()),
-            response => self.recorder.finish(tag, response),
+            response => {
+                self.recorder.finish(tag, response);
+                self.audit.finish(request_id, Some(response));
+            }
         }
         outcome
     }
 
-    fn on_deferred_response(&self, tag: RequestTag, response: &[u8]) {
+    fn on_deferred_response(&self, request_id: RequestId, tag: RequestTag, response: &[u8]) {
+        self.audit.finish(request_id, Some(response));
         // A request that is completed during its own dispatch has not been tagged yet.
         let is_tagged = tag.route != RequestTag::UNMATCHED.route;
         self.recorder.finish(if is_tagged { tag } else { self.deferred_tag.get() }, response);
@@ -399,6 +410,7 @@ impl HttpService for RequestHandler {
     }
 
     fn cancel(&self, request_id: RequestId) {
+        self.audit.finish(request_id, None);
         if self.leader_clients.iter().any(|leader_client| leader_client.cancel(request_id)) {
             return;
         }

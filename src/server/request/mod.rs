@@ -12,6 +12,7 @@
 //! `links` carries the messages of calls between brokers.
 
 mod activity;
+mod audit;
 mod busy_poll;
 pub(crate) mod calls;
 pub(super) mod event_loop;

@@ -1,5 +1,6 @@
 //! The broker process without a database: authentication, TLS, HTTP handling, metrics and signals.
 
+mod audit;
 mod auth;
 mod balancing;
 mod browsers;

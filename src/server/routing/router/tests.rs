@@ -289,3 +289,14 @@ fn reports_are_recognized_by_their_paths() {
         assert_eq!(is_report(route.pattern.as_bytes()), is_local, "{}", route.pattern);
     }
 }
+
+#[test]
+fn every_change_outside_the_data_path_is_audited() {
+    let data_path = "push ack transaction lease request kv locks timers cycle claim traces";
+    for route in ROUTES {
+        let is_read = route.method() == "GET" || matches!(route.handler, Handler::Query(_));
+        let is_data =
+            route.pattern.split('/').any(|it| data_path.split(' ').any(|name| name == it));
+        assert_eq!(route.is_audited, !is_read && !is_data, "{}", route.pattern);
+    }
+}

@@ -26,6 +26,7 @@ pub(super) const SERVICES: Layout = Layout {
         ("SERVICE", "/service", text),
         ("CALLS/S", "/callsPerSecond", decimal),
         ("FAILED/S", "/failuresPerSecond", decimal),
+        ("APP ERRORS", "", application_errors),
         ("CANCELLED/S", "/cancelledPerSecond", decimal),
         ("WORKERS", "/workers", text),
         ("SLOTS", "", slots),
@@ -45,6 +46,7 @@ pub(super) const WORKERS: Layout = Layout {
         ("STATE", "/avoided", worker_state),
         ("CALLS/S", "/callsPerSecond", decimal),
         ("FAILED/S", "/failuresPerSecond", decimal),
+        ("APP ERRORS", "", application_errors),
         ("CANCELLED/S", "/cancelledPerSecond", decimal),
         ("SLOTS", "", slots),
         ("HANDLER MEAN", "/handlerMeanMs", milliseconds),
@@ -195,6 +197,12 @@ pub(super) fn milliseconds(value: &Value) -> String {
 /// The slots of a service or worker that are in use, and their total.
 pub(super) fn slots(row: &Value) -> String {
     format!("{}/{}", text(&row["running"]), text(&row["slots"]))
+}
+
+/// Their share of the recent calls of a service or worker.
+pub(super) fn application_errors(row: &Value) -> String {
+    let rates = row["applicationErrorsPerSecond"].as_f64().zip(row["callsPerSecond"].as_f64());
+    percent(&rates.filter(|(_, calls)| *calls > 0.0).map(|(errors, calls)| errors / calls).into())
 }
 
 fn worker_state(is_avoided: &Value) -> String {

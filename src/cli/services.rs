@@ -37,6 +37,7 @@ pub(super) fn show(client: &Client, name: &str) -> CliResult {
         ("Slots in use", listing::slots(service)),
         ("Waiting calls", text(&service["waiting"])),
         ("Calls", outcomes(service)),
+        ("Application errors", listing::application_errors(service)),
         ("Waiting time", percentiles(&service["waitMs"])),
         ("Handler time", percentiles(&service["handlerMs"])),
         ("Last error", with_time(&service["lastError"], "code")),

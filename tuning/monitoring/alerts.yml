@@ -14,7 +14,7 @@ groups:
       - alert: QueenServiceFailing
         expr: max by (job, tenant, service, severity) (queen_service_problems{kind="failing_service"}) > 0
         annotations:
-          summary: "The handlers of {{ $labels.service }} throw errors, or its workers disconnect during calls or are avoided."
+          summary: "The handlers of {{ $labels.service }} throw errors or never succeed, or its workers disconnect during calls or are avoided."
           description: "`queen services` with its name shows the last error and which workers fail. Read their logs, and restart or roll them back."
 
       - alert: QueenServiceTimeouts

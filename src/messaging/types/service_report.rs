@@ -111,7 +111,7 @@ impl RecentCalls {
         mut detail: Option<Box<str>>,
         end_user: Option<&Arc<str>>,
     ) {
-        if let Some(subject) = end_user.filter(|_| outcome.is_failure()) {
+        if let Some(subject) = end_user {
             self.user_failures.count(subject, outcome);
         }
         if let Some(message) = detail.take_if(|_| outcome == CallOutcome::HandlerError) {

@@ -19,18 +19,44 @@ const WORST_USERS: usize = 8;
 /// The failed and cancelled calls of the end users of one service.
 #[derive(Clone, Debug, Default)]
 pub struct UserFailures {
-    users: Vec<(Arc<str>, OutcomeCounts)>,
-    /// Their part of [`CallStats::early_cancellations`](queen_metrics::CallStats), which is not in `users`.
+    failures: WorstUsers,
+    /// Separate, because many users have these in normal operation and would displace the others.
+    application_errors: WorstUsers,
+    /// Their part of [`CallStats::early_cancellations`](queen_metrics::CallStats), which is not in `failures`.
     pub early_cancellations: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+struct WorstUsers {
+    users: Vec<(Arc<str>, OutcomeCounts)>,
 }
 
 impl UserFailures {
     pub fn count(&mut self, subject: &Arc<str>, outcome: CallOutcome) {
-        if let Some(counts) = self.counts_of(subject) {
+        let users = match outcome {
+            CallOutcome::ApplicationError => &mut self.application_errors,
+            _ => &mut self.failures,
+        };
+        if let Some(counts) = users.counts_of(subject) {
             counts[outcome] += 1;
         }
     }
 
+    /// Removes the calls that do not count from `outcomes`, which covers the same period.
+    pub fn discount(&self, outcomes: OutcomeCounts) -> OutcomeCounts {
+        self.application_errors.discount(self.failures.discount(outcomes))
+    }
+}
+
+impl AddAssign<&UserFailures> for UserFailures {
+    fn add_assign(&mut self, other: &UserFailures) {
+        self.early_cancellations += other.early_cancellations;
+        self.failures.merge(&other.failures);
+        self.application_errors.merge(&other.application_errors);
+    }
+}
+
+impl WorstUsers {
     fn counts_of(&mut self, subject: &Arc<str>) -> Option<&mut OutcomeCounts> {
         let index = self.users.iter().position(|(known, _)| known == subject);
         let index = index.unwrap_or(self.users.len());
@@ -40,8 +66,7 @@ impl UserFailures {
         self.users.get_mut(index).map(|(_, counts)| counts)
     }
 
-    /// Removes the calls that do not count from `outcomes`, which covers the same period.
-    pub fn discount(&self, mut outcomes: OutcomeCounts) -> OutcomeCounts {
+    fn discount(&self, mut outcomes: OutcomeCounts) -> OutcomeCounts {
         for outcome in CallOutcome::ALL {
             let mut counts = Vec::from_iter(self.users.iter().map(|(_, counts)| counts[outcome]));
             counts.sort_unstable_by_key(|&count| Reverse(count));
@@ -50,11 +75,8 @@ impl UserFailures {
         }
         outcomes
     }
-}
 
-impl AddAssign<&UserFailures> for UserFailures {
-    fn add_assign(&mut self, other: &UserFailures) {
-        self.early_cancellations += other.early_cancellations;
+    fn merge(&mut self, other: &WorstUsers) {
         for (subject, added) in &other.users {
             match self.users.iter_mut().find(|(known, _)| known == subject) {
                 Some((_, counts)) => *counts += *added,
@@ -70,6 +92,19 @@ impl AddAssign<&UserFailures> for UserFailures {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn application_errors_do_not_displace_a_failing_user() {
+        let (mut report, mut outcomes) = (UserFailures::default(), OutcomeCounts::default());
+        for user in 0..=REPORT_USERS_MAX {
+            let is_last = user == REPORT_USERS_MAX;
+            let outcome =
+                if is_last { CallOutcome::Timeout } else { CallOutcome::ApplicationError };
+            report.count(&user.to_string().into(), outcome);
+            outcomes[outcome] += 1;
+        }
+        assert_eq!(report.discount(outcomes)[CallOutcome::Timeout], 0);
+    }
 
     #[test]
     fn no_user_counts_for_more_than_the_third_worst() {

@@ -37,13 +37,19 @@ const SERVICE_CHARTS = { ...RATE_CHARTS, "Call latency": percentileChart("durati
 const loadServices = (query) => get(withQuery("activity/services", query));
 
 /** The share of recent calls that have succeeded, apart from cancelled streams. It is rounded down, so that 100% means all. */
-function success({ successesPerSecond, failuresPerSecond, cancelledPerSecond }) {
-  const total = successesPerSecond + failuresPerSecond + cancelledPerSecond;
+function success({ successesPerSecond, applicationErrorsPerSecond, failuresPerSecond, cancelledPerSecond }) {
+  const total = successesPerSecond + applicationErrorsPerSecond + failuresPerSecond + cancelledPerSecond;
   if (!total) return null;
-  const failed = 1 - successesPerSecond / total;
-  const tone = (failed >= FAILURES_CRITICAL && "critical") || (failed >= FAILURES_WARNING && "warning") || "good";
-  return html`<span class=${tone}>${Math.floor(1000 * (successesPerSecond / total)) / 10}%</span>`;
+  const share = successesPerSecond / total;
+  // Application errors are marked only if no call succeeds.
+  const failed = share ? (failuresPerSecond + cancelledPerSecond) / total : 1;
+  const normal = share > 1 - FAILURES_WARNING ? "good" : null;
+  const tone = (failed >= FAILURES_CRITICAL && "critical") || (failed >= FAILURES_WARNING && "warning") || normal;
+  return html`<span class=${tone}>${Math.floor(1000 * share) / 10}%</span>`;
 }
+
+const applicationErrors = ({ applicationErrorsPerSecond, callsPerSecond }) =>
+  callsPerSecond ? `${Math.round(1000 * (applicationErrorsPerSecond / callsPerSecond)) / 10}%` : null;
 
 const slotCount = ({ running, slots }) => `${running.toLocaleString()}/${slots.toLocaleString()}`;
 const slotUsage = (row) =>
@@ -63,7 +69,7 @@ const TABLE = {
     { heading: "Calls/s", sort: "rate", cell: (row) => number(row.callsPerSecond) },
     { heading: "Failures/s", sort: "failures", cell: (row) => number(row.failuresPerSecond, "bad") },
     { heading: "Success", cell: (row) => success(row) },
-    { heading: "p50", cell: (row) => duration(row.durationMs?.p50) },
+    { heading: "App errors", cell: applicationErrors },
     { heading: "p99", sort: "latency", cell: (row) => duration(row.durationMs?.p99) },
     { heading: "Waiting", cell: (row) => number(row.waiting) },
     {
@@ -87,6 +93,7 @@ export const callStats = (row) => ({
   "Failures/s": number(row.failuresPerSecond, "bad"),
   "Cancelled/s": number(row.cancelledPerSecond, "warning"),
   Success: success(row),
+  "App errors": applicationErrors(row),
 });
 
 /** Adds the buckets without calls, which the broker leaves out. The newest may only be incomplete, and are not added. */
@@ -168,6 +175,7 @@ function Workers({ service }) {
   const numbers = {
     "Calls/s": (row) => number(row.callsPerSecond),
     Success: success,
+    "App errors": applicationErrors,
     Failures: (row) => number(row.failures, "bad"),
     "Mean handler time": (row) =>
       html`<span class=${row.handlerMeanMs > slowMs ? "warning" : null}>${duration(row.handlerMeanMs) ?? "–"}</span>`,

@@ -102,6 +102,50 @@ fn service_is_reported_only_if_it_fails_several_users() {
 }
 
 #[test]
+fn service_without_success_is_reported_unless_one_user_causes_it() {
+    let broker = start();
+    let mut worker = Session::connect(admin(&broker), json!({}));
+    for name in ["provoked", "lookup", "public", "internal"] {
+        worker.serve(name, json!({}));
+    }
+    let mut trusted = Session::connect(admin(&broker), json!({}));
+    let id = trusted.call(Frame::call("lookup", 1));
+    worker.echo();
+    trusted.outcome(id);
+    let mut reject = |caller: &mut Session, service: &str, count: usize| {
+        for _ in 0..count {
+            let id = caller.call(Frame::call(service, 1));
+            let error = worker.next_call().answer(ERROR).with_json(json!({"error": "no"}));
+            worker.send_data([Frame { name: "http_404".to_owned(), ..error }]);
+            caller.outcome(id);
+        }
+    };
+    reject(&mut user(&broker, "mallory", json!({})), "provoked", 50);
+    reject(&mut trusted, "lookup", 19);
+    reject(&mut trusted, "internal", 20);
+    for subject in ["ada", "bob", "eve"] {
+        let mut user = user(&broker, subject, json!({}));
+        reject(&mut user, "provoked", 1);
+        reject(&mut user, "public", 4);
+    }
+    eventually("all calls are counted, and two services raise an alert", || {
+        let list = admin(&broker).get("/api/v1/activity/services").json();
+        let rows = list["services"].as_array().unwrap().iter();
+        rows.filter_map(|row| row["outcomes"]["application_error"].as_u64()).sum::<u64>() == 104
+            && metrics(&broker).matches(r#"kind="failing_service""#).count() == 2
+    });
+    assert_eq!(column(&attention(&broker), "queue"), ["internal", "public"]);
+
+    let output = Command::new(env!("CARGO_BIN_EXE_queen"))
+        .arg("services")
+        .env("QUEEN_URL", broker.url())
+        .env("QUEEN_TOKEN", &bearer("admin", "root")["Bearer ".len()..])
+        .output();
+    let table = String::from_utf8(output.unwrap().stdout).unwrap();
+    assert!(table.lines().any(|row| row.contains("lookup") && row.contains(" 95% ")), "{table}");
+}
+
+#[test]
 fn names_of_users_displace_no_series() {
     let broker = start();
     let mut trusted = Session::connect(admin(&broker), json!({}));

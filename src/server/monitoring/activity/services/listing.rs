@@ -77,8 +77,10 @@ pub(in crate::monitoring::activity) struct ServiceList {
 #[serde(rename_all = "camelCase")]
 struct CallRates {
     calls_per_second: f64,
-    /// The outcomes `ok` and `application_error`.
+    /// The outcome `ok`.
     successes_per_second: f64,
+    /// The outcome `application_error`.
+    application_errors_per_second: f64,
     /// All other outcomes but `cancelled` and `stream_cancelled`.
     failures_per_second: f64,
     /// The outcome `cancelled`.
@@ -181,6 +183,7 @@ impl CallRates {
         CallRates {
             calls_per_second: per_second(tally.calls, period_us),
             successes_per_second: per_second(tally.successes, period_us),
+            application_errors_per_second: per_second(tally.application_errors, period_us),
             failures_per_second: per_second(tally.failures, period_us),
             cancelled_per_second: per_second(tally.cancelled, period_us),
         }
@@ -190,6 +193,8 @@ impl CallRates {
         let sum = |left: f64, right: f64| ((left + right) * 1e3).round() / 1e3;
         self.calls_per_second = sum(self.calls_per_second, other.calls_per_second);
         self.successes_per_second = sum(self.successes_per_second, other.successes_per_second);
+        self.application_errors_per_second =
+            sum(self.application_errors_per_second, other.application_errors_per_second);
         self.failures_per_second = sum(self.failures_per_second, other.failures_per_second);
         self.cancelled_per_second = sum(self.cancelled_per_second, other.cancelled_per_second);
     }

@@ -8,6 +8,9 @@
 //! - If it fails far more often than the best worker, calls wait for the others instead. It gets one
 //!   *trial* call after each pause, until one succeeds. Bad input and the outage of a dependency
 //!   affect all workers alike, so they pause none.
+//!
+//! An application error is usually a correct answer. But a worker with a wrong model or path rejects
+//! every call, so a series of them counts as failures too.
 
 use std::sync::Arc;
 
@@ -21,6 +24,9 @@ const ONE_CALL: u32 = 32;
 
 /// The excess over the best worker from which a worker is paused: two thirds of all calls.
 const OUTLIER_EXCESS: u32 = CALLS * ONE_CALL * 2 / 3;
+
+/// The application errors in a row that still count as replies.
+const TOLERATED_REJECTIONS: u8 = 3;
 
 /// How long a failure affects the rank, and the longest pause.
 const PENALTY_MS: u64 = 10_000;
@@ -36,10 +42,23 @@ const PAUSE_FACTOR: u64 = 4;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FailureRate(u32);
 
+impl FailureRate {
+    const MAX: FailureRate = FailureRate(CALLS * ONE_CALL);
+
+    fn raise(&mut self) {
+        self.0 = self.0 - self.0 / CALLS + ONE_CALL;
+    }
+
+    fn lower(&mut self) {
+        self.0 -= self.0.div_ceil(CALLS);
+    }
+}
+
 /// The state of all workers, with which each one is compared.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Comparison {
     best: FailureRate,
+    best_rejection_rate: FailureRate,
     has_long_wait: bool,
 }
 
@@ -47,12 +66,18 @@ impl Comparison {
     /// `long_wait_since` is the arrival of a call that has waited for long. A worker that has been
     /// occupied since then is no alternative, and may not have met the bad input yet.
     pub(super) fn new<'a>(
-        workers: impl Iterator<Item = &'a ErrorHistory>,
+        workers: impl Iterator<Item = &'a ErrorHistory> + Clone,
         long_wait_since: Option<MonoTime>,
     ) -> Comparison {
         let active = workers.filter(|it| long_wait_since.is_none_or(|at| at <= it.last_reply_at));
-        let best = active.map(|it| it.rate).min().unwrap_or(FailureRate(CALLS * ONE_CALL));
-        Comparison { best, has_long_wait: long_wait_since.is_some() }
+        Comparison {
+            best: active.clone().map(|it| it.rate).min().unwrap_or(FailureRate::MAX),
+            best_rejection_rate: active
+                .map(|it| it.rejection_rate)
+                .min()
+                .unwrap_or(FailureRate::MAX),
+            has_long_wait: long_wait_since.is_some(),
+        }
     }
 }
 
@@ -65,6 +90,10 @@ pub(super) struct ErrorHistory {
     failed_user: Option<(Arc<str>, MonoTime)>,
     /// Set if the last call has failed. It is the first failure as an outlier, or else the latest.
     failing_since: Option<MonoTime>,
+    /// The application errors since the last success.
+    rejections: u8,
+    /// Unlike `rate`, this includes every application error.
+    rejection_rate: FailureRate,
     /// Counts as running calls in the worker's rank.
     pub(super) penalty: u32,
     /// 0 during a pause, and 1 for a trial.
@@ -74,33 +103,61 @@ pub(super) struct ErrorHistory {
 impl ErrorHistory {
     /// A new worker is taken to be as good as the best, so that it makes no other an outlier.
     pub(super) fn new(all: Comparison) -> ErrorHistory {
-        ErrorHistory { rate: all.best, ..ErrorHistory::default() }
+        ErrorHistory {
+            rate: all.best,
+            rejection_rate: all.best_rejection_rate,
+            ..ErrorHistory::default()
+        }
     }
 
-    /// Counts a reply or an application error.
+    #[inline]
+    pub(super) fn on_success(&mut self) {
+        self.rejections = 0;
+        self.rejection_rate.lower();
+    }
+
+    pub(super) fn on_rejection(&mut self) {
+        self.rejections = self.rejections.saturating_add(1);
+        self.rejection_rate.raise();
+    }
+
+    /// Whether its application errors count as failures.
+    pub(super) fn rejects_everything(&self) -> bool {
+        self.rejections > TOLERATED_REJECTIONS
+    }
+
+    /// Counts a success, or an application error that is no failure.
     #[inline]
     pub(super) fn on_reply(&mut self, now: MonoTime) {
         self.last_reply_at = now;
         if self.rate.0 > 0 {
-            self.rate.0 -= self.rate.0.div_ceil(CALLS);
+            self.rate.lower();
             self.penalty = self.penalty.min(self.failures());
             self.failing_since = None;
             self.slots_max = None;
         }
     }
 
-    /// Records that the call of an end user has failed, and returns whether that counts. A user can
-    /// make its own calls fail, so it counts only if another's has failed since the last reply.
-    pub(super) fn record_user_failure(&mut self, now: MonoTime, user: &Arc<str>) -> bool {
+    /// Records whose call has failed or was slow, and returns whether that counts. An end user can
+    /// cause both, so it counts only if the same has happened to another since the last reply.
+    pub(super) fn attribute(&mut self, now: MonoTime, end_user: Option<&Arc<str>>) -> bool {
+        let Some(user) = end_user else {
+            return true;
+        };
         let previous = self.failed_user.replace((Arc::clone(user), now));
         previous.is_some_and(|(other, at)| other != *user && self.last_reply_at <= at)
     }
 
     /// Must be followed by [`Self::review`].
     pub(super) fn on_failure(&mut self, now: MonoTime) {
-        self.rate.0 = self.rate.0 - self.rate.0 / CALLS + ONE_CALL;
+        self.rate.raise();
         self.last_failure_at = now;
         self.failing_since.get_or_insert(now);
+    }
+
+    /// The rate to compare with. If all workers reject often, a series of rejections is due to chance.
+    fn baseline(&self, all: Comparison) -> FailureRate {
+        if self.rejects_everything() { all.best.max(all.best_rejection_rate) } else { all.best }
     }
 
     fn failures(&self) -> u32 {
@@ -109,7 +166,7 @@ impl ErrorHistory {
 
     /// Whether the worker's last call has failed, and it gets fewer calls than others.
     pub(super) fn is_avoided(&self, all: Comparison) -> bool {
-        let is_worse = self.penalty > 0 && self.rate.0 >= all.best.0 + ONE_CALL;
+        let is_worse = self.penalty > 0 && self.rate.0 >= self.baseline(all).0 + ONE_CALL;
         self.slots_max.is_some() || (is_worse && self.failing_since.is_some())
     }
 
@@ -119,7 +176,7 @@ impl ErrorHistory {
         let penalty_end = after_failure(PENALTY_MS);
         self.penalty = if now < penalty_end { self.failures() } else { 0 };
         self.slots_max = None;
-        if self.rate.0 <= all.best.0 + OUTLIER_EXCESS {
+        if self.rate.0 <= self.baseline(all).0 + OUTLIER_EXCESS {
             // An outage of all workers does not prolong the pauses of those that recover last.
             self.failing_since = self.failing_since.and(Some(self.last_failure_at));
         } else if let Some(since) = self.failing_since {

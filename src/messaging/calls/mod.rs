@@ -2,7 +2,6 @@
 //!
 //! | Role | Modules |
 //! |---|---|
-//! | Caller's shard | `callers` |
 //! | Home shard | `service`, `pool`, `error_history`, `capacity`, `unserved` |
 //! | Worker's shard | `workers` |
 //! | Several | `census`, `window` |
@@ -11,6 +10,7 @@ pub(super) mod callers;
 mod capacity;
 pub(super) mod census;
 mod error_history;
+mod latency_history;
 mod pool;
 mod publish_window;
 pub(super) mod service;

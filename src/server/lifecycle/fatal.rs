@@ -40,7 +40,7 @@ pub enum Fatal {
     System { operation: &'static str, err: std::io::Error },
     #[error("shutdown took longer than {limit_ms} ms; in-flight requests were dropped")]
     DrainTimeout { limit_ms: u64 },
-    #[error("shutdown forced by a second signal; in-flight requests were dropped")]
+    #[error("shutdown forced by SIGINT; in-flight requests were dropped")]
     SecondSignal,
 }
 

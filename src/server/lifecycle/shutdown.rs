@@ -1,5 +1,5 @@
 //! Signal handling for graceful shutdown. The main thread waits for SIGTERM or SIGINT, then drains
-//! requests under a [`DrainGuard`], which forces an exit on timeout or on a second signal.
+//! requests under a [`DrainGuard`], which forces an exit on timeout or on a further SIGINT.
 
 use std::io;
 use std::sync::Arc;
@@ -76,7 +76,8 @@ pub(crate) struct DrainGuard {
 
 impl DrainGuard {
     /// Arms the watchdog: the process exits `limit` after `shutdown` is cancelled, plus its
-    /// extensions, or on the next signal.
+    /// extensions, or on the next SIGINT. SIGTERM is ignored, because a supervisor and a launcher
+    /// may each send one.
     pub(crate) fn start(
         mut signals: StopSignals,
         shutdown: Arc<ShutdownToken>,
@@ -94,7 +95,7 @@ impl DrainGuard {
         })?;
         thread::Builder::new().name("second-signal".into()).spawn(move || {
             // The iterator ends when the guard closes the handle.
-            if signals.signals.forever().next().is_some() {
+            if signals.signals.forever().any(|signal| signal == SIGINT) {
                 Fatal::SecondSignal.exit();
             }
         })?;

@@ -88,7 +88,11 @@ fn workers_retry_extend_leases_and_stop_after_the_current_job() {
         running.retain(|worker| {
             let has_started = worker.output().contains("long: started");
             if has_started {
-                kill_process(Pid::from_child(&worker.process), Signal::TERM).unwrap();
+                // From a supervisor, and again from a launcher.
+                for _ in 0..2 {
+                    kill_process(Pid::from_child(&worker.process), Signal::TERM).unwrap();
+                    sleep(Duration::from_millis(50));
+                }
             }
             !has_started
         });

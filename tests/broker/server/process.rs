@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
 use rustix::thread::{CpuSet, sched_getaffinity};
 use serde_json::json;
@@ -10,7 +11,8 @@ use serde_json::json;
 use crate::support::broker::EXIT_DRIVER_UNAVAILABLE;
 use crate::support::broker::{EXIT_ADDRESS_IN_USE, free_port};
 use crate::support::queue::numbers;
-use crate::support::{Broker, BrokerBuilder, Setup, each_builder, eventually};
+use crate::support::session::calls::Frame;
+use crate::support::{Broker, BrokerBuilder, Setup, each_builder, eventually, poll};
 
 fn each_dedicated_broker(test: impl Fn(Broker) + Sync) {
     each_builder(|builder| {
@@ -76,6 +78,24 @@ fn sigterm_drains_parked_pops() {
 #[test]
 fn sigint_drains_parked_pops() {
     assert_drains_parked_pops(Broker::send_sigint);
+}
+
+#[test]
+fn only_sigint_cuts_a_drain_short() {
+    let broker = BrokerBuilder::any().start();
+    let (mut caller, mut worker) = (broker.session(), broker.session());
+    worker.serve("s", json!({"slots": 2}));
+    let ids = caller.call_all([1, 2].map(|payload| Frame::call("s", payload)));
+    let calls = [worker.next_call(), worker.next_call()];
+    for _ in 0..3 {
+        broker.send_sigterm();
+        // Gives the broker time to exit too early.
+        poll::sleep(Duration::from_millis(100));
+    }
+    worker.send_data([calls[0].echo()]);
+    assert_eq!(caller.reply(ids[0]), 1);
+    broker.send_sigint();
+    assert_eq!(broker.wait_for_exit().code(), Some(130), "{}", broker.output());
 }
 
 #[test]

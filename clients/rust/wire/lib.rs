@@ -31,6 +31,7 @@ pub const WAIT: u8 = 2;
 pub const BROADCAST: u8 = 4;
 pub const PART: u8 = 8;
 pub const TTL: u8 = 16;
+pub const END_USER: u8 = 32;
 
 /// The header of a data frame, apart from its [`Lengths`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -39,7 +40,7 @@ pub struct Header {
     pub flags: u8,
     /// The call, as its caller or its worker numbers it.
     pub id: u32,
-    /// The worker or subscriber, or 0 in the frames of a caller.
+    /// The worker or subscriber, or 0 in the frames of a caller. It is 1 in a call that a handler makes.
     pub member: u32,
     /// A timeout, a TTL, a status, a count or credit, depending on `kind`.
     pub value: u32,

@@ -2,6 +2,7 @@
 //!
 //! | Role | Modules |
 //! |---|---|
+//! | Caller's shard | `callers`, `stop_gate` |
 //! | Home shard | `service`, `pool`, `error_history`, `capacity`, `unserved` |
 //! | Worker's shard | `workers` |
 //! | Several | `census`, `window` |
@@ -14,6 +15,7 @@ mod latency_history;
 mod pool;
 mod publish_window;
 pub(super) mod service;
+pub(super) mod stop_gate;
 pub(super) mod unserved;
 mod window;
 pub(super) mod workers;

@@ -18,6 +18,8 @@ pub struct NewCall {
     pub timeout_ms: u32,
     pub subject: Option<Arc<str>>,
     pub is_end_user: bool,
+    /// The caller says that a handler has made the call.
+    pub is_nested: bool,
     pub body: Body,
 }
 

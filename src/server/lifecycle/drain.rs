@@ -1,10 +1,7 @@
 //! The order in which a shard core shuts down. `core_thread` calls this.
 //!
-//! A broker without peers has no successor for its clients, so it first keeps serving until only
-//! short calls from after the signal are left. Shutdown begins then, and pauses service for at most
-//! the timeout of those. Meanwhile, it starts a long call only if that times out no later than a call
-//! from before the signal, and within the drain timeout. New calls therefore are never cut short, and
-//! cannot postpone the exit indefinitely.
+//! A broker without peers has no successor for its clients, so it first keeps serving until its
+//! [`StopGate`] has drained the calls. Shutdown begins then.
 //!
 //! A call outlives its request: the reply may come from any broker, including one that joins
 //! meanwhile. The listener and the peer links therefore stay open until the calls of all cores have
@@ -12,13 +9,15 @@
 //!
 //! Only calls get the whole drain timeout. Clients without one get [`limits::DRAIN_IDLE_MS`].
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Once};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, Once, OnceLock};
 use std::thread;
 use std::time::Duration;
 
 use crate::request::calls::StopDeadlines;
 use crate::request::handler::RequestHandler;
+use queen_messaging::StopGate;
+use queen_metrics::lock;
 use queen_runtime as runtime;
 use queen_types::{MonoTime, ShutdownToken, limits};
 
@@ -29,12 +28,13 @@ const LINKS_LIMIT: Duration = Duration::from_millis(limits::SHUTDOWN_MS_MAX - 2_
 
 /// The steps of shutdown that all cores finish together.
 pub(crate) struct Drain {
+    cores: usize,
     timeout_ms: u64,
     shutdown: Arc<ShutdownToken>,
     /// The latest deadline of a call from before the signal. Final once `signal_seen` is open.
     last_deadline_us: AtomicU64,
-    /// By core, whether it has a call for which a broker without peers keeps serving.
-    keeps_serving: Vec<AtomicBool>,
+    /// Set once `signal_seen` is open.
+    gate: OnceLock<Arc<Mutex<StopGate>>>,
     wait_logged: Once,
     signal_seen: Barrier,
     calls_ended: Barrier,
@@ -47,10 +47,11 @@ impl Drain {
     pub(crate) fn new(cores: usize, timeout_ms: u64, shutdown: Arc<ShutdownToken>) -> Drain {
         let barrier = || Barrier { missing: AtomicUsize::new(cores) };
         Drain {
+            cores,
             timeout_ms,
             shutdown,
             last_deadline_us: AtomicU64::new(0),
-            keeps_serving: (0..cores).map(|_| AtomicBool::new(true)).collect(),
+            gate: OnceLock::new(),
             wait_logged: Once::new(),
             signal_seen: barrier(),
             calls_ended: barrier(),
@@ -61,18 +62,13 @@ impl Drain {
     }
 
     /// Blocks the main thread while the broker should keep serving after the signal.
-    pub(crate) fn wait_for_earlier_calls(&self, has_peers: impl Fn() -> bool) {
-        let deadline = self.serving_end(runtime::now());
-        let keeps_serving = || self.keeps_serving.iter().any(|core| core.load(Ordering::SeqCst));
-        while keeps_serving() && !has_peers() && runtime::now() < deadline {
+    pub(crate) fn wait_for_calls(&self, has_peers: impl Fn() -> bool) {
+        let deadline = runtime::now().after_ms(self.timeout_ms);
+        let is_drained = || self.gate.get().is_some_and(|gate| lock(gate).advance(runtime::now()));
+        while !is_drained() && !has_peers() && runtime::now() < deadline {
             #[expect(clippy::disallowed_methods, reason = "polls for the end of the calls")]
             thread::sleep(POLL_INTERVAL);
         }
-    }
-
-    /// The margin lets the last short calls finish even if an earlier call does not.
-    fn serving_end(&self, signal: MonoTime) -> MonoTime {
-        signal.after_ms(self.timeout_ms - self.margin_ms())
     }
 
     /// The longest timeout of a short call.
@@ -121,9 +117,8 @@ impl Drain {
     }
 
     async fn serve_until_shutdown(&self, handler: &RequestHandler) {
-        let core = || handler.event_loop.core();
         let signal = runtime::now();
-        for (_, deadline) in core().messaging_ref().call_timeouts() {
+        if let Some(deadline) = handler.event_loop.core().messaging_ref().last_call_deadline() {
             self.last_deadline_us.fetch_max(deadline.as_us(), Ordering::SeqCst);
         }
         self.signal_seen.arrive();
@@ -131,22 +126,25 @@ impl Drain {
         wait_until(MonoTime::NEVER, || self.signal_seen.is_open() || is_cancelled()).await;
 
         let last_deadline = MonoTime::from_us(self.last_deadline_us.load(Ordering::SeqCst));
-        if handler.registry.placement().peers().next().is_none() {
-            let deadline = last_deadline.min(self.serving_end(signal));
-            handler
-                .with_messaging(|messaging, _| messaging.limit_calls(deadline, self.margin_ms()));
-        }
+        let gate = self.gate.get_or_init(|| {
+            // The margin lets the last short calls finish even if an earlier call does not.
+            let end = signal.after_ms(self.timeout_ms - self.margin_ms());
+            let gate = StopGate::new(self.cores, signal, last_deadline, end, self.margin_ms());
+            Arc::new(Mutex::new(gate))
+        });
         if last_deadline > signal || handler.sessions.have_calls() {
             self.log_wait();
         }
 
-        let is_long_or_earlier = |(timeout_ms, deadline)| {
-            timeout_ms > self.margin_ms() || deadline <= signal.after_ms(timeout_ms)
-        };
+        let has_peers = || handler.registry.placement().peers().next().is_some();
         while !is_cancelled() {
-            let keeps_serving = core().messaging_ref().call_timeouts().any(is_long_or_earlier);
-            self.keeps_serving[usize::from(handler.core_id)].store(keeps_serving, Ordering::SeqCst);
+            if !has_peers() {
+                handler.with_messaging(|messaging, _| messaging.apply_stop_gate(gate));
+            }
             runtime::sleep(POLL_INTERVAL).await;
+        }
+        if has_peers() {
+            handler.with_messaging(|messaging, _| messaging.remove_stop_gate());
         }
     }
 

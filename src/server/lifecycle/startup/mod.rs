@@ -140,7 +140,7 @@ fn serve_clients(
     // Closing the socket pair tells every shard about the signal.
     drop((stop_sender, stop));
     let guard = start_watchdog(signals, &shutdown)?;
-    drain.wait_for_earlier_calls(|| registry.placement().peers().next().is_some());
+    drain.wait_for_calls(|| registry.placement().peers().next().is_some());
     if let Some(heartbeat) = &heartbeat {
         heartbeat.resign();
     }

@@ -1,0 +1,203 @@
+//! The calls that a broker without peers still starts after the stop signal.
+//!
+//! A running handler may need other services, so all workers stay until no call is left. New calls
+//! are rejected in [stages](Stage) to reach that point under load. A *nested* call, which a library has
+//! marked as made by a handler, is always started.
+//!
+//! A handler can also make unmarked calls, for example over HTTP. Services therefore close one at a
+//! time, each when it has the oldest call in progress. No handler waits for that call, because the
+//! handler's own call would be older.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use crate::types::QueueAddress;
+use queen_types::{MonoTime, TenantId};
+
+/// The longest duration of [`Stage::Closing`]. The callers of closed services wait meanwhile.
+const CLOSING_MS_MAX: u64 = 1_000;
+
+/// Shared by all shards.
+#[derive(Debug)]
+pub struct StopGate {
+    signal: MonoTime,
+    /// The longest timeout of a short call.
+    short_timeout_ms: u64,
+    /// A long call must time out by then.
+    long_deadline: MonoTime,
+    stage: Stage,
+    stage_deadline: MonoTime,
+    closed_services: HashSet<(TenantId, Arc<str>)>,
+    shards: Vec<ShardCalls>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// Lasts while there are long calls, or calls from before the signal.
+    Serving,
+    /// Short calls still start, unless their service is closed.
+    Closing,
+    /// Only nested calls start.
+    Closed,
+    Drained,
+}
+
+/// Summarizes the calls of a shard's clients. It may include calls that have just ended.
+#[derive(Clone, Copy, Debug)]
+struct ShardCalls {
+    keeps_serving: bool,
+    /// The start of the oldest call that is not long.
+    oldest: MonoTime,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct GatedCall<'a> {
+    pub(super) service: &'a QueueAddress,
+    pub(super) started_at: MonoTime,
+    pub(super) timeout_ms: u64,
+    pub(super) is_nested: bool,
+}
+
+impl StopGate {
+    /// `last_deadline` is the latest deadline of a call from before `signal`. Services begin to
+    /// close at `serving_end` at the latest.
+    pub fn new(
+        shards: usize,
+        signal: MonoTime,
+        last_deadline: MonoTime,
+        serving_end: MonoTime,
+        short_timeout_ms: u64,
+    ) -> StopGate {
+        StopGate {
+            signal,
+            short_timeout_ms,
+            long_deadline: last_deadline.min(serving_end),
+            stage: Stage::Serving,
+            stage_deadline: serving_end,
+            closed_services: HashSet::new(),
+            shards: vec![ShardCalls { keeps_serving: true, oldest: MonoTime::ZERO }; shards],
+        }
+    }
+
+    /// Begins the next stage if that is due. Returns whether the workers can be expelled.
+    pub fn advance(&mut self, now: MonoTime) -> bool {
+        let is_complete = self.shards.iter().all(|shard| match self.stage {
+            Stage::Serving => !shard.keeps_serving,
+            _ => shard.oldest == MonoTime::NEVER,
+        });
+        if is_complete || self.stage_deadline <= now {
+            (self.stage, self.stage_deadline) = match self.stage {
+                Stage::Serving => (Stage::Closing, now.after_ms(CLOSING_MS_MAX)),
+                Stage::Closing => (Stage::Closed, now.after_ms(self.short_timeout_ms)),
+                Stage::Closed | Stage::Drained => (Stage::Drained, MonoTime::NEVER),
+            };
+        }
+        self.stage == Stage::Drained
+    }
+
+    /// Returns whether a new call may start. If so, it is recorded at once, so that no stage ends
+    /// without it.
+    #[cold]
+    pub(super) fn admit(&mut self, shard: usize, call: GatedCall<'_>) -> bool {
+        let is_allowed = self.allows(call);
+        if is_allowed {
+            self.add(shard, call);
+        }
+        is_allowed
+    }
+
+    fn allows(&self, call: GatedCall<'_>) -> bool {
+        let QueueAddress { tenant, name, .. } = call.service;
+        match self.stage {
+            _ if call.is_nested => true,
+            Stage::Serving if self.is_long(call) => {
+                call.started_at.after_ms(call.timeout_ms) <= self.long_deadline
+            }
+            Stage::Serving => true,
+            Stage::Closing => {
+                !self.is_long(call) && !self.closed_services.contains(&(*tenant, Arc::clone(name)))
+            }
+            Stage::Closed | Stage::Drained => false,
+        }
+    }
+
+    /// Whether a call that has been accepted should be rejected if it still waits for a worker.
+    pub(super) fn withdraws(&self, call: GatedCall<'_>) -> bool {
+        self.stage != Stage::Serving && !self.allows(call)
+    }
+
+    fn add(&mut self, shard: usize, call: GatedCall<'_>) {
+        let is_long = self.is_long(call);
+        let calls = &mut self.shards[shard];
+        calls.keeps_serving |= is_long || call.started_at <= self.signal;
+        if !is_long {
+            calls.oldest = calls.oldest.min(call.started_at);
+        }
+    }
+
+    /// Replaces the calls of a shard, and closes a service if one of them is the broker's oldest.
+    pub(super) fn update(&mut self, shard: usize, calls: &[GatedCall<'_>]) {
+        self.shards[shard] = ShardCalls { keeps_serving: false, oldest: MonoTime::NEVER };
+        calls.iter().for_each(|&call| self.add(shard, call));
+        let oldest = self.shards.iter().map(|shard| shard.oldest).min();
+        if self.stage == Stage::Closing
+            && let Some(call) = calls.iter().find(|call| Some(call.started_at) == oldest)
+        {
+            self.closed_services.insert((call.service.tenant, Arc::clone(&call.service.name)));
+        }
+    }
+
+    /// A nested call normally ends with its handler, whatever its own timeout.
+    fn is_long(&self, call: GatedCall<'_>) -> bool {
+        call.timeout_ms > self.short_timeout_ms && !call.is_nested
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> MonoTime {
+        MonoTime::ZERO.after_ms(ms)
+    }
+
+    fn call(service: &QueueAddress, start_ms: u64) -> GatedCall<'_> {
+        GatedCall { service, started_at: at(start_ms), timeout_ms: 5_000, is_nested: false }
+    }
+
+    /// Returns a gate of two shards whose services have begun to close at 1 ms.
+    fn closing() -> (StopGate, [QueueAddress; 2]) {
+        let mut gate = StopGate::new(2, at(0), at(0), at(65_000), 5_000);
+        (0..2).for_each(|shard| gate.update(shard, &[]));
+        assert!(!gate.advance(at(1)));
+        (gate, ["outer", "inner"].map(|name| QueueAddress::new(TenantId::DEFAULT, name)))
+    }
+
+    #[test]
+    fn service_takes_unmarked_calls_until_older_calls_have_ended() {
+        let (gate, [outer, inner]) = &mut closing();
+        assert!(gate.admit(0, call(outer, 2)) && gate.admit(1, call(inner, 3)));
+        gate.update(1, &[call(inner, 3)]);
+        gate.update(0, &[call(outer, 2)]);
+        assert!(!gate.admit(1, call(outer, 4)) && gate.admit(1, call(inner, 4)));
+
+        gate.update(0, &[]);
+        gate.update(1, &[call(inner, 4)]);
+        assert!(!gate.admit(0, call(outer, 5)) && !gate.admit(0, call(inner, 5)));
+        gate.update(1, &[]);
+        assert_eq!([6, 7].map(|ms| gate.advance(at(ms))), [false, true]);
+    }
+
+    #[test]
+    fn endless_chain_of_nested_calls_does_not_prevent_the_end() {
+        let (gate, [outer, inner]) = &mut closing();
+        let end_ms = (2..65_000).find(|&ms| {
+            let nested = GatedCall { is_nested: true, timeout_ms: 60_000, ..call(inner, ms) };
+            assert!(gate.admit(0, nested));
+            assert_eq!(gate.allows(call(outer, ms)), ms <= 1_001);
+            gate.update(0, &[nested]);
+            gate.advance(at(ms))
+        });
+        assert_eq!(end_ms, Some(6_001));
+    }
+}

@@ -9,15 +9,20 @@ use queen_config::{Unit, parse_duration};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::token_file::TokenFile;
+
 #[derive(Args, Clone)]
 pub(super) struct Options {
-    /// The broker to connect to
+    /// The broker to connect to, or a comma-separated list of brokers
     #[arg(long, global = true, env = "QUEEN_URL", default_value = "http://127.0.0.1:6632")]
     #[arg(hide_env_values = true)]
     pub url: String,
-    /// Bearer token. Prefer the variable, because other users can see flags
+    /// Bearer token. Prefer the variable or QUEEN_TOKEN_FILE, because other users can see flags
     #[arg(long, global = true, env = "QUEEN_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
+    /// Takes precedence over `token`.
+    #[arg(skip)]
+    pub token_file: Option<TokenFile>,
     /// Tenant UUID
     #[arg(long, global = true, env = "QUEEN_TENANT")]
     pub tenant: Option<String>,

@@ -16,6 +16,7 @@ use ureq::http::Response;
 use super::args::Options;
 use super::json::{self, Json};
 use super::output::{self, Column, Rows};
+use super::token_file::TokenFile;
 use super::{CliError, CliResult};
 use queen_http_client::HttpClient;
 
@@ -30,6 +31,8 @@ const IMMEDIATE_BODY_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Client {
     pub options: Options,
+    /// The first broker of the list, which gets all HTTP requests.
+    url: String,
     http: HttpClient,
 }
 
@@ -140,12 +143,16 @@ impl Client {
 }
 
 impl Options {
+    pub(super) fn urls(&self) -> Vec<&str> {
+        self.url.split(',').map(str::trim).filter(|url| !url.is_empty()).collect()
+    }
+
     /// The settings for a client of the Rust library.
     pub(super) fn library_options(&self) -> queen_rpc::Options {
-        let (token, tenant) = (self.token.clone(), self.tenant.clone());
         queen_rpc::Options {
-            token,
-            tenant,
+            token: self.token.clone().filter(|_| self.token_file.is_none()),
+            token_source: self.token_file.as_ref().map(|file| file.source.clone()),
+            tenant: self.tenant.clone(),
             name: Some("queen-cli".to_owned()),
             ..queen_rpc::Options::default()
         }
@@ -158,7 +165,8 @@ impl Client {
     }
 
     pub(super) fn with_timeout(options: Options, timeout: Duration) -> Client {
-        Client { http: HttpClient::new(&options.url, timeout), options }
+        let url = options.urls().first().map_or("", |url| url.trim_end_matches('/')).to_owned();
+        Client { http: HttpClient::new(&url, timeout), url, options }
     }
 
     /// Runs `command` with a client of the Rust library.
@@ -177,7 +185,7 @@ impl Client {
         command: impl AsyncFnOnce(&queen_rpc::Client) -> CliResult,
     ) -> CliResult {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let session = queen_rpc::Client::new(&[&self.options.url], self.options.library_options())?;
+        let session = queen_rpc::Client::new(&self.options.urls(), self.options.library_options())?;
         runtime.block_on(command(&session))
     }
 
@@ -231,7 +239,7 @@ impl Client {
     }
 
     fn unreachable(&self, error: impl Display) -> CliError {
-        let url = self.options.url.trim_end_matches('/');
+        let url = self.url.as_str();
         // A password may precede the host.
         let server = url.rsplit_once('@').map_or(url, |(_, server)| server);
         CliError::Unavailable(format!("no response from {server}: {error}; check QUEEN_URL"))
@@ -245,12 +253,13 @@ impl Client {
         body: String,
         accept: &str,
     ) -> CliResult<Response<Body>> {
-        let url = self.options.url.trim_end_matches('/');
+        let url = self.url.as_str();
         let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
         let mut request =
             ureq::http::Request::builder().method(method).uri(format!("{url}{prefix}{path}"));
         request = request.header("accept", accept);
-        if let Some(token) = &self.options.token {
+        let from_file = self.options.token_file.as_ref().map(TokenFile::read);
+        if let Some(token) = from_file.as_ref().or(self.options.token.as_ref()) {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         if let Some(tenant) = &self.options.tenant {

@@ -6,6 +6,7 @@ use clap::{ArgMatches, Command, CommandFactory, FromArgMatches};
 
 use super::args::Options;
 use super::command::Cli;
+use super::token_file::TokenFile;
 use super::{CliError, CliResult, lookup, output};
 
 /// Common options that select the data. Ignoring one could change the wrong data, so it is an error.
@@ -102,7 +103,7 @@ pub(super) fn parse() -> CliResult<Cli> {
     // Copies the common options to each command.
     definition.build();
     let matches = hide_inapplicable_options(definition, "").get_matches();
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let mut words = Vec::new();
     let mut arguments = &matches;
     while let Some((word, inner)) = arguments.subcommand() {
@@ -111,6 +112,12 @@ pub(super) fn parse() -> CliResult<Cli> {
     }
     let command = words.join(" ");
     check_options(&command, arguments)?;
+    if applies("url", &command) {
+        if arguments.value_source("token") != Some(ValueSource::CommandLine) {
+            cli.options.token_file = TokenFile::from_env()?;
+        }
+        lookup::prefer_reachable_broker(&mut cli.options);
+    }
     if applies("url", &command) && applies("tenant", &command) {
         lookup::require_tenancy(&cli.options)?;
     }

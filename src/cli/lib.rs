@@ -26,6 +26,7 @@ mod services;
 mod signals;
 mod status;
 mod token;
+mod token_file;
 mod top;
 
 use std::ffi::OsString;

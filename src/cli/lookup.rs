@@ -14,6 +14,21 @@ use queen_types::{TenantId, closest_name};
 /// A hint is optional, so a slow database must not delay the command for long.
 const HINT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Moves the first broker that responds to the front of the list.
+pub(super) fn prefer_reachable_broker(options: &mut Options) {
+    let mut urls = options.urls();
+    let responds = |url: &&str| {
+        let options = Options { url: (*url).to_owned(), ..options.clone() };
+        Client::with_timeout(options, HINT_TIMEOUT).get::<Value>("/livez").is_ok()
+    };
+    if urls.len() > 1
+        && let Some(index) = urls.iter().position(responds)
+    {
+        urls.swap(0, index);
+        options.url = urls.join(",");
+    }
+}
+
 fn has_ephemeral_queue(client: &Client, queue: &str) -> CliResult<bool> {
     let page: Value = client.get(&format!("ephemeral/queues?limit=1&prefix={}", escape(queue)))?;
     Ok(page["queues"][0]["queue"] == queue)

@@ -105,7 +105,7 @@ async fn rust_worker_survives_such_calls_and_labels() {
     let call = Frame { payload: nested.into(), ..Frame::call("s", 1) };
     assert_eq!(broker.session().request(call).kind, ERROR);
 
-    let options = ServeOptions { label: reserved("1"), ..ServeOptions::default() };
+    let options = ServeOptions { label: reserved("1"), ..ServeOptions::from(1) };
     match client.serve("t", echo, options).await {
         Err(Error::Rejected { message, .. }) => assert!(message.contains("reserved"), "{message}"),
         other => panic!("{:?}", other.err()),

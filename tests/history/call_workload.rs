@@ -71,7 +71,7 @@ impl Services {
                 async move { Ok::<_, Infallible>(number) }
             };
             let queue = queue_name(index / BROKERS);
-            let options = ServeOptions { broadcast: true, ..ServeOptions::default() };
+            let options = ServeOptions { broadcast: true, ..ServeOptions::from(64) };
             let client: &Client = &clients[worker];
             running.push(runtime.block_on(client.serve(&queue, handler, options)).unwrap());
         }

@@ -45,6 +45,7 @@ const CLI_LAYERS: &[&str] = &[
     "bridge client listing",
     "output",
     "args backup_tools json signals",
+    "token_file",
     "CliError CliResult with_host",
 ];
 

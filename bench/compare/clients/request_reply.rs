@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use queen_rpc::{Client, Options, ServeOptions, Service};
+use queen_rpc::{Client, Options, Service};
 use rustix::time::{ClockId, clock_gettime};
 use serde::Deserialize;
 use tokio::sync::{Mutex, oneshot};
@@ -18,6 +18,8 @@ use crate::schedule::{Arrivals, Window, now};
 use crate::{Job, Payload, Result, finish, grpc, relay, report, spawn_or_exit};
 
 const QUEUE: &str = "service.0";
+/// The slots of a worker that is not tuned.
+const CONCURRENCY: usize = 64;
 /// The default of async-nats.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -95,7 +97,7 @@ pub(crate) async fn serve_with_one_broken(url: &str, workers: u32) -> Result<()>
     match Connection::open(url).await? {
         Connection::Queen(client) => {
             let fail = |_: Payload| async { Err::<Payload, _>(ERROR) };
-            services.push(Some(client.serve(QUEUE, fail, ServeOptions::default()).await?));
+            services.push(Some(client.serve(QUEUE, fail, CONCURRENCY).await?));
         }
         Connection::Nats(client) => {
             let mut requests = client.queue_subscribe(QUEUE, "workers".into()).await?;
@@ -156,16 +158,16 @@ async fn start_worker(
         }
         return serve_nats(options.connect(url).await?, queue, run).await.map(|()| None);
     }
-    let options = if settings == Settings::Tuned { 1.into() } else { ServeOptions::default() };
+    let slots = if settings == Settings::Tuned { 1 } else { CONCURRENCY };
     let run = move |payload| async move { Ok::<_, Infallible>(run(payload).await) };
-    Ok(Some(Client::new(&[url], Options::default())?.serve(&queue, run, options).await?))
+    Ok(Some(Client::new(&[url], Options::default())?.serve(&queue, run, slots).await?))
 }
 
 pub(crate) async fn echo_bytes(url: &str) -> Result<()> {
     match Connection::open(url).await? {
         Connection::Queen(client) => {
             let echo = |payload: queen_rpc::Payload| async { Ok::<_, Infallible>(payload) };
-            let _service = client.serve(QUEUE, echo, ServeOptions::default()).await?;
+            let _service = client.serve(QUEUE, echo, CONCURRENCY).await?;
             finish("ready").await
         }
         Connection::Nats(client) => {

@@ -22,6 +22,7 @@ impl Cache {
 
     async fn get(&self, key: &str) -> u32 {
         let entry = Arc::clone(self.entries().entry(key.to_owned()).or_default());
+        // If this reader is cancelled, another one starts the load again.
         *entry.get_or_init(|| load_price(key)).await
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom;
 use serde_json::json;
-use tokio::sync::broadcast;
+use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::connection::Opened;
@@ -32,6 +32,8 @@ pub(crate) struct Connector {
     /// In the order in which they are tried, each with its position in the application's list.
     brokers: Vec<(usize, Broker)>,
     renewal: Option<tokio::sync::Mutex<Renewal>>,
+    /// The latest rejection of a token that has no source. A change ends [`crate::Client::run`].
+    pub(crate) token_rejection: watch::Sender<Option<Error>>,
     state: Mutex<State>,
 }
 
@@ -78,7 +80,8 @@ impl Connector {
         }
         let renewal = options.token_source.take().map(|source| Renewal::new(source).into());
         let state = Mutex::new(State { token, ..State::default() });
-        Ok(Connector { options, brokers, renewal, state })
+        let token_rejection = watch::Sender::new(None);
+        Ok(Connector { options, brokers, renewal, token_rejection, state })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -226,6 +229,7 @@ impl Connector {
                     self.refresh_token().await?;
                     // A rejection does not apply to a token that was set in the meantime.
                     if self.state().token == credentials.token {
+                        self.report_if_final(error.clone());
                         return Err(error);
                     }
                     error.to_string()
@@ -246,6 +250,15 @@ impl Connector {
         };
         self.state().failovers = index;
         Ok(self.install(opened, &credentials))
+    }
+
+    fn report_if_final(&self, mut rejection: Error) {
+        if self.renewal.is_none()
+            && let Error::Rejected { status: 401 | 403, message, .. } = &mut rejection
+        {
+            message.push_str("; restart with a valid token, or use QUEEN_TOKEN_FILE to renew it");
+            self.token_rejection.send_replace(Some(rejection));
+        }
     }
 
     fn install(self: &Arc<Self>, opened: Opened, used: &Credentials) -> Arc<Session> {

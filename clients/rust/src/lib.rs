@@ -65,7 +65,7 @@ use data::Content;
 pub use error::{Error, HandlerError};
 pub use members::{Member, MemberEvent, MemberKind, MemberWatch};
 use parent::{Parent, unless_cancelled};
-pub use payload::{Decode, Encode, Headers, Message, Payload, Reply, Request};
+pub use payload::{Decode, Encode, Headers, Message, Payload, Reply, Request, SlotGuard};
 pub use serve_options::ServeOptions;
 use service::Services;
 pub use service::{Response, Service};
@@ -128,8 +128,10 @@ impl Default for Options {
 pub struct RequestOptions {
     /// Includes waiting to connect and send. Default: in a handler, the time that is left of its own
     /// call; elsewhere, also in a task that a handler spawns, 5 s, or 60 s for a stream.
+    /// A call with its own timeout is cancelled only by dropping its future.
     pub timeout: Option<Duration>,
-    /// Passed to the handler in [`Request::headers`].
+    /// Passed to the handler in [`Request::headers`]. A call from a handler also gets the
+    /// `traceparent` and `tracestate` of that handler's call, unless it sets them.
     pub headers: Headers,
     /// Waits for a responder to start, instead of failing with `no_responders`.
     pub wait_for_responder: bool,
@@ -143,7 +145,7 @@ impl From<Duration> for RequestOptions {
 
 impl RequestOptions {
     fn into_call(
-        self,
+        mut self,
         service: &str,
         payload: impl Encode,
         default_timeout: Duration,
@@ -152,15 +154,17 @@ impl RequestOptions {
             Some(timeout) => Instant::now() + timeout.min(DURATION_MAX),
             None => Parent::deadline().unwrap_or_else(|| Instant::now() + default_timeout),
         };
+        Parent::add_trace_context(&mut self.headers);
         let content = Content { name: service.to_owned(), ..payload.encode(&self.headers)? };
         let flags = if self.wait_for_responder { data::WAIT } else { 0 };
         Ok(Call {
             kind: data::CALL,
             flags,
+            is_nested: Parent::deadline().is_some(),
             content: content.into(),
             deadline,
             expires_at: deadline,
-            cancellation: Parent::cancellation(self.timeout.is_some()),
+            cancellation: Parent::cancellation().filter(|_| self.timeout.is_none()),
         })
     }
 }
@@ -174,14 +178,18 @@ pub struct Client {
 
 impl Client {
     /// Creates a client of `QUEEN_URL`, which is one URL or a comma-separated list, or else of
-    /// `http://127.0.0.1:6632`. `QUEEN_TOKEN` and `QUEEN_TENANT` apply unless `options` set them.
+    /// `http://127.0.0.1:6632`. Unless `options` set them, the tenant is `QUEEN_TENANT`, and the token
+    /// is in the file `QUEEN_TOKEN_FILE`, or else in `QUEEN_TOKEN`.
     ///
     /// # Errors
-    /// As for [`Client::new`].
+    /// As for [`Client::new`] and [`TokenSource::from_file`].
     pub fn from_env(mut options: Options) -> Result<Client, Error> {
         let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
         if options.token.is_none() && options.token_source.is_none() {
-            options.token = variable("QUEEN_TOKEN");
+            match variable("QUEEN_TOKEN_FILE") {
+                Some(path) => options.token_source = Some(TokenSource::from_file(path)?),
+                None => options.token = variable("QUEEN_TOKEN"),
+            }
         }
         options.tenant = options.tenant.or_else(|| variable("QUEEN_TENANT"));
         let urls = variable("QUEEN_URL").unwrap_or_else(|| DEFAULT_URL.to_owned());
@@ -240,6 +248,7 @@ impl Client {
         let call = Call {
             kind: data::PUBLISH,
             flags: data::TTL,
+            is_nested: false,
             content: content.into(),
             deadline: now + self.connector.options.publish_timeout.min(DURATION_MAX),
             expires_at: now + ttl.min(DURATION_MAX) + TTL_MARGIN,

@@ -1,13 +1,15 @@
-//! The handler that the current thread is running, whose deadline and cancellation its calls inherit.
+//! The handler that the current thread is running. Its calls inherit its deadline, cancellation
+//! and trace context.
 //!
 //! A task that a handler spawns is polled outside it, and inherits nothing.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::Error;
+use crate::{Error, Headers};
 
 thread_local! {
     static CURRENT: RefCell<Option<Parent>> = const { RefCell::new(None) };
@@ -18,6 +20,24 @@ pub(crate) struct Parent {
     pub(crate) deadline: Instant,
     /// Only for a blocking handler, because an asynchronous one is dropped with its calls.
     pub(crate) cancellation: Option<Cancellation>,
+    pub(crate) trace: Option<TraceContext>,
+}
+
+/// The headers of W3C Trace Context that a call has.
+#[derive(Clone)]
+pub(crate) struct TraceContext(Arc<Headers>);
+
+impl TraceContext {
+    pub(crate) fn of(headers: &Headers) -> Option<TraceContext> {
+        let mut trace =
+            Headers::from([("traceparent".into(), find(headers, "traceparent")?.clone())]);
+        trace.extend(find(headers, "tracestate").map(|state| ("tracestate".into(), state.clone())));
+        Some(TraceContext(Arc::new(trace)))
+    }
+}
+
+fn find<'a>(headers: &'a Headers, name: &str) -> Option<&'a String> {
+    headers.iter().find_map(|(key, value)| key.eq_ignore_ascii_case(name).then_some(value))
 }
 
 /// Its sender is dropped to cancel a blocking handler.
@@ -47,11 +67,19 @@ impl Parent {
         CURRENT.with_borrow(|parent| Some(parent.as_ref()?.deadline))
     }
 
-    /// Returns the cancellation that a new call inherits. A cancelled handler can still clean up
-    /// with calls that have their own timeout.
-    pub(crate) fn cancellation(has_own_timeout: bool) -> Option<Cancellation> {
-        let cancellation = CURRENT.with_borrow(|parent| parent.as_ref()?.cancellation.clone());
-        cancellation.filter(|cancellation| !(has_own_timeout && cancellation.is_cancelled()))
+    pub(crate) fn cancellation() -> Option<Cancellation> {
+        CURRENT.with_borrow(|parent| parent.as_ref()?.cancellation.clone())
+    }
+
+    /// A call with its own `traceparent` may belong to another trace, so it gets no `tracestate`.
+    pub(crate) fn add_trace_context(headers: &mut Headers) {
+        let trace = CURRENT.with_borrow(|parent| parent.as_ref()?.trace.clone());
+        let (Some(trace), None) = (trace, find(headers, "traceparent")) else { return };
+        for (name, value) in trace.0.iter() {
+            if find(headers, name).is_none() {
+                headers.insert(name.clone(), value.clone());
+            }
+        }
     }
 }
 

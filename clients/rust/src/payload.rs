@@ -5,6 +5,7 @@ use std::mem;
 
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::value::RawValue;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::data::Content;
@@ -35,11 +36,29 @@ pub struct Request<T> {
     pub deadline: Instant,
     /// The subject of the caller's token, which the broker has verified.
     pub subject: Option<String>,
+    /// Whether the caller's token has the role `end-user`.
+    pub is_end_user: bool,
     /// Only a blocking handler has one.
     pub(crate) cancellation: Option<Cancellation>,
+    /// Has a receiver for each [`SlotGuard`].
+    pub(crate) guards: Option<watch::Sender<()>>,
+}
+
+/// Keeps the slot of a cancelled call in use. See [`Request::hold_slot`].
+#[derive(Clone, Debug)]
+pub struct SlotGuard {
+    _receiver: watch::Receiver<()>,
 }
 
 impl<T> Request<T> {
+    /// For work that continues after the handler is dropped. If the call is cancelled, its slot stays
+    /// in use until the guard is dropped or [abandoned](crate::ServeOptions::abandon_after).
+    ///
+    /// Returns `None` except in a handler of `serve_mixed` or `serve_stream`.
+    pub fn hold_slot(&self) -> Option<SlotGuard> {
+        Some(SlotGuard { _receiver: self.guards.as_ref()?.subscribe() })
+    }
+
     /// Whether the call of a [blocking handler](crate::Client::serve_blocking) has been cancelled,
     /// so that its result will be discarded. An asynchronous handler is dropped instead.
     pub fn is_cancelled(&self) -> bool {
@@ -56,7 +75,16 @@ impl Request<Content> {
                 .map_err(|error| Error::Invalid(format!("invalid headers: {error}")))?,
         };
         let subject = Some(mem::take(&mut content.name)).filter(|name| !name.is_empty());
-        Ok(Request { payload: content, headers, deadline, subject, cancellation: None })
+        let (is_end_user, cancellation, guards) = Default::default();
+        Ok(Request {
+            payload: content,
+            headers,
+            deadline,
+            subject,
+            is_end_user,
+            cancellation,
+            guards,
+        })
     }
 }
 
@@ -147,8 +175,10 @@ impl<T: Decode> Decode for Request<T> {
         let headers = mem::take(&mut received.headers);
         let subject = received.subject.take();
         let cancellation = received.cancellation.take();
-        let deadline = received.deadline;
-        Ok(Request { payload: T::decode(received)?, headers, deadline, subject, cancellation })
+        let guards = received.guards.take();
+        let Request { deadline, is_end_user, .. } = received;
+        let payload = T::decode(received)?;
+        Ok(Request { payload, headers, deadline, subject, is_end_user, cancellation, guards })
     }
 }
 

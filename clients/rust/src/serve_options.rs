@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-/// The settings of a service. A `usize` converts into one with that concurrency.
+/// The settings of a service. A `usize` converts into one with that concurrency, which has no
+/// default: `ServeOptions { broadcast: true, ..ServeOptions::from(4) }`.
 #[derive(Clone, Debug)]
 pub struct ServeOptions {
-    /// The number of handlers that may run at once, up to 65,536. Default: 64.
+    /// The number of handlers that can really run at once, such as the size of a database pool, up
+    /// to 65,536. Further calls wait at the broker, where they can be shed.
     pub concurrency: usize,
     /// Receives the calls of [`request_many`](crate::Client::request_many) instead of those of
     /// [`request`](crate::Client::request).
@@ -23,11 +25,5 @@ impl From<usize> for ServeOptions {
     fn from(concurrency: usize) -> ServeOptions {
         let abandon_after = Duration::from_secs(60);
         ServeOptions { concurrency, broadcast: false, label: Value::Null, abandon_after }
-    }
-}
-
-impl Default for ServeOptions {
-    fn default() -> ServeOptions {
-        64.into()
     }
 }

@@ -143,6 +143,8 @@ impl Drop for CancelGuard {
 pub(crate) struct Call {
     pub(crate) kind: u8,
     pub(crate) flags: u8,
+    /// A handler has made the call, so a stopping broker still starts it.
+    pub(crate) is_nested: bool,
     pub(crate) content: Arc<Content>,
     pub(crate) deadline: Instant,
     /// When the broker may drop it: the deadline of a call, or the end of a message's TTL.
@@ -167,7 +169,8 @@ impl Session {
         let value = left_ms.min(DURATION_MAX.as_millis()) as u32;
         let mut state = self.0.state();
         let id = state.next_id();
-        let header = Header { kind: call.kind, flags: call.flags, id, member: 0, value };
+        let member = call.is_nested.into();
+        let header = Header { kind: call.kind, flags: call.flags, id, member, value };
         let frame = Outgoing::Data(header, Arc::clone(&call.content));
         self.0.submit(&mut state, id, frame, call.deadline, waiter)?;
         drop(state);

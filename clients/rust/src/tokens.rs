@@ -2,13 +2,17 @@
 //! monotonic one stops while the machine is suspended.
 
 use std::fmt::Display;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use serde_json::Value;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+
+use crate::Error;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -30,6 +34,27 @@ impl TokenSource {
             let fetching = fetch();
             Box::pin(async { fetching.await.map_err(|error| error.to_string()) })
         }))
+    }
+
+    /// Reads the token from a file at each renewal, without any whitespace around it.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the file is empty or cannot be read now.
+    pub fn from_file(path: impl Into<PathBuf>) -> Result<TokenSource, Error> {
+        let path = path.into();
+        read_token(&path)?;
+        Ok(TokenSource::new(move || {
+            let path = path.clone();
+            async { spawn_blocking(move || read_token(&path)).await.map_err(Error::invalid)? }
+        }))
+    }
+}
+
+fn read_token(path: &Path) -> Result<String, Error> {
+    match std::fs::read_to_string(path).as_deref().map(str::trim) {
+        Ok("") => Err(Error::Invalid(format!("the token file {path:?} is empty"))),
+        Ok(token) => Ok(token.to_owned()),
+        Err(error) => Err(Error::Invalid(format!("cannot read the token file {path:?}: {error}"))),
     }
 }
 

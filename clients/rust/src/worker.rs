@@ -16,8 +16,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::data::{CALL, Content, END, ERROR, FAILURE, Frame, Header, PART, REPLY};
-use crate::parent::{Cancellation, Parent, unless};
+use crate::data::{CALL, Content, END, END_USER, ERROR, FAILURE, Frame, Header, PART, REPLY};
+use crate::parent::{Cancellation, Parent, TraceContext, unless};
 use crate::registration::{Consumer, Membership, Registration};
 use crate::session::Session;
 use crate::stream::PartSender;
@@ -132,15 +132,27 @@ impl Worker {
         }
     }
 
+    /// Waits for the work that continues after a cancellation.
+    async fn wait_or_abandon(&self, work: impl Future) {
+        let (service, limit) = (&self.service, self.options.abandon_after);
+        if timeout(limit, work).await.is_err() {
+            tracing::error!(
+                service,
+                "abandoned a handler that is running {limit:?} after its cancellation"
+            );
+        }
+    }
+
     /// Runs code of the application, and turns a panic into an error. The panic hook has already
     /// printed its location.
     fn enter<T>(
         &self,
         deadline: Instant,
         cancellation: Option<Cancellation>,
+        trace: Option<TraceContext>,
         action: impl FnOnce() -> T,
     ) -> Result<T, HandlerError> {
-        let parent = Parent { worker_id: self.id(), deadline, cancellation };
+        let parent = Parent { worker_id: self.id(), deadline, cancellation, trace };
         parent.scope(|| catch_unwind(AssertUnwindSafe(action))).map_err(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
@@ -168,15 +180,15 @@ impl Consumer for Worker {
     }
 
     fn deliver(self: &Arc<Self>, attempt: u64, session: &Arc<Session>, frame: Frame) {
-        let Frame { header: header @ Header { kind: CALL, .. }, content } = frame else { return };
+        let Frame { header: call @ Header { kind: CALL, .. }, content } = frame else { return };
         let mut state = self.state();
         state.jobs += 1;
         state.inherited_jobs += usize::from(attempt != state.attempt);
         drop(state);
         let (worker, session) = (Arc::clone(self), Arc::clone(session));
         let now = Instant::now();
-        let deadline = now + Duration::from_millis(header.value.into());
-        Job { worker, session, attempt, call: header, deadline, slot: None, handled: None }
+        let deadline = now + Duration::from_millis(call.value.into());
+        Job { worker, session, attempt, call, deadline, trace: None, slot: None, handled: None }
             .start(content, now);
     }
 }
@@ -188,6 +200,7 @@ struct Job {
     attempt: u64,
     call: Header,
     deadline: Instant,
+    trace: Option<TraceContext>,
     slot: Option<OwnedSemaphorePermit>,
     /// Stays `None` if the handler is cancelled.
     handled: Option<Handled>,
@@ -202,15 +215,20 @@ enum Work {
 
 impl Job {
     fn start(mut self, content: Content, now: Instant) {
-        let request = match Request::new(content, self.deadline) {
+        let mut request = match Request::new(content, self.deadline) {
             Ok(request) => request,
             Err(error) => {
                 self.handled = Some(Err(HandlerError::invalid_payload(error)));
                 return;
             }
         };
+        request.is_end_user = self.call.flags & END_USER != 0;
+        self.trace = TraceContext::of(&request.headers);
         let worker = &self.worker;
         self.slot = Arc::clone(&worker.slots).try_acquire_owned().ok();
+        // Other handlers are spared the allocation.
+        let guards = matches!(worker.handler, Handler::Stream(_)).then(watch::Sender::default);
+        request.guards = guards.clone();
         let work = match &worker.handler {
             Handler::Blocking(run) => Work::Blocking(Arc::clone(run), request),
             Handler::Stream(start) => {
@@ -233,6 +251,9 @@ impl Job {
         let cancellation = self.session.cancellation(self.call);
         tokio::spawn(async move {
             self.handled = self.run(work, cancellation).await;
+            if let (None, Some(guards)) = (&self.handled, guards) {
+                self.worker.wait_or_abandon(guards.closed()).await;
+            }
             drop(self);
         });
     }
@@ -267,7 +288,8 @@ impl Job {
     }
 
     fn poll(&self, running: &mut Running, context: &mut Context<'_>) -> Poll<Handled> {
-        let poll = self.worker.enter(self.deadline, None, || running.as_mut().poll(context));
+        let trace = self.trace.clone();
+        let poll = self.worker.enter(self.deadline, None, trace, || running.as_mut().poll(context));
         poll.unwrap_or_else(|error| Poll::Ready(Err(error)))
     }
 
@@ -339,7 +361,10 @@ async fn run_blocking(
     request.cancellation = Some(Cancellation(receiver));
     let owner = Arc::clone(worker);
     let mut thread = spawn_blocking(move || {
-        owner.enter(request.deadline, request.cancellation.clone(), || run(request)).flatten()
+        let trace = TraceContext::of(&request.headers);
+        owner
+            .enter(request.deadline, request.cancellation.clone(), trace, || run(request))
+            .flatten()
     });
     if let Some(joined) = unless(cancelled, &mut thread).await {
         return joined.ok();
@@ -347,13 +372,6 @@ async fn run_blocking(
     drop(is_needed);
     // This has an effect only while the function waits for a thread.
     thread.abort();
-    let limit = worker.options.abandon_after;
-    if timeout(limit, thread).await.is_err() {
-        let service = &worker.service;
-        tracing::error!(
-            service,
-            "abandoned a handler that is running {limit:?} after its cancellation"
-        );
-    }
+    worker.wait_or_abandon(thread).await;
     None
 }

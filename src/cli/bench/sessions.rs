@@ -161,7 +161,7 @@ impl Sender {
     ) -> Result<Sender, Error> {
         let library_options =
             queen_rpc::Options { publish_timeout: TIMEOUT, ..options.library_options() };
-        let new_client = || Client::new(&[&options.url], library_options.clone());
+        let new_client = || Client::new(&options.urls(), library_options.clone());
         let deliveries = Deliveries::default();
         let subscribers = if args.workload == Workload::FanOut { args.subscribers } else { 0 };
         for index in 0..subscribers {

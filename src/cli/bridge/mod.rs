@@ -3,6 +3,7 @@
 //! `request` and `response` translate a call and its reply, and `target` owns the connections.
 //! docs/guides/http-bridge.md describes the behaviour.
 
+mod connection;
 mod request;
 mod response;
 mod socket;
@@ -13,11 +14,20 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use hyper::Uri;
-use queen_rpc::{Client, Payload, Request};
+use queen_rpc::{Client, Payload, Request, ServeOptions};
 use tracing::{info, warn};
 
+use self::connection::ABANDON_AFTER;
 use self::target::Target;
 use super::CliResult;
+
+/// Keeps a label within the broker's limit of 1,024 bytes.
+const LABEL_CHARS_MAX: usize = 250;
+
+/// Shows the target in listings, without its query, which may contain credentials.
+fn label(url: &Uri) -> String {
+    url.to_string().chars().take_while(|&char| char != '?').take(LABEL_CHARS_MAX).collect()
+}
 
 /// Provides the service `name` whenever the target is up. Returns only with an error.
 pub(super) async fn serve(client: &Client, name: &str, url: &Uri, slots: usize) -> CliResult {
@@ -28,13 +38,13 @@ pub(super) async fn serve(client: &Client, name: &str, url: &Uri, slots: usize) 
         move |call: Request<Payload>| {
             let target = Arc::clone(&target);
             async move {
-                let deadline = call.deadline;
-                let request = request::from_call(call, target.url())?;
-                let (response, exchange) = target.send(request, deadline).await?;
+                let (response, exchange) = target.send(call).await?;
                 response::into_reply(response, exchange).await
             }
         }
     };
+    let options =
+        ServeOptions { label: label(url).into(), abandon_after: ABANDON_AFTER, ..slots.into() };
     if let Err(error) = target.probe().await {
         warn!(service = name, %error, "the target is down; not serving");
         target.wait_until_up().await;
@@ -42,7 +52,7 @@ pub(super) async fn serve(client: &Client, name: &str, url: &Uri, slots: usize) 
     loop {
         let mut down = pin!(target.wait_until_down());
         let error = tokio::select! {
-            service = client.serve_mixed(name, handler.clone(), slots) => {
+            service = client.serve_mixed(name, handler.clone(), options.clone()) => {
                 // Dropping the service lets its calls finish.
                 let _service = service?;
                 info!(service = name, slots, "the target is up; serving");

@@ -8,7 +8,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use queen_rpc::{HandlerError, Payload, Request};
 use serde_json::Value;
 
-pub(super) type HttpRequest = hyper::Request<Full<Bytes>>;
+type HttpRequest = hyper::Request<Full<Bytes>>;
 
 /// Many servers reject more than 100 headers, and some ignore the excess.
 const HEADERS_MAX: usize = 64;
@@ -56,6 +56,9 @@ const RESERVED: &[&str] = &[
     "x-real-ip",
     "x-remote-user",
 ];
+/// The only headers that an end user can set. A server may trust any other, such as `X-User-Id`.
+const ALLOWED_FOR_END_USERS: &[&str] =
+    &["accept", "accept-language", "idempotency-key", "last-event-id", "traceparent", "tracestate"];
 
 /// Whether `name` is in `list`, or begins with an entry and a hyphen. Any punctuation counts as a
 /// hyphen, because CGI, WSGI and PHP map `a-b`, `a_b` and `a.b` to the same variable.
@@ -74,6 +77,7 @@ pub(super) fn from_call(call: Request<Payload>, url: &Uri) -> Result<HttpRequest
     if call.headers.len() > HEADERS_MAX {
         return Err(invalid(format!("too many headers (limit {HEADERS_MAX})")));
     }
+    let is_binary = matches!(call.payload, Payload::Bytes(_));
     let (content_type, body) = match call.payload {
         Payload::Json(json) => ("application/json", Box::<str>::from(json).into_string().into()),
         Payload::Bytes(bytes) => ("application/octet-stream", bytes),
@@ -88,8 +92,15 @@ pub(super) fn from_call(call: Request<Payload>, url: &Uri) -> Result<HttpRequest
         let escaped = utf8_percent_encode(subject, SUBJECT_ESCAPES).to_string();
         request = request.header("queen-subject", escaped);
     }
+    if call.is_end_user && is_binary {
+        // Unlike JSON, these bytes may be an HTTP request with a forged subject. A server that
+        // responds without reading them would run it next.
+        request = request.header(header::CONNECTION, "close");
+    }
     for (name, value) in &call.headers {
-        if is_listed(name, HOP_BY_HOP) || is_listed(name, RESERVED) {
+        let is_allowed = !call.is_end_user
+            || ALLOWED_FOR_END_USERS.iter().any(|allowed| name.eq_ignore_ascii_case(allowed));
+        if !is_allowed || is_listed(name, HOP_BY_HOP) || is_listed(name, RESERVED) {
             continue;
         }
         let (Ok(key), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value))

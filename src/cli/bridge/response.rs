@@ -29,8 +29,10 @@ pub(super) async fn into_reply(
     exchange: Exchange,
 ) -> Handled<Response<Reply<Payload>, impl Stream<Item = Handled<Reply<Payload>>>>> {
     let (head, incoming) = response.into_parts();
-    let body = Body { incoming, exchange };
+    let mut body = Body { incoming, exchange };
     if !head.status.is_success() {
+        // The target may not have read the request's body, and would parse it as the next request.
+        body.exchange.is_reusable = false;
         let start = body.read(ERROR_BODY_BYTES_MAX).await.unwrap_or_default();
         return Err(status_error(head.status, &start));
     }
@@ -41,6 +43,8 @@ pub(super) async fn into_reply(
     let content_type = headers.get("content-type").map_or("", String::as_str).to_ascii_lowercase();
     let media_type = content_type.split(';').next().unwrap_or_default().trim();
     if media_type == "text/event-stream" {
+        // After a slow caller, the target may have considered the connection idle for any time.
+        body.exchange.is_reusable = false;
         let decoder = SseDecoder::with_limit(BODY_BYTES_MAX);
         let events = Events { body, decoder, unparsed: Bytes::new(), headers };
         return Ok(Response::Stream(try_unfold(events, |mut events| async move {
@@ -106,6 +110,9 @@ impl Body {
     async fn next_chunk(&mut self) -> Handled<Option<Bytes>> {
         let frame = self.incoming.frame().await.transpose();
         let frame = frame.map_err(|error| self.exchange.failure(&error))?;
+        if frame.is_none() {
+            self.exchange.finish();
+        }
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 
@@ -113,18 +120,14 @@ impl Body {
     async fn read(mut self, limit: usize) -> Handled<Vec<u8>> {
         let mut bytes = Vec::new();
         while bytes.len() <= limit {
-            let Some(chunk) = self.next_chunk().await? else {
-                self.exchange.keep_connection();
-                break;
-            };
+            let Some(chunk) = self.next_chunk().await? else { break };
             bytes.extend_from_slice(&chunk);
         }
         Ok(bytes)
     }
 }
 
-/// A response with Server-Sent Events. Its connection is not reused: after a slow caller, the
-/// target may have considered it idle for any length of time.
+/// A response with Server-Sent Events.
 struct Events {
     body: Body,
     decoder: SseDecoder,

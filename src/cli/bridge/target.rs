@@ -5,21 +5,17 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use http_body_util::Full;
-use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper::{Response, Uri};
-use hyper_util::rt::TokioIo;
-use queen_rpc::HandlerError;
+use hyper::body::Incoming;
+use hyper::{Response, Uri, header};
+use queen_rpc::{HandlerError, Payload, Request};
 use queen_tls::{TrustedCertificates, client_builder};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinHandle;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 
-use super::request::HttpRequest;
+use super::connection::{Connection, Slot};
+use super::request;
 use super::socket::Socket;
 use crate::{CliError, CliResult};
 
@@ -50,30 +46,30 @@ pub(super) struct Target {
     probe_needed: Notify,
 }
 
-/// Dropping it closes the socket.
-struct Connection {
-    sender: SendRequest<Full<Bytes>>,
-    task: JoinHandle<()>,
-}
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-/// A request in progress. Dropping it cancels the request by closing its connection.
+/// A request to the target. Dropping it before [`Exchange::finish`] cancels the request.
 pub(super) struct Exchange {
     target: Arc<Target>,
-    connection: Connection,
-    _slot: OwnedSemaphorePermit,
+    in_progress: Option<(Connection, Slot)>,
+    /// Whether the connection may carry another request afterwards.
+    pub is_reusable: bool,
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        if let Some((connection, slot)) = self.in_progress.take() {
+            connection.cancel(slot);
+        }
+    }
 }
 
 impl Exchange {
     /// Call it once the whole response has been read.
-    pub(super) fn keep_connection(self) {
-        if !self.connection.sender.is_closed() {
-            self.target.idle().push((self.connection, Instant::now()));
+    pub(super) fn finish(&mut self) {
+        if let Some((connection, _slot)) = self.in_progress.take()
+            && self.is_reusable
+            && !connection.sender.is_closed()
+        {
+            self.target.idle().push((connection, Instant::now()));
         }
     }
 
@@ -99,10 +95,6 @@ impl Target {
         Ok(Target { url, tls, slot_count, slots, idle, probe_needed })
     }
 
-    pub(super) fn url(&self) -> &Uri {
-        &self.url
-    }
-
     /// Also closes the connections that have expired.
     fn idle(&self) -> MutexGuard<'_, Vec<(Connection, Instant)>> {
         let mut idle = self.idle.lock().expect("not poisoned");
@@ -112,28 +104,33 @@ impl Target {
         idle
     }
 
-    /// Sends `request` at most once, and returns when the head of the response has arrived.
+    /// Sends `call` at most once, and returns when the head of the response has arrived.
     pub(super) async fn send(
         self: &Arc<Self>,
-        mut request: HttpRequest,
-        deadline: Instant,
+        call: Request<Payload>,
     ) -> Result<(Response<Incoming>, Exchange), HandlerError> {
-        let mut slot = Arc::clone(&self.slots).acquire_owned().await?;
+        let (deadline, guard) = (call.deadline, call.hold_slot());
+        let mut request = request::from_call(call, &self.url)?;
+        let is_reusable = !request.headers().contains_key(header::CONNECTION);
         loop {
+            let permit = Arc::clone(&self.slots).acquire_owned().await?;
+            let slot = Slot { _at_target: permit, _at_broker: guard.clone() };
             let reusable = {
                 let mut idle = self.idle();
                 let index = idle.iter().rposition(|(connection, _)| connection.sender.is_ready());
                 index.map(|index| idle.remove(index).0)
             };
             let is_reused = reusable.is_some();
-            let connection = match reusable {
+            let mut connection = match reusable {
                 Some(connection) => connection,
                 None => self.connect_for_call(deadline).await?,
             };
-            let mut exchange = Exchange { target: Arc::clone(self), connection, _slot: slot };
             let left_ms = (deadline - Instant::now()).as_millis().max(1) as u64;
             request.headers_mut().insert("queen-timeout-ms", left_ms.into());
-            let mut error = match exchange.connection.sender.try_send_request(request).await {
+            let response = connection.sender.try_send_request(request);
+            let in_progress = Some((connection, slot));
+            let exchange = Exchange { target: Arc::clone(self), in_progress, is_reusable };
+            let mut error = match response.await {
                 Ok(response) => return Ok((response, exchange)),
                 Err(error) => error,
             };
@@ -141,7 +138,6 @@ impl Target {
             let unsent = error.take_message().filter(|_| is_reused);
             let failure = exchange.failure(&error.into_error());
             request = unsent.ok_or(failure)?;
-            slot = exchange._slot;
         }
     }
 
@@ -166,6 +162,8 @@ impl Target {
     async fn connect(self: &Arc<Self>) -> io::Result<Connection> {
         let host = self.url.host().unwrap_or_default().trim_matches(['[', ']']);
         let port = self.url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
+        let target = Arc::clone(self);
+        let on_closed = move || target.remove_closed();
         let connecting = async {
             let socket = TcpStream::connect((host, port)).await?;
             // Repeated attempts on an unused local port eventually connect a socket to itself.
@@ -174,30 +172,17 @@ impl Target {
             }
             socket.set_nodelay(true)?;
             let socket = Socket::new(socket);
-            let Some(tls) = &self.tls else { return self.start_http(socket).await };
+            let Some(tls) = &self.tls else { return Connection::start(socket, on_closed).await };
             let name = host.to_owned().try_into().map_err(io::Error::other)?;
-            self.start_http(tls.connect(name, socket).await?).await
+            Connection::start(tls.connect(name, socket).await?, on_closed).await
         };
         timeout(CONNECT_TIMEOUT, connecting).await?
     }
 
-    async fn start_http(
-        self: &Arc<Self>,
-        socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    ) -> io::Result<Connection> {
-        let handshake =
-            http1::Builder::new().title_case_headers(true).handshake(TokioIo::new(socket));
-        let (sender, driver) = handshake.await.map_err(io::Error::other)?;
-        let target = Arc::clone(self);
-        let task = tokio::spawn(async move {
-            // An error also reaches the request that it affects.
-            let _ = driver.await;
-            let mut idle = target.idle();
-            if idle.extract_if(.., |(connection, _)| connection.sender.is_closed()).count() > 0 {
-                target.probe_needed.notify_one();
-            }
-        });
-        Ok(Connection { sender, task })
+    fn remove_closed(&self) {
+        if self.idle().extract_if(.., |(connection, _)| connection.sender.is_closed()).count() > 0 {
+            self.probe_needed.notify_one();
+        }
     }
 
     /// Checks that the target accepts a connection and keeps it open. Sends no request.

@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use super::cli::Shell;
 use crate::support::data_dir::signal;
 use crate::support::tls::Certificate;
-use crate::support::token::{SECRET, bearer};
+use crate::support::token::{SECRET, bearer, bearer_with};
 use crate::support::{Broker, BrokerBuilder, eventually, poll, shared, unique};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -107,6 +107,8 @@ impl Fixture {
         let address = port.local_addr().unwrap().as_socket().unwrap();
         let mut shell = Shell::at(&broker);
         shell.0.extend(token.clone().map(|token| ("QUEEN_TOKEN", token)));
+        // The first broker of the list is unreachable.
+        shell.0.push(("QUEEN_URL", format!("http://127.0.0.1:1, {}", broker.url())));
         let queue = unique("bridge");
         let bridge = shell.spawn(&format!("reply {queue} --http http://{address}/a?b=c --slots 2"));
         let caller = Client::new(&[broker.url()], Options { token, ..Options::default() }).unwrap();
@@ -261,6 +263,35 @@ fn caller_cannot_forge_headers_or_choose_the_target() {
 }
 
 #[test]
+fn end_user_sets_only_allowed_headers_and_cannot_send_a_second_request() {
+    let builder = BrokerBuilder::any().set("JWT_ENABLED", "true").set("JWT_SECRET", SECRET);
+    let mut fixture = Fixture::without_target(Arc::new(builder.start()), Some("bridge"));
+    fixture.start_target();
+    let scope = json!({"ephemeral": {"produce": ["*"]}});
+    let token = bearer_with(json!({"role": "end-user", "sub": "ada", "queen_scope": scope}));
+    fixture.caller.set_token(&token.replace("Bearer ", "")).unwrap();
+    let names = ["X-User-Id", "authorization", "cookie", "accept-user", "accept_language"];
+    let mut headers = names.map(|name| (name, "forged")).to_vec();
+    headers.push(("ACCEPT-language", "it"));
+    let _call = fixture.start_call(Payload::Bytes(b"GET / HTTP/1.1\r\n\r\n".into()), &headers);
+    let request = fixture.receive();
+    assert!(!request.head.contains("forged"), "{}", request.head);
+    let values =
+        ["Accept-Language", "Queen-Subject", "Connection"].map(|name| request.header(name));
+    assert_eq!(values, ["it", "ada", "close"].map(Some));
+}
+
+#[test]
+fn listings_show_the_target_without_its_query() {
+    let fixture = Fixture::new();
+    fixture.wait_for_workers(1);
+    let url = format!("http://{}/a", fixture.port.local_addr().unwrap().as_socket().unwrap());
+    let shell = Shell(vec![("QUEEN_URL", format!("http://127.0.0.1:1,{}", fixture.broker.url()))]);
+    let listing = shell.run(&[(&format!("members {}", fixture.queue), 0, &url)]);
+    assert!(!listing.contains("b=c"), "{listing}");
+}
+
+#[test]
 fn only_a_client_error_is_an_application_error() {
     let fixture = Fixture::new();
     let (call, request) = fixture.call();
@@ -343,6 +374,41 @@ fn connections_are_reused_and_requests_are_not_repeated() {
     let (_call, request) = fixture.call();
     request.respond(OK, "1");
     request.wait_until_closed();
+}
+
+#[test]
+fn connection_is_not_reused_after_an_error_status() {
+    let fixture = Fixture::new();
+    let mut previous = None;
+    for status in ["403 Forbidden", "307 Moved", "500 Failed", "404 Not Found"] {
+        let (call, request) = fixture.call();
+        let peer = request.socket.peer_addr().ok();
+        assert_ne!(peer, previous);
+        previous = peer;
+        request.respond(status, "");
+        fixture.error(call);
+    }
+}
+
+#[test]
+fn cancelled_call_keeps_its_slot_until_the_target_responds_or_closes() {
+    let fixture = Fixture::new();
+    let _other_slot = fixture.call();
+    let (mut call, mut request) = fixture.call();
+    let members = format!("/api/v1/ephemeral/queues/{}/members", fixture.queue);
+    for end in [Received::close, |request: &Received| request.respond(OK, "1")] {
+        call.abort();
+        request.wait_until_closed();
+        call = fixture.start_call(Payload::Bytes(Vec::new()), &[]);
+        assert!(fixture.requests.1.recv_timeout(Duration::from_millis(300)).is_err());
+        eventually("the call waits in the broker, where another worker could get it", || {
+            fixture.broker.plain_client().get(&members).json()["waitingCalls"] == 1
+        });
+        end(&request);
+        request = fixture.receive();
+    }
+    request.respond(OK, "2");
+    assert_eq!(describe(&fixture.reply(call).payload), "2");
 }
 
 #[test]
@@ -435,6 +501,9 @@ fn signal_drains_and_exits_with_success() {
         let (call, request) = fixture.call();
         signal(fixture.bridge.id(), stop);
         fixture.wait_for_workers(0);
+        signal(fixture.bridge.id(), Signal::TERM);
+        // Gives the bridge time to exit too early.
+        poll::sleep(Duration::from_millis(200));
         request.respond(OK, "1");
         assert_eq!(describe(&fixture.reply(call).payload), "1");
         assert!(fixture.bridge.wait().unwrap().success());
@@ -445,6 +514,17 @@ fn signal_drains_and_exits_with_success() {
         signal(plain.id(), stop);
         assert!(plain.wait().unwrap().success());
     }
+}
+
+#[test]
+fn second_sigint_ends_the_drain() {
+    let mut fixture = Fixture::new();
+    let _running = fixture.call();
+    eventually("the bridge has exited", || {
+        signal(fixture.bridge.id(), Signal::INT);
+        fixture.bridge.try_wait().unwrap().is_some()
+    });
+    assert!(!fixture.bridge.wait().unwrap().success());
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod cli_bench;
 mod cli_kills;
 mod cli_operations;
 mod cli_options;
+mod cli_tokens;
 mod cli_versions;
 mod connections;
 mod docs;

@@ -263,6 +263,7 @@ fn lone_broker_serves_until_its_earlier_calls_end_and_then_finishes_the_running_
         broker.client().get("/readyz").expect(200);
         let [mut caller, mut worker] = [(); 2].map(|()| broker.session());
         let member = worker.serve("q", json!({}));
+        caller.serve("inner", json!({}));
         let mut http_caller = broker.plain_client();
         let body = json!({"queue": "q", "payload": 0, "timeoutMs": 300_000}).to_string();
         http_caller.send("POST", "/api/v1/ephemeral/request", Some(body.as_bytes()));
@@ -275,15 +276,24 @@ fn lone_broker_serves_until_its_earlier_calls_end_and_then_finishes_the_running_
         early_worker.send_data([early_call.echo()]);
         assert_eq!(early_caller.reply(early_id), 0);
         drop((early_caller, early_worker, http_caller));
+        caller.outcome(ids[1]).expect_failure(503, "ephemeral_unavailable");
+        let new_call = Frame::call("q", 3).with_timeout_ms(5_000);
+        caller.request(new_call).expect_failure(503, "ephemeral_unavailable");
+
+        // The running handler can still call and publish.
+        let nested = worker.call(Frame { member: 1, ..Frame::call("inner", 4) });
+        caller.echo();
+        assert_eq!(worker.reply(nested), 4);
+        worker.publish("progress", 5);
+        worker.send_data([running.echo()]);
+        assert_eq!(caller.reply(ids[0]), 1);
+
         caller.next("reconnect");
         worker.next("reconnect");
         // There is no other broker.
         assert_eq!(worker.next("ended")["member"], member);
         worker.expect(503, serve_frame("q"));
-        caller.outcome(ids[1]).expect_failure(503, "owner_moved");
-        worker.send_data([running.echo()]);
         worker.close();
-        assert_eq!(caller.reply(ids[0]), 1);
         assert_eq!(caller.end(), End::Closed(1001));
         assert_eq!(broker.wait_for_exit().code(), Some(0), "{}", broker.output());
     });

@@ -65,6 +65,8 @@ impl Drop for Proxy {
 #[derive(Default)]
 struct Load {
     queues: Vec<String>,
+    /// The service that each handler calls, with the inherited and with a longer timeout.
+    nested: Option<&'static str>,
     started: AtomicU64,
     finished: AtomicU64,
     failures: Mutex<Vec<String>>,
@@ -78,7 +80,8 @@ impl Load {
             return None;
         }
         let job = self.started.fetch_add(1, Relaxed);
-        Some((&self.queues[job as usize % self.queues.len()], json!({"job": job})))
+        let payload = json!({"job": job, "calls": self.nested});
+        Some((&self.queues[job as usize % self.queues.len()], payload))
     }
 
     fn finish(&self, caller: &str, payload: &Value, outcome: Result<Value, String>) {
@@ -176,10 +179,11 @@ fn deploys_lose_no_calls() {
         }
         let mut client = Driver::new(language, json!({"urls": urls}));
         client.run("serve", queue, HANDLERS_PER_QUEUE);
+        client.run("serve", "inner", HANDLERS_PER_QUEUE);
         (language, client)
     }));
 
-    let load = &Load { queues: queues.into(), ..Load::default() };
+    let load = &Load { queues: queues.into(), nested: Some("inner"), ..Load::default() };
     let mut joined = None;
     thread::scope(|scope| {
         for (language, client) in &mut clients {
@@ -203,6 +207,24 @@ fn deploys_lose_no_calls() {
     assert_eq!(runs.len() as u64, load.started.load(Relaxed));
     runs.retain(|_, count| *count > 1);
     assert_eq!(runs, BTreeMap::new(), "these jobs ran more than once");
+}
+
+#[test]
+#[ignore = "needs python, node"]
+fn restart_of_a_lone_broker_loses_no_nested_calls() {
+    each_language(|language| {
+        let mut brokers = [BrokerBuilder::new(Setup::with_shards(2)).start()];
+        let mut client = connect(language, &brokers[0]);
+        client.run("serve", "outer", CALLS_PER_CLIENT);
+        client.run("serve", "inner", CALLS_PER_CLIENT);
+        let load = Load { queues: vec!["outer".into()], nested: Some("inner"), ..Load::default() };
+        thread::scope(|scope| {
+            scope.spawn(|| load.call_from_library(language, &mut client));
+            load.stop_after(|| load.restart_each(&mut brokers));
+        });
+        assert_eq!(*load.failures.lock().unwrap(), [""; 0]);
+        assert_eq!(jobs(&mut client).len() as u64, load.started.load(Relaxed));
+    });
 }
 
 /// Returns a client that tries the brokers in turn, from the one with the index `first`.

@@ -540,6 +540,11 @@ impl RustDriver {
             self.events.record(&format!("job {job}"));
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
+        if let Some(service) = data["calls"].as_str() {
+            let _: Value = self.client.request(service, 1, RequestOptions::default()).await?;
+            let _: Value = self.client.request(service, 2, Duration::from_secs(600)).await?;
+            self.client.publish("progress", 3, DEADLINE).await?;
+        }
         match data.as_str() {
             Some("fail") => return Err("out of stock".into()),
             Some("reject") => {

@@ -4,17 +4,19 @@ use std::pin::pin;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
-use std::{env, future};
+use std::{env, fs, future};
 
 use futures_util::FutureExt;
 use queen_auth::{Algorithm, sign_token};
-use queen_rpc::{Client, Error, HandlerError, Options, Request, RequestOptions, TokenSource};
+use queen_rpc::{
+    Client, Error, HandlerError, Headers, Options, Request, RequestOptions, TokenSource,
+};
 use rustix::process::Signal;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::support::data_dir::signal;
+use crate::support::data_dir::{DataDir, signal};
 use crate::support::token::{SECRET, bearer};
 use crate::support::unique;
 
@@ -47,15 +49,19 @@ async fn run_worker(queue: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn run_drains_at_the_first_signal_and_exits_at_the_second() {
+async fn run_drains_at_the_first_signal_and_exits_only_at_a_second_interrupt() {
     if let Ok(queue) = env::var("QUEEN_TEST_WORKER_OF") {
         return run_worker(&queue).await;
     }
     let broker = with_authentication();
     let token = bearer("admin", "ada").replace("Bearer ", "");
+    let directory = DataDir::empty();
+    let token_file = directory.root().join("token");
+    fs::write(&token_file, &token).unwrap();
     let options = Options { token: Some(token.clone()), ..Options::default() };
     let client = Client::new(&[broker.url()], options).unwrap();
-    for is_impatient in [false, true] {
+    for (first, is_impatient) in [(Signal::TERM, false), (Signal::INT, false), (Signal::INT, true)]
+    {
         let [outer, inner] = ["outer", "inner"].map(unique);
         let (sender, mut calls) = mpsc::unbounded_channel();
         let handler = move |()| {
@@ -67,12 +73,20 @@ async fn run_drains_at_the_first_signal_and_exits_at_the_second() {
         let mut worker = Command::new(env::current_exe().unwrap());
         worker.arg("run_drains_at_the_first_signal").stdout(Stdio::null());
         worker.env("QUEEN_URL", broker.url()).env("QUEEN_TOKEN", &token);
+        if is_impatient {
+            worker.env("QUEEN_TOKEN", "ignored").env("QUEEN_TOKEN_FILE", &token_file);
+        }
         let mut worker = Tail(worker.env("QUEEN_TEST_WORKER_OF", &outer).spawn().unwrap());
         let options = RequestOptions { wait_for_responder: true, ..DEADLINE.into() };
         let stop = async {
             let caller = calls.recv().await.unwrap();
-            signal(worker.0.id(), Signal::TERM);
+            signal(worker.0.id(), first);
+            // As a launcher does. Signals that are pending together would arrive as one.
+            sleep(Duration::from_millis(10)).await;
+            signal(worker.0.id(), first);
             while !client.members(&outer).await.unwrap().is_empty() {}
+            sleep(Duration::from_millis(600)).await;
+            signal(worker.0.id(), Signal::TERM);
             if is_impatient {
                 signal(worker.0.id(), Signal::INT);
             } else {
@@ -142,6 +156,95 @@ async fn cancelling_a_blocking_handler_cancels_its_calls_but_allows_cleanup() {
 }
 
 #[tokio::test]
+async fn call_with_its_own_timeout_outlasts_a_cancelled_blocking_handler() {
+    let broker = broker();
+    let client = client_of(&broker);
+    let [outer, inner] = ["outer", "inner"].map(unique);
+    let (sender, mut calls) = mpsc::unbounded_channel();
+    let hold = move |()| {
+        let (caller, reply) = tokio::sync::oneshot::channel::<u32>();
+        sender.send(caller).unwrap();
+        reply
+    };
+    let _inner = client.serve(&inner, hold, 1).await.unwrap();
+    let (request_sender, mut requests) = mpsc::unbounded_channel();
+    let (sender, mut outcomes) = mpsc::unbounded_channel();
+    let (caller, runtime) = (client.clone(), tokio::runtime::Handle::current());
+    let handler = move |request: Request<()>| {
+        request_sender.send(request).unwrap();
+        let outcome = runtime.block_on(caller.request::<u32>(&inner, (), DEADLINE));
+        sender.send(outcome).or(Err("the test has ended"))
+    };
+    let _outer = client.serve_blocking(&outer, handler, 1).await.unwrap();
+    let held = tokio::select! {
+        outcome = client.request::<()>(&outer, (), DEADLINE) => panic!("{outcome:?}"),
+        held = calls.recv() => held.unwrap(),
+    };
+    let request = requests.recv().await.unwrap();
+    while !request.is_cancelled() {
+        sleep(Duration::from_millis(5)).await;
+    }
+    let _ = held.send(7);
+    assert_eq!(outcomes.recv().await, Some(Ok(7)));
+}
+
+#[tokio::test]
+async fn nested_calls_carry_the_trace_context() {
+    let broker = broker();
+    let client = client_of(&broker);
+    let [plain, blocking, inner] = ["plain", "blocking", "inner"].map(unique);
+    let headers_of = |request: Request<()>| future::ready(Ok::<_, Error>(request.headers));
+    let _inner = client.serve(&inner, headers_of, 1).await.unwrap();
+    let (caller, runtime) = (client.clone(), tokio::runtime::Handle::current());
+    let forward = move |headers: Headers| {
+        let (caller, inner) = (caller.clone(), inner.clone());
+        async move {
+            tokio::task::yield_now().await;
+            caller
+                .request::<Headers>(&inner, (), RequestOptions { headers, ..DEADLINE.into() })
+                .await
+        }
+    };
+    let _plain = client.serve(&plain, forward.clone(), 1).await.unwrap();
+    let forward = move |headers: Headers| runtime.block_on(forward(headers));
+    let _blocking = client.serve_blocking(&blocking, forward, 1).await.unwrap();
+    let cases = include_str!("../../../clients/rpc/trace_rules.json");
+    for [parent, own, expected] in serde_json::from_str::<Vec<[Headers; 3]>>(cases).unwrap() {
+        for service in [&plain, &blocking] {
+            let options = RequestOptions { headers: parent.clone(), ..DEADLINE.into() };
+            assert_eq!(client.request::<Headers>(service, &own, options).await.unwrap(), expected);
+        }
+    }
+}
+
+#[tokio::test]
+async fn run_fails_only_if_a_rejected_token_cannot_be_renewed() {
+    let (broker, directory) = (with_authentication(), DataDir::empty());
+    let path = directory.root().join("token");
+    assert!(TokenSource::from_file(&path).is_err());
+    fs::write(&path, "invalid").unwrap();
+    let token_source = Some(TokenSource::from_file(&path).unwrap());
+    let client =
+        Client::new(&[broker.url()], Options { token_source, ..Options::default() }).unwrap();
+    let renew = async {
+        assert_eq!(client.members("q").await.unwrap_err().code(), "unauthorized");
+        fs::write(&path, bearer("admin", "ada").replace("Bearer ", "") + "\n").unwrap();
+        while client.members("q").await.is_err() {}
+    };
+    tokio::select! {
+        biased;
+        result = client.run() => panic!("{result:?}"),
+        renewed = timeout(DEADLINE, renew) => renewed.unwrap(),
+    }
+
+    let options = Options { token: Some("invalid".to_owned()), ..Options::default() };
+    let client = Client::new(&[broker.url()], options).unwrap();
+    let (result, _) = tokio::join!(timeout(DEADLINE, client.run()), client.members("q"));
+    let error = result.unwrap().unwrap_err();
+    assert!(error.to_string().contains("QUEEN_TOKEN_FILE"), "{error}");
+}
+
+#[tokio::test]
 async fn undecodable_payload_is_an_error_of_the_caller() {
     let (broker, queue) = (broker(), unique("square"));
     let client = client_of(&broker);
@@ -173,6 +276,6 @@ async fn token_source_is_retried_and_renews_the_session() {
     let (first, deadline) = (subject().await, Instant::now() + DEADLINE);
     while subject().await == first {
         assert!(Instant::now() < deadline, "the token is not renewed");
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        sleep(Duration::from_millis(100)).await;
     }
 }

@@ -5,6 +5,7 @@ import sys
 
 from queen_rpc import Client
 
+client = Client(*sys.argv[1:])
 database = {"tea": 3, "coffee": 4}
 # Holds the task that loads each value. Evicting a key thereby also discards a load in progress,
 # which may have read the old value.
@@ -12,7 +13,8 @@ cache = {}
 
 
 async def load_price(key):
-    return database[key]
+    # Without its own timeout, a load that a handler starts would be cancelled with that handler.
+    return await client.request("catalog.price", key, timeout=5)
 
 
 async def price(key):
@@ -34,8 +36,9 @@ async def evict(changes):
             cache.pop(key, None)
 
 
-async def main(url=None):
-    async with Client(url) as client:
+async def main():
+    async with client:
+        await client.serve("catalog.price", lambda key: database[key], concurrency=1)
         # Subscribe before filling the cache. At a gap, any key may have changed.
         changes = await client.subscribe("prices.changed", on_gap=cache.clear)
         evicting = asyncio.create_task(evict(changes))
@@ -52,4 +55,4 @@ async def main(url=None):
     await evicting
 
 
-asyncio.run(main(*sys.argv[1:]))
+asyncio.run(main())

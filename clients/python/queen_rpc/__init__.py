@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from ._calls import BroadcastRequest, Call, MembersPage, Publish
+from ._calls import BroadcastRequest, Call, MembersPage, Publish, request_body
 from ._connection import Connection
 from ._members import CLOSE_TIMEOUT_S, Message, Subscription
 from ._presence import Member, MemberEvent, MemberWatch, member_of
@@ -28,12 +28,12 @@ from ._protocol import (
     GapError,
     QueenError,
     clamp,
-    encode_body,
 )
 from ._service import RequestContext, Service, is_in_handler_of
 from ._signals import stop_signals
 from ._streams import StreamRequest
 from ._sync import Listener, SyncClient, SyncMemberWatch, SyncService, SyncSubscription
+from ._tokens import token_from_environment
 from ._transport import select_proxy
 
 __all__ = [
@@ -72,7 +72,8 @@ class Client:
     identifies the client to operators in the list of connections.
 
     Without `urls`, it uses QUEEN_URL (a list separated by commas, or http://127.0.0.1:6632), and
-    QUEEN_TOKEN and QUEEN_TENANT as defaults. With `urls`, it ignores all three.
+    QUEEN_TOKEN and QUEEN_TENANT as defaults. The file QUEEN_TOKEN_FILE takes precedence over
+    QUEEN_TOKEN, and is read again at each renewal. With `urls`, it ignores all four.
 
     `token` may be a function, which is called to connect and at half of each token's lifetime.
     Unless it is async, it runs in a thread.
@@ -92,7 +93,7 @@ class Client:
     ):
         if urls is None:
             urls = os.getenv("QUEEN_URL", "").replace(",", " ").split() or "http://127.0.0.1:6632"
-            token = (os.getenv("QUEEN_TOKEN") or None) if token is None else token
+            token = token_from_environment() if token is None else token
             tenant = (os.getenv("QUEEN_TENANT") or None) if tenant is None else tenant
         parsed = [urlsplit(url) for url in ([urls] if isinstance(urls, str) else urls)]
         if not parsed or any(
@@ -143,10 +144,10 @@ class Client:
 
         The default timeout is 5 s. While a handler runs, it is that handler's remaining time, and
         the call fails with "cancelled" if the handler is cancelled. A call with its own timeout
-        can still start after that, or be shielded. The same applies to `request_stream` and
-        `request_many`.
+        is cancelled only through its task. Either kind carries the handler's `traceparent` and
+        `tracestate` headers, unless it sets them. The same applies to `request_stream` and `request_many`.
         """
-        body = encode_body(payload, headers, WAIT if wait_for_responder else 0)
+        body = request_body(payload, headers, WAIT if wait_for_responder else 0)
         return self._execute(Call(service, body, timeout))
 
     def request_with_headers(
@@ -159,7 +160,7 @@ class Client:
         wait_for_responder: bool = False,
     ) -> Coroutine[Any, Any, Reply]:
         """Like `request`, but also returns the headers of the reply."""
-        body = encode_body(payload, headers, WAIT if wait_for_responder else 0)
+        body = request_body(payload, headers, WAIT if wait_for_responder else 0)
         call = Call(service, body, timeout)
 
         async def execute():
@@ -182,7 +183,7 @@ class Client:
         the whole stream (60 s). If that is cut short, QueenError follows the parts that have arrived.
         The handler pauses while 256 KiB of its parts are unread.
         """
-        body = encode_body(payload, headers, PART | (WAIT if wait_for_responder else 0))
+        body = request_body(payload, headers, PART | (WAIT if wait_for_responder else 0))
         return StreamRequest(service, body, timeout).parts(self._connection)
 
     def request_many(
@@ -199,7 +200,7 @@ class Client:
         The failure of one worker is yielded as a QueenError.
         Raises "no_responders" if there is no such worker, and "timeout" if replies are `missing`.
         """
-        call = BroadcastRequest(service, encode_body(payload, headers, BROADCAST), timeout)
+        call = BroadcastRequest(service, request_body(payload, headers, BROADCAST), timeout)
 
         async def replies():
             self._connection().caller.start(call)
@@ -310,17 +311,27 @@ class Client:
     async def run(self) -> None:
         """Waits until SIGTERM or SIGINT, or until the client is closed, and returns once it has closed.
 
-        A second signal ends the process at once. The previous signal handlers are restored afterwards.
+        While it closes, SIGTERM is ignored, and SIGINT ends the process at once. A signal that is
+        repeated within 0.5 s counts once. The previous signal handlers are restored afterwards.
         Outside the main thread, signals arrive only while a client also runs in the main thread.
+
+        If a broker rejects a token that is not from a function or file, this closes the client and
+        raises that QueenError.
         """
         loop = asyncio.get_running_loop()
         connection = self._connections.get(loop) or self._connection()
         with stop_signals.calling(lambda: loop.call_soon_threadsafe(connection.should_close.set)):
-            await connection.should_close.wait()
+            connection.runs += 1
+            try:
+                await connection.should_close.wait()
+            finally:
+                connection.runs -= 1
             await (asyncio.shield(connection.closing) if connection.closing else self.close())
+        if connection.run_error:
+            raise connection.run_error
 
     async def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
-        """Closes the services and subscriptions, then fails the remaining calls with "closed".
+        """Closes the services and subscriptions, finishes the publishes, and fails other calls with "closed".
 
         Affects only the running event loop. Inside a handler, this returns without waiting.
         """

@@ -28,6 +28,7 @@ from ._protocol import (
     clamp,
     decode_outcome,
     encode,
+    encode_body,
     fail,
 )
 from ._timers import DeadlineTimer, backoff_s
@@ -55,13 +56,25 @@ def effective_timeout(timeout, default):
     return clamp(timeout)
 
 
+def request_body(payload, headers, flags):
+    if (parent := current_request.get()) and parent._calls is not None and parent.headers:
+        headers = with_trace_context(headers or {}, parent.headers)
+    return encode_body(payload, headers, flags)
+
+
+def with_trace_context(headers, parent_headers):
+    """A call with its own `traceparent` may belong to another trace, so it gets no `tracestate`."""
+    missing = {"traceparent", "tracestate"}.difference(map(str.lower, headers))
+    trace = {name.lower(): value for name, value in parent_headers.items() if name.lower() in missing}
+    return {**trace, **headers} if "traceparent" in trace else headers
+
+
 class Call:
     """A request. `name` and `body` are encoded already, so the payload may change."""
 
     __slots__ = ("name", "body", "timeout", "session", "rejection", "backoffs")
-    __slots__ += ("caller", "id", "deadline", "result", "reply_headers", "siblings")
+    __slots__ += ("caller", "id", "deadline", "result", "reply_headers", "siblings", "is_nested")
     DEFAULT_TIMEOUT_S = TIMEOUT_S
-    INHERITS = True  # The deadline and the cancellation of the handler that makes it.
 
     def __init__(self, name, body, timeout):
         self.name = str.encode(name)
@@ -71,18 +84,16 @@ class Call:
         self.backoffs = 0
 
     def inherit(self, parent):
-        """`parent` can belong to another thread, so this registers the call before it checks `cancelled`."""
-        # An async handler cancels the calls that it awaits by itself, and may shield others.
-        is_independent = self.timeout is not None and (parent.cancelled or not parent._worker.consumer._threads)
-        if (siblings := parent._calls) is None or is_independent:
+        """Takes the deadline and the cancellation of a handler. That can belong to another thread,
+        so this registers the call before it checks `cancelled`."""
+        if (siblings := parent._calls) is None:
             return
         self.siblings = siblings
         siblings[self] = None
-        if self.timeout is None:
-            self.timeout = clamp(parent.deadline - monotonic())
-            if parent.cancelled:
-                self.timeout = 0
-                fail(self.result, CANCELLED)
+        self.timeout = clamp(parent.deadline - monotonic())
+        if parent.cancelled:
+            self.timeout = 0
+            fail(self.result, CANCELLED)
 
     def on_parent_cancelled(self):
         with suppress(RuntimeError):  # The loop is closed.
@@ -99,7 +110,7 @@ class Call:
             session.calls[self.id] = self
 
     def write(self, session, timeout):
-        session.send_data(CALL, self.id, 0, ceil(timeout * 1000), self.name, self.body)
+        session.send_data(CALL, self.id, self.is_nested, ceil(timeout * 1000), self.name, self.body)
 
     def cancel(self):
         # At the deadline, the broker ends the call itself and records a timeout.
@@ -161,7 +172,6 @@ class Call:
 
 class Publish(Call):
     __slots__ = ("ttl",)
-    INHERITS = False
 
     def __init__(self, topic, payload, timeout, ttl):
         super().__init__(topic, (JSON | TTL, b"", encode(payload)), clamp(timeout))
@@ -215,7 +225,6 @@ class BroadcastRequest(Call):
 
 class MembersPage(Call):
     __slots__ = ()
-    INHERITS = False
 
     def __init__(self, name, after, timeout):
         frame = {"op": "members", "queue": name, "limit": MEMBERS_PER_PAGE, "after": after}
@@ -239,7 +248,9 @@ class Caller:
     def start(self, call):
         call.caller = self
         call.result = Future(loop=self.connection.loop)
-        if (parent := current_request.get()) and call.INHERITS:
+        parent = current_request.get()
+        call.is_nested = parent is not None and parent._calls is not None
+        if call.timeout is None and parent:
             call.inherit(parent)
         if call.timeout is None:
             call.timeout = call.DEFAULT_TIMEOUT_S

@@ -10,7 +10,7 @@ from random import SystemRandom
 from time import monotonic
 from weakref import WeakSet
 
-from ._calls import Caller, current_request
+from ._calls import Caller, Publish, current_request
 from ._protocol import QueenError, fail, is_user_limit, log
 from ._session import Session
 from ._timers import Backoff, wait_while
@@ -52,6 +52,8 @@ class Connection:
         self.is_session_needed = asyncio.Event()
         self.attempt_ended = asyncio.Event()
         self.should_close = asyncio.Event()
+        self.runs = 0  # The calls of `Client.run` in progress.
+        self.run_error = None
         self.tokens = settings.get_token and TokenSource(settings.get_token, set_token)
 
         self.caller = Caller(self)
@@ -150,6 +152,10 @@ class Connection:
                 fail(call.result, error)
             self.outbox.clear()
         self.last_error = error
+        if error and error.status in (401, 403) and self.runs and not (self.tokens or self.should_close.is_set()):
+            remedy = "restart with a valid token, or use QUEEN_TOKEN_FILE to renew it"
+            self.run_error = QueenError(error.code, f"{error.message}; {remedy}", error.status)
+            self.should_close.set()
 
     async def open_session(self, timeout):
         """Returns a session or an error: the broker's rejection of `connect`, or "unavailable"."""
@@ -247,6 +253,8 @@ class Connection:
         self.should_close.set()
         while self.consumers:
             await asyncio.wait([consumer._stop(deadline) for consumer in self.consumers])
+        if publishes := [call.result for call in self.caller.calls if isinstance(call, Publish)]:
+            await asyncio.wait(publishes, timeout=deadline - monotonic())
         self.fail_calls()
         for session in self.sessions:
             session.close()

@@ -89,7 +89,7 @@ class RequestContext:
         self._worker = worker
         self._id = id
         self._body = body
-        self._calls = {}  # The set of the handler's calls in progress, or None once it has ended.
+        self._calls = {}  # The set of the calls to cancel with the handler, or None once it has ended.
 
 
 class Worker(SessionMember):

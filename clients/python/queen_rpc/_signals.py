@@ -3,8 +3,13 @@
 import os
 import signal
 from contextlib import contextmanager, suppress
+from math import inf
+from time import monotonic
 
 from ._protocol import log
+
+# A launcher such as `uv run` can forward a signal that its child has also received, within this time.
+FORWARDING_DELAY_MAX_S = 0.5
 
 
 class StopSignals:
@@ -13,6 +18,7 @@ class StopSignals:
         self.previous_handlers = {}
         self.users = 0  # Of the handlers. Python lets only the main thread install them.
         self.is_received = False
+        self.interrupted_at = -inf  # The time of the first signal, if that was SIGINT.
 
     @contextmanager
     def handled(self):
@@ -48,9 +54,12 @@ class StopSignals:
 
     def on_signal(self, number, _frame):
         if self.is_received:
+            if number == signal.SIGTERM or monotonic() - self.interrupted_at < FORWARDING_DELAY_MAX_S:
+                return
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
             os._exit(128 + number)  # The first process of a container has no default action.
+        self.interrupted_at = monotonic() if number == signal.SIGINT else -inf
         self.is_received = True
         for callback in list(self.callbacks):
             with suppress(RuntimeError):  # Its event loop is closed.

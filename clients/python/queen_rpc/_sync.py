@@ -6,7 +6,6 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
-from contextlib import suppress
 from inspect import isasyncgenfunction, iscoroutinefunction
 from typing import Any
 
@@ -132,8 +131,12 @@ class SyncClient:
     def run(self) -> None:
         """See `Client.run`."""
         with stop_signals.handled():
-            with suppress(QueenError):  # It is closed already.
+            try:
                 self._loop.run(self._client.run())
+            except QueenError as error:
+                if error.code != "closed":
+                    self.close()
+                    raise
             self.close()
 
     def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:

@@ -4,10 +4,12 @@ Times are those of the wall clock, because the monotonic one stops while the mac
 """
 
 import asyncio
+import os
 import random
 from base64 import urlsafe_b64decode
 from concurrent.futures import Future
 from inspect import isawaitable, iscoroutinefunction
+from pathlib import Path
 from threading import Thread
 from time import time
 
@@ -20,6 +22,20 @@ RETRY_DELAY_MIN_S = 1
 RETRY_DELAY_MAX_S = 15
 UNKNOWN_LIFETIME_S = 60
 CHECK_INTERVAL_S = 1
+
+
+def token_from_environment():
+    """Returns a token, a function that reads one, or None."""
+
+    def read():
+        if token := Path(path).read_text().strip():
+            return token
+        raise ValueError(f"the token file {path!r} is empty")
+
+    if path := os.getenv("QUEEN_TOKEN_FILE"):
+        read()  # With a wrong path, `serve` would otherwise wait for ever.
+        return read
+    return os.getenv("QUEEN_TOKEN") or None
 
 
 def lifetime_s(token):

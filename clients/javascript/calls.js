@@ -3,9 +3,9 @@
 import { QueenError, TRANSIENT_CODES, brokerError, closedError } from "./errors.js";
 import { BROADCAST, CALL, CANCEL, EMPTY_BODY, END, ERROR, FAILURE, JSON_FLAG } from "./frames.js";
 import { PART, PUBLISH, RECIPIENTS, REPLY, TTL, WAIT } from "./frames.js";
-import { decodeOutcome, encodeBody, snapshot, toJson } from "./payloads.js";
+import { decodeOutcome, encodeBody, isHeaders, snapshot, toJson } from "./payloads.js";
 import { platform } from "./platform.js";
-import { Backoff, Deadlines, clampMs } from "./timers.js";
+import { Backoff, Deadlines, clampMs, within } from "./timers.js";
 
 // A browser does not show the progress of a page, so it must arrive soon even on a slow link.
 const membersPerPage = () => (platform.isBrowser ? 50 : 1000);
@@ -23,9 +23,22 @@ export function requestBody(payload, { headers, waitForResponder }) {
   return body;
 }
 
-/** The deadline and cancellation of a handler, which the requests that it makes inherit. */
+const findHeader = (headers, name) => Object.entries(headers).find(([key]) => key.toLowerCase() === name)?.[1];
+
+/** A call with its own `traceparent` may belong to another trace, so it gets no `tracestate`. */
+function withTraceContext(headers, parentHeaders) {
+  const own = headers ?? {};
+  const traceparent = findHeader(parentHeaders, "traceparent");
+  if (!traceparent || !isHeaders(own) || findHeader(own, "traceparent") !== undefined) return headers;
+  const tracestate = findHeader(own, "tracestate") === undefined && findHeader(parentHeaders, "tracestate");
+  return tracestate ? { traceparent, tracestate, ...own } : { traceparent, ...own };
+}
+
+/** The deadline, cancellation and trace context of a handler, which the requests that it makes inherit. */
 export class HandlerScope {
   hasEnded = false;
+  /** Those of the handler's call. */
+  headers = null;
   /** Why the handler was cancelled, if it was. */
   #reason = null;
   #calls = null;
@@ -39,10 +52,12 @@ export class HandlerScope {
   static inherit(options) {
     const scope = platform.currentScope();
     if (!scope || scope.hasEnded) return options;
-    const { timeoutMs = null, signal, headers, waitForResponder } = options;
-    if (scope.#reason && timeoutMs === null) throw scope.#reason;
+    const { timeoutMs = null, signal, waitForResponder } = options;
+    const headers = withTraceContext(options.headers, scope.headers);
+    if (timeoutMs !== null) return { timeoutMs, signal, headers, waitForResponder, scope: null, isNested: true };
+    if (scope.#reason) throw scope.#reason;
     const remainingMs = scope.#deadline - performance.now();
-    return { timeoutMs: timeoutMs ?? remainingMs, signal, headers, waitForResponder, scope: signal ? null : scope };
+    return { timeoutMs: remainingMs, signal, headers, waitForResponder, scope: signal ? null : scope, isNested: true };
   }
 
   add(call) {
@@ -61,13 +76,14 @@ export class HandlerScope {
 
 /** A request, unless a subclass writes another frame. */
 export class Call {
-  constructor(name, body, { timeoutMs, signal, scope = null }, returnsHeaders = false) {
+  constructor(name, body, { timeoutMs, signal, scope = null, isNested = false }, returnsHeaders = false) {
     this.name = name;
     this.body = body;
     this.returnsHeaders = returnsHeaders;
     this.deadline = performance.now() + clampMs(timeoutMs ?? 5000);
     this.signal = signal;
     this.scope = scope;
+    this.isNested = isNested;
     this.index = -1;
     /** Set while a broker has the call. Otherwise it is certainly not running. */
     this.session = null;
@@ -87,7 +103,7 @@ export class Call {
   }
 
   write(session, now) {
-    session.writeData(CALL, this.id, 0, clampMs(this.deadline - now), this.name, this.body);
+    session.writeData(CALL, this.id, Number(this.isNested), clampMs(this.deadline - now), this.name, this.body);
   }
 
   /** Ends the call while the broker may still have it. */
@@ -228,6 +244,7 @@ export class Broadcast extends Call {
 export class Calls {
   #all = new Deadlines((call) => call.fail(this.#timeoutError(call)));
   #isClosed = false;
+  #idleWaiters = [];
 
   constructor(connection) {
     this.connection = connection;
@@ -269,9 +286,11 @@ export class Calls {
     for (const call of [...this.#all.items]) if (!call.session) call.fail(error);
   }
 
-  /** Closing the sessions then cancels all sent calls at once. */
-  close() {
+  /** Waits only for publishes. Closing the sessions then cancels all sent calls at once. */
+  async close(timeoutMs) {
     this.#isClosed = true;
+    for (const call of [...this.#all.items]) if (!(call instanceof Publish)) call.fail(closedError());
+    if (this.#all.items.length) await within(timeoutMs, new Promise((done) => this.#idleWaiters.push(done)));
     for (const call of [...this.#all.items]) call.fail(closedError());
   }
 
@@ -279,6 +298,7 @@ export class Calls {
     if (!this.#all.delete(call)) return;
     call.signal?.removeEventListener("abort", call.onAbort);
     call.scope?.delete(call);
+    while (this.#idleWaiters.length && !this.#all.items.length) this.#idleWaiters.pop()();
   }
 
   /** A broker that has the call ends it at the same time, so it needs no `cancel`. */

@@ -4,7 +4,7 @@
 import { Broadcast, Call, Calls, HandlerScope, MembersPage, Publish, requestBody } from "./calls.js";
 import { Connection } from "./connection.js";
 import { Subscription } from "./consumers.js";
-import { closedError } from "./errors.js";
+import { QueenError, closedError } from "./errors.js";
 import { MemberWatch, toMember } from "./members.js";
 import { platform } from "./platform.js";
 import { Service, isInHandlerOf } from "./service.js";
@@ -75,7 +75,7 @@ function checkOptions(options, known) {
 /** Returns the URLs and options of a client that has no URL in code. */
 function fromEnvironment(options) {
   const urls = (platform.variable("QUEEN_URL") ?? DEFAULT_URL).split(",").filter((url) => url.trim());
-  const token = options.token ?? platform.variable("QUEEN_TOKEN");
+  const token = options.token ?? platform.defaultToken();
   const tenant = options.tenant ?? platform.variable("QUEEN_TENANT");
   return [urls, { ...options, token, tenant }];
 }
@@ -93,6 +93,9 @@ export class Client {
   /** Includes those that are closing. */
   #consumers = new Set();
   #isClosing = false;
+  /** Closes the client. Set by `run`. */
+  #stopRun = null;
+  #runError = null;
   #onClosed;
   #closed = new Promise((resolve) => (this.#onClosed = resolve));
 
@@ -100,7 +103,7 @@ export class Client {
     if (urls?.constructor === Object) [urls, options] = [undefined, urls];
     checkOptions(options, CLIENT_OPTIONS);
     if (urls === undefined) [urls, options] = fromEnvironment(options);
-    this.#connection = new Connection(urls, options, (error) => this.#calls.failUnsent(error));
+    this.#connection = new Connection(urls, options, (error) => this.#onRejected(error));
     this.#calls = new Calls(this.#connection);
   }
 
@@ -174,20 +177,33 @@ export class Client {
 
   async run(options = {}) {
     checkOptions(options, CLOSE_OPTIONS);
-    const restoreSignals = platform.onStopSignal(() => this.close(options));
+    this.#stopRun = () => this.close(options);
+    const restoreSignals = platform.onStopSignal(this.#stopRun);
     await this.#closed;
     restoreSignals();
+    if (this.#runError) throw this.#runError;
   }
 
   close(options) {
     return closeWith((timeoutMs) => this.#close(timeoutMs), this.#consumers, options);
   }
 
+  #onRejected(error) {
+    this.#calls.failUnsent(error);
+    const { code, message, status } = error;
+    const isFinal = (status === 401 || status === 403) && !this.#connection.canRenewToken;
+    if (!isFinal || !this.#stopRun || this.#isClosing) return;
+    const remedy = "restart with a valid token, or use QUEEN_TOKEN_FILE to renew it";
+    this.#runError = new QueenError(code, `${message}; ${remedy}`, { status });
+    this.#stopRun();
+  }
+
   #request(service, payload, options, returnsHeaders) {
     return new Promise((resolve, reject) => {
       check("the service", service, STRING);
       checkOptions(options, REQUEST_OPTIONS);
-      const call = new Call(service, requestBody(payload, options), HandlerScope.inherit(options), returnsHeaders);
+      const completed = HandlerScope.inherit(options);
+      const call = new Call(service, requestBody(payload, completed), completed, returnsHeaders);
       this.#calls.start(call, resolve, reject);
     });
   }
@@ -227,8 +243,9 @@ export class Client {
 
   async #close(timeoutMs) {
     this.#isClosing = true;
+    const deadline = performance.now() + timeoutMs;
     await Promise.all([...this.#consumers].map((consumer) => consumer.close(timeoutMs)));
-    this.#calls.close();
+    await this.#calls.close(deadline - performance.now());
     await this.#connection.close();
     this.#onClosed();
   }

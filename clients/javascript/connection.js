@@ -75,6 +75,10 @@ export class Connection {
     else this.#tokens = new TokenSource(token, (next) => this.setToken(next));
   }
 
+  get canRenewToken() {
+    return this.#tokens !== null;
+  }
+
   report(error) {
     notify(this.#callbacks.onError ?? console.error, error);
   }

@@ -36,7 +36,9 @@ export interface CallOptions {
  *
  * - Without `timeoutMs`, it gets the handler's remaining time, and fails at once if the handler has
  *   been cancelled.
- * - Without `signal`, it is cancelled with the handler, and rejects with the reason of its signal.
+ * - With neither `timeoutMs` nor `signal`, it is cancelled with the handler, and rejects with the
+ *   reason of the handler's signal.
+ * - It carries the handler's `traceparent` and `tracestate` headers, unless it sets them.
  *
  * The end of a handler cancels nothing, and later requests inherit nothing. In a browser, pass the
  * context's `signal` and `timeoutMs: deadline - Date.now()` instead.
@@ -192,9 +194,10 @@ export class Client {
   /**
    * Uses `QUEEN_URL` (a comma-separated list; default `http://127.0.0.1:6632`), and `QUEEN_TOKEN`
    * and `QUEEN_TENANT` unless `options` has them. Empty variables count as unset, as do all in a browser.
+   * The file `QUEEN_TOKEN_FILE` takes precedence over `QUEEN_TOKEN`, and is read again at each renewal.
    */
   constructor(options?: ClientOptions);
-  /** Ignores those three variables, unless `urls` is undefined. */
+  /** Ignores those variables, unless `urls` is undefined. */
   constructor(urls: string | string[] | undefined, options?: ClientOptions);
   /** Replaces the bearer token, including that of running services and subscriptions. */
   setToken(token: string): void;
@@ -250,10 +253,14 @@ export class Client {
   subscribe<T = unknown>(topic: string, options?: SubscribeOptions): Promise<Subscription<T>>;
   /**
    * Waits for SIGTERM or SIGINT, and then closes the client with `options`. Resolves once the client
-   * is closed, also by `close`, which is the only way in a browser. A second signal ends the process
-   * at once. No other method listens for signals, and this one only until it resolves.
+   * is closed, also by `close`, which is the only way in a browser. While it closes, SIGTERM is ignored,
+   * and SIGINT ends the process at once. A signal that is repeated within 0.5 s counts once. No other
+   * method listens for signals, and this one only until it resolves.
+   *
+   * If a broker rejects a token that is not from a function or file, this closes the client and
+   * rejects with that error.
    */
   run(options?: CloseOptions): Promise<void>;
-  /** Closes the services and subscriptions, then fails the remaining calls with `closed`. */
+  /** Closes the services and subscriptions, finishes the publishes, and fails other calls with `closed`. */
   close(options?: CloseOptions): Promise<void>;
 }

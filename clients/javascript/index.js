@@ -2,6 +2,7 @@
 
 import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
 import { randomBytes } from "node:crypto";
+import { readFileSync } from "node:fs";
 import { constants } from "node:os";
 import { json } from "node:stream/consumers";
 import WebSocket from "ws";
@@ -9,6 +10,9 @@ import { platform } from "./platform.js";
 import { selectProxy, tunnel } from "./proxy.js";
 
 export * from "./client.js";
+
+// A launcher such as `npm start` forwards a signal that its child has also received, within this time.
+const FORWARDING_DELAY_MAX_MS = 500;
 
 /** Adds what a browser hides: the progress of a large message, and why a handshake failed. */
 class Socket extends WebSocket {
@@ -36,12 +40,15 @@ class Socket extends WebSocket {
 
 function onStopSignal(stop) {
   const names = ["SIGTERM", "SIGINT"];
-  let isStopping = false;
+  let first = null;
   function listener(name) {
+    if (!first) {
+      first = { name, at: performance.now() };
+      return stop();
+    }
+    const isForwarded = name === first.name && performance.now() - first.at < FORWARDING_DELAY_MAX_MS;
     // Raising the signal again would not end process 1 of a container, or one with other listeners.
-    if (isStopping) process.exit(128 + constants.signals[name]);
-    isStopping = true;
-    stop();
+    if (name === "SIGINT" && !isForwarded) process.exit(128 + constants.signals.SIGINT);
   }
   for (const name of names) process.on(name, listener);
   // Signal listeners do not keep Node.js running.
@@ -50,6 +57,18 @@ function onStopSignal(stop) {
     clearInterval(timer);
     for (const name of names) process.off(name, listener);
   };
+}
+
+function defaultToken() {
+  const path = platform.variable("QUEEN_TOKEN_FILE");
+  if (!path) return platform.variable("QUEEN_TOKEN");
+  function read() {
+    const token = readFileSync(path, "utf8").trim();
+    if (!token) throw new Error(`the token file "${path}" is empty`);
+    return token;
+  }
+  read(); // With a wrong path, `serve` would otherwise wait for ever.
+  return read;
 }
 
 /** Before Node.js 24, this slows down promises, but only once the first handler has run. */
@@ -85,6 +104,7 @@ Object.assign(platform, {
   readBytes: (buffer, start, end) => buffer.subarray(start, end),
   defer: process.nextTick,
   variable: (name) => process.env[name] || undefined,
+  defaultToken,
   onStopSignal,
   isolate,
   currentScope: () => scopes.getStore(),

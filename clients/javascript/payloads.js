@@ -10,7 +10,7 @@ const EXPONENT_MIN = 1e21;
 const { hasOwnProperty: hasOwn, toString: typeTag } = Object.prototype;
 const typeName = (value) => typeTag.call(value).slice("[object ".length, -1);
 const isRecord = (value) => value?.constructor === Object || typeName(value) === "Object";
-const isHeaders = (value) => isRecord(value) && Object.values(value).every((text) => typeof text === "string");
+export const isHeaders = (value) => isRecord(value) && Object.values(value).every((text) => typeof text === "string");
 
 /** Applies `toJSON` as `JSON.stringify` does, except to a `Buffer`, which would not arrive as bytes. */
 function converted(value) {

@@ -23,6 +23,8 @@ export const platform = {
   defer: (callback) => queueMicrotask(callback),
   /** Returns the value of an environment variable, unless it is empty. */
   variable: () => undefined,
+  /** Returns the token that the environment provides, or a function that reads it. */
+  defaultToken: () => undefined,
   /** Calls `stop` at SIGTERM or SIGINT, and keeps the process running. Returns a function that undoes both. */
   onStopSignal: () => () => {},
   /** Calls `callback` outside the asynchronous context of the caller, and in `scope` if there is one. */

@@ -69,7 +69,7 @@ class RequestContext {
   constructor(job) {
     this.deadline = job.deadline;
     this.subject = job.frame.name() || undefined;
-    this.headers = decodeRequest(decodeHeaders, job.frame);
+    this.headers = job.scope.headers = decodeRequest(decodeHeaders, job.frame);
     this.#job = job;
   }
 

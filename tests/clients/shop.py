@@ -3,6 +3,7 @@
 Usage: shop.py SCREENSHOT
 """
 
+import http.client
 import json
 import os
 import shutil
@@ -13,11 +14,12 @@ import sys
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Event
+from urllib.parse import urlsplit
 from uuid import uuid4
 
 from playwright.sync_api import expect, sync_playwright
@@ -127,6 +129,16 @@ def quotes_include_shipping(page, shop):
         assert response.status == 422 and problem in response.json()["detail"], response.text()
 
 
+def large_bodies_are_rejected(shop):
+    body = json.dumps(CART | {"padding": "x" * 20_000}).encode()
+    chunked = b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body)
+    for path in ("/api/quote", "/api/orders"):
+        for data, headers in [(body, {}), (chunked, {"transfer-encoding": "chunked"})]:
+            with closing(http.client.HTTPConnection(urlsplit(shop.url).netloc, timeout=TIMEOUT_S)) as connection:
+                connection.request("POST", path, data, {"content-type": "application/json", **headers})
+                assert connection.getresponse().status == 413, (path, headers)
+
+
 def advice_arrives_in_parts(page):
     user = page.locator("#status").inner_text().split()[-1]
     page.get_by_role("button", name="Ask").click()
@@ -225,6 +237,7 @@ def main(screenshot):
     expect.set_options(timeout=1000 * TIMEOUT_S)
     with ExitStack() as cleanup:
         shop = Shop(cleanup)
+        large_bodies_are_rejected(shop)
         with sync_playwright() as playwright:
             browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-proxy-server"])
             ada, bob = visit(browser, shop), visit(browser, shop)

@@ -23,8 +23,8 @@ URL = os.environ["QUEEN_URL"]
 PYTHON = [sys.executable, "-Buc"]
 NODE = [os.getenv("QUEEN_TEST_NODE", "node"), "--input-type=module", "--eval"]
 TIMEOUT_S = 30
-# Inserted into a handler, so that the signal arrives while it runs.
-SIGTERM = "import os; os.kill(os.getpid(), 15); await asyncio.sleep(0.2)"
+# Inserted into a handler, so that the signal arrives while it runs. A launcher sends it again.
+SIGTERM = "import os" + 2 * "; os.kill(os.getpid(), 15); await asyncio.sleep(0.1)"
 UNIQUE = "{uuid.uuid4().hex[:8]}"
 api = httpx.Client(base_url=f"{URL}/api/v1", timeout=TIMEOUT_S, trust_env=False)
 
@@ -120,6 +120,25 @@ def test_sdk_worker_finishes_its_jobs_at_sigterm(name):
     assert api.get(f"resources/queues/{name}/depth").json()["pending"] == 0
 
 
+def test_sdk_worker_exits_at_a_second_interrupt(name):
+    interrupts = "import os" + 2 * "; os.kill(os.getpid(), 2); await asyncio.sleep(0.7)"
+    with pytest.raises(subprocess.CalledProcessError, match="SIGINT"):
+        run(source("docs/guides/durable-queues.md", {'"videos"': repr(name), "await asyncio.sleep(3)": interrupts}))
+
+
+@pytest.mark.parametrize(("interpreter", "file"), [(sys.executable, "worker.py"), (NODE[0], "worker.mjs")])
+def test_worker_loop_exits_only_at_a_second_interrupt(start, name, interpreter, file):
+    push(name, "a", {"seconds": 600})
+    worker = start(interpreter, ROOT / "examples" / file, URL, name, stdout=subprocess.PIPE)
+    assert "started" in worker.stdout.readline()
+    for number, pause_s in (signal.SIGINT, 0.02), (signal.SIGINT, 0.6), (signal.SIGTERM, 0.1):
+        worker.send_signal(number)
+        time.sleep(pause_s)
+    assert worker.poll() is None
+    worker.send_signal(signal.SIGINT)
+    assert worker.wait(TIMEOUT_S) != 0
+
+
 def test_booking_dead_letters_a_bad_event(name):
     push(f"bookings-{name}", "ada", "bad")
     output = run(source("examples/booking.py", {UNIQUE: name}))
@@ -148,6 +167,35 @@ def test_inbox_responder_replies_at_sigterm():
 def test_cache_is_invalidated_after_a_bad_key(path):
     line = 'await client.publish("prices.changed", "tea")'
     run(source(path, {line: f'await client.publish("prices.changed", []); {line}'}, containing=line))
+
+
+CANCEL_THE_FIRST_READER = """
+async def check():
+    async def slow_price(_):
+        first.cancel()
+        await cancelled.wait()
+        return 3
+
+    async def read(key):
+        try:
+            return await price(key)
+        finally:
+            cancelled.set()
+
+    cancelled = asyncio.Event()
+    async with client:
+        await client.serve("catalog.price", slow_price, concurrency=1)
+        await client.serve("cached.price", read, concurrency=11)
+        first, *others = [asyncio.create_task(client.request("cached.price", "tea", 30)) for _ in range(11)]
+        assert await asyncio.gather(*others) == [3] * 10 and first.cancelled()
+
+asyncio.run(check())
+"""
+
+
+@pytest.mark.parametrize("path", ["docs/guides/topics.md", "clients/python/examples/cache_invalidation.py"])
+def test_cache_answers_other_readers_when_the_first_cancels(path):
+    run(source(path, {"asyncio.run(main())": CANCEL_THE_FIRST_READER}, containing="evict_if_failed"))
 
 
 def test_stream_skips_bad_messages():

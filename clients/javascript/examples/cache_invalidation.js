@@ -3,8 +3,10 @@
 import { setTimeout } from "node:timers/promises";
 import { Client } from "queen-rpc";
 
+const client = new Client();
 const database = { tea: 3, coffee: 4 };
-const loadPrice = async (key) => database[key];
+// Without its own timeout, a load that a handler starts would be cancelled with that handler.
+const loadPrice = (key) => client.request("catalog.price", key, { timeoutMs: 5000 });
 
 // Holds the promise of each value. Evicting a key thereby also discards a load in progress, which
 // may have read the old value.
@@ -25,7 +27,7 @@ async function evict(changes) {
   for await (const key of changes) cache.delete(key);
 }
 
-const client = new Client();
+await client.serve("catalog.price", (key) => database[key], { concurrency: 1 });
 // Subscribe before filling the cache. At a gap, any key may have changed.
 const changes = await client.subscribe("prices.changed", { onGap: () => cache.clear() });
 const evicting = evict(changes);

@@ -52,6 +52,11 @@ async function handle(queue, data, context) {
     events.push(`job ${data.job}`);
     await new Promise((resolve) => setTimeout(resolve, 50));
   }
+  if (data?.calls) {
+    await client.request(data.calls, 1);
+    await client.request(data.calls, 2, { timeoutMs: 600_000 });
+    await client.publish("progress", 3);
+  }
   if (data === "subject") return context.subject;
   if (data === "hang" || data === "stubborn") {
     events.push("started");

@@ -108,6 +108,10 @@ class Driver:
             case {"job": job}:
                 events.append(f"job {job}")
                 await asyncio.sleep(0.05)
+                if service := data.get("calls"):
+                    await self.client.request(service, 1)
+                    await self.client.request(service, 2, 600)
+                    await self.client.publish("progress", 3)
         return data
 
     def handle_blocking(self, data, context):

@@ -4,7 +4,9 @@ import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { spawn } from "node:child_process";
 import { getEventListeners, on, once } from "node:events";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
+import { tmpdir } from "node:os";
 import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import { CANCEL, readFrames } from "../../../clients/javascript/frames.js";
 import { ApplicationError, Client, GapError, QueenError } from "../../../clients/javascript/index.js";
@@ -79,7 +81,7 @@ function startProcess(code, variables) {
   return state;
 }
 
-/** Starts a worker, and a call whose handler waits for input. Sends `signal` and waits for the drain. */
+/** Starts a worker, and a call whose handler waits for input. Sends `signal` twice, as under a launcher. */
 async function signalBusyWorker(client, queue, signal) {
   const worker = startProcess(`
     const { Client } = await import(library);
@@ -98,6 +100,8 @@ async function signalBusyWorker(client, queue, signal) {
   await until(() => worker.output.includes("started"));
   worker.child.kill(signal);
   await until(() => worker.output.includes("draining"));
+  worker.child.kill(signal);
+  await sleep(600);
   return { worker, reply };
 }
 
@@ -241,6 +245,7 @@ const checks = {
   async runDrainsAtASignalAndRestoresTheListeners(client, queue) {
     for (const signal of ["SIGTERM", "SIGINT"]) {
       const { worker, reply } = await signalBusyWorker(client, queue, signal);
+      worker.child.kill("SIGTERM");
       worker.child.stdin.end("release");
       assert.equal(await reply, "finished");
       assert.deepEqual(await worker.exited, [0, null]);
@@ -248,8 +253,8 @@ const checks = {
     }
   },
 
-  async secondSignalEndsTheProcess(client, queue) {
-    const { worker, reply } = await signalBusyWorker(client, queue, "SIGTERM");
+  async secondInterruptEndsTheProcess(client, queue) {
+    const { worker, reply } = await signalBusyWorker(client, queue, "SIGINT");
     worker.child.kill("SIGINT");
     assert.deepEqual(await worker.exited, [130, null]);
     assert.equal(await reply, "worker_lost");
@@ -262,6 +267,69 @@ const checks = {
       await client.run();
       await client.run();`);
     assert.deepEqual(await exited, [0, null]);
+  },
+
+  async runFailsWhenAFixedTokenIsRejected() {
+    let result = {};
+    const respond = () => result;
+    await withScriptedBroker({ token: "a" }, respond, async ({ client, disconnect }) => {
+      await client.serve("q", echo, { concurrency: 1 });
+      result = UNAUTHORIZED;
+      disconnect();
+      await assert.rejects(client.run(), { code: "unauthorized", message: /QUEEN_TOKEN_FILE/ });
+      await assert.rejects(client.members("q"), { code: "closed" });
+    });
+  },
+
+  async tokenFileIsReadAgainWhileRunContinues() {
+    const respond = ({ token }) => (token === "old" ? UNAUTHORIZED : {});
+    await withScriptedBroker({}, respond, async ({ sent, address }) => {
+      const { env } = process;
+      const directory = mkdtempSync(`${tmpdir()}/queen-`);
+      const path = `${directory}/token`;
+      process.env = { QUEEN_URL: address, QUEEN_TOKEN: "ignored", QUEEN_TOKEN_FILE: path };
+      assert.throws(() => new Client(), { code: "ENOENT" });
+      writeFileSync(path, "old\n");
+      const client = new Client();
+      process.env = env;
+      const running = client.run();
+      await assert.rejects(client.members("q", LONG), { code: "unauthorized" });
+      writeFileSync(path, "new\n");
+      while (!(await client.members("q", LONG).catch(() => null))) await sleep(5);
+      assert.equal(sent("connect").at(-1).token, "new");
+      await Promise.all([client.close(), running]);
+      rmSync(directory, { recursive: true });
+    });
+  },
+
+  async closeFinishesPublishesThatWereNotAwaited(client, queue) {
+    const subscription = await client.subscribe(queue);
+    for (const isConnected of [false, true]) {
+      const other = new Client(url);
+      if (isConnected) await other.members(queue, LONG);
+      for (let number = 0; number < 100; number++) other.publish(queue, number, LONG);
+      await other.close();
+      for (let number = 0; number < 100; number++) assert.equal((await subscription.next()).value, number);
+    }
+    const unreachable = new Client("http://127.0.0.1:1");
+    const rejected = assert.rejects(unreachable.publish(queue, 1, HOUR), { code: "closed" });
+    await Promise.all([unreachable.close(HOUR), unreachable.close({ timeoutMs: 10 }), rejected]);
+  },
+
+  async nestedRequestsCarryTheTraceContext(client, queue) {
+    const inner = `${queue}.inner`;
+    for (const broadcast of [false, true]) {
+      await client.serve(inner, (_, { headers }) => headers, { concurrency: 1, broadcast });
+    }
+    async function* handler(headers) {
+      yield await client.request(inner, 1, { ...LONG, headers });
+      yield* client.requestStream(inner, 1, { headers });
+      yield* client.requestMany(inner, 1, { headers });
+    }
+    await client.serve(queue, handler, { concurrency: 1 });
+    for (const [headers, own, expected] of load("../../tests/clients/rpc/trace_rules.json")) {
+      assert.deepEqual(await collect(client.requestStream(queue, own, { headers })), Array(3).fill(expected));
+    }
   },
 
   async environmentAppliesOnlyWithoutAUrl() {
@@ -315,19 +383,20 @@ const checks = {
     async function handler() {
       const independent = call("independent", { signal: new AbortController().signal });
       const stream = collect(client.requestStream(inner, "stream")).catch(({ code }) => code);
-      const cancelled = await Promise.all([call("plain"), call("timed", LONG), stream]);
+      const timed = call("timed", LONG);
+      const cancelled = await Promise.all([call("plain"), stream]);
       await client.publish(`${queue}.log`, 1);
-      outcomes = [...cancelled, await call("late"), await call("cleanup", LONG), await independent];
+      outcomes = [...cancelled, await call("late"), await call("cleanup", LONG), await independent, await timed];
     }
     await client.serve(queue, handler, { concurrency: 1 });
     const controller = new AbortController();
     client.request(queue, 1, { ...HOUR, signal: controller.signal }).catch(() => {});
     await until(() => Object.keys(held).length === 4);
     controller.abort();
-    await until(() => held.cleanup && [held.plain, held.timed, held.stream].every(({ signal }) => signal.aborted));
-    for (const { release } of [held.cleanup, held.independent]) release("done");
+    await until(() => held.cleanup && [held.plain, held.stream].every(({ signal }) => signal.aborted));
+    for (const { release } of [held.cleanup, held.independent, held.timed]) release("done");
     await until(() => outcomes);
-    assert.deepEqual(outcomes, [...Array(4).fill("cancelled"), "done", "done"]);
+    assert.deepEqual(outcomes, [...Array(3).fill("cancelled"), "done", "done", "done"]);
   },
 
   /** The handler blocks, so that its request fails before the broker's cancellation arrives. */

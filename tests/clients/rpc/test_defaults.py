@@ -18,6 +18,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from decimal import Decimal
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NewType
 
 import numpy
@@ -66,8 +67,8 @@ assert (signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)) == (s
 
 
 @pytest.mark.parametrize("kind", ["async", "sync"])
-@pytest.mark.parametrize("signals", [[signal.SIGTERM], [signal.SIGINT], [signal.SIGINT, signal.SIGTERM]])
-def test_run_drains_at_a_signal_and_ends_at_a_second(client, queen_url, kind, signals):
+@pytest.mark.parametrize("signals", [[signal.SIGTERM], [signal.SIGINT], [signal.SIGINT, signal.SIGINT]])
+def test_run_drains_at_a_signal_and_ends_only_at_a_second_interrupt(client, queen_url, kind, signals):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
     command = [sys.executable, "-Wignore", "-c", WORKER, kind]
     with ThreadPoolExecutor() as threads, subprocess.Popen(command, env=environment(queen_url), **pipes) as worker:
@@ -77,7 +78,11 @@ def test_run_drains_at_a_signal_and_ends_at_a_second(client, queen_url, kind, si
             worker.stdin.write(b"\n")
             assert worker.stdout.readline() == b"ended\n"  # A forked process still ends at SIGTERM.
             worker.send_signal(signals[0])
+            time.sleep(0.01)  # Signals that are pending together would arrive as one.
+            worker.send_signal(signals[0])  # As a launcher does.
             eventually(lambda: not client.members("q"))
+            time.sleep(0.6)
+            worker.terminate()
             if signals[1:]:
                 worker.send_signal(signals[1])
                 assert worker.wait(LONG) == -signals[1]
@@ -191,6 +196,48 @@ def test_cancelled_token_function_is_retried(secured_url):
         assert client.members("q", LONG) == []
 
 
+def test_run_fails_when_a_fixed_token_is_rejected(secured_url):
+    async def reconnect_with(token):
+        client.set_token(token)
+        client._client._connection().session.abort("lost")
+
+    with ThreadPoolExecutor() as threads, SyncClient(secured_url, token=make_token(600)) as client:
+        client.serve("q", print, concurrency=1)
+        client._loop.run(reconnect_with("invalid"))
+        with pytest.raises(QueenError, match="unauthorized.*QUEEN_TOKEN_FILE"):
+            threads.submit(client.run).result(LONG)
+        assert code_of(client.members, "q") == "closed"
+
+
+def test_token_file_is_read_again_while_run_continues(secured_url, tmp_path, monkeypatch):
+    path = tmp_path / "token"
+    for name, value in ("URL", secured_url), ("TOKEN", "ignored"), ("TOKEN_FILE", str(path)):
+        monkeypatch.setenv(f"QUEEN_{name}", value)
+    with pytest.raises(FileNotFoundError):
+        SyncClient()
+    path.write_text("invalid")
+    with ThreadPoolExecutor() as threads, SyncClient() as client:
+        running = threads.submit(client.run)
+        assert code_of(client.members, "q", LONG) == "unauthorized"
+        path.write_text(make_token(1) + "\n")
+        eventually(lambda: not code_of(client.members, "q"))
+        path.write_text(renewed := make_token(600))
+        (connection,) = client._client._connections.values()
+        eventually(lambda: connection.session.token == renewed)
+        assert not running.done()
+
+
+def test_close_finishes_a_publish_that_was_not_awaited(client, queen_url):
+    async def main():
+        async with Client(queen_url) as other:
+            publishing = asyncio.create_task(other.publish("news", 1, timeout=LONG))
+        await publishing
+
+    news = client.subscribe("news")
+    asyncio.run(main())
+    assert news.next(LONG) == 1
+
+
 def code_of(function, *arguments, **options):
     try:
         function(*arguments, **options)
@@ -238,7 +285,7 @@ def test_calls_are_cancelled_with_their_handler(client, queen_url, caplog):
 
     def outer(_):
         yield
-        codes = [code_of(other.request, "inner", None, 600), code_of(other.request, "left", None)]
+        codes = [code_of(other.request, "inner", None), code_of(other.request, "left", None)]
         codes += code_of(other.request, "left", None, LONG), code_of(other.publish, "news", None, timeout=LONG)
         events.put(codes)
         other.request("left", None)
@@ -254,6 +301,46 @@ def test_calls_are_cancelled_with_their_handler(client, queen_url, caplog):
         service.close()
     assert "cancelled" in ended and ["cancelled", "cancelled", None, None] in ended
     assert not caplog.records
+
+
+def test_call_with_a_timeout_outlives_its_cancelled_blocking_handler(client):
+    contexts, started, codes = [], threading.Event(), queue.Queue()
+
+    def inner(_):
+        started.set()
+        eventually(lambda: contexts[0].cancelled)
+
+    def outer(_, context):
+        contexts.append(context)
+        yield
+        codes.put(code_of(client.request, "inner", None, LONG))
+
+    client.serve("inner", inner, concurrency=1)
+    client.serve("outer", outer, concurrency=1)
+    for _ in client.request_stream("outer", None, LONG):
+        assert started.wait(LONG)
+        break
+    assert codes.get(timeout=LONG) is None
+
+
+def test_nested_calls_carry_the_trace_context(client, queen_url):
+    def blocking(headers):
+        yield client.request("inner", None, LONG, headers=headers or None)
+        yield client.request_with_headers("inner", None, headers=headers).payload
+        yield from client.request_stream("inner", None, headers=headers)
+        yield from client.request_many("inner", None, headers=headers)
+
+    async def plain(headers):
+        async with Client(queen_url) as other:
+            return await other.request("inner", None, headers=headers)
+
+    for broadcast in False, True:
+        client.serve("inner", lambda _, context: context.headers, concurrency=1, broadcast=broadcast)
+    client.serve("blocking", blocking, concurrency=1)
+    client.serve("plain", plain, concurrency=1)
+    for parent, own, expected in json.loads(Path(__file__).with_name("trace_rules.json").read_text()):
+        assert list(client.request_stream("blocking", own, headers=parent)) == [expected] * 4
+        assert client.request("plain", own, LONG, headers=parent) == expected
 
 
 def test_inherited_timeout_is_not_logged(queen_url, caplog):

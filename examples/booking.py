@@ -79,12 +79,18 @@ async def simulate_customers(queen, stopping):
     stopping.set()
 
 
+def stop(stopping):
+    stopping.set()
+    # A second Ctrl-C ends the process at once. The delay skips a copy of the first from a launcher.
+    asyncio.get_running_loop().call_later(0.5, signal.signal, signal.SIGINT, signal.SIG_DFL)
+
+
 async def main(url="http://127.0.0.1:6632"):
     async with Queen(url) as queen:
         # Install these after Queen(), whose own handlers exit at once.
         stopping = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+            asyncio.get_running_loop().add_signal_handler(number, stop, stopping)
         customers = asyncio.wait_for(simulate_customers(queen, stopping), 60)
         await asyncio.gather(work(queen, stopping), customers)
 

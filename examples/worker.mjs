@@ -130,9 +130,8 @@ async function processMessage(message) {
 
 function stop() {
   stopping = true;
-  // A second signal ends the process at once.
-  process.off("SIGINT", stop);
-  process.off("SIGTERM", stop);
+  // A second Ctrl-C ends the process at once. The delay skips a copy of the first from a launcher.
+  setTimeout(() => process.off("SIGINT", stop), 500).unref();
 }
 
 process.on("SIGINT", stop);

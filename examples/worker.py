@@ -27,6 +27,7 @@ TOKEN = os.environ.get("QUEEN_TOKEN")
 POLL_SECONDS = 5
 
 stopping = threading.Event()
+stopped_at = None
 
 
 def handle(job, lease_lost):
@@ -147,11 +148,14 @@ def process(message):
     ack(message, outcome)
 
 
-def stop(_number, _frame):
-    stopping.set()
-    # A second signal ends the process at once.
-    signal.signal(signal.SIGINT, signal.SIG_DFL)
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+def stop(number, _frame):
+    global stopped_at
+    if stopped_at is None:
+        stopped_at = time.monotonic()
+        stopping.set()
+    elif number == signal.SIGINT and time.monotonic() - stopped_at > 0.5:
+        # A second Ctrl-C ends the process at once. The delay skips a copy of the first from a launcher.
+        os._exit(128 + number)
 
 
 signal.signal(signal.SIGINT, stop)

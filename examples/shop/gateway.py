@@ -15,8 +15,10 @@ from fastapi import Depends, FastAPI, Header, HTTPException, Request
 from fastapi.responses import JSONResponse
 from fastapi.staticfiles import StaticFiles
 from queen_rpc import Client, QueenError
+from starlette.middleware.body_limit import RequestBodyLimitMiddleware
 from starlette.middleware.sessions import SessionMiddleware
 
+BODY_BYTES_MAX = 16 * 1024
 CACHE_MAX_AGE_S = 30
 cache = {}
 
@@ -60,6 +62,8 @@ async def lifespan(_app):
 
 
 app = FastAPI(lifespan=lifespan)
+# Without a limit, FastAPI reads a body of any size into memory.
+app.add_middleware(RequestBodyLimitMiddleware, max_body_size=BODY_BYTES_MAX)
 app.add_middleware(
     SessionMiddleware, secret_key=os.environ["SESSION_SECRET"], session_cookie="shop", same_site="strict"
 )

@@ -62,10 +62,16 @@ def is_temporary(error):
     return isinstance(error, httpx.TransportError)
 
 
+def stop(stopping):
+    stopping.set()
+    # A second Ctrl-C ends the process at once. The delay skips a copy of the first from a launcher.
+    asyncio.get_running_loop().call_later(0.5, signal.signal, signal.SIGINT, signal.SIG_DFL)
+
+
 async def main():
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+        asyncio.get_running_loop().add_signal_handler(number, stop, stopping)
     while not stopping.is_set():
         try:
             popped = await api(TOKEN, "pop/queue/orders", batch=1, leaseSeconds=10, wait="true", timeout=1000)

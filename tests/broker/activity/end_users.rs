@@ -148,7 +148,6 @@ fn service_without_success_is_reported_unless_one_user_causes_it() {
 #[test]
 fn names_of_users_displace_no_series() {
     let broker = start();
-    let mut trusted = Session::connect(admin(&broker), json!({}));
     configure(&broker, "declared", json!({}));
     let _users = ["ada", "bob"].map(|subject| {
         let mut user = user(&broker, subject, json!({}));
@@ -162,6 +161,7 @@ fn names_of_users_displace_no_series() {
         }
         user
     });
+    let mut trusted = Session::connect(admin(&broker), json!({}));
     trusted.request(Frame::call("mistyped", 1).with_timeout_ms(100));
     eventually("the trusted names have series", || {
         let text = metrics(&broker);

@@ -40,16 +40,24 @@ pub(super) struct Target {
     slot_count: usize,
     /// Also counts the calls of a service that is still draining after an outage.
     slots: Arc<Semaphore>,
-    /// Each with the end of its last response; the newest is last.
-    idle: Mutex<Vec<(Connection, Instant)>>,
+    /// The newest is last.
+    idle: Mutex<Vec<IdleConnection>>,
     /// Notified when a connection has failed, or the target has closed an idle one.
     probe_needed: Notify,
+}
+
+struct IdleConnection {
+    connection: Connection,
+    since: Instant,
+    /// The caller of its last request, unless that was a trusted program.
+    end_user: Option<String>,
 }
 
 /// A request to the target. Dropping it before [`Exchange::finish`] cancels the request.
 pub(super) struct Exchange {
     target: Arc<Target>,
     in_progress: Option<(Connection, Slot)>,
+    end_user: Option<String>,
     /// Whether the connection may carry another request afterwards.
     pub is_reusable: bool,
 }
@@ -69,7 +77,8 @@ impl Exchange {
             && self.is_reusable
             && !connection.sender.is_closed()
         {
-            self.target.idle().push((connection, Instant::now()));
+            let end_user = self.end_user.take();
+            self.target.idle().push(IdleConnection { connection, since: Instant::now(), end_user });
         }
     }
 
@@ -96,12 +105,28 @@ impl Target {
     }
 
     /// Also closes the connections that have expired.
-    fn idle(&self) -> MutexGuard<'_, Vec<(Connection, Instant)>> {
+    fn idle(&self) -> MutexGuard<'_, Vec<IdleConnection>> {
         let mut idle = self.idle.lock().expect("not poisoned");
         let now = Instant::now();
-        let expired = idle.partition_point(|(_, since)| now - *since >= IDLE_MAX);
+        let expired = idle.partition_point(|it| now - it.since >= IDLE_MAX);
         idle.drain(..expired);
         idle
+    }
+
+    /// End users share no connection, because a server may take a body that it has not read for the
+    /// start of the next request, and quote it in an error.
+    fn take_idle(&self, end_user: &Option<String>) -> Option<Connection> {
+        let mut idle = self.idle();
+        let is_usable =
+            |it: &IdleConnection| it.end_user == *end_user && it.connection.sender.is_ready();
+        if let Some(index) = idle.iter().rposition(is_usable) {
+            return Some(idle.remove(index).connection);
+        }
+        // The new connection replaces one, because an idle connection may occupy a thread of the server.
+        if !idle.is_empty() {
+            idle.remove(0);
+        }
+        None
     }
 
     /// Sends `call` at most once, and returns when the head of the response has arrived.
@@ -110,16 +135,13 @@ impl Target {
         call: Request<Payload>,
     ) -> Result<(Response<Incoming>, Exchange), HandlerError> {
         let (deadline, guard) = (call.deadline, call.hold_slot());
+        let end_user = call.subject.as_deref().filter(|_| call.is_end_user).map(str::to_owned);
         let mut request = request::from_call(call, &self.url)?;
         let is_reusable = !request.headers().contains_key(header::CONNECTION);
         loop {
             let permit = Arc::clone(&self.slots).acquire_owned().await?;
             let slot = Slot { _at_target: permit, _at_broker: guard.clone() };
-            let reusable = {
-                let mut idle = self.idle();
-                let index = idle.iter().rposition(|(connection, _)| connection.sender.is_ready());
-                index.map(|index| idle.remove(index).0)
-            };
+            let reusable = self.take_idle(&end_user);
             let is_reused = reusable.is_some();
             let mut connection = match reusable {
                 Some(connection) => connection,
@@ -129,7 +151,12 @@ impl Target {
             request.headers_mut().insert("queen-timeout-ms", left_ms.into());
             let response = connection.sender.try_send_request(request);
             let in_progress = Some((connection, slot));
-            let exchange = Exchange { target: Arc::clone(self), in_progress, is_reusable };
+            let exchange = Exchange {
+                target: Arc::clone(self),
+                in_progress,
+                end_user: end_user.clone(),
+                is_reusable,
+            };
             let mut error = match response.await {
                 Ok(response) => return Ok((response, exchange)),
                 Err(error) => error,
@@ -180,7 +207,7 @@ impl Target {
     }
 
     fn remove_closed(&self) {
-        if self.idle().extract_if(.., |(connection, _)| connection.sender.is_closed()).count() > 0 {
+        if self.idle().extract_if(.., |it| it.connection.sender.is_closed()).count() > 0 {
             self.probe_needed.notify_one();
         }
     }

@@ -16,9 +16,10 @@ use tokio::task::JoinHandle;
 
 use super::cli::Shell;
 use crate::support::data_dir::signal;
+use crate::support::session::calls::Frame;
 use crate::support::tls::Certificate;
 use crate::support::token::{SECRET, bearer, bearer_with};
-use crate::support::{Broker, BrokerBuilder, eventually, poll, shared, unique};
+use crate::support::{Broker, BrokerBuilder, Session, eventually, poll, shared, unique};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const OK: &str = "200 OK\r\nContent-Type: application/json";
@@ -279,6 +280,19 @@ fn end_user_sets_only_allowed_headers_and_cannot_send_a_second_request() {
     let values =
         ["Accept-Language", "Queen-Subject", "Connection"].map(|name| request.header(name));
     assert_eq!(values, ["it", "ada", "close"].map(Some));
+
+    let [first, second] = ["bob", "eve"].map(|user| {
+        let token = bearer_with(json!({"role": "end-user", "sub": user, "queen_scope": scope}));
+        let client = fixture.broker.plain_client().with_header("authorization", &token);
+        let mut session = Session::connect(client, json!({}));
+        let id = session.call(Frame::call(&fixture.queue, 1));
+        let request = fixture.receive();
+        let peer = request.socket.peer_addr().unwrap();
+        request.respond(OK, "1");
+        session.reply(id);
+        peer
+    });
+    assert_ne!(first, second, "end users share a connection");
 }
 
 #[test]

@@ -25,12 +25,15 @@ export function requestBody(payload, { headers, waitForResponder }) {
 
 const findHeader = (headers, name) => Object.entries(headers).find(([key]) => key.toLowerCase() === name)?.[1];
 
+// An end user chooses the value, and must not be able to make a nested call invalid.
+const findTraceHeader = (headers, name) => findHeader(headers, name)?.match(/^[ -~]{1,512}$/)?.[0];
+
 /** A call with its own `traceparent` may belong to another trace, so it gets no `tracestate`. */
 function withTraceContext(headers, parentHeaders) {
   const own = headers ?? {};
-  const traceparent = findHeader(parentHeaders, "traceparent");
+  const traceparent = findTraceHeader(parentHeaders, "traceparent");
   if (!traceparent || !isHeaders(own) || findHeader(own, "traceparent") !== undefined) return headers;
-  const tracestate = findHeader(own, "tracestate") === undefined && findHeader(parentHeaders, "tracestate");
+  const tracestate = findHeader(own, "tracestate") === undefined && findTraceHeader(parentHeaders, "tracestate");
   return tracestate ? { traceparent, tracestate, ...own } : { traceparent, ...own };
 }
 

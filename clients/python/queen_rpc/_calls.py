@@ -62,10 +62,16 @@ def request_body(payload, headers, flags):
     return encode_body(payload, headers, flags)
 
 
+def is_trace_value(value):
+    """An end user chooses the value, and must not be able to make a nested call invalid."""
+    return 0 < len(value) <= 512 and value.isascii() and value.isprintable()
+
+
 def with_trace_context(headers, parent_headers):
     """A call with its own `traceparent` may belong to another trace, so it gets no `tracestate`."""
     missing = {"traceparent", "tracestate"}.difference(map(str.lower, headers))
     trace = {name.lower(): value for name, value in parent_headers.items() if name.lower() in missing}
+    trace = {name: value for name, value in trace.items() if is_trace_value(value)}
     return {**trace, **headers} if "traceparent" in trace else headers
 
 

@@ -29,9 +29,16 @@ pub(crate) struct TraceContext(Arc<Headers>);
 
 impl TraceContext {
     pub(crate) fn of(headers: &Headers) -> Option<TraceContext> {
-        let mut trace =
-            Headers::from([("traceparent".into(), find(headers, "traceparent")?.clone())]);
-        trace.extend(find(headers, "tracestate").map(|state| ("tracestate".into(), state.clone())));
+        // An end user chooses the values, and must not be able to make a nested call invalid.
+        let valid = |name: &str| {
+            let value = find(headers, name).filter(|value| (1..=512).contains(&value.len()))?;
+            value
+                .bytes()
+                .all(|byte| matches!(byte, b' '..=b'~'))
+                .then(|| (name.into(), value.clone()))
+        };
+        let mut trace = Headers::from([valid("traceparent")?]);
+        trace.extend(valid("tracestate"));
         Some(TraceContext(Arc::new(trace)))
     }
 }

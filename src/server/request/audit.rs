@@ -67,6 +67,8 @@ impl AuditLog {
         let result = String::from_utf8_lossy(status.unwrap_or(b"unknown"));
         // A rejected body can be anything, such as a payload that was sent to the wrong route.
         let shows_body = !change.body.is_empty() && !result.starts_with('4');
+        // Padding could hide the queue's name in a body that was cut, but the response repeats it.
+        let response = response.filter(|_| change.body.len() >= UNBUDGETED_BYTES).map(bounded_text);
         // The logger quotes and escapes a `str`, but not a field with `%`.
         tracing::info!(
             target: "audit",
@@ -76,6 +78,7 @@ impl AuditLog {
             %result,
             request = change.request.as_str(),
             body = shows_body.then_some(change.body.as_str()),
+            response,
             "administrative change"
         );
     }

@@ -61,8 +61,9 @@ fn line_names_the_caller_and_cannot_be_forged() {
 fn change_is_logged_once_by_the_broker_that_receives_it() {
     let cluster = Cluster::<2>::start();
     let [leader, follower] = &cluster.brokers;
-    let remote = json!({"queue": name_with_owners(1, 2, 2), "options": {}}).to_string();
-    let large = remote.clone() + &" ".repeat(1 << 20);
+    let queue = name_with_owners(1, 2, 2);
+    let remote = json!({"queue": queue, "options": {}}).to_string();
+    let large = " ".repeat(1 << 20) + &remote;
     let changes = [
         ("POST", CONFIGURE, &*remote),
         ("POST", CONFIGURE, &*large),
@@ -78,6 +79,7 @@ fn change_is_logged_once_by_the_broker_that_receives_it() {
             let line = &audit_lines(broker, index + 1)[index];
             let expected = format!("result={status} request=\"{method} {target}\"");
             assert!(status < 300 && line.contains(&expected) && line.len() < 20_000, "{line}");
+            assert!(target != CONFIGURE || line.contains(&queue), "{line}");
         }
     }
 

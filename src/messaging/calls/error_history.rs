@@ -86,7 +86,7 @@ pub(super) struct ErrorHistory {
     pub(super) rate: FailureRate,
     pub(super) last_reply_at: MonoTime,
     last_failure_at: MonoTime,
-    /// The last end user whose call has failed, and when.
+    /// The last end user whose call has failed or was slow, and when.
     failed_user: Option<(Arc<str>, MonoTime)>,
     /// Set if the last call has failed. It is the first failure as an outlier, or else the latest.
     failing_since: Option<MonoTime>,
@@ -140,7 +140,7 @@ impl ErrorHistory {
 
     /// Records whose call has failed or was slow, and returns whether that counts. An end user can
     /// cause both, so it counts only if the same has happened to another since the last reply.
-    pub(super) fn attribute(&mut self, now: MonoTime, end_user: Option<&Arc<str>>) -> bool {
+    pub(super) fn record_caller(&mut self, now: MonoTime, end_user: Option<&Arc<str>>) -> bool {
         let Some(user) = end_user else {
             return true;
         };

@@ -16,6 +16,7 @@ use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, Request};
 use queen_auth::{Access, Action, Class};
+use queen_messaging::types::{WorkerReport, WorkerTotals};
 use queen_metrics::{CallOutcome, CallStats, CallTally, Interval, Percentiles, per_second};
 use queen_types::QueueClass;
 use queen_types::limits::NESTING_MAX;
@@ -251,7 +252,7 @@ fn worker_rows(service: &ServiceActivity, period_us: i64) -> Vec<WorkerRow> {
             worker.is_avoided,
             it.tally.failures,
             it.tally.cancelled,
-            it.handler_us.checked_div(it.handlers),
+            handler_mean_us(worker, it),
         ))
     });
     let rows = workers.into_iter().take(WORKERS_MAX).map(|(worker, recent)| WorkerRow {
@@ -265,9 +266,14 @@ fn worker_rows(service: &ServiceActivity, period_us: i64) -> Vec<WorkerRow> {
         rates: CallRates::new(recent.tally, period_us),
         calls: worker.totals.tally.calls,
         failures: worker.totals.tally.failures,
-        handler_mean_ms: recent.handler_us.checked_div(recent.handlers).map(|us| us as f64 / 1e3),
+        handler_mean_ms: handler_mean_us(worker, &recent).map(|us| us as f64 / 1e3),
     });
     rows.collect()
+}
+
+/// A slow worker gets few calls, so without recent ones this uses all of them.
+fn handler_mean_us(worker: &WorkerReport, recent: &WorkerTotals) -> Option<u64> {
+    [recent, &worker.totals].iter().find_map(|it| it.handler_us.checked_div(it.handlers))
 }
 
 fn points(history: Option<&CallHistory>, interval: Interval, now_us: i64) -> Vec<CallPoint> {

@@ -23,8 +23,6 @@ pub struct StopGate {
     signal: MonoTime,
     /// The longest timeout of a short call.
     short_timeout_ms: u64,
-    /// A long call must time out by then.
-    long_deadline: MonoTime,
     stage: Stage,
     stage_deadline: MonoTime,
     closed_services: HashSet<(TenantId, Arc<str>)>,
@@ -33,7 +31,8 @@ pub struct StopGate {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Lasts while there are long calls, or calls from before the signal.
+    /// Lasts while there are long calls, or calls from before the signal. A new long call must time
+    /// out no later than one of those, so that steady load cannot prolong this stage.
     Serving,
     /// Short calls still start, unless their service is closed.
     Closing,
@@ -45,7 +44,8 @@ enum Stage {
 /// Summarizes the calls of a shard's clients. It may include calls that have just ended.
 #[derive(Clone, Copy, Debug)]
 struct ShardCalls {
-    keeps_serving: bool,
+    /// The latest deadline of a call for which [`Stage::Serving`] lasts.
+    serves_until: Option<MonoTime>,
     /// The start of the oldest call that is not long.
     oldest: MonoTime,
 }
@@ -54,35 +54,33 @@ struct ShardCalls {
 pub(super) struct GatedCall<'a> {
     pub(super) service: &'a QueueAddress,
     pub(super) started_at: MonoTime,
-    pub(super) timeout_ms: u64,
+    pub(super) deadline: MonoTime,
     pub(super) is_nested: bool,
 }
 
 impl StopGate {
-    /// `last_deadline` is the latest deadline of a call from before `signal`. Services begin to
-    /// close at `serving_end` at the latest.
+    /// Services begin to close at `serving_end` at the latest.
     pub fn new(
         shards: usize,
         signal: MonoTime,
-        last_deadline: MonoTime,
         serving_end: MonoTime,
         short_timeout_ms: u64,
     ) -> StopGate {
+        let unknown = ShardCalls { serves_until: Some(serving_end), oldest: MonoTime::ZERO };
         StopGate {
             signal,
             short_timeout_ms,
-            long_deadline: last_deadline.min(serving_end),
             stage: Stage::Serving,
             stage_deadline: serving_end,
             closed_services: HashSet::new(),
-            shards: vec![ShardCalls { keeps_serving: true, oldest: MonoTime::ZERO }; shards],
+            shards: vec![unknown; shards],
         }
     }
 
     /// Begins the next stage if that is due. Returns whether the workers can be expelled.
     pub fn advance(&mut self, now: MonoTime) -> bool {
         let is_complete = self.shards.iter().all(|shard| match self.stage {
-            Stage::Serving => !shard.keeps_serving,
+            Stage::Serving => shard.serves_until.is_none(),
             _ => shard.oldest == MonoTime::NEVER,
         });
         if is_complete || self.stage_deadline <= now {
@@ -111,7 +109,8 @@ impl StopGate {
         match self.stage {
             _ if call.is_nested => true,
             Stage::Serving if self.is_long(call) => {
-                call.started_at.after_ms(call.timeout_ms) <= self.long_deadline
+                call.deadline <= self.stage_deadline
+                    && self.shards.iter().any(|shard| Some(call.deadline) <= shard.serves_until)
             }
             Stage::Serving => true,
             Stage::Closing => {
@@ -129,7 +128,9 @@ impl StopGate {
     fn add(&mut self, shard: usize, call: GatedCall<'_>) {
         let is_long = self.is_long(call);
         let calls = &mut self.shards[shard];
-        calls.keeps_serving |= is_long || call.started_at <= self.signal;
+        if is_long || call.started_at <= self.signal {
+            calls.serves_until = calls.serves_until.max(Some(call.deadline));
+        }
         if !is_long {
             calls.oldest = calls.oldest.min(call.started_at);
         }
@@ -137,7 +138,7 @@ impl StopGate {
 
     /// Replaces the calls of a shard, and closes a service if one of them is the broker's oldest.
     pub(super) fn update(&mut self, shard: usize, calls: &[GatedCall<'_>]) {
-        self.shards[shard] = ShardCalls { keeps_serving: false, oldest: MonoTime::NEVER };
+        self.shards[shard] = ShardCalls { serves_until: None, oldest: MonoTime::NEVER };
         calls.iter().for_each(|&call| self.add(shard, call));
         let oldest = self.shards.iter().map(|shard| shard.oldest).min();
         if self.stage == Stage::Closing
@@ -149,7 +150,7 @@ impl StopGate {
 
     /// A nested call normally ends with its handler, whatever its own timeout.
     fn is_long(&self, call: GatedCall<'_>) -> bool {
-        call.timeout_ms > self.short_timeout_ms && !call.is_nested
+        call.deadline > call.started_at.after_ms(self.short_timeout_ms) && !call.is_nested
     }
 }
 
@@ -162,15 +163,27 @@ mod tests {
     }
 
     fn call(service: &QueueAddress, start_ms: u64) -> GatedCall<'_> {
-        GatedCall { service, started_at: at(start_ms), timeout_ms: 5_000, is_nested: false }
+        let (started_at, deadline) = (at(start_ms), at(start_ms + 5_000));
+        GatedCall { service, started_at, deadline, is_nested: false }
     }
 
     /// Returns a gate of two shards whose services have begun to close at 1 ms.
     fn closing() -> (StopGate, [QueueAddress; 2]) {
-        let mut gate = StopGate::new(2, at(0), at(0), at(65_000), 5_000);
+        let mut gate = StopGate::new(2, at(0), at(65_000), 5_000);
         (0..2).for_each(|shard| gate.update(shard, &[]));
         assert!(!gate.advance(at(1)));
         (gate, ["outer", "inner"].map(|name| QueueAddress::new(TenantId::DEFAULT, name)))
+    }
+
+    #[test]
+    fn long_call_starts_only_while_a_longer_one_is_in_progress() {
+        let gate = &mut StopGate::new(1, at(0), at(65_000), 5_000);
+        let service = &QueueAddress::new(TenantId::DEFAULT, "q");
+        let long = |ms| GatedCall { deadline: at(ms + 20_000), ..call(service, ms) };
+        gate.update(0, &[GatedCall { deadline: at(60_000), ..long(0) }]);
+        assert!(gate.admit(0, long(1)));
+        gate.update(0, &[long(1)]);
+        assert!(!gate.admit(0, long(2)) && gate.admit(0, call(service, 2)));
     }
 
     #[test]
@@ -192,7 +205,7 @@ mod tests {
     fn endless_chain_of_nested_calls_does_not_prevent_the_end() {
         let (gate, [outer, inner]) = &mut closing();
         let end_ms = (2..65_000).find(|&ms| {
-            let nested = GatedCall { is_nested: true, timeout_ms: 60_000, ..call(inner, ms) };
+            let nested = GatedCall { is_nested: true, deadline: at(600_000), ..call(inner, ms) };
             assert!(gate.admit(0, nested));
             assert_eq!(gate.allows(call(outer, ms)), ms <= 1_001);
             gate.update(0, &[nested]);

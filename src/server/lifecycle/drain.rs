@@ -9,7 +9,7 @@
 //!
 //! Only calls get the whole drain timeout. Clients without one get [`limits::DRAIN_IDLE_MS`].
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Once, OnceLock};
 use std::thread;
 use std::time::Duration;
@@ -31,12 +31,9 @@ pub(crate) struct Drain {
     cores: usize,
     timeout_ms: u64,
     shutdown: Arc<ShutdownToken>,
-    /// The latest deadline of a call from before the signal. Final once `signal_seen` is open.
-    last_deadline_us: AtomicU64,
-    /// Set once `signal_seen` is open.
+    /// Set by the first core that sees the signal.
     gate: OnceLock<Arc<Mutex<StopGate>>>,
     wait_logged: Once,
-    signal_seen: Barrier,
     calls_ended: Barrier,
     connections_closed: Barrier,
     input_ended: Barrier,
@@ -50,10 +47,8 @@ impl Drain {
             cores,
             timeout_ms,
             shutdown,
-            last_deadline_us: AtomicU64::new(0),
             gate: OnceLock::new(),
             wait_logged: Once::new(),
-            signal_seen: barrier(),
             calls_ended: barrier(),
             connections_closed: barrier(),
             input_ended: barrier(),
@@ -118,26 +113,17 @@ impl Drain {
 
     async fn serve_until_shutdown(&self, handler: &RequestHandler) {
         let signal = runtime::now();
-        if let Some(deadline) = handler.event_loop.core().messaging_ref().last_call_deadline() {
-            self.last_deadline_us.fetch_max(deadline.as_us(), Ordering::SeqCst);
-        }
-        self.signal_seen.arrive();
-        let is_cancelled = || self.shutdown.is_cancelled();
-        wait_until(MonoTime::NEVER, || self.signal_seen.is_open() || is_cancelled()).await;
-
-        let last_deadline = MonoTime::from_us(self.last_deadline_us.load(Ordering::SeqCst));
         let gate = self.gate.get_or_init(|| {
             // The margin lets the last short calls finish even if an earlier call does not.
             let end = signal.after_ms(self.timeout_ms - self.margin_ms());
-            let gate = StopGate::new(self.cores, signal, last_deadline, end, self.margin_ms());
-            Arc::new(Mutex::new(gate))
+            Arc::new(Mutex::new(StopGate::new(self.cores, signal, end, self.margin_ms())))
         });
-        if last_deadline > signal || handler.sessions.have_calls() {
+        if !handler.calls.is_empty() || handler.sessions.have_calls() {
             self.log_wait();
         }
 
         let has_peers = || handler.registry.placement().peers().next().is_some();
-        while !is_cancelled() {
+        while !self.shutdown.is_cancelled() {
             if !has_peers() {
                 handler.with_messaging(|messaging, _| messaging.apply_stop_gate(gate));
             }
@@ -151,7 +137,7 @@ impl Drain {
     fn log_wait(&self) {
         self.wait_logged.call_once(|| {
             tracing::info!(
-                "waiting up to {:?} for the calls in progress; send the signal again to exit at once",
+                "waiting up to {:?} for the calls in progress; press Ctrl-C to exit at once",
                 Duration::from_millis(self.timeout_ms)
             );
         });
@@ -183,17 +169,9 @@ struct Barrier {
 }
 
 impl Barrier {
-    fn arrive(&self) {
-        self.missing.fetch_sub(1, Ordering::SeqCst);
-    }
-
-    fn is_open(&self) -> bool {
-        self.missing.load(Ordering::SeqCst) == 0
-    }
-
     async fn wait(&self, deadline: MonoTime) {
-        self.arrive();
-        wait_until(deadline, || self.is_open()).await;
+        self.missing.fetch_sub(1, Ordering::SeqCst);
+        wait_until(deadline, || self.missing.load(Ordering::SeqCst) == 0).await;
     }
 }
 

@@ -187,7 +187,7 @@ fn call_that_races_with_the_reset_of_its_worker_goes_to_another() {
     });
 }
 
-const WAIT_LOG: &str = "send the signal again";
+const WAIT_LOG: &str = "for the calls in progress";
 
 /// Returns a stopping broker, and the caller, the worker and the call that it waits for.
 fn stop_during_call(drain_timeout: &str, timeout_ms: u32) -> (Broker, Session, Session, Frame) {
@@ -198,7 +198,6 @@ fn stop_during_call(drain_timeout: &str, timeout_ms: u32) -> (Broker, Session, S
     caller.call(Frame::call("q", 0).with_timeout_ms(timeout_ms));
     let call = worker.next_call();
     broker.send_sigterm();
-    // Every core has seen the signal by then.
     eventually("the wait is logged", || broker.output().contains(WAIT_LOG));
     (broker, caller, worker, call)
 }

@@ -15,17 +15,21 @@ use crate::types::QueueAddress;
 use queen_types::{MonoTime, TenantId};
 
 /// The longest duration of [`Stage::Closing`]. The callers of closed services wait meanwhile.
-const CLOSING_MS_MAX: u64 = 1_000;
+const CLOSING_MS_MAX: u64 = 2_000;
 
 /// Shared by all shards.
 #[derive(Debug)]
 pub struct StopGate {
+    /// The time of the signal, or of the last return to [`Stage::Serving`].
     signal: MonoTime,
+    serving_end: MonoTime,
     /// The longest timeout of a short call.
     short_timeout_ms: u64,
     stage: Stage,
     stage_deadline: MonoTime,
     closed_services: HashSet<(TenantId, Arc<str>)>,
+    /// A nested call has outlived its handler, and may outlast [`Stage::Closed`].
+    has_orphan: bool,
     shards: Vec<ShardCalls>,
 }
 
@@ -58,6 +62,12 @@ pub(super) struct GatedCall<'a> {
     pub(super) is_nested: bool,
 }
 
+impl GatedCall<'_> {
+    fn has_long_timeout(self, short_timeout_ms: u64) -> bool {
+        self.deadline > self.started_at.after_ms(short_timeout_ms)
+    }
+}
+
 impl StopGate {
     /// Services begin to close at `serving_end` at the latest.
     pub fn new(
@@ -69,16 +79,22 @@ impl StopGate {
         let unknown = ShardCalls { serves_until: Some(serving_end), oldest: MonoTime::ZERO };
         StopGate {
             signal,
+            serving_end,
             short_timeout_ms,
             stage: Stage::Serving,
             stage_deadline: serving_end,
             closed_services: HashSet::new(),
+            has_orphan: false,
             shards: vec![unknown; shards],
         }
     }
 
     /// Begins the next stage if that is due. Returns whether the workers can be expelled.
     pub fn advance(&mut self, now: MonoTime) -> bool {
+        if self.has_orphan && now < self.serving_end {
+            // The broker will wait for that call, so it serves the other callers meanwhile.
+            *self = StopGate::new(self.shards.len(), now, self.serving_end, self.short_timeout_ms);
+        }
         let is_complete = self.shards.iter().all(|shard| match self.stage {
             Stage::Serving => shard.serves_until.is_none(),
             _ => shard.oldest == MonoTime::NEVER,
@@ -141,16 +157,19 @@ impl StopGate {
         self.shards[shard] = ShardCalls { serves_until: None, oldest: MonoTime::NEVER };
         calls.iter().for_each(|&call| self.add(shard, call));
         let oldest = self.shards.iter().map(|shard| shard.oldest).min();
-        if self.stage == Stage::Closing
-            && let Some(call) = calls.iter().find(|call| Some(call.started_at) == oldest)
-        {
+        let Some(call) = calls.iter().find(|call| Some(call.started_at) == oldest) else {
+            return;
+        };
+        if self.stage == Stage::Closing {
             self.closed_services.insert((call.service.tenant, Arc::clone(&call.service.name)));
+        } else if self.stage == Stage::Closed {
+            self.has_orphan |= call.is_nested && call.has_long_timeout(self.short_timeout_ms);
         }
     }
 
     /// A nested call normally ends with its handler, whatever its own timeout.
     fn is_long(&self, call: GatedCall<'_>) -> bool {
-        call.deadline > call.started_at.after_ms(self.short_timeout_ms) && !call.is_nested
+        call.has_long_timeout(self.short_timeout_ms) && !call.is_nested
     }
 }
 
@@ -202,15 +221,28 @@ mod tests {
     }
 
     #[test]
+    fn services_open_again_while_a_nested_call_outlives_its_handler() {
+        let (gate, [outer, inner]) = &mut closing();
+        let orphan = GatedCall { is_nested: true, deadline: at(600_000), ..call(inner, 2) };
+        let end_ms = (2..600_000).find(|&ms| {
+            gate.update(0, &[orphan]);
+            gate.update(1, &[]);
+            assert!(gate.allows(call(outer, ms)) || !(2_010..65_000).contains(&ms));
+            gate.advance(at(ms))
+        });
+        assert_eq!(end_ms, Some(72_000));
+    }
+
+    #[test]
     fn endless_chain_of_nested_calls_does_not_prevent_the_end() {
         let (gate, [outer, inner]) = &mut closing();
         let end_ms = (2..65_000).find(|&ms| {
-            let nested = GatedCall { is_nested: true, deadline: at(600_000), ..call(inner, ms) };
+            let nested = GatedCall { is_nested: true, ..call(inner, ms) };
             assert!(gate.admit(0, nested));
-            assert_eq!(gate.allows(call(outer, ms)), ms <= 1_001);
+            assert_eq!(gate.allows(call(outer, ms)), ms <= 2_001);
             gate.update(0, &[nested]);
             gate.advance(at(ms))
         });
-        assert_eq!(end_ms, Some(6_001));
+        assert_eq!(end_ms, Some(7_001));
     }
 }

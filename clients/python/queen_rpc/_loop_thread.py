@@ -59,11 +59,11 @@ class LoopThread:
 
     def run(self, coroutine, timeout=None):
         """Returns the result. The timeout, or an interruption such as KeyboardInterrupt, cancels the coroutine."""
-        is_wanted, has_started = True, False
+        is_wanted, task = True, None
 
         async def run_if_wanted():
-            nonlocal has_started
-            has_started = True
+            nonlocal task
+            task = asyncio.current_task()
             if is_wanted:
                 return await coroutine
             coroutine.close()
@@ -74,14 +74,16 @@ class LoopThread:
         except Exception:
             coroutine.close()
             raise
-        try:
+        else:
             if self.wait(future, timeout):
                 return future.result()
             raise QueenError(*STALLED.args)
         finally:
             is_wanted = False
-            if has_started:  # Otherwise the task could take its first step, and send, before it is cancelled.
-                future.cancel()
+            # An interruption can arrive before the future has been returned.
+            if task and not task.done():
+                with suppress(RuntimeError):  # The loop is closed.
+                    self.loop.call_soon_threadsafe(task.cancel)
 
     def run_close(self, coroutine, timeout):
         """The coroutine continues after the timeout. Does nothing if the loop has stopped."""

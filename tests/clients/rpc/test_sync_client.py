@@ -1,5 +1,6 @@
 """Tests SyncClient, with the fixtures of docs/guides/testing.md."""
 
+import asyncio
 import multiprocessing
 import os
 import queue
@@ -120,6 +121,26 @@ def test_leaving_or_interrupting_a_call_cancels_its_handler(client):
     with pytest.raises(KeyboardInterrupt):
         client.request("one", None, 600)
     assert cancelled.acquire(timeout=LONG)
+
+
+def test_interruption_just_after_a_call_is_submitted_cancels_it(client, monkeypatch):
+    contexts, submit = [], asyncio.run_coroutine_threadsafe
+
+    def hang(_, context):
+        contexts.append(context)
+        eventually(lambda: context.cancelled)
+
+    def submit_and_interrupt(*arguments):
+        monkeypatch.undo()
+        submit(*arguments)
+        eventually(lambda: contexts)
+        raise KeyboardInterrupt
+
+    client.serve("early", hang, concurrency=1)
+    monkeypatch.setattr(asyncio, "run_coroutine_threadsafe", submit_and_interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        client.request("early", None, 600)
+    eventually(lambda: contexts[0].cancelled)
 
 
 def test_subscriptions_and_watches_are_iterators(client):

@@ -18,6 +18,10 @@ const OVERFLOW_RETAINED_FRAMES: usize = 64;
 /// The frames that a sleeping core may leave in a channel, so that it stays almost empty.
 const QUIET_FRAMES_MAX: usize = 16;
 
+/// The replies from one sender after which a request goes first. A core that took only replies would
+/// look stalled to that sender.
+const REPLY_RUN_MAX: u8 = 8;
+
 // Channel kinds, used as array indices.
 const REQUESTS: usize = 0;
 const REPLIES: usize = 1;
@@ -44,6 +48,8 @@ pub struct MeshEndpoint<T> {
     inbound: [Vec<Consumer<T>>; 2],
     /// Round-robin position for [`Self::receive`].
     next_sender: u16,
+    /// By sender, the replies received since its requests were last checked.
+    reply_runs: [u8; CORES_MAX as usize],
     /// Bitmask of the cores whose channels may have frames. Idle channels are never scanned.
     senders: u64,
     /// Bitmask of the cores sent to since the last [`Self::take_wakeups`].
@@ -101,6 +107,7 @@ impl<T> MeshEndpoint<T> {
             outbound: Default::default(),
             inbound: Default::default(),
             next_sender: 0,
+            reply_runs: [0; _],
             senders: 0,
             pushed: 0,
             popped: [0; 2],
@@ -276,10 +283,13 @@ impl<T> MeshEndpoint<T> {
         None
     }
 
-    /// Returns the next frame from one sender. Replies take priority over requests.
+    /// Returns the next frame from one sender. Replies usually take priority over requests.
     pub fn receive_from(&mut self, from: u16) -> Option<T> {
-        for kind in [REPLIES, REQUESTS] {
+        let run = &mut self.reply_runs[usize::from(from)];
+        let kinds = if *run < REPLY_RUN_MAX { [REPLIES, REQUESTS] } else { [REQUESTS, REPLIES] };
+        for kind in kinds {
             if let Ok(frame) = self.inbound[kind][usize::from(from)].pop() {
+                *run = if kind == kinds[0] && kind == REPLIES { *run + 1 } else { 0 };
                 self.popped[kind] |= 1 << from;
                 return Some(frame);
             }

@@ -395,3 +395,14 @@ fn random_schedules_deliver_all_frames() {
         assert!(nodes.iter().all(TestCore::is_done), "seed {seed}: lost wake-up");
     }
 }
+
+#[test]
+fn steady_replies_do_not_starve_requests() {
+    let [mut sender, mut receiver] = mesh(2, 1, 1).try_into().unwrap();
+    sender.send(1, "request");
+    let position = (0..100).position(|_| {
+        sender.reply(1, "reply");
+        receiver.receive() == Some((0, "request"))
+    });
+    assert_eq!(position, Some(8));
+}

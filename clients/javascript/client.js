@@ -6,6 +6,7 @@ import { Connection } from "./connection.js";
 import { Subscription } from "./consumers.js";
 import { QueenError, closedError } from "./errors.js";
 import { MemberWatch, toMember } from "./members.js";
+import { BOOLEAN, CALL_OPTIONS, COUNT, DURATION, FUNCTION, OBJECT, STRING, check, checkOptions } from "./options.js";
 import { platform } from "./platform.js";
 import { Service, isInHandlerOf } from "./service.js";
 import { StreamRequest } from "./streams.js";
@@ -19,13 +20,6 @@ const CONCURRENCY_REQUIRED =
   "(such as the size of a database pool, or 1 for CPU-bound work), " +
   "so that further calls wait at the broker, where they can be shed";
 
-const ofType = (type) => ({ expected: `a ${type}`, accepts: (value) => typeof value === type });
-const STRING = ofType("string");
-const BOOLEAN = ofType("boolean");
-const FUNCTION = ofType("function");
-const OBJECT = { ...ofType("object"), expected: "an object" };
-const DURATION = { expected: "a number", accepts: (ms) => typeof ms === "number" && !Number.isNaN(ms) };
-const COUNT = { expected: "a positive integer", accepts: (n) => Number.isSafeInteger(n) && n > 0 };
 const TOKEN = {
   expected: "a string or a function",
   accepts: (token) => STRING.accepts(token) || FUNCTION.accepts(token),
@@ -44,7 +38,6 @@ const CLIENT_OPTIONS = {
   onDisconnected: FUNCTION,
 };
 const CLOSE_OPTIONS = { timeoutMs: DURATION };
-const CALL_OPTIONS = { timeoutMs: DURATION, signal: OBJECT };
 const BROADCAST_OPTIONS = { ...CALL_OPTIONS, headers: OBJECT };
 const REQUEST_OPTIONS = { ...BROADCAST_OPTIONS, waitForResponder: BOOLEAN };
 const PUBLISH_OPTIONS = { ...CALL_OPTIONS, ttlMs: DURATION };
@@ -56,21 +49,6 @@ const SERVE_OPTIONS = {
   abandonAfterMs: DURATION,
 };
 const SUBSCRIBE_OPTIONS = { ...START_OPTIONS, onGap: FUNCTION, withSubject: BOOLEAN };
-
-function check(name, value, { expected, accepts }) {
-  if (!accepts(value)) throw new TypeError(`${name} must be ${expected}`);
-}
-
-function checkOptions(options, known) {
-  check("the options", options, OBJECT);
-  for (const name in options) {
-    const type = known[name];
-    if (!type?.accepts) {
-      throw new TypeError(`unknown option "${name}"; expected ${Object.keys(known).join(", ")}`);
-    }
-    if ((options[name] ?? null) !== null) check(name, options[name], type);
-  }
-}
 
 /** Returns the URLs and options of a client that has no URL in code. */
 function fromEnvironment(options) {

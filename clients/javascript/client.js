@@ -1,17 +1,23 @@
-// Request/reply and publish/subscribe with queen's services and topics. index.d.ts documents the API.
+// A client for queen's calls, topics, queues and jobs. index.d.ts documents the API.
 // This is the entry point for browsers, so it and its imports use no module of Node.js or npm.
 
 import { Broadcast, Call, Calls, HandlerScope, MembersPage, Publish, requestBody } from "./calls.js";
 import { Connection } from "./connection.js";
 import { Subscription } from "./consumers.js";
 import { QueenError, closedError } from "./errors.js";
+import { Http, segment } from "./http.js";
 import { MemberWatch, toMember } from "./members.js";
 import { BOOLEAN, CALL_OPTIONS, COUNT, DURATION, FUNCTION, OBJECT, STRING, check, checkOptions } from "./options.js";
+import { checkReceived } from "./payloads.js";
 import { platform } from "./platform.js";
 import { Service, isInHandlerOf } from "./service.js";
+import { ephemeralQueues, keyValueStore } from "./stores.js";
 import { StreamRequest } from "./streams.js";
+import { Job, Transaction, commit, encodePush, encodeTimer, toWrite } from "./transactions.js";
+import { DurableWorker, EphemeralWorker } from "./workers.js";
 
 export { ApplicationError, GapError, QueenError } from "./errors.js";
+export { EphemeralJob, Job, Transaction } from "./transactions.js";
 
 const DEFAULT_URL = "http://127.0.0.1:6632";
 const CLOSE_TIMEOUT_MS = 70_000;
@@ -48,6 +54,7 @@ const SERVE_OPTIONS = {
   broadcast: BOOLEAN,
   abandonAfterMs: DURATION,
 };
+const WORK_OPTIONS = { concurrency: COUNT, group: STRING, signal: OBJECT };
 const SUBSCRIBE_OPTIONS = { ...START_OPTIONS, onGap: FUNCTION, withSubject: BOOLEAN };
 
 /** Returns the URLs and options of a client that has no URL in code. */
@@ -68,6 +75,7 @@ async function closeWith(close, consumers, options = {}) {
 export class Client {
   #connection;
   #calls;
+  #http;
   /** Includes those that are closing. */
   #consumers = new Set();
   #isClosing = false;
@@ -83,6 +91,9 @@ export class Client {
     if (urls === undefined) [urls, options] = fromEnvironment(options);
     this.#connection = new Connection(urls, options, (error) => this.#onRejected(error));
     this.#calls = new Calls(this.#connection);
+    this.#http = new Http(this.#connection);
+    this.kv = keyValueStore(this.#http);
+    this.ephemeral = ephemeralQueues(this.#http, (...args) => this.#work(EphemeralWorker, WORK_OPTIONS, ...args));
   }
 
   setToken(token) {
@@ -153,6 +164,54 @@ export class Client {
     return Object.defineProperty(iterator, "members", { get: () => [...watch.members.values()] });
   }
 
+  async push(queue, payload, options) {
+    const items = [encodePush(toWrite("push", { queue, payload }, options, CALL_OPTIONS))];
+    return (await this.#http.send("POST", "/api/v1/push", { items }, { ...options, canResend: true }))[0];
+  }
+
+  async pushMany(queue, messages, options = {}) {
+    checkOptions(options, CALL_OPTIONS);
+    const encode = (item) =>
+      encodePush(toWrite("push", { queue, payload: item.payload }, item, { payload: JSON_VALUE }));
+    const items = [...messages].map(encode);
+    return items.length ? this.#http.send("POST", "/api/v1/push", { items }, { ...options, canResend: true }) : [];
+  }
+
+  async configure(queue, queueOptions, options = {}) {
+    checkOptions(options, CALL_OPTIONS);
+    const body = { queue, options: queueOptions };
+    return this.#http.send("POST", "/api/v1/configure", body, { ...options, canResend: true });
+  }
+
+  async schedule(queue, payload, options) {
+    const timer = encodeTimer(toWrite("schedule", { queue, payload }, options, CALL_OPTIONS));
+    return (await this.#http.send("POST", "/api/v1/timers", [timer], options)).results[0];
+  }
+
+  async cancelTimer(queue, key, options) {
+    const path = `/api/v1/timers/${segment(queue)}/${segment(key)}`;
+    return (await this.http("DELETE", path, null, options)).status === "cancelled";
+  }
+
+  async commit(transaction, options = {}) {
+    checkOptions(options, CALL_OPTIONS);
+    if (!(transaction instanceof Transaction)) throw new TypeError("expected a Transaction");
+    if (transaction instanceof Job) throw new TypeError("a job is committed when its handler returns");
+    return !transaction.writes.length || commit(this.#http, transaction.writes, [], options);
+  }
+
+  work(queue, handler, options) {
+    return this.#work(DurableWorker, { ...WORK_OPTIONS, leaseMs: COUNT }, queue, handler, options);
+  }
+
+  async http(method, path, body = null, options = {}) {
+    checkOptions(options, { ...CALL_OPTIONS, query: OBJECT });
+    if (!path?.startsWith("/")) throw new TypeError('the path must start with "/", as in /api/v1/dlq');
+    method = method.toUpperCase();
+    const canResend = method === "GET" && !/^\/api\/v1(\/ephemeral)?\/pop\b/.test(path);
+    return checkReceived(await this.#http.send(method, path, body, { ...options, canResend }));
+  }
+
   async run(options = {}) {
     checkOptions(options, CLOSE_OPTIONS);
     this.#stopRun = () => this.close(options);
@@ -184,6 +243,15 @@ export class Client {
       const call = new Call(service, requestBody(payload, completed), completed, returnsHeaders);
       this.#calls.start(call, resolve, reject);
     });
+  }
+
+  async #work(Worker, knownOptions, queue, handler, options = {}) {
+    check("the handler", handler, FUNCTION);
+    checkOptions(options, knownOptions);
+    check("the option concurrency", options.concurrency, COUNT);
+    const worker = new Worker(this.#http, queue, handler, options);
+    const close = await this.#start(worker, options.signal);
+    return { close: (options) => closeWith(close, [worker], options) };
   }
 
   async #iterate(feed, signal) {
@@ -224,6 +292,7 @@ export class Client {
     const deadline = performance.now() + timeoutMs;
     await Promise.all([...this.#consumers].map((consumer) => consumer.close(timeoutMs)));
     await this.#calls.close(deadline - performance.now());
+    await this.#http.close(deadline - performance.now());
     await this.#connection.close();
     this.#onClosed();
   }

@@ -8,8 +8,8 @@ import { TokenSource } from "./tokens.js";
 
 const CLOSE_STEP_TIMEOUT_MS = 3000;
 // The limit for opening a session starts short, so that the next broker is tried soon.
-const CONNECT_TIMEOUT_MIN_MS = 2000;
-const CONNECT_TIMEOUT_MAX_MS = 32_000;
+export const CONNECT_TIMEOUT_MIN_MS = 2000;
+export const CONNECT_TIMEOUT_MAX_MS = 32_000;
 
 function shuffle(items) {
   for (let index = items.length - 1; index > 0; index--) {
@@ -18,13 +18,13 @@ function shuffle(items) {
   }
 }
 
-/** Returns the URL of a broker's sessions, the proxy for it, and its position in the list. */
+/** Returns the URLs of a broker and its sessions, the proxy for it, and its position in the list. */
 function toBroker(text, position) {
   const base = new URL(text);
   if (/^https?:$/.test(base.protocol)) {
-    const path = `${base.pathname.replace(/\/$/, "")}/api/v1/ephemeral/session`;
-    const url = base.origin.replace("http", "ws") + path;
-    return { url, proxy: platform.selectProxy(base), position };
+    const httpUrl = base.origin + base.pathname.replace(/\/$/, "");
+    const url = `${httpUrl.replace("http", "ws")}/api/v1/ephemeral/session`;
+    return { httpUrl, url, proxy: platform.selectProxy(base), position };
   }
   throw new TypeError(`expected a URL such as http://127.0.0.1:6632, got "${text}"`);
 }
@@ -49,14 +49,12 @@ export class Connection {
   #attempt = null;
   #isClosed = false;
   #index = 0;
-  #brokers;
   /** Of the last attempt that succeeded or timed out. */
   #connectDurationMs = 0;
   #settings;
   /** Set if the application has a callback for tokens. */
   #tokens = null;
   #callbacks;
-  #onRejected;
   #listener = {
     onPing: () => this.#renewIfDue(),
     onRetired: (session) => this.#onRetired(session),
@@ -65,12 +63,12 @@ export class Connection {
 
   /** `onRejected` receives the error of a broker that rejects `connect`. */
   constructor(urls, { token, tenant, name, tls, shuffleUrls, ...callbacks }, onRejected) {
-    this.#brokers = [urls].flat().map(toBroker);
-    if (!this.#brokers.length) throw new TypeError("expected at least one URL");
-    if (shuffleUrls ?? true) shuffle(this.#brokers);
+    this.brokers = [urls].flat().map(toBroker);
+    if (!this.brokers.length) throw new TypeError("expected at least one URL");
+    if (shuffleUrls ?? true) shuffle(this.brokers);
     this.#settings = { tenant: tenant || undefined, name, tls };
     this.#callbacks = callbacks;
-    this.#onRejected = onRejected;
+    this.onRejected = onRejected;
     if (typeof token !== "function") this.setToken(token);
     else this.#tokens = new TokenSource(token, (next) => this.setToken(next));
   }
@@ -98,6 +96,26 @@ export class Connection {
           if (session === this.session) this.report(error);
         },
       );
+    }
+  }
+
+  /** Calls `send` with the settings, and again if it fails with a token that can be replaced. */
+  async withToken(send, rejectedToken) {
+    if (this.#settings.token === rejectedToken) {
+      await this.#tokens?.refresh();
+      if (this.#tokens?.error) throw this.#tokens.error;
+    }
+    this.#renewIfDue();
+    const { token } = this.#settings;
+    try {
+      const response = await send(this.#settings);
+      if (!this.#tokens?.error) this.#tokens?.onAccepted();
+      return response;
+    } catch (error) {
+      if (error.status !== 401) throw error;
+      if (token === this.#settings.token) this.#tokens?.onRejected();
+      if (token === this.#settings.token && !this.#tokens?.isChanging) throw error;
+      return this.withToken(send, token);
     }
   }
 
@@ -170,18 +188,18 @@ export class Connection {
     let mismatch = null;
     const doubledMs = Math.min(2 * this.#connectDurationMs, CONNECT_TIMEOUT_MAX_MS);
     const timeoutMs = Math.max(doubledMs, CONNECT_TIMEOUT_MIN_MS);
-    for (let remaining = this.#brokers.length; remaining > 0 && !this.#isClosed; remaining--) {
+    for (let remaining = this.brokers.length; remaining > 0 && !this.#isClosed; remaining--) {
       const settings = this.#settings;
       const startedAt = performance.now();
       let session;
       try {
-        session = new Session(this.#brokers[this.#index], settings, timeoutMs, this.#listener);
+        session = new Session(this.brokers[this.#index], settings, timeoutMs, this.#listener);
         this.#sessions.add(session);
         await session.connected;
         this.#connectDurationMs = performance.now() - startedAt;
         if (!session.acceptsWork) throw new QueenError("unavailable", `${session.host} is stopping`);
         if (!session.isDetached) return this.#use(session, settings);
-        detached[this.#brokers[this.#index].position] = { session, settings, index: this.#index };
+        detached[this.brokers[this.#index].position] = { session, settings, index: this.#index };
         this.#skipBroker();
       } catch (error) {
         session?.retire();
@@ -216,14 +234,14 @@ export class Connection {
     const consumers = [...this.consumers];
     const failing = isRefusal(error) ? consumers.filter((consumer) => consumer.starting) : [];
     for (const consumer of failing) consumer.starting.reject(error);
-    if (isRefusal(error)) this.#onRejected(error);
+    if (isRefusal(error)) this.onRejected(error);
     const isNew = error.code !== this.lastError?.code;
     if (isNew && consumers.length > failing.length) this.report(error);
     this.lastError = error;
   }
 
   #skipBroker() {
-    this.#index = (this.#index + 1) % this.#brokers.length;
+    this.#index = (this.#index + 1) % this.brokers.length;
   }
 
   #onRetired(session, error) {

@@ -25,7 +25,7 @@ export interface ClientOptions {
 }
 
 export interface CallOptions {
-  /** Default: 5000. */
+  /** Default: 5000, or 10000 for all attempts of an operation on queues, keys or timers. */
   timeoutMs?: number;
   /** Withdraws the call or cancels its handler. The call rejects with the signal's reason. */
   signal?: AbortSignal;
@@ -151,6 +151,88 @@ export interface Subscription<T> extends AsyncIterableIterator<T> {
   close(): Promise<void>;
 }
 
+export interface PushOptions {
+  /** The jobs of one partition run one at a time, in order. Default: `Default`. */
+  partition?: string;
+  /** The idempotency key, within the partition and the queue's deduplication window. Default: a random one. */
+  key?: string;
+  ttlMs?: number;
+}
+
+/** `key` identifies the timer in its queue. Scheduling it again replaces it. */
+export type TimerOptions = Omit<PushOptions, "key"> & { key: string; delayMs: number };
+/** Rounded up to whole seconds. With `Infinity`, the key never expires. */
+export type Lifetime = { ttlMs: number | null };
+/** An object in the broker's spelling. See docs/reference/api-reference.md. */
+export type Fields = Record<string, unknown>;
+export type PushResult = Fields & { status: "queued" | "duplicate" | "buffered"; transaction_id: string };
+export type EphemeralMessage<T = unknown> = Fields & { id: string; payload: T; partition: string; attempts: number };
+export type GroupOptions = CallOptions & { group?: string };
+export type PopOptions = GroupOptions & { partition?: string; batch?: number; waitMs?: number; autoAck?: boolean };
+export type AckOptions = GroupOptions & { status?: "completed" | "failed" | "retry" };
+/** At most `concurrency` handlers run at once. Each `group` receives every message. `signal` closes the worker. */
+export type WorkOptions = { concurrency: number; group?: string; signal?: AbortSignal };
+/** `close` finishes the running jobs, and returns the others without spending a retry. */
+export type Worker = Service;
+
+/** Collects writes for one commit. Its methods copy their arguments, and do no I/O. */
+export class Transaction {
+  /** Each has the name of its method in `op`, and the arguments and options under their names. */
+  readonly writes: readonly (Fields & { op: string })[];
+  /** A duplicate `key` fails the commit. */
+  push(queue: string, payload: unknown, options?: PushOptions): void;
+  put(namespace: string, key: string, value: unknown, options: Lifetime): void;
+  /** If the key exists, the other writes are still committed. */
+  putIfAbsent(namespace: string, key: string, value: unknown, options: Lifetime): void;
+  delete(namespace: string, key: string): void;
+  /** Sets a marker. If it exists already, nothing is written, and a job is only acked. */
+  once(namespace: string, key: string, options: Lifetime): void;
+  /** Adds any other KV operation, such as `incr`. */
+  kv(operation: Fields): void;
+  schedule(queue: string, payload: unknown, options: TimerOptions): void;
+  cancelTimer(queue: string, key: string): void;
+}
+
+export class EphemeralJob<T = unknown> {
+  constructor(payload: T, fields?: Partial<Omit<EphemeralJob, "payload">>);
+  readonly payload: T;
+  readonly partition: string;
+  /** The idempotency key of a durable message, or the id of an ephemeral one. */
+  readonly key: string;
+  readonly attempt: number;
+  /** The subject of the token that pushed a durable message. */
+  readonly subject?: string;
+  /** Aborted when a durable lease is lost (`cancelled`), and at the limit of `close` (`closed`). */
+  readonly signal: AbortSignal;
+}
+
+/** A durable message, and the writes that are committed with its ack. A test can build one by hand. */
+export interface Job<T = unknown> extends EphemeralJob<T>, Transaction {}
+export const Job: new <T>(payload: T, fields?: Partial<Omit<EphemeralJob, "payload">>) => Job<T>;
+
+export interface KeyValueStore {
+  get<T = unknown>(namespace: string, key: string, options?: CallOptions): Promise<T | undefined>;
+  put(namespace: string, key: string, value: unknown, options: Lifetime & CallOptions): Promise<void>;
+  /** Like `delete`, returns whether it has changed the key. */
+  putIfAbsent(namespace: string, key: string, value: unknown, options: Lifetime & CallOptions): Promise<boolean>;
+  delete(namespace: string, key: string, options?: CallOptions): Promise<boolean>;
+}
+
+export interface EphemeralQueues {
+  push(queue: string, payload: unknown, options?: Omit<PushOptions, "key"> & CallOptions): Promise<Fields>;
+  pushMany(queue: string, payloads: unknown[], options?: Omit<PushOptions, "key"> & CallOptions): Promise<Fields>;
+  /** Takes up to `batch` messages (default: 1), and waits up to `waitMs` (default: 0) for the first. */
+  pop<T = unknown>(queue: string, options?: PopOptions): Promise<EphemeralMessage<T>[]>;
+  ack(queue: string, messages: EphemeralMessage[], options?: AckOptions): Promise<{ id: string; outcome: string }[]>;
+  configure(queue: string, queueOptions: Fields, options?: CallOptions): Promise<Fields>;
+  reset(queue: string, options?: CallOptions): Promise<Fields & { dropped: number }>;
+  delete(queue: string, options?: CallOptions): Promise<Fields & { deleted: boolean }>;
+  queues(options?: CallOptions & { prefix?: string; after?: string; limit?: number }): Promise<Fields>;
+  depth(queue: string, options?: GroupOptions): Promise<Fields & { pending: number }>;
+  /** Like `Client.work`, without writes, lease extensions or dead letters. Only `concurrency: 1` keeps the order. */
+  work<T = unknown>(queue: string, handler: (job: EphemeralJob<T>) => unknown, options: WorkOptions): Promise<Worker>;
+}
+
 export class QueenError extends Error {
   /**
    * `handler_error`, `invalid_reply`, `timeout`, `outcome_unknown`, `unavailable`, `closed`, `gap`,
@@ -251,6 +333,35 @@ export class Client {
     options: SubscribeOptions & { withSubject: true },
   ): Promise<Subscription<Message<T>>>;
   subscribe<T = unknown>(topic: string, options?: SubscribeOptions): Promise<Subscription<T>>;
+  readonly kv: KeyValueStore;
+  readonly ephemeral: EphemeralQueues;
+  /** Stores JSON in a durable queue. If the response is lost, the push is repeated under the same key. */
+  push(queue: string, payload: unknown, options?: PushOptions & CallOptions): Promise<PushResult>;
+  pushMany(queue: string, items: (PushOptions & { payload: unknown })[], options?: CallOptions): Promise<PushResult[]>;
+  configure(queue: string, queueOptions: Fields, options?: CallOptions): Promise<Fields>;
+  /** Pushes `payload` after `delayMs`. */
+  schedule(queue: string, payload: unknown, options: TimerOptions & CallOptions): Promise<Fields & { status: string }>;
+  /** Returns whether the timer was pending. */
+  cancelTimer(queue: string, key: string, options?: CallOptions): Promise<boolean>;
+  /** Applies all writes or none. Returns false if a once marker existed. */
+  commit(transaction: Transaction, options?: CallOptions): Promise<boolean>;
+  /**
+   * Waits for a broker, then runs the jobs of a durable queue in the background, one at a time in each partition.
+   * When the handler returns, its writes and the ack are one commit. If it throws, the job is retried, and then
+   * dead-lettered. The lease (default: 30000) is extended while the handler runs.
+   */
+  work<T>(
+    queue: string,
+    handler: (job: Job<T>) => unknown,
+    options: WorkOptions & { leaseMs?: number },
+  ): Promise<Worker>;
+  /** Calls any other route, such as `/api/v1/dlq`. Returns its JSON or text, or null for an empty response. */
+  http<T = unknown>(
+    method: string,
+    path: string,
+    body?: unknown,
+    options?: CallOptions & { query?: Fields },
+  ): Promise<T>;
   /**
    * Waits for SIGTERM or SIGINT, and then closes the client with `options`. Resolves once the client
    * is closed, also by `close`, which is the only way in a browser. While it closes, SIGTERM is ignored,
@@ -261,6 +372,6 @@ export class Client {
    * rejects with that error.
    */
   run(options?: CloseOptions): Promise<void>;
-  /** Closes the services and subscriptions, finishes the publishes, and fails other calls with `closed`. */
+  /** Closes services, workers and subscriptions, finishes publishes and writes, and fails other calls with `closed`. */
   close(options?: CloseOptions): Promise<void>;
 }

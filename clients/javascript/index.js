@@ -6,8 +6,9 @@ import { readFileSync } from "node:fs";
 import { constants } from "node:os";
 import { json } from "node:stream/consumers";
 import WebSocket from "ws";
+import { createFetch } from "./fetch.js";
 import { platform } from "./platform.js";
-import { selectProxy, tunnel } from "./proxy.js";
+import { selectProxy, tcpOptions, tunnel } from "./proxy.js";
 
 export * from "./client.js";
 
@@ -19,8 +20,7 @@ class Socket extends WebSocket {
   #stream;
 
   constructor(url, { tls, proxy, timeoutMs }) {
-    // Node.js abandons an address when it tries the next, so that delay must grow too.
-    const tcp = { autoSelectFamily: true, autoSelectFamilyAttemptTimeout: timeoutMs >> 3 };
+    const tcp = tcpOptions(timeoutMs);
     const createConnection = proxy && tunnel(proxy, url.startsWith("wss:"), tcp, timeoutMs);
     const messages = { maxPayload: 0, perMessageDeflate: false, skipUTF8Validation: true };
     super(url, { ...tcp, createConnection, ...tls, ...messages });
@@ -92,6 +92,7 @@ const readValidText = platform.readText;
 Object.assign(platform, {
   isBrowser: false,
   selectProxy,
+  createFetch,
   openSocket: (url, options) => new Socket(url, options),
   randomBytes,
   allocate: Buffer.allocUnsafeSlow,

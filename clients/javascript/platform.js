@@ -9,6 +9,7 @@ export const platform = {
   /** Returns the URL of the proxy for a broker, if the library has to use one itself. */
   selectProxy: () => undefined,
   openSocket: (url) => Object.assign(new WebSocket(url), { binaryType: "arraybuffer" }),
+  createFetch: () => fetch,
   /** Unlike `randomUUID`, `getRandomValues` is available on insecure origins. */
   randomBytes: (length) => crypto.getRandomValues(new Uint8Array(length)),
   /** The contents are unspecified. */

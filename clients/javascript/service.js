@@ -11,7 +11,11 @@ import { IndexedSet, clampMs, within } from "./timers.js";
 
 const SLOTS_MAX = 65_536;
 
-let lastServiceNumber = 0;
+let lastHandlerNumber = 0;
+
+export function nameHandler({ runQueenHandler }) {
+  Object.defineProperty(runQueenHandler, "name", { value: `runQueenHandler_${++lastHandlerNumber}` });
+}
 
 /**
  * Whether this runs in a handler of one of `consumers`, or in a function that such a handler awaits.
@@ -30,7 +34,7 @@ export function isInHandlerOf(consumers) {
 }
 
 /** A handler can throw any value, including one that `String` rejects. */
-function describe(error) {
+export function describe(error) {
   try {
     return String(error?.message || error);
   } catch {
@@ -149,8 +153,7 @@ export class Service extends Consumer {
     super(connection, { op: "serve", queue: service, slots, broadcast: secret }, label);
     this.#handler = handler;
     this.#abandonAfterMs = clampMs(abandonAfterMs ?? 60_000);
-    const name = `runQueenHandler_${++lastServiceNumber}`;
-    Object.defineProperty(this.runQueenHandler, "name", { value: name });
+    nameHandler(this);
   }
 
   createMember(session) {

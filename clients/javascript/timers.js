@@ -8,12 +8,21 @@ const EXPIRY_INTERVAL_MS = 10;
 
 export const clampMs = (ms) => (ms > 0 ? Math.ceil(Math.min(ms, DURATION_MAX_MS)) : 0);
 
-/** Waits for `promise`, but no longer than `timeoutMs`. */
-export function within(timeoutMs, promise) {
-  let timer;
-  const limit = new Promise((resolve) => (timer = setTimeout(resolve, clampMs(timeoutMs))));
-  return Promise.race([promise, limit]).finally(() => clearTimeout(timer));
+/** Waits for `promise`, but no longer than `timeoutMs`. Rejects if `signal` is aborted. */
+export function within(timeoutMs, promise, signal) {
+  let timer, onAbort;
+  const limit = new Promise((resolve, reject) => {
+    signal?.throwIfAborted();
+    signal?.addEventListener("abort", (onAbort = () => reject(signal.reason)));
+    timer = setTimeout(resolve, clampMs(timeoutMs));
+  });
+  return Promise.race([promise, limit]).finally(() => {
+    clearTimeout(timer);
+    signal?.removeEventListener("abort", onAbort);
+  });
 }
+
+export const sleep = (ms, signal) => within(ms, new Promise(() => {}), signal);
 
 /** Delays that start at zero, and grow for as long as attempts follow each other closely. */
 export class Backoff {

@@ -20,7 +20,7 @@ function lifetimeMs(token) {
   }
 }
 
-/** Has no timer, because those of a hidden page are throttled. The sessions' pings drive it. */
+/** Has no timer, because those of a hidden page are throttled. Pings and HTTP requests drive it. */
 export class TokenSource {
   /** Why the last call of the callback has failed, if it has. */
   error = null;
@@ -38,6 +38,10 @@ export class TokenSource {
 
   get isDue() {
     return !this.#refreshing && Date.now() >= this.#dueAt;
+  }
+
+  get isChanging() {
+    return this.isDue || this.#refreshing !== null;
   }
 
   /** Resolves when the callback, if it is due or running, has ended. Never rejects. */
